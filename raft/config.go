@@ -81,7 +81,7 @@ type Config struct {
 	TransferIdle time.Duration // idle timeout of a snapshot transfer, which is then resumed; default 10 s
 
 	StallLimit time.Duration // a slower log write or Apply disconnects the replica; default 1 s
-	HangLimit  time.Duration // a slower one is fatal, unless it waits for disk space; default 10 s
+	HangLimit  time.Duration // one without progress for longer is fatal, unless it waits for disk space; default 10 s
 
 	NoBalance       bool          // leaders stay where elections put them, even if they are stalled
 	BalanceInterval time.Duration // how often the balancer runs; default 1 s

@@ -94,6 +94,7 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	g.snapshots = &snapshotStore{state: state, ctx: g.ctx, onRecord: g.setLastSnapshot}
 	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.applyOp, fatal: n.fatal}
+	g.fsm.batch.OnProgress(g.applyOp.advance)
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}
 	g.sender = &snapshotSender{group: g, transfers: map[string]*transfer{}}

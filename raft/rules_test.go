@@ -121,6 +121,14 @@ func TestAssess(t *testing.T) {
 		want(healthOK)
 		busy.excuse(time.Hour) // no effect while idle
 		busy.begin()
+		for range 10 { // slow, but advancing
+			time.Sleep(9 * time.Second)
+			want(healthStalled)
+			busy.advance()
+		}
+		time.Sleep(11 * time.Second)
+		want(healthHung)
+		busy.begin()
 		time.Sleep(11 * time.Second)
 		want(healthHung)
 	})

@@ -13,7 +13,8 @@ var errStalled = errors.New("the group's disk or state machine has stalled")
 
 // watchdog times the groups' log writes and Apply calls. After StallLimit it disconnects the replica, so that the
 // others elect a leader. After HangLimit it ends the process. Time spent waiting for disk space or while the process
-// was paused counts only towards StallLimit.
+// was paused counts only towards StallLimit. So does the time up to an Apply's latest writes: ending the process
+// would not help a slow entry, which every replica has to apply, and again after a restart.
 //
 // stall.go handles stalls higher up the data path, and falls back on the same disconnection.
 func (n *Node) watchdog() {
@@ -49,7 +50,7 @@ func (n *Node) handleHealth(g *Group, j health) {
 		if _, counted := g.logOp.running(); counted > n.cfg.HangLimit {
 			op = "a log write"
 		}
-		n.fatal("the disk is not responding", fmt.Errorf("group %d: %s has not returned for %v", g.id, op, n.cfg.HangLimit))
+		n.fatal("the disk is not responding", fmt.Errorf("group %d: %s has made no progress for %v", g.id, op, n.cfg.HangLimit))
 	case healthStalled:
 		g.suspend()
 	case healthOK:
@@ -94,6 +95,9 @@ func (o *operation) begin() {
 }
 
 func (o *operation) end() { o.start.Store(0) }
+
+// advance records progress, after which HangLimit starts again.
+func (o *operation) advance() { o.excused.Store(sinceStart() - o.start.Load()) }
 
 // running returns the duration of the current operation, with and without excused time. Both are 0 if it is idle.
 func (o *operation) running() (total, counted time.Duration) {

@@ -21,7 +21,16 @@ type Batch struct {
 	suffix  []byte            // of the summary's key; empty unless the references are copies
 	copied  keyRun            // the entries that have gained copies; zero if none
 	deleted []pebble.KeyRange // of references
+
+	writes     int
+	onProgress func() // may be nil
 }
+
+// progressWrites is the number of writes between two reports of progress.
+const progressWrites = 64
+
+// OnProgress makes the batch call f after every few writes, on the writer's goroutine.
+func (b *Batch) OnProgress(f func()) { b.onProgress = f }
 
 // Set sets the value of a key.
 func (b *Batch) Set(key, value []byte) {
@@ -143,7 +152,12 @@ func (b *Batch) Close() {
 	}
 }
 
+// batch returns the Pebble batch for one write.
 func (b *Batch) batch() *pebble.Batch {
+	b.writes++
+	if b.writes%progressWrites == 0 && b.onProgress != nil {
+		b.onProgress()
+	}
 	if b.b == nil {
 		b.b = b.st.s.stateDB.NewBatch()
 	}

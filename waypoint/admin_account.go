@@ -4,10 +4,13 @@ import (
 	"context"
 	"math"
 	"slices"
+	"sync"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -26,6 +29,7 @@ func (a *Admin) Account(ctx context.Context, ref admin.NameRef) (account admin.A
 	for _, u := range resp.Usage {
 		account.Usage = append(account.Usage, usageView(u))
 	}
+	a.addShardUsage(ctx, &account)
 	err = a.addStoredBytes(ctx, &account)
 	slices.Sort(account.UnreachableShards)
 	account.UnreachableShards = slices.Compact(account.UnreachableShards)
@@ -45,6 +49,38 @@ func usageView(u *pb.ResourceUsage) admin.ResourceUsage {
 		view.Used = -1
 	}
 	return view
+}
+
+// shardUsageTimeout is how long Account waits for a shard before it reports the shard as unreachable.
+const shardUsageTimeout = 2 * time.Second
+
+// addShardUsage adds the resources that each shard bounds by itself, for the shard in which the user holds the most.
+func (a *Admin) addShardUsage(ctx context.Context, account *admin.Account) {
+	ctx, cancel := context.WithTimeout(ctx, shardUsageTimeout)
+	defer cancel()
+	responses := make([]*pb.AccountResponse, a.w.cfg.Shards)
+	var wg sync.WaitGroup
+	for i := range responses {
+		wg.Go(func() {
+			responses[i], _ = rpc.Call[*pb.AccountResponse](ctx, a.w.hub, uint32(i+1), &pb.GetAccountRequest{User: account.Name})
+		})
+	}
+	wg.Wait()
+	for i, response := range responses {
+		if response == nil {
+			account.UnreachableShards = append(account.UnreachableShards, uint32(i+1))
+		}
+		for _, u := range response.GetUsage() {
+			row := usageView(u)
+			row.Resource += " in one shard"
+			at := slices.IndexFunc(account.Usage, func(other admin.ResourceUsage) bool { return other.Resource == row.Resource })
+			if at < 0 {
+				account.Usage = append(account.Usage, row)
+			} else if row.Used > account.Usage[at].Used {
+				account.Usage[at] = row
+			}
+		}
+	}
 }
 
 // addStoredBytes adds the sum of the user's backlogs, including those that can be undeleted.

@@ -47,5 +47,9 @@ func divideMemory(memory int64, shards uint32) memoryBudget {
 }
 
 // dedupMessages returns the largest deduplication window, in messages of one producer, that fits into the budget. A
-// shard retains up to an eighth more than the window.
-func (b *memoryBudget) dedupMessages() uint64 { return uint64(b.dedup / shard.DedupBytes(1) * 8 / 9) }
+// shard retains up to an eighth more than the window, and one user may hold nine tenths of the budget.
+func (b *memoryBudget) dedupMessages() uint64 { return uint64(b.dedup / shard.DedupBytes(1) * 8 / 10) }
+
+// delayedMessages returns how many delayed messages one shard's leader may pass over. They take about as much memory as its
+// cache, but one subscription can always reach its own bound.
+func (b *memoryBudget) delayedMessages() int64 { return min(max(b.cache/16, 250_000), 1_000_000) }

@@ -42,6 +42,14 @@ type Admission struct {
 	// Check, if set with Durable, must be called with Publish.Client and the sections before the message's body. It returns
 	// an error if this message is rejected after all, because it matches the selector of a full subscription.
 	Check func(client selector.ClientHash, head *amqp.Sections) *amqp.Error
+	// Throttle, if set with Durable, names the publishers for which the admission is Wait.
+	Throttle Throttle
+}
+
+// Throttle holds back publishers whose earlier messages are costly and wait for their turn.
+type Throttle interface {
+	// Holds takes Publish.User and Publish.Client.
+	Holds(user string, client selector.ClientHash) bool
 }
 
 // Publish is a message to be stored.

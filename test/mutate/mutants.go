@@ -129,7 +129,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "own-message-stored-despite-no-local", guarantee: "G6",
-		edits: []edit{{"waypoint/internal/leader/ingest_selector.go", `MatchFrom(p.item.Client, &head)`, `Match(&head)`}},
+		edits: []edit{{"waypoint/internal/leader/ingest_selector.go", `MatchFrom(p.item.Client, &message)`, `Selects(&message)`}},
 		pkg:   "./test/durable", test: "TestG06NoLocalSubscription",
 		assertion: `resource-limit-exceeded`,
 	},
@@ -440,6 +440,12 @@ var mutants = []mutant{
 		edits: []edit{{"waypoint/internal/leader/dispatch_message_groups.go", `held[dl.bucket] = dl.bucket != 0`, `held[dl.bucket] = false`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG03MessageGroupsKeepOrder",
 		assertion: `out of order with message`,
+	},
+	{
+		name: "costly-publisher-keeps-its-turn", guarantee: "G15",
+		edits: []edit{{"waypoint/internal/leader/ingest_work.go", `t.work[publisher] >= maxTurnWork`, `false`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG15CostlyPublisherWaitsItsTurn",
+		assertion: `alice waited for 50 costly messages`,
 	},
 	{
 		name: "queues-are-charged-to-no-user", guarantee: "G15",

@@ -46,13 +46,14 @@ const (
 
 	ReasonDeliveryLost       Reason = 12 // a transaction settles a delivery that no longer belongs to its link
 	ReasonTransactionTimeout Reason = 13 // a shard has aborted the transaction because its decision took too long
-	ReasonTransactionSize    Reason = 14 // a transaction alone exceeds a limit of a subscription with OverflowReject
+	ReasonTransactionSize    Reason = 14 // a transaction alone exceeds a limit of a subscription with OverflowReject, or is too much work
 	ReasonDelay              Reason = 15 // the max-age of the queue would drop the message before it is due
+	ReasonDeferred           Reason = 16 // the router must send the message again in a later turn; publishers never see it
 )
 
 var reasonNames = [...]string{
 	"", "limit", "no-quorum", "disk", "memory", "canceled", "size", "unauthorized", "isolated", "stream-full", "removed", "out-of-order",
-	"delivery-lost", "transaction-timeout", "transaction-size", "delay",
+	"delivery-lost", "transaction-timeout", "transaction-size", "delay", "deferred",
 }
 
 // String returns the name that publishers see in an error's info map.

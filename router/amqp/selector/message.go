@@ -19,9 +19,10 @@ type Message struct {
 
 	// The application properties form a hash table with linear probing. A Go map would allocate for every message, and
 	// take many times the size of one that consists of tiny properties.
-	slots int // the size of the table; 0 until it is built
-	small [96]property
-	large []property // used if small is too small
+	unread amqp.MapReader // the properties that are not in the table yet
+	slots  int            // the size of the table; 0 until it is needed
+	small  [96]property
+	large  []property // used if small is too small
 }
 
 // property locates an application property in its section. The zero value is a free slot.
@@ -53,10 +54,13 @@ func (m *Message) field(f field) value {
 func (m *Message) property(name string) value {
 	section := m.sections.Bytes(amqp.SectionApplicationProperties)
 	if m.slots == 0 {
-		m.indexProperties(section)
+		m.startTable()
 	}
 	p, valueAt := findProperty(m.table(), section, name, maphash.String(hashSeed, name))
 	if p.keyAt == 0 {
+		p, valueAt = m.readUntil(section, name)
+	}
+	if p == nil {
 		return value{}
 	}
 	raw := amqp.Raw(section[valueAt:][:p.valueSize])
@@ -80,25 +84,39 @@ func (m *Message) table() []property {
 	return m.small[:m.slots]
 }
 
-// indexProperties builds the table. The first of duplicate keys wins.
-func (m *Message) indexProperties(section []byte) {
+// startTable creates an empty table, and counts the work of filling it.
+func (m *Message) startTable() {
 	const minEntryBytes = 3 // an empty key and a null
-	entries := m.sections.Map(amqp.SectionApplicationProperties)
-	count, size := entries.Remaining()
+	m.unread = m.sections.Map(amqp.SectionApplicationProperties)
+	count, size := m.unread.Remaining()
 	m.work += entryWork*time.Duration(min(count, size)) + scanWork*time.Duration(size)
 	m.slots = min(count, size/minEntryBytes)*3/2 + 1 // a slot always stays free, which ends a search
 	if m.slots > len(m.small) {
 		m.large = make([]property, m.slots)
 	}
-	for at := len(section) - size; entries.Next(); at += len(entries.Key()) + len(entries.Value()) {
-		name, size := entries.Key().UncheckedText()
-		if size == 0 {
+}
+
+// readUntil adds properties to the table up to the one with a name. It returns that slot and the offset of the value, or
+// nil. The first of duplicate keys wins.
+func (m *Message) readUntil(section []byte, name string) (p *property, valueAt int) {
+	for m.unread.Next() {
+		key, keySize := m.unread.Key().UncheckedText()
+		if keySize == 0 {
 			continue
 		}
-		if p, _ := findProperty(m.table(), section, name, maphash.Bytes(hashSeed, name)); p.keyAt == 0 {
-			*p = property{keyAt: uint32(at), valueSize: uint16(min(len(entries.Value()), MaxLength+1))}
+		_, following := m.unread.Remaining()
+		valueSize := len(m.unread.Value())
+		valueAt = len(section) - following - valueSize
+		p, _ = findProperty(m.table(), section, key, maphash.Bytes(hashSeed, key))
+		if p.keyAt == 0 {
+			*p = property{keyAt: uint32(valueAt - keySize), valueSize: uint16(min(valueSize, MaxLength+1))}
+		}
+		if string(key) == name {
+			return p, valueAt
 		}
 	}
+	m.unread = amqp.MapReader{} // a malformed map must not build its error again for each name
+	return nil, 0
 }
 
 // findProperty returns the slot with a name and the offset of its value, or else the free slot for that name.

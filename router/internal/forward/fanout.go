@@ -15,7 +15,7 @@ import (
 // belongs to the publisher, or to a connection between routers that all users share. So it spends only an allowance on the
 // subscribers of each user, and leaves the remaining ones to that user's worker (fanout_worker.go).
 //
-//   - The work of copies is estimated from their number, and that of selectors is sampled (filter.go).
+//   - The work of copies is estimated from their number, and that of selectors from their steps (filter.go).
 //   - While a worker has a message for a group, later messages from the same connection follow it there. That keeps the
 //     order. All copies from other routers count as one connection, because their paths can change.
 //   - A subscriber gets no message that was distributed before it attached.
@@ -69,13 +69,15 @@ func (g *subscriberGroup) touch(until int64) {
 // offerWithin offers d to clients until it has done the allowed work. It returns the clients that are left.
 func offerWithin(clients []*SendQueue, allowed time.Duration, d *Delivery, to *amqp.Change,
 	b *endpoint.Batch) (left []*SendQueue, work time.Duration) {
+	filter := messageFilter{d: d}
+	defer filter.release()
 	for i, q := range clients {
 		// The work of a selector is known only afterwards, and a single one can far exceed the free allowance.
 		mayOverrun := q.selector != nil && allowed <= freeAllowance
 		if work >= allowed || mayOverrun {
 			return clients[i:], work
 		}
-		selected, selectorWork := q.selects(d)
+		selected, selectorWork := filter.passes(q)
 		work += selectorWork
 		if selected {
 			work += copyWork
@@ -153,11 +155,13 @@ func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent ti
 
 // selects reports whether a member's filters pass d. If finding out exceeds the user's allowance, it assumes that they do.
 func (g *subscriberGroup) selects(d *Delivery) bool {
+	filter := messageFilter{d: d}
+	defer filter.release()
 	for _, q := range g.list() {
 		if g.user.meter.exhausted() {
 			return true
 		}
-		selected, work := q.selects(d)
+		selected, work := filter.passes(q)
 		g.user.meter.record(work, true, nil)
 		if selected {
 			return true

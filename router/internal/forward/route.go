@@ -153,7 +153,8 @@ func (r *route) admit(d *Delivery) store.Admission {
 	case a.Partitioned && r.address.hasSubscriber(d):
 		a.Kind = store.Wait // the store will probably reject it, and a rejected message is delivered to no one
 	}
-	if a.Kind == store.Durable && r.uplinkWindowClosed(d) {
+	throttled := a.Throttle != nil && a.Throttle.Holds(d.user, d.client)
+	if a.Kind == store.Durable && (throttled || r.uplinkWindowClosed(d)) {
 		return store.Admission{Kind: store.Wait}
 	}
 	if a.Kind == store.Wait && a.Timeout > 0 && !d.blockedAt.IsZero() && time.Since(d.blockedAt) >= a.Timeout {

@@ -62,8 +62,7 @@ type SendQueue struct {
 	activeUntil  int64 // in Forwarder.ticks
 	sinceOutcome int   // unsettled copies sent since the receiver's last outcome
 
-	dropped      atomic.Uint64
-	selectorWork atomic.Int64 // the last measured time.Duration of the selector (filter.go)
+	dropped atomic.Uint64
 }
 
 // Each unsettled copy costs memory, so a client with this many is treated as having no credit. Copies to other routers

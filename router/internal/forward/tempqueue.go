@@ -108,6 +108,8 @@ type queuedCopy struct {
 func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decided bool) {
 	var work time.Duration
 	least := 0
+	filter := messageFilter{d: d}
+	defer filter.release()
 	for _, o := range q.targets.Queues {
 		if o.Remote() {
 			continue
@@ -116,7 +118,7 @@ func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decid
 		if metered := work > freeAllowance || o.selector != nil; metered && !background && meter.exhausted() {
 			return nil, false
 		}
-		selected, filterWork := o.selects(d)
+		selected, filterWork := filter.passes(o)
 		work += filterWork + visitWork
 		if !background {
 			meter.record(filterWork+visitWork, true, nil)

@@ -203,6 +203,9 @@ func (s *shard) admit(address string) store.Admission {
 		if len(selected) > 0 {
 			a.Check = selected.check
 		}
+		if full := s.fullLanes.Load(); full != nil {
+			a.Throttle = *full
+		}
 		if s.disconnected.Load() {
 			a.Partitioned, a.Err, a.Timeout = true, s.errNoLeader, s.client.cfg.LeaderTimeout
 		}

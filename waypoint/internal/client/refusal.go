@@ -42,6 +42,9 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	switch {
 	case reason == model.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
+	case reason == model.ReasonTransactionSize && r.LimitName == "":
+		e.Description = fmt.Sprintf("not committed: the transaction's messages, times the selectors and patterns of their subscriptions, "+
+			"are too much work for one commit (%d messages, of which %d fit); commit more often", r.Used, r.Limit)
 	case reason == model.ReasonTransactionSize:
 		e.Description = fmt.Sprintf("not committed: the transaction is larger than the %s of subscription %s (%d, but the limit is %d); "+
 			"commit more often, or raise the limit", r.LimitName, r.Subscription, r.Used, r.Limit)

@@ -33,9 +33,10 @@ type shard struct {
 
 	// Admit reads these without a lock.
 	full         atomic.Bool
-	disconnected atomic.Bool              // session is nil
-	leaderless   atomic.Bool              // disconnected for at least Config.LeaderTimeout
-	refusals     atomic.Pointer[refusals] // nil if nothing is refused
+	disconnected atomic.Bool               // session is nil
+	leaderless   atomic.Bool               // disconnected for at least Config.LeaderTimeout
+	refusals     atomic.Pointer[refusals]  // nil if nothing is refused
+	fullLanes    atomic.Pointer[fullLanes] // nil if there are none
 
 	mu               sync.Mutex
 	closed           bool
@@ -150,6 +151,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		wait = min(wait, max(due.Sub(now), time.Millisecond))
 	}
 	s.checkCapacity()
+	s.checkLanes()
 	changed, pressureChanged, pressure := s.admissionChanged, s.pressureChanged, s.pressure
 	s.admissionChanged, s.pressureChanged = false, false
 	results := s.stream.results
@@ -215,6 +217,8 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 		session.Send(&pb.AckRefusals{Through: s.stream.ackRefusals})
 		s.stream.ackRefusals = 0
 	}
+	messages, bytes := s.bounds()
+	s.stream.feedFromLanes(messages, bytes, now)
 	for range maxStepBytes / rpc.BatchBytes {
 		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*15/16, now)
 		if len(s.items) == 0 {
@@ -246,6 +250,7 @@ func (s *shard) extendWindow() *pb.DeliveryWindow {
 func (s *shard) checkLeaderless(now time.Time) {
 	if !s.leaderless.Load() && now.Sub(s.disconnectedAt) >= s.client.cfg.LeaderTimeout {
 		s.leaderless.Store(true)
+		s.stream.rejectLanes()
 		s.admissionChanged = true
 		s.dirty = s.linkList() // some may wait for a drain
 	}

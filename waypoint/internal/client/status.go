@@ -67,7 +67,7 @@ func (c *Client) Locate(address string) (namespace string, shard uint32, leader 
 func (s *shard) status() ShardStatus {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	st := ShardStatus{Shard: s.id, Stream: s.stream.id, Unanswered: s.stream.len() + len(s.uploads), Bytes: s.stream.bytes,
+	st := ShardStatus{Shard: s.id, Stream: s.stream.id, Unanswered: s.stream.unanswered() + len(s.uploads), Bytes: s.stream.bytes,
 		Full: s.full.Load(), Links: len(s.linkList()), Pressure: s.pressure}
 	if s.session != nil {
 		st.Leader = s.session.Node()
@@ -78,7 +78,7 @@ func (s *shard) status() ShardStatus {
 // busy reports whether a publish or a detach is waiting for the leader.
 func (s *shard) busy() bool {
 	s.mu.Lock()
-	waits := s.stream.len()+len(s.uploads) > 0
+	waits := s.stream.unanswered()+len(s.uploads) > 0
 	list := s.linkList()
 	s.mu.Unlock()
 	return waits || slices.ContainsFunc(list, (*subscription).isDetaching)

@@ -31,6 +31,8 @@ type publishStream struct {
 	sent     int // how many numbered entries the current leader has been sent
 	bytes    int64
 
+	lanes map[rpc.Publisher]*lane // see deferred.go
+
 	lastUpload     uint64 // the highest upload ID assigned
 	uploadsChanged bool   // the shard must be sent the list of active uploads
 
@@ -49,6 +51,10 @@ type entry struct {
 	tailSize  uint64
 	key       *model.DedupKey
 	client    selector.ClientHash
+	user      string
+	lane      *lane  // that it came from, or nil
+	resumes   bool   // see rpc.PublishItem.Resumes
+	moved     bool   // it only keeps the number of an entry that was moved to a lane
 	toQueue   bool   // the address must be a queue
 	noLease   bool   // see rpc.PublishItem.NoLease
 	targetSub uint64 // see store.Publish.TargetSub
@@ -57,7 +63,7 @@ type entry struct {
 
 func newEntry(p *store.Publish, noLease bool) entry {
 	return entry{
-		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(),
+		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), user: p.User,
 		key: p.Key, client: p.Client, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
 	}
 }
@@ -67,7 +73,7 @@ func (e *entry) item() rpc.PublishItem {
 	_, isPart := e.receipt.(partReceipt)
 	return rpc.PublishItem{
 		ToQueue: e.toQueue, NoLease: e.noLease, Transaction: isPart, Address: e.address, Payload: e.payload,
-		Upload: e.upload, TailSize: e.tailSize, Key: e.key, Client: e.client, TargetSub: e.targetSub,
+		Upload: e.upload, TailSize: e.tailSize, Key: e.key, Client: e.client, TargetSub: e.targetSub, User: e.user, Resumes: e.resumes,
 	}
 }
 
@@ -81,10 +87,12 @@ func (e *entry) withdrawn() bool {
 	}
 }
 
-// entryOverhead is the memory charged for an entry in addition to its address and payload.
+// entryOverhead is the memory charged for an entry in addition to its address, user and payload.
 const entryOverhead = 64
 
-func (e *entry) bytes() int64 { return int64(len(e.payload)+len(e.address)) + entryOverhead }
+func (e *entry) bytes() int64 {
+	return int64(len(e.payload)+len(e.address)+len(e.user)) + entryOverhead
+}
 
 // completion is a receipt and the result to give it.
 type completion struct {
@@ -100,7 +108,24 @@ func (ps *publishStream) at(i int) *entry { return &ps.queue[ps.head+i] }
 // first returns the sequence number of the front entry, if that is numbered.
 func (ps *publishStream) first() uint64 { return ps.last - uint64(ps.numbered) + 1 }
 
+// push adds an entry to its publisher's lane, if there is one, and otherwise to the stream.
 func (ps *publishStream) push(e entry) {
+	if len(ps.lanes) > 0 {
+		if l := ps.lanes[e.publisher()]; l != nil {
+			l.push(e)
+			return
+		}
+	}
+	ps.append(e)
+}
+
+// release stops counting an entry that leaves the stream or drops its payload.
+func (ps *publishStream) release(e *entry) {
+	ps.bytes -= e.bytes()
+	e.lane.release(e)
+}
+
+func (ps *publishStream) append(e entry) {
 	if ps.head > 64 && ps.head > len(ps.queue)/2 {
 		n := copy(ps.queue, ps.queue[ps.head:])
 		clear(ps.queue[n:])
@@ -110,10 +135,10 @@ func (ps *publishStream) push(e entry) {
 	ps.bytes += e.bytes()
 }
 
-// pop removes the front entry and completes it, unless it has timed out before.
+// pop removes the front entry and completes it, unless it has timed out or was moved before.
 func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 	e := ps.at(0)
-	ps.bytes -= e.bytes()
+	ps.release(e)
 	if e.receipt != nil {
 		ps.results = append(ps.results, completion{e.receipt, result, reason})
 	}
@@ -168,6 +193,13 @@ func (ps *publishStream) complete(r *pb.Refusal) {
 		ps.pop(store.Result{Kind: store.Committed}, 0)
 		return
 	}
+	if model.Reason(r.Reason) == model.ReasonDeferred {
+		if e := ps.at(0); !e.moved {
+			ps.deferPublisher(e.publisher())
+		}
+		ps.pop(store.Result{}, 0)
+		return
+	}
 	ps.pop(store.Result{Kind: store.Rejected, Err: refusalError(ps.shard, r)}, model.Reason(r.Reason))
 }
 
@@ -210,6 +242,7 @@ func (ps *publishStream) reset() {
 	ps.id, ps.last, ps.canceled, ps.sent, ps.ackRefusals = 0, 0, 0, 0, 0
 	ps.lastUpload, ps.uploadsChanged = 0, false
 	ps.rejectUploaded()
+	ps.rejectLanes()
 }
 
 // next appends up to maxBytes of unsent entries to items, or one larger entry, numbering those that are sent for the
@@ -226,7 +259,8 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 			e.since = now
 		}
 		item := e.item()
-		item.StreamSeq, item.Canceled = ps.first()+uint64(ps.sent), ps.sent < ps.canceled || e.withdrawn()
+		item.StreamSeq = ps.first() + uint64(ps.sent)
+		item.Canceled = ps.sent < ps.canceled || e.moved || e.withdrawn()
 		items = append(items, item)
 		ps.sent++
 	}
@@ -246,7 +280,7 @@ func (ps *publishStream) rejectWaiting(before time.Time) {
 	err := localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)
 	for i := ps.numbered; i < n; i++ {
 		e := ps.at(i)
-		ps.bytes -= e.bytes()
+		ps.release(e)
 		ps.reject(e, err, model.ReasonNoQuorum)
 	}
 	ps.queue = slices.Delete(ps.queue, ps.head+ps.numbered, ps.head+n)
@@ -265,9 +299,12 @@ const retryAfter = time.Second
 func (ps *publishStream) expireUnanswered(before time.Time) {
 	for ps.canceled < ps.numbered && !ps.at(ps.canceled).since.After(before) {
 		e := ps.at(ps.canceled)
-		ps.bytes -= e.bytes()
-		ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0})
-		*e = entry{since: e.since, upload: e.upload}
+		ps.release(e)
+		if !e.moved {
+			ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0})
+		}
+		// The leader may still defer it, and with it the publisher's later entries.
+		*e = entry{since: e.since, upload: e.upload, user: e.user, client: e.client, moved: e.moved}
 		ps.bytes += e.bytes()
 		ps.canceled++
 	}

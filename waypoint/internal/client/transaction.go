@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -43,6 +44,8 @@ type transaction struct {
 // transactionPart is one shard's share of a transaction.
 type transactionPart struct {
 	shard     *shard
+	user      string
+	client    selector.ClientHash
 	publishes []rpc.PublishItem
 	bytes     int // of their payloads
 	outcomes  []*pb.TransactionOutcome
@@ -75,9 +78,9 @@ func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
 	}
 }
 
-func (t *transaction) part(s *shard) *transactionPart {
+func (t *transaction) part(s *shard, user string, client selector.ClientHash) *transactionPart {
 	if t.parts[s] == nil {
-		t.parts[s] = &transactionPart{shard: s}
+		t.parts[s] = &transactionPart{shard: s, user: user, client: client}
 	}
 	return t.parts[s]
 }
@@ -88,7 +91,8 @@ func (t *transaction) addPublishes(publishes []store.Publish) *amqp.Error {
 		if len(p.Payload) > rpc.MaxInlineBytes {
 			return localRefusal(s.id, model.ReasonSize, 0)
 		}
-		e, part := newEntry(&p, noLease), t.part(s)
+		e := newEntry(&p, noLease)
+		part := t.part(s, p.User, p.Client)
 		part.publishes = append(part.publishes, e.item())
 		part.bytes += len(p.Payload)
 	}
@@ -114,7 +118,10 @@ func (t *transaction) addOutcomes() *amqp.Error {
 				rejectionBytes += len(x.Encoded)
 			}
 		}
-		part := t.part(sub.shard)
+		part := t.parts[sub.shard]
+		if part == nil {
+			part = t.part(sub.shard, sub.req.Owner, selector.HashClient(sub.req.Owner, sub.req.ContainerID))
+		}
 		part.outcomes = append(part.outcomes, x)
 	}
 	for _, part := range t.parts {
@@ -221,7 +228,7 @@ func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, rece
 		receipt(store.Result{Kind: store.Rejected, Err: refusal})
 		return
 	}
-	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt, Admitted: true}, false)
+	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt, User: p.user, Client: p.client, Admitted: true}, false)
 }
 
 // awaitStream returns the ID of the publish stream, or 0 if the shard assigns none within Config.LeaderTimeout. The ID

@@ -101,6 +101,13 @@ func (s *shard) activeUploads() (live []uint64) {
 			live = append(live, u.upload)
 		}
 	}
+	for _, l := range s.stream.lanes {
+		for i := range l.waiting {
+			if id := l.waiting[i].upload; id != 0 {
+				live = append(live, id)
+			}
+		}
+	}
 	for i := range s.stream.len() {
 		if id := s.stream.at(i).upload; id != 0 {
 			live = append(live, id)
@@ -308,7 +315,7 @@ func (ps *publishStream) rejectUploaded() {
 		if e.upload == 0 {
 			return false
 		}
-		ps.bytes -= e.bytes()
+		ps.release(&e)
 		ps.reject(&e, localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter), model.ReasonNoQuorum)
 		return true
 	})

@@ -2,6 +2,7 @@ package leader
 
 import (
 	"maps"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -36,6 +37,7 @@ type dispatcher struct {
 	retry   map[*cursor]struct{} // woken by the next tick, after a failed read
 	locks   lockTable
 	scratch rpc.Deliver
+	work    time.Duration // of this step, on selectors and delayed messages; an estimate
 
 	deadMessages []deadMessage // for the limiter to drop in the next batch
 	needMarks    []*cursor     // need a higher high-water mark
@@ -70,7 +72,7 @@ func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
 
 // add creates a cursor from the applied state.
 func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
-	c := &cursor{sub: cur.Sub, topic: t, seeks: cur.Seeks}
+	c := &cursor{sub: cur.Sub, payer: payerOf(cur), topic: t, seeks: cur.Seeks}
 	d.load(c, cur)
 	// The high-water mark is reserved ahead, so it may lie above the last message that an earlier leader had.
 	c.maybeSeen, c.maybeSeenAt = min(cur.HighWaterMark, d.inheritedSeq), d.inheritedTime
@@ -222,13 +224,15 @@ const (
 	maxQuantumBytes    = 128 << 10
 	maxStepMessages    = 2048
 	maxStepBytes       = 2 << 20
+	maxStepWork        = 5 * time.Millisecond
 )
 
 // run serves the ready cursors for one step and reports whether any are still ready.
 func (d *dispatcher) run() bool {
 	d.timers.fire()
 	messages, bytes := 0, 0
-	for d.ready.len() > 0 && messages < maxStepMessages && bytes < maxStepBytes {
+	d.work = 0
+	for d.ready.len() > 0 && d.work < maxStepWork && messages < maxStepMessages && bytes < maxStepBytes {
 		c := d.ready.pop()
 		c.ready = false
 		n, size, more := d.serve(c)
@@ -273,7 +277,7 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 	if c.group != nil {
 		c.group.unskipAll()
 	}
-	for messages < maxQuantumMessages && bytes < maxQuantumBytes {
+	for messages < maxQuantumMessages && bytes < maxQuantumBytes && d.work < maxStepWork {
 		l := c.nextLink()
 		if l != nil && l.member != nil {
 			if l.member.probationEnd != 0 {
@@ -307,10 +311,10 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 		default:
 			messages++
 			bytes += m.size()
-			if bucket != 0 && l.selects(&m) {
+			if bucket != 0 && d.selects(l, &m) {
 				l, dl = d.route(c, l, &m, dl, bucket)
 			}
-			if l != nil && l.selects(&m) {
+			if l != nil && d.selects(l, &m) {
 				d.deliver(c, l, m, dl)
 			} else if l != nil {
 				d.passUnselected(c, l, &m, dl, bucket)

@@ -13,6 +13,7 @@ import (
 // Invariant: every message of the backlog at or below next is in deliveries or in delays. A message above next is in
 // deliveries only if an earlier leader dispatched it or it is being moved.
 type cursor struct {
+	payer string // the user that is charged for it
 	sub   uint64
 	name  string
 	topic *topic

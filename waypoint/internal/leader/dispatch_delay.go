@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"container/heap"
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -24,17 +26,19 @@ type delayScheduler struct {
 	*env
 	dispatcher *dispatcher
 
-	total     int                  // entries in all heaps
+	entries   account.Tally        // in all heaps, by cursor.payer
 	needClock map[*cursor]struct{} // have a deadline that has passed, and wait for any command
 }
 
-// An entry takes 24 bytes, and may leave a settled range behind it in the state machine. At either bound, dispatch stops
-// at the next delayed message.
+// An entry takes 24 bytes, and may leave a settled range behind it in the state machine. At maxDelayedPerCursor or
+// Config.DelayedMessages, dispatch stops at the next delayed message.
 const (
 	maxDelayedPerCursor = 200_000
-	maxDelayedPerShard  = 1_000_000
-	minDelayedPerCursor = 1000 // allowed even if the shard is at its bound
+	minDelayedPerCursor = 1000 // may exceed the shard's bound by a quarter
 )
+
+// passOverWork is the estimated time to pass over one message.
+const passOverWork = 200 * time.Nanosecond
 
 // delayedRangeReserve is how many further settled ranges a cursor may have while a delayed message holds back its floor.
 // Ranges with different causes do not merge, so each rejected or expired message may add two in that time.
@@ -105,13 +109,18 @@ func (s *delayScheduler) passOver(c *cursor, m *message) bool {
 	}
 	s.followTimeline(c)
 	heap.Push(&c.delays.heap, delayedMessage{seq: m.seq, stored: m.time, deadline: s.deadline(m)})
-	s.total++
+	s.entries.Add(c.payer, 1)
+	s.dispatcher.work += passOverWork
 	return true
 }
 
 func (s *delayScheduler) isFull(c *cursor) bool {
 	n := len(c.delays.heap)
-	return n >= maxDelayedPerCursor || n >= minDelayedPerCursor && s.total >= maxDelayedPerShard
+	bound := s.cfg.DelayedMessages
+	if n < minDelayedPerCursor {
+		bound += bound / 4 // a few long backlogs must not stop all other subscriptions
+	}
+	return n >= maxDelayedPerCursor || !s.entries.Allows(c.payer, 1, bound)
 }
 
 // await arranges for c to be woken when a message with the given deadline is due.
@@ -169,7 +178,7 @@ func (s *delayScheduler) readDue(c *cursor) {
 	if len(due) == 0 {
 		return
 	}
-	s.total -= len(due)
+	s.entries.Add(c.payer, -int64(len(due)))
 	if len(cd.heap) < cap(cd.heap)/4 {
 		cd.heap = slices.Clone(cd.heap)
 	}
@@ -188,7 +197,8 @@ func (s *delayScheduler) readDue(c *cursor) {
 				return
 			}
 			s.log.Error("cannot read delayed messages", "subscription", c.name, "error", err)
-			cd.heap, s.total = append(cd.heap, due...), s.total+len(due)
+			cd.heap = append(cd.heap, due...)
+			s.entries.Add(c.payer, int64(len(due)))
 			heap.Init(&cd.heap)
 			s.dispatcher.retryLater(c)
 		})
@@ -209,7 +219,7 @@ func (s *delayScheduler) addDue(c *cursor, messages []message) {
 
 // reset forgets the messages that c has passed over, because dispatch starts again at the floor.
 func (s *delayScheduler) reset(c *cursor) {
-	s.total -= len(c.delays.heap)
+	s.entries.Add(c.payer, -int64(len(c.delays.heap)))
 	c.delays = cursorDelays{readID: c.delays.readID + 1}
 }
 
@@ -232,7 +242,7 @@ func (s *delayScheduler) prune(c *cursor) {
 	before := len(cd.heap)
 	cd.heap = slices.Clone(slices.DeleteFunc(cd.heap, func(m delayedMessage) bool { return s.machine.IsSettled(c.sub, m.seq) }))
 	heap.Init(&cd.heap)
-	s.total -= before - len(cd.heap)
+	s.entries.Add(c.payer, int64(len(cd.heap)-before))
 	cd.stale = false
 }
 

@@ -128,7 +128,7 @@ func TestManyDelayedMessages(t *testing.T) {
 func TestDelayedMessagesAreBounded(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
-		ts.onLoop(func(s *leaderState) { s.dispatcher.delays.total = maxDelayedPerShard })
+		ts.onLoop(func(s *leaderState) { s.dispatcher.delays.entries.Add("", s.cfg.DelayedMessages) })
 		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 100)
 		a.publish("jobs", append(slices.Repeat([]string{delayedBy(t, time.Hour)}, minDelayedPerCursor+1), "plain")...)

@@ -2,6 +2,7 @@ package leader
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -16,13 +17,18 @@ import (
 const maxUnselected = 10_000
 
 // selects reports whether the link's selector, if it has one, matches a message. A malformed message matches, as on ingest.
-func (l *link) selects(m *message) bool {
+func (d *dispatcher) selects(l *link, m *message) bool {
 	if l.selector == nil {
 		return true
 	}
 	var head amqp.Sections
-	_, err := head.ScanHead(m.payload)
-	return err != nil || l.selector.Match(&head)
+	if _, err := head.ScanHead(m.payload); err != nil {
+		return true
+	}
+	scanned := selector.NewMessage(&head)
+	selected := l.selector.Selects(&scanned)
+	d.work += scanned.Work()
+	return selected
 }
 
 // passUnselected leaves a message that pick has returned to the links other than l. dl is nil if it has no delivery yet,

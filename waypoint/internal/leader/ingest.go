@@ -50,7 +50,9 @@ type ingest struct {
 	proposedTopics    []*batchTopic
 	proposedUploads   []*upload
 	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
-	records           int                         // message records that the batch may write
+	work              time.Duration               // of the batch; see ingest_work.go
+	keys              int                         // deduplication keys that the batch may write
+	decidedFirst      bool                        // the batch takes prepared parts before the sessions' publishes
 }
 
 // publishStream is the ingest state of a session.
@@ -63,6 +65,7 @@ type publishStream struct {
 	ackedThrough uint64              // refusals that the router has acknowledged since the last batch
 	fragments    []byte              // the start of the next item's payload
 	part         *batchPart          // the decoded first item of queue, while it waits for its links
+	turns        turns
 
 	queuedBytes atomic.Int64 // of publishes and parts that were received and are not yet in a batch
 }
@@ -73,6 +76,12 @@ func (p *publishStream) pop() {
 	if p.queue[0] = items[1:]; len(items) == 1 {
 		p.queue[0], p.queue = nil, p.queue[1:]
 	}
+}
+
+// lastQueued returns the number of the last publish in the queue, which must not be empty.
+func (p *publishStream) lastQueued() uint64 {
+	items := p.queue[len(p.queue)-1]
+	return items[len(items)-1].StreamSeq
 }
 
 // charge adds the publishes and parts among messages to queuedBytes and returns the new total. It is safe to call off
@@ -277,9 +286,13 @@ func (in *ingest) collectIdleStreams(b *batch) {
 func (in *ingest) collectCleanup(b *batch) {
 	in.collectAborts(b)
 	limit := in.cfg.DedupBytes
-	if _, used := in.machine.Dedup.Usage(); used > 0 && (in.pagesDue || used > limit) {
+	if _, used := in.machine.Dedup.Usage(); used > 0 && (in.pagesDue || in.machine.Dedup.Exceeds(limit)) {
 		in.pagesDue = false
-		b.cmd.DeleteDedupPage = append(b.cmd.DeleteDedupPage, in.machine.Dedup.ObsoletePages(in.cfg.Raft.Now(), limit)...)
+		pages, evicted := in.machine.Dedup.ObsoletePages(in.cfg.Raft.Now(), limit)
+		b.cmd.DeleteDedupPage = append(b.cmd.DeleteDedupPage, pages...)
+		for user, keys := range evicted {
+			in.metrics.dedupEvicted.WithLabelValues(user).Add(float64(keys))
+		}
 	}
 }
 
@@ -290,7 +303,8 @@ func (in *ingest) applied(b *batch, res *shard.Result) {
 	}
 	in.partsApplied()
 	in.proposedPublishes, in.proposedTopics = emptied(in.proposedPublishes), emptied(in.proposedTopics)
-	in.records = 0
+	in.work = 0
+	in.keys = 0
 	clear(in.endedUploads)
 }
 

@@ -40,6 +40,9 @@ func (in *ingest) checkDuplicate(b *batch, p *publish, op *shard.StreamPublish) 
 	for _, t := range p.into {
 		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
 		duplicate = duplicate || found
+		if newPage != (shard.DedupWindow{}) {
+			op.Key.User = p.payer
+		}
 		if t == p.topic {
 			op.Key.Page = newPage
 		} else {

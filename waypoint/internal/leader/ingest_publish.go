@@ -10,13 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-const (
-	// senderQuantum is how many bytes one session adds to a batch before the next session is served.
-	senderQuantum = 64 << 10
-	// maxRecords bounds the message records of a batch, which every replica writes at once. A message has one for each
-	// view that it matches.
-	maxRecords = 64 << 10
-)
+// senderQuantum is how many bytes one session adds to a batch before the next session is served.
+const senderQuantum = 64 << 10
 
 // publish is one publish in a batch.
 type publish struct {
@@ -25,6 +20,8 @@ type publish struct {
 	item     rpc.PublishItem
 	topic    *batchTopic   // the address's topic without a selector
 	into     []*batchTopic // the topics that store it
+	payer    string        // the user that is charged for its deduplication key
+	deferred bool          // its publisher has used up its turn; it has no topic
 	complete bool          // false if it refers to an upload that is not completely stored
 	denied   bool          // its router may not publish it
 	decided  bool          // its transaction has committed, so nothing refuses it
@@ -33,18 +30,23 @@ type publish struct {
 // batchTopic is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
 type batchTopic struct {
 	topicAppend
-	view     shard.View
-	topic    *topic         // nil until the batch stores something in it
-	selector *topicSelector // nil until it is needed
-	offered  shard.Totals   // of all publishes that match it, whether or not they are admitted
-	near     nearLimit
-	quotas   []quota // for near.reject
-	keys     batchKeys
+	view        shard.View
+	cursors     int
+	topic       *topic         // nil until the batch stores something in it
+	selector    *topicSelector // nil until it is needed
+	offered     shard.Totals   // of all publishes that match it, whether or not they are admitted
+	near        nearLimit
+	quotas      []quota // for near.reject
+	slackQuotas []quota // the rest of near.reject; see splitQuotas
+	hasTargeted bool    // a publish for a single subscription is offered
+	firstOffer  int     // the index in ingest.proposedPublishes of the first publish or part that is offered
+	keys        batchKeys
 
 	// Only for the topic without a selector.
 	selected              []*batchTopic  // the address's topics with a selector or a matching pattern
 	producer, scoped      model.Digest   // the last argument and result of scopeProducer
 	self                  [1]*batchTopic // backs asSlice
+	selectedLoaded        bool
 	queueChecked, isQueue bool
 }
 
@@ -73,30 +75,13 @@ func (t *batchTopic) find(id uint64) *batchTopic {
 // batchTopics holds the topics of one batch. Several addresses can share the topic of a pattern.
 type batchTopics map[shard.View]*batchTopic
 
-// quota tracks the backlog of a subscription with overflow reject while publishes are admitted.
-type quota struct {
-	cur     *shard.Cursor
-	backlog shard.Totals
-	reached bool // it has refused a publish, or is exactly at a limit
-}
-
-// add counts a message that was admitted.
-func (q *quota) add(size shard.Totals) {
-	q.backlog = q.backlog.Add(size)
-	if l := q.cur.Limits; l.MaxMessages > 0 && q.backlog.Messages >= l.MaxMessages || l.MaxBytes > 0 && q.backlog.Bytes >= l.MaxBytes {
-		q.reached = true
-	}
-}
-
 // batchFull reports whether the batch takes no more publishes.
 func (in *ingest) batchFull(b *batch) bool {
-	return b.size >= in.cfg.CommandBytes || in.records >= maxRecords
+	return b.size >= in.cfg.CommandBytes || in.work >= maxBatchWork
 }
 
-// collectPublishes fills the batch with publishes, round-robin over the sessions, and decides on each.
-func (in *ingest) collectPublishes(b *batch) {
-	topics := batchTopics{}
-	in.takeDecidedParts(b, topics)
+// takeFromSessions takes publishes round-robin over the sessions, until the batch is full.
+func (in *ingest) takeFromSessions(b *batch, topics batchTopics) {
 	var waiting []*session
 	for in.senders.len() > 0 && !in.batchFull(b) {
 		s := in.senders.pop()
@@ -112,6 +97,18 @@ func (in *ingest) collectPublishes(b *batch) {
 	for _, s := range waiting {
 		in.senders.push(s)
 	}
+}
+
+// collectPublishes fills the batch with publishes, and decides on each.
+func (in *ingest) collectPublishes(b *batch) {
+	topics := batchTopics{}
+	// Either source can fill every batch, so they go first in turn.
+	in.decidedFirst = !in.decidedFirst
+	if in.decidedFirst {
+		in.takeDecidedParts(b, topics)
+	}
+	in.takeFromSessions(b, topics)
+	in.takeDecidedParts(b, topics)
 	if len(in.proposedPublishes) == 0 {
 		return
 	}
@@ -121,6 +118,7 @@ func (in *ingest) collectPublishes(b *batch) {
 	nodeRefusal := in.backpressure.nodeRefusal()
 	for _, t := range in.proposedTopics {
 		in.loadLimits(b, t)
+		in.chargeLimits(t)
 	}
 	for i := range in.proposedPublishes {
 		if p := &in.proposedPublishes[i]; p.part != nil {
@@ -143,9 +141,13 @@ func (in *ingest) collectPublishes(b *batch) {
 func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool) {
 	stream := &s.stream
 	firstRepeated, taken := uint64(0), 0
-	for len(stream.queue) > 0 && !s.closed && taken < senderQuantum && !in.batchFull(b) {
+	stream.turns.debt = max(stream.turns.debt-senderQuantumWork, 0)
+	hasQuantum := func() bool { return taken < senderQuantum && stream.turns.debt < senderQuantumWork }
+	for len(stream.queue) > 0 && !s.closed && hasQuantum() && !in.batchFull(b) {
 		item := &stream.queue[0][0]
-		isPart := item.Transaction && !item.Canceled && item.StreamSeq == stream.next
+		isNext := item.StreamSeq == stream.next
+		deferred := isNext && stream.turns.defers(item, stream.lastQueued())
+		isPart := isNext && item.Transaction && !item.Canceled && !deferred
 		if waits = isPart && !in.partIsReady(s, item); waits {
 			break
 		}
@@ -163,21 +165,22 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 			return false
 		}
 		stream.next++
+		workBefore := in.work
+		switch {
+		case deferred:
+			// The operation names no upload, so the shard keeps that for the next attempt.
+			size = opBytes
+			p := publish{session: s, item: rpc.PublishItem{StreamSeq: item.StreamSeq}, deferred: true}
+			in.proposedPublishes = append(in.proposedPublishes, p)
+		case isPart:
+			in.takePart(s, *item, stream.part, topics)
+		default:
+			in.takePublish(s, item, topics)
+		}
+		stream.part = nil
+		stream.turns.charge(item, in.work-workBefore)
 		taken += int(size)
 		b.size += int(size)
-		if isPart {
-			in.takePart(s, *item, stream.part, topics)
-			stream.part = nil
-			continue
-		}
-		p := publish{session: s, item: *item, topic: in.topicsOn(topics, item.Address), complete: in.completeUpload(s, item)}
-		if !p.complete {
-			p.item.TailSize = 0 // it is unverified, and must not count toward any total
-		}
-		if p.denied = !item.Canceled && !s.mayPublish(item.Address, item.Payload); !item.Canceled && !p.denied {
-			in.match(&p)
-		}
-		in.proposedPublishes = append(in.proposedPublishes, p)
 	}
 	if firstRepeated != 0 && firstRepeated < stream.next {
 		in.ackRepeated(s, firstRepeated)
@@ -185,24 +188,52 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 	return waits
 }
 
+// takePublish adds a single publish to the batch.
+func (in *ingest) takePublish(s *session, item *rpc.PublishItem, topics batchTopics) {
+	p := publish{session: s, item: *item, payer: s.payer(item.User), topic: in.topicsOn(topics, item.Address)}
+	p.complete = in.completeUpload(s, item)
+	if !p.complete {
+		p.item.TailSize = 0 // it is unverified, and must not count toward any total
+	}
+	p.denied = !item.Canceled && !s.mayPublish(item.Address, item.Payload)
+	if !item.Canceled && !p.denied {
+		in.match(&p)
+		in.offer(&p)
+	}
+	in.proposedPublishes = append(in.proposedPublishes, p)
+}
+
 // topicsOn returns an address's unfiltered topic, which refers to its other topics. It adds them to the batch.
 func (in *ingest) topicsOn(topics batchTopics, address string) *batchTopic {
+	t := in.unfilteredTopic(topics, address)
+	if !t.selectedLoaded {
+		t.selectedLoaded = true
+		for _, stored := range in.machine.FilteredTopics(address) {
+			t.selected = append(t.selected, in.addTopic(topics, &stored))
+		}
+		in.work += times(len(t.selected), viewLookupWork+addressWork(address))
+	}
+	return t
+}
+
+// unfilteredTopic is topicsOn without looking for the other topics.
+func (in *ingest) unfilteredTopic(topics batchTopics, address string) *batchTopic {
 	view := shard.Unfiltered(address)
 	if t := topics[view]; t != nil {
 		return t
 	}
-	add := func(view shard.View, stored *shard.Topic) *batchTopic {
-		t := topics[view]
-		if t == nil {
-			t = &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, view: view}
-			topics[view], in.proposedTopics = t, append(in.proposedTopics, t)
-		}
-		return t
-	}
-	own, _ := in.machine.FindTopic(view)
-	t := add(view, &own)
-	for _, stored := range in.machine.FilteredTopics(address) {
-		t.selected = append(t.selected, add(stored.View, &stored))
+	stored, _ := in.machine.FindTopic(view)
+	stored.View = view // even if it does not exist
+	return in.addTopic(topics, &stored)
+}
+
+// addTopic adds a topic to the batch, unless it is there already.
+func (in *ingest) addTopic(topics batchTopics, stored *shard.Topic) *batchTopic {
+	t := topics[stored.View]
+	if t == nil {
+		t = &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, view: stored.View, cursors: stored.Cursors}
+		topics[stored.View] = t
+		in.proposedTopics = append(in.proposedTopics, t)
 	}
 	return t
 }
@@ -218,6 +249,18 @@ func (in *ingest) loadLimits(b *batch, t *batchTopic) {
 		cur := &t.near.reject[i]
 		t.quotas = append(t.quotas, quota{cur: cur, backlog: b.remaining(cur.Sub, cur.Backlog).Add(reserved)})
 	}
+	if !t.hasTargeted { // otherwise the backlogs grow differently
+		t.quotas, t.slackQuotas = splitQuotas(t.quotas)
+	}
+}
+
+// chargeLimits counts a topic's subscriptions near a limit toward the turn of its first publisher. They do not count toward
+// the batch: it visits them once, however many messages it has.
+func (in *ingest) chargeLimits(t *batchTopic) {
+	if p := &in.proposedPublishes[t.firstOffer]; p.session != nil {
+		visited := len(t.near.dropOldest) + len(t.near.suspend) + len(t.near.reject)
+		p.session.stream.turns.charge(&p.item, times(visited, recordWork))
+	}
 }
 
 // decide returns the operation for one publish. If it is stored, decide also records where.
@@ -229,6 +272,11 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	}
 	if item.Canceled {
 		op.Decision, op.Payload = shard.DecisionVoid, nil
+		return op
+	}
+	if p.deferred {
+		op.Decision = shard.DecisionRefuse
+		op.Refusal = deferredRefusal()
 		return op
 	}
 	if p.denied {
@@ -365,15 +413,6 @@ func (in *ingest) checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Re
 		return in.backpressure.limitRefusal(cur, cur.Limits.MaxBytes, backlog.Bytes)
 	}
 	return nil
-}
-
-// reportQuotas makes t refuse on behalf of the subscriptions that have reached their limit.
-func (in *ingest) reportQuotas(t *batchTopic) {
-	for _, q := range t.quotas {
-		if q.reached {
-			in.backpressure.limitReached(q.cur.Sub)
-		}
-	}
 }
 
 // resolveTarget returns the only subscription that a publish is for, or 0 if it is for all, and restricts the publish to

@@ -20,12 +20,26 @@ func (in *ingest) match(p *publish) {
 	p.into = p.topic.asSlice()
 	if len(p.topic.selected) > 0 {
 		p.into = in.appendSelected(slices.Clone(p.into), p)
+		in.work += p.storeWork()
 	}
+}
+
+// offer counts a matched publish toward its topics. Call it before the publish or its part joins proposedPublishes.
+func (in *ingest) offer(p *publish) {
 	size := shard.Size(len(p.item.Payload) + int(p.item.TailSize))
 	for _, t := range p.into {
+		if t.offered.Messages == 0 {
+			t.firstOffer = len(in.proposedPublishes)
+		}
 		t.offered = t.offered.Add(size)
+		if p.item.TargetSub != 0 {
+			t.hasTargeted = true
+			in.work += times(t.cursors-1, recordWork) // all other subscriptions drop it
+		}
 	}
-	in.records += len(p.into)
+	if p.item.Key != nil {
+		in.keys += len(p.into)
+	}
 }
 
 // appendSelected appends the topics whose selector matches a publish. A malformed message matches all, because storing
@@ -54,6 +68,7 @@ func (in *ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
 			s.unmatched++
 		}
 	}
+	in.work += message.Work()
 	return into
 }
 

@@ -158,7 +158,7 @@ func TestSelectorsSharePayload(t *testing.T) {
 // When many selectors match, the records of one command are bounded, and no message is duplicated or reordered.
 func TestSelectorRecordsAreBounded(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		const selectors, messages = 250, 300
+		const selectors, messages = 250, 46 // within one turn
 		subs := make([]uint64, selectors)
 		for i := range subs {
 			subs[i] = ts.subscribeSelector("news", fmt.Sprintf("color <> '%d'", i), model.Limits{})
@@ -179,7 +179,7 @@ func TestSelectorRecordsAreBounded(t *testing.T) {
 			for _, x := range c.Publish {
 				records += len(x.FilteredTopics)
 			}
-			if stored += len(c.Publish); records >= maxRecords+selectors {
+			if stored += len(c.Publish); times(records-2*selectors, recordWork) >= maxBatchWork {
 				t.Errorf("a command writes %d message records", records)
 			}
 		}

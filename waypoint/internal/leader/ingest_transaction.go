@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"errors"
 	"maps"
 	"slices"
@@ -19,6 +20,8 @@ type batchPart struct {
 	request   *pb.TransactionPart
 	items     []rpc.PublishItem
 	prepared  *preparedPart // set instead of request if the batch commits a part that was prepared earlier
+	payer     string        // the user that is charged for it
+	tooWide   *pb.Refusal   // set if its publishes exceed maxTransactionWork
 	publishes []publish     // their operations follow the part's own; nil once the batch is known not to store them
 }
 
@@ -52,14 +55,71 @@ func (in *ingest) partIsReady(s *session, item *rpc.PublishItem) bool {
 
 // takePart adds a part to the batch and matches its publishes to topics. s and item are zero for a prepared part.
 func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, topics batchTopics) {
+	if part.prepared != nil {
+		part.payer = part.prepared.Transaction.User
+		in.work += times(len(part.prepared.Transaction.Settlements), recordWork)
+	} else {
+		part.payer = s.payer(item.User)
+		in.work += times(len(part.request.Outcomes), recordWork)
+	}
+	switch fit := in.matchPart(s, part, topics); {
+	case fit == len(part.items):
+	case part.prepared != nil:
+		in.matchAsPrepared(part, topics)
+	default:
+		part.tooWide = tooWideRefusal(fit, len(part.items))
+		part.publishes = nil
+	}
+	if hasKeys(part.publishes) {
+		in.work += times(in.keys, keyCopyWork)
+	}
+	for i := range part.publishes {
+		in.offer(&part.publishes[i])
+	}
+	in.proposedPublishes = append(in.proposedPublishes, publish{session: s, item: item, part: part})
+}
+
+func hasKeys(publishes []publish) bool {
+	return slices.ContainsFunc(publishes, func(p publish) bool { return p.item.Key != nil })
+}
+
+// matchPart matches a part's publishes to topics, and returns how many of them fit into maxTransactionWork.
+func (in *ingest) matchPart(s *session, part *batchPart, topics batchTopics) (fit int) {
+	limit := in.work + maxTransactionWork
+	part.publishes = make([]publish, 0, len(part.items))
 	for _, item := range part.items {
-		p := publish{item: item, topic: in.topicsOn(topics, item.Address), complete: true, decided: part.prepared != nil}
-		if p.denied = s != nil && !s.mayPublish(item.Address, item.Payload); !p.denied {
+		p := publish{item: item, payer: part.payer, topic: in.topicsOn(topics, item.Address), complete: true, decided: part.prepared != nil}
+		p.denied = s != nil && !s.mayPublish(item.Address, item.Payload)
+		if !p.denied {
 			in.match(&p)
+		}
+		if in.work > limit {
+			break
 		}
 		part.publishes = append(part.publishes, p)
 	}
-	in.proposedPublishes = append(in.proposedPublishes, publish{session: s, item: item, part: part})
+	return len(part.publishes)
+}
+
+// matchAsPrepared matches a decided part that new views have made too wide. It can no longer be refused, so it leaves those
+// views out. G2 allows that, because the commit was requested before they were created.
+func (in *ingest) matchAsPrepared(part *batchPart, topics batchTopics) {
+	part.publishes = part.publishes[:0]
+	for _, item := range part.items {
+		t := in.unfilteredTopic(topics, item.Address)
+		p := publish{item: item, payer: part.payer, topic: t, into: t.asSlice(), complete: true, decided: true}
+		part.publishes = append(part.publishes, p)
+	}
+	for _, r := range part.prepared.Transaction.Reservations {
+		stored, ok := in.machine.Topic(r.Topic)
+		if !ok {
+			continue
+		}
+		t := in.addTopic(topics, &stored)
+		for _, i := range r.Publishes {
+			part.publishes[i].into = append(part.publishes[i].into, t)
+		}
+	}
 }
 
 // takeDecidedParts adds the prepared parts that are to commit to the batch.
@@ -71,6 +131,9 @@ func (in *ingest) takeDecidedParts(b *batch, topics batchTopics) {
 		}
 		b.size += int(p.PayloadBytes) + opBytes
 		in.takePart(nil, rpc.PublishItem{}, &batchPart{items: p.publishes, prepared: p}, topics)
+		if in.batchFull(b) {
+			in.transactions.endTurn(p.Transaction.User)
+		}
 	}
 }
 
@@ -87,7 +150,7 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 	}
 
 	op.Stream, op.Number = p.session.stream.id, p.item.StreamSeq
-	x, refusal := in.checkPart(b, p.session, part.request)
+	x, refusal := in.checkPart(b, p.session, part)
 	op.Transaction = x
 	b.cmd.Publish = append(b.cmd.Publish, op)
 	before := saveProjections(part.publishes, *lastSeq)
@@ -104,7 +167,7 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 			in.settlements.commit(b, x.Settlements)
 			return
 		}
-		x.Reservations = before.added()
+		x.Reservations = before.added(part.publishes)
 	}
 
 	*lastSeq = before.restore(refusal != nil)
@@ -117,14 +180,19 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 	b.cmd.Publish, part.publishes = append(b.cmd.Publish[:at], op), nil
 }
 
-// checkPart returns the operation for a part, or a refusal that does not depend on its publishes.
-func (in *ingest) checkPart(b *batch, s *session, request *pb.TransactionPart) (x *shard.Transaction, refusal *pb.Refusal) {
+// checkPart returns the operation for a part, or a refusal that needs no decision on its publishes.
+func (in *ingest) checkPart(b *batch, s *session, part *batchPart) (x *shard.Transaction, refusal *pb.Refusal) {
+	if part.tooWide != nil {
+		return nil, part.tooWide
+	}
+	request := part.request
 	x = &shard.Transaction{Id: request.Id, Participants: request.Participants}
 	if x.Id != nil {
+		x.User = part.payer
 		if x.Id.Decider != in.cfg.Shard {
 			x.Step = pb.ShardTransaction_PREPARE
 		}
-		if refusal = in.transactions.admit(s, x); refusal != nil {
+		if refusal = in.transactions.admit(s, x, len(request.Publishes)); refusal != nil {
 			return x, refusal
 		}
 	}
@@ -159,14 +227,14 @@ type savedTopic struct {
 
 func saveProjections(publishes []publish, lastSeq uint64) *projections {
 	p := &projections{lastSeq: lastSeq, saved: map[*batchTopic]savedTopic{}}
-	hasKeys := slices.ContainsFunc(publishes, func(p publish) bool { return p.item.Key != nil })
+	copyKeys := hasKeys(publishes)
 	for i := range publishes {
 		for _, t := range publishes[i].into {
 			if _, ok := p.saved[t]; ok {
 				continue
 			}
 			saved := savedTopic{t.topicAppend, slices.Clone(t.quotas), t.keys}
-			if hasKeys {
+			if copyKeys {
 				saved.keys = batchKeys{}
 				for producer, k := range t.keys {
 					saved.keys[producer] = &producerKeys{ids: maps.Clone(k.ids), highest: k.highest}
@@ -181,16 +249,16 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 // oversized returns a refusal if publishes would exceed a limit with overflow reject even in an empty backlog, so that a
 // retry cannot help. Call it before they are decided.
 func (p *projections) oversized(publishes []publish) *pb.Refusal {
-	for _, t := range p.topics {
-		if len(t.quotas) == 0 {
-			continue
-		}
-		var size shard.Totals
-		for i := range publishes {
-			if slices.Contains(publishes[i].into, t) {
-				size = size.Add(shard.Size(len(publishes[i].item.Payload)))
+	sizes := map[*batchTopic]shard.Totals{}
+	for i := range publishes {
+		for _, t := range publishes[i].into {
+			if len(t.quotas) > 0 {
+				sizes[t] = sizes[t].Add(shard.Size(len(publishes[i].item.Payload)))
 			}
 		}
+	}
+	for _, t := range p.topics {
+		size := sizes[t]
 		for _, q := range t.quotas {
 			r := &pb.Refusal{Condition: condLimit, Subscription: q.cur.Name, Reason: uint32(model.ReasonTransactionSize)}
 			switch over := excess(q.cur.Limits, size); {
@@ -206,11 +274,21 @@ func (p *projections) oversized(publishes []publish) *pb.Refusal {
 	return nil
 }
 
-// added returns what has been projected into each topic since the copy was made.
-func (p *projections) added() (list []*pb.ShardReservation) {
+// added returns what publishes have projected into each topic since the copy was made. The list is sorted by topic, as a
+// publish's topics must be.
+func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
+	selected := map[*batchTopic][]uint32{}
+	for i := range publishes {
+		for _, t := range publishes[i].into {
+			if t != publishes[i].topic {
+				selected[t] = append(selected[t], uint32(i))
+			}
+		}
+	}
+	slices.SortFunc(p.topics, func(a, b *batchTopic) int { return cmp.Compare(a.id, b.id) })
 	for _, t := range p.topics {
 		if added := t.added.Sub(p.saved[t].added); added.Messages > 0 {
-			list = append(list, &pb.ShardReservation{Topic: t.id, Messages: added.Messages, Bytes: added.Bytes})
+			list = append(list, &pb.ShardReservation{Topic: t.id, Messages: added.Messages, Bytes: added.Bytes, Publishes: selected[t]})
 		}
 	}
 	return list
@@ -253,7 +331,7 @@ func (in *ingest) partApplied(part *batchPart, ops []shard.StreamPublish, result
 		in.settlements.release(x.Settlements, true)
 		in.metrics.transactionEnded(true)
 		if len(x.Participants) > 0 {
-			in.transactions.decided(x.Id, x.Participants)
+			in.transactions.decided(&pb.ShardDecisionRecord{Id: x.Id, Participants: x.Participants, User: x.User})
 		}
 	}
 }

@@ -27,6 +27,7 @@ type metrics struct {
 	dropped       *prometheus.CounterVec
 	deadLetters   *prometheus.CounterVec
 	transactions  *prometheus.CounterVec
+	dedupEvicted  *prometheus.CounterVec
 	batchSeconds  prometheus.Histogram
 	batchMessages prometheus.Histogram
 	batchBytes    prometheus.Histogram
@@ -38,7 +39,7 @@ type metrics struct {
 
 	sessions, attached, queuedBytes, inFlight, cacheBytes prometheus.Gauge // as of the last tick
 
-	stored, unmatched, refused, canceled, repeated, duplicate prometheus.Counter // the series of publishes
+	stored, unmatched, refused, canceled, repeated, duplicate, deferred prometheus.Counter // the series of publishes
 }
 
 const metricPrefix = "posthouse_leader_"
@@ -76,6 +77,8 @@ func newMetrics(l *Leader) *metrics {
 	m.stored, m.unmatched = m.publishes.WithLabelValues("stored"), m.publishes.WithLabelValues("unmatched")
 	m.refused, m.canceled = m.publishes.WithLabelValues("refused"), m.publishes.WithLabelValues("canceled")
 	m.repeated, m.duplicate = m.publishes.WithLabelValues("repeated"), m.publishes.WithLabelValues("duplicate")
+	m.deferred = m.publishes.WithLabelValues("deferred")
+	m.dedupEvicted = vec("dedup_evicted_total", "Message IDs forgotten before the end of their window, for lack of memory.", "user")
 	m.deliveries = counter("deliveries_total", "Messages sent to subscribers' routers.")
 	m.redeliveries = counter("redeliveries_total", "Deliveries flagged as possibly seen before.")
 	m.outcomes = vec("outcomes_total", "Outcomes received from subscribers.", "outcome")
@@ -168,6 +171,8 @@ func (m *metrics) published(p *shard.StreamPublish, s shard.PublishStatus) {
 		m.duplicate.Inc()
 	case s == shard.StatusRefused && p.Decision == shard.DecisionVoid:
 		m.canceled.Inc()
+	case s == shard.StatusRefused && model.Reason(p.Refusal.GetReason()) == model.ReasonDeferred:
+		m.deferred.Inc()
 	case s == shard.StatusRefused:
 		m.refused.Inc()
 	default:

@@ -38,6 +38,8 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.transactions.finish(req, reply)
 	case *pb.ResolveTransactionRequest:
 		s.transactions.resolve(req, reply)
+	case *pb.GetAccountRequest:
+		reply(s.usageOf(req.User), nil)
 	case *pb.StatsRequest:
 		s.inspector.stats(req, reply)
 	case *pb.BacklogHistoryRequest:

@@ -22,6 +22,14 @@ func (s *session) mayPublish(address string, payload []byte) bool {
 	return s.denied(cmp.Or(p.Check(auth.Send, address), p.CheckMessage(payload))) == nil
 }
 
+// payer returns the user to charge for what the router publishes in the name of user.
+func (s *session) payer(user string) string {
+	if !s.restricted {
+		return user
+	}
+	return s.table.cfg.Guard.Grant(s.router).Payer(user)
+}
+
 func unauthorizedRefusal() *pb.Refusal {
 	return &pb.Refusal{Condition: condUnauthorized, Reason: uint32(model.ReasonUnauthorized)}
 }

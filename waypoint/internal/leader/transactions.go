@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -22,7 +23,7 @@ const (
 	// A shard refuses further transactions with other shards while its prepared parts, or its decisions, exceed these.
 	maxPreparedBytes = 32 << 20
 	maxDecisions     = 16 << 10
-	// preparedOverhead is the memory that is charged for a prepared part and for each of its settlements.
+	// preparedOverhead is the memory that is charged for a prepared part and for each of its settlements and reservations.
 	preparedOverhead = 256
 )
 
@@ -38,7 +39,8 @@ type transactions struct {
 	settlements *settlements
 
 	prepared      map[shard.TransactionID]*preparedPart
-	preparedBytes int
+	preparedBytes account.Tally
+	decisions     account.Tally           // that the participants have yet to confirm
 	reserved      map[uint64]shard.Totals // by topic, what the prepared parts will add
 
 	undriven   []*pb.ShardDecisionRecord // decisions whose participants this leader is not calling yet
@@ -75,19 +77,26 @@ func newTransactions(e *env, sessions *sessionTable, s *settlements) *transactio
 		s.lock(p.Transaction.Settlements)
 		t.add(p)
 	}
-	t.undriven = e.machine.Transactions.Decisions()
+	for _, d := range e.machine.Transactions.Decisions() {
+		t.decided(d)
+	}
 	return t
 }
 
-func (p *preparedPart) bytes() int {
-	return int(p.PayloadBytes) + proto.Size(p.Transaction) + preparedOverhead*(1+len(p.Transaction.Settlements))
+func (p *preparedPart) bytes() int64 {
+	x := p.Transaction
+	size := int(p.PayloadBytes) + proto.Size(x) + preparedOverhead*(1+len(x.Settlements)+len(x.Reservations))
+	for _, r := range x.Reservations {
+		size += 4 * len(r.Publishes)
+	}
+	return int64(size)
 }
 
 // add tracks a part that has been prepared. Its messages are locked already.
 func (t *transactions) add(stored shard.PreparedPart) {
 	p := &preparedPart{PreparedPart: stored, id: shard.TransactionIDFromProto(stored.Transaction.Id), since: time.Now()}
 	t.prepared[p.id] = p
-	t.preparedBytes += p.bytes()
+	t.preparedBytes.Add(p.Transaction.User, p.bytes())
 	for _, r := range p.Transaction.Reservations {
 		t.reserved[r.Topic] = t.reserved[r.Topic].Add(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
 	}
@@ -96,7 +105,7 @@ func (t *transactions) add(stored shard.PreparedPart) {
 // remove releases a part that has been committed or aborted, and answers the requests that wait for it.
 func (t *transactions) remove(p *preparedPart, committed bool) {
 	delete(t.prepared, p.id)
-	t.preparedBytes -= p.bytes()
+	t.preparedBytes.Add(p.Transaction.User, -p.bytes())
 	for _, r := range p.Transaction.Reservations {
 		t.reserved[r.Topic] = t.reserved[r.Topic].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
 		if !t.hasReservation(r.Topic) {
@@ -119,13 +128,16 @@ func (p *preparedPart) answer(err error) {
 func (t *transactions) hasReservation(topic uint64) bool { return t.reserved[topic].Messages > 0 }
 
 // admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
-func (t *transactions) admit(s *session, x *shard.Transaction) *pb.Refusal {
+func (t *transactions) admit(s *session, x *shard.Transaction, payloadBytes int) *pb.Refusal {
 	id := shard.TransactionIDFromProto(x.Id)
-	_, decisions := t.machine.Transactions.Usage()
-	switch prepare := x.Step == pb.ShardTransaction_PREPARE; {
+	hasRoom := t.decisions.Allows(x.User, 1, maxDecisions)
+	if x.Step == pb.ShardTransaction_PREPARE {
+		hasRoom = t.preparedBytes.Allows(x.User, int64(payloadBytes), maxPreparedBytes)
+	}
+	switch {
 	case t.proposedIDs[id] || !t.machine.Transactions.MayRecord(s.stream.id, x):
 		return shard.LateRefusal()
-	case prepare && t.preparedBytes >= maxPreparedBytes, !prepare && decisions >= maxDecisions:
+	case !hasRoom:
 		return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonMemory), RetryAfterMs: retryAfterMs}
 	}
 	t.proposedIDs[id] = true
@@ -133,8 +145,9 @@ func (t *transactions) admit(s *session, x *shard.Transaction) *pb.Refusal {
 }
 
 // decided schedules the participants of a transaction that this shard has committed to be driven.
-func (t *transactions) decided(id *pb.TransactionID, participants []uint32) {
-	t.undriven = append(t.undriven, &pb.ShardDecisionRecord{Id: id, Participants: participants})
+func (t *transactions) decided(d *pb.ShardDecisionRecord) {
+	t.undriven = append(t.undriven, d)
+	t.decisions.Add(d.User, 1)
 }
 
 // finish handles pb.FinishTransactionRequest. A part that does not exist has been committed before, if commit is set,
@@ -177,6 +190,21 @@ func (t *transactions) nextCommit() *preparedPart {
 		}
 	}
 	return nil
+}
+
+// endTurn moves a user's parts that are to commit behind those of all other users.
+func (t *transactions) endTurn(user string) {
+	var own []*preparedPart
+	for range t.committing.len() {
+		if p := t.committing.pop(); p.Transaction.User == user {
+			own = append(own, p)
+		} else {
+			t.committing.push(p)
+		}
+	}
+	for _, p := range own {
+		t.committing.push(p)
+	}
 }
 
 // resolve handles pb.ResolveTransactionRequest.
@@ -248,6 +276,7 @@ func (t *transactions) drive(d *pb.ShardDecisionRecord) {
 			t.undriven = append(t.undriven, d)
 			return
 		}
+		t.decisions.Add(d.User, -1)
 		t.end(pb.ShardEndTransaction_FORGET, d.Id, func(proto.Message, error) {})
 	})
 }

@@ -2492,9 +2492,11 @@ type ShardDedupPageRecord struct {
 	Producer       []byte `protobuf:"bytes,2,opt,name=producer,proto3" json:"producer,omitempty"`
 	WindowMillis   uint64 `protobuf:"varint,3,opt,name=window_millis,json=windowMillis,proto3" json:"window_millis,omitempty"`
 	WindowMessages uint64 `protobuf:"varint,4,opt,name=window_messages,json=windowMessages,proto3" json:"window_messages,omitempty"`
-	MinVersion     uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The user that is charged for the page.
+	User          string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
+	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardDedupPageRecord) Reset() {
@@ -2553,6 +2555,13 @@ func (x *ShardDedupPageRecord) GetWindowMessages() uint64 {
 		return x.WindowMessages
 	}
 	return 0
+}
+
+func (x *ShardDedupPageRecord) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
 }
 
 func (x *ShardDedupPageRecord) GetMinVersion() uint32 {
@@ -3009,12 +3018,13 @@ const file_shard_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xb7\x01\n" +
+	"minVersion\"\xcb\x01\n" +
 	"\x14ShardDedupPageRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x1a\n" +
 	"\bproducer\x18\x02 \x01(\fR\bproducer\x12#\n" +
 	"\rwindow_millis\x18\x03 \x01(\x04R\fwindowMillis\x12'\n" +
-	"\x0fwindow_messages\x18\x04 \x01(\x04R\x0ewindowMessages\x12\x1f\n" +
+	"\x0fwindow_messages\x18\x04 \x01(\x04R\x0ewindowMessages\x12\x12\n" +
+	"\x04user\x18\x05 \x01(\tR\x04user\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersionB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 

@@ -556,12 +556,14 @@ func (x *ResolveTransactionResponse) GetCommitted() bool {
 
 // ShardTransaction is the operation of a publish with shard.DecisionTransaction.
 type ShardTransaction struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Step          ShardTransaction_Step  `protobuf:"varint,1,opt,name=step,proto3,enum=posthouse.ShardTransaction_Step" json:"step,omitempty"`
-	Id            *TransactionID         `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	Participants  []uint32               `protobuf:"varint,3,rep,packed,name=participants,proto3" json:"participants,omitempty"`
-	Settlements   []*ShardSettlement     `protobuf:"bytes,4,rep,name=settlements,proto3" json:"settlements,omitempty"`
-	Reservations  []*ShardReservation    `protobuf:"bytes,5,rep,name=reservations,proto3" json:"reservations,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Step         ShardTransaction_Step  `protobuf:"varint,1,opt,name=step,proto3,enum=posthouse.ShardTransaction_Step" json:"step,omitempty"`
+	Id           *TransactionID         `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	Participants []uint32               `protobuf:"varint,3,rep,packed,name=participants,proto3" json:"participants,omitempty"`
+	Settlements  []*ShardSettlement     `protobuf:"bytes,4,rep,name=settlements,proto3" json:"settlements,omitempty"`
+	Reservations []*ShardReservation    `protobuf:"bytes,5,rep,name=reservations,proto3" json:"reservations,omitempty"`
+	// user is charged for the prepared part or the decision.
+	User          string `protobuf:"bytes,6,opt,name=user,proto3" json:"user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -629,6 +631,13 @@ func (x *ShardTransaction) GetReservations() []*ShardReservation {
 		return x.Reservations
 	}
 	return nil
+}
+
+func (x *ShardTransaction) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
 }
 
 // ShardSettlement is a message that a transaction acknowledges or rejects.
@@ -745,10 +754,12 @@ func (x *ShardSettlement) GetAnnotations() []byte {
 
 // ShardReservation is what the publishes of a prepared part would add to a topic.
 type ShardReservation struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Messages      uint64                 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
-	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Topic    uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Messages uint64                 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
+	Bytes    uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// publishes has the indexes of the part's publishes that the topic selects, if it has a selector or a pattern.
+	Publishes     []uint32 `protobuf:"varint,4,rep,packed,name=publishes,proto3" json:"publishes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -802,6 +813,13 @@ func (x *ShardReservation) GetBytes() uint64 {
 		return x.Bytes
 	}
 	return 0
+}
+
+func (x *ShardReservation) GetPublishes() []uint32 {
+	if x != nil {
+		return x.Publishes
+	}
+	return nil
 }
 
 // ShardEndTransaction ends a shard's role in a transaction without changing a backlog.
@@ -942,6 +960,7 @@ type ShardDecisionRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            *TransactionID         `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Participants  []uint32               `protobuf:"varint,2,rep,packed,name=participants,proto3" json:"participants,omitempty"`
+	User          string                 `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
 	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -991,6 +1010,13 @@ func (x *ShardDecisionRecord) GetParticipants() []uint32 {
 	return nil
 }
 
+func (x *ShardDecisionRecord) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
 func (x *ShardDecisionRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
@@ -1030,13 +1056,14 @@ const file_transaction_proto_rawDesc = "" +
 	"\x19ResolveTransactionRequest\x12(\n" +
 	"\x02id\x18\x01 \x01(\v2\x18.posthouse.TransactionIDR\x02id\":\n" +
 	"\x1aResolveTransactionResponse\x12\x1c\n" +
-	"\tcommitted\x18\x01 \x01(\bR\tcommitted\"\xcb\x02\n" +
+	"\tcommitted\x18\x01 \x01(\bR\tcommitted\"\xdf\x02\n" +
 	"\x10ShardTransaction\x124\n" +
 	"\x04step\x18\x01 \x01(\x0e2 .posthouse.ShardTransaction.StepR\x04step\x12(\n" +
 	"\x02id\x18\x02 \x01(\v2\x18.posthouse.TransactionIDR\x02id\x12\"\n" +
 	"\fparticipants\x18\x03 \x03(\rR\fparticipants\x12<\n" +
 	"\vsettlements\x18\x04 \x03(\v2\x1a.posthouse.ShardSettlementR\vsettlements\x12?\n" +
-	"\freservations\x18\x05 \x03(\v2\x1b.posthouse.ShardReservationR\freservations\"4\n" +
+	"\freservations\x18\x05 \x03(\v2\x1b.posthouse.ShardReservationR\freservations\x12\x12\n" +
+	"\x04user\x18\x06 \x01(\tR\x04user\"4\n" +
 	"\x04Step\x12\n" +
 	"\n" +
 	"\x06COMMIT\x10\x00\x12\v\n" +
@@ -1052,11 +1079,12 @@ const file_transaction_proto_rawDesc = "" +
 	"gapVersion\x12\x14\n" +
 	"\x05count\x18\a \x01(\rR\x05count\x12\x1a\n" +
 	"\bfailures\x18\b \x01(\rR\bfailures\x12 \n" +
-	"\vannotations\x18\t \x01(\fR\vannotations\"Z\n" +
+	"\vannotations\x18\t \x01(\fR\vannotations\"x\n" +
 	"\x10ShardReservation\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xaa\x01\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1c\n" +
+	"\tpublishes\x18\x04 \x03(\rR\tpublishes\"\xaa\x01\n" +
 	"\x13ShardEndTransaction\x12=\n" +
 	"\x06action\x18\x01 \x01(\x0e2%.posthouse.ShardEndTransaction.ActionR\x06action\x12(\n" +
 	"\x02id\x18\x02 \x01(\v2\x18.posthouse.TransactionIDR\x02id\"*\n" +
@@ -1071,10 +1099,11 @@ const file_transaction_proto_rawDesc = "" +
 	"\x04time\x18\x03 \x01(\x03R\x04time\x12 \n" +
 	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x84\x01\n" +
+	"minVersion\"\x98\x01\n" +
 	"\x13ShardDecisionRecord\x12(\n" +
 	"\x02id\x18\x01 \x01(\v2\x18.posthouse.TransactionIDR\x02id\x12\"\n" +
-	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x12\x1f\n" +
+	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x12\x12\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersionB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 

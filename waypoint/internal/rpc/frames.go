@@ -75,11 +75,17 @@ func newFramed(field protowire.Number) framed {
 func (m *PublishBatch) appendTo(b []byte) []byte {
 	b = appendUint(b, uint64(len(m.Items)))
 	var client selector.ClientHash
+	var user string
 	for i := range m.Items {
 		v := &m.Items[i]
+		namesUser := v.User != user || v.Resumes
 		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|
-			flag(v.NoLease, 16)|flag(v.Client != client, 64)|flag(v.Transaction, 128))
+			flag(v.NoLease, 16)|flag(namesUser, 32)|flag(v.Client != client, 64)|flag(v.Transaction, 128))
+		if namesUser {
+			user = v.User
+			b = append(codec.AppendBytes(b, user), flag(v.Resumes, 1))
+		}
 		if v.Client != client {
 			client = v.Client
 			b = appendUint(b, uint64(client))
@@ -100,12 +106,18 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 func (m *PublishBatch) decode(r *reader) {
 	m.Items = makeList[PublishItem](r, 6)
 	var client selector.ClientHash
+	var user string
 	for i := range m.Items {
 		v := &m.Items[i]
 		v.StreamSeq = r.Uint()
 		flags := r.Byte()
 		v.Canceled, v.ToQueue, v.NoLease = flags&1 != 0, flags&2 != 0, flags&16 != 0
 		v.Transaction = flags&128 != 0
+		if flags&32 != 0 {
+			user = r.string()
+			v.Resumes = r.Byte()&1 != 0
+		}
+		v.User = user
 		if flags&64 != 0 {
 			client = selector.ClientHash(r.Uint())
 		}

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"strconv"
 
@@ -50,7 +51,7 @@ type PublishItem struct {
 	// refuses the message if it has no subscription on the address, because another shard may have one.
 	NoLease bool
 	// Transaction means that Payload is an encoded pb.TransactionPart, or its end after pb.TransactionFragment messages.
-	// The part is refused or takes effect as a whole. The remaining fields are unused.
+	// The part is refused or takes effect as a whole. Of the remaining fields, it uses Client, User and Resumes.
 	Transaction bool
 	Address     string
 	// Payload is the encoded AMQP message, or the head of a large one.
@@ -63,9 +64,30 @@ type PublishItem struct {
 	TargetSub uint64
 	// Client identifies the publisher. It is sent only if it differs from that of the previous item.
 	Client selector.ClientHash
+	// User is the publisher's user, or empty for the system's own messages. It is sent like Client.
+	User string
+	// Resumes marks the first item that the router sends for a Publisher after the leader has deferred it.
+	Resumes bool
 	// Key identifies the message for deduplication. It may be nil.
 	Key *model.DedupKey
 }
+
+// Publisher is the party that takes turns in a publish stream: a user, or one client if it has no login.
+type Publisher struct {
+	user   string
+	client selector.ClientHash
+}
+
+// NewPublisher returns the Publisher of a user's client.
+func NewPublisher(user string, client selector.ClientHash) Publisher {
+	if account.IsUser(user) {
+		return Publisher{user: user}
+	}
+	return Publisher{client: client}
+}
+
+// Publisher returns the item's Publisher.
+func (p *PublishItem) Publisher() Publisher { return NewPublisher(p.User, p.Client) }
 
 // PublishAck acknowledges all publishes of the stream up to and including Through (leader to client). They are stored,
 // except for those listed.

@@ -15,9 +15,9 @@ func (ac *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWi
 		page = p.pages[len(p.pages)-1]
 	} else {
 		m.last.dedupPage++
-		page = m.Dedup.addPage(topic, m.last.dedupPage, k.Producer, window)
+		page = m.Dedup.addPage(topic, m.last.dedupPage, k.Producer, k.User, window)
 		ac.setProto(&pb.ShardDedupPageRecord{MinVersion: pb.BaseVersion, Topic: topic.id, Producer: k.Producer[:],
-			WindowMillis: window.Millis, WindowMessages: window.Messages}, keyDedupPage, page.number)
+			WindowMillis: window.Millis, WindowMessages: window.Messages, User: k.User}, keyDedupPage, page.number)
 	}
 	m.Dedup.addID(page, k.ID, seq, m.time)
 	record := dedupEntryRecord{time: m.time, id: k.ID}

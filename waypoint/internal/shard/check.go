@@ -159,8 +159,8 @@ func (d *DedupIndex) check() error {
 			pages += len(p.pages)
 		}
 	}
-	if bytes != d.bytes || pages != len(d.pages) {
-		return fmt.Errorf("found %d pages of %d bytes, but the index counts %d pages of %d bytes", pages, bytes, len(d.pages), d.bytes)
+	if bytes != d.bytes.Total() || pages != len(d.pages) {
+		return fmt.Errorf("found %d pages of %d bytes, but the index counts %d pages of %d bytes", pages, bytes, len(d.pages), d.bytes.Total())
 	}
 	return nil
 }

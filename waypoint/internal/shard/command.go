@@ -231,6 +231,7 @@ type FilteredTopic struct {
 type DedupKey struct {
 	Producer model.Digest // scoped to one user and address
 	ID       model.Digest
+	User     string // is charged for the pages that the key starts
 	// Page, if nonzero, starts a new dedup page with this window. Otherwise the ID goes into the producer's last page.
 	Page DedupWindow
 }

@@ -206,6 +206,13 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 		d.keys = append(d.keys, DedupKey{Producer: d.Digest(), ID: d.Digest(), Page: d.window()})
 		p.Key = &d.keys[len(d.keys)-1]
 	}
+	if flags&publishKeyUser != 0 {
+		user := string(d.Bytes())
+		d.Require(p.Key != nil && user != "")
+		if p.Key != nil {
+			p.Key.User = user
+		}
+	}
 	if flags&publishFilteredTopics != 0 {
 		start := len(d.filteredTopics)
 		for range d.Count(3) {

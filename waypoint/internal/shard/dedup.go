@@ -3,9 +3,11 @@ package shard
 import (
 	"cmp"
 	"encoding/binary"
+	"maps"
 	"math"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -21,7 +23,7 @@ import (
 type DedupIndex struct {
 	m     *Machine
 	pages map[uint64]*dedupPage // by number
-	bytes int64                 // estimated memory use
+	bytes account.Tally         // estimated memory use
 }
 
 // DedupWindow bounds how long a message ID is remembered: until Millis have passed, or until the producer has
@@ -63,6 +65,7 @@ type dedupPage struct {
 	number      uint64
 	base        uint64 // seq of the first message
 	producer    *producer
+	user        string
 	window      DedupWindow
 	first, last int64                   // times of the first and last message
 	seqs        map[model.Digest]uint32 // seq of each message, relative to base
@@ -80,7 +83,7 @@ func Ordinal(id model.Digest) uint64 {
 }
 
 // addPage starts a page, and creates the producer if necessary.
-func (d *DedupIndex) addPage(t *topic, number uint64, producerID model.Digest, window DedupWindow) *dedupPage {
+func (d *DedupIndex) addPage(t *topic, number uint64, producerID model.Digest, user string, window DedupWindow) *dedupPage {
 	p := t.producers[producerID]
 	if p == nil {
 		if t.producers == nil {
@@ -89,10 +92,10 @@ func (d *DedupIndex) addPage(t *topic, number uint64, producerID model.Digest, w
 		p = &producer{id: producerID, topic: t}
 		t.producers[producerID] = p
 	}
-	page := &dedupPage{number: number, producer: p, window: window, seqs: make(map[model.Digest]uint32)}
+	page := &dedupPage{number: number, producer: p, user: user, window: window, seqs: make(map[model.Digest]uint32)}
 	p.pages = append(p.pages, page)
 	d.pages[number] = page
-	d.bytes += pageBytes
+	d.bytes.Add(user, pageBytes)
 	return page
 }
 
@@ -107,12 +110,12 @@ func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time in
 	before := len(page.seqs)
 	// Saturating makes the message look older than it is, which can cause a duplicate but never a loss.
 	page.seqs[id] = uint32(min(seq-page.base, math.MaxUint32))
-	d.bytes += int64(len(page.seqs)-before) * dedupEntryBytes
+	d.bytes.Add(page.user, int64(len(page.seqs)-before)*dedupEntryBytes)
 }
 
 func (d *DedupIndex) removePage(page *dedupPage) {
 	delete(d.pages, page.number)
-	d.bytes -= page.bytes()
+	d.bytes.Add(page.user, -page.bytes())
 	p := page.producer
 	p.pages = slices.DeleteFunc(p.pages, func(o *dedupPage) bool { return o == page })
 	if len(p.pages) == 0 {
@@ -190,21 +193,33 @@ func (d *DedupIndex) Superseded(topic uint64, k *DedupKey) bool {
 func (d *DedupIndex) Usage() (messages int, bytes int64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
-	return int(d.bytes-int64(len(d.pages))*pageBytes) / dedupEntryBytes, d.bytes
+	bytes = d.bytes.Total()
+	return int(bytes-int64(len(d.pages))*pageBytes) / dedupEntryBytes, bytes
+}
+
+// HeldBy returns the estimated memory use of one user's IDs.
+func (d *DedupIndex) HeldBy(user string) int64 {
+	d.m.mu.RLock()
+	defer d.m.mu.RUnlock()
+	return d.bytes.Held(user)
+}
+
+// Exceeds reports whether the IDs use more than maxBytes, or those of one user more than its share of that.
+func (d *DedupIndex) Exceeds(maxBytes int64) bool {
+	d.m.mu.RLock()
+	defer d.m.mu.RUnlock()
+	_, excess := d.bytes.Excess(maxBytes)
+	return excess > 0 || d.bytes.Total() > maxBytes
 }
 
 // ObsoletePages returns the sorted numbers of the pages that have left their window, by age or by message count. If the
-// remaining pages use more than maxBytes, it adds enough of them to get somewhat below that.
-func (d *DedupIndex) ObsoletePages(now, maxBytes int64) []uint64 {
+// remaining pages exceed maxBytes, as in Exceeds, it evicts enough of them to get somewhat below that. evicted counts the
+// IDs in those, by user.
+func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted map[string]int) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
-	var list []uint64
-	var left [][]*dedupPage // the remaining pages of each producer
-	bytes := d.bytes
-	evict := func(page *dedupPage) {
-		list = append(list, page.number)
-		bytes -= page.bytes()
-	}
+	var bytes account.Tally
+	left := map[string][][]*dedupPage{} // by user, the remaining pages of each producer
 	for _, page := range d.pages {
 		p := page.producer
 		if page != p.pages[0] {
@@ -212,18 +227,31 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) []uint64 {
 		}
 		n := p.obsoletePages(now)
 		for _, old := range p.pages[:n] {
-			evict(old)
+			list = append(list, old.number)
 		}
 		if n < len(p.pages) {
-			left = append(left, p.pages[n:])
+			left[page.user] = append(left[page.user], p.pages[n:])
+			bytes.Add(page.user, bytesOf(p.pages[n:]))
 		}
 	}
-	if bytes > maxBytes {
-		maxBytes -= maxBytes / 16
-		evictPages(left, bytes-maxBytes, evict)
+
+	evicted = map[string]int{}
+	evict := func(page *dedupPage) {
+		list = append(list, page.number)
+		bytes.Add(page.user, -page.bytes())
+		evicted[page.user] += len(page.seqs)
+	}
+	slack := maxBytes / 16 // so that the next batch need not evict again
+	if user, excess := bytes.Excess(maxBytes); excess > 0 {
+		evictPages(left[user], excess+slack, evict)
+	}
+	if bytes.Total() > maxBytes {
+		all := slices.Concat(slices.Collect(maps.Values(left))...)
+		all = slices.DeleteFunc(all, func(pages []*dedupPage) bool { return len(pages) == 0 })
+		evictPages(all, bytes.Total()-maxBytes+slack, evict)
 	}
 	slices.Sort(list)
-	return list
+	return list, evicted
 }
 
 // evictPages calls evict for pages that add up to at least the given number of bytes. It takes the oldest pages of the

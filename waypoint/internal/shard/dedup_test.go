@@ -141,7 +141,7 @@ func (r *replica) records(kind keyKind) (n int) {
 
 func (r *replica) deleteObsolete(now, limit int64) int {
 	r.t.Helper()
-	list := r.Dedup.ObsoletePages(now, limit)
+	list, _ := r.Dedup.ObsoletePages(now, limit)
 	r.mustApply(Command{DeleteDedupPage: list})
 	r.checkRestore()
 	return len(list)
@@ -281,7 +281,7 @@ func TestDedupPagesGrow(t *testing.T) {
 		binary.BigEndian.PutUint64(key.ID[:], n)
 		_, page := r.Dedup.Find(r.topicID("a"), &key, window, r.now, nil)
 		if page == 0 {
-			page = r.Dedup.addPage(r.topics[Unfiltered("a")], n+1, key.Producer, window).number
+			page = r.Dedup.addPage(r.topics[Unfiltered("a")], n+1, key.Producer, "", window).number
 		}
 		r.Dedup.addID(r.Dedup.pages[page], key.ID, n+1, r.now)
 	}
@@ -357,7 +357,8 @@ func (h *history) maybeAddKey(p *StreamPublish) {
 
 func (h *history) deletePages(c *Command) {
 	if h.rng.IntN(2) == 0 {
-		c.DeleteDedupPage = append(c.DeleteDedupPage, h.a.Dedup.ObsoletePages(h.a.now, h.rng.Int64N(20_000))...)
+		obsolete, _ := h.a.Dedup.ObsoletePages(h.a.now, h.rng.Int64N(20_000))
+		c.DeleteDedupPage = append(c.DeleteDedupPage, obsolete...)
 		return
 	}
 	c.DeleteDedupPage = append(c.DeleteDedupPage, h.rng.Uint64N(h.model.page+2))

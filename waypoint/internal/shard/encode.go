@@ -16,6 +16,7 @@ const (
 	publishKey                        // Producer, ID, Page
 	publishFilteredTopics             // a count, then Topic and Page of each
 	publishDelay                      // Delay
+	publishKeyUser                    // the key's User
 	publishKnownFlags     = 1<<iota - 1
 )
 
@@ -151,6 +152,10 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 			b[flags] |= publishKey
 			b = append(append(b, k.Producer[:]...), k.ID[:]...)
 			b = codec.AppendUints(b, k.Page.Millis, k.Page.Messages)
+			if k.User != "" {
+				b[flags] |= publishKeyUser
+				b = codec.AppendBytes(b, k.User)
+			}
 		}
 		if len(p.FilteredTopics) > 0 {
 			b[flags] |= publishFilteredTopics

@@ -92,7 +92,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 					Upload: num() * rng.Uint64N(2), TailSize: rng.Uint64N(10) / 8})
 				if rng.IntN(3) == 0 {
 					c.Publish[len(c.Publish)-1].Key = &DedupKey{model.Digest{byte(num())}, model.Digest{byte(num())},
-						DedupWindow{Millis: num(), Messages: num()}}
+						"", DedupWindow{Millis: num(), Messages: num()}}
 				}
 			}
 		},

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -96,7 +97,8 @@ func (m *Machine) reset() {
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
 	m.Ages.heap, m.Ages.overdue, m.Ages.awake = cursorHeap{order: byAge}, list.List{}, nil
 	m.Expiries.heap, m.Expiries.awake = cursorHeap{order: byExpiry}, nil
-	m.Dedup.pages, m.Dedup.bytes = make(map[uint64]*dedupPage), 0
+	m.Dedup.pages = make(map[uint64]*dedupPage)
+	m.Dedup.bytes = account.Tally{}
 	m.Transactions.reset()
 	m.applyCtx = applyContext{}
 }

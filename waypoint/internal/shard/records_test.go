@@ -125,7 +125,7 @@ func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
 		Trim:         []Trim{{Topic: 1, Range: m[1]}},
 		Publish: []StreamPublish{
 			{Stream: stream, Number: 5, Address: "a", Upload: 1, TailSize: 4,
-				Key: &DedupKey{model.Digest{1}, model.Digest{2}, DedupWindow{3, 4}}},
+				Key: &DedupKey{model.Digest{1}, model.Digest{2}, "", DedupWindow{3, 4}}},
 			{Stream: stream, Number: 6, Decision: DecisionRefuse, Refusal: &pb.Refusal{Condition: "condition", Subscription: "name",
 				Reason: 1, Limit: 2, Used: 3, RetryAfterMs: 4}},
 		},

@@ -269,7 +269,8 @@ func (r *restorer) dedupPage(number, _ uint64, value []byte) error {
 	case len(record.Producer) != len(model.Digest{}):
 		return recordError(codec.ErrRange)
 	}
-	r.m.Dedup.addPage(t, number, model.Digest(record.Producer), DedupWindow{Millis: record.WindowMillis, Messages: record.WindowMessages})
+	window := DedupWindow{Millis: record.WindowMillis, Messages: record.WindowMessages}
+	r.m.Dedup.addPage(t, number, model.Digest(record.Producer), record.User, window)
 	return nil
 }
 

@@ -149,7 +149,7 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 		ac.prepare(s, p)
 		return PublishResult{Status: StatusTransaction}
 	case len(x.Participants) > 0:
-		record := &pb.ShardDecisionRecord{MinVersion: pb.BaseVersion, Id: x.Id, Participants: x.Participants}
+		record := &pb.ShardDecisionRecord{MinVersion: pb.BaseVersion, Id: x.Id, Participants: x.Participants, User: x.User}
 		t.decisions[TransactionIDFromProto(x.Id)] = record
 		ac.setProto(record, keyDecision, x.Id.Stream, x.Id.Number)
 	}

@@ -1,0 +1,41 @@
+package leader
+
+import (
+	"cmp"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// The resources that the users of one shard share.
+var (
+	resourceDedup     = account.Resource{Name: "deduplication state", Bytes: true}
+	resourceDelayed   = account.Resource{Name: "delayed messages"}
+	resourcePrepared  = account.Resource{Name: "prepared transactions", Bytes: true}
+	resourceDecisions = account.Resource{Name: "finishing transactions"}
+)
+
+// payerOf returns the user that is charged for a subscription: its owner, or the user who has auto-created a queue.
+func payerOf(cur *shard.Cursor) string {
+	var definition pb.MetaCreate
+	if err := proto.Unmarshal([]byte(cur.Definition), &definition); err != nil {
+		return cur.Owner
+	}
+	return cmp.Or(definition.Creator, cur.Owner)
+}
+
+// usageOf handles pb.GetAccountRequest.
+func (s *leaderState) usageOf(user string) *pb.AccountResponse {
+	row := func(r account.Resource, held, bound int64) *pb.ResourceUsage {
+		return &pb.ResourceUsage{Resource: r.Name, Bytes: r.Bytes, Held: uint64(held), Bound: uint64(bound)}
+	}
+	return &pb.AccountResponse{Usage: []*pb.ResourceUsage{
+		row(resourceDedup, s.machine.Dedup.HeldBy(user), s.cfg.DedupBytes),
+		row(resourceDelayed, s.dispatcher.delays.entries.Held(user), s.cfg.DelayedMessages),
+		row(resourcePrepared, s.transactions.preparedBytes.Held(user), maxPreparedBytes),
+		row(resourceDecisions, s.transactions.decisions.Held(user), maxDecisions),
+	}}
+}

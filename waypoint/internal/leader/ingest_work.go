@@ -1,0 +1,106 @@
+package leader
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// The work of publishes (G15).
+//
+// Bytes bound the cost of a message that has one view. Everything beyond that is counted as work: an estimate of processor
+// time, made from counts while the message is matched. A command's memory is in proportion to it. There are four bounds:
+//
+//  1. Meta bounds the views and selectors of an address, and so the work of one message. A transaction cannot be split, so
+//     it is refused above maxTransactionWork.
+//  2. A batch takes no more publishes once it has maxBatchWork.
+//  3. Sessions are served round-robin. One that exceeds its quantum is passed over until the others have caught up.
+//  4. Within a session, each publisher may do maxTurnWork per round. A round consists of the items that were queued when it
+//     began. A stream cannot be reordered, so the leader defers the publisher's further items: it refuses them unexamined,
+//     until one has rpc.PublishItem.Resumes. The router sends them again behind the items of others (client/deferred.go).
+//
+// So an item waits for at most two turns of each other publisher in its stream.
+//
+// Skipping the selectors of a costly message was rejected. If it is stored as though it matched, it evicts messages that do.
+const (
+	maxTransactionWork = 450 * time.Millisecond
+	maxBatchWork       = 40 * time.Millisecond
+	maxTurnWork        = 50 * time.Millisecond
+	senderQuantumWork  = 2 * time.Millisecond
+)
+
+const (
+	recordWork      = 4 * time.Microsecond  // writing a record: a message or its key in a view, a drop, or a settlement
+	viewLookupWork  = 300 * time.Nanosecond // finding one view of an address
+	keyCopyWork     = 200 * time.Nanosecond // saving a deduplication key of the batch, for the rollback of a transaction
+	addressByteWork = 16 * time.Nanosecond  // matching and storing a byte of a long address, in one view
+
+	shortAddress = 64 // bytes that the other estimates include
+)
+
+func times(n int, work time.Duration) time.Duration { return time.Duration(n) * work }
+
+func addressWork(address string) time.Duration {
+	return times(max(len(address)-shortAddress, 0), addressByteWork)
+}
+
+// storeWork returns the work of storing a matched publish in all but the first of its topics.
+func (p *publish) storeWork() time.Duration {
+	each := recordWork + addressWork(p.item.Address)
+	if p.item.Key != nil {
+		each += recordWork
+	}
+	return times(max(len(p.into)-1, 0), each)
+}
+
+// turns shares a session's part of the shard among its publishers. The zero value is ready for use.
+type turns struct {
+	roundEnd uint64                          // the number of the round's last item
+	work     map[rpc.Publisher]time.Duration // in this round
+	deferred map[rpc.Publisher]bool
+	debt     time.Duration // the session's work that no quantum has covered yet
+}
+
+// defers reports whether the stream's next item has to wait for a later turn. lastQueued is the number of its last one.
+func (t *turns) defers(item *rpc.PublishItem, lastQueued uint64) bool {
+	if item.StreamSeq > t.roundEnd {
+		t.roundEnd = lastQueued
+		clear(t.work)
+	}
+	if len(t.work)+len(t.deferred) == 0 {
+		return false
+	}
+	publisher := item.Publisher()
+	if item.Resumes {
+		delete(t.deferred, publisher)
+	}
+	if item.Canceled {
+		return false // it costs nothing, and the router would not send it again
+	}
+	if t.work[publisher] >= maxTurnWork {
+		t.deferred[publisher] = true
+	}
+	return t.deferred[publisher]
+}
+
+// charge records work that an item has caused.
+func (t *turns) charge(item *rpc.PublishItem, work time.Duration) {
+	if work == 0 {
+		return
+	}
+	if t.work == nil {
+		t.work = map[rpc.Publisher]time.Duration{}
+		t.deferred = map[rpc.Publisher]bool{}
+	}
+	t.work[item.Publisher()] += work
+	t.debt += work
+}
+
+func deferredRefusal() *pb.Refusal { return &pb.Refusal{Reason: uint32(model.ReasonDeferred)} }
+
+// tooWideRefusal refuses a transaction of which only the first fit messages are within maxTransactionWork.
+func tooWideRefusal(fit, messages int) *pb.Refusal {
+	return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonTransactionSize), Limit: uint64(fit), Used: uint64(messages)}
+}
