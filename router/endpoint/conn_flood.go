@@ -23,6 +23,10 @@ const (
 	floodRate  = 5_000 // frames per second
 	// requestBytes is how many bytes of an attach count as a further request: its selector must be parsed.
 	requestBytes = 512
+	// A peer can ask for a flood of heartbeats. At intervals below frequentHeartbeats, each counts against its user as
+	// heartbeatCost frames.
+	frequentHeartbeats = 500 * time.Millisecond
+	heartbeatCost      = 10
 	// floodTimeout is how long a peer may be throttled before it is disconnected.
 	floodTimeout = 30 * time.Second
 )

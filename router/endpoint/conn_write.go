@@ -27,7 +27,8 @@ type writer struct {
 	disposition amqp.Disposition
 	detach      amqp.Detach
 
-	lastWrite time.Time
+	lastWrite      time.Time
+	heartbeatDelay time.Duration // until the user has paid for the last heartbeat
 }
 
 // A piece is a payload slice that belongs at an offset of writer.buf. A large one is written in place, between two parts of
@@ -123,10 +124,13 @@ func (w *writer) sleep(heartbeat *time.Timer) {
 		<-c.wake
 		return
 	}
-	heartbeat.Reset(time.Until(w.lastWrite.Add(interval)))
+	heartbeat.Reset(time.Until(w.lastWrite.Add(max(interval, w.heartbeatDelay))))
 	select {
 	case <-c.wake:
 	case <-heartbeat.C:
+		if user := c.buffers.Load(); user != nil && interval < frequentHeartbeats {
+			w.heartbeatDelay = user.Overhead.Reserve(heartbeatCost)
+		}
 		c.mu.Lock()
 		if c.parked {
 			c.parked = false

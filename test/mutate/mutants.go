@@ -399,6 +399,12 @@ var mutants = []mutant{
 		assertion: `node \d got ".*" \d+ times`,
 	},
 	{
+		name: "connections-have-no-user", guarantee: "G15",
+		edits: []edit{{"router/limits.go", `r.ledger.Account(forward.Owner(c))`, `r.ledger.Account(forward.Owner(c)[:0])`}},
+		pkg:   "./router", test: "TestG15OneUserLeavesRoomForAnother",
+		assertion: `bob got only 0 links`,
+	},
+	{
 		name: "links-not-limited", guarantee: "G7",
 		edits: []edit{{"router/accounts.go", `uint64(r.cfg.MaxLinks)`, `1 << 62`}},
 		pkg:   "./router", test: "TestG07LinksAreCapped",

@@ -1,0 +1,54 @@
+package router
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+func TestG15OneUserLeavesRoomForAnother(t *testing.T) {
+	for resource, selector := range map[string]string{"links": "a = 1", "connection memory": strings.Repeat("a + ", 200) + "a = 1"} {
+		t.Run(resource, func(t *testing.T) {
+			guard := guardWithUsers(t, "eve", "bob")
+			r := start(t, func(c *Config) {
+				c.Guard = guard
+				c.PlainWithoutTLS = true
+				c.MaxLinks = 200
+				c.ConnectionMemory = 2 << 20
+			})[0]
+			attachUntilRefused := func(user, selector string) (links int, err error) {
+				conn, err := goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain(user, testPassword)})
+				if err != nil {
+					return 0, err
+				}
+				t.Cleanup(func() { conn.Close() })
+				s, err := conn.NewSession(background(t), nil)
+				options := &goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter(selector)}}
+				for err == nil {
+					if _, err = s.NewReceiver(background(t), fmt.Sprint(user, links), options); err == nil {
+						links++
+					}
+				}
+				return links, err
+			}
+			if _, err := attachUntilRefused("eve", selector); !strings.Contains(err.Error(), resource+":") {
+				t.Errorf("eve was refused with %v", err)
+			}
+			if links, err := attachUntilRefused("bob", "a = 1"); links < 10 {
+				t.Errorf("bob got only %d links: %v", links, err)
+			}
+
+			if err := guard.Update(auth.NewState().Encode(), true); err != nil {
+				t.Fatal(err)
+			}
+			eventually(t, "the removed users hold nothing", func() bool {
+				return len(r.ledger.Accounts()) == 0 && r.ledger.Total(account.ConnectionMemory)+r.ledger.Total(account.Buffers) == 0
+			})
+		})
+	}
+}
