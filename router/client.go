@@ -80,6 +80,9 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 	}
 	if l, ok := c.Data().(detachedSubs); ok {
 		l.parentEnded(store.ConnectionClose)
+		for key := range l {
+			l.remove(key)
+		}
 	}
 	h.temporaries.close()
 	h.sole.release()
@@ -450,6 +453,7 @@ func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
 	l.parentEnded(store.SessionEnd)
 	if all, ok := s.Conn().Data().(detachedSubs); ok {
 		for key, sub := range l {
+			l.remove(key)
 			all.add(key, sub)
 		}
 	} else {

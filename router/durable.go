@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
@@ -71,7 +72,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	l.SetData(d)
 	for _, data := range []any{l.Session().Data(), l.Conn().Data()} {
 		if before, ok := data.(detachedSubs); ok {
-			delete(before, d.detachedKey())
+			before.remove(d.detachedKey())
 		}
 	}
 	return d
@@ -403,7 +404,8 @@ func (d *durableLink) detached(how endpoint.Detached) {
 			d.edge.SubscriberDetached(&d.request, sub) // the edge reports when its client's session or connection ends
 			return
 		}
-		detachedSubsOf(d.link.Session()).add(d.detachedKey(), sub)
+		kept := detachedSub{Subscription: sub, payer: d.link.Conn().Account(), memory: linkMemory(d.link.Remote())}
+		detachedSubsOf(d.link.Session()).add(d.detachedKey(), kept)
 	}
 }
 
@@ -414,7 +416,14 @@ func (d *durableLink) detachedKey() string {
 
 // detachedSubs holds the subscriptions whose links were detached in a session or connection that is still open.
 // Depending on their expiry policy, its end starts their timeouts (3.5.6).
-type detachedSubs map[string]store.Subscription
+type detachedSubs map[string]detachedSub
+
+// detachedSub keeps the memory of its link alive, so the user goes on paying for that.
+type detachedSub struct {
+	store.Subscription
+	payer  *account.Account
+	memory uint64
+}
 
 // maxDetachedSubs bounds detachedSubs.
 const maxDetachedSubs = 256
@@ -428,12 +437,20 @@ func detachedSubsOf(s *endpoint.Session) detachedSubs {
 	return l
 }
 
-func (l detachedSubs) add(key string, s store.Subscription) {
-	if _, known := l[key]; !known && len(l) >= maxDetachedSubs {
+func (l detachedSubs) add(key string, s detachedSub) {
+	l.remove(key)
+	if len(l) >= maxDetachedSubs || s.payer.Take(account.ConnectionMemory, s.memory) != nil {
 		s.ParentEnded(store.ConnectionClose) // it may expire early, but a client must not be able to use unbounded memory
 		return
 	}
 	l[key] = s
+}
+
+func (l detachedSubs) remove(key string) {
+	if s, known := l[key]; known {
+		s.payer.Release(account.ConnectionMemory, s.memory)
+		delete(l, key)
+	}
 }
 
 func (l detachedSubs) parentEnded(e store.EndEvent) {
