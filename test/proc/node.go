@@ -221,6 +221,18 @@ func (n *Node) RSS() int64 {
 	return resident * int64(os.Getpagesize())
 }
 
+// PeakRSS returns the most resident memory that the current process has had, in bytes.
+func (n *Node) PeakRSS() int64 {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))
+	if err != nil {
+		return 0
+	}
+	_, value, _ := strings.Cut(string(status), "VmHWM:")
+	var kib int64
+	fmt.Sscan(value, &kib)
+	return kib << 10
+}
+
 // Metric returns the sum of the samples whose name and labels start with prefix. It returns false if there are none or
 // the scrape fails.
 func (n *Node) Metric(prefix string) (sum float64, ok bool) {

@@ -1,0 +1,265 @@
+package isolation
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"math"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// attack pushes one bound.
+type attack struct {
+	name  string
+	start func(*attacker)
+
+	// When it runs alone, the attack must cause this many of this event. Otherwise it is broken, and proves nothing.
+	atLeast int64
+	event   event
+}
+
+// The attack named fillsTheDisk runs on volumes of smallVolume bytes, which is less than a backlog's default limit.
+const (
+	fillsTheDisk = "forgotten-subscription"
+	smallVolume  = 512 << 20
+)
+
+var attacks = []attack{
+	{"nested-arrays", nestedArrays, 100, sent},
+	{"wide-transactions", wideTransactions, 1000, sent},
+	{"open-transactions", openTransactions, 16 << 20, bytesWritten},
+	{"durable-patterns", patterns(durableSubscriber), 300, attached},
+	{"live-patterns", patterns(subscriber), 300, attached},
+	{"durable-selectors", costlySelectors(durableSubscriber, 250), 100, accepted},
+	{"live-selectors", costlySelectors(subscriber, 2000), 100, accepted},
+	{"selectors-on-bystander", selectorsOnBystander, 1, refused},
+	{"subscriptions", subscriptions, 1000, attached},
+	{"queues", queues, 500, attached},
+	{"connections", connections, 1, refused},
+	{"sessions", sessions, 5, connected},
+	{"links", links, 1, refused},
+	{"churn", churn, 1000, attached},
+	{"empty-work", emptyWork, 1 << 20, bytesWritten},
+	{"unfinished-messages", unfinishedMessages, 16 << 20, bytesWritten},
+	{"large-messages", largeMessages, 100, accepted},
+	{"small-messages", smallMessages, 10_000, accepted},
+	{"delayed-messages", delayedMessages, 10_000, accepted},
+	{"deduplication", deduplication, 10_000, accepted},
+	{fillsTheDisk, forgottenSubscription, 2 * smallVolume / 3, bytesWritten},
+	{"stalled-subscribers", stalledSubscribers, 16 << 20, bytesWritten},
+	{"slow-wildcard-reader", slowWildcardReader, 10, received},
+	{"wrong-passwords", wrongPasswords, 20, refused},
+	{"unfinished-requests", unfinishedRequests, 300, connected},
+}
+
+// message returns a message with an incompressible body of the given size.
+func message(size int, properties ...amqp.MapEntry) []byte {
+	body := make([]byte, size)
+	rand.Read(body)
+	return (&amqp.Message{ApplicationProperties: properties, Data: [][]byte{body}}).Append(nil)
+}
+
+// nestedArrays sends arrays whose descriptors are arrays again. Walking them item by item takes 50^10 steps.
+func nestedArrays(a *attacker) {
+	value := []byte{0x53, 1}
+	for range 10 {
+		body := append(append([]byte{50, 0}, value...), 0x40)
+		value = append([]byte{0xe0, byte(len(body))}, body...)
+	}
+	placeholder := bytes.Repeat([]byte("?"), len(value)-2)
+	insertValue := func(encoded []byte) []byte {
+		return bytes.Replace(encoded, amqp.AppendBinary(nil, placeholder), value, 1)
+	}
+	begin := newBegin()
+	begin.Properties = map[amqp.Symbol]any{"p": placeholder}
+	a.connect(a.near, func(c *rawConn) { c.write(insertValue(amqp.AppendFrame(nil, 1, begin))) })
+	m := amqp.Message{MessageAnnotations: amqp.Map{{Key: amqp.AnnotationDeliveryDelay, Value: placeholder}}, Value: "x"}
+	a.flood(2, sender(a.address, "queue"), insertValue(m.Append(nil)))
+}
+
+func wideTransactions(a *attacker) {
+	addresses := []string{a.address + "/x", a.address + "/*", a.address + "/#"}
+	a.subscribe(600, 0, func(i int) amqp.Attach { return durableSubscriber(addresses[i%3], fmt.Sprint("price > ", i)) })
+	payload := message(10, amqp.MapEntry{Key: "price", Value: int32(9999)})
+	// The largest transaction that is admitted does the most harm, so several sizes are tried.
+	for _, size := range []int{10_000, 1000, 200} {
+		a.repeat(1, a.near, func(c *rawConn) {
+			commit := c.transact(addresses[0], size, payload)
+			commit()
+			a.pause(200 * time.Millisecond)
+		})
+	}
+}
+
+func openTransactions(a *attacker) {
+	a.subscribe(1, 0, func(int) amqp.Attach { return durableSubscriber(a.address, "") })
+	payload := message(100_000)
+	a.repeat(20, a.near, func(c *rawConn) { c.transact(a.address, 30, payload) })
+}
+
+// patterns subscribes to long patterns, with too many segments and with nearly as many as are allowed.
+func patterns(describe func(address, selector string) amqp.Attach) func(*attacker) {
+	tails := []string{strings.Repeat("/", 950), strings.Repeat("/*/"+strings.Repeat("x", 64), 14)}
+	return func(a *attacker) {
+		a.hoard(func(i int) amqp.Attach { return describe(fmt.Sprintf("%s/%d%s/#", a.address, i, tails[i%2]), "") })
+	}
+}
+
+// costlySelector nearly matches costlyText at every position.
+func costlySelector(i int) string {
+	return fmt.Sprintf("text LIKE '%%%sb%d%%'", strings.Repeat("a_", 100), i)
+}
+
+var costlyText = strings.Repeat("a", 680)
+
+func costlySelectors(describe func(address, selector string) amqp.Attach, n int) func(*attacker) {
+	return func(a *attacker) {
+		a.subscribe(n, 1000, func(i int) amqp.Attach { return describe(a.address, costlySelector(i)) })
+		a.flood(4, sender(a.address), message(10, amqp.MapEntry{Key: "text", Value: costlyText}))
+	}
+}
+
+func selectorsOnBystander(a *attacker) {
+	a.subscribe(300, 0, func(i int) amqp.Attach { return durableSubscriber(storedTopic, costlySelector(i)) })
+	a.subscribe(2000, 1000, func(i int) amqp.Attach { return subscriber(directTopic, costlySelector(i)) })
+}
+
+func subscriptions(a *attacker) {
+	a.repeat(4, a.near, func(c *rawConn) {
+		defer c.close()
+		c.attachAll(500, func(int) amqp.Attach { return durableSubscriber(a.address+"/"+rand.Text(), "") })
+	})
+}
+
+func queues(a *attacker) {
+	a.hoard(func(i int) amqp.Attach { return sender(fmt.Sprint(a.address, "/", i), "queue") })
+}
+
+func connections(a *attacker) {
+	a.repeat(8, a.near, func(*rawConn) {})
+}
+
+func sessions(a *attacker) {
+	a.repeat(2, a.near, func(c *rawConn) {
+		for channel := range uint16(1000) {
+			c.write(amqp.AppendFrame(nil, channel+1, newBegin()))
+		}
+	})
+}
+
+func links(a *attacker) {
+	a.hoard(func(i int) amqp.Attach { return subscriber(fmt.Sprint(a.address, "/", i), "") })
+}
+
+func churn(a *attacker) {
+	a.repeat(8, a.near, func(c *rawConn) {
+		defer c.close()
+		c.attachAll(100, func(int) amqp.Attach { return subscriber(a.address+"/"+rand.Text()+"/#", "") })
+	})
+}
+
+// emptyWork asks for answers, and never reads them.
+func emptyWork(a *attacker) {
+	a.repeat(50, a.near, func(c *rawConn) {
+		c.deaf.Store(true)
+		flow := c.sessionFlow()
+		flow.Echo = true
+		frames := bytes.Repeat(amqp.AppendHeartbeat(amqp.AppendFrame(nil, 0, flow)), 1000)
+		for c.write(frames) {
+		}
+	})
+}
+
+func unfinishedMessages(a *attacker) {
+	half := message(2_000_000)[:1_000_000]
+	a.repeat(50, a.near, func(c *rawConn) {
+		for _, link := range c.attachAll(10, func(int) amqp.Attach { return sender(a.address, "queue") }) {
+			c.transfer(link, half, amqp.Transfer{More: true})
+		}
+	})
+}
+
+func largeMessages(a *attacker) {
+	a.flood(60, sender(a.address, "queue"), message(1_000_000))
+}
+
+func smallMessages(a *attacker) {
+	a.subscribe(100, 0, func(int) amqp.Attach { return durableSubscriber(a.address, "") })
+	a.flood(50, sender(a.address), message(10))
+}
+
+// delayedMessages sends messages that all become due at once, and others that never do.
+func delayedMessages(a *attacker) {
+	for i, due := range []int64{time.Now().Add(*duration / 2).UnixMilli(), time.Now().Add(time.Hour).UnixMilli(), math.MaxInt64} {
+		m := amqp.Message{MessageAnnotations: amqp.Map{{Key: amqp.AnnotationDeliveryTime, Value: due}}, Value: "x"}
+		a.flood(2, sender(fmt.Sprint(a.address, "/", i), "queue"), m.Append(nil))
+	}
+}
+
+func deduplication(a *attacker) {
+	a.subscribe(1, 0, func(int) amqp.Attach { return durableSubscriber(a.address, "") })
+	a.repeat(8, a.near, func(c *rawConn) {
+		attach := sender(a.address)
+		attach.Properties = map[amqp.Symbol]any{"posthouse:producer": rand.Text()}
+		link := c.attach(attach)
+		for range 20_000 {
+			m := amqp.Message{Properties: &amqp.Properties{MessageID: rand.Text()}, Value: "x"}
+			if !c.send(link, m.Append(nil)) {
+				return
+			}
+		}
+	})
+}
+
+func forgottenSubscription(a *attacker) {
+	a.subscribe(1, 0, func(int) amqp.Attach { return durableSubscriber(a.address, "") })
+	a.flood(1, sender(a.address), message(100_000))
+}
+
+// stalledSubscribers gives each subscriber its own topic, so that their buffers share no message.
+func stalledSubscribers(a *attacker) {
+	payload := message(100_000)
+	for i := range 50 {
+		address := fmt.Sprint(a.address, "/", i)
+		a.connect(a.far, func(c *rawConn) {
+			c.grant(1_000_000, c.attachAll(1, func(int) amqp.Attach { return subscriber(address, "") })...)
+			c.deaf.Store(true)
+		})
+		a.flood(1, sender(address), payload)
+	}
+}
+
+func slowWildcardReader(a *attacker) {
+	a.connect(a.far, func(c *rawConn) {
+		link := c.attach(subscriber("#", ""))
+		for total := uint32(1); a.running(); total++ {
+			c.grant(total, link)
+			a.pause(200 * time.Millisecond)
+		}
+	})
+}
+
+// wrongPasswords fails logins from the bystander's own address.
+func wrongPasswords(a *attacker) {
+	a.parallel(20, func() {
+		for a.running() {
+			dialRaw(a.ctx, a.near.AMQP, "mallory", rand.Text(), &a.tally)
+		}
+	})
+}
+
+func unfinishedRequests(a *attacker) {
+	for a.running() {
+		if socket, err := net.Dial("tcp", a.near.Metrics); err == nil {
+			context.AfterFunc(a.ctx, func() { socket.Close() })
+			fmt.Fprint(socket, "GET /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n")
+			a.tally.add(connected)
+		}
+		a.pause(5 * time.Millisecond)
+	}
+}
