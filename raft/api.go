@@ -62,6 +62,7 @@ type Report struct {
 	Member
 	Live      bool // received recently, from this replica at its configured address
 	DiskFree  int64
+	DiskTotal int64 // 0 if it is unknown
 	DiskLevel storage.SpaceLevel
 	Applied   uint64
 	LastIndex uint64 // last index in the member's log

@@ -34,6 +34,7 @@ type status struct {
 	Membership  membership
 	Clock       int64 // Unix milliseconds
 	Free        int64
+	Total       int64 // size of the volume
 	Level       storage.SpaceLevel
 	Features    uint32 // the highest feature level that the node supports
 	MaxFeatures uint32 `json:",omitempty"` // see Config.MaxFeatureLevel
@@ -273,7 +274,8 @@ func (n *Node) status() *status {
 	sp := n.space()
 	s := &status{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
-		Free: sp.Free, Level: sp.Level, Stalls: n.ownStalls(), Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
+		Free: sp.Free, Total: sp.Total, Level: sp.Level,
+		Stalls: n.ownStalls(), Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
 		Excluded: n.excluded.Err() != nil,
 	}
 	for _, g := range n.allGroups() {

@@ -409,6 +409,7 @@ func (g *Group) reportsOf(members []Member) []Report {
 		if m.Self {
 			sp := g.node.space()
 			r.Live, r.DiskFree, r.DiskLevel = true, sp.Free, sp.Level
+			r.DiskTotal = sp.Total
 			r.Applied, _, _ = g.fsm.current()
 			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
 			r.FeatureLevel, r.MaxFeatureLevel = g.cfg.Store.FeatureLevel(), g.cfg.MaxFeatureLevel
@@ -432,6 +433,7 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	}
 	r.Live = p.live
 	r.DiskFree, r.DiskLevel = p.last.Free, p.last.Level
+	r.DiskTotal = p.last.Total
 	r.Applied, r.LastIndex, r.Transfer = gs.Applied, gs.Last, gs.Transfer
 	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem
 	r.FeatureLevel, r.MaxFeatureLevel = p.last.Features, p.last.MaxFeatures

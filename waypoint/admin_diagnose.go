@@ -144,6 +144,11 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 		}
 		list = append(list, r)
 	}
+	if limit := i.Stats.DiskLimit; limit > 0 {
+		list = append(list, admin.BlockedReason{Reason: rpc.StallDisk, Text: fmt.Sprintf(
+			"the disks are short and this backlog is among the largest, so %s applies at %d bytes: consume or purge it, or add disk space",
+			rpc.Limits(i.Limits).Enforced().Overflow, limit)})
+	}
 	return list
 }
 

@@ -68,7 +68,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	from, to := &current.Policy, &req.Policy.Policy
 	change = admin.PolicyChange{
 		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to),
-		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to),
+		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.w.volume()),
 	}
 	for i := range all {
 		s := all[i]
@@ -96,6 +96,22 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	}
 	change.Version = resp.Version
 	return change, nil
+}
+
+// volumeWarnings describes the defaults and histories of a policy that exceed a volume of the given size.
+func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
+	check := func(rule *model.Rule, field string, limit uint64) {
+		if text := model.VolumeWarning(field, limit, volume); limit != 0 && text != "" {
+			warnings = append(warnings, cmp.Or(rule.Pattern, "default")+": "+text)
+		}
+	}
+	for _, rule := range append([]model.Rule{p.Default}, p.Rules...) {
+		check(&rule, "max-bytes", rule.Defaults.MaxBytes)
+		if history, ok := rule.Retention(); ok {
+			check(&rule, "retain-bytes", history.MaxBytes)
+		}
+	}
+	return warnings
 }
 
 // deadLetterChange reports where the pending dead letters of s go under the next policy. Its Messages is 0 if there are

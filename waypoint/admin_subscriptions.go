@@ -263,6 +263,8 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Messages, s.Bytes, s.InFlight, s.PinnedBytes, s.Head = x.Messages, x.Bytes, x.InFlight, x.Pinned, x.Head
 	s.Enqueued, s.Acknowledged, s.Dropped, s.Causes, s.Unreported = x.Stored, x.Acked, x.Dropped, x.Causes, x.Unreported
 	s.Seeks, s.UnknownGap = x.Seeks, x.UnknownGap
+	s.DiskLimit = x.DiskLimit
+	s.Warning = model.VolumeWarning("max-bytes", s.Limits.MaxBytes, x.Volume)
 	if x.Messages > 0 {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}

@@ -124,11 +124,13 @@ type Waypoint struct {
 	meta        *metaReplica
 	shards      []*shardReplica
 	memory      *leader.Memory
+	disk        diskSurveyor
 	backups     *backups      // nil on a node without replicas
 	clientReady chan struct{} // closed once client is set
 
 	stopMonitor    func() // nil on a node without replicas
 	stopFeatures   func() // likewise
+	stopSurvey     func() // likewise
 	stopFirstAdmin func() // nil without Config.FirstAdminPassword
 	closeOnce      sync.Once
 }
@@ -143,6 +145,7 @@ type metaReplica struct {
 
 // shardReplica is this node's replica of a shard.
 type shardReplica struct {
+	state   *storage.State
 	machine *shard.Machine
 	group   *raft.Group
 	leader  *leader.Leader
@@ -240,6 +243,7 @@ func (w *Waypoint) open() (err error) {
 	close(w.clientReady)
 	if w.meta != nil {
 		w.stopMonitor = w.startMonitor()
+		w.stopSurvey = runUntilStopped(func(ctx context.Context) { w.disk.run(ctx, w.meta.group, w.shards) })
 		w.stopFeatures = runUntilStopped(w.raiseFeatureLevel)
 		if cfg.Registerer != nil {
 			if err := cfg.Registerer.Register(clusterMetrics{w}); err != nil {
@@ -330,7 +334,7 @@ func (w *Waypoint) openShard(id uint32) error {
 	if err != nil {
 		return err
 	}
-	s := &shardReplica{memory: w.memory, machine: shard.New(shard.Config{State: state, Logger: log, Fatal: w.cfg.Fatal})}
+	s := &shardReplica{state: state, memory: w.memory, machine: shard.New(shard.Config{State: state, Logger: log, Fatal: w.cfg.Fatal})}
 	if s.group, err = w.cfg.Raft.Group(id, shardMachine{s.machine}); err != nil {
 		return err
 	}
@@ -346,6 +350,8 @@ func (w *Waypoint) openShard(id uint32) error {
 		Guard:           w.cfg.Guard,
 		Mover:           deadLetterPublisher{w},
 		Pressure:        s.pressure,
+		DiskSurvey:      w.disk.latest.Load,
+		Volume:          w.volume,
 		Memory:          w.memory,
 		CacheBytes:      w.budget.cache,
 		DedupBytes:      w.budget.dedup,
@@ -403,6 +409,7 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 	if w.stopMonitor != nil {
 		w.stopMonitor()
 		w.stopFeatures()
+		w.stopSurvey()
 	}
 	if w.client != nil {
 		if err = w.client.Drain(ctx); err != nil {

@@ -104,6 +104,13 @@ groups:
           summary: "The free space of {{ $labels.instance }} is below disk.warn."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklow
 
+      - alert: PosthouseDiskLimitsBacklogs
+        expr: max by (job) (max_over_time(posthouse_leader_disk_limited_backlogs[5m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The disks are short, so the largest backlogs drop or reject messages."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklimitsbacklogs
+
       - alert: PosthouseDiskAlmostFull
         expr: posthouse_storage_space_level >= 2 or posthouse_storage_space_waiting == 1
         for: 1m

@@ -180,6 +180,20 @@ tests:
               summary: The disk of a will be full within 4 hours.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskfilling
 
+  - name: a backlog gets a disk limit
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_leader_disk_limited_backlogs{job="posthouse", instance="a", shard="1"}', values: 0x5 1x2}
+    alert_rule_test:
+      - {alertname: PosthouseDiskLimitsBacklogs, eval_time: 5m, exp_alerts: []}
+      - alertname: PosthouseDiskLimitsBacklogs
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: posthouse}
+            exp_annotations:
+              summary: The disks are short, so the largest backlogs drop or reject messages.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklimitsbacklogs
+
   - name: the level rises to warn and then to low
     interval: 1m
     input_series:

@@ -565,6 +565,12 @@ var mutants = []mutant{
 		assertion: `alice's login`,
 	},
 	{
+		name: "short-disk-limits-nothing", guarantee: "G15",
+		edits: []edit{{"waypoint/internal/leader/disk_limits.go", `DiskLimit = diskLimitFor(cur.Backlog)`, `DiskLimit = 1 << 60`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG15ShortDiskIsALimit",
+		assertion: `the large backlog has dropped`,
+	},
+	{
 		name: "any-router-can-lead-meta", guarantee: "G13",
 		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
 		pkg:   "./test/auth", test: "TestG13CompromisedRouter",

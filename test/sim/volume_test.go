@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"fmt"
 	"math/rand/v2"
 	"strings"
 	"syscall"
@@ -79,6 +80,22 @@ func (c volumeCluster) fill(address string, bytes int) {
 	}
 }
 
+// fillUntilRefused fills the volumes, and returns the bytes stored and the refusal. A large backlog stops growing before
+// that, so it keeps adding small ones. They are all in the shard of the address "backlog".
+func (c volumeCluster) fillUntilRefused() (subscriptions []string, stored int, refusal store.Result) {
+	for {
+		name := fmt.Sprint("backlog/", len(subscriptions))
+		c.subscribe(name)
+		subscriptions = append(subscriptions, name)
+		for range 4 {
+			if r := c.publish(name); r.Kind != store.Committed {
+				return subscriptions, stored, r
+			}
+			stored += messageSize
+		}
+	}
+}
+
 // generation returns the generation of a node's replica of the shard that stores an address.
 func (c volumeCluster) generation(node, address string) uint32 {
 	_, shard, _, _ := c.Node("a").Waypoint().Locate(address)
@@ -91,14 +108,9 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
 		c := startOnSmallVolumes(t)
-		c.subscribe("backlog")
 		c.subscribe("next")
 		c.Down("c")
-		stored := 0
-		r := c.publish("backlog")
-		for ; r.Kind == store.Committed; r = c.publish("backlog") {
-			stored += messageSize
-		}
+		backlogs, stored, r := c.fillUntilRefused()
 		if stored < smallVolume/3 {
 			t.Errorf("refused after %d of %d bytes", stored, smallVolume)
 		}
@@ -106,7 +118,9 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 			!strings.Contains(text, "the disk is full on b") {
 			t.Errorf("the rejection %q names no node", text)
 		}
-		c.unsubscribe("backlog")
+		for _, name := range backlogs {
+			c.unsubscribe(name)
+		}
 		c.Await("the space is back", func() bool {
 			return c.Node("a").Store().Space().Level == storage.SpaceOK && c.Node("b").Store().Space().Level == storage.SpaceOK
 		})
@@ -221,9 +235,7 @@ func TestG12NodeIsReplacedOnFullDisks(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
 		c := startOnSmallVolumes(t)
-		c.subscribe("backlog")
-		for c.publish("backlog").Kind == store.Committed {
-		}
+		c.fillUntilRefused()
 		for _, name := range []string{"a", "b"} {
 			fs := c.Node(name).FS
 			fs.SetFree(min(fs.Free(), c.Node(name).Store().FullSpace()*3/4))

@@ -39,6 +39,7 @@ type PolicyChange struct {
 	DeadLetters    []DeadLetterChange `json:"deadLetters,omitempty" doc:"Pending dead letters whose destination changes."`
 	Retention      []RetentionChange  `json:"retention,omitempty" doc:"Retained messages that are deleted."`
 	UnknownUsers   []string           `json:"unknownUsers,omitempty" doc:"Names that have caps in the policy, but are not users."`
+	Warnings       []string           `json:"warnings,omitempty" doc:"The limits in the policy that exceed the disk volume."`
 }
 
 // PolicyDifference is the change to one rule.

@@ -34,6 +34,8 @@ type Subscription struct {
 	Generation uint64       `json:"generation" doc:"Increases with each link that attaches to it."`
 	Created    time.Time    `json:"created" doc:"Creation time."`
 	Limits     model.Limits `json:"limits" doc:"The limits in force."`
+	DiskLimit  uint64       `json:"diskLimit,omitempty" doc:"Size at which a shortage of disk space holds the backlog."`
+	Warning    string       `json:"warning,omitempty" doc:"Present if max-bytes exceeds the disk volume."`
 
 	Messages    uint64 `json:"messages" doc:"Number of messages in the backlog."`
 	Bytes       uint64 `json:"bytes" doc:"Size of the backlog."`
@@ -89,6 +91,7 @@ func (s *Subscription) nearestLimit() (limit model.Cause, share float64) {
 	oldest, _ := time.ParseDuration(s.OldestAge)
 	consider(model.CauseMaxMessages, s.Messages, s.Limits.MaxMessages)
 	consider(model.CauseMaxBytes, s.Bytes, s.Limits.MaxBytes)
+	consider(model.CauseDisk, s.Bytes, s.DiskLimit)
 	consider(model.CauseMaxAge, uint64(oldest), uint64(s.Limits.MaxAge()))
 	return limit, share
 }

@@ -22,6 +22,7 @@ const (
 	CauseSeek      // a seek moved the subscription past it
 	CauseRecovered // the cluster was recovered from one node, which may have lacked it; never counted
 	CauseRestored  // the cluster was restored from a backup that may predate it; never counted
+	CauseDisk      // the disks were short, and its backlog was among the largest
 
 	// NumCauses is the length of an array indexed by Cause.
 	NumCauses = iota + 1
@@ -29,7 +30,7 @@ const (
 
 var causeNames = [NumCauses]string{
 	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned",
-	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other", "seek", "recovered", "restored",
+	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other", "seek", "recovered", "restored", "disk",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.
@@ -47,7 +48,7 @@ func (c Cause) Reported() bool { return c != CauseRejected && c != CauseElsewher
 // IsLimit reports whether the cause is a limit on the backlog.
 func (c Cause) IsLimit() bool {
 	switch c {
-	case CauseMaxMessages, CauseMaxBytes, CauseMaxAge, CauseInFlight, CauseSuspended:
+	case CauseMaxMessages, CauseMaxBytes, CauseMaxAge, CauseInFlight, CauseSuspended, CauseDisk:
 		return true
 	}
 	return false

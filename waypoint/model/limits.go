@@ -135,6 +135,17 @@ func Bound(limit uint64) uint64 {
 	return limit
 }
 
+// VolumeWarning returns a warning if the named limit, in bytes, exceeds a volume of the given size, and otherwise "". A
+// limit of 0 is unlimited, and a volume of 0 is unknown.
+func VolumeWarning(name string, limit, volume uint64) string {
+	limit = cmp.Or(limit, Unlimited)
+	if volume == 0 || limit <= volume {
+		return ""
+	}
+	return fmt.Sprintf("%s (%s) exceeds the disk volume (%dMiB), so the disk becomes the limit first; lower %[1]s, or add disk space",
+		name, Bytes.FormatLimit(limit), volume>>20)
+}
+
 // maxDuration is the longest time limit. It is far from overflowing when added to a timestamp.
 const maxDuration = 100_000 * 24 * time.Hour / 2
 

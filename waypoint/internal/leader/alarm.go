@@ -71,7 +71,7 @@ func newAlarms(e *env) *alarms {
 			return cur.SuspendCause == 0
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
-			name, limit, used := nearestLimit(cur.Limits, cur.Backlog)
+			name, limit, used := nearestLimit(cur)
 			return name, limit, used, cur.Limits.Overflow.String()
 		},
 	}
@@ -143,7 +143,7 @@ func (a *alarms) countDropped(sub uint64, cause model.Cause, n uint64) {
 	}
 	a.dropped[sub][cause] += n
 	switch cause {
-	case model.CauseMaxMessages, model.CauseMaxBytes:
+	case model.CauseMaxMessages, model.CauseMaxBytes, model.CauseDisk:
 		a.limitReached(sub)
 	case model.CauseMaxAge:
 		a.age.raise(sub, a.epoch.Now())
@@ -289,10 +289,12 @@ func reportable(cur *shard.Cursor) bool {
 }
 
 // nearestLimit returns the size limit of which a backlog uses the larger fraction.
-func nearestLimit(l model.Limits, backlog shard.Totals) (name string, limit, used uint64) {
+func nearestLimit(cur *shard.Cursor) (name string, limit, used uint64) {
+	l := cur.SizeLimits()
+	backlog := cur.Backlog
 	if l.MaxMessages > 0 &&
 		(l.MaxBytes == 0 || float64(backlog.Messages)/float64(l.MaxMessages) >= float64(backlog.Bytes)/float64(l.MaxBytes)) {
 		return model.CauseMaxMessages.String(), l.MaxMessages, backlog.Messages
 	}
-	return model.CauseMaxBytes.String(), l.MaxBytes, backlog.Bytes
+	return cur.BytesCause().String(), l.MaxBytes, backlog.Bytes
 }

@@ -19,6 +19,8 @@ type batch struct {
 	changes  map[uint64]*backlogChange // by subscription
 	statuses map[uint64]int            // by subscription, its index in cmd.SetStatus
 	searches searchCache
+
+	changesDiskLimits bool
 }
 
 // backlogChange is what a batch removes from one subscription's backlog.
@@ -43,6 +45,7 @@ func (c *backlogChange) drops(seq uint64) bool {
 func (b *batch) reset() {
 	b.cmd.Reset()
 	b.size = 0
+	b.changesDiskLimits = false
 	clear(b.changes)
 	clear(b.statuses)
 	b.searches.reset()
@@ -103,7 +106,7 @@ func (b *batch) discard(sub uint64, cause model.Cause, ranges []shard.Range) {
 
 // changesSubscriptions reports whether the batch creates, deletes or moves a cursor or changes limits.
 func (b *batch) changesSubscriptions() bool {
-	return len(b.cmd.CreateCursor)+len(b.cmd.DeleteCursor)+len(b.cmd.SetLimits)+len(b.cmd.Seek) > 0
+	return b.changesDiskLimits || len(b.cmd.CreateCursor)+len(b.cmd.DeleteCursor)+len(b.cmd.SetLimits)+len(b.cmd.Seek) > 0
 }
 
 // suspended reports whether a subscription is suspended and the batch does not resume it.

@@ -68,6 +68,11 @@ type Config struct {
 	// Pressure reports whether a shortage of disk or memory throttles or refuses publishers. It is called for each
 	// batch and several times a second, and must not block. The default reports no pressure.
 	Pressure func() rpc.Pressure
+	// DiskSurvey returns the latest survey, or nil to leave the disk limits as they are, which is the default. It is called
+	// for each batch, and must not block.
+	DiskSurvey func() *DiskSurvey
+	// Volume returns the size of the members' volumes in bytes, or 0 if it is unknown. It must not block.
+	Volume func() uint64
 	// Clock measures the time budget of scans; the default is time.Now. Ages and expiry use the Raft group's clock.
 	Clock func() time.Time
 	// Memory, if set, accounts for the publishes that are queued at this leader.
@@ -134,6 +139,12 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Events == nil {
 		c.Events = func(rpc.Event) {}
+	}
+	if c.DiskSurvey == nil {
+		c.DiskSurvey = func() *DiskSurvey { return nil }
+	}
+	if c.Volume == nil {
+		c.Volume = func() uint64 { return 0 }
 	}
 	if c.Pressure == nil {
 		c.Pressure = func() rpc.Pressure { return rpc.Pressure{} }

@@ -12,6 +12,7 @@
 //	deadletter*.go  deadLetters: max-deliveries, moving messages to a dead-letter address and back
 //	alarm.go        alarms: events about limits and dropped messages
 //	pressure.go     backpressure: when publishers are refused
+//	disk_limits.go  diskLimits: which backlogs stop growing while the disks are short
 //	limiter*.go     limiter: limits, TTL and suspension
 //	trim.go         trimmer: deleting unneeded messages
 //	transactions.go transactions: prepared parts and decisions; dispatch_locks.go has their outcomes and locks

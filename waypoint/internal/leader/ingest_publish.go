@@ -406,11 +406,11 @@ func (in *ingest) checkLimits(topics []*batchTopic, targetSub uint64, size shard
 
 // checkFit returns a refusal if a message would take backlog above cur's limits, and otherwise nil.
 func (in *ingest) checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
-	switch over := excess(cur.Limits, backlog.Add(size)); {
+	switch over := excess(cur.SizeLimits(), backlog.Add(size)); {
 	case over.Messages > 0:
 		return in.backpressure.limitRefusal(cur, cur.Limits.MaxMessages, backlog.Messages)
 	case over.Bytes > 0:
-		return in.backpressure.limitRefusal(cur, cur.Limits.MaxBytes, backlog.Bytes)
+		return in.backpressure.bytesRefusal(cur, backlog.Bytes)
 	}
 	return nil
 }

@@ -24,7 +24,7 @@ func (q *quota) add(size shard.Totals) {
 }
 
 func (q quota) maxMessages() uint64 { return cmp.Or(q.cur.Limits.MaxMessages, math.MaxUint64) }
-func (q quota) maxBytes() uint64    { return cmp.Or(q.cur.Limits.MaxBytes, math.MaxUint64) }
+func (q quota) maxBytes() uint64    { return cmp.Or(q.cur.SizeLimits().MaxBytes, math.MaxUint64) }
 func (q quota) messagesLeft() uint64 {
 	return q.maxMessages() - min(q.backlog.Messages, q.maxMessages())
 }

@@ -71,8 +71,9 @@ func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 		subs = in.machine.Subs()
 	}
 	stats := make([]*pb.CursorStats, len(subs))
+	volume := in.cfg.Volume()
 	for i, sub := range subs {
-		stats[i] = &pb.CursorStats{Sub: sub}
+		stats[i] = &pb.CursorStats{Sub: sub, Volume: volume}
 		if cur, ok := in.machine.Cursor(sub); ok {
 			stats[i].Stalls = in.stalls(&cur)
 		}
@@ -105,6 +106,9 @@ func (in *inspector) addStoredStats(s *pb.CursorStats, cur *shard.Cursor) error 
 	}
 	if cur.SuspendCause != 0 {
 		s.SuspendCause, s.SuspendedAt, s.Skipped = cur.SuspendCause.String(), clock.Timeline().Wall(cur.SuspendedAt), cur.Missed.Messages
+	}
+	if cur.BytesCause() == model.CauseDisk {
+		s.DiskLimit = cur.Status.DiskLimit
 	}
 	s.Floor, s.Seeks = cur.Floor.Seq, cur.Seeks
 	for cause, dropped := range cur.ByCause {
@@ -326,7 +330,7 @@ func operatorStalls(cur *shard.Cursor, clock Clock) (stalls []*pb.Stall) {
 	if until := pauseEnd(clock, cur.Status); until != 0 {
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallPaused, Until: until})
 	}
-	if cur.SuspendCause == model.CauseSuspended {
+	if awaitsResume(cur) {
 		since := clock.Timeline().Wall(cur.SuspendedAt)
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
 	}

@@ -118,8 +118,8 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 	if l := cur.Limits.MaxMessages; l > 0 {
 		reaches(model.CauseMaxMessages, float64(l)-float64(cur.Backlog.Messages), f.In.Messages-f.Out.Messages)
 	}
-	if l := cur.Limits.MaxBytes; l > 0 {
-		reaches(model.CauseMaxBytes, float64(l)-float64(cur.Backlog.Bytes), f.In.Bytes-f.Out.Bytes)
+	if l := cur.SizeLimits().MaxBytes; l > 0 {
+		reaches(cur.BytesCause(), float64(l)-float64(cur.Backlog.Bytes), f.In.Bytes-f.Out.Bytes)
 	}
 	if l := cur.Limits.MaxAge(); l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
 		// The age of the oldest message grows by one second per second, minus what consuming the backlog takes off.

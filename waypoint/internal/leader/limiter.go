@@ -77,6 +77,12 @@ func suspendsAtLimit(l model.Limits) bool {
 	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
 }
 
+// awaitsResume reports whether overflow suspend has suspended a subscription.
+func awaitsResume(cur *shard.Cursor) bool {
+	byDiskLimit := cur.SuspendCause == model.CauseDisk && cur.Limits.Overflow == model.OverflowSuspend
+	return cur.SuspendCause == model.CauseSuspended || byDiskLimit
+}
+
 // newLimiter schedules a check of all topics, because the previous leader may have left limits exceeded.
 func newLimiter(e *env, topics *topicTable, d *dispatcher, dead *deadLetters, a *alarms, p *backpressure, t *trimmer) *limiter {
 	r := &limiter{
@@ -151,7 +157,8 @@ func (r *limiter) enforce(b *batch, a *topicAppend, near *nearLimit) {
 
 // suspendIfFull suspends a cursor before the first appended message that exceeds its limits, if there is one.
 func suspendIfFull(b *batch, a *topicAppend, cur *shard.Cursor) {
-	before, l := b.remaining(cur.Sub, cur.Backlog), cur.Limits
+	before := b.remaining(cur.Sub, cur.Backlog)
+	l := cur.SizeLimits()
 	backlogWith := func(i int) shard.Totals {
 		m := &a.messages[i]
 		return before.Add(m.after.Sub(a.head.Totals)).Sub(a.forOthers(cur.Sub, m.seq))
@@ -160,15 +167,16 @@ func suspendIfFull(b *batch, a *topicAppend, cur *shard.Cursor) {
 	if fit == len(a.messages) {
 		return
 	}
-	cause, at := model.CauseMaxBytes, a.head
+	at := a.head
 	if fit > 0 {
 		at = shard.Position{Seq: a.messages[fit-1].seq, Totals: a.messages[fit-1].after}
 	}
-	switch {
-	case l.Overflow == model.OverflowSuspend:
-		cause = model.CauseSuspended
-	case excess(l, backlogWith(fit)).Messages > 0:
+	cause := cur.BytesCause()
+	if excess(l, backlogWith(fit)).Messages > 0 {
 		cause = model.CauseMaxMessages
+	}
+	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {
+		cause = model.CauseSuspended
 	}
 	b.cmd.SuspendCursor = append(b.cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
 }
@@ -216,7 +224,7 @@ func (r *limiter) dropTargeted(b *batch, a *topicAppend) {
 // shrink returns the drops that bring a backlog down to its size limits. The backlog ends at end, and includes appended
 // if the batch appends messages.
 func (r *limiter) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message) []shard.Drop {
-	need := excess(cur.Limits, backlog)
+	need := excess(cur.SizeLimits(), backlog)
 	if need == (shard.Totals{}) {
 		return nil
 	}
@@ -230,7 +238,7 @@ func (r *limiter) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end 
 		need.Bytes -= min(need.Bytes, dropped.Bytes)
 	}
 	if need.Bytes > 0 {
-		drop(model.CauseMaxBytes, shard.Totals{Bytes: need.Bytes})
+		drop(cur.BytesCause(), shard.Totals{Bytes: need.Bytes})
 	}
 	return e.drops
 }
@@ -283,7 +291,7 @@ func (r *limiter) maybeResume(sub uint64) {
 		return
 	}
 	cur, ok := r.machine.Cursor(sub)
-	switch l := cur.Limits; {
+	switch l := cur.SizeLimits(); {
 	case !ok:
 		delete(r.suspended, sub)
 	case l.Overflow == model.OverflowSuspend:
@@ -326,7 +334,7 @@ func (r *limiter) applied(b *batch) {
 	}
 	r.proposedResumes = emptied(r.proposedResumes)
 	for _, op := range b.cmd.SuspendCursor {
-		r.suspendApplied(op.Sub, op.Cause)
+		r.suspendApplied(op.Sub)
 	}
 	for sub, change := range b.changes {
 		if change.settled != (shard.Totals{}) {
@@ -350,13 +358,13 @@ func (r *limiter) applied(b *batch) {
 func (r *limiter) resumeApplied(x *resumption) {
 	delete(r.suspended, x.Sub)
 	r.alarms.countDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
-	if x.SuspendCause == model.CauseSuspended {
+	if awaitsResume(&x.Cursor) {
 		r.log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
 	}
 	r.dispatcher.resumed(x.Sub, x.head)
 }
 
-func (r *limiter) suspendApplied(sub uint64, cause model.Cause) {
+func (r *limiter) suspendApplied(sub uint64) {
 	cur, ok := r.machine.Cursor(sub)
 	if !ok || cur.SuspendCause == 0 {
 		return
@@ -364,7 +372,7 @@ func (r *limiter) suspendApplied(sub uint64, cause model.Cause) {
 	r.suspended[sub] = cur.Topic
 	r.alarms.limitReached(sub)
 	r.dispatcher.suspended(sub, cur.End.Seq)
-	if cause == model.CauseSuspended {
+	if awaitsResume(&cur) {
 		r.log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
 			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
 	}

@@ -112,6 +112,8 @@ func newMetrics(l *Leader) *metrics {
 	m.inFlight = gauge("in_flight", "Deliveries that are not yet acknowledged.")
 	m.cacheBytes = gauge("cache_bytes", "Size of the cache of recently stored messages.")
 	whileLeading("leading", "1 while this replica is the leader.", func() int { return 1 })
+	whileLeading("disk_limited_backlogs", "Backlogs and histories that may not grow, because the disks are short.",
+		func() int { return len(machine.DiskLimited()) })
 	whileLeading("publish_streams", "Publish streams of routers.", func() int { return len(machine.Streams()) })
 	whileLeading("uploads", "Large messages that are partly uploaded.", func() int { n, _ := machine.UploadUsage(); return n })
 	whileLeading("upload_bytes", "Stored bytes of partly uploaded messages.", func() int { _, n := machine.UploadUsage(); return int(n) })

@@ -55,6 +55,8 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Limits.MaxMessages)) }},
 	{"limit_bytes", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Limits.MaxBytes)) }},
+	{"disk_limit_bytes", "Size at which a shortage of disk space holds the backlog; absent if it does not.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Status.DiskLimit)) }},
 	{"limit_age_seconds", "The max-age limit; absent if unlimited.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return ifSet(b.Limits.MaxAge().Seconds()) }},
 }

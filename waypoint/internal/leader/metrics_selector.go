@@ -172,7 +172,7 @@ func fullness(b *backlog) float64 {
 		}
 		return float64(n) / float64(limit)
 	}
-	return max(share(b.Backlog.Messages, b.Limits.MaxMessages), share(b.Backlog.Bytes, b.Limits.MaxBytes))
+	return max(share(b.Backlog.Messages, b.Limits.MaxMessages), share(b.Backlog.Bytes, b.SizeLimits().MaxBytes))
 }
 
 // imminence returns a score that is higher the sooner a backlog reaches a limit.

@@ -98,15 +98,24 @@ func (p *backpressure) limitRefusal(cur *shard.Cursor, limit, used uint64) *pb.R
 	}
 }
 
+// bytesRefusal is limitRefusal for max-bytes or the disk limit, whichever is lower.
+func (p *backpressure) bytesRefusal(cur *shard.Cursor, used uint64) *pb.Refusal {
+	r := p.limitRefusal(cur, cur.SizeLimits().MaxBytes, used)
+	if cur.BytesCause() == model.CauseDisk {
+		r.Reason = uint32(model.ReasonDisk)
+	}
+	return r
+}
+
 // ongoingRefusal returns the refusal of a subscription that has reached its limit, or nil if it no longer refuses.
 func (p *backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
 	cur, ok := p.machine.Cursor(sub)
-	switch l, backlog := cur.Limits, cur.Backlog; {
+	switch l, backlog := cur.SizeLimits(), cur.Backlog; {
 	case !ok || l.Overflow != model.OverflowReject:
 	case l.MaxMessages > 0 && backlog.Messages > lowMark(l.MaxMessages):
 		return p.limitRefusal(&cur, l.MaxMessages, backlog.Messages)
 	case l.MaxBytes > 0 && backlog.Bytes > lowMark(l.MaxBytes):
-		return p.limitRefusal(&cur, l.MaxBytes, backlog.Bytes)
+		return p.bytesRefusal(&cur, backlog.Bytes)
 	}
 	return nil
 }

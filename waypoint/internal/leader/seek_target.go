@@ -166,6 +166,9 @@ func (t *seekTarget) checkSize(backlog shard.Totals, qualifier string) error {
 		return rpc.Errorf(condLimit, format, qualifier, backlog.Messages, "messages", "max-messages", model.Count.Format(l.MaxMessages))
 	case over.Bytes > 0:
 		return rpc.Errorf(condLimit, format, qualifier, backlog.Bytes, "bytes", "max-bytes", model.Bytes.Format(l.MaxBytes))
+	case excess(t.cursor.SizeLimits(), backlog).Bytes > 0:
+		return rpc.Errorf(condLimit, "the backlog would have %s%d bytes, but the disks are short, which limits it to %d; "+
+			"free disk space, or choose a later position", qualifier, backlog.Bytes, t.cursor.Status.DiskLimit)
 	}
 	return nil
 }

@@ -28,6 +28,7 @@ type leaderState struct {
 	deadLetters  *deadLetters
 	alarms       *alarms
 	backpressure *backpressure
+	diskLimits   *diskLimits
 	trimmer      *trimmer
 	limiter      *limiter
 	transactions *transactions
@@ -63,7 +64,8 @@ func newLeaderState(e *env) *leaderState {
 	s.deadLetters = newDeadLetters(e, s.dispatcher, s.links)
 	s.alarms = newAlarms(e)
 	s.backpressure = newBackpressure(e, s.sessions, s.alarms)
-	s.trimmer = newTrimmer(e)
+	s.diskLimits = newDiskLimits(e, s.diskLimitChanged)
+	s.trimmer = newTrimmer(e, s.diskLimits)
 	s.limiter = newLimiter(e, s.topics, s.dispatcher, s.deadLetters, s.alarms, s.backpressure, s.trimmer)
 	settlements := &settlements{env: e, locks: s.dispatcher.locks, dispatcher: s.dispatcher, deadLetters: s.deadLetters}
 	s.transactions = newTransactions(e, s.sessions, settlements)
@@ -152,6 +154,7 @@ func (s *leaderState) buildBatch(b *batch) {
 	}
 	s.limiter.collectResumes(b)
 	s.seeker.collect(b)
+	s.diskLimits.collect(b)
 	s.trimmer.collect(b)
 
 	// Publishes must see which uploads and deduplication pages the command deletes. They stay out of a command that
@@ -178,6 +181,7 @@ func (s *leaderState) batchApplied(b *batch, res *shard.Result) {
 	s.transactions.applied()
 	s.links.applied(b, res)
 	s.deadLetters.applied()
+	s.diskLimits.applied(b)
 	s.control.applied(b, res)
 	s.trimmer.applied(b, res)
 	s.backpressure.update()
@@ -310,6 +314,11 @@ func (s *leaderState) limitsChanged(cur *shard.Cursor) {
 	s.dispatcher.limitsChanged(cur)
 }
 
+func (s *leaderState) diskLimitChanged(cur *shard.Cursor) {
+	s.limiter.maybeResume(cur.Sub)
+	s.trimmer.watch(cur.Topic)
+}
+
 // cursorSought is called with a cursor as a seek has left it.
 func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.dispatcher.sought(cur, s.deadLetters.moveDropped)
@@ -325,6 +334,7 @@ func (s *leaderState) cursorSought(cur *shard.Cursor) {
 // cursorDeleted is called with a cursor as it was before it was deleted.
 func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 	s.limiter.cursorDeleted(cur.Sub)
+	s.diskLimits.remove(cur.Sub)
 	s.links.cursorDeleted(cur.Sub)
 	s.deadLetters.cursorDeleted(cur.Sub)
 	if _, ok := s.machine.Topic(cur.Topic); !ok {

@@ -21,8 +21,13 @@ const (
 // accumulated there or the amount has stopped growing. It also trims the interior of a topic that stores more than twice
 // what its cursors need, so that one old message does not pin the disk. It deletes nothing after the start of a
 // topic's history, so that a cursor can seek back to there.
+//
+// A topic with a disk limit is trimmed completely at every tick. Its backlog has stopped growing, but the messages that
+// it drops or skips would still fill the disk.
 type trimmer struct {
 	*env
+	diskLimits *diskLimits
+
 	watched map[uint64]*trimState // by topic; those that may have something to delete
 	queued  []shard.Trim
 }
@@ -38,8 +43,8 @@ type trimState struct {
 	notBefore    time.Time
 }
 
-func newTrimmer(e *env) *trimmer {
-	t := &trimmer{env: e, watched: map[uint64]*trimState{}}
+func newTrimmer(e *env, diskLimits *diskLimits) *trimmer {
+	t := &trimmer{env: e, diskLimits: diskLimits, watched: map[uint64]*trimState{}}
 	for _, topic := range e.machine.Topics() {
 		t.watch(topic.ID)
 	}
@@ -78,12 +83,16 @@ func (t *trimmer) check(topic *shard.Topic, state *trimState) (done bool) {
 	}
 	front, hasFront := t.machine.TrimmableFront(topic.ID)
 	history, retained := t.machine.History(topic.View)
+	urgent := t.diskLimits.affects(topic.ID) || (retained && t.diskLimits.affects(history.Source))
 	if hasFront && retained && history.Floor < front.Through {
 		// No event reports that the history has moved on, so the topic stays watched.
 		if history.Floor > max(topic.Trimmed.Seq, state.historyFloor) {
 			queue(front) // collect shortens it
 		}
-		state.historyFloor, state.notBefore = history.Floor, now.Add(trimDelay)
+		state.historyFloor = history.Floor
+		if !urgent {
+			state.notBefore = now.Add(trimDelay)
+		}
 		return false
 	}
 	if size := front.Totals().Bytes; size != state.frontBytes {
@@ -94,11 +103,11 @@ func (t *trimmer) check(topic *shard.Topic, state *trimState) (done bool) {
 		queue(front)
 		return false
 	}
-	if !idle && now.Sub(state.lastInterior) < interiorInterval {
+	if !urgent && !idle && now.Sub(state.lastInterior) < interiorInterval {
 		return false
 	}
 	state.lastInterior = now
-	if t.mostlyUnneeded(topic) {
+	if urgent || t.mostlyUnneeded(topic) {
 		// The largest ranges go first. Thousands of single unacknowledged messages leave as many tiny ranges, which must
 		// not delay a large one behind them.
 		ranges := t.machine.Trimmable(topic.ID)

@@ -1652,14 +1652,15 @@ func (x *ShardRefusalRecord) GetMinVersion() uint32 {
 
 // ShardStatus encodes shard.SubscriptionStatus, in a command and as a record.
 type ShardStatus struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Paused   int64                  `protobuf:"varint,1,opt,name=paused,proto3" json:"paused,omitempty"`
-	PausedAt int64                  `protobuf:"varint,2,opt,name=paused_at,json=pausedAt,proto3" json:"paused_at,omitempty"`
-	Removed  bool                   `protobuf:"varint,3,opt,name=removed,proto3" json:"removed,omitempty"`
-	Version  uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
-	AtLimit  bool                   `protobuf:"varint,5,opt,name=at_limit,json=atLimit,proto3" json:"at_limit,omitempty"`
-	AtMaxAge bool                   `protobuf:"varint,6,opt,name=at_max_age,json=atMaxAge,proto3" json:"at_max_age,omitempty"`
-	Fence    uint64                 `protobuf:"varint,7,opt,name=fence,proto3" json:"fence,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Paused    int64                  `protobuf:"varint,1,opt,name=paused,proto3" json:"paused,omitempty"`
+	PausedAt  int64                  `protobuf:"varint,2,opt,name=paused_at,json=pausedAt,proto3" json:"paused_at,omitempty"`
+	Removed   bool                   `protobuf:"varint,3,opt,name=removed,proto3" json:"removed,omitempty"`
+	Version   uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
+	AtLimit   bool                   `protobuf:"varint,5,opt,name=at_limit,json=atLimit,proto3" json:"at_limit,omitempty"`
+	AtMaxAge  bool                   `protobuf:"varint,6,opt,name=at_max_age,json=atMaxAge,proto3" json:"at_max_age,omitempty"`
+	Fence     uint64                 `protobuf:"varint,7,opt,name=fence,proto3" json:"fence,omitempty"`
+	DiskLimit uint64                 `protobuf:"varint,8,opt,name=disk_limit,json=diskLimit,proto3" json:"disk_limit,omitempty"`
 	// Set only in a record.
 	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1741,6 +1742,13 @@ func (x *ShardStatus) GetAtMaxAge() bool {
 func (x *ShardStatus) GetFence() uint64 {
 	if x != nil {
 		return x.Fence
+	}
+	return 0
+}
+
+func (x *ShardStatus) GetDiskLimit() uint64 {
+	if x != nil {
+		return x.DiskLimit
 	}
 	return 0
 }
@@ -2925,7 +2933,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x12ShardRefusalRecord\x12,\n" +
 	"\arefusal\x18\x01 \x01(\v2\x12.posthouse.RefusalR\arefusal\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xe6\x01\n" +
+	"minVersion\"\x85\x02\n" +
 	"\vShardStatus\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\x03R\x06paused\x12\x1b\n" +
 	"\tpaused_at\x18\x02 \x01(\x03R\bpausedAt\x12\x18\n" +
@@ -2934,7 +2942,9 @@ const file_shard_proto_rawDesc = "" +
 	"\bat_limit\x18\x05 \x01(\bR\aatLimit\x12\x1c\n" +
 	"\n" +
 	"at_max_age\x18\x06 \x01(\bR\batMaxAge\x12\x14\n" +
-	"\x05fence\x18\a \x01(\x04R\x05fence\x12\x1f\n" +
+	"\x05fence\x18\a \x01(\x04R\x05fence\x12\x1d\n" +
+	"\n" +
+	"disk_limit\x18\b \x01(\x04R\tdiskLimit\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\x9c\x02\n" +
 	"\x11ShardHeaderRecord\x12\x19\n" +

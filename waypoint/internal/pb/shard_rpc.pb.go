@@ -857,7 +857,11 @@ type CursorStats struct {
 	// seeks is the cursor's generation. A seek restarts stored, acked and dropped.
 	Seeks uint64 `protobuf:"varint,26,opt,name=seeks,proto3" json:"seeks,omitempty"`
 	// unknown_gap is the name of the model.Cause of an unacknowledged gap of unknown size, or empty.
-	UnknownGap    string `protobuf:"bytes,27,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
+	UnknownGap string `protobuf:"bytes,27,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
+	// disk_limit is the size at which a shortage of disk space holds the backlog, or 0.
+	DiskLimit uint64 `protobuf:"varint,40,opt,name=disk_limit,json=diskLimit,proto3" json:"disk_limit,omitempty"`
+	// volume is the size of the members' volumes in bytes, or 0 if it is unknown.
+	Volume        uint64 `protobuf:"varint,41,opt,name=volume,proto3" json:"volume,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1079,6 +1083,20 @@ func (x *CursorStats) GetUnknownGap() string {
 		return x.UnknownGap
 	}
 	return ""
+}
+
+func (x *CursorStats) GetDiskLimit() uint64 {
+	if x != nil {
+		return x.DiskLimit
+	}
+	return 0
+}
+
+func (x *CursorStats) GetVolume() uint64 {
+	if x != nil {
+		return x.Volume
+	}
+	return 0
 }
 
 // Amount measures part of a backlog.
@@ -2764,7 +2782,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\rBacklogSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xed\x06\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xa4\a\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -2797,7 +2815,10 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\bforecast\x18\x17 \x01(\v2\x13.posthouse.ForecastR\bforecast\x12\x14\n" +
 	"\x05seeks\x18\x1a \x01(\x04R\x05seeks\x12\x1f\n" +
 	"\vunknown_gap\x18\x1b \x01(\tR\n" +
-	"unknownGap\x1a9\n" +
+	"unknownGap\x12\x1d\n" +
+	"\n" +
+	"disk_limit\x18( \x01(\x04R\tdiskLimit\x12\x16\n" +
+	"\x06volume\x18) \x01(\x04R\x06volume\x1a9\n" +
 	"\vCausesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\":\n" +

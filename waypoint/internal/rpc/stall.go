@@ -23,6 +23,7 @@ const (
 	StallDelayed        = "delayed"         // Count messages are delayed: the next, Seq, until Until; with Limit they block the others
 	StallTransaction    = "transaction"     // transactions have locked Count messages; the oldest, Seq, waits for shard Detail since Since
 	StallNoQuorum       = "no-quorum"       // the shard or meta has no leader
+	StallDisk           = "disk"            // the disks are short, so the backlog may not grow
 	StallNotQueue       = "not-a-queue"     // the policy no longer allows a queue at the address
 )
 

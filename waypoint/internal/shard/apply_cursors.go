@@ -302,6 +302,7 @@ func (ac *applyContext) ackGap(x *AckGap) {
 func (ac *applyContext) setStatus(x SetStatus) {
 	if c := ac.m.cursors[x.Sub]; c != nil && c.status != x.Status {
 		c.status = x.Status
+		c.topic.updateHeaps(c)
 		ac.touch(c, dirtyStatus)
 	}
 }

@@ -224,7 +224,7 @@ func (h *history) stretch(t *modelTopic, from, through int) Range {
 
 func (h *history) status() SubscriptionStatus {
 	return SubscriptionStatus{Paused: h.rng.Int64N(2) * h.rng.Int64N(1000), Version: h.rng.Uint64N(2) * h.rng.Uint64N(9),
-		Removed: h.rng.IntN(3) == 0, AtLimit: h.rng.IntN(2) == 0, AtMaxAge: h.rng.IntN(4) == 0}
+		Removed: h.rng.IntN(3) == 0, AtLimit: h.rng.IntN(2) == 0, AtMaxAge: h.rng.IntN(4) == 0, DiskLimit: 1000 * h.rng.Uint64N(3)}
 }
 
 func (h *history) ack() Ack {

@@ -238,7 +238,7 @@ func (h *history) compareTopic(t *modelTopic) {
 	for _, k := range h.model.cursorsOf(t) {
 		_, backlog := k.counts()
 		projected := backlog.Add(at.Sub(t.total()))
-		if l := k.limits; k.suspendCause == 0 &&
+		if l := withDiskLimit(k.limits, k.status.DiskLimit); k.suspendCause == 0 &&
 			(l.MaxMessages != 0 && projected.Messages > l.MaxMessages || l.MaxBytes != 0 && projected.Bytes > l.MaxBytes) {
 			over = append(over, k.sub)
 		}

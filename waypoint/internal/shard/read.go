@@ -173,7 +173,7 @@ func (m *Machine) Backlog(sub uint64) (Totals, bool) {
 	return backlog, ok
 }
 
-// Usage returns a subscription's backlog and limits.
+// Usage returns a subscription's backlog and its Cursor.SizeLimits.
 func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -181,7 +181,7 @@ func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok boo
 	if c == nil {
 		return Totals{}, model.Limits{}, false
 	}
-	return c.backlog(), c.limits, true
+	return c.backlog(), c.sizeLimits(), true
 }
 
 // AtLimit returns the sorted IDs of the subscriptions whose status has AtLimit set.

@@ -33,12 +33,12 @@ func positionFromProto(p *pb.ShardPosition) Position {
 
 func (s SubscriptionStatus) proto() *pb.ShardStatus {
 	return &pb.ShardStatus{Paused: s.Paused, PausedAt: s.PausedAt, Removed: s.Removed, Version: s.Version,
-		AtLimit: s.AtLimit, AtMaxAge: s.AtMaxAge, Fence: s.Fence}
+		AtLimit: s.AtLimit, AtMaxAge: s.AtMaxAge, Fence: s.Fence, DiskLimit: s.DiskLimit}
 }
 
 func statusFromProto(s *pb.ShardStatus) SubscriptionStatus {
 	return SubscriptionStatus{Paused: s.GetPaused(), PausedAt: s.GetPausedAt(), Removed: s.GetRemoved(),
-		Version: s.GetVersion(), AtLimit: s.GetAtLimit(), AtMaxAge: s.GetAtMaxAge(), Fence: s.GetFence()}
+		Version: s.GetVersion(), AtLimit: s.GetAtLimit(), AtMaxAge: s.GetAtMaxAge(), Fence: s.GetFence(), DiskLimit: s.GetDiskLimit()}
 }
 
 func (p partsRef) record() *pb.ShardPartsRecord {

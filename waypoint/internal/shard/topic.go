@@ -91,7 +91,7 @@ func (t *topic) updateHeaps(c *cursor) {
 		t.heaps[byFloor].set(c, c.floor.Seq)
 	}
 	t.setThreshold(c, byMessages, c.limits.MaxMessages, c.settledTotals.Messages)
-	t.setThreshold(c, byBytes, c.limits.MaxBytes, c.settledTotals.Bytes)
+	t.setThreshold(c, byBytes, c.sizeLimits().MaxBytes, c.settledTotals.Bytes)
 }
 
 // setThreshold keys c by the topic total above which it exceeds a limit: its settled total plus the limit.

@@ -83,6 +83,8 @@ type SubscriptionStatus struct {
 	AtMaxAge bool
 	// Fence is the highest link generation that is refused because the subscription was about to be removed as unused.
 	Fence uint64
+	// DiskLimit is the size in bytes at which a shortage of disk space holds the backlog, or 0; see Cursor.SizeLimits.
+	DiskLimit uint64
 }
 
 // Holder is a link that may hold deliveries. For a shared subscription it stands for all links of a router, and Gen is

@@ -196,6 +196,9 @@ Lowering a cap does not affect existing subscriptions.`,
 				return err
 			}
 		}
+		for _, warning := range change.Warnings {
+			fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
+		}
 		for _, name := range change.UnknownUsers {
 			fmt.Fprintf(cmd.ErrOrStderr(), "warning: the policy has caps for %q, which is not a user; see `posthouse user ls`\n", name)
 		}

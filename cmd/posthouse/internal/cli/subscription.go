@@ -270,6 +270,9 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	} else {
 		t.row("  limits", limitsText(s.Limits))
 	}
+	if s.Warning != "" {
+		t.row("  warning", s.Warning)
+	}
 	t.row("  pinned on disk", config.FormatSize(int64(s.PinnedBytes)))
 	t.flush()
 }

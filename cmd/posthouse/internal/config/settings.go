@@ -168,8 +168,8 @@ func (t *table) resourceSettings(c *Config) {
 	t.value("memory", "1GiB", "memory limit, at least 192MiB", size(&c.Memory)).
 		detail("No peer can make the node exceed it.",
 			"Unless set, it is lowered to 80% of the container's limit or the machine's memory.")
-	t.value("disk.warn", "2GiB", "free space below which publishers are warned", size(&d.Warn)).
-		detail("One node causes a warning; throttling and rejection start when no quorum has more space. " +
+	t.value("disk.warn", "2GiB", "free space below which the largest backlogs stop growing", size(&d.Warn)).
+		detail("One node causes only a warning; backlog limits, throttling and rejection start when no quorum has more space. " +
 			"Unless set, it is twice disk.low.")
 	t.value("disk.low", "1GiB", "free space below which publishers are throttled", size(&d.Low)).
 		detail("Publishers get 1/64 of their credit. Unless set, it is at most 1/4 of the volume.")

@@ -1,0 +1,82 @@
+package waypoint
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// topicsOf returns topics with one backlog each.
+func topicsOf(backlogs ...uint64) (topics []shard.TopicSize) {
+	for _, size := range backlogs {
+		topics = append(topics, shard.TopicSize{Needed: size, Largest: size})
+	}
+	return topics
+}
+
+func TestG15OnlyTheLargestBacklogsAreChosen(t *testing.T) {
+	const volume = 1000
+	for _, test := range []struct {
+		name           string
+		topics         []shard.TopicSize
+		occupied, want uint64
+	}{
+		{"nothing is stored", nil, 0, 0},
+		{"one large backlog", topicsOf(1, 400, 0, 20), 500, 400},
+		{"exactly three quarters", topicsOf(100, 300), 500, 300},
+		{"just under three quarters", topicsOf(100, 300, 1), 500, 100},
+		{"equal backlogs", topicsOf(100, 100, 100, 100, 5), 500, 100},
+		{"two backlogs in one topic", append(topicsOf(90), shard.TopicSize{Needed: 300, Largest: 150}), 500, 150},
+		{"a tenth of the volume", topicsOf(100), 500, 100},
+		{"under a tenth of the volume", topicsOf(99), 500, 0},
+		{"topics that share their payloads", topicsOf(50, 50, 50), 60, 0},
+	} {
+		if got := largestBacklogs(test.topics, test.occupied, volume); got != test.want {
+			t.Errorf("%s: backlogs stop growing from %d bytes, want %d", test.name, got, test.want)
+		}
+	}
+}
+
+func TestG15OneShortDiskIsNotAQuorum(t *testing.T) {
+	levels := map[string]storage.SpaceLevel{"warn": storage.SpaceWarn, "low": storage.SpaceLow, "full": storage.SpaceFull}
+	for disks, want := range map[string]quorumSpace{
+		"ok": spaceAmple, "ok ok full": spaceAmple, "ok ok down": spaceAmple,
+		"warn": spaceShort, "ok warn warn": spaceShort, "warn warn down": spaceShort, "ok low down": spaceShort,
+		"ok warn down": spaceUnclear, "full down down": spaceUnclear, "ok down down": spaceUnclear, "": spaceUnclear,
+	} {
+		reports := []raft.Report{{Live: true, DiskLevel: storage.SpaceFull}} // not a voter
+		for disk := range strings.FieldsSeq(disks) {
+			reports = append(reports, raft.Report{Member: raft.Member{Voter: true}, Live: disk != "down", DiskLevel: levels[disk]})
+		}
+		if got := quorumSpaceOf(reports); got != want {
+			t.Errorf("disks %q: got %d, want %d", disks, got, want)
+		}
+	}
+}
+
+func TestG15NoBacklogIsChosenWhileSpaceReturns(t *testing.T) {
+	var watch reclaimWatch
+	now := time.Now()
+	for _, step := range []struct {
+		name   string
+		after  time.Duration
+		topics []shard.TopicSize
+		want   bool
+	}{
+		{"two backlogs", 0, topicsOf(400, 100), false},
+		{"a little is consumed", time.Second, topicsOf(390, 100), false},
+		{"the larger is removed", time.Minute, append(topicsOf(100), shard.TopicSize{Removed: 390}), true},
+		{"it is purged", time.Minute, topicsOf(100), true},
+		{"soon afterwards", reclaimTime / 2, topicsOf(100), true},
+		{"its space has returned", reclaimTime / 2, topicsOf(100), false},
+	} {
+		now = now.Add(step.after)
+		if got := watch.observe(step.topics, now); got != step.want {
+			t.Errorf("%s: reclaiming is %v", step.name, got)
+		}
+	}
+}

@@ -1,0 +1,176 @@
+package leader
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// DiskSurvey is the result of comparing the backlogs of all shards with the disks. It is immutable.
+type DiskSurvey struct {
+	// Threshold is the size in bytes from which a backlog must stop growing, or 0 if none must.
+	Threshold uint64
+}
+
+const (
+	// maxDiskLimitChanges bounds the disk limits that one batch sets or lifts, and maxDiskLimitLogs those that it logs.
+	maxDiskLimitChanges = 1024
+	maxDiskLimitLogs    = 10
+	// volumeWarningInterval is the least time between two warnings about a limit that exceeds the volume.
+	volumeWarningInterval = 10 * time.Second
+)
+
+// diskLimits stops the largest backlogs from growing while the disks are short (G15). It gives each of them a disk
+// limit, which the limiter and ingest enforce like max-bytes, with the cause "disk".
+//
+//   - A disk limit is never below the size that the backlog has when it is set, so setting it drops nothing.
+//   - It is part of the subscription's status, so a new leader enforces it before it has a survey.
+//   - It stays when other backlogs become larger. Otherwise two backlogs could take turns to grow.
+type diskLimits struct {
+	*env
+	onChanged func(*shard.Cursor)
+
+	limited  map[uint64]uint64 // the topic of each subscription that has a disk limit
+	topics   map[uint64]int    // the number of such subscriptions, by topic
+	survey   *DiskSurvey       // the latest
+	pending  []uint64          // subscriptions to compare with it
+	proposed []uint64
+
+	nextVolumeWarning time.Time
+}
+
+func newDiskLimits(e *env, onChanged func(*shard.Cursor)) *diskLimits {
+	d := &diskLimits{env: e, onChanged: onChanged, limited: map[uint64]uint64{}, topics: map[uint64]int{}}
+	for _, sub := range e.machine.DiskLimited() {
+		topic, _ := e.machine.TopicOf(sub)
+		d.add(sub, topic)
+	}
+	return d
+}
+
+func (d *diskLimits) add(sub, topic uint64) {
+	d.limited[sub] = topic
+	d.topics[topic]++
+}
+
+func (d *diskLimits) remove(sub uint64) {
+	topic, ok := d.limited[sub]
+	if !ok {
+		return
+	}
+	delete(d.limited, sub)
+	d.topics[topic]--
+	if d.topics[topic] == 0 {
+		delete(d.topics, topic)
+	}
+}
+
+// affects reports whether a subscription of the topic has a disk limit.
+func (d *diskLimits) affects(topic uint64) bool { return d.topics[topic] > 0 }
+
+// poll finds the subscriptions whose disk limit a new survey changes.
+func (d *diskLimits) poll() {
+	survey := d.cfg.DiskSurvey()
+	if survey == d.survey {
+		return
+	}
+	d.survey = survey
+	d.pending = nil
+	if survey == nil {
+		return
+	}
+	if survey.Threshold > 0 {
+		d.pending = d.machine.WithoutDiskLimit(survey.Threshold)
+	}
+	for sub := range d.limited {
+		if backlog, limits, _ := d.machine.Usage(sub); survey.lifts(backlog, limits.MaxBytes) {
+			d.pending = append(d.pending, sub)
+		}
+	}
+}
+
+// lifts reports whether a backlog no longer needs its limit: the shortage is over, or the backlog has mostly been
+// consumed and is not among the largest.
+func (s *DiskSurvey) lifts(backlog shard.Totals, limit uint64) bool {
+	return s.Threshold == 0 || backlog.Bytes < min(s.Threshold, limit/2)
+}
+
+// diskLimitFor returns the limit that holds a backlog at its size. Messages are dropped whole, so without room for one
+// more the backlog would settle below that size.
+func diskLimitFor(backlog shard.Totals) uint64 {
+	const minMessages = 64 // so that a backlog of a few large messages gets little room
+	return backlog.Bytes + backlog.Bytes/max(backlog.Messages, minMessages)
+}
+
+// collect adds the disk limits to set or lift to the batch.
+func (d *diskLimits) collect(b *batch) {
+	d.poll()
+	if len(b.cmd.Seek) > 0 {
+		return // the seek may enlarge a backlog, which a limit at its present size would then shrink
+	}
+	for len(d.pending) > 0 && len(d.proposed) < maxDiskLimitChanges {
+		cur, ok := d.machine.Cursor(d.pending[0])
+		d.pending = d.pending[1:]
+		switch {
+		case !ok:
+			continue
+		case cur.Status.DiskLimit != 0:
+			b.editStatus(&cur).DiskLimit = 0
+		case cur.Backlog.Bytes >= d.survey.Threshold:
+			b.editStatus(&cur).DiskLimit = diskLimitFor(cur.Backlog)
+		default:
+			continue // it has been consumed since poll
+		}
+		d.proposed = append(d.proposed, cur.Sub)
+		b.changesDiskLimits = true
+	}
+}
+
+// applied puts the batch's disk limits into effect, and checks the other limits that it has granted.
+func (d *diskLimits) applied(b *batch) {
+	for i, sub := range d.proposed {
+		cur, ok := d.machine.Cursor(sub)
+		if !ok {
+			continue
+		}
+		if cur.Status.DiskLimit == 0 {
+			d.remove(sub)
+		} else {
+			d.add(sub, cur.Topic)
+		}
+		if i < maxDiskLimitLogs {
+			d.logChange(&cur)
+		}
+		d.onChanged(&cur)
+	}
+	d.proposed = d.proposed[:0]
+	for i := range b.cmd.CreateCursor {
+		d.warnIfAboveVolume(b.cmd.CreateCursor[i].Sub)
+	}
+	for i := range b.cmd.SetLimits {
+		d.warnIfAboveVolume(b.cmd.SetLimits[i].Sub)
+	}
+}
+
+func (d *diskLimits) logChange(cur *shard.Cursor) {
+	log := d.log.With("subscription", cur.Name, "id", cur.Sub, "owner", cur.Owner, "address", cur.Address)
+	if cur.Status.DiskLimit == 0 {
+		log.Info("a backlog is no longer limited by disk space")
+		return
+	}
+	log.Warn("the disks are short, so one of the largest backlogs stops growing; consume or remove it, or add disk space",
+		"bytes", cur.Status.DiskLimit, "overflow", cur.Limits.Overflow.String())
+}
+
+func (d *diskLimits) warnIfAboveVolume(sub uint64) {
+	cur, ok := d.machine.Cursor(sub)
+	now := d.epoch.Now()
+	if !ok || !reportable(&cur) || now.Before(d.nextVolumeWarning) {
+		return
+	}
+	if warning := model.VolumeWarning("max-bytes", cur.Limits.MaxBytes, d.cfg.Volume()); warning != "" {
+		d.nextVolumeWarning = now.Add(volumeWarningInterval)
+		d.log.Warn("a limit exceeds the disk volume", "subscription", cur.Name, "id", sub, "address", cur.Address, "detail", warning)
+	}
+}

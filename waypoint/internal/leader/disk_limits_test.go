@@ -1,0 +1,72 @@
+package leader
+
+import (
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// A large backlog keeps its size and applies its overflow mode, also at a new leader that has no survey. A small one
+// grows. The limit ends with the shortage.
+func TestG15ShortDiskIsALimit(t *testing.T) {
+	for _, test := range []struct {
+		overflow model.Overflow
+		kept     []uint64
+		drops    string
+	}{
+		{model.OverflowDropOldest, span(6, 15), "disk:5"},
+		{model.OverflowDropNewest, span(1, 10), "disk:5"},
+		{model.OverflowSuspend, span(1, 10), "disk:5"},
+		{model.OverflowReject, span(1, 10), ""},
+	} {
+		t.Run(test.overflow.String(), func(t *testing.T) {
+			var survey atomic.Pointer[DiskSurvey]
+			withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
+				large := ts.subscribe("news", model.Limits{Overflow: test.overflow})
+				small := ts.subscribe("jobs", model.Limits{})
+				p := ts.connect("r1", 1)
+				p.publishN("news", 10, 100)
+
+				survey.Store(&DiskSurvey{Threshold: 8 * shard.MessageBytes(100)})
+				p.publishN("news", 2, 100)
+				if got := p.receive(); strings.Contains(got, "disk") != (test.overflow == model.OverflowReject) {
+					t.Errorf("the publisher got %q", got)
+				}
+				survey.Store(nil)
+				ts.restart()
+				p = ts.reconnect(p)
+				p.publishN("news", 3, 100)
+				if got := ts.dropCauses(large); got != test.drops {
+					t.Fatalf("the large backlog has dropped %q, want %q", got, test.drops)
+				}
+				ts.wantPending(large, test.kept)
+
+				for range 3 {
+					survey.Store(&DiskSurvey{Threshold: 8 * shard.MessageBytes(100)})
+					p.publishN("jobs", 1, 100)
+					waitForTick(t, ts)
+				}
+				if got := ts.cursor(small).Backlog.Messages; got != 3 {
+					t.Errorf("the small backlog has %d messages, want 3", got)
+				}
+				if topic, _ := ts.machine.Topic(ts.cursor(large).Topic); topic.Stored.Messages != 10 {
+					t.Errorf("%d messages are on disk for a backlog of 10", topic.Stored.Messages)
+				}
+
+				survey.Store(new(DiskSurvey))
+				waitForTick(t, ts)
+				if test.overflow == model.OverflowSuspend {
+					ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{large}}, new(pb.UpdateCursorsResponse))
+				}
+				p.publishN("news", 4, 100)
+				if got := ts.cursor(large).Backlog.Messages; got != 14 {
+					t.Errorf("after the shortage the backlog has %d messages, want 14", got)
+				}
+			})
+		})
+	}
+}

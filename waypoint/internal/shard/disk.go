@@ -1,0 +1,74 @@
+package shard
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// withDiskLimit returns l with max-bytes lowered to diskLimit, which is 0 if there is none.
+func withDiskLimit(l model.Limits, diskLimit uint64) model.Limits {
+	if l.MaxBytes == 0 || (diskLimit != 0 && diskLimit < l.MaxBytes) {
+		l.MaxBytes = diskLimit
+	}
+	return l
+}
+
+func (c *cursor) sizeLimits() model.Limits { return withDiskLimit(c.limits, c.status.DiskLimit) }
+
+// SizeLimits returns the limits to enforce on the backlog's size: Limits, with max-bytes lowered to Status.DiskLimit.
+func (c *Cursor) SizeLimits() model.Limits { return withDiskLimit(c.Limits, c.Status.DiskLimit) }
+
+// BytesCause returns the origin of the max-bytes in SizeLimits: model.CauseMaxBytes or model.CauseDisk.
+func (c *Cursor) BytesCause() model.Cause {
+	if c.SizeLimits().MaxBytes != c.Limits.MaxBytes {
+		return model.CauseDisk
+	}
+	return model.CauseMaxBytes
+}
+
+// DiskLimited returns the sorted IDs of the subscriptions that have a disk limit. It scans all cursors.
+func (m *Machine) DiskLimited() []uint64 {
+	return m.subsWhere(func(c *cursor) bool { return c.status.DiskLimit != 0 })
+}
+
+// WithoutDiskLimit returns the sorted IDs of the subscriptions that have no disk limit and a backlog of at least
+// minBytes. It scans all cursors.
+func (m *Machine) WithoutDiskLimit(minBytes uint64) []uint64 {
+	return m.subsWhere(func(c *cursor) bool { return c.status.DiskLimit == 0 && c.backlog().Bytes >= minBytes })
+}
+
+// TopicSize measures the backlogs and histories of one topic, in bytes.
+type TopicSize struct {
+	Needed  uint64 // what they keep on disk; a message that several of them share counts once
+	Largest uint64 // the largest of them
+	Removed uint64 // kept in addition to Needed, for removed subscriptions that can still be restored
+}
+
+// TopicSizes returns the size of every topic, in no particular order. Like Topics, it is not a consistent snapshot.
+func (m *Machine) TopicSizes() []TopicSize {
+	m.mu.RLock()
+	topics := slices.Collect(maps.Values(m.topicsByID))
+	m.mu.RUnlock()
+	sizes := make([]TopicSize, 0, len(topics))
+	inChunks(m, topics, func(t *topic) { sizes = append(sizes, t.size()) })
+	return sizes
+}
+
+func (t *topic) size() (s TopicSize) {
+	for _, c := range t.cursors {
+		bytes := c.backlog().Bytes
+		if c.status.Removed {
+			s.Removed += bytes
+		} else {
+			s.Needed += bytes
+			s.Largest = max(s.Largest, bytes)
+		}
+	}
+	// Backlogs overlap, so their sum may be many times what is stored.
+	stored := t.stored().Bytes
+	s.Needed = min(s.Needed, stored)
+	s.Removed = min(s.Removed, stored-s.Needed)
+	return s
+}
