@@ -288,6 +288,9 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	// These apply even if their rule is shadowed.
 	written.NamespaceDepth, written.RetainAgeMS, written.RetainBytes = depth, retaining.RetainAgeMS, retaining.RetainBytes
 	builtin := model.BuiltinRule()
+	if effective.IsQueue() {
+		builtin = p.BuiltinQueueRule(address)
+	}
 	for _, f := range model.Fields()[1:] {
 		field := admin.ExplainedField{Name: f.Name, Value: f.Get(&written), Source: "rule"}
 		if field.Value == "" && !f.RuleOnly {

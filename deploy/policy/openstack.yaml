@@ -9,6 +9,9 @@ policies:
   # Notifications are stored until one of the listeners consumes them. Each listener pool gets its own copy.
   - pattern: "openstack.org/om/notify/#"
     type: queue
+    # Notifications often have no listener, which must not make the services fail.
+    default-overflow: drop-oldest
+    default-max-age: 7d
   # Calls and casts: to all servers of a topic, to a specific one, or to any one. Replies use unicast addresses too,
   # or temporary ones with amqp://.
   - pattern: "openstack.org/om/rpc/multicast/#"

@@ -21,8 +21,7 @@ func BuiltinRule() Rule {
 
 var builtin = BuiltinRule()
 
-// WithoutBuiltinLimits returns r with the limits unset that equal the built-in ones, so that a policy records only what an
-// operator has decided.
+// WithoutBuiltinLimits returns r with the limits unset that equal the built-in ones, for comparing two policies.
 func (r Rule) WithoutBuiltinLimits() Rule {
 	for _, f := range limitFields {
 		if v := f.At(&r.Defaults); *v == f.Default {
@@ -53,9 +52,30 @@ func (a Adjustment) String() string {
 // Resolve returns the effective limits of a subscription on address. Unset limits take the policy's defaults, and limits
 // above the policy's caps are lowered and listed as adjustments. Every field of the result is set.
 func (p *Policy) Resolve(address string, requested Limits) (effective Limits, adjusted []Adjustment) {
+	return p.resolve(address, requested, &builtin)
+}
+
+// ResolveQueue is Resolve for the queue at address.
+func (p *Policy) ResolveQueue(address string, requested Limits) (effective Limits, adjusted []Adjustment) {
+	return p.resolve(address, requested, new(p.BuiltinQueueRule(address)))
+}
+
+// BuiltinQueueRule is BuiltinRule for the queue at address. A queue holds work, so by default it drops none.
+func (p *Policy) BuiltinQueueRule(address string) Rule {
+	r := builtin
+	r.Defaults.MaxAgeMS = Unlimited
+	r.Caps.MaxAgeMS = Unlimited
+	// A dead-letter queue keeps drop-oldest, so that an unread one does not stop its sources.
+	if !p.IsDeadLetterAddress(address) {
+		r.Defaults.Overflow = OverflowReject
+	}
+	return r
+}
+
+func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effective Limits, adjusted []Adjustment) {
 	rule := p.For(address)
-	defaults := rule.Defaults.Or(p.Default.Defaults).Or(builtin.Defaults)
-	caps := rule.Caps.Or(p.Default.Caps).Or(builtin.Caps)
+	defaults := rule.Defaults.Or(p.Default.Defaults).Or(fallback.Defaults)
+	caps := rule.Caps.Or(p.Default.Caps).Or(fallback.Caps)
 	caps.MaxInFlight = min(caps.MaxInFlight, maxInFlight)
 
 	// By default at most half of the backlog is in flight, so that a limit always finds a message that it can drop safely.

@@ -82,3 +82,22 @@ func TestEmptyPolicyStillBoundsSubscriptions(t *testing.T) {
 		t.Errorf("got %+v, want every backlog limit bounded", got)
 	}
 }
+
+func TestG06QueuesHoldWork(t *testing.T) {
+	p := &Policy{Rules: []Rule{
+		{Pattern: "jobs", DeadLetterAddress: "failed"},
+		{Pattern: "lossy", Defaults: Limits{Overflow: OverflowDropOldest, MaxAgeMS: 7 * dayMS}},
+		{Pattern: "capped", Caps: Limits{MaxAgeMS: 90 * dayMS}},
+	}}
+	p.Prepare()
+	for address, want := range map[string]Limits{
+		"jobs":   {Overflow: OverflowReject, MaxAgeMS: Unlimited},
+		"failed": {Overflow: OverflowDropOldest, MaxAgeMS: Unlimited},
+		"lossy":  {Overflow: OverflowDropOldest, MaxAgeMS: 7 * dayMS},
+		"capped": {Overflow: OverflowReject, MaxAgeMS: 90 * dayMS},
+	} {
+		if got, _ := p.ResolveQueue(address, Limits{}); got.Overflow != want.Overflow || got.MaxAgeMS != want.MaxAgeMS {
+			t.Errorf("%s: got %v and max-age %v, want %v and %v", address, got.Overflow, got.MaxAge(), want.Overflow, want.MaxAge())
+		}
+	}
+}

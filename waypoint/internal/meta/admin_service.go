@@ -173,7 +173,7 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	if !in.Replace {
 		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
 	}
-	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.policyQueue())
+	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.limitsKind())
 	// Limits that were requested earlier may stay capped. Only those in this request must be within the caps.
 	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !rpc.Limits(in.Limits).IsSet(a.Limit) })
 	if len(adjusted) > 0 {

@@ -36,8 +36,12 @@ func (s *Subscription) isRetiring() bool {
 	return s.Identity.Queue && s.State == Active && (!s.HasInterest || s.Retiring)
 }
 
-// policyQueue reports whether s is a queue that was created because the policy declared it.
-func (s *Subscription) policyQueue() bool { return s.Identity.Queue && !s.autoCreated() }
+// limitsKind selects the built-in limits of a subscription.
+type limitsKind struct{ queue, autoCreated bool }
+
+func (s *Subscription) limitsKind() limitsKind {
+	return limitsKind{queue: s.Identity.Queue, autoCreated: s.autoCreated()}
+}
 
 // queueAllowedBy reports whether the queue s may stay in service under policy.
 func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
@@ -171,22 +175,25 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	if !declared || !named {
 		c.Creator = user
 	}
-	limits, _ := resolveFor(policy, address, model.Limits{}, declared)
+	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: true, autoCreated: !declared})
 	c.Limits = limits.Encode()
 	return c
 }
 
 // ResolveQueue returns the limits that the policy gives a declared queue.
 func ResolveQueue(policy *model.Policy, address string) model.Limits {
-	limits, _ := resolveFor(policy, address, model.Limits{}, true)
+	limits, _ := resolveFor(policy, address, model.Limits{}, limitsKind{queue: true})
 	return limits
 }
 
-// resolveFor is model.Policy.Resolve with a default expiry for a queue that the policy declares, which its next use
+// resolveFor returns the effective limits. It adds a default expiry for a queue that the policy declares, which its next use
 // creates again. An auto-created queue has no default expiry: its address would silently turn into a topic.
-func resolveFor(policy *model.Policy, address string, requested model.Limits, policyQueue bool) (model.Limits, []model.Adjustment) {
-	limits, adjusted := policy.Resolve(address, requested)
-	if policyQueue && limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0 {
+func resolveFor(policy *model.Policy, address string, requested model.Limits, kind limitsKind) (model.Limits, []model.Adjustment) {
+	if !kind.queue {
+		return policy.Resolve(address, requested)
+	}
+	limits, adjusted := policy.ResolveQueue(address, requested)
+	if !kind.autoCreated && limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0 {
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
 	}
 	return limits, adjusted

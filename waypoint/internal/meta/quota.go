@@ -145,6 +145,6 @@ func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 	if s.retains() {
 		return retentionLimits(policy, s)
 	}
-	limits, _ := resolveFor(policy, s.Address, s.requested(), s.policyQueue())
+	limits, _ := resolveFor(policy, s.Address, s.requested(), s.limitsKind())
 	return ql.capLimits(s, limits)
 }

@@ -278,7 +278,7 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 	}
 	policy, _ := r.machine.Policy()
 	resolve := func(operator model.Limits) model.Limits {
-		limits, _ := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.policyQueue())
+		limits, _ := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.limitsKind())
 		return limits
 	}
 	// needed returns the cursor's limits that are higher than l, if l may drop messages because of them.

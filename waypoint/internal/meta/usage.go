@@ -167,7 +167,8 @@ func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Lim
 	used := usageByPayer(all)
 	out := make([]model.Limits, len(all))
 	for i := range all {
-		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), all[i].Queue && !all[i].AutoCreated)
+		kind := limitsKind{queue: all[i].Queue, autoCreated: all[i].AutoCreated}
+		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), kind)
 		if ended(all[i]) {
 			continue
 		}

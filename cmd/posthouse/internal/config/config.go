@@ -386,7 +386,24 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 			*size = 0
 		}
 	}
+	t.clearUnsetLimits(c)
 	return c, nil
+}
+
+// clearUnsetLimits leaves only the limits that the operator has set. Queues and subscriptions have different built-in
+// values, and a setting overrides both.
+func (t *table) clearUnsetLimits(c *Config) {
+	for _, f := range model.LimitFields() {
+		if t.byKey["limits.default."+f.Name].source == "" {
+			*f.At(&c.Subscriptions.Default) = 0
+		}
+		if t.byKey["limits.max."+f.Name].source == "" {
+			*f.At(&c.Subscriptions.Max) = 0
+		}
+	}
+	if t.byKey["limits.default.overflow"].source == "" {
+		c.Subscriptions.Default.Overflow = model.OverflowUnset
+	}
 }
 
 // resolvePaths makes the paths that a configuration file has set relative to its directory, so that the directory can be

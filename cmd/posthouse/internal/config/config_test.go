@@ -65,8 +65,7 @@ func TestDefaults(t *testing.T) {
 	if _, ok := c.Self(); ok {
 		t.Error("a node without cluster.nodes is in a cluster")
 	}
-	if c.Subscriptions.Default.MaxAgeMS != 7*24*3600*1000 || c.Subscriptions.Default.MaxBytes != 1<<30 ||
-		c.Subscriptions.Default.Overflow != model.OverflowDropOldest {
+	if c.Subscriptions.Default != (model.Limits{}) { // the built-in values apply
 		t.Errorf("default limits: %+v", c.Subscriptions.Default)
 	}
 }

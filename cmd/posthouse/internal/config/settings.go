@@ -145,7 +145,8 @@ func (t *table) limitSettings(c *Config) {
 	}
 	overflow := parsed("MODE", &l.Default.Overflow, model.ParseOverflow)
 	t.value("limits.default.overflow", "drop-oldest", "one of drop-oldest, drop-newest, suspend, reject", overflow).
-		detail("It selects what happens when a backlog reaches a limit.")
+		detail("It selects what happens when a backlog reaches a limit. Unless it is set, queues reject. " +
+			"Likewise, they have no max-age unless a default or a cap is set.")
 
 	t.group = "Highest limits that a subscriber may request"
 	for _, f := range model.LimitFields() {

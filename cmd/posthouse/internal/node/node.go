@@ -359,5 +359,5 @@ func decodeEdgePolicy(document []byte) (router.Policies, error) {
 // initialPolicy returns the policy that a new cluster starts with.
 func initialPolicy(c *config.Config) model.Policy {
 	defaults := model.Rule{Defaults: c.Subscriptions.Default, Caps: c.Subscriptions.Max}
-	return model.Policy{Default: defaults.WithoutBuiltinLimits(), Rules: c.Policies}
+	return model.Policy{Default: defaults, Rules: c.Policies}
 }
