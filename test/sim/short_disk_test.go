@@ -4,8 +4,10 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -24,8 +26,8 @@ func (c volumeCluster) subscribeAt(node string) (name string) {
 	c.Await(node+" leads a shard", func() bool {
 		i++
 		name = fmt.Sprint(node, i)
-		_, _, leader, _ := c.Node("a").Waypoint().Locate(name)
-		return leader == node
+		shard := waypoint.Slot(name)%3 + 1
+		return c.Node("a").Waypoint().Groups()[shard].Status.LeaderNode == node
 	})
 	c.subscribe(name)
 	return name
@@ -36,7 +38,7 @@ func (c volumeCluster) subscribeAt(node string) (name string) {
 func TestG15ForgottenSubscriptionLeavesDiskForOthers(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startOnSmallVolumes(t)
-		c.SettleWaypoints()
+		time.Sleep(10 * time.Second) // the balancer moves the leaders
 		forgotten := c.subscribeAt("b")
 		jobs := c.subscribeAt("c")
 		if warning := c.show(forgotten).Warning; !strings.Contains(warning, "exceeds the disk volume (48MiB)") {

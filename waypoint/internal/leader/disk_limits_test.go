@@ -70,3 +70,27 @@ func TestG15ShortDiskIsALimit(t *testing.T) {
 		})
 	}
 }
+
+// Publishes to a backlog with a disk limit wait once they exceed the rate. Those of another router do not.
+func TestG15ChurnIsPaced(t *testing.T) {
+	const size = 512 << 10
+	var survey atomic.Pointer[DiskSurvey]
+	withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
+		large := ts.subscribe("news", model.Limits{})
+		small := ts.subscribe("jobs", model.Limits{})
+		fast := ts.connect("r1", 1)
+		fast.publishN("news", 1, size)
+		survey.Store(&DiskSurvey{Threshold: size})
+		for range 10 {
+			fast.publishN("news", 1, size)
+		}
+		ts.connect("r2", 1).publish("jobs", "one")
+		if got := ts.dropCauses(large); got != "disk:7" || len(ts.pending(small)) != 1 {
+			t.Errorf("within one tick: drops %q and jobs %v, want 7 drops and one job", got, ts.pending(small))
+		}
+		waitForTick(t, ts)
+		if got := ts.dropCauses(large); got != "disk:10" {
+			t.Errorf("after the tick: drops %q, want 10", got)
+		}
+	})
+}

@@ -27,6 +27,7 @@ type ingest struct {
 	backpressure *backpressure
 	limiter      *limiter
 	transactions *transactions
+	churn        churnPacer
 	settlements  *settlements
 
 	// Work for the next batch.
@@ -176,6 +177,7 @@ func (in *ingest) ackRefusals(s *session, through uint64) {
 const pageScanInterval = time.Second
 
 func (in *ingest) tick() {
+	in.churn.tick()
 	now := in.epoch.Now()
 	if due(&in.nextStreamScan, now, min(10*time.Second, in.cfg.StreamIdleTimeout/4)) {
 		in.streamsDue = true

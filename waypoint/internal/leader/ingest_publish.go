@@ -110,6 +110,9 @@ func (in *ingest) collectPublishes(b *batch) {
 	in.takeFromSessions(b, topics)
 	in.takeDecidedParts(b, topics)
 	if len(in.proposedPublishes) == 0 {
+		// Items that wait may have looked up topics, and no command may follow to reset this.
+		in.proposedTopics = emptied(in.proposedTopics)
+		in.work = 0
 		return
 	}
 
@@ -127,6 +130,7 @@ func (in *ingest) collectPublishes(b *batch) {
 			b.cmd.Publish = append(b.cmd.Publish, in.decide(b, p, &lastSeq, nodeRefusal))
 		}
 	}
+	in.churn.charge(b, in.proposedTopics)
 	for _, t := range in.proposedTopics {
 		if len(t.messages) > 0 {
 			in.limiter.enforce(b, &t.topicAppend, &t.near)
@@ -137,7 +141,7 @@ func (in *ingest) collectPublishes(b *batch) {
 }
 
 // takeFrom takes up to one quantum of a session's publishes, in order, and matches them to topics. It reports
-// whether it has stopped at a transaction that has to wait for a later batch.
+// whether it has stopped at an item that has to wait for a later batch.
 func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool) {
 	stream := &s.stream
 	firstRepeated, taken := uint64(0), 0
@@ -145,6 +149,9 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 	hasQuantum := func() bool { return taken < senderQuantum && stream.turns.debt < senderQuantumWork }
 	for len(stream.queue) > 0 && !s.closed && hasQuantum() && !in.batchFull(b) {
 		item := &stream.queue[0][0]
+		if waits = in.waitsForChurn(item, topics); waits {
+			break
+		}
 		isNext := item.StreamSeq == stream.next
 		deferred := isNext && stream.turns.defers(item, stream.lastQueued())
 		isPart := isNext && item.Transaction && !item.Canceled && !deferred

@@ -70,6 +70,7 @@ func newLeaderState(e *env) *leaderState {
 	settlements := &settlements{env: e, locks: s.dispatcher.locks, dispatcher: s.dispatcher, deadLetters: s.deadLetters}
 	s.transactions = newTransactions(e, s.sessions, settlements)
 	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.limiter, s.transactions)
+	s.ingest.churn.limits = s.diskLimits
 	s.control = &control{
 		env: e, links: s.links, limiter: s.limiter, transactions: s.transactions,
 		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,

@@ -1,0 +1,61 @@
+package leader
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// A backlog that drops messages at its disk limit does not grow, but its messages still pass through the log, and their
+// space returns only after a second or two. A fast publisher could fill the disk with this churn alone. So the topics
+// with a disk limit share a rate, beyond which their publishes wait for the next tick.
+//
+// The rate is a sixteenth of the volume per second, within these bounds. With the default thresholds, the space between
+// disk.warn and disk.low then lasts four seconds.
+const (
+	minChurnRate = 16 << 20 // a full publish stream delays the other publishers of its router by at most a second
+	maxChurnRate = 256 << 20
+)
+
+// churnPacer paces the publishes to topics with a disk limit.
+type churnPacer struct {
+	limits    *diskLimits
+	used      uint64 // bytes since the last tick
+	exhausted bool
+}
+
+func (c *churnPacer) tick() {
+	c.used = 0
+	c.exhausted = false
+}
+
+func (c *churnPacer) paces(t *batchTopic) bool { return c.limits.affects(t.id) }
+
+// charge counts what a batch stores in the paced ones among its topics.
+func (c *churnPacer) charge(b *batch, topics []*batchTopic) {
+	var bytes uint64
+	for _, t := range topics {
+		if c.paces(t) {
+			bytes += t.added.Bytes
+		}
+	}
+	if bytes == 0 {
+		return
+	}
+	c.used += min(bytes, uint64(b.size)) // topics may share payloads
+	rate := min(max(c.limits.cfg.Volume()/16, minChurnRate), maxChurnRate)
+	c.exhausted = c.used >= rate/uint64(time.Second/tickInterval)
+}
+
+// waitsForChurn reports whether a stream's next item has to wait for the next tick.
+func (in *ingest) waitsForChurn(item *rpc.PublishItem, topics batchTopics) bool {
+	if !in.churn.exhausted {
+		return false
+	}
+	if item.Transaction {
+		return true // its addresses are not decoded yet
+	}
+	t := in.topicsOn(topics, item.Address)
+	return in.churn.paces(t) || slices.ContainsFunc(t.selected, in.churn.paces)
+}
