@@ -2170,6 +2170,13 @@ components:
         version:
           description: The version now in force.
           type: string
+        warnings:
+          description: The limits in the policy that exceed the disk volume.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
       required:
         - version
         - differences
@@ -2800,6 +2807,11 @@ components:
           description: Since when it has had no subscriber.
           format: date-time
           type: string
+        diskLimit:
+          description: Size at which a shortage of disk space holds the backlog.
+          format: int64
+          minimum: 0
+          type: integer
         dropped:
           description: Messages ever dropped.
           format: int64
@@ -2911,6 +2923,9 @@ components:
           format: int64
           minimum: 0
           type: integer
+        warning:
+          description: Present if max-bytes exceeds the disk volume.
+          type: string
       required:
         - id
         - name
@@ -3300,6 +3315,7 @@ info:
     | `dead-letters` | Dead letters wait in the backlog, because their queue is full or has no quorum. |
     | `transaction` | Messages are locked by a transaction that waits for the decision of another shard. |
     | `rejecting` | Publishes are rejected, because the backlog is at its limit. |
+    | `disk` | The disks are short, so the backlog may not grow. Deliveries continue. |
     | `not-a-queue` | The policy no longer makes the address a queue. Its backlog is frozen. |
     | `no-quorum` | The shard or meta has no leader. |
 
