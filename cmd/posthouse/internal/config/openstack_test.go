@@ -23,9 +23,10 @@ func TestOpenStack(t *testing.T) {
 	if err := p.Check(); err != nil {
 		t.Fatal(err)
 	}
+	notifications := model.Rule{Type: model.Queue, Defaults: model.Limits{Overflow: model.OverflowDropOldest, MaxAgeMS: 7 * 86_400_000}}
 	for address, want := range map[string]model.Rule{
-		"openstack.org/om/notify/anycast/nova/notifications.info":             {Type: model.Queue},
-		"openstack.org/om/notify/anycast/cell-1/nova/versioned_notifications": {Type: model.Queue},
+		"openstack.org/om/notify/anycast/nova/notifications.info":             notifications,
+		"openstack.org/om/notify/anycast/cell-1/nova/versioned_notifications": notifications,
 		"openstack.org/om/rpc/multicast/nova/compute":                         {Distribution: model.Multicast},
 		"openstack.org/om/rpc/unicast/nova/compute/host-1.example.com":        {Distribution: model.Closest},
 		"openstack.org/om/rpc/anycast/cell-1/neutron/q-plugin":                {Distribution: model.Balanced},
