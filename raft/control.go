@@ -274,8 +274,8 @@ func (n *Node) status() *status {
 	sp := n.space()
 	s := &status{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
-		Free: sp.Free, Total: sp.Total, Level: sp.Level,
-		Stalls: n.ownStalls(), Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
+		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(),
+		Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
 		Excluded: n.excluded.Err() != nil,
 	}
 	for _, g := range n.allGroups() {
