@@ -51,6 +51,9 @@ func (s *Store) PollSpace() Space {
 // FullSpace returns the free bytes below which the level is SpaceFull.
 func (s *Store) FullSpace() int64 { return s.cfg.FullSpace }
 
+// WarnRange returns the free bytes between which the level is SpaceWarn.
+func (s *Store) WarnRange() (low, warn int64) { return s.cfg.LowSpace, s.cfg.WarnSpace }
+
 // VolumeSize returns the size in bytes that the volume had at Open, or math.MaxInt64 if it is unknown.
 func (s *Store) VolumeSize() int64 { return s.volume }
 

@@ -60,7 +60,7 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 			continue
 		}
 		pending[i] = true
-		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.TargetSub,
+		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.TargetSub, User: l.User,
 			Receipt: receipt{i, results}, Cancel: ctx.Done()}
 		if l.Tail != nil {
 			p.Tail = tailReader{l.Tail, receipt{i, results}}

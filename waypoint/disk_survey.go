@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
@@ -34,19 +35,22 @@ const (
 // A limit can drop messages, so the surveyor gives no result when it is in doubt. The limits then stay as they are.
 type diskSurveyor struct {
 	latest atomic.Pointer[leader.DiskSurvey] // nil while in doubt
+	share  atomic.Pointer[leader.DiskShare]  // nil unless one user is about to fill the disks
 
 	// The other fields belong to run.
-	shards   []*shardReplica
-	measured time.Time
-	topics   int // at that time
-	reclaim  reclaimWatch
+	low, warn int64 // disk.low and disk.warn
+	shards    []*shardReplica
+	measured  time.Time
+	topics    int // at that time
+	reclaim   reclaimWatch
 }
 
 // noShortage is the survey that lifts all disk limits.
 var noShortage = new(leader.DiskSurvey)
 
 // run surveys the disks of a group's members until ctx ends.
-func (d *diskSurveyor) run(ctx context.Context, group *raft.Group, shards []*shardReplica) {
+func (d *diskSurveyor) run(ctx context.Context, store *storage.Store, group *raft.Group, shards []*shardReplica) {
+	d.low, d.warn = store.WarnRange()
 	d.shards = shards
 	tick.Every(ctx, surveyInterval, func() { d.latest.Store(d.survey(group.Reports(), time.Now())) })
 }
@@ -56,6 +60,9 @@ func (d *diskSurveyor) survey(reports []raft.Report, now time.Time) *leader.Disk
 	age := now.Sub(d.measured)
 	if space != spaceShort && age >= idleSurveyInterval {
 		d.measure(now) // for the reclaimWatch: meta may purge a removed backlog before this node sees the shortage
+	}
+	if space != spaceShort {
+		d.share.Store(nil)
 	}
 	isBehind := func(s *shardReplica) bool { return !s.group.CaughtUp() }
 	switch {
@@ -70,10 +77,57 @@ func (d *diskSurveyor) survey(reports []raft.Report, now time.Time) *leader.Disk
 	}
 	topics, reclaiming := d.measure(now)
 	threshold := largestBacklogs(topics, d.occupied(), quorumVolume(reports))
+	var share *leader.DiskShare
+	if threshold > 0 && !quorumHasFree(reports, d.low+(d.warn-d.low)/2) {
+		share = d.shareOf(majorityUser(topics)) // it drops nothing, so it need not wait for reclaimed space
+	}
+	d.share.Store(share)
 	if threshold > 0 && reclaiming {
 		return nil // the next largest backlogs must not pay for one that is gone
 	}
 	return &leader.DiskSurvey{Threshold: threshold}
+}
+
+// shareOf divides a thirty-second of the space between disk.warn and disk.low among a user's backlogs. It returns nil for a
+// name without a login. The parts shrink as the user adds backlogs, so that even 100,000 take under half of that space.
+func (d *diskSurveyor) shareOf(user string) *leader.DiskShare {
+	if !account.IsUser(user) {
+		return nil
+	}
+	backlogs := 0
+	for _, s := range d.shards {
+		backlogs += s.machine.CursorsOf(user)
+	}
+	return &leader.DiskShare{User: user, BacklogBytes: uint64(d.warn-d.low) / 32 / uint64(max(backlogs, 1))}
+}
+
+// majorityUser returns the user who is charged for more than half of the stored bytes, or "".
+func majorityUser(topics []shard.TopicSize) string {
+	var stored account.Tally
+	for _, t := range topics {
+		stored.Add(t.Payer, int64(t.Needed))
+	}
+	for _, t := range topics {
+		if stored.Held(t.Payer) > stored.Total()/2 {
+			return t.Payer
+		}
+	}
+	return ""
+}
+
+// quorumHasFree reports whether a majority of the voters is live and has the given free bytes.
+func quorumHasFree(reports []raft.Report, bytes int64) bool {
+	var voters, enough int
+	for _, r := range reports {
+		if !r.Voter {
+			continue
+		}
+		voters++
+		if r.Live && r.DiskFree >= bytes {
+			enough++
+		}
+	}
+	return enough > voters/2
 }
 
 // measure returns the topics of all shards, and whether the disks are about to regain space.

@@ -80,3 +80,13 @@ func TestG15NoBacklogIsChosenWhileSpaceReturns(t *testing.T) {
 		}
 	}
 }
+
+func TestG15MajorityUserOfTheDisk(t *testing.T) {
+	topics := []shard.TopicSize{{Payer: "alice", Needed: 40}, {Payer: "bob", Needed: 20}, {Payer: "bob", Needed: 20}}
+	if got := majorityUser(topics); got != "" {
+		t.Errorf("%q has the majority with exactly half", got)
+	}
+	if got := majorityUser(append(topics, shard.TopicSize{Payer: "bob", Needed: 1})); got != "bob" {
+		t.Errorf("%q has the majority, want bob", got)
+	}
+}

@@ -243,7 +243,7 @@ func (w *Waypoint) open() (err error) {
 	close(w.clientReady)
 	if w.meta != nil {
 		w.stopMonitor = w.startMonitor()
-		w.stopSurvey = runUntilStopped(func(ctx context.Context) { w.disk.run(ctx, w.meta.group, w.shards) })
+		w.stopSurvey = runUntilStopped(func(ctx context.Context) { w.disk.run(ctx, cfg.Store, w.meta.group, w.shards) })
 		w.stopFeatures = runUntilStopped(w.raiseFeatureLevel)
 		if cfg.Registerer != nil {
 			if err := cfg.Registerer.Register(clusterMetrics{w}); err != nil {
@@ -351,6 +351,7 @@ func (w *Waypoint) openShard(id uint32) error {
 		Mover:           deadLetterPublisher{w},
 		Pressure:        s.pressure,
 		DiskSurvey:      w.disk.latest.Load,
+		DiskShare:       w.disk.share.Load,
 		Volume:          w.volume,
 		Memory:          w.memory,
 		CacheBytes:      w.budget.cache,

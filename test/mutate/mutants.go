@@ -565,6 +565,12 @@ var mutants = []mutant{
 		assertion: `alice's login`,
 	},
 	{
+		name: "seeks-stop-publishes", guarantee: "G15",
+		edits: []edit{{"waypoint/internal/leader/seek.go", `s.hadTurn && publishesWait`, `false`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG15SeeksTakeTurnsWithPublishes",
+		assertion: `alice's publish waited`,
+	},
+	{
 		name: "short-disk-limits-nothing", guarantee: "G15",
 		edits: []edit{{"waypoint/internal/leader/disk_limits.go", `DiskLimit = diskLimitFor(cur.Backlog)`, `DiskLimit = 1 << 60`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG15ShortDiskIsALimit",

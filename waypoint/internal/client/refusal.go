@@ -52,6 +52,9 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Description = fmt.Sprintf("not stored: the max-age of queue %s (%s) would drop the message before its delay (%s) ends; "+
 			"shorten the delay, or raise the limit with `posthouse subscription set %[1]s --max-age DURATION`",
 			r.Subscription, model.FormatDuration(time.Duration(r.Limit)*time.Millisecond), model.FormatDuration(time.Duration(r.Used)*time.Millisecond))
+	case r.LimitName == rpc.LimitDiskShare:
+		e.Description = fmt.Sprintf("not stored: the disks are short and this user stores most of the messages, so it may fill each "+
+			"backlog only up to %d bytes; consume or purge its backlogs, or add disk space", r.Limit)
 	case reason == model.ReasonDisk && r.Subscription != "":
 		e.Description = fmt.Sprintf("not stored: the disks are short, so the backlog of %s may not grow beyond %d bytes; "+
 			"consume or purge it, or add disk space", r.Subscription, r.Limit)

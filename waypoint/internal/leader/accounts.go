@@ -1,13 +1,8 @@
 package leader
 
 import (
-	"cmp"
-
-	"google.golang.org/protobuf/proto"
-
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // The resources that the users of one shard share.
@@ -17,15 +12,6 @@ var (
 	resourcePrepared  = account.Resource{Name: "prepared transactions", Bytes: true}
 	resourceDecisions = account.Resource{Name: "finishing transactions"}
 )
-
-// payerOf returns the user that is charged for a subscription: its owner, or the user who has auto-created a queue.
-func payerOf(cur *shard.Cursor) string {
-	var definition pb.MetaCreate
-	if err := proto.Unmarshal([]byte(cur.Definition), &definition); err != nil {
-		return cur.Owner
-	}
-	return cmp.Or(definition.Creator, cur.Owner)
-}
 
 // usageOf handles pb.GetAccountRequest.
 func (s *leaderState) usageOf(user string) *pb.AccountResponse {

@@ -71,6 +71,9 @@ type Config struct {
 	// DiskSurvey returns the latest survey, or nil to leave the disk limits as they are, which is the default. It is called
 	// for each batch, and must not block.
 	DiskSurvey func() *DiskSurvey
+	// DiskShare returns the bound on the user who is about to fill the disks, or nil, which is the default. It is called like
+	// DiskSurvey.
+	DiskShare func() *DiskShare
 	// Volume returns the size of the members' volumes in bytes, or 0 if it is unknown. It must not block.
 	Volume func() uint64
 	// Clock measures the time budget of scans; the default is time.Now. Ages and expiry use the Raft group's clock.
@@ -142,6 +145,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.DiskSurvey == nil {
 		c.DiskSurvey = func() *DiskSurvey { return nil }
+	}
+	if c.DiskShare == nil {
+		c.DiskShare = func() *DiskShare { return nil }
 	}
 	if c.Volume == nil {
 		c.Volume = func() uint64 { return 0 }

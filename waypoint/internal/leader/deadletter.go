@@ -24,6 +24,7 @@ type Mover interface {
 // MovedMessage is a message for Mover.Move to publish.
 type MovedMessage struct {
 	Address   string
+	User      string // see rpc.MovedFor
 	Payload   []byte
 	Tail      store.Tail     // the remainder of a large message, or nil
 	Key       model.DedupKey // deduplicates repeated moves of the same message

@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -82,8 +83,9 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 			return MovedMessage{}, nil
 		}
 	}
-	out := MovedMessage{Address: to, Key: model.DedupKey{
-		Producer: digest("moved by shard", uint64(j.shard)), ID: digest("message", j.cur.Sub, j.seeks, m.seq), Window: moveDedupWindow,
+	user := rpc.MovedFor + j.cur.Payer
+	out := MovedMessage{Address: to, User: user, Key: model.DedupKey{
+		Producer: digest(user, uint64(j.shard)), ID: digest("message", j.cur.Sub, j.seeks, m.seq), Window: moveDedupWindow,
 	}}
 	if stored.TailSize > 0 {
 		out.Tail = &storedTail{machine: j.machine, topic: j.cur.Topic, seq: m.seq}

@@ -72,7 +72,7 @@ func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
 
 // add creates a cursor from the applied state.
 func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
-	c := &cursor{sub: cur.Sub, payer: payerOf(cur), topic: t, seeks: cur.Seeks}
+	c := &cursor{sub: cur.Sub, payer: cur.Payer, topic: t, seeks: cur.Seeks}
 	d.load(c, cur)
 	// The high-water mark is reserved ahead, so it may lie above the last message that an earlier leader had.
 	c.maybeSeen, c.maybeSeenAt = min(cur.HighWaterMark, d.inheritedSeq), d.inheritedTime

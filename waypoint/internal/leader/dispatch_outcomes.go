@@ -158,13 +158,15 @@ func (q *outcomeQueue) collect(b *batch) {
 	done := 0
 	for done < len(q.queue) && b.size < q.cfg.CommandBytes/2 {
 		c := q.queue[done]
+		done++
 		if q.dispatcher.isLive(c) && c.deliveries.count(stageSettling) > 0 {
 			q.collectCursor(b, c)
 			if c.deliveries.count(stageSettling) > 0 {
-				break // the next batch continues with this cursor
+				// The others go first, because its consumers may send outcomes as fast as batches take them (G15).
+				q.queue = append(q.queue, c)
+				break
 			}
 		}
-		done++
 		c.outcomes.queued = false
 		q.discardAnnotations(c)
 	}

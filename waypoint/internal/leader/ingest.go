@@ -53,6 +53,7 @@ type ingest struct {
 	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
 	work              time.Duration               // of the batch; see ingest_work.go
 	keys              int                         // deduplication keys that the batch may write
+	diskShare         *DiskShare                  // for the batch; usually nil
 	decidedFirst      bool                        // the batch takes prepared parts before the sessions' publishes
 }
 

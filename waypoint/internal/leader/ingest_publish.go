@@ -2,7 +2,6 @@ package leader
 
 import (
 	"math"
-	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -20,7 +19,7 @@ type publish struct {
 	item     rpc.PublishItem
 	topic    *batchTopic   // the address's topic without a selector
 	into     []*batchTopic // the topics that store it
-	payer    string        // the user that is charged for its deduplication key
+	payer    string        // the user that is charged for it
 	deferred bool          // its publisher has used up its turn; it has no topic
 	complete bool          // false if it refers to an upload that is not completely stored
 	denied   bool          // its router may not publish it
@@ -35,6 +34,9 @@ type batchTopic struct {
 	topic       *topic         // nil until the batch stores something in it
 	selector    *topicSelector // nil until it is needed
 	offered     shard.Totals   // of all publishes that match it, whether or not they are admitted
+	refusal     *pb.Refusal    // of all publishes, because a subscription has reached its limit
+	shareUsed   uint64         // the largest backlog to which ingest.diskShare applies, in bytes
+	hasShare    bool           // there is such a backlog
 	near        nearLimit
 	quotas      []quota // for near.reject
 	slackQuotas []quota // the rest of near.reject; see splitQuotas
@@ -43,11 +45,12 @@ type batchTopic struct {
 	keys        batchKeys
 
 	// Only for the topic without a selector.
-	selected              []*batchTopic  // the address's topics with a selector or a matching pattern
-	producer, scoped      model.Digest   // the last argument and result of scopeProducer
-	self                  [1]*batchTopic // backs asSlice
-	selectedLoaded        bool
-	queueChecked, isQueue bool
+	selected         []*batchTopic  // the address's topics with a selector or a matching pattern
+	producer, scoped model.Digest   // the last argument and result of scopeProducer
+	self             [1]*batchTopic // backs asSlice
+	selectedLoaded   bool
+	queueLoaded      bool
+	queue            uint64 // see queueOn
 }
 
 // asSlice returns a slice of only t, without allocating, or nil if t has no subscription.
@@ -74,6 +77,9 @@ func (t *batchTopic) find(id uint64) *batchTopic {
 
 // batchTopics holds the topics of one batch. Several addresses can share the topic of a pattern.
 type batchTopics map[shard.View]*batchTopic
+
+// hasPublishes reports whether publishes or decided transactions wait for a batch.
+func (in *ingest) hasPublishes() bool { return in.senders.len()+in.transactions.committing.len() > 0 }
 
 // batchFull reports whether the batch takes no more publishes.
 func (in *ingest) batchFull(b *batch) bool {
@@ -119,6 +125,7 @@ func (in *ingest) collectPublishes(b *batch) {
 	lastSeq := in.machine.LastSeq()
 	in.backpressure.poll()
 	nodeRefusal := in.backpressure.nodeRefusal()
+	in.diskShare = in.cfg.DiskShare()
 	for _, t := range in.proposedTopics {
 		in.loadLimits(b, t)
 		in.chargeLimits(t)
@@ -250,6 +257,10 @@ func (in *ingest) loadLimits(b *batch, t *batchTopic) {
 	if t.offered == (shard.Totals{}) {
 		return
 	}
+	t.refusal = in.backpressure.topicRefusal(t.id)
+	if in.diskShare != nil {
+		t.shareUsed, t.hasShare = in.machine.LargestUnlimited(t.id, in.diskShare.User)
+	}
 	reserved := in.transactions.reserved[t.id]
 	t.near = in.limiter.findNearLimit(t.id, t.head.Totals.Add(t.offered).Add(reserved))
 	for i := range t.near.reject {
@@ -295,7 +306,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	op.FilteredTopics = p.filteredTopics()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
-	case !p.decided && (item.ToQueue && !in.isQueue(b, p.topic) || item.NoLease && !p.topic.hasSubscription()):
+	case !p.decided && (item.ToQueue && in.queueOn(p.topic) == 0 || item.NoLease && !p.topic.hasSubscription()):
 		refusal = &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: retryAfterMs}
 	case refusal != nil && len(p.into) == 0:
 	case len(p.into) == 0:
@@ -309,6 +320,8 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	case !p.complete:
 		in.log.Error("a publish refers to an incomplete upload", "router", p.session.router, "address", op.Address, "upload", op.Upload)
 		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
+	case in.diskShare.refuses(p, op.Size()):
+		refusal = in.diskShare.refusal()
 	case op.Upload != 0:
 		// Its first part was admitted, but selectors could not be evaluated then.
 		refusal = in.checkLimits(p.into[len(p.into)-len(op.FilteredTopics):], targetSub, op.Size())
@@ -318,7 +331,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		refusal = in.checkLimits(p.into, targetSub, op.Size())
 	}
 	if refusal == nil && op.Decision == shard.DecisionStore {
-		refusal = in.setTimes(&op, p.decided)
+		refusal = in.setTimes(&op, p)
 	}
 	if refusal != nil {
 		op.Decision, op.Refusal = shard.DecisionRefuse, refusal
@@ -334,13 +347,12 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	return op
 }
 
-// setTimes sets the expiry and the delay of op. Unless decided is set, it refuses a message that the max-age of its queue
+// setTimes sets the expiry and the delay of op. Unless p is decided, it refuses a message that the max-age of its queue
 // would drop before it is due. The limit of a topic's subscription refuses nothing, because others may keep the message (G6).
-func (in *ingest) setTimes(op *shard.StreamPublish, decided bool) *pb.Refusal {
+func (in *ingest) setTimes(op *shard.StreamPublish, p *publish) *pb.Refusal {
 	expiry, delay := parseTimes(op.Payload, in.cfg.Raft)
-	if delay > 0 && !decided {
-		queue, _ := in.machine.QueueOn(op.Address)
-		cur, ok := in.machine.Cursor(queue)
+	if delay > 0 && !p.decided {
+		cur, ok := in.machine.Cursor(in.queueOn(p.topic))
 		if maxAge := cur.Limits.MaxAge().Milliseconds(); ok && maxAge > 0 && delay > maxAge {
 			return &pb.Refusal{Condition: condPrecondition, Reason: uint32(model.ReasonDelay), Subscription: cur.Name,
 				Limit: uint64(maxAge), Used: uint64(delay - 1)} // parseTimes has rounded up
@@ -381,21 +393,21 @@ func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *ui
 	}
 }
 
-// isQueue reports whether an address has a queue that the batch does not delete.
-func (in *ingest) isQueue(b *batch, t *batchTopic) bool {
-	if !t.queueChecked {
-		sub, ok := in.machine.QueueOn(t.view.Address)
-		t.queueChecked, t.isQueue = true, ok && !slices.Contains(b.cmd.DeleteCursor, sub)
+// queueOn returns the queue of an address, or 0. The search visits all of its subscriptions, so a batch does it only once.
+func (in *ingest) queueOn(t *batchTopic) uint64 {
+	if !t.queueLoaded {
+		t.queueLoaded = true
+		t.queue, _ = in.machine.QueueOn(t.view.Address)
 	}
-	return t.isQueue
+	return t.queue
 }
 
 // checkLimits returns the refusal of the first of topics that cannot take a message, or nil. If targetSub is not 0, only
 // that subscription's quota applies.
 func (in *ingest) checkLimits(topics []*batchTopic, targetSub uint64, size shard.Totals) *pb.Refusal {
 	for _, t := range topics {
-		if refusal := in.backpressure.topicRefusal(t.id); refusal != nil {
-			return refusal
+		if t.refusal != nil {
+			return t.refusal
 		}
 		for i := range t.quotas {
 			q := &t.quotas[i]
@@ -430,8 +442,7 @@ func (in *ingest) resolveTarget(b *batch, p *publish, size shard.Totals) (sub ui
 	}
 	cur, ok := in.machine.Cursor(p.item.TargetSub)
 	if !ok || !model.Subscribes(cur.Address, p.item.Address) {
-		queue, _ := in.machine.QueueOn(p.item.Address)
-		cur, ok = in.machine.Cursor(queue)
+		cur, ok = in.machine.Cursor(in.queueOn(p.topic))
 	}
 	if !ok || cur.Status.Removed {
 		return 0, &pb.Refusal{Condition: condNotFound, Reason: uint32(model.ReasonRemoved)}

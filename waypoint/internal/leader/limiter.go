@@ -246,26 +246,33 @@ func (r *limiter) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end 
 // collectDrops adds the drops that no publish causes: for changed limits, for age and expiry, and for the dead messages
 // that block dispatch.
 func (r *limiter) collectDrops(b *batch) {
-	for _, topic := range r.recheck {
-		r.recheckTopic(b, topic)
-	}
-	r.recheck = r.recheck[:0]
+	r.recheckTopics(b)
 	r.collectExpired(b)
 	r.dispatcher.takeDeadMessages(func(c *cursor, x shard.Range) { r.dropDeadMessage(b, c, x) })
 }
 
+// recheckTopics checks the scheduled topics. It visits each subscription at most once, however many have changed.
+func (r *limiter) recheckTopics(b *batch) {
+	if len(r.recheck) == 0 {
+		return
+	}
+	suspended := map[uint64][]uint64{} // by topic
+	for sub, topic := range r.suspended {
+		suspended[topic] = append(suspended[topic], sub)
+	}
+	slices.Sort(r.recheck)
+	for _, topic := range slices.Compact(r.recheck) {
+		r.recheckTopic(b, topic, suspended[topic])
+	}
+	r.recheck = r.recheck[:0]
+}
+
 // recheckTopic brings the backlogs of a topic down to their limits. It also makes the topic refuse if its next message
 // would be refused, because the previous leader may have failed before it persisted the alarm.
-func (r *limiter) recheckTopic(b *batch, id uint64) {
+func (r *limiter) recheckTopic(b *batch, id uint64, suspended []uint64) {
 	topic, ok := r.machine.Topic(id)
 	if !ok {
 		return
-	}
-	var suspended []uint64
-	for sub, on := range r.suspended {
-		if on == id {
-			suspended = append(suspended, sub)
-		}
 	}
 	slices.Sort(suspended)
 	for _, sub := range append(fullSubscriptions(r.machine, &topic), suspended...) {

@@ -9,6 +9,7 @@ type ring[T any] struct {
 	n     int
 }
 
+// minRingSize is the size below which a buffer does not shrink.
 const minRingSize = 16
 
 func (q *ring[T]) len() int { return q.n }
@@ -18,7 +19,7 @@ func (q *ring[T]) at(i int) *T { return &q.buf[(q.start+i)&(len(q.buf)-1)] }
 
 func (q *ring[T]) push(v T) {
 	if q.n == len(q.buf) {
-		q.resize(max(minRingSize, 2*q.n))
+		q.resize(max(1, 2*q.n))
 	}
 	q.n++
 	*q.at(q.n - 1) = v

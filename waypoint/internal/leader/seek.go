@@ -23,6 +23,9 @@ type seeker struct {
 
 	pending  []*seekJob // to be decided in the next batch
 	proposed []*seekJob
+
+	// hadTurn is set from a seek until a batch has been open to publishes. Continual seeks would otherwise stop them (G15).
+	hadTurn bool
 }
 
 // seekJob is a request in progress.
@@ -54,9 +57,14 @@ func (s *seeker) seek(req *pb.SeekRequest, reply replyFunc) {
 }
 
 // collect decides the pending requests. It must follow every step that settles messages.
-func (s *seeker) collect(b *batch) {
+func (s *seeker) collect(b *batch, publishesWait bool) {
 	s.backfill.collect(b)
-	if len(s.pending) == 0 || b.changesSubscriptions() {
+	if b.changesSubscriptions() {
+		return
+	}
+	yields := s.hadTurn && publishesWait
+	s.hadTurn = false
+	if yields || len(s.pending) == 0 {
 		return
 	}
 	budget := newScanBudget(s.cfg)
@@ -116,6 +124,7 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 	}
 	s.dispatcher.fence(b, c, 0)
 	b.cmd.Seek = append(b.cmd.Seek, shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent)})
+	s.hadTurn = true
 	job.response = response
 	s.proposed = append(s.proposed, job)
 	return nil

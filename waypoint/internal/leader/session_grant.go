@@ -3,10 +3,12 @@ package leader
 import (
 	"cmp"
 	"errors"
+	"strings"
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -25,7 +27,7 @@ func (s *session) mayPublish(address string, payload []byte) bool {
 // payer returns the user to charge for what the router publishes in the name of user.
 func (s *session) payer(user string) string {
 	if !s.restricted {
-		return user
+		return strings.TrimPrefix(user, rpc.MovedFor)
 	}
 	return s.table.cfg.Guard.Grant(s.router).Payer(user)
 }

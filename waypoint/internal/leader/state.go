@@ -154,7 +154,7 @@ func (s *leaderState) buildBatch(b *batch) {
 		s.limiter.collectDrops(b) // before publishes, so that a new leader restores the limits first
 	}
 	s.limiter.collectResumes(b)
-	s.seeker.collect(b)
+	s.seeker.collect(b, s.ingest.hasPublishes())
 	s.diskLimits.collect(b)
 	s.trimmer.collect(b)
 

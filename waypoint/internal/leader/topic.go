@@ -99,6 +99,9 @@ func (c *messageCache) push(r *recentMessages, m message) {
 		old := r.list.pop()
 		r.base = old.seq
 		c.bytes -= int64(len(old.payload)+len(old.address)) + messageOverhead
+		if r.list.len() == 0 {
+			r.list = ring[message]{} // the buffer would take nearly as much memory as a subscription
+		}
 	}
 }
 

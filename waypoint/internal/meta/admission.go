@@ -191,7 +191,7 @@ func (ad *admission) getAccount(q *request, in *pb.GetAccountRequest) {
 		row(resourceSubscriptions, held.subs, caps.MaxSubscriptions, ad.maxRecords()),
 		row(resourceQueues, held.queues, caps.MaxQueues, ad.maxQueues()),
 		row(resourceMemory, held.memory, 0, ad.cfg.MaxMemory),
-		row(resourceViews, uint64(peak.views), 0, maxViews),
+		row(resourceViews, uint64(peak.views), 0, viewBound(in.User)),
 		row(resourceWeight, uint64(peak.weight), 0, maxWeight),
 		row(resourceReserved, held.reservedBytes(), caps.MaxBytes, 0),
 	}})

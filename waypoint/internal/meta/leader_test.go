@@ -851,9 +851,9 @@ func TestG07SubscriptionsAreCapped(t *testing.T) {
 	})
 }
 
-// Concurrent attaches do not exceed a user's share of maxViews. Subscriptions with the same selector count once.
+// Concurrent attaches do not exceed a user's share of maxSharedViews. Subscriptions with the same selector count once.
 func TestSelectorsAreCapped(t *testing.T) {
-	const maxSelectors = maxViews * 9 / 10
+	const maxSelectors = maxSharedViews * 9 / 10
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		attach := func(n int, selector func(i int) string) (taken int) {
 			errs := make(chan error, n)

@@ -48,12 +48,11 @@ func liveUsage(queue bool, maxBytes uint64) usage {
 // so a restarted node needs no more than what was admitted.
 func (s *Subscription) memory() uint64 {
 	const (
-		recordBytes    = 2560 // the record, the cursor, and their entries in indexes
+		recordBytes    = 3328 // the record, the cursor, a topic of its own, and their entries in indexes
 		viewBytes      = 1024 // the entries of a pattern or selector in indexes
 		nameCopies     = 4    // in meta, the cursor, its definition and the shard's leader
 		addressCopies  = 8    // also in the topic, the router's table and its file, and the pattern indexes
 		selectorCopies = 4    // as for names
-
 	)
 	id := s.Identity
 	names := len(s.payer()) + len(id.Name) + len(id.ContainerId) + len(id.LinkName) + capabilityBytes(s.Terminus)

@@ -1,10 +1,11 @@
 package rpc
 
 import (
+	"strconv"
+	"strings"
+
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp/selector"
-	"strconv"
-
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -64,13 +65,21 @@ type PublishItem struct {
 	TargetSub uint64
 	// Client identifies the publisher. It is sent only if it differs from that of the previous item.
 	Client selector.ClientHash
-	// User is the publisher's user, or empty for the system's own messages. It is sent like Client.
+	// User is the publisher's user, or empty for the system's own messages; see also MovedFor. It is sent like Client.
 	User string
 	// Resumes marks the first item that the router sends for a Publisher after the leader has deferred it.
 	Resumes bool
 	// Key identifies the message for deduplication. It may be nil.
 	Key *model.DedupKey
 }
+
+// MovedFor precedes a user's name in PublishItem.User if a shard moves the message out of that user's subscription. The user
+// is charged, but its moves take turns apart from its publishes. A shard runs one move at a time, so a move that waited
+// behind those would hold up the dead letters of all users.
+const MovedFor = "$moved-for:"
+
+// LimitDiskShare is the LimitName of a refusal that keeps the last of the disk for other users.
+const LimitDiskShare = "disk share"
 
 // Publisher is the party that takes turns in a publish stream: a user, or one client if it has no login.
 type Publisher struct {
@@ -80,7 +89,7 @@ type Publisher struct {
 
 // NewPublisher returns the Publisher of a user's client.
 func NewPublisher(user string, client selector.ClientHash) Publisher {
-	if account.IsUser(user) {
+	if account.IsUser(user) || strings.HasPrefix(user, MovedFor) {
 		return Publisher{user: user}
 	}
 	return Publisher{client: client}

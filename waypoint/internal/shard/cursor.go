@@ -14,6 +14,7 @@ type cursor struct {
 	sub        uint64
 	topic      *topic
 	owner      string
+	payer      string // see payerOf; not stored
 	name       string
 	definition string // see CreateCursor
 

@@ -43,6 +43,7 @@ func (m *Machine) WithoutDiskLimit(minBytes uint64) []uint64 {
 type TopicSize struct {
 	Needed  uint64 // what they keep on disk; a message that several of them share counts once
 	Largest uint64 // the largest of them
+	Payer   string // the user that is charged for the largest
 	Removed uint64 // kept in addition to Needed, for removed subscriptions that can still be restored
 }
 
@@ -61,9 +62,12 @@ func (t *topic) size() (s TopicSize) {
 		bytes := c.backlog().Bytes
 		if c.status.Removed {
 			s.Removed += bytes
-		} else {
-			s.Needed += bytes
-			s.Largest = max(s.Largest, bytes)
+			continue
+		}
+		s.Needed += bytes
+		if bytes > s.Largest {
+			s.Largest = bytes
+			s.Payer = c.payer
 		}
 	}
 	// Backlogs overlap, so their sum may be many times what is stored.

@@ -142,7 +142,7 @@ func (m *Machine) Subs() []uint64 {
 }
 
 func (c *cursor) describe() Cursor {
-	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Name: c.name, Limits: c.limits,
+	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Payer: c.payer, Name: c.name, Limits: c.limits,
 		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark,
 		Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
 		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, Gap: c.gap.describe(), LostSince: c.lostSince, Status: c.status,

@@ -95,6 +95,7 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 	c.seeks = seeks{count: r.Seeks, lastID: r.LastSeekId, lastHead: r.LastSeekHead, rewinds: interruptionsFromProto(r.Rewinds)}
 	c.truncation = truncation{time: r.Truncated, age: r.TruncatedAge}
 	c.definition, c.unknownGap.version = string(r.Definition), r.UnknownGapVersion
+	c.payer = payerOf(c.owner, c.definition)
 	c.unknownGap.cause, err = parseCause(uint64(r.UnknownGapCause))
 	return c, err
 }

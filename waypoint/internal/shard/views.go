@@ -35,6 +35,7 @@ type Cursor struct {
 	Topic uint64
 	View
 	Owner         string
+	Payer         string // the user that is charged for it
 	Name          string
 	Definition    string // see CreateCursor
 	Limits        model.Limits

@@ -1,0 +1,37 @@
+package leader
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// DiskShare keeps the last of the disk from a user who stores most of the messages (G15). It is immutable.
+//
+// Disk limits stop only the largest backlogs, so a user could fill the disk with new ones. Giving all of them a disk limit
+// was rejected, because small backlogs would then drop accepted messages. Instead the user's own publishes are refused.
+type DiskShare struct {
+	User string
+	// BacklogBytes is the size up to which the user may still fill each of its backlogs that has no disk limit.
+	BacklogBytes uint64
+}
+
+// refuses reports whether a publish of the given size exceeds the share. s may be nil.
+func (s *DiskShare) refuses(p *publish, size shard.Totals) bool {
+	if s == nil || p.payer != s.User {
+		return false
+	}
+	return slices.ContainsFunc(p.into, func(t *batchTopic) bool {
+		return t.hasShare && t.shareUsed+t.added.Bytes+size.Bytes > s.BacklogBytes
+	})
+}
+
+func (s *DiskShare) refusal() *pb.Refusal {
+	return &pb.Refusal{
+		Condition: condLimit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitDiskShare, Limit: s.BacklogBytes,
+		RetryAfterMs: retryAfterMs,
+	}
+}
