@@ -45,6 +45,7 @@ var allowedImports = map[string][]string{
 		"router/internal/anycast", "router/internal/mesh", "router/internal/tunnel", "router/internal/syncutil",
 	},
 	"router/internal/edge": {
+		"waypoint/model",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 		"waypoint/auth",
 	},
