@@ -190,7 +190,7 @@ func largeMessages(a *attacker) {
 
 func smallMessages(a *attacker) {
 	a.subscribe(100, 0, func(int) amqp.Attach { return durableSubscriber(a.address, "") })
-	a.flood(50, sender(a.address), message(10))
+	a.flood(400, sender(a.address), message(10))
 }
 
 // delayedMessages sends messages that all become due at once, and others that never do.

@@ -87,6 +87,7 @@ type Delivery struct {
 	soleOutcome amqp.DeliveryState // the exact outcome of an anycast message's consumer, or nil
 
 	budget *endpoint.Budget // charged with bufferedOverhead while refs is positive; nil if no copy has been buffered
+	payer  *endpoint.Budget // charged with storingOverhead while refs is positive; nil if the message has not waited for the store
 
 	pacing    pacing
 	abandoned atomic.Uint32 // an Abandonment; written under mu
@@ -159,6 +160,25 @@ func (d *Delivery) retainBuffered(budget *endpoint.Budget) {
 	d.mu.Unlock()
 }
 
+// storingOverhead is the memory, beside the payload, of a message that waits for the store. The link, the publisher and
+// the store's client each track it. For a small message it is several times the payload.
+const storingOverhead = bufferedOverhead + 512
+
+// chargeStoringLocked charges storingOverhead to the publisher, unless it has paid already.
+func (d *Delivery) chargeStoringLocked(p *Publisher) {
+	if d.payer == nil {
+		d.payer = p.memory.Budget
+		d.payer.Charge(storingOverhead)
+	}
+}
+
+// chargeStoring is chargeStoringLocked for a caller that holds only a reference.
+func (d *Delivery) chargeStoring(p *Publisher) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.chargeStoringLocked(p)
+}
+
 // Release drops a reference to the bytes, and frees them with the last one.
 func (d *Delivery) Release() {
 	d.mu.Lock()
@@ -167,6 +187,7 @@ func (d *Delivery) Release() {
 	if d.refs == 0 {
 		freed = d.msg
 		d.budget.Release(bufferedOverhead)
+		d.payer.Release(storingOverhead)
 		d.msg, d.head, d.bare, d.remoteHead, d.addressedHead, d.body = nil, nil, nil, nil, nil, nil
 	}
 	d.mu.Unlock()

@@ -237,6 +237,7 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 		case a.Kind == store.Reject:
 			return false, a.Err
 		case a.Kind == store.Durable:
+			d.chargeStoring(r.p)
 			t.fwd.exemptStored(d)
 			c.stored = append(c.stored, r.storePublish(d, d.payload()))
 		case m.wouldBeReleased():

@@ -97,6 +97,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 			if d.blockedAt = time.Now(); len(r.blocked) == 0 {
 				r.since = d.blockedAt
 			}
+			d.chargeStoring(p)
 			r.blocked = append(r.blocked, d)
 			r.reportBacklogLocked()
 		}
@@ -319,6 +320,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		r.enterUplinkWindow(d)
 		d.mu.Lock() // the publisher may settle a blocked message at this moment
 		d.storing, d.pending, d.refs = true, 2, 2
+		d.chargeStoringLocked(p)
 		p.fwd.exemptStored(d)
 		d.mu.Unlock()
 		r.distribute(d, b)
