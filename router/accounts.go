@@ -34,7 +34,7 @@ const (
 // requestCost returns how many such frames a begin, an attach or an empty transaction counts as.
 func (r *Router) requestCost() uint64 {
 	if r.cfg.Edge != nil {
-		// Each may cause several frames on the uplink, which must stay below the flood limit of one connection.
+		// Each may cause several frames on the uplink, which all users share.
 		return 100
 	}
 	return 10

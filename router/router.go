@@ -337,7 +337,7 @@ func (r *Router) tick(ctx context.Context) {
 	tick.Every(ctx, forward.TickInterval, func() {
 		now := time.Now()
 		r.fwd.Tick(now)
-		r.anycast.Dispatch()
+		r.anycast.Tick()
 		r.edges.Tick(now)
 		if r.uplink != nil {
 			r.uplink.Tick(now)

@@ -15,6 +15,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"go.uber.org/goleak"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
@@ -65,6 +66,9 @@ func build(t testing.TB, change ...func(*Config)) []*Router {
 	var routers []*Router
 	t.Cleanup(func() { // runs after the routers have stopped
 		for _, r := range routers {
+			if n := r.ledger.Total(account.ConnectionMemory); n != 0 {
+				t.Errorf("node %s has %d bytes of connection memory charged after it stopped", r.cfg.Node, n)
+			}
 			if n := r.fwd.Budget.Used(); n != 0 {
 				t.Errorf("%d bytes of the budget of node %s are leaked", n, r.cfg.Node)
 			}

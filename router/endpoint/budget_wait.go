@@ -23,7 +23,7 @@ type frameClass uint8
 const (
 	framePassing    frameClass = iota // step 3
 	frameUnfinished                   // steps 1 and 2
-	frameBacklogged                   // it begins a message on a link that is marked by SetBacklogged
+	frameBacklogged                   // it begins a message on a link that is marked by SetBacklogged or HoldBack
 	frameOnTrunk                      // see Config.Trunk
 )
 
@@ -54,6 +54,7 @@ type nextFrame struct {
 	stream   *Stream // that the frame continues, or nil
 	first    bool
 	last     bool
+	pausable bool      // see Receiver.HoldBack
 	place    time.Time // when its message first had to wait, which orders the waitList
 }
 
@@ -61,7 +62,7 @@ func (f *nextFrame) class() frameClass {
 	switch {
 	case f.receiver.Conn().cfg.Trunk:
 		return frameOnTrunk
-	case f.first && f.receiver.backlogged.Load() > 0:
+	case f.first && f.receiver.backlogged.Load() > 0, f.pausable && f.receiver.heldBack.Load() > 0:
 		return frameBacklogged
 	case f.last, f.stream != nil && f.stream.unreadBytes() <= flowingStreamBytes:
 		return framePassing
@@ -210,6 +211,38 @@ func (r *Receiver) SetBacklogged(on bool) {
 	} else {
 		r.backlogged.Add(-1)
 	}
+}
+
+// HoldBack is like SetBacklogged for messages that wait for a consumer, who may depend on further frames of the
+// connection. It pauses the reader only if that is not so. On a trunk it withdraws the link's credit instead, which
+// a router tolerates, unlike some clients.
+func (r *Receiver) HoldBack(on bool) {
+	var changed bool
+	if on {
+		changed = r.heldBack.Add(1) == 1
+	} else {
+		changed = r.heldBack.Add(-1) == 0
+	}
+	c := r.Conn()
+	if !changed || !c.cfg.Trunk {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if r.usableLocked() {
+		r.needFlow = true
+		r.markDirtyLocked()
+		c.signalWriterLocked(nil)
+	}
+}
+
+// pausableLocked reports whether the link is held back, and no consumer can be waiting for its connection.
+func (r *Receiver) pausableLocked() bool {
+	c := r.Conn()
+	if r.heldBack.Load() == 0 || c.cfg.Trunk {
+		return false
+	}
+	return !c.hasLinkLocked(func(l *link) bool { return l.snd != nil || l.rcv.cur.stream != nil })
 }
 
 // awaitMemory waits until rd.next may be read. It may return early.

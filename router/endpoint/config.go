@@ -100,7 +100,7 @@ type Config struct {
 	// resumption.
 	Internal bool
 	// Trunk marks a connection that carries the messages of many clients, which are held back elsewhere. Its reader stops
-	// only when the Budget is exhausted, and its unfinished messages do not time out.
+	// only when the Budget is exhausted, it has no flood limit, and its unfinished messages do not time out.
 	Trunk bool
 }
 

@@ -29,6 +29,28 @@ const (
 type holding struct {
 	memory  int64 // account.ConnectionMemory
 	buffers int64 // account.Buffers
+
+	pins int32 // see Receiver.Pin
+	due  bool  // the refund of memory waits for the pins
+}
+
+// Pin keeps the link, its session and its connection charged until Unpin, even if they end. A Handler that may refer to
+// the link after Handler.Detached must call it while the link is attached.
+func (r *Receiver) Pin() { r.addPins(1) }
+
+// Unpin undoes Pin.
+func (r *Receiver) Unpin() { r.addPins(-1) }
+
+func (r *Receiver) addPins(n int32) {
+	c := r.Conn()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, h := range []*holding{&r.held, &r.session.held, &c.held} {
+		h.pins += n
+		if h.due {
+			c.refundLocked(h)
+		}
+	}
 }
 
 // SetAccount charges the connection, its sessions and its links to a. The error is an *account.Refusal. Call it in
@@ -73,11 +95,15 @@ func (c *Conn) takeRemnantLocked(size int64, refusal *amqp.Error) bool {
 	return true
 }
 
-// refundLocked releases and empties h.
+// refundLocked releases and empties h, except for memory that is pinned.
 func (c *Conn) refundLocked(h *holding) {
-	c.account.Release(account.ConnectionMemory, uint64(h.memory))
 	c.buffers.Load().Release(account.Buffers, uint64(h.buffers))
-	*h = holding{}
+	h.buffers = 0
+	h.due = h.pins > 0
+	if !h.due {
+		c.account.Release(account.ConnectionMemory, uint64(h.memory))
+		h.memory = 0
+	}
 }
 
 // refundAllLocked releases the charges of a connection that has ended.
@@ -104,6 +130,9 @@ func (s *Session) unchargeLocked() {
 			l.unchargeLocked()
 		}
 	}
+	// A pinned link must not keep the others in memory.
+	s.byHandle, s.byRemote, s.remoteDetached, s.byName, s.blocked = nil, nil, nil, nil, nil
+	s.dirtyLinks = fifo[*link]{}
 }
 
 // tableGrowth returns the bytes by which a table must grow to contain index.

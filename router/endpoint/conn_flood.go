@@ -59,7 +59,8 @@ func (rd *reader) limitFlood() {
 	frames := rd.unproductiveFrames
 	rd.unproductiveFrames = 0
 	idle := frames == 0 && rd.requests.Load() == 0
-	if idle || c.cfg.Internal {
+	// The clients behind a trunk are limited where they connect. Slowing the trunk would let one of them stall all.
+	if idle || c.cfg.Internal || c.cfg.Trunk {
 		return
 	}
 	wait, expired := rd.flood.spend(frames, time.Now())

@@ -112,3 +112,17 @@ func (peer *testPeer) lastClose() *amqp.Close {
 		return end
 	}
 }
+
+// One client of an edge can cause frames without effect on its uplink, which the other clients must not pay for.
+func TestG15TrunkHasNoFloodLimit(t *testing.T) {
+	runScript(t, Config{IdleTimeout: -1, Trunk: true}, false, &recorder{}, func(peer *testPeer) {
+		peer.helloSession()
+		began := time.Now()
+		if _, err := peer.nc.Write(bytes.Repeat(amqp.AppendHeartbeat(nil), 3*floodBurst)); err != nil {
+			t.Fatal(err)
+		}
+		if waited := time.Since(began); waited > 0 {
+			t.Errorf("the trunk was not read for %v", waited)
+		}
+	})
+}

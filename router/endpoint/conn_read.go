@@ -60,6 +60,21 @@ func (rd *reader) begin() { rd.chunk = newChunk(smallChunk) }
 func (rd *reader) end() {
 	rd.chunk.release()
 	rd.releaseLease()
+	// A pinned link keeps the connection in memory, but must not keep its buffers and its other links.
+	c := rd.c
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.events = nil
+	c.dirty = fifo[*Session]{}
+	c.ready = readyQueue{}
+	rd.chunk = nil
+	rd.handling = nil
+	rd.next = nextFrame{}
+	rd.delivery = Delivery{}
+	rd.outcome = Outcome{}
+	rd.transfer = amqp.Transfer{}
+	rd.flow = amqp.Flow{}
+	rd.disposition = amqp.Disposition{}
 }
 
 // read is the reader's main loop. It returns when the peer has closed or the socket has failed.

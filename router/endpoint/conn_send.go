@@ -274,6 +274,9 @@ func (w *writer) linkFlowLocked(l *link) {
 		}
 		f.DeliveryCount = amqp.Some(r.count)
 		f.LinkCredit = amqp.Some(serialDistance(r.count, r.limit))
+		if s.conn.cfg.Trunk && r.heldBack.Load() > 0 {
+			f.LinkCredit.Value = 0
+		}
 		f.Available = amqp.Some(r.available)
 		f.Drain = r.draining
 		f.Properties, r.properties = r.properties, nil

@@ -140,7 +140,7 @@ func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 	d.releasePrefixLocked()
 	d.tail = nil
 	if d.tracked {
-		written := event{kind: evOutcome, link: &snd.link, cookie: d.cookie, state: amqp.Accepted{}, final: true, sent: true}
+		written := event{kind: evOutcome, link: &snd.link, id: d.id, cookie: d.cookie, state: amqp.Accepted{}, final: true, sent: true}
 		w.c.events = append(w.c.events, written)
 		w.c.interruptReaderLocked()
 	}

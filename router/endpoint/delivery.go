@@ -83,12 +83,15 @@ type Outgoing struct {
 	Abort bool
 	// Cookie is an application value that is returned in each Outcome.
 	Cookie any
+	// CookieSize is the bytes that Cookie keeps in memory. They are charged to the Budget until the delivery is settled.
+	CookieSize int
 }
 
 // An Outcome reports a state change of a delivery that was sent unsettled or with Track. It is valid only until
 // Handler.Outcome returns.
 type Outcome struct {
 	Ref    SendRef // stale if Final is set
+	ID     uint32  // the delivery-id; valid if Sent is set
 	Cookie any
 	// State is the state sent by the peer. In a final Outcome it is nil if the peer settled without a state or the link
 	// was lost.

@@ -16,6 +16,7 @@ type event struct {
 	session *Session
 	link    *link
 	gen     uint32
+	id      uint32 // Outcome.ID
 	in      *inDelivery
 	out     *outDelivery
 	message *Message
@@ -87,7 +88,7 @@ func (c *Conn) handleEvents() {
 			}
 			o := &c.rd.outcome
 			*o = Outcome{Ref: SendRef{e.out, e.gen}, Cookie: e.cookie, State: e.state, Final: e.final, Lost: e.lost, Sent: e.sent,
-				Partial: e.partial, Aborted: e.aborted, Revoked: e.revoked}
+				ID: e.id, Partial: e.partial, Aborted: e.aborted, Revoked: e.revoked}
 			c.h.Outcome(e.link.snd, o)
 		default:
 			c.handleInfrequentEvent(e)

@@ -18,6 +18,7 @@ type Message struct {
 	owner  Releaser // set for a borrowed message, which has no buf, and for a segment of a Feed, which has one
 
 	holders holders
+	extra   int64 // see ChargeExtra; guarded by holders.mu
 }
 
 // A Releaser owns the bytes of a borrowed [Message]. Release is called once, after the last reference is released. It
@@ -64,7 +65,8 @@ func (m *Message) releaseN(n int32) {
 	if left < 0 {
 		panic("endpoint: Message released more often than retained")
 	}
-	m.budget.Release(m.charge)
+	m.budget.Release(m.charge + m.extra)
+	m.extra = 0
 	if m.chunk != nil {
 		m.chunk.releaseForMessage(m.budget)
 		m.chunk = nil

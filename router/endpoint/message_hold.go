@@ -23,9 +23,9 @@ type holder struct {
 // footprint is the memory that m keeps from being reused.
 func (m *Message) footprint() int64 {
 	if m.chunk != nil {
-		return int64(len(m.chunk.b))
+		return int64(len(m.chunk.b)) + m.extra
 	}
-	return m.charge
+	return m.charge + m.extra
 }
 
 // isForeign reports whether b belongs to a user who did not send m. m may be nil.
@@ -33,8 +33,30 @@ func (b *Budget) isForeign(m *Message) bool {
 	return b != nil && b.user != "" && m != nil && m.budget != nil && m.budget != b
 }
 
-// MayHold reports whether the user has room for m. Its own messages are charged to it already.
-func (b *Budget) MayHold(m *Message) bool { return !b.isForeign(m) || !b.Exhausted() }
+// MayHold reports whether the user has room for m, or is charged for it already.
+func (b *Budget) MayHold(m *Message) bool {
+	if !b.isForeign(m) || !b.Exhausted() {
+		return true
+	}
+	m.holders.mu.Lock()
+	defer m.holders.mu.Unlock()
+	return m.holders.index(b) >= 0
+}
+
+// ChargeExtra counts n more bytes as a part of m until it is freed, such as an edited copy of its annotations.
+func (m *Message) ChargeExtra(n int64) {
+	h := &m.holders
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	m.extra += n
+	m.budget.use(n)
+	if len(h.all) == 0 {
+		m.budget.attribute(n)
+	}
+	for _, x := range h.all {
+		x.budget.attribute(n)
+	}
+}
 
 // Hold charges m to the user instead of its sender, until a matching Unhold. The caller must keep a reference to m for
 // as long. [Sender.Send] does this for the deliveries that it queues.

@@ -24,6 +24,7 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 	noMemory := false
 	if wanted && !c.cfg.Internal {
 		frame := nextFrame{receiver: l.rcv, stream: l.rcv.cur.stream, first: !l.rcv.cur.open, last: !t.More || t.Aborted}
+		frame.pausable = frame.first && l.rcv.pausableLocked()
 		switch admitted, _ := c.cfg.Budget.admits(&frame); {
 		case admitted:
 			c.cfg.Budget.frameRead(&frame)

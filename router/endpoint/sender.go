@@ -213,6 +213,8 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 		size = len(o.Prefix) // the Stream accounts for the Tap's bytes
 	}
 	d.sender, d.format, d.cookie, d.holdSettle, d.state = s, o.Format, o.Cookie, o.HoldSettle, o.State
+	d.cookieRecords = uint16(o.CookieSize / recordSize)
+	c.chargeRecordsLocked(int(d.cookieRecords))
 	d.settled = s.presettleLocked(o.Settled)
 	d.presettled = d.settled
 	if o.Resume {

@@ -16,11 +16,12 @@ type outDelivery struct {
 	presettled    bool   // sent settled
 	tracked       bool   // sent settled, but Outgoing.Track requires an Outcome
 	holdSettle    bool
-	hasState      bool // the peer has sent a disposition for it
-	hasOutcome    bool // the peer sent an outcome and waits for Sender.Settle
-	revoked       bool // state replaces whatever outcome the peer sends
-	aborted       bool // the next frame is an aborted transfer
-	resume        bool // Outgoing.Resume
+	hasState      bool   // the peer has sent a disposition for it
+	hasOutcome    bool   // the peer sent an outcome and waits for Sender.Settle
+	revoked       bool   // state replaces whatever outcome the peer sends
+	aborted       bool   // the next frame is an aborted transfer
+	resume        bool   // Outgoing.Resume
+	cookieRecords uint16 // Outgoing.CookieSize, in records
 	format        uint32
 	sent          int // bytes of prefix and tail written
 	prefix        []byte
@@ -100,7 +101,7 @@ func (d *outDelivery) releasePrefixLocked() {
 func (s *Sender) receiveStateLocked(d *outDelivery, state amqp.DeliveryState, settled bool) {
 	c := s.session.conn
 	autoSettle := !settled && (!d.holdSettle || d.revoked) && amqp.IsOutcome(state)
-	e := event{kind: evOutcome, link: &s.link, cookie: d.cookie, state: state, final: settled || autoSettle, sent: true,
+	e := event{kind: evOutcome, link: &s.link, id: d.id, cookie: d.cookie, state: state, final: settled || autoSettle, sent: true,
 		revoked: d.revoked}
 	switch {
 	case settled:
@@ -142,7 +143,7 @@ func (s *Sender) markSettledLocked(d *outDelivery) {
 func (s *Sender) loseDeliveriesLocked() {
 	c := s.session.conn
 	lost := func(d *outDelivery) {
-		c.events = append(c.events, event{kind: evOutcome, link: &s.link, cookie: d.cookie, final: true, lost: true,
+		c.events = append(c.events, event{kind: evOutcome, link: &s.link, id: d.id, cookie: d.cookie, final: true, lost: true,
 			sent: d.started, partial: d.started && !d.finished})
 	}
 	for d := s.unsettled.first; d != nil; d = s.unsettled.first {
@@ -203,7 +204,8 @@ func (c *Conn) newOutLocked() *outDelivery {
 // releaseOutLocked undoes newOutLocked for a record whose fields are clear.
 func (c *Conn) releaseOutLocked(d *outDelivery) {
 	c.outRecords--
-	c.chargeRecordsLocked(-1)
+	c.chargeRecordsLocked(-1 - int(d.cookieRecords))
+	d.cookieRecords = 0
 	c.freeOut.put(d, maxFreeRecords)
 }
 

@@ -269,8 +269,6 @@ func (s *Session) releaseLocked() {
 	if int(s.localChannel) < len(c.byLocalChannel) && c.byLocalChannel[s.localChannel] == s {
 		c.byLocalChannel[s.localChannel] = nil
 		s.unchargeLocked()
-		s.byHandle, s.byRemote, s.remoteDetached, s.byName, s.blocked = nil, nil, nil, nil, nil
-		s.dirtyLinks = fifo[*link]{}
 	}
 }
 

@@ -139,8 +139,12 @@ func (c *Conn) readsAheadLocked() bool {
 	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.Crowded() {
 		return false
 	}
+	return c.hasLinkLocked(func(l *link) bool { return l.snd != nil })
+}
+
+func (c *Conn) hasLinkLocked(match func(*link) bool) bool {
 	return slices.ContainsFunc(c.byLocalChannel, func(s *Session) bool {
-		return s != nil && slices.ContainsFunc(s.byHandle, func(l *link) bool { return l != nil && l.snd != nil })
+		return s != nil && slices.ContainsFunc(s.byHandle, func(l *link) bool { return l != nil && match(l) })
 	})
 }
 

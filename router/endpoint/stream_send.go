@@ -30,7 +30,7 @@ func (s *Sender) checkTapLocked(d *outDelivery) bool {
 func (s *Sender) abortTapDeliveryLocked(d *outDelivery, state amqp.DeliveryState) {
 	c := s.session.conn
 	if !d.settled || d.tracked {
-		c.events = append(c.events, event{kind: evOutcome, link: &s.link, cookie: d.cookie, state: state, final: true, lost: true,
+		c.events = append(c.events, event{kind: evOutcome, link: &s.link, id: d.id, cookie: d.cookie, state: state, final: true, lost: true,
 			sent: d.started, partial: d.started, aborted: true})
 		c.interruptReaderLocked()
 	}

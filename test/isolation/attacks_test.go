@@ -52,6 +52,8 @@ var attacks = []attack{
 	{"deduplication", deduplication, 10_000, accepted},
 	{fillsTheDisk, forgottenSubscription, 2 * smallVolume / 3, bytesWritten},
 	{"stalled-subscribers", stalledSubscribers, 16 << 20, bytesWritten},
+	{"unsettled-deliveries", unsettledDeliveries, 50_000, received},
+	{"departed-publishers", departedPublishers, 500, sent},
 	{"slow-wildcard-reader", slowWildcardReader, 10, received},
 	{"wrong-passwords", wrongPasswords, 20, refused},
 	{"unfinished-requests", unfinishedRequests, 300, connected},
@@ -232,6 +234,32 @@ func stalledSubscribers(a *attacker) {
 		})
 		a.flood(1, sender(address), payload)
 	}
+}
+
+// unsettledDeliveries reads many different messages, and settles none.
+func unsettledDeliveries(a *attacker) {
+	const topics = 300
+	address := func(i int) string { return fmt.Sprint(a.address, "/", i) }
+	a.connect(a.near, func(c *rawConn) {
+		c.grant(1_000_000, c.attachAll(topics, func(i int) amqp.Attach { return subscriber(address(i), "") })...)
+	})
+	payload := message(10)
+	a.repeat(2, a.near, func(c *rawConn) {
+		links := c.attachAll(topics, func(i int) amqp.Attach { return sender(address(i)) })
+		for i := 0; c.send(links[i%topics], payload); i++ {
+		}
+	})
+}
+
+// departedPublishers leaves one buffered message from each of many large connections.
+func departedPublishers(a *attacker) {
+	a.connect(a.near, func(c *rawConn) { c.attachAll(1, func(int) amqp.Attach { return subscriber(a.address, "") }) })
+	attach := sender(a.address)
+	attach.Properties = map[amqp.Symbol]any{"padding": make([]byte, 50_000)}
+	a.repeat(4, a.near, func(c *rawConn) {
+		defer c.close()
+		c.send(c.attachAll(20, func(int) amqp.Attach { return attach })[0], message(10))
+	})
 }
 
 func slowWildcardReader(a *attacker) {

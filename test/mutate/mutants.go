@@ -185,6 +185,12 @@ var mutants = []mutant{
 		assertion: `payload at byte \d+ of entry \d+: invalid record`,
 	},
 	{
+		name: "buffered-messages-keep-their-publisher", guarantee: "G15",
+		edits: []edit{{"router/internal/forward/departed.go", `d.from = noOrigin{}`, ``}},
+		pkg:   "./router", test: "TestG15MessagesKeepNothingUncharged",
+		assertion: `kept without a charge`,
+	},
+	{
 		name: "fan-out-without-an-allowance", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/fanout.go", `offerWithin(members, allowed,`, `offerWithin(members, allowed+time.Hour,`}},
 		pkg:   "./router", test: "TestG15CostlySelectorsPayForThemselves",

@@ -31,6 +31,7 @@ type balancer struct {
 	lastSeq      uint64                     // numbers them in order of arrival
 	unsettled    map[*forward.SendQueue]int // copies without an outcome, by queue
 	next         int                        // round-robin position
+	ready        readySet
 	publishers   map[*forward.Publisher]struct{}
 	remotes      map[*forward.SendQueue]*remoteState // other routers as consumers of local messages
 	requests     map[string]pendingRequest           // other routers with messages for local consumers
@@ -42,6 +43,7 @@ type balancer struct {
 func (g *Group) NewBalancer(a *forward.Address, d store.Distribution) forward.Balancer {
 	return &balancer{
 		group: g, address: a, balanced: d == store.Balanced, unsettled: map[*forward.SendQueue]int{},
+		ready:      readySet{index: map[*forward.SendQueue]int{}},
 		publishers: map[*forward.Publisher]struct{}{},
 		remotes:    map[*forward.SendQueue]*remoteState{}, requests: map[string]pendingRequest{},
 		reservations: map[string]reservation{}, drains: map[*forward.SendQueue]struct{}{},
@@ -85,8 +87,9 @@ type backlog struct {
 }
 
 type waitingMessage struct {
-	d     *forward.Delivery
-	since time.Time
+	d      *forward.Delivery
+	since  time.Time
+	charge forward.Waiting
 }
 
 func (q *backlog) len() int { return len(q.list) - q.head }
@@ -94,10 +97,11 @@ func (q *backlog) len() int { return len(q.list) - q.head }
 func (q *backlog) first() *waitingMessage { return &q.list[q.head] }
 
 func (q *backlog) push(d *forward.Delivery) {
-	q.list = append(q.list, waitingMessage{d: d, since: time.Now()})
+	q.list = append(q.list, waitingMessage{d: d, since: time.Now(), charge: d.Wait()})
 }
 
 func (q *backlog) pop() {
+	q.first().charge.End()
 	q.list[q.head] = waitingMessage{}
 	if q.head++; q.head == len(q.list) {
 		q.list, q.head = q.list[:0], 0
@@ -109,7 +113,7 @@ func (q *backlog) pop() {
 // putBack inserts a delivery that has come back at its original position.
 func (q *backlog) putBack(d *forward.Delivery) {
 	i, _ := slices.BinarySearchFunc(q.list[q.head:], d.Seq, func(g waitingMessage, seq uint64) int { return cmp.Compare(g.d.Seq, seq) })
-	g := waitingMessage{d: d, since: time.Now()}
+	g := waitingMessage{d: d, since: time.Now(), charge: d.Wait()}
 	if i += q.head; i < len(q.list) {
 		g.since = q.list[i].since // it has waited at least as long as its successor
 	}
@@ -134,6 +138,9 @@ func (bl *balancer) Offer(d *forward.Delivery, b *endpoint.Batch) {
 	case bl.waiting.len() == 0 && bl.sendLocked(d, false, b):
 		bl.mu.Unlock()
 		d.Distributed(b)
+	case !d.MayWait():
+		bl.mu.Unlock()
+		d.RejectForMemory(b)
 	default:
 		bl.waiting.push(d)
 		bl.mu.Unlock()
@@ -144,32 +151,37 @@ func (bl *balancer) Offer(d *forward.Delivery, b *endpoint.Batch) {
 // sendLocked tries the consumers in order of their score, round-robin among equals, and reports whether one took the
 // message. localOnly excludes other routers.
 func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.Batch) bool {
-	targets := bl.address.Targets()
 	bl.next++
-	reserved := !localOnly && bl.allReservedLocked()
+	for {
+		if sent, again := bl.tryCandidatesLocked(bl.candidatesLocked(localOnly), d, b); !again {
+			return sent
+		}
+	}
+}
+
+// tryCandidatesLocked is one attempt of sendLocked. again reports that a candidate has left the ready set.
+func (bl *balancer) tryCandidatesLocked(all candidates, d *forward.Delivery, b *endpoint.Batch) (sent, again bool) {
 	for score := 0; ; {
 		awaiting := false // a router with this score may still grant credit
 		nextScore := -1   // the next higher score
-		for i := range targets.Queues {
-			i = (bl.next + i) % len(targets.Queues)
-			q := targets.Queues[i]
-			switch n := bl.scoreLocked(q, targets.Location(i)); {
-			case localOnly && q.Remote(), reserved && !q.Remote(), n < score:
+		for i := range all.len() {
+			q, location := all.at((bl.next + i) % all.len())
+			switch n := bl.scoreLocked(q, location); {
+			case n < score:
 			case n > score:
-				// From the third pass on, a score is skipped unless one of its consumers has credit. Otherwise
-				// the work would be consumers times scores.
-				lower := nextScore < 0 || n < nextScore
-				if lower && (score == 0 || q.Remote() || q.Capacity(1) > 0) {
+				if nextScore < 0 || n < nextScore {
 					nextScore = n
 				}
 			case bl.trySendLocked(q, d, b):
-				return true
+				return true, false
+			case !q.Remote():
+				return false, true
 			default:
 				awaiting = awaiting || bl.awaitingGrantLocked(q)
 			}
 		}
 		if nextScore < 0 || awaiting {
-			return false
+			return false, false
 		}
 		score = nextScore
 	}
@@ -200,6 +212,8 @@ func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *
 	}
 	if !sent && q.Remote() {
 		bl.remotes[q].credit++
+	} else if !sent {
+		bl.ready.remove(q)
 	}
 	return sent
 }
@@ -226,21 +240,28 @@ func (bl *balancer) Finished(q *forward.SendQueue, d *forward.Delivery, b *endpo
 
 // Credit sends waiting messages on q, oldest first, while it takes them. It must be called when a local consumer grants
 // credit.
-func (bl *balancer) Credit(q *forward.SendQueue, b *endpoint.Batch) {
+func (bl *balancer) Credit(q *forward.SendQueue, b *endpoint.Batch) { bl.feed(q, !q.Remote(), b) }
+
+// feed implements Credit, and reports whether q has refused a message. enters adds q to the ready set.
+func (bl *balancer) feed(q *forward.SendQueue, enters bool, b *endpoint.Batch) (full bool) {
 	for {
 		bl.mu.Lock()
+		// A late outcome must not bring back a consumer that has left.
+		if _, ready := bl.ready.index[q]; enters && !ready && q.Capacity(1) > 0 {
+			bl.ready.add(q)
+		}
 		if !q.Remote() {
 			bl.grantLocked()
 		}
 		if bl.waiting.len() == 0 {
 			bl.mu.Unlock()
-			return
+			return false
 		}
 		d := bl.waiting.first().d
 		reserved := !q.Remote() && bl.allReservedLocked()
 		if reserved || bl.preferNearerLocked(q) || !bl.trySendLocked(q, d, b) {
 			bl.mu.Unlock()
-			return
+			return !reserved
 		}
 		bl.waiting.pop()
 		bl.mu.Unlock()
@@ -266,13 +287,13 @@ func (bl *balancer) dispatch() bool {
 	if !bl.address.HasConsumers() {
 		bl.releaseWaiting()
 	}
-	all := bl.address.Targets().Queues
-	for _, remote := range []bool{false, true} {
-		for _, q := range all {
-			if q.Remote() == remote {
-				bl.Credit(q, nil)
-			}
+	for q := bl.anyReady(); q != nil; q = bl.anyReady() {
+		if full := bl.feed(q, false, nil); !full {
+			break // the other consumers would get nothing either
 		}
+	}
+	for _, q := range bl.address.Targets().Peers() {
+		bl.feed(q, false, nil)
 	}
 	bl.completeDrains()
 	return bl.busy()
@@ -337,7 +358,9 @@ func (bl *balancer) Discard(d *forward.Delivery, b *endpoint.Batch) {
 	q := &bl.waiting
 	i := slices.IndexFunc(q.list[q.head:], func(g waitingMessage) bool { return g.d == d })
 	if i >= 0 {
+		discarded := q.list[q.head+i]
 		copy(q.list[q.head+1:], q.list[q.head:q.head+i])
+		*q.first() = discarded
 		q.pop()
 	}
 	bl.mu.Unlock()

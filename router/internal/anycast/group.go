@@ -1,6 +1,7 @@
 package anycast
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/internal/syncutil"
@@ -21,7 +22,8 @@ type Group struct {
 	peers       Peers
 	nearTimeout time.Duration
 
-	busy syncutil.Set[*balancer] // its lock is taken before a balancer's
+	ticks atomic.Int64
+	busy  syncutil.Set[*balancer] // its lock is taken before a balancer's
 }
 
 // NewGroup returns an empty group. nearTimeout is normally NearTimeout.
@@ -30,9 +32,15 @@ func NewGroup(peers Peers, nearTimeout time.Duration) *Group {
 }
 
 // Dispatch retries all balancers that have waiting messages. It must be called when a link to another router gains
-// credit, and periodically.
+// credit.
 func (g *Group) Dispatch() {
 	for _, bl := range g.busy.List() {
 		bl.retry()
 	}
+}
+
+// Tick must be called periodically.
+func (g *Group) Tick() {
+	g.ticks.Add(1)
+	g.Dispatch()
 }

@@ -62,9 +62,9 @@ func (bl *balancer) preferNearerLocked(q *forward.SendQueue) bool {
 	if bl.balanced || !q.Remote() || targets.Locations == nil || time.Since(bl.waiting.first().since) >= bl.group.nearTimeout {
 		return false
 	}
-	at := slices.Index(targets.Queues, q)
-	for i, other := range targets.Queues[:max(at, 0)] {
-		if other.Remote() && targets.Location(i).Cost < targets.Location(at).Cost && bl.awaitingGrantLocked(other) {
+	at := slices.Index(targets.Peers(), q)
+	for i, other := range targets.Peers()[:max(at, 0)] {
+		if targets.Locations[i].Cost < targets.Locations[at].Cost && bl.awaitingGrantLocked(other) {
 			return true
 		}
 	}
@@ -196,9 +196,9 @@ func (bl *balancer) HandleGrant(q *forward.SendQueue, credit int) {
 	}
 }
 
-// pruneLocked drops the state of consumers and routers that have left.
+// pruneLocked drops the state of the routers that have left.
 func (bl *balancer) pruneLocked() {
-	queues := bl.address.Targets().Queues
+	queues := bl.address.Targets().Peers()
 	for q, remote := range bl.remotes {
 		if slices.Contains(queues, q) {
 			continue
@@ -208,16 +208,6 @@ func (bl *balancer) pruneLocked() {
 			delete(bl.remotes, q)
 		}
 	}
-	if len(bl.drains) == 0 {
-		return
-	}
-	remaining := map[*forward.SendQueue]struct{}{}
-	for _, q := range queues {
-		if _, draining := bl.drains[q]; draining {
-			remaining[q] = struct{}{}
-		}
-	}
-	bl.drains = remaining
 }
 
 // OfferRemote implements forward.Balancer. The message is sent back unless a local consumer takes it now.
@@ -294,10 +284,14 @@ func (bl *balancer) allReservedLocked() bool { return len(bl.reservations) > 0 &
 // freeLocked returns the local consumers' credit, up to maxGrant, minus the reservations. It drops expired
 // reservations.
 func (bl *balancer) freeLocked() (free int) {
-	for _, q := range bl.address.Targets().Queues {
-		if !q.Remote() && free < maxGrant {
-			free = min(free+q.Capacity(maxGrant), maxGrant)
+	bl.refillLocked()
+	for i := len(bl.ready.list) - 1; i >= 0 && free < maxGrant; i-- {
+		q := bl.ready.list[i]
+		capacity := q.Capacity(maxGrant - free)
+		if capacity == 0 {
+			bl.ready.remove(q)
 		}
+		free += capacity
 	}
 	for n, p := range bl.reservations {
 		if time.Since(p.since) >= reservationTTL {

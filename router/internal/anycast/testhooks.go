@@ -6,6 +6,8 @@ package anycast
 type TestingState struct {
 	// Waiting, Unsettled and Lent count the messages that have no consumer, that have no outcome, and that may come back.
 	Waiting, Unsettled, Lent int
+	// Ready counts the local consumers that are considered for the next message.
+	Ready int
 	// Credit holds the unused credit from each other router.
 	Credit []int
 }
@@ -14,7 +16,7 @@ type TestingState struct {
 func (bl *balancer) TestingState() TestingState {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
-	s := TestingState{Waiting: bl.waiting.len()}
+	s := TestingState{Waiting: bl.waiting.len(), Ready: len(bl.ready.list)}
 	for _, n := range bl.unsettled {
 		s.Unsettled += n
 	}

@@ -62,6 +62,12 @@ func (o *openDeliveries) find(ref endpoint.DeliveryRef) *Delivery {
 	return o.all[ref]
 }
 
+func (o *openDeliveries) isEmpty() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return len(o.all) == 0
+}
+
 // abandonmentOf classifies the state with which a sender has settled a delivery.
 func abandonmentOf(state amqp.DeliveryState) Abandonment {
 	switch state.(type) {
@@ -82,8 +88,10 @@ func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 	if d.stream == nil && p.edge == nil && p.fwd.ticks.Load()-d.arrived >= ActiveTicks {
 		how = Canceled
 	}
-	d.abandon(how, b)
+	d.mu.Lock()
 	r, routed := d.from.(*route)
+	d.mu.Unlock()
+	d.abandon(how, b)
 	if !routed {
 		return
 	}

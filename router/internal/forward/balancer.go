@@ -30,6 +30,8 @@ type Balancer interface {
 	// Wake dispatches the waiting messages.
 	Wake()
 
+	// ConsumerLeft precedes ConsumersChanged when a local consumer has left.
+	ConsumerLeft(q *SendQueue)
 	// ConsumersChanged reports that a consumer has come or left.
 	ConsumersChanged()
 	// Watch adds or removes a publisher whose credit depends on whether the address has consumers.

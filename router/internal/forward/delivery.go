@@ -24,7 +24,7 @@ import (
 // stream, and the distributor, which is the goroutine that creates the copies. refs counts the parts that still need
 // the bytes. The bytes are freed first, so a subscriber that never settles pins only this struct.
 type Delivery struct {
-	from         origin
+	from         origin               // once the message is distributed, a publisher is guarded by mu; see departed.go
 	ref          endpoint.DeliveryRef // invalid if settled
 	settled      bool
 	settleSecond bool // the link uses receiver settle mode second
@@ -189,6 +189,8 @@ func (d *Delivery) Release() {
 		d.budget.Release(bufferedOverhead)
 		d.payer.Release(storingOverhead)
 		d.msg, d.head, d.bare, d.remoteHead, d.addressedHead, d.body = nil, nil, nil, nil, nil, nil
+		d.sections = nil // they refer to the bytes
+		d.dropSourceLocked()
 	}
 	d.mu.Unlock()
 	if freed != nil {
@@ -318,6 +320,9 @@ func (d *Delivery) storeDone(result store.Result) {
 	case store.Unknown:
 		settled := d.settled || d.abandoned.Load() != NotAbandoned
 		d.decided = settled
+		if r, ok := d.from.(*route); ok && !settled && !d.reported {
+			defer r.forget(d)
+		}
 		d.reported = d.reported || !settled // no outcome is sent; the link is detached instead
 		defer d.from.outcomeUnknown(settled)
 	}
@@ -346,9 +351,11 @@ func (d *Delivery) advance(b *endpoint.Batch) {
 		in, _ = d.from.(*Inbound)
 	}
 	best, err := d.best, d.err
+	from := d.from
+	d.dropSourceLocked()
 	d.mu.Unlock()
 	if report {
-		d.from.settle(d, best, err, b)
+		from.settle(d, best, err, b)
 	} else if in != nil {
 		in.settle(d, best, err, b)
 	}
@@ -398,7 +405,8 @@ func (d *Delivery) scan(s *amqp.Sections) error {
 	}
 	head, err := edit.AppendHead([]byte{}, s)
 	if err == nil {
-		d.head, d.bare = head, d.body
+		d.head = d.charged(head)
+		d.bare = d.body
 	}
 	return err
 }
@@ -442,7 +450,17 @@ func (d *Delivery) encodeHead(s *amqp.Sections, annotations ...amqp.Change) ([]b
 	if d.head != nil { // scan has changed the annotations
 		edit.MessageAnnotations = wire.RemoveReserved(s)
 	}
-	return edit.AppendHead(nil, s)
+	head, err := edit.AppendHead(nil, s)
+	return d.charged(head), err
+}
+
+// charged returns a rewritten head, which it charges together with the message unless it is small.
+func (d *Delivery) charged(head []byte) []byte {
+	const small = 256
+	if cap(head) > small {
+		d.msg.ChargeExtra(int64(cap(head)))
+	}
+	return head
 }
 
 // scanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be

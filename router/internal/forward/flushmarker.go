@@ -64,3 +64,8 @@ func (m *transitMarkers) reportProgress() {
 func (in *Inbound) reportProgress(d *Delivery, b *endpoint.Batch) {
 	in.link.Settle(d.ref, amqp.Received{}, b)
 }
+
+// markerOrigin is the origin of a flush marker.
+type markerOrigin interface {
+	reportProgress(*Delivery, *endpoint.Batch)
+}

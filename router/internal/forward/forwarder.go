@@ -114,6 +114,7 @@ type Forwarder struct {
 	unowned    *userMemory // for what no user holds
 	publishers syncutil.Set[*Publisher]
 	relays     syncutil.Set[*Publisher] // the anonymous publishers
+	departed   syncutil.Set[*Publisher] // see departed.go
 	admission  admissionQueue
 	backlogged syncutil.Set[*SendQueue] // queues with buffered or streamed copies, whose timeouts Tick applies
 	resume     resumeCache
@@ -219,6 +220,7 @@ func (f *Forwarder) Tick(now time.Time) {
 	}
 	f.Temporaries.expire(now)
 	f.resume.expire(now)
+	f.sweepDeparted()
 }
 
 // Close frees all buffered messages. It must be called after Run has returned and all connections are closed.
@@ -231,4 +233,5 @@ func (f *Forwarder) Close() {
 		q.close()
 	}
 	f.Table.dropHeld()
+	f.sweepDeparted()
 }

@@ -36,11 +36,13 @@ import (
 // The obvious alternative, to return credit while a buffer has room, keeps the fastest subscriber's buffer full. A second
 // subscriber that is only slightly behind would then lose messages at once.
 
-// pacing is the flow control state of one delivery. The atomic fields are written under Delivery.mu, which guards the
+// pacing is the flow control state of one delivery. on and taken are written under Delivery.mu, which guards the
 // rest.
 type pacing struct {
 	on    atomic.Bool // the message holds its publisher's credit
 	taken atomic.Bool // a subscriber has taken it
+
+	lateTakers atomic.Int32 // see maxLateTakers
 
 	waiters  int    // copies that wait for active subscribers of this node
 	pacer    *pacer // of the publisher; nil for a copy from another node

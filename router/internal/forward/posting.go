@@ -72,6 +72,9 @@ func (t *Posting) Discard() {
 }
 
 func (t *Posting) reset() {
+	for _, m := range t.messages {
+		m.route.p.kept.Add(-1)
+	}
 	for a := range t.addresses {
 		t.fwd.Table.release(a)
 	}
@@ -140,6 +143,8 @@ func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 	t.bytes += size
 	t.charge(size + bufferedOverhead)
 	r.p.sendOutcome(d, amqp.Accepted{}, accepted, r.releaseSlot(), b)
+	d.dropRef()
+	r.p.kept.Add(1)
 	d.retainBuffered(t.memory.Budget)
 	d.Release() // the distributor's reference, which Distribute uses, is now the buffered one
 	d.from, d.posting, d.settled, d.onEnqueue = committedOrigin{r.p}, nil, true, true

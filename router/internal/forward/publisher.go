@@ -3,6 +3,7 @@ package forward
 import (
 	"bytes"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -54,6 +55,7 @@ type Publisher struct {
 	resume resumeLink
 	open   openDeliveries
 	pacer  pacer
+	kept   atomic.Int32 // messages in open transactions and anycast backlogs
 }
 
 // PublisherOptions describes the link of a new publisher.
@@ -84,6 +86,7 @@ type PublisherOptions struct {
 func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions) *Publisher {
 	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, bridge: opts.Bridge}
 	p.memory = f.memory.of(link.Conn().Budget())
+	link.Pin() // until depart
 	p.access.actor = opts.Actor
 	p.client = selector.HashClient(Owner(link.Conn()), link.Conn().Remote().ContainerID)
 	if opts.Edge != nil {
@@ -142,6 +145,7 @@ func (p *Publisher) Close(how endpoint.Detached) {
 		}
 	}
 	p.discardBlocked(how.Orderly, p.link.Conn().Batch())
+	p.depart()
 }
 
 // Settled handles a delivery that the client has settled. It runs on the connection's reader goroutine.

@@ -104,8 +104,10 @@ func (p *Publisher) forgetRoutesLocked() {
 	for name, r := range p.relay {
 		if r.share.outstanding == 0 && r.idleLocked() {
 			delete(p.relay, name)
-			r.addressReleased = true
-			p.fwd.Table.release(r.address)
+			if !r.addressReleased { // closing the link releases it too
+				r.addressReleased = true
+				p.fwd.Table.release(r.address)
+			}
 		}
 	}
 }

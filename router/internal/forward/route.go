@@ -363,7 +363,7 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 		d.mu.Unlock()
 	}
 	if d.stream != nil {
-		d.stream.party = partyOf(r.p.access.actor.User, r.address.Name)
+		d.stream.party = partyOf(d.user, r.address.Name)
 	}
 	d.pace(&r.p.pacer)
 	d.distribute(r.p.fwd, r.address, b)
@@ -374,6 +374,7 @@ func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.
 	if d.noQuorum != nil && v == noReceiver {
 		v, err = rejected, d.noQuorum
 	}
+	defer d.dropRef()
 	state := d.outcome(v, err)
 	if r.p.edge != nil {
 		r.p.sendOutcome(d, r.p.edge.outcomeFor(d, v, state), v, r.releaseSlot(), b)
@@ -399,6 +400,13 @@ func (r *route) releaseSlot() bool {
 	r.p.mu.Lock()
 	defer r.p.mu.Unlock()
 	return r.share.finish(time.Now())
+}
+
+// forget ends a message that gets no outcome, because its link is being detached.
+func (r *route) forget(d *Delivery) {
+	r.p.open.remove(d)
+	r.releaseSlot()
+	d.dropRef()
 }
 
 func (r *route) outcomeUnknown(settled bool) { r.p.endUnknown(r.address.Name, settled) }

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+	"unsafe"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
@@ -180,7 +181,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 	if q.paused || !q.redelivery.flush(b) || !settled && q.tooManyUnsettledLocked() {
 		return false
 	}
-	out := endpoint.Outgoing{Message: d.msg, Prefix: d.head, Tail: d.bare, Settled: settled, Format: d.format, Cookie: d}
+	out := endpoint.Outgoing{Message: d.msg, Prefix: d.head, Tail: d.bare, Settled: settled, Format: d.format}
 	if q.Remote() {
 		if head == nil {
 			head = d.remoteHead
@@ -194,6 +195,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 	} else if head != nil {
 		out.Prefix, out.Tail = head, d.body
 	}
+	q.setCookieLocked(&out, d)
 	if d.stream != nil {
 		if out.Tap = d.tap(out.Tail); out.Tap == nil {
 			q.done(d, released, nil, b)
@@ -240,6 +242,34 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		}
 	}
 	return true
+}
+
+// forgottenDelivery is the cookie of the copies whose outcome does not concern their delivery.
+var forgottenDelivery = &Delivery{from: noOrigin{}, reported: true, onEnqueue: true}
+
+// maxLateTakers is how many copies of a message count as taken when they are settled; see maxPrefetch. Without a bound,
+// a large audience would be charged many times for the same Delivery.
+const maxLateTakers = 8
+
+// setCookieLocked links a copy to its delivery. A client may never settle, so its copy either pays for the Delivery or
+// does not keep it in memory.
+func (q *SendQueue) setCookieLocked(out *endpoint.Outgoing, d *Delivery) {
+	out.Cookie = d
+	if q.Remote() {
+		return
+	}
+	outcomeMatters := !d.onEnqueue || d.queued != nil || q.redelivery != nil
+	// A client that has settled nothing for even longer is not the fastest subscriber.
+	prefetches := q.sinceOutcome >= maxPrefetch && q.sinceOutcome < 4*maxPrefetch
+	takesLate := prefetches && !q.observer && d.pacing.on.Load()
+	switch {
+	case out.Settled:
+		out.Cookie = forgottenDelivery
+	case outcomeMatters, takesLate && d.pacing.lateTakers.Add(1) <= maxLateTakers:
+		out.CookieSize = int(unsafe.Sizeof(*d))
+	default:
+		out.Cookie = forgottenDelivery
+	}
 }
 
 // maxPrefetch is how many unsettled copies in a row count as taken when they are sent. Later ones count when they are settled.
@@ -384,10 +414,8 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 			d.mu.Lock()
 			d.mergeOutcomeLocked(accepted, nil)
 			d.advance(b)
-		} else if x, ok := d.from.(interface {
-			reportProgress(*Delivery, *endpoint.Batch)
-		}); ok && placed && d.marker {
-			x.reportProgress(d, b)
+		} else if placed && d.marker {
+			d.from.(markerOrigin).reportProgress(d, b)
 		}
 		return
 	}

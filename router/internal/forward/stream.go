@@ -72,6 +72,7 @@ func (d *Delivery) streamComplete() bool {
 func (s *stream) release() {
 	if s != nil && s.retained != nil {
 		s.retained.Close()
+		s.retained = nil
 	}
 }
 
@@ -96,9 +97,10 @@ func (d *Delivery) StreamEnded(whole bool, b *endpoint.Batch) {
 		d.pending--
 		first := !d.reported
 		d.reported = true // aborting has settled it, so no outcome is sent
+		from := d.from
 		d.mu.Unlock()
 		if first {
-			d.from.aborted(d, b)
+			from.aborted(d, b)
 		}
 	}
 }

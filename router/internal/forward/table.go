@@ -49,7 +49,7 @@ type Targets struct {
 	audience  *audience          // the other routers, for multicast; may be nil
 	groups    []*subscriberGroup // the clients in Queues
 	routers   []*SendQueue       // the edges and other routers in Queues
-	Locations []Location         // parallel to Queues; nil unless an anycast address has remote consumers
+	Locations []Location         // parallel to Peers; nil unless an anycast address has remote consumers
 
 	// The fields below, and audience, include the patterns that matched as of version.
 	version  uint64
@@ -66,13 +66,8 @@ type Location struct {
 	Consumers int // approximate number
 }
 
-// Location returns the location of Queues[i].
-func (t *Targets) Location(i int) Location {
-	if t.Locations == nil {
-		return Location{Consumers: 1}
-	}
-	return t.Locations[i]
-}
+// Peers returns the queues to the other routers with consumers of an anycast address, nearest first.
+func (t *Targets) Peers() []*SendQueue { return t.Queues[len(t.Queues)-len(t.Locations):] }
 
 // Targets returns the current targets. It takes no lock unless it must match the patterns again.
 func (a *Address) Targets() *Targets {
@@ -203,7 +198,7 @@ func (t *Table) routeLocked(a *Address) {
 			}
 		}
 		if a.Balancer() != nil && len(targets.Queues) > len(a.clients) {
-			targets.Locations = t.locationsLocked(a, targets.Queues)
+			targets.Locations = t.locationsLocked(a, targets.Queues[len(a.clients):])
 		}
 	} else {
 		targets.audience = a.remote
@@ -228,10 +223,7 @@ func (t *Table) routeLocked(a *Address) {
 func (t *Table) locationsLocked(a *Address, all []*SendQueue) []Location {
 	locations := make([]Location, len(all))
 	for i, q := range all {
-		locations[i].Consumers = 1
-		if i >= len(a.clients) {
-			locations[i] = Location{t.peers.Cost(q.Node), max(a.remoteConsumers[q.Node], 1)}
-		}
+		locations[i] = Location{t.peers.Cost(q.Node), max(a.remoteConsumers[q.Node], 1)}
 	}
 	return locations
 }
@@ -295,6 +287,9 @@ func (t *Table) RemoveConsumer(name string, q *SendQueue) {
 	t.announceLocked(a)
 	t.releaseLocked(a)
 	t.mu.Unlock()
+	if x := a.Balancer(); x != nil {
+		x.ConsumerLeft(q)
+	}
 	a.notifyBalancer()
 }
 

@@ -95,12 +95,13 @@ func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 
 // queuedCopy is the state of a delivery in a temporary queue.
 type queuedCopy struct {
-	queue     *tempQueue
-	seq       uint64
-	failures  uint32
-	undecided bool // it was first parked only to wait for the goroutine
-	copied    bool // undecided, and consumers at other routers have their copies
-	retained  bool // the bytes are held until the consumer's outcome; guarded by the send queue's lock
+	queue       *tempQueue
+	seq         uint64
+	failures    uint32
+	headCharged bool
+	undecided   bool // it was first parked only to wait for the goroutine
+	copied      bool // undecided, and consumers at other routers have their copies
+	retained    bool // the bytes are held until the consumer's outcome; guarded by the send queue's lock
 }
 
 // choose picks the least loaded local consumer that selects d and accepts its size, or nil. Unless it runs in the
@@ -308,6 +309,10 @@ func (d *Delivery) markRedelivered() {
 	header.DeliveryCount += d.queued.failures
 	edit := amqp.Edit{Header: &header, DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(&s)}
 	if head, err := edit.AppendHead(nil, &s); err == nil {
+		if !d.queued.headCharged { // each later head replaces this one
+			d.queued.headCharged = true
+			d.charged(head)
+		}
 		d.head, d.bare = head, d.body
 	}
 }

@@ -237,7 +237,7 @@ func (d *Delivery) headWithAddress(to *amqp.Change) []byte {
 	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: append(wire.RemoveReserved(&s), address)}
 	room := make([]byte, 0, len(d.msg.Bytes())-len(d.body)+len(address.Key)+len(address.Value)+16)
 	if head, err := edit.AppendHead(room, &s); err == nil {
-		d.addressedHead = head
+		d.addressedHead = d.charged(head)
 	}
 	return d.addressedHead
 }

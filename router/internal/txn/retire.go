@@ -23,11 +23,20 @@ type Delivery struct {
 	Browsed      bool         // no outcome removes the message from Subscription
 }
 
+// key identifies the delivery on its link. The cookie of a stored one is its handle, but direct ones may share a cookie.
+func (d Delivery) key(o *endpoint.Outcome) any {
+	if d.Queue != nil && o.Sent {
+		return o.ID
+	}
+	return o.Cookie
+}
+
 // retirement is the outcome of a delivery within a transaction (4.4.2). While it exists, the delivery's queue or
 // subscription learns nothing about the delivery. Conn.mu guards it.
 type retirement struct {
 	Delivery
 	txn     *transaction
+	index   any // in source.byKey
 	cookie  any
 	ref     endpoint.SendRef
 	outcome amqp.DeliveryState // applies at the commit
@@ -48,7 +57,7 @@ const maxStateBytes = 8 << 20
 
 // source indexes the retirements of one link.
 type source struct {
-	byCookie   map[any]*retirement
+	byKey      map[any]*retirement
 	unfinished int
 	deferred   []func() // calls to the link's subscription that wait until unfinished is 0
 	detached   bool
@@ -79,15 +88,15 @@ func (c *Conn) Concerns(o *endpoint.Outcome) bool {
 func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if s := c.sources[d.Link]; s != nil && s.byCookie[o.Cookie] != nil {
-		c.updateLocked(s.byCookie[o.Cookie], o)
+	if s := c.sources[d.Link]; s != nil && s.byKey[d.key(o)] != nil {
+		c.updateLocked(s.byKey[d.key(o)], o)
 		return true
 	}
 	state, transactional := o.State.(amqp.TransactionalState)
 	if !transactional {
 		return false
 	}
-	r := &retirement{Delivery: d, cookie: o.Cookie, ref: o.Ref, settled: o.Final, overdue: o.Revoked,
+	r := &retirement{Delivery: d, index: d.key(o), cookie: o.Cookie, ref: o.Ref, settled: o.Final, overdue: o.Revoked,
 		txn: c.open[string(state.TxnID)]}
 	switch {
 	case r.txn == nil:
@@ -127,10 +136,10 @@ func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 	t.retirements = append(t.retirements, r)
 	s := c.sources[r.Link]
 	if s == nil {
-		s = &source{byCookie: map[any]*retirement{}}
+		s = &source{byKey: map[any]*retirement{}}
 		c.sources[r.Link] = s
 	}
-	s.byCookie[r.cookie] = r
+	s.byKey[r.index] = r
 	s.unfinished++
 }
 
@@ -247,14 +256,14 @@ func (c *Conn) forgetLocked(r *retirement) {
 	r.finished = true
 	r.budget().Release(r.charge)
 	if r.settled {
-		delete(s.byCookie, r.cookie)
+		delete(s.byKey, r.index)
 	} else {
 		// The delivery has ended, but the reader has yet to handle that, and must not report a second outcome. If the
 		// whole link has ended, the function is not called, and SourceDetached follows.
 		r.Link.Post(func() {
 			c.mu.Lock()
 			defer c.mu.Unlock()
-			delete(s.byCookie, r.cookie)
+			delete(s.byKey, r.index)
 		})
 	}
 	if s.unfinished--; s.unfinished == 0 && s.detached {
@@ -276,7 +285,7 @@ func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) (rest []store
 		return handles, c.InUse()
 	}
 	return slices.DeleteFunc(slices.Clone(handles), func(h store.Handle) bool {
-		r := s.byCookie[h]
+		r := s.byKey[h]
 		if r == nil {
 			return false
 		}
@@ -312,7 +321,7 @@ func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 		return
 	}
 	affected := map[*transaction]struct{}{}
-	for _, r := range s.byCookie {
+	for _, r := range s.byKey {
 		if !r.committing && !r.finished {
 			affected[r.txn] = struct{}{}
 		}
