@@ -23,10 +23,13 @@ type attack struct {
 	event   event
 }
 
-// The attack named fillsTheDisk runs on volumes of smallVolume bytes, which is less than a backlog's default limit.
+// The attacks named fillsTheDisk and addsBacklogs run on volumes of smallVolume bytes, which is less than a backlog's default
+// limit. The one named usesAllShards has the default number of shards instead of one.
 const (
-	fillsTheDisk = "forgotten-subscription"
-	smallVolume  = 512 << 20
+	fillsTheDisk  = "forgotten-subscription"
+	addsBacklogs  = "new-backlogs"
+	usesAllShards = "transactions-on-all-shards"
+	smallVolume   = 512 << 20
 )
 
 var attacks = []attack{
@@ -51,6 +54,9 @@ var attacks = []attack{
 	{"delayed-messages", delayedMessages, 10_000, accepted},
 	{"deduplication", deduplication, 10_000, accepted},
 	{fillsTheDisk, forgottenSubscription, 2 * smallVolume / 3, bytesWritten},
+	{addsBacklogs, newBacklogs, smallVolume / 2, bytesWritten},
+	{usesAllShards, transactionsOnAllShards, 10_000, sent},
+	{"full-subscriptions", fullSubscriptions, 100, accepted},
 	{"stalled-subscribers", stalledSubscribers, 16 << 20, bytesWritten},
 	{"unsettled-deliveries", unsettledDeliveries, 50_000, received},
 	{"departed-publishers", departedPublishers, 500, sent},
@@ -221,6 +227,47 @@ func deduplication(a *attacker) {
 func forgottenSubscription(a *attacker) {
 	a.subscribe(1, 0, func(int) amqp.Attach { return durableSubscriber(a.address, "") })
 	a.flood(1, sender(a.address), message(100_000))
+}
+
+// newBacklogs moves on to a new subscription before a disk limit can stop the previous one.
+func newBacklogs(a *attacker) {
+	payload := message(100_000)
+	a.repeat(2, a.near, func(c *rawConn) {
+		address := a.address + "/" + rand.Text()
+		c.attachAll(1, func(int) amqp.Attach { return durableSubscriber(address, "") })
+		link := c.attach(sender(address))
+		for range 50 {
+			c.send(link, payload)
+		}
+	})
+}
+
+// transactionsOnAllShards commits nearly the widest transaction that is admitted, in many namespaces at once.
+func transactionsOnAllShards(a *attacker) {
+	payload := message(10, amqp.MapEntry{Key: "price", Value: int32(9999)})
+	const namespaces = 24
+	address := func(i int) string { return fmt.Sprintf("mallory%d/x", i%namespaces) }
+	a.subscribe(100*namespaces, 0, func(i int) amqp.Attach { return durableSubscriber(address(i), fmt.Sprint("price > ", i)) })
+	for i := range namespaces {
+		a.repeat(1, a.near, func(c *rawConn) {
+			c.transact(address(i), 1000, payload)()
+			a.pause(2 * time.Second)
+		})
+	}
+}
+
+// fullSubscriptions makes each command drop a different message from thousands of subscriptions.
+func fullSubscriptions(a *attacker) {
+	a.repeat(4, a.far, func(c *rawConn) {
+		defer c.close()
+		c.attachAll(500, func(i int) amqp.Attach {
+			attach := durableSubscriber(a.address, "")
+			attach.Properties = map[amqp.Symbol]any{"posthouse:max-messages": uint64(i + 1)}
+			return attach
+		})
+	})
+	m := amqp.Message{MessageAnnotations: amqp.Map{{Key: amqp.AnnotationDeliveryDelay, Value: int64(1)}}, Value: "x"}
+	a.flood(4, sender(a.address), m.Append(nil))
 }
 
 // stalledSubscribers gives each subscriber its own topic, so that their buffers share no message.

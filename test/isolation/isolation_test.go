@@ -131,8 +131,11 @@ func startCluster(t *testing.T, nodes int, list []attack) *proc.Cluster {
 			"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true",
 		},
 	}
-	if slices.ContainsFunc(list, func(a attack) bool { return a.name == fillsTheDisk }) {
+	if slices.ContainsFunc(list, func(a attack) bool { return a.name == fillsTheDisk || a.name == addsBacklogs }) {
 		limitVolumes(t, &options)
+	}
+	if slices.ContainsFunc(list, func(a attack) bool { return a.name == usesAllShards }) {
+		delete(options.Env, "POSTHOUSE_CLUSTER_SHARDS")
 	}
 	return proc.Start(t, options)
 }

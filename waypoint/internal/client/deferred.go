@@ -29,8 +29,9 @@ type lane struct {
 	waitingBytes int64
 	active       int // entries in the stream
 	activeBytes  int64
-	window       float64 // bounds active; it grows with each result, and is halved by each deferral
-	mustResume   bool    // the leader defers the publisher until the next entry
+	window       float64   // bounds active; it grows with each result, and is halved by each deferral
+	mustResume   bool      // the leader defers the publisher until the next entry
+	restsUntil   time.Time // the leader would defer that entry too; zero if there is no such time
 }
 
 const (
@@ -70,9 +71,12 @@ func (l *lane) release(e *entry) {
 	}
 }
 
-// deferPublisher moves all entries of a publisher from the stream to the front of a new lane.
-func (ps *publishStream) deferPublisher(publisher rpc.Publisher) {
+// deferPublisher moves all entries of a publisher from the stream to the front of a new lane, where they stay for rest.
+func (ps *publishStream) deferPublisher(publisher rpc.Publisher, rest time.Duration) {
 	l := &lane{window: initialLaneWindow, mustResume: true}
+	if rest > 0 {
+		l.restsUntil = time.Now().Add(rest)
+	}
 	kept := ps.queue[:ps.head]
 	for i, e := range ps.queue[ps.head:] {
 		if e.moved || e.publisher() != publisher {
@@ -108,6 +112,9 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher) {
 // feedFromLanes moves entries into a stream with the given bounds, and removes the lanes that are no longer needed.
 func (ps *publishStream) feedFromLanes(messages int, bytes int64, now time.Time) {
 	for publisher, l := range ps.lanes {
+		if now.Before(l.restsUntil) {
+			continue
+		}
 		l.window = min(l.window, float64(messages/laneShare+1))
 		for len(l.waiting) > 0 && l.active < int(l.window) && l.activeBytes <= bytes/laneShare && ps.bytes < bytes {
 			e := l.pop()
@@ -118,6 +125,16 @@ func (ps *publishStream) feedFromLanes(messages int, bytes int64, now time.Time)
 			delete(ps.lanes, publisher)
 		}
 	}
+}
+
+// untilRestEnds returns the time until the next lane ends its rest, but at most limit.
+func (ps *publishStream) untilRestEnds(now time.Time, limit time.Duration) time.Duration {
+	for _, l := range ps.lanes {
+		if now.Before(l.restsUntil) {
+			limit = min(limit, l.restsUntil.Sub(now))
+		}
+	}
+	return limit
 }
 
 // rejectLanes rejects the entries of all lanes, which are certainly not stored. The session must have ended or be about to.

@@ -94,3 +94,21 @@ func TestG15DeferredPublishesAreStoredOnceInOrder(t *testing.T) {
 		}
 	}
 }
+
+func TestG15LaneWaitsForItsRest(t *testing.T) {
+	ps := &publishStream{id: 1}
+	ps.push(entry{user: "bob", receipt: partReceipt(nil)})
+	now := time.Now()
+	ps.next(nil, 1000, now)
+	ps.complete(&pb.Refusal{Reason: uint32(model.ReasonDeferred), RetryAfterMs: 500})
+
+	ps.feedFromLanes(64, 1<<20, now)
+	wait := ps.untilRestEnds(now, time.Hour)
+	if ps.len() != 0 || wait == time.Hour {
+		t.Fatalf("during the rest, the stream has %d entries and sleeps for %v", ps.len(), wait)
+	}
+	ps.feedFromLanes(64, 1<<20, now.Add(wait))
+	if ps.len() != 1 {
+		t.Error("the entry still waits after the rest")
+	}
+}

@@ -144,6 +144,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	if at, ok := s.stream.nextDeadline(cfg.LeaderTimeout); ok {
 		wait = max(at.Sub(now), time.Millisecond)
 	}
+	wait = s.stream.untilRestEnds(now, wait)
 	if session == nil && !s.leaderless.Load() {
 		wait = min(wait, s.disconnectedAt.Add(cfg.LeaderTimeout).Sub(now))
 	}

@@ -195,7 +195,7 @@ func (ps *publishStream) complete(r *pb.Refusal) {
 	}
 	if model.Reason(r.Reason) == model.ReasonDeferred {
 		if e := ps.at(0); !e.moved {
-			ps.deferPublisher(e.publisher())
+			ps.deferPublisher(e.publisher(), time.Duration(r.RetryAfterMs)*time.Millisecond)
 		}
 		ps.pop(store.Result{}, 0)
 		return

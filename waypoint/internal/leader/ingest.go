@@ -28,6 +28,7 @@ type ingest struct {
 	limiter      *limiter
 	transactions *transactions
 	churn        churnPacer
+	rests        rests
 	settlements  *settlements
 
 	// Work for the next batch.
@@ -303,6 +304,7 @@ func (in *ingest) collectCleanup(b *batch) {
 func (in *ingest) applied(b *batch, res *shard.Result) {
 	if len(in.proposedPublishes) > 0 {
 		in.publishesApplied(b, res)
+		in.rests.applied(in.epoch.Now())
 	}
 	in.partsApplied()
 	in.proposedPublishes, in.proposedTopics = emptied(in.proposedPublishes), emptied(in.proposedTopics)

@@ -108,6 +108,7 @@ func (in *ingest) takeFromSessions(b *batch, topics batchTopics) {
 // collectPublishes fills the batch with publishes, and decides on each.
 func (in *ingest) collectPublishes(b *batch) {
 	topics := batchTopics{}
+	in.rests.started = in.epoch.Now()
 	// Either source can fill every batch, so they go first in turn.
 	in.decidedFirst = !in.decidedFirst
 	if in.decidedFirst {
@@ -128,8 +129,8 @@ func (in *ingest) collectPublishes(b *batch) {
 	in.diskShare = in.cfg.DiskShare()
 	for _, t := range in.proposedTopics {
 		in.loadLimits(b, t)
-		in.chargeLimits(t)
 	}
+	in.chargeLimits()
 	for i := range in.proposedPublishes {
 		if p := &in.proposedPublishes[i]; p.part != nil {
 			in.decidePart(b, p, &lastSeq, nodeRefusal)
@@ -160,7 +161,7 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 			break
 		}
 		isNext := item.StreamSeq == stream.next
-		deferred := isNext && stream.turns.defers(item, stream.lastQueued())
+		deferred := isNext && stream.turns.defers(item, stream.lastQueued(), in.rests.remaining(item) > 0)
 		isPart := isNext && item.Transaction && !item.Canceled && !deferred
 		if waits = isPart && !in.partIsReady(s, item); waits {
 			break
@@ -184,7 +185,7 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		case deferred:
 			// The operation names no upload, so the shard keeps that for the next attempt.
 			size = opBytes
-			p := publish{session: s, item: rpc.PublishItem{StreamSeq: item.StreamSeq}, deferred: true}
+			p := publish{session: s, item: rpc.PublishItem{StreamSeq: item.StreamSeq, User: item.User, Client: item.Client}, deferred: true}
 			in.proposedPublishes = append(in.proposedPublishes, p)
 		case isPart:
 			in.takePart(s, *item, stream.part, topics)
@@ -193,6 +194,9 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		}
 		stream.part = nil
 		stream.turns.charge(item, in.work-workBefore)
+		if in.work-workBefore >= longCommandWork {
+			in.rests.add(item.Publisher())
+		}
 		taken += int(size)
 		b.size += int(size)
 	}
@@ -272,12 +276,25 @@ func (in *ingest) loadLimits(b *batch, t *batchTopic) {
 	}
 }
 
-// chargeLimits counts a topic's subscriptions near a limit toward the turn of its first publisher. They do not count toward
-// the batch: it visits them once, however many messages it has.
-func (in *ingest) chargeLimits(t *batchTopic) {
-	if p := &in.proposedPublishes[t.firstOffer]; p.session != nil {
+// chargeLimits counts each topic's subscriptions near a limit toward the turn of its first publisher. They do not count
+// toward the batch: it visits them once, however many messages it has.
+func (in *ingest) chargeLimits() {
+	visits := map[rpc.Publisher]int{}
+	for _, t := range in.proposedTopics {
 		visited := len(t.near.dropOldest) + len(t.near.suspend) + len(t.near.reject)
-		p.session.stream.turns.charge(&p.item, times(visited, recordWork))
+		if visited == 0 {
+			continue
+		}
+		p := &in.proposedPublishes[t.firstOffer]
+		visits[p.item.Publisher()] += visited
+		if p.session != nil {
+			p.session.stream.turns.charge(&p.item, times(visited, recordWork))
+		}
+	}
+	for publisher, visited := range visits {
+		if visited >= longCommandVisits {
+			in.rests.add(publisher)
+		}
 	}
 }
 
@@ -294,7 +311,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	}
 	if p.deferred {
 		op.Decision = shard.DecisionRefuse
-		op.Refusal = deferredRefusal()
+		op.Refusal = deferredRefusal(in.rests.remaining(item))
 		return op
 	}
 	if p.denied {

@@ -53,7 +53,7 @@ func (in *ingest) partIsReady(s *session, item *rpc.PublishItem) bool {
 	return in.settlements.ready(s, s.stream.part.request.Outcomes)
 }
 
-// takePart adds a part to the batch and matches its publishes to topics. s and item are zero for a prepared part.
+// takePart adds a part to the batch and matches its publishes to topics. s is nil for a prepared part.
 func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, topics batchTopics) {
 	if part.prepared != nil {
 		part.payer = part.prepared.Transaction.User
@@ -130,7 +130,12 @@ func (in *ingest) takeDecidedParts(b *batch, topics batchTopics) {
 			return
 		}
 		b.size += int(p.PayloadBytes) + opBytes
-		in.takePart(nil, rpc.PublishItem{}, &batchPart{items: p.publishes, prepared: p}, topics)
+		item := rpc.PublishItem{User: p.Transaction.User}
+		workBefore := in.work
+		in.takePart(nil, item, &batchPart{items: p.publishes, prepared: p}, topics)
+		if in.work-workBefore >= longCommandWork {
+			in.rests.add(item.Publisher())
+		}
 		if in.batchFull(b) {
 			in.transactions.endTurn(p.Transaction.User)
 		}

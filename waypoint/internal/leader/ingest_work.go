@@ -21,7 +21,8 @@ import (
 //     began. A stream cannot be reordered, so the leader defers the publisher's further items: it refuses them unexamined,
 //     until one has rpc.PublishItem.Resumes. The router sends them again behind the items of others (client/deferred.go).
 //
-// So an item waits for at most two turns of each other publisher in its stream.
+// So an item waits for at most two turns of each other publisher in its stream. ingest_rest.go spaces out the commands
+// that exceed maxBatchWork nevertheless.
 //
 // Skipping the selectors of a costly message was rejected. If it is stored as though it matched, it evicts messages that do.
 const (
@@ -64,12 +65,12 @@ type turns struct {
 }
 
 // defers reports whether the stream's next item has to wait for a later turn. lastQueued is the number of its last one.
-func (t *turns) defers(item *rpc.PublishItem, lastQueued uint64) bool {
+func (t *turns) defers(item *rpc.PublishItem, lastQueued uint64, resting bool) bool {
 	if item.StreamSeq > t.roundEnd {
 		t.roundEnd = lastQueued
 		clear(t.work)
 	}
-	if len(t.work)+len(t.deferred) == 0 {
+	if len(t.work)+len(t.deferred) == 0 && !resting {
 		return false
 	}
 	publisher := item.Publisher()
@@ -79,7 +80,10 @@ func (t *turns) defers(item *rpc.PublishItem, lastQueued uint64) bool {
 	if item.Canceled {
 		return false // it costs nothing, and the router would not send it again
 	}
-	if t.work[publisher] >= maxTurnWork {
+	if t.work[publisher] >= maxTurnWork || resting {
+		if t.deferred == nil {
+			t.deferred = map[rpc.Publisher]bool{}
+		}
 		t.deferred[publisher] = true
 	}
 	return t.deferred[publisher]
@@ -92,13 +96,16 @@ func (t *turns) charge(item *rpc.PublishItem, work time.Duration) {
 	}
 	if t.work == nil {
 		t.work = map[rpc.Publisher]time.Duration{}
-		t.deferred = map[rpc.Publisher]bool{}
 	}
 	t.work[item.Publisher()] += work
 	t.debt += work
 }
 
-func deferredRefusal() *pb.Refusal { return &pb.Refusal{Reason: uint32(model.ReasonDeferred)} }
+// deferredRefusal asks the router to send an item again after the publisher's rest, which may be 0.
+func deferredRefusal(rest time.Duration) *pb.Refusal {
+	roundedUp := rest + time.Millisecond - 1
+	return &pb.Refusal{Reason: uint32(model.ReasonDeferred), RetryAfterMs: uint32(roundedUp.Milliseconds())}
+}
 
 // tooWideRefusal refuses a transaction of which only the first fit messages are within maxTransactionWork.
 func tooWideRefusal(fit, messages int) *pb.Refusal {

@@ -170,3 +170,30 @@ func TestG15QueueSelectorsYield(t *testing.T) {
 		})
 	})
 }
+
+func TestG15PublisherRestsAfterALongCommand(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		const commandTime = 300 * time.Millisecond
+		ts.subscribeViews("out", "color <> '%d'", 30)
+		first := ts.connect("r1", 1)
+		second := ts.connect("r2", 1)
+		wide := first.partBatch(part(nil, slices.Repeat([]string{colored("red", 1)}, 400)...))
+		wide.Items[0].User = "bob"
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
+		first.send(wide)
+		ts.sleep(commandTime)
+		ts.raft.release()
+
+		isDeferred := func(user string) bool {
+			second.publishItems(rpc.PublishItem{User: user, Address: "news", Payload: []byte("x"), Resumes: true})
+			return strings.Contains(second.receive(), "(deferred")
+		}
+		if !isDeferred("bob") || isDeferred("alice") {
+			t.Error("want bob to be deferred, and not alice")
+		}
+		ts.sleep(commandTime)
+		if isDeferred("bob") {
+			t.Error("bob is deferred after his rest")
+		}
+	})
+}

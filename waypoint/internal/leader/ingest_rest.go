@@ -1,0 +1,50 @@
+package leader
+
+import (
+	"maps"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Some work cannot be split to fit maxBatchWork: a wide transaction, or one message for thousands of subscriptions at their
+// limits. Turns alone would let a publisher put such work into every command. Other users need several commands in a row to
+// subscribe or to receive a message, and would wait for each. So after a long command its publisher rests: the leader defers
+// it, in all sessions, for as long as the command took (G15).
+const (
+	longCommandWork   = maxBatchWork // of one item
+	longCommandVisits = 2500         // of subscriptions at their limits
+
+	maxRest = time.Second // a slow disk may have prolonged the command
+)
+
+// rests holds the publishers that have caused a long command. The zero value is ready for use.
+type rests struct {
+	until map[rpc.Publisher]time.Time
+
+	started  time.Time       // when the batch was begun
+	proposed []rpc.Publisher // that make it long
+}
+
+// remaining returns how long a publisher still rests, as of the start of the batch.
+func (r *rests) remaining(item *rpc.PublishItem) time.Duration {
+	if len(r.until) == 0 {
+		return 0
+	}
+	return max(r.until[item.Publisher()].Sub(r.started), 0)
+}
+
+// add makes a publisher rest after the batch.
+func (r *rests) add(publisher rpc.Publisher) { r.proposed = append(r.proposed, publisher) }
+
+// applied starts the rests that the batch has caused, and forgets those that are over.
+func (r *rests) applied(now time.Time) {
+	maps.DeleteFunc(r.until, func(_ rpc.Publisher, until time.Time) bool { return !until.After(now) })
+	if r.until == nil {
+		r.until = map[rpc.Publisher]time.Time{}
+	}
+	for _, publisher := range r.proposed {
+		r.until[publisher] = now.Add(min(now.Sub(r.started), maxRest))
+	}
+	r.proposed = emptied(r.proposed)
+}
