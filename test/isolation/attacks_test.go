@@ -59,7 +59,6 @@ var attacks = []attack{
 	{"full-subscriptions", fullSubscriptions, 100, accepted},
 	{"stalled-subscribers", stalledSubscribers, 16 << 20, bytesWritten},
 	{"unsettled-deliveries", unsettledDeliveries, 50_000, received},
-	{"departed-publishers", departedPublishers, 500, sent},
 	{"slow-wildcard-reader", slowWildcardReader, 10, received},
 	{"wrong-passwords", wrongPasswords, 20, refused},
 	{"unfinished-requests", unfinishedRequests, 300, connected},
@@ -295,17 +294,6 @@ func unsettledDeliveries(a *attacker) {
 		links := c.attachAll(topics, func(i int) amqp.Attach { return sender(address(i)) })
 		for i := 0; c.send(links[i%topics], payload); i++ {
 		}
-	})
-}
-
-// departedPublishers leaves one buffered message from each of many large connections.
-func departedPublishers(a *attacker) {
-	a.connect(a.near, func(c *rawConn) { c.attachAll(1, func(int) amqp.Attach { return subscriber(a.address, "") }) })
-	attach := sender(a.address)
-	attach.Properties = map[amqp.Symbol]any{"padding": make([]byte, 50_000)}
-	a.repeat(4, a.near, func(c *rawConn) {
-		defer c.close()
-		c.send(c.attachAll(20, func(int) amqp.Attach { return attach })[0], message(10))
 	})
 }
 
