@@ -69,7 +69,10 @@ func TestG15WorkerReportsEndToEndOutcomes(t *testing.T) {
 // Costly selectors fall behind and lose messages, while a plain subscriber behind the same connection gets them all.
 func TestG15CostlySelectorsPayForThemselves(t *testing.T) {
 	routers := start(t, plain, func(c *Config) { c.Memory = 8 << 20 })
-	costly := "text LIKE '%" + strings.Repeat("a_", 100) + "b%'"
+	// Together the selectors cost about 200 ms per message, which far exceeds the allowance for one message. Less work
+	// would exceed only the allowance per tick, and whether it does depends on the speed of the machine.
+	costly := "text LIKE '%" + strings.Repeat("a_", 1000) + "b%'"
+	text := strings.Repeat("a", 4000)
 	hostile := session(t, routers[1])
 	for range 500 {
 		mustReceiver(t, hostile, "#", withSelector(costly, 1))
@@ -79,7 +82,7 @@ func TestG15CostlySelectorsPayForThemselves(t *testing.T) {
 	reaches(t, routers[0], "news", 1)
 	for i := range 60 {
 		m := goamqp.NewMessage([]byte(strconv.Itoa(i)))
-		m.ApplicationProperties = map[string]any{"text": strings.Repeat("a", 1000), "padding": make([]byte, 100<<10)}
+		m.ApplicationProperties = map[string]any{"text": text, "padding": make([]byte, 100<<10)}
 		mustSend(t, s, m)
 		consume(t, bystander, i, i+1)
 	}
