@@ -34,11 +34,13 @@ const (
 //
 // A limit can drop messages, so the surveyor gives no result when it is in doubt. The limits then stay as they are.
 type diskSurveyor struct {
-	latest atomic.Pointer[leader.DiskSurvey] // nil while in doubt
-	share  atomic.Pointer[leader.DiskShare]  // nil unless one user is about to fill the disks
+	latest  atomic.Pointer[leader.DiskSurvey]  // nil while in doubt
+	share   atomic.Pointer[leader.DiskShare]   // nil unless one user is about to fill the disks
+	uploads atomic.Pointer[leader.UploadSpace] // nil without uploads, or while the free space is unknown
 
 	// The other fields belong to run.
 	low, warn int64 // disk.low and disk.warn
+	full      int64 // the free bytes below which publishes are refused
 	shards    []*shardReplica
 	measured  time.Time
 	topics    int // at that time
@@ -51,8 +53,33 @@ var noShortage = new(leader.DiskSurvey)
 // run surveys the disks of a group's members until ctx ends.
 func (d *diskSurveyor) run(ctx context.Context, store *storage.Store, group *raft.Group, shards []*shardReplica) {
 	d.low, d.warn = store.WarnRange()
+	d.full = store.FullSpace()
 	d.shards = shards
-	tick.Every(ctx, surveyInterval, func() { d.latest.Store(d.survey(group.Reports(), time.Now())) })
+	tick.Every(ctx, surveyInterval, func() {
+		reports := group.Reports()
+		d.latest.Store(d.survey(reports, time.Now()))
+		d.uploads.Store(d.uploadSpace(reports))
+	})
+}
+
+// uploadSpace measures the unfinished large messages of all shards, and the space that is left for them.
+func (d *diskSurveyor) uploadSpace(reports []raft.Report) *leader.UploadSpace {
+	var used uint64
+	for _, s := range d.shards {
+		_, bytes := s.machine.UploadUsage()
+		used += bytes
+	}
+	if used == 0 {
+		return nil
+	}
+	switch free := quorumFree(reports); {
+	case free > d.low:
+		return &leader.UploadSpace{Used: used, Free: uint64(free - d.low)}
+	case free > d.full:
+		// Publishers are throttled already, but the disks can still be kept from filling up.
+		return &leader.UploadSpace{Used: used, Free: uint64(free - d.full)}
+	}
+	return nil // the free space is unknown, or the full disks refuse all uploads
 }
 
 func (d *diskSurveyor) survey(reports []raft.Report, now time.Time) *leader.DiskSurvey {
@@ -78,7 +105,7 @@ func (d *diskSurveyor) survey(reports []raft.Report, now time.Time) *leader.Disk
 	topics, reclaiming := d.measure(now)
 	threshold := largestBacklogs(topics, d.occupied(), quorumVolume(reports))
 	var share *leader.DiskShare
-	if threshold > 0 && !quorumHasFree(reports, d.low+(d.warn-d.low)/2) {
+	if threshold > 0 && quorumFree(reports) < d.low+(d.warn-d.low)/2 {
 		share = d.shareOf(majorityUser(topics)) // it drops nothing, so it need not wait for reclaimed space
 	}
 	d.share.Store(share)
@@ -115,19 +142,22 @@ func majorityUser(topics []shard.TopicSize) string {
 	return ""
 }
 
-// quorumHasFree reports whether a majority of the voters is live and has the given free bytes.
-func quorumHasFree(reports []raft.Report, bytes int64) bool {
-	var voters, enough int
+// quorumFree returns the free bytes that a majority of the voters reach. A voter that is not live has none.
+func quorumFree(reports []raft.Report) int64 {
+	var free []int64
 	for _, r := range reports {
-		if !r.Voter {
-			continue
-		}
-		voters++
-		if r.Live && r.DiskFree >= bytes {
-			enough++
+		switch {
+		case r.Voter && r.Live:
+			free = append(free, r.DiskFree)
+		case r.Voter:
+			free = append(free, 0)
 		}
 	}
-	return enough > voters/2
+	if len(free) == 0 {
+		return 0
+	}
+	slices.Sort(free)
+	return free[(len(free)-1)/2]
 }
 
 // measure returns the topics of all shards, and whether the disks are about to regain space.

@@ -352,6 +352,7 @@ func (w *Waypoint) openShard(id uint32) error {
 		Pressure:        s.pressure,
 		DiskSurvey:      w.disk.latest.Load,
 		DiskShare:       w.disk.share.Load,
+		UploadSpace:     w.disk.uploads.Load,
 		Volume:          w.volume,
 		Memory:          w.memory,
 		CacheBytes:      w.budget.cache,

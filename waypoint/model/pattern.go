@@ -91,12 +91,27 @@ func Match(pattern, address string) bool {
 
 // cutSegment splits off the first segment. sep is 0 if it was the last.
 func cutSegment(s string) (segment string, sep byte, tail string) {
-	for i := 0; i < len(s); i++ {
+	// A loop is fastest for the usual short segments.
+	const short = 16
+	for i := range min(len(s), short) {
 		if s[i] == '/' || s[i] == '.' {
 			return s[:i], s[i], s[i+1:]
 		}
 	}
-	return s, 0, ""
+	if len(s) <= short {
+		return s, 0, ""
+	}
+	// IndexByte compares many bytes at a time, so a long segment costs a lookup little more than a short one.
+	end := len(s)
+	for i := range len(separators) {
+		if at := strings.IndexByte(s[:end], separators[i]); at >= 0 {
+			end = at
+		}
+	}
+	if end == len(s) {
+		return s, 0, ""
+	}
+	return s[:end], s[end], s[end+1:]
 }
 
 // matchesSegment reports whether a segment of a pattern covers one of an address, which may itself be a pattern.
@@ -133,4 +148,41 @@ func ShapeOf(pattern string) (s PatternShape) {
 		s.open = word == "#"
 	}
 	return s
+}
+
+// ShapeSet counts the shapes of one user's patterns. The zero value is empty and ready for use.
+type ShapeSet struct {
+	patterns map[PatternShape]int
+	segments int // of the keys of patterns
+}
+
+// Segments returns the segments of the different shapes together.
+func (s *ShapeSet) Segments() int { return s.segments }
+
+// Growth returns what a pattern would add to Segments: 0 if the set has its shape already.
+func (s *ShapeSet) Growth(pattern string) int {
+	shape := ShapeOf(pattern)
+	if s.patterns[shape] > 0 {
+		return 0
+	}
+	return shape.Segments
+}
+
+// Add counts a pattern.
+func (s *ShapeSet) Add(pattern string) {
+	if s.patterns == nil {
+		s.patterns = map[PatternShape]int{}
+	}
+	s.segments += s.Growth(pattern)
+	s.patterns[ShapeOf(pattern)]++
+}
+
+// Remove undoes Add.
+func (s *ShapeSet) Remove(pattern string) {
+	shape := ShapeOf(pattern)
+	s.patterns[shape]--
+	if s.patterns[shape] == 0 {
+		delete(s.patterns, shape)
+		s.segments -= shape.Segments
+	}
 }

@@ -60,12 +60,15 @@ func (m *PatternMap[V]) Delete(pattern string) {
 
 // Each calls yield for the value of every pattern that matches an address in the sense of Subscribes, until yield returns
 // false. At each segment a literal comes before '*', and '*' before '#'. Each does not allocate.
-func (m *PatternMap[V]) Each(address string, yield func(V) bool) {
+//
+// It returns the number of segments that it has compared, which is a measure of its work.
+func (m *PatternMap[V]) Each(address string, yield func(V) bool) (compared int) {
 	if needsLiteral(address) {
-		m.root.child(address).each(address, yield)
-		return
+		m.root.child(address).each(address, yield, &compared)
+	} else {
+		m.root.each(address, yield, &compared)
 	}
-	m.root.each(address, yield)
+	return compared
 }
 
 // First returns the first value that Each would yield.
@@ -234,32 +237,33 @@ func (n *patternNode[V]) after(sep byte) *branch[V] {
 }
 
 // each visits the patterns that match the remainder of an address. It returns false once yield has.
-func (b *branch[V]) each(address string, yield func(V) bool) bool {
+func (b *branch[V]) each(address string, yield func(V) bool, compared *int) bool {
 	if len(b.words) > 0 {
 		word, _, _ := cutSegment(address)
-		if !b.words[word].each(address, yield) {
+		if !b.words[word].each(address, yield, compared) {
 			return false
 		}
 	}
-	return b.star.each(address, yield) && b.hash.each(address, yield)
+	return b.star.each(address, yield, compared) && b.hash.each(address, yield, compared)
 }
 
 // each is branch.each for one alternative. n may be nil.
-func (n *patternNode[V]) each(address string, yield func(V) bool) bool {
+func (n *patternNode[V]) each(address string, yield func(V) bool, compared *int) bool {
 	if n == nil {
 		return true
 	}
 	for label := n.label; label != "#"; {
+		*compared++
 		want, labelSep, labelTail := cutSegment(label)
 		word, sep, tail := cutSegment(address)
 		switch {
 		case !matchesSegment(want, word):
 			return true
 		case labelSep == 0 && sep != 0:
-			return n.after(sep).each(tail, yield)
+			return n.after(sep).each(tail, yield, compared)
 		case labelSep == 0:
 			// Here and in the next case the address has ended, and "a/#" also matches "a".
-			return n.visit(yield) && n.next[0].hash.each("", yield) && n.next[1].hash.each("", yield)
+			return n.visit(yield) && n.next[0].hash.each("", yield, compared) && n.next[1].hash.each("", yield, compared)
 		case sep == 0 && labelTail == "#":
 			return n.visit(yield)
 		case sep != labelSep:

@@ -89,8 +89,7 @@ func (t *Table) ImposeInterestAllowance(bytes int64) {
 type userInterest struct {
 	bytes int64
 	// The shapes of its patterns bound the time that any router needs to match an address against them.
-	shapes   map[model.PatternShape]int
-	segments int // of the keys of shapes
+	shapes model.ShapeSet
 }
 
 // take charges the user for receiving from a, or refuses. allowance is as in Table.InterestAllowance.
@@ -103,41 +102,22 @@ func (u *userInterest) take(user string, a *Address, allowance int64) error {
 			"close some receivers, or raise memory", user, u.bytes, allowance)
 	}
 	if a.pattern {
-		if err := u.takeShape(model.ShapeOf(a.Name)); err != nil {
-			return err
-		}
-	}
-	u.bytes += size
-	return nil
-}
-
-func (u *userInterest) takeShape(shape model.PatternShape) error {
-	if u.shapes[shape] == 0 {
 		claim := account.Claim{
-			Resource: resourceShapes, Amount: uint64(shape.Segments), Total: uint64(u.segments), Bound: model.MaxShapeSegments,
+			Resource: resourceShapes, Amount: uint64(u.shapes.Growth(a.Name)), Total: uint64(u.shapes.Segments()), Bound: model.MaxShapeSegments,
 		}
 		if err := claim.Check(); err != nil {
 			return err
 		}
-		u.segments += shape.Segments
+		u.shapes.Add(a.Name)
 	}
-	if u.shapes == nil {
-		u.shapes = map[model.PatternShape]int{}
-	}
-	u.shapes[shape]++
+	u.bytes += size
 	return nil
 }
 
 // release undoes take.
 func (u *userInterest) release(a *Address) {
 	u.bytes -= a.interestBytes(1)
-	if !a.pattern {
-		return
-	}
-	shape := model.ShapeOf(a.Name)
-	u.shapes[shape]--
-	if u.shapes[shape] == 0 {
-		delete(u.shapes, shape)
-		u.segments -= shape.Segments
+	if a.pattern {
+		u.shapes.Remove(a.Name)
 	}
 }

@@ -32,16 +32,17 @@ type PostingAccount struct{ charged atomic.Int64 }
 //
 // A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
 type Posting struct {
-	fwd       *Forwarder
-	memory    *userMemory
-	account   *PostingAccount
-	id        []byte
-	messages  []posted
-	addresses map[*Address]struct{} // acquired, because a link may close before the commit
-	bytes     int64                 // of the payloads
-	charged   int64                 // added to memory.posted and to account
-	err       *amqp.Error
-	commit    commitAdmission
+	fwd         *Forwarder
+	memory      *userMemory
+	account     *PostingAccount
+	id          []byte
+	messages    []posted
+	addresses   map[*Address]struct{} // acquired, because a link may close before the commit
+	bytes       int64                 // of the payloads
+	commitBytes int64                 // estimates the memory that the store needs to commit the messages
+	charged     int64                 // added to memory.posted and to account
+	err         *amqp.Error
+	commit      commitAdmission
 }
 
 type posted struct {
@@ -85,6 +86,7 @@ func (t *Posting) reset() {
 		t.fwd.AdmissionChanged()
 	}
 	t.messages, t.addresses, t.bytes = nil, nil, 0
+	t.commitBytes = 0
 }
 
 func (t *Posting) charge(n int64) {
@@ -141,6 +143,7 @@ func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 	}
 	t.messages = append(t.messages, posted{r, d})
 	t.bytes += size
+	t.commitBytes += size + int64(len(r.address.Name)) + bufferedOverhead // the store copies the address for each message
 	t.charge(size + bufferedOverhead)
 	r.p.sendOutcome(d, amqp.Accepted{}, accepted, r.releaseSlot(), b)
 	d.dropRef()
@@ -260,16 +263,16 @@ const commitShare = 32
 // transaction some time after its admission, so the store's own bound would let any number of them through at once.
 // Small transactions are exempt, so that a shard without a leader does not hold up those to other shards.
 func (t *Posting) reserve() bool {
-	if t.commit.reserved > 0 || t.bytes <= turnBytes {
+	if t.commit.reserved > 0 || t.commitBytes <= turnBytes {
 		return true
 	}
 	for {
 		others := t.memory.committing.Load()
-		if others > 0 && others+t.bytes > t.memory.Limit()/commitShare {
+		if others > 0 && others+t.commitBytes > t.memory.Limit()/commitShare {
 			return false
 		}
-		if t.memory.committing.CompareAndSwap(others, others+t.bytes) {
-			t.commit.reserved = t.bytes
+		if t.memory.committing.CompareAndSwap(others, others+t.commitBytes) {
+			t.commit.reserved = t.commitBytes
 			return true
 		}
 	}

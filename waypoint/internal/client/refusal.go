@@ -55,6 +55,9 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case r.LimitName == rpc.LimitDiskShare:
 		e.Description = fmt.Sprintf("not stored: the disks are short and this user stores most of the messages, so it may fill each "+
 			"backlog only up to %d bytes; consume or purge its backlogs, or add disk space", r.Limit)
+	case r.LimitName == rpc.LimitUploadSpace:
+		e.Description = fmt.Sprintf("not stored: unfinished large messages take more of the disks (%d bytes) than remains available "+
+			"(%d bytes); send fewer of them at a time, or add disk space", r.Used, r.Limit)
 	case reason == model.ReasonDisk && r.Subscription != "":
 		e.Description = fmt.Sprintf("not stored: the disks are short, so the backlog of %s may not grow beyond %d bytes; "+
 			"consume or purge it, or add disk space", r.Subscription, r.Limit)

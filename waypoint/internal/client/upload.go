@@ -219,7 +219,7 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 			u.lastProgress = time.Now()
 		}
 		p := u.parts[u.sent]
-		session.Send(&rpc.UploadPart{Upload: u.upload, Offset: p.offset, Address: u.address, Payload: p.b[:p.n]})
+		session.Send(&rpc.UploadPart{Upload: u.upload, Offset: p.offset, Address: u.address, User: u.user, Payload: p.b[:p.n]})
 		u.sent++
 	}
 	if !u.eof || len(u.parts) > 0 {

@@ -74,6 +74,9 @@ type Config struct {
 	// DiskShare returns the bound on the user who is about to fill the disks, or nil, which is the default. It is called like
 	// DiskSurvey.
 	DiskShare func() *DiskShare
+	// UploadSpace returns the space for uploads, or nil to put no bound on them, which is the default. It is called like
+	// DiskSurvey.
+	UploadSpace func() *UploadSpace
 	// Volume returns the size of the members' volumes in bytes, or 0 if it is unknown. It must not block.
 	Volume func() uint64
 	// Clock measures the time budget of scans; the default is time.Now. Ages and expiry use the Raft group's clock.
@@ -148,6 +151,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.DiskShare == nil {
 		c.DiskShare = func() *DiskShare { return nil }
+	}
+	if c.UploadSpace == nil {
+		c.UploadSpace = func() *UploadSpace { return nil }
 	}
 	if c.Volume == nil {
 		c.Volume = func() uint64 { return 0 }

@@ -43,6 +43,8 @@ const (
 	// maxMoveMessages bounds the messages of one moveJob. maxMoveBytes bounds those in memory, plus one message.
 	maxMoveMessages = 64
 	maxMoveBytes    = 1 << 20
+	// maxMoveJobs bounds the jobs that run at a time.
+	maxMoveJobs = 4
 	// maxExpiring is how many expired messages of a subscription are moved at a time. The others wait in its backlog.
 	maxExpiring = 1024
 	// A failed move is retried with exponential backoff between these bounds.
@@ -54,7 +56,8 @@ const (
 //
 // A message that is being moved stays in its backlog, in stageMoving, until it is stored at its destination; only then
 // does a batch drop it. If the leader fails in between, the next one finds the message by its flags in the state machine
-// and moves it again with the same key, so the destination stores it once. One moveJob runs at a time.
+// and moves it again with the same key, so the destination stores it once.
+// Each user has one moveJob at a time, so that its large or numerous dead letters do not delay those of others (G15).
 //
 // The key includes the cursor's generation, because a message that a seek has brought back may be moved again. A seek
 // waits for the moves in progress, and abandons any that begin while it commits, so no move changes its key.
@@ -66,7 +69,7 @@ type deadLetters struct {
 	pending []uint64              // subscriptions to scan for messages that must not be delivered again
 	moves   map[uint64]*moveState // by subscription
 	queue   ring[*moveState]      // have messages in stageMoving
-	running bool                  // a moveJob is running
+	running map[string]bool       // the users that have a moveJob
 	moved   []*moveState          // have moved messages for the next batch to drop
 
 	requeues map[*requeue]struct{} // not yet answered
@@ -92,6 +95,7 @@ func newDeadLetters(e *env, d *dispatcher, links *linkManager) *deadLetters {
 	return &deadLetters{
 		env: e, dispatcher: d, links: links,
 		pending: e.machine.WithPendingDeadLetters(), moves: map[uint64]*moveState{}, requeues: map[*requeue]struct{}{},
+		running: map[string]bool{},
 	}
 }
 
@@ -239,11 +243,11 @@ func (d *deadLetters) moveExpired(cur *shard.Cursor, x shard.Range) error {
 	return it.Close()
 }
 
-// startMove starts a moveJob for the next subscription in the queue, unless one is running.
+// startMove starts a moveJob for the next subscription of each user that has none running.
 func (d *deadLetters) startMove() {
-	for n := d.queue.len(); n > 0 && !d.running; n-- {
+	for n := d.queue.len(); n > 0 && len(d.running) < maxMoveJobs; n-- {
 		s := d.queue.pop()
-		if d.epoch.Now().Before(s.retryAt) {
+		if d.running[s.cursor.payer] || d.epoch.Now().Before(s.retryAt) {
 			d.queue.push(s)
 			continue
 		}
@@ -256,7 +260,7 @@ func (d *deadLetters) startMove() {
 		if len(job.moves) == 0 {
 			continue // all of its messages only wait to be dropped
 		}
-		d.running = true
+		d.running[s.cursor.payer] = true
 		d.epoch.Go(func() {
 			job.run(d.epoch.Context(), d.cfg.Mover)
 			d.epoch.Post(func() { d.jobDone(s, job) })
@@ -290,7 +294,7 @@ func (d *deadLetters) newJob(s *moveState) *moveJob {
 
 // jobDone records the results of a job, and backs off if a dead letter could not be moved.
 func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
-	d.running = false
+	delete(d.running, s.cursor.payer)
 	c := s.cursor
 	if !d.dispatcher.isLive(c) || c.generation() != job.seeks {
 		return // its moves were abandoned, and its requeues answered

@@ -84,7 +84,7 @@ func (d *diskLimits) poll() {
 		d.pending = d.machine.WithoutDiskLimit(survey.Threshold)
 	}
 	for sub := range d.limited {
-		if backlog, limits, _ := d.machine.Usage(sub); survey.lifts(backlog, limits.MaxBytes) {
+		if cur, _ := d.machine.Cursor(sub); survey.lifts(&cur) {
 			d.pending = append(d.pending, sub)
 		}
 	}
@@ -92,8 +92,8 @@ func (d *diskLimits) poll() {
 
 // lifts reports whether a backlog no longer needs its limit: the shortage is over, or the backlog has mostly been
 // consumed and is not among the largest.
-func (s *DiskSurvey) lifts(backlog shard.Totals, limit uint64) bool {
-	return s.Threshold == 0 || backlog.Bytes < min(s.Threshold, limit/2)
+func (s *DiskSurvey) lifts(cur *shard.Cursor) bool {
+	return s.Threshold == 0 || cur.DiskBytes < min(s.Threshold, cur.SizeLimits().MaxBytes/2)
 }
 
 // diskLimitFor returns the limit that holds a backlog at its size. Messages are dropped whole, so without room for one
@@ -117,7 +117,7 @@ func (d *diskLimits) collect(b *batch) {
 			continue
 		case cur.Status.DiskLimit != 0:
 			b.editStatus(&cur).DiskLimit = 0
-		case cur.Backlog.Bytes >= d.survey.Threshold:
+		case cur.DiskBytes >= d.survey.Threshold:
 			b.editStatus(&cur).DiskLimit = diskLimitFor(cur.Backlog)
 		default:
 			continue // it has been consumed since poll

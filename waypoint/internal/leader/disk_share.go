@@ -5,7 +5,6 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -19,13 +18,13 @@ type DiskShare struct {
 	BacklogBytes uint64
 }
 
-// refuses reports whether a publish of the given size exceeds the share. s may be nil.
-func (s *DiskShare) refuses(p *publish, size shard.Totals) bool {
+// refuses reports whether a publish exceeds the share. s may be nil.
+func (s *DiskShare) refuses(p *publish) bool {
 	if s == nil || p.payer != s.User {
 		return false
 	}
 	return slices.ContainsFunc(p.into, func(t *batchTopic) bool {
-		return t.hasShare && t.shareUsed+t.added.Bytes+size.Bytes > s.BacklogBytes
+		return t.hasShare && t.shareUsed+t.added.Bytes+p.sizeIn(t).Bytes > s.BacklogBytes
 	})
 }
 

@@ -79,7 +79,7 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, dl *delivery) *shard.
 		return x
 	}
 	x.Count, x.Failures = dl.attempts+1, (s.machine.Failures(o.Sub, o.Seq)+1)|shard.FlagRejected
-	if len(o.Encoded) > 0 && len(o.Encoded) <= rpc.MaxOutcomeBytes {
+	if len(o.Encoded) > 0 && len(o.Encoded) <= rpc.MaxOutcomeBytes && s.hasDiskForAnnotations(o.Sub) {
 		if encoded := encodeAnnotations(decodeAnnotations(o.Encoded)); encoded != nil {
 			x.Annotations = s.withStoredAnnotations(o.Sub, o.Seq, encoded)
 		}

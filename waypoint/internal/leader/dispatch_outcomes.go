@@ -128,11 +128,12 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	if encoded == nil {
 		return false
 	}
-	if q.annotationBytes+int64(len(encoded)) > q.cfg.ReadBytes {
-		// Outcomes have no flow control, so the only way to bound the memory is to redeliver without the annotations.
+	hasMemory := q.annotationBytes+int64(len(encoded)) <= q.cfg.ReadBytes
+	if !hasMemory || !q.hasDiskForAnnotations(c.sub) {
+		// Outcomes have no flow control, so the only way to bound the annotations is to redeliver without them.
 		if !q.warned {
 			q.warned = true
-			q.log.Warn("too many queued outcomes have annotations; discarding some annotations", "subscription", c.name)
+			q.log.Warn("memory or disk is short; discarding the annotations of some outcomes", "subscription", c.name)
 		}
 		return false
 	}

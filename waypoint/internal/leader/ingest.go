@@ -20,16 +20,17 @@ import (
 // ingest_transaction.go the parts of transactions.
 type ingest struct {
 	*env
-	sessions     *sessionTable
-	topics       *topicTable
-	dispatcher   *dispatcher
-	alarms       *alarms
-	backpressure *backpressure
-	limiter      *limiter
-	transactions *transactions
-	churn        churnPacer
-	rests        rests
-	settlements  *settlements
+	sessions      *sessionTable
+	topics        *topicTable
+	dispatcher    *dispatcher
+	alarms        *alarms
+	backpressure  *backpressure
+	limiter       *limiter
+	transactions  *transactions
+	churn         churnPacer
+	rests         rests
+	uploadLimiter uploadLimiter
+	settlements   *settlements
 
 	// Work for the next batch.
 	opening     []streamOpen
@@ -107,8 +108,12 @@ func (p *publishStream) charge(messages []rpc.Message) int64 {
 }
 
 // publishBytes and partBytes return the approximate memory that a queued message takes.
-func publishBytes(p *rpc.PublishItem) int64 { return int64(len(p.Payload) + len(p.Address) + 64) }
-func partBytes(p *rpc.UploadPart) int64     { return int64(len(p.Payload) + len(p.Address) + 64) }
+func publishBytes(p *rpc.PublishItem) int64 {
+	return int64(len(p.Payload) + len(p.Address) + len(p.User) + 64)
+}
+func partBytes(p *rpc.UploadPart) int64 {
+	return int64(len(p.Payload) + len(p.Address) + len(p.User) + 64)
+}
 
 // streamOpen is a session that waits for its Welcome.
 type streamOpen struct {
@@ -121,7 +126,7 @@ func newIngest(
 ) *ingest {
 	return &ingest{
 		env: e, sessions: sessions, topics: topics, dispatcher: d, alarms: a, backpressure: p, limiter: r,
-		transactions: t, settlements: t.settlements,
+		transactions: t, settlements: t.settlements, uploadLimiter: uploadLimiter{env: e},
 		disconnected: map[uint64]time.Time{}, selectors: map[uint64]*topicSelector{}, endedUploads: map[shard.UploadID]struct{}{},
 	}
 }

@@ -62,6 +62,15 @@ func (t *batchTopic) asSlice() []*batchTopic {
 	return t.self[:]
 }
 
+// sizeIn returns what a publish adds to the totals of one of its topics.
+func (p *publish) sizeIn(t *batchTopic) shard.Totals {
+	size := shard.Size(len(p.item.Payload) + int(p.item.TailSize))
+	if t.view.Address == p.item.Address {
+		return size
+	}
+	return size.WithAddress(p.item.Address) // t is the topic of a pattern
+}
+
 // hasSubscription reports whether t's address has any subscription, with or without a selector or a pattern.
 func (t *batchTopic) hasSubscription() bool { return t.id != 0 || len(t.selected) > 0 }
 
@@ -226,9 +235,11 @@ func (in *ingest) topicsOn(topics batchTopics, address string) *batchTopic {
 	t := in.unfilteredTopic(topics, address)
 	if !t.selectedLoaded {
 		t.selectedLoaded = true
-		for _, stored := range in.machine.FilteredTopics(address) {
-			t.selected = append(t.selected, in.addTopic(topics, &stored))
+		filtered, compared := in.machine.FilteredTopics(address)
+		for i := range filtered {
+			t.selected = append(t.selected, in.addTopic(topics, &filtered[i]))
 		}
+		in.work += times(compared, segmentWork) // also for the patterns that do not match
 		in.work += times(len(t.selected), viewLookupWork+addressWork(address))
 	}
 	return t
@@ -319,7 +330,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		op.Refusal = unauthorizedRefusal()
 		return op
 	}
-	targetSub, refusal := in.resolveTarget(b, p, op.Size())
+	targetSub, refusal := in.resolveTarget(b, p)
 	op.FilteredTopics = p.filteredTopics()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
@@ -337,15 +348,15 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	case !p.complete:
 		in.log.Error("a publish refers to an incomplete upload", "router", p.session.router, "address", op.Address, "upload", op.Upload)
 		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
-	case in.diskShare.refuses(p, op.Size()):
+	case in.diskShare.refuses(p):
 		refusal = in.diskShare.refusal()
 	case op.Upload != 0:
 		// Its first part was admitted, but selectors could not be evaluated then.
-		refusal = in.checkLimits(p.into[len(p.into)-len(op.FilteredTopics):], targetSub, op.Size())
+		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredTopics):], targetSub)
 	case nodeRefusal != nil:
 		refusal = nodeRefusal
 	default:
-		refusal = in.checkLimits(p.into, targetSub, op.Size())
+		refusal = in.checkLimits(p, p.into, targetSub)
 	}
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setTimes(&op, p)
@@ -385,9 +396,9 @@ func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *ui
 	if p.into[0] != p.topic {
 		op.Decision = shard.DecisionStoreSelected
 	}
-	size := op.Size()
 	*lastSeq++
 	for _, t := range p.into {
+		size := p.sizeIn(t)
 		if op.Key != nil {
 			t.keys.add(op.Key)
 		}
@@ -419,9 +430,9 @@ func (in *ingest) queueOn(t *batchTopic) uint64 {
 	return t.queue
 }
 
-// checkLimits returns the refusal of the first of topics that cannot take a message, or nil. If targetSub is not 0, only
+// checkLimits returns the refusal of the first of topics that cannot take p, or nil. If targetSub is not 0, only
 // that subscription's quota applies.
-func (in *ingest) checkLimits(topics []*batchTopic, targetSub uint64, size shard.Totals) *pb.Refusal {
+func (in *ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64) *pb.Refusal {
 	for _, t := range topics {
 		if t.refusal != nil {
 			return t.refusal
@@ -431,7 +442,7 @@ func (in *ingest) checkLimits(topics []*batchTopic, targetSub uint64, size shard
 			if targetSub != 0 && targetSub != q.cur.Sub {
 				continue
 			}
-			if refusal := in.checkFit(q.cur, q.backlog, size); refusal != nil {
+			if refusal := in.checkFit(q.cur, q.backlog, p.sizeIn(t)); refusal != nil {
 				q.reached = true
 				return refusal
 			}
@@ -453,7 +464,7 @@ func (in *ingest) checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Re
 
 // resolveTarget returns the only subscription that a publish is for, or 0 if it is for all, and restricts the publish to
 // that subscription's topic. If the subscription is gone, the address's queue takes its place.
-func (in *ingest) resolveTarget(b *batch, p *publish, size shard.Totals) (sub uint64, refusal *pb.Refusal) {
+func (in *ingest) resolveTarget(b *batch, p *publish) (sub uint64, refusal *pb.Refusal) {
 	if p.item.TargetSub == 0 {
 		return 0, nil
 	}
@@ -474,7 +485,7 @@ func (in *ingest) resolveTarget(b *batch, p *publish, size shard.Totals) (sub ui
 	if b.suspended(&cur) {
 		return cur.Sub, in.backpressure.limitRefusal(&cur, cur.Limits.MaxMessages, backlog.Messages)
 	}
-	return cur.Sub, in.checkFit(&cur, backlog.Add(t.added).Sub(t.forOthers(cur.Sub, noEnd)), size)
+	return cur.Sub, in.checkFit(&cur, backlog.Add(t.added).Sub(t.forOthers(cur.Sub, noEnd)), p.sizeIn(t))
 }
 
 // publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
@@ -537,7 +548,7 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 
 // cacheStored appends a stored message to the cache of each of its topics.
 func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *arena) {
-	size, selected := op.Size(), result.FilteredTopics
+	selected := result.FilteredTopics
 	var payload []byte
 	for _, t := range p.into {
 		location := result.Location
@@ -549,7 +560,7 @@ func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		}
 		at := location.At
 		m := message{
-			seq: at.Seq, time: storedAt, expiry: op.Expiry, delay: op.Delay, before: at.Totals.Sub(size), after: at.Totals,
+			seq: at.Seq, time: storedAt, expiry: op.Expiry, delay: op.Delay, before: at.Totals.Sub(p.sizeIn(t)), after: at.Totals,
 			tailSize: op.TailSize,
 		}
 		if m.shared = len(p.into) > 1; t.view.Address != op.Address {

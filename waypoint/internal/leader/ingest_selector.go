@@ -26,12 +26,11 @@ func (in *ingest) match(p *publish) {
 
 // offer counts a matched publish toward its topics. Call it before the publish or its part joins proposedPublishes.
 func (in *ingest) offer(p *publish) {
-	size := shard.Size(len(p.item.Payload) + int(p.item.TailSize))
 	for _, t := range p.into {
 		if t.offered.Messages == 0 {
 			t.firstOffer = len(in.proposedPublishes)
 		}
-		t.offered = t.offered.Add(size)
+		t.offered = t.offered.Add(p.sizeIn(t))
 		if p.item.TargetSub != 0 {
 			t.hasTargeted = true
 			in.work += times(t.cursors-1, recordWork) // all other subscriptions drop it

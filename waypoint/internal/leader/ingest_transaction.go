@@ -166,13 +166,16 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 			refusal = oversized
 		}
 	}
+	if refusal == nil && x.Step == pb.ShardTransaction_PREPARE {
+		x.Reservations = before.added(part.publishes)
+		refusal = in.transactions.reserve(x, len(part.request.Publishes))
+	}
 	if refusal == nil {
 		in.settlements.lock(x.Settlements)
 		if x.Step == pb.ShardTransaction_COMMIT {
 			in.settlements.commit(b, x.Settlements)
 			return
 		}
-		x.Reservations = before.added(part.publishes)
 	}
 
 	*lastSeq = before.restore(refusal != nil)
@@ -197,7 +200,7 @@ func (in *ingest) checkPart(b *batch, s *session, part *batchPart) (x *shard.Tra
 		if x.Id.Decider != in.cfg.Shard {
 			x.Step = pb.ShardTransaction_PREPARE
 		}
-		if refusal = in.transactions.admit(s, x, len(request.Publishes)); refusal != nil {
+		if refusal = in.transactions.admit(s, x); refusal != nil {
 			return x, refusal
 		}
 	}
@@ -258,7 +261,7 @@ func (p *projections) oversized(publishes []publish) *pb.Refusal {
 	for i := range publishes {
 		for _, t := range publishes[i].into {
 			if len(t.quotas) > 0 {
-				sizes[t] = sizes[t].Add(shard.Size(len(publishes[i].item.Payload)))
+				sizes[t] = sizes[t].Add(publishes[i].sizeIn(t))
 			}
 		}
 	}

@@ -118,6 +118,7 @@ func (in *ingest) collectParts(b *batch) {
 		return
 	}
 	in.backpressure.poll()
+	in.uploadLimiter.measure()
 	limit, added := in.cfg.CommandBytes, 0
 	for in.uploads.len() > 0 && (added == 0 || added < limit/4 && b.size < limit) {
 		u := in.uploads.pop()
@@ -152,7 +153,11 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 		}
 		return false
 	}
-	if refusal := in.admitPart(b, s, part, next == 0); refusal != nil {
+	refusal := in.admitPart(b, s, part, next == 0)
+	if refusal == nil {
+		refusal = in.uploadLimiter.admit(u.key(), s.payer(part.User), len(part.Payload))
+	}
+	if refusal != nil {
 		if stored > 0 {
 			in.aborts = append(in.aborts, u.key())
 		}
@@ -186,9 +191,11 @@ func (in *ingest) admitPart(b *batch, s *session, part *rpc.UploadPart, first bo
 	}
 	// The final size is unknown, so only this part has to fit. The other topics are checked with the head, which comes last.
 	stored, _ := in.machine.FindTopic(shard.Unfiltered(part.Address))
-	t := &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, offered: shard.Size(len(part.Payload))}
+	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
+	t := &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, view: shard.Unfiltered(part.Address)}
+	t.offered = p.sizeIn(t)
 	in.loadLimits(b, t)
-	refusal := in.checkLimits(t.asSlice(), 0, t.offered)
+	refusal := in.checkLimits(p, t.asSlice(), 0)
 	in.reportQuotas(t)
 	return refusal
 }

@@ -35,6 +35,7 @@ const (
 const (
 	recordWork      = 4 * time.Microsecond  // writing a record: a message or its key in a view, a drop, or a settlement
 	viewLookupWork  = 300 * time.Nanosecond // finding one view of an address
+	segmentWork     = 40 * time.Nanosecond  // comparing a segment of an address with one of a pattern
 	keyCopyWork     = 200 * time.Nanosecond // saving a deduplication key of the batch, for the rollback of a transaction
 	addressByteWork = 16 * time.Nanosecond  // matching and storing a byte of a long address, in one view
 

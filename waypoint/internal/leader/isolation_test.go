@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -194,6 +195,149 @@ func TestG15PublisherRestsAfterALongCommand(t *testing.T) {
 		ts.sleep(commandTime)
 		if isDeferred("bob") {
 			t.Error("bob is deferred after his rest")
+		}
+	})
+}
+
+// A pattern's topic stores the address with each message, so a long one counts toward its limits, and those of no other.
+func TestG15LongAddressesCountInPatterns(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		address := "n." + strings.Repeat("x", 998)
+		plain := ts.subscribe(address, model.Limits{})
+		pattern := ts.subscribe("n.*", model.Limits{MaxBytes: 3500})
+		ts.connect("r1", 1).publish(address, "1", "2", "3", "4", "5")
+		if ts.backlog(plain) != 5 || ts.backlog(pattern) != 3 {
+			t.Fatalf("got backlogs of %d and %d messages, want 5 and 3", ts.backlog(plain), ts.backlog(pattern))
+		}
+
+		// The sizes must also add up for messages that are read from disk.
+		ts.restart()
+		router := ts.connect("r2", 1)
+		router.attach(pattern, 1, 10)
+		router.accept(pattern, 1, router.deliveries()[1:]...)
+		if got := ts.cursor(pattern).Backlog; got.Messages != 1 || got.Bytes < 1000 {
+			t.Errorf("got the backlog %v, want one message with its address", got)
+		}
+	})
+}
+
+func TestG15PatternsThatDoNotMatchAreWork(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		middle := strings.Repeat(".x", 24)
+		for shape := range 64 {
+			start := strings.NewReplacer("0", ".a", "1", ".*").Replace(fmt.Sprintf("%06b", shape))
+			ts.subscribe("n"+start+middle+".never", model.Limits{})
+		}
+		items := make([]rpc.PublishItem, 2000)
+		for i := range items {
+			items[i] = rpc.PublishItem{User: "bob", Address: fmt.Sprint("n.a.a.a.a.a.a", middle, ".", i), Payload: []byte("x")}
+		}
+		router := ts.connect("r1", 1)
+		router.publishItems(items...)
+		if !strings.Contains(router.receive(), "(deferred") {
+			t.Error("the lookups did not count toward the publisher's turn")
+		}
+	})
+}
+
+func TestG15AnnotationsStopGrowingOnAShortDisk(t *testing.T) {
+	var survey atomic.Pointer[DiskSurvey]
+	withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		router := ts.connect("r1", 1)
+		router.publishN("news", 10, 1)
+		router.attach(sub, 1, 10)
+		deliveries := router.deliveries()
+		padding := annotationMap{"a": strings.Repeat("x", 1000)}
+		router.modify(sub, 1, 0, padding, deliveries[:5]...)
+		size := ts.machine.TopicSizes()[0].Needed
+		if size < 5000 {
+			t.Fatalf("the survey sees %d bytes, want the annotations too", size)
+		}
+
+		survey.Store(&DiskSurvey{Threshold: size})
+		ts.sleep(time.Second)
+		router.modify(sub, 1, 0, padding, deliveries[5:]...)
+		ts.restart()
+		if got := ts.cursor(sub).DiskBytes; got != size {
+			t.Errorf("the subscription has %d bytes, want %d as before the shortage", got, size)
+		}
+	})
+}
+
+func TestG15UploadsLeaveDiskSpace(t *testing.T) {
+	var space atomic.Pointer[UploadSpace]
+	withShard(t, func(c *Config) { c.UploadSpace = space.Load }, func(t *testing.T, ts *testShard) {
+		ts.subscribe("news", model.Limits{})
+		router := ts.connect("r1", 1)
+		isRefused := func(user string, upload, offset uint64, size int) bool {
+			router.send(&rpc.UploadPart{Upload: upload, Offset: offset, Address: "news", User: user, Payload: partAt(offset, size)})
+			return strings.Contains(router.receive(), "disk")
+		}
+		if isRefused("bob", 1, 0, 5000) {
+			t.Fatal("bob is refused although there is space")
+		}
+		space.Store(&UploadSpace{Used: 5000, Free: 4000})
+		if !isRefused("bob", 2, 0, 100) || isRefused("alice", 3, 0, 100) {
+			t.Error("want bob's next large message to be refused, and not alice's")
+		}
+		if !isRefused("bob", 1, 5000, 100) {
+			t.Error("bob's first message can still grow")
+		}
+		ts.sleep(time.Second)
+		if _, bytes := ts.machine.UploadUsage(); bytes != 100 {
+			t.Errorf("uploads take %d bytes, want only alice's 100", bytes)
+		}
+	})
+}
+
+// stuckMover never finishes the moves of one user.
+type stuckMover struct {
+	fakeMover
+	user string
+}
+
+func (m *stuckMover) Move(ctx context.Context, list []MovedMessage) []error {
+	if list[0].User == rpc.MovedFor+m.user {
+		<-ctx.Done()
+	}
+	return m.fakeMover.Move(ctx, list)
+}
+
+func TestG15DeadLettersOfOneUserDelayNoOthers(t *testing.T) {
+	mover := &stuckMover{fakeMover: fakeMover{to: "dead"}, user: "me"}
+	withShard(t, func(c *Config) { c.Mover = mover }, func(t *testing.T, ts *testShard) {
+		var subs []uint64
+		for range 2 * maxMoveJobs {
+			subs = append(subs, ts.subscribe("jobs", model.Limits{}))
+		}
+		const alice = 100
+		ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: alice, Address: "jobs", Owner: "alice", Name: "s"}}}, nil)
+		router := ts.connect("r1", 1)
+		router.publishValues("jobs", "poison")
+		for _, sub := range append(subs, alice) {
+			router.attach(sub, 1, 1)
+			router.outcome(sub, 1, rpc.Rejected, 0, router.deliveries()...)
+		}
+		if got := ts.backlog(alice); got != 0 {
+			t.Error("alice's dead letter waits for those of another user")
+		}
+	})
+}
+
+func TestG15PreparedSettlementsAreClaimed(t *testing.T) {
+	withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
+		first := x.prepare(part(nil, "m"), 0)
+		x.onLoop(func(s *leaderState) {
+			held := &s.transactions.preparedBytes
+			held.Add("others", maxPreparedBytes-preparedOverhead-held.Total())
+		})
+		p := part(x.held)
+		p.Id = proto.CloneOf(first)
+		p.Id.Number++
+		x.a.send(x.a.partBatch(p))
+		if got := x.a.receive(); !strings.Contains(got, "memory") {
+			t.Errorf("got %q, want a refusal although the part has no payload", got)
 		}
 	})
 }

@@ -47,8 +47,15 @@ type transactions struct {
 	committing ring[*preparedPart]       // are decided and read; ingest adds them to a batch
 	ends       []transactionEnd          // for the next batch
 
-	proposedEnds []transactionEnd
-	proposedIDs  map[shard.TransactionID]bool // of the batch's prepares and decisions
+	proposedEnds    []transactionEnd
+	proposedIDs     map[shard.TransactionID]bool // of the batch's prepares and decisions
+	proposedCharges []charge                     // see reserve
+}
+
+// charge is an amount that a user holds in transactions.preparedBytes.
+type charge struct {
+	user  string
+	bytes int64
 }
 
 // preparedPart is a part in the state machine, and this leader's progress in finishing it.
@@ -83,9 +90,11 @@ func newTransactions(e *env, sessions *sessionTable, s *settlements) *transactio
 	return t
 }
 
-func (p *preparedPart) bytes() int64 {
-	x := p.Transaction
-	size := int(p.PayloadBytes) + proto.Size(x) + preparedOverhead*(1+len(x.Settlements)+len(x.Reservations))
+func (p *preparedPart) bytes() int64 { return preparedSize(p.Transaction, int(p.PayloadBytes)) }
+
+// preparedSize returns the memory that is charged for a prepared part.
+func preparedSize(x *shard.Transaction, payloadBytes int) int64 {
+	size := payloadBytes + proto.Size(x) + preparedOverhead*(1+len(x.Settlements)+len(x.Reservations))
 	for _, r := range x.Reservations {
 		size += 4 * len(r.Publishes)
 	}
@@ -128,20 +137,33 @@ func (p *preparedPart) answer(err error) {
 func (t *transactions) hasReservation(topic uint64) bool { return t.reserved[topic].Messages > 0 }
 
 // admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
-func (t *transactions) admit(s *session, x *shard.Transaction, payloadBytes int) *pb.Refusal {
+func (t *transactions) admit(s *session, x *shard.Transaction) *pb.Refusal {
 	id := shard.TransactionIDFromProto(x.Id)
-	hasRoom := t.decisions.Allows(x.User, 1, maxDecisions)
-	if x.Step == pb.ShardTransaction_PREPARE {
-		hasRoom = t.preparedBytes.Allows(x.User, int64(payloadBytes), maxPreparedBytes)
-	}
+	decides := x.Step != pb.ShardTransaction_PREPARE
 	switch {
 	case t.proposedIDs[id] || !t.machine.Transactions.MayRecord(s.stream.id, x):
 		return shard.LateRefusal()
-	case !hasRoom:
-		return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonMemory), RetryAfterMs: retryAfterMs}
+	case decides && !t.decisions.Allows(x.User, 1, maxDecisions):
+		return noRoomRefusal()
 	}
 	t.proposedIDs[id] = true
 	return nil
+}
+
+// reserve charges a part that the batch is to prepare, or returns a refusal. x must be complete. The charge lasts until the
+// batch is applied, so that the parts of one batch count against each other.
+func (t *transactions) reserve(x *shard.Transaction, payloadBytes int) *pb.Refusal {
+	size := preparedSize(x, payloadBytes)
+	if !t.preparedBytes.Allows(x.User, size, maxPreparedBytes) {
+		return noRoomRefusal()
+	}
+	t.preparedBytes.Add(x.User, size)
+	t.proposedCharges = append(t.proposedCharges, charge{x.User, size})
+	return nil
+}
+
+func noRoomRefusal() *pb.Refusal {
+	return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonMemory), RetryAfterMs: retryAfterMs}
 }
 
 // decided schedules the participants of a transaction that this shard has committed to be driven.
@@ -239,6 +261,10 @@ func (t *transactions) applied() {
 	}
 	t.proposedEnds = emptied(t.proposedEnds)
 	clear(t.proposedIDs)
+	for _, c := range t.proposedCharges {
+		t.preparedBytes.Add(c.user, -c.bytes) // add has charged the part again if it was prepared
+	}
+	t.proposedCharges = emptied(t.proposedCharges)
 }
 
 // tick drives the new decisions and asks about the overdue parts. Neither is urgent, because a router that survives

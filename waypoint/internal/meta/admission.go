@@ -19,6 +19,7 @@ var (
 	resourceMemory        = account.Resource{Name: "subscription memory", Setting: "memory", Bytes: true}
 	resourceViews         = account.Resource{Name: "selectors and patterns on one address"}
 	resourceWeight        = account.Resource{Name: "selector weight on one address"}
+	resourceShapes        = account.Resource{Name: "segments in durable patterns that differ in length or in the positions of their wildcards"}
 )
 
 // admission decides whether a user may have one more subscription or queue (G15). Every creation that a client or an
@@ -174,6 +175,8 @@ func givesWay(ended, s *Subscription, refusal *account.Refusal) bool {
 	case resourceViews, resourceWeight:
 		overlaps := model.Match(ended.Address, s.Address) || model.Match(s.Address, ended.Address)
 		return overlaps && ended.view().filtered()
+	case resourceShapes:
+		return ended.payer() == s.payer() && model.IsPattern(ended.Address)
 	}
 	return true
 }

@@ -159,3 +159,23 @@ func TestG15UsersTakeTurns(t *testing.T) {
 		t.Errorf("served %s, want %s", got, want)
 	}
 }
+
+func TestG15DurablePatternShapesAreBounded(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		const segments = 32
+		subscribe := func(user string, shape int, word string) error {
+			middle := strings.NewReplacer("0", word+".", "1", "*.").Replace(fmt.Sprintf("%0*b", segments-2, shape))
+			return c.subscribeAs(user, fmt.Sprint(word, shape), "n."+middle+"#", "")
+		}
+		const allowed = model.MaxShapeSegments / segments
+		for shape := range allowed {
+			wantGranted(t, subscribe("bob", shape, "a"))
+		}
+		wantRefused(t, subscribe("bob", allowed, "a"), amqp.ErrCondResourceLimitExceeded, "positions of their wildcards")
+		wantGranted(t, subscribe("bob", 1, "b")) // a known shape
+		wantGranted(t, subscribe("alice", allowed, "c"))
+
+		wantGranted(t, c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "a0", Owner: "bob"}))
+		wantGranted(t, subscribe("bob", allowed, "a"))
+	})
+}

@@ -100,11 +100,18 @@ func (x *viewIndex) claims(s *Subscription) []account.Claim {
 		return nil
 	}
 	cost := v.load()
-	held := viewNode{paths: x.byUser[s.payer()].paths}.peakThrough(v.path())
+	own := x.byUser[s.payer()]
+	newSegments := 0
+	if model.IsPattern(v.address) {
+		newSegments = own.shapes.Growth(v.address)
+	}
+	held := viewNode{paths: own.paths}.peakThrough(v.path())
 	total := viewNode{paths: x.all.paths}.peakThrough(v.path())
 	return []account.Claim{
 		{Resource: resourceViews, Amount: 1, Held: uint64(held.views), Total: uint64(total.views), Bound: viewBound(s.payer())},
 		{Resource: resourceWeight, Amount: uint64(cost.weight), Held: uint64(held.weight), Total: uint64(total.weight), Bound: maxWeight},
+		// Each user has this bound to itself. It limits the time that every router needs to match any address.
+		{Resource: resourceShapes, Amount: uint64(newSegments), Total: uint64(own.shapes.Segments()), Bound: model.MaxShapeSegments},
 	}
 }
 
@@ -113,8 +120,9 @@ func (x *viewIndex) peakOf(user string) load { return viewNode{paths: x.byUser[u
 
 // viewSet is a set of views. The zero value is empty and ready for use.
 type viewSet struct {
-	refs  map[view]int // the number of subscriptions
-	paths []pathLoad   // sorted, so each node of the tree is a range
+	refs   map[view]int   // the number of subscriptions
+	paths  []pathLoad     // sorted, so each node of the tree is a range
+	shapes model.ShapeSet // of the views with a pattern
 }
 
 // pathLoad is the load of the views that have one path.
@@ -135,6 +143,9 @@ func (vs *viewSet) add(v view) {
 	if vs.refs[v] > 1 {
 		return
 	}
+	if model.IsPattern(v.address) {
+		vs.shapes.Add(v.address)
+	}
 	i, found := findPath(vs.paths, v.path())
 	if !found {
 		vs.paths = slices.Insert(vs.paths, i, pathLoad{path: v.path()})
@@ -148,6 +159,9 @@ func (vs *viewSet) remove(v view) {
 		// A newer leader has created it, and this one has not noticed yet that it is deposed.
 	case 1:
 		delete(vs.refs, v)
+		if model.IsPattern(v.address) {
+			vs.shapes.Remove(v.address)
+		}
 		i, _ := findPath(vs.paths, v.path())
 		vs.paths[i].load = vs.paths[i].load.minus(v.load())
 		if vs.paths[i].load.views == 0 {

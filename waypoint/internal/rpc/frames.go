@@ -275,12 +275,15 @@ func (m *OutcomeAck) decode(r *reader) {
 
 func (m *UploadPart) appendTo(b []byte) []byte {
 	b = appendUint(appendUint(b, m.Upload), m.Offset)
-	return codec.AppendBytes(codec.AppendBytes(b, m.Address), m.Payload)
+	b = codec.AppendBytes(codec.AppendBytes(b, m.Address), m.User)
+	return codec.AppendBytes(b, m.Payload)
 }
 
 func (m *UploadPart) decode(r *reader) {
 	m.Upload, m.Offset = r.Uint(), r.Uint()
-	m.Address, m.Payload = r.string(), r.Bytes()
+	m.Address = r.string()
+	m.User = r.string()
+	m.Payload = r.Bytes()
 }
 
 func (m *TailChunk) appendTo(b []byte) []byte {

@@ -81,6 +81,9 @@ const MovedFor = "$moved-for:"
 // LimitDiskShare is the LimitName of a refusal that keeps the last of the disk for other users.
 const LimitDiskShare = "disk share"
 
+// LimitUploadSpace is the LimitName of a refusal that keeps unfinished large messages from filling the disk.
+const LimitUploadSpace = "upload space"
+
 // Publisher is the party that takes turns in a publish stream: a user, or one client if it has no login.
 type Publisher struct {
 	user   string
@@ -117,12 +120,13 @@ func (e PublishException) Unmatched() bool { return e.Refusal == nil }
 // UploadPart carries part of the tail of a large message (client to leader). The parts of an upload are contiguous and in
 // order; a repeated part is acknowledged again.
 //
-// The first part is subject to admission, in place of the later publish. Further parts are refused only if a disk is
-// full or the shard has dropped the upload.
+// The first part is subject to admission, in place of the later publish. Further parts are refused only for lack of
+// disk space, or if the shard has dropped the upload.
 type UploadPart struct {
 	Upload  uint64 // rises from 1 within a publish stream, and is never reused
 	Offset  uint64 // of Payload within the tail
 	Address string // to which the message will be published
+	User    string // see PublishItem.User
 	Payload []byte // at most MaxPartBytes
 }
 

@@ -35,7 +35,7 @@ func framedSamples() []Message {
 			{StreamSeq: 6, Payload: []byte("p"), Transaction: true},
 		}},
 		&PublishAck{Through: 9, Exceptions: []PublishException{{7, refusal}, {8, nil}, {9, new(pb.Refusal)}}},
-		&UploadPart{Upload: 1, Offset: 2, Address: "a", Payload: []byte("p")},
+		&UploadPart{Upload: 1, Offset: 2, Address: "a", User: "u", Payload: []byte("p")},
 		&Deliver{
 			Sub: 1, Gen: 2, Seq: 3, Attempts: 4, Interrupted: 8, Redelivered: true, Time: 5, Gap: gap,
 			Address: "a", Payload: []byte("p"), AgeMS: 6, TailSize: 7, Annotations: []byte("n"), PayloadID: 9, Bucket: 10,

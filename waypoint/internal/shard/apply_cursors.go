@@ -257,6 +257,7 @@ func (ac *applyContext) pruneFailed(c *cursor) {
 		}
 		if f.annotationVersion > 0 {
 			ac.delete(keyAnnotations, c.sub, f.seq)
+			c.setAnnotationBytes(&f, 0)
 		}
 		return true
 	})
@@ -281,6 +282,7 @@ func (ac *applyContext) annotate(x *Annotate) {
 	}
 	f := c.ensureFailed(x.Seq)
 	f.annotationVersion++
+	c.setAnnotationBytes(f, len(x.Annotations))
 	r := &pb.ShardAnnotationsRecord{MinVersion: pb.BaseVersion, Version: f.annotationVersion, Annotations: x.Annotations}
 	ac.setProto(r, keyAnnotations, x.Sub, x.Seq)
 }

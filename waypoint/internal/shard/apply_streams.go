@@ -109,11 +109,12 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 // tail, and shared reports that other topics store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	m, topic := ac.m, k.topic
-	topic.head = Position{Seq: m.last.seq, Totals: topic.head.Totals.Add(p.Size())}
-	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, delay: p.Delay, tail: parts, shared: shared}
+	record := messageRecord{time: m.time, expiry: p.Expiry, delay: p.Delay, tail: parts, shared: shared}
 	if topic.pattern {
 		record.address = p.Address
 	}
+	record.after = topic.head.Totals.Add(p.Size().WithAddress(record.address))
+	topic.head = Position{Seq: m.last.seq, Totals: record.after}
 	ac.value = record.append(ac.value[:0])
 	ac.setReference(payload, ac.value, keyMessage, topic.id, topic.head.Seq)
 	if parts.id != 0 {

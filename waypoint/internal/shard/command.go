@@ -215,7 +215,7 @@ type StreamPublish struct {
 	FilteredTopics []FilteredTopic
 }
 
-// Size returns what the message adds to the totals of a topic that stores it.
+// Size returns what the message adds to the totals of a topic that stores it, apart from Totals.WithAddress.
 func (p *StreamPublish) Size() Totals { return Size(len(p.Payload) + int(p.TailSize)) }
 
 // refusal returns p.Refusal, or an empty refusal if that is nil.

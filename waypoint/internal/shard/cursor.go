@@ -25,14 +25,15 @@ type cursor struct {
 	shared  bool
 
 	progress
-	ranges        spans
-	settledTotals Totals // start + acked + dropped
-	suspension    suspension
-	lostSince     int64 // time of the first loss to a limit; 0 if none
-	failed        []failedMessage
-	gap           gap
-	unknownGap    unknownGap
-	status        SubscriptionStatus
+	ranges          spans
+	settledTotals   Totals // start + acked + dropped
+	suspension      suspension
+	lostSince       int64 // time of the first loss to a limit; 0 if none
+	failed          []failedMessage
+	annotationBytes uint64 // the sum over failed
+	gap             gap
+	unknownGap      unknownGap
+	status          SubscriptionStatus
 
 	interruptions interruptions
 	seeks         seeks
@@ -61,6 +62,14 @@ type failedMessage struct {
 	count             uint32
 	failures          uint32
 	annotationVersion uint32
+	annotationBytes   uint32
+}
+
+// setAnnotationBytes records the size of the annotations of f, which is one of c.failed.
+func (c *cursor) setAnnotationBytes(f *failedMessage, size int) {
+	c.annotationBytes -= uint64(f.annotationBytes)
+	f.annotationBytes = uint32(size)
+	c.annotationBytes += uint64(size)
 }
 
 // dirty is the set of a cursor's records that the current command has changed.

@@ -33,13 +33,15 @@ func (m *Machine) DiskLimited() []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.status.DiskLimit != 0 })
 }
 
-// WithoutDiskLimit returns the sorted IDs of the subscriptions that have no disk limit and a backlog of at least
-// minBytes. It scans all cursors.
+// WithoutDiskLimit returns the sorted IDs of the subscriptions that have no disk limit and a Cursor.DiskBytes of at
+// least minBytes. It scans all cursors.
 func (m *Machine) WithoutDiskLimit(minBytes uint64) []uint64 {
-	return m.subsWhere(func(c *cursor) bool { return c.status.DiskLimit == 0 && c.backlog().Bytes >= minBytes })
+	return m.subsWhere(func(c *cursor) bool { return c.status.DiskLimit == 0 && c.diskBytes() >= minBytes })
 }
 
-// TopicSize measures the backlogs and histories of one topic, in bytes.
+func (c *cursor) diskBytes() uint64 { return c.backlog().Bytes + c.annotationBytes }
+
+// TopicSize measures the backlogs and histories of one topic, with their annotations, in bytes.
 type TopicSize struct {
 	Needed  uint64 // what they keep on disk; a message that several of them share counts once
 	Largest uint64 // the largest of them
@@ -58,15 +60,17 @@ func (m *Machine) TopicSizes() []TopicSize {
 }
 
 func (t *topic) size() (s TopicSize) {
+	var annotations TopicSize
 	for _, c := range t.cursors {
-		bytes := c.backlog().Bytes
 		if c.status.Removed {
-			s.Removed += bytes
+			s.Removed += c.backlog().Bytes
+			annotations.Removed += c.annotationBytes
 			continue
 		}
-		s.Needed += bytes
-		if bytes > s.Largest {
-			s.Largest = bytes
+		s.Needed += c.backlog().Bytes
+		annotations.Needed += c.annotationBytes
+		if c.diskBytes() > s.Largest {
+			s.Largest = c.diskBytes()
 			s.Payer = c.payer
 		}
 	}
@@ -74,5 +78,8 @@ func (t *topic) size() (s TopicSize) {
 	stored := t.stored().Bytes
 	s.Needed = min(s.Needed, stored)
 	s.Removed = min(s.Removed, stored-s.Needed)
+	// Each subscription has its own annotations.
+	s.Needed += annotations.Needed
+	s.Removed += annotations.Removed
 	return s
 }

@@ -154,7 +154,7 @@ func (ac *applyContext) prependedRecords(t, source *topic, x *Prepend) (records 
 			r.tail = source.tails[i].partsRef
 		}
 		r.payload, _, err = storage.CutPointer(msg.Pointer)
-		size := Size(int(r.payload.Length) + int(r.tail.size))
+		size := Size(int(r.payload.Length) + int(r.tail.size)).WithAddress(r.address)
 		if err != nil || r.payload.Index >= ac.result.Index || msg.Seq > begin.Seq || msg.Seq <= x.After || !begin.Totals.Covers(size) {
 			return nil, begin, fmt.Errorf("message %d is invalid, out of order, or does not fit below the topic's totals", msg.Seq)
 		}

@@ -29,10 +29,10 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 	if err := r.decode(value); err != nil {
 		return Message{}, err
 	}
-	if r.after.Bytes-r.tail.size < MessageBytes(int(pointer.Length)) {
+	if r.after.Bytes-r.tail.size < Size(int(pointer.Length)).WithAddress(r.address).Bytes {
 		return Message{}, recordError(codec.ErrRange)
 	}
-	size := Size(int(pointer.Length) + int(r.tail.size))
+	size := Size(int(pointer.Length) + int(r.tail.size)).WithAddress(r.address)
 	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Delay: r.delay, Before: r.after.Sub(size), After: r.after,
 		TailSize: r.tail.size, Shared: r.shared, Address: r.address, pointer: pointer}, nil
 }

@@ -3,6 +3,16 @@ package shard
 // Size returns the totals of one message with the given length in bytes, including its tail.
 func Size(bytes int) Totals { return Totals{Messages: 1, Bytes: MessageBytes(bytes)} }
 
+// freeAddressBytes is the length of an address that Overhead pays for.
+const freeAddressBytes = 64
+
+// WithAddress adds the cost of the address that a message's record holds to the message's size. Only the topic of a
+// pattern stores addresses; for the others, pass "".
+func (t Totals) WithAddress(stored string) Totals {
+	t.Bytes += uint64(max(len(stored)-freeAddressBytes, 0))
+	return t
+}
+
 // Position is the point in a topic just after Seq, with the topic's totals up to and including Seq.
 type Position struct {
 	Seq    uint64

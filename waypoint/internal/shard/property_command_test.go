@@ -172,7 +172,8 @@ func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2
 
 // addFilteredTopics adds matching selector topics to p, and sometimes an invalid one.
 func (h *history) addFilteredTopics(p *StreamPublish) {
-	for _, t := range h.a.FilteredTopics(p.Address) {
+	topics, _ := h.a.FilteredTopics(p.Address)
+	for _, t := range topics {
 		if h.rng.IntN(2) == 0 {
 			p.FilteredTopics = append(p.FilteredTopics, FilteredTopic{Topic: t.ID})
 		}

@@ -148,6 +148,7 @@ func (c *cursor) describe() Cursor {
 		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, Gap: c.gap.describe(), LostSince: c.lostSince, Status: c.status,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
 		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition}
+	d.DiskBytes = c.diskBytes()
 	d.Gap.Version, d.Gap.UnknownCause = max(d.Gap.Version, c.unknownGap.version), c.unknownGap.cause
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	d.ByCause[model.CauseElsewhere] = Totals{}

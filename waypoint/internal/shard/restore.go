@@ -209,7 +209,9 @@ func (r *restorer) deliveries(c *cursor, seq uint64, value []byte) error {
 func (r *restorer) annotations(c *cursor, seq uint64, value []byte) error {
 	var record pb.ShardAnnotationsRecord
 	err := unmarshalRecord(value, &record)
-	c.ensureFailed(seq).annotationVersion = record.Version
+	f := c.ensureFailed(seq)
+	f.annotationVersion = record.Version
+	c.setAnnotationBytes(f, len(record.Annotations))
 	return err
 }
 

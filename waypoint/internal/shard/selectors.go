@@ -26,11 +26,12 @@ func (v View) compare(w View) int {
 }
 
 // FilteredTopics returns the topics, other than its unfiltered one, that may store a message to an address: those with a
-// selector on the address, and those whose pattern matches it. They are sorted by ID.
-func (m *Machine) FilteredTopics(address string) (list []Topic) {
+// selector on the address, and those whose pattern matches it. They are sorted by ID. compared is the number of segments
+// that the search has compared.
+func (m *Machine) FilteredTopics(address string) (list []Topic, compared int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	m.filteredTopics.Each(address, func(topics []*topic) bool {
+	compared = m.filteredTopics.Each(address, func(topics []*topic) bool {
 		for _, t := range topics {
 			if t.selects(address) {
 				list = append(list, t.describe())
@@ -39,7 +40,7 @@ func (m *Machine) FilteredTopics(address string) (list []Topic) {
 		return true
 	})
 	slices.SortFunc(list, func(a, b Topic) int { return cmp.Compare(a.ID, b.ID) })
-	return list
+	return list, compared
 }
 
 // selects reports whether t is one of the address's FilteredTopics.

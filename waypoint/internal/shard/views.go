@@ -55,6 +55,7 @@ type Cursor struct {
 	Status  SubscriptionStatus
 
 	Throughput Throughput
+	DiskBytes  uint64 // Backlog.Bytes plus the annotations that the subscriber has added to the backlog's messages
 
 	// Seeks is the cursor's generation. Each seek moves Start and resets the counters.
 	Seeks, LastSeekID uint64
