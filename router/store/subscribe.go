@@ -50,7 +50,9 @@ type Memory interface {
 	User() string
 	// Borrow takes n bytes, or returns false if the router cannot spare them.
 	Borrow(n int64) bool
-	// Release returns borrowed bytes.
+	// Charge takes n bytes that are needed whether or not the router can spare them.
+	Charge(n int64)
+	// Release returns borrowed or charged bytes.
 	Release(n int64)
 }
 

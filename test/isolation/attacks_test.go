@@ -23,14 +23,13 @@ type attack struct {
 	event   event
 }
 
-// The attacks named fillsTheDisk and addsBacklogs run on volumes of smallVolume bytes, which is less than a backlog's default
-// limit. The one named usesAllShards has the default number of shards instead of one.
-const (
-	fillsTheDisk  = "forgotten-subscription"
-	addsBacklogs  = "new-backlogs"
-	usesAllShards = "transactions-on-all-shards"
-	smallVolume   = 512 << 20
-)
+// usesAllShards names the attack that has the default number of shards instead of one.
+const usesAllShards = "transactions-on-all-shards"
+
+// diskAttacks run on volumes of smallVolume bytes, which is less than a backlog's default limit.
+var diskAttacks = []string{"forgotten-subscription", "new-backlogs", "unfinished-uploads", "long-addresses"}
+
+const smallVolume = 512 << 20
 
 var attacks = []attack{
 	{"nested-arrays", nestedArrays, 100, sent},
@@ -53,12 +52,16 @@ var attacks = []attack{
 	{"small-messages", smallMessages, 10_000, accepted},
 	{"delayed-messages", delayedMessages, 10_000, accepted},
 	{"deduplication", deduplication, 10_000, accepted},
-	{fillsTheDisk, forgottenSubscription, 2 * smallVolume / 3, bytesWritten},
-	{addsBacklogs, newBacklogs, smallVolume / 2, bytesWritten},
+	{"forgotten-subscription", forgottenSubscription, 2 * smallVolume / 3, bytesWritten},
+	{"new-backlogs", newBacklogs, smallVolume / 2, bytesWritten},
 	{usesAllShards, transactionsOnAllShards, 10_000, sent},
 	{"full-subscriptions", fullSubscriptions, 100, accepted},
 	{"stalled-subscribers", stalledSubscribers, 16 << 20, bytesWritten},
 	{"unsettled-deliveries", unsettledDeliveries, 50_000, received},
+	{"unsettled-stored-messages", unsettledStoredMessages, 30_000, received},
+	{"unfinished-uploads", unfinishedUploads, smallVolume / 2, bytesWritten},
+	{"long-addresses", longAddresses, 1000, accepted},
+	{"long-transactions", longTransactions, 20_000, sent},
 	{"slow-wildcard-reader", slowWildcardReader, 10, received},
 	{"wrong-passwords", wrongPasswords, 20, refused},
 	{"unfinished-requests", unfinishedRequests, 300, connected},
@@ -294,6 +297,51 @@ func unsettledDeliveries(a *attacker) {
 		links := c.attachAll(topics, func(i int) amqp.Attach { return sender(address(i)) })
 		for i := 0; c.send(links[i%topics], payload); i++ {
 		}
+	})
+}
+
+// unsettledStoredMessages has many subscriptions receive the same small messages, and settles none.
+func unsettledStoredMessages(a *attacker) {
+	a.subscribe(1000, 1000, func(int) amqp.Attach { return durableSubscriber(a.address, "") })
+	a.flood(1, sender(a.address), message(10))
+}
+
+// unfinishedUploads sends most of many messages that are large enough to be stored in parts.
+func unfinishedUploads(a *attacker) {
+	a.subscribe(1, 0, func(int) amqp.Attach { return durableSubscriber(a.address, "") })
+	most := message(61_000_000)[:60_000_000]
+	a.repeat(2, a.near, func(c *rawConn) { c.transfer(c.attach(sender(a.address)), most, amqp.Transfer{More: true}) })
+}
+
+// longAddresses sends tiny messages whose addresses are stored once for each of many patterns.
+func longAddresses(a *attacker) {
+	const segments = 7
+	a.subscribe(1<<segments, 0, func(i int) amqp.Attach {
+		middle := strings.NewReplacer("0", "/a", "1", "/*").Replace(fmt.Sprintf("%0*b", segments, i))
+		return durableSubscriber(a.address+middle+"/#", "")
+	})
+	payload := message(1)
+	a.repeat(2, a.near, func(c *rawConn) {
+		defer c.close()
+		links := c.attachAll(200, func(int) amqp.Attach {
+			address := a.address + strings.Repeat("/a", segments) + "/"
+			for len(address) < 950 {
+				address += rand.Text()
+			}
+			return sender(address)
+		})
+		for i := 0; c.send(links[i%len(links)], payload); i++ {
+		}
+	})
+}
+
+// longTransactions commits tiny messages, whose address is most of their size.
+func longTransactions(a *attacker) {
+	address := a.address + "/" + strings.Repeat("x", 950)
+	a.subscribe(1, 0, func(int) amqp.Attach { return durableSubscriber(address, "") })
+	a.repeat(8, a.near, func(c *rawConn) {
+		c.transact(address, 3000, message(1))()
+		a.pause(200 * time.Millisecond)
 	})
 }
 

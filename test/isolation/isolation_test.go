@@ -131,7 +131,7 @@ func startCluster(t *testing.T, nodes int, list []attack) *proc.Cluster {
 			"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true",
 		},
 	}
-	if slices.ContainsFunc(list, func(a attack) bool { return a.name == fillsTheDisk || a.name == addsBacklogs }) {
+	if slices.ContainsFunc(list, func(a attack) bool { return slices.Contains(diskAttacks, a.name) }) {
 		limitVolumes(t, &options)
 	}
 	if slices.ContainsFunc(list, func(a attack) bool { return a.name == usesAllShards }) {

@@ -191,6 +191,12 @@ var mutants = []mutant{
 		assertion: `kept without a charge`,
 	},
 	{
+		name: "unsettled-deliveries-without-a-bound", guarantee: "G15",
+		edits: []edit{{"waypoint/internal/client/records.go", `short := bytes > a.allowance &&`, `short := false &&`}},
+		pkg:   "./waypoint/internal/client", test: "TestG15UnsettledDeliveriesStopAtTheirUsersMemory",
+		assertion: `unsettled deliveries, and memory for`,
+	},
+	{
 		name: "fan-out-without-an-allowance", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/fanout.go", `offerWithin(members, allowed,`, `offerWithin(members, allowed+time.Hour,`}},
 		pkg:   "./router", test: "TestG15CostlySelectorsPayForThemselves",

@@ -191,6 +191,8 @@ func (s *subscription) endLocked() {
 		s.ackTimer.Stop()
 	}
 	clear(s.unacked)
+	s.superseded = nil
+	s.countRecords()
 	s.waiting, s.unsent, s.parked = nil, nil, nil
 }
 

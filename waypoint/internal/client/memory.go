@@ -26,13 +26,15 @@ import (
 //     most one more window from each shard, for which the rest of the total has room. This needs logins.
 //   - At the total, no delivery window is extended.
 //
+// The records of unsettled deliveries have a bound of their own; see recordAccount.
+//
 // A link that reads nothing while it keeps others waiting is ended; see endStuckLinks.
 type deliveryMemory struct {
 	bytes    atomic.Int64 // including borrowed ones
 	borrowed atomic.Int64
 	total    int64
 	users    sync.Map      // of *deliveryAccount, by store.Memory
-	changes  atomic.Uint64 // counts the changes of any deliveryAccount.withheld
+	changes  atomic.Uint64 // counts the changes of any user's restraint
 	onChange func()        // called after such a change, and when wanted memory is available; must not block
 	wanted   atomic.Bool   // a shard waits for memory
 }
@@ -56,7 +58,8 @@ type deliveryAccount struct {
 	lender store.Memory // may be nil
 	isUser bool
 
-	bytes atomic.Int64
+	bytes   atomic.Int64
+	records recordAccount
 
 	mu       sync.Mutex // serializes the writes of the fields below
 	borrowed atomic.Int64
@@ -64,9 +67,25 @@ type deliveryAccount struct {
 }
 
 func (h *deliveryMemory) account(lender store.Memory) *deliveryAccount {
-	isUser := lender != nil && account.IsUser(lender.User())
-	known, _ := h.users.LoadOrStore(lender, &deliveryAccount{node: h, lender: lender, isUser: isUser})
+	a := &deliveryAccount{node: h, lender: lender, isUser: lender != nil && account.IsUser(lender.User())}
+	a.records = recordAccount{lender: lender, allowance: a.allowance(), onChange: h.restraintChanged}
+	known, _ := h.users.LoadOrStore(lender, a)
 	return known.(*deliveryAccount)
+}
+
+// restraint says how the credit of all of a user's links is reduced.
+type restraint struct {
+	withheld       bool // see deliveryMemory
+	shortOfRecords bool // see recordAccount
+}
+
+func (a *deliveryAccount) restraint() restraint {
+	return restraint{withheld: a.withheld.Load(), shortOfRecords: a.records.short.Load()}
+}
+
+func (h *deliveryMemory) restraintChanged() {
+	h.changes.Add(1)
+	h.onChange()
 }
 
 func (a *deliveryAccount) allowance() int64 { return a.node.total / 8 }
@@ -110,14 +129,13 @@ func (a *deliveryAccount) balance() {
 		a.node.borrowed.Add(missing)
 	}
 	if withheld := a.isUser && !covered; a.withheld.Swap(withheld) != withheld {
-		a.node.changes.Add(1)
-		a.node.onChange()
+		a.node.restraintChanged()
 	}
 }
 
-// markWithheld schedules new credit for the links of the users who have been withheld or released since the last step.
+// markRestrained schedules new credit for the links of the users whose restraint has changed since the last step.
 // The caller holds s.mu.
-func (s *shard) markWithheld() {
+func (s *shard) markRestrained() {
 	changes := s.client.memory.changes.Load()
 	if changes == s.memoryChanges {
 		return
@@ -125,7 +143,7 @@ func (s *shard) markWithheld() {
 	s.memoryChanges = changes
 	for _, generations := range s.links {
 		for _, sub := range generations {
-			if sub.memory.withheld.Load() != sub.withheld && !sub.isDirty {
+			if sub.memory.restraint() != sub.restraint && !sub.isDirty {
 				sub.isDirty = true
 				s.dirty = append(s.dirty, sub)
 			}
@@ -150,6 +168,7 @@ func (c *Client) watchMemory() {
 		for _, value := range c.memory.users.Range {
 			user := value.(*deliveryAccount)
 			user.add(0)
+			user.records.balance(true)
 			waiting = waiting || user.withheld.Load() || user.full()
 		}
 		ticks++

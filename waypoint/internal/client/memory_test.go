@@ -5,6 +5,9 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // lender is a store.Memory that lends up to a limit.
@@ -15,6 +18,7 @@ type lender struct {
 }
 
 func (l *lender) User() string    { return l.user }
+func (l *lender) Charge(n int64)  { l.lent.Add(n) }
 func (l *lender) Release(n int64) { l.lent.Add(-n) }
 
 func (l *lender) Borrow(n int64) bool {
@@ -29,12 +33,14 @@ func (l *lender) Borrow(n int64) bool {
 func TestG15UnreadDeliveriesStopOnlyTheirUser(t *testing.T) {
 	run(t, Config{LinkDeliveryBytes: 20, DeliveryBytes: 100, DeliveryWindow: 10}, func(t *testing.T, w *harness) {
 		w.startLeaders()
+		subs := map[*consumer]*subscription{}
 		attach := func(i int, memory *lender, reads bool) *consumer {
 			req := request()
 			req.LinkName = fmt.Sprint(i)
 			req.Memory = memory
 			s, c := w.subscribe(req)
 			c.take()
+			subs[c] = s
 			c.retain = !reads
 			c.allow(s, 10, false)
 			return c
@@ -58,6 +64,7 @@ func TestG15UnreadDeliveriesStopOnlyTheirUser(t *testing.T) {
 			for _, c := range stuck {
 				for _, d := range c.deliveries() {
 					d.Buffer.Release()
+					subs[c].Outcome(d.Handle, amqp.Accepted{})
 				}
 			}
 			if advance(time.Millisecond); w.client.Status().DeliveryBytes == 0 {
@@ -71,6 +78,56 @@ func TestG15UnreadDeliveriesStopOnlyTheirUser(t *testing.T) {
 		}
 		if n := mallory.lent.Load(); n != 0 {
 			t.Errorf("%d borrowed bytes were not returned", n)
+		}
+	})
+}
+
+// One user's links read their messages and settle none. They stop at the user's memory, except for a link that settles.
+func TestG15UnsettledDeliveriesStopAtTheirUsersMemory(t *testing.T) {
+	const links, credit = 20, 100
+	run(t, Config{DeliveryBytes: 8 * 100 * recordBytes, LinkDeliveryBytes: 100 * recordBytes}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		mallory := &lender{user: "mallory", limit: 300 * recordBytes}
+		var subs []*subscription
+		var consumers []*consumer
+		attach := func(memory *lender) (received int) {
+			req := request()
+			req.LinkName = fmt.Sprint(len(subs))
+			req.Memory = memory
+			s, c := w.subscribe(req)
+			c.allow(s, credit, false)
+			w.shard.fill(uint64(100+len(subs)), credit)
+			subs = append(subs, s)
+			consumers = append(consumers, c)
+			advance(time.Second)
+			return len(c.deliveries())
+		}
+		total := 0
+		for range links {
+			total += attach(mallory)
+		}
+		if total < 300 || total > 500 {
+			t.Fatalf("mallory has %d unsettled deliveries, and memory for 300", total)
+		}
+		if got := attach(&lender{user: "alice"}); got != credit {
+			t.Errorf("alice got %d of %d messages", got, credit)
+		}
+
+		settling := consumers[links-1]
+		for i := range credit {
+			if got := len(settling.deliveries()); got != i+1 {
+				t.Fatalf("a link that has settled %d messages has received %d", i, got)
+			}
+			subs[links-1].Outcome(settling.deliveries()[i].Handle, amqp.Accepted{})
+			advance(time.Millisecond)
+		}
+
+		for _, s := range subs {
+			s.Detach(store.DetachInfo{}, func(*amqp.Error) {})
+		}
+		advance(time.Second)
+		if n := mallory.lent.Load(); n != 0 {
+			t.Errorf("%d charged bytes were not returned", n)
 		}
 	})
 }

@@ -16,6 +16,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	if d == nil {
 		if _, ok := s.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
 			delete(s.superseded, h)
+			s.recordsFreed()
 			s.reportSettled(h)
 		}
 		return

@@ -101,7 +101,8 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 		size := len(m.Payload) + len(m.Annotations)
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
 		s.mu.Lock()
-		s.window.received += uint64(size)
+		s.window.bytes.received += uint64(size)
+		s.window.deliveries.received++
 		s.mu.Unlock()
 	case *rpc.TailChunk:
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleTailChunk(session, m) })

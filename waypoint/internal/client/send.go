@@ -27,7 +27,7 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		return
 	}
 	defer s.mu.Unlock()
-	s.withheld = s.memory.withheld.Load()
+	s.restraint = s.memory.restraint()
 	if s.session != session {
 		s.attachTo(session)
 	}

@@ -70,11 +70,27 @@ type shard struct {
 // linkID identifies a link as one generation of a subscription.
 type linkID struct{ sub, gen uint64 }
 
-// deliveryWindow is the byte-based flow control of one session. Received bytes move to the links' own accounts, so each
-// step can extend the window unless delivery memory is full.
+// deliveryWindow is the flow control of one session. What is received moves to the links' own accounts, so each step can
+// extend the window unless delivery memory is full.
 type deliveryWindow struct {
+	bytes, deliveries windowCounter
+}
+
+// windowCounter is one measure of a deliveryWindow, counted from the start of the session.
+type windowCounter struct {
 	received uint64
 	limit    uint64
+}
+
+// isDue reports whether a quarter of a window of the given size is used, or the window has not been opened.
+func (c *windowCounter) isDue(size uint64) bool {
+	return c.limit == 0 || c.received+size-c.limit >= size/4
+}
+
+// extend opens a whole window, and returns the new limit.
+func (c *windowCounter) extend(size uint64) uint64 {
+	c.limit = c.received + size
+	return c.limit
 }
 
 func newShard(c *Client, id uint32) *shard {
@@ -158,7 +174,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	results := s.stream.results
 	s.stream.results = s.spare[:0]
 	s.wakeStarved()
-	s.markWithheld()
+	s.markRestrained()
 	dirty, ready := s.takeMarked()
 	reattaching := s.reattaching && session != nil
 	s.reattaching = s.reattaching && session == nil
@@ -232,18 +248,22 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	return true
 }
 
+// minWindowDeliveries keeps a node with little memory from waiting for the leader after every few messages.
+const minWindowDeliveries = 1024
+
 // extendWindow extends the delivery window once a quarter of it is used. While delivery memory is full it returns nil;
 // releasing memory triggers another step.
 func (s *shard) extendWindow() *pb.DeliveryWindow {
 	if memory := &s.client.memory; memory.mustWait(memory.full) {
 		return nil
 	}
-	size := uint64(s.client.cfg.DeliveryWindow)
-	if open := s.window.received + size; s.window.limit == 0 || open-s.window.limit >= size/4 {
-		s.window.limit = open
-		return &pb.DeliveryWindow{Bytes: open}
+	bytes := uint64(s.client.cfg.DeliveryWindow)
+	deliveries := max(bytes/recordBytes, minWindowDeliveries)
+	w := &s.window
+	if !w.bytes.isDue(bytes) && !w.deliveries.isDue(deliveries) {
+		return nil
 	}
-	return nil
+	return &pb.DeliveryWindow{Bytes: w.bytes.extend(bytes), Deliveries: w.deliveries.extend(deliveries)}
 }
 
 // checkLeaderless makes admit reject publishes to a full stream after Config.LeaderTimeout without a leader. Such a

@@ -36,7 +36,7 @@ type subscription struct {
 	// Guarded by shard.mu.
 	isDirty, isReady bool
 
-	withheld bool // deliveryAccount.withheld at the last send; written by the shard's goroutine, under mu
+	restraint restraint // the user's, at the last send; written by the shard's goroutine, under mu
 
 	mu             sync.Mutex
 	phase          phase
@@ -52,6 +52,7 @@ type subscription struct {
 	tails      []*deliveryTail // tails that are not fully fetched
 	unacked    map[uint64]*delivery
 	superseded map[store.Handle]struct{} // deliveries that the consumer has not settled; see supersede
+	records    int                       // see countRecords
 	bytes      int64                     // unreleased payload bytes
 	avgSize    int64                     // moving average of the payload size
 	capped     bool                      // memory allowed less credit than the consumer gave
@@ -174,6 +175,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		d.gap = m.Gap.Version
 	}
 	s.unacked[m.Seq] = d
+	s.countRecords()
 	s.unpark(m.Seq)
 	if s.phase >= deleting {
 		s.releaseUndelivered(d)
@@ -228,13 +230,17 @@ func (s *subscription) refill() {
 	}
 }
 
-// capacity returns how many more deliveries fit in the link's memory. It is at least 1 while the link holds nothing,
-// unless its user is withheld.
+// capacity returns how many more deliveries fit in the link's memory. It is at least 1 while the link holds and owes
+// nothing, unless its user is withheld.
 func (s *subscription) capacity() uint64 {
 	cfg := &s.client.cfg
 	switch {
-	case s.bytes >= cfg.LinkDeliveryBytes, s.withheld:
+	case s.bytes >= cfg.LinkDeliveryBytes, s.restraint.withheld:
 		return 0
+	case s.restraint.shortOfRecords && s.records > 0:
+		return 0
+	case s.restraint.shortOfRecords:
+		return 1
 	case !s.memory.scarce():
 		return uint64(max((cfg.LinkDeliveryBytes-s.bytes)/max(s.avgSize, minAvgSize), 1))
 	case s.bytes > 0:
@@ -378,6 +384,7 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 			s.pending.settled = append(s.pending.settled, s.handle(d))
 		}
 	}
+	s.recordsFreed()
 	if len(s.pending.settled) > 0 || s.pending.state || s.pending.attached {
 		s.shard.markReady(s)
 	}

@@ -175,8 +175,9 @@ func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 }
 
 // raiseWindow raises a session's delivery window and wakes the links that waited for it, in order.
-func (d *dispatcher) raiseWindow(s *session, window uint64) {
-	if window <= s.links.window {
+func (d *dispatcher) raiseWindow(s *session, m *pb.DeliveryWindow) {
+	window := shard.Totals{Messages: m.Deliveries, Bytes: m.Bytes}
+	if s.links.window.Covers(window) {
 		return
 	}
 	s.links.window = window
@@ -295,7 +296,7 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 			}
 		}
 		switch {
-		case (reason == notBlocked || reason == blockedRead) && l.session.links.sent >= l.session.links.window:
+		case (reason == notBlocked || reason == blockedRead) && !l.session.links.hasWindow():
 			l.stall() // without reading, because a stalled cursor has to yield what it has read
 			if c.group == nil {
 				return messages, bytes, false
@@ -593,7 +594,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
 	if l.member != nil {
 		c.group.assign(dl, l.member)
 	}
-	l.session.links.sent += uint64(m.size())
+	l.session.links.sent = l.session.links.sent.Add(shard.Totals{Messages: 1, Bytes: uint64(m.size())})
 	l.session.send(out)
 	d.metrics.delivered(dl.redelivered)
 

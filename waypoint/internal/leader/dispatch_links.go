@@ -39,9 +39,15 @@ type sessionLinks struct {
 	prefixes   map[linkKey]*pb.AttachPrefix // received ahead of their Attach
 	reattached bool                         // the router has reattached all of its links
 
-	window  uint64  // the total bytes of deliveries that the session accepts
-	sent    uint64  // the total bytes of deliveries sent
+	window  shard.Totals // what the session accepts in total; see pb.DeliveryWindow
+	sent    shard.Totals
 	stalled []*link // wait for the window to open
+}
+
+// hasWindow reports whether the session accepts another delivery.
+func (sl *sessionLinks) hasWindow() bool {
+	hasCount := sl.window.Messages == 0 || sl.sent.Messages < sl.window.Messages
+	return hasCount && sl.sent.Bytes < sl.window.Bytes
 }
 
 // linkKey identifies a link within its session.

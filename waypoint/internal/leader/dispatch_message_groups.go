@@ -153,7 +153,7 @@ func (d *dispatcher) route(c *cursor, l *link, m *message, dl *delivery, n uint1
 // canTake reports whether a member's credit, window and share of max-in-flight allow another delivery.
 func (d *dispatcher) canTake(c *cursor, m *member) bool {
 	l := m.link
-	return l != nil && l.state == linkAttached && l.sent < l.creditLimit && l.session.links.sent < l.session.links.window &&
+	return l != nil && l.state == linkAttached && l.sent < l.creditLimit && l.session.links.hasWindow() &&
 		!c.hasFairShare(m)
 }
 

@@ -14,7 +14,7 @@ import (
 // The rate is a sixteenth of the volume per second, within these bounds. With the default thresholds, the space between
 // disk.warn and disk.low then lasts four seconds.
 const (
-	minChurnRate = 16 << 20 // a full publish stream delays the other publishers of its router by at most a second
+	minChurnRate = 16 << 20 // a full publish stream delays its router's other publishers by a second for each such stream
 	maxChurnRate = 256 << 20
 )
 
@@ -34,16 +34,18 @@ func (c *churnPacer) paces(t *batchTopic) bool { return c.limits.affects(t.id) }
 
 // charge counts what a batch stores in the paced ones among its topics.
 func (c *churnPacer) charge(b *batch, topics []*batchTopic) {
-	var bytes uint64
+	var bytes, records uint64
 	for _, t := range topics {
 		if c.paces(t) {
 			bytes += t.added.Bytes
+			records += t.recordBytes
 		}
 	}
 	if bytes == 0 {
 		return
 	}
-	c.used += min(bytes, uint64(b.size)) // topics may share payloads
+	// Topics may share payloads, but each has its own records.
+	c.used += min(bytes, uint64(b.size)+records)
 	rate := min(max(c.limits.cfg.Volume()/16, minChurnRate), maxChurnRate)
 	c.exhausted = c.used >= rate/uint64(time.Second/tickInterval)
 }

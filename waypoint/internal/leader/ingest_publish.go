@@ -34,6 +34,7 @@ type batchTopic struct {
 	topic       *topic         // nil until the batch stores something in it
 	selector    *topicSelector // nil until it is needed
 	offered     shard.Totals   // of all publishes that match it, whether or not they are admitted
+	recordBytes uint64         // the part of added that is not payload
 	refusal     *pb.Refusal    // of all publishes, because a subscription has reached its limit
 	shareUsed   uint64         // the largest backlog to which ingest.diskShare applies, in bytes
 	hasShare    bool           // there is such a backlog
@@ -403,6 +404,7 @@ func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *ui
 			t.keys.add(op.Key)
 		}
 		t.added = t.added.Add(size)
+		t.recordBytes += size.Bytes - uint64(len(op.Payload)) - op.TailSize
 		after := t.head.Totals.Add(t.added)
 		if t.messages == nil {
 			t.messages = make([]message, 0, t.offered.Messages)

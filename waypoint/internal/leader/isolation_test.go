@@ -341,3 +341,18 @@ func TestG15PreparedSettlementsAreClaimed(t *testing.T) {
 		}
 	})
 }
+
+func TestG15WindowCountsDeliveries(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		router := ts.connect("r1", 1)
+		router.publishN("news", 10, 1)
+		router.send(&pb.DeliveryWindow{Bytes: 1 << 40, Deliveries: 3})
+		router.attach(sub, 1, 10)
+		first := len(router.deliveries())
+		router.send(&pb.DeliveryWindow{Bytes: 1 << 40, Deliveries: 5})
+		if second := len(router.deliveries()); first != 3 || second != 2 {
+			t.Errorf("got %d and then %d deliveries, want 3 and 2", first, second)
+		}
+	})
+}

@@ -292,7 +292,7 @@ func (s *leaderState) receive(from *session, messages []rpc.Message) {
 		case *pb.Credit:
 			s.dispatcher.setCredit(from, m)
 		case *pb.DeliveryWindow:
-			s.dispatcher.raiseWindow(from, m.Bytes)
+			s.dispatcher.raiseWindow(from, m)
 		case *pb.FetchTail:
 			s.reads.fetchTail(from, m)
 		default:

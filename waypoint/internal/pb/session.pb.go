@@ -1852,8 +1852,10 @@ func (x *Drained) GetLimit() uint64 {
 // session (client to leader). It starts at 0. One delivery may overshoot it; the next waits until it is raised. A
 // payload counts for each delivery, even if it is sent only once.
 type DeliveryWindow struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Bytes         uint64                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Bytes uint64                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Bounds the number of deliveries in the same way, because small ones take more memory than their bytes. 0 is no bound.
+	Deliveries    uint64 `protobuf:"varint,2,opt,name=deliveries,proto3" json:"deliveries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1891,6 +1893,13 @@ func (*DeliveryWindow) Descriptor() ([]byte, []int) {
 func (x *DeliveryWindow) GetBytes() uint64 {
 	if x != nil {
 		return x.Bytes
+	}
+	return 0
+}
+
+func (x *DeliveryWindow) GetDeliveries() uint64 {
+	if x != nil {
+		return x.Deliveries
 	}
 	return 0
 }
@@ -2507,9 +2516,12 @@ const file_session_proto_rawDesc = "" +
 	"\aDrained\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\x04R\x05limit\"&\n" +
+	"\x05limit\x18\x03 \x01(\x04R\x05limit\"F\n" +
 	"\x0eDeliveryWindow\x12\x14\n" +
-	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\",\n" +
+	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x1e\n" +
+	"\n" +
+	"deliveries\x18\x02 \x01(\x04R\n" +
+	"deliveries\",\n" +
 	"\x06Detach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\".\n" +
