@@ -65,6 +65,17 @@ func (r *Rate) Reserve(n uint64) time.Duration {
 	return wait
 }
 
+// Refund returns n tokens that were reserved and will not be used.
+func (r *Rate) Refund(n uint64) {
+	limit := r.Limit()
+	if limit == 0 {
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.paidUntil = r.paidUntil.Add(-time.Duration(n * uint64(time.Second) / limit))
+}
+
 // recent returns the tokens reserved in the last whole second, and how many reservations have ever had to wait.
 func (r *Rate) recent() (tokens, delays uint64) {
 	r.mu.Lock()

@@ -132,9 +132,6 @@ func TestG15PublishRate(t *testing.T) {
 					}
 				}
 				least := uint32(limit * seconds * 9 / 10)
-				if c.reattach {
-					least /= 4 // each link forfeits the portion that it has reserved
-				}
 				if total < least || total > limit*(seconds+1)+c.busy {
 					t.Errorf("sent %d messages, want about %d", total, limit*seconds)
 				}

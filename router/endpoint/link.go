@@ -257,7 +257,7 @@ func (l *link) dropLocked() {
 		l.snd.dropQueueLocked()
 	} else {
 		l.rcv.dropPartialLocked()
-		l.rcv.meter.stop()
+		l.rcv.stopMeterLocked()
 	}
 }
 

@@ -112,9 +112,22 @@ func (r *Receiver) creditUsedLocked() {
 	r.meterLocked()
 }
 
-// stop lets go of a link that has ended.
-func (m *creditMeter) stop() {
+// stopMeterLocked is called when the link ends. It refunds what the link has paid for and not used, or a client that opens
+// a link for each message would get a third of its rate.
+func (r *Receiver) stopMeterLocked() {
+	m := &r.meter
+	var unused uint32
+	if !m.unpaid {
+		// Credit beyond the last portion may be from a time without a limit.
+		unused = min(serialDistance(r.count, r.limit), m.portion)
+		if m.timer != nil {
+			unused = m.portion // it still waits for its turn
+		}
+	}
 	if m.timer != nil {
 		m.timer.Stop()
+		m.timer = nil
 	}
+	m.portion = 0
+	m.rate.Refund(uint64(unused))
 }
