@@ -90,7 +90,7 @@ func BenchmarkThousandSelectors(b *testing.B) {
 }
 
 func TestG15CostlySelectorsAreExactOrRefused(t *testing.T) {
-	long := strings.Repeat("a", MaxLength-10)
+	long := strings.Repeat("a", MaxValueLength-10)
 	sections := scan(t, &amqp.Message{ApplicationProperties: properties(map[string]any{"a": long, "b": long + long})})
 	for _, text := range []string{
 		"a LIKE '" + strings.Repeat("%a", MaxLength/2-10) + "b%'",
@@ -108,7 +108,7 @@ func TestG15CostlySelectorsAreExactOrRefused(t *testing.T) {
 		if s.Selects(&m) {
 			t.Errorf("%.40s selects", text)
 		}
-		if work := m.Work() - indexing; work > time.Duration(s.Cost().Weight*MaxLength/typicalString) {
+		if work := m.Work() - indexing; work > time.Duration(s.Cost().Weight*MaxValueLength/typicalString) {
 			t.Errorf("%.40s takes %v with a weight of %d", text, work, s.Cost().Weight)
 		}
 	}

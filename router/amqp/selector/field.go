@@ -126,7 +126,7 @@ func (m *Message) header(f field) value {
 }
 
 func (m *Message) user() value {
-	if id, ok := m.raw(amqp.PropertyUserID).Binary(); ok && len(id) <= MaxLength {
+	if id, ok := m.raw(amqp.PropertyUserID).Binary(); ok && len(id) <= MaxValueLength {
 		return ofText(id)
 	}
 	return value{}

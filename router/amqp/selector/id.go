@@ -9,7 +9,7 @@ import (
 
 // plainID formats a message-id or correlation-id as text.
 func plainID(r amqp.Raw) value {
-	if v := decodeValue(r); v.kind == null || v.kind == text || len(r) > MaxLength {
+	if v := decodeValue(r); v.kind == null || v.kind == text || len(r) > MaxValueLength {
 		return v
 	}
 	v, _ := r.Value()
@@ -23,7 +23,7 @@ func plainID(r amqp.Raw) value {
 // look as if they had one. A string that does not start with "ID:" gets noPrefix prepended.
 func jmsID(r amqp.Raw, noPrefix string) value {
 	v := decodeValue(r)
-	if v.kind == null || len(r) > MaxLength {
+	if v.kind == null || len(r) > MaxValueLength {
 		return v
 	}
 	if v.kind == text {

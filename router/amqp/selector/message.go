@@ -28,7 +28,7 @@ type Message struct {
 // property locates an application property in its section. The zero value is a free slot.
 type property struct {
 	keyAt     uint32 // the offset of the encoded key, which the value follows
-	valueSize uint16 // at most MaxLength+1, because all longer values are treated alike
+	valueSize uint16 // at most MaxValueLength+1, because all longer values are treated alike
 	kind      kind   // null until the value is decoded
 }
 
@@ -109,7 +109,7 @@ func (m *Message) readUntil(section []byte, name string) (p *property, valueAt i
 		valueAt = len(section) - following - valueSize
 		p, _ = findProperty(m.table(), section, key, maphash.Bytes(hashSeed, key))
 		if p.keyAt == 0 {
-			*p = property{keyAt: uint32(valueAt - keySize), valueSize: uint16(min(valueSize, MaxLength+1))}
+			*p = property{keyAt: uint32(valueAt - keySize), valueSize: uint16(min(valueSize, MaxValueLength+1))}
 		}
 		if string(key) == name {
 			return p, valueAt

@@ -1,5 +1,7 @@
 package selector
 
+import "time"
+
 // truth is SQL's three-valued logic. It is ordered so that AND is min, OR is max and NOT is negation.
 type truth int8
 
@@ -110,7 +112,12 @@ func (n *node) compare(v value, m *Message) truth {
 	case opNotBetween:
 		return max(compare(opLess, v, n.args[1].value(m)), compare(opGreater, v, n.args[2].value(m)))
 	}
-	return compare(n.op, v, n.args[1].value(m))
+	w := n.args[1].value(m)
+	if shorter := min(len(v.s), len(w.s)); shorter > MaxLength {
+		// No literal is this long, so the selector's fixed work does not cover the comparison.
+		m.work += time.Duration(shorter / bytesPerNanosecond)
+	}
+	return compare(n.op, v, w)
 }
 
 // value evaluates n as an operand. A condition yields a boolean, or null if it is unknown.

@@ -16,6 +16,10 @@ const (
 	MaxWeight  = 50_000  // see Cost.Weight
 )
 
+// MaxValueLength is the encoded size, in bytes, of the longest string in a message that a selector can compare. It bounds the
+// work for one message, which cannot be interrupted, and still leaves room for a stack trace.
+const MaxValueLength = 60 << 10
+
 // A Selector is a parsed selector. It is immutable and safe for concurrent use.
 type Selector struct {
 	text     string

@@ -43,7 +43,8 @@ func sample() *amqp.Message {
 			"Country": "UK", "phone": "12993", "word": "foo", "under": "_foo", "accent": "né",
 			"empty": "", "quote": "it's", "symbol": amqp.Symbol("s"),
 			"urgent": true, "calm": false, "nothing": nil, "bytes": []byte("b"), "since": amqp.Timestamp(5),
-			"event-type": "end", "a.b": "dots", "long": strings.Repeat("x", MaxLength+1),
+			"event-type": "end", "a.b": "dots", "long": strings.Repeat("x", MaxValueLength+1),
+			"trace":    "panic: " + strings.Repeat("x", 50_000) + " main.go",
 			`say "hi"`: 1, "and": 2,
 		}),
 		Data: [][]byte{nil},
@@ -130,6 +131,7 @@ f bytes = 'b'
 f bytes <> 'b'
 f long = 'x'
 f long = long
+t trace LIKE 'panic:%x main%' AND trace <> 'x' AND trace = trace
 
 u missing = 1
 u missing <> 1

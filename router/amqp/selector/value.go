@@ -54,7 +54,7 @@ func decodeValue(r amqp.Raw) value {
 	if r.IsNull() {
 		return value{}
 	}
-	if len(r) > MaxLength {
+	if len(r) > MaxValueLength {
 		return value{kind: other}
 	}
 	if s, ok := r.Text(); ok {
