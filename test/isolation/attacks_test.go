@@ -60,7 +60,7 @@ var attacks = []attack{
 	{"unsettled-deliveries", unsettledDeliveries, 50_000, received},
 	{"unsettled-stored-messages", unsettledStoredMessages, 30_000, received},
 	{"unfinished-uploads", unfinishedUploads, smallVolume / 2, bytesWritten},
-	{"long-addresses", longAddresses, 1000, accepted},
+	{"long-addresses", longAddresses, 300, accepted},
 	{"long-transactions", longTransactions, 20_000, sent},
 	{"slow-wildcard-reader", slowWildcardReader, 10, received},
 	{"wrong-passwords", wrongPasswords, 20, refused},

@@ -23,7 +23,7 @@
 //
 // # Cost
 //
-// A selector is always evaluated exactly. Parse refuses one whose [Cost] is too high, and [Message.Work] lets a caller
+// Evaluation is never cut short. Parse refuses one whose [Cost] is too high, and [Message.Work] lets a caller
 // slow down the publisher of costly messages. Evaluation allocates only to format a message-id or correlation-id, and to
 // index 64 or more application properties.
 package selector
