@@ -2,6 +2,7 @@ package client
 
 import (
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -111,6 +112,14 @@ func TestG15UnsettledDeliveriesStopAtTheirUsersMemory(t *testing.T) {
 		}
 		if got := attach(&lender{user: "alice"}); got != credit {
 			t.Errorf("alice got %d of %d messages", got, credit)
+		}
+
+		// A drain must be answered, because a client may wait for that before it settles.
+		consumers[0].take()
+		consumers[0].allow(subs[0], 1, true)
+		advance(time.Second)
+		if events := consumers[0].take(); !slices.Contains(events, "drained") {
+			t.Errorf("got %q, want the end of the drain", events)
 		}
 
 		settling := consumers[links-1]

@@ -40,6 +40,10 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		return
 	}
 	s.fetchTails(session)
+	if s.isRestrained() {
+		// The consumer may wait for the end of its drain before it reads or settles what holds the link back.
+		s.abandonDrainLocked()
+	}
 	credit := s.credit()
 	limit, drain := s.used+credit, s.drain && credit > 0
 	if limit != s.allowed || drain != s.draining {

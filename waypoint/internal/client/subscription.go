@@ -235,9 +235,7 @@ func (s *subscription) refill() {
 func (s *subscription) capacity() uint64 {
 	cfg := &s.client.cfg
 	switch {
-	case s.bytes >= cfg.LinkDeliveryBytes, s.restraint.withheld:
-		return 0
-	case s.restraint.shortOfRecords && s.records > 0:
+	case s.bytes >= cfg.LinkDeliveryBytes, s.isRestrained():
 		return 0
 	case s.restraint.shortOfRecords:
 		return 1
@@ -247,6 +245,11 @@ func (s *subscription) capacity() uint64 {
 		return 0
 	}
 	return 1
+}
+
+// isRestrained reports whether the link gets nothing for now, because of what all of its user's links hold.
+func (s *subscription) isRestrained() bool {
+	return s.restraint.withheld || (s.restraint.shortOfRecords && s.records > 0)
 }
 
 // initialAvgSize is the assumed payload size before the first delivery, and minAvgSize the lowest that is ever assumed.
@@ -293,6 +296,10 @@ func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
 func (s *subscription) abandonDrain() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.abandonDrainLocked()
+}
+
+func (s *subscription) abandonDrainLocked() {
 	if s.drain && s.phase == attached {
 		s.limit = s.received
 		s.endDrain()

@@ -245,6 +245,7 @@ func (d *deadLetters) moveExpired(cur *shard.Cursor, x shard.Range) error {
 
 // startMove starts a moveJob for the next subscription of each user that has none running.
 func (d *deadLetters) startMove() {
+	var served []*moveState
 	for n := d.queue.len(); n > 0 && len(d.running) < maxMoveJobs; n-- {
 		s := d.queue.pop()
 		if d.running[s.cursor.payer] || d.epoch.Now().Before(s.retryAt) {
@@ -256,7 +257,7 @@ func (d *deadLetters) startMove() {
 			s.queued = false
 			continue
 		}
-		d.queue.push(s)
+		served = append(served, s)
 		if len(job.moves) == 0 {
 			continue // all of its messages only wait to be dropped
 		}
@@ -265,6 +266,10 @@ func (d *deadLetters) startMove() {
 			job.run(d.epoch.Context(), d.cfg.Mover)
 			d.epoch.Post(func() { d.jobDone(s, job) })
 		})
+	}
+	// These go behind the subscriptions that were passed over, so that those of one user take turns.
+	for _, s := range served {
+		d.queue.push(s)
 	}
 }
 

@@ -307,10 +307,13 @@ func (f *fakeRaft) Propose(epoch uint64, data []byte, done func(any, error)) {
 }
 
 // release applies the held proposals.
-func (f *fakeRaft) release() {
+func (f *fakeRaft) release() { f.applyHeld(false) }
+
+// applyHeld applies the held proposals, and holds the later ones if keepHolding is set.
+func (f *fakeRaft) applyHeld(keepHolding bool) {
 	f.mu.Lock()
 	held := f.held
-	f.held, f.hold = nil, false
+	f.held, f.hold = nil, keepHolding
 	for _, p := range held {
 		f.applyLocked(p)
 	}

@@ -153,12 +153,18 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 		}
 		return false
 	}
+	if _, ended := in.endedUploads[u.key()]; ended {
+		// The part was on its way when an earlier one was refused. It leaves a gap, but that is no fault of the router.
+		s.send(&pb.UploadAck{Upload: u.number, Refusal: &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}})
+		u.discard()
+		return false
+	}
 	refusal := in.admitPart(b, s, part, next == 0)
 	if refusal == nil {
 		refusal = in.uploadLimiter.admit(u.key(), s.payer(part.User), len(part.Payload))
 	}
 	if refusal != nil {
-		if stored > 0 {
+		if next > 0 {
 			in.aborts = append(in.aborts, u.key())
 		}
 		s.send(&pb.UploadAck{Upload: u.number, Refusal: refusal})

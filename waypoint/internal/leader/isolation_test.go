@@ -291,6 +291,64 @@ func TestG15UploadsLeaveDiskSpace(t *testing.T) {
 	})
 }
 
+// The parts that are on their way behind a refused one must not look like a gap, which would reset the session of all users.
+func TestG15RefusedUploadKeepsTheSession(t *testing.T) {
+	short := func(c *Config) {
+		c.ShardCount = 1
+		c.UploadSpace = func() *UploadSpace { return &UploadSpace{Used: 1 << 30, Free: 5000} }
+	}
+	withShard(t, short, func(t *testing.T, ts *testShard) {
+		ts.subscribe("news", model.Limits{})
+		router := ts.connect("r1", 1)
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
+		router.publish("news", "so that the parts share the next batch")
+		for offset := range uint64(3) {
+			router.sendPart(1, offset*1000, 1000)
+		}
+		ts.raft.applyHeld(true)
+		router.sendPart(1, 3000, 100)
+		ts.raft.release()
+		if got := router.receive(); !strings.Contains(got, "disk") || router.ended != "" {
+			t.Errorf("got %q and the reset %q, want only refusals of the upload", got, router.ended)
+		}
+		if n, _ := ts.machine.UploadUsage(); n != 0 {
+			t.Error("the parts before the refused one are still stored")
+		}
+	})
+}
+
+// slowMover takes 100 ms for each job.
+type slowMover struct{ fakeMover }
+
+func (m *slowMover) Move(ctx context.Context, list []MovedMessage) []error {
+	time.Sleep(100 * time.Millisecond)
+	return m.fakeMover.Move(ctx, list)
+}
+
+func TestDeadLettersOfOneUserTakeTurns(t *testing.T) {
+	withShard(t, func(c *Config) { c.Mover = &slowMover{fakeMover{to: "dead"}} }, func(t *testing.T, ts *testShard) {
+		busy := ts.subscribe("busy", model.Limits{})
+		quiet := ts.subscribe("quiet", model.Limits{})
+		router := ts.connect("r1", 1)
+		router.attach(busy, 1, 100)
+		router.attach(quiet, 1, 1)
+		rejectOne := func(sub uint64, address string) {
+			router.publishValues(address, "poison")
+			router.outcome(sub, 1, rpc.Rejected, 0, router.deliveries()...)
+		}
+		rejectOne(busy, "busy")
+		rejectOne(quiet, "quiet")
+		for range 20 {
+			rejectOne(busy, "busy")
+			ts.sleep(50 * time.Millisecond)
+		}
+		if ts.backlog(quiet) != 0 {
+			t.Error("a dead letter still waits behind the later ones of another subscription")
+		}
+		ts.sleep(time.Second) // for the last job
+	})
+}
+
 // stuckMover never finishes the moves of one user.
 type stuckMover struct {
 	fakeMover

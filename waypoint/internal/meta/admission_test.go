@@ -174,6 +174,7 @@ func TestG15DurablePatternShapesAreBounded(t *testing.T) {
 		wantRefused(t, subscribe("bob", allowed, "a"), amqp.ErrCondResourceLimitExceeded, "positions of their wildcards")
 		wantGranted(t, subscribe("bob", 1, "b")) // a known shape
 		wantGranted(t, subscribe("alice", allowed, "c"))
+		wantRefused(t, subscribe("bob", allowed, "c"), amqp.ErrCondResourceLimitExceeded, "positions of their wildcards")
 
 		wantGranted(t, c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "a0", Owner: "bob"}))
 		wantGranted(t, subscribe("bob", allowed, "a"))

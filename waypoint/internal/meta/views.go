@@ -96,22 +96,25 @@ func (x *viewIndex) update(s *Subscription, change func(*viewSet, view)) {
 // claims returns what the new subscription s adds to the load of the addresses that it matches.
 func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	v := s.view()
-	if !v.filtered() || x.all.refs[v] > 0 {
+	if !v.filtered() {
 		return nil
 	}
-	cost := v.load()
 	own := x.byUser[s.payer()]
-	newSegments := 0
+	// Each user has this bound to itself. It limits the time that every router needs to match any address.
+	shapes := account.Claim{Resource: resourceShapes, Total: uint64(own.shapes.Segments()), Bound: model.MaxShapeSegments}
 	if model.IsPattern(v.address) {
-		newSegments = own.shapes.Growth(v.address)
+		shapes.Amount = uint64(own.shapes.Growth(v.address))
 	}
+	if x.all.refs[v] > 0 {
+		return []account.Claim{shapes} // the view exists, but may outlast the subscriptions that have paid for its shape
+	}
+	cost := v.load()
 	held := viewNode{paths: own.paths}.peakThrough(v.path())
 	total := viewNode{paths: x.all.paths}.peakThrough(v.path())
 	return []account.Claim{
 		{Resource: resourceViews, Amount: 1, Held: uint64(held.views), Total: uint64(total.views), Bound: viewBound(s.payer())},
 		{Resource: resourceWeight, Amount: uint64(cost.weight), Held: uint64(held.weight), Total: uint64(total.weight), Bound: maxWeight},
-		// Each user has this bound to itself. It limits the time that every router needs to match any address.
-		{Resource: resourceShapes, Amount: uint64(newSegments), Total: uint64(own.shapes.Segments()), Bound: model.MaxShapeSegments},
+		shapes,
 	}
 }
 
