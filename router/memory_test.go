@@ -12,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
@@ -224,4 +225,61 @@ func TestG15EdgeWithoutMemoryLosesNoStoredMessage(t *testing.T) {
 	defer edge.fwd.Budget.Release(edge.cfg.Memory)
 	j.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: amqp.AppendBinary([]byte{0, 0x53, 0x75}, nil)})
 	j.sub.has(t, "the outcome", "1 amqp.Released", func() string { return strings.Join(j.sub.outcomes, ", ") })
+}
+
+// holdsUser is a store.Throttle for one user.
+type holdsUser string
+
+func (u holdsUser) Holds(user string, _ selector.ClientHash) bool { return user == string(u) }
+
+func startEdgeWithUsers(t *testing.T, r *Router) *Router {
+	edge := buildEdgeWith(t, "e", nil, func(c *Config) {
+		c.Guard = guardWithUsers(t, "alice", "mallory")
+		c.PlainWithoutTLS = true
+	}, r)
+	runEdge(t, edge)
+	return edge
+}
+
+// The store makes one user of an edge wait. Another user's messages to the same address pass.
+func TestG15EdgeUsersDoNotShareALink(t *testing.T) {
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable, Throttle: holdsUser("mallory")}}
+	st.onPublish = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
+	edge := startEdgeWithUsers(t, startWithMemory(t, 16<<20, st))
+	waiting, err := senderIn(t, loggedInSession(t, edge, "mallory"), "news").SendWithReceipt(background(t), goamqp.NewMessage(nil), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "the edge has mallory's message", func() bool { return edge.uplink.PublishesTo("news") })
+	send(t, senderIn(t, loggedInSession(t, edge, "alice"), "news"), "passes")
+
+	st.admit(store.Admission{Kind: store.Durable})
+	if state, err := waiting.Wait(background(t)); !is[*goamqp.StateAccepted](state) {
+		t.Fatalf("mallory got %T, %v", state, err)
+	}
+	// With one producer, the store would refuse mallory's message because a later one is stored.
+	if alice, mallory := st.published[0], st.published[1]; alice.Key.Producer == mallory.Key.Producer {
+		t.Error("the two links have the same producer")
+	}
+}
+
+func TestG15EdgeBoundsEachUsersUnsettledDeliveries(t *testing.T) {
+	bounds := make(chan *store.UnsettledBound, 1)
+	st := &fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+		bounds <- r.UnsettledBound
+		return store.NoStore{}.Subscribe(r, c)
+	}}
+	edge := startEdgeWithUsers(t, startWithMemory(t, 16<<20, st))
+	boundOf := func(user string) *store.UnsettledBound {
+		durable := &goamqp.ReceiverOptions{SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}
+		loggedInSession(t, edge, user).NewReceiver(background(t), "news", durable) // the store refuses it
+		return <-bounds
+	}
+	mallory := boundOf("mallory")
+	if mallory == nil || mallory.Max == 0 || mallory.Max*512 > edge.cfg.Memory/2 {
+		t.Fatalf("got the bound %+v for an edge with %d bytes", mallory, edge.cfg.Memory)
+	}
+	if boundOf("mallory") != mallory || boundOf("alice") == mallory {
+		t.Error("want one bound for each user")
+	}
 }

@@ -99,11 +99,7 @@ func TestG15AnycastBacklogHoldsBackOnlyItsLink(t *testing.T) {
 			r := startWithMemory(t, memory, &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}})
 			at := r
 			if where == "edge" {
-				at = buildEdgeWith(t, "e", nil, func(c *Config) {
-					c.Guard = guardWithUsers(t, "alice", "mallory")
-					c.PlainWithoutTLS = true
-				}, r)
-				runEdge(t, at)
+				at = startEdgeWithUsers(t, r)
 			}
 			worker := mustReceiver(t, loggedInSession(t, r, "mallory"), "jobs", &goamqp.ReceiverOptions{Credit: -1})
 			jobs := senderIn(t, loggedInSession(t, at, "alice"), "jobs")

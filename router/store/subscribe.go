@@ -1,6 +1,7 @@
 package store
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -40,6 +41,8 @@ type SubscribeRequest struct {
 	Unsettled []Unsettled
 	// Memory is the router's message memory, as charged to the link's user. It may be nil.
 	Memory Memory
+	// UnsettledBound, if not nil, is shared with other links, and bounds their unsettled deliveries together.
+	UnsettledBound *UnsettledBound
 	// Progress returns a number that grows while the client reads. It may take connection locks, and may be nil.
 	Progress func() uint64
 }
@@ -55,6 +58,32 @@ type Memory interface {
 	// Release returns borrowed or charged bytes.
 	Release(n int64)
 }
+
+// UnsettledBound counts the unsettled deliveries of several links. While it is reached, a link gets a message only if it
+// has none unsettled. It is safe for concurrent use.
+type UnsettledBound struct {
+	Max int64 // must not change after the first Add
+
+	count   atomic.Int64
+	reached atomic.Bool
+}
+
+// Add counts n deliveries, which may be negative, and reports whether that has changed Reached. b may be nil.
+func (b *UnsettledBound) Add(n int64) (changed bool) {
+	if b == nil {
+		return false
+	}
+	switch count := b.count.Add(n); {
+	case count >= b.Max:
+		return b.reached.CompareAndSwap(false, true)
+	case count <= b.Max*3/4: // lower than Max, because each change revises the credit of all links
+		return b.reached.CompareAndSwap(true, false)
+	}
+	return false
+}
+
+// Reached reports whether the count has reached Max, and has not fallen by a quarter since. b may be nil.
+func (b *UnsettledBound) Reached() bool { return b != nil && b.reached.Load() }
 
 // Competes reports whether the link is one of several that share the messages. Such a link is neither stolen nor resumed.
 func (r *SubscribeRequest) Competes() bool { return r.Queue || r.Shared }

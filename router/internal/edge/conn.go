@@ -200,7 +200,7 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	first := false
 	u.mu.Lock()
 	for address, up := range msg.Addresses {
-		if u.publishers[address] != nil { // without a publisher, the status would never be updated or removed
+		if u.publishers[primaryKey(address)] != nil { // without a publisher, the status would never be updated or removed
 			first = u.partition.setStatus(address, up, uc.number) || first
 			if up.Durable || msg.PartitionedFor == 0 {
 				u.state.SetDurable(address, up.Durable)

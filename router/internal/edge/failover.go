@@ -175,6 +175,7 @@ func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 		ready: make(chan struct{}), done: make(chan struct{}), leave: syncutil.NewSignal()}
 	c := u.local.EdgeConfig()
 	c.Properties[wire.PropEdgeSince], c.Properties[wire.PropEdgeIncarnation] = uint64(time.Now().UnixMicro()), u.cfg.Incarnation
+	c.Properties[wire.PropEdgeMemory] = u.fwd.Budget.Limit()
 	if x.needsQuorum {
 		c.Properties[wire.PropEdgeNeedsQuorum] = true
 	}

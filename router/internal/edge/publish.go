@@ -1,6 +1,10 @@
 package edge
 
 import (
+	"cmp"
+	"crypto/sha256"
+	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,11 +17,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
-// uplinkPublisher sends the messages that the edge's clients publish to one address: numbered, in order, on one link.
+// uplinkPublisher sends the messages that one user of the edge publishes to one address: numbered, in order, on one link.
 // It keeps each message until its outcome arrives, and resends it if the link is lost.
+//
+// The interior router holds back a whole link, so users must not share one (G15). An address's primary publisher serves its
+// first user, and maintains its status. Each further user gets a secondary one. Most addresses so need a single link.
 type uplinkPublisher struct {
-	uplink  *Uplink
-	address string
+	uplink *Uplink
+	publisherKey
+
+	// The user of a primary publisher, from its first message on. Guarded by Uplink.mu.
+	firstUser string
+	hasUser   bool
 
 	mu           sync.Mutex
 	conn         *uplinkConn       // the connection of the link, attached or not; may be nil
@@ -32,6 +43,44 @@ type uplinkPublisher struct {
 	needsStatus  bool      // publishes wait for the address's status
 	pinned       bool      // the link represents local links to another router's temporary address
 	closed       bool      // removed as idle; a new publisher may replace it
+}
+
+// publisherKey identifies an uplinkPublisher.
+type publisherKey struct {
+	address   string
+	secondary bool
+	user      string // only if secondary
+}
+
+func primaryKey(address string) publisherKey { return publisherKey{address: address} }
+
+func secondaryKey(address, user string) publisherKey {
+	return publisherKey{address: address, secondary: true, user: user}
+}
+
+func (k publisherKey) linkName() string {
+	if k.secondary {
+		return fmt.Sprintf("%s%q %s", wire.LinkPrefixPublishFor, k.user, k.address)
+	}
+	return wire.LinkPrefixPublish + k.address
+}
+
+// producer returns the link's wire.PropEdgeProducer. The store requires the numbers of one producer to arrive in order, so
+// each link to an address needs its own.
+func (up *uplinkPublisher) producer() []byte {
+	edge := up.uplink.producer[:]
+	if !up.secondary {
+		return edge
+	}
+	sum := sha256.Sum256(slices.Concat(edge, []byte(up.user)))
+	return sum[:len(edge)]
+}
+
+// invalidateStatus makes the next publish ask for the address's status. Only a primary link's attach brings a new one.
+func (up *uplinkPublisher) invalidateStatus() {
+	if !up.secondary {
+		up.uplink.partition.invalidate(up.address)
+	}
 }
 
 // pendingPublish is a message without a result.
@@ -95,7 +144,7 @@ func (u *Uplink) Publish(p store.Publish) {
 	if u.anycast.publish(p) {
 		return
 	}
-	up := u.lockPublisher(p.Address)
+	up := lockOpen(func() *uplinkPublisher { return u.publisherFor(p.Address, p.User) })
 	defer up.mu.Unlock()
 	up.all = append(up.all, &pendingPublish{Publish: p, number: u.number.Add(1), since: up.lastUsed})
 	if up.conn == nil {
@@ -108,26 +157,51 @@ func (u *Uplink) Publish(p store.Publish) {
 func (u *Uplink) PublishesTo(address string) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	return u.publishers[address] != nil
+	return u.publishers[primaryKey(address)] != nil
 }
 
-// publisher returns the publisher of an address, creating it if necessary.
+// publisher returns the primary publisher of an address, creating it if necessary.
 func (u *Uplink) publisher(address string) *uplinkPublisher {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	up := u.publishers[address]
+	return u.publisherLocked(primaryKey(address))
+}
+
+func (u *Uplink) publisherLocked(key publisherKey) *uplinkPublisher {
+	up := u.publishers[key]
 	if up == nil {
-		up = &uplinkPublisher{uplink: u, address: address, lastUsed: time.Now()}
-		u.publishers[address] = up
+		up = &uplinkPublisher{uplink: u, publisherKey: key, lastUsed: time.Now()}
+		u.publishers[key] = up
 	}
 	return up
 }
 
-// lockPublisher returns the publisher of an address, locked and with lastUsed set to now. If Tick has just closed the
-// publisher, it waits for a new one.
+// publisherFor returns the publisher for a user's messages to an address, creating it if necessary.
+func (u *Uplink) publisherFor(address, user string) *uplinkPublisher {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if up := u.publishers[secondaryKey(address, user)]; up != nil {
+		return up // even if the primary one is free by now, or new messages could overtake those that wait here
+	}
+	primary := u.publisherLocked(primaryKey(address))
+	if primary.hasUser && primary.firstUser != user {
+		return u.publisherLocked(secondaryKey(address, user))
+	}
+	primary.firstUser = user
+	primary.hasUser = true
+	return primary
+}
+
+// lockPublisher returns the primary publisher of an address; see lockOpen.
 func (u *Uplink) lockPublisher(address string) *uplinkPublisher {
+	return lockOpen(func() *uplinkPublisher { return u.publisher(address) })
+}
+
+// lockOpen returns the result of find, locked and with lastUsed set to now. If Tick has just closed that publisher, it waits
+// for a new one.
+func lockOpen(find func() *uplinkPublisher) *uplinkPublisher {
 	for {
-		up := u.publisher(address)
+		up := find()
 		up.mu.Lock()
 		if !up.closed {
 			up.lastUsed = time.Now()
@@ -159,7 +233,7 @@ func (up *uplinkPublisher) busyLocked() bool {
 // reuses, to be detached.
 func (u *Uplink) attachSuccessor(before *uplinkPublisher) {
 	u.mu.Lock()
-	up := u.publishers[before.address]
+	up := u.publishers[before.publisherKey]
 	u.mu.Unlock()
 	if up != nil && up != before {
 		up.attach()
@@ -186,9 +260,9 @@ func (up *uplinkPublisher) attachLocked(now time.Time) {
 		}
 	}
 	_, err := a.session.NewSender(amqp.Attach{
-		Name: wire.LinkPrefixPublish + up.address, SndSettleMode: amqp.SenderMixed,
+		Name: up.linkName(), SndSettleMode: amqp.SenderMixed,
 		Source: &amqp.Source{Address: up.uplink.local.Node}, Target: &amqp.Target{Address: up.address},
-		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: up.uplink.producer[:], wire.PropEdgeResent: resentUpTo},
+		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: up.producer(), wire.PropEdgeResent: resentUpTo},
 	}, up)
 	if err != nil {
 		a.attaches.release(up)
@@ -354,7 +428,7 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 		return
 	}
 	up.pinned = up.pinned && !isAddressGone(d.Err)
-	up.uplink.partition.invalidate(up.address) // without a link, status changes are not reported
+	up.invalidateStatus() // without a link, status changes are not reported
 	// Another router's temporary address turns out to be gone only after the attach, and a new link would end the same way.
 	if was && !isAddressGone(d.Err) || d.Err == nil {
 		up.retryAt = now.Add(200 * time.Millisecond)
@@ -366,7 +440,8 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 		return
 	}
 	refusal := resultOfDetach(d.Err)
-	if up.needsStatus = false; refusal.Kind == store.Rejected {
+	up.needsStatus = false
+	if refusal.Kind == store.Rejected && !up.secondary {
 		up.uplink.partition.setRefused(up.address, d.Err, conn.number)
 		up.uplink.onChange() // publishes may be waiting for the status
 	}
@@ -403,7 +478,7 @@ func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle 
 	up.mu.Lock()
 	defer up.mu.Unlock()
 	if up.link == nil && up.conn == nil && !blocked { // blocked publishes must get to see the refusal
-		up.uplink.partition.invalidate(up.address) // the interior router may accept the link by now
+		up.invalidateStatus() // the interior router may accept the link by now
 	}
 	if up.busyLocked() {
 		if up.link == nil {
@@ -450,9 +525,9 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected bool) {
 }
 
 // Abandon passes on to the interior router that the publisher of d has settled it.
-func (u *Uplink) Abandon(address string, d *forward.Delivery, how forward.Abandonment) {
+func (u *Uplink) Abandon(address, user string, d *forward.Delivery, how forward.Abandonment) {
 	u.mu.Lock()
-	up := u.publishers[address]
+	up := cmp.Or(u.publishers[secondaryKey(address, user)], u.publishers[primaryKey(address)])
 	u.mu.Unlock()
 	if up == nil {
 		return

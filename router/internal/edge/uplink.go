@@ -84,7 +84,7 @@ type Uplink struct {
 	failures        map[string]string // the last kind of failure by uplink address; see logFailure
 	endedUpdates    map[wire.Digest]store.EndEvent
 	deletedUpdates  map[string]map[string]bool // unsent deleted temporary addresses, by uplinkConn.key
-	publishers      map[string]*uplinkPublisher
+	publishers      map[publisherKey]*uplinkPublisher
 	large           map[*largePublish]struct{}
 	subs            map[*subscription]struct{}
 	holders         map[wire.Digest]*subscription // the newest link on each durable subscription
@@ -97,7 +97,7 @@ func New(cfg Config) *Uplink {
 		producer: wire.DigestOf("edge", cfg.Local.Node, fmt.Sprint(cfg.Incarnation)),
 		interest: map[string]bool{}, interestUpdates: map[string]bool{},
 		endedUpdates: map[wire.Digest]store.EndEvent{}, deletedUpdates: map[string]map[string]bool{},
-		publishers: map[string]*uplinkPublisher{}, large: map[*largePublish]struct{}{},
+		publishers: map[publisherKey]*uplinkPublisher{}, large: map[*largePublish]struct{}{},
 		failures: map[string]string{}, subs: map[*subscription]struct{}{}, holders: map[wire.Digest]*subscription{}}
 	u.state, u.anycast = noState{}, newLocalAnycast(u)
 	u.hasPolicies.Store(true)
@@ -240,8 +240,10 @@ func (u *Uplink) Tick(now time.Time) {
 	for _, up := range publishers {
 		if up.tick(now, disconnected, blocked[up.address], idle) {
 			u.mu.Lock()
-			delete(u.publishers, up.address)
-			u.partition.statuses.Delete(up.address)
+			delete(u.publishers, up.publisherKey)
+			if !up.secondary {
+				u.partition.statuses.Delete(up.address)
+			}
 			u.mu.Unlock()
 		}
 	}

@@ -26,6 +26,26 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 		delete(r.Properties, p)
 	}
 	delete(ec.detached, wire.SubscriptionID(r))
+	r.UnsettledBound = ec.unsettledBound(r.Owner)
+}
+
+// memoryPerUnsettled divides an edge's message memory into one user's unsettled deliveries. Each takes about 500 bytes of
+// it, so one user gets a quarter.
+const memoryPerUnsettled = 2 << 10
+
+// unsettledBound returns the bound on a user's unsettled deliveries at the edge, or nil if the edge's memory is unknown.
+func (ec *Conn) unsettledBound(owner string) *store.UnsettledBound {
+	if ec.memory <= 0 {
+		return nil
+	}
+	user := ec.grant.Payer(owner)
+	if ec.unsettled[user] == nil {
+		if ec.unsettled == nil {
+			ec.unsettled = map[string]*store.UnsettledBound{}
+		}
+		ec.unsettled[user] = &store.UnsettledBound{Max: ec.memory / memoryPerUnsettled}
+	}
+	return ec.unsettled[user]
 }
 
 // ReportAdmission implements forward.EdgeConn.

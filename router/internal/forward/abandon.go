@@ -96,7 +96,7 @@ func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 		return
 	}
 	if up := p.fwd.uplink; up != nil {
-		up.Abandon(r.address.Name, d, how)
+		up.Abandon(r.address.Name, d.user, d, how)
 	}
 	if how != Canceled {
 		return

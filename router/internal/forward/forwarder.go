@@ -89,7 +89,7 @@ type Edges interface {
 // Uplink is what the forwarder of an edge router needs from the uplink beyond store.Store.
 type Uplink interface {
 	// Abandon reports that the publisher of d has settled it before it had an outcome.
-	Abandon(address string, d *Delivery, how Abandonment)
+	Abandon(address, user string, d *Delivery, how Abandonment)
 	// IsAnycast reports whether an address is Closest or Balanced, which the uplink's Distribution reports as Queue.
 	IsAnycast(address string) bool
 	// PublishesTo reports whether the uplink has a link for messages to address, or is attaching one.

@@ -26,6 +26,9 @@ const LinkEdge = "posthouse.edge"
 // PropEdgeIncarnation is the open property that holds the edge's incarnation, which increases with each start.
 const PropEdgeIncarnation amqp.Symbol = "posthouse:edge-incarnation"
 
+// PropEdgeMemory is the open property that holds the size of the edge's message memory, in bytes.
+const PropEdgeMemory amqp.Symbol = "posthouse:edge-memory"
+
 // PropEdgeSince is the open property that holds the connection time in Unix microseconds, by the edge's clock. If two
 // interior routers claim an edge, the one with the later time is right.
 const PropEdgeSince amqp.Symbol = "posthouse:edge-since"
@@ -37,9 +40,10 @@ const PropEdgeNeedsQuorum amqp.Symbol = "posthouse:edge-needs-quorum"
 // Prefixes of the names of the links that an edge attaches for its clients. An address or a number follows. Links are
 // recognized by name, because clients choose the addresses.
 const (
-	LinkPrefixPublish   = "publish "
-	LinkPrefixLarge     = "large "
-	LinkPrefixSubscribe = "subscribe "
+	LinkPrefixPublish    = "publish "
+	LinkPrefixPublishFor = "publish-for " // followed by a quoted user name and the address
+	LinkPrefixLarge      = "large "
+	LinkPrefixSubscribe  = "subscribe "
 )
 
 // Properties of those links.

@@ -73,14 +73,14 @@ func (h *deliveryMemory) account(lender store.Memory) *deliveryAccount {
 	return known.(*deliveryAccount)
 }
 
-// restraint says how the credit of all of a user's links is reduced.
+// restraint says how a link's credit is reduced because of what all of its user's links hold.
 type restraint struct {
 	withheld       bool // see deliveryMemory
-	shortOfRecords bool // see recordAccount
+	shortOfRecords bool // see recordAccount and store.UnsettledBound
 }
 
-func (a *deliveryAccount) restraint() restraint {
-	return restraint{withheld: a.withheld.Load(), shortOfRecords: a.records.short.Load()}
+func (s *subscription) currentRestraint() restraint {
+	return restraint{withheld: s.memory.withheld.Load(), shortOfRecords: s.memory.records.short.Load() || s.req.UnsettledBound.Reached()}
 }
 
 func (h *deliveryMemory) restraintChanged() {
@@ -143,7 +143,7 @@ func (s *shard) markRestrained() {
 	s.memoryChanges = changes
 	for _, generations := range s.links {
 		for _, sub := range generations {
-			if sub.memory.restraint() != sub.restraint && !sub.isDirty {
+			if sub.currentRestraint() != sub.restraint && !sub.isDirty {
 				sub.isDirty = true
 				s.dirty = append(s.dirty, sub)
 			}

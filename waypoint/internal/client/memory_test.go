@@ -140,3 +140,32 @@ func TestG15UnsettledDeliveriesStopAtTheirUsersMemory(t *testing.T) {
 		}
 	})
 }
+
+func TestG15LinksShareAnUnsettledBound(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		bound := &store.UnsettledBound{Max: 20}
+		attach := func(i int) (*subscription, *consumer) {
+			req := request()
+			req.LinkName = fmt.Sprint(i)
+			req.UnsettledBound = bound
+			s, c := w.subscribe(req)
+			c.allow(s, 20, false)
+			w.shard.fill(uint64(100+i), 20)
+			advance(time.Second)
+			return s, c
+		}
+		first, holding := attach(0)
+		_, waiting := attach(1)
+		if n := len(waiting.deliveries()); n != 1 {
+			t.Fatalf("the second link got %d messages, want 1", n)
+		}
+		for _, d := range holding.deliveries() {
+			first.Outcome(d.Handle, amqp.Accepted{})
+		}
+		advance(time.Second)
+		if n := len(waiting.deliveries()); n != 20 {
+			t.Errorf("after the first link has settled, the second has %d of 20 messages", n)
+		}
+	})
+}

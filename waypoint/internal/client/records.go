@@ -71,6 +71,9 @@ func (a *recordAccount) balance(recheck bool) {
 func (s *subscription) countRecords() {
 	records := len(s.unacked) + len(s.superseded)
 	s.memory.records.add(int64(records - s.records))
+	if s.req.UnsettledBound.Add(int64(records - s.records)) {
+		s.client.memory.restraintChanged()
+	}
 	s.records = records
 }
 

@@ -27,7 +27,7 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		return
 	}
 	defer s.mu.Unlock()
-	s.restraint = s.memory.restraint()
+	s.restraint = s.currentRestraint()
 	if s.session != session {
 		s.attachTo(session)
 	}

@@ -248,8 +248,12 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	return true
 }
 
-// minWindowDeliveries keeps a node with little memory from waiting for the leader after every few messages.
-const minWindowDeliveries = 1024
+// The bounds of the window's deliveries. With fewer, a node would often wait for the leader. With more, the windows of all
+// shards could overrun the store.UnsettledBound of a small edge.
+const (
+	minWindowDeliveries = 1024
+	maxWindowDeliveries = 4096
+)
 
 // extendWindow extends the delivery window once a quarter of it is used. While delivery memory is full it returns nil;
 // releasing memory triggers another step.
@@ -258,7 +262,7 @@ func (s *shard) extendWindow() *pb.DeliveryWindow {
 		return nil
 	}
 	bytes := uint64(s.client.cfg.DeliveryWindow)
-	deliveries := max(bytes/recordBytes, minWindowDeliveries)
+	deliveries := min(max(bytes/recordBytes, minWindowDeliveries), maxWindowDeliveries)
 	w := &s.window
 	if !w.bytes.isDue(bytes) && !w.deliveries.isDue(deliveries) {
 		return nil

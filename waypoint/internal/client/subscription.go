@@ -36,7 +36,7 @@ type subscription struct {
 	// Guarded by shard.mu.
 	isDirty, isReady bool
 
-	restraint restraint // the user's, at the last send; written by the shard's goroutine, under mu
+	restraint restraint // at the last send; written by the shard's goroutine, under mu
 
 	mu             sync.Mutex
 	phase          phase
