@@ -243,6 +243,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		return err
 	}
 	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, filter), address: h.consumerAddress(source.Address), client: h}
+	c.UnsettledBound = h.edge.DirectBound(remote)
 	// JMS defines no-local only for topics. Elsewhere it is left out of the response.
 	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && !h.router.fwd.Temporaries.IsQueue(source.Address) &&
 		!h.router.store.Distribution(source.Address).Anycast() {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
@@ -250,7 +251,7 @@ func TestG15EdgeUsersDoNotShareALink(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the edge has mallory's message", func() bool { return edge.uplink.PublishesTo("news") })
+	eventually(t, "the edge has mallory's message", func() bool { return edge.uplink.PublishesTo("news", "mallory") })
 	send(t, senderIn(t, loggedInSession(t, edge, "alice"), "news"), "passes")
 
 	st.admit(store.Admission{Kind: store.Durable})
@@ -281,5 +282,38 @@ func TestG15EdgeBoundsEachUsersUnsettledDeliveries(t *testing.T) {
 	}
 	if boundOf("mallory") != mallory || boundOf("alice") == mallory {
 		t.Error("want one bound for each user")
+	}
+}
+
+// An anycast consumer behind an edge that settles nothing gets only a part of the edge's memory.
+func TestG15EdgeBoundsUnsettledAnycastDeliveries(t *testing.T) {
+	const edgeMemory, bound, total = 1 << 20, 512, 700
+	r := start(t, withJobs(store.Balanced))[0]
+	edge := buildEdgeWith(t, "e", nil, func(c *Config) { c.Memory = edgeMemory }, r)
+	runEdge(t, edge)
+	eventually(t, "the edge has the policy", func() bool { return edge.uplink.IsAnycast("jobs") })
+	worker := receiver(t, edge, "jobs", total)
+	var held []*goamqp.Message
+	for range total / 100 { // each publisher has credit for only some of the messages
+		s := sender(t, r, "jobs", nil)
+		for range 100 {
+			if _, err := s.SendWithReceipt(background(t), goamqp.NewMessage(nil), nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	for range bound {
+		held = append(held, receive(t, worker))
+	}
+	eventually(t, "the other messages wait at the interior router", func() bool {
+		return anycast.At(r.fwd.Table.Find("jobs")).TestingState().Waiting == total-bound
+	})
+	for _, m := range held {
+		if err := worker.AcceptMessage(background(t), m); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for range total - bound {
+		receive(t, worker)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/sha256"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -154,11 +155,15 @@ func (u *Uplink) Publish(p store.Publish) {
 }
 
 // PublishesTo implements forward.Uplink.
-func (u *Uplink) PublishesTo(address string) bool {
+func (u *Uplink) PublishesTo(address, user string) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	return u.publishers[primaryKey(address)] != nil
+	primary := u.publishers[primaryKey(address)]
+	return (primary != nil && primary.mayServe(user)) || u.publishers[secondaryKey(address, user)] != nil
 }
+
+// mayServe reports whether a primary publisher is the user's, or has no user yet. The caller holds Uplink.mu.
+func (up *uplinkPublisher) mayServe(user string) bool { return !up.hasUser || up.firstUser == user }
 
 // publisher returns the primary publisher of an address, creating it if necessary.
 func (u *Uplink) publisher(address string) *uplinkPublisher {
@@ -184,7 +189,7 @@ func (u *Uplink) publisherFor(address, user string) *uplinkPublisher {
 		return up // even if the primary one is free by now, or new messages could overtake those that wait here
 	}
 	primary := u.publisherLocked(primaryKey(address))
-	if primary.hasUser && primary.firstUser != user {
+	if !primary.mayServe(user) {
 		return u.publisherLocked(secondaryKey(address, user))
 	}
 	primary.firstUser = user
@@ -470,6 +475,17 @@ func resultOfDetach(err *amqp.Error) store.Result {
 		return store.Result{Kind: store.Forwarded, State: amqp.Released{}} // a deleted temporary address
 	}
 	return store.Result{Kind: store.Rejected, Err: err}
+}
+
+// idleLimit returns how long the publisher may be unused. shared says that its address has a secondary publisher.
+func (up *uplinkPublisher) idleLimit(usual time.Duration, shared bool) time.Duration {
+	switch isTemporary := forward.TemporaryOwner(up.address) != ""; {
+	case isTemporary && up.secondary:
+		return idleTimeoutMany // its link would keep the address from being deleted
+	case shared && !up.secondary:
+		return math.MaxInt64 // it keeps the address's status for the other users
+	}
+	return usual
 }
 
 // tick applies the timeouts, and closes the publisher if it has been idle. blocked says that publishes are waiting for

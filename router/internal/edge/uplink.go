@@ -237,8 +237,14 @@ func (u *Uplink) Tick(now time.Time) {
 		idle = idleTimeoutMany
 	}
 	blocked := u.fwd.BlockedAddresses()
+	shared := map[string]bool{} // the addresses that have a secondary publisher
 	for _, up := range publishers {
-		if up.tick(now, disconnected, blocked[up.address], idle) {
+		if up.secondary {
+			shared[up.address] = true
+		}
+	}
+	for _, up := range publishers {
+		if up.tick(now, disconnected, blocked[up.address], up.idleLimit(idle, shared[up.address])) {
 			u.mu.Lock()
 			delete(u.publishers, up.publisherKey)
 			if !up.secondary {

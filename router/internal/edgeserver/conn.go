@@ -57,8 +57,8 @@ type Conn struct {
 
 	detached map[wire.Digest]store.Subscription // see SubscriberDetached; owned by the reader goroutine
 
-	memory    int64                            // from wire.PropEdgeMemory; 0 if unknown
-	unsettled map[string]*store.UnsettledBound // by user; owned by the reader goroutine
+	memory int64                  // from wire.PropEdgeMemory; 0 if unknown
+	bounds map[string]*userBounds // by user; owned by the reader goroutine
 }
 
 // update changes the state that the edge is sent, under mu, and sends the result.
@@ -100,6 +100,7 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		return
 	}
 	ec.name, ec.incarnation, ec.conn = name, incarnation, c
+	ec.bounds = map[string]*userBounds{}
 	ec.memory, _ = remote.Properties[wire.PropEdgeMemory].(int64)
 	ec.Handler.Opened(c, remote)
 }

@@ -3,6 +3,7 @@ package edgeserver
 import (
 	"cmp"
 	"maps"
+	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/forward"
@@ -26,26 +27,46 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 		delete(r.Properties, p)
 	}
 	delete(ec.detached, wire.SubscriptionID(r))
-	r.UnsettledBound = ec.unsettledBound(r.Owner)
+	if bounds := ec.boundsOf(r.Owner); bounds != nil {
+		r.UnsettledBound = &bounds.stored
+	}
 }
 
-// memoryPerUnsettled divides an edge's message memory into one user's unsettled deliveries. Each takes about 500 bytes of
-// it, so one user gets a quarter.
+// DirectBound returns the bound on the unsettled deliveries of a client's receiver on an anycast address. It returns nil
+// on a nil *Conn.
+func (ec *Conn) DirectBound(attach *amqp.Attach) *store.UnsettledBound {
+	if ec == nil {
+		return nil
+	}
+	owner, _ := attach.Properties[wire.PropEdgeOwner].(string)
+	if bounds := ec.boundsOf(owner); bounds != nil {
+		return &bounds.direct
+	}
+	return nil
+}
+
+// userBounds bounds the deliveries that one user has unsettled at the edge. The two kinds are counted separately, because
+// the store must learn of every change of its bound.
+type userBounds struct{ stored, direct store.UnsettledBound }
+
+// memoryPerUnsettled divides an edge's message memory into a bound on unsettled deliveries. Each takes about 500 bytes of
+// it, so the bound is a quarter.
 const memoryPerUnsettled = 2 << 10
 
-// unsettledBound returns the bound on a user's unsettled deliveries at the edge, or nil if the edge's memory is unknown.
-func (ec *Conn) unsettledBound(owner string) *store.UnsettledBound {
+// boundsOf returns the bounds for the user who pays for owner, or nil if the edge's memory is unknown.
+func (ec *Conn) boundsOf(owner string) *userBounds {
 	if ec.memory <= 0 {
 		return nil
 	}
-	user := ec.grant.Payer(owner)
-	if ec.unsettled[user] == nil {
-		if ec.unsettled == nil {
-			ec.unsettled = map[string]*store.UnsettledBound{}
-		}
-		ec.unsettled[user] = &store.UnsettledBound{Max: ec.memory / memoryPerUnsettled}
+	user := ec.server.local.Guard.Grant(ec.name).Payer(owner)
+	bounds := ec.bounds[user]
+	if bounds == nil {
+		bounds = new(userBounds)
+		bounds.stored.Max = ec.memory / memoryPerUnsettled
+		bounds.direct.Max = bounds.stored.Max
+		ec.bounds[user] = bounds
 	}
-	return ec.unsettled[user]
+	return bounds
 }
 
 // ReportAdmission implements forward.EdgeConn.
@@ -69,10 +90,11 @@ type publishedAddress struct {
 	wire.AddressStatus
 	unreported bool // a link was attached since then, and the edge may be waiting for the status
 	links      int
+	lastKind   atomic.Uint32 // see forward.EdgeConn.AddPublisher
 }
 
 // AddPublisher implements forward.EdgeConn.
-func (ec *Conn) AddPublisher(address string) {
+func (ec *Conn) AddPublisher(address string) *atomic.Uint32 {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
 	if ec.published[address] == nil {
@@ -81,6 +103,7 @@ func (ec *Conn) AddPublisher(address string) {
 	t := ec.published[address]
 	t.links++
 	t.unreported = forward.TemporaryOwner(address) == ""
+	return &t.lastKind
 }
 
 // RemovePublisher implements forward.EdgeConn. The edge forgets the address's status with its last link.

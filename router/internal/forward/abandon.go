@@ -183,6 +183,6 @@ func (q *SendQueue) forget(ref endpoint.SendRef, state amqp.DeliveryState, b *en
 	if i := slices.IndexFunc(q.streams.all, func(c streamCopy) bool { return c.ref == ref }); i >= 0 {
 		q.streams.all[i].unsettled = false
 	}
-	q.unsettled--
+	q.addUnsettledLocked(-1)
 	return true
 }

@@ -92,8 +92,8 @@ type Uplink interface {
 	Abandon(address, user string, d *Delivery, how Abandonment)
 	// IsAnycast reports whether an address is Closest or Balanced, which the uplink's Distribution reports as Queue.
 	IsAnycast(address string) bool
-	// PublishesTo reports whether the uplink has a link for messages to address, or is attaching one.
-	PublishesTo(address string) bool
+	// PublishesTo reports whether the uplink has a link for a user's messages to address, or is attaching one.
+	PublishesTo(address, user string) bool
 }
 
 // Forwarder is the state that the links of one router share. Call Connect and SetStore before anything else. The exported

@@ -3,6 +3,7 @@ package forward
 import (
 	"encoding/binary"
 	"maps"
+	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -22,7 +23,7 @@ type edgePublisher struct {
 	producer   [16]byte
 	resentUpTo uint64
 	large      bool
-	reported   store.AdmissionKind // the last admission sent to the edge, or store.Wait; guarded by Publisher.mu
+	reported   *atomic.Uint32 // the last store.AdmissionKind that any link has reported for the address, or store.Wait
 
 	// The user of the last message. Owned by the reader goroutine.
 	userHash auth.UserHash
@@ -35,18 +36,20 @@ type EdgeConn interface {
 	Queue() *SendQueue
 	// Payer returns the user to charge for a publish; see auth.Guard.Payer.
 	Payer(auth.UserHash) string
-	// AddPublisher and RemovePublisher count the edge's links that publish to an address.
-	AddPublisher(address string)
+	// AddPublisher and RemovePublisher count the edge's links that publish to an address. AddPublisher returns a variable
+	// that those links share.
+	AddPublisher(address string) *atomic.Uint32
 	RemovePublisher(address string)
 	// ReportAdmission sends the store's admission for an address to the edge, if it has changed.
 	ReportAdmission(address string, a store.Admission)
 }
 
 func newEdgePublisher(conn EdgeConn, link *endpoint.Receiver, address string) *edgePublisher {
-	e, properties := &edgePublisher{conn: conn, reported: store.Wait}, link.Remote().Properties
+	e, properties := &edgePublisher{conn: conn, reported: new(atomic.Uint32)}, link.Remote().Properties
 	if address != "" {
-		conn.AddPublisher(address)
+		e.reported = conn.AddPublisher(address)
 	}
+	e.reported.Store(uint32(store.Wait)) // the edge may be waiting for a status
 	producer, _ := properties[wire.PropEdgeProducer].([]byte)
 	copy(e.producer[:], producer)
 	e.resentUpTo, _ = properties[wire.PropEdgeResent].(uint64)
@@ -141,9 +144,10 @@ func (e *edgePublisher) reportAdmission(address string, a store.Admission) {
 	if a.MissingQueue {
 		a.Kind = store.Durable // only a message creates the queue, and the edge may send none until it has a status
 	}
-	if a.Kind == e.reported && a.Kind != store.Reject || a.Kind == store.Wait {
+	unchanged := uint32(a.Kind) == e.reported.Load() && a.Kind != store.Reject
+	if unchanged || a.Kind == store.Wait {
 		return
 	}
-	e.reported = a.Kind
+	e.reported.Store(uint32(a.Kind))
 	e.conn.ReportAdmission(address, a)
 }

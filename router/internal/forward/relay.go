@@ -42,7 +42,7 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		d.noCreate = d.expects == store.QueueType && permissions.Check(auth.CreateQueue, address) != nil
 	}
 	r, created, taken := p.routeTo(to)
-	if uplink := p.fwd.uplink; created && uplink != nil && !uplink.PublishesTo(r.address.Name) {
+	if uplink := p.fwd.uplink; created && uplink != nil && !uplink.PublishesTo(r.address.Name, d.user) {
 		p.link.Conn().CountRequest() // the uplink will attach a link
 	}
 	if !taken {

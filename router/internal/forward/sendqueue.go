@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -43,6 +44,9 @@ type SendQueue struct {
 	observer  bool        // its pattern begins with a wildcard, so it has no part in pacing
 	tempQueue *tempQueue  // set for a consumer of a temporary queue of this node
 	user      *userMemory // of a client; see memory
+
+	// UnsettledBound may be set before the queue is added to the address table.
+	UnsettledBound *store.UnsettledBound
 
 	// Set by Table.Subscribe.
 	group         *subscriberGroup
@@ -92,7 +96,15 @@ func (q *SendQueue) done(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoin
 
 // tooManyUnsettledLocked reports whether sending must wait until the client settles a delivery.
 func (q *SendQueue) tooManyUnsettledLocked() bool {
+	if q.unsettled > 0 && q.UnsettledBound.Reached() {
+		return true
+	}
 	return !q.Remote() && q.memory().tooManyUnsettled(q.unsettled)
+}
+
+func (q *SendQueue) addUnsettledLocked(n int) {
+	q.unsettled += n
+	q.UnsettledBound.Add(int64(n)) // other queues notice a change at their next outcome, or at the next tick
 }
 
 // Exclude makes a client's queue skip the messages from a connection (PublisherOptions.Conn). It must be called before the
@@ -232,7 +244,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		if settled {
 			q.done(d, accepted, nil, b)
 		} else {
-			q.unsettled++
+			q.addUnsettledLocked(1)
 		}
 		if q.acceptsOnEnqueue(d) {
 			if q.redelivery != nil && !settled && d.queued == nil {
@@ -444,7 +456,7 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	}
 	q.mu.Lock()
 	stuck := q.tooManyUnsettledLocked()
-	q.unsettled--
+	q.addUnsettledLocked(-1)
 	freed := stuck && !q.tooManyUnsettledLocked() && q.len() > 0
 	if q.acceptsOnEnqueue(d) {
 		if d.queued != nil {

@@ -206,7 +206,7 @@ func (q *SendQueue) cancelStalledLocked(now time.Time) (stalled []streamCopy) {
 		case q.Link.Cancel(c.ref):
 			stalled = append(stalled, c)
 			if c.unsettled {
-				q.unsettled--
+				q.addUnsettledLocked(-1)
 			}
 		}
 	}
