@@ -65,6 +65,8 @@ type Config struct {
 	ScrubRate     int64         // maximum bytes per second that a scrub reads; default 64 MiB
 }
 
+const defaultFullSpace = 256 << 20
+
 // fitVolume limits whatever takes a fixed amount of disk space to a share of the volume. It keeps the thresholds that
 // are set, and keeps the others in order with them. From 16 GiB on it yields the plain defaults.
 func (c Config) fitVolume(volume int64) Config {
@@ -74,7 +76,7 @@ func (c Config) fitVolume(volume int64) Config {
 	c.Reserve = cmp.Or(c.Reserve, min(d.Reserve, volume/16))
 	c.FullSpace = cmp.Or(c.FullSpace, min(d.FullSpace, volume/8))
 	c.LowSpace = cmp.Or(c.LowSpace, max(min(d.LowSpace, volume/4), c.FullSpace))
-	if c.SpaceInterval == 0 && c.FullSpace < d.FullSpace {
+	if c.SpaceInterval == 0 && c.FullSpace < defaultFullSpace {
 		c.SpaceInterval = 100 * time.Millisecond // publishers can write more than FullSpace in a second
 	}
 	return c
@@ -112,7 +114,7 @@ func (c Config) withDefaults() Config {
 	c.Reserve = cmp.Or(c.Reserve, 64<<20)
 	c.LowSpace = cmp.Or(c.LowSpace, 1<<30)
 	c.WarnSpace = cmp.Or(c.WarnSpace, 2*c.LowSpace)
-	c.FullSpace = cmp.Or(c.FullSpace, 256<<20)
+	c.FullSpace = cmp.Or(c.FullSpace, defaultFullSpace)
 	c.SpaceInterval = cmp.Or(c.SpaceInterval, time.Second)
 	c.WatermarkInterval = cmp.Or(c.WatermarkInterval, 100*time.Millisecond)
 	c.CollectInterval = cmp.Or(c.CollectInterval, c.SpaceInterval)
