@@ -168,8 +168,6 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	if len(t.messages) == 0 {
 		return nil, nil
 	}
-	// From here on the store decides how long the messages stay, so they make room for open transactions.
-	t.charge(-t.charged)
 	c := &t.commit
 	c.deadline = deadline
 	c.done = make(chan struct{})
@@ -188,6 +186,9 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 		c.ended = true
 		c.err = errStoreBusy
 	}
+	// From here on the store decides how long the messages stay, so they make room for open transactions. Until now they
+	// had to count, or a client that does not wait for its commits could fill the message memory with them.
+	t.charge(-t.charged)
 	return c.stored, c.err
 }
 

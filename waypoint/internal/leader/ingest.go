@@ -29,6 +29,7 @@ type ingest struct {
 	transactions  *transactions
 	churn         churnPacer
 	rests         rests
+	wide          wideSlots
 	uploadLimiter uploadLimiter
 	settlements   *settlements
 
@@ -126,7 +127,7 @@ func newIngest(
 ) *ingest {
 	return &ingest{
 		env: e, sessions: sessions, topics: topics, dispatcher: d, alarms: a, backpressure: p, limiter: r,
-		transactions: t, settlements: t.settlements, uploadLimiter: uploadLimiter{env: e},
+		transactions: t, settlements: t.settlements, uploadLimiter: uploadLimiter{env: e}, wide: wideSlots{node: e.cfg.Memory},
 		disconnected: map[uint64]time.Time{}, selectors: map[uint64]*topicSelector{}, endedUploads: map[shard.UploadID]struct{}{},
 	}
 }
@@ -311,6 +312,7 @@ func (in *ingest) applied(b *batch, res *shard.Result) {
 		in.publishesApplied(b, res)
 		in.rests.applied(in.epoch.Now())
 	}
+	in.wide.release()
 	in.partsApplied()
 	in.proposedPublishes, in.proposedTopics = emptied(in.proposedPublishes), emptied(in.proposedTopics)
 	in.work = 0

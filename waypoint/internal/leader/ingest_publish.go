@@ -191,20 +191,23 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		}
 		stream.next++
 		workBefore := in.work
+		if isPart && !in.takePart(s, *item, stream.part, topics) {
+			deferred = true
+			stream.turns.startDeferring(item.Publisher())
+			in.rests.begin(item.Publisher(), wideRetryDelay)
+		}
 		switch {
 		case deferred:
 			// The operation names no upload, so the shard keeps that for the next attempt.
 			size = opBytes
 			p := publish{session: s, item: rpc.PublishItem{StreamSeq: item.StreamSeq, User: item.User, Client: item.Client}, deferred: true}
 			in.proposedPublishes = append(in.proposedPublishes, p)
-		case isPart:
-			in.takePart(s, *item, stream.part, topics)
-		default:
+		case !isPart:
 			in.takePublish(s, item, topics)
 		}
 		stream.part = nil
 		stream.turns.charge(item, in.work-workBefore)
-		if in.work-workBefore >= longCommandWork {
+		if in.work-workBefore >= longCommandWork && !deferred {
 			in.rests.add(item.Publisher())
 		}
 		taken += int(size)

@@ -37,6 +37,14 @@ func (r *rests) remaining(item *rpc.PublishItem) time.Duration {
 // add makes a publisher rest after the batch.
 func (r *rests) add(publisher rpc.Publisher) { r.proposed = append(r.proposed, publisher) }
 
+// begin makes a publisher rest from the start of the batch on.
+func (r *rests) begin(publisher rpc.Publisher, length time.Duration) {
+	if r.until == nil {
+		r.until = map[rpc.Publisher]time.Time{}
+	}
+	r.until[publisher] = r.started.Add(length)
+}
+
 // applied starts the rests that the batch has caused, and forgets those that are over.
 func (r *rests) applied(now time.Time) {
 	maps.DeleteFunc(r.until, func(_ rpc.Publisher, until time.Time) bool { return !until.After(now) })

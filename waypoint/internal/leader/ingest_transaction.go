@@ -53,8 +53,10 @@ func (in *ingest) partIsReady(s *session, item *rpc.PublishItem) bool {
 	return in.settlements.ready(s, s.stream.part.request.Outcomes)
 }
 
-// takePart adds a part to the batch and matches its publishes to topics. s is nil for a prepared part.
-func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, topics batchTopics) {
+// takePart adds a part to the batch and matches its publishes to topics. s is nil for a prepared part. It returns
+// false, and adds nothing, if a new part has to wait for its publisher's slot in wideSlots.
+func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, topics batchTopics) (taken bool) {
+	workBefore := in.work
 	if part.prepared != nil {
 		part.payer = part.prepared.Transaction.User
 		in.work += times(len(part.prepared.Transaction.Settlements), recordWork)
@@ -70,6 +72,10 @@ func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, to
 		part.tooWide = tooWideRefusal(fit, len(part.items))
 		part.publishes = nil
 	}
+	isWide := in.work-workBefore >= longCommandWork && part.tooWide == nil
+	if isWide && part.prepared == nil && !in.wide.take(item.Publisher()) {
+		return false
+	}
 	if hasKeys(part.publishes) {
 		in.work += times(in.keys, keyCopyWork)
 	}
@@ -77,6 +83,7 @@ func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, to
 		in.offer(&part.publishes[i])
 	}
 	in.proposedPublishes = append(in.proposedPublishes, publish{session: s, item: item, part: part})
+	return true
 }
 
 func hasKeys(publishes []publish) bool {
@@ -124,13 +131,18 @@ func (in *ingest) matchAsPrepared(part *batchPart, topics batchTopics) {
 
 // takeDecidedParts adds the prepared parts that are to commit to the batch.
 func (in *ingest) takeDecidedParts(b *batch, topics batchTopics) {
+	var waiting []*preparedPart
 	for !in.batchFull(b) {
 		p := in.transactions.nextCommit()
 		if p == nil {
-			return
+			break
+		}
+		item := rpc.PublishItem{User: p.Transaction.User}
+		if p.isWide() && !in.wide.take(item.Publisher()) {
+			waiting = append(waiting, p) // for a later batch, at the next tick at the latest
+			continue
 		}
 		b.size += int(p.PayloadBytes) + opBytes
-		item := rpc.PublishItem{User: p.Transaction.User}
 		workBefore := in.work
 		in.takePart(nil, item, &batchPart{items: p.publishes, prepared: p}, topics)
 		if in.work-workBefore >= longCommandWork {
@@ -139,6 +151,9 @@ func (in *ingest) takeDecidedParts(b *batch, topics batchTopics) {
 		if in.batchFull(b) {
 			in.transactions.endTurn(p.Transaction.User)
 		}
+	}
+	for _, p := range waiting {
+		in.transactions.committing.push(p)
 	}
 }
 

@@ -82,12 +82,17 @@ func (t *turns) defers(item *rpc.PublishItem, lastQueued uint64, resting bool) b
 		return false // it costs nothing, and the router would not send it again
 	}
 	if t.work[publisher] >= maxTurnWork || resting {
-		if t.deferred == nil {
-			t.deferred = map[rpc.Publisher]bool{}
-		}
-		t.deferred[publisher] = true
+		t.startDeferring(publisher)
 	}
 	return t.deferred[publisher]
+}
+
+// startDeferring defers a publisher's items until one has rpc.PublishItem.Resumes.
+func (t *turns) startDeferring(publisher rpc.Publisher) {
+	if t.deferred == nil {
+		t.deferred = map[rpc.Publisher]bool{}
+	}
+	t.deferred[publisher] = true
 }
 
 // charge records work that an item has caused.

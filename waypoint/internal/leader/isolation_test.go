@@ -414,3 +414,32 @@ func TestG15WindowCountsDeliveries(t *testing.T) {
 		}
 	})
 }
+
+// While another leader of the node has a wide transaction of bob, his next ones wait, and those of alice do not.
+func TestG15WideTransactionsOfOneUserTakeTurns(t *testing.T) {
+	node := NewMemory(1 << 30)
+	withShard(t, func(c *Config) { c.Memory = node }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeViews("out", "color <> '%d'", 30)
+		router := ts.connect("r1", 1)
+		isDeferred := func(user string) bool {
+			wide := router.partBatch(part(nil, slices.Repeat([]string{colored("red", 1)}, 400)...))
+			wide.Items[0].User = user
+			wide.Items[0].Resumes = true
+			router.send(wide)
+			return strings.Contains(router.receive(), "(deferred")
+		}
+		otherLeader := wideSlots{node: node}
+		otherLeader.take(rpc.NewPublisher("bob", 0))
+		if !isDeferred("bob") || isDeferred("alice") {
+			t.Fatal("want bob to be deferred, and not alice")
+		}
+		otherLeader.release()
+		ts.sleep(time.Second)
+		if isDeferred("bob") || ts.backlog(sub) != 800 {
+			t.Errorf("after the other transaction, the backlog has %d of 800 messages", ts.backlog(sub))
+		}
+		if !otherLeader.take(rpc.NewPublisher("bob", 0)) {
+			t.Error("the slot was not released")
+		}
+	})
+}

@@ -3,6 +3,7 @@ package leader
 import (
 	"math"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -274,6 +275,7 @@ type Memory struct {
 	limit int64
 	used  atomic.Int64
 	level atomic.Uint32
+	wide  sync.Map // the set of rpc.Publisher that have taken their slot; see wideSlots
 }
 
 // NewMemory returns a Memory of limit bytes. Publishers are warned above 3/8 of the limit, throttled above half of it,

@@ -91,6 +91,7 @@ func newLeaderState(e *env) *leaderState {
 // End implements loop.State. It closes the sessions and fails the requests that wait.
 func (s *leaderState) End(reason string) {
 	s.ingest.reportMemory(0)
+	s.ingest.wide.release()
 	s.metrics.setLeading(false)
 	s.log.Log(context.Background(), loop.EndLevel(reason), "no longer leading", "term", s.epoch.Term(), "reason", reason)
 	s.stopServing()

@@ -137,8 +137,16 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	m.applyCtx.run(&m.command)
 	m.applyCtx.end()
 	m.command.Reset() // release the entry's bytes
+	// One wide transaction must not leave megabytes of scratch space with every shard.
+	if cap(m.applyCtx.stored) > maxScratchRecords {
+		m.applyCtx.stored = nil
+		m.decoder.filteredTopics = nil
+	}
 	return result
 }
+
+// maxScratchRecords is the number of message records for which Apply keeps scratch space. It exceeds an ordinary command.
+const maxScratchRecords = 32 << 10
 
 // Applied records that the batches of all entries up to index have been committed to storage.
 func (m *Machine) Applied(index uint64) {

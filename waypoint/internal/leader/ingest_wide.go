@@ -1,0 +1,50 @@
+package leader
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// wideRetryDelay is how long a publisher rests when another leader has its wide transaction in progress.
+const wideRetryDelay = 200 * time.Millisecond
+
+// wideSlots lets each publisher have one wide transaction in progress at the leaders of a node (G15). A transaction is wide
+// if it has longCommandWork.
+//
+// Such a command takes up to 50 MB on every replica. The bound on a transaction's work holds for one shard, so a user
+// could otherwise multiply that by the number of shards. A bound for all users together would make them wait for each other.
+type wideSlots struct {
+	node *Memory         // nil if there is no bound
+	held []rpc.Publisher // by the batch
+}
+
+// take reports whether the batch may have a wide transaction of the publisher.
+func (w *wideSlots) take(publisher rpc.Publisher) bool {
+	if w.node == nil || slices.Contains(w.held, publisher) {
+		return true
+	}
+	if _, taken := w.node.wide.LoadOrStore(publisher, nil); taken {
+		return false
+	}
+	w.held = append(w.held, publisher)
+	return true
+}
+
+// release must be called when the batch has been applied, or the epoch has ended.
+func (w *wideSlots) release() {
+	for _, publisher := range w.held {
+		w.node.wide.Delete(publisher)
+	}
+	w.held = emptied(w.held)
+}
+
+// isWide reports whether committing a prepared part is longCommandWork, judging by the views at the time of its prepare.
+func (p *preparedPart) isWide() bool {
+	records := len(p.Transaction.Settlements)
+	for _, r := range p.Transaction.Reservations {
+		records += int(r.Messages)
+	}
+	return times(records, recordWork) >= longCommandWork
+}
