@@ -477,6 +477,9 @@ func scanHead(s *amqp.Sections, payload []byte) error {
 		return err
 	}
 	for _, x := range []amqp.Section{amqp.SectionDeliveryAnnotations, amqp.SectionMessageAnnotations} {
+		if !s.Has(x) {
+			continue
+		}
 		entries := s.Map(x)
 		for entries.Next() {
 		}

@@ -19,6 +19,9 @@ const (
 // RemoveReserved returns the changes that remove all reserved message annotations, or nil if the message has none.
 // Subscribers and operators rely on those annotations, so the router removes them from everything that a client sends.
 func RemoveReserved(s *amqp.Sections) []amqp.Change {
+	if !s.Has(amqp.SectionMessageAnnotations) {
+		return nil // most messages have none, and even an empty MapReader is costly to copy
+	}
 	return removeReserved(s.Map(amqp.SectionMessageAnnotations))
 }
 
