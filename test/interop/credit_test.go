@@ -46,6 +46,12 @@ func TestDrain(t *testing.T) {
 			p.wantNew("sub", 1, 2)
 			p.credit("sub", 10)
 			drainAfter(3, 3) // fewer messages than credit; later ones must wait for new credit
+			if l.name == "go-amqp" {
+				// The router answers a drain without credit at once, so the leader may not know yet that the credit is
+				// revoked. A later attach takes the same path, and is answered by the leader.
+				p.receiver("1", "barrier", address, "durable=1", "credit=0")
+				p.close("barrier")
+			}
 			p.publish("to", 4, 8)
 			waitSubscription(t, c, container, "sub",
 				"5 waiting", func(s admin.Subscription) bool { return s.Messages == 5 && s.Acknowledged == 3 && s.InFlight == 0 })
