@@ -103,7 +103,8 @@ func (u *userInterest) take(user string, a *Address, allowance int64) error {
 	}
 	if a.pattern {
 		claim := account.Claim{
-			Resource: resourceShapes, Amount: uint64(u.shapes.Growth(a.Name)), Total: uint64(u.shapes.Segments()), Bound: model.MaxShapeSegments,
+			Resource: resourceShapes, Bound: model.MaxShapeSegments,
+			Amount: uint64(u.shapes.Growth(a.Name)), Total: uint64(u.shapes.Segments()),
 		}
 		if err := claim.Check(); err != nil {
 			return err

@@ -19,7 +19,7 @@ var (
 	resourceMemory        = account.Resource{Name: "subscription memory", Setting: "memory", Bytes: true}
 	resourceViews         = account.Resource{Name: "selectors and patterns on one address"}
 	resourceWeight        = account.Resource{Name: "selector weight on one address"}
-	resourceShapes        = account.Resource{Name: "segments in durable patterns that differ in length or in the positions of their wildcards"}
+	resourceShapes        = account.Resource{Name: "segments in durable patterns that differ in length or in wildcard positions"}
 )
 
 // admission decides whether a user may have one more subscription or queue (G15). Every creation that a client or an

@@ -171,10 +171,10 @@ func TestG15DurablePatternShapesAreBounded(t *testing.T) {
 		for shape := range allowed {
 			wantGranted(t, subscribe("bob", shape, "a"))
 		}
-		wantRefused(t, subscribe("bob", allowed, "a"), amqp.ErrCondResourceLimitExceeded, "positions of their wildcards")
+		wantRefused(t, subscribe("bob", allowed, "a"), amqp.ErrCondResourceLimitExceeded, "wildcard positions")
 		wantGranted(t, subscribe("bob", 1, "b")) // a known shape
 		wantGranted(t, subscribe("alice", allowed, "c"))
-		wantRefused(t, subscribe("bob", allowed, "c"), amqp.ErrCondResourceLimitExceeded, "positions of their wildcards")
+		wantRefused(t, subscribe("bob", allowed, "c"), amqp.ErrCondResourceLimitExceeded, "wildcard positions")
 
 		wantGranted(t, c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "a0", Owner: "bob"}))
 		wantGranted(t, subscribe("bob", allowed, "a"))
