@@ -73,7 +73,8 @@ func New(cfg Config) (*Router, error) {
 	r.bridges = r.newBridges()
 	local := &wire.Local{
 		Node: cfg.Node, Cluster: cfg.Cluster, Start: uint64(time.Now().UnixMicro()), MaxClientMessage: cfg.MaxMessageSize,
-		StreamThreshold: cfg.StreamThreshold, IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
+		StreamThreshold: cfg.StreamThreshold, StreamReadAhead: cfg.StreamReadAhead,
+		IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
 		Guard: cfg.Guard,
 	}
 	r.peers = peering.New(peering.Config{
@@ -313,7 +314,8 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 func (r *Router) clientConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
-		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold, WindowBytes: clientWindow,
+		MaxMessageSize: uint64(r.cfg.MaxMessageSize), WindowBytes: clientWindow,
+		StreamThreshold: r.cfg.StreamThreshold, StreamReadAhead: r.cfg.StreamReadAhead,
 		IdleTimeout: r.cfg.IdleTimeout, MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, RequestCost: r.requestCost(),
 	}
 }

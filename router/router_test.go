@@ -77,7 +77,7 @@ func build(t testing.TB, change ...func(*Config)) []*Router {
 	configs := make([]Config, len(change))
 	for i := range configs {
 		configs[i] = Config{Node: string(rune('a' + i)), Cluster: "test", Clients: listen(t), Nodes: listen(t),
-			StreamThreshold: forward.MaxInline}
+			StreamThreshold: forward.MaxInline, StreamReadAhead: forward.MaxInline}
 	}
 	for i := range configs {
 		for j := range configs {

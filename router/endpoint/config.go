@@ -54,6 +54,9 @@ type Config struct {
 	// StreamThreshold is the size in bytes above which an incomplete message is delivered as a [Stream]. Zero disables
 	// streaming. [Receiver.SetStreamThreshold] overrides it for one link.
 	StreamThreshold int64
+	// StreamReadAhead delays a [Stream] until the message is complete or exceeds this size in bytes, unless the Budget is
+	// crowded. A Stream that is complete cannot make its readers wait for a slow sender. Zero disables it.
+	StreamReadAhead int64
 	// MaxStreamLag is how many bytes the slowest Tap of a Stream may lag before the sender's session window is no
 	// longer renewed. The default is 1 MiB.
 	MaxStreamLag int64

@@ -197,8 +197,8 @@ func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	switch {
 	case cur.stream != nil:
 		r.appendStreamLocked(payload, !t.More)
-	case t.More && r.startsStreamLocked(received+uint64(len(payload))):
-		r.beginStreamLocked(payload)
+	case r.startsStreamLocked(received, received+uint64(len(payload)), t.More):
+		r.beginStreamLocked(payload, !t.More)
 	case cur.message != nil:
 		cur.message = cur.message.extend(payload, maxSize)
 	case !t.More && c.rd.chunk.canSlice(payload):

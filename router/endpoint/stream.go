@@ -63,6 +63,7 @@ func newStream(r *Receiver, head *Message) *Stream {
 	cfg := &r.session.conn.cfg
 	st := &Stream{receiver: r, source: r.session, pressure: &r.session.backpressure,
 		maxLag: cfg.MaxStreamLag, overrunMargin: 2 * max(cfg.WindowBytes, 2*cfg.MaxStreamLag)}
+	st.overrunMargin += r.readAheadLocked(head) // every Tap starts this far behind, although the sender kept to its window
 	st.segments.push(segment{m: head, b: head.data})
 	st.size = int64(len(head.data))
 	return st
@@ -87,6 +88,13 @@ func (st *Stream) Size() int64 {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	return st.size
+}
+
+// Complete reports whether the whole message has been received.
+func (st *Stream) Complete() bool {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	return st.state == streamComplete
 }
 
 // Tap returns a reader positioned at byte offset from. Until it is sent, the Tap may lag by maxLag bytes before it

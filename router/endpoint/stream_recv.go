@@ -19,14 +19,21 @@ func (r *Receiver) SetStreamThreshold(size uint64) {
 // large messages must buffer this much of each.
 const crowdedStreamThreshold = 1 << 20
 
-// startsStreamLocked reports whether an unfinished message of the given size becomes a Stream.
-func (r *Receiver) startsStreamLocked(size uint64) bool {
-	if r.streamThreshold == 0 {
-		return false
-	}
+// startsStreamLocked reports whether a message becomes a Stream with the frame that takes its size from before to after.
+// more is false for the last frame.
+func (r *Receiver) startsStreamLocked(before, after uint64, more bool) bool {
 	cfg := &r.session.conn.cfg
-	startsEarly := size > crowdedStreamThreshold && !cfg.Internal && !cfg.Trunk && cfg.Budget.Crowded()
-	return size > r.streamThreshold || startsEarly
+	switch {
+	case r.streamThreshold == 0:
+		return false
+	case !more:
+		// A message that was read ahead is a Stream too, so that the Handler never gets a large message in one piece.
+		return before > r.streamThreshold
+	case !cfg.Budget.Crowded():
+		return after > max(r.streamThreshold, uint64(cfg.StreamReadAhead))
+	}
+	startsEarly := after > crowdedStreamThreshold && !cfg.Internal && !cfg.Trunk
+	return after > r.streamThreshold || startsEarly
 }
 
 // CheckStreams makes the link check that each later Stream is a well-formed message, before a Tap can read its bytes.
@@ -39,13 +46,13 @@ func (r *Receiver) CheckStreams() {
 }
 
 // beginStreamLocked turns the current delivery into a Stream, queues its Delivered event, and appends payload.
-func (r *Receiver) beginStreamLocked(payload []byte) {
+func (r *Receiver) beginStreamLocked(payload []byte, last bool) {
 	c, cur := r.session.conn, &r.cur
 	if cur.message == nil {
 		cur.message = CopyMessage(payload, c.cfg.Budget)
 		payload = nil
 	}
-	e := event{kind: evDelivered, link: &r.link, message: cur.message.Retain(), format: cur.format, final: cur.settled, state: cur.state}
+	e := event{kind: evDelivered, link: &r.link, message: r.firstPartLocked(), format: cur.format, final: cur.settled, state: cur.state}
 	e.tag = bytes.Clone(cur.tag[:cur.tagLen])
 	if cur.in != nil {
 		e.in, e.gen, e.second = cur.in, cur.in.gen, cur.in.second
@@ -57,7 +64,26 @@ func (r *Receiver) beginStreamLocked(payload []byte) {
 	cur.message = nil
 	e.extra = &eventExtra{stream: cur.stream}
 	c.events = append(c.events, e)
-	r.appendStreamLocked(payload, false)
+	r.appendStreamLocked(payload, last)
+}
+
+// firstPartLocked returns a reference to the part of the current message that announces its Stream. Reading ahead does not
+// enlarge that part, which bounds the sections before the body.
+func (r *Receiver) firstPartLocked() *Message {
+	m := r.cur.message
+	ahead := r.readAheadLocked(m)
+	if ahead == 0 {
+		return m.Retain()
+	}
+	return CopyMessage(m.data[:int64(len(m.data))-ahead], r.session.conn.cfg.Budget)
+}
+
+// readAheadLocked returns how many bytes of m were buffered because of Config.StreamReadAhead.
+func (r *Receiver) readAheadLocked(m *Message) int64 {
+	if r.session.conn.cfg.StreamReadAhead == 0 {
+		return 0
+	}
+	return max(int64(len(m.data))-int64(r.streamThreshold), 0)
 }
 
 // appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes its Taps.

@@ -15,6 +15,12 @@ type mutant struct {
 
 var mutants = []mutant{
 	{
+		name: "slow-publisher-holds-up-others", guarantee: "G15",
+		edits: []edit{{"router/internal/forward/inbound.go", `d.remoteUser = userID(user)`, `_ = user`}},
+		pkg:   "./router", test: "TestG15SlowPublisherHoldsUpNoOtherUser",
+		assertion: `deadline exceeded`,
+	},
+	{
 		name: "broker-rejection-drops-a-stored-message", guarantee: "G1",
 		edits: []edit{{"router/internal/bridge/outcome.go", `d.outcome, d.pause = amqp.Modified{DeliveryFailed: true}, true`, ``}},
 		pkg:   "./test/broker", test: "TestG01BrokerRejectionDropsNothing",

@@ -59,6 +59,8 @@ type Delivery struct {
 	client selector.ClientHash
 	user   string // the publisher's user, also if it is connected to an edge
 
+	remoteUser userID // replaces user in a copy from another router
+
 	noCreate bool              // the publisher may not auto-create a queue
 	expects  store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue
 
@@ -414,11 +416,14 @@ func (d *Delivery) scan(s *amqp.Sections) error {
 // encodeRemoteHead sets remoteHead with the address annotation to and the optional path annotation. s may be nil.
 func (d *Delivery) encodeRemoteHead(s *amqp.Sections, to, path *amqp.Change) (err error) {
 	d.remotePath = path
-	if path == nil {
-		d.remoteHead, err = d.encodeHead(s, *to)
-	} else {
-		d.remoteHead, err = d.encodeHead(s, *to, *path)
+	annotations := append(make([]amqp.Change, 0, 3), *to)
+	if path != nil {
+		annotations = append(annotations, *path)
 	}
+	if user := d.userID(); user != noUser {
+		annotations = append(annotations, amqp.Change{Key: annotationUser, Value: amqp.AppendUlong(nil, uint64(user))})
+	}
+	d.remoteHead, err = d.encodeHead(s, annotations...)
 	return err
 }
 

@@ -77,6 +77,7 @@ func (r *route) offerTaken(in *endpoint.Delivery, left []*SendQueue, groups []*s
 	d.bare, d.body, d.onEnqueue, d.best = d.msg.Bytes(), d.msg.Bytes(), true, accepted
 	d.pacing.taken.Store(true)
 	d.conn = r.p.conn
+	d.user = r.p.access.permissions.User
 	pass := fanoutPass{d: d, publisher: r.p}
 	pass.offer(groups[0], left, 0, &r.address.to, b)
 	for _, g := range groups[1:] {
@@ -107,7 +108,9 @@ func (q *SendQueue) sendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.closed || q.paused || q.successor != nil || q.len() > 0 || !q.stalled.IsZero() || !q.redelivery.flush(b) {
+	stopped := q.closed || q.paused || q.successor != nil
+	behindOthers := q.len() > 0 || !q.stalled.IsZero() || len(q.streams.all) > 0
+	if stopped || behindOthers || !q.redelivery.flush(b) {
 		return false
 	}
 	if _, err := q.Link.Send(&endpoint.Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, b); err != nil {

@@ -42,7 +42,7 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 		return
 	}
 	if name, _ := to.Value.Text(); d.stream != nil {
-		d.stream.party = partyOf("", string(name))
+		d.stream.party = partyOf(d.remoteUser, string(name))
 	}
 	if err := in.authorize(d, &to); err != nil {
 		d.abort(rejected, in.denials.deny(in.fwd, auth.Actor{Via: auth.ViaRouter, Router: in.from}, err), b)
@@ -192,6 +192,9 @@ func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, path []byte, err
 			to = amqp.Change{Key: annotationToQueue, Value: annotations.Value()}
 		case annotationPath:
 			path, _ = annotations.Value().Text()
+		case annotationUser:
+			user, _ := annotations.Value().Uint64()
+			d.remoteUser = userID(user)
 		case wire.AnnotationFormat:
 			foreign = true
 		}

@@ -17,7 +17,8 @@ const (
 	dropShare  = "share"   // the address has used up its share of an anonymous link's window
 	dropWork   = "work"    // the subscribers and selectors of one user need more time than its worker has
 
-	dropFailures = "failures" // a subscriber that uses transactions has failed it too often
+	dropSlowPublisher = "slow-publisher" // a streamed message arrived so slowly that it held up other users
+	dropFailures      = "failures"       // a subscriber that uses transactions has failed it too often
 )
 
 type metrics struct {
@@ -58,7 +59,9 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 	for _, reason := range []string{"disk", "memory", noConsumers} {
 		m.creditReduced.WithLabelValues(reason)
 	}
-	for _, cause := range []string{dropWindow, dropTime, dropSize, dropMemory, dropNoPath, dropLate, dropShare, dropWork, dropFailures} {
+	for _, cause := range []string{
+		dropWindow, dropTime, dropSize, dropMemory, dropNoPath, dropLate, dropShare, dropWork, dropSlowPublisher, dropFailures,
+	} {
 		m.dropped.WithLabelValues(cause)
 	}
 	return m

@@ -363,7 +363,7 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 		d.mu.Unlock()
 	}
 	if d.stream != nil {
-		d.stream.party = partyOf(d.user, r.address.Name)
+		d.stream.party = partyOf(d.userID(), r.address.Name)
 	}
 	d.pace(&r.p.pacer)
 	d.distribute(r.p.fwd, r.address, b)

@@ -189,6 +189,10 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		d.done(released, nil, b)
 		return true
 	}
+	if q.streams.slow.bars(d) {
+		q.drop(d, dropSlowPublisher, b)
+		return true
+	}
 	settled := q.presettles(d)
 	if q.paused || !q.redelivery.flush(b) || !settled && q.tooManyUnsettledLocked() {
 		return false
@@ -237,8 +241,9 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		if !settled && (d.onEnqueue && q.Remote() || !d.onEnqueue && !d.settled) {
 			settled = !d.track(sentCopy{q, ref}) && q.Link.Forget(ref, nil, b)
 		}
+		q.sentBehindLocked(d)
 		if out.Tap != nil {
-			q.startedLocked(streamCopy{d, out.Tap, ref, !settled})
+			q.startedLocked(streamCopy{d: d, tap: out.Tap, ref: ref, unsettled: !settled, user: d.userID()})
 			q.fwd.backlogged.Add(q)
 		}
 		if settled {
@@ -335,9 +340,11 @@ func (q *SendQueue) expire(now time.Time) bool {
 	q.shrinkLocked()
 	buffered := q.len() > 0
 	stalled := q.cancelStalledLocked(now)
+	slow := q.cancelSlowLocked(now)
 	streams := len(q.streams.all) > 0
 	q.mu.Unlock()
-	q.dropStreams(stalled)
+	q.dropStreams(stalled, dropTime)
+	q.dropStreams(slow, dropSlowPublisher)
 	if buffered {
 		q.Flush(nil) // they may have been waiting for memory, which sends no notification
 	}

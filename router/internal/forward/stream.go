@@ -125,10 +125,12 @@ func (p *Publisher) returnCredit(d *Delivery, refund bool, b *endpoint.Batch) {
 
 // streamCopy is a copy of a streamed message that is being sent.
 type streamCopy struct {
-	d         *Delivery
-	tap       *endpoint.Tap
-	ref       endpoint.SendRef
-	unsettled bool
+	d            *Delivery
+	tap          *endpoint.Tap
+	ref          endpoint.SendRef
+	unsettled    bool
+	user         userID
+	blocksOthers bool // the link has taken a later message of another user
 }
 
 // streamCopies tracks the streamed copies of a send queue, whose lock guards it.
@@ -137,6 +139,7 @@ type streamCopies struct {
 	frames  uint64    // Sender.FramesWritten at the last check
 	since   time.Time // when frames last changed, or there was nothing to send
 	stalled bool      // a copy has been dropped since then
+	slow    slowStreams
 }
 
 // tap returns a reader for the part of the stream that follows a copy's rewritten head, or nil if the bytes are gone. rest
@@ -203,20 +206,29 @@ func (q *SendQueue) cancelStalledLocked(now time.Time) (stalled []streamCopy) {
 		switch {
 		case c.tap.Lag() == 0:
 			q.streams.stalled = false // not the receiver's fault: this copy is waiting for its publisher, and blocks the others
-		case q.Link.Cancel(c.ref):
+		case q.cancelCopyLocked(c):
 			stalled = append(stalled, c)
-			if c.unsettled {
-				q.addUnsettledLocked(-1)
-			}
 		}
 	}
 	return stalled
 }
 
-// dropStreams counts and finishes the copies that cancelStalledLocked returned.
-func (q *SendQueue) dropStreams(stalled []streamCopy) {
-	for _, c := range stalled {
-		q.fwd.metrics.dropped.WithLabelValues(dropTime).Inc()
+// cancelCopyLocked withdraws a streamed copy, which the caller must pass to dropStreams. It returns false if that is too late.
+func (q *SendQueue) cancelCopyLocked(c streamCopy) bool {
+	if !q.Link.Cancel(c.ref) {
+		return false
+	}
+	if c.unsettled {
+		q.addUnsettledLocked(-1)
+	}
+	return true
+}
+
+// dropStreams counts and finishes canceled copies.
+func (q *SendQueue) dropStreams(canceled []streamCopy, cause string) {
+	for _, c := range canceled {
+		q.dropped.Add(1)
+		q.fwd.metrics.dropped.WithLabelValues(cause).Inc()
 		if !c.unsettled {
 			continue
 		}

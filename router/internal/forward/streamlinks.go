@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // A streamed message occupies its link for as long as its slowest subscriber, or its publisher, likes. So messages queue
@@ -24,10 +23,13 @@ const (
 
 // streamParty is the user who has published a streamed message. Without one, the first segment of the address
 // stands in, because permissions usually divide addresses by it.
-type streamParty struct{ user, segment string }
+type streamParty struct {
+	user    userID
+	segment string
+}
 
-func partyOf(user, address string) streamParty {
-	if user != "" && user != auth.Anonymous {
+func partyOf(user userID, address string) streamParty {
+	if user != noUser {
 		return streamParty{user: user}
 	}
 	if i := strings.IndexAny(address, "/."); i >= 0 {

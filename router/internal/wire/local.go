@@ -45,8 +45,10 @@ type Local struct {
 	Start uint64
 	// MaxClientMessage is the largest message that a client may send, in bytes.
 	MaxClientMessage int64
-	// StreamThreshold is the size in bytes above which a client's message is forwarded while it arrives.
+	// StreamThreshold is the size in bytes above which a client's message is forwarded in parts.
 	StreamThreshold int64
+	// StreamReadAhead is endpoint.Config.StreamReadAhead. The link to another router may be as slow as that to a client.
+	StreamReadAhead int64
 	// IdleTimeout is how long another router may be silent before it counts as down.
 	IdleTimeout time.Duration
 	Budget      *endpoint.Budget
@@ -63,7 +65,8 @@ func (l *Local) PeerConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: l.Node, MaxFrameSize: 256 << 10, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
 		MaxMessageSize: l.MaxMessageSize(), IdleTimeout: l.IdleTimeout, HandshakeTimeout: l.IdleTimeout, Budget: l.Budget, Internal: true,
-		Properties: map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropVersion: uint32(ProtocolVersion), PropStart: l.Start},
+		StreamReadAhead: l.StreamReadAhead,
+		Properties:      map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropVersion: uint32(ProtocolVersion), PropStart: l.Start},
 	}
 }
 

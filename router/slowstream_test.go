@@ -1,0 +1,115 @@
+package router
+
+import (
+	"net"
+	"strings"
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+)
+
+// pausingConn stops writing after a number of bytes, until resume is closed.
+type pausingConn struct {
+	net.Conn
+	left   int
+	paused chan struct{}
+	resume chan struct{}
+}
+
+func (c *pausingConn) Write(b []byte) (int, error) {
+	if c.left >= 0 && c.left < len(b) {
+		close(c.paused)
+		<-c.resume
+	}
+	c.left -= len(b)
+	return c.Conn.Write(b)
+}
+
+// sendSlowly publishes body to address as mallory, and returns after three quarters of it. finish sends the rest, and
+// waits for the outcome.
+func sendSlowly(t *testing.T, r *Router, address, body string) (finish func()) {
+	t.Helper()
+	socket, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	slow := &pausingConn{Conn: socket, left: len(body) * 3 / 4, paused: make(chan struct{}), resume: make(chan struct{})}
+	conn, err := goamqp.NewConn(background(t), slow, &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("mallory", testPassword)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { socket.Close() })
+	session, err := conn.NewSession(background(t), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	publisher := senderIn(t, session, address)
+	sent := make(chan error, 1)
+	go func() { sent <- publisher.Send(background(t), goamqp.NewMessage([]byte(body)), nil) }()
+	<-slow.paused
+	return func() {
+		t.Helper()
+		close(slow.resume)
+		if err := <-sent; err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// Mallory publishes a large message slowly. The subscriber is at another router, and alice publishes at either.
+func TestG15SlowPublisherHoldsUpNoOtherUser(t *testing.T) {
+	const readAhead = 4 << 20
+	guard := guardWithUsers(t, "alice", "mallory")
+	secure := func(c *Config) {
+		neverIdle(c)
+		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
+		c.StreamReadAhead = readAhead
+		c.Guard = guard
+		c.PlainWithoutTLS = true
+	}
+	routers := start(t, secure, secure)
+	near, far := routers[0], routers[1]
+	subscribe := func(address string) *goamqp.Receiver {
+		subscriber, err := loggedInSession(t, far, "alice").NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: 10})
+		if err != nil {
+			t.Fatal(err)
+		}
+		reaches(t, near, address, 1)
+		return subscriber
+	}
+	awaitStream := func(address string) {
+		eventually(t, "the message is on its way to the subscriber", func() bool {
+			return far.fwd.Table.Find(address).Targets().Queues[0].Pending() > 0
+		})
+	}
+
+	// A message that fits into the read-ahead is forwarded when it is complete.
+	subscriber := subscribe("photos")
+	photo := strings.Repeat("x", readAhead-1000)
+	finish := sendSlowly(t, near, "photos", photo)
+	send(t, senderIn(t, loggedInSession(t, near, "alice"), "photos"), "small")
+	wantFrom(t, subscriber, "", "small")
+	finish()
+	wantFrom(t, subscriber, "", photo)
+
+	// A larger one gives way to another user, but not to its own.
+	film := strings.Repeat("x", 2*readAhead)
+	ownSubscriber := subscribe("own-films")
+	finishOwn := sendSlowly(t, near, "own-films", film)
+	awaitStream("own-films")
+	send(t, senderIn(t, loggedInSession(t, near, "mallory"), "own-films"), "small")
+
+	subscriber = subscribe("films")
+	finish = sendSlowly(t, near, "films", film)
+	awaitStream("films")
+	send(t, senderIn(t, loggedInSession(t, near, "alice"), "films"), "small")
+	wantFrom(t, subscriber, "", "small")
+	finish()
+	if dropped := far.fwd.Table.Find("films").Targets().Queues[0].Status().Dropped; dropped != 1 {
+		t.Errorf("%d copies are counted as dropped, want 1", dropped)
+	}
+
+	finishOwn()
+	wantFrom(t, ownSubscriber, "", film)
+	wantFrom(t, ownSubscriber, "", "small")
+}
