@@ -39,6 +39,7 @@ type reader struct {
 	place        time.Time // see nextFrame.place
 
 	bytes uint64 // not yet added to Conn.stats
+	reads uint64 // see Delivery.Read
 
 	handling   []event
 	tapScratch []*Tap
@@ -210,6 +211,7 @@ func (rd *reader) fill() bool {
 	rd.dropEventBuffers()
 	rd.armDeadline()
 	n, err := c.nc.Read(rd.chunk.b[rd.w:])
+	rd.reads++
 	rd.noteReadSize(n)
 	rd.w += n
 	rd.bytes += uint64(n)

@@ -24,6 +24,9 @@ type Delivery struct {
 	SettleSecond bool
 	// State is the sender's delivery state. It is usually nil, and is discarded if it takes more than 4 KiB of memory.
 	State amqp.DeliveryState
+	// Read is how many times the connection has read its socket. Deliveries with the same value had all arrived before
+	// the Handler got the first of them.
+	Read uint64
 	// Aborted reports that the sender cannot resume this resumed delivery and has settled it.
 	Aborted bool
 }

@@ -73,7 +73,7 @@ func (c *Conn) handleEvents() {
 		case evDelivered:
 			d := &c.rd.delivery
 			*d = Delivery{Ref: DeliveryRef{e.in, e.gen}, Message: e.message, Tag: e.tag,
-				Format: e.format, Settled: e.final, SettleSecond: e.second, State: e.state}
+				Format: e.format, Settled: e.final, SettleSecond: e.second, State: e.state, Read: c.rd.reads}
 			if e.extra != nil {
 				d.Stream = e.extra.stream
 			}

@@ -21,7 +21,7 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 	if len(targets.Queues) == 0 || targets.audience != nil || targets.hasRemote() || targets.balancer != nil || targets.forQueue != nil {
 		return false
 	}
-	if !r.admitsImmediately() || !p.isPlain(in.Message.Bytes()) {
+	if !r.admitsImmediately(in.Read) || !p.isPlain(in.Message.Bytes()) {
 		return false
 	}
 	for i, g := range targets.groups {
@@ -41,8 +41,9 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 }
 
 // admitsImmediately reports whether the route's next message is accepted on enqueue, bypasses the store and overtakes
-// no other. Only the reader goroutine, which calls it, adds messages to the route.
-func (r *route) admitsImmediately() bool {
+// no other. Only the reader goroutine, which calls it, adds messages to the route. read is the message's
+// endpoint.Delivery.Read.
+func (r *route) admitsImmediately(read uint64) bool {
 	r.refreshPolicy()
 	p := r.p
 	if r.endToEnd || r.dedup.All || p.producer != nil || p.expects == store.QueueType || r.address.tempOwner != "" {
@@ -53,8 +54,15 @@ func (r *route) admitsImmediately() bool {
 	if !r.idleLocked() {
 		return false
 	}
-	a := r.admitAddress()
-	return a.Kind == store.Direct && !a.Partitioned
+	if read != 0 && read == r.directRead {
+		// The message was published before that admission, so a subscription created since then has no claim to it (G2).
+		return true
+	}
+	if a := r.admitAddress(); a.Kind != store.Direct || a.Partitioned {
+		return false
+	}
+	r.directRead = read
+	return true
 }
 
 // isPlain reports whether a message is valid, is authorized, and reaches subscribers unchanged and at once.

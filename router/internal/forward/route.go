@@ -31,6 +31,8 @@ type route struct {
 	largeHead       int64       // what is charged for the copy of its head
 	share           windowShare // used only on an anonymous link
 
+	directRead uint64 // the last socket read whose messages may bypass the store; owned by the reader goroutine
+
 	// The address's cached policy. Owned by the reader goroutine.
 	dedup              store.Deduplication
 	endToEnd           bool  // publishers wait for subscribers' outcomes
