@@ -45,7 +45,9 @@ func (in *inspector) readBrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*
 		response.Next = m.Seq + 1
 		scanned++
 		expires := m.Expiry.Deadline(m.Time, timeline)
-		if expires != 0 && expires <= now || m.Delay > timeline.Age(m.Time, now) || in.machine.DeadLetterCause(cur.Sub, m.Seq) != 0 {
+		expired := expires != 0 && expires <= now
+		delayed := m.Delay.Due(m.Time, timeline) > now
+		if expired || delayed || in.machine.DeadLetterCause(cur.Sub, m.Seq) != 0 {
 			return scanned < maxBrowseScan
 		}
 		return chunk.add(m) && len(chunk.stored) < count

@@ -499,7 +499,7 @@ func (d *dispatcher) pickNew(c *cursor) (message, blockedReason) {
 			return *m, blockedDeadMessage
 		case c.backoff.holds(m.seq):
 			return message{}, blockedBackoff
-		case m.delay > 0 && d.delays.hasDue(c): // the state machine's time may have advanced since the first check
+		case m.delay != (shard.Delay{}) && d.delays.hasDue(c): // the state machine's time may have advanced since the first check
 			return message{}, blockedDue
 		case m.seq > c.highWaterMark:
 			return *m, blockedMark

@@ -30,7 +30,7 @@ type delayScheduler struct {
 	needClock map[*cursor]struct{} // have a deadline that has passed, and wait for any command
 }
 
-// An entry takes 24 bytes, and may leave a settled range behind it in the state machine. At maxDelayedPerCursor or
+// An entry takes 40 bytes, and may leave a settled range behind it in the state machine. At maxDelayedPerCursor or
 // Config.DelayedMessages, dispatch stops at the next delayed message.
 const (
 	maxDelayedPerCursor = 200_000
@@ -64,6 +64,7 @@ func (cd *cursorDelays) extraRanges() int {
 type delayedMessage struct {
 	seq              uint64
 	stored, deadline int64 // on the Raft group's clock
+	delay            shard.Delay
 }
 
 // delayHeap orders messages by deadline, and then by seq.
@@ -83,18 +84,18 @@ func (h *delayHeap) Pop() any {
 
 // deadline returns when the delay of m ends.
 func (s *delayScheduler) deadline(m *message) int64 {
-	return s.cfg.Raft.Timeline().Deadline(m.time, m.delay)
+	return m.due(s.cfg.Raft.Timeline())
 }
 
 // isEarly reports whether m has a delay and is not due.
 func (s *delayScheduler) isEarly(m *message) bool {
-	return m.delay > 0 && s.deadline(m) > s.machine.Time()
+	return m.delay != (shard.Delay{}) && s.deadline(m) > s.machine.Time()
 }
 
 // mayBeSeen reports whether an earlier link or leader may have dispatched m. The history that a recovery has lost may
 // have lasted beyond any deadline.
 func (s *delayScheduler) mayBeSeen(c *cursor, m *message) bool {
-	return m.seq <= c.maybeSeen && (m.delay == 0 || s.deadline(m) <= c.maybeSeenAt || m.seq < s.machine.Recovery())
+	return m.seq <= c.maybeSeen && (m.delay == (shard.Delay{}) || s.deadline(m) <= c.maybeSeenAt || m.seq < s.machine.Recovery())
 }
 
 // passOver remembers an early message, so that dispatch can continue behind it. It returns false if the heap is full.
@@ -108,7 +109,7 @@ func (s *delayScheduler) passOver(c *cursor, m *message) bool {
 		return false
 	}
 	s.followTimeline(c)
-	heap.Push(&c.delays.heap, delayedMessage{seq: m.seq, stored: m.time, deadline: s.deadline(m)})
+	heap.Push(&c.delays.heap, delayedMessage{seq: m.seq, stored: m.time, deadline: s.deadline(m), delay: m.delay})
 	s.entries.Add(c.payer, 1)
 	s.dispatcher.work += passOverWork
 	return true
@@ -145,7 +146,7 @@ func (s *delayScheduler) followTimeline(c *cursor) {
 		return
 	}
 	for i, m := range cd.heap {
-		cd.heap[i].deadline = timeline.Deadline(m.stored, cd.timeline.Age(m.stored, m.deadline))
+		cd.heap[i].deadline = m.delay.Due(m.stored, timeline)
 	}
 	heap.Init(&cd.heap)
 	cd.timeline = timeline

@@ -70,7 +70,7 @@ func TestDelayedMessagesComeWhenDue(t *testing.T) {
 		if s.Messages != 3 || stalledBy(s) != rpc.StallDelayed || s.Stalls[0].Count != 3 || s.Stalls[0].Seq != 2 {
 			t.Errorf("unexpected stats %+v", s)
 		}
-		a.after(ts, time.Second)
+		a.after(ts, 999*ms)
 		a.accept(sub, 1, a.after(ts, 10*ms, 2)...)
 		a.after(ts, 1990*ms)
 		for _, d := range a.after(ts, 10*ms, 1, 5) {

@@ -363,7 +363,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		refusal = in.checkLimits(p, p.into, targetSub)
 	}
 	if refusal == nil && op.Decision == shard.DecisionStore {
-		refusal = in.setTimes(&op, p)
+		refusal = in.setHeadFields(&op, p)
 	}
 	if refusal != nil {
 		op.Decision, op.Refusal = shard.DecisionRefuse, refusal
@@ -379,18 +379,21 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	return op
 }
 
-// setTimes sets the expiry and the delay of op. Unless p is decided, it refuses a message that the max-age of its queue
+// setHeadFields sets the headFields of op. Unless p is decided, it refuses a message that the max-age of its queue
 // would drop before it is due. The limit of a topic's subscription refuses nothing, because others may keep the message (G6).
-func (in *ingest) setTimes(op *shard.StreamPublish, p *publish) *pb.Refusal {
-	expiry, delay := parseTimes(op.Payload, in.cfg.Raft)
-	if delay > 0 && !p.decided {
+func (in *ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
+	head := parseHead(op.Payload, in.cfg.Raft)
+	if head.delay != (shard.Delay{}) && !p.decided {
+		delay := max(head.delay.Millis, head.delay.Until-wallNow(in.cfg.Raft))
 		cur, ok := in.machine.Cursor(in.queueOn(p.topic))
-		if maxAge := cur.Limits.MaxAge().Milliseconds(); ok && maxAge > 0 && delay > maxAge {
+		if maxAge := cur.Limits.MaxAge().Milliseconds(); ok && maxAge > 0 && delay >= maxAge {
 			return &pb.Refusal{Condition: condPrecondition, Reason: uint32(model.ReasonDelay), Subscription: cur.Name,
-				Limit: uint64(maxAge), Used: uint64(delay - 1)} // parseTimes has rounded up
+				Limit: uint64(maxAge), Used: uint64(delay)}
 		}
 	}
-	op.Expiry, op.Delay = expiry, delay
+	op.Expiry = head.expiry
+	op.Delay = head.delay
+	op.Group = head.group
 	return nil
 }
 
@@ -565,8 +568,8 @@ func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		}
 		at := location.At
 		m := message{
-			seq: at.Seq, time: storedAt, expiry: op.Expiry, delay: op.Delay, before: at.Totals.Sub(p.sizeIn(t)), after: at.Totals,
-			tailSize: op.TailSize,
+			seq: at.Seq, time: storedAt, expiry: op.Expiry, delay: op.Delay, group: op.Group,
+			before: at.Totals.Sub(p.sizeIn(t)), after: at.Totals, tailSize: op.TailSize,
 		}
 		if m.shared = len(p.into) > 1; t.view.Address != op.Address {
 			m.address = op.Address

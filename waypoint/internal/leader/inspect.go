@@ -182,7 +182,7 @@ func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
 			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
 			Payload: slices.Clone(m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]), Address: m.Address,
 		})
-		if m.Delay > timeline.Age(m.Time, in.cfg.Raft.Now()) {
+		if m.Delay.Due(m.Time, timeline) > in.cfg.Raft.Now() {
 			response.Messages[len(response.Messages)-1].State = rpc.MessageDelayed
 		}
 		return true

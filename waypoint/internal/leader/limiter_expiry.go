@@ -4,7 +4,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -18,36 +17,6 @@ const (
 	// messages that they may hold. A message that expires in flight normally stays in flight.
 	reattachGrace = 10 * time.Second
 )
-
-// maxDelay is the longest delivery delay in milliseconds, about 100 years. It keeps deadlines from overflowing.
-const maxDelay = 100 * 365 * 24 * 3600 * 1000
-
-// firstAMQP is the publication date of AMQP 1.0 in Unix milliseconds.
-var firstAMQP = time.Date(2011, time.October, 7, 0, 0, 0, 0, time.UTC).UnixMilli()
-
-// parseTimes returns an encoded message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4), and its delivery delay in
-// milliseconds from now. It ignores values that are malformed or cannot be meant: a ttl of 0, which means "none" to JMS and
-// most clients, and a time before firstAMQP, which oslo.messaging sends from a monotonic clock along with a correct ttl.
-func parseTimes(payload []byte, clock Clock) (expiry shard.Expiry, delay int64) {
-	var s amqp.Sections
-	if _, err := s.ScanHead(payload); err != nil {
-		return expiry, 0
-	}
-	if d, _ := s.Delay(); d != (amqp.Delay{}) { // the router has rejected an invalid one
-		if delay = min(d.Remaining(clock.Timeline().Wall(clock.Now())), maxDelay); delay > 0 {
-			delay++ // the clock is rounded down
-		}
-	}
-	if h, err := s.Header(); err == nil && h.TTL.Set {
-		expiry.TTL = h.TTL.Value
-	}
-	if v, err := s.Property(amqp.PropertyAbsoluteExpiryTime); err == nil && v != nil {
-		if at, ok := v.Timestamp(); ok && at >= firstAMQP {
-			expiry.Until = at
-		}
-	}
-	return expiry, delay
-}
 
 // nextDeadline returns the earliest time on the Raft group's clock at which a message may exceed max-age or expire.
 func (r *limiter) nextDeadline() (int64, bool) {

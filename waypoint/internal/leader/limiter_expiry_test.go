@@ -41,11 +41,11 @@ func TestParseExpiry(t *testing.T) {
 			shard.Expiry{TTL: 1<<32 - 1, Until: firstAMQP}},
 	} {
 		x.m.Value = "x"
-		if got, _ := parseTimes(x.m.Append(nil), nil); got != x.want {
+		if got := parseHead(x.m.Append(nil), nil).expiry; got != x.want {
 			t.Errorf("%+v: got %+v, want %+v", x.m, got, x.want)
 		}
 	}
-	if got, _ := parseTimes([]byte("nonsense"), nil); got != (shard.Expiry{}) {
+	if got := parseHead([]byte("nonsense"), nil).expiry; got != (shard.Expiry{}) {
 		t.Errorf("malformed message: got %+v, want no expiry", got)
 	}
 }

@@ -215,8 +215,8 @@ func readPositions(m *shard.Machine, topic uint64, seqs []uint64) (messages []me
 }
 
 func withoutPayload(m *shard.Message) message {
-	return message{seq: m.Seq, time: m.Time, expiry: m.Expiry, delay: m.Delay, before: m.Before, after: m.After, tailSize: m.TailSize,
-		shared: m.Shared, address: m.Address}
+	return message{seq: m.Seq, time: m.Time, expiry: m.Expiry, delay: m.Delay, group: m.Group, before: m.Before, after: m.After,
+		tailSize: m.TailSize, shared: m.Shared, address: m.Address}
 }
 
 // oldest is the time at which the oldest message of a backlog was stored.

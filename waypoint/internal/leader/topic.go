@@ -1,6 +1,9 @@
 package leader
 
-import "github.com/posthouse/posthouse/waypoint/internal/shard"
+import (
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
 
 // topic is the leader's record of a topic that has had a publish or a link in this epoch.
 type topic struct {
@@ -61,7 +64,8 @@ type message struct {
 	seq         uint64
 	time        int64
 	expiry      shard.Expiry
-	delay       int64 // milliseconds after time before it may be delivered
+	delay       shard.Delay
+	group       uint64 // see shard.StreamPublish.Group
 	before      shard.Totals
 	after       shard.Totals
 	payload     []byte       // nil if the payload is not in memory
@@ -72,7 +76,7 @@ type message struct {
 }
 
 // messageOverhead is the approximate size of a message in memory, without its payload.
-const messageOverhead = 128
+const messageOverhead = 160
 
 // messageCache bounds the recently stored messages of all topics together, and evicts the oldest first. It has payloads
 // only for topics with a link, so that a consumer that keeps up causes no disk reads. It has the positions for all
@@ -137,6 +141,10 @@ func (r *recentMessages) firstWhere(seq uint64, f func(*message) bool) *message 
 func (m *message) asRange() shard.Range {
 	return shard.Range{From: m.seq, Through: m.seq, Before: m.before, After: m.after}
 }
+
+// due returns the elapsed time from which the message may be delivered, or 0 if it was not delayed when it was stored.
+// The result is valid until the timeline changes; see shard.Delay.Due.
+func (m *message) due(timeline *clustertime.Timeline) int64 { return m.delay.Due(m.time, timeline) }
 
 // size returns the bytes that the message takes of a session's delivery window.
 func (m *message) size() int {

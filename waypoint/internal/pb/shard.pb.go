@@ -2226,6 +2226,7 @@ type ShardDeliveriesRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Count         uint32                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
 	Failures      uint32                 `protobuf:"varint,2,opt,name=failures,proto3" json:"failures,omitempty"`
+	RetryAt       int64                  `protobuf:"varint,3,opt,name=retry_at,json=retryAt,proto3" json:"retry_at,omitempty"`
 	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2271,6 +2272,13 @@ func (x *ShardDeliveriesRecord) GetCount() uint32 {
 func (x *ShardDeliveriesRecord) GetFailures() uint32 {
 	if x != nil {
 		return x.Failures
+	}
+	return 0
+}
+
+func (x *ShardDeliveriesRecord) GetRetryAt() int64 {
+	if x != nil {
+		return x.RetryAt
 	}
 	return 0
 }
@@ -2588,8 +2596,11 @@ type ShardPrepend_Message struct {
 	Until   int64                  `protobuf:"varint,4,opt,name=until,proto3" json:"until,omitempty"`
 	Address []byte                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`
 	// An encoded storage.Pointer.
-	Pointer       []byte `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
+	Pointer []byte `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
+	// The two fields of shard.Delay.
 	Delay         int64  `protobuf:"varint,7,opt,name=delay,proto3" json:"delay,omitempty"`
+	DelayUntil    int64  `protobuf:"varint,8,opt,name=delay_until,json=delayUntil,proto3" json:"delay_until,omitempty"`
+	Group         uint64 `protobuf:"varint,9,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2669,6 +2680,20 @@ func (x *ShardPrepend_Message) GetPointer() []byte {
 func (x *ShardPrepend_Message) GetDelay() int64 {
 	if x != nil {
 		return x.Delay
+	}
+	return 0
+}
+
+func (x *ShardPrepend_Message) GetDelayUntil() int64 {
+	if x != nil {
+		return x.DelayUntil
+	}
+	return 0
+}
+
+func (x *ShardPrepend_Message) GetGroup() uint64 {
+	if x != nil {
+		return x.Group
 	}
 	return 0
 }
@@ -2904,13 +2929,13 @@ const file_shard_proto_rawDesc = "" +
 	"\x02at\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x02at\"R\n" +
 	"\x0eShardSetStatus\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12.\n" +
-	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\xcd\x02\n" +
+	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\x84\x03\n" +
 	"\fShardPrepend\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x16\n" +
 	"\x06source\x18\x02 \x01(\x04R\x06source\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\x04R\x05after\x12\x18\n" +
 	"\athrough\x18\x04 \x01(\x04R\athrough\x12;\n" +
-	"\bmessages\x18\x05 \x03(\v2\x1f.posthouse.ShardPrepend.MessageR\bmessages\x1a\xa1\x01\n" +
+	"\bmessages\x18\x05 \x03(\v2\x1f.posthouse.ShardPrepend.MessageR\bmessages\x1a\xd8\x01\n" +
 	"\aMessage\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x10\n" +
@@ -2918,7 +2943,10 @@ const file_shard_proto_rawDesc = "" +
 	"\x05until\x18\x04 \x01(\x03R\x05until\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\fR\aaddress\x12\x18\n" +
 	"\apointer\x18\x06 \x01(\fR\apointer\x12\x14\n" +
-	"\x05delay\x18\a \x01(\x03R\x05delay\"u\n" +
+	"\x05delay\x18\a \x01(\x03R\x05delay\x12\x1f\n" +
+	"\vdelay_until\x18\b \x01(\x03R\n" +
+	"delayUntil\x12\x14\n" +
+	"\x05group\x18\t \x01(\x04R\x05group\"u\n" +
 	"\tShardSeek\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12(\n" +
@@ -3004,10 +3032,11 @@ const file_shard_proto_rawDesc = "" +
 	"\x10suspend_position\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x0fsuspendPosition\x12!\n" +
 	"\fsuspend_time\x18\x04 \x01(\x03R\vsuspendTime\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"j\n" +
+	"minVersion\"\x85\x01\n" +
 	"\x15ShardDeliveriesRecord\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x1a\n" +
-	"\bfailures\x18\x02 \x01(\rR\bfailures\x12\x1f\n" +
+	"\bfailures\x18\x02 \x01(\rR\bfailures\x12\x19\n" +
+	"\bretry_at\x18\x03 \x01(\x03R\aretryAt\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"u\n" +
 	"\x16ShardAnnotationsRecord\x12\x18\n" +

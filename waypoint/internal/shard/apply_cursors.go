@@ -252,7 +252,7 @@ func (ac *applyContext) pruneFailed(c *cursor) {
 		if !c.settled(f.seq) {
 			return false
 		}
-		if f.count > 0 || f.failures > 0 {
+		if f.count > 0 || f.failures > 0 || f.retryAt != 0 {
 			ac.delete(keyDeliveries, c.sub, f.seq)
 		}
 		if f.annotationVersion > 0 {
@@ -265,12 +265,15 @@ func (ac *applyContext) pruneFailed(c *cursor) {
 
 func (ac *applyContext) failDelivery(x *FailDelivery) {
 	c := ac.m.cursors[x.Sub]
-	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) || x.Count == 0 && x.Failures == 0 {
+	recordsNothing := x.Count == 0 && x.Failures == 0 && x.RetryAt == 0
+	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) || recordsNothing {
 		return
 	}
 	f := c.ensureFailed(x.Seq)
 	f.count, f.failures = max(f.count, x.Count), max(f.failures, x.Failures)
+	f.retryAt = x.RetryAt
 	r := &ac.deliveriesRecord
+	r.RetryAt = f.retryAt
 	r.MinVersion, r.Count, r.Failures = pb.BaseVersion, f.count, f.failures
 	ac.setProto(r, keyDeliveries, x.Sub, x.Seq)
 }

@@ -109,7 +109,7 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 // tail, and shared reports that other topics store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	m, topic := ac.m, k.topic
-	record := messageRecord{time: m.time, expiry: p.Expiry, delay: p.Delay, tail: parts, shared: shared}
+	record := messageRecord{time: m.time, expiry: p.Expiry, delay: p.Delay, group: p.Group, tail: parts, shared: shared}
 	if topic.pattern {
 		record.address = p.Address
 	}

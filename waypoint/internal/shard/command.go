@@ -151,12 +151,14 @@ func (d *Drop) Totals() (t Totals) {
 	return t
 }
 
-// FailDelivery sets the two counts of an unacknowledged message. Neither count ever decreases.
+// FailDelivery sets the two counts and the retry time of an unacknowledged message. Neither count ever decreases, and
+// the latest retry time replaces the earlier one.
 type FailDelivery struct {
 	Sub      uint64
 	Seq      uint64
 	Count    uint32 // unsuccessful deliveries, for the header's delivery-count
 	Failures uint32 // those that count toward max-deliveries, plus FlagRejected or FlagExhausted
+	RetryAt  int64  // when its back-off ends, in elapsed milliseconds; 0 for none
 }
 
 // Trim deletes the messages in a range that no cursor needs. Messages that a cursor still needs remain.
@@ -194,7 +196,8 @@ type StreamPublish struct {
 	Address  string
 	Refusal  *pb.Refusal // for DecisionRefuse
 	Expiry   Expiry
-	Delay    int64 // milliseconds after it is stored before it may be delivered; not negative
+	Delay    Delay
+	Group    uint64 // a hash of the message's group-id; 0 if it has none
 
 	// Payload is the message, or the start of a large one. It is not encoded for DecisionRefuse.
 	Payload []byte
@@ -271,4 +274,30 @@ func (e Expiry) Deadline(stored int64, timeline *clustertime.Timeline) (expires 
 		}
 	}
 	return expires
+}
+
+// Delay is the delivery delay of a message, as its publisher gave it. At most one field is set, and neither is negative.
+// The zero value is no delay.
+//
+// An absolute time is not converted to a delay when it is stored. The leader would read its clock a moment before the
+// command gets its time, and that moment varies, so messages with equal times would become due out of order.
+type Delay struct {
+	Millis int64 // milliseconds after the message is stored
+	Until  int64 // Unix milliseconds
+}
+
+// Due returns the elapsed time from which a message that was stored at the given elapsed time may be delivered, or 0 if
+// it has no delay. The result is valid until the timeline changes.
+//
+// Messages with equal absolute times are due together, unless a clock jump between them is still pending. A pending jump
+// counts only for those that were stored after it, because their publishers saw the new clock.
+func (d Delay) Due(stored int64, timeline *clustertime.Timeline) int64 {
+	switch {
+	case d.Until != 0:
+		return timeline.Deadline(stored, d.Until-timeline.Wall(stored))
+	case d.Millis != 0:
+		// The time of storing is rounded down, so the full delay has passed only a millisecond later.
+		return timeline.Deadline(stored, d.Millis+1)
+	}
+	return 0
 }

@@ -46,7 +46,7 @@ func fullCommand() Command {
 		LeaveShared:  []*LeaveShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}},
 		AckRefusals:  []*AckRefusals{{Stream: 1, Through: 2}},
 		Ack:          []Ack{{Sub: 1, Ranges: ranges}, {Sub: 2, Ranges: ranges[:1]}},
-		FailDelivery: []FailDelivery{{Sub: 1, Seq: 2, Count: math.MaxUint32, Failures: 3}},
+		FailDelivery: []FailDelivery{{Sub: 1, Seq: 2, Count: math.MaxUint32, Failures: 3, RetryAt: 4}},
 		Interrupt:    []*Interrupt{{Sub: 1, Through: 7}},
 		Annotate: []*Annotate{{Sub: 1, Seq: 2, Annotations: []byte("notes")},
 			{Sub: math.MaxUint64, Seq: math.MaxUint64, Annotations: nil}},
@@ -77,7 +77,9 @@ func fullCommand() Command {
 	}
 	c.Publish[3].Expiry = Expiry{TTL: math.MaxUint32}
 	c.Publish[4].Expiry = Expiry{Until: math.MaxInt64}
-	c.Publish[4].Delay = math.MaxInt64
+	c.Publish[4].Delay = Delay{Millis: math.MaxInt64}
+	c.Publish[5].Delay = Delay{Until: math.MaxInt64}
+	c.Publish[5].Group = math.MaxUint64
 	c.Publish[17].Expiry = Expiry{TTL: 1, Until: 1}
 	c.Publish[17].Upload, c.Publish[17].TailSize = 1, math.MaxUint64
 	c.Publish[19].Upload = 2
@@ -222,7 +224,7 @@ func TestDecodeRejectsNewerCommands(t *testing.T) {
 	for name, data := range map[string][]byte{
 		"min_version":   rawCommand(&pb.ShardCommand{MinVersion: pb.FeatureLevel + 1}, 1, 2, 3),
 		"decision":      rawPublish(DecisionTransaction+1, 0, 0),
-		"flag":          rawPublish(DecisionStore, publishKnownFlags+1, 0),
+		"flag":          rawPublish(DecisionStore|0x80, 0, 0),
 		"drop cause":    rawCommand(&pb.ShardCommand{MinVersion: 1, DropCount: 1}, 1, model.NumCauses, 0),
 		"suspend cause": rawCommand(&pb.ShardCommand{MinVersion: 1, SuspendCursor: []*pb.ShardSuspendCursor{{Cause: 256}}}),
 	} {

@@ -59,6 +59,7 @@ type cursor struct {
 // subscriber has added. The annotations may take kilobytes, so they are only on disk.
 type failedMessage struct {
 	seq               uint64
+	retryAt           int64
 	count             uint32
 	failures          uint32
 	annotationVersion uint32

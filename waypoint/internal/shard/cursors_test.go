@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -192,15 +193,83 @@ func TestAttachRequiresHigherGeneration(t *testing.T) {
 	r.checkRestore()
 }
 
+func TestDeliveryState(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	r.createCursor(1, "a", model.Limits{})
+	message := r.publish(r.openStream(), "a", 1)[0]
+	seq := message.From
+	expect := func(when string, want DeliveryState) {
+		t.Helper()
+		if got := r.DeliveryState(1, seq); got != want {
+			t.Errorf("%s: got %+v, want %+v", when, got, want)
+		}
+		r.checkRestore()
+	}
+	expect("before any delivery", DeliveryState{})
+
+	r.mustApply(Command{FailDelivery: []FailDelivery{{Sub: 1, Seq: seq, Count: 2, Failures: 1, RetryAt: 900}}})
+	expect("after a failure", DeliveryState{Attempts: 2, Failures: 1, RetryAt: 900})
+
+	r.mustApply(Command{FailDelivery: []FailDelivery{{Sub: 1, Seq: seq, Count: 3, Failures: 2 | FlagRejected, RetryAt: 800}}})
+	expect("after a rejection with an earlier time", DeliveryState{Attempts: 3, Failures: 2, RetryAt: 800, DeadLetter: true})
+
+	r.mustApply(Command{Seek: []Seek{{Sub: 1, ID: 1, To: r.cursor(1).Floor}}})
+	expect("after a seek", DeliveryState{Attempts: 4})
+
+	r.ack(1, message)
+	expect("after the acknowledgement", DeliveryState{Settled: true})
+}
+
+func TestRecordsKeepDelayAndGroup(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	r.createCursor(1, "a", model.Limits{})
+	p := StreamPublish{Stream: r.openStream(), Number: 1, Address: "a", Payload: []byte("x"), Delay: Delay{Until: 5}, Group: 1 << 63}
+	seq := r.mustApply(Command{Publish: []StreamPublish{p}}).Publish[0].At.Seq
+	m := r.message(r.topicID("a"), seq)
+	if m.Delay != p.Delay || m.Group != p.Group {
+		t.Errorf("got delay %+v and group %d, want %+v and %d", m.Delay, m.Group, p.Delay, p.Group)
+	}
+	if got := m.Prepended(); got.DelayUntil != p.Delay.Until || got.Group != p.Group {
+		t.Errorf("a backfill would copy %v", got)
+	}
+}
+
+func TestDelayDue(t *testing.T) {
+	const hour = 3600_000
+	// The cluster was down for an hour at the elapsed time 1000.
+	pending := (*clustertime.Timeline)(nil).WithJump(clustertime.Jump{After: 1000, Size: hour, Seen: 1001})
+	confirmed := pending.Confirm(1001)
+	for _, x := range []struct {
+		name     string
+		delay    Delay
+		stored   int64
+		timeline *clustertime.Timeline
+		want     int64
+	}{
+		{"no delay", Delay{}, 500, nil, 0},
+		{"relative", Delay{Millis: 100}, 500, nil, 601},
+		{"absolute", Delay{Until: 900}, 500, nil, 900},
+		{"the same time, stored later", Delay{Until: 900}, 700, nil, 900},
+		{"stored before a pending jump", Delay{Until: hour + 5000}, 500, pending, hour + 5000},
+		{"stored after a pending jump", Delay{Until: hour + 5000}, 2000, pending, 5000},
+		{"stored before a confirmed jump", Delay{Until: hour + 5000}, 500, confirmed, 5000},
+		{"stored after a confirmed jump", Delay{Until: hour + 5000}, 2000, confirmed, 5000},
+	} {
+		if got := x.delay.Due(x.stored, x.timeline); got != x.want {
+			t.Errorf("%s: due at %d, want %d", x.name, got, x.want)
+		}
+	}
+}
+
 func TestSettlingDeletesDeliveryCounts(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1, 1, 1)
-	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[0].From, 1, 1}, {1, m[1].From, 3, 3}, {1, m[2].From, 1, 1},
-		{1, m[3].From, 1, 1}}})
-	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 2, 2}, {1, m[3].From + 1, 9, 9}, {2, m[1].From, 9, 9},
-		{1, m[2].From, 2, 2}}})
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[0].From, 1, 1, 0}, {1, m[1].From, 3, 3, 0}, {1, m[2].From, 1, 1, 0},
+		{1, m[3].From, 1, 1, 0}}})
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 2, 2, 0}, {1, m[3].From + 1, 9, 9, 0}, {2, m[1].From, 9, 9, 0},
+		{1, m[2].From, 2, 2, 0}}})
 	for i, want := range []uint32{1, 3, 2, 1} {
 		if got := r.Failures(1, m[i].From); got != want {
 			t.Errorf("message %d failed %d times, want %d", i, got, want)
@@ -209,7 +278,7 @@ func TestSettlingDeletesDeliveryCounts(t *testing.T) {
 	r.checkRestore()
 	r.ack(1, m[1])
 	r.mustApply(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxDeliveries, Ranges: []Range{over(m[2], m[3])}}}})
-	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 7, 7}}})
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 7, 7, 0}}})
 	for i, want := range []uint32{1, 0, 0, 0} {
 		if got := r.Failures(1, m[i].From); got != want {
 			t.Errorf("message %d failed %d times, want %d", i, got, want)
@@ -247,7 +316,7 @@ func TestSettlingDeletesAnnotations(t *testing.T) {
 	}
 	r.mustApply(Command{Annotate: []*Annotate{annotate(1, 0, "first"), annotate(1, 1, "x"), annotate(1, 1, "second"),
 		annotate(2, 1, "other"), annotate(3, 1, "unknown subscription")}})
-	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 1, 1}, {1, m[2].From, 1, 1}},
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 1, 1, 0}, {1, m[2].From, 1, 1, 0}},
 		Annotate: []*Annotate{annotate(1, 2, "third")}})
 	annotations(1, "first", "second", "third", "")
 	annotations(2, "", "other", "", "")
@@ -278,7 +347,7 @@ func TestDeliveryCountsOfForeignSeqsAreDeleted(t *testing.T) {
 		m = append(m, r.publish(stream, "a", 1)...)
 		r.publish(stream, "b", 1)
 	}
-	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[0].From + 1, 1, 1}, {1, m[1].From + 1, 1, 1}}})
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[0].From + 1, 1, 1, 0}, {1, m[1].From + 1, 1, 1, 0}}})
 	r.ack(1, m[1], m[2])
 	r.ack(1, m[0])
 	if c := r.cursors[1]; len(c.failed) != 0 {
@@ -312,7 +381,7 @@ func TestCreateAndDeleteCursor(t *testing.T) {
 		t.Errorf("cursor %+v", c)
 	}
 	r.ack(7, m[1])
-	r.mustApply(Command{FailDelivery: []FailDelivery{{7, m[2].From, 1, 1}},
+	r.mustApply(Command{FailDelivery: []FailDelivery{{7, m[2].From, 1, 1, 0}},
 		Drop: []Drop{{Sub: 7, Cause: model.CauseMaxAge, Ranges: m[3:4]}}})
 	r.mustApply(Command{DeleteCursor: []uint64{7, 99}})
 	if _, ok := r.Cursor(7); ok {

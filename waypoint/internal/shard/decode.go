@@ -103,7 +103,7 @@ func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 	d.refusals = h.Refusals
 	c.Ack = readSection(d, c.Ack, h.AckCount, d.ack)
 	c.FailDelivery = readSection(d, c.FailDelivery, h.FailDeliveryCount, func(x *FailDelivery) {
-		*x = FailDelivery{Sub: d.Uint(), Seq: d.Uint(), Count: d.Uint32(), Failures: d.Uint32()}
+		*x = FailDelivery{Sub: d.Uint(), Seq: d.Uint(), Count: d.Uint32(), Failures: d.Uint32(), RetryAt: int64(d.Uint())}
 	})
 	c.Rejected = readSection(d, c.Rejected, h.RejectedCount, d.ack)
 	c.Drop = readSection(d, c.Drop, h.DropCount, d.drop)
@@ -159,8 +159,8 @@ func (d *decoder) payload() (payload []byte, offset int) {
 func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Stream, p.Number, p.Decision = d.Uint(), d.Uint(), Decision(d.Byte())
 	flags, index := d.Byte(), d.Uint()
-	if p.Decision > DecisionTransaction || flags&^publishKnownFlags != 0 {
-		d.Fail(fmt.Errorf("%w: publish with decision %d and flags %#x", pb.ErrNewer, p.Decision, flags))
+	if p.Decision > DecisionTransaction {
+		d.Fail(fmt.Errorf("%w: publish with decision %d", pb.ErrNewer, p.Decision))
 	}
 	if flags&publishNewAddress != 0 {
 		if intern == nil {
@@ -223,6 +223,9 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 	}
 	if flags&publishDelay != 0 {
 		p.Delay = d.delay()
+	}
+	if flags&publishGroup != 0 {
+		p.Group = d.group()
 	}
 }
 

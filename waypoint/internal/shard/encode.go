@@ -8,16 +8,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Flags for the optional fields of an encoded Publish, in the order of the fields.
+// Flags for the optional fields of an encoded Publish, in the order of the fields. Their byte is full. Further flags
+// fit in the high bits of the decision, which this version reports as newer.
 const (
 	publishNewAddress     = 1 << iota // the address, on its first use in the command
 	publishExpiry                     // TTL, Until
 	publishUpload                     // Upload, TailSize
 	publishKey                        // Producer, ID, Page
 	publishFilteredTopics             // a count, then Topic and Page of each
-	publishDelay                      // Delay
+	publishDelay                      // Millis, Until
 	publishKeyUser                    // the key's User
-	publishKnownFlags     = 1<<iota - 1
+	publishGroup                      // Group
 )
 
 // Encode is EncodeAt for the base level, which every cluster accepts.
@@ -32,7 +33,7 @@ func (c *Command) EncodeAt(b []byte, level uint32) []byte {
 	b = slices.Insert(b, start, binary.AppendUvarint(length[:0], uint64(len(b)-start))...)
 	b = appendAcks(b, c.Ack)
 	for _, x := range c.FailDelivery {
-		b = codec.AppendUints(b, x.Sub, x.Seq, uint64(x.Count), uint64(x.Failures))
+		b = codec.AppendUints(b, x.Sub, x.Seq, uint64(x.Count), uint64(x.Failures), uint64(x.RetryAt))
 	}
 	b = appendAcks(b, c.Rejected)
 	b = appendDrops(b, c.Drop)
@@ -164,9 +165,13 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 				b = codec.AppendUints(b, x.Topic, x.Page.Millis, x.Page.Messages)
 			}
 		}
-		if p.Delay != 0 {
+		if p.Delay != (Delay{}) {
 			b[flags] |= publishDelay
-			b = binary.AppendUvarint(b, uint64(p.Delay))
+			b = appendDelay(b, p.Delay)
+		}
+		if p.Group != 0 {
+			b[flags] |= publishGroup
+			b = binary.AppendUvarint(b, p.Group)
 		}
 		if p.Decision == DecisionTransaction {
 			b = codec.AppendBytes(b, appendProto(nil, p.Transaction))

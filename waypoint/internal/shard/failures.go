@@ -64,3 +64,32 @@ func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
 func (f *failedMessage) exhausted(limit uint32) bool {
 	return limit > 0 && f.failures&deadLetterFlags == 0 && f.failures >= limit
 }
+
+// DeliveryState is what a cursor has recorded about the deliveries of one message.
+type DeliveryState struct {
+	Settled    bool   // see Machine.IsSettled; if it is set, the other fields are zero
+	Attempts   uint32 // see Machine.Attempts
+	Failures   uint32 // see Machine.Failures
+	RetryAt    int64  // see FailDelivery.RetryAt
+	DeadLetter bool   // it has FlagRejected or FlagExhausted
+}
+
+// DeliveryState returns the state of a message in a subscription, as of one command.
+func (m *Machine) DeliveryState(sub, seq uint64) DeliveryState {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	if c == nil || c.settled(seq) {
+		return DeliveryState{Settled: true}
+	}
+	var f failedMessage
+	if i, ok := c.findFailed(seq); ok {
+		f = c.failed[i]
+	}
+	return DeliveryState{
+		Attempts:   max(f.count, c.seeks.rewinds.count(seq)),
+		Failures:   f.failures &^ deadLetterFlags,
+		RetryAt:    f.retryAt,
+		DeadLetter: f.failures&deadLetterFlags != 0,
+	}
+}

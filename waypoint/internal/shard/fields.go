@@ -21,11 +21,20 @@ func (f *fieldReader) expiry() Expiry {
 	return e
 }
 
-// delay reads a delivery delay, which must be positive.
-func (f *fieldReader) delay() int64 {
-	ms := int64(f.Uint())
-	f.Require(ms > 0)
-	return ms
+// delay reads a Delay, which must not be zero.
+func (f *fieldReader) delay() Delay {
+	d := Delay{Millis: int64(f.Uint()), Until: int64(f.Uint())}
+	relative := d.Millis > 0 && d.Until == 0
+	absolute := d.Until > 0 && d.Millis == 0
+	f.Require(relative || absolute)
+	return d
+}
+
+// group reads the hash of a group-id, which must not be zero.
+func (f *fieldReader) group() uint64 {
+	hash := f.Uint()
+	f.Require(hash != 0)
+	return hash
 }
 
 func (f *fieldReader) cause() model.Cause { return f.checkCause(f.Uint()) }
@@ -48,4 +57,8 @@ func parseCause(v uint64) (model.Cause, error) {
 
 func appendTotals(b []byte, t Totals) []byte {
 	return binary.AppendUvarint(binary.AppendUvarint(b, t.Messages), t.Bytes)
+}
+
+func appendDelay(b []byte, d Delay) []byte {
+	return codec.AppendUints(b, uint64(d.Millis), uint64(d.Until))
 }

@@ -74,7 +74,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		func() { c.Ack = append(c.Ack, Ack{sub(), spans()}) },
 		func() { c.Ack = append(c.Ack, Ack{sub(), spans()}) },
 		func() {
-			c.FailDelivery = append(c.FailDelivery, FailDelivery{sub(), rng.Uint64N(last + 2), uint32(num()), uint32(num())})
+			c.FailDelivery = append(c.FailDelivery, FailDelivery{sub(), rng.Uint64N(last + 2), uint32(num()), uint32(num()), int64(num())})
 		},
 		func() { c.Interrupt = append(c.Interrupt, &Interrupt{Sub: sub(), Through: num()}) },
 		func() { c.Rejected = append(c.Rejected, Ack{sub(), spans()}) },

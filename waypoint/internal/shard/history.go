@@ -98,7 +98,7 @@ func (m *Machine) MessagesBefore(topic, after, through uint64, n int) (list []Me
 // Prepended returns the description of a source topic's message for a Prepend.
 func (m *Message) Prepended() *pb.ShardPrepend_Message {
 	return &pb.ShardPrepend_Message{Seq: m.Seq, Time: m.Time, Ttl: m.Expiry.TTL, Until: m.Expiry.Until, Address: []byte(m.Address),
-		Pointer: m.pointer.Append(nil), Delay: m.Delay}
+		Pointer: m.pointer.Append(nil), Delay: m.Delay.Millis, DelayUntil: m.Delay.Until, Group: m.Group}
 }
 
 // prepend extends a topic backward. It is stale if the topic does not start at x.Through, or if the source no longer
@@ -145,7 +145,8 @@ func (ac *applyContext) prependedRecords(t, source *topic, x *Prepend) (records 
 	begin = t.trimmed
 	for _, msg := range x.Messages {
 		r := prependedRecord{seq: msg.Seq, messageRecord: messageRecord{
-			time: msg.Time, after: begin.Totals, expiry: Expiry{TTL: msg.Ttl, Until: msg.Until}, delay: msg.Delay, shared: true,
+			time: msg.Time, after: begin.Totals, expiry: Expiry{TTL: msg.Ttl, Until: msg.Until}, shared: true,
+			delay: Delay{Millis: msg.Delay, Until: msg.DelayUntil}, group: msg.Group,
 		}}
 		if t.pattern {
 			r.address = string(msg.Address)

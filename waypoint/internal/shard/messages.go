@@ -33,7 +33,7 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 		return Message{}, recordError(codec.ErrRange)
 	}
 	size := Size(int(pointer.Length) + int(r.tail.size)).WithAddress(r.address)
-	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Delay: r.delay, Before: r.after.Sub(size), After: r.after,
+	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Delay: r.delay, Group: r.group, Before: r.after.Sub(size), After: r.after,
 		TailSize: r.tail.size, Shared: r.shared, Address: r.address, pointer: pointer}, nil
 }
 

@@ -51,7 +51,7 @@ func (h *history) command() Command {
 		sub := h.anySub()
 		if seqs := h.positions(sub); len(seqs) > 0 {
 			last := [...]uint32{0, 0, 0, 0, FlagRejected, FlagExhausted}[h.rng.IntN(6)]
-			c.FailDelivery = append(c.FailDelivery, FailDelivery{sub, seqs[h.rng.IntN(len(seqs))], 5, uint32(1+h.rng.IntN(4)) | last})
+			c.FailDelivery = append(c.FailDelivery, FailDelivery{sub, seqs[h.rng.IntN(len(seqs))], 5, uint32(1+h.rng.IntN(4)) | last, 7})
 		}
 	})
 	often(4, func(c *Command) {

@@ -33,7 +33,8 @@ type messageRecord struct {
 	time    int64  // elapsed milliseconds when it was stored
 	after   Totals // the topic's totals, including this message
 	expiry  Expiry
-	delay   int64    // see StreamPublish.Delay
+	delay   Delay
+	group   uint64   // see StreamPublish.Group
 	tail    partsRef // the bytes that follow the payload, if any
 	shared  bool     // other topics stored it too
 	address string   // only in the topic of a pattern
@@ -46,6 +47,7 @@ const (
 	messageShared
 	messageAddress
 	messageDelay
+	messageGroup
 	messageKnownFlags = 1<<iota - 1
 )
 
@@ -68,9 +70,13 @@ func (m *messageRecord) append(b []byte) []byte {
 		b[flags] |= messageAddress
 		b = codec.AppendBytes(b, m.address)
 	}
-	if m.delay != 0 {
+	if m.delay != (Delay{}) {
 		b[flags] |= messageDelay
-		b = binary.AppendUvarint(b, uint64(m.delay))
+		b = appendDelay(b, m.delay)
+	}
+	if m.group != 0 {
+		b[flags] |= messageGroup
+		b = binary.AppendUvarint(b, m.group)
 	}
 	return b
 }
@@ -96,6 +102,9 @@ func (m *messageRecord) decode(b []byte) error {
 	}
 	if flags&messageDelay != 0 {
 		m.delay = f.delay()
+	}
+	if flags&messageGroup != 0 {
+		m.group = f.group()
 	}
 	f.Require(m.after.Messages != 0)
 	return recordError(f.Finish())

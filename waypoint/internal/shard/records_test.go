@@ -34,7 +34,7 @@ func handRecords() []handRecord {
 		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{Until: math.MaxInt64}},
 		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{math.MaxUint64, 900}},
 		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{TTL: 2}, tail: partsRef{3, 1}},
-		&messageRecord{time: 1, after: totals(5, 1000), delay: 7},
+		&messageRecord{time: 1, after: totals(5, 1000), delay: Delay{Millis: 7}, group: 8},
 		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{3, 1}, shared: true, address: "a.b"},
 		&progress{}, &full,
 		new(gap), &gap{piece, {}, piece},

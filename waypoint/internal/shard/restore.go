@@ -202,7 +202,7 @@ func (r *restorer) settledRange(c *cursor, from uint64, value []byte) error {
 func (r *restorer) deliveries(c *cursor, seq uint64, value []byte) error {
 	var record pb.ShardDeliveriesRecord
 	err := unmarshalRecord(value, &record)
-	c.failed = append(c.failed, failedMessage{seq: seq, count: record.Count, failures: record.Failures})
+	c.failed = append(c.failed, failedMessage{seq: seq, count: record.Count, failures: record.Failures, retryAt: record.RetryAt})
 	return err
 }
 

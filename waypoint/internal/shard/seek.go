@@ -128,7 +128,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	ac.m.Expiries.frontMoved(c)
 }
 
-// restartFailed adds the seek's attempt to the messages with a count of their own, and clears their failures.
+// restartFailed adds the seek's attempt to the messages with a count of their own, and clears their failures and
+// retry times.
 func (ac *applyContext) restartFailed(c *cursor) {
 	ac.pruneFailed(c)
 	for i := range c.failed {

@@ -124,7 +124,8 @@ type Message struct {
 	Seq      uint64
 	Time     int64 // when it was stored, in elapsed milliseconds
 	Expiry   Expiry
-	Delay    int64  // see StreamPublish.Delay
+	Delay    Delay
+	Group    uint64 // see StreamPublish.Group
 	Before   Totals // the topic's totals excluding this message
 	After    Totals // the topic's totals including this message
 	Payload  []byte // nil until Machine.ReadPayloads
