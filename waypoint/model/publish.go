@@ -47,7 +47,7 @@ const (
 	ReasonDeliveryLost       Reason = 12 // a transaction settles a delivery that no longer belongs to its link
 	ReasonTransactionTimeout Reason = 13 // a shard has aborted the transaction because its decision took too long
 	ReasonTransactionSize    Reason = 14 // a transaction alone exceeds a limit of a subscription with OverflowReject, or is too much work
-	ReasonDelay              Reason = 15 // the max-age of the queue would drop the message before it is due
+	ReasonDelay              Reason = 15 // the max-age of the queue, or of every subscription, would drop the message before it is due
 	ReasonDeferred           Reason = 16 // the router must send the message again in a later turn; publishers never see it
 )
 

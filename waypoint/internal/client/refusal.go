@@ -49,7 +49,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Description = fmt.Sprintf("not committed: the transaction is larger than the %s of subscription %s (%d, but the limit is %d); "+
 			"commit more often, or raise the limit", r.LimitName, r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonDelay:
-		e.Description = fmt.Sprintf("not stored: the max-age of queue %s (%s) would drop the message before its delay (%s) ends; "+
+		e.Description = fmt.Sprintf("not stored: the max-age of %s (%s) would drop the message before its delay (%s) ends; "+
 			"shorten the delay, or raise the limit with `posthouse subscription set %[1]s --max-age DURATION`",
 			r.Subscription, model.FormatDuration(time.Duration(r.Limit)*time.Millisecond), model.FormatDuration(time.Duration(r.Used)*time.Millisecond))
 	case r.LimitName == rpc.LimitDiskShare:

@@ -2,7 +2,6 @@ package leader
 
 import (
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -243,22 +242,5 @@ func TestPrefetchBehindAFailureCausesNoBackoff(t *testing.T) {
 			a.outcome(sub, 1, rpc.Released, 0, list[1])
 		}
 		a.after(ts, 0, 2)
-	})
-}
-
-// A queue refuses a message that its max-age would drop before it is due. One subscription's limit refuses nothing (G6).
-func TestDelayBeyondMaxAge(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		limits := model.Limits{MaxAgeMS: 60_000}
-		ts.subscribeShared("queue", limits)
-		ts.subscribe("topic", limits)
-		a := ts.connect("a", 1)
-		a.receive()
-		a.publish("queue", delayedBy(t, 59*time.Second), delayedBy(t, time.Minute))
-		if got := a.receive(); !strings.Contains(got, "ack through 2 refused 2(delay") {
-			t.Errorf("got %q, want only the second message refused", got)
-		}
-		a.publish("topic", delayedBy(t, time.Hour))
-		a.want("ack through 3")
 	})
 }

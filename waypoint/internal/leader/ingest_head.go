@@ -6,7 +6,9 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Longer delays and later delivery times are cut to these, which keeps deadlines from overflowing.
@@ -23,6 +25,51 @@ type headFields struct {
 	expiry shard.Expiry
 	delay  shard.Delay
 	group  uint64
+}
+
+// setHeadFields sets the headFields of op, or refuses its delay.
+func (in *ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
+	head := parseHead(op.Payload, in.cfg.Raft)
+	if head.delay != (shard.Delay{}) && !p.decided {
+		if refusal := in.checkDelay(p, head.delay); refusal != nil {
+			return refusal
+		}
+	}
+	op.Expiry = head.expiry
+	op.Delay = head.delay
+	op.Group = head.group
+	return nil
+}
+
+// checkDelay refuses a message that max-age would drop before it is due, in its queue or else in every subscription that
+// would store it. One subscription that keeps it is enough, because the limits of the others must not cost it anything (G6).
+func (in *ingest) checkDelay(p *publish, d shard.Delay) *pb.Refusal {
+	delay := max(d.Millis, d.Until-wallNow(in.cfg.Raft))
+	limit := in.ageLimitFor(p)
+	if limit.Sub == 0 || delay < limit.Millis {
+		return nil
+	}
+	cur, _ := in.machine.Cursor(limit.Sub)
+	return &pb.Refusal{
+		Condition: condPrecondition, Reason: uint32(model.ReasonDelay), Subscription: cur.Name,
+		Limit: uint64(limit.Millis), Used: uint64(delay),
+	}
+}
+
+// ageLimitFor returns the max-age that bounds the delay of a publish.
+func (in *ingest) ageLimitFor(p *publish) (longest shard.AgeLimit) {
+	for _, t := range p.into {
+		if t.ageLimit == nil { // the search visits the topic's subscriptions, so a batch does it only once
+			t.ageLimit = new(in.machine.AgeLimit(t.id))
+		}
+		if t.ageLimit.Queue {
+			return *t.ageLimit
+		}
+		if t.ageLimit.Millis > longest.Millis {
+			longest = *t.ageLimit
+		}
+	}
+	return longest
 }
 
 // parseHead extracts the headFields of an encoded message. It ignores values that are malformed.

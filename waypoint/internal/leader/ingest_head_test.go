@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -31,5 +32,41 @@ func TestIngestStoresTheGroupAndTheDeliveryTime(t *testing.T) {
 				t.Errorf("message %d: got %+v and %v, want %+v", i+1, got, err, want)
 			}
 		}
+	})
+}
+
+// A message is refused if max-age would drop it before it is due, in its queue or in every subscription of its topic.
+func TestDelayBeyondMaxAge(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		minute := model.Limits{MaxAgeMS: 60_000}
+		hour := model.Limits{MaxAgeMS: 3600_000}
+		a := ts.connect("a", 1)
+		expect := func(address string, delay time.Duration, wantRefused bool) {
+			t.Helper()
+			for _, payload := range []string{delayedBy(t, delay), annotated(t, amqp.AnnotationDeliveryTime, time.Now().Add(delay))} {
+				a.receive()
+				a.publish(address, payload)
+				if got := a.receive(); strings.Contains(got, "(delay") != wantRefused {
+					t.Errorf("a delay of %v on %s: got %q, want refused=%v", delay, address, got, wantRefused)
+				}
+			}
+		}
+
+		ts.subscribeShared("queue", minute)
+		ts.subscribe("queue", hour)
+		expect("queue", 59*time.Second, false)
+		expect("queue", time.Minute, true)
+
+		ts.subscribe("news/eu", minute)
+		expect("news/eu", 59*time.Second, false)
+		expect("news/eu", time.Minute, true)
+
+		// The longest max-age counts, also that of a pattern.
+		ts.subscribe("news/#", hour)
+		expect("news/eu", time.Minute, false)
+		expect("news/eu", time.Hour, true)
+
+		ts.subscribe("news/eu", model.Limits{})
+		expect("news/eu", 1000*time.Hour, false)
 	})
 }

@@ -44,6 +44,7 @@ type batchTopic struct {
 	hasTargeted bool    // a publish for a single subscription is offered
 	firstOffer  int     // the index in ingest.proposedPublishes of the first publish or part that is offered
 	keys        batchKeys
+	ageLimit    *shard.AgeLimit // nil until it is needed; see ingest.ageLimitFor
 
 	// Only for the topic without a selector.
 	selected         []*batchTopic  // the address's topics with a selector or a matching pattern
@@ -377,24 +378,6 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	}
 	p.project(&op, targetSub, lastSeq)
 	return op
-}
-
-// setHeadFields sets the headFields of op. Unless p is decided, it refuses a message that the max-age of its queue
-// would drop before it is due. The limit of a topic's subscription refuses nothing, because others may keep the message (G6).
-func (in *ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
-	head := parseHead(op.Payload, in.cfg.Raft)
-	if head.delay != (shard.Delay{}) && !p.decided {
-		delay := max(head.delay.Millis, head.delay.Until-wallNow(in.cfg.Raft))
-		cur, ok := in.machine.Cursor(in.queueOn(p.topic))
-		if maxAge := cur.Limits.MaxAge().Milliseconds(); ok && maxAge > 0 && delay >= maxAge {
-			return &pb.Refusal{Condition: condPrecondition, Reason: uint32(model.ReasonDelay), Subscription: cur.Name,
-				Limit: uint64(maxAge), Used: uint64(delay)}
-		}
-	}
-	op.Expiry = head.expiry
-	op.Delay = head.delay
-	op.Group = head.group
-	return nil
 }
 
 // project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so

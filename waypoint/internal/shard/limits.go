@@ -1,6 +1,10 @@
 package shard
 
-import "slices"
+import (
+	"cmp"
+	"math"
+	"slices"
+)
 
 // Overflowing returns the sorted IDs of the topic's subscriptions that would exceed max-messages or max-bytes if the
 // topic's totals were at. Its cost depends only on the number of results.
@@ -31,6 +35,37 @@ func (m *Machine) QueueOn(address string) (sub uint64, ok bool) {
 		}
 	}
 	return 0, false
+}
+
+// AgeLimit is the max-age of a subscription. The zero value stands for no subscription.
+type AgeLimit struct {
+	Sub    uint64
+	Millis int64 // math.MaxInt64 if it has no max-age
+	Queue  bool
+}
+
+// AgeLimit returns the max-age of a topic's queue, or else the longest among its subscriptions. Histories and removed
+// subscriptions do not count, because nobody consumes from them. It scans all of the topic's cursors.
+func (m *Machine) AgeLimit(topic uint64) (longest AgeLimit) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	t := m.topicsByID[topic]
+	if t == nil {
+		return longest
+	}
+	for _, c := range t.cursors {
+		if c.retains() || c.status.Removed {
+			continue
+		}
+		limit := AgeLimit{Sub: c.sub, Millis: cmp.Or(c.limits.MaxAge().Milliseconds(), math.MaxInt64), Queue: c.isQueue()}
+		if limit.Queue {
+			return limit
+		}
+		if limit.Millis > longest.Millis {
+			longest = limit
+		}
+	}
+	return longest
 }
 
 // Trimmable returns, in order, the ranges of a topic's stored messages that no cursor needs. It scans all of the
