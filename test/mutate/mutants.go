@@ -491,6 +491,12 @@ var mutants = []mutant{
 		assertion: `relay as site-stranger\d+: got <nil>, want amqp:unauthorized-access`,
 	},
 	{
+		name: "unmerged-ranges", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/shard/spans.go", `if hasPrevious && previous.After`, `if false && hasPrevious && previous.After`}},
+		pkg:   "./waypoint/internal/shard", test: "TestRangesMergeAcrossCauses",
+		assertion: `is not merged with its predecessor`,
+	},
+	{
 		name: "outcomes-survive-a-seek", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `if x.Delivered != 0 {`, `if false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04SeekWithDeliveriesInFlight",

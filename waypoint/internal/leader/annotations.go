@@ -60,19 +60,16 @@ func decodeAnnotations(encoded []byte) map[amqp.Symbol]any {
 type annotationReader struct {
 	machine *shard.Machine
 	sub     uint64
-	seqs    []uint64 // the remaining messages that have annotations
+	hasAny  bool // some message of the backlog has annotations
 }
 
-func newAnnotationReader(m *shard.Machine, sub, from uint64) annotationReader {
-	return annotationReader{m, sub, m.AnnotatedFrom(sub, from)}
+func newAnnotationReader(m *shard.Machine, sub uint64) annotationReader {
+	return annotationReader{m, sub, m.HasAnnotations(sub)}
 }
 
 // read returns the annotations of the message at seq, or nil.
 func (r *annotationReader) read(seq uint64) (*annotations, error) {
-	for len(r.seqs) > 0 && r.seqs[0] < seq {
-		r.seqs = r.seqs[1:]
-	}
-	if len(r.seqs) == 0 || r.seqs[0] != seq {
+	if !r.hasAny || r.machine.AnnotationVersion(r.sub, seq) == 0 {
 		return nil, nil
 	}
 	encoded, version, err := r.machine.Annotations(r.sub, seq)

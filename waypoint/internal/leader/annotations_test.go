@@ -83,7 +83,7 @@ func TestAnnotationsPersist(t *testing.T) {
 					d = wantAnnotated(t, c, "1x2! a=3 b=2 c=2, 2! here=no, 4!")
 					c.accept(sub, 2, d...)
 					c.receive()
-					if left := ts.machine.AnnotatedFrom(sub, 0); left != nil {
+					if left := ts.annotated(sub); left != nil {
 						t.Errorf("acknowledged messages %v still have annotations", left)
 					}
 					c.attach(other, 1, 100)
@@ -148,7 +148,7 @@ func TestAnnotationsSpanBatches(t *testing.T) {
 				t.Errorf("got a command of %d bytes, want at most 7000", n)
 			}
 		}
-		if n := len(ts.machine.AnnotatedFrom(sub, 0)); n != 21 {
+		if n := len(ts.annotated(sub)); n != 21 {
 			t.Errorf("%d messages have annotations, want 21", n)
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
@@ -158,4 +158,14 @@ func TestAnnotationsSpanBatches(t *testing.T) {
 			}
 		}
 	})
+}
+
+// annotated returns the seqs of a subscription's messages that have annotations.
+func (ts *testShard) annotated(sub uint64) (seqs []uint64) {
+	for seq := range ts.machine.LastSeq() + 1 {
+		if ts.machine.AnnotationVersion(sub, seq) > 0 {
+			seqs = append(seqs, seq)
+		}
+	}
+	return seqs
 }

@@ -40,7 +40,7 @@ func (in *inspector) readBrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*
 	response := &pb.BrowseResponse{Next: req.From}
 	now, timeline := in.cfg.Raft.Now(), in.cfg.Raft.Timeline()
 	count, scanned := int(min(max(req.Count, 1), maxReadMessages)), 0
-	chunk := newReadChunk(in.machine, cur.Sub, req.From, count)
+	chunk := newReadChunk(in.machine, cur.Sub, count)
 	response.AtEnd, chunk.err = scanBacklog(in.machine, cur.Sub, req.From, func(m *shard.Message) bool {
 		response.Next = m.Seq + 1
 		scanned++

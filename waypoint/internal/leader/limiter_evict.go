@@ -41,9 +41,7 @@ func (r *limiter) newEviction(b *batch, cur *shard.Cursor, end shard.Position, a
 
 	taken := slices.Clone(e.change.dropped)
 	if cur.Ranges > 0 {
-		for _, settled := range r.machine.Ranges(cur.Sub) {
-			taken = append(taken, settled.Range)
-		}
+		taken = append(taken, r.machine.Ranges(cur.Sub)...)
 	}
 	e.cursor.eachDelivery(func(dl *delivery) {
 		if dl.stage != stageWaiting && dl.stage != stageParked {

@@ -133,7 +133,7 @@ func scanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) boo
 // readPending reads up to n messages of a backlog from a seq on, with their annotations, and stops early after
 // readChunkBytes. atEnd reports that the backlog has no further messages.
 func readPending(m *shard.Machine, sub, from uint64, n int) (messages []message, atEnd bool, err error) {
-	c := newReadChunk(m, sub, from, n)
+	c := newReadChunk(m, sub, n)
 	atEnd, c.err = scanBacklog(m, sub, from, func(stored *shard.Message) bool { return c.add(stored) && len(c.stored) < n })
 	messages, err = c.finish()
 	return messages, atEnd, err
@@ -142,7 +142,7 @@ func readPending(m *shard.Machine, sub, from uint64, n int) (messages []message,
 // readMessages reads the messages at seqs, which must be sorted and not empty, with their annotations. It omits deleted
 // messages and stops early after readChunkBytes.
 func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64) (messages []message, err error) {
-	c := newReadChunk(m, sub, seqs[0], len(seqs))
+	c := newReadChunk(m, sub, len(seqs))
 	for _, seq := range seqs {
 		stored, err := m.Message(topic, seq)
 		if errors.Is(err, storage.ErrNotFound) {
@@ -165,11 +165,11 @@ type readChunk struct {
 	err, addErr error
 }
 
-// newReadChunk returns a chunk for up to n messages, starting at the seq from.
-func newReadChunk(m *shard.Machine, sub, from uint64, n int) *readChunk {
+// newReadChunk returns a chunk for up to n messages.
+func newReadChunk(m *shard.Machine, sub uint64, n int) *readChunk {
 	n = min(n, maxReadMessages/2) // readChunkBytes limits most reads to fewer
 	return &readChunk{
-		machine: m, annotations: newAnnotationReader(m, sub, from),
+		machine: m, annotations: newAnnotationReader(m, sub),
 		stored: make([]shard.Message, 0, n), messages: make([]message, 0, n),
 	}
 }

@@ -43,9 +43,8 @@ func (ac *applyContext) ensureTopic(view View) *topic {
 	}
 	m.last.topic++
 	topic := newTopic(m.last.topic, view, Position{Seq: m.last.seq, Totals: m.retainedFor(view)})
-	topic.trimmedDirty = true
 	m.addTopic(topic)
-	ac.topics = append(ac.topics, topic)
+	ac.touchTopic(topic)
 	return topic
 }
 
@@ -66,16 +65,15 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 	if len(c.gap) > 0 {
 		ac.delete(keyGap, sub)
 	}
-	if len(c.ranges) > 0 {
-		ac.deleteAll(keyRange, sub)
-	}
+	ac.rangesOf(c).clear()
 	if c.status != (SubscriptionStatus{}) {
 		ac.delete(keyStatus, sub)
 	}
 	if c.lostSince != 0 {
 		ac.delete(keyLoss, sub)
 	}
-	if len(c.failed) > 0 {
+	if c.failed.len() > 0 {
+		m.trackedBytes.Add(-int64(c.failed.len()) * failedBytes)
 		ac.deleteAll(keyDeliveries, sub)
 		ac.deleteAll(keyAnnotations, sub)
 	}
@@ -87,9 +85,7 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 func (ac *applyContext) removeTopic(topic *topic) {
 	ac.m.removeTopic(topic)
 	ac.delete(keyTopic, topic.id)
-	if len(topic.holes) > 0 {
-		ac.deleteAll(keyHole, topic.id)
-	}
+	ac.holesOf(topic).clear()
 	if topic.head.Seq > topic.trimmed.Seq {
 		ac.deleteReferences(keyMessage, topic.id, 0, ^uint64(0))
 	}
@@ -229,7 +225,8 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 			continue
 		}
 		for _, piece := range ac.pieces {
-			c.settle(piece, cause, ac.result.Index)
+			c.count(piece, cause, ac.result.Index)
+			ac.markSettled(c, piece)
 		}
 		if len(ac.pieces) > 0 && cause.IsLimit() {
 			c.recordLoss(ac.m.time)
@@ -238,29 +235,50 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 	if c.floor != floor && c.retains() {
 		c.recordTruncation(cause, ac.m.time)
 	}
-	ac.pruneFailed(c)
 	c.topic.updateHeaps(c)
 	ac.m.Expiries.frontMoved(c)
 }
 
-// pruneFailed deletes the delivery counts and annotations of settled messages.
-func (ac *applyContext) pruneFailed(c *cursor) {
-	if len(c.failed) == 0 {
+// markSettled removes a range that subtract returned from the backlog.
+func (ac *applyContext) markSettled(c *cursor, r Range) {
+	if r.Before.Messages != c.floor.Totals.Messages {
+		merged := ac.rangesOf(c).add(r)
+		ac.pruneFailed(c, merged.From, merged.Through)
 		return
 	}
-	c.failed = slices.DeleteFunc(c.failed, func(f failedMessage) bool {
-		if !c.settled(f.seq) {
-			return false
+	// If no message follows the new floor, it is the topic's head, because subtract normalizes ranges that way.
+	c.floor = ac.rangesOf(c).absorb(r.end())
+	ac.pruneFailed(c, 0, c.floor.Seq)
+}
+
+// pruneFailed deletes the delivery counts and annotations of the messages in an inclusive range of seqs.
+func (ac *applyContext) pruneFailed(c *cursor, from, through uint64) {
+	for {
+		f, ok := c.failed.atOrAfter(from)
+		if !ok || f.seq > through {
+			return
 		}
 		if f.count > 0 || f.failures > 0 {
 			ac.delete(keyDeliveries, c.sub, f.seq)
 		}
 		if f.annotationVersion > 0 {
 			ac.delete(keyAnnotations, c.sub, f.seq)
-			c.setAnnotationBytes(&f, 0)
+			c.setAnnotationBytes(f, 0)
 		}
-		return true
-	})
+		c.failed.remove(f)
+		ac.m.trackedBytes.Add(-failedBytes)
+	}
+}
+
+// ensureFailed returns the entry for a message, creating it if necessary.
+func (m *Machine) ensureFailed(c *cursor, seq uint64) *failedMessage {
+	f := c.failed.get(seq)
+	if f == nil {
+		f = &failedMessage{seq: seq}
+		c.failed.set(seq, f)
+		m.trackedBytes.Add(failedBytes)
+	}
+	return f
 }
 
 func (ac *applyContext) failDelivery(x *FailDelivery) {
@@ -268,8 +286,9 @@ func (ac *applyContext) failDelivery(x *FailDelivery) {
 	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) || x.Count == 0 && x.Failures == 0 {
 		return
 	}
-	f := c.ensureFailed(x.Seq)
-	f.count, f.failures = max(f.count, x.Count), max(f.failures, x.Failures)
+	f := ac.m.ensureFailed(c, x.Seq)
+	f.count = max(f.count, x.Count)
+	c.failed.setFailures(f, max(f.failures, x.Failures))
 	r := &ac.deliveriesRecord
 	r.MinVersion, r.Count, r.Failures = pb.BaseVersion, f.count, f.failures
 	ac.setProto(r, keyDeliveries, x.Sub, x.Seq)
@@ -280,8 +299,8 @@ func (ac *applyContext) annotate(x *Annotate) {
 	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) {
 		return
 	}
-	f := c.ensureFailed(x.Seq)
-	f.annotationVersion++
+	f := ac.m.ensureFailed(c, x.Seq)
+	c.failed.setAnnotationVersion(f, f.annotationVersion+1)
 	c.setAnnotationBytes(f, len(x.Annotations))
 	r := &pb.ShardAnnotationsRecord{MinVersion: pb.BaseVersion, Version: f.annotationVersion, Annotations: x.Annotations}
 	ac.setProto(r, keyAnnotations, x.Sub, x.Seq)
@@ -348,9 +367,6 @@ func (ac *applyContext) writeCursor(c *cursor) {
 	if d&dirtyLoss != 0 {
 		ac.writeLoss(c)
 	}
-	if d&dirtyRanges != 0 {
-		ac.writeSpans(keyRange, c.sub, c.rangesBefore, c.ranges)
-	}
 }
 
 func (ac *applyContext) writeStatus(c *cursor) {
@@ -370,14 +386,4 @@ func (ac *applyContext) writeGap(c *cursor) {
 	}
 	ac.value = c.gap.append(ac.value[:0])
 	ac.set(ac.value, keyGap, c.sub)
-}
-
-// writeSpans writes the difference between two versions of a list of spans.
-func (ac *applyContext) writeSpans(kind keyKind, owner uint64, before, after spans) {
-	before.diff(after, func(from uint64) {
-		ac.delete(kind, owner, from)
-	}, func(s *Settled) {
-		ac.value = (*spanRecord)(s).append(ac.value[:0])
-		ac.set(ac.value, kind, owner, s.From)
-	})
 }

@@ -33,24 +33,28 @@ func (ac *applyContext) deleteMessages(topic *topic, r Range) {
 	ac.deleteReferences(keyMessage, topic.id, r.From, r.Through)
 	ac.deleteTails(topic, r.From, r.Through)
 	ac.result.Trimmed = ac.result.Trimmed.Add(r.Totals())
-	if !topic.trimmedDirty && !topic.holesDirty {
+	if r.Before.Messages != topic.trimmed.Totals.Messages {
+		ac.holesOf(topic).add(r)
+		return
+	}
+	topic.trimmed = ac.holesOf(topic).absorb(r.end())
+	ac.touchTopic(topic)
+}
+
+// touchTopic marks the topic's record as dirty.
+func (ac *applyContext) touchTopic(topic *topic) {
+	if !topic.dirty {
+		topic.dirty = true
 		ac.topics = append(ac.topics, topic)
 	}
-	topic.remove(r)
 }
 
 func (ac *applyContext) writeTopic(topic *topic) {
-	trimmedDirty, holesDirty := topic.trimmedDirty, topic.holesDirty
-	topic.trimmedDirty, topic.holesDirty = false, false
+	topic.dirty = false
 	if ac.m.topicsByID[topic.id] != topic {
 		return // deleted by this command
 	}
-	if trimmedDirty {
-		ac.setProto(topic.record(), keyTopic, topic.id)
-	}
-	if holesDirty {
-		ac.writeSpans(keyHole, topic.id, topic.holesBefore, topic.holes)
-	}
+	ac.setProto(topic.record(), keyTopic, topic.id)
 }
 
 // clamp intersects r with the range between the topic's trimmed position and its head. An empty result has Through <
@@ -121,9 +125,8 @@ func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 		}
 		buf = appendPiece(buf, part)
 	}
-	for i := c.ranges.search(r.From); i < len(c.ranges) && c.ranges[i].From <= r.Through; i++ {
-		e := &c.ranges[i].Range
-		part := *e
+	for e, ok := c.ranges.next(r.From); ok && e.From <= r.Through; e, ok = c.ranges.atOrAfter(e.From + 1) {
+		part := e
 		if part.From < r.From {
 			part.From, part.Before = r.From, r.Before
 		}
@@ -145,19 +148,4 @@ func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 		buf = append(buf, part)
 	}
 	return buf, true
-}
-
-// remove records that r has been deleted. r must not overlap anything that was deleted before.
-func (t *topic) remove(r Range) {
-	if r.Before.Messages != t.trimmed.Totals.Messages {
-		t.touchHoles()
-		t.holes = t.holes.add(r, 0)
-		return
-	}
-	t.trimmedDirty = true
-	t.trimmed = Position{Seq: r.Through, Totals: r.After}
-	if len(t.holes) > 0 && t.holes[0].Before.Messages == r.After.Messages {
-		t.touchHoles()
-		t.holes, t.trimmed = t.holes.absorb(t.trimmed)
-	}
 }

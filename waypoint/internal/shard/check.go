@@ -28,6 +28,9 @@ func (m *Machine) check() error {
 			return fmt.Errorf("%w: cursor of subscription %d: %w", storage.ErrCorrupt, c.sub, err)
 		}
 	}
+	if counted, found := m.trackedBytes.Load(), m.countTrackedBytes(); counted != found {
+		return fmt.Errorf("%w: ranges, holes and failed messages take %d bytes, but %d are counted", storage.ErrCorrupt, found, counted)
+	}
 	if err := m.Dedup.check(); err != nil {
 		return fmt.Errorf("%w: producers: %w", storage.ErrCorrupt, err)
 	}
@@ -70,16 +73,20 @@ func (t *topic) check(last counters) error {
 }
 
 // check verifies that the spans are non-empty, ordered, fully merged, between begin and end, and not adjacent to begin.
-func (s spans) check(begin, end Position) error {
-	for i := range s {
-		e := &s[i]
+func (s *spans) check(begin, end Position) error {
+	var sum Totals
+	for e := range s.from(0) {
 		if !e.begin().follows(begin) || !e.end().follows(e.begin()) || !end.follows(e.end()) || e.After == e.Before {
 			return fmt.Errorf("%d..%d, totals %v to %v, is not between %v and %v", e.From, e.Through, e.Before, e.After, begin, end)
 		}
-		if e.Before.Messages == begin.Totals.Messages && (i == 0 || s[i-1].Cause == e.Cause) {
+		if e.Before.Messages == begin.Totals.Messages {
 			return fmt.Errorf("%d..%d is not merged with its predecessor", e.From, e.Through)
 		}
 		begin = e.end()
+		sum = sum.Add(e.Totals())
+	}
+	if sum != s.totals {
+		return fmt.Errorf("they add up to %v, but %v is counted", sum, s.totals)
 	}
 	return nil
 }
@@ -99,7 +106,7 @@ func (c *cursor) check() error {
 		return fmt.Errorf("ranges: %w", err)
 	}
 	// Compute the backlog from positions, and compare it with the counters.
-	backlog := head.Totals.Sub(c.floor.Totals).Sub(c.ranges.totals())
+	backlog := head.Totals.Sub(c.floor.Totals).Sub(c.ranges.totals)
 	received := head.Totals.Sub(c.start.Totals)
 	if settled.Add(backlog) != received || backlog != c.backlog() {
 		return fmt.Errorf("settled %v plus backlog %v (cached: %v) does not equal received %v",
@@ -108,9 +115,9 @@ func (c *cursor) check() error {
 	if c.floor.Totals == head.Totals && c.floor.Seq != head.Seq {
 		return fmt.Errorf("the backlog is empty, but floor %v is not at the head %v", c.floor, head)
 	}
-	for i, f := range c.failed {
-		if c.settled(f.seq) || f.seq > head.Seq || i > 0 && c.failed[i-1].seq >= f.seq {
-			return fmt.Errorf("delivery counts for message %d, which is settled or out of order", f.seq)
+	for f := range c.failed.from(0) {
+		if c.settled(f.seq) || f.seq > head.Seq {
+			return fmt.Errorf("delivery counts for message %d, which is not in the backlog", f.seq)
 		}
 	}
 	if len(c.gap) > model.MaxGapRanges {

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"fmt"
+	"runtime"
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
@@ -91,6 +92,76 @@ func TestApplyAllocatesLittle(t *testing.T) {
 	}
 	if l, _ := r.Stream(stream); l.Last != uint64(i)*1000 {
 		t.Errorf("the stream's last number is %d, want %d", l.Last, i*1000)
+	}
+}
+
+// heapStats returns the bytes that are live, and those that have ever been allocated.
+func heapStats() (live, allocated int64) {
+	var stats runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&stats)
+	return int64(stats.HeapAlloc), int64(stats.TotalAlloc)
+}
+
+// With 100,000 ranges, holes and failed messages, a small command or read copies and writes only what it touches.
+func TestCostIsIndependentOfRanges(t *testing.T) {
+	const kept = 100_000
+	r := newReplica(t, openStore(t), 1)
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	apply := func(c Command) (written int) {
+		var to discardBatch
+		r.index++
+		if result := r.apply(&to, Entry{Index: r.index, Time: r.now, Data: c.Encode(nil)}); result.Err != nil || result.Faults != nil {
+			t.Fatal(result.Err, result.Faults)
+		}
+		return to.bytes
+	}
+	message := func(seq uint64) Range { return SingleRange(seq, totals(seq, seq*Overhead), 0) }
+	settle := func(seq uint64) Command {
+		return Command{Ack: []Ack{{Sub: 1, Ranges: []Range{message(seq)}}}, Trim: []Trim{{Topic: 1, Range: message(seq)}}}
+	}
+	before, _ := heapStats()
+	for first := uint64(1); first < 2*kept; first += 1000 {
+		apply(publishes(stream, first, 1000, 0, "a"))
+		c := Command{Ack: []Ack{{Sub: 1}}}
+		for seq := first; seq < first+1000; seq += 2 {
+			c.FailDelivery = append(c.FailDelivery, FailDelivery{Sub: 1, Seq: seq, Count: 1, Failures: 1})
+			c.Ack[0].Ranges = append(c.Ack[0].Ranges, message(seq+1))
+			c.Trim = append(c.Trim, Trim{Topic: 1, Range: message(seq + 1)})
+		}
+		apply(c)
+	}
+	live, allocated := heapStats()
+	if got := r.AllTrackedBytes(); got < (live-before)*2/3 || got > (live-before)*3/2 {
+		t.Errorf("AllTrackedBytes() = %d, but the heap grew by %d", got, live-before)
+	}
+	if got, want := r.TrackedBytes(1), int64(kept*(spanBytes+failedBytes)); got != want {
+		t.Errorf("TrackedBytes() = %d, want %d", got, want)
+	}
+
+	const rounds = 100
+	for i := range uint64(rounds) {
+		if written := apply(settle(1 + 2000*i)); written > 300 {
+			t.Fatalf("settling one message wrote %d bytes", written)
+		}
+		w, err := r.Pending(1, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := w.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if _, total := heapStats(); (total-allocated)/rounds > 64<<10 {
+		t.Errorf("settling one message and starting a read allocated %d bytes", (total-allocated)/rounds)
+	}
+	if err := r.Check(); err != nil {
+		t.Error(err)
+	}
+	apply(Command{DeleteCursor: []uint64{1}})
+	if got := r.AllTrackedBytes(); got != 0 {
+		t.Errorf("AllTrackedBytes() = %d without cursors", got)
 	}
 }
 

@@ -1,9 +1,7 @@
 package shard
 
 import (
-	"cmp"
 	"container/list"
-	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -29,7 +27,7 @@ type cursor struct {
 	settledTotals   Totals // start + acked + dropped
 	suspension      suspension
 	lostSince       int64 // time of the first loss to a limit; 0 if none
-	failed          []failedMessage
+	failed          failedMessages
 	annotationBytes uint64 // the sum over failed
 	gap             gap
 	unknownGap      unknownGap
@@ -50,9 +48,8 @@ type cursor struct {
 	idleIndex       int   // 1-based index in topic.idle; 0 if absent
 	lastExpiryCheck int64 // elapsed milliseconds
 
-	dirty        dirty
-	queued       bool  // in applyContext.cursors
-	rangesBefore spans // the stored ranges, while dirtyRanges is set
+	dirty  dirty
+	queued bool // in applyContext.cursors
 }
 
 // failedMessage holds the counts of an unsettled message (see FailDelivery) and the version of the annotations that its
@@ -79,7 +76,6 @@ const (
 	dirtyCursor dirty = 1 << iota
 	dirtyProgress
 	dirtyGap
-	dirtyRanges
 	dirtyLoss
 	dirtyStatus
 )
@@ -120,8 +116,9 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 	return c.ranges.subtract(r, buf)
 }
 
-// settle acknowledges (if cause is zero) or drops a range that subtract returned. index is that of the Raft entry.
-func (c *cursor) settle(r Range, cause model.Cause, index uint64) {
+// count adds a range that subtract returned to the acknowledged (if cause is zero) or dropped messages. index is that of
+// the Raft entry.
+func (c *cursor) count(r Range, cause model.Cause, index uint64) {
 	t := r.Totals()
 	if cause == 0 {
 		c.acked = c.acked.Add(t)
@@ -134,41 +131,4 @@ func (c *cursor) settle(r Range, cause model.Cause, index uint64) {
 	}
 	c.settledTotals = c.settledTotals.Add(t)
 	c.dirty |= dirtyProgress
-	if r.Before.Messages == c.floor.Totals.Messages {
-		c.raiseFloor(Position{Seq: r.Through, Totals: r.After})
-		return
-	}
-	c.touchRanges()
-	c.ranges = c.ranges.add(r, cause)
-}
-
-// raiseFloor moves the floor to pos, and then past any adjacent settled ranges. If no message follows pos, it is the
-// topic's head, because subtract normalizes ranges that way.
-func (c *cursor) raiseFloor(pos Position) {
-	if len(c.ranges) > 0 && c.ranges[0].Before.Messages == pos.Totals.Messages {
-		c.touchRanges()
-		c.ranges, pos = c.ranges.absorb(pos)
-	}
-	c.floor = pos
-}
-
-// touchRanges saves the stored ranges before a command first changes them.
-func (c *cursor) touchRanges() {
-	if c.dirty&dirtyRanges == 0 {
-		c.dirty |= dirtyRanges
-		c.rangesBefore = append(c.rangesBefore[:0], c.ranges...)
-	}
-}
-
-// ensureFailed returns the entry for a message, creating it if necessary.
-func (c *cursor) ensureFailed(seq uint64) *failedMessage {
-	i, found := c.findFailed(seq)
-	if !found {
-		c.failed = slices.Insert(c.failed, i, failedMessage{seq: seq})
-	}
-	return &c.failed[i]
-}
-
-func (c *cursor) findFailed(seq uint64) (int, bool) {
-	return slices.BinarySearchFunc(c.failed, seq, func(f failedMessage, seq uint64) int { return cmp.Compare(f.seq, seq) })
 }

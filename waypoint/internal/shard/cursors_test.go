@@ -78,7 +78,7 @@ func TestAckAndDropOverlap(t *testing.T) {
 	// A drop skips messages that are already acknowledged.
 	r.mustApply(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[2], m[4])}}}})
 	c := r.cursor(1)
-	if c.Acked.Messages != 1 || c.ByCause[model.CauseMaxMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 3 {
+	if c.Acked.Messages != 1 || c.ByCause[model.CauseMaxMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 1 {
 		t.Fatalf("cursor %+v", c)
 	}
 	// An acknowledgement skips messages that are already dropped.
@@ -87,7 +87,7 @@ func TestAckAndDropOverlap(t *testing.T) {
 	if c.Acked.Messages != 3 || c.Dropped.Messages != 2 || c.Backlog.Messages != 3 {
 		t.Fatalf("cursor %+v", c)
 	}
-	// The floor moves over ranges of every cause.
+	// The floor moves over acknowledged and dropped messages alike.
 	r.ack(1, m[0])
 	c = r.cursor(1)
 	if c.Floor.Seq != m[5].From || c.Ranges != 0 {
@@ -217,8 +217,8 @@ func TestSettlingDeletesDeliveryCounts(t *testing.T) {
 	}
 	r.checkRestore()
 	r.ack(1, m[0])
-	if c := r.cursors[1]; len(c.failed) != 0 {
-		t.Errorf("delivery counts remain: %v", c.failed)
+	if failed := r.failed(1); len(failed) != 0 {
+		t.Errorf("delivery counts remain: %v", failed)
 	}
 	r.checkRestore()
 }
@@ -281,8 +281,8 @@ func TestDeliveryCountsOfForeignSeqsAreDeleted(t *testing.T) {
 	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[0].From + 1, 1, 1}, {1, m[1].From + 1, 1, 1}}})
 	r.ack(1, m[1], m[2])
 	r.ack(1, m[0])
-	if c := r.cursors[1]; len(c.failed) != 0 {
-		t.Errorf("delivery counts remain: %v", c.failed)
+	if failed := r.failed(1); len(failed) != 0 {
+		t.Errorf("delivery counts remain: %v", failed)
 	}
 	r.checkRestore()
 }
@@ -378,5 +378,30 @@ func TestOldest(t *testing.T) {
 	r.ack(1, m[0])
 	if o, ok, err := r.Oldest(1); !ok || err != nil || o.Seq != m[2].From || o.Time != r.now || o.Range() != m[2] {
 		t.Errorf("oldest %+v %v %v", o, ok, err)
+	}
+}
+
+// However the outcomes alternate, one open message leaves one range behind it.
+func TestRangesMergeAcrossCauses(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	m := r.publish(stream, "a", make([]int, 10)...)
+	for i := 1; i < len(m); i += 3 {
+		c := Command{
+			Ack:      []Ack{{Sub: 1, Ranges: m[i : i+1]}},
+			Rejected: []Ack{{Sub: 1, Ranges: m[i+1 : i+2]}},
+			Drop:     []Drop{{Sub: 1, Cause: model.CauseExpired, Ranges: m[i+2 : i+3]}},
+		}
+		r.mustApply(c)
+	}
+	if got, ok := r.NextRange(1, 0); !ok || got != over(m[1], m[9]) || r.cursor(1).Ranges != 1 {
+		t.Errorf("got %d ranges, the first %+v; want one", r.cursor(1).Ranges, got)
+	}
+	if got, ok := r.NextRange(1, m[8].Through); !ok || got.From != m[1].From {
+		t.Errorf("got %+v from within the range, want all of it", got)
+	}
+	if got, ok := r.NextRange(1, m[9].Through); ok {
+		t.Errorf("got %+v after the last range", got)
 	}
 }

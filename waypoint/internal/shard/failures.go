@@ -1,7 +1,10 @@
 package shard
 
 import (
+	"math"
 	"slices"
+
+	"github.com/tidwall/btree"
 
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -14,7 +17,101 @@ const (
 	FlagExhausted uint32 = 1 << 30
 
 	deadLetterFlags = FlagRejected | FlagExhausted
+	lowestFlag      = FlagExhausted
 )
+
+// failedMessages holds a cursor's entries for the messages that have failed or have annotations.
+type failedMessages struct {
+	seqMap[*failedMessage]
+	// byFailures has the entries with failures, so that finding the worst ones does not visit the others. The flags are
+	// high bits, so the pending dead letters come last. It is nil while empty.
+	byFailures *btree.BTreeG[failureKey]
+	annotated  int // the number of entries with annotations
+}
+
+type failureKey struct {
+	failures uint32
+	seq      uint64
+}
+
+func (a failureKey) less(b failureKey) bool {
+	if a.failures != b.failures {
+		return a.failures < b.failures
+	}
+	return a.seq < b.seq
+}
+
+// setFailures is the only way to change f.failures.
+func (s *failedMessages) setFailures(f *failedMessage, failures uint32) {
+	if f.failures == failures {
+		return
+	}
+	if s.byFailures == nil {
+		s.byFailures = btree.NewBTreeGOptions(failureKey.less, btree.Options{NoLocks: true})
+	}
+	s.byFailures.Delete(failureKey{f.failures, f.seq})
+	f.failures = failures
+	if failures > 0 {
+		s.byFailures.Set(failureKey{failures, f.seq})
+	}
+	if s.byFailures.Len() == 0 {
+		s.byFailures = nil
+	}
+}
+
+// setAnnotationVersion is the only way to change f.annotationVersion.
+func (s *failedMessages) setAnnotationVersion(f *failedMessage, version uint32) {
+	if f.annotationVersion > 0 {
+		s.annotated--
+	}
+	f.annotationVersion = version
+	if version > 0 {
+		s.annotated++
+	}
+}
+
+func (s *failedMessages) remove(f *failedMessage) {
+	s.setFailures(f, 0)
+	s.setAnnotationVersion(f, 0)
+	s.delete(f.seq)
+}
+
+// ascendFailures visits the entries with at least minimum failures, by failures and then by seq, until visit returns false.
+func (s *failedMessages) ascendFailures(minimum uint32, visit func(failureKey) bool) {
+	if s.byFailures != nil {
+		s.byFailures.Ascend(failureKey{failures: minimum}, visit)
+	}
+}
+
+// leastFailing returns the first entry that ascendFailures would visit.
+func (s *failedMessages) leastFailing(minimum uint32) (first failureKey, ok bool) {
+	s.ascendFailures(minimum, func(key failureKey) bool {
+		first, ok = key, true
+		return false
+	})
+	return first, ok
+}
+
+// withFailures returns the sorted seqs of the entries whose failures, with their flags, are in an inclusive range.
+func (s *failedMessages) withFailures(minimum, maximum uint32) (seqs []uint64) {
+	s.ascendFailures(minimum, func(key failureKey) bool {
+		if key.failures > maximum {
+			return false
+		}
+		seqs = append(seqs, key.seq)
+		return true
+	})
+	slices.Sort(seqs)
+	return seqs
+}
+
+// deadLetterThreshold returns the lowest value of failedMessage.failures that has a deadLetterCause.
+func (c *cursor) deadLetterThreshold() uint32 {
+	if limit := c.limits.MaxFailures(); limit > 0 {
+		return min(limit, lowestFlag)
+	}
+	return lowestFlag
+}
 
 // deadLetterCause returns why the message must not be delivered again under the given max-deliveries, or 0.
 func (f *failedMessage) deadLetterCause(limit uint32) model.Cause {
@@ -32,8 +129,8 @@ func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
-		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i].deadLetterCause(c.limits.MaxFailures())
+		if f := c.failed.get(seq); f != nil {
+			return f.deadLetterCause(c.limits.MaxFailures())
 		}
 	}
 	return 0
@@ -42,22 +139,58 @@ func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 // PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. If all
 // is set, it includes messages that exceed a max-deliveries that was lowered later, and which may still be in flight.
 func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
-	return m.failedSeqs(sub, 0, func(c *cursor, f *failedMessage) bool {
-		return f.failures&deadLetterFlags != 0 || all && f.deadLetterCause(c.limits.MaxFailures()) != 0
-	})
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	switch {
+	case c == nil:
+		return nil
+	case all:
+		return c.failed.withFailures(c.deadLetterThreshold(), math.MaxUint32)
+	}
+	return c.failed.withFailures(lowestFlag, math.MaxUint32)
 }
 
 // WithPendingDeadLetters returns the sorted IDs of the subscriptions that have messages with a DeadLetterCause. It
 // scans all cursors.
 func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
 	return m.subsWhere(func(c *cursor) bool {
-		return slices.ContainsFunc(c.failed, func(f failedMessage) bool { return f.deadLetterCause(c.limits.MaxFailures()) != 0 })
+		_, found := c.failed.leastFailing(c.deadLetterThreshold())
+		return found
 	})
 }
 
 // ExhaustedBy returns the seqs of a subscription's unflagged messages that would reach the given max-deliveries.
 func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
-	return m.failedSeqs(sub, 0, func(_ *cursor, f *failedMessage) bool { return f.exhausted(limit) })
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	if c == nil || limit == 0 {
+		return nil
+	}
+	return c.failed.withFailures(limit, lowestFlag-1)
+}
+
+// FirstFailing returns the seq and failure count of the first message in a backlog that has at least minimum failures
+// (at least one) and is not flagged as a dead letter. It returns 0, 0 if there is none. It visits one message for each
+// distinct count.
+func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count uint32) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	if c == nil {
+		return 0, 0
+	}
+	for {
+		key, ok := c.failed.leastFailing(minimum)
+		if !ok || key.failures >= lowestFlag {
+			return seq, count
+		}
+		if count == 0 || key.seq < seq {
+			seq, count = key.seq, key.failures
+		}
+		minimum = key.failures + 1
+	}
 }
 
 // exhausted reports whether an unflagged message has reached the given max-deliveries.

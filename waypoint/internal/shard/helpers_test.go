@@ -161,7 +161,7 @@ func (r *replica) memory() string {
 	fmt.Fprintf(&b, "%+v\n", r.last)
 	for _, t := range r.Topics() {
 		t.Floor.Totals = Totals{} // not deterministic
-		fmt.Fprintf(&b, "%+v holes %+v tails %+v\n", t, r.topics[t.View].holes, r.topics[t.View].tails)
+		fmt.Fprintf(&b, "%+v holes %+v tails %+v\n", t, slices.Collect(r.topics[t.View].holes.from(0)), r.topics[t.View].tails)
 	}
 	fmt.Fprintf(&b, "part references %v\n", r.partRefs)
 	for _, number := range slices.Sorted(maps.Keys(r.Dedup.pages)) {
@@ -170,7 +170,7 @@ func (r *replica) memory() string {
 			page.producer.topic.id, page.window, page.first, page.last, page.seqs)
 	}
 	for _, c := range r.Cursors() {
-		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, r.Ranges(c.Sub), r.cursors[c.Sub].failed,
+		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, slices.Collect(r.cursors[c.Sub].ranges.from(0)), r.failed(c.Sub),
 			r.cursors[c.Sub].interruptions)
 		fmt.Fprintf(&b, "seeks %v truncation %v\n", r.cursors[c.Sub].seeks, r.cursors[c.Sub].truncation)
 	}
@@ -182,6 +182,14 @@ func (r *replica) memory() string {
 	}
 	fmt.Fprintf(&b, "decisions %v\n", r.Transactions.Decisions())
 	return b.String()
+}
+
+// failed returns copies of a cursor's entries for failed and annotated messages.
+func (r *replica) failed(sub uint64) (list []failedMessage) {
+	for f := range r.cursors[sub].failed.from(0) {
+		list = append(list, *f)
+	}
+	return list
 }
 
 // checkRestore restarts the replica and checks that its memory is unchanged.

@@ -127,10 +127,9 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		}
 	}
 	t.tails = slices.Insert(t.tails, 0, tails...)
-	if !t.trimmedDirty && !t.holesDirty {
-		ac.topics = append(ac.topics, t)
-	}
-	t.trimmed, t.prependedAt, t.trimmedDirty = begin, t.head, true
+	t.trimmed = begin
+	t.prependedAt = t.head
+	ac.touchTopic(t)
 }
 
 // prependedRecord is a message record that a Prepend adds.
@@ -166,8 +165,8 @@ func (ac *applyContext) prependedRecords(t, source *topic, x *Prepend) (records 
 
 // contiguousAfter returns the seq after which the topic stores every message.
 func (t *topic) contiguousAfter() uint64 {
-	if n := len(t.holes); n > 0 {
-		return t.holes[n-1].Through
+	if hole, ok := t.holes.last(); ok {
+		return hole.Through
 	}
 	return t.trimmed.Seq
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/account"
@@ -41,7 +42,8 @@ type Machine struct {
 
 	Transactions TransactionTable
 
-	config Config
+	config       Config
+	trackedBytes atomic.Int64 // see AllTrackedBytes
 
 	mu             sync.RWMutex // mu guards the following fields. Only the Raft group's goroutine changes the replicated state.
 	last           counters
@@ -100,6 +102,7 @@ func (m *Machine) reset() {
 	m.Dedup.pages = make(map[uint64]*dedupPage)
 	m.Dedup.bytes = account.Tally{}
 	m.Transactions.reset()
+	m.trackedBytes.Store(0)
 	m.applyCtx = applyContext{}
 }
 

@@ -129,24 +129,24 @@ func messageOf(it *storage.Iter) (Message, error) {
 
 // Messages returns an iterator over a topic's messages, starting at seq from.
 func (m *Machine) Messages(topic, from uint64) (*Iterator, error) {
-	return m.newIterator(topic, from, math.MaxUint64, nil)
+	return m.newIterator(topic, from, math.MaxUint64, spans{})
 }
 
 // Pending returns an iterator over a subscription's current backlog, starting at seq from. It returns
 // storage.ErrNotFound if the subscription has no cursor.
 func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
-	m.mu.RLock()
+	m.mu.Lock() // for the snapshot of the ranges
 	c := m.cursors[sub]
 	if c == nil {
-		m.mu.RUnlock()
+		m.mu.Unlock()
 		return nil, storage.ErrNotFound
 	}
 	topic, floor, through := c.topic.id, c.floor.Seq, uint64(math.MaxUint64)
 	if c.suspension.cause != 0 {
 		through = c.suspension.at.Seq
 	}
-	ranges := slices.Clone(c.ranges[c.ranges.search(from):])
-	m.mu.RUnlock()
+	ranges := spans{seqMap: c.ranges.snapshot()}
+	m.mu.Unlock()
 	if from = max(from, floor+1); from > through {
 		from = through + 1 // an empty range
 	}
@@ -166,7 +166,7 @@ func (m *Machine) newIterator(topic, from, through uint64, skip spans) (*Iterato
 type Iterator struct {
 	it      *storage.Iter
 	topic   uint64
-	skip    spans // settled ranges that are still ahead
+	skip    spans // the settled ranges
 	started bool
 	message Message
 	err     error
@@ -188,13 +188,11 @@ func (w *Iterator) Next() bool {
 		if w.message, w.err = messageOf(w.it); w.err != nil {
 			return false
 		}
-		for len(w.skip) > 0 && w.skip[0].Through < w.message.Seq {
-			w.skip = w.skip[1:]
-		}
-		if len(w.skip) == 0 || w.skip[0].From > w.message.Seq {
+		settled, ok := w.skip.atOrBefore(w.message.Seq)
+		if !ok || settled.Through < w.message.Seq {
 			return true
 		}
-		valid = w.it.SeekGE(appendKey(nil, keyMessage, w.topic, w.skip[0].Through+1))
+		valid = w.it.SeekGE(appendKey(nil, keyMessage, w.topic, settled.Through+1))
 	}
 	return false
 }

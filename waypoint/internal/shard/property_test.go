@@ -319,8 +319,8 @@ func (h *history) compareCursor(k *modelCursor) {
 		}
 	}
 	h.compareDeadLetters(k)
-	if got, want := r.AnnotatedFrom(k.sub, 0), slices.Sorted(maps.Keys(k.annotations)); !slices.Equal(got, want) {
-		h.t.Fatalf("subscription %d: %v have annotations, want %v", k.sub, got, want)
+	if got, want := r.cursors[k.sub].failed.annotated, len(k.annotations); got != want || r.HasAnnotations(k.sub) != (want > 0) {
+		h.t.Fatalf("subscription %d: %d messages have annotations, want %d", k.sub, got, want)
 	}
 	for seq, want := range k.annotations {
 		if annotations, version, err := r.Annotations(k.sub, seq); err != nil ||
@@ -334,7 +334,7 @@ func (h *history) compareCursor(k *modelCursor) {
 // compareDeadLetters checks which messages must not be delivered again, by their flags or by the current
 // max-deliveries.
 func (h *history) compareDeadLetters(k *modelCursor) {
-	var marked, all []uint64
+	var marked, all, failing []uint64
 	for _, seq := range slices.Sorted(maps.Keys(k.failed)) {
 		count, want := k.failed[seq], model.Cause(0)
 		switch limit := k.limits.MaxFailures(); {
@@ -351,7 +351,15 @@ func (h *history) compareDeadLetters(k *modelCursor) {
 		}
 		if count >= FlagExhausted {
 			marked = append(marked, seq)
+		} else if count >= 2 {
+			failing = append(failing, seq)
 		}
+	}
+	if got := h.a.ExhaustedBy(k.sub, 2); !slices.Equal(got, failing) {
+		h.t.Fatalf("subscription %d: %v have failed twice, want %v", k.sub, got, failing)
+	}
+	if got, _ := h.a.FirstFailing(k.sub, 2); got != append(failing, 0)[0] {
+		h.t.Fatalf("subscription %d: %d is the first that has failed twice, want the first of %v", k.sub, got, failing)
 	}
 	if got := h.a.PendingDeadLetters(k.sub, false); !slices.Equal(got, marked) {
 		h.t.Fatalf("subscription %d: flagged dead letters are %v, want %v", k.sub, got, marked)

@@ -144,7 +144,7 @@ func (m *Machine) Subs() []uint64 {
 func (c *cursor) describe() Cursor {
 	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Payer: c.payer, Name: c.name, Limits: c.limits,
 		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark,
-		Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
+		Start: c.start, Floor: c.floor, Ranges: c.ranges.len(),
 		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, Gap: c.gap.describe(), LostSince: c.lostSince, Status: c.status,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
 		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition}
@@ -224,14 +224,25 @@ func (m *Machine) Subscribers(topic uint64) []uint64 {
 }
 
 // Ranges returns the settled ranges above a cursor's floor, in order.
-func (m *Machine) Ranges(sub uint64) []Settled {
+func (m *Machine) Ranges(sub uint64) []Range {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	c := m.cursors[sub]
 	if c == nil {
 		return nil
 	}
-	return slices.Clone(c.ranges)
+	return slices.Collect(c.ranges.from(0))
+}
+
+// NextRange returns the first settled range above a cursor's floor that ends after afterSeq.
+func (m *Machine) NextRange(sub, afterSeq uint64) (Range, bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	if c == nil || afterSeq >= c.topic.head.Seq {
+		return Range{}, false
+	}
+	return c.ranges.next(afterSeq + 1)
 }
 
 // IsSettled reports whether a message is acknowledged or dropped. It returns true if the subscription has no cursor.
@@ -246,8 +257,9 @@ func (m *Machine) IsSettled(sub, seq uint64) bool {
 func (m *Machine) OutOfOrder(sub uint64) (n int, through uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil && len(c.ranges) > 0 {
-		return len(c.ranges), c.ranges[len(c.ranges)-1].Through
+	if c := m.cursors[sub]; c != nil {
+		last, _ := c.ranges.last()
+		return c.ranges.len(), last.Through
 	}
 	return 0, 0
 }
@@ -257,25 +269,11 @@ func (m *Machine) failedMessage(sub, seq uint64) failedMessage {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
-		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i]
+		if f := c.failed.get(seq); f != nil {
+			return *f
 		}
 	}
 	return failedMessage{}
-}
-
-// failedSeqs returns the seqs of a subscription's matching entries at or after from, in order.
-func (m *Machine) failedSeqs(sub, from uint64, match func(*cursor, *failedMessage) bool) (seqs []uint64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		for i, _ := c.findFailed(from); i < len(c.failed); i++ {
-			if match(c, &c.failed[i]) {
-				seqs = append(seqs, c.failed[i].seq)
-			}
-		}
-	}
-	return seqs
 }
 
 // Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count),
@@ -287,8 +285,8 @@ func (m *Machine) Attempts(sub, seq uint64) (n uint32) {
 	if c == nil {
 		return 0
 	}
-	if i, ok := c.findFailed(seq); ok {
-		n = c.failed[i].count
+	if f := c.failed.get(seq); f != nil {
+		n = f.count
 	}
 	return max(n, c.seeks.rewinds.count(seq))
 }
@@ -298,29 +296,17 @@ func (m *Machine) Failures(sub, seq uint64) uint32 {
 	return m.failedMessage(sub, seq).failures &^ deadLetterFlags
 }
 
-// FirstFailing returns the seq and failure count of the first message in a backlog that has at least minimum failures
-// and is not flagged as a dead letter. It returns 0, 0 if there is none.
-func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count uint32) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		for _, f := range c.failed {
-			if f.failures >= minimum && f.failures&deadLetterFlags == 0 {
-				return f.seq, f.failures
-			}
-		}
-	}
-	return 0, 0
-}
-
 // AnnotationVersion returns how many times a message's annotations have been set, or 0 if it has none.
 func (m *Machine) AnnotationVersion(sub, seq uint64) uint32 {
 	return m.failedMessage(sub, seq).annotationVersion
 }
 
-// AnnotatedFrom returns the seqs of the annotated messages at or after seq, in order.
-func (m *Machine) AnnotatedFrom(sub, seq uint64) (seqs []uint64) {
-	return m.failedSeqs(sub, seq, func(_ *cursor, f *failedMessage) bool { return f.annotationVersion > 0 })
+// HasAnnotations reports whether any message in a subscription's backlog has annotations.
+func (m *Machine) HasAnnotations(sub uint64) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	return c != nil && c.failed.annotated > 0
 }
 
 // Stream returns the publish stream with the given ID.

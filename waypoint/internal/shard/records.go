@@ -135,16 +135,17 @@ func (p *progress) decode(b []byte) error {
 }
 
 // spanRecord is a hole in a topic or a settled range of a cursor. From is stored in the key, not in the record.
-type spanRecord Settled
+type spanRecord Range
 
 func (s *spanRecord) append(b []byte) []byte {
-	b = binary.AppendUvarint(append(b, pb.BaseVersion, byte(s.Cause)), s.Through)
-	return appendTotals(appendTotals(b, s.Before), s.Totals())
+	b = binary.AppendUvarint(append(b, pb.BaseVersion), s.Through)
+	return appendTotals(appendTotals(b, s.Before), s.After.Sub(s.Before))
 }
 
 func (s *spanRecord) decode(b []byte) error {
 	f := openRecord(b)
-	s.Cause, s.Through, s.Before = f.cause(), f.Uint(), f.totals()
+	s.Through = f.Uint()
+	s.Before = f.totals()
 	s.After = s.Before.Add(f.totals())
 	f.Require(s.After.Covers(s.Before))
 	return recordError(f.Finish())

@@ -38,7 +38,7 @@ func handRecords() []handRecord {
 		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{3, 1}, shared: true, address: "a.b"},
 		&progress{}, &full,
 		new(gap), &gap{piece, {}, piece},
-		&spanRecord{}, &spanRecord{Range{Through: 9, Before: totals(1, 100), After: totals(5, 500)}, model.CauseRejected},
+		&spanRecord{}, &spanRecord{Through: 9, Before: totals(1, 100), After: totals(5, 500)},
 		&dedupEntryRecord{}, &dedupEntryRecord{time: 1763900000000, id: model.Digest{3, 15: 4}},
 	}
 }

@@ -88,6 +88,7 @@ func (r *restorer) run() error {
 		}
 	}
 	m.Expiries.recheckAll()
+	m.trackedBytes.Store(m.countTrackedBytes())
 	return m.check()
 }
 
@@ -148,10 +149,8 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 }
 
 func (r *restorer) hole(t *topic, from uint64, value []byte) error {
-	s := spanRecord{Range: Range{From: from}}
-	err := s.decode(value)
-	t.holes = append(t.holes, Settled(s))
-	t.head = s.end()
+	hole, err := t.holes.restore(from, value)
+	t.head = hole.end()
 	return err
 }
 
@@ -193,24 +192,24 @@ func (r *restorer) progress(c *cursor, _ uint64, value []byte) error {
 }
 
 func (r *restorer) settledRange(c *cursor, from uint64, value []byte) error {
-	s := spanRecord{Range: Range{From: from}}
-	err := s.decode(value)
-	c.ranges = append(c.ranges, Settled(s))
+	_, err := c.ranges.restore(from, value)
 	return err
 }
 
 func (r *restorer) deliveries(c *cursor, seq uint64, value []byte) error {
 	var record pb.ShardDeliveriesRecord
 	err := unmarshalRecord(value, &record)
-	c.failed = append(c.failed, failedMessage{seq: seq, count: record.Count, failures: record.Failures})
+	f := r.m.ensureFailed(c, seq)
+	f.count = record.Count
+	c.failed.setFailures(f, record.Failures)
 	return err
 }
 
 func (r *restorer) annotations(c *cursor, seq uint64, value []byte) error {
 	var record pb.ShardAnnotationsRecord
 	err := unmarshalRecord(value, &record)
-	f := c.ensureFailed(seq)
-	f.annotationVersion = record.Version
+	f := r.m.ensureFailed(c, seq)
+	c.failed.setAnnotationVersion(f, record.Version)
 	c.setAnnotationBytes(f, len(record.Annotations))
 	return err
 }

@@ -114,8 +114,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		c.suspension = suspension{}
 		c.dirty |= dirtyLoss
 	}
-	c.touchRanges()
-	c.ranges = nil
+	ac.rangesOf(c).clear()
 
 	c.seeks.count, c.seeks.lastID, c.seeks.lastHead = c.seeks.count+1, x.ID, c.topic.head.Seq
 	if x.Delivered != 0 {
@@ -130,10 +129,10 @@ func (ac *applyContext) seek(item int, x *Seek) {
 
 // restartFailed adds the seek's attempt to the messages with a count of their own, and clears their failures.
 func (ac *applyContext) restartFailed(c *cursor) {
-	ac.pruneFailed(c)
-	for i := range c.failed {
-		f := &c.failed[i]
-		f.count, f.failures = f.count+1, 0
+	ac.pruneFailed(c, 0, c.floor.Seq)
+	for f := range c.failed.from(0) {
+		f.count++
+		c.failed.setFailures(f, 0)
 		ac.failDelivery(&FailDelivery{Sub: c.sub, Seq: f.seq, Count: f.count})
 	}
 }

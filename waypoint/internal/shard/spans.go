@@ -1,25 +1,52 @@
 package shard
 
-import (
-	"slices"
-	"sort"
+import "math"
 
-	"github.com/posthouse/posthouse/waypoint/model"
-)
+// spans is a set of disjoint, non-empty ranges in one topic: a cursor's settled ranges, or the topic's holes. Adjacent
+// ranges are merged, so there is a message before each range that is in none. A cursor therefore has no more ranges than
+// unsettled messages, and a topic no more holes than stored messages.
+type spans struct {
+	seqMap[Range]        // by From, as on disk
+	totals        Totals // the sum over the ranges
+}
 
-// spans is a sorted list of disjoint ranges in one topic. Adjacent ranges with the same cause are merged.
-type spans []Settled
+// next returns the first range that ends at or after seq.
+func (s *spans) next(seq uint64) (Range, bool) {
+	if r, ok := s.atOrBefore(seq); ok && r.Through >= seq {
+		return r, true
+	}
+	return s.atOrAfter(seq)
+}
+
+func (s *spans) last() (Range, bool) { return s.atOrBefore(math.MaxUint64) }
+
+func (s *spans) contains(seq uint64) bool {
+	r, ok := s.atOrBefore(seq)
+	return ok && r.Through >= seq
+}
 
 // subtract appends to buf, in order, the non-empty parts of r that are not in s. If r's totals are inconsistent with s,
 // it returns buf unchanged and false.
-func (s spans) subtract(r Range, buf []Range) ([]Range, bool) {
-	start := len(buf)
-	i := s.search(r.From)
-	if !r.end().follows(r.begin()) || i > 0 && !r.begin().follows(s[i-1].end()) {
+func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
+	if !r.end().follows(r.begin()) {
 		return buf, false
 	}
-	for ; i < len(s) && s[i].From <= r.Through; i++ {
-		e := &s[i].Range
+	start := len(buf)
+	first := r.From
+	if previous, ok := s.atOrBefore(r.From); ok {
+		if previous.Through >= r.From {
+			first = previous.From
+		} else if !r.begin().follows(previous.end()) {
+			return buf, false
+		}
+	}
+	for e := range s.from(first) {
+		if e.From > r.Through {
+			if !e.begin().follows(r.end()) {
+				return buf[:start], false
+			}
+			break
+		}
 		if e.From > r.From {
 			if !e.begin().follows(r.begin()) {
 				return buf[:start], false
@@ -39,9 +66,6 @@ func (s spans) subtract(r Range, buf []Range) ([]Range, bool) {
 		}
 		r.From, r.Before = e.Through+1, e.After
 	}
-	if i < len(s) && !s[i].begin().follows(r.end()) {
-		return buf[:start], false
-	}
 	return appendPiece(buf, r), true
 }
 
@@ -53,68 +77,71 @@ func appendPiece(buf []Range, r Range) []Range {
 	return append(buf, r)
 }
 
-// add inserts a range that subtract returned.
-func (s spans) add(r Range, cause model.Cause) spans {
-	from := s.search(r.From)
-	to := from
-	if from > 0 && s[from-1].Cause == cause && s[from-1].After.Messages == r.Before.Messages {
-		from--
-		r.From, r.Before = s[from].From, s[from].Before
-	}
-	if to < len(s) && s[to].Cause == cause && s[to].Before.Messages == r.After.Messages {
-		r.Through, r.After = s[to].Through, s[to].After
-		to++
-	}
-	return slices.Replace(s, from, to, Settled{Range: r, Cause: cause})
+// restore adds the range of a record, and returns it.
+func (s *spans) restore(from uint64, value []byte) (Range, error) {
+	record := spanRecord{From: from}
+	err := record.decode(value)
+	r := Range(record)
+	s.set(from, r)
+	s.totals = s.totals.Add(r.Totals())
+	return r, err
 }
 
-// absorb removes the leading spans that are contiguous with pos, and returns the position at their end.
-func (s spans) absorb(pos Position) (spans, Position) {
-	n := 0
-	for n < len(s) && s[n].Before.Messages == pos.Totals.Messages {
-		pos = Position{Seq: s[n].Through, Totals: s[n].After}
-		n++
-	}
-	return slices.Delete(s, 0, n), pos
+// spanWriter changes a set of spans in memory, and writes the keys that change.
+type spanWriter struct {
+	*spans
+	ac    *applyContext
+	kind  keyKind
+	owner uint64 // the first number of the keys
 }
 
-func (s spans) contains(seq uint64) bool {
-	i := s.search(seq)
-	return i < len(s) && s[i].From <= seq
+func (ac *applyContext) rangesOf(c *cursor) spanWriter {
+	return spanWriter{&c.ranges, ac, keyRange, c.sub}
+}
+func (ac *applyContext) holesOf(t *topic) spanWriter { return spanWriter{&t.holes, ac, keyHole, t.id} }
+
+// add inserts a range that subtract returned. It returns the range merged with its neighbors.
+func (w spanWriter) add(r Range) Range {
+	w.totals = w.totals.Add(r.Totals())
+	previous, hasPrevious := w.atOrBefore(r.From)
+	next, hasNext := w.atOrAfter(r.From)
+	if hasPrevious && previous.After.Messages == r.Before.Messages {
+		r.From, r.Before = previous.From, previous.Before // overwrites it
+	} else {
+		w.ac.m.trackedBytes.Add(spanBytes)
+	}
+	if hasNext && next.Before.Messages == r.After.Messages {
+		r.Through, r.After = next.Through, next.After
+		w.deleteKey(next.From)
+	}
+	w.set(r.From, r)
+	w.ac.value = (*spanRecord)(&r).append(w.ac.value[:0])
+	w.ac.set(w.ac.value, w.kind, w.owner, r.From)
+	return r
 }
 
-// search returns the index of the first span that ends at or after seq.
-func (s spans) search(seq uint64) int {
-	return sort.Search(len(s), func(i int) bool { return s[i].Through >= seq })
+// absorb removes the first range if no message lies between pos and it. It returns the end of that range, or else pos.
+func (w spanWriter) absorb(pos Position) Position {
+	first, ok := w.atOrAfter(0)
+	if !ok || first.Before.Messages != pos.Totals.Messages {
+		return pos
+	}
+	w.totals = w.totals.Sub(first.Totals())
+	w.deleteKey(first.From)
+	return first.end()
 }
 
-func (s spans) totals() Totals {
-	var t Totals
-	for i := range s {
-		t = t.Add(s[i].Totals())
-	}
-	return t
+func (w spanWriter) deleteKey(from uint64) {
+	w.delete(from)
+	w.ac.delete(w.kind, w.owner, from)
+	w.ac.m.trackedBytes.Add(-spanBytes)
 }
 
-// diff calls remove with the From of each span in before that has no counterpart in after. It calls put for each span
-// in after that is new or changed.
-func (before spans) diff(after spans, remove func(from uint64), put func(*Settled)) {
-	i := 0
-	for j := range after {
-		for i < len(before) && before[i].From < after[j].From {
-			remove(before[i].From)
-			i++
-		}
-		if i < len(before) && before[i].From == after[j].From {
-			if before[i] != after[j] {
-				put(&after[j])
-			}
-			i++
-			continue
-		}
-		put(&after[j])
+func (w spanWriter) clear() {
+	if w.len() == 0 {
+		return
 	}
-	for ; i < len(before); i++ {
-		remove(before[i].From)
-	}
+	w.ac.deleteAll(w.kind, w.owner)
+	w.ac.m.trackedBytes.Add(-w.heapBytes())
+	*w.spans = spans{}
 }

@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"math"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -60,8 +62,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 		return
 	}
 	head, last := c.topic.head, c.floor
-	if n := len(c.ranges); n > 0 {
-		last = c.ranges[n-1].end()
+	if r, ok := c.ranges.last(); ok {
+		last = r.end()
 	}
 	// Positions with equal totals are equivalent, so normalize the seq.
 	switch x.At.Totals {
@@ -77,7 +79,7 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	c.suspension = suspension{at: x.At, cause: x.Cause, time: ac.m.time}
 	c.recordLoss(ac.m.time)
 	ac.touch(c, dirtyLoss)
-	ac.pruneFailed(c)
+	ac.pruneFailed(c, x.At.Seq+1, math.MaxUint64)
 	c.topic.updateHeaps(c)
 	ac.m.Expiries.frontMoved(c)
 }

@@ -14,7 +14,7 @@ type topic struct {
 	pattern    bool // view.Address is a pattern, so each record has its message's address
 	head       Position
 	trimmed    Position
-	holes      spans     // deleted ranges after trimmed; their cause is zero
+	holes      spans     // deleted ranges after trimmed
 	tails      partsList // of the stored messages that have one
 	cursors    []*cursor // sorted by subscription ID
 	firstStart uint64    // the lowest start seq of the cursors
@@ -34,9 +34,7 @@ type topic struct {
 	firstExpiry  int64  // 0 if none
 	lastExpiring uint64 // no message after this seq expires
 
-	trimmedDirty bool
-	holesBefore  spans // the stored holes, while holesDirty is set
-	holesDirty   bool
+	dirty bool // in applyContext.topics
 }
 
 func newTopic(id uint64, view View, begin Position) *topic {
@@ -117,12 +115,4 @@ func (t *topic) floor() Position {
 }
 
 // stored returns the totals of the messages on disk.
-func (t *topic) stored() Totals { return t.head.Totals.Sub(t.trimmed.Totals).Sub(t.holes.totals()) }
-
-// touchHoles saves the stored holes before a command first changes them.
-func (t *topic) touchHoles() {
-	if !t.holesDirty {
-		t.holesDirty = true
-		t.holesBefore = append(t.holesBefore[:0], t.holes...)
-	}
-}
+func (t *topic) stored() Totals { return t.head.Totals.Sub(t.trimmed.Totals).Sub(t.holes.totals) }

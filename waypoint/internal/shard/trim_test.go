@@ -132,7 +132,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("trimmed %v", got)
 	}
 	check(m[0], m[1], m[6], m[7])
-	if n := len(r.topics[Unfiltered("a")].holes); n != 1 {
+	if n := r.topics[Unfiltered("a")].holes.len(); n != 1 {
 		t.Errorf("%d holes, want 1", n)
 	}
 	r.ack(1, m[0])
@@ -141,7 +141,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("trimmed %v, want the 2 that were on disk", got)
 	}
 	check(m[6], m[7])
-	if topic := r.topic("a"); len(r.topics[Unfiltered("a")].holes) != 0 || topic.Trimmed.Totals != m[5].After {
+	if topic := r.topic("a"); r.topics[Unfiltered("a")].holes.len() != 0 || topic.Trimmed.Totals != m[5].After {
 		t.Errorf("topic %+v, holes %v", topic, r.topics[Unfiltered("a")].holes)
 	}
 }

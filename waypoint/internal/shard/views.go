@@ -97,12 +97,6 @@ type Holder struct {
 	Gen         uint64
 }
 
-// Settled is a range of messages that were acknowledged (if Cause is zero) or dropped.
-type Settled struct {
-	Range
-	Cause model.Cause
-}
-
 // PublishStream is a snapshot of a router's publish stream.
 type PublishStream struct {
 	ID          uint64 // never reused

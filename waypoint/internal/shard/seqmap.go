@@ -1,0 +1,79 @@
+package shard
+
+import (
+	"iter"
+
+	"github.com/tidwall/btree"
+)
+
+// seqMap is a map that is ordered by seq. The zero value is empty. An empty map takes one word, because a shard may have
+// 100,000 cursors, and most of them settle their messages in order.
+type seqMap[V any] struct {
+	tree *btree.Map[uint64, V] // nil while empty
+}
+
+func (m *seqMap[V]) len() int {
+	if m.tree == nil {
+		return 0
+	}
+	return m.tree.Len()
+}
+
+// get returns the value at seq, or the zero value.
+func (m *seqMap[V]) get(seq uint64) (value V) {
+	if m.tree != nil {
+		value, _ = m.tree.Get(seq)
+	}
+	return value
+}
+
+func (m *seqMap[V]) set(seq uint64, value V) {
+	if m.tree == nil {
+		m.tree = new(btree.Map[uint64, V])
+	}
+	m.tree.Set(seq, value)
+}
+
+// delete removes seq, which must be in the map.
+func (m *seqMap[V]) delete(seq uint64) {
+	m.tree.Delete(seq)
+	if m.tree.Len() == 0 {
+		m.tree = nil
+	}
+}
+
+// atOrAfter returns the value with the lowest key that is at least seq.
+func (m *seqMap[V]) atOrAfter(seq uint64) (value V, ok bool) {
+	for value = range m.from(seq) {
+		return value, true
+	}
+	return value, false
+}
+
+// atOrBefore returns the value with the highest key that is at most seq.
+func (m *seqMap[V]) atOrBefore(seq uint64) (value V, ok bool) {
+	if m.tree != nil {
+		m.tree.Descend(seq, func(_ uint64, v V) bool {
+			value, ok = v, true
+			return false
+		})
+	}
+	return value, ok
+}
+
+// from iterates in order over the values whose key is at least seq. The map must not change meanwhile.
+func (m *seqMap[V]) from(seq uint64) iter.Seq[V] {
+	return func(yield func(V) bool) {
+		if m.tree != nil {
+			m.tree.Ascend(seq, func(_ uint64, v V) bool { return yield(v) })
+		}
+	}
+}
+
+// snapshot returns a copy in constant time; the two share their nodes until one changes. It counts as a write to m.
+func (m *seqMap[V]) snapshot() seqMap[V] {
+	if m.tree == nil {
+		return seqMap[V]{}
+	}
+	return seqMap[V]{m.tree.Copy()}
+}

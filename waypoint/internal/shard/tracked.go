@@ -1,0 +1,38 @@
+package shard
+
+// The approximate heap bytes of one entry, with its share of B-tree nodes that are half full.
+const (
+	spanBytes   = 128
+	failedBytes = 112
+)
+
+func (s *spans) heapBytes() int64 { return int64(s.len()) * spanBytes }
+
+func (c *cursor) trackedBytes() int64 {
+	return c.ranges.heapBytes() + int64(c.failed.len())*failedBytes
+}
+
+// TrackedBytes returns the approximate heap bytes of a cursor's settled ranges and failed messages.
+func (m *Machine) TrackedBytes(sub uint64) int64 {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if c := m.cursors[sub]; c != nil {
+		return c.trackedBytes()
+	}
+	return 0
+}
+
+// AllTrackedBytes returns the sum of TrackedBytes over all cursors, plus the heap bytes of all holes. It takes constant
+// time and does not wait for Apply, so it may reflect a part of a command.
+func (m *Machine) AllTrackedBytes() int64 { return m.trackedBytes.Load() }
+
+// countTrackedBytes computes AllTrackedBytes from scratch.
+func (m *Machine) countTrackedBytes() (sum int64) {
+	for _, c := range m.cursors {
+		sum += c.trackedBytes()
+	}
+	for _, t := range m.topics {
+		sum += t.holes.heapBytes()
+	}
+	return sum
+}
