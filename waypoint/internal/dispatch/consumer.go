@@ -1,0 +1,308 @@
+package dispatch
+
+import (
+	"container/heap"
+	"slices"
+)
+
+// A Consumer is one link's part in a cursor. It outlives the link's session with the leader, and ends with
+// [Cursor.Leave].
+type Consumer struct {
+	// Data is for the caller. Leave clears it.
+	Data any
+
+	id          uint64 // ascending in the order of joining
+	hasSelector bool
+	left        bool
+
+	// Its role; see roles.go.
+	standby      bool
+	demotedUntil int64 // 0 unless it has exceeded the ack-timeout
+	share        share
+	bucketsSeen  int // bucketTable.used when its share was last empty
+
+	// Whether it can take a message now.
+	connected bool
+	stalled   bool   // its router has no memory for a delivery
+	wanted    uint64 // the seq of a waiting message whose payload it waits for, or 0
+	credit    uint64
+
+	deliveries deliveryList // its entries that are Sent or Settling
+	unsettled  int          // those that are Sent
+	returning  int          // those that are Settling and will be Waiting again
+	justFailed bool         // it has failed a message since its last delivery
+
+	draining   bool
+	drainBegan int64
+	expectedAt int64 // when the message that it last returned comes again, if that is within drainGrace
+
+	search search
+
+	lastServed uint64 // consumerSet.served at its last delivery
+	heapIndex  int    // its index in consumerSet.ready plus 1; 0 if it is not there
+}
+
+// Standby reports whether the consumer gets nothing, because max-active-consumers others are active.
+func (x *Consumer) Standby() bool { return x.standby }
+
+// Settling returns how many outcomes of the consumer are not committed yet.
+func (x *Consumer) Settling() int { return x.deliveries.len - x.unsettled }
+
+// Unsettled returns how many of its deliveries have no outcome.
+func (x *Consumer) Unsettled() int { return x.unsettled }
+
+// Deliveries yields its Sent and Settling entries, in the order of sending. yield may take the entry from the consumer.
+func (x *Consumer) Deliveries(yield func(*Entry) bool) {
+	for e := x.deliveries.first; e != nil; {
+		next := e.next
+		if !yield(e) {
+			return
+		}
+		e = next
+	}
+}
+
+// deliveryList is a doubly linked list of entries. An entry is in at most one.
+type deliveryList struct {
+	first, last *Entry
+	len         int
+}
+
+func (l *deliveryList) push(e *Entry) {
+	e.prev = l.last
+	if l.last == nil {
+		l.first = e
+	} else {
+		l.last.next = e
+	}
+	l.last = e
+	l.len++
+}
+
+func (l *deliveryList) remove(e *Entry) {
+	if e.prev == nil {
+		l.first = e.next
+	} else {
+		e.prev.next = e.next
+	}
+	if e.next == nil {
+		l.last = e.prev
+	} else {
+		e.next.prev = e.prev
+	}
+	e.prev = nil
+	e.next = nil
+	l.len--
+}
+
+// consumerSet holds the consumers of a cursor, and knows whose turn it is.
+type consumerSet struct {
+	all    []*Consumer // those that have not left, in the order of joining
+	lastID uint64
+	window int // max-in-flight
+
+	ready   consumerHeap // those that can take a message now
+	served  uint64       // counts deliveries
+	unacked int          // the entries that are Sent or Settling
+
+	draining []*Consumer
+	notices  []Action // Drained and RoleChanged, for Step to return
+}
+
+// next returns the consumer whose turn it is, or nil if none can take a message.
+func (s *consumerSet) next() *Consumer {
+	if len(s.ready) == 0 {
+		return nil
+	}
+	return s.ready[0]
+}
+
+// update must be called after each change of anything that it or consumerHeap.Less reads.
+func (s *consumerSet) update(x *Consumer) {
+	hasRoom := !x.standby && x.unsettled < s.window
+	if x.draining && x.connected && (!hasRoom || x.credit == 0) {
+		// Its client may wait for the end of the drain before it settles anything.
+		s.endDrain(x)
+	}
+	isReady := x.connected && hasRoom && x.credit > 0 && !x.stalled && x.wanted == 0
+	switch {
+	case isReady && x.heapIndex == 0:
+		heap.Push(&s.ready, x)
+	case isReady:
+		heap.Fix(&s.ready, x.heapIndex-1)
+	case x.heapIndex > 0:
+		heap.Remove(&s.ready, x.heapIndex-1)
+	}
+}
+
+// setDraining starts or cancels a drain. The caller must call update.
+func (s *consumerSet) setDraining(x *Consumer, draining bool) {
+	switch {
+	case draining == x.draining:
+	case draining:
+		s.draining = append(s.draining, x)
+	default:
+		s.draining = without(s.draining, x)
+	}
+	x.draining = draining
+}
+
+// endDrain uses up the credit of a draining consumer (AMQP 2.6.7). The caller must call update.
+func (s *consumerSet) endDrain(x *Consumer) {
+	s.setDraining(x, false)
+	if x.credit > 0 {
+		x.credit = 0
+		s.notices = append(s.notices, Action{Kind: Drained, Consumer: x})
+	}
+}
+
+// cancelDrained withdraws a Drained notice that Step has not returned yet, because the credit that it refers to is replaced.
+func (s *consumerSet) cancelDrained(x *Consumer) {
+	s.notices = slices.DeleteFunc(s.notices, func(a Action) bool { return a.Consumer == x && a.Kind == Drained })
+}
+
+// assign gives e to x. The caller must call update.
+func (s *consumerSet) assign(x *Consumer, e *Entry) {
+	e.consumer = x
+	x.deliveries.push(e)
+	x.unsettled++
+	s.unacked++
+	s.served++
+	x.lastServed = s.served
+}
+
+// unassign takes e from its consumer.
+func (s *consumerSet) unassign(e *Entry) {
+	x := e.consumer
+	e.consumer = nil
+	x.deliveries.remove(e)
+	s.unacked--
+	switch {
+	case e.State == Sent:
+		x.unsettled--
+		s.update(x)
+	case e.Outcome.Result == Returned:
+		x.returning--
+	}
+}
+
+func without(consumers []*Consumer, x *Consumer) []*Consumer {
+	return slices.DeleteFunc(consumers, func(other *Consumer) bool { return other == x })
+}
+
+// consumerHeap orders the consumers that can take a message.
+type consumerHeap []*Consumer
+
+func (h consumerHeap) Less(i, j int) bool {
+	a, b := h[i], h[j]
+	switch {
+	case a.search.caughtUp != b.search.caughtUp:
+		// Waiting messages are older than new ones, so those who may still find one go first.
+		return b.search.caughtUp
+	case a.draining != b.draining:
+		// Its client waits for the answer.
+		return a.draining
+	case a.unsettled != b.unsettled:
+		return a.unsettled < b.unsettled
+	case a.lastServed != b.lastServed:
+		return a.lastServed < b.lastServed
+	}
+	return a.id < b.id
+}
+
+func (h consumerHeap) Len() int { return len(h) }
+
+func (h consumerHeap) Swap(i, j int) {
+	h[i], h[j] = h[j], h[i]
+	h[i].heapIndex = i + 1
+	h[j].heapIndex = j + 1
+}
+
+func (h *consumerHeap) Push(value any) {
+	x := value.(*Consumer)
+	*h = append(*h, x)
+	x.heapIndex = len(*h)
+}
+
+func (h *consumerHeap) Pop() any {
+	last := len(*h) - 1
+	x := (*h)[last]
+	(*h)[last] = nil
+	*h = (*h)[:last]
+	x.heapIndex = 0
+	return x
+}
+
+// JoinOptions describes a new consumer.
+type JoinOptions struct {
+	Data        any  // see Consumer.Data
+	HasSelector bool // Backlog.Selects must be asked about each message
+	WasActive   bool // it was an active consumer under the previous leader
+}
+
+// Join adds a consumer. It gets nothing until it is connected and has credit.
+func (c *Cursor) Join(options JoinOptions) *Consumer {
+	s := &c.consumers
+	s.lastID++
+	x := &Consumer{Data: options.Data, id: s.lastID, hasSelector: options.HasSelector, share: shareNew}
+	// Once the cursor is reconciled, such a report comes from a router that was taken for dead and has been replaced.
+	if options.WasActive && !c.reconciled {
+		x.share = shareReattached
+	} else {
+		x.standby = c.limits.MaxActiveConsumers > 0
+	}
+	s.all = append(s.all, x)
+	if !x.standby {
+		c.activeChanged(true)
+	}
+	c.elect()
+	return x
+}
+
+// Leave removes a consumer. Its unsettled deliveries become Waiting, and its outcomes are still committed.
+func (c *Cursor) Leave(x *Consumer) {
+	c.SetConnected(x, false)
+	x.left = true
+	x.Data = nil
+	s := &c.consumers
+	s.all = without(s.all, x)
+	s.notices = slices.DeleteFunc(s.notices, func(a Action) bool { return a.Consumer == x })
+	c.searches.remove(x)
+	c.buckets.release(x)
+	for e := range x.Deliveries {
+		if e.State == Sent {
+			e.Redelivered = true
+			c.putBack(e)
+		}
+	}
+	if !x.standby {
+		c.activeChanged(false)
+	}
+	c.elect()
+}
+
+// SetConnected says whether messages can be sent to x. A consumer that is not connected loses its credit, but keeps its
+// deliveries, its role and its groups.
+func (c *Cursor) SetConnected(x *Consumer, connected bool) {
+	x.connected = connected
+	x.stalled = false
+	c.SetCredit(x, 0, false)
+}
+
+// SetCredit sets how many more messages x accepts, and whether it drains (AMQP 2.6.7).
+func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
+	x.credit = credit
+	if drain && !x.draining {
+		x.drainBegan = c.now
+	}
+	c.consumers.cancelDrained(x)
+	c.consumers.setDraining(x, drain)
+	c.pardon(x)
+	c.consumers.update(x)
+}
+
+// Unstall records that the router of x has memory again, after [Backlog.HasWindow] returned false.
+func (c *Cursor) Unstall(x *Consumer) {
+	x.stalled = false
+	c.consumers.update(x)
+}

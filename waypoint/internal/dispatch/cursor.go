@@ -1,0 +1,289 @@
+package dispatch
+
+import (
+	"cmp"
+	"math"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Backlog answers a cursor's questions from what the caller has in memory. Its methods must neither block nor call the
+// cursor.
+type Backlog interface {
+	// After returns the first message after seq, whose payload must be in memory. It may be a settled one. The result is
+	// valid until the next call. m is nil if there is no message (atEnd), or if it has to be read.
+	After(seq uint64) (m *Message, atEnd bool)
+	// History returns what has happened to a message. It is asked only if anything may have.
+	History(m *Message) History
+	// IsLoaded reports whether the payload of a waiting message is in memory.
+	IsLoaded(seq uint64) bool
+	// Selects reports whether the selector of x matches a message that is in memory.
+	Selects(x *Consumer, seq uint64) bool
+	// IsExpired reports whether the TTL or the absolute expiry time of a message has passed.
+	IsExpired(m *Message) bool
+	// IsLocked reports whether a transaction may settle a message. If so, the caller must call Unlock or Remove later.
+	IsLocked(seq uint64) bool
+	// HasWindow reports whether the router of x has memory for another delivery. If not, the caller must call Unstall later.
+	HasWindow(x *Consumer) bool
+}
+
+// Config is the state in which a cursor begins.
+type Config struct {
+	Backlog   Backlog
+	Pool      *Pool
+	Exclusive bool         // the subscription has one link at a time
+	Limits    model.Limits // MaxInFlight must be positive
+	Start     Start
+}
+
+// Start says where a cursor begins to scan.
+type Start struct {
+	// Floor is the position up to which every message is settled.
+	Floor shard.Position
+	// MaybeSeen is the seq up to which an earlier leader may have sent messages.
+	MaybeSeen uint64
+	// LastSettled is a seq after which no message is settled.
+	LastSettled uint64
+}
+
+// Conditions are the facts that change without an event. Times are elapsed milliseconds on the Raft group's clock.
+type Conditions struct {
+	Now int64
+	// Applied is the time of the last command that was applied. A delayed message is due by this time, and not by Now. So a
+	// new leader knows that a message with a later delivery time was never sent, and need not flag it as redelivered (G4).
+	Applied int64
+	// Mark is the committed high-water mark. No message after it is sent.
+	Mark uint64
+	// Paused stops all sending.
+	Paused bool
+	// MayGrow is false while the cursor has more than its share of memory. The scan then stops, but the waiting messages and
+	// the oldest one are still sent.
+	MayGrow bool
+}
+
+// A Cursor is the dispatch state of one subscription under one leader. It is not safe for concurrent use.
+type Cursor struct {
+	backlog   Backlog
+	pool      *Pool
+	exclusive bool
+	limits    model.Limits
+
+	// The Conditions.
+	now, applied    int64
+	mark            uint64
+	paused, mayGrow bool
+
+	table     table
+	index     index
+	groups    groupTable
+	buckets   bucketTable
+	consumers consumerSet
+	searches  searchSet
+
+	// reconciled is false until all routers have reported what they hold. Until then the messages up to Start.MaybeSeen
+	// must wait, so table.next stays at the floor, and a provisional scan sends the later ones that are in no group.
+	reconciled bool
+	earlyNext  uint64 // where the provisional scan continues
+
+	checkThrough uint64 // no message after this seq has a History, unless it has an entry
+	unparking    bool   // the parked entries have to be offered to a new consumer
+	nextPardon   int64  // when a demotion may end; 0 if none does
+
+	queued   []*Entry // Settling and not yet proposed, or removed since
+	proposed []*Entry
+	awaited  int // the Settling entries that a lone consumer has to get next
+}
+
+// New returns a cursor without consumers that is not yet reconciled.
+func New(cfg Config) *Cursor {
+	c := &Cursor{backlog: cfg.Backlog, pool: cfg.Pool, exclusive: cfg.Exclusive}
+	c.SetLimits(cfg.Limits)
+	c.Reset(cfg.Start, nil)
+	return c
+}
+
+// Reset forgets all entries and starts the scan again, as after a seek. It calls removed like [Cursor.Remove].
+func (c *Cursor) Reset(start Start, removed func(*Entry)) {
+	c.discardWithin([]shard.Range{{Through: math.MaxUint64}}, removed)
+	c.table = table{next: start.Floor}
+	c.index = index{}
+	c.earlyNext = max(start.Floor.Seq, start.MaybeSeen)
+	c.checkThrough = max(start.MaybeSeen, start.LastSettled)
+}
+
+// Set updates the conditions. Call it before any other method whenever they may have changed.
+func (c *Cursor) Set(conditions Conditions) {
+	c.now = conditions.Now
+	c.applied = conditions.Applied
+	c.mark = conditions.Mark
+	c.paused = conditions.Paused
+	c.mayGrow = conditions.MayGrow
+	if c.nextPardon != 0 && c.nextPardon <= c.now {
+		c.pardonAll()
+	}
+}
+
+// SetLimits replaces the subscription's limits. MaxInFlight must be positive.
+func (c *Cursor) SetLimits(limits model.Limits) {
+	c.limits = limits
+	c.consumers.window = int(min(limits.MaxInFlight, math.MaxInt32))
+	if ordered := c.exclusive || limits.MaxActiveConsumers == 1; ordered != c.groups.ordered {
+		c.regroup(ordered)
+	}
+	for _, x := range c.consumers.all {
+		if limits.MaxActiveConsumers == 0 {
+			c.setStandby(x, false)
+		}
+		c.consumers.update(x)
+	}
+	c.elect()
+}
+
+// regroup changes whether all messages form one group.
+func (c *Cursor) regroup(ordered bool) {
+	c.Rescan()
+	var members []*Entry
+	for e := range c.Out {
+		e.group = nil
+		e.isSuspect = false
+		if e.State != Withheld {
+			members = append(members, e)
+		}
+	}
+	c.groups = groupTable{ordered: ordered}
+	for _, e := range members {
+		g := c.groups.join(e)
+		if g == nil {
+			continue
+		}
+		if e.consumer != nil {
+			g.sent(e, c.now)
+		}
+		if e.State == Settling {
+			g.answered(e)
+		}
+		if e.State == Locked || (e.State == Settling && e.Outcome.Result == Returned) {
+			g.undecided++
+		}
+	}
+}
+
+// Rescan makes the scan file all waiting messages again, because their delivery times have changed.
+func (c *Cursor) Rescan() {
+	c.checkThrough = max(c.checkThrough, c.table.next.Seq)
+	if _, first, ok := c.table.waiting.Min(); ok {
+		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
+	}
+	c.table.ahead.Scan(func(_ uint64, e *Entry) bool {
+		if e.State == Waiting {
+			c.detach(e)
+			c.groups.leave(e)
+		}
+		return true
+	})
+}
+
+// Reconciled records that all routers have reported the deliveries that they hold. It may be called again.
+func (c *Cursor) Reconciled() {
+	if !c.reconciled {
+		c.reconciled = true
+		c.elect()
+	}
+}
+
+// IsReconciled reports whether Reconciled has been called.
+func (c *Cursor) IsReconciled() bool { return c.reconciled }
+
+func (c *Cursor) newEntry(m *Message, h *History) *Entry {
+	e := c.pool.get(m, h)
+	e.isAhead = m.Seq > c.table.next.Seq
+	if h.RetryAt > c.now {
+		e.RetryAt = h.RetryAt
+	}
+	return e
+}
+
+// Track returns the entry of an unsettled message. If it has none, it gets one that is Waiting.
+func (c *Cursor) Track(m *Message) *Entry {
+	e := c.table.find(m.Seq)
+	if e == nil {
+		history := c.backlog.History(m)
+		e = c.newEntry(m, &history)
+		c.putBack(e)
+	}
+	return e
+}
+
+// Adopt records that x holds a Waiting message. An earlier leader has sent it, or the router of x was taken for dead.
+func (c *Cursor) Adopt(x *Consumer, e *Entry) {
+	e.Redelivered = true
+	c.handTo(x, e)
+}
+
+// Refuse records that x has declared a message undeliverable under an earlier leader.
+func (c *Cursor) Refuse(x *Consumer, e *Entry) {
+	e.refuse(x)
+	c.refresh(e.group) // others may take what the owner refuses
+}
+
+// Withhold keeps a Waiting message from all consumers, until [Cursor.Remove] or [Cursor.Release] is called for it.
+func (c *Cursor) Withhold(e *Entry) { c.withhold(e) }
+
+// Release makes a Withheld or Locked message Waiting again.
+func (c *Cursor) Release(e *Entry) { c.putBack(e) }
+
+// Remove forgets the messages in ranges, which have left the backlog without an outcome that the cursor has proposed. It
+// sorts the ranges, and calls removed for each entry in them, which still has its last state. removed may be nil.
+func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
+	slices.SortFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(a.From, b.From) })
+	c.discardWithin(ranges, removed)
+	for _, r := range ranges {
+		switch next := c.table.next.Seq; {
+		case r.Through <= next:
+		case r.From <= next+1:
+			c.table.moveNext(shard.Position{Seq: r.Through, Totals: r.After})
+		}
+		// Even so, the provisional scan or a rescan may come by.
+		c.checkThrough = max(c.checkThrough, r.Through)
+	}
+}
+
+func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
+	entries := c.table.within(ranges)
+	// From the last to the first, or each message of a group would be offered just before it is discarded.
+	slices.SortFunc(entries, func(a, b *Entry) int { return cmp.Compare(b.Seq, a.Seq) })
+	for _, e := range slices.Compact(entries) {
+		if removed != nil {
+			removed(e)
+		}
+		c.discard(e)
+	}
+}
+
+// The approximate heap sizes of an entry with its slots in the table and the index, and of a group with its slot.
+const (
+	entryBytes = 232
+	groupBytes = 128
+)
+
+// Bytes returns the approximate memory that the cursor's entries and groups use.
+func (c *Cursor) Bytes() int64 {
+	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*groupBytes
+}
+
+// Shrink frees the memory that only entries which are gone have needed.
+func (c *Cursor) Shrink() {
+	if len(c.table.out) == 0 {
+		c.table.out = nil
+	}
+	if len(c.groups.byHash) == 0 {
+		c.groups.byHash = nil
+	}
+	if c.table.len() == 0 {
+		c.index = index{}
+		c.queued = nil
+		c.proposed = nil
+	}
+}

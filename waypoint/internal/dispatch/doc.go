@@ -1,0 +1,66 @@
+// Package dispatch decides which consumer of a subscription gets which message, and when.
+//
+// A [Cursor] is the state machine of one subscription. It has no goroutine, clock, disk or network. The shard's leader
+// tells it what has happened (a consumer has joined, an outcome has arrived, time has passed), and then calls
+// [Cursor.Step] until the cursor has to wait. Each call returns one [Action], such as "send this message".
+//
+// # The guarantee
+//
+// A consumer with credit and room in its window gets any message that it may take (G14). It may take a message that
+//
+//   - is due: neither its delivery delay nor its redelivery delay is running;
+//   - it selects, and has not refused;
+//   - is the next one of its message group; and
+//   - belongs to no group that is with another consumer.
+//
+// An exclusive subscription, or one with a single active consumer, is ordered: all its messages form one group.
+//
+// # The mechanism
+//
+// The cursor scans the backlog once, in order. It has an [Entry] for each unsettled message that the scan has passed, and
+// keeps nothing for the settled ones.
+//
+//	  floor                             next                         head
+//	    │                                 │                            │
+//	    ├──W──W────S────W──S──S───W───S───┼─────── not scanned ────────┤
+//
+//	    S: out. It is with a consumer, or its fate is being decided.
+//	    W: waiting. It was passed over, or has come back.
+//
+// Usually the scan hands each message straight to a consumer, and nothing waits. That path touches no tree and allocates
+// nothing. A message that cannot go out at once is filed in one list of the index, and the scan goes on:
+//
+//	                 ┌─────────┐ due
+//	scan ──────────> │ delayed │ ─────┐
+//	  │              └─────────┘      v
+//	  │                          ┌────────┐ first of   ┌───────┐
+//	  ├── in a group ──────────> │ behind │ ─────────> │ ready │ ──> consumer
+//	  │                          └────────┘ its group  └───────┘       │
+//	  └── in no group ─────────────────────────────────────^           │ failed
+//	                                                                   v
+//	                                         ┌───────┐      due   ┌─────────┐
+//	                           consumer <─── │ retry │ <───────── │ backoff │
+//	                                         └───────┘            └─────────┘
+//
+// A consumer takes the first entry of ready or retry that mayTake allows. If there is none, it advances the scan. It
+// remembers how far it has looked in each list, so a message that it cannot take costs it one check, however long that
+// message waits.
+//
+// # Invariants
+//
+//   - Each unsettled message up to next has an entry. A message after next has one only if an earlier leader has sent
+//     it, it is withheld, or the scan has started again.
+//   - A message is with at most one consumer, and so is a group.
+//   - Only the first waiting message of a group is in ready, retry or backoff.
+//   - No message is sent before the high-water mark covers it (G4).
+//   - No message of a group is sent before all routers have reported what they hold (G3).
+//
+// # The design that was rejected
+//
+// One window for the whole subscription, as in Kafka's share groups, would bound the memory by a constant. But every
+// message that waits uses up that window, so a few thousand failing, delayed or unselected messages stop all the others.
+// Here the window belongs to the consumer, as in RabbitMQ's quorum queues, and the leader bounds the memory of all cursors
+// together (see [Conditions.MayGrow]).
+//
+// The scripts in testdata show each rule at work.
+package dispatch

@@ -1,0 +1,195 @@
+package dispatch
+
+// Obstacle is why no consumer can take a message.
+type Obstacle uint8
+
+// The obstacles, from the least to the most specific.
+const (
+	NoCredit   Obstacle = iota // no active consumer has credit
+	WindowFull                 // one has credit, but has reached max-in-flight
+	Stalled                    // one has credit and room, but its router has no memory
+	NoObstacle                 // one can take a message
+)
+
+// Tally counts the waiting messages of one kind.
+type Tally struct {
+	Count int
+	Seq   uint64 // the oldest; of Delayed and Backoff, the one that is due first
+	Until int64  // when that one is due
+}
+
+func (t *Tally) add(e *Entry) {
+	if t.Count == 0 || e.Seq < t.Seq {
+		t.Seq = e.Seq
+	}
+	t.Count++
+}
+
+// Explanation says where the messages that the scan has passed are, and why. Each waiting message is in one Tally.
+type Explanation struct {
+	Obstacle Obstacle
+	Ordered  bool // all messages form one group, so those that the scan has not passed wait for that group too
+
+	Delayed     Tally // their delivery delay is running
+	Backoff     Tally // their redelivery delay is running, or a suspect holds their group
+	Grouped     Tally // they wait for earlier messages of their group, or for its consumer
+	Reserved    Tally // some consumers have ruled them out, and the others cannot take a message now
+	Unselected  Tally // no active consumer selects them
+	Refused     Tally // the active consumers that select them have declared them undeliverable
+	Oversized   Tally // they were too large for their last consumer
+	Oversize    Oversize
+	HasStandbys bool
+}
+
+// Explain describes the cursor for an operator. It takes time in proportion to the available and parked messages.
+func (c *Cursor) Explain() Explanation {
+	x := Explanation{
+		Ordered: c.groups.ordered,
+		Delayed: c.tallyByTime(listDelayed),
+		Backoff: c.tallyByTime(listBackoff),
+	}
+	x.Grouped.Count = c.index.counts[listBehind]
+	for _, consumer := range c.consumers.all {
+		x.Obstacle = max(x.Obstacle, c.obstacleOf(consumer))
+		x.HasStandbys = x.HasStandbys || consumer.standby
+	}
+	for _, l := range [...]list{listReady, listRetry, listParked} {
+		ruledOut := c.ruledOutByAll(l)
+		c.index.ascend(l, key{}, func(e *Entry) bool {
+			c.classify(&x, e, l == listParked || e.key().compare(ruledOut) <= 0)
+			return true
+		})
+	}
+	return x
+}
+
+func (c *Cursor) obstacleOf(x *Consumer) Obstacle {
+	switch {
+	case x.standby || x.credit == 0:
+		return NoCredit
+	case x.unsettled >= c.consumers.window:
+		return WindowFull
+	case x.stalled:
+		return Stalled
+	}
+	return NoObstacle
+}
+
+func (c *Cursor) tallyByTime(l list) Tally {
+	e := c.index.first(l)
+	if e == nil {
+		return Tally{}
+	}
+	return Tally{Count: c.index.counts[l], Seq: e.Seq, Until: e.rank}
+}
+
+// ruledOutByAll returns the key up to which mayTake has told every active consumer to skip the entries of l.
+func (c *Cursor) ruledOutByAll(l list) (k key) {
+	isFirst := true
+	for _, x := range c.consumers.all {
+		if start := x.search.in(l).start(); !x.standby && (isFirst || start.compare(k) < 0) {
+			k = start
+			isFirst = false
+		}
+	}
+	return k
+}
+
+// classify adds an available or parked entry to its tally.
+func (c *Cursor) classify(x *Explanation, e *Entry, isRuledOut bool) {
+	if e.hasRefusals() && !isRuledOut {
+		// A consumer without credit has not looked at it again, but a refusal needs no payload.
+		isActive := func(consumer *Consumer) bool { return !consumer.standby }
+		isRuledOut = c.anyWants(isActive, e, false) == verdictSkip
+	}
+	switch {
+	case e.returned != nil && e.returned.oversize != (Oversize{}):
+		x.Oversized.add(e)
+		if x.Oversized.Seq == e.Seq {
+			x.Oversize = e.returned.oversize
+		}
+	case isRuledOut && e.hasRefusals():
+		x.Refused.add(e)
+	case e.group != nil:
+		x.Grouped.add(e)
+	case isRuledOut:
+		x.Unselected.add(e)
+	default:
+		x.Reserved.add(e)
+	}
+}
+
+// Hold describes the groups that failing messages hold.
+type Hold struct {
+	Groups  int    // how many there are
+	Waiting int    // how many later messages wait for them, apart from those that the scan has not passed
+	Seq     uint64 // the message that has held its group the longest
+	Since   int64  // since when
+}
+
+// Hold returns the groups in which a message has failed and later ones have to wait for it. An ordered cursor does not read
+// ahead, so its group counts even if no later message is known. It takes time in proportion to the failing groups.
+func (c *Cursor) Hold() (h Hold) {
+	for g := range c.groups.failing {
+		later := g.waiting
+		if g.failing.State == Waiting {
+			later--
+		}
+		if later == 0 && !c.groups.ordered {
+			continue
+		}
+		isLongest := h.Groups == 0 || g.failingSince < h.Since || (g.failingSince == h.Since && g.failing.Seq < h.Seq)
+		if isLongest {
+			h.Seq = g.failing.Seq
+			h.Since = g.failingSince
+		}
+		h.Groups++
+		h.Waiting += later
+	}
+	return h
+}
+
+// Unacked returns how many messages are Sent or Settling.
+func (c *Cursor) Unacked() int { return c.consumers.unacked }
+
+// Waiting returns how many messages are filed in the index.
+func (c *Cursor) Waiting() int {
+	if c.index.tree == nil {
+		return 0
+	}
+	return c.index.tree.Len()
+}
+
+// OldestUnacked returns the Sent or Settling entry that went out first, by Entry.SentAt, or nil.
+func (c *Cursor) OldestUnacked() (oldest *Entry) {
+	for _, x := range c.consumers.all {
+		if e := x.deliveries.first; e != nil && (oldest == nil || e.SentAt < oldest.SentAt) {
+			oldest = e
+		}
+	}
+	return oldest
+}
+
+// IsRefusedByAll reports whether e is Waiting, and no active consumer takes it.
+func (c *Cursor) IsRefusedByAll(e *Entry) bool {
+	switch {
+	case e.list == listParked:
+		return true
+	case !e.list.isAvailable() || e.group != nil || len(c.consumers.all) == 0:
+		return false
+	}
+	var x Explanation
+	c.classify(&x, e, e.key().compare(c.ruledOutByAll(e.list)) <= 0)
+	return x.Reserved.Count == 0
+}
+
+// Capacity returns how many messages the consumers can take now, up to limit.
+func (c *Cursor) Capacity(limit int) (n int) {
+	for _, x := range c.consumers.ready {
+		n += int(min(x.credit, uint64(c.consumers.window-x.unsettled)))
+		if n >= limit {
+			return limit
+		}
+	}
+	return n
+}

@@ -1,0 +1,189 @@
+package dispatch
+
+// This file has the transitions of an entry. Each keeps the table, the index, the group and the consumer in step.
+
+// putBack makes an entry Waiting, whatever its state.
+func (c *Cursor) putBack(e *Entry) {
+	g := c.detach(e)
+	c.table.setState(e, Waiting)
+	c.file(e)
+	c.refresh(g)
+}
+
+// handTo makes an entry Sent.
+func (c *Cursor) handTo(x *Consumer, e *Entry) {
+	c.detach(e)
+	c.table.setState(e, Sent)
+	e.RetryAt = 0
+	c.consumers.assign(x, e)
+	c.consumers.update(x)
+	g := c.groups.join(e)
+	if g == nil {
+		return
+	}
+	g.sent(e, c.now)
+	if !c.groups.ordered {
+		c.buckets.sent(x, e.Group)
+	}
+	c.refresh(g)
+}
+
+// lock makes a Waiting entry Locked. It keeps holding its group, so that a rollback reorders nothing (G3).
+func (c *Cursor) lock(e *Entry) {
+	c.detach(e)
+	c.table.setState(e, Locked)
+	if g := c.groups.join(e); g != nil {
+		g.undecided++
+		c.refresh(g)
+	}
+}
+
+// withhold makes an entry Withheld. It holds no group, so a dead-letter queue that is full stops nothing else.
+func (c *Cursor) withhold(e *Entry) {
+	g := c.detach(e)
+	c.groups.leave(e)
+	c.table.setState(e, Withheld)
+	c.refresh(g)
+}
+
+// park takes an available entry that every active consumer refuses out of its group.
+func (c *Cursor) park(e *Entry) {
+	g := c.detach(e)
+	c.groups.leave(e)
+	c.index.file(e, listParked, 0)
+	c.refresh(g)
+}
+
+// discard forgets an entry.
+func (c *Cursor) discard(e *Entry) {
+	g := c.detach(e)
+	c.groups.leave(e)
+	c.table.delete(e)
+	if e.isAhead {
+		c.checkThrough = max(c.checkThrough, e.Seq)
+	}
+	if e.State == Settling {
+		e.State = removed // the outcome queue still points to it
+	} else {
+		c.pool.put(e)
+	}
+	c.refresh(g)
+}
+
+// detach undoes all that the present state of e counts for, except its place in the table and its membership in its group.
+// It returns that group, or nil. The caller must give e a new state, and then refresh the group.
+func (c *Cursor) detach(e *Entry) *group {
+	g := e.group
+	if g != nil {
+		g.subtract(e)
+	}
+	c.index.unfile(e)
+	if e.consumer != nil {
+		c.consumers.unassign(e)
+	}
+	if e.isAwaited {
+		e.isAwaited = false
+		c.awaited--
+	}
+	return g
+}
+
+// subtract takes e out of the counts of the group.
+func (g *group) subtract(e *Entry) {
+	switch e.State {
+	case Waiting:
+		g.waiting--
+		if g.head == e {
+			g.head = nil
+		}
+	case Sent:
+		g.held--
+		g.answered(e)
+	case Settling:
+		g.held--
+		if e.Outcome.Result == Returned {
+			g.undecided--
+		}
+	case Locked:
+		g.undecided--
+	}
+}
+
+// file puts a Waiting entry, which its group does not count, into the list where it belongs.
+func (c *Cursor) file(e *Entry) {
+	switch {
+	case e.Due > c.applied:
+		c.groups.leave(e)
+		c.index.file(e, listDelayed, e.Due)
+	case !c.groups.isGrouped(&e.Message):
+		c.offer(e)
+	case e.isAhead:
+		// Earlier messages of its group may not have been scanned. The scan files it when it gets there.
+		c.groups.leave(e)
+		c.index.unfile(e)
+	default:
+		g := c.groups.join(e)
+		g.waiting++
+		c.index.file(e, listBehind, g.rank())
+		if e.strikes() > 0 {
+			c.groups.noteFailing(e, c.now)
+		}
+		if g.head == nil || e.Seq < g.head.Seq {
+			c.refresh(g)
+		}
+	}
+}
+
+// offer files an entry whose turn it is, and tells the consumers if they can take it now.
+func (c *Cursor) offer(e *Entry) {
+	l, rank := listReady, int64(0)
+	if until := max(e.RetryAt, e.group.heldUntil(e)); until > c.now {
+		l, rank = listBackoff, until
+	} else if e.RetryAt != 0 {
+		l, rank = listRetry, e.RetryAt
+	}
+	if e.list != l || e.rank != rank {
+		c.index.file(e, l, rank)
+	}
+	c.announce(e)
+}
+
+// refresh offers the first waiting message of a group, after anything about the group has changed. g may be nil.
+func (c *Cursor) refresh(g *group) {
+	if g == nil || g.waiting == 0 {
+		return
+	}
+	first := g.head
+	if behind := c.index.firstBehind(g); first == nil || (behind != nil && behind.Seq < first.Seq) {
+		first = behind
+	}
+	if g.undecided > 0 {
+		first = nil
+	}
+	if g.head != nil && g.head != first {
+		c.index.file(g.head, listBehind, g.rank())
+	}
+	g.head = first
+	if first != nil {
+		c.offer(first)
+	}
+}
+
+// refile moves some of the entries whose wait has ended, and reports whether there were any. All of them must be moved
+// before a message is picked, or a later message could overtake them.
+func (c *Cursor) refile() (moved bool) {
+	for range maxStepEntries {
+		if e := c.index.first(listDelayed); e != nil && e.rank <= c.applied {
+			c.file(e)
+		} else if e := c.index.first(listBackoff); e != nil && e.rank <= c.now {
+			c.offer(e)
+		} else if c.unparking && c.index.counts[listParked] > 0 {
+			c.file(c.index.first(listParked))
+		} else {
+			c.unparking = false
+			break
+		}
+		moved = true
+	}
+	return moved
+}

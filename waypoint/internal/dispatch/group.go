@@ -1,0 +1,148 @@
+package dispatch
+
+// A group is a set of messages that go out in order, to one consumer at a time. It exists only while it has messages that
+// are waiting or with a consumer, so memory does not depend on the number of group-ids.
+//
+// Groups choose order over progress. A failed message holds its group until it is sent again. From its second failure on
+// it is a suspect, and while a suspect is out, only other failed messages follow it. Otherwise each retry of a message that
+// always fails would let one prefetch overtake it, which is neither order nor progress.
+type group struct {
+	hash    uint64 // 0 for the group of an ordered cursor
+	members int    // the entries that point to it
+
+	waiting int    // its entries in listBehind, plus head
+	head    *Entry // the first of them, if it is its turn; nil while undecided is positive
+
+	held   int       // its entries that are Sent or Settling
+	holder *Consumer // has them; nil if several have, because a router that was taken for dead is back
+
+	// undecided counts its entries that are out and may return without being sent again: those whose failure is being
+	// committed, and those that are Locked. No later message may pass them.
+	undecided int
+
+	suspects  int   // how many of its Sent entries are suspects
+	holdUntil int64 // when they stop holding the group
+
+	failing      *Entry // the message that holds it, from its first failure until it is settled; may be nil
+	failingSince int64
+}
+
+const (
+	// suspectStrikes is the number of strikes that makes a message a suspect.
+	suspectStrikes = 2
+	// suspectHold is for how many milliseconds a suspect that is out holds its group. A consumer that commits batches may
+	// need further messages before it can settle the suspect.
+	suspectHold = 5000
+)
+
+func (g *group) rank() int64 { return int64(g.hash) }
+
+// isWithOther reports whether a consumer other than x has messages of the group. g may be nil.
+func (g *group) isWithOther(x *Consumer) bool { return g != nil && g.held > 0 && g.holder != x }
+
+// heldUntil returns the time before which a suspect holds e back, or 0. g may be nil.
+func (g *group) heldUntil(e *Entry) int64 {
+	if g == nil || g.suspects == 0 || e.strikes() > 0 {
+		return 0
+	}
+	return g.holdUntil
+}
+
+// isTurnOf reports whether e, which is in none of the lists, may go out now. g may be nil.
+func (g *group) isTurnOf(e *Entry, now int64) bool {
+	return g == nil || (g.waiting == 0 && g.undecided == 0 && g.heldUntil(e) <= now)
+}
+
+// sent records that e has gone to its consumer.
+func (g *group) sent(e *Entry, now int64) {
+	if g.held == 0 {
+		g.holder = e.consumer
+	} else if g.holder != e.consumer {
+		g.holder = nil
+	}
+	g.held++
+	if e.strikes() >= suspectStrikes {
+		e.isSuspect = true
+		g.suspects++
+		g.holdUntil = now + suspectHold
+	}
+}
+
+// answered records that e is no longer Sent.
+func (g *group) answered(e *Entry) {
+	if e.isSuspect {
+		e.isSuspect = false
+		g.suspects--
+	}
+}
+
+// groupTable holds the groups of a cursor.
+type groupTable struct {
+	ordered bool  // all messages are in whole
+	whole   group // not in byHash, so that an ordered cursor needs no lookup per message
+	byHash  map[uint64]*group
+	failing map[*group]struct{} // the groups that have a failing message
+}
+
+// isGrouped reports whether a message has to keep its order.
+func (t *groupTable) isGrouped(m *Message) bool { return t.ordered || m.Group != 0 }
+
+// find returns the group of a message, or nil if it has none or the group has no members.
+func (t *groupTable) find(m *Message) *group {
+	switch {
+	case t.ordered:
+		return &t.whole
+	case m.Group == 0:
+		return nil
+	}
+	return t.byHash[m.Group]
+}
+
+// join makes e a member of its group, and returns the group. It returns nil if e has none.
+func (t *groupTable) join(e *Entry) *group {
+	if e.group != nil || !t.isGrouped(&e.Message) {
+		return e.group
+	}
+	g := t.find(&e.Message)
+	if g == nil {
+		if t.byHash == nil {
+			t.byHash = map[uint64]*group{}
+		}
+		g = &group{hash: e.Group}
+		t.byHash[g.hash] = g
+	}
+	g.members++
+	e.group = g
+	return g
+}
+
+// leave ends the membership of e, which the group must no longer count in any other way.
+func (t *groupTable) leave(e *Entry) {
+	g := e.group
+	if g == nil {
+		return
+	}
+	e.group = nil
+	if g.failing == e {
+		g.failing = nil
+		delete(t.failing, g)
+	}
+	g.members--
+	if g.members == 0 && g != &t.whole {
+		delete(t.byHash, g.hash)
+	}
+}
+
+// noteFailing records that e, a member with strikes, holds its group. The oldest such message is the one that is named.
+func (t *groupTable) noteFailing(e *Entry, now int64) {
+	g := e.group
+	if g.failing != nil && g.failing.Seq <= e.Seq {
+		return
+	}
+	if t.failing == nil {
+		t.failing = map[*group]struct{}{}
+	}
+	t.failing[g] = struct{}{}
+	g.failing = e
+	g.failingSince = now
+}

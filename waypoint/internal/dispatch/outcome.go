@@ -1,0 +1,187 @@
+package dispatch
+
+import (
+	"cmp"
+	"slices"
+)
+
+// Result is what becomes of a delivered message.
+type Result uint8
+
+// The results of an Outcome.
+const (
+	Accepted  Result = iota // it leaves the backlog
+	Rejected                // it is dropped or dead-lettered
+	Exhausted               // likewise, because it has reached max-deliveries; only the cursor sets this
+	Returned                // it is delivered again: released or modified
+)
+
+// Outcome is a consumer's answer to a delivery (AMQP 3.4). The flags apply to Returned.
+type Outcome struct {
+	Result    Result
+	Failed    bool // the attempt was unsuccessful, so the delivery-count rises
+	Counted   bool // and it counts toward max-deliveries
+	Refused   bool // the message is undeliverable to this consumer
+	Annotated bool // the message's annotations change
+}
+
+// needsCommit reports whether the outcome changes replicated state. A release does not: a leader that has not heard of it
+// redelivers the message too.
+func (o Outcome) needsCommit() bool { return o.Result != Returned || o.Failed || o.Annotated }
+
+// Delivery returns the entry of a delivery that x has, or nil if x does not have that attempt of the message.
+func (c *Cursor) Delivery(x *Consumer, seq uint64, attempts uint32) *Entry {
+	if e := c.table.find(seq); e != nil && e.consumer == x && e.Attempts == attempts {
+		return e
+	}
+	return nil
+}
+
+// Settle handles the outcome of a Sent entry. If it returns true, the entry is Settling, and the caller must commit the
+// outcome with [Cursor.Propose] and [Cursor.Committed]. Otherwise the outcome has taken effect.
+func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
+	x := e.consumer
+	isAwaited := false
+	if o.Result == Returned {
+		e.Redelivered = true
+		x.justFailed = x.justFailed || o.Counted
+		if o.Refused {
+			e.refuse(x) // another consumer may take it at once
+		} else {
+			isAwaited = c.backOff(x, e, o)
+		}
+	}
+	if !o.needsCommit() {
+		c.putBack(e)
+		return false
+	}
+
+	e.State = Settling
+	e.Outcome = o
+	c.queued = append(c.queued, e)
+	x.unsettled--
+	c.consumers.update(x)
+	if o.Result == Returned {
+		x.returning++
+	}
+	if isAwaited {
+		e.isAwaited = true
+		c.awaited++
+	}
+	if g := e.group; g != nil {
+		g.answered(e)
+		if o.Result == Returned {
+			g.undecided++
+		}
+		c.refresh(g)
+	}
+	return true
+}
+
+// A lone consumer of a queue skips redelivery delays under loneSkipDelay milliseconds for the first loneSkipStrikes strikes
+// of a message, and gets that message next. Applications expect a rollback to keep the order. After that the others pass.
+const (
+	loneSkipDelay   = 200
+	loneSkipStrikes = 5
+)
+
+// backOff sets when a message that x has returned comes again. It reports whether no other message may be sent before it.
+func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
+	var strikes uint32
+	switch {
+	case o.Counted:
+		strikes = e.Failures + 1
+	case !o.needsCommit() && x.justFailed:
+		// After a rollback, Qpid JMS releases all that it has prefetched. That is not the fault of these messages.
+	default:
+		e.countReturn(x)
+		strikes = e.excessReturns()
+	}
+	delay := c.limits.RedeliveryDelay(strikes).Milliseconds()
+	isLone := len(c.consumers.all) == 1 && !c.groups.ordered
+	if isLone && delay < loneSkipDelay && strikes <= loneSkipStrikes {
+		return true
+	}
+	if strikes > 0 {
+		e.RetryAt = max(c.now+delay, 1)
+		if delay <= drainGrace {
+			x.expectedAt = e.RetryAt
+		}
+	}
+	return false
+}
+
+// Oversized returns a Sent entry that is too large for its consumer. No client has seen the delivery.
+func (c *Cursor) Oversized(e *Entry, size Oversize) {
+	e.refuse(e.consumer)
+	e.returned.oversize = size
+	c.putBack(e)
+}
+
+// Lost returns a Sent entry whose delivery has never reached its router.
+func (c *Cursor) Lost(e *Entry) { c.putBack(e) }
+
+// isExhausted reports whether a message would have reached max-deliveries with extra more failures.
+func (c *Cursor) isExhausted(e *Entry, extra uint32) bool {
+	limit := c.limits.MaxFailures()
+	return limit > 0 && e.Failures+extra >= limit
+}
+
+// Queued returns how many outcomes wait for [Cursor.Propose].
+func (c *Cursor) Queued() int { return len(c.queued) }
+
+// Propose calls add for the entries whose outcomes have to be committed, in order of seq, until add returns false. The
+// entry that add refuses, and the later ones, wait for the next call. add must not change the cursor.
+func (c *Cursor) Propose(add func(*Entry) bool) {
+	slices.SortFunc(c.queued, func(a, b *Entry) int { return cmp.Compare(a.Seq, b.Seq) })
+	done := 0
+	for _, e := range c.queued {
+		if e.State == Settling {
+			c.checkMaxDeliveries(e)
+			if !add(e) {
+				break
+			}
+			c.proposed = append(c.proposed, e)
+		}
+		done++
+	}
+	c.queued = slices.Delete(c.queued, 0, done)
+}
+
+// checkMaxDeliveries turns a failure into Exhausted if it is the last that the present limit allows.
+func (c *Cursor) checkMaxDeliveries(e *Entry) {
+	isLast := e.Outcome.Result == Returned && e.Outcome.Counted && c.isExhausted(e, 1)
+	if !isLast || c.backlog.IsLocked(e.Seq) {
+		return
+	}
+	e.Outcome.Result = Exhausted
+	e.consumer.returning--
+	if g := e.group; g != nil {
+		g.undecided--
+		c.refresh(g)
+	}
+}
+
+// Committed records that the proposed outcomes are applied. It calls done for each entry, which is still Settling.
+func (c *Cursor) Committed(done func(*Entry)) {
+	for _, e := range c.proposed {
+		if e.State != Settling {
+			continue // it was dropped meanwhile
+		}
+		done(e)
+		if e.Outcome.Result != Returned {
+			c.discard(e)
+			c.pool.put(e)
+			continue
+		}
+		if e.Outcome.Failed {
+			e.Attempts++
+		}
+		if e.Outcome.Counted {
+			e.Failures++
+		}
+		c.putBack(e)
+	}
+	clear(c.proposed)
+	c.proposed = c.proposed[:0]
+}

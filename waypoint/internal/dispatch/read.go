@@ -1,0 +1,90 @@
+package dispatch
+
+import "slices"
+
+// An entry has no payload, so a waiting message has to be read again unless the caller still has it in memory. One such
+// read runs at a time, and consumers take turns. It includes what the consumer will probably want next.
+const (
+	maxReadMessages = 256
+	maxReadBytes    = 256 << 10 // the first message may exceed it
+)
+
+// nextRead returns the ReadWaiting action for the consumer that has waited longest, if no read is running.
+func (c *Cursor) nextRead() (Action, bool) {
+	s := &c.searches
+	for s.reader == nil && len(s.readers) > 0 {
+		x := s.readers[0]
+		s.readers = s.readers[1:]
+		e := c.table.find(x.wanted)
+		if e != nil && e.list.isAvailable() && !c.backlog.IsLoaded(e.Seq) {
+			s.reader = x
+			return Action{Kind: ReadWaiting, Seqs: c.planRead(x, e)}, true
+		}
+		// An earlier read has brought the message, or it has gone elsewhere.
+		x.wanted = 0
+		c.consumers.update(x)
+	}
+	return Action{}, false
+}
+
+// ReadDone records that the read for a ReadWaiting action has ended. If the read has failed or was not started, the cursor
+// asks for it again.
+func (c *Cursor) ReadDone() {
+	if x := c.searches.reader; x != nil {
+		c.searches.reader = nil
+		x.wanted = 0
+		c.consumers.update(x)
+	}
+}
+
+// readPlan collects the messages of one read.
+type readPlan struct {
+	backlog Backlog
+	seqs    []uint64
+	bytes   uint64
+}
+
+// add adds a message unless it is in memory. It returns false if the read is full.
+func (p *readPlan) add(e *Entry) bool {
+	if p.backlog.IsLoaded(e.Seq) {
+		return true
+	}
+	size := e.Range().Totals().Bytes
+	if len(p.seqs) > 0 && (len(p.seqs) == maxReadMessages || p.bytes+size > maxReadBytes) {
+		return false
+	}
+	p.seqs = append(p.seqs, e.Seq)
+	p.bytes += size
+	return true
+}
+
+// planRead returns the sorted seqs of first and of the messages that x may take after it.
+func (c *Cursor) planRead(x *Consumer, first *Entry) []uint64 {
+	plan := readPlan{backlog: c.backlog}
+	plan.add(first)
+	heads := []*Entry{first}
+	// The visits are bounded too, because most entries may be for other consumers.
+	visits := 4 * maxReadMessages
+	c.index.ascend(first.list, first.key(), func(e *Entry) bool {
+		visits--
+		if c.mayTake(x, e, false) == verdictSkip {
+			return visits > 0
+		}
+		heads = append(heads, e)
+		return plan.add(e) && visits > 0
+	})
+	// Each message of a group becomes available only when the one before it is sent, and would need a read of its own.
+	perGroup := maxReadMessages / len(heads)
+	for _, head := range heads {
+		if head.group == nil {
+			continue
+		}
+		left := perGroup
+		c.index.ascend(listBehind, key{rank: head.group.rank()}, func(e *Entry) bool {
+			left--
+			return left >= 0 && e.group == head.group && plan.add(e)
+		})
+	}
+	slices.Sort(plan.seqs)
+	return plan.seqs
+}

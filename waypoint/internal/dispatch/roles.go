@@ -1,0 +1,112 @@
+package dispatch
+
+import (
+	"cmp"
+	"slices"
+)
+
+// With max-active-consumers, the consumers beyond that number stand by and get nothing. An active consumer stays active
+// until it leaves or is demoted, and the oldest standby then takes its place.
+//
+// A consumer is demoted when it exceeds the ack-timeout, because it may be hung although its connection is alive. It then
+// comes last in elections, and gets only the groups that the others refuse. A demotion has to end by time, because a
+// consumer that gets no messages cannot show that it has recovered.
+//
+// Roles are not replicated. Routers report them to a new leader, which promotes nobody until all have reported.
+
+// demotionTimeouts is the length of a demotion, in ack-timeouts.
+const demotionTimeouts = 10
+
+func (x *Consumer) isDemoted() bool { return x.demotedUntil != 0 }
+
+// mayOwn reports whether x may own buckets.
+func (x *Consumer) mayOwn() bool { return !x.left && !x.standby && !x.isDemoted() }
+
+// Demote records that x has exceeded the ack-timeout.
+func (c *Cursor) Demote(x *Consumer) {
+	wasDemoted := x.isDemoted()
+	x.demotedUntil = c.now + max(demotionTimeouts*c.limits.AckTimeout().Milliseconds(), 1)
+	c.nextPardon = earliest(c.nextPardon, x.demotedUntil)
+	if !wasDemoted {
+		c.buckets.release(x)
+		c.activeChanged(false)
+	}
+	c.elect()
+}
+
+// pardon ends the demotion of x if its time is up. A consumer without credit may still be hung, so it stays demoted.
+func (c *Cursor) pardon(x *Consumer) {
+	if x.isDemoted() && x.demotedUntil <= c.now && x.credit > 0 {
+		x.demotedUntil = 0
+		x.share = shareNew
+		c.activeChanged(false)
+		c.elect()
+	}
+}
+
+// pardonAll ends the demotions whose time is up.
+func (c *Cursor) pardonAll() {
+	c.nextPardon = 0
+	for _, x := range c.consumers.all {
+		c.pardon(x)
+		if x.demotedUntil > c.now {
+			c.nextPardon = earliest(c.nextPardon, x.demotedUntil)
+		}
+	}
+}
+
+// elect promotes consumers and makes others stand by until max-active-consumers is met.
+func (c *Cursor) elect() {
+	limit := c.limits.MaxActiveConsumers
+	if limit == 0 {
+		return
+	}
+	candidates := slices.Clone(c.consumers.all)
+	slices.SortStableFunc(candidates, func(a, b *Consumer) int {
+		if a.demotedUntil != b.demotedUntil || a.standby == b.standby {
+			return cmp.Compare(a.demotedUntil, b.demotedUntil)
+		}
+		if b.standby {
+			return -1
+		}
+		return 1
+	})
+	for i, x := range candidates {
+		// A router that has not reported yet may have the active consumer.
+		mustWait := x.standby && !c.reconciled
+		c.setStandby(x, uint64(i) >= limit || mustWait)
+	}
+}
+
+func (c *Cursor) setStandby(x *Consumer, standby bool) {
+	if x.standby == standby {
+		return
+	}
+	x.standby = standby
+	x.share = shareNew
+	c.buckets.release(x)
+	c.activeChanged(!standby)
+	if x.connected {
+		c.consumers.notices = append(c.consumers.notices, Action{Kind: RoleChanged, Consumer: x})
+	}
+	c.consumers.update(x)
+}
+
+// activeChanged must be called when a consumer becomes or stops being active, or gains or loses the right to own buckets.
+func (c *Cursor) activeChanged(hasNewConsumer bool) {
+	// Who may take a grouped message depends on the other consumers, so what each has ruled out no longer holds.
+	if c.groups.ordered || len(c.groups.byHash) > 0 {
+		c.searches.restart(&c.consumers)
+	}
+	if hasNewConsumer && c.index.counts[listParked] > 0 {
+		c.unparking = true
+	}
+}
+
+// earliest returns the earlier of two times, of which 0 stands for never.
+func earliest(a, b int64) int64 {
+	if a == 0 || b == 0 {
+		return max(a, b)
+	}
+	return min(a, b)
+}

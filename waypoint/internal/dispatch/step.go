@@ -1,0 +1,329 @@
+package dispatch
+
+// Kind says what the caller of Step has to do.
+type Kind uint8
+
+// The kinds of Action. The caller must call Step again after each of them but Wait, though not necessarily at once.
+const (
+	// Wait: nothing can be done for Reason. Call Step again after any event, or at WakeAt.
+	Wait Kind = iota
+	// Continue: the cursor has done a bounded amount of work.
+	Continue
+	// Send: deliver Entry to Consumer. Its payload is in memory.
+	Send
+	// Filed: the scan has passed over Entry. Its payload may be needed soon, so keep it in memory if that is cheap.
+	Filed
+	// Dispose: Entry has expired or has failed too often, and is now Withheld. Drop it or move it.
+	Dispose
+	// ReadWaiting: read the payloads of Seqs, and then call ReadDone.
+	ReadWaiting
+	// Drained: tell Consumer that its remaining credit is used up (AMQP 2.6.7).
+	Drained
+	// RoleChanged: tell Consumer whether it stands by.
+	RoleChanged
+)
+
+// Reason says what a cursor waits for.
+type Reason uint8
+
+// The reasons for a Wait.
+const (
+	WaitCredit  Reason = iota // no consumer can take a message
+	WaitMessage               // the scan has reached the end of the backlog
+	WaitGroup                 // an ordered cursor cannot send its next message yet, and does not read ahead
+	WaitMemory                // Conditions.MayGrow is false
+	WaitResume                // Conditions.Paused is true
+	WaitCommit                // a lone consumer is about to get back a message that it has failed
+	WaitRead                  // the caller must read the messages that Backlog.After has not found
+	WaitMark                  // the caller must raise the high-water mark to Seq
+)
+
+// An Action is the result of a Step. Its pointers are valid until the next call that changes the cursor.
+type Action struct {
+	Kind     Kind
+	Consumer *Consumer
+	Entry    *Entry
+	Seqs     []uint64 // sorted; the caller owns them
+
+	// For Wait.
+	Reason Reason
+	Seq    uint64 // for WaitMark
+	WakeAt int64  // when a wait ends by time; 0 if none does
+	// NeedsCommand means that a delayed message is due as soon as any command has been applied; see Conditions.Applied.
+	NeedsCommand bool
+}
+
+// Step does a bounded amount of work, and returns what the caller has to do next.
+func (c *Cursor) Step() Action {
+	if notices := c.consumers.notices; len(notices) > 0 {
+		c.consumers.notices = notices[1:]
+		return notices[0]
+	}
+	if c.paused {
+		return c.idle(WaitResume)
+	}
+	if a, ok := c.nextRead(); ok {
+		return a
+	}
+	if c.consumers.next() == nil {
+		return Action{Kind: Wait, Reason: WaitCredit}
+	}
+	if c.refile() {
+		return Action{Kind: Continue}
+	}
+	if c.awaited > 0 {
+		return c.wait(WaitCommit)
+	}
+	if c.index.available() == 0 && len(c.searches.started) > 0 {
+		// Nothing is left of what they have ruled out, so announce need not tell them any more.
+		c.searches.restart(&c.consumers)
+	}
+
+	x := c.consumers.next()
+	if c.reconciled && !c.groups.ordered && c.buckets.isOwed(x) && c.buckets.rebalance(x, c.consumers.all) {
+		c.searches.restart(&c.consumers)
+		return Action{Kind: Continue}
+	}
+	if c.index.available() > 0 && !x.search.caughtUp {
+		return c.search(x)
+	}
+	return c.scan(x)
+}
+
+// search looks for a waiting message for x.
+func (c *Cursor) search(x *Consumer) Action {
+	// Retries alternate with other messages. If they always went first, a few failing ones would starve a slow consumer.
+	if !x.search.tookRetry {
+		if a, found := c.searchList(x, listRetry); found {
+			return a
+		}
+	}
+	if a, found := c.searchList(x, listReady); found {
+		return a
+	}
+	if x.search.tookRetry {
+		c.searches.postpone(x, &c.consumers)
+	} else {
+		c.searches.setCaughtUp(x, true, &c.consumers)
+	}
+	return Action{Kind: Continue}
+}
+
+// scan takes the next message from the backlog, for x or for whoever else may take it.
+func (c *Cursor) scan(x *Consumer) Action {
+	if c.groups.ordered && (c.groups.whole.waiting > 0 || !c.reconciled) {
+		// Nothing may pass the message that waits, so reading ahead would only fill the memory.
+		return c.idle(WaitGroup)
+	}
+	m, atEnd := c.backlog.After(c.scanPosition())
+	switch {
+	case atEnd:
+		return c.idle(WaitMessage)
+	case c.stall(x):
+		return Action{Kind: Continue}
+	case m == nil:
+		return c.wait(WaitRead)
+	}
+	if e := c.table.find(m.Seq); e != nil {
+		return c.scanKnown(m, e)
+	}
+	var history History
+	if m.Seq <= c.checkThrough {
+		history = c.backlog.History(m)
+	}
+	// Until all routers have reported, a group may be with any of them. The scan comes by again after that.
+	mustSkip := m.Group != 0 && !c.reconciled
+	if history.Settled || mustSkip {
+		c.advance(m)
+		return Action{Kind: Continue}
+	}
+	if !c.hasMemory() {
+		return c.idle(WaitMemory)
+	}
+	c.advance(m)
+	return c.admit(x, c.newEntry(m, &history), history.DeadLetter)
+}
+
+// scanPosition returns the seq after which the scan continues.
+func (c *Cursor) scanPosition() uint64 {
+	if !c.reconciled {
+		return c.earlyNext
+	}
+	return c.table.next.Seq
+}
+
+// advance moves the scan past m.
+func (c *Cursor) advance(m *Message) {
+	if !c.reconciled {
+		c.earlyNext = m.Seq
+		return
+	}
+	c.table.moveNext(m.end())
+}
+
+// hasMemory reports whether the scan may add an entry.
+func (c *Cursor) hasMemory() bool {
+	switch {
+	case c.mayGrow:
+		return true
+	case !c.reconciled:
+		return c.table.len() == 0
+	}
+	// The oldest message can always be sent. Otherwise settled ranges, which only it can free, could stop the cursor forever.
+	return c.table.scanned() == 0
+}
+
+// scanKnown passes a message that has an entry already.
+func (c *Cursor) scanKnown(m *Message, e *Entry) Action {
+	c.advance(m)
+	if e.State != Waiting || e.list != listNone {
+		return Action{Kind: Continue}
+	}
+	e.Due = m.Due // the timeline may have changed
+	c.file(e)
+	return c.filed(e)
+}
+
+// admit sends or files the new entry of a message that the scan for x has just passed.
+func (c *Cursor) admit(x *Consumer, e *Entry, isDeadLetter bool) Action {
+	if isDeadLetter {
+		c.withhold(e)
+		return Action{Kind: Dispose, Entry: e}
+	}
+	if a, intercepted := c.intercept(e); intercepted {
+		return a
+	}
+	isDue := e.Due <= c.applied && e.RetryAt == 0
+	if !isDue || e.Seq > c.mark || !c.groups.find(&e.Message).isTurnOf(e, c.now) {
+		c.putBack(e)
+		return c.filed(e)
+	}
+
+	// Filing the message would bring it to the same consumer. Going straight there saves the work in the index.
+	taker := x
+	if owner := c.ownerOf(e); owner != nil && owner.heapIndex > 0 && c.backlog.HasWindow(owner) {
+		taker = owner
+	}
+	if c.mayTake(taker, e, true) == verdictTake {
+		return c.send(taker, e)
+	}
+	c.putBack(e)
+	if p := &x.search.ready; e.group == nil && e.list == listReady && p.candidate(&c.index, listReady) == e {
+		// The selector of x has just refused it, and need not be asked again.
+		c.searches.list(x)
+		p.ruleOut(e)
+	}
+	return c.filed(e)
+}
+
+func (c *Cursor) filed(e *Entry) Action {
+	if e.list == listDelayed {
+		return Action{Kind: Continue}
+	}
+	return Action{Kind: Filed, Entry: e}
+}
+
+// intercept takes a Waiting entry out if it must not be sent to anyone.
+func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
+	switch {
+	case c.backlog.IsLocked(e.Seq):
+		c.lock(e)
+		return Action{Kind: Continue}, true
+	case c.isExhausted(e, 0), c.backlog.IsExpired(&e.Message):
+		c.withhold(e)
+		return Action{Kind: Dispose, Entry: e}, true
+	}
+	return Action{}, false
+}
+
+// stall takes x out of turn, and returns true, if its router has no memory for a delivery.
+func (c *Cursor) stall(x *Consumer) bool {
+	if c.backlog.HasWindow(x) {
+		return false
+	}
+	x.stalled = true
+	if x.draining && !c.exclusive {
+		// Other consumers may take all messages before the memory is there.
+		c.consumers.endDrain(x)
+	}
+	c.consumers.update(x)
+	return true
+}
+
+// sendIfMarked sends a waiting message, unless the high-water mark has to be raised first (G4).
+func (c *Cursor) sendIfMarked(x *Consumer, e *Entry) Action {
+	if e.Seq > c.mark {
+		a := c.wait(WaitMark)
+		a.Seq = e.Seq
+		return a
+	}
+	return c.send(x, e)
+}
+
+func (c *Cursor) send(x *Consumer, e *Entry) Action {
+	x.search.tookRetry = e.list == listRetry
+	if x.search.isPostponed {
+		c.searches.setCaughtUp(x, false, &c.consumers)
+	}
+	x.credit--
+	x.justFailed = false
+	if e.returned != nil {
+		e.returned.oversize = Oversize{}
+	}
+	c.handTo(x, e)
+	return Action{Kind: Send, Consumer: x, Entry: e}
+}
+
+// drainGrace is the longest redelivery delay, in milliseconds, that a drain waits for. A client that polls right after a
+// first failure thus gets the message again.
+const drainGrace = 50
+
+// idle is called when the scan cannot go on until something else happens. That is when drains end.
+func (c *Cursor) idle(reason Reason) Action {
+	if c.searches.resumePostponed(&c.consumers) {
+		return Action{Kind: Continue}
+	}
+	var wakeAt int64
+	for _, x := range c.consumers.draining {
+		if !c.paused && c.expectsMessage(x) {
+			if x.expectedAt > c.now {
+				wakeAt = earliest(wakeAt, x.expectedAt)
+			}
+			continue
+		}
+		c.consumers.endDrain(x)
+		c.consumers.update(x)
+		return Action{Kind: Continue}
+	}
+	if c.paused {
+		return Action{Kind: Wait, Reason: reason}
+	}
+	a := c.wait(reason)
+	a.WakeAt = earliest(a.WakeAt, wakeAt)
+	return a
+}
+
+// expectsMessage reports whether a draining consumer may be about to get a message although the scan is idle.
+func (c *Cursor) expectsMessage(x *Consumer) bool {
+	if x.wanted != 0 || x.stalled || x.returning > 0 || x.expectedAt > c.now {
+		return true
+	}
+	// A message that was due when the drain began waits only for the next command.
+	e := c.index.first(listDelayed)
+	return e != nil && e.rank <= x.drainBegan
+}
+
+func (c *Cursor) wait(reason Reason) Action {
+	a := Action{Kind: Wait, Reason: reason, WakeAt: c.nextPardon}
+	if e := c.index.first(listBackoff); e != nil {
+		a.WakeAt = earliest(a.WakeAt, e.rank)
+	}
+	switch e := c.index.first(listDelayed); {
+	case e == nil:
+	case e.rank <= c.now:
+		a.NeedsCommand = true
+	default:
+		a.WakeAt = earliest(a.WakeAt, e.rank)
+	}
+	return a
+}
