@@ -174,7 +174,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	case rpc.StallSuspended:
 		return fmt.Sprintf("suspended by its limit %s ago, %s dropped since; run `posthouse subscription resume`", elapsed(s.Since), count)
 	case rpc.StallPoison:
-		return fmt.Sprintf("message %d has failed %d times (`posthouse subscription skip` drops it)", s.Seq, s.Count)
+		return fmt.Sprintf("message %d has failed %d times (`posthouse subscription skip` removes it)", s.Seq, s.Count)
 	case rpc.StallEmpty:
 		return "there is nothing to deliver"
 	case rpc.StallNoMatch:
@@ -208,16 +208,15 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 			return fmt.Sprintf("everything is delivered, with %s unacknowledged%s", count, oldest)
 		}
 		return fmt.Sprintf("max-in-flight is reached, with %s unacknowledged%s", count, oldest)
-	case rpc.StallOutOfOrder:
-		return fmt.Sprintf("too many messages were settled out of order; message %d must be settled first", s.Seq)
+	case rpc.StallHeld:
+		return heldText(s)
+	case rpc.StallMemory:
+		return fmt.Sprintf("it has used up its share of the node's memory for dispatch (%d bytes, %s passed over), so it looks no "+
+			"further ahead: consume or purge those messages, or raise `memory`", s.Size, count)
 	case rpc.StallParked:
-		return fmt.Sprintf("the client marked %s undeliverable on this link; another link must attach", count)
+		return fmt.Sprintf("the client marked %s undeliverable on this link; another link must attach", count) + standbyText(s)
 	case rpc.StallUnselected:
-		text := fmt.Sprintf("no attached consumer's selector matches %s, from message %d on", count, s.Seq)
-		if s.Limit > 0 {
-			text += "; so many block the queue: attach a consumer for them, or drop them with `posthouse subscription skip`"
-		}
-		return text
+		return fmt.Sprintf("no active consumer's selector matches %s, from message %d on", count, s.Seq) + standbyText(s)
 	case rpc.StallReserved:
 		return reservedText(s)
 	case rpc.StallTooLarge:
@@ -225,14 +224,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 			"attach a receiver with a higher limit, or drop the message with `posthouse subscription skip`",
 			s.Seq, s.Size, s.Limit, count)
 	case rpc.StallBackoff:
-		return fmt.Sprintf("the consumer returned message %d, which is redelivered in %s (redelivery-delay; %s waiting in all)",
-			s.Seq, remaining(s.Until), count)
+		return fmt.Sprintf("%s to be retried, of which the next (%d) is due in %s (redelivery-delay)", count, s.Seq, remaining(s.Until))
 	case rpc.StallDelayed:
-		text := fmt.Sprintf("%s with a delivery delay, of which the next (%d) is due in %s", count, s.Seq, remaining(s.Until))
-		if s.Limit != 0 {
-			text += "; the subscription can pass over no more, so later messages wait too: publish long delays to another address"
-		}
-		return text
+		return fmt.Sprintf("%s with a delivery delay, of which the next (%d) is due in %s", count, s.Seq, remaining(s.Until))
 	case rpc.StallAwaitingRouter:
 		return "waiting for a node that may have messages in flight to reconnect, or for its lease to expire"
 	case rpc.StallSlowReader:
@@ -251,17 +245,30 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 // reservedText describes a stall with the reason rpc.StallReserved.
 func reservedText(s *pb.Stall) string {
 	cause := "the consumers that could take them have no credit, and the others do not select them or have refused them"
-	switch s.Detail {
-	case rpc.DetailGroup:
+	if s.Detail == rpc.DetailGroup {
 		cause = "the consumer that has their message group must grant credit or acknowledge its messages"
-	case rpc.DetailStandby:
-		cause = "no active consumer selects or accepts them, and the others stand by (max-active-consumers)"
 	}
-	text := fmt.Sprintf("%s waiting, from message %d on: %s", countMessages(s.Count), s.Seq, cause)
-	if s.Limit > 0 {
-		text += "; dispatch can look no further ahead (twice max-in-flight), so all later messages wait too"
+	return fmt.Sprintf("%s waiting, from message %d on: %s", countMessages(s.Count), s.Seq, cause)
+}
+
+// heldText describes a stall with the reason rpc.StallHeld.
+func heldText(s *pb.Stall) string {
+	where := "to keep the order"
+	switch {
+	case s.Limit == 1:
+		where = "in its message group"
+	case s.Limit > 1:
+		where = fmt.Sprintf("in its message group and %d others", s.Limit-1)
 	}
-	return text
+	return fmt.Sprintf("message %d has been failing for %s, with %s held back %s: fix the consumer, "+
+		"remove the message with `posthouse subscription skip`, or set max-deliveries", s.Seq, elapsed(s.Since), countMessages(s.Count), where)
+}
+
+func standbyText(s *pb.Stall) string {
+	if s.Detail == rpc.DetailStandby {
+		return " (other consumers stand by: max-active-consumers)"
+	}
+	return ""
 }
 
 func countMessages(n uint64) string {

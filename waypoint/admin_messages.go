@@ -67,7 +67,7 @@ func deadLetterView(payload []byte) *admin.DeadLetter {
 	}
 }
 
-// Skip drops one message.
+// Skip removes one message. It is dead-lettered if the policy has an address for that.
 func (a *Admin) Skip(ctx context.Context, req admin.SkipRequest) (result admin.DropResult, err error) {
 	defer a.translate(ctx, &err)
 	if req.Seq == 0 { // drop would purge the backlog
@@ -100,7 +100,7 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.w.hub, s.Shard, &pb.DryRunDropRequest{Drop: req})
 		return admin.DropResult{
 			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetGone(), DryRun: true, Bytes: resp.GetBytes(),
-			InFlight: resp.GetInFlight(),
+			InFlight: resp.GetInFlight(), DeadLetterAddress: resp.GetDeadLetterAddress(),
 		}, err
 	}
 	resp, err := rpc.Call[*pb.DropMessagesResponse](ctx, a.w.hub, s.Shard, req)
@@ -114,7 +114,7 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 			"subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq,
 			"through", through)
 	}
-	return admin.DropResult{Name: s.Name, Messages: dropped, NotFound: resp.Gone}, nil
+	return admin.DropResult{Name: s.Name, Messages: dropped, NotFound: resp.Gone, DeadLetterAddress: resp.DeadLetterAddress}, nil
 }
 
 // DeadLetterQueues lists the policy's dead-letter addresses with their queues.

@@ -20,7 +20,7 @@ type deadLetterPublisher struct{ w *Waypoint }
 // which is available as soon as a shard is. That replica may lag, so it also consults the policy that the waypoint
 // client has acknowledged.
 func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause) string {
-	expired := cause == model.CauseExpired
+	expired := cause == model.CauseExpired || cause == model.CauseMaxAge
 	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
 		if to := policy.DeadLetterAddressFor(address, expired); to != "" {
 			return to

@@ -1,6 +1,7 @@
 package waypoint
 
 import (
+	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -17,6 +18,9 @@ type memoryBudget struct {
 	dedup           int64 // one shard's deduplication keys
 	cache           int64 // one shard leader's cache of recent messages
 	readAhead       int64 // messages that one shard leader has read ahead from disk
+
+	// dispatch comes on top of Config.Memory, because only unusual backlogs need much of it.
+	dispatch *leader.DispatchBudget
 }
 
 // divideMemory computes the budget. A node may come to lead every shard, so per-shard budgets are fractions of a total.
@@ -32,6 +36,7 @@ func divideMemory(memory int64, shards uint32) memoryBudget {
 		payloadCache: min(perShard/2, rpc.MaxPayloadCacheBytes),
 		cache:        min(perShard, 16<<20),
 		readAhead:    min(perShard, 16<<20),
+		dispatch:     leader.NewDispatchBudget(4 * eighth),
 	}
 	b.uploads = min(max(eighth/2, 1<<20), 2<<20)
 	b.buffered -= b.uploads + b.payloadCache*int64(shards)
@@ -49,7 +54,3 @@ func divideMemory(memory int64, shards uint32) memoryBudget {
 // dedupMessages returns the largest deduplication window, in messages of one producer, that fits into the budget. A
 // shard retains up to an eighth more than the window, and one user may hold nine tenths of the budget.
 func (b *memoryBudget) dedupMessages() uint64 { return uint64(b.dedup / shard.DedupBytes(1) * 8 / 10) }
-
-// delayedMessages returns how many delayed messages one shard's leader may pass over. They take about as much memory as its
-// cache, but one subscription can always reach its own bound.
-func (b *memoryBudget) delayedMessages() int64 { return min(max(b.cache/16, 250_000), 1_000_000) }

@@ -93,6 +93,8 @@ type DropResult struct {
 	DryRun   bool   `json:"dryRun,omitempty" doc:"Nothing was dropped."`
 	Bytes    uint64 `json:"bytes,omitempty" doc:"In a dry run, the size of the messages."`
 	InFlight uint64 `json:"inFlight,omitempty" doc:"In a dry run, how many of the messages are in flight."`
+
+	DeadLetterAddress string `json:"deadLetterAddress,omitempty" doc:"Where the skipped message was moved, or would be."`
 }
 
 // DeadLetterQueues lists the dead-letter addresses that the policy names.

@@ -228,8 +228,17 @@ func (c *Cursor) Refuse(x *Consumer, e *Entry) {
 	c.refresh(e.group) // others may take what the owner refuses
 }
 
-// Withhold keeps a Waiting message from all consumers, until [Cursor.Remove] or [Cursor.Release] is called for it.
-func (c *Cursor) Withhold(e *Entry) { c.withhold(e) }
+// Withhold keeps a message from all consumers, until [Cursor.Remove] or [Cursor.Release] is called for it. If a consumer has
+// the message, its outcome no longer counts.
+func (c *Cursor) Withhold(e *Entry) {
+	if e.consumer != nil {
+		e.Redelivered = true
+	}
+	if e.State == Settling {
+		c.queued = slices.DeleteFunc(c.queued, func(other *Entry) bool { return other == e })
+	}
+	c.withhold(e)
+}
 
 // Release makes a Withheld or Locked message Waiting again.
 func (c *Cursor) Release(e *Entry) { c.putBack(e) }

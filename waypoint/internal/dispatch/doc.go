@@ -20,12 +20,12 @@
 // The cursor scans the backlog once, in order. It has an [Entry] for each unsettled message that the scan has passed, and
 // keeps nothing for the settled ones.
 //
-//	  floor                             next                         head
-//	    │                                 │                            │
-//	    ├──W──W────S────W──S──S───W───S───┼─────── not scanned ────────┤
+//	floor                             next                         head
+//	  │                                 │                            │
+//	  ├──W──W────S────W──S──S───W───S───┼─────── not scanned ────────┤
 //
-//	    S: out. It is with a consumer, or its fate is being decided.
-//	    W: waiting. It was passed over, or has come back.
+//	  S: out. It is with a consumer, or its fate is being decided.
+//	  W: waiting. It was passed over, or has come back.
 //
 // Usually the scan hands each message straight to a consumer, and nothing waits. That path touches no tree and allocates
 // nothing. A message that cannot go out at once is filed in one list of the index, and the scan goes on:

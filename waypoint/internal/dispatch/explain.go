@@ -193,3 +193,15 @@ func (c *Cursor) Capacity(limit int) (n int) {
 	}
 	return n
 }
+
+// HasDelayed reports whether any message waits for its delivery time.
+func (c *Cursor) HasDelayed() bool { return c.index.counts[listDelayed] > 0 }
+
+// HasGroups reports whether any message group has or has had an owner.
+func (c *Cursor) HasGroups() bool { return c.buckets.all != nil }
+
+// IsOrdered reports whether all messages form one group.
+func (c *Cursor) IsOrdered() bool { return c.groups.ordered }
+
+// Len returns the number of entries.
+func (c *Cursor) Len() int { return c.table.len() }

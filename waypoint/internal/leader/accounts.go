@@ -8,7 +8,7 @@ import (
 // The resources that the users of one shard share.
 var (
 	resourceDedup     = account.Resource{Name: "deduplication state", Bytes: true}
-	resourceDelayed   = account.Resource{Name: "delayed messages"}
+	resourceDispatch  = account.Resource{Name: "dispatch state", Bytes: true}
 	resourcePrepared  = account.Resource{Name: "prepared transactions", Bytes: true}
 	resourceDecisions = account.Resource{Name: "finishing transactions"}
 )
@@ -20,7 +20,7 @@ func (s *leaderState) usageOf(user string) *pb.AccountResponse {
 	}
 	return &pb.AccountResponse{Usage: []*pb.ResourceUsage{
 		row(resourceDedup, s.machine.Dedup.HeldBy(user), s.cfg.DedupBytes),
-		row(resourceDelayed, s.dispatcher.delays.entries.Held(user), s.cfg.DelayedMessages),
+		row(resourceDispatch, s.dispatcher.heldBy(user), s.cfg.DispatchBudget.limit),
 		row(resourcePrepared, s.transactions.preparedBytes.Held(user), maxPreparedBytes),
 		row(resourceDecisions, s.transactions.decisions.Held(user), maxDecisions),
 	}}

@@ -38,6 +38,8 @@ func (h *eventLog) since(ts *testShard, wait time.Duration) string {
 		switch e.Kind {
 		case rpc.EventLimitReached, rpc.EventLimitCleared:
 			s += fmt.Sprintf(" %s %d/%d", e.Limit, e.Used, e.Max)
+		case rpc.EventHeld:
+			s += fmt.Sprintf(" at %d with %d", e.Seq, e.Messages)
 		case rpc.EventDropped:
 			s += fmt.Sprintf(" %d of %d %v", e.Messages, e.Total, e.Causes)
 		}

@@ -3,6 +3,7 @@ package leader
 import (
 	"cmp"
 	"slices"
+	"sort"
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -25,20 +26,51 @@ type batch struct {
 
 // backlogChange is what a batch removes from one subscription's backlog.
 type backlogChange struct {
-	settled shard.Totals  // acknowledged, rejected or dropped
-	dropped []shard.Range // dropped without an outcome, in no particular order
-	through uint64        // every message up to this seq is dropped, unless it is in flight or locked
+	settled  shard.Totals  // acknowledged, rejected or dropped
+	dropped  []shard.Range // dropped without an outcome
+	unsorted bool          // dropped may be out of order
+	evicts   bool          // dropped includes messages that dispatch has not withheld
 }
 
 // drop records that the batch drops x.
 func (c *backlogChange) drop(x shard.Range) {
-	c.dropped = append(c.dropped, x)
+	c.exclude(x)
 	c.settled = c.settled.Add(x.Totals())
 }
 
-// drops reports whether the batch drops the message at seq.
+// exclude records that x is not in the backlog after the batch.
+func (c *backlogChange) exclude(x shard.Range) {
+	if n := len(c.dropped); n > 0 && c.dropped[n-1].From > x.From {
+		c.unsorted = true
+	}
+	c.dropped = append(c.dropped, x)
+}
+
+// sortedDrops returns dropped, in order.
+func (c *backlogChange) sortedDrops() []shard.Range {
+	if c.unsorted {
+		sortRanges(c.dropped)
+		c.unsorted = false
+	}
+	return c.dropped
+}
+
+// drops reports whether the batch drops the message at seq. c may be nil.
 func (c *backlogChange) drops(seq uint64) bool {
-	return slices.ContainsFunc(c.dropped, func(x shard.Range) bool { return x.From <= seq && seq <= x.Through })
+	if c == nil {
+		return false
+	}
+	x, ok := firstEndingAfter(c.sortedDrops(), seq-1)
+	return ok && x.From <= seq
+}
+
+// firstEndingAfter returns the first of the sorted, disjoint ranges that ends after seq.
+func firstEndingAfter(ranges []shard.Range, seq uint64) (shard.Range, bool) {
+	i := sort.Search(len(ranges), func(i int) bool { return ranges[i].Through > seq })
+	if i == len(ranges) {
+		return shard.Range{}, false
+	}
+	return ranges[i], true
 }
 
 // reset empties the batch and retains its memory.
@@ -117,12 +149,15 @@ func (b *batch) suspended(cur *shard.Cursor) bool {
 // opBytes is the approximate encoded size of a small operation.
 const opBytes = 24
 
-// rangesBytes returns the approximate encoded size of an operation with n ranges.
-func rangesBytes(n int) int { return 16 + 32*n }
+// rangeBytes is the approximate encoded size of a range.
+const rangeBytes = 32
 
-func sortRanges(ranges []shard.Range) {
-	slices.SortFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(a.From, b.From) })
-}
+// rangesBytes returns the approximate encoded size of an operation with n ranges.
+func rangesBytes(n int) int { return 16 + rangeBytes*n }
+
+func compareRanges(a, b shard.Range) int { return cmp.Compare(a.From, b.From) }
+
+func sortRanges(ranges []shard.Range) { slices.SortFunc(ranges, compareRanges) }
 
 // maxScanTime bounds the time that one kind of scan may take per batch.
 const maxScanTime = 10 * time.Millisecond

@@ -105,8 +105,8 @@ type Config struct {
 	ReadBytes    int64 // ReadBytes bounds the messages that are read ahead from disk for dispatch. The default is 16 MiB.
 	// DedupBytes bounds the memory that each replica uses to recognize duplicates. The default is 8 MiB.
 	DedupBytes int64
-	// DelayedMessages bounds the delayed messages that all subscriptions pass over. The default is 1,000,000.
-	DelayedMessages int64
+	// DispatchBudget is shared by the leaders of one node. The default is one of 128 MiB for this leader alone.
+	DispatchBudget *DispatchBudget
 	// InboxBytes bounds one session's queued publishes and upload parts; a session that exceeds it is reset. The
 	// default is 64 MiB.
 	InboxBytes int64
@@ -124,7 +124,9 @@ func (c Config) withDefaults() Config {
 	c.CacheBytes = cmp.Or(c.CacheBytes, 16<<20)
 	c.ReadBytes = cmp.Or(c.ReadBytes, 16<<20)
 	c.DedupBytes = cmp.Or(c.DedupBytes, 8<<20)
-	c.DelayedMessages = cmp.Or(c.DelayedMessages, 1_000_000)
+	if c.DispatchBudget == nil {
+		c.DispatchBudget = NewDispatchBudget(128 << 20)
+	}
 	c.InboxBytes = cmp.Or(c.InboxBytes, 64<<20)
 	c.StreamIdleTimeout = cmp.Or(c.StreamIdleTimeout, 10*time.Minute)
 	c.TrimBytes = cmp.Or(c.TrimBytes, 8<<20)

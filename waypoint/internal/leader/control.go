@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -66,20 +67,49 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 		reply(nil, rpc.Errorf("amqp:resource-locked", "message %d is locked by a transaction; repeat when that has ended", req.Seq))
 		return
 	}
-	var missing bool
+	var missing, skipping bool
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
 		collect: func(b *batch, cur *shard.Cursor) bool {
+			if skipping = req.Seq != 0 && c.skipToDeadLetters(b, cur, req.Seq, reply); skipping {
+				return false
+			}
 			var drops []shard.Drop
 			drops, missing = c.limiter.dropRequested(b, cur, req)
 			b.cmd.Drop = append(b.cmd.Drop, drops...)
 			return len(drops) > 0
 		},
 		respond: func(cur *shard.Cursor) {
-			reply(&pb.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: missing}, nil)
+			if !skipping {
+				reply(&pb.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: missing}, nil)
+			}
 		},
 		fail: func(err error) { reply(nil, err) },
 	})
+}
+
+// skipToDeadLetters starts moving a message that an operator skips, and replies when that has ended. It returns false if the
+// message is not in the backlog, has no dead-letter address, or is on its way there already.
+func (c *control) skipToDeadLetters(b *batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
+	deadLetters := c.limiter.deadLetters
+	if !movesDrops(c.cfg, cur.Name, cur.Address, model.CauseOperator) || deadLetters.isMoving(cur.Sub, seq) {
+		return false
+	}
+	m, found := c.limiter.newEviction(b, cur, cur.End, nil).findForOperator(seq)
+	if !found {
+		return false
+	}
+	sub := cur.Sub
+	to := c.cfg.Mover.DeadLetterAddress(cmp.Or(m.address, cur.Address), model.CauseOperator)
+	deadLetters.skip(c.links.openCursor(sub), &m, func(err error) {
+		if err != nil {
+			reply(nil, err)
+			return
+		}
+		after, _ := c.machine.Cursor(sub)
+		reply(&pb.DropMessagesResponse{Total: after.ByCause[model.CauseOperator].Messages, DeadLetterAddress: to}, nil)
+	})
+	return true
 }
 
 // pause handles pb.PauseRequest, which also resumes.

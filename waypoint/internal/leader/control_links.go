@@ -58,13 +58,14 @@ func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool 
 		if len(cur.Holders) > 0 {
 			c = lm.openCursor(cur.Sub) // only an open cursor finds out that its holders are dead
 		}
-		return c != nil && c.group.inUse()
+		return c != nil && c.sharedInUse()
 	}
 	switch {
 	case slices.ContainsFunc(b.cmd.Attach, func(a *shard.Attach) bool { return a.Sub == cur.Sub }):
 		return true
-	case c.hasExclusiveLink():
-		return !c.link.implicit && c.link.state != linkDetaching
+	case c.exclusiveLink() != nil:
+		l := c.exclusiveLink()
+		return !l.implicit && l.state != linkDetaching
 	}
 	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
 		s := lm.holders.sessions.find(h.Router)
@@ -72,14 +73,14 @@ func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool 
 	})
 }
 
-// inUse reports whether a link is attached or attaching, or a holder has yet to reattach its links.
-func (g *consumerGroup) inUse() bool {
-	for _, h := range g.holders {
+// sharedInUse reports whether a link is attached or attaching, or a holder has yet to reattach its links.
+func (c *cursor) sharedInUse() bool {
+	for _, h := range c.holders {
 		if !h.reconciled || h.loading > 0 {
 			return true
 		}
 	}
-	for _, m := range g.members {
+	for _, m := range c.members {
 		if m.link != nil && m.link.state != linkDetaching {
 			return true
 		}

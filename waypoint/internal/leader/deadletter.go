@@ -2,9 +2,13 @@ package leader
 
 import (
 	"context"
+	"slices"
 	"time"
 
+	"github.com/tidwall/btree"
+
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -54,7 +58,7 @@ const (
 // deadLetters disposes of messages that were rejected, have reached max-deliveries or have expired. If the address has a
 // dead-letter address, it moves them there, and moves them back when an operator requeues them.
 //
-// A message that is being moved stays in its backlog, in stageMoving, until it is stored at its destination; only then
+// A message that is being moved stays in its backlog, withheld from dispatch, until it is stored at its destination; only then
 // does a batch drop it. If the leader fails in between, the next one finds the message by its flags in the state machine
 // and moves it again with the same key, so the destination stores it once.
 // Each user has one moveJob at a time, so that its large or numerous dead letters do not delay those of others (G15).
@@ -68,7 +72,7 @@ type deadLetters struct {
 
 	pending []uint64              // subscriptions to scan for messages that must not be delivered again
 	moves   map[uint64]*moveState // by subscription
-	queue   ring[*moveState]      // have messages in stageMoving
+	queue   ring[*moveState]      // have messages to move
 	running map[string]bool       // the users that have a moveJob
 	moved   []*moveState          // have moved messages for the next batch to drop
 
@@ -80,15 +84,24 @@ type deadLetters struct {
 // moveState is the progress of one subscription's moves.
 type moveState struct {
 	cursor   *cursor
-	queued   bool                // in deadLetters.queue
-	hasMoved bool                // in deadLetters.moved
-	requeues map[uint64]*requeue // by seq, the request that a message is moved for
+	queued   bool // in deadLetters.queue
+	hasMoved bool // in deadLetters.moved
+
+	// The withheld messages, by seq.
+	toMove btree.Map[uint64, pendingMove]
+	toDrop btree.Map[uint64, pendingMove] // stored at their destination
 
 	// Set while moves fail.
 	lastError    string
 	failingSince int64 // Unix milliseconds
 	backoff      time.Duration
 	retryAt      time.Time
+}
+
+// pendingMove says why a message is moved.
+type pendingMove struct {
+	cause   model.Cause
+	request *requeue // the operator's request that waits for it, or nil
 }
 
 func newDeadLetters(e *env, d *dispatcher, links *linkManager) *deadLetters {
@@ -107,8 +120,10 @@ func (d *deadLetters) scanLater(sub uint64) { d.pending = append(d.pending, sub)
 
 func (d *deadLetters) cursorDeleted(sub uint64) {
 	if s := d.moves[sub]; s != nil {
-		for _, r := range s.requeues {
-			d.finishRequeue(r, errNoCursor(sub))
+		for _, m := range s.toMove.Values() {
+			if m.request != nil {
+				d.finishRequeue(m.request, errNoCursor(sub))
+			}
 		}
 		delete(d.moves, sub)
 	}
@@ -117,15 +132,46 @@ func (d *deadLetters) cursorDeleted(sub uint64) {
 func (d *deadLetters) stateOf(c *cursor) *moveState {
 	s := d.moves[c.sub]
 	if s == nil {
-		s = &moveState{cursor: c, requeues: map[uint64]*requeue{}}
+		s = &moveState{cursor: c}
 		d.moves[c.sub] = s
 	}
 	return s
 }
 
-// schedule queues a cursor that has new messages in stageMoving.
-func (d *deadLetters) schedule(c *cursor) {
-	if s := d.stateOf(c); !s.queued {
+// moving returns how many messages of a subscription are being moved.
+func (d *deadLetters) moving(sub uint64) int {
+	if s := d.moves[sub]; s != nil {
+		return s.toMove.Len() + s.toDrop.Len()
+	}
+	return 0
+}
+
+// isMoving reports whether a message is being moved.
+func (d *deadLetters) isMoving(sub, seq uint64) bool {
+	s := d.moves[sub]
+	if s == nil {
+		return false
+	}
+	_, toMove := s.toMove.Get(seq)
+	_, toDrop := s.toDrop.Get(seq)
+	return toMove || toDrop
+}
+
+// begin starts moving a message to its dead-letter address.
+func (d *deadLetters) begin(c *cursor, e *dispatch.Entry, cause model.Cause) {
+	d.beginMove(c, e, pendingMove{cause: cause})
+}
+
+// beginMove withholds a message from dispatch, and queues its move.
+func (d *deadLetters) beginMove(c *cursor, e *dispatch.Entry, m pendingMove) {
+	if d.isMoving(c.sub, e.Seq) {
+		return
+	}
+	d.dispatcher.coreOf(c).Withhold(e)
+	d.dispatcher.wake(c) // the message may have held its group
+	s := d.stateOf(c)
+	s.toMove.Set(e.Seq, m)
+	if !s.queued {
 		s.queued = true
 		d.queue.push(s)
 	}
@@ -136,7 +182,7 @@ func (d *deadLetters) collect(b *batch) {
 	for _, s := range d.moved {
 		s.hasMoved = false
 		if d.dispatcher.isLive(s.cursor) {
-			d.dropMoved(b, s.cursor)
+			d.dropMoved(b, s)
 		}
 	}
 	d.moved = emptied(d.moved)
@@ -148,30 +194,72 @@ func (d *deadLetters) collect(b *batch) {
 	}
 }
 
-func (d *deadLetters) dropMoved(b *batch, c *cursor) {
+func (d *deadLetters) dropMoved(b *batch, s *moveState) {
 	var byCause [model.NumCauses][]shard.Range
-	c.eachDelivery(func(dl *delivery) {
-		if dl.stage == stageMoving && dl.moved && !d.machine.IsSettled(c.sub, dl.seq) {
-			cause := dl.outcome.cause()
-			byCause[cause] = append(byCause[cause], dl.asRange())
-		}
+	s.toDrop.Scan(func(seq uint64, m pendingMove) bool {
+		byCause[m.cause] = shard.AppendRange(byCause[m.cause], s.cursor.find(seq).Range())
+		return true
 	})
 	for cause, ranges := range byCause {
 		if len(ranges) > 0 {
-			d.drop(b, c.sub, model.Cause(cause), ranges)
-			b.size += rangesBytes(len(ranges))
+			d.drop(b, s.cursor.sub, model.Cause(cause), ranges...)
 		}
 	}
 }
 
-// drop adds single messages that no router holds to the batch as dropped.
-func (d *deadLetters) drop(b *batch, sub uint64, cause model.Cause, messages []shard.Range) {
-	change, c := b.change(sub), d.dispatcher.find(sub)
+// drop adds messages that dispatch would not send to the batch as dropped.
+func (d *deadLetters) drop(b *batch, sub uint64, cause model.Cause, messages ...shard.Range) {
+	change := b.change(sub)
 	for _, x := range messages {
 		change.drop(x)
-		c.settledAhead(x.From)
 	}
 	b.discard(sub, cause, messages)
+	b.size += rangesBytes(len(messages))
+}
+
+// maxDeadPerBatch bounds the messages that collectDead handles.
+const maxDeadPerBatch = 4096
+
+// collectDead moves or drops the messages that dispatch has withheld because they have expired or failed too often.
+func (d *deadLetters) collectDead(b *batch) {
+	type dropKey struct {
+		sub   uint64
+		cause model.Cause
+	}
+	var order []dropKey
+	drops := map[dropKey][]shard.Range{}
+	for range min(d.dispatcher.dead.len(), maxDeadPerBatch) {
+		dead := d.dispatcher.dead.pop()
+		c := dead.cursor
+		e := c.find(dead.seq)
+		isWithheld := d.dispatcher.isLive(c) && e != nil && e.State == dispatch.Withheld
+		if !isWithheld || d.isMoving(c.sub, e.Seq) || b.changes[c.sub].drops(e.Seq) {
+			continue
+		}
+		cause := d.machine.DeadLetterCause(c.sub, e.Seq)
+		if cause == 0 && c.backlog.IsExpired(&e.Message) {
+			cause = model.CauseExpired
+		}
+		switch key := (dropKey{c.sub, cause}); {
+		case cause == 0:
+			d.dispatcher.release(c, e) // max-deliveries was raised meanwhile
+		case movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
+			d.begin(c, e, cause)
+		default:
+			if drops[key] == nil {
+				order = append(order, key)
+			}
+			drops[key] = append(drops[key], e.Range())
+		}
+	}
+	for _, key := range order {
+		sortRanges(drops[key])
+		var merged []shard.Range
+		for _, x := range slices.Compact(drops[key]) {
+			merged = shard.AppendRange(merged, x)
+		}
+		d.drop(b, key.sub, key.cause, merged...)
+	}
 }
 
 // scan disposes of the messages of a subscription that an earlier leader has flagged. If the subscription has no link, it
@@ -181,9 +269,9 @@ func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
 	if !ok {
 		return true
 	}
-	detached := len(cur.Holders) == 0 && !d.dispatcher.find(sub).hasExclusiveLink()
+	detached := len(cur.Holders) == 0 && d.dispatcher.find(sub).exclusiveLink() == nil
 	for _, seq := range d.machine.PendingDeadLetters(sub, detached) {
-		if dl := d.dispatcher.find(sub).findDelivery(seq); dl != nil && dl.stage == stageMoving {
+		if e := d.dispatcher.find(sub).find(seq); e != nil && e.State == dispatch.Withheld {
 			continue
 		}
 		if budget.exhausted() {
@@ -194,33 +282,31 @@ func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
 			d.log.Error("cannot read a message that is to be dropped", "subscription", cur.Name, "seq", seq, "error", err)
 			break
 		}
-		d.dispose(b, &cur, d.machine.DeadLetterCause(sub, seq), m.Range())
+		d.dispose(b, &cur, d.machine.DeadLetterCause(sub, seq), withoutPayload(&m))
 	}
 	return true
 }
 
-// dispose moves or drops a message that was rejected or has reached max-deliveries. It reports whether the batch drops it.
-func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, x shard.Range) bool {
-	switch {
-	case d.machine.IsSettled(cur.Sub, x.From), d.dispatcher.locks.has(cur.Sub, x.From):
-		return false
-	case !movesDrops(d.cfg, cur.Name, cur.Address, cause):
-		d.drop(b, cur.Sub, cause, []shard.Range{x})
-		return true
+// dispose moves or drops a message that was rejected or has reached max-deliveries.
+func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, m message) {
+	switch c := d.dispatcher.find(cur.Sub); {
+	case d.machine.IsSettled(cur.Sub, m.seq), d.dispatcher.locks.has(cur.Sub, m.seq), b.changes[cur.Sub].drops(m.seq):
+	case movesDrops(d.cfg, cur.Name, cur.Address, cause):
+		c = d.links.openCursor(cur.Sub)
+		d.begin(c, d.dispatcher.track(c, &m), cause)
+	default:
+		d.drop(b, cur.Sub, cause, m.asRange())
 	}
-	reason := outcomeExhausted
-	if cause == model.CauseRejected {
-		reason = outcomeReject
-	}
-	c := d.links.openCursor(cur.Sub)
-	c.beginMove(x, reason)
-	d.schedule(c)
-	return false
 }
 
-// tooManyExpiring reports whether further expired messages of c have to wait until others have been moved. c may be nil.
-func tooManyExpiring(cfg *Config, c *cursor) bool {
-	return c.moving() >= maxExpiring && movesDrops(cfg, c.name, c.topic.view.Address, model.CauseExpired)
+// movesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
+func (d *deadLetters) movesExpired(cur *shard.Cursor) bool {
+	return !cur.Retains() && movesDrops(d.cfg, cur.Name, cur.Address, model.CauseExpired)
+}
+
+// tooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.
+func (d *deadLetters) tooManyExpiring(cur *shard.Cursor) bool {
+	return d.moving(cur.Sub) >= maxExpiring && d.movesExpired(cur)
 }
 
 // movesDrops reports whether a subscription dead-letters the messages that it drops for cause. A non-durable reader of
@@ -229,16 +315,16 @@ func movesDrops(cfg *Config, name, address string, cause model.Cause) bool {
 	return !model.IsReaderName(name) && cfg.Mover.DeadLetterAddress(address, cause) != ""
 }
 
-// moveExpired starts moving the expired messages in x, up to maxExpiring.
-func (d *deadLetters) moveExpired(cur *shard.Cursor, x shard.Range) error {
+// moveExpired starts moving the free messages in x, up to maxExpiring.
+func (d *deadLetters) moveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error {
 	c := d.links.openCursor(cur.Sub)
 	it, err := d.machine.Messages(cur.Topic, x.From)
 	if err != nil {
 		return err
 	}
-	for c.moving() < maxExpiring && it.Next() && it.Message().Seq <= x.Through {
-		c.beginMove(it.Message().Range(), outcomeExpired)
-		d.schedule(c)
+	for d.moving(c.sub) < maxExpiring && it.Next() && it.Message().Seq <= x.Through {
+		m := withoutPayload(new(it.Message()))
+		d.begin(c, d.dispatcher.track(c, &m), cause)
 	}
 	return it.Close()
 }
@@ -258,9 +344,6 @@ func (d *deadLetters) startMove() {
 			continue
 		}
 		served = append(served, s)
-		if len(job.moves) == 0 {
-			continue // all of its messages only wait to be dropped
-		}
 		d.running[s.cursor.payer] = true
 		d.epoch.Go(func() {
 			job.run(d.epoch.Context(), d.cfg.Mover)
@@ -273,26 +356,24 @@ func (d *deadLetters) startMove() {
 	}
 }
 
-// newJob returns a job for a subscription's oldest unmoved messages, or nil if it has no messages in stageMoving.
+// newJob returns a job for a subscription's oldest unmoved messages, or nil if it has none.
 func (d *deadLetters) newJob(s *moveState) *moveJob {
 	c := s.cursor
-	if !d.dispatcher.isLive(c) || c.moving() == 0 {
+	if !d.dispatcher.isLive(c) || s.toMove.Len() == 0 {
 		return nil
 	}
 	cur, ok := d.machine.Cursor(c.sub)
 	if !ok {
 		return nil
 	}
-	job := &moveJob{machine: d.machine, shard: d.cfg.Shard, cur: cur, seeks: c.generation(), now: wallNow(d.cfg.Raft)}
-	c.eachDelivery(func(dl *delivery) {
-		if dl.stage != stageMoving || dl.moved || len(job.moves) == maxMoveMessages {
-			return
-		}
-		m := move{seq: dl.seq, reason: dl.outcome}
-		if dl.outcome == outcomeRequeued {
-			m.to = s.requeues[dl.seq].to
+	job := &moveJob{machine: d.machine, shard: d.cfg.Shard, cur: cur, seeks: c.seeks, now: wallNow(d.cfg.Raft)}
+	s.toMove.Scan(func(seq uint64, pending pendingMove) bool {
+		m := move{seq: seq, cause: pending.cause}
+		if pending.request != nil {
+			m.to = pending.request.to
 		}
 		job.moves = append(job.moves, m)
+		return len(job.moves) < maxMoveMessages
 	})
 	return job
 }
@@ -301,25 +382,28 @@ func (d *deadLetters) newJob(s *moveState) *moveJob {
 func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 	delete(d.running, s.cursor.payer)
 	c := s.cursor
-	if !d.dispatcher.isLive(c) || c.generation() != job.seeks {
+	if !d.dispatcher.isLive(c) || c.seeks != job.seeks {
 		return // its moves were abandoned, and its requeues answered
 	}
 	var failure error
 	for _, m := range job.moves {
-		dl := c.findDelivery(m.seq)
-		if dl == nil || dl.stage != stageMoving {
+		pending, ok := s.toMove.Get(m.seq)
+		switch {
+		case !ok:
 			continue // dropped in the meantime
-		}
-		if dl.outcome == outcomeRequeued && d.requeueResult(s, m.seq, m.err) && m.err != nil {
-			d.dispatcher.cancelRequeue(c, dl)
-			continue
-		}
-		if m.err != nil {
+		case m.err != nil && pending.request == nil:
 			failure = m.err
 			continue
 		}
-		d.metrics.deadLetters.WithLabelValues(dl.outcome.cause().String()).Inc()
-		c.markMoved(dl)
+		s.toMove.Delete(m.seq)
+		d.requeueResult(pending.request, m.seq, m.err)
+		if m.err != nil {
+			// The operator gets the error, so the move is not repeated.
+			d.dispatcher.release(c, c.find(m.seq))
+			continue
+		}
+		d.metrics.deadLetters.WithLabelValues(m.cause.String()).Inc()
+		s.toDrop.Set(m.seq, pendingMove{cause: m.cause})
 		if !s.hasMoved {
 			s.hasMoved = true
 			d.moved = append(d.moved, s)
@@ -333,7 +417,7 @@ func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 	if s.failingSince == 0 {
 		s.failingSince = d.epoch.Now().UnixMilli()
 		d.log.Warn("cannot move dead letters; they stay in the backlog",
-			"subscription", c.name, "messages", c.moving(), "error", s.lastError)
+			"subscription", c.name, "messages", s.toMove.Len(), "error", s.lastError)
 	}
 	s.backoff = min(max(2*s.backoff, minMoveBackoff), maxMoveBackoff)
 	s.retryAt = d.epoch.Now().Add(s.backoff)
@@ -342,10 +426,10 @@ func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 // stall describes a subscription's failing moves, if there are any.
 func (d *deadLetters) stall(sub uint64) (*pb.Stall, bool) {
 	s := d.moves[sub]
-	if s == nil || s.lastError == "" || s.cursor.moving() == 0 {
+	if s == nil || s.lastError == "" || s.toMove.Len() == 0 {
 		return nil, false
 	}
-	return &pb.Stall{Reason: rpc.StallDeadLetters, Count: uint64(s.cursor.moving()), Since: s.failingSince, Detail: s.lastError}, true
+	return &pb.Stall{Reason: rpc.StallDeadLetters, Count: uint64(s.toMove.Len()), Since: s.failingSince, Detail: s.lastError}, true
 }
 
 // failing yields the subscriptions whose last move has failed.

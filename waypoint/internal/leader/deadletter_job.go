@@ -34,7 +34,7 @@ type moveJob struct {
 // move is one message of a moveJob.
 type move struct {
 	seq     uint64
-	reason  outcome
+	cause   model.Cause
 	to      string // only for a requeue; "" means the subscription that the dead letter came from
 	discard bool   // the message has no dead-letter address, and is dropped without being published
 	err     error  // the result
@@ -77,8 +77,8 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 		return MovedMessage{}, err
 	}
 	address, to := cmp.Or(stored.Address, j.cur.Address), m.to
-	if m.reason != outcomeRequeued {
-		if to = mover.DeadLetterAddress(address, m.reason.cause()); to == "" {
+	if m.cause != model.CauseRequeued {
+		if to = mover.DeadLetterAddress(address, m.cause); to == "" {
 			m.discard = true // the policy has changed, or differs among the addresses of a pattern
 			return MovedMessage{}, nil
 		}
@@ -91,7 +91,7 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 		out.Tail = &storedTail{machine: j.machine, topic: j.cur.Topic, seq: m.seq}
 	}
 	var head, body []byte
-	if m.reason == outcomeRequeued {
+	if m.cause == model.CauseRequeued {
 		var origin deadletter.Origin
 		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload, time.UnixMilli(j.now))
 		switch {
@@ -120,7 +120,7 @@ func (j *moveJob) wrap(m *move, address string, payload []byte) (head, body []by
 		return nil, nil, err
 	}
 	origin := deadletter.Origin{
-		Reason: m.reason.cause().String(), Address: address, Shard: j.shard, Sequence: m.seq,
+		Reason: m.cause.String(), Address: address, Shard: j.shard, Sequence: m.seq,
 		Subscription: j.cur.Name, Owner: j.cur.Owner, ID: j.cur.Sub,
 		Deliveries: j.machine.Failures(j.cur.Sub, m.seq), Time: time.UnixMilli(j.now).UTC(),
 	}

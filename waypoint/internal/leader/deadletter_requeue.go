@@ -6,9 +6,12 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -108,33 +111,54 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
 	inDoubt := d.dispatcher.inDoubtThrough(&cur)
 	for i := range messages {
 		m := &messages[i]
-		if m.seq <= inDoubt || !d.dispatcher.beginRequeue(c, m) {
+		e := c.find(m.seq)
+		isOut := e != nil && e.State != dispatch.Waiting
+		if m.seq <= inDoubt || isOut || d.machine.IsSettled(sub, m.seq) || d.dispatcher.locks.has(sub, m.seq) {
 			r.response.Busy++
 			continue
 		}
-		d.stateOf(c).requeues[m.seq] = r
 		r.moving++
-		d.schedule(c)
+		d.beginMove(c, d.dispatcher.track(c, m), pendingMove{cause: model.CauseRequeued, request: r})
 	}
 	if r.moving == 0 {
 		d.finishRequeue(r, nil)
 	}
 }
 
-// moveDropped records that a batch has dropped a message in stageMoving.
+// skip starts moving a message to its dead-letter address for an operator, even if it is in flight. It calls done when the
+// message has left the backlog, or with the reason why it stays.
+func (d *deadLetters) skip(c *cursor, m *message, done func(error)) {
+	r := &requeue{moving: 1, response: new(pb.RequeueResponse)}
+	r.reply = func(_ proto.Message, err error) {
+		if failed := r.response.Failed; err == nil && len(failed) > 0 && !d.machine.IsSettled(c.sub, m.seq) {
+			err = rpc.Errorf(condPrecondition, "message %d stays, because its dead-letter address has not accepted it: %s",
+				m.seq, failed[0].Error)
+		}
+		done(err)
+	}
+	d.requeues[r] = struct{}{}
+	e := d.dispatcher.track(c, m)
+	ackUncommitted(e)
+	if e.State == dispatch.Sent {
+		c.gap.returned(e.GapVersion)
+	}
+	d.beginMove(c, e, pendingMove{cause: model.CauseOperator, request: r})
+}
+
+// moveDropped records that a batch has dropped a withheld message.
 func (d *deadLetters) moveDropped(sub, seq uint64) {
 	if s := d.moves[sub]; s != nil {
-		d.requeueResult(s, seq, errDropped)
+		s.toDrop.Delete(seq)
+		pending, _ := s.toMove.Delete(seq)
+		d.requeueResult(pending.request, seq, errDropped)
 	}
 }
 
-// requeueResult records the result of moving one message. It returns false if no request waits for that message.
-func (d *deadLetters) requeueResult(s *moveState, seq uint64, err error) bool {
-	r := s.requeues[seq]
+// requeueResult records the result of moving one message. r may be nil.
+func (d *deadLetters) requeueResult(r *requeue, seq uint64, err error) {
 	if r == nil {
-		return false
+		return
 	}
-	delete(s.requeues, seq)
 	r.moving--
 	if err == nil {
 		r.response.Requeued++
@@ -148,7 +172,6 @@ func (d *deadLetters) requeueResult(s *moveState, seq uint64, err error) bool {
 	default:
 		d.finishRequeue(r, nil)
 	}
-	return true
 }
 
 // applied answers the requeues whose messages the batch has dropped.

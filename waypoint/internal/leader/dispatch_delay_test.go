@@ -123,23 +123,6 @@ func TestManyDelayedMessages(t *testing.T) {
 	})
 }
 
-// At the bound dispatch stops and says so, and a purge makes room.
-func TestDelayedMessagesAreBounded(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{})
-		ts.onLoop(func(s *leaderState) { s.dispatcher.delays.entries.Add("", s.cfg.DelayedMessages) })
-		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 100)
-		a.publish("jobs", append(slices.Repeat([]string{delayedBy(t, time.Hour)}, minDelayedPerCursor+1), "plain")...)
-		a.after(ts, time.Second)
-		if s := ts.stats(sub); stalledBy(s) != rpc.StallDelayed || s.Stalls[0].Limit != minDelayedPerCursor {
-			t.Errorf("unexpected stats %+v", s)
-		}
-		ts.request(&pb.DropMessagesRequest{Sub: sub, Through: 1}, nil)
-		a.after(ts, time.Second, minDelayedPerCursor+2)
-	})
-}
-
 var backoffLimits = model.Limits{RedeliveryDelayMS: 1000, MaxRedeliveryDelayMS: 3000}
 
 func TestBackoffDoubles(t *testing.T) {
@@ -169,6 +152,7 @@ func TestRepeatedReleasesBackOff(t *testing.T) {
 		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 100)
 		a.publish("jobs", "poison")
+		const freeReturns = 2
 		for range freeReturns + 1 {
 			a.outcome(sub, 1, rpc.Released, 0, a.after(ts, 0, 1)...)
 		}

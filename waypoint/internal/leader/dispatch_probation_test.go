@@ -50,7 +50,7 @@ func TestAckTimeoutMovesMessageGroups(t *testing.T) {
 		b.accept(sub, 1, wantSeqs(t, b, "1x2! 2x2! 3")...)
 		wantSeqs(t, a, "")
 
-		time.Sleep(probationTimeouts*time.Second + time.Second)
+		time.Sleep(10*time.Second + time.Second)
 		a.publishGroups("x", "y")
 		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 1 || toB != 1 {
 			t.Errorf("after the probation the consumers got %d and %d groups, want 1 each", toA, toB)

@@ -23,14 +23,13 @@ func TestG04ReadRacesAck(t *testing.T) {
 		c.attach(sub, 1, 0, unackedOf(d...)...)
 		c.receive()
 		// Run the two halves of readNew with the outcomes in between.
-		var id uint64
 		var list []message
 		var head uint64
 		ts.onLoop(func(s *leaderState) {
 			cur := s.dispatcher.find(sub)
-			id = s.reads.beginRead(cur)
+			cur.reads.running = true
 			head = cur.topic.head
-			list, _, _ = readPending(s.machine, sub, max(cur.next, cur.reads.scanned)+1, 64)
+			list, _, _ = readPending(s.machine, sub, 1, 64)
 		})
 		ts.wait()
 		c.accept(sub, 1, d...)
@@ -38,7 +37,10 @@ func TestG04ReadRacesAck(t *testing.T) {
 		c.receive()
 		ts.onLoop(func(s *leaderState) {
 			cur := s.dispatcher.find(sub)
-			s.reads.endRead(cur, id, nil, func() { s.reads.bufferNew(cur, list, head) })
+			cur.reads.running = false
+			cur.reads.scanned = head
+			s.reads.push(cur, list)
+			s.dispatcher.wake(cur)
 		})
 		got := c.deliveries()
 		if s := seqs(got); s != "6! 7! 8!" {

@@ -79,17 +79,18 @@ func TestG01QueueSelectors(t *testing.T) {
 	}
 }
 
-// Unselected messages are bounded, and the diagnosis says that they block the queue.
-func TestG07UnselectedMessagesAreBounded(t *testing.T) {
+// A consumer gets its message from behind a deep backlog that it does not select, and the diagnosis counts that backlog.
+func TestG14UnselectedMessagesStopNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4})
 		c := ts.connect("c", 1)
 		for range 21 {
-			c.publish("jobs", slices.Repeat([]string{colored("blue", 1)}, maxUnselected/10)...)
+			c.publish("jobs", slices.Repeat([]string{colored("blue", 1)}, 1000)...)
 		}
+		c.publish("jobs", colored("red", 1))
 		c.attachSelecting(sub, "red", 10)
-		wantSeqs(t, c, "")
-		if s := ts.stats(sub); s.Parked != 2*(maxUnselected+4) || s.Stalls[0].Reason != rpc.StallUnselected || s.Stalls[0].Limit == 0 {
+		c.after(ts, 0, 21_001)
+		if s := ts.stats(sub); s.Parked != 21_000 || s.Stalls[0].Reason != rpc.StallUnselected || s.Stalls[0].Count != 21_000 {
 			t.Errorf("got %d parked messages and stalls %v", s.Parked, s.Stalls)
 		}
 	})

@@ -247,9 +247,8 @@ func TestMaxInFlightAndTheFloor(t *testing.T) {
 	})
 }
 
-// Alternating acknowledgements and rejections behind an unsettled message create ranges that never merge. Dispatch
-// stops at twice max-in-flight of them, and continues when the first message is settled.
-func TestCausesBoundRanges(t *testing.T) {
+// Alternating acknowledgements and rejections behind an unsettled message form one range, and stop nothing.
+func TestG14OneOpenMessageStopsNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -277,7 +276,7 @@ func TestCausesBoundRanges(t *testing.T) {
 			}
 		}
 		rounds()
-		if s := ts.stats(sub); peak > 10 || peak < 8 || stalledBy(s) != rpc.StallOutOfOrder {
+		if s := ts.stats(sub); peak != 1 || s.Messages != 1 || stalledBy(s) != rpc.StallUnacked {
 			t.Fatalf("got %d ranges and stats %+v", peak, s)
 		}
 		// A new leader knows the ranges but no deliveries. It must still dispatch the first message.
@@ -286,7 +285,7 @@ func TestCausesBoundRanges(t *testing.T) {
 		c = ts.reconnect(c)
 		c.attach(sub, gen, 1000)
 		rounds()
-		if first == nil || peak > 10 {
+		if first == nil || peak != 1 {
 			t.Fatalf("after the leader change: got first delivery %v, %d ranges and stats %+v", first, peak, ts.stats(sub))
 		}
 		c.accept(sub, gen, *first)
@@ -297,8 +296,8 @@ func TestCausesBoundRanges(t *testing.T) {
 	})
 }
 
-// With every other message parked, dispatch stops when parked messages and ranges add up to twice max-in-flight.
-func TestParkedBoundRanges(t *testing.T) {
+// The consumer refuses every other message, and still gets all of them.
+func TestG14RefusedMessagesStopNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -318,7 +317,7 @@ func TestParkedBoundRanges(t *testing.T) {
 			}
 		}
 		cur, s := ts.cursor(sub), ts.stats(sub)
-		if cur.Ranges < 4 || cur.Ranges+int(s.Parked) != 10 || stalledBy(s) != rpc.StallOutOfOrder {
+		if cur.Ranges != 100 || s.Parked != 100 || stalledBy(s) != rpc.StallParked {
 			t.Fatalf("got %d ranges and stats %+v", cur.Ranges, s)
 		}
 	})

@@ -154,7 +154,7 @@ func (in *ingest) collectPublishes(b *batch) {
 		if len(t.messages) > 0 {
 			in.limiter.enforce(b, &t.topicAppend, &t.near)
 			t.topic = in.topics.open(t.id)
-			in.dispatcher.collectHeadMarks(b, t.topic, t.messages[len(t.messages)-1].seq)
+			in.dispatcher.marks.collectAtHead(b, t.topic, t.messages[len(t.messages)-1].seq)
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -197,17 +198,17 @@ func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 	cur, _ := in.machine.Cursor(sub)
 	inDoubt := in.dispatcher.inDoubtThrough(&cur)
 	for _, m := range response.Messages {
-		switch dl := c.findDelivery(m.Seq); {
+		switch e := c.find(m.Seq); {
 		case m.State == rpc.MessageDelayed:
 		case in.dispatcher.locks.has(sub, m.Seq):
 			m.State = rpc.MessageLocked
-		case dl != nil && dl.unacked():
-			m.State, m.Since = rpc.MessageInFlight, dl.sentAt
-		case dl != nil && dl.stage == stageParked:
+		case e != nil && e.Consumer() != nil:
+			m.State, m.Since = rpc.MessageInFlight, e.SentAt
+		case e != nil && c.core.IsRefusedByAll(e):
 			m.State = rpc.MessageParked
-		case dl != nil && dl.stage == stageMoving:
+		case e != nil && e.State == dispatch.Withheld:
 			m.State = rpc.MessageMoving
-		case c.backsOff(m.Seq, in.cfg.Raft.Now()):
+		case e != nil && e.RetryAt > in.cfg.Raft.Now():
 			m.State = rpc.MessageDelayed
 		case m.Seq <= inDoubt:
 			m.State = rpc.MessageInDoubt
@@ -250,11 +251,14 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	change := b.change(req.Sub)
 	response := &pb.DryRunDropResponse{Gone: missing}
 	response.Messages, response.Bytes = change.settled.Messages, change.settled.Bytes
-	in.dispatcher.find(req.Sub).eachDelivery(func(dl *delivery) {
-		if dl.unacked() && change.drops(dl.seq) {
+	for e := range in.dispatcher.find(req.Sub).out {
+		if e.Consumer() != nil && change.drops(e.Seq) {
 			response.InFlight++
 		}
-	})
+	}
+	if req.Seq != 0 && movesDrops(in.cfg, cur.Name, cur.Address, model.CauseOperator) {
+		response.DeadLetterAddress = in.cfg.Mover.DeadLetterAddress(cur.Address, model.CauseOperator)
+	}
 	reply(response, nil)
 }
 
@@ -268,21 +272,13 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 		stalls = append(operatorStalls(cur, in.cfg.Raft), poisonStalls(in.machine, cur)...)
 		if cur.Backlog.Messages == 0 {
 			stalls = append(stalls, emptyStall(cur, unmatched))
-		} else if s := in.dispatcher.stall(c, in.holders.isAwaiting(c)); s.Reason != "" {
-			stalls = append(stalls, s)
-			if delayed := in.dispatcher.delays.stall(c); delayed != nil && s.Detail == rpc.DetailPartial {
-				stalls = append(stalls, delayed)
-			}
 		}
 	}
-	explainParked := func(s *pb.Stall, ok bool) {
-		if !ok {
-			return
-		}
-		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
-			return other.Reason == rpc.StallParked && other.Count <= s.Count // the same messages
-		})
-		stalls = slices.Insert(stalls, 0, s)
+	stalls = append(stalls, in.dispatcher.stalls(c, cur.Backlog.Messages, in.holders.isAwaiting(c))...)
+	if i := slices.IndexFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallTooLarge }); i > 0 {
+		// It also explains why the last link has gone away without these messages.
+		tooLarge := stalls[i]
+		stalls = slices.Insert(slices.Delete(stalls, i, i+1), 0, tooLarge)
 	}
 	if s, ok := in.transactions.stall(cur.Sub); ok {
 		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
@@ -290,8 +286,6 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 		})
 		stalls = slices.Insert(stalls, 0, s)
 	}
-	explainParked(in.dispatcher.oversizedStall(c))
-	explainParked(c.unselectedStall())
 	if s, ok := in.deadLetters.stall(cur.Sub); ok {
 		stalls = slices.Insert(stalls, 0, s)
 	}

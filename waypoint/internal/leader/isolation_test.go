@@ -114,23 +114,44 @@ func TestG15DeadLettersAreChargedToTheirSubscriber(t *testing.T) {
 	})
 }
 
-func TestG15DelayedMessagesLeaveAShare(t *testing.T) {
-	withShard(t, func(c *Config) { c.DelayedMessages = 2000 }, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{})
-		ts.onLoop(func(s *leaderState) { s.links.openCursor(sub).payer = "bob" })
-		router := ts.connect("r1", 1)
-		router.attachAll(sub, 1, 100)
-		router.publish("jobs", slices.Repeat([]string{delayedBy(t, time.Hour)}, 2000)...)
-		wantHeld := func(want int64) {
-			ts.onLoop(func(s *leaderState) {
-				if got := s.dispatcher.delays.entries.Held("bob"); got != want {
-					t.Errorf("bob holds %d delayed messages, want %d", got, want)
-				}
-			})
+// Bob's queue is full of delayed messages. It stops at its share of the budget and says so, and alice's queue goes on.
+func TestG15DispatchBudgetLeavesAShare(t *testing.T) {
+	const limit = 400_000
+	budget := NewDispatchBudget(limit)
+	var events eventLog
+	configure := func(c *Config) {
+		c.DispatchBudget = budget
+		c.Events = events.record
+	}
+	withShard(t, configure, func(t *testing.T, ts *testShard) {
+		bobs, alices := ts.subscribeShared("bob", model.Limits{}), ts.subscribeShared("alice", model.Limits{})
+		ts.onLoop(func(s *leaderState) {
+			s.links.openCursor(bobs).payer = "bob"
+			s.links.openCursor(alices).payer = "alice"
+		})
+		bob, alice := ts.connect("r1", 1), ts.connect("r2", 1)
+		bob.attachAll(bobs, 1, 100)
+		bob.publish("bob", append(slices.Repeat([]string{delayedBy(t, time.Hour)}, 2000), "plain")...)
+		bob.after(ts, 6*time.Second)
+		stall := ts.stats(bobs).Stalls[0]
+		if stall.Reason != rpc.StallMemory || stall.Size < limit*3/4 || stall.Size > limit {
+			t.Errorf("got the stall %v, want one for about three quarters of %d bytes", stall, limit)
 		}
-		wantHeld(1800)
-		ts.unsubscribe(sub)
-		wantHeld(0)
+		if got := events.since(ts, 0); !strings.HasSuffix(got, " out-of-memory") {
+			t.Errorf("got the events %q, want an alarm", got)
+		}
+
+		alice.attachAll(alices, 1, 100)
+		alice.publish("alice", append(slices.Repeat([]string{delayedBy(t, time.Hour)}, 100), "plain")...)
+		alice.after(ts, time.Second, 2102)
+
+		ts.request(&pb.DropMessagesRequest{Sub: bobs, Through: 1500}, nil)
+		bob.after(ts, time.Second, 2001)
+		ts.unsubscribe(bobs)
+		ts.unsubscribe(alices)
+		if budget.entries != 0 || len(budget.users) != 0 {
+			t.Errorf("%d bytes of %d users are still charged", budget.entries, len(budget.users))
+		}
 	})
 }
 
@@ -165,7 +186,7 @@ func TestG15QueueSelectorsYield(t *testing.T) {
 				s.dispatcher.setCredit(session, &pb.Credit{Sub: sub, Gen: 1, Limit: 1})
 			}
 			more := s.dispatcher.run()
-			if examined := s.dispatcher.find(sub).next; !more || examined == 0 || examined > messages/2 {
+			if examined := s.dispatcher.find(sub).core.Scanned().Seq; !more || examined == 0 || examined > messages/2 {
 				t.Errorf("one step has examined %d of %d messages (more: %v)", examined, messages, more)
 			}
 		})

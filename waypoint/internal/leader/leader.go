@@ -27,6 +27,7 @@ func New(cfg Config) (*Leader, error) {
 	}
 	cfg = cfg.withDefaults()
 	l := &Leader{cfg: cfg, log: cfg.Logger.With("shard", cfg.Shard)}
+	cfg.DispatchBudget.addReplica(cfg.Machine)
 	l.metrics = newMetrics(l)
 	l.reader = newReader(cfg.Machine, cfg.TestHook)
 	l.loop = loop.New(loop.Config{
@@ -58,6 +59,7 @@ func (l *Leader) Close() {
 	l.closeOnce.Do(func() {
 		l.loop.Close()
 		l.reader.close()
+		l.cfg.DispatchBudget.removeReplica(l.cfg.Machine)
 		l.metrics.close()
 	})
 }

@@ -34,13 +34,7 @@ type limiter struct {
 	resuming   []uint64          // subscriptions for the next batch to resume
 	nextExpiry time.Time         // the earliest time for the next expiry scan
 
-	proposedResumes []resumption
-}
-
-// resumption is a cursor as it was before the batch that resumes it, and the head of its topic at that time.
-type resumption struct {
-	shard.Cursor
-	head uint64
+	proposedResumes []shard.Cursor // as they were before the batch
 }
 
 // topicAppend is what a batch appends to one topic.
@@ -217,7 +211,6 @@ func (r *limiter) dropTargeted(b *batch, a *topicAppend) {
 		for _, x := range ranges {
 			b.change(sub).drop(x)
 		}
-		r.dispatcher.find(sub).settledAhead(ranges[len(ranges)-1].Through)
 	}
 }
 
@@ -244,11 +237,11 @@ func (r *limiter) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end 
 }
 
 // collectDrops adds the drops that no publish causes: for changed limits, for age and expiry, and for the dead messages
-// that block dispatch.
+// that dispatch has found.
 func (r *limiter) collectDrops(b *batch) {
 	r.recheckTopics(b)
 	r.collectExpired(b)
-	r.dispatcher.takeDeadMessages(func(c *cursor, x shard.Range) { r.dropDeadMessage(b, c, x) })
+	r.deadLetters.collectDead(b)
 }
 
 // recheckTopics checks the scheduled topics. It visits each subscription at most once, however many have changed.
@@ -316,11 +309,9 @@ func (r *limiter) collectResumes(b *batch) {
 			continue
 		}
 		b.cmd.ResumeCursor = append(b.cmd.ResumeCursor, sub)
-		r.proposedResumes = append(r.proposedResumes, resumption{cur, head.Seq})
+		r.proposedResumes = append(r.proposedResumes, cur)
 		// The skipped messages were never part of the backlog, so later evictions must leave them out.
-		change := b.change(sub)
-		change.dropped = append(change.dropped,
-			shard.Range{From: cur.End.Seq + 1, Through: head.Seq, Before: cur.End.Totals, After: head.Totals})
+		b.change(sub).exclude(shard.Range{From: cur.End.Seq + 1, Through: head.Seq, Before: cur.End.Totals, After: head.Totals})
 	}
 	r.resuming = r.resuming[:0]
 }
@@ -362,13 +353,13 @@ func (r *limiter) applied(b *batch) {
 	}
 }
 
-func (r *limiter) resumeApplied(x *resumption) {
+func (r *limiter) resumeApplied(x *shard.Cursor) {
 	delete(r.suspended, x.Sub)
 	r.alarms.countDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
-	if awaitsResume(&x.Cursor) {
+	if awaitsResume(x) {
 		r.log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
 	}
-	r.dispatcher.resumed(x.Sub, x.head)
+	r.dispatcher.resumed(x.Sub)
 }
 
 func (r *limiter) suspendApplied(sub uint64) {
@@ -395,7 +386,11 @@ func (r *limiter) dropRequested(b *batch, cur *shard.Cursor, req *pb.DropMessage
 	}
 	e := r.newEviction(b, cur, topic.Head, nil)
 	if req.Seq != 0 {
-		missing = !e.dropOne(req.Seq)
+		m, found := e.findForOperator(req.Seq)
+		if found {
+			e.drop(model.CauseOperator, m.asRange())
+		}
+		missing = !found
 	} else {
 		e.dropThrough(min(req.Through, topic.Head.Seq))
 	}
@@ -414,7 +409,9 @@ func (r *limiter) dryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
 		drops = r.shrink(b, &cur, cur.Backlog, head, nil)
 	}
 	if limits.MaxAge() > 0 {
-		drops = append(drops, r.dropOverAge(b, &cur, head, r.cfg.Raft.Now())...)
+		e := r.newEviction(b, &cur, head, nil)
+		e.dropOlder(r.ageCutoff(&cur, r.cfg.Raft.Now()))
+		drops = append(drops, e.drops...)
 	}
 	if limits.MaxDeliveries > 0 {
 		e := r.newEviction(b, &cur, cur.End, nil)

@@ -1,8 +1,10 @@
 package leader
 
 import (
+	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -18,8 +20,8 @@ type eviction struct {
 
 	locked  map[uint64]shard.Range // by seq; neither free nor in flight
 	inDoubt uint64                 // see dispatcher.inDoubtThrough
-	free    []shard.Range          // sorted, and none is empty
-	drops   []shard.Drop           // the result, one for each cause
+	free    freeRanges
+	drops   []shard.Drop // the result, one for each cause
 }
 
 // newEviction starts an eviction from the backlog up to end, without what the batch already removes from it. appended
@@ -33,47 +35,30 @@ func (r *limiter) newEviction(b *batch, cur *shard.Cursor, end shard.Position, a
 		finder: finder{
 			env: r.env, cache: &b.searches, topic: cur.Topic, recent: r.topics.recent(cur.Topic), appended: appended, applied: end.Seq,
 		},
+		locked: r.dispatcher.locks[cur.Sub],
+		free:   freeRanges{machine: r.machine, sub: cur.Sub, at: cur.Floor, end: end},
 	}
-	e.locked = r.dispatcher.locks[cur.Sub]
 	if len(appended) > 0 {
 		e.finder.applied = appended[0].seq - 1
 	}
-
-	taken := slices.Clone(e.change.dropped)
-	if cur.Ranges > 0 {
-		taken = append(taken, r.machine.Ranges(cur.Sub)...)
+	if e.cursor != nil {
+		e.free.core = e.cursor.core
 	}
-	e.cursor.eachDelivery(func(dl *delivery) {
-		if dl.stage != stageWaiting && dl.stage != stageParked {
-			taken = append(taken, dl.asRange())
-		}
-	})
-	for seq, x := range e.locked {
-		if seq <= end.Seq {
-			taken = append(taken, x)
-		}
-	}
-	sortRanges(taken)
-	at := cur.Floor
-	for _, x := range taken {
-		if x.Through > at.Seq {
-			e.addFree(at, x.From-1, x.Before)
-			at = shard.Position{Seq: x.Through, Totals: x.After}
-		}
-	}
-	e.addFree(at, end.Seq, end.Totals)
+	e.free.taken = slices.AppendSeq(slices.Clone(e.change.dropped), maps.Values(e.locked))
+	sortRanges(e.free.taken)
 	return e
 }
 
-// addFree adds the range between two positions, unless it has no messages.
-func (e *eviction) addFree(after shard.Position, through uint64, totals shard.Totals) {
-	if totals.Messages > after.Totals.Messages {
-		e.free = append(e.free, shard.Range{From: after.Seq + 1, Through: through, Before: after.Totals, After: totals})
-	}
+// isFree reports whether a message of the backlog is neither out, locked nor dropped already.
+func (e *eviction) isFree(seq uint64) bool {
+	entry := e.cursor.find(seq)
+	return (entry == nil || entry.State == dispatch.Waiting) && e.mayDrop(seq)
 }
 
-func (e *eviction) isFree(seq uint64) bool {
-	return slices.ContainsFunc(e.free, func(x shard.Range) bool { return x.From <= seq && seq <= x.Through })
+// mayDrop reports whether a message is neither locked nor dropped already.
+func (e *eviction) mayDrop(seq uint64) bool {
+	_, locked := e.locked[seq]
+	return !locked && !e.change.drops(seq)
 }
 
 // drop adds a range to the result, unless it has no messages.
@@ -82,6 +67,7 @@ func (e *eviction) drop(cause model.Cause, x shard.Range) {
 		return
 	}
 	e.change.drop(x)
+	e.change.evicts = true
 	for i := range e.drops {
 		if e.drops[i].Cause == cause {
 			e.drops[i].Ranges = shard.AppendRange(e.drops[i].Ranges, x)
@@ -93,12 +79,7 @@ func (e *eviction) drop(cause model.Cause, x shard.Range) {
 
 // dropFront drops x, which is a prefix of the first free range.
 func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
-	if first := &e.free[0]; x.Through >= first.Through {
-		e.free = e.free[1:]
-	} else {
-		first.From, first.Before = x.Through+1, x.After
-	}
-	e.change.through = max(e.change.through, x.Through)
+	e.free.consume(x)
 	if x.From <= e.inDoubt {
 		doubtful := x
 		if x.Through > e.inDoubt {
@@ -112,19 +93,22 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	e.drop(cause, x)
 }
 
-// mayDrop reports whether a delivery is neither locked nor dropped already.
-func (e *eviction) mayDrop(seq uint64) bool {
-	_, locked := e.locked[seq]
-	return !locked && !e.change.drops(seq)
+// outWhere returns, in order, the messages that are out, that the batch may drop, and that match.
+func (e *eviction) outWhere(match func(*dispatch.Entry) bool) (found []shard.Range) {
+	for entry := range e.cursor.out {
+		if match(entry) && e.mayDrop(entry.Seq) {
+			found = append(found, entry.Range())
+		}
+	}
+	sortRanges(found)
+	return found
 }
 
-// eachInFlight calls fn, in order, for each delivery that a router holds and the batch does not yet remove.
-func (e *eviction) eachInFlight(fn func(*delivery)) {
-	e.cursor.eachDelivery(func(dl *delivery) {
-		if dl.stage == stageSent && e.mayDrop(dl.seq) {
-			fn(dl)
-		}
-	})
+func isSent(e *dispatch.Entry) bool { return e.State == dispatch.Sent }
+
+// staysInBacklog reports whether a message has no outcome that removes it. One whose failure is being committed stays.
+func staysInBacklog(e *dispatch.Entry) bool {
+	return e.State != dispatch.Settling || e.Outcome.Result == dispatch.Returned
 }
 
 // shortfall returns how much of need is not covered by have.
@@ -134,9 +118,9 @@ func shortfall(need, have shard.Totals) shard.Totals {
 
 // dropOldest drops the oldest messages until they amount to need, and returns their totals.
 func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped shard.Totals) {
-	for len(e.free) > 0 && !dropped.Covers(need) {
-		x := e.free[0]
-		if dropped.Add(x.Totals()).Covers(need) {
+	for !dropped.Covers(need) && e.free.front() != nil {
+		x := *e.free.front()
+		if dropped.Add(x.Totals()).Covers(need) && x.Totals().Messages > 1 {
 			end := shortfall(x.Before.Add(need), dropped)
 			m, ok := e.finder.first(x, target{messages: end.Messages, bytes: end.Bytes})
 			if !ok {
@@ -147,19 +131,28 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 		dropped = dropped.Add(x.Totals())
 		e.dropFront(cause, x)
 	}
-	e.eachInFlight(func(dl *delivery) {
-		if !dropped.Covers(need) {
-			dropped = dropped.Add(dl.asRange().Totals())
-			e.drop(model.CauseInFlight, dl.asRange())
+	if dropped.Covers(need) {
+		return dropped
+	}
+	return e.dropInFlight(e.outWhere(isSent), dropped, need)
+}
+
+// dropInFlight drops the first of the given messages until dropped covers need, and returns the new totals.
+func (e *eviction) dropInFlight(messages []shard.Range, dropped, need shard.Totals) shard.Totals {
+	for _, x := range messages {
+		if dropped.Covers(need) {
+			break
 		}
-	})
+		dropped = dropped.Add(x.Totals())
+		e.drop(model.CauseInFlight, x)
+	}
 	return dropped
 }
 
 // dropNewest is like dropOldest, from the other end. need has either messages or bytes.
 func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped shard.Totals) {
-	for len(e.free) > 0 && !dropped.Covers(need) {
-		last := &e.free[len(e.free)-1]
+	for free := e.free.all(); len(free) > 0 && !dropped.Covers(need); free = e.free.list {
+		last := &free[len(free)-1]
 		x := *last
 		if missing := shortfall(need, dropped); x.Totals().Covers(missing) {
 			// Find the first message that does not fit within what may stay.
@@ -173,139 +166,83 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 			}
 			x.From, x.Before = m.seq, m.before
 		}
-		if x.From <= last.From {
-			e.free = e.free[:len(e.free)-1]
+		if x.Before == last.Before {
+			e.free.list = free[:len(free)-1]
 		} else {
 			last.Through, last.After = x.From-1, x.Before
 		}
 		dropped = dropped.Add(x.Totals())
-		e.cursor.settledAhead(x.Through)
 		if x.From <= e.inDoubt {
 			e.drop(model.CauseInFlight, x)
 		} else {
 			e.drop(cause, x)
 		}
 	}
-	var inFlight []shard.Range
-	e.eachInFlight(func(dl *delivery) { inFlight = append(inFlight, dl.asRange()) })
-	for _, x := range slices.Backward(inFlight) {
-		if dropped.Covers(need) {
-			break
-		}
-		dropped = dropped.Add(x.Totals())
-		e.drop(model.CauseInFlight, x)
+	if dropped.Covers(need) {
+		return dropped
 	}
-	return dropped
+	inFlight := e.outWhere(isSent)
+	slices.Reverse(inFlight)
+	return e.dropInFlight(inFlight, dropped, need)
+}
+
+// takeUpTo calls take for the free messages before the first one that reaches t, range by range. take must consume the
+// range and return true, or return false to stop.
+func (e *eviction) takeUpTo(t target, take func(shard.Range) bool) {
+	first := e.free.front()
+	if first == nil {
+		return
+	}
+	// One search covers all ranges, because a target that is reached stays reached.
+	limit, hasLimit := e.finder.first(shard.Range{From: first.From, Through: e.free.end.Seq}, t)
+	if e.finder.failed {
+		return // a storage failure is about to end the process
+	}
+	for e.free.front() != nil {
+		x := *e.free.front()
+		if hasLimit && x.Through >= limit.seq {
+			x.Through, x.After = limit.seq-1, limit.before
+		}
+		if x.After.Messages <= x.Before.Messages || !take(x) {
+			return
+		}
+	}
 }
 
 // dropOlder drops the messages that were stored at or before cutoff.
 func (e *eviction) dropOlder(cutoff int64) {
-	for len(e.free) > 0 {
-		x := e.free[0]
-		m, foundYounger := e.finder.first(x, target{storedAfter: cutoff})
-		if e.finder.failed {
-			break
-		}
-		if foundYounger {
-			x.Through, x.After = m.seq-1, m.before
-		}
-		if x.After.Messages > x.Before.Messages {
-			e.dropFront(model.CauseMaxAge, x)
-		}
-		if foundYounger {
-			break
-		}
-	}
-	e.eachInFlight(func(dl *delivery) {
-		if dl.time <= cutoff {
-			e.drop(model.CauseInFlight, dl.asRange())
-		}
+	e.takeUpTo(target{storedAfter: cutoff}, func(x shard.Range) bool {
+		e.dropFront(model.CauseMaxAge, x)
+		return true
 	})
-}
-
-// skipTo excludes the free messages below seq. before are the topic's totals up to there.
-func (e *eviction) skipTo(seq uint64, before shard.Totals) {
-	for len(e.free) > 0 && e.free[0].Through < seq {
-		e.free = e.free[1:]
-	}
-	if len(e.free) > 0 && e.free[0].From < seq {
-		e.free[0].From, e.free[0].Before = seq, before
+	for _, x := range e.outWhere(func(entry *dispatch.Entry) bool { return isSent(entry) && entry.Time <= cutoff }) {
+		e.drop(model.CauseInFlight, x)
 	}
 }
 
-// restrictTo excludes all free messages except x, which is known not to be with any router. Call skipTo first.
-func (e *eviction) restrictTo(x shard.Range) {
-	e.inDoubt = 0
-	if len(e.free) == 0 || e.free[0].From != x.From {
-		e.free = nil
-		return
+// findForOperator returns a message, unless it is not in the backlog or the batch settles it.
+func (e *eviction) findForOperator(seq uint64) (message, bool) {
+	entry := e.cursor.find(seq)
+	isLeaving := entry != nil && !staysInBacklog(entry)
+	if isLeaving || !e.mayDrop(seq) || e.finder.machine.IsSettled(e.sub, seq) {
+		return message{}, false
 	}
-	e.free = e.free[:1]
-	e.free[0].Through, e.free[0].After = x.Through, x.After
-}
-
-// dropOne drops one message for an operator. It returns false if the message is not in the backlog or the batch settles it.
-func (e *eviction) dropOne(seq uint64) (found bool) {
-	if e.isFree(seq) {
-		e.cursor.settledAhead(seq)
-		m, ok := e.finder.first(shard.Range{From: seq, Through: seq}, target{})
-		if ok {
-			e.drop(model.CauseOperator, m.asRange())
-		}
-		return ok
-	}
-	e.eachRemaining(func(dl *delivery) {
-		if dl.seq == seq {
-			e.drop(model.CauseOperator, dl.asRange())
-			found = true
-		}
-	})
-	return found
+	return e.finder.first(shard.Range{From: seq, Through: seq}, target{})
 }
 
 // dropThrough drops all messages up to seq for an operator.
 func (e *eviction) dropThrough(seq uint64) {
-	var ranges []shard.Range
-	for _, x := range e.free {
-		if x.From > seq {
-			break
-		}
-		if x.Through > seq {
-			if m, ok := e.finder.first(x, target{seqAbove: seq}); ok {
-				x.Through, x.After = seq, m.before
-			}
-		}
+	ranges := e.outWhere(func(entry *dispatch.Entry) bool { return entry.Seq <= seq && staysInBacklog(entry) })
+	e.takeUpTo(target{seqAbove: seq}, func(x shard.Range) bool {
+		e.free.consume(x)
 		ranges = append(ranges, x)
-	}
-	if e.finder.failed {
-		return // a storage failure is about to end the process
-	}
-	e.eachRemaining(func(dl *delivery) {
-		if dl.seq <= seq {
-			ranges = append(ranges, dl.asRange())
-		}
+		return true
 	})
+	if e.finder.failed {
+		return
+	}
 	sortRanges(ranges) // so that adjacent ones merge
 	for _, x := range ranges {
 		e.drop(model.CauseOperator, x)
 	}
-	e.change.through = max(e.change.through, seq)
-}
-
-// eachRemaining calls fn for each delivery that is not free and would stay in the backlog. That includes one whose failure
-// is being committed, since a subscriber may do nothing but fail the message.
-func (e *eviction) eachRemaining(fn func(*delivery)) {
-	e.cursor.eachDelivery(func(dl *delivery) {
-		switch dl.stage {
-		case stageSettling, stageProposed:
-			if dl.outcome == outcomeAck || dl.outcome == outcomeReject || dl.outcome == outcomeExhausted {
-				return
-			}
-		case stageWaiting, stageParked:
-			return
-		}
-		if e.mayDrop(dl.seq) {
-			fn(dl)
-		}
-	})
 }

@@ -13,6 +13,8 @@ const (
 	expiryInterval = 50 * time.Millisecond
 	// expiryPage is how many due subscriptions a scan fetches from the state machine at a time.
 	expiryPage = 64
+	// maxExpiryRanges is how many separate ranges of a backlog one check examines. Each may need a read.
+	maxExpiryRanges = 256
 	// reattachGrace is how long a new leader waits for routers to report their deliveries before it drops expired
 	// messages that they may hold. A message that expires in flight normally stays in flight.
 	reattachGrace = 10 * time.Second
@@ -73,11 +75,32 @@ func (r *limiter) scanMaxAge(b *batch, now int64) {
 	}
 }
 
-// dropOverAge returns the drops of a subscription's messages that exceed its max-age at now.
+// ageCutoff returns the time at or before which a subscription's messages exceed its max-age at now.
+func (r *limiter) ageCutoff(cur *shard.Cursor, now int64) int64 {
+	return r.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1))
+}
+
+// dropOverAge returns the drops of a subscription's messages that exceed its max-age at now. If expired messages are
+// dead-lettered, it moves them instead. As with a TTL, those in flight are then left to their consumers.
 func (r *limiter) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, now int64) []shard.Drop {
 	e := r.newEviction(b, cur, head, nil)
-	e.dropOlder(r.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1)))
+	cutoff := r.ageCutoff(cur, now)
+	switch {
+	case !r.deadLetters.movesExpired(cur):
+		e.dropOlder(cutoff)
+	case !r.awaitsRouters(e):
+		e.takeUpTo(target{storedAfter: cutoff}, func(x shard.Range) bool {
+			e.free.consume(x)
+			return r.deadLetters.moveExpired(cur, x, model.CauseMaxAge) == nil && !r.deadLetters.tooManyExpiring(cur)
+		})
+	}
 	return e.drops
+}
+
+// awaitsRouters reports whether the first free message may be with a router that has had too little time to reattach.
+func (r *limiter) awaitsRouters(e *eviction) bool {
+	first := e.free.front()
+	return first != nil && first.From <= e.inDoubt && r.epoch.Now().Sub(r.epoch.Started()) <= reattachGrace
 }
 
 // scanExpiry is like scanMaxAge for the messages' own expiry.
@@ -108,7 +131,7 @@ func (r *limiter) checkExpiry(b *batch, budget *scanBudget, sub uint64, now int6
 	}
 	e := r.newEviction(b, &cur, head, nil)
 	next := now + time.Second.Milliseconds()
-	if e.inDoubt == 0 || len(e.free) == 0 || e.free[0].From > e.inDoubt || r.epoch.Now().Sub(r.epoch.Started()) > reattachGrace {
+	if !r.awaitsRouters(e) {
 		next = r.dropExpired(e, &cur, now)
 		budget.addDrops(b, e.drops)
 	}
@@ -123,11 +146,14 @@ func (r *limiter) checkExpiry(b *batch, budget *scanBudget, sub uint64, now int6
 // dropExpired drops or moves free messages from the oldest on, up to the first one that has not expired. It returns when
 // that one expires, which may be shard.Never, or 0 if there is none.
 func (r *limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
-	for len(e.free) > 0 {
-		if tooManyExpiring(r.cfg, r.dispatcher.find(cur.Sub)) {
+	for range maxExpiryRanges {
+		if e.free.front() == nil {
+			return 0
+		}
+		if r.deadLetters.tooManyExpiring(cur) {
 			return shard.Never // dropping a moved message schedules the next check
 		}
-		x := e.free[0]
+		x := *e.free.front()
 		prefix := e.finder.expiredPrefix(x, now)
 		switch {
 		case e.finder.failed:
@@ -137,44 +163,17 @@ func (r *limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 		case prefix.next != 0:
 			return prefix.next // the prefix is empty
 		}
-		if cur.Retains() || !movesDrops(r.cfg, cur.Name, cur.Address, model.CauseExpired) {
+		if !r.deadLetters.movesExpired(cur) {
 			e.dropFront(model.CauseExpired, x)
 		} else {
-			if err := r.deadLetters.moveExpired(cur, x); err != nil {
+			if err := r.deadLetters.moveExpired(cur, x, model.CauseExpired); err != nil {
 				e.finder.failed = true
 			}
-			e.skipTo(x.Through+1, x.After)
+			e.free.consume(x)
 		}
 		if prefix.next != 0 {
 			return prefix.next
 		}
 	}
-	return 0
-}
-
-// dropDeadMessage disposes of the message x that blocks a cursor, and of the expired messages that follow it.
-func (r *limiter) dropDeadMessage(b *batch, c *cursor, x shard.Range) {
-	cur, head, ok := r.cursorAndHead(c.sub)
-	if !ok {
-		return
-	}
-	if cause := r.machine.DeadLetterCause(c.sub, x.From); cause != 0 {
-		if !r.deadLetters.dispose(b, &cur, cause, x) {
-			r.dispatcher.wake(c)
-		}
-		return
-	}
-	e := r.newEviction(b, &cur, head, nil)
-	e.skipTo(x.From, x.Before)
-	if c.awaitsHolders() {
-		e.restrictTo(x) // the following messages may be with a router that has not reattached
-	}
-	r.dropExpired(e, &cur, r.cfg.Raft.Now())
-	b.cmd.Drop = append(b.cmd.Drop, e.drops...)
-	switch {
-	case e.finder.failed:
-		r.dispatcher.retryLater(c)
-	case len(e.change.dropped) == 0:
-		r.dispatcher.wake(c) // the message is being moved, or was settled in the meantime
-	}
+	return now
 }

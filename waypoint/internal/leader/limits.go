@@ -8,8 +8,8 @@ import (
 // defaultMaxInFlight applies if a subscription sets no max-in-flight.
 const defaultMaxInFlight = 1000
 
-// maxInFlight returns how many deliveries of a subscription may be unsettled. By default it is at most half of
-// max-messages, so that the limit always finds messages to drop that are not in flight.
+// maxInFlight returns how many deliveries of one consumer may be unsettled. By default it is at most half of
+// max-messages, so that with one consumer the limit always finds messages to drop that are not in flight.
 func maxInFlight(l model.Limits) int {
 	switch {
 	case l.MaxInFlight > 0:
@@ -28,8 +28,8 @@ func aboveLowMark(l model.Limits, b shard.Totals) bool {
 	return l.MaxMessages > 0 && b.Messages > lowMark(l.MaxMessages) || l.MaxBytes > 0 && b.Bytes > lowMark(l.MaxBytes)
 }
 
-// reportedLimits returns the limits that are reported to a subscriber, which include the effective max-in-flight.
-func reportedLimits(l model.Limits) model.Limits {
+// effectiveLimits returns the limits with the max-in-flight that applies.
+func effectiveLimits(l model.Limits) model.Limits {
 	l.MaxInFlight = uint64(maxInFlight(l))
 	return l
 }

@@ -140,7 +140,7 @@ func readPending(m *shard.Machine, sub, from uint64, n int) (messages []message,
 }
 
 // readMessages reads the messages at seqs, which must be sorted and not empty, with their annotations. It omits deleted
-// messages and stops early after readChunkBytes.
+// messages.
 func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64) (messages []message, err error) {
 	c := newReadChunk(m, sub, len(seqs))
 	for _, seq := range seqs {
@@ -148,7 +148,10 @@ func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64) (messages 
 		if errors.Is(err, storage.ErrNotFound) {
 			continue
 		}
-		if c.err = err; err != nil || !c.add(&stored) {
+		if c.err = err; err != nil {
+			break
+		}
+		if c.add(&stored); c.addErr != nil {
 			break
 		}
 	}

@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"math"
 	"slices"
 	"time"
 
@@ -16,10 +15,11 @@ import (
 // wait for the backfill of its topic, or for its pending dead letters and transactions.
 type seeker struct {
 	*env
-	dispatcher *dispatcher
-	links      *linkManager
-	backfill   *backfill
-	onSought   func(*shard.Cursor) // called after a batch has moved a cursor
+	dispatcher  *dispatcher
+	links       *linkManager
+	deadLetters *deadLetters
+	backfill    *backfill
+	onSought    func(*shard.Cursor) // called after a batch has moved a cursor
 
 	pending  []*seekJob // to be decided in the next batch
 	proposed []*seekJob
@@ -122,7 +122,7 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 		s.pending = append(s.pending, job)
 		return nil
 	}
-	s.dispatcher.fence(b, c, 0)
+	s.dispatcher.marks.fence(b, c, 0)
 	b.cmd.Seek = append(b.cmd.Seek, shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent)})
 	s.hadTurn = true
 	job.response = response
@@ -151,8 +151,11 @@ func (s *seeker) awaitBackfill(job *seekJob, target *seekTarget, after uint64) e
 
 // obstacle returns why the batch cannot move a cursor, or "".
 func (s *seeker) obstacle(b *batch, c *cursor) string {
-	moving := c.moving() > 0 || len(s.machine.PendingDeadLetters(c.sub, false)) > 0
-	c.eachDelivery(func(dl *delivery) { moving = moving || dl.stage == stageProposed && dl.deadLetter })
+	flagsDeadLetter := func(f shard.FailDelivery) bool {
+		return f.Sub == c.sub && f.Failures&(shard.FlagRejected|shard.FlagExhausted) != 0
+	}
+	moving := s.deadLetters.moving(c.sub) > 0 || len(s.machine.PendingDeadLetters(c.sub, false)) > 0 ||
+		slices.ContainsFunc(b.cmd.FailDelivery, flagsDeadLetter)
 	switch {
 	case moving:
 		return "has messages that are being dead-lettered or requeued"
@@ -197,21 +200,4 @@ func (s *seeker) failAll(unknown error) {
 		job.reply(nil, s.epoch.NotLeader())
 	}
 	s.backfill.failAll(s.epoch.NotLeader())
-}
-
-// sought restarts dispatch at the position to which a seek has moved a cursor. The links keep their deliveries, but the
-// outcomes are acknowledged and ignored, like those of dropped messages. It calls moveDropped for each move that began
-// while the seek was being committed.
-func (d *dispatcher) sought(cur *shard.Cursor, moveDropped func(sub, seq uint64)) {
-	c := d.cursors[cur.Sub]
-	c.removeDropped([]shard.Range{{Through: math.MaxUint64}}, moveDropped)
-	c.maybeSeen, c.maybeSeenAt = max(c.maybeSeen, c.maxSent), max(c.maybeSeenAt, d.machine.Time())
-	c.next, c.maySettle, c.end, c.replayEnd, c.seeks = cur.Floor.Seq, cur.Floor.Seq, noEnd, cur.ReplayEnd, cur.Seeks
-	c.gapVersion, c.gapSent, c.oversized, c.backoff = cur.Gap.Version, 0, nil, backoff{}
-	if c.group != nil {
-		c.group.version++
-	}
-	d.delays.reset(c)
-	d.reads.discard(c)
-	d.changed(c)
 }

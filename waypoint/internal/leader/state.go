@@ -27,6 +27,7 @@ type leaderState struct {
 	links        *linkManager
 	deadLetters  *deadLetters
 	alarms       *alarms
+	stallAlarms  *stallAlarms
 	backpressure *backpressure
 	diskLimits   *diskLimits
 	trimmer      *trimmer
@@ -56,13 +57,14 @@ func newLeaderState(e *env) *leaderState {
 	s.dispatcher = newDispatcher(e, s.notifier)
 	s.reads = s.dispatcher.reads
 	s.holders = newHolderTracker(e, s.sessions, s.dispatcher)
-	s.outcomes = &outcomeQueue{env: e, dispatcher: s.dispatcher, notifier: s.notifier}
+	s.outcomes = &outcomeQueue{env: e, dispatcher: s.dispatcher}
 	s.links = &linkManager{
 		env: e, topics: s.topics, reads: s.reads, notifier: s.notifier, dispatcher: s.dispatcher, holders: s.holders,
 		outcomes: s.outcomes,
 	}
 	s.deadLetters = newDeadLetters(e, s.dispatcher, s.links)
 	s.alarms = newAlarms(e)
+	s.stallAlarms = &stallAlarms{env: e, alarms: s.alarms, dispatcher: s.dispatcher, raised: map[stallAlarm]struct{}{}}
 	s.backpressure = newBackpressure(e, s.sessions, s.alarms)
 	s.diskLimits = newDiskLimits(e, s.diskLimitChanged)
 	s.trimmer = newTrimmer(e, s.diskLimits)
@@ -75,7 +77,7 @@ func newLeaderState(e *env) *leaderState {
 		env: e, links: s.links, limiter: s.limiter, transactions: s.transactions,
 		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,
 	}
-	s.seeker = &seeker{env: e, dispatcher: s.dispatcher, links: s.links, onSought: s.cursorSought}
+	s.seeker = &seeker{env: e, dispatcher: s.dispatcher, links: s.links, deadLetters: s.deadLetters, onSought: s.cursorSought}
 	s.seeker.backfill = &backfill{env: e, pacer: s.reads.pacer}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
@@ -92,6 +94,9 @@ func newLeaderState(e *env) *leaderState {
 func (s *leaderState) End(reason string) {
 	s.ingest.reportMemory(0)
 	s.ingest.wide.release()
+	for _, c := range s.dispatcher.cursors {
+		s.cfg.DispatchBudget.release(c)
+	}
 	s.metrics.setLeading(false)
 	s.log.Log(context.Background(), loop.EndLevel(reason), "no longer leading", "term", s.epoch.Term(), "reason", reason)
 	s.stopServing()
@@ -108,7 +113,7 @@ func (s *leaderState) Step() time.Duration {
 	if timeline := s.cfg.Raft.Timeline(); timeline != s.timeline {
 		s.timeline = timeline
 		s.machine.Reschedule(timeline)
-		s.dispatcher.timers.fireAll()
+		s.dispatcher.timelineChanged()
 	}
 	s.ingest.reportMemory(s.ingest.queuedBytes())
 	now := s.epoch.Now()
@@ -116,6 +121,11 @@ func (s *leaderState) Step() time.Duration {
 		s.tick()
 	}
 	if !s.epoch.Proposing() {
+		if s.dispatcher.evicted {
+			// The next batch may stop the same cursors again, so a subscription that stays at its limit would get nothing.
+			s.dispatcher.evicted = false
+			s.dispatcher.run()
+		}
 		s.propose()
 	}
 	s.deadLetters.startMove()
@@ -167,17 +177,17 @@ func (s *leaderState) buildBatch(b *batch) {
 	}
 	s.ingest.collectParts(b) // after publishes, because a first part takes a seq that admission has not projected
 	s.transactions.collectEnds(b)
-	s.dispatcher.collectMarks(b)
-	s.dispatcher.delays.collect(b)
+	s.dispatcher.marks.collect(b)
+	s.dispatcher.collectClock(b)
 }
 
 // batchApplied lets each component act on the applied command. Backlog changes come before new messages and new links,
 // so that those find the cursors up to date, and requests are answered last.
 func (s *leaderState) batchApplied(b *batch, res *shard.Result) {
 	s.ingest.streamsOpened(res)
-	s.outcomes.applied(s.deadLetters.schedule)
+	s.dispatcher.applied(b, res.Time)
+	s.outcomes.applied(s.deadLetters.begin)
 	s.limiter.applied(b)
-	s.dispatcher.applied(b)
 	s.seeker.applied()
 	s.ingest.applied(b, res)
 	s.transactions.applied()
@@ -243,6 +253,7 @@ const scanIntervalPerCursor = 50 * time.Microsecond
 
 func (s *leaderState) tick() {
 	s.backpressure.poll()
+	s.cfg.DispatchBudget.refresh()
 	s.dispatcher.tick()
 	s.alarms.tick()
 	if due(&s.nextScan, s.epoch.Now(), max(tickInterval, time.Duration(len(s.dispatcher.cursors))*scanIntervalPerCursor)) {
@@ -250,6 +261,7 @@ func (s *leaderState) tick() {
 		s.inspector.tick()
 		s.notifier.tick(s.dispatcher.find)
 		s.dispatcher.releaseIdle()
+		s.stallAlarms.tick()
 	}
 	s.holders.tick()
 	s.limiter.tick()
@@ -323,7 +335,7 @@ func (s *leaderState) diskLimitChanged(cur *shard.Cursor) {
 
 // cursorSought is called with a cursor as a seek has left it.
 func (s *leaderState) cursorSought(cur *shard.Cursor) {
-	s.dispatcher.sought(cur, s.deadLetters.moveDropped)
+	s.dispatcher.restart(s.dispatcher.find(cur.Sub), cur, s.deadLetters.moveDropped)
 	s.limiter.cursorDeleted(cur.Sub) // it is no longer suspended
 	for cause, dropped := range cur.ByCause {
 		s.alarms.countDropped(cur.Sub, model.Cause(cause), dropped.Messages)

@@ -161,3 +161,6 @@ func (m *message) annotationVersion() uint32 {
 	}
 	return m.annotations.version
 }
+
+// memory returns the approximate bytes that the message takes in a buffer.
+func (m *message) memory() int64 { return int64(m.size()) + messageOverhead }

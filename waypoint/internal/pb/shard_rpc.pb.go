@@ -2097,9 +2097,11 @@ type DropMessagesResponse struct {
 	// total counts all messages that operators have ever dropped. A retried request could not report its own share.
 	Total uint64 `protobuf:"varint,1,opt,name=total,proto3" json:"total,omitempty"`
 	// gone means that seq was not in the backlog.
-	Gone          bool `protobuf:"varint,2,opt,name=gone,proto3" json:"gone,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Gone bool `protobuf:"varint,2,opt,name=gone,proto3" json:"gone,omitempty"`
+	// dead_letter_address is where seq was moved, if anywhere.
+	DeadLetterAddress string `protobuf:"bytes,3,opt,name=dead_letter_address,json=deadLetterAddress,proto3" json:"dead_letter_address,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *DropMessagesResponse) Reset() {
@@ -2144,6 +2146,13 @@ func (x *DropMessagesResponse) GetGone() bool {
 		return x.Gone
 	}
 	return false
+}
+
+func (x *DropMessagesResponse) GetDeadLetterAddress() string {
+	if x != nil {
+		return x.DeadLetterAddress
+	}
+	return ""
 }
 
 // DryRunDropRequest requests what a DropMessagesRequest would drop. It is a separate request rather than a flag, which a
@@ -2200,9 +2209,11 @@ type DryRunDropResponse struct {
 	// in_flight is the part of messages that a consumer has.
 	InFlight uint64 `protobuf:"varint,3,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
 	// gone means that seq is not in the backlog.
-	Gone          bool `protobuf:"varint,4,opt,name=gone,proto3" json:"gone,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Gone bool `protobuf:"varint,4,opt,name=gone,proto3" json:"gone,omitempty"`
+	// dead_letter_address is where seq would be moved, if anywhere.
+	DeadLetterAddress string `protobuf:"bytes,5,opt,name=dead_letter_address,json=deadLetterAddress,proto3" json:"dead_letter_address,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *DryRunDropResponse) Reset() {
@@ -2261,6 +2272,13 @@ func (x *DryRunDropResponse) GetGone() bool {
 		return x.Gone
 	}
 	return false
+}
+
+func (x *DryRunDropResponse) GetDeadLetterAddress() string {
+	if x != nil {
+		return x.DeadLetterAddress
+	}
+	return ""
 }
 
 // PauseRequest pauses delivery, or resumes it if neither for nor until is set. The leader responds once that is applied.
@@ -2894,17 +2912,19 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x13DropMessagesRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x18\n" +
-	"\athrough\x18\x03 \x01(\x04R\athrough\"@\n" +
+	"\athrough\x18\x03 \x01(\x04R\athrough\"p\n" +
 	"\x14DropMessagesResponse\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x12\n" +
-	"\x04gone\x18\x02 \x01(\bR\x04gone\"G\n" +
+	"\x04gone\x18\x02 \x01(\bR\x04gone\x12.\n" +
+	"\x13dead_letter_address\x18\x03 \x01(\tR\x11deadLetterAddress\"G\n" +
 	"\x11DryRunDropRequest\x122\n" +
-	"\x04drop\x18\x01 \x01(\v2\x1e.posthouse.DropMessagesRequestR\x04drop\"w\n" +
+	"\x04drop\x18\x01 \x01(\v2\x1e.posthouse.DropMessagesRequestR\x04drop\"\xa7\x01\n" +
 	"\x12DryRunDropResponse\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
 	"\tin_flight\x18\x03 \x01(\x04R\binFlight\x12\x12\n" +
-	"\x04gone\x18\x04 \x01(\bR\x04gone\"H\n" +
+	"\x04gone\x18\x04 \x01(\bR\x04gone\x12.\n" +
+	"\x13dead_letter_address\x18\x05 \x01(\tR\x11deadLetterAddress\"H\n" +
 	"\fPauseRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03for\x18\x02 \x01(\x03R\x03for\x12\x14\n" +

@@ -25,6 +25,10 @@ type Event struct {
 	Causes   map[string]uint64
 	Total    uint64
 
+	// For EventHeld: the failing message. Messages is how many wait behind it, or for EventOutOfMemory, how many are in flight
+	// or passed over.
+	Seq uint64
+
 	By     string // for EventCreated: "link", "operator" or "policy"
 	Reason string // for EventRemoved
 	Until  int64  // for EventRemoved: the deadline for undeleting, in Unix milliseconds, or 0
@@ -37,6 +41,8 @@ const (
 	EventLimitReached EventKind = "limit-reached" // the backlog is at max-messages or max-bytes, or loses messages to max-age
 	EventLimitCleared EventKind = "limit-cleared" // the backlog is below 90% of both again, or has lost none for a while
 	EventDropped      EventKind = "dropped"
+	EventHeld         EventKind = "held"          // a failing message has held back later ones for a minute
+	EventOutOfMemory  EventKind = "out-of-memory" // the subscription has used up its share of the memory for dispatch
 	EventCreated      EventKind = "created"
 	EventRemoved      EventKind = "removed"
 	EventRestored     EventKind = "restored" // the subscription was undeleted

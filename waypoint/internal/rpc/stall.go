@@ -10,17 +10,18 @@ const (
 	StallNoLink         = "no-link"         // no consumer is attached
 	StallNoCredit       = "no-credit"       // the consumer grants no credit; Count messages are unacknowledged, the oldest is Seq
 	StallUnacked        = "unacknowledged"  // Count messages are in flight, the oldest is Seq; that is all, or max-in-flight (Limit)
-	StallOutOfOrder     = "out-of-order"    // Seq is unacknowledged, and too many later messages are settled
+	StallHeld           = "held"            // Count messages wait behind failing ones, in Limit groups (0: in order); the first, Seq, since Since
+	StallMemory         = "memory"          // the subscription has its share, Size bytes, of the dispatch budget; Count messages are passed over
 	StallParked         = "parked"          // Count messages are undeliverable to this link
 	StallTooLarge       = "too-large"       // Count messages exceed a max-message-size: the oldest, Seq, has Size > Limit
-	StallUnselected     = "unselected"      // Count messages, the oldest is Seq, match no consumer's selector; with Limit they block the others
-	StallReserved       = "reserved"        // Count messages, the oldest is Seq, wait for certain consumers (Detail); with Limit they block the others
+	StallUnselected     = "unselected"      // Count messages, the oldest is Seq, match no consumer's selector
+	StallReserved       = "reserved"        // Count messages, the oldest is Seq, wait for certain consumers (Detail)
 	StallAwaitingRouter = "awaiting-router" // a router has not yet reported its unacknowledged deliveries to a new leader
 	StallSlowReader     = "slow-reader"     // the delivery buffer of the consumer's node is full
 	StallRefusing       = "rejecting"       // the backlog is at its limit, so publishes are rejected
 	StallDeadLetters    = "dead-letters"    // the dead-letter address has refused Count messages since Since, because of Detail
-	StallBackoff        = "backoff"         // Count messages wait for their redelivery delay: the oldest, Seq, until Until
-	StallDelayed        = "delayed"         // Count messages are delayed: the next, Seq, until Until; with Limit they block the others
+	StallBackoff        = "backoff"         // Count messages wait for their redelivery delay: the next, Seq, until Until
+	StallDelayed        = "delayed"         // Count messages are delayed: the next, Seq, until Until
 	StallTransaction    = "transaction"     // transactions have locked Count messages; the oldest, Seq, waits for shard Detail since Since
 	StallNoQuorum       = "no-quorum"       // the shard or meta has no leader
 	StallDisk           = "disk"            // the disks are short, so the backlog may not grow
@@ -31,14 +32,14 @@ const (
 const (
 	DetailGroup    = "group"    // StallReserved: for the consumer that has their message group
 	DetailSelector = "selector" // StallReserved: for the consumers that have neither passed over nor refused them
-	DetailStandby  = "standby"  // StallReserved: like DetailSelector, and all those consumers stand by
+	DetailStandby  = "standby"  // StallUnselected and StallParked: other consumers stand by
 	DetailPartial  = "partial"  // StallUnacked: other messages are delayed or parked
 	DetailHandover = "handover" // StallUnacked: the active consumer waits for the deliveries of its predecessor
 )
 
 // StallReasons lists the reasons that a shard leader can report.
 var StallReasons = []string{
-	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallOutOfOrder,
+	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallHeld, StallMemory,
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 	StallTransaction,
 	StallUnselected, StallReserved,

@@ -89,9 +89,10 @@ func newSubscriptionSkip(c *common, sel *selection) *cobra.Command {
 	dryRun := false
 	cmd := &cobra.Command{
 		Use:   "skip NAME POSITION",
-		Short: "Drop one message from a backlog",
-		Long: `Drop one message, for example one that its subscriber keeps failing on. The subscriber is notified of a gap with the
-cause "operator". "peek" and "why" show positions.`,
+		Short: "Remove one message from a backlog",
+		Long: `Remove one message, for example one that its subscriber keeps failing on. If the policy has a dead-letter address for
+it, the message is moved there. Otherwise it is dropped. The subscriber is notified of a gap with the cause "operator".
+"peek" and "why" show positions.`,
 		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -109,6 +110,10 @@ cause "operator". "peek" and "why" show positions.`,
 			case done.NotFound:
 				return fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
 					seq, human.Escape(done.Name))
+			case done.DeadLetterAddress != "" && dryRun:
+				return c.printf(done, "would move message %s of %s to %s\n", args[1], done.Name, done.DeadLetterAddress)
+			case done.DeadLetterAddress != "":
+				return c.printf(done, "moved message %s of %s to %s\n", args[1], done.Name, done.DeadLetterAddress)
 			case dryRun:
 				text = "would drop message %s of %s\n"
 			}

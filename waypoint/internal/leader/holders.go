@@ -36,7 +36,7 @@ type holder struct {
 	joined      bool // it is in the state machine
 	inherited   bool // it was a holder under the previous leader
 	joining     bool // the batch adds it to the state machine
-	reconciled  bool // every delivery that it holds is in the cursor's table
+	reconciled  bool // every delivery that it holds is known to the cursor
 	loading     int  // its links that are not yet attached
 	members     int
 	unusedSince time.Time // when members became 0
@@ -51,17 +51,16 @@ func newHolderTracker(e *env, sessions *sessionTable, d *dispatcher) *holderTrac
 	return &holderTracker{env: e, sessions: sessions, dispatcher: d, awaiting: map[*cursor]struct{}{}, hasUnused: map[*cursor]struct{}{}}
 }
 
-// add makes a new cursor shared. Messages that an earlier leader may have dispatched wait until all holders are
+// add starts tracking a new shared cursor. Messages that an earlier leader may have dispatched wait until all holders are
 // reconciled; later messages are dispatched at once.
 func (t *holderTracker) add(c *cursor, holders []shard.Holder) {
-	c.group = newConsumerGroup()
-	c.next = max(c.next, c.maybeSeen)
+	c.holders = map[routerID]*holder{}
 	t.awaiting[c] = struct{}{}
 	for _, stored := range holders {
 		h := &holder{routerID: routerID{stored.Router, stored.Incarnation}, joined: true, inherited: true, unusedSince: t.epoch.Now()}
-		c.group.holders[h.routerID] = h
+		c.holders[h.routerID] = h
 	}
-	for _, h := range c.group.holders {
+	for _, h := range c.holders {
 		t.tryReconcile(c, h)
 	}
 	t.checkAllReconciled(c)
@@ -82,10 +81,10 @@ func (t *holderTracker) isAwaiting(c *cursor) bool {
 // already; if not, the batch makes it one.
 func (t *holderTracker) beginLoading(b *batch, c *cursor, l *link) (joined bool) {
 	id := l.session.routerID
-	h := c.group.holders[id]
+	h := c.holders[id]
 	if h == nil {
 		h = &holder{routerID: id}
-		c.group.holders[id] = h
+		c.holders[id] = h
 		t.awaiting[c] = struct{}{}
 	}
 	h.loading++
@@ -93,7 +92,7 @@ func (t *holderTracker) beginLoading(b *batch, c *cursor, l *link) (joined bool)
 	if !h.joined && !h.joining {
 		h.joining = true
 		b.cmd.JoinShared = append(b.cmd.JoinShared, &shard.JoinShared{
-			Sub: c.sub, Router: h.router, Incarnation: h.incarnation, HighWaterMark: t.dispatcher.initialMark(c),
+			Sub: c.sub, Router: h.router, Incarnation: h.incarnation, HighWaterMark: t.dispatcher.marks.initial(c),
 		})
 	}
 	return h.joined
@@ -101,7 +100,7 @@ func (t *holderTracker) beginLoading(b *batch, c *cursor, l *link) (joined bool)
 
 // joinApplied records that a router has been committed as a holder.
 func (t *holderTracker) joinApplied(c *cursor, id routerID) {
-	if h := c.group.holders[id]; h != nil {
+	if h := c.holders[id]; h != nil {
 		h.joined, h.joining = true, false
 	}
 }
@@ -119,14 +118,25 @@ func (t *holderTracker) endLoading(l *link) {
 	}
 }
 
-// memberUnlinked is called when a member has lost its link. Its unsettled deliveries wait for its router to reattach.
-func (t *holderTracker) memberUnlinked(c *cursor, m *member) {
-	if m.unsettled > 0 || m.away {
+// memberUnlinked is called when a member has lost its link. If only the session was lost, the member keeps its deliveries
+// and its place until its router reattaches.
+func (t *holderTracker) memberUnlinked(c *cursor, m *member, sessionLost bool) {
+	if sessionLost {
 		m.holder.reconciled = false
 		t.awaiting[c] = struct{}{}
+		return
 	}
-	c.group.removeIfUnused(m)
+	t.dispatcher.leave(c, m)
 	t.checkUnused(c, m.holder)
+}
+
+// removeUnlinked gives up on the members that h has not reattached, and redelivers what they held.
+func (t *holderTracker) removeUnlinked(c *cursor, h *holder) {
+	for _, m := range c.members {
+		if m.holder == h && m.link == nil {
+			t.dispatcher.leave(c, m)
+		}
+	}
 }
 
 func (t *holderTracker) checkUnused(c *cursor, h *holder) {
@@ -144,7 +154,7 @@ func (t *holderTracker) processReattached() {
 	for _, s := range t.reattached {
 		s.links.reattached = true
 		for c := range t.awaiting {
-			if h := c.group.holders[s.routerID]; h != nil {
+			if h := c.holders[s.routerID]; h != nil {
 				t.tryReconcile(c, h)
 			}
 		}
@@ -160,32 +170,20 @@ func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 		return
 	}
 	h.reconciled = true
-	c.group.forgetAway(h)
-	t.dispatcher.putBackFrom(c, func(m *member) bool { return m.link == nil && m.holder == h })
+	t.removeUnlinked(c, h)
 	t.checkUnused(c, h)
 	t.checkAllReconciled(c)
 }
 
-// checkAllReconciled restarts dispatch at the floor the first time that all holders are reconciled. Callers have
-// just dropped a holder's lost links, so it also activates standby consumers to replace them.
+// checkAllReconciled lets the cursor send everything once all holders are reconciled.
 func (t *holderTracker) checkAllReconciled(c *cursor) {
-	defer t.dispatcher.elect(c)
-	for _, h := range c.group.holders {
+	for _, h := range c.holders {
 		if !h.reconciled {
 			return
 		}
 	}
 	delete(t.awaiting, c)
-	if !c.reconciled {
-		c.reconciled = true
-		t.dispatcher.reads.discard(c)
-		t.dispatcher.delays.reset(c)
-		c.settledAhead(max(c.maxSent, c.next)) // dispatch passes over these a second time
-		if cur, ok := t.machine.Cursor(c.sub); ok {
-			c.next = cur.Floor.Seq
-			c.group.version++
-		}
-	}
+	t.dispatcher.coreOf(c).Reconciled()
 	t.dispatcher.wake(c)
 }
 
@@ -193,16 +191,15 @@ func (t *holderTracker) checkAllReconciled(c *cursor) {
 func (t *holderTracker) dropDead(c *cursor, h *holder) {
 	t.log.Info("router is dead; redelivering its unacknowledged messages",
 		"subscription", c.name, "router", h.router, "incarnation", h.incarnation)
-	t.dispatcher.interruptHolder(c, h)
-	c.group.forgetAway(h)
-	t.dispatcher.putBackFrom(c, func(m *member) bool { return m.holder == h })
+	t.dispatcher.marks.interrupt(c, h)
+	t.removeUnlinked(c, h)
 	t.leave(c, h)
 	t.checkAllReconciled(c)
 }
 
 // leave removes a holder, and schedules its removal from the state machine.
 func (t *holderTracker) leave(c *cursor, h *holder) {
-	delete(c.group.holders, h.routerID)
+	delete(c.holders, h.routerID)
 	t.leaving = append(t.leaving, leavingHolder{c, h})
 }
 
@@ -210,7 +207,7 @@ func (t *holderTracker) leave(c *cursor, h *holder) {
 func (t *holderTracker) collect(b *batch) {
 	for _, x := range t.leaving {
 		c, h := x.cursor, x.holder
-		if c.group.holders[h.routerID] != nil || !t.dispatcher.isLive(c) {
+		if c.holders[h.routerID] != nil || !t.dispatcher.isLive(c) {
 			continue // the router is back, or the subscription was removed
 		}
 		b.cmd.LeaveShared = append(b.cmd.LeaveShared, &shard.LeaveShared{
@@ -224,7 +221,8 @@ func (t *holderTracker) collect(b *batch) {
 func (t *holderTracker) applied() {
 	for _, c := range t.proposedLeaves {
 		if cur, ok := t.machine.Cursor(c.sub); ok {
-			c.highWaterMark, c.wantedMark = cur.HighWaterMark, 0
+			c.highWaterMark = cur.HighWaterMark
+			c.mark.wanted = 0
 			t.dispatcher.wake(c) // a link that has joined since may need a higher mark
 		}
 	}
@@ -238,7 +236,7 @@ const holderLinger = time.Second
 func (t *holderTracker) tick() {
 	for c := range t.hasUnused {
 		lingering := false
-		for _, h := range c.group.holders {
+		for _, h := range c.holders {
 			switch {
 			case h.members > 0 || h.loading > 0 || !h.joined:
 			case !h.reconciled || t.epoch.Now().Sub(h.unusedSince) < holderLinger:
@@ -253,7 +251,7 @@ func (t *holderTracker) tick() {
 	}
 	absent := map[routerID]struct{}{}
 	for c := range t.awaiting {
-		for id, h := range c.group.holders {
+		for id, h := range c.holders {
 			switch s := t.sessions.find(id.router); {
 			case h.reconciled || s != nil && s.incarnation == id.incarnation:
 			case s != nil && s.incarnation > id.incarnation:
@@ -298,7 +296,7 @@ func (t *holderTracker) routerDied(id routerID) {
 		return // it has reconnected in the meantime
 	}
 	for c := range t.awaiting {
-		if h := c.group.holders[id]; h != nil && !h.reconciled {
+		if h := c.holders[id]; h != nil && !h.reconciled {
 			t.dropDead(c, h)
 		}
 	}

@@ -14,7 +14,7 @@ import (
 // An exclusive subscription has one link, identified by a generation that meta assigns; a higher generation takes over
 // once it is committed. A shared subscription has any number of links; see holderTracker. In both cases a link that
 // reattaches after a leader change or a lost session reports the deliveries that it holds, and gets no new ones until
-// they are reconciled with the cursor's table (dispatch_reconcile.go).
+// they are reconciled with the cursor (reconcile.go).
 type linkManager struct {
 	*env
 	topics     *topicTable
@@ -70,7 +70,7 @@ type link struct {
 	name    string
 	state   linkState
 	cursor  *cursor // nil in linkPending
-	member  *member // nil in linkPending, and if the cursor is exclusive
+	member  *member // nil in linkPending
 
 	// implicit marks a link that the router did not attach in this session, but for which it has sent outcomes or a
 	// detach: the link ended before the session began. It gets no deliveries.
@@ -80,9 +80,8 @@ type link struct {
 
 	creditLimit uint64 // the total number of deliveries allowed
 	sent        uint64 // the total number of deliveries sent or drained
-	drain       bool
-	stalled     bool // in sessionLinks.stalled
-	justFailed  bool // it has failed a message since its last delivery
+	drain       bool   // as the router has last sent it
+	stalled     bool   // in sessionLinks.stalled
 
 	// Used until the link is attached.
 	report        attachReport
@@ -91,31 +90,8 @@ type link struct {
 	earlyDetach   bool
 	loadingFor    *holder
 
-	fetches  []tailFetch  // owned by readAhead; the first is in progress
-	fetching bool         // a chunk is being read or waits for memory
-	status   statusReport // owned by statusNotifier
-}
-
-// stall makes the link wait for its session's window to open.
-func (l *link) stall() {
-	if !l.stalled {
-		l.stalled = true
-		l.session.links.stalled = append(l.session.links.stalled, l)
-		l.rerank()
-	}
-}
-
-// completeDrain uses up the remaining credit if the link is draining (AMQP 2.6.7).
-func (l *link) completeDrain() {
-	if !l.drain {
-		return
-	}
-	l.drain = false
-	if l.creditLimit > l.sent {
-		l.sent = l.creditLimit
-		l.session.send(&pb.Drained{Sub: l.sub, Gen: l.gen, Limit: l.creditLimit})
-	}
-	l.rerank()
+	fetches  []tailFetch // owned by readAhead; the first is in progress
+	fetching bool        // a chunk is being read or waits for memory
 }
 
 // ignoreEarlyOutcomes acknowledges the link's early outcomes without applying them.
@@ -187,7 +163,7 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 	}
 	l := &link{
 		linkKey: key, session: s, name: m.Name, creditLimit: m.Credit, drain: m.Drain,
-		report: attachReport{unacked: m.Unacked, parked: m.Parked, inDoubt: m.InDoubt, active: m.Active, buckets: m.Buckets},
+		report: newAttachReport(m),
 	}
 	if old := s.links.byKey[key]; old != nil {
 		if !old.implicit {
@@ -242,7 +218,7 @@ func (lm *linkManager) detach(s *session, m *pb.Detach) {
 
 func (lm *linkManager) beginDetach(l *link) {
 	l.state = linkDetaching
-	l.rerank()
+	l.cursor.core.SetConnected(l.member.consumer, false)
 	lm.detaching = append(lm.detaching, l)
 }
 
@@ -261,9 +237,9 @@ func (lm *linkManager) collectAttaches(b *batch) {
 		switch {
 		case c != nil && !c.status.Removed && !l.implicit && c.status.Fence > 0 && l.gen <= c.status.Fence:
 			lm.refuse(l, condForced, textFenced)
-		case c != nil && c.group != nil:
+		case c != nil && c.shared:
 			lm.admitShared(b, c, l)
-		case c != nil && c.link != nil && c.link.state == linkLoading && l.gen > c.gen:
+		case c.exclusiveLink() != nil && c.exclusiveLink().state == linkLoading && l.gen > c.gen:
 			postponed = append(postponed, l) // the previous link's outcomes are valid and are about to be processed
 		case c == nil || c.status.Removed && !l.implicit:
 			lm.refuse(l, condDeleted, textDeleted)
@@ -273,7 +249,7 @@ func (lm *linkManager) collectAttaches(b *batch) {
 			lm.refuse(l, "", "") // its detach is committed already
 		case l.gen > c.gen && !l.implicit:
 			b.cmd.Attach = append(b.cmd.Attach, &shard.Attach{
-				Sub: l.sub, Gen: l.gen, Router: s.router, Incarnation: s.incarnation, HighWaterMark: lm.dispatcher.initialMark(c),
+				Sub: l.sub, Gen: l.gen, Router: s.router, Incarnation: s.incarnation, HighWaterMark: lm.dispatcher.marks.initial(c),
 			})
 			lm.proposedAttaches = append(lm.proposedAttaches, l)
 		default:
@@ -292,7 +268,7 @@ func (lm *linkManager) admitShared(b *batch, c *cursor, l *link) {
 	case c.status.Removed:
 		lm.refuse(l, condDeleted, textDeleted)
 	case lm.holders.beginLoading(b, c, l):
-		lm.bindShared(c, l)
+		lm.bind(c, l, l.loadingFor)
 	default:
 		lm.proposedJoins = append(lm.proposedJoins, l)
 	}
@@ -313,47 +289,42 @@ func (lm *linkManager) refuse(l *link, condition, description string) {
 
 // bindExclusive makes l, which has the cursor's generation, the cursor's link.
 func (lm *linkManager) bindExclusive(c *cursor, l *link) {
-	if old := c.link; old != nil {
+	if old := c.exclusiveLink(); old != nil {
 		lm.close(old) // the same link in an earlier session
 	}
-	c.link, l.selector = l, nil // the view has applied the selector of an exclusive subscription
-	c.gapSent = 0
-	lm.bind(c, l)
-	lm.load(l, lm.reconcileExclusive(c, l))
+	l.selector = nil // the view has applied the selector of an exclusive subscription
+	c.gap.sent = 0
+	lm.bind(c, l, nil)
 }
 
-// bindShared adds l to the cursor's consumer group.
-func (lm *linkManager) bindShared(c *cursor, l *link) {
-	key := memberKey{l.loadingFor.routerID, l.gen}
-	if l.member = c.group.byKey[key]; l.member == nil || !l.member.isPresent() {
-		l.member = c.group.member(key, l.loadingFor)
-		c.initRole(l.member, l.report.active)
+// bind connects a link to its member, which an earlier session may have created. h is nil if the cursor is exclusive.
+func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
+	m := c.members[memberKey{l.session.routerID, l.gen}]
+	if m == nil {
+		m = lm.dispatcher.join(c, l, h)
 	}
-	if !c.reconciled {
-		c.group.claimBuckets(l.member, l.report.buckets)
-	}
-	l.member.link, l.member.away = l, false
-	c.group.links++
-	lm.bind(c, l)
-	lm.dispatcher.elect(c)
-	lm.load(l, lm.reconcileShared(c, l))
-}
-
-func (lm *linkManager) bind(c *cursor, l *link) {
-	l.cursor, l.state = c, linkLoading
+	m.link = l
+	l.member = m
+	l.cursor = c
+	l.state = linkLoading
+	c.links++
 	c.topic.dispatch.links++
 	lm.bound++
+	lm.reconcile(l)
 }
 
 // activate completes the attach of a link whose deliveries are reconciled.
 func (lm *linkManager) activate(l *link, old oldest) {
-	c, pending := l.cursor, l.report.pending
+	c := l.cursor
 	l.report = attachReport{}
 	l.state = linkAttached
-	c.reconciled = c.reconciled || c.group == nil
+	if !c.shared {
+		c.core.Reconciled()
+	}
 	if !l.implicit {
-		status := l.member.withRole(lm.notifier.record(c, &l.status, old))
-		l.session.send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: status, Pending: pending})
+		l.session.send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: lm.notifier.attached(c, l.member, old)})
+		c.core.SetConnected(l.member.consumer, true)
+		lm.dispatcher.passCredit(l)
 	}
 	early := l.earlyOutcomes
 	l.earlyOutcomes, l.earlyChecked = nil, 0
@@ -364,39 +335,19 @@ func (lm *linkManager) activate(l *link, old oldest) {
 		lm.beginDetach(l)
 	}
 	lm.reads.fetchNext(l)
-	if l.member != nil {
-		c.unparkAll()
-		l.rerank()
-		lm.holders.endLoading(l)
-		l.completeDrainOnStandby()
-	}
-	lm.dispatcher.wake(c)
-}
-
-// unparkAll offers the messages that were undeliverable to all links of a shared cursor to a link that has just attached.
-func (c *cursor) unparkAll() {
-	c.group.version++
-	if c.deliveries.count(stageParked)+c.deliveries.count(stageMoving) == 0 {
-		return
-	}
-	c.deliveries.each(func(dl *delivery) {
-		dl.wasParked = false
-		if dl.stage == stageParked {
-			c.deliveries.setStage(dl, stageWaiting)
-		}
-	})
+	lm.holders.endLoading(l)
 }
 
 // collectDepartures adds to the batch the links and routers that lose their deliveries: those that another link replaces,
 // those that have died, and those that detach.
 func (lm *linkManager) collectDepartures(b *batch) {
+	marks := lm.dispatcher.marks
 	for _, l := range lm.proposedAttaches {
 		if c := lm.dispatcher.find(l.sub); !c.fenced && c.holder != (shard.Holder{}) {
-			through := c.maybeHeld(func(dl *delivery) bool { return dl.stage == stageSent || dl.stage == stageSettling })
-			lm.dispatcher.fence(b, c, through) // even with nothing to interrupt, the old link must get no more
+			marks.fence(b, c, c.maybeHeld(nil)) // even with nothing to interrupt, the old link must get no more
 		}
 	}
-	lm.dispatcher.collectInterrupts(b)
+	marks.collectInterrupts(b)
 	lm.detaching = slices.DeleteFunc(lm.detaching, func(l *link) bool { return lm.tryDetach(b, l) })
 	lm.holders.collect(b)
 }
@@ -405,9 +356,14 @@ func (lm *linkManager) collectDepartures(b *batch) {
 func (lm *linkManager) tryDetach(b *batch, l *link) bool {
 	switch c := l.cursor; {
 	case l.state != linkDetaching:
-	case l.member != nil:
-		return lm.tryDetachShared(c, l)
-	case c.deliveries.count(stageSettling) > 0:
+	case c.shared:
+		// It needs no command of its own, so it has to wait until its outcomes are applied.
+		if l.member.consumer.Settling() > 0 {
+			return false
+		}
+		l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
+		lm.close(l)
+	case c.core.Queued() > 0:
 		return false
 	default:
 		// Lower the high-water mark to what was really dispatched, so that no leader flags the messages that arrive while
@@ -415,22 +371,6 @@ func (lm *linkManager) tryDetach(b *batch, l *link) bool {
 		b.cmd.Detach = append(b.cmd.Detach, &shard.Detach{Sub: l.sub, Gen: l.gen, HighWaterMark: c.handedOut()})
 		lm.proposedDetaches = append(lm.proposedDetaches, l)
 	}
-	return true
-}
-
-// tryDetachShared needs no command, but waits until the link's outcomes are applied. Its unsettled deliveries go to
-// other links.
-func (lm *linkManager) tryDetachShared(c *cursor, l *link) bool {
-	uncommitted := false
-	c.deliveries.each(func(dl *delivery) { uncommitted = uncommitted || dl.member == l.member.id && dl.stage != stageSent })
-	if uncommitted {
-		return false
-	}
-	lm.dispatcher.putBackFrom(c, func(m *member) bool { return m == l.member })
-	l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
-	lm.close(l)
-	lm.dispatcher.elect(c)
-	lm.dispatcher.wake(c)
 	return true
 }
 
@@ -474,44 +414,34 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 		lm.pending = append(lm.pending, l)
 		return
 	}
-	if old := c.link; old != nil {
-		// Outcomes that missed the batch are void, and their messages are redelivered.
-		ack := rpc.OutcomeAck{Sub: c.sub, Gen: old.gen}
-		c.deliveries.each(func(dl *delivery) {
-			if dl.stage == stageSettling {
-				ack.Items = append(ack.Items, dl.id())
-			}
-		})
-		if len(ack.Items) > 0 {
-			old.session.sendOutcomeAck(&ack)
-		}
+	if old := c.exclusiveLink(); old != nil {
 		old.ignoreEarlyOutcomes()
 		lm.closeWithError(old, condStolen, textStolen)
 	}
-	lm.rewind(c, &cur)
-	c.reconciled = true // a new generation holds nothing
-	l.report.fromClient = true
+	lm.endGeneration(c, &cur)
+	c.core.Reconciled() // a new generation holds nothing
 	if !l.session.closed {
 		lm.bindExclusive(c, l)
 	}
 }
 
 func (lm *linkManager) detachApplied(l *link) {
-	if l.state != linkDetaching {
-		return // it was taken over, or its session has ended
+	if l.state == linkDetaching { // otherwise it was taken over, or its session has ended
+		l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
+		lm.close(l)
 	}
-	l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
-	lm.close(l)
-	if cur, ok := lm.machine.Cursor(l.sub); ok {
-		lm.rewind(l.cursor, &cur)
+	if cur, ok := lm.machine.Cursor(l.sub); ok && l.cursor.links == 0 {
+		lm.endGeneration(l.cursor, &cur)
 	}
 }
 
-// rewind forgets the deliveries of an exclusive cursor's previous link, so that the next link starts at the floor.
-func (lm *linkManager) rewind(c *cursor, cur *shard.Cursor) {
-	c.maybeSeen, c.maybeSeenAt = max(c.maybeSeen, c.maxSent), max(c.maybeSeenAt, lm.machine.Time())
-	lm.outcomes.discardAnnotations(c)
-	lm.dispatcher.load(c, cur)
+// endGeneration takes back the deliveries of an exclusive cursor's previous link, which is closed.
+func (lm *linkManager) endGeneration(c *cursor, cur *shard.Cursor) {
+	if m := c.soleMember(); m != nil {
+		lm.dispatcher.leave(c, m)
+	}
+	c.name = cur.Name
+	c.copyHolder(cur)
 }
 
 func (lm *linkManager) joinApplied(l *link) {
@@ -528,12 +458,12 @@ func (lm *linkManager) joinApplied(l *link) {
 	case cur.Status.Removed:
 		lm.refuse(l, condDeleted, textDeleted)
 	default:
-		lm.bindShared(c, l)
+		lm.bind(c, l, l.loadingFor)
 	}
 }
 
-// close ends a link without notifying its router. Its deliveries stay in flight until the router reattaches, is found
-// dead, or is replaced by a newer generation.
+// close ends a link without notifying its router. If the router may still hold its deliveries, they stay with the member
+// until the router reattaches, is found dead, or is replaced by a newer generation.
 func (lm *linkManager) close(l *link) {
 	if l.state == linkClosed {
 		return
@@ -541,25 +471,20 @@ func (lm *linkManager) close(l *link) {
 	l.state = linkClosed
 	l.fetches = nil
 	delete(l.session.links.byKey, l.linkKey)
+	if c, m := l.cursor, l.member; m != nil {
+		m.link = nil
+		c.core.SetConnected(m.consumer, false)
+		c.links--
+		c.topic.dispatch.links--
+		lm.bound--
+		if c.shared {
+			lm.holders.memberUnlinked(c, m, l.session.closed)
+		}
+		if c.links == 0 {
+			lm.reads.discard(c)
+		}
+	}
 	lm.holders.endLoading(l)
-
-	c := l.cursor
-	switch {
-	case l.member != nil:
-		l.member.link, l.member.away = nil, l.session.closed
-		l.rerank()
-		c.group.links--
-		lm.holders.memberUnlinked(c, l.member)
-	case c != nil && c.link == l:
-		c.link = nil
-	default:
-		return
-	}
-	c.topic.dispatch.links--
-	lm.bound--
-	if !c.hasReceiver() {
-		lm.reads.discard(c)
-	}
 }
 
 func (lm *linkManager) closeWithError(l *link, condition, description string) {
@@ -572,13 +497,7 @@ func (lm *linkManager) closeWithError(l *link, condition, description string) {
 
 // closeAll ends the links of a subscription that was removed.
 func (lm *linkManager) closeAll(c *cursor) {
-	if c.link != nil {
-		lm.closeWithError(c.link, condDeleted, textDeleted)
-	}
-	if c.group == nil {
-		return
-	}
-	for _, m := range c.group.members {
+	for _, m := range c.members {
 		if m.link != nil {
 			lm.closeWithError(m.link, condDeleted, textDeleted)
 		}

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -38,17 +39,20 @@ type readAhead struct {
 
 // cursorReads is a cursor's read-ahead state.
 type cursorReads struct {
-	ahead        readBuffer          // new messages
-	scanned      uint64              // ahead has every message between cursor.next and this seq
-	redeliveries readBuffer          // waiting messages
-	aside        map[uint64]*message // by seq, messages that wait for their group; see setAside
-	asideSize    int64
-	size         int64 // of both buffers and aside
-
-	missing uint64 // the redelivery that dispatch needs next; 0 if it needs new messages
+	// For the scan.
+	ahead   readBuffer
+	after   uint64 // the scan has passed this seq
+	scanned uint64 // ahead has every unsettled message between after and this seq
 	running bool
 	id      uint64 // of the latest read; the results of earlier ones are ignored
-	waiting bool   // in readAhead.waitingCursors
+
+	// aside holds waiting messages by seq. Consumers take those in any order, so each would otherwise cost a read.
+	aside     map[uint64]*message
+	asideSize int64
+
+	size       int64 // of ahead and aside
+	waiting    bool  // in readAhead.waitingCursors
+	oweReadEnd bool  // the core has asked for waiting messages, and there was no memory
 }
 
 // readBuffer holds the results of reads, in order.
@@ -61,106 +65,113 @@ type bufferedMessage struct {
 	charge int64
 }
 
-// next returns the first message after c.next if it is in memory. Otherwise emptyThrough is a seq up to which the
-// backlog has no message, or 0 if a read is needed.
-func (r *readAhead) next(c *cursor) (m *message, emptyThrough uint64) {
+// next returns the first message after a seq if it is in memory. Otherwise atEnd is false if a read is needed.
+func (r *readAhead) next(c *cursor, after uint64) (m *message, atEnd bool) {
 	cr := &c.reads
-	cr.missing = 0
-	for len(cr.ahead) > 0 && cr.ahead[0].seq <= c.next {
-		r.pop(c, &cr.ahead)
+	if after < cr.after {
+		r.discardAhead(c) // the scan has started again
 	}
+	r.passed(c, after)
+	from := max(after, cr.scanned)
 	switch {
 	case len(cr.ahead) > 0:
-		return &cr.ahead[0].message, 0
-	case cr.scanned > c.next:
-		return nil, cr.scanned
-	case !c.topic.recent.covers(c.next):
-		return nil, 0
+		m = &cr.ahead[0].message
+	case from >= min(c.topic.head, c.end):
+		return nil, true
+	case !c.topic.recent.covers(from):
+		return nil, false
+	default:
+		m = c.topic.recent.after(from)
 	}
-	switch m = c.topic.recent.after(c.next); {
-	case m == nil:
-		return nil, c.topic.head
+	switch {
+	case m == nil || m.seq > c.end:
+		return nil, true
 	case m.payload == nil:
-		return nil, 0
+		return nil, false
 	}
-	return m, 0
+	return m, false
 }
 
-// redelivery returns the message at seq with its current annotations, or nil if a read is needed.
-func (r *readAhead) redelivery(c *cursor, seq uint64) *message {
+// passed releases the messages up to seq, which the scan has passed.
+func (r *readAhead) passed(c *cursor, seq uint64) {
+	cr := &c.reads
+	cr.after = seq
+	for len(cr.ahead) > 0 && cr.ahead[0].seq <= seq {
+		r.pop(c)
+	}
+}
+
+// waiting returns a waiting message with its current annotations, or nil if a read is needed.
+func (r *readAhead) waiting(c *cursor, seq uint64) *message {
 	version := r.machine.AnnotationVersion(c.sub, seq)
 	if m := c.topic.recent.at(seq); m != nil && m.payload != nil && version == 0 {
 		return m
 	}
-	cr := &c.reads
-	if m := cr.aside[seq]; m != nil && m.annotationVersion() == version {
+	if m := c.reads.aside[seq]; m != nil && m.annotationVersion() == version {
 		return m
 	}
-	for len(cr.redeliveries) > 0 && cr.redeliveries[0].seq < seq {
-		r.pop(c, &cr.redeliveries)
-	}
-	if len(cr.redeliveries) > 0 && cr.redeliveries[0].seq == seq && cr.redeliveries[0].annotationVersion() == version {
-		return &cr.redeliveries[0].message
-	}
-	cr.missing = seq
 	return nil
 }
 
-// sent releases a message that next or redelivery has returned, if it came from buffer.
-func (r *readAhead) sent(c *cursor, buffer *readBuffer, seq uint64) {
-	if len(*buffer) > 0 && (*buffer)[0].seq == seq {
-		r.pop(c, buffer)
-	}
-	if len(c.reads.aside) > 0 {
+// sent releases a message that has been sent, and reads ahead if that is worthwhile.
+func (r *readAhead) sent(c *cursor, seq uint64) {
+	if c.backlog.scanned != nil {
+		r.passed(c, seq)
+		r.prefetch(c)
+	} else {
 		r.forgetAside(c, seq)
 	}
 }
 
-// maxAsideBytes bounds the messages that one cursor retains with setAside.
+// maxAsideBytes bounds cursorReads.aside, which may exceed it by one read.
 const maxAsideBytes = 8 << 20
 
-// setAside retains a message that waits for its group, if there is memory. Consumers take such messages in any order, so
-// each would otherwise cost a read.
+// hasRoomAside reports whether a cursor may keep size more bytes aside.
+func (r *readAhead) hasRoomAside(c *cursor, size int64) bool {
+	return c.reads.asideSize+size <= maxAsideBytes && r.used+size <= r.cfg.ReadBytes/2
+}
+
+// setAside retains a message that the scan has just passed over, if there is memory. If there is none, the older messages
+// stay, because they are needed first.
 func (r *readAhead) setAside(c *cursor, m *message) {
-	cr, size := &c.reads, int64(m.size())+messageOverhead
-	if len(cr.aside) > c.deliveries.len() {
-		for seq := range cr.aside {
-			if c.deliveries.find(seq) == nil { // dropped
-				r.forgetAside(c, seq)
-			}
-		}
+	cached := c.topic.recent.at(m.seq)
+	isCached := cached != nil && cached.payload != nil && m.annotations == nil
+	if !isCached && r.hasRoomAside(c, m.memory()) {
+		r.putAside(c, m)
 	}
-	if cached := c.topic.recent.at(m.seq); cached != nil && cached.payload != nil ||
-		cr.aside[m.seq] != nil || cr.asideSize+size > maxAsideBytes || r.used+size > r.cfg.ReadBytes/2 {
-		return
-	}
+	r.passed(c, m.seq)
+}
+
+func (r *readAhead) putAside(c *cursor, m *message) {
+	r.forgetAside(c, m.seq)
+	cr := &c.reads
 	if cr.aside == nil {
 		cr.aside = map[uint64]*message{}
 	}
 	retained := *m
 	retained.payload = bytes.Clone(m.payload) // it shares an allocation with the rest of its read
 	cr.aside[m.seq] = &retained
-	cr.asideSize += size
-	cr.size += size
-	r.used += size
+	cr.asideSize += m.memory()
+	cr.size += m.memory()
+	r.used += m.memory()
 	r.buffered[c] = struct{}{}
 }
 
 func (r *readAhead) forgetAside(c *cursor, seq uint64) {
 	if m := c.reads.aside[seq]; m != nil {
 		delete(c.reads.aside, seq)
-		size := int64(m.size()) + messageOverhead
-		c.reads.asideSize -= size
-		r.free(c, size)
+		c.reads.asideSize -= m.memory()
+		r.free(c, m.memory())
 	}
 }
 
-// pop releases the first message of one of c's buffers.
-func (r *readAhead) pop(c *cursor, buffer *readBuffer) {
-	size := (*buffer)[0].charge
-	(*buffer)[0] = bufferedMessage{}
-	if *buffer = (*buffer)[1:]; len(*buffer) == 0 {
-		*buffer = nil // an empty slice would still hold its array
+// pop releases the first message of a cursor's ahead buffer.
+func (r *readAhead) pop(c *cursor) {
+	cr := &c.reads
+	size := cr.ahead[0].charge
+	cr.ahead[0] = bufferedMessage{}
+	if cr.ahead = cr.ahead[1:]; len(cr.ahead) == 0 {
+		cr.ahead = nil // an empty slice would still hold its array
 	}
 	r.free(c, size)
 }
@@ -173,32 +184,46 @@ func (r *readAhead) free(c *cursor, size int64) {
 	}
 }
 
-// push appends the result of one read to one of c's buffers.
-func (r *readAhead) push(c *cursor, buffer *readBuffer, messages []message) {
+// push appends the result of one read to a cursor's ahead buffer.
+func (r *readAhead) push(c *cursor, messages []message) {
 	if len(messages) == 0 {
 		return
 	}
 	var size int64
-	b := slices.Grow(*buffer, len(messages))
+	b := slices.Grow(c.reads.ahead, len(messages))
 	for i := range messages {
-		size += int64(messages[i].size()) + messageOverhead
+		size += messages[i].memory()
 		b = append(b, bufferedMessage{message: messages[i]})
 	}
-	b[len(b)-1].charge, *buffer = size, b
+	b[len(b)-1].charge = size
+	c.reads.ahead = b
 	c.reads.size += size
 	r.used += size
 	r.buffered[c] = struct{}{}
 }
 
-// discard empties a cursor's buffers and cancels its running read.
+// discard empties a cursor's buffers.
 func (r *readAhead) discard(c *cursor) {
+	r.discardAside(c)
+	r.discardAhead(c)
+}
+
+// discardAhead empties the buffer of a cursor's scan, and cancels the read for it.
+func (r *readAhead) discardAhead(c *cursor) {
 	cr := &c.reads
-	r.used -= cr.size
-	delete(r.buffered, c)
-	cr.ahead, cr.redeliveries, cr.scanned, cr.size = nil, nil, 0, 0
-	cr.aside, cr.asideSize = nil, 0
+	r.free(c, cr.size-cr.asideSize)
+	cr.ahead = nil
+	cr.scanned = 0
 	cr.running = false
 	cr.id++
+}
+
+func (r *readAhead) discardAside(c *cursor) {
+	if cr := &c.reads; cr.aside != nil {
+		r.free(c, cr.asideSize)
+		cr.aside = nil
+		cr.asideSize = 0
+	}
 }
 
 // yield discards the buffers of a blocked cursor if others wait for memory.
@@ -235,6 +260,10 @@ func (r *readAhead) admitWaiters() {
 			c := r.waitingCursors.pop()
 			c.reads.waiting = false
 			free -= readChunkBytes
+			if c.reads.oweReadEnd {
+				c.reads.oweReadEnd = false
+				c.core.ReadDone()
+			}
 			r.wake(c) // it requests the read again if it still needs it
 		}
 		if r.waitingLinks.len() > 0 && free >= readChunkBytes {
@@ -244,63 +273,50 @@ func (r *readAhead) admitWaiters() {
 	}
 }
 
-// request reads what the last call of next or redelivery did not find, and wakes the cursor afterwards.
-func (r *readAhead) request(c *cursor) {
-	switch {
-	case c.reads.running || c.reads.waiting:
-	case !r.reserve():
+// awaitMemory queues a cursor until there is memory for a read.
+func (r *readAhead) awaitMemory(c *cursor) {
+	if !c.reads.waiting {
 		c.reads.waiting = true
 		r.waitingCursors.push(c)
-	case c.reads.missing > 0:
-		r.readRedeliveries(c)
-	default:
+	}
+}
+
+// requestNew reads the messages that next has not found, and wakes the cursor afterwards.
+func (r *readAhead) requestNew(c *cursor) {
+	if c.reads.running || c.reads.waiting {
+		return
+	}
+	if r.reserve() {
 		r.readNew(c)
+	} else {
+		r.awaitMemory(c)
 	}
 }
 
 // prefetch reads the next part of a replay while the current one is being sent, if memory is free.
 func (r *readAhead) prefetch(c *cursor) {
 	cr := &c.reads
-	if cr.running || cr.waiting || cr.scanned <= c.next || len(cr.ahead) > maxReadMessages/2 || cr.scanned >= c.topic.head ||
-		c.topic.recent.covers(cr.scanned) || uint64(len(cr.ahead)) >= c.capacity() || r.used+readChunkBytes > r.cfg.ReadBytes {
+	isReplaying := cr.scanned > cr.after && cr.scanned < c.topic.head && !c.topic.recent.covers(cr.scanned)
+	if !isReplaying || cr.running || cr.waiting || len(cr.ahead) > maxReadMessages/2 {
 		return
 	}
-	r.readNew(c)
-}
-
-// beginRead reserves memory for a read and returns its ID.
-func (r *readAhead) beginRead(c *cursor) (id uint64) {
-	c.reads.running = true
-	c.reads.id++
-	r.used += readChunkBytes
-	return c.reads.id
-}
-
-// endRead releases the reservation of a read, and calls use if the read succeeded and was not canceled.
-func (r *readAhead) endRead(c *cursor, id uint64, err error, use func()) {
-	r.used -= readChunkBytes
-	switch {
-	case c.reads.id != id:
-		r.wake(c) // there may be no newer read that would wake it
-	case err != nil:
-		c.reads.running = false
-		r.retryLater(c) // a storage failure is about to end the process
-		r.log.Error("cannot read messages for dispatch", "subscription", c.name, "error", err)
-	default:
-		c.reads.running = false
-		use()
-		r.wake(c)
+	if len(cr.ahead) < c.core.Capacity(len(cr.ahead)+1) && r.used+readChunkBytes <= r.cfg.ReadBytes {
+		r.readNew(c)
 	}
-	r.admitWaiters()
 }
 
-// readNew reads the messages after those that are dispatched or buffered.
+// readNew reads the messages after those that are scanned or buffered.
 func (r *readAhead) readNew(c *cursor) {
-	id, sub := r.beginRead(c), c.sub
-	from, head := max(c.next, c.reads.scanned)+1, c.topic.head
-	n := int(min(max(minReadMessages, c.capacity()), maxReadMessages))
+	cr := &c.reads
+	cr.running = true
+	cr.id++
+	r.used += readChunkBytes
+	id, sub := cr.id, c.sub
+	from, head := max(cr.after, cr.scanned)+1, c.topic.head
+	capacity := c.core.Capacity(maxReadMessages)
+	n := max(minReadMessages, capacity)
 	if r.hasWaiters() {
-		n = int(min(max(1, c.capacity()), maxQuantumMessages)) // the cursor might have to yield any more than that
+		n = min(max(1, capacity), maxQuantumMessages) // the cursor might have to yield any more than that
 	}
 	paced := from <= c.replayEnd && r.pacer.active()
 	if paced {
@@ -315,52 +331,71 @@ func (r *readAhead) readNew(c *cursor) {
 		case len(messages) > 0:
 			scanned = messages[len(messages)-1].seq
 		}
-		r.epoch.Post(func() { r.endRead(c, id, err, func() { r.bufferNew(c, messages, scanned) }) })
+		r.epoch.Post(func() {
+			if cr.id != id {
+				r.endRead(c, nil) // canceled; there may be no newer read that would wake the cursor
+				return
+			}
+			cr.running = false
+			if err == nil {
+				cr.scanned = max(cr.scanned, scanned)
+				r.push(c, messages)
+			}
+			r.endRead(c, err)
+		})
 	})
 }
 
-func (r *readAhead) bufferNew(c *cursor, messages []message, scanned uint64) {
-	c.reads.scanned = max(c.reads.scanned, scanned)
-	r.push(c, &c.reads.ahead, messages)
+// endRead releases the reservation of a read, and wakes its cursor.
+func (r *readAhead) endRead(c *cursor, err error) {
+	r.used -= readChunkBytes
+	if err != nil {
+		r.retryLater(c) // a storage failure is about to end the process
+		r.log.Error("cannot read messages for dispatch", "subscription", c.name, "error", err)
+	} else {
+		r.wake(c)
+	}
+	r.admitWaiters()
 }
 
-// readRedeliveries reads waiting messages, starting with the missing one.
-func (r *readAhead) readRedeliveries(c *cursor) {
-	id, sub, topic := r.beginRead(c), c.sub, c.topic.id
-	seqs := make([]uint64, 0, min(minReadMessages, c.deliveries.count(stageWaiting)))
-	c.deliveries.each(func(dl *delivery) {
-		if dl.stage == stageWaiting && dl.seq >= c.reads.missing && len(seqs) < cap(seqs) {
-			seqs = append(seqs, dl.seq)
-		}
-	})
+// readWaiting reads waiting messages for the core.
+func (r *readAhead) readWaiting(c *cursor, seqs []uint64) {
+	if !r.reserve() {
+		c.reads.oweReadEnd = true
+		r.awaitMemory(c)
+		return
+	}
+	r.used += readChunkBytes
+	sub, topic := c.sub, c.topic.id
 	r.reader.do(func(m *shard.Machine) {
 		messages, err := readMessages(m, sub, topic, seqs)
-		r.epoch.Post(func() { r.endRead(c, id, err, func() { r.bufferRedeliveries(c, seqs, messages) }) })
+		r.epoch.Post(func() {
+			if err == nil && c.links > 0 {
+				r.bufferWaiting(c, seqs, messages)
+			}
+			c.core.ReadDone()
+			r.endRead(c, err)
+		})
 	})
 }
 
-// bufferRedeliveries buffers the result of reading seqs, and takes messages that were not found out of dispatch.
-func (r *readAhead) bufferRedeliveries(c *cursor, seqs []uint64, messages []message) {
-	for len(c.reads.redeliveries) > 0 {
-		r.pop(c, &c.reads.redeliveries)
+// bufferWaiting keeps the result of reading seqs, and takes the messages that were not found out of dispatch.
+func (r *readAhead) bufferWaiting(c *cursor, seqs []uint64, messages []message) {
+	if !r.hasRoomAside(c, 0) {
+		r.discardAside(c) // no consumer has wanted these so far
 	}
-	r.push(c, &c.reads.redeliveries, messages)
-	found := 0
 	for _, seq := range seqs {
-		if found < len(messages) && messages[found].seq == seq {
-			found++
+		if len(messages) > 0 && messages[0].seq == seq {
+			r.putAside(c, &messages[0])
+			messages = messages[1:]
 			continue
 		}
-		if found == len(messages) && found > 0 {
-			return // the read may have stopped at its size limit
-		}
-		switch dl := c.deliveries.find(seq); {
-		case dl == nil || dl.stage != stageWaiting:
-		case r.machine.IsSettled(c.sub, seq):
-			c.deliveries.setStage(dl, stageFree) // dropped during the read
-		default:
-			r.log.Error("a message of the backlog is missing from storage", "subscription", c.name, "seq", seq)
-			c.deliveries.setStage(dl, stageParked)
+		if e := c.find(seq); e != nil && e.State == dispatch.Waiting {
+			// Usually it was dropped during the read, and the cursor is about to hear of that.
+			c.core.Withhold(e)
+			if !r.machine.IsSettled(c.sub, seq) {
+				r.log.Error("a message of the backlog is missing from storage", "subscription", c.name, "seq", seq)
+			}
 		}
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"cmp"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -25,17 +27,6 @@ type statusReport struct {
 	reading bool // the oldest message is being read for the next update
 }
 
-// statusReport returns the report of the cursor's links, or nil if it has no link to notify.
-func (c *cursor) statusReport() *statusReport {
-	switch {
-	case c.group != nil && c.group.links > 0:
-		return &c.group.status
-	case c.link != nil && c.link.state == linkAttached && !c.link.implicit:
-		return &c.link.status
-	}
-	return nil
-}
-
 // markDirty records that the status of a subscription of t may have changed.
 func (n *statusNotifier) markDirty(t *topic) {
 	if !t.dispatch.statusDirty && t.hasLinks() {
@@ -52,15 +43,15 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 		t.dispatch.statusDirty = false
 		for _, sub := range n.machine.Subscribers(t.id) {
 			c := findCursor(sub)
-			if c == nil {
+			if !c.hasSubscriber() {
 				continue
 			}
-			switch report := c.statusReport(); {
-			case report == nil || report.reading || !n.significant(c, cmp.Or(report.last, new(pb.SubscriptionStatus))):
+			switch report := &c.report; {
+			case report.reading || !n.significant(c, cmp.Or(report.last, new(pb.SubscriptionStatus))):
 			case n.epoch.Now().Sub(report.sentAt) < statusInterval:
 				n.markDirty(t) // try again at the next tick
 			default:
-				n.update(c, report)
+				n.update(c)
 			}
 		}
 	}
@@ -71,8 +62,8 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) bool {
 	differs := func(a, b uint64) bool { return max(a, b)-min(a, b) > min(a, b)/10 }
 	backlog, _ := n.machine.Backlog(c.sub)
-	if differs(last.Messages, backlog.Messages) || differs(last.Bytes, backlog.Bytes) || last.GapVersion != c.gapVersion ||
-		!bytes.Equal(last.Limits, reportedLimits(c.limits).Encode()) || last.PausedUntil != uint64(pauseEnd(n.cfg.Raft, c.status)) {
+	if differs(last.Messages, backlog.Messages) || differs(last.Bytes, backlog.Bytes) || last.GapVersion != c.gap.version ||
+		!bytes.Equal(last.Limits, effectiveLimits(c.limits).Encode()) || last.PausedUntil != uint64(pauseEnd(n.cfg.Raft, c.status)) {
 		return true
 	}
 	if c.end == noEnd {
@@ -83,7 +74,8 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 }
 
 // update finds the age of the oldest message, from disk if necessary, and sends the status.
-func (n *statusNotifier) update(c *cursor, report *statusReport) {
+func (n *statusNotifier) update(c *cursor) {
+	report := &c.report
 	report.sentAt = n.epoch.Now()
 	cur, _ := n.machine.Cursor(c.sub)
 	if recent := &c.topic.recent; cur.Backlog.Messages == 0 || recent.covers(cur.Floor.Seq) {
@@ -91,7 +83,7 @@ func (n *statusNotifier) update(c *cursor, report *statusReport) {
 		if m := recent.after(cur.Floor.Seq); m != nil && cur.Backlog.Messages > 0 {
 			old = oldest{m.time, true} // the first message above the floor is never settled
 		}
-		n.send(c, report, old)
+		n.send(c, old)
 		return
 	}
 	report.reading = true
@@ -100,34 +92,65 @@ func (n *statusNotifier) update(c *cursor, report *statusReport) {
 		old, err := readOldest(m, sub)
 		n.epoch.Post(func() {
 			report.reading = false
-			if err == nil && c.statusReport() == report {
-				n.send(c, report, old)
+			if err == nil {
+				n.send(c, old)
 			}
 		})
 	})
 }
 
-func (n *statusNotifier) send(c *cursor, report *statusReport, old oldest) {
-	status := n.record(c, report, old)
-	if c.group != nil {
-		c.group.sendStatus(status)
-		return
+// send sends the subscription's status to all attached links.
+func (n *statusNotifier) send(c *cursor, old oldest) {
+	status := n.status(c, old)
+	c.report.last = status
+	c.report.sentAt = n.epoch.Now()
+	for _, m := range c.members {
+		m.sendStatus(status)
 	}
-	c.link.session.send(&pb.StatusUpdate{Sub: c.sub, Gen: c.link.gen, Status: status})
 }
 
-// record returns the cursor's current status and stores it in report as sent.
-func (n *statusNotifier) record(c *cursor, report *statusReport, old oldest) *pb.SubscriptionStatus {
+// attached returns the status for the attach response of a member's link.
+func (n *statusNotifier) attached(c *cursor, m *member, old oldest) *pb.SubscriptionStatus {
+	status := n.status(c, old)
+	if c.links == 1 { // otherwise the other links may still need an update
+		c.report.last = status
+		c.report.sentAt = n.epoch.Now()
+	}
+	return m.withRole(status)
+}
+
+// roleChanged tells a member's client that it has become active, or stands by.
+func (n *statusNotifier) roleChanged(c *cursor, m *member) {
+	m.sendStatus(n.status(c, oldest{}))
+	c.report.last = nil // the next update has the age of the backlog
+	n.markDirty(c.topic)
+}
+
+func (m *member) sendStatus(s *pb.SubscriptionStatus) {
+	if l := m.link; l != nil && l.state == linkAttached && !l.implicit {
+		l.session.send(&pb.StatusUpdate{Sub: l.sub, Gen: l.gen, Status: m.withRole(s)})
+	}
+}
+
+func (m *member) withRole(s *pb.SubscriptionStatus) *pb.SubscriptionStatus {
+	if m.consumer.Standby() {
+		s = proto.CloneOf(s)
+		s.Standby = true
+	}
+	return s
+}
+
+// status returns the cursor's current status.
+func (n *statusNotifier) status(c *cursor, old oldest) *pb.SubscriptionStatus {
 	cur, _ := n.machine.Cursor(c.sub)
 	status := &pb.SubscriptionStatus{
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
-		Limits: reportedLimits(cur.Limits).Encode(), PausedUntil: uint64(pauseEnd(n.cfg.Raft, c.status)),
+		Limits: effectiveLimits(cur.Limits).Encode(), PausedUntil: uint64(pauseEnd(n.cfg.Raft, c.status)),
 		UnknownGap: uint32(cur.Gap.UnknownCause),
 	}
 	if old.ok {
 		status.OldestMs = uint64(age(n.cfg.Raft, old.time))
 	}
-	report.last, report.sentAt = status, n.epoch.Now()
 	return status
 }

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -11,8 +12,8 @@ import (
 // of the parts in the batch. A locked message is not dispatched, dropped or moved, and no other transaction can settle
 // it.
 //
-// A lock is independent of the message's delivery, which stays with its link and returns from it as usual. A cursor
-// stops at a locked message that it would send, because an abort must not reorder the backlog (G3).
+// A lock is independent of the message's delivery, which stays with its link and returns from it as usual. A locked
+// message holds its group, because an abort must not reorder it (G3).
 type lockTable map[uint64]map[uint64]shard.Range
 
 func (t lockTable) any(sub uint64) bool { return len(t[sub]) > 0 }
@@ -52,33 +53,33 @@ func (s *settlements) check(b *batch, from *session, outcomes []*pb.TransactionO
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
 		l := from.links.byKey[linkKey{o.Sub, o.Gen}]
-		var dl *delivery
+		var e *dispatch.Entry
 		if l != nil && l.state == linkAttached {
-			dl = l.cursor.findDelivery(o.Seq)
+			e = l.cursor.core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		}
-		owned := dl != nil && dl.stage == stageSent && dl.attempts == o.Attempts && l.cursor.linkOf(dl) == l
-		if change := b.changes[o.Sub]; !owned || s.locks.has(o.Sub, o.Seq) || change != nil && change.drops(o.Seq) {
+		isUnsettled := e != nil && e.State == dispatch.Sent
+		if !isUnsettled || s.locks.has(o.Sub, o.Seq) || b.changes[o.Sub].drops(o.Seq) {
 			refusal := &pb.Refusal{Condition: "amqp:transaction:rollback", Reason: uint32(model.ReasonDeliveryLost)}
 			if cur, ok := s.machine.Cursor(o.Sub); ok && l != nil {
 				refusal.Subscription = cur.Name
 			}
 			return nil, refusal
 		}
-		list = append(list, s.settlement(o, dl))
+		list = append(list, s.settlement(o, e))
 	}
 	return list, nil
 }
 
 // settlement returns the operation for an outcome. A rejected message is always flagged, and deadLetters then moves or
 // drops it by the policy of that time.
-func (s *settlements) settlement(o *pb.TransactionOutcome, dl *delivery) *shard.Settlement {
-	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: dl.after.Messages, Bytes: dl.after.Bytes}
-	x.Size = dl.asRange().Totals().Bytes
+func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *shard.Settlement {
+	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: e.After.Messages, Bytes: e.After.Bytes}
+	x.Size = e.Range().Totals().Bytes
 	if !o.Rejected {
-		x.GapVersion = max(dl.gapVersion, o.GapVersion)
+		x.GapVersion = max(e.GapVersion, o.GapVersion)
 		return x
 	}
-	x.Count, x.Failures = dl.attempts+1, (s.machine.Failures(o.Sub, o.Seq)+1)|shard.FlagRejected
+	x.Count, x.Failures = e.Attempts+1, (e.Failures+1)|shard.FlagRejected
 	if len(o.Encoded) > 0 && len(o.Encoded) <= rpc.MaxOutcomeBytes && s.hasDiskForAnnotations(o.Sub) {
 		if encoded := encodeAnnotations(decodeAnnotations(o.Encoded)); encoded != nil {
 			x.Annotations = s.withStoredAnnotations(o.Sub, o.Seq, encoded)
@@ -115,11 +116,14 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 			x := list[0]
 			delete(s.locks[sub], x.Seq)
 			ranges = append(ranges, shard.SettlementRange(x))
-			if committed && x.Failures != 0 {
-				rejected = true
-				if dl := c.findDelivery(x.Seq); dl != nil {
-					c.resendGap(dl)
-				}
+			isRejected := committed && x.Failures != 0
+			rejected = rejected || isRejected
+			switch e := c.find(x.Seq); {
+			case e == nil:
+			case isRejected:
+				c.gap.returned(e.GapVersion)
+			case !committed && e.State == dispatch.Locked:
+				s.dispatcher.release(c, e)
 			}
 		}
 		if len(s.locks[sub]) == 0 {
@@ -129,13 +133,8 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 			s.deadLetters.scanLater(sub)
 		}
 		s.machine.Expiries.FrontMoved(sub)
-		if c == nil {
-			continue
+		if c != nil && committed {
+			s.dispatcher.removeRanges(c, ranges, s.deadLetters.moveDropped)
 		}
-		if committed {
-			c.settledAhead(ranges[len(ranges)-1].Through)
-			c.removeDropped(ranges, s.deadLetters.moveDropped)
-		}
-		s.dispatcher.changed(c)
 	}
 }

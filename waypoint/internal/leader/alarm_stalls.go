@@ -1,0 +1,87 @@
+package leader
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+const (
+	// holdAlarmAfter is for how long a failing message may hold its group before operators are told.
+	holdAlarmAfter = time.Minute
+	// stallAlarmInterval is how often the cursors are checked.
+	stallAlarmInterval = 5 * time.Second
+)
+
+// stallAlarms tells operators about the two ways in which a consumer with credit can go without messages for long: a
+// failing message holds its group, or the DispatchBudget stops the scan. Each is reported once while it lasts, and again by a
+// new leader.
+type stallAlarms struct {
+	*env
+	alarms     *alarms
+	dispatcher *dispatcher
+
+	raised    map[stallAlarm]struct{}
+	nextCheck time.Time
+}
+
+// stallAlarm identifies one occurrence.
+type stallAlarm struct {
+	sub uint64
+	seq uint64 // of the message that holds its group; 0 for the budget
+}
+
+func (a *stallAlarms) tick() {
+	if !due(&a.nextCheck, a.epoch.Now(), stallAlarmInterval) {
+		return
+	}
+	lasting := map[stallAlarm]struct{}{}
+	events := 0
+	raise := func(alarm stallAlarm, report func(*shard.Cursor)) {
+		if _, known := a.raised[alarm]; !known {
+			cur, ok := a.machine.Cursor(alarm.sub)
+			if !ok || !reportable(&cur) || events == maxEvents {
+				return
+			}
+			events++
+			report(&cur)
+		}
+		lasting[alarm] = struct{}{}
+	}
+	for _, c := range a.dispatcher.cursors {
+		if !c.hasSubscriber() {
+			continue
+		}
+		backlog, _ := a.machine.Backlog(c.sub)
+		if h := c.hold(backlog.Messages); h.Waiting > 0 && age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
+			raise(stallAlarm{c.sub, h.Seq}, func(cur *shard.Cursor) { a.reportHold(cur, h) })
+		}
+		// The reason changes whenever the consumers run out of credit, but the shortage lasts.
+		_, wasShort := a.raised[stallAlarm{sub: c.sub}]
+		if c.waitsFor == dispatch.WaitMemory || (wasShort && !c.charge.mayGrow) {
+			raise(stallAlarm{sub: c.sub}, func(cur *shard.Cursor) { a.reportMemory(cur, c) })
+		}
+	}
+	a.raised = lasting
+}
+
+func (a *stallAlarms) reportHold(cur *shard.Cursor, h dispatch.Hold) {
+	e := a.alarms.newEvent(rpc.EventHeld, cur)
+	e.Seq = h.Seq
+	e.Messages = uint64(h.Waiting)
+	a.log.Warn("a failing message has held back later ones for a minute; fix its consumer, "+
+		"remove it with `posthouse subscription skip`, or set max-deliveries",
+		"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "seq", e.Seq, "waiting", e.Messages)
+	a.cfg.Events(e)
+}
+
+func (a *stallAlarms) reportMemory(cur *shard.Cursor, c *cursor) {
+	e := a.alarms.newEvent(rpc.EventOutOfMemory, cur)
+	e.Messages = uint64(c.core.Len())
+	a.log.Warn("a subscription has used up its share of the memory for messages that are in flight or passed over, and sends "+
+		"no later ones; consume or purge those messages, or raise the memory setting",
+		"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "messages", e.Messages, "bytes", c.charge.total)
+	a.cfg.Events(e)
+}

@@ -1,0 +1,90 @@
+package leader
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// cursorBacklog implements dispatch.Backlog for one cursor.
+type cursorBacklog struct {
+	d *dispatcher
+	c *cursor
+
+	// scanned is the message that After has returned during the present Step, or nil. Later it may have left the memory.
+	scanned *message
+}
+
+// describe returns what the core has to know of a message.
+func (d *dispatcher) describe(m *message) dispatch.Message {
+	described := dispatch.Message{Seq: m.seq, Before: m.before, After: m.after, Time: m.time, Expiry: m.expiry, Group: m.group}
+	if m.delay != (shard.Delay{}) {
+		described.Due = m.due(d.cfg.Raft.Timeline())
+	}
+	return described
+}
+
+func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
+	d, c := b.d, b.c
+	m, atEnd := d.reads.next(c, seq)
+	if m == nil {
+		return nil, atEnd
+	}
+	if m.seq <= c.maybeSeen && m.annotationVersion() != d.machine.AnnotationVersion(c.sub, m.seq) {
+		d.reads.discardAhead(c) // the copy in memory lacks the current annotations
+		return nil, false
+	}
+	b.scanned = m
+	d.described = d.describe(m)
+	return &d.described, false
+}
+
+func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
+	d, c := b.d, b.c
+	// A delayed message was not sent before its time. But the history that a recovery has lost may have lasted beyond any time.
+	wasDue := m.Due <= c.maybeSeenAt || m.Seq < d.machine.Recovery()
+	return dispatch.History{DeliveryState: d.machine.DeliveryState(c.sub, m.Seq), MaybeSeen: m.Seq <= c.maybeSeen && wasDue}
+}
+
+// message returns a message with its payload and current annotations, or nil if it is not in memory.
+func (b *cursorBacklog) message(seq uint64) *message {
+	if b.scanned != nil && b.scanned.seq == seq {
+		return b.scanned
+	}
+	return b.d.reads.waiting(b.c, seq)
+}
+
+func (b *cursorBacklog) IsLoaded(seq uint64) bool { return b.message(seq) != nil }
+
+// Selects evaluates the selector of a queue's consumer. A queue stores every message, so that cannot be done on ingest. As
+// there, a malformed message matches.
+func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
+	var head amqp.Sections
+	if _, err := head.ScanHead(b.message(seq).payload); err != nil {
+		return true
+	}
+	scanned := selector.NewMessage(&head)
+	selected := memberOf(x).selector.Selects(&scanned)
+	b.d.work += scanned.Work()
+	return selected
+}
+
+func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool {
+	clock := b.d.cfg.Raft
+	return m.Expiry != (shard.Expiry{}) && m.Expiry.Deadline(m.Time, clock.Timeline()) <= clock.Now()
+}
+
+func (b *cursorBacklog) IsLocked(seq uint64) bool { return b.d.locks.has(b.c.sub, seq) }
+
+func (b *cursorBacklog) HasWindow(x *dispatch.Consumer) bool {
+	l := memberOf(x).link
+	if l.session.links.hasWindow() {
+		return true
+	}
+	if !l.stalled {
+		l.stalled = true
+		l.session.links.stalled = append(l.session.links.stalled, l)
+	}
+	return false
+}

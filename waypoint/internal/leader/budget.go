@@ -1,0 +1,129 @@
+package leader
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// A DispatchBudget bounds the memory that grows with the messages that are in flight or passed over, for all shards of one
+// node (G7, G15). It counts the entries of the cursors that the node leads, and the settled ranges, holes and failure counts
+// of all its replicas. It is safe for concurrent use.
+//
+// Only a cursor's scan adds to any of these, so the budget is kept by stopping scans:
+//
+//   - Up to three quarters of the limit, every cursor may grow.
+//   - The last quarter is divided equally among the users, and each user's part among its cursors. A cursor that holds more
+//     than that share stops.
+//   - Shares shrink as cursors are added, so their sum can pass the limit. Then only users who hold little go on, and only
+//     for another quarter.
+type DispatchBudget struct {
+	limit int64
+
+	mu       sync.Mutex
+	machines []*shard.Machine
+	tracked  int64 // by all machines, as of the last refresh
+	entries  int64 // of all cores
+	users    map[string]userCharge
+}
+
+// userCharge is what the open cursors of one user hold.
+type userCharge struct {
+	bytes   int64
+	cursors int64 // those that hold anything
+}
+
+// cursorCharge is a cursor's state in the DispatchBudget.
+type cursorCharge struct {
+	tracked int64 // its Machine.TrackedBytes; the dispatcher keeps it up to date
+	mayGrow bool
+
+	entries, total int64 // as last charged
+}
+
+// NewDispatchBudget returns a budget of limit bytes.
+func NewDispatchBudget(limit int64) *DispatchBudget {
+	return &DispatchBudget{limit: limit, users: map[string]userCharge{}}
+}
+
+// addReplica counts the state of a replica from now on, whether or not it leads.
+func (b *DispatchBudget) addReplica(m *shard.Machine) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.machines = append(b.machines, m)
+}
+
+// removeReplica undoes addReplica.
+func (b *DispatchBudget) removeReplica(m *shard.Machine) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.machines = slices.DeleteFunc(b.machines, func(other *shard.Machine) bool { return other == m })
+}
+
+// refresh reads what the replicas hold.
+func (b *DispatchBudget) refresh() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.tracked = 0
+	for _, m := range b.machines {
+		b.tracked += m.AllTrackedBytes()
+	}
+}
+
+// update charges what a cursor holds now, and decides whether it may grow.
+func (b *DispatchBudget) update(c *cursor) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	entries := c.core.Bytes()
+	user := b.chargeLocked(c, entries, entries+c.charge.tracked)
+	switch used := b.tracked + b.entries; {
+	case !b.isSpentLocked():
+		c.charge.mayGrow = true
+	case used >= b.limit+b.limit/4, used >= b.limit && user.bytes > b.limit/16:
+		c.charge.mayGrow = false
+	default:
+		share := b.limit / 4 / int64(max(len(b.users), 1)) / max(user.cursors, 1)
+		c.charge.mayGrow = c.charge.total < share
+	}
+}
+
+// release ends the charge for a cursor.
+func (b *DispatchBudget) release(c *cursor) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.chargeLocked(c, 0, 0)
+}
+
+// chargeLocked replaces the charge for a cursor, and returns that of its user.
+func (b *DispatchBudget) chargeLocked(c *cursor, entries, total int64) userCharge {
+	user := b.users[c.payer]
+	if total == c.charge.total && entries == c.charge.entries {
+		return user
+	}
+	if c.charge.total == 0 {
+		user.cursors++
+	}
+	if total == 0 {
+		user.cursors--
+	}
+	user.bytes += total - c.charge.total
+	b.entries += entries - c.charge.entries
+	c.charge.entries = entries
+	c.charge.total = total
+	if user.cursors == 0 {
+		delete(b.users, c.payer)
+	} else {
+		b.users[c.payer] = user
+	}
+	return user
+}
+
+// isSpent reports whether cursors are held to their shares.
+func (b *DispatchBudget) isSpent() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.isSpentLocked()
+}
+
+func (b *DispatchBudget) isSpentLocked() bool { return b.tracked+b.entries >= b.limit-b.limit/4 }

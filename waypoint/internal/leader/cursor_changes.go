@@ -1,0 +1,248 @@
+package leader
+
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// This file keeps the cursors in step with the state machine.
+
+// add creates a cursor from the applied state.
+func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
+	c := &cursor{
+		sub: cur.Sub, name: cur.Name, payer: cur.Payer, topic: t, shared: cur.Shared, limits: cur.Limits, status: cur.Status,
+		members: map[memberKey]*member{},
+		// The high-water mark is reserved ahead, so it may lie above the last message that an earlier leader had.
+		maybeSeen: min(cur.HighWaterMark, d.inheritedSeq), maybeSeenAt: d.inheritedTime,
+	}
+	c.backlog = cursorBacklog{d: d, c: c}
+	c.copyHolder(cur)
+	c.core = dispatch.New(dispatch.Config{
+		Backlog: &c.backlog, Pool: &d.pool, Exclusive: !cur.Shared, Limits: effectiveLimits(cur.Limits), Start: d.start(c, cur),
+	})
+	d.cursors[c.sub] = c
+	return c
+}
+
+// start copies the position of a subscription into c, and returns where its core has to begin.
+func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
+	c.seeks = cur.Seeks
+	c.replayEnd = cur.ReplayEnd
+	c.gap = gapReporter{version: cur.Gap.Version}
+	c.end = noEnd
+	if cur.SuspendCause != 0 {
+		c.end = cur.End.Seq
+	}
+	c.charge.tracked = d.machine.TrackedBytes(c.sub)
+	_, lastSettled := d.machine.OutOfOrder(c.sub)
+	return dispatch.Start{Floor: cur.Floor, MaybeSeen: c.maybeSeen, LastSettled: lastSettled}
+}
+
+// copyHolder copies the link generation, its router and the high-water mark.
+func (c *cursor) copyHolder(cur *shard.Cursor) {
+	c.gen = cur.Gen
+	c.highWaterMark = cur.HighWaterMark
+	c.mark = cursorMark{reserve: minMarkReserve, queued: c.mark.queued}
+	c.holder = shard.Holder{}
+	for _, h := range cur.Holders {
+		if h.Gen == cur.Gen {
+			c.holder = h
+		}
+	}
+}
+
+func (d *dispatcher) remove(c *cursor) {
+	d.reads.discard(c)
+	d.cfg.DispatchBudget.release(c)
+	delete(d.timers.waiting, c)
+	delete(d.cursors, c.sub)
+}
+
+// restart makes the core forget its entries and begin again at the floor, as after a seek. The links keep their deliveries,
+// but the outcomes are acknowledged and ignored, like those of dropped messages.
+func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub, seq uint64)) {
+	c.maybeSeen = max(c.maybeSeen, c.maxSent)
+	c.maybeSeenAt = max(c.maybeSeenAt, d.appliedTime)
+	d.coreOf(c).Reset(d.start(c, cur), func(e *dispatch.Entry) { c.entryRemoved(e, moveDropped) })
+	d.reads.discard(c)
+	d.changed(c)
+}
+
+// entryRemoved ends what waits for a message that has left the backlog.
+func (c *cursor) entryRemoved(e *dispatch.Entry, moveDropped func(sub, seq uint64)) {
+	if e.State == dispatch.Withheld {
+		moveDropped(c.sub, e.Seq)
+	}
+	ackUncommitted(e)
+}
+
+// ackUncommitted acknowledges the outcome of a message, if it has one that will not be committed after all.
+func ackUncommitted(e *dispatch.Entry) {
+	if l := linkOf(e); l != nil && e.State == dispatch.Settling {
+		l.session.send(&rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Items: []rpc.DeliveryID{deliveryID(e)}})
+	}
+}
+
+// releaseIdle frees the memory that cursors no longer need. While memory is short, that includes the waiting messages of a
+// subscription without links. Its next link scans them again.
+func (d *dispatcher) releaseIdle() {
+	isShort := d.cfg.DispatchBudget.isSpent()
+	for _, c := range d.cursors {
+		if isShort && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
+			if cur, ok := d.machine.Cursor(c.sub); ok && cur.Seeks == c.seeks && !d.epoch.Proposing() {
+				d.restart(c, &cur, nil)
+			}
+		}
+		c.core.Shrink()
+		if c.core.Waiting() == 0 {
+			d.reads.discardAside(c)
+		}
+	}
+}
+
+func (c *cursor) hasOut() bool {
+	for range c.out {
+		return true
+	}
+	return false
+}
+
+// timelineChanged makes the cursors work out their deadlines again.
+func (d *dispatcher) timelineChanged() {
+	d.timers.fireAll()
+	for _, c := range d.cursors {
+		if c.core.HasDelayed() {
+			c.core.Rescan()
+			d.wake(c)
+		}
+	}
+}
+
+// collectClock makes sure that the batch is proposed if a cursor waits for the state machine's time. It must come last.
+func (d *dispatcher) collectClock(b *batch) {
+	if len(d.needClock) > 0 && b.cmd.Empty() {
+		b.cmd.RaiseHighWaterMark = append(b.cmd.RaiseHighWaterMark, new(shard.RaiseHighWaterMark)) // changes nothing
+	}
+}
+
+// proposing stops the cursors from which the batch evicts messages, until backlogChanged is called. If the command were
+// lost, a message that was sent meanwhile would have overtaken them.
+func (d *dispatcher) proposing(b *batch) {
+	for sub, change := range b.changes {
+		if c := d.cursors[sub]; c != nil && change.evicts {
+			c.evicting = true
+		}
+	}
+}
+
+// applied wakes the cursors that waited for a command. time is that of the command.
+func (d *dispatcher) applied(b *batch, time int64) {
+	d.appliedTime = max(d.appliedTime, time)
+	d.marks.applied(b)
+	for c := range d.needClock {
+		d.wake(c)
+	}
+	clear(d.needClock)
+	d.cfg.DispatchBudget.refresh()
+}
+
+// backlogChanged updates a cursor after a change of its backlog has been applied. It calls moveDropped for each dropped
+// message that was being moved.
+func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropped func(sub, seq uint64)) {
+	c := d.cursors[sub]
+	if c == nil {
+		return
+	}
+	d.evicted = d.evicted || (c.evicting && c.links > 0)
+	c.evicting = false
+	d.removeRanges(c, change.dropped, moveDropped)
+	if cur, ok := d.machine.Cursor(sub); ok {
+		c.gap.version = cur.Gap.Version
+	}
+}
+
+// removeRanges tells the core that messages have left the backlog. It sorts the ranges.
+func (d *dispatcher) removeRanges(c *cursor, ranges []shard.Range, moveDropped func(sub, seq uint64)) {
+	if len(ranges) > 0 {
+		d.coreOf(c).Remove(ranges, func(e *dispatch.Entry) { c.entryRemoved(e, moveDropped) })
+	}
+	c.charge.tracked = d.machine.TrackedBytes(c.sub)
+	d.changed(c)
+}
+
+// suspended records that a subscription's backlog now ends at end.
+func (d *dispatcher) suspended(sub, end uint64) {
+	if c := d.cursors[sub]; c != nil {
+		c.end = end
+		d.notifier.markDirty(c.topic)
+	}
+}
+
+// resumed records that a suspended subscription stores new messages again. backlogChanged reports what it has skipped.
+func (d *dispatcher) resumed(sub uint64) {
+	if c := d.cursors[sub]; c != nil {
+		c.end = noEnd
+		d.wake(c)
+	}
+}
+
+func (d *dispatcher) limitsChanged(cur *shard.Cursor) {
+	if c := d.cursors[cur.Sub]; c != nil {
+		c.limits = cur.Limits
+		d.coreOf(c).SetLimits(effectiveLimits(cur.Limits))
+		d.changed(c)
+	}
+}
+
+// inDoubtThrough returns the seq up to which a router may hold deliveries that this leader does not know of, because an
+// earlier leader made them and the router has not reattached. It returns 0 if there are none.
+func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
+	c := d.cursors[cur.Sub]
+	isReconciled := c != nil && c.core.IsReconciled()
+	if len(cur.Holders) == 0 || isReconciled {
+		return 0
+	}
+	return min(cur.HighWaterMark, d.inheritedSeq)
+}
+
+// track returns the entry of an unsettled message, which it gets if it has none.
+func (d *dispatcher) track(c *cursor, m *message) *dispatch.Entry {
+	described := d.describe(m)
+	d.wake(c)
+	return d.coreOf(c).Track(&described)
+}
+
+// release makes a Withheld or Locked message available again.
+func (d *dispatcher) release(c *cursor, e *dispatch.Entry) {
+	d.coreOf(c).Release(e)
+	d.machine.Expiries.FrontMoved(c.sub)
+	d.wake(c)
+}
+
+// join adds a member for a link. h is nil if the cursor is exclusive.
+func (d *dispatcher) join(c *cursor, l *link, h *holder) *member {
+	m := &member{memberKey: memberKey{l.session.routerID, l.gen}, holder: h, selector: l.selector}
+	wasActive := h == nil || (l.report.active && h.inherited)
+	m.consumer = d.coreOf(c).Join(dispatch.JoinOptions{Data: m, HasSelector: m.selector != nil, WasActive: wasActive})
+	c.members[m.memberKey] = m
+	if h != nil {
+		h.members++
+	}
+	return m
+}
+
+// leave removes a member that has no link. Its unsettled deliveries go to others.
+func (d *dispatcher) leave(c *cursor, m *member) {
+	for e := range m.consumer.Deliveries {
+		if e.State == dispatch.Sent {
+			d.returned(c, e)
+		}
+	}
+	d.coreOf(c).Leave(m.consumer)
+	delete(c.members, m.memberKey)
+	if m.holder != nil {
+		m.holder.members--
+	}
+	d.wake(c)
+}

@@ -1,0 +1,339 @@
+package leader
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// dispatcher holds the cursors, steps their cores in turn, and carries out the actions that they return. Package dispatch
+// has the rules.
+//
+// A cursor that may have something to do is in the ready queue. Whoever tells a core of an event must call wake.
+type dispatcher struct {
+	*env
+	reads    *readAhead
+	notifier *statusNotifier
+	marks    *markKeeper
+	timers   wakeTimers
+
+	cursors   map[uint64]*cursor // by subscription
+	ready     ring[*cursor]
+	paused    map[*cursor]struct{} // paused until a certain time
+	retry     map[*cursor]struct{} // woken by the next tick, after a failed read or for lack of memory
+	needClock map[*cursor]struct{} // have a delayed message that is due once any command is applied
+	locks     lockTable
+	pool      dispatch.Pool
+
+	appliedTime int64         // of the last command; a copy, because the state machine is locked during Apply
+	work        time.Duration // of this step, apart from sending; an estimate
+	described   dispatch.Message
+	scratch     rpc.Deliver
+
+	evicted bool              // the last batch has stopped a cursor, which has not been served since
+	dead    ring[deadMessage] // for the next batch to drop or move
+}
+
+// deadMessage is a message that a core has withheld because it has expired or failed too often.
+type deadMessage struct {
+	cursor *cursor
+	seq    uint64
+}
+
+func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
+	d := &dispatcher{
+		env: e, notifier: notifier, cursors: map[uint64]*cursor{}, locks: lockTable{}, appliedTime: e.machine.Time(),
+		paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{}, needClock: map[*cursor]struct{}{},
+	}
+	d.reads = &readAhead{env: e, wake: d.wake, retryLater: d.retryLater, pacer: &replayPacer{env: e}, buffered: map[*cursor]struct{}{}}
+	d.marks = &markKeeper{env: e, wake: d.wake}
+	d.timers = wakeTimers{clock: e.cfg.Raft, wake: d.wake, waiting: map[*cursor]struct{}{}}
+	return d
+}
+
+// find returns a subscription's cursor, or nil if none has been opened in this epoch.
+func (d *dispatcher) find(sub uint64) *cursor { return d.cursors[sub] }
+
+// isLive reports whether c's subscription still exists.
+func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
+
+// coreOf returns a cursor's core, after telling it the time and the other conditions.
+func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
+	c.core.Set(dispatch.Conditions{
+		Now: d.cfg.Raft.Now(), Applied: d.appliedTime, Mark: c.highWaterMark,
+		Paused: pauseEnd(d.cfg.Raft, c.status) != 0, MayGrow: c.charge.mayGrow,
+	})
+	return c.core
+}
+
+// wake queues a cursor that may have something to do.
+func (d *dispatcher) wake(c *cursor) {
+	if !c.ready {
+		c.ready = true
+		d.ready.push(c)
+	}
+}
+
+// changed wakes a cursor whose state has changed, and schedules a status update for its subscribers.
+func (d *dispatcher) changed(c *cursor) {
+	d.notifier.markDirty(c.topic)
+	d.wake(c)
+}
+
+func (d *dispatcher) retryLater(c *cursor) { d.retry[c] = struct{}{} }
+
+// tick wakes the cursors whose pause has ended, and those that retry.
+func (d *dispatcher) tick() {
+	for c := range d.paused {
+		if pauseEnd(d.cfg.Raft, c.status) == 0 || !d.isLive(c) {
+			delete(d.paused, c)
+			d.changed(c)
+		}
+	}
+	for c := range d.retry {
+		d.wake(c)
+	}
+	clear(d.retry)
+}
+
+// needsBatch reports whether a cursor waits for a batch that nothing else would start.
+func (d *dispatcher) needsBatch() bool {
+	return len(d.marks.wanted)+d.dead.len()+len(d.needClock) > 0
+}
+
+// setCredit handles a link's flow state.
+func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
+	l := s.links.byKey[linkKey{m.Sub, m.Gen}]
+	if l == nil || l.implicit {
+		return // the link has ended, and the client is about to learn that
+	}
+	l.creditLimit = m.Limit
+	l.drain = m.Drain
+	if l.state == linkAttached {
+		d.passCredit(l)
+	}
+}
+
+// passCredit tells the core the credit of an attached link.
+func (d *dispatcher) passCredit(l *link) {
+	d.coreOf(l.cursor).SetCredit(l.member.consumer, l.creditLimit-min(l.sent, l.creditLimit), l.drain)
+	d.wake(l.cursor)
+}
+
+// raiseWindow raises a session's delivery window and wakes the links that waited for it, in order.
+func (d *dispatcher) raiseWindow(s *session, m *pb.DeliveryWindow) {
+	window := shard.Totals{Messages: m.Deliveries, Bytes: m.Bytes}
+	if s.links.window.Covers(window) {
+		return
+	}
+	s.links.window = window
+	stalled := s.links.stalled
+	s.links.stalled = nil
+	for _, l := range stalled {
+		l.stalled = false
+		if l.state == linkAttached {
+			l.cursor.core.Unstall(l.member.consumer)
+			d.wake(l.cursor)
+		}
+	}
+}
+
+// topicGrew wakes the cursors that waited for a new message in t.
+func (d *dispatcher) topicGrew(t *topic) {
+	d.notifier.markDirty(t)
+	if len(t.dispatch.waiters) > 0 {
+		d.reads.pacer.sawLive()
+	}
+	for _, c := range t.dispatch.waiters {
+		c.atHead = false
+		d.wake(c)
+	}
+	t.dispatch.waiters = emptied(t.dispatch.waiters)
+}
+
+// waitAtHead makes the next message of c's topic wake c.
+func (d *dispatcher) waitAtHead(c *cursor) {
+	if c.atHead {
+		return
+	}
+	c.atHead = true
+	t := &c.topic.dispatch
+	if len(t.waiters) == 0 || c.highWaterMark < t.minMark {
+		t.minMark = c.highWaterMark
+	}
+	t.waiters = append(t.waiters, c)
+}
+
+// A cursor gets one quantum before the next cursor is served, and all cursors together get one step before the loop checks
+// its inbox. So a long replay or search delays neither other consumers nor publishers.
+const (
+	maxQuantumMessages = 64
+	maxQuantumBytes    = 128 << 10
+	maxQuantumWork     = 500 * time.Microsecond
+	maxStepMessages    = 2048
+	maxStepBytes       = 2 << 20
+	maxStepWork        = 5 * time.Millisecond
+	// actionWork is the estimated time of an action that sends nothing.
+	actionWork = 2 * time.Microsecond
+)
+
+// run serves the ready cursors for one step and reports whether any are still ready.
+func (d *dispatcher) run() bool {
+	d.timers.fire()
+	var sent shard.Totals
+	d.work = 0
+	for d.ready.len() > 0 && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
+		c := d.ready.pop()
+		quantum, more := d.serve(c) // while c.ready is set, so that its own reads do not take its buffers
+		sent = sent.Add(quantum)
+		if c.ready = more; more {
+			d.ready.push(c)
+		} else {
+			d.reads.yield(c)
+		}
+	}
+	d.reads.admitWaiters()
+	return d.ready.len() > 0
+}
+
+// serve steps a cursor for one quantum. more reports that the quantum was used up.
+func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
+	if !d.isLive(c) {
+		return sent, false
+	}
+	d.cfg.DispatchBudget.update(c)
+	if c.evicting || c.fenced || c.interruptThrough != 0 {
+		c.waitsFor = dispatch.WaitCommit
+		return sent, false
+	}
+	defer d.cfg.DispatchBudget.update(c)
+	core := d.coreOf(c)
+	workLimit := d.work + maxQuantumWork
+	for sent.Messages < maxQuantumMessages && sent.Bytes < maxQuantumBytes && d.work < workLimit {
+		a := core.Step()
+		if a.Kind == dispatch.Send {
+			sent = sent.Add(d.deliver(c, memberOf(a.Consumer).link, a.Entry))
+		} else {
+			d.work += actionWork
+			d.act(c, &a)
+		}
+		c.backlog.scanned = nil
+		if a.Kind == dispatch.Wait {
+			return sent, false
+		}
+	}
+	return sent, true
+}
+
+// act carries out an action other than Send.
+func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
+	switch a.Kind {
+	case dispatch.Wait:
+		d.await(c, a)
+	case dispatch.Filed:
+		d.reads.setAside(c, c.backlog.scanned)
+	case dispatch.Dispose:
+		d.dead.push(deadMessage{c, a.Entry.Seq})
+	case dispatch.ReadWaiting:
+		d.reads.readWaiting(c, a.Seqs)
+	case dispatch.Drained:
+		if l := memberOf(a.Consumer).link; l != nil {
+			l.sent = l.creditLimit
+			l.session.send(&pb.Drained{Sub: l.sub, Gen: l.gen, Limit: l.creditLimit})
+		}
+	case dispatch.RoleChanged:
+		d.notifier.roleChanged(c, memberOf(a.Consumer))
+	}
+}
+
+// await arranges for c to be woken when its wait ends. Credit and outcomes wake it anyway.
+func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
+	c.waitsFor = a.Reason
+	switch a.Reason {
+	case dispatch.WaitMessage:
+		if c.end == noEnd {
+			d.waitAtHead(c)
+		}
+	case dispatch.WaitRead:
+		d.reads.requestNew(c)
+	case dispatch.WaitMark:
+		d.marks.request(c, a.Seq)
+	case dispatch.WaitMemory:
+		d.retryLater(c) // other cursors may make room
+	case dispatch.WaitResume:
+		if c.status.Paused != rpc.UntilResumed {
+			d.paused[c] = struct{}{}
+		}
+	}
+	if a.WakeAt != 0 {
+		d.timers.set(c, a.WakeAt)
+	}
+	if a.NeedsCommand {
+		d.needClock[c] = struct{}{}
+	}
+}
+
+// deliver sends a message, and returns what it takes of the session's window.
+func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals {
+	m := c.backlog.message(e.Seq)
+	c.maxSent = max(c.maxSent, m.seq)
+	e.SentAt = d.epoch.Now().UnixMilli()
+
+	out := &d.scratch
+	*out = rpc.Deliver{
+		Sub: l.sub, Gen: l.gen, Seq: m.seq, Attempts: e.Attempts, Redelivered: e.Redelivered,
+		Time: d.cfg.Raft.Timeline().Wall(m.time), Address: m.address, Payload: m.payload, TailSize: m.tailSize,
+		Bucket: c.core.Bucket(e), PayloadID: c.payloadID(m, m.payload),
+	}
+	if e.Redelivered {
+		out.Interrupted = d.machine.Interruptions(c.sub, m.seq)
+	}
+	if m.annotations != nil {
+		out.Annotations = m.annotations.encoded
+	}
+	if m.expiry != (shard.Expiry{}) {
+		out.AgeMS = uint64(max(age(d.cfg.Raft, m.time), 1))
+	}
+	if c.expiryChecked {
+		c.expiryChecked = false
+		d.machine.Expiries.FrontMoved(c.sub)
+	}
+	e.GapVersion = 0
+	if c.gap.version > c.gap.sent {
+		if cur, ok := d.machine.Cursor(c.sub); ok && cur.Gap.Version != 0 {
+			out.Gap = new(cur.Gap)
+			c.gap.sent, e.GapVersion = cur.Gap.Version, cur.Gap.Version
+		}
+	}
+	size := shard.Totals{Messages: 1, Bytes: uint64(m.size())}
+	l.sent++
+	l.session.links.sent = l.session.links.sent.Add(size)
+	l.session.send(out)
+	d.metrics.delivered(e.Redelivered)
+
+	d.reads.sent(c, e.Seq)
+	d.marks.sent(c, e.Seq)
+	return size
+}
+
+// returned must be called for a delivery that comes back from its consumer.
+func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
+	c.gap.returned(e.GapVersion)
+	if e.Expiry != (shard.Expiry{}) {
+		d.machine.Expiries.FrontMoved(c.sub)
+	}
+}
+
+// pauseEnd returns the end of a subscription's pause in Unix milliseconds, rpc.UntilResumed, or 0 if it is not paused.
+func pauseEnd(clock Clock, s shard.SubscriptionStatus) int64 {
+	switch {
+	case s.Paused == 0 || s.Paused == rpc.UntilResumed:
+		return s.Paused
+	case age(clock, s.PausedAt) >= s.Paused:
+		return 0
+	}
+	return clock.Timeline().Wall(s.PausedAt) + s.Paused
+}

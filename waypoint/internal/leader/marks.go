@@ -1,0 +1,175 @@
+package leader
+
+import (
+	"math"
+
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// markKeeper commits what a new leader has to know about the deliveries of this one (G4).
+//
+// A cursor's high-water mark is committed before any message up to it is sent, so a new leader knows which messages may
+// have been seen. It is reserved ahead, so that it rarely needs a command of its own. The reserve is bounded because after
+// a leader change all stored messages below the mark are flagged as redelivered, seen or not.
+//
+// A router reports an outcome for each unsettled delivery when a link ends, and that raises the delivery-count of
+// exactly those messages. A router that dies reports nothing. The leader then commits a shard.Interrupt, in the command
+// that removes the router from the cursor's holders, and sends nothing from the cursor until the command is applied. So
+// a message that may have been seen never comes again with the same delivery-count, whichever node leads next. An
+// interruption is not a failure and does not count toward max-deliveries.
+//
+// A leader change alone interrupts nothing: a router that survives reports the deliveries that it holds.
+type markKeeper struct {
+	*env
+	wake func(*cursor)
+
+	wanted      []*cursor // need a higher high-water mark
+	interrupted []*cursor // shared cursors that have lost a router
+
+	proposedMarks  []*cursor // parallel to the command's RaiseHighWaterMark
+	proposedFences []*cursor
+}
+
+// cursorMark is a cursor's state in the markKeeper.
+type cursorMark struct {
+	wanted  uint64 // the high-water mark to propose; 0 if none
+	reserve uint64 // how far ahead the next one is set
+	queued  bool   // in markKeeper.wanted
+}
+
+const (
+	minMarkReserve = 512
+	maxMarkReserve = 8192
+	// headMarkReserve is for consumers that keep up, whose marks ride along with publishes.
+	headMarkReserve = 512
+)
+
+// initial returns the high-water mark for a new link. It covers all of a small backlog, or the start of a large one.
+func (k *markKeeper) initial(c *cursor) uint64 {
+	if backlog, ok := k.machine.Backlog(c.sub); ok && backlog.Messages <= minMarkReserve {
+		return max(c.highWaterMark, c.topic.head+minMarkReserve)
+	}
+	cur, _ := k.machine.Cursor(c.sub)
+	return max(c.highWaterMark, cur.Floor.Seq+2*minMarkReserve)
+}
+
+// request asks the next batch for a high-water mark of at least seq.
+func (k *markKeeper) request(c *cursor, seq uint64) {
+	m := &c.mark
+	if m.wanted >= seq {
+		return
+	}
+	m.wanted = seq + m.reserve
+	m.reserve = min(2*m.reserve, maxMarkReserve) // a replay needs ever fewer commands
+	if !m.queued {
+		m.queued = true
+		k.wanted = append(k.wanted, c)
+	}
+}
+
+// sent requests the next mark early, so that dispatch does not have to stop for it.
+func (k *markKeeper) sent(c *cursor, seq uint64) {
+	soon := seq + c.mark.reserve/2
+	isRequested := c.mark.wanted > c.highWaterMark
+	if soon > c.highWaterMark && c.topic.head > c.highWaterMark && !isRequested {
+		k.request(c, soon)
+	}
+}
+
+// collect adds the requested high-water marks to the batch.
+func (k *markKeeper) collect(b *batch) {
+	for _, c := range k.wanted {
+		c.mark.queued = false
+		if c.links > 0 && c.mark.wanted > c.highWaterMark {
+			k.add(b, c)
+		} else {
+			c.mark.wanted = 0
+		}
+	}
+	k.wanted = emptied(k.wanted)
+}
+
+// collectAtHead raises the high-water marks of the cursors that wait at the head of t, to which the batch appends
+// messages up to last. Those messages can then be dispatched as soon as they are stored.
+func (k *markKeeper) collectAtHead(b *batch, t *topic, last uint64) {
+	td := &t.dispatch
+	if len(td.waiters) == 0 || last <= td.minMark {
+		return
+	}
+	td.minMark = math.MaxUint64
+	for _, c := range td.waiters {
+		if c.highWaterMark < last && c.links > 0 {
+			c.mark.wanted = max(c.mark.wanted, last+headMarkReserve)
+			k.add(b, c)
+		}
+		td.minMark = min(td.minMark, max(c.highWaterMark, c.mark.wanted))
+	}
+}
+
+func (k *markKeeper) add(b *batch, c *cursor) {
+	b.cmd.RaiseHighWaterMark = append(b.cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.mark.wanted})
+	k.proposedMarks = append(k.proposedMarks, c)
+}
+
+// interrupt schedules the interruption of the deliveries of a shared cursor's dead router.
+func (k *markKeeper) interrupt(c *cursor, h *holder) {
+	through := c.maybeHeld(h)
+	if c.interruptThrough == 0 && through > 0 {
+		k.interrupted = append(k.interrupted, c)
+	}
+	c.interruptThrough = max(c.interruptThrough, through)
+}
+
+// collectInterrupts adds the scheduled interruptions to the batch.
+func (k *markKeeper) collectInterrupts(b *batch) {
+	for _, c := range k.interrupted {
+		k.fence(b, c, c.interruptThrough)
+		c.interruptThrough = 0
+	}
+	k.interrupted = emptied(k.interrupted)
+}
+
+// maybeHeld returns the highest seq that a lost router may have held, or 0. h is nil for an exclusive cursor.
+func (c *cursor) maybeHeld(h *holder) (through uint64) {
+	if !c.core.IsReconciled() {
+		through = c.maybeSeen // only an earlier leader knew what the router held
+	}
+	for _, m := range c.members {
+		if m.holder != h {
+			continue
+		}
+		for e := range m.consumer.Deliveries {
+			if e.State == dispatch.Sent {
+				through = max(through, e.Seq)
+			}
+		}
+	}
+	return through
+}
+
+// fence stops dispatch from c until the batch is applied, and adds an interruption unless through is 0.
+func (k *markKeeper) fence(b *batch, c *cursor, through uint64) {
+	c.fenced = true
+	k.proposedFences = append(k.proposedFences, c)
+	if through > 0 {
+		b.cmd.Interrupt = append(b.cmd.Interrupt, &shard.Interrupt{Sub: c.sub, Through: through})
+	}
+}
+
+// applied wakes the cursors that waited for the batch's high-water marks and interruptions.
+func (k *markKeeper) applied(b *batch) {
+	for i, c := range k.proposedMarks {
+		c.highWaterMark = max(c.highWaterMark, b.cmd.RaiseHighWaterMark[i].HighWaterMark)
+		if c.mark.wanted <= c.highWaterMark {
+			c.mark.wanted = 0
+		}
+		k.wake(c)
+	}
+	for _, c := range k.proposedFences {
+		c.fenced = false
+		k.wake(c)
+	}
+	k.proposedMarks = emptied(k.proposedMarks)
+	k.proposedFences = emptied(k.proposedFences)
+}

@@ -1,0 +1,300 @@
+package leader
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// outcomeQueue commits the outcomes of deliveries. An outcome that changes replicated state is acknowledged when its batch
+// is applied, and any other at once.
+type outcomeQueue struct {
+	*env
+	dispatcher *dispatcher
+
+	queue           []*cursor // have outcomes to propose
+	annotationBytes int64     // of all queued annotations
+	warned          bool      // annotations have been discarded since annotationBytes was last 0
+
+	proposed            []*cursor
+	proposedDeadLetters []proposedDeadLetter
+	acking              []*member // have acks to send
+}
+
+// cursorOutcomes is a cursor's state in the outcomeQueue.
+type cursorOutcomes struct {
+	queued      bool              // in outcomeQueue.queue
+	annotations map[uint64][]byte // by seq, the encoded annotations of the outcomes that are not proposed yet
+}
+
+// proposedDeadLetter is a message that the command in flight flags, and that has to be moved afterwards.
+type proposedDeadLetter struct {
+	cursor  *cursor
+	message dispatch.Message
+	cause   model.Cause
+}
+
+// add handles outcomes from an attached link.
+func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
+	c := l.cursor
+	core := q.dispatcher.coreOf(c)
+	ack := rpc.OutcomeAck{Sub: l.sub, Gen: l.gen}
+	overdue := false
+	for i := range m.Items {
+		o := &m.Items[i]
+		q.metrics.outcomes.WithLabelValues(o.State.String()).Inc()
+		e := core.Delivery(l.member.consumer, o.Seq, o.Attempts)
+		switch {
+		case e == nil:
+			// The message was dropped or has gone to another link, or the outcome is for an earlier attempt.
+		case e.State == dispatch.Settling:
+			continue // repeated in a new session; the first copy will be acknowledged
+		default:
+			overdue = overdue || o.Flags&rpc.FlagOverdue != 0
+			if mustCommit := q.settle(c, e, o); mustCommit {
+				continue
+			}
+		}
+		ack.Items = append(ack.Items, rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts})
+	}
+	if len(ack.Items) > 0 {
+		l.session.send(&ack)
+	}
+	if overdue && c.shared {
+		core.Demote(l.member.consumer)
+	}
+	if core.Queued() > 0 && !c.outcomes.queued {
+		c.outcomes.queued = true
+		q.queue = append(q.queue, c)
+	}
+	q.dispatcher.wake(c)
+}
+
+// settle passes one outcome to the core, and reports whether it has to be committed.
+func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) (mustCommit bool) {
+	e.GapVersion = max(e.GapVersion, o.GapVersion)
+	switch {
+	case o.State == rpc.Accepted:
+		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Accepted})
+	case o.State == rpc.Rejected:
+		c.gap.returned(e.GapVersion)
+		if q.hasDeadLetterAddress(c, model.CauseRejected) {
+			q.queueAnnotations(c, o)
+		}
+		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Rejected})
+	}
+	q.dispatcher.returned(c, e)
+	if o.Flags&rpc.FlagOversized != 0 {
+		if !c.warnedOversized {
+			c.warnedOversized = true
+			q.log.Warn("a message exceeds its receiver's max-message-size; it stays stored",
+				"subscription", c.name, "seq", o.Seq, "bytes", o.Size, "max-message-size", o.Limit)
+		}
+		c.core.Oversized(e, dispatch.Oversize{Size: o.Size, Limit: o.Limit})
+		return false
+	}
+	isModified := o.State == rpc.Modified
+	failed := isModified && o.Flags&rpc.FlagFailed != 0
+	return c.core.Settle(e, dispatch.Outcome{
+		Result:    dispatch.Returned,
+		Failed:    failed,
+		Counted:   failed && o.Flags&rpc.FlagUncounted == 0,
+		Refused:   isModified && o.Flags&rpc.FlagUndeliverable != 0,
+		Annotated: isModified && q.queueAnnotations(c, o),
+	})
+}
+
+func (q *outcomeQueue) hasDeadLetterAddress(c *cursor, cause model.Cause) bool {
+	return movesDrops(q.cfg, c.name, c.topic.view.Address, cause)
+}
+
+// queueAnnotations retains the annotations of a modified or rejected outcome for the next batch, and reports whether it did.
+func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
+	if len(o.Encoded) == 0 || len(o.Encoded) > rpc.MaxOutcomeBytes {
+		return false
+	}
+	encoded := encodeAnnotations(decodeAnnotations(o.Encoded))
+	if encoded == nil {
+		return false
+	}
+	hasMemory := q.annotationBytes+int64(len(encoded)) <= q.cfg.ReadBytes
+	if !hasMemory || !q.hasDiskForAnnotations(c.sub) {
+		// Outcomes have no flow control, so the only way to bound the annotations is to redeliver without them.
+		if !q.warned {
+			q.warned = true
+			q.log.Warn("memory or disk is short; discarding the annotations of some outcomes", "subscription", c.name)
+		}
+		return false
+	}
+	if c.outcomes.annotations == nil {
+		c.outcomes.annotations = map[uint64][]byte{}
+	}
+	// An earlier delivery of the message may have left some, if a seek has voided its outcome.
+	q.annotationBytes += int64(len(encoded) - len(c.outcomes.annotations[o.Seq]))
+	c.outcomes.annotations[o.Seq] = encoded
+	return true
+}
+
+// discardAnnotations releases a cursor's queued annotations.
+func (q *outcomeQueue) discardAnnotations(c *cursor) {
+	for _, encoded := range c.outcomes.annotations {
+		q.annotationBytes -= int64(len(encoded))
+	}
+	c.outcomes.annotations = nil
+	q.warned = q.warned && q.annotationBytes > 0
+}
+
+// collect adds queued outcomes to the batch until it is half full.
+func (q *outcomeQueue) collect(b *batch) {
+	done := 0
+	for done < len(q.queue) && q.hasRoom(b) {
+		c := q.queue[done]
+		done++
+		if q.dispatcher.isLive(c) && c.core.Queued() > 0 {
+			q.collectCursor(b, c)
+			if c.core.Queued() > 0 {
+				// The others go first, because its consumers may send outcomes as fast as batches take them (G15).
+				q.queue = append(q.queue, c)
+				break
+			}
+		}
+		c.outcomes.queued = false
+		q.discardAnnotations(c)
+	}
+	q.queue = slices.Delete(q.queue, 0, done)
+}
+
+func (q *outcomeQueue) hasRoom(b *batch) bool { return b.size < q.cfg.CommandBytes/2 }
+
+// collectCursor adds one cursor's outcomes to the batch, merging adjacent messages into ranges.
+func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
+	var acked, rejected, exhausted []shard.Range
+	var gapVersion uint64
+	change := b.change(c.sub)
+	settle := func(ranges *[]shard.Range, e *dispatch.Entry) {
+		before := len(*ranges)
+		*ranges = shard.AppendRange(*ranges, e.Range())
+		b.size += (len(*ranges) - before) * rangeBytes
+		change.settled = change.settled.Add(e.Range().Totals())
+	}
+	q.dispatcher.coreOf(c).Propose(func(e *dispatch.Entry) bool {
+		if !q.hasRoom(b) {
+			return false
+		}
+		switch result := e.Outcome.Result; {
+		case result == dispatch.Accepted:
+			settle(&acked, e)
+			gapVersion = max(gapVersion, e.GapVersion)
+		case result == dispatch.Returned:
+			q.collectReturn(b, c, e)
+		case q.hasDeadLetterAddress(c, causeOf(result)):
+			q.collectDeadLetter(b, c, e)
+		case result == dispatch.Rejected:
+			settle(&rejected, e)
+		default:
+			settle(&exhausted, e)
+		}
+		return true
+	})
+	if len(acked) > 0 {
+		b.cmd.Ack = append(b.cmd.Ack, shard.Ack{Sub: c.sub, Ranges: acked})
+	}
+	if len(rejected) > 0 {
+		b.discard(c.sub, model.CauseRejected, rejected)
+	}
+	if len(exhausted) > 0 {
+		b.discard(c.sub, model.CauseMaxDeliveries, exhausted)
+	}
+	if gapVersion > 0 {
+		b.cmd.AckGap = append(b.cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: gapVersion})
+	}
+	b.size += rangesBytes(0)
+	q.proposed = append(q.proposed, c)
+}
+
+// causeOf returns the cause for a result that is Rejected or Exhausted.
+func causeOf(result dispatch.Result) model.Cause {
+	if result == dispatch.Rejected {
+		return model.CauseRejected
+	}
+	return model.CauseMaxDeliveries
+}
+
+// collectReturn adds the failure and the annotations of a message that is delivered again.
+func (q *outcomeQueue) collectReturn(b *batch, c *cursor, e *dispatch.Entry) {
+	if e.Outcome.Failed {
+		failures := e.Failures
+		if e.Outcome.Counted {
+			failures++
+		}
+		addFailure(b, c, e, failures)
+	}
+	q.collectAnnotations(b, c, e.Seq)
+}
+
+// collectDeadLetter flags a message as a pending dead letter, so that no leader dispatches it again. It stays in the
+// backlog until it has been moved.
+func (q *outcomeQueue) collectDeadLetter(b *batch, c *cursor, e *dispatch.Entry) {
+	flag := shard.FlagExhausted
+	if e.Outcome.Result == dispatch.Rejected {
+		flag = shard.FlagRejected
+	}
+	addFailure(b, c, e, (e.Failures+1)|flag)
+	q.collectAnnotations(b, c, e.Seq) // they may contain the error
+	q.proposedDeadLetters = append(q.proposedDeadLetters, proposedDeadLetter{c, e.Message, causeOf(e.Outcome.Result)})
+}
+
+// addFailure adds an unsuccessful delivery to the batch. failures is the message's new failure count.
+func addFailure(b *batch, c *cursor, e *dispatch.Entry, failures uint32) {
+	b.cmd.FailDelivery = append(b.cmd.FailDelivery, shard.FailDelivery{
+		Sub: c.sub, Seq: e.Seq, Count: e.Attempts + 1, Failures: failures, RetryAt: e.RetryAt,
+	})
+	b.size += opBytes
+}
+
+// collectAnnotations adds a message's queued annotations to the batch, merged with its stored ones.
+func (q *outcomeQueue) collectAnnotations(b *batch, c *cursor, seq uint64) {
+	encoded := c.outcomes.annotations[seq]
+	if encoded == nil {
+		return
+	}
+	delete(c.outcomes.annotations, seq)
+	q.annotationBytes -= int64(len(encoded))
+	encoded = q.withStoredAnnotations(c.sub, seq, encoded)
+	b.cmd.Annotate = append(b.cmd.Annotate, &shard.Annotate{Sub: c.sub, Seq: seq, Annotations: encoded})
+	b.size += len(encoded) + opBytes
+}
+
+// applied acknowledges the batch's outcomes, and calls move for each new dead letter.
+func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause)) {
+	for _, c := range q.proposed {
+		q.dispatcher.coreOf(c).Committed(q.queueAck)
+		q.dispatcher.changed(c)
+	}
+	for _, m := range q.acking {
+		m.link.session.sendOutcomeAck(&rpc.OutcomeAck{Sub: m.link.sub, Gen: m.gen, Items: m.acks})
+		m.acks = nil
+	}
+	for i := range q.proposedDeadLetters {
+		x := &q.proposedDeadLetters[i]
+		move(x.cursor, x.cursor.core.Track(&x.message), x.cause)
+	}
+	q.proposed = emptied(q.proposed)
+	q.acking = emptied(q.acking)
+	q.proposedDeadLetters = emptied(q.proposedDeadLetters)
+}
+
+// queueAck adds a committed outcome to its member's next OutcomeAck.
+func (q *outcomeQueue) queueAck(e *dispatch.Entry) {
+	m := memberOf(e.Consumer())
+	if m == nil || m.link == nil {
+		return // a router that comes back repeats the outcome
+	}
+	if len(m.acks) == 0 {
+		q.acking = append(q.acking, m)
+	}
+	m.acks = append(m.acks, deliveryID(e))
+}

@@ -1,0 +1,172 @@
+package leader
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// When a link attaches, its router reports the deliveries that it holds. The report is reconciled with the cursor in two
+// steps. The messages that have an entry are corrected at once. The others were sent by an earlier leader, so their records
+// are read from disk first. The link is then activated.
+
+// attachReport is what a router reports about a link's earlier deliveries in an Attach.
+type attachReport struct {
+	unacked map[uint64]*pb.UnackedDelivery // by seq
+	refused map[uint64]bool                // undeliverable to this link
+
+	active  bool // the link was not standing by
+	buckets []*pb.BucketClaim
+}
+
+func newAttachReport(m *pb.Attach) attachReport {
+	r := attachReport{active: m.Active, buckets: m.Buckets}
+	if len(m.Unacked)+len(m.Parked) == 0 {
+		return r
+	}
+	r.unacked = make(map[uint64]*pb.UnackedDelivery, len(m.Unacked))
+	for _, u := range m.Unacked {
+		r.unacked[u.Seq] = u
+	}
+	r.refused = make(map[uint64]bool, len(m.Parked))
+	for _, seq := range m.Parked {
+		r.refused[seq] = true
+	}
+	return r
+}
+
+// holds reports whether the router has the present attempt of a message.
+func (r *attachReport) holds(e *dispatch.Entry) bool {
+	u := r.unacked[e.Seq]
+	return u != nil && u.Attempts == e.Attempts
+}
+
+// seqs returns the sorted seqs of all messages in the report.
+func (r *attachReport) seqs() []uint64 {
+	seqs := slices.AppendSeq(slices.Collect(maps.Keys(r.unacked)), maps.Keys(r.refused))
+	slices.Sort(seqs)
+	return slices.Compact(seqs)
+}
+
+// reconcile applies the report of a link that has just been bound, and activates the link.
+func (lm *linkManager) reconcile(l *link) {
+	c := l.cursor
+	core := lm.dispatcher.coreOf(c)
+	if !l.implicit { // an implicit link has made no report
+		for e := range l.member.consumer.Deliveries {
+			if e.State == dispatch.Sent && !l.report.holds(e) {
+				lm.dispatcher.returned(c, e)
+				core.Lost(e)
+			}
+		}
+	}
+	for _, claim := range l.report.buckets {
+		core.Claim(l.member.consumer, claim.Bucket, claim.Seq)
+	}
+	var unknown []uint64
+	for _, seq := range l.report.seqs() {
+		if e := core.Find(seq); e != nil {
+			lm.applyReport(l, e)
+		} else {
+			unknown = lm.appendIfUnknown(unknown, c, seq)
+		}
+	}
+	lm.load(l, unknown)
+}
+
+// applyReport tells the core what a link's router has reported about one message.
+func (lm *linkManager) applyReport(l *link, e *dispatch.Entry) {
+	switch {
+	case l.report.holds(e):
+		// If it is not Waiting, the link has it already, or another link has got it since the router was taken for dead.
+		if e.State == dispatch.Waiting {
+			lm.adopt(l, e)
+		}
+	case l.report.refused[e.Seq]:
+		l.cursor.core.Refuse(l.member.consumer, e)
+	}
+}
+
+func (lm *linkManager) adopt(l *link, e *dispatch.Entry) {
+	l.cursor.core.Adopt(l.member.consumer, e)
+	e.SentAt = lm.epoch.Now().UnixMilli()
+	e.GapVersion = l.report.unacked[e.Seq].GetGapVersion()
+}
+
+// appendIfUnknown appends seq if it is in the backlog and may have been dispatched, but has no entry.
+func (lm *linkManager) appendIfUnknown(unknown []uint64, c *cursor, seq uint64) []uint64 {
+	if seq <= c.handedOut() && c.find(seq) == nil && !lm.machine.IsSettled(c.sub, seq) {
+		return append(unknown, seq)
+	}
+	return unknown
+}
+
+// appendEarlyUnknown appends the unknown messages of the early outcomes that have arrived since the last call.
+func (lm *linkManager) appendEarlyUnknown(unknown []uint64, l *link) []uint64 {
+	for _, m := range l.earlyOutcomes[l.earlyChecked:] {
+		for i := range m.Items {
+			if seq := m.Items[i].Seq; l.report.unacked[seq] == nil && !l.report.refused[seq] {
+				unknown = lm.appendIfUnknown(unknown, l.cursor, seq)
+			}
+		}
+	}
+	l.earlyChecked = len(l.earlyOutcomes)
+	return unknown
+}
+
+// load reads the records of a link's unknown messages and the age of the backlog, and then calls loaded.
+func (lm *linkManager) load(l *link, unknown []uint64) {
+	c := l.cursor
+	unknown = lm.appendEarlyUnknown(unknown, l)
+	if backlog, _ := lm.machine.Backlog(c.sub); len(unknown) == 0 && backlog.Messages == 0 {
+		lm.loaded(l, nil, oldest{})
+		return
+	}
+	sub, topic := c.sub, c.topic.id
+	lm.reader.do(func(m *shard.Machine) {
+		messages, err := readPositions(m, topic, unknown)
+		var old oldest
+		if err == nil {
+			old, err = readOldest(m, sub)
+		}
+		lm.epoch.Post(func() {
+			if err != nil {
+				lm.log.Error("cannot read a link's unacknowledged messages", "subscription", c.name, "error", err)
+				l.session.reset("storage failed")
+				return
+			}
+			lm.loaded(l, messages, old)
+		})
+	})
+}
+
+// loaded adds entries for the messages that load has read, and activates the link.
+func (lm *linkManager) loaded(l *link, messages []message, old oldest) {
+	if l.state != linkLoading {
+		return
+	}
+	c := l.cursor
+	for i := range messages {
+		m := &messages[i]
+		if c.find(m.seq) == nil && lm.machine.IsSettled(c.sub, m.seq) {
+			continue
+		}
+		e := lm.dispatcher.track(c, m)
+		isReported := l.report.unacked[m.seq] != nil || l.report.refused[m.seq]
+		if isReported {
+			lm.applyReport(l, e)
+		} else if e.State == dispatch.Waiting {
+			lm.adopt(l, e) // the link has sent an outcome for it
+		}
+	}
+	// An outcome that arrived during the read may be for another unknown message. Without an entry it would be
+	// acknowledged but not committed.
+	if unknown := lm.appendEarlyUnknown(nil, l); len(unknown) > 0 {
+		lm.load(l, unknown)
+		return
+	}
+	lm.activate(l, old)
+}

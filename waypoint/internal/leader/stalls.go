@@ -1,0 +1,220 @@
+package leader
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// This file translates the state of dispatch for operators.
+
+// unacked returns the number of unacknowledged deliveries of all subscriptions.
+func (d *dispatcher) unacked() (n int) {
+	for _, c := range d.cursors {
+		n += c.core.Unacked()
+	}
+	return n
+}
+
+// heldBy returns what a user's cursors hold of the DispatchBudget.
+func (d *dispatcher) heldBy(user string) (bytes int64) {
+	for _, c := range d.cursors {
+		if c.payer == user {
+			bytes += c.charge.total
+		}
+	}
+	return bytes
+}
+
+// addStats fills in the statistics that only dispatch knows. c may be nil.
+func (c *cursor) addStats(s *pb.CursorStats) {
+	if c == nil {
+		return
+	}
+	s.InFlight = uint64(c.core.Unacked())
+	if c.hasSubscriber() {
+		x := c.core.Explain()
+		s.Parked = uint64(x.Refused.Count + x.Unselected.Count + x.Oversized.Count)
+	}
+	for _, m := range c.members {
+		if m.link == nil || m.link.implicit {
+			continue
+		}
+		s.Links++
+		switch {
+		case !c.shared:
+			s.Router = m.router
+		case c.limits.MaxActiveConsumers == 0:
+		case m.consumer.Standby():
+			s.Standby++
+		case !slices.Contains(s.ActiveRouters, m.router):
+			s.ActiveRouters = append(s.ActiveRouters, m.router)
+		}
+	}
+	slices.Sort(s.ActiveRouters)
+}
+
+// diagnosable yields the subscriptions whose stalls do not follow from the state machine alone.
+func (d *dispatcher) diagnosable(yield func(sub uint64) bool) {
+	for sub, c := range d.cursors {
+		if (c.hasSubscriber() || c.warnedOversized) && !yield(sub) {
+			return
+		}
+	}
+}
+
+// diagnosis is the state of one cursor's dispatch at one moment.
+type diagnosis struct {
+	dispatch.Explanation
+	clock   Clock
+	cursor  *cursor
+	backlog uint64 // messages
+}
+
+// stalls explains why the messages of a backlog are not being sent, the most specific reason first. It returns none for a
+// cursor that is sending or is blocked only briefly. c may be nil. awaitingRouter is holderTracker.isAwaiting.
+func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*pb.Stall {
+	if c == nil || backlog == 0 {
+		return nil
+	}
+	x := diagnosis{Explanation: c.core.Explain(), clock: d.cfg.Raft, cursor: c, backlog: backlog}
+	stalls := []*pb.Stall{x.tooLarge()}
+	if !c.hasSubscriber() {
+		return withoutNil(stalls)
+	}
+	stalls = append(stalls, x.unselected(), x.held())
+	isBriefly := c.waitsFor == dispatch.WaitCommit || c.waitsFor == dispatch.WaitRead || c.waitsFor == dispatch.WaitMark
+	waitsForOrder := x.Ordered || c.core.HasGroups()
+	switch {
+	case c.isAttaching() || pauseEnd(d.cfg.Raft, c.status) != 0:
+	case x.Obstacle == dispatch.Stalled:
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
+	case awaitingRouter && waitsForOrder && (!c.core.IsReconciled() || x.Obstacle != dispatch.NoObstacle):
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
+	case x.Obstacle == dispatch.NoCredit:
+		stalls = append(stalls, x.unacked(rpc.StallNoCredit))
+	case x.Obstacle == dispatch.WindowFull:
+		s := x.unacked(rpc.StallUnacked)
+		s.Limit = uint64(maxInFlight(c.limits))
+		stalls = append(stalls, s)
+	case !c.ready && !isBriefly:
+		stalls = append(stalls, x.nothingToTake(awaitingRouter)...)
+	}
+	return withoutNil(stalls)
+}
+
+func withoutNil(stalls []*pb.Stall) []*pb.Stall {
+	return slices.DeleteFunc(stalls, func(s *pb.Stall) bool { return s == nil })
+}
+
+// isAttaching reports whether none of the cursor's links is attached yet, or any more.
+func (c *cursor) isAttaching() bool {
+	for _, m := range c.members {
+		if m.link != nil && m.link.state == linkAttached {
+			return false
+		}
+	}
+	return true
+}
+
+// nothingToTake explains why a consumer that has credit and room gets nothing. The result may contain nil.
+func (x *diagnosis) nothingToTake(awaitingRouter bool) []*pb.Stall {
+	c := x.cursor
+	var stalls []*pb.Stall
+	if c.waitsFor == dispatch.WaitMemory {
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallMemory, Count: uint64(c.core.Waiting()), Size: uint64(c.charge.total)})
+	}
+	stalls = append(stalls, x.byTime(rpc.StallBackoff, x.Backoff))
+	isHandover := x.Ordered && x.Grouped.Seq != 0
+	if !x.Ordered && x.Grouped.Seq != 0 {
+		stalls = append(stalls, x.count(rpc.StallReserved, rpc.DetailGroup, x.Grouped))
+	}
+	stalls = append(stalls, x.count(rpc.StallReserved, rpc.DetailSelector, x.Reserved))
+	if unacked := x.unacked(rpc.StallUnacked); unacked.Count > 0 {
+		if isHandover {
+			unacked.Detail = rpc.DetailHandover
+		} else if unacked.Count < x.backlog {
+			unacked.Detail = rpc.DetailPartial
+		}
+		stalls = append(stalls, unacked)
+	}
+	if awaitingRouter && !c.core.IsReconciled() {
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
+	}
+	return append(stalls, x.byTime(rpc.StallDelayed, x.Delayed), x.count(rpc.StallParked, x.standbyDetail(), x.Refused))
+}
+
+// unacked describes the deliveries that have no committed outcome.
+func (x *diagnosis) unacked(reason string) *pb.Stall {
+	core := x.cursor.core
+	s := &pb.Stall{Reason: reason, Count: uint64(core.Unacked())}
+	if e := core.OldestUnacked(); e != nil {
+		s.Seq = e.Seq
+		s.Since = e.SentAt
+		if x.cursor.shared {
+			s.Router = memberOf(e.Consumer()).router
+		}
+	}
+	return s
+}
+
+// count returns the stall for a tally, or nil if it is empty.
+func (x *diagnosis) count(reason, detail string, t dispatch.Tally) *pb.Stall {
+	if t.Count == 0 {
+		return nil
+	}
+	return &pb.Stall{Reason: reason, Detail: detail, Count: uint64(t.Count), Seq: t.Seq}
+}
+
+// byTime is count for messages that wait until a certain time.
+func (x *diagnosis) byTime(reason string, t dispatch.Tally) *pb.Stall {
+	s := x.count(reason, "", t)
+	if s != nil {
+		s.Until = x.clock.Timeline().Wall(t.Until)
+	}
+	return s
+}
+
+func (x *diagnosis) standbyDetail() string {
+	if x.HasStandbys {
+		return rpc.DetailStandby
+	}
+	return ""
+}
+
+func (x *diagnosis) unselected() *pb.Stall {
+	return x.count(rpc.StallUnselected, x.standbyDetail(), x.Unselected)
+}
+
+func (x *diagnosis) tooLarge() *pb.Stall {
+	s := x.count(rpc.StallTooLarge, "", x.Oversized)
+	if s != nil {
+		s.Size = x.Oversize.Size
+		s.Limit = x.Oversize.Limit
+	}
+	return s
+}
+
+// held describes the messages that wait behind failing ones, or returns nil if there are none.
+func (x *diagnosis) held() *pb.Stall {
+	h := x.cursor.hold(x.backlog)
+	if h.Waiting == 0 {
+		return nil
+	}
+	s := &pb.Stall{Reason: rpc.StallHeld, Count: uint64(h.Waiting), Seq: h.Seq, Since: x.clock.Timeline().Wall(h.Since)}
+	if !x.Ordered {
+		s.Limit = uint64(h.Groups)
+	}
+	return s
+}
+
+// hold is dispatch.Cursor.Hold, including the messages that an ordered cursor has not scanned.
+func (c *cursor) hold(backlog uint64) dispatch.Hold {
+	h := c.core.Hold()
+	if h.Groups > 0 && c.core.IsOrdered() {
+		h.Waiting += max(int(backlog)-c.core.Len(), 0)
+	}
+	return h
+}
