@@ -208,9 +208,14 @@ func (c *Cursor) newEntry(m *Message, h *History) *Entry {
 // Track returns the entry of an unsettled message. If it has none, it gets one that is Waiting.
 func (c *Cursor) Track(m *Message) *Entry {
 	e := c.table.find(m.Seq)
-	if e == nil {
-		history := c.backlog.History(m)
-		e = c.newEntry(m, &history)
+	if e != nil {
+		return e
+	}
+	history := c.backlog.History(m)
+	e = c.newEntry(m, &history)
+	if e.isAhead {
+		c.table.insert(e) // a router that has not reported yet may have it, so it is left to the scan
+	} else {
 		c.putBack(e)
 	}
 	return e
@@ -261,12 +266,15 @@ func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 
 func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
 	entries := c.table.within(ranges)
-	// From the last to the first, or each message of a group would be offered just before it is discarded.
-	slices.SortFunc(entries, func(a, b *Entry) int { return cmp.Compare(b.Seq, a.Seq) })
-	for _, e := range slices.Compact(entries) {
-		if removed != nil {
+	slices.SortFunc(entries, func(a, b *Entry) int { return cmp.Compare(a.Seq, b.Seq) })
+	entries = slices.Compact(entries)
+	if removed != nil {
+		for _, e := range entries {
 			removed(e)
 		}
+	}
+	// From the last to the first, or each message of a group would be offered just before it is discarded.
+	for _, e := range slices.Backward(entries) {
 		c.discard(e)
 	}
 }
@@ -274,7 +282,7 @@ func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
 // The approximate heap sizes of an entry with its slots in the table and the index, and of a group with its slot.
 const (
 	entryBytes = 232
-	groupBytes = 128
+	groupBytes = 144
 )
 
 // Bytes returns the approximate memory that the cursor's entries and groups use.

@@ -60,12 +60,13 @@ type Entry struct {
 	Outcome     Outcome // valid while it is Settling
 	Redelivered bool    // a client may have seen it
 
-	isAhead   bool  // the scan has not passed it
-	isSuspect bool  // it is Sent, and counts in group.suspects
-	isAwaited bool  // it is Settling, and counts in Cursor.awaited
-	returns   uint8 // how often in a row a consumer has returned it without a counted failure
-	list      list  // where the index has it; listNone unless it is Waiting
-	rank      int64 // its order in that list; see key
+	isDeadLetter bool  // it is flagged as one, and is never sent again
+	isAhead      bool  // the scan has not passed it
+	isSuspect    bool  // it is Sent, and counts in group.suspects
+	isAwaited    bool  // it is Settling, and counts in Cursor.awaited
+	returns      uint8 // how often in a row a consumer has returned it without a counted failure
+	list         list  // where the index has it; listNone unless it is Waiting
+	rank         int64 // its order in that list; see key
 
 	group      *group    // the group in which it takes its turn, or nil
 	consumer   *Consumer // set while it is Sent or Settling
@@ -148,6 +149,7 @@ func (p *Pool) get(m *Message, h *History) *Entry {
 	e.Attempts = h.Attempts
 	e.Failures = h.Failures
 	e.Redelivered = h.MaybeSeen
+	e.isDeadLetter = h.DeadLetter
 	return e
 }
 

@@ -19,7 +19,7 @@ type Tally struct {
 }
 
 func (t *Tally) add(e *Entry) {
-	if t.Count == 0 || e.Seq < t.Seq {
+	if t.Seq == 0 || e.Seq < t.Seq {
 		t.Seq = e.Seq
 	}
 	t.Count++
@@ -56,7 +56,7 @@ func (c *Cursor) Explain() Explanation {
 	for _, l := range [...]list{listReady, listRetry, listParked} {
 		ruledOut := c.ruledOutByAll(l)
 		c.index.ascend(l, key{}, func(e *Entry) bool {
-			c.classify(&x, e, l == listParked || e.key().compare(ruledOut) <= 0)
+			c.classify(&x, e, l == listParked || (e.group == nil && e.key().compare(ruledOut) <= 0))
 			return true
 		})
 	}
@@ -97,11 +97,7 @@ func (c *Cursor) ruledOutByAll(l list) (k key) {
 
 // classify adds an available or parked entry to its tally.
 func (c *Cursor) classify(x *Explanation, e *Entry, isRuledOut bool) {
-	if e.hasRefusals() && !isRuledOut {
-		// A consumer without credit has not looked at it again, but a refusal needs no payload.
-		isActive := func(consumer *Consumer) bool { return !consumer.standby }
-		isRuledOut = c.anyWants(isActive, e, false) == verdictSkip
-	}
+	isRuledOut = isRuledOut || c.hasRefusalsFromAll(e)
 	switch {
 	case e.returned != nil && e.returned.oversize != (Oversize{}):
 		x.Oversized.add(e)
@@ -175,12 +171,19 @@ func (c *Cursor) IsRefusedByAll(e *Entry) bool {
 	switch {
 	case e.list == listParked:
 		return true
-	case !e.list.isAvailable() || e.group != nil || len(c.consumers.all) == 0:
+	case e.State != Waiting || len(c.consumers.all) == 0:
 		return false
+	case e.list.isAvailable() && e.group == nil && e.key().compare(c.ruledOutByAll(e.list)) <= 0:
+		return true
 	}
-	var x Explanation
-	c.classify(&x, e, e.key().compare(c.ruledOutByAll(e.list)) <= 0)
-	return x.Reserved.Count == 0
+	return c.hasRefusalsFromAll(e)
+}
+
+// hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. A consumer without credit has not
+// looked at it since, but a refusal needs no payload.
+func (c *Cursor) hasRefusalsFromAll(e *Entry) bool {
+	isActive := func(x *Consumer) bool { return !x.standby }
+	return e.hasRefusals() && c.anyWants(isActive, e, false) == verdictSkip
 }
 
 // Capacity returns how many messages the consumers can take now, up to limit.

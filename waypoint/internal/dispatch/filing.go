@@ -97,10 +97,10 @@ func (g *group) subtract(e *Entry) {
 			g.head = nil
 		}
 	case Sent:
-		g.held--
+		g.countHeld(e.consumer, -1)
 		g.answered(e)
 	case Settling:
-		g.held--
+		g.countHeld(e.consumer, -1)
 		if e.Outcome.Result == Returned {
 			g.undecided--
 		}

@@ -1,5 +1,7 @@
 package dispatch
 
+import "slices"
+
 // A group is a set of messages that go out in order, to one consumer at a time. It exists only while it has messages that
 // are waiting or with a consumer, so memory does not depend on the number of group-ids.
 //
@@ -13,8 +15,9 @@ type group struct {
 	waiting int    // its entries in listBehind, plus head
 	head    *Entry // the first of them, if it is its turn; nil while undecided is positive
 
-	held   int       // its entries that are Sent or Settling
-	holder *Consumer // has them; nil if several have, because a router that was taken for dead is back
+	// holders have its entries that are Sent or Settling. There are several only if a router that was taken for dead is back,
+	// or the cursor has just become ordered.
+	holders []groupHolder
 
 	// undecided counts its entries that are out and may return without being sent again: those whose failure is being
 	// committed, and those that are Locked. No later message may pass them.
@@ -25,6 +28,11 @@ type group struct {
 
 	failing      *Entry // the message that holds it, from its first failure until it is settled; may be nil
 	failingSince int64
+}
+
+type groupHolder struct {
+	consumer *Consumer
+	entries  int
 }
 
 const (
@@ -38,7 +46,22 @@ const (
 func (g *group) rank() int64 { return int64(g.hash) }
 
 // isWithOther reports whether a consumer other than x has messages of the group. g may be nil.
-func (g *group) isWithOther(x *Consumer) bool { return g != nil && g.held > 0 && g.holder != x }
+func (g *group) isWithOther(x *Consumer) bool {
+	return g != nil && slices.ContainsFunc(g.holders, func(h groupHolder) bool { return h.consumer != x })
+}
+
+// countHeld adds n to the entries that x has.
+func (g *group) countHeld(x *Consumer, n int) {
+	i := slices.IndexFunc(g.holders, func(h groupHolder) bool { return h.consumer == x })
+	if i < 0 {
+		g.holders = append(g.holders, groupHolder{x, n})
+		return
+	}
+	g.holders[i].entries += n
+	if g.holders[i].entries == 0 {
+		g.holders = slices.Delete(g.holders, i, i+1)
+	}
+}
 
 // heldUntil returns the time before which a suspect holds e back, or 0. g may be nil.
 func (g *group) heldUntil(e *Entry) int64 {
@@ -55,12 +78,7 @@ func (g *group) isTurnOf(e *Entry, now int64) bool {
 
 // sent records that e has gone to its consumer.
 func (g *group) sent(e *Entry, now int64) {
-	if g.held == 0 {
-		g.holder = e.consumer
-	} else if g.holder != e.consumer {
-		g.holder = nil
-	}
-	g.held++
+	g.countHeld(e.consumer, 1)
 	if e.strikes() >= suspectStrikes {
 		e.isSuspect = true
 		g.suspects++

@@ -188,6 +188,7 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 			return c.sendIfMarked(x, e), true
 		case verdictPark:
 			c.park(e)
+			return Action{Kind: Continue}, true // the next message of its group may be in the other list
 		default:
 			c.searches.list(x)
 			p.ruleOut(e)

@@ -141,7 +141,7 @@ func (c *Cursor) scan(x *Consumer) Action {
 		return c.idle(WaitMemory)
 	}
 	c.advance(m)
-	return c.admit(x, c.newEntry(m, &history), history.DeadLetter)
+	return c.admit(x, c.newEntry(m, &history))
 }
 
 // scanPosition returns the seq after which the scan continues.
@@ -185,11 +185,7 @@ func (c *Cursor) scanKnown(m *Message, e *Entry) Action {
 }
 
 // admit sends or files the new entry of a message that the scan for x has just passed.
-func (c *Cursor) admit(x *Consumer, e *Entry, isDeadLetter bool) Action {
-	if isDeadLetter {
-		c.withhold(e)
-		return Action{Kind: Dispose, Entry: e}
-	}
+func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	if a, intercepted := c.intercept(e); intercepted {
 		return a
 	}
@@ -229,7 +225,7 @@ func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
 	case c.backlog.IsLocked(e.Seq):
 		c.lock(e)
 		return Action{Kind: Continue}, true
-	case c.isExhausted(e, 0), c.backlog.IsExpired(&e.Message):
+	case e.isDeadLetter, c.isExhausted(e, 0), c.backlog.IsExpired(&e.Message):
 		c.withhold(e)
 		return Action{Kind: Dispose, Entry: e}, true
 	}

@@ -80,8 +80,8 @@ func TestAnnotationsPersist(t *testing.T) {
 					c.modify(sub, 1, 0, annotationMap{"a": "3"}, d[0])
 					wantAnnotated(t, c, "1x2! a=3 b=2 c=2")
 					c.attach(sub, 2, 100)
-					d = wantAnnotated(t, c, "1x2! a=3 b=2 c=2, 2! here=no, 4!")
-					c.accept(sub, 2, d...)
+					c.accept(sub, 2, wantAnnotated(t, c, "1x2! a=3 b=2 c=2")...) // it has failed twice, so nothing follows it
+					c.accept(sub, 2, wantAnnotated(t, c, "2! here=no, 4!")...)
 					c.receive()
 					if left := ts.annotated(sub); left != nil {
 						t.Errorf("acknowledged messages %v still have annotations", left)

@@ -45,6 +45,9 @@ type cursor struct {
 	fenced           bool   // the command in flight removes a holder, or seeks
 	evicting         bool   // the command in flight drops messages that dispatch could send
 
+	dead     int  // its messages in dispatcher.dead
+	dropping bool // the command in flight drops any of its messages
+
 	waitsFor        dispatch.Reason // why it last stopped; valid unless it is ready
 	ready           bool            // in dispatcher.ready
 	atHead          bool            // in topicDispatch.waiters

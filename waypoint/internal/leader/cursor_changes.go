@@ -130,8 +130,9 @@ func (d *dispatcher) collectClock(b *batch) {
 // lost, a message that was sent meanwhile would have overtaken them.
 func (d *dispatcher) proposing(b *batch) {
 	for sub, change := range b.changes {
-		if c := d.cursors[sub]; c != nil && change.evicts {
-			c.evicting = true
+		if c := d.cursors[sub]; c != nil {
+			c.dropping = len(change.dropped) > 0
+			c.evicting = change.evicts
 		}
 	}
 }
@@ -156,6 +157,7 @@ func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropp
 	}
 	d.evicted = d.evicted || (c.evicting && c.links > 0)
 	c.evicting = false
+	c.dropping = false
 	d.removeRanges(c, change.dropped, moveDropped)
 	if cur, ok := d.machine.Cursor(sub); ok {
 		c.gap.version = cur.Gap.Version

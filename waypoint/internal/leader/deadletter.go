@@ -229,7 +229,7 @@ func (d *deadLetters) collectDead(b *batch) {
 	var order []dropKey
 	drops := map[dropKey][]shard.Range{}
 	for range min(d.dispatcher.dead.len(), maxDeadPerBatch) {
-		dead := d.dispatcher.dead.pop()
+		dead := d.dispatcher.takeDead()
 		c := dead.cursor
 		e := c.find(dead.seq)
 		isWithheld := d.dispatcher.isLive(c) && e != nil && e.State == dispatch.Withheld

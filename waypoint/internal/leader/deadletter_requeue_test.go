@@ -183,7 +183,7 @@ func TestRequeueScanIsBounded(t *testing.T) {
 	})
 }
 
-// A message whose requeue fails before dispatch has reached it is delivered once.
+// A message whose requeue fails before dispatch has reached it is delivered once, in its turn.
 func TestRequeueAheadOfDispatch(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.to, o.fail = "", errors.New("gone") })
@@ -195,9 +195,9 @@ func TestRequeueAheadOfDispatch(t *testing.T) {
 		wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, From: 3, Count: 1, To: "x"}),
 			"{Requeued:0 Busy:0 Failed:[{Seq:3 Error:gone}] Next:0} <nil>")
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
-		a.accept(sub, 1, wantSeqs(t, a, "3")...)
+		a.accept(sub, 1, wantSeqs(t, a, "2")...)
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
-		a.accept(sub, 1, append(first, wantSeqs(t, a, "2")...)...)
+		a.accept(sub, 1, append(first, wantSeqs(t, a, "3")...)...)
 		ts.wantPending(sub, nil)
 	})
 }
@@ -207,10 +207,10 @@ func TestRequeueAboveHighWaterMark(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		const last = 3 * minMarkReserve
 		o.set(func(o *fakeMover) { o.to, o.fail = "", errors.New("gone") })
-		sub := ts.subscribe("dead", model.Limits{})
+		sub := ts.subscribeShared("dead", model.Limits{})
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishN("dead", last, 5)
-		a.attach(sub, 1, 1)
+		a.attachAll(sub, 1, 1)
 		wantSeqs(t, a, "1")
 		ts.requeue(&pb.RequeueRequest{Sub: sub, From: last, Count: 1, To: "x"})
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })

@@ -218,8 +218,8 @@ func TestDeadLettersAreMovedOnce(t *testing.T) {
 	})
 }
 
-// Expired messages become dead letters if the policy says so, a bounded number at a time. Later messages are then
-// delivered.
+// Expired messages become dead letters if the policy says so, a bounded number at a time. Later messages do not wait
+// for that.
 func TestExpiredDeadLetters(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		const n = 2*maxExpiring + 10
@@ -237,16 +237,14 @@ func TestExpiredDeadLetters(t *testing.T) {
 		ts.wantPending(idle, span(1, n+1))
 		a := ts.connect("r2", 1)
 		a.attach(sub, 1, 10)
-		if got := a.deliveries(); len(got) != 0 {
-			t.Fatalf("got %d expired or reordered deliveries, want none", len(got))
-		}
+		wantSeqs(t, a, fmt.Sprint(n+1))
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallDeadLetters {
 			t.Errorf("got stalls %+v, want a dead-letter stall first", s.Stalls)
 		}
 		o.set(func(o *fakeMover) { o.fail = nil })
 		ts.sleep(5 * time.Minute)
 		ts.wantPending(idle, []uint64{n + 1})
-		wantSeqs(t, a, fmt.Sprint(n+1))
+		ts.wantPending(sub, []uint64{n + 1})
 		if len(o.got) != 2*n {
 			t.Errorf("%d dead letters, want %d of each", len(o.got), n)
 		}

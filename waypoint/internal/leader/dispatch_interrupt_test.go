@@ -99,6 +99,7 @@ func TestG06OnlyCountedFailuresReachMaxDeliveries(t *testing.T) {
 		c.publish("news", "poison", "prefetched")
 		c.attach(sub, 1, 2)
 		for i := range 3 {
+			ts.sleep(6 * time.Second) // a message that has failed twice holds back the next one for 5 s
 			d := wantCounts(t, c, fmt.Sprint([]int{i, i}))
 			report := func() {
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])

@@ -23,8 +23,8 @@ func (a *fakeClient) publishGroups(groups ...string) {
 	a.publish("jobs", bodies...)
 }
 
-// A consumer without credit holds back its own groups, and the others only beyond the look-ahead.
-func TestMessageGroupsLookAhead(t *testing.T) {
+// A consumer without credit holds back its own groups, and no others.
+func TestG14BusyGroupStopsNoOther(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 5})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)
@@ -35,10 +35,9 @@ func TestMessageGroupsLookAhead(t *testing.T) {
 		a.publishGroups("x", "y", "x", "", "y")
 		b.accept(sub, 1, wantSeqs(t, b, "3 5 6")...)
 		a.publishGroups(append(slices.Repeat([]string{"x"}, 8), "y")...)
-		wantSeqs(t, b, "")
-		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
-		a.accept(sub, 1, wantSeqs(t, a, "2 4 7")...)
 		wantSeqs(t, b, "15")
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
+		wantSeqs(t, a, "2 4 7")
 	})
 }
 
@@ -62,7 +61,7 @@ func TestMessageGroupsMoveToANewConsumer(t *testing.T) {
 	})
 }
 
-// Groups move although their owner always has credit and the backlog fills the look-ahead.
+// Groups move although their owner always has credit.
 func TestMessageGroupsScaleOutUnderABacklog(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 16})
@@ -82,8 +81,8 @@ func TestMessageGroupsScaleOutUnderABacklog(t *testing.T) {
 				}
 			}
 		}
-		if done != [2]int{106, 94} { // a had 12 messages when b attached
-			t.Errorf("the consumers processed %v messages, want 106 and 94", done)
+		if done != [2]int{108, 92} { // a had 16 messages when b attached
+			t.Errorf("the consumers processed %v messages, want 108 and 92", done)
 		}
 	})
 }

@@ -62,7 +62,7 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 }
 
 // A consumer that can take none of the waiting messages does not keep them from one that can.
-func TestUndeliverableMessagesReachAnotherConsumerAtTheBound(t *testing.T) {
+func TestUndeliverableMessagesReachAnotherConsumer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)
@@ -72,6 +72,6 @@ func TestUndeliverableMessagesReachAnotherConsumerAtTheBound(t *testing.T) {
 			a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, list...)
 		}
 		b.attachAll(sub, 1, 1000)
-		wantSeqs(t, b, "1! 2! 3!")
+		wantSeqs(t, b, "1! 2! 3! 4!")
 	})
 }

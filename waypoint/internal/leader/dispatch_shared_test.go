@@ -105,23 +105,20 @@ func TestSharedOutcomeFromWrongLink(t *testing.T) {
 	})
 }
 
-// A single link that settles nothing leaves part of max-in-flight to the next link.
-func TestSharedFairShare(t *testing.T) {
+// Each link has a window of its own.
+func TestG14MaxInFlightIsPerConsumer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 20})
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 10})
 		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 1000)
 		a.publishN("jobs", 100, 10)
 		first := a.deliveries()
-		if len(first) < 10 || len(first) >= 20 {
-			t.Fatalf("the first link got %d deliveries, want 10 to 19", len(first))
-		}
 		a.attach(sub, 2, 1000)
 		second := a.deliveries()
-		if len(second) == 0 || len(first)+len(second) > 20 {
-			t.Fatalf("the links got %d and %d deliveries, want some each and at most 20", len(first), len(second))
+		if len(first) != 10 || len(second) != 10 {
+			t.Fatalf("the links got %d and %d deliveries, want 10 each", len(first), len(second))
 		}
-		// The backlog drains without ever exceeding max-in-flight.
+		// The backlog drains without ever exceeding the two windows.
 		inFlight := append(first, second...)
 		for acked := 0; acked < 100; {
 			if len(inFlight) == 0 || len(inFlight) > 20 {
@@ -266,7 +263,7 @@ func TestSharedSessionLost(t *testing.T) {
 			t.Errorf("got %+v", more)
 		}
 		a.send(&pb.ReattachDone{})
-		wantSeqs(t, b, fmt.Sprint(got[2][0].Seq, "!"))
+		wantSeqs(t, b, fmt.Sprint(got[2][0].Seq))
 		// The router restarts and holds nothing.
 		a.disconnect()
 		c := ts.connect("a", 2)
@@ -353,11 +350,11 @@ func TestSharedDrain(t *testing.T) {
 		a.want("drained 1.1 limit 5", "drained 1.2 limit 5")
 		a.publishN("jobs", 10, 3)
 		a.send(&pb.Credit{Sub: sub, Gen: 3, Limit: 100})
-		if got := a.deliveries(); len(got) != 5 {
-			t.Fatalf("got %d deliveries, want 5", len(got))
+		if got := a.deliveries(); len(got) != 6 {
+			t.Fatalf("got %d deliveries, want 6", len(got))
 		}
-		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 7, Drain: true})
-		a.want("deliver 1.1 #6 6.x", "drained 1.1 limit 7")
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10, Drain: true})
+		a.want("deliver 1.1 #7 7.x", "deliver 1.1 #8 8.x", "deliver 1.1 #9 9.x", "deliver 1.1 #10 10.", "drained 1.1 limit 10")
 	})
 }
 
@@ -401,7 +398,7 @@ func TestSharedLimits(t *testing.T) {
 			t.Errorf("unexpected cursor %+v", cur)
 		}
 		a.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100}, &pb.ReattachDone{})
-		wantSeqs(t, a, "11! 12! 13!")
+		wantSeqs(t, a, "11! 12! 13! 14!")
 	})
 }
 
@@ -426,10 +423,10 @@ func TestSharedMaxDeliveries(t *testing.T) {
 	})
 }
 
-// A link gets new messages past one that is undeliverable to it, while the other link is at its fair share.
+// A link gets new messages past one that is undeliverable to it, while the other link has a full window.
 func TestSharedUndeliverableDoesNotBlock(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4})
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 3})
 		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 10)
 		a.publishN("jobs", 3, 10)

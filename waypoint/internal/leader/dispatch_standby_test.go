@@ -28,7 +28,8 @@ func TestSingleActiveConsumerTakeover(t *testing.T) {
 		b.attachAll(sub, 1, 5)
 		p.publish("jobs", "one", "two", "three")
 		got := wantSeqs(t, a, "1 2")
-		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true}, &pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
+		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		b.want("attached 1.1 backlog 0 standby", "drained 1.1 limit 5")
 		wantRoles(t, ts, sub, "[a] 1")
 

@@ -391,17 +391,18 @@ func TestG04Takeover(t *testing.T) {
 		c.receive()
 		other := ts.connect("r3", 1)
 		other.receive()
-		// An outcome that arrives after the new generation is proposed is void.
+		// An outcome that arrives after the new generation is proposed still counts, and the new link waits for it.
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		other.attach(sub, 2, 10)
 		c.accept(sub, 1, d[0])
 		c.want()
 		ts.raft.release()
-		c.want("committed 1.1 1", "ended 1.1 amqp:link:stolen")
-		other.want("attached 1.2 backlog 3", "deliver 1.2 #1 1 again", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4")
-		c.accept(sub, 1, d[0])
-		c.want("committed 1.1 1")
-		if cur := ts.cursor(sub); cur.Acked.Messages != 1 {
+		c.want("ended 1.1 amqp:link:stolen")
+		other.want("attached 1.2 backlog 2", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4")
+		// A later one is void.
+		c.accept(sub, 1, d[2])
+		c.want("committed 1.1 3")
+		if cur := ts.cursor(sub); cur.Acked.Messages != 2 {
 			t.Fatalf("a void outcome was committed: %+v", cur)
 		}
 		// An older generation that attaches late is refused.

@@ -63,10 +63,27 @@ func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
 // coreOf returns a cursor's core, after telling it the time and the other conditions.
 func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	c.core.Set(dispatch.Conditions{
-		Now: d.cfg.Raft.Now(), Applied: d.appliedTime, Mark: c.highWaterMark,
+		Now: d.cfg.Raft.Now(), Applied: d.appliedTime, Mark: c.sendLimit(),
 		Paused: pauseEnd(d.cfg.Raft, c.status) != 0, MayGrow: c.charge.mayGrow,
 	})
 	return c.core
+}
+
+// sendLimit returns the highest seq that may be sent now. That is the high-water mark, except that the newest message waits
+// for drops that are about to be committed. Other messages do not wait for those, but one has to carry their gap report (G6).
+func (c *cursor) sendLimit() uint64 {
+	if c.dead > 0 || c.dropping {
+		return min(c.highWaterMark, max(min(c.topic.head, c.end), 1)-1)
+	}
+	return c.highWaterMark
+}
+
+// takeDead removes the oldest dead message from the queue.
+func (d *dispatcher) takeDead() deadMessage {
+	dead := d.dead.pop()
+	dead.cursor.dead--
+	d.wake(dead.cursor)
+	return dead
 }
 
 // wake queues a cursor that may have something to do.
@@ -237,6 +254,8 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 		d.reads.setAside(c, c.backlog.scanned)
 	case dispatch.Dispose:
 		d.dead.push(deadMessage{c, a.Entry.Seq})
+		c.dead++
+		d.coreOf(c) // its sendLimit has changed
 	case dispatch.ReadWaiting:
 		d.reads.readWaiting(c, a.Seqs)
 	case dispatch.Drained:
@@ -260,7 +279,9 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 	case dispatch.WaitRead:
 		d.reads.requestNew(c)
 	case dispatch.WaitMark:
-		d.marks.request(c, a.Seq)
+		if a.Seq > c.highWaterMark {
+			d.marks.request(c, a.Seq)
+		}
 	case dispatch.WaitMemory:
 		d.retryLater(c) // other cursors may make room
 	case dispatch.WaitResume:

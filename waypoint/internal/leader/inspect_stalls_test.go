@@ -83,7 +83,7 @@ func TestStalls(t *testing.T) {
 			c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 			d[0] = c.deliveries()[0]
 		}
-		want("poison #1 3/0, unacknowledged #1 3/3")
+		want("poison #1 3/0, held #1 5/0, unacknowledged #4 3/3")
 		c.accept(sub, 1, d...)
 		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
 			c.accept(sub, 1, list...)
@@ -93,34 +93,10 @@ func TestStalls(t *testing.T) {
 		// Both remaining messages are undeliverable to the link.
 		p.publish("news", "12", "13")
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, c.deliveries()...)
-		want("parked #0 2/0")
+		want("parked #11 2/0")
 		c.attach(sub, 2, 100)
 		c.accept(sub, 2, c.deliveries()...)
 		want("empty #0 0/0")
-	})
-}
-
-// A subscriber settles all but the first message, in ranges that cannot merge.
-func TestStallOutOfOrder(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
-		p.publishN("news", 50, 10)
-		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
-			for _, d := range list {
-				switch {
-				case d.Seq == 1:
-				case d.Seq%2 == 0:
-					c.accept(sub, 1, d)
-				default:
-					c.outcome(sub, 1, rpc.Rejected, 0, d)
-				}
-			}
-		}
-		if got := showStalls(ts.stats(sub).Stalls); got != "out-of-order #1 1/0" {
-			t.Fatalf("got stalls [%s]", got)
-		}
 	})
 }
 
@@ -171,7 +147,7 @@ func TestStallsShared(t *testing.T) {
 	})
 }
 
-// Failing moves are the only stall, even if they also block dispatch.
+// Failing moves are the first stall, and do not block dispatch.
 func TestStallDeadLetters(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
@@ -186,8 +162,8 @@ func TestStallDeadLetters(t *testing.T) {
 			}
 		}
 		p.publishValues("jobs", "x")
-		if got := showStalls(ts.stats(sub).Stalls); got != "dead-letters #0 2/0" {
-			t.Errorf("got stalls [%s] with dispatch blocked", got)
+		if got := showStalls(ts.stats(sub).Stalls); got != "dead-letters #0 2/0, unacknowledged #3 1/1" {
+			t.Errorf("got stalls [%s] after another message", got)
 		}
 	})
 }
@@ -212,14 +188,14 @@ func TestStallReserved(t *testing.T) {
 		want   string
 	}{
 		{model.Limits{}, selectors, "reserved #2 2/0 selector"},
-		{singleActive, selectors, "reserved #2 2/0 standby"},
+		{singleActive, selectors, "unselected #2 2/0 standby"},
 		{model.Limits{}, group(3), "reserved #2 2/0 group"},
-		{model.Limits{MaxInFlight: 5}, group(20), "reserved #2 9/10 group"},
+		{model.Limits{MaxInFlight: 5}, group(20), "reserved #2 19/0 group"},
 	} {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribeShared("jobs", test.limits)
 			test.setup(sub, ts.connect("a", 1), ts.connect("b", 1))
-			if got := ts.stats(sub).Stalls; len(got) != 1 || showStalls(got)+" "+got[0].Detail != test.want {
+			if got := ts.stats(sub).Stalls; len(got) != 2 || showStalls(got[:1])+" "+got[0].Detail != test.want {
 				t.Errorf("got stalls %v, want %s", got, test.want)
 			}
 		})

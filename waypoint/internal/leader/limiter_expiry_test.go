@@ -136,10 +136,8 @@ func TestDispatchDropsExpired(t *testing.T) {
 			if d[0].AgeMS != 0 || d[1].AgeMS != 60_000 || d[2].AgeMS != 0 {
 				t.Fatalf("got ages %d, %d and %d ms, want 0, 60000 and 0", d[0].AgeMS, d[1].AgeMS, d[2].AgeMS)
 			}
-			if g := d[1].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseExpired] != 2 {
-				t.Fatalf("unexpected gap %+v after the expired messages", g)
-			}
-			if g := d[2].Gap; g == nil || g.Messages != 3 {
+			// Only the last message waits for the drops, in order to report them.
+			if g := d[2].Gap; g == nil || g.Messages != 3 || g.Causes[model.CauseExpired] != 3 {
 				t.Fatalf("unexpected gap %+v after the expired messages", g)
 			}
 			c.accept(sub, 1, d...)

@@ -91,7 +91,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 	case c.isAttaching() || pauseEnd(d.cfg.Raft, c.status) != 0:
 	case x.Obstacle == dispatch.Stalled:
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
-	case awaitingRouter && waitsForOrder && (!c.core.IsReconciled() || x.Obstacle != dispatch.NoObstacle):
+	case awaitingRouter && (!c.core.IsReconciled() || (waitsForOrder && x.Obstacle != dispatch.NoObstacle)):
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	case x.Obstacle == dispatch.NoCredit:
 		stalls = append(stalls, x.unacked(rpc.StallNoCredit))
@@ -100,7 +100,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		s.Limit = uint64(maxInFlight(c.limits))
 		stalls = append(stalls, s)
 	case !c.ready && !isBriefly:
-		stalls = append(stalls, x.nothingToTake(awaitingRouter)...)
+		stalls = append(stalls, x.nothingToTake()...)
 	}
 	return withoutNil(stalls)
 }
@@ -120,7 +120,7 @@ func (c *cursor) isAttaching() bool {
 }
 
 // nothingToTake explains why a consumer that has credit and room gets nothing. The result may contain nil.
-func (x *diagnosis) nothingToTake(awaitingRouter bool) []*pb.Stall {
+func (x *diagnosis) nothingToTake() []*pb.Stall {
 	c := x.cursor
 	var stalls []*pb.Stall
 	if c.waitsFor == dispatch.WaitMemory {
@@ -139,9 +139,6 @@ func (x *diagnosis) nothingToTake(awaitingRouter bool) []*pb.Stall {
 			unacked.Detail = rpc.DetailPartial
 		}
 		stalls = append(stalls, unacked)
-	}
-	if awaitingRouter && !c.core.IsReconciled() {
-		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	}
 	return append(stalls, x.byTime(rpc.StallDelayed, x.Delayed), x.count(rpc.StallParked, x.standbyDetail(), x.Refused))
 }

@@ -1,0 +1,129 @@
+package dispatch
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Blockers of each kind lie before and among the good messages. Each must cost a constant number of operations, and not some
+// for every delivery.
+func TestG14BlockersCostOnce(t *testing.T) {
+	const hour = 3_600_000
+	blockers := testenv.Size(10_000, 100_000)
+	kinds := map[string]func(w *world, i int){
+		"delayed":        func(w *world, _ int) { w.publish("", "good", hour, 0) },
+		"unselected":     func(w *world, _ int) { w.publish("", "other", 0, 0) },
+		"failing":        func(w *world, _ int) { w.publish("", "good", 0, 0).Failures = 1 },
+		"one busy group": func(w *world, _ int) { w.publish("busy", "other", 0, 0) },
+		"many groups":    func(w *world, i int) { w.publish(fmt.Sprint(i), "other", 0, 0) },
+	}
+	for name, publishBlocker := range kinds {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, false, model.Limits{MaxInFlight: 1000, RedeliveryDelayMS: hour})
+			w.onDisk = true
+			w.Mark = 1 << 40
+			w.join("busy", "", 0)
+			worker := w.join("worker", "good", 1<<40)
+			done, next := 0, 0
+			work := func() {
+				for w.settleDown(w.step); worker.held > 0; w.settleDown(w.step) {
+					for ; worker.held > 0; next++ {
+						switch m := w.messages[next]; {
+						case m.holder == nil:
+						case m.Failures > 0:
+							w.settle(m, scriptOutcomes["fail"])
+						default:
+							w.settle(m, scriptOutcomes["accept"])
+							done++
+						}
+					}
+				}
+			}
+			for i := range blockers {
+				publishBlocker(w, i)
+				if i >= blockers/2 {
+					w.publish("", "good", 0, 0)
+					work()
+				}
+			}
+			if done != blockers/2 {
+				t.Errorf("%d of %d good messages are done", done, blockers/2)
+			}
+			if perMessage := w.steps / len(w.messages); perMessage > 20 {
+				t.Errorf("%d operations per message", perMessage)
+			}
+		})
+	}
+}
+
+// More entries become available behind a consumer's position than it remembers one by one.
+func TestG14ManyRechecks(t *testing.T) {
+	const count = 3 * maxRecheck
+	w := newWorld(t, false, model.Limits{MaxInFlight: count})
+	w.Mark = 1 << 40
+	for range count {
+		w.publish("", "red", 0, 0)
+	}
+	w.publish("", "blue", 0, 0)
+	first := w.join("first", "", count)
+	w.settleDown(w.step)
+	second := w.join("second", "red", count)
+	w.settleDown(w.step)
+	w.leave(first)
+	w.settleDown(w.step)
+	if second.held != count {
+		t.Errorf("the second consumer got %d of %d messages", second.held, count)
+	}
+}
+
+// Each of many messages fails whenever it is sent, without a delay. A slow consumer still gets the good ones behind them.
+func TestG14EndlessRetriesStarveNothing(t *testing.T) {
+	const bad, good = 50, 50
+	w := newWorld(t, false, model.Limits{MaxInFlight: 1})
+	for range bad + good {
+		w.publish("", "", 0, 0)
+	}
+	w.join("idle", "", 0)
+	w.join("worker", "", 1<<40)
+	for range 2 * (bad + good) {
+		w.settleDown(w.step)
+		if e := w.cursor.OldestUnacked(); e.Seq <= bad {
+			w.settle(w.message(e.Seq), scriptOutcomes["fail"])
+		} else {
+			w.settle(w.message(e.Seq), scriptOutcomes["accept"])
+		}
+	}
+	w.commit()
+	if !w.message(bad + good).Settled {
+		t.Error("the last good message is not done")
+	}
+}
+
+func TestInOrderTrafficAllocatesNothing(t *testing.T) {
+	const batch, runs = 100, 20
+	for _, exclusive := range []bool{false, true} {
+		w := newWorld(t, exclusive, model.Limits{MaxInFlight: batch})
+		w.Mark = 1 << 40
+		for range batch * (runs + 1) {
+			w.publish("", "", 0, 0)
+		}
+		x := w.join("worker", "", 1<<40).consumer
+		c := w.cursor
+		c.Set(w.Conditions)
+		allocations := testing.AllocsPerRun(runs, func() {
+			for c.Step().Kind == Send {
+			}
+			for e := range x.Deliveries {
+				c.Settle(e, Outcome{Result: Accepted})
+			}
+			c.Propose(func(*Entry) bool { return true })
+			c.Committed(func(*Entry) {})
+		})
+		if allocations > 0 || c.index.tree != nil || c.Scanned().Seq != batch*(runs+1) {
+			t.Errorf("exclusive=%v: %v allocations per batch up to message %d", exclusive, allocations, c.Scanned().Seq)
+		}
+	}
+}
