@@ -8,12 +8,13 @@ import (
 
 // Work is an estimate of processor time. It is computed from counts, so it is the same on every node and needs no clock.
 const (
-	nodeWork     = 15 * time.Nanosecond  // an operator or operand
-	lookupWork   = 30 * time.Nanosecond  // finding and decoding an application property
-	equalityWork = 100 * time.Nanosecond // comparing two strings of the message
-	stepWork     = 3 * time.Nanosecond   // one byte in one stateWord
-	entryWork    = 60 * time.Nanosecond  // indexing an application property
-	scanWork     = 4 * time.Nanosecond   // passing over a byte of a section
+	nodeWork      = 15 * time.Nanosecond  // an operator or operand
+	lookupWork    = 30 * time.Nanosecond  // finding and decoding an application property
+	equalityWork  = 100 * time.Nanosecond // comparing two strings of the message
+	remainderWork = 400 * time.Nanosecond // a % of floating-point numbers whose exponents are as far apart as possible
+	stepWork      = 3 * time.Nanosecond   // one byte in one stateWord
+	entryWork     = 60 * time.Nanosecond  // indexing an application property
+	scanWork      = 4 * time.Nanosecond   // passing over a byte of a section
 
 	bytesPerNanosecond = 16 // when hashing or comparing
 )
@@ -66,6 +67,9 @@ func (s *Selector) measure(n *node) {
 		if n.args[0].kind() == null && n.args[1].kind() == null {
 			work += equalityWork
 		}
+	}
+	if n.join == opRemainder {
+		work += remainderWork
 	}
 	work += time.Duration(textBytes / bytesPerNanosecond)
 	s.fixedWork += work

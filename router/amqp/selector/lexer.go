@@ -98,7 +98,7 @@ func (l *lexer) word(rest string) token {
 func startsName(c rune) bool { return c == '_' || c == '$' || unicode.IsLetter(c) }
 
 func (l *lexer) operator(rest string) string {
-	for _, s := range []string{"<>", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "(", ")", ","} {
+	for _, s := range []string{"<>", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "%", "(", ")", ","} {
 		if strings.HasPrefix(rest, s) {
 			l.next += len(s)
 			return s

@@ -46,6 +46,7 @@ const (
 	opSubtract
 	opMultiply
 	opDivide
+	opRemainder
 )
 
 func (o op) condition() bool { return opOr <= o && o <= opGreaterOrEqual }

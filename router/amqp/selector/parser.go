@@ -227,7 +227,7 @@ func (p *parser) escape() rune {
 
 var (
 	sums     = map[string]op{"+": opAdd, "-": opSubtract}
-	products = map[string]op{"*": opMultiply, "/": opDivide}
+	products = map[string]op{"*": opMultiply, "/": opDivide, "%": opRemainder}
 )
 
 func (p *parser) sum() node { return p.arithmetic(p.product, sums) }

@@ -169,6 +169,19 @@ t (-9223372036854775808) / -1 < 0
 u age / 0 = 1
 u age / zero = 1
 t age / 0.0 > most
+t age % 2 = 1 AND age%17 = 0
+t 2 + 7 % 4 * 2 = 8
+t 2 * 7 % 4 = 2
+t 17 % 10 % 4 = 3
+t -7 % 4 = -3 AND 7 % -4 = 3
+t most % 10 = 7
+t (-9223372036854775808) % -1 = 0
+t 7.5 % 2 = 1.5 AND -7 % 2.5 = -2
+u age % zero = 0
+f age % 0.0 = 0 OR age % 0.0 > 0 OR age % 0.0 < 0
+u missing % 2 = 0
+u age % missing = 0
+u Country % 2 = 0
 u missing + 1 = 1
 u Country + 1 = 1
 u -Country = 1

@@ -2,6 +2,8 @@ package selector
 
 import (
 	"bytes"
+	"math"
+	"math/bits"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
@@ -117,8 +119,8 @@ func compareNumbers[N int64 | float64](o op, a, b N) truth {
 	return truthOf(is)
 }
 
-// calculate applies an arithmetic operator. The result is null for non-numeric operands and for integer division by
-// zero.
+// calculate applies an arithmetic operator. The result is null for non-numeric operands and for integer division or
+// remainder by zero.
 func calculate(o op, a, b value) value {
 	switch {
 	case !a.kind.number() || !b.kind.number():
@@ -134,6 +136,8 @@ func calculate(o op, a, b value) value {
 		return ofFloat(x - y)
 	case opMultiply:
 		return ofFloat(x * y)
+	case opRemainder:
+		return ofFloat(remainder(x, y))
 	}
 	return ofFloat(x / y)
 }
@@ -148,6 +152,31 @@ func calculateInt(o op, a, b int64) value {
 		return ofInt(a * b)
 	case b == 0:
 		return value{}
+	case o == opRemainder:
+		return ofInt(a % b)
 	}
 	return ofInt(a / b)
+}
+
+// remainder returns math.Mod(x, y), which is Java's x % y. math.Mod takes a step for each bit by which x exceeds y, so a
+// publisher could make it take tens of microseconds. This takes one for every 63 bits, and at most 34.
+func remainder(x, y float64) float64 {
+	needsDivision := math.Abs(x) >= math.Abs(y) && y != 0 && !math.IsInf(x, 0)
+	if !needsDivision {
+		return math.Mod(x, y) // x or NaN, at once
+	}
+	rest, xExponent := splitFloat(x)
+	divisor, yExponent := splitFloat(y)
+	rest %= divisor
+	for left := xExponent - yExponent; left > 0; left -= 63 {
+		high, low := bits.Mul64(rest, 1<<min(left, 63))
+		_, rest = bits.Div64(high, low, divisor)
+	}
+	return math.Copysign(math.Ldexp(float64(rest), yExponent), x)
+}
+
+// splitFloat returns the integer of 53 bits and the exponent for which |x| = mantissa * 2^exponent.
+func splitFloat(x float64) (mantissa uint64, exponent int) {
+	fraction, exponent := math.Frexp(math.Abs(x))
+	return uint64(fraction * (1 << 53)), exponent - 53
 }
