@@ -241,7 +241,9 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 		if len(s.items) == 0 {
 			return false
 		}
-		sendFragments(session, &s.items[0]) // a large item is alone in its batch
+		if s.items[0].Transaction {
+			sendFragments(session, &s.items[0]) // a large item is alone in its batch
+		}
 		session.Send(&rpc.PublishBatch{Items: s.items})
 		clear(s.items)
 	}
@@ -304,7 +306,11 @@ func (s *shard) checkFull() {
 
 // publish appends a publish to the stream, or starts its upload.
 func (s *shard) publish(p *store.Publish, noLease bool) {
-	if len(p.Payload) > rpc.MaxInlineBytes {
+	limit := rpc.MaxInlineBytes
+	if rpc.IsMoved(p.User) {
+		limit = rpc.MaxMovedBytes
+	}
+	if len(p.Payload) > limit {
 		s.reject(p, model.ReasonSize, 0)
 		return
 	}

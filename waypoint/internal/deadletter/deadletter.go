@@ -43,16 +43,20 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	if err != nil {
 		return nil, nil, err
 	}
+	// A message without a header gets none, or it could be too large for its subscription when it is requeued.
+	var edit amqp.Edit
 	if h.TTL.Set {
-		origin.TTL, h.TTL = h.TTL.Value, amqp.DefaultHeader().TTL
+		origin.TTL = h.TTL.Value
+		h.TTL = amqp.DefaultHeader().TTL
+		edit.Header = &h
 	}
 	expiry, _ := s.Property(amqp.PropertyAbsoluteExpiryTime) // malformed properties stay as they are
 	at, expires := expiry.Timestamp()
 	if expires = expires && at > 0; expires { // some clients send 0 for none
 		origin.ExpiryTime = time.UnixMilli(at).UTC()
 	}
-	edit := amqp.Edit{Header: &h, MessageAnnotations: append(changes, amqp.Set(Annotation, origin.encode()),
-		amqp.Remove(amqp.AnnotationDeliveryTime), amqp.Remove(amqp.AnnotationDeliveryDelay))}
+	edit.MessageAnnotations = append(changes, amqp.Set(Annotation, origin.encode()),
+		amqp.Remove(amqp.AnnotationDeliveryTime), amqp.Remove(amqp.AnnotationDeliveryDelay))
 	if head, err = edit.AppendHead(b, s); err != nil || !expires {
 		return head, s.Tail(), err
 	}
@@ -75,10 +79,11 @@ func Unwrap(b, message []byte, now time.Time) (origin Origin, head, body []byte,
 	if origin, err = readOrigin(s); err != nil {
 		return origin, nil, nil, err
 	}
+	edit := amqp.Edit{MessageAnnotations: []amqp.Change{amqp.Remove(Annotation)}}
 	if origin.TTL > 0 {
 		h.TTL.Set, h.TTL.Value = true, origin.TTL
+		edit.Header = &h
 	}
-	edit := amqp.Edit{Header: &h, MessageAnnotations: []amqp.Change{amqp.Remove(Annotation)}}
 	if head, err = edit.AppendHead(b, s); err != nil || !origin.ExpiryTime.After(now) {
 		return origin, head, s.Tail(), err
 	}

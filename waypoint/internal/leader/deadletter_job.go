@@ -131,11 +131,21 @@ func (j *moveJob) wrap(m *move, address string, payload []byte) (head, body []by
 	for _, key := range slices.Sorted(maps.Keys(values)) {
 		changes = append(changes, amqp.Set(key, values[key]))
 	}
-	if head, body, err = deadletter.Wrap(nil, payload, changes, origin); err != nil && encoded != nil {
-		return deadletter.Wrap(nil, payload, nil, origin) // the publisher has duplicated a key that the subscriber changes
+	head, body, err = deadletter.Wrap(nil, payload, changes, origin)
+	switch {
+	case err != nil && encoded != nil:
+		// The publisher has duplicated a key that the subscriber changes.
+		return deadletter.Wrap(nil, payload, nil, origin)
+	case len(head)+len(body) > maxAnnotatedBytes:
+		// A subscriber's annotations survive a requeue, so they have added up over several rounds.
+		return deadletter.Wrap(nil, payload, nil, origin)
 	}
 	return head, body, err
 }
+
+// maxAnnotatedBytes is the size up to which a dead letter's head takes its subscriber's annotations. The remainder of
+// rpc.MaxMovedBytes is for the origin: an address, two names, and an error from an outcome of at most rpc.MaxOutcomeBytes.
+const maxAnnotatedBytes = rpc.MaxMovedBytes - 32<<10
 
 // moveDedupWindow is how long the destination remembers a moved message. It has to last until the source has committed
 // the drop, and the source may have no quorum for a while or many other messages to move first.

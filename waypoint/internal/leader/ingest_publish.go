@@ -336,6 +336,9 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		return op
 	}
 	targetSub, refusal := in.resolveTarget(b, p)
+	if refusal == nil && rpc.IsMoved(item.User) {
+		refusal = in.checkMovedSize(p, targetSub)
+	}
 	op.FilteredTopics = p.filteredTopics()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
@@ -451,6 +454,27 @@ func (in *ingest) checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Re
 		return in.backpressure.bytesRefusal(cur, backlog.Bytes)
 	}
 	return nil
+}
+
+// checkMovedSize refuses a dead letter or a requeued message that alone exceeds the max-bytes of its destination. Storing
+// it would drop it at once, with the whole backlog. Refused, it stays where it is until an operator raises the limit.
+func (in *ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
+	if targetSub == 0 {
+		targetSub = in.queueOn(p.topic)
+	}
+	cur, ok := in.machine.Cursor(targetSub)
+	if !ok || cur.Limits.MaxBytes == 0 {
+		return nil
+	}
+	if cur.Limits.Overflow == model.OverflowReject && p.item.Upload != 0 {
+		// Such a subscription keeps a large message whose first part fits, so it must also take it back.
+		return nil
+	}
+	size := p.sizeIn(p.topic.find(cur.Topic)).Bytes
+	if size <= cur.Limits.MaxBytes {
+		return nil
+	}
+	return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonSize), Subscription: cur.Name, Limit: cur.Limits.MaxBytes, Used: size}
 }
 
 // resolveTarget returns the only subscription that a publish is for, or 0 if it is for all, and restricts the publish to

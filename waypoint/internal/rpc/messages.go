@@ -21,6 +21,9 @@ import (
 const (
 	// MaxInlineBytes is the size of the largest message that is published without an upload.
 	MaxInlineBytes = 1 << 20
+	// MaxMovedBytes takes the place of MaxInlineBytes for a message that a shard moves. A dead letter gains annotations,
+	// and they must stay in the head, so they could not be uploaded with a tail.
+	MaxMovedBytes = MaxInlineBytes + 64<<10
 	// MaxPartBytes bounds the payload of an UploadPart or a TailChunk.
 	MaxPartBytes = 256 << 10
 	// MaxFetchBytes bounds the range that one pb.FetchTail requests.
@@ -78,6 +81,9 @@ type PublishItem struct {
 // behind those would hold up the dead letters of all users.
 const MovedFor = "$moved-for:"
 
+// IsMoved reports whether a publish with the given user is a dead letter or a requeued message.
+func IsMoved(user string) bool { return strings.HasPrefix(user, MovedFor) }
+
 // LimitDiskShare is the LimitName of a refusal that keeps the last of the disk for other users.
 const LimitDiskShare = "disk share"
 
@@ -92,7 +98,7 @@ type Publisher struct {
 
 // NewPublisher returns the Publisher of a user's client.
 func NewPublisher(user string, client selector.ClientHash) Publisher {
-	if account.IsUser(user) || strings.HasPrefix(user, MovedFor) {
+	if account.IsUser(user) || IsMoved(user) {
 		return Publisher{user: user}
 	}
 	return Publisher{client: client}
