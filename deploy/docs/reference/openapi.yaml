@@ -3338,6 +3338,7 @@ info:
 
     | event | when | fields |
     |---|---|---|
+    | `limit-near` | A queue whose overflow is `drop-oldest`, such as a dead-letter queue, reaches 80% of `max-messages` or `max-bytes`. It repeats only after the queue was down to 70%. | `limit`, `max`, `used`, `overflow` |
     | `limit-reached` | A backlog reaches `max-messages` or `max-bytes`, or starts to lose messages to `max-age`. | `limit`, `max`, `used`, `overflow` |
     | `limit-cleared` | It is back at 90% or less and not suspended. For `max-age`: no message has aged out for a tenth of it, and for at least 10 minutes. | `limit`, `max`, `used` |
     | `dropped` | Messages were dropped, for any cause but rejection by the subscriber. At most one event per 10 s. | `messages`, `causes`, `totalDropped` |

@@ -31,6 +31,8 @@ type alarms struct {
 	size limitAlarm // max-messages and max-bytes
 	age  limitAlarm // max-age
 
+	nearLimit map[uint64]struct{} // the queues for which this leader has emitted rpc.EventLimitNear
+
 	grown   map[uint64]struct{}               // topics with new messages since the last check
 	dropped map[uint64]map[model.Cause]uint64 // by subscription, messages not yet reported
 
@@ -59,6 +61,7 @@ func newAlarms(e *env) *alarms {
 	now := e.epoch.Now()
 	a := &alarms{
 		env: e, grown: map[uint64]struct{}{}, dropped: map[uint64]map[model.Cause]uint64{}, nextDropReport: now.Add(dropReportInterval),
+		nearLimit: map[uint64]struct{}{},
 	}
 	// The size alarm clears at the low mark of both limits, provided that the subscription is not suspended.
 	a.size = limitAlarm{
@@ -156,15 +159,19 @@ func (a *alarms) tick() {
 	if !due(&a.nextCheck, now, alarmInterval) {
 		return
 	}
+	budget := maxEvents
+	a.forgetDrainedQueues()
 	for _, id := range slices.Sorted(maps.Keys(a.grown)) {
 		if t, ok := a.machine.Topic(id); ok {
+			if budget > 0 && a.warnNearLimit(&t) {
+				budget--
+			}
 			for _, sub := range fullSubscriptions(a.machine, &t) {
 				a.limitReached(sub)
 			}
 		}
 	}
 	clear(a.grown)
-	budget := maxEvents
 	for _, la := range [...]*limitAlarm{&a.size, &a.age} {
 		budget = a.reportRaised(la, budget)
 		budget = a.reportCleared(la, budget)

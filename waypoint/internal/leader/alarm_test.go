@@ -36,7 +36,7 @@ func (h *eventLog) since(ts *testShard, wait time.Duration) string {
 	for _, e := range h.list {
 		s := fmt.Sprintf("%s %s", e.Name, e.Kind)
 		switch e.Kind {
-		case rpc.EventLimitReached, rpc.EventLimitCleared:
+		case rpc.EventLimitNear, rpc.EventLimitReached, rpc.EventLimitCleared:
 			s += fmt.Sprintf(" %s %d/%d", e.Limit, e.Used, e.Max)
 		case rpc.EventDropped:
 			s += fmt.Sprintf(" %d of %d %v", e.Messages, e.Total, e.Causes)
@@ -200,5 +200,34 @@ func TestEventRepeatsAfterFailover(t *testing.T) {
 		if got := events.since(ts, 3*time.Second); got != "" {
 			t.Fatalf("got events [%s] from the third leader, want none", got)
 		}
+	})
+}
+
+// A queue that drops its oldest messages, as a dead-letter queue does, warns once at 80%.
+func TestQueueNearItsLimit(t *testing.T) {
+	var events eventLog
+	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
+		limits := model.Limits{MaxMessages: 100, Overflow: model.OverflowDropOldest}
+		dead := ts.subscribeShared("dead", limits)
+		ts.subscribeShared("jobs", model.Limits{MaxMessages: 100, Overflow: model.OverflowReject})
+		ts.subscribe("news", limits)
+		p := ts.connect("r1", 1)
+		publish := func(address string, n int, want string) {
+			t.Helper()
+			p.publishN(address, n, 10)
+			if got := events.since(ts, 3*time.Second); got != want {
+				t.Fatalf("%d more messages to %s: got events [%s], want [%s]", n, address, got, want)
+			}
+		}
+		publish("jobs", 90, "")
+		publish("news", 90, "")
+		publish("dead", 79, "")
+		publish("dead", 1, "dead limit-near max-messages 80/100")
+		publish("dead", 10, "")
+
+		limits.MaxMessages = 200
+		ts.setLimits(dead, limits)
+		publish("dead", 1, "")
+		publish("dead", 69, "dead limit-near max-messages 160/200")
 	})
 }

@@ -14,11 +14,11 @@ type Event struct {
 	Address string
 	Shard   uint32
 
-	// For EventLimitReached and EventLimitCleared: the limit's name, its value and the current usage. For max-age, Max
-	// is in seconds and Used is 0.
+	// For EventLimitNear, EventLimitReached and EventLimitCleared: the limit's name, its value and the current usage.
+	// For max-age, Max is in seconds and Used is 0.
 	Limit     string
 	Max, Used uint64
-	Overflow  string // for EventLimitReached, except of max-age: the overflow policy
+	Overflow  string // except for EventLimitCleared and for max-age: the overflow policy
 
 	// For EventDropped: the messages dropped since the previous event, the same by cause, and the total ever dropped.
 	Messages uint64
@@ -34,6 +34,7 @@ type Event struct {
 type EventKind string
 
 const (
+	EventLimitNear    EventKind = "limit-near"    // a drop-oldest queue is at 80% of max-messages or max-bytes
 	EventLimitReached EventKind = "limit-reached" // the backlog is at max-messages or max-bytes, or loses messages to max-age
 	EventLimitCleared EventKind = "limit-cleared" // the backlog is below 90% of both again, or has lost none for a while
 	EventDropped      EventKind = "dropped"
