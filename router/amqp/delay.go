@@ -23,22 +23,30 @@ type Delay struct {
 func (d Delay) Remaining(now int64) int64 { return max(d.Until-now, d.Millis) }
 
 // Delay returns the message's delivery delay. If the message has both annotations, the time counts.
+//
+// A repeated annotation is an error. An Edit could not remove it, as making a dead letter requires.
 func (s *Sections) Delay() (Delay, error) {
 	if !s.Has(SectionMessageAnnotations) {
 		return Delay{}, nil
 	}
 	var d Delay
+	var times, delays int
 	for entries := s.Map(SectionMessageAnnotations); entries.Next(); {
 		var err error
 		switch key := entries.Key(); {
 		case key.Is(string(AnnotationDeliveryTime)):
+			times++
 			d.Until, err = delayMillis(AnnotationDeliveryTime, entries.Value(), "a timestamp, or Unix milliseconds as an integer")
 		case key.Is(string(AnnotationDeliveryDelay)):
+			delays++
 			d.Millis, err = delayMillis(AnnotationDeliveryDelay, entries.Value(), "milliseconds as an integer")
 		}
 		if err != nil {
 			return Delay{}, err
 		}
+	}
+	if times > 1 || delays > 1 {
+		return Delay{}, fmt.Errorf("message annotations %s and %s may each occur only once", AnnotationDeliveryTime, AnnotationDeliveryDelay)
 	}
 	if d.Until != 0 {
 		d.Millis = 0
