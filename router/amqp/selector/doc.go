@@ -18,8 +18,8 @@
 // Integers are 64 bits wide and wrap around like Java's long. Timestamps are milliseconds since the Unix epoch, and
 // symbols are strings. Values of other types, and strings longer than [MaxValueLength], are not null but equal nothing.
 //
-// As in Artemis and Qpid Broker-J, % is the remainder of a division. It binds like * and /, and has the sign of its left
-// operand. An integer divided by zero is null, and so is its remainder.
+// As in Artemis and Qpid Broker-J, % is the remainder of a division. It binds like * and /, and has the sign of its
+// left operand. An integer divided by zero is null, and so is its remainder.
 //
 // A comparison between incompatible types is false, not unknown (3.8.1.1): if size is a string, both size = 5 and size
 // <> 5 are false. Parse rejects such a comparison if the types are evident from the text.

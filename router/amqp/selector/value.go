@@ -158,8 +158,8 @@ func calculateInt(o op, a, b int64) value {
 	return ofInt(a / b)
 }
 
-// remainder returns math.Mod(x, y), which is Java's x % y. math.Mod takes a step for each bit by which x exceeds y, so a
-// publisher could make it take tens of microseconds. This takes one for every 63 bits, and at most 34.
+// remainder returns math.Mod(x, y), which is Java's x % y. math.Mod takes a step for each bit by which x exceeds y, so
+// a publisher could make it take tens of microseconds. This takes one for every 63 bits, and at most 34.
 func remainder(x, y float64) float64 {
 	needsDivision := math.Abs(x) >= math.Abs(y) && y != 0 && !math.IsInf(x, 0)
 	if !needsDivision {

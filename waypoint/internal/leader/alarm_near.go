@@ -14,7 +14,8 @@ const (
 	rearmFill = 0.7
 )
 
-// warnNearLimit emits an event if the topic has a drop-oldest queue that has newly filled up. It reports whether it did.
+// warnNearLimit emits an event if the topic has a drop-oldest queue that has newly filled up. It reports whether it
+// did.
 func (a *alarms) warnNearLimit(t *shard.Topic) bool {
 	if t.View != shard.Unfiltered(t.Address) {
 		return false // a queue has no selector

@@ -144,7 +144,8 @@ func (j *moveJob) wrap(m *move, address string, payload []byte) (head, body []by
 }
 
 // maxAnnotatedBytes is the size up to which a dead letter's head takes its subscriber's annotations. The remainder of
-// rpc.MaxMovedBytes is for the origin: an address, two names, and an error from an outcome of at most rpc.MaxOutcomeBytes.
+// rpc.MaxMovedBytes is for the origin: an address, two names, and an error from an outcome of at most
+// rpc.MaxOutcomeBytes.
 const maxAnnotatedBytes = rpc.MaxMovedBytes - 32<<10
 
 // moveDedupWindow is how long the destination remembers a moved message. It has to last until the source has committed

@@ -20,7 +20,8 @@ const (
 // firstAMQP is the publication date of AMQP 1.0 in Unix milliseconds.
 var firstAMQP = time.Date(2011, time.October, 7, 0, 0, 0, 0, time.UTC).UnixMilli()
 
-// headFields are the fields of a message that its record repeats, so that dispatch and limits need not read its payload.
+// headFields are the fields of a message that its record repeats, so that dispatch and limits need not read its
+// payload.
 type headFields struct {
 	expiry shard.Expiry
 	delay  shard.Delay
@@ -41,8 +42,9 @@ func (in *ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal
 	return nil
 }
 
-// checkDelay refuses a message that max-age would drop before it is due, in its queue or else in every subscription that
-// would store it. One subscription that keeps it is enough, because the limits of the others must not cost it anything (G6).
+// checkDelay refuses a message that max-age would drop before it is due, in its queue or else in every subscription
+// that would store it. One subscription that keeps it is enough, because the limits of the others must not cost it
+// anything (G6).
 func (in *ingest) checkDelay(p *publish, d shard.Delay) *pb.Refusal {
 	delay := max(d.Millis, d.Until-wallNow(in.cfg.Raft))
 	limit := in.ageLimitFor(p)
@@ -81,9 +83,9 @@ func parseHead(payload []byte, clock Clock) headFields {
 	return headFields{expiry: expiryOf(&s), delay: delayOf(&s, clock), group: groupOf(&s)}
 }
 
-// expiryOf returns a message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4). It ignores values that cannot be meant:
-// a ttl of 0, which means "none" to JMS and most clients, and a time before firstAMQP, which oslo.messaging sends from a
-// monotonic clock along with a correct ttl.
+// expiryOf returns a message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4). It ignores values that cannot be
+// meant: a ttl of 0, which means "none" to JMS and most clients, and a time before firstAMQP, which oslo.messaging
+// sends from a monotonic clock along with a correct ttl.
 func expiryOf(s *amqp.Sections) (expiry shard.Expiry) {
 	if h, err := s.Header(); err == nil && h.TTL.Set {
 		expiry.TTL = h.TTL.Value

@@ -456,8 +456,9 @@ func (in *ingest) checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Re
 	return nil
 }
 
-// checkMovedSize refuses a dead letter or a requeued message that alone exceeds the max-bytes of its destination. Storing
-// it would drop it at once, with the whole backlog. Refused, it stays where it is until an operator raises the limit.
+// checkMovedSize refuses a dead letter or a requeued message that alone exceeds the max-bytes of its destination.
+// Storing it would drop it at once, with the whole backlog. Refused, it stays where it is until an operator raises the
+// limit.
 func (in *ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 	if targetSub == 0 {
 		targetSub = in.queueOn(p.topic)
@@ -474,7 +475,9 @@ func (in *ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 	if size <= cur.Limits.MaxBytes {
 		return nil
 	}
-	return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonSize), Subscription: cur.Name, Limit: cur.Limits.MaxBytes, Used: size}
+	return &pb.Refusal{
+		Condition: condLimit, Reason: uint32(model.ReasonSize), Subscription: cur.Name, Limit: cur.Limits.MaxBytes, Used: size,
+	}
 }
 
 // resolveTarget returns the only subscription that a publish is for, or 0 if it is for all, and restricts the publish to

@@ -276,8 +276,8 @@ func (e Expiry) Deadline(stored int64, timeline *clustertime.Timeline) (expires 
 	return expires
 }
 
-// Delay is the delivery delay of a message, as its publisher gave it. At most one field is set, and neither is negative.
-// The zero value is no delay.
+// Delay is the delivery delay of a message, as its publisher gave it. At most one field is set, and neither is
+// negative. The zero value is no delay.
 //
 // An absolute time is not converted to a delay when it is stored. The leader would read its clock a moment before the
 // command gets its time, and that moment varies, so messages with equal times would become due out of order.
@@ -289,8 +289,8 @@ type Delay struct {
 // Due returns the elapsed time from which a message that was stored at the given elapsed time may be delivered, or 0 if
 // it has no delay. The result is valid until the timeline changes.
 //
-// Messages with equal absolute times are due together, unless a clock jump between them is still pending. A pending jump
-// counts only for those that were stored after it, because their publishers saw the new clock.
+// Messages with equal absolute times are due together, unless a clock jump between them is still pending. A pending
+// jump counts only for those that were stored after it, because their publishers saw the new clock.
 func (d Delay) Due(stored int64, timeline *clustertime.Timeline) int64 {
 	switch {
 	case d.Until != 0:

@@ -69,12 +69,14 @@ func (lab *deadLetterLab) show(name string) (s admin.Subscription) {
 
 func (lab *deadLetterLab) setMaxBytes(name string, limit uint64) {
 	lab.Helper()
-	if code := lab.node.call("PATCH", admin.PathSubscriptions+"/"+name, fmt.Sprintf(`{"limits": {"maxBytes": %d}}`, limit), nil); code != 200 {
+	change := fmt.Sprintf(`{"limits": {"maxBytes": %d}}`, limit)
+	if code := lab.node.call("PATCH", admin.PathSubscriptions+"/"+name, change, nil); code != 200 {
 		lab.Fatalf("cannot set max-bytes: status %d", code)
 	}
 }
 
-// awaitMove waits until the rejected message has left "jobs", or its move has failed. It returns the reason of a failure.
+// awaitMove waits until the rejected message has left "jobs", or its move has failed. It returns the reason of a
+// failure.
 func (lab *deadLetterLab) awaitMove() (failure string) {
 	lab.Helper()
 	for ; lab.show("jobs").Messages > 0; time.Sleep(2 * time.Millisecond) {
@@ -96,7 +98,8 @@ func (lab *deadLetterLab) requeue(name string, sent *goamqp.Message) *goamqp.Mes
 		lab.Fatalf("%s: not requeued: %+v", name, result)
 	}
 	got := lab.receive()
-	sameHead := got.ApplicationProperties["pad"] == sent.ApplicationProperties["pad"] && got.Annotations["x-pad"] == sent.Annotations["x-pad"]
+	sameProperties := got.ApplicationProperties["pad"] == sent.ApplicationProperties["pad"]
+	sameHead := sameProperties && got.Annotations["x-pad"] == sent.Annotations["x-pad"]
 	if !sameHead || got.Format != sent.Format || !bytes.Equal(got.GetData(), sent.GetData()) {
 		lab.Fatalf("%s: the requeued message differs from the one that was sent", name)
 	}
