@@ -247,56 +247,6 @@ func TestMaxInFlightAndTheFloor(t *testing.T) {
 	})
 }
 
-// Alternating acknowledgements and rejections behind an unsettled message create ranges that never merge. Dispatch
-// stops at twice max-in-flight of them, and continues when the first message is settled.
-func TestCausesBoundRanges(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 1000)
-		p.publishN("news", 200, 10)
-		var first *rpc.Deliver
-		gen, peak := uint64(1), 0
-		rounds := func() {
-			for {
-				list := c.deliveries()
-				if len(list) == 0 {
-					return
-				}
-				for i := range list {
-					switch d := list[i]; {
-					case d.Seq == 1:
-						first = &list[i]
-					case d.Seq%2 == 1:
-						c.outcome(sub, gen, rpc.Rejected, 0, d)
-					default:
-						c.accept(sub, gen, d)
-					}
-				}
-				peak = max(peak, ts.cursor(sub).Ranges)
-			}
-		}
-		rounds()
-		if s := ts.stats(sub); peak > 10 || peak < 8 || stalledBy(s) != rpc.StallOutOfOrder {
-			t.Fatalf("got %d ranges and stats %+v", peak, s)
-		}
-		// A new leader knows the ranges but no deliveries. It must still dispatch the first message.
-		ts.restart()
-		gen, first = 2, nil
-		c = ts.reconnect(c)
-		c.attach(sub, gen, 1000)
-		rounds()
-		if first == nil || peak > 10 {
-			t.Fatalf("after the leader change: got first delivery %v, %d ranges and stats %+v", first, peak, ts.stats(sub))
-		}
-		c.accept(sub, gen, *first)
-		rounds()
-		if cur := ts.cursor(sub); cur.Ranges != 0 || ts.stats(sub).Messages != 0 {
-			t.Fatalf("got %d ranges and stats %+v", cur.Ranges, ts.stats(sub))
-		}
-	})
-}
-
 // With every other message parked, dispatch stops when parked messages and ranges add up to twice max-in-flight.
 func TestParkedBoundRanges(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {

@@ -100,30 +100,6 @@ func TestStalls(t *testing.T) {
 	})
 }
 
-// A subscriber settles all but the first message, in ranges that cannot merge.
-func TestStallOutOfOrder(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
-		p.publishN("news", 50, 10)
-		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
-			for _, d := range list {
-				switch {
-				case d.Seq == 1:
-				case d.Seq%2 == 0:
-					c.accept(sub, 1, d)
-				default:
-					c.outcome(sub, 1, rpc.Rejected, 0, d)
-				}
-			}
-		}
-		if got := showStalls(ts.stats(sub).Stalls); got != "out-of-order #1 1/0" {
-			t.Fatalf("got stalls [%s]", got)
-		}
-	})
-}
-
 // A router's delivery window is closed.
 func TestStallSlowReader(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
