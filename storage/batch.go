@@ -94,9 +94,30 @@ func (b *Batch) writeSummary() {
 // DeleteReferences deletes the references in [lower, upper), which must lie within one series. The space of a payload
 // is freed in the background, some time after its last reference is deleted.
 func (b *Batch) DeleteReferences(lower, upper []byte) {
-	b.DeleteRange(lower, upper)
 	start, end := userRange(b.st.group, lower, upper)
 	b.deleted = append(b.deleted, pebble.KeyRange{Start: start, End: end})
+	first, count, ok := numbersBetween(lower, upper)
+	if !ok || count >= minRangeDeletion {
+		b.DeleteRange(lower, upper)
+		return
+	}
+	// After each new range deletion, the next read sorts all of those in the memtable again. A queue that keeps every
+	// tenth message would add thousands per second.
+	key := bytes.Clone(lower)
+	for i := range count {
+		binary.BigEndian.PutUint64(key[len(key)-seriesSuffixLen:], first+i)
+		b.Delete(key)
+	}
+}
+
+// numbersBetween returns the numbers of the keys in [lower, upper), or false unless both bounds are keys of one series.
+func numbersBetween(lower, upper []byte) (first, count uint64, ok bool) {
+	series := len(lower) - seriesSuffixLen
+	if series < 0 || len(upper) != len(lower) || !bytes.Equal(lower[:series], upper[:series]) {
+		return 0, 0, false
+	}
+	first = binary.BigEndian.Uint64(lower[series:])
+	return first, binary.BigEndian.Uint64(upper[series:]) - first, true
 }
 
 // Len returns the size of the batch in bytes.
