@@ -497,6 +497,12 @@ var mutants = []mutant{
 		assertion: `is not merged with its predecessor`,
 	},
 	{
+		name: "old-message-pins-the-disk", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/leader/trim.go", `Through: through}, kept`, `Through: min(through, topic.Floor.Seq)}, kept`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG14StoredBytesFollowTheBacklog",
+		assertion: `messages are stored for a backlog of`,
+	},
+	{
 		name: "outcomes-survive-a-seek", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `if x.Delivered != 0 {`, `if false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04SeekWithDeliveriesInFlight",

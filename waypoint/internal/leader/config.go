@@ -112,7 +112,7 @@ type Config struct {
 	InboxBytes int64
 	// StreamIdleTimeout is how long a publish stream without a session is retained. The default is 10 min.
 	StreamIdleTimeout time.Duration
-	// TrimBytes is the amount of unneeded messages at which a topic is trimmed at once. The default is 8 MiB.
+	// TrimBytes is how much a topic must grow to be trimmed before the usual delay. The default is 8 MiB.
 	TrimBytes int64
 }
 

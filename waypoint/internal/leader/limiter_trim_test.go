@@ -95,24 +95,85 @@ func TestTrimInterior(t *testing.T) {
 	})
 }
 
-// A thousand tiny trimmable ranges do not delay the trim of a large one behind them.
-func TestTrimInteriorLargestFirst(t *testing.T) {
+// However finely kept and settled messages alternate, the settled ones are deleted while traffic continues. A history
+// keeps only what it retains.
+func TestG14StoredBytesFollowTheBacklog(t *testing.T) {
+	const rounds, perRound, retained = 20, 600, 500
+	for _, tc := range []struct {
+		name      string
+		keepEvery []uint64 // for each subscription
+		history   bool
+	}{
+		{"every tenth", []uint64{10}, false},
+		{"every other", []uint64{2}, false},
+		{"several subscriptions", []uint64{10, 15, rounds * perRound}, false},
+		{"beside a history", []uint64{10, 15}, true},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			withShard(t, func(c *Config) { c.TrimBytes = 16 << 10 }, func(t *testing.T, ts *testShard) {
+				keepEvery := map[uint64]uint64{}
+				p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+				for _, n := range tc.keepEvery {
+					sub := ts.subscribe("news", model.Limits{MaxInFlight: 100_000})
+					keepEvery[sub] = n
+					c.attach(sub, 1, 1<<40)
+				}
+				if tc.history {
+					ts.retain("#", model.Limits{MaxMessages: retained})
+				}
+				kept := map[uint64]bool{}
+				for round := range rounds {
+					p.publishN("news", perRound, 1)
+					acked := map[uint64][]rpc.Deliver{}
+					for _, d := range c.deliveries() {
+						if d.Seq%keepEvery[d.Sub] == 1 {
+							kept[d.Seq] = true
+						} else {
+							acked[d.Sub] = append(acked[d.Sub], d)
+						}
+					}
+					for sub, list := range acked {
+						c.accept(sub, 1, list...)
+					}
+					time.Sleep(tickInterval)
+					ts.wait()
+					limit := 2 * len(kept)
+					if tc.history {
+						limit += 2 * retained
+					}
+					if stored := ts.topicOf("news").Stored.Messages; stored > uint64(limit) {
+						t.Fatalf("round %d: %d messages are stored for a backlog of %d", round, stored, len(kept))
+					}
+				}
+				for seq := uint64(rounds * perRound); tc.history && seq > rounds*perRound-retained; seq-- {
+					kept[seq] = true
+				}
+				time.Sleep(5 * time.Second)
+				ts.wait()
+				if stored := ts.topicOf("news").Stored.Messages; stored != uint64(len(kept)) {
+					t.Errorf("%d messages are stored in the end, want %d", stored, len(kept))
+				}
+			})
+		})
+	}
+}
+
+// What a full subscription skips is deleted once the history has passed it, although nothing is ever settled.
+func TestTrimSkippedBesideHistory(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxInFlight: 10_000})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 1<<40)
-		p.publishN("news", 5000, 100)
-		var acked []rpc.Deliver
-		for i, d := range c.deliveries() {
-			if i%2 == 1 || i >= 2000 {
-				acked = append(acked, d)
+		ts.retain("#", model.Limits{MaxMessages: 100})
+		ts.subscribe("news", model.Limits{MaxMessages: 10, Overflow: model.OverflowDropNewest})
+		p := ts.connect("r1", 1)
+		for _, step := range []struct {
+			address string
+			stored  uint64
+		}{{"news", 110}, {"news", 110}, {"other", 10}} {
+			p.publishN(step.address, 500, 10)
+			time.Sleep(5 * time.Second)
+			ts.wait()
+			if stored := ts.topicOf("news").Stored.Messages; stored != step.stored {
+				t.Fatalf("%d messages are stored after publishing to %s, want %d", stored, step.address, step.stored)
 			}
-		}
-		c.accept(sub, 1, acked...)
-		time.Sleep(10 * time.Second)
-		ts.wait()
-		if stored := ts.topicOf("news").Stored; stored.Messages > 2*1000 {
-			t.Fatalf("%v is stored for a backlog of 1000 messages", stored)
 		}
 	})
 }

@@ -185,7 +185,7 @@ func (s *leaderState) batchApplied(b *batch, res *shard.Result) {
 	s.deadLetters.applied()
 	s.diskLimits.applied(b)
 	s.control.applied(b, res)
-	s.trimmer.applied(b, res)
+	s.trimmer.applied(res)
 	s.backpressure.update()
 }
 

@@ -1,7 +1,7 @@
 package leader
 
 import (
-	"cmp"
+	"math"
 	"slices"
 	"time"
 
@@ -9,38 +9,52 @@ import (
 )
 
 const (
-	// maxTrims bounds the ranges that one batch deletes.
-	maxTrims = 64
-	// trimDelay is how long less than Config.TrimBytes must stay unchanged before it is trimmed.
+	// trimDelay is the usual time between two sweeps of a topic. Waiting makes the ranges longer and fewer.
 	trimDelay = 2 * time.Second
-	// interiorInterval bounds how often a busy topic's cursors are searched for unneeded ranges behind its oldest message.
-	interiorInterval = 5 * time.Second
+	// The delay is longer if a shard has many topics to sweep, or if a sweep takes many steps. That limits the timed
+	// sweeps to 5,000 per second, and those of one topic to a few percent of the loop's time.
+	trimDelayPerTopic = 200 * time.Microsecond
+	trimDelayPerStep  = 10 * time.Microsecond
+
+	// minSweepSteps is how far the sweeps may advance in one batch. It takes one or two milliseconds.
+	minSweepSteps = 8192
+	// sweepStepsPerRange is added for each range that the batch settles, so that sweeps keep up with any traffic.
+	sweepStepsPerRange = 4
+	// sweepTurn is how many steps one topic takes before it is the next one's turn.
+	sweepTurn = 1024
 )
 
-// trimmer deletes messages that no subscription needs. It trims the front of a topic once Config.TrimBytes have
-// accumulated there or the amount has stopped growing. It also trims the interior of a topic that stores more than twice
-// what its cursors need, so that one old message does not pin the disk. It deletes nothing after the start of a
-// topic's history, so that a cursor can seek back to there.
+// trimmer deletes the messages that no subscription needs, wherever they are in a topic (G14). It deletes nothing after
+// the start of a topic's history, so that a cursor can seek back to there.
 //
-// A topic with a disk limit is trimmed completely at every tick. Its backlog has stopped growing, but the messages that
-// it drops or skips would still fill the disk.
+// It sweeps a topic from the front, over as many batches as that takes, and trims every unneeded range that it finds. A
+// sweep starts if messages may have become unneeded since the previous one started, and
+//
+//   - trimDelay has passed, or
+//   - the topic has grown by Config.TrimBytes and by a quarter, so that fast traffic cannot pile up meanwhile, or
+//   - the topic has a disk limit. Its backlog has stopped growing, but what it drops or skips would still fill the disk.
+//
+// A sweep takes a few steps for each hole. A queue of newly settled ranges would avoid that, but sweeps would still be
+// needed: a new leader, a deleted or suspended cursor and a history that moves on all free messages that nobody settles.
 type trimmer struct {
 	*env
 	diskLimits *diskLimits
 
-	watched map[uint64]*trimState // by topic; those that may have something to delete
-	queued  []shard.Trim
+	watched  map[uint64]*trimState // by topic; those that may have something to delete
+	sweeping []*trimState          // in the order of their turns
+	found    []shard.Range         // scratch space
 }
 
 type trimState struct {
-	frontBytes   uint64    // trimmable at the front, as of the last tick
-	changed      time.Time // when frontBytes last changed
-	lastInterior time.Time
-	trimming     bool // a trim is queued or in flight
+	changed  bool // messages may have become unneeded since the last sweep started
+	sweeping bool // in trimmer.sweeping
 
-	// While the history keeps messages that no cursor needs: its floor at the last check, and the time of the next one.
-	historyFloor uint64
-	notBefore    time.Time
+	// Of the current or the last sweep.
+	sweep   shard.Sweep
+	steps   int
+	kept    uint64    // the stored bytes at its start, minus those that it has trimmed
+	ended   time.Time // before the first sweep, when the topic was first watched
+	history uint64    // the topic of the history that it stopped at; 0 if none
 }
 
 func newTrimmer(e *env, diskLimits *diskLimits) *trimmer {
@@ -53,127 +67,143 @@ func newTrimmer(e *env, diskLimits *diskLimits) *trimmer {
 
 // watch records that some messages of a topic may have become unneeded.
 func (t *trimmer) watch(topic uint64) {
-	if t.watched[topic] == nil {
-		t.watched[topic] = &trimState{changed: t.epoch.Now(), lastInterior: t.epoch.Now()}
+	state := t.watched[topic]
+	if state == nil {
+		state = &trimState{ended: t.epoch.Now()}
+		t.watched[topic] = state
 	}
+	state.changed = true
 }
 
-// tick queues the trims that are due.
+// tick starts the sweeps that are due, and forgets the topics that have nothing left to delete.
 func (t *trimmer) tick() {
 	now := t.epoch.Now()
+	delay := max(trimDelay, time.Duration(len(t.watched))*trimDelayPerTopic)
 	for id, state := range t.watched {
-		if len(t.queued) >= maxTrims {
-			return
-		}
-		if now.Before(state.notBefore) {
+		if state.sweeping {
 			continue
 		}
-		if topic, ok := t.machine.Topic(id); !ok || !state.trimming && t.check(&topic, state) {
-			delete(t.watched, id)
+		waited := now.Sub(state.ended) >= max(delay, time.Duration(state.steps)*trimDelayPerStep)
+		diskIsShort := t.diskLimits.affects(id) || t.diskLimits.affects(state.history)
+		if waited || diskIsShort || t.hasGrown(id, state) {
+			t.startSweep(id, state)
 		}
 	}
 }
 
-// check queues a topic's trims. It returns true if there is nothing to delete until more is settled.
-func (t *trimmer) check(topic *shard.Topic, state *trimState) (done bool) {
-	now := t.epoch.Now()
-	queue := func(x shard.Range) {
-		state.trimming = true
-		t.queued = append(t.queued, shard.Trim{Topic: topic.ID, Range: x})
-	}
-	front, hasFront := t.machine.TrimmableFront(topic.ID)
-	history, retained := t.machine.History(topic.View)
-	urgent := t.diskLimits.affects(topic.ID) || (retained && t.diskLimits.affects(history.Source))
-	if hasFront && retained && history.Floor < front.Through {
-		// No event reports that the history has moved on, so the topic stays watched.
-		if history.Floor > max(topic.Trimmed.Seq, state.historyFloor) {
-			queue(front) // collect shortens it
-		}
-		state.historyFloor = history.Floor
-		if !urgent {
-			state.notBefore = now.Add(trimDelay)
-		}
+func (t *trimmer) hasGrown(id uint64, state *trimState) bool {
+	if !state.changed {
 		return false
 	}
-	if size := front.Totals().Bytes; size != state.frontBytes {
-		state.frontBytes, state.changed = size, now
-	}
-	idle := now.Sub(state.changed) >= trimDelay
-	if hasFront && (idle || state.frontBytes >= uint64(t.cfg.TrimBytes)) {
-		queue(front)
-		return false
-	}
-	if !urgent && !idle && now.Sub(state.lastInterior) < interiorInterval {
-		return false
-	}
-	state.lastInterior = now
-	if urgent || t.mostlyUnneeded(topic) {
-		// The largest ranges go first. Thousands of single unacknowledged messages leave as many tiny ranges, which must
-		// not delay a large one behind them.
-		ranges := t.machine.Trimmable(topic.ID)
-		if retained {
-			ranges = slices.DeleteFunc(ranges, func(x shard.Range) bool { return x.Through > history.Floor })
-		}
-		slices.SortStableFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(b.Totals().Bytes, a.Totals().Bytes) })
-		for _, x := range ranges[:min(len(ranges), maxTrims-len(t.queued))] {
-			queue(x)
-		}
-	}
-	if retained && idle && topic.Stored.Messages > 0 && topic.ID != history.Source {
-		state.notBefore = now.Add(interiorInterval)
-		return false
-	}
-	return idle && !state.trimming
+	topic, _ := t.machine.Topic(id)
+	return topic.Stored.Bytes >= state.kept+max(uint64(t.cfg.TrimBytes), state.kept/4)
 }
 
-// mostlyUnneeded reports whether a topic stores more than twice the bytes of its backlogs.
-func (t *trimmer) mostlyUnneeded(topic *shard.Topic) bool {
-	needed := uint64(0)
-	for _, sub := range t.machine.Subscribers(topic.ID) {
-		backlog, _ := t.machine.Backlog(sub)
-		if needed += backlog.Bytes; 2*needed >= topic.Stored.Bytes {
-			return false
-		}
-	}
-	return topic.Stored.Bytes > 0
-}
-
-func (t *trimmer) collect(b *batch) {
-	for _, op := range t.queued {
-		if t.spareHistory(&op) {
-			b.cmd.Trim = append(b.cmd.Trim, op)
-		} else if state := t.watched[op.Topic]; state != nil {
-			state.trimming = false
-		}
-	}
-	t.queued = emptied(t.queued)
-}
-
-// spareHistory shortens a trim so that it ends where the topic's history starts, and reports whether anything is left.
-func (t *trimmer) spareHistory(op *shard.Trim) bool {
-	topic, _ := t.machine.Topic(op.Topic)
-	history, retained := t.machine.History(topic.View)
-	if !retained || op.Range.Through <= history.Floor {
-		return true
-	}
-	if op.Range.From > history.Floor || topic.Trimmed.Seq > history.Floor {
-		return false
-	}
-	end, err := t.machine.PositionAt(op.Topic, history.Floor)
-	if end.Seq < op.Range.Through {
-		op.Range.Through, op.Range.After = end.Seq, end.Totals
-	}
-	return err == nil && op.Range.After.Messages > op.Range.Before.Messages
-}
-
-func (t *trimmer) applied(b *batch, res *shard.Result) {
-	if len(b.cmd.Trim) == 0 {
+// startSweep starts a sweep of a topic, unless it cannot find anything.
+func (t *trimmer) startSweep(id uint64, state *trimState) {
+	topic, exists := t.machine.Topic(id)
+	if !exists || topic.Stored.Messages == 0 {
+		delete(t.watched, id)
 		return
 	}
-	t.metrics.trimmed.Add(float64(res.Trimmed.Bytes))
-	for _, op := range b.cmd.Trim {
-		if state := t.watched[op.Topic]; state != nil {
-			state.trimming, state.changed = false, t.epoch.Now()
+	if !state.changed && state.history == 0 {
+		delete(t.watched, id)
+		return
+	}
+	through := topic.Head.Seq
+	state.history = 0
+	if history, ok := t.machine.History(topic.View); ok && history.Floor < through {
+		// No event reports that the history has moved on, so the topic stays watched until the history has passed it.
+		through = history.Floor
+		state.history = history.Source
+	}
+	if !state.changed && through == state.sweep.Through {
+		state.ended = t.epoch.Now()
+		return
+	}
+	*state = trimState{sweeping: true, sweep: shard.Sweep{Topic: id, Through: through}, kept: topic.Stored.Bytes, history: state.history}
+	t.sweeping = append(t.sweeping, state)
+}
+
+// collect advances the sweeps in turns, and adds their trims to the batch. They take about an eighth of the command.
+func (t *trimmer) collect(b *batch) {
+	if len(t.sweeping) == 0 {
+		return
+	}
+	budget := minSweepSteps + sweepStepsPerRange*settledRanges(&b.cmd)
+	sizeLimit := b.size + t.cfg.CommandBytes/8
+	for len(t.sweeping) > 0 && budget > 0 && b.size <= sizeLimit {
+		state := t.sweeping[0]
+		t.sweeping = t.sweeping[1:]
+		budget -= t.advance(b, state)
+		if state.sweep.Done {
+			state.sweeping = false
+			state.ended = t.epoch.Now()
+		} else {
+			t.sweeping = append(t.sweeping, state)
 		}
+	}
+}
+
+// settledRanges returns the number of ranges that a command acknowledges or drops.
+func settledRanges(cmd *shard.Command) (n int) {
+	for _, x := range slices.Concat(cmd.Ack, cmd.Rejected) {
+		n += len(x.Ranges)
+	}
+	for _, x := range cmd.Drop {
+		n += len(x.Ranges)
+	}
+	return n
+}
+
+// advance gives a sweep one turn, and returns the number of steps that it took.
+func (t *trimmer) advance(b *batch, state *trimState) (steps int) {
+	id := state.sweep.Topic
+	t.found, steps = t.machine.Unneeded(&state.sweep, sweepTurn, t.found[:0])
+	state.steps += steps
+	if len(t.found) == 0 {
+		return steps
+	}
+	// The last range may extend beyond the end of the sweep, and so into the history.
+	topic, _ := t.machine.Topic(id)
+	limit := uint64(math.MaxUint64)
+	if history, ok := t.machine.History(topic.View); ok {
+		limit = history.Floor
+	}
+	for _, x := range t.found {
+		if x.Through > limit {
+			var err error
+			if x, err = t.shorten(id, x, limit); err != nil {
+				t.log.Error("cannot read where a history starts; the messages before it stay for now", "address", topic.Address, "error", err)
+				state.changed = true
+				continue
+			}
+		}
+		if size := x.Totals(); size.Messages > 0 {
+			b.cmd.Trim = append(b.cmd.Trim, shard.Trim{Topic: id, Range: x})
+			b.size += rangesBytes(1)
+			state.kept -= min(state.kept, size.Bytes)
+		}
+	}
+	return steps
+}
+
+// shorten returns the part of x up to a seq, which may be empty. x has no holes.
+func (t *trimmer) shorten(topic uint64, x shard.Range, through uint64) (shard.Range, error) {
+	if x.From > through {
+		return shard.Range{}, nil
+	}
+	end, err := t.machine.PositionAt(topic, through)
+	x.Through = through
+	// If x has no message after that seq, the position may be beyond a hole that follows x.
+	if end.Totals.Messages < x.After.Messages {
+		x.After = end.Totals
+	}
+	return x, err
+}
+
+func (t *trimmer) applied(res *shard.Result) {
+	if res.Trimmed.Bytes > 0 {
+		t.metrics.trimmed.Add(float64(res.Trimmed.Bytes))
 	}
 }

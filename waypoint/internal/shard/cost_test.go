@@ -156,6 +156,10 @@ func TestCostIsIndependentOfRanges(t *testing.T) {
 	if _, total := heapStats(); (total-allocated)/rounds > 64<<10 {
 		t.Errorf("settling one message and starting a read allocated %d bytes", (total-allocated)/rounds)
 	}
+	sweep := Sweep{Topic: 1, Through: 2 * kept}
+	if found, steps := r.Unneeded(&sweep, 3*kept, nil); len(found) > 0 || !sweep.Done {
+		t.Errorf("a sweep found %d ranges in %d steps (done: %v), want none in two steps per hole", len(found), steps, sweep.Done)
+	}
 	if err := r.Check(); err != nil {
 		t.Error(err)
 	}
@@ -268,5 +272,48 @@ func BenchmarkRestore(b *testing.B) {
 		if err := r.Restore(); err != nil {
 			b.Fatal(err)
 		}
+	}
+}
+
+// Each round stores 1,000 messages, keeps every tenth, trims the others and starts a read. With several topics, the seqs
+// of each have gaps.
+func BenchmarkTrimInterleaved(b *testing.B) {
+	for _, topics := range []int{1, 10} {
+		b.Run(fmt.Sprintf("topics=%d", topics), func(b *testing.B) {
+			r := newReplica(b, openStoreWith(b, storage.Config{Dir: b.TempDir()}), 1)
+			stream := r.openStream()
+			var addresses []string
+			for i := range topics {
+				addresses = append(addresses, fmt.Sprint("a", i))
+				r.createCursor(uint64(i+1), addresses[i], model.Limits{})
+			}
+			commit := func(c Command) *Result {
+				batch := r.state.NewBatch()
+				r.index++
+				result := r.Apply(batch, Entry{Index: r.index, Time: r.now, Data: c.Encode(nil)})
+				if err := batch.Commit(r.index); err != nil || result.Faults != nil {
+					b.Fatal(err, result.Faults)
+				}
+				return result
+			}
+			for next := uint64(1); b.Loop(); next += 1000 {
+				stored := commit(publishes(stream, next, 1000, 0, addresses...)).Publish
+				var c Command
+				for i := range stored {
+					if i/topics%10 != 1 {
+						continue
+					}
+					first, last := stored[i].At, stored[i+8*topics].At
+					x := over(SingleRange(first.Seq, first.Totals, 0), SingleRange(last.Seq, last.Totals, 0))
+					id := uint64(i%topics + 1)
+					c.Ack = append(c.Ack, Ack{Sub: id, Ranges: []Range{x}})
+					c.Trim = append(c.Trim, Trim{Topic: id, Range: x})
+				}
+				commit(c)
+				if _, _, err := r.Oldest(1); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
 	}
 }

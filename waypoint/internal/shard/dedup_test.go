@@ -85,7 +85,7 @@ func TestDedupStateIsDeletedWithTopic(t *testing.T) {
 	r.createCursor(1, "a", model.Limits{})
 	r.createCursor(2, "a", model.Limits{})
 	r.publishIDs(stream, "a", "p", tenMinutes, ids(0, 300)...) // three pages
-	front, _ := r.TrimmableFront(1)
+	front, _ := r.front(1)
 	r.ack(1, over(front, front))
 	r.ack(2, over(front, front))
 	r.mustApply(Command{DeleteCursor: []uint64{1}})

@@ -166,7 +166,7 @@ func TestConcurrentReads(t *testing.T) {
 	})
 	read(func() error {
 		topic, _ := m.FindTopic(Unfiltered("a"))
-		m.Trimmable(topic.ID)
+		trimmable(m, topic.ID)
 		m.Overflowing(topic.ID, topic.Head.Totals)
 		m.Ages.NextDeadline()
 		m.Streams()
@@ -182,7 +182,7 @@ func TestConcurrentReads(t *testing.T) {
 		for sub := uint64(1); sub <= 5; sub++ {
 			r.ack(sub, x[1], x[0])
 		}
-		if front, ok := r.TrimmableFront(1); ok && i%9 == 0 {
+		if front, ok := r.front(1); ok && i%9 == 0 {
 			r.trim("a", front)
 		}
 	}

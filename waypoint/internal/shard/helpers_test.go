@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -334,4 +335,19 @@ func totals(messages, bytes uint64) Totals { return Totals{Messages: messages, B
 // bytes.
 func SingleRange(seq uint64, at Totals, bytes int) Range {
 	return Range{From: seq, Through: seq, Before: at.Sub(Size(bytes)), After: at}
+}
+
+// trimmable returns the ranges that a whole sweep finds. It advances the sweep in the smallest steps.
+func trimmable(m *Machine, topic uint64) (found []Range) {
+	for s := (Sweep{Topic: topic, Through: math.MaxUint64}); !s.Done; {
+		found, _ = m.Unneeded(&s, 1, found)
+	}
+	return found
+}
+
+// front returns the range up to a topic's lowest floor, including any holes, or false if it is empty.
+func (r *replica) front(topic uint64) (Range, bool) {
+	t, _ := r.Topic(topic)
+	x := between(t.Trimmed, t.Floor)
+	return x, x.After.Messages > x.Before.Messages
 }

@@ -46,6 +46,22 @@ type Range struct {
 func (r *Range) begin() Position { return Position{Seq: r.From - 1, Totals: r.Before} }
 func (r *Range) end() Position   { return Position{Seq: r.Through, Totals: r.After} }
 
+// between returns the range from one position to a later one.
+func between(begin, end Position) Range {
+	return Range{From: begin.Seq + 1, Through: end.Seq, Before: begin.Totals, After: end.Totals}
+}
+
+// intersect returns the common part of two ranges that overlap.
+func (r Range) intersect(other Range) Range {
+	if other.From > r.From {
+		r.From, r.Before = other.From, other.Before
+	}
+	if other.Through < r.Through {
+		r.Through, r.After = other.Through, other.After
+	}
+	return r
+}
+
 // Totals returns the number and size of the messages in the range.
 func (r Range) Totals() Totals { return r.After.Sub(r.Before) }
 

@@ -257,7 +257,7 @@ func (h *history) trim(c *Command) {
 	if t == nil || len(t.messages) == 0 {
 		return
 	}
-	list := h.a.Trimmable(t.id)
+	list := trimmable(h.a.Machine, t.id)
 	switch n := len(list); {
 	case h.rng.IntN(3) == 0 || n == 0:
 		from := h.rng.IntN(len(t.messages))

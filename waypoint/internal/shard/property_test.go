@@ -262,7 +262,7 @@ func (h *history) compareTrimmable(t *modelTopic) {
 		}
 	}
 	var got []uint64
-	for _, r := range h.a.Trimmable(t.id) {
+	for _, r := range trimmable(h.a.Machine, t.id) {
 		var sum Totals
 		for _, x := range t.messages {
 			if x.seq >= r.From && x.seq <= r.Through {

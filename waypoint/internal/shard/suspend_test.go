@@ -28,16 +28,16 @@ func TestSuspendAndResume(t *testing.T) {
 		c.SuspendCause != model.CauseSuspended || c.End != backlog[2].end() || c.LostSince != r.now {
 		t.Fatalf("%+v", c)
 	}
-	if got := r.Trimmable(1); len(got) != 1 || got[0].Totals() != c.Missed {
-		t.Fatalf("Trimmable() = %+v", got)
+	if got := trimmable(r.Machine, 1); len(got) != 1 || got[0].Totals() != c.Missed {
+		t.Fatalf("trimmable() = %+v", got)
 	}
 	if got := r.Overflowing(r.topicID("a"), c.End.Totals.Add(totals(1000, 1000))); len(got) != 0 {
 		t.Fatalf("%v overflow", got)
 	}
 	r.checkRestore()
 	r.ack(1, over(backlog[0], missed[9])) // extends past the suspension
-	if got, ok := r.TrimmableFront(1); !ok || got.Through != missed[49].Through {
-		t.Fatalf("TrimmableFront() = %+v, want everything", got)
+	if got, ok := r.front(1); !ok || got.Through != missed[49].Through {
+		t.Fatalf("front() = %+v, want everything", got)
 	}
 	r.mustApply(Command{Trim: []Trim{{Topic: 1, Range: over(backlog[0], missed[49])}}})
 	if st, _ := r.FindTopic(Unfiltered("a")); st.Stored != (Totals{}) {

@@ -54,12 +54,12 @@ func TestTrimAtTheFront(t *testing.T) {
 	r.createCursor(1, "a", model.Limits{})
 	r.createCursor(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3, 4, 5)
-	if _, ok := r.TrimmableFront(1); ok || len(r.Trimmable(1)) != 0 {
+	if _, ok := r.front(1); ok || len(trimmable(r.Machine, 1)) != 0 {
 		t.Error("unacknowledged messages are trimmable")
 	}
 	r.ack(1, over(m[0], m[3]))
 	r.ack(2, over(m[0], m[1]))
-	front, ok := r.TrimmableFront(1)
+	front, ok := r.front(1)
 	if !ok || front.Before != m[0].Before || front.After != m[1].After {
 		t.Errorf("trimmable %+v %v", front, ok)
 	}
@@ -102,14 +102,14 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	}
 	r.ack(1, over(m[1], m[4])) // message 0 and those from 5 on remain
 	r.ack(2, over(m[2], m[6]), m[0])
-	if got := r.Trimmable(1); len(got) != 1 || got[0].Before != m[2].Before || got[0].After != m[4].After {
+	if got := trimmable(r.Machine, 1); len(got) != 1 || got[0].Before != m[2].Before || got[0].After != m[4].After {
 		t.Errorf("trimmable %+v", got)
 	}
 	if got := r.trim("a", over(m[0], m[7])); got.Messages != 3 {
 		t.Errorf("trimmed %v, want 3 messages", got)
 	}
-	if len(r.Trimmable(1)) != 0 {
-		t.Errorf("trimmable again: %+v", r.Trimmable(1))
+	if len(trimmable(r.Machine, 1)) != 0 {
+		t.Errorf("trimmable again: %+v", trimmable(r.Machine, 1))
 	}
 	check := func(want ...Range) {
 		t.Helper()
@@ -136,7 +136,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 		t.Errorf("%d holes, want 1", n)
 	}
 	r.ack(1, m[0])
-	front, _ := r.TrimmableFront(1)
+	front, _ := r.front(1)
 	if got := r.trim("a", front); got.Messages != 2 {
 		t.Errorf("trimmed %v, want the 2 that were on disk", got)
 	}

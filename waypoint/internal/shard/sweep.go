@@ -1,0 +1,88 @@
+package shard
+
+// Sweep is a search, in steps, for the stored messages of a topic that no cursor needs. It goes from the front of the
+// topic to a given seq. Commands may be applied between the calls that advance it.
+type Sweep struct {
+	Topic   uint64
+	Through uint64 // the sweep ends here; its last range may extend further
+	Done    bool
+
+	at Position // the messages up to here have been examined
+}
+
+// Unneeded advances a sweep, and appends the ranges that it finds to found, in order. It returns the number of steps that
+// it took, which is about maxSteps unless the sweep is done.
+//
+// A step is one lookup in the holes or in a cursor. Each range takes at least one. A range above the lowest floor takes
+// one more for each cursor, as its Trim does in Apply, so maxSteps also bounds the cost of deleting the ranges.
+func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, steps int) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	t := m.topicsByID[s.Topic]
+	if t == nil {
+		s.Done = true
+		return found, 0
+	}
+	if s.at.Seq <= t.trimmed.Seq {
+		s.at = t.trimmed
+	}
+	for steps < maxSteps {
+		steps++
+		stored := t.storedAfter(s.at)
+		if stored.From > min(s.Through, t.head.Seq) {
+			s.Done = true
+			break
+		}
+		r, lookups := t.firstUnneeded(stored)
+		steps += lookups
+		s.at = r.end()
+		if r.After != r.Before {
+			found = AppendRange(found, r)
+		}
+	}
+	return found, steps
+}
+
+// storedAfter returns the first range after pos that has no hole, up to the next hole or the head.
+func (t *topic) storedAfter(pos Position) Range {
+	hole, ok := t.holes.next(pos.Seq + 1)
+	if ok && hole.Before.Messages <= pos.Totals.Messages {
+		pos = hole.end()
+		hole, ok = t.holes.atOrAfter(hole.From + 1)
+	}
+	if ok {
+		return between(pos, hole.begin())
+	}
+	return between(pos, t.head)
+}
+
+// firstUnneeded narrows r to a range that every cursor has settled, and before which r has only needed messages. The
+// result may be empty. The search continues at its end, which is after the start of r.
+func (t *topic) firstUnneeded(r Range) (_ Range, lookups int) {
+	if floor := t.floor(); r.From <= floor.Seq {
+		// This is the case for messages that are settled in order. It does not visit the cursors.
+		return r.intersect(between(r.begin(), floor)), 0
+	}
+	for _, c := range t.cursors {
+		lookups++
+		settled := c.nextSettled(r.begin())
+		if settled.From > r.Through {
+			// The cursor needs everything up to there, which may skip many holes.
+			return between(settled.begin(), settled.begin()), lookups
+		}
+		r = r.intersect(settled)
+	}
+	return r, lookups
+}
+
+// nextSettled returns the first range that c has settled and that ends after pos. If there is none, it returns an empty
+// range at the topic's head.
+func (c *cursor) nextSettled(pos Position) Range {
+	if pos.Seq < c.floor.Seq {
+		return between(pos, c.floor)
+	}
+	if r, ok := c.ranges.next(pos.Seq + 1); ok {
+		return r
+	}
+	return between(c.end(), c.topic.head) // what a suspended cursor has missed
+}
