@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -49,20 +48,10 @@ func parseTimes(payload []byte, clock Clock) (expiry shard.Expiry, delay int64) 
 	return expiry, delay
 }
 
-// nextDeadline returns the earliest time on the Raft group's clock at which a message may exceed max-age or expire.
-func (r *limiter) nextDeadline() (int64, bool) {
-	byAge, hasAge := r.machine.Ages.NextDeadline()
-	byExpiry, hasExpiry := r.machine.Expiries.Next()
-	if !hasAge || hasExpiry && byExpiry < byAge {
-		return byExpiry, hasExpiry
-	}
-	return byAge, true
-}
-
 // untilNextExpiry returns how long the loop may sleep before the next expiry scan. It is at most a second, because the
 // group's clock may run at another rate than the local one.
 func (r *limiter) untilNextExpiry() time.Duration {
-	deadline, ok := r.nextDeadline()
+	deadline, ok := r.machine.Expiries.Next()
 	if !ok {
 		return time.Second
 	}
@@ -72,7 +61,7 @@ func (r *limiter) untilNextExpiry() time.Duration {
 
 // collectExpired drops the messages that exceed max-age or have expired, if a scan is due.
 func (r *limiter) collectExpired(b *batch) {
-	deadline, ok := r.nextDeadline()
+	deadline, ok := r.machine.Expiries.Next()
 	if !ok || r.epoch.Now().Before(r.nextExpiry) {
 		return
 	}
@@ -81,61 +70,44 @@ func (r *limiter) collectExpired(b *batch) {
 		return
 	}
 	r.nextExpiry = r.epoch.Now().Add(expiryInterval)
-	r.scanMaxAge(b, now)
-	r.scanExpiry(b, now)
+	r.scanExpiries(b, now)
 }
 
-// scanMaxAge enforces max-age, starting with the subscriptions that have been due the longest. It handles at least one.
-func (r *limiter) scanMaxAge(b *batch, now int64) {
+// scanExpiries checks the subscriptions that are due, starting with those that have waited longest. It checks at least
+// one, and none twice for the same rule.
+func (r *limiter) scanExpiries(b *batch, now int64) {
 	budget := newScanBudget(r.cfg)
-	err := r.machine.Ages.Scan(now, expiryPage, func(subs []uint64) (handled int, more bool) {
-		for i, sub := range subs {
-			if cur, head, ok := r.cursorAndHead(sub); ok && cur.Limits.MaxAge() > 0 {
-				budget.addDrops(b, r.dropOverAge(b, &cur, head, now))
-			}
+	for {
+		checks, err := r.machine.Expiries.Due(now, expiryPage)
+		for _, check := range checks {
+			r.machine.Expiries.Checked(check, now, r.checkExpiry(b, budget, check, now))
 			if budget.exhausted() {
-				return i + 1, false
+				break // the remaining subscriptions come first in the next scan
 			}
 		}
-		return len(subs), !budget.exhausted()
-	})
-	if err != nil {
-		r.log.Error("cannot scan for messages above max-age", "error", err)
-	}
-}
-
-// dropOverAge returns the drops of a subscription's messages that exceed its max-age at now.
-func (r *limiter) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, now int64) []shard.Drop {
-	e := r.newEviction(b, cur, head, nil)
-	e.dropOlder(r.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1)))
-	return e.drops
-}
-
-// scanExpiry is like scanMaxAge for the messages' own expiry.
-func (r *limiter) scanExpiry(b *batch, now int64) {
-	budget := newScanBudget(r.cfg)
-	stillDue := map[uint64]bool{} // handled in this scan, and not finished
-	for {
-		subs := slices.DeleteFunc(r.machine.Expiries.Due(now, expiryPage+len(stillDue)), func(sub uint64) bool { return stillDue[sub] })
-		if len(subs) == 0 {
+		if err != nil {
+			r.log.Error("cannot scan for messages above max-age", "error", err)
 			return
 		}
-		for _, sub := range subs {
-			if r.checkExpiry(b, budget, sub, now) <= now {
-				stillDue[sub] = true
-			}
-			if budget.exhausted() {
-				return // the remaining subscriptions come first in the next scan
-			}
+		if len(checks) == 0 || budget.exhausted() {
+			return
 		}
 	}
 }
 
-// checkExpiry drops the expired messages at the front of a backlog, and returns the time of its next check.
-func (r *limiter) checkExpiry(b *batch, budget *scanBudget, sub uint64, now int64) int64 {
-	cur, head, ok := r.cursorAndHead(sub)
+// checkExpiry drops a subscription's messages that exceed max-age, or the expired ones at its front. For a TTL check, it
+// returns the time of the next one, as ExpiryTracker.Checked takes it.
+func (r *limiter) checkExpiry(b *batch, budget *scanBudget, check shard.ExpiryCheck, now int64) (nextTTL int64) {
+	if !check.OverAge && !check.TTL {
+		return 0
+	}
+	cur, head, ok := r.cursorAndHead(check.Sub)
 	if !ok {
-		return now
+		return 0
+	}
+	if check.OverAge {
+		budget.addDrops(b, r.dropOverAge(b, &cur, head, now))
+		return 0
 	}
 	e := r.newEviction(b, &cur, head, nil)
 	next := now + time.Second.Milliseconds()
@@ -143,12 +115,15 @@ func (r *limiter) checkExpiry(b *batch, budget *scanBudget, sub uint64, now int6
 		next = r.dropExpired(e, &cur, now)
 		budget.addDrops(b, e.drops)
 	}
-	r.machine.Expiries.Checked(sub, now, next)
 	e.cursor.markExpiryChecked()
-	if next == 0 {
-		return shard.Never
-	}
 	return next
+}
+
+// dropOverAge returns the drops of a subscription's messages that exceed its max-age at now.
+func (r *limiter) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, now int64) []shard.Drop {
+	e := r.newEviction(b, cur, head, nil)
+	e.dropOlder(r.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1)))
+	return e.drops
 }
 
 // dropExpired drops or moves free messages from the oldest on, up to the first one that has not expired. It returns when

@@ -87,12 +87,12 @@ func TestMaxAgeScanAfterFailoverIsBounded(t *testing.T) {
 		p.receive()
 		ts.restart()
 		ts.connect("r1", 1)
-		if at, ok := ts.machine.Ages.NextDeadline(); !ok || at > time.Now().UnixMilli() {
+		if at, ok := ts.machine.Expiries.Next(); !ok || at > time.Now().UnixMilli() {
 			t.Errorf("one step checked all subscriptions: the next deadline is %d", at)
 		}
 		time.Sleep(30 * time.Second)
 		ts.wait()
-		if at, ok := ts.machine.Ages.NextDeadline(); !ok || at <= time.Now().UnixMilli() {
+		if at, ok := ts.machine.Expiries.Next(); !ok || at <= time.Now().UnixMilli() {
 			t.Errorf("some subscriptions were not checked: the next deadline is %d", at)
 		}
 		time.Sleep(time.Minute)

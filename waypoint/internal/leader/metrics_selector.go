@@ -93,7 +93,7 @@ func (s *seriesSelector) choose(all []backlog) []*backlog {
 // observe sets b's fields from its cursor and the previous scrape, without reading storage.
 func (s *seriesSelector) observe(b *backlog) {
 	b.observation = observation{
-		seeks: b.Seeks, floor: b.Floor.Seq, oldest: s.machine.Ages.OldestTimeBound(b.Sub), lost: lostToLimits(&b.Cursor).Messages,
+		seeks: b.Seeks, floor: b.Floor.Seq, oldest: s.machine.Expiries.OldestTimeBound(b.Sub), lost: lostToLimits(&b.Cursor).Messages,
 	}
 	if b.LostSince != 0 {
 		b.lastLoss = s.clock.Timeline().Wall(b.LostSince)

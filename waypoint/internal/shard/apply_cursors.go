@@ -29,8 +29,8 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	if c.retains() {
 		m.retainers, c.truncation.time = append(m.retainers, c), m.time
 	}
-	m.Ages.track(c, m.time)
-	m.Expiries.schedule(c, 0)
+	m.Expiries.setOldestBound(c, m.time)
+	m.Expiries.park(c, ruleTTL)
 	ac.touch(c, dirtyCursor|dirtyProgress)
 	ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub})
 }
@@ -58,8 +58,7 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 	delete(m.cursors, sub)
 	m.retainers = slices.DeleteFunc(m.retainers, func(other *cursor) bool { return other == c })
 	c.topic.removeCursor(c)
-	m.Ages.untrack(c)
-	m.Expiries.unschedule(c)
+	m.Expiries.remove(c)
 	ac.delete(keyCursor, sub)
 	ac.delete(keyProgress, sub)
 	if len(c.gap) > 0 {
@@ -98,10 +97,10 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	if c == nil || c.limits == x.Limits {
 		return
 	}
-	since := ac.m.Ages.bound(c)
+	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
 	c.topic.updateHeaps(c)
-	ac.m.Ages.track(c, since)
+	ac.m.Expiries.setOldestBound(c, since)
 	ac.touch(c, dirtyCursor)
 }
 

@@ -124,12 +124,7 @@ func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Poin
 		ac.recordDedupKey(topic, p.Key, k.page)
 	}
 	ac.stored = append(ac.stored, storedMessage{topic: topic, at: topic.head})
-	if len(topic.parked) > 0 {
-		m.Ages.wake(topic)
-	}
-	if p.Expiry != (Expiry{}) {
-		m.Expiries.observeExpiring(topic, p.Expiry.Deadline(m.time, m.timeline))
-	}
+	m.Expiries.messageStored(topic, p.Expiry)
 }
 
 // touchStream marks a stream as dirty, and records that its router is alive.

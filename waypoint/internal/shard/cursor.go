@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"container/list"
-
-	"github.com/posthouse/posthouse/waypoint/model"
-)
+import "github.com/posthouse/posthouse/waypoint/model"
 
 // cursor is a subscription's position in a topic. Messages up to the floor and in ranges are settled, meaning
 // acknowledged or dropped. The other messages up to the topic's head are the backlog.
@@ -40,13 +36,7 @@ type cursor struct {
 	heapIndex [numHeapOrders]int // 1-based index in each heap; 0 if absent
 	heapKey   [numHeapOrders]uint64
 
-	oldestBound  int64         // lower bound on the oldest message's time; valid with a max-age
-	parked       bool          // in topic.parked
-	overdue      *list.Element // in AgeTracker.overdue; nil if absent
-	overdueSince uint64        // elapsed time of the scan that queued it there
-
-	idleIndex       int   // 1-based index in topic.idle; 0 if absent
-	lastExpiryCheck int64 // elapsed milliseconds
+	expiry expirySchedule
 
 	dirty  dirty
 	queued bool // in applyContext.cursors

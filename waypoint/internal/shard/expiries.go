@@ -2,90 +2,195 @@ package shard
 
 import (
 	"cmp"
-	"slices"
+
+	"github.com/posthouse/posthouse/raft/clustertime"
 )
 
-// ExpiryTracker schedules the leader's checks for expired messages, so that cursors without any cost nothing.
+// ExpiryTracker tells the leader when to check a subscription for messages that exceed max-age or have expired, so that
+// the other subscriptions cost nothing. A cursor has at most one deadline for each of two rules:
 //
-// An expired message is dropped once it is at the front of a backlog: the oldest message that is not in flight. Only
-// the leader knows which message that is, so it checks the front and reports when to check again. A cursor is in one
-// of three states:
+//   - max-age. The time of a cursor's oldest message is on disk and changes with every acknowledgement, but it only moves
+//     forward. So the tracker keeps a lower bound on it, and reads the real time only when the bound would violate
+//     max-age. That takes about one read per cursor and max-age period, however many messages are acknowledged.
+//   - TTL. An expired message is dropped once it is at the front of a backlog: the oldest message that is not in flight.
+//     Only the leader knows which one that is, so it checks the front and reports when to check again. Any change of the
+//     front schedules a check, at most once per minCheckInterval. A late check is harmless, because the leader also checks
+//     each message that it delivers.
 //
-//   - In the heap, ordered by the time of its next check.
-//   - Idle with its topic, because nothing in its backlog can expire. The topic's next expiring message marks the topic,
-//     and the next call to Next or Due moves its cursors to the heap. Apply therefore does no work per cursor.
-//   - Unscheduled, because the message at its front never expires.
+// If a rule cannot apply to anything in the backlog, the cursor has no deadline for it and is parked with its topic. The
+// next message that the rule applies to marks the topic, and the leader's next call schedules the parked cursors. Apply
+// therefore does no work per cursor.
 //
-// Any change of the front schedules a check, at most once per minCheckInterval. A late check is harmless, because the
-// leader also checks each message that it delivers.
+// The rules take turns, and each serves its earliest deadline first. With one order for both, thousands of subscriptions
+// that keep exceeding max-age would delay every TTL by a whole round.
 //
-// Like AgeTracker, it is derived from the replicated state and never affects the outcome of Apply.
+// Only the leader uses the tracker. It is derived from the replicated state, and never affects the outcome of Apply.
 type ExpiryTracker struct {
 	m     *Machine
-	heap  cursorHeap
-	awake []*topic // topics that have received an expiring message since their cursors became idle
+	heaps [numExpiryRules]cursorHeap // by deadline
+	turn  expiryRule                 // the rule that goes first in the next call to Due
+	awake []*parkedCursors           // those whose topic has received a message for them
 }
 
-// minCheckInterval is the minimum time in milliseconds between two checks of a cursor, unless a message is known to
+// expiryRule is one of the two reasons for which time drops a message.
+type expiryRule int
+
+const (
+	ruleMaxAge expiryRule = iota
+	ruleTTL
+	numExpiryRules
+)
+
+func (r expiryRule) other() expiryRule { return (r + 1) % numExpiryRules }
+
+// minCheckInterval is the minimum time in milliseconds between two TTL checks of a cursor, unless a message is known to
 // have expired.
 const minCheckInterval = 1000
 
 // Never is an elapsed time that is never reached.
 const Never = int64(1<<63 - 1)
 
-// Next returns the elapsed time of the next scheduled check, or false if there is none.
+// expirySchedule is the tracker's state for one cursor. Times are elapsed milliseconds.
+type expirySchedule struct {
+	parkedIndex [numExpiryRules]int // 1-based index in parkedCursors.cursors; 0 if absent
+
+	oldestBound  int64 // no message in the backlog is older; valid with a max-age
+	lastTTLCheck int64
+}
+
+// parkedCursors holds the cursors of one topic that wait for a message that one rule applies to.
+type parkedCursors struct {
+	rule    expiryRule
+	cursors []*cursor
+	awake   bool  // such a message has arrived
+	first   int64 // while awake, the earliest time at which one was stored (max-age) or expires (TTL)
+}
+
+// ExpiryCheck is a subscription whose deadline for one rule has passed. Neither flag is set if that was the deadline for
+// max-age, and it was early.
+type ExpiryCheck struct {
+	Sub     uint64
+	OverAge bool // its oldest message exceeds max-age
+	TTL     bool // the message at its front may have expired
+}
+
+func (e *ExpiryTracker) reset() {
+	e.heaps[ruleMaxAge] = cursorHeap{order: byAge}
+	e.heaps[ruleTTL] = cursorHeap{order: byExpiry}
+	e.awake = nil
+}
+
+// deadline returns c's deadline for a rule, or Never.
+func (e *ExpiryTracker) deadline(c *cursor, rule expiryRule) int64 {
+	order := e.heaps[rule].order
+	if c == nil || c.heapIndex[order] == 0 {
+		return Never
+	}
+	return int64(c.heapKey[order])
+}
+
+func (e *ExpiryTracker) firstDeadline(rule expiryRule) int64 {
+	return e.deadline(e.heaps[rule].top(), rule)
+}
+
+// Next returns the elapsed time of the next check, or false if there is none. It may be early, but is never late.
 func (e *ExpiryTracker) Next() (int64, bool) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
-	e.wakeIdle()
-	if c := e.heap.top(); c != nil {
-		return int64(c.heapKey[byExpiry]), true
-	}
-	return 0, false
+	e.scheduleAwake()
+	next := min(e.firstDeadline(ruleMaxAge), e.firstDeadline(ruleTTL))
+	return next, next != Never
 }
 
-// Due returns up to limit subscriptions whose check is due at now, preferring the earliest. Subscriptions with the same
-// topic and floor are adjacent in the result. A subscription stays due until Checked is called.
-func (e *ExpiryTracker) Due(now int64, limit int) []uint64 {
+// Due returns up to limit checks that are due at now, in the order in which to handle them. It takes at most one storage
+// read for each. A check is returned again until it is passed to Checked. The checks are valid even if a read has failed.
+func (e *ExpiryTracker) Due(now int64, limit int) ([]ExpiryCheck, error) {
+	due := e.findDue(now, limit)
+	checks := make([]ExpiryCheck, len(due))
+	oldest := map[backlogStart]int64{} // cursors with the same start share a read
+	var failure error
+	for i, d := range due {
+		checks[i] = ExpiryCheck{Sub: d.c.sub, TTL: d.rule == ruleTTL}
+		if d.rule == ruleTTL || d.empty {
+			continue
+		}
+		if _, known := oldest[d.start]; !known {
+			first, found, err := e.m.firstAfter(d.start.topic, d.start.floor)
+			if !found {
+				// The read has failed, or the message is not yet committed to storage. The cursor stays due.
+				failure = cmp.Or(failure, err)
+				continue
+			}
+			oldest[d.start] = first.Time
+		}
+		checks[i].OverAge = e.observeOldest(d.c, d.start.floor, oldest[d.start]) <= now
+	}
+	return checks, failure
+}
+
+// dueCursor is a cursor as findDue saw it.
+type dueCursor struct {
+	c        *cursor
+	rule     expiryRule
+	deadline int64
+	start    backlogStart
+	empty    bool // it has no backlog
+}
+
+type backlogStart struct{ topic, floor uint64 }
+
+// findDue returns the first cursors that are due. They stay due, except that it parks those that max-age cannot apply to.
+func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
-	e.wakeIdle()
-	var due []*cursor
-	for len(due) < limit {
-		c := e.heap.top()
-		if c == nil || c.heapKey[byExpiry] > uint64(max(now, 0)) {
+	e.scheduleAwake()
+	for rule := e.turn; len(due) < limit; rule = rule.other() {
+		if e.firstDeadline(rule) > now {
+			rule = rule.other()
+		}
+		deadline := e.firstDeadline(rule)
+		if deadline > now {
 			break
 		}
-		e.heap.remove(c)
-		due = append(due, c)
+		c := e.heaps[rule].top()
+		e.heaps[rule].remove(c)
+		start := backlogStart{c.topic.id, c.floor.Seq}
+		due = append(due, dueCursor{c: c, rule: rule, deadline: deadline, start: start, empty: c.backlog() == Totals{}})
 	}
-	for _, c := range due {
-		e.heap.set(c, c.heapKey[byExpiry])
+	for _, d := range due {
+		if d.rule == ruleMaxAge && d.empty {
+			e.park(d.c, ruleMaxAge)
+		} else {
+			e.schedule(d.c, d.rule, d.deadline)
+		}
 	}
-	slices.SortFunc(due, func(a, b *cursor) int {
-		return cmp.Or(cmp.Compare(a.topic.id, b.topic.id), cmp.Compare(a.floor.Seq, b.floor.Seq), cmp.Compare(a.sub, b.sub))
-	})
-	subs := make([]uint64, len(due))
-	for i, c := range due {
-		subs[i] = c.sub
-	}
-	return subs
+	return due
 }
 
-// Checked records a check of a subscription. next is when the message at the front expires: Never if it does not, or 0
-// if there is no such message.
-func (e *ExpiryTracker) Checked(sub uint64, now, next int64) {
+// Checked records that the leader has handled a check at now. If the subscription stays due, it goes behind the others.
+//
+// nextTTL is ignored unless check.TTL is set. It is when the message at the front expires: Never if it does not, or 0 if
+// there is no such message.
+func (e *ExpiryTracker) Checked(check ExpiryCheck, now, nextTTL int64) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
-	c := e.m.cursors[sub]
+	c := e.m.cursors[check.Sub]
 	if c == nil {
 		return
 	}
-	c.lastExpiryCheck = now
-	if next == Never {
-		e.unschedule(c)
+	if !check.TTL {
+		e.turn = ruleTTL
+		if e.deadline(c, ruleMaxAge) <= now {
+			e.schedule(c, ruleMaxAge, now+1) // the next read shows whether the old messages are gone
+		}
+		return
+	}
+	e.turn = ruleMaxAge
+	c.expiry.lastTTLCheck = now
+	if nextTTL == 0 {
+		e.park(c, ruleTTL)
 	} else {
-		e.schedule(c, next)
+		e.schedule(c, ruleTTL, max(nextTTL, now+1))
 	}
 }
 
@@ -98,79 +203,167 @@ func (e *ExpiryTracker) FrontMoved(sub uint64) {
 	}
 }
 
-func (e *ExpiryTracker) recheckAll() {
-	for _, c := range e.m.cursors {
-		c.lastExpiryCheck = -minCheckInterval
-		e.frontMoved(c)
-	}
-}
-
-// frontMoved schedules a check if a message in c's backlog may expire.
+// frontMoved schedules a TTL check if a message in c's backlog may expire.
 func (e *ExpiryTracker) frontMoved(c *cursor) {
 	if c.floor.Seq >= c.topic.lastExpiring {
-		e.schedule(c, 0)
+		e.park(c, ruleTTL)
 		return
 	}
-	at := c.lastExpiryCheck + minCheckInterval
-	if c.heapIndex[byExpiry] == 0 || at < int64(c.heapKey[byExpiry]) {
-		e.schedule(c, max(at, 1))
+	if at := c.expiry.lastTTLCheck + minCheckInterval; at < e.deadline(c, ruleTTL) {
+		e.schedule(c, ruleTTL, at)
 	}
 }
 
-// schedule schedules a check of c. If at is 0, c is idle until its topic receives an expiring message.
-func (e *ExpiryTracker) schedule(c *cursor, at int64) {
-	if at == 0 && c.idleIndex != 0 && c.suspension.cause == 0 {
-		return
+// OldestTimeBound returns a lower bound on the elapsed time at which a subscription's oldest message was stored,
+// without reading storage. It returns 0 for a subscription without a max-age. The bound can be loose while the deadline
+// is far away.
+func (e *ExpiryTracker) OldestTimeBound(sub uint64) int64 {
+	e.m.mu.RLock()
+	defer e.m.mu.RUnlock()
+	if c := e.m.cursors[sub]; c != nil {
+		return e.oldestBound(c)
 	}
-	e.unschedule(c)
-	if at == 0 && c.suspension.cause != 0 {
-		return // a suspended cursor receives no new messages
-	}
-	if at == 0 {
-		c.topic.idle = append(c.topic.idle, c)
-		c.idleIndex = len(c.topic.idle)
-		return
-	}
-	e.heap.set(c, uint64(at))
+	return 0
 }
 
-// unschedule cancels c's check until its front moves.
-func (e *ExpiryTracker) unschedule(c *cursor) {
-	e.heap.remove(c)
-	if c.idleIndex == 0 {
-		return
+func (e *ExpiryTracker) oldestBound(c *cursor) int64 {
+	isParked := c.expiry.parkedIndex[ruleMaxAge] != 0
+	switch parked := &c.topic.parked[ruleMaxAge]; {
+	case isParked && parked.awake:
+		return parked.first
+	case isParked:
+		return e.m.time // the backlog is empty
+	case c.limits.MaxAge() > 0:
+		return c.expiry.oldestBound
 	}
-	list := c.topic.idle
-	last := list[len(list)-1]
-	list[c.idleIndex-1], last.idleIndex = last, c.idleIndex
-	list[len(list)-1] = nil
-	c.topic.idle, c.idleIndex = list[:len(list)-1], 0
+	return 0
 }
 
-// observeExpiring records that the topic's last message expires at the given time. It takes constant time.
-func (e *ExpiryTracker) observeExpiring(t *topic, expires int64) {
-	t.lastExpiring = t.head.Seq
+// setOldestBound records that c's backlog has no message older than bound, and derives the max-age deadline.
+func (e *ExpiryTracker) setOldestBound(c *cursor, bound int64) {
+	c.expiry.oldestBound = bound
+	e.schedule(c, ruleMaxAge, e.exceedsMaxAgeAt(c, bound))
+}
+
+// exceedsMaxAgeAt returns when a message that was stored at the given time exceeds c's max-age, or Never.
+func (e *ExpiryTracker) exceedsMaxAgeAt(c *cursor, stored int64) int64 {
+	if c.limits.MaxAge() <= 0 {
+		return Never
+	}
+	return e.m.timeline.Deadline(stored, max(c.limits.MaxAge().Milliseconds(), 1))
+}
+
+// observeOldest records the time of the first message after floor, which was read from storage, and returns when that
+// message exceeds max-age. It returns Never if c has no such deadline, or has moved or was deleted during the read.
+func (e *ExpiryTracker) observeOldest(c *cursor, floor uint64, stored int64) int64 {
+	e.m.mu.Lock()
+	defer e.m.mu.Unlock()
+	scheduled := e.deadline(c, ruleMaxAge)
+	if c.floor.Seq != floor || scheduled == Never {
+		return Never
+	}
+	c.expiry.oldestBound = max(c.expiry.oldestBound, stored)
+	deadline := e.exceedsMaxAgeAt(c, stored)
+	e.schedule(c, ruleMaxAge, max(deadline, scheduled)) // a cursor that has had its turn stays behind the others
+	return deadline
+}
+
+// Reschedule recomputes the max-age deadlines and discards the times reported through ExpiryTracker.Checked. A leader
+// calls it when its term begins and when the timeline changes. The timeline has no effect on the replicated state.
+func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.timeline = timeline
+	for _, c := range m.cursors {
+		m.Expiries.restart(c, m.Expiries.oldestBound(c))
+	}
+}
+
+// restart schedules c as if it had never been checked. Its backlog has no message older than bound.
+func (e *ExpiryTracker) restart(c *cursor, bound int64) {
+	c.expiry.lastTTLCheck = -minCheckInterval
+	e.setOldestBound(c, bound)
+	e.frontMoved(c)
+}
+
+// remove stops tracking a deleted cursor.
+func (e *ExpiryTracker) remove(c *cursor) {
+	e.schedule(c, ruleMaxAge, Never)
+	e.schedule(c, ruleTTL, Never)
+}
+
+// schedule sets one of c's deadlines, which may be Never.
+func (e *ExpiryTracker) schedule(c *cursor, rule expiryRule, at int64) {
+	c.topic.parked[rule].remove(c)
+	if at == Never {
+		e.heaps[rule].remove(c)
+	} else {
+		e.heaps[rule].set(c, uint64(max(at, 0)))
+	}
+}
+
+// park cancels one of c's deadlines until its topic receives a message that the rule applies to.
+func (e *ExpiryTracker) park(c *cursor, rule expiryRule) {
 	switch {
-	case len(t.idle) == 0:
-	case t.firstExpiry == 0:
-		t.firstExpiry = expires
-		e.awake = append(e.awake, t)
-	default:
-		t.firstExpiry = min(t.firstExpiry, expires)
+	case c.suspension.cause != 0:
+		// It receives no messages. Resuming schedules it again.
+		e.schedule(c, rule, Never)
+	case c.expiry.parkedIndex[rule] == 0:
+		e.schedule(c, rule, Never)
+		parked := &c.topic.parked[rule]
+		parked.cursors = append(parked.cursors, c)
+		c.expiry.parkedIndex[rule] = len(parked.cursors)
 	}
 }
 
-// wakeIdle moves the idle cursors of awake topics to the heap.
-func (e *ExpiryTracker) wakeIdle() {
-	for i, t := range e.awake {
-		e.awake[i] = nil
-		for j, c := range t.idle {
-			t.idle[j] = nil
-			c.idleIndex = 0
-			e.heap.set(c, uint64(max(t.firstExpiry, c.lastExpiryCheck+minCheckInterval, 1)))
-		}
-		t.idle = t.idle[:0]
-		t.firstExpiry = 0
+// remove removes c if it is parked here.
+func (p *parkedCursors) remove(c *cursor) {
+	index := c.expiry.parkedIndex[p.rule]
+	if index == 0 {
+		return
 	}
+	last := len(p.cursors) - 1
+	moved := p.cursors[last]
+	p.cursors[index-1] = moved
+	moved.expiry.parkedIndex[p.rule] = index
+	p.cursors[last] = nil
+	p.cursors = p.cursors[:last]
+	c.expiry.parkedIndex[p.rule] = 0
+}
+
+// messageStored records a topic's new last message. It takes constant time.
+func (e *ExpiryTracker) messageStored(t *topic, expiry Expiry) {
+	e.wake(&t.parked[ruleMaxAge], e.m.time)
+	if expiry != (Expiry{}) {
+		t.lastExpiring = t.head.Seq
+		e.wake(&t.parked[ruleTTL], expiry.Deadline(e.m.time, e.m.timeline))
+	}
+}
+
+func (e *ExpiryTracker) wake(p *parkedCursors, time int64) {
+	switch {
+	case p.awake:
+		p.first = min(p.first, time)
+	case len(p.cursors) > 0:
+		p.awake = true
+		p.first = time
+		e.awake = append(e.awake, p)
+	}
+}
+
+// scheduleAwake gives the parked cursors whose message has arrived their deadlines.
+func (e *ExpiryTracker) scheduleAwake() {
+	for _, p := range e.awake {
+		p.awake = false
+		for len(p.cursors) > 0 {
+			// Scheduling a cursor removes it from the list.
+			if c := p.cursors[len(p.cursors)-1]; p.rule == ruleMaxAge {
+				e.setOldestBound(c, p.first)
+			} else {
+				e.schedule(c, ruleTTL, max(p.first, c.expiry.lastTTLCheck+minCheckInterval))
+			}
+		}
+	}
+	clear(e.awake)
 	e.awake = e.awake[:0]
 }

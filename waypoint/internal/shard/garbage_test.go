@@ -168,7 +168,7 @@ func TestConcurrentReads(t *testing.T) {
 		topic, _ := m.FindTopic(Unfiltered("a"))
 		trimmable(m, topic.ID)
 		m.Overflowing(topic.ID, topic.Head.Totals)
-		m.Ages.NextDeadline()
+		m.Expiries.Next()
 		m.Streams()
 		_, err := expiredAt(m, r.now+3_600_000, 2)
 		return err

@@ -99,14 +99,25 @@ func TestHeapAgainstSorting(t *testing.T) {
 	}
 }
 
-// expiredAt returns all subscriptions that Scan reports, scanning limit at a time.
+// expiredAt returns the subscriptions that Due reports as over max-age, asking for limit at a time. It takes all TTLs to
+// be far away. Afterwards it lets the subscriptions be checked again at the same time.
 func expiredAt(m *Machine, now int64, limit int) (all []uint64, err error) {
-	err = m.Ages.Scan(now, limit, func(subs []uint64) (int, bool) {
-		all = append(all, subs...)
-		return len(subs), true
-	})
-	slices.Sort(all)
-	return all, err
+	for {
+		checks, err := m.Expiries.Due(now, limit)
+		if len(checks) == 0 || err != nil {
+			for _, sub := range all {
+				m.Expiries.setOldestBound(m.cursors[sub], m.cursors[sub].expiry.oldestBound)
+			}
+			slices.Sort(all)
+			return all, err
+		}
+		for _, check := range checks {
+			if check.OverAge {
+				all = append(all, check.Sub)
+			}
+			m.Expiries.Checked(check, now, Never)
+		}
+	}
 }
 
 func (r *replica) expired(want ...uint64) {
@@ -119,7 +130,7 @@ func (r *replica) expired(want ...uint64) {
 
 func (r *replica) deadline(want int64) {
 	r.t.Helper()
-	if got, ok := r.Ages.NextDeadline(); !ok || got != want {
+	if got, ok := r.Expiries.Next(); !ok || got != want {
 		r.t.Errorf("next deadline %d %v, want %d", got, ok, want)
 	}
 }
@@ -127,7 +138,7 @@ func (r *replica) deadline(want int64) {
 func TestAges(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
-	if _, ok := r.Ages.NextDeadline(); ok {
+	if _, ok := r.Expiries.Next(); ok {
 		t.Error("a deadline without cursors")
 	}
 	r.createCursor(1, "a", model.Limits{MaxAgeMS: 10000})
@@ -154,7 +165,7 @@ func TestAges(t *testing.T) {
 	r.now = begin + 25_000
 	r.ack(2, m[0], m[1])
 	r.expired()
-	if at, ok := r.Ages.NextDeadline(); ok {
+	if at, ok := r.Expiries.Next(); ok {
 		t.Errorf("got deadline %d, but no cursor has a backlog", at)
 	}
 	// The next message wakes both.
@@ -172,7 +183,7 @@ func TestAges(t *testing.T) {
 	r.mustApply(Command{SetLimits: []SetLimits{{Sub: 2}, {Sub: 3}}})
 	r.deadline(begin + 25_000 + time.Hour.Milliseconds())
 	r.mustApply(Command{DeleteCursor: []uint64{1}})
-	if at, ok := r.Ages.NextDeadline(); ok {
+	if at, ok := r.Expiries.Next(); ok {
 		t.Errorf("got deadline %d, but no cursor has a max-age", at)
 	}
 }
@@ -185,7 +196,7 @@ func TestParkedCursorsCanBeDeletedAndChanged(t *testing.T) {
 	}
 	r.now += 5_000
 	r.expired()
-	if n := len(r.topics[Unfiltered("a")].parked); n != 4 {
+	if n := len(r.topics[Unfiltered("a")].parked[ruleMaxAge].cursors); n != 4 {
 		t.Fatalf("%d parked, want 4", n)
 	}
 	r.mustApply(Command{DeleteCursor: []uint64{2}, SetLimits: []SetLimits{{Sub: 3, Limits: model.Limits{MaxAgeMS: 2000}}, {Sub: 4}}})
@@ -197,7 +208,7 @@ func TestParkedCursorsCanBeDeletedAndChanged(t *testing.T) {
 	r.expired(1, 3)
 	// Deleting a topic removes its parked cursors.
 	r.mustApply(Command{DeleteCursor: []uint64{1, 3, 4}})
-	if _, ok := r.Ages.NextDeadline(); ok {
+	if _, ok := r.Expiries.Next(); ok {
 		t.Error("got a deadline for deleted cursors")
 	}
 }

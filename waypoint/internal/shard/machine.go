@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"container/list"
 	"errors"
 	"log/slog"
 	"sync"
@@ -36,7 +35,6 @@ type Entry struct {
 // Methods that read storage reflect it after Applied.
 type Machine struct {
 	// These components share the Machine's lock.
-	Ages     AgeTracker
 	Expiries ExpiryTracker
 	Dedup    DedupIndex
 
@@ -57,7 +55,7 @@ type Machine struct {
 	retainers      []*cursor // those that hold a history, in no particular order
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
-	timeline       *clustertime.Timeline // the basis of the deadlines in Ages and Expiries
+	timeline       *clustertime.Timeline // the basis of the deadlines in Expiries
 
 	// Owned by the Raft group's goroutine.
 	decoder  decoder
@@ -81,7 +79,8 @@ func New(config Config) *Machine {
 		config.Logger = slog.New(slog.DiscardHandler)
 	}
 	m := &Machine{config: config}
-	m.Ages.m, m.Expiries.m, m.Dedup.m = m, m, m
+	m.Expiries.m = m
+	m.Dedup.m = m
 	m.Transactions.m = m
 	m.intern = m.internAddress
 	m.reset()
@@ -97,8 +96,7 @@ func (m *Machine) reset() {
 	m.cursors, m.retainers = make(map[uint64]*cursor), nil
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
-	m.Ages.heap, m.Ages.overdue, m.Ages.awake = cursorHeap{order: byAge}, list.List{}, nil
-	m.Expiries.heap, m.Expiries.awake = cursorHeap{order: byExpiry}, nil
+	m.Expiries.reset()
 	m.Dedup.pages = make(map[uint64]*dedupPage)
 	m.Dedup.bytes = account.Tally{}
 	m.Transactions.reset()

@@ -83,7 +83,7 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	m.mu.RUnlock()
 	first, found, err := m.firstAfter(topic, floor)
 	if found {
-		m.Ages.observeOldest(c, first.Time)
+		m.Expiries.observeOldest(c, floor, first.Time)
 	}
 	return first, found, err
 }

@@ -439,7 +439,7 @@ func (h *history) compareAges() {
 			want = append(want, sub)
 		}
 	}
-	if at, ok := h.a.Ages.NextDeadline(); next >= 0 && (!ok || at > next) {
+	if at, ok := h.a.Expiries.Next(); next >= 0 && (!ok || at > next) {
 		h.t.Fatalf("next deadline %d %v, want at most %d", at, ok, next)
 	}
 	if h.rng.IntN(3) != 0 {
@@ -448,7 +448,7 @@ func (h *history) compareAges() {
 	if got, err := expiredAt(h.a.Machine, now, 1+h.rng.IntN(5)); err != nil || !slices.Equal(got, want) {
 		h.t.Fatalf("expired at %d: %v %v, want %v", now, got, err, want)
 	}
-	if at, ok := h.a.Ages.NextDeadline(); ok && len(want) == 0 && at <= now {
+	if at, ok := h.a.Expiries.Next(); ok && len(want) == 0 && at <= now {
 		h.t.Fatalf("next deadline %d is not after %d, though nothing has expired", at, now)
 	}
 }

@@ -82,12 +82,11 @@ func (r *restorer) run() error {
 	}
 	for _, c := range r.cursors {
 		c.topic.addCursor(c)
-		m.Ages.track(c, 0)
+		m.Expiries.restart(c, 0)
 		if c.retains() {
 			m.retainers = append(m.retainers, c)
 		}
 	}
-	m.Expiries.recheckAll()
 	m.trackedBytes.Store(m.countTrackedBytes())
 	return m.check()
 }

@@ -123,7 +123,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	ac.restartFailed(c)
 	c.topic.firstStart = min(c.topic.firstStart, c.start.Seq)
 	c.topic.updateHeaps(c)
-	ac.m.Ages.track(c, 0)
+	ac.m.Expiries.setOldestBound(c, 0)
 	ac.m.Expiries.frontMoved(c)
 }
 

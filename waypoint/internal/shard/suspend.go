@@ -94,12 +94,12 @@ func (ac *applyContext) resumeCursor(item int, sub uint64) {
 		Before: c.suspension.at.Totals, After: c.topic.head.Totals})
 	cause, since := c.suspension.cause, ac.m.time
 	if !c.needsNothing() {
-		since = ac.m.Ages.bound(c)
+		since = ac.m.Expiries.oldestBound(c)
 	}
 	c.suspension = suspension{}
 	ac.touch(c, dirtyLoss)
 	ac.settle("ResumeCursor", item, sub, []Range{x}, cause)
-	ac.m.Ages.track(c, since)
+	ac.m.Expiries.setOldestBound(c, since)
 }
 
 // recordLoss records the time of the cursor's first loss to a limit.

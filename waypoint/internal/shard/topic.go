@@ -24,14 +24,8 @@ type topic struct {
 
 	producers map[model.Digest]*producer // allocated on first use
 
-	// For AgeTracker: the parked cursors, and whether and when a message has arrived since.
-	parked     []*cursor
-	awakeSince int64
-	awake      bool
-
-	// For ExpiryTracker: the idle cursors, and the earliest expiry of the messages that have arrived since.
-	idle         []*cursor
-	firstExpiry  int64  // 0 if none
+	// For ExpiryTracker.
+	parked       [numExpiryRules]parkedCursors
 	lastExpiring uint64 // no message after this seq expires
 
 	dirty bool // in applyContext.topics
@@ -41,6 +35,9 @@ func newTopic(id uint64, view View, begin Position) *topic {
 	t := &topic{id: id, view: view, pattern: model.IsPattern(view.Address), head: begin, trimmed: begin}
 	for o := range t.heaps {
 		t.heaps[o].order = heapOrder(o)
+	}
+	for rule := range numExpiryRules {
+		t.parked[rule].rule = rule
 	}
 	return t
 }
