@@ -246,13 +246,16 @@ func (ac *applyContext) markSettled(c *cursor, r Range) {
 		return
 	}
 	// If no message follows the new floor, it is the topic's head, because subtract normalizes ranges that way.
-	c.floor = ac.rangesOf(c).absorb(r.end())
+	c.floor = r.end()
+	if c.ranges.len() > 0 {
+		c.floor = ac.rangesOf(c).absorb(c.floor)
+	}
 	ac.pruneFailed(c, 0, c.floor.Seq)
 }
 
 // pruneFailed deletes the delivery counts and annotations of the messages in an inclusive range of seqs.
 func (ac *applyContext) pruneFailed(c *cursor, from, through uint64) {
-	for {
+	for c.failed.len() > 0 {
 		f, ok := c.failed.atOrAfter(from)
 		if !ok || f.seq > through {
 			return

@@ -31,6 +31,9 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	if !r.end().follows(r.begin()) {
 		return buf, false
 	}
+	if s.len() == 0 {
+		return appendPiece(buf, r), true // the usual case: everything is settled in order
+	}
 	start := len(buf)
 	first := r.From
 	if previous, ok := s.atOrBefore(r.From); ok {
