@@ -174,7 +174,7 @@ func (t *trimmer) advance(b *batch, state *trimState) (steps int) {
 		if x.Through > limit {
 			var err error
 			if x, err = t.shorten(id, x, limit); err != nil {
-				t.log.Error("cannot read where a history starts; the messages before it stay for now", "address", topic.Address, "error", err)
+				t.log.Error("cannot read the start of a history to trim up to it", "address", topic.Address, "error", err)
 				state.changed = true
 				continue
 			}
