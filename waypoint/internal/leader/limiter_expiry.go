@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -20,20 +19,10 @@ const (
 	reattachGrace = 10 * time.Second
 )
 
-// nextDeadline returns the earliest time on the Raft group's clock at which a message may exceed max-age or expire.
-func (r *limiter) nextDeadline() (int64, bool) {
-	byAge, hasAge := r.machine.Ages.NextDeadline()
-	byExpiry, hasExpiry := r.machine.Expiries.Next()
-	if !hasAge || hasExpiry && byExpiry < byAge {
-		return byExpiry, hasExpiry
-	}
-	return byAge, true
-}
-
 // untilNextExpiry returns how long the loop may sleep before the next expiry scan. It is at most a second, because the
 // group's clock may run at another rate than the local one.
 func (r *limiter) untilNextExpiry() time.Duration {
-	deadline, ok := r.nextDeadline()
+	deadline, ok := r.machine.Expiries.Next()
 	if !ok {
 		return time.Second
 	}
@@ -43,7 +32,7 @@ func (r *limiter) untilNextExpiry() time.Duration {
 
 // collectExpired drops the messages that exceed max-age or have expired, if a scan is due.
 func (r *limiter) collectExpired(b *batch) {
-	deadline, ok := r.nextDeadline()
+	deadline, ok := r.machine.Expiries.Next()
 	if !ok || r.epoch.Now().Before(r.nextExpiry) {
 		return
 	}
@@ -52,27 +41,53 @@ func (r *limiter) collectExpired(b *batch) {
 		return
 	}
 	r.nextExpiry = r.epoch.Now().Add(expiryInterval)
-	r.scanMaxAge(b, now)
-	r.scanExpiry(b, now)
+	r.scanExpiries(b, now)
 }
 
-// scanMaxAge enforces max-age, starting with the subscriptions that have been due the longest. It handles at least one.
-func (r *limiter) scanMaxAge(b *batch, now int64) {
+// scanExpiries checks the subscriptions that are due, starting with those that have waited longest. It checks at least
+// one, and none twice for the same rule.
+func (r *limiter) scanExpiries(b *batch, now int64) {
 	budget := newScanBudget(r.cfg)
-	err := r.machine.Ages.Scan(now, expiryPage, func(subs []uint64) (handled int, more bool) {
-		for i, sub := range subs {
-			if cur, head, ok := r.cursorAndHead(sub); ok && cur.Limits.MaxAge() > 0 {
-				budget.addDrops(b, r.dropOverAge(b, &cur, head, now))
-			}
+	for {
+		checks, err := r.machine.Expiries.Due(now, expiryPage)
+		for _, check := range checks {
+			r.machine.Expiries.Checked(check, now, r.checkExpiry(b, budget, check, now))
 			if budget.exhausted() {
-				return i + 1, false
+				break // the remaining subscriptions come first in the next scan
 			}
 		}
-		return len(subs), !budget.exhausted()
-	})
-	if err != nil {
-		r.log.Error("cannot scan for messages above max-age", "error", err)
+		if err != nil {
+			r.log.Error("cannot scan for messages above max-age", "error", err)
+			return
+		}
+		if len(checks) == 0 || budget.exhausted() {
+			return
+		}
 	}
+}
+
+// checkExpiry drops a subscription's messages that exceed max-age, or the expired ones at its front. For a TTL check, it
+// returns the time of the next one, as ExpiryTracker.Checked takes it.
+func (r *limiter) checkExpiry(b *batch, budget *scanBudget, check shard.ExpiryCheck, now int64) (nextTTL int64) {
+	if !check.OverAge && !check.TTL {
+		return 0
+	}
+	cur, head, ok := r.cursorAndHead(check.Sub)
+	if !ok {
+		return 0
+	}
+	if check.OverAge {
+		budget.addDrops(b, r.dropOverAge(b, &cur, head, now))
+		return 0
+	}
+	e := r.newEviction(b, &cur, head, nil)
+	next := now + time.Second.Milliseconds()
+	if !r.awaitsRouters(e) {
+		next = r.dropExpired(e, &cur, now)
+		budget.addDrops(b, e.drops)
+	}
+	e.cursor.markExpiryChecked()
+	return next
 }
 
 // ageCutoff returns the time at or before which a subscription's messages exceed its max-age at now.
@@ -101,46 +116,6 @@ func (r *limiter) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, 
 func (r *limiter) awaitsRouters(e *eviction) bool {
 	first := e.free.front()
 	return first != nil && first.From <= e.inDoubt && r.epoch.Now().Sub(r.epoch.Started()) <= reattachGrace
-}
-
-// scanExpiry is like scanMaxAge for the messages' own expiry.
-func (r *limiter) scanExpiry(b *batch, now int64) {
-	budget := newScanBudget(r.cfg)
-	stillDue := map[uint64]bool{} // handled in this scan, and not finished
-	for {
-		subs := slices.DeleteFunc(r.machine.Expiries.Due(now, expiryPage+len(stillDue)), func(sub uint64) bool { return stillDue[sub] })
-		if len(subs) == 0 {
-			return
-		}
-		for _, sub := range subs {
-			if r.checkExpiry(b, budget, sub, now) <= now {
-				stillDue[sub] = true
-			}
-			if budget.exhausted() {
-				return // the remaining subscriptions come first in the next scan
-			}
-		}
-	}
-}
-
-// checkExpiry drops the expired messages at the front of a backlog, and returns the time of its next check.
-func (r *limiter) checkExpiry(b *batch, budget *scanBudget, sub uint64, now int64) int64 {
-	cur, head, ok := r.cursorAndHead(sub)
-	if !ok {
-		return now
-	}
-	e := r.newEviction(b, &cur, head, nil)
-	next := now + time.Second.Milliseconds()
-	if !r.awaitsRouters(e) {
-		next = r.dropExpired(e, &cur, now)
-		budget.addDrops(b, e.drops)
-	}
-	r.machine.Expiries.Checked(sub, now, next)
-	e.cursor.markExpiryChecked()
-	if next == 0 {
-		return shard.Never
-	}
-	return next
 }
 
 // dropExpired drops or moves free messages from the oldest on, up to the first one that has not expired. It returns when
