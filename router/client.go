@@ -24,13 +24,11 @@ type clientConn struct {
 	endpoint.BaseHandler
 	router       *Router
 	named        map[linkName]endpoint.Link // non-durable links
-	container    wire.Digest
-	contactEpoch uint64           // Peers.ContactEpoch when the connection began
-	entry        *connectionEntry // nil before Opened, and if the connection was refused
-	edge         *edgeserver.Conn // nil for a client's connection
-	login        *auth.Login      // nil for an edge's connection
-	bridge       *model.Bridge    // nil unless the connection is a bridge's
-	account      *account.Account // nil before Opened
+	entry        *connectionEntry           // nil before Opened, and if the connection was refused
+	edge         *edgeserver.Conn           // nil for a client's connection
+	login        *auth.Login                // nil for an edge's connection
+	bridge       *model.Bridge              // nil unless the connection is a bridge's
+	account      *account.Account           // nil before Opened
 	transactions txn.Conn
 	refusal      *amqp.Error     // why the connection was refused
 	sole         *soleConnection // nil unless the client has asked for a unique container-id
@@ -57,10 +55,6 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		c.UnlimitWindows()
 	}
 	h.router.metrics.connections.Inc()
-	if h.edge == nil {
-		h.container = forward.ContainerOf(c)
-		h.router.peers.ClientConnected(h.container)
-	}
 	h.entry = h.router.connections.add(c, h)
 	h.reauthorize(c) // after add, so that no revocation is missed
 }
@@ -89,7 +83,6 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 	h.router.metrics.connections.Dec()
 	h.router.connections.remove(h.entry)
 	if h.edge == nil {
-		h.router.peers.ClientDisconnected(h.container)
 		h.account.Release(account.Connections, 1)
 	}
 }
@@ -148,7 +141,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		}
 	}
 	opts := forward.PublisherOptions{
-		Address: target.Address, Expects: remote.expects, Producer: producer, Container: h.container, ContactEpoch: h.contactEpoch,
+		Address: target.Address, Expects: remote.expects, Producer: producer,
 		Actor: h.actor(l.Conn()), Conn: h.entry.number,
 	}
 	if h.edge != nil {
@@ -171,7 +164,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		response.OfferedCapabilities = intersect(remote.DesiredCapabilities, capabilityRelay, capabilityDelay)
 	}
 	h.claimName(l)
-	response.Unsettled = p.Start()
+	p.Start()
 	if !l.Accept(response, uint32(h.router.cfg.LinkCredit)) {
 		p.Close(endpoint.Detached{Lost: h.edge == nil})
 		l.SetData(nil)
@@ -481,12 +474,5 @@ const capabilityDelay amqp.Symbol = "DELAYED_DELIVERY"
 func (h *clientConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, complete bool) {
 	if p, ok := r.Data().(*forward.Publisher); ok {
 		p.StreamEnded(st, complete, r.Conn().Batch())
-	}
-}
-
-// Resumed handles a delivery that a publisher resumes from an earlier link.
-func (h *clientConn) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
-	if p, ok := r.Data().(*forward.Publisher); ok {
-		p.Resumed(d)
 	}
 }

@@ -45,7 +45,6 @@ type durableLink struct {
 	waiting      []store.Delivery                  // deliveries for credit that the client has since withdrawn
 	second       map[store.Handle]endpoint.SendRef // in mode second, the outcomes to settle once they are committed
 	commit       *time.Timer                       // runs while second is not empty; see watchCommitLocked
-	resumed      resumeState
 
 	abandoned abandoned // owned by the connection's reader goroutine
 }
@@ -63,7 +62,6 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	permissions := h.permissionsOf(l)
 	d.request.NoCreate = remote.Source != nil && permissions.Check(auth.Create, remote.Source.Address) != nil
 	d.request.CheckAddress = func(address string) error { return permissions.Check(auth.Receive, address) }
-	d.request.Unsettled = d.resumed.parseUnsettled(remote)
 	setSharing(&d.request, remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
@@ -107,11 +105,9 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	}
 	echoStreamOffset(&response, d.link.Remote())
 	d.mu.Lock()
-	if d.link.Remote().Unsettled != nil {
-		response.Unsettled = d.resumed.responseMap(info.Undecided, d.link.Conn().MaxAttachSize())
-	}
 	ended := d.ended
-	d.attached, d.name, d.request.Unsettled = !ended, info.Name, nil
+	d.attached = !ended
+	d.name = info.Name
 	d.mu.Unlock()
 	if ended || !d.link.Accept(response) {
 		return // clientConn.Detached notifies the store
@@ -189,7 +185,7 @@ const (
 // sendLocked tries to send a message. A pre-settled one is acknowledged only once it is written (see outcome), so that
 // the store keeps those that are still queued when the link ends.
 func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
-	if d.blocked || !d.abortSkippedLocked(m.Handle) {
+	if d.blocked {
 		return mustWait
 	}
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
@@ -210,7 +206,6 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
 	out.Message = message
-	d.resumed.assignTag(m.Handle, &out)
 	if m.Tail != nil {
 		err = d.sendLarge(m, &out)
 	} else {
@@ -221,7 +216,6 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	message.Release()
 	if err == nil {
-		d.resumed.sent(m.Handle)
 		d.router.metrics.durable.Inc()
 		return handedOver
 	}

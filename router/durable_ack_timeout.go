@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Overdue revokes deliveries that the client has not settled within the ack timeout, or that an edge cannot resume after
+// Overdue revokes deliveries that the client has not settled within the ack timeout, or that an edge has lost in
 // a failover. Each counts as a failed attempt (3.4.5), unless it was never sent, in which case it is released.
 //
 // A revoked delivery no longer counts against the subscription's limits. In rcv-settle-mode second, and on a connection

@@ -77,8 +77,8 @@ func (s *fakeSubscription) has(t *testing.T, what, want string, f func() string)
 	eventually(t, what+" "+want, func() bool { return s.get(f) == want })
 }
 
-// Deliveries resumed on a new parent use no credit, so a client that asks for one message at a time gets the next one.
-func TestEdgeResumedDeliveriesUseNoCredit(t *testing.T) {
+// A delivery that is unsettled when the edge changes parent comes again, flagged. Its late outcome settles nothing.
+func TestG04EdgeFailoverRedelivers(t *testing.T) {
 	routers, e, c, joins := startSubscriptionTest(t)
 	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: -1})
@@ -90,123 +90,23 @@ func TestEdgeResumedDeliveriesUseNoCredit(t *testing.T) {
 	m := receive(t, r)
 	c.set(e, routers[0], true)
 	second := joins.next(t)
-	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source, Undecided: []store.Handle{{Shard: 2, Seq: 1}}})
-	second.sub.has(t, "credit", "1", func() string { return fmt.Sprint(second.sub.credit) })
-	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1"), Redelivered: true})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	if err := r.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
-	second.sub.has(t, "outcomes", "[1 amqp.Accepted]", func() string { return fmt.Sprint(second.sub.outcomes) })
 	if err := r.IssueCredit(1); err != nil {
 		t.Fatal(err)
 	}
-	second.sub.has(t, "credit", "1 at 1", func() string { return fmt.Sprint(second.sub.credit, " at ", second.sub.seen) })
-	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 2}, Payload: payload("2")})
-	if m := receive(t, r); text(m) != "2" {
-		t.Errorf("got %s", text(m))
+	second.sub.has(t, "credit", "1", func() string { return fmt.Sprint(second.sub.credit) })
+	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1"), Redelivered: true})
+	again := receive(t, r)
+	if text(again) != "1" || again.Header.FirstAcquirer {
+		t.Errorf("got %s with %+v, want message 1 again, flagged", text(again), again.Header)
 	}
-}
-
-// Outcomes collected while disconnected may exceed a frame. The link must still resume on the same subscription.
-func TestEdgeResumesWithOversizedUnsettledMap(t *testing.T) {
-	routers, e, c, joins := startSubscriptionTest(t)
-	var first pendingSub
-	const n = 300
-	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: n})
-	first.sub.has(t, "credit", fmt.Sprint(n), func() string { return fmt.Sprint(first.sub.credit) })
-	var all []*goamqp.Message
-	for i := range n {
-		first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: uint64(i) + 1}, Payload: payload("x")})
-		all = append(all, receive(t, r))
-	}
-	for _, x := range routers {
-		c.set(e, x, true)
-	}
-	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
-	for _, m := range all {
-		if err := r.RejectMessage(background(t), m,
-			&goamqp.Error{Condition: "app:broken", Description: strings.Repeat("why ", 100)}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	eventually(t, "all deliveries have outcomes", func() bool {
-		x := edgeSubscriptions(e)[0]
-		if s := x.TestingState(); s.Decided < s.Open {
-			return false
-		}
-		return true
-	})
-	c.set(e, routers[1], false)
-	second := joins.next(t)
-	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
-	if a, b := first.request, second.request; a.Owner != b.Owner || a.ContainerID != b.ContainerID || a.LinkName != b.LinkName {
-		t.Errorf("subscription identity changed from %q %q %q to %q %q %q", a.Owner, a.ContainerID,
-			a.LinkName, b.Owner, b.ContainerID, b.LinkName)
-	}
-	rejected := 0
-	for _, claim := range second.request.Unsettled {
-		if _, ok := claim.State.(amqp.Rejected); ok {
-			rejected++
-		}
-	}
-	if rejected != n {
-		t.Errorf("got %d rejections, want %d", rejected, n)
-	}
-}
-
-// Outcomes held while disconnected count against the edge's memory budget, and are truncated when they take too much.
-func TestG07EdgeOutcomesCountAgainstBudget(t *testing.T) {
-	routers, e, c, joins := startSubscriptionTest(t)
-	var first pendingSub
-	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 2})
-	first.sub.has(t, "credit", "2", func() string { return fmt.Sprint(first.sub.credit) })
-	var all []*goamqp.Message
-	for i := range 2 {
-		first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: uint64(i) + 1}, Payload: payload("x")})
-		all = append(all, receive(t, r))
-	}
-	for _, x := range routers {
-		c.set(e, x, true)
-	}
-	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
-	const longText = 10_000
-	reject := func(m *goamqp.Message, bytes string, enough func(n int64) bool) {
-		before := e.uplink.Testing().OutcomeBytes().Load()
-		if err := r.RejectMessage(background(t), m,
-			&goamqp.Error{Condition: "app:broken", Description: strings.Repeat("x", longText)}); err != nil {
-			t.Fatal(err)
-		}
-		eventually(t, "the outcome's size is "+bytes, func() bool {
-			n := e.uplink.Testing().OutcomeBytes().Load() - before
-			return n > 0 && enough(n) && e.fwd.Budget.Used() >= n
-		})
-	}
-	reject(all[0], "large", func(n int64) bool { return n > longText })
-	e.uplink.Testing().OutcomeBytes().Add(e.fwd.Budget.Limit())
-	reject(all[1], "small", func(n int64) bool { return n < 300 })
-	e.uplink.Testing().OutcomeBytes().Add(-e.fwd.Budget.Limit())
-	c.set(e, routers[1], false)
-	second := joins.next(t)
-	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
-	eventually(t, "the outcomes' memory is released", func() bool { return e.uplink.Testing().OutcomeBytes().Load() == 0 })
-}
-
-// A stopping edge releases the memory of outcomes that it never sent. The cleanup in runEdge checks the budget.
-func TestStoppingEdgeReleasesUnsentOutcomes(t *testing.T) {
-	routers, e, c, joins := startSubscriptionTest(t)
-	var first pendingSub
-	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
-	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
-	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("x")})
-	m := receive(t, r)
-	for _, x := range routers {
-		c.set(e, x, true)
-	}
-	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
-	if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: "for some reason"}); err != nil {
+	if err := r.ReleaseMessage(background(t), again); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the outcome is recorded", func() bool { return e.uplink.Testing().OutcomeBytes().Load() > 0 })
+	second.sub.has(t, "outcomes", "[1 amqp.Released]", func() string { return fmt.Sprint(second.sub.outcomes) })
 }
 
 // A disconnected edge completes a client's drain at once.
@@ -271,42 +171,6 @@ func TestEdgeCreditExcludesArrivedDeliveries(t *testing.T) {
 	eventually(t, "the drain completes", func() bool {
 		return !x.TestingState().Draining
 	})
-}
-
-// Thousands of unsettled deliveries stay with the client when its edge changes parent.
-func TestManyDeliveriesSurviveEdgeFailover(t *testing.T) {
-	testenv.SoakOnly(t)
-	routers, e, c, joins := startSubscriptionTest(t)
-	const n = 10_000
-	var first pendingSub
-	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: n})
-	first.sub.has(t, "has credit", "true", func() string { return fmt.Sprint(first.sub.credit > 0) })
-	var handles []store.Handle
-	var last *goamqp.Message
-	for i := range n {
-		h := store.Handle{Shard: 2, Seq: 1_000_000 + uint64(i)}
-		handles = append(handles, h)
-		first.consumer.Deliver(store.Delivery{Handle: h, Payload: payload("x")})
-		last = receive(t, r)
-	}
-	c.set(e, routers[0], true)
-	second := joins.next(t)
-	if got := len(second.request.Unsettled); got != n {
-		t.Errorf("the new parent got %d unsettled deliveries, want all", got)
-	}
-	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source, Undecided: handles})
-	second.sub.has(t, "has credit", "true", func() string { return fmt.Sprint(second.sub.credit > 0) })
-	for _, h := range handles {
-		second.consumer.Deliver(store.Delivery{Handle: h, Payload: payload("x"), Redelivered: true})
-	}
-	if err := r.AcceptMessage(background(t), last); err != nil {
-		t.Fatal(err)
-	}
-	second.sub.has(t, "outcomes", fmt.Sprintf("[%d amqp.Accepted]", handles[n-1].Seq),
-		func() string { return fmt.Sprint(second.sub.outcomes) })
-	if taken := counter(t, e.metrics.overdue); taken != 0 {
-		t.Errorf("got %v overdue deliveries, want 0", taken)
-	}
 }
 
 // An unsubscribe completes even if the edge changes parent while it is pending.

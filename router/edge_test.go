@@ -391,8 +391,7 @@ func TestRequestReplyAcrossEdges(t *testing.T) {
 	}
 }
 
-// A durable subscription belongs to the client, not the edge, and resumes on a new parent with the client's unsettled
-// state.
+// A durable subscription belongs to the client, not the edge, and is attached again on a new parent.
 func TestDurableSubscriberOnEdge(t *testing.T) {
 	type joined struct {
 		request  store.SubscribeRequest
@@ -457,32 +456,14 @@ func TestDurableSubscriberOnEdge(t *testing.T) {
 
 	c.set(e, routers[0], true)
 	second := <-joins
-	claims := map[uint64]string{}
-	for _, claim := range second.request.Unsettled {
-		claims[claim.Handle.Seq] = fmt.Sprintf("%T", claim.State)
+	if second.request.LinkName != "n" || second.request.ContainerID != first.request.ContainerID {
+		t.Errorf("the edge asks for another subscription: %+v", second.request)
 	}
-	if fmt.Sprint(claims) != "map[2:amqp.Accepted 3:<nil> 4:<nil>]" || second.request.LinkName != "n" ||
-		second.request.ContainerID != first.request.ContainerID {
-		t.Errorf("unexpected claims %v in request %+v", claims, second.request)
-	}
-	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source,
-		Undecided: []store.Handle{{Shard: 2, Seq: 3}, {Shard: 2, Seq: 4}}})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	eventually(t, "the subscription has credit", credit(second.sub))
-	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 3}, Payload: payload("2"), Redelivered: true})
-	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 4}, Payload: payload("3"), Redelivered: true})
-	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 5}, Payload: payload("4")})
-	if m := receive(t, r); text(m) != "4" {
-		t.Errorf("got %s", text(m))
+	if n := edgeUnsettled(e); n != 0 {
+		t.Errorf("the edge still has %d deliveries of the lost link", n)
 	}
-	if err := r.AcceptMessage(background(t), got[2]); err != nil {
-		t.Fatal(err)
-	}
-	if err := r.ReleaseMessage(background(t), got[3]); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the store has the outcomes", func() bool {
-		return second.sub.get(func() string { return fmt.Sprint(second.sub.outcomes) }) == "[3 amqp.Accepted 4 amqp.Released]"
-	})
 	if err := r.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}

@@ -8,9 +8,6 @@ import (
 // Link names. Only durable subscriptions are stolen across connections, and the store does that. Other links with equal
 // names coexist on different connections, which departs from AMQP 2.6.1: hosts that share a configuration often share
 // their container-id and link names too. Within one connection a name still identifies one link in each direction.
-//
-// Nodes tell each other which containers are connected to them, because a publisher's resume state is valid only while
-// its container uses one node (internal/forward/resume.go).
 
 // linkName identifies a link within its connection.
 type linkName struct {

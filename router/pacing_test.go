@@ -318,8 +318,8 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 					Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1000)),
 				})
 				n.routed(t, p[1], "a")
-				x := connectPublisher(t, n[p[0]], amqp.ReceiverFirst)
-				l, _ := x.attached()
+				x := connectPublisher(t, n[p[0]])
+				l := x.attached()
 				for i := range 2 * smallCredit {
 					ref := x.sendWithCredit(l, fmt.Sprint(i))
 					transfer, _ := next[*amqp.Transfer](consumer)
@@ -328,7 +328,7 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 						t.Fatalf("%s: the consumer got %+v for delivery %d", p, d, transfer.DeliveryID.Value)
 					}
 				}
-				x.socket.Close()
+				l.Conn().NetConn().Close()
 				consumer.nc.Close()
 				for _, r := range n {
 					reaches(t, r, "a", 0)
@@ -341,8 +341,8 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 			s := newManualStore()
 			s.admission.Kind = admission
 			r := start(t, func(c *Config) { c.Store, c.LinkCredit = s, 1 })[0]
-			x := connectPublisher(t, r, amqp.ReceiverFirst)
-			l, _ := x.attached()
+			x := connectPublisher(t, r)
+			l := x.attached()
 			for i := range 3 {
 				ref := x.sendWithCredit(l, fmt.Sprint(i))
 				eventually(t, "the message has arrived", func() bool { return counter(t, r.metrics.published) == float64(i+1) })

@@ -39,7 +39,8 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	}
 	d.queue, d.direct = true, direct
 	h.claimName(l)
-	d.request.Queue, d.request.Source, d.request.Unsettled = true, source, nil
+	d.request.Queue = true
+	d.request.Source = source
 	if h.router.uplink != nil && h.router.store.Distribution(source.Address) != store.Queue {
 		d.subscribe() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
 		return nil

@@ -282,7 +282,6 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 
 // serveClient serves a client's connection until it ends.
 func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
-	contactEpoch := r.peers.ContactEpoch()
 	login := r.cfg.Guard.LoginContext(r.cfg.LoginContext(ctx, nc), auth.ViaAMQP, nc.RemoteAddr().String())
 	cfg := r.clientConfig()
 	cfg.Authenticate, cfg.TLS, cfg.Properties = r.authentication(login), r.cfg.ClientTLS, r.openProperties(scheme)
@@ -303,7 +302,7 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 		r.refuseConnection(connCtx, nc, cfg, refusedConnections, r.errTooManyConnections())
 		return
 	}
-	h := &clientConn{router: r, links: map[endpoint.Link]linkCharge{}, contactEpoch: contactEpoch, login: login}
+	h := &clientConn{router: r, links: map[endpoint.Link]linkCharge{}, login: login}
 	err := endpoint.Accept(nc, cfg, h).Run(connCtx)
 	if err != nil {
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)

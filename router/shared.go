@@ -37,7 +37,6 @@ func setSharing(r *store.SubscribeRequest, a *amqp.Attach) {
 		r.Global = slices.Contains(a.DesiredCapabilities, capabilityGlobal)
 	} else if r.Shared = isShared(a); r.Shared {
 		r.Global, r.Volatile = slices.Contains(a.Source.Capabilities, capabilityGlobal), !isDurable(a)
-		r.Unsettled = nil // another link may have had the deliveries since
 	} else {
 		r.Volatile = isReader(a)
 	}

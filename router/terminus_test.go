@@ -105,7 +105,7 @@ func TestG11AttachResponseReportsWhatIsInForce(t *testing.T) {
 		{amqp.Source{Address: "/jobs", Capabilities: []amqp.Symbol{"queue", "topic"}}, nil},
 	} {
 		desired := []amqp.Symbol{"SHARED-SUBS", "topic"}
-		got := <-startResumingReceiver(t, r, amqp.Attach{Name: "l", Source: &test.source, DesiredCapabilities: desired}, 1).attached
+		got := attachResponse(t, r, amqp.Attach{Name: "l", Source: &test.source, DesiredCapabilities: desired})
 		if got.Source.Address != test.source.Address || !slices.Equal(got.Source.Capabilities, test.want) ||
 			len(got.OfferedCapabilities) > 0 {
 			t.Errorf("for %+v: got %+v, offered %v", test.source, got.Source, got.OfferedCapabilities)

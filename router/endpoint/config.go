@@ -99,8 +99,7 @@ type Config struct {
 	// without effect costs one. The reader waits for them.
 	RequestCost uint64
 	// Internal marks a trusted connection between nodes. It is charged to the Budget but never pauses for it, is exempt
-	// from flood control, and counts any received byte as activity for IdleTimeout. Its links keep no state for
-	// resumption.
+	// from flood control, and counts any received byte as activity for IdleTimeout.
 	Internal bool
 	// Trunk marks a connection that carries the messages of many clients, which are held back elsewhere. Its reader stops
 	// only when the Budget is exhausted, it has no flood limit, and its unfinished messages do not time out.

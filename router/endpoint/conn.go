@@ -328,14 +328,6 @@ func (c *Conn) Remote() *amqp.Open {
 	return c.remote
 }
 
-// MaxAttachSize returns the largest attach frame that can be sent to the peer, in bytes. It is 512 until the peer's
-// open arrives. See Link.AttachResponse for how larger attaches are trimmed.
-func (c *Conn) MaxAttachSize() int {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return int(c.maxAttachSize)
-}
-
 // Identity returns the identity established by Config.Authenticate. It must not be called before the first Handler
 // call.
 func (c *Conn) Identity() string { return c.identity }

@@ -219,7 +219,6 @@ func (w *writer) linkLocked(l *link) {
 			return
 		}
 		l.attachSent = true
-		l.local.Unsettled = nil // may be large, and is no longer needed
 		if l.snd != nil {
 			l.snd.scheduleLocked()
 		}

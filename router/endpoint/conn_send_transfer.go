@@ -50,7 +50,6 @@ func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (
 		t.DeliveryID = amqp.Some(d.id)
 		t.DeliveryTag = d.tag[:d.tagLen]
 		t.MessageFormat = amqp.Some(d.format)
-		t.Resume = d.resume
 		if d.settled {
 			t.Settled = amqp.Some(true)
 		}

@@ -42,7 +42,7 @@ type piece struct {
 const (
 	// maxOutFrameSize caps outgoing frames, whatever the peer accepts.
 	maxOutFrameSize = 64 << 10
-	// maxOutAttachSize is the higher cap for attach frames, whose unsettled map can be large and cannot be split.
+	// maxOutAttachSize is the higher cap for attach frames, which cannot be split.
 	maxOutAttachSize = 256 << 10
 	// A write is full when buf or pieces reaches its limit. This bounds how long an urgent frame waits behind bulk
 	// data.

@@ -2,8 +2,7 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// A Delivery is a message received on a [Receiver]. It is valid only until Handler.Delivered or Handler.Resumed
-// returns.
+// A Delivery is a message received on a [Receiver]. It is valid only until Handler.Delivered returns.
 type Delivery struct {
 	// Ref identifies the delivery to [Receiver.Settle]. It is stale if Settled is set or the link has already ended.
 	Ref DeliveryRef
@@ -27,8 +26,6 @@ type Delivery struct {
 	// Read is how many times the connection has read its socket. Deliveries with the same value had all arrived before
 	// the Handler got the first of them.
 	Read uint64
-	// Aborted reports that the sender cannot resume this resumed delivery and has settled it.
-	Aborted bool
 }
 
 // A DeliveryRef identifies an unsettled incoming delivery. It is comparable, and the zero value identifies no delivery.
@@ -67,7 +64,7 @@ type Outgoing struct {
 	// Format is the message-format (2.8.11).
 	Format uint32
 	// Settled sends the delivery pre-settled, so no Outcome follows. It is ignored unless the link's snd-settle-mode is
-	// mixed or Resume is set.
+	// mixed.
 	Settled bool
 	// State, if set, is sent with every frame. It makes the delivery part of a transaction (4.4.1).
 	State amqp.DeliveryState
@@ -77,13 +74,6 @@ type Outgoing struct {
 	// HoldSettle applies when the peer sends an outcome without settling (rcv-settle-mode second). If it is set, the
 	// engine reports a non-final Outcome and waits for [Sender.Settle]. Otherwise the engine settles immediately.
 	HoldSettle bool
-	// Resume marks a delivery from an earlier link of the same name that is in both unsettled maps (2.6.13). Tag must
-	// be its original tag. Payload that the receiver already has may be omitted. Resumed deliveries can use the peer's
-	// link credit even while an incomplete map forbids new ones (2.7.3) and [Sender.Credit] returns 0.
-	Resume bool
-	// Abort, together with Resume, declares that the delivery cannot be resumed. The receiver discards it and no
-	// Outcome follows.
-	Abort bool
 	// Cookie is an application value that is returned in each Outcome.
 	Cookie any
 	// CookieSize is the bytes that Cookie keeps in memory. They are charged to the Budget until the delivery is settled.

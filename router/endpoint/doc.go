@@ -3,7 +3,7 @@
 //
 // It covers part 2 (transport) and sections 5.2 and 5.3 (TLS and SASL) of the OASIS specification: protocol
 // negotiation, channels and handles, session windows, link credit and drain, multi-frame deliveries, both settlement
-// modes, link resumption and idle timeouts. A protocol violation ends the smallest scope that the specification allows.
+// modes and idle timeouts. A protocol violation ends the smallest scope that the specification allows.
 // Section numbers in this package, such as 2.6.7, refer to the specification.
 //
 // The package knows nothing about addresses, routing or authorization, and never parses a message. The application
@@ -33,16 +33,6 @@
 // pre-settled delivery itself, into a buffer of at most 64 KiB per connection that is charged to the Budget.
 //
 // A payload is a reference-counted [Message]. It is shared by all links that send it and is charged to a [Budget].
-//
-// # Link resumption
-//
-// The engine discards a link's unsettled deliveries when the link ends. To support resumption (2.6.13), the application
-// saves the result of [Receiver.TakeUnsettled]. When the peer reattaches, the application reads the peer's unsettled
-// map from Link.Remote and passes its own map to Accept. The peer's resumed deliveries arrive through Handler.Resumed;
-// the application resumes its own with Outgoing.Resume.
-//
-// An unsettled map that exceeds the peer's frame size is truncated and marked incomplete. While either side's map is
-// incomplete, the link carries only resumed deliveries (2.7.3).
 //
 // # Large messages
 //
@@ -91,9 +81,10 @@
 // A detach that crosses a local detach counts as the response, whatever its closed flag. The engine does not reattach
 // when a closing detach meets a non-closing one, as 2.6.6 asks, because go-amqp then ends the session.
 //
-// A disposition for a delivery on a detached link is ignored, although 2.7.6 keeps such deliveries alive. The attach
-// that resumes the link carries the state again. The local unsettled map lists only complete messages, so section
-// offsets (3.4.6) are never needed.
+// Link resumption (2.6.13) is not supported, because the common clients never resume a delivery. The engine discards a
+// link's unsettled deliveries when the link ends, and ignores dispositions for them, although 2.7.6 keeps them alive. It
+// ignores the peer's unsettled map, answers with none (2.6.3 asks for an empty one), and discards a transfer that has
+// the resume flag (2.7.5). It sends nothing to a peer whose map is incomplete (2.7.3).
 //
 // SASL frames may be up to 8 KiB instead of 512 bytes (5.3.1), because tokens are often sent as passwords.
 //

@@ -17,8 +17,8 @@ var (
 	ErrTooLarge = errors.New("endpoint: message is larger than the peer's max-message-size")
 	// ErrAborted means that a Tap is closed or its message was aborted.
 	ErrAborted = errors.New("endpoint: message is aborted")
-	// ErrInvalidTag means that the delivery-tag is longer than 32 bytes, or is missing from a resumed delivery.
-	ErrInvalidTag = errors.New("endpoint: delivery-tag is missing or longer than 32 bytes")
+	// ErrInvalidTag means that the delivery-tag is longer than 32 bytes.
+	ErrInvalidTag = errors.New("endpoint: delivery-tag is longer than 32 bytes")
 	// ErrNameInUse means that the session already has a live link with this name and role.
 	ErrNameInUse = errors.New("endpoint: link name is in use")
 	// ErrLimit means that the connection has no free channel, handle or trace slot.

@@ -33,7 +33,6 @@ type eventExtra struct {
 	detached   Detached
 	properties map[amqp.Symbol]any
 	stream     *Stream
-	aborted    bool
 	dropped    int
 	posted     func()
 }
@@ -54,7 +53,6 @@ const (
 	evDetached
 	evEnded
 	evStream
-	evResumed
 	evPosted
 	evPendingWork
 )
@@ -117,11 +115,6 @@ func (c *Conn) handleInfrequentEvent(e *event) {
 		c.h.Begun(e.session)
 	case evAttached:
 		c.h.Attached(e.link.self)
-		if e.link.initiated {
-			c.mu.Lock()
-			e.link.releaseRemoteUnsettledLocked()
-			c.mu.Unlock()
-		}
 	case evSenderState:
 		c.h.SenderState(e.link.rcv, DeliveryRef{e.in, e.gen}, e.state, e.final)
 	case evCredit:
@@ -134,9 +127,6 @@ func (c *Conn) handleInfrequentEvent(e *event) {
 	case evDetached:
 		c.h.Detached(e.link.self, e.extra.detached)
 		c.mu.Lock()
-		if r := e.link.rcv; r != nil {
-			r.saved, r.savedTaken = nil, true
-		}
 		e.link.respondToDetachLocked()
 		c.signalWriterLocked(&c.batch)
 		c.mu.Unlock()
@@ -158,8 +148,5 @@ func (c *Conn) handleInfrequentEvent(e *event) {
 		c.h.PendingWork(c, e.state.(amqp.TransactionalState).TxnID)
 	case evStream:
 		c.handleStream(e)
-	case evResumed:
-		c.h.Resumed(e.link.rcv, &Delivery{Ref: DeliveryRef{e.in, e.gen}, Tag: e.tag, Settled: e.final,
-			SettleSecond: e.second, State: e.state, Aborted: e.extra.aborted})
 	}
 }

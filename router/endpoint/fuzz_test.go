@@ -78,14 +78,6 @@ func (h *fuzzHandler) Attached(l Link) {
 
 func (h *fuzzHandler) PendingWork(*Conn, []byte) {}
 
-func (h *fuzzHandler) Resumed(r *Receiver, d *Delivery) {
-	h.n++
-	if h.n%3 > 0 {
-		r.Settle(d.Ref, amqp.Accepted{}, r.Conn().Batch())
-	}
-	r.Grant(1, r.Conn().Batch())
-}
-
 func (h *fuzzHandler) Delivered(r *Receiver, d *Delivery) {
 	h.n++
 	if h.n%3 > 0 {
@@ -151,9 +143,6 @@ func (h *fuzzHandler) Dropped(*Sender, int)                      {}
 func (h *fuzzHandler) Detached(l Link, d Detached) {
 	if !h.attached[l] {
 		h.t.Error("Detached without Attached")
-	}
-	if r, ok := l.(*Receiver); ok {
-		h.n += len(r.TakeUnsettled())
 	}
 	delete(h.attached, l)
 	h.n++

@@ -26,11 +26,6 @@ type Handler interface {
 	// ended. The engine finishes or aborts the deliveries that forward it. An aborted delivery is settled, and its Ref
 	// is stale. In both cases the handler is responsible for replenishing credit.
 	StreamEnded(r *Receiver, st *Stream, complete bool)
-	// Resumed is called when the sender resumes a delivery listed in the local unsettled map (2.6.13); the engine
-	// ignores other resumed deliveries. d.Message is nil: the map lists only complete messages, so a retransmitted
-	// payload is discarded. Unless d.Settled or d.Aborted is set, d.Ref must be passed to Receiver.Settle. The handler
-	// is responsible for replenishing credit.
-	Resumed(r *Receiver, d *Delivery)
 	// PendingWork is called for transactional work (4.4) that the Handler may never see: when a delivery with a transactional
 	// state begins, and for a transactional outcome of a delivery that is no longer unsettled. Delivered follows in the first
 	// case only, and only if the message is neither aborted nor discarded. A transaction with missing work must not commit.
@@ -106,9 +101,6 @@ func (BaseHandler) Attached(l Link) {
 
 // Delivered releases the delivery.
 func (BaseHandler) Delivered(r *Receiver, d *Delivery) { r.Settle(d.Ref, amqp.Released{}, nil) }
-
-// Resumed releases the delivery.
-func (BaseHandler) Resumed(r *Receiver, d *Delivery) { r.Settle(d.Ref, amqp.Released{}, nil) }
 
 // StreamEnded does nothing.
 func (BaseHandler) StreamEnded(*Receiver, *Stream, bool) {}

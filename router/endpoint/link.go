@@ -10,8 +10,7 @@ type Link interface {
 	Conn() *Conn
 	// Name returns the link name.
 	Name() string
-	// Remote returns the peer's attach, or nil if it has not arrived. The caller must not modify it. Its unsettled map
-	// is available only until Accept or, for a locally initiated link, until Handler.Attached returns.
+	// Remote returns the peer's attach, or nil if it has not arrived. The caller must not modify it. It has no unsettled map.
 	Remote() *amqp.Attach
 	// Pending reports whether the peer's attach awaits Accept or Refuse.
 	Pending() bool
@@ -155,11 +154,6 @@ func (l *link) acceptLocked(response amqp.Attach) bool {
 	}
 	l.clearPendingLocked()
 	response.Name, response.Handle, response.Role = l.name, l.handle, l.role
-	if l.remote.Unsettled != nil && response.Unsettled == nil {
-		// 2.6.3: a resuming attach needs an unsettled map in response, even an empty one.
-		response.Unsettled = []amqp.UnsettledDelivery{}
-	}
-	l.releaseRemoteUnsettledLocked()
 	l.setLocalLocked(response)
 	l.needAttach = true
 	l.markDirtyLocked()
@@ -185,7 +179,6 @@ func (l *link) setLocalLocked(a amqp.Attach) {
 		if a.MaxMessageSize == 0 {
 			a.MaxMessageSize = l.session.conn.cfg.MaxMessageSize
 		}
-		l.rcv.setResumableLocked(a.Unsettled)
 	}
 	l.local = a
 }

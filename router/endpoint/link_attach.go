@@ -109,13 +109,20 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 		c.failLocked(amqp.Errorf(amqp.ErrCondHandleInUse, "handle %d is in use", a.Handle))
 		return
 	}
+	// Links are not resumed, so the unsettled map, which can be large, is not kept.
+	resuming := a.Unsettled != nil
+	if resuming {
+		withMap := a.Footprint()
+		a.Unsettled = nil
+		size = max(size-(withMap-a.Footprint()), 0)
+	}
 	l := s.byName[linkKey{a.Name, !a.Role}]
 	if l != nil && l.initiated && l.remote == nil {
 		s.bindLocked(l, a, size)
 		s.receiveAttachResponseLocked(l, a)
 		return
 	}
-	if l != nil && l.failed && !l.detachRcvd && a.Unsettled == nil {
+	if l != nil && l.failed && !l.detachRcvd && !resuming {
 		// 2.6.5: only a resuming attach may precede the peer's detach.
 		s.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "link %.64q was detached with an error", a.Name))
 		return

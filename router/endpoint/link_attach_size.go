@@ -10,7 +10,7 @@ import (
 // attachLocked appends the link's attach and reports whether it did.
 //
 // The peer's frame size may be as small as 512 bytes (2.7.1). An attach that does not fit first loses its optional
-// fields, then entries of its unsettled map. If it is still too large, the link fails with amqp:frame-size-too-small
+// fields. If it is still too large, the link fails with amqp:frame-size-too-small
 // (2.8.15). The session ends only if not even the refusal fits.
 func (w *writer) attachLocked(l *link) bool {
 	s := l.session
@@ -24,9 +24,6 @@ func (w *writer) attachLocked(l *link) bool {
 			return true
 		}
 	}
-	if w.trimUnsettledLocked(l, &a) {
-		return true
-	}
 	err := amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, "attach of link %.64q does not fit in %d bytes", l.name, s.conn.maxAttachSize)
 	if l.initiated {
 		// The peer has not seen this link, so it can fail locally.
@@ -35,7 +32,6 @@ func (w *writer) attachLocked(l *link) bool {
 		return false
 	}
 	a.Source, a.Target, a.Coordinator, a.OtherSource, a.OtherTarget = nil, nil, nil, nil, nil
-	a.Unsettled = nil
 	if !w.frameLocked(s.localChannel, &a) {
 		s.endLocked(err)
 		return false

@@ -448,11 +448,6 @@ func (h *recorder) Delivered(r *Receiver, d *Delivery) {
 
 func (h *recorder) PendingWork(*Conn, []byte) {}
 
-func (h *recorder) Resumed(r *Receiver, d *Delivery) {
-	h.record("resumed %q %T settled %v aborted %v", d.Tag, d.State, d.Settled, d.Aborted)
-	h.refs = append(h.refs, d.Ref)
-}
-
 func (h *recorder) StreamEnded(r *Receiver, st *Stream, complete bool) {
 	h.record("streamed %d complete %v", st.Size(), complete)
 	if h.onStreamEnded != nil {

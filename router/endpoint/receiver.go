@@ -24,11 +24,8 @@ type Receiver struct {
 	checkStreams    bool                // see CheckStreams
 	errantAfter     uint64              // highest Session.transfers that the peer can reach without having read the local detach
 
-	unsettled  list[inDelivery, *inDelivery]
-	cur        partial
-	resumable  map[string]struct{} // tags in the local unsettled map that the peer has not resumed yet
-	saved      []UnsettledDelivery // saved for TakeUnsettled when the link ends
-	savedTaken bool                // TakeUnsettled was called or can no longer be
+	unsettled list[inDelivery, *inDelivery]
+	cur       partial
 
 	partialSize atomic.Int64 // memory used by cur; read by partialSet.evict
 	backlogged  atomic.Int32 // see SetBacklogged
@@ -44,7 +41,6 @@ type partial struct {
 	settled    bool
 	disposed   bool // settled by a disposition rather than a transfer
 	registered bool // in the Budget's partialSet
-	resumed    bool // in the local unsettled map, so its payload is discarded
 	id         uint32
 	format     uint32
 	in         *inDelivery // nil if settled
@@ -87,10 +83,6 @@ type inDelivery struct {
 	second     bool // rcv-settle-mode second applies
 	hasOutcome bool // the outcome is sent, and the sender has yet to settle
 	refused    bool // refused by the engine, and unknown to the Handler
-	resumed    bool // first received on an earlier link
-	tagLen     uint8
-	outcome    amqp.DeliveryState // valid if hasOutcome
-	tag        [amqp.MaxTagSize]byte
 }
 
 // Accept completes the peer's attach with response, usually derived from AttachResponse, and grants the initial credit.
@@ -223,7 +215,6 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 	defer c.mu.Unlock()
 	s := r.session
 	if d.gen != ref.gen || d.receiver != r || d.hasOutcome || r.detachSent || s.endingLocked() || c.closeSent {
-		r.saveLateOutcomeLocked(ref, state)
 		return false
 	}
 	outcome := state
@@ -234,7 +225,7 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 	case state != nil && !amqp.IsOutcome(outcome):
 		s.inDispositions.add(d.id, false, state)
 	case state != nil && d.second:
-		d.hasOutcome, d.outcome = true, CompactState(state)
+		d.hasOutcome = true
 		s.inDispositions.add(d.id, false, state)
 	default:
 		s.inDispositions.add(d.id, true, state)
@@ -328,7 +319,7 @@ func (r *Receiver) senderStateLocked(d *inDelivery, state amqp.DeliveryState, se
 }
 
 // trackLocked creates the record of an unsettled delivery.
-func (r *Receiver) trackLocked(id uint32, tag []byte) *inDelivery {
+func (r *Receiver) trackLocked(id uint32) *inDelivery {
 	c := r.session.conn
 	c.chargeRecordsLocked(1)
 	d := c.freeIn.get()
@@ -336,7 +327,6 @@ func (r *Receiver) trackLocked(id uint32, tag []byte) *inDelivery {
 		d = &inDelivery{conn: c, gen: 1}
 	}
 	d.receiver, d.id = r, id
-	d.tagLen = uint8(copy(d.tag[:], tag))
 	r.session.inUnsettled.put(id, d)
 	r.unsettled.pushBack(d)
 	return d
@@ -349,16 +339,15 @@ func (r *Receiver) untrackLocked(d *inDelivery) {
 	r.session.inUnsettled.remove(d.id)
 	r.unsettled.remove(d)
 	d.gen++
-	d.receiver, d.second, d.hasOutcome, d.refused, d.resumed, d.outcome = nil, false, false, false, false, nil
+	d.receiver, d.second, d.hasOutcome, d.refused = nil, false, false, false
 	c.freeIn.put(d, maxFreeRecords)
 }
 
 // maxFreeRecords limits the delivery records of each direction that a connection caches.
 const maxFreeRecords = 4096
 
-// loseDeliveriesLocked discards all unsettled deliveries, after saving them for TakeUnsettled.
+// loseDeliveriesLocked discards all unsettled deliveries.
 func (r *Receiver) loseDeliveriesLocked() {
-	r.saveUnsettledLocked()
 	for r.unsettled.first != nil {
 		r.untrackLocked(r.unsettled.first)
 	}

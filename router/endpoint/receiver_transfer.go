@@ -83,16 +83,12 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 	if detached {
 		r.cur.discard = true
 	}
-	if noMemory && !r.cur.discard && !r.cur.resumed {
+	if noMemory && !r.cur.discard {
 		r.cur.refused = true
 		r.dropPayloadLocked()
 	}
 	if t.Aborted {
 		// 2.7.5: an aborted delivery is discarded and implicitly settled.
-		if r.cur.resumed && !r.cur.discard {
-			r.completeResumedLocked(true)
-			return
-		}
 		r.abortLocked()
 		return
 	}
@@ -100,8 +96,6 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 	case r.cur.refused:
 		r.applySettledFlagLocked(t)
 	case r.cur.discard:
-	case r.cur.resumed:
-		r.resumeTransferLocked(t)
 	default:
 		r.appendLocked(t, payload)
 	}
@@ -133,9 +127,6 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 		r.local.RcvSettleMode == amqp.ReceiverFirst && !t.Settled.Or(false):
 		r.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "transfer requests rcv-settle-mode second on a link with mode first")) // 2.7.5
 		return false
-	case r.local.IncompleteUnsettled && !t.Resume:
-		r.failLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "new delivery while the receiver's unsettled map is incomplete")) // 2.7.3
-		return false
 	}
 	id := t.DeliveryID.Value
 	if s.received && !serialLess(s.lastID, id) {
@@ -149,11 +140,9 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 	cur.open, cur.id, cur.format, cur.state = true, id, t.MessageFormat.Or(0), boundedState(t.State)
 	cur.tagLen = copy(cur.tag[:], t.DeliveryTag)
 	cur.settled = t.Settled.Or(false)
-	cur.resumed = t.Resume && r.takeResumableLocked(t.DeliveryTag)
-	cur.discard = t.Resume && !cur.resumed // 2.7.5: ignore a resumed delivery that is not in the local unsettled map
+	cur.discard = t.Resume // 2.7.5: ignore a resumed delivery that is not in the local unsettled map, which is always empty
 	if !cur.settled && !cur.discard {
-		cur.in = r.trackLocked(id, t.DeliveryTag)
-		cur.in.resumed = cur.resumed
+		cur.in = r.trackLocked(id)
 		// 2.7.5: a transfer may request mode first on a link with mode second.
 		cur.in.second = r.local.RcvSettleMode == amqp.ReceiverSecond && t.RcvSettleMode.Or(amqp.ReceiverSecond) == amqp.ReceiverSecond
 	}
@@ -237,10 +226,6 @@ func (r *Receiver) completeLocked(t *amqp.Transfer) {
 	}
 	if cur.discard {
 		r.abortLocked()
-		return
-	}
-	if cur.resumed {
-		r.completeResumedLocked(false)
 		return
 	}
 	switch mode := r.remote.SndSettleMode; {

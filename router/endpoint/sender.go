@@ -58,13 +58,10 @@ func (s *Sender) Credit() uint32 {
 	return s.creditLocked()
 }
 
-// canSendNewLocked reports whether the attaches allow new deliveries. An incomplete unsettled map on either side
-// forbids them (2.6.13).
+// canSendNewLocked reports whether the attaches allow deliveries. An incomplete unsettled map forbids them (2.7.3).
 func (s *Sender) canSendNewLocked() bool {
-	return s.canResumeLocked() && !s.remote.IncompleteUnsettled && !s.local.IncompleteUnsettled
+	return s.remote != nil && !s.pending && !s.remote.IncompleteUnsettled
 }
-
-func (s *Sender) canResumeLocked() bool { return s.remote != nil && !s.pending }
 
 // Draining reports whether the peer has requested a drain (2.6.7). The application should then send what it has and
 // call Drained.
@@ -174,7 +171,7 @@ func (s *Sender) presettleLocked(requested bool) bool {
 // The error is [ErrNoCredit], [ErrClosed], [ErrTooLarge], [ErrAborted] or [ErrInvalidTag]. After an error nothing is
 // queued, the caller still owns o.Tap, and no Outcome follows.
 func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
-	if len(o.Tag) > amqp.MaxTagSize || o.Resume && o.Tag == nil {
+	if len(o.Tag) > amqp.MaxTagSize {
 		return SendRef{}, ErrInvalidTag
 	}
 	c := s.session.conn
@@ -183,7 +180,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	switch {
 	case !s.usableLocked():
 		return SendRef{}, ErrClosed
-	case uint32(s.queue.len()) >= s.credit || !s.canSendNewLocked() && !(o.Resume && s.canResumeLocked()):
+	case uint32(s.queue.len()) >= s.credit || !s.canSendNewLocked():
 		return SendRef{}, ErrNoCredit
 	case s.fullLocked():
 		s.capacity.refused = true
@@ -217,10 +214,6 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	c.chargeRecordsLocked(int(d.cookieRecords))
 	d.settled = s.presettleLocked(o.Settled)
 	d.presettled = d.settled
-	if o.Resume {
-		// 3.4.6: a resuming transfer may settle the delivery regardless of the settle mode.
-		d.resume, d.aborted, d.settled = true, o.Abort, o.Settled || o.Abort
-	}
 	d.tracked = o.Track && d.settled
 	d.takePayloadLocked(o)
 	if o.Tag != nil {

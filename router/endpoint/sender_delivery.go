@@ -20,7 +20,6 @@ type outDelivery struct {
 	hasOutcome    bool   // the peer sent an outcome and waits for Sender.Settle
 	revoked       bool   // state replaces whatever outcome the peer sends
 	aborted       bool   // the next frame is an aborted transfer
-	resume        bool   // Outgoing.Resume
 	cookieRecords uint16 // Outgoing.CookieSize, in records
 	format        uint32
 	sent          int // bytes of prefix and tail written
@@ -215,8 +214,8 @@ func (s *Sender) freeLocked(d *outDelivery) {
 	d.sender, d.message, d.tap, d.tail, d.state, d.cookie = nil, nil, nil, nil, nil, nil
 	d.presettled, d.tracked = false, false
 	d.hasState = false
-	d.started, d.finished, d.settled, d.holdSettle, d.hasOutcome, d.revoked, d.aborted, d.resume = false,
-		false, false, false, false, false, false, false
+	d.started, d.finished, d.settled, d.holdSettle, d.hasOutcome, d.revoked, d.aborted = false,
+		false, false, false, false, false, false
 	d.sent = 0
 	s.session.conn.releaseOutLocked(d)
 }

@@ -24,7 +24,7 @@ const (
 func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	c := s.session.conn
 	frame := size + maxTransferOverhead
-	return s.presettleLocked(o.Settled) && !o.Track && !o.Resume && o.Tap == nil && o.State == nil && !c.cfg.Internal &&
+	return s.presettleLocked(o.Settled) && !o.Track && o.Tap == nil && o.State == nil && !c.cfg.Internal &&
 		size <= maxEncodedPayload && frame <= int(c.maxFrameSize) && !c.frugalWriter &&
 		s.attachSent && !s.drained && s.queue.len() == 0 && s.session.remoteWindow > 0 && !c.hasQueuedFramesLocked() &&
 		(c.encoded == nil || len(c.encoded.data)+frame <= maxWriteBuffered)

@@ -37,8 +37,6 @@ type SubscribeRequest struct {
 	Capabilities []amqp.Symbol
 	// MaxMessageSize is the largest message that the link accepts, in bytes; 0 means no limit.
 	MaxMessageSize uint64
-	// Unsettled lists the deliveries of a resuming link (AMQP 2.6.13). Their outcomes are committed before Consumer.Attached.
-	Unsettled []Unsettled
 	// Memory is the router's message memory, as charged to the link's user. It may be nil.
 	Memory Memory
 	// UnsettledBound, if not nil, is shared with other links, and bounds their unsettled deliveries together.
@@ -85,23 +83,14 @@ func (b *UnsettledBound) Add(n int64) (changed bool) {
 // Reached reports whether the count has reached Max, and has not fallen by a quarter since. b may be nil.
 func (b *UnsettledBound) Reached() bool { return b != nil && b.reached.Load() }
 
-// Competes reports whether the link is one of several that share the messages. Such a link is neither stolen nor resumed.
+// Competes reports whether the link is one of several that share the messages. Such a link is never stolen.
 func (r *SubscribeRequest) Competes() bool { return r.Queue || r.Shared }
-
-// Unsettled is a client's view of a delivery that it received on an earlier link.
-type Unsettled struct {
-	Handle Handle
-	State  amqp.DeliveryState // nil if the client has no outcome yet
-}
 
 // Handle identifies one delivery of a message.
 type Handle struct {
 	Shard uint32
 	Count uint32 // distinguishes the attempts to deliver one message
 	Seq   uint64 // the message's position in the shard
-	// Recovery is the ID of the cluster's last recovery or restore before the delivery, or 0. After the next one, Seq may
-	// refer to another message.
-	Recovery uint64
 }
 
 // Delivery is a stored message on its way to a consumer.
@@ -155,10 +144,6 @@ type SubscriptionInfo struct {
 	Name       string
 	Source     amqp.Source
 	Properties map[amqp.Symbol]any // the limits and the backlog
-	// Undecided lists the entries of SubscribeRequest.Unsettled that have no outcome and are still pending. Unless they are
-	// dropped first, they are redelivered in this order before any new message; only failed deliveries may come between.
-	// Handle.Count is not set.
-	Undecided []Handle
 }
 
 // SubscriptionState is the current state of a subscription, for a flow frame.
@@ -178,7 +163,7 @@ type Consumer interface {
 	Deliver(Delivery)
 	// Settled reports that the outcomes of these deliveries are committed.
 	Settled([]Handle)
-	// Overdue reports that these deliveries have exceeded the ack-timeout, or cannot be resumed after an edge's failover.
+	// Overdue reports that these deliveries have exceeded the ack-timeout, or were lost in an edge's failover.
 	// The consumer must take them back from the client and call Subscription.Outcome.
 	Overdue([]Handle)
 	// Drained reports that credit given with drain is used up. Credit given concurrently without drain remains valid.

@@ -185,22 +185,24 @@ func TestS2_6_1_DurableLinkInTwoConnections(t *testing.T) {
 
 // 2.7.3 unsettled, 2.6.3: the response to a resuming attach has an unsettled map, even if it is empty.
 func TestS2_6_3_ResumedAttachHasUnsettledMap(t *testing.T) {
-	k := attachDurable(t, nil)
-	k.detach(false)
-	s := k.s
-	a := defaultAttach(amqp.RoleReceiver, k.name, k.remote.Source.Address)
-	a.Handle = s.newHandle()
-	a.Source.Durable, a.Source.ExpiryPolicy = amqp.DurabilityUnsettledState, amqp.ExpireNever
-	a.Unsettled = []amqp.UnsettledDelivery{{Tag: []byte("stale tag"), State: amqp.Accepted{}}}
-	s.write(a)
-	l := s.attached(a)
-	if l.remote.Unsettled == nil {
-		unsupported(t, "an unsettled map in the response to a resuming attach")
-	}
-	for _, u := range l.remote.Unsettled {
-		if string(u.Tag) == "stale tag" {
-			t.Fatal("2.6.13: the target's unsettled map lists a delivery that it never saw")
+	deviation(t, noResumption, "an unsettled map in the response", func(t testing.TB) {
+		k := attachDurable(t, nil)
+		k.detach(false)
+		s := k.s
+		a := defaultAttach(amqp.RoleReceiver, k.name, k.remote.Source.Address)
+		a.Handle = s.newHandle()
+		a.Source.Durable, a.Source.ExpiryPolicy = amqp.DurabilityUnsettledState, amqp.ExpireNever
+		a.Unsettled = []amqp.UnsettledDelivery{{Tag: []byte("stale tag"), State: amqp.Accepted{}}}
+		s.write(a)
+		l := s.attached(a)
+		if l.remote.Unsettled == nil {
+			unsupported(t, "an unsettled map in the response to a resuming attach")
 		}
-	}
-	l.detach(true)
+		for _, u := range l.remote.Unsettled {
+			if string(u.Tag) == "stale tag" {
+				t.Fatal("2.6.13: the target's unsettled map lists a delivery that it never saw")
+			}
+		}
+		l.detach(true)
+	})
 }

@@ -28,7 +28,6 @@ type raw struct {
 	detached chan endpoint.Detached
 	drained  chan struct{}
 	messages chan rawMessage
-	resumed  chan []byte // delivery tags
 	standby  atomic.Bool // by the latest flow
 }
 
@@ -46,7 +45,7 @@ func dialRaw(t *testing.T, n *proc.Node, container string) *raw {
 		t.Fatal(err)
 	}
 	socket := newStallConn(nc)
-	r := &raw{t: t, socket: socket, run: make(chan error, 1), opened: make(chan struct{}), attached: make(chan *amqp.Attach, 10), detached: make(chan endpoint.Detached, 10), drained: make(chan struct{}, 10), messages: make(chan rawMessage, 10_000), resumed: make(chan []byte, 100)}
+	r := &raw{t: t, socket: socket, run: make(chan error, 1), opened: make(chan struct{}), attached: make(chan *amqp.Attach, 10), detached: make(chan endpoint.Detached, 10), drained: make(chan struct{}, 10), messages: make(chan rawMessage, 10_000)}
 	r.conn = endpoint.Client(socket, endpoint.Config{ContainerID: container, SASL: &endpoint.Credentials{}}, r)
 	go func() { r.run <- r.conn.Run(context.Background()) }()
 	t.Cleanup(func() {
@@ -75,11 +74,6 @@ func (r *raw) Delivered(_ *endpoint.Receiver, d *endpoint.Delivery) {
 	}
 	r.messages <- rawMessage{m, d.Ref, append([]byte(nil), d.Tag...)}
 }
-func (r *raw) Resumed(l *endpoint.Receiver, d *endpoint.Delivery) {
-	l.Settle(d.Ref, amqp.Accepted{}, nil)
-	r.resumed <- d.Tag
-}
-
 func (r *raw) SenderFlow(_ *endpoint.Receiver, properties map[amqp.Symbol]any) {
 	if active, ok := properties[amqpclient.PropActive].(bool); ok {
 		r.standby.Store(!active)

@@ -452,15 +452,12 @@ func TestG01RouterOutlivesRestore(t *testing.T) {
 				links, held, seqs[position] = append(links, l), append(held, list), true
 			}
 			c.Peers.Blackhole("a", "r")
-			unanswered, resuming := make(resultChan, 1), requests[0]
+			unanswered := make(resultChan, 1)
 			r.Store().Publish(store.Publish{Address: topic, Payload: []byte("unanswered"), Receipt: unanswered})
 			for i, l := range links {
 				for _, d := range held[i] {
 					l.sub.Outcome(d.Handle, amqp.Accepted{})
 				}
-			}
-			for _, d := range held[0] {
-				resuming.Unsettled = append(resuming.Unsettled, store.Unsettled{Handle: d.Handle, State: amqp.Accepted{}})
 			}
 			time.Sleep(2 * time.Second)
 			c.Crash("a", 0, 0)
@@ -478,7 +475,7 @@ func TestG01RouterOutlivesRestore(t *testing.T) {
 			c.Await("the router has the restored addresses and users", func() bool {
 				return r.Store().Admit(topics[2]).Kind == store.Direct && guard.UserID("lost") == "" && guard.UserID("old") != ""
 			})
-			for _, req := range []store.SubscribeRequest{resuming, requests[1]} {
+			for _, req := range requests {
 				l := c.attachAt(r, req)
 				d := c.take(l, 1)[0]
 				if string(d.Payload) != "in the backup" || !d.Redelivered || d.DeliveryCount == 0 || d.Gap == nil ||
@@ -490,11 +487,10 @@ func TestG01RouterOutlivesRestore(t *testing.T) {
 			}
 		}
 
-		// Deliveries since the restore can be resumed as usual.
-		l, resuming := c.attachAt(r, requests[0]), requests[0]
-		resuming.Unsettled = []store.Unsettled{{Handle: c.take(l, 1)[0].Handle, State: amqp.Accepted{}}}
+		// Deliveries since the restore can be settled as usual.
+		l := c.attachAt(r, requests[0])
+		l.sub.Outcome(c.take(l, 1)[0].Handle, amqp.Accepted{})
 		l.close()
-		c.attachAt(r, resuming).close()
 		for _, s := range c.active() {
 			if s.Queue != (s.Messages == 1) {
 				t.Errorf("%s has %d messages", s.Name, s.Messages)

@@ -160,12 +160,12 @@ func (sub *subscription) takeCredit() (store.Handle, bool) {
 		return store.Handle{}, false
 	}
 	sub.delivered++
-	return store.Handle{Shard: noShard, Seq: sub.delivered}, true
+	return store.Handle{Shard: localShard, Seq: sub.delivered}, true
 }
 
 // outcome passes a consumer's outcome to the publisher, if the delivery was a local one.
 func (l *localAnycast) outcome(x *subscription, h store.Handle, state amqp.DeliveryState) {
-	if h.Shard != noShard {
+	if h.Shard != localShard {
 		return
 	}
 	d := localDelivery{x, h}
@@ -184,3 +184,6 @@ func (l *localAnycast) outcome(x *subscription, h store.Handle, state amqp.Deliv
 	}
 	go p.Done(store.Result{Kind: store.Forwarded, State: state, Exclusive: true}) // the caller may hold its link's lock
 }
+
+// localShard is the shard in the handle of a message that a local publisher sent while the edge was disconnected.
+const localShard = 1<<32 - 1

@@ -284,13 +284,6 @@ func (uc *uplinkConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef
 	}
 }
 
-// Resumed handles a stored delivery that continues from an earlier link.
-func (uc *uplinkConn) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
-	if x, ok := r.Data().(*subscription); ok {
-		x.resumed(d)
-	}
-}
-
 // SenderFlow passes a subscription's backlog and properties to its client.
 func (uc *uplinkConn) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
 	if x, ok := r.Data().(*subscription); ok {

@@ -1,10 +1,8 @@
 package edge
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
-	"slices"
 	"sync"
 	"time"
 
@@ -16,8 +14,8 @@ import (
 )
 
 // subscription proxies a client's receiver on a durable subscription, a queue or an anycast address. It has its own
-// link and session to the interior router. After a failover it attaches again, and lists the deliveries that are
-// undecided or whose outcome is not committed (2.6.13).
+// link and session to the interior router. After a failover it attaches again. Its unsettled deliveries do not
+// survive that: they are taken back from the client, and the store delivers them again (G4).
 type subscription struct {
 	uplink    *Uplink
 	request   store.SubscribeRequest
@@ -30,7 +28,6 @@ type subscription struct {
 	conn         *uplinkConn        // the connection of the link, attached or not; may be nil
 	link         *endpoint.Receiver // nil until attached
 	attached     bool               // consumer.Attached has been called
-	resumable    bool               // deliveries survive the loss of the link
 	delivered    uint64             // deliveries given to the consumer
 	allowed      uint64             // the value that delivered may reach with the client's credit
 	drain        bool
@@ -38,8 +35,7 @@ type subscription struct {
 	drainPending bool                           // the drain completes once the arrived deliveries are processed
 	open         map[store.Handle]*openDelivery // undecided, or with an uncommitted outcome
 	refs         map[endpoint.DeliveryRef]store.Handle
-	due          map[store.Handle]struct{} // yet to be resumed on this link; they need credit in addition to the client's
-	ending       *store.DetachInfo         // set once the client's link has ended
+	ending       *store.DetachInfo // set once the client's link has ended
 	done         func(*amqp.Error)
 	endedAt      time.Time
 	parentEnded  store.EndEvent // to be reported after the link has been detached
@@ -48,57 +44,20 @@ type subscription struct {
 
 // openDelivery is an unsettled delivery from the interior router.
 type openDelivery struct {
-	ref     endpoint.DeliveryRef // invalid while there is no link
-	tag     []byte
-	state   amqp.DeliveryState // the client's outcome; nil while undecided
-	size    int64              // bytes charged for state
-	claimed bool               // the client listed it in its attach, and it is yet to be resumed there
+	ref     endpoint.DeliveryRef
+	decided bool // the client's outcome has been sent, and is not committed yet
 }
 
 // Subscribe implements store.Store. It attaches to the interior router now, or when there is one.
 func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Subscription {
-	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(), resumable: !r.Competes(),
-		open: map[store.Handle]*openDelivery{}, due: map[store.Handle]struct{}{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
+	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(),
+		open: map[store.Handle]*openDelivery{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
 	x.unwritten.init(u, r.Memory)
-	for i, claim := range r.Unsettled {
-		d := &openDelivery{tag: wire.AppendDeliveryTag(nil, claim.Handle, uint64(i)), claimed: claim.State == nil}
-		x.forgetLocked(claim.Handle) // the client may list it twice
-		x.open[claim.Handle] = d
-		x.setOutcomeLocked(d, claim.State)
-	}
 	if before := u.register(x); before != nil {
 		before.stolen()
 	}
 	x.attach()
 	return x
-}
-
-// outcomeMemoryShare divides the memory budget to bound uncommitted outcomes. Beyond that, outcomes lose their error
-// details and annotations.
-const outcomeMemoryShare = 32
-
-// setOutcomeLocked stores the client's outcome until it is committed.
-func (sub *subscription) setOutcomeLocked(d *openDelivery, state amqp.DeliveryState) {
-	u := sub.uplink
-	if u.outcomeBytes.Load() > u.fwd.Budget.Limit()/outcomeMemoryShare {
-		state = endpoint.CompactState(state)
-	}
-	d.state, d.size = state, amqp.StateFootprint(state)
-	u.outcomeBytes.Add(d.size)
-	u.fwd.Budget.Charge(d.size)
-}
-
-// forgetLocked removes a delivery, if it is open.
-func (sub *subscription) forgetLocked(h store.Handle) {
-	d := sub.open[h]
-	if d == nil {
-		return
-	}
-	delete(sub.open, h)
-	if d.size != 0 {
-		sub.uplink.outcomeBytes.Add(-d.size)
-		sub.uplink.fwd.Budget.Release(d.size)
-	}
 }
 
 // attach implements uplinkUser.
@@ -135,9 +94,6 @@ func (sub *subscription) attach() {
 		Properties: properties, DesiredCapabilities: sub.request.Capabilities,
 		MaxMessageSize: min(sub.request.MaxMessageSize, u.local.MaxMessageSize()),
 	}
-	if sub.resumable && (len(sub.open) > 0 || len(sub.request.Unsettled) > 0) {
-		attach.Unsettled = sub.unsettledLocked(a.conn.MaxAttachSize() - attachOverhead)
-	}
 	if _, err := s.NewReceiver(attach, 0, sub); err != nil {
 		a.attaches.release(sub)
 		s.End(nil)
@@ -146,60 +102,10 @@ func (sub *subscription) attach() {
 	sub.conn = a
 }
 
-// attachOverhead is the space in an attach for everything but the unsettled map. The client's own attach, which it
-// repeats, is normally below 64 KiB. If an attach is too large, package endpoint omits its properties, which identify
-// the subscriber.
-const attachOverhead = 72 << 10
-
-// unsettledLocked returns the unsettled map in at most limit bytes, normally enough for 10,000 deliveries. If it does
-// not fit, the outcomes lose their details, and then the newest undecided deliveries are left out. Those are revoked
-// from the client and delivered again. An incomplete map (2.7.3) would not help, because no new delivery may be sent
-// until the client has settled enough to complete it.
-func (sub *subscription) unsettledLocked(limit int) []amqp.UnsettledDelivery {
-	all, size := make([]amqp.UnsettledDelivery, 0, len(sub.open)), 0
-	for _, d := range sub.open {
-		all = append(all, amqp.UnsettledDelivery{Tag: d.tag, State: d.state})
-		size += unsettledSize(d.tag, d.state)
-	}
-	if size <= limit {
-		return all
-	}
-	decided, undecided := []store.Handle{}, []store.Handle{}
-	for h, d := range sub.open {
-		if d.state != nil {
-			decided = append(decided, h)
-		} else {
-			undecided = append(undecided, h)
-		}
-	}
-	slices.SortFunc(undecided, func(a, b store.Handle) int { return cmp.Compare(a.Seq, b.Seq) })
-	all, size = all[:0], 0
-	for _, h := range append(decided, undecided...) {
-		d := sub.open[h]
-		state := d.state
-		switch s := state.(type) {
-		case amqp.Rejected:
-			state = amqp.Rejected{}
-		case amqp.Modified:
-			state = amqp.Modified{DeliveryFailed: s.DeliveryFailed, UndeliverableHere: s.UndeliverableHere}
-		}
-		if size += unsettledSize(d.tag, state); size > limit {
-			break
-		}
-		all = append(all, amqp.UnsettledDelivery{Tag: d.tag, State: state})
-	}
-	return all
-}
-
-func unsettledSize(tag []byte, state amqp.DeliveryState) int {
-	return 2 + len(tag) + len(amqp.AppendState(nil, state))
-}
-
 // propBacklog is the size of the backlog in the attach response.
 const propBacklog amqp.Symbol = "posthouse:backlog-messages"
 
-// accepted handles the attach response. It answers the client's attach, or reconciles the open deliveries after a
-// failover.
+// accepted handles the attach response. The first one answers the client's attach.
 func (sub *subscription) accepted(l *endpoint.Receiver) {
 	response := l.Remote()
 	sub.mu.Lock()
@@ -209,40 +115,17 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		return
 	}
 	sub.link, sub.received, sub.drainPending = l, 0, false
-	clear(sub.due)
-	var undecided, settled, gone []store.Handle
-	resumed := map[store.Handle]bool{}
-	for _, d := range response.Unsettled {
-		if h, ok := wire.ParseDeliveryTag(d.Tag); ok && sub.open[h] != nil {
-			if resumed[h] = true; !sub.open[h].claimed {
-				sub.due[h] = struct{}{}
-			}
-			undecided = append(undecided, h)
-		}
-	}
-	for h, d := range sub.open {
-		switch {
-		case resumed[h]:
-		case d.state != nil:
-			settled = append(settled, h) // committed, or too late to matter
-			sub.forgetLocked(h)
-		default:
-			gone = append(gone, h)
-			sub.forgetLocked(h)
-		}
-	}
 	first := !sub.attached
-	sub.attached, sub.request.Unsettled = true, nil
+	sub.attached = true
 	ending := sub.ending
 	sub.mu.Unlock()
 	if ending != nil {
 		sub.detachLink(l, *ending)
 		return
 	}
-	switch {
-	case first:
+	if first {
 		name, _ := wire.PropertyText(response.Properties[wire.PropSubscription])
-		info := store.SubscriptionInfo{Name: name, Properties: response.Properties, Undecided: undecided}
+		info := store.SubscriptionInfo{Name: name, Properties: response.Properties}
 		if response.Source != nil {
 			info.Source = *response.Source
 			if !sub.request.Queue {
@@ -250,14 +133,9 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 			}
 		}
 		sub.consumer.Attached(info)
-	case len(gone) > 0:
-		sub.consumer.Overdue(gone)
 	}
 	if backlog, ok := response.Properties[propBacklog].(uint64); ok && !first && sub.request.Competes() {
 		sub.consumer.State(store.SubscriptionState{Backlog: backlog, Properties: response.Properties}) // it may now stand by
-	}
-	if len(settled) > 0 {
-		sub.consumer.Settled(settled)
 	}
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
@@ -281,10 +159,10 @@ func (sub *subscription) creditLocked() {
 	if sub.link == nil || !sub.attached {
 		return
 	}
-	credit := int64(len(sub.due))
+	var credit int64
 	paused := sub.unwritten.paused.Load() && sub.allowed > sub.delivered
 	if sub.allowed > sub.delivered && !paused {
-		credit += int64(sub.allowed - sub.delivered)
+		credit = int64(sub.allowed - sub.delivered)
 	}
 	// Link credit counts from the last delivery that has arrived, so subtract those that are not processed yet.
 	ahead := int64(sub.link.Deliveries()) - int64(sub.received)
@@ -307,9 +185,6 @@ func (sub *subscription) drained() {
 		return // the credit was withdrawn, not used up; the drain continues when it is restored
 	}
 	sub.allowed, sub.drain = sub.delivered, false
-	if len(sub.due) > 0 {
-		sub.creditLocked()
-	}
 	sub.mu.Unlock()
 	sub.consumer.Drained()
 }
@@ -335,16 +210,9 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	}
 	sub.received++
 	sub.delivered++
-	h, ok := wire.ParseDeliveryTag(d.Tag)
-	if !ok || !sub.resumable {
-		h = store.Handle{Shard: noShard, Seq: sub.delivered}
-	}
+	h := store.Handle{Seq: sub.delivered}
 	if !d.Settled {
-		if before := sub.open[h]; before != nil {
-			delete(sub.refs, before.ref)
-			sub.forgetLocked(h)
-		}
-		sub.open[h] = &openDelivery{ref: d.Ref, tag: append([]byte(nil), d.Tag...)}
+		sub.open[h] = &openDelivery{ref: d.Ref}
 		sub.refs[d.Ref] = h
 	}
 	drained := sub.drainPending && sub.received >= sub.link.Deliveries()
@@ -356,9 +224,6 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 		sub.drained()
 	}
 }
-
-// noShard is the shard in the handle of a delivery that cannot be resumed.
-const noShard = 1<<32 - 1
 
 // streamTail is the store.DeliveryTail of a large message that is still arriving.
 type streamTail struct{ *endpoint.Tap }
@@ -375,53 +240,12 @@ func (sub *subscription) aborted(ref endpoint.DeliveryRef, given bool) {
 	}
 	if h, ok := sub.refs[ref]; ok {
 		delete(sub.refs, ref)
-		sub.forgetLocked(h)
+		delete(sub.open, h)
 	}
 	sub.creditLocked()
 }
 
-// resumed handles a delivery that continues from an earlier link.
-func (sub *subscription) resumed(d *endpoint.Delivery) {
-	h, ok := wire.ParseDeliveryTag(d.Tag)
-	sub.mu.Lock()
-	o := sub.open[h]
-	delete(sub.due, h)
-	if !ok || o == nil || d.Settled || d.Aborted {
-		sub.forgetLocked(h)
-		link := sub.link
-		sub.mu.Unlock()
-		switch {
-		case o != nil && o.state != nil:
-			sub.consumer.Settled([]store.Handle{h}) // the outcome came too late, but a client in mode second waits for settlement
-		case o != nil:
-			sub.consumer.Overdue([]store.Handle{h})
-		case link != nil:
-			link.Settle(d.Ref, nil, nil) // the client has settled it meanwhile, without an outcome
-		}
-		return
-	}
-	o.ref = d.Ref
-	sub.refs[d.Ref] = h
-	claimed, link := o.claimed, sub.link
-	o.claimed = false
-	if claimed {
-		sub.delivered++
-	}
-	state := o.state
-	sub.mu.Unlock()
-	if claimed {
-		sub.consumer.Deliver(store.Delivery{Handle: h, Buffer: noBuffer{}, Encoded: true})
-	}
-	if state != nil && link != nil {
-		link.Settle(d.Ref, state, nil) // decided while there was no link
-	}
-}
-
-type noBuffer struct{}
-
-func (noBuffer) Release() {}
-
-// Outcome implements store.Subscription. Without a link, the outcome is sent with the next attach.
+// Outcome implements store.Subscription. The outcome of a delivery from a lost link is ignored.
 func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	sub.uplink.anycast.outcome(sub, h, state)
 	sub.mu.Lock()
@@ -433,11 +257,12 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	if d == nil && state != nil {
 		go sub.consumer.Settled([]store.Handle{h}) // too late, but a client in mode second waits for settlement
 	}
-	if d == nil || d.state != nil {
+	if d == nil || d.decided {
 		return
 	}
-	if sub.setOutcomeLocked(d, state); state == nil {
-		sub.forgetLocked(h) // settled at once; the interior router applies the default outcome
+	d.decided = true
+	if state == nil {
+		delete(sub.open, h) // settled at once; the interior router applies the default outcome
 		delete(sub.refs, d.ref)
 	}
 	if sub.link != nil {
@@ -461,9 +286,9 @@ func (sub *subscription) settled(ref endpoint.DeliveryRef) {
 		sub.mu.Unlock()
 		return
 	}
-	sub.forgetLocked(h)
+	delete(sub.open, h)
 	sub.mu.Unlock()
-	if d.state != nil {
+	if d.decided {
 		sub.consumer.Settled([]store.Handle{h})
 	} else {
 		sub.consumer.Overdue([]store.Handle{h})

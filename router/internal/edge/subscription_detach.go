@@ -120,15 +120,9 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 // nothingToReportLocked reports whether an ending subscription without a link can end without contacting an interior
 // router.
 func (sub *subscription) nothingToReportLocked() bool {
-	if sub.ending.Closed && !sub.ending.Abnormal && (sub.resumable || sub.request.Shared && !sub.request.Volatile) {
-		return false // closing may delete the subscription
-	}
-	for _, d := range sub.open {
-		if d.state != nil {
-			return false
-		}
-	}
-	return true
+	closes := sub.ending.Closed && !sub.ending.Abnormal
+	deletable := !sub.request.Competes() || (sub.request.Shared && !sub.request.Volatile)
+	return !closes || !deletable
 }
 
 func (sub *subscription) detachLink(l *endpoint.Receiver, e store.DetachInfo) {
@@ -173,16 +167,14 @@ func (sub *subscription) detached(d endpoint.Detached) {
 	clear(sub.refs)
 	var answered, revoked []store.Handle
 	for h, o := range sub.open {
-		o.ref = endpoint.DeliveryRef{}
-		if !sub.resumable {
-			sub.forgetLocked(h) // the interior router redelivers it elsewhere, unless it has read the outcome
-			if o.state != nil {
-				answered = append(answered, h)
-			} else {
-				revoked = append(revoked, h)
-			}
+		// The store delivers it again, unless the interior router has read the outcome.
+		if o.decided {
+			answered = append(answered, h)
+		} else {
+			revoked = append(revoked, h)
 		}
 	}
+	clear(sub.open)
 	reattach := d.Lost && (sub.ending == nil || !sub.nothingToReportLocked()) // attach again at the next interior router
 	closed := sub.closed
 	sub.mu.Unlock()
@@ -205,9 +197,7 @@ func (sub *subscription) end(d endpoint.Detached) {
 	sub.mu.Lock()
 	closed, attached, done, parentEnded := sub.closed, sub.attached, sub.done, sub.parentEnded
 	sub.closed = true
-	for h := range sub.open {
-		sub.forgetLocked(h)
-	}
+	clear(sub.open)
 	sub.mu.Unlock()
 	if closed {
 		return
@@ -253,15 +243,12 @@ func orForced(err *amqp.Error) *amqp.Error {
 	return err
 }
 
-// Close frees the outcomes and messages that were never sent. It must be called after Run has returned.
+// Close frees the messages that were never sent. It must be called after Run has returned.
 func (u *Uplink) Close() {
 	_, subs, _ := u.snapshot()
 	for _, x := range subs {
 		x.mu.Lock()
 		x.closed = true
-		for h := range x.open {
-			x.forgetLocked(h)
-		}
 		x.mu.Unlock()
 	}
 	u.anycast.refresh(nil, false)

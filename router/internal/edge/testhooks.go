@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -48,9 +47,6 @@ func (h TestHooks) ConnCount() uint64 { return h.u.connSeq.Load() }
 
 // KnowsDurable reports whether an interior router has said that an address is durable.
 func (h TestHooks) KnowsDurable(address string) bool { return h.u.partition.status(address).durable }
-
-// OutcomeBytes returns the counter of the memory that uncommitted outcomes use.
-func (h TestHooks) OutcomeBytes() *atomic.Int64 { return &h.u.outcomeBytes }
 
 // AddPublisher creates an idle publisher for an address.
 func (h TestHooks) AddPublisher(address string) { h.u.publisher(address) }
@@ -114,7 +110,7 @@ func (sub *subscription) TestingState() SubscriptionState {
 	defer sub.mu.Unlock()
 	s.Request, s.Open, s.AttachSent, s.Draining = sub.request, len(sub.open), sub.conn != nil, sub.drain
 	for _, d := range sub.open {
-		if d.state != nil {
+		if d.decided {
 			s.Decided++
 		}
 	}

@@ -57,22 +57,21 @@ type Policies interface {
 // Uplink connects an edge router to the network. It implements store.Store, forward.Upstream and forward.Uplink. The
 // lock of a publisher or a subscription is taken before the uplink's.
 type Uplink struct {
-	cfg          Config
-	local        *wire.Local
-	fwd          *forward.Forwarder
-	producer     [16]byte
-	conn         atomic.Pointer[uplinkConn] // the active connection, or nil
-	policies     atomic.Pointer[Policies]   // nil until received or loaded
-	number       atomic.Uint64              // sequence number of the last publish
-	connSeq      atomic.Uint64              // counts connections
-	outcomeBytes atomic.Int64               // memory used by uncommitted outcomes
-	unwritten    sync.Map                   // of *atomic.Int64, by *endpoint.Budget; see unwritten.ofUser
-	partition    partitionState
-	state        State
-	anycast      *localAnycast
-	hasPolicies  atomic.Bool // the policies are the cluster's, although perhaps old
-	queues       queueLookups
-	wg           sync.WaitGroup // goroutines of connections and dials
+	cfg         Config
+	local       *wire.Local
+	fwd         *forward.Forwarder
+	producer    [16]byte
+	conn        atomic.Pointer[uplinkConn] // the active connection, or nil
+	policies    atomic.Pointer[Policies]   // nil until received or loaded
+	number      atomic.Uint64              // sequence number of the last publish
+	connSeq     atomic.Uint64              // counts connections
+	unwritten   sync.Map                   // of *atomic.Int64, by *endpoint.Budget; see unwritten.ofUser
+	partition   partitionState
+	state       State
+	anycast     *localAnycast
+	hasPolicies atomic.Bool // the policies are the cluster's, although perhaps old
+	queues      queueLookups
+	wg          sync.WaitGroup // goroutines of connections and dials
 
 	onPolicy, onChange func()
 	onQueue            func(address string)

@@ -12,7 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
-	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
@@ -56,15 +55,6 @@ type Peers interface {
 	Defer(f func())
 	// OrderGuards returns the guards for copies that originate at a router, or nil if the router is unknown.
 	OrderGuards(node string) *[NumPriorities]OrderGuard
-
-	// HasContainer reports whether a client container is known to be connected to another router.
-	HasContainer(container wire.Digest) bool
-	// MayHaveContainer is like HasContainer, but also true while a router that the client could use is out of contact.
-	MayHaveContainer(container wire.Digest) bool
-	// ContainerEpoch increases whenever MayHaveContainer may have become true.
-	ContainerEpoch() uint64
-	// ContactEpoch increases whenever contact with another router is lost or established.
-	ContactEpoch() uint64
 }
 
 // Upstream passes local state on to the rest of the network: to the peers at an interior router, and to the interior
@@ -117,7 +107,6 @@ type Forwarder struct {
 	departed   syncutil.Set[*Publisher] // see departed.go
 	admission  admissionQueue
 	backlogged syncutil.Set[*SendQueue] // queues with buffered or streamed copies, whose timeouts Tick applies
-	resume     resumeCache
 	incoming   incomingStreams
 	streaming  streamOrder
 	markers    transitMarkers
@@ -145,7 +134,6 @@ func New(cfg Config) *Forwarder {
 	}
 	f.Temporaries.fwd = f
 	f.delayed.fwd, f.delayed.added = f, syncutil.NewSignal()
-	f.resume = resumeCache{fwd: f, all: map[wire.Digest]map[wire.Digest]*resumeState{}, live: map[wire.Digest]map[wire.Digest]*liveName{}}
 	f.memory = newMemoryMonitor(f.Budget, f.PressureChanged)
 	f.unowned = f.memory.of(f.Budget)
 	f.metrics = newMetrics(cfg.Registerer, func() float64 { return float64(f.Budget.Used()) })
@@ -219,7 +207,6 @@ func (f *Forwarder) Tick(now time.Time) {
 		p.refundStuck(now)
 	}
 	f.Temporaries.expire(now)
-	f.resume.expire(now)
 	f.sweepDeparted()
 }
 
@@ -228,7 +215,6 @@ func (f *Forwarder) Close() {
 	f.background.Wait()
 	f.discardBlocked()
 	f.delayed.discard()
-	f.resume.expire(time.Now().Add(resumeTTL))
 	for _, q := range f.Temporaries.queues() {
 		q.close()
 	}

@@ -52,10 +52,9 @@ type Publisher struct {
 	awaiting     map[endpoint.DeliveryRef]bool
 	settledEarly map[endpoint.DeliveryRef]struct{}
 
-	resume resumeLink
-	open   openDeliveries
-	pacer  pacer
-	kept   atomic.Int32 // messages in open transactions and anycast backlogs
+	open  openDeliveries
+	pacer pacer
+	kept  atomic.Int32 // messages in open transactions and anycast backlogs
 }
 
 // PublisherOptions describes the link of a new publisher.
@@ -75,10 +74,6 @@ type PublisherOptions struct {
 	Actor auth.Actor
 	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
 	Conn uint64
-	// Container identifies the client, for resuming the link.
-	Container wire.Digest
-	// ContactEpoch is the value of Peers.ContactEpoch from before the client was sent its failover list.
-	ContactEpoch uint64
 }
 
 // NewPublisher returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
@@ -94,7 +89,6 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	} else {
 		link.CheckStreams() // an edge does this for its own clients, and may then wrap the message; see wire.Unwrap
 	}
-	p.resume.container, p.resume.contactEpoch = opts.Container, opts.ContactEpoch
 	p.pacer = pacer{link: link, limit: min(f.cfg.SubscriberWindow.Bytes, f.cfg.Memory/32), throttle: p.edge == nil}
 	if opts.Address == "" {
 		p.relay = map[string]*route{}
@@ -111,25 +105,17 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	return p
 }
 
-// Start registers the publisher and sizes its credit window. It returns the unsettled map for the attach response.
-func (p *Publisher) Start() (unsettled []amqp.UnsettledDelivery) {
-	if p.edge == nil {
-		unsettled = p.loadResumeState()
-	}
+// Start registers the publisher and sizes its credit window.
+func (p *Publisher) Start() {
 	p.fwd.publishers.Add(p)
 	p.watch(true)
 	p.UpdateCredit()
-	return unsettled
 }
 
-// Close unregisters a publisher whose link is gone, and saves its resume state.
+// Close unregisters a publisher whose link is gone.
 func (p *Publisher) Close(how endpoint.Detached) {
 	f := p.fwd
-	if p.edge == nil {
-		p.saveResumeState(how)
-	}
 	f.publishers.Remove(p)
-	f.Budget.Release(p.resume.size.Swap(0))
 	if p.relay != nil {
 		f.relays.Remove(p)
 	} else {
@@ -269,9 +255,7 @@ func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcome
 		p.open.remove(d)
 		// in mode second, credit returns when the client settles
 		refund = (p.awaiting == nil || p.awaitSettlement(d, refund)) && refund
-		if !p.link.Settle(d.ref, sent, b) {
-			p.recordLateOutcome(d, sent, b)
-		}
+		p.link.Settle(d.ref, sent, b)
 	} else if p.relay != nil && v == rejected {
 		p.reportRoutingError(d, state)
 	}
@@ -317,7 +301,6 @@ func (p *Publisher) endUnknown(address string, settled bool) {
 	if settled {
 		return
 	}
-	p.markUnresolvable(address)
 	p.mu.Lock()
 	p.unknown++
 	n, first := p.unknown, !p.ended

@@ -9,7 +9,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -17,7 +16,6 @@ import (
 
 // Limits that tests must exceed.
 const (
-	TestingResumeTTL             = resumeTTL
 	TestingStuckTimeout          = stuckTimeout
 	TestingStaleLinkTimeout      = staleLinkTimeout
 	TestingMaxRoutes             = maxRoutes
@@ -64,9 +62,6 @@ func (h TestHooks) SetAllowanceSpent(user string, spent bool) {
 // ExpireCopies applies the timeouts of send queues as of now.
 func (h TestHooks) ExpireCopies(now time.Time) { h.f.expireCopies(now) }
 
-// ExpireResumeState applies the timeout of resume state as of now.
-func (h TestHooks) ExpireResumeState(now time.Time) { h.f.resume.expire(now) }
-
 // ExpireTemporaries applies the timeout of stale links to temporary addresses as of now.
 func (h TestHooks) ExpireTemporaries(now time.Time) { h.f.Temporaries.expire(now) }
 
@@ -83,9 +78,8 @@ type PublisherState struct {
 	Address  string
 	Withheld uint32
 	Pressure store.PressureLevel
-	// Blocked, Resumed and Unsettled count the messages that wait for admission, for the outcome from an earlier link, and
-	// for settlement in mode second.
-	Blocked, Resumed, Unsettled int
+	// Blocked and Unsettled count the messages that wait for admission, and for settlement in mode second.
+	Blocked, Unsettled int
 }
 
 // Publishers returns a snapshot of each publisher.
@@ -93,8 +87,11 @@ func (h TestHooks) Publishers() (list []PublisherState) {
 	for _, p := range h.f.publishers.List() {
 		p.mu.Lock()
 		s := PublisherState{
-			Link: p.link, Address: p.address(), Withheld: p.withheld, Pressure: p.pressure.Level,
-			Resumed: len(p.resume.waits), Unsettled: len(p.awaiting) + len(p.settledEarly),
+			Link: p.link, Withheld: p.withheld, Pressure: p.pressure.Level,
+			Unsettled: len(p.awaiting) + len(p.settledEarly),
+		}
+		if p.route != nil {
+			s.Address = p.route.address.Name
 		}
 		for r := range p.routesLocked {
 			s.Blocked += len(r.blocked)
@@ -103,23 +100,6 @@ func (h TestHooks) Publishers() (list []PublisherState) {
 		list = append(list, s)
 	}
 	return list
-}
-
-// ResumeState returns the number of containers with saved resume state, and its size in bytes.
-func (h TestHooks) ResumeState() (containers int, bytes int64) {
-	c := &h.f.resume
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return len(c.all), c.bytes
-}
-
-// HasSavedOutcome reports whether the outcome of a delivery of a detached link is known.
-func (h TestHooks) HasSavedOutcome(container, link wire.Digest, tag string) bool {
-	c := &h.f.resume
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	s := c.all[container][link]
-	return s != nil && s.outcomes[tag].state != nil
 }
 
 // AddressState is a snapshot of an address.

@@ -7,7 +7,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/forward"
-	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // handleControl applies a control message. It ignores the message and returns false if a newer connection has already
@@ -32,17 +31,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 	if c.Full {
 		clear(p.services)
 		p.clientAddresses = nil
-		clear(p.containers)
 		clear(p.clientIDs)
-	}
-	var arrived []wire.Digest
-	for id, connected := range c.Containers {
-		if connected {
-			p.containers[id] = struct{}{}
-			arrived = append(arrived, id)
-		} else {
-			delete(p.containers, id)
-		}
 	}
 	// Only members lead groups, and clients must not take their passwords to any other router on its own word.
 	trusted := p.peers.local.Guard.Trusts(p.name)
@@ -60,14 +49,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 	if hasMesh {
 		p.peers.Sync()
 	}
-	if len(arrived) > 0 {
-		p.peers.containerEpoch.Add(1)
-	}
 	if c.Full || c.Serve != nil {
 		p.peers.changed()
-	}
-	for _, id := range arrived {
-		p.peers.fwd.ContainerMoved(id)
 	}
 	p.peers.ClientIDs.handleControl(p, from, c)
 	p.handleAnycast(c)
@@ -195,8 +178,6 @@ func (p *peer) removeInbound(in *inbound) {
 // setSource makes in the connection whose state counts. It returns false if the peer has just been removed; the router
 // must then reconnect.
 func (p *peer) setSource(in *inbound) bool {
-	p.peers.contactEpoch.Add(1) // clients may have used it while it was out of contact
-	p.peers.contactChanged()    // before source is set, after which resume state is trusted
 	p.mu.Lock()
 	if p.removed {
 		p.mu.Unlock()
@@ -216,15 +197,12 @@ func (p *peer) sourceClosed(in *inbound) {
 		p.mu.Unlock()
 		return
 	}
-	p.peers.contactEpoch.Add(1)
 	p.source, p.clientAddresses = nil, nil
 	clear(p.services)
-	clear(p.containers)
 	clear(p.clientIDs)
 	clear(p.deletedUpdates)
 	p.mu.Unlock()
 	p.updateNeighbor()
-	p.peers.contactChanged()
 	p.peers.fwd.Temporaries.MarkStale(p.name, time.Now())
 	p.peers.changed()
 }

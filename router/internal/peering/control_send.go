@@ -12,21 +12,15 @@ import (
 
 // resetControl starts to use a control link, and queues the full state for it.
 func (p *peer) resetControl(control *endpoint.Sender) {
-	p.peers.containersMu.Lock()
 	p.mu.Lock()
 	if !p.removed {
 		p.control, p.sentFull = control, false
-		clear(p.containerUpdates)
 		clear(p.clientIDUpdates)
 		clear(p.probeUpdates)
 		clear(p.creditRequests)
 		clear(p.creditGrants)
-		for c := range p.peers.containers {
-			p.containerUpdates[c] = true
-		}
 	}
 	p.mu.Unlock()
-	p.peers.containersMu.Unlock()
 	p.peers.ClientIDs.resend(p)
 	p.peers.fwd.Temporaries.WithLinksTo(p.name, func(names []string) {
 		p.mu.Lock()
@@ -116,7 +110,6 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		if members.Version > 0 && (!p.sentFull || members != p.sentMembers) {
 			c.Members = members
 		}
-		c.Containers = wire.Chunk(p.containerUpdates)
 		c.ClientIDs, c.Probes = wire.Chunk(p.clientIDUpdates), wire.Chunk(p.probeUpdates)
 		c.Linked, c.Deleted = wire.Chunk(p.linkedUpdates), wire.Chunk(p.deletedUpdates)
 		c.CreditRequests, c.CreditGrants = wire.Chunk(p.creditRequests), wire.Chunk(p.creditGrants)
@@ -125,7 +118,6 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 			b); !p.peers.local.SentOrDropped(p.control, err) {
 			break
 		}
-		wire.DeleteChunk(p.containerUpdates, c.Containers)
 		wire.DeleteChunk(p.clientIDUpdates, c.ClientIDs)
 		wire.DeleteChunk(p.probeUpdates, c.Probes)
 		p.meshMessages = p.meshMessages[len(c.Mesh):]
@@ -140,7 +132,7 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 }
 
 func (p *peer) hasUpdatesLocked() bool {
-	return !p.sentFull || p.servesDirty || p.addressesDirty || len(p.containerUpdates) > 0 || len(p.linkedUpdates) > 0 ||
+	return !p.sentFull || p.servesDirty || p.addressesDirty || len(p.linkedUpdates) > 0 ||
 		len(p.deletedUpdates) > 0 || len(p.creditRequests) > 0 || len(p.creditGrants) > 0 || len(p.meshMessages) > 0 ||
 		len(p.clientIDUpdates) > 0 || len(p.probeUpdates) > 0 || p.resetClientIDs ||
 		p.sentMembers != p.peers.local.Guard.Members()

@@ -3,7 +3,6 @@ package peering
 import (
 	"encoding/json"
 	"fmt"
-	"maps"
 	"strings"
 	"testing"
 	"time"
@@ -33,19 +32,6 @@ func TestControlMessageFitsSizeLimit(t *testing.T) {
 	}
 	if size := len(wire.EncodeControl(msg)); uint64(size) > m.local.MaxMessageSize() {
 		t.Errorf("the control message has %d bytes, want at most %d", size, m.local.MaxMessageSize())
-	}
-}
-
-func TestContainersInJSON(t *testing.T) {
-	in := control{Containers: map[wire.Digest]bool{wire.DigestOf("a"): true, wire.DigestOf("b"): false}}
-	var out control
-	if err := wire.DecodeControl(wire.EncodeControl(&in), &out); err != nil || !maps.Equal(out.Containers, in.Containers) {
-		t.Errorf("decoded %+v: %v", out, err)
-	}
-	for _, bad := range []string{`{"containers":{"AA":true}}`, `{"containers":{"!":true}}`} {
-		if json.Unmarshal([]byte(bad), &out) == nil {
-			t.Errorf("%s is accepted", bad)
-		}
 	}
 }
 

@@ -36,42 +36,40 @@ type peer struct {
 	mu      sync.Mutex
 	removed bool // the peer has been forgotten, and never connects again
 	// The outbound side. The connection and its links are nil while there is none.
-	out              *outbound
-	next             *outbound // will take over from out
-	control          *endpoint.Sender
-	direct           *forward.SendQueue
-	sentFull         bool                             // the full state has been sent on control
-	sentMembers      *auth.Members                    // the last control.Members sent
-	servesDirty      bool                             // control.Serve must be sent
-	addressesDirty   bool                             // control.ClientAddresses must be sent
-	containerUpdates map[wire.Digest]bool             // unsent control.Containers
-	resetClientIDs   bool                             // control.ResetClientIDs must be sent
-	clientIDUpdates  map[ClientID]int64               // unsent control.ClientIDs
-	probeUpdates     map[ClientID]bool                // unsent control.Probes
-	linkedUpdates    map[string]bool                  // unsent control.Linked
-	deletedUpdates   map[string]bool                  // unsent control.Deleted
-	creditRequests   map[string]anycast.CreditRequest // unsent, by address
-	creditGrants     map[string]int                   // unsent, by address
-	packets          wire.PacketQueue
-	cost             uint32          // of out; 0 if it passes through other routers
-	meshLink         mesh.Link       // 0 unless the peer is a neighbor
-	meshMessages     []*mesh.Message // unsent control.Mesh
+	out             *outbound
+	next            *outbound // will take over from out
+	control         *endpoint.Sender
+	direct          *forward.SendQueue
+	sentFull        bool                             // the full state has been sent on control
+	sentMembers     *auth.Members                    // the last control.Members sent
+	servesDirty     bool                             // control.Serve must be sent
+	addressesDirty  bool                             // control.ClientAddresses must be sent
+	resetClientIDs  bool                             // control.ResetClientIDs must be sent
+	clientIDUpdates map[ClientID]int64               // unsent control.ClientIDs
+	probeUpdates    map[ClientID]bool                // unsent control.Probes
+	linkedUpdates   map[string]bool                  // unsent control.Linked
+	deletedUpdates  map[string]bool                  // unsent control.Deleted
+	creditRequests  map[string]anycast.CreditRequest // unsent, by address
+	creditGrants    map[string]int                   // unsent, by address
+	packets         wire.PacketQueue
+	cost            uint32          // of out; 0 if it passes through other routers
+	meshLink        mesh.Link       // 0 unless the peer is a neighbor
+	meshMessages    []*mesh.Message // unsent control.Mesh
 	// The inbound side.
-	inbounds        []*inbound               // open connections, oldest first
-	inboundSeq      uint64                   // counts inbound connections
-	source          *inbound                 // the newest one that has sent the full state, which the fields below hold
-	services        map[string]uint64        // advertised address -> term
-	containers      map[wire.Digest]struct{} // its clients' containers
-	clientIDs       map[ClientID]int64       // the times of its claims
-	clientAddresses map[string]string        // by scheme
+	inbounds        []*inbound         // open connections, oldest first
+	inboundSeq      uint64             // counts inbound connections
+	source          *inbound           // the newest one that has sent the full state, which the fields below hold
+	services        map[string]uint64  // advertised address -> term
+	clientIDs       map[ClientID]int64 // the times of its claims
+	clientAddresses map[string]string  // by scheme
 }
 
 func newPeer(m *Peers, cfg Peer) *peer {
 	p := &peer{peers: m, name: cfg.Name, wake: syncutil.NewSignal(), addedAt: time.Now(),
-		containerUpdates: map[wire.Digest]bool{}, linkedUpdates: map[string]bool{},
+		linkedUpdates:   map[string]bool{},
 		clientIDUpdates: map[ClientID]int64{}, probeUpdates: map[ClientID]bool{}, clientIDs: map[ClientID]int64{},
 		deletedUpdates: map[string]bool{}, creditRequests: map[string]anycast.CreditRequest{},
-		creditGrants: map[string]int{}, containers: map[wire.Digest]struct{}{}, services: map[string]uint64{}}
+		creditGrants: map[string]int{}, services: map[string]uint64{}}
 	p.addr.Store(&cfg.Address)
 	p.trusted.Store(m.local.Guard.Trusts(cfg.Name))
 	return p

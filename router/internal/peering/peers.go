@@ -23,10 +23,8 @@ type control struct {
 	// all addresses that the sender advertises, with terms; nil if unchanged
 	Serve map[string]uint64 `json:"serve"`
 	// whether the sender has links to the receiver's temporary addresses
-	Linked  map[string]bool `json:"linked,omitempty"`
-	Deleted map[string]bool `json:"deleted,omitempty"` // the sender's temporary addresses that are gone
-	// whether each client container is connected to the sender
-	Containers     map[wire.Digest]bool             `json:"containers,omitempty"`
+	Linked         map[string]bool                  `json:"linked,omitempty"`
+	Deleted        map[string]bool                  `json:"deleted,omitempty"`         // the sender's temporary addresses that are gone
 	CreditRequests map[string]anycast.CreditRequest `json:"credit_requests,omitempty"` // by anycast address
 	CreditGrants   map[string]int                   `json:"credit_grants,omitempty"`   // by anycast address
 	// ClientIDs holds the times of the sender's claims, or 0 for a released one.
@@ -101,11 +99,6 @@ type Peers struct {
 	routing          *routing
 	known            atomic.Pointer[map[string]*peer] // copy-on-write, under mu
 	duplicateTimeout time.Duration                    // set before Run
-	contactEpoch     atomic.Uint64                    // see forward.Peers; changes with a peer's source
-	containerEpoch   atomic.Uint64                    // see forward.Peers
-
-	containersMu sync.Mutex          // taken before a peer's lock
-	containers   map[wire.Digest]int // client connections at this router, by container
 
 	mu       sync.Mutex
 	running  context.Context // set while Run is running
@@ -118,7 +111,6 @@ type Peers struct {
 // New returns the peering of a router. Call Connect, then Run.
 func New(cfg Config) *Peers {
 	m := &Peers{cfg: cfg, local: cfg.Local, fwd: cfg.Forwarder, duplicateTimeout: wire.DuplicateNameTimeout, serves: map[string]uint64{}}
-	m.containers = map[wire.Digest]int{}
 	m.ClientIDs = &ClientIDs{peers: m, local: map[ClientID]claim{}}
 	known := map[string]*peer{}
 	for _, p := range cfg.Peers {
@@ -167,7 +159,6 @@ func (ps *Peers) add(cfg Peer) *peer {
 	known := maps.Clone(ps.all())
 	known[name] = n
 	ps.known.Store(&known)
-	ps.containerEpoch.Add(1)
 	if cfg.Address == "" { // a configured peer may well be down
 		ps.local.Logger.Info("node joined the network", "node", name)
 	}

@@ -309,25 +309,18 @@ func (l *fakeLeader) attach(m *pb.Attach) {
 	if old := l.links[m.Sub]; old != nil && old.gen < m.Gen {
 		l.session.Send(&pb.LinkEnded{Sub: m.Sub, Gen: old.gen, Condition: "amqp:link:stolen", Description: "taken over"})
 	}
-	claims := m.Gen > c.gen // a new link may report outcomes of earlier attempts
 	c.gen = m.Gen
 	for _, p := range c.open {
 		p.out = false
 	}
 	for _, h := range m.Unacked {
-		if p := c.open[h.Seq]; p != nil && (p.count == h.Attempts || claims && h.Attempts < p.count) {
-			p.out, p.count = true, h.Attempts
-		}
-	}
-	var known []uint64
-	for _, seq := range m.InDoubt {
-		if c.open[seq] != nil {
-			known = append(known, seq)
+		if p := c.open[h.Seq]; p != nil && p.count == h.Attempts {
+			p.out = true
 		}
 	}
 	l.links[m.Sub] = &fakeLink{gen: m.Gen, limit: m.Credit, drain: m.Drain}
 	l.session.Send(&pb.Attached{Sub: m.Sub, Gen: m.Gen,
-		Status: &pb.SubscriptionStatus{Messages: uint64(len(c.open)), Limits: l.shard.limits.Encode()}, Pending: known})
+		Status: &pb.SubscriptionStatus{Messages: uint64(len(c.open)), Limits: l.shard.limits.Encode()}})
 }
 
 func (l *fakeLeader) outcome(m *rpc.Outcome) {

@@ -150,7 +150,6 @@ func (s *subscription) join(sh *shard) {
 		s.detachUnjoined()
 		return
 	}
-	s.resume()
 	s.client.applyEarlyLoss(s) // for the attach response
 	sh.addLink(s)
 	s.mu.Lock()

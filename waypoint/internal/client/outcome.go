@@ -53,9 +53,6 @@ func (s *subscription) unsettled(h store.Handle) *delivery {
 // The outcome no longer matters, so it counts as committed as soon as the consumer has given it.
 func (s *subscription) supersede(d *delivery) {
 	switch {
-	case d.resumed:
-		s.resumedPending--
-		s.maybeAnswerAttach()
 	case !d.delivered:
 		if i := slices.Index(s.waiting, d); i >= 0 {
 			s.waiting = slices.Delete(s.waiting, i, i+1)

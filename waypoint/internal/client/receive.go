@@ -107,7 +107,7 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *rpc.TailChunk:
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleTailChunk(session, m) })
 	case *pb.Attached:
-		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleAttached(m.Status, m.Pending) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleAttached(m.Status) })
 	case *pb.StatusUpdate:
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleStatus(m.Status) })
 	case *pb.Drained:

@@ -54,17 +54,12 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 
 // checkRecovery reports whether the link may attach to a shard whose last recovery has the given ID. A delivery from before
 // a recovery may share its seq with another message, so its outcome must never reach the shard. A link that was attached
-// before must therefore end, and a resuming link forgets its subscriber's deliveries.
+// before must therefore end.
 func (s *subscription) checkRecovery(id uint64) bool {
-	if s.recovery == id {
-		return true
+	if !s.attachSent {
+		s.recovery = id
 	}
-	if s.attachSent {
-		return false
-	}
-	clear(s.unacked)
-	s.recovery, s.undecided, s.resumedPending = id, nil, 0
-	return true
+	return s.recovery == id
 }
 
 // attachTo attaches the link in a new session, listing its unacknowledged deliveries and its credit. It requeues the
@@ -100,7 +95,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated it
 	}
 	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Selector: expression, Credit: credit, Drain: s.draining,
-		Unacked: unacked, Parked: parked, InDoubt: s.undecided, Active: s.phase != joining && !s.state.Standby, Buckets: buckets})
+		Unacked: unacked, Parked: parked, Active: s.phase != joining && !s.state.Standby, Buckets: buckets})
 }
 
 func (s *subscription) sendOutcomes(session *rpc.Session) {

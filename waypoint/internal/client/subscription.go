@@ -85,13 +85,9 @@ type subscription struct {
 	loss, ackedLoss, reportedLoss rpc.PartitionLoss
 	lossReports                   map[uint64]rpc.PartitionLoss // the deliveries that carry a loss report, by position
 
-	recovery   uint64 // the store.Handle.Recovery of the deliveries in unacked and undecided
+	recovery   uint64 // the ID of the shard's last recovery when the link first attached
 	attachSent bool   // an attach has been sent to some leader
 	reopens    uint8  // see reopenLocked
-
-	// Link resumption; see resume.
-	undecided      []uint64
-	resumedPending int // resumed outcomes that are not committed yet
 
 	// Detaching.
 	detached   bool // the consumer must not be called again
@@ -139,7 +135,6 @@ type delivery struct {
 	bucket      uint16 // as in the Deliver
 	delivered   bool   // the consumer has got it
 	overdue     bool   // its ack-timeout has passed
-	resumed     bool   // it arrived on an earlier link; see resume
 	outcome     *rpc.OutcomeItem
 	outcomeSize int32           // what is charged for the details of outcome
 	outcomeBuf  rpc.OutcomeItem // backs outcome
@@ -307,7 +302,7 @@ func (s *subscription) abandonDrainLocked() {
 }
 
 // handleAttached processes the leader's attach response. The first one answers the consumer's attach.
-func (s *subscription) handleAttached(st *pb.SubscriptionStatus, undecided []uint64) {
+func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch s.phase {
@@ -317,8 +312,7 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus, undecided []uin
 		properties := attachProperties(s.info.Name, s.currentState())
 		maps.Copy(properties, s.info.Properties)
 		s.info.Properties = properties
-		s.setUndecided(undecided)
-		s.maybeAnswerAttach()
+		s.pending.attached = true
 	case attached:
 		s.setState(st)
 	default:
@@ -381,10 +375,6 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 		}
 		delete(s.unacked, i.Seq)
 		d.releaseOutcome()
-		if d.resumed {
-			s.resumedPending--
-			s.maybeAnswerAttach()
-		}
 		s.park(d)
 		s.settleLossReport(d)
 		if s.phase == attached && d.delivered {
@@ -392,11 +382,11 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 		}
 	}
 	s.recordsFreed()
-	if len(s.pending.settled) > 0 || s.pending.state || s.pending.attached {
+	if len(s.pending.settled) > 0 || s.pending.state {
 		s.shard.markReady(s)
 	}
 }
 
 func (s *subscription) handle(d *delivery) store.Handle {
-	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.attempts, Recovery: s.recovery}
+	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.attempts}
 }

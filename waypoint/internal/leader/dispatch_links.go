@@ -187,7 +187,7 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 	}
 	l := &link{
 		linkKey: key, session: s, name: m.Name, creditLimit: m.Credit, drain: m.Drain,
-		report: attachReport{unacked: m.Unacked, parked: m.Parked, inDoubt: m.InDoubt, active: m.Active, buckets: m.Buckets},
+		report: attachReport{unacked: m.Unacked, parked: m.Parked, active: m.Active, buckets: m.Buckets},
 	}
 	if old := s.links.byKey[key]; old != nil {
 		if !old.implicit {
@@ -347,13 +347,13 @@ func (lm *linkManager) bind(c *cursor, l *link) {
 
 // activate completes the attach of a link whose deliveries are reconciled.
 func (lm *linkManager) activate(l *link, old oldest) {
-	c, pending := l.cursor, l.report.pending
+	c := l.cursor
 	l.report = attachReport{}
 	l.state = linkAttached
 	c.reconciled = c.reconciled || c.group == nil
 	if !l.implicit {
 		status := l.member.withRole(lm.notifier.record(c, &l.status, old))
-		l.session.send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: status, Pending: pending})
+		l.session.send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: status})
 	}
 	early := l.earlyOutcomes
 	l.earlyOutcomes, l.earlyChecked = nil, 0
@@ -490,7 +490,6 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	}
 	lm.rewind(c, &cur)
 	c.reconciled = true // a new generation holds nothing
-	l.report.fromClient = true
 	if !l.session.closed {
 		lm.bindExclusive(c, l)
 	}

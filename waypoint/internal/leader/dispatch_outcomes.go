@@ -231,8 +231,6 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 // checkMaxDeliveries changes a failure into outcomeExhausted if it is the last that max-deliveries allows, by the limit
 // in force when the batch is built.
 func (q *outcomeQueue) checkMaxDeliveries(c *cursor, dl *delivery) {
-	// A resuming client may report an attempt that is already committed. It must not count twice.
-	dl.counted = dl.counted && dl.attempts >= q.machine.Attempts(c.sub, dl.seq)
 	if dl.outcome.fails() && dl.counted && q.dispatcher.exhausted(c, dl.seq, 1) {
 		if dl.outcome.redelivers() {
 			c.pendingRedeliveries--

@@ -1,8 +1,6 @@
 package leader
 
 import (
-	"slices"
-
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -15,16 +13,9 @@ import (
 type attachReport struct {
 	unacked []*pb.UnackedDelivery
 	parked  []uint64 // undeliverable to this link
-	inDoubt []uint64 // sorted; the client has them and wants to know whether they are still in the backlog
 
 	active  bool // the link was not standing by
 	buckets []*pb.BucketClaim
-
-	// fromClient means that unacked is the client's claim about an earlier generation (AMQP 2.6.13), not the router's
-	// own record, and is not trusted.
-	fromClient bool
-
-	pending []uint64 // the result for inDoubt: those that are still in the backlog
 }
 
 func (r *attachReport) unackedBySeq() map[uint64]*pb.UnackedDelivery {
@@ -65,7 +56,7 @@ func (lm *linkManager) reconcileExclusive(c *cursor, l *link) (unknown []uint64)
 	for _, u := range l.report.unacked {
 		unknown = lm.appendIfUnknown(unknown, c, u.Seq)
 	}
-	for _, seq := range slices.Concat(l.report.parked, l.report.inDoubt) {
+	for _, seq := range l.report.parked {
 		if _, ok := unacked[seq]; !ok {
 			unknown = lm.appendIfUnknown(unknown, c, seq)
 		}
@@ -160,13 +151,6 @@ func (lm *linkManager) loaded(l *link, messages []message, old oldest) {
 			continue
 		}
 		u, held := unacked[m.seq]
-		_, inDoubt := slices.BinarySearch(report.inDoubt, m.seq)
-		if inDoubt && !held && !parked[m.seq] || report.fromClient && (!held || !lm.plausible(c, u.Seq, u.Attempts)) {
-			if inDoubt {
-				report.pending = append(report.pending, m.seq)
-			}
-			continue
-		}
 		dl := delivery{
 			seq: m.seq, before: m.before, after: m.after, time: m.time, expiry: m.expiry,
 			sentAt: lm.epoch.Now().UnixMilli(), attempts: lm.machine.Attempts(c.sub, m.seq), redelivered: true,
@@ -174,8 +158,6 @@ func (lm *linkManager) loaded(l *link, messages []message, old oldest) {
 		switch {
 		case parked[m.seq] && (!held || u.Attempts != dl.attempts):
 			dl.stage = stageParked // its outcome is committed, even if the router has no acknowledgement
-		case report.fromClient:
-			dl.stage, dl.attempts = stageSent, u.Attempts
 		case held && u.Attempts != dl.attempts:
 			continue // the router holds an earlier attempt, so the message is redelivered
 		default:
@@ -195,10 +177,4 @@ func (lm *linkManager) loaded(l *link, messages []message, old oldest) {
 		return
 	}
 	lm.activate(l, old)
-}
-
-// plausible reports whether a client can have the attempt that it claims, and whether the cursor has capacity for its
-// outcome. The attempt may have been counted as failed when the client's link was lost; the client's outcome still wins.
-func (lm *linkManager) plausible(c *cursor, seq uint64, attempts uint32) bool {
-	return attempts <= lm.machine.Attempts(c.sub, seq) && !lm.dispatcher.tooFarAhead(c, seq)
 }

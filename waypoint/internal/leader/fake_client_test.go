@@ -251,9 +251,6 @@ func show(m rpc.Message) string {
 		if m.Status.Standby {
 			s += " standby"
 		}
-		if len(m.Pending) > 0 {
-			s += fmt.Sprintf(" pending %d", m.Pending)
-		}
 		return s
 	case *pb.StatusUpdate:
 		s := fmt.Sprintf("status %d.%d backlog %d gap %d", m.Sub, m.Gen, m.Status.Messages, m.Status.GapMessages)

@@ -1108,9 +1108,6 @@ type Attach struct {
 	// parked lists the positions that this generation has declared undeliverable-here, including those whose outcome is
 	// not acknowledged yet. The leader saves them for another link.
 	Parked []uint64 `protobuf:"varint,7,rep,packed,name=parked,proto3" json:"parked,omitempty"`
-	// in_doubt lists the positions that the consumer received in an earlier generation and has no outcome for. Those
-	// with an outcome are in unacked, and the outcome follows the Attach.
-	InDoubt []uint64 `protobuf:"varint,8,rep,packed,name=in_doubt,json=inDoubt,proto3" json:"in_doubt,omitempty"`
 	// active means that the link was attached before and was not standing by.
 	Active bool `protobuf:"varint,9,opt,name=active,proto3" json:"active,omitempty"`
 	// buckets lists the buckets of message groups that the link has received messages of.
@@ -1196,13 +1193,6 @@ func (x *Attach) GetUnacked() []*UnackedDelivery {
 func (x *Attach) GetParked() []uint64 {
 	if x != nil {
 		return x.Parked
-	}
-	return nil
-}
-
-func (x *Attach) GetInDoubt() []uint64 {
-	if x != nil {
-		return x.InDoubt
 	}
 	return nil
 }
@@ -1461,12 +1451,10 @@ func (*ReattachDone) Descriptor() ([]byte, []int) {
 
 // Attached accepts an Attach (leader to client). Deliveries follow it.
 type Attached struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Sub    uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
-	Gen    uint64                 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
-	Status *SubscriptionStatus    `protobuf:"bytes,3,opt,name=status,proto3" json:"status,omitempty"`
-	// pending is the part of Attach.in_doubt that is still unacknowledged. It is redelivered before any new message.
-	Pending       []uint64 `protobuf:"varint,4,rep,packed,name=pending,proto3" json:"pending,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Gen           uint64                 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
+	Status        *SubscriptionStatus    `protobuf:"bytes,3,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1518,13 +1506,6 @@ func (x *Attached) GetGen() uint64 {
 func (x *Attached) GetStatus() *SubscriptionStatus {
 	if x != nil {
 		return x.Status
-	}
-	return nil
-}
-
-func (x *Attached) GetPending() []uint64 {
-	if x != nil {
-		return x.Pending
 	}
 	return nil
 }
@@ -2456,7 +2437,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xbd\x02\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xa2\x02\n" +
 	"\x06Attach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2464,8 +2445,7 @@ const file_session_proto_rawDesc = "" +
 	"\x06credit\x18\x04 \x01(\x04R\x06credit\x12\x14\n" +
 	"\x05drain\x18\x05 \x01(\bR\x05drain\x124\n" +
 	"\aunacked\x18\x06 \x03(\v2\x1a.posthouse.UnackedDeliveryR\aunacked\x12\x16\n" +
-	"\x06parked\x18\a \x03(\x04R\x06parked\x12\x19\n" +
-	"\bin_doubt\x18\b \x03(\x04R\ainDoubt\x12\x16\n" +
+	"\x06parked\x18\a \x03(\x04R\x06parked\x12\x16\n" +
 	"\x06active\x18\t \x01(\bR\x06active\x120\n" +
 	"\abuckets\x18\n" +
 	" \x03(\v2\x16.posthouse.BucketClaimR\abuckets\x12\x1a\n" +
@@ -2484,12 +2464,11 @@ const file_session_proto_rawDesc = "" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x124\n" +
 	"\aunacked\x18\x03 \x03(\v2\x1a.posthouse.UnackedDeliveryR\aunacked\x12\x16\n" +
 	"\x06parked\x18\x04 \x03(\x04R\x06parked\"\x0e\n" +
-	"\fReattachDone\"\x7f\n" +
+	"\fReattachDone\"e\n" +
 	"\bAttached\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\x12\x18\n" +
-	"\apending\x18\x04 \x03(\x04R\apending\"\xba\x02\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\xba\x02\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
