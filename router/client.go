@@ -372,6 +372,11 @@ func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef,
 
 // Outcome handles a subscriber's disposition.
 func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+	if o.Revoked && !o.Lost {
+		if l, ok := s.Data().(*durableLink); ok {
+			l.lateOutcome()
+		}
+	}
 	if h.transactions.Concerns(o) && h.retire(s, o) {
 		return
 	}
@@ -402,7 +407,7 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 			s.Drained(b)
 		}
 	case *durableLink:
-		l.credit()
+		l.flow()
 	}
 }
 

@@ -5,14 +5,15 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Overdue revokes deliveries that the client has not settled within the ack timeout, or that an edge has lost in
-// a failover. Each counts as a failed attempt (3.4.5), unless it was never sent, in which case it is released.
+// Overdue takes back deliveries because of the ack-timeout, or because an edge has lost them in a failover. Each is a failed
+// attempt (3.4.5), unless it was never sent, in which case it is released. The store decides which of them count as failures.
 //
-// A revoked delivery no longer counts against the subscription's limits. In rcv-settle-mode second, and on a connection
-// with transactions, the link retains it until the client sends an outcome, and is detached if too many accumulate.
+// A revoked delivery no longer counts against the subscription's limits. The link retains it until the client sends an
+// outcome, and is detached if too many accumulate.
 func (d *durableLink) Overdue(handles []store.Handle) {
 	handles, transactional := d.txns.Overdue(d.link, handles)
 	late := make(map[store.Handle]struct{}, len(handles))
@@ -37,15 +38,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	})
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
-	mode := endpoint.SettleUnlessHeld
-	switch {
-	case d.edge != nil:
-		mode = endpoint.SettleNow
-	case transactional:
-		// Qpid JMS processes a prefetched message even if it is settled, and then commits without acknowledging it.
-		mode = endpoint.SettleOnOutcome
-	}
-	revoked, deferred := d.link.Revoke(isOverdue, failed, mode, nil)
+	revoked, deferred := d.link.Revoke(isOverdue, failed, d.revokeMode(transactional), nil)
 	for _, x := range revoked {
 		if x.Sent {
 			d.router.metrics.overdue.Inc()
@@ -63,4 +56,43 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	if unsent {
 		d.credit() // unsent deliveries used no credit, and the client may send no further flow
 	}
+}
+
+// revokeMode returns when to settle the deliveries that are taken back.
+func (d *durableLink) revokeMode(transactional bool) endpoint.RevokeMode {
+	switch {
+	case d.edge != nil:
+		// That is how the edge learns of it. It reports its client's late outcomes in flows.
+		return endpoint.SettleNow
+	case !transactional && d.isAnycast():
+		// There is no ack-timeout, and the client should learn that the publisher has given up.
+		return endpoint.SettleUnlessHeld
+	}
+	// Proton and Qpid JMS process a prefetched message even if it is settled, but then send no outcome. The consumer would
+	// seem hung, and a transaction would commit without the acknowledgement.
+	return endpoint.SettleOnOutcome
+}
+
+// isAnycast reports whether the link is an edge's proxy for a consumer of a balanced or closest address.
+func (d *durableLink) isAnycast() bool {
+	if d.request.Source == nil {
+		return false
+	}
+	distribution := d.router.store.Distribution(d.request.Source.Address)
+	return distribution == store.Balanced || distribution == store.Closest
+}
+
+// lateOutcome tells the store that the client has sent an outcome for a delivery that was taken back.
+func (d *durableLink) lateOutcome() {
+	if sub := d.subscription(); sub != nil {
+		sub.LateOutcome()
+	}
+}
+
+// flow handles a flow from the client or its edge.
+func (d *durableLink) flow() {
+	if d.edge != nil && d.link.ReceivedFlowProperties()[wire.PropEdgeLateOutcome] != nil {
+		d.lateOutcome()
+	}
+	d.credit()
 }

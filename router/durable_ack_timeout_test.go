@@ -11,18 +11,15 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Overdue deliveries fail, the client is notified, and its late outcomes are still answered. Unsent deliveries are
-// released.
+// Overdue deliveries fail, and the client's late outcomes are answered and reported. Unsent deliveries are released.
 func TestOverdueDeliveriesFail(t *testing.T) {
 	for _, mode := range []goamqp.ReceiverSettleMode{goamqp.ReceiverSettleModeFirst, goamqp.ReceiverSettleModeSecond} {
 		t.Run(fmt.Sprint(mode), func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
-			reported := make(chan goamqp.DeliveryState, 10)
 			rcv, err := session(t, r).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{
 				Name: "sub", SourceDurability: goamqp.DurabilityUnsettledState,
 				SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Credit: 3, SettlementMode: &mode,
-				OnDeliveryStateChanged: func(_ *goamqp.Message, state goamqp.DeliveryState) { reported <- state },
 			})
 			if err != nil {
 				t.Fatal(err)
@@ -38,18 +35,12 @@ func TestOverdueDeliveriesFail(t *testing.T) {
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != want {
 				t.Errorf("got outcomes %s, want %s", got, want)
 			}
-			if mode == goamqp.ReceiverSettleModeFirst {
-				for range late {
-					if state, ok := (<-reported).(*goamqp.StateModified); !ok || !state.DeliveryFailed {
-						t.Errorf("client got state %v, want modified with delivery-failed", state)
-					}
-				}
-			}
 			for _, m := range late {
 				if err := rcv.AcceptMessage(background(t), m); err != nil {
 					t.Errorf("accept an overdue delivery: %v", err)
 				}
 			}
+			eventually(t, "the store knows of the late outcomes", func() bool { return sub.lateOutcomes.Load() == 2 })
 			accepted := make(chan error, 1)
 			go func() { accepted <- rcv.AcceptMessage(background(t), last) }()
 			eventually(t, "the store has the outcome", func() bool {
@@ -92,9 +83,8 @@ func TestUnsentOverdueDeliveriesReturnCredit(t *testing.T) {
 	}
 }
 
-// A client that never settles cannot make the node accumulate overdue deliveries. In settle mode first they are dropped
-// at
-// once. In mode second the link is detached, sooner when memory is low.
+// A client that never settles cannot make the node accumulate overdue deliveries. The link is detached, sooner when
+// memory is low.
 func TestG07OverdueDeliveriesDoNotAccumulate(t *testing.T) {
 	for _, mode := range []amqp.ReceiverSettleMode{amqp.ReceiverFirst, amqp.ReceiverSecond} {
 		t.Run(fmt.Sprint(mode), func(t *testing.T) {
@@ -119,10 +109,8 @@ func TestG07OverdueDeliveriesDoNotAccumulate(t *testing.T) {
 				next[*amqp.Transfer](w)
 			}
 			sub.consumer.Overdue(all)
-			if mode == amqp.ReceiverSecond {
-				if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondDetachForced {
-					t.Errorf("got detach %+v, want amqp:link:detach-forced", d)
-				}
+			if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondDetachForced {
+				t.Errorf("got detach %+v, want amqp:link:detach-forced", d)
 			}
 			if _, out := sub.consumer.(*durableLink).link.Session().Unsettled(); out > 0 {
 				t.Errorf("got %d unsettled deliveries, want 0", out)

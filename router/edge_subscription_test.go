@@ -381,9 +381,13 @@ func TestEdgeWithdrawsDeliveries(t *testing.T) {
 	first.sub.has(t, "credit", "5", func() string { return fmt.Sprint(first.sub.credit) })
 	late := store.Handle{Shard: 2, Seq: 1}
 	first.consumer.Deliver(store.Delivery{Handle: late, Payload: payload("1")})
-	receive(t, r)
+	m := receive(t, r)
 	first.consumer.Overdue([]store.Handle{late})
 	eventually(t, "the delivery is withdrawn", func() bool { return counter(t, e.metrics.overdue) == 1 })
+	if err := r.AcceptMessage(background(t), m); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "the store knows of the late outcome", func() bool { return first.sub.lateOutcomes.Load() == 1 })
 
 	worker := receiver(t, e, "jobs", 5)
 	publishJobs(t, sender(t, routers[1], "jobs", nil), 0, 1)

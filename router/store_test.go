@@ -281,16 +281,17 @@ func acceptInBackground(t *testing.T, rcv *goamqp.Receiver) (stop func() []strin
 
 // fakeSubscription records the calls that a router makes for a client's link.
 type fakeSubscription struct {
-	mu          sync.Mutex
-	consumer    store.Consumer
-	seen        uint64 // the delivery count of the latest Credit call
-	credit      uint32
-	drain       bool
-	outcomes    []string
-	detached    string
-	detachDone  func(*amqp.Error)
-	delayDetach bool
-	parentEnds  atomic.Int64
+	mu           sync.Mutex
+	consumer     store.Consumer
+	seen         uint64 // the delivery count of the latest Credit call
+	credit       uint32
+	drain        bool
+	outcomes     []string
+	detached     string
+	detachDone   func(*amqp.Error)
+	delayDetach  bool
+	parentEnds   atomic.Int64
+	lateOutcomes atomic.Int32
 
 	creditAtOutcome uint32 // the link's credit when the latest outcome arrived
 }
@@ -313,6 +314,8 @@ func (s *fakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 	defer s.mu.Unlock()
 	s.outcomes = append(s.outcomes, fmt.Sprintf("%d exceeds %d", h.Seq, limit))
 }
+
+func (s *fakeSubscription) LateOutcome() { s.lateOutcomes.Add(1) }
 
 func (s *fakeSubscription) ParentEnded(store.EndEvent) { s.parentEnds.Add(1) }
 

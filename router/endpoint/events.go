@@ -120,6 +120,7 @@ func (c *Conn) handleInfrequentEvent(e *event) {
 	case evCredit:
 		e.link.snd.creditEventQueued.Store(false)
 		c.h.Credit(e.link.snd)
+		e.link.snd.receivedProperties = nil
 	case evSenderFlow:
 		c.h.SenderFlow(e.link.rcv, e.extra.properties)
 	case evDrained:

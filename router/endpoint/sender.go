@@ -27,6 +27,8 @@ type Sender struct {
 	ready         bool // in Conn.ready
 	blocked       bool // in Session.blocked
 
+	receivedProperties map[amqp.Symbol]any // see ReceivedFlowProperties; owned by the reader
+
 	creditEventQueued atomic.Bool // a Credit event is queued
 	capacity          queueCapacity
 }
@@ -118,6 +120,10 @@ func (s *Sender) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 	s.markDirtyLocked()
 	c.signalWriterLocked(b)
 }
+
+// ReceivedFlowProperties returns the latest properties in the flows that Handler.Credit reports, or nil. It may be called
+// only within that method.
+func (s *Sender) ReceivedFlowProperties() map[amqp.Symbol]any { return s.receivedProperties }
 
 // Queued returns the number of deliveries that are not completely written, and their unwritten payload bytes. They may
 // be waiting for the socket, the session window, or credit that the peer revoked.
@@ -310,6 +316,9 @@ func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 		inFlight, oldCredit := serialDistance(f.DeliveryCount.Or(0), s.count), s.credit
 		s.credit = uint32(max(0, int64(f.LinkCredit.Value)-int64(inFlight)))
 		s.noteNoCreditLocked(oldCredit > 0 && s.credit == 0)
+	}
+	if f.Properties != nil {
+		s.receivedProperties = f.Properties
 	}
 	s.draining = f.Drain
 	if !f.Drain {

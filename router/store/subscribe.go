@@ -163,7 +163,7 @@ type Consumer interface {
 	Deliver(Delivery)
 	// Settled reports that the outcomes of these deliveries are committed.
 	Settled([]Handle)
-	// Overdue reports that these deliveries have exceeded the ack-timeout, or were lost in an edge's failover.
+	// Overdue reports that these deliveries must return because of the ack-timeout, or were lost in an edge's failover.
 	// The consumer must take them back from the client and call Subscription.Outcome.
 	Overdue([]Handle)
 	// Drained reports that credit given with drain is used up. Credit given concurrently without drain remains valid.
@@ -183,6 +183,9 @@ type Subscription interface {
 	// Outcome reports the client's outcome for a delivery. nil means the source's default outcome (AMQP 3.5.3), which does
 	// not count toward max-deliveries.
 	Outcome(h Handle, state amqp.DeliveryState)
+	// LateOutcome reports that the client has sent an outcome for a delivery that Consumer.Overdue had taken back. It only
+	// shows that the client is still at work.
+	LateOutcome()
 	// Oversized is the outcome of a delivery that was not sent because its size exceeds the link's limit. The message
 	// stays stored for other links.
 	Oversized(h Handle, size, limit uint64)

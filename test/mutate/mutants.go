@@ -147,7 +147,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "overdue-delivery-settled-in-transaction", guarantee: "G4",
-		edits: []edit{{"router/durable_ack_timeout.go", `mode = endpoint.SettleOnOutcome`, `mode = endpoint.SettleNow`}},
+		edits: []edit{{"router/durable_ack_timeout.go", `return endpoint.SettleOnOutcome`, `return endpoint.SettleNow`}},
 		pkg:   "./router", test: "TestTransactionFailsWithOverduePrefetchedMessage",
 		assertion: `got 1 unsettled deliveries, want 2`,
 	},

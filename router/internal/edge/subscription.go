@@ -270,6 +270,15 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	}
 }
 
+// LateOutcome implements store.Subscription. The delivery is no longer known on the link, so a flow carries the news.
+func (sub *subscription) LateOutcome() {
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	if sub.link != nil {
+		sub.link.SetFlowProperties(map[amqp.Symbol]any{wire.PropEdgeLateOutcome: true}, nil)
+	}
+}
+
 // Oversized leaves the message to other links. The interior router normally does that itself: it knows the limit.
 func (sub *subscription) Oversized(h store.Handle, _, _ uint64) {
 	sub.Outcome(h, amqp.Modified{UndeliverableHere: true})

@@ -111,8 +111,8 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	default:
 		if r.overdue {
 			r.txn.posting.Fail(amqp.Errorf(amqp.ErrCondTransactionTimeout,
-				"the transaction was rolled back: a message on link %.64q exceeded its ack-timeout before it was acknowledged; that "+
-					"includes time in the prefetch buffer, so lower the prefetch or max-in-flight, or raise the ack-timeout", d.Link.Name()))
+				"the transaction was rolled back: a message on link %.64q exceeded its ack-timeout before it was acknowledged, or "+
+					"waited in the prefetch buffer behind one that did; commit sooner, or raise the ack-timeout", d.Link.Name()))
 		}
 		c.retireLocked(r, state.Outcome)
 	}

@@ -53,6 +53,8 @@ const (
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
 	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // see store.SubscribeRequest.Reattach
+	// in a flow: see store.Subscription.LateOutcome
+	PropEdgeLateOutcome amqp.Symbol = "posthouse:edge-late-outcome"
 	// 16 bytes: the producer whose sequence numbers the delivery tags hold
 	PropEdgeProducer amqp.Symbol = "posthouse:edge-producer"
 	PropEdgeResent   amqp.Symbol = "posthouse:edge-resent" // the highest sequence number that may have been sent before

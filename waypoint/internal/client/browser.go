@@ -318,6 +318,9 @@ func (b *browser) Outcome(h store.Handle, _ amqp.DeliveryState) {
 // Oversized implements store.Subscription. The browser does not see the message.
 func (b *browser) Oversized(h store.Handle, _, _ uint64) { b.Outcome(h, nil) }
 
+// LateOutcome does nothing, because a browser has no ack-timeout.
+func (b *browser) LateOutcome() {}
+
 // Detach implements store.Subscription.
 func (b *browser) Detach(_ store.DetachInfo, done func(*amqp.Error)) {
 	b.cancel()

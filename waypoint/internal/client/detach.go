@@ -186,14 +186,13 @@ func (s *subscription) endLocked() {
 			d.tail.end()
 		}
 	}
-	s.bytes, s.tails, s.timed = 0, nil, nil
-	if s.ackTimer != nil {
-		s.ackTimer.Stop()
-	}
+	s.bytes, s.tails = 0, nil
+	s.ackTimeout.stop()
+	s.parked.clear()
 	clear(s.unacked)
 	s.superseded = nil
 	s.countRecords()
-	s.waiting, s.unsent, s.parked = nil, nil, nil
+	s.waiting, s.unsent = nil, nil
 }
 
 // terminate ends the link on behalf of meta or of the router itself. The shard may not know yet and still accepts

@@ -49,6 +49,7 @@ type fakeCursor struct {
 	acked    []uint64
 	outcomes map[uint64][]rpc.OutcomeState // committed outcomes
 	overdue  []uint64                      // the seqs of those with rpc.FlagOverdue
+	failures []uint64                      // outcomes that count toward max-deliveries
 }
 
 type fakePosition struct {
@@ -336,6 +337,9 @@ func (l *fakeLeader) outcome(m *rpc.Outcome) {
 			continue
 		}
 		c.outcomes[o.Seq] = append(c.outcomes[o.Seq], o.State)
+		if o.Flags&(rpc.FlagFailed|rpc.FlagUncounted) == rpc.FlagFailed {
+			c.failures = append(c.failures, o.Seq)
+		}
 		if o.Flags&rpc.FlagOverdue != 0 {
 			c.overdue = append(c.overdue, o.Seq)
 		}

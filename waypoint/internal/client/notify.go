@@ -40,9 +40,10 @@ func (s *subscription) notifyNext() bool {
 		d := s.waiting[0]
 		s.waiting[0] = nil
 		s.waiting = s.waiting[1:]
+		d.ordinal = s.delivered
 		s.delivered++
 		d.delivered = true
-		s.startAckTimeout(d)
+		s.ackTimeout.add(d, len(s.unacked))
 		stored := s.toDelivery(d)
 		s.mu.Unlock()
 		s.consumer.Deliver(stored)

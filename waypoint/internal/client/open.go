@@ -26,6 +26,7 @@ func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) 
 		return c.browse(req, consumer)
 	}
 	s := &subscription{client: c, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
+	s.ackTimeout.onTimer = s.checkAckTimeout
 	s.memory = c.memory.account(req.Memory)
 	deadline := time.Now().Add(c.cfg.OpenTimeout)
 	s.mu.Lock()

@@ -16,15 +16,20 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	if d == nil {
 		if _, ok := s.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
 			delete(s.superseded, h)
+			s.ackTimeout.noteLateOutcome()
 			s.recordsFreed()
 			s.reportSettled(h)
 		}
 		return
 	}
+	if state != nil && !amqp.IsOutcome(state) {
+		return
+	}
+	s.ackTimeout.noteOutcome(d) // before settle, which may begin the next period
 	if state == nil {
 		s.settleUncounted(d, s.defaultOutcome())
-	} else if !s.settle(d, state) {
-		return
+	} else {
+		s.settle(d, state)
 	}
 	s.shard.markDirty(s)
 }
@@ -115,9 +120,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	default:
 		return false
 	}
-	if d.overdue && (o.State == rpc.Modified || o.State == rpc.Released) {
-		o.Flags |= rpc.FlagOverdue
-	}
+	o.Flags |= timeoutFlags(d, &o)
 	if len(o.Encoded) > smallOutcome && d.delivered {
 		if s.memory.full() {
 			o.Encoded = nil // the outcome itself must not be lost
@@ -127,6 +130,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	}
 	d.outcomeBuf, d.outcome = o, &d.outcomeBuf
 	s.unsent = append(s.unsent, d)
+	s.ackTimeout.advance()
 	// A client can settle a message of which it has read only the start. The router then still holds the payload.
 	if !d.delivered || s.phase >= deleting {
 		s.free(d.size.Swap(0))

@@ -1,14 +1,58 @@
 package client
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// maxParked bounds subscription.parked regardless of max-in-flight. A leader parks at most twice max-in-flight.
-const maxParked = 64 << 10
+const (
+	// maxParked bounds a parkedSet.
+	maxParked = 128 << 10
+	// parkedPerRecord is how many positions take about recordBytes.
+	parkedPerRecord = 16
+)
+
+// parkedSet holds the positions that the consumer declared undeliverable here, so that a new leader can be told. It may
+// include messages that have been settled or dropped since.
+//
+// When it is full, it forgets the half that was added first. A new leader then offers those messages to the link once more.
+type parkedSet struct {
+	recent, earlier map[uint64]struct{} // each has at most half of maxParked
+	charged         int                 // in records
+}
+
+func (p *parkedSet) add(seq uint64) {
+	if len(p.recent) == maxParked/2 {
+		p.earlier = p.recent
+		p.recent = nil
+	}
+	if p.recent == nil {
+		p.recent = map[uint64]struct{}{}
+	}
+	p.recent[seq] = struct{}{}
+}
+
+// remove forgets a position, because its message has been delivered again.
+func (p *parkedSet) remove(seq uint64) {
+	delete(p.recent, seq)
+	delete(p.earlier, seq)
+}
+
+func (p *parkedSet) clear() {
+	p.recent = nil
+	p.earlier = nil
+}
+
+// charge brings the user's charge for the set up to date.
+func (p *parkedSet) charge(account *recordAccount) {
+	records := (len(p.recent) + len(p.earlier)) / parkedPerRecord
+	if records != p.charged {
+		account.add(int64(records - p.charged))
+		p.charged = records
+	}
+}
 
 // undeliverable excludes oversized messages: a new leader offers each once more, and so learns why it waits.
 func undeliverable(d *delivery) bool {
@@ -16,34 +60,10 @@ func undeliverable(d *delivery) bool {
 		d.outcome.Flags&(rpc.FlagUndeliverable|rpc.FlagOversized) == rpc.FlagUndeliverable
 }
 
-// park remembers a delivery that was undeliverable on this link. Beyond the bound it forgets the oldest, which limits
-// also drop first.
-func (s *subscription) park(d *delivery) {
-	if !undeliverable(d) || s.phase >= deleting {
-		return
-	}
-	if i, found := slices.BinarySearch(s.parked, d.seq); !found {
-		s.parked = slices.Insert(s.parked, i, d.seq)
-	}
-	limit := uint64(maxParked)
-	if n := model.Bound(s.state.Limits.MaxInFlight); n > 0 {
-		limit = min(limit, 2*max(n, 1))
-	}
-	if ended := len(s.parked) - int(limit); ended > 0 {
-		s.parked = slices.Delete(s.parked, 0, ended)
-	}
-}
-
-// unpark forgets a parked position, because its message has been delivered again.
-func (s *subscription) unpark(seq uint64) {
-	if i, found := slices.BinarySearch(s.parked, seq); found {
-		s.parked = slices.Delete(s.parked, i, i+1)
-	}
-}
-
-// parkedPositions returns the positions that a new leader must not send to this link.
+// parkedPositions returns the sorted positions that a new leader must not send to this link.
 func (s *subscription) parkedPositions() []uint64 {
-	list := slices.Clone(s.parked)
+	list := slices.Collect(maps.Keys(s.parked.recent))
+	list = slices.AppendSeq(list, maps.Keys(s.parked.earlier))
 	for _, d := range s.unsent {
 		if undeliverable(d) {
 			list = append(list, d.seq)

@@ -75,12 +75,14 @@ func (s *subscription) countRecords() {
 		s.client.memory.restraintChanged()
 	}
 	s.records = records
+	s.parked.charge(&s.memory.records)
 }
 
 // recordsFreed is countRecords after records have ended. It passes on the credit that they have held back.
 func (s *subscription) recordsFreed() {
 	s.countRecords()
-	if s.restraint.shortOfRecords && s.records == 0 {
+	oneAtATime := s.restraint.shortOfRecords || s.ackTimeout.probation
+	if oneAtATime && len(s.unacked) == 0 {
 		s.refill()
 	}
 }

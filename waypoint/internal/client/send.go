@@ -31,6 +31,11 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	if s.session != session {
 		s.attachTo(session)
 	}
+	if s.ackTimeout.probation && s.isRestrained() && s.allowed > s.used {
+		// This must precede the outcomes, or the leader would send the same messages straight back.
+		s.allowed, s.draining = s.used, false
+		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.allowed})
+	}
 	s.sendOutcomes(session)
 	if s.phase == detaching && !s.detachSent {
 		s.detachSent = true

@@ -67,16 +67,12 @@ type subscription struct {
 	detachSent bool
 	unsent     []*delivery // deliveries whose outcome has not been sent in this session
 
-	// parked holds the sorted positions that the consumer declared undeliverable here, so that a new leader can be
-	// told. It may include messages that have been dropped since.
-	parked []uint64
+	parked parkedSet
 
 	// buckets holds, by rpc.Deliver.Bucket, the position of the latest delivery, so that a new leader keeps the link's groups.
 	buckets map[uint16]uint64
 
-	// With an ack-timeout, timed holds the consumer's deliveries in order, including some that have been settled.
-	timed    []timedDelivery
-	ackTimer *time.Timer
+	ackTimeout ackTimeout
 
 	pending notifications
 	state   subscriptionState // as reported by the shard
@@ -134,7 +130,10 @@ type delivery struct {
 	attempts    uint32 // as in the Deliver
 	bucket      uint16 // as in the Deliver
 	delivered   bool   // the consumer has got it
-	overdue     bool   // its ack-timeout has passed
+	ordinal     uint64 // how many deliveries the consumer had got before
+	overdue     bool   // it is being taken back because of the ack-timeout
+	probation   bool   // with overdue: the timeout has started or continued a probation
+	blameless   bool   // with overdue: it counts no failure
 	outcome     *rpc.OutcomeItem
 	outcomeSize int32           // what is charged for the details of outcome
 	outcomeBuf  rpc.OutcomeItem // backs outcome
@@ -171,8 +170,9 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	}
 	s.unacked[m.Seq] = d
 	s.countRecords()
-	s.unpark(m.Seq)
-	if s.phase >= deleting {
+	s.parked.remove(m.Seq)
+	exceedsProbation := s.ackTimeout.probation && len(s.unacked) > 1 // it was in transit when the credit was withdrawn
+	if s.phase >= deleting || exceedsProbation {
 		s.releaseUndelivered(d)
 		s.shard.markDirty(s)
 		return
@@ -232,7 +232,7 @@ func (s *subscription) capacity() uint64 {
 	switch {
 	case s.bytes >= cfg.LinkDeliveryBytes, s.isRestrained():
 		return 0
-	case s.restraint.shortOfRecords:
+	case s.restraint.shortOfRecords, s.ackTimeout.probation:
 		return 1
 	case !s.memory.scarce():
 		return uint64(max((cfg.LinkDeliveryBytes-s.bytes)/max(s.avgSize, minAvgSize), 1))
@@ -242,8 +242,12 @@ func (s *subscription) capacity() uint64 {
 	return 1
 }
 
-// isRestrained reports whether the link gets nothing for now, because of what all of its user's links hold.
+// isRestrained reports whether the link gets nothing for now, because of what it or all of its user's links hold.
 func (s *subscription) isRestrained() bool {
+	if s.ackTimeout.probation && len(s.unacked) > 0 {
+		// Waiting for the commit of the outcomes also lets the deliveries that were in transit arrive first.
+		return true
+	}
 	return s.restraint.withheld || (s.restraint.shortOfRecords && s.records > 0)
 }
 
@@ -309,6 +313,7 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 	case joining:
 		s.phase = attached
 		s.state = stateOf(st)
+		s.ackTimeout.setLimit(s.state.Limits.AckTimeout(), s.unacked)
 		properties := attachProperties(s.info.Name, s.currentState())
 		maps.Copy(properties, s.info.Properties)
 		s.info.Properties = properties
@@ -332,10 +337,12 @@ func (s *subscription) handleStatus(st *pb.SubscriptionStatus) {
 }
 
 func (s *subscription) setState(st *pb.SubscriptionStatus) {
-	before := s.state.Limits.AckTimeout()
 	s.state = stateOf(st)
 	s.pending.state = true
-	s.updateAckTimeout(before)
+	if s.ackTimeout.probation {
+		s.shard.markDirty(s) // removing the ack-timeout ends the probation
+	}
+	s.ackTimeout.setLimit(s.state.Limits.AckTimeout(), s.unacked)
 }
 
 // handleDrained processes the leader's report that it has nothing more to send, which uses up the credit through limit.
@@ -375,7 +382,9 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 		}
 		delete(s.unacked, i.Seq)
 		d.releaseOutcome()
-		s.park(d)
+		if undeliverable(d) && s.phase < deleting {
+			s.parked.add(d.seq)
+		}
 		s.settleLossReport(d)
 		if s.phase == attached && d.delivered {
 			s.pending.settled = append(s.pending.settled, s.handle(d))

@@ -295,18 +295,25 @@ func TestUndeliverableHereIsHandedOver(t *testing.T) {
 		// the fake leader ignores parked positions
 		want(t, calls, "deliver 1", "deliver 2", "deliver 3", "deliver 4", "settled 4")
 		again(3, "[]")
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.parked, s.state.Limits.MaxInFlight = nil, 3
-		for seq := range uint64(20) {
-			d := &delivery{seq: 100 - seq, outcome: &rpc.OutcomeItem{State: rpc.Modified, Flags: rpc.FlagUndeliverable}}
-			s.park(d)
-			s.park(d)
-		}
-		if fmt.Sprint(s.parked) != "[95 96 97 98 99 100]" {
-			t.Errorf("got parked %v", s.parked)
-		}
 	})
+}
+
+func TestG07ParkedPositionsAreBoundedAndCharged(t *testing.T) {
+	var s subscription
+	var account recordAccount
+	for seq := range uint64(maxParked + 32) {
+		s.parked.add(seq)
+	}
+	s.parked.charge(&account)
+	list := s.parkedPositions()
+	if len(list) != maxParked/2+32 || list[0] != maxParked/2 || account.count.Load() != int64(len(list)/parkedPerRecord) {
+		t.Errorf("got %d positions from %d on, charged as %d records", len(list), list[0], account.count.Load())
+	}
+	s.parked.clear()
+	s.parked.charge(&account)
+	if n := account.count.Load(); n != 0 {
+		t.Errorf("%d records stay charged", n)
+	}
 }
 
 // The part of a reattach that does not fit in Attach is sent before it.
@@ -320,7 +327,7 @@ func TestLargeReattachIsSplit(t *testing.T) {
 		const parked = 2*rpc.MaxUnackedPerMessage + 7
 		s.mu.Lock()
 		for seq := range uint64(parked) {
-			s.parked = append(s.parked, 1000+seq)
+			s.parked.add(1000 + seq)
 		}
 		s.mu.Unlock()
 		w.shard.lead("c", 2)

@@ -213,7 +213,7 @@ const (
 	FlagUndeliverable uint8 = 2  // undeliverable-here: the message must not go to this link again
 	FlagUncounted     uint8 = 4  // the consumer did not report the failure, so it does not count toward max-deliveries
 	FlagOversized     uint8 = 8  // with FlagUndeliverable: the router did not send it, because of the link's max-message-size
-	FlagOverdue       uint8 = 16 // the delivery has exceeded the ack-timeout; also set on a released outcome
+	FlagOverdue       uint8 = 16 // an ack-timeout has started or continued the link's probation; also set on a released outcome
 )
 
 // OutcomeAck reports that outcomes are committed (leader to client).
