@@ -193,6 +193,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	if d.head, out.Tail, out.Format, err = forward.StoredHead(d.head[:0], m); err != nil {
 		m.Discard()
 		if d.sub != nil {
+			d.sub.Unseen(m.Handle)
 			reason := amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
 			d.sub.Outcome(m.Handle, amqp.Rejected{Error: reason})
 		}
@@ -206,6 +207,9 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
 	out.Message = message
+	if d.edge != nil && m.Gap != nil {
+		out.Tag = wire.GapTag(m.Gap.Mark)
+	}
 	if m.Tail != nil {
 		err = d.sendLarge(m, &out)
 	} else {
@@ -223,10 +227,16 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	if m.Tail != nil {
 		m.Tail.Close()
 	}
-	if d.sub != nil {
-		d.sub.Outcome(m.Handle, amqp.Released{})
-	}
+	releaseUnseen(d.sub, m.Handle)
 	return returned
+}
+
+// releaseUnseen returns a delivery that has not reached the client. sub may be nil.
+func releaseUnseen(sub store.Subscription, h store.Handle) {
+	if sub != nil {
+		sub.Unseen(h)
+		sub.Outcome(h, amqp.Released{})
+	}
 }
 
 // Settled settles deliveries whose outcomes are committed, so that a client in mode second may forget them (2.6.12).
@@ -327,7 +337,7 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 	switch {
 	case reported:
 	case o.Lost && (!o.Sent || o.Aborted):
-		d.reportOutcome(h, amqp.Released{})
+		releaseUnseen(d.subscription(), h)
 	case o.Lost:
 		d.abandoned.add(h, o.Partial) // detached follows, and knows which side ended the link
 	case wire.IsOutcome(o.State):

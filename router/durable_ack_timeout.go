@@ -30,9 +30,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 		if !isOverdue(m.Handle) {
 			return false
 		}
-		if d.sub != nil {
-			d.sub.Outcome(m.Handle, amqp.Released{})
-		}
+		releaseUnseen(d.sub, m.Handle)
 		m.Discard()
 		return true
 	})
@@ -40,13 +38,17 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
 	revoked, deferred := d.link.Revoke(isOverdue, failed, d.revokeMode(transactional), nil)
 	for _, x := range revoked {
-		if x.Sent {
-			d.router.metrics.overdue.Inc()
-			d.reportOutcome(x.Cookie.(store.Handle), failed)
-		} else {
-			d.reportOutcome(x.Cookie.(store.Handle), amqp.Released{})
+		h, sub := x.Cookie.(store.Handle), d.subscription()
+		if !x.Sent {
+			releaseUnseen(sub, h)
 			unsent = true
+			continue
 		}
+		if d.edge != nil && sub != nil {
+			sub.Unseen(h) // it may still wait at the edge, and a repeated gap report is better than a lost one
+		}
+		d.router.metrics.overdue.Inc()
+		d.reportOutcome(h, failed)
 	}
 	if d.router.fwd.TooManyUnsettled(d.link.Conn(), deferred) {
 		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
@@ -75,11 +77,8 @@ func (d *durableLink) revokeMode(transactional bool) endpoint.RevokeMode {
 
 // isAnycast reports whether the link is an edge's proxy for a consumer of a balanced or closest address.
 func (d *durableLink) isAnycast() bool {
-	if d.request.Source == nil {
-		return false
-	}
-	distribution := d.router.store.Distribution(d.request.Source.Address)
-	return distribution == store.Balanced || distribution == store.Closest
+	uplink := d.router.uplink
+	return uplink != nil && d.queue && uplink.IsAnycast(d.request.Source.Address)
 }
 
 // lateOutcome tells the store that the client has sent an outcome for a delivery that was taken back.

@@ -109,6 +109,23 @@ func TestG04EdgeFailoverRedelivers(t *testing.T) {
 	second.sub.has(t, "outcomes", "[1 amqp.Released]", func() string { return fmt.Sprint(second.sub.outcomes) })
 }
 
+// The next parent learns which drops the client has been told of, although it has not settled that delivery.
+func TestG06EdgeFailoverRepeatsNoGap(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
+	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
+	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
+	mark := store.GapMark{Subscription: 7, GapSpan: store.GapSpan{After: 3, Through: 9}, Partitioned: 2}
+	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1"), Gap: &store.GapReport{Mark: mark}})
+	receive(t, r)
+	c.set(e, routers[0], true)
+	second := joins.next(t)
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
+	if got := fmt.Sprint(second.request.ReportedGaps); got != "{7 [{3 9}] 2}" {
+		t.Errorf("the next parent is told %s, want %v", got, mark)
+	}
+}
+
 // A disconnected edge completes a client's drain at once.
 func TestDisconnectedEdgeCompletesDrain(t *testing.T) {
 	routers, e, c, joins := startSubscriptionTest(t)

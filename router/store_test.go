@@ -315,6 +315,8 @@ func (s *fakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 	s.outcomes = append(s.outcomes, fmt.Sprintf("%d exceeds %d", h.Seq, limit))
 }
 
+func (s *fakeSubscription) Unseen(store.Handle) {}
+
 func (s *fakeSubscription) LateOutcome() { s.lateOutcomes.Add(1) }
 
 func (s *fakeSubscription) ParentEnded(store.EndEvent) { s.parentEnds.Add(1) }

@@ -235,19 +235,6 @@ func TestLocalDetachBeforeAttachResponse(t *testing.T) {
 	})
 }
 
-func TestEmptyUnsettledMapInResponse(t *testing.T) {
-	h := &recorder{credit: 1}
-	runScript(t, Config{}, false, h, func(peer *testPeer) {
-		peer.helloSession()
-		a := attach(amqp.RoleSender, 0, "l")
-		a.Unsettled = []amqp.UnsettledDelivery{{Tag: []byte{1}, State: amqp.Accepted{}}}
-		peer.write(0, a)
-		if response := next[*amqp.Attach](peer); response.Unsettled == nil || len(response.Unsettled) != 0 {
-			t.Errorf("got %s", show(response))
-		}
-	})
-}
-
 func TestIncompleteUnsettledMapForbidsNewDeliveries(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {

@@ -3,6 +3,7 @@ package store
 import (
 	"cmp"
 	"slices"
+	"sort"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -11,7 +12,10 @@ import (
 // GapReport tells a subscriber about messages that its subscription has dropped. The count for model.CausePartitioned is an
 // upper bound.
 type GapReport struct {
+	// Gap.Total includes the partition loss.
 	model.Gap
+	// Mark identifies the report.
+	Mark    GapMark
 	Address string
 	Shard   uint32
 	// Unknown is the number of partitioned routers that have not yet reported how many publishes bypassed the subscription.
@@ -35,7 +39,7 @@ func (g *GapReport) Annotation() amqp.Map {
 		})
 	}
 	m := amqp.Map{
-		{Key: "messages", Value: g.Messages}, {Key: "address", Value: g.Address}, {Key: "shard", Value: g.Shard},
+		{Key: "messages", Value: g.Messages}, {Key: "total", Value: g.Total}, {Key: "address", Value: g.Address}, {Key: "shard", Value: g.Shard},
 		{Key: "causes", Value: causes}, {Key: "ranges", Value: ranges},
 	}
 	if g.Unknown > 0 {
@@ -45,4 +49,75 @@ func (g *GapReport) Annotation() amqp.Map {
 		m = append(m, amqp.MapEntry{Key: "unknown-cause", Value: g.UnknownCause.String()})
 	}
 	return m
+}
+
+// GapMark says which drops a GapReport covers.
+type GapMark struct {
+	Subscription uint64 // the store's ID
+	GapSpan
+	Partitioned uint64 // the partition loss through this report; 0 if it has none
+}
+
+// GapSpan is the gap versions above After, through Through; see model.Gap.
+type GapSpan struct{ After, Through uint64 }
+
+// maxGapSpans bounds ReportedGaps.Spans. Spans that touch are joined, so only a link that shares its subscription has many.
+const maxGapSpans = 256
+
+// ReportedGaps remembers which drops have been reported on a link, so that each is reported once (G6). When it is full it
+// forgets the oldest, which can at worst be reported again.
+type ReportedGaps struct {
+	Subscription uint64
+	Spans        []GapSpan // in order; no two touch
+	Partitioned  uint64
+}
+
+// Add records a report. One for another subscription replaces all earlier ones.
+func (r *ReportedGaps) Add(m GapMark) {
+	if m.Subscription != r.Subscription {
+		*r = ReportedGaps{Subscription: m.Subscription}
+	}
+	r.Partitioned = max(r.Partitioned, m.Partitioned)
+	joined := m.GapSpan
+	if joined.After >= joined.Through {
+		return
+	}
+	first := sort.Search(len(r.Spans), func(i int) bool { return r.Spans[i].Through >= joined.After })
+	end := first
+	for ; end < len(r.Spans) && r.Spans[end].After <= m.Through; end++ {
+		joined.After = min(joined.After, r.Spans[end].After)
+		joined.Through = max(joined.Through, r.Spans[end].Through)
+	}
+	r.replace(first, end, joined)
+}
+
+// Remove undoes Add for a report that the client has not got.
+func (r *ReportedGaps) Remove(m GapMark) {
+	if m.Partitioned > 0 {
+		r.Partitioned = 0 // all that is unacknowledged is reported again
+	}
+	i := slices.IndexFunc(r.Spans, func(s GapSpan) bool { return s.After <= m.After && m.Through <= s.Through })
+	if i < 0 || m.After >= m.Through {
+		return
+	}
+	rest := []GapSpan{{r.Spans[i].After, m.After}, {m.Through, r.Spans[i].Through}}
+	r.replace(i, i+1, slices.DeleteFunc(rest, func(s GapSpan) bool { return s.After == s.Through })...)
+}
+
+func (r *ReportedGaps) replace(first, end int, with ...GapSpan) {
+	r.Spans = slices.Replace(r.Spans, first, end, with...)
+	if len(r.Spans) > maxGapSpans {
+		r.Spans = slices.Delete(r.Spans, 0, 1)
+	}
+}
+
+// Unreported returns how many of the versions above after, through through, have not been reported.
+func (r *ReportedGaps) Unreported(after, through uint64) uint64 {
+	n := through - after
+	for _, s := range r.Spans {
+		if first, last := max(s.After, after), min(s.Through, through); first < last {
+			n -= last - first
+		}
+	}
+	return n
 }

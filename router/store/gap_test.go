@@ -11,11 +11,11 @@ import (
 // After `dlq requeue`, a subscriber of the dead-letter queue was once told "cause-13".
 func TestGapAnnotationNamesEveryCause(t *testing.T) {
 	annotation := func(c model.Cause) string {
-		g := GapReport{Gap: model.Gap{Messages: 2, Ranges: []model.GapRange{{From: 1, Through: 2, Messages: 2, Cause: c}}}}
+		g := GapReport{Gap: model.Gap{Messages: 2, Total: 5, Ranges: []model.GapRange{{From: 1, Through: 2, Messages: 2, Cause: c}}}}
 		g.Causes[c] = 2
 		return fmt.Sprint(g.Annotation())
 	}
-	want := "[{messages 2} {address } {shard 0} {causes [{requeued 2}]} {ranges [[{from 1} {through 2} {messages 2} {cause requeued}]]}]"
+	want := "[{messages 2} {total 5} {address } {shard 0} {causes [{requeued 2}]} {ranges [[{from 1} {through 2} {messages 2} {cause requeued}]]}]"
 	if got := annotation(model.CauseRequeued); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}

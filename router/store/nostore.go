@@ -51,6 +51,7 @@ type NoSubscription struct{}
 
 func (NoSubscription) Credit(uint64, uint32, bool)                 {}
 func (NoSubscription) Outcome(Handle, amqp.DeliveryState)          {}
+func (NoSubscription) Unseen(Handle)                               {}
 func (NoSubscription) LateOutcome()                                {}
 func (NoSubscription) Oversized(Handle, uint64, uint64)            {}
 func (NoSubscription) Detach(_ DetachInfo, done func(*amqp.Error)) { done(nil) }

@@ -28,6 +28,8 @@ type SubscribeRequest struct {
 	// Reattach is set if an edge attaches again for a client whose link has stayed attached. If the subscription is gone,
 	// the link is refused with amqp:resource-deleted, because a new one would silently repeat or skip messages.
 	Reattach bool
+	// ReportedGaps, with Reattach, is what the client's link has been told already.
+	ReportedGaps ReportedGaps
 	// CheckAddress returns an error unless the link may look up or replace a subscription on an address that its source does
 	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
 	CheckAddress func(address string) error
@@ -113,7 +115,7 @@ type Delivery struct {
 	DeliveryCount uint32
 	// StoredAt is when a message with a time to live was stored, on this node's clock. It is zero for other messages.
 	StoredAt time.Time
-	// Gap, if set, reports messages that were dropped before this one.
+	// Gap, if set, reports dropped messages that no earlier delivery on this link has reported.
 	Gap *GapReport
 	// Annotations, if set, is an encoded modified outcome with the message annotations from earlier attempts (AMQP 3.4.5).
 	Annotations []byte
@@ -183,6 +185,8 @@ type Subscription interface {
 	// Outcome reports the client's outcome for a delivery. nil means the source's default outcome (AMQP 3.5.3), which does
 	// not count toward max-deliveries.
 	Outcome(h Handle, state amqp.DeliveryState)
+	// Unseen reports, before its outcome, that a delivery may not have reached the client. Its Gap then goes with another.
+	Unseen(h Handle)
 	// LateOutcome reports that the client has sent an outcome for a delivery that Consumer.Overdue had taken back. It only
 	// shows that the client is still at work.
 	LateOutcome()

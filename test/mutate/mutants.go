@@ -504,7 +504,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "seek-skips-silently", guarantee: "G6",
-		edits: []edit{{"waypoint/internal/shard/seek.go", `c.gap = c.gap.add(ac.result.Index, c.topic.id, r, cause)`, ``}},
+		edits: []edit{{"waypoint/internal/shard/seek.go", `c.gap.add(ac.result.Index, c.topic.id, r, cause)`, ``}},
 		pkg:   "./waypoint/internal/leader", test: "TestG06SeekForwardReportsTheSkippedMessages",
 		assertion: `gap 5 suspended:2 seek:3`,
 	},
@@ -523,10 +523,9 @@ var mutants = []mutant{
 	},
 	{
 		name: "old-outcomes-survive-a-restore", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/client/send.go", `	clear(s.unacked)
-`, ``}},
-		pkg: "./test/sim", test: "TestG01RouterOutlivesRestore",
-		assertion: `got 0 of 1 messages`,
+		edits: []edit{{"waypoint/internal/client/send.go", `return s.recovery == id`, `return true`}},
+		pkg:   "./test/sim", test: "TestG01RouterOutlivesRestore",
+		assertion: `the end of a link`,
 	},
 	{
 		name: "recovered-backlog-looks-new", guarantee: "G4",

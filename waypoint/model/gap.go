@@ -57,21 +57,56 @@ func (c Cause) IsLimit() bool {
 // MaxGapRanges bounds Gap.Ranges. Beyond it, neighbouring ranges are merged.
 const MaxGapRanges = 16
 
-// Gap summarizes the messages that a subscription has dropped since its subscriber last acknowledged a gap. It travels
-// with the next delivery, and acknowledging that delivery acknowledges the gap.
+// Gap summarizes dropped messages: all that a subscriber has not acknowledged, or the part that one delivery reports.
+// Acknowledging that delivery acknowledges the report.
+//
+// A subscription numbers its drops 1, 2, 3 and so on, and calls these numbers versions. So a span of versions says exactly
+// which drops were reported or acknowledged, however the ranges have been merged. Versions never go back, and a recovery
+// skips some.
 type Gap struct {
-	Version  uint64 // index of the log entry that last extended the gap; 0 if there is no gap
+	// The gap covers the versions above After, through Version. Both are 0 if there is no gap.
+	After, Version uint64
+	// Total counts all drops of the subscription through Version, including the acknowledged ones.
+	Total    uint64
 	Messages uint64
-	Bytes    uint64
+	Bytes    uint64            // an upper bound
 	Causes   [NumCauses]uint64 // messages by Cause
 	Ranges   []GapRange        // oldest first
 	// UnknownCause, if not zero, is why an unknown number of further messages may be missing.
 	UnknownCause Cause
 }
 
+// Keep returns a part of the gap. kept says how many of the versions above after, through through, belong to it.
+//
+// The number of messages is exact. If only a part of a range with several causes is kept, the causes are an estimate.
+func (g Gap) Keep(kept func(after, through uint64) uint64) Gap {
+	all := g.Ranges
+	g.Ranges = nil
+	for _, r := range all {
+		removed := r.Messages - kept(r.Version-r.Messages, r.Version)
+		g.Messages -= removed
+		SubtractCauses(&g.Causes, removed, r.Cause)
+		r.Messages -= removed
+		if r.Messages > 0 {
+			g.Ranges = append(g.Ranges, r)
+		}
+	}
+	return g
+}
+
+// SubtractCauses takes n messages out of causes, as far as possible from the likely cause.
+func SubtractCauses(causes *[NumCauses]uint64, n uint64, likely Cause) {
+	for i := 0; i < len(causes) && n > 0; i++ {
+		count := &causes[(int(likely)+i)%len(causes)]
+		taken := min(*count, n)
+		*count -= taken
+		n -= taken
+	}
+}
+
 // GapRange is one part of a Gap. A merged range may hold fewer messages than lie between From and Through.
 type GapRange struct {
-	Version       uint64
+	Version       uint64 // of its last drop
 	Topic         uint64 // the shard's ID for the address
 	From, Through uint64 // positions in the shard, inclusive
 	Messages      uint64

@@ -114,11 +114,13 @@ func (s *Subscriber) Unsubscribe(ctx context.Context) error {
 	return cmp.Or(s.Receiver.Close(ctx), s.session.Close(ctx))
 }
 
-// GapAnnotation describes the messages that were dropped since the last acknowledged delivery. The count for
+// GapAnnotation describes the messages that were dropped since the last report on the link. The count for
 // CausePartitioned is an upper bound.
 type GapAnnotation struct {
-	Messages uint64            `json:"messages"`
-	Causes   map[string]uint64 `json:"causes"`
+	Messages uint64 `json:"messages"`
+	// the running total of the subscription, including Messages
+	Total  uint64            `json:"total"`
+	Causes map[string]uint64 `json:"causes"`
 	// partitioned nodes that have not reported their loss yet
 	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
 	// why an unknown number of further messages may be missing: "recovered" or "restored"
@@ -132,7 +134,7 @@ func GapOf(m *goamqp.Message) (GapAnnotation, bool) {
 		return GapAnnotation{}, false
 	}
 	g := GapAnnotation{
-		Messages: number(annotation["messages"]), Causes: map[string]uint64{},
+		Messages: number(annotation["messages"]), Total: number(annotation["total"]), Causes: map[string]uint64{},
 		PartitionedUnknown: number(annotation["partitioned-unknown"]),
 	}
 	g.UnknownCause, _ = annotation["unknown-cause"].(string)

@@ -234,8 +234,10 @@ class _Listener(base.PollStyleListener):
     def on_notification(self, message, key):
         if gap := (message.annotations or {}).get("x-opt-posthouse-gap"):
             causes = filter(None, [*gap.get("causes", ()), gap.get("unknown-cause")])
-            LOG.warning("Posthouse dropped %d notifications to %s, or possibly more after a partition or recovery (causes: %s)",
-                        gap.get("messages", 0), gap.get("address"), ", ".join(causes))
+            # A new link repeats an unacknowledged report. The running total shows that.
+            LOG.warning("Posthouse dropped %d notifications to %s, or possibly more after a partition or recovery "
+                        "(causes: %s; %d in all)",
+                        gap.get("messages", 0), gap.get("address"), ", ".join(causes), gap.get("total", 0))
         return None if self._add(_Notification(self._connection, message, key)) else RELEASE
 
     def _add(self, incoming):

@@ -35,6 +35,7 @@ type subscription struct {
 	drainPending bool                           // the drain completes once the arrived deliveries are processed
 	open         map[store.Handle]*openDelivery // undecided, or with an uncommitted outcome
 	refs         map[endpoint.DeliveryRef]store.Handle
+	gaps         clientGaps
 	ending       *store.DetachInfo // set once the client's link has ended
 	done         func(*amqp.Error)
 	endedAt      time.Time
@@ -88,6 +89,7 @@ func (sub *subscription) attach() {
 	properties[wire.PropEdgeOwner], properties[wire.PropEdgeContainer],
 		properties[wire.PropEdgeLink] = sub.request.Owner, sub.request.ContainerID, sub.request.LinkName
 	properties[wire.PropEdgeReattach] = sub.attached
+	properties[wire.PropEdgeGaps] = wire.EncodeReportedGaps(&sub.gaps.reported)
 	attach := amqp.Attach{
 		Name: fmt.Sprint(wire.LinkPrefixSubscribe, number), Source: sub.request.Source, Target: &amqp.Target{Address: u.local.Node},
 		SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond, // settlement then confirms the commit
@@ -211,6 +213,7 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	sub.received++
 	sub.delivered++
 	h := store.Handle{Seq: sub.delivered}
+	sub.gaps.delivered(h, d.Tag)
 	if !d.Settled {
 		sub.open[h] = &openDelivery{ref: d.Ref}
 		sub.refs[d.Ref] = h
@@ -250,6 +253,7 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	sub.uplink.anycast.outcome(sub, h, state)
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
+	sub.gaps.settled(h)
 	if sub.closed {
 		return
 	}
@@ -281,6 +285,7 @@ func (sub *subscription) LateOutcome() {
 
 // Oversized leaves the message to other links. The interior router normally does that itself: it knows the limit.
 func (sub *subscription) Oversized(h store.Handle, _, _ uint64) {
+	sub.Unseen(h)
 	sub.Outcome(h, amqp.Modified{UndeliverableHere: true})
 }
 

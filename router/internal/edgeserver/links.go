@@ -22,8 +22,10 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.ContainerID, _ = r.Properties[wire.PropEdgeContainer].(string)
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
+	gaps, _ := r.Properties[wire.PropEdgeGaps].([]byte)
+	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
 	r.Properties = maps.Clone(r.Properties)
-	for _, p := range []amqp.Symbol{wire.PropEdgeOwner, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach} {
+	for _, p := range []amqp.Symbol{wire.PropEdgeOwner, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach, wire.PropEdgeGaps} {
 		delete(r.Properties, p)
 	}
 	delete(ec.detached, wire.SubscriptionID(r))

@@ -53,6 +53,8 @@ const (
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
 	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // see store.SubscribeRequest.Reattach
+	// see EncodeReportedGaps
+	PropEdgeGaps amqp.Symbol = "posthouse:edge-gaps"
 	// in a flow: see store.Subscription.LateOutcome
 	PropEdgeLateOutcome amqp.Symbol = "posthouse:edge-late-outcome"
 	// 16 bytes: the producer whose sequence numbers the delivery tags hold

@@ -318,6 +318,9 @@ func (b *browser) Outcome(h store.Handle, _ amqp.DeliveryState) {
 // Oversized implements store.Subscription. The browser does not see the message.
 func (b *browser) Oversized(h store.Handle, _, _ uint64) { b.Outcome(h, nil) }
 
+// Unseen does nothing, because a browser reports no gaps.
+func (b *browser) Unseen(store.Handle) {}
+
 // LateOutcome does nothing, because a browser has no ack-timeout.
 func (b *browser) LateOutcome() {}
 

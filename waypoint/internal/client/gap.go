@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"math"
 
@@ -10,9 +11,119 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
+// A link reports each drop once. The leader repeats a report whose delivery was not accepted, and a new leader may repeat
+// any that is unacknowledged. So the link remembers what its subscriber has been told, and removes that. The delivery still
+// carries the report as far as the leader is concerned, and accepting it acknowledges the drops.
+//
 // Partition loss is the part of a subscription's gap that partitioned routers published past it. Those messages never
 // reached a shard, so meta counts them. This file merges that count with the shard's gap, in link properties and in the
 // annotation of a delivery.
+
+// linkGaps decides what the deliveries of one link report. It is guarded by subscription.mu.
+type linkGaps struct {
+	// The subscription's partition loss, and the part that its subscriber has acknowledged.
+	loss, ackedLoss rpc.PartitionLoss
+
+	reported store.ReportedGaps
+	total    uint64 // the highest running total from the shard
+
+	// What has been reported that has no number of messages.
+	unknownRouters uint64
+	unknownCause   model.Cause
+
+	// carriedLoss is the loss that an outstanding or accepted delivery acknowledges.
+	carriedLoss rpc.PartitionLoss
+}
+
+// carriedGap is what a delivery has to do with gaps.
+type carriedGap struct {
+	span     store.GapSpan     // from the leader
+	loss     rpc.PartitionLoss // accepting the delivery acknowledges it
+	reported *store.GapMark    // nil unless the subscriber gets a report
+}
+
+// report returns the report for a delivery that the consumer is about to get, or nil if there is nothing new.
+// ackedTotal is the running total before the shard's unacknowledged drops.
+func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport {
+	carriesLoss := g.loss.Exceeds(g.ackedLoss.Max(g.carriedLoss))
+	if d.msg.Gap == nil && !carriesLoss {
+		return nil
+	}
+	if g.reported.Subscription != sub {
+		g.reported = store.ReportedGaps{Subscription: sub} // the edge's client had a subscription that is gone
+	}
+	if d.gap == nil {
+		d.gap = &carriedGap{}
+	}
+	r := &store.GapReport{Mark: store.GapMark{Subscription: sub, GapSpan: d.gap.span}}
+	if d.msg.Gap != nil {
+		r.Gap = d.msg.Gap.Keep(g.reported.Unreported)
+		g.total = max(g.total, r.Total)
+	}
+	if r.Messages == 0 {
+		r.Total = max(g.total, ackedTotal)
+	}
+	if r.UnknownCause == g.unknownCause {
+		r.UnknownCause = 0
+	}
+	if carriesLoss {
+		d.gap.loss = g.loss
+		g.carriedLoss = g.carriedLoss.Max(g.loss)
+		g.addLoss(r)
+	}
+	r.Total += g.loss.AtMost
+	if r.Messages == 0 && r.UnknownCause == 0 && r.Unknown == 0 {
+		return nil
+	}
+	g.reported.Add(r.Mark)
+	g.unknownCause = cmp.Or(r.UnknownCause, g.unknownCause)
+	g.unknownRouters = max(g.unknownRouters, r.Unknown)
+	d.gap.reported = &r.Mark
+	return r
+}
+
+// addLoss adds the partition loss that is neither acknowledged nor reported on this link.
+func (g *linkGaps) addLoss(r *store.GapReport) {
+	known := max(g.ackedLoss.AtMost, g.reported.Partitioned)
+	grown := g.loss.AtMost > known
+	if grown {
+		r.Messages += g.loss.AtMost - known
+		r.Causes[model.CausePartitioned] += g.loss.AtMost - known
+		r.Mark.Partitioned = g.loss.AtMost
+	}
+	if grown || g.loss.Unknown > g.unknownRouters {
+		r.Unknown = g.loss.Unknown
+	}
+}
+
+// unseen undoes report.
+func (g *linkGaps) unseen(d *delivery) {
+	if d.gap == nil || d.gap.reported == nil {
+		return
+	}
+	g.reported.Remove(*d.gap.reported)
+	g.unknownRouters = 0
+	g.unknownCause = 0
+	d.gap.reported = nil
+}
+
+// returned has the next delivery carry the partition loss of one that was not accepted.
+func (g *linkGaps) returned(d *delivery) {
+	if d.carriesLoss() {
+		g.carriedLoss = rpc.PartitionLoss{}
+	}
+}
+
+func (d *delivery) carriesLoss() bool { return d.gap != nil && d.gap.loss != rpc.PartitionLoss{} }
+
+// Unseen implements store.Subscription.
+func (s *subscription) Unseen(h store.Handle) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if d := s.unsettled(h); d != nil {
+		s.gaps.unseen(d)
+	}
+}
 
 // maxEarlyLoss bounds Client.earlyLoss. Dropping an update is safe, because the next attach response repeats it.
 const maxEarlyLoss = 1024
@@ -48,11 +159,11 @@ func (c *Client) applyEarlyLoss(s *subscription) {
 func (s *subscription) mergeLoss(total, acked rpc.PartitionLoss) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	total, acked = s.loss.Latest(total), s.ackedLoss.Max(acked)
-	if total == s.loss && acked == s.ackedLoss {
+	total, acked = s.gaps.loss.Latest(total), s.gaps.ackedLoss.Max(acked)
+	if total == s.gaps.loss && acked == s.gaps.ackedLoss {
 		return
 	}
-	s.loss, s.ackedLoss = total, acked
+	s.gaps.loss, s.gaps.ackedLoss = total, acked
 	if s.phase == attached {
 		s.pending.state = true
 		s.shard.markReady(s)
@@ -63,49 +174,22 @@ func (s *subscription) mergeLoss(total, acked rpc.PartitionLoss) {
 func (s *subscription) currentState() subscriptionState {
 	st := s.state
 	st.GapMessages += s.unackedLoss()
-	st.GapTotal += s.loss.AtMost
-	st.PartitionLoss, st.PartitionUnknown = s.loss.AtMost, s.loss.Unknown
+	st.GapTotal += s.gaps.loss.AtMost
+	st.PartitionLoss, st.PartitionUnknown = s.gaps.loss.AtMost, s.gaps.loss.Unknown
 	return st
 }
 
 func (s *subscription) unackedLoss() uint64 {
-	return s.loss.AtMost - min(s.loss.AtMost, s.ackedLoss.AtMost)
+	return s.gaps.loss.AtMost - min(s.gaps.loss.AtMost, s.gaps.ackedLoss.AtMost)
 }
 
-// reportLoss adds the partition loss to a delivery's gap, unless the subscriber has acknowledged it or an earlier
-// delivery on this link carries it.
-func (s *subscription) reportLoss(st *store.Delivery) {
-	if !s.loss.Exceeds(s.ackedLoss) || !s.loss.Exceeds(s.reportedLoss) {
+// ackLoss acknowledges the partition loss that a delivery carried, if its committed outcome is accepted.
+func (s *subscription) ackLoss(d *delivery) {
+	if !d.carriesLoss() || d.outcome.State != rpc.Accepted {
 		return
 	}
-	s.reportedLoss = s.loss
-	if s.lossReports == nil {
-		s.lossReports = map[uint64]rpc.PartitionLoss{}
-	}
-	s.lossReports[st.Handle.Seq] = s.loss
-	if st.Gap == nil {
-		st.Gap = &store.GapReport{Address: s.info.Source.Address, Shard: st.Handle.Shard}
-	}
-	st.Gap.Unknown = s.loss.Unknown
-	if n := s.unackedLoss(); n > 0 {
-		st.Gap.Messages += n
-		st.Gap.Causes[model.CausePartitioned] += n
-	}
-}
-
-// settleLossReport handles a committed outcome. If the delivery carried a loss report, accepting it acknowledges the
-// loss, and any other outcome has the loss reported again.
-func (s *subscription) settleLossReport(d *delivery) {
-	reported, ok := s.lossReports[d.seq]
-	if !ok {
-		return
-	}
-	delete(s.lossReports, d.seq)
-	if d.outcome.State != rpc.Accepted {
-		s.reportedLoss = s.ackedLoss
-		return
-	}
-	s.ackedLoss = s.ackedLoss.Max(reported)
+	reported := d.gap.loss
+	s.gaps.ackedLoss = s.gaps.ackedLoss.Max(reported)
 	s.pending.state = true
 	s.client.spawn(func() {
 		ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -29,7 +30,7 @@ func (c *consumer) last() store.SubscriptionState {
 }
 
 // Partition loss is reported like any gap: in the attach response, in flows, and with the first delivery after each
-// change, until the subscriber accepts a delivery that carries it.
+// change, once on each link, until the subscriber accepts that delivery or the one after its return.
 func TestG02PartitionLossIsReported(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
@@ -64,8 +65,8 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 		s.Outcome(c.got[2].Handle, amqp.Released{})
 		c.allow(s, 1, false)
 		c.take()
-		if g := c.got[3].Gap; g == nil || g.Messages != 7 {
-			t.Errorf("after a release: got gap %+v, want it repeated", g)
+		if g := c.got[3].Gap; g != nil {
+			t.Errorf("after a release: got gap %+v, want none on the same link", g)
 		}
 		accept(s, c.got[3])
 		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(0) || st.Properties[PropertyGapTotal] != uint64(7) {
@@ -100,4 +101,36 @@ func TestEarlyLossUpdateIsApplied(t *testing.T) {
 			t.Errorf("lookup: got properties %v", p)
 		}
 	})
+}
+
+// A link removes from a leader's report what it has reported before, unless the client never got that.
+func TestG06LinkReportsEachDropOnce(t *testing.T) {
+	var gaps linkGaps
+	report := func(after, through uint64, want string) *delivery {
+		t.Helper()
+		gap := &model.Gap{After: after, Version: through, Total: through, Messages: through - after}
+		gap.Causes[model.CauseMaxAge] = gap.Messages
+		gap.Ranges = []model.GapRange{{Version: through, Messages: gap.Messages, Cause: model.CauseMaxAge}}
+		d := &delivery{msg: &rpc.Deliver{Gap: gap}, gap: &carriedGap{span: store.GapSpan{After: after, Through: through}}}
+		got := "nothing"
+		if r := gaps.report(d, 100, 0); r != nil {
+			got = fmt.Sprintf("%d of %d, %d max-age", r.Messages, r.Total, r.Causes[model.CauseMaxAge])
+		}
+		if got != want {
+			t.Fatalf("versions (%d, %d]: got %s, want %s", after, through, got, want)
+		}
+		return d
+	}
+	report(0, 5, "5 of 5, 5 max-age")
+	report(0, 5, "nothing")           // the first delivery was released
+	report(0, 8, "3 of 8, 3 max-age") // a new leader has merged pieces
+	unsent := report(10, 12, "2 of 12, 2 max-age")
+	report(12, 13, "1 of 13, 1 max-age")
+	gaps.unseen(unsent)
+	report(0, 13, "4 of 13, 4 max-age") // versions 9 and 10 come back from another link
+
+	gaps.loss = rpc.PartitionLoss{AtMost: 7}
+	report(13, 14, "8 of 21, 1 max-age")
+	gaps.loss = rpc.PartitionLoss{AtMost: 9}
+	report(13, 14, "2 of 23, 0 max-age")
 }

@@ -84,13 +84,14 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, Redelivered: m.Redelivered,
 		Annotations: m.Annotations, Time: m.Time, StoredAt: d.storedAt, Buffer: d,
 	}
-	if m.Gap != nil {
-		st.Gap = &store.GapReport{Gap: *m.Gap, Address: s.info.Source.Address, Shard: s.shard.id}
+	st.Gap = s.gaps.report(d, s.link.sub, s.state.GapAcknowledged)
+	if st.Gap != nil {
+		st.Gap.Address = s.info.Source.Address
+		st.Gap.Shard = s.shard.id
 	}
 	if d.tail != nil {
 		st.Tail, st.TailSize = d.tail, d.tail.size
 	}
-	s.reportLoss(&st)
 	d.msg = nil // the consumer owns the payload now
 	return st
 }

@@ -26,6 +26,7 @@ func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) 
 		return c.browse(req, consumer)
 	}
 	s := &subscription{client: c, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
+	s.gaps.reported = req.ReportedGaps
 	s.ackTimeout.onTimer = s.checkAckTimeout
 	s.memory = c.memory.account(req.Memory)
 	deadline := time.Now().Add(c.cfg.OpenTimeout)
@@ -118,7 +119,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
-	s.loss, s.ackedLoss = rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
+	s.gaps.loss, s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
 	s.info.Properties = startProperties(s.options.start, r)
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
@@ -194,8 +195,8 @@ func (s *subscription) lookup(ctx context.Context) error {
 	}
 	s.mu.Lock()
 	s.link = linkID{sub: r.Sub}
-	s.state, s.loss, s.ackedLoss = subscriptionState{Limits: rpc.Limits(r.Limits)}, rpc.PartitionLossFromProto(r.Loss),
-		rpc.PartitionLossFromProto(r.AckedLoss)
+	s.state = subscriptionState{Limits: rpc.Limits(r.Limits)}
+	s.gaps.loss, s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(s.req.Source, r.Address, r.Selector, r.Terminus),
 		Properties: attachProperties(r.Name, s.currentState())}
 	detached := s.detached

@@ -39,6 +39,7 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if d := s.unsettled(h); d != nil {
+		s.gaps.unseen(d)
 		s.settle(d, amqp.Modified{UndeliverableHere: true})
 		d.outcome.Flags |= rpc.FlagOversized
 		d.outcome.Size, d.outcome.Limit = size, limit
@@ -95,7 +96,7 @@ func (s *subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
 // settle queues a delivery's outcome for the leader. It returns false if state is not
 // terminal.
 func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
-	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap}
+	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.attempts}
 	switch v := state.(type) {
 	case amqp.Accepted:
 		o.State = rpc.Accepted
@@ -121,6 +122,9 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 		return false
 	}
 	o.Flags |= timeoutFlags(d, &o)
+	if o.State != rpc.Accepted {
+		s.gaps.returned(d)
+	}
 	if len(o.Encoded) > smallOutcome && d.delivered {
 		if s.memory.full() {
 			o.Encoded = nil // the outcome itself must not be lost
@@ -155,7 +159,6 @@ func (d *delivery) releaseOutcome() {
 // releaseUndelivered returns a delivery that the consumer has not seen to the shard.
 func (s *subscription) releaseUndelivered(d *delivery) {
 	d.msg = nil
-	d.gap = 0 // the subscriber has not seen the gap either
 	s.settle(d, amqp.Released{})
 }
 

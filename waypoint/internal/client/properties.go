@@ -242,6 +242,7 @@ type subscriptionState struct {
 	Oldest           time.Duration // age of the oldest message in the backlog
 	GapMessages      uint64        // dropped and not yet acknowledged by the subscriber
 	GapTotal         uint64        // dropped since the subscription was created
+	GapAcknowledged  uint64        // as in pb.SubscriptionStatus
 	PartitionLoss    uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
 	PartitionUnknown uint64        // partitioned routers that have not reported their count yet
 	UnknownGap       model.Cause   // see model.Gap.UnknownCause
@@ -256,7 +257,7 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 	return subscriptionState{
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
 		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
-		UnknownGap: model.Cause(s.UnknownGap),
+		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged,
 	}
 }
 

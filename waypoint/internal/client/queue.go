@@ -261,7 +261,7 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
 	// The response may be cached; join applies later updates.
-	s.loss, s.ackedLoss = rpc.PartitionLossFromProto(call.response.Loss), rpc.PartitionLossFromProto(call.response.AckedLoss)
+	s.gaps.loss, s.gaps.ackedLoss = rpc.PartitionLossFromProto(call.response.Loss), rpc.PartitionLossFromProto(call.response.AckedLoss)
 	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
 	s.join(s.client.shardOf(call.response.Shard))
 	return nil

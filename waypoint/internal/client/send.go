@@ -78,7 +78,11 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	unacked := make([]*pb.UnackedDelivery, 0, len(s.unacked))
 	s.unsent = s.unsent[:0]
 	for _, d := range s.unacked {
-		unacked = append(unacked, &pb.UnackedDelivery{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap, Bucket: uint32(d.bucket)})
+		u := &pb.UnackedDelivery{Seq: d.seq, Attempts: d.attempts, Bucket: uint32(d.bucket)}
+		if d.gap != nil {
+			u.GapAfter, u.GapVersion = d.gap.span.After, d.gap.span.Through
+		}
+		unacked = append(unacked, u)
 		if d.outcome != nil {
 			s.unsent = append(s.unsent, d)
 		}

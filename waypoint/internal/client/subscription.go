@@ -77,9 +77,7 @@ type subscription struct {
 	pending notifications
 	state   subscriptionState // as reported by the shard
 
-	// The partition loss: the total, the part that the subscriber has acknowledged, and the part reported on this link.
-	loss, ackedLoss, reportedLoss rpc.PartitionLoss
-	lossReports                   map[uint64]rpc.PartitionLoss // the deliveries that carry a loss report, by position
+	gaps linkGaps
 
 	recovery   uint64 // the ID of the shard's last recovery when the link first attached
 	attachSent bool   // an attach has been sent to some leader
@@ -119,7 +117,7 @@ type notifications struct {
 type delivery struct {
 	sub *subscription
 	seq uint64
-	gap uint64       // version of the gap that it carries, or 0
+	gap *carriedGap  // may be nil
 	msg *rpc.Deliver // nil once the consumer has got it, or never will
 	// storedAt is store.Delivery.StoredAt.
 	storedAt time.Time
@@ -166,7 +164,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		s.buckets[d.bucket] = m.Seq
 	}
 	if m.Gap != nil {
-		d.gap = m.Gap.Version
+		d.gap = &carriedGap{span: store.GapSpan{After: m.Gap.After, Through: m.Gap.Version}}
 	}
 	s.unacked[m.Seq] = d
 	s.countRecords()
@@ -385,7 +383,7 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 		if undeliverable(d) && s.phase < deleting {
 			s.parked.add(d.seq)
 		}
-		s.settleLossReport(d)
+		s.ackLoss(d)
 		if s.phase == attached && d.delivered {
 			s.pending.settled = append(s.pending.settled, s.handle(d))
 		}

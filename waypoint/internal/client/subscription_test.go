@@ -909,7 +909,7 @@ func TestGapIsDelivered(t *testing.T) {
 		w.shard.mu.Lock()
 		l.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 9, Address: "a", Gap: &model.Gap{Version: 77, Messages: 8,
 			Causes: [model.NumCauses]uint64{model.CauseMaxAge: 8}, Ranges: []model.GapRange{{From: 1, Through: 8, Messages: 8,
-				Cause: model.CauseMaxAge}}}})
+				Version: 77, Cause: model.CauseMaxAge}}}})
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take(), "deliver 9")
@@ -917,10 +917,10 @@ func TestGapIsDelivered(t *testing.T) {
 			g.Address != "a" || g.Shard != 1 {
 			t.Errorf("%+v", g)
 		}
-		accept(s, c.got[0])
-		synctest.Wait()
-		if o := w.shard.messages("Outcome")[0].(*rpc.Outcome).Items[0]; o.GapVersion != 77 {
-			t.Errorf("%+v", o)
+		w.shard.lead("c", 2)
+		w.wait("attached", func() bool { return len(w.shard.messages("Attach")) > 1 })
+		if u := w.shard.messages("Attach")[1].(*pb.Attach).Unacked[0]; u.GapVersion != 77 {
+			t.Errorf("the new leader is told %+v", u)
 		}
 	})
 }

@@ -143,7 +143,7 @@ func (s *subscription) transactionOutcome(h store.Handle) *pb.TransactionOutcome
 	if d == nil {
 		return nil
 	}
-	return &pb.TransactionOutcome{Sub: s.link.sub, Gen: s.link.gen, Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap}
+	return &pb.TransactionOutcome{Sub: s.link.sub, Gen: s.link.gen, Seq: d.seq, Attempts: d.attempts}
 }
 
 // complete reports the result. The shard has settled the deliveries of a committed transaction, and acknowledges their

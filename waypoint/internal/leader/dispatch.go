@@ -90,7 +90,9 @@ func (d *dispatcher) remove(c *cursor) {
 // load copies the applied state into c and restarts dispatch at the floor.
 func (d *dispatcher) load(c *cursor, cur *shard.Cursor) {
 	c.name, c.limits, c.status = cur.Name, cur.Limits, cur.Status
-	c.gen, c.highWaterMark, c.gapVersion, c.gapSent = cur.Gen, cur.HighWaterMark, cur.Gap.Version, 0
+	c.gen, c.highWaterMark = cur.Gen, cur.HighWaterMark
+	c.gaps.returnAll()
+	c.gaps.update(&cur.Gap)
 	c.holder = shard.Holder{}
 	for _, h := range cur.Holders {
 		if h.Gen == cur.Gen {
@@ -583,12 +585,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
 		c.expiryChecked = false
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
-	if c.gapVersion > c.gapSent {
-		if cur, ok := d.machine.Cursor(c.sub); ok && cur.Gap.Version != 0 {
-			out.Gap = new(cur.Gap)
-			c.gapSent, dl.gapVersion = cur.Gap.Version, cur.Gap.Version
-		}
-	}
+	out.Gap, dl.gapTicket = c.gaps.send(func() (shard.Cursor, bool) { return d.machine.Cursor(c.sub) })
 	l.sent++
 	l.justFailed = false
 	if l.member != nil {
@@ -608,7 +605,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
 func (d *dispatcher) putBack(c *cursor, dl *delivery, undeliverable bool) {
 	dl.redelivered = true
 	dl.attempts = max(dl.attempts, d.machine.Attempts(c.sub, dl.seq)) // higher if the outcome was for an earlier attempt
-	c.resendGap(dl)
+	c.gaps.returned(&dl.gapTicket)
 	if dl.expiry != (shard.Expiry{}) {
 		d.machine.Expiries.FrontMoved(c.sub)
 	}

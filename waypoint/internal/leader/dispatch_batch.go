@@ -191,7 +191,7 @@ func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropp
 		d.delays.dropped(c)
 	}
 	if cur, ok := d.machine.Cursor(sub); ok {
-		c.gapVersion = cur.Gap.Version
+		c.gaps.update(&cur.Gap)
 	}
 	d.changed(c)
 }
@@ -217,6 +217,7 @@ func (c *cursor) removeDropped(ranges []shard.Range, moveDropped func(sub, seq u
 		case stageMoving:
 			moveDropped(c.sub, dl.seq)
 		}
+		c.gaps.returned(&dl.gapTicket)
 		c.release(dl)
 		return false
 	})

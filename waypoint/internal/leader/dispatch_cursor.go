@@ -27,7 +27,6 @@ type cursor struct {
 	highWaterMark uint64       // messages up to this seq may be dispatched
 	seeks         uint64       // the generation
 	replayEnd     uint64       // the last seq that was stored before the latest seek
-	gapVersion    uint64       // of the gap that the subscriber has not acknowledged; 0 if none
 
 	link  *link          // the link of an exclusive subscription; may be nil
 	group *consumerGroup // the links of a shared subscription; nil if it is exclusive
@@ -39,7 +38,7 @@ type cursor struct {
 	maybeSeenAt int64  // but no delayed message with a later deadline
 	maxSent     uint64 // the highest seq dispatched in this epoch
 	maySettle   uint64 // messages up to this seq may be settled already, so dispatch must check before it sends them
-	gapSent     uint64 // the gap version that an outstanding delivery carries
+	gaps        gapReports
 	oversized   map[uint64]oversized
 
 	wantedMark  uint64 // the high-water mark to propose; 0 if none
@@ -145,14 +144,6 @@ func (c *cursor) linkOf(dl *delivery) *link {
 // handedOut returns the highest seq that this leader or an earlier one may have dispatched. It is at least 1, because a
 // high-water mark of 0 in a command means "unchanged".
 func (c *cursor) handedOut() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
-
-// resendGap arranges for the gap to be sent again if it went with dl, which was not acknowledged.
-func (c *cursor) resendGap(dl *delivery) {
-	if dl.gapVersion != 0 && dl.gapVersion == c.gapSent {
-		c.gapSent = 0
-	}
-	dl.gapVersion = 0
-}
 
 // The remaining methods are the interface for the other components. Those that accept a nil cursor treat it as a
 // subscription that has had no link in this epoch.

@@ -67,7 +67,7 @@ type delivery struct {
 	after       shard.Totals
 	time        int64
 	expiry      shard.Expiry
-	gapVersion  uint64 // the version of the gap that was sent with the message; 0 if none
+	gapTicket   uint64 // see gapReports
 	sentAt      int64  // when it was last sent, or first reported by its router, in Unix milliseconds
 	attempts    uint32 // unsuccessful attempts before this one
 	member      uint32 // the ID of the consumerGroup member that has it; 0 if none

@@ -317,7 +317,6 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 		lm.close(old) // the same link in an earlier session
 	}
 	c.link, l.selector = l, nil // the view has applied the selector of an exclusive subscription
-	c.gapSent = 0
 	lm.bind(c, l)
 	lm.load(l, lm.reconcileExclusive(c, l))
 }

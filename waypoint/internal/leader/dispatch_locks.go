@@ -31,6 +31,7 @@ type settlements struct {
 	locks       lockTable // the dispatcher's
 	dispatcher  *dispatcher
 	deadLetters *deadLetters
+	outcomes    *outcomeQueue
 }
 
 // ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
@@ -75,7 +76,6 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, dl *delivery) *shard.
 	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: dl.after.Messages, Bytes: dl.after.Bytes}
 	x.Size = dl.asRange().Totals().Bytes
 	if !o.Rejected {
-		x.GapVersion = max(dl.gapVersion, o.GapVersion)
 		return x
 	}
 	x.Count, x.Failures = dl.attempts+1, (s.machine.Failures(o.Sub, o.Seq)+1)|shard.FlagRejected
@@ -115,11 +115,9 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 			x := list[0]
 			delete(s.locks[sub], x.Seq)
 			ranges = append(ranges, shard.SettlementRange(x))
-			if committed && x.Failures != 0 {
-				rejected = true
-				if dl := c.findDelivery(x.Seq); dl != nil {
-					c.resendGap(dl)
-				}
+			rejected = rejected || (committed && x.Failures != 0)
+			if dl := c.findDelivery(x.Seq); dl != nil && committed && x.Failures == 0 {
+				c.gaps.accepted(&dl.gapTicket)
 			}
 		}
 		if len(s.locks[sub]) == 0 {
@@ -135,6 +133,9 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 		if committed {
 			c.settledAhead(ranges[len(ranges)-1].Through)
 			c.removeDropped(ranges, s.deadLetters.moveDropped)
+		}
+		if c.gaps.hasAck() {
+			s.outcomes.schedule(c)
 		}
 		s.dispatcher.changed(c)
 	}

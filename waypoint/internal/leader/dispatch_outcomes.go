@@ -49,7 +49,6 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 			ack.Items = append(ack.Items, id) // the message was dropped, or the outcome is for an earlier attempt
 			continue
 		}
-		dl.gapVersion = max(dl.gapVersion, o.GapVersion)
 		dl.counted = o.Flags&(rpc.FlagFailed|rpc.FlagUncounted) == rpc.FlagFailed
 		l.justFailed = l.justFailed || dl.counted
 		overdue = overdue || o.Flags&rpc.FlagOverdue != 0
@@ -113,6 +112,11 @@ func (q *outcomeQueue) enqueue(c *cursor, dl *delivery, o outcome) {
 		c.group.settling(dl)
 	}
 	c.deliveries.setStage(dl, stageSettling)
+	q.schedule(c)
+}
+
+// schedule has the next batch collect the cursor's outcomes and the acknowledgement of its gap.
+func (q *outcomeQueue) schedule(c *cursor) {
 	if !c.outcomes.queued {
 		c.outcomes.queued = true
 		q.queue = append(q.queue, c)
@@ -168,6 +172,10 @@ func (q *outcomeQueue) collect(b *batch) {
 				break
 			}
 		}
+		if c.gaps.hasAck() {
+			b.cmd.AckGap = append(b.cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: c.gaps.takeAck()})
+			b.change(c.sub) // refreshes the status of its links
+		}
 		c.outcomes.queued = false
 		q.discardAnnotations(c)
 	}
@@ -177,7 +185,6 @@ func (q *outcomeQueue) collect(b *batch) {
 // collectCursor adds one cursor's outcomes to the batch, merging adjacent messages into ranges.
 func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 	var acked, rejected, exhausted []shard.Range
-	gapVersion := uint64(0)
 	change := b.change(c.sub)
 	c.deliveries.each(func(dl *delivery) {
 		if dl.stage != stageSettling || c.outcomes.annotations[dl.seq] != nil && b.size >= q.cfg.CommandBytes/2 {
@@ -188,7 +195,7 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 		switch dl.outcome {
 		case outcomeAck:
 			acked = shard.AppendRange(acked, dl.asRange())
-			gapVersion = max(gapVersion, dl.gapVersion)
+			c.gaps.accepted(&dl.gapTicket)
 			change.settled = change.settled.Add(dl.asRange().Totals())
 		case outcomeReject, outcomeExhausted:
 			if dl.deadLetter = q.hasDeadLetterAddress(c, dl.outcome); dl.deadLetter {
@@ -220,9 +227,6 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 	}
 	if len(exhausted) > 0 {
 		b.discard(c.sub, model.CauseMaxDeliveries, exhausted)
-	}
-	if gapVersion > 0 {
-		b.cmd.AckGap = append(b.cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: gapVersion})
 	}
 	b.size += rangesBytes(len(acked) + len(rejected) + len(exhausted))
 	q.proposed = append(q.proposed, c)
@@ -295,7 +299,7 @@ func (q *outcomeQueue) cursorApplied(c *cursor) (newDeadLetters bool) {
 			c.release(dl)
 			return false
 		case outcomeReject, outcomeExhausted:
-			c.resendGap(dl)
+			c.gaps.returned(&dl.gapTicket)
 			if dl.deadLetter {
 				c.beginMove(dl.asRange(), dl.outcome)
 				newDeadLetters = true

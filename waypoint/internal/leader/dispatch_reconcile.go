@@ -48,8 +48,10 @@ func (lm *linkManager) reconcileExclusive(c *cursor, l *link) (unknown []uint64)
 		case ok && u.Attempts == dl.attempts:
 			c.deliveries.setStage(dl, stageSent)
 		case parked[dl.seq]:
+			c.gaps.returned(&dl.gapTicket)
 			c.deliveries.setStage(dl, stageParked)
 		case dl.stage == stageSent:
+			c.gaps.returned(&dl.gapTicket)
 			c.deliveries.setStage(dl, stageWaiting) // lost in transit, so no client has seen it
 		}
 	})
@@ -78,6 +80,7 @@ func (lm *linkManager) reconcileShared(c *cursor, l *link) (unknown []uint64) {
 			// The router was taken for dead, but is back before another link has got the message.
 			c.deliveries.setStage(dl, stageSent)
 			c.group.assign(dl, l.member)
+			dl.gapTicket = c.gaps.adopt(u.GapAfter, u.GapVersion)
 			continue
 		}
 		unknown = lm.appendIfUnknown(unknown, c, u.Seq)
@@ -161,7 +164,8 @@ func (lm *linkManager) loaded(l *link, messages []message, old oldest) {
 		case held && u.Attempts != dl.attempts:
 			continue // the router holds an earlier attempt, so the message is redelivered
 		default:
-			dl.stage, dl.gapVersion = stageSent, u.GetGapVersion()
+			dl.stage = stageSent
+			dl.gapTicket = c.gaps.adopt(u.GetGapAfter(), u.GetGapVersion())
 		}
 		if l.member != nil {
 			dl.bucket = validBucket(u.GetBucket())

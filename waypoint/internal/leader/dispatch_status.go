@@ -71,7 +71,7 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) bool {
 	differs := func(a, b uint64) bool { return max(a, b)-min(a, b) > min(a, b)/10 }
 	backlog, _ := n.machine.Backlog(c.sub)
-	if differs(last.Messages, backlog.Messages) || differs(last.Bytes, backlog.Bytes) || last.GapVersion != c.gapVersion ||
+	if differs(last.Messages, backlog.Messages) || differs(last.Bytes, backlog.Bytes) || last.GapVersion != c.gaps.latest ||
 		!bytes.Equal(last.Limits, reportedLimits(c.limits).Encode()) || last.PausedUntil != uint64(pauseEnd(n.cfg.Raft, c.status)) {
 		return true
 	}
@@ -123,7 +123,7 @@ func (n *statusNotifier) record(c *cursor, report *statusReport, old oldest) *pb
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
 		Limits: reportedLimits(cur.Limits).Encode(), PausedUntil: uint64(pauseEnd(n.cfg.Raft, c.status)),
-		UnknownGap: uint32(cur.Gap.UnknownCause),
+		UnknownGap: uint32(cur.Gap.UnknownCause), GapAcknowledged: cur.Gap.Total - cur.Gap.Messages,
 	}
 	if old.ok {
 		status.OldestMs = uint64(age(n.cfg.Raft, old.time))

@@ -43,7 +43,7 @@ func unackedOf(list ...rpc.Deliver) (out []*pb.UnackedDelivery) {
 	for _, d := range list {
 		h := &pb.UnackedDelivery{Seq: d.Seq, Attempts: d.Attempts}
 		if d.Gap != nil {
-			h.GapVersion = d.Gap.Version
+			h.GapAfter, h.GapVersion = d.Gap.After, d.Gap.Version
 		}
 		out = append(out, h)
 	}

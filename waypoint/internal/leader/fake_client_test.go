@@ -189,9 +189,6 @@ func (a *fakeClient) outcome(sub, gen uint64, state rpc.OutcomeState, flags uint
 	o := &rpc.Outcome{Sub: sub, Gen: gen}
 	for _, d := range list {
 		item := rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: state, Flags: flags}
-		if d.Gap != nil {
-			item.GapVersion = d.Gap.Version
-		}
 		o.Items = append(o.Items, item)
 	}
 	a.send(o)

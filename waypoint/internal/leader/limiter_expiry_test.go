@@ -139,7 +139,7 @@ func TestDispatchDropsExpired(t *testing.T) {
 			if g := d[1].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseExpired] != 2 {
 				t.Fatalf("unexpected gap %+v after the expired messages", g)
 			}
-			if g := d[2].Gap; g == nil || g.Messages != 3 {
+			if g := d[2].Gap; g == nil || g.Messages != 1 || g.Total != 3 {
 				t.Fatalf("unexpected gap %+v after the expired messages", g)
 			}
 			c.accept(sub, 1, d...)

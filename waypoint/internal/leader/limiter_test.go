@@ -512,10 +512,10 @@ func TestG06GapIsReportedUntilAcked(t *testing.T) {
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		c.want("committed 1.1 3", "deliver 1.1 #3 3 again gap 2 max-messages:2")
 		d = c.deliveries()
-		// The gap grows, and the next delivery carries all of it.
+		// The gap grows, and the next delivery carries what is new.
 		p.publish("news", "7")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
-		c.want("deliver 1.1 #5 5 gap 3 max-messages:3")
+		c.want("deliver 1.1 #5 5 gap 1 max-messages:1")
 		newer := c.deliveries()
 		// Acknowledging the delivery with the older gap leaves one message unreported.
 		c.accept(sub, 1, d[0])
@@ -528,7 +528,7 @@ func TestG06GapIsReportedUntilAcked(t *testing.T) {
 		c = ts.reconnect(c)
 		c.receive()
 		c.attach(sub, 1, 1, unackedOf(newer...)...)
-		c.want("attached 1.1 backlog 3", "deliver 1.1 #6 6 again gap 1 max-messages:1")
+		c.want("attached 1.1 backlog 3", "deliver 1.1 #6 6 again")
 		c.accept(sub, 1, newer...)
 		c.want("committed 1.1 5")
 		if n := ts.stats(sub).Unreported; n != 0 {

@@ -207,7 +207,8 @@ func (d *dispatcher) sought(cur *shard.Cursor, moveDropped func(sub, seq uint64)
 	c.removeDropped([]shard.Range{{Through: math.MaxUint64}}, moveDropped)
 	c.maybeSeen, c.maybeSeenAt = max(c.maybeSeen, c.maxSent), max(c.maybeSeenAt, d.machine.Time())
 	c.next, c.maySettle, c.end, c.replayEnd, c.seeks = cur.Floor.Seq, cur.Floor.Seq, noEnd, cur.ReplayEnd, cur.Seeks
-	c.gapVersion, c.gapSent, c.oversized, c.backoff = cur.Gap.Version, 0, nil, backoff{}
+	c.oversized, c.backoff = nil, backoff{}
+	c.gaps.update(&cur.Gap)
 	if c.group != nil {
 		c.group.version++
 	}

@@ -1273,10 +1273,12 @@ func (x *BucketClaim) GetSeq() uint64 {
 
 // UnackedDelivery is a delivery that a router has received and not settled.
 type UnackedDelivery struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Seq        uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
-	Attempts   uint32                 `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	GapVersion uint64                 `protobuf:"varint,3,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Seq      uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
+	Attempts uint32                 `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// The delivery reports the gap versions above gap_after, through gap_version. Both are 0 if it reports none.
+	GapAfter   uint64 `protobuf:"varint,5,opt,name=gap_after,json=gapAfter,proto3" json:"gap_after,omitempty"`
+	GapVersion uint64 `protobuf:"varint,3,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
 	// bucket is as in rpc.Deliver.
 	Bucket        uint32 `protobuf:"varint,4,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1323,6 +1325,13 @@ func (x *UnackedDelivery) GetSeq() uint64 {
 func (x *UnackedDelivery) GetAttempts() uint32 {
 	if x != nil {
 		return x.Attempts
+	}
+	return 0
+}
+
+func (x *UnackedDelivery) GetGapAfter() uint64 {
+	if x != nil {
+		return x.GapAfter
 	}
 	return 0
 }
@@ -1530,9 +1539,11 @@ type SubscriptionStatus struct {
 	// standby means that the link gets no messages because max-active-consumers others do.
 	Standby bool `protobuf:"varint,9,opt,name=standby,proto3" json:"standby,omitempty"`
 	// unknown_gap is the model.Cause of an unacknowledged gap of unknown size, or 0.
-	UnknownGap    uint32 `protobuf:"varint,10,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	UnknownGap uint32 `protobuf:"varint,10,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
+	// gap_acknowledged is the running total of gap reports before the unacknowledged drops.
+	GapAcknowledged uint64 `protobuf:"varint,11,opt,name=gap_acknowledged,json=gapAcknowledged,proto3" json:"gap_acknowledged,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatus) Reset() {
@@ -1631,6 +1642,13 @@ func (x *SubscriptionStatus) GetStandby() bool {
 func (x *SubscriptionStatus) GetUnknownGap() uint32 {
 	if x != nil {
 		return x.UnknownGap
+	}
+	return 0
+}
+
+func (x *SubscriptionStatus) GetGapAcknowledged() uint64 {
+	if x != nil {
+		return x.GapAcknowledged
 	}
 	return 0
 }
@@ -2452,10 +2470,11 @@ const file_session_proto_rawDesc = "" +
 	"\bselector\x18\v \x01(\tR\bselector\"7\n" +
 	"\vBucketClaim\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\rR\x06bucket\x12\x10\n" +
-	"\x03seq\x18\x02 \x01(\x04R\x03seq\"x\n" +
+	"\x03seq\x18\x02 \x01(\x04R\x03seq\"\x95\x01\n" +
 	"\x0fUnackedDelivery\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x1a\n" +
-	"\battempts\x18\x02 \x01(\rR\battempts\x12\x1f\n" +
+	"\battempts\x18\x02 \x01(\rR\battempts\x12\x1b\n" +
+	"\tgap_after\x18\x05 \x01(\x04R\bgapAfter\x12\x1f\n" +
 	"\vgap_version\x18\x03 \x01(\x04R\n" +
 	"gapVersion\x12\x16\n" +
 	"\x06bucket\x18\x04 \x01(\rR\x06bucket\"\x80\x01\n" +
@@ -2468,7 +2487,7 @@ const file_session_proto_rawDesc = "" +
 	"\bAttached\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\xba\x02\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\xe5\x02\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -2482,7 +2501,8 @@ const file_session_proto_rawDesc = "" +
 	"\astandby\x18\t \x01(\bR\astandby\x12\x1f\n" +
 	"\vunknown_gap\x18\n" +
 	" \x01(\rR\n" +
-	"unknownGap\"i\n" +
+	"unknownGap\x12)\n" +
+	"\x10gap_acknowledged\x18\v \x01(\x04R\x0fgapAcknowledged\"i\n" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +

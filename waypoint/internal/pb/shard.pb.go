@@ -1068,7 +1068,7 @@ func (x *ShardAnnotate) GetAnnotations() []byte {
 	return nil
 }
 
-// ShardAckGap records that the subscriber has seen the given version of its gap. Later additions remain.
+// ShardAckGap records that the subscriber has seen its drops through the given version; see model.Gap.
 type ShardAckGap struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`

@@ -279,7 +279,6 @@ type TransactionOutcome struct {
 	Gen           uint64                 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
 	Seq           uint64                 `protobuf:"varint,3,opt,name=seq,proto3" json:"seq,omitempty"`
 	Attempts      uint32                 `protobuf:"varint,4,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	GapVersion    uint64                 `protobuf:"varint,5,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
 	Rejected      bool                   `protobuf:"varint,6,opt,name=rejected,proto3" json:"rejected,omitempty"`
 	Encoded       []byte                 `protobuf:"bytes,7,opt,name=encoded,proto3" json:"encoded,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -340,13 +339,6 @@ func (x *TransactionOutcome) GetSeq() uint64 {
 func (x *TransactionOutcome) GetAttempts() uint32 {
 	if x != nil {
 		return x.Attempts
-	}
-	return 0
-}
-
-func (x *TransactionOutcome) GetGapVersion() uint64 {
-	if x != nil {
-		return x.GapVersion
 	}
 	return 0
 }
@@ -649,8 +641,6 @@ type ShardSettlement struct {
 	Messages uint64 `protobuf:"varint,3,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Size     uint64 `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"`
-	// As in ShardAckGap, or 0.
-	GapVersion uint64 `protobuf:"varint,6,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
 	// If failures is not 0, the message is flagged as a dead letter instead of being acknowledged; see shard.FailDelivery.
 	Count         uint32 `protobuf:"varint,7,opt,name=count,proto3" json:"count,omitempty"`
 	Failures      uint32 `protobuf:"varint,8,opt,name=failures,proto3" json:"failures,omitempty"`
@@ -720,13 +710,6 @@ func (x *ShardSettlement) GetBytes() uint64 {
 func (x *ShardSettlement) GetSize() uint64 {
 	if x != nil {
 		return x.Size
-	}
-	return 0
-}
-
-func (x *ShardSettlement) GetGapVersion() uint64 {
-	if x != nil {
-		return x.GapVersion
 	}
 	return 0
 }
@@ -1038,14 +1021,12 @@ const file_transaction_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\v2\x18.posthouse.TransactionIDR\x02id\x12\"\n" +
 	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x12\x1c\n" +
 	"\tpublishes\x18\x03 \x01(\fR\tpublishes\x129\n" +
-	"\boutcomes\x18\x04 \x03(\v2\x1d.posthouse.TransactionOutcomeR\boutcomes\"\xbd\x01\n" +
+	"\boutcomes\x18\x04 \x03(\v2\x1d.posthouse.TransactionOutcomeR\boutcomes\"\x9c\x01\n" +
 	"\x12TransactionOutcome\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x1a\n" +
-	"\battempts\x18\x04 \x01(\rR\battempts\x12\x1f\n" +
-	"\vgap_version\x18\x05 \x01(\x04R\n" +
-	"gapVersion\x12\x1a\n" +
+	"\battempts\x18\x04 \x01(\rR\battempts\x12\x1a\n" +
 	"\brejected\x18\x06 \x01(\bR\brejected\x12\x18\n" +
 	"\aencoded\x18\a \x01(\fR\aencoded\")\n" +
 	"\x13TransactionFragment\x12\x12\n" +
@@ -1068,15 +1049,13 @@ const file_transaction_proto_rawDesc = "" +
 	"\n" +
 	"\x06COMMIT\x10\x00\x12\v\n" +
 	"\aPREPARE\x10\x01\x12\x13\n" +
-	"\x0fCOMMIT_PREPARED\x10\x02\"\xf0\x01\n" +
+	"\x0fCOMMIT_PREPARED\x10\x02\"\xcf\x01\n" +
 	"\x0fShardSettlement\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x1a\n" +
 	"\bmessages\x18\x03 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04size\x18\x05 \x01(\x04R\x04size\x12\x1f\n" +
-	"\vgap_version\x18\x06 \x01(\x04R\n" +
-	"gapVersion\x12\x14\n" +
+	"\x04size\x18\x05 \x01(\x04R\x04size\x12\x14\n" +
 	"\x05count\x18\a \x01(\rR\x05count\x12\x1a\n" +
 	"\bfailures\x18\b \x01(\rR\bfailures\x12 \n" +
 	"\vannotations\x18\t \x01(\fR\vannotations\"x\n" +

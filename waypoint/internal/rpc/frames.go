@@ -199,29 +199,29 @@ func (m *Deliver) decode(r *reader) {
 }
 
 func appendGap(b []byte, g *model.Gap) []byte {
-	b = appendUint(appendUint(b, g.Version), g.Messages)
+	b = codec.AppendUints(b, g.After, g.Version, g.Total, g.Messages)
 	b = appendUint(b, uint64(len(g.Causes)))
 	for _, n := range g.Causes {
 		b = appendUint(b, n)
 	}
 	b = appendUint(b, uint64(len(g.Ranges)))
 	for _, v := range g.Ranges {
-		b = appendUint(appendUint(appendUint(b, v.From), v.Through), v.Messages)
+		b = codec.AppendUints(b, v.Version, v.From, v.Through, v.Messages)
 		b = append(b, byte(v.Cause))
 	}
 	return append(b, byte(g.UnknownCause))
 }
 
 func readGap(r *reader) *model.Gap {
-	g := &model.Gap{Version: r.Uint(), Messages: r.Uint()}
+	g := &model.Gap{After: r.Uint(), Version: r.Uint(), Total: r.Uint(), Messages: r.Uint()}
 	causes := makeList[uint64](r, 1)
 	for i := range causes {
 		causes[i] = r.Uint()
 	}
 	copy(g.Causes[:], causes)
-	g.Ranges = makeList[model.GapRange](r, 4)
+	g.Ranges = makeList[model.GapRange](r, 5)
 	for i := range g.Ranges {
-		g.Ranges[i] = model.GapRange{From: r.Uint(), Through: r.Uint(), Messages: r.Uint(), Cause: model.Cause(r.Byte())}
+		g.Ranges[i] = model.GapRange{Version: r.Uint(), From: r.Uint(), Through: r.Uint(), Messages: r.Uint(), Cause: model.Cause(r.Byte())}
 	}
 	g.UnknownCause = model.Cause(r.Byte())
 	return g
@@ -232,7 +232,7 @@ func (m *Outcome) appendTo(b []byte) []byte {
 	b = appendUint(b, uint64(len(m.Items)))
 	for i := range m.Items {
 		v := &m.Items[i]
-		b = appendUint(appendUint(appendUint(b, v.Seq), uint64(v.Attempts)), v.GapVersion)
+		b = appendUint(appendUint(b, v.Seq), uint64(v.Attempts))
 		b = append(b, byte(v.State), v.Flags)
 		if v.Flags&FlagOversized != 0 {
 			b = appendUint(appendUint(b, v.Size), v.Limit)
@@ -244,10 +244,10 @@ func (m *Outcome) appendTo(b []byte) []byte {
 
 func (m *Outcome) decode(r *reader) {
 	m.Sub, m.Gen = r.Uint(), r.Uint()
-	m.Items = makeList[OutcomeItem](r, 6)
+	m.Items = makeList[OutcomeItem](r, 5)
 	for i := range m.Items {
 		v := &m.Items[i]
-		v.Seq, v.Attempts, v.GapVersion = r.Uint(), r.Uint32(), r.Uint()
+		v.Seq, v.Attempts = r.Uint(), r.Uint32()
 		v.State, v.Flags = OutcomeState(r.Byte()), r.Byte()
 		if v.Flags&FlagOversized != 0 {
 			v.Size, v.Limit = r.Uint(), r.Uint()

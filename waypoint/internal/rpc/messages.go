@@ -138,7 +138,7 @@ type Deliver struct {
 	Interrupted uint32     // further attempts that may have been lost with a router; delivery-count includes both
 	Redelivered bool       // the consumer may have seen the message: first-acquirer=false
 	Time        int64      // when the message was stored, in Unix milliseconds
-	Gap         *model.Gap // the unacknowledged gap, if it has grown since it was last sent; byte counts are not sent
+	Gap         *model.Gap // drops that no other outstanding delivery reports, or nil; byte counts are not sent
 	Address     string     // where the message was published; empty unless the subscription has a pattern
 	Payload     []byte     // the encoded AMQP message, or the head of a large one
 	// PayloadID, if not 0, lets the session send Payload once for several deliveries; see payloadCache. All messages of
@@ -172,12 +172,11 @@ type Outcome struct {
 
 // OutcomeItem is the outcome of one delivery.
 type OutcomeItem struct {
-	Seq        uint64
-	Attempts   uint32 // as in the Deliver; the outcome of a superseded attempt is acknowledged and ignored
-	GapVersion uint64 // of the gap that came with the delivery, or 0; acknowledging the delivery acknowledges the gap
-	State      OutcomeState
-	Flags      uint8
-	Encoded    []byte // the consumer's AMQP outcome, if it has more than State and Flags express
+	Seq      uint64
+	Attempts uint32 // as in the Deliver; the outcome of a superseded attempt is acknowledged and ignored
+	State    OutcomeState
+	Flags    uint8
+	Encoded  []byte // the consumer's AMQP outcome, if it has more than State and Flags express
 
 	Size, Limit uint64 // with FlagOversized: the size of the delivery and the link's max-message-size, in bytes
 }

@@ -22,7 +22,8 @@ var testHeader = header{dir: toLeader, group: 1, session: 2, seq: 3}
 // framedSamples returns one message of each framed type, with all fields set.
 func framedSamples() []Message {
 	key := &model.DedupKey{Producer: model.Digest{1}, ID: model.Digest{15: 2}, Window: model.DedupWindow{Millis: 3, Messages: 1 << 40}}
-	gap := &model.Gap{Version: 1, Messages: 2, Ranges: []model.GapRange{{From: 4, Through: 5, Messages: 6, Cause: model.CauseMaxBytes}}}
+	gap := &model.Gap{After: 7, Version: 9, Total: 8, Messages: 2,
+		Ranges: []model.GapRange{{Version: 9, From: 4, Through: 5, Messages: 6, Cause: model.CauseMaxBytes}}}
 	gap.Causes[model.CauseMaxAge] = 3
 	refusal := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: 1, Limit: 10, Used: 11, RetryAfterMs: 250}
 	return []Message{
@@ -42,7 +43,7 @@ func framedSamples() []Message {
 		},
 		&TailChunk{Sub: 1, Gen: 2, Seq: 3, Offset: 4, Payload: []byte("p"), PayloadID: 5, Gone: true},
 		&Outcome{Sub: 1, Gen: 2, Items: []OutcomeItem{
-			{Seq: 3, Attempts: 4, GapVersion: 5, State: Modified, Flags: FlagFailed, Encoded: []byte("e")},
+			{Seq: 3, Attempts: 4, State: Modified, Flags: FlagFailed, Encoded: []byte("e")},
 			{Seq: 6, State: Modified, Flags: FlagUndeliverable | FlagOversized, Encoded: []byte("e"), Size: 7, Limit: 8},
 		}},
 		&OutcomeAck{Sub: 1, Gen: 2, Items: []DeliveryID{{3, 4}}},
@@ -241,7 +242,8 @@ func TestSetSeq(t *testing.T) {
 func TestLargestAttachPrefixFitsIntoPacket(t *testing.T) {
 	m := &pb.AttachPrefix{Sub: math.MaxUint64, Gen: math.MaxUint64}
 	for range MaxUnackedPerMessage {
-		m.Unacked = append(m.Unacked, &pb.UnackedDelivery{Seq: math.MaxUint64, Attempts: math.MaxUint32, GapVersion: math.MaxUint64})
+		m.Unacked = append(m.Unacked, &pb.UnackedDelivery{Seq: math.MaxUint64, Attempts: math.MaxUint32,
+			GapAfter: math.MaxUint64, GapVersion: math.MaxUint64})
 		m.Parked = append(m.Parked, math.MaxUint64)
 	}
 	if n := len(encode(t, m)); n > MaxPacketBytes/2 {

@@ -63,7 +63,7 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 	m.Expiries.unschedule(c)
 	ac.delete(keyCursor, sub)
 	ac.delete(keyProgress, sub)
-	if len(c.gap) > 0 {
+	if c.gap.version > 0 {
 		ac.delete(keyGap, sub)
 	}
 	if len(c.ranges) > 0 {
@@ -292,9 +292,8 @@ func (ac *applyContext) ackGap(x *AckGap) {
 	if c == nil {
 		return
 	}
-	if len(c.gap) > 0 && c.gap[0].Version <= x.Version {
+	if c.gap.ack(x.Version) {
 		ac.touch(c, dirtyGap)
-		c.gap = c.gap.ack(x.Version)
 	}
 	if c.unknownGap.cause != 0 && c.unknownGap.version <= x.Version {
 		ac.touch(c, dirtyCursor)
@@ -364,7 +363,7 @@ func (ac *applyContext) writeStatus(c *cursor) {
 }
 
 func (ac *applyContext) writeGap(c *cursor) {
-	if len(c.gap) == 0 {
+	if c.gap.version == 0 {
 		ac.delete(keyGap, c.sub)
 		return
 	}

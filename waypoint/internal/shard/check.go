@@ -113,12 +113,13 @@ func (c *cursor) check() error {
 			return fmt.Errorf("delivery counts for message %d, which is settled or out of order", f.seq)
 		}
 	}
-	if len(c.gap) > model.MaxGapRanges {
-		return fmt.Errorf("the gap has %d ranges", len(c.gap))
+	if len(c.gap.pieces) > model.MaxGapRanges {
+		return fmt.Errorf("the gap has %d ranges", len(c.gap.pieces))
 	}
-	for i := range c.gap {
-		p := &c.gap[i]
-		if p.First > p.Version || p.From > p.Through || p.Messages == 0 || i > 0 && c.gap[i-1].Version > p.First {
+	for i := range c.gap.pieces {
+		p := &c.gap.pieces[i]
+		overlaps := i > 0 && c.gap.pieces[i-1].Version > p.previousVersion()
+		if p.Messages > p.Version || p.Version > c.gap.version || p.From > p.Through || p.Messages == 0 || overlaps {
 			return fmt.Errorf("gap piece %d is invalid or out of order: %+v", i, *p)
 		}
 	}

@@ -128,7 +128,7 @@ func (c *cursor) settle(r Range, cause model.Cause, index uint64) {
 	} else {
 		c.dropped[cause] = c.dropped[cause].Add(t)
 		if cause.Reported() && !c.retains() {
-			c.gap = c.gap.add(index, c.topic.id, r, cause)
+			c.gap.add(index, c.topic.id, r, cause)
 			c.dirty |= dirtyGap
 		}
 	}

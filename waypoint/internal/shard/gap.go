@@ -1,64 +1,80 @@
 package shard
 
 import (
+	"math"
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// gap lists the dropped messages that a subscriber has not acknowledged, oldest piece first. Each Raft entry adds its
-// own pieces, so acknowledging an older version of the gap leaves the newer pieces.
-//
-// There are at most model.MaxGapRanges pieces. Beyond that, the two neighbors that span the fewest entries are merged.
-// The result has the newer version, so a subscriber that has seen only the older piece gets both again instead of
-// neither. Over time all pieces span about the same number of entries. A subscriber whose acknowledgements lag
-// therefore sees at most about a tenth of its gap twice, however fast the gap grows.
-type gap []gapPiece
+// gap numbers a cursor's drops (see model.Gap), and lists those that its subscriber has not acknowledged.
+type gap struct {
+	version uint64                  // the last that was assigned
+	totals  [model.NumCauses]uint64 // all drops by cause; unlike the cursor's counters, a seek does not reset them
+	// pieces is ordered by version. Each Raft entry adds its own. Beyond model.MaxGapRanges, two neighbors are merged.
+	pieces []gapPiece
+}
 
-// gapPiece describes the messages that a run of Raft entries dropped. A merged piece need not contain every message
-// between From and Through.
+// gapPiece describes the drops with the last Messages versions through Version. A merged or partly acknowledged piece
+// need not contain every message between From and Through.
 type gapPiece struct {
-	First    uint64 // index of the first entry
-	Version  uint64 // index of the last entry
+	Entry    uint64 // index of the entry that began it
+	Version  uint64
 	Topic    uint64
 	From     uint64
 	Through  uint64
 	After    uint64 // the topic's message total at Through
 	Messages uint64
-	Bytes    uint64
+	Bytes    uint64                  // includes the acknowledged part
 	Causes   [model.NumCauses]uint64 // messages by cause; they add up to Messages
 }
 
-// add records a range that the Raft entry with index version has dropped.
-func (g gap) add(version, topic uint64, r Range, cause model.Cause) gap {
-	t := r.Totals()
-	if n := len(g) - 1; n >= 0 && g[n].First == version && g[n].Topic == topic && g[n].After == r.Before.Messages {
-		p := &g[n]
-		p.Through, p.After = r.Through, r.After.Messages
-		p.Messages += t.Messages
-		p.Bytes += t.Bytes
-		p.Causes[cause] += t.Messages
-		return g
-	}
-	p := gapPiece{First: version, Version: version, Topic: topic, From: r.From, Through: r.Through,
-		After: r.After.Messages, Messages: t.Messages, Bytes: t.Bytes}
-	p.Causes[cause] = t.Messages
-	g = append(g, p)
-	if len(g) > model.MaxGapRanges {
-		g = g.mergeClosest()
-	}
-	return g
+// previousVersion returns the version before the piece's first.
+func (p *gapPiece) previousVersion() uint64 { return p.Version - p.Messages }
+
+func (p *gapPiece) dominantCause() model.Cause {
+	return model.Cause(slices.Index(p.Causes[:], slices.Max(p.Causes[:])))
 }
 
-// mergeClosest merges the two neighbors that span the fewest entries, preferring older ones on a tie.
-func (g gap) mergeClosest() gap {
-	best := 0
-	for i := 1; i+1 < len(g); i++ {
-		if g[i+1].Version-g[i].First < g[best+1].Version-g[best].First {
-			best = i
+// add records a range that the Raft entry with the given index has dropped.
+func (g *gap) add(entry, topic uint64, r Range, cause model.Cause) {
+	t := r.Totals()
+	if !g.continuesLastPiece(entry, topic, r) {
+		g.pieces = append(g.pieces, gapPiece{Entry: entry, Topic: topic, From: r.From})
+	}
+	g.version += t.Messages
+	g.totals[cause] += t.Messages
+	p := &g.pieces[len(g.pieces)-1]
+	p.Version = g.version
+	p.Through, p.After = r.Through, r.After.Messages
+	p.Messages += t.Messages
+	p.Bytes += t.Bytes
+	p.Causes[cause] += t.Messages
+	if len(g.pieces) > model.MaxGapRanges {
+		g.mergeSmallest()
+	}
+}
+
+func (g *gap) continuesLastPiece(entry, topic uint64, r Range) bool {
+	if len(g.pieces) == 0 {
+		return false
+	}
+	last := &g.pieces[len(g.pieces)-1]
+	return last.Entry == entry && last.Version == g.version && last.Topic == topic && last.After == r.Before.Messages
+}
+
+// mergeSmallest merges the two neighbors that have the fewest messages, preferring older ones on a tie.
+func (g *gap) mergeSmallest() {
+	best, fewest := 0, uint64(math.MaxUint64)
+	for i := range len(g.pieces) - 1 {
+		a, b := &g.pieces[i], &g.pieces[i+1]
+		// Merging across versions that a seek has removed would renumber the drops of a, so they could be reported twice.
+		consecutive := a.Version == b.previousVersion()
+		if consecutive && a.Messages+b.Messages < fewest {
+			best, fewest = i, a.Messages+b.Messages
 		}
 	}
-	a, b := &g[best], &g[best+1]
+	a, b := &g.pieces[best], &g.pieces[best+1]
 	a.Version = b.Version
 	a.From, a.Through = min(a.From, b.From), max(a.Through, b.Through)
 	a.After = max(a.After, b.After)
@@ -67,37 +83,53 @@ func (g gap) mergeClosest() gap {
 	for cause, n := range b.Causes {
 		a.Causes[cause] += n
 	}
-	return slices.Delete(g, best+1, best+2)
+	g.pieces = slices.Delete(g.pieces, best+1, best+2)
 }
 
-// ack removes the pieces up to and including version.
-func (g gap) ack(version uint64) gap {
-	return slices.DeleteFunc(g, func(p gapPiece) bool { return p.Version <= version })
+// ack removes the drops up to and including version, and reports whether there were any.
+func (g *gap) ack(version uint64) bool {
+	if len(g.pieces) == 0 || g.pieces[0].previousVersion() >= version {
+		return false
+	}
+	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.Version <= version })
+	if len(g.pieces) > 0 && g.pieces[0].previousVersion() < version {
+		p := &g.pieces[0]
+		acked := version - p.previousVersion()
+		model.SubtractCauses(&p.Causes, acked, p.dominantCause())
+		p.Messages -= acked
+	}
+	return true
 }
 
 // rewind removes the pieces that lie wholly after seq, because a seek has returned their messages to the backlog. A
 // piece that begins earlier stays whole, since it does not record how its messages are spread.
-func (g gap) rewind(seq uint64) gap {
-	return slices.DeleteFunc(g, func(p gapPiece) bool { return p.From > seq })
+func (g *gap) rewind(seq uint64) {
+	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq })
 }
 
-// describe returns the gap as reported to the subscriber. Each range is labeled with its most frequent cause.
-func (g gap) describe() model.Gap {
-	var t model.Gap
-	for i := range g {
-		p := &g[i]
-		t.Version = p.Version
+// describe returns what the subscriber has not acknowledged. Each range is labeled with its most frequent cause.
+func (g *gap) describe(unknown unknownGap) model.Gap {
+	t := model.Gap{UnknownCause: unknown.cause}
+	for _, n := range &g.totals {
+		t.Total += n
+	}
+	if len(g.pieces) == 0 && unknown.cause == 0 {
+		return t
+	}
+	t.After, t.Version = g.version, g.version
+	if unknown.cause != 0 {
+		t.After = unknown.version - 1
+	}
+	for i := range g.pieces {
+		p := &g.pieces[i]
+		t.After = min(t.After, p.previousVersion())
 		t.Messages += p.Messages
 		t.Bytes += p.Bytes
-		dominant := model.Cause(0)
 		for cause, n := range p.Causes {
 			t.Causes[cause] += n
-			if n > p.Causes[dominant] {
-				dominant = model.Cause(cause)
-			}
 		}
 		t.Ranges = append(t.Ranges, model.GapRange{Version: p.Version, Topic: p.Topic, From: p.From, Through: p.Through,
-			Messages: p.Messages, Bytes: p.Bytes, Cause: dominant})
+			Messages: p.Messages, Bytes: p.Bytes, Cause: p.dominantCause()})
 	}
 	return t
 }

@@ -6,11 +6,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// drop drops ranges in a new entry, and returns its index, which is the gap's new version.
+// drop drops ranges in a new entry, and returns the gap's new version.
 func (r *replica) drop(sub uint64, cause model.Cause, ranges ...Range) uint64 {
 	r.t.Helper()
 	r.mustApply(Command{Drop: []Drop{{Sub: sub, Cause: cause, Ranges: ranges}}})
-	return r.index
+	return r.cursor(sub).Gap.Version
 }
 
 func TestAckGapClearsOnlyThatVersion(t *testing.T) {
@@ -30,7 +30,7 @@ func TestAckGapClearsOnlyThatVersion(t *testing.T) {
 		g.Causes[model.CauseMaxAge] != 2 || len(g.Ranges) != 3 {
 		t.Errorf("gap %+v", g)
 	}
-	r.mustApply(Command{AckGap: []*AckGap{{Sub: 1, Version: v1 - 1}, {Sub: 9, Version: v2}}})
+	r.mustApply(Command{AckGap: []*AckGap{{Sub: 1, Version: 0}, {Sub: 9, Version: v2}}})
 	if g := r.cursor(1).Gap; g.Messages != 4 {
 		t.Errorf("gap %+v", g)
 	}
@@ -54,7 +54,7 @@ func TestAckGapClearsOnlyThatVersion(t *testing.T) {
 	}
 }
 
-// A gap grows with every entry while the subscriber's acknowledgements lag. Only a small part of it is reported twice.
+// A gap grows with every entry while the subscriber's acknowledgements lag. No acknowledged drop stays in a merged piece.
 func TestGrowingGapIsReportedOnce(t *testing.T) {
 	const lag, rounds = 200, 3000
 	var g gap
@@ -62,20 +62,17 @@ func TestGrowingGapIsReportedOnce(t *testing.T) {
 	for version := uint64(1); version <= rounds; version++ {
 		r := Range{From: version * 10, Through: version*10 + 3, Before: totals(at, at*100), After: totals(at+2, (at+2)*100)}
 		at += 2
-		g = g.add(version, 1, r, model.CauseMaxMessages)
+		g.add(version, 1, r, model.CauseMaxMessages)
 		if version > lag {
-			g = g.ack(version - lag)
+			g.ack(2 * (version - lag))
 		}
-		if len(g) > model.MaxGapRanges {
-			t.Fatalf("%d ranges", len(g))
+		if len(g.pieces) > model.MaxGapRanges {
+			t.Fatalf("%d ranges", len(g.pieces))
 		}
-		reported := g.describe()
+		reported := g.describe(unknownGap{})
 		since := 2 * min(version, lag)
-		if reported.Version != version || reported.Messages < since || reported.Causes[model.CauseMaxMessages] != reported.Messages {
-			t.Fatalf("version %d: reported %+v, want at least %d messages", version, reported, since)
-		}
-		if reported.Messages > since+since/4+4 {
-			t.Fatalf("version %d: reported %d messages, but only %d are unacknowledged", version, reported.Messages, since)
+		if reported.Total != 2*version || reported.Messages != since || reported.Causes[model.CauseMaxMessages] != reported.Messages {
+			t.Fatalf("version %d: reported %+v, want %d messages", version, reported, since)
 		}
 	}
 }

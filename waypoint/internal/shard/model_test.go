@@ -57,7 +57,8 @@ type modelCursor struct {
 	failed       map[uint64]uint32
 	annotations  map[uint64]modelAnnotations
 	unacked      []modelDrop
-	lastSeek     modelDrop // its entry and its target
+	gapVersion   uint64
+	lastSeek     modelDrop // the gap version before it, and its target
 	status       SubscriptionStatus
 	name         string
 	suspendCause model.Cause // 0 if not suspended
@@ -78,9 +79,9 @@ type modelAnnotations struct {
 }
 
 type modelDrop struct {
-	version, seq uint64
-	cause        model.Cause
-	size         int
+	entry, version, seq uint64
+	cause               model.Cause
+	size                int
 }
 
 type modelStream struct {
@@ -323,7 +324,8 @@ func (m *reference) settle(sub uint64, ranges []Range, cause model.Cause, index 
 			delete(k.failed, x.seq)
 			delete(k.annotations, x.seq)
 			if cause != 0 && cause.Reported() && !k.retains {
-				k.unacked = append(k.unacked, modelDrop{index, x.seq, cause, x.size})
+				k.gapVersion++
+				k.unacked = append(k.unacked, modelDrop{index, k.gapVersion, x.seq, cause, x.size})
 			}
 		}
 	}

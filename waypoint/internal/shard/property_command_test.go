@@ -64,7 +64,7 @@ func (h *history) command() Command {
 	often(5, func(c *Command) { c.Rejected = append(c.Rejected, h.ack()) })
 	often(4, func(c *Command) { c.Drop = append(c.Drop, h.drop()) })
 	often(3, func(c *Command) {
-		c.AckGap = append(c.AckGap, &AckGap{Sub: h.anySub(), Version: h.a.index - min(h.a.index, h.rng.Uint64N(12))})
+		c.AckGap = append(c.AckGap, h.ackGap(h.anySub(), h.a.index-min(h.a.index, h.rng.Uint64N(12))))
 	})
 	often(4, func(c *Command) { c.ResumeCursor = append(c.ResumeCursor, h.anySub()) })
 	often(5, func(c *Command) {
@@ -391,4 +391,17 @@ func (h *history) suspend(c *Command, k *modelCursor, stored []Range) {
 			SuspendCursor{Sub: k.sub, Cause: model.CauseMaxMessages + model.Cause(h.rng.IntN(2)),
 				At: positions[h.rng.IntN(len(positions))]})
 	}
+}
+
+// ackGap acknowledges the drops up to an entry. The model does not know how the drops within one entry are ordered.
+func (h *history) ackGap(sub, entry uint64) *AckGap {
+	x := &AckGap{Sub: sub}
+	if k := h.model.cursors[sub]; k != nil {
+		for _, drop := range k.unacked {
+			if drop.entry <= entry {
+				x.Version = drop.version
+			}
+		}
+	}
+	return x
 }

@@ -65,7 +65,7 @@ func (m *reference) seek(x Seek, index uint64) {
 	}
 	k.skipped = [model.NumCauses]Totals{}
 	k.unacked = slices.DeleteFunc(k.unacked, func(drop modelDrop) bool { return drop.seq > x.To.Seq })
-	k.lastSeek = modelDrop{version: index, seq: x.To.Seq}
+	k.lastSeek = modelDrop{version: k.gapVersion, seq: x.To.Seq}
 	start := 0
 	for i, y := range k.topic.messages {
 		if y.seq > x.To.Seq {
@@ -80,7 +80,8 @@ func (m *reference) seek(x Seek, index uint64) {
 				cause = k.suspendCause
 			}
 			k.skipped[cause] = k.skipped[cause].Add(Size(y.size))
-			k.unacked = append(k.unacked, modelDrop{index, y.seq, cause, y.size})
+			k.gapVersion++
+			k.unacked = append(k.unacked, modelDrop{index, k.gapVersion, y.seq, cause, y.size})
 		}
 	}
 	clear(k.settled)

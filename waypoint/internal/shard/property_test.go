@@ -371,9 +371,9 @@ func sameHolders(a, b []Holder) bool {
 // or a seek has gone into one.
 func (h *history) compareGap(k *modelCursor, g model.Gap) {
 	h.t.Helper()
-	var want model.Gap
+	want := model.Gap{Total: k.gapVersion}
 	for _, x := range k.unacked {
-		want.Version = x.version
+		want.After, want.Version = g.After, k.gapVersion
 		want.Messages++
 		want.Bytes += Size(x.size).Bytes
 		want.Causes[x.cause]++
@@ -382,7 +382,7 @@ func (h *history) compareGap(k *modelCursor, g model.Gap) {
 		h.collapsed[k.sub] = true
 	}
 	for _, r := range g.Ranges {
-		if r.Version < k.lastSeek.version && r.From > k.lastSeek.seq {
+		if r.Version <= k.lastSeek.version && r.From > k.lastSeek.seq {
 			h.t.Fatalf("subscription %d: the gap reports %+v, which a seek to %d has repaired", k.sub, r, k.lastSeek.seq)
 		}
 		if r.Version <= k.lastSeek.version && r.Through > k.lastSeek.seq {

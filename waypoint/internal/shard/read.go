@@ -145,11 +145,11 @@ func (c *cursor) describe() Cursor {
 	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Payer: c.payer, Name: c.name, Limits: c.limits,
 		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark,
 		Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
-		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, Gap: c.gap.describe(), LostSince: c.lostSince, Status: c.status,
+		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, LostSince: c.lostSince, Status: c.status,
+		Gap: c.gap.describe(c.unknownGap), GapTotals: c.gap.totals,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
 		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition}
 	d.DiskBytes = c.diskBytes()
-	d.Gap.Version, d.Gap.UnknownCause = max(d.Gap.Version, c.unknownGap.version), c.unknownGap.cause
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	d.ByCause[model.CauseElsewhere] = Totals{}
 	for _, t := range d.ByCause {

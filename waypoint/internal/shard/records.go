@@ -152,33 +152,43 @@ func (s *spanRecord) decode(b []byte) error {
 
 // append encodes the gap. A subscription that stays at its limit rewrites this record with every batch of publishes,
 // and protobuf would double the cost of that.
-func (page *gap) append(b []byte) []byte {
-	b = binary.AppendUvarint(append(b, pb.BaseVersion), uint64(len(*page)))
-	for i := range *page {
-		p := &(*page)[i]
-		b = append(codec.AppendUints(b, p.First, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes), 0)
-		count := len(b) - 1 // of the causes that follow; a one-byte varint
-		for cause, n := range &p.Causes {
-			if n != 0 {
-				b[count]++
-				b = binary.AppendUvarint(append(b, byte(cause)), n)
-			}
+func (g *gap) append(b []byte) []byte {
+	b = binary.AppendUvarint(append(b, pb.BaseVersion), g.version)
+	b = appendCauses(b, &g.totals)
+	b = binary.AppendUvarint(b, uint64(len(g.pieces)))
+	for i := range g.pieces {
+		p := &g.pieces[i]
+		b = codec.AppendUints(b, p.Entry, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes)
+		b = appendCauses(b, &p.Causes)
+	}
+	return b
+}
+
+func appendCauses(b []byte, causes *[model.NumCauses]uint64) []byte {
+	b = append(b, 0)
+	count := len(b) - 1 // of the causes that follow; a one-byte varint
+	for cause, n := range causes {
+		if n != 0 {
+			b[count]++
+			b = binary.AppendUvarint(append(b, byte(cause)), n)
 		}
 	}
 	return b
 }
 
-func (page *gap) decode(b []byte) error {
+func (g *gap) decode(b []byte) error {
 	f := openRecord(b)
-	*page = nil
-	for range f.Count(9) {
-		p := gapPiece{First: f.Uint(), Version: f.Uint(), Topic: f.Uint(), From: f.Uint(), Through: f.Uint(),
-			After: f.Uint(), Messages: f.Uint(), Bytes: f.Uint()}
+	readCauses := func() (causes [model.NumCauses]uint64) {
 		for range f.Count(2) {
 			cause := f.cause()
-			p.Causes[cause] = f.Uint()
+			causes[cause] = f.Uint()
 		}
-		*page = append(*page, p)
+		return causes
+	}
+	*g = gap{version: f.Uint(), totals: readCauses()}
+	for range f.Count(9) {
+		g.pieces = append(g.pieces, gapPiece{Entry: f.Uint(), Version: f.Uint(), Topic: f.Uint(), From: f.Uint(), Through: f.Uint(),
+			After: f.Uint(), Messages: f.Uint(), Bytes: f.Uint(), Causes: readCauses()})
 	}
 	return recordError(f.Finish())
 }

@@ -26,7 +26,7 @@ func handRecords() []handRecord {
 	full := progress{floor: Position{9, totals(3, 300)}, highWaterMark: 1 << 40, acked: totals(2, 200)}
 	full.dropped[model.CauseMaxMessages] = totals(1, 100)
 	full.dropped[model.CauseOperator] = totals(math.MaxUint64, math.MaxUint64)
-	piece := gapPiece{First: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
+	piece := gapPiece{Entry: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
 	piece.Causes[model.CauseMaxAge], piece.Causes[model.CauseOperator] = 6, 1
 	return []handRecord{
 		&messageRecord{time: 1, after: totals(1, Overhead)},
@@ -37,7 +37,7 @@ func handRecords() []handRecord {
 		&messageRecord{time: 1, after: totals(5, 1000), delay: 7},
 		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{3, 1}, shared: true, address: "a.b"},
 		&progress{}, &full,
-		new(gap), &gap{piece, {}, piece},
+		new(gap), &gap{version: 9, totals: piece.Causes, pieces: []gapPiece{piece, {}, piece}},
 		&spanRecord{}, &spanRecord{Range{Through: 9, Before: totals(1, 100), After: totals(5, 500)}, model.CauseRejected},
 		&dedupEntryRecord{}, &dedupEntryRecord{time: 1763900000000, id: model.Digest{3, 15: 4}},
 	}

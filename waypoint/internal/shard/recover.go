@@ -14,7 +14,7 @@ import (
 // unknownGap records that a cursor may lack any number of messages. Like a gapPiece it lasts until its version is
 // acknowledged, but no seek removes it.
 type unknownGap struct {
-	version uint64 // index of the entry that recorded it
+	version uint64 // see model.Gap
 	cause   model.Cause
 }
 
@@ -48,10 +48,11 @@ func (ac *applyContext) recover(x *Recover) {
 		if c.retains() {
 			continue
 		}
-		c.unknownGap = unknownGap{ac.result.Index, model.Cause(x.Cause)}
+		c.gap.version = max(c.gap.version+1, x.Id) // an edge may remember versions of the lost history
+		c.unknownGap = unknownGap{c.gap.version, model.Cause(x.Cause)}
 		c.gen, c.holders = max(c.gen, x.Id), nil
 		c.highWaterMark = max(c.highWaterMark, c.topic.head.Seq)
 		c.interruptions = c.interruptions.add(c.topic.head.Seq, c.floor.Seq) // G4
-		ac.touch(c, dirtyCursor|dirtyProgress)
+		ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
 	}
 }

@@ -96,13 +96,13 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		return
 	}
 	ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
-	c.gap = c.gap.rewind(x.To.Seq)
+	c.gap.rewind(x.To.Seq)
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
 	c.settledTotals = x.To.Totals
 	drop := func(r Range, cause model.Cause) {
 		c.dropped[cause], c.start.Totals = c.dropped[cause].Add(r.Totals()), c.start.Totals.Sub(r.Totals())
-		c.gap = c.gap.add(ac.result.Index, c.topic.id, r, cause)
+		c.gap.add(ac.result.Index, c.topic.id, r, cause)
 	}
 	for _, r := range skipped {
 		drop(r, model.CauseSeek)

@@ -191,9 +191,6 @@ func (ac *applyContext) commit(x *Transaction) PublishResult {
 		if len(s.Annotations) > 0 {
 			ac.annotate(&Annotate{Sub: s.Sub, Seq: s.Seq, Annotations: s.Annotations})
 		}
-		if s.GapVersion != 0 {
-			ac.ackGap(&AckGap{Sub: s.Sub, Version: s.GapVersion})
-		}
 		if i+1 == len(x.Settlements) || x.Settlements[i+1].Sub != s.Sub {
 			ac.settle("Transaction", i, s.Sub, acked, 0)
 			acked = acked[:0]

@@ -52,7 +52,9 @@ type Cursor struct {
 	Dropped Totals                  // sum of ByCause
 	ByCause [model.NumCauses]Totals // dropped messages, except those that were meant for another subscription
 	Gap     model.Gap
-	Status  SubscriptionStatus
+	// GapTotals is Gap.Total by cause.
+	GapTotals [model.NumCauses]uint64
+	Status    SubscriptionStatus
 
 	Throughput Throughput
 	DiskBytes  uint64 // Backlog.Bytes plus the annotations that the subscriber has added to the backlog's messages
