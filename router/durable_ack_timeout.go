@@ -10,7 +10,8 @@ import (
 )
 
 // Overdue takes back deliveries because of the ack-timeout, or because an edge has lost them in a failover. Each is a failed
-// attempt (3.4.5), unless it was never sent, in which case it is released. The store decides which of them count as failures.
+// attempt (3.4.5), unless it was never sent, in which case it is released.
+// The store decides which of them count as failures.
 //
 // A revoked delivery no longer counts against the subscription's limits. The link retains it until the client sends an
 // outcome, and is detached if too many accumulate.

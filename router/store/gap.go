@@ -39,7 +39,8 @@ func (g *GapReport) Annotation() amqp.Map {
 		})
 	}
 	m := amqp.Map{
-		{Key: "messages", Value: g.Messages}, {Key: "total", Value: g.Total}, {Key: "address", Value: g.Address}, {Key: "shard", Value: g.Shard},
+		{Key: "messages", Value: g.Messages}, {Key: "total", Value: g.Total},
+		{Key: "address", Value: g.Address}, {Key: "shard", Value: g.Shard},
 		{Key: "causes", Value: causes}, {Key: "ranges", Value: ranges},
 	}
 	if g.Unknown > 0 {

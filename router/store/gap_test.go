@@ -15,7 +15,8 @@ func TestGapAnnotationNamesEveryCause(t *testing.T) {
 		g.Causes[c] = 2
 		return fmt.Sprint(g.Annotation())
 	}
-	want := "[{messages 2} {total 5} {address } {shard 0} {causes [{requeued 2}]} {ranges [[{from 1} {through 2} {messages 2} {cause requeued}]]}]"
+	want := "[{messages 2} {total 5} {address } {shard 0} {causes [{requeued 2}]} " +
+		"{ranges [[{from 1} {through 2} {messages 2} {cause requeued}]]}]"
 	if got := annotation(model.CauseRequeued); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}

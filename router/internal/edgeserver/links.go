@@ -25,7 +25,9 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	gaps, _ := r.Properties[wire.PropEdgeGaps].([]byte)
 	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
 	r.Properties = maps.Clone(r.Properties)
-	for _, p := range []amqp.Symbol{wire.PropEdgeOwner, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach, wire.PropEdgeGaps} {
+	for _, p := range []amqp.Symbol{
+		wire.PropEdgeOwner, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach, wire.PropEdgeGaps,
+	} {
 		delete(r.Properties, p)
 	}
 	delete(ec.detached, wire.SubscriptionID(r))

@@ -128,8 +128,8 @@ func (g *gapReports) search(version uint64) (index int, isTicket bool) {
 	return index, found && !g.spans[index].accepted
 }
 
-// returned frees the report of a delivery that was not accepted: it was released, rejected, lost, dropped, or undone by a seek.
-// It clears the ticket, which a later report may get.
+// returned frees the report of a delivery that was not accepted: it was released, rejected, lost, dropped, or undone by
+// a seek. It clears the ticket, which a later report may get.
 func (g *gapReports) returned(ticket *uint64) {
 	if i, ok := g.search(*ticket); ok {
 		g.spans = slices.Delete(g.spans, i, i+1)

@@ -94,8 +94,8 @@ func TestG06NewLeaderAdoptsReports(t *testing.T) {
 }
 
 func TestG06TransactionAcknowledgesItsReports(t *testing.T) {
-	withTransactions(t, model.Limits{MaxMessages: 3}, model.Limits{}, func(t *testing.T, x *txnTest) {
-		x.a.publishValues("in", "m4")
+	withTransactions(t, model.Limits{MaxMessages: 6}, model.Limits{}, func(t *testing.T, x *txnTest) {
+		x.a.publishValues("in", "m4", "m5", "m6", "m7")
 		x.a.send(&pb.Credit{Sub: 1, Gen: 1, Limit: 3})
 		carriers := x.a.deliveries()
 		if len(carriers) != 1 || carriers[0].Gap == nil {

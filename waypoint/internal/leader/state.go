@@ -67,7 +67,9 @@ func newLeaderState(e *env) *leaderState {
 	s.diskLimits = newDiskLimits(e, s.diskLimitChanged)
 	s.trimmer = newTrimmer(e, s.diskLimits)
 	s.limiter = newLimiter(e, s.topics, s.dispatcher, s.deadLetters, s.alarms, s.backpressure, s.trimmer)
-	settlements := &settlements{env: e, locks: s.dispatcher.locks, dispatcher: s.dispatcher, deadLetters: s.deadLetters, outcomes: s.outcomes}
+	settlements := &settlements{
+		env: e, locks: s.dispatcher.locks, dispatcher: s.dispatcher, deadLetters: s.deadLetters, outcomes: s.outcomes,
+	}
 	s.transactions = newTransactions(e, s.sessions, settlements)
 	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.limiter, s.transactions)
 	s.ingest.churn.limits = s.diskLimits
