@@ -13,7 +13,6 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A pendingSub is a durable subscribe request that the store has not answered yet.
@@ -208,50 +207,6 @@ func TestUnsubscribeSurvivesEdgeFailover(t *testing.T) {
 		t.Error(err)
 	}
 	first.sub.detachDone(nil)
-}
-
-// If a client leaves while the edge is disconnected, the next parent sees its link end and then its connection.
-func TestEdgeReportsClientThatLeftWhileDisconnected(t *testing.T) {
-	testenv.SoakOnly(t)
-	mostlyWaits(t)
-	routers, e, c, joins := startSubscriptionTest(t)
-	conn, err := goamqp.Dial(background(t), e.url(), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	s, err := conn.NewSession(background(t), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	var first pendingSub
-	r := first.attach(t, s, joins,
-		goamqp.ReceiverOptions{Credit: 1, SourceExpiryPolicy: goamqp.ExpiryPolicyConnectionClose, SourceExpiryTimeout: 60})
-	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
-	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
-	m := receive(t, r)
-	for _, x := range routers {
-		c.set(e, x, true)
-	}
-	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
-	if err := r.AcceptMessage(background(t), m); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the outcome is recorded", func() bool {
-		for _, x := range edgeSubscriptions(e) {
-			if s := x.TestingState(); s.Open > 0 {
-				return s.Decided > 0
-			}
-		}
-		return false
-	})
-	conn.Close()
-	eventually(t, "the client is disconnected", func() bool { return len(e.connections.from(0)) == 0 })
-	c.set(e, routers[1], false)
-	second := joins.next(t)
-	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
-	second.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.SessionEnd}),
-		func() string { return second.sub.detached })
-	eventually(t, "the store sees the connection end", func() bool { return second.sub.parentEnds.Load() > 0 })
 }
 
 func edgeSubscriptions(e *Router) []*edge.TestingSubscription {

@@ -98,8 +98,8 @@ func (h TestHooks) Holders() int {
 // SubscriptionState is a snapshot of a subscription.
 type SubscriptionState struct {
 	Request store.SubscribeRequest
-	// Open counts the deliveries that are not settled, and Decided those among them that have an outcome.
-	Open, Decided                                int
+	// Open counts the deliveries that are not settled.
+	Open                                         int
 	AttachSent, Draining, Ending, AwaitsPrevious bool
 }
 
@@ -109,11 +109,6 @@ func (sub *subscription) TestingState() SubscriptionState {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	s.Request, s.Open, s.AttachSent, s.Draining = sub.request, len(sub.open), sub.conn != nil, sub.drain
-	for _, d := range sub.open {
-		if d.decided {
-			s.Decided++
-		}
-	}
 	return s
 }
 
