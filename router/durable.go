@@ -45,7 +45,6 @@ type durableLink struct {
 	waiting      []store.Delivery                  // deliveries for credit that the client has since withdrawn
 	second       map[store.Handle]endpoint.SendRef // in mode second, the outcomes to settle once they are committed
 	commit       *time.Timer                       // runs while second is not empty; see watchCommitLocked
-	resumed      resumeState
 
 	abandoned abandoned // owned by the connection's reader goroutine
 }
@@ -63,7 +62,6 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	permissions := h.permissionsOf(l)
 	d.request.NoCreate = remote.Source != nil && permissions.Check(auth.Create, remote.Source.Address) != nil
 	d.request.CheckAddress = func(address string) error { return permissions.Check(auth.Receive, address) }
-	d.request.Unsettled = d.resumed.parseUnsettled(remote)
 	setSharing(&d.request, remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
@@ -107,11 +105,9 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	}
 	echoStreamOffset(&response, d.link.Remote())
 	d.mu.Lock()
-	if d.link.Remote().Unsettled != nil {
-		response.Unsettled = d.resumed.responseMap(info.Undecided, d.link.Conn().MaxAttachSize())
-	}
 	ended := d.ended
-	d.attached, d.name, d.request.Unsettled = !ended, info.Name, nil
+	d.attached = !ended
+	d.name = info.Name
 	d.mu.Unlock()
 	if ended || !d.link.Accept(response) {
 		return // clientConn.Detached notifies the store
@@ -189,7 +185,7 @@ const (
 // sendLocked tries to send a message. A pre-settled one is acknowledged only once it is written (see outcome), so that
 // the store keeps those that are still queued when the link ends.
 func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
-	if d.blocked || !d.abortSkippedLocked(m.Handle) {
+	if d.blocked {
 		return mustWait
 	}
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
@@ -197,6 +193,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	if d.head, out.Tail, out.Format, err = forward.StoredHead(d.head[:0], m); err != nil {
 		m.Discard()
 		if d.sub != nil {
+			d.sub.Unseen(m.Handle)
 			reason := amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
 			d.sub.Outcome(m.Handle, amqp.Rejected{Error: reason})
 		}
@@ -210,7 +207,9 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
 	out.Message = message
-	d.resumed.assignTag(m.Handle, &out)
+	if d.edge != nil && m.Gap != nil {
+		out.Tag = wire.GapTag(m.Gap.Mark)
+	}
 	if m.Tail != nil {
 		err = d.sendLarge(m, &out)
 	} else {
@@ -221,7 +220,6 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	message.Release()
 	if err == nil {
-		d.resumed.sent(m.Handle)
 		d.router.metrics.durable.Inc()
 		return handedOver
 	}
@@ -229,10 +227,16 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	if m.Tail != nil {
 		m.Tail.Close()
 	}
-	if d.sub != nil {
-		d.sub.Outcome(m.Handle, amqp.Released{})
-	}
+	releaseUnseen(d.sub, m.Handle)
 	return returned
+}
+
+// releaseUnseen returns a delivery that has not reached the client. sub may be nil.
+func releaseUnseen(sub store.Subscription, h store.Handle) {
+	if sub != nil {
+		sub.Unseen(h)
+		sub.Outcome(h, amqp.Released{})
+	}
 }
 
 // Settled settles deliveries whose outcomes are committed, so that a client in mode second may forget them (2.6.12).
@@ -333,7 +337,7 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 	switch {
 	case reported:
 	case o.Lost && (!o.Sent || o.Aborted):
-		d.reportOutcome(h, amqp.Released{})
+		releaseUnseen(d.subscription(), h)
 	case o.Lost:
 		d.abandoned.add(h, o.Partial) // detached follows, and knows which side ended the link
 	case wire.IsOutcome(o.State):

@@ -28,6 +28,8 @@ type SubscribeRequest struct {
 	// Reattach is set if an edge attaches again for a client whose link has stayed attached. If the subscription is gone,
 	// the link is refused with amqp:resource-deleted, because a new one would silently repeat or skip messages.
 	Reattach bool
+	// ReportedGaps, with Reattach, is what the client's link has been told already.
+	ReportedGaps ReportedGaps
 	// CheckAddress returns an error unless the link may look up or replace a subscription on an address that its source does
 	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
 	CheckAddress func(address string) error
@@ -37,8 +39,6 @@ type SubscribeRequest struct {
 	Capabilities []amqp.Symbol
 	// MaxMessageSize is the largest message that the link accepts, in bytes; 0 means no limit.
 	MaxMessageSize uint64
-	// Unsettled lists the deliveries of a resuming link (AMQP 2.6.13). Their outcomes are committed before Consumer.Attached.
-	Unsettled []Unsettled
 	// Memory is the router's message memory, as charged to the link's user. It may be nil.
 	Memory Memory
 	// UnsettledBound, if not nil, is shared with other links, and bounds their unsettled deliveries together.
@@ -85,23 +85,14 @@ func (b *UnsettledBound) Add(n int64) (changed bool) {
 // Reached reports whether the count has reached Max, and has not fallen by a quarter since. b may be nil.
 func (b *UnsettledBound) Reached() bool { return b != nil && b.reached.Load() }
 
-// Competes reports whether the link is one of several that share the messages. Such a link is neither stolen nor resumed.
+// Competes reports whether the link is one of several that share the messages. Such a link is never stolen.
 func (r *SubscribeRequest) Competes() bool { return r.Queue || r.Shared }
-
-// Unsettled is a client's view of a delivery that it received on an earlier link.
-type Unsettled struct {
-	Handle Handle
-	State  amqp.DeliveryState // nil if the client has no outcome yet
-}
 
 // Handle identifies one delivery of a message.
 type Handle struct {
 	Shard uint32
 	Count uint32 // distinguishes the attempts to deliver one message
 	Seq   uint64 // the message's position in the shard
-	// Recovery is the ID of the cluster's last recovery or restore before the delivery, or 0. After the next one, Seq may
-	// refer to another message.
-	Recovery uint64
 }
 
 // Delivery is a stored message on its way to a consumer.
@@ -124,7 +115,7 @@ type Delivery struct {
 	DeliveryCount uint32
 	// StoredAt is when a message with a time to live was stored, on this node's clock. It is zero for other messages.
 	StoredAt time.Time
-	// Gap, if set, reports messages that were dropped before this one.
+	// Gap, if set, reports dropped messages that no earlier delivery on this link has reported.
 	Gap *GapReport
 	// Annotations, if set, is an encoded modified outcome with the message annotations from earlier attempts (AMQP 3.4.5).
 	Annotations []byte
@@ -155,10 +146,6 @@ type SubscriptionInfo struct {
 	Name       string
 	Source     amqp.Source
 	Properties map[amqp.Symbol]any // the limits and the backlog
-	// Undecided lists the entries of SubscribeRequest.Unsettled that have no outcome and are still pending. Unless they are
-	// dropped first, they are redelivered in this order before any new message; only failed deliveries may come between.
-	// Handle.Count is not set.
-	Undecided []Handle
 }
 
 // SubscriptionState is the current state of a subscription, for a flow frame.
@@ -178,7 +165,7 @@ type Consumer interface {
 	Deliver(Delivery)
 	// Settled reports that the outcomes of these deliveries are committed.
 	Settled([]Handle)
-	// Overdue reports that these deliveries have exceeded the ack-timeout, or cannot be resumed after an edge's failover.
+	// Overdue reports that these deliveries must return because of the ack-timeout, or were lost in an edge's failover.
 	// The consumer must take them back from the client and call Subscription.Outcome.
 	Overdue([]Handle)
 	// Drained reports that credit given with drain is used up. Credit given concurrently without drain remains valid.
@@ -198,6 +185,11 @@ type Subscription interface {
 	// Outcome reports the client's outcome for a delivery. nil means the source's default outcome (AMQP 3.5.3), which does
 	// not count toward max-deliveries.
 	Outcome(h Handle, state amqp.DeliveryState)
+	// Unseen reports, before its outcome, that a delivery may not have reached the client. Its Gap then goes with another.
+	Unseen(h Handle)
+	// LateOutcome reports that the client has sent an outcome for a delivery that Consumer.Overdue had taken back. It only
+	// shows that the client is still at work.
+	LateOutcome()
 	// Oversized is the outcome of a delivery that was not sent because its size exceeds the link's limit. The message
 	// stays stored for other links.
 	Oversized(h Handle, size, limit uint64)

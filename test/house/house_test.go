@@ -88,8 +88,11 @@ var allowedImports = map[string][]string{
 
 	"waypoint/internal/loop": {"waypoint/model", "waypoint/internal/rpc", "raft"},
 
+	// Of package shard it uses only value types, such as Range.
+	"waypoint/internal/dispatch": {"waypoint/model", "waypoint/internal/shard"},
+
 	"waypoint/internal/leader": {
-		"waypoint/internal/loop", "router/store", "waypoint/model", "waypoint/auth",
+		"waypoint/internal/dispatch", "waypoint/internal/loop", "router/store", "waypoint/model", "waypoint/auth",
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 

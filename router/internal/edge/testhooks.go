@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -48,9 +47,6 @@ func (h TestHooks) ConnCount() uint64 { return h.u.connSeq.Load() }
 
 // KnowsDurable reports whether an interior router has said that an address is durable.
 func (h TestHooks) KnowsDurable(address string) bool { return h.u.partition.status(address).durable }
-
-// OutcomeBytes returns the counter of the memory that uncommitted outcomes use.
-func (h TestHooks) OutcomeBytes() *atomic.Int64 { return &h.u.outcomeBytes }
 
 // AddPublisher creates an idle publisher for an address.
 func (h TestHooks) AddPublisher(address string) { h.u.publisher(address) }
@@ -102,8 +98,8 @@ func (h TestHooks) Holders() int {
 // SubscriptionState is a snapshot of a subscription.
 type SubscriptionState struct {
 	Request store.SubscribeRequest
-	// Open counts the deliveries that are not settled, and Decided those among them that have an outcome.
-	Open, Decided                                int
+	// Open counts the deliveries that are not settled.
+	Open                                         int
 	AttachSent, Draining, Ending, AwaitsPrevious bool
 }
 
@@ -113,11 +109,6 @@ func (sub *subscription) TestingState() SubscriptionState {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	s.Request, s.Open, s.AttachSent, s.Draining = sub.request, len(sub.open), sub.conn != nil, sub.drain
-	for _, d := range sub.open {
-		if d.state != nil {
-			s.Decided++
-		}
-	}
 	return s
 }
 

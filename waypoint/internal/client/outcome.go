@@ -16,15 +16,20 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	if d == nil {
 		if _, ok := s.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
 			delete(s.superseded, h)
+			s.ackTimeout.noteLateOutcome()
 			s.recordsFreed()
 			s.reportSettled(h)
 		}
 		return
 	}
+	if state != nil && !amqp.IsOutcome(state) {
+		return
+	}
+	s.ackTimeout.noteOutcome(d) // before settle, which may begin the next period
 	if state == nil {
 		s.settleUncounted(d, s.defaultOutcome())
-	} else if !s.settle(d, state) {
-		return
+	} else {
+		s.settle(d, state)
 	}
 	s.shard.markDirty(s)
 }
@@ -34,6 +39,7 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if d := s.unsettled(h); d != nil {
+		s.gaps.unseen(d)
 		s.settle(d, amqp.Modified{UndeliverableHere: true})
 		d.outcome.Flags |= rpc.FlagOversized
 		d.outcome.Size, d.outcome.Limit = size, limit
@@ -53,9 +59,6 @@ func (s *subscription) unsettled(h store.Handle) *delivery {
 // The outcome no longer matters, so it counts as committed as soon as the consumer has given it.
 func (s *subscription) supersede(d *delivery) {
 	switch {
-	case d.resumed:
-		s.resumedPending--
-		s.maybeAnswerAttach()
 	case !d.delivered:
 		if i := slices.Index(s.waiting, d); i >= 0 {
 			s.waiting = slices.Delete(s.waiting, i, i+1)
@@ -93,7 +96,7 @@ func (s *subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
 // settle queues a delivery's outcome for the leader. It returns false if state is not
 // terminal.
 func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
-	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap}
+	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.attempts}
 	switch v := state.(type) {
 	case amqp.Accepted:
 		o.State = rpc.Accepted
@@ -118,8 +121,9 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	default:
 		return false
 	}
-	if d.overdue && (o.State == rpc.Modified || o.State == rpc.Released) {
-		o.Flags |= rpc.FlagOverdue
+	o.Flags |= timeoutFlags(d, &o)
+	if o.State != rpc.Accepted {
+		s.gaps.returned(d)
 	}
 	if len(o.Encoded) > smallOutcome && d.delivered {
 		if s.memory.full() {
@@ -130,6 +134,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	}
 	d.outcomeBuf, d.outcome = o, &d.outcomeBuf
 	s.unsent = append(s.unsent, d)
+	s.ackTimeout.advance()
 	// A client can settle a message of which it has read only the start. The router then still holds the payload.
 	if !d.delivered || s.phase >= deleting {
 		s.free(d.size.Swap(0))
@@ -154,7 +159,6 @@ func (d *delivery) releaseOutcome() {
 // releaseUndelivered returns a delivery that the consumer has not seen to the shard.
 func (s *subscription) releaseUndelivered(d *delivery) {
 	d.msg = nil
-	d.gap = 0 // the subscriber has not seen the gap either
 	s.settle(d, amqp.Released{})
 }
 

@@ -31,6 +31,11 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	if s.session != session {
 		s.attachTo(session)
 	}
+	if s.ackTimeout.probation && s.isRestrained() && s.allowed > s.used {
+		// This must precede the outcomes, or the leader would send the same messages straight back.
+		s.allowed, s.draining = s.used, false
+		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.allowed})
+	}
 	s.sendOutcomes(session)
 	if s.phase == detaching && !s.detachSent {
 		s.detachSent = true
@@ -54,17 +59,12 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 
 // checkRecovery reports whether the link may attach to a shard whose last recovery has the given ID. A delivery from before
 // a recovery may share its seq with another message, so its outcome must never reach the shard. A link that was attached
-// before must therefore end, and a resuming link forgets its subscriber's deliveries.
+// before must therefore end.
 func (s *subscription) checkRecovery(id uint64) bool {
-	if s.recovery == id {
-		return true
+	if !s.attachSent {
+		s.recovery = id
 	}
-	if s.attachSent {
-		return false
-	}
-	clear(s.unacked)
-	s.recovery, s.undecided, s.resumedPending = id, nil, 0
-	return true
+	return s.recovery == id
 }
 
 // attachTo attaches the link in a new session, listing its unacknowledged deliveries and its credit. It requeues the
@@ -78,7 +78,11 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	unacked := make([]*pb.UnackedDelivery, 0, len(s.unacked))
 	s.unsent = s.unsent[:0]
 	for _, d := range s.unacked {
-		unacked = append(unacked, &pb.UnackedDelivery{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap, Bucket: uint32(d.bucket)})
+		u := &pb.UnackedDelivery{Seq: d.seq, Attempts: d.attempts, Bucket: uint32(d.bucket)}
+		if d.gap != nil {
+			u.GapAfter, u.GapVersion = d.gap.span.After, d.gap.span.Through
+		}
+		unacked = append(unacked, u)
 		if d.outcome != nil {
 			s.unsent = append(s.unsent, d)
 		}
@@ -100,7 +104,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated it
 	}
 	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Selector: expression, Credit: credit, Drain: s.draining,
-		Unacked: unacked, Parked: parked, InDoubt: s.undecided, Active: s.phase != joining && !s.state.Standby, Buckets: buckets})
+		Unacked: unacked, Parked: parked, Active: s.phase != joining && !s.state.Standby, Buckets: buckets})
 }
 
 func (s *subscription) sendOutcomes(session *rpc.Session) {

@@ -67,31 +67,21 @@ type subscription struct {
 	detachSent bool
 	unsent     []*delivery // deliveries whose outcome has not been sent in this session
 
-	// parked holds the sorted positions that the consumer declared undeliverable here, so that a new leader can be
-	// told. It may include messages that have been dropped since.
-	parked []uint64
+	parked parkedSet
 
 	// buckets holds, by rpc.Deliver.Bucket, the position of the latest delivery, so that a new leader keeps the link's groups.
 	buckets map[uint16]uint64
 
-	// With an ack-timeout, timed holds the consumer's deliveries in order, including some that have been settled.
-	timed    []timedDelivery
-	ackTimer *time.Timer
+	ackTimeout ackTimeout
 
 	pending notifications
 	state   subscriptionState // as reported by the shard
 
-	// The partition loss: the total, the part that the subscriber has acknowledged, and the part reported on this link.
-	loss, ackedLoss, reportedLoss rpc.PartitionLoss
-	lossReports                   map[uint64]rpc.PartitionLoss // the deliveries that carry a loss report, by position
+	gaps linkGaps
 
-	recovery   uint64 // the store.Handle.Recovery of the deliveries in unacked and undecided
+	recovery   uint64 // the ID of the shard's last recovery when the link first attached
 	attachSent bool   // an attach has been sent to some leader
 	reopens    uint8  // see reopenLocked
-
-	// Link resumption; see resume.
-	undecided      []uint64
-	resumedPending int // resumed outcomes that are not committed yet
 
 	// Detaching.
 	detached   bool // the consumer must not be called again
@@ -127,7 +117,7 @@ type notifications struct {
 type delivery struct {
 	sub *subscription
 	seq uint64
-	gap uint64       // version of the gap that it carries, or 0
+	gap *carriedGap  // may be nil
 	msg *rpc.Deliver // nil once the consumer has got it, or never will
 	// storedAt is store.Delivery.StoredAt.
 	storedAt time.Time
@@ -138,8 +128,10 @@ type delivery struct {
 	attempts    uint32 // as in the Deliver
 	bucket      uint16 // as in the Deliver
 	delivered   bool   // the consumer has got it
-	overdue     bool   // its ack-timeout has passed
-	resumed     bool   // it arrived on an earlier link; see resume
+	ordinal     uint64 // how many deliveries the consumer had got before
+	overdue     bool   // it is being taken back because of the ack-timeout
+	probation   bool   // with overdue: the timeout has started or continued a probation
+	blameless   bool   // with overdue: it counts no failure
 	outcome     *rpc.OutcomeItem
 	outcomeSize int32           // what is charged for the details of outcome
 	outcomeBuf  rpc.OutcomeItem // backs outcome
@@ -172,12 +164,13 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		s.buckets[d.bucket] = m.Seq
 	}
 	if m.Gap != nil {
-		d.gap = m.Gap.Version
+		d.gap = &carriedGap{span: store.GapSpan{After: m.Gap.After, Through: m.Gap.Version}}
 	}
 	s.unacked[m.Seq] = d
 	s.countRecords()
-	s.unpark(m.Seq)
-	if s.phase >= deleting {
+	s.parked.remove(m.Seq)
+	exceedsProbation := s.ackTimeout.probation && len(s.unacked) > 1 // it was in transit when the credit was withdrawn
+	if s.phase >= deleting || exceedsProbation {
 		s.releaseUndelivered(d)
 		s.shard.markDirty(s)
 		return
@@ -237,7 +230,7 @@ func (s *subscription) capacity() uint64 {
 	switch {
 	case s.bytes >= cfg.LinkDeliveryBytes, s.isRestrained():
 		return 0
-	case s.restraint.shortOfRecords:
+	case s.restraint.shortOfRecords, s.ackTimeout.probation:
 		return 1
 	case !s.memory.scarce():
 		return uint64(max((cfg.LinkDeliveryBytes-s.bytes)/max(s.avgSize, minAvgSize), 1))
@@ -247,8 +240,12 @@ func (s *subscription) capacity() uint64 {
 	return 1
 }
 
-// isRestrained reports whether the link gets nothing for now, because of what all of its user's links hold.
+// isRestrained reports whether the link gets nothing for now, because of what it or all of its user's links hold.
 func (s *subscription) isRestrained() bool {
+	if s.ackTimeout.probation && len(s.unacked) > 0 {
+		// Waiting for the commit of the outcomes also lets the deliveries that were in transit arrive first.
+		return true
+	}
 	return s.restraint.withheld || (s.restraint.shortOfRecords && s.records > 0)
 }
 
@@ -307,18 +304,18 @@ func (s *subscription) abandonDrainLocked() {
 }
 
 // handleAttached processes the leader's attach response. The first one answers the consumer's attach.
-func (s *subscription) handleAttached(st *pb.SubscriptionStatus, undecided []uint64) {
+func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch s.phase {
 	case joining:
 		s.phase = attached
 		s.state = stateOf(st)
+		s.ackTimeout.setLimit(s.state.Limits.AckTimeout(), s.unacked)
 		properties := attachProperties(s.info.Name, s.currentState())
 		maps.Copy(properties, s.info.Properties)
 		s.info.Properties = properties
-		s.setUndecided(undecided)
-		s.maybeAnswerAttach()
+		s.pending.attached = true
 	case attached:
 		s.setState(st)
 	default:
@@ -338,10 +335,12 @@ func (s *subscription) handleStatus(st *pb.SubscriptionStatus) {
 }
 
 func (s *subscription) setState(st *pb.SubscriptionStatus) {
-	before := s.state.Limits.AckTimeout()
 	s.state = stateOf(st)
 	s.pending.state = true
-	s.updateAckTimeout(before)
+	if s.ackTimeout.probation {
+		s.shard.markDirty(s) // removing the ack-timeout ends the probation
+	}
+	s.ackTimeout.setLimit(s.state.Limits.AckTimeout(), s.unacked)
 }
 
 // handleDrained processes the leader's report that it has nothing more to send, which uses up the credit through limit.
@@ -381,22 +380,20 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 		}
 		delete(s.unacked, i.Seq)
 		d.releaseOutcome()
-		if d.resumed {
-			s.resumedPending--
-			s.maybeAnswerAttach()
+		if undeliverable(d) && s.phase < deleting {
+			s.parked.add(d.seq)
 		}
-		s.park(d)
-		s.settleLossReport(d)
+		s.ackLoss(d)
 		if s.phase == attached && d.delivered {
 			s.pending.settled = append(s.pending.settled, s.handle(d))
 		}
 	}
 	s.recordsFreed()
-	if len(s.pending.settled) > 0 || s.pending.state || s.pending.attached {
+	if len(s.pending.settled) > 0 || s.pending.state {
 		s.shard.markReady(s)
 	}
 }
 
 func (s *subscription) handle(d *delivery) store.Handle {
-	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.attempts, Recovery: s.recovery}
+	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.attempts}
 }

@@ -295,18 +295,25 @@ func TestUndeliverableHereIsHandedOver(t *testing.T) {
 		// the fake leader ignores parked positions
 		want(t, calls, "deliver 1", "deliver 2", "deliver 3", "deliver 4", "settled 4")
 		again(3, "[]")
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.parked, s.state.Limits.MaxInFlight = nil, 3
-		for seq := range uint64(20) {
-			d := &delivery{seq: 100 - seq, outcome: &rpc.OutcomeItem{State: rpc.Modified, Flags: rpc.FlagUndeliverable}}
-			s.park(d)
-			s.park(d)
-		}
-		if fmt.Sprint(s.parked) != "[95 96 97 98 99 100]" {
-			t.Errorf("got parked %v", s.parked)
-		}
 	})
+}
+
+func TestG07ParkedPositionsAreBoundedAndCharged(t *testing.T) {
+	var s subscription
+	var account recordAccount
+	for seq := range uint64(maxParked + 32) {
+		s.parked.add(seq)
+	}
+	s.parked.charge(&account)
+	list := s.parkedPositions()
+	if len(list) != maxParked/2+32 || list[0] != maxParked/2 || account.count.Load() != int64(len(list)/parkedPerRecord) {
+		t.Errorf("got %d positions from %d on, charged as %d records", len(list), list[0], account.count.Load())
+	}
+	s.parked.clear()
+	s.parked.charge(&account)
+	if n := account.count.Load(); n != 0 {
+		t.Errorf("%d records stay charged", n)
+	}
 }
 
 // The part of a reattach that does not fit in Attach is sent before it.
@@ -320,7 +327,7 @@ func TestLargeReattachIsSplit(t *testing.T) {
 		const parked = 2*rpc.MaxUnackedPerMessage + 7
 		s.mu.Lock()
 		for seq := range uint64(parked) {
-			s.parked = append(s.parked, 1000+seq)
+			s.parked.add(1000 + seq)
 		}
 		s.mu.Unlock()
 		w.shard.lead("c", 2)
@@ -902,7 +909,7 @@ func TestGapIsDelivered(t *testing.T) {
 		w.shard.mu.Lock()
 		l.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 9, Address: "a", Gap: &model.Gap{Version: 77, Messages: 8,
 			Causes: [model.NumCauses]uint64{model.CauseMaxAge: 8}, Ranges: []model.GapRange{{From: 1, Through: 8, Messages: 8,
-				Cause: model.CauseMaxAge}}}})
+				Version: 77, Cause: model.CauseMaxAge}}}})
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take(), "deliver 9")
@@ -910,10 +917,10 @@ func TestGapIsDelivered(t *testing.T) {
 			g.Address != "a" || g.Shard != 1 {
 			t.Errorf("%+v", g)
 		}
-		accept(s, c.got[0])
-		synctest.Wait()
-		if o := w.shard.messages("Outcome")[0].(*rpc.Outcome).Items[0]; o.GapVersion != 77 {
-			t.Errorf("%+v", o)
+		w.shard.lead("c", 2)
+		w.wait("attached", func() bool { return len(w.shard.messages("Attach")) > 1 })
+		if u := w.shard.messages("Attach")[1].(*pb.Attach).Unacked[0]; u.GapVersion != 77 {
+			t.Errorf("the new leader is told %+v", u)
 		}
 	})
 }

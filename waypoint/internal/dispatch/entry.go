@@ -44,12 +44,12 @@ const (
 )
 
 // An Entry is an unsettled message that the cursor keeps track of. The cursor owns it and reuses it, so a pointer to it is
-// valid only until the next call that changes the cursor. The caller may write SentAt and GapVersion, and no other field.
+// valid only until the next call that changes the cursor. The caller may write SentAt and GapTicket, and no other field.
 type Entry struct {
 	Message
 
-	SentAt     int64  // for the caller
-	GapVersion uint64 // for the caller
+	SentAt    int64  // for the caller
+	GapTicket uint64 // for the caller
 
 	// RetryAt is when its redelivery delay ends, or 0 if it may be sent again at once. It is set with the outcome.
 	RetryAt  int64

@@ -42,8 +42,11 @@ func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
 
 func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 	d, c := b.d, b.c
-	// A delayed message was not sent before its time. But the history that a recovery has lost may have lasted beyond any time.
-	wasDue := m.Due <= c.maybeSeenAt || m.Seq < d.machine.Recovery()
+	// A delayed message was not sent before its time. But that time moves when the clock is set back, and the history that a
+	// recovery has lost may have lasted beyond any time.
+	timeline := d.cfg.Raft.Timeline()
+	timeHasMoved := timeline != nil && (timeline.SetBack != 0 || timeline.Reversal != nil)
+	wasDue := m.Due <= c.maybeSeenAt || timeHasMoved || m.Seq < d.machine.Recovery()
 	return dispatch.History{DeliveryState: d.machine.DeliveryState(c.sub, m.Seq), MaybeSeen: m.Seq <= c.maybeSeen && wasDue}
 }
 

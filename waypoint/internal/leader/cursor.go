@@ -54,7 +54,7 @@ type cursor struct {
 	expiryChecked   bool            // the oldest message was checked for expiry, and nothing was delivered since
 	warnedOversized bool
 
-	gap      gapReporter
+	gaps     gapReports
 	wakeAt   int64          // owned by wakeTimers; 0 if no timer is set
 	mark     cursorMark     // owned by markKeeper
 	charge   cursorCharge   // owned by DispatchBudget

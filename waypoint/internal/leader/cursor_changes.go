@@ -29,7 +29,7 @@ func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 	c.seeks = cur.Seeks
 	c.replayEnd = cur.ReplayEnd
-	c.gap = gapReporter{version: cur.Gap.Version}
+	c.gaps.update(&cur.Gap)
 	c.end = noEnd
 	if cur.SuspendCause != 0 {
 		c.end = cur.End.Seq
@@ -74,6 +74,7 @@ func (c *cursor) entryRemoved(e *dispatch.Entry, moveDropped func(sub, seq uint6
 	if e.State == dispatch.Withheld {
 		moveDropped(c.sub, e.Seq)
 	}
+	c.gaps.returned(&e.GapTicket)
 	ackUncommitted(e)
 }
 
@@ -160,7 +161,7 @@ func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropp
 	c.dropping = false
 	d.removeRanges(c, change.dropped, moveDropped)
 	if cur, ok := d.machine.Cursor(sub); ok {
-		c.gap.version = cur.Gap.Version
+		c.gaps.update(&cur.Gap)
 	}
 }
 

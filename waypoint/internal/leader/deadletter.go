@@ -167,6 +167,7 @@ func (d *deadLetters) beginMove(c *cursor, e *dispatch.Entry, m pendingMove) {
 	if d.isMoving(c.sub, e.Seq) {
 		return
 	}
+	c.gaps.returned(&e.GapTicket)
 	d.dispatcher.coreOf(c).Withhold(e)
 	d.dispatcher.wake(c) // the message may have held its group
 	s := d.stateOf(c)

@@ -139,9 +139,6 @@ func (d *deadLetters) skip(c *cursor, m *message, done func(error)) {
 	d.requeues[r] = struct{}{}
 	e := d.dispatcher.track(c, m)
 	ackUncommitted(e)
-	if e.State == dispatch.Sent {
-		c.gap.returned(e.GapVersion)
-	}
 	d.beginMove(c, e, pendingMove{cause: model.CauseOperator, request: r})
 }
 

@@ -322,13 +322,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 		c.expiryChecked = false
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
-	e.GapVersion = 0
-	if c.gap.version > c.gap.sent {
-		if cur, ok := d.machine.Cursor(c.sub); ok && cur.Gap.Version != 0 {
-			out.Gap = new(cur.Gap)
-			c.gap.sent, e.GapVersion = cur.Gap.Version, cur.Gap.Version
-		}
-	}
+	out.Gap, e.GapTicket = c.gaps.send(func() (shard.Cursor, bool) { return d.machine.Cursor(c.sub) })
 	size := shard.Totals{Messages: 1, Bytes: uint64(m.size())}
 	l.sent++
 	l.session.links.sent = l.session.links.sent.Add(size)
@@ -342,7 +336,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 
 // returned must be called for a delivery that comes back from its consumer.
 func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
-	c.gap.returned(e.GapVersion)
+	c.gaps.returned(&e.GapTicket)
 	if e.Expiry != (shard.Expiry{}) {
 		d.machine.Expiries.FrontMoved(c.sub)
 	}

@@ -189,9 +189,6 @@ func (a *fakeClient) outcome(sub, gen uint64, state rpc.OutcomeState, flags uint
 	o := &rpc.Outcome{Sub: sub, Gen: gen}
 	for _, d := range list {
 		item := rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: state, Flags: flags}
-		if d.Gap != nil {
-			item.GapVersion = d.Gap.Version
-		}
 		o.Items = append(o.Items, item)
 	}
 	a.send(o)
@@ -250,9 +247,6 @@ func show(m rpc.Message) string {
 		s := fmt.Sprintf("attached %d.%d backlog %d", m.Sub, m.Gen, m.Status.Messages)
 		if m.Status.Standby {
 			s += " standby"
-		}
-		if len(m.Pending) > 0 {
-			s += fmt.Sprintf(" pending %d", m.Pending)
 		}
 		return s
 	case *pb.StatusUpdate:

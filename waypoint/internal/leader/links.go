@@ -293,7 +293,6 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 		lm.close(old) // the same link in an earlier session
 	}
 	l.selector = nil // the view has applied the selector of an exclusive subscription
-	c.gap.sent = 0
 	lm.bind(c, l, nil)
 }
 

@@ -32,6 +32,7 @@ type settlements struct {
 	locks       lockTable // the dispatcher's
 	dispatcher  *dispatcher
 	deadLetters *deadLetters
+	outcomes    *outcomeQueue
 }
 
 // ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
@@ -76,7 +77,6 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *s
 	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: e.After.Messages, Bytes: e.After.Bytes}
 	x.Size = e.Range().Totals().Bytes
 	if !o.Rejected {
-		x.GapVersion = max(e.GapVersion, o.GapVersion)
 		return x
 	}
 	x.Count, x.Failures = e.Attempts+1, (e.Failures+1)|shard.FlagRejected
@@ -120,8 +120,8 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 			rejected = rejected || isRejected
 			switch e := c.find(x.Seq); {
 			case e == nil:
-			case isRejected:
-				c.gap.returned(e.GapVersion)
+			case committed && !isRejected:
+				c.gaps.accepted(&e.GapTicket)
 			case !committed && e.State == dispatch.Locked:
 				s.dispatcher.release(c, e)
 			}
@@ -135,6 +135,7 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 		s.machine.Expiries.FrontMoved(sub)
 		if c != nil && committed {
 			s.dispatcher.removeRanges(c, ranges, s.deadLetters.moveDropped)
+			s.outcomes.schedule(c) // its gap may be acknowledged now
 		}
 	}
 }

@@ -66,21 +66,27 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	if overdue && c.shared {
 		core.Demote(l.member.consumer)
 	}
-	if core.Queued() > 0 && !c.outcomes.queued {
-		c.outcomes.queued = true
-		q.queue = append(q.queue, c)
+	if core.Queued() > 0 {
+		q.schedule(c)
 	}
 	q.dispatcher.wake(c)
 }
 
+// schedule has the next batch collect a cursor's outcomes and the acknowledgement of its gap.
+func (q *outcomeQueue) schedule(c *cursor) {
+	if !c.outcomes.queued {
+		c.outcomes.queued = true
+		q.queue = append(q.queue, c)
+	}
+}
+
 // settle passes one outcome to the core, and reports whether it has to be committed.
 func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) (mustCommit bool) {
-	e.GapVersion = max(e.GapVersion, o.GapVersion)
 	switch {
 	case o.State == rpc.Accepted:
 		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Accepted})
 	case o.State == rpc.Rejected:
-		c.gap.returned(e.GapVersion)
+		c.gaps.returned(&e.GapTicket)
 		if q.hasDeadLetterAddress(c, model.CauseRejected) {
 			q.queueAnnotations(c, o)
 		}
@@ -153,7 +159,7 @@ func (q *outcomeQueue) collect(b *batch) {
 	for done < len(q.queue) && q.hasRoom(b) {
 		c := q.queue[done]
 		done++
-		if q.dispatcher.isLive(c) && c.core.Queued() > 0 {
+		if q.dispatcher.isLive(c) {
 			q.collectCursor(b, c)
 			if c.core.Queued() > 0 {
 				// The others go first, because its consumers may send outcomes as fast as batches take them (G15).
@@ -171,8 +177,10 @@ func (q *outcomeQueue) hasRoom(b *batch) bool { return b.size < q.cfg.CommandByt
 
 // collectCursor adds one cursor's outcomes to the batch, merging adjacent messages into ranges.
 func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
+	if c.core.Queued() == 0 && !c.gaps.hasAck() {
+		return
+	}
 	var acked, rejected, exhausted []shard.Range
-	var gapVersion uint64
 	change := b.change(c.sub)
 	settle := func(ranges *[]shard.Range, e *dispatch.Entry) {
 		before := len(*ranges)
@@ -187,7 +195,7 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 		switch result := e.Outcome.Result; {
 		case result == dispatch.Accepted:
 			settle(&acked, e)
-			gapVersion = max(gapVersion, e.GapVersion)
+			c.gaps.accepted(&e.GapTicket)
 		case result == dispatch.Returned:
 			q.collectReturn(b, c, e)
 		case q.hasDeadLetterAddress(c, causeOf(result)):
@@ -208,8 +216,8 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 	if len(exhausted) > 0 {
 		b.discard(c.sub, model.CauseMaxDeliveries, exhausted)
 	}
-	if gapVersion > 0 {
-		b.cmd.AckGap = append(b.cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: gapVersion})
+	if c.gaps.hasAck() {
+		b.cmd.AckGap = append(b.cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: c.gaps.takeAck()})
 	}
 	b.size += rangesBytes(0)
 	q.proposed = append(q.proposed, c)

@@ -93,7 +93,8 @@ func (lm *linkManager) applyReport(l *link, e *dispatch.Entry) {
 func (lm *linkManager) adopt(l *link, e *dispatch.Entry) {
 	l.cursor.core.Adopt(l.member.consumer, e)
 	e.SentAt = lm.epoch.Now().UnixMilli()
-	e.GapVersion = l.report.unacked[e.Seq].GetGapVersion()
+	u := l.report.unacked[e.Seq]
+	e.GapTicket = l.cursor.gaps.adopt(u.GetGapAfter(), u.GetGapVersion())
 }
 
 // appendIfUnknown appends seq if it is in the backlog and may have been dispatched, but has no entry.
