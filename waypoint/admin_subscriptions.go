@@ -303,7 +303,7 @@ func (w *Waypoint) publishEvent(e rpc.Event) {
 		Event: string(e.Kind), Subscription: e.Name, Address: e.Address, ID: e.Sub, Owner: e.Owner, Shard: e.Shard,
 		Node: w.cfg.Network.Node(), Time: time.UnixMilli(e.Time).UTC(),
 		Limit: e.Limit, Max: e.Max, Used: e.Used, Overflow: e.Overflow,
-		Messages: e.Messages, Causes: e.Causes, TotalDropped: e.Total,
+		Seq: e.Seq, Messages: e.Messages, Causes: e.Causes, TotalDropped: e.Total,
 		By: e.By, Reason: e.Reason, Until: optionalTime(e.Until),
 	})
 }

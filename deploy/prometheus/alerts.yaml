@@ -220,6 +220,17 @@ groups:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} makes no progress."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionstuck
 
+      - alert: PosthouseMessagesHeldBack
+        expr: |
+          max by (job, id, owner, subscription, address, reason) (
+            last_over_time(posthouse_leader_subscription_stalled{reason=~"held|memory"}[2m])
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} holds back messages ({{ $labels.reason }})."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousemessagesheldback
+
       # Dead letters count as dropped too. The margin allows for a scrape between the increments of the two counters.
       - alert: PosthouseFailedMessagesDropped
         expr: |

@@ -449,6 +449,22 @@ tests:
               summary: Subscription jobs of bob makes no progress.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionstuck
 
+  - name: a failing message holds back one subscription for long, and another briefly
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_leader_subscription_stalled{job="p",id="1",owner="bob",subscription="jobs",reason="held"}', values: 1x9}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",id="2",reason="held"}', values: 1 stale}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",id="3",reason="backoff"}', values: 1x9}
+    alert_rule_test:
+      - {alertname: PosthouseMessagesHeldBack, eval_time: 4m, exp_alerts: []}
+      - alertname: PosthouseMessagesHeldBack
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, id: 1, owner: bob, subscription: jobs, reason: held}
+            exp_annotations:
+              summary: Subscription jobs of bob holds back messages (held).
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousemessagesheldback
+
   - name: one rejected message is dropped, and those at max-deliveries become dead letters
     interval: 1m
     input_series:

@@ -15,6 +15,24 @@ type mutant struct {
 
 var mutants = []mutant{
 	{
+		name: "lost-wake-up", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/dispatch/search.go", `c.searches.setCaughtUp(x, false, &c.consumers)`, ``}},
+		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistories",
+		assertion: `but does not get`,
+	},
+	{
+		name: "lost-recheck", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/dispatch/search.go", `x.search.in(e.list).reconsider(e.key())`, ``}},
+		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistories",
+		assertion: `but does not get`,
+	},
+	{
+		name: "retries-starve-other-messages", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/dispatch/step.go", `x.search.tookRetry = e.list == listRetry`, ``}},
+		pkg:   "./waypoint/internal/dispatch", test: "TestG14EndlessRetriesStarveNothing",
+		assertion: `the last good message is not done`,
+	},
+	{
 		name: "slow-publisher-holds-up-others", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/inbound.go", `d.remoteUser = userID(user)`, `_ = user`}},
 		pkg:   "./router", test: "TestG15SlowPublisherHoldsUpNoOtherUser",
@@ -128,9 +146,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "unselected-message-skipped-by-all", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/leader/dispatch_selector.go", `if c.group.exclude(m.seq, l.member) {`,
-			`if c.group.exclude(m.seq, l.member) || true {`}},
-		pkg: "./waypoint/internal/leader", test: "TestG01QueueSelectors",
+		edits: []edit{{"waypoint/internal/dispatch/filing.go", `	c.announce(e)`, `	_ = e`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG01QueueSelectors",
 		assertion: `blue got \[`,
 	},
 	{
@@ -277,13 +294,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "pass-backoff", guarantee: "G3",
-		edits: []edit{{"waypoint/internal/leader/dispatch.go", `case c.backoff.holds(m.seq):`, `case false:`}},
+		edits: []edit{{"waypoint/internal/dispatch/filing.go", `until > c.now {`, `until > c.now && e.group == nil {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG03BackoffKeepsTheOrder",
 		assertion: `got messages \[1 2\], want \[\]`,
 	},
 	{
 		name: "delayed-never-flagged", guarantee: "G4",
-		edits: []edit{{"waypoint/internal/leader/dispatch_delay.go", ` || s.deadline(m) <= c.maybeSeenAt`, ``}},
+		edits: []edit{{"waypoint/internal/leader/backlog.go", `m.Due <= c.maybeSeenAt ||`, `m.Due == 0 ||`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04DelayedMessagesAcrossARestart",
 		assertion: `the message that was sent is not flagged`,
 	},
@@ -339,21 +356,20 @@ var mutants = []mutant{
 	},
 	{
 		name: "delivery-mark-dropped", guarantee: "G4",
-		edits: []edit{{"waypoint/internal/leader/dispatch.go", `if m.seq <= c.maybeSeen {`, `if m.seq <= 0*c.maybeSeen {`}},
+		edits: []edit{{"waypoint/internal/dispatch/entry.go", `e.Redelivered = h.MaybeSeen`, ``}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04LeaderChange",
 		assertion: `deliver 1.1 #1 1\n(.*\n)*?.*deliver 1.1 #1 1 again`,
 	},
 	{
 		name: "router-death-not-counted", guarantee: "G4",
-		edits: []edit{{"waypoint/internal/leader/dispatch_batch.go", `through = c.maybeSeen //`, `through = 0 //`}},
+		edits: []edit{{"waypoint/internal/leader/marks.go", `through = c.maybeSeen //`, `through = 0 //`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04RouterDeathRaisesDeliveryCount",
 		assertion: `delivery counts \[0 0\], want \[1 1\]`,
 	},
 	{
 		name: "prefetch-counted-as-failure", guarantee: "G6",
-		edits: []edit{{"waypoint/internal/leader/dispatch_outcomes.go",
-			`o.Flags&(rpc.FlagFailed|rpc.FlagUncounted)`, `o.Flags&rpc.FlagFailed`}},
-		pkg: "./waypoint/internal/leader", test: "TestG06OnlyCountedFailuresReachMaxDeliveries",
+		edits: []edit{{"waypoint/internal/leader/outcomes.go", `failed && o.Flags&rpc.FlagUncounted == 0`, `failed`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG06OnlyCountedFailuresReachMaxDeliveries",
 		assertion: `want only the poison message dropped`,
 	},
 	{
@@ -455,13 +471,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "hung-consumer-stays-active", guarantee: "G08",
-		edits: []edit{{"waypoint/internal/leader/dispatch_outcomes.go", `if overdue && l.member != nil {`, `if overdue && false {`}},
+		edits: []edit{{"waypoint/internal/leader/outcomes.go", `if overdue && c.shared {`, `if overdue && false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestAckTimeoutReplacesTheActiveConsumer",
 		assertion: `got active routers`,
 	},
 	{
 		name: "groups-overtake-a-failure", guarantee: "G03",
-		edits: []edit{{"waypoint/internal/leader/dispatch_message_groups.go", `held[dl.bucket] = dl.bucket != 0`, `held[dl.bucket] = false`}},
+		edits: []edit{{"waypoint/internal/dispatch/filing.go", `if g.undecided > 0 {`, `if false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG03MessageGroupsKeepOrder",
 		assertion: `out of order with message`,
 	},

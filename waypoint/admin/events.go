@@ -22,9 +22,11 @@ type Event struct {
 	Used     uint64 `json:"used,omitempty" doc:"How much of that limit is used. Absent for max-age."`
 	Overflow string `json:"overflow,omitempty" doc:"The overflow policy that now applies. Absent for max-age."`
 
-	Messages     uint64            `json:"messages,omitempty" doc:"Messages dropped since the previous such event."`
+	Messages     uint64            `json:"messages,omitempty" doc:"Messages dropped since the previous such event, or messages that wait."`
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"The same messages by cause."`
 	TotalDropped uint64            `json:"totalDropped,omitempty" doc:"Messages ever dropped."`
+
+	Seq uint64 `json:"seq,omitempty" doc:"The position of the message that holds back others."`
 
 	By     string     `json:"by,omitempty" doc:"What created the subscription: link, operator or policy."`
 	Reason string     `json:"reason,omitempty" doc:"Why the subscription was removed."`

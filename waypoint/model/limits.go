@@ -59,7 +59,7 @@ var limitFields = []LimitField{
 	},
 	{
 		Name: "max-in-flight", number: 4, Unit: Count, Default: 1000, Cap: 10_000,
-		Usage: "unacknowledged deliveries",
+		Usage: "unacknowledged deliveries per consumer",
 		At:    func(l *Limits) *uint64 { return &l.MaxInFlight },
 	},
 	{

@@ -2,7 +2,7 @@ package model
 
 import "fmt"
 
-// maxInFlight caps max-in-flight regardless of policy: a cursor stores up to twice as many ranges, each in its own record.
+// maxInFlight caps max-in-flight regardless of policy. A link's router reports all its deliveries to each new leader.
 const maxInFlight = 1_000_000
 
 // BuiltinRule returns the values that apply where neither a rule nor the policy's default sets a field.
@@ -78,7 +78,7 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	caps := rule.Caps.Or(p.Default.Caps).Or(fallback.Caps)
 	caps.MaxInFlight = min(caps.MaxInFlight, maxInFlight)
 
-	// By default at most half of the backlog is in flight, so that a limit always finds a message that it can drop safely.
+	// By default one consumer has at most half of the backlog, so that a limit usually finds a message that it can drop safely.
 	maxMessages := min(requested.Or(defaults).MaxMessages, caps.MaxMessages)
 	defaults.MaxInFlight = min(defaults.MaxInFlight, max(1, maxMessages/2))
 

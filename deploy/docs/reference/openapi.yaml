@@ -865,6 +865,9 @@ components:
           format: int64
           minimum: 0
           type: integer
+        deadLetterAddress:
+          description: Where the skipped message was moved, or would be.
+          type: string
         dryRun:
           description: Nothing was dropped.
           type: boolean
@@ -1216,7 +1219,7 @@ components:
           format: int64
           type: integer
         maxInFlight:
-          description: "Limit: unacknowledged deliveries. In a request, -1 turns it off."
+          description: "Limit: unacknowledged deliveries per consumer. In a request, -1 turns it off."
           format: int64
           type: integer
         maxMessages:
@@ -2238,7 +2241,7 @@ components:
         default-max-deliveries:
           description: "Default of this limit: failed deliveries per message."
         default-max-in-flight:
-          description: "Default of this limit: unacknowledged deliveries."
+          description: "Default of this limit: unacknowledged deliveries per consumer."
         default-max-messages:
           description: "Default of this limit: messages in the backlog."
         default-max-redelivery-delay:
@@ -2262,7 +2265,7 @@ components:
         max-deliveries:
           description: "Cap on this limit: failed deliveries per message."
         max-in-flight:
-          description: "Cap on this limit: unacknowledged deliveries."
+          description: "Cap on this limit: unacknowledged deliveries per consumer."
         max-messages:
           description: "Cap on this limit: messages in the backlog."
         max-redelivery-delay:
@@ -3297,18 +3300,19 @@ info:
     |---|---|
     | `paused` | An operator has paused the subscription. |
     | `suspended` | The overflow policy `suspend` has suspended it. It stores nothing new until it is resumed. |
-    | `poison` | A message has failed at least three times and is redelivered before any new one. |
+    | `poison` | A message has failed at least three times. |
     | `empty` | There is nothing to deliver. |
     | `no-match` | No matching message has ever arrived. Check the address and the selector. |
     | `no-link` | No subscriber is attached. |
     | `no-credit` | The client grants no credit. |
-    | `unacknowledged` | The whole backlog, or `max-in-flight` messages, are delivered and not acknowledged. |
-    | `out-of-order` | Message `seq` is unsettled, and too many ranges after it are settled (twice `max-in-flight`). |
+    | `unacknowledged` | All that can be sent, or `max-in-flight` messages per consumer, are delivered and not acknowledged. |
+    | `held` | Message `seq` has failed, and later messages of its group or of an ordered subscription wait for it. |
+    | `memory` | The subscription has its share of the memory for messages that are in flight or passed over, and looks no further ahead. |
     | `parked` | The client marked the remaining messages undeliverable on this link. They wait for another link. |
     | `too-large` | Message `seq` exceeds the receiver's `max-message-size` and waits for another receiver. |
-    | `unselected` | No attached consumer's selector matches some messages of the queue. The oldest is `seq`. |
+    | `unselected` | No active consumer's selector matches some messages of the queue. The oldest is `seq`. |
     | `reserved` | Messages wait for particular consumers, because of their message group or of selectors. The oldest is `seq`. |
-    | `backoff` | A consumer returned message `seq`, which waits for its `redelivery-delay` until `until`. |
+    | `backoff` | Messages wait for their `redelivery-delay`. The next one, `seq`, is due at `until`. |
     | `delayed` | The remaining messages have a delivery delay. The next one, `seq`, is due at `until`. |
     | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
     | `slow-reader` | The delivery buffer of the client's node is full. |
@@ -3342,6 +3346,8 @@ info:
     | `limit-reached` | A backlog reaches `max-messages` or `max-bytes`, or starts to lose messages to `max-age`. | `limit`, `max`, `used`, `overflow` |
     | `limit-cleared` | It is back at 90% or less and not suspended. For `max-age`: no message has aged out for a tenth of it, and for at least 10 minutes. | `limit`, `max`, `used` |
     | `dropped` | Messages were dropped, for any cause but rejection by the subscriber. At most one event per 10 s. | `messages`, `causes`, `totalDropped` |
+    | `held` | A failing message has held back later ones for a minute. | `seq`, `messages` |
+    | `out-of-memory` | A subscription has its share of the memory for messages that are in flight or passed over. | `messages` |
     | `created` | A subscription becomes active. | `by` |
     | `removed` | A subscription is deleted. | `reason`, `until` |
     | `restored` | A subscription is undeleted. | |

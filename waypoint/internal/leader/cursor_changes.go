@@ -35,8 +35,7 @@ func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 		c.end = cur.End.Seq
 	}
 	c.charge.tracked = d.machine.TrackedBytes(c.sub)
-	_, lastSettled := d.machine.OutOfOrder(c.sub)
-	return dispatch.Start{Floor: cur.Floor, MaybeSeen: c.maybeSeen, LastSettled: lastSettled}
+	return dispatch.Start{Floor: cur.Floor, MaybeSeen: c.maybeSeen, LastSettled: d.machine.LastSettled(c.sub)}
 }
 
 // copyHolder copies the link generation, its router and the high-water mark.

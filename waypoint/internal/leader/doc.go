@@ -8,14 +8,17 @@
 //
 //	session.go      sessionTable: the sessions with routers
 //	topic.go        topicTable: topic heads and the cache of recent messages
-//	dispatch*.go    links, unacknowledged deliveries and their outcomes, shared cursors, read-ahead
+//	dispatcher.go   dispatcher: drives one dispatch.Cursor per subscription; with cursor*.go, backlog.go, readahead.go,
+//	                marks.go, gap.go, budget.go, status.go and stalls.go
+//	outcomes.go     outcomeQueue: committing the consumers' outcomes
+//	links.go        linkManager: attaching and detaching; with reconcile.go, and holders.go for shared cursors
 //	deadletter*.go  deadLetters: max-deliveries, moving messages to a dead-letter address and back
-//	alarm.go        alarms: events about limits and dropped messages
+//	alarm*.go       alarms: events about limits, dropped messages and stalls
 //	pressure.go     backpressure: when publishers are refused
 //	disk_limits.go  diskLimits: which backlogs stop growing while the disks are short
 //	limiter*.go     limiter: limits, TTL and suspension
 //	trim.go         trimmer: deleting unneeded messages
-//	transactions.go transactions: prepared parts and decisions; dispatch_locks.go has their outcomes and locks
+//	transactions.go transactions: prepared parts and decisions; locks.go has their outcomes and locks
 //	ingest*.go      ingest: publish streams, admission, uploads and deduplication
 //	control.go      control: requests from meta and operators that change subscriptions
 //	seek*.go        seeker: moving cursors for replay; backfill: extending topics with retained messages

@@ -253,15 +253,15 @@ func (m *Machine) IsSettled(sub, seq uint64) bool {
 	return c == nil || c.settled(seq)
 }
 
-// OutOfOrder returns the number of settled ranges above a cursor's floor, and the seq at which the last one ends.
-func (m *Machine) OutOfOrder(sub uint64) (n int, through uint64) {
+// LastSettled returns the seq at which the last settled range above a cursor's floor ends, or 0 if there is none.
+func (m *Machine) LastSettled(sub uint64) uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		last, _ := c.ranges.last()
-		return c.ranges.len(), last.Through
+		return last.Through
 	}
-	return 0, 0
+	return 0
 }
 
 // failedMessage returns the entry for a message, or the zero value if it has none.
