@@ -77,7 +77,7 @@ type Config struct {
 	MaxFrameSize    uint32        // for clients; default 64 KiB
 	MaxMessageSize  int64         // default 256 MiB
 	StreamThreshold int64         // larger messages are forwarded in parts; at least 1 MiB, default 2 MiB
-	StreamReadAhead int64         // larger messages are forwarded while they arrive; default 16 MiB, at most Memory/8
+	StreamReadAhead int64         // larger messages are forwarded while they arrive; default 16 MiB, at most Memory/4
 	IdleTimeout     time.Duration // for clients; default 60 s
 	ChannelMax      uint16        // default 1023
 	HandleMax       uint32        // default 8191
@@ -168,7 +168,7 @@ func (c Config) withDefaults() Config {
 	c.ConnectionMemory = cmp.Or(c.ConnectionMemory, 1<<30)
 	c.LinkCredit = cmp.Or(c.LinkCredit, 1000)
 	c.Memory = cmp.Or(c.Memory, 512<<20)
-	c.StreamReadAhead = min(cmp.Or(c.StreamReadAhead, 16<<20), c.Memory/8)
+	c.StreamReadAhead = min(cmp.Or(c.StreamReadAhead, 16<<20), c.Memory/4)
 	c.SubscriberWindow = cmp.Or(c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
 	c.PeerIdleTimeout = cmp.Or(c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
 	c.activeTicks = cmp.Or(c.activeTicks, forward.ActiveTicks)

@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // pausingConn stops writing after a number of bytes, until resume is closed.
@@ -112,4 +114,25 @@ func TestG15SlowPublisherHoldsUpNoOtherUser(t *testing.T) {
 	finishOwn()
 	wantFrom(t, ownSubscriber, "", film)
 	wantFrom(t, ownSubscriber, "", "small")
+}
+
+// Mallory's unfinished messages fill the interior router's memory, which stops the edge's connection until they are refused.
+func TestG15UnfinishedMessagesDoNotStopAnEdge(t *testing.T) {
+	testenv.SoakOnly(t)
+	const messages = 12
+	interior := startWithMemory(t, 24<<20, nil)
+	edge := startEdgeWithUsers(t, interior)
+	if _, err := loggedInSession(t, interior, "mallory").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+		t.Fatal(err)
+	}
+	film := make([]byte, 12<<20)
+	results := make(chan error, messages)
+	for range messages {
+		publisher := senderIn(t, loggedInSession(t, edge, "mallory"), "films")
+		go func() { results <- publisher.Send(t.Context(), goamqp.NewMessage(film), nil) }()
+	}
+	if err := <-results; err == nil || !strings.Contains(err.Error(), "so many unfinished large messages") {
+		t.Fatalf("mallory's first result is %v, want a refusal", err)
+	}
+	send(t, senderIn(t, loggedInSession(t, edge, "alice"), "news"), "passes")
 }

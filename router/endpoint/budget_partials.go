@@ -56,7 +56,8 @@ func (s *partialSet) startEviction() bool {
 
 // evict frees memory for a user whose readers are stalled. It detaches the link with the largest unfinished message of
 // the user who holds most, and never that of a user who holds less than the stalled one. A sender that the engine itself
-// holds back is spared unless deadlocked is set. The caller holds no lock.
+// holds back is spared, unless deadlocked is set or its user holds most of the memory while another is stalled (G15). The
+// caller holds no lock.
 func (s *partialSet) evict(stalled *Budget, deadlocked bool) {
 	if !s.startEviction() {
 		return
@@ -69,7 +70,8 @@ func (s *partialSet) evict(stalled *Budget, deadlocked bool) {
 		if _, known := held[budget]; !known {
 			held[budget] = budget.Held()
 		}
-		spared := !deadlocked && r.session.Backpressured()
+		starvesAnother := budget != stalled && held[budget] > budget.limit/2
+		spared := !deadlocked && !starvesAnother && r.session.Backpressured()
 		if spared || held[budget] < held[stalled] {
 			continue
 		}

@@ -21,6 +21,7 @@ type Receiver struct {
 	available       uint32
 	properties      map[amqp.Symbol]any // sent with the next flow
 	streamThreshold uint64              // see Config.StreamThreshold
+	streamHead      uint64              // see SetStreamHead; 0 if it is not set
 	checkStreams    bool                // see CheckStreams
 	errantAfter     uint64              // highest Session.transfers that the peer can reach without having read the local detach
 

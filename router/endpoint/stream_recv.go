@@ -15,9 +15,22 @@ func (r *Receiver) SetStreamThreshold(size uint64) {
 	r.streamThreshold = size
 }
 
+// SetStreamHead says that the Handler needs only the first size bytes of a message in one piece. While memory is short, an
+// unfinished message then becomes a Stream as soon as those have arrived.
+func (r *Receiver) SetStreamHead(size uint64) {
+	c := r.Conn()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r.streamHead = size
+}
+
 // crowdedStreamThreshold replaces a higher threshold while the Budget is crowded. A connection that interleaves many
 // large messages must buffer this much of each.
 const crowdedStreamThreshold = 1 << 20
+
+// bufferingHeadroom is the room, in percent of the Budget, below which a user who holds little streams early too. The
+// buffer of an unfinished message doubles, so a few large ones could take all that is kept for the other users.
+const bufferingHeadroom = 25
 
 // startsStreamLocked reports whether a message becomes a Stream with the frame that takes its size from before to after.
 // more is false for the last frame.
@@ -29,11 +42,13 @@ func (r *Receiver) startsStreamLocked(before, after uint64, more bool) bool {
 	case !more:
 		// A message that was read ahead is a Stream too, so that the Handler never gets a large message in one piece.
 		return before > r.streamThreshold
-	case !cfg.Budget.Crowded():
+	case !cfg.Budget.Crowded() && cfg.Budget.HasRoom(bufferingHeadroom):
 		return after > max(r.streamThreshold, uint64(cfg.StreamReadAhead))
 	}
-	startsEarly := after > crowdedStreamThreshold && !cfg.Internal && !cfg.Trunk
-	return after > r.streamThreshold || startsEarly
+	// Another router's messages have had their heads checked against its own threshold, so they must not be cut shorter.
+	isClient := !cfg.Internal && !cfg.Trunk
+	hasHead := r.streamHead > 0 && before >= r.streamHead
+	return after > r.streamThreshold || hasHead || (isClient && after > crowdedStreamThreshold)
 }
 
 // CheckStreams makes the link check that each later Stream is a well-formed message, before a Tap can read its bytes.

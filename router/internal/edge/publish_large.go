@@ -39,6 +39,9 @@ func (u *Uplink) publishLarge(p store.Publish) {
 	x.attach()
 }
 
+// maxDedupKeyBytes is more than withDedupKey adds to a message.
+const maxDedupKeyBytes = 256
+
 // attach implements uplinkUser.
 func (lp *largePublish) attach() {
 	u := lp.uplink
@@ -57,7 +60,7 @@ func (lp *largePublish) attach() {
 	lp.link, _ = s.NewSender(amqp.Attach{
 		Name: fmt.Sprint(wire.LinkPrefixLarge, u.links), SndSettleMode: amqp.SenderMixed,
 		Source: &amqp.Source{Address: u.local.Node}, Target: &amqp.Target{Address: lp.Address},
-		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: u.producer[:], wire.PropEdgeLarge: true},
+		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: u.producer[:], wire.PropEdgeLarge: uint64(len(lp.Payload) + maxDedupKeyBytes)},
 	}, lp)
 }
 
@@ -117,11 +120,13 @@ func (lp *largePublish) outcome(o *endpoint.Outcome) {
 	case lp.aborted.Load():
 		lp.end(nil)
 		return
-	case lp.sent.Load():
-		result = store.Result{Kind: store.Unknown}
+	case o.Aborted:
+		// The publisher did not abort it, so it outgrew the link's max-message-size.
+		result = store.Result{Kind: store.Rejected,
+			Err: amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message is larger than the interior router accepts")}
 	default:
-		result = store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondIllegalState,
-			"the connection to the interior router was lost during the transfer; send the message again")}
+		// The link has ended. Its detach follows, and has the reason.
+		return
 	}
 	lp.end(&result)
 }
@@ -129,10 +134,17 @@ func (lp *largePublish) outcome(o *endpoint.Outcome) {
 func (lp *largePublish) detached(d endpoint.Detached) {
 	lp.uplink.mu.Lock()
 	lp.link = nil
+	begun := lp.begun
 	lp.uplink.mu.Unlock()
-	if !d.Lost && d.Err != nil {
-		a := resultOfDetach(d.Err)
-		lp.end(&a)
+	switch {
+	case !d.Lost && d.Err != nil:
+		result := resultOfDetach(d.Err)
+		lp.end(&result)
+	case lp.sent.Load():
+		lp.end(&store.Result{Kind: store.Unknown})
+	case begun:
+		lp.end(&store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondIllegalState,
+			"the connection to the interior router was lost during the transfer; send the message again")})
 	}
 }
 

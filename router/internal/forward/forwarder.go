@@ -214,6 +214,7 @@ func (f *Forwarder) Tick(now time.Time) {
 	}
 	f.markers.reportProgress()
 	f.incoming.detachStalled(now, f.cfg.SubscriberWindow.Timeout)
+	f.incoming.relieveEdges()
 	f.Budget.ExpireUnfinished(TickInterval)
 	for _, p := range f.relays.List() {
 		p.refundStuck(now)

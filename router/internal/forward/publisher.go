@@ -215,6 +215,9 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 			d.rejectMalformed(err, b)
 			return
 		}
+		if d.stream != nil {
+			p.fwd.incoming.setUser(d)
+		}
 	}
 	if err := checkUserID(p.access.permissions, d, &s); err != nil {
 		p.deny(d, err, b)

@@ -53,7 +53,11 @@ func newEdgePublisher(conn EdgeConn, link *endpoint.Receiver, address string) *e
 	producer, _ := properties[wire.PropEdgeProducer].([]byte)
 	copy(e.producer[:], producer)
 	e.resentUpTo, _ = properties[wire.PropEdgeResent].(uint64)
-	e.large, _ = properties[wire.PropEdgeLarge].(bool)
+	if head, ok := properties[wire.PropEdgeLarge].(uint64); ok {
+		// The edge passes on any number of unfinished messages without holding them. They must not pile up here (G15).
+		e.large = true
+		link.SetStreamHead(head)
+	}
 	return e
 }
 

@@ -85,12 +85,18 @@ func (q *SendQueue) cancelSlowLocked(now time.Time) (slow []streamCopy) {
 		q.streams.slow.ticks = 0
 		return nil
 	}
+	if now.Sub(q.streams.since) < time.Second {
+		// The subscriber is not idle, so the other publishers must wait for it instead of overflowing its buffer.
+		q.touchLocked()
+	}
 	current := q.streams.all[0]
 	if current.tap.Lag() > 0 {
 		return nil // the subscriber has something to read
 	}
 	q.streams.slow.ticks++
-	if q.streams.slow.ticks < maxSlowTicks {
+	// Publishers do not wait for every subscriber, so the buffer may not last for the full time.
+	bufferIsFilling := q.counted.copies > q.window.Copies/4
+	if q.streams.slow.ticks < maxSlowTicks && !bufferIsFilling {
 		return nil
 	}
 	q.streams.slow.ticks = 0

@@ -4,6 +4,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
@@ -243,17 +244,30 @@ func (q *SendQueue) dropStreams(canceled []streamCopy, cause string) {
 type incomingStreams struct {
 	mu  sync.Mutex
 	all map[*Delivery]progress
+
+	fullEdges map[*endpoint.Budget]bool // those that had no memory at the last tick; see relieveEdges
 }
 
 type progress struct {
 	size  int64
 	since time.Time
+	user  string // see setUser
 }
 
 func (s *incomingStreams) add(d *Delivery) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.all[d] = progress{since: time.Now()}
+}
+
+// setUser records who has published a message that comes from an edge.
+func (s *incomingStreams) setUser(d *Delivery) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if p, ok := s.all[d]; ok {
+		p.user = d.user
+		s.all[d] = p
+	}
 }
 
 func (s *incomingStreams) remove(d *Delivery) {
@@ -271,9 +285,50 @@ func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 		in := d.stream.in
 		link := in.Receiver()
 		if size := in.Size(); size != was.size || link.Session().Backpressured() {
-			s.all[d] = progress{size, now}
+			s.all[d] = progress{size, now, was.user}
 		} else if now.Sub(was.since) >= timeout {
 			link.Detach(true, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no data received for %v in the middle of a message", timeout))
 		}
 	}
 }
+
+// relieveEdges frees memory for each edge that has had none for two ticks in a row. All users of an edge share its
+// connection, which is not read meanwhile (G15). The user with the most unfinished messages loses all of them but one.
+func (s *incomingStreams) relieveEdges() {
+	type edgeUser struct {
+		edge *endpoint.Budget
+		user string
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	links := map[edgeUser][]*endpoint.Receiver{}
+	heaviest := map[*endpoint.Budget]edgeUser{}
+	for d, p := range s.all {
+		if !account.IsUser(p.user) {
+			continue
+		}
+		link := d.stream.in.Receiver()
+		key := edgeUser{link.Conn().Budget(), p.user}
+		links[key] = append(links[key], link)
+		if len(links[key]) > len(links[heaviest[key.edge]]) {
+			heaviest[key.edge] = key
+		}
+	}
+	wasFull := s.fullEdges
+	s.fullEdges = map[*endpoint.Budget]bool{}
+	for edge, key := range heaviest {
+		const margin = 2 // percent; the reader goes on for a moment whenever a little is freed
+		if edge.HasRoom(margin) {
+			continue
+		}
+		s.fullEdges[edge] = true
+		if wasFull[edge] {
+			for _, link := range links[key][1:] {
+				link.Detach(true, errTooManyUnfinished)
+			}
+		}
+	}
+}
+
+var errTooManyUnfinished = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+	"the interior router has no memory for so many unfinished large messages of one user; send fewer at a time")

@@ -56,7 +56,8 @@ const (
 	// 16 bytes: the producer whose sequence numbers the delivery tags hold
 	PropEdgeProducer amqp.Symbol = "posthouse:edge-producer"
 	PropEdgeResent   amqp.Symbol = "posthouse:edge-resent" // the highest sequence number that may have been sent before
-	PropEdgeLarge    amqp.Symbol = "posthouse:edge-large"  // the link carries a single large message
+	// ulong: the link carries a single large message, whose sections before the body end within this many bytes
+	PropEdgeLarge amqp.Symbol = "posthouse:edge-large"
 )
 
 // AnnotationDedupKey is the delivery annotation with the key of a named producer's message, encoded by AppendDedupKey.
