@@ -146,6 +146,25 @@ func TestBackoffDoubles(t *testing.T) {
 	})
 }
 
+// A new leader neither shortens a redelivery delay nor starts it again.
+func TestBackoffSurvivesALeaderChange(t *testing.T) {
+	limits := model.Limits{RedeliveryDelayMS: 60_000, MaxRedeliveryDelayMS: 60_000}
+	exclusiveAndShared(t, limits, func(t *testing.T, ts *testShard, sub uint64) {
+		worker := ts.connect("a", 1)
+		worker.attachAll(sub, 1, 100)
+		worker.publish("jobs", "poison")
+		worker.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, worker.after(ts, 0, 1)...)
+		worker.after(ts, 20*time.Second)
+
+		ts.restart()
+		worker = ts.connect("a", 2)
+		worker.attach(sub, 2, 100)
+		worker.send(&pb.ReattachDone{})
+		worker.after(ts, 39*time.Second)
+		worker.after(ts, 2*time.Second, 1)
+	})
+}
+
 // Qpid JMS releases a message when a listener throws.
 func TestRepeatedReleasesBackOff(t *testing.T) {
 	exclusiveAndShared(t, backoffLimits, func(t *testing.T, ts *testShard, sub uint64) {

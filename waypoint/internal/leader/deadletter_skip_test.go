@@ -1,0 +1,82 @@
+package leader
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// A skipped message becomes a dead letter, whether it is with a consumer or has never been sent.
+func TestSkipMovesToDeadLetters(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{})
+		worker := ts.connect("r1", 1)
+		worker.publishValues("jobs", "sent", "kept", "unsent", "last")
+		worker.attach(sub, 1, 1)
+		sent := wantSeqs(t, worker, "1")
+
+		for _, seq := range []uint64{1, 3} {
+			if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Seq: seq}); got.DeadLetterAddress != "dead" {
+				t.Fatalf("skip %d: got %+v, want a move to dead", seq, got)
+			}
+		}
+		ts.wantMoved(mover, "dead:sent(operator jobs/1.1 of s1 x0) dead:unsent(operator jobs/1.3 of s1 x0)")
+		ts.wantPending(sub, []uint64{2, 4})
+
+		// The late outcome does not bring the message back.
+		worker.outcome(sub, 1, rpc.Released, 0, sent...)
+		worker.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
+		wantSeqs(t, worker, "2 4")
+	})
+}
+
+// If the dead letter cannot be stored, the operator is told why, and the message is not lost.
+func TestSkipWhenDeadLettersAreRefused(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{})
+		worker := ts.connect("r1", 1)
+		worker.publishValues("jobs", "bad", "good")
+		mover.set(func(m *fakeMover) { m.fail = errors.New("dead is full") })
+
+		err := ts.tryRequest(&pb.DropMessagesRequest{Sub: sub, Seq: 1}, new(pb.DropMessagesResponse))
+		if err == nil || !strings.Contains(err.Error(), "dead is full") {
+			t.Fatalf("skip: got error %v, want the refusal", err)
+		}
+
+		// The request has failed, so it has no later effect.
+		mover.set(func(m *fakeMover) { m.fail = nil })
+		ts.sleep(time.Minute)
+		ts.wantMoved(mover, "")
+		worker = ts.connect("r2", 1)
+		worker.attach(sub, 1, 10)
+		wantSeqs(t, worker, "1 2")
+	})
+}
+
+// With dead-letter-expired, max-age moves messages. They stay in the backlog until their dead letters are stored.
+func TestMaxAgeMovesToDeadLetters(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
+		mover.set(func(m *fakeMover) {
+			m.expired = true
+			m.fail = errors.New("dead is full")
+		})
+		sub := ts.subscribe("jobs", model.Limits{MaxAgeMS: 3600_000})
+		publisher := ts.connect("r1", 1)
+		publisher.publishValues("jobs", "old")
+		ts.sleep(30 * time.Minute)
+		publisher = ts.connect("r2", 1)
+		publisher.publishValues("jobs", "young")
+		ts.sleep(31 * time.Minute)
+		ts.wantPending(sub, []uint64{1, 2})
+
+		mover.set(func(m *fakeMover) { m.fail = nil })
+		ts.sleep(time.Minute)
+		ts.wantMoved(mover, "dead:old(max-age jobs/1.1 of s1 x0)")
+		ts.wantPending(sub, []uint64{2})
+	})
+}
