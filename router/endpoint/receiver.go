@@ -46,7 +46,8 @@ type partial struct {
 	format     uint32
 	in         *inDelivery // nil if settled
 	message    *Message
-	stream     *Stream // replaces message once streaming starts
+	ahead      *Stream // replaces message above the stream threshold
+	stream     *Stream // replaces ahead once the Handler is told
 	state      amqp.DeliveryState
 	tag        [amqp.MaxTagSize]byte
 	tagLen     int
@@ -60,6 +61,8 @@ func (p *partial) size() uint64 {
 	switch {
 	case p.stream != nil:
 		return uint64(p.stream.size)
+	case p.ahead != nil:
+		return uint64(p.ahead.size)
 	case p.message != nil:
 		return uint64(len(p.message.data))
 	}
@@ -68,8 +71,11 @@ func (p *partial) size() uint64 {
 
 // charge returns the memory that the payload uses, in bytes.
 func (p *partial) charge() int64 {
-	if p.stream != nil {
+	switch {
+	case p.stream != nil:
 		return p.stream.bufferedBytes()
+	case p.ahead != nil:
+		return p.ahead.bufferedBytes()
 	}
 	return p.message.charge
 }

@@ -186,8 +186,10 @@ func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	switch {
 	case cur.stream != nil:
 		r.appendStreamLocked(payload, !t.More)
-	case r.startsStreamLocked(received, received+uint64(len(payload)), t.More):
-		r.beginStreamLocked(payload, !t.More)
+	case cur.ahead != nil:
+		r.readAheadLocked(payload, !t.More)
+	case t.More && r.startsStreamLocked(received, received+uint64(len(payload))):
+		r.beginStreamLocked(payload)
 	case cur.message != nil:
 		cur.message = cur.message.extend(payload, maxSize)
 	case !t.More && c.rd.chunk.canSlice(payload):
@@ -330,6 +332,10 @@ func (r *Receiver) dropPayloadLocked() {
 		cur.message.Release()
 		cur.message = nil
 	}
+	if cur.ahead != nil {
+		cur.ahead.abort()
+		cur.ahead = nil
+	}
 	r.abortStreamLocked()
 	r.unregisterPartialLocked()
 }
@@ -347,7 +353,7 @@ func (r *Receiver) evictPartial() {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if r.cur.open && (r.cur.message != nil || r.cur.stream != nil) {
+	if r.cur.open && (r.cur.message != nil || r.cur.ahead != nil || r.cur.stream != nil) {
 		r.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 			"out of memory for the rest of the message; send fewer large messages at a time, or raise the node's memory"))
 		c.interruptReaderLocked()

@@ -63,10 +63,19 @@ func newStream(r *Receiver, head *Message) *Stream {
 	cfg := &r.session.conn.cfg
 	st := &Stream{receiver: r, source: r.session, pressure: &r.session.backpressure,
 		maxLag: cfg.MaxStreamLag, overrunMargin: 2 * max(cfg.WindowBytes, 2*cfg.MaxStreamLag)}
-	st.overrunMargin += r.readAheadLocked(head) // every Tap starts this far behind, although the sender kept to its window
 	st.segments.push(segment{m: head, b: head.data})
 	st.size = int64(len(head.data))
 	return st
+}
+
+// announce returns a reference to the first part, for Handler.Delivered. No Tap exists yet.
+func (st *Stream) announce() *Message {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	head := st.segments.front().m
+	// Every Tap starts behind by what was read ahead, although the sender kept to its window.
+	st.overrunMargin += st.size - int64(len(head.data))
+	return head.Retain()
 }
 
 // Receiver returns the link on which the message arrives.

@@ -28,27 +28,31 @@ func (r *Receiver) SetStreamHead(size uint64) {
 // large messages must buffer this much of each.
 const crowdedStreamThreshold = 1 << 20
 
-// bufferingHeadroom is the room, in percent of the Budget, below which a user who holds little streams early too. The
-// buffer of an unfinished message doubles, so a few large ones could take all that is kept for the other users.
+// bufferingHeadroom is the room, in percent of the Budget, below which a user who holds little streams early too. A few
+// large unfinished messages could otherwise take all that is kept for the other users.
 const bufferingHeadroom = 25
 
-// startsStreamLocked reports whether a message becomes a Stream with the frame that takes its size from before to after.
-// more is false for the last frame.
-func (r *Receiver) startsStreamLocked(before, after uint64, more bool) bool {
-	cfg := &r.session.conn.cfg
+// isShortOfMemoryLocked reports whether unfinished messages should be passed on as early as possible.
+func (r *Receiver) isShortOfMemoryLocked() bool {
+	budget := r.session.conn.cfg.Budget
+	return budget.Crowded() || !budget.HasRoom(bufferingHeadroom)
+}
+
+// startsStreamLocked reports whether an unfinished message becomes a Stream with the frame that takes its size from before
+// to after.
+func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	switch {
 	case r.streamThreshold == 0:
 		return false
-	case !more:
-		// A message that was read ahead is a Stream too, so that the Handler never gets a large message in one piece.
-		return before > r.streamThreshold
-	case !cfg.Budget.Crowded() && cfg.Budget.HasRoom(bufferingHeadroom):
-		return after > max(r.streamThreshold, uint64(cfg.StreamReadAhead))
+	case after > r.streamThreshold:
+		return true
 	}
 	// Another router's messages have had their heads checked against its own threshold, so they must not be cut shorter.
+	cfg := &r.session.conn.cfg
 	isClient := !cfg.Internal && !cfg.Trunk
 	hasHead := r.streamHead > 0 && before >= r.streamHead
-	return after > r.streamThreshold || hasHead || (isClient && after > crowdedStreamThreshold)
+	mayStartEarly := hasHead || (isClient && after > crowdedStreamThreshold)
+	return mayStartEarly && r.isShortOfMemoryLocked()
 }
 
 // CheckStreams makes the link check that each later Stream is a well-formed message, before a Tap can read its bytes.
@@ -60,60 +64,69 @@ func (r *Receiver) CheckStreams() {
 	r.checkStreams = true
 }
 
-// beginStreamLocked turns the current delivery into a Stream, queues its Delivered event, and appends payload.
-func (r *Receiver) beginStreamLocked(payload []byte, last bool) {
-	c, cur := r.session.conn, &r.cur
+// beginStreamLocked turns the current delivery into a Stream that is read ahead, and appends payload.
+func (r *Receiver) beginStreamLocked(payload []byte) {
+	cur := &r.cur
 	if cur.message == nil {
-		cur.message = CopyMessage(payload, c.cfg.Budget)
+		cur.message = CopyMessage(payload, r.session.conn.cfg.Budget)
 		payload = nil
 	}
-	e := event{kind: evDelivered, link: &r.link, message: r.firstPartLocked(), format: cur.format, final: cur.settled, state: cur.state}
+	cur.ahead = newStream(r, cur.message)
+	if r.checkStreams {
+		cur.ahead.checker, cur.ahead.malformed = amqp.NewStreamChecker(cur.message.Bytes())
+	}
+	cur.message = nil
+	r.readAheadLocked(payload, false)
+}
+
+// readAheadLocked appends a frame's payload to the Stream that the Handler has not seen yet, and announces it when the
+// wait is over (see Config.StreamReadAhead).
+func (r *Receiver) readAheadLocked(payload []byte, last bool) {
+	c, st := r.session.conn, r.cur.ahead
+	isTooLarge := st.size+int64(len(payload)) > c.cfg.StreamReadAhead
+	if last || isTooLarge || r.isShortOfMemoryLocked() {
+		r.announceStreamLocked()
+		r.appendStreamLocked(payload, last)
+		return
+	}
+	if r.checkStreamLocked(st, payload, false) {
+		st.append(payload, c.rd.chunk, c.cfg.Budget)
+	}
+}
+
+// announceStreamLocked queues the Delivered event of the Stream that was read ahead.
+func (r *Receiver) announceStreamLocked() {
+	c, cur := r.session.conn, &r.cur
+	cur.stream = cur.ahead
+	cur.ahead = nil
+	e := event{kind: evDelivered, link: &r.link, message: cur.stream.announce(), format: cur.format, final: cur.settled, state: cur.state}
 	e.tag = bytes.Clone(cur.tag[:cur.tagLen])
 	if cur.in != nil {
 		e.in, e.gen, e.second = cur.in, cur.in.gen, cur.in.second
 	}
-	cur.stream = newStream(r, cur.message)
-	if r.checkStreams {
-		cur.stream.checker, cur.stream.malformed = amqp.NewStreamChecker(cur.message.Bytes())
-	}
-	cur.message = nil
 	e.extra = &eventExtra{stream: cur.stream}
 	c.events = append(c.events, e)
-	r.appendStreamLocked(payload, last)
 }
 
-// firstPartLocked returns a reference to the part of the current message that announces its Stream. Reading ahead does not
-// enlarge that part, which bounds the sections before the body.
-func (r *Receiver) firstPartLocked() *Message {
-	m := r.cur.message
-	ahead := r.readAheadLocked(m)
-	if ahead == 0 {
-		return m.Retain()
+// checkStreamLocked reports whether payload continues st well. If not, it ends the link.
+func (r *Receiver) checkStreamLocked(st *Stream, payload []byte, last bool) bool {
+	if st.checker == nil {
+		return true
 	}
-	return CopyMessage(m.data[:int64(len(m.data))-ahead], r.session.conn.cfg.Budget)
-}
-
-// readAheadLocked returns how many bytes of m were buffered because of Config.StreamReadAhead.
-func (r *Receiver) readAheadLocked(m *Message) int64 {
-	if r.session.conn.cfg.StreamReadAhead == 0 {
-		return 0
+	if err := st.checker.Check(payload, last); err != nil {
+		r.failLocked(amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err))
+		r.dropPartialLocked()
+		return false
 	}
-	return max(int64(len(m.data))-int64(r.streamThreshold), 0)
+	return true
 }
 
 // appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes its Taps.
 func (r *Receiver) appendStreamLocked(payload []byte, last bool) {
-	if checker := r.cur.stream.checker; checker != nil {
-		if err := checker.Check(payload, last); err != nil {
-			r.failLocked(amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err))
-			r.dropPartialLocked()
-			return
-		}
-	}
-	if len(payload) == 0 {
+	c, st := r.session.conn, r.cur.stream
+	if !r.checkStreamLocked(st, payload, last) || len(payload) == 0 {
 		return
 	}
-	c, st := r.session.conn, r.cur.stream
 	st.append(payload, c.rd.chunk, c.cfg.Budget)
 	if !st.eventQueued {
 		st.eventQueued = true

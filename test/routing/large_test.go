@@ -95,7 +95,9 @@ func TestG07LargeMessagesStream(t *testing.T) {
 	if !errors.As(err, &amqpErr) || amqpErr.Condition != amqp.ErrCondMessageSizeExceeded {
 		t.Errorf("got %v, want message-size-exceeded", err)
 	}
-	checkGrowth(s, before, peaks(), maxMemoryGrowth)
+	// The publishers' node reads the first 16 MiB of each message ahead (G15). All four, unabridged, would be 160 MiB.
+	const readAhead, overhead = 16 << 20, 32 << 20
+	checkGrowth(s, before, peaks(), int64(len(messages))*readAhead+overhead)
 	s.End()
 }
 
