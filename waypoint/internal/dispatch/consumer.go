@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"cmp"
 	"container/heap"
 	"slices"
 )
@@ -98,8 +99,11 @@ func (l *deliveryList) remove(e *Entry) {
 // consumerSet holds the consumers of a cursor, and knows whose turn it is.
 type consumerSet struct {
 	all    []*Consumer // those that have not left, in the order of joining
+	active []*Consumer // those of them that do not stand by, in the same order
 	lastID uint64
 	window int // max-in-flight
+
+	promotions uint64 // counts how often a consumer has become active, or has been pardoned
 
 	ready   consumerHeap // those that can take a message now
 	served  uint64       // counts deliveries
@@ -187,7 +191,23 @@ func (s *consumerSet) unassign(e *Entry) {
 }
 
 func without(consumers []*Consumer, x *Consumer) []*Consumer {
-	return slices.DeleteFunc(consumers, func(other *Consumer) bool { return other == x })
+	if i := slices.Index(consumers, x); i >= 0 {
+		return slices.Delete(consumers, i, i+1)
+	}
+	return consumers
+}
+
+// findByID searches consumers, which are sorted by id, like slices.BinarySearch.
+func findByID(consumers []*Consumer, id uint64) (index int, found bool) {
+	return slices.BinarySearchFunc(consumers, id, func(x *Consumer, id uint64) int { return cmp.Compare(x.id, id) })
+}
+
+// with adds x to consumers, which are sorted by id, unless it is there.
+func with(consumers []*Consumer, x *Consumer) []*Consumer {
+	if i, found := findByID(consumers, x.id); !found {
+		return slices.Insert(consumers, i, x)
+	}
+	return consumers
 }
 
 // consumerHeap orders the consumers that can take a message.
@@ -253,6 +273,7 @@ func (c *Cursor) Join(options JoinOptions) *Consumer {
 	}
 	s.all = append(s.all, x)
 	if !x.standby {
+		s.active = append(s.active, x)
 		c.activeChanged(true)
 	}
 	c.elect()
@@ -276,6 +297,7 @@ func (c *Cursor) Leave(x *Consumer) {
 		}
 	}
 	if !x.standby {
+		s.active = without(s.active, x)
 		c.activeChanged(false)
 	}
 	c.elect()

@@ -90,6 +90,7 @@ type Cursor struct {
 	checkThrough uint64 // no message after this seq has a History, unless it has an entry
 	unparking    bool   // the parked entries have to be offered to a new consumer
 	nextPardon   int64  // when a demotion may end; 0 if none does
+	visits       int    // see TakeVisits
 
 	queued   []*Entry // Settling and not yet proposed, or removed since
 	proposed []*Entry
@@ -240,7 +241,10 @@ func (c *Cursor) Withhold(e *Entry) {
 		e.Redelivered = true
 	}
 	if e.State == Settling {
-		c.queued = slices.DeleteFunc(c.queued, func(other *Entry) bool { return other == e })
+		// It may be released and get a new outcome, which Committed must not take for the one that was proposed.
+		isEntry := func(other *Entry) bool { return other == e }
+		c.queued = slices.DeleteFunc(c.queued, isEntry)
+		c.proposed = slices.DeleteFunc(c.proposed, isEntry)
 	}
 	c.withhold(e)
 }
@@ -282,7 +286,7 @@ func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
 // The approximate heap sizes of an entry with its slots in the table and the index, and of a group with its slot.
 const (
 	entryBytes = 232
-	groupBytes = 144
+	groupBytes = 160
 )
 
 // Bytes returns the approximate memory that the cursor's entries and groups use.

@@ -77,7 +77,7 @@ type Entry struct {
 // returned holds the fields that few entries need.
 type returned struct {
 	lastBy    *Consumer   // the consumer that Entry.returns refers to
-	refusedBy []*Consumer // have declared it undeliverable-here (AMQP 3.4.5)
+	refusedBy []*Consumer // have declared it undeliverable-here (AMQP 3.4.5); sorted by id
 	oversize  Oversize    // of the last refusal
 }
 
@@ -113,14 +113,18 @@ func (e *Entry) countReturn(x *Consumer) {
 // refuse records that x must not get the message again.
 func (e *Entry) refuse(x *Consumer) {
 	r := e.ensureReturned()
-	r.refusedBy = slices.DeleteFunc(r.refusedBy, func(other *Consumer) bool { return other.left || other == x })
-	r.refusedBy = append(r.refusedBy, x)
+	r.refusedBy = slices.DeleteFunc(r.refusedBy, func(other *Consumer) bool { return other.left })
+	r.refusedBy = with(r.refusedBy, x)
 }
 
 func (e *Entry) hasRefusals() bool { return e.returned != nil && len(e.returned.refusedBy) > 0 }
 
 func (e *Entry) isRefusedBy(x *Consumer) bool {
-	return e.returned != nil && slices.Contains(e.returned.refusedBy, x)
+	if e.returned == nil {
+		return false
+	}
+	_, found := findByID(e.returned.refusedBy, x.id)
+	return found
 }
 
 func (e *Entry) ensureReturned() *returned {

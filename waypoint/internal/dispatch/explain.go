@@ -1,5 +1,7 @@
 package dispatch
 
+import "slices"
+
 // Obstacle is why no consumer can take a message.
 type Obstacle uint8
 
@@ -85,11 +87,9 @@ func (c *Cursor) tallyByTime(l list) Tally {
 
 // ruledOutByAll returns the key up to which mayTake has told every active consumer to skip the entries of l.
 func (c *Cursor) ruledOutByAll(l list) (k key) {
-	isFirst := true
-	for _, x := range c.consumers.all {
-		if start := x.search.in(l).start(); !x.standby && (isFirst || start.compare(k) < 0) {
+	for i, x := range c.consumers.active {
+		if start := x.search.in(l).start(); i == 0 || start.compare(k) < 0 {
 			k = start
-			isFirst = false
 		}
 	}
 	return k
@@ -182,8 +182,8 @@ func (c *Cursor) IsRefusedByAll(e *Entry) bool {
 // hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. A consumer without credit has not
 // looked at it since, but a refusal needs no payload.
 func (c *Cursor) hasRefusalsFromAll(e *Entry) bool {
-	isActive := func(x *Consumer) bool { return !x.standby }
-	return e.hasRefusals() && c.anyWants(isActive, e, false) == verdictSkip
+	hasNotRefused := func(x *Consumer) bool { return !e.isRefusedBy(x) }
+	return e.hasRefusals() && !slices.ContainsFunc(c.consumers.active, hasNotRefused)
 }
 
 // Capacity returns how many messages the consumers can take now, up to limit.

@@ -172,7 +172,8 @@ func (c *Cursor) refresh(g *group) {
 // refile moves some of the entries whose wait has ended, and reports whether there were any. All of them must be moved
 // before a message is picked, or a later message could overtake them.
 func (c *Cursor) refile() (moved bool) {
-	for range maxStepEntries {
+	visitLimit := c.visits + maxStepVisits
+	for n := 0; n < maxStepEntries && c.visits < visitLimit; n++ {
 		if e := c.index.first(listDelayed); e != nil && e.rank <= c.applied {
 			c.file(e)
 		} else if e := c.index.first(listBackoff); e != nil && e.rank <= c.now {

@@ -28,6 +28,8 @@ type group struct {
 
 	failing      *Entry // the message that holds it, from its first failure until it is settled; may be nil
 	failingSince int64
+
+	polls *[audiences]poll // nil until a consumer has had to leave a message to others
 }
 
 type groupHolder struct {
@@ -141,6 +143,7 @@ func (t *groupTable) leave(e *Entry) {
 		return
 	}
 	e.group = nil
+	g.polls = nil // after a seek the message comes back without its refusals
 	if g.failing == e {
 		g.failing = nil
 		delete(t.failing, g)

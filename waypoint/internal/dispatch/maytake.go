@@ -7,11 +7,11 @@ const (
 	verdictTake    verdict = iota // the consumer may take the message
 	verdictSkip                   // it may not
 	verdictPark                   // it may not, and neither may any other active consumer, so its group can go on without it
-	verdictUnknown                // a selector has to see the payload
+	verdictUnknown                // a selector has to see the payload, or more selectors have to be asked
 )
 
 // mayTake decides whether x may take a message that is due, and that is next in its group. loaded says whether the
-// payload is in memory. If it is, the result is not verdictUnknown.
+// payload is in memory. If it is and the result is verdictUnknown, each further call gets closer to a decision.
 func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	if !c.groups.isGrouped(&e.Message) {
 		return c.wants(x, e, loaded)
@@ -26,8 +26,7 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 		return v
 	}
 	// x refuses it. It holds its group only if another consumer wants it.
-	isOther := func(other *Consumer) bool { return other != x && !other.standby }
-	switch c.anyWants(isOther, e, loaded) {
+	switch c.anyWants(askActive, x, e, loaded) {
 	case verdictTake:
 		return verdictSkip
 	case verdictSkip:
@@ -41,7 +40,7 @@ func (c *Cursor) leavesItTo(x *Consumer, e *Entry, loaded bool) verdict {
 	other := verdictSkip
 	switch owner := c.ownerOf(e); {
 	case x.isDemoted():
-		other = c.anyWants((*Consumer).mayOwn, e, loaded)
+		other = c.anyWants(askOwners, x, e, loaded)
 	case owner != nil && owner != x:
 		other = c.wants(owner, e, loaded)
 	}
@@ -68,23 +67,6 @@ func (c *Cursor) wants(x *Consumer, e *Entry, loaded bool) verdict {
 		return verdictTake
 	}
 	return verdictSkip
-}
-
-// anyWants is wants for the consumers that match: one of them is enough.
-func (c *Cursor) anyWants(match func(*Consumer) bool, e *Entry, loaded bool) verdict {
-	result := verdictSkip
-	for _, x := range c.consumers.all {
-		if !match(x) {
-			continue
-		}
-		switch c.wants(x, e, loaded) {
-		case verdictTake:
-			return verdictTake
-		case verdictUnknown:
-			result = verdictUnknown
-		}
-	}
-	return result
 }
 
 // ownerOf returns the consumer that owns the bucket of a message, or nil.

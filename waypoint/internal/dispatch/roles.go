@@ -1,10 +1,5 @@
 package dispatch
 
-import (
-	"cmp"
-	"slices"
-)
-
 // With max-active-consumers, the consumers beyond that number stand by and get nothing. An active consumer stays active
 // until it leaves or is demoted, and the oldest standby then takes its place.
 //
@@ -38,6 +33,7 @@ func (c *Cursor) Demote(x *Consumer) {
 func (c *Cursor) pardon(x *Consumer) {
 	if x.isDemoted() && x.demotedUntil <= c.now && x.credit > 0 {
 		x.demotedUntil = 0
+		c.consumers.promotions++
 		x.share = shareNew
 		c.activeChanged(false)
 		c.elect()
@@ -61,21 +57,53 @@ func (c *Cursor) elect() {
 	if limit == 0 {
 		return
 	}
-	candidates := slices.Clone(c.consumers.all)
-	slices.SortStableFunc(candidates, func(a, b *Consumer) int {
-		if a.demotedUntil != b.demotedUntil || a.standby == b.standby {
-			return cmp.Compare(a.demotedUntil, b.demotedUntil)
-		}
-		if b.standby {
-			return -1
-		}
-		return 1
-	})
-	for i, x := range candidates {
-		// A router that has not reported yet may have the active consumer.
-		mustWait := x.standby && !c.reconciled
-		c.setStandby(x, uint64(i) >= limit || mustWait)
+	s := &c.consumers
+	for uint64(len(s.active)) > limit {
+		c.setStandby(s.lastActive(), true)
 	}
+	// A router that has not reported yet may have the active consumer.
+	if !c.reconciled {
+		return
+	}
+	for next := s.firstStandby(); next != nil; next = s.firstStandby() {
+		if uint64(len(s.active)) == limit {
+			last := s.lastActive()
+			if last.demotedUntil <= next.demotedUntil {
+				return
+			}
+			c.setStandby(last, true)
+		}
+		c.setStandby(next, false)
+	}
+}
+
+// lastActive returns the active consumer that is the first to lose its place: the last one demoted, or else the newest.
+func (s *consumerSet) lastActive() *Consumer {
+	last := s.active[0]
+	for _, x := range s.active {
+		if x.demotedUntil >= last.demotedUntil {
+			last = x
+		}
+	}
+	return last
+}
+
+// firstStandby returns the standby that is the first to be promoted, or nil. That is the oldest one that is not demoted, or
+// else the one whose demotion ends first.
+func (s *consumerSet) firstStandby() (first *Consumer) {
+	if len(s.active) == len(s.all) {
+		return nil
+	}
+	for _, x := range s.all {
+		switch {
+		case !x.standby:
+		case !x.isDemoted():
+			return x
+		case first == nil || x.demotedUntil < first.demotedUntil:
+			first = x
+		}
+	}
+	return first
 }
 
 func (c *Cursor) setStandby(x *Consumer, standby bool) {
@@ -83,6 +111,12 @@ func (c *Cursor) setStandby(x *Consumer, standby bool) {
 		return
 	}
 	x.standby = standby
+	if s := &c.consumers; standby {
+		s.active = without(s.active, x)
+	} else {
+		s.active = with(s.active, x)
+		s.promotions++
+	}
 	x.share = shareNew
 	c.buckets.release(x)
 	c.activeChanged(!standby)

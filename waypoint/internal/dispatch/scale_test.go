@@ -59,6 +59,30 @@ func TestG14BlockersCostOnce(t *testing.T) {
 	}
 }
 
+// Whether a message holds its group depends on the selectors of all consumers. Each is asked once, however many consumers
+// need the answer, and world.Selects checks that no Step asks many.
+func TestG15ManySelectorsAreAskedInTurn(t *testing.T) {
+	const consumers = 1000
+	w := newWorld(t, false, model.Limits{MaxInFlight: 10})
+	w.Mark = 1 << 40
+	for i := range consumers {
+		w.join(fmt.Sprint(i), "red", 1)
+	}
+	w.join("busy", "blue", 0)
+	w.publish("group", "green", 0, 0)
+	w.publish("group", "blue", 0, 0)
+	w.publish("group", "red", 0, 0)
+	w.settleDown(w.step)
+
+	// Nobody wants the green message, so it holds nothing. The blue one waits for its consumer, and the red one for that.
+	if x := w.cursor.Explain(); x.Unselected.Count != 1 || x.Grouped.Count != 2 {
+		t.Errorf("got %+v, want one unselected message and two that wait for their group", x)
+	}
+	if perConsumer := w.steps / consumers; perConsumer > 20 {
+		t.Errorf("%d operations per consumer", perConsumer)
+	}
+}
+
 // More entries become available behind a consumer's position than it remembers one by one.
 func TestG14ManyRechecks(t *testing.T) {
 	const count = 3 * maxRecheck

@@ -157,6 +157,7 @@ func (c *Cursor) announce(e *Entry) {
 		tell(owner)
 		return
 	}
+	c.visits += len(c.searches.started)
 	for _, x := range c.searches.started {
 		if c.mayTake(x, e, false) != verdictSkip {
 			tell(x)
@@ -164,8 +165,12 @@ func (c *Cursor) announce(e *Entry) {
 	}
 }
 
-// maxStepEntries bounds the entries that one Step looks at or moves.
-const maxStepEntries = 64
+const (
+	// maxStepEntries bounds the entries that one Step looks at or moves.
+	maxStepEntries = 64
+	// maxStepVisits ends a Step that has told this many consumers of entries.
+	maxStepVisits = 4096
+)
 
 // searchList looks for the first entry of l that x may take. It returns false if there is none.
 func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
@@ -189,6 +194,8 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 		case verdictPark:
 			c.park(e)
 			return Action{Kind: Continue}, true // the next message of its group may be in the other list
+		case verdictUnknown:
+			return Action{Kind: Continue}, true // the next Step asks the next selector
 		default:
 			c.searches.list(x)
 			p.ruleOut(e)
@@ -208,12 +215,16 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 	if c.stall(x) {
 		return Action{Kind: Continue}, false
 	}
-	if !c.backlog.IsLoaded(e.Seq) {
-		// The other consumers go on meanwhile.
-		x.wanted = e.Seq
-		c.searches.readers = append(c.searches.readers, x)
-		c.consumers.update(x)
-		return Action{Kind: Continue}, false
+	if c.backlog.IsLoaded(e.Seq) {
+		return Action{}, true
 	}
-	return Action{}, true
+	if e.Seq > c.mark {
+		// The caller may free the payload while the cursor waits for the mark, so a read before that could repeat without end.
+		return c.waitForMark(e), false
+	}
+	// The other consumers go on meanwhile.
+	x.wanted = e.Seq
+	c.searches.readers = append(c.searches.readers, x)
+	c.consumers.update(x)
+	return Action{Kind: Continue}, false
 }

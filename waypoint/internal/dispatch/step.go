@@ -53,6 +53,14 @@ type Action struct {
 	NeedsCommand bool
 }
 
+// TakeVisits returns how often a consumer has been told of an entry since the last call. That is the part of the cursor's
+// work that grows with the number of consumers.
+func (c *Cursor) TakeVisits() int {
+	visits := c.visits
+	c.visits = 0
+	return visits
+}
+
 // Step does a bounded amount of work, and returns what the caller has to do next.
 func (c *Cursor) Step() Action {
 	if notices := c.consumers.notices; len(notices) > 0 {
@@ -249,11 +257,15 @@ func (c *Cursor) stall(x *Consumer) bool {
 // sendIfMarked sends a waiting message, unless the high-water mark has to be raised first (G4).
 func (c *Cursor) sendIfMarked(x *Consumer, e *Entry) Action {
 	if e.Seq > c.mark {
-		a := c.wait(WaitMark)
-		a.Seq = e.Seq
-		return a
+		return c.waitForMark(e)
 	}
 	return c.send(x, e)
+}
+
+func (c *Cursor) waitForMark(e *Entry) Action {
+	a := c.wait(WaitMark)
+	a.Seq = e.Seq
+	return a
 }
 
 func (c *Cursor) send(x *Consumer, e *Entry) Action {

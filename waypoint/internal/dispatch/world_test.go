@@ -36,6 +36,8 @@ type world struct {
 
 	log   []string // what has happened since the last command of a script
 	steps int      // calls of Step, and of Backlog's methods about one message
+
+	selectorsInStep int
 }
 
 // stored is the world's record of a message.
@@ -120,11 +122,18 @@ func (w *world) IsLoaded(seq uint64) bool {
 	return !w.onDisk || w.loaded[seq]
 }
 
+// maxSelectorsInStep allows for the consumer's selector, and for two others: the owner's or one of each poll.
+const maxSelectorsInStep = 3
+
 func (w *world) Selects(x *Consumer, seq uint64) bool {
 	if seq != w.scanned && !w.IsLoaded(seq) {
 		w.t.Fatalf("a selector was evaluated on message %d, which is not in memory", seq)
 	}
 	w.steps++
+	w.selectorsInStep++
+	if w.selectorsInStep > maxSelectorsInStep {
+		w.t.Fatalf("one Step has evaluated %d selectors", w.selectorsInStep)
+	}
 	return x.Data.(*client).selects == w.message(seq).color
 }
 
@@ -286,6 +295,7 @@ func (w *world) read() bool {
 // step carries out one action, and returns false if the cursor waits.
 func (w *world) step() bool {
 	w.steps++
+	w.selectorsInStep = 0
 	w.cursor.Set(w.Conditions)
 	a := w.cursor.Step()
 	switch a.Kind {

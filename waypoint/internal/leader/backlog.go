@@ -5,6 +5,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // cursorBacklog implements dispatch.Backlog for one cursor.
@@ -14,6 +15,15 @@ type cursorBacklog struct {
 
 	// scanned is the message that After has returned during the present Step, or nil. Later it may have left the memory.
 	scanned *message
+	// loaded is the message that IsLoaded has last found during the present Step, or nil. A second lookup could fail, because
+	// Raft's goroutine may change the message's annotations at any time.
+	loaded *message
+}
+
+// endStep forgets the messages of a Step, after its action has been carried out.
+func (b *cursorBacklog) endStep() {
+	b.scanned = nil
+	b.loaded = nil
 }
 
 // describe returns what the core has to know of a message.
@@ -55,7 +65,10 @@ func (b *cursorBacklog) message(seq uint64) *message {
 	if b.scanned != nil && b.scanned.seq == seq {
 		return b.scanned
 	}
-	return b.d.reads.waiting(b.c, seq)
+	if b.loaded == nil || b.loaded.seq != seq {
+		b.loaded = b.d.reads.waiting(b.c, seq)
+	}
+	return b.loaded
 }
 
 func (b *cursorBacklog) IsLoaded(seq uint64) bool { return b.message(seq) != nil }
@@ -73,9 +86,23 @@ func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
 	return selected
 }
 
-func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool {
-	clock := b.d.cfg.Raft
-	return m.Expiry != (shard.Expiry{}) && m.Expiry.Deadline(m.Time, clock.Timeline()) <= clock.Now()
+func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool { return b.expiryCause(m) != 0 }
+
+// expiryCause returns why a message is too old to be sent, or 0.
+func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
+	cfg, c := b.d.cfg, b.c
+	clock := cfg.Raft
+	if m.Expiry != (shard.Expiry{}) && m.Expiry.Deadline(m.Time, clock.Timeline()) <= clock.Now() {
+		return model.CauseExpired
+	}
+	// The limiter enforces max-age. But a move is not replicated, so an earlier leader may have stored the dead letter and sent
+	// later messages. This one must not follow them (G3).
+	maxAge := c.limits.MaxAge().Milliseconds()
+	isOverAge := maxAge > 0 && m.Time <= clock.Timeline().Cutoff(clock.Now(), maxAge)
+	if isOverAge && movesDrops(cfg, c.name, c.topic.view.Address, model.CauseExpired) {
+		return model.CauseMaxAge
+	}
+	return 0
 }
 
 func (b *cursorBacklog) IsLocked(seq uint64) bool { return b.d.locks.has(b.c.sub, seq) }

@@ -16,8 +16,9 @@ import (
 //   - Up to three quarters of the limit, every cursor may grow.
 //   - The last quarter is divided equally among the users, and each user's part among its cursors. A cursor that holds more
 //     than that share stops.
-//   - Shares shrink as cursors are added, so their sum can pass the limit. Then only users who hold little go on, and only
-//     for another quarter.
+//   - Shares shrink as cursors are added, so their sum can pass the limit. Then a user who holds much keeps an eighth of each
+//     share, so that its small queues go on beside its large ones.
+//   - Those stop an eighth above the limit, and all others a quarter above it.
 type DispatchBudget struct {
 	limit int64
 
@@ -77,15 +78,18 @@ func (b *DispatchBudget) update(c *cursor) {
 	defer b.mu.Unlock()
 	entries := c.core.Bytes()
 	user := b.chargeLocked(c, entries, entries+c.charge.tracked)
-	switch used := b.tracked + b.entries; {
-	case !b.isSpentLocked():
+	if !b.isSpentLocked() {
 		c.charge.mayGrow = true
-	case used >= b.limit+b.limit/4, used >= b.limit && user.bytes > b.limit/16:
-		c.charge.mayGrow = false
-	default:
-		share := b.limit / 4 / int64(max(len(b.users), 1)) / max(user.cursors, 1)
-		c.charge.mayGrow = c.charge.total < share
+		return
 	}
+	used := b.tracked + b.entries
+	share := b.limit / 4 / int64(max(len(b.users), 1)) / max(user.cursors, 1)
+	ceiling := b.limit + b.limit/4
+	if holdsMuch := user.bytes > b.limit/16; holdsMuch && used >= b.limit {
+		share /= 8
+		ceiling = b.limit + b.limit/8
+	}
+	c.charge.mayGrow = used < ceiling && c.charge.total < share
 }
 
 // release ends the charge for a cursor.

@@ -238,12 +238,12 @@ func (d *deadLetters) collectDead(b *batch) {
 			continue
 		}
 		cause := d.machine.DeadLetterCause(c.sub, e.Seq)
-		if cause == 0 && c.backlog.IsExpired(&e.Message) {
-			cause = model.CauseExpired
+		if cause == 0 {
+			cause = c.backlog.expiryCause(&e.Message)
 		}
 		switch key := (dropKey{c.sub, cause}); {
 		case cause == 0:
-			d.dispatcher.release(c, e) // max-deliveries was raised meanwhile
+			d.dispatcher.release(c, e) // its limit was raised meanwhile
 		case movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
 			d.begin(c, e, cause)
 		default:

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -78,5 +80,62 @@ func TestMaxAgeMovesToDeadLetters(t *testing.T) {
 		ts.sleep(time.Minute)
 		ts.wantMoved(mover, "dead:old(max-age jobs/1.1 of s1 x0)")
 		ts.wantPending(sub, []uint64{2})
+	})
+}
+
+// The skip shares a batch with the message's failure, and is refused before that batch is applied. The consumer gets the
+// message again, and its new outcome must not be taken for the one in the batch.
+func TestFailedSkipDuringACommit(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
+		mover.set(func(m *fakeMover) { m.fail = errors.New("dead is full") })
+		sub := ts.subscribe("jobs", model.Limits{})
+		worker := ts.connect("r1", 1)
+		worker.publishValues("jobs", "job")
+		worker.attach(sub, 1, 10)
+		first := wantSeqs(t, worker, "1")
+
+		ts.raft.applyHeld(true)
+		worker.publishValues("other", "so that the outcome and the request wait for the same batch")
+		worker.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, first...)
+		ts.leader.Handle("meta", &pb.DropMessagesRequest{Sub: sub, Seq: 1}, func(proto.Message, error) {})
+		ts.wait()
+		ts.raft.applyHeld(true)
+		worker.accept(sub, 1, worker.after(ts, 300*ms, 1)...)
+		ts.raft.release()
+		ts.wait()
+		ts.wantPending(sub, nil)
+	})
+}
+
+// The leader dies after it has stored the dead letter of an old message and sent a later one. The next leader completes the
+// move, and does not send the old message.
+func TestG03MaxAgeMoveAcrossAFailover(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
+		mover.set(func(m *fakeMover) {
+			m.expired = true
+			m.fail = errors.New("dead is full")
+		})
+		sub := ts.subscribe("jobs", model.Limits{MaxAgeMS: 5000})
+		worker := ts.connect("r1", 1)
+		worker.attach(sub, 1, 0)
+		worker.publishValues("jobs", "old")
+		ts.sleep(10 * time.Second)
+		worker.publishValues("jobs", "young")
+		worker.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
+		worker.accept(sub, 1, worker.after(ts, 0, 2)...)
+
+		ts.raft.applyHeld(true)
+		mover.set(func(m *fakeMover) { m.fail = nil })
+		ts.sleep(maxMoveBackoff + time.Second)
+		ts.depose()
+		ts.raft.drop(errors.New("leadership lost"))
+		ts.raft.release()
+		ts.restart()
+
+		worker = ts.reconnect(worker)
+		worker.attach(sub, 1, 10)
+		worker.after(ts, time.Second)
+		ts.wantMoved(mover, "dead:old(max-age jobs/1.1 of s1 x0)")
+		ts.wantPending(sub, nil)
 	})
 }

@@ -195,6 +195,8 @@ const (
 	maxStepWork        = 5 * time.Millisecond
 	// actionWork is the estimated time of an action that sends nothing.
 	actionWork = 2 * time.Microsecond
+	// visitWork is the estimated time in which a core tells one consumer of a message.
+	visitWork = 20 * time.Nanosecond
 )
 
 // run serves the ready cursors for one step and reports whether any are still ready.
@@ -237,7 +239,8 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 			d.work += actionWork
 			d.act(c, &a)
 		}
-		c.backlog.scanned = nil
+		c.backlog.endStep()
+		d.work += time.Duration(core.TakeVisits()) * visitWork
 		if a.Kind == dispatch.Wait {
 			return sent, false
 		}

@@ -155,6 +155,28 @@ func TestG15DispatchBudgetLeavesAShare(t *testing.T) {
 	})
 }
 
+// One user's large queues take the budget past its limit. A small queue of the same user still passes over a message.
+func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
+	budget := NewDispatchBudget(4 << 20)
+	withShard(t, func(c *Config) { c.DispatchBudget = budget }, func(t *testing.T, ts *testShard) {
+		worker := ts.connect("r1", 1)
+		later := delayedBy(t, time.Hour)
+		for i := range 6 {
+			name := fmt.Sprint("large", i)
+			worker.attachAll(ts.subscribeShared(name, model.Limits{}), 1, 1)
+			worker.publish(name, slices.Repeat([]string{later}, 15_000)...)
+		}
+		ts.sleep(time.Second)
+		if budget.entries < budget.limit {
+			t.Fatalf("the large queues hold only %d bytes", budget.entries)
+		}
+
+		worker.attach(ts.subscribeShared("small", model.Limits{}), 1, 10)
+		worker.publish("small", later, "plain")
+		worker.after(ts, time.Second, 6*15_000+2)
+	})
+}
+
 func TestG15PreparedTransactionsLeaveAShare(t *testing.T) {
 	withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
 		x.onLoop(func(s *leaderState) { s.transactions.preparedBytes.Add("bob", maxPreparedBytes*9/10) })

@@ -17,6 +17,10 @@ type freeRanges struct {
 
 	list    []shard.Range  // worked out and not yet consumed; none is empty
 	at, end shard.Position // what is left to work out
+
+	// nextOut is the result of the last core.NextOut, which may have to walk over many waiting messages.
+	nextOut      *dispatch.Entry
+	knowsNextOut bool
 }
 
 // front returns the first range, which the caller may shorten, or nil if there is none.
@@ -100,13 +104,21 @@ func (f *freeRanges) nextObstacle(seq uint64) (shard.Range, bool) {
 	if x, ok := f.machine.NextRange(f.sub, seq); ok {
 		candidates = append(candidates, x)
 	}
-	if f.core != nil {
-		if e := f.core.NextOut(seq); e != nil {
-			candidates = append(candidates, e.Range())
-		}
+	if e := f.firstOutAfter(seq); e != nil {
+		candidates = append(candidates, e.Range())
 	}
 	if len(candidates) == 0 {
 		return shard.Range{}, false
 	}
 	return slices.MinFunc(candidates, compareRanges), true
+}
+
+// firstOutAfter returns the first message after seq that is out and not scanned, or nil. seq must not decrease between calls.
+func (f *freeRanges) firstOutAfter(seq uint64) *dispatch.Entry {
+	hasPassed := f.nextOut != nil && f.nextOut.Seq <= seq
+	if f.core != nil && (!f.knowsNextOut || hasPassed) {
+		f.nextOut = f.core.NextOut(seq)
+		f.knowsNextOut = true
+	}
+	return f.nextOut
 }
