@@ -204,6 +204,14 @@ func Queue(address string) amqp.Attach {
 	}}
 }
 
+// Selecting returns a with a JMS selector on its source.
+func Selecting(a amqp.Attach, selector string) amqp.Attach {
+	source := *a.Source
+	source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
+	a.Source = &source
+	return a
+}
+
 // Receiver attaches a receiving link as a describes it. Up to prefetch messages arrive ahead of Receive.
 func (c *Client) Receiver(ctx context.Context, a amqp.Attach, prefetch int) (r *Receiver, err error) {
 	r = &Receiver{link: c.newLink(&a), messages: make(chan *Message, prefetch)}
