@@ -35,14 +35,16 @@ type scale struct {
 	length  time.Duration // how long each case publishes
 	backlog int           // messages to replay
 	long    int           // messages in a long, unread backlog
+	waiting int           // messages that wait in a queue, and good messages that pass them
 	many    int           // subscriptions on one topic
 
 	patternCost float64 // benchCase.maxCost of the wildcard cases
 }
 
 var (
-	full  = scale{length: 3 * time.Second, backlog: 100_000, long: 5_000_000, many: 10_000, patternCost: maxPatternCost}
-	quick = scale{length: 200 * time.Millisecond, backlog: 2000, long: 10_000, many: 200} // only checks that every case works
+	full = scale{length: 3 * time.Second, backlog: 100_000, long: 5_000_000, waiting: 90_000, many: 10_000, patternCost: maxPatternCost}
+	// quick only checks that every case works.
+	quick = scale{length: 200 * time.Millisecond, backlog: 2000, long: 10_000, waiting: 2000, many: 200}
 )
 
 // newTopic returns an unused address in a namespace of its own, so that the cases spread over the shards.

@@ -39,6 +39,7 @@ type client struct {
 	received      atomic.Int64
 	arrived       chan struct{} // if not nil, gets a value for each delivery
 	passive       bool          // never settle or replenish credit
+	fails         bool          // fail each delivery instead of accepting it
 }
 
 func dial(address string, c *client, begin func(s *endpoint.Session) error) error {
@@ -134,7 +135,7 @@ func (c *client) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	if !c.passive {
 		b := r.Conn().Batch()
 		if !d.Settled {
-			r.Settle(d.Ref, amqp.Accepted{}, b)
+			r.Settle(d.Ref, c.outcome(), b)
 		}
 		r.Grant(1, b)
 	}
@@ -142,6 +143,13 @@ func (c *client) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	if c.arrived != nil {
 		c.arrived <- struct{}{}
 	}
+}
+
+func (c *client) outcome() amqp.DeliveryState {
+	if c.fails {
+		return amqp.Modified{DeliveryFailed: true}
+	}
+	return amqp.Accepted{}
 }
 
 func (c *client) close() {

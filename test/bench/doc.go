@@ -10,6 +10,7 @@
 //	go run ./test/bench failover       pauses when a leader is killed; fails if the median exceeds 3 s
 //	go run ./test/bench crowd          cost of 10,000 connections; fails above 1 GiB
 //	go run ./test/bench isolation      latency beside misbehaving clients; fails if p99 doubles
+//	go run ./test/bench waiting        a queue's rate with 90,000 messages waiting; fails below half the in-order rate
 //
 // Fsyncs and bytes come from the nodes' metrics, summed over all three. The load generator uses router/endpoint, which
 // needs less CPU than other clients. Message bodies are JSON from test/payload. Nodes and clients all run on this

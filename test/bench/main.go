@@ -16,7 +16,7 @@ func main() {
 	var o tableOptions
 	var f failoverOptions
 	small := flag.Bool("quick", false, "run each case briefly, only to check that it works")
-	flag.StringVar(&o.run, "run", "", "run only cases (or isolation neighbors) whose name contains this")
+	flag.StringVar(&o.run, "run", "", "run only cases (or isolation neighbors, or waiting rows) whose name contains this")
 	flag.StringVar(&o.format, "format", "table", "table, or go for benchstat")
 	flag.DurationVar(&o.scale.length, "time", 0, "how long each case publishes (default 3s)")
 	flag.IntVar(&o.count, "count", 1, "how many times each case is run")
@@ -26,6 +26,7 @@ table: bytes written per message with many idle subscriptions, as a multiple of 
 failover: the median pause in publishing or delivery (default 3s); any pause above 10s also fails
 isolation: p99 latency beside a neighbor, as a multiple of p99 alone (default 2, or the cost of a busy core)
 replay: a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone (default 2)
+waiting: a lower limit for the rate past 90,000 waiting messages, as a fraction of the in-order rate (default 0.5)
 crowd: a node's memory with 10,000 connections, in MiB (default 1024)`)
 	flag.Parse()
 	command := "table"
@@ -53,10 +54,11 @@ crowd: a node's memory with 10,000 connections, in MiB (default 1024)`)
 		"failover":  func(t testing.TB) error { return failover(t, f) },
 		"crowd":     func(t testing.TB) error { return crowd(t, o, boundValue) },
 		"replay":    func(t testing.TB) error { return replayCost(t, o, boundValue) },
+		"waiting":   func(t testing.TB) error { return waitingCost(t, o, boundValue) },
 		"isolation": func(t testing.TB) error { return isolation(t, o, boundValue) },
 	}[command]
 	if !ok || flag.NArg() > 0 {
-		fmt.Fprintf(os.Stderr, "bench: unknown arguments %q; the commands are failover, crowd, isolation and replay (see -help)\n", flag.Args())
+		fmt.Fprintf(os.Stderr, "bench: unknown arguments %q; the commands are failover, crowd, isolation, replay and waiting (see -help)\n", flag.Args())
 		os.Exit(2)
 	}
 	err = withTB(measure)
@@ -73,7 +75,7 @@ func limit(command, bound string) (float64, error) {
 		d, err := time.ParseDuration(cmp.Or(bound, "3s"))
 		return d.Seconds(), err
 	}
-	defaults := map[string]string{"table": "1.1", "crowd": "1024", "isolation": "2", "replay": "2"}
+	defaults := map[string]string{"table": "1.1", "crowd": "1024", "isolation": "2", "replay": "2", "waiting": "0.5"}
 	return strconv.ParseFloat(cmp.Or(bound, defaults[command], "0"), 64)
 }
 

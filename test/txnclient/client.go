@@ -44,6 +44,28 @@ type Client struct {
 
 // Dial connects to host:port, and attaches a coordinator link. login is nil for an anonymous client.
 func Dial(ctx context.Context, address string, login *endpoint.Credentials) (*Client, error) {
+	c, err := Connect(ctx, address, login)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.AttachCoordinator(ctx); err != nil {
+		c.Close()
+		return nil, err
+	}
+	return c, nil
+}
+
+// AttachCoordinator attaches the link that Declare needs.
+func (c *Client) AttachCoordinator(ctx context.Context) (err error) {
+	c.Coordinator, err = c.AttachSender(ctx, amqp.Attach{
+		Coordinator: &amqp.Coordinator{Capabilities: []amqp.Symbol{"amqp:local-transactions"}},
+		Source:      &amqp.Source{Outcomes: []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected}},
+	})
+	return err
+}
+
+// Connect is like Dial, but attaches no coordinator link. An edge would refuse that.
+func Connect(ctx context.Context, address string, login *endpoint.Credentials) (*Client, error) {
 	var dialer net.Dialer
 	nc, err := dialer.DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -61,14 +83,6 @@ func Dial(ctx context.Context, address string, login *endpoint.Credentials) (*Cl
 		defer close(c.done)
 		_ = c.Conn.Run(context.Background()) // the links report the failure
 	}()
-	c.Coordinator, err = c.AttachSender(ctx, amqp.Attach{
-		Coordinator: &amqp.Coordinator{Capabilities: []amqp.Symbol{"amqp:local-transactions"}},
-		Source:      &amqp.Source{Outcomes: []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected}},
-	})
-	if err != nil {
-		c.Close()
-		return nil, err
-	}
 	return c, nil
 }
 

@@ -1,0 +1,207 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/test/payload"
+	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/txnclient"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const (
+	waitingPolicy = `
+policies:
+  - {pattern: waiting.#, type: queue, default-max-messages: 200000, default-max-in-flight: 5000, default-redelivery-delay: 1h}
+`
+	waitingCredit  = 5000
+	waitingSize    = 128
+	waitingTimeout = 2 * time.Minute
+)
+
+// blocker is a kind of message that stays in a queue while the good messages pass it.
+type blocker struct {
+	name     string
+	delay    time.Duration
+	group    string
+	selector string // of the consumer that is measured
+	fails    bool   // a consumer has failed each of them before the measurement
+}
+
+var blockers = []blocker{
+	{name: "delayed", delay: time.Hour},
+	{name: "unselected", selector: "good"},
+	{name: "backing-off", fails: true},
+	{name: "busy-group", group: "busy"},
+}
+
+// backlog describes the contents of a queue.
+type backlog struct {
+	blocker  blocker
+	blockers int // 0, or as many as there are good messages
+	good     int
+	among    bool // blockers and good messages alternate; otherwise the blockers come first
+}
+
+// waitingCost compares the rate at which good messages leave a queue with and without as many messages that wait (G14).
+// It fails if a median ratio is below bound.
+func waitingCost(t testing.TB, o tableOptions, bound float64) error {
+	e := &environment{t: t, nodes: proc.Start(t, proc.Options{OnDisk: true, Config: waitingPolicy}).Nodes}
+	n := o.scale.waiting
+	fmt.Printf("%-24s %12s %12s %8s\n", "WAITING", "GOOD/S", "IN ORDER/S", "RATIO")
+	var errs []error
+	for _, b := range blockers {
+		for _, place := range []string{"before", "among"} {
+			name := b.name + "/" + place
+			if !strings.Contains(name, o.run) {
+				continue
+			}
+			var inOrder, blocked, ratios []float64
+			for range alternations {
+				without, err := consumeRate(e, backlog{good: n})
+				if err != nil {
+					return fmt.Errorf("in order: %w", err)
+				}
+				with, err := consumeRate(e, backlog{blocker: b, blockers: n, good: n, among: place == "among"})
+				if err != nil {
+					return fmt.Errorf("%s: %w", name, err)
+				}
+				inOrder = append(inOrder, without)
+				blocked = append(blocked, with)
+				ratios = append(ratios, with/without)
+			}
+			ratio := median(ratios)
+			fmt.Printf("%-24s %12.0f %12.0f %8.2f\n", name, median(blocked), median(inOrder), ratio)
+			if ratio < bound {
+				errs = append(errs, fmt.Errorf("%s: the rate is %.2f of the in-order rate, less than %.2f", name, ratio, bound))
+			}
+		}
+	}
+	fmt.Printf("\n%d good messages pass %d that wait. All values are medians of %d.\n", n, n, alternations)
+	return errors.Join(errs...)
+}
+
+// consumeRate fills a new queue, and returns how many good messages a new consumer gets per second. The time starts at
+// its attach, so it includes passing over the blockers.
+func consumeRate(e *environment, b backlog) (float64, error) {
+	queue := "waiting." + e.newTopic()
+	node := e.nodes[1]
+	if err := b.publish(e.nodes[0].AMQP, queue); err != nil {
+		return 0, err
+	}
+	if b.blocker.fails {
+		failing := &client{fails: true}
+		if err := failing.consume(node.AMQP, queue, "NOT good", waitingCredit, b.blockers); err != nil {
+			return 0, err
+		}
+		defer failing.close()
+		if err := awaitBacklog(node, queue, b.good+b.blockers, 0); err != nil {
+			return 0, err
+		}
+	}
+	held := 0
+	if b.blocker.group != "" {
+		held = 1
+		busy := &client{passive: true}
+		if err := busy.consume(node.AMQP, queue, "", 1, held); err != nil {
+			return 0, err
+		}
+		defer busy.close()
+	}
+
+	start := time.Now()
+	worker := &client{}
+	if err := worker.consume(node.AMQP, queue, b.blocker.selector, waitingCredit, b.good); err != nil {
+		return 0, err
+	}
+	defer worker.close()
+	rate := float64(b.good) / time.Since(start).Seconds()
+
+	if err := awaitBacklog(node, queue, b.blockers, held); err != nil {
+		return 0, err
+	}
+	// The blockers would otherwise use up the memory for waiting messages.
+	_, err := node.Command("queue", "rm", queue, "--yes")
+	return rate, err
+}
+
+func (b backlog) publish(node, queue string) error {
+	p, err := newPublisher(node, queue, waitingCredit, false)
+	if err != nil {
+		return err
+	}
+	defer p.close()
+	bodies := payload.JSON(waitingSize)
+	for i := range b.good + b.blockers {
+		good := i >= b.blockers
+		if b.among {
+			good = i%2 == 1
+		}
+		m := amqp.Message{
+			Header:                &amqp.Header{Durable: true, Priority: 4},
+			ApplicationProperties: amqp.Map{{Key: "good", Value: good}},
+			Data:                  [][]byte{bodies[i%len(bodies)]},
+		}
+		if !good {
+			b.blocker.mark(&m)
+		}
+		if err := p.publish(m.Append(nil)); err != nil {
+			return err
+		}
+	}
+	return p.flush()
+}
+
+func (b blocker) mark(m *amqp.Message) {
+	if b.group != "" {
+		m.Properties = &amqp.Properties{GroupID: b.group}
+	}
+	if b.delay > 0 {
+		m.MessageAnnotations = amqp.Map{{Key: amqp.Symbol("x-opt-delivery-delay"), Value: b.delay.Milliseconds()}}
+	}
+}
+
+// consume attaches to a queue, and waits for n deliveries. The client stays attached unless there is an error.
+func (c *client) consume(node, queue, selector string, credit uint32, n int) error {
+	attach := amqp.Attach{Name: "bench", Source: &amqp.Source{Address: queue}, Target: &amqp.Target{}}
+	if selector != "" {
+		attach = txnclient.Selecting(attach, selector)
+	}
+	err := dial(node, c, func(s *endpoint.Session) error {
+		_, err := s.NewReceiver(attach, credit, nil)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	for end := time.Now().Add(waitingTimeout); c.received.Load() < int64(n); time.Sleep(time.Millisecond) {
+		if time.Now().After(end) {
+			c.close()
+			return fmt.Errorf("a consumer got only %d of %d messages", c.received.Load(), n)
+		}
+	}
+	return nil
+}
+
+// awaitBacklog waits until a queue has the given numbers of messages, in all and in flight.
+func awaitBacklog(node *proc.Node, queue string, messages, inFlight int) error {
+	for end := time.Now().Add(waitingTimeout); ; time.Sleep(10 * time.Millisecond) {
+		got, err := node.API().Subscription(context.Background(), admin.SubscriptionRef{Name: queue})
+		if err != nil {
+			return err
+		}
+		if got.Error == "" && got.Messages == uint64(messages) && got.InFlight == uint64(inFlight) {
+			return nil
+		}
+		if time.Now().After(end) {
+			return fmt.Errorf("the queue has %d messages and %d in flight, want %d and %d", got.Messages, got.InFlight, messages, inFlight)
+		}
+	}
+}
