@@ -58,7 +58,8 @@ crowd: a node's memory with 10,000 connections, in MiB (default 1024)`)
 		"isolation": func(t testing.TB) error { return isolation(t, o, boundValue) },
 	}[command]
 	if !ok || flag.NArg() > 0 {
-		fmt.Fprintf(os.Stderr, "bench: unknown arguments %q; the commands are failover, crowd, isolation, replay and waiting (see -help)\n", flag.Args())
+		fmt.Fprintf(os.Stderr, "bench: unknown arguments %q; the commands are failover, crowd, isolation, replay and waiting (see -help)\n",
+			flag.Args())
 		os.Exit(2)
 	}
 	err = withTB(measure)

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// A worker gets every good job, although many windows of other jobs are delayed, unselected, failing or behind a busy group.
+// A worker gets every good job, although many others are delayed, unselected, failing or behind a busy group.
 func TestG14GoodJobsPassAllOthers(t *testing.T) {
 	t.Parallel()
 	const each, window = 50, 5

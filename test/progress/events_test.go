@@ -139,6 +139,10 @@ func (l *lossy) consume(stopping context.Context, c *txnclient.Client) error {
 	firstReport := true
 	return consumer(subscription("lossy"), lossyWindow, func(m *txnclient.Message) {
 		time.Sleep(15 * time.Millisecond)
+		if count, _ := l.meter.read(); count%100 == 0 {
+			// On a busy machine the publisher is slow too, and only a longer pause makes the backlog overflow.
+			time.Sleep(2 * time.Second)
+		}
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		l.received[idOf(m)] = true
@@ -183,8 +187,8 @@ func (l *lossy) checkSums(s *actor.Scenario, accepted uint64, kills int) {
 		s.T.Errorf("lossy reported %d drops, but of %d accepted messages it has acknowledged %d and dropped %d",
 			l.reported, accepted, got.Acknowledged, got.Dropped)
 	}
-	// A message counts twice if it was received, but returned and was dropped. Each kill can do that to one window, twice:
-	// when the node dies, and when the edge or the leadership moves back to it.
+	// A message counts twice if it was received, but returned and was dropped. Each kill can do that to one window,
+	// twice: when the node dies, and when the edge or the leadership moves back to it.
 	overlap := uint64(2 * kills * lossyWindow)
 	if sum := received + l.reported; sum < accepted || sum > accepted+overlap {
 		s.T.Errorf("lossy: %d received and %d reported, want a sum of %d, or up to %d more", received, l.reported, accepted, overlap)

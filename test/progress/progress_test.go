@@ -4,8 +4,8 @@
 //	           -> ordered      queue: groups, retries, a window of 1 -> workers
 //	           -> work.events  topic -> audit, which is rewound; and lossy, which overflows
 //
-// Every publisher is a named producer that resends until it is answered. So each message is stored exactly once, and the
-// final counts are exact.
+// Every publisher is a named producer that resends until it is answered. So each message is stored exactly once, and
+// the final counts are exact.
 package progress
 
 import (
@@ -40,8 +40,8 @@ policies:
   - {pattern: results, type: queue}
 `
 
-	// maxSilence is the longest that a queue's workers may finish nothing. A failover takes about 4 s; the rest is for a
-	// busy machine.
+	// maxSilence is the longest that a queue's workers may finish nothing. A failover takes about 4 s; the rest is for
+	// a busy machine.
 	maxSilence = 10 * time.Second
 	// maxWait is the longest that one good job may take, from its acceptance. It may meet several kills.
 	maxWait = 30 * time.Second
@@ -182,8 +182,8 @@ func newClients(s *actor.Scenario) *clients {
 	return all
 }
 
-// start runs a client, and reconnects it after each error. It always returns to the same node, so that the edge keeps its
-// clients.
+// start runs a client, and reconnects it after each error. It always returns to the same node, so that the edge keeps
+// its clients.
 func (all *clients) start(n *proc.Node, play role) {
 	test := all.scenario.T.Context()
 	all.running.Go(func() {

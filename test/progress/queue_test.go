@@ -182,8 +182,8 @@ func (q *queue) onAccepted(j *jobState) {
 	}
 }
 
-// producer returns a role that publishes the messages of next, one at a time. It resends each until it is accepted, even
-// while it is stopping, and then calls the function that came with it.
+// producer returns a role that publishes the messages of next, one at a time. It resends each until it is accepted,
+// even while it is stopping, and then calls the function that came with it.
 func producer(test context.Context, name, address string, pause time.Duration, next func() (*amqp.Message, func())) role {
 	var unanswered *amqp.Message
 	var onAccepted func()
@@ -285,7 +285,8 @@ func consumer(attach amqp.Attach, prefetch int, handle func(*txnclient.Message))
 	}
 }
 
-// transactedWorker returns a role that accepts each job and publishes its result in one transaction. It rolls some back.
+// transactedWorker returns a role that accepts each job and publishes its result in one transaction. It rolls
+// some back.
 func (q *queue) transactedWorker(r *results, stream uint64) role {
 	rng := testenv.Rand(stream)
 	attempts := q.ledger.Publisher(fmt.Sprint("transactions-", stream), resultsQueue)
@@ -345,7 +346,8 @@ func discharge(ctx context.Context, txn *txnclient.Transaction, commit bool) (ch
 	}
 }
 
-// checkFinished waits until all good jobs are acknowledged, and exactly the blockers remain. The publishers have stopped.
+// checkFinished waits until all good jobs are acknowledged, and exactly the blockers remain. The publishers must
+// have stopped.
 func (q *queue) checkFinished(s *actor.Scenario) {
 	s.T.Helper()
 	var got admin.Subscription
