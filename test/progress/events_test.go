@@ -189,7 +189,8 @@ func (l *lossy) checkSums(s *actor.Scenario, accepted uint64, kills int) {
 	}
 	// A message counts twice if it was received, but returned and was dropped. Each kill can do that to one window,
 	// twice: when the node dies, and when the edge or the leadership moves back to it.
-	overlap := uint64(2 * kills * lossyWindow)
+	// A message that was dropped in flight also counts twice.
+	overlap := uint64(2*kills*lossyWindow) + got.Causes["limit-in-flight"]
 	if sum := received + l.reported; sum < accepted || sum > accepted+overlap {
 		s.T.Errorf("lossy: %d received and %d reported, want a sum of %d, or up to %d more", received, l.reported, accepted, overlap)
 	}
