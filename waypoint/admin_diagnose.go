@@ -211,8 +211,8 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	case rpc.StallHeld:
 		return heldText(s)
 	case rpc.StallMemory:
-		return fmt.Sprintf("it has used up its share of the node's memory for dispatch (%d bytes, %s passed over), so it looks no "+
-			"further ahead: consume or purge those messages, or raise `memory`", s.Size, count)
+		return fmt.Sprintf("the node's memory for dispatch is nearly used up, and this subscription has its share (%d bytes, %s passed "+
+			"over), so it looks no further ahead: raise `memory`, or consume the largest backlogs that the node's log names", s.Size, count)
 	case rpc.StallParked:
 		return fmt.Sprintf("the client marked %s undeliverable on this link; another link must attach", count) + standbyText(s)
 	case rpc.StallUnselected:
@@ -244,7 +244,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 
 // reservedText describes a stall with the reason rpc.StallReserved.
 func reservedText(s *pb.Stall) string {
-	cause := "the consumers that could take them have no credit, and the others do not select them or have refused them"
+	cause := "no consumer that could take them has credit and room in its window"
 	if s.Detail == rpc.DetailGroup {
 		cause = "the consumer that has their message group must grant credit or acknowledge its messages"
 	}
@@ -258,7 +258,7 @@ func heldText(s *pb.Stall) string {
 	case s.Limit == 1:
 		where = "in its message group"
 	case s.Limit > 1:
-		where = fmt.Sprintf("in its message group and %d others", s.Limit-1)
+		where = fmt.Sprintf("in its message group and %d other groups", s.Limit-1)
 	}
 	return fmt.Sprintf("message %d has been failing for %s, with %s held back %s: fix the consumer, "+
 		"remove the message with `posthouse subscription skip`, or set max-deliveries", s.Seq, elapsed(s.Since), countMessages(s.Count), where)

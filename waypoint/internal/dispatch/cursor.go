@@ -294,6 +294,30 @@ func (c *Cursor) Bytes() int64 {
 	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*groupBytes
 }
 
+// Shed forgets up to limit of the messages that the scan has passed last, and moves the scan back so that it finds them
+// again. It stops at a message that has been out, whose entry knows more than the scan would. It returns the number shed.
+func (c *Cursor) Shed(limit int) int {
+	var shed []*Entry
+	c.table.waiting.Reverse(func(_ uint64, e *Entry) bool {
+		if len(shed) == limit || e.Redelivered || e.returned != nil {
+			return false
+		}
+		shed = append(shed, e)
+		return true
+	})
+	if len(shed) == 0 {
+		return 0
+	}
+	first := shed[len(shed)-1]
+	next := shard.Position{Seq: first.Seq - 1, Totals: first.Before}
+	for _, e := range shed {
+		c.discard(e)
+	}
+	c.checkThrough = max(c.checkThrough, c.table.next.Seq)
+	c.table.moveNext(next)
+	return len(shed)
+}
+
 // Shrink frees the memory that only entries which are gone have needed.
 func (c *Cursor) Shrink() {
 	if len(c.table.out) == 0 {

@@ -51,7 +51,8 @@ type Entry struct {
 	SentAt    int64  // for the caller
 	GapTicket uint64 // for the caller
 
-	// RetryAt is when its redelivery delay ends, or 0 if it may be sent again at once. It is set with the outcome.
+	// RetryAt is when its last redelivery delay ends or has ended. It is 0 unless the message is a retry, which takes turns with
+	// the other messages. It is set with the outcome.
 	RetryAt  int64
 	Attempts uint32 // unsuccessful deliveries so far; with Seq, it identifies a delivery
 	Failures uint32 // those that count toward max-deliveries

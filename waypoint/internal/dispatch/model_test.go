@@ -147,7 +147,7 @@ func (h *history) randomClientEvent() {
 }
 
 func (h *history) randomLeaderEvent() {
-	switch h.random.IntN(10) {
+	switch h.random.IntN(11) {
 	case 0:
 		h.failover()
 	case 1:
@@ -167,6 +167,8 @@ func (h *history) randomLeaderEvent() {
 	case 5:
 		h.cursor.Rescan()
 		clear(h.loaded)
+	case 6:
+		h.cursor.Shed(h.random.IntN(5))
 	default:
 		for _, m := range h.where(func(m *stored) bool { return m.locked }) {
 			if h.oneIn(2) {

@@ -45,6 +45,11 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	if o.Result == Returned {
 		e.Redelivered = true
 		x.justFailed = x.justFailed || o.Counted
+		if o.Counted && e.RetryAt != 0 {
+			// A rollback returns all that was prefetched, so the application may have seen only this retry. If the next
+			// prefetch began with another, it would never get to the other messages.
+			x.search.tookRetry = true
+		}
 		if o.Refused {
 			e.refuse(x) // another consumer may take it at once
 		} else {
@@ -99,16 +104,19 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	}
 	delay := c.limits.RedeliveryDelay(strikes).Milliseconds()
 	isLone := len(c.consumers.all) == 1 && !c.groups.ordered
-	if isLone && delay < loneSkipDelay && strikes <= loneSkipStrikes {
-		return true
-	}
-	if strikes > 0 {
+	keepsItsPlace := isLone && delay < loneSkipDelay && strikes <= loneSkipStrikes
+	switch {
+	case strikes == 0:
+		// It comes again at once, and stays a retry if it was one.
+	case keepsItsPlace:
+		e.RetryAt = 0
+	default:
 		e.RetryAt = max(c.now+delay, 1)
 		if delay <= drainGrace {
 			x.expectedAt = e.RetryAt
 		}
 	}
-	return false
+	return keepsItsPlace
 }
 
 // Oversized returns a Sent entry that is too large for its consumer. No client has seen the delivery.

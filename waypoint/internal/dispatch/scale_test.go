@@ -126,6 +126,41 @@ func TestG14EndlessRetriesStarveNothing(t *testing.T) {
 	}
 }
 
+// Like Qpid JMS in a transacted session, a worker prefetches, handles one job at a time, and returns everything when a job
+// fails. More jobs fail than it can try within their redelivery delay, so a retry is always due.
+func TestG14RollbacksWithPrefetchStarveNothing(t *testing.T) {
+	const bad, good, prefetch, jobMillis = 20, 50, 10, 100
+	w := newWorld(t, false, model.Limits{MaxInFlight: prefetch, RedeliveryDelayMS: 200, MaxRedeliveryDelayMS: 200})
+	w.Mark = 1 << 40
+	for range bad + good {
+		w.publish("", "", 0, 0)
+	}
+	worker := w.join("worker", "", 1<<40)
+	done := 0
+	for range 4 * (bad + good) {
+		w.Now += jobMillis
+		w.settleDown(w.step)
+		var prefetched []*stored
+		for e := range worker.consumer.Deliveries {
+			prefetched = append(prefetched, w.message(e.Seq))
+		}
+		switch {
+		case len(prefetched) == 0:
+		case prefetched[0].Seq > bad:
+			w.settle(prefetched[0], scriptOutcomes["accept"])
+			done++
+		default:
+			w.settle(prefetched[0], scriptOutcomes["fail"])
+			for _, m := range prefetched[1:] {
+				w.settle(m, scriptOutcomes["release"])
+			}
+		}
+	}
+	if done != good {
+		t.Errorf("%d of %d good jobs are done", done, good)
+	}
+}
+
 func TestInOrderTrafficAllocatesNothing(t *testing.T) {
 	const batch, runs = 100, 20
 	for _, exclusive := range []bool{false, true} {

@@ -16,8 +16,10 @@ import (
 //   - Up to three quarters of the limit, every cursor may grow.
 //   - The last quarter is divided equally among the users, and each user's part among its cursors. A cursor that holds more
 //     than that share stops.
-//   - Shares shrink as cursors are added, so their sum can pass the limit. Then a user who holds much keeps an eighth of each
-//     share, so that its small queues go on beside its large ones.
+//   - Shares shrink as cursors are added, so the earlier ones hold more than theirs. From seven eighths on, the large ones
+//     shed messages that they have only passed over.
+//   - Messages that have been out cannot be shed, so the sum can still pass the limit. Then a user who holds much keeps an
+//     eighth of each share, so that its small queues go on beside its large ones.
 //   - Those stop an eighth above the limit, and all others a quarter above it.
 type DispatchBudget struct {
 	limit int64
@@ -83,13 +85,32 @@ func (b *DispatchBudget) update(c *cursor) {
 		return
 	}
 	used := b.tracked + b.entries
-	share := b.limit / 4 / int64(max(len(b.users), 1)) / max(user.cursors, 1)
+	share := b.shareLocked(user)
 	ceiling := b.limit + b.limit/4
 	if holdsMuch := user.bytes > b.limit/16; holdsMuch && used >= b.limit {
 		share /= 8
 		ceiling = b.limit + b.limit/8
 	}
 	c.charge.mayGrow = used < ceiling && c.charge.total < share
+}
+
+// shareLocked returns what each cursor of a user gets of the last quarter.
+func (b *DispatchBudget) shareLocked(user userCharge) int64 {
+	return b.limit / 4 / int64(max(len(b.users), 1)) / max(user.cursors, 1)
+}
+
+// isTight reports whether large cursors should shed messages.
+func (b *DispatchBudget) isTight() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.tracked+b.entries > b.limit-b.limit/8
+}
+
+// isLarge reports whether a cursor holds more than an equal share of the first three quarters.
+func (b *DispatchBudget) isLarge(c *cursor) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return c.charge.total > 3*b.shareLocked(b.users[c.payer])
 }
 
 // release ends the charge for a cursor.

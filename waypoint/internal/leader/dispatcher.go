@@ -114,6 +114,34 @@ func (d *dispatcher) tick() {
 		d.wake(c)
 	}
 	clear(d.retry)
+	d.shed()
+}
+
+// One tick sheds up to maxShedMessages, which takes a few milliseconds, and checks the budget after each shedStep.
+const (
+	maxShedMessages = 16 << 10
+	shedStep        = 64
+)
+
+// shed takes memory from the large cursors while the DispatchBudget is tight, so that all keep their shares.
+func (d *dispatcher) shed() {
+	budget := d.cfg.DispatchBudget
+	if !budget.isTight() {
+		return
+	}
+	left := maxShedMessages
+	for _, c := range d.cursors {
+		for left > 0 && c.core.Waiting() > 0 && budget.isLarge(c) && budget.isTight() {
+			n := d.coreOf(c).Shed(shedStep)
+			if n == 0 {
+				break
+			}
+			left -= n
+			d.reads.discard(c)
+			budget.update(c)
+			d.wake(c)
+		}
+	}
 }
 
 // needsBatch reports whether a cursor waits for a batch that nothing else would start.

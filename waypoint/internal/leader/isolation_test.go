@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -155,25 +156,41 @@ func TestG15DispatchBudgetLeavesAShare(t *testing.T) {
 	})
 }
 
-// One user's large queues take the budget past its limit. A small queue of the same user still passes over a message.
+// One after the other, many queues of one user take their shares of the budget. The earlier ones give some back, so that a
+// small queue still passes over its messages, and nothing that they have shed is lost.
 func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
+	const queues, perQueue = 30, 4000
 	budget := NewDispatchBudget(4 << 20)
 	withShard(t, func(c *Config) { c.DispatchBudget = budget }, func(t *testing.T, ts *testShard) {
 		worker := ts.connect("r1", 1)
 		later := delayedBy(t, time.Hour)
-		for i := range 6 {
+		var first uint64
+		for i := range queues {
 			name := fmt.Sprint("large", i)
-			worker.attachAll(ts.subscribeShared(name, model.Limits{}), 1, 1)
-			worker.publish(name, slices.Repeat([]string{later}, 15_000)...)
+			sub := ts.subscribeShared(name, model.Limits{MaxInFlight: perQueue})
+			first = cmp.Or(first, sub)
+			worker.attachAll(sub, 1, 1)
+			worker.publish(name, slices.Repeat([]string{later}, perQueue)...)
+			ts.sleep(time.Second)
 		}
-		ts.sleep(time.Second)
-		if budget.entries < budget.limit {
-			t.Fatalf("the large queues hold only %d bytes", budget.entries)
+		if budget.entries > budget.limit {
+			t.Errorf("the large queues hold %d bytes, more than the limit", budget.entries)
 		}
 
 		worker.attach(ts.subscribeShared("small", model.Limits{}), 1, 10)
-		worker.publish("small", later, "plain")
-		worker.after(ts, time.Second, 6*15_000+2)
+		worker.publish("small", append(slices.Repeat([]string{later}, 100), "plain")...)
+		worker.after(ts, time.Second, queues*perQueue+101)
+
+		ts.sleep(time.Hour)
+		worker.send(&pb.Credit{Sub: first, Gen: 1, Limit: perQueue})
+		for next := uint64(1); next <= perQueue; {
+			list := slices.DeleteFunc(worker.deliveries(), func(d rpc.Deliver) bool { return d.Sub != first })
+			if len(list) == 0 || list[0].Seq != next || list[0].Redelivered {
+				t.Fatalf("got %d messages of the first queue, want those from %d on", len(list), next)
+			}
+			worker.accept(first, 1, list...)
+			next += uint64(len(list))
+		}
 	})
 }
 
