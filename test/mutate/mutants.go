@@ -36,7 +36,7 @@ var mutants = []mutant{
 		name: "slow-publisher-holds-up-others", guarantee: "G15",
 		edits: []edit{{"router/internal/forward/inbound.go", `d.remoteUser = userID(user)`, `_ = user`}},
 		pkg:   "./router", test: "TestG15SlowPublisherHoldsUpNoOtherUser",
-		assertion: `deadline exceeded`,
+		assertion: `an unfinished message timed out`, // only that lets the small message pass
 	},
 	{
 		name: "broker-rejection-drops-a-stored-message", guarantee: "G1",
