@@ -132,7 +132,8 @@ func (st *Stream) Tap(from, maxLag int64) *Tap {
 // segmentAt returns the i-th buffered segment.
 func (st *Stream) segmentAt(i int) *segment { return &st.segments.items[st.segments.head+i] }
 
-// append adds a frame's payload, which is a slice of ch. The caller holds the receiver's Conn.mu.
+// append adds a frame's payload, which is a slice of ch. If ch is nil, the payload is copied. The
+// caller holds the receiver's Conn.mu.
 func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -154,7 +155,7 @@ func (st *Stream) append(payload []byte, ch *chunk, budget *Budget) {
 		}
 		switch {
 		case n > 0:
-		case ch.canSlice(payload):
+		case ch != nil && ch.canSlice(payload):
 			n = len(payload)
 			st.segments.push(segment{m: sliceMessage(payload, ch, budget), b: payload, offset: at})
 		default:

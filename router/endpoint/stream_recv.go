@@ -90,7 +90,8 @@ func (r *Receiver) readAheadLocked(payload []byte, last bool) {
 		return
 	}
 	if r.checkStreamLocked(st, payload, false) {
-		st.append(payload, c.rd.chunk, c.cfg.Budget)
+		// The payload is copied, because a slice would keep its whole read buffer in memory for as long as the message takes.
+		st.append(payload, nil, c.cfg.Budget)
 	}
 }
 

@@ -28,9 +28,15 @@ var mutants = []mutant{
 	},
 	{
 		name: "retries-starve-other-messages", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/dispatch/step.go", `x.search.tookRetry = e.list == listRetry`, ``}},
+		edits: []edit{{"waypoint/internal/dispatch/search.go", `if !x.search.tookRetry {`, `if true {`}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14EndlessRetriesStarveNothing",
 		assertion: `the last good message is not done`,
+	},
+	{
+		name: "rollbacks-starve-other-messages", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/dispatch/filing.go", `e.RetryAt = min(e.RetryAt, c.now)`, `e.RetryAt = 0`}},
+		pkg:   "./waypoint/internal/dispatch", test: "TestG14RollbacksWithPrefetchStarveNothing",
+		assertion: `good jobs are done`,
 	},
 	{
 		name: "slow-publisher-holds-up-others", guarantee: "G15",
@@ -146,7 +152,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "unselected-message-skipped-by-all", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/dispatch/filing.go", `	c.announce(e)`, `	_ = e`}},
+		edits: []edit{{"waypoint/internal/dispatch/step.go", `		p.ruleOut(e)`, `		c.discard(e)`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG01QueueSelectors",
 		assertion: `blue got \[`,
 	},

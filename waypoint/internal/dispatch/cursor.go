@@ -87,10 +87,11 @@ type Cursor struct {
 	reconciled bool
 	earlyNext  uint64 // where the provisional scan continues
 
-	checkThrough uint64 // no message after this seq has a History, unless it has an entry
-	unparking    bool   // the parked entries have to be offered to a new consumer
-	nextPardon   int64  // when a demotion may end; 0 if none does
-	visits       int    // see TakeVisits
+	checkThrough  uint64 // no message after this seq has a History, unless it has an entry
+	rescanThrough uint64 // where the scan was when Rescan moved it back
+	unparking     bool   // the parked entries have to be offered to a new consumer
+	nextPardon    int64  // when a demotion may end; 0 if none does
+	visits        int    // see TakeVisits
 
 	queued   []*Entry // Settling and not yet proposed, or removed since
 	proposed []*Entry
@@ -110,6 +111,7 @@ func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.discardWithin([]shard.Range{{Through: math.MaxUint64}}, removed)
 	c.table = table{next: start.Floor}
 	c.index = index{}
+	c.rescanThrough = 0
 	c.earlyNext = max(start.Floor.Seq, start.MaybeSeen)
 	c.checkThrough = max(start.MaybeSeen, start.LastSettled)
 }
@@ -174,6 +176,7 @@ func (c *Cursor) regroup(ordered bool) {
 // Rescan makes the scan file all waiting messages again, because their delivery times have changed.
 func (c *Cursor) Rescan() {
 	c.checkThrough = max(c.checkThrough, c.table.next.Seq)
+	c.rescanThrough = max(c.rescanThrough, c.table.next.Seq)
 	if _, first, ok := c.table.waiting.Min(); ok {
 		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
 	}
@@ -292,30 +295,6 @@ const (
 // Bytes returns the approximate memory that the cursor's entries and groups use.
 func (c *Cursor) Bytes() int64 {
 	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*groupBytes
-}
-
-// Shed forgets up to limit of the messages that the scan has passed last, and moves the scan back so that it finds them
-// again. It stops at a message that has been out, whose entry knows more than the scan would. It returns the number shed.
-func (c *Cursor) Shed(limit int) int {
-	var shed []*Entry
-	c.table.waiting.Reverse(func(_ uint64, e *Entry) bool {
-		if len(shed) == limit || e.Redelivered || e.returned != nil {
-			return false
-		}
-		shed = append(shed, e)
-		return true
-	})
-	if len(shed) == 0 {
-		return 0
-	}
-	first := shed[len(shed)-1]
-	next := shard.Position{Seq: first.Seq - 1, Totals: first.Before}
-	for _, e := range shed {
-		c.discard(e)
-	}
-	c.checkThrough = max(c.checkThrough, c.table.next.Seq)
-	c.table.moveNext(next)
-	return len(shed)
 }
 
 // Shrink frees the memory that only entries which are gone have needed.

@@ -62,6 +62,7 @@ type Entry struct {
 	Redelivered bool    // a client may have seen it
 
 	isDeadLetter bool  // it is flagged as one, and is never sent again
+	wasSent      bool  // a consumer has had it since the entry was made
 	isAhead      bool  // the scan has not passed it
 	isSuspect    bool  // it is Sent, and counts in group.suspects
 	isAwaited    bool  // it is Settling, and counts in Cursor.awaited

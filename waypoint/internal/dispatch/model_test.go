@@ -168,7 +168,7 @@ func (h *history) randomLeaderEvent() {
 		h.cursor.Rescan()
 		clear(h.loaded)
 	case 6:
-		h.cursor.Shed(h.random.IntN(5))
+		h.cursor.Shed(h.random.Int64N(5*entryBytes), 5)
 	default:
 		for _, m := range h.where(func(m *stored) bool { return m.locked }) {
 			if h.oneIn(2) {

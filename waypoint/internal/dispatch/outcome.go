@@ -110,6 +110,7 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 		// It comes again at once, and stays a retry if it was one.
 	case keepsItsPlace:
 		e.RetryAt = 0
+		x.search.tookRetry = true // so that no retry goes before it
 	default:
 		e.RetryAt = max(c.now+delay, 1)
 		if delay <= drainGrace {

@@ -161,6 +161,38 @@ func TestG14RollbacksWithPrefetchStarveNothing(t *testing.T) {
 	}
 }
 
+// A cursor without memory sheds its delayed messages. What a consumer returns afterwards still comes again.
+func TestG14ShedKeepsWhatWasSent(t *testing.T) {
+	const hour, delayed = 3_600_000, 100
+	w := newWorld(t, false, model.Limits{MaxInFlight: 10})
+	w.Mark = 1 << 40
+	publishDelayed := func() {
+		for range delayed {
+			w.publish("", "", hour, 0)
+		}
+	}
+	publishDelayed()
+	grouped := w.publish("group", "", 0, 0)
+	publishDelayed()
+	plain := w.publish("", "", 0, 0)
+	worker := w.join("worker", "", 2)
+	w.join("scanner", "other", 1)
+	w.settleDown(w.step)
+	w.settle(plain, scriptOutcomes["release"])
+
+	w.MayGrow = false
+	w.cursor.Shed(1<<30, 1000)
+	if got, want := w.cursor.Len(), delayed+2; got != want {
+		t.Errorf("%d entries are left, want %d", got, want)
+	}
+	w.settle(grouped, scriptOutcomes["release"])
+	w.setCredit(worker, 10, false)
+	w.settleDown(w.step)
+	if worker.held != 2 {
+		t.Errorf("the worker got %d of the 2 messages again", worker.held)
+	}
+}
+
 func TestInOrderTrafficAllocatesNothing(t *testing.T) {
 	const batch, runs = 100, 20
 	for _, exclusive := range []bool{false, true} {

@@ -14,12 +14,12 @@ import (
 // Only a cursor's scan adds to any of these, so the budget is kept by stopping scans:
 //
 //   - Up to three quarters of the limit, every cursor may grow.
-//   - The last quarter is divided equally among the users, and each user's part among its cursors. A cursor that holds more
-//     than that share stops.
-//   - Shares shrink as cursors are added, so the earlier ones hold more than theirs. From seven eighths on, the large ones
-//     shed messages that they have only passed over.
-//   - Messages that have been out cannot be shed, so the sum can still pass the limit. Then a user who holds much keeps an
-//     eighth of each share, so that its small queues go on beside its large ones.
+//   - Beyond that it has a share: the limit is divided equally among the users, and each user's part among its cursors. A
+//     cursor stops at three quarters of its share.
+//   - From seven eighths of the limit on, the budget is tight. A cursor stops at a quarter of its share. Those that hold more
+//     than seven eighths of it, because they came first, shed messages that they have only passed over.
+//   - Not all can be shed, so the sum can still pass the limit. Then a user who holds much keeps a thirty-second of each share,
+//     so that its small queues go on beside its large ones.
 //   - Those stop an eighth above the limit, and all others a quarter above it.
 type DispatchBudget struct {
 	limit int64
@@ -86,31 +86,37 @@ func (b *DispatchBudget) update(c *cursor) {
 	}
 	used := b.tracked + b.entries
 	share := b.shareLocked(user)
-	ceiling := b.limit + b.limit/4
-	if holdsMuch := user.bytes > b.limit/16; holdsMuch && used >= b.limit {
-		share /= 8
-		ceiling = b.limit + b.limit/8
+	holdsMuch := user.bytes > b.limit/16
+	switch {
+	case !b.isTightLocked():
+		c.charge.mayGrow = c.charge.total < share-share/4
+	case used >= b.limit && holdsMuch:
+		c.charge.mayGrow = c.charge.total < share/32 && used < b.limit+b.limit/8
+	default:
+		c.charge.mayGrow = c.charge.total < share/4 && used < b.limit+b.limit/4
 	}
-	c.charge.mayGrow = used < ceiling && c.charge.total < share
 }
 
-// shareLocked returns what each cursor of a user gets of the last quarter.
+// shareLocked returns the share of each cursor of a user, in bytes.
 func (b *DispatchBudget) shareLocked(user userCharge) int64 {
-	return b.limit / 4 / int64(max(len(b.users), 1)) / max(user.cursors, 1)
+	return b.limit / int64(max(len(b.users), 1)) / max(user.cursors, 1)
 }
 
 // isTight reports whether large cursors should shed messages.
 func (b *DispatchBudget) isTight() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.tracked+b.entries > b.limit-b.limit/8
+	return b.isTightLocked()
 }
 
-// isLarge reports whether a cursor holds more than an equal share of the first three quarters.
-func (b *DispatchBudget) isLarge(c *cursor) bool {
+func (b *DispatchBudget) isTightLocked() bool { return b.tracked+b.entries > b.limit-b.limit/8 }
+
+// excess returns how many bytes a cursor should shed while the budget is tight. It may be negative.
+func (b *DispatchBudget) excess(c *cursor) int64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return c.charge.total > 3*b.shareLocked(b.users[c.payer])
+	share := b.shareLocked(b.users[c.payer])
+	return c.charge.total - (share - share/8)
 }
 
 // release ends the charge for a cursor.

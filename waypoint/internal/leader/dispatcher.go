@@ -117,26 +117,24 @@ func (d *dispatcher) tick() {
 	d.shed()
 }
 
-// One tick sheds up to maxShedMessages, which takes a few milliseconds, and checks the budget after each shedStep.
-const (
-	maxShedMessages = 16 << 10
-	shedStep        = 64
-)
+// maxShedMessages bounds the messages that one tick looks at to shed them, and so its time to a few milliseconds.
+const maxShedMessages = 16 << 10
 
 // shed takes memory from the large cursors while the DispatchBudget is tight, so that all keep their shares.
 func (d *dispatcher) shed() {
 	budget := d.cfg.DispatchBudget
-	if !budget.isTight() {
-		return
-	}
 	left := maxShedMessages
 	for _, c := range d.cursors {
-		for left > 0 && c.core.Waiting() > 0 && budget.isLarge(c) && budget.isTight() {
-			n := d.coreOf(c).Shed(shedStep)
-			if n == 0 {
-				break
-			}
-			left -= n
+		if left == 0 || !budget.isTight() {
+			return
+		}
+		excess := budget.excess(c)
+		if excess <= 0 {
+			continue
+		}
+		entries := c.core.Len()
+		left -= d.coreOf(c).Shed(excess, left)
+		if c.core.Len() < entries {
 			d.reads.discard(c)
 			budget.update(c)
 			d.wake(c)
