@@ -28,7 +28,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "retries-starve-other-messages", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/dispatch/search.go", `if !x.search.tookRetry {`, `if true {`}},
+		edits: []edit{{"waypoint/internal/dispatch/step.go", `if !x.search.tookRetry {`, `if true {`}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14EndlessRetriesStarveNothing",
 		assertion: `the last good message is not done`,
 	},
