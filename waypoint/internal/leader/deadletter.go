@@ -290,10 +290,10 @@ func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
 
 // dispose moves or drops a message that was rejected or has reached max-deliveries.
 func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, m message) {
-	switch c := d.dispatcher.find(cur.Sub); {
+	switch {
 	case d.machine.IsSettled(cur.Sub, m.seq), d.dispatcher.locks.has(cur.Sub, m.seq), b.changes[cur.Sub].drops(m.seq):
 	case movesDrops(d.cfg, cur.Name, cur.Address, cause):
-		c = d.links.openCursor(cur.Sub)
+		c := d.links.openCursor(cur.Sub)
 		d.begin(c, d.dispatcher.track(c, &m), cause)
 	default:
 		d.drop(b, cur.Sub, cause, m.asRange())
