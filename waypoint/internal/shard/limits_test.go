@@ -105,9 +105,13 @@ func expiredAt(m *Machine, now int64, limit int) (all []uint64, err error) {
 	for {
 		checks, err := m.Expiries.Due(now, limit)
 		if len(checks) == 0 || err != nil {
+			m.mu.Lock()
 			for _, sub := range all {
-				m.Expiries.setOldestBound(m.cursors[sub], m.cursors[sub].expiry.oldestBound)
+				if c := m.cursors[sub]; c != nil {
+					m.Expiries.setOldestBound(c, c.expiry.oldestBound)
+				}
 			}
+			m.mu.Unlock()
 			slices.Sort(all)
 			return all, err
 		}
