@@ -52,9 +52,6 @@ type backlog struct {
 
 // waitingCost compares the rate at which good messages leave a queue with and without as many messages that wait (G14).
 // It fails if a median ratio is below bound.
-//
-// The rows where the two kinds alternate are a worst case, and have half that bound: every acknowledgement is a range of its
-// own, which each replica stores.
 func waitingCost(t testing.TB, o tableOptions, bound float64) error {
 	e := &environment{t: t, nodes: proc.Start(t, proc.Options{OnDisk: true, Config: waitingPolicy}).Nodes}
 	n := o.scale.waiting
@@ -82,12 +79,8 @@ func waitingCost(t testing.TB, o tableOptions, bound float64) error {
 			}
 			ratio := median(ratios)
 			fmt.Printf("%-24s %12.0f %12.0f %8.2f\n", name, median(blocked), median(inOrder), ratio)
-			rowBound := bound
-			if place == "among" {
-				rowBound /= 2
-			}
-			if ratio < rowBound {
-				errs = append(errs, fmt.Errorf("%s: the rate is %.2f of the in-order rate, less than %.2f", name, ratio, rowBound))
+			if ratio < bound {
+				errs = append(errs, fmt.Errorf("%s: the rate is %.2f of the in-order rate, less than %.2f", name, ratio, bound))
 			}
 		}
 	}
