@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"reflect"
 	"path"
 	"testing"
 	"time"
@@ -139,6 +140,29 @@ func (q *queues) copyAll(from, to byte) {
 		b.CopyReference(q.st.Applied(), queueKey(to, n), pointers[i], []byte("value"))
 	}
 	must(q.t, b.Commit(q.st.Applied()))
+}
+
+// One read covers the payloads between those that are asked for, but the caller must not retain their memory.
+func TestScatteredPayloadsRetainOnlyThemselves(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		q := openQueues(t, storagetest.New())
+		defer q.close()
+		q.publish(4, "a")
+		q.remove('a', 0, q.next, 3)
+		if n := q.read('a'); n != 6 {
+			t.Fatalf("read %d payloads, want 6", n)
+		}
+
+		_, pointers := q.pointers('a')
+		payloads, err := q.st.ReadPayloads(pointers)
+		must(t, err)
+		for i := 1; i < len(payloads); i++ {
+			distance := reflect.ValueOf(payloads[i]).Pointer() - reflect.ValueOf(payloads[i-1]).Pointer()
+			if distance != payloadBytes {
+				t.Fatalf("payload %d starts %d bytes after the previous one, want %d", i, distance, payloadBytes)
+			}
+		}
+	})
 }
 
 func TestCopiedReferencesKeepPayloadsAlive(t *testing.T) {

@@ -1,6 +1,7 @@
 package storage
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"slices"
@@ -121,9 +122,13 @@ type payloadReader struct {
 }
 
 const (
-	// maxReadGap is the largest distance between two payloads that one read covers. It is small because the caller
-	// retains those bytes too.
-	maxReadGap = 160
+	// maxReadGap is the largest distance between two payloads that one read covers. Copying that many bytes costs less
+	// than another system call.
+	maxReadGap = 4 << 10
+	// maxReadWaste bounds the sum of the gaps in one read, and so its temporary memory.
+	maxReadWaste = 256 << 10
+	// maxRetainedGap is the largest average gap that stays in the allocation which the caller retains.
+	maxRetainedGap = 160
 	// tableReadEntries is how many offsets are read from a table at a time.
 	tableReadEntries = 256
 )
@@ -177,16 +182,21 @@ func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, er
 		return 0, err
 	}
 	var starts []int64
+	var waste int64
 	end := start
 	for _, p := range pointers {
 		if p.Index < pointers[0].Index || p.Index > r.segment.last {
 			break
 		}
 		at, err := r.position(p)
-		if err != nil || at < end || at > end+maxReadGap {
+		gap := at - end
+		isClose := gap >= 0 && gap <= maxReadGap && waste+gap <= maxReadWaste
+		if err != nil || !isClose {
 			break
 		}
-		starts, end = append(starts, at-start), at+int64(p.Length)
+		starts = append(starts, at-start)
+		waste += gap
+		end = at + int64(p.Length)
 	}
 	b := make([]byte, end-start)
 	if err := readAt(r.file, b, start); err != nil {
@@ -199,7 +209,19 @@ func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, er
 		}
 		out[i] = payload
 	}
+	if waste > maxRetainedGap*int64(len(starts)) {
+		pack(out[:len(starts)])
+	}
 	return len(starts), nil
+}
+
+// pack moves payloads into one new allocation that holds nothing else.
+func pack(payloads [][]byte) {
+	packed := bytes.Join(payloads, nil)
+	for i, payload := range payloads {
+		payloads[i] = slices.Clip(packed[:len(payload)])
+		packed = packed[len(payload):]
+	}
 }
 
 // position returns the position of a payload in the open segment.

@@ -47,7 +47,7 @@ type partial struct {
 	in         *inDelivery // nil if settled
 	message    *Message
 	ahead      *Stream // replaces message above the stream threshold
-	stream     *Stream // replaces ahead once the Handler is told
+	stream     *Stream // replaces ahead once the Handler has the delivery
 	state      amqp.DeliveryState
 	tag        [amqp.MaxTagSize]byte
 	tagLen     int

@@ -514,7 +514,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "unmerged-ranges", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/shard/spans.go", `if hasPrevious && previous.After`, `if false && hasPrevious && previous.After`}},
+		edits: []edit{{"waypoint/internal/shard/spans_page.go", `if hasPrevious && previous.After`, `if false && hasPrevious && previous.After`}},
 		pkg:   "./waypoint/internal/shard", test: "TestRangesMergeAcrossCauses",
 		assertion: `is not merged with its predecessor`,
 	},

@@ -266,7 +266,7 @@ func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 		case r.From <= next+1:
 			c.table.moveNext(shard.Position{Seq: r.Through, Totals: r.After})
 		}
-		// Even so, the provisional scan or a rescan may come by.
+		// Even so, the provisional scan or a rescan may still reach these messages.
 		c.checkThrough = max(c.checkThrough, r.Through)
 	}
 }

@@ -28,7 +28,7 @@
 //	  W: waiting. It was passed over, or has come back.
 //
 // Usually the scan hands each message straight to a consumer, and nothing waits. That path touches no tree and allocates
-// nothing. A message that cannot go out at once is filed in one list of the index, and the scan goes on:
+// nothing. A message that cannot go out at once is filed in one list of the index, and the scan continues:
 //
 //	                 ┌─────────┐ due
 //	scan ──────────> │ delayed │ ─────┐

@@ -6,7 +6,7 @@ type verdict uint8
 const (
 	verdictTake    verdict = iota // the consumer may take the message
 	verdictSkip                   // it may not
-	verdictPark                   // it may not, and neither may any other active consumer, so its group can go on without it
+	verdictPark                   // it may not, and neither may any other active consumer, so its group continues without it
 	verdictUnknown                // a selector has to see the payload, or more selectors have to be asked
 )
 

@@ -5,7 +5,7 @@ import "slices"
 // An entry has no payload, so a waiting message has to be read again unless the caller still has it in memory. One such
 // read runs at a time, and consumers take turns. It includes what the consumer will probably want next.
 const (
-	maxReadMessages = 256
+	maxReadMessages = 1024
 	maxReadBytes    = 256 << 10 // the first message may exceed it
 )
 

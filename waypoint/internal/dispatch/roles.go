@@ -7,7 +7,7 @@ package dispatch
 // comes last in elections, and gets only the groups that the others refuse. A demotion has to end by time, because a
 // consumer that gets no messages cannot show that it has recovered.
 //
-// Roles are not replicated. Routers report them to a new leader, which promotes nobody until all have reported.
+// Roles are not replicated. Routers report them to a new leader, which promotes no consumer until all have reported.
 
 // demotionTimeouts is the length of a demotion, in ack-timeouts.
 const demotionTimeouts = 10

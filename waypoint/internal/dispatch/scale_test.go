@@ -74,7 +74,7 @@ func TestG15ManySelectorsAreAskedInTurn(t *testing.T) {
 	w.publish("group", "red", 0, 0)
 	w.settleDown(w.step)
 
-	// Nobody wants the green message, so it holds nothing. The blue one waits for its consumer, and the red one for that.
+	// No consumer wants the green message, so it holds nothing. The blue one waits for its consumer, and the red one for that.
 	if x := w.cursor.Explain(); x.Unselected.Count != 1 || x.Grouped.Count != 2 {
 		t.Errorf("got %+v, want one unselected message and two that wait for their group", x)
 	}

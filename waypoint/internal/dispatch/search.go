@@ -152,7 +152,7 @@ func (c *Cursor) announce(e *Entry) {
 		x.search.in(e.list).reconsider(e.key())
 		c.searches.setCaughtUp(x, false, &c.consumers)
 	}
-	// Nobody else may take what the owner wants, so a busy cursor with many groups and consumers needs no loop.
+	// No other consumer may take what the owner wants, so a busy cursor with many groups and consumers needs no loop.
 	if owner := c.ownerOf(e); owner != nil && c.wants(owner, e, false) == verdictTake {
 		tell(owner)
 		return
@@ -222,7 +222,7 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 		// The caller may free the payload while the cursor waits for the mark, so a read before that could repeat without end.
 		return c.waitForMark(e), false
 	}
-	// The other consumers go on meanwhile.
+	// The other consumers are served during the read.
 	x.wanted = e.Seq
 	c.searches.readers = append(c.searches.readers, x)
 	c.consumers.update(x)

@@ -53,8 +53,8 @@ type Action struct {
 	NeedsCommand bool
 }
 
-// TakeVisits returns how often a consumer has been told of an entry since the last call. That is the part of the cursor's
-// work that grows with the number of consumers.
+// TakeVisits returns how often an entry was announced to a consumer since the last call. That is the part of the
+// cursor's work that grows with the number of consumers.
 func (c *Cursor) TakeVisits() int {
 	visits := c.visits
 	c.visits = 0
@@ -117,7 +117,7 @@ func (c *Cursor) search(x *Consumer) Action {
 	return Action{Kind: Continue}
 }
 
-// scan takes the next message from the backlog, for x or for whoever else may take it.
+// scan takes the next message from the backlog, for x or for another consumer that may take it.
 func (c *Cursor) scan(x *Consumer) Action {
 	if c.groups.ordered && (c.groups.whole.waiting > 0 || !c.reconciled) {
 		// Nothing may pass the message that waits, so reading ahead would only fill the memory.
@@ -139,7 +139,7 @@ func (c *Cursor) scan(x *Consumer) Action {
 	if m.Seq <= c.checkThrough {
 		history = c.backlog.History(m)
 	}
-	// Until all routers have reported, a group may be with any of them. The scan comes by again after that.
+	// Until all routers have reported, a group may be with any of them. The scan returns to it afterward.
 	mustSkip := m.Group != 0 && !c.reconciled
 	if history.Settled || mustSkip {
 		c.advance(m)
@@ -286,7 +286,7 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 // first failure thus gets the message again.
 const drainGrace = 50
 
-// idle is called when the scan cannot go on until something else happens. That is when drains end.
+// idle is called when the scan cannot continue until something else happens. That is when drains end.
 func (c *Cursor) idle(reason Reason) Action {
 	if c.searches.resumePostponed(&c.consumers) {
 		return Action{Kind: Continue}

@@ -40,8 +40,9 @@ func (in *inspector) readBrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*
 	response := &pb.BrowseResponse{Next: req.From}
 	now, timeline := in.cfg.Raft.Now(), in.cfg.Raft.Timeline()
 	count, scanned := int(min(max(req.Count, 1), maxReadMessages)), 0
-	chunk := newReadChunk(in.machine, cur.Sub, count)
-	response.AtEnd, chunk.err = scanBacklog(in.machine, cur.Sub, req.From, func(m *shard.Message) bool {
+	chunk := newReadChunk(in.machine, cur.Sub)
+	defer chunk.close()
+	atEnd, err := scanBacklog(in.machine, cur.Sub, req.From, func(m *shard.Message) bool {
 		response.Next = m.Seq + 1
 		scanned++
 		expires := m.Expiry.Deadline(m.Time, timeline)
@@ -52,6 +53,10 @@ func (in *inspector) readBrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*
 		}
 		return chunk.add(m) && len(chunk.stored) < count
 	})
+	if err != nil {
+		return nil, err
+	}
+	response.AtEnd = atEnd
 	messages, err := chunk.finish()
 	for _, m := range messages {
 		out := &pb.BrowsedMessage{

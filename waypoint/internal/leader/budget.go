@@ -19,7 +19,7 @@ import (
 //   - From seven eighths of the limit on, the budget is tight. A cursor stops at a quarter of its share. Those that hold more
 //     than seven eighths of it, because they came first, shed messages that they have only passed over.
 //   - Not all can be shed, so the sum can still pass the limit. Then a user who holds much keeps a thirty-second of each share,
-//     so that its small queues go on beside its large ones.
+//     so that its small queues keep working beside its large ones.
 //   - Those stop an eighth above the limit, and all others a quarter above it.
 type DispatchBudget struct {
 	limit int64

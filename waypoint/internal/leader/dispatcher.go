@@ -12,7 +12,7 @@ import (
 // dispatcher holds the cursors, steps their cores in turn, and carries out the actions that they return. Package dispatch
 // has the rules.
 //
-// A cursor that may have something to do is in the ready queue. Whoever tells a core of an event must call wake.
+// A cursor that may have something to do is in the ready queue. Code that passes an event to a core must call wake.
 type dispatcher struct {
 	*env
 	reads    *readAhead

@@ -133,70 +133,81 @@ func scanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) boo
 // readPending reads up to n messages of a backlog from a seq on, with their annotations, and stops early after
 // readChunkBytes. atEnd reports that the backlog has no further messages.
 func readPending(m *shard.Machine, sub, from uint64, n int) (messages []message, atEnd bool, err error) {
-	c := newReadChunk(m, sub, n)
-	atEnd, c.err = scanBacklog(m, sub, from, func(stored *shard.Message) bool { return c.add(stored) && len(c.stored) < n })
+	c := newReadChunk(m, sub)
+	defer c.close()
+	atEnd, err = scanBacklog(m, sub, from, func(stored *shard.Message) bool { return c.add(stored) && len(c.stored) < n })
+	if err != nil {
+		return nil, false, err
+	}
 	messages, err = c.finish()
 	return messages, atEnd, err
 }
 
 // readMessages reads the messages at seqs, which must be sorted and not empty, with their annotations. It omits deleted
 // messages.
-func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64) (messages []message, err error) {
-	c := newReadChunk(m, sub, len(seqs))
-	for _, seq := range seqs {
-		stored, err := m.Message(topic, seq)
-		if errors.Is(err, storage.ErrNotFound) {
-			continue
-		}
-		if c.err = err; err != nil {
-			break
-		}
-		if c.add(&stored); c.addErr != nil {
-			break
-		}
+func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64) ([]message, error) {
+	c := newReadChunk(m, sub)
+	defer c.close()
+	found, err := m.MessagesAt(topic, seqs)
+	if err != nil {
+		return nil, err
+	}
+	for i := range found {
+		c.add(&found[i]) // the core has limited the size already
 	}
 	return c.finish()
 }
 
 // readChunk collects the messages of one read, so that their payloads are read together.
 type readChunk struct {
-	machine     *shard.Machine
-	annotations annotationReader
-	stored      []shard.Message
-	messages    []message // one for each of stored
-	size        int       // with messageOverhead
-	err, addErr error
+	machine  *shard.Machine
+	reader   annotationReader
+	stored   []shard.Message
+	messages []message // one for each of stored
+	size     int       // with messageOverhead
+	err      error     // the first error from reading annotations
 }
 
-// newReadChunk returns a chunk for up to n messages.
-func newReadChunk(m *shard.Machine, sub uint64, n int) *readChunk {
-	n = min(n, maxReadMessages/2) // readChunkBytes limits most reads to fewer
-	return &readChunk{
-		machine: m, annotations: newAnnotationReader(m, sub),
-		stored: make([]shard.Message, 0, n), messages: make([]message, 0, n),
-	}
+// readChunks holds closed chunks, because their arrays are larger than the payloads of small messages.
+var readChunks = sync.Pool{New: func() any { return new(readChunk) }}
+
+// newReadChunk returns an empty chunk. The caller must close it.
+func newReadChunk(m *shard.Machine, sub uint64) *readChunk {
+	c := readChunks.Get().(*readChunk)
+	c.machine = m
+	c.reader = newAnnotationReader(m, sub)
+	return c
+}
+
+func (c *readChunk) close() {
+	*c = readChunk{stored: emptied(c.stored), messages: emptied(c.messages)}
+	readChunks.Put(c)
 }
 
 // add adds a message and reads its annotations. It reports whether the chunk takes more.
 func (c *readChunk) add(stored *shard.Message) bool {
 	msg := withoutPayload(stored)
-	msg.annotations, c.addErr = c.annotations.read(msg.seq)
-	c.stored, c.messages = append(c.stored, *stored), append(c.messages, msg)
+	if c.err == nil {
+		msg.annotations, c.err = c.reader.read(msg.seq)
+	}
+	c.stored = append(c.stored, *stored)
+	c.messages = append(c.messages, msg)
 	c.size += stored.PayloadLen() + msg.size() + messageOverhead
-	return c.addErr == nil && c.size < readChunkBytes
+	return c.err == nil && c.size < readChunkBytes
 }
 
-// finish reads the payloads, and returns the messages that have not been deleted in the meantime.
+// finish reads the payloads, and returns the messages that have not been deleted in the meantime. The caller owns them.
 func (c *readChunk) finish() ([]message, error) {
-	if err := errors.Join(c.err, c.addErr); err != nil {
-		return nil, err
+	if c.err != nil {
+		return nil, c.err
 	}
 	found, err := c.machine.ReadPayloads(c.stored)
-	messages := c.messages[:0]
+	messages := make([]message, 0, len(found))
 	for _, msg := range c.messages {
 		if len(found) > 0 && found[0].Seq == msg.seq {
-			msg.payload, found = found[0].Payload, found[1:]
+			msg.payload = found[0].Payload
 			messages = append(messages, msg)
+			found = found[1:]
 		}
 	}
 	return messages, err

@@ -16,7 +16,7 @@ import (
 // One read returns enough that the number of reads does not limit a replay, and little enough that many cursors can read
 // at the same time.
 const (
-	maxReadMessages = 512
+	maxReadMessages = 1024
 	minReadMessages = 64
 	readChunkBytes  = 256 << 10
 )
@@ -103,12 +103,10 @@ func (r *readAhead) passed(c *cursor, seq uint64) {
 
 // waiting returns a waiting message with its current annotations, or nil if a read is needed.
 func (r *readAhead) waiting(c *cursor, seq uint64) *message {
-	version := r.machine.AnnotationVersion(c.sub, seq)
-	if m := c.topic.recent.at(seq); m != nil && m.payload != nil && version == 0 {
-		return m
-	}
-	if m := c.reads.aside[seq]; m != nil && m.annotationVersion() == version {
-		return m
+	for _, m := range [...]*message{c.topic.recent.at(seq), c.reads.aside[seq]} {
+		if m != nil && m.payload != nil && m.annotationVersion() == r.machine.AnnotationVersion(c.sub, seq) {
+			return m
+		}
 	}
 	return nil
 }
@@ -297,7 +295,9 @@ func (r *readAhead) requestNew(c *cursor) {
 func (r *readAhead) prefetch(c *cursor) {
 	cr := &c.reads
 	isReplaying := cr.scanned > cr.after && cr.scanned < c.topic.head && !c.topic.recent.covers(cr.scanned)
-	if !isReplaying || cr.running || cr.waiting || len(cr.ahead) > maxReadMessages/2 {
+	// Small messages are sent or passed over faster than they are read, so their reads must follow each other without a pause.
+	runsLow := len(cr.ahead) <= maxReadMessages/2 || cr.size-cr.asideSize <= 2*readChunkBytes
+	if !isReplaying || !runsLow || cr.running || cr.waiting {
 		return
 	}
 	if len(cr.ahead) < c.core.Capacity(len(cr.ahead)+1) && r.used+readChunkBytes <= r.cfg.ReadBytes {
@@ -342,6 +342,9 @@ func (r *readAhead) readNew(c *cursor) {
 				r.push(c, messages)
 			}
 			r.endRead(c, err)
+			if err == nil && !r.hasWaiters() {
+				r.prefetch(c)
+			}
 		})
 	})
 }

@@ -31,7 +31,8 @@ const (
 // sweep starts if messages may have become unneeded since the previous one started, and
 //
 //   - trimDelay has passed, or
-//   - the topic has grown by Config.TrimBytes and by a quarter, so that fast traffic cannot pile up meanwhile, or
+//   - the topic has grown by Config.TrimBytes and by a quarter, and more than half of it may be unneeded, so that fast
+//     traffic cannot pile up meanwhile, or
 //   - the topic has a disk limit. Its backlog has stopped growing, but what it drops or skips would still fill the disk.
 //
 // A sweep takes a few steps for each hole. A queue of newly settled ranges would avoid that, but sweeps would still be
@@ -85,18 +86,21 @@ func (t *trimmer) tick() {
 		}
 		waited := now.Sub(state.ended) >= max(delay, time.Duration(state.steps)*trimDelayPerStep)
 		diskIsShort := t.diskLimits.affects(id) || t.diskLimits.affects(state.history)
-		if waited || diskIsShort || t.hasGrown(id, state) {
+		if waited || diskIsShort || t.isPilingUp(id, state) {
 			t.startSweep(id, state)
 		}
 	}
 }
 
-func (t *trimmer) hasGrown(id uint64, state *trimState) bool {
+// isPilingUp reports whether a topic must be swept before its delay has passed.
+func (t *trimmer) isPilingUp(id uint64, state *trimState) bool {
 	if !state.changed {
 		return false
 	}
 	topic, _ := t.machine.Topic(id)
-	return topic.Stored.Bytes >= state.kept+max(uint64(t.cfg.TrimBytes), state.kept/4)
+	hasGrown := topic.Stored.Bytes >= state.kept+max(uint64(t.cfg.TrimBytes), state.kept/4)
+	// G14 allows twice the backlog. Below that, an early sweep would only slow the consumers that work on the backlog.
+	return hasGrown && topic.Stored.Bytes > 2*t.machine.Needed(id).Bytes
 }
 
 // startSweep starts a sweep of a topic, unless it cannot find anything.

@@ -17,6 +17,7 @@ type applyContext struct {
 	cursors    []*cursor        // dirty
 	topics     []*topic         // dirty
 	streams    []*publishStream // dirty
+	spanPages  []spanPage       // dirty; a page may be listed more than once
 	stored     []storedMessage  // messages stored by this command, in seq order
 	targets    []target         // of the current publish
 	committing bool             // the last numbered publish or transaction was a part that commits
@@ -125,6 +126,7 @@ func (ac *applyContext) end() {
 	}
 	each(ac.topics, ac.writeTopic)
 	each(ac.streams, ac.writeStream)
+	ac.writeSpanPages()
 	clear(ac.cursors)
 	clear(ac.topics)
 	clear(ac.streams)

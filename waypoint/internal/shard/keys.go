@@ -7,12 +7,12 @@ import "encoding/binary"
 //
 //	h                 header        the shard's counters
 //	t topic           topic
-//	x topic from      hole          messages deleted from the middle of a topic
+//	x topic page      holes         messages deleted from the middle of a topic
 //	m topic seq       message       points to its payload
 //	w topic seq       tail          the parts that follow a large message's payload
 //	c sub             cursor        a subscription's name, limits and holders
 //	p sub             progress      its floor and totals
-//	r sub from        range         messages settled above its floor
+//	r sub page        ranges        messages settled above its floor
 //	g sub             gap           dropped messages that its subscriber has not acknowledged
 //	d sub seq         deliveries    the delivery and failure counts of a message
 //	n sub seq         annotations   added to a message by the subscriber

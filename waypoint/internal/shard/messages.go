@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"math"
@@ -35,6 +36,32 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 	size := Size(int(pointer.Length) + int(r.tail.size)).WithAddress(r.address)
 	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Delay: r.delay, Group: r.group, Before: r.after.Sub(size), After: r.after,
 		TailSize: r.tail.size, Shared: r.shared, Address: r.address, pointer: pointer}, nil
+}
+
+// MessagesAt reads the messages at seqs, which must ascend, without their payloads. It omits deleted messages.
+func (m *Machine) MessagesAt(topic uint64, seqs []uint64) ([]Message, error) {
+	// One iterator is several times as fast as a lookup for each, because the seqs are usually close together.
+	it, err := m.config.State.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic))
+	if err != nil {
+		return nil, err
+	}
+	messages := make([]Message, 0, len(seqs))
+	var key []byte
+	for _, seq := range seqs {
+		key = appendKey(key[:0], keyMessage, topic, seq)
+		if !it.SeekGE(key) {
+			break
+		}
+		if !bytes.Equal(it.Key(), key) {
+			continue
+		}
+		message, err := messageOf(it)
+		if err != nil {
+			return nil, errors.Join(err, it.Close())
+		}
+		messages = append(messages, message)
+	}
+	return messages, it.Close()
 }
 
 // ReadPayloads sets the Payload of messages, which should be in order. It removes those that have been deleted since

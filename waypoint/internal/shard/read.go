@@ -45,6 +45,18 @@ func (m *Machine) Topic(id uint64) (Topic, bool) {
 	return m.topicsByID[id].describeIfExists()
 }
 
+// Needed returns a lower bound for the messages of a topic that are in a backlog: the backlog of one of the cursors with
+// the lowest floor.
+func (m *Machine) Needed(topic uint64) Totals {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	t := m.topicsByID[topic]
+	if t == nil || t.heaps[byFloor].top() == nil {
+		return Totals{}
+	}
+	return t.heaps[byFloor].top().backlog()
+}
+
 // FindTopic returns the topic of a view.
 func (m *Machine) FindTopic(view View) (Topic, bool) {
 	m.mu.RLock()

@@ -143,20 +143,46 @@ func (p *progress) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// spanRecord is a hole in a topic or a settled range of a cursor. From is stored in the key, not in the record.
-type spanRecord Range
+// spanRecord is a page of a topic's holes or of a cursor's settled ranges. Each range is encoded relative to the end of
+// the previous one.
+type spanRecord struct {
+	first  uint64  // the lowest seq of the page; stored in the key, not in the record
+	ranges []Range // in order; at least one
+}
+
+// minSpanBytes is the size of the shortest encoding of a range in a spanRecord.
+const minSpanBytes = 6
 
 func (s *spanRecord) append(b []byte) []byte {
-	b = binary.AppendUvarint(append(b, pb.BaseVersion), s.Through)
-	return appendTotals(appendTotals(b, s.Before), s.After.Sub(s.Before))
+	b = binary.AppendUvarint(append(b, pb.BaseVersion), uint64(len(s.ranges)))
+	previous := Position{Seq: s.first}
+	for _, r := range s.ranges {
+		b = codec.AppendUints(b, r.From-previous.Seq, r.Through-r.From)
+		b = appendTotals(b, r.Before.Sub(previous.Totals))
+		b = appendTotals(b, r.Totals())
+		previous = r.end()
+	}
+	return b
 }
 
 func (s *spanRecord) decode(b []byte) error {
 	f := openRecord(b)
-	s.Through = f.Uint()
-	s.Before = f.totals()
-	s.After = s.Before.Add(f.totals())
-	f.Require(s.After.Covers(s.Before))
+	s.ranges = make([]Range, f.Count(minSpanBytes))
+	f.Require(len(s.ranges) > 0 && s.first%spanPageSeqs == 0)
+	previous := Position{Seq: s.first}
+	for i := range s.ranges {
+		r := &s.ranges[i]
+		r.From = previous.Seq + f.Uint()
+		r.Through = r.From + f.Uint()
+		r.Before = previous.Totals.Add(f.totals())
+		r.After = r.Before.Add(f.totals())
+
+		// The additions may have overflowed.
+		f.Require(previous.Seq <= r.From && r.From <= r.Through)
+		f.Require(r.Before.Covers(previous.Totals) && r.After.Covers(r.Before))
+		f.Require(r.From-s.first < spanPageSeqs)
+		previous = r.end()
+	}
 	return recordError(f.Finish())
 }
 

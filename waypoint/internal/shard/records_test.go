@@ -38,7 +38,11 @@ func handRecords() []handRecord {
 		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{3, 1}, shared: true, address: "a.b"},
 		&progress{}, &full,
 		new(gap), &gap{version: 9, totals: piece.Causes, pieces: []gapPiece{piece, {}, piece}},
-		&spanRecord{}, &spanRecord{Through: 9, Before: totals(1, 100), After: totals(5, 500)},
+		&spanRecord{ranges: []Range{{}}},
+		&spanRecord{ranges: []Range{
+			{From: 2, Through: 9, Before: totals(1, 100), After: totals(5, 500)},
+			{From: 11, Through: 300, Before: totals(6, 600), After: totals(7, 700)},
+		}},
 		&dedupEntryRecord{}, &dedupEntryRecord{time: 1763900000000, id: model.Digest{3, 15: 4}},
 	}
 }

@@ -44,11 +44,11 @@ func (r *restorer) run() error {
 	}{
 		{keyHeader, r.header},
 		{keyTopic, r.topic},
-		{keyHole, ownedBy(m.topicsByID, r.hole)},
+		{keyHole, ownedBy(m.topicsByID, r.holes)},
 		{keyTail, ownedBy(m.topicsByID, r.tail)},
 		{keyCursor, r.cursor},
 		{keyProgress, ownedBy(m.cursors, r.progress)},
-		{keyRange, ownedBy(m.cursors, r.settledRange)},
+		{keyRange, ownedBy(m.cursors, r.settledRanges)},
 		{keyDeliveries, ownedBy(m.cursors, r.deliveries)},
 		{keyAnnotations, ownedBy(m.cursors, r.annotations)},
 		{keyGap, ownedBy(m.cursors, r.gap)},
@@ -147,9 +147,9 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	return nil
 }
 
-func (r *restorer) hole(t *topic, from uint64, value []byte) error {
-	hole, err := t.holes.restore(from, value)
-	t.head = hole.end()
+func (r *restorer) holes(t *topic, page uint64, value []byte) error {
+	last, err := t.holes.restore(page, value)
+	t.head = last.end()
 	return err
 }
 
@@ -190,8 +190,8 @@ func (r *restorer) progress(c *cursor, _ uint64, value []byte) error {
 	return err
 }
 
-func (r *restorer) settledRange(c *cursor, from uint64, value []byte) error {
-	_, err := c.ranges.restore(from, value)
+func (r *restorer) settledRanges(c *cursor, page uint64, value []byte) error {
+	_, err := c.ranges.restore(page, value)
 	return err
 }
 

@@ -31,7 +31,7 @@ func (m *seqMap[V]) set(seq uint64, value V) {
 	if m.tree == nil {
 		m.tree = new(btree.Map[uint64, V])
 	}
-	m.tree.Set(seq, value)
+	m.tree.Load(seq, value) // like Set, but faster for a new highest key
 }
 
 // delete removes seq, which must be in the map.
@@ -52,19 +52,26 @@ func (m *seqMap[V]) atOrAfter(seq uint64) (value V, ok bool) {
 
 // atOrBefore returns the value with the highest key that is at most seq.
 func (m *seqMap[V]) atOrBefore(seq uint64) (value V, ok bool) {
-	if m.tree != nil {
-		m.tree.Descend(seq, func(_ uint64, v V) bool {
-			value, ok = v, true
-			return false
-		})
+	if m.tree == nil {
+		return value, false
 	}
+	if highest, last, _ := m.tree.Max(); highest <= seq {
+		return last, true // the usual case, which needs no search
+	}
+	m.tree.Descend(seq, func(_ uint64, v V) bool {
+		value, ok = v, true
+		return false
+	})
 	return value, ok
 }
 
 // from iterates in order over the values whose key is at least seq. The map must not change meanwhile.
 func (m *seqMap[V]) from(seq uint64) iter.Seq[V] {
 	return func(yield func(V) bool) {
-		if m.tree != nil {
+		if m.tree == nil {
+			return
+		}
+		if highest, _, _ := m.tree.Max(); highest >= seq {
 			m.tree.Ascend(seq, func(_ uint64, v V) bool { return yield(v) })
 		}
 	}

@@ -6,7 +6,7 @@ import "math"
 // ranges are merged, so there is a message before each range that is in none. A cursor therefore has no more ranges than
 // unsettled messages, and a topic no more holes than stored messages.
 type spans struct {
-	seqMap[Range]        // by From, as on disk
+	seqMap[Range]        // by From
 	totals        Totals // the sum over the ranges
 }
 
@@ -78,73 +78,4 @@ func appendPiece(buf []Range, r Range) []Range {
 		return buf
 	}
 	return append(buf, r)
-}
-
-// restore adds the range of a record, and returns it.
-func (s *spans) restore(from uint64, value []byte) (Range, error) {
-	record := spanRecord{From: from}
-	err := record.decode(value)
-	r := Range(record)
-	s.set(from, r)
-	s.totals = s.totals.Add(r.Totals())
-	return r, err
-}
-
-// spanWriter changes a set of spans in memory, and writes the keys that change.
-type spanWriter struct {
-	*spans
-	ac    *applyContext
-	kind  keyKind
-	owner uint64 // the first number of the keys
-}
-
-func (ac *applyContext) rangesOf(c *cursor) spanWriter {
-	return spanWriter{&c.ranges, ac, keyRange, c.sub}
-}
-func (ac *applyContext) holesOf(t *topic) spanWriter { return spanWriter{&t.holes, ac, keyHole, t.id} }
-
-// add inserts a range that subtract returned. It returns the range merged with its neighbors.
-func (w spanWriter) add(r Range) Range {
-	w.totals = w.totals.Add(r.Totals())
-	previous, hasPrevious := w.atOrBefore(r.From)
-	next, hasNext := w.atOrAfter(r.From)
-	if hasPrevious && previous.After.Messages == r.Before.Messages {
-		r.From, r.Before = previous.From, previous.Before // overwrites it
-	} else {
-		w.ac.m.trackedBytes.Add(spanBytes)
-	}
-	if hasNext && next.Before.Messages == r.After.Messages {
-		r.Through, r.After = next.Through, next.After
-		w.deleteKey(next.From)
-	}
-	w.set(r.From, r)
-	w.ac.value = (*spanRecord)(&r).append(w.ac.value[:0])
-	w.ac.set(w.ac.value, w.kind, w.owner, r.From)
-	return r
-}
-
-// absorb removes the first range if no message lies between pos and it. It returns the end of that range, or else pos.
-func (w spanWriter) absorb(pos Position) Position {
-	first, ok := w.atOrAfter(0)
-	if !ok || first.Before.Messages != pos.Totals.Messages {
-		return pos
-	}
-	w.totals = w.totals.Sub(first.Totals())
-	w.deleteKey(first.From)
-	return first.end()
-}
-
-func (w spanWriter) deleteKey(from uint64) {
-	w.delete(from)
-	w.ac.delete(w.kind, w.owner, from)
-	w.ac.m.trackedBytes.Add(-spanBytes)
-}
-
-func (w spanWriter) clear() {
-	if w.len() == 0 {
-		return
-	}
-	w.ac.deleteAll(w.kind, w.owner)
-	w.ac.m.trackedBytes.Add(-w.heapBytes())
-	*w.spans = spans{}
 }

@@ -1,0 +1,136 @@
+package shard
+
+import (
+	"cmp"
+	"slices"
+)
+
+// spanPageSeqs is the number of seqs that one record of ranges or holes covers. A range is stored in the page of its From.
+// This is part of the storage format.
+//
+// A consumer that passes waiting messages adds a range with each acknowledgement, and later a hole. A key for each would
+// cost more than the delivery does, in the memtable and in every compaction. A page takes about 100 bytes, so
+// rewriting it for a single acknowledgement is still cheap.
+const spanPageSeqs = 30
+
+// spanPage identifies a page of a set of spans.
+type spanPage struct {
+	spans *spans
+	kind  keyKind
+	owner uint64 // the first number of the key
+	first uint64 // the second; the lowest seq of the page
+}
+
+// restore adds the ranges of a page, and returns the last one.
+func (s *spans) restore(first uint64, value []byte) (Range, error) {
+	record := spanRecord{first: first}
+	if err := record.decode(value); err != nil {
+		return Range{}, err
+	}
+	for _, r := range record.ranges {
+		s.set(r.From, r)
+		s.totals = s.totals.Add(r.Totals())
+	}
+	return record.ranges[len(record.ranges)-1], nil
+}
+
+// spanWriter changes a set of spans in memory, and marks the pages that change as dirty.
+type spanWriter struct {
+	*spans
+	ac    *applyContext
+	kind  keyKind
+	owner uint64 // the first number of the keys
+}
+
+func (ac *applyContext) rangesOf(c *cursor) spanWriter {
+	return spanWriter{&c.ranges, ac, keyRange, c.sub}
+}
+
+func (ac *applyContext) holesOf(t *topic) spanWriter {
+	return spanWriter{&t.holes, ac, keyHole, t.id}
+}
+
+// add inserts a range that subtract returned. It returns the range merged with its neighbors.
+func (w spanWriter) add(r Range) Range {
+	w.totals = w.totals.Add(r.Totals())
+	previous, hasPrevious := w.atOrBefore(r.From)
+	next, hasNext := w.atOrAfter(r.From)
+	if hasPrevious && previous.After.Messages == r.Before.Messages {
+		// The merged range overwrites the previous one.
+		r.From = previous.From
+		r.Before = previous.Before
+	} else {
+		w.ac.m.trackedBytes.Add(spanBytes)
+	}
+	if hasNext && next.Before.Messages == r.After.Messages {
+		r.Through = next.Through
+		r.After = next.After
+		w.remove(next.From)
+	}
+	w.set(r.From, r)
+	w.touch(r.From)
+	return r
+}
+
+// absorb removes the first range if no message lies between pos and it. It returns the end of that range, or else pos.
+func (w spanWriter) absorb(pos Position) Position {
+	first, ok := w.atOrAfter(0)
+	if !ok || first.Before.Messages != pos.Totals.Messages {
+		return pos
+	}
+	w.totals = w.totals.Sub(first.Totals())
+	w.remove(first.From)
+	return first.end()
+}
+
+func (w spanWriter) remove(from uint64) {
+	w.delete(from)
+	w.touch(from)
+	w.ac.m.trackedBytes.Add(-spanBytes)
+}
+
+func (w spanWriter) clear() {
+	// A set that this command has emptied has only dirty pages, and those are deleted at the end of the command.
+	if w.len() == 0 {
+		return
+	}
+	w.ac.deleteAll(w.kind, w.owner)
+	w.ac.m.trackedBytes.Add(-w.heapBytes())
+	*w.spans = spans{}
+}
+
+// touch marks the page of the range that starts at from as dirty.
+func (w spanWriter) touch(from uint64) {
+	page := spanPage{w.spans, w.kind, w.owner, from - from%spanPageSeqs}
+	if n := len(w.ac.spanPages); n == 0 || w.ac.spanPages[n-1] != page {
+		w.ac.spanPages = append(w.ac.spanPages, page)
+	}
+}
+
+// writeSpanPages writes each dirty page once.
+func (ac *applyContext) writeSpanPages() {
+	slices.SortFunc(ac.spanPages, func(a, b spanPage) int {
+		return cmp.Or(cmp.Compare(a.kind, b.kind), cmp.Compare(a.owner, b.owner), cmp.Compare(a.first, b.first))
+	})
+	each(slices.Compact(ac.spanPages), ac.writeSpanPage)
+	clear(ac.spanPages)
+	ac.spanPages = ac.spanPages[:0]
+}
+
+func (ac *applyContext) writeSpanPage(page spanPage) {
+	ranges := ac.pieces[:0]
+	for r := range page.spans.from(page.first) {
+		if r.From-page.first >= spanPageSeqs {
+			break
+		}
+		ranges = append(ranges, r)
+	}
+	ac.pieces = ranges
+	if len(ranges) == 0 {
+		ac.delete(page.kind, page.owner, page.first)
+		return
+	}
+	record := spanRecord{first: page.first, ranges: ranges}
+	ac.value = record.append(ac.value[:0])
+	ac.set(ac.value, page.kind, page.owner, page.first)
+}
