@@ -24,6 +24,9 @@ func (r Raw) Value() (any, error) {
 
 // Text returns the contents of a string or symbol, as a slice of r.
 func (r Raw) Text() (b []byte, ok bool) {
+	if len(r) == 0 {
+		return nil, false // an absent field is common, and the reader would allocate an error for it
+	}
 	d := reader{b: r}
 	switch d.code() {
 	case fcString8, fcString32:
