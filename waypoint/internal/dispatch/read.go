@@ -18,7 +18,7 @@ func (c *Cursor) nextRead() (Action, bool) {
 		e := c.table.find(x.wanted)
 		if e != nil && e.list.isAvailable() && !c.backlog.IsLoaded(e.Seq) {
 			s.reader = x
-			return Action{Kind: ReadWaiting, Seqs: c.planRead(x, e)}, true
+			return Action{Kind: ReadWaiting, Seq: e.Seq, Seqs: c.planRead(x, e)}, true
 		}
 		// An earlier read has brought the message, or it has gone elsewhere.
 		x.wanted = 0

@@ -15,7 +15,7 @@ const (
 	Filed
 	// Dispose: Entry has expired or has failed too often, and is now Withheld. Drop it or move it.
 	Dispose
-	// ReadWaiting: read the payloads of Seqs, and then call ReadDone.
+	// ReadWaiting: read the payload of Seq, and if possible of the other Seqs, and then call ReadDone.
 	ReadWaiting
 	// Drained: tell Consumer that its remaining credit is used up (AMQP 2.6.7).
 	Drained
@@ -43,12 +43,12 @@ type Action struct {
 	Kind     Kind
 	Consumer *Consumer
 	Entry    *Entry
+	Seq      uint64   // for ReadWaiting and WaitMark
 	Seqs     []uint64 // sorted; the caller owns them
 
 	// For Wait.
 	Reason Reason
-	Seq    uint64 // for WaitMark
-	WakeAt int64  // when a wait ends by time; 0 if none does
+	WakeAt int64 // when a wait ends by time; 0 if none does
 	// NeedsCommand means that a delayed message is due as soon as any command has been applied; see Conditions.Applied.
 	NeedsCommand bool
 }

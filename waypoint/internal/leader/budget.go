@@ -11,7 +11,7 @@ import (
 // node (G7, G15). It counts the entries of the cursors that the node leads, and the settled ranges, holes and failure counts
 // of all its replicas. It is safe for concurrent use.
 //
-// Only a cursor's scan adds to any of these, so the budget is kept by stopping scans:
+// Only a message that a cursor has scanned adds to any of these, so the budget is kept by stopping scans:
 //
 //   - Up to three quarters of the limit, every cursor may grow.
 //   - Beyond that it has a share: the limit is divided equally among the users, and each user's part among its cursors. A
@@ -20,7 +20,9 @@ import (
 //     than seven eighths of it, because they came first, shed messages that they have only passed over.
 //   - Not all can be shed, so the sum can still pass the limit. Then a user who holds much keeps a thirty-second of each share,
 //     so that its small queues keep working beside its large ones.
-//   - Those stop an eighth above the limit, and all others a quarter above it.
+//   - Those stop an eighth above the limit, and the other users a quarter above it.
+//   - Failures can add half again to what is scanned already, so one user can take the sum past that too. Users who hold very
+//     little therefore never stop for the sum.
 type DispatchBudget struct {
 	limit int64
 
@@ -87,13 +89,14 @@ func (b *DispatchBudget) update(c *cursor) {
 	used := b.tracked + b.entries
 	share := b.shareLocked(user)
 	holdsMuch := user.bytes > b.limit/16
+	holdsLittle := user.bytes < b.limit/16/int64(max(len(b.users), 1))
 	switch {
 	case !b.isTightLocked():
 		c.charge.mayGrow = c.charge.total < share-share/4
 	case used >= b.limit && holdsMuch:
 		c.charge.mayGrow = c.charge.total < share/32 && used < b.limit+b.limit/8
 	default:
-		c.charge.mayGrow = c.charge.total < share/4 && used < b.limit+b.limit/4
+		c.charge.mayGrow = c.charge.total < share/4 && (holdsLittle || used < b.limit+b.limit/4)
 	}
 }
 
@@ -116,6 +119,10 @@ func (b *DispatchBudget) excess(c *cursor) int64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	share := b.shareLocked(b.users[c.payer])
+	if c.charge.tracked >= share/32 {
+		// Its settled ranges alone could keep the scan from returning to the shed messages, and only settling those frees them.
+		return 0
+	}
 	return c.charge.total - (share - share/8)
 }
 

@@ -286,7 +286,7 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 		c.dead++
 		d.coreOf(c) // its sendLimit has changed
 	case dispatch.ReadWaiting:
-		d.reads.readWaiting(c, a.Seqs)
+		d.reads.readWaiting(c, a.Seqs, a.Seq)
 	case dispatch.Drained:
 		if l := memberOf(a.Consumer).link; l != nil {
 			l.sent = l.creditLimit

@@ -143,19 +143,28 @@ func readPending(m *shard.Machine, sub, from uint64, n int) (messages []message,
 	return messages, atEnd, err
 }
 
-// readMessages reads the messages at seqs, which must be sorted and not empty, with their annotations. It omits deleted
-// messages.
-func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64) ([]message, error) {
-	c := newReadChunk(m, sub)
-	defer c.close()
+// readMessages reads the messages at seqs, which must be sorted, with their annotations. After readChunkBytes it omits
+// all but the one at wanted. deleted lists the seqs that have no message.
+func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64, wanted uint64) (messages []message, deleted []uint64, err error) {
 	found, err := m.MessagesAt(topic, seqs)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	for i := range found {
-		c.add(&found[i]) // the core has limited the size already
+	c := newReadChunk(m, sub)
+	defer c.close()
+	hasRoom := true
+	for _, seq := range seqs {
+		if len(found) == 0 || found[0].Seq != seq {
+			deleted = append(deleted, seq)
+			continue
+		}
+		if hasRoom || seq == wanted {
+			hasRoom = c.add(&found[0])
+		}
+		found = found[1:]
 	}
-	return c.finish()
+	messages, err = c.finish()
+	return messages, deleted, err
 }
 
 // readChunk collects the messages of one read, so that their payloads are read together.

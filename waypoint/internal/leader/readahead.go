@@ -295,8 +295,8 @@ func (r *readAhead) requestNew(c *cursor) {
 func (r *readAhead) prefetch(c *cursor) {
 	cr := &c.reads
 	isReplaying := cr.scanned > cr.after && cr.scanned < c.topic.head && !c.topic.recent.covers(cr.scanned)
-	// Small messages are sent or passed over faster than they are read, so their reads must follow each other without a pause.
-	runsLow := len(cr.ahead) <= maxReadMessages/2 || cr.size-cr.asideSize <= 2*readChunkBytes
+	// Messages are sent or passed over faster than they are read, so reads follow each other until two are buffered.
+	runsLow := cr.size-cr.asideSize <= 2*readChunkBytes
 	if !isReplaying || !runsLow || cr.running || cr.waiting {
 		return
 	}
@@ -361,8 +361,8 @@ func (r *readAhead) endRead(c *cursor, err error) {
 	r.admitWaiters()
 }
 
-// readWaiting reads waiting messages for the core.
-func (r *readAhead) readWaiting(c *cursor, seqs []uint64) {
+// readWaiting reads waiting messages for the core: the one at wanted, and as many of the others as fit.
+func (r *readAhead) readWaiting(c *cursor, seqs []uint64, wanted uint64) {
 	if !r.reserve() {
 		c.reads.oweReadEnd = true
 		r.awaitMemory(c)
@@ -371,10 +371,10 @@ func (r *readAhead) readWaiting(c *cursor, seqs []uint64) {
 	r.used += readChunkBytes
 	sub, topic := c.sub, c.topic.id
 	r.reader.do(func(m *shard.Machine) {
-		messages, err := readMessages(m, sub, topic, seqs)
+		messages, deleted, err := readMessages(m, sub, topic, seqs, wanted)
 		r.epoch.Post(func() {
 			if err == nil && c.links > 0 {
-				r.bufferWaiting(c, seqs, messages)
+				r.bufferWaiting(c, messages, deleted)
 			}
 			c.core.ReadDone()
 			r.endRead(c, err)
@@ -382,17 +382,15 @@ func (r *readAhead) readWaiting(c *cursor, seqs []uint64) {
 	})
 }
 
-// bufferWaiting keeps the result of reading seqs, and takes the messages that were not found out of dispatch.
-func (r *readAhead) bufferWaiting(c *cursor, seqs []uint64, messages []message) {
+// bufferWaiting keeps the messages of a read, and takes those that it did not find out of dispatch.
+func (r *readAhead) bufferWaiting(c *cursor, messages []message, deleted []uint64) {
 	if !r.hasRoomAside(c, 0) {
 		r.discardAside(c) // no consumer has wanted these so far
 	}
-	for _, seq := range seqs {
-		if len(messages) > 0 && messages[0].seq == seq {
-			r.putAside(c, &messages[0])
-			messages = messages[1:]
-			continue
-		}
+	for i := range messages {
+		r.putAside(c, &messages[i])
+	}
+	for _, seq := range deleted {
 		if e := c.find(seq); e != nil && e.State == dispatch.Waiting {
 			// Usually it was dropped during the read, and the cursor is about to hear of that.
 			c.core.Withhold(e)
