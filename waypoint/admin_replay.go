@@ -81,9 +81,10 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 	defer cancel()
 	for _, s := range all {
 		c := admin.RetentionChange{Pattern: s.Address}
-		switch limits, kept := next[s.Address]; {
+		switch limits, kept := limitsAfter(s, all, next); {
 		case !kept:
 			c.Removed, c.Drops, c.Error = true, s.Stats.GetMessages(), s.StatsError
+			c.Except = narrowerPatterns(next, s.Address)
 		case limits != rpc.Limits(s.Limits) && mayDrop(s, limits):
 			var counted [1]admin.LimitsChange
 			a.countDrops(ctx, s.Shard, []dropQuery{{0, s.Id, limits}}, counted[:])
@@ -94,4 +95,42 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 		}
 	}
 	return changes, err
+}
+
+// limitsAfter returns the limits to which the new rules hold the messages of a history, or false if no rule takes all of them.
+func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[string]model.Limits) (longest model.Limits, kept bool) {
+	if limits, ok := rules[s.Address]; ok {
+		return limits, true
+	}
+	for _, pattern := range slices.Sorted(maps.Keys(rules)) {
+		if !model.Subscribes(pattern, s.Address) {
+			continue
+		}
+		// A wider rule divides its bytes among the histories that it inherits.
+		limits := rules[pattern]
+		var inherited uint64
+		isNew := true
+		for _, other := range all {
+			isNew = isNew && other.Address != pattern
+			if model.Subscribes(pattern, other.Address) {
+				inherited += other.Stats.GetBytes()
+			}
+		}
+		if !isNew {
+			continue // it inherits nothing, and may have dropped these messages already
+		}
+		if inherited > limits.MaxBytes {
+			limits.MaxBytes = max(uint64(float64(limits.MaxBytes)*float64(s.Stats.GetBytes())/float64(inherited)), 1)
+		}
+		if !kept || (limits.MaxBytes >= longest.MaxBytes && limits.MaxAgeMS >= longest.MaxAgeMS) {
+			longest = limits
+			kept = true
+		}
+	}
+	return longest, kept
+}
+
+// narrowerPatterns returns the sorted patterns of the rules that retain a part of what pattern covers.
+func narrowerPatterns(rules map[string]model.Limits, pattern string) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(rules)), func(other string) bool { return !model.Subscribes(pattern, other) })
 }

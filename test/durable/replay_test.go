@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
@@ -107,7 +108,8 @@ func TestReplay(t *testing.T) {
 	command(t, node, fmt.Sprintf(`"sequence":%d,"time":"2`, seq), "sub", address, "--since", fmt.Sprint(seq), "--count", "1", "-o", "json")
 	commandFails(t, node, "cannot read from a start position", "sub", "#", "--since", "earliest")
 	commandFails(t, node, "is not in the past", "subscription", "seek", name, "--to", "+2h", "--yes")
-	commandFails(t, node, "older than what is retained; the earliest is", "sub", address, "--since", "1h")
+	command(t, node, "-1h is before the oldest retained message", "sub", address, "--since", "1h", "--count", "1")
+	commandFails(t, node, "older than what is retained; the earliest is", "subscription", "seek", name, "--to", "1h", "--yes")
 	commandFails(t, node, "max-messages is 2", "subscription", "create", s.Name("small"), address,
 		"--start", "earliest", "--max-messages", "2")
 	commandFails(t, node, "no policy retains", "subscription", "create", s.Name("plain"), s.Name("plain"), "--start", "earliest")
@@ -165,6 +167,25 @@ func TestRetentionFollowsThePolicy(t *testing.T) {
 		c.publish("log.a", fmt.Sprint(i, strings.Repeat("x", 1000)))
 	}
 	command(t, node, `"messages": 10`, "policy", "retention", "-o", "json")
+
+	// A narrower pattern keeps its part, and a wider one keeps all without asking.
+	awaitOnly := func(pattern string) {
+		t.Helper()
+		var all []admin.Retention
+		for c.ctx.Err() == nil {
+			if all, _ = node.API().Retentions(c.ctx); len(all) == 1 && all[0].Pattern == pattern && all[0].Messages == 10 {
+				return
+			}
+			time.Sleep(50 * time.Millisecond)
+		}
+		t.Fatalf("got the histories %+v, want only %s with 10 messages", all, pattern)
+	}
+	c.publish("log.b", "other")
+	command(t, node, "those of 11 retained messages that are not in log.a", apply("pattern: log.a, retain-age: 1h", "--yes")...)
+	awaitOnly("log.a")
+	command(t, node, "policy applied", apply("pattern: log.#, retain-age: 1h")...)
+	awaitOnly("log.#")
+
 	command(t, node, "deletes 7 retained messages", apply("pattern: log.#, retain-bytes: 4000", "--dry-run")...)
 	command(t, node, "policy applied", apply("pattern: log.#, retain-bytes: 4000", "--yes")...)
 	command(t, node, "log.a\t7xxx", "sub", "log.*", "--since", "earliest", "--count", "1")

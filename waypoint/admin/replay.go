@@ -54,8 +54,9 @@ func (c *Client) Retentions(ctx context.Context) ([]Retention, error) {
 
 // RetentionChange is a history from which a new policy deletes messages.
 type RetentionChange struct {
-	Pattern string `json:"pattern" doc:"The pattern of the rule that retains them."`
-	Removed bool   `json:"removed,omitempty" doc:"The rule retains nothing any more."`
-	Drops   uint64 `json:"drops" doc:"Retained messages that are deleted at once."`
-	Error   string `json:"error,omitempty" doc:"Why drops is unknown."`
+	Pattern string   `json:"pattern" doc:"The pattern of the rule that retains them."`
+	Removed bool     `json:"removed,omitempty" doc:"The rule retains nothing any more."`
+	Drops   uint64   `json:"drops" doc:"Retained messages that are deleted at once."`
+	Except  []string `json:"except,omitempty" doc:"Narrower rules that retain some of the messages, so drops is an upper bound."`
+	Error   string   `json:"error,omitempty" doc:"Why drops is unknown."`
 }

@@ -66,6 +66,9 @@ func Subscribes(pattern, address string) bool {
 	return Match(pattern, address) && (!needsLiteral(address) || needsLiteral(pattern))
 }
 
+// AreNested reports whether one of two patterns selects every address that the other does.
+func AreNested(a, b string) bool { return Subscribes(a, b) || Subscribes(b, a) }
+
 // Match reports whether an address matches a pattern. See Rule.Pattern for the syntax. If address is itself a pattern,
 // Match reports whether everything that it matches also matches pattern.
 func Match(pattern, address string) bool {

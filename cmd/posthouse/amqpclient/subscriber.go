@@ -26,17 +26,18 @@ type Subscription struct {
 
 // Names of Posthouse's link properties and message annotations.
 const (
-	PropSubscription = "posthouse:subscription"
-	PropShared       = "posthouse:shared"
-	PropMaxMessages  = "posthouse:max-messages"
-	PropMaxBytes     = "posthouse:max-bytes"
-	PropMaxAge       = "posthouse:max-age" // milliseconds
-	PropMaxInFlight  = "posthouse:max-in-flight"
-	PropOverflow     = "posthouse:overflow"
-	PropOnClose      = "posthouse:on-close"
-	PropStart        = "posthouse:start"
-	PropStartIgnored = "posthouse:start-ignored" // in the attach response, with the reason
-	AnnotationGap    = "x-opt-posthouse-gap"
+	PropSubscription  = "posthouse:subscription"
+	PropShared        = "posthouse:shared"
+	PropMaxMessages   = "posthouse:max-messages"
+	PropMaxBytes      = "posthouse:max-bytes"
+	PropMaxAge        = "posthouse:max-age" // milliseconds
+	PropMaxInFlight   = "posthouse:max-in-flight"
+	PropOverflow      = "posthouse:overflow"
+	PropOnClose       = "posthouse:on-close"
+	PropStart         = "posthouse:start"
+	PropStartIgnored  = "posthouse:start-ignored"  // in the attach response, with the reason
+	PropStartAdjusted = "posthouse:start-adjusted" // likewise
+	AnnotationGap     = "x-opt-posthouse-gap"
 
 	AnnotationAddress  = "x-opt-posthouse-address"  // on deliveries to a pattern: where the message was published
 	AnnotationSequence = "x-opt-posthouse-sequence" // on stored deliveries

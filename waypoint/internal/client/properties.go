@@ -22,6 +22,8 @@ const (
 	PropertyStart        = amqp.Symbol("posthouse:start")        // where a new subscription starts; see startOf
 	// PropertyStartIgnored replaces PropertyStart in the attach response, with the reason.
 	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
+	// PropertyStartAdjusted says in the attach response why PropertyStart differs from the request.
+	PropertyStartAdjusted = amqp.Symbol("posthouse:start-adjusted")
 )
 
 // limitProperty returns the link property that requests a limit and, in the attach response, reports its effective value.
@@ -166,6 +168,14 @@ func startProperties(requested string, r *pb.OpenResponse) map[amqp.Symbol]any {
 		", and continues with its backlog; move it with posthouse subscription seek"}
 }
 
+// adjustStart corrects the properties of an attach response if the link's subscription started later than it asked for.
+func adjustStart(p map[amqp.Symbol]any, s subscriptionState) {
+	if requested, ok := p[PropertyStart]; ok && s.StartAdjusted {
+		p[PropertyStart] = "earliest"
+		p[PropertyStartAdjusted] = fmt.Sprintf("%v is before the oldest retained message, so the subscription starts there", requested)
+	}
+}
+
 // countOf parses a positive integer, given as any AMQP integer type or as a string of digits.
 func countOf(v any) (uint64, error) {
 	var n int64
@@ -249,6 +259,7 @@ type subscriptionState struct {
 	Limits           model.Limits
 	Paused           bool
 	Standby          bool
+	StartAdjusted    bool
 }
 
 func stateOf(s *pb.SubscriptionStatus) subscriptionState {
@@ -257,7 +268,7 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 	return subscriptionState{
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
 		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
-		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged,
+		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged, StartAdjusted: s.StartAdjusted,
 	}
 }
 

@@ -314,6 +314,7 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 		s.ackTimeout.setLimit(s.state.Limits.AckTimeout(), s.unacked)
 		properties := attachProperties(s.info.Name, s.currentState())
 		maps.Copy(properties, s.info.Properties)
+		adjustStart(properties, s.state)
 		s.info.Properties = properties
 		s.pending.attached = true
 	case attached:

@@ -95,7 +95,7 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 		return rpc.Errorf(condPrecondition, "another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
 	}
 	topic, _ := s.machine.Topic(cur.Topic)
-	target := seekTarget{env: s.env, cursor: &cur, topic: &topic}
+	target := seekTarget{env: s.env, cursor: &cur, topic: &topic, mayAdjust: job.Adjust}
 	if !target.isNoLocal() {
 		target.history, target.retained = s.machine.History(cur.View)
 	}
@@ -123,7 +123,11 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 		return nil
 	}
 	s.dispatcher.marks.fence(b, c, 0)
-	b.cmd.Seek = append(b.cmd.Seek, shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent)})
+	seek := shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent), Adjusted: target.adjusted}
+	if target.adjusted {
+		seek.GapCause = target.history.TruncatedBy
+	}
+	b.cmd.Seek = append(b.cmd.Seek, seek)
 	s.hadTurn = true
 	job.response = response
 	s.proposed = append(s.proposed, job)
@@ -133,13 +137,14 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 // awaitBackfill decides a request again when its topic has been extended toward the position after.
 func (s *seeker) awaitBackfill(job *seekJob, target *seekTarget, after uint64) error {
 	topic := target.topic
-	if err := target.checkSize(topic.Head.Totals.Sub(topic.Trimmed.Totals), "at least "); err != nil {
+	err := target.checkSize(topic.Head.Totals.Sub(topic.Trimmed.Totals), "at least ")
+	if err != nil && !target.cursor.Retains() {
 		return err
 	}
 	if s.epoch.Now().After(job.deadline) {
 		return &rpc.UnavailableError{Text: "the retained messages are still being indexed for the subscription; repeat the request"}
 	}
-	s.backfill.extend(topic.ID, target.history.Source, after, func(err error) {
+	s.backfill.extend(topic.ID, after, target.history.Sources, func(err error) {
 		if err != nil {
 			job.reply(nil, err)
 		} else {

@@ -1,8 +1,10 @@
 package leader
 
 import (
+	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -21,8 +23,9 @@ type backfill struct {
 
 // backfillRequest asks for one chunk of the messages after a seq.
 type backfillRequest struct {
-	topic, source, after uint64
-	done                 func(error)
+	topic, after uint64
+	sources      []shard.HistorySource
+	done         func(error)
 }
 
 // maxBackfillMessages bounds the source records of one chunk. With a selector, readChunkBytes also bounds their
@@ -30,8 +33,8 @@ type backfillRequest struct {
 const maxBackfillMessages = 512
 
 // extend calls done when one more chunk has been applied or has turned out to be stale.
-func (f *backfill) extend(topic, source, after uint64, done func(error)) {
-	if f.queue = append(f.queue, backfillRequest{topic, source, after, done}); len(f.queue) == 1 {
+func (f *backfill) extend(topic, after uint64, sources []shard.HistorySource, done func(error)) {
+	if f.queue = append(f.queue, backfillRequest{topic, after, sources, done}); len(f.queue) == 1 {
 		f.read()
 	}
 }
@@ -87,38 +90,80 @@ func (f *backfill) failAll(err error) {
 	}
 }
 
-// readBackfill reads the source's n newest messages before the start of a topic, and returns those that belong to its
-// view. If the source is trimmed meanwhile, the result lacks messages, but is then ignored as stale.
+// sourced is a message of a backfill, and the index of the source that it was read from.
+type sourced struct {
+	shard.Message
+	source int
+}
+
+// readBackfill reads the sources' newest messages before the start of a topic, about n in all, and returns those that
+// belong to its view. If a source is trimmed meanwhile, the result lacks messages, but is then ignored as stale.
 func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n int) (*shard.Prepend, error) {
-	chunk := &shard.Prepend{Topic: topic.ID, Source: req.source, After: req.after, Through: topic.Trimmed.Seq}
-	messages, err := m.MessagesBefore(req.source, chunk.After, chunk.Through, n)
-	if err != nil {
-		return nil, err
-	}
-	if len(messages) == n {
-		chunk.After = messages[len(messages)-1].Seq - 1
-	}
-	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool {
-		return msg.Address != "" && !model.Subscribes(topic.Address, msg.Address)
-	})
-	if topic.Selector != "" {
-		for i, size := 0, 0; i < len(messages); i++ {
-			if size += messages[i].PayloadLen(); size >= readChunkBytes {
-				messages, chunk.After = messages[:i+1], messages[i].Seq-1
-			}
+	chunk := &shard.Prepend{Topic: topic.ID, After: req.after, Through: topic.Trimmed.Seq}
+	var all []sourced
+	for _, source := range req.sources {
+		if source.Floor >= chunk.Through {
+			continue
 		}
-		if messages, err = selectMessages(m, topic.Selector, messages); err != nil {
+		messages, after, err := readSource(m, topic, source, max(chunk.After, source.Floor), max(n/len(req.sources), 1))
+		if err != nil {
 			return nil, err
 		}
+		if after > source.Floor {
+			chunk.After = after // the source has more, so the chunk must end here for the others too
+		}
+		for _, msg := range messages {
+			all = append(all, sourced{msg, len(chunk.Sources)})
+		}
+		chunk.Sources = append(chunk.Sources, &pb.ShardPrepend_Source{Topic: source.Topic, Floor: source.Floor})
 	}
+
+	// Nested histories have messages in common.
+	slices.SortFunc(all, func(a, b sourced) int { return cmp.Compare(b.Seq, a.Seq) })
+	all = slices.CompactFunc(all, func(a, b sourced) bool { return a.Seq == b.Seq })
 	var size shard.Totals
-	for i := range messages {
-		chunk.Messages = append(chunk.Messages, messages[i].Prepended())
-		size = size.Add(messages[i].Range().Totals())
+	for _, msg := range all {
+		if msg.Seq <= chunk.After {
+			break
+		}
+		prepended := msg.Prepended()
+		prepended.Source = uint32(msg.source)
+		chunk.Messages = append(chunk.Messages, prepended)
+		size = size.Add(msg.Range().Totals())
 	}
 	if !topic.Trimmed.Totals.Covers(size) {
 		return nil, rpc.Errorf(condPrecondition, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)
 	}
 	return chunk, nil
+}
+
+// readSource reads up to n messages of a source between the seq after and the start of a topic, newest first. It returns
+// those that belong to the topic's view, and the seq after which it has read all.
+func readSource(m *shard.Machine, topic *shard.Topic, source shard.HistorySource, after uint64, n int) ([]shard.Message, uint64, error) {
+	messages, err := m.MessagesBefore(source.Topic, after, topic.Trimmed.Seq, n)
+	if err != nil {
+		return nil, 0, err
+	}
+	if len(messages) == n {
+		after = messages[n-1].Seq - 1
+	}
+	for i := range messages {
+		messages[i].Address = cmp.Or(messages[i].Address, source.Address) // only the topic of a pattern stores it
+	}
+	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool { return !model.Subscribes(topic.Address, msg.Address) })
+	if topic.Selector == "" {
+		return messages, after, nil
+	}
+	size := 0
+	for i := range messages {
+		size += messages[i].PayloadLen()
+		if size >= readChunkBytes {
+			after = messages[i].Seq - 1
+			messages = messages[:i+1]
+			break
+		}
+	}
+	messages, err = selectMessages(m, topic.Selector, messages)
+	return messages, after, err
 }

@@ -23,6 +23,9 @@ type seekTarget struct {
 	topic    *shard.Topic
 	history  shard.History
 	retained bool // history is valid
+
+	mayAdjust bool // pb.SeekRequest.Adjust
+	adjusted  bool // resolve has chosen the oldest retained message instead of an earlier position
 }
 
 // maxClockSkew is how far a target may lie in the future and still mean "latest".
@@ -48,12 +51,15 @@ func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 	switch last := t.machine.LastSeq(); {
 	case start.Earliest && !t.retained:
 		return 0, rpc.Errorf(condPrecondition, "cannot start at earliest: %s", t.remedy())
+	case t.cursor.Retains() && t.earliest() > t.history.Floor:
+		// The histories that it inherits from are removed after this seek. They must stay until they have passed the hole.
+		return 0, &rpc.UnavailableError{Text: "a subscription to the same pattern has settled some of the messages out of order"}
 	case start.Earliest:
 		return t.earliest(), nil
 	case start.Seq > last+1:
 		return 0, rpc.Errorf(condPrecondition, "sequence %d does not exist yet; the next one is %d (latest)", start.Seq, last+1)
 	case start.Seq != 0 && start.Seq <= t.earliest():
-		return 0, t.errTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.earliest()+1))
+		return t.resolveTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.earliest()+1))
 	case start.Seq != 0:
 		return start.Seq - 1, nil
 	case !start.Time.IsZero():
@@ -78,7 +84,8 @@ func (t *seekTarget) resolveTime(at time.Time) (after uint64, err error) {
 	}
 	candidates := []candidate{{t.topic.ID, t.backlogStart(), math.MaxInt64}}
 	if h := t.history; t.retained {
-		candidates = append(candidates, candidate{h.Source, h.Floor, min(h.Truncated, timeline.Cutoff(h.Truncated, h.TruncatedAge))})
+		complete := min(h.Truncated, timeline.Cutoff(h.Truncated, h.TruncatedAge))
+		candidates = append(candidates, candidate{h.Sources[0].Topic, h.Sources[0].Floor, complete})
 	}
 	oldest := now
 	for _, c := range candidates {
@@ -101,13 +108,18 @@ func (t *seekTarget) resolveTime(at time.Time) (after uint64, err error) {
 			return after, nil
 		}
 	}
-	return 0, t.errTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
+	return t.resolveTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
 }
 
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05.000Z") }
 
-func (t *seekTarget) errTooOld(target, earliest string) error {
-	return rpc.Errorf(condPrecondition, "%s is older than what is retained; the earliest is %s: %s", target, earliest, t.remedy())
+// resolveTooOld handles a position that precedes the earliest one.
+func (t *seekTarget) resolveTooOld(target, earliest string) (after uint64, err error) {
+	if t.mayAdjust && t.retained && t.earliest() <= t.history.Floor {
+		t.adjusted = true
+		return t.earliest(), nil
+	}
+	return 0, rpc.Errorf(condPrecondition, "%s is older than what is retained; the earliest is %s: %s", target, earliest, t.remedy())
 }
 
 // isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name
@@ -154,6 +166,9 @@ func (t *seekTarget) plan(start model.Start, after uint64) (to shard.Position, r
 	}
 	if response.Replayed.Messages == 0 {
 		return to, response, nil // the backlog does not grow
+	}
+	if cur.Retains() {
+		return to, response, nil // the limiter drops what a history inherits beyond its limits
 	}
 	return to, response, cmp.Or(t.checkSize(backlog, ""), t.checkAge(first.time))
 }

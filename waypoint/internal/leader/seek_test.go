@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -146,6 +147,106 @@ func TestSeekBackfillsAView(t *testing.T) {
 				t.Fatalf("message %d came from %q with %d bytes", d.Seq, d.Address, len(d.Payload))
 			}
 		}
+	})
+}
+
+// A rule for news.# replaces three narrower ones, and is then replaced by a narrower one itself.
+func TestHistoryInheritsFromNestedOnes(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		const rounds, perAddress = 3, maxBackfillMessages / 2
+		old := []uint64{ts.retain("news.eu.#", model.Limits{}), ts.retain("news.eu.de", model.Limits{}), ts.retain("news.us", model.Limits{})}
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		var want []string
+		for range rounds {
+			for _, address := range []string{"news.eu.de", "news.us", "news.eu.fr"} {
+				p.publishN(address, perAddress, 1)
+				want = append(want, slices.Repeat([]string{address}, perAddress)...)
+			}
+		}
+		wide := ts.retain("news.#", model.Limits{})
+		p.publishN("news.asia", 1, 1)
+		want = append(want, "news.asia")
+		ts.seek(wide, "earliest", uint64(len(want)), uint64(len(want))-1, 0)
+		for _, sub := range old {
+			ts.unsubscribe(sub)
+		}
+		ts.sleep(2 * trimDelay)
+		ts.restart()
+
+		reader := ts.subscribe("news.#", model.Limits{MaxInFlight: 10_000})
+		ts.seek(reader, "earliest", uint64(len(want)), uint64(len(want)), 0)
+		c = ts.reconnect(c)
+		c.attach(reader, 1, 10_000)
+		var got []string
+		for _, d := range c.deliveries() {
+			got = append(got, d.Address)
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("the reader got %d messages, want %d in the order of publishing", len(got), len(want))
+		}
+
+		// The narrower history takes its part, and then drops what exceeds its own limit.
+		narrow := ts.retain("news.us", model.Limits{MaxMessages: 100})
+		ts.seek(narrow, "earliest", rounds*perAddress, rounds*perAddress, 0)
+		ts.unsubscribe(wide)
+		ts.sleep(time.Second)
+		if got := ts.backlog(narrow); got != 100 {
+			t.Errorf("the narrower history has %d messages, want its limit of 100", got)
+		}
+	})
+}
+
+// A subscription to the new pattern has left a hole in the topic, so the older history has to stay for now.
+func TestHistoryDoesNotInheritAcrossAHole(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.retain("news.eu", model.Limits{MaxAgeMS: 60_000})
+		sub := ts.subscribe("news.#", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.attach(sub, 1, 10)
+		p.publishN("news.eu", 3, 1)
+		p.accept(sub, 1, p.deliveries()[1])
+		ts.sleep(2 * trimDelay)
+
+		wide := ts.retain("news.#", model.Limits{})
+		ts.seekFails(wide, "earliest", "out of order")
+		ts.sleep(time.Minute)
+		ts.seek(wide, "earliest", 0, 0, 0)
+	})
+}
+
+// A link that starts before the oldest retained message starts there. It gets a gap only if the history has dropped any.
+func TestG06AdjustedStartReportsDroppedHistory(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.retain("news.#", model.Limits{MaxMessages: 3})
+		p := ts.connect("r1", 1)
+		expect := func(to string, backlog uint64, adjusted bool, gap model.Cause) {
+			t.Helper()
+			sub := ts.subscribe("news.eu", model.Limits{})
+			request := ts.seekRequest(sub, to)
+			request.Adjust = true
+			ts.request(request, new(pb.SeekResponse))
+			ts.wait()
+			if cur := ts.cursor(sub); cur.Backlog.Messages != backlog || cur.SeekAdjusted != adjusted || cur.Gap.UnknownCause != gap {
+				t.Errorf("start at %s: got %d messages, adjusted %v and the gap %v; want %d, %v and %v",
+					to, cur.Backlog.Messages, cur.SeekAdjusted, cur.Gap.UnknownCause, backlog, adjusted, gap)
+			}
+		}
+		p.publishN("news.eu", 2, 1)
+		ts.sleep(time.Minute)
+		expect("-1h", 2, true, 0)
+
+		p.publishN("news.eu", 3, 1)
+		ts.sleep(time.Minute)
+		ts.restart()
+		expect("-1h", 3, true, model.CauseMaxMessages)
+		expect("1", 3, true, model.CauseMaxMessages)
+		expect("earliest", 3, false, 0)
+		expect("-30s", 0, false, 0)
+
+		// A history that inherits knows of the drops too.
+		ts.seek(ts.retain("news.eu", model.Limits{}), "earliest", 3, 3, 0)
+		ts.unsubscribe(1)
+		expect("-1h", 3, true, model.CauseMaxMessages)
 	})
 }
 

@@ -148,6 +148,7 @@ func (n *statusNotifier) status(c *cursor, old oldest) *pb.SubscriptionStatus {
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
 		Limits: effectiveLimits(cur.Limits).Encode(), PausedUntil: uint64(pauseEnd(n.cfg.Raft, c.status)),
 		UnknownGap: uint32(cur.Gap.UnknownCause), GapAcknowledged: cur.Gap.Total - cur.Gap.Messages,
+		StartAdjusted: cur.SeekAdjusted,
 	}
 	if old.ok {
 		status.OldestMs = uint64(age(n.cfg.Raft, old.time))

@@ -119,7 +119,7 @@ func (t *trimmer) startSweep(id uint64, state *trimState) {
 	if history, ok := t.machine.History(topic.View); ok && history.Floor < through {
 		// No event reports that the history has moved on, so the topic stays watched until the history has passed it.
 		through = history.Floor
-		state.history = history.Source
+		state.history = history.Sources[0].Topic
 	}
 	if !state.changed && through == state.sweep.Through {
 		state.ended = t.epoch.Now()

@@ -3,6 +3,9 @@ package meta
 import (
 	"context"
 	"errors"
+	"iter"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -14,6 +17,9 @@ import (
 // retainer keeps one hidden subscription for each rule of the policy that retains messages. Those subscriptions have
 // the ordinary lifecycle, so a history has the same guarantees as a backlog. What retainer does follows from the state,
 // so a new leader continues where the last one stopped.
+//
+// A new history starts at the earliest message of those with a wider or narrower pattern. They are removed only after that,
+// so a change of a rule's pattern keeps the messages that the new pattern covers.
 type retainer struct {
 	*env
 	lifecycle *lifecycle
@@ -28,14 +34,25 @@ func (s *Subscription) retains() bool { return s.Identity.Owner == model.Retenti
 // reconcile proposes the creations and removals that the policy requires, and returns the subscriptions that exist.
 func (r *retainer) reconcile() []*Subscription {
 	policy, _ := r.machine.Policy()
-	missing, existing := policy.Retentions(), r.machine.retentions()
+	wanted, existing := policy.Retentions(), r.machine.retentions()
+	missing := maps.Clone(wanted)
+	heirs := maps.Clone(wanted) // those that may still have to inherit
 	for _, s := range existing {
-		_, wanted := missing[s.Address]
-		if s.State == Removing {
+		if s.State != Removing {
+			delete(missing, s.Address)
+		}
+		if s.State == Active {
+			delete(heirs, s.Address)
+		}
+	}
+	isSettled := true
+	for _, s := range existing {
+		if _, isWanted := wanted[s.Address]; isWanted || s.State == Removing {
 			continue
 		}
-		delete(missing, s.Address)
-		if !wanted && r.begin(s.Address) {
+		if anyNested(maps.Keys(heirs), s.Address) {
+			isSettled = false // a later tick removes it
+		} else if r.begin(s.Address) {
 			r.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: "the policy no longer retains these messages"}, func(outcome) {
 				r.lifecycle.advance(s.ID)
 				r.end(s.Address)
@@ -44,16 +61,31 @@ func (r *retainer) reconcile() []*Subscription {
 	}
 	for pattern, limits := range missing {
 		if r.begin(pattern) {
+			start := ""
+			if slices.ContainsFunc(existing, func(s *Subscription) bool { return model.AreNested(s.Address, pattern) }) {
+				start = "earliest"
+			}
 			r.lifecycle.create(&pb.MetaCreate{
 				Identity: &pb.Identity{Owner: model.RetentionOwner, Name: pattern}, Address: pattern, Terminus: neverExpiring(nil),
-				Limits: limits.Encode(), CreatedBy: "policy",
+				Limits: limits.Encode(), CreatedBy: "policy", Start: start,
 			}, func(outcome) { r.end(pattern) })
 		}
 	}
-	if r.settled = nil; len(r.pending) == 0 {
+	r.settled = nil
+	if isSettled && len(r.pending) == 0 {
 		r.settled = policy
 	}
 	return existing
+}
+
+// anyNested reports whether any of the patterns is wider or narrower than pattern.
+func anyNested(patterns iter.Seq[string], pattern string) bool {
+	for other := range patterns {
+		if model.AreNested(other, pattern) {
+			return true
+		}
+	}
+	return false
 }
 
 func (r *retainer) begin(pattern string) bool {
@@ -89,8 +121,12 @@ func (r *retainer) whenInForce(q *request, done func()) {
 		r.waiting = append(r.waiting, parked{q, retry})
 		return
 	}
+	policy, _ := r.machine.Policy()
 	for _, s := range existing {
-		if s.State != Active || s.ShardLimitsVersion != s.LimitsVersion || s.Limits != retentionLimits(r.settled, s) {
+		if s.State == Creating && s.HasInterest && s.Start != "" {
+			continue // it retains new messages already, and inheriting a long history takes time
+		}
+		if s.State != Active || s.ShardLimitsVersion != s.LimitsVersion || s.Limits != retentionLimits(policy, s) {
 			r.lifecycle.await(s.ID, q, retry)
 			return
 		}
@@ -136,8 +172,11 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	lc.loop.Go(func() {
 		ctx, cancel := context.WithTimeout(lc.loop.Context(), callTimeout)
 		defer cancel()
-		_, err := rpc.Call[*pb.SeekResponse](ctx, lc.cfg.Shards, shard, &pb.SeekRequest{Sub: s.ID, Id: s.ID, To: s.Start})
+		// An application cannot know how old the history is. An operator can read the refusal, and choose again.
+		request := &pb.SeekRequest{Sub: s.ID, Id: s.ID, To: s.Start, Adjust: s.CreatedBy == createdByLink}
+		_, err := rpc.Call[*pb.SeekResponse](ctx, lc.cfg.Shards, shard, request)
 		refusal, refused := errors.AsType[*rpc.Error](err)
+		refused = refused && !s.retains() // removing a history would lose the messages that only it has
 		if err != nil && !refused {
 			select {
 			case <-lc.loop.Context().Done():

@@ -1542,8 +1542,10 @@ type SubscriptionStatus struct {
 	UnknownGap uint32 `protobuf:"varint,10,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
 	// gap_acknowledged is the running total of gap reports before the unacknowledged drops.
 	GapAcknowledged uint64 `protobuf:"varint,11,opt,name=gap_acknowledged,json=gapAcknowledged,proto3" json:"gap_acknowledged,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// start_adjusted means that the subscription started at the oldest retained message, which is later than requested.
+	StartAdjusted bool `protobuf:"varint,12,opt,name=start_adjusted,json=startAdjusted,proto3" json:"start_adjusted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatus) Reset() {
@@ -1651,6 +1653,13 @@ func (x *SubscriptionStatus) GetGapAcknowledged() uint64 {
 		return x.GapAcknowledged
 	}
 	return 0
+}
+
+func (x *SubscriptionStatus) GetStartAdjusted() bool {
+	if x != nil {
+		return x.StartAdjusted
+	}
+	return false
 }
 
 // StatusUpdate reports a change in a subscription's status (leader to client).
@@ -2487,7 +2496,7 @@ const file_session_proto_rawDesc = "" +
 	"\bAttached\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\xe5\x02\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\x8c\x03\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -2502,7 +2511,8 @@ const file_session_proto_rawDesc = "" +
 	"\vunknown_gap\x18\n" +
 	" \x01(\rR\n" +
 	"unknownGap\x12)\n" +
-	"\x10gap_acknowledged\x18\v \x01(\x04R\x0fgapAcknowledged\"i\n" +
+	"\x10gap_acknowledged\x18\v \x01(\x04R\x0fgapAcknowledged\x12%\n" +
+	"\x0estart_adjusted\x18\f \x01(\bR\rstartAdjusted\"i\n" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +

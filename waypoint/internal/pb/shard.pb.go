@@ -1342,15 +1342,15 @@ func (x *ShardSetStatus) GetStatus() *ShardStatus {
 	return nil
 }
 
-// ShardPrepend extends a topic that starts at through backward to after, with records of the topic source.
+// ShardPrepend extends a topic that starts at through backward to after, with records of other topics.
 type ShardPrepend struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Topic   uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Source  uint64                 `protobuf:"varint,2,opt,name=source,proto3" json:"source,omitempty"`
 	After   uint64                 `protobuf:"varint,3,opt,name=after,proto3" json:"after,omitempty"`
 	Through uint64                 `protobuf:"varint,4,opt,name=through,proto3" json:"through,omitempty"`
 	// Newest first.
 	Messages      []*ShardPrepend_Message `protobuf:"bytes,5,rep,name=messages,proto3" json:"messages,omitempty"`
+	Sources       []*ShardPrepend_Source  `protobuf:"bytes,6,rep,name=sources,proto3" json:"sources,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1392,13 +1392,6 @@ func (x *ShardPrepend) GetTopic() uint64 {
 	return 0
 }
 
-func (x *ShardPrepend) GetSource() uint64 {
-	if x != nil {
-		return x.Source
-	}
-	return 0
-}
-
 func (x *ShardPrepend) GetAfter() uint64 {
 	if x != nil {
 		return x.After
@@ -1420,6 +1413,13 @@ func (x *ShardPrepend) GetMessages() []*ShardPrepend_Message {
 	return nil
 }
 
+func (x *ShardPrepend) GetSources() []*ShardPrepend_Source {
+	if x != nil {
+		return x.Sources
+	}
+	return nil
+}
+
 // ShardSeek encodes shard.Seek.
 type ShardSeek struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1427,6 +1427,8 @@ type ShardSeek struct {
 	Id            uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
 	To            *ShardPosition         `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
 	Delivered     uint64                 `protobuf:"varint,4,opt,name=delivered,proto3" json:"delivered,omitempty"`
+	Adjusted      bool                   `protobuf:"varint,5,opt,name=adjusted,proto3" json:"adjusted,omitempty"`
+	GapCause      uint32                 `protobuf:"varint,6,opt,name=gap_cause,json=gapCause,proto3" json:"gap_cause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1485,6 +1487,20 @@ func (x *ShardSeek) GetTo() *ShardPosition {
 func (x *ShardSeek) GetDelivered() uint64 {
 	if x != nil {
 		return x.Delivered
+	}
+	return 0
+}
+
+func (x *ShardSeek) GetAdjusted() bool {
+	if x != nil {
+		return x.Adjusted
+	}
+	return false
+}
+
+func (x *ShardSeek) GetGapCause() uint32 {
+	if x != nil {
+		return x.GapCause
 	}
 	return 0
 }
@@ -1974,9 +1990,13 @@ type ShardCursorRecord struct {
 	// The version and model.Cause of an unacknowledged gap of unknown size, or 0.
 	UnknownGapVersion uint64 `protobuf:"varint,17,opt,name=unknown_gap_version,json=unknownGapVersion,proto3" json:"unknown_gap_version,omitempty"`
 	UnknownGapCause   uint32 `protobuf:"varint,18,opt,name=unknown_gap_cause,json=unknownGapCause,proto3" json:"unknown_gap_cause,omitempty"`
-	MinVersion        uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The model.Cause of shard.History.TruncatedBy.
+	TruncatedBy uint32 `protobuf:"varint,19,opt,name=truncated_by,json=truncatedBy,proto3" json:"truncated_by,omitempty"`
+	// See shard.Seek.Adjusted.
+	LastSeekAdjusted bool   `protobuf:"varint,20,opt,name=last_seek_adjusted,json=lastSeekAdjusted,proto3" json:"last_seek_adjusted,omitempty"`
+	MinVersion       uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ShardCursorRecord) Reset() {
@@ -2133,6 +2153,20 @@ func (x *ShardCursorRecord) GetUnknownGapCause() uint32 {
 		return x.UnknownGapCause
 	}
 	return 0
+}
+
+func (x *ShardCursorRecord) GetTruncatedBy() uint32 {
+	if x != nil {
+		return x.TruncatedBy
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetLastSeekAdjusted() bool {
+	if x != nil {
+		return x.LastSeekAdjusted
+	}
+	return false
 }
 
 func (x *ShardCursorRecord) GetMinVersion() uint32 {
@@ -2587,7 +2621,60 @@ func (x *ShardDedupPageRecord) GetMinVersion() uint32 {
 	return 0
 }
 
-// Message is a message of the source that belongs to the topic's view.
+// Source is a topic of which the messages after the seq floor were read.
+type ShardPrepend_Source struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Topic         uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Floor         uint64                 `protobuf:"varint,2,opt,name=floor,proto3" json:"floor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardPrepend_Source) Reset() {
+	*x = ShardPrepend_Source{}
+	mi := &file_shard_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardPrepend_Source) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardPrepend_Source) ProtoMessage() {}
+
+func (x *ShardPrepend_Source) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardPrepend_Source.ProtoReflect.Descriptor instead.
+func (*ShardPrepend_Source) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{17, 0}
+}
+
+func (x *ShardPrepend_Source) GetTopic() uint64 {
+	if x != nil {
+		return x.Topic
+	}
+	return 0
+}
+
+func (x *ShardPrepend_Source) GetFloor() uint64 {
+	if x != nil {
+		return x.Floor
+	}
+	return 0
+}
+
+// Message is a message of a source that belongs to the topic's view.
 type ShardPrepend_Message struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Seq     uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
@@ -2598,16 +2685,18 @@ type ShardPrepend_Message struct {
 	// An encoded storage.Pointer.
 	Pointer []byte `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
 	// The two fields of shard.Delay.
-	Delay         int64  `protobuf:"varint,7,opt,name=delay,proto3" json:"delay,omitempty"`
-	DelayUntil    int64  `protobuf:"varint,8,opt,name=delay_until,json=delayUntil,proto3" json:"delay_until,omitempty"`
-	Group         uint64 `protobuf:"varint,9,opt,name=group,proto3" json:"group,omitempty"`
+	Delay      int64  `protobuf:"varint,7,opt,name=delay,proto3" json:"delay,omitempty"`
+	DelayUntil int64  `protobuf:"varint,8,opt,name=delay_until,json=delayUntil,proto3" json:"delay_until,omitempty"`
+	Group      uint64 `protobuf:"varint,9,opt,name=group,proto3" json:"group,omitempty"`
+	// An index into sources.
+	Source        uint32 `protobuf:"varint,10,opt,name=source,proto3" json:"source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardPrepend_Message) Reset() {
 	*x = ShardPrepend_Message{}
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2619,7 +2708,7 @@ func (x *ShardPrepend_Message) String() string {
 func (*ShardPrepend_Message) ProtoMessage() {}
 
 func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2632,7 +2721,7 @@ func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPrepend_Message.ProtoReflect.Descriptor instead.
 func (*ShardPrepend_Message) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{17, 0}
+	return file_shard_proto_rawDescGZIP(), []int{17, 1}
 }
 
 func (x *ShardPrepend_Message) GetSeq() uint64 {
@@ -2698,6 +2787,13 @@ func (x *ShardPrepend_Message) GetGroup() uint64 {
 	return 0
 }
 
+func (x *ShardPrepend_Message) GetSource() uint32 {
+	if x != nil {
+		return x.Source
+	}
+	return 0
+}
+
 // Holder is a link, or for a shared subscription a router, that may hold deliveries.
 type ShardCursorRecord_Holder struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2710,7 +2806,7 @@ type ShardCursorRecord_Holder struct {
 
 func (x *ShardCursorRecord_Holder) Reset() {
 	*x = ShardCursorRecord_Holder{}
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2722,7 +2818,7 @@ func (x *ShardCursorRecord_Holder) String() string {
 func (*ShardCursorRecord_Holder) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2770,7 +2866,7 @@ type ShardCursorRecord_Interruption struct {
 
 func (x *ShardCursorRecord_Interruption) Reset() {
 	*x = ShardCursorRecord_Interruption{}
-	mi := &file_shard_proto_msgTypes[34]
+	mi := &file_shard_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2782,7 +2878,7 @@ func (x *ShardCursorRecord_Interruption) String() string {
 func (*ShardCursorRecord_Interruption) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[34]
+	mi := &file_shard_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2929,13 +3025,16 @@ const file_shard_proto_rawDesc = "" +
 	"\x02at\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x02at\"R\n" +
 	"\x0eShardSetStatus\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12.\n" +
-	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\x84\x03\n" +
+	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\xfa\x03\n" +
 	"\fShardPrepend\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x16\n" +
-	"\x06source\x18\x02 \x01(\x04R\x06source\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\x04R\x05after\x12\x18\n" +
 	"\athrough\x18\x04 \x01(\x04R\athrough\x12;\n" +
-	"\bmessages\x18\x05 \x03(\v2\x1f.posthouse.ShardPrepend.MessageR\bmessages\x1a\xd8\x01\n" +
+	"\bmessages\x18\x05 \x03(\v2\x1f.posthouse.ShardPrepend.MessageR\bmessages\x128\n" +
+	"\asources\x18\x06 \x03(\v2\x1e.posthouse.ShardPrepend.SourceR\asources\x1a4\n" +
+	"\x06Source\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
+	"\x05floor\x18\x02 \x01(\x04R\x05floor\x1a\xf0\x01\n" +
 	"\aMessage\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x10\n" +
@@ -2946,12 +3045,16 @@ const file_shard_proto_rawDesc = "" +
 	"\x05delay\x18\a \x01(\x03R\x05delay\x12\x1f\n" +
 	"\vdelay_until\x18\b \x01(\x03R\n" +
 	"delayUntil\x12\x14\n" +
-	"\x05group\x18\t \x01(\x04R\x05group\"u\n" +
+	"\x05group\x18\t \x01(\x04R\x05group\x12\x16\n" +
+	"\x06source\x18\n" +
+	" \x01(\rR\x06sourceJ\x04\b\x02\x10\x03\"\xae\x01\n" +
 	"\tShardSeek\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12(\n" +
 	"\x02to\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x02to\x12\x1c\n" +
-	"\tdelivered\x18\x04 \x01(\x04R\tdelivered\"4\n" +
+	"\tdelivered\x18\x04 \x01(\x04R\tdelivered\x12\x1a\n" +
+	"\badjusted\x18\x05 \x01(\bR\badjusted\x12\x1b\n" +
+	"\tgap_cause\x18\x06 \x01(\rR\bgapCause\"4\n" +
 	"\fShardRecover\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05cause\x18\x02 \x01(\rR\x05cause\"3\n" +
@@ -2993,7 +3096,7 @@ const file_shard_proto_rawDesc = "" +
 	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12;\n" +
 	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xee\x06\n" +
+	"minVersion\"\xbf\a\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -3016,7 +3119,9 @@ const file_shard_proto_rawDesc = "" +
 	"definition\x18\x10 \x01(\fR\n" +
 	"definition\x12.\n" +
 	"\x13unknown_gap_version\x18\x11 \x01(\x04R\x11unknownGapVersion\x12*\n" +
-	"\x11unknown_gap_cause\x18\x12 \x01(\rR\x0funknownGapCause\x12\x1f\n" +
+	"\x11unknown_gap_cause\x18\x12 \x01(\rR\x0funknownGapCause\x12!\n" +
+	"\ftruncated_by\x18\x13 \x01(\rR\vtruncatedBy\x12,\n" +
+	"\x12last_seek_adjusted\x18\x14 \x01(\bR\x10lastSeekAdjusted\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +
@@ -3079,7 +3184,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardPosition)(nil),                  // 1: posthouse.ShardPosition
@@ -3113,14 +3218,15 @@ var file_shard_proto_goTypes = []any{
 	(*ShardStreamRecord)(nil),              // 29: posthouse.ShardStreamRecord
 	(*ShardPartsRecord)(nil),               // 30: posthouse.ShardPartsRecord
 	(*ShardDedupPageRecord)(nil),           // 31: posthouse.ShardDedupPageRecord
-	(*ShardPrepend_Message)(nil),           // 32: posthouse.ShardPrepend.Message
-	(*ShardCursorRecord_Holder)(nil),       // 33: posthouse.ShardCursorRecord.Holder
-	(*ShardCursorRecord_Interruption)(nil), // 34: posthouse.ShardCursorRecord.Interruption
-	(*Refusal)(nil),                        // 35: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 36: posthouse.ShardEndTransaction
+	(*ShardPrepend_Source)(nil),            // 32: posthouse.ShardPrepend.Source
+	(*ShardPrepend_Message)(nil),           // 33: posthouse.ShardPrepend.Message
+	(*ShardCursorRecord_Holder)(nil),       // 34: posthouse.ShardCursorRecord.Holder
+	(*ShardCursorRecord_Interruption)(nil), // 35: posthouse.ShardCursorRecord.Interruption
+	(*Refusal)(nil),                        // 36: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 37: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	35, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	36, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	2,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	3,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	4,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -3137,27 +3243,28 @@ var file_shard_proto_depIdxs = []int32{
 	15, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	16, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
 	20, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	36, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	37, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
 	17, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
 	18, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
 	19, // 20: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
 	1,  // 21: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
 	22, // 22: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
-	32, // 23: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
-	1,  // 24: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	35, // 25: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
-	1,  // 26: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	1,  // 27: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
-	1,  // 28: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	33, // 29: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	34, // 30: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	34, // 31: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	1,  // 32: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	33, // [33:33] is the sub-list for method output_type
-	33, // [33:33] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	33, // 23: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
+	32, // 24: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
+	1,  // 25: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
+	36, // 26: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	1,  // 27: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
+	1,  // 28: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
+	1,  // 29: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	34, // 30: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	35, // 31: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	35, // 32: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
+	1,  // 33: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	34, // [34:34] is the sub-list for method output_type
+	34, // [34:34] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -3173,7 +3280,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   35,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

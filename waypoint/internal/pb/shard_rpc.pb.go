@@ -2353,8 +2353,10 @@ type SeekRequest struct {
 	// id identifies the request, so that a retry moves the cursor only once.
 	Id uint64 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`
 	// The request is refused unless seeks equals CursorStats.seeks.
-	Seeks         uint64 `protobuf:"varint,4,opt,name=seeks,proto3" json:"seeks,omitempty"`
-	DryRun        bool   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Seeks  uint64 `protobuf:"varint,4,opt,name=seeks,proto3" json:"seeks,omitempty"`
+	DryRun bool   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// If adjust is set, a position before the oldest retained message means that message, and is not refused.
+	Adjust        bool `protobuf:"varint,6,opt,name=adjust,proto3" json:"adjust,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2420,6 +2422,13 @@ func (x *SeekRequest) GetSeeks() uint64 {
 func (x *SeekRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *SeekRequest) GetAdjust() bool {
+	if x != nil {
+		return x.Adjust
 	}
 	return false
 }
@@ -2928,13 +2937,14 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fPauseRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03for\x18\x02 \x01(\x03R\x03for\x12\x14\n" +
-	"\x05until\x18\x03 \x01(\x03R\x05until\"n\n" +
+	"\x05until\x18\x03 \x01(\x03R\x05until\"\x86\x01\n" +
 	"\vSeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05seeks\x18\x04 \x01(\x04R\x05seeks\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\xd3\x01\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12\x16\n" +
+	"\x06adjust\x18\x06 \x01(\bR\x06adjust\"\xd3\x01\n" +
 	"\fSeekResponse\x12+\n" +
 	"\abacklog\x18\x01 \x01(\v2\x11.posthouse.AmountR\abacklog\x12-\n" +
 	"\breplayed\x18\x02 \x01(\v2\x11.posthouse.AmountR\breplayed\x12+\n" +

@@ -42,7 +42,7 @@ func (ac *applyContext) ensureTopic(view View) *topic {
 		return topic
 	}
 	m.last.topic++
-	topic := newTopic(m.last.topic, view, Position{Seq: m.last.seq, Totals: m.retainedFor(view)})
+	topic := newTopic(m.last.topic, view, Position{Seq: m.last.seq, Totals: m.retained()})
 	m.addTopic(topic)
 	ac.touchTopic(topic)
 	return topic

@@ -65,8 +65,8 @@ func fullCommand() Command {
 			Removed: true, Version: 2, AtLimit: true, AtMaxAge: true}}, {}},
 		Rename:       []*Rename{{Sub: 1, Name: []byte("n")}, {}},
 		ResumeCursor: []uint64{1, math.MaxUint64},
-		Seek:         []Seek{{Sub: 1, ID: 2, To: Position{Seq: 3, Totals: totals(4, 500)}, Delivered: 6}, {}},
-		Prepend: []*Prepend{{Topic: 1, Source: 2, After: 3, Through: 9, Messages: []*pb.ShardPrepend_Message{
+		Seek:         []Seek{{Sub: 1, ID: 2, To: Position{Seq: 3, Totals: totals(4, 500)}, Delivered: 6, Adjusted: true, GapCause: 3}, {}},
+		Prepend: []*Prepend{{Topic: 1, Sources: []*pb.ShardPrepend_Source{{Topic: 2, Floor: 1}}, After: 3, Through: 9, Messages: []*pb.ShardPrepend_Message{
 			{Seq: 4, Time: 5, Ttl: 6, Until: 7, Address: []byte("a"), Pointer: []byte{1, 2, 3, 4, 5, 6, 7}},
 		}}},
 		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},

@@ -83,7 +83,8 @@ func (d *decoder) readHeader(c *Command) {
 	}
 	c.Prepend = h.Prepend
 	for _, x := range h.Seek {
-		c.Seek = append(c.Seek, Seek{Sub: x.Sub, ID: x.Id, To: positionFromProto(x.To), Delivered: x.Delivered})
+		c.Seek = append(c.Seek, Seek{Sub: x.Sub, ID: x.Id, To: positionFromProto(x.To), Delivered: x.Delivered,
+			Adjusted: x.Adjusted, GapCause: d.checkCause(uint64(x.GapCause))})
 	}
 	for _, x := range h.SetStatus {
 		c.SetStatus = append(c.SetStatus, SetStatus{Sub: x.Sub, Status: statusFromProto(x.Status)})

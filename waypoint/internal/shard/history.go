@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -15,42 +16,87 @@ import (
 //
 // A cursor can only move within its own topic. The leader therefore trims no topic beyond the start of its history, and
 // a topic that is younger than its history gets the missing records by Prepend, newest first. They point to the
-// payloads that the history keeps alive. A new topic's totals start at the size of its histories, which leaves room
+// payloads that the history keeps alive. A new topic's totals start at the size of the histories, which leaves room
 // below them.
+//
+// A new history inherits from the related ones, whose patterns are wider or narrower than its own, by one seek to the
+// earliest position. So changing a rule's pattern keeps the messages that the new pattern covers.
 
-// History describes the retained messages of a view. The source topic has all of them after Floor, and possibly others.
+// History describes the retained messages of a view.
 type History struct {
-	Source uint64 // topic ID
-	Floor  uint64
+	// Sources has the longest history that covers the view. While the view's own history inherits, the older ones of
+	// narrower patterns follow.
+	Sources []HistorySource
+	Floor   uint64 // the lowest of the sources
 
-	// Truncated is the elapsed time at which the history began or last dropped a message. That message was at least
-	// TruncatedAge milliseconds old.
+	// Truncated is the elapsed time at which the first source began or last dropped a message. That message was at least
+	// TruncatedAge milliseconds old. TruncatedBy is why it was dropped, or 0 if none was.
 	Truncated, TruncatedAge int64
+	TruncatedBy             model.Cause
 }
 
-// truncation holds History.Truncated and History.TruncatedAge.
-type truncation struct{ time, age int64 }
+// HistorySource is the topic of a history, which has all retained messages of Address after Floor, and possibly others.
+type HistorySource struct {
+	Topic   uint64
+	Address string // or a pattern
+	Floor   uint64
+}
+
+// truncation holds the Truncated fields of a History.
+type truncation struct {
+	time, age int64
+	cause     model.Cause
+}
+
+// complete returns the elapsed time since which the history has every message.
+func (t truncation) complete() int64 { return t.time - t.age }
 
 // Retains reports whether the cursor holds a history instead of serving a subscriber.
 func (c *Cursor) Retains() bool { return c.Owner == model.RetentionOwner }
 
 func (c *cursor) retains() bool { return c.owner == model.RetentionOwner }
 
-// History returns the longest history of a view, or false if it has none.
+// History returns the retained messages of a view, or false if no history covers it.
 func (m *Machine) History(view View) (h History, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
+	var longest *cursor
+	inherits := false
 	for _, c := range m.retainers {
-		if model.Subscribes(c.topic.view.Address, view.Address) && (!ok || c.precedes(h)) {
-			h, ok = History{Source: c.topic.id, Floor: c.floor.Seq, Truncated: c.truncation.time, TruncatedAge: c.truncation.age}, true
+		if model.Subscribes(c.topic.view.Address, view.Address) && (longest == nil || c.precedes(longest)) {
+			longest = c
+		}
+		inherits = inherits || (c.topic.view == view && c.mayInherit())
+	}
+	if longest == nil {
+		return h, false
+	}
+	h = History{
+		Sources: []HistorySource{longest.asSource()}, Floor: longest.floor.Seq,
+		Truncated: longest.truncation.time, TruncatedAge: longest.truncation.age, TruncatedBy: longest.truncation.cause,
+	}
+	for _, c := range m.retainers {
+		if inherits && c.floor.Seq < longest.floor.Seq && model.Subscribes(view.Address, c.topic.view.Address) {
+			h.Sources = append(h.Sources, c.asSource())
+			h.Floor = min(h.Floor, c.floor.Seq)
 		}
 	}
-	return h, ok
+	return h, true
 }
 
-// precedes reports whether c's history is longer than h. Of two with the same messages, the one that began earlier is.
-func (c *cursor) precedes(h History) bool {
-	return c.floor.Seq < h.Floor || c.floor.Seq == h.Floor && c.truncation.time-c.truncation.age < h.Truncated-h.TruncatedAge
+func (c *cursor) asSource() HistorySource {
+	return HistorySource{Topic: c.topic.id, Address: c.topic.view.Address, Floor: c.floor.Seq}
+}
+
+// mayInherit reports whether a history can still take older messages. Once it has dropped one, it would drop those too.
+func (c *cursor) mayInherit() bool { return c.seeks.count == 0 && c.truncation.cause == 0 }
+
+// precedes reports whether c's history is longer than another. Of two with the same messages, the one that began earlier is.
+func (c *cursor) precedes(other *cursor) bool {
+	if c.floor.Seq != other.floor.Seq {
+		return c.floor.Seq < other.floor.Seq
+	}
+	return c.truncation.complete() < other.truncation.complete()
 }
 
 // Retains reports whether a subscription holds a history. Unlike Cursor, it is cheap enough to call per batch.
@@ -61,23 +107,42 @@ func (m *Machine) Retains(sub uint64) bool {
 	return c != nil && c.retains()
 }
 
-// retainedFor returns an upper bound on the messages that may ever be prepended to a new topic of the view.
-func (m *Machine) retainedFor(view View) (sum Totals) {
+// retained returns an upper bound on the messages that may ever be prepended to a new topic. Any history counts, because
+// a later rule may inherit from it.
+func (m *Machine) retained() (sum Totals) {
 	for _, c := range m.retainers {
-		if model.Subscribes(c.topic.view.Address, view.Address) {
-			sum = sum.Add(c.topic.stored())
+		stored := c.topic.stored()
+		if !c.topic.pattern {
+			// Its records lack the address, which the topic of a pattern adds.
+			stored.Bytes += stored.Messages * Totals{}.WithAddress(c.topic.view.Address).Bytes
 		}
+		sum = sum.Add(stored)
 	}
 	return sum
 }
 
 // recordTruncation records that a history has dropped its oldest messages.
 func (c *cursor) recordTruncation(cause model.Cause, time int64) {
-	c.truncation = truncation{time: time}
+	c.truncation = truncation{time: time, cause: cause}
 	if cause == model.CauseMaxAge {
 		c.truncation.age = c.limits.MaxAge().Milliseconds()
 	}
 	c.dirty |= dirtyCursor
+}
+
+// inheritTruncation gives a history the latest drop of the related ones, because what it has inherited lacks those messages.
+func (m *Machine) inheritTruncation(heir *cursor) {
+	for _, c := range m.retainers {
+		if c.truncation.cause == 0 || !model.AreNested(c.topic.view.Address, heir.topic.view.Address) {
+			continue
+		}
+		// Comparing every field makes the result independent of the order, which may differ between replicas.
+		a, b := c.truncation, heir.truncation
+		order := cmp.Or(cmp.Compare(a.complete(), b.complete()), cmp.Compare(a.time, b.time), cmp.Compare(a.cause, b.cause))
+		if b.cause == 0 || order > 0 {
+			heir.truncation = a
+		}
+	}
 }
 
 // MessagesBefore reads up to n messages of a topic, without their payloads, newest first. Their seqs are above after
@@ -101,14 +166,19 @@ func (m *Message) Prepended() *pb.ShardPrepend_Message {
 		Pointer: m.pointer.Append(nil), Delay: m.Delay.Millis, DelayUntil: m.Delay.Until, Group: m.Group}
 }
 
-// prepend extends a topic backward. It is stale if the topic does not start at x.Through, or if the source no longer
-// has every message after x.After: their payloads may be gone.
+// prepend extends a topic backward. It is stale if the topic does not start at x.Through, or if a source no longer
+// has every message that was read: their payloads may be gone.
 func (ac *applyContext) prepend(item int, x *Prepend) {
-	t, source := ac.m.topicsByID[x.Topic], ac.m.topicsByID[x.Source]
-	if t == nil || source == nil || t.trimmed.Seq != x.Through || x.After >= x.Through || source.contiguousAfter() > x.After {
+	t := ac.m.topicsByID[x.Topic]
+	if t == nil || t.trimmed.Seq != x.Through || x.After >= x.Through {
 		return
 	}
-	records, begin, err := ac.prependedRecords(t, source, x)
+	for _, s := range x.Sources {
+		if source := ac.m.topicsByID[s.Topic]; source == nil || source.contiguousAfter() > max(x.After, s.Floor) {
+			return
+		}
+	}
+	records, begin, err := ac.prependedRecords(t, x)
 	if err != nil {
 		ac.fault("Prepend", item, 0, err.Error())
 		return
@@ -140,9 +210,13 @@ type prependedRecord struct {
 }
 
 // prependedRecords validates x, and returns its records, newest first, and the position before them.
-func (ac *applyContext) prependedRecords(t, source *topic, x *Prepend) (records []prependedRecord, begin Position, err error) {
+func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []prependedRecord, begin Position, err error) {
 	begin = t.trimmed
 	for _, msg := range x.Messages {
+		if int(msg.Source) >= len(x.Sources) || msg.Seq <= x.Sources[msg.Source].Floor {
+			return nil, begin, fmt.Errorf("message %d is not in its source", msg.Seq)
+		}
+		source := ac.m.topicsByID[x.Sources[msg.Source].Topic]
 		r := prependedRecord{seq: msg.Seq, messageRecord: messageRecord{
 			time: msg.Time, after: begin.Totals, expiry: Expiry{TTL: msg.Ttl, Until: msg.Until}, shared: true,
 			delay: Delay{Millis: msg.Delay, Until: msg.DelayUntil}, group: msg.Group,

@@ -279,7 +279,7 @@ func (m *reference) createCursor(x CreateCursor) {
 	t := m.topics[x.view()]
 	if t == nil {
 		m.topicID++
-		t = &modelTopic{id: m.topicID, view: x.view(), created: m.seq, begin: m.seq, base: m.retainedFor(x.view())}
+		t = &modelTopic{id: m.topicID, view: x.view(), created: m.seq, begin: m.seq, base: m.retained()}
 		m.topics[x.view()] = t
 	}
 	m.cursors[x.Sub] = &modelCursor{sub: x.Sub, topic: t, name: x.Name, limits: x.Limits, start: len(t.messages),

@@ -343,7 +343,8 @@ func (h *history) publish(c *Command) {
 			}
 		}
 	}
-	for _, k := range h.model.cursors {
+	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
+		k := h.model.cursors[sub]
 		if list := stored[k.topic.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.DeleteCursor, k.sub) {
 			c.Evict = append(c.Evict, Drop{Sub: k.sub, Cause: model.CauseMaxMessages,
 				Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})

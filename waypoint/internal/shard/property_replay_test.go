@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -28,11 +29,11 @@ func (m *reference) histories(view View) (list []*modelCursor) {
 	return list
 }
 
-// retainedFor returns the totals with which a new topic starts.
-func (m *reference) retainedFor(view View) (sum Totals) {
-	for _, k := range m.histories(view) {
+// retained returns the totals with which a new topic starts.
+func (m *reference) retained() (sum Totals) {
+	for _, k := range m.cursors {
 		for _, x := range k.topic.messages {
-			if !x.deleted {
+			if k.retains && !x.deleted {
 				sum = sum.Add(Size(x.size))
 			}
 		}
@@ -41,7 +42,7 @@ func (m *reference) retainedFor(view View) (sum Totals) {
 }
 
 func (m *reference) prepend(x *Prepend) {
-	t, source := m.topicByID(x.Topic), m.topicByID(x.Source)
+	t, source := m.topicByID(x.Topic), m.topicByID(x.Sources[0].Topic)
 	if t == nil || source == nil {
 		return
 	}
@@ -119,8 +120,9 @@ func (h *history) prepend(c *Command, t *modelTopic) {
 	if source.Contiguous >= t.begin {
 		return
 	}
-	x := &Prepend{Topic: t.id, Source: source.ID, After: source.Contiguous + h.rng.Uint64N(t.begin-source.Contiguous)/2, Through: t.begin}
-	messages, err := h.a.MessagesBefore(x.Source, x.After, x.Through, 1000)
+	x := &Prepend{Topic: t.id, After: source.Contiguous + h.rng.Uint64N(t.begin-source.Contiguous)/2, Through: t.begin}
+	x.Sources = []*pb.ShardPrepend_Source{{Topic: source.ID}}
+	messages, err := h.a.MessagesBefore(source.ID, x.After, x.Through, 1000)
 	if err != nil {
 		h.t.Fatal(err)
 	}

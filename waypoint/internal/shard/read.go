@@ -160,7 +160,8 @@ func (c *cursor) describe() Cursor {
 		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, LostSince: c.lostSince, Status: c.status,
 		Gap: c.gap.describe(c.unknownGap), GapTotals: c.gap.totals,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
-		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition}
+		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition,
+		SeekAdjusted: c.seeks.adjusted}
 	d.DiskBytes = c.diskBytes()
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	d.ByCause[model.CauseElsewhere] = Totals{}

@@ -63,6 +63,8 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 	r.Interruptions = c.interruptions.proto()
 	r.Seeks, r.LastSeekId, r.LastSeekHead, r.Rewinds = c.seeks.count, c.seeks.lastID, c.seeks.lastHead, c.seeks.rewinds.proto()
 	r.Truncated, r.TruncatedAge = c.truncation.time, c.truncation.age
+	r.TruncatedBy = uint32(c.truncation.cause)
+	r.LastSeekAdjusted = c.seeks.adjusted
 	r.Definition, r.UnknownGapVersion, r.UnknownGapCause = []byte(c.definition), c.unknownGap.version, uint32(c.unknownGap.cause)
 	return r
 }
@@ -93,7 +95,11 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 	}
 	c.interruptions = interruptionsFromProto(r.Interruptions)
 	c.seeks = seeks{count: r.Seeks, lastID: r.LastSeekId, lastHead: r.LastSeekHead, rewinds: interruptionsFromProto(r.Rewinds)}
+	c.seeks.adjusted = r.LastSeekAdjusted
 	c.truncation = truncation{time: r.Truncated, age: r.TruncatedAge}
+	if c.truncation.cause, err = parseCause(uint64(r.TruncatedBy)); err != nil {
+		return nil, err
+	}
 	c.definition, c.unknownGap.version = string(r.Definition), r.UnknownGapVersion
 	c.payer = payerOf(c.owner, c.definition)
 	c.unknownGap.cause, err = parseCause(uint64(r.UnknownGapCause))

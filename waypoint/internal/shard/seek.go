@@ -20,10 +20,15 @@ type Seek struct {
 	ID        uint64 // identifies the request, so that the leader recognizes a retry
 	To        Position
 	Delivered uint64 // no message after this seq has been delivered
+
+	// Adjusted means that To is the start of the history, and the request was for an earlier position. If the history had
+	// dropped messages since then, GapCause is why, and the cursor gets a gap of unknown size.
+	Adjusted bool
+	GapCause model.Cause
 }
 
 func (x *Seek) proto() *pb.ShardSeek {
-	return &pb.ShardSeek{Sub: x.Sub, Id: x.ID, To: x.To.proto(), Delivered: x.Delivered}
+	return &pb.ShardSeek{Sub: x.Sub, Id: x.ID, To: x.To.proto(), Delivered: x.Delivered, Adjusted: x.Adjusted, GapCause: uint32(x.GapCause)}
 }
 
 // seeks is what a cursor remembers of its seeks.
@@ -31,6 +36,7 @@ type seeks struct {
 	count    uint64
 	lastID   uint64
 	lastHead uint64        // the seq of the topic's head at the last one
+	adjusted bool          // Seek.Adjusted of the last one
 	rewinds  interruptions // the attempts that they have added
 }
 
@@ -69,7 +75,10 @@ func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
 // skipped returns the ranges of the backlog that precede to, or false if the cursor cannot seek there.
 func (c *cursor) skipped(to Position) ([]Range, bool) {
 	t := c.topic
-	if c.retains() || !t.head.follows(to) || !to.follows(t.trimmed) || to.Seq < t.contiguousAfter() ||
+	if c.retains() && to.Totals.Messages > c.floor.Totals.Messages {
+		return nil, false // a history only inherits, and has no gap for what it would skip
+	}
+	if !t.head.follows(to) || !to.follows(t.trimmed) || to.Seq < t.contiguousAfter() ||
 		to.Totals == t.head.Totals && to.Seq != t.head.Seq {
 		return nil, false
 	}
@@ -117,6 +126,13 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	ac.rangesOf(c).clear()
 
 	c.seeks.count, c.seeks.lastID, c.seeks.lastHead = c.seeks.count+1, x.ID, c.topic.head.Seq
+	c.seeks.adjusted = x.Adjusted
+	if c.retains() {
+		ac.m.inheritTruncation(c)
+	} else if x.GapCause != 0 {
+		c.gap.version++
+		c.unknownGap = unknownGap{c.gap.version, x.GapCause}
+	}
 	if x.Delivered != 0 {
 		c.seeks.rewinds = c.seeks.rewinds.add(x.Delivered, 0)
 	}

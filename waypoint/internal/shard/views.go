@@ -61,6 +61,7 @@ type Cursor struct {
 
 	// Seeks is the cursor's generation. Each seek moves Start and resets the counters.
 	Seeks, LastSeekID uint64
+	SeekAdjusted      bool   // Seek.Adjusted of the latest seek
 	ReplayEnd         uint64 // the last seq that was stored before the latest seek
 
 	LostSince int64 // time of the first loss to a limit; 0 if none

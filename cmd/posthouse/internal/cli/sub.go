@@ -167,6 +167,9 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	if reason, ignored := subscriber.Properties()[amqpclient.PropStartIgnored]; ignored {
 		fmt.Fprintf(cmd.ErrOrStderr(), "warning: --since has no effect: %v\n", reason)
 	}
+	if reason, adjusted := subscriber.Properties()[amqpclient.PropStartAdjusted]; adjusted {
+		fmt.Fprintf(cmd.ErrOrStderr(), "note: %v\n", reason)
+	}
 	received, err := s.receive(cmd.Context(), subscriber, cmd.OutOrStdout(), cmd.ErrOrStderr())
 	leaveCtx, cancelLeave := context.WithTimeout(context.WithoutCancel(cmd.Context()), s.timeout)
 	defer cancelLeave()

@@ -312,9 +312,13 @@ func lossText(s *admin.Subscription) string {
 	return text
 }
 
-// unknownGapText describes a gap with the cause "recovered" or "restored".
+// unknownGapText describes a gap of unknown size.
 func unknownGapText(cause string) string {
-	return "an unknown number of messages may be missing, because the cluster was " + cause
+	const missing = "an unknown number of messages may be missing, because "
+	if cause == model.CauseRecovered.String() || cause == model.CauseRestored.String() {
+		return missing + "the cluster was " + cause
+	}
+	return missing + "the retained history has dropped some since the start position (" + cause + ")"
 }
 
 func partitionLossText(i *admin.PartitionLoss) string {
