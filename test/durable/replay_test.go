@@ -108,7 +108,11 @@ func TestReplay(t *testing.T) {
 	command(t, node, fmt.Sprintf(`"sequence":%d,"time":"2`, seq), "sub", address, "--since", fmt.Sprint(seq), "--count", "1", "-o", "json")
 	commandFails(t, node, "cannot read from a start position", "sub", "#", "--since", "earliest")
 	commandFails(t, node, "is not in the past", "subscription", "seek", name, "--to", "+2h", "--yes")
-	command(t, node, "-1h is before the oldest retained message", "sub", address, "--since", "1h", "--count", "1")
+	early, err := c.receiver(address, &goamqp.ReceiverOptions{Properties: map[string]any{amqpclient.PropStart: "-1h"}})
+	if err != nil || early.Properties()[amqpclient.PropStartAdjusted] == nil {
+		t.Fatalf("a start before the history was not reported as adjusted: %v", err)
+	}
+	c.expect(early, "one")
 	commandFails(t, node, "older than what is retained; the earliest is", "subscription", "seek", name, "--to", "1h", "--yes")
 	commandFails(t, node, "max-messages is 2", "subscription", "create", s.Name("small"), address,
 		"--start", "earliest", "--max-messages", "2")
