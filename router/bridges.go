@@ -62,7 +62,8 @@ func (r bridgeHost) Serve(nc net.Conn, b *model.Bridge) {
 	cfg.Authenticate = &endpoint.Authentication{
 		AllowNoSASL: true, Check: func(_, _, _ string) (string, error) { return cmp.Or(b.Rule.Owner, bridgeUser), nil },
 	}
-	h := &clientConn{router: r.Router, links: map[endpoint.Link]linkCharge{}, bridge: b}
+	h := r.newClientConn()
+	h.bridge = b
 	_ = endpoint.Accept(bridgeConn{nc}, cfg, h).Run(context.Background()) // the bridge reports the error
 }
 

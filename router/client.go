@@ -33,10 +33,17 @@ type clientConn struct {
 	refusal      *amqp.Error     // why the connection was refused
 	sole         *soleConnection // nil unless the client has asked for a unique container-id
 	temporaries  ownedTemporaries
+	work         connWork
 
 	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
 	links       map[endpoint.Link]linkCharge // those that count against Config.MaxLinks
 	permissions *auth.Permissions            // of the client, or of the edge as a whole
+}
+
+func (r *Router) newClientConn() *clientConn {
+	h := &clientConn{router: r, links: map[endpoint.Link]linkCharge{}}
+	h.work.transactions = &h.transactions
+	return h
 }
 
 // Opened registers the connection, or refuses it if the connection limit is reached or its client ID is in use.
@@ -47,6 +54,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		return
 	}
 	c.ChargeTo(h.memoryUser(c))
+	h.work.conn.Store(c)
 	h.temporaries.router = h.router
 	h.temporaries.payer = h.account
 	if open.Properties["product"] == "QpidJMS" {
@@ -142,7 +150,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	opts := forward.PublisherOptions{
 		Address: target.Address, Expects: remote.expects, Producer: producer,
-		Actor: h.actor(l.Conn()), Conn: h.entry.number,
+		Actor: h.actor(l.Conn()), Conn: h.entry.number, Calls: &h.work.calls,
 	}
 	if h.edge != nil {
 		opts.Edge = h.edge
@@ -237,6 +245,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	}
 	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, filter), address: h.consumerAddress(source.Address), client: h}
 	c.UnsettledBound = h.edge.DirectBound(remote)
+	c.Calls = &h.work.calls
 	// JMS defines no-local only for topics. Elsewhere it is left out of the response.
 	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && !h.router.fwd.Temporaries.IsQueue(source.Address) &&
 		!h.router.store.Distribution(source.Address).Anycast() {
@@ -352,6 +361,9 @@ func directTarget(requested *amqp.Target) *amqp.Target {
 func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	switch l := r.Data().(type) {
 	case *forward.Publisher:
+		if !h.work.takes(d) {
+			return
+		}
 		h.router.metrics.published.Inc()
 		if state, ok := d.State.(amqp.TransactionalState); ok {
 			h.transactions.Post(state.TxnID, r, l, d)

@@ -94,7 +94,7 @@ type Config struct {
 	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 60 s.
 	TransactionTimeout time.Duration
 
-	// Drain is the period over which client connections are closed at shutdown and by SetDrained.
+	// Drain is the period within which clients finish their work and are disconnected, at shutdown and by SetDrained.
 	// Default: all at once.
 	Drain time.Duration
 

@@ -11,41 +11,64 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// drainer tracks the connections of clients and edges. At shutdown, and when the node is drained, it closes them one by
-// one, so that they do not all reconnect to the other nodes at once.
+// drainer tracks the connections of clients and edges. At shutdown, and when the node is drained, it lets each finish
+// its work (drain_work.go) and closes it. They take turns, so that they do not all reconnect to the other nodes at once.
 type drainer struct {
-	node     string
-	skipped  chan struct{} // closed by skip
-	skipOnce sync.Once
+	node    string
+	skipped context.Context // ended by skip
+	skip    func()          // makes a drain close the remaining connections at once
 
 	mu       sync.Mutex
 	conns    map[*drainedConn]struct{}
 	stopping bool               // new connections are refused for good
 	resume   context.CancelFunc // ends the drain that setDrained began; new connections are refused unless it is nil
+	finished chan struct{}      // closed when the latest drain has returned
 	wg       sync.WaitGroup     // counts conns
 }
 
 // drainedConn is a tracked connection. close ends it with amqp:connection:forced.
-type drainedConn struct{ close context.CancelCauseFunc }
+type drainedConn struct {
+	work  finisher
+	close context.CancelCauseFunc
+}
 
-// maxDrainGap is the longest pause between closing two connections. Ten reconnects a second are harmless, and a node
-// with few clients should stop quickly.
+// finisher completes the work of one connection. Its methods are called one at a time.
+type finisher interface {
+	// begin stops new work. It reports whether the connection should be among the first to move.
+	begin() (urgent bool)
+	// finish returns when the connection can be closed without harm, or ctx has ended.
+	finish(ctx context.Context, period drainPeriod)
+	// resume undoes begin and finish. It returns false if it is too late, and the connection must be closed.
+	resume() bool
+}
+
+// drainPeriod is the time in which a drain closes all connections.
+type drainPeriod struct {
+	start  time.Time
+	length time.Duration
+}
+
+// maxDrainGap is the longest pause between the turns of two connections. Ten reconnects a second are harmless, and a
+// node with few clients should stop quickly.
 const maxDrainGap = 100 * time.Millisecond
 
 func newDrainer(node string) *drainer {
-	return &drainer{node: node, skipped: make(chan struct{}), conns: map[*drainedConn]struct{}{}}
+	dr := &drainer{node: node, conns: map[*drainedConn]struct{}{}, finished: make(chan struct{})}
+	dr.skipped, dr.skip = context.WithCancel(context.Background())
+	close(dr.finished)
+	return dr
 }
 
 // add registers a connection, and returns the context with which to run it. The caller must call done when the
 // connection has ended. The refusal is not nil if the node is stopping or drained.
-func (dr *drainer) add(ctx context.Context) (_ context.Context, done func(), refusal *amqp.Error) {
+func (dr *drainer) add(ctx context.Context, work finisher) (_ context.Context, done func(), refusal *amqp.Error) {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
 	if dr.stopping || dr.resume != nil {
 		return nil, nil, dr.reasonLocked()
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	x := &drainedConn{cancel}
+	x := &drainedConn{work: work, close: cancel}
 	dr.conns[x] = struct{}{}
 	dr.wg.Add(1)
 	return ctx, func() {
@@ -77,7 +100,7 @@ func (dr *drainer) setDrained(drained bool, d time.Duration) (changed bool) {
 	case drained:
 		var ctx context.Context
 		ctx, dr.resume = context.WithCancel(context.Background())
-		go dr.drain(ctx, dr.shuffledLocked(), d) // it ends with the last of these connections
+		dr.startLocked(ctx, d)
 	default:
 		dr.resume()
 		dr.resume = nil
@@ -92,40 +115,70 @@ func (dr *drainer) state() (drained bool, conns int) {
 	return dr.resume != nil, len(dr.conns)
 }
 
-// stop refuses new connections from now on, and returns the open ones in random order.
-func (dr *drainer) stop() []*drainedConn {
+// stop refuses new connections from now on, and drains the open ones over at most d, unless setDrained has already begun
+// to. The channel is closed when that has ended.
+func (dr *drainer) stop(ctx context.Context, d time.Duration) <-chan struct{} {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
 	dr.stopping = true
-	return dr.shuffledLocked()
+	if dr.resume == nil {
+		dr.startLocked(ctx, d)
+	}
+	return dr.finished
 }
 
-func (dr *drainer) shuffledLocked() []*drainedConn {
+// startLocked drains the open connections in the background.
+func (dr *drainer) startLocked(ctx context.Context, d time.Duration) {
 	all := slices.Collect(maps.Keys(dr.conns))
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
-	return all
+	previous := dr.finished
+	finished := make(chan struct{})
+	dr.finished = finished
+	go func() {
+		defer close(finished)
+		<-previous // it has been undone, but may still be resuming these connections
+		dr.drain(ctx, all, drainPeriod{start: time.Now(), length: d})
+	}()
 }
 
-// drain closes the connections, spread over at most d. It returns early if ctx is done or skip is called.
-func (dr *drainer) drain(ctx context.Context, all []*drainedConn, d time.Duration) {
-	gap := min(d/time.Duration(max(1, len(all))), maxDrainGap)
-	next := time.NewTicker(max(gap, 1))
-	defer next.Stop()
-	for i, x := range all {
+// drain closes the connections within the period. If ctx ends first, the remaining ones resume their work.
+func (dr *drainer) drain(ctx context.Context, all []*drainedConn, period drainPeriod) {
+	waiting, stopWaiting := context.WithTimeout(ctx, period.length)
+	defer stopWaiting()
+	defer context.AfterFunc(dr.skipped, stopWaiting)()
+
+	// The last fifth of the period is left for the work of the last connections.
+	gap := min(period.length*4/5/time.Duration(max(1, len(all))), maxDrainGap)
+	var wg sync.WaitGroup
+	turns := 0
+	for _, x := range beginAll(all) {
 		if !dr.isOpen(x) {
 			continue
 		}
-		if i > 0 && gap > 0 {
-			select {
-			case <-ctx.Done():
-				return
-			case <-dr.skipped:
-				return
-			case <-next.C:
+		sleep(waiting, time.Until(period.start.Add(time.Duration(turns)*gap)))
+		turns++
+		wg.Go(func() {
+			x.work.finish(waiting, period)
+			if undone := ctx.Err() != nil; !undone || !x.work.resume() {
+				dr.close(x)
 			}
-		}
-		dr.close(x)
+		})
 	}
+	wg.Wait()
+}
+
+// beginAll stops new work on all connections, and returns them in the order of their turns. Consumers go first, because
+// they get nothing until they have moved, and so do callers, whose replies take time. Otherwise the order is random.
+func beginAll(all []*drainedConn) []*drainedConn {
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	var urgent, others []*drainedConn
+	for _, x := range all {
+		if x.work.begin() {
+			urgent = append(urgent, x)
+		} else {
+			others = append(others, x)
+		}
+	}
+	return append(urgent, others...)
 }
 
 func (dr *drainer) close(x *drainedConn) {
@@ -136,9 +189,8 @@ func (dr *drainer) close(x *drainedConn) {
 
 // closeAll closes all remaining connections and waits until they have ended.
 func (dr *drainer) closeAll() {
-	for _, x := range dr.stop() {
-		dr.close(x)
-	}
+	dr.skip()
+	<-dr.stop(context.Background(), 0)
 	dr.wg.Wait()
 }
 
@@ -148,6 +200,3 @@ func (dr *drainer) isOpen(x *drainedConn) bool {
 	_, open := dr.conns[x]
 	return open
 }
-
-// skip makes drain return.
-func (dr *drainer) skip() { dr.skipOnce.Do(func() { close(dr.skipped) }) }

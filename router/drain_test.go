@@ -14,8 +14,15 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// A drain closes connections at even intervals, in random order, within the drain period. A few connections take less
-// time.
+// noWork is the finisher of an idle connection.
+type noWork struct{}
+
+func (noWork) begin() bool                         { return false }
+func (noWork) finish(context.Context, drainPeriod) {}
+func (noWork) resume() bool                        { return true }
+
+// A drain closes idle connections at even intervals, in random order, within four fifths of the drain period. A few
+// connections take less time.
 func TestDrainSpreadsCloses(t *testing.T) {
 	for name, x := range map[string]struct {
 		conns  int
@@ -25,9 +32,9 @@ func TestDrainSpreadsCloses(t *testing.T) {
 		"nobody":                {0, time.Hour, 0},
 		"one":                   {1, time.Hour, 0},
 		"few":                   {11, time.Hour, time.Second},
-		"many":                  {1000, 5 * time.Second, 4995 * time.Millisecond},
+		"many":                  {1000, 5 * time.Second, 3996 * time.Millisecond},
 		"at once":               {1000, 0, 0},
-		"few in a short period": {10, 100 * time.Millisecond, 90 * time.Millisecond},
+		"few in a short period": {10, 100 * time.Millisecond, 72 * time.Millisecond},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
@@ -37,7 +44,7 @@ func TestDrainSpreadsCloses(t *testing.T) {
 				var order []int
 				var times []time.Duration
 				for i := range x.conns {
-					ctx, done, refusal := g.add(t.Context())
+					ctx, done, refusal := g.add(t.Context(), noWork{})
 					if refusal != nil {
 						t.Fatal("add refused a connection")
 					}
@@ -48,7 +55,7 @@ func TestDrainSpreadsCloses(t *testing.T) {
 						done()
 					})
 				}
-				g.drain(t.Context(), g.stop(), x.within)
+				<-g.stop(t.Context(), x.within)
 				synctest.Wait()
 				if len(order) != x.conns || len(g.conns) != 0 {
 					t.Fatalf("%d of %d connections closed, %d remain", len(order), x.conns, len(g.conns))
@@ -64,7 +71,7 @@ func TestDrainSpreadsCloses(t *testing.T) {
 						t.Fatalf("connection %d closed after %v, want %v", i, at, want)
 					}
 				}
-				if _, _, refusal := g.add(t.Context()); refusal == nil {
+				if _, _, refusal := g.add(t.Context(), noWork{}); refusal == nil {
 					t.Error("add accepted a connection during the drain")
 				}
 			})
@@ -77,11 +84,11 @@ func TestDrainEndsEarly(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		g := newDrainer("a")
 		for range 100 {
-			_, done, _ := g.add(t.Context())
+			_, done, _ := g.add(t.Context(), noWork{})
 			time.AfterFunc(time.Second, done)
 		}
 		began := time.Now()
-		g.drain(t.Context(), g.stop(), time.Hour)
+		<-g.stop(t.Context(), time.Hour)
 		if elapsed := time.Since(began); elapsed > 1100*time.Millisecond {
 			t.Errorf("drain took %v, want about 1s", elapsed)
 		}
@@ -89,11 +96,11 @@ func TestDrainEndsEarly(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		g := newDrainer("a")
 		for range 100 {
-			g.add(t.Context())
+			g.add(t.Context(), noWork{})
 		}
 		time.AfterFunc(time.Second, g.skip)
 		began := time.Now()
-		g.drain(t.Context(), g.stop(), time.Hour)
+		<-g.stop(t.Context(), time.Hour)
 		if elapsed := time.Since(began); elapsed != time.Second {
 			t.Errorf("skipped drain took %v, want 1s", elapsed)
 		}
@@ -106,7 +113,7 @@ func TestDrainResumes(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		g := newDrainer("a")
 		for range 100 {
-			ctx, done, _ := g.add(t.Context())
+			ctx, done, _ := g.add(t.Context(), noWork{})
 			context.AfterFunc(ctx, done)
 		}
 		g.setDrained(true, time.Hour)

@@ -30,6 +30,7 @@ type durableLink struct {
 	queue     bool             // the link is one of the competing receivers of a queue
 	edge      *edgeserver.Conn // set if the client is attached to an edge
 	txns      *txn.Conn        // the transactions of the link's connection
+	work      *connWork        // of the link's connection
 	direct    *consumer        // what the link was before its address became a queue (joinQueue), or nil
 
 	mu           sync.Mutex
@@ -50,7 +51,7 @@ type durableLink struct {
 }
 
 func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durableLink {
-	d := &durableLink{router: h.router, link: l, edge: h.edge, txns: &h.transactions, request: store.SubscribeRequest{
+	d := &durableLink{router: h.router, link: l, edge: h.edge, txns: &h.transactions, work: &h.work, request: store.SubscribeRequest{
 		Owner: forward.Owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
 		MaxMessageSize: l.MaxMessageSize(), Memory: h.router.fwd.Budget, Progress: l.FramesWritten,
@@ -185,7 +186,7 @@ const (
 // sendLocked tries to send a message. A pre-settled one is acknowledged only once it is written (see outcome), so that
 // the store keeps those that are still queued when the link ends.
 func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
-	if d.blocked {
+	if d.blocked || d.isDrainedTo(stageSealed) {
 		return mustWait
 	}
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
@@ -205,6 +206,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		d.returnOversizedLocked(m, size)
 		return returned
 	}
+	part := forward.CallPartOf(m.Payload)
 	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
 	out.Message = message
 	if d.edge != nil && m.Gap != nil {
@@ -221,6 +223,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	message.Release()
 	if err == nil {
 		d.router.metrics.durable.Inc()
+		d.work.calls.Received(part)
 		return handedOver
 	}
 	// The link is gone, or the tail of a large message will not come. Neither is the message's fault.
@@ -310,9 +313,22 @@ func (d *durableLink) reportCreditLocked() {
 	case d.sub == nil || !d.attached:
 	case d.blocked:
 		d.sub.Credit(d.delivered, 0, false)
+	case d.isDrainedTo(stageFinishing):
+		d.sub.Credit(d.delivered, 0, d.link.Draining()) // a client that polls still needs its answer (2.6.7)
 	default:
 		d.sub.Credit(d.delivered, d.link.Credit(), d.link.Draining())
 	}
+}
+
+// carriesJobs reports whether the link's messages can go to another link instead. Otherwise a drain does not withhold them.
+func (d *durableLink) carriesJobs() bool {
+	endsWithLink := d.request.Volatile && !d.request.Shared
+	return !d.request.Browse && !endsWithLink
+}
+
+// isDrainedTo reports whether a drain of the node has reached a stage, and concerns this link.
+func (d *durableLink) isDrainedTo(stage drainStage) bool {
+	return d.work.stage.Load() >= stage && d.carriesJobs()
 }
 
 // outcome passes a client's disposition to the store.

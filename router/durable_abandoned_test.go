@@ -69,7 +69,7 @@ func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 		detach(l)
 	}
 	shutDown := func(l storedLink) {
-		l.router.drainer.drain(context.Background(), l.router.drainer.stop(), 0)
+		<-l.router.drainer.stop(context.Background(), 0)
 		next[*amqp.Close](l.rawConn)
 		l.nc.Close()
 	}

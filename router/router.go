@@ -46,6 +46,7 @@ type Router struct {
 
 	ledger      *account.Ledger
 	ratesMu     sync.Mutex // keeps setRates from applying an older policy after a newer one
+	drainMu     sync.Mutex // keeps SetDrained from undoing the setLeaving of a shutdown
 	drainer     *drainer
 	connections connectionList
 	local       chan localConn             // from Dial to Run
@@ -83,12 +84,7 @@ func New(cfg Config) (*Router, error) {
 		Dial: cfg.DialNode, Admit: r.admitRouter, ServeEdge: r.serveEdge, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
 	})
 	r.anycast = anycast.NewGroup(r.peers, cfg.nearTimeout)
-	r.edges = edgeserver.New(edgeserver.Config{
-		Local: local, Forwarder: r.fwd, Peers: r.peers,
-		NewClientHandler: func(conn *edgeserver.Conn) endpoint.Handler {
-			return &clientConn{router: r, links: map[endpoint.Link]linkCharge{}, edge: conn}
-		},
-	})
+	r.edges = edgeserver.New(edgeserver.Config{Local: local, Forwarder: r.fwd, Peers: r.peers})
 	r.peers.Connect(r.anycast, r.edges)
 
 	h := forward.Hooks{Peers: r.peers, Upstream: r.peers, Edges: r.edges, NewBalancer: r.anycast.NewBalancer}
@@ -97,6 +93,7 @@ func New(cfg Config) (*Router, error) {
 	} else {
 		r.uplink = edge.New(edge.Config{
 			Options: *cfg.Edge, Local: local, Forwarder: r.fwd, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
+			FinishTimeout: cfg.Drain,
 			Dial: func(ctx context.Context, address string) (net.Conn, error) {
 				return r.cfg.DialNode(ctx, Peer{Address: address})
 			},
@@ -131,8 +128,8 @@ func (r *Router) Announce(address string, payload []byte) (sent bool, err error)
 }
 
 // Run serves until ctx is done or a listener fails, and must be called only once. It then shuts down from the outside
-// in: it refuses new clients, closes the existing ones with amqp:connection:forced over Config.Drain, drains the store,
-// and disconnects from the other nodes.
+// in: it refuses new clients, lets the existing ones finish their work within Config.Drain, closes them with
+// amqp:connection:forced, drains the store, and disconnects from the other nodes.
 func (r *Router) Run(ctx context.Context) error {
 	clients, stopClients := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopClients()
@@ -216,27 +213,40 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 }
 
-// drainClients closes the client connections gradually.
+// drainClients lets the clients finish their work, and closes their connections gradually.
 func (r *Router) drainClients(ctx context.Context) {
-	all := r.drainer.stop()
-	r.peers.SetDraining(true)
-	if len(all) > 0 {
-		r.cfg.Logger.Info("draining client connections", "connections", len(all), "within", r.cfg.Drain)
+	r.drainMu.Lock()
+	r.setLeaving(true)
+	if _, open := r.drainer.state(); open > 0 {
+		r.cfg.Logger.Info("draining client connections", "connections", open, "within", r.cfg.Drain)
 	}
-	r.drainer.drain(ctx, all, r.cfg.Drain)
+	finished := r.drainer.stop(context.WithoutCancel(ctx), r.cfg.Drain)
+	r.drainMu.Unlock()
+	select {
+	case <-finished:
+	case <-ctx.Done():
+	}
+}
+
+// setLeaving tells the other routers whether to send new clients and requests elsewhere.
+func (r *Router) setLeaving(leaving bool) {
+	r.fwd.Table.SetLeaving(leaving)
+	r.peers.SetDraining(leaving)
 }
 
 // SetPeers replaces Config.Peers. It may be called at any time, and does not block.
 func (r *Router) SetPeers(peers []Peer) { r.peers.SetPeers(peers) }
 
 // SetDrained makes the router move its clients and edges to other nodes as at shutdown and refuse new ones, or accept them
-// again. A drained router keeps its connections to the interior routers. SetDrained may be called at any time, but not
-// concurrently, and does not block.
+// again. A drained router keeps its connections to the interior routers. SetDrained may be called at any time, and
+// does not block.
 func (r *Router) SetDrained(drained bool) {
+	r.drainMu.Lock()
+	defer r.drainMu.Unlock()
 	if !r.drainer.setDrained(drained, r.cfg.Drain) {
 		return
 	}
-	r.peers.SetDraining(drained)
+	r.setLeaving(drained)
 	if drained {
 		r.cfg.Logger.Info("node is drained: moving its clients and edges to other nodes", "within", r.cfg.Drain)
 	} else {
@@ -292,7 +302,9 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	if scheme == SchemeWebSocket {
 		cfg.TLS = nil // AMQP WebSocket Binding, section 5: TLS is only allowed below HTTP
 	}
-	connCtx, done, refusal := r.drainer.add(ctx)
+	h := r.newClientConn()
+	h.login = login
+	connCtx, done, refusal := r.drainer.add(ctx, &h.work)
 	if refusal != nil {
 		r.refuseConnection(ctx, nc, cfg, refusedStopping, refusal)
 		return
@@ -302,7 +314,6 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 		r.refuseConnection(connCtx, nc, cfg, refusedConnections, r.errTooManyConnections())
 		return
 	}
-	h := &clientConn{router: r, links: map[endpoint.Link]linkCharge{}, login: login}
 	err := endpoint.Accept(nc, cfg, h).Run(connCtx)
 	if err != nil {
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)
@@ -324,13 +335,18 @@ const clientWindow = 1 << 20
 
 // serveEdge serves the connection of an edge router, which is drained like a client's.
 func (r *Router) serveEdge(ctx context.Context, nc net.Conn) {
-	drain, done, refusal := r.drainer.add(ctx)
+	h := r.newClientConn()
+	h.work.isEdge = true
+	drain, done, refusal := r.drainer.add(ctx, &h.work)
 	if refusal != nil {
 		r.edges.Refuse(ctx, nc, refusingHandler{err: refusal}) // the edge tries its other uplinks
 		return
 	}
 	defer done()
-	r.edges.Serve(ctx, drain, nc)
+	r.edges.Serve(ctx, drain, nc, func(conn *edgeserver.Conn) endpoint.Handler {
+		h.edge = conn
+		return h
+	})
 }
 
 // tick drives the timeouts of all components until ctx is done.

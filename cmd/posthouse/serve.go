@@ -38,7 +38,7 @@ Flags override the environment, which overrides the file. Write sizes as 64KiB o
 To form a cluster, give every member the same cluster.nodes and start them in any order.
 
 Signals:
-  SIGTERM  Disconnect clients gradually (amqp.drain) and commit pending work (shutdown-timeout). A second SIGTERM
+  SIGTERM  Let clients finish their work (amqp.drain) and commit pending work (shutdown-timeout). A second SIGTERM
            disconnects all clients at once, and a third exits immediately. No accepted message is lost.
   SIGHUP   Reload the certificate, key and CA files, but not the configuration.
 

@@ -421,8 +421,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "drain-closes-all-at-once", guarantee: "G12",
-		edits: []edit{{"router/drain.go", `if i > 0 && gap > 0 {`, `if i > 0 && gap > maxDrainGap {`}},
+		edits: []edit{{"router/drain.go", `time.Duration(turns)*gap`, `0*gap`}},
 		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
+	},
+	{
+		name: "drain-ignores-replies", guarantee: "G12",
+		edits: []edit{{"router/drain_work.go", `if !w.isEdge && w.calls.OwesReplies() {`, `if w.isEdge && w.calls.OwesReplies() {`}},
+		pkg:   "./router", test: "TestG12DrainWaitsForReplies",
 		assertion: `21 clients were closed after`,
 	},
 	{

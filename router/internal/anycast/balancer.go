@@ -199,7 +199,15 @@ func (bl *balancer) scoreLocked(q *forward.SendQueue, at forward.Location) int {
 
 // trySendLocked sends d on q if q can take it now.
 func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) bool {
-	if q.Remote() && (!bl.mayLendLocked(q) || d.EncodeForPeer(bl.address) != nil) {
+	targets := bl.address.Targets()
+	switch {
+	case !q.Remote() && targets.LocalYields:
+		bl.ready.remove(q)
+		return false
+	case q.Remote() && !slices.Contains(targets.Peers(), q):
+		// The router is leaving, and has asked for more only by an outcome or an earlier grant.
+		return false
+	case q.Remote() && (!bl.mayLendLocked(q) || d.EncodeForPeer(bl.address) != nil):
 		return false
 	}
 	bl.unsettled[q]++ // before sending, since the outcome may arrive at once
@@ -273,6 +281,10 @@ func (bl *balancer) feed(q *forward.SendQueue, enters bool, b *endpoint.Batch) (
 func (bl *balancer) ConsumersChanged() {
 	bl.mu.Lock()
 	bl.pruneLocked()
+	if yields := bl.address.Targets().LocalYields; yields != bl.ready.yields {
+		bl.ready.yields = yields
+		bl.ready.filledAt = 0 // the consumers that were removed must not wait for the next tick
+	}
 	publishers := slices.Collect(maps.Keys(bl.publishers))
 	bl.mu.Unlock()
 	bl.dispatch()

@@ -18,6 +18,7 @@ type readySet struct {
 	list     []*forward.SendQueue
 	index    map[*forward.SendQueue]int // into list
 	filledAt int64                      // Group.ticks plus 1 when all consumers last entered
+	yields   bool                       // the last Targets.LocalYields
 }
 
 func (s *readySet) add(q *forward.SendQueue) {

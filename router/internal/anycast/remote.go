@@ -285,7 +285,8 @@ func (bl *balancer) allReservedLocked() bool { return len(bl.reservations) > 0 &
 // reservations.
 func (bl *balancer) freeLocked() (free int) {
 	bl.refillLocked()
-	for i := len(bl.ready.list) - 1; i >= 0 && free < maxGrant; i-- {
+	yields := bl.address.Targets().LocalYields
+	for i := len(bl.ready.list) - 1; i >= 0 && free < maxGrant && !yields; i-- {
 		q := bl.ready.list[i]
 		capacity := q.Capacity(maxGrant - free)
 		if capacity == 0 {

@@ -24,7 +24,8 @@ type uplinkConn struct {
 	ready         chan struct{}   // closed when the handshake is complete
 	done          chan struct{}   // closed when the connection has ended
 	leave         syncutil.Signal // notified when the interior router asks the edge to leave
-	quiescing     atomic.Bool     // no new publishes are sent
+	finishing     atomic.Bool     // subscriptions have no credit
+	quiescing     atomic.Bool     // no new publishes are sent, and no deliveries are passed on
 	closed        atomic.Bool
 	aborted       atomic.Bool       // the edge abandoned the handshake
 	session       *endpoint.Session // for all links that do not need their own session

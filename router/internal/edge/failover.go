@@ -62,10 +62,45 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 			stop()
 		}
 	}
+	// A router that asks the edge to leave has waited for the deliveries itself. One without a quorum commits no outcome.
+	if leave != nil && a.partitionedAt.Load() == 0 {
+		u.finishDeliveries(a)
+	}
 	u.quiesce(a)
 	a.conn.Close(nil) // the new connection is activated only afterwards, so that no message arrives twice
 	<-a.done
 	return better
+}
+
+// maxFinishTimeout bounds Config.FinishTimeout. Two routers claim the edge meanwhile, which must not look like two edges.
+const maxFinishTimeout = wire.DuplicateNameTimeout * 2 / 3
+
+// finishDeliveries stops new deliveries on a connection, and waits until the clients have settled those that they have.
+// The others would be delivered again after the switch.
+func (u *Uplink) finishDeliveries(a *uplinkConn) {
+	a.finishing.Store(true)
+	_, subs, _ := u.snapshot()
+	for _, sub := range subs {
+		sub.mu.Lock()
+		sub.creditLocked()
+		sub.mu.Unlock()
+	}
+	timeout := time.After(min(u.cfg.FinishTimeout, maxFinishTimeout))
+	for slices.ContainsFunc(subs, (*subscription).hasOpenDeliveries) {
+		select {
+		case <-a.done:
+			return
+		case <-timeout:
+			return
+		case <-time.After(10 * time.Millisecond):
+		}
+	}
+}
+
+func (sub *subscription) hasOpenDeliveries() bool {
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	return len(sub.open) > 0
 }
 
 // quiesceTimeout is how long new publishes wait, before a switch, for the outcomes of those sent on the old connection.

@@ -163,7 +163,7 @@ func (sub *subscription) creditLocked() {
 	}
 	var credit int64
 	paused := sub.unwritten.paused.Load() && sub.allowed > sub.delivered
-	if sub.allowed > sub.delivered && !paused {
+	if sub.allowed > sub.delivered && !paused && !sub.conn.finishing.Load() {
 		credit = int64(sub.allowed - sub.delivered)
 	}
 	// Link credit counts from the last delivery that has arrived, so subtract those that are not processed yet.
@@ -202,10 +202,10 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 		m.Tail = streamTail{tap}
 	}
 	sub.mu.Lock()
-	if sub.closed || sub.ending != nil {
+	if sub.closed || sub.ending != nil || sub.conn.quiescing.Load() {
 		sub.mu.Unlock()
 		m.Discard()
-		return // the pending detach returns it
+		return // the pending detach or close returns it
 	}
 	if d.Stream != nil {
 		d.Stream.SetData(d.Ref)

@@ -39,6 +39,8 @@ type Config struct {
 	Deliver func(from string, packet []byte)
 	// OnChange is called when the result of Resolve or Reachable may have changed. It must not block.
 	OnChange func()
+	// FinishTimeout is how long clients may take to settle their deliveries before the edge moves to a better router.
+	FinishTimeout time.Duration
 }
 
 // Policies are the address policies that an edge applies itself. The first five methods are as in store.Store.

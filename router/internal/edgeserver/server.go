@@ -27,9 +27,6 @@ type Config struct {
 	Local     *wire.Local
 	Forwarder *forward.Forwarder
 	Peers     Peers
-	// NewClientHandler returns the handler for the links that an edge attaches on behalf of its clients. It also receives
-	// the events of the connection and its sessions.
-	NewClientHandler func(*Conn) endpoint.Handler
 }
 
 // Peers is the server's view of the interior network.
@@ -50,13 +47,12 @@ type Peers interface {
 
 // Server serves the edge routers that are attached to an interior router.
 type Server struct {
-	local            *wire.Local
-	fwd              *forward.Forwarder
-	peers            Peers
-	store            store.Store
-	newClientHandler func(*Conn) endpoint.Handler
-	refusalLog       wire.LogLimiter
-	authChanged      syncutil.Signal
+	local       *wire.Local
+	fwd         *forward.Forwarder
+	peers       Peers
+	store       store.Store
+	refusalLog  wire.LogLimiter
+	authChanged syncutil.Signal
 
 	// registerMu is held while an edge is registered or unregistered, so that the cleanup of an old connection cannot undo
 	// the registration of a new one. It is taken before all other locks.
@@ -71,7 +67,7 @@ type Server struct {
 // New returns a server without edges. Call SetStore before Serve.
 func New(cfg Config) *Server {
 	return &Server{
-		local: cfg.Local, fwd: cfg.Forwarder, peers: cfg.Peers, newClientHandler: cfg.NewClientHandler,
+		local: cfg.Local, fwd: cfg.Forwarder, peers: cfg.Peers,
 		authChanged: syncutil.NewSignal(), all: map[string]*Conn{},
 	}
 }
@@ -111,13 +107,16 @@ func (srv *Server) shareAllowance(isTick bool) {
 
 // Serve serves the connection of an edge until it ends or ctx is done. When drain is done, the edge is asked to move to
 // another router, and is disconnected after leaveTimeout.
-func (srv *Server) Serve(ctx, drain context.Context, nc net.Conn) {
+//
+// newClientHandler returns the handler for the links that the edge attaches on behalf of its clients. It also receives the
+// events of the connection and its sessions.
+func (srv *Server) Serve(ctx, drain context.Context, nc net.Conn, newClientHandler func(*Conn) endpoint.Handler) {
 	ec := &Conn{
 		server: srv, statusUpdates: map[string]wire.AddressStatus{}, linkedUpdates: map[string]bool{},
 		published: map[string]*publishedAddress{}, interest: map[string]bool{},
 		queueUpdates: map[string]wire.QueueStatus{}, detached: map[wire.Digest]store.Subscription{},
 	}
-	ec.Handler = srv.newClientHandler(ec)
+	ec.Handler = newClientHandler(ec)
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	defer context.AfterFunc(drain, func() {

@@ -28,6 +28,7 @@ type Delivery struct {
 	ref          endpoint.DeliveryRef // invalid if settled
 	settled      bool
 	settleSecond bool // the link uses receiver settle mode second
+	callPart     CallPart
 	format       uint32
 	balancer     Balancer // set for an anycast message
 	stream       *stream  // nil if the message arrived whole
@@ -400,6 +401,7 @@ func (d *Delivery) scan(s *amqp.Sections) error {
 		return err
 	}
 	d.bare, d.body = d.msg.Bytes(), s.Tail()
+	d.callPart = callPartOf(s)
 	// Delivery annotations are for the next node only (3.2.2), which is this one.
 	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(s)}
 	if !s.Has(amqp.SectionDeliveryAnnotations) && edit.MessageAnnotations == nil {

@@ -21,17 +21,22 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 	if len(targets.Queues) == 0 || targets.audience != nil || targets.hasRemote() || targets.balancer != nil || targets.forQueue != nil {
 		return false
 	}
-	if !r.admitsImmediately(in.Read) || !p.isPlain(in.Message.Bytes()) {
+	var s amqp.Sections
+	if !r.admitsImmediately(in.Read) || !p.isPlain(&s, in.Message.Bytes()) {
 		return false
 	}
+	part := callPartOf(&s)
 	for i, g := range targets.groups {
 		members := g.list()
-		sent := g.sendSettled(members, p, in.Message, b)
+		sent := g.sendSettled(members, p, in.Message, part, b)
 		if i == 0 && sent == 0 {
 			return false
 		}
+		if i == 0 {
+			p.calls.published(part)
+		}
 		if sent < len(members) {
-			r.offerTaken(in, members[sent:], targets.groups[i:], b)
+			r.offerTaken(in, part, members[sent:], targets.groups[i:], b)
 			return true
 		}
 	}
@@ -65,12 +70,12 @@ func (r *route) admitsImmediately(read uint64) bool {
 	return true
 }
 
-// isPlain reports whether a message is valid, is authorized, and reaches subscribers unchanged and at once.
-func (p *Publisher) isPlain(payload []byte) bool {
-	var s amqp.Sections
-	return amqp.CheckMessage(payload, true) == nil && scanHead(&s, payload) == nil &&
-		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(&s) == nil && hasNoDelay(&s) &&
-		(p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(&s) == nil)
+// isPlain scans a message into s, and reports whether it is valid, is authorized, and reaches subscribers unchanged and
+// at once.
+func (p *Publisher) isPlain(s *amqp.Sections, payload []byte) bool {
+	return amqp.CheckMessage(payload, true) == nil && scanHead(s, payload) == nil &&
+		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(s) == nil && hasNoDelay(s) &&
+		(p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(s) == nil)
 }
 
 func hasNoDelay(s *amqp.Sections) bool {
@@ -80,11 +85,12 @@ func hasNoDelay(s *amqp.Sections) bool {
 
 // offerTaken gives a message that sendImmediately has sent to some subscribers to the remaining ones: left
 // of the first group, and all of the other groups.
-func (r *route) offerTaken(in *endpoint.Delivery, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
+func (r *route) offerTaken(in *endpoint.Delivery, part CallPart, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
 	d := newDelivery(r, in)
 	d.bare, d.body, d.onEnqueue, d.best = d.msg.Bytes(), d.msg.Bytes(), true, accepted
 	d.pacing.taken.Store(true)
 	d.conn = r.p.conn
+	d.callPart = part
 	d.user = r.p.access.permissions.User
 	pass := fanoutPass{d: d, publisher: r.p}
 	pass.offer(groups[0], left, 0, &r.address.to, b)
@@ -95,12 +101,13 @@ func (r *route) offerTaken(in *endpoint.Delivery, left []*SendQueue, groups []*s
 }
 
 // sendSettled sends a presettled message to members of the group until one cannot take it, and returns how many did.
-func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, b *endpoint.Batch) (sent int) {
+func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, part CallPart, b *endpoint.Batch) (sent int) {
 	work := time.Duration(len(members)) * copyWork
 	if g.jobs.Load() > 0 || work > g.user.allowance(p) {
 		return 0
 	}
 	for sent < len(members) && members[sent].sendSettled(m, b) {
+		members[sent].Calls.Received(part)
 		sent++
 	}
 	if work > freeAllowance {

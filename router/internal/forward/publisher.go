@@ -31,6 +31,7 @@ type Publisher struct {
 	expects store.AddressType // from the target's capabilities
 	bridge  bool              // see PublisherOptions.Bridge
 	access  publisherAccess
+	calls   *Calls              // of the link's connection; may be nil
 	conn    uint64              // see PublisherOptions.Conn
 	client  selector.ClientHash // an edge sends its own with each message
 
@@ -74,6 +75,8 @@ type PublisherOptions struct {
 	Actor auth.Actor
 	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
 	Conn uint64
+	// Calls counts the requests and replies of the link's connection. It may be nil.
+	Calls *Calls
 }
 
 // NewPublisher returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
@@ -83,6 +86,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	p.memory = f.memory.of(link.Conn().Budget())
 	link.Pin() // until depart
 	p.access.actor = opts.Actor
+	p.calls = opts.Calls
 	p.client = selector.HashClient(Owner(link.Conn()), link.Conn().Remote().ContainerID)
 	if opts.Edge != nil {
 		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
@@ -196,6 +200,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 		d.rejectMalformed(err, b)
 		return
 	}
+	p.calls.published(d.callPart)
 	if p.edge != nil {
 		if err := p.edge.read(d, &s, in.Tag); err != nil {
 			d.rejectMalformed(err, b)
@@ -250,6 +255,9 @@ func (p *Publisher) outcomeUnknown(bool) { panic("forward: a message without a r
 // sendOutcome sends the outcome of a message to the client. If refund is set, it also returns the message's credit.
 func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind, refund bool, b *endpoint.Batch) {
 	p.fwd.metrics.outcomes[v].Inc()
+	if v != accepted {
+		p.calls.failed(d.callPart)
+	}
 	sent := state
 	if d.posting != nil {
 		sent = d.posting.outcome(state)

@@ -45,8 +45,9 @@ type SendQueue struct {
 	tempQueue *tempQueue  // set for a consumer of a temporary queue of this node
 	user      *userMemory // of a client; see memory
 
-	// UnsettledBound may be set before the queue is added to the address table.
+	// These may be set before the queue is added to the address table.
 	UnsettledBound *store.UnsettledBound
+	Calls          *Calls // of the client's connection
 
 	// Set by Table.Subscribe.
 	group         *subscriberGroup
@@ -235,6 +236,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		if !d.marker {
 			q.fwd.metrics.direct.Inc()
 		}
+		q.Calls.Received(d.callPart)
 		if !q.stalled.IsZero() {
 			q.stalled = time.Time{}
 		}

@@ -1,9 +1,6 @@
 package forward
 
 import (
-	"cmp"
-	"math"
-	"math/bits"
 	"slices"
 	"strconv"
 	"sync"
@@ -37,7 +34,7 @@ type Address struct {
 	edges           []*SendQueue       // the edges among them
 	interest        int64              // its part of networkInterest.bytes
 	remote          *audience          // interested routers; nil if there are none
-	remoteConsumers map[string]int     // approximate anycast consumers by router, if more than one
+	remoteConsumers map[string]uint64  // by router, the announcements other than 1; see anycastInterest
 	announced       uint64             // the last value passed to Upstream.SetInterest
 }
 
@@ -50,6 +47,9 @@ type Targets struct {
 	groups    []*subscriberGroup // the clients in Queues
 	routers   []*SendQueue       // the edges and other routers in Queues
 	Locations []Location         // parallel to Peers; nil unless an anycast address has remote consumers
+	// LocalYields is set if the local consumers of an anycast address get nothing, because this router is leaving and
+	// another has consumers.
+	LocalYields bool
 
 	// The fields below, and audience, include the patterns that matched as of version.
 	version  uint64
@@ -96,6 +96,7 @@ type Table struct {
 	wildcards  wildcards
 	users      map[string]*subscribingUser
 	interest   networkInterest
+	leaving    bool // see SetLeaving
 	peers      Peers
 	upstream   Upstream
 	// newBalancer returns a new balancer for an address, or nil if the address is not anycast.
@@ -189,8 +190,7 @@ func (t *Table) routeLocked(a *Address) {
 		link(a.tempOwner)
 		others := a.remote.all()
 		if a.Balancer() != nil {
-			others = slices.SortedStableFunc(slices.Values(others),
-				func(a, b string) int { return cmp.Compare(t.peers.Cost(a), t.peers.Cost(b)) })
+			others, targets.LocalYields = t.anycastRoutersLocked(a)
 		}
 		for _, node := range others {
 			if t.guard.Grant(node).AllowsAddress(a.Name) {
@@ -220,21 +220,13 @@ func (t *Table) routeLocked(a *Address) {
 	}
 }
 
-func (t *Table) locationsLocked(a *Address, all []*SendQueue) []Location {
-	locations := make([]Location, len(all))
-	for i, q := range all {
-		locations[i] = Location{t.peers.Cost(q.Node), max(a.remoteConsumers[q.Node], 1)}
-	}
-	return locations
-}
-
 // announceLocked announces the local interest in an address, if it has changed.
 func (t *Table) announceLocked(a *Address) {
 	consumers := uint64(min(len(a.clients), 1))
 	if a.tempOwner == t.node {
 		consumers = 0 // other routers route a temporary address by its name
 	} else if a.Balancer() != nil && consumers > 0 {
-		consumers = 1 << bits.Len(uint(len(a.clients)-1)) // round up to a power of two, to limit updates
+		consumers = anycastInterest(len(a.clients), t.leaving)
 	}
 	if consumers != a.announced {
 		a.announced = consumers
@@ -300,7 +292,7 @@ func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	t.mu.Lock()
 	a := t.addresses[name]
 	had := a != nil && slices.Contains(a.remote.all(), node)
-	if had == interested && (!had || max(a.remoteConsumers[node], 1) == int(consumers)) {
+	if had == interested && (!had || max(a.remoteConsumers[node], 1) == consumers) {
 		t.mu.Unlock()
 		return
 	}
@@ -309,9 +301,9 @@ func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	}
 	if delete(a.remoteConsumers, node); consumers > 1 {
 		if a.remoteConsumers == nil {
-			a.remoteConsumers = map[string]int{}
+			a.remoteConsumers = map[string]uint64{}
 		}
-		a.remoteConsumers[node] = int(min(consumers, math.MaxInt32))
+		a.remoteConsumers[node] = consumers
 	}
 	if had != interested {
 		t.updateAudienceLocked(a, node, interested)

@@ -8,6 +8,7 @@ import (
 	"crypto/rand"
 	"encoding/binary"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -50,6 +51,7 @@ type Conn struct {
 	prefix  [8]byte  // begins every id, so that the ids of other connections are unknown here
 	lastID  uint64
 	memory  forward.PostingAccount
+	timed   atomic.Int64 // the open transactions that hold work
 
 	// mu is taken before the locks of links, send queues and the store.
 	mu         sync.Mutex
@@ -119,6 +121,7 @@ func (c *Conn) addWork(t *transaction) {
 		t.posting.Fail(errTooMuchWork)
 	}
 	if t.timer == nil {
+		c.timed.Add(1)
 		timeout := c.manager.timeout
 		t.timer = time.AfterFunc(timeout, func() {
 			c.expire(t, amqp.Errorf(amqp.ErrCondTransactionTimeout,
@@ -152,6 +155,7 @@ func (t *transaction) stopTimer() {
 	if t.timer != nil {
 		t.timer.Stop()
 		t.timer = nil
+		t.coordinator.conn.timed.Add(-1)
 	}
 }
 

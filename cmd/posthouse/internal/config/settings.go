@@ -70,8 +70,9 @@ func (t *table) clientSettings(a *AMQP) {
 			"Less than 1GiB of memory lowers the default. To allow more, add 1GiB of memory for every 50,000 links.")
 	t.value("amqp.transaction-timeout", "60s", "roll back transactions that stay open this long", duration(&a.TxnTimeout)).
 		detail("The time starts with a transaction's first message or acknowledgement.")
-	t.value("amqp.drain", "5s", "time over which to disconnect clients at shutdown", duration(&a.Drain)).
-		detail("Clients are disconnected in random order, at least ten per second. `posthouse cluster drain` does the same.",
+	t.value("amqp.drain", "5s", "time for clients to finish their work at shutdown", duration(&a.Drain)).
+		detail("Consumers get no new work, and each client is disconnected when it has finished.",
+			"Idle clients are disconnected gradually, at least ten per second. `posthouse cluster drain` does the same.",
 			"With 0s, or after a second SIGTERM, all are disconnected at once.")
 }
 

@@ -1,0 +1,126 @@
+package forward
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// CallPart is the part that a message plays in a request and its reply.
+type CallPart uint8
+
+const (
+	notInCall   CallPart = iota
+	callRequest          // it has a reply-to
+	callReply            // it has a correlation-id, but no reply-to
+)
+
+// CallPartOf classifies an encoded message, of which it needs only the sections before the body.
+func CallPartOf(payload []byte) CallPart {
+	var s amqp.Sections
+	if _, err := s.ScanHead(payload); err != nil {
+		return notInCall
+	}
+	return callPartOf(&s)
+}
+
+func callPartOf(s *amqp.Sections) CallPart {
+	if !s.Has(amqp.SectionProperties) {
+		return notInCall
+	}
+	if replyTo, _ := s.Property(amqp.PropertyReplyTo); replyTo != nil {
+		return callRequest
+	}
+	if id, _ := s.Property(amqp.PropertyCorrelationID); id != nil {
+		return callReply
+	}
+	return notInCall
+}
+
+// Calls counts the requests of one client connection that have no reply yet, so that a drain can wait for them. Outcomes
+// do not show that, because a server may acknowledge a request before it runs it.
+//
+// Replies are not matched with their requests, which would take memory for each call. A count that is too high delays a
+// drain until its deadline. One that is too low closes the connection early, and the client sends its reply elsewhere.
+//
+// The methods are safe for concurrent use. Those that count do nothing on a nil *Calls.
+type Calls struct {
+	owed    openCalls // requests that the client has received
+	awaited openCalls // requests that the client has sent
+	refused atomic.Bool
+}
+
+// Received counts a message that the client has been sent.
+func (c *Calls) Received(part CallPart) {
+	switch {
+	case c == nil:
+	case part == callRequest:
+		c.owed.begin()
+	case part == callReply:
+		c.awaited.end()
+	}
+}
+
+// published counts a message from the client.
+func (c *Calls) published(part CallPart) {
+	switch {
+	case c == nil:
+	case part == callRequest:
+		c.awaited.begin()
+	case part == callReply:
+		c.owed.end()
+	}
+}
+
+// failed counts a message from the client that was not accepted. Such a request gets no reply.
+func (c *Calls) failed(part CallPart) {
+	if c != nil && part == callRequest {
+		c.awaited.end()
+	}
+}
+
+// OwesReplies reports whether the client has not answered all requests that it has received.
+func (c *Calls) OwesReplies() bool { return c.owed.any() }
+
+// AwaitsReplies reports whether the client has sent requests that are not answered.
+func (c *Calls) AwaitsReplies() bool { return c.awaited.any() }
+
+// Refuse stops or resumes giving the client messages of balanced and closest addresses.
+func (c *Calls) Refuse(refused bool) { c.refused.Store(refused) }
+
+func (c *Calls) isRefused() bool { return c != nil && c.refused.Load() }
+
+// maxCallAge is how long after the latest request the unanswered ones are forgotten.
+const maxCallAge = time.Minute
+
+// openCalls counts the unanswered requests in one direction.
+type openCalls struct {
+	mu     sync.Mutex
+	count  int
+	latest time.Time
+}
+
+func (o *openCalls) begin() {
+	now := time.Now()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if now.Sub(o.latest) >= maxCallAge {
+		o.count = 0
+	}
+	o.count++
+	o.latest = now
+}
+
+func (o *openCalls) end() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.count = max(o.count-1, 0)
+}
+
+func (o *openCalls) any() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.count > 0 && time.Since(o.latest) < maxCallAge
+}
