@@ -59,14 +59,20 @@ func (d *durableLink) detachUnlessQueue() {
 	}
 }
 
-// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint.
-func (r *Router) detachStaleLinks() {
+// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint. isFirst says
+// that the policy is the first from the cluster.
+func (r *Router) detachStaleLinks(isFirst bool) {
 	for _, d := range r.queueLinks.List() {
 		d.detachUnlessQueue()
 	}
 	for _, a := range r.fwd.Table.WithConsumers() {
 		r.detachIfWaypointChanged(a)
-		if r.store.Distribution(a.Name) == store.Queue {
+		switch {
+		case r.store.Distribution(a.Name) != store.Queue:
+		case isFirst:
+			// The address may have been a queue all along, and only this router did not know.
+			r.queueCreated(a.Name)
+		default:
 			for _, o := range a.Targets().Queues {
 				r.endDirect(o, a.Name)
 			}

@@ -48,6 +48,7 @@ type Router struct {
 	ratesMu     sync.Mutex // keeps setRates from applying an older policy after a newer one
 	drainMu     sync.Mutex // keeps SetDrained from undoing the setLeaving of a shutdown
 	drainer     *drainer
+	policyGate  *policyGate
 	connections connectionList
 	local       chan localConn             // from Dial to Run
 	queueLinks  syncutil.Set[*durableLink] // the receivers of queues
@@ -61,7 +62,7 @@ func New(cfg Config) (*Router, error) {
 	cfg = cfg.withDefaults()
 	registerer := prometheus.WrapRegistererWithPrefix("posthouse_router_", cfg.Registerer)
 	r := &Router{
-		cfg: cfg, metrics: newClientMetrics(registerer), drainer: newDrainer(cfg.Node),
+		cfg: cfg, metrics: newClientMetrics(registerer), drainer: newDrainer(cfg.Node), policyGate: newPolicyGate(),
 		inbox: inbox{wake: syncutil.NewSignal()}, local: make(chan localConn),
 	}
 	r.fwd = forward.New(forward.Config{
@@ -140,12 +141,14 @@ func (r *Router) Run(ctx context.Context) error {
 	r.store.OnPolicy(func() {
 		r.fwd.PolicyChanged()
 		r.edges.PolicyChanged()
-		r.detachStaleLinks()
+		r.detachStaleLinks(r.policyGate.update(r.store.PolicyOrigin()))
 		for _, a := range r.ledger.Accounts() {
 			r.setRates(a)
 		}
 	})
 	r.store.OnQueue(r.queueCreated)
+	origin := r.store.PolicyOrigin()
+	r.policyGate.update(origin)
 	failed := make(chan error, 4+len(r.cfg.MoreClients)+len(r.cfg.MoreNodes)+len(r.cfg.Edges))
 	serve := func(ctx context.Context, l net.Listener, conn func(context.Context, net.Conn)) {
 		if err := accept(ctx, l, conn); err != nil {
@@ -154,6 +157,7 @@ func (r *Router) Run(ctx context.Context) error {
 		}
 	}
 	var outer, inner sync.WaitGroup
+	inner.Go(func() { r.policyGate.run(internal, origin, r.cfg.TimeScale) })
 	inner.Go(func() { r.tick(internal) })
 	inner.Go(func() { r.fwd.Run(internal) })
 	inner.Go(func() { r.inbox.run(internal, r.cfg.Node) })
@@ -292,6 +296,12 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 
 // serveClient serves a client's connection until it ends.
 func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
+	h := r.newClientConn()
+	connCtx, done, refusal := r.drainer.add(ctx, &h.work)
+	if refusal == nil {
+		defer done()
+		r.policyGate.wait(connCtx) // first, because the SASL mechanisms depend on whether there are users
+	}
 	login := r.cfg.Guard.LoginContext(r.cfg.LoginContext(ctx, nc), auth.ViaAMQP, nc.RemoteAddr().String())
 	cfg := r.clientConfig()
 	cfg.Authenticate, cfg.TLS, cfg.Properties = r.authentication(login), r.cfg.ClientTLS, r.openProperties(scheme)
@@ -302,18 +312,15 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	if scheme == SchemeWebSocket {
 		cfg.TLS = nil // AMQP WebSocket Binding, section 5: TLS is only allowed below HTTP
 	}
-	h := r.newClientConn()
-	h.login = login
-	connCtx, done, refusal := r.drainer.add(ctx, &h.work)
 	if refusal != nil {
 		r.refuseConnection(ctx, nc, cfg, refusedStopping, refusal)
 		return
 	}
-	defer done()
 	if r.ledger.Total(account.Connections) >= uint64(r.cfg.MaxConnections) {
 		r.refuseConnection(connCtx, nc, cfg, refusedConnections, r.errTooManyConnections())
 		return
 	}
+	h.login = login
 	err := endpoint.Accept(nc, cfg, h).Run(connCtx)
 	if err != nil {
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)
@@ -343,6 +350,7 @@ func (r *Router) serveEdge(ctx context.Context, nc net.Conn) {
 		return
 	}
 	defer done()
+	r.policyGate.wait(drain) // the edge tries its other uplinks meanwhile
 	r.edges.Serve(ctx, drain, nc, func(conn *edgeserver.Conn) endpoint.Handler {
 		h.edge = conn
 		return h

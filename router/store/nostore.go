@@ -29,6 +29,7 @@ func (NoStore) Deduplication(string) Deduplication { return Deduplication{} }
 func (NoStore) Priority(string) (uint8, bool)      { return 0, false }
 func (NoStore) CapsFor(string) model.UserCaps      { return model.UserCaps{} }
 func (NoStore) Policies() []byte                   { return nil }
+func (NoStore) PolicyOrigin() PolicyOrigin         { return PolicyReceived }
 func (NoStore) OnPolicy(func())                    {}
 func (NoStore) PartitionedFor() time.Duration      { return 0 }
 

@@ -76,13 +76,24 @@ type Store interface {
 	Priority(address string) (priority uint8, ok bool)
 	// Policies returns the encoded policy, which the router forwards to its edges.
 	Policies() []byte
-	// OnPolicy sets the callback for when the results of EndToEnd, Distribution, Brokered, Deduplication, Priority or Policies
-	// may have changed. The router caches them until then.
+	// PolicyOrigin says where the policy and the list of queues come from.
+	PolicyOrigin() PolicyOrigin
+	// OnPolicy sets the callback for when the results of EndToEnd, Distribution, Brokered, Deduplication, Priority, Policies
+	// or PolicyOrigin may have changed. The router caches them until then.
 	OnPolicy(func())
 
 	// PartitionedFor returns how long the store has been out of contact with its cluster, or 0 if it is in contact.
 	PartitionedFor() time.Duration
 }
+
+// PolicyOrigin says how far a store's policy can be trusted. Once it is PolicyReceived, it stays so.
+type PolicyOrigin uint8
+
+const (
+	PolicyReceived   PolicyOrigin = iota // from the cluster, since the node started
+	PolicyPersisted                      // from an earlier process
+	PolicyConfigured                     // from the node's configuration, which the cluster may never have had
+)
 
 // QueueRequest asks for the queue at an address.
 type QueueRequest struct {

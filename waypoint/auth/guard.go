@@ -26,6 +26,8 @@ type Config struct {
 	// LearnMembers add the others. A final * matches any suffix. It is nil if routers do not prove their names with
 	// certificates; all of them are then trusted.
 	Members []string
+	// FirstAdmin is the user whom this node makes an administrator if the cluster has none. It may be empty.
+	FirstAdmin string
 
 	Audit      *slog.Logger          // receives failed logins, denials and admin actions; default: discard
 	Registerer prometheus.Registerer // default: no metrics
@@ -38,6 +40,9 @@ type Guard struct {
 	state   atomic.Pointer[State] // nil until one is received or loaded
 	members atomic.Pointer[Members]
 	misled  atomic.Bool
+
+	received atomic.Bool                      // Update has been called
+	startup  atomic.Pointer[startupDeadlines] // nil before Start
 
 	failures failureTable
 	hashing  account.Slots // keeps password hashes to half of the cores
@@ -87,6 +92,14 @@ func (g *Guard) State() *State { return g.state.Load() }
 // Update installs an encoded State and notifies the watchers. Unless force is set, it ignores an older version, because
 // a partitioned node must not bring a revoked user back.
 func (g *Guard) Update(encoded []byte, force bool) error {
+	err := g.install(encoded, force)
+	if err == nil {
+		g.received.Store(true)
+	}
+	return err
+}
+
+func (g *Guard) install(encoded []byte, force bool) error {
 	s, err := Decode(encoded)
 	if err != nil {
 		return err

@@ -15,7 +15,7 @@ var (
 )
 
 // Login is one attempt to authenticate. Call one of Verifier, Password, Token and Certificate, and then Finish.
-// Password and Finish may wait for some seconds. A Login is not safe for concurrent use until Finish has returned.
+// Each of them may wait for some seconds. A Login is not safe for concurrent use until Finish has returned.
 type Login struct {
 	guard    *Guard
 	ctx      context.Context // ends the waits
@@ -57,9 +57,9 @@ func (l *Login) Actor() Actor { return l.actor }
 // begin notes the claimed user.
 func (l *Login) begin(user string) error {
 	l.actor.User = user
-	s := l.guard.State()
-	if s == nil {
-		return ErrNoState
+	s, err := l.guard.awaitState(l.ctx, user)
+	if err != nil {
+		return err
 	}
 	l.user = s.Users[user]
 	l.reportProgress(false)
@@ -105,7 +105,11 @@ func (l *Login) Password(user, password string) error {
 
 // Token checks an API token.
 func (l *Login) Token(secret string) error {
-	user, t := l.guard.current().FindToken(tokenID(secret))
+	s, err := l.guard.awaitState(l.ctx, "")
+	if err != nil {
+		return err
+	}
+	user, t := s.FindToken(tokenID(secret))
 	if t == nil || !t.matches(secret) {
 		user, t = "", nil
 	}

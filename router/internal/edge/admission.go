@@ -299,6 +299,17 @@ func (u *Uplink) Deduplication(address string) store.Deduplication {
 // PartitionedFor implements store.Store. It is only needed for serving edges, which an edge does not do.
 func (u *Uplink) PartitionedFor() time.Duration { return 0 }
 
+// PolicyOrigin implements store.Store.
+func (u *Uplink) PolicyOrigin() store.PolicyOrigin {
+	switch {
+	case u.received.Load():
+		return store.PolicyReceived
+	case u.hasPolicies.Load():
+		return store.PolicyPersisted
+	}
+	return store.PolicyConfigured
+}
+
 // OnPolicy implements store.Store.
 func (u *Uplink) OnPolicy(f func()) { u.onPolicy = f }
 

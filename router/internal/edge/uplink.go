@@ -72,6 +72,7 @@ type Uplink struct {
 	state       State
 	anycast     *localAnycast
 	hasPolicies atomic.Bool // the policies are the cluster's, although perhaps old
+	received    atomic.Bool // an interior router with a quorum has sent them since the start
 	queues      queueLookups
 	wg          sync.WaitGroup // goroutines of connections and dials
 
@@ -134,7 +135,12 @@ func (u *Uplink) view() *wire.NetworkView {
 // have old policies, or only those of its configuration file, so the edge uses them only if it has no others and never
 // persists them.
 func (u *Uplink) setPolicies(document []byte, current bool) error {
-	if len(document) == 0 || !current && u.hasPolicies.Load() && u.policies.Load() != nil {
+	if len(document) == 0 {
+		u.received.Store(true)
+		u.onPolicy()
+		return nil
+	}
+	if !current && u.hasPolicies.Load() && u.policies.Load() != nil {
 		return nil
 	}
 	p, err := u.cfg.DecodePolicies(document)
@@ -142,6 +148,9 @@ func (u *Uplink) setPolicies(document []byte, current bool) error {
 		return err
 	}
 	u.policies.Store(&p)
+	if current {
+		u.received.Store(true)
+	}
 	u.onPolicy()
 	if !current {
 		return nil

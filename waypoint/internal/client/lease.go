@@ -219,7 +219,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 			l.progress.responded.Store(true)
 			before := l.table.Load()
 			changed, err := l.handleUpdate(s, m)
-			if now := l.table.Load(); now.policy != before.policy {
+			if now := l.table.Load(); now.policy != before.policy || now.origin != before.origin {
 				l.client.onPolicy.call()
 			} else if now != before {
 				l.client.notifyQueues(now.queues)

@@ -42,8 +42,14 @@ func TestPublishesWaitForFirstLease(t *testing.T) {
 		if v := w.admit("a"); v != store.Wait {
 			t.Fatalf("before the first lease: got %v, want wait", v)
 		}
+		if origin := w.client.PolicyOrigin(); origin != store.PolicyConfigured {
+			t.Errorf("before the first lease, the policy's origin is %v", origin)
+		}
 		before := w.admissionChanges.Load()
 		w.waitLeased()
+		if origin := w.client.PolicyOrigin(); origin != store.PolicyReceived {
+			t.Errorf("with a lease, the policy's origin is %v", origin)
+		}
 		if w.admit("a") != store.Durable || w.admit("x") != store.Direct || w.admissionChanges.Load() == before {
 			t.Fatal(w.admit("a"), w.admit("x"))
 		}

@@ -64,7 +64,7 @@ func loadTable(f *stateFile, guard *auth.Guard, log *slog.Logger) (*savedTable, 
 		policy, err = model.DecodePolicy(s.Policy)
 	}
 	if err == nil && s.Auth != nil {
-		err = guard.Update(s.Auth, false)
+		err = guard.Load(s.Auth)
 	}
 	if err == nil {
 		return &s, policy

@@ -13,6 +13,17 @@ func (c *Client) policyView() store.PolicyView {
 // Policies implements store.Store. The format is that of model.DecodePolicy.
 func (c *Client) Policies() []byte { return c.policyView().Encode() }
 
+// PolicyOrigin implements store.Store.
+func (c *Client) PolicyOrigin() store.PolicyOrigin {
+	switch c.lease.table.Load().origin {
+	case fromDisk:
+		return store.PolicyPersisted
+	case fromConfig:
+		return store.PolicyConfigured
+	}
+	return store.PolicyReceived
+}
+
 // Unrouted implements store.Store.
 func (c *Client) Unrouted(address string) store.Unrouted { return c.policyView().Unrouted(address) }
 

@@ -13,7 +13,7 @@ import (
 )
 
 // openGuard creates the node's auth.Guard and its audit log.
-func (n *Node) openGuard(registry prometheus.Registerer) error {
+func (n *Node) openGuard(registry prometheus.Registerer, createsAdmin bool) error {
 	audit := slog.New(allLevels{n.log.Handler()}).With("part", "audit")
 	if name := n.cfg.Log.AuditFile; name != "" {
 		file, err := os.OpenFile(name, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
@@ -24,8 +24,13 @@ func (n *Node) openGuard(registry prometheus.Registerer) error {
 		n.auditFile = &auditFile{file: file, limited: limited}
 		audit = slog.New(limited)
 	}
+	var firstAdmin string
+	if createsAdmin {
+		firstAdmin = n.cfg.Auth.AdminUser
+	}
 	n.guard = auth.NewGuard(auth.Config{
-		Node: n.cfg.Node, Required: n.cfg.Auth.Required, Members: n.cfg.TrustedRouters(), Audit: audit, Registerer: registry,
+		Node: n.cfg.Node, Required: n.cfg.Auth.Required, Members: n.cfg.TrustedRouters(), FirstAdmin: firstAdmin,
+		Audit: audit, Registerer: registry,
 	})
 	if settings := n.cfg.Unprotected(); len(settings) > 0 {
 		n.log.Warn("insecure is set: other machines can reach this node without TLS or without a login", "settings", settings)

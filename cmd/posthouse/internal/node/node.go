@@ -111,7 +111,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	n.metrics = registry
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	registry.MustRegister(nodeMetrics{n}, certExpiry{n}, logqueue.Dropped)
-	if err := n.openGuard(registry); err != nil {
+	if err := n.openGuard(registry, adminPassword != nil && n.cfg.Waypoint); err != nil {
 		return err
 	}
 	var incarnation uint64
@@ -270,6 +270,7 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 		return nil
 	}
+	n.guard.Start(n.cfg.TimeScale)
 	wg.Go(func() { adminErr = serve("the admin API", n.adminServer, n.adminListener) })
 	if n.metricsListener != nil {
 		wg.Go(func() { metricsErr = serve("metrics", n.metricsServer, n.metricsListener) })

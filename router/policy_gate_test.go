@@ -1,0 +1,90 @@
+package router
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// startingStore is the store of a node that has not heard from its cluster, in which "jobs" is a queue.
+type startingStore struct {
+	*fakeStore
+	sub      *fakeSubscription
+	received atomic.Bool
+}
+
+func newStartingStore() *startingStore {
+	st, sub := durableStore()
+	return &startingStore{fakeStore: st, sub: sub}
+}
+
+func (s *startingStore) PolicyOrigin() store.PolicyOrigin {
+	if s.received.Load() {
+		return store.PolicyReceived
+	}
+	return store.PolicyConfigured
+}
+
+func (s *startingStore) Distribution(address string) store.Distribution {
+	if s.received.Load() && address == "jobs" {
+		return store.Queue
+	}
+	return store.Multicast
+}
+
+func (s *startingStore) receivePolicy() {
+	s.received.Store(true)
+	s.policyChanged()
+}
+
+func TestClientsWaitForTheFirstPolicy(t *testing.T) {
+	mostlyWaits(t)
+	st := newStartingStore()
+	r := start(t, func(c *Config) { c.Store = st })[0]
+	go func() {
+		for r.drainer.count() == 0 {
+			time.Sleep(time.Millisecond)
+		}
+		time.Sleep(200 * time.Millisecond)
+		st.receivePolicy()
+	}()
+	receiver(t, r, "jobs", 10)
+	if !st.received.Load() {
+		t.Error("the attach was answered before the policy had arrived")
+	}
+	st.sub.hasCredit(t, "10")
+}
+
+// A node that cannot reach its cluster serves clients after all. Those that turn out to use a queue keep their links.
+func TestG09ClientsAreServedWithoutTheFirstPolicy(t *testing.T) {
+	mostlyWaits(t)
+	st := newStartingStore()
+	r := start(t, func(c *Config) { c.Store, c.TimeScale = st, 100 })[0]
+	worker := receiver(t, r, "jobs", 10)
+	st.receivePolicy()
+	st.sub.hasCredit(t, "10")
+	st.sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("job")})
+	receive(t, worker)
+}
+
+func TestEdgeClientsWaitForTheFirstPolicy(t *testing.T) {
+	mostlyWaits(t)
+	st := newStartingStore()
+	st.distribution = map[string]store.Distribution{"jobs": store.Queue} // for Policies
+	e := buildEdge(t, "e", nil, start(t, func(c *Config) { c.Store = st })[0])
+	run(t, []*Router{e})
+	go func() {
+		for e.drainer.count() == 0 {
+			time.Sleep(time.Millisecond)
+		}
+		time.Sleep(200 * time.Millisecond)
+		st.receivePolicy()
+	}()
+	receiver(t, e, "jobs", 10)
+	if !st.received.Load() {
+		t.Error("the attach was answered before the policy had arrived")
+	}
+	st.sub.hasCredit(t, "10")
+}
