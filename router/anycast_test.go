@@ -459,3 +459,28 @@ func TestJobSkipsNodeWithStalePolicy(t *testing.T) {
 		t.Errorf("the worker received %d jobs and the subscribers %d and %d, want 10, 0 and 0", got, unaware[0].count(), unaware[1].count())
 	}
 }
+
+// Idle consumers get equal shares, however they are spread over the publisher's node, other nodes and edges.
+func TestBalancedSharesByConsumer(t *testing.T) {
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
+	a, b, c := routers[0], routers[1], routers[2]
+	edge := startEdge(t, "e", nil, c)
+	var workers []*jobWorker
+	for _, r := range []*Router{a, a, b, c, c, c, edge, edge, edge, edge, edge, edge} {
+		workers = append(workers, startWorker(t, receiver(t, r, "jobs", 500), 0))
+	}
+	eventually(t, "a knows the numbers of consumers", func() bool {
+		at := a.fwd.Table.Find("jobs").Targets().Locations
+		return len(at) == 2 && at[0].Consumers+at[1].Consumers == 10
+	})
+	s := sender(t, a, "jobs", nil)
+	const share = 20
+	for range share * len(workers) {
+		send(t, s, "job")
+	}
+	for i, w := range workers {
+		if n := w.count(); n < share*3/4 || n > share*5/4 {
+			t.Errorf("consumer %d got %d jobs, want about %d", i, n, share)
+		}
+	}
+}

@@ -30,7 +30,9 @@ type balancer struct {
 	waiting      backlog                    // messages from local publishers
 	lastSeq      uint64                     // numbers them in order of arrival
 	unsettled    map[*forward.SendQueue]int // copies without an outcome, by queue
-	next         int                        // round-robin position
+	next         int                        // round-robin position among the local consumers
+	turns        turns
+	sites        []site // scratch buffer of sitesLocked
 	ready        readySet
 	publishers   map[*forward.Publisher]struct{}
 	remotes      map[*forward.SendQueue]*remoteState // other routers as consumers of local messages
@@ -44,6 +46,7 @@ func (g *Group) NewBalancer(a *forward.Address, d store.Distribution) forward.Ba
 	return &balancer{
 		group: g, address: a, balanced: d == store.Balanced, unsettled: map[*forward.SendQueue]int{},
 		ready:      readySet{index: map[*forward.SendQueue]int{}},
+		turns:      turns{due: map[*forward.SendQueue]float64{}},
 		publishers: map[*forward.Publisher]struct{}{},
 		remotes:    map[*forward.SendQueue]*remoteState{}, requests: map[string]pendingRequest{},
 		reservations: map[string]reservation{}, drains: map[*forward.SendQueue]struct{}{},
@@ -148,40 +151,52 @@ func (bl *balancer) Offer(d *forward.Delivery, b *endpoint.Batch) {
 	}
 }
 
-// sendLocked tries the consumers in order of their score, round-robin among equals, and reports whether one took the
+// sendLocked tries the consumers in order of their score, in turns among equals, and reports whether one took the
 // message. localOnly excludes other routers.
 func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.Batch) bool {
-	bl.next++
 	for {
-		if sent, again := bl.tryCandidatesLocked(bl.candidatesLocked(localOnly), d, b); !again {
-			return sent
+		taker, again := bl.trySitesLocked(bl.sitesLocked(localOnly), d, b)
+		if again {
+			continue
 		}
+		if taker == nil {
+			return false
+		}
+		if taker.peer == nil {
+			bl.next++
+		}
+		if !localOnly { // otherwise the sending router has chosen the site, and counts the turn
+			bl.turns.take(*taker)
+		}
+		return true
 	}
 }
 
-// tryCandidatesLocked is one attempt of sendLocked. again reports that a candidate has left the ready set.
-func (bl *balancer) tryCandidatesLocked(all candidates, d *forward.Delivery, b *endpoint.Batch) (sent, again bool) {
+// trySitesLocked is one attempt of sendLocked. It returns the site that took the message, if any. again reports that a
+// candidate has left the ready set.
+func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoint.Batch) (taker *site, again bool) {
 	for score := 0; ; {
 		awaiting := false // a router with this score may still grant credit
 		nextScore := -1   // the next higher score
-		for i := range all.len() {
-			q, location := all.at((bl.next + i) % all.len())
-			switch n := bl.scoreLocked(q, location); {
-			case n < score:
-			case n > score:
-				if nextScore < 0 || n < nextScore {
-					nextScore = n
+		for i := range sites {
+			for q, location := range bl.candidatesLocked(sites[i]) {
+				switch n := bl.scoreLocked(q, location); {
+				case n < score:
+				case n > score:
+					if nextScore < 0 || n < nextScore {
+						nextScore = n
+					}
+				case bl.trySendLocked(q, d, b):
+					return &sites[i], false
+				case !q.Remote():
+					return nil, true
+				default:
+					awaiting = awaiting || bl.awaitingGrantLocked(q)
 				}
-			case bl.trySendLocked(q, d, b):
-				return true, false
-			case !q.Remote():
-				return false, true
-			default:
-				awaiting = awaiting || bl.awaitingGrantLocked(q)
 			}
 		}
 		if nextScore < 0 || awaiting {
-			return false, false
+			return nil, false
 		}
 		score = nextScore
 	}

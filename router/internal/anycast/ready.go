@@ -1,6 +1,10 @@
 package anycast
 
-import "github.com/posthouse/posthouse/router/internal/forward"
+import (
+	"iter"
+
+	"github.com/posthouse/posthouse/router/internal/forward"
+)
 
 // The work of choosing a consumer (G15).
 //
@@ -75,39 +79,36 @@ func (bl *balancer) ConsumerLeft(q *forward.SendQueue) {
 	delete(bl.drains, q)
 }
 
-// candidates are the queues that are compared for one message: some ready consumers, and then the other routers.
-type candidates struct {
-	local   []*forward.SendQueue // valid until the ready set changes
-	routers []*forward.SendQueue
-	targets *forward.Targets
+// sitesLocked returns the sites that may get a message, in the order of their turns. The result is valid until the next call.
+func (bl *balancer) sitesLocked(localOnly bool) []site {
+	bl.refillLocked()
+	sites := bl.sites[:0]
+	if localOnly || !bl.allReservedLocked() {
+		sites = append(sites, site{location: forward.Location{Consumers: max(len(bl.ready.list), 1)}})
+	}
+	if targets := bl.address.Targets(); !localOnly {
+		for i, q := range targets.Peers() {
+			sites = append(sites, site{peer: q, location: targets.Locations[i]})
+		}
+		bl.turns.sort(sites)
+	}
+	bl.sites = sites
+	return sites
 }
 
-func (bl *balancer) candidatesLocked(localOnly bool) candidates {
-	bl.refillLocked()
-	c := candidates{targets: bl.address.Targets()}
-	if !localOnly {
-		c.routers = c.targets.Peers()
-		if bl.allReservedLocked() {
-			return c
+// candidatesLocked iterates over the queues of a site that are compared for one message. The loop must end when the ready
+// set changes.
+func (bl *balancer) candidatesLocked(s site) iter.Seq2[*forward.SendQueue, forward.Location] {
+	return func(yield func(*forward.SendQueue, forward.Location) bool) {
+		if s.peer != nil {
+			yield(s.peer, s.location)
+			return
+		}
+		ready := bl.ready.list
+		for i := range min(len(ready), maxCandidates) {
+			if !yield(ready[(bl.next+i)%len(ready)], forward.Location{Consumers: 1}) {
+				return
+			}
 		}
 	}
-	c.local = bl.ready.list
-	if n := len(c.local); n > maxCandidates {
-		// Move on to the next consumers after each full round.
-		rounds := bl.next / (maxCandidates + len(c.routers))
-		parts := (n + maxCandidates - 1) / maxCandidates
-		first := min(rounds%parts*maxCandidates, n-maxCandidates)
-		c.local = c.local[first : first+maxCandidates]
-	}
-	return c
-}
-
-func (c *candidates) len() int { return len(c.local) + len(c.routers) }
-
-func (c *candidates) at(i int) (*forward.SendQueue, forward.Location) {
-	if i < len(c.local) {
-		return c.local[i], forward.Location{Consumers: 1}
-	}
-	i -= len(c.local)
-	return c.routers[i], c.targets.Locations[i]
 }

@@ -199,6 +199,7 @@ func (bl *balancer) HandleGrant(q *forward.SendQueue, credit int) {
 // pruneLocked drops the state of the routers that have left.
 func (bl *balancer) pruneLocked() {
 	queues := bl.address.Targets().Peers()
+	bl.turns.prune(queues)
 	for q, remote := range bl.remotes {
 		if slices.Contains(queues, q) {
 			continue

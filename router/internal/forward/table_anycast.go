@@ -15,7 +15,10 @@ func anycastInterest(consumers int, leaving bool) uint64 {
 	if leaving {
 		return interestLeaving
 	}
-	return 1 << bits.Len(uint(consumers-1)) // round up to a power of two, to limit updates
+	// Rounding limits the updates while many consumers come or go. The count is exact up to 32, and then within a sixteenth.
+	const significantBits = 5
+	dropped := max(bits.Len(uint(consumers))-significantBits, 0)
+	return uint64(consumers >> dropped << dropped)
 }
 
 // SetLeaving says whether this router is drained or stopping. Its consumers of balanced and closest addresses then get

@@ -1,0 +1,47 @@
+package anycast
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/internal/forward"
+)
+
+// site is a router with consumers, as a candidate for one message.
+type site struct {
+	peer     *forward.SendQueue // nil for this router
+	location forward.Location
+	due      float64 // see turns
+}
+
+// turns orders the sites whose consumers have equal scores, so that each consumer gets the same share wherever it is.
+//
+// This is start-time fair queueing. A message puts its site's next turn off by one divided by its number of consumers,
+// and the site that is due first goes first. A site that was busy or absent is not owed the turns that it has missed.
+type turns struct {
+	now float64                        // when the site that got the last message was due
+	due map[*forward.SendQueue]float64 // by site.peer
+}
+
+// sort puts the sites in the order of their turns.
+func (t *turns) sort(sites []site) {
+	for i := range sites {
+		sites[i].due = max(t.due[sites[i].peer], t.now)
+	}
+	slices.SortStableFunc(sites, func(a, b site) int { return cmp.Compare(a.due, b.due) })
+}
+
+// take records that a site has got a message.
+func (t *turns) take(s site) {
+	t.now = s.due
+	t.due[s.peer] = s.due + 1/float64(s.location.Consumers)
+}
+
+// prune forgets the other routers that are not in peers.
+func (t *turns) prune(peers []*forward.SendQueue) {
+	for peer := range t.due {
+		if peer != nil && !slices.Contains(peers, peer) {
+			delete(t.due, peer)
+		}
+	}
+}
