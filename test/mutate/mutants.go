@@ -421,7 +421,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "drain-closes-all-at-once", guarantee: "G12",
-		edits: []edit{{"router/drain.go", `time.Duration(turns)*gap`, `0*gap`}},
+		edits: []edit{{"router/drain.go", `time.Duration(turns)*gap`, `time.Duration(turns)*0`}},
 		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
 	},
 	{
