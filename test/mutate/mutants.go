@@ -423,12 +423,13 @@ var mutants = []mutant{
 		name: "drain-closes-all-at-once", guarantee: "G12",
 		edits: []edit{{"router/drain.go", `time.Duration(turns)*gap`, `time.Duration(turns)*0`}},
 		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
+		assertion: `21 clients were closed after`,
 	},
 	{
 		name: "drain-ignores-replies", guarantee: "G12",
 		edits: []edit{{"router/drain_work.go", `if !w.isEdge && w.calls.OwesReplies() {`, `if w.isEdge && w.calls.OwesReplies() {`}},
 		pkg:   "./router", test: "TestG12DrainWaitsForReplies",
-		assertion: `21 clients were closed after`,
+		assertion: `node a has \d connections, want 2`,
 	},
 	{
 		name: "every-route-used", guarantee: "G5",

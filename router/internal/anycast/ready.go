@@ -79,7 +79,8 @@ func (bl *balancer) ConsumerLeft(q *forward.SendQueue) {
 	delete(bl.drains, q)
 }
 
-// sitesLocked returns the sites that may get a message, in the order of their turns. The result is valid until the next call.
+// sitesLocked returns the sites that may get a message, in the order of their turns. The result is valid until the next
+// call.
 func (bl *balancer) sitesLocked(localOnly bool) []site {
 	bl.refillLocked()
 	sites := bl.sites[:0]

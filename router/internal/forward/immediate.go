@@ -101,7 +101,8 @@ func (r *route) offerTaken(in *endpoint.Delivery, part CallPart, left []*SendQue
 }
 
 // sendSettled sends a presettled message to members of the group until one cannot take it, and returns how many did.
-func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, part CallPart, b *endpoint.Batch) (sent int) {
+func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, part CallPart,
+	b *endpoint.Batch) (sent int) {
 	work := time.Duration(len(members)) * copyWork
 	if g.jobs.Load() > 0 || work > g.user.allowance(p) {
 		return 0
