@@ -243,7 +243,14 @@ func releaseUnseen(sub store.Subscription, h store.Handle) {
 }
 
 // Settled settles deliveries whose outcomes are committed, so that a client in mode second may forget them (2.6.12).
-func (d *durableLink) Settled(handles []store.Handle) {
+func (d *durableLink) Settled(handles []store.Handle) { d.settleSecond(handles, nil) }
+
+// Unconfirmed settles deliveries as failed, so that a client in mode second does not take their outcomes for committed.
+func (d *durableLink) Unconfirmed(handles []store.Handle) {
+	d.settleSecond(handles, amqp.Modified{DeliveryFailed: true})
+}
+
+func (d *durableLink) settleSecond(handles []store.Handle, state amqp.DeliveryState) {
 	if d.second == nil {
 		return
 	}
@@ -254,7 +261,7 @@ func (d *durableLink) Settled(handles []store.Handle) {
 		d.watchCommitLocked(true)
 		d.mu.Unlock()
 		if ok {
-			d.link.Settle(ref, nil, nil)
+			d.link.Settle(ref, state, nil)
 		}
 	}
 }

@@ -409,3 +409,23 @@ func TestG02EdgeDoesNotRecreateASubscription(t *testing.T) {
 		t.Errorf("got %v, want the store's refusal", err)
 	}
 }
+
+// A client in settle mode second must not take an outcome for committed that the edge may have lost with its parent.
+func TestEdgeFailoverConfirmsNoLostOutcome(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	source := &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
+	w := dialRawAttach(t, e, &amqp.Attach{Role: amqp.RoleReceiver, RcvSettleMode: amqp.ReceiverSecond, Source: source}, 100)
+	first := joins.next(t)
+	first.consumer.Attached(store.SubscriptionInfo{Source: *first.request.Source})
+	first.sub.has(t, "credit", "10", func() string { return fmt.Sprint(first.sub.credit) })
+	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
+	transfer, _ := next[*amqp.Transfer](w)
+	w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: transfer.DeliveryID.Value, State: amqp.Accepted{}})
+	first.sub.has(t, "outcomes", "[1 amqp.Accepted]", func() string { return fmt.Sprint(first.sub.outcomes) })
+
+	c.set(e, routers[0], true)
+	settlement, _ := next[*amqp.Disposition](w)
+	if state, _ := settlement.State.(amqp.Modified); !settlement.Settled || !state.DeliveryFailed {
+		t.Errorf("got %+v, want a settlement as failed", settlement)
+	}
+}

@@ -165,6 +165,9 @@ type Consumer interface {
 	Deliver(Delivery)
 	// Settled reports that the outcomes of these deliveries are committed.
 	Settled([]Handle)
+	// Unconfirmed reports that the outcomes of these deliveries may have been lost in an edge's failover. Their messages
+	// may be delivered again.
+	Unconfirmed([]Handle)
 	// Overdue reports that these deliveries must return because of the ack-timeout, or were lost in an edge's failover.
 	// The consumer must take them back from the client and call Subscription.Outcome.
 	Overdue([]Handle)

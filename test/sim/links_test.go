@@ -61,7 +61,8 @@ func (c *stallCluster) collect(node, name, filter string) *collector {
 	return x
 }
 
-func (x *collector) Settled([]store.Handle) {}
+func (x *collector) Settled([]store.Handle)     {}
+func (x *collector) Unconfirmed([]store.Handle) {}
 
 func (x *collector) Deliver(d store.Delivery) {
 	defer d.Buffer.Release()

@@ -235,6 +235,7 @@ func (l *link) Refused(*amqp.Error)           { l.end() }
 func (l *link) Ended(*amqp.Error)             { l.end() }
 func (l *link) Drained()                      {}
 func (l *link) Overdue([]store.Handle)        {}
+func (l *link) Unconfirmed([]store.Handle)    {}
 func (l *link) State(store.SubscriptionState) {}
 
 func (l *link) end() { l.once.Do(func() { close(l.ended) }) }
@@ -384,6 +385,7 @@ func (p *attachProbe) Attached(store.SubscriptionInfo) { p.once.Do(func() { p.re
 func (p *attachProbe) Refused(*amqp.Error)             { p.once.Do(func() { p.result <- false }) }
 func (p *attachProbe) Ended(*amqp.Error)               { p.once.Do(func() { p.result <- false }) }
 func (p *attachProbe) Deliver(store.Delivery)          {}
+func (p *attachProbe) Unconfirmed([]store.Handle)      {}
 func (p *attachProbe) Settled([]store.Handle)          {}
 func (p *attachProbe) Drained()                        {}
 func (p *attachProbe) Overdue([]store.Handle)          {}

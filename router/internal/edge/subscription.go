@@ -259,7 +259,7 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	}
 	d := sub.open[h]
 	if d == nil && state != nil {
-		go sub.consumer.Settled([]store.Handle{h}) // too late, but a client in mode second waits for settlement
+		go sub.consumer.Unconfirmed([]store.Handle{h}) // too late, but a client in mode second waits for settlement
 	}
 	if d == nil || d.decided {
 		return

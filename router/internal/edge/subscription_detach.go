@@ -179,7 +179,7 @@ func (sub *subscription) detached(d endpoint.Detached) {
 	closed := sub.closed
 	sub.mu.Unlock()
 	if !closed && len(answered) > 0 {
-		sub.consumer.Settled(answered)
+		sub.consumer.Unconfirmed(answered)
 	}
 	if !closed && reattach && len(revoked) > 0 {
 		sub.consumer.Overdue(revoked) // otherwise two consumers would process them

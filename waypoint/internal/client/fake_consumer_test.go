@@ -118,6 +118,8 @@ func (c *consumer) Settled(handles []store.Handle) {
 	}
 }
 
+func (c *consumer) Unconfirmed([]store.Handle) {} // only an edge calls it
+
 func (c *consumer) Overdue(handles []store.Handle) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
