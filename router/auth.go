@@ -146,7 +146,8 @@ func (h *clientConn) authorize(l endpoint.Link, req attachRequest) error {
 		}
 	}
 	switch {
-	case req.address == "": // an anonymous or dynamic terminus, or the lookup of the user's own subscription
+	case req.address == "", // an anonymous or dynamic terminus, or the lookup of the user's own subscription
+		watchesQuorum(l, req.address):
 		if !p.UsesMessaging() {
 			return fmt.Errorf("user %q may neither send nor receive: none of its roles has such a permission", p.User)
 		}

@@ -26,6 +26,9 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if err := h.authorize(l, req); err != nil {
 		return h.deny(l, err)
 	}
+	if watchesQuorum(l, req.address) {
+		return h.router.quorum.attach(l.(*endpoint.Sender))
+	}
 	create := req.expects == store.QueueType && h.permissionsOf(l).Check(auth.CreateQueue, req.address) == nil
 	sender, clientReceives := l.(*endpoint.Sender)
 	durable := clientReceives && req.Source != nil && isDurable(req.Attach)

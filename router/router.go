@@ -52,6 +52,7 @@ type Router struct {
 	connections connectionList
 	local       chan localConn             // from Dial to Run
 	queueLinks  syncutil.Set[*durableLink] // the receivers of queues
+	quorum      quorumWatch
 }
 
 // New returns a router for cfg, or an error if cfg is invalid.
@@ -69,6 +70,7 @@ func New(cfg Config) (*Router, error) {
 		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: nodeWindow,
 		ActiveTicks: cfg.activeTicks, Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
+	r.quorum = quorumWatch{node: cfg.Node, partitionedFor: r.partitionedFor}
 	r.ledger = r.newLedger()
 	registerer.MustRegister(newUsageMetrics(r.Usage))
 	r.transactions = txn.NewManager(r.fwd, cfg.TransactionTimeout, registerer)
@@ -364,6 +366,7 @@ func (r *Router) tick(ctx context.Context) {
 		r.fwd.Tick(now)
 		r.anycast.Tick()
 		r.edges.Tick(now)
+		r.quorum.tick()
 		if r.uplink != nil {
 			r.uplink.Tick(now)
 		}

@@ -56,7 +56,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		if *address = h.canonicalAddress(*address); *address == "" {
 			return req, amqp.Errorf(amqp.ErrCondInvalidField, `the address "/" is empty without its leading slash`)
 		}
-		if err := forward.CheckAddress(*address); err != nil {
+		if err := forward.CheckAddress(*address); err != nil && !watchesQuorum(l, *address) {
 			return req, err
 		}
 		req.address, req.pattern = *address, model.IsPattern(*address)

@@ -1,0 +1,72 @@
+package router
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+)
+
+// quorumAddress is the source of links that stay attached only while the router can reach a quorum.
+const quorumAddress = "$quorum"
+
+// quorumGrace is how long a router may be without a quorum before it ends those links. An election takes less.
+const quorumGrace = 3 * time.Second
+
+// quorumWatch tells clients that their router has lost its quorum, so that they can look for one that has it. Without it,
+// a consumer cannot distinguish a partitioned router from an empty queue.
+//
+// The links carry no messages. Closing the connection instead would interrupt direct traffic, which needs no quorum,
+// even when no router is better.
+type quorumWatch struct {
+	node           string
+	partitionedFor func() time.Duration
+	links          syncutil.Set[*endpoint.Sender]
+}
+
+// attach accepts a receiver on quorumAddress, or returns the reason to refuse it.
+func (w *quorumWatch) attach(l *endpoint.Sender) *amqp.Error {
+	if w.partitionedFor() > 0 {
+		return w.errNoQuorum()
+	}
+	response := l.AttachResponse()
+	response.Source = &amqp.Source{Address: response.Source.Address} // echo only the client's spelling
+	l.SetData(w)
+	if l.Accept(response) {
+		w.links.Add(l)
+	}
+	return nil
+}
+
+func (w *quorumWatch) detached(l *endpoint.Sender) { w.links.Remove(l) }
+
+// tick ends all links once the router has been without a quorum for quorumGrace.
+func (w *quorumWatch) tick() {
+	if w.partitionedFor() < quorumGrace {
+		return
+	}
+	for _, l := range w.links.List() {
+		l.ForceDetach(w.errNoQuorum())
+	}
+}
+
+func (w *quorumWatch) errNoQuorum() *amqp.Error {
+	err := amqp.Errorf(amqp.ErrCondDetachForced, "node %s cannot reach a quorum; try another node", w.node)
+	err.Info = map[amqp.Symbol]any{"reason": "no-quorum"}
+	return err
+}
+
+// partitionedFor returns how long the router has been unable to reach a quorum, or 0 if it can.
+func (r *Router) partitionedFor() time.Duration {
+	if since := r.PartitionedSince(); !since.IsZero() { // only at an edge
+		return max(time.Since(since), 1)
+	}
+	return r.store.PartitionedFor()
+}
+
+// watchesQuorum reports whether a link is a receiver on quorumAddress.
+func watchesQuorum(l endpoint.Link, address string) bool {
+	_, clientReceives := l.(*endpoint.Sender)
+	return clientReceives && address == quorumAddress
+}
