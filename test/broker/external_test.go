@@ -3,11 +3,7 @@
 package broker
 
 import (
-	"crypto/rand"
 	"fmt"
-	"net"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -22,52 +18,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// server is a broker's process.
-type server struct {
-	t       *testing.T
-	args    []string
-	env     []string
-	address string // that it listens on
-	log     string
-	cmd     *exec.Cmd
-}
-
-func startServer(t *testing.T, address string, env []string, args ...string) *server {
-	s := &server{t: t, args: args, env: env, address: address, log: filepath.Join(t.TempDir(), "log")}
-	t.Cleanup(func() {
-		s.stop(syscall.SIGKILL)
-		if log, _ := os.ReadFile(s.log); t.Failed() {
-			t.Logf("end of the log of %s:\n%s", args[0], log[max(len(log)-4000, 0):])
-		}
-	})
-	s.start()
-	return s
-}
-
-func (s *server) start() {
-	log := must(os.OpenFile(s.log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600))(s.t)
-	defer log.Close()
-	s.cmd = exec.Command(s.args[0], s.args[1:]...)
-	s.cmd.Env, s.cmd.Stdout, s.cmd.Stderr = append(os.Environ(), s.env...), log, log
-	must(0, s.cmd.Start())(s.t)
-	proc.Eventually(s.t, 2*timeout, func() bool {
-		c, err := net.Dial("tcp", s.address)
-		return err == nil && c.Close() == nil
-	}, func() string { return s.args[0] + " does not listen" })
-}
-
-func (s *server) stop(signal syscall.Signal) {
-	if s.cmd != nil && s.cmd.Process != nil {
-		s.cmd.Process.Signal(signal)
-		s.cmd.Wait()
-	}
-}
-
 // Proton's example broker keeps its queues in memory and ignores outcomes, so this test has no faults.
 func TestProtonExampleBroker(t *testing.T) {
 	t.Parallel()
 	l, address := newLab(t, proc.Start(t, proc.Options{Nodes: 1, Config: policy})), proc.Address(t)
-	startServer(t, address, nil, "/usr/bin/python3", "/usr/share/proton/examples/python/broker.py", "-a", address)
+	proc.StartExternal(t, address, nil, "/usr/bin/python3", "/usr/share/proton/examples/python/broker.py", "-a", address)
 	l.run("broker add b --url amqp://"+address,
 		"broker rule add jobs --broker b --mode waypoint --address jobs",
 		"broker rule add out --broker b --mode out --address queue.from --broker-address relay",
@@ -79,26 +34,19 @@ func TestProtonExampleBroker(t *testing.T) {
 	}
 }
 
-// rabbitBin holds Debian's scripts. The wrappers in /usr/sbin would switch to the user rabbitmq.
-const rabbitBin = "/usr/lib/rabbitmq/bin/"
-
 // rabbit is a RabbitMQ node with the AMQP 1.0 plugin, TLS, and the virtual host "shop".
 type rabbit struct {
-	*server
+	*proc.External
 	tlsAddress, ca string
 }
 
 const rabbitConfig = `
-listeners.tcp.1 = %s
 listeners.ssl.1 = %s
 ssl_options.certfile = %s
 ssl_options.keyfile = %s
 ssl_options.cacertfile = %s
 ssl_options.verify = verify_peer
 auth_mechanisms.1 = PLAIN
-log.console = true
-log.file = false
-load_definitions = %s
 `
 
 const rabbitDefinitions = `{
@@ -124,33 +72,18 @@ const rabbitDefinitions = `{
 func startRabbit(t *testing.T) *rabbit {
 	dir, issued := newCA(t)
 	r := &rabbit{tlsAddress: proc.Address(t), ca: filepath.Join(dir, "ca.crt")}
-	address, epmdPort := proc.Address(t), proc.FreePort(t)
-	write := func(name, content string) string {
-		path := filepath.Join(dir, name)
-		must(0, os.WriteFile(path, []byte(content), 0o400))(t)
-		return path
-	}
-	write(".erlang.cookie", rand.Text())
-	definitions := write("definitions.json", fmt.Sprintf(rabbitDefinitions, password))
-	config := fmt.Sprintf(rabbitConfig, address, r.tlsAddress, issued.Cert, issued.Key, r.ca, definitions)
-	env := []string{
-		"HOME=" + dir, fmt.Sprint("ERL_EPMD_PORT=", epmdPort), "ERL_EPMD_ADDRESS=127.0.0.1",
-		"ERL_FLAGS=-kernel inet_dist_use_interface {127,0,0,1}", fmt.Sprint("RABBITMQ_DIST_PORT=", proc.FreePort(t)),
-		"RABBITMQ_NODENAME=rabbit@localhost", "RABBITMQ_MNESIA_BASE=" + dir, "RABBITMQ_LOG_BASE=" + dir,
-		"RABBITMQ_CONF_ENV_FILE=" + filepath.Join(dir, "none"),
-		"RABBITMQ_ENABLED_PLUGINS_FILE=" + write("plugins", "[rabbitmq_amqp1_0]."),
-		"RABBITMQ_CONFIG_FILE=" + write("rabbitmq.conf", config),
-		"RUNNING_UNDER_SYSTEMD=true", // the script then execs the server, which keeps the pid
-	}
-	startServer(t, fmt.Sprint("127.0.0.1:", epmdPort), env, "epmd")
-	r.server = startServer(t, address, env, rabbitBin+"rabbitmq-server")
+	r.External = proc.StartRabbitMQ(t, proc.RabbitMQ{
+		Config:      fmt.Sprintf(rabbitConfig, r.tlsAddress, issued.Cert, issued.Key, r.ca),
+		Definitions: fmt.Sprintf(rabbitDefinitions, password),
+		Plugins:     "rabbitmq_amqp1_0",
+	})
 	return r
 }
 
 // session connects directly to RabbitMQ.
 func (r *rabbit) session(l *lab) *goamqp.Session {
 	options := &goamqp.ConnOptions{HostName: "vhost:shop", SASLType: goamqp.SASLTypePlain("posthouse", password)}
-	conn := must(goamqp.Dial(l.ctx, "amqp://"+r.address, options))(l.t)
+	conn := must(goamqp.Dial(l.ctx, "amqp://"+r.Address, options))(l.t)
 	l.t.Cleanup(func() { conn.Close() })
 	return must(conn.NewSession(l.ctx, nil))(l.t)
 }
@@ -249,21 +182,21 @@ func TestG01RabbitMQ(t *testing.T) {
 		}
 		for _, signal := range []syscall.Signal{syscall.SIGKILL, syscall.SIGTERM, syscall.SIGKILL} {
 			progress()
-			r.stop(signal)
+			r.Stop(signal)
 			l.await("out", "out", inState("down"))
-			r.start()
+			r.Start()
 		}
 		progress()
-		r.cmd.Process.Signal(syscall.SIGSTOP)
+		r.Signal(syscall.SIGSTOP)
 		l.await("out", "out", inState("down"))
-		r.cmd.Process.Signal(syscall.SIGCONT)
+		r.Signal(syscall.SIGCONT)
 		progress()
 		victim.Kill()
 		progress()
 		victim.Start()
 		time.Sleep(time.Duration(testenv.Rand(0).IntN(3000)) * time.Millisecond)
-		r.stop(syscall.SIGKILL)
-		r.start()
+		r.Stop(syscall.SIGKILL)
+		r.Start()
 		progress()
 		for _, x := range loads {
 			x.finish()
