@@ -3,7 +3,7 @@
 # Applying a policy replaces the whole policy. To keep existing rules, merge these into the output of `posthouse policy get`.
 policies:
   # All addresses begin with openstack.org, which would put every queue in one shard. Seven segments reach as far as the
-  # exchange and the topic: openstack.org/om/notify/anycast/nova/notifications.
+  # exchange of requests, or the topic of notifications: openstack.org/om/rpc/queue/VIRTUAL-HOST/nova.
   - pattern: "openstack.#"
     namespace-depth: 7
   # Notifications are stored until one of the listeners consumes them. Each listener pool gets its own copy.
@@ -12,7 +12,19 @@ policies:
     # Notifications often have no listener, which must not make the services fail.
     default-overflow: drop-oldest
     default-max-age: 7d
-  # Calls and casts: to all servers of a topic, to a specific one, or to any one. Replies use unicast addresses too,
+  # Calls and casts are stored until a server takes them. A full queue rejects them.
+  - pattern: "openstack.org/om/rpc/queue/#"
+    type: queue
+    # The queue of a host that is gone for good becomes empty after this time, and is removed a day later.
+    default-max-age: 7d
+  # Each server has a durable subscription for the fanouts of its topic.
+  - pattern: "openstack.org/om/rpc/fanout/#"
+    distribution: multicast
+  # After a failure, servers record here which of them runs a request. Nothing consumes these messages; they expire.
+  - pattern: "openstack.org/om/rpc/claims/#"
+    type: queue
+    default-overflow: drop-oldest
+  # Direct requests: to all servers of a topic, to a specific one, or to any one. Replies use unicast addresses too,
   # or temporary ones with amqp://.
   - pattern: "openstack.org/om/rpc/multicast/#"
     distribution: multicast

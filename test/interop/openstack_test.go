@@ -22,7 +22,7 @@ import (
 )
 
 // notificationQueue is the address to which testdata/openstack.py sends notifications.
-const notificationQueue = "openstack.org/om/notify/anycast/nova/notifications.info"
+const notificationQueue = "openstack.org/om/notify/queue/_/notifications.info"
 
 // poolName returns the name of a listener pool's subscription to notificationQueue.
 func poolName(pool string) string { return pool + "@nova/notifications.info" }
@@ -33,26 +33,34 @@ func TestOpenStackDriver(t *testing.T) {
 		t.Skip(err)
 	}
 	site := installDriver(t)
-	run := func(name, executor string, test func(*testing.T, driverEnv)) {
-		t.Run(name+" "+executor, func(t *testing.T) {
+	run := func(name, executor, mode string, test func(*testing.T, driverEnv)) {
+		t.Run(name+" "+executor+" "+mode, func(t *testing.T) {
 			t.Parallel()
-			test(t, driverEnv{site, executor})
+			test(t, driverEnv{site, executor, mode})
 		})
 	}
 	for _, executor := range []string{"threading", "eventlet"} {
-		run("notifications and a leader kill", executor, testNotificationFailover)
-		run("RPC and a leader kill", executor, testRPCFailover)
-		run("RPC", executor, testRPC)
-		run("logins", executor, testDriverLogins)
-		run("partition and silent node", executor, testDriverPartition)
-		run("rolling restart", executor, testDriverRollingRestart)
+		run("notifications and a leader kill", executor, "stored", testNotificationFailover)
+		run("RPC and a leader kill", executor, "direct", testRPCFailover)
+		run("RPC", executor, "direct", testRPC)
+		run("unconfirmed requests", executor, "stored", testUnconfirmedRequests)
+		run("logins", executor, "stored", testDriverLogins)
+		run("partition and silent node", executor, "stored", testDriverPartition)
+		run("servers follow the quorum", executor, "stored", testServersFollowTheQuorum)
+		run("planned restart", executor, "stored", testPlannedRestart)
+		run("rolling restart", executor, "stored", testDriverRollingRestart)
+		run("rolling restart", executor, "direct", testDriverRollingRestart)
 	}
-	run("listeners", "threading", testListeners)
-	run("large message to a hung server", "threading", testLargeMessageToHungServer)
-	run("options", "threading", testDriverOptions)
-	run("edge", "threading", testDriverAtEdge)
-	run("no policy", "threading", testDriverWithoutPolicy)
-	run("former driver", "threading", testFormerDriver)
+	run("scenarios", "threading", "stored", testScenarios)
+	run("listeners", "threading", "stored", testListeners)
+	run("abandoned servers", "threading", "stored", testAbandonedServers)
+	run("large message to a hung server", "threading", "direct", testLargeMessageToHungServer)
+	run("options", "threading", "stored", testDriverOptions)
+	run("edge", "threading", "stored", testDriverAtEdge)
+	run("edge", "threading", "direct", testDriverAtEdge)
+	run("no policy", "threading", "stored", testDriverWithoutPolicy)
+	run("former driver", "threading", "compatible", testFormerDriver)
+	run("migration", "threading", "stored", testMigration)
 }
 
 // testNotificationFailover kills the shard's leader while the notifier and the listeners are connected to it, and while
@@ -162,7 +170,7 @@ func testListeners(t *testing.T, env driverEnv) {
 	})
 }
 
-// testRPC checks calls, casts and fanouts without faults.
+// testRPC checks direct calls, casts and fanouts without faults.
 func testRPC(t *testing.T, env driverEnv) {
 	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
 	url := transportURL(n.AMQP)
@@ -242,7 +250,7 @@ func testLargeMessageToHungServer(t *testing.T, env driverEnv) {
 	s.want(s.eval("%s", connection), before)
 }
 
-// testRPCFailover checks that a call survives the death of the node of both its caller and its server, and that no
+// testRPCFailover checks that a direct call survives the death of the node of both its caller and its server, and that no
 // failure makes a request run twice.
 func testRPCFailover(t *testing.T, env driverEnv) {
 	c := startOpenStackCluster(t, proc.Options{})
@@ -292,7 +300,7 @@ func testDriverPartition(t *testing.T, env driverEnv) {
 	listening := s.begin("listen(%q, 'default')", listener.url)
 	notifier.allowOthers()
 	s.must("notify(%q, 2, 2)", notifier.url)
-	s.waitLog("the link to " + notificationQueue + " ended")
+	s.waitLog("the node cannot reach a quorum, and another one can")
 	listener.failOver()
 	s.want(listening(), "None")
 	waitNamedSubscription(t, c.Nodes[1], notificationQueue, "after the partition", allAcked(2))
@@ -319,10 +327,7 @@ func testDriverRollingRestart(t *testing.T, env driverEnv) {
 	casts := s.begin("repeat('enough', lambda n: cast_and_report(%q, n))", url)
 	notifications := s.begin("repeat('enough', lambda n: notify(%q, n, n))", url)
 	for i := range 2 * len(c.Nodes) {
-		for _, prefix := range []string{"returned ", "default got "} {
-			want := len(s.lines(prefix)) + 100
-			proc.Eventually(t, timeout, func() bool { return len(s.lines(prefix)) >= want }, func() string { return "no more: " + prefix })
-		}
+		s.waitProgress(100, "returned ", "default got ")
 		n := c.Nodes[i%len(c.Nodes)]
 		if i >= len(c.Nodes) {
 			n.Kill()
@@ -361,8 +366,7 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 	}
 	n := startOpenStackCluster(t, proc.Options{Nodes: 1, CA: ca, AMQPS: true}).Nodes[0]
 	const pattern = "openstack.org/om/*/*/cell1/#"
-	if _, err := n.Command("role", "add", "nova", "--send", pattern, "--receive", pattern, "--create", pattern,
-		"--create-queue", pattern); err != nil {
+	if _, err := n.Command("role", "add", "nova", "--send", pattern, "--receive", pattern, "--create", pattern); err != nil {
 		t.Fatal(err)
 	}
 	add := n.Cmd("user", "add", "nova", "--role", "nova", "--password-stdin")
@@ -378,6 +382,19 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 	s := env.start(t)
 	s.must("serve(%q, 'one')", byCert)
 	s.want(s.eval("call(%q, 'echo', 'x' * 500000) == 'x' * 500000", byPassword), "True")
+	s.must("cast(%q, 'fanout', fanout=True)", byPassword)
+	s.output.waitFor(t, "ran fanout", 1)
+
+	// The role also permits the claim to a redelivered request.
+	proxy := proc.NewProxy(t, n.AMQPS)
+	s.must("serve(%q, 'two')", transportURL(login+proxy.Address())+trust)
+	proxy.Silence(true, false)
+	s.must("cast(%q, 'claimed', server='two')", byPassword)
+	s.waitTrue("unconfirmed('two') == 1")
+	proxy.Disconnect()
+	proxy.Heal()
+	s.output.waitFor(t, "ran claimed", 1)
+
 	s.must("listen(%q, 'audit', pool='audit')", byPassword)
 	s.must("notify(%q, 1, 1)", byCert)
 	s.output.waitFor(t, "audit got 1", 1)
@@ -533,8 +550,8 @@ func installDriver(t *testing.T) string {
 	return site
 }
 
-// driverEnv is where the driver is installed, and the executor of oslo.messaging to run it with.
-type driverEnv struct{ site, executor string }
+// driverEnv is where the driver is installed, the executor of oslo.messaging to run it with, and its option mode.
+type driverEnv struct{ site, executor, mode string }
 
 func (e driverEnv) variables(t *testing.T) []string {
 	return append(os.Environ(), "PYTHONPATH="+e.site, "XDG_CACHE_HOME="+t.TempDir()) // stevedore caches entry points
@@ -551,7 +568,8 @@ type service struct {
 
 func (e driverEnv) start(t *testing.T) *service {
 	t.Helper()
-	s := &service{t: t, cmd: exec.Command(python, "testdata/openstack.py", e.executor), output: &lineCounter{seen: map[string]int{}}}
+	s := &service{t: t, output: &lineCounter{seen: map[string]int{}}}
+	s.cmd = exec.Command(python, "testdata/openstack.py", e.executor, e.mode)
 	s.cmd.Env = e.variables(t)
 	var err error
 	if s.input, err = s.cmd.StdinPipe(); err != nil {
@@ -612,6 +630,21 @@ func (s *service) waitLine(lines ...string) {
 	s.t.Helper()
 	proc.Eventually(s.t, timeout, func() bool { return slices.ContainsFunc(lines, func(l string) bool { return s.output.count(l) > 0 }) },
 		func() string { return fmt.Sprintf("%q was not printed", lines) })
+}
+
+// waitTrue waits until an expression is true.
+func (s *service) waitTrue(expression string) {
+	s.t.Helper()
+	proc.Eventually(s.t, timeout, func() bool { return s.eval("%s", expression) == "True" }, func() string { return "not " + expression })
+}
+
+// waitProgress waits for n new lines with each of the prefixes.
+func (s *service) waitProgress(n int, prefixes ...string) {
+	s.t.Helper()
+	for _, prefix := range prefixes {
+		want := len(s.lines(prefix)) + n
+		proc.Eventually(s.t, timeout, func() bool { return len(s.lines(prefix)) >= want }, func() string { return "no more: " + prefix })
+	}
 }
 
 // waitLog waits for a log record that has all parts.

@@ -4,7 +4,8 @@ One thread per Connection does all I/O, and is the only one that touches Proton'
 are not thread-safe. Other threads post functions to it. Under eventlet it is a green thread, and needs no other code.
 
 The state that must survive a reconnect is in Outgoing and Receiver. When the thread loses a node, it connects to the
-next one, attaches the links again, and resends each message that has no outcome and is safe to repeat.
+next one, attaches the links again, and resends each message that has no outcome and is safe to repeat. It also leaves a
+node that has lost its quorum; see quorum.py.
 
 The thread logs at most warnings. With oslo.log's publish_errors, an error would send a notification and wait for this
 same thread.
@@ -24,7 +25,7 @@ import uuid
 import proton
 from oslo_messaging import MessageDeliveryFailure, MessagingTimeout
 
-from posthouse_oslo import wire
+from posthouse_oslo import quorum, wire
 
 LOG = logging.getLogger(__name__)
 
@@ -33,11 +34,13 @@ REQUEUE, REJECT = proton.Delivery.MODIFIED, proton.Delivery.REJECTED
 
 # Times are in seconds.
 _SWEEP_INTERVAL = 0.25  # between checks of deadlines
+_TTL_PRECISION = 0.05
 _RESEND_DELAY = 0.5
 _REATTACH_DELAY = 2
 _MIN_RECONNECT_DELAY, _MAX_RECONNECT_DELAY = 0.1, 5
 _SENDER_IDLE_TIME = 30  # a server has a link per recent caller, so unused links must end
-_STOP_TIMEOUT = 10  # for the node's response to a drain or a close
+STOP_TIMEOUT = 10  # for the node's response to a drain or a close
+_REPEAT_WINDOW = 300  # for resending a request; the cluster recognizes a duplicate for twice as long
 
 # A node forwards a large message at its receiver's pace, and meanwhile stops the sender's session. So an address that gets
 # one moves to a session of its own. A node allows 256 sessions and 8,192 links by default.
@@ -57,20 +60,46 @@ class OutcomeUnknown(MessageDeliveryFailure):
 class Outgoing:
     """A message to send. The I/O thread calls on_done once, with None if the message was accepted, or with an exception.
 
-    A stored message goes to a queue, which deduplicates it by its ID. A repeatable one, such as a reply, is resent if
-    its outcome is unknown. retry limits the resends, unless it is None or negative. deadline is a value of time.monotonic.
+    stored      The cluster stores the message, and deduplicates it by its ID.
+    queue       The address must be a queue.
+    repeatable  The message is resent if its outcome is unknown. That holds for replies, and for all stored messages.
+    request     The message must not arrive twice, and its sender would rather fail than wait for room in a full queue.
+    retry       The number of resends, unless it is None or negative.
+    deadline    A value of time.monotonic. A message that has a ttl expires then.
     """
 
-    def __init__(self, address, message, on_done, *, stored=False, repeatable=False, retry=None, deadline=float("inf")):
+    def __init__(self, address, message, on_done, *, stored=False, queue=False, repeatable=False, request=False, retry=None,
+                 deadline=float("inf")):
         self.address = address
-        self.data = message.encode()
         self.on_done = on_done
         self.stored = stored
+        self.queue = queue
         self.repeatable = repeatable or stored
+        self.request = request
         self.retry = _retry_limit(retry)
         self.deadline = deadline  # any thread may change it
         self.sent = False  # whether a receiver may have the message; final once the deadline has passed
+        self.first_sent = None  # a value of time.monotonic
         self.failures = 0
+        self._message = message
+        self.data = message.encode()
+        self._encoded = time.monotonic()
+
+    def update_ttl(self, now):
+        """Shortens the ttl, if there is one, by the time for which the message has waited."""
+        if self._message.ttl and now - self._encoded > _TTL_PRECISION:
+            self._message.ttl = ttl(self.deadline - now)
+            self.data = self._message.encode()
+            self._encoded = now
+
+    def could_duplicate(self, now):
+        """Reports whether this is a request of which the cluster may have stored, and then forgotten, an earlier copy."""
+        return self.request and self.sent and now - self.first_sent > _REPEAT_WINDOW
+
+
+def ttl(seconds):
+    """Returns the nearest time to live that a message can have. It counts milliseconds in 32 bits, and 0 means none."""
+    return min(max(seconds, 0.002), 4_000_000)
 
 
 class Receiver:
@@ -79,16 +108,25 @@ class Receiver:
     The I/O thread calls on_message with a message and its key for Connection.settle. The function returns an outcome,
     or None to settle later. At most window messages are unsettled.
 
-    A stored receiver consumes from a queue or a pool. A competing one requires that its address gives each message to
-    only one receiver.
+    stored      The link consumes from a queue or a durable subscription.
+    queue       The address must be a queue.
+    competing   The address must give each message to only one receiver.
+    confirmed   Connection.confirm may be used.
+    browse      The link reads a queue without consuming.
+    properties  The link properties, without the prefix "posthouse:".
     """
 
-    def __init__(self, address, on_message, window, *, stored=False, competing=False, properties=None):
+    def __init__(self, address, on_message, window, *, stored=False, queue=False, competing=False, confirmed=False, browse=False,
+                 selector=None, properties=None):
         self.address = address
         self.on_message = on_message
         self.window = window
         self.stored = stored
+        self.queue = queue
         self.competing = competing
+        self.confirmed = confirmed
+        self.browse = browse
+        self.selector = selector
         self.properties = properties or {}
         self.attached = False  # whether the link has ever been attached
         self.link = None
@@ -99,9 +137,10 @@ class Receiver:
 class _Sender:
     """The link to one address, and the messages to that address that have no outcome."""
 
-    def __init__(self, address, stored, own_session=False):
-        self.address = address
-        self.stored = stored
+    def __init__(self, first, own_session=False):
+        self.address = first.address
+        self.stored = first.stored
+        self.queue = first.queue
         self.own_session = own_session
         self.link = None
         self.waiting = collections.deque()
@@ -136,6 +175,11 @@ class Connection:
         self._receivers = []
         self._links = {}  # _Sender or Receiver by link name
         self._unsettled = {}  # (Receiver, proton.Delivery) by key
+        self._confirming = {}  # (Receiver, on_done) by proton.Delivery
+        self._timers = []  # (time, function)
+        self._host = None
+        self._quorum = quorum.Watch(self._hosts, options, tls)
+        self._quorum_link = Receiver(quorum.ADDRESS, None, 0)
         self._numbers = itertools.count()
         self._draining = False
         self._closing = False
@@ -167,7 +211,7 @@ class Connection:
     def drain(self):
         """Ends deliveries to all receivers, and waits for those that are under way. They can still be settled."""
         if self._post(self._start_drain):
-            self._drained.wait(_STOP_TIMEOUT)
+            self._drained.wait(STOP_TIMEOUT)
 
     def close(self):
         """Sends the outcomes, waits for replies until their deadlines, fails all other messages, and disconnects."""
@@ -185,12 +229,43 @@ class Connection:
                 pass  # enough wake-ups are pending
         return True
 
+    # For callbacks, which run on the I/O thread
+
+    def confirm(self, key, on_done):
+        """Accepts a received message, and calls on_done with whether the cluster has confirmed that. Call settle afterwards."""
+        receiver, delivery = self._unsettled[key]
+        self._confirming[delivery] = receiver, on_done
+        delivery.update(ACCEPT)
+
+    def keep_attached(self, receiver):
+        """Starts a receiver that tries again after any error, until it is detached."""
+        receiver.attached = True
+        self._receivers.append(receiver)
+        self._open_receiver(receiver)
+
+    def detach(self, receiver):
+        self._receivers.remove(receiver)
+        if receiver.link:
+            self._close_link(receiver)
+
+    def call_later(self, delay, function):
+        self._timers.append((time.monotonic() + delay, function))
+
     # Connecting
+
+    def _next_hosts(self):
+        """Yields the hosts in turn. It skips ahead to one that is known to have a quorum."""
+        for host in itertools.cycle(self._hosts):
+            better = self._quorum.better_host()
+            if not better or better is host:
+                self._quorum.reset()
+                yield host
 
     def _run(self):
         errors = []  # since the last established connection, at most one per host
         delay = _MIN_RECONNECT_DELAY
-        for host in itertools.cycle(self._hosts):
+        for host in self._next_hosts():
+            self._host = host
             name = f"{host.hostname}:{wire.port_of(host, self._tls)}"
             started = time.monotonic()
             try:
@@ -215,6 +290,7 @@ class Connection:
                 delay = min(2 * delay, _MAX_RECONNECT_DELAY)
             if not self._pause(resume_at):
                 break
+        self._quorum.reset()
         with self._lock:
             self._ended = True
         self._run_posted()
@@ -244,6 +320,8 @@ class Connection:
             now = time.monotonic()
             if not self._established and now > deadline:
                 raise wire.Disconnected(f"no response within {self._options.connect_timeout} s")
+            if self._quorum.better_host():
+                raise wire.Disconnected("the node cannot reach a quorum, and another one can")
             if now >= sweep_at:
                 self._sweep()
                 sweep_at = now + _SWEEP_INTERVAL
@@ -257,8 +335,12 @@ class Connection:
 
     def _close_wire(self):
         """Waits for the node's close frame, which shows that the node has read all outcomes."""
+        for receiver in self._receivers:
+            if receiver.link and receiver.properties.get("on-close") == "remove":
+                self._close_link(receiver)
+        self._wire.write()  # Proton sends no detach once the connection is closed
         self._wire.connection.close()
-        deadline = time.monotonic() + _STOP_TIMEOUT
+        deadline = time.monotonic() + STOP_TIMEOUT
         while not self._wire.connection.state & proton.Endpoint.REMOTE_CLOSED and time.monotonic() < deadline:
             self._wire.write()
             self._wait(_SWEEP_INTERVAL)
@@ -284,6 +366,7 @@ class Connection:
         self._established = False
         for owner in list(self._links.values()):
             self._link_ended(owner, reason)
+        self._quorum_link.attach_at = 0
         if self._wire:
             self._wire.close()
             self._wire = None
@@ -291,7 +374,7 @@ class Connection:
     def _all_hosts_failed(self, reason, refused):
         """Counts a failed attempt for everything that waits for a connection.
 
-        A refused login ends the wait, except for the notifications of a service whose password was right before.
+        A refused login ends the wait, except for the stored messages of a service whose password was right before.
         """
         for sender in self._senders.values():
             self._fail_waiting(sender, reason, final=refused and not (sender.stored and self._has_logged_in))
@@ -320,8 +403,11 @@ class Connection:
                 del self._senders[key]
                 if sender.link:
                     self._close_link(sender)
-        for receiver in self._receivers:
+        for receiver in [self._quorum_link, *self._receivers]:
             self._open_receiver(receiver)
+        for timer in [timer for timer in self._timers if timer[0] <= now]:
+            self._timers.remove(timer)
+            timer[1]()
         if self._draining:
             self._continue_drain()
 
@@ -352,11 +438,12 @@ class Connection:
             if event.type == proton.Event.LINK_REMOTE_OPEN and link.remote_source.address:
                 self._receiver_attached(owner)
             elif event.type == proton.Event.DELIVERY:
+                self._handle_confirmation(event.delivery)
                 self._receive(owner)
 
     def _open_link(self, owner, link, terminus, properties):
         terminus.address = owner.address
-        if owner.stored:
+        if owner.queue:
             # Without the policy the address would be a topic, which drops messages that have no listener.
             terminus.capabilities.put_object(proton.Array(proton.UNDESCRIBED, proton.Data.SYMBOL, proton.symbol("queue")))
         if properties:
@@ -379,27 +466,52 @@ class Connection:
             for key in keys:
                 del self._unsettled[key]
             if keys and owner.stored:
-                LOG.warning("%d unacknowledged notifications from %s will be delivered again", len(keys), owner.address)
+                LOG.warning("%d unacknowledged messages from %s may be delivered again", len(keys), owner.address)
+            for delivery, (receiver, on_done) in list(self._confirming.items()):
+                if receiver is owner:
+                    del self._confirming[delivery]
+                    on_done(False)
             return
         in_flight, owner.in_flight = owner.in_flight, {}
         for outgoing in reversed(in_flight.values()):
             self._outcome_unknown(owner, outgoing, reason)
 
     def _link_failed(self, owner, condition):
+        if owner is self._quorum_link:
+            self._quorum_link_failed(condition)
+            return
         reason = wire.describe(condition)
         transient = not condition or condition.name in _TRANSIENT
-        if isinstance(owner, _Sender):
-            if not transient:
-                self._close_link(owner, reason)
-            self._fail_waiting(owner, reason, final=not transient)
+        if isinstance(owner, _Sender) and transient:
+            self._fail_waiting(owner, reason, final=False)  # first, because closing counts the failure of those in flight
+            self._close_link(owner, reason)
+            owner.paused_until = time.monotonic() + _RESEND_DELAY
+        elif isinstance(owner, _Sender):
+            self._close_link(owner, reason)
+            self._fail_waiting(owner, reason, final=True)
         else:
             self._close_link(owner, reason)
             self._fail_attach(owner, reason, final=not transient)
             if owner.attached and not transient:
                 LOG.warning("Cannot receive from %s, trying again: %s", owner.address, reason)
+            if self._quorum.lost or (owner.attached and not transient):
                 owner.attach_at = time.monotonic() + _REATTACH_DELAY
         if transient:
-            raise wire.Disconnected(f"the link to {owner.address} ended: {reason}")
+            self._try_next_node(f"the link to {owner.address} ended: {reason}")
+
+    def _quorum_link_failed(self, condition):
+        self._close_link(self._quorum_link)
+        self._quorum_link.attach_at = time.monotonic() + _REATTACH_DELAY
+        if not quorum.is_missing(condition):
+            LOG.warning("Cannot watch the node's quorum, trying again: %s", wire.describe(condition))
+        elif not self._quorum.lost:
+            LOG.warning("Looking for a node with a quorum: %s", condition.description)
+            self._quorum.set_lost(self._host)
+
+    def _try_next_node(self, reason):
+        """Gives up a node that has failed at something, unless the search for a quorum will decide where to go."""
+        if not self._quorum.lost:
+            raise wire.Disconnected(reason)
 
     # Sending
 
@@ -409,10 +521,10 @@ class Connection:
             return
         sender = self._senders.get(outgoing.address)
         if not sender:
-            sender = self._senders[outgoing.address] = _Sender(outgoing.address, outgoing.stored)
+            sender = self._senders[outgoing.address] = _Sender(outgoing)
         if len(outgoing.data) > _LARGE_MESSAGE and not sender.own_session and \
                 sum(s.own_session for s in self._senders.values()) < _MAX_OWN_SESSIONS:
-            old, sender = sender, _Sender(outgoing.address, outgoing.stored, own_session=True)
+            old, sender = sender, _Sender(outgoing, own_session=True)
             old.waiting, sender.waiting = sender.waiting, old.waiting
             self._senders[old], self._senders[outgoing.address] = old, sender  # the old one still gets its outcomes
         sender.last_used = time.monotonic()
@@ -431,12 +543,19 @@ class Connection:
             self._open_link(sender, link, link.target, {"producer": self._producer} if sender.stored else None)
         while sender.waiting and sender.link.credit > 0:
             outgoing = sender.waiting.popleft()
+            now = time.monotonic()
+            if outgoing.could_duplicate(now):
+                outgoing.on_done(OutcomeUnknown(f"the message to {outgoing.address} may or may not have been stored"))
+                continue
             # The flag is set before the deadline is checked, so a caller that has timed out can rely on it.
             sent_before, outgoing.sent = outgoing.sent, True
             if outgoing.deadline <= time.monotonic():
                 outgoing.sent = sent_before
                 outgoing.on_done(_timed_out(outgoing))
                 continue
+            if not sent_before:
+                outgoing.first_sent = now
+            outgoing.update_ttl(now)
             sender.in_flight[sender.link.delivery(str(next(self._numbers)))] = outgoing
             sender.link.stream(outgoing.data)
             sender.link.advance()
@@ -450,17 +569,21 @@ class Connection:
         if state == proton.Delivery.ACCEPTED:
             outgoing.on_done(None)
         elif state == proton.Delivery.RELEASED:
-            outgoing.sent = False
+            if not outgoing.stored:  # otherwise an earlier copy may have been stored
+                outgoing.sent = False
             self._resend(sender, outgoing, "no receiver took the message")
         elif state == proton.Delivery.REJECTED:
             reason, info = wire.describe(condition), condition and condition.info or {}
-            # A rejected fanout may have reached some servers, so only repeatable messages get another attempt.
-            if outgoing.repeatable and ("retry-after-ms" in info or info.get("reason") in ("limit", "disk", "removed")):
+            temporary = "retry-after-ms" in info or info.get("reason") in ("limit", "disk", "removed")
+            if outgoing.request and info.get("reason") == "limit":
+                temporary = False  # a full queue of requests has had no server for long
+            # A rejected direct fanout may have reached some servers, so only repeatable messages get another attempt.
+            if outgoing.repeatable and temporary:
                 self._resend(sender, outgoing, reason)
             else:
                 outgoing.on_done(_not_sent(outgoing, reason))
-            if info.get("reason") in ("no-quorum", "isolated"):
-                raise wire.Disconnected(reason)  # the other nodes may have a quorum
+            if quorum.is_missing(condition):
+                self._try_next_node(reason)
         else:
             self._outcome_unknown(sender, outgoing, "the receiver was disconnected")
 
@@ -485,7 +608,7 @@ class Connection:
             outgoing.on_done(_not_sent(outgoing, reason))
             return False
         if outgoing.stored and outgoing.failures == 1:
-            LOG.warning("A notification to %s is not stored yet, trying again: %s", outgoing.address, reason)
+            LOG.warning("A message to %s is not stored yet, trying again: %s", outgoing.address, reason)
         return True
 
     def _abandon(self, sender, matches, error):
@@ -517,16 +640,33 @@ class Connection:
             self._open_receiver(receiver)
 
     def _open_receiver(self, receiver):
-        if self._established and not (receiver.link or self._draining or self._closing) and time.monotonic() >= receiver.attach_at:
-            link = self._wire.session.receiver(f"receive-{next(self._numbers)}")
-            self._open_link(receiver, link, link.source, receiver.properties)
+        if not self._established or receiver.link or time.monotonic() < receiver.attach_at:
+            return
+        if self._closing or self._is_draining(receiver):
+            return
+        link = self._wire.session.receiver(f"receive-{next(self._numbers)}")
+        if receiver.confirmed:
+            link.rcv_settle_mode = proton.Link.RCV_SECOND
+        if receiver.browse:
+            link.source.distribution_mode = proton.Terminus.DIST_MODE_COPY
+        if receiver.selector:
+            selector = proton.Described(proton.symbol("apache.org:selector-filter:string"), receiver.selector)
+            link.source.filter.put_dict({proton.symbol("selector"): selector})
+        self._open_link(receiver, link, link.source, receiver.properties)
+
+    def _is_draining(self, receiver):
+        # The requests that have arrived still need their claims, and a node with a quorum.
+        return self._draining and not receiver.browse and receiver is not self._quorum_link
 
     def _receiver_attached(self, receiver):
+        if receiver is self._quorum_link:
+            self._quorum.reset()
+            return
         if receiver.competing and receiver.link.remote_source.distribution_mode != proton.Terminus.DIST_MODE_MOVE:
             # On a topic, every server would run every call.
             self._link_failed(receiver, proton.Condition("amqp:precondition-failed", f"the address is a topic; {_APPLY_POLICY}"))
             return
-        if not self._draining:
+        if not self._is_draining(receiver):
             receiver.link.flow(receiver.window)
         receiver.attached = True
         for on_done, _ in receiver.waiters:
@@ -544,9 +684,13 @@ class Connection:
         if not (receiver.attached or receiver.waiters or receiver.link):
             self._receivers.remove(receiver)
 
+    def _handle_confirmation(self, delivery):
+        if delivery.settled and delivery in self._confirming:
+            _, on_done = self._confirming.pop(delivery)
+            on_done(delivery.remote_state not in (REQUEUE, RELEASE))  # those mean that the cluster has taken the message back
+
     def _receive(self, receiver):
-        link = receiver.link
-        while (delivery := link.current) and (delivery.aborted or not delivery.partial):
+        while (link := receiver.link) and (delivery := link.current) and (delivery.aborted or not delivery.partial):
             key = next(self._numbers)
             self._unsettled[key] = receiver, delivery
             if delivery.aborted:
@@ -573,22 +717,24 @@ class Connection:
             delivery.local.failed = True  # the message backs off, and counts toward max-deliveries
         delivery.update(outcome)
         delivery.settle()
-        if not self._draining:
+        if not self._is_draining(receiver):
             receiver.link.flow(1)
 
     def _start_drain(self):
         self._draining = True
         for receiver in self._receivers:
-            if receiver.link:
+            if receiver.link and self._is_draining(receiver):
                 receiver.link.drain(0)
 
     def _continue_drain(self):
-        """Closes each drained RPC link, so that the routers choose other servers. Stored links stay for their outcomes."""
+        """Closes each drained direct link, so that the routers choose other servers. Stored links stay for their outcomes."""
         busy = False
         for receiver in self._receivers:
-            if receiver.link and (receiver.link.draining() or receiver.link.queued):
+            if not receiver.link or not self._is_draining(receiver):
+                continue
+            if receiver.link.draining() or receiver.link.queued:
                 busy = True
-            elif receiver.link and not receiver.stored:
+            elif not receiver.stored:
                 for key in [key for key, (owner, _) in self._unsettled.items() if owner is receiver]:
                     self._settle(key, ACCEPT)
                 self._close_link(receiver)

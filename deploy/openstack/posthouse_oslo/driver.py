@@ -1,11 +1,13 @@
-"""The oslo.messaging driver: addresses, message bodies, calls and listeners.
+"""The oslo.messaging driver: message bodies, calls and listeners.
 
-Addresses and bodies are compatible with the routable mode of the former amqp:// driver, so both can serve one cloud
-during an upgrade.
-
+- A call or cast is stored in a queue, and a fanout in a durable subscription of each server. once.py keeps them from
+  running twice.
+- In the modes direct and compatible, a request is routed directly. It is resent only if it has certainly reached no server.
+- A reply is always direct. It goes to an address that the caller chose, not to a temporary one, so the caller can
+  reconnect during a call.
 - A notification is stored in a queue. A pool is a shared durable subscription on the queue's address.
-- A call or cast is routed directly. It is resent only if it has certainly reached no server.
-- A reply goes to an address that the caller chose, not to a temporary one, so the caller can reconnect during a call.
+
+Bodies are those of the former amqp:// driver. The mode compatible also sends to its addresses, so both can serve one cloud.
 """
 
 import collections
@@ -21,14 +23,15 @@ import proton
 from oslo_messaging._drivers import base, common
 from oslo_serialization import jsonutils
 
-from posthouse_oslo import options, wire
-from posthouse_oslo.connection import ACCEPT, RELEASE, REQUEUE, Connection, OutcomeUnknown, Outgoing, Receiver
+from posthouse_oslo import once, options, wire
+from posthouse_oslo.addresses import Addresses
+from posthouse_oslo.connection import ACCEPT, RELEASE, REQUEUE, STOP_TIMEOUT, Connection, OutcomeUnknown, Outgoing, Receiver, ttl
 
 LOG = logging.getLogger(__name__)
 
-_PREFIX = "openstack.org/om/"
-_ESCAPES = {ord(c): f"%{ord(c):02X}" for c in "%/*#"}  # a name must neither add a segment nor be a wildcard
-_RPC_WINDOW = 1000  # unanswered calls per server and address
+_DIRECT_WINDOW = 1000  # unanswered calls per server and address
+_STORED_WINDOW = 100  # requests per server and address whose acknowledgement is not confirmed yet
+_STORED_CAST_TIMEOUT, _DIRECT_CAST_TIMEOUT = 300, 30  # seconds
 _FOREVER = float("inf")
 
 
@@ -38,9 +41,10 @@ class Driver(base.BaseDriver):
     def __init__(self, conf, url, default_exchange=None, allowed_remote_exmods=None):
         super().__init__(conf, url, default_exchange, allowed_remote_exmods)
         self._options = options.load(conf, url)
+        self._mode = self._options.mode
         self._tls = wire.tls_context(self._options)
         self._hosts = list(url.hosts) or [oslo_messaging.TransportHost("localhost")]
-        self._virtual_host = (url.virtual_host or "").strip("/")
+        self._addresses = Addresses(url.virtual_host, default_exchange)
         self._clients = {}  # by process ID, because a forked worker cannot use its parent's connection
 
     def require_features(self, requeue=False):
@@ -48,65 +52,89 @@ class Driver(base.BaseDriver):
 
     def send(self, target, ctxt, message, wait_for_reply=None, timeout=None, call_monitor_timeout=None, retry=None,
              transport_options=None):
-        if target.fanout:
-            address = self._address("rpc/multicast", target)
-        elif target.server:
-            address = self._address("rpc/unicast", target, target.server)
-        else:
-            address = self._address("rpc/anycast", target)
+        stored = self._mode == options.STORED
         body = {"request": common.serialize_msg(message), "context": ctxt}
         if call_monitor_timeout:
             body["call_monitor_timeout"] = call_monitor_timeout
-        if timeout is None:
-            timeout = _FOREVER if wait_for_reply else self._options.cast_timeout
-        reply = self._client().request(address, _encode(body), wait_for_reply, timeout, call_monitor_timeout or _FOREVER, retry,
-                                       mandatory=transport_options is not None and transport_options.at_least_once)
+        if timeout is None and wait_for_reply:
+            timeout = _FOREVER
+        elif timeout is None:
+            timeout = self._options.cast_timeout or (_STORED_CAST_TIMEOUT if stored else _DIRECT_CAST_TIMEOUT)
+        reply = self._client().request(
+            self._request_address(target), _encode(body, durable=stored), wait_for_reply, timeout, call_monitor_timeout or _FOREVER,
+            mandatory=transport_options is not None and transport_options.at_least_once,
+            stored=stored, queue=stored and not target.fanout, retry=retry)
         if not wait_for_reply:
             return None
         if reply.get("failure") is not None:
             raise common.deserialize_remote_exception(reply["failure"], self._allowed_remote_exmods)
         return reply.get("response")
 
+    def _request_address(self, target):
+        addresses = self._addresses
+        if self._mode == options.STORED:
+            return addresses.fanout(target) if target.fanout else addresses.request_queue(target, target.server)
+        return addresses.direct_fanout(target) if target.fanout else addresses.direct_request(target, target.server)
+
     def send_notification(self, target, ctxt, message, version, retry=None):
+        if self._mode == options.COMPATIBLE:
+            address = self._addresses.former_notification_queue(target, target.topic)
+        else:
+            address = self._addresses.notification_queue(target.topic)
         body = {"request": common.serialize_msg(message) if version >= 2.0 else message, "context": ctxt}
+        notification = _encode(body, durable=True, properties={"exchange": self._addresses.exchange(target)})
         results = queue.Queue()
-        address = self._address("notify/anycast", target)
-        self._client().connection.send(Outgoing(address, _encode(body, durable=True), results.put, stored=True, retry=retry))
+        self._client().connection.send(Outgoing(address, notification, results.put, stored=True, queue=True, retry=retry))
         if error := results.get():
             raise error
 
     def listen(self, target, batch_size, batch_timeout):
+        addresses = self._addresses
         listener = _Listener(self._connect(), self._options.reply_timeout)
+        # Every server takes direct requests, so each client can choose its mode. These links come first, because they fail
+        # without the policy, whereas the stored ones would create queues that are in its way.
         listener.attach([
-            Receiver(self._address("rpc/unicast", target, target.server), listener.on_request, _RPC_WINDOW, competing=True),
-            Receiver(self._address("rpc/anycast", target), listener.on_request, _RPC_WINDOW, competing=True),
-            Receiver(self._address("rpc/multicast", target), listener.on_request, _RPC_WINDOW),
+            Receiver(addresses.direct_request(target, target.server), listener.on_direct_request, _DIRECT_WINDOW, competing=True),
+            Receiver(addresses.direct_request(target, None), listener.on_direct_request, _DIRECT_WINDOW, competing=True),
+            Receiver(addresses.direct_fanout(target), listener.on_direct_request, _DIRECT_WINDOW),
         ])
+        if self._mode != options.DIRECT:
+            # As on RabbitMQ, the subscription belongs to this run of the server. It outlives a connection, but not a clean stop.
+            subscription = {"subscription": f"fanout@{target.server}/{uuid.uuid4().hex}", "on-close": "remove",
+                            "expires-after": f"{self._options.fanout_expiry}s", "overflow": "drop-oldest"}
+            listener.attach([
+                listener.queue_receiver(addresses.request_queue(target, target.server), addresses.claims(target)),
+                listener.queue_receiver(addresses.request_queue(target, None), addresses.claims(target)),
+                Receiver(addresses.fanout(target), listener.on_fanout, _STORED_WINDOW, stored=True, properties=subscription),
+            ])
         return base.PollStyleListenerAdapter(listener, batch_size, batch_timeout)
 
     def listen_for_notifications(self, targets_and_priorities, pool, batch_size, batch_timeout):
-        addresses = {f"{self._address('notify/anycast', target)}.{priority}" for target, priority in targets_and_priorities}
         window = max(self._options.notification_prefetch, batch_size or 1)
         listener = _Listener(self._connect(), self._options.reply_timeout)
-        listener.attach([Receiver(address, listener.on_notification, window, stored=True, properties=self._pool_properties(pool, address))
-                         for address in sorted(addresses)])
+        receivers = {}  # several targets can have the same source
+        for target, priority in targets_and_priorities:
+            for address, name, selector in self._notification_sources(target, f"{target.topic}.{priority}", pool):
+                properties = name and {**self._options.pool_limits, "subscription": name, "shared": True, "on-close": "keep"}
+                receivers[address, name] = Receiver(address, listener.on_notification, window, stored=True, queue=True,
+                                                    selector=selector, properties=properties)
+        listener.attach(list(receivers.values()))
         return base.PollStyleListenerAdapter(listener, batch_size or 1, batch_timeout)
+
+    def _notification_sources(self, target, topic, pool):
+        """Yields the address, subscription name and selector of each link for a target. The last two may be None."""
+        name = selector = None
+        if pool:
+            # As on RabbitMQ, a pool gets only the exchanges that its listeners name.
+            name = self._addresses.pool(pool, target, topic)
+            selector = "exchange = '%s'" % self._addresses.exchange(target).replace("'", "''")
+        yield self._addresses.notification_queue(topic), name, selector
+        if self._mode == options.COMPATIBLE:
+            yield self._addresses.former_notification_queue(target, topic), name and f"{name}#compatible", None
 
     def cleanup(self):
         if client := self._clients.pop(os.getpid(), None):
             client.close()
-
-    def _address(self, kind, target, server=None):
-        return self._join(kind, target.exchange or self._default_exchange or "openstack", target.topic, server)
-
-    def _join(self, kind, *segments):
-        return _PREFIX + "/".join([kind, *(name.translate(_ESCAPES) for name in (self._virtual_host, *segments) if name)])
-
-    def _pool_properties(self, pool, address):
-        if not pool:
-            return None
-        name = f"{pool}@{address.removeprefix(_PREFIX + 'notify/anycast/')}"
-        return {**self._options.pool_limits, "subscription": name, "shared": True}
 
     def _connect(self):
         return Connection(self._hosts, self._options, self._tls)
@@ -115,7 +143,7 @@ class Driver(base.BaseDriver):
         # There is no lock, because a fork could copy it while it is held.
         client = self._clients.get(os.getpid())
         if not client:
-            created = _Client(self._connect(), self._join("rpc/unicast", "_reply", uuid.uuid4().hex))
+            created = _Client(self._connect(), self._addresses.reply(uuid.uuid4().hex))
             client = self._clients.setdefault(os.getpid(), created)
             if client is not created:
                 created.close()
@@ -135,6 +163,18 @@ def _decode(message):
     return body
 
 
+def _log_gap(message, what):
+    """Logs the messages that the cluster dropped before this one. An expired call is no loss: its caller has timed out."""
+    gap = (message.annotations or {}).get("x-opt-posthouse-gap")
+    if not gap:
+        return
+    causes = list(filter(None, [*gap.get("causes", ()), gap.get("unknown-cause")]))
+    if causes != ["expired"]:
+        # A new link repeats an unacknowledged report. The running total shows that.
+        LOG.warning("Posthouse dropped %d %s to %s, or possibly more after a partition or recovery (causes: %s; %d in all)",
+                    gap.get("messages", 0), what, gap.get("address"), ", ".join(causes), gap.get("total", 0))
+
+
 class _Client:
     """The sending side of one process: its connection, and the requests that are in progress."""
 
@@ -142,17 +182,24 @@ class _Client:
 
     def __init__(self, connection, reply_address):
         self.connection = connection
-        self._replies = Receiver(reply_address, self._on_reply, _RPC_WINDOW, competing=True)
+        self._replies = Receiver(reply_address, self._on_reply, _DIRECT_WINDOW, competing=True)
         self._requests = {}  # the queue of results by message ID
 
-    def request(self, address, message, is_call, timeout, monitor_timeout, retry, mandatory):
-        """Sends a call and returns the body of its reply, or sends a cast and returns when a server has it."""
+    def request(self, address, message, is_call, timeout, monitor_timeout, *, mandatory, retry, stored, **sending):
+        """Sends a call and returns the body of its reply, or sends a cast and returns when it is stored or a server has it.
+
+        The arguments from retry on are those of Outgoing.
+        """
         # A result is None for an attach or an accepted message, an exception, _HEARTBEAT, or the body of a reply.
         results = self._requests[message.id] = queue.Queue()
         if is_call:
             message.reply_to = self._replies.address
+        patience = min(timeout, monitor_timeout)
+        if is_call and stored and patience != _FOREVER:
+            message.ttl = ttl(patience)
         end = time.monotonic() + timeout
-        outgoing = Outgoing(address, message, results.put, retry=retry, deadline=min(end, time.monotonic() + monitor_timeout))
+        outgoing = Outgoing(address, message, results.put, request=True, retry=retry, stored=stored, **sending,
+                            deadline=time.monotonic() + patience)
         try:
             # A cast needs no reply link, but the attach shows that the policy is applied. Otherwise the cast could vanish.
             if not self._replies.attached:
@@ -172,8 +219,9 @@ class _Client:
             if outgoing.sent:
                 missing = "reply to" if is_call else "acknowledgement of"
                 raise oslo_messaging.MessagingTimeout(f"timed out waiting for the {missing} message {message.id} to {address}") from None
-            problem = self.connection.problem
-            missing = f"a connection to Posthouse ({problem})" if problem else f"a server at {address}"
+            missing = f"Posthouse to accept messages to {address}" if stored else f"a server at {address}"
+            if problem := self.connection.problem:
+                missing = f"a connection to Posthouse ({problem})"
             error = oslo_messaging.MessagingTimeout(f"timed out waiting for {missing}; the message was not delivered")
             raise (oslo_messaging.MessageUndeliverable(error, None, address, message.body) if mandatory else error) from None
         finally:
@@ -207,6 +255,8 @@ class _Listener(base.PollStyleListener):
         super().__init__()
         self._connection = connection
         self._reply_timeout = reply_timeout
+        self._request_queues = []
+        self._fanouts = once.RecentIDs()
         self._changed = threading.Condition()  # guards the fields below
         self._messages = collections.deque()
         self._stopped = False
@@ -224,7 +274,31 @@ class _Listener(base.PollStyleListener):
             self._connection.close()
             raise
 
-    def on_request(self, message, key):
+    def queue_receiver(self, address, claims_address):
+        """Returns a receiver for a queue of requests."""
+        requests = once.RequestQueue(self._connection, address, claims_address, self._run_acknowledged)
+        self._request_queues.append(requests)
+
+        def on_message(message, key):
+            if self._stopped:
+                return RELEASE
+            _log_gap(message, "requests")
+            return requests.add(_Request(self._connection, message, None, self._reply_timeout), message, key)
+
+        return Receiver(address, on_message, _STORED_WINDOW, stored=True, queue=True, confirmed=True)
+
+    def _run_acknowledged(self, request):
+        if not self._add(request):
+            LOG.warning("Dropping request %s (%s), because the server has stopped", request.msg_id, request.message.get("method"))
+
+    def on_fanout(self, message, key):
+        # No other server consumes from this subscription, so the ID is enough to recognize a repeat.
+        _log_gap(message, "fanouts")
+        if self._fanouts.add(message.id):
+            self._run_acknowledged(_Request(self._connection, message, None, self._reply_timeout))
+        return ACCEPT
+
+    def on_direct_request(self, message, key):
         if not self._add(_Request(self._connection, message, key, self._reply_timeout)):
             return RELEASE
         # A cast is accepted now, so that its sender does not wait for a worker thread. A call is accepted with its reply,
@@ -232,12 +306,7 @@ class _Listener(base.PollStyleListener):
         return None if message.reply_to else ACCEPT
 
     def on_notification(self, message, key):
-        if gap := (message.annotations or {}).get("x-opt-posthouse-gap"):
-            causes = filter(None, [*gap.get("causes", ()), gap.get("unknown-cause")])
-            # A new link repeats an unacknowledged report. The running total shows that.
-            LOG.warning("Posthouse dropped %d notifications to %s, or possibly more after a partition or recovery "
-                        "(causes: %s; %d in all)",
-                        gap.get("messages", 0), gap.get("address"), ", ".join(causes), gap.get("total", 0))
+        _log_gap(message, "notifications")
         return None if self._add(_Notification(self._connection, message, key)) else RELEASE
 
     def _add(self, incoming):
@@ -261,6 +330,8 @@ class _Listener(base.PollStyleListener):
 
     def stop(self):
         self._connection.drain()
+        for requests in self._request_queues:
+            requests.wait_idle(STOP_TIMEOUT)
         with self._changed:
             self._stopped = True
             self._changed.notify_all()
@@ -288,6 +359,8 @@ class _Notification(base.IncomingMessage):
 
 
 class _Request(base.RpcIncomingMessage):
+    """A call or cast. key is None unless the reply settles the delivery."""
+
     def __init__(self, connection, message, key, reply_timeout):
         body = _decode(message)
         super().__init__(body.get("context"), body["request"])
@@ -299,7 +372,7 @@ class _Request(base.RpcIncomingMessage):
         self._reply_timeout = reply_timeout
 
     def is_stale(self):
-        """Returns False: a request is never delivered again, so it must run even if its link has ended."""
+        """Returns False: no other server will run the request, so it must run even if its link has ended."""
         return False
 
     def requeue(self):
@@ -308,7 +381,8 @@ class _Request(base.RpcIncomingMessage):
     def reply(self, reply=None, failure=None):
         if not self._reply_to:
             return
-        self._connection.settle(self._key, ACCEPT)
+        if self._key is not None:
+            self._connection.settle(self._key, ACCEPT)
         body = {"failure": common.serialize_remote_exception(failure)} if failure else {"response": reply}
         self._send(_encode(body, correlation_id=self.msg_id), self._reply_timeout, self._on_replied)
 

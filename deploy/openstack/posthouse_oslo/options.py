@@ -7,7 +7,14 @@ from oslo_messaging._drivers import common
 
 GROUP = "oslo_messaging_posthouse"
 
+STORED, DIRECT, COMPATIBLE = "stored", "direct", "compatible"
+
 OPTIONS = [
+    cfg.StrOpt("mode", default=STORED, help="How requests travel.", choices=[
+        (STORED, "Store calls, casts and fanouts until a server takes them, as RabbitMQ does."),
+        (DIRECT, "Route requests to running servers only. They need no quorum. Servers take no stored requests."),
+        (COMPATIBLE, "Send as the amqp:// driver does, and receive from that driver and from all modes. Use it during a migration."),
+    ]),
     cfg.BoolOpt("ssl", default=False,
                 help="Connect with TLS, and verify the node's certificate. Setting ssl_ca_file or ssl_cert_file implies it."),
     cfg.StrOpt("ssl_ca_file", help="PEM file of the CA that signed the nodes' certificates. The default is the system's CAs."),
@@ -17,7 +24,10 @@ OPTIONS = [
                 help="Allow SASL PLAIN without TLS, which exposes the password. The nodes need amqp.plain-without-tls too."),
     cfg.IntOpt("connect_timeout", default=10, min=1, help="Seconds to wait for a node before trying the next one."),
     cfg.IntOpt("idle_timeout", default=30, min=2, help="Seconds of silence after which a connection counts as lost."),
-    cfg.IntOpt("cast_timeout", default=30, min=1, help="Seconds that a cast waits for a server before it raises MessagingTimeout."),
+    cfg.IntOpt("cast_timeout", min=1,
+               help="Seconds until a cast raises MessagingTimeout. By default, a stored cast waits 300 for the cluster, "
+                    "and a direct one 30 for a server."),
+    cfg.IntOpt("fanout_expiry", default=1800, min=1, help="Seconds for which the cluster stores fanouts for a disconnected server."),
     cfg.IntOpt("reply_timeout", default=60, min=1, help="Seconds that a server tries to deliver a reply to a disconnected caller."),
     cfg.IntOpt("notification_prefetch", default=100, min=1,
                help="Unacknowledged notifications that a listener holds per topic and priority. A larger batch size raises it."),

@@ -1,6 +1,8 @@
 """An OpenStack service for the tests of the posthouse:// driver.
 
-openstack.py threading|eventlet
+openstack.py threading|eventlet MODE
+
+MODE is the default of the driver's option mode. rabbit:// URLs work too.
 
 Each input line is a number and a Python expression, which runs in a thread of its own. The output is a line
 "result NUMBER VALUE" or "result NUMBER EXCEPTION: TEXT" for each, a line for each message that an endpoint handles, and
@@ -22,11 +24,13 @@ import time
 
 import oslo_messaging
 from oslo_config import cfg
+from posthouse_oslo import options as driver_options
 from posthouse_oslo.connection import OutcomeUnknown
 
 servers = {}  # RPC servers and notification listeners, by name
 transports = {}  # for sending, by URL
 gates = collections.defaultdict(threading.Event)  # endpoints block on these
+recorded = []  # the values of the method record, in order
 
 
 def report(*words):
@@ -57,14 +61,15 @@ def release(gate):
 
 
 class Listener:
-    """Reports each notification. It requeues every nth one once, and blocks on a gate if it has one."""
+    """Reports each notification. It requeues every nth one once, blocks on a gate if it has one, and takes some seconds."""
 
-    def __init__(self, label, requeue, gate):
-        self.label, self.requeue, self.gate = label, requeue, gate
+    def __init__(self, label, requeue, gate, seconds):
+        self.label, self.requeue, self.gate, self.seconds = label, requeue, gate, seconds
 
     requeued = set()
 
     def info(self, ctxt, publisher_id, event_type, payload, metadata):
+        ctxt.pop("client_timeout", None)  # RabbitMQ's driver adds it
         assert ctxt == {"user": "demo"} and event_type == "instance.create", (ctxt, event_type)
         n = payload["n"]
         if self.gate:
@@ -75,6 +80,7 @@ class Listener:
             report(self.label, "requeued")
             return oslo_messaging.NotificationResult.REQUEUE
         report(self.label, "got", n)
+        time.sleep(self.seconds)
 
 
 class BatchListener:
@@ -87,23 +93,30 @@ class BatchListener:
             report(self.label, "got", message["payload"]["n"])
 
 
-def listen(url, name, pool=None, requeue=0, gate=None, batch=0, batch_timeout=None):
+def listen(url, name, pool=None, requeue=0, gate=None, batch=0, batch_timeout=None, exchanges=("nova",), seconds=0):
     """Starts a notification listener. Listeners whose names differ only after a "-" report under the same label."""
     label = name.split("-")[0]
-    args = oslo_messaging.get_notification_transport(cfg.CONF, url), [oslo_messaging.Target(exchange="nova", topic="notifications")]
+    targets = [oslo_messaging.Target(exchange=exchange, topic="notifications") for exchange in exchanges]
+    args = oslo_messaging.get_notification_transport(cfg.CONF, url), targets
     options = dict(executor=EXECUTOR, allow_requeue=True, pool=pool)
     if batch:
         servers[name] = oslo_messaging.get_batch_notification_listener(
             *args, [BatchListener(label)], batch_size=batch, batch_timeout=batch_timeout, **options)
     else:
-        servers[name] = oslo_messaging.get_notification_listener(*args, [Listener(label, requeue, gate)], **options)
+        servers[name] = oslo_messaging.get_notification_listener(*args, [Listener(label, requeue, gate, seconds)], **options)
     servers[name].start()
 
 
-def notify(url, first, last, retry=-1, size=0):
+def notify(url, first, last, retry=-1, size=0, exchange=None):
     """Sends the notifications first to last. oslo.messaging logs a failure instead of raising it."""
-    notifier = oslo_messaging.Notifier(transport(url, oslo_messaging.get_notification_transport), "test", driver="messagingv2",
-                                       topics=["notifications"], retry=retry)
+    if exchange:
+        conf = cfg.ConfigOpts()
+        oslo_messaging.get_notification_transport(conf, url)  # registers the option
+        conf.set_override("control_exchange", exchange)
+        sender = oslo_messaging.get_notification_transport(conf, url)
+    else:
+        sender = transport(url, oslo_messaging.get_notification_transport)
+    notifier = oslo_messaging.Notifier(sender, "test", driver="messagingv2", topics=["notifications"], retry=retry)
     for n in range(first, last + 1):
         notifier.info({"user": "demo"}, "instance.create", {"n": n, "padding": "x" * size})
 
@@ -122,7 +135,12 @@ class Endpoint:
         return value
 
     def record(self, ctxt, value):
+        recorded.append(value)
         report("ran", value)
+
+    def work(self, ctxt, value):
+        report("ran", value)
+        time.sleep(0.1)
 
     def block(self, ctxt, value):
         report("ran", value)
@@ -138,11 +156,16 @@ class Endpoint:
         raise KeyError("no such instance")
 
 
-def serve(url, name):
+def serve(url, name, workers=None):
     target = oslo_messaging.Target(topic="compute", server=name)
     servers[name] = oslo_messaging.get_rpc_server(oslo_messaging.get_rpc_transport(cfg.CONF, url), target, [Endpoint(name)],
                                                   executor=EXECUTOR)
-    servers[name].start()
+    servers[name].start(override_pool_size=workers)
+
+
+def unconfirmed(name):
+    """Returns the number of requests that a server has acknowledged without a confirmation."""
+    return len(servers[name].listener._poll_style_listener._connection._confirming)
 
 
 def client(url, **options):
@@ -216,6 +239,7 @@ def main():
     logging.basicConfig(level=logging.WARNING, handlers=[LogHandler()], format="%(message)s")
     cfg.CONF([], project="interop")
     oslo_messaging.set_transport_defaults("nova")
+    cfg.set_defaults(driver_options.OPTIONS, mode=sys.argv[2])
     pending = b""
     while select.select([sys.stdin], [], []) and (data := os.read(0, 65536)):  # select lets green threads run
         *lines, pending = (pending + data).split(b"\n")

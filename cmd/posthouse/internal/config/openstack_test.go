@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// The addresses are those that oslo.messaging makes (amqp1_driver/addressing.py) with its defaults, with and without a virtual host.
+// The addresses are those that oslo.messaging makes (amqp1_driver/addressing.py) with its defaults, with and without a
+// virtual host, and those of deploy/openstack (addresses.py).
 func TestOpenStack(t *testing.T) {
 	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/policy/openstack.yaml"))
 	if err != nil {
@@ -24,12 +25,18 @@ func TestOpenStack(t *testing.T) {
 		t.Fatal(err)
 	}
 	notifications := model.Rule{Type: model.Queue, Defaults: model.Limits{Overflow: model.OverflowDropOldest, MaxAgeMS: 7 * 86_400_000}}
+	requests := model.Rule{Type: model.Queue, Defaults: model.Limits{MaxAgeMS: 7 * 86_400_000}}
+	claims := model.Rule{Type: model.Queue, Defaults: model.Limits{Overflow: model.OverflowDropOldest}}
 	for address, want := range map[string]model.Rule{
 		"openstack.org/om/notify/anycast/nova/notifications.info":             notifications,
 		"openstack.org/om/notify/anycast/cell-1/nova/versioned_notifications": notifications,
 		"openstack.org/om/rpc/multicast/nova/compute":                         {Distribution: model.Multicast},
 		"openstack.org/om/rpc/unicast/nova/compute/host-1.example.com":        {Distribution: model.Closest},
 		"openstack.org/om/rpc/anycast/cell-1/neutron/q-plugin":                {Distribution: model.Balanced},
+		"openstack.org/om/notify/queue/_/notifications.info":                  notifications,
+		"openstack.org/om/rpc/queue/_/nova/compute.host-1.example.com":        requests,
+		"openstack.org/om/rpc/claims/_/nova":                                  claims,
+		"openstack.org/om/rpc/fanout/_/compute":                               {Distribution: model.Multicast},
 		"unicast.nova.conductor":                                              {Distribution: model.Balanced},
 		"exclusive.nova.compute.host-1.example.com":                           {Distribution: model.Closest},
 		"broadcast.nova.compute.all":                                          {Distribution: model.Multicast},
@@ -41,11 +48,11 @@ func TestOpenStack(t *testing.T) {
 		}
 	}
 	shards := map[int]bool{}
-	exchanges := []string{"nova", "neutron", "cinder", "glance", "keystone", "heat", "cell-1/nova", "cell-2/nova"}
+	exchanges := []string{"nova", "neutron", "cinder", "glance", "keystone", "heat", "manila", "octavia"}
 	for _, exchange := range exchanges {
-		shards[waypoint.Slot(p.Namespace("openstack.org/om/notify/anycast/"+exchange+"/notifications.info"))%3] = true
+		shards[waypoint.Slot(p.Namespace("openstack.org/om/rpc/queue/_/"+exchange+"/scheduler"))%3] = true
 	}
 	if len(shards) != 3 {
-		t.Errorf("the notification queues are in %d of 3 shards", len(shards))
+		t.Errorf("the request queues are in %d of 3 shards", len(shards))
 	}
 }
