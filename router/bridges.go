@@ -20,9 +20,6 @@ import (
 // the bridges from the broker use model.WaypointOutput. Only interior routers make that distinction, because an edge
 // passes all links of a balanced address on to its interior router.
 
-// bridgeUser is the user of a bridge's connection, unless the bridge acts as the owner of a subscription.
-const bridgeUser = "$bridge"
-
 // BridgeStatus is a snapshot of a bridge that this router runs.
 type BridgeStatus = bridge.Status
 
@@ -42,6 +39,8 @@ func (r *Router) newBridges() *bridge.Manager {
 // bridgeHost implements bridge.Router.
 type bridgeHost struct{ *Router }
 
+func (r bridgeHost) Formation() string { return r.cfg.Guard.Formation() }
+
 func (r bridgeHost) HasReceiver(b *model.Bridge) bool { return r.fwd.HasReceiver(bridgeTarget(b)) }
 
 func (r bridgeHost) Waiting(b *model.Bridge) (n int) {
@@ -60,7 +59,7 @@ func (r bridgeHost) Serve(nc net.Conn, b *model.Bridge) {
 	cfg := r.clientConfig()
 	cfg.IdleTimeout = -1
 	cfg.Authenticate = &endpoint.Authentication{
-		AllowNoSASL: true, Check: func(_, _, _ string) (string, error) { return cmp.Or(b.Rule.Owner, bridgeUser), nil },
+		AllowNoSASL: true, Check: func(_, _, _ string) (string, error) { return cmp.Or(b.Rule.Owner, model.BridgeUser), nil },
 	}
 	h := r.newClientConn()
 	h.bridge = b

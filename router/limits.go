@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // errTooManyConnections returns the error for a connection beyond Config.MaxConnections.
@@ -30,7 +31,7 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 		return nil
 	}
 	if h.bridge != nil {
-		h.account = r.ledger.Unlisted(bridgeUser)
+		h.account = r.ledger.Unlisted(model.BridgeUser)
 		h.account.Charge(account.Connections, 1) // for its socket to the broker
 		return nil
 	}

@@ -34,6 +34,8 @@ type NodeView interface {
 	Cluster(ctx context.Context) (admin.Cluster, error)
 	// Subscriber returns the client that is attached to s, or nil if it cannot be found.
 	Subscriber(ctx context.Context, s *admin.Subscription) *admin.ClientInfo
+	// Brokers returns the broker rules with the state of their bridges.
+	Brokers(ctx context.Context) (admin.BrokerList, error)
 	// CachedPolicy returns the policy that this node applies while it is partitioned, and since when it may be out of
 	// date. The policy is nil if the node is not partitioned.
 	CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error)

@@ -95,32 +95,63 @@ func (a *Admin) DeleteBroker(ctx context.Context, ref admin.NameRef) (admin.Brok
 	})
 }
 
-// editBrokerRules applies edit to the policy, commits it, and returns edit's result. It starts over if another change wins the race.
-func (a *Admin) editBrokerRules(ctx context.Context, edit func(*model.Policy) (model.BrokerRule, error)) (_ model.BrokerRule, err error) {
+// editBrokerRules applies edit to the policy, commits it unless dryRun is set, and returns edit's result. It starts over if
+// another change wins the race.
+func editBrokerRules[T any](ctx context.Context, a *Admin, dryRun bool, edit func(*model.Policy) (T, error)) (result T, err error) {
 	defer a.translate(ctx, &err)
 	for {
 		current, err := a.Policy(ctx)
 		if err != nil {
-			return model.BrokerRule{}, err
+			return result, err
 		}
-		rule, err := edit(&current.Policy)
-		if err != nil {
-			return model.BrokerRule{}, err
+		if result, err = edit(&current.Policy); err != nil {
+			return result, err
 		}
-		_, err = callMeta[*pb.PolicyResponse](ctx, a, &pb.SetPolicyRequest{Policy: current.Policy.Encode(), Base: current.Version})
+		set := &pb.SetPolicyRequest{Policy: current.Policy.Encode(), Base: current.Version, DryRun: dryRun}
+		_, err = callMeta[*pb.PolicyResponse](ctx, a, set)
 		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
-			return rule, err
+			return result, err
 		}
 	}
 }
 
 // CreateBrokerRule adds a rule.
-func (a *Admin) CreateBrokerRule(ctx context.Context, req model.BrokerRule) (model.BrokerRule, error) {
-	return a.editBrokerRules(ctx, func(p *model.Policy) (model.BrokerRule, error) {
-		rule, err := a.completeBrokerRule(ctx, p, req)
-		p.BrokerRules = append(p.BrokerRules, rule)
-		return rule, err
+func (a *Admin) CreateBrokerRule(ctx context.Context, req admin.CreateBrokerRuleRequest) (admin.BrokerRuleChange, error) {
+	return editBrokerRules(ctx, a, req.DryRun, func(p *model.Policy) (change admin.BrokerRuleChange, err error) {
+		change.DryRun = req.DryRun
+		if change.BrokerRule, err = a.completeBrokerRule(ctx, p, req.BrokerRule); err != nil {
+			return change, err
+		}
+		p.BrokerRules = append(p.BrokerRules, change.BrokerRule)
+		change.MayDrop, err = a.backlogsAtRisk(ctx, p, &change.BrokerRule)
+		return change, err
 	})
+}
+
+// UpdateBrokerRule disables or enables a rule.
+func (a *Admin) UpdateBrokerRule(ctx context.Context, req admin.UpdateBrokerRuleRequest) (admin.BrokerRuleChange, error) {
+	if req.Disabled == nil {
+		return admin.BrokerRuleChange{}, invalidf("disabled is required; set it to true or false")
+	}
+	return editBrokerRules(ctx, a, req.DryRun, func(p *model.Policy) (change admin.BrokerRuleChange, err error) {
+		i, err := findBrokerRule(p, req.Name)
+		if err != nil {
+			return change, err
+		}
+		p.BrokerRules[i].Disabled = *req.Disabled
+		change = admin.BrokerRuleChange{BrokerRule: p.BrokerRules[i], DryRun: req.DryRun}
+		change.MayDrop, err = a.backlogsAtRisk(ctx, p, &change.BrokerRule)
+		return change, err
+	})
+}
+
+// findBrokerRule returns the index of a rule in p.BrokerRules.
+func findBrokerRule(p *model.Policy, name string) (int, error) {
+	i := slices.IndexFunc(p.BrokerRules, func(r model.BrokerRule) bool { return r.Name == name })
+	if i < 0 {
+		return 0, admin.Errorf(admin.ErrNotFound, "broker rule %.200q not found; see `posthouse broker ls`", name)
+	}
+	return i, nil
 }
 
 // completeBrokerRule fills in a new rule's defaults and its source, and checks it against the cluster's state.
@@ -143,9 +174,6 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	rule.Prefetch = cmp.Or(rule.Prefetch, model.DefaultBrokerPrefetch)
 	if err := rule.Check(); err != nil {
 		return rule, invalidf("%v", err)
-	}
-	if rule.Mode == model.BrokerIn && !rule.AllowDrops {
-		return rule, a.checkQueueRejects(ctx, p, rule.Address)
 	}
 	if !rule.Direct() || p.For(rule.Address).Distribution.Anycast() {
 		return rule, nil
@@ -181,26 +209,74 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	return rule, err
 }
 
-// checkQueueRejects returns an error if address is a queue that drops messages at its limits. A rule would move a broker's
-// whole backlog into it, whether or not that fits.
-func (a *Admin) checkQueueRejects(ctx context.Context, p *model.Policy, address string) error {
-	limits := meta.ResolveQueue(p, address)
-	queue, err := a.findOne(ctx, &pb.ListSubscriptionsRequest{
-		Ref: metaRef(admin.SubscriptionRef{Name: address, Owner: model.QueueOwner}), AnyOwner: true,
+// backlogsAtRisk lists the queue and the subscriptions that a rule can make drop messages. A rule waits while all of its
+// backlogs are full (leader/ingest_broker.go), so one that has a single backlog drops nothing.
+func (a *Admin) backlogsAtRisk(ctx context.Context, p *model.Policy, rule *model.BrokerRule) (atRisk []admin.BacklogAtRisk, err error) {
+	if rule.Mode != model.BrokerIn || rule.Disabled {
+		return nil, nil
+	}
+	backlogs := 0
+	add := func(name, owner string, limits model.Limits) {
+		backlogs++
+		hasSizeLimit := limits.MaxMessages != 0 || limits.MaxBytes != 0
+		if hasSizeLimit && limits.Overflow != model.OverflowReject {
+			atRisk = append(atRisk, admin.BacklogAtRisk{Name: name, Owner: owner, Overflow: limits.Overflow.String()})
+		}
+	}
+	hasQueue := false
+	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
+		if s.State != meta.Removing.String() && rule.Fills(s.Address) {
+			hasQueue = hasQueue || s.Queue
+			add(s.Name, s.Owner, rpc.Limits(s.Limits).Enforced())
+		}
 	})
-	switch {
-	case err == nil && p.For(address).AllowsQueue():
-		limits = queue.Limits
-	case err != nil && !isNotFound(err):
-		return err
-	case !p.For(address).IsQueue():
+	if !hasQueue && p.For(rule.Address).IsQueue() { // the rule's first message creates it
+		add(rule.Address, model.QueueOwner, meta.ResolveQueue(p, rule.Address).Enforced())
+	}
+	if backlogs < 2 {
+		return nil, err
+	}
+	return atRisk, err
+}
+
+// brokerProblems are the rules that do not move messages.
+type brokerProblems []admin.BrokerRuleStatus
+
+// brokerProblems asks the nodes for the state of the rules, unless no rule is relevant. The result is empty at a node that is
+// not a member.
+func (a *Admin) brokerProblems(ctx context.Context, relevant func(*model.BrokerRule) bool) brokerProblems {
+	found := false
+	if a.w.client != nil {
+		a.w.client.EachBrokerRule(func(rule *model.BrokerRule, _ uint32) { found = found || relevant(rule) })
+	}
+	if !found {
 		return nil
 	}
-	if limits.Overflow == model.OverflowReject {
-		return nil
+	list, _ := a.nodes.Brokers(ctx) // the caller's result is still useful without them
+	return slices.DeleteFunc(list.Rules, func(r admin.BrokerRuleStatus) bool { return r.Problem() == "" })
+}
+
+// usesBacklog reports whether a rule can be the reason why a subscription is blocked.
+func usesBacklog(rule *model.BrokerRule) bool { return rule.Stored() || rule.Mode == model.BrokerIn }
+
+// holdsUp reports whether a rule that does not move messages is a reason why s delivers none.
+func holdsUp(rule *model.BrokerRule, s *admin.Subscription) bool {
+	return rule.IsFedBy(s.Owner, s.Name) || (s.Messages == 0 && rule.Fills(s.Address))
+}
+
+// explain adds the rules that hold up s to its blocked reasons. They come first, because reasons such as no-link and empty
+// are only their symptoms.
+func (problems brokerProblems) explain(s *admin.Subscription) {
+	for i := range problems {
+		if rule := &problems[i]; s.Error == "" && s.Deleted == nil && holdsUp(&rule.BrokerRule, s) {
+			s.BlockedReasons = slices.Insert(s.BlockedReasons, 0, admin.BlockedReason{Reason: admin.ReasonBroker, Text: rule.Problem()})
+		}
 	}
-	return admin.Errorf(admin.ErrConflict, "the queue %q has the overflow mode %s, so it would drop the part of the broker's backlog "+
-		"that exceeds its limits; set default-overflow: reject in its policy, or pass --allow-drops", address, limits.Overflow)
+}
+
+// explainBrokers is brokerProblems.explain for a single subscription.
+func (a *Admin) explainBrokers(ctx context.Context, s *admin.Subscription) {
+	a.brokerProblems(ctx, func(rule *model.BrokerRule) bool { return holdsUp(rule, s) }).explain(s)
 }
 
 func isNotFound(err error) bool {
@@ -212,7 +288,7 @@ func isNotFound(err error) bool {
 func (a *Admin) checkFeedsNoRule(ctx context.Context, s *admin.Subscription) error {
 	policy, err := a.Policy(ctx)
 	for _, r := range policy.BrokerRules {
-		if s.Queue && r.Queue && r.Address == s.Address || !s.Queue && r.Subscription == s.Name && r.Owner == s.Owner {
+		if r.IsFedBy(s.Owner, s.Name) {
 			return admin.Errorf(admin.ErrConflict, "%q feeds the broker rule %q; remove it with `posthouse broker rule rm` first", s.Name, r.Name)
 		}
 	}
@@ -258,10 +334,10 @@ func (a *Admin) resolveFeed(ctx context.Context, rule *model.BrokerRule) error {
 
 // DeleteBrokerRule removes a rule.
 func (a *Admin) DeleteBrokerRule(ctx context.Context, ref admin.NameRef) (model.BrokerRule, error) {
-	return a.editBrokerRules(ctx, func(p *model.Policy) (rule model.BrokerRule, _ error) {
-		i := slices.IndexFunc(p.BrokerRules, func(r model.BrokerRule) bool { return r.Name == ref.Name })
-		if i < 0 {
-			return rule, admin.Errorf(admin.ErrNotFound, "broker rule %.200q not found; see `posthouse broker ls`", ref.Name)
+	return editBrokerRules(ctx, a, false, func(p *model.Policy) (rule model.BrokerRule, _ error) {
+		i, err := findBrokerRule(p, ref.Name)
+		if err != nil {
+			return rule, err
 		}
 		rule = p.BrokerRules[i]
 		p.BrokerRules = slices.Delete(p.BrokerRules, i, i+1)

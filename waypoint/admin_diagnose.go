@@ -33,6 +33,7 @@ func (a *Admin) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (d admi
 	} else if err != nil {
 		return a.diagnoseLocally(short, ref, "no response from meta's leader: "+err.Error())
 	}
+	a.explainBrokers(ctx, &s)
 	d = admin.Diagnosis{Name: s.Name, Reasons: s.BlockedReasons}
 	if s.AttachedNode != "" {
 		d.Client = a.nodes.Subscriber(ctx, &s)

@@ -24,8 +24,11 @@ func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (result adm
 	snapshot, err := a.index.get(ctx, func(ctx context.Context) (rows []summary, err error) {
 		ctx, cancel := a.readContext(ctx)
 		defer cancel()
+		problems := a.brokerProblems(ctx, usesBacklog)
 		err = a.listEach(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true}, func(i *pb.SubscriptionInfo) {
-			rows = append(rows, new(subscriptionView(i)).Summary())
+			s := subscriptionView(i)
+			problems.explain(&s)
+			rows = append(rows, s.Summary())
 		})
 		return rows, err
 	})

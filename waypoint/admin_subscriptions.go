@@ -25,8 +25,10 @@ func (a *Admin) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRe
 	defer cancel()
 	infos, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true, Deleted: req.Deleted})
 	all := make([]admin.Subscription, len(infos))
+	problems := a.brokerProblems(ctx, usesBacklog)
 	for i := range infos {
 		all[i] = subscriptionView(infos[i])
+		problems.explain(&all[i])
 	}
 	return all, err
 }
@@ -36,7 +38,11 @@ func (a *Admin) Subscription(ctx context.Context, ref admin.SubscriptionRef) (_ 
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
 	defer cancel()
-	return a.find(ctx, metaRef(ref))
+	s, err := a.find(ctx, metaRef(ref))
+	if err == nil {
+		a.explainBrokers(ctx, &s)
+	}
+	return s, err
 }
 
 // BacklogHistory returns the recent sizes of a backlog. The last sample is the current size.
@@ -165,6 +171,9 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 			"%q is a queue, which cannot be undeleted: its backlog (%s) would be lost; pass --now (API: now=true) to delete it anyway",
 			s.Name, countMessages(s.Messages))
 	case req.DryRun:
+		if window := a.w.cfg.UndeleteWindow; window > 0 && !req.Now && s.Owner != model.QueueOwner {
+			s.DeletedUntil = new(time.Now().Add(window).UTC())
+		}
 		return s, nil
 	}
 	_, err = a.w.hub.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: byID(s.ID), Now: req.Now})

@@ -59,7 +59,7 @@ func (a *BridgeAssigner) Assigned() (bridges []model.Bridge) {
 		a.shards[i].update(a.w.cfg.Network.Node(), s.group.Leadership().LeaderNode, now)
 	}
 	a.w.client.EachBrokerRule(func(rule *model.BrokerRule, shard uint32) {
-		if state == nil || int(shard) > len(a.shards) {
+		if state == nil || rule.Disabled || int(shard) > len(a.shards) {
 			return
 		}
 		s := &a.shards[shard-1]

@@ -139,6 +139,7 @@ func (r *recovery) repair(apply func(group uint32, command []byte) (any, error))
 		}
 	}
 	metaWasEmpty := r.meta.Epoch() == 0
+	policyBefore, _ := r.meta.Policy()
 	updates, repairs, err := r.meta.Recover(meta.Recovery{
 		ID: id, Seed: meta.Seed{Policy: r.cfg.Policy, Shards: uint32(len(r.shards))}, Cursors: cursors, Consistent: r.cfg.Restored,
 		Apply: func(command []byte) (any, error) { return apply(MetaGroup, command) },
@@ -159,7 +160,7 @@ func (r *recovery) repair(apply func(group uint32, command []byte) (any, error))
 			return fmt.Errorf("shard %d: %w", s.id, err)
 		}
 	}
-	return r.writeReport(repairs, metaWasEmpty, inDoubt)
+	return r.writeReport(repairs, policyBefore.BrokerRules, metaWasEmpty, inDoubt)
 }
 
 func (r *recovery) applyTo(s *offlineShard, c *shard.Command) error {

@@ -109,8 +109,8 @@ func (r RecoveryReport) log(log *slog.Logger, cause model.Cause) {
 		"subscriptions", r.Subscriptions, "queues", r.Queues)
 }
 
-// writeReport fills in r.report, once all groups are repaired.
-func (r *recovery) writeReport(repairs []meta.Repair, metaWasEmpty bool, transactionsInDoubt int) error {
+// writeReport fills in r.report, once all groups are repaired. brokerRules are as they were before.
+func (r *recovery) writeReport(repairs []meta.Repair, brokerRules []model.BrokerRule, metaWasEmpty bool, transactionsInDoubt int) error {
 	r.report = RecoveryReport{Summary: r.summarize()}
 	for _, x := range repairs {
 		r.report.Repairs = append(r.report.Repairs, Repair{
@@ -126,6 +126,9 @@ func (r *recovery) writeReport(repairs []meta.Repair, metaWasEmpty bool, transac
 	if r.report.Users > 0 {
 		warn("later changes to users, tokens, grants and the policy are lost; repeat any revocations")
 	}
+	if len(brokerRules) > 0 {
+		warn("%s", brokerRulesWarning(brokerRules))
+	}
 	if transactionsInDoubt > 0 && !r.cfg.Restored {
 		warn("transactions across shards that were in progress may have taken effect only in part: %d", transactionsInDoubt)
 	}
@@ -140,6 +143,26 @@ func (r *recovery) writeReport(repairs []meta.Repair, metaWasEmpty bool, transac
 			strings.Join(names, ", "))
 	}
 	return err
+}
+
+// brokerRulesWarning says that the given rules are now disabled, and how to enable those that were not before.
+func brokerRulesWarning(before []model.BrokerRule) string {
+	var enabled, disabled []string
+	for _, rule := range before {
+		if rule.Disabled {
+			disabled = append(disabled, rule.Name)
+		} else {
+			enabled = append(enabled, rule.Name)
+		}
+	}
+	text := "all broker rules are disabled, so that a copy of a cluster does not take or repeat the original's messages"
+	if len(enabled) > 0 {
+		text += "; if this cluster replaces the original, run `posthouse broker rule enable " + strings.Join(enabled, " ") + "`"
+	}
+	if len(disabled) > 0 {
+		text += "; disabled already: " + strings.Join(disabled, ", ")
+	}
+	return text
 }
 
 // overMaxAge returns the quoted names of the subscriptions and histories whose oldest message has exceeded max-age, or

@@ -78,6 +78,10 @@ type Publish struct {
 	Cancel <-chan struct{}
 }
 
+// BridgeUser is the Publish.User of a message that is still safe at an external broker. While every backlog that would store
+// such a message is full, it waits instead of causing a drop.
+const BridgeUser = model.BridgeUser
+
 // Tail is the streamed remainder of a large message.
 type Tail interface {
 	// Read is like io.Reader.Read but never blocks: it returns 0 and no error if nothing is available yet. io.EOF marks

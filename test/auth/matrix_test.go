@@ -97,6 +97,7 @@ var apiOperations = map[string]int{
 	"PATCH /v1/brokers/{name}":                  administrator,
 	"DELETE /v1/brokers/{name}":                 administrator,
 	"POST /v1/broker-rules":                     administrator,
+	"PATCH /v1/broker-rules/{name}":             administrator,
 	"DELETE /v1/broker-rules/{name}":            administrator,
 }
 

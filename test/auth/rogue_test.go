@@ -105,6 +105,8 @@ type noRouters struct{}
 func (noRouters) Cluster(context.Context) (admin.Cluster, error) {
 	return admin.Cluster{}, errors.ErrUnsupported
 }
+func (noRouters) Brokers(context.Context) (admin.BrokerList, error) { return admin.BrokerList{}, nil }
+
 func (noRouters) Subscriber(context.Context, *admin.Subscription) *admin.ClientInfo { return nil }
 func (noRouters) CachedPolicy() (*model.Policy, *time.Time, error)                  { return nil, nil, nil }
 

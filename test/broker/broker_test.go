@@ -74,7 +74,7 @@ func TestWaypoint(t *testing.T) {
 		m = got
 	}
 
-	if out, err := l.command("broker rule rm r% --yes"); err != nil || !strings.Contains(out, "is a topic") {
+	if out, err := l.command("broker rule rm r% --yes"); err != nil || !strings.Contains(out, "a topic, which discards") {
 		t.Errorf("rule rm: got %v, %q; want a warning", err, out)
 	}
 	wantDetached(r)
@@ -346,7 +346,7 @@ func TestG05TopicBothWays(t *testing.T) {
 	f := l.addFake("b%", func(f *fake) { f.bindings = map[string][]string{"exchange": {"for-posthouse"}} })
 	l.run("subscription create feed% topic.both%.#", "subscription create reader% topic.both%.x",
 		"broker rule add out% --broker b% --mode out --subscription feed% --broker-address exchange",
-		"broker rule add in% --broker b% --mode in --address topic.both%.x --broker-address for-posthouse")
+		"broker rule add in% --broker b% --mode in --address topic.both%.x --broker-address for-posthouse --yes")
 	l.publish(l.sender(l.via, "topic.both%.x"), "ours")
 	f.put("for-posthouse", "theirs")
 	l.until("all is settled", func() bool {
@@ -378,7 +378,7 @@ func TestHiddenLoopStops(t *testing.T) {
 	l.equal("consumed", l.consume(l.receiver(l.via, "queue.loop%", 1), 1), []string{"m"})
 	l.equal("messages at the broker", f.ids(), []string{"m"})
 
-	l.run("broker add self% --url amqp://"+l.Nodes[1].AMQP, "broker rule add self% --broker self% --mode out --address self%",
+	l.run("broker add self% --url amqp://"+disguise(t, l.Nodes[1].AMQP), "broker rule add self% --broker self% --mode out --address self%",
 		"subscription create echo% topic.self%", "broker rule add topic% --broker self% --mode in --address topic.self%",
 		"broker rule add queue% --broker self% --mode in --address queue.self%")
 	l.await("topic%", "in", inState("active"))
@@ -398,12 +398,14 @@ func TestHiddenLoopStops(t *testing.T) {
 func TestInvalidRules(t *testing.T) {
 	l := begin(t)
 	l.addFake("b%")
-	l.run("subscription create s% stored%.#", "broker rule add r% --broker b% --mode out --address a%",
+	l.run("subscription create beside% lossy.% --overflow drop-newest", "subscription create s% stored%.#",
+		"broker rule add r% --broker b% --mode out --address a%",
 		"broker rule add s% --broker b% --mode out --subscription s% --broker-address q")
 	for line, want := range map[string]string{
 		"broker add b% --url amqp://host":                                                "already exists",
 		"broker add x% --url amqp://user:secret@host":                                    "must not contain credentials",
-		"broker rule add x% --broker b% --mode in --address lossy.%":                     "default-overflow: reject",
+		"broker rule add x% --broker b% --mode in --address lossy.%":                     "drop messages of " + l.name("lossy.%"),
+		"broker rule disable none%":                                                      "not found",
 		"subscription rm s%":                                                             "feeds the broker rule",
 		"broker rm b% --yes":                                                             "uses broker",
 		"broker rule add x% --broker nobody --mode in --address x":                       "not found",

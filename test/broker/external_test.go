@@ -154,7 +154,7 @@ func TestG01RabbitMQ(t *testing.T) {
 		l := newLab(t, cluster)
 		l.run("subscription create feed topic.events", "subscription create reader topic.events",
 			"broker rule add to-rabbit --broker b --mode out --subscription feed --broker-address /exchange/events/key",
-			"broker rule add from-rabbit --broker b --mode in --address topic.events --broker-address /queue/for-posthouse")
+			"broker rule add from-rabbit --broker b --mode in --address topic.events --broker-address /queue/for-posthouse --yes")
 		l.publish(l.sender(l.via, "topic.events"), "ours")
 		l.publish(must(r.session(l).NewSender(l.ctx, "/exchange/events", nil))(t), "theirs")
 		for rule, direction := range map[string]string{"to-rabbit": "out", "from-rabbit": "in"} {

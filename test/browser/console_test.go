@@ -197,7 +197,7 @@ func TestStaleConfirmations(t *testing.T) {
 	b.see("[role=status]", "dropped about 13 messages")
 
 	b.click("Purge")
-	must(n.Command("subscription", "rm", "billing", "--now"))(t)
+	must(n.Command("subscription", "rm", "billing", "--now", "--yes"))(t)
 	subscribe(t, n, "billing", "invoices")
 	publish(t, n, "invoices", 4)
 	b.click("Drop 10 messages")

@@ -194,7 +194,7 @@ func TestCreateAndRemove(t *testing.T) {
 	}
 	proc.Eventually(t, timeout, func() bool { return showSubscription(t, a, name).Messages == 1 },
 		func() string { return "first message not acknowledged" })
-	wantContains(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 message\n")
+	wantContains(t, run(t, b, "subscription", "rm", name, "--yes"), "removed "+name+" on "+address, "its backlog was 1 message\n")
 	wantFailure(t, a, proc.ExitFailed, []string{name}, "subscription", "rm", name)
 }
 
@@ -378,7 +378,7 @@ func TestNamesThatArePathSyntax(t *testing.T) {
 	a, address := shared.For(t).Nodes[0], unique("odd")
 	for _, name := range []string{".", ".."} {
 		run(t, a, "sub", address, "--durable", name, "--idle", "1ms")
-		wantContains(t, run(t, a, "subscription", "rm", name, "--now"), "removed "+name+" on "+address)
+		wantContains(t, run(t, a, "subscription", "rm", name, "--now", "--yes"), "removed "+name+" on "+address)
 	}
 	wantFailure(t, a, proc.ExitFailed, []string{`cannot be named "/"`}, "sub", address, "--durable", "/", "--idle", "1ms")
 	wantFailure(t, a, proc.ExitFailed, []string{`cannot be named "/"`}, "subscription", "create", "/", address)

@@ -136,7 +136,7 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 	wantFailure(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "show", all[1].ID)
 	wantFailure(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "close", all[1].ID)
 	wantFailure(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "trace", all[1].ID)
-	if _, err := c.Command("subscription", "rm", name); err != nil {
+	if _, err := c.Command("subscription", "rm", name, "--yes"); err != nil {
 		t.Error(err)
 	}
 }

@@ -46,7 +46,7 @@ func TestPeekSkipPurge(t *testing.T) {
 		command(t, n, "would drop message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq), "--dry-run")
 		command(t, n, "would remove", "subscription", "rm", sub.Name(), "--now", "--dry-run")
 	}
-	command(t, nodes[2], "dropped message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq))
+	command(t, nodes[2], "dropped message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq), "--yes")
 	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 2000, 0, 1, 1999, map[string]uint64{"operator": 1})
 
 	leader := s.LeaderOf(sub.Name())
@@ -130,7 +130,7 @@ func TestUndelete(t *testing.T) {
 	s.End()
 	// Remove it permanently.
 	sub.Leave()
-	command(t, others[1], "removed", "subscription", "rm", sub.Name(), "--now")
+	command(t, others[1], "removed", "subscription", "rm", sub.Name(), "--now", "--yes")
 	if out, err := others[0].Command("subscription", "undelete", sub.Name()); err == nil {
 		t.Errorf("undelete succeeded after rm --now: %s", out)
 	}

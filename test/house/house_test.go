@@ -108,6 +108,7 @@ var allowedImports = map[string][]string{
 	// The console reaches the cluster only through the admin API, which checks and audits each request.
 	"cmd/posthouse/internal/console": {
 		"waypoint/admin", "waypoint/auth", "waypoint/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
+		"cmd/posthouse/internal/loss",
 	},
 
 	"test/check": {},

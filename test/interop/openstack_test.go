@@ -162,7 +162,7 @@ func testListeners(t *testing.T, env driverEnv) {
 	}
 
 	// A listener attaches again if an operator removes its pool.
-	if _, err := n.Command("subscription", "rm", poolName("small"), "--now"); err != nil {
+	if _, err := n.Command("subscription", "rm", poolName("small"), "--now", "--yes"); err != nil {
 		t.Fatal(err)
 	}
 	waitNamedSubscription(t, n, poolName("small"), "created again", func(s admin.Subscription) bool {

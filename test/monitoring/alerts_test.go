@@ -122,7 +122,7 @@ func TestAlertsAndDashboards(t *testing.T) {
 
 	// A deleted subscription raises no alert, although it can still be restored.
 	p.awaitFiring("BacklogNearLimit", audit)
-	run(t, a, "subscription", "rm", "audit")
+	run(t, a, "subscription", "rm", "audit", "--yes")
 	p.await(`absent(ALERTS{%s})`, audit+`, alertname="PosthouseBacklogNearLimit"`)
 }
 

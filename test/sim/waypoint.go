@@ -397,6 +397,8 @@ func (n *Node) Admin() *waypoint.Admin { return waypoint.NewAdmin(n.Waypoint(), 
 // noRouters is the waypoint.NodeView of a simulated node, which has no router.
 type noRouters struct{}
 
-func (noRouters) Cluster(context.Context) (admin.Cluster, error)                    { return admin.Cluster{}, nil }
+func (noRouters) Cluster(context.Context) (admin.Cluster, error)    { return admin.Cluster{}, nil }
+func (noRouters) Brokers(context.Context) (admin.BrokerList, error) { return admin.BrokerList{}, nil }
+
 func (noRouters) Subscriber(context.Context, *admin.Subscription) *admin.ClientInfo { return nil }
 func (noRouters) CachedPolicy() (*model.Policy, *time.Time, error)                  { return nil, nil, nil }

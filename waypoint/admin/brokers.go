@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"time"
 
@@ -62,13 +63,36 @@ type BrokerRuleStatus struct {
 	Bridges []Bridge `json:"bridges" doc:"One for each direction. There are more while the rule moves to another node."`
 }
 
-// BridgeUnassigned is the state of a direction that no reachable node runs.
-const BridgeUnassigned = "unassigned"
+// Problem describes why the rule does not move messages, or returns "" if it does or only lacks consumers.
+func (r *BrokerRuleStatus) Problem() string {
+	for _, b := range r.Bridges {
+		subject := fmt.Sprintf("the rule %q of broker %q", r.Name, r.Broker)
+		switch {
+		case b.State == BridgeDisabled:
+			return fmt.Sprintf("%s is disabled (`posthouse broker rule enable %s` starts it)", subject, r.Name)
+		case b.State == "active" || b.State == "no-consumers":
+		case b.LastError == "":
+			return fmt.Sprintf("%s is %s (see `posthouse broker ls`)", subject, b.State)
+		default:
+			return fmt.Sprintf("%s is %s (last error: %s)", subject, b.State, b.LastError)
+		}
+	}
+	return ""
+}
+
+// States of a direction that no node reports.
+const (
+	BridgeUnassigned = "unassigned" // no reachable node runs it
+	BridgeDisabled   = "disabled"   // its rule is disabled
+)
+
+// ReasonBroker is the BlockedReason of a subscription whose broker rule does not move messages.
+const ReasonBroker = "broker"
 
 // Bridge is one direction of a broker rule at the node that runs it. The counters restart when the rule moves.
 type Bridge struct {
 	Direction model.BrokerMode `json:"direction" enum:"out,in" doc:"To the broker, or from it."`
-	State     string           `json:"state" enum:"connecting,active,no-consumers,blocked,down,unassigned" doc:"Whether messages can flow."`
+	State     string           `json:"state" enum:"connecting,active,no-consumers,blocked,down,unassigned,disabled" doc:"Its condition."`
 	Since     time.Time        `json:"since,omitzero" doc:"When it entered the state."`
 	Node      string           `json:"node,omitempty" doc:"The node that runs it."`
 	URL       string           `json:"url,omitempty" doc:"The broker's URL that it is connected to."`
@@ -103,9 +127,41 @@ func (c *Client) DeleteBroker(ctx context.Context, ref NameRef) (Broker, error) 
 	return call[Broker](ctx, c, http.MethodDelete, PathBroker, ref)
 }
 
+// CreateBrokerRuleRequest is the request of Client.CreateBrokerRule.
+type CreateBrokerRuleRequest struct {
+	model.BrokerRule
+	DryRun bool `json:"-" query:"dry-run" doc:"Check the rule and report its effect, but add nothing."`
+}
+
+// UpdateBrokerRuleRequest is the request of Client.UpdateBrokerRule.
+type UpdateBrokerRuleRequest struct {
+	NameRef
+	Disabled *bool `json:"disabled" required:"true" doc:"True disables the rule, and false enables it."`
+	DryRun   bool  `json:"-" query:"dry-run" doc:"Report the effect, and change nothing."`
+}
+
+// BrokerRuleChange is a rule that was added or changed, with its effect.
+type BrokerRuleChange struct {
+	model.BrokerRule
+	DryRun  bool            `json:"dryRun,omitempty" doc:"Nothing was changed."`
+	MayDrop []BacklogAtRisk `json:"mayDrop,omitempty" doc:"With mode in: the backlogs that the rule can fill beyond their limits."`
+}
+
+// BacklogAtRisk is a queue or subscription that drops messages if it is full while another one of its address has room.
+type BacklogAtRisk struct {
+	Name     string `json:"name" doc:"Subscription name."`
+	Owner    string `json:"owner" doc:"The subscription's owner."`
+	Overflow string `json:"overflow" doc:"What it does at a limit."`
+}
+
 // CreateBrokerRule adds a rule, and returns it with its defaults filled in once every node with a lease applies it.
-func (c *Client) CreateBrokerRule(ctx context.Context, rule model.BrokerRule) (model.BrokerRule, error) {
-	return call[model.BrokerRule](ctx, c, http.MethodPost, PathBrokerRules, rule)
+func (c *Client) CreateBrokerRule(ctx context.Context, req CreateBrokerRuleRequest) (BrokerRuleChange, error) {
+	return call[BrokerRuleChange](ctx, c, http.MethodPost, PathBrokerRules, req)
+}
+
+// UpdateBrokerRule disables or enables a rule.
+func (c *Client) UpdateBrokerRule(ctx context.Context, req UpdateBrokerRuleRequest) (BrokerRuleChange, error) {
+	return call[BrokerRuleChange](ctx, c, http.MethodPatch, PathBrokerRule, req)
 }
 
 // DeleteBrokerRule removes a rule.

@@ -216,7 +216,7 @@ type Amount struct {
 type DeleteSubscriptionRequest struct {
 	SubscriptionRef
 	Now    bool `json:"-" query:"now" doc:"Delete permanently. This also applies to an already deleted subscription."`
-	DryRun bool `json:"-" query:"dry-run" doc:"Return the subscription and delete nothing."`
+	DryRun bool `json:"-" query:"dry-run" doc:"Delete nothing. The response has deletedUntil if an undelete would be possible."`
 }
 
 // DeleteSubscription deletes a subscription and returns its last state. Unless req.Now is set, Undelete can restore it

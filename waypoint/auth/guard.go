@@ -35,11 +35,12 @@ type Config struct {
 
 // Guard holds a node's copy of the State, and authenticates and authorizes with it. It is safe for concurrent use.
 type Guard struct {
-	cfg     Config
-	hashes  atomic.Pointer[userHashes]
-	state   atomic.Pointer[State] // nil until one is received or loaded
-	members atomic.Pointer[Members]
-	misled  atomic.Bool
+	cfg       Config
+	hashes    atomic.Pointer[userHashes]
+	state     atomic.Pointer[State] // nil until one is received or loaded
+	members   atomic.Pointer[Members]
+	formation atomic.Pointer[string]
+	misled    atomic.Bool
 
 	received atomic.Bool                      // Update has been called
 	startup  atomic.Pointer[startupDeadlines] // nil before Start
@@ -80,6 +81,7 @@ func NewGuard(cfg Config) *Guard {
 		denials:      counter("denials_total", "Operations that were refused for lack of a permission."),
 	}
 	g.members.Store(&Members{})
+	g.formation.Store(new(""))
 	return g
 }
 

@@ -37,13 +37,15 @@ func (g *Guard) SetMembers(m Members) {
 
 // LearnMembers is like SetMembers for a node without replicas, which has m from a trusted router or from its own disk. It
 // ignores an older version, because a partitioned member must not bring a removed one back. A removal outranks the lists
-// of a cluster that the removed member has formed, whatever their versions; see Misled. LearnMembers does nothing if
-// routers do not prove their names.
+// of a cluster that the removed member has formed, whatever their versions; see Misled. If routers do not prove their
+// names, LearnMembers keeps only the Formation.
 func (g *Guard) LearnMembers(m Members) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	switch held := g.Members(); {
-	case g.ownsMembers, g.TrustsAll():
+	case g.ownsMembers:
+	case g.TrustsAll():
+		g.formation.Store(&m.Formation)
 	case m.Version > held.Version && !held.disowns(&m):
 		g.storeMembersLocked(&m)
 	case m.disowns(held) && !held.disowns(&m):
@@ -52,11 +54,16 @@ func (g *Guard) LearnMembers(m Members) {
 	}
 }
 
+// Formation returns the ID that distinguishes this node's cluster from all others, including restored copies of it. It is empty
+// until the node has learned it.
+func (g *Guard) Formation() string { return *g.formation.Load() }
+
 // Misled reports whether LearnMembers has returned to an older version, because the newer one came from a removed member.
 // The node may then have that member's users, addresses and terms too, which outrank the cluster's, and must discard them.
 func (g *Guard) Misled() bool { return g.misled.Load() }
 
 func (g *Guard) storeMembersLocked(m *Members) {
+	g.formation.Store(&m.Formation)
 	old := g.members.Swap(m)
 	if !slices.Equal(old.Names, m.Names) || !slices.Equal(old.Removed, m.Removed) || old.Formation != m.Formation ||
 		old.Version == 0 && m.Version > 0 {

@@ -109,6 +109,10 @@ func (b *Broker) TLS() (*tls.Config, error) {
 	return c, nil
 }
 
+// BridgeUser is the user of the messages that a rule takes from a broker, and of the rule's connection to its router unless
+// it acts as the owner of a subscription. No user name begins with $.
+const BridgeUser = "$bridge"
+
 // BrokerMode says which way a BrokerRule moves messages.
 type BrokerMode string
 
@@ -136,7 +140,7 @@ type BrokerRule struct {
 	Prefetch         uint32     `json:"prefetch,omitempty" doc:"Unsettled messages in each direction. The default is 100."`
 	Subscription     string     `json:"subscription,omitempty" doc:"With mode out: the durable subscription that feeds the rule."`
 	Owner            string     `json:"owner,omitempty" doc:"The subscription's owner. Needed only if the name is ambiguous."`
-	AllowDrops       bool       `json:"allowDrops,omitempty" doc:"With mode in: allow a queue whose overflow mode is not reject."`
+	Disabled         bool       `json:"disabled,omitempty" doc:"The rule does not connect. Its address behaves as if the broker were down."`
 
 	// The cluster sets the fields below when the rule is added.
 	Selector string `json:"selector,omitempty" readOnly:"true" doc:"The subscription's selector."`
@@ -146,6 +150,19 @@ type BrokerRule struct {
 
 // Stored reports whether a queue or a durable subscription feeds the rule.
 func (r *BrokerRule) Stored() bool { return r.Queue || r.Subscription != "" }
+
+// IsFedBy reports whether the rule sends the messages of a queue or a subscription to its broker.
+func (r *BrokerRule) IsFedBy(owner, name string) bool {
+	if owner == QueueOwner {
+		return r.Queue && r.Address == name
+	}
+	return r.Subscription == name && r.Owner == owner
+}
+
+// Fills reports whether the rule brings messages from its broker to the subscriptions of an address or a pattern.
+func (r *BrokerRule) Fills(address string) bool {
+	return r.Mode == BrokerIn && Subscribes(address, r.Address)
+}
 
 // Direct reports whether the publishers of the rule's address wait for the broker's outcome. Such a rule makes its address
 // balanced, unless the policy makes it closest.
@@ -160,8 +177,6 @@ func (r *BrokerRule) Check() error {
 		return fmt.Errorf("subscription: %.200q can feed only a rule with the mode out", r.Subscription)
 	case r.Subscription == "" && r.Owner != "":
 		return fmt.Errorf("owner: %.200q selects a subscription, but the rule names none", r.Owner)
-	case r.Mode != BrokerIn && r.AllowDrops:
-		return errors.New("allowDrops applies only to a rule with the mode in")
 	case r.Address == "":
 		return errors.New("address is required")
 	case max(len(r.Address), len(r.BrokerAddress), len(r.BrokerCapability)) > maxPatternLen-len(waypointPrefix):

@@ -82,6 +82,22 @@ components:
         - messages
         - bytes
       type: object
+    BacklogAtRisk:
+      properties:
+        name:
+          description: Subscription name.
+          type: string
+        overflow:
+          description: What it does at a limit.
+          type: string
+        owner:
+          description: The subscription's owner.
+          type: string
+      required:
+        - name
+        - owner
+        - overflow
+      type: object
     BacklogSample:
       properties:
         bytes:
@@ -169,7 +185,7 @@ components:
           format: date-time
           type: string
         state:
-          description: Whether messages can flow.
+          description: Its condition.
           enum:
             - connecting
             - active
@@ -177,6 +193,7 @@ components:
             - blocked
             - down
             - unassigned
+            - disabled
           type: string
         unsettled:
           description: Messages that wait for an outcome.
@@ -256,9 +273,6 @@ components:
         address:
           description: The address in Posthouse. With a subscription, that one's by default.
           type: string
-        allowDrops:
-          description: "With mode in: allow a queue whose overflow mode is not reject."
-          type: boolean
         broker:
           description: The broker's name.
           type: string
@@ -268,6 +282,74 @@ components:
         brokerCapability:
           description: A terminus capability for the broker, such as queue or topic.
           type: string
+        disabled:
+          description: The rule does not connect. Its address behaves as if the broker were down.
+          type: boolean
+        mode:
+          description: Which way messages move.
+          enum:
+            - out
+            - in
+            - waypoint
+          type: string
+        name:
+          description: The rule's name.
+          type: string
+        owner:
+          description: The subscription's owner. Needed only if the name is ambiguous.
+          type: string
+        prefetch:
+          description: Unsettled messages in each direction. The default is 100.
+          format: int32
+          minimum: 0
+          type: integer
+        queue:
+          description: "With mode out: the address is a queue, which feeds the rule."
+          readOnly: true
+          type: boolean
+        selector:
+          description: The subscription's selector.
+          readOnly: true
+          type: string
+        shared:
+          description: The subscription is shared.
+          readOnly: true
+          type: boolean
+        subscription:
+          description: "With mode out: the durable subscription that feeds the rule."
+          type: string
+      required:
+        - name
+        - broker
+        - mode
+      type: object
+    BrokerRuleChange:
+      properties:
+        address:
+          description: The address in Posthouse. With a subscription, that one's by default.
+          type: string
+        broker:
+          description: The broker's name.
+          type: string
+        brokerAddress:
+          description: The address at the broker. The default is address.
+          type: string
+        brokerCapability:
+          description: A terminus capability for the broker, such as queue or topic.
+          type: string
+        disabled:
+          description: The rule does not connect. Its address behaves as if the broker were down.
+          type: boolean
+        dryRun:
+          description: Nothing was changed.
+          type: boolean
+        mayDrop:
+          description: "With mode in: the backlogs that the rule can fill beyond their limits."
+          items:
+            $ref: "#/components/schemas/BacklogAtRisk"
+          type:
+            - array
+            - "null"
         mode:
           description: Which way messages move.
           enum:
@@ -311,9 +393,6 @@ components:
         address:
           description: The address in Posthouse. With a subscription, that one's by default.
           type: string
-        allowDrops:
-          description: "With mode in: allow a queue whose overflow mode is not reject."
-          type: boolean
         bridges:
           description: One for each direction. There are more while the rule moves to another node.
           items:
@@ -330,6 +409,9 @@ components:
         brokerCapability:
           description: A terminus capability for the broker, such as queue or topic.
           type: string
+        disabled:
+          description: The rule does not connect. Its address behaves as if the broker were down.
+          type: boolean
         mode:
           description: Which way messages move.
           enum:
@@ -647,6 +729,62 @@ components:
           type: string
       required:
         - name
+      type: object
+    CreateBrokerRuleRequest:
+      additionalProperties: false
+      properties:
+        address:
+          description: The address in Posthouse. With a subscription, that one's by default.
+          type: string
+        broker:
+          description: The broker's name.
+          type: string
+        brokerAddress:
+          description: The address at the broker. The default is address.
+          type: string
+        brokerCapability:
+          description: A terminus capability for the broker, such as queue or topic.
+          type: string
+        disabled:
+          description: The rule does not connect. Its address behaves as if the broker were down.
+          type: boolean
+        mode:
+          description: Which way messages move.
+          enum:
+            - out
+            - in
+            - waypoint
+          type: string
+        name:
+          description: The rule's name.
+          type: string
+        owner:
+          description: The subscription's owner. Needed only if the name is ambiguous.
+          type: string
+        prefetch:
+          description: Unsettled messages in each direction. The default is 100.
+          format: int32
+          minimum: 0
+          type: integer
+        queue:
+          description: "With mode out: the address is a queue, which feeds the rule."
+          readOnly: true
+          type: boolean
+        selector:
+          description: The subscription's selector.
+          readOnly: true
+          type: string
+        shared:
+          description: The subscription is shared.
+          readOnly: true
+          type: boolean
+        subscription:
+          description: "With mode out: the durable subscription that feeds the rule."
+          type: string
+      required:
+        - name
+        - broker
+        - mode
       type: object
     CreateRoleRequest:
       additionalProperties: false
@@ -3131,6 +3269,17 @@ components:
           description: The user for SASL SCRAM or PLAIN.
           type: string
       type: object
+    UpdateBrokerRuleRequest:
+      additionalProperties: false
+      properties:
+        disabled:
+          description: True disables the rule, and false enables it.
+          type:
+            - boolean
+            - "null"
+      required:
+        - disabled
+      type: object
     UpdateRoleRequest:
       additionalProperties: false
       properties:
@@ -3294,10 +3443,11 @@ info:
 
     ## Blocked reasons
 
-    `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for the last two.
+    `posthouse_leader_stalled_subscriptions` counts subscriptions by these names, except for `broker` and the last two.
 
     | reason | meaning |
     |---|---|
+    | `broker` | A broker rule that the subscription feeds, or that fills it, is down, blocked or disabled. Only members report this. |
     | `paused` | An operator has paused the subscription. |
     | `suspended` | The overflow policy `suspend` has suspended it. It stores nothing new until it is resumed. |
     | `poison` | A message has failed at least three times. |
@@ -3448,20 +3598,28 @@ paths:
       x-role: administrator
   /v1/broker-rules:
     post:
-      description: A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it.
+      description: A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it. Use `dry-run` to see which backlogs an in rule can make drop messages.
       operationId: create-broker-rule
+      parameters:
+        - description: Check the rule and report its effect, but add nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the rule and report its effect, but add nothing.
+            type: boolean
       requestBody:
         content:
           application/json:
             schema:
-              $ref: "#/components/schemas/BrokerRule"
+              $ref: "#/components/schemas/CreateBrokerRuleRequest"
         required: true
       responses:
         "200":
           content:
             application/json:
               schema:
-                $ref: "#/components/schemas/BrokerRule"
+                $ref: "#/components/schemas/BrokerRuleChange"
           description: OK
         "400":
           content:
@@ -3547,6 +3705,71 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Remove a broker rule
+      tags:
+        - broker-rules
+      x-role: administrator
+    patch:
+      description: A disabled rule does not connect, and its address behaves as if the broker were down. A restore or a recovery disables all rules.
+      operationId: update-broker-rule
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+        - description: Report the effect, and change nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Report the effect, and change nothing.
+            type: boolean
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/UpdateBrokerRuleRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/BrokerRuleChange"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Disable or enable a broker rule
       tags:
         - broker-rules
       x-role: administrator
@@ -5526,12 +5749,12 @@ paths:
           schema:
             description: Delete permanently. This also applies to an already deleted subscription.
             type: boolean
-        - description: Return the subscription and delete nothing.
+        - description: Delete nothing. The response has deletedUntil if an undelete would be possible.
           explode: false
           in: query
           name: dry-run
           schema:
-            description: Return the subscription and delete nothing.
+            description: Delete nothing. The response has deletedUntil if an undelete would be possible.
             type: boolean
       responses:
         "200":

@@ -316,8 +316,17 @@ func (h *handler) failWith(err *amqp.Error) {
 	}
 }
 
+// errOwnCluster refuses a broker that is a node of the rule's own cluster. Its outcomes say nothing about a broker: a topic
+// accepts a message that no one receives, and the rule discards one that returns to it.
+var errOwnCluster = errors.New("this is a node of the rule's own cluster, not a broker; correct the URL with `posthouse broker set`")
+
 // Opened attaches the link.
-func (h *handler) Opened(c *endpoint.Conn, _ *amqp.Open) {
+func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
+	// The connection to the bridge's own router has no properties.
+	if formation, ok := open.Properties[wire.PropFormation].(string); ok && formation == h.relay.cfg.Router.Formation() {
+		h.fail(errOwnCluster)
+		return
+	}
 	h.opened = true
 	s, err := c.Begin()
 	if err == nil && h.sends {

@@ -19,9 +19,11 @@ import (
 // pollInterval is how often a Manager looks for changed assignments, and a bridge for changed receivers.
 const pollInterval = 200 * time.Millisecond
 
-// Router is the router that runs the bridges. Except for Serve, its methods describe the address to which an attached bridge
-// from a broker publishes, and do not block.
+// Router is the router that runs the bridges. Only Serve blocks. The methods after it describe the address to which an
+// attached bridge from a broker publishes.
 type Router interface {
+	// Formation returns the wire.PropFormation of the router's cluster.
+	Formation() string
 	// Serve serves the router's end of a bridge's connection, and returns when that has ended.
 	Serve(net.Conn, *model.Bridge)
 	// HasReceiver reports whether a consumer or the store wants the address's messages.

@@ -261,6 +261,10 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	capacity := int(r.target.Credit())
 	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are in flight, so a broker must first use it up.
 	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || r.spec.Direction == model.BrokerOut)
+	// The messages of an in rule may wait indefinitely for room in a backlog, so they must leave memory for others (G15).
+	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
+		capacity = min(capacity, 1+r.parked-r.unsettled)
+	}
 	if n := min(r.window-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && mayGrant {
 		r.credit += n
 		r.source.Grant(uint32(n), b)
@@ -270,6 +274,11 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 		r.done = true
 		close(r.stopped)
 	}
+}
+
+func (r *relay) isShortOfMemory() bool {
+	budget := r.cfg.Limits.Budget
+	return budget.Used() >= budget.Limit()/2
 }
 
 // sendFirstLocked sends or settles the first message of the queue. It returns false if that must wait.
@@ -283,13 +292,13 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 	}
 	r.queue[0], r.queue = nil, r.queue[1:]
 	r.unsentBytes, m.queued = r.unsentBytes-m.queued, 0
-	switch budget := r.cfg.Limits.Budget; {
+	switch {
 	case errors.Is(err, endpoint.ErrTooLarge):
 		r.refusedLocked(m, amqp.Rejected{Error: amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
 			"the message exceeds the max-message-size of %d bytes", r.target.MaxMessageSize())}, b)
 	case err != nil:
 		r.settleLocked(m, amqp.Released{}, b)
-	case r.spec.Direction == model.BrokerOut || m.out.Tap != nil || budget.Used() >= budget.Limit()/2:
+	case r.spec.Direction == model.BrokerOut || m.out.Tap != nil || r.isShortOfMemory():
 		m.release() // only a message from the broker is ever sent again
 	}
 	return true

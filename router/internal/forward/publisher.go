@@ -30,6 +30,7 @@ type Publisher struct {
 	memory  *userMemory
 	expects store.AddressType // from the target's capabilities
 	bridge  bool              // see PublisherOptions.Bridge
+	gone    chan struct{}     // closed with the link; nil unless it is a bridge's
 	access  publisherAccess
 	calls   *Calls              // of the link's connection; may be nil
 	conn    uint64              // see PublisherOptions.Conn
@@ -85,6 +86,9 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, bridge: opts.Bridge}
 	p.memory = f.memory.of(link.Conn().Budget())
 	link.Pin() // until depart
+	if opts.Bridge {
+		p.gone = make(chan struct{})
+	}
 	p.access.actor = opts.Actor
 	p.calls = opts.Calls
 	p.client = selector.HashClient(Owner(link.Conn()), link.Conn().Remote().ContainerID)
@@ -120,6 +124,9 @@ func (p *Publisher) Start() {
 func (p *Publisher) Close(how endpoint.Detached) {
 	f := p.fwd
 	f.publishers.Remove(p)
+	if p.bridge {
+		close(p.gone)
+	}
 	if p.relay != nil {
 		f.relays.Remove(p)
 	} else {

@@ -334,9 +334,15 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 
 // storePublish returns the request to store an admitted message, without a receipt.
 func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
-	return store.Publish{
+	publish := store.Publish{
 		Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key, Client: d.client, User: d.user, Admitted: true,
 	}
+	if r.p.bridge {
+		// The message may wait for room indefinitely. Once the link is gone the broker delivers it again, so this copy must go.
+		publish.User = store.BridgeUser
+		publish.Cancel = r.p.gone
+	}
+	return publish
 }
 
 // publishType returns the store.Publish.Type of an admitted message.

@@ -22,6 +22,10 @@ const (
 	LinkStream   = "posthouse.stream"   // streamed messages; several links, each in its own session
 )
 
+// PropFormation is the property of the open frame with which a router tells a client its auth.Guard.Formation. A bridge
+// recognizes its own cluster by it. PropCluster would not do, because most clusters keep the default name.
+const PropFormation amqp.Symbol = "posthouse:formation"
+
 // Properties of the open frame between routers.
 const (
 	PropCluster amqp.Symbol = "posthouse:cluster"

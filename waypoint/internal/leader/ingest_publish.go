@@ -45,6 +45,7 @@ type batchTopic struct {
 	firstOffer  int     // the index in ingest.proposedPublishes of the first publish or part that is offered
 	keys        batchKeys
 	ageLimit    *shard.AgeLimit // nil until it is needed; see ingest.ageLimitFor
+	withRoom    *shard.Cursor   // the subscription that had room for the last message from a broker; see ingest.awaitRoom
 
 	// Only for the topic without a selector.
 	selected         []*batchTopic  // the address's topics with a selector or a matching pattern
@@ -199,7 +200,6 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		}
 		switch {
 		case deferred:
-			// The operation names no upload, so the shard keeps that for the next attempt.
 			size = opBytes
 			p := publish{session: s, item: rpc.PublishItem{StreamSeq: item.StreamSeq, User: item.User, Client: item.Client}, deferred: true}
 			in.proposedPublishes = append(in.proposedPublishes, p)
@@ -325,9 +325,8 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		op.Decision, op.Payload = shard.DecisionVoid, nil
 		return op
 	}
-	if p.deferred {
-		op.Decision = shard.DecisionRefuse
-		op.Refusal = deferredRefusal(in.rests.remaining(item))
+	if p.deferred || p.followsWaitingMessage() {
+		p.refuse(&op, deferredRefusal(in.rests.remaining(item)))
 		return op
 	}
 	if p.denied {
@@ -369,8 +368,11 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setHeadFields(&op, p)
 	}
+	if refusal == nil && op.Decision == shard.DecisionStore && p.isFromBroker() {
+		refusal = in.awaitRoom(b, p)
+	}
 	if refusal != nil {
-		op.Decision, op.Refusal = shard.DecisionRefuse, refusal
+		p.refuse(&op, refusal)
 	}
 	if op.Decision != shard.DecisionStore {
 		op.Payload, op.FilteredTopics, p.into = nil, nil, nil
@@ -381,6 +383,19 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	}
 	p.project(&op, targetSub, lastSeq)
 	return op
+}
+
+// refuse turns the operation of a publish into a refusal.
+func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
+	op.Decision = shard.DecisionRefuse
+	op.Refusal = refusal
+	op.Payload = nil
+	p.into = nil
+	if model.Reason(refusal.Reason) == model.ReasonDeferred {
+		// The operation names no upload, so the shard keeps that for the next attempt.
+		op.Upload = 0
+		op.TailSize = 0
+	}
 }
 
 // project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
@@ -475,6 +490,11 @@ func (in *ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 	if size <= cur.Limits.MaxBytes {
 		return nil
 	}
+	return sizeRefusal(&cur, size)
+}
+
+// sizeRefusal refuses a message of size bytes, which alone exceeds the max-bytes of a subscription.
+func sizeRefusal(cur *shard.Cursor, size uint64) *pb.Refusal {
 	return &pb.Refusal{
 		Condition: condLimit, Reason: uint32(model.ReasonSize), Subscription: cur.Name, Limit: cur.Limits.MaxBytes, Used: size,
 	}

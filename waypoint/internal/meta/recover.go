@@ -94,7 +94,8 @@ func (m *Machine) Recover(recovery Recovery) (updates map[uint32]*pb.UpdateCurso
 	if err := r.adoptCursors(); err != nil {
 		return nil, nil, err
 	}
-	if _, err := r.apply(slices.Concat(r.preserveBacklogs(), r.replaceAuthKey(), []op{&pb.MetaRecover{Id: r.ID}})...); err != nil {
+	ops := slices.Concat(r.preserveBacklogs(), r.disableBrokerRules(), r.replaceAuthKey(), []op{&pb.MetaRecover{Id: r.ID}})
+	if _, err := r.apply(ops...); err != nil {
 		return nil, nil, err
 	}
 	r.updateCursors()
@@ -311,6 +312,21 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 	return &pb.MetaSetLimits{
 		Id: s.ID, OperatorLimits: higher.Or(s.OperatorLimits).Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode(),
 	}
+}
+
+// disableBrokerRules returns the operation that disables all broker rules, if there are any. The original cluster may still be
+// in use. A copy of it would take that cluster's messages from the brokers, and send its own backlogs to them again.
+func (r *recoverer) disableBrokerRules() []op {
+	current, _ := r.machine.Policy()
+	if len(current.BrokerRules) == 0 {
+		return nil
+	}
+	next := *current
+	next.BrokerRules = slices.Clone(current.BrokerRules)
+	for i := range next.BrokerRules {
+		next.BrokerRules[i].Disabled = true
+	}
+	return []op{&pb.MetaSetPolicy{Policy: next.Encode()}}
 }
 
 // replaceAuthKey returns the operation that gives the users a new auth.State.Key, if there are any. Routers then accept

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -45,7 +46,7 @@ func (c *common) useAdminAPI(cmd *cobra.Command) {
 func (c *common) checkUserFilter(cmd *cobra.Command) error {
 	env := fromEnvironment()
 	switch f := cmd.LocalNonPersistentFlags().Lookup("user"); {
-	case f == nil || !f.Changed || env.User != "":
+	case f == nil || !f.Changed || env.User != "" || c.server.User != "":
 	case c.server.passwordFile != "":
 		return usage("in `%s`, --user is a filter; name the user of --password-file with $POSTHOUSE_USER", cmd.CommandPath())
 	case env.Password != "" && env.Token == "" && c.server.tokenFile == "" && !strings.Contains(c.server.API+env.API, "@"):
@@ -71,6 +72,11 @@ func (c *common) openAdmin(cmd *cobra.Command) error {
 			// A redirect could take the credentials from https:// to http://.
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		}}
+	if len(t.nodes) > 1 {
+		// If no node responds, the command's own request reports why.
+		t.url = cmp.Or(chooseNode(cmd.Context(), *c.admin, t.nodes), t.url)
+		c.admin.URL = t.url.String()
+	}
 	return nil
 }
 

@@ -34,7 +34,7 @@ in its cluster.nodes with empty data directories; they copy the data from it. Th
 running with data: a node that has only lost its disk needs no restore, just an empty data directory.
 
 The new cluster can have any size, node names and cluster.id, but needs the backup's cluster.shards. It has the users,
-passwords, API tokens and policy of the backup.
+passwords, API tokens and policy of the backup. Its broker rules are disabled until "posthouse broker rule enable".
 
 The whole backup is verified before anything is written. A pipe is copied to a temporary file in $TMPDIR for that. After
 an interrupted restore the node does not start; run the command again.`,

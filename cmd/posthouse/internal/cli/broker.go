@@ -31,7 +31,7 @@ One member runs each rule, and another takes over if that member fails.`,
 			Use:     "rm NAME",
 			Short:   "Remove a broker that no rule uses",
 			Example: "  posthouse broker rm rabbit",
-		}, "Remove the broker %s and its credentials?", "removed broker %s\n",
+		}, "removes the broker %s and its credentials", "removed broker %s\n",
 			func(ctx context.Context, name string) (any, error) {
 				return c.admin.DeleteBroker(ctx, admin.NameRef{Name: name})
 			}))
@@ -103,6 +103,7 @@ func newBrokerAdd(c *common) *cobra.Command {
 		Short:   "Add a broker",
 		Long: `Add an AMQP 1.0 broker. Give --url once for each node of a clustered broker: a rule uses one at a time, and moves to the
 next when it fails. Every cluster member must be able to reach them. Nothing connects until a rule uses the broker.
+A rule refuses a URL that leads to its own cluster.
 
 The password and the contents of the files are stored in the cluster, and so in its backups.`,
 		Example: `  posthouse broker add local --url amqp://127.0.0.1:5673
@@ -179,7 +180,8 @@ func newBrokerList(c *common) *cobra.Command {
   no-consumers   connected, but nothing in Posthouse would receive the broker's messages, so they stay there
   blocked        connected, but the receiving side refuses messages or has stopped taking them
   down           not connected; the rule keeps trying
-  unassigned     no reachable node runs the rule, as during a leader election`,
+  unassigned     no reachable node runs the rule, as during a leader election
+  disabled       an operator, a restore or a recovery has disabled the rule; "rule enable" starts it`,
 		Example: "  posthouse broker ls\n  posthouse broker ls --output json",
 		Args:    cobra.NoArgs,
 		RunE: runAndPrint(c, func(ctx context.Context, _ []string) (admin.BrokerList, error) { return c.admin.Brokers(ctx) },

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -20,9 +21,9 @@ func newBrokerRule(c *common) *cobra.Command {
 	return Group(&cobra.Command{
 		Use:     "rule",
 		Aliases: []string{"rules"},
-		Short:   "Add and remove the rules that move messages to and from a broker",
+		Short:   "Add, disable, enable and remove the rules that move messages to and from a broker",
 		Example: "  posthouse broker rule add orders --broker rabbit --mode in --address orders --broker-address /queue/orders",
-	}, newBrokerRuleAdd(c), list, newBrokerRuleRemove(c))
+	}, newBrokerRuleAdd(c), list, newBrokerRuleDisable(c), newBrokerRuleEnable(c), newBrokerRuleRemove(c))
 }
 
 func newBrokerRuleAdd(c *common) *cobra.Command {
@@ -37,7 +38,8 @@ func newBrokerRuleAdd(c *common) *cobra.Command {
              stored until the broker accepts them. Otherwise publishers wait for the broker's outcome, and the address
              becomes balanced: each message goes to one broker or consumer.
   in         Receive from the broker while the address has a consumer, a queue or a durable subscription. The broker
-             keeps each message until one of those has accepted it.
+             keeps each message until one of those has accepted it. The rule waits while all backlogs of the address are
+             full, or one with the overflow reject is. The command names those that could drop messages, and asks.
   waypoint   Use the broker as the address's queue. Publishers at any node send to it, and consumers receive from it.
              Consumers that are attached already must attach again.
 
@@ -46,16 +48,24 @@ To share the load among several brokers, add a rule for each. The command waits 
   posthouse broker rule add legacy --broker rabbit --mode in --address orders --broker-address /amq/queue/orders
   posthouse broker rule add audit --broker artemis --mode out --subscription audit --broker-capability queue`,
 		Args: cobra.ExactArgs(1),
-		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.BrokerRuleStatus, error) {
-			if rule.Name = args[0]; rule.Broker == "" || rule.Mode == "" {
-				return admin.BrokerRuleStatus{}, usage("pass --broker, and --mode with out, in or waypoint")
-			}
-			added, err := c.admin.CreateBrokerRule(ctx, rule)
-			if err != nil {
-				return admin.BrokerRuleStatus{}, err
-			}
-			return awaitBridges(ctx, c, added), nil
-		}, printAddedRule),
+	}
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if rule.Name = args[0]; rule.Broker == "" || rule.Mode == "" {
+			return usage("pass --broker, and --mode with out, in or waypoint")
+		}
+		if ok, err := confirm.proceed(func() (preview, error) {
+			change, err := c.admin.CreateBrokerRule(cmd.Context(), admin.CreateBrokerRuleRequest{BrokerRule: rule, DryRun: true})
+			return c.previewOf(change, ruleLosses(change)...), err
+		}); !ok {
+			return err
+		}
+		added, err := c.admin.CreateBrokerRule(cmd.Context(), admin.CreateBrokerRuleRequest{BrokerRule: rule})
+		if err != nil {
+			return err
+		}
+		warnOfLosses(cmd, added)
+		return printResult(c, awaitBridges(cmd.Context(), c, added.BrokerRule)[0], printAddedRule)
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&rule.Broker, "broker", "", "`NAME` of the broker")
@@ -65,29 +75,128 @@ To share the load among several brokers, add a rule for each. The command waits 
 	flags.StringVar(&rule.Owner, "owner", "", "`USER` who owns that subscription, if the name is ambiguous")
 	flags.StringVar(&rule.BrokerAddress, "broker-address", "", "`ADDRESS` at the broker (default: the address in Posthouse)")
 	flags.StringVar(&rule.BrokerCapability, "broker-capability", "", "terminus `CAPABILITY` for the broker, such as queue or topic")
-	flags.BoolVar(&rule.AllowDrops, "allow-drops", false, "with --mode in: allow a queue that drops messages when it is full")
+	flags.BoolVar(&confirm.yes, "allow-drops", false, "the same as --yes")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultBrokerPrefetch, "at most `N` messages wait for an outcome in each direction")
 	return cmd
 }
 
-// awaitBridges returns the status of a new rule once its first attempts have ended, or after a few seconds.
-func awaitBridges(ctx context.Context, c *common, rule model.BrokerRule) admin.BrokerRuleStatus {
-	status := admin.BrokerRuleStatus{BrokerRule: rule, Bridges: []admin.Bridge{}}
-	starting := func(b admin.Bridge) bool {
-		return b.State == "connecting" || b.State == admin.BridgeUnassigned || b.State == "down" && b.LastError == ""
+// ruleLosses describes the backlogs that a rule can make drop messages.
+func ruleLosses(change admin.BrokerRuleChange) (losses []string) {
+	for _, b := range change.MayDrop {
+		losses = append(losses, fmt.Sprintf("lets the rule %s drop messages of %s (overflow %s), if that is full while another backlog "+
+			"of %s has room; with the overflow reject the rule would wait", change.Name, b.Name, b.Overflow, change.Address))
+	}
+	return losses
+}
+
+// warnOfLosses repeats the losses of a change that was made, because --yes skips the preview.
+func warnOfLosses(cmd *cobra.Command, change admin.BrokerRuleChange) {
+	if losses := ruleLosses(change); len(losses) > 0 {
+		fmt.Fprintf(cmd.ErrOrStderr(), "warning: this command%s\n", listLosses(losses))
+	}
+}
+
+// awaitBridges returns the status of rules that have just started, once their first attempts have ended or after a few seconds.
+func awaitBridges(ctx context.Context, c *common, rules ...model.BrokerRule) []admin.BrokerRuleStatus {
+	all := make([]admin.BrokerRuleStatus, len(rules))
+	for i, rule := range rules {
+		all[i] = admin.BrokerRuleStatus{BrokerRule: rule, Bridges: []admin.Bridge{}}
+	}
+	isStarting := func(r admin.BrokerRuleStatus) bool {
+		return len(r.Bridges) == 0 || slices.ContainsFunc(r.Bridges, func(b admin.Bridge) bool {
+			notYetRun := b.State == admin.BridgeUnassigned || b.State == admin.BridgeDisabled
+			return notYetRun || b.State == "connecting" || (b.State == "down" && b.LastError == "")
+		})
 	}
 	for deadline := time.Now().Add(3 * time.Second); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
 		list, err := c.admin.Brokers(ctx)
 		if err != nil {
-			break // the rule has been added all the same
+			break // the change has been made all the same
 		}
-		if i := slices.IndexFunc(list.Rules, func(r admin.BrokerRuleStatus) bool { return r.Name == rule.Name }); i >= 0 {
-			if status = list.Rules[i]; !slices.ContainsFunc(status.Bridges, starting) {
-				break
+		for i := range all {
+			if j := slices.IndexFunc(list.Rules, func(r admin.BrokerRuleStatus) bool { return r.Name == all[i].Name }); j >= 0 {
+				all[i] = list.Rules[j]
 			}
 		}
+		if !slices.ContainsFunc(all, isStarting) {
+			break
+		}
 	}
-	return status
+	return all
+}
+
+func newBrokerRuleDisable(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:   "disable NAME...",
+		Short: "Disconnect broker rules, and keep them",
+		Long: `Disconnect broker rules until "enable". Their addresses behave as if the broker were down: messages stay at the broker, or in
+the queue or subscription that feeds the rule, within its limits. Publishers that would wait for the broker's outcome are
+rejected or get no credit.`,
+		Example: "  posthouse broker rule disable jobs",
+		Args:    cobra.MinimumNArgs(1),
+		RunE: func(cmd *cobra.Command, names []string) error {
+			changes, err := c.updateRules(cmd.Context(), names, admin.UpdateBrokerRuleRequest{Disabled: new(true)})
+			if err != nil {
+				return err
+			}
+			return c.printf(changes, "disabled %s: %s\n", human.Plural(len(names), "broker rule"), strings.Join(names, ", "))
+		},
+	}
+}
+
+func newBrokerRuleEnable(c *common) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "enable NAME...",
+		Short: "Start disabled broker rules",
+		Long: `Start broker rules that "disable", a restore or a recovery has disabled. Never enable the rules of a trial copy: it would take
+the original cluster's messages from the broker. Like "add", the command asks if a backlog could drop messages.`,
+		Example: "  posthouse broker rule enable jobs audit",
+		Args:    cobra.MinimumNArgs(1),
+	}
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, names []string) error {
+		if ok, err := confirm.proceed(func() (preview, error) {
+			changes, err := c.updateRules(cmd.Context(), names, admin.UpdateBrokerRuleRequest{Disabled: new(false), DryRun: true})
+			var losses []string
+			for _, change := range changes {
+				losses = append(losses, ruleLosses(change)...)
+			}
+			return c.previewOf(changes, losses...), err
+		}); !ok {
+			return err
+		}
+		changes, err := c.updateRules(cmd.Context(), names, admin.UpdateBrokerRuleRequest{Disabled: new(false)})
+		if err != nil {
+			return err
+		}
+		var rules []model.BrokerRule
+		for _, change := range changes {
+			warnOfLosses(cmd, change)
+			rules = append(rules, change.BrokerRule)
+		}
+		return printResult(c, awaitBridges(cmd.Context(), c, rules...), func(w io.Writer, all []admin.BrokerRuleStatus) {
+			fmt.Fprintf(w, "enabled %s\n\n", human.Plural(len(all), "broker rule"))
+			printBridges(w, all)
+		})
+	}
+	return cmd
+}
+
+// updateRules sends request for each of the named rules, and stops at the first error.
+func (c *common) updateRules(ctx context.Context, names []string, request admin.UpdateBrokerRuleRequest) ([]admin.BrokerRuleChange, error) {
+	var changes []admin.BrokerRuleChange
+	for i, name := range names {
+		request.Name = name
+		change, err := c.admin.UpdateBrokerRule(ctx, request)
+		if err != nil && i > 0 && !request.DryRun {
+			err = fmt.Errorf("changed %s, but not %s: %w", strings.Join(names[:i], ", "), strings.Join(names[i:], ", "), err)
+		}
+		if err != nil {
+			return nil, err
+		}
+		changes = append(changes, change)
+	}
+	return changes, nil
 }
 
 func printAddedRule(w io.Writer, r admin.BrokerRuleStatus) {
@@ -117,7 +226,6 @@ func ruleEnds(r model.BrokerRule, direction model.BrokerMode) (from, to string) 
 }
 
 func newBrokerRuleRemove(c *common) *cobra.Command {
-	yes := false
 	cmd := &cobra.Command{
 		Use:     "rm NAME",
 		Aliases: []string{"remove", "delete"},
@@ -129,6 +237,7 @@ discards messages that have no subscriber. So stop the publishers first, or decl
 		Example: "  posthouse broker rule rm jobs",
 		Args:    cobra.ExactArgs(1),
 	}
+	confirm := newConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		policy, err := c.admin.Policy(cmd.Context())
 		if err != nil {
@@ -136,23 +245,28 @@ discards messages that have no subscriber. So stop the publishers first, or decl
 		}
 		list, _ := c.admin.Brokers(cmd.Context()) // only for the warning
 		warning := topicWarning(&policy.Policy, list.Rules, args[0])
-		if !yes {
-			if err := confirm(cmd, warning+"Remove the broker rule "+human.Escape(args[0])+"?"); err != nil {
-				return err
+		if ok, err := confirm.proceed(func() (preview, error) {
+			losses := []string{"removes the broker rule " + args[0]}
+			if warning != "" {
+				losses = append(losses, warning)
 			}
-			warning = ""
+			return c.previewLosses(losses...), nil
+		}); !ok {
+			return err
 		}
 		removed, err := c.admin.DeleteBrokerRule(cmd.Context(), admin.NameRef{Name: args[0]})
 		if err != nil {
 			return err
 		}
-		return c.printf(removed, "removed broker rule %s\n%s", removed.Name, warning)
+		if warning != "" {
+			return c.printf(removed, "removed broker rule %s; this %s\n", removed.Name, human.Escape(warning))
+		}
+		return c.printf(removed, "removed broker rule %s\n", removed.Name)
 	}
-	yesFlag(cmd, &yes)
 	return cmd
 }
 
-// topicWarning returns a line of text if removing the named rule turns its address into a topic.
+// topicWarning returns the loss if removing the named rule turns its address into a topic, and otherwise "".
 func topicWarning(policy *model.Policy, rules []admin.BrokerRuleStatus, name string) string {
 	address := ""
 	for _, r := range rules {
@@ -166,5 +280,5 @@ func topicWarning(policy *model.Policy, rules []admin.BrokerRuleStatus, name str
 	if after := policy.For(address); address == "" || after.IsQueue() || after.Distribution.Anycast() {
 		return ""
 	}
-	return fmt.Sprintf("Without this rule, %s is a topic: messages that have no subscriber are discarded.\n", human.Escape(address))
+	return fmt.Sprintf("makes %s a topic, which discards messages that have no subscriber", address)
 }

@@ -270,14 +270,15 @@ func TestSubscriptionCommands(t *testing.T) {
 	passed.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, Unreported: 200}
 	open.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, PendingNodes: 1}
 	url, requests := fakeAPI(t, map[string]any{
-		"GET /v1/subscriptions":                      []admin.Subscription{s, passed, open},
-		"GET /v1/subscriptions/a%2Fb?owner=bob":      s,
-		"GET /v1/subscriptions/passed":               passed,
-		"GET /v1/subscriptions/open":                 open,
-		"PATCH /v1/subscriptions/billing":            s,
-		"GET /v1/subscriptions/billing/why":          admin.Diagnosis{Name: "billing", Text: "no subscriber is attached; and more"},
-		"POST /v1/subscriptions":                     s,
-		"DELETE /v1/subscriptions/billing?owner=bob": s,
+		"GET /v1/subscriptions":                                   []admin.Subscription{s, passed, open},
+		"GET /v1/subscriptions/a%2Fb?owner=bob":                   s,
+		"GET /v1/subscriptions/passed":                            passed,
+		"GET /v1/subscriptions/open":                              open,
+		"PATCH /v1/subscriptions/billing":                         s,
+		"GET /v1/subscriptions/billing/why":                       admin.Diagnosis{Name: "billing", Text: "no subscriber is attached; and more"},
+		"POST /v1/subscriptions":                                  s,
+		"DELETE /v1/subscriptions/billing?owner=bob":              s,
+		"DELETE /v1/subscriptions/billing?dry-run=true&owner=bob": restorable(s),
 		"PATCH /v1/subscriptions/billing?dry-run=true&owner=bob": admin.LimitsPreview{Name: "billing", Before: s.Limits,
 			After: model.Limits{MaxMessages: 5},
 			Drops: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20},
@@ -314,8 +315,8 @@ func TestSubscriptionCommands(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) { test.check(t, "subscription", "--api", url) })
 	}
-	if len(*requests) != 14 {
-		t.Errorf("got requests %v, want 14", *requests)
+	if len(*requests) != 15 {
+		t.Errorf("got requests %v, want 15", *requests)
 	}
 	code, out, _ := run("subscription", "ls", "--output", "json", "--api", url)
 	var all []admin.Subscription

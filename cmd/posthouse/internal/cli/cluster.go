@@ -47,6 +47,7 @@ cluster.nodes that differs from the member list are only warnings.`,
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			c.roam()
 			s, err := awaitHealth(cmd.Context(), c.admin, wait)
 			if err != nil {
 				return err

@@ -15,20 +15,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// confirms is the annotation of a membership command that asks for confirmation, and so has --yes.
-const confirms = "confirms"
-
 // drainWait bounds the wait for the clients of a member that is about to be removed.
 const drainWait = time.Minute
 
 // changeRun is one run of a command that changes the member list. It checks the change with a dry run, asks for
 // confirmation, commits the change and watches the cluster until the change has finished.
 type changeRun struct {
-	c   *common
-	cmd *cobra.Command
-
-	dryRun, noWait, yes bool
-	wait                time.Duration // 0 means no limit
+	c *common
+	*confirmation
+	noWait bool
+	wait   time.Duration // 0 means no limit
 
 	change  memberChange
 	watcher *clusterWatcher
@@ -45,15 +41,11 @@ type changeResult struct {
 
 // changeCommand completes cmd as a command that makes the change which parse derives from its arguments.
 func changeCommand(c *common, cmd *cobra.Command, parse func(args []string) (memberChange, error)) *cobra.Command {
-	r := &changeRun{c: c, cmd: cmd}
+	r := &changeRun{c: c, confirmation: newConfirmation(cmd)}
 	cmd.Long += "\n\n" + changeHelp
 	flags := cmd.Flags()
-	flags.BoolVar(&r.dryRun, "dry-run", false, "check the change and show its effect, but change nothing")
 	flags.BoolVar(&r.noWait, "no-wait", false, "return as soon as the cluster has accepted the change")
 	flags.Var((*durationFlag)(&r.wait), "wait", "fail if the change has not finished after this long (default: no limit)")
-	if cmd.Annotations[confirms] != "" {
-		flags.BoolVarP(&r.yes, "yes", "y", false, "do not ask for confirmation")
-	}
 	cmd.PreRunE = func(_ *cobra.Command, args []string) (err error) {
 		if r.noWait && r.wait != 0 {
 			return usage("--wait and --no-wait exclude each other")
@@ -100,16 +92,13 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 		effect = fmt.Sprintf("  members:             %s -> %s\n  failures tolerated:  %d -> %d\n", strings.Join(memberNames(view), ", "),
 			strings.Join(peerNames(result.Nodes), ", "), result.ToleratedBefore, result.ToleratedAfter)
 	}
-	if r.dryRun {
-		return r.c.printf(result, "would %s\n%s", r.change.describe(false), effect)
-	}
-	if r.needsConfirmation(view) {
+	p := preview{print: func() error { return r.c.printf(result, "would %s\n%s", r.change.describe(false), effect) }}
+	if r.needsConfirmation(view) && !r.dryRun {
 		fmt.Fprintf(r.cmd.ErrOrStderr(), "This will %s.\n%s", r.change.describe(false), effect)
-		if !r.yes {
-			if err := confirm(r.cmd, "Continue?"); err != nil {
-				return err
-			}
-		}
+		p.losses = []string{"removes or moves a member"}
+	}
+	if ok, err := r.proceed(func() (preview, error) { return p, nil }); !ok {
+		return err
 	}
 	req.DryRun = false
 	if r.watcher.sourceLeaving && len(view.Nodes) == 1 {

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -163,7 +164,12 @@ func (i *clusterInit) run() (files clusterFiles, err error) {
 	if files, err = i.write(members, password, validity); err != nil || i.noContext {
 		return files, err
 	}
-	s := settings{URL: members[0].URL, API: members[0].API, CA: files.CA, User: firstAdmin, Password: secret(password)}
+	var urls, apis []string
+	for _, m := range members {
+		urls = append(urls, m.URL)
+		apis = append(apis, m.API)
+	}
+	s := settings{URL: strings.Join(urls, ","), API: strings.Join(apis, ","), CA: files.CA, User: firstAdmin, Password: secret(password)}
 	if err := s.normalize(); err != nil {
 		return files, err
 	}

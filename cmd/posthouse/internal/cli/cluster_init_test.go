@@ -49,7 +49,7 @@ func TestClusterInitFiles(t *testing.T) {
 	if got := fmt.Sprint(pair.Leaf.DNSNames); got != "[b b.example.com mq.example.com localhost 127.0.0.1]" {
 		t.Errorf("the certificate names %s", got)
 	}
-	step(t, "context show", 0, "prod", "https://10.0.0.1:8672", "/d/ca/ca.crt")
+	step(t, "context show", 0, "prod", "amqps://10.0.0.1:5671,amqps://", "https://10.0.0.1:8672,https://", "/d/ca/ca.crt")
 	if s := savedContext(t, "prod"); s.User != "admin" || string(s.Password) != password {
 		t.Errorf("the context has another login: %+v", s)
 	}

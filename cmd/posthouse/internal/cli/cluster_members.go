@@ -63,8 +63,7 @@ The command shows how many failures the cluster tolerates before and after, and 
 removal that would lose the quorum.`,
 		Example: `  posthouse cluster remove d e --dry-run
   posthouse cluster remove d e`,
-		Args:        cobra.MinimumNArgs(1),
-		Annotations: map[string]string{confirms: "true"},
+		Args: cobra.MinimumNArgs(1),
 	}, func(args []string) (change memberChange, err error) {
 		change.Remove = args
 		return change, nil
@@ -88,8 +87,7 @@ func newClusterReplace(c *common) *cobra.Command {
 		Example: `  posthouse cluster replace c d=10.0.0.4
   posthouse cluster replace c=10.0.0.4
   posthouse cluster replace c`,
-		Args:        cobra.RangeArgs(1, 2),
-		Annotations: map[string]string{confirms: "true"},
+		Args: cobra.RangeArgs(1, 2),
 	}, func(args []string) (change memberChange, err error) {
 		if len(args) == 1 && !strings.Contains(args[0], "=") {
 			return memberChange{newDisk: args[0]}, nil

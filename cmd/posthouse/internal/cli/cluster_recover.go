@@ -18,7 +18,7 @@ import (
 )
 
 func newClusterRecover(c *common) *cobra.Command {
-	var dryRun, yes, allowIncomplete, allowStale bool
+	var allowIncomplete, allowStale bool
 	cmd := &cobra.Command{
 		Use:   "recover",
 		Short: "Make one surviving data directory a working cluster again",
@@ -35,20 +35,20 @@ with empty data directories. An interrupted recovery must be repeated before the
   posthouse cluster recover --config /etc/posthouse/posthouse.yaml`,
 		Args: cobra.NoArgs,
 	}
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what the directory holds and what may be lost; fails if a recovery would be refused")
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask for confirmation")
+	confirm := newConfirmation(cmd)
+	cmd.Flags().Lookup("dry-run").Usage = "only show what the directory holds and what may be lost; fails if a recovery would be refused"
 	cmd.Flags().BoolVar(&allowIncomplete, "allow-incomplete", false,
 		"go on although a group is damaged, empty or partly copied here; a damaged shard loses all its messages")
 	cmd.Flags().BoolVar(&allowStale, "allow-stale", false, "go on although a running member has a newer copy, whose additional messages are lost")
 	useNodeConfig(cmd, func(cmd *cobra.Command, _ []string, n stoppedNode) error {
 		progress := &recoveryProgress{w: cmd.ErrOrStderr()}
 		recovery := node.Recovery{Config: n.cfg, Log: n.log, Fatal: n.fatal, Verifying: progress.verifying, Applying: progress.applying}
-		preview, err := recovery.Preview(cmd.Context())
+		found, err := recovery.Preview(cmd.Context())
 		if progress.finish(); err != nil {
 			return err
 		}
-		result := newRecoveryResult(n, preview, allowIncomplete, allowStale)
-		if dryRun || result.Refused != "" {
+		result := newRecoveryResult(n, found, allowIncomplete, allowStale)
+		if confirm.dryRun || result.Refused != "" {
 			if err := printResult(c, result, printRecoveryPreview); err != nil || result.Refused == "" {
 				return err
 			}
@@ -56,15 +56,14 @@ with empty data directories. An interrupted recovery must be repeated before the
 		}
 		if c.output == "text" {
 			printRecoveryPreview(c.stdout, result)
-		} else if !yes {
+		} else if !confirm.yes {
 			printRecoveryPreview(cmd.ErrOrStderr(), result)
 		}
-		if !yes {
-			if err := confirm(cmd, fmt.Sprintf("\nRecover cluster %s from node %s?", result.Cluster, result.Node)); err != nil {
-				return err
-			}
+		loss := fmt.Sprintf("recovers cluster %s from node %s, and gives up what only the other members have", result.Cluster, result.Node)
+		if ok, err := confirm.proceed(func() (preview, error) { return c.previewLosses(loss), nil }); !ok {
+			return err
 		}
-		result.Contents, err = recovery.Run(cmd.Context(), preview)
+		result.Contents, err = recovery.Run(cmd.Context(), found)
 		if progress.finish(); err != nil {
 			return err
 		}

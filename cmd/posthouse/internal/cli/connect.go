@@ -24,9 +24,8 @@ func amqpPort(u *url.URL) string {
 	return cmp.Or(u.Port(), "5672")
 }
 
-// dial connects to c.target over AMQP and logs in.
-func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, error) {
-	t := c.target
+// dialNode connects to t.url over AMQP and logs in.
+func (c *common) dialNode(ctx context.Context, t *target, containerID string) (*goamqp.Conn, error) {
 	dial := (&net.Dialer{}).DialContext
 	if t.tls {
 		dial = (&tls.Dialer{Config: t.tlsConfig}).DialContext

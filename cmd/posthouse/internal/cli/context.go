@@ -49,8 +49,11 @@ func newContext(c *common) *cobra.Command {
 		Use:     "context",
 		Aliases: []string{"contexts", "ctx"},
 		Short:   "Save and select connection settings",
-		Long: `A context holds the addresses of a node, its CA and a login. Commands use the current context, or the one that
+		Long: `A context holds the addresses of a cluster, its CA and a login. Commands use the current context, or the one that
 --context or $POSTHOUSE_CONTEXT names. Flags override a context. So do environment variables, unless you pass --context.
+
+--url and --api take several nodes, with commas between them. A command uses the first that is ready. It never repeats a change
+at another node: if its node fails meanwhile, check whether the change took effect.
 
 With --url or --api you can reach another node of the same cluster: the context's login is used if the connection has TLS
 and the context's CA has signed the node's certificate. It is sent to no other server.
@@ -136,7 +139,7 @@ func newContextSet(c *common) *cobra.Command {
 		Short: "Change a context's addresses, CA or password",
 		Long: `Replace those of a context's settings that you pass with --url, --api, --tls-ca and --password-file, and keep the others.
 To change anything else, use "posthouse context add --force".`,
-		Example: "  posthouse context set prod --api https://10.0.0.2:8672\n  posthouse context set prod --password-file new.password",
+		Example: "  posthouse context set prod --api 10.0.0.1:8672,10.0.0.2:8672\n  posthouse context set prod --password-file new.password",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {
 			name := args[0]
@@ -181,14 +184,14 @@ func (s *settings) normalize() (err error) {
 		if *address == "" {
 			continue
 		}
-		u, err := p.parse(*address, s.CA != "")
+		urls, err := p.parseList(*address, s.CA != "")
 		if err != nil {
 			return err
 		}
-		if u.User != nil {
+		if urls[0].User != nil {
 			return usage("%s: name the user with --user, not in the URL", p.flag)
 		}
-		*address = u.String()
+		*address = joinURLs(urls)
 	}
 	for _, path := range []*string{&s.CA, &s.Cert, &s.Key} {
 		if *path != "" {
@@ -336,7 +339,7 @@ func newContextShow(c *common) *cobra.Command {
 }
 
 func newContextRemove(c *common) *cobra.Command {
-	yes := false
+	var confirm *confirmation
 	cmd := &cobra.Command{
 		Use:     "rm NAME",
 		Aliases: []string{"remove", "delete"},
@@ -354,10 +357,13 @@ func newContextRemove(c *common) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if !yes && (s.Password != "" || s.Token != "") {
-				if err := confirm(cmd, fmt.Sprintf("Remove the context %s with its password or token?", name)); err != nil {
-					return err
+			if ok, err := confirm.proceed(func() (preview, error) {
+				if s.Password == "" && s.Token == "" {
+					return c.previewLosses(), nil // it can be added again
 				}
+				return c.previewLosses("removes the context " + name + " with its password or token"), nil
+			}); !ok {
+				return err
 			}
 			delete(file.Contexts, name)
 			if file.Current == name {
@@ -369,6 +375,6 @@ func newContextRemove(c *common) *cobra.Command {
 			return c.printf(viewContext(name, file.Current, s), "removed context %s\n", name)
 		},
 	}
-	yesFlag(cmd, &yes)
+	confirm = newConfirmation(cmd)
 	return cmd
 }

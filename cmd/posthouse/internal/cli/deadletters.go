@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -156,7 +157,7 @@ func newDeadLettersRequeue(c *common) *cobra.Command {
 		Long: `Send each dead letter back to the subscription that dropped it, and to no other. It joins the end of the backlog as
 it was published. The command covers the dead letters that exist when it starts, except those in flight to a consumer.
 No failure during the command loses or duplicates a message. The subscription's limits apply: if it is full and its
-overflow is drop-oldest, each requeued message drops its oldest one.
+overflow is drop-oldest, each requeued message drops its oldest one. The command asks before that.
 
 A dead letter whose subscription no longer exists stays in the queue. --to publishes dead letters to an address
 instead, as new messages for all its subscribers.`,
@@ -165,28 +166,34 @@ instead, as new messages for all its subscribers.`,
   posthouse dlq requeue --at 4711
   posthouse dlq requeue failed.orders --to orders.retry`,
 		Args: cobra.MaximumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			if cmd.Flags().Changed("at") && position == 0 {
-				return usage("--at: must be at least 1, got 0")
-			}
-			address, err := c.deadLetterAddress(cmd, args, true, func(string) any { return admin.RequeueResult{} })
-			if address == "" {
-				return err
-			}
-			s, err := c.admin.Subscription(cmd.Context(), subscriptionRef(address, admin.QueueOwner))
-			if err != nil {
-				return err
-			}
-			request.At, request.Through = position, position
-			if position == 0 {
-				request.Through = s.Head
-			}
-			all, err := c.requeue(cmd, &s, request)
-			if err != nil {
-				return err
-			}
-			return c.printRequeued(address, requeueFilter(position, request.Subscription), all)
-		},
+	}
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if cmd.Flags().Changed("at") && position == 0 {
+			return usage("--at: must be at least 1, got 0")
+		}
+		address, err := c.deadLetterAddress(cmd, args, true, func(string) any { return admin.RequeueResult{} })
+		if address == "" {
+			return err
+		}
+		request.SubscriptionRef = subscriptionRef(address, admin.QueueOwner)
+		s, err := c.admin.Subscription(cmd.Context(), request.SubscriptionRef)
+		if err != nil {
+			return err
+		}
+		request.At = position
+		request.Through = cmp.Or(position, s.Head)
+		if ok, err := confirm.proceed(func() (preview, error) {
+			losses, _, err := loss.OfRequeue(cmd.Context(), c.admin, &s, request)
+			return c.previewLosses(losses...), err
+		}); !ok {
+			return err
+		}
+		all, err := c.requeue(cmd, &s, request)
+		if err != nil {
+			return err
+		}
+		return c.printRequeued(address, requeueFilter(position, request.Subscription), all)
 	}
 	cmd.Flags().Uint64Var(&position, "at", 0, "only the dead letter at this position, as listed by \"dlq show\"")
 	cmd.Flags().StringVar(&request.Subscription, "subscription", "", "only the dead letters of this subscription")
@@ -197,7 +204,6 @@ instead, as new messages for all its subscribers.`,
 // requeue requeues page by page, with a progress bar, and returns the totals.
 func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
 	all := &admin.RequeueResult{}
-	request.SubscriptionRef = subscriptionRef(s.Name, admin.QueueOwner)
 	if s.Head == 0 {
 		return all, nil
 	}
@@ -247,21 +253,20 @@ func (c *common) printRequeued(address, filter string, all *admin.RequeueResult)
 }
 
 func newDeadLettersPurge(c *common) *cobra.Command {
-	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:     "purge [ADDRESS]",
 		Short:   "Drop all dead letters in a queue",
 		Long:    "Drop all messages in a dead-letter queue. For other queues and subscriptions, use \"posthouse subscription purge\".",
 		Example: "  posthouse dlq purge --dry-run\n  posthouse dlq purge failed.orders --yes",
 		Args:    cobra.MaximumNArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			address, err := c.deadLetterAddress(cmd, args, false, func(address string) any { return admin.DropResult{Name: address} })
-			if address == "" {
-				return err
-			}
-			return c.purge(cmd, subscriptionRef(address, admin.QueueOwner), yes, dryRun)
-		},
 	}
-	purgeFlags(cmd, &yes, &dryRun)
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		address, err := c.deadLetterAddress(cmd, args, false, func(address string) any { return admin.DropResult{Name: address} })
+		if address == "" {
+			return err
+		}
+		return c.purge(cmd, subscriptionRef(address, admin.QueueOwner), confirm)
+	}
 	return cmd
 }

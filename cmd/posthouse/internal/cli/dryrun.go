@@ -6,34 +6,25 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/spf13/cobra"
-
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// confirmLimits asks the user to confirm a change of limits that drops messages or removes the subscription.
-// It returns nil if the change may go ahead.
-func confirmLimits(cmd *cobra.Command, p admin.LimitsPreview) error {
-	var messages, bytes uint64
+// limitsLosses describes how a change of limits drops messages or removes the subscription.
+func limitsLosses(p admin.LimitsPreview) []string {
+	var dropped admin.Amount
 	for _, amount := range p.Drops {
-		messages, bytes = messages+amount.Messages, bytes+amount.Bytes
+		dropped.Messages += amount.Messages
+		dropped.Bytes += amount.Bytes
 	}
-	var effect string
 	switch {
 	case p.Expires:
-		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", human.Escape(p.Name),
-			model.FormatDuration(p.After.ExpiresAfter()))
-	case messages > 0:
-		effect = fmt.Sprintf("drops %s (%s) of %s", human.Plural(messages, "message"), config.FormatSize(int64(bytes)),
-			human.Escape(p.Name))
-	default:
-		return nil
-	}
-	if err := confirm(cmd, "This change "+effect+". Continue?"); err != nil {
-		return fmt.Errorf("this change %s: %w", effect, err)
+		return []string{fmt.Sprintf("removes %s, which has had no subscriber for %s", p.Name, model.FormatDuration(p.After.ExpiresAfter()))}
+	case dropped.Messages > 0:
+		size := config.FormatSize(int64(dropped.Bytes))
+		return []string{fmt.Sprintf("drops %s (%s) of %s", human.Plural(dropped.Messages, "message"), size, p.Name)}
 	}
 	return nil
 }

@@ -35,6 +35,7 @@ On a terminal the view refreshes until you press q or Ctrl-C. Otherwise, and wit
 			if err := atLeast("count", t.count, 0); err != nil {
 				return err
 			}
+			c.roam()
 			if c.output == "text" && t.count == 0 && asTerminal(c.stdout) != nil {
 				return withScreen(cmd, t.watch)
 			}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -155,7 +156,7 @@ func newPolicyApply(c *common) *cobra.Command {
 		Short: "Apply a policy and show what it changes",
 		Long: `Replace the whole policy with the one in a file; rules that the file lacks are removed. When the command returns, all
 nodes use the new policy. Existing subscriptions get their new limits within seconds. The command lists them, and asks
-before it drops messages. --dry-run shows the effect and changes nothing.
+before it drops messages, deletes a history or ends a queue. --dry-run shows the effect and changes nothing.
 
 In a pattern, * matches one word between / or . separators, and a final # matches any number of words.
 Separators must match exactly, so jobs/# does not match jobs.x. Example:
@@ -173,66 +174,40 @@ Lowering a cap does not affect existing subscriptions.`,
 		Args: cobra.NoArgs,
 	}
 	file := policyFileFlag(cmd)
-	dryRun := cmd.Flags().Bool("dry-run", false, "show the effect, and change nothing")
-	yes := cmd.Flags().BoolP("yes", "y", false, "do not ask before dropping messages")
+	confirm := newConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		wanted, err := readPolicy(cmd, *file)
 		if err != nil {
 			return err
 		}
-		var change admin.PolicyChange
-		if !*yes || *dryRun {
-			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: *wanted, DryRun: true}); err != nil {
-				return err
+		if ok, err := confirm.proceed(func() (preview, error) {
+			change, err := c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: *wanted, DryRun: true})
+			losses := loss.OfPolicy(&change)
+			if len(losses) > 0 {
+				wanted.Version = change.Version // the confirmation does not cover a change that comes after the preview
 			}
+			return preview{losses: losses, print: func() error { return c.reportPolicyChange(cmd, &change) }}, err
+		}); !ok {
+			return err
 		}
-		if !*dryRun {
-			if drops := dropsText(&change); drops != "" {
-				if err := confirm(cmd, "This policy drops "+drops+" (--dry-run lists them). Apply it?"); err != nil {
-					return fmt.Errorf("this policy drops %s (--dry-run lists them): %w", drops, err)
-				}
-			}
-			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: *wanted}); err != nil {
-				return err
-			}
+		change, err := c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: *wanted})
+		if err != nil {
+			return err
 		}
-		for _, warning := range change.Warnings {
-			fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
-		}
-		for _, name := range change.UnknownUsers {
-			fmt.Fprintf(cmd.ErrOrStderr(), "warning: the policy has caps for %q, which is not a user; see `posthouse user ls`\n", name)
-		}
-		return printResult(c, &change, printPolicyChange)
+		return c.reportPolicyChange(cmd, &change)
 	}
 	return cmd
 }
 
-// dropsText describes the messages that a policy change drops immediately, or returns "".
-func dropsText(change *admin.PolicyChange) string {
-	dropped, unknown := uint64(0), 0
-	for i := range change.Subscriptions {
-		s := &change.Subscriptions[i]
-		if dropped += s.Drops; s.Error != "" {
-			unknown++
-		}
+// reportPolicyChange prints a change with its warnings.
+func (c *common) reportPolicyChange(cmd *cobra.Command, change *admin.PolicyChange) error {
+	for _, warning := range change.Warnings {
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
 	}
-	for i := range change.DeadLetters {
-		if w := &change.DeadLetters[i]; w.To == "" {
-			dropped += w.Messages
-		}
+	for _, name := range change.UnknownUsers {
+		fmt.Fprintf(cmd.ErrOrStderr(), "warning: the policy has caps for %q, which is not a user; see `posthouse user ls`\n", name)
 	}
-	for _, r := range change.Retention {
-		if dropped += r.Drops; r.Error != "" {
-			unknown++
-		}
-	}
-	switch {
-	case unknown > 0:
-		return fmt.Sprintf("%s, and an unknown number from %s", human.Plural(dropped, "message"), human.Plural(unknown, "subscription"))
-	case dropped > 0:
-		return human.Plural(dropped, "message")
-	}
-	return ""
+	return printResult(c, change, printPolicyChange)
 }
 
 // policyExample is the example in the help text. A test checks that it is valid.

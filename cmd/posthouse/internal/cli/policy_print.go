@@ -132,7 +132,8 @@ func printOrphanedQueues(w io.Writer, change *admin.PolicyChange) {
 	}
 	t.flush()
 	fmt.Fprintf(w, "addresses that are no longer queues: %s; their consumers are detached,\n"+
-		"and %s messages stay undeliverable until the address is a queue again\n",
+		"and %s messages stay undeliverable until the address is a queue again;\n"+
+		"new messages are not stored, and those that find no receiver are discarded\n",
 		human.Count(len(change.OrphanedQueues)), human.Count(left))
 }
 

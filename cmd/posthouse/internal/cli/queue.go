@@ -66,7 +66,6 @@ func newQueueShow(c *common) *cobra.Command {
 }
 
 func newQueuePurge(c *common) *cobra.Command {
-	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:   "purge ADDRESS",
 		Short: "Drop all messages of a queue",
@@ -74,14 +73,13 @@ func newQueuePurge(c *common) *cobra.Command {
 The queue, its consumers and later messages remain.`,
 		Example: "  posthouse queue purge jobs --dry-run\n  posthouse queue purge jobs --yes",
 		Args:    cobra.ExactArgs(1),
-		RunE:    func(cmd *cobra.Command, args []string) error { return c.purge(cmd, queueRef(args[0]), yes, dryRun) },
 	}
-	purgeFlags(cmd, &yes, &dryRun)
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return c.purge(cmd, queueRef(args[0]), confirm) }
 	return cmd
 }
 
 func newQueueRemove(c *common) *cobra.Command {
-	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:     "rm ADDRESS",
 		Aliases: []string{"remove", "delete"},
@@ -93,33 +91,30 @@ Otherwise the address becomes a topic again. Messages from producers that do not
 then accepted and no longer stored.`,
 		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
 		Args:    cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
-			describe := func(s *admin.Subscription) string {
-				return fmt.Sprintf("queue %s with %s (%s) and %s", s.Address, human.Plural(s.Messages, "message"),
-					config.FormatSize(int64(s.Bytes)), human.Plural(s.Consumers, "consumer"))
-			}
-			if dryRun || !yes {
-				s, err := c.admin.DeleteSubscription(cmd.Context(), request)
-				if err != nil {
-					return err
-				}
-				if dryRun {
-					return c.printf(s, "would remove %s\n", describe(&s))
-				}
-				if err := confirm(cmd, "Remove "+describe(&s)+"?"); err != nil {
-					return err
-				}
-			}
-			request.DryRun = false
-			s, err := c.admin.DeleteSubscription(cmd.Context(), request)
-			if err != nil {
-				return err
-			}
-			return c.printf(s, "removed %s\n"+
-				"unless a policy declares the queue, the address is a topic again until a client asks for a queue there\n", describe(&s))
-		},
 	}
-	purgeFlags(cmd, &yes, &dryRun)
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		describe := func(s *admin.Subscription) string {
+			return fmt.Sprintf("queue %s with %s and %s", s.Address, backlogText(s), human.Plural(s.Consumers, "consumer"))
+		}
+		request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
+		if ok, err := confirm.proceed(func() (preview, error) {
+			s, err := c.admin.DeleteSubscription(cmd.Context(), request)
+			request.ID = s.ID // the confirmation is for this queue, even if another takes its address
+			return preview{
+				losses: []string{"removes " + describe(&s)},
+				print:  func() error { return c.printf(s, "would remove %s\n", describe(&s)) },
+			}, err
+		}); !ok {
+			return err
+		}
+		request.DryRun = false
+		s, err := c.admin.DeleteSubscription(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		return c.printf(s, "removed %s\n"+
+			"unless a policy declares the queue, the address is a topic again until a client asks for a queue there\n", describe(&s))
+	}
 	return cmd
 }

@@ -39,7 +39,6 @@ func parsePosition(flag, text string) (string, error) {
 
 func newSubscriptionSeek(c *common, sel *selection) *cobra.Command {
 	var to string
-	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:   "seek NAME --to POSITION",
 		Short: "Move a subscription back to replay messages, or forward to skip them",
@@ -56,26 +55,27 @@ that is older than that is refused, and so is one that would put the backlog ove
 	}
 	cmd.Flags().StringVar(&to, "to", "", positionUsage)
 	cmd.MarkFlagRequired("to")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the effect, and change nothing")
-	yesFlag(cmd, &yes)
-	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (r admin.SeekResult, err error) {
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
 		request := admin.SeekRequest{SubscriptionRef: sel.ref(args[0]), DryRun: true}
 		if request.To, err = parsePosition("to", to); err != nil {
-			return r, err
+			return err
 		}
-		if dryRun || !yes {
-			if r, err = c.admin.Seek(ctx, request); err != nil || dryRun {
-				return r, err
-			}
-			question := fmt.Sprintf("Replay %s and drop %s of %s?", human.Plural(r.Replayed.Messages, "message"),
-				human.Count(r.Skipped.Messages), human.Escape(r.Name))
-			if err := confirm(cmd, question); err != nil {
-				return r, err
-			}
+		if ok, err := confirm.proceed(func() (preview, error) {
+			r, err := c.admin.Seek(cmd.Context(), request)
+			effect := fmt.Sprintf("replays %s and drops %s of %s",
+				human.Plural(r.Replayed.Messages, "message"), human.Count(r.Skipped.Messages), r.Name)
+			return preview{losses: []string{effect}, print: func() error { return printResult(c, r, printSeek) }}, err
+		}); !ok {
+			return err
 		}
 		request.DryRun = false
-		return c.admin.Seek(ctx, request)
-	}, printSeek)
+		r, err := c.admin.Seek(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		return printResult(c, r, printSeek)
+	}
 	return cmd
 }
 

@@ -30,7 +30,7 @@ Three roles are built in:
   posthouse user add billing --role orders`,
 	}, newRoleAdd(c), newRoleList(c), newRoleSet(c),
 		newRemove(c, &cobra.Command{Use: "rm NAME", Short: "Remove a role that no user has", Example: "  posthouse role rm orders"},
-			"Remove the role %s?", "removed role %s\n",
+			"removes the role %s", "removed role %s\n",
 			func(ctx context.Context, name string) (any, error) {
 				return c.admin.DeleteRole(ctx, admin.NameRef{Name: name})
 			}))

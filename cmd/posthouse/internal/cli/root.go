@@ -200,8 +200,11 @@ func onlyHelp(cmd *cobra.Command, args []string) error {
 
 // Main runs root with args, prints any error to stderr and returns the exit code.
 func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Writer) int {
-	root.SetArgs(args)
-	err := root.ExecuteContext(ctx)
+	args, err := takeHiddenGlobalFlags(root, args)
+	if err == nil {
+		root.SetArgs(args)
+		err = root.ExecuteContext(ctx)
+	}
 	if err == nil {
 		return 0
 	}
@@ -215,6 +218,40 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 		fmt.Fprintln(stderr, "posthouse:", human.EscapeLines(text))
 	}
 	return code
+}
+
+// takeHiddenGlobalFlags sets the global flags that precede the command's name although the command has a flag of the same name,
+// and returns the other arguments. Cobra ignores the position of a flag, so `posthouse --url NODE broker add --url BROKER`
+// would make the node one of the broker's URLs.
+func takeHiddenGlobalFlags(root *cobra.Command, args []string) (rest []string, err error) {
+	cmd, _, err := root.Find(args)
+	if err != nil {
+		return args, nil // Execute reports it
+	}
+	rest = make([]string, 0, len(args)) // cobra reads os.Args instead of nil
+	for words := strings.Count(cmd.CommandPath(), " "); words > 0 && len(args) > 0; {
+		name, value, hasValue := strings.Cut(args[0], "=")
+		global := root.PersistentFlags().Lookup(strings.TrimPrefix(name, "--"))
+		if shorthand := strings.TrimPrefix(name, "-"); len(name) == 2 && len(shorthand) == 1 {
+			global = root.PersistentFlags().ShorthandLookup(shorthand)
+		}
+		length := 1
+		switch {
+		case !strings.HasPrefix(name, "-"):
+			words--
+			global = nil
+		case global != nil && global.NoOptDefVal == "" && !hasValue && len(args) > 1:
+			value = args[1]
+			length = 2
+		}
+		if global == nil || cmd.LocalNonPersistentFlags().Lookup(global.Name) == nil {
+			rest = append(rest, args[:length]...)
+		} else if err := root.PersistentFlags().Set(global.Name, value); err != nil || value == "" {
+			return nil, usage("%s: %q is not a valid value; `posthouse --help` lists the flags", name, value)
+		}
+		args = args[length:]
+	}
+	return append(rest, args...), nil
 }
 
 // isUsage recognizes cobra's command-line errors by their text, because they have no type.

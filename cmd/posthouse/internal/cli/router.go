@@ -29,7 +29,7 @@ matches any suffix; of several matching grants, the one with the longest name ap
 			Short:   "Remove a router grant",
 			Long:    "Remove a router grant, and disconnect the routers that no other grant admits.",
 			Example: "  posthouse router rm 'shop-*'",
-		}, "Remove the grant %s, and disconnect the routers that depend on it?", "removed router grant %s\n",
+		}, "removes the grant %s, and disconnects the routers that depend on it", "removed router grant %s\n",
 			func(ctx context.Context, name string) (any, error) {
 				return c.admin.DeleteRouterGrant(ctx, admin.NameRef{Name: name})
 			}))

@@ -8,7 +8,7 @@ package cli
 //   - The first source that names a server decides, even if it names only the other protocol's address. Otherwise
 //     `--url staging` would run an admin command on the context's production cluster.
 //   - The first source that names a login decides, and a context's password is used only for the context's user.
-//   - A context's login goes only to the context's own address, or over TLS to a node that the context's CA vouches for.
+//   - A context's login goes only to the context's own addresses, or over TLS to a node that the context's CA vouches for.
 
 import (
 	"bytes"
@@ -53,6 +53,35 @@ func (p *protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
 	return u, nil
 }
 
+// parseList is parse for a list of addresses with commas between them. Only the first may have a user and a password, and
+// all must have its scheme.
+func (p *protocol) parseList(addresses string, tlsByDefault bool) (urls []*url.URL, err error) {
+	loginEnd := strings.LastIndex(addresses, "@") + 1 // a password may contain commas
+	parts := strings.Split(addresses[loginEnd:], ",")
+	parts[0] = addresses[:loginEnd] + parts[0]
+	for _, address := range parts {
+		u, err := p.parse(strings.TrimSpace(address), tlsByDefault)
+		if err != nil {
+			return nil, err
+		}
+		if len(urls) > 0 && u.Scheme != urls[0].Scheme {
+			return nil, usage("%s or %s: all nodes must have the same scheme, %s:// or %s://", p.flag, p.variable, p.plain, p.secure)
+		}
+		tlsByDefault = u.Scheme == p.secure
+		urls = append(urls, u)
+	}
+	return urls, nil
+}
+
+// joinURLs is the inverse of parseList.
+func joinURLs(urls []*url.URL) string {
+	texts := make([]string, len(urls))
+	for i, u := range urls {
+		texts[i] = u.String()
+	}
+	return strings.Join(texts, ",")
+}
+
 // settings holds the connection settings of one source. It is also the format of a context in the contexts file.
 type settings struct {
 	URL            string `yaml:"url,omitempty" json:"url,omitempty"`
@@ -84,8 +113,8 @@ type serverFlags struct {
 // add declares the flags. Their defaults do not come from the environment, because the help would print them.
 func (f *serverFlags) add(set *pflag.FlagSet) {
 	set.StringVar(&f.contextName, "context", "", "saved connection settings to use instead of the current context [$POSTHOUSE_CONTEXT]")
-	set.StringVar(&f.URL, "url", "", "node for pub and sub (default "+amqpProtocol.defaultURL+") [$POSTHOUSE_URL]")
-	set.StringVar(&f.API, "api", "", "admin API of a node, for other commands (default "+adminProtocol.defaultURL+") [$POSTHOUSE_API]")
+	set.StringVar(&f.URL, "url", "", "nodes for pub and sub, comma-separated (default "+amqpProtocol.defaultURL+") [$POSTHOUSE_URL]")
+	set.StringVar(&f.API, "api", "", "admin APIs for other commands, likewise (default "+adminProtocol.defaultURL+") [$POSTHOUSE_API]")
 	set.StringVar(&f.CA, "tls-ca", "", "PEM file of the CAs to trust instead of the system's [$POSTHOUSE_TLS_CA]")
 	set.StringVar(&f.Cert, "tls-cert", "", "PEM file of a client certificate, with which pub and sub log in [$POSTHOUSE_TLS_CERT]")
 	set.StringVar(&f.Key, "tls-key", "", "PEM file of the client certificate's key [$POSTHOUSE_TLS_KEY]")
@@ -174,10 +203,11 @@ func (f *serverFlags) resolve(p *protocol) (*target, error) {
 		return nil, usage("%s", p.mismatch)
 	}
 	ca := first(sources, func(s *settings) bool { return s.CA != "" }).CA
-	u, err := p.parse(cmp.Or(server.address(p), p.defaultURL), ca != "")
+	urls, err := p.parseList(cmp.Or(server.address(p), p.defaultURL), ca != "")
 	if err != nil {
 		return nil, err
 	}
+	u := urls[0]
 	if u.User != nil {
 		server.User = u.User.Username()
 		if password, ok := u.User.Password(); ok {
@@ -185,7 +215,7 @@ func (f *serverFlags) resolve(p *protocol) (*target, error) {
 		}
 		u.User = nil
 	}
-	t := &target{protocol: p, url: u, tls: u.Scheme == p.secure, context: server.context}
+	t := &target{protocol: p, url: u, nodes: urls, tls: u.Scheme == p.secure, context: server.context}
 	switch {
 	case t.tls:
 		t.ca = ca
@@ -194,7 +224,8 @@ func (f *serverFlags) resolve(p *protocol) (*target, error) {
 	case f.CA != "":
 		return nil, usage("--tls-ca has no effect without TLS: begin %s with %s://", p.flag, p.secure)
 	}
-	if server != saved && u.String() != saved.address(p) {
+	isForeign := func(u *url.URL) bool { return !slices.Contains(strings.Split(saved.address(p), ","), u.String()) }
+	if server != saved && slices.ContainsFunc(urls, isForeign) {
 		if !sameContents(t.ca, saved.CA) {
 			t.withheld, *saved = saved.context, settings{}
 		}

@@ -152,7 +152,7 @@ Only its owner can attach. --owner is required, except on a node without logins,
 
 func newSubscriptionSet(c *common, sel *selection) *cobra.Command {
 	var limits model.Limits
-	var dryRun, yes, reset bool
+	var reset bool
 	cmd := &cobra.Command{
 		Use:   "set NAME",
 		Short: "Change the limits of a subscription or queue",
@@ -164,8 +164,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 		Args:    cobra.ExactArgs(1),
 	}
 	readLimits := limitFlags(cmd.Flags(), &limits)
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the effect, and change nothing")
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask before dropping messages")
+	confirm := newConfirmation(cmd)
 	cmd.Flags().BoolVar(&reset, "reset", false, "first clear all limits that an operator set earlier")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := readLimits(); err != nil {
@@ -175,17 +174,11 @@ Limits set here override those that the subscriber requests, until --reset clear
 			return usage("nothing to change: pass at least one limit, such as --max-messages 50000")
 		}
 		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset}
-		if dryRun || !yes {
-			preview, err := c.admin.PreviewLimits(cmd.Context(), change)
-			if err != nil {
-				return err
-			}
-			if dryRun {
-				return printResult(c, preview, printLimitsPreview)
-			}
-			if err := confirmLimits(cmd, preview); err != nil {
-				return err
-			}
+		if ok, err := confirm.proceed(func() (preview, error) {
+			p, err := c.admin.PreviewLimits(cmd.Context(), change)
+			return preview{losses: limitsLosses(p), print: func() error { return printResult(c, p, printLimitsPreview) }}, err
+		}); !ok {
+			return err
 		}
 		s, err := c.admin.SetLimits(cmd.Context(), change)
 		if err != nil {

@@ -1,9 +1,7 @@
 package cli
 
 import (
-	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"strconv"
@@ -86,46 +84,54 @@ func messageHeading(m admin.Message) string {
 }
 
 func newSubscriptionSkip(c *common, sel *selection) *cobra.Command {
-	dryRun := false
 	cmd := &cobra.Command{
 		Use:   "skip NAME POSITION",
 		Short: "Remove one message from a backlog",
 		Long: `Remove one message, for example one that its subscriber keeps failing on. If the policy has a dead-letter address for
 it, the message is moved there. Otherwise it is dropped. The subscriber is notified of a gap with the cause "operator".
 "peek" and "why" show positions.`,
-		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711",
+		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711 --yes",
 		Args:    cobra.ExactArgs(2),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			seq, err := strconv.ParseUint(args[1], 10, 64)
-			if err != nil || seq == 0 {
-				return usage("invalid position %q: must be a positive integer", args[1])
-			}
-			done, err := c.admin.Skip(cmd.Context(),
-				admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, DryRun: dryRun})
-			if err != nil {
-				return err
-			}
-			text := "dropped message %s of %s\n"
-			switch {
-			case done.NotFound:
-				return fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
-					seq, human.Escape(done.Name))
-			case done.DeadLetterAddress != "" && dryRun:
-				return c.printf(done, "would move message %s of %s to %s\n", args[1], done.Name, done.DeadLetterAddress)
-			case done.DeadLetterAddress != "":
-				return c.printf(done, "moved message %s of %s to %s\n", args[1], done.Name, done.DeadLetterAddress)
-			case dryRun:
-				text = "would drop message %s of %s\n"
-			}
-			return c.printf(done, text, args[1], done.Name)
-		},
 	}
-	dryRunFlag(cmd, &dryRun)
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		seq, err := strconv.ParseUint(args[1], 10, 64)
+		if err != nil || seq == 0 {
+			return usage("invalid position %q: must be a positive integer", args[1])
+		}
+		skip := func(dryRun bool) (admin.DropResult, error) {
+			r, err := c.admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, DryRun: dryRun})
+			if r.NotFound {
+				err = fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
+					seq, human.Escape(r.Name))
+			}
+			return r, err
+		}
+		describe := func(r admin.DropResult, drop, move string) string {
+			if r.DeadLetterAddress != "" {
+				return fmt.Sprintf("%s message %d of %s to %s", move, seq, r.Name, r.DeadLetterAddress)
+			}
+			return fmt.Sprintf("%s message %d of %s", drop, seq, r.Name)
+		}
+		if ok, err := confirm.proceed(func() (preview, error) {
+			r, err := skip(true)
+			return preview{
+				losses: []string{describe(r, "drops", "moves")},
+				print:  func() error { return c.printf(r, "would %s\n", describe(r, "drop", "move")) },
+			}, err
+		}); !ok {
+			return err
+		}
+		done, err := skip(false)
+		if err != nil {
+			return err
+		}
+		return c.printf(done, "%s\n", describe(done, "dropped", "moved"))
+	}
 	return cmd
 }
 
 func newSubscriptionPurge(c *common, sel *selection) *cobra.Command {
-	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:   "purge NAME",
 		Short: "Drop the whole backlog of a subscription",
@@ -133,36 +139,14 @@ func newSubscriptionPurge(c *common, sel *selection) *cobra.Command {
 of a gap with the cause "operator". The subscription and later messages remain.`,
 		Example: "  posthouse subscription purge billing --dry-run\n  posthouse subscription purge billing --yes",
 		Args:    cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return c.purge(cmd, sel.ref(args[0]), yes, dryRun)
-		},
 	}
-	purgeFlags(cmd, &yes, &dryRun)
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return c.purge(cmd, sel.ref(args[0]), confirm) }
 	return cmd
 }
 
-func purgeFlags(cmd *cobra.Command, yes, dryRun *bool) {
-	yesFlag(cmd, yes)
-	dryRunFlag(cmd, dryRun)
-}
-
-func yesFlag(cmd *cobra.Command, yes *bool) {
-	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation")
-}
-
-func dryRunFlag(cmd *cobra.Command, dryRun *bool) {
-	cmd.Flags().BoolVar(dryRun, "dry-run", false, "show what would be dropped, and change nothing")
-}
-
-// purge drops a subscription's backlog after confirmation, or prints what it would drop.
-func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, yes, dryRun bool) error {
-	if dryRun {
-		r, err := c.admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
-		if err != nil {
-			return err
-		}
-		return c.printf(r, "would drop %s\n", amountText(r.Name, r.Messages, r.Bytes, r.InFlight))
-	}
+// purge drops the backlog that a subscription has now. Messages that arrive while the user decides remain.
+func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, confirm *confirmation) error {
 	s, err := c.admin.Subscription(cmd.Context(), ref)
 	if err != nil {
 		return err
@@ -170,10 +154,15 @@ func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, yes, dryRu
 	if s.Error != "" {
 		return fmt.Errorf("cannot read the backlog of %s: %s", s.Name, s.Error)
 	}
-	if !yes {
-		if err := confirm(cmd, "Drop "+amountText(s.Name, s.Messages, s.Bytes, s.InFlight)+"?"); err != nil {
-			return err
-		}
+	if ok, err := confirm.proceed(func() (preview, error) {
+		r, err := c.admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
+		amount := amountText(r.Name, r.Messages, r.Bytes, r.InFlight)
+		return preview{
+			losses: []string{"drops " + amount},
+			print:  func() error { return c.printf(r, "would drop %s\n", amount) },
+		}, err
+	}); !ok {
+		return err
 	}
 	done := admin.DropResult{Name: s.Name}
 	if s.Head > 0 {
@@ -187,23 +176,4 @@ func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, yes, dryRu
 func amountText(name string, messages, bytes, inFlight uint64) string {
 	return fmt.Sprintf("%s of %s (%s, %s in flight)", human.Plural(messages, "message"), name, config.FormatSize(int64(bytes)),
 		human.Count(inFlight))
-}
-
-// confirm asks the user on the terminal, and returns nil if the reply is yes. Without a terminal it returns a usage error.
-func confirm(cmd *cobra.Command, question string) error {
-	if asTerminal(cmd.InOrStdin()) == nil {
-		return usage("not a terminal; pass --yes to confirm")
-	}
-	if !promptYesNo(stdin(cmd), cmd.ErrOrStderr(), question) {
-		return errors.New("nothing was changed")
-	}
-	return nil
-}
-
-// promptYesNo prints question and reports whether the reply is "y" or "yes".
-func promptYesNo(in io.Reader, out io.Writer, question string) bool {
-	fmt.Fprintf(out, "%s [y/N] ", question)
-	line, _ := bufio.NewReader(in).ReadString('\n')
-	reply := strings.ToLower(strings.TrimSpace(line))
-	return reply == "y" || reply == "yes"
 }

@@ -13,7 +13,7 @@ import (
 )
 
 func newSubscriptionRemove(c *common, sel *selection) *cobra.Command {
-	var now, dryRun bool
+	var now bool
 	cmd := &cobra.Command{
 		Use:     "rm NAME",
 		Aliases: []string{"remove", "delete"},
@@ -22,33 +22,48 @@ func newSubscriptionRemove(c *common, sel *selection) *cobra.Command {
 default 10m). Until then its backlog remains and grows within its limits.
 
 --now deletes it permanently, even if it was already removed. A queue cannot be restored, so removing one that has a
-backlog requires --now.`,
+backlog requires --now. The command asks before it removes anything that cannot be restored.`,
 		Example: `  posthouse subscription rm billing --dry-run
   posthouse subscription rm billing
-  posthouse subscription rm billing --now`,
+  posthouse subscription rm billing --now --yes`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			ref := sel.ref(args[0])
-			s, err := c.admin.DeleteSubscription(cmd.Context(),
-				admin.DeleteSubscriptionRequest{SubscriptionRef: ref, Now: now, DryRun: dryRun})
-			if err != nil {
-				return err
-			}
-			if dryRun {
-				return c.printf(s, "would remove %s on %s, with a backlog of %s (%s)%s\n", s.Name,
-					s.Address, human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes)), attachedText(&s))
-			}
-			undo := ""
-			if s.DeletedUntil != nil && !now {
-				undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s",
-					s.DeletedUntil.Local().Format(time.TimeOnly))
-			}
-			return c.printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, human.Plural(s.Messages, "message"), undo)
-		},
 	}
 	cmd.Flags().BoolVar(&now, "now", false, "delete permanently")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be removed, and change nothing")
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		request := admin.DeleteSubscriptionRequest{SubscriptionRef: sel.ref(args[0]), Now: now, DryRun: true}
+		if ok, err := confirm.proceed(func() (preview, error) {
+			s, err := c.admin.DeleteSubscription(cmd.Context(), request)
+			what := fmt.Sprintf("%s on %s, with a backlog of %s%s", s.Name, s.Address, backlogText(&s), attachedText(&s))
+			p := preview{print: func() error { return c.printf(s, "would remove %s\n", what) }}
+			if now || s.DeletedUntil == nil {
+				p.losses = []string{"permanently removes " + what}
+				request.ID = s.ID // the confirmation is for this subscription, even if another takes its name
+			}
+			return p, err
+		}); !ok {
+			return err
+		}
+		request.DryRun = false
+		s, err := c.admin.DeleteSubscription(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		undo := ""
+		if s.DeletedUntil != nil && !now {
+			undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.DeletedUntil.Local().Format(time.TimeOnly))
+		}
+		return c.printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, human.Plural(s.Messages, "message"), undo)
+	}
 	return cmd
+}
+
+// backlogText describes the size of a backlog. One whose shard does not respond must not look empty.
+func backlogText(s *admin.Subscription) string {
+	if s.Error != "" {
+		return "an unknown number of messages (" + s.Error + ")"
+	}
+	return fmt.Sprintf("%s (%s)", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes)))
 }
 
 func attachedText(s *admin.Subscription) string {

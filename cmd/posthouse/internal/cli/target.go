@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/url"
 	"os"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -17,7 +18,8 @@ import (
 // target is the node that a command connects to, and its login there. At most one of user, token and cert is set.
 type target struct {
 	protocol       *protocol
-	url            *url.URL // without a user or password, so that it can be printed
+	nodes          []*url.URL // the candidates, in order; without a user or password, so that they can be printed
+	url            *url.URL   // the one in use; see failover.go
 	tls            bool
 	ca, cert, key  string      // PEM files
 	tlsConfig      *tls.Config // set by selectTarget
@@ -41,7 +43,8 @@ func (c *common) selectTarget(cmd *cobra.Command, p *protocol) error {
 		return err
 	}
 	if p == adminProtocol && t.exposed() && (t.user != "" || t.token != "") && !t.allowPlaintext {
-		return usage("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext", t.url)
+		return usage("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext",
+			joinURLs(t.nodes))
 	}
 	if t.user != "" && t.password == "" {
 		if asTerminal(cmd.InOrStdin()) == nil {
@@ -55,8 +58,11 @@ func (c *common) selectTarget(cmd *cobra.Command, p *protocol) error {
 	return nil
 }
 
-// exposed reports whether other machines could read the connection.
-func (t *target) exposed() bool { return !t.tls && !isLoopback(t.url.Hostname()) }
+// exposed reports whether other machines could read the connection, whichever node it goes to.
+func (t *target) exposed() bool {
+	isRemote := func(u *url.URL) bool { return !isLoopback(u.Hostname()) }
+	return !t.tls && (isRemote(t.url) || slices.ContainsFunc(t.nodes, isRemote))
+}
 
 func isLoopback(host string) bool { return config.IsLoopback(net.JoinHostPort(host, "0")) }
 
@@ -122,6 +128,8 @@ func (t *target) explainConnect(err error) error {
 		advice = "use a name in the certificate, or add this one with `posthouse cert issue --host`"
 	case isError[tls.RecordHeaderError](err):
 		advice = fmt.Sprintf("if this port has no TLS, begin %s with %s://", p.flag, p.plain)
+	case opErr != nil && opErr.Op == "dial" && len(t.nodes) > 1:
+		advice = fmt.Sprintf("is any of %s running? %s selects other nodes", joinURLs(t.nodes), p.flag)
 	case opErr != nil && opErr.Op == "dial" && t.context != "":
 		advice = fmt.Sprintf("is it running? It comes from the context %s; %s selects another node", t.context, p.flag)
 	case opErr != nil && opErr.Op == "dial":

@@ -22,7 +22,7 @@ $POSTHOUSE_TOKEN, and to the API in the header "Authorization: Bearer TOKEN".`,
 		Example: "  posthouse token add ci --valid 90d > ci.token\n  posthouse subscription ls --token-file ci.token",
 	}, newTokenAdd(c), newTokenList(c),
 		newRemove(c, &cobra.Command{Use: "rm ID", Short: "Revoke a token", Example: "  posthouse token rm k7q2mxw4hd3z"},
-			"Revoke the token %s?", "revoked token %s\n",
+			"revokes the token %s", "revoked token %s\n",
 			func(ctx context.Context, id string) (any, error) {
 				return c.admin.DeleteToken(ctx, admin.TokenRef{ID: id})
 			}))

@@ -20,13 +20,14 @@ func newTop(c *common) *cobra.Command {
 		Use:   "top",
 		Short: "Watch nodes, shards, links and the subscriptions nearest to their limits",
 		Long: `Watch nodes, shards, the subscriptions nearest to their limits, and the stalled and busiest links. Press q or Ctrl-C to quit.
---once prints one report, and exits with 1 if a part of it is unavailable.`,
+--once measures the rates for a second, prints one report, and exits with 1 if a part of it is unavailable.`,
 		Example: "  posthouse top\n  posthouse top --once\n  posthouse top --once --output json | jq '.subscriptions[0].name'",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if interval <= 0 {
 				return usage("--interval: must be positive, got %v", interval)
 			}
+			c.roam()
 			t := &top{common: c, interval: interval, changed: make(chan struct{}, 1), errors: map[string]string{}}
 			if once {
 				return t.once(cmd)
@@ -159,6 +160,10 @@ func (t *top) once(cmd *cobra.Command) error {
 		wg.Go(func() { t.refresh(cmd.Context(), part, poll) })
 	}
 	wg.Wait()
+	// A rate needs two samples.
+	if len(t.links) > 0 && sleep(cmd.Context(), min(t.interval, time.Second)) {
+		t.refresh(cmd.Context(), "links", t.pollLinks)
+	}
 	report := struct {
 		Cluster       *admin.Cluster       `json:"cluster"`
 		Subscriptions []admin.Subscription `json:"subscriptions"` // nearest to a limit first

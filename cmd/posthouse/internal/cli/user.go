@@ -62,23 +62,20 @@ see "posthouse role".`,
 			Long: `Remove a user and its tokens, and close its connections. Its durable subscriptions remain and keep storing messages
 until you remove them. The last administrator cannot be removed.`,
 			Example: "  posthouse user rm billing",
-		}, "Remove the user %s and its tokens, and close its connections?",
+		}, "removes the user %s and its tokens, and closes its connections",
 			"removed user %s; its durable subscriptions remain, see `posthouse subscription ls`\n",
 			func(ctx context.Context, name string) (any, error) {
 				return c.admin.DeleteUser(ctx, admin.NameRef{Name: name})
 			}))
 }
 
-// newRemove completes cmd as a command that calls remove after confirmation. question and done are formats for its argument.
-func newRemove(c *common, cmd *cobra.Command, question, done string, remove func(context.Context, string) (any, error)) *cobra.Command {
-	yes := false
-	yesFlag(cmd, &yes)
+// newRemove completes cmd as a command that calls remove after confirmation. loss and done are formats for its argument.
+func newRemove(c *common, cmd *cobra.Command, loss, done string, remove func(context.Context, string) (any, error)) *cobra.Command {
+	confirm := newConfirmation(cmd)
 	cmd.Aliases, cmd.Args = []string{"remove", "delete"}, cobra.ExactArgs(1)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if !yes {
-			if err := confirm(cmd, fmt.Sprintf(question, human.Escape(args[0]))); err != nil {
-				return err
-			}
+		if ok, err := confirm.proceed(func() (preview, error) { return c.previewLosses(fmt.Sprintf(loss, args[0])), nil }); !ok {
+			return err
 		}
 		removed, err := remove(cmd.Context(), args[0])
 		if err != nil {

@@ -118,5 +118,9 @@ func TestTimeoutIsExplained(t *testing.T) {
 
 func TestUserFilterWithPasswordVariable(t *testing.T) {
 	t.Setenv("POSTHOUSE_PASSWORD", "hunter22")
-	step(t, "--user mon2 link ls", ExitUsage, "--user is a filter")
+	step(t, "link ls --user mon2", ExitUsage, "--user is a filter")
+
+	// Before the command's name it is the global flag.
+	url, _ := fakeAPI(t, map[string]any{"GET /v1/links?user=alice": admin.Links{}})
+	step(t, "--user mon2 link ls --user alice --api "+url, 0)
 }

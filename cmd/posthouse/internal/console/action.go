@@ -125,3 +125,11 @@ func (r *request) takeNotice() string {
 
 // orUnset returns the value of a setting for a change.
 func orUnset(value string) string { return cmp.Or(value, "not set") }
+
+// sentences turns phrases into effects. The template escapes them.
+func sentences(phrases []string) (effects []string) {
+	for _, phrase := range phrases {
+		effects = append(effects, capitalize(phrase)+".")
+	}
+	return effects
+}

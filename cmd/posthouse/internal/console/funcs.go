@@ -75,12 +75,16 @@ func parseDuration(text string) time.Duration {
 // sentence turns an error or a description from the API into a sentence. It leaves a leading field name or identifier,
 // such as "max-age:", in lower case.
 func sentence(v any) string {
-	text := human.Escape(fmt.Sprint(v))
+	return strings.TrimSuffix(capitalize(human.Escape(fmt.Sprint(v))), ".") + "."
+}
+
+// capitalize capitalizes the first word of text, unless it looks like a name.
+func capitalize(text string) string {
 	first, _, _ := strings.Cut(text, " ")
 	if text != "" && strings.Trim(first, "abcdefghijklmnopqrstuvwxyz") == "" {
-		text = strings.ToUpper(text[:1]) + text[1:]
+		return strings.ToUpper(text[:1]) + text[1:]
 	}
-	return strings.TrimSuffix(text, ".") + "."
+	return text
 }
 
 // meter is the used fraction of a resource.
@@ -116,7 +120,8 @@ func statusOfSubscription(s admin.SubscriptionSummary) badge {
 		return badge{"flowing", "good"}
 	case s.Blocked == "empty", s.Blocked == "no-match", s.Blocked == "delayed":
 		return badge{s.Blocked, "quiet"}
-	case s.Blocked == "suspended", s.Blocked == "rejecting", s.Blocked == "poison", s.Blocked == "not-a-queue":
+	case s.Blocked == "suspended", s.Blocked == "rejecting", s.Blocked == "poison", s.Blocked == "not-a-queue",
+		s.Blocked == admin.ReasonBroker:
 		return badge{s.Blocked, "bad"}
 	}
 	return badge{s.Blocked, "warn"}

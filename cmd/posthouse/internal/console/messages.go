@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -141,28 +142,22 @@ func requeueRequest(r *request, s *admin.Subscription) (req admin.RequeueRequest
 	return req, err
 }
 
-// maxDestinations bounds the subscriptions whose limits the preview of a requeue checks.
-const maxDestinations = 10
-
 func previewRequeue(r *request, s *admin.Subscription) (*confirmation, error) {
 	req, err := requeueRequest(r, s)
 	if err != nil {
 		return nil, err
 	}
-	moved, peek := admin.Amount{Messages: s.Messages, Bytes: s.Bytes}, admin.PeekRequest{SubscriptionRef: refOf(s), At: req.At, Count: 100}
-	if req.At != 0 {
-		peek.Count = 1
-	}
-	page, err := r.api.Peek(r.ctx, peek)
+	moved := s.Messages
+	page, err := r.api.Peek(r.ctx, admin.PeekRequest{SubscriptionRef: refOf(s), At: req.At, Count: 1})
 	switch {
 	case err != nil:
 		return nil, err
 	case len(page.Messages) == 0 || page.Messages[0].Seq > req.Through:
 		return nil, errNothingToRequeue
 	case req.At != 0:
-		moved = admin.Amount{Messages: 1, Bytes: page.Messages[0].Size}
+		moved = 1
 	}
-	count := human.Plural(moved.Messages, "message")
+	count := human.Plural(moved, "message")
 	c := &confirmation{
 		Question: "Requeue " + count + " from " + s.Name + "?", Button: "Requeue " + count,
 		Effects: []string{
@@ -171,25 +166,10 @@ func previewRequeue(r *request, s *admin.Subscription) (*confirmation, error) {
 		},
 		Fields: url.Values{"through": {fmt.Sprint(req.Through)}},
 	}
-	checked := map[admin.SubscriptionRef]bool{}
-	for _, m := range page.Messages {
-		ref := admin.SubscriptionRef{Name: req.To, Owner: admin.QueueOwner}
-		if req.To == "" && m.DeadLetter != nil {
-			ref = admin.SubscriptionRef{Name: m.DeadLetter.Subscription, Owner: m.DeadLetter.Owner}
-		}
-		if ref.Name == "" || checked[ref] || len(checked) == maxDestinations {
-			continue
-		}
-		checked[ref] = true
-		to, err := r.api.Subscription(r.ctx, ref)
-		if l := to.Limits; err == nil && (l.MaxMessages > 0 && to.Messages+moved.Messages > l.MaxMessages ||
-			l.MaxBytes > 0 && to.Bytes+moved.Bytes > l.MaxBytes) {
-			c.Destructive = true
-			c.Effects = append(c.Effects, fmt.Sprintf("%s has no room for %s: it is %d%% full, and its overflow is %s. Raise its limits first.",
-				to.Name, count, meter(to.Used()).Percent(), l.Overflow))
-		}
-	}
-	return c, nil
+	_, withoutRoom, err := loss.OfRequeue(r.ctx, r.api, s, req)
+	c.Destructive = len(withoutRoom) > 0
+	c.Effects = append(c.Effects, sentences(withoutRoom)...)
+	return c, err
 }
 
 var errNothingToRequeue = admin.Errorf(admin.ErrNotFound, "nothing was requeued: the messages are no longer in the queue")

@@ -20,6 +20,8 @@ type overview struct {
 
 	Search      admin.SearchResult
 	SearchError error
+
+	BrokerProblems []string // one for each broker rule that does not move messages
 }
 
 // searchWait bounds how long the first scan of very many subscriptions delays the rest of the overview.
@@ -33,6 +35,7 @@ func loadOverview(r *request) (any, error) {
 	concurrently(
 		func() { r.Cluster, r.ClusterError = r.api.ClusterDetails(r.ctx) },
 		func() { o.Rates, o.RatesError = r.api.Rates(r.ctx) },
+		func() { o.BrokerProblems = brokerProblems(r) },
 		func() {
 			if o.SearchError == nil {
 				ctx, cancel := context.WithTimeout(r.ctx, searchWait)
@@ -61,6 +64,16 @@ func loadOverview(r *request) (any, error) {
 	o.Published = rateChart("Messages published per second", nodes, func(n *admin.NodeRates) []float32 { return n.In })
 	o.Delivered = rateChart("Messages delivered per second", nodes, func(n *admin.NodeRates) []float32 { return n.Out })
 	return o, nil
+}
+
+func brokerProblems(r *request) (problems []string) {
+	list, _ := r.api.Brokers(r.ctx) // a node that is not a member has no list
+	for i := range list.Rules {
+		if problem := list.Rules[i].Problem(); problem != "" {
+			problems = append(problems, problem)
+		}
+	}
+	return problems
 }
 
 // latest returns the newest of a node's rates, or 0.

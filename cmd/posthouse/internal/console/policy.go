@@ -2,11 +2,11 @@ package console
 
 import (
 	"cmp"
-	"fmt"
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -101,7 +101,7 @@ func previewPolicy(r *request) (*confirmation, error) {
 	for _, s := range p.Subscriptions {
 		c.Drops += s.Drops
 	}
-	losses := policyLosses(&p)
+	losses := sentences(loss.OfPolicy(&p))
 	if c.Destructive = len(losses) > 0; !c.Destructive {
 		losses = []string{"Drops no messages from the current backlogs."}
 	} else if more := len(losses) - pageSize; more > 0 {
@@ -109,36 +109,4 @@ func previewPolicy(r *request) (*confirmation, error) {
 	}
 	c.Effects = append(c.Effects, losses...)
 	return c, nil
-}
-
-// policyLosses describes how a new policy would, or might, drop or strand messages.
-func policyLosses(p *admin.PolicyChange) (losses []string) {
-	add := func(format string, args ...any) { losses = append(losses, fmt.Sprintf(format, args...)) }
-	for _, s := range p.Subscriptions {
-		switch {
-		case s.Error != "":
-			add("May drop messages of %s, whose backlog is unknown: %s.", s.Name, s.Error)
-		case s.Expires:
-			add("Removes %s, which has been idle for longer than expires-after.", s.Name)
-		case s.Drops > 0:
-			add("Drops %s of %s.", human.Plural(s.Drops, "message"), s.Name)
-		}
-	}
-	for _, q := range p.OrphanedQueues {
-		add("Turns the queue %s into a topic, which detaches %s and freezes %s.", q.Address, human.Plural(q.Consumers, "consumer"),
-			cmp.Or(q.Error, human.Plural(q.Messages, "message")))
-	}
-	for _, d := range p.DeadLetters {
-		if d.To == "" {
-			add("Drops up to %s of %s that wait for %s.", human.Plural(d.Messages, "dead letter"), d.Name, d.From)
-		}
-	}
-	for _, h := range p.Retention {
-		if h.Error != "" {
-			add("May delete messages that %s retains for replay: %s.", h.Pattern, h.Error)
-		} else if h.Drops > 0 {
-			add("Deletes %s that %s retains for replay.", human.Plural(h.Drops, "message"), h.Pattern)
-		}
-	}
-	return losses
 }

@@ -28,8 +28,15 @@ func addBrokerRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 
 	route(api, "POST "+admin.PathBrokerRules, auth.Administrator, operation{
 		id: "create-broker-rule", summary: "Connect an address with an external broker", errors: []int{409, 503},
-		description: "A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it.",
+		description: "A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it. " +
+			"Use `dry-run` to see which backlogs an in rule can make drop messages.",
 	}, a.CreateBrokerRule)
+
+	route(api, "PATCH "+admin.PathBrokerRule, auth.Administrator, operation{
+		id: "update-broker-rule", summary: "Disable or enable a broker rule", errors: []int{404, 503},
+		description: "A disabled rule does not connect, and its address behaves as if the broker were down. A restore or a recovery " +
+			"disables all rules.",
+	}, a.UpdateBrokerRule)
 
 	route(api, "DELETE "+admin.PathBrokerRule, auth.Administrator, operation{
 		id: "delete-broker-rule", summary: "Remove a broker rule", errors: []int{404, 503},

@@ -27,6 +27,9 @@ func (s *Service) Brokers(ctx context.Context) (admin.BrokerList, error) {
 			}
 			if found = slices.DeleteFunc(found, func(b admin.Bridge) bool { return b.Direction != direction }); len(found) == 0 {
 				found = []admin.Bridge{{Direction: direction, State: admin.BridgeUnassigned}}
+				if rule.Disabled {
+					found[0].State = admin.BridgeDisabled
+				}
 			}
 			rule.Bridges = append(rule.Bridges, found...)
 		}

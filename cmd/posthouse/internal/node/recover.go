@@ -90,6 +90,10 @@ func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.R
 			return report, fmt.Errorf("verify %s: %w", r.Config.Data, err)
 		}
 	}
+	// The node would start with its cached policy, in which the broker rules are still enabled.
+	if err := waypoint.DiscardCache(r.Config.Data); err != nil {
+		return report, err
+	}
 	if report, err = r.recover(ctx, store, damaged); err != nil {
 		err = fmt.Errorf("the recovery has not finished: %w; run the command again before you start the node", WithRemedy(err))
 	}

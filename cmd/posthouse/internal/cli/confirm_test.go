@@ -1,0 +1,72 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Without a terminal and without --yes, a destructive command names its losses and sends nothing but previews.
+func TestDestructiveCommandsAskFirst(t *testing.T) {
+	billing := admin.Subscription{ID: 7, Name: "billing", Owner: "bob", Address: "orders", Messages: 500, Head: 500,
+		Limits: model.Limits{MaxMessages: 500}}
+	rule := admin.BrokerRuleChange{BrokerRule: model.BrokerRule{Name: "legacy", Address: "orders"},
+		MayDrop: []admin.BacklogAtRisk{{Name: "billing", Overflow: "drop-oldest"}}}
+	letter := admin.Message{Seq: 1, DeadLetter: &admin.DeadLetter{Subscription: "billing", Owner: "bob"}}
+	dead := admin.Subscription{Name: "dead", Messages: 1, Head: 1}
+	url, requests := fakeAPI(t, map[string]any{
+		"PUT /v1/policy?dry-run=true": admin.PolicyChange{
+			OrphanedQueues: []admin.OrphanedQueue{{Address: "jobs"}},
+			Retention:      []admin.RetentionChange{{Pattern: "audit.#", Drops: 9}},
+			Subscriptions:  []admin.LimitsChange{{Name: "idle", Expires: true}},
+		},
+		"DELETE /v1/subscriptions/billing?dry-run=true&now=true":          billing,
+		"DELETE /v1/subscriptions/billing?dry-run=true":                   billing, // as with limits.undelete 0
+		"DELETE /v1/subscriptions/lost?dry-run=true&now=true":             admin.Subscription{Name: "lost", Error: "no leader"},
+		"DELETE /v1/subscriptions/billing/messages/3?dry-run=true":        admin.DropResult{Name: "billing", Messages: 1},
+		"POST /v1/broker-rules?dry-run=true":                              rule,
+		"PATCH /v1/broker-rules/legacy?dry-run=true":                      rule,
+		"GET /v1/dead-letters":                                            []admin.DeadLetterQueue{{Address: "dead", Subscription: &dead}},
+		"GET /v1/subscriptions/dead?owner=%24operator":                    dead,
+		"GET /v1/subscriptions/dead/messages?count=100&owner=%24operator": admin.Messages{Messages: []admin.Message{letter}},
+		"GET /v1/subscriptions/billing?owner=bob":                         billing,
+		"GET /v1/subscriptions":                                           []admin.Subscription{billing},
+	})
+	for line, want := range map[string][]string{
+		"policy apply -f -":             {"ends the queue jobs", "deletes 9 messages that audit.# retains", "removes idle"},
+		"subscription rm billing --now": {"permanently removes billing", "500 messages"},
+		"subscription rm billing":       {"permanently removes billing"},
+		"subscription rm lost --now":    {"an unknown number of messages"},
+		"subscription skip billing 3":   {"drops message 3 of billing"},
+		"dlq requeue":                   {"billing has no room for 1 message"},
+		"dlq requeue --to orders":       {"billing has no room for 1 message"},
+		"broker rule add legacy --broker old --mode in --address orders": {"drop messages of billing"},
+		"broker rule enable legacy":                                      {"drop messages of billing"},
+		"broker rm old":                                                  {"removes the broker old"},
+		"token rm abc":                                                   {"revokes the token abc"},
+	} {
+		args := append(strings.Fields(line), "--api", url)
+		code, _, stderr := runWithInput(strings.NewReader("policies: []"), args...)
+		if code != ExitUsage {
+			t.Errorf("%s: exit %d: %s", line, code, stderr)
+		}
+		wantOrder(t, stderr, append(want, "pass --yes")...)
+		if code, _, stderr := runWithInput(strings.NewReader("policies: []"), append(args, "--dry-run", "--yes")...); code != 0 {
+			t.Errorf("%s --dry-run: exit %d: %s", line, code, stderr)
+		}
+	}
+	for _, request := range *requests {
+		if !strings.HasPrefix(request, "GET ") && !strings.Contains(request, "dry-run=true") {
+			t.Errorf("%s was sent without confirmation", request)
+		}
+	}
+}
+
+// restorable returns the dry run of removing s, if it can be undeleted.
+func restorable(s admin.Subscription) admin.Subscription {
+	s.DeletedUntil = new(time.Now())
+	return s
+}

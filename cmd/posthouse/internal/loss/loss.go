@@ -1,0 +1,152 @@
+// Package loss describes the messages that an admin operation would, or might, lose. The command line and the web console
+// share it, so that both warn about the same things.
+//
+// Each loss is a phrase such as "drops 3 messages of billing". Its names are not escaped.
+package loss
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// OfPolicy describes how a new policy drops, discards or strands messages.
+func OfPolicy(p *admin.PolicyChange) (losses []string) {
+	add := func(format string, args ...any) { losses = append(losses, fmt.Sprintf(format, args...)) }
+	for _, q := range p.OrphanedQueues {
+		// Even an empty queue counts, because its publishers do not notice the change.
+		backlog := human.Plural(q.Messages, "message")
+		if q.Error != "" {
+			backlog = "an unknown number of messages"
+		}
+		add("ends the queue %s: new messages are no longer stored, which discards those that find no receiver; "+
+			"this detaches %s and freezes %s", q.Address, human.Plural(q.Consumers, "consumer"), backlog)
+	}
+	for _, h := range p.Retention {
+		if h.Error != "" {
+			add("may delete messages that %s retains for replay: %s", h.Pattern, h.Error)
+		} else if h.Drops > 0 {
+			add("deletes %s that %s retains for replay", human.Plural(h.Drops, "message"), h.Pattern)
+		}
+	}
+	for _, s := range p.Subscriptions {
+		switch {
+		case s.Error != "":
+			add("may drop messages of %s, whose backlog is unknown: %s", s.Name, s.Error)
+		case s.Expires:
+			add("removes %s with %s, because it has been idle for longer than expires-after", s.Name, human.Plural(s.Drops, "message"))
+		case s.Drops > 0:
+			add("drops %s of %s", human.Plural(s.Drops, "message"), s.Name)
+		}
+	}
+	for _, d := range p.DeadLetters {
+		if d.To == "" {
+			add("drops up to %s of %s that wait for %s", human.Plural(d.Messages, "dead letter"), d.Name, d.From)
+		}
+	}
+	return losses
+}
+
+// OfRequeue describes the destinations that have no room for the dead letters that req selects from a queue. Only those with
+// the overflow drop-oldest lose messages, because the others refuse a requeued message. all includes the others too.
+func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription,
+	req admin.RequeueRequest) (losses, all []string, err error) {
+	m, err := countMoves(ctx, api, queue, req)
+	if err != nil {
+		return nil, nil, err
+	}
+	destinations, err := m.destinations(ctx, api, amqp.CanonicalAddress(req.To))
+	for _, to := range destinations {
+		moved := m.total
+		if req.To == "" {
+			moved = sum(m.byOrigin[admin.SubscriptionRef{Name: to.Name, Owner: to.Owner}], m.unread)
+		}
+		tooMany := to.Limits.MaxMessages > 0 && to.Messages+moved.Messages > to.Limits.MaxMessages
+		tooLarge := to.Limits.MaxBytes > 0 && to.Bytes+moved.Bytes > to.Limits.MaxBytes
+		if !tooMany && !tooLarge {
+			continue
+		}
+		overflow := to.Limits.Enforced().Overflow
+		text := fmt.Sprintf("%s has no room for %s, and its overflow is %s; raise its limits first",
+			to.Name, human.Plural(moved.Messages, "message"), overflow)
+		if overflow == model.OverflowDropOldest {
+			text = "drops messages: " + text
+			losses = append(losses, text)
+		}
+		all = append(all, text)
+	}
+	return losses, all, err
+}
+
+// moves counts the dead letters that a requeue selects.
+type moves struct {
+	byOrigin map[admin.SubscriptionRef]admin.Amount
+	unread   admin.Amount // beyond maxPages; any of the origins may get them
+	total    admin.Amount // includes unread
+}
+
+// maxPages bounds how much of a dead-letter queue a preview reads.
+const maxPages = 20
+
+func countMoves(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (moves, error) {
+	m := moves{byOrigin: map[admin.SubscriptionRef]admin.Amount{}}
+	unread := admin.Amount{Messages: queue.Messages, Bytes: queue.Bytes}
+	peek := admin.PeekRequest{SubscriptionRef: req.SubscriptionRef, At: req.At, Count: 100}
+	for range maxPages {
+		page, err := api.Peek(ctx, peek)
+		if err != nil {
+			return m, err
+		}
+		for _, letter := range page.Messages {
+			unread.Messages -= min(unread.Messages, 1)
+			unread.Bytes -= min(unread.Bytes, letter.Size)
+			origin := cmp.Or(letter.DeadLetter, new(admin.DeadLetter))
+			if letter.Seq > req.Through || (req.Subscription != "" && req.Subscription != origin.Subscription) {
+				continue
+			}
+			size := admin.Amount{Messages: 1, Bytes: letter.Size}
+			m.total = sum(m.total, size)
+			if origin.Subscription != "" {
+				ref := admin.SubscriptionRef{Name: origin.Subscription, Owner: origin.Owner}
+				m.byOrigin[ref] = sum(m.byOrigin[ref], size)
+			}
+		}
+		if page.Next == 0 || page.Next > req.Through {
+			return m, nil
+		}
+		peek.At = page.Next
+	}
+	m.unread = unread
+	m.total = sum(m.total, unread)
+	return m, nil
+}
+
+// destinations returns the subscriptions of the address to, or else the origins that still exist.
+func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) (found []admin.Subscription, err error) {
+	if to != "" {
+		found, err = api.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
+		return slices.DeleteFunc(found, func(s admin.Subscription) bool { return !model.Subscribes(s.Address, to) }), err
+	}
+	byName := func(a, b admin.SubscriptionRef) int { return cmp.Compare(a.Name, b.Name) }
+	for _, ref := range slices.SortedFunc(maps.Keys(m.byOrigin), byName) {
+		switch s, err := api.Subscription(ctx, ref); {
+		case err == nil:
+			found = append(found, s)
+		case !errors.Is(err, admin.ErrNotFound):
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
+func sum(a, b admin.Amount) admin.Amount {
+	return admin.Amount{Messages: a.Messages + b.Messages, Bytes: a.Bytes + b.Bytes}
+}

@@ -1,0 +1,67 @@
+package leader
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// fromBroker publishes messages of the given sizes as a broker rule that starts or resumes, and returns the leader's answer.
+func (a *fakeClient) fromBroker(address string, sizes ...int) string {
+	var items []rpc.PublishItem
+	for i, size := range sizes {
+		item := rpc.PublishItem{User: model.BridgeUser, Client: 1, Resumes: i == 0, Address: address, Payload: make([]byte, size)}
+		items = append(items, item)
+	}
+	a.publishItems(items...)
+	return a.receive()
+}
+
+func TestBrokerRuleWaitsWhileEveryBacklogIsFull(t *testing.T) {
+	for _, overflow := range []model.Overflow{model.OverflowDropOldest, model.OverflowDropNewest, model.OverflowSuspend} {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
+			small := ts.subscribe("orders", model.Limits{MaxMessages: 3, Overflow: overflow})
+			router := ts.connect("r1", 1)
+			answer := router.fromBroker("orders", slices.Repeat([]int{10}, 5)...)
+			if strings.Count(answer, "(deferred") != 2 || ts.backlog(small) != 3 || ts.dropCauses(small) != "" {
+				t.Fatalf("%s, alone: got %s, a backlog of %d and drops %q", overflow, answer, ts.backlog(small), ts.dropCauses(small))
+			}
+
+			// The full backlog does not hold up one that has room, until that is full too.
+			large := ts.subscribe("orders", model.Limits{MaxMessages: 4})
+			answer = router.fromBroker("orders", slices.Repeat([]int{10}, 5)...)
+			if strings.Count(answer, "(deferred") != 1 || ts.backlog(large) != 4 || ts.dropCauses(large) != "" {
+				t.Fatalf("%s, with another: got %s, a backlog of %d and drops %q", overflow, answer, ts.backlog(large), ts.dropCauses(large))
+			}
+
+			// Other publishers never wait.
+			router.publish("orders", "x")
+			if got := ts.dropCauses(large); got != "max-messages:1" {
+				t.Errorf("%s, after a client's publish: got drops %q", overflow, got)
+			}
+		})
+	}
+}
+
+func TestG03SmallMessageDoesNotPassOneThatWaitsForRoom(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("orders", model.Limits{MaxBytes: 1000})
+		router := ts.connect("r1", 1)
+		if answer := router.fromBroker("orders", 600, 600, 10); strings.Count(answer, "(deferred") != 2 || ts.backlog(sub) != 1 {
+			t.Errorf("got %s and a backlog of %d, want only the first message stored", answer, ts.backlog(sub))
+		}
+	})
+}
+
+func TestBrokerRuleDoesNotWaitForAMessageThatNeverFits(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("orders", model.Limits{MaxBytes: 1000})
+		router := ts.connect("r1", 1)
+		if answer := router.fromBroker("orders", 10, 2000, 10); !strings.Contains(answer, "(size") || ts.backlog(sub) != 2 {
+			t.Errorf("got %s and a backlog of %d, want only the large message refused", answer, ts.backlog(sub))
+		}
+	})
+}
