@@ -2691,6 +2691,13 @@ components:
         error:
           description: Why drops is unknown.
           type: string
+        except:
+          description: Narrower rules that retain some of the messages, so drops is an upper bound.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         pattern:
           description: The pattern of the rule that retains them.
           type: string
@@ -3057,7 +3064,7 @@ components:
           description: active, except while it is being created or removed.
           type: string
         unknownGap:
-          description: "Cause of an unacknowledged gap of unknown size: recovered or restored."
+          description: "Cause of an unacknowledged gap of unknown size: recovered, restored, or the limit of a history."
           type: string
         unreported:
           description: Dropped messages not yet reported to the subscriber.
