@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/amqp"
@@ -31,9 +32,13 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 			"this detaches %s and freezes %s", q.Address, human.Plural(q.Consumers, "consumer"), backlog)
 	}
 	for _, h := range p.Retention {
-		if h.Error != "" {
+		switch {
+		case h.Error != "":
 			add("may delete messages that %s retains for replay: %s", h.Pattern, h.Error)
-		} else if h.Drops > 0 {
+		case h.Drops > 0 && len(h.Except) > 0:
+			add("deletes up to %s that %s retains for replay, except those of %s",
+				human.Plural(h.Drops, "message"), h.Pattern, strings.Join(h.Except, ", "))
+		case h.Drops > 0:
 			add("deletes %s that %s retains for replay", human.Plural(h.Drops, "message"), h.Pattern)
 		}
 	}
