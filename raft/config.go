@@ -19,7 +19,6 @@ const (
 	commitTimeout  = 200 * time.Millisecond // longest delay until an idle follower learns of a commit
 	reportInterval = 200 * time.Millisecond // how often nodes exchange status
 	maxProposals   = 1024                   // commands per group, queued or in flight
-	maxPinnedBytes = 8 << 30                // log size at which a snapshot transfer is abandoned
 )
 
 // Config configures a Node. Store and Fatal are required, and so is Listener if there are peers. Other zero fields take
@@ -77,7 +76,7 @@ type Config struct {
 	TrailingMin   uint64 // minimum entries retained before a snapshot; default 64
 	TrailingMax   uint64 // maximum entries retained before a snapshot; default 8192
 
-	TransferRate int64         // bytes per second for each snapshot transfer, < 0 for no limit; default 64 MiB
+	TransferRate int64         // bytes per second by which a snapshot transfer outpaces the log, < 0 for no limit; default 64 MiB
 	TransferIdle time.Duration // idle timeout of a snapshot transfer, which is then resumed; default 10 s
 
 	StallLimit time.Duration // a slower log write or Apply disconnects the replica; default 1 s

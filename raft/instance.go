@@ -95,7 +95,8 @@ func (g *Group) open() (*instance, error) {
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
 	inst.trans = newTransport(inst)
-	inst.logs = pacedLog{&logStore{log: g.log, op: &g.logOp, fatal: g.node.fatal}, inst.trans.pacer}
+	logs := &logStore{log: g.log, op: &g.logOp, firstNeeded: g.sender.firstNeeded, fatal: g.node.fatal}
+	inst.logs = pacedLog{logs, inst.trans.pacer}
 	g.fenced.Store(false)
 	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, &stableStore{log: g.log, op: &g.logOp}, g.snapshots, inst.trans)
 	if err != nil {

@@ -18,6 +18,8 @@ import (
 type logStore struct {
 	log *storage.Log
 	op  *operation
+	// firstNeeded returns the first index that a truncation after a snapshot must keep. It may be nil.
+	firstNeeded func() uint64
 	// fatal does not return. Every log error is fatal, because Raft would otherwise retry.
 	fatal func(msg string, err error)
 }
@@ -76,25 +78,30 @@ func (s *logStore) check(operation string, err error) {
 	s.fatal(operation, err)
 }
 
-// DeleteRange removes the entries min to max. Raft only removes a prefix after a snapshot, or a conflicting suffix; any
-// other range is an error.
-func (s *logStore) DeleteRange(min, max uint64) error {
+// DeleteRange removes the entries from low to high. Raft only removes a prefix after a snapshot, or a conflicting suffix;
+// any other range is an error.
+func (s *logStore) DeleteRange(low, high uint64) error {
 	first, last := s.log.First(), s.log.Last()
 	switch {
-	case last == 0 || max < first || min > last:
+	case last == 0 || high < first || low > last:
 		return nil
-	case min <= first:
-		err := s.log.TruncateBefore(max + 1)
+	case low <= first:
+		end := high + 1
+		// Raft always retains the last entry after a snapshot. A range that includes it is a conflict, and must go entirely.
+		if high < last && s.firstNeeded != nil {
+			end = min(end, s.firstNeeded())
+		}
+		err := s.log.TruncateBefore(end)
 		s.check("truncate the start of the log", err)
 		return err
-	case max >= last:
+	case high >= last:
 		s.op.begin()
-		err := s.log.TruncateFrom(min)
+		err := s.log.TruncateFrom(low)
 		s.op.end()
 		s.check("truncate the end of the log", err)
 		return err
 	}
-	return fmt.Errorf("cannot delete entries %d to %d from the middle of the log (%d to %d)", min, max, first, last)
+	return fmt.Errorf("cannot delete entries %d to %d from the middle of the log (%d to %d)", low, high, first, last)
 }
 
 // reconcileLog discards the log unless it continues the snapshot at (index, term). hashicorp/raft would keep a

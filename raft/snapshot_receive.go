@@ -181,7 +181,7 @@ func (in *snapshotReceiver) dropStaged() {
 }
 
 // expire drops a staged snapshot that is unlikely to be installed: either the replica has caught up through another
-// leader's log, or the sender has been silent for longer than it waits itself (see snapshotSender.pinsLog). A staged
+// leader's log, or the sender has been silent for longer than it waits itself (see snapshotSender.review). A staged
 // snapshot prevents local snapshots, so the log would otherwise grow forever.
 func (in *snapshotReceiver) expire() {
 	applied, _, _ := in.group.fsm.current()

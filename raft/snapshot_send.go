@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -12,13 +13,15 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// snapshotSender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up.
-// Otherwise a slow follower would need the next snapshot before it had finished this one, and never catch up.
+// snapshotSender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up; see
+// snapshot_pin.go.
 type snapshotSender struct {
-	group *Group
+	group     *Group
+	holdUntil atomic.Pointer[time.Time] // see Group.ShortOfLogSpace
 
 	mu        sync.Mutex
 	transfers map[string]*transfer // by server ID
+	reclaim   reclaimWait
 }
 
 // transfer is the snapshot transfer to one follower. snapshotSender.mu guards all fields except index and attempt. The
@@ -27,9 +30,12 @@ type transfer struct {
 	index   uint64        // the index of the snapshot
 	attempt chan struct{} // capacity 1; full during an attempt, since an older term's may still be running
 
+	phase      transferPhase
 	export     *storage.Export
-	lastActive time.Time // the follower's last activity; zero if it was never reached, which pins nothing
-	installed  bool      // the snapshot is installed, and the follower is replaying the log
+	chunks     uint64    // how many different chunks of the export were requested
+	sent       int64     // their size
+	replayed   uint64    // where the follower's log ends; 0 before phaseReplaying
+	lastActive time.Time // the follower's last progress; zero if it was never reached, which pins nothing
 	attempts   int
 }
 
@@ -38,6 +44,9 @@ type transfer struct {
 func (o *snapshotSender) deliver(inst *instance, to string, args *hraft.InstallSnapshotRequest, install func() error) error {
 	if o.group.isDamaged() {
 		return errWitness
+	}
+	if o.reclaiming() {
+		return errReclaiming
 	}
 	s := o.begin(to, args.LastLogIndex)
 	defer o.end(s)
@@ -56,14 +65,24 @@ func (o *snapshotSender) deliver(inst *instance, to string, args *hraft.InstallS
 		}
 		return fmt.Errorf("send snapshot to %s: %w", to, err)
 	}
+	o.enter(s, phaseInstalling)
 	if err := install(); err != nil {
 		return err
 	}
+	o.enter(s, phaseReplaying)
+	return nil
+}
+
+// enter records that the follower has reached a phase after the copy.
+func (o *snapshotSender) enter(s *transfer, phase transferPhase) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	s.installed = true
-	s.closeExport()
-	return nil
+	s.phase = phase
+	s.lastActive = time.Now()
+	if phase == phaseReplaying {
+		s.replayed = s.index
+		s.closeExport()
+	}
 }
 
 // begin returns the transfer to a follower, and starts a new one if the snapshot has changed.
@@ -78,7 +97,8 @@ func (o *snapshotSender) begin(to string, index uint64) *transfer {
 		s = &transfer{index: index, attempt: make(chan struct{}, 1)}
 		o.transfers[to] = s
 	}
-	s.installed = false
+	s.phase = phaseCopying
+	s.replayed = 0
 	s.attempts++
 	return s
 }
@@ -98,48 +118,12 @@ func (o *snapshotSender) remove(to string, s *transfer) {
 	s.closeExport()
 }
 
-// pinsLog removes finished and expired transfers, and reports whether any remaining one needs the log. With abort set
-// it removes them all.
-func (o *snapshotSender) pinsLog(abort bool) bool {
-	g := o.group
-	if o.idle() {
-		return false
-	}
-	reports, near := map[string]Report{}, map[string]bool{}
-	for _, r := range g.Reports() {
-		reports[r.Replica], near[r.Replica] = r, g.withinTrailing(r.LastIndex)
-	}
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	pinned := false
-	for to, s := range o.transfers {
-		r, member := reports[to]
-		if s.lastActive.IsZero() && !abort && (member || s.attempts > 0) {
-			continue
-		}
-		if member && r.Live && s.installed {
-			s.lastActive = time.Now() // the follower is catching up
-		}
-		caughtUp := s.installed && member && near[to]
-		if abort || !member || caughtUp || s.attempts == 0 && time.Since(s.lastActive) > g.cfg.transferExpiry() {
-			delete(o.transfers, to)
-			s.closeExport()
-			if abort && !s.lastActive.IsZero() {
-				g.logger.Warn("the log pinned for a snapshot transfer is too large; restarting the transfer", "replica", to)
-			}
-			continue
-		}
-		pinned = true
-	}
-	return pinned
-}
-
-// sending reports whether a follower is receiving a snapshot.
+// sending reports whether a follower is receiving a snapshot, or the log that was pinned for it.
 func (o *snapshotSender) sending() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, s := range o.transfers {
-		if s.export != nil && time.Since(s.lastActive) < o.group.cfg.TransferIdle {
+		if time.Since(s.lastActive) < o.group.cfg.TransferIdle {
 			return true
 		}
 	}
@@ -150,15 +134,6 @@ func (o *snapshotSender) idle() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return len(o.transfers) == 0
-}
-
-// withinTrailing reports whether a follower whose log ends at index is safely within the log that truncation retains.
-func (g *Group) withinTrailing(index uint64) bool {
-	limits := g.logLimits()
-	if index+limits.trailingMin/2 >= g.log.Last() {
-		return true
-	}
-	return g.log.BytesAfter(index) <= limits.trailingBytes/2 && index+g.cfg.TrailingMax/2 >= g.log.Last()
 }
 
 // close ends all transfers. Attempts in progress fail.
@@ -183,6 +158,9 @@ func (s *transfer) closeExport() {
 func (o *snapshotSender) exportOf(inst *instance, s *transfer, to string) (*storage.Export, error) {
 	o.mu.Lock()
 	e := s.export
+	if !s.reached() {
+		s.lastActive = time.Now() // pins the log before the export starts
+	}
 	o.mu.Unlock()
 	if e != nil && e.Err() == nil {
 		return e, nil
@@ -198,6 +176,8 @@ func (o *snapshotSender) exportOf(inst *instance, s *transfer, to string) (*stor
 		return nil, storage.ErrExportGone
 	}
 	s.export = e
+	s.chunks = 0
+	s.sent = 0
 	return e, nil
 }
 
@@ -224,15 +204,20 @@ func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraf
 	if err := t.send(messageOffer, proposal.append(nil)); err != nil {
 		return err
 	}
+	return o.serveChunks(inst, s, t, export, proposal)
+}
+
+// serveChunks answers the requests that follow an offer.
+func (o *snapshotSender) serveChunks(inst *instance, s *transfer, t *transferStream, export *storage.Export, offered offer) error {
+	g := o.group
 	pace := pacer{rate: g.cfg.TransferRate, start: time.Now()}
+	paced := g.log.Last() // the entries up to this one have raised the rate
+	warned := false
 	for {
 		k, body, err := t.receive(maxControlSize)
 		if err != nil {
 			return err
 		}
-		o.mu.Lock()
-		s.lastActive = time.Now()
-		o.mu.Unlock()
 		switch k {
 		case messageStaged:
 			return nil
@@ -242,8 +227,12 @@ func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraf
 		default:
 			return fmt.Errorf("unexpected message of kind %d", k)
 		}
-		if inst.raft.State() != hraft.Leader || inst.raft.CurrentTerm() != args.Term {
+		if inst.raft.State() != hraft.Leader || inst.raft.CurrentTerm() != offered.Term {
 			return ErrNotLeader // the next leader starts its own transfer
+		}
+		if g.lastSnapshot().index > offered.Header.Index {
+			// A truncation had begun before this transfer pinned the log, so the follower could not continue from the export.
+			return storage.ErrExportGone
 		}
 		want, err := parseWant(body)
 		if err != nil {
@@ -253,7 +242,18 @@ func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraf
 		if err != nil {
 			return err
 		}
-		if err := pace.wait(inst.ctx, len(chunk)); err != nil {
+		if g.copyOutrunsRoom(export, o.countChunk(s, want, len(chunk)), offered.Size) {
+			o.holdUntil.Store(new(time.Now().Add(holdTime)))
+			if !warned {
+				warned = true
+				g.logger.Warn("little disk space is left for the log that a new copy needs; slowing publishers until the copy ends")
+			}
+		}
+		// The limit is on top of the publishers' rate. Otherwise it could make the copy slower than they are.
+		last := g.log.Last()
+		published := g.bytesBetween(paced, last)
+		paced = last
+		if err := pace.wait(inst.ctx, int64(len(chunk))-published); err != nil {
 			return err
 		}
 		if err := t.send(messageChunk, chunk); err != nil {
@@ -263,6 +263,19 @@ func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraf
 	}
 }
 
+// countChunk records a request for chunk n, and returns the bytes of the export that were sent. A repeated request is not
+// progress, so a follower that keeps failing at one chunk does not keep the log pinned.
+func (o *snapshotSender) countChunk(s *transfer, n uint64, size int) (sent int64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if n >= s.chunks {
+		s.chunks = n + 1
+		s.sent += int64(size)
+		s.lastActive = time.Now()
+	}
+	return s.sent
+}
+
 // pacer limits the rate of a stream.
 type pacer struct {
 	rate  int64 // bytes per second; < 0 for no limit
@@ -270,12 +283,13 @@ type pacer struct {
 	sent  int64
 }
 
-func (p *pacer) wait(ctx context.Context, n int) error {
+// wait blocks until the earlier bytes are within the rate, and then counts n more. n may be negative.
+func (p *pacer) wait(ctx context.Context, n int64) error {
 	if p.rate < 0 {
 		return ctx.Err()
 	}
 	sendAt := p.start.Add(time.Duration(float64(p.sent) / float64(p.rate) * float64(time.Second)))
-	p.sent += int64(n)
+	p.sent += n
 	d := time.Until(sendAt)
 	if d <= 0 {
 		return ctx.Err()

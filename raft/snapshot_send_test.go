@@ -41,7 +41,8 @@ func TestTransferToRemovedReplica(t *testing.T) {
 		if tc.used {
 			s.lastActive = time.Now()
 		}
-		pinned := o.pinsLog(false)
+		o.review()
+		pinned := o.needsRecord()
 		if retained := o.transfers[tc.to] == s; retained != tc.retained || pinned != tc.pinned {
 			t.Errorf("%s: transfer retained: %t, log pinned: %t", tc.name, retained, pinned)
 		}
@@ -81,5 +82,23 @@ func TestClosedExportIsReplaced(t *testing.T) {
 	o.close()
 	if second.Err() == nil {
 		t.Error("the export is still open after close")
+	}
+}
+
+func TestPinRoom(t *testing.T) {
+	const warn, full, share = 2000, 200, 250
+	for _, tc := range []struct {
+		name       string
+		free, want int64
+	}{
+		{"ample space stays above warn", 10_000, 6000},
+		{"just above warn", 2010, share},
+		{"below warn", 1500, share},
+		{"nearly full", 400, 100},
+		{"full", 100, 0},
+	} {
+		if got := pinRoom(tc.free, warn, full, share); got != tc.want {
+			t.Errorf("%s: got %d, want %d", tc.name, got, tc.want)
+		}
 	}
 }

@@ -111,13 +111,17 @@ func (k *snapshotSink) persist() error {
 	if err != nil && !errors.Is(err, storage.ErrNotFound) {
 		return fmt.Errorf("read snapshot record: %w", err)
 	}
-	if err == nil && old.Index >= k.meta.Index {
+	switch exists := err == nil; {
+	case exists && old.Index > k.meta.Index:
 		return errSuperseded
+	case exists && old.Index == k.meta.Index:
+		// There is nothing to write, but Raft truncates the log only after a snapshot.
+	default:
+		if err := k.store.state.PutSnapshotRecord(k.store.ctx, makeRecord(&k.meta)); err != nil {
+			return fmt.Errorf("write snapshot record: %w", err)
+		}
+		k.store.onRecord(k.meta.Index, k.meta.Term)
 	}
-	if err := k.store.state.PutSnapshotRecord(k.store.ctx, makeRecord(&k.meta)); err != nil {
-		return fmt.Errorf("write snapshot record: %w", err)
-	}
-	k.store.onRecord(k.meta.Index, k.meta.Term)
 	k.meta.ID = snapshotID
 	k.persisted = true
 	return nil

@@ -16,19 +16,21 @@ const truncateInterval = 500 * time.Millisecond
 func (g *Group) truncate() {
 	g.receiver.expire()
 	g.space.check()
+	g.sender.review()
 	if inst := g.instance(); inst != nil && g.wantsSnapshot() {
 		g.snapshot(inst)
 	}
 }
 
-// logLimits bounds the length of one group's log. The fields correspond to those of Config, and to maxPinnedBytes.
+// logLimits bounds the length of one group's log. Most fields correspond to those of Config.
 type logLimits struct {
-	snapshotBytes, trailingBytes, pinnedBytes int64
-	trailingMin                               uint64
+	snapshotBytes, trailingBytes int64
+	trailingMin                  uint64
+	usualBytes                   int64 // a longer log counts as pinned
 }
 
 // logLimits returns the configured limits, lowered so that the logs of all groups together take at most an eighth of
-// the volume, plus a quarter for a transfer. While the disk is full the logs shrink to an eighth of that, except for
+// the volume, unless a transfer pins them. While the disk is full the logs shrink to an eighth of that, except for
 // entries that a live replica still needs. A replica that is down pins nothing; it gets a snapshot later.
 func (g *Group) logLimits() logLimits {
 	const maxEntryBytes = 1 << 20
@@ -37,8 +39,8 @@ func (g *Group) logLimits() logLimits {
 	l := logLimits{
 		snapshotBytes: min(g.cfg.SnapshotBytes, share),
 		trailingBytes: min(g.cfg.TrailingBytes, share),
-		pinnedBytes:   min(maxPinnedBytes, volume/4),
 	}
+	l.usualBytes = 2 * (l.snapshotBytes + l.trailingBytes)
 	if g.cfg.Store.Space().Level == storage.SpaceFull {
 		needed := l.trailingBytes / 8
 		for _, r := range g.Reports() {
@@ -46,30 +48,27 @@ func (g *Group) logLimits() logLimits {
 				needed = max(needed, g.bytesBetween(r.LastIndex, g.log.Last()))
 			}
 		}
-		// Publishes are rejected, so a transfer can finish with a log of the usual size.
-		l.pinnedBytes = min(l.pinnedBytes, 2*(l.snapshotBytes+l.trailingBytes))
 		l.snapshotBytes, l.trailingBytes = l.snapshotBytes/8, min(l.trailingBytes, needed)
 	}
 	l.trailingMin = min(g.cfg.TrailingMin, uint64(max(l.trailingBytes/maxEntryBytes, 2)))
 	return l
 }
 
-// wantsSnapshot reports whether to record a snapshot now. It returns false while an outgoing transfer pins the log, or
-// an incoming one is about to replace the record.
+// wantsSnapshot reports whether to record a snapshot now. It returns false while an outgoing transfer needs the current
+// record, or an incoming one is about to replace it.
 func (g *Group) wantsSnapshot() bool {
+	if g.receiver.busy() || g.sender.needsRecord() {
+		return false
+	}
 	record := g.lastSnapshot().index
 	applied, _, _ := g.fsm.current()
-	if applied <= record || g.receiver.busy() {
-		return false
-	}
 	limits := g.logLimits()
-	if g.sender.pinsLog(g.log.Bytes() > limits.pinnedBytes) {
-		return false
-	}
 	switch bytes := g.bytesBetween(record, applied); {
+	case g.canShrink(limits, min(record, g.sender.firstNeeded())):
+		return true // a follower has replayed pinned entries, or the disk is full
+	case applied <= record:
+		return false
 	case bytes >= limits.snapshotBytes:
-		return true
-	case g.node.space().Level == storage.SpaceFull && g.canShrink(limits, record):
 		return true
 	case bytes < limits.snapshotBytes/4:
 		return false
@@ -79,10 +78,10 @@ func (g *Group) wantsSnapshot() bool {
 	return err == nil && g.bytesBetween(record, durable) >= limits.snapshotBytes/4
 }
 
-// canShrink reports whether the last snapshot left much more of the log behind it than the limits now allow.
-func (g *Group) canShrink(limits logLimits, record uint64) bool {
-	return record >= g.log.First()+limits.trailingMin &&
-		g.bytesBetween(0, record) > 2*limits.trailingBytes+limits.snapshotBytes
+// canShrink reports whether the log has much more before an index than the limits allow.
+func (g *Group) canShrink(limits logLimits, index uint64) bool {
+	return index >= g.log.First()+limits.trailingMin &&
+		g.bytesBetween(0, index) > 2*limits.trailingBytes+limits.snapshotBytes
 }
 
 // bytesBetween returns the size of the log entries in (a, b].

@@ -353,6 +353,7 @@ func (w *Waypoint) openShard(id uint32) error {
 		DiskSurvey:     w.disk.latest.Load,
 		DiskShare:      w.disk.share.Load,
 		UploadSpace:    w.disk.uploads.Load,
+		ShortOfLog:     s.group.ShortOfLogSpace,
 		Volume:         w.volume,
 		Memory:         w.memory,
 		CacheBytes:     w.budget.cache,

@@ -29,15 +29,24 @@ type volumeCluster struct {
 }
 
 func startOnSmallVolumes(t *testing.T) volumeCluster {
+	return startOnVolumes(t, smallVolume, func(*storage.Config) {}, func(*raft.Config) {})
+}
+
+// startOnVolumes is startOnSmallVolumes with another size, and with changes to the default settings.
+func startOnVolumes(t *testing.T, size int64, tuneStore func(*storage.Config), tuneRaft func(*raft.Config)) volumeCluster {
 	c := New(t, Options{
 		Waypoint: true,
 		Store: func(_ string, sc *storage.Config) {
 			sc.Reserve, sc.LowSpace, sc.FullSpace, sc.SegmentBytes, sc.StateMemory = 0, 0, 0, 0, 0
+			tuneStore(sc)
 		},
-		Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false },
+		Tune: func(_ string, rc *raft.Config) {
+			rc.NoBalance = false
+			tuneRaft(rc)
+		},
 	})
 	for _, name := range c.Names() {
-		c.Node(name).FS.SetFree(smallVolume)
+		c.Node(name).FS.SetFree(size)
 		c.Up(name)
 	}
 	return volumeCluster{c, rand.NewChaCha8([32]byte{})}

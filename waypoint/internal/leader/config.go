@@ -77,6 +77,9 @@ type Config struct {
 	// UploadSpace returns the space for uploads, or nil to put no bound on them, which is the default. It is called like
 	// DiskSurvey.
 	UploadSpace func() *UploadSpace
+	// ShortOfLog reports whether publishes should wait; see raft.Group.ShortOfLogSpace. It is called like DiskSurvey. The
+	// default returns false.
+	ShortOfLog func() bool
 	// Volume returns the size of the members' volumes in bytes, or 0 if it is unknown. It must not block.
 	Volume func() uint64
 	// Clock measures the time budget of scans; the default is time.Now. Ages and expiry use the Raft group's clock.
@@ -150,6 +153,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.DiskSurvey == nil {
 		c.DiskSurvey = func() *DiskSurvey { return nil }
+	}
+	if c.ShortOfLog == nil {
+		c.ShortOfLog = func() bool { return false }
 	}
 	if c.DiskShare == nil {
 		c.DiskShare = func() *DiskShare { return nil }

@@ -48,6 +48,7 @@ type ingest struct {
 	reported     int64                     // this leader's share of Config.Memory
 
 	nextStreamScan, nextPageScan time.Time
+	lastStored                   time.Time // when a batch with publishes or parts was last applied
 
 	proposedOpens     []*session // parallel to the command's OpenStream
 	proposedPublishes []publish  // in the order of the command's Publish, where a part is followed by its own publishes
@@ -308,6 +309,9 @@ func (in *ingest) collectCleanup(b *batch) {
 
 // applied acknowledges the batch's publishes and parts.
 func (in *ingest) applied(b *batch, res *shard.Result) {
+	if len(in.proposedPublishes)+len(in.proposedUploads) > 0 {
+		in.lastStored = in.epoch.Now()
+	}
 	if len(in.proposedPublishes) > 0 {
 		in.publishesApplied(b, res)
 		in.rests.applied(in.epoch.Now())

@@ -174,10 +174,12 @@ func (s *leaderState) buildBatch(b *batch) {
 	// Publishes must see which uploads and deduplication pages the command deletes. They stay out of a command that
 	// changes subscriptions or limits, because admission would use stale state.
 	s.ingest.collectCleanup(b)
-	if mayDrop && !b.changesSubscriptions() {
-		s.ingest.collectPublishes(b)
+	if !s.ingest.waitsForLogSpace() {
+		if mayDrop && !b.changesSubscriptions() {
+			s.ingest.collectPublishes(b)
+		}
+		s.ingest.collectParts(b) // after publishes, because a first part takes a seq that admission has not projected
 	}
-	s.ingest.collectParts(b) // after publishes, because a first part takes a seq that admission has not projected
 	s.transactions.collectEnds(b)
 	s.dispatcher.marks.collect(b)
 	s.dispatcher.collectClock(b)

@@ -1,0 +1,204 @@
+package raft
+
+import (
+	"errors"
+	"math"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+)
+
+// A follower that receives a snapshot needs every entry that is written meanwhile, so the leader pins its log:
+//
+//	phase       the follower                  the leader's log
+//	copying     requests chunks               grows by what is published
+//	installing  replaces its state            the same
+//	replaying   appends the pinned entries    is truncated behind the follower
+//
+// The pin therefore peaks at the end of the copy. A copy that is faster than the publishers pins less than its own size,
+// and a replay that is faster than they are ends.
+//
+// Only the leader's free disk space bounds the pin (see pinRoom). A fixed bound was rejected: some backlog always takes
+// longer to copy than the publishers need to reach it, and its copy would restart forever. If the room is too small:
+//
+//   - A copy that is faster than the publishers slows them down, so that it ends before the room does.
+//   - Any other copy is abandoned when the room is used up, and starts again. A slow follower must not slow the cluster (G8).
+
+// transferPhase is how far a follower has come with a snapshot.
+type transferPhase int
+
+const (
+	phaseCopying transferPhase = iota
+	phaseInstalling
+	phaseReplaying
+)
+
+const (
+	// unknownVolumeRoom is the room for a pin if the file system does not report its free space.
+	unknownVolumeRoom = 8 << 30
+	// holdTime is how long one chunk can hold back the publishers. It is short, so that a follower that stalls releases them.
+	holdTime = 250 * time.Millisecond
+)
+
+// pinUsage returns the bytes by which the log exceeds its usual size, and the room for them.
+func (g *Group) pinUsage() (used, room int64) {
+	store := g.cfg.Store
+	used = max(g.log.Bytes()-g.logLimits().usualBytes, 0)
+	switch space := store.Space(); {
+	case space.Waiting:
+		return used, 0
+	case space.Total == 0:
+		return used, unknownVolumeRoom
+	default:
+		low, warn := store.WarnRange()
+		share := (warn - low) / int64(max(len(g.node.allGroups()), 1))
+		return used, pinRoom(space.Free+used, warn, store.FullSpace(), share)
+	}
+}
+
+// pinRoom returns how many bytes a group may pin on a disk that would otherwise have the given bytes free.
+//
+// The pin stays clear of the level warn, below which the largest backlogs stop growing and may drop messages. A disk that
+// is near that level already must still be able to send a copy. The group then gets a small share, clear of the level full.
+func pinRoom(free, warn, full, share int64) int64 {
+	ample := (free - warn) / 4 * 3
+	short := min(share, (free-full)/2)
+	return max(ample, short, 0)
+}
+
+// pinAllowance returns the part of room that a copy may have pinned after it has sent so many bytes. That is two thirds at
+// the estimated size. It never reaches room, because compressed data makes the estimate too low.
+func pinAllowance(room, sent, size int64) int64 {
+	return int64(float64(room) * float64(sent) / float64(max(sent+size/2, 1)))
+}
+
+// copyOutrunsRoom reports whether a copy is faster than the publishers, but would still run out of room at their rate.
+func (g *Group) copyOutrunsRoom(export *storage.Export, sent, size int64) bool {
+	if sent <= g.log.BytesAfter(export.Header().Index) {
+		return false
+	}
+	used, room := g.pinUsage()
+	return used > pinAllowance(room, sent, size)
+}
+
+// ShortOfLogSpace reports whether the leader should delay the commands that can wait, so that a snapshot transfer ends
+// before its pinned log runs out of disk space. It does not block.
+func (g *Group) ShortOfLogSpace() bool {
+	until := g.sender.holdUntil.Load()
+	return until != nil && time.Now().Before(*until)
+}
+
+// review records the followers' progress, and removes the transfers that have finished, expired or run out of room.
+func (o *snapshotSender) review() {
+	g := o.group
+	free := g.cfg.Store.Space().Free
+	o.mu.Lock()
+	o.reclaim.observe(free, g.cfg.TransferIdle)
+	o.mu.Unlock()
+	if o.idle() {
+		return
+	}
+	reports := map[string]Report{}
+	for _, r := range g.Reports() {
+		reports[r.Replica] = r
+	}
+	used, room := g.pinUsage()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for to, s := range o.transfers {
+		r, member := reports[to]
+		s.observe(r)
+		switch {
+		case !s.reached() && (member || s.attempts > 0):
+			continue // it pins nothing
+		case !member:
+		case s.phase == phaseReplaying && g.withinTrailing(s.replayed):
+			// The follower has caught up.
+		case s.attempts == 0 && time.Since(s.lastActive) > g.cfg.transferExpiry():
+			// The follower is down, or makes no progress.
+		case used > room:
+			g.logger.Warn("no disk space is left for the log that a new copy needs; restarting the transfer; "+
+				"add disk space to this node, publish less, or give that replica a faster disk or network",
+				"replica", to, "pinned_bytes", used, "sent_bytes", s.sent)
+			o.reclaim = reclaimWait{free: free, until: time.Now().Add(g.cfg.TransferIdle)}
+		default:
+			continue
+		}
+		delete(o.transfers, to)
+		s.closeExport()
+	}
+}
+
+var errReclaiming = errors.New("the disk space of the previous attempt is still being freed")
+
+// reclaimWait delays new transfers after one has run out of room, until the free space has stopped rising. Storage deletes
+// no segment during an export, so a transfer that started at once would keep the space of the last one.
+type reclaimWait struct {
+	free  int64 // the most free bytes seen
+	until time.Time
+}
+
+func (w *reclaimWait) observe(free int64, quiet time.Duration) {
+	if free > w.free && time.Now().Before(w.until) {
+		*w = reclaimWait{free: free, until: time.Now().Add(quiet)}
+	}
+}
+
+func (o *snapshotSender) reclaiming() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return time.Now().Before(o.reclaim.until)
+}
+
+// observe records the progress in a follower's report.
+func (s *transfer) observe(r Report) {
+	// Neither index suffices. The state is ahead of the log after a snapshot, and an old report may describe a log that
+	// the snapshot has discarded.
+	replayed := min(r.LastIndex, r.Applied)
+	switch {
+	case !r.Live:
+	case s.phase == phaseInstalling:
+		s.lastActive = time.Now() // a large snapshot takes long to install, and there is no progress to see
+	case s.phase == phaseReplaying && replayed > s.replayed:
+		s.replayed = replayed
+		s.lastActive = time.Now()
+	}
+}
+
+// reached reports whether the follower has ever responded.
+func (s *transfer) reached() bool { return !s.lastActive.IsZero() }
+
+// needsRecord reports whether a transfer depends on the current snapshot record. Raft would start another transfer if
+// the record changed before the follower has appended an entry to the snapshot.
+func (o *snapshotSender) needsRecord() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for _, s := range o.transfers {
+		if s.reached() && s.replayed <= s.index {
+			return true
+		}
+	}
+	return false
+}
+
+// firstNeeded returns the first index that the log must keep for the followers that are replaying it.
+func (o *snapshotSender) firstNeeded() uint64 {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	first := uint64(math.MaxUint64)
+	for _, s := range o.transfers {
+		if s.phase == phaseReplaying {
+			first = min(first, s.replayed) // the next append names the term of this entry
+		}
+	}
+	return first
+}
+
+// withinTrailing reports whether a follower whose log ends at index is safely within the log that truncation retains.
+func (g *Group) withinTrailing(index uint64) bool {
+	limits := g.logLimits()
+	if index+limits.trailingMin/2 >= g.log.Last() {
+		return true
+	}
+	return g.log.BytesAfter(index) <= limits.trailingBytes/2 && index+g.cfg.TrailingMax/2 >= g.log.Last()
+}

@@ -1,0 +1,13 @@
+package leader
+
+import "time"
+
+// maxLogSpaceWait is the longest time between two batches of publishes while the log is short of space. It is well below
+// the time after which routers report the leader as stalled.
+const maxLogSpaceWait = time.Second
+
+// waitsForLogSpace reports whether publishes and parts must stay out of the next batch, so that the copy to a new replica
+// can finish. Everything else continues, because acknowledgements take little log and free disk space.
+func (in *ingest) waitsForLogSpace() bool {
+	return in.cfg.ShortOfLog() && in.epoch.Now().Sub(in.lastStored) < maxLogSpaceWait
+}
