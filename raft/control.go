@@ -346,6 +346,8 @@ func (n *Node) handlePeerError(p *peer, err error) {
 	p.loggedOutage, p.loggedRefusal = true, refused || unfit
 	switch {
 	case !first:
+	case errors.Is(err, ErrNotAdded):
+		n.logger.Info("peer does not list this node as a member yet", "peer", p.name)
 	case unfit:
 		n.logger.Warn("peer cannot be a member", "peer", p.name, "error", err)
 	case refused:

@@ -214,7 +214,9 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 	s.Unlisted, s.Problem = n.unlisted, n.problem
 	n.mu.Unlock()
 	s.Stranger, _ = n.strangers.latest()
-	for _, p := range n.peers.members() {
+	peers := n.peers.members()
+	s.Unlisted = s.Unlisted || slices.ContainsFunc(peers, func(p peerState) bool { return p.notAdded })
+	for _, p := range peers {
 		if !p.live && !s.Unlisted {
 			s.WaitingFor = append(s.WaitingFor, p.name)
 		}

@@ -2,6 +2,7 @@ package raft
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"strings"
@@ -43,13 +44,14 @@ type peerState struct {
 
 	last      *status   // the latest response, or nil
 	requested time.Time // when its request was sent
-	received  time.Time
+	received  time.Time // when it arrived; without a response, when the peer was added
 	since     time.Time // start of unbroken contact with this incarnation
 	live      bool      // the response is recent; set only in copies
 
-	err     string // why the last poll has failed, or ""
-	refused bool   // err is a refusal by either side, not a failure to connect
-	failed  time.Time
+	err      string // why the last poll has failed, or ""
+	refused  bool   // err is a refusal by either side, not a failure to connect
+	notAdded bool   // err is ErrNotAdded
+	failed   time.Time
 }
 
 func newPeerSet(ctx context.Context, liveTimeout time.Duration, poll func(*peer)) *peerSet {
@@ -65,7 +67,7 @@ func (ps *peerSet) update(members, contacts []Peer) {
 		p, member := ps.peers[want.Name], i < len(members)
 		if p == nil || p.address != want.Address || p.since != want.Since || p.member != member {
 			p = &peer{name: want.Name, address: want.Address, since: want.Since, member: member, wake: make(chan struct{}, 1)}
-			p.state = peerState{name: p.name, address: p.address}
+			p.state = peerState{name: p.name, address: p.address, received: time.Now()}
 			p.ctx, p.cancel = context.WithCancel(ps.ctx)
 			ps.wg.Go(func() { ps.poll(p) })
 		}
@@ -142,6 +144,7 @@ func (ps *peerSet) recordResponse(p *peer, s *status, requested time.Time) {
 	}
 	p.state.last, p.state.requested, p.state.received, p.state.err = s, requested, now, ""
 	p.state.refused = false
+	p.state.notAdded = false
 	ps.signal()
 }
 
@@ -150,6 +153,7 @@ func (ps *peerSet) recordError(p *peer, err error, refused bool) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
 	p.state.err, p.state.refused, p.state.failed = err.Error(), refused, time.Now()
+	p.state.notAdded = errors.Is(err, ErrNotAdded)
 	ps.signal()
 }
 

@@ -23,6 +23,10 @@ import (
 // ErrUnlisted is wrapped by an error from Config.VerifyName if the peer owns its name, but may not connect to this node.
 var ErrUnlisted = errors.New("not in this node's member list")
 
+// ErrNotAdded is wrapped by an error from a connection of Config.Dial if the peer belongs to a cluster, and has refused this
+// node before the handshake because it is not a member.
+var ErrNotAdded = errors.New("the peer does not list this node as a member")
+
 // strangerExpiry is how long a node that has formed a cluster reports a stranger after its last call.
 const strangerExpiry = 10 * time.Second
 

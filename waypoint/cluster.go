@@ -235,7 +235,7 @@ func joinProblem(name string, roster raft.Roster, s raft.JoinStatus, secure bool
 	}
 	text := fmt.Sprintf("the cluster has not formed: a new cluster needs ALL %d of its nodes at its first start, and there is "+
 		"no contact with %s", len(roster.Nodes), strings.Join(s.WaitingFor, ", "))
-	if secure || len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 { // members with TLS refuse a node that they do not know
+	if secure || len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 { // a single member with TLS only refuses a node that it does not know
 		text += "; to join an existing cluster instead, " + add
 	}
 	return text

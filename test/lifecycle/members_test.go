@@ -404,7 +404,11 @@ func TestSecureFirstStartAndReplace(t *testing.T) {
 	o.Cluster.WaitReady(actor.Timeout)
 
 	d := o.startNode("d")
+	o.awaitReason(d, "this node is not a member of the cluster yet")
 	o.contains(o.run(c, "replace", "c", d.Spec(), "--yes"), "added d and removed c", "such as https://")
+	if strings.Contains(d.Log(), "bad certificate") {
+		t.Errorf("the new node has blamed its certificate:\n%s", d.Log())
+	}
 	o.wantVoters(a, "abd")
 	o.wantStopped(c)
 	o.contains(c.Log()+a.Log(), "POST /v1/cluster/members") // the audit log

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"maps"
 	"net"
@@ -134,9 +135,25 @@ func (n *Node) dialNode(ctx context.Context, p router.Peer) (net.Conn, error) {
 func (n *Node) dialRaft(ctx context.Context, to raft.Peer) (net.Conn, error) {
 	c, err := n.dial(ctx, to.Name, to.Address)
 	if t, ok := c.(*tls.Conn); ok {
-		return abruptConn{t}, nil
+		return dialedRaftConn{abruptConn{t}}, nil
 	}
 	return c, err
+}
+
+// alertBadCertificate is the TLS alert bad_certificate (RFC 8446, section 6.2).
+const alertBadCertificate = tls.AlertError(42)
+
+// dialedRaftConn explains why a member has refused this node's certificate. TLS 1.3 reports that at the first read.
+type dialedRaftConn struct{ abruptConn }
+
+func (c dialedRaftConn) Read(b []byte) (int, error) {
+	n, err := c.abruptConn.Read(b)
+	// A member sends this alert for a name that raftCertificates lacks. An unknown CA and an expired certificate have their
+	// own alerts. The type of a received alert is not exported, so only its text can be compared.
+	if op, ok := errors.AsType[*net.OpError](err); ok && op.Err.Error() == alertBadCertificate.Error() {
+		return n, raft.ErrNotAdded
+	}
+	return n, err
 }
 
 // verifyRaftPeer implements raft.Config.VerifyName.

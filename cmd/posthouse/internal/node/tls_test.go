@@ -2,6 +2,8 @@ package node
 
 import (
 	"crypto/tls"
+	"errors"
+	"log/slog"
 	"net/http"
 	"path/filepath"
 	"slices"
@@ -9,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -63,5 +66,47 @@ func TestRoutersNeedACertificate(t *testing.T) {
 				t.Errorf("%s at a listener of role %s: %v", name, listener, err)
 			}
 		}
+	}
+}
+
+// Members refuse a new node during the TLS handshake. The node must not report that as a fault of its certificate.
+func TestUnlistedNodeLearnsThatItIsNotAMember(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	if _, err := certs.InitCA(dir, "test", time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	load := func(name string) *certs.Set {
+		issued, err := certs.Issue(dir, certs.Request{Node: name, Validity: time.Hour})
+		if err != nil {
+			t.Fatal(err)
+		}
+		set, err := certs.LoadNode(certs.Files{Cert: issued.Cert, Key: issued.Key, CA: filepath.Join(dir, "ca.crt")}, name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return set
+	}
+	member, err := tls.Listen("tcp", "127.0.0.1:0", load("a").NodeServer(func() []string { return []string{"a", "b", "c"} }))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer member.Close()
+	go func() {
+		if c, err := member.Accept(); err == nil {
+			_ = c.(*tls.Conn).Handshake()
+			<-t.Context().Done()
+			c.Close()
+		}
+	}()
+	d := &Node{nodeCerts: load("d"), resolver: newResolver(slog.New(slog.DiscardHandler))}
+	defer d.resolver.close()
+	c, err := d.dialRaft(t.Context(), raft.Peer{Name: "a", Address: member.Addr().String()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	if _, err := c.Read(make([]byte, 1)); !errors.Is(err, raft.ErrNotAdded) {
+		t.Errorf("got %v, want %v", err, raft.ErrNotAdded)
 	}
 }
