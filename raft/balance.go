@@ -17,7 +17,7 @@ import (
 // BalanceStable. A stalled or stranded leader (see stall.go) hands over without that wait, and such a node is never
 // chosen. The same holds for a leader with a full disk. A drained or leaving node hands over at once too, and is
 // chosen only if no other voter can lead. RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks.
-// A leader that is sending a snapshot finishes it first, unless it has to hand over.
+// A leader that is sending a snapshot waits until the follower has caught up, unless it has to hand over.
 
 // rebalanceChecks is the number of checks for which a request to rebalance lasts.
 const rebalanceChecks = 10
@@ -106,8 +106,8 @@ func (b *balancer) check() {
 		return
 	}
 	stalls := g.stallReports()
-	voters, fit := b.survey(inst.caughtUpIndex(), stalls)
-	if g.replaceStalledLeader(inst.raft.CurrentTerm(), stalls, voters, fit) || !g.Leadership().Leader {
+	voters, fit := b.survey(inst, stalls)
+	if inst.replaceStalledLeader(stalls, voters, fit) || !g.Leadership().Leader {
 		b.since = nil
 		return
 	}
@@ -148,9 +148,10 @@ func (b *balancer) check() {
 }
 
 // survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, intact,
-// with the log up to minIndex and with free disk space. It also updates since, which leaves out followers that have more
-// stalls than this leader or that stalled recently, and this leader if its disk is full and another voter is fit.
-func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []string) {
+// caught up and with free disk space. It also updates since, which leaves out followers that have more stalls or lost members
+// than this leader or that stalled recently, and this leader if its disk is full and another voter is fit.
+func (b *balancer) survey(inst *instance, stalls stallReports) (voters, fit []string) {
+	minIndex, lost := inst.caughtUpIndex(), b.group.reach().Lost
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
 	for _, r := range reports {
 		voters = append(voters, r.Node)
@@ -163,7 +164,10 @@ func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []s
 			continue
 		}
 		fit = append(fit, r.Node)
-		if r.Self || stalls.score(r.Node, voters, Stall.suspected) <= own && (b.urgent > 0 || !last.penalizes(r.Node)) {
+		follower, answers := inst.followerReach(r.Replica)
+		worse := stalls.score(r.Node, voters, Stall.suspected) > own || (answers && follower.Lost > lost)
+		penalized := b.urgent == 0 && last.penalizes(r.Node)
+		if r.Self || (!worse && !penalized) {
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())
 		}
 	}

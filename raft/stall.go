@@ -11,7 +11,7 @@ import (
 // such a leader, so it has to hand over.
 //
 // Each node measures how long the work that it sent has been waiting, and passes the result to ReportStalls. The
-// reports travel on the control stream, which shares nothing with the data path.
+// reports travel on the control stream, which shares nothing with the data path. reach.go handles a fault of that stream.
 //
 // A report does not say which end is at fault, so it counts against both. A node's score is the number of voters,
 // itself included, with which it has a stall. A leader hands over only to a follower with a lower score.
@@ -183,9 +183,14 @@ func (g *Group) recordHandover(h handover) {
 
 // replaceStalledLeader hands the leadership to one of candidates if this leader is stalled, and reports whether it
 // tried.
-func (g *Group) replaceStalledLeader(term uint64, stalls stallReports, voters, candidates []string) bool {
+func (inst *instance) replaceStalledLeader(stalls stallReports, voters, candidates []string) bool {
+	g, term := inst.group, inst.raft.CurrentTerm()
 	self, last := g.node.Name(), g.lastHandover()
-	best := stalls.replacements(self, voters, candidates)
+	best, stalledWith := inst.betterConnected()
+	if len(best) == 0 {
+		best = stalls.replacements(self, voters, candidates)
+		stalledWith = stalls.partners(self, voters, Stall.stalled)
+	}
 	if len(best) == 0 || last.within(handoverInterval) {
 		return false
 	}
@@ -195,8 +200,7 @@ func (g *Group) replaceStalledLeader(term uint64, stalls stallReports, voters, c
 		eligible[node] = len(best) == 1 || !last.penalizes(node)
 	}
 	to, _ := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
-	g.logger.Warn("the leader is stalled; transferring leadership", "to", to,
-		"stalled_with", stalls.partners(self, voters, Stall.stalled))
+	g.logger.Warn("the leader is stalled; transferring leadership", "to", to, "stalled_with", stalledWith)
 	g.recordHandover(last.next(self, term))
 	g.counts.handovers.Add(1)
 
@@ -236,6 +240,9 @@ func (g *Group) Stalled() string {
 				live = append(live, r.Node)
 			}
 		}
+	}
+	if lost := g.lostQuorum(voters); leader != "" && len(lost) > 0 {
+		return fmt.Sprintf("heartbeats arrive, but no status from %v; check that the network passes large packets (MTU)", lost)
 	}
 	if leader == self && len(stalls.replacements(self, voters, live)) > 0 {
 		return fmt.Sprintf("this node leads and makes no progress with %v", stalls.partners(self, voters, Stall.stalled))

@@ -49,7 +49,7 @@ const pooledStreams = 2
 func newTransport(inst *instance) *transport {
 	return &transport{
 		inst:   inst,
-		acks:   &heartbeatAcks{sentAt: map[hraft.ServerID]time.Time{}, changed: make(chan struct{})},
+		acks:   &heartbeatAcks{latest: map[hraft.ServerID]heartbeatAck{}, changed: make(chan struct{})},
 		pacer:  newIdlePacer(inst.group.cfg.heartbeatInterval(), inst.group.log.Last),
 		rpcs:   make(chan hraft.RPC),
 		idle:   map[hraft.ServerAddress][]*rpcConn{},
@@ -88,6 +88,10 @@ func (t *transport) serve(accepted net.Conn) {
 		if rpc.Command, err = c.readRequest(); err != nil {
 			break
 		}
+		var own reach
+		if req, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok && isHeartbeat(req) {
+			own = t.inst.group.reach()
+		}
 		if t.admit(rpc) {
 			select {
 			case t.rpcs <- rpc:
@@ -97,7 +101,7 @@ func (t *transport) serve(accepted net.Conn) {
 		}
 		select {
 		case r := <-responses:
-			err = c.writeResponse(r)
+			err = c.writeResponse(r, own)
 		case <-t.closed:
 			return
 		}

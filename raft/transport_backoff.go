@@ -15,22 +15,28 @@ import (
 // library's backoff short.
 type heartbeatAcks struct {
 	mu      sync.Mutex
-	sentAt  map[hraft.ServerID]time.Time // send time of the last acknowledged heartbeat
-	changed chan struct{}                // closed and replaced at each acknowledgement
+	latest  map[hraft.ServerID]heartbeatAck
+	changed chan struct{} // closed and replaced at each acknowledgement
 }
 
-func (a *heartbeatAcks) record(id hraft.ServerID, sent time.Time) {
+// heartbeatAck is a follower's response to a heartbeat.
+type heartbeatAck struct {
+	sent  time.Time // when the heartbeat was sent
+	reach reach
+}
+
+func (a *heartbeatAcks) record(id hraft.ServerID, ack heartbeatAck) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.sentAt[id] = sent
+	a.latest[id] = ack
 	close(a.changed)
 	a.changed = make(chan struct{})
 }
 
-func (a *heartbeatAcks) last(id hraft.ServerID) (sent time.Time, changed <-chan struct{}) {
+func (a *heartbeatAcks) last(id hraft.ServerID) (ack heartbeatAck, changed <-chan struct{}) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.sentAt[id], a.changed
+	return a.latest[id], a.changed
 }
 
 // isHeartbeat reports whether args is a heartbeat, in which the library leaves these fields zero.
@@ -56,7 +62,7 @@ func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 	switch {
 	case isHeartbeat(args):
 		if err == nil {
-			t.acks.record(id, sent)
+			t.acks.record(id, heartbeatAck{sent: sent, reach: r.Reach})
 		}
 	case err != nil:
 		args.Entries = nil
@@ -71,8 +77,8 @@ func (t *transport) awaitFollower(id hraft.ServerID, term uint64) {
 	tick := time.NewTicker(max(t.inst.group.cfg.HeartbeatTimeout/6, 10*time.Millisecond))
 	defer tick.Stop()
 	for t.inst.leads(id, term) {
-		sent, changed := t.acks.last(id)
-		if sent.After(failed) {
+		ack, changed := t.acks.last(id)
+		if ack.sent.After(failed) {
 			return
 		}
 		select {

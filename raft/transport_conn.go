@@ -44,6 +44,7 @@ type rpcResponse struct {
 	PreVote    hraft.RequestPreVoteResponse
 	Snapshot   hraft.InstallSnapshotResponse
 	TimeoutNow hraft.TimeoutNowResponse
+	Reach      reach // only in response to a heartbeat
 }
 
 const (
@@ -124,8 +125,8 @@ func (c *rpcConn) readEntryData(entries []*hraft.Log) error {
 	return nil
 }
 
-func (c *rpcConn) writeResponse(r hraft.RPCResponse) error {
-	var resp rpcResponse
+func (c *rpcConn) writeResponse(r hraft.RPCResponse, own reach) error {
+	resp := rpcResponse{Reach: own}
 	switch v := r.Response.(type) {
 	case *hraft.AppendEntriesResponse:
 		resp.Append = *v

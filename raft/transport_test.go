@@ -52,7 +52,7 @@ func TestRPCRoundTrip(t *testing.T) {
 		received := make(chan any, 1)
 		go func() {
 			command, err := server.readRequest()
-			if err != nil || server.writeResponse(hraft.RPCResponse{Response: c.response, Error: c.err}) != nil {
+			if err != nil || server.writeResponse(hraft.RPCResponse{Response: c.response, Error: c.err}, reach{}) != nil {
 				_ = server.Close()
 			}
 			received <- command

@@ -67,6 +67,7 @@ type pipe struct {
 	size          int
 	blocked       bool
 	delay         time.Duration
+	mtu           int
 	writeClosed   bool // reads return EOF after the buffered parts
 	readClosed    bool
 	err           error
@@ -82,7 +83,7 @@ type part struct {
 // newPipe adds a pipe to the link between two hosts. n.mu must be held.
 func newPipe(n *Network, from, to string) *pipe {
 	l := n.linkLocked(from, to)
-	p := &pipe{blocked: n.blockedLocked(l), delay: l.delay}
+	p := &pipe{blocked: n.blockedLocked(l), delay: l.delay, mtu: l.mtu}
 	p.changed = sync.NewCond(&p.mu)
 	p.readDeadline.pipe, p.writeDeadline.pipe = p, p
 	l.pipes[p] = struct{}{}
@@ -101,6 +102,7 @@ func (p *pipe) read(b []byte) (int, error) {
 		case p.err != nil:
 			return 0, p.err
 		case p.blocked:
+		case len(p.parts) > 0 && p.mtu > 0 && len(p.parts[0].bytes) > p.mtu:
 		case len(p.parts) > 0:
 			if wait := time.Until(p.parts[0].due); wait > 0 {
 				time.AfterFunc(wait, p.wake)

@@ -24,6 +24,7 @@ type link struct {
 	ends    [2]string
 	blocked bool
 	delay   time.Duration
+	mtu     int // 0 for no limit
 	pipes   map[*pipe]struct{}
 	up      chan struct{} // closed and replaced when the link is unblocked
 }
@@ -128,6 +129,12 @@ func (n *Network) Delay(from, to string, d time.Duration) {
 	n.set(from, to, func(l *link) { l.delay = d })
 }
 
+// SetMTU makes a stream from one host to another hang at its first write of more than size bytes, as TCP does on a path that
+// silently drops large packets. A size of 0 removes the limit, and the streams continue.
+func (n *Network) SetMTU(from, to string, size int) {
+	n.set(from, to, func(l *link) { l.mtu = size })
+}
+
 // DelayAll sets the delay of all links.
 func (n *Network) DelayAll(d time.Duration) {
 	n.mu.Lock()
@@ -186,7 +193,11 @@ func (n *Network) applyLocked(l *link) {
 		l.up = make(chan struct{})
 	}
 	for p := range l.pipes {
-		p.update(func() { p.blocked, p.delay = blocked, l.delay })
+		p.update(func() {
+			p.blocked = blocked
+			p.delay = l.delay
+			p.mtu = l.mtu
+		})
 	}
 }
 

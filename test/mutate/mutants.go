@@ -275,6 +275,18 @@ var mutants = []mutant{
 		assertion: `consuming did not resume within 10s`,
 	},
 	{
+		name: "leader-without-large-packets-stays", guarantee: "G8",
+		edits: []edit{{"raft/reach.go", `if own.Lost == 0 {`, `if own.Lost >= 0 {`}},
+		pkg:   "./test/sim", test: "TestG08LeaderWithoutLargePacketsHandsOver",
+		assertion: `not within a minute: b hands over`,
+	},
+	{
+		name: "pinned-log-has-a-fixed-bound", guarantee: "G12",
+		edits: []edit{{"raft/snapshot_pin.go", `case used > room:`, `case used > min(room, g.cfg.Store.VolumeSize()/4):`}},
+		pkg:   "./test/sim", test: "TestG12TransferPinsTheLogThatItNeeds",
+		assertion: `not within a minute: c has the snapshot`,
+	},
+	{
 		name: "progress-judged-by-pings", guarantee: "G8",
 		edits: []edit{{"waypoint/monitor.go", `slices.Contains(waiting, id)`, `slices.Contains(waiting[:0], id)`}},
 		pkg:   "./test/sim", test: "TestG08StalledLeaderHandsOver",

@@ -1,0 +1,101 @@
+package raft
+
+import (
+	"slices"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/storage"
+)
+
+// The rules in stall.go need the control stream, but a fault can stop that too and still let heartbeats through. A wrong
+// MTU does: a heartbeat fits in a small packet, and a status does not. The leader then keeps its lease, receives no
+// publishes, and learns of no stall.
+//
+// So each follower adds its reach, which is a few bytes, to its heartbeat responses. A leader hands over if a member answers
+// its heartbeats but has sent no status for StallTimeout, and a follower reaches more members than the leader does.
+// With leader a and followers b and c:
+//
+//	no large packets       members lost by a, b, c   result
+//	to or from a           2, 1, 1                   b or c leads
+//	between a and b        1, 1, 0                   c leads
+//	to or from b           1, 2, 1                   a stays
+//	anywhere               2, 2, 2                   a stays
+//
+// Stepping down without asking the followers would be simpler, but would cause elections that help no one: in the last
+// case, and whenever all nodes are too busy to exchange status.
+
+// reach describes a node's contact with the other members on the control streams.
+type reach struct {
+	// Lost counts the members that have not responded for StallTimeout.
+	Lost int
+	// Unsteady counts the members that have not responded throughout the last StallTimeout. A fault begins and ends at
+	// slightly different times on each stream, so a prospective leader is judged by this higher number.
+	Unsteady int
+	// CanLead means that the replica has caught up and has disk space.
+	CanLead bool
+}
+
+// lost reports whether the member has not responded for StallTimeout.
+func (p peerState) lost() bool { return time.Since(p.received) >= StallTimeout }
+
+// steady reports whether the member has responded throughout the last StallTimeout.
+func (p peerState) steady() bool { return p.live && time.Since(p.since) >= StallTimeout }
+
+// reach returns this replica's reach. It does not block.
+func (g *Group) reach() reach {
+	r := reach{CanLead: g.CaughtUp() && g.node.space().Level < storage.SpaceFull}
+	for _, p := range g.node.peers.members() {
+		if p.lost() {
+			r.Lost++
+		}
+		if !p.steady() {
+			r.Unsteady++
+		}
+	}
+	return r
+}
+
+// followerReach returns the reach of a follower, or false if it has not answered a recent heartbeat.
+func (inst *instance) followerReach(replica string) (reach, bool) {
+	ack, _ := inst.trans.acks.last(hraft.ServerID(replica))
+	return ack.reach, time.Since(ack.sent) <= inst.group.cfg.liveTimeout()
+}
+
+// betterConnected returns the voters that should replace this leader because it cannot exchange status with some
+// members. It also returns those members.
+func (inst *instance) betterConnected() (better, lost []string) {
+	g := inst.group
+	own := g.reach()
+	if own.Lost == 0 {
+		return nil, nil
+	}
+	for _, m := range g.Members() {
+		follower, answers := inst.followerReach(m.Replica)
+		if !answers {
+			continue // a dead member, or a partition, is a matter for elections
+		}
+		if g.node.peers.get(m.Node).lost() {
+			lost = append(lost, m.Node)
+		}
+		if m.Voter && follower.CanLead && follower.Unsteady < own.Lost {
+			better = append(better, m.Node)
+		}
+	}
+	if len(lost) == 0 {
+		return nil, nil
+	}
+	return better, lost
+}
+
+// lostQuorum returns the voters that this node has lost contact with if the others are no quorum, and otherwise nil.
+func (g *Group) lostQuorum(voters []string) []string {
+	lost := slices.DeleteFunc(slices.Clone(voters), func(node string) bool {
+		return g.node.peers.member(node) == nil || !g.node.peers.get(node).lost()
+	})
+	if len(voters)-len(lost) > len(voters)/2 {
+		return nil
+	}
+	return lost
+}
