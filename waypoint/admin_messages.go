@@ -3,6 +3,7 @@ package waypoint
 import (
 	"cmp"
 	"context"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"time"
@@ -25,15 +26,8 @@ const peekBodyBytes, peekLineBytes = 4096, 256
 // Peek returns a page of a backlog. The caller needs the receive permission on its address.
 func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.PeekRequest) (page admin.Messages, err error) {
 	defer a.translate(ctx, &err)
-	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
-	if err != nil {
-		return page, err
-	}
-	if err := caller.Check(auth.Receive, s.Address); err != nil {
-		return page, admin.Errorf(admin.ErrForbidden, "%v", err)
-	}
-	peek := &pb.PeekRequest{Sub: s.ID, From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages))}
-	resp, err := rpc.Call[*pb.PeekResponse](ctx, a.w.hub, s.Shard, peek)
+	peek := &pb.PeekRequest{From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages))}
+	resp, err := a.readBacklog(ctx, caller, req.SubscriptionRef, peek)
 	if err != nil {
 		return page, err
 	}
@@ -53,6 +47,48 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 		}
 	}
 	return page, nil
+}
+
+// Export returns a page of a backlog's encoded messages. The caller needs the receive permission on its address.
+func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.ExportRequest) (page admin.ExportPage, err error) {
+	defer a.translate(ctx, &err)
+	peek := &pb.PeekRequest{From: req.At, Count: rpc.MaxPeekMessages, Whole: true, Offset: req.Offset}
+	resp, err := a.readBacklog(ctx, caller, req.SubscriptionRef, peek)
+	if err != nil {
+		return page, err
+	}
+	page.Parts = []admin.MessagePart{}
+	for _, m := range resp.Messages {
+		part := admin.MessagePart{
+			Seq: m.Seq, Address: m.Address, Stored: time.UnixMilli(m.Time).UTC(), Size: m.Size,
+			Data: base64.StdEncoding.EncodeToString(m.Payload),
+		}
+		if m.Seq == req.At {
+			part.Offset = min(req.Offset, m.Size)
+		}
+		page.Parts = append(page.Parts, part)
+		if end := part.Offset + uint64(len(m.Payload)); end < m.Size {
+			page.Next = m.Seq
+			page.NextOffset = end
+		} else if resp.More {
+			page.Next = m.Seq + 1
+		}
+	}
+	return page, nil
+}
+
+// readBacklog completes a request with the subscription that ref names, and sends it if the caller may receive there.
+func (a *Admin) readBacklog(ctx context.Context, caller *auth.Permissions, ref admin.SubscriptionRef,
+	peek *pb.PeekRequest) (*pb.PeekResponse, error) {
+	s, err := a.find(ctx, metaRef(ref))
+	if err != nil {
+		return nil, err
+	}
+	if err := caller.Check(auth.Receive, s.Address); err != nil {
+		return nil, admin.Errorf(admin.ErrForbidden, "%v", err)
+	}
+	peek.Sub = s.ID
+	return rpc.Call[*pb.PeekResponse](ctx, a.w.hub, s.Shard, peek)
 }
 
 // deadLetterView returns the origin of a message, or nil if it is not a dead letter.

@@ -69,6 +69,7 @@ var apiOperations = map[string]int{
 	"GET /v1/policy/retention":                       monitor,
 	"POST /v1/subscriptions/{name}/resume":           operator,
 	"POST /v1/subscriptions/{name}/requeue":          operator,
+	"GET /v1/subscriptions/{name}/export":            operator,
 	"GET /v1/subscriptions/{name}/messages":          operator,
 	"DELETE /v1/subscriptions/{name}/messages":       operator,
 	"DELETE /v1/subscriptions/{name}/messages/{seq}": operator,

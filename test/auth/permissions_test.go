@@ -174,6 +174,7 @@ func TestG13PeekAndRequeueAreChecked(t *testing.T) {
 	reader := apiAs(c.Nodes[1], addUser(t, c, "operator",
 		admin.CreateRoleRequest{Receive: []string{"dlq/#"}, Send: []string{permitted}}, "operator"))
 	for what, err := range map[string]error{
+		"export without receive":  errorOf(plain.Export(ctx, admin.ExportRequest{SubscriptionRef: dlq})),
 		"peek without receive":    errorOf(plain.Peek(ctx, admin.PeekRequest{SubscriptionRef: dlq})),
 		"requeue without receive": errorOf(plain.Requeue(ctx, admin.RequeueRequest{SubscriptionRef: dlq})),
 		"requeue without send":    errorOf(reader.Requeue(ctx, admin.RequeueRequest{SubscriptionRef: dlq, To: other})),

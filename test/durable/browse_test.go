@@ -111,6 +111,7 @@ func TestQueueCommands(t *testing.T) {
 	run(jobs+" 1 100,000", "queue", "ls")
 	run("backlog 1 message", "queue", "show", jobs)
 	run("delayed", "subscription", "peek", jobs)
+	run(`"body":"later"`, "subscription", "export", jobs)
 	run("pass --yes", "queue", "rm", jobs)
 	run(`there is no queue "`+jobs+`.missing"`, "queue", "show", jobs+".missing")
 	run("dropped 1 message", "queue", "purge", jobs, "--yes")

@@ -61,6 +61,35 @@ type Message struct {
 	DeadLetter *DeadLetter     `json:"deadLetter,omitempty" doc:"Its origin, if it is a dead letter."`
 }
 
+// ExportRequest is the request of Client.Export.
+type ExportRequest struct {
+	SubscriptionRef
+	At     uint64 `json:"-" query:"at" doc:"Position to start at. Default: the oldest message."`
+	Offset uint64 `json:"-" query:"offset" doc:"Bytes to skip of the message at that position."`
+}
+
+// Export returns a page of a backlog's encoded messages without consuming them.
+func (c *Client) Export(ctx context.Context, req ExportRequest) (ExportPage, error) {
+	return call[ExportPage](ctx, c, http.MethodGet, PathSubscription+"/export", req)
+}
+
+// ExportPage is a page of a backlog, with up to 1 MiB of messages.
+type ExportPage struct {
+	Parts      []MessagePart `json:"parts" doc:"Oldest first. Only the first and the last can be less than a whole message."`
+	Next       uint64        `json:"next,omitempty" doc:"The value of at for the next page. Absent on the last page."`
+	NextOffset uint64        `json:"nextOffset,omitempty" doc:"The value of offset for the next page."`
+}
+
+// MessagePart is all or a part of an encoded message.
+type MessagePart struct {
+	Seq     uint64    `json:"seq" doc:"Position in the backlog."`
+	Address string    `json:"address,omitempty" doc:"Where it was published, if the subscription has a wildcard."`
+	Stored  time.Time `json:"stored" doc:"When it was stored."`
+	Size    uint64    `json:"size" doc:"Size of the encoded message."`
+	Offset  uint64    `json:"offset,omitempty" doc:"Where in the message this part starts."`
+	Data    string    `json:"data" doc:"The bytes of the message's AMQP sections, in base64."`
+}
+
 // SkipRequest is the request of Client.Skip.
 type SkipRequest struct {
 	SubscriptionRef

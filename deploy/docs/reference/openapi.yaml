@@ -1113,6 +1113,28 @@ components:
         - fields
         - namespace
       type: object
+    ExportPage:
+      properties:
+        next:
+          description: The value of at for the next page. Absent on the last page.
+          format: int64
+          minimum: 0
+          type: integer
+        nextOffset:
+          description: The value of offset for the next page.
+          format: int64
+          minimum: 0
+          type: integer
+        parts:
+          description: Oldest first. Only the first and the last can be less than a whole message.
+          items:
+            $ref: "#/components/schemas/MessagePart"
+          type:
+            - array
+            - "null"
+      required:
+        - parts
+      type: object
     FieldChange:
       properties:
         from:
@@ -1732,6 +1754,39 @@ components:
         - state
         - message
         - text
+      type: object
+    MessagePart:
+      properties:
+        address:
+          description: Where it was published, if the subscription has a wildcard.
+          type: string
+        data:
+          description: The bytes of the message's AMQP sections, in base64.
+          type: string
+        offset:
+          description: Where in the message this part starts.
+          format: int64
+          minimum: 0
+          type: integer
+        seq:
+          description: Position in the backlog.
+          format: int64
+          minimum: 0
+          type: integer
+        size:
+          description: Size of the encoded message.
+          format: int64
+          minimum: 0
+          type: integer
+        stored:
+          description: When it was stored.
+          format: date-time
+          type: string
+      required:
+        - seq
+        - stored
+        - size
+        - data
       type: object
     Messages:
       properties:
@@ -5963,6 +6018,93 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Change a subscription's limits
+      tags:
+        - subscriptions
+      x-role: operator
+  /v1/subscriptions/{name}/export:
+    get:
+      description: It also needs the receive permission on the address. A large message spans several pages.
+      operationId: export-messages
+      parameters:
+        - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+            type: string
+        - description: Needed only if several users have a subscription with this name.
+          explode: false
+          in: query
+          name: owner
+          schema:
+            description: Needed only if several users have a subscription with this name.
+            type: string
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
+          explode: false
+          in: query
+          name: id
+          schema:
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
+            format: int64
+            minimum: 1
+            type: integer
+        - description: "Position to start at. Default: the oldest message."
+          explode: false
+          in: query
+          name: at
+          schema:
+            description: "Position to start at. Default: the oldest message."
+            format: int64
+            minimum: 0
+            type: integer
+        - description: Bytes to skip of the message at that position.
+          explode: false
+          in: query
+          name: offset
+          schema:
+            description: Bytes to skip of the message at that position.
+            format: int64
+            minimum: 0
+            type: integer
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/ExportPage"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Read a backlog's whole messages without consuming them
       tags:
         - subscriptions
       x-role: operator

@@ -67,6 +67,10 @@ func TestPeek(t *testing.T) {
 		if m := out.Messages[0]; m.Size != 20<<10 || len(m.Payload) != rpc.MaxPeekBytes || m.Time == 0 {
 			t.Fatalf("got %d of %d bytes, stored at %d", len(m.Payload), m.Size, m.Time)
 		}
+		ts.request(&pb.PeekRequest{Sub: sub, From: 3, Count: 2, Whole: true, Offset: 1000}, out)
+		if rest, next := out.Messages[0].Payload, out.Messages[1].Payload; len(rest) != 20<<10-1000 || string(next) != "4" {
+			t.Fatalf("a whole peek from an offset got %d bytes, and then %q", len(rest), next)
+		}
 		ts.restart()
 		want(0, 3, "1:in-doubt 3:in-doubtx1 4:in-doubt ...")
 		if err := ts.tryRequest(&pb.PeekRequest{Sub: 99}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {

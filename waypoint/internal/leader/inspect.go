@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"iter"
@@ -145,12 +146,13 @@ func (in *inspector) backlogHistory(req *pb.BacklogHistoryRequest, reply replyFu
 
 // peek handles pb.PeekRequest.
 func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
-	if _, ok := in.machine.Cursor(req.Sub); !ok {
+	cur, ok := in.machine.Cursor(req.Sub)
+	if !ok {
 		reply(nil, errNoCursor(req.Sub))
 		return
 	}
 	in.readVerified(reply, func() error {
-		response, err := in.readPeek(req)
+		response, err := in.readPeek(cur.Topic, req)
 		if err != nil {
 			return err
 		}
@@ -163,15 +165,26 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 }
 
 // readPeek reads the messages for a peek. It runs off the loop.
-func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
+func (in *inspector) readPeek(topic uint64, req *pb.PeekRequest) (*pb.PeekResponse, error) {
 	response, timeline := new(pb.PeekResponse), in.cfg.Raft.Timeline()
 	var readErr error
+	room := uint64(rpc.WholePeekBytes)
 	atEnd, err := scanBacklog(in.machine, req.Sub, req.From, func(m *shard.Message) bool {
-		if len(response.Messages) == int(min(max(req.Count, 1), rpc.MaxPeekMessages)) {
+		if len(response.Messages) == int(min(max(req.Count, 1), rpc.MaxPeekMessages)) || room == 0 {
 			return false
 		}
 		var err error
-		if m.Payload, err = readPayload(in.machine, m); errors.Is(err, storage.ErrNotFound) {
+		m.Payload, err = readPayload(in.machine, m)
+		payload := m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]
+		if err == nil && req.Whole {
+			var offset uint64
+			if m.Seq == req.From {
+				offset = req.Offset
+			}
+			payload, err = readRange(in.machine, topic, m, offset, room)
+			room -= uint64(len(payload))
+		}
+		if errors.Is(err, storage.ErrNotFound) {
 			return true
 		}
 		if readErr = err; err != nil {
@@ -181,7 +194,7 @@ func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
 		response.Messages = append(response.Messages, &pb.PeekedMessage{
 			Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: in.machine.Failures(req.Sub, m.Seq),
 			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
-			Payload: slices.Clone(m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]), Address: m.Address,
+			Payload: slices.Clone(payload), Address: m.Address,
 		})
 		if m.Delay.Due(m.Time, timeline) > in.cfg.Raft.Now() {
 			response.Messages[len(response.Messages)-1].State = rpc.MessageDelayed
@@ -190,6 +203,23 @@ func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
 	})
 	response.More = !atEnd
 	return response, errors.Join(err, readErr)
+}
+
+// readRange reads up to limit bytes of a message from an offset on, across its payload and its tail.
+func readRange(machine *shard.Machine, topic uint64, m *shard.Message, offset, limit uint64) ([]byte, error) {
+	head := uint64(len(m.Payload))
+	size := head + m.TailSize
+	offset = min(offset, size)
+	end := min(offset+limit, size)
+	data := slices.Clip(m.Payload[min(offset, head):min(end, head)])
+	for at := max(offset, head); at < end; at = offset + uint64(len(data)) {
+		chunk, _, err := readTail(machine, topic, m.Seq, at-head)
+		if len(chunk) == 0 {
+			return nil, cmp.Or(err, storage.ErrNotFound)
+		}
+		data = append(data, chunk[:min(uint64(len(chunk)), end-at)]...)
+	}
+	return data, nil
 }
 
 // addMessageStates fills in where each peeked message is.

@@ -1803,7 +1803,11 @@ type PeekRequest struct {
 	// from is the first position to read.
 	From uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	// count is at most rpc.MaxPeekMessages.
-	Count         uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
+	Count uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
+	// whole asks for payloads that are not truncated. The page then ends after about rpc.WholePeekBytes, possibly within a
+	// message. offset is how many bytes to skip of the message at from.
+	Whole         bool   `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
+	Offset        uint64 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1855,6 +1859,20 @@ func (x *PeekRequest) GetFrom() uint64 {
 func (x *PeekRequest) GetCount() uint32 {
 	if x != nil {
 		return x.Count
+	}
+	return 0
+}
+
+func (x *PeekRequest) GetWhole() bool {
+	if x != nil {
+		return x.Whole
+	}
+	return false
+}
+
+func (x *PeekRequest) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
 	}
 	return 0
 }
@@ -1921,7 +1939,7 @@ type PeekedMessage struct {
 	Time int64 `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`
 	// expires is 0 if the message never expires.
 	Expires int64 `protobuf:"varint,3,opt,name=expires,proto3" json:"expires,omitempty"`
-	// size is that of the encoded message, and payload has its first rpc.MaxPeekBytes.
+	// size is that of the encoded message, and payload has its first rpc.MaxPeekBytes; see also PeekRequest.whole.
 	Size    uint64 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
 	Payload []byte `protobuf:"bytes,5,opt,name=payload,proto3" json:"payload,omitempty"`
 	// state is one of the rpc.Message* constants.
@@ -2900,11 +2918,13 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\battempts\x18\x04 \x01(\rR\battempts\x12 \n" +
 	"\vannotations\x18\x05 \x01(\fR\vannotations\x12\x18\n" +
 	"\apayload\x18\x06 \x01(\fR\apayload\x12\x1b\n" +
-	"\ttail_size\x18\a \x01(\x04R\btailSize\"I\n" +
+	"\ttail_size\x18\a \x01(\x04R\btailSize\"w\n" +
 	"\vPeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x14\n" +
-	"\x05count\x18\x03 \x01(\rR\x05count\"X\n" +
+	"\x05count\x18\x03 \x01(\rR\x05count\x12\x14\n" +
+	"\x05whole\x18\x04 \x01(\bR\x05whole\x12\x16\n" +
+	"\x06offset\x18\x05 \x01(\x04R\x06offset\"X\n" +
 	"\fPeekResponse\x124\n" +
 	"\bmessages\x18\x01 \x03(\v2\x18.posthouse.PeekedMessageR\bmessages\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\"\xdb\x01\n" +

@@ -26,6 +26,8 @@ const (
 	MaxPeekMessages = 100
 	// MaxPeekBytes bounds the payload of a pb.PeekedMessage.
 	MaxPeekBytes = 16 << 10
+	// WholePeekBytes bounds all payloads in the response to a pb.PeekRequest with Whole.
+	WholePeekBytes = 1 << 20
 )
 
 // Values of pb.PeekedMessage.State. They are visible to operators.

@@ -231,7 +231,7 @@ func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, ou
 	return received, nil
 }
 
-func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
+func newSubMessage(m *goamqp.Message) subMessage {
 	view := subMessage{Body: bodyText(m), Properties: m.ApplicationProperties}
 	if m.Properties != nil {
 		view.MessageID = m.Properties.MessageID
@@ -250,14 +250,25 @@ func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 	if gap, ok := amqpclient.GapOf(m); ok {
 		view.Gap = &gap
 	}
+	return view
+}
+
+// forJSON converts the values that JSON cannot represent. It modifies Properties in place.
+func (view subMessage) forJSON() subMessage {
+	if !utf8.ValidString(view.Body) { // JSON would replace the invalid bytes
+		view.Body = base64.StdEncoding.EncodeToString([]byte(view.Body))
+		view.BodyEncoding = "base64"
+	}
+	for key, value := range view.Properties {
+		view.Properties[key] = jsonValue(value)
+	}
+	return view
+}
+
+func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
+	view := newSubMessage(m)
 	if s.output == "json" {
-		if !utf8.ValidString(view.Body) { // JSON would replace the invalid bytes
-			view.Body, view.BodyEncoding = base64.StdEncoding.EncodeToString([]byte(view.Body)), "base64"
-		}
-		for key, value := range view.Properties {
-			view.Properties[key] = jsonValue(value)
-		}
-		return printJSONLine(out, view)
+		return printJSONLine(out, view.forJSON())
 	}
 	if view.Gap != nil {
 		printGap(stderr, view.Gap)

@@ -31,7 +31,7 @@ func newSubscription(c *common) *cobra.Command {
 	existing := []*cobra.Command{
 		newSubscriptionShow(c, sel), newSubscriptionWhy(c, sel), newSubscriptionSet(c, sel), newSubscriptionRemove(c, sel),
 		newSubscriptionPeek(c, sel), newSubscriptionSkip(c, sel), newSubscriptionPurge(c, sel), newSubscriptionPause(c, sel),
-		newSubscriptionResume(c, sel), newSubscriptionUndelete(c, sel), newSubscriptionSeek(c, sel),
+		newSubscriptionResume(c, sel), newSubscriptionUndelete(c, sel), newSubscriptionSeek(c, sel), newSubscriptionExport(c, sel),
 	}
 	for _, cmd := range existing {
 		cmd.Flags().Uint64Var(&sel.id, "id", 0, "subscription ID, if several have this name")

@@ -22,7 +22,12 @@ func TestSubscriptionOperations(t *testing.T) {
 	until := time.Date(2026, 2, 3, 4, 15, 6, 0, time.Local)
 	removed := admin.Subscription{ID: 77, Name: "billing", Address: "orders", Messages: 5, Deleted: &stored, DeletedUntil: &until,
 		Reason: "unsubscribed"}
+	// The encoded message has one data section with the body "split".
+	start := admin.MessagePart{Seq: 7, Size: 10, Data: "AFN1oAVz"}
+	rest := admin.MessagePart{Seq: 7, Size: 10, Offset: 6, Data: "cGxpdA=="}
 	url, requests := fakeAPI(t, map[string]any{
+		"GET /v1/subscriptions/billing/export":                          admin.ExportPage{Parts: []admin.MessagePart{start}, Next: 7, NextOffset: 6},
+		"GET /v1/subscriptions/billing/export?at=7&offset=6":            admin.ExportPage{Parts: []admin.MessagePart{rest}},
 		"GET /v1/subscriptions/billing/messages?count=10":               admin.Messages{Messages: messages[:1], Next: 8},
 		"GET /v1/subscriptions/billing/messages?at=8&count=9":           admin.Messages{Messages: messages[1:]},
 		"GET /v1/subscriptions/billing/messages?at=8&count=1&owner=bob": admin.Messages{Messages: messages[1:], Next: 10},
@@ -50,6 +55,7 @@ func TestSubscriptionOperations(t *testing.T) {
 			[]string{"7  2026-02-03 04:05:06  2KiB  in flight for 5m0s  failed 4 times\n    body=\"x\"\n9  2026-02-03 04:05:06  10B  waiting\n    body=5\\x1b\n"}},
 		"peek at": {[]string{"peek", "billing", "--at", "8", "--count", "1", "--owner", "bob", "--output", "json"}, 0,
 			[]string{`"seq": 9`}},
+		"export":       {[]string{"export", "billing"}, 0, []string{`{"sequence":7,"body":"split","encoded":"AFN1oAVzcGxpdA=="}`}},
 		"peek nothing": {[]string{"peek", "empty"}, 0, []string{"no messages found in empty"}},
 		"skip":         {[]string{"skip", "billing", "7", "--yes"}, 0, []string{"dropped message 7 of billing"}},
 		"skip dry":     {[]string{"skip", "billing", "7", "--dry-run"}, 0, []string{"would drop message 7 of billing"}},

@@ -179,6 +179,11 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 			"\"Message states\" of the overview lists the values of `state`.",
 	}, withCaller(a.Peek))
 
+	route(api, "GET "+admin.PathSubscription+"/export", auth.Operator, operation{
+		id: "export-messages", summary: "Read a backlog's whole messages without consuming them", errors: []int{404, 503},
+		description: "It also needs the receive permission on the address. A large message spans several pages.",
+	}, withCaller(a.Export))
+
 	route(api, "DELETE "+admin.PathSubscription+"/messages/{seq}", auth.Operator, operation{
 		id: "skip-message", summary: "Drop one message", errors: []int{404, 503},
 		description: "The drop is counted and reported to the subscriber with the cause `operator`.",

@@ -41,6 +41,7 @@ func TestClientCallsEveryOperation(t *testing.T) {
 	check(c.Pause(ctx, admin.PauseRequest{SubscriptionRef: ref, For: "1h"}))
 	check(c.Resume(ctx, ref))
 	check(c.Diagnose(ctx, ref))
+	check(c.Export(ctx, admin.ExportRequest{SubscriptionRef: ref, At: 1, Offset: 1}))
 	check(c.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref, At: 1, Count: 1}))
 	check(c.Skip(ctx, admin.SkipRequest{SubscriptionRef: ref, Seq: 1, DryRun: true}))
 	check(c.Purge(ctx, admin.PurgeRequest{SubscriptionRef: ref, Through: 1}))
