@@ -164,8 +164,8 @@ func (b *balancer) survey(inst *instance, stalls stallReports) (voters, fit []st
 			continue
 		}
 		fit = append(fit, r.Node)
-		follower, answers := inst.followerReach(r.Replica)
-		worse := stalls.score(r.Node, voters, Stall.suspected) > own || (answers && follower.Lost > lost)
+		ack, answers := inst.recentAck(r.Replica)
+		worse := stalls.score(r.Node, voters, Stall.suspected) > own || (answers && ack.reach.Lost > lost)
 		penalized := b.urgent == 0 && last.penalizes(r.Node)
 		if r.Self || (!worse && !penalized) {
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())

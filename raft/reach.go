@@ -57,10 +57,10 @@ func (g *Group) reach() reach {
 	return r
 }
 
-// followerReach returns the reach of a follower, or false if it has not answered a recent heartbeat.
-func (inst *instance) followerReach(replica string) (reach, bool) {
+// recentAck returns a follower's latest response to a heartbeat, and whether it is recent.
+func (inst *instance) recentAck(replica string) (heartbeatAck, bool) {
 	ack, _ := inst.trans.acks.last(hraft.ServerID(replica))
-	return ack.reach, time.Since(ack.sent) <= inst.group.cfg.liveTimeout()
+	return ack, time.Since(ack.sent) <= inst.group.cfg.liveTimeout()
 }
 
 // betterConnected returns the voters that should replace this leader because it cannot exchange status with some
@@ -72,14 +72,15 @@ func (inst *instance) betterConnected() (better, lost []string) {
 		return nil, nil
 	}
 	for _, m := range g.Members() {
-		follower, answers := inst.followerReach(m.Replica)
+		ack, answers := inst.recentAck(m.Replica)
 		if !answers {
 			continue // a dead member, or a partition, is a matter for elections
 		}
-		if g.node.peers.get(m.Node).lost() {
+		// When a partition heals, heartbeats may get through a few seconds before a status does.
+		if time.Since(ack.since) >= StallTimeout && g.node.peers.get(m.Node).lost() {
 			lost = append(lost, m.Node)
 		}
-		if m.Voter && follower.CanLead && follower.Unsteady < own.Lost {
+		if m.Voter && ack.reach.CanLead && ack.reach.Unsteady < own.Lost {
 			better = append(better, m.Node)
 		}
 	}

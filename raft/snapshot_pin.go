@@ -103,11 +103,12 @@ func (o *snapshotSender) review() {
 		reports[r.Replica] = r
 	}
 	used, room := g.pinUsage()
+	leads := g.Leadership().Leader
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for to, s := range o.transfers {
 		r, member := reports[to]
-		s.observe(r)
+		s.observe(r, leads)
 		switch {
 		case !s.reached() && (member || s.attempts > 0):
 			continue // it pins nothing
@@ -150,14 +151,14 @@ func (o *snapshotSender) reclaiming() bool {
 	return time.Now().Before(o.reclaim.until)
 }
 
-// observe records the progress in a follower's report.
-func (s *transfer) observe(r Report) {
+// observe records the progress in a follower's report. leads is whether this replica still leads.
+func (s *transfer) observe(r Report, leads bool) {
 	// Neither index suffices. The state is ahead of the log after a snapshot, and an old report may describe a log that
 	// the snapshot has discarded.
 	replayed := min(r.LastIndex, r.Applied)
 	switch {
 	case !r.Live:
-	case s.phase == phaseInstalling:
+	case s.phase == phaseInstalling && leads && r.Applied < s.index:
 		s.lastActive = time.Now() // a large snapshot takes long to install, and there is no progress to see
 	case s.phase == phaseReplaying && replayed > s.replayed:
 		s.replayed = replayed

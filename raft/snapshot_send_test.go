@@ -102,3 +102,20 @@ func TestPinRoom(t *testing.T) {
 		}
 	}
 }
+
+// A follower that is installing a snapshot keeps the log pinned only until it has the state, and only at the leader.
+func TestInstallingFollowerIsActive(t *testing.T) {
+	for _, tc := range []struct {
+		applied       uint64
+		leads, active bool
+	}{
+		{applied: 0, leads: true, active: true},
+		{applied: 7, leads: true},
+		{applied: 0},
+	} {
+		s := &transfer{index: 7, phase: phaseInstalling}
+		if s.observe(Report{Live: true, Applied: tc.applied}, tc.leads); s.reached() != tc.active {
+			t.Errorf("%+v: the follower counts as active: %t", tc, s.reached())
+		}
+	}
+}

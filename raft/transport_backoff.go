@@ -22,12 +22,18 @@ type heartbeatAcks struct {
 // heartbeatAck is a follower's response to a heartbeat.
 type heartbeatAck struct {
 	sent  time.Time // when the heartbeat was sent
+	since time.Time // when the first heartbeat of the current unbroken series was sent
 	reach reach
 }
 
-func (a *heartbeatAcks) record(id hraft.ServerID, ack heartbeatAck) {
+// record stores an acknowledgement. One that follows the previous by more than maxGap starts a new series.
+func (a *heartbeatAcks) record(id hraft.ServerID, sent time.Time, r reach, maxGap time.Duration) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	ack := heartbeatAck{sent: sent, since: sent, reach: r}
+	if previous := a.latest[id]; sent.Sub(previous.sent) <= maxGap {
+		ack.since = previous.since
+	}
 	a.latest[id] = ack
 	close(a.changed)
 	a.changed = make(chan struct{})
@@ -62,7 +68,7 @@ func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 	switch {
 	case isHeartbeat(args):
 		if err == nil {
-			t.acks.record(id, heartbeatAck{sent: sent, reach: r.Reach})
+			t.acks.record(id, sent, r.Reach, t.inst.group.cfg.liveTimeout())
 		}
 	case err != nil:
 		args.Entries = nil

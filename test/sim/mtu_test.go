@@ -91,3 +91,22 @@ func TestG08LeaderStaysIfNoFollowerIsBetterConnected(t *testing.T) {
 		})
 	}
 }
+
+// A partition between the leader and one follower heals for heartbeats first. That causes no handover.
+func TestG08LeaderStaysWhileAPartitionHeals(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startForMTU(t)
+		g := c.Node("b").Group(1)
+		term := g.Status().Term
+		c.setMTU("ab ba", 1400)
+		c.Net.Partition("a", "b")
+		time.Sleep(7 * time.Second)
+		c.heal()
+		time.Sleep(3 * time.Second)
+		c.setMTU("ab ba", 0)
+		time.Sleep(3 * time.Second)
+		if s := g.Status(); !s.Leader || s.Term != term {
+			t.Errorf("b is %s in term %d, and led in term %d", s.State, s.Term, term)
+		}
+	})
+}
