@@ -24,9 +24,10 @@ func TestSubscriptionOperations(t *testing.T) {
 		Reason: "unsubscribed"}
 	// The encoded message has one data section with the body "split".
 	start := admin.MessagePart{Seq: 7, Size: 10, Data: "AFN1oAVz"}
+	firstPage := admin.ExportPage{Parts: []admin.MessagePart{start}, Next: 7, NextOffset: 6}
 	rest := admin.MessagePart{Seq: 7, Size: 10, Offset: 6, Data: "cGxpdA=="}
 	url, requests := fakeAPI(t, map[string]any{
-		"GET /v1/subscriptions/billing/export":                          admin.ExportPage{Parts: []admin.MessagePart{start}, Next: 7, NextOffset: 6},
+		"GET /v1/subscriptions/billing/export":                          firstPage,
 		"GET /v1/subscriptions/billing/export?at=7&offset=6":            admin.ExportPage{Parts: []admin.MessagePart{rest}},
 		"GET /v1/subscriptions/billing/messages?count=10":               admin.Messages{Messages: messages[:1], Next: 8},
 		"GET /v1/subscriptions/billing/messages?at=8&count=9":           admin.Messages{Messages: messages[1:]},
