@@ -17,7 +17,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
-// propOnClose is the link property that keeps a subscription when its link is closed.
+// propOnClose is the link property that says whether closing a link removes its subscription.
 const propOnClose amqp.Symbol = "posthouse:on-close"
 
 // durableLink is a client's receiver on a durable subscription or a queue. It implements store.Consumer, and translates
@@ -424,9 +424,7 @@ func (d *durableLink) detached(how endpoint.Detached) {
 	}
 	sub = d.txns.AfterTransactions(d.link, sub)
 	sub.Detach(info, done)
-	_, keepOnClose := d.request.Properties[propOnClose]
-	if s := d.request.Source; s != nil && !d.request.Competes() && s.ExpiryPolicy != amqp.ExpireNever &&
-		(!info.Closed || info.Abnormal || keepOnClose) {
+	if d.mayExpireLater(info) {
 		if d.edge != nil {
 			d.edge.SubscriberDetached(&d.request, sub) // the edge reports when its client's session or connection ends
 			return
@@ -434,6 +432,20 @@ func (d *durableLink) detached(how endpoint.Detached) {
 		kept := detachedSub{Subscription: sub, payer: d.link.Conn().Account(), memory: linkMemory(d.link.Remote())}
 		detachedSubsOf(d.link.Session()).add(d.detachedKey(), kept)
 	}
+}
+
+// mayExpireLater reports whether the subscription may outlive its link, and expire with the link's session or connection.
+func (d *durableLink) mayExpireLater(info store.DetachInfo) bool {
+	r := &d.request
+	switch {
+	case r.Source == nil || r.Competes() || r.Source.ExpiryPolicy == amqp.ExpireNever:
+		return false
+	case !info.Closed || info.Abnormal:
+		return true
+	case r.Properties[propOnClose] != nil:
+		return true
+	}
+	return !r.Volatile && r.Properties[wire.PropSubscription] != nil // closing keeps a subscription with such a name
 }
 
 // detachedKey identifies the subscription within a connection, in which the user and the container-id are fixed.

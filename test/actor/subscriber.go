@@ -340,7 +340,7 @@ func (l *link) open(options ...func(*goamqp.ReceiverOptions)) (err error) {
 		return err
 	}
 	o := &goamqp.ReceiverOptions{Name: s.Name, Credit: s.Credit, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-		Properties: map[string]any{amqpclient.PropSubscription: s.Name}, OnLinkStateProperties: l.onFlow}
+		Properties: map[string]any{amqpclient.PropSubscription: s.Name, amqpclient.PropOnClose: "remove"}, OnLinkStateProperties: l.onFlow}
 	if s.Queue {
 		o = &goamqp.ReceiverOptions{Credit: s.Credit}
 	}
@@ -496,7 +496,7 @@ func (l *link) acceptSecond(m *goamqp.Message) {
 	}
 }
 
-// leave ends the session instead of the link, because go-amqp's Receiver.Close would delete the subscription.
+// leave ends the session instead of the link, because the link asks for its subscription to be removed when it closes.
 func (l *link) leave() {
 	l.stopReading()
 	ctx, cancel := requestContext()

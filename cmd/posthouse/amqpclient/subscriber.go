@@ -20,8 +20,8 @@ type Subscription struct {
 	Start    string         // the value of PropStart; empty for none
 	Credit   int32          // default: 100
 
-	// Shared shares the durable subscription with other receivers. Remove makes Unsubscribe delete it all the same.
-	Shared, Remove bool
+	Shared bool // share the durable subscription with other receivers
+	Remove bool // let Unsubscribe delete the durable subscription
 }
 
 // Names of Posthouse's link properties and message annotations.
@@ -106,11 +106,11 @@ func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscri
 	return &Subscriber{receiver, session}, nil
 }
 
-// Leave ends the link and keeps the subscription. It ends the session, because go-amqp's Receiver.Close detaches with
-// closed=true, which deletes the subscription.
+// Leave ends the link and keeps the subscription. It ends the session, because closing the link would delete a
+// subscription that was attached with Subscription.Remove.
 func (s *Subscriber) Leave(ctx context.Context) error { return s.session.Close(ctx) }
 
-// Unsubscribe ends the link and deletes the subscription.
+// Unsubscribe closes the link. That deletes a durable subscription only if it was attached with Subscription.Remove.
 func (s *Subscriber) Unsubscribe(ctx context.Context) error {
 	return cmp.Or(s.Receiver.Close(ctx), s.session.Close(ctx))
 }

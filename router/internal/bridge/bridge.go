@@ -223,7 +223,7 @@ func (b *bridge) routerAttach() amqp.Attach {
 		a.Source.Capabilities = []amqp.Symbol{"queue"}
 	case rule.Subscription != "":
 		a.Properties = map[amqp.Symbol]any{
-			wire.PropSubscription: rule.Subscription, "posthouse:shared": rule.Shared, "posthouse:on-close": "keep",
+			wire.PropSubscription: rule.Subscription, "posthouse:shared": rule.Shared,
 		}
 		if rule.Selector != "" {
 			filter := amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: rule.Selector}

@@ -82,7 +82,7 @@ def subscriber():
     source = address.Source(url("uamqp.kept"))
     source.durable, source.expiry_policy = True, b"never"
     return uamqp.ReceiveClient(source, auth=login(), auto_complete=False, prefetch=10,
-                               link_properties={b"posthouse:subscription": b"uamqp", b"posthouse:on-close": b"keep"})
+                               link_properties={b"posthouse:subscription": b"uamqp"})
 
 
 def kept():

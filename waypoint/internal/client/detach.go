@@ -9,9 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Detach implements store.Subscription. A normal closing detach deletes the subscription, unless the link is on a queue
-// or has the property posthouse:on-close=keep. For a shared subscription see removesShared. done may be nil, and may be
-// called before Detach returns.
+// Detach implements store.Subscription. unsubscribes decides whether it deletes the subscription. done may be nil, and
+// may be called before Detach returns.
 func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	if done == nil {
 		done = func(*amqp.Error) {}
@@ -76,9 +75,27 @@ func (s *subscription) ParentEnded(e store.EndEvent) {
 	}
 }
 
-// deletesOnDetach reports whether the way the link ended deletes the subscription.
+// deletesOnDetach reports whether the way the link ended deletes a subscription that has no other links. For a shared one,
+// see removesShared.
 func (s *subscription) deletesOnDetach() bool {
-	return s.detachInfo.Closed && !s.detachInfo.Abnormal && onClose(s.req.Properties) != "keep" && !s.req.Competes()
+	return !s.req.Competes() && s.unsubscribes(s.detachInfo)
+}
+
+// unsubscribes reports whether a link that ends in this way asks for the removal of its subscription. The caller holds s.mu.
+func (s *subscription) unsubscribes(e store.DetachInfo) bool {
+	switch requested := onClose(s.req.Properties); {
+	case !e.Closed || e.Abnormal:
+		return false
+	case requested != "":
+		return requested == "remove"
+	case s.req.Lookup, s.req.Volatile:
+		// A link with a null source exists to unsubscribe, and a volatile subscription ends with its link.
+		return true
+	case s.req.Properties[PropertySubscription] != nil, s.createdByOperator:
+		// Many clients close their links at every shutdown, so each restart would lose the backlog and the limits.
+		return false
+	}
+	return true // the rule of JMS, and of AMQP 2.6.6
 }
 
 // settleAll returns all deliveries that have no outcome. It does not apply the source's default outcome, which could

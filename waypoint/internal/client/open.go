@@ -123,6 +123,9 @@ func (s *subscription) openLink(ctx context.Context) error {
 	s.info.Properties = startProperties(s.options.start, r)
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
+	s.mu.Lock() // Detach may be deciding whether the link unsubscribes
+	s.createdByOperator = r.CreatedByOperator
+	s.mu.Unlock()
 	s.join(s.client.shardOf(r.Shards[0]))
 	return nil
 }

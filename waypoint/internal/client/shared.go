@@ -33,19 +33,11 @@ func (s *subscription) identity() *pb.Identity {
 }
 
 // removesShared reports whether the way in which a link ended removes its shared subscription, if no other link is left.
-//
-// A subscription that is named by posthouse:subscription stays unless the link asks otherwise. Some clients can only
-// close a link, so each restart of a lone replica would lose the backlog.
 func (s *subscription) removesShared(e store.DetachInfo) bool {
-	switch {
-	case s.req.Volatile:
+	if s.req.Volatile {
 		return !e.Abnormal || e.Event != store.LinkDetach // an edge's client may be about to attach at another router
-	case !e.Closed || e.Abnormal:
-		return false
-	case s.options.name != "":
-		return onClose(s.req.Properties) == "remove"
 	}
-	return onClose(s.req.Properties) != "keep"
+	return s.unsubscribes(e)
 }
 
 // thenRemoveShared returns a completion function for a detach that asks meta to remove the subscription before it calls

@@ -61,7 +61,7 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 	}
 	c := &pb.MetaCreate{
 		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits,
-		Limits: limits.Encode(), CreatedBy: "operator", Start: start,
+		Limits: limits.Encode(), CreatedBy: createdByOperator, Start: start,
 	}
 	as.continueCreate(q, c, 0)
 }

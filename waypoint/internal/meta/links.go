@@ -334,7 +334,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
 			Terminus: current.Terminus, Limits: current.Limits.Encode(),
 			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Start: s.Start, Loss: current.loss().Proto(),
-			AckedLoss: current.AckedLoss.Proto(),
+			AckedLoss: current.AckedLoss.Proto(), CreatedByOperator: s.CreatedBy == createdByOperator,
 		})
 	})
 }

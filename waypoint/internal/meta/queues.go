@@ -25,8 +25,11 @@ type queueService struct {
 	lifecycle *lifecycle
 }
 
-// createdByLink is Subscription.CreatedBy of a subscription or queue that a client's link created.
-const createdByLink = "link"
+// Values of Subscription.CreatedBy.
+const (
+	createdByLink     = "link" // a client's link
+	createdByOperator = "operator"
+)
 
 // autoCreated reports whether s is an auto-created queue.
 func (s *Subscription) autoCreated() bool { return s.Identity.Queue && s.CreatedBy == createdByLink }

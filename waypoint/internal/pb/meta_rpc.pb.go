@@ -195,9 +195,11 @@ type OpenResponse struct {
 	// acked_loss is the part of loss that the consumer has acknowledged.
 	AckedLoss *PartitionLoss `protobuf:"bytes,11,opt,name=acked_loss,json=ackedLoss,proto3" json:"acked_loss,omitempty"`
 	// start is the model.Start at which the subscription began. It is empty for "latest".
-	Start         string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Start string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
+	// created_by_operator means that closing a link does not remove the subscription, unless the link asks for that.
+	CreatedByOperator bool `protobuf:"varint,13,opt,name=created_by_operator,json=createdByOperator,proto3" json:"created_by_operator,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *OpenResponse) Reset() {
@@ -312,6 +314,13 @@ func (x *OpenResponse) GetStart() string {
 		return x.Start
 	}
 	return ""
+}
+
+func (x *OpenResponse) GetCreatedByOperator() bool {
+	if x != nil {
+		return x.CreatedByOperator
+	}
+	return false
 }
 
 // LookupRequest finds a subscription without attaching to it. It fails with amqp:not-found if there is none, and with
@@ -2437,7 +2446,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"mayReplace\x12\"\n" +
 	"\rnamed_by_link\x18\v \x01(\bR\vnamedByLink\x12\x14\n" +
 	"\x05start\x18\f \x01(\tR\x05start\x12\x1a\n" +
-	"\breattach\x18\r \x01(\bR\breattach\"\xf4\x02\n" +
+	"\breattach\x18\r \x01(\bR\breattach\"\xa4\x03\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2452,7 +2461,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	" \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +
 	"\n" +
 	"acked_loss\x18\v \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\x12\x14\n" +
-	"\x05start\x18\f \x01(\tR\x05start\"@\n" +
+	"\x05start\x18\f \x01(\tR\x05start\x12.\n" +
+	"\x13created_by_operator\x18\r \x01(\bR\x11createdByOperator\"@\n" +
 	"\rLookupRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\"\x9c\x02\n" +
 	"\x0eLookupResponse\x12\x10\n" +
