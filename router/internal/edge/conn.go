@@ -191,6 +191,9 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		u.fwd.Temporaries.SetRemoteLinked(uc.key(), name, linked)
 	}
 	for address, status := range msg.Queues {
+		if status.Queue && u.partition.status(address).refusal != nil {
+			u.partition.invalidate(address) // the refusal may be that of a removed queue, and its update may come later
+		}
 		u.queues.complete(address, status)
 		if status.Queue {
 			u.onQueue(address)

@@ -274,7 +274,7 @@ func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcome
 		// in mode second, credit returns when the client settles
 		refund = (p.awaiting == nil || p.awaitSettlement(d, refund)) && refund
 		p.link.Settle(d.ref, sent, b)
-	} else if p.relay != nil && v == rejected {
+	} else if v == rejected && p.edge == nil {
 		p.reportRoutingError(d, state)
 	}
 	if refund {

@@ -59,16 +59,23 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 	r.delivered(d, s, b)
 }
 
-// reportRoutingError ends an anonymous link if a pre-settled message was rejected because of its address. Such a message
-// has no outcome that could carry the error (Anonymous Terminus 2.2.2). Temporary conditions, such as a full queue or a
-// lost quorum, leave the link attached.
+// reportRoutingError ends a link if a pre-settled message was rejected because of its address. Such a message has no
+// outcome that could carry the error (Anonymous Terminus 2.2.2). Temporary conditions, such as a full queue or a lost
+// quorum, leave the link attached.
 func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 	_, err := outcomeKindOf(state)
 	if err == nil {
 		return
 	}
+	if p.relay == nil {
+		// The address was checked when the link attached, but its queue may have been removed since.
+		if err.Condition == amqp.ErrCondResourceDeleted {
+			p.link.Detach(true, err)
+		}
+		return
+	}
 	switch err.Condition {
-	case amqp.ErrCondInvalidField, amqp.ErrCondNotFound, amqp.ErrCondNotAllowed, amqp.ErrCondUnauthorizedAccess:
+	case amqp.ErrCondInvalidField, amqp.ErrCondNotFound, amqp.ErrCondNotAllowed, amqp.ErrCondUnauthorizedAccess, amqp.ErrCondResourceDeleted:
 		info := map[amqp.Symbol]any{"delivery-tag": d.tag}
 		p.link.Detach(true, &amqp.Error{Condition: err.Condition, Description: err.Description, Info: info})
 	}

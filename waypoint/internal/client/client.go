@@ -151,6 +151,9 @@ func (c *Client) Admit(address string) store.Admission {
 		}
 		return store.Admission{Kind: store.Wait}
 	}
+	if in == tombstoneInterest && !needsQueue {
+		return store.Admission{Kind: store.Reject, Err: errQueueRemoved}
+	}
 	if in != noInterest && !needsQueue {
 		return t.admit(address)
 	}

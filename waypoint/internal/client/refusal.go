@@ -113,6 +113,13 @@ func localRefusal(shard uint32, reason model.Reason, retryAfter time.Duration) *
 var (
 	// errNoQuorum rejects a publish to an address that is or may be durable before the router has reached meta.
 	errNoQuorum = localRefusal(0, model.ReasonNoQuorum, retryAfter)
+	// errQueueRemoved rejects a publish to an address that has a tombstone.
+	errQueueRemoved = &amqp.Error{
+		Condition: amqp.ErrCondResourceDeleted,
+		Description: "not stored: the queue at this address was removed; create it again, set type: topic in the policy, " +
+			"or wait for limits.undelete to pass",
+		Info: map[amqp.Symbol]any{infoReason: model.ReasonRemoved.String()},
+	}
 	// errNoSubscriber rejects a topic publish that a partitioned router can neither store nor deliver.
 	errNoSubscriber = &amqp.Error{Condition: errNoQuorum.Condition, Info: errNoQuorum.Info,
 		Description: "not delivered: the address has no live subscriber, and this router cannot reach a quorum to store the message"}

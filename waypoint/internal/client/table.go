@@ -28,13 +28,14 @@ type addressTable struct {
 	shards                      *[rpc.Slots]*shard
 }
 
-// interest is the reason why publishes to an address go to its shard. The values are persisted.
+// interest is the reason why publishes to an address are not simply direct. The values are persisted.
 type interest uint8
 
 const (
 	noInterest           interest = iota
 	subscriptionInterest          // the address or pattern has a durable subscription
 	queueInterest                 // the address has a queue
+	tombstoneInterest             // the address's queue was removed recently, so publishes are rejected
 )
 
 func (t *addressTable) interest(address string) interest {
@@ -48,7 +49,10 @@ func (t *addressTable) interest(address string) interest {
 
 // stores reports whether publishes to an address go to its shard: it has an interest, or a pattern with one selects it.
 func (t *addressTable) stores(address string) bool {
-	return t.interest(address) != noInterest || t.matchesPattern(address)
+	if in := t.interest(address); in != noInterest {
+		return in != tombstoneInterest
+	}
+	return t.matchesPattern(address)
 }
 
 func (t *addressTable) matchesPattern(address string) (found bool) {
@@ -112,6 +116,9 @@ func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
 	for _, address := range u.queues {
 		n.base[address] = queueInterest
 	}
+	for _, address := range u.tombstones {
+		n.base[address] = tombstoneInterest
+	}
 	for _, address := range u.del {
 		delete(n.base, address)
 	}
@@ -123,10 +130,10 @@ func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
 func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 	n := *t
 	n.epoch, n.queues = u.epoch, u.queues
-	if len(u.add)+len(u.queues)+len(u.del) == 0 {
+	if u.size() == 0 {
 		return &n
 	}
-	n.changes = make(map[string]interest, len(t.changes)+len(u.add)+len(u.queues)+len(u.del))
+	n.changes = make(map[string]interest, len(t.changes)+u.size())
 	maps.Copy(n.changes, t.changes)
 	set := func(address string, in interest) {
 		before := n.interest(address)
@@ -153,6 +160,9 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 	for _, address := range u.queues {
 		set(address, queueInterest)
 	}
+	for _, address := range u.tombstones {
+		set(address, tombstoneInterest)
+	}
 	if len(n.changes) > mergeThreshold+len(n.base)/16 {
 		n.setBase(n.addresses())
 	} else {
@@ -175,15 +185,19 @@ func (t *addressTable) addresses() map[string]interest {
 
 // tableUpdate is an update of the address table, assembled from one or more LeaseUpdate messages.
 type tableUpdate struct {
-	epoch  uint64
-	since  uint64
-	full   bool
-	add    []string
-	queues []string
-	del    []string
-	policy []byte
-	slots  []uint32
+	epoch      uint64
+	since      uint64
+	full       bool
+	add        []string
+	queues     []string
+	tombstones []string
+	del        []string
+	policy     []byte
+	slots      []uint32
 }
+
+// size returns the number of addresses in the update.
+func (c *tableUpdate) size() int { return len(c.add) + len(c.queues) + len(c.tombstones) + len(c.del) }
 
 // collect adds a message to the update and reports whether the update is complete. continued is true for all but the
 // first message.
@@ -194,6 +208,7 @@ func (c *tableUpdate) collect(continued bool, m *pb.LeaseUpdate) (complete bool,
 	c.epoch, c.full, c.since = m.Epoch, m.Full, m.Since
 	c.add = append(c.add, m.Add...)
 	c.queues = append(c.queues, m.Queues...)
+	c.tombstones = append(c.tombstones, m.Tombstones...)
 	c.del = append(c.del, m.Remove...)
 	if len(m.Policy) > 0 {
 		c.policy = m.Policy

@@ -229,6 +229,8 @@ func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 		q.fail(err)
 	case in.Now && s.State == Deleted:
 		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
+	case in.Now && s.Identity.Queue:
+		as.lifecycle.commitRemoval(q, s, as.lifecycle.queueRemoval(s, removedByOperator))
 	case in.Now:
 		as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
 	case s.Identity.Queue:

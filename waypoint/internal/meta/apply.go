@@ -49,9 +49,10 @@ type applyContext struct {
 
 	headerChanged, policyChanged, authChanged, slotsChanged bool
 
-	changedSubs      set[uint64]
-	changedInterests set[string]
-	changedRouters   set[routerID]
+	changedSubs       set[uint64]
+	changedInterests  set[string]
+	changedTombstones set[string]
+	changedRouters    set[routerID]
 }
 
 // set is a set whose zero value is empty and ready for use.
@@ -114,6 +115,8 @@ func (a *applyContext) applyOp(o op) outcome {
 		return a.removeInterest(o)
 	case *pb.MetaFinishRemoval:
 		return a.finishRemoval(o)
+	case *pb.MetaExpireTombstone:
+		return a.expireTombstone(o)
 	case *pb.MetaAdopt:
 		return a.adopt(o)
 	case *pb.MetaRecover:
@@ -181,6 +184,13 @@ func (a *applyContext) write(w writer) {
 			w.Delete(interestKey(address))
 		}
 	}
+	for _, address := range slices.Sorted(maps.Keys(a.changedTombstones)) {
+		if t := a.tombstones[address]; t != nil {
+			w.Set(tombstoneKey(address), encodeRecord(t))
+		} else {
+			w.Delete(tombstoneKey(address))
+		}
+	}
 	for _, id := range slices.SortedFunc(maps.Keys(a.changedRouters), compareRouters) {
 		if r := a.routers[id]; r != nil {
 			w.Set(routerKey(id), encodeRecord(r))
@@ -221,4 +231,5 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 func (a *applyContext) installPolicy(policy *model.Policy, encoded []byte) {
 	a.policy, a.encodedPolicy, a.policyChanged, a.policyEpoch = policy, encoded, true, a.index
 	a.startEpoch()
+	a.deleteOverruledTombstones()
 }

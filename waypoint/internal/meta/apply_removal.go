@@ -35,6 +35,9 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 	if (o.Gen != 0 || o.Unused) && o.Gen != s.Gen {
 		return outcome{code: codeStale, gen: s.Gen}
 	}
+	if s.Identity.Queue {
+		a.addTombstone(s, o.UndeleteMs)
+	}
 	a.softDelete(o.Id, o.Reason, o.UndeleteMs)
 	return outcome{gen: s.Gen, previous: s.attachedRouter()}
 }

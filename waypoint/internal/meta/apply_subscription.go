@@ -83,6 +83,7 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 			}
 		}
 		epoch = interest.QueueSince
+		a.deleteTombstone(s.Address)
 	}
 	a.changedInterests.add(s.Address)
 	a.update(o.Id, func(s *Subscription) {

@@ -125,6 +125,7 @@ func (c *controller) tick(now time.Time) {
 	c.checker.poll(now)
 	c.expirer.expireSubscriptions(now)
 	c.expirer.purgeDeleted()
+	c.expirer.expireTombstones()
 	c.retainer.tick()
 	c.leases.forgetRouters()
 }

@@ -24,6 +24,9 @@ func (m *Machine) dump(w io.Writer) error {
 	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
 		fmt.Fprintf(b, "interest %q %v\n", address, m.interests[address])
 	}
+	for _, address := range slices.Sorted(maps.Keys(m.tombstones)) {
+		fmt.Fprintf(b, "tombstone %q %v\n", address, m.tombstones[address])
+	}
 	for _, router := range slices.SortedFunc(maps.Keys(m.routers), compareRouters) {
 		fmt.Fprintf(b, "router %+v\n", m.routers[router])
 	}
@@ -64,6 +67,9 @@ func (m *Machine) checkInvariants() error {
 		if s.AckedLoss.AtMost > s.loss().AtMost {
 			return fmt.Errorf("subscription %d has acknowledged more than its partition loss", id)
 		}
+	}
+	for address, t := range m.tombstones {
+		used[t.Payer] = used[t.Payer].plus(tombstoneUsage(address, t))
 	}
 	if !maps.Equal(names, m.names) {
 		return fmt.Errorf("name index is %v, want %v", m.names, names)

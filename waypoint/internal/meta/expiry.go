@@ -17,6 +17,8 @@ type expirer struct {
 	// pending holds the subscriptions that the next ticks skip: their removal is being committed, or their shard was asked
 	// about them recently.
 	pending map[uint64]struct{}
+
+	pendingTombstones int // whose expiry is being committed
 }
 
 // expireSubscriptions proposes to remove the subscriptions that have had no link for too long. The time of the entry

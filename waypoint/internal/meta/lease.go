@@ -225,10 +225,12 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 	}
 	for {
 		update := &pb.LeaseUpdate{Epoch: delta.epoch, Full: delta.full, Since: since}
-		update.Add, delta.add = split(delta.add, rpc.MaxLeaseAddresses)
-		update.Queues, delta.queues = split(delta.queues, rpc.MaxLeaseAddresses-len(update.Add))
-		update.Remove, delta.remove = split(delta.remove, rpc.MaxLeaseAddresses-len(update.Add)-len(update.Queues))
-		update.More = len(delta.add)+len(delta.queues)+len(delta.remove) > 0
+		room := rpc.MaxLeaseAddresses
+		update.Add = takeAddresses(&delta.add, &room)
+		update.Queues = takeAddresses(&delta.queues, &room)
+		update.Tombstones = takeAddresses(&delta.tombstones, &room)
+		update.Remove = takeAddresses(&delta.remove, &room)
+		update.More = len(delta.add)+len(delta.queues)+len(delta.tombstones)+len(delta.remove) > 0
 		if !update.More {
 			// The router applies all parts, and the lease, when the last part arrives.
 			update.Id, update.DurationMs, update.Policy = renewalID, durationMS, delta.policy
@@ -246,9 +248,13 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 	lease.session.Flush()
 }
 
-func split(list []string, n int) (head, tail []string) {
-	n = min(n, len(list))
-	return list[:n:n], list[n:]
+// takeAddresses removes as many addresses from the front of list as there is room for, and reduces room by their number.
+func takeAddresses(list *[]string, room *int) []string {
+	n := min(*room, len(*list))
+	taken := (*list)[:n:n]
+	*list = (*list)[n:]
+	*room -= n
+	return taken
 }
 
 // announceEpoch sends a new epoch to all routers at once, so that an activation need not wait for their next renewals.

@@ -33,7 +33,7 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 			switch {
 			case busy == nil:
 				lc.log.Info("removing an unused queue", "address", s.Address, "id", s.ID)
-				lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "unused"})
+				lc.commitStep(t, s.ID, lc.queueRemoval(s, removedAsUnused))
 			case lc.machine.allowsQueue(s):
 				delete(lc.orphans, s.ID)
 				lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: s.ShardLimitsVersion})
@@ -79,7 +79,19 @@ func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, no
 	}
 	lc.log.Info("removing a queue", "address", s.Address, "id", s.ID, "reason", removedByOperator)
 	lc.respondWhenRemoved(q, s.ID)
-	lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
+	lc.commitStep(t, s.ID, lc.queueRemoval(s, removedByOperator))
+}
+
+const removedAsUnused = "unused"
+
+// queueRemoval returns the operation that removes a queue and leaves its tombstone.
+func (lc *lifecycle) queueRemoval(s *Subscription, reason string) *pb.MetaRemove {
+	o := &pb.MetaRemove{Id: s.ID, Reason: reason}
+	// An unused queue that the policy declares is removed only to save its record, and the next publish creates it again.
+	if s.autoCreated() || reason != removedAsUnused {
+		o.UndeleteMs = lc.cfg.UndeleteWindow.Milliseconds()
+	}
+	return o
 }
 
 func (lc *lifecycle) warnOrphan(s *Subscription) {

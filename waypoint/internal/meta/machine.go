@@ -51,6 +51,7 @@ type Machine struct {
 	names         map[nameKey]uint64 // the Creating or Active subscription that has each name
 	replacements  map[nameKey]uint64 // the Creating subscription that takes each name over when it becomes active
 	interests     map[string]*pb.MetaInterestRecord
+	tombstones    map[string]*pb.MetaTombstoneRecord // by address; see tombstones.go
 	routers       map[routerID]*pb.MetaRouterRecord
 
 	// Indexes, derived from the fields above, so that the controller need not scan all subscriptions.
@@ -101,6 +102,7 @@ func (m *Machine) clear() {
 	m.deleted, m.shared = map[uint64]struct{}{}, map[uint64]struct{}{}
 	m.byLinkRouter, m.byLossRouter = map[routerID]map[uint64]struct{}{}, map[routerID]map[uint64]struct{}{}
 	m.byAddress = map[string]map[uint64]struct{}{}
+	m.tombstones = map[string]*pb.MetaTombstoneRecord{}
 	m.accounts = accounts{}
 	m.interestLogBytes = 0
 	m.interestLog, m.trimmedEpoch, m.policyEpoch = nil, 0, 0
@@ -168,6 +170,9 @@ func (m *Machine) Restore() error {
 	m.trimmedEpoch = m.header.Epoch
 	for _, s := range m.subs {
 		m.addToIndexes(s)
+	}
+	for address, t := range m.tombstones {
+		m.accounts.charge(t.Payer, tombstoneUsage(address, t))
 	}
 	m.signalSeeded()
 	return nil

@@ -201,16 +201,19 @@ type interestDelta struct {
 	full        bool
 	add, remove []string
 	queues      []string // like add, for addresses that are queues
+	tombstones  []string // like add, for addresses whose queue was removed
 	policy      []byte   // nil if unchanged
 }
 
-// include adds the current state of an address, whose interest may be nil.
-func (d *interestDelta) include(address string, interest *pb.MetaInterestRecord) {
-	switch {
+// include adds the current state of an address. The caller holds m.mu.
+func (d *interestDelta) include(m *Machine, address string) {
+	switch interest := m.interests[address]; {
+	case interest.GetQueues() > 0:
+		d.queues = append(d.queues, address)
+	case m.tombstones[address] != nil:
+		d.tombstones = append(d.tombstones, address)
 	case interest == nil:
 		d.remove = append(d.remove, address)
-	case interest.Queues > 0:
-		d.queues = append(d.queues, address)
 	default:
 		d.add = append(d.add, address)
 	}
@@ -224,7 +227,12 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	if epoch == 0 || epoch < m.trimmedEpoch {
 		d.full, d.policy = true, m.encodedPolicy
 		for _, address := range slices.Sorted(maps.Keys(m.interests)) {
-			d.include(address, m.interests[address])
+			d.include(m, address)
+		}
+		for _, address := range slices.Sorted(maps.Keys(m.tombstones)) {
+			if m.interests[address] == nil {
+				d.include(m, address)
+			}
 		}
 		return d
 	}
@@ -235,7 +243,7 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	seen := map[string]bool{}
 	for _, c := range m.interestLog[first:] {
 		if !seen[c.address] {
-			d.include(c.address, m.interests[c.address])
+			d.include(m, c.address)
 		}
 		seen[c.address] = true
 	}

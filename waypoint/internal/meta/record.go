@@ -22,6 +22,7 @@ import (
 //	L                     pb.MetaSlotsRecord
 //	S id                  pb.MetaSubscriptionRecord
 //	C address             pb.MetaInterestRecord
+//	T address             pb.MetaTombstoneRecord
 //	R incarnation name    pb.MetaRouterRecord
 //
 // Numbers are big-endian uint64. The prefixes are part of the format and must never be reused. They are capitals, unlike
@@ -33,6 +34,7 @@ const (
 	prefixSlots        = 'L'
 	prefixSubscription = 'S'
 	prefixInterest     = 'C'
+	prefixTombstone    = 'T'
 	prefixRouter       = 'R'
 )
 
@@ -41,6 +43,8 @@ func subscriptionKey(id uint64) []byte {
 }
 
 func interestKey(address string) []byte { return append([]byte{prefixInterest}, address...) }
+
+func tombstoneKey(address string) []byte { return append([]byte{prefixTombstone}, address...) }
 
 func routerKey(id routerID) []byte {
 	return append(binary.BigEndian.AppendUint64([]byte{prefixRouter}, id.Incarnation), id.Router...)
@@ -91,6 +95,12 @@ func (m *Machine) loadRecord(key, value []byte) error {
 		if err = unmarshal(value, record); err == nil {
 			m.interests[string(key[1:])], wantKey = record, key
 			err = validateInterest(record)
+		}
+	case prefixTombstone:
+		record := new(pb.MetaTombstoneRecord)
+		if err = unmarshal(value, record); err == nil {
+			m.tombstones[string(key[1:])] = record
+			wantKey = key
 		}
 	case prefixRouter:
 		record := new(pb.MetaRouterRecord)

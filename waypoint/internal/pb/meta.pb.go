@@ -110,6 +110,7 @@ type MetaOp struct {
 	//	*MetaOp_RetireQueue
 	//	*MetaOp_RemoveInterest
 	//	*MetaOp_FinishRemoval
+	//	*MetaOp_ExpireTombstone
 	//	*MetaOp_Adopt
 	//	*MetaOp_Recover
 	Op            isMetaOp_Op `protobuf_oneof:"op"`
@@ -370,6 +371,15 @@ func (x *MetaOp) GetFinishRemoval() *MetaFinishRemoval {
 	return nil
 }
 
+func (x *MetaOp) GetExpireTombstone() *MetaExpireTombstone {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_ExpireTombstone); ok {
+			return x.ExpireTombstone
+		}
+	}
+	return nil
+}
+
 func (x *MetaOp) GetAdopt() *MetaAdopt {
 	if x != nil {
 		if x, ok := x.Op.(*MetaOp_Adopt); ok {
@@ -488,6 +498,10 @@ type MetaOp_FinishRemoval struct {
 	FinishRemoval *MetaFinishRemoval `protobuf:"bytes,22,opt,name=finish_removal,json=finishRemoval,proto3,oneof"`
 }
 
+type MetaOp_ExpireTombstone struct {
+	ExpireTombstone *MetaExpireTombstone `protobuf:"bytes,25,opt,name=expire_tombstone,json=expireTombstone,proto3,oneof"`
+}
+
 type MetaOp_Adopt struct {
 	Adopt *MetaAdopt `protobuf:"bytes,30,opt,name=adopt,proto3,oneof"`
 }
@@ -543,6 +557,8 @@ func (*MetaOp_RetireQueue) isMetaOp_Op() {}
 func (*MetaOp_RemoveInterest) isMetaOp_Op() {}
 
 func (*MetaOp_FinishRemoval) isMetaOp_Op() {}
+
+func (*MetaOp_ExpireTombstone) isMetaOp_Op() {}
 
 func (*MetaOp_Adopt) isMetaOp_Op() {}
 
@@ -1688,7 +1704,8 @@ type MetaRemove struct {
 	// If gen is set, the operation fails unless it is the subscription's current generation.
 	Gen    uint64 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// If undelete_ms is positive, an active subscription other than a queue can be restored for that long.
+	// If undelete_ms is positive, an active subscription can be restored for that long. A queue cannot, and leaves a tombstone
+	// for that long instead.
 	UndeleteMs int64 `protobuf:"varint,4,opt,name=undelete_ms,json=undeleteMs,proto3" json:"undelete_ms,omitempty"`
 	// unused means that the subscription had no link at generation gen, which is then checked even if it is 0.
 	Unused        bool `protobuf:"varint,5,opt,name=unused,proto3" json:"unused,omitempty"`
@@ -2004,6 +2021,51 @@ func (x *MetaFinishRemoval) GetId() uint64 {
 	return 0
 }
 
+// MetaExpireTombstone deletes the tombstone at an address, if its time is over by the entry's time.
+type MetaExpireTombstone struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Address       string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaExpireTombstone) Reset() {
+	*x = MetaExpireTombstone{}
+	mi := &file_meta_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaExpireTombstone) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaExpireTombstone) ProtoMessage() {}
+
+func (x *MetaExpireTombstone) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaExpireTombstone.ProtoReflect.Descriptor instead.
+func (*MetaExpireTombstone) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *MetaExpireTombstone) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
 // MetaAdopt adds an active subscription for a cursor that a recovery has found without a record. It takes the name from
 // older subscriptions, and fails if a newer one has it.
 type MetaAdopt struct {
@@ -2019,7 +2081,7 @@ type MetaAdopt struct {
 
 func (x *MetaAdopt) Reset() {
 	*x = MetaAdopt{}
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2031,7 +2093,7 @@ func (x *MetaAdopt) String() string {
 func (*MetaAdopt) ProtoMessage() {}
 
 func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2044,7 +2106,7 @@ func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAdopt.ProtoReflect.Descriptor instead.
 func (*MetaAdopt) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{26}
+	return file_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MetaAdopt) GetId() uint64 {
@@ -2080,7 +2142,7 @@ type MetaRecover struct {
 
 func (x *MetaRecover) Reset() {
 	*x = MetaRecover{}
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2092,7 +2154,7 @@ func (x *MetaRecover) String() string {
 func (*MetaRecover) ProtoMessage() {}
 
 func (x *MetaRecover) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2105,7 +2167,7 @@ func (x *MetaRecover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRecover.ProtoReflect.Descriptor instead.
 func (*MetaRecover) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{27}
+	return file_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetaRecover) GetId() uint64 {
@@ -2131,7 +2193,7 @@ type MetaHeaderRecord struct {
 
 func (x *MetaHeaderRecord) Reset() {
 	*x = MetaHeaderRecord{}
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2143,7 +2205,7 @@ func (x *MetaHeaderRecord) String() string {
 func (*MetaHeaderRecord) ProtoMessage() {}
 
 func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2156,7 +2218,7 @@ func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaHeaderRecord.ProtoReflect.Descriptor instead.
 func (*MetaHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{28}
+	return file_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MetaHeaderRecord) GetSeeded() bool {
@@ -2205,7 +2267,7 @@ type MetaPolicyRecord struct {
 
 func (x *MetaPolicyRecord) Reset() {
 	*x = MetaPolicyRecord{}
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2217,7 +2279,7 @@ func (x *MetaPolicyRecord) String() string {
 func (*MetaPolicyRecord) ProtoMessage() {}
 
 func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2230,7 +2292,7 @@ func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPolicyRecord.ProtoReflect.Descriptor instead.
 func (*MetaPolicyRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{29}
+	return file_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MetaPolicyRecord) GetPolicy() []byte {
@@ -2258,7 +2320,7 @@ type MetaAuthRecord struct {
 
 func (x *MetaAuthRecord) Reset() {
 	*x = MetaAuthRecord{}
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2270,7 +2332,7 @@ func (x *MetaAuthRecord) String() string {
 func (*MetaAuthRecord) ProtoMessage() {}
 
 func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2283,7 +2345,7 @@ func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAuthRecord.ProtoReflect.Descriptor instead.
 func (*MetaAuthRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{30}
+	return file_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MetaAuthRecord) GetState() []byte {
@@ -2311,7 +2373,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2323,7 +2385,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2336,7 +2398,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{31}
+	return file_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -2371,7 +2433,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2383,7 +2445,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2396,7 +2458,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{32}
+	return file_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -2434,6 +2496,76 @@ func (x *MetaInterestRecord) GetMinVersion() uint32 {
 	return 0
 }
 
+// MetaTombstoneRecord says that publishes to the address of a removed queue are rejected. The address is in the key.
+type MetaTombstoneRecord struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	RemovedAt  int64                  `protobuf:"varint,1,opt,name=removed_at,json=removedAt,proto3" json:"removed_at,omitempty"`
+	DurationMs int64                  `protobuf:"varint,2,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
+	// payer is the user who was charged for the queue.
+	Payer         string `protobuf:"bytes,3,opt,name=payer,proto3" json:"payer,omitempty"`
+	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaTombstoneRecord) Reset() {
+	*x = MetaTombstoneRecord{}
+	mi := &file_meta_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaTombstoneRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaTombstoneRecord) ProtoMessage() {}
+
+func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaTombstoneRecord.ProtoReflect.Descriptor instead.
+func (*MetaTombstoneRecord) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *MetaTombstoneRecord) GetRemovedAt() int64 {
+	if x != nil {
+		return x.RemovedAt
+	}
+	return 0
+}
+
+func (x *MetaTombstoneRecord) GetDurationMs() int64 {
+	if x != nil {
+		return x.DurationMs
+	}
+	return 0
+}
+
+func (x *MetaTombstoneRecord) GetPayer() string {
+	if x != nil {
+		return x.Payer
+	}
+	return ""
+}
+
+func (x *MetaTombstoneRecord) GetMinVersion() uint32 {
+	if x != nil {
+		return x.MinVersion
+	}
+	return 0
+}
+
 // MetaRouterRecord is one incarnation of a router.
 type MetaRouterRecord struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -2455,7 +2587,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2467,7 +2599,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2480,7 +2612,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{33}
+	return file_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -2581,7 +2713,7 @@ type MetaSubscriptionRecord struct {
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2593,7 +2725,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2606,7 +2738,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{34}
+	return file_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -2847,7 +2979,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2859,7 +2991,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2872,7 +3004,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{35}
+	return file_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -2912,7 +3044,7 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xf0\v\n" +
+	"minVersion\"\xbd\f\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
@@ -2942,7 +3074,8 @@ const file_meta_proto_rawDesc = "" +
 	"\x05purge\x18\x13 \x01(\v2\x14.posthouse.MetaPurgeH\x00R\x05purge\x12?\n" +
 	"\fretire_queue\x18\x14 \x01(\v2\x1a.posthouse.MetaRetireQueueH\x00R\vretireQueue\x12H\n" +
 	"\x0fremove_interest\x18\x15 \x01(\v2\x1d.posthouse.MetaRemoveInterestH\x00R\x0eremoveInterest\x12E\n" +
-	"\x0efinish_removal\x18\x16 \x01(\v2\x1c.posthouse.MetaFinishRemovalH\x00R\rfinishRemoval\x12,\n" +
+	"\x0efinish_removal\x18\x16 \x01(\v2\x1c.posthouse.MetaFinishRemovalH\x00R\rfinishRemoval\x12K\n" +
+	"\x10expire_tombstone\x18\x19 \x01(\v2\x1e.posthouse.MetaExpireTombstoneH\x00R\x0fexpireTombstone\x12,\n" +
 	"\x05adopt\x18\x1e \x01(\v2\x14.posthouse.MetaAdoptH\x00R\x05adopt\x122\n" +
 	"\arecover\x18\x1f \x01(\v2\x16.posthouse.MetaRecoverH\x00R\arecoverB\x04\n" +
 	"\x02op\"8\n" +
@@ -3048,7 +3181,9 @@ const file_meta_proto_rawDesc = "" +
 	"\x12MetaRemoveInterest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\"#\n" +
 	"\x11MetaFinishRemoval\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\"k\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\"/\n" +
+	"\x13MetaExpireTombstone\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\"k\n" +
 	"\tMetaAdopt\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
 	"\x06create\x18\x02 \x01(\v2\x15.posthouse.MetaCreateR\x06create\x12\x1f\n" +
@@ -3081,6 +3216,14 @@ const file_meta_proto_rawDesc = "" +
 	"\x06queues\x18\x03 \x01(\x04R\x06queues\x12\x1f\n" +
 	"\vqueue_since\x18\x04 \x01(\x04R\n" +
 	"queueSince\x12\x1f\n" +
+	"\vmin_version\x18d \x01(\rR\n" +
+	"minVersion\"\x8c\x01\n" +
+	"\x13MetaTombstoneRecord\x12\x1d\n" +
+	"\n" +
+	"removed_at\x18\x01 \x01(\x03R\tremovedAt\x12\x1f\n" +
+	"\vduration_ms\x18\x02 \x01(\x03R\n" +
+	"durationMs\x12\x14\n" +
+	"\x05payer\x18\x03 \x01(\tR\x05payer\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\x9e\x02\n" +
 	"\x10MetaRouterRecord\x12\x16\n" +
@@ -3153,7 +3296,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -3181,20 +3324,22 @@ var file_meta_proto_goTypes = []any{
 	(*MetaRetireQueue)(nil),        // 23: posthouse.MetaRetireQueue
 	(*MetaRemoveInterest)(nil),     // 24: posthouse.MetaRemoveInterest
 	(*MetaFinishRemoval)(nil),      // 25: posthouse.MetaFinishRemoval
-	(*MetaAdopt)(nil),              // 26: posthouse.MetaAdopt
-	(*MetaRecover)(nil),            // 27: posthouse.MetaRecover
-	(*MetaHeaderRecord)(nil),       // 28: posthouse.MetaHeaderRecord
-	(*MetaPolicyRecord)(nil),       // 29: posthouse.MetaPolicyRecord
-	(*MetaAuthRecord)(nil),         // 30: posthouse.MetaAuthRecord
-	(*MetaSlotsRecord)(nil),        // 31: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 32: posthouse.MetaInterestRecord
-	(*MetaRouterRecord)(nil),       // 33: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 34: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 35: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 36: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 37: posthouse.PartitionLoss
-	(*Identity)(nil),               // 38: posthouse.Identity
-	(*Terminus)(nil),               // 39: posthouse.Terminus
+	(*MetaExpireTombstone)(nil),    // 26: posthouse.MetaExpireTombstone
+	(*MetaAdopt)(nil),              // 27: posthouse.MetaAdopt
+	(*MetaRecover)(nil),            // 28: posthouse.MetaRecover
+	(*MetaHeaderRecord)(nil),       // 29: posthouse.MetaHeaderRecord
+	(*MetaPolicyRecord)(nil),       // 30: posthouse.MetaPolicyRecord
+	(*MetaAuthRecord)(nil),         // 31: posthouse.MetaAuthRecord
+	(*MetaSlotsRecord)(nil),        // 32: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 33: posthouse.MetaInterestRecord
+	(*MetaTombstoneRecord)(nil),    // 34: posthouse.MetaTombstoneRecord
+	(*MetaRouterRecord)(nil),       // 35: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 36: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 37: posthouse.MetaRouterLoss
+	(*AddressCount)(nil),           // 38: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 39: posthouse.PartitionLoss
+	(*Identity)(nil),               // 40: posthouse.Identity
+	(*Terminus)(nil),               // 41: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -3222,24 +3367,25 @@ var file_meta_proto_depIdxs = []int32{
 	23, // 22: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
 	24, // 23: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
 	25, // 24: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
-	26, // 25: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
-	27, // 26: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
-	36, // 27: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	37, // 28: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	38, // 29: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	39, // 30: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	39, // 31: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	38, // 32: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	10, // 33: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
-	38, // 34: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	39, // 35: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	35, // 36: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	37, // 37: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	26, // 25: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
+	27, // 26: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
+	28, // 27: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
+	38, // 28: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	39, // 29: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	40, // 30: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	41, // 31: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	41, // 32: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	40, // 33: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	10, // 34: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
+	40, // 35: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	41, // 36: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	37, // 37: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	39, // 38: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	39, // [39:39] is the sub-list for method output_type
+	39, // [39:39] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -3273,6 +3419,7 @@ func file_meta_proto_init() {
 		(*MetaOp_RetireQueue)(nil),
 		(*MetaOp_RemoveInterest)(nil),
 		(*MetaOp_FinishRemoval)(nil),
+		(*MetaOp_ExpireTombstone)(nil),
 		(*MetaOp_Adopt)(nil),
 		(*MetaOp_Recover)(nil),
 	}
@@ -3282,7 +3429,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   36,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

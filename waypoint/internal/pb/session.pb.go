@@ -2156,15 +2156,16 @@ type LeaseUpdate struct {
 	DurationMs uint32 `protobuf:"varint,2,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
 	// epoch is the version of the set after this update.
 	Epoch uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// full means that add and queues are the whole set. Otherwise the update applies to the set of epoch `since`: that of
+	// full means that add, queues and tombstones are the whole set. Otherwise the update applies to the set of epoch `since`: that of
 	// the session's previous update, or the one acknowledged by its first RenewLease.
 	Full  bool   `protobuf:"varint,4,opt,name=full,proto3" json:"full,omitempty"`
 	Since uint64 `protobuf:"varint,5,opt,name=since,proto3" json:"since,omitempty"`
-	// add, queues and remove have at most rpc.MaxLeaseAddresses entries together. An added address that is a queue is in
-	// queues and not in add.
-	Add    []string `protobuf:"bytes,6,rep,name=add,proto3" json:"add,omitempty"`
-	Queues []string `protobuf:"bytes,7,rep,name=queues,proto3" json:"queues,omitempty"`
-	Remove []string `protobuf:"bytes,8,rep,name=remove,proto3" json:"remove,omitempty"`
+	// add, queues, tombstones and remove have at most rpc.MaxLeaseAddresses entries together. An address is in only one of
+	// them: in queues if it is a queue, and in tombstones if its queue was removed and it rejects publishes.
+	Add        []string `protobuf:"bytes,6,rep,name=add,proto3" json:"add,omitempty"`
+	Queues     []string `protobuf:"bytes,7,rep,name=queues,proto3" json:"queues,omitempty"`
+	Tombstones []string `protobuf:"bytes,12,rep,name=tombstones,proto3" json:"tombstones,omitempty"`
+	Remove     []string `protobuf:"bytes,8,rep,name=remove,proto3" json:"remove,omitempty"`
 	// more means that the update continues in the next LeaseUpdate, with the same epoch, full and since. It takes effect
 	// atomically with the last one.
 	More bool `protobuf:"varint,9,opt,name=more,proto3" json:"more,omitempty"`
@@ -2252,6 +2253,13 @@ func (x *LeaseUpdate) GetAdd() []string {
 func (x *LeaseUpdate) GetQueues() []string {
 	if x != nil {
 		return x.Queues
+	}
+	return nil
+}
+
+func (x *LeaseUpdate) GetTombstones() []string {
+	if x != nil {
+		return x.Tombstones
 	}
 	return nil
 }
@@ -2546,7 +2554,7 @@ const file_session_proto_rawDesc = "" +
 	"RenewLease\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vacked_epoch\x18\x02 \x01(\x04R\n" +
-	"ackedEpoch\"\x82\x02\n" +
+	"ackedEpoch\"\xa2\x02\n" +
 	"\vLeaseUpdate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vduration_ms\x18\x02 \x01(\rR\n" +
@@ -2555,7 +2563,10 @@ const file_session_proto_rawDesc = "" +
 	"\x04full\x18\x04 \x01(\bR\x04full\x12\x14\n" +
 	"\x05since\x18\x05 \x01(\x04R\x05since\x12\x10\n" +
 	"\x03add\x18\x06 \x03(\tR\x03add\x12\x16\n" +
-	"\x06queues\x18\a \x03(\tR\x06queues\x12\x16\n" +
+	"\x06queues\x18\a \x03(\tR\x06queues\x12\x1e\n" +
+	"\n" +
+	"tombstones\x18\f \x03(\tR\n" +
+	"tombstones\x12\x16\n" +
 	"\x06remove\x18\b \x03(\tR\x06remove\x12\x12\n" +
 	"\x04more\x18\t \x01(\bR\x04more\x12\x16\n" +
 	"\x06policy\x18\n" +

@@ -87,8 +87,8 @@ func newQueueRemove(c *common) *cobra.Command {
 		Long: `Remove a queue and its messages permanently, and detach its consumers. If a policy declares the queue, or a client asks
 for a queue at that address, its next use creates it again.
 
-Otherwise the address becomes a topic again. Messages from producers that do not ask for a queue (the capability "queue") are
-then accepted and no longer stored.`,
+Otherwise publishes to the address are rejected for limits.undelete (10 minutes by default), and then it is a topic. To use
+it as a topic at once, set type: topic in the policy.`,
 		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
 		Args:    cobra.ExactArgs(1),
 	}
@@ -114,7 +114,8 @@ then accepted and no longer stored.`,
 			return err
 		}
 		return c.printf(s, "removed %s\n"+
-			"unless a policy declares the queue, the address is a topic again until a client asks for a queue there\n", describe(&s))
+			"unless a policy or a client creates the queue again, its address rejects publishes for limits.undelete, "+
+			"and is then a topic\n", describe(&s))
 	}
 	return cmd
 }

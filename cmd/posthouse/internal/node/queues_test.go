@@ -15,6 +15,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // amqpClient is a session with one node. Its methods fail the test on unexpected errors.
@@ -285,4 +286,76 @@ func TestLeadingSlashIsStripped(t *testing.T) {
 			}
 		},
 	})
+}
+
+func TestG01RemovedQueueRejectsPublishes(t *testing.T) {
+	t.Parallel()
+	remove := func(t *testing.T, interior *testNode, address string, now bool) {
+		t.Helper()
+		request := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: address}, Now: now}
+		if _, err := interior.client().DeleteSubscription(t.Context(), request); err != nil {
+			t.Fatal(err)
+		}
+	}
+	untilCreatedAgain := func(now bool) func(*testing.T, *testNode, amqpClient, string) {
+		return func(t *testing.T, interior *testNode, c amqpClient, p string) {
+			c.sender(p+"work", "queue")
+			s := c.sender(p + "work")
+			remove(t, interior, p+"work", now)
+			wantCondition(t, "the earlier sender", s.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+			wantCondition(t, "a new sender", c.sender(p+"work").Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+			r := c.receiver(p+"work", "queue")
+			c.send(s, message("kept"))
+			c.expect(r, "kept")
+		}
+	}
+	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
+		"rm":     untilCreatedAgain(false),
+		"rm now": untilCreatedAgain(true),
+		"presettled": func(t *testing.T, interior *testNode, c amqpClient, p string) {
+			c.sender(p+"work", "queue")
+			remove(t, interior, p+"work", true)
+			s := c.sender(p + "work")
+			var err error
+			for err == nil { // until the detach arrives
+				err = s.Send(c.ctx, message("x"), &goamqp.SendOptions{Settled: true})
+				time.Sleep(10 * time.Millisecond)
+			}
+			wantCondition(t, "the link", err, goamqp.ErrCondResourceDeleted)
+		},
+	})
+}
+
+// The address of a removed queue rejects publishes also after a restart, and is a topic when limits.undelete has passed.
+func TestG01RemovedQueueSurvivesRestartAndExpires(t *testing.T) {
+	t.Parallel()
+	data := t.TempDir()
+	remove := func(t *testing.T, n *testNode, address string) {
+		connect(t, n).sender(address, "queue")
+		if code := n.call(http.MethodDelete, subscriptionURL(address)+"?now=true", "", nil); code != http.StatusOK {
+			t.Fatalf("remove: status %d", code)
+		}
+	}
+	t.Run("before", func(t *testing.T) { remove(t, start(t, "--data", data), "long") })
+
+	n := start(t, "--data", data, "--limits.undelete", "1ms")
+	c := connect(t, n)
+	remove(t, n, "short")
+	for s := c.sender("short"); s.Send(c.ctx, message("x"), nil) != nil; time.Sleep(20 * time.Millisecond) {
+		if c.ctx.Err() != nil {
+			t.Fatal("the address has not become a topic")
+		}
+	}
+	s := c.sender("long")
+	wantCondition(t, "after the restart", s.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+
+	policy, err := n.client().Policy(c.ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	policy.Rules = append(policy.Rules, model.Rule{Pattern: "long", Type: model.Topic})
+	if _, err := n.client().SetPolicy(c.ctx, admin.SetPolicyRequest{Policy: policy}); err != nil {
+		t.Fatal(err)
+	}
+	c.send(s, message("the policy has declared a topic"))
 }

@@ -1,0 +1,98 @@
+package meta
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// Without its queue an address would be a topic, which accepts and discards the messages of publishers that do not know of
+// the removal. So a removed queue leaves a tombstone, and routers reject publishes to its address.
+//
+// The entry that starts the removal adds the tombstone, so a router never sees the address without both. Routers learn of
+// it like of an interest, and persist it. It ends when its time is over, when a new queue adds its interest, or when the
+// policy no longer allows a queue at the address.
+//
+// A tombstone's memory stays charged to the user who paid for the queue. A user who creates and removes many queues is
+// therefore refused new ones, and no tombstone has to end early (G15).
+
+// tombstoneUsage returns what the tombstone at an address costs.
+func tombstoneUsage(address string, t *pb.MetaTombstoneRecord) usage {
+	const (
+		recordBytes   = 256
+		addressCopies = 4 // in meta, its log of changes, and the router's table and its file
+	)
+	return usage{memory: uint64(recordBytes + len(t.Payer) + addressCopies*len(address))}
+}
+
+// tombstoneIsOver reports whether a tombstone's time is over at the elapsed time now.
+func tombstoneIsOver(t *pb.MetaTombstoneRecord, now int64, timeline *clustertime.Timeline) bool {
+	return timeline.Deadline(t.RemovedAt, t.DurationMs) <= now
+}
+
+// addTombstone marks the address of a queue that is being removed.
+func (a *applyContext) addTombstone(queue *Subscription, durationMS int64) {
+	if durationMS <= 0 || !queue.queueAllowedBy(a.policy) {
+		return // in the second case the policy has made the address a topic already, and it may be in use as one
+	}
+	a.deleteTombstone(queue.Address)
+	t := &pb.MetaTombstoneRecord{MinVersion: pb.BaseVersion, RemovedAt: a.time, DurationMs: durationMS, Payer: queue.payer()}
+	a.tombstones[queue.Address] = t
+	a.accounts.charge(t.Payer, tombstoneUsage(queue.Address, t))
+	a.changedTombstones.add(queue.Address)
+	a.logInterestChange(queue.Address)
+}
+
+// deleteTombstone deletes the tombstone at an address, if there is one.
+func (a *applyContext) deleteTombstone(address string) {
+	t := a.tombstones[address]
+	if t == nil {
+		return
+	}
+	delete(a.tombstones, address)
+	a.accounts.refund(t.Payer, tombstoneUsage(address, t))
+	a.changedTombstones.add(address)
+	a.logInterestChange(address)
+}
+
+func (a *applyContext) expireTombstone(o *pb.MetaExpireTombstone) outcome {
+	if t := a.tombstones[o.Address]; t != nil && !tombstoneIsOver(t, a.time, a.timeline) {
+		return outcome{code: codeTooEarly}
+	}
+	a.deleteTombstone(o.Address)
+	return outcome{}
+}
+
+// deleteOverruledTombstones deletes the tombstones at addresses that the policy declares to be something other than a queue.
+func (a *applyContext) deleteOverruledTombstones() {
+	for _, address := range slices.Sorted(maps.Keys(a.tombstones)) {
+		if !a.policy.For(address).AllowsQueue() {
+			a.deleteTombstone(address)
+		}
+	}
+}
+
+// overdueTombstones returns the addresses whose tombstones are over at the elapsed time now, in no particular order.
+func (m *Machine) overdueTombstones(now int64, timeline *clustertime.Timeline) (addresses []string) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for address, t := range m.tombstones {
+		if tombstoneIsOver(t, now, timeline) {
+			addresses = append(addresses, address)
+		}
+	}
+	return addresses
+}
+
+// expireTombstones proposes to delete the tombstones that are over.
+func (ex *expirer) expireTombstones() {
+	if ex.pendingTombstones > 0 {
+		return
+	}
+	for _, address := range ex.machine.overdueTombstones(ex.cfg.Group.Now(), ex.cfg.Group.Timeline()) {
+		ex.pendingTombstones++
+		ex.proposer.add(&pb.MetaExpireTombstone{Address: address}, func(outcome) { ex.pendingTombstones-- })
+	}
+}
