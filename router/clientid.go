@@ -42,10 +42,15 @@ func (r *Router) claimClientID(c *endpoint.Conn, open *amqp.Open) (*soleConnecti
 	if !slices.Contains(open.DesiredCapabilities, capabilitySoleConnection) {
 		return nil, nil
 	}
-	c.ExtendOpen(map[amqp.Symbol]any{propDetectionPolicy: detectWeakly}, capabilitySoleConnection)
+	policy := open.Properties[propEnforcementPolicy]
+	inForce := map[amqp.Symbol]any{propDetectionPolicy: detectWeakly}
+	if policy == closeExisting {
+		inForce[propEnforcementPolicy] = closeExisting // without the property, the client must assume refuse-connection
+	}
+	c.ExtendOpen(inForce, capabilitySoleConnection)
 	s := &soleConnection{conn: c, ids: r.peers.ClientIDs, id: peering.NewClientID(forward.Owner(c), open.ContainerID),
 		timeout: r.cfg.PeerIdleTimeout}
-	switch policy := open.Properties[propEnforcementPolicy]; policy {
+	switch policy {
 	case closeExisting:
 		s.ids.Seize(s.id, s)
 	case nil, refuseNew:

@@ -133,8 +133,10 @@ func TestClientIDCloseExisting(t *testing.T) {
 	awaitClaim(t, routers[1], "a", auth.Anonymous, "app")
 	for _, r := range []*Router{routers[1], routers[1]} {
 		w := dialJMS(t, r, "", "app", map[amqp.Symbol]any{propEnforcementPolicy: closeExisting})
-		if !admitted(w) {
+		if open, _ := next[*amqp.Open](w); open.Properties[propEstablishmentFailed] == true {
 			t.Fatal("refused")
+		} else if got := open.Properties[propEnforcementPolicy]; got != closeExisting {
+			t.Errorf("the open confirms the enforcement policy %v, want %d", got, closeExisting)
 		}
 		wantDisplaced(old)
 		old = w

@@ -75,3 +75,19 @@ func TestG15BusyConnectionDoesNotBlockRevocations(t *testing.T) {
 		t.Fatal("the change waits for the busy connection")
 	}
 }
+
+func TestG11TransferWithoutPayloadIsRejected(t *testing.T) {
+	r := start(t, plain)[0]
+	publisher := dialRawSender(t, r.cfg.Clients.Addr(), "a", nil)
+	if _, err := (<-publisher.credit).Send(&endpoint.Outgoing{}, nil); err != nil {
+		t.Fatal(err)
+	}
+	select {
+	case o := <-publisher.outcomes:
+		if rejected, _ := o.State.(amqp.Rejected); rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
+			t.Errorf("got the outcome %v, want a rejection with %s", o.State, amqp.ErrCondDecodeError)
+		}
+	case <-time.After(testTimeout):
+		t.Fatal("no outcome")
+	}
+}
