@@ -124,7 +124,7 @@ type Filter struct {
 
 // matchLink reports whether a link passes the fields of f that apply to links.
 func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
-	if f.Address != "" && addressOf(l) != f.Address {
+	if f.Address != "" && x.client.addressOf(l) != f.Address {
 		return false
 	}
 	if f.Subscription == "" && f.StalledFor == 0 {

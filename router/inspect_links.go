@@ -76,18 +76,20 @@ func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int)
 }
 
 // addressOf returns the canonical address of a link.
-func addressOf(l *endpoint.LinkInfo) string {
+func (h *clientConn) addressOf(l *endpoint.LinkInfo) string {
+	var spelling string
 	switch {
 	case l.Role == amqp.RoleReceiver && l.Target != nil:
-		return amqp.CanonicalAddress(l.Target.Address)
+		spelling = l.Target.Address
 	case l.Role == amqp.RoleSender && l.Source != nil:
-		return amqp.CanonicalAddress(l.Source.Address)
+		spelling = l.Source.Address
 	}
-	return ""
+	address, _ := h.parseAddress(spelling) // a link with an invalid one is about to be refused
+	return address.Name
 }
 
 func describe(x *connectionEntry, l *endpoint.LinkInfo) LinkInfo {
-	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: forward.Owner(x.conn), Address: addressOf(l)}
+	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: forward.Owner(x.conn), Address: x.client.addressOf(l)}
 	i.ContainerID = x.conn.Remote().ContainerID
 	switch data := l.Data.(type) {
 	case *forward.Publisher:

@@ -79,7 +79,7 @@ func (e *connectionEntry) countAddresses(all map[string]*AddressTraffic) {
 		var links []endpoint.LinkInfo
 		links, from, more = e.conn.Links(from)
 		for i := range links {
-			name := addressOf(&links[i])
+			name := e.client.addressOf(&links[i])
 			switch name {
 			case wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkStream: // an edge's internal links
 				continue

@@ -1,6 +1,7 @@
 package router
 
 import (
+	"maps"
 	"slices"
 	"strings"
 
@@ -53,9 +54,17 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		return req, nil
 	}
 	if *address != "" && !dynamic {
-		if *address = h.canonicalAddress(*address); *address == "" {
-			return req, amqp.Errorf(amqp.ErrCondInvalidField, `the address "/" is empty without its leading slash`)
+		meaning, err := h.parseAddress(*address)
+		if err != nil {
+			return req, err
 		}
+		if meaning.Subscription != "" {
+			if err := joinSubscription(&a, meaning); err != nil {
+				return req, err
+			}
+		}
+		*address = meaning.Name
+		*capabilities = withType(*capabilities, meaning.Type)
 		if err := forward.CheckAddress(*address); err != nil && !watchesQuorum(l, *address) {
 			return req, err
 		}
@@ -95,12 +104,50 @@ func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *
 	return nil
 }
 
-// canonicalAddress normalizes a terminus address. An edge router has already done so for its clients.
-func (h *clientConn) canonicalAddress(address string) string {
-	if h.edge != nil {
-		return address
+// parseAddress returns the meaning of a terminus address.
+func (h *clientConn) parseAddress(address string) (forward.ClientAddress, *amqp.Error) {
+	if h.edge != nil || h.bridge != nil {
+		return forward.ClientAddress{Name: address}, nil // an edge has parsed its client's address, and a rule's is canonical
 	}
-	return amqp.CanonicalAddress(address)
+	return forward.ParseAddress(address)
+}
+
+// withType returns a terminus's capabilities with the one for the type that its address asks for, instead of any other type.
+func withType(capabilities []amqp.Symbol, t store.AddressType) []amqp.Symbol {
+	if t == store.AnyType {
+		return capabilities
+	}
+	others := slices.DeleteFunc(slices.Clone(capabilities), func(c amqp.Symbol) bool { return c == capabilityQueue || c == capabilityTopic })
+	if t == store.QueueType {
+		return append(others, capabilityQueue)
+	}
+	return append(others, capabilityTopic)
+}
+
+// joinSubscription changes the attach of a link to ADDRESS::NAME into one that names a shared subscription by its
+// properties. a and its source must be copies.
+func joinSubscription(a *amqp.Attach, address forward.ClientAddress) *amqp.Error {
+	if a.Role == amqp.RoleSender {
+		return address.CheckTarget()
+	}
+	if name, named := wire.PropertyText(a.Properties[wire.PropSubscription]); named && name != address.Subscription {
+		return amqp.Errorf(amqp.ErrCondInvalidField, "link property %s is %.200q, but the address names the subscription %.200q; "+
+			"leave out one of them", wire.PropSubscription, name, address.Subscription)
+	}
+	if a.Source.DistributionMode == amqp.DistributionCopy && slices.Contains(a.Source.Capabilities, capabilityQueue) {
+		return errNoBrowsing(a.Source.Address) // a JMS QueueBrowser
+	}
+	properties := map[amqp.Symbol]any{}
+	maps.Copy(properties, a.Properties)
+	properties[wire.PropSubscription] = address.Subscription
+	properties[propShared] = true
+	a.Properties = properties
+	// The client takes the subscription for a queue, whose lifetime does not depend on a source. JMS, for example, asks for
+	// the source to expire with the link. The default values leave the lifetime to the store.
+	a.Source.Durable = amqp.DurabilityNone
+	a.Source.ExpiryPolicy = amqp.ExpireSessionEnd
+	a.Source.Timeout = 0
+	return nil
 }
 
 // checkProperties refuses a link that has a "posthouse:" property other than the known ones. Ignoring a misspelled

@@ -45,15 +45,19 @@ func CheckPublishable(a string) *amqp.Error {
 	return nil
 }
 
-// checkTarget returns an error if a client cannot publish to a now.
-func (f *Forwarder) checkTarget(a string) *amqp.Error {
-	if err := cmp.Or(CheckPublishable(a), CheckAddress(a)); err != nil {
-		return err
+// parseTarget returns the meaning of a relayed message's address, or an error if a client cannot publish to it now.
+func (f *Forwarder) parseTarget(to string) (ClientAddress, *amqp.Error) {
+	a, err := ParseAddress(to)
+	if err != nil {
+		return a, err
 	}
-	if !f.Temporaries.Exists(a) {
-		return ErrTemporaryDeleted(a)
+	if err := cmp.Or(a.CheckTarget(), CheckPublishable(a.Name), CheckAddress(a.Name)); err != nil {
+		return a, err
 	}
-	return nil
+	if !f.Temporaries.Exists(a.Name) {
+		return a, ErrTemporaryDeleted(a.Name)
+	}
+	return a, nil
 }
 
 // ErrTemporaryDeleted returns the error for a temporary address that no longer exists.

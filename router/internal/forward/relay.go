@@ -1,7 +1,7 @@
 package forward
 
 import (
-	"bytes"
+	"cmp"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -27,21 +27,21 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		d.rejectMalformed(err, b)
 		return
 	}
-	to = bytes.TrimPrefix(to, []byte("/")) // amqp.CanonicalAddress, without a copy
-	d.expects = messageType(s, p.expects)
-	if refusal := p.fwd.checkTarget(string(to)); refusal != nil {
+	target, refusal := p.fwd.parseTarget(string(to))
+	if refusal != nil {
 		d.abort(rejected, refusal, b)
 		return
 	}
+	address := target.Name
+	d.expects = cmp.Or(target.Type, messageType(s, p.expects))
 	if permissions := p.access.permissions; !permissions.Unlimited() {
-		address := string(to)
 		if err := CheckSend(permissions, address); err != nil {
 			p.deny(d, err, b)
 			return
 		}
 		d.noCreate = d.expects == store.QueueType && permissions.Check(auth.CreateQueue, address) != nil
 	}
-	r, created, taken := p.routeTo(to)
+	r, created, taken := p.routeTo(address)
 	if uplink := p.fwd.uplink; created && uplink != nil && !uplink.PublishesTo(r.address.Name, d.user) {
 		p.link.Conn().CountRequest() // the uplink will attach a link
 	}
@@ -82,16 +82,16 @@ func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 }
 
 // routeTo returns the route to an address, whether it is new, and whether the message fits into the route's share of the window.
-func (p *Publisher) routeTo(to []byte) (r *route, created, taken bool) {
+func (p *Publisher) routeTo(address string) (r *route, created, taken bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	r = p.relay[string(to)]
+	r = p.relay[address]
 	created = r == nil
 	if created {
 		if len(p.relay) > p.paidRoutes && !p.payForRouteLocked() {
 			p.forgetRoutesLocked()
 		}
-		r = &route{p: p, address: p.fwd.Table.acquire(string(to))}
+		r = &route{p: p, address: p.fwd.Table.acquire(address)}
 		p.relay[r.address.Name] = r
 	}
 	return r, created, r.share.take(p.quarter(), time.Now())

@@ -1,0 +1,121 @@
+package forward
+
+import (
+	"net/url"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Applications that were written for RabbitMQ, ActiveMQ or Artemis say in the address what they expect there. Taken
+// literally, each such address would be a topic of its own, which accepts and discards messages. So an address is either
+// given the meaning that it has at those brokers, or refused.
+
+// ClientAddress is the meaning of an address that a client has supplied.
+type ClientAddress struct {
+	// Name is the canonical address. It has yet to pass CheckAddress, and must not be parsed again.
+	Name string
+	// Type is the type that the spelling asks for. Unless it is store.AnyType, it overrides capabilities and annotations.
+	Type store.AddressType
+	// Subscription names a shared durable subscription on Name. It is empty for most addresses.
+	Subscription string
+}
+
+// rabbitPrefixes are those of RabbitMQ's address formats v2 and v1. They count only with their leading slash, as at RabbitMQ,
+// so that addresses such as "queue/a" remain available.
+var rabbitPrefixes = [...]struct {
+	text    string
+	expects store.AddressType
+}{
+	{"/queues/", store.QueueType},
+	{"/queue/", store.QueueType},
+	{"/amq/queue/", store.QueueType},
+	{"/topic/", store.TopicType},
+}
+
+// ParseAddress returns the meaning of a source address, a target address or the to field of a relayed message. It does not
+// allocate for a plain address.
+func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
+	if hint := unsupportedAddress(spelling); hint != "" {
+		return ClientAddress{}, amqp.Errorf(amqp.ErrCondNotFound, "address %.200q is not supported: %s", spelling, hint)
+	}
+	for _, prefix := range rabbitPrefixes {
+		if encoded, ok := strings.CutPrefix(spelling, prefix.text); ok {
+			name, err := url.PathUnescape(encoded)
+			if err != nil || !utf8.ValidString(name) {
+				return ClientAddress{}, errSpelling(spelling, "is not percent-encoded UTF-8; write % as %25")
+			}
+			if name == "" {
+				return ClientAddress{}, errSpelling(spelling, "has no name after its prefix")
+			}
+			return ClientAddress{Name: name, Type: prefix.expects}, nil
+		}
+	}
+	return parseActiveMQ(spelling)
+}
+
+// parseActiveMQ parses [queue://|topic://]ADDRESS[::QUEUE], which includes every plain address.
+func parseActiveMQ(spelling string) (ClientAddress, *amqp.Error) {
+	a := ClientAddress{Name: amqp.CanonicalAddress(spelling)}
+	if name, ok := strings.CutPrefix(a.Name, "queue://"); ok {
+		a = ClientAddress{Name: name, Type: store.QueueType}
+	} else if name, ok := strings.CutPrefix(a.Name, "topic://"); ok {
+		a = ClientAddress{Name: name, Type: store.TopicType}
+	}
+	if a.Type != store.AnyType && (a.Name == ">" || strings.HasSuffix(a.Name, ".>")) {
+		return ClientAddress{}, errSpelling(spelling, "ends with ActiveMQ's wildcard >; write # instead")
+	}
+	address, queue, qualified := strings.Cut(a.Name, "::")
+	switch {
+	case address == "" && spelling != "":
+		return ClientAddress{}, errSpelling(spelling, "has no name")
+	case !qualified:
+		return a, nil
+	case queue == "":
+		return ClientAddress{}, errSpelling(spelling, "has no subscription name after ::")
+	case queue == address && a.Type != store.TopicType:
+		// An ordinary queue of Artemis has the name of its address.
+		return ClientAddress{Name: address, Type: store.QueueType}, nil
+	}
+	return ClientAddress{Name: address, Type: store.TopicType, Subscription: queue}, nil
+}
+
+// unsupportedAddress returns a hint if an address stands for a feature of another broker, and otherwise "".
+func unsupportedAddress(spelling string) (hint string) {
+	under := func(path string) bool {
+		rest, ok := strings.CutPrefix(spelling, path)
+		return ok && (rest == "" || rest[0] == '/')
+	}
+	name := amqp.CanonicalAddress(spelling)
+	switch {
+	case under("/exchanges"), under("/exchange"):
+		return "there are no exchanges; publish to a topic, such as /topic/KEY, and give each consumer a durable subscription " +
+			"instead of a bound queue"
+	case spelling == "/queue":
+		return "the subject does not choose a queue; use /queues/NAME"
+	case strings.HasPrefix(spelling, "/queues/amq.rabbitmq.reply-to"), strings.HasPrefix(name, "temp-queue://"),
+		strings.HasPrefix(name, "temp-topic://"):
+		return "attach a receiver with a dynamic source, and use the address that it gets"
+	case spelling == "/management", name == "$management", name == "activemq.management":
+		return "there is no management over AMQP; a queue is created on first use, and the posthouse command or the admin API " +
+			"does the rest"
+	case name == "$cbs":
+		return "there is no claims-based security; log in with SASL PLAIN, SCRAM or EXTERNAL"
+	}
+	return ""
+}
+
+// CheckTarget returns an error if the address names a subscription, to which clients cannot publish.
+func (a ClientAddress) CheckTarget() *amqp.Error {
+	if a.Subscription == "" {
+		return nil
+	}
+	return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to the subscription %.200q alone; publish to %.200q, whose "+
+		"subscriptions each get a copy", a.Subscription, a.Name)
+}
+
+func errSpelling(spelling, problem string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondInvalidField, "address %.200q %s", spelling, problem)
+}
