@@ -91,7 +91,7 @@ type Config struct {
 
 	SubscriberWindow Window // buffer for a client without credit; default 1,000 messages, 16 MiB, 10 s
 
-	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 60 s.
+	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 5 minutes.
 	TransactionTimeout time.Duration
 
 	// Drain is the period within which clients finish their work and are disconnected, at shutdown and by SetDrained.
@@ -173,7 +173,7 @@ func (c Config) withDefaults() Config {
 	c.PeerIdleTimeout = cmp.Or(c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
 	c.activeTicks = cmp.Or(c.activeTicks, forward.ActiveTicks)
 	c.nearTimeout = cmp.Or(c.nearTimeout, anycast.NearTimeout)
-	c.TransactionTimeout = cmp.Or(c.TransactionTimeout, time.Minute)
+	c.TransactionTimeout = cmp.Or(c.TransactionTimeout, 5*time.Minute)
 	c.commitTimeout = cmp.Or(c.commitTimeout, 30*time.Second)
 	if c.Store == nil {
 		c.Store = store.NoStore{}

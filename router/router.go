@@ -334,7 +334,7 @@ func (r *Router) clientConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
 		MaxMessageSize: uint64(r.cfg.MaxMessageSize), WindowBytes: clientWindow,
-		StreamThreshold: r.cfg.StreamThreshold, StreamReadAhead: r.cfg.StreamReadAhead,
+		StreamThreshold: r.cfg.StreamThreshold, StreamReadAhead: r.cfg.StreamReadAhead, TransactionReadAhead: r.fwd.MaxPostingBytes(),
 		IdleTimeout: r.cfg.IdleTimeout, MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, RequestCost: r.requestCost(),
 	}
 }

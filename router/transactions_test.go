@@ -269,8 +269,9 @@ func TestTransactionRollsBack(t *testing.T) {
 			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "reserved")
 		}, "1 default, 2 default"},
 		"after a large message": {func(f *txnFixture, tx *txnclient.Transaction) {
-			f.wantError(f.send(tx, f.sender("q"), "", strings.Repeat("x", 3<<19)), amqp.ErrCondMessageSizeExceeded, "1 MiB")
-			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "1 MiB")
+			f.ok(f.send(tx, f.sender("topic"), "", strings.Repeat("x", 3<<20)))
+			f.wantError(f.send(tx, f.sender(""), "$reserved", "c"), amqp.ErrCondNotFound, "reserved")
+			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "reserved")
 		}, "1 default, 2 default"},
 		"beyond its size": {func(f *txnFixture, tx *txnclient.Transaction) {
 			s, body := f.sender("q"), strings.Repeat("x", 1_000_000)
@@ -567,6 +568,26 @@ func TestG07ConnectionHasAShareOfTransactionMemory(t *testing.T) {
 	f.client = hog
 	f.ok(first.Rollback(background(t)))
 	f.ok(f.send(f.declare(), s, "", body))
+}
+
+func TestG07LargeMessagesOfTransactionAreBounded(t *testing.T) {
+	f := newTxnFixture(t, func(c *Config) { c.Memory = 64 << 20 })
+	s, tx := f.sender("q"), f.declare()
+	f.wantError(f.send(tx, s, "", strings.Repeat("x", 20<<20)), amqp.ErrCondMessageSizeExceeded, "at most 8 MiB")
+	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "at most 8 MiB")
+
+	tx = f.declare()
+	f.ok(f.send(tx, s, "", strings.Repeat("x", 5<<20)))
+	f.wantError(f.send(tx, s, "", strings.Repeat("x", 5<<20)), amqp.ErrCondResourceLimitExceeded, "commit more often")
+	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "commit more often")
+	f.wantNoCommit()
+	eventually(t, "the messages are freed", func() bool { return f.router.fwd.Budget.Used() < 1<<20 })
+}
+
+func TestTransactionTimeoutAllowsSlowListener(t *testing.T) {
+	if got := start(t, plain)[0].cfg.TransactionTimeout; got != 5*time.Minute {
+		t.Errorf("the default timeout is %v, want 5m", got)
+	}
 }
 
 func TestTransactionIDIsScopedToConnection(t *testing.T) {

@@ -57,6 +57,8 @@ type Config struct {
 	// StreamReadAhead delays a [Stream] until the message is complete or exceeds this size in bytes, unless the Budget is
 	// crowded. A Stream that is complete cannot make its readers wait for a slow sender. Zero disables it.
 	StreamReadAhead int64
+	// TransactionReadAhead replaces a lower StreamReadAhead for a message whose state names a transaction.
+	TransactionReadAhead int64
 	// MaxStreamLag is how many bytes the slowest Tap of a Stream may lag before the sender's session window is no
 	// longer renewed. The default is 1 MiB.
 	MaxStreamLag int64

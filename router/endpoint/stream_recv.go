@@ -83,7 +83,11 @@ func (r *Receiver) beginStreamLocked(payload []byte) {
 // wait is over (see Config.StreamReadAhead).
 func (r *Receiver) readAheadLocked(payload []byte, last bool) {
 	c, st := r.session.conn, r.cur.ahead
-	isTooLarge := st.size+int64(len(payload)) > c.cfg.StreamReadAhead
+	limit := c.cfg.StreamReadAhead
+	if _, transactional := r.cur.state.(amqp.TransactionalState); transactional {
+		limit = max(limit, c.cfg.TransactionReadAhead)
+	}
+	isTooLarge := st.size+int64(len(payload)) > limit
 	if last || isTooLarge || r.isShortOfMemoryLocked() {
 		r.announceStreamLocked()
 		r.appendStreamLocked(payload, last)

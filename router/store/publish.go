@@ -132,7 +132,8 @@ type Result struct {
 //   - Unknown: all or nothing takes effect. The router must end the links of the deliveries without reporting outcomes
 //     for them; the store redelivers those that the transaction does not settle.
 type Transaction struct {
-	// Publishes were admitted as Durable, and are stored in order. They have no Tail, Receipt, TargetSub or Cancel.
+	// Publishes were admitted as Durable, and are stored in order. They have no Receipt, TargetSub or Cancel. A Tail
+	// is complete and not empty, and the store closes it whatever the result.
 	Publishes []Publish
 	Outcomes  []TransactionOutcome
 }

@@ -147,6 +147,12 @@ func (c *tokenCluster) move(l *queueLink, from int, list []store.Delivery, paddi
 	return tx, n
 }
 
+// completeTail is the store.Tail of a transaction's message.
+type completeTail struct{ *bytes.Reader }
+
+func (completeTail) OnReadable(func()) {}
+func (completeTail) Close()            {}
+
 func (c *tokenCluster) record(txn int64, kind store.ResultKind) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -181,6 +187,11 @@ func (c *tokenCluster) moveOnOneLink(rng *rand.Rand, node *Node, w *waypoint.Way
 			continue
 		}
 		tx, n := c.move(l, from, list, rng.IntN(300), rng.IntN(300))
+		if rng.IntN(3) == 0 {
+			for i := range tx.Publishes {
+				tx.Publishes[i].Tail = completeTail{bytes.NewReader(make([]byte, 1+rng.IntN(300)))}
+			}
+		}
 		result := make(resultChan, 1)
 		w.Store().Commit(tx, result.Done)
 		select {

@@ -21,6 +21,17 @@ const (
 	storeBuffer = 256 << 10
 )
 
+// isLarge reports whether the store gets the message as a head and a tail. The caller must hold a reference.
+func (d *Delivery) isLarge() bool { return d.stream != nil || d.size() > MaxInline }
+
+// receivedSize returns how many bytes of the message have arrived. The caller must hold a reference.
+func (d *Delivery) receivedSize() int64 {
+	if d.stream != nil {
+		return d.stream.in.Size()
+	}
+	return int64(len(d.msg.Bytes()))
+}
+
 // storeLarge passes a large message to the store and gives direct subscribers their copies. To preserve order, later
 // messages on the route wait until the store has returned a result.
 func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {

@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// MaxPostingBytes bounds the messages of one transaction.
-const MaxPostingBytes = 8 << 20
+// maxInlinePosting bounds the bytes that a transaction commits in one piece: its messages, without the tails of large ones.
+const maxInlinePosting = 8 << 20
 
 // postingShare divides the memory budget into the part that the messages of all transactions may use. Clients decide
 // how long those stay, so they must not be able to raise the memory pressure.
@@ -21,6 +21,11 @@ const postingShare = 3
 // connectionShare divides that part again, so that one connection cannot make the transactions of the others fail.
 const connectionShare = 4
 
+// MaxPostingBytes returns the bound on the messages of one transaction, and of all open transactions of one connection.
+func (f *Forwarder) MaxPostingBytes() int64 {
+	return max(f.cfg.Memory/postingShare/connectionShare, maxInlinePosting)
+}
+
 // PostingAccount is the memory that the postings of one connection use. The zero value is ready to use.
 type PostingAccount struct{ charged atomic.Int64 }
 
@@ -28,7 +33,8 @@ type PostingAccount struct{ charged atomic.Int64 }
 //
 // A message gets the checks of any other publish when it arrives. Its publisher then gets the presumptive outcome and
 // the credit back. The store admits the messages only at the commit, because a subscription that is created in between
-// must get them (G2).
+// must get them (G2). Until then it is not known whether a message is stored at all, so a large one stays in memory too,
+// and the commit uploads it.
 //
 // A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
 type Posting struct {
@@ -39,6 +45,7 @@ type Posting struct {
 	messages    []posted
 	addresses   map[*Address]struct{} // acquired, because a link may close before the commit
 	bytes       int64                 // of the payloads
+	inlineBytes int64                 // see maxInlinePosting
 	commitBytes int64                 // estimates the memory that the store needs to commit the messages
 	charged     int64                 // added to memory.posted and to account
 	err         *amqp.Error
@@ -48,6 +55,10 @@ type Posting struct {
 type posted struct {
 	route *route
 	d     *Delivery
+
+	// Set for a large message; see copyHead.
+	head     []byte
+	tailFrom int
 }
 
 // NewPosting returns an empty posting for the transaction with the given id.
@@ -86,6 +97,7 @@ func (t *Posting) reset() {
 		t.fwd.AdmissionChanged()
 	}
 	t.messages, t.addresses, t.bytes = nil, nil, 0
+	t.inlineBytes = 0
 	t.commitBytes = 0
 }
 
@@ -97,16 +109,20 @@ func (t *Posting) charge(n int64) {
 
 // check returns an error if the transaction cannot take a message that has just begun to arrive.
 func (t *Posting) check(d *Delivery) *amqp.Error {
-	size := int64(len(d.msg.Bytes()))
-	f := t.fwd
-	total := f.cfg.Memory / postingShare
-	share := max(total/connectionShare, MaxPostingBytes)
+	size := d.receivedSize()
+	total := t.fwd.cfg.Memory / postingShare
+	share := t.fwd.MaxPostingBytes()
 	switch used := t.account.charged.Load(); {
 	case t.err != nil:
-	case d.stream != nil || size > MaxInline:
-		t.Fail(errPostedTooLarge)
-	case t.bytes+size > MaxPostingBytes:
-		t.Fail(errPostingTooLarge)
+	case size > share:
+		t.Fail(amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+			"a message in a transaction may have at most %d MiB; send it outside of transactions, or raise the node's memory", share>>20))
+	case t.bytes+size > share:
+		t.Fail(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"the messages of a transaction may have at most %d MiB; commit more often, or raise the node's memory", share>>20))
+	case d.stream != nil && !d.stream.in.Complete():
+		// The connection reads a transaction's message to its end (TransactionReadAhead), unless memory is short.
+		t.Fail(errPostingMemory("the node is short of memory for a message of over %d bytes in a transaction; try again later", size))
 	case used > t.charged && used+size > share: // a single transaction may exceed the share by its overhead
 		t.Fail(errPostingMemory("the open transactions of this connection use its %d bytes of memory; commit or roll back some first", share))
 	case !t.memory.posted.fits(size):
@@ -116,10 +132,10 @@ func (t *Posting) check(d *Delivery) *amqp.Error {
 }
 
 var (
-	errPostedTooLarge = amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
-		"a message in a transaction may have at most 1 MiB; send larger ones outside of transactions")
+	errPostedHeadTooLarge = amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+		"the header, annotations and properties exceed %d bytes, the limit for messages in a transaction", MaxInline)
 	errPostingTooLarge = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-		"the messages of a transaction may have at most 8 MiB; commit more often")
+		"the messages of a transaction may have at most 8 MiB, not counting the bodies of those over 1 MiB; commit more often")
 )
 
 func errPostingMemory(format string, limit int64) *amqp.Error {
@@ -130,10 +146,24 @@ func errPostingMemory(format string, limit int64) *amqp.Error {
 
 // add takes over a checked message and answers its publisher. From then on the message is like a presettled one.
 func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
+	m := posted{route: r, d: d}
 	size := int64(d.size())
-	if size > MaxInline { // a message in another format has grown by its wrapper
-		d.abort(rejected, errPostedTooLarge, b)
+	inline := size
+	if d.isLarge() {
+		m.head, m.tailFrom = d.copyHead()
+		d.charged(m.head)
+		inline = int64(len(m.head))
+		size = d.receivedSize() + inline
+	}
+	switch {
+	case inline > MaxInline:
+		d.abort(rejected, errPostedHeadTooLarge, b)
 		return
+	case t.inlineBytes+inline > maxInlinePosting:
+		d.abort(rejected, errPostingTooLarge, b)
+		return
+	case d.stream != nil:
+		d.stream.bufferUpTo(size) // otherwise the unread bytes would stop the publisher's session, and with it the commit
 	}
 	if _, known := t.addresses[r.address]; !known {
 		if t.addresses == nil {
@@ -141,8 +171,9 @@ func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 		}
 		t.addresses[t.fwd.Table.acquire(r.address.Name)] = struct{}{}
 	}
-	t.messages = append(t.messages, posted{r, d})
-	t.bytes += size
+	t.messages = append(t.messages, m)
+	t.bytes += d.receivedSize()
+	t.inlineBytes += inline
 	t.commitBytes += size + int64(len(r.address.Name)) + bufferedOverhead // the store copies the address for each message
 	t.charge(size + bufferedOverhead)
 	r.p.sendOutcome(d, amqp.Accepted{}, accepted, r.releaseSlot(), b)
@@ -163,7 +194,8 @@ func (t *Posting) outcome(state amqp.DeliveryState) amqp.DeliveryState {
 }
 
 // Admit has the store admit all messages, and returns those that it must store. Their payloads are valid until
-// Distribute or Discard. Admit blocks while a message must wait, but not beyond the deadline or the closing of cancel.
+// Distribute or Discard, and the caller must pass them to Store.Commit, which closes their tails. Admit blocks while a
+// message must wait, but not beyond the deadline or the closing of cancel.
 func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Publish, *amqp.Error) {
 	if len(t.messages) == 0 {
 		return nil, nil
@@ -189,7 +221,24 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	// From here on the store decides how long the messages stay, so they make room for open transactions. Until now they
 	// had to count, or a client that does not wait for its commits could fill the message memory with them.
 	t.charge(-t.charged)
-	return c.stored, c.err
+	if c.err != nil {
+		return nil, c.err
+	}
+	publishes := make([]store.Publish, len(c.stored))
+	for i, m := range c.stored {
+		publishes[i] = m.storePublish()
+	}
+	return publishes, nil
+}
+
+// storePublish returns the request to store an admitted message.
+func (m *posted) storePublish() store.Publish {
+	if m.head == nil {
+		return m.route.storePublish(m.d, m.d.payload())
+	}
+	publish := m.route.storePublish(m.d, m.head)
+	publish.Tail = m.d.tailFrom(m.tailFrom) // not nil, because a complete message cannot be aborted
+	return publish
 }
 
 var errStoreBusy = amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the store is not accepting messages; try again later")
@@ -201,7 +250,7 @@ type commitAdmission struct {
 
 	mu       sync.Mutex
 	next     int // the first message that is not admitted yet
-	stored   []store.Publish
+	stored   []*posted
 	reserved int64 // added to userMemory.committing
 	ended    bool
 	err      *amqp.Error
@@ -229,7 +278,7 @@ func (t *Posting) retry() bool {
 func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 	c := &t.commit
 	for ; c.next < len(t.messages); c.next++ {
-		m := t.messages[c.next]
+		m := &t.messages[c.next]
 		r, d := m.route, m.d
 		a := m.admit()
 		if a.Kind == store.Wait {
@@ -248,7 +297,7 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 		case a.Kind == store.Durable:
 			d.chargeStoring(r.p)
 			t.fwd.exemptStored(d)
-			c.stored = append(c.stored, r.storePublish(d, d.payload()))
+			c.stored = append(c.stored, m)
 		case m.wouldBeReleased():
 			return false, amqp.Errorf(amqp.ErrCondPreconditionFailed,
 				"%q has no receiver, and its policy (distribution or unrouted) requires one", r.address.Name)
@@ -279,7 +328,7 @@ func (t *Posting) reserve() bool {
 	}
 }
 
-func (m posted) admit() store.Admission {
+func (m *posted) admit() store.Admission {
 	m.route.p.mu.Lock()
 	defer m.route.p.mu.Unlock()
 	return m.route.admit(m.d)
@@ -288,7 +337,7 @@ func (m posted) admit() store.Admission {
 // wouldBeReleased reports whether a direct message has no receiver at an address whose publishers must learn that. A
 // temporary address is not one: its owner may leave at any time, and a reply to it must not fail the transaction that
 // acknowledges the request.
-func (m posted) wouldBeReleased() bool {
+func (m *posted) wouldBeReleased() bool {
 	switch a := m.route.address; {
 	case a.tempOwner != "":
 		return false

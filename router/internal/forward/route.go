@@ -314,7 +314,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		d.abort(rejected, admission.Err, b)
 	case admission.Kind != store.Durable && d.resent:
 		d.abort(modified, nil, b)
-	case admission.Kind == store.Durable && (d.stream != nil || d.size() > MaxInline):
+	case admission.Kind == store.Durable && d.isLarge():
 		r.storeLarge(d, b)
 	case admission.Kind == store.Durable:
 		publish := r.storePublish(d, d.payload())

@@ -11,6 +11,10 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
+// maxAdmissionWait bounds how long a commit waits for the store to admit its messages. The transaction timeout is sized for
+// the client's work, and is too long to leave a client without an answer.
+const maxAdmissionWait = time.Minute
+
 // startCommitLocked commits t on a goroutine of its own, and then responds to the discharge ref. The commits of one
 // coordinator link take effect in the order of their requests.
 func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef) {
@@ -32,7 +36,7 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 		if previous != nil {
 			<-previous
 		}
-		result := k.commit(t, outcomes, start.Add(c.manager.timeout))
+		result := k.commit(t, outcomes, start.Add(min(c.manager.timeout, maxAdmissionWait)))
 		if result.Kind == store.Committed {
 			var b endpoint.Batch
 			t.posting.Distribute(&b)

@@ -57,6 +57,7 @@ type shard struct {
 	// publishes do not block the stream.
 	uploadHeadBytes int64
 	endedUploads    []*upload                  // to be released by the shard's goroutine
+	uploaded        []*upload                  // complete, and waiting for their transactions to end
 	starved         map[*subscription]struct{} // links that wait for memory to fetch a tail
 
 	// Owned by the shard's goroutine. The slices are reused.

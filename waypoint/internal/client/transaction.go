@@ -23,6 +23,8 @@ import (
 // follows the router's earlier publishes, survives leader changes, and takes effect at most once. A single part commits
 // by itself. Otherwise the client has all but one prepared, sends the last to the decider, and then finishes the
 // prepared ones; see ../leader/DESIGN.md. The shards finish a transaction that the client abandons at any step.
+//
+// The tails of large messages are uploaded first, and the parts refer to the uploads.
 
 // maxRejectionBytes bounds the errors of a transaction's rejected outcomes. Later ones lose their error.
 const maxRejectionBytes = 256 << 10
@@ -37,6 +39,7 @@ type transactionCounters struct {
 type transaction struct {
 	client   *Client
 	outcomes []store.TransactionOutcome
+	large    []largePublish
 	parts    map[*shard]*transactionPart
 	done     func(store.Result)
 }
@@ -47,11 +50,22 @@ type transactionPart struct {
 	user      string
 	client    selector.ClientHash
 	publishes []rpc.PublishItem
-	bytes     int // of their payloads
+	bytes     int // of their payloads, without the tails
 	outcomes  []*pb.TransactionOutcome
+
+	uploads      []*upload // of the tails
+	uploadStream uint64    // see pb.TransactionPart
 }
 
-// partReceipt receives the result of a part.
+// largePublish is a transaction's publish with a tail.
+type largePublish struct {
+	store.Publish
+	part   *transactionPart
+	index  int // in part.publishes
+	upload *upload
+}
+
+// partReceipt receives the result of a part, or of one of its uploads.
 type partReceipt func(store.Result)
 
 func (f partReceipt) Done(r store.Result) { f(r) }
@@ -60,10 +74,69 @@ func (f partReceipt) Done(r store.Result) { f(r) }
 func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
 	t := &transaction{client: c, outcomes: tx.Outcomes, parts: map[*shard]*transactionPart{}, done: done}
 	c.transactions.active.Add(1)
-	if err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes()); err != nil {
+	err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes())
+	switch {
+	case err != nil:
+	case len(t.large) == 0:
+		t.sendParts()
+		return
+	case c.spawn(t.uploadAndSendParts):
+		return
+	default:
+		err = errNoQuorum // the client is closed
+	}
+	for _, p := range tx.Publishes {
+		if p.Tail != nil {
+			p.Tail.Close()
+		}
+	}
+	t.complete(store.Result{Kind: store.Rejected, Err: err})
+}
+
+// uploadAndSendParts is sendParts for a transaction with large messages. It blocks.
+func (t *transaction) uploadAndSendParts() {
+	if err := t.uploadTails(); err != nil {
 		t.complete(store.Result{Kind: store.Rejected, Err: err})
 		return
 	}
+	t.sendParts()
+}
+
+// uploadTails uploads the tails of the large messages, and refers to the uploads in the parts. No part has been sent yet, so
+// after an error nothing takes effect.
+func (t *transaction) uploadTails() *amqp.Error {
+	results := make(chan store.Result, len(t.large))
+	for i := range t.large {
+		p := &t.large[i]
+		p.upload = p.part.shard.uploadForTransaction(&p.Publish, func(r store.Result) { results <- r })
+		p.part.uploads = append(p.part.uploads, p.upload)
+	}
+	for range t.large {
+		select {
+		case r := <-results:
+			if r.Kind != store.Committed {
+				return r.Err
+			}
+		case <-t.client.ctx.Done():
+			return errNoQuorum
+		}
+	}
+	for _, p := range t.large {
+		u := p.upload // it has ended, so it no longer changes
+		if p.part.uploadStream != 0 && p.part.uploadStream != u.stream {
+			return errNoQuorum // a stream has expired with its uploads
+		}
+		p.part.uploadStream = u.stream
+		item := &p.part.publishes[p.index]
+		item.Upload = u.upload
+		item.TailSize = u.tailSize
+	}
+	return nil
+}
+
+// sendParts commits the parts, and completes the transaction.
+func (t *transaction) sendParts() {
+	c := t.client
 	// The shard with the most bytes decides, because the others write their payloads twice.
 	parts := slices.SortedFunc(maps.Values(t.parts), func(a, b *transactionPart) int {
 		return cmp.Or(cmp.Compare(b.bytes, a.bytes), cmp.Compare(a.shard.id, b.shard.id))
@@ -93,6 +166,9 @@ func (t *transaction) addPublishes(publishes []store.Publish) *amqp.Error {
 		}
 		e := newEntry(&p, noLease)
 		part := t.part(s, p.User, p.Client)
+		if p.Tail != nil {
+			t.large = append(t.large, largePublish{Publish: p, part: part, index: len(part.publishes)})
+		}
 		part.publishes = append(part.publishes, e.item())
 		part.bytes += len(p.Payload)
 	}
@@ -152,6 +228,11 @@ func (t *transaction) complete(r store.Result) {
 	if r.Kind == store.Committed {
 		for _, o := range t.outcomes {
 			o.Subscription.Outcome(o.Handle, o.State)
+		}
+	}
+	for s, part := range t.parts {
+		if len(part.uploads) > 0 {
+			s.endTransactionUploads(part.uploads)
 		}
 	}
 	t.done(r)
@@ -219,6 +300,7 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, receipt partReceipt) {
 	payload, err := proto.Marshal(&pb.TransactionPart{
 		Id: id, Participants: participants, Publishes: rpc.EncodePublishes(p.publishes), Outcomes: p.outcomes,
+		UploadStream: p.uploadStream,
 	})
 	if err == nil && len(payload) > rpc.MaxTransactionPartBytes {
 		err = fmt.Errorf("its %d bytes for shard %d exceed the maximum of %d", len(payload), p.shard.id, rpc.MaxTransactionPartBytes)

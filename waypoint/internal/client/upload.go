@@ -17,6 +17,8 @@ import (
 // parts are committed, its head enters the publish stream like any other publish. Until then it has no sequence number,
 // so a failure always means that the message is not stored.
 //
+// The upload of a transaction's message has no head. It waits in shard.uploaded until the transaction ends.
+//
 // The shard's lock guards all fields. Only the shard's goroutine reads and closes the tail, without the lock.
 type upload struct {
 	entry
@@ -94,10 +96,15 @@ func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Ti
 }
 
 // activeUploads returns the IDs of the uploads that the shard must retain: the unfinished ones, and those of unanswered
-// publishes.
+// publishes and transactions.
 func (s *shard) activeUploads() (live []uint64) {
 	for _, u := range s.uploads {
 		if u.stream != 0 {
+			live = append(live, u.upload)
+		}
+	}
+	for _, u := range s.uploaded {
+		if u.stream == s.stream.id {
 			live = append(live, u.upload)
 		}
 	}
@@ -227,8 +234,39 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 	}
 	s.removeUpload(u)
 	u.tailSize, u.since = u.size, time.Now()
-	s.stream.push(u.entry)
+	if _, inTransaction := u.receipt.(partReceipt); inTransaction {
+		s.uploaded = append(s.uploaded, u)
+		s.stream.results = append(s.stream.results, completion{receipt: u.receipt, result: store.Result{Kind: store.Committed}})
+	} else {
+		s.stream.push(u.entry)
+	}
 	return true
+}
+
+// uploadForTransaction starts to upload the tail of a transaction's message, and calls receipt once the shard has stored all
+// of it or refused it. The caller must be a goroutine of Client.spawn, so that the shard is not closed, and must call
+// endTransactionUploads.
+func (s *shard) uploadForTransaction(p *store.Publish, receipt partReceipt) *upload {
+	u := s.newUpload(&store.Publish{Address: p.Address, User: p.User, Tail: p.Tail, Receipt: receipt}, false)
+	s.mu.Lock()
+	s.addUpload(u)
+	s.mu.Unlock()
+	s.wakeUp()
+	return u
+}
+
+// endTransactionUploads has the shard discard those of a transaction's uploads that its part has not taken over.
+func (s *shard) endTransactionUploads(uploads []*upload) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, u := range uploads {
+		if !u.ended {
+			s.removeUpload(u)
+		}
+	}
+	s.uploaded = slices.DeleteFunc(s.uploaded, func(u *upload) bool { return slices.Contains(uploads, u) })
+	s.stream.uploadsChanged = true
+	s.wakeUp()
 }
 
 // handleUploadAck releases the committed parts of an upload, or rejects it if the leader has refused it.

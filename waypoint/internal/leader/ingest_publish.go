@@ -357,8 +357,9 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
 	case in.diskShare.refuses(p):
 		refusal = in.diskShare.refusal()
-	case op.Upload != 0:
-		// Its first part was admitted, but selectors could not be evaluated then.
+	case op.Upload != 0 && p.session != nil:
+		// Its first part was admitted, but selectors could not be evaluated then. A transaction's messages get the full check
+		// below, because their first parts were admitted without counting each other.
 		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredTopics):], targetSub)
 	case nodeRefusal != nil:
 		refusal = nodeRefusal

@@ -21,7 +21,8 @@ type batchPart struct {
 	items     []rpc.PublishItem
 	prepared  *preparedPart // set instead of request if the batch commits a part that was prepared earlier
 	payer     string        // the user that is charged for it
-	tooWide   *pb.Refusal   // set if its publishes exceed maxTransactionWork
+	refusal   *pb.Refusal   // set if it lacks an upload, or its publishes exceed maxTransactionWork
+	uploads   []uint64      // that hold the tails of items
 	publishes []publish     // their operations follow the part's own; nil once the batch is known not to store them
 }
 
@@ -63,16 +64,20 @@ func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, to
 	} else {
 		part.payer = s.payer(item.User)
 		in.work += times(len(part.request.Outcomes), recordWork)
+		if !in.completeUploads(s, part) {
+			part.refusal = shard.LateRefusal()
+			part.items = nil // their sizes are unverified, and must not count toward any total
+		}
 	}
 	switch fit := in.matchPart(s, part, topics); {
 	case fit == len(part.items):
 	case part.prepared != nil:
 		in.matchAsPrepared(part, topics)
 	default:
-		part.tooWide = tooWideRefusal(fit, len(part.items))
+		part.refusal = tooWideRefusal(fit, len(part.items))
 		part.publishes = nil
 	}
-	isWide := in.work-workBefore >= longCommandWork && part.tooWide == nil
+	isWide := in.work-workBefore >= longCommandWork && part.refusal == nil
 	if isWide && part.prepared == nil && !in.wide.take(item.Publisher()) {
 		return false
 	}
@@ -83,6 +88,23 @@ func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, to
 		in.offer(&part.publishes[i])
 	}
 	in.proposedPublishes = append(in.proposedPublishes, publish{session: s, item: item, part: part})
+	return true
+}
+
+// completeUploads is completeUpload for the publishes of a part. An upload is missing if its stream has expired, or if the
+// router has stopped waiting for the part.
+func (in *ingest) completeUploads(s *session, part *batchPart) bool {
+	for i := range part.items {
+		item := &part.items[i]
+		// Another stream may have given the same number to the tail of another message.
+		inOtherStream := item.Upload != 0 && part.request.UploadStream != s.stream.id
+		if inOtherStream || !in.completeUpload(s, item) {
+			return false
+		}
+		if item.Upload != 0 {
+			part.uploads = append(part.uploads, item.Upload)
+		}
+	}
 	return true
 }
 
@@ -205,11 +227,11 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 
 // checkPart returns the operation for a part, or a refusal that needs no decision on its publishes.
 func (in *ingest) checkPart(b *batch, s *session, part *batchPart) (x *shard.Transaction, refusal *pb.Refusal) {
-	if part.tooWide != nil {
-		return nil, part.tooWide
+	if part.refusal != nil {
+		return nil, part.refusal
 	}
 	request := part.request
-	x = &shard.Transaction{Id: request.Id, Participants: request.Participants}
+	x = &shard.Transaction{Id: request.Id, Participants: request.Participants, Uploads: part.uploads}
 	if x.Id != nil {
 		x.User = part.payer
 		if x.Id.Decider != in.cfg.Shard {

@@ -209,7 +209,9 @@ type TransactionPart struct {
 	// publishes is an encoded rpc.PublishBatch.
 	Publishes []byte `protobuf:"bytes,3,opt,name=publishes,proto3" json:"publishes,omitempty"`
 	// outcomes is sorted by subscription and seq.
-	Outcomes      []*TransactionOutcome `protobuf:"bytes,4,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
+	Outcomes []*TransactionOutcome `protobuf:"bytes,4,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
+	// upload_stream is the publish stream in which the uploads of the publishes were numbered, or 0 if there are none.
+	UploadStream  uint64 `protobuf:"varint,5,opt,name=upload_stream,json=uploadStream,proto3" json:"upload_stream,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -270,6 +272,13 @@ func (x *TransactionPart) GetOutcomes() []*TransactionOutcome {
 		return x.Outcomes
 	}
 	return nil
+}
+
+func (x *TransactionPart) GetUploadStream() uint64 {
+	if x != nil {
+		return x.UploadStream
+	}
+	return 0
 }
 
 // TransactionOutcome accepts or rejects a delivery. The fields are those of rpc.Outcome and rpc.OutcomeItem.
@@ -555,7 +564,9 @@ type ShardTransaction struct {
 	Settlements  []*ShardSettlement     `protobuf:"bytes,4,rep,name=settlements,proto3" json:"settlements,omitempty"`
 	Reservations []*ShardReservation    `protobuf:"bytes,5,rep,name=reservations,proto3" json:"reservations,omitempty"`
 	// user is charged for the prepared part or the decision.
-	User          string `protobuf:"bytes,6,opt,name=user,proto3" json:"user,omitempty"`
+	User string `protobuf:"bytes,6,opt,name=user,proto3" json:"user,omitempty"`
+	// uploads lists the stream's uploads that hold the tails of the part's publishes. The part takes them over.
+	Uploads       []uint64 `protobuf:"varint,7,rep,packed,name=uploads,proto3" json:"uploads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -630,6 +641,13 @@ func (x *ShardTransaction) GetUser() string {
 		return x.User
 	}
 	return ""
+}
+
+func (x *ShardTransaction) GetUploads() []uint64 {
+	if x != nil {
+		return x.Uploads
+	}
+	return nil
 }
 
 // ShardSettlement is a message that a transaction acknowledges or rejects.
@@ -867,8 +885,10 @@ type ShardPreparedRecord struct {
 	// The time of the entry that prepared it.
 	Time int64 `protobuf:"varint,3,opt,name=time,proto3" json:"time,omitempty"`
 	// The incarnation of its router.
-	Incarnation   uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	Incarnation uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	// The uploads that it has taken over, sorted by number.
+	Uploads       []*ShardPreparedUpload `protobuf:"bytes,5,rep,name=uploads,proto3" json:"uploads,omitempty"`
+	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -931,9 +951,78 @@ func (x *ShardPreparedRecord) GetIncarnation() uint64 {
 	return 0
 }
 
+func (x *ShardPreparedRecord) GetUploads() []*ShardPreparedUpload {
+	if x != nil {
+		return x.Uploads
+	}
+	return nil
+}
+
 func (x *ShardPreparedRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
+	}
+	return 0
+}
+
+// ShardPreparedUpload is the tail of a large message in a prepared part.
+type ShardPreparedUpload struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Number uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	// As in ShardPartsRecord.
+	Id            uint64 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	Bytes         uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardPreparedUpload) Reset() {
+	*x = ShardPreparedUpload{}
+	mi := &file_transaction_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardPreparedUpload) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardPreparedUpload) ProtoMessage() {}
+
+func (x *ShardPreparedUpload) ProtoReflect() protoreflect.Message {
+	mi := &file_transaction_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardPreparedUpload.ProtoReflect.Descriptor instead.
+func (*ShardPreparedUpload) Descriptor() ([]byte, []int) {
+	return file_transaction_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ShardPreparedUpload) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *ShardPreparedUpload) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ShardPreparedUpload) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
 	}
 	return 0
 }
@@ -951,7 +1040,7 @@ type ShardDecisionRecord struct {
 
 func (x *ShardDecisionRecord) Reset() {
 	*x = ShardDecisionRecord{}
-	mi := &file_transaction_proto_msgTypes[12]
+	mi := &file_transaction_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -963,7 +1052,7 @@ func (x *ShardDecisionRecord) String() string {
 func (*ShardDecisionRecord) ProtoMessage() {}
 
 func (x *ShardDecisionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_transaction_proto_msgTypes[12]
+	mi := &file_transaction_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -976,7 +1065,7 @@ func (x *ShardDecisionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDecisionRecord.ProtoReflect.Descriptor instead.
 func (*ShardDecisionRecord) Descriptor() ([]byte, []int) {
-	return file_transaction_proto_rawDescGZIP(), []int{12}
+	return file_transaction_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShardDecisionRecord) GetId() *TransactionID {
@@ -1016,12 +1105,13 @@ const file_transaction_proto_rawDesc = "" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12\x18\n" +
 	"\adecider\x18\x02 \x01(\rR\adecider\x12\x16\n" +
 	"\x06stream\x18\x03 \x01(\x04R\x06stream\x12\x16\n" +
-	"\x06number\x18\x04 \x01(\x04R\x06number\"\xb8\x01\n" +
+	"\x06number\x18\x04 \x01(\x04R\x06number\"\xdd\x01\n" +
 	"\x0fTransactionPart\x12(\n" +
 	"\x02id\x18\x01 \x01(\v2\x18.posthouse.TransactionIDR\x02id\x12\"\n" +
 	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x12\x1c\n" +
 	"\tpublishes\x18\x03 \x01(\fR\tpublishes\x129\n" +
-	"\boutcomes\x18\x04 \x03(\v2\x1d.posthouse.TransactionOutcomeR\boutcomes\"\x9c\x01\n" +
+	"\boutcomes\x18\x04 \x03(\v2\x1d.posthouse.TransactionOutcomeR\boutcomes\x12#\n" +
+	"\rupload_stream\x18\x05 \x01(\x04R\fuploadStream\"\x9c\x01\n" +
 	"\x12TransactionOutcome\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x10\n" +
@@ -1037,14 +1127,15 @@ const file_transaction_proto_rawDesc = "" +
 	"\x19ResolveTransactionRequest\x12(\n" +
 	"\x02id\x18\x01 \x01(\v2\x18.posthouse.TransactionIDR\x02id\":\n" +
 	"\x1aResolveTransactionResponse\x12\x1c\n" +
-	"\tcommitted\x18\x01 \x01(\bR\tcommitted\"\xdf\x02\n" +
+	"\tcommitted\x18\x01 \x01(\bR\tcommitted\"\xf9\x02\n" +
 	"\x10ShardTransaction\x124\n" +
 	"\x04step\x18\x01 \x01(\x0e2 .posthouse.ShardTransaction.StepR\x04step\x12(\n" +
 	"\x02id\x18\x02 \x01(\v2\x18.posthouse.TransactionIDR\x02id\x12\"\n" +
 	"\fparticipants\x18\x03 \x03(\rR\fparticipants\x12<\n" +
 	"\vsettlements\x18\x04 \x03(\v2\x1a.posthouse.ShardSettlementR\vsettlements\x12?\n" +
 	"\freservations\x18\x05 \x03(\v2\x1b.posthouse.ShardReservationR\freservations\x12\x12\n" +
-	"\x04user\x18\x06 \x01(\tR\x04user\"4\n" +
+	"\x04user\x18\x06 \x01(\tR\x04user\x12\x18\n" +
+	"\auploads\x18\a \x03(\x04R\auploads\"4\n" +
 	"\x04Step\x12\n" +
 	"\n" +
 	"\x06COMMIT\x10\x00\x12\v\n" +
@@ -1071,14 +1162,19 @@ const file_transaction_proto_rawDesc = "" +
 	"\x05ABORT\x10\x00\x12\t\n" +
 	"\x05FENCE\x10\x01\x12\n" +
 	"\n" +
-	"\x06FORGET\x10\x02\"\xd0\x01\n" +
+	"\x06FORGET\x10\x02\"\x8a\x02\n" +
 	"\x13ShardPreparedRecord\x12=\n" +
 	"\vtransaction\x18\x01 \x01(\v2\x1b.posthouse.ShardTransactionR\vtransaction\x12#\n" +
 	"\rpayload_bytes\x18\x02 \x01(\x04R\fpayloadBytes\x12\x12\n" +
 	"\x04time\x18\x03 \x01(\x03R\x04time\x12 \n" +
-	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12\x1f\n" +
+	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x128\n" +
+	"\auploads\x18\x05 \x03(\v2\x1e.posthouse.ShardPreparedUploadR\auploads\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x98\x01\n" +
+	"minVersion\"S\n" +
+	"\x13ShardPreparedUpload\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\x04R\x02id\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\x98\x01\n" +
 	"\x13ShardDecisionRecord\x12(\n" +
 	"\x02id\x18\x01 \x01(\v2\x18.posthouse.TransactionIDR\x02id\x12\"\n" +
 	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x12\x12\n" +
@@ -1099,7 +1195,7 @@ func file_transaction_proto_rawDescGZIP() []byte {
 }
 
 var file_transaction_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_transaction_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_transaction_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_transaction_proto_goTypes = []any{
 	(ShardTransaction_Step)(0),         // 0: posthouse.ShardTransaction.Step
 	(ShardEndTransaction_Action)(0),    // 1: posthouse.ShardEndTransaction.Action
@@ -1115,7 +1211,8 @@ var file_transaction_proto_goTypes = []any{
 	(*ShardReservation)(nil),           // 11: posthouse.ShardReservation
 	(*ShardEndTransaction)(nil),        // 12: posthouse.ShardEndTransaction
 	(*ShardPreparedRecord)(nil),        // 13: posthouse.ShardPreparedRecord
-	(*ShardDecisionRecord)(nil),        // 14: posthouse.ShardDecisionRecord
+	(*ShardPreparedUpload)(nil),        // 14: posthouse.ShardPreparedUpload
+	(*ShardDecisionRecord)(nil),        // 15: posthouse.ShardDecisionRecord
 }
 var file_transaction_proto_depIdxs = []int32{
 	2,  // 0: posthouse.TransactionPart.id:type_name -> posthouse.TransactionID
@@ -1129,12 +1226,13 @@ var file_transaction_proto_depIdxs = []int32{
 	1,  // 8: posthouse.ShardEndTransaction.action:type_name -> posthouse.ShardEndTransaction.Action
 	2,  // 9: posthouse.ShardEndTransaction.id:type_name -> posthouse.TransactionID
 	9,  // 10: posthouse.ShardPreparedRecord.transaction:type_name -> posthouse.ShardTransaction
-	2,  // 11: posthouse.ShardDecisionRecord.id:type_name -> posthouse.TransactionID
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	14, // 11: posthouse.ShardPreparedRecord.uploads:type_name -> posthouse.ShardPreparedUpload
+	2,  // 12: posthouse.ShardDecisionRecord.id:type_name -> posthouse.TransactionID
+	13, // [13:13] is the sub-list for method output_type
+	13, // [13:13] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_transaction_proto_init() }
@@ -1148,7 +1246,7 @@ func file_transaction_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_transaction_proto_rawDesc), len(file_transaction_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

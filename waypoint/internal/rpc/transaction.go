@@ -18,7 +18,7 @@ const MaxTransactionPartBytes = 16 << 20
 // EncodePublishes returns the value of pb.TransactionPart.Publishes.
 func EncodePublishes(items []PublishItem) []byte { return (&PublishBatch{Items: items}).appendTo(nil) }
 
-// DecodePublishes reverses EncodePublishes. The items alias b. They are whole messages for all subscriptions.
+// DecodePublishes reverses EncodePublishes. The items alias b. They are messages for all subscriptions.
 func DecodePublishes(b []byte) ([]PublishItem, error) {
 	var m PublishBatch
 	var r reader
@@ -27,7 +27,7 @@ func DecodePublishes(b []byte) ([]PublishItem, error) {
 		return nil, r.Err
 	}
 	for i := range m.Items {
-		if v := &m.Items[i]; v.Canceled || v.Transaction || v.Upload|v.TailSize|v.TargetSub != 0 || len(v.Payload) > MaxInlineBytes {
+		if v := &m.Items[i]; v.Canceled || v.Transaction || v.TargetSub != 0 || len(v.Payload) > MaxInlineBytes {
 			return nil, fmt.Errorf("publish %d cannot be part of a transaction", i)
 		}
 	}

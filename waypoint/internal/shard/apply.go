@@ -21,6 +21,7 @@ type applyContext struct {
 	stored     []storedMessage  // messages stored by this command, in seq order
 	targets    []target         // of the current publish
 	committing bool             // the last numbered publish or transaction was a part that commits
+	partTails  partsList        // the uploads of that part that its publishes have not taken yet
 
 	// Scratch space.
 	key, upper, value []byte
@@ -94,7 +95,7 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Publish {
 		ac.result.Publish[i] = ac.publish(&c.Publish[i])
 	}
-	ac.committing = false
+	ac.endPart()
 	each(c.EndTransaction, ac.endTransaction)
 	for i := range c.Evict {
 		ac.evict(i, &c.Evict[i])

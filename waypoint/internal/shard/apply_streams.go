@@ -61,7 +61,7 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	if p.Stream == 0 {
 		return ac.unnumberedPublish(p)
 	}
-	ac.committing = false
+	ac.endPart()
 	s := ac.m.streams[p.Stream]
 	if s == nil {
 		return PublishResult{Status: StatusUnknownStream}

@@ -39,6 +39,11 @@ func (m *Machine) check() error {
 			return fmt.Errorf("%w: publish stream %d: %w", storage.ErrCorrupt, l.id, err)
 		}
 	}
+	for _, p := range m.Transactions.prepared {
+		if err := p.tails().check(ids, m.partRefs, m.last); err != nil {
+			return fmt.Errorf("%w: prepared transaction %d: %w", storage.ErrCorrupt, p.parts, err)
+		}
+	}
 	for id, n := range m.partRefs {
 		if n < 2 || ids[id] != n {
 			return fmt.Errorf("%w: parts %d have reference count %d, but %d references", storage.ErrCorrupt, id, n, ids[id])

@@ -39,6 +39,16 @@ func (l partsList) find(number uint64) (int, bool) {
 	return slices.BinarySearchFunc(l, number, func(x partsEntry, number uint64) int { return cmp.Compare(x.number, number) })
 }
 
+// hasAll reports whether the list has an entry for each of numbers.
+func (l partsList) hasAll(numbers []uint64) bool {
+	for _, number := range numbers {
+		if _, ok := l.find(number); !ok {
+			return false
+		}
+	}
+	return true
+}
+
 // Upload describes the tail of a large message that has not been published yet.
 type Upload struct {
 	Number uint64
@@ -72,7 +82,7 @@ func (m *Machine) UploadedBytes(stream, number uint64) uint64 {
 	return 0
 }
 
-// UploadUsage returns the number and total size of the uploads of all streams.
+// UploadUsage returns the number and total size of the uploads of all streams and prepared transactions.
 func (m *Machine) UploadUsage() (n int, bytes uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -80,6 +90,12 @@ func (m *Machine) UploadUsage() (n int, bytes uint64) {
 		for _, u := range l.uploads {
 			n++
 			bytes += u.size
+		}
+	}
+	for _, p := range m.Transactions.prepared {
+		for _, u := range p.Uploads {
+			n++
+			bytes += u.Bytes
 		}
 	}
 	return n, bytes

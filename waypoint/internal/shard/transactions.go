@@ -17,6 +17,9 @@ import (
 //
 // A prepared part has a payload, which the leader reads and proposes again when the part commits. Message records
 // cannot point into the entry of the prepare, because storage needs the pointers of a topic to be in order.
+//
+// The tails of a part's large messages are uploads. The part takes them from its stream when it commits or is prepared, so
+// a prepared part can commit whatever becomes of its router and stream.
 
 // These operations are documented in transaction.proto.
 type (
@@ -47,6 +50,14 @@ func SettlementRange(s *Settlement) Range {
 type PreparedPart struct {
 	*pb.ShardPreparedRecord
 	parts uint64 // a seq: the key of the record, and the parts ID of its payload
+}
+
+// tails returns the uploads that the part has taken over.
+func (p PreparedPart) tails() (list partsList) {
+	for _, u := range p.Uploads {
+		list = append(list, partsEntry{u.Number, partsRef{u.Id, u.Bytes}})
+	}
+	return list
 }
 
 // TransactionTable holds the unfinished transactions that involve several shards.
@@ -145,6 +156,8 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 	switch {
 	case (prepare || len(x.Participants) > 0) && !t.mayRecord(s, x):
 		return ac.refuse(s, p.Number, LateRefusal())
+	case !s.uploads.hasAll(x.Uploads):
+		return ac.refuse(s, p.Number, LateRefusal()) // the router has given up on the part, and has aborted its uploads
 	case prepare:
 		ac.prepare(s, p)
 		return PublishResult{Status: StatusTransaction}
@@ -153,17 +166,51 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 		t.decisions[TransactionIDFromProto(x.Id)] = record
 		ac.setProto(record, keyDecision, x.Id.Stream, x.Id.Number)
 	}
-	return ac.commit(x)
+	return ac.commit(x, ac.takeUploads(s, x.Uploads))
+}
+
+// takeUploads is takeUpload for the uploads of a part.
+func (ac *applyContext) takeUploads(s *publishStream, numbers []uint64) (list partsList) {
+	for _, number := range slices.Compact(slices.Sorted(slices.Values(numbers))) {
+		list = append(list, partsEntry{number, ac.takeUpload(s, number)})
+	}
+	return list
+}
+
+// endPart ends the publishes of a part that commits, if there is one, and deletes the tails of those that were not stored.
+func (ac *applyContext) endPart() {
+	ac.committing = false
+	for _, tail := range ac.partTails {
+		ac.deleteParts(tail.id)
+	}
+	ac.partTails = nil
+}
+
+// storeFromPart stores a publish of the part that commits. It returns false if the message has no topic, or lacks its tail.
+func (ac *applyContext) storeFromPart(p *StreamPublish) (out PublishResult, stored bool) {
+	var tail partsRef
+	i, hasTail := ac.partTails.find(p.Upload)
+	if hasTail {
+		tail = ac.partTails[i].partsRef
+	}
+	if tail.size != p.TailSize {
+		return out, false
+	}
+	out, stored = ac.store(p, tail)
+	if stored && hasTail {
+		ac.partTails = slices.Delete(ac.partTails, i, i+1)
+	}
+	return out, stored
 }
 
 // unnumberedPublish applies a publish with Stream 0: the commit of a prepared part, or a publish of the preceding part.
 func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
 	switch {
 	case p.Decision == DecisionTransaction:
-		ac.committing = false
+		ac.endPart()
 		if p.Transaction.Step == pb.ShardTransaction_COMMIT_PREPARED {
-			if x := ac.takePrepared(p.Transaction.Id); x != nil {
-				return ac.commit(x)
+			if part, ok := ac.takePrepared(p.Transaction.Id); ok {
+				return ac.commit(part.Transaction, part.tails())
 			}
 		}
 		return PublishResult{Status: StatusRepeated}
@@ -171,16 +218,16 @@ func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
 		return PublishResult{Status: StatusUnknownStream}
 	case p.Decision == DecisionDuplicate:
 		return PublishResult{Status: StatusDuplicate}
-	case (p.Decision == DecisionStore || p.Decision == DecisionStoreSelected) && p.TailSize == 0:
-		if out, stored := ac.store(p, partsRef{}); stored {
+	case p.Decision == DecisionStore || p.Decision == DecisionStoreSelected:
+		if out, stored := ac.storeFromPart(p); stored {
 			return out
 		}
 	}
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
-// commit applies the settlements of x, and lets the publishes that follow be stored.
-func (ac *applyContext) commit(x *Transaction) PublishResult {
+// commit applies the settlements of x, and lets the publishes that follow be stored, with the given tails.
+func (ac *applyContext) commit(x *Transaction, tails partsList) PublishResult {
 	var acked []Range
 	for i, s := range x.Settlements {
 		if s.Failures == 0 {
@@ -197,6 +244,7 @@ func (ac *applyContext) commit(x *Transaction) PublishResult {
 		}
 	}
 	ac.committing = true
+	ac.partTails = tails
 	return PublishResult{Status: StatusTransaction}
 }
 
@@ -209,30 +257,37 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 	record := &pb.ShardPreparedRecord{
 		MinVersion: pb.BaseVersion, Transaction: p.Transaction, PayloadBytes: parts.size, Time: m.time, Incarnation: s.owner.incarnation,
 	}
+	for _, u := range ac.takeUploads(s, p.Transaction.Uploads) {
+		record.Uploads = append(record.Uploads, &pb.ShardPreparedUpload{Number: u.number, Id: u.id, Bytes: u.size})
+	}
 	m.Transactions.prepared[TransactionIDFromProto(p.Transaction.Id)] = PreparedPart{record, parts.id}
 	ac.setProto(record, keyPrepared, parts.id)
 }
 
-// takePrepared deletes a prepared part and returns its operation, or nil if there is none.
-func (ac *applyContext) takePrepared(id *pb.TransactionID) *Transaction {
+// takePrepared deletes a prepared part and returns it, if there is one. The caller must store or delete its tails.
+func (ac *applyContext) takePrepared(id *pb.TransactionID) (PreparedPart, bool) {
 	t, key := &ac.m.Transactions, TransactionIDFromProto(id)
 	p, ok := t.prepared[key]
 	if !ok {
-		return nil
+		return p, false
 	}
 	delete(t.prepared, key)
 	ac.delete(keyPrepared, p.parts)
 	if p.PayloadBytes > 0 {
 		ac.deleteParts(p.parts)
 	}
-	return p.Transaction
+	return p, true
 }
 
 func (ac *applyContext) endTransaction(x *EndTransaction) {
 	t, id := &ac.m.Transactions, TransactionIDFromProto(x.Id)
 	switch x.Action {
 	case pb.ShardEndTransaction_ABORT:
-		ac.takePrepared(x.Id)
+		if part, ok := ac.takePrepared(x.Id); ok {
+			for _, u := range part.Uploads {
+				ac.deleteParts(u.Id)
+			}
+		}
 	case pb.ShardEndTransaction_FENCE:
 		// A stream that does not exist needs no fence, because stream IDs are never reused.
 		if s := ac.m.streams[id.Stream]; s != nil && s.owner.router == id.Router && t.decisions[id] == nil {

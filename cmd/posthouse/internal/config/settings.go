@@ -68,7 +68,7 @@ func (t *table) clientSettings(a *AMQP) {
 	t.value("amqp.max-node-links", "50000", "client links per node", positive(&a.MaxNodeLinks)).
 		detail("Further links are refused with amqp:resource-limit-exceeded.",
 			"Less than 1GiB of memory lowers the default. To allow more, add 1GiB of memory for every 50,000 links.")
-	t.value("amqp.transaction-timeout", "60s", "roll back transactions that stay open this long", duration(&a.TxnTimeout)).
+	t.value("amqp.transaction-timeout", "5m", "roll back transactions that stay open this long", duration(&a.TxnTimeout)).
 		detail("The time starts with a transaction's first message or acknowledgement.")
 	t.value("amqp.drain", "5s", "time for clients to finish their work at shutdown", duration(&a.Drain)).
 		detail("Consumers get no new work, and each client is disconnected when it has finished.",
