@@ -56,6 +56,20 @@ func TestG13CreateIsASeparatePermission(t *testing.T) {
 	})
 }
 
+// Permissions apply to the address that a spelling of another broker stands for.
+func TestG13SpellingIsParsedBeforeAuthorization(t *testing.T) {
+	atEachKindOfNode(t, func(t *testing.T, c *proc.Cluster, n *proc.Node) {
+		conn := connect(t, n, addUser(t, c, "site-user", everything("site/#", "queues/#", "topic/#")))
+		must(0, conn.send("/queues/site%2F"+unique("jobs"), text("hello")))(t)
+		for _, address := range []string{"/queues/secret", "/topic/secret", "queue://secret"} {
+			wantUnauthorized(t, "send to "+address, conn.send(address, text("x")))
+			wantUnauthorized(t, "relay to "+address, conn.send("", withProperties(goamqp.MessageProperties{To: &address})))
+			wantUnauthorized(t, "receive from "+address, errorOf(conn.receiver(address, nil)))
+		}
+		wantUnauthorized(t, "share a subscription", errorOf(conn.receiver("secret::site/mine", nil)))
+	})
+}
+
 // A message in a transaction needs the same permissions as any other, and a denial fails the whole transaction.
 func TestG13Transactions(t *testing.T) {
 	t.Parallel()

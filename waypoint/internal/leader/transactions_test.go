@@ -358,7 +358,7 @@ func TestMalformedTransactionResetsTheSession(t *testing.T) {
 		"repeated outcome": func(p *pb.TransactionPart) { p.Outcomes[1] = p.Outcomes[0] },
 		"unknown decider":  func(p *pb.TransactionPart) { p.Id = &pb.TransactionID{Router: "a", Decider: 4} },
 		"no participants":  func(p *pb.TransactionPart) { p.Id = &pb.TransactionID{Router: "a", Decider: 1} },
-		"upload":           func(p *pb.TransactionPart) { p.Publishes = rpc.EncodePublishes([]rpc.PublishItem{{Upload: 1}}) },
+		"one subscription": func(p *pb.TransactionPart) { p.Publishes = rpc.EncodePublishes([]rpc.PublishItem{{TargetSub: 1}}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {

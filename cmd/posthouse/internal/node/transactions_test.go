@@ -28,8 +28,6 @@ func TestG01TransactionWithLargeMessages(t *testing.T) {
 	client, err := txnclient.Dial(c.ctx, n.clientListener.Addr().String(), nil)
 	must(err)
 	defer client.Close()
-	relay, err := client.Sender(c.ctx, "")
-	must(err)
 
 	type sent struct {
 		to   string
@@ -43,6 +41,9 @@ func TestG01TransactionWithLargeMessages(t *testing.T) {
 	post := func(messages []sent) *txnclient.Transaction {
 		tx, err := client.Declare(c.ctx)
 		must(err)
+		relay, err := client.Sender(c.ctx, "")
+		must(err)
+		defer relay.Link.Detach(true, nil) // JMS closes producers before it commits
 		for _, m := range messages {
 			must(tx.Send(c.ctx, relay, &amqp.Message{Properties: &amqp.Properties{To: m.to}, Data: [][]byte{body(m)}}))
 		}
