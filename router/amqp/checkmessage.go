@@ -19,9 +19,6 @@ var reasonTooDeep = fmt.Sprintf("nested deeper than %d", maxCheckDepth)
 // complete is false, payload is only the start of a message and truncation is not an error. CheckMessage does not
 // allocate for a valid message.
 func CheckMessage(payload []byte, complete bool) error {
-	if complete && len(payload) == 0 {
-		return Errorf(ErrCondDecodeError, "the message has no sections; send at least a body")
-	}
 	r := reader{b: payload}
 	r.checkSections()
 	if r.err == nil || (r.incomplete && !complete) {

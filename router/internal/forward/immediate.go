@@ -73,7 +73,7 @@ func (r *route) admitsImmediately(read uint64) bool {
 // isPlain scans a message into s, and reports whether it is valid, is authorized, and reaches subscribers unchanged and
 // at once.
 func (p *Publisher) isPlain(s *amqp.Sections, payload []byte) bool {
-	return amqp.CheckMessage(payload, true) == nil && scanHead(s, payload) == nil &&
+	return len(payload) > 0 && amqp.CheckMessage(payload, true) == nil && scanHead(s, payload) == nil &&
 		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(s) == nil && hasNoDelay(s) &&
 		(p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(s) == nil)
 }

@@ -232,6 +232,9 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 // validate returns an error unless a message, or the first part of a streamed one, is well-formed. That holds for every
 // message format, because most clients ignore the format and would read forged sections in a malformed message.
 func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
+	if len(in.Message.Bytes()) == 0 {
+		return errNoSections // a missing body is tolerated, because Proton sends such messages
+	}
 	var err error
 	checkedByEdge := p.edge != nil && p.access.permissions.Unlimited()
 	if in.Stream != nil && p.edge == nil {
@@ -251,6 +254,8 @@ func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 	}
 	return wire.CheckOpaque(&s)
 }
+
+var errNoSections = amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: the transfer has no payload; send at least one section")
 
 // settle implements origin for a message that was rejected before it had a route.
 func (p *Publisher) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {

@@ -50,6 +50,7 @@ func allOps(id uint64) []op {
 		&pb.MetaRetireQueue{Id: id},
 		&pb.MetaRemoveInterest{Id: id},
 		&pb.MetaFinishRemoval{Id: id},
+		&pb.MetaExpireTombstone{Address: "a"},
 		&pb.MetaAdopt{Id: id, Create: &pb.MetaCreate{Identity: &pb.Identity{Name: "adopted"}, Address: "a"}, UndeleteMs: 1},
 		&pb.MetaRecover{Id: 1 << 50},
 	}

@@ -72,6 +72,8 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 		return &pb.MetaUndelete{Id: id(), Identity: creation(fmt.Sprintf("s%d", rnd.IntN(12)), "").Identity}
 	case 24:
 		return &pb.MetaPurge{Id: id(), EarlyReason: []string{"", "early"}[rnd.IntN(2)]}
+	case 20:
+		return &pb.MetaExpireTombstone{Address: address}
 	case 25:
 		return randomPolicy(rnd, m)
 	case 18:
@@ -82,7 +84,7 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 
 // randomPolicy returns one of a few policies, so that they repeat. Some are invalid, or have a stale base version.
 func randomPolicy(rnd *rand.Rand, m *Machine) *pb.MetaSetPolicy {
-	policy := model.Policy{Rules: []model.Rule{{Pattern: fmt.Sprintf("a%d", rnd.IntN(2)), Type: []model.AddressType{model.Queue, ""}[rnd.IntN(2)]}}}
+	policy := model.Policy{Rules: []model.Rule{{Pattern: fmt.Sprintf("a%d", rnd.IntN(2)), Type: []model.AddressType{model.Queue, model.Topic, ""}[rnd.IntN(3)]}}}
 	if rnd.IntN(2) == 0 {
 		policy.Default.Caps.MaxMessages = uint64(1 + rnd.IntN(2))
 	}
@@ -107,7 +109,7 @@ func TestRandomCommands(t *testing.T) {
 		t.Run(fmt.Sprint("seed ", s), func(t *testing.T) {
 			rnd := rand.New(rand.NewPCG(s, 1))
 			l, twin := newLog(t), newLog(t)
-			follower := follower{set: map[string]bool{}}
+			follower := follower{set: map[string]string{}}
 			for range 600 {
 				ops := make([]op, 1+rnd.IntN(4))
 				for i := range ops {
@@ -145,7 +147,7 @@ func TestRandomCommands(t *testing.T) {
 // follower is a router's copy of the interests and the policy.
 type follower struct {
 	epoch  uint64
-	set    map[string]bool
+	set    map[string]string // what each address is
 	policy string
 }
 
@@ -157,10 +159,13 @@ func (f *follower) follow(t *testing.T, m *Machine) {
 		clear(f.set)
 	}
 	for _, a := range d.add {
-		f.set[a] = false
+		f.set[a] = "stored"
 	}
 	for _, a := range d.queues {
-		f.set[a] = true
+		f.set[a] = "queue"
+	}
+	for _, a := range d.tombstones {
+		f.set[a] = "tombstone"
 	}
 	for _, a := range d.remove {
 		delete(f.set, a) // it may have been added and removed since
@@ -168,9 +173,16 @@ func (f *follower) follow(t *testing.T, m *Machine) {
 	if d.policy != nil {
 		f.policy = string(d.policy)
 	}
-	want := map[string]bool{}
+	want := map[string]string{}
+	for address := range m.tombstones {
+		want[address] = "tombstone"
+	}
 	for address, interest := range m.listInterests() {
-		want[address] = interest.Queues > 0
+		if interest.Queues > 0 {
+			want[address] = "queue"
+		} else if want[address] == "" {
+			want[address] = "stored"
+		}
 	}
 	if !maps.Equal(f.set, want) {
 		t.Fatalf("follower from epoch %d: got interests %v, want %v", f.epoch, f.set, want)
