@@ -3,6 +3,7 @@ package sim
 import (
 	"bytes"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -149,6 +150,15 @@ func (c *tokenCluster) move(l *queueLink, from int, list []store.Delivery, paddi
 
 // completeTail is the store.Tail of a transaction's message.
 type completeTail struct{ *bytes.Reader }
+
+// Read returns io.EOF with the last bytes, because the store takes a short read to mean that more is to come.
+func (t completeTail) Read(b []byte) (int, error) {
+	n, err := t.Reader.Read(b)
+	if t.Len() == 0 {
+		err = io.EOF
+	}
+	return n, err
+}
 
 func (completeTail) OnReadable(func()) {}
 func (completeTail) Close()            {}
