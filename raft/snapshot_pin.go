@@ -21,7 +21,7 @@ import (
 // Only the leader's free disk space bounds the pin (see pinRoom). A fixed bound was rejected: some backlog always takes
 // longer to copy than the publishers need to reach it, and its copy would restart forever. If the room is too small:
 //
-//   - A copy that is faster than the publishers slows them down, so that it ends before the room does.
+//   - A copy that is faster than the publishers slows them down, if that lets it end before the room does.
 //   - Any other copy is abandoned when the room is used up, and starts again. A slow follower must not slow the cluster (G8).
 
 // transferPhase is how far a follower has come with a snapshot.
@@ -38,6 +38,8 @@ const (
 	unknownVolumeRoom = 8 << 30
 	// holdTime is how long one chunk can hold back the publishers. It is short, so that a follower that stalls releases them.
 	holdTime = 250 * time.Millisecond
+	// heldRate is the bytes per second by which the log may still grow while the publishers are held back.
+	heldRate = 1 << 20
 )
 
 // pinUsage returns the bytes by which the log exceeds its usual size, and the room for them.
@@ -72,13 +74,16 @@ func pinAllowance(room, sent, size int64) int64 {
 	return int64(float64(room) * float64(sent) / float64(max(sent+size/2, 1)))
 }
 
-// copyOutrunsRoom reports whether a copy is faster than the publishers, but would still run out of room at their rate.
-func (g *Group) copyOutrunsRoom(export *storage.Export, sent, size int64) bool {
+// needsSlowerPublishers reports whether a copy would run out of room at the publishers' rate, although it is faster than
+// they are, and would not if they were held back. rate is that of the copy, in bytes per second.
+func (g *Group) needsSlowerPublishers(export *storage.Export, sent, size int64, rate float64) bool {
 	if sent <= g.log.BytesAfter(export.Header().Index) {
 		return false
 	}
 	used, room := g.pinUsage()
-	return used > pinAllowance(room, sent, size)
+	secondsLeft := float64(max(size-sent, 0)) / rate
+	canFit := float64(room-used) >= heldRate*secondsLeft
+	return canFit && used > pinAllowance(room, sent, size)
 }
 
 // ShortOfLogSpace reports whether the leader should delay the commands that can wait, so that a snapshot transfer ends

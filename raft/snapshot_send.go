@@ -212,6 +212,8 @@ func (o *snapshotSender) serveChunks(inst *instance, s *transfer, t *transferStr
 	g := o.group
 	pace := pacer{rate: g.cfg.TransferRate, start: time.Now()}
 	paced := g.log.Last() // the entries up to this one have raised the rate
+	began := time.Now()
+	var served int64 // bytes since then; an earlier attempt may have sent more
 	warned := false
 	for {
 		k, body, err := t.receive(maxControlSize)
@@ -242,7 +244,9 @@ func (o *snapshotSender) serveChunks(inst *instance, s *transfer, t *transferStr
 		if err != nil {
 			return err
 		}
-		if g.copyOutrunsRoom(export, o.countChunk(s, want, len(chunk)), offered.Size) {
+		served += int64(len(chunk))
+		rate := float64(served) / max(time.Since(began), time.Millisecond).Seconds()
+		if g.needsSlowerPublishers(export, o.countChunk(s, want, len(chunk)), offered.Size, rate) {
 			o.holdUntil.Store(new(time.Now().Add(holdTime)))
 			if !warned {
 				warned = true

@@ -199,6 +199,38 @@ func TestG12DrainWaitsForReplies(t *testing.T) {
 	allLeave(t, r)
 }
 
+// OpenStack's reply addresses are closest ones. Their messages are not jobs, so a drain must not withhold them.
+func TestG12DrainPassesRepliesOfAnAnycastAddress(t *testing.T) {
+	mostlyWaits(t)
+	routers := start(t, patient(withJobs(store.Closest)), withJobs(store.Closest))
+	drained, other := routers[0], routers[1]
+	requests := receiver(t, other, "calls", 1)
+	reaches(t, drained, "calls", 1)
+	caller := session(t, drained)
+	replies, err := caller.NewReceiver(background(t), "jobs", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	reaches(t, other, "jobs", 1)
+	replyTo := "jobs"
+	request := &goamqp.Message{Properties: &goamqp.MessageProperties{MessageID: "1", ReplyTo: &replyTo}, Value: "call"}
+	if _, err := senderIn(t, caller, "calls").SendWithReceipt(background(t), request, nil); err != nil {
+		t.Fatal(err)
+	}
+	if err := requests.AcceptMessage(background(t), receive(t, requests)); err != nil {
+		t.Fatal(err)
+	}
+
+	drained.SetDrained(true)
+	staysOpen(t, drained, 1)
+	reply := &goamqp.Message{Properties: &goamqp.MessageProperties{CorrelationID: "1"}, Value: "result"}
+	if _, err := sender(t, other, "jobs", nil).SendWithReceipt(background(t), reply, nil); err != nil {
+		t.Fatal(err)
+	}
+	receive(t, replies)
+	allLeave(t, drained)
+}
+
 // A publish that the node has taken gets its outcome. A later one is not taken, so sending it again makes no duplicate.
 func TestG12DrainFinishesPublishes(t *testing.T) {
 	mostlyWaits(t)

@@ -156,6 +156,9 @@ func findBrokerRule(p *model.Policy, name string) (int, error) {
 
 // completeBrokerRule fills in a new rule's defaults and its source, and checks it against the cluster's state.
 func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule model.BrokerRule) (model.BrokerRule, error) {
+	if err := amqp.CheckPlainAddress(rule.Address); err != nil {
+		return rule, invalidf("address: %v", err)
+	}
 	rule.Address, rule.Selector, rule.Shared, rule.Queue = amqp.CanonicalAddress(rule.Address), "", false, false
 	state, err := a.w.readAuth(ctx)
 	if err != nil {

@@ -185,6 +185,9 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	if err != nil {
 		return result, err
 	}
+	if err := amqp.CheckPlainAddress(req.To); err != nil {
+		return result, invalidf("to: %v", err)
+	}
 	to := amqp.CanonicalAddress(req.To)
 	switch {
 	case req.To == "/":

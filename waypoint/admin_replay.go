@@ -84,7 +84,7 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 		switch limits, kept := limitsAfter(s, all, next); {
 		case !kept:
 			c.Removed, c.Drops, c.Error = true, s.Stats.GetMessages(), s.StatsError
-			c.Except = narrowerPatterns(next, s.Address)
+			c.Except = heirsOfPart(s, from.Retentions(), next)
 		case limits != rpc.Limits(s.Limits) && mayDrop(s, limits):
 			var counted [1]admin.LimitsChange
 			a.countDrops(ctx, s.Shard, []dropQuery{{0, s.Id, limits}}, counted[:])
@@ -130,7 +130,15 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 	return longest, kept
 }
 
-// narrowerPatterns returns the sorted patterns of the rules that retain a part of what pattern covers.
-func narrowerPatterns(rules map[string]model.Limits, pattern string) []string {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(rules)), func(other string) bool { return !model.Subscribes(pattern, other) })
+// heirsOfPart returns the sorted patterns of the new rules that keep a part of a history in full.
+func heirsOfPart(s *pb.SubscriptionInfo, before, after map[string]model.Limits) (patterns []string) {
+	for _, pattern := range slices.Sorted(maps.Keys(after)) {
+		_, exists := before[pattern] // it inherits nothing then
+		limits := after[pattern]
+		hasRoom := limits.MaxAgeMS >= rpc.Limits(s.Limits).MaxAgeMS && limits.MaxBytes >= s.Stats.GetBytes()
+		if !exists && hasRoom && model.Subscribes(s.Address, pattern) {
+			patterns = append(patterns, pattern)
+		}
+	}
+	return patterns
 }

@@ -80,6 +80,9 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 	if address == "" {
 		return s, invalidf("address: %q is empty without its leading slash", req.Address)
 	}
+	if err := amqp.CheckPlainAddress(req.Address); err != nil {
+		return s, invalidf("address: %v", err)
+	}
 	if req.Owner == admin.QueueOwner {
 		return s, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)
 	}

@@ -1,7 +1,27 @@
 package amqp
 
-import "strings"
+import (
+	"fmt"
+	"strings"
+)
 
 // CanonicalAddress strips one leading slash, because clients that take the address from a URL path send "/x" for "x".
 // It is not idempotent: call it exactly once, where a client or an operator supplies the address.
 func CanonicalAddress(address string) string { return strings.TrimPrefix(address, "/") }
+
+// foreignPrefixes begin the addresses of RabbitMQ, ActiveMQ and Artemis that name a queue or a topic.
+var foreignPrefixes = [...]string{"/queues/", "/queue/", "/amq/queue/", "/topic/", "queue://", "topic://", "/queue://", "/topic://"}
+
+// CheckPlainAddress returns an error if an operator has written an address or a pattern in another broker's spelling. For a
+// client that spelling means a different address, so a subscription or a rule with it would silently match nothing.
+func CheckPlainAddress(address string) error {
+	for _, prefix := range foreignPrefixes {
+		if name, ok := strings.CutPrefix(address, prefix); ok {
+			return fmt.Errorf("%.200q is another broker's spelling, which only clients may use; write %.200q", address, name)
+		}
+	}
+	if name, _, ok := strings.Cut(address, "::"); ok {
+		return fmt.Errorf("%.200q names a subscription with ::, which only clients may do; write %.200q", address, name)
+	}
+	return nil
+}

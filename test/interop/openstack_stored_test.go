@@ -55,6 +55,24 @@ func testUnconfirmedRequests(t *testing.T, env driverEnv) {
 	s.want(s.eval("recorded"), "['confirmation lost', 'delivered to the same server']")
 }
 
+// testBusyServer checks that a server without a free worker leaves its backlog in the cluster, where it survives a kill.
+func testBusyServer(t *testing.T, env driverEnv) {
+	const casts, window = 60, 20
+	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
+	url, s, busy := transportURL(n.AMQP), env.start(t), env.start(t)
+	busy.must("serve(%q, 'busy', workers=1)", url)
+	s.must("client(%q).cast({}, 'block', value='first')", url)
+	busy.output.waitFor(t, "ran first", 1)
+	s.must("[cast(%q, n) for n in range(%d)]", url, casts)
+	waitNamedSubscription(t, n, requestQueue, "left with all but one window", func(s admin.Subscription) bool {
+		return s.Messages == casts-window && s.InFlight == 0
+	})
+
+	busy.cmd.Process.Kill()
+	s.must("serve(%q, 'next')", url)
+	s.waitTrue(fmt.Sprintf("sorted(recorded) == list(range(%d, %d))", window, casts))
+}
+
 // testAbandonedServers checks that a server which is gone for good leaves nothing behind, and blocks no caller.
 func testAbandonedServers(t *testing.T, env driverEnv) {
 	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]

@@ -44,6 +44,7 @@ func TestOpenStackDriver(t *testing.T) {
 		run("RPC and a leader kill", executor, "direct", testRPCFailover)
 		run("RPC", executor, "direct", testRPC)
 		run("unconfirmed requests", executor, "stored", testUnconfirmedRequests)
+		run("busy server", executor, "stored", testBusyServer)
 		run("logins", executor, "stored", testDriverLogins)
 		run("partition and silent node", executor, "stored", testDriverPartition)
 		run("servers follow the quorum", executor, "stored", testServersFollowTheQuorum)

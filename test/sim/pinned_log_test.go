@@ -151,6 +151,21 @@ func TestG10CopySlowsPublishersInsteadOfFillingTheDisk(t *testing.T) {
 	})
 }
 
+// The leader has too little room even for slowed publishers, so slowing them would help no one.
+func TestG08CopyThatCannotFitCostsPublishersNothing(t *testing.T) {
+	testenv.SoakOnly(t)
+	bubble(t, func(t *testing.T) {
+		r := startReplacement(t, 10<<20, 130*time.Millisecond, -1)
+		if r.publishUntil(10*time.Second, r.ready) {
+			t.Fatal("bad setup: c has caught up")
+		}
+		if r.longestWait > 100*time.Millisecond {
+			t.Errorf("a publish has waited for %v", r.longestWait)
+		}
+		r.Await("c is ready", r.ready)
+	})
+}
+
 // A follower that is slower than the publishers neither slows them nor fills the leader's disk. It catches up when they stop.
 func TestG08SlowCopyCostsPublishersNothing(t *testing.T) {
 	testenv.SoakOnly(t)

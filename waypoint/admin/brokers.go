@@ -65,11 +65,13 @@ type BrokerRuleStatus struct {
 
 // Problem describes why the rule does not move messages, or returns "" if it does or only lacks consumers.
 func (r *BrokerRuleStatus) Problem() string {
+	subject := fmt.Sprintf("the rule %q of broker %q", r.Name, r.Broker)
+	if r.Disabled {
+		// Its bridges may still be stopping.
+		return fmt.Sprintf("%s is disabled (`posthouse broker rule enable %s` starts it)", subject, r.Name)
+	}
 	for _, b := range r.Bridges {
-		subject := fmt.Sprintf("the rule %q of broker %q", r.Name, r.Broker)
 		switch {
-		case b.State == BridgeDisabled:
-			return fmt.Sprintf("%s is disabled (`posthouse broker rule enable %s` starts it)", subject, r.Name)
 		case b.State == "active" || b.State == "no-consumers":
 		case b.LastError == "":
 			return fmt.Sprintf("%s is %s (see `posthouse broker ls`)", subject, b.State)

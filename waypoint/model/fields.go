@@ -14,7 +14,7 @@ import (
 // each row is its number in the binary encoding; never reuse one.
 var fields = slices.Concat(
 	[]Field{
-		ruleOnly(addressField("pattern", 1, func(r *Rule) *string { return &r.Pattern }, ParsePattern)),
+		ruleOnly(addressField("pattern", 1, func(r *Rule) *string { return &r.Pattern }, parseRulePattern)),
 		ruleOnly(enumField("type", 2, func(r *Rule) *AddressType { return &r.Type }, Topic, Queue)),
 	},
 	limitRows("", 100, func(r *Rule) *Limits { return &r.Caps }),
@@ -214,8 +214,18 @@ func addressField(name string, number protowire.Number, at func(*Rule) *string, 
 	}
 }
 
+func parseRulePattern(text string) (string, error) {
+	if err := amqp.CheckPlainAddress(text); err != nil {
+		return "", err
+	}
+	return ParsePattern(text)
+}
+
 // parseDeadLetterAddress accepts one address without wildcards, or "none".
 func parseDeadLetterAddress(text string) (string, error) {
+	if err := amqp.CheckPlainAddress(text); err != nil {
+		return "", err
+	}
 	s := amqp.CanonicalAddress(text)
 	switch {
 	case s == NoDeadLetterAddress && s != text:

@@ -30,7 +30,7 @@ from posthouse_oslo.connection import ACCEPT, RELEASE, REQUEUE, STOP_TIMEOUT, Co
 LOG = logging.getLogger(__name__)
 
 _DIRECT_WINDOW = 1000  # unanswered calls per server and address
-_STORED_WINDOW = 100  # requests per server and address whose acknowledgement is not confirmed yet
+_STORED_WINDOW = 20  # requests per server and address that no worker has taken yet; a crash loses them
 _STORED_CAST_TIMEOUT, _DIRECT_CAST_TIMEOUT = 300, 30  # seconds
 _FOREVER = float("inf")
 
@@ -283,7 +283,7 @@ class _Listener(base.PollStyleListener):
             if self._stopped:
                 return RELEASE
             _log_gap(message, "requests")
-            return requests.add(_Request(self._connection, message, None, self._reply_timeout), message, key)
+            return requests.add(_StoredRequest(self._connection, message, key, self._reply_timeout), message, key)
 
         return Receiver(address, on_message, _STORED_WINDOW, stored=True, queue=True, confirmed=True)
 
@@ -397,3 +397,21 @@ class _Request(base.RpcIncomingMessage):
     def _on_replied(self, error):
         if error:
             LOG.warning("Dropping the reply to call %s (%s): %s", self.msg_id, self.message.get("method"), error)
+
+
+class _StoredRequest(_Request):
+    """A call or cast from a queue. It takes a place in the receiver's window until a worker has it."""
+
+    def __init__(self, connection, message, key, reply_timeout):
+        super().__init__(connection, message, None, reply_timeout)
+        self._stored_key = key
+        self._expires = time.monotonic() + (message.ttl or float("inf"))
+
+    def is_expired(self):
+        return time.monotonic() >= self._expires
+
+    def acknowledge(self):
+        """oslo.messaging calls this on the worker, and skips the request if it raises an exception."""
+        self._connection.settle(self._stored_key, ACCEPT)
+        if self.is_expired():
+            raise oslo_messaging.MessagingTimeout(f"call {self.msg_id} ({self.message.get('method')}) timed out before it could run")

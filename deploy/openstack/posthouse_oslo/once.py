@@ -1,7 +1,8 @@
 """Runs each stored request at most once, although the cluster delivers at least once.
 
 A server acknowledges a request, and runs it when the cluster has confirmed that acknowledgement. No other server can get
-the request after that. It also remembers recent message IDs, and discards repeats.
+the request after that. It also remembers recent message IDs, and discards repeats. The link's credit returns only when a
+worker takes the request, so the rest of a backlog stays in the cluster.
 
 If the link ends before the confirmation, the server cannot know whether the request will be delivered again, possibly to
 another server. Running it could repeat it, and discarding it could lose it. So this server, and any that gets the request
@@ -76,7 +77,7 @@ class RequestQueue:
         """Takes a delivery. Like Receiver.on_message, it returns an outcome or None."""
         if not self._recent.add(message.id):
             return ACCEPT
-        pending = _Pending(request, message, key)
+        pending = _Pending(request, key, self._connection.last_empty)
         self._pending.append(pending)
         self._idle.clear()
         if message.first_acquirer:
@@ -105,9 +106,10 @@ class RequestQueue:
         pending.ours = ours
         while self._pending and self._pending[0].ours is not None:
             first = self._pending.popleft()
-            self._connection.settle(first.key, ACCEPT)  # only now, so that the receiver's window bounds the claims
-            if first.ours and time.monotonic() < first.expires:
-                self._run(first.request)
+            if first.ours and not first.request.is_expired():
+                self._run(first.request)  # a worker settles it
+            else:
+                self._connection.settle(first.key, ACCEPT)
         if not self._pending:
             self._idle.set()
 
@@ -115,11 +117,10 @@ class RequestQueue:
 class _Pending:
     """A request that has arrived, and has been neither run nor discarded."""
 
-    def __init__(self, request, message, key):
+    def __init__(self, request, key, arrived):
         self.request = request
         self.key = key
-        self.arrived = time.monotonic()
-        self.expires = self.arrived + (message.ttl or float("inf"))
+        self.arrived = arrived  # or later; the process may have been paused while the request waited in its socket
         self.ours = None  # whether this server may run it; None until that is decided
 
 

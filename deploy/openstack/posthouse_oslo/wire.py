@@ -79,11 +79,12 @@ class Wire:
         self.session.open()
 
     def read(self):
-        """Passes the bytes that have arrived to Proton, and checks the idle timeout."""
+        """Passes the bytes that have arrived to Proton, and checks the idle timeout. Reports whether no more are left."""
         try:
             data = self.socket.recv(_CHUNK)
         except BlockingIOError:
             data = None
+        is_empty = len(data or b"") < _CHUNK
         if data == b"":
             unopened = not self._tls and self.connection.state & proton.Endpoint.REMOTE_UNINIT
             raise Disconnected("the node closed the connection" + ("; if that is a TLS port, set ssl=true" if unopened else ""))
@@ -93,6 +94,7 @@ class Wire:
             self._transport.push(data[:capacity])
             data = data[capacity:]
         self._transport.tick(time.monotonic())
+        return is_empty
 
     def _decrypt(self, data):
         self._tls_in.write(data)

@@ -87,40 +87,71 @@ func (c *Calls) OwesReplies() bool { return c.owed.any() }
 // AwaitsReplies reports whether the client has sent requests that are not answered.
 func (c *Calls) AwaitsReplies() bool { return c.awaited.any() }
 
-// Refuse stops or resumes giving the client messages of balanced and closest addresses.
+// Refuse stops or resumes giving the client jobs from balanced and closest addresses. Replies are not jobs.
 func (c *Calls) Refuse(refused bool) { c.refused.Store(refused) }
 
-func (c *Calls) isRefused() bool { return c != nil && c.refused.Load() }
+// refuses reports whether the client must not get a message of a balanced or closest address.
+func (c *Calls) refuses(part CallPart) bool { return c != nil && c.refused.Load() && part != callReply }
 
-// maxCallAge is how long after the latest request the unanswered ones are forgotten.
-const maxCallAge = time.Minute
+// refusesAll is like refuses for any message. A client that has ever sent a request may need its credit for replies.
+func (c *Calls) refusesAll() bool { return c != nil && c.refused.Load() && !c.awaited.wasUsed() }
 
-// openCalls counts the unanswered requests in one direction.
+// callPeriod is how long an unanswered request is counted at least. It is forgotten after twice that.
+const callPeriod = time.Minute
+
+// openCalls counts the unanswered requests in one direction, by period. With a single count, one lost reply would make a busy
+// connection look unfinished forever.
 type openCalls struct {
-	mu     sync.Mutex
-	count  int
-	latest time.Time
+	mu                sync.Mutex
+	current, previous int
+	began             time.Time // the current period; zero before the first request
+}
+
+// rotateLocked begins a new period if the current one is over.
+func (o *openCalls) rotateLocked() {
+	switch age := time.Since(o.began); {
+	case age >= 2*callPeriod:
+		o.previous = 0
+		o.began = time.Now()
+	case age >= callPeriod:
+		o.previous = o.current
+		o.began = o.began.Add(callPeriod)
+	default:
+		return
+	}
+	o.current = 0
 }
 
 func (o *openCalls) begin() {
-	now := time.Now()
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if now.Sub(o.latest) >= maxCallAge {
-		o.count = 0
-	}
-	o.count++
-	o.latest = now
+	o.rotateLocked()
+	o.current++
 }
 
+// end counts a reply for the newest request, so that the old ones which have no reply are forgotten.
 func (o *openCalls) end() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.count = max(o.count-1, 0)
+	if o.current > 0 {
+		o.current--
+	} else if o.previous > 0 {
+		o.previous--
+	}
 }
 
 func (o *openCalls) any() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return o.count > 0 && time.Since(o.latest) < maxCallAge
+	if o.began.IsZero() {
+		return false
+	}
+	o.rotateLocked()
+	return o.current+o.previous > 0
+}
+
+func (o *openCalls) wasUsed() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return !o.began.IsZero()
 }

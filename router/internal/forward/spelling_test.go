@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -34,6 +35,9 @@ func TestParseAddress(t *testing.T) {
 	} {
 		if got, err := ParseAddress(spelling); got != want || err != nil {
 			t.Errorf("%q: got %+v, %v; want %+v", spelling, got, err, want)
+		}
+		if isPlain := want.Name == amqp.CanonicalAddress(spelling); (amqp.CheckPlainAddress(spelling) == nil) != isPlain {
+			t.Errorf("%q: CheckPlainAddress does not agree with ParseAddress", spelling)
 		}
 	}
 	for spelling, hint := range map[string]string{

@@ -43,7 +43,8 @@ func (in *ingest) awaitRoom(b *batch, p *publish) *pb.Refusal {
 			case !ok || cur.Retains():
 				// A history is always at its limit, and has no consumer that would make room.
 			case hasRoom && cur.Status.Removed:
-				// It may never be restored, so its room does not justify a drop in another backlog.
+				// It may never be restored, so its room justifies neither taking the message nor a drop in another backlog.
+				mayFitLater = true
 			case hasRoom:
 				t.withRoom = &cur
 				return nil

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -62,6 +63,17 @@ func TestBrokerRuleDoesNotWaitForAMessageThatNeverFits(t *testing.T) {
 		router := ts.connect("r1", 1)
 		if answer := router.fromBroker("orders", 10, 2000, 10); !strings.Contains(answer, "(size") || ts.backlog(sub) != 2 {
 			t.Errorf("got %s and a backlog of %d, want only the large message refused", answer, ts.backlog(sub))
+		}
+	})
+}
+
+func TestBrokerRuleDoesNotFillARemovedSubscription(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("orders", model.Limits{})
+		removal := &pb.CursorLimits{Sub: sub, Limits: model.Limits{}.Encode(), Version: 1, Removed: true}
+		ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{removal}}, nil)
+		if answer := ts.connect("r1", 1).fromBroker("orders", 10); !strings.Contains(answer, "(deferred") || ts.backlog(sub) != 0 {
+			t.Errorf("got %s and a backlog of %d, want the message to stay at the broker", answer, ts.backlog(sub))
 		}
 	})
 }

@@ -51,8 +51,10 @@ func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 	switch last := t.machine.LastSeq(); {
 	case start.Earliest && !t.retained:
 		return 0, rpc.Errorf(condPrecondition, "cannot start at earliest: %s", t.remedy())
-	case t.cursor.Retains() && t.earliest() > t.history.Floor:
-		// The histories that it inherits from are removed after this seek. They must stay until they have passed the hole.
+	case t.history.Growing && !t.cursor.Retains() && start != model.Start{}:
+		return 0, &rpc.UnavailableError{Text: "a new retention rule is still taking over older messages; repeat the request"}
+	case t.cursor.Retains() && (t.history.Blocked || t.earliest() > t.history.Floor):
+		// The histories that it inherits from are removed after this seek, so it must wait until it can take everything.
 		return 0, &rpc.UnavailableError{Text: "a subscription to the same pattern has settled some of the messages out of order"}
 	case start.Earliest:
 		return t.earliest(), nil

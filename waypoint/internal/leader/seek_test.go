@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -196,21 +197,44 @@ func TestHistoryInheritsFromNestedOnes(t *testing.T) {
 	})
 }
 
-// A subscription to the new pattern has left a hole in the topic, so the older history has to stay for now.
+// A subscription to the new pattern has left a hole in the topic, so the older history has to stay until that is gone.
 func TestHistoryDoesNotInheritAcrossAHole(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		ts.retain("news.eu", model.Limits{MaxAgeMS: 60_000})
+		ts.retain("news.eu", model.Limits{})
 		sub := ts.subscribe("news.#", model.Limits{})
 		p := ts.connect("r1", 1)
 		p.attach(sub, 1, 10)
 		p.publishN("news.eu", 3, 1)
-		p.accept(sub, 1, p.deliveries()[1])
+		deliveries := p.deliveries()
+		p.accept(sub, 1, deliveries[1])
 		ts.sleep(2 * trimDelay)
 
 		wide := ts.retain("news.#", model.Limits{})
 		ts.seekFails(wide, "earliest", "out of order")
-		ts.sleep(time.Minute)
-		ts.seek(wide, "earliest", 0, 0, 0)
+		p.accept(sub, 1, deliveries[0])
+		ts.sleep(2 * trimDelay)
+		ts.seek(wide, "earliest", 3, 3, 0)
+	})
+}
+
+// A new history inherits although a message at its front has expired. Until then, a reader cannot choose its position.
+func TestHistoryInheritsAfterAnExpiry(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.retain("news.eu", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.publishN("news.eu", 3, 1)
+		wide := ts.retain("news.#", model.Limits{})
+		shortLived := amqp.Message{Header: &amqp.Header{TTL: amqp.Optional[uint32]{Value: 100, Set: true}}}
+		p.publish("news.us", string(shortLived.Append(nil)))
+		ts.sleep(5 * time.Second)
+		if got := ts.backlog(wide); got != 0 {
+			t.Fatalf("the new history has %d messages, want its only one to have expired", got)
+		}
+
+		reader := ts.subscribe("news.*", model.Limits{})
+		ts.seekFails(reader, "earliest", "still taking over")
+		ts.seek(wide, "earliest", 4, 4, 0)
+		ts.seek(reader, "earliest", 4, 4, 0)
 	})
 }
 

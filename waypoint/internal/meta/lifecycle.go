@@ -79,17 +79,17 @@ func (lc *lifecycle) advance(id uint64) {
 	switch {
 	case s.State == Creating && !s.HasInterest:
 		lc.startCursor(t, s)
+	case s.isRunning() && lc.quotas.allowedLimits(s) != s.Limits:
+		limits := lc.quotas.allowedLimits(s) // the policy or the owner's free quota has changed
+		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
+	case (s.isRunning() || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
+		lc.sendLimits(t, s)
 	case s.State == Creating:
 		lc.whenEpochAcked(t, s, func() {
 			lc.seekToStart(t, s, func() {
 				lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
 			})
 		})
-	case s.State == Active && lc.quotas.allowedLimits(s) != s.Limits:
-		limits := lc.quotas.allowedLimits(s) // the policy or the owner's free quota has changed
-		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
-	case (s.State == Active || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
-		lc.sendLimits(t, s)
 	case s.State == Deleted:
 		delete(lc.tasks, id)
 	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):

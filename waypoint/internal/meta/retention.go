@@ -5,7 +5,6 @@ import (
 	"errors"
 	"iter"
 	"maps"
-	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -30,6 +29,12 @@ type retainer struct {
 }
 
 func (s *Subscription) retains() bool { return s.Identity.Owner == model.RetentionOwner }
+
+// isRunning reports whether the subscription stores new messages within its limits. A history does while it inherits, which
+// can take long.
+func (s *Subscription) isRunning() bool {
+	return s.State == Active || (s.State == Creating && s.HasInterest && s.retains())
+}
 
 // reconcile proposes the creations and removals that the policy requires, and returns the subscriptions that exist.
 func (r *retainer) reconcile() []*Subscription {
@@ -61,13 +66,9 @@ func (r *retainer) reconcile() []*Subscription {
 	}
 	for pattern, limits := range missing {
 		if r.begin(pattern) {
-			start := ""
-			if slices.ContainsFunc(existing, func(s *Subscription) bool { return model.AreNested(s.Address, pattern) }) {
-				start = "earliest"
-			}
 			r.lifecycle.create(&pb.MetaCreate{
 				Identity: &pb.Identity{Owner: model.RetentionOwner, Name: pattern}, Address: pattern, Terminus: neverExpiring(nil),
-				Limits: limits.Encode(), CreatedBy: "policy", Start: start,
+				Limits: limits.Encode(), CreatedBy: "policy", Start: "earliest",
 			}, func(outcome) { r.end(pattern) })
 		}
 	}
@@ -123,10 +124,7 @@ func (r *retainer) whenInForce(q *request, done func()) {
 	}
 	policy, _ := r.machine.Policy()
 	for _, s := range existing {
-		if s.State == Creating && s.HasInterest && s.Start != "" {
-			continue // it retains new messages already, and inheriting a long history takes time
-		}
-		if s.State != Active || s.ShardLimitsVersion != s.LimitsVersion || s.Limits != retentionLimits(policy, s) {
+		if !s.isRunning() || s.ShardLimitsVersion != s.LimitsVersion || s.Limits != retentionLimits(policy, s) {
 			r.lifecycle.await(s.ID, q, retry)
 			return
 		}

@@ -29,6 +29,10 @@ type History struct {
 	Sources []HistorySource
 	Floor   uint64 // the lowest of the sources
 
+	// Growing means that a new history that covers the view is about to inherit older messages. Blocked means that the
+	// view's own history cannot inherit all of them yet, because its topic has a hole among them.
+	Growing, Blocked bool
+
 	// Truncated is the elapsed time at which the first source began or last dropped a message. That message was at least
 	// TruncatedAge milliseconds old. TruncatedBy is why it was dropped, or 0 if none was.
 	Truncated, TruncatedAge int64
@@ -61,12 +65,10 @@ func (m *Machine) History(view View) (h History, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var longest *cursor
-	inherits := false
 	for _, c := range m.retainers {
-		if model.Subscribes(c.topic.view.Address, view.Address) && (longest == nil || c.precedes(longest)) {
+		if c.covers(view) && (longest == nil || c.precedes(longest)) {
 			longest = c
 		}
-		inherits = inherits || (c.topic.view == view && c.mayInherit())
 	}
 	if longest == nil {
 		return h, false
@@ -75,14 +77,36 @@ func (m *Machine) History(view View) (h History, ok bool) {
 		Sources: []HistorySource{longest.asSource()}, Floor: longest.floor.Seq,
 		Truncated: longest.truncation.time, TruncatedAge: longest.truncation.age, TruncatedBy: longest.truncation.cause,
 	}
-	for _, c := range m.retainers {
-		if inherits && c.floor.Seq < longest.floor.Seq && model.Subscribes(view.Address, c.topic.view.Address) {
-			h.Sources = append(h.Sources, c.asSource())
-			h.Floor = min(h.Floor, c.floor.Seq)
+	for _, heir := range m.retainers {
+		if heir.covers(view) && heir.mayInherit() {
+			m.addInheritance(&h, heir, view)
 		}
 	}
 	return h, true
 }
+
+// addInheritance adds to the history of a view what a new history that covers it has yet to inherit from narrower ones.
+func (m *Machine) addInheritance(h *History, heir *cursor, view View) {
+	for _, c := range m.retainers {
+		if c.floor.Seq >= h.Sources[0].Floor || !heir.covers(c.topic.view) {
+			continue
+		}
+		isOwn := heir.topic.view == view
+		if hole, ok := heir.topic.holes.last(); ok && hole.Through > c.floor.Seq {
+			// A hole cannot be filled. But the topic is not held for this source, so the hole ends with the backlog before it.
+			h.Blocked = h.Blocked || isOwn
+			continue
+		}
+		h.Growing = true
+		if isOwn {
+			h.Sources = append(h.Sources, c.asSource())
+			h.Floor = min(h.Floor, c.floor.Seq)
+		}
+	}
+}
+
+// covers reports whether c's pattern selects every address of a view.
+func (c *cursor) covers(view View) bool { return model.Subscribes(c.topic.view.Address, view.Address) }
 
 func (c *cursor) asSource() HistorySource {
 	return HistorySource{Topic: c.topic.id, Address: c.topic.view.Address, Floor: c.floor.Seq}
@@ -123,6 +147,9 @@ func (m *Machine) retained() (sum Totals) {
 
 // recordTruncation records that a history has dropped its oldest messages.
 func (c *cursor) recordTruncation(cause model.Cause, time int64) {
+	if cause == model.CauseExpired {
+		return // no replay would have delivered them, so the history is still complete
+	}
 	c.truncation = truncation{time: time, cause: cause}
 	if cause == model.CauseMaxAge {
 		c.truncation.age = c.limits.MaxAge().Milliseconds()
