@@ -193,7 +193,7 @@ func TestRetentionFollowsThePolicy(t *testing.T) {
 	command(t, node, "deletes 7 retained messages", apply("pattern: log.#, retain-bytes: 4000", "--dry-run")...)
 	command(t, node, "policy applied", apply("pattern: log.#, retain-bytes: 4000", "--yes")...)
 	command(t, node, "log.a\t7xxx", "sub", "log.*", "--since", "earliest", "--count", "1")
-	commandFails(t, node, "drops 3 messages", apply("pattern: log.#")...)
+	commandFails(t, node, "deletes 3 messages", apply("pattern: log.#")...)
 	command(t, node, "deletes 3 retained messages", apply("pattern: log.#", "--yes")...)
 	commandFails(t, node, "no policy retains", "sub", "log.a", "--since", "earliest")
 }

@@ -199,14 +199,14 @@ func TestPythonReconnects(t *testing.T) {
 // TestReadmePython runs the Python example in the README.
 func TestReadmePython(t *testing.T) {
 	needPython(t)
-	runReadmeExample(t, "python", "readme.py", "", func(source string) string { return source },
+	runReadmeExample(t, "python", "readme.py", func(source string) string { return source },
 		func(_ *testing.T, path string) []string { return []string{python, "-u", path} },
 		func(body string) string { return "b'" + body + "'" })
 }
 
 // TestReadmeGo runs the Go example in the README, after adding the package boilerplate and a print statement.
 func TestReadmeGo(t *testing.T) {
-	runReadmeExample(t, "go", "main.go", "billing-1/", func(source string) string {
+	runReadmeExample(t, "go", "main.go", func(source string) string {
 		const accept = "receiver.AcceptMessage(ctx, m)"
 		if !strings.Contains(source, accept) {
 			t.Fatal("example does not call AcceptMessage")
@@ -216,9 +216,8 @@ func TestReadmeGo(t *testing.T) {
 	}, buildSnippet, func(body string) string { return body })
 }
 
-// runReadmeExample runs the README's example in the given language with a unique name and address. If the example's
-// subscription is scoped to its container, container is the prefix of the subscription name.
-func runReadmeExample(t *testing.T, language, file, container string, complete func(source string) string,
+// runReadmeExample runs the README's example in the given language with a unique name and address.
+func runReadmeExample(t *testing.T, language, file string, complete func(source string) string,
 	command func(t *testing.T, path string) []string, line func(body string) string) {
 	t.Helper()
 	a, b, _ := cluster(t)
@@ -239,7 +238,6 @@ func runReadmeExample(t *testing.T, language, file, container string, complete f
 		t.Fatal(err)
 	}
 	run := command(t, path)
-	name = container + name
 	program := runProgram(t, run...)
 	if s := waitAttached(t, a, name); s.Address != address {
 		t.Errorf("subscription = %+v", s)
