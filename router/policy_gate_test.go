@@ -13,7 +13,10 @@ type startingStore struct {
 	*fakeStore
 	sub      *fakeSubscription
 	received atomic.Bool
+	onPolicy atomic.Pointer[func()] // set when the router starts, which may be after the test has begun
 }
+
+func (s *startingStore) OnPolicy(f func()) { s.onPolicy.Store(&f) }
 
 func newStartingStore() *startingStore {
 	st, sub := durableStore()
@@ -36,7 +39,9 @@ func (s *startingStore) Distribution(address string) store.Distribution {
 
 func (s *startingStore) receivePolicy() {
 	s.received.Store(true)
-	s.policyChanged()
+	if f := s.onPolicy.Load(); f != nil {
+		(*f)()
+	}
 }
 
 func TestClientsWaitForTheFirstPolicy(t *testing.T) {
