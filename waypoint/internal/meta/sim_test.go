@@ -326,6 +326,9 @@ func (s *simShards) CallLeader(ctx context.Context, shard uint32, req proto.Mess
 	if check, ok := req.(*pb.CheckLinksRequest); ok {
 		return s.checkLinks(check), nil
 	}
+	if _, ok := req.(*pb.SeekRequest); ok {
+		return new(pb.SeekResponse), nil // these shards store no messages
+	}
 	stats, err := s.stats(ctx, shard, req.(*pb.StatsRequest).Subs)
 	return &pb.StatsResponse{Stats: stats}, err
 }
