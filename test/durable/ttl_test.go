@@ -53,7 +53,7 @@ func TestTimeToLive(t *testing.T) {
 	if ttl := long.Header.TTL; ttl <= 0 || ttl >= time.Hour {
 		t.Errorf("the remaining TTL is %v, want less than an hour", ttl)
 	}
-	wantGap(t, long, 3)
+	wantGap(t, long, 3, 3)
 	plain := h.Next()
 	wantMessage(t, plain, "plain/0", true, 0)
 	if plain.Header.TTL != 0 {
@@ -62,7 +62,7 @@ func TestTimeToLive(t *testing.T) {
 	publish("late", 1, 0)
 	late := h.Next() // the two messages before it have expired
 	wantMessage(t, late, "late/0", true, 0)
-	wantGap(t, late, 5)
+	wantGap(t, late, 2, 5)
 	for _, m := range []*goamqp.Message{long, plain, late} {
 		if err := h.AcceptMessage(context.Background(), m); err != nil {
 			t.Fatal(err)
@@ -73,10 +73,10 @@ func TestTimeToLive(t *testing.T) {
 	s.End()
 }
 
-// wantGap checks that a delivery reports the given number of expired messages.
-func wantGap(t *testing.T, m *goamqp.Message, expired uint64) {
+// wantGap checks that a delivery reports the given number of newly expired messages, and their running total.
+func wantGap(t *testing.T, m *goamqp.Message, expired, total uint64) {
 	t.Helper()
-	if g, ok := amqpclient.GapOf(m); !ok || g.Messages != expired || g.Causes["expired"] != expired {
-		t.Errorf("got gap %+v (%v), want %d expired", g, ok, expired)
+	if g, ok := amqpclient.GapOf(m); !ok || g.Messages != expired || g.Causes["expired"] != expired || g.Total != total {
+		t.Errorf("got gap %+v (%v), want %d expired of %d", g, ok, expired, total)
 	}
 }

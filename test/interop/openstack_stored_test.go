@@ -63,7 +63,7 @@ func testBusyServer(t *testing.T, env driverEnv) {
 	busy.must("serve(%q, 'busy', workers=1)", url)
 	s.must("client(%q).cast({}, 'block', value='first')", url)
 	busy.output.waitFor(t, "ran first", 1)
-	s.must("[cast(%q, n) for n in range(%d)]", url, casts)
+	s.want(s.eval("len([cast(%q, n) for n in range(%d)])", url, casts), fmt.Sprint(casts))
 	waitNamedSubscription(t, n, requestQueue, "left with all but one window", func(s admin.Subscription) bool {
 		return s.Messages == casts-window && s.InFlight == 0
 	})

@@ -6,12 +6,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // An edge whose interior router is partitioned is partitioned too. It is not ready, reports why and since when, and
 // explains its cached policy.
 func TestEdgeOfPartitionedRouter(t *testing.T) {
+	testenv.SoakOnly(t)
 	plant := startUnready(t, "--node", "plant", "--waypoint=false", "--listeners", "address=127.0.0.1:0")
 	van := startUnready(t, "--node", "van", "--waypoint=false", "--connectors",
 		"role=edge,address="+plant.interRouterListeners[0].Addr().String())
