@@ -2,6 +2,7 @@ package inspect
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"runtime/metrics"
 	"slices"
@@ -92,6 +93,22 @@ func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
 	if s.cfg.Node.Waypoint {
 		return s.localCluster(ctx, none{})
 	}
+	// Operators ask right after a node has died, so an election must not fail the request.
+	for start := time.Now(); ; {
+		c, err := s.leadersCluster(ctx)
+		mayBeElection := time.Since(start) <= electionWait && !s.cfg.Waypoint.Status().Partitioned
+		if !errors.Is(err, admin.ErrUnavailable) || !mayBeElection {
+			return c, err
+		}
+		select {
+		case <-ctx.Done():
+			return c, err
+		case <-time.After(retryInterval):
+		}
+	}
+}
+
+func (s *Service) leadersCluster(ctx context.Context) (admin.Cluster, error) {
 	leader, ok := s.cfg.Waypoint.MetaLeader()
 	if !ok {
 		return admin.Cluster{}, admin.Errorf(admin.ErrUnavailable, "this node has no route to the cluster's leader")
