@@ -85,18 +85,28 @@ func TestG15StalledSubscriberPaysForWhatItHolds(t *testing.T) {
 // A burst that exceeds the memory waits for a busy store. Another user's message is read meanwhile, and passes the burst.
 func TestG15BurstWaitsAndLetsOthersPass(t *testing.T) {
 	const memory, connections = 8 << 20, 40
-	var room atomic.Int32 // in messages
 	var passed atomic.Bool
+	// Readers publish concurrently. The lock keeps a late one from making the store busy after the test has opened it.
+	var mu sync.Mutex
+	var room int // in messages
 	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
 	st.onPublish = func(p store.Publish) {
 		if p.Address == "bystander" {
 			passed.Store(true)
 		}
-		if room.Load() == 1 {
+		mu.Lock()
+		room--
+		if room == 0 {
 			st.admit(store.Admission{Kind: store.Wait})
 		}
-		room.Add(-1)
+		mu.Unlock()
 		p.Receipt.Done(store.Result{Kind: store.Committed})
+	}
+	makeRoom := func(messages int) {
+		mu.Lock()
+		defer mu.Unlock()
+		room = messages
+		st.admit(store.Admission{Kind: store.Durable})
 	}
 	r := startWithMemory(t, memory, st)
 	var sends sync.WaitGroup
@@ -114,14 +124,13 @@ func TestG15BurstWaitsAndLetsOthersPass(t *testing.T) {
 	publish(senderIn(t, loggedInSession(t, r, "alice"), "bystander"), 260_000)
 	eventually(t, "alice's message is read", func() bool { return r.fwd.BlockedAddresses()["bystander"] })
 	for range 6 {
-		room.Store(2)
-		st.admit(store.Admission{Kind: store.Durable})
-		eventually(t, "the store is busy again", func() bool { return room.Load() <= 0 })
+		makeRoom(2)
+		eventually(t, "the store is busy again", func() bool { return st.Admit("burst").Kind == store.Wait })
 	}
 	if !passed.Load() {
 		t.Error("alice's message waits behind the burst")
 	}
-	st.admit(store.Admission{Kind: store.Durable})
+	makeRoom(connections + 1)
 	sends.Wait()
 }
 
