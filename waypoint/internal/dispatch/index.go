@@ -67,7 +67,7 @@ func (ix *index) file(e *Entry, l list, rank int64) {
 	}
 	e.list = l
 	e.rank = rank
-	ix.tree.Set(e)
+	ix.tree.Load(e) // like Set, but faster for the scan, which files in ascending order
 	ix.counts[l]++
 }
 

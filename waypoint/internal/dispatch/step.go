@@ -198,7 +198,7 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 		return a
 	}
 	isDue := e.Due <= c.applied && e.RetryAt == 0
-	if !isDue || e.Seq > c.mark || !c.groups.find(&e.Message).isTurnOf(e, c.now) {
+	if !isDue || !c.groups.find(&e.Message).isTurnOf(e, c.now) {
 		c.putBack(e)
 		return c.filed(e)
 	}
@@ -208,14 +208,29 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	if owner := c.ownerOf(e); owner != nil && owner.heapIndex > 0 && c.backlog.HasWindow(owner) {
 		taker = owner
 	}
-	if c.mayTake(taker, e, true) == verdictTake {
+	v := c.mayTake(taker, e, true)
+	if v == verdictTake && e.Seq <= c.mark {
 		return c.send(taker, e)
 	}
+	// If only the high-water mark is in the way, the search finds the message again, and waits for the mark.
 	c.putBack(e)
-	if p := &x.search.ready; e.group == nil && e.list == listReady && p.candidate(&c.index, listReady) == e {
-		// The selector of x has just refused it, and need not be asked again.
-		c.searches.list(x)
+	if v == verdictSkip && e.group == nil {
+		return c.passUnselected(x, e)
+	}
+	return c.filed(e)
+}
+
+// passUnselected continues the scan after the selector of x has refused e, which is now in listReady.
+func (c *Cursor) passUnselected(x *Consumer, e *Entry) Action {
+	if p := &x.search.ready; p.candidate(&c.index, listReady) == e {
+		// The scan runs only if x has nothing to take from the lists. That is still so, and saves it a search.
 		p.ruleOut(e)
+		c.searches.list(x)
+		c.searches.setCaughtUp(x, true, &c.consumers)
+	}
+	if len(c.consumers.all) == 1 {
+		// No other consumer is there to take it, so its payload is not worth keeping.
+		return Action{Kind: Continue}
 	}
 	return c.filed(e)
 }

@@ -43,7 +43,7 @@ func (t *table) insert(e *Entry) {
 	case e.isAhead:
 		t.ahead.Set(e.Seq, e)
 	case e.State == Waiting:
-		t.waiting.Set(e.Seq, e)
+		t.waiting.Load(e.Seq, e) // like Set, but faster in ascending order
 	case t.out == nil:
 		t.out = map[uint64]*Entry{e.Seq: e}
 	default:
