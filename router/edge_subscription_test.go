@@ -410,8 +410,13 @@ func TestG02EdgeDoesNotRecreateASubscription(t *testing.T) {
 	}
 }
 
-// A client in settle mode second must not take an outcome for committed that the edge may have lost with its parent.
-func TestEdgeFailoverConfirmsNoLostOutcome(t *testing.T) {
+// A client in settle mode second must not take an outcome for committed that may have had no effect.
+func TestEdgeConfirmsNoLostOutcome(t *testing.T) {
+	t.Run("the edge loses its parent", func(t *testing.T) { testEdgeConfirmsNoLostOutcome(t, true) })
+	t.Run("the store ignores the outcome", func(t *testing.T) { testEdgeConfirmsNoLostOutcome(t, false) })
+}
+
+func testEdgeConfirmsNoLostOutcome(t *testing.T, failover bool) {
 	routers, e, c, joins := startSubscriptionTest(t)
 	source := &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
 	w := dialRawAttach(t, e, &amqp.Attach{Role: amqp.RoleReceiver, RcvSettleMode: amqp.ReceiverSecond, Source: source}, 100)
@@ -423,7 +428,11 @@ func TestEdgeFailoverConfirmsNoLostOutcome(t *testing.T) {
 	w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: transfer.DeliveryID.Value, State: amqp.Accepted{}})
 	first.sub.has(t, "outcomes", "[1 amqp.Accepted]", func() string { return fmt.Sprint(first.sub.outcomes) })
 
-	c.set(e, routers[0], true)
+	if failover {
+		c.set(e, routers[0], true)
+	} else {
+		first.consumer.Unconfirmed([]store.Handle{{Shard: 2, Seq: 1}})
+	}
 	settlement, _ := next[*amqp.Disposition](w)
 	if state, _ := settlement.State.(amqp.Modified); !settlement.Settled || !state.DeliveryFailed {
 		t.Errorf("got %+v, want a settlement as failed", settlement)

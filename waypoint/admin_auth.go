@@ -1,6 +1,7 @@
 package waypoint
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -118,13 +119,18 @@ func assign[T any](to, value *T) {
 }
 
 // assignPatterns is like assign, and puts address patterns into canonical form.
-func assignPatterns(to, patterns *[]string) {
-	if patterns != nil {
-		*to = nil
-		for _, p := range *patterns {
-			*to = append(*to, amqp.CanonicalAddress(p))
-		}
+func assignPatterns(field string, to, patterns *[]string) error {
+	if patterns == nil {
+		return nil
 	}
+	*to = nil
+	for _, p := range *patterns {
+		if err := amqp.CheckPlainAddress(p); err != nil {
+			return invalidf("%s: %v", field, err)
+		}
+		*to = append(*to, amqp.CanonicalAddress(p))
+	}
+	return nil
 }
 
 func usersOf(s *auth.State) map[string]*auth.User { return s.Users }
@@ -229,10 +235,15 @@ func updateRole(s *auth.State, name string, change admin.UpdateRoleRequest) (adm
 	} else if r == nil {
 		return admin.Role{}, errMissing("role", name)
 	}
-	assignPatterns(&r.Send, change.Send)
-	assignPatterns(&r.Receive, change.Receive)
-	assignPatterns(&r.Create, change.Create)
-	assignPatterns(&r.CreateQueue, change.CreateQueue)
+	err := cmp.Or(
+		assignPatterns("send", &r.Send, change.Send),
+		assignPatterns("receive", &r.Receive, change.Receive),
+		assignPatterns("create", &r.Create, change.Create),
+		assignPatterns("create-queue", &r.CreateQueue, change.CreateQueue),
+	)
+	if err != nil {
+		return admin.Role{}, err
+	}
 	if err := r.Check(name); err != nil {
 		return admin.Role{}, invalidf("%v", err)
 	}
@@ -362,7 +373,9 @@ func updateGrant(s *auth.State, name string, users, addresses *[]string) (admin.
 		return admin.RouterGrant{}, errMissing("router", name)
 	}
 	assign(&g.Users, users)
-	assignPatterns(&g.Addresses, addresses)
+	if err := assignPatterns("addresses", &g.Addresses, addresses); err != nil {
+		return admin.RouterGrant{}, err
+	}
 	if err := g.Check(name); err != nil {
 		return admin.RouterGrant{}, invalidf("%v", err)
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -82,6 +83,10 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 	}
 	if err := amqp.CheckPlainAddress(req.Address); err != nil {
 		return s, invalidf("address: %v", err)
+	}
+	if topic, name, ok := strings.Cut(address, "::"); ok {
+		return s, invalidf("address: %.200q is Artemis's spelling of a subscription; use the address %.200q and the name %.200q",
+			address, topic, name)
 	}
 	if req.Owner == admin.QueueOwner {
 		return s, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)

@@ -14,14 +14,13 @@ var foreignPrefixes = [...]string{"/queues/", "/queue/", "/amq/queue/", "/topic/
 
 // CheckPlainAddress returns an error if an operator has written an address or a pattern in another broker's spelling. For a
 // client that spelling means a different address, so a subscription or a rule with it would silently match nothing.
+//
+// It allows "::", because RabbitMQ's clients can create a queue with that in its name, which operators must be able to manage.
 func CheckPlainAddress(address string) error {
 	for _, prefix := range foreignPrefixes {
 		if name, ok := strings.CutPrefix(address, prefix); ok {
 			return fmt.Errorf("%.200q is another broker's spelling, which only clients may use; write %.200q", address, name)
 		}
-	}
-	if name, _, ok := strings.Cut(address, "::"); ok {
-		return fmt.Errorf("%.200q names a subscription with ::, which only clients may do; write %.200q", address, name)
 	}
 	return nil
 }

@@ -165,8 +165,8 @@ type Consumer interface {
 	Deliver(Delivery)
 	// Settled reports that the outcomes of these deliveries are committed.
 	Settled([]Handle)
-	// Unconfirmed reports that the outcomes of these deliveries may have been lost in an edge's failover. Their messages
-	// may be delivered again.
+	// Unconfirmed reports that the outcomes of these deliveries may have had no effect, because they came too late or
+	// crossed a failover. Their messages may be delivered again, or may have been.
 	Unconfirmed([]Handle)
 	// Overdue reports that these deliveries must return because of the ack-timeout, or were lost in an edge's failover.
 	// The consumer must take them back from the client and call Subscription.Outcome.

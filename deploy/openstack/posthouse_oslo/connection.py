@@ -182,7 +182,6 @@ class Connection:
         self._quorum_link = Receiver(quorum.ADDRESS, None, 0)
         self._numbers = itertools.count()
         self._draining = False
-        self.last_empty = 0  # a value of time.monotonic before which nothing that is unread has arrived; only for the I/O thread
         self._closing = False
 
         self._thread = threading.Thread(target=self._run, name="posthouse-io", daemon=True)
@@ -218,6 +217,10 @@ class Connection:
         """Sends the outcomes, waits for replies until their deadlines, fails all other messages, and disconnects."""
         self._post(self._start_close)
         self._thread.join()
+
+    def call_soon(self, function):
+        """Has the I/O thread call a function."""
+        self._post(function)
 
     def _post(self, function, *args):
         with self._lock:
@@ -314,12 +317,9 @@ class Connection:
         deadline = time.monotonic() + self._options.connect_timeout
         sweep_at = 0
         while not self._finished():
-            read_at = time.monotonic()
-            is_empty = self._wire.read()
+            self._wire.read()
             for event in self._wire.events():
                 self._handle(event)
-            if is_empty:
-                self.last_empty = read_at
             self._run_posted()
             now = time.monotonic()
             if not self._established and now > deadline:

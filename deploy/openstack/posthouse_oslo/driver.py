@@ -294,9 +294,10 @@ class _Listener(base.PollStyleListener):
     def on_fanout(self, message, key):
         # No other server consumes from this subscription, so the ID is enough to recognize a repeat.
         _log_gap(message, "fanouts")
-        if self._fanouts.add(message.id):
-            self._run_acknowledged(_Request(self._connection, message, None, self._reply_timeout))
-        return ACCEPT
+        if not self._fanouts.add(message.id):
+            return ACCEPT
+        self._run_acknowledged(_StoredRequest(self._connection, message, key, self._reply_timeout))
+        return None  # a worker settles it, so that a backlog stays in the cluster
 
     def on_direct_request(self, message, key):
         if not self._add(_Request(self._connection, message, key, self._reply_timeout)):
@@ -400,7 +401,7 @@ class _Request(base.RpcIncomingMessage):
 
 
 class _StoredRequest(_Request):
-    """A call or cast from a queue. It takes a place in the receiver's window until a worker has it."""
+    """A call, cast or fanout that the cluster has stored. It takes a place in the receiver's window until a worker has it."""
 
     def __init__(self, connection, message, key, reply_timeout):
         super().__init__(connection, message, None, reply_timeout)

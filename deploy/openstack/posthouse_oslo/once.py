@@ -4,9 +4,9 @@ A server acknowledges a request, and runs it when the cluster has confirmed that
 the request after that. It also remembers recent message IDs, and discards repeats. The link's credit returns only when a
 worker takes the request, so the rest of a backlog stays in the cluster.
 
-If the link ends before the confirmation, the server cannot know whether the request will be delivered again, possibly to
-another server. Running it could repeat it, and discarding it could lose it. So this server, and any that gets the request
-as a redelivery, each append a claim to a queue, and then browse that queue. The first claim for the message ID wins.
+If the link ends first, or the cluster declines to confirm, the server cannot know whether the request is delivered again,
+possibly to another server. Running it could repeat it, and discarding it could lose it. So this server, and any that gets
+the request as a redelivery, each append a claim to a queue, and then browse that queue. The first claim for the ID wins.
 
     first delivery --> acknowledge --> confirmed ------------------> run
                             |                                         ^
@@ -23,7 +23,6 @@ import collections
 import hashlib
 import logging
 import threading
-import time
 import uuid
 
 import proton
@@ -37,9 +36,7 @@ _REMEMBERED_IDS = 10000  # the cluster repeats only what is in flight, and max-i
 # Times are in seconds.
 _CLAIM_LIFETIME = 7 * 24 * 3600  # as long as the policy keeps a request
 _CLAIM_RETRY_DELAY = 2
-# The cluster also confirms an acknowledgement that came too late, after it had given up on the server's node and delivered
-# the request again. That takes longer than this.
-_TRUSTED_CONFIRMATION = 1
+_CLAIM_BROWSE_TIMEOUT = 10
 
 
 class RecentIDs:
@@ -77,7 +74,7 @@ class RequestQueue:
         """Takes a delivery. Like Receiver.on_message, it returns an outcome or None."""
         if not self._recent.add(message.id):
             return ACCEPT
-        pending = _Pending(request, key, self._connection.last_empty)
+        pending = _Pending(request, key)
         self._pending.append(pending)
         self._idle.clear()
         if message.first_acquirer:
@@ -87,13 +84,21 @@ class RequestQueue:
         return None
 
     def wait_idle(self, timeout):
-        """Waits until every request that has arrived is decided."""
+        """Waits until every request that has arrived is decided. After the timeout, it skips those that are not."""
         if not self._idle.wait(timeout):
-            LOG.warning("Stopping although the cluster has not confirmed %d requests from %s; they may never run",
-                        len(self._pending), self._address)
+            self._connection.call_soon(self._skip_undecided)
+            self._idle.wait(timeout)
+
+    def _skip_undecided(self):
+        """Lets the decided requests run, because the cluster no longer has them. The others stay unsettled."""
+        decided = collections.deque(p for p in self._pending if p.ours is not None)
+        LOG.warning("Stopping although the cluster has not confirmed %d requests from %s; they may never run",
+                    len(self._pending) - len(decided), self._address)
+        self._pending = decided
+        self._run_decided()
 
     def _on_confirmation(self, pending, confirmed):
-        if confirmed and time.monotonic() - pending.arrived < _TRUSTED_CONFIRMATION:
+        if confirmed:
             self._decide(pending, True)
         else:
             self._claim(pending)
@@ -104,6 +109,9 @@ class RequestQueue:
 
     def _decide(self, pending, ours):
         pending.ours = ours
+        self._run_decided()
+
+    def _run_decided(self):
         while self._pending and self._pending[0].ours is not None:
             first = self._pending.popleft()
             if first.ours and not first.request.is_expired():
@@ -117,10 +125,9 @@ class RequestQueue:
 class _Pending:
     """A request that has arrived, and has been neither run nor discarded."""
 
-    def __init__(self, request, key, arrived):
+    def __init__(self, request, key):
         self.request = request
         self.key = key
-        self.arrived = arrived  # or later; the process may have been paused while the request waited in its socket
         self.ours = None  # whether this server may run it; None until that is decided
 
 
@@ -132,20 +139,31 @@ class _Claim:
         self._address = address
         self._digest = hashlib.sha256(name.encode()).hexdigest()  # fits into a selector, whatever the sender chose
         self._id = uuid.uuid4().hex
+        self._copies = 0  # how often it has been stored
+        self._done = False
         self._on_done = on_done
         self._browser = Receiver(address, self._on_first_claim, 1, queue=True, browse=True, selector=f"request = '{self._digest}'")
 
     def store(self):
-        message = proton.Message(id=self._id, durable=True, ttl=_CLAIM_LIFETIME, properties={"request": self._digest})
+        if self._done:
+            return
+        # Each copy has its own message ID, or the cluster would discard it as a duplicate.
+        message = proton.Message(id=f"{self._id}/{self._copies}", subject=self._id, durable=True, ttl=_CLAIM_LIFETIME,
+                                 properties={"request": self._digest})
         self._connection.send(Outgoing(self._address, message, self._on_stored, stored=True, queue=True))
 
     def _on_stored(self, error):
         if error:
             LOG.warning("Cannot claim a redelivered request, trying again: %s", error)
             self._connection.call_later(_CLAIM_RETRY_DELAY, self.store)
-        else:
+            return
+        self._copies += 1
+        if self._copies == 1:
             self._connection.keep_attached(self._browser)
+        # If the queue is purged before the browser has found the claim, the browser would wait forever.
+        self._connection.call_later(_CLAIM_BROWSE_TIMEOUT, self.store)
 
     def _on_first_claim(self, message, key):
         self._connection.detach(self._browser)
-        self._on_done(message.id == self._id)
+        self._done = True
+        self._on_done(message.subject == self._id)

@@ -79,12 +79,11 @@ class Wire:
         self.session.open()
 
     def read(self):
-        """Passes the bytes that have arrived to Proton, and checks the idle timeout. Reports whether no more are left."""
+        """Passes the bytes that have arrived to Proton, and checks the idle timeout."""
         try:
             data = self.socket.recv(_CHUNK)
         except BlockingIOError:
             data = None
-        is_empty = len(data or b"") < _CHUNK
         if data == b"":
             unopened = not self._tls and self.connection.state & proton.Endpoint.REMOTE_UNINIT
             raise Disconnected("the node closed the connection" + ("; if that is a TLS port, set ssl=true" if unopened else ""))
@@ -94,7 +93,6 @@ class Wire:
             self._transport.push(data[:capacity])
             data = data[capacity:]
         self._transport.tick(time.monotonic())
-        return is_empty
 
     def _decrypt(self, data):
         self._tls_in.write(data)

@@ -282,7 +282,7 @@ func (uc *uplinkConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef
 	}
 	switch x := r.Data().(type) {
 	case *subscription:
-		x.settled(ref)
+		x.settled(ref, state)
 	case *forward.Inbound:
 		x.SenderSettled(ref, state, r.Conn().Batch())
 	}

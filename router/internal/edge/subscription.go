@@ -289,9 +289,8 @@ func (sub *subscription) Oversized(h store.Handle, _, _ uint64) {
 	sub.Outcome(h, amqp.Modified{UndeliverableHere: true})
 }
 
-// settled handles a settlement by the interior router: the client's outcome is committed, or, if there is none, the
-// delivery is revoked.
-func (sub *subscription) settled(ref endpoint.DeliveryRef) {
+// settled handles a settlement by the interior router: it has no state if the client's outcome is committed.
+func (sub *subscription) settled(ref endpoint.DeliveryRef, state amqp.DeliveryState) {
 	sub.mu.Lock()
 	h, ok := sub.refs[ref]
 	delete(sub.refs, ref)
@@ -302,9 +301,12 @@ func (sub *subscription) settled(ref endpoint.DeliveryRef) {
 	}
 	delete(sub.open, h)
 	sub.mu.Unlock()
-	if d.decided {
+	switch {
+	case !d.decided:
+		sub.consumer.Overdue([]store.Handle{h}) // the interior router has revoked the delivery
+	case state != nil:
+		sub.consumer.Unconfirmed([]store.Handle{h})
+	default:
 		sub.consumer.Settled([]store.Handle{h})
-	} else {
-		sub.consumer.Overdue([]store.Handle{h})
 	}
 }

@@ -91,35 +91,55 @@ func (c *Calls) AwaitsReplies() bool { return c.awaited.any() }
 func (c *Calls) Refuse(refused bool) { c.refused.Store(refused) }
 
 // refuses reports whether the client must not get a message of a balanced or closest address.
-func (c *Calls) refuses(part CallPart) bool { return c != nil && c.refused.Load() && part != callReply }
+func (c *Calls) refuses(part CallPart) bool {
+	if c == nil || !c.refused.Load() {
+		return false
+	}
+	// A job may have a correlation-id too, for tracing. It is no reply if the client has never sent a request.
+	mayBeReply := part == callReply && c.awaited.wasUsed()
+	return !mayBeReply
+}
 
 // refusesAll is like refuses for any message. A client that has ever sent a request may need its credit for replies.
 func (c *Calls) refusesAll() bool { return c != nil && c.refused.Load() && !c.awaited.wasUsed() }
 
-// callPeriod is how long an unanswered request is counted at least. It is forgotten after twice that.
-const callPeriod = time.Minute
+const (
+	// callPeriod is how long an unanswered request is counted as open at least. It is in doubt after twice that.
+	callPeriod = time.Minute
+	// minReplyWait is the shortest silence after which the requests in doubt count as lost.
+	minReplyWait = time.Second
+)
 
 // openCalls counts the unanswered requests in one direction, by period. With a single count, one lost reply would make a busy
 // connection look unfinished forever.
+//
+// A count that outlasts a whole period is in doubt. Its replies may be lost, or the client may always have that many calls
+// in progress. In the second case replies keep coming, so the count matters only until they stop.
 type openCalls struct {
-	mu                sync.Mutex
-	current, previous int
-	began             time.Time // the current period; zero before the first request
+	mu                         sync.Mutex
+	current, previous, inDoubt int
+	began                      time.Time // the current period; zero before the first request
+
+	lastMessage time.Time     // of the last request or reply
+	longestWait time.Duration // the longest silence before a reply; it halves with each period
 }
 
 // rotateLocked begins a new period if the current one is over.
 func (o *openCalls) rotateLocked() {
 	switch age := time.Since(o.began); {
 	case age >= 2*callPeriod:
+		o.inDoubt += o.previous + o.current
 		o.previous = 0
 		o.began = time.Now()
 	case age >= callPeriod:
+		o.inDoubt += o.previous
 		o.previous = o.current
 		o.began = o.began.Add(callPeriod)
 	default:
 		return
 	}
 	o.current = 0
+	o.longestWait /= 2
 }
 
 func (o *openCalls) begin() {
@@ -127,17 +147,26 @@ func (o *openCalls) begin() {
 	defer o.mu.Unlock()
 	o.rotateLocked()
 	o.current++
+	o.lastMessage = time.Now()
 }
 
-// end counts a reply for the newest request, so that the old ones which have no reply are forgotten.
+// end counts a reply for the newest request, so that the old ones which have no reply come into doubt.
 func (o *openCalls) end() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.current > 0 {
+	switch {
+	case o.current > 0:
 		o.current--
-	} else if o.previous > 0 {
+	case o.previous > 0:
 		o.previous--
+	case o.inDoubt > 0:
+		o.inDoubt--
+	default:
+		return // it only looks like a reply
 	}
+	now := time.Now()
+	o.longestWait = max(o.longestWait, now.Sub(o.lastMessage))
+	o.lastMessage = now
 }
 
 func (o *openCalls) any() bool {
@@ -147,7 +176,8 @@ func (o *openCalls) any() bool {
 		return false
 	}
 	o.rotateLocked()
-	return o.current+o.previous > 0
+	mayStillReply := time.Since(o.lastMessage) < max(minReplyWait, 2*o.longestWait)
+	return o.current+o.previous > 0 || (o.inDoubt > 0 && mayStillReply)
 }
 
 func (o *openCalls) wasUsed() bool {

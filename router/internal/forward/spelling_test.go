@@ -36,7 +36,8 @@ func TestParseAddress(t *testing.T) {
 		if got, err := ParseAddress(spelling); got != want || err != nil {
 			t.Errorf("%q: got %+v, %v; want %+v", spelling, got, err, want)
 		}
-		if isPlain := want.Name == amqp.CanonicalAddress(spelling); (amqp.CheckPlainAddress(spelling) == nil) != isPlain {
+		address, _, _ := strings.Cut(spelling, "::")
+		if isPlain := want.Name == amqp.CanonicalAddress(address); (amqp.CheckPlainAddress(spelling) == nil) != isPlain {
 			t.Errorf("%q: CheckPlainAddress does not agree with ParseAddress", spelling)
 		}
 	}

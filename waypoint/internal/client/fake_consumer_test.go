@@ -118,7 +118,13 @@ func (c *consumer) Settled(handles []store.Handle) {
 	}
 }
 
-func (c *consumer) Unconfirmed([]store.Handle) {} // only an edge calls it
+func (c *consumer) Unconfirmed(handles []store.Handle) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, h := range handles {
+		c.record("unconfirmed %d", h.Seq)
+	}
+}
 
 func (c *consumer) Overdue(handles []store.Handle) {
 	c.mu.Lock()

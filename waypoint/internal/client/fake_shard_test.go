@@ -330,12 +330,15 @@ func (l *fakeLeader) outcome(m *rpc.Outcome) {
 		return
 	}
 	answer := rpc.OutcomeAck{Sub: m.Sub, Gen: m.Gen}
+	ignored := rpc.OutcomeAck{Sub: m.Sub, Gen: m.Gen, Ignored: true}
 	for _, o := range m.Items {
-		answer.Items = append(answer.Items, rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts})
+		id := rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts}
 		p := c.open[o.Seq]
 		if p == nil || p.count != o.Attempts || !p.out {
+			ignored.Items = append(ignored.Items, id)
 			continue
 		}
+		answer.Items = append(answer.Items, id)
 		c.outcomes[o.Seq] = append(c.outcomes[o.Seq], o.State)
 		if o.Flags&(rpc.FlagFailed|rpc.FlagUncounted) == rpc.FlagFailed {
 			c.failures = append(c.failures, o.Seq)
@@ -357,6 +360,7 @@ func (l *fakeLeader) outcome(m *rpc.Outcome) {
 	}
 	if !l.noOutcomeAcks {
 		l.session.Send(&answer)
+		l.session.Send(&ignored)
 	}
 }
 

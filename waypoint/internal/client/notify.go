@@ -57,6 +57,11 @@ func (s *subscription) notifyNext() bool {
 		o.settled = nil
 		s.mu.Unlock()
 		s.consumer.Settled(handles)
+	case len(o.unconfirmed) > 0:
+		handles := o.unconfirmed
+		o.unconfirmed = nil
+		s.mu.Unlock()
+		s.consumer.Unconfirmed(handles)
 	case len(o.overdue) > 0:
 		handles := o.overdue
 		o.overdue = nil

@@ -18,7 +18,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 			delete(s.superseded, h)
 			s.ackTimeout.noteLateOutcome()
 			s.recordsFreed()
-			s.reportSettled(h)
+			s.reportUnconfirmed(h)
 		}
 		return
 	}
@@ -56,7 +56,7 @@ func (s *subscription) unsettled(h store.Handle) *delivery {
 }
 
 // supersede ends a delivery whose message the leader has sent again without waiting for its outcome, as it does after a seek.
-// The outcome no longer matters, so it counts as committed as soon as the consumer has given it.
+// The outcome no longer matters, so it is reported as unconfirmed as soon as the consumer has given it.
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
@@ -66,7 +66,7 @@ func (s *subscription) supersede(d *delivery) {
 			s.shard.markDirty(s)
 		}
 	case d.outcome != nil:
-		s.reportSettled(s.handle(d))
+		s.reportUnconfirmed(s.handle(d))
 	case s.superseded == nil:
 		s.superseded = map[store.Handle]struct{}{s.handle(d): {}}
 	default:
@@ -77,9 +77,9 @@ func (s *subscription) supersede(d *delivery) {
 	}
 }
 
-func (s *subscription) reportSettled(h store.Handle) {
+func (s *subscription) reportUnconfirmed(h store.Handle) {
 	if s.phase == attached {
-		s.pending.settled = append(s.pending.settled, h)
+		s.pending.unconfirmed = append(s.pending.unconfirmed, h)
 		s.shard.markReady(s)
 	}
 }

@@ -33,3 +33,24 @@ func TestWaitingForOutcomes(t *testing.T) {
 		}
 	})
 }
+
+// A consumer that runs a job only after its outcome is confirmed must not run one that the leader has given to another.
+func TestLateOutcomeIsNotConfirmed(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		s, c := w.subscribe(request())
+		c.allow(s, 10, false)
+		w.shard.fill(100, 2)
+		advance(time.Millisecond)
+		c.take()
+		deliveries := c.deliveries()
+
+		delete(w.shard.cursors[100].open, 1) // another consumer has accepted it
+		accept(s, deliveries[0])
+		accept(s, deliveries[1])
+		advance(time.Millisecond)
+		calls := c.take()
+		slices.Sort(calls)
+		want(t, calls, "settled 2", "unconfirmed 1")
+	})
+}

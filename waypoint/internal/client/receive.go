@@ -113,7 +113,7 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *pb.Drained:
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDrained(session, m.Limit) })
 	case *rpc.OutcomeAck:
-		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleOutcomeAck(m.Items) })
+		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleOutcomeAck(m) })
 	case *pb.Detached:
 		s.withLink(m.Sub, m.Gen, (*subscription).handleDetached)
 	case *pb.LinkEnded:

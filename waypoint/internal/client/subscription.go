@@ -105,13 +105,14 @@ const (
 
 // notifications holds the pending consumer callbacks other than deliveries.
 type notifications struct {
-	attached bool
-	settled  []store.Handle
-	overdue  []store.Handle
-	state    bool
-	drained  bool
-	readable []func() // OnReadable callbacks of tails
-	ended    *amqp.Error
+	attached    bool
+	settled     []store.Handle
+	unconfirmed []store.Handle
+	overdue     []store.Handle
+	state       bool
+	drained     bool
+	readable    []func() // OnReadable callbacks of tails
+	ended       *amqp.Error
 }
 
 // delivery is a message that the leader has sent and whose outcome is not committed yet.
@@ -370,12 +371,16 @@ func (s *subscription) endDrain() {
 	s.shard.markReady(s)
 }
 
-// handleOutcomeAck forgets the deliveries whose outcomes are committed.
-func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
+// handleOutcomeAck forgets the deliveries whose outcomes the leader has committed or ignored.
+func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.pending.settled = slices.Grow(s.pending.settled, len(items))
-	for _, i := range items {
+	report := &s.pending.settled
+	if ack.Ignored {
+		report = &s.pending.unconfirmed
+	}
+	*report = slices.Grow(*report, len(ack.Items))
+	for _, i := range ack.Items {
 		d := s.unacked[i.Seq]
 		if d == nil || d.outcome == nil || d.attempts != i.Attempts {
 			continue
@@ -387,11 +392,11 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 		}
 		s.ackLoss(d)
 		if s.phase == attached && d.delivered {
-			s.pending.settled = append(s.pending.settled, s.handle(d))
+			*report = append(*report, s.handle(d))
 		}
 	}
 	s.recordsFreed()
-	if len(s.pending.settled) > 0 || s.pending.state {
+	if len(*report) > 0 || s.pending.state {
 		s.shard.markReady(s)
 	}
 }

@@ -243,7 +243,7 @@ func TestUnsettledIsHandedOver(t *testing.T) {
 		w.shard.seen = nil
 		w.shard.mu.Unlock()
 		w.shard.lead("c", 2)
-		want(t, c.take(), "settled 1", "settled 2")
+		want(t, c.take(), "settled 1", "unconfirmed 2") // the new leader cannot tell who has settled 2
 		a := w.shard.messages("Attach")[0].(*pb.Attach)
 		unacked := []*pb.UnackedDelivery{{Seq: 2}, {Seq: 3}, {Seq: 4}, {Seq: 5}}
 		if !proto.Equal(&pb.Attach{Unacked: a.Unacked}, &pb.Attach{Unacked: unacked}) || a.Credit != 5 || a.Name != "name" {

@@ -105,7 +105,7 @@ func TestSkip(t *testing.T) {
 		skip(6, 2, false)
 		c.receive()
 		c.accept(sub, 1, d[1]) // too late: acknowledged and ignored
-		c.want("committed 1.1 2")
+		c.want("ignored 1.1 2")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		got := wantSeqs(t, c, "5 7 8")
 		if g := got[0].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseOperator] != g.Messages {
@@ -174,7 +174,7 @@ func TestPurge(t *testing.T) {
 		}
 		c.receive()
 		c.accept(sub, 1, d[1], d[4])
-		c.want("committed 1.1 2 5")
+		c.want("ignored 1.1 2 5")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 7})
 		if got := wantSeqs(t, c, "11 12"); got[0].Gap == nil || got[0].Gap.Messages != 8 {
 			t.Fatalf("unexpected gap %+v", got[0].Gap)

@@ -80,7 +80,7 @@ func (c *cursor) entryRemoved(e *dispatch.Entry, moveDropped func(sub, seq uint6
 // ackUncommitted acknowledges the outcome of a message, if it has one that will not be committed after all.
 func ackUncommitted(e *dispatch.Entry) {
 	if l := linkOf(e); l != nil && e.State == dispatch.Settling {
-		l.session.send(&rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Items: []rpc.DeliveryID{deliveryID(e)}})
+		l.session.send(&rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Ignored: true, Items: []rpc.DeliveryID{deliveryID(e)}})
 	}
 }
 

@@ -57,7 +57,7 @@ func TestFetchOfDroppedMessage(t *testing.T) {
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 10, Bytes: 10})
 		c.want("chunk 1.1 #2 gone")
 		c.accept(sub, 1, d...)
-		c.want("committed 1.1 2", "committed 1.1 3")
+		c.want("ignored 1.1 2", "committed 1.1 3")
 		// After a takeover, the old link can fetch nothing.
 		other := ts.connect("r3", 1)
 		other.attach(sub, 2, 1)

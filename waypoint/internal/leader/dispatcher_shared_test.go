@@ -93,7 +93,7 @@ func TestSharedOutcomeFromWrongLink(t *testing.T) {
 		got := a.deliveries()
 		other := 3 - got[0].Gen
 		a.accept(sub, other, got...)
-		a.want(fmt.Sprintf("committed 1.%d 1", other))
+		a.want(fmt.Sprintf("ignored 1.%d 1", other))
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 1 {
 			t.Errorf("unexpected cursor %+v", cur)
 		}
@@ -369,7 +369,7 @@ func TestSharedRemoved(t *testing.T) {
 		ts.unsubscribe(sub)
 		a.want("ended 1.1 amqp:resource-deleted")
 		a.accept(sub, 1, rpc.Deliver{Seq: 1})
-		a.want("committed 1.1 1")
+		a.want("ignored 1.1 1")
 		a.attach(sub, 2, 1)
 		a.want("ended 1.2 amqp:resource-deleted")
 		time.Sleep(5 * time.Second)

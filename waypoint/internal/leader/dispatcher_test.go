@@ -122,7 +122,7 @@ func TestOutcomes(t *testing.T) {
 		again := wantSeqs(t, c, "1x1! 2! 3! 6")
 		// An outcome for an earlier attempt is acknowledged and ignored.
 		c.outcome(sub, 1, rpc.Accepted, 0, d[0])
-		c.want("committed 1.1 1")
+		c.want("ignored 1.1 1")
 		if n := ts.stats(sub).InFlight; n != 5 {
 			t.Fatalf("got %d in flight, want 5", n)
 		}
@@ -401,7 +401,7 @@ func TestG04Takeover(t *testing.T) {
 		other.want("attached 1.2 backlog 2", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4")
 		// A later one is void.
 		c.accept(sub, 1, d[2])
-		c.want("committed 1.1 3")
+		c.want("ignored 1.1 3")
 		if cur := ts.cursor(sub); cur.Acked.Messages != 2 {
 			t.Fatalf("a void outcome was committed: %+v", cur)
 		}
@@ -536,7 +536,7 @@ func TestReattachInNewSession(t *testing.T) {
 		c.receive()
 		c.attach(sub, 1, 1, unackedOf(d[0], d[2])...)
 		c.accept(sub, 1, d[0])
-		c.want("attached 1.1 backlog 4", "deliver 1.1 #2 2", "committed 1.1 1")
+		c.want("attached 1.1 backlog 4", "deliver 1.1 #2 2", "ignored 1.1 1")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5})
 		wantSeqs(t, c, "2 4 5")
 	})
@@ -637,7 +637,7 @@ func TestRemoveWhileAttached(t *testing.T) {
 		ts.unsubscribe(sub)
 		c.want("ended 1.1 amqp:resource-deleted")
 		c.accept(sub, 1, rpc.Deliver{Seq: 1})
-		c.want("committed 1.1 1")
+		c.want("ignored 1.1 1")
 		c.attach(sub, 2, 10)
 		c.want("ended 1.2 amqp:resource-deleted")
 		ts.unsubscribe(stays)

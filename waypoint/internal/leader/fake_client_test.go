@@ -290,6 +290,9 @@ func show(m rpc.Message) string {
 		return s
 	case *rpc.OutcomeAck:
 		s := fmt.Sprintf("committed %d.%d", m.Sub, m.Gen)
+		if m.Ignored {
+			s = fmt.Sprintf("ignored %d.%d", m.Sub, m.Gen)
+		}
 		for _, x := range m.Items {
 			s += fmt.Sprintf(" %d", x.Seq)
 		}

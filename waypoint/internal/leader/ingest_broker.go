@@ -32,6 +32,7 @@ func (p *publish) followsWaitingMessage() bool {
 func (in *ingest) awaitRoom(b *batch, p *publish) *pb.Refusal {
 	var tooLarge *pb.Refusal
 	mayFitLater := false
+	onlyRemovedHasRoom := false
 	for _, t := range p.into {
 		size := p.sizeIn(t)
 		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, size) {
@@ -44,7 +45,7 @@ func (in *ingest) awaitRoom(b *batch, p *publish) *pb.Refusal {
 				// A history is always at its limit, and has no consumer that would make room.
 			case hasRoom && cur.Status.Removed:
 				// It may never be restored, so its room justifies neither taking the message nor a drop in another backlog.
-				mayFitLater = true
+				onlyRemovedHasRoom = true
 			case hasRoom:
 				t.withRoom = &cur
 				return nil
@@ -55,7 +56,9 @@ func (in *ingest) awaitRoom(b *batch, p *publish) *pb.Refusal {
 			}
 		}
 	}
-	if !mayFitLater {
+	// A removed subscription must not delay a refusal that is certain.
+	mustWait := mayFitLater || (onlyRemovedHasRoom && tooLarge == nil)
+	if !mustWait {
 		return tooLarge // nil if no backlog is full
 	}
 	p.session.stream.turns.startDeferring(p.item.Publisher())

@@ -168,7 +168,7 @@ func TestMaxAgeInFlight(t *testing.T) {
 		}
 		c.receive()
 		c.accept(sub, 1, d...)
-		c.want("committed 1.1 1 2")
+		c.want("ignored 1.1 1 2")
 		p.publish("news", "5")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 		c.want("deliver 1.1 #5 5 gap 4 max-age:2 limit-in-flight:2")
@@ -202,7 +202,7 @@ func TestG06InFlightIsDroppedLast(t *testing.T) {
 		}
 		c.deliveries()
 		c.accept(sub, 1, d[0], d[1])
-		c.want("committed 1.1 1", "committed 1.1 2")
+		c.want("ignored 1.1 1", "committed 1.1 2")
 		if n := ts.cursor(sub).Acked.Messages; n != 1 {
 			t.Fatalf("unexpected number of acknowledged messages: %d", n)
 		}
@@ -455,7 +455,7 @@ func TestDropBeforeReattach(t *testing.T) {
 		c.accept(sub, 1, d[1], d[2])
 		c.want("attached 1.1 backlog 10", "deliver 1.1 #4 4. again gap 2 limit-in-flight:2",
 			"deliver 1.1 #5 5. again", "deliver 1.1 #6 6. again",
-			"committed 1.1 2", "committed 1.1 3")
+			"ignored 1.1 2", "committed 1.1 3")
 		p.publishN("news", 2, 2)
 		if got := ts.dropCauses(sub); got != "max-messages:1 limit-in-flight:2" {
 			t.Fatalf("unexpected drops: %s", got)

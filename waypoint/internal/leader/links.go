@@ -97,7 +97,7 @@ type link struct {
 // ignoreEarlyOutcomes acknowledges the link's early outcomes without applying them.
 func (l *link) ignoreEarlyOutcomes() {
 	for _, m := range l.earlyOutcomes {
-		ack := rpc.OutcomeAck{Sub: m.Sub, Gen: m.Gen, Items: make([]rpc.DeliveryID, 0, len(m.Items))}
+		ack := rpc.OutcomeAck{Sub: m.Sub, Gen: m.Gen, Ignored: true, Items: make([]rpc.DeliveryID, 0, len(m.Items))}
 		for i := range m.Items {
 			ack.Items = append(ack.Items, rpc.DeliveryID{Seq: m.Items[i].Seq, Attempts: m.Items[i].Attempts})
 		}

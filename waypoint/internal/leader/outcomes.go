@@ -42,23 +42,28 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	c := l.cursor
 	core := q.dispatcher.coreOf(c)
 	ack := rpc.OutcomeAck{Sub: l.sub, Gen: l.gen}
+	ignored := rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Ignored: true}
 	overdue := false
 	for i := range m.Items {
 		o := &m.Items[i]
 		q.metrics.outcomes.WithLabelValues(o.State.String()).Inc()
+		id := rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts}
 		e := core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		switch {
 		case e == nil:
 			// The message was dropped or has gone to another link, or the outcome is for an earlier attempt.
+			ignored.Items = append(ignored.Items, id)
 		case e.State == dispatch.Settling:
-			continue // repeated in a new session; the first copy will be acknowledged
+			// It is repeated in a new session. The first copy will be acknowledged.
 		default:
 			overdue = overdue || o.Flags&rpc.FlagOverdue != 0
-			if mustCommit := q.settle(c, e, o); mustCommit {
-				continue
+			if mustCommit := q.settle(c, e, o); !mustCommit {
+				ack.Items = append(ack.Items, id)
 			}
 		}
-		ack.Items = append(ack.Items, rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts})
+	}
+	if len(ignored.Items) > 0 {
+		l.session.send(&ignored)
 	}
 	if len(ack.Items) > 0 {
 		l.session.send(&ack)

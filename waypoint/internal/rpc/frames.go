@@ -258,6 +258,7 @@ func (m *Outcome) decode(r *reader) {
 
 func (m *OutcomeAck) appendTo(b []byte) []byte {
 	b = appendUint(appendUint(b, m.Sub), m.Gen)
+	b = append(b, flag(m.Ignored, 1))
 	b = appendUint(b, uint64(len(m.Items)))
 	for _, v := range m.Items {
 		b = appendUint(appendUint(b, v.Seq), uint64(v.Attempts))
@@ -267,6 +268,7 @@ func (m *OutcomeAck) appendTo(b []byte) []byte {
 
 func (m *OutcomeAck) decode(r *reader) {
 	m.Sub, m.Gen = r.Uint(), r.Uint()
+	m.Ignored = r.Byte() != 0
 	m.Items = makeList[DeliveryID](r, 2)
 	for i := range m.Items {
 		m.Items[i] = DeliveryID{Seq: r.Uint(), Attempts: r.Uint32()}

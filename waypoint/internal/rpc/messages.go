@@ -221,9 +221,12 @@ const (
 	FlagOverdue       uint8 = 16 // an ack-timeout has started or continued the link's probation; also set on a released outcome
 )
 
-// OutcomeAck reports that outcomes are committed (leader to client).
+// OutcomeAck reports that the leader is done with outcomes (leader to client). They are committed, unless Ignored is set.
 type OutcomeAck struct {
 	Sub, Gen uint64
+	// Ignored means that the link no longer had the deliveries. Another consumer may get the messages, or may have had them.
+	// The leader cannot tell that from the repeat of a committed outcome, so it ignores those too.
+	Ignored bool
 	Items    []DeliveryID
 }
 

@@ -46,7 +46,7 @@ func framedSamples() []Message {
 			{Seq: 3, Attempts: 4, State: Modified, Flags: FlagFailed, Encoded: []byte("e")},
 			{Seq: 6, State: Modified, Flags: FlagUndeliverable | FlagOversized, Encoded: []byte("e"), Size: 7, Limit: 8},
 		}},
-		&OutcomeAck{Sub: 1, Gen: 2, Items: []DeliveryID{{3, 4}}},
+		&OutcomeAck{Sub: 1, Gen: 2, Ignored: true, Items: []DeliveryID{{3, 4}}},
 	}
 }
 
