@@ -68,7 +68,7 @@ func (d *durableLink) revokeMode(transactional bool) endpoint.RevokeMode {
 		// That is how the edge learns of it. It reports its client's late outcomes in flows.
 		return endpoint.SettleNow
 	case !transactional && d.isAnycast():
-		// There is no ack-timeout, and the client should learn that the publisher has given up.
+		// There is no ack-timeout, and the client should learn that the publisher no longer waits.
 		return endpoint.SettleUnlessHeld
 	}
 	// Proton and Qpid JMS process a prefetched message even if it is settled, but then send no outcome. The consumer would

@@ -120,7 +120,7 @@ func testServersFollowTheQuorum(t *testing.T, env driverEnv) {
 	s.must("cast(%q, 'fanout', fanout=True) or notify(%[1]q, 1, 1)", majority)
 	s.want(s.eval("call(%q, 'who')", direct), "one")
 	if slices.ContainsFunc(s.lines("log "), func(l string) bool { return strings.Contains(l, "Lost the connection") }) {
-		t.Error("a connection was given up although no better node was reachable")
+		t.Error("a connection was closed although no better node was reachable")
 	}
 
 	stranded.allowOthers()

@@ -513,7 +513,7 @@ class Connection:
             self._quorum.set_lost(self._host)
 
     def _try_next_node(self, reason):
-        """Gives up a node that has failed at something, unless the search for a quorum will decide where to go."""
+        """Leaves a node that has failed at something, unless the search for a quorum will decide where to go."""
         if not self._quorum.lost:
             raise wire.Disconnected(reason)
 

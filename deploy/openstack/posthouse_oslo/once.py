@@ -37,8 +37,8 @@ _REMEMBERED_IDS = 10000  # the cluster repeats only what is in flight, and max-i
 # Times are in seconds.
 _CLAIM_LIFETIME = 7 * 24 * 3600  # as long as the policy keeps a request
 _CLAIM_RETRY_DELAY = 2
-# The cluster also confirms an acknowledgement that came too late, after it had given up on the server's node and delivered
-# the request again. That takes longer than this.
+# The cluster also confirms an acknowledgement that came too late, after the server's node had timed out and it had
+# delivered the request again. That takes longer than this.
 _TRUSTED_CONFIRMATION = 1
 
 

@@ -15,7 +15,7 @@ _CHUNK = 64 * 1024
 
 
 class Disconnected(Exception):
-    """The connection has failed, or must be given up for one to another node."""
+    """The connection has failed, or must be replaced by one to another node."""
 
 
 class LoginFailed(Disconnected):

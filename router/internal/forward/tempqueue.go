@@ -176,7 +176,7 @@ func (q *tempQueue) findLocked(seq uint64) (index int, found bool) {
 	return slices.BinarySearchFunc(q.parked, seq, func(x *Delivery, seq uint64) int { return cmp.Compare(x.queued.seq, seq) })
 }
 
-// handOver offers the result of nextParked to the consumers. It returns false if choose has given up.
+// handOver offers the result of nextParked to the consumers. It returns false if choose has stopped early.
 func (q *tempQueue) handOver(d *Delivery, background bool, b *endpoint.Batch) bool {
 	defer d.Release()
 	consumer, decided := q.choose(d, background)
@@ -219,7 +219,8 @@ func (q *tempQueue) unpark(d *Delivery) {
 	q.release(d)
 }
 
-// continueInBackgroundLocked starts the goroutine, unless it is running. choose has given up, so there is a local consumer.
+// continueInBackgroundLocked starts the goroutine, unless it is running. choose has stopped early, so there is a local
+// consumer.
 func (q *tempQueue) continueInBackgroundLocked() {
 	if q.background {
 		return

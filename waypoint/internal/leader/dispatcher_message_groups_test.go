@@ -132,7 +132,7 @@ func TestMessageGroupsMoveAfterALeaderChange(t *testing.T) {
 }
 
 // A group stops draining when the consumer that it was moving to leaves.
-func TestMessageGroupsStayIfTheHeirLeaves(t *testing.T) {
+func TestMessageGroupsStayIfTheNewConsumerLeaves(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)

@@ -51,7 +51,7 @@ func TestTransactionTakesOverItsUploads(t *testing.T) {
 		},
 		"prepared": func(_ *testing.T, x *txnTest) {
 			id := x.prepare(x.largePart("out", "unsubscribed"), 0)
-			x.a.send(&pb.ActiveUploads{}) // the router has given up, but the decider may have committed
+			x.a.send(&pb.ActiveUploads{}) // the router no longer waits, but the decider may have committed
 			x.restart()
 			x.wantUploads(2)
 			x.finish(id, true)

@@ -157,7 +157,7 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 	case (prepare || len(x.Participants) > 0) && !t.mayRecord(s, x):
 		return ac.refuse(s, p.Number, LateRefusal())
 	case !s.uploads.hasAll(x.Uploads):
-		return ac.refuse(s, p.Number, LateRefusal()) // the router has given up on the part, and has aborted its uploads
+		return ac.refuse(s, p.Number, LateRefusal()) // the router no longer waits for the part, and has aborted its uploads
 	case prepare:
 		ac.prepare(s, p)
 		return PublishResult{Status: StatusTransaction}

@@ -59,7 +59,7 @@ with empty data directories. An interrupted recovery must be repeated before the
 		} else if !confirm.yes {
 			printRecoveryPreview(cmd.ErrOrStderr(), result)
 		}
-		loss := fmt.Sprintf("recovers cluster %s from node %s, and gives up what only the other members have", result.Cluster, result.Node)
+		loss := fmt.Sprintf("recovers cluster %s from node %s, and discards what only the other members have", result.Cluster, result.Node)
 		if ok, err := confirm.proceed(func() (preview, error) { return c.previewLosses(loss), nil }); !ok {
 			return err
 		}
@@ -264,7 +264,8 @@ func printRecoveredContents(w io.Writer, s waypoint.RecoveryReport) {
 }
 
 func printRecovered(w io.Writer, r recoveryResult) {
-	fmt.Fprintf(w, "\nRecovered cluster %s from node %s. Next:\n  1. Start this node. It serves at once, with a single copy.\n", r.Cluster, r.Node)
+	fmt.Fprintf(w, "\nRecovered cluster %s from node %s. Next:\n", r.Cluster, r.Node)
+	fmt.Fprintln(w, "  1. Start this node. It serves after four seconds, with a single copy.")
 	if len(r.Members) == 0 {
 		return
 	}

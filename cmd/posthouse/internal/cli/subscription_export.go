@@ -23,8 +23,8 @@ func newSubscriptionExport(c *common, sel *selection) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "export NAME",
 		Short: "Print a whole backlog as JSON lines without consuming it",
-		Long: `Print every message in the backlog of a subscription or queue, whoever owns it, including those that are delayed or in
-flight. Deliveries are not affected.
+		Long: `Print every message in the backlog of a subscription or queue, including those that are delayed or in flight.
+Deliveries are not affected. The subscription may belong to another user.
 
 Each line has the fields of "posthouse sub --output json", and in "encoded" the complete AMQP message in base64. To continue
 an interrupted export, pass the last line's "sequence" plus one to --at.`,
