@@ -111,7 +111,7 @@ func (f *conflictFinder) compare(a, b *shape) {
 	if len(a.star) > len(b.star) {
 		a, b = b, a
 	}
-	both, narrowerA, narrowerB, ok := overlap(a, b)
+	both, narrowerA, narrowerB, ok := overlapShapes(a, b)
 	if !ok {
 		return
 	}
@@ -157,10 +157,26 @@ func (f *conflictFinder) compare(a, b *shape) {
 	}
 }
 
-// overlap reports whether the lengths and separators of two shapes allow them to match the same address. a must not
-// have more segments than b. both is the shape of the intersection; narrowerA and narrowerB report whether a shape's
-// ending makes it match less than the other.
-func overlap(a, b *shape) (both *shape, narrowerA, narrowerB, ok bool) {
+// Overlap reports whether some address matches both patterns. Either may be a plain address.
+func Overlap(a, b string) bool {
+	wordsA, shapeA := parseShape(a)
+	wordsB, shapeB := parseShape(b)
+	if len(wordsA) > len(wordsB) {
+		return Overlap(b, a)
+	}
+	for i, word := range wordsA {
+		if word != wordsB[i] && !shapeA.star[i] && !shapeB.star[i] {
+			return false
+		}
+	}
+	_, _, _, ok := overlapShapes(shapeA, shapeB)
+	return ok
+}
+
+// overlapShapes reports whether the lengths and separators of two shapes allow them to match the same address. a must
+// not have more segments than b. both is the shape of the intersection; narrowerA and narrowerB report whether a
+// shape's ending makes it match less than the other.
+func overlapShapes(a, b *shape) (both *shape, narrowerA, narrowerB, ok bool) {
 	n := len(a.star)
 	inner := max(0, n-1) // separators between the segments of a
 	if a.seps[:inner] != b.seps[:inner] {

@@ -95,3 +95,14 @@ func TestG15PatternSegmentsAreBounded(t *testing.T) {
 		}
 	}
 }
+
+func TestOverlap(t *testing.T) {
+	for pair, want := range map[[2]string]bool{
+		{"a.b", "a.b"}: true, {"a.b", "a.*"}: true, {"a", "a.#"}: true, {"#", "a/b"}: true, {"a.*.c", "a.b.#"}: true, {"a.#", "a/#"}: true,
+		{"a.b", "a.c"}: false, {"a.b", "a/b"}: false, {"a.*", "a.b.c"}: false, {"a.*", "a"}: false, {"a.*.c", "a.b.d.#"}: false,
+	} {
+		if a, b := pair[0], pair[1]; Overlap(a, b) != want || Overlap(b, a) != want {
+			t.Errorf("%s and %s: want %t in both orders", a, b, want)
+		}
+	}
+}

@@ -168,11 +168,13 @@ func startProperties(requested string, r *pb.OpenResponse) map[amqp.Symbol]any {
 		", and continues with its backlog; move it with posthouse subscription seek"}
 }
 
-// adjustStart corrects the properties of an attach response if the link's subscription started later than it asked for.
+// adjustStart corrects the properties of an attach response if the link's subscription lacks messages since its
+// position.
 func adjustStart(p map[amqp.Symbol]any, s subscriptionState) {
 	if requested, ok := p[PropertyStart]; ok && s.StartAdjusted {
 		p[PropertyStart] = "earliest"
-		p[PropertyStartAdjusted] = fmt.Sprintf("%v is before the oldest retained message, so the subscription starts there", requested)
+		p[PropertyStartAdjusted] = fmt.Sprintf("not every message since %v is retained, so the subscription starts "+
+			"at the earliest one that is", requested)
 	}
 }
 

@@ -98,6 +98,7 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 	target := seekTarget{env: s.env, cursor: &cur, topic: &topic, mayAdjust: job.Adjust}
 	if !target.isNoLocal() {
 		target.history, target.retained = s.machine.History(cur.View)
+		target.whole, target.parts = s.machine.Coverage(cur.View)
 	}
 	after, err := target.resolve(job.start)
 	if err != nil {
@@ -124,9 +125,7 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 	}
 	s.dispatcher.marks.fence(b, c, 0)
 	seek := shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent), Adjusted: target.adjusted}
-	if target.adjusted {
-		seek.GapCause = target.history.TruncatedBy
-	}
+	seek.GapCause = target.gapCause
 	b.cmd.Seek = append(b.cmd.Seek, seek)
 	s.hadTurn = true
 	job.response = response

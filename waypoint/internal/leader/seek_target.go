@@ -22,10 +22,14 @@ type seekTarget struct {
 	cursor   *shard.Cursor
 	topic    *shard.Topic
 	history  shard.History
-	retained bool // history is valid
+	retained bool           // history, whole and parts are valid
+	whole    shard.Coverage // see Machine.Coverage
+	parts    []shard.Coverage
 
-	mayAdjust bool // pb.SeekRequest.Adjust
-	adjusted  bool // resolve has chosen the oldest retained message instead of an earlier position
+	mayAdjust  bool        // pb.SeekRequest.Adjust
+	adjusted   bool        // resolve has accepted a position although the history lacks messages since then
+	gapCause   model.Cause // why the history has dropped any of those, or 0
+	readFailed bool        // a search has failed, so the result of resolveTime is void
 }
 
 // maxClockSkew is how far a target may lie in the future and still mean "latest".
@@ -46,6 +50,12 @@ func (t *seekTarget) earliest() uint64 {
 	return min(floor, t.backlogStart())
 }
 
+// completeAfter returns the lowest seq after which the cursor would miss no message. It is later than earliest if the
+// history has inherited older messages of only some of the cursor's addresses.
+func (t *seekTarget) completeAfter() uint64 {
+	return max(t.earliest(), min(t.whole.Floor, t.backlogStart()))
+}
+
 // resolve returns the seq after which the new backlog starts.
 func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 	switch last := t.machine.LastSeq(); {
@@ -60,12 +70,20 @@ func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 		return t.earliest(), nil
 	case start.Seq > last+1:
 		return 0, rpc.Errorf(condPrecondition, "sequence %d does not exist yet; the next one is %d (latest)", start.Seq, last+1)
-	case start.Seq != 0 && start.Seq <= t.earliest():
-		return t.resolveTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.earliest()+1))
+	case start.Seq != 0 && start.Seq <= t.completeAfter():
+		if !t.isAdjustable() {
+			return 0, t.errTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.completeAfter()+1))
+		}
+		t.adjust(func(part shard.Coverage) bool { return start.Seq <= part.Floor })
+		return max(start.Seq-1, t.earliest()), nil
 	case start.Seq != 0:
 		return start.Seq - 1, nil
 	case !start.Time.IsZero():
-		return t.resolveTime(start.Time)
+		after, err = t.resolveTime(start.Time)
+		if t.readFailed {
+			return 0, &rpc.UnavailableError{Text: "cannot read the stored messages"}
+		}
+		return after, err
 	default:
 		return last, nil
 	}
@@ -84,44 +102,78 @@ func (t *seekTarget) resolveTime(at time.Time) (after uint64, err error) {
 		topic, after uint64
 		complete     int64 // the topic has every message that was stored after this elapsed time
 	}
-	candidates := []candidate{{t.topic.ID, t.backlogStart(), math.MaxInt64}}
-	if h := t.history; t.retained {
-		complete := min(h.Truncated, timeline.Cutoff(h.Truncated, h.TruncatedAge))
-		candidates = append(candidates, candidate{h.Sources[0].Topic, h.Sources[0].Floor, complete})
+	candidates := []candidate{{t.topic.ID, t.backlogStart(), t.completeSince(t.topic.ID, t.backlogStart(), math.MaxInt64)}}
+	if t.retained {
+		source := t.history.Sources[0]
+		candidates = append(candidates, candidate{source.Topic, source.Floor, t.coveredSince(t.whole)})
 	}
 	oldest := now
 	for _, c := range candidates {
-		f := finder{env: t.env, cache: new(searchCache), topic: c.topic, applied: t.machine.LastSeq()}
-		all := shard.Range{From: c.after + 1, Through: f.applied}
-		if first, ok := f.first(all, target{}); ok {
-			c.complete = min(c.complete, first.time-1)
-		}
-		if oldest = min(oldest, c.complete); cutoff < c.complete && !f.failed {
-			continue
-		}
-		after = f.applied
-		if m, ok := f.first(all, target{storedAfter: cutoff}); ok {
+		after = t.machine.LastSeq()
+		if m, ok := t.first(c.topic, c.after, target{storedAfter: cutoff}); ok {
 			after = m.seq - 1
 		}
-		if f.failed {
-			return 0, &rpc.UnavailableError{Text: "cannot read the stored messages"}
-		}
-		if after >= t.earliest() {
+		if cutoff >= c.complete && after >= t.earliest() {
 			return after, nil
 		}
+		oldest = min(oldest, c.complete)
 	}
-	return t.resolveTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
+	if !t.isAdjustable() {
+		return 0, t.errTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
+	}
+	t.adjust(func(part shard.Coverage) bool { return cutoff < t.coveredSince(part) })
+	return max(after, t.earliest()), nil // after is from the history, which is the last candidate
+}
+
+// coveredSince returns the elapsed time after which the history has every message of a part.
+func (t *seekTarget) coveredSince(part shard.Coverage) int64 {
+	known := min(part.Time, t.cfg.Raft.Timeline().Cutoff(part.Time, part.Age))
+	return t.completeSince(t.history.Sources[0].Topic, part.Floor, known)
+}
+
+// completeSince turns a seq after which no message is missing from a topic into an elapsed time, which is at most
+// known.
+func (t *seekTarget) completeSince(topic, after uint64, known int64) int64 {
+	if first, ok := t.first(topic, after, target{}); ok {
+		return min(known, first.time-1)
+	}
+	return known
+}
+
+// first returns a topic's first message after a seq that reaches want. It sets readFailed if it cannot tell.
+func (t *seekTarget) first(topic, after uint64, want target) (message, bool) {
+	f := finder{env: t.env, cache: new(searchCache), topic: topic, applied: t.machine.LastSeq()}
+	m, ok := f.first(shard.Range{From: after + 1, Through: f.applied}, want)
+	t.readFailed = t.readFailed || f.failed
+	return m, ok
 }
 
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05.000Z") }
 
-// resolveTooOld handles a position that precedes the earliest one.
-func (t *seekTarget) resolveTooOld(target, earliest string) (after uint64, err error) {
-	if t.mayAdjust && t.retained && t.earliest() <= t.history.Floor {
-		t.adjusted = true
-		return t.earliest(), nil
+// isAdjustable reports whether the cursor may take what the history has, although that lacks messages since its
+// position.
+func (t *seekTarget) isAdjustable() bool {
+	return t.mayAdjust && t.retained && t.earliest() <= t.history.Floor
+}
+
+// adjust records that the cursor will miss messages. Those that were never retained are not a gap, but dropped ones
+// are. beginsLater reports whether a part of the history begins after the requested position.
+func (t *seekTarget) adjust(beginsLater func(shard.Coverage) bool) {
+	t.adjusted = true
+	for _, part := range t.parts {
+		if part.Cause != 0 && beginsLater(part) {
+			t.gapCause = part.Cause
+			return
+		}
 	}
-	return 0, rpc.Errorf(condPrecondition, "%s is older than what is retained; the earliest is %s: %s", target, earliest, t.remedy())
+}
+
+func (t *seekTarget) errTooOld(target, earliest string) error {
+	what := "what is retained"
+	if t.completeAfter() > t.earliest() {
+		what = "what is retained for some of the addresses"
+	}
+	return rpc.Errorf(condPrecondition, "%s is older than %s; the earliest is %s: %s", target, what, earliest, t.remedy())
 }
 
 // isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name

@@ -243,34 +243,115 @@ func TestG06AdjustedStartReportsDroppedHistory(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.retain("news.#", model.Limits{MaxMessages: 3})
 		p := ts.connect("r1", 1)
-		expect := func(to string, backlog uint64, adjusted bool, gap model.Cause) {
-			t.Helper()
-			sub := ts.subscribe("news.eu", model.Limits{})
-			request := ts.seekRequest(sub, to)
-			request.Adjust = true
-			ts.request(request, new(pb.SeekResponse))
-			ts.wait()
-			if cur := ts.cursor(sub); cur.Backlog.Messages != backlog || cur.SeekAdjusted != adjusted || cur.Gap.UnknownCause != gap {
-				t.Errorf("start at %s: got %d messages, adjusted %v and the gap %v; want %d, %v and %v",
-					to, cur.Backlog.Messages, cur.SeekAdjusted, cur.Gap.UnknownCause, backlog, adjusted, gap)
-			}
-		}
 		p.publishN("news.eu", 2, 1)
 		ts.sleep(time.Minute)
-		expect("-1h", 2, true, 0)
+		ts.wantStart("news.eu", "-1h", "backlog 2, adjusted")
 
 		p.publishN("news.eu", 3, 1)
 		ts.sleep(time.Minute)
 		ts.restart()
-		expect("-1h", 3, true, model.CauseMaxMessages)
-		expect("1", 3, true, model.CauseMaxMessages)
-		expect("earliest", 3, false, 0)
-		expect("-30s", 0, false, 0)
+		ts.wantStart("news.eu", "-1h", "backlog 3, adjusted, gap max-messages")
+		ts.wantStart("news.eu", "1", "backlog 3, adjusted, gap max-messages")
+		ts.wantStart("news.eu", "earliest", "backlog 3")
+		ts.wantStart("news.eu", "-30s", "backlog 0")
 
 		// A history that inherits knows of the drops too.
 		ts.seek(ts.retain("news.eu", model.Limits{}), "earliest", 3, 3, 0)
 		ts.unsubscribe(1)
-		expect("-1h", 3, true, model.CauseMaxMessages)
+		ts.wantStart("news.eu", "-1h", "backlog 3, adjusted, gap max-messages")
+	})
+}
+
+// wantStart starts a link's subscription at a position, and compares its backlog and what the link is told.
+func (ts *testShard) wantStart(address, to, want string) {
+	ts.t.Helper()
+	sub := ts.subscribe(address, model.Limits{})
+	request := ts.seekRequest(sub, to)
+	request.Adjust = true
+	ts.request(request, new(pb.SeekResponse))
+	ts.wait()
+	cur := ts.cursor(sub)
+	got := fmt.Sprint("backlog ", cur.Backlog.Messages)
+	if cur.SeekAdjusted {
+		got += ", adjusted"
+	}
+	if cur.Gap.UnknownCause != 0 {
+		got += fmt.Sprint(", gap ", cur.Gap.UnknownCause)
+	}
+	if got != want {
+		ts.t.Errorf("%s from %s: got %q, want %q", address, to, got, want)
+	}
+	ts.unsubscribe(sub)
+}
+
+// replaceHistories does what meta does when a rule for pattern replaces others.
+func (ts *testShard) replaceHistories(pattern string, limits model.Limits, old ...uint64) uint64 {
+	ts.t.Helper()
+	sub := ts.retain(pattern, limits)
+	ts.request(ts.seekRequest(sub, "earliest"), new(pb.SeekResponse))
+	for _, id := range old {
+		ts.unsubscribe(id)
+	}
+	return sub
+}
+
+// After news.eu is widened to news.#, the history is complete for news.eu, but not for the other addresses.
+func TestStartBeforeARuleWasWidened(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		narrow := ts.retain("news.eu", model.Limits{})
+		p := ts.connect("r1", 1)
+		for range 2 {
+			p.publishN("news.eu", 2, 1)
+			ts.sleep(time.Minute)
+		}
+		wide := ts.replaceHistories("news.#", model.Limits{}, narrow)
+		p.publishN("news.us", 1, 1)
+		ts.sleep(time.Minute) // 1 and 2 are now three minutes old, 3 and 4 two, and 5 one
+		ts.restart()
+
+		for _, before := range []string{"-150s", "3"} {
+			ts.wantStart("news.eu", before, "backlog 2")
+			ts.wantStart("news.us", before, "backlog 1, adjusted")
+			ts.wantStart("news.#", before, "backlog 3, adjusted")
+			ts.seekFails(ts.subscribe("news.*", model.Limits{}), before, "older than what is retained for some of the addresses")
+		}
+		ts.wantStart("news.#", "5", "backlog 1")
+		ts.wantStart("news.#", "-30s", "backlog 0")
+		ts.wantStart("news.#", "earliest", "backlog 5")
+
+		// The next history inherits that knowledge.
+		ts.replaceHistories("news.*", model.Limits{}, wide)
+		ts.wantStart("news.eu", "-150s", "backlog 2")
+		ts.wantStart("news.us", "-150s", "backlog 1, adjusted")
+	})
+}
+
+// Of two merged histories, one had dropped messages that are younger than the other's oldest.
+func TestG06MergedHistoryReportsTheDropsOfAPart(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		us, eu := ts.retain("news.us", model.Limits{}), ts.retain("news.eu.#", model.Limits{MaxMessages: 1})
+		p := ts.connect("r1", 1)
+		for _, address := range []string{"news.us", "news.eu.de", "news.eu.de", "news.us"} {
+			p.publishN(address, 1, 1)
+			ts.sleep(time.Minute)
+		}
+		wide := ts.replaceHistories("news.#", model.Limits{}, us, eu)
+		ts.restart()
+
+		for _, beforeTheDrop := range []string{"-210s", "2"} {
+			ts.wantStart("news.us", beforeTheDrop, "backlog 1")
+			ts.wantStart("news.eu.de", beforeTheDrop, "backlog 1, adjusted, gap max-messages")
+			ts.wantStart("news.*.de", beforeTheDrop, "backlog 1, adjusted, gap max-messages")
+			ts.wantStart("news.#", beforeTheDrop, "backlog 2, adjusted, gap max-messages")
+		}
+		ts.wantStart("news.us", "-1h", "backlog 2, adjusted")
+		ts.wantStart("news.eu.de", "3", "backlog 1")
+		ts.wantStart("news.#", "3", "backlog 2, adjusted")
+
+		// The merged history drops inherited messages itself.
+		ts.setLimits(wide, model.Limits{MaxMessages: 2})
+		ts.sleep(time.Second)
+		ts.wantStart("news.us", "-1h", "backlog 1, adjusted, gap max-messages")
 	})
 }
 

@@ -1542,7 +1542,7 @@ type SubscriptionStatus struct {
 	UnknownGap uint32 `protobuf:"varint,10,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
 	// gap_acknowledged is the running total of gap reports before the unacknowledged drops.
 	GapAcknowledged uint64 `protobuf:"varint,11,opt,name=gap_acknowledged,json=gapAcknowledged,proto3" json:"gap_acknowledged,omitempty"`
-	// start_adjusted means that the subscription started at the oldest retained message, which is later than requested.
+	// start_adjusted means that the history lacked messages since the position that the subscription asked for.
 	StartAdjusted bool `protobuf:"varint,12,opt,name=start_adjusted,json=startAdjusted,proto3" json:"start_adjusted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -1982,7 +1982,7 @@ type ShardCursorRecord struct {
 	// The seq of the topic's head at the last seek.
 	LastSeekHead uint64                            `protobuf:"varint,12,opt,name=last_seek_head,json=lastSeekHead,proto3" json:"last_seek_head,omitempty"`
 	Rewinds      []*ShardCursorRecord_Interruption `protobuf:"bytes,13,rep,name=rewinds,proto3" json:"rewinds,omitempty"`
-	// For a history; see shard.History.
+	// For a history; see shard.Truncation.
 	Truncated    int64 `protobuf:"varint,14,opt,name=truncated,proto3" json:"truncated,omitempty"`
 	TruncatedAge int64 `protobuf:"varint,15,opt,name=truncated_age,json=truncatedAge,proto3" json:"truncated_age,omitempty"`
 	// See shard.CreateCursor.
@@ -1990,13 +1990,15 @@ type ShardCursorRecord struct {
 	// The version and model.Cause of an unacknowledged gap of unknown size, or 0.
 	UnknownGapVersion uint64 `protobuf:"varint,17,opt,name=unknown_gap_version,json=unknownGapVersion,proto3" json:"unknown_gap_version,omitempty"`
 	UnknownGapCause   uint32 `protobuf:"varint,18,opt,name=unknown_gap_cause,json=unknownGapCause,proto3" json:"unknown_gap_cause,omitempty"`
-	// The model.Cause of shard.History.TruncatedBy.
+	// The model.Cause of the shard.Truncation.
 	TruncatedBy uint32 `protobuf:"varint,19,opt,name=truncated_by,json=truncatedBy,proto3" json:"truncated_by,omitempty"`
 	// See shard.Seek.Adjusted.
-	LastSeekAdjusted bool   `protobuf:"varint,20,opt,name=last_seek_adjusted,json=lastSeekAdjusted,proto3" json:"last_seek_adjusted,omitempty"`
-	MinVersion       uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	LastSeekAdjusted bool `protobuf:"varint,20,opt,name=last_seek_adjusted,json=lastSeekAdjusted,proto3" json:"last_seek_adjusted,omitempty"`
+	// For a history that has inherited.
+	Inherited     []*ShardCursorRecord_Coverage `protobuf:"bytes,21,rep,name=inherited,proto3" json:"inherited,omitempty"`
+	MinVersion    uint32                        `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardCursorRecord) Reset() {
@@ -2167,6 +2169,13 @@ func (x *ShardCursorRecord) GetLastSeekAdjusted() bool {
 		return x.LastSeekAdjusted
 	}
 	return false
+}
+
+func (x *ShardCursorRecord) GetInherited() []*ShardCursorRecord_Coverage {
+	if x != nil {
+		return x.Inherited
+	}
+	return nil
 }
 
 func (x *ShardCursorRecord) GetMinVersion() uint32 {
@@ -2908,6 +2917,83 @@ func (x *ShardCursorRecord_Interruption) GetTimes() uint32 {
 	return 0
 }
 
+// See shard.Coverage.
+type ShardCursorRecord_Coverage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Address       []byte                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	Floor         uint64                 `protobuf:"varint,2,opt,name=floor,proto3" json:"floor,omitempty"`
+	Truncated     int64                  `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	TruncatedAge  int64                  `protobuf:"varint,4,opt,name=truncated_age,json=truncatedAge,proto3" json:"truncated_age,omitempty"`
+	TruncatedBy   uint32                 `protobuf:"varint,5,opt,name=truncated_by,json=truncatedBy,proto3" json:"truncated_by,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardCursorRecord_Coverage) Reset() {
+	*x = ShardCursorRecord_Coverage{}
+	mi := &file_shard_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardCursorRecord_Coverage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardCursorRecord_Coverage) ProtoMessage() {}
+
+func (x *ShardCursorRecord_Coverage) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardCursorRecord_Coverage.ProtoReflect.Descriptor instead.
+func (*ShardCursorRecord_Coverage) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{25, 2}
+}
+
+func (x *ShardCursorRecord_Coverage) GetAddress() []byte {
+	if x != nil {
+		return x.Address
+	}
+	return nil
+}
+
+func (x *ShardCursorRecord_Coverage) GetFloor() uint64 {
+	if x != nil {
+		return x.Floor
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord_Coverage) GetTruncated() int64 {
+	if x != nil {
+		return x.Truncated
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord_Coverage) GetTruncatedAge() int64 {
+	if x != nil {
+		return x.TruncatedAge
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord_Coverage) GetTruncatedBy() uint32 {
+	if x != nil {
+		return x.TruncatedBy
+	}
+	return 0
+}
+
 var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
@@ -3096,7 +3182,7 @@ const file_shard_proto_rawDesc = "" +
 	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12;\n" +
 	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xbf\a\n" +
+	"minVersion\"\xa7\t\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -3121,7 +3207,8 @@ const file_shard_proto_rawDesc = "" +
 	"\x13unknown_gap_version\x18\x11 \x01(\x04R\x11unknownGapVersion\x12*\n" +
 	"\x11unknown_gap_cause\x18\x12 \x01(\rR\x0funknownGapCause\x12!\n" +
 	"\ftruncated_by\x18\x13 \x01(\rR\vtruncatedBy\x12,\n" +
-	"\x12last_seek_adjusted\x18\x14 \x01(\bR\x10lastSeekAdjusted\x12\x1f\n" +
+	"\x12last_seek_adjusted\x18\x14 \x01(\bR\x10lastSeekAdjusted\x12C\n" +
+	"\tinherited\x18\x15 \x03(\v2%.posthouse.ShardCursorRecord.CoverageR\tinherited\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +
@@ -3130,7 +3217,13 @@ const file_shard_proto_rawDesc = "" +
 	"\x03gen\x18\x03 \x01(\x04R\x03gen\x1a>\n" +
 	"\fInterruption\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12\x14\n" +
-	"\x05times\x18\x02 \x01(\rR\x05times\"\xd5\x01\n" +
+	"\x05times\x18\x02 \x01(\rR\x05times\x1a\xa0\x01\n" +
+	"\bCoverage\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x14\n" +
+	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12\x1c\n" +
+	"\ttruncated\x18\x03 \x01(\x03R\ttruncated\x12#\n" +
+	"\rtruncated_age\x18\x04 \x01(\x03R\ftruncatedAge\x12!\n" +
+	"\ftruncated_by\x18\x05 \x01(\rR\vtruncatedBy\"\xd5\x01\n" +
 	"\x0fShardLossRecord\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x03R\x05since\x12#\n" +
 	"\rsuspend_cause\x18\x02 \x01(\rR\fsuspendCause\x12C\n" +
@@ -3184,7 +3277,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardPosition)(nil),                  // 1: posthouse.ShardPosition
@@ -3222,11 +3315,12 @@ var file_shard_proto_goTypes = []any{
 	(*ShardPrepend_Message)(nil),           // 33: posthouse.ShardPrepend.Message
 	(*ShardCursorRecord_Holder)(nil),       // 34: posthouse.ShardCursorRecord.Holder
 	(*ShardCursorRecord_Interruption)(nil), // 35: posthouse.ShardCursorRecord.Interruption
-	(*Refusal)(nil),                        // 36: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 37: posthouse.ShardEndTransaction
+	(*ShardCursorRecord_Coverage)(nil),     // 36: posthouse.ShardCursorRecord.Coverage
+	(*Refusal)(nil),                        // 37: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 38: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	36, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	37, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	2,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	3,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	4,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -3243,7 +3337,7 @@ var file_shard_proto_depIdxs = []int32{
 	15, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	16, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
 	20, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	37, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	38, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
 	17, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
 	18, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
 	19, // 20: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
@@ -3252,19 +3346,20 @@ var file_shard_proto_depIdxs = []int32{
 	33, // 23: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
 	32, // 24: posthouse.ShardPrepend.sources:type_name -> posthouse.ShardPrepend.Source
 	1,  // 25: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	36, // 26: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	37, // 26: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
 	1,  // 27: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
 	1,  // 28: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
 	1,  // 29: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
 	34, // 30: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
 	35, // 31: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
 	35, // 32: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	1,  // 33: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	34, // [34:34] is the sub-list for method output_type
-	34, // [34:34] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	36, // 33: posthouse.ShardCursorRecord.inherited:type_name -> posthouse.ShardCursorRecord.Coverage
+	1,  // 34: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -3280,7 +3375,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   36,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -2373,7 +2373,7 @@ type SeekRequest struct {
 	// The request is refused unless seeks equals CursorStats.seeks.
 	Seeks  uint64 `protobuf:"varint,4,opt,name=seeks,proto3" json:"seeks,omitempty"`
 	DryRun bool   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// If adjust is set, a position before the oldest retained message means that message, and is not refused.
+	// If adjust is set, a position is not refused because the history lacks messages since then.
 	Adjust        bool `protobuf:"varint,6,opt,name=adjust,proto3" json:"adjust,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

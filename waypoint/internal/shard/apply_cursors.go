@@ -27,7 +27,8 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	m.cursors[x.Sub] = c
 	topic.addCursor(c)
 	if c.retains() {
-		m.retainers, c.truncation.time = append(m.retainers, c), m.time
+		m.retainers = append(m.retainers, c)
+		c.truncation.Time = m.time
 	}
 	m.Expiries.setOldestBound(c, m.time)
 	m.Expiries.park(c, ruleTTL)

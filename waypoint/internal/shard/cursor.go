@@ -31,7 +31,8 @@ type cursor struct {
 
 	interruptions interruptions
 	seeks         seeks
-	truncation    truncation // only for a history
+	truncation    Truncation // only for a history
+	inherited     []Coverage // only for a history; nil until it has inherited
 
 	heapIndex [numHeapOrders]int // 1-based index in each heap; 0 if absent
 	heapKey   [numHeapOrders]uint64

@@ -173,7 +173,8 @@ func (r *replica) memory() string {
 	for _, c := range r.Cursors() {
 		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, slices.Collect(r.cursors[c.Sub].ranges.from(0)), r.failed(c.Sub),
 			r.cursors[c.Sub].interruptions)
-		fmt.Fprintf(&b, "seeks %v truncation %v\n", r.cursors[c.Sub].seeks, r.cursors[c.Sub].truncation)
+		fmt.Fprintf(&b, "seeks %v truncation %v inherited %v\n", r.cursors[c.Sub].seeks, r.cursors[c.Sub].truncation,
+			r.cursors[c.Sub].inherited)
 	}
 	for _, l := range r.Streams() {
 		fmt.Fprintf(&b, "%+v %+v %+v fence %d\n", l, r.Refusals(l.ID), r.streams[l.ID].uploads, r.streams[l.ID].fence)

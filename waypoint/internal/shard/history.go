@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -32,11 +31,6 @@ type History struct {
 	// Growing means that a new history that covers the view is about to inherit older messages. Blocked means that the
 	// view's own history cannot inherit all of them yet, because its topic has a hole among them.
 	Growing, Blocked bool
-
-	// Truncated is the elapsed time at which the first source began or last dropped a message. That message was at least
-	// TruncatedAge milliseconds old. TruncatedBy is why it was dropped, or 0 if none was.
-	Truncated, TruncatedAge int64
-	TruncatedBy             model.Cause
 }
 
 // HistorySource is the topic of a history, which has all retained messages of Address after Floor, and possibly others.
@@ -45,15 +39,6 @@ type HistorySource struct {
 	Address string // or a pattern
 	Floor   uint64
 }
-
-// truncation holds the Truncated fields of a History.
-type truncation struct {
-	time, age int64
-	cause     model.Cause
-}
-
-// complete returns the elapsed time since which the history has every message.
-func (t truncation) complete() int64 { return t.time - t.age }
 
 // Retains reports whether the cursor holds a history instead of serving a subscriber.
 func (c *Cursor) Retains() bool { return c.Owner == model.RetentionOwner }
@@ -64,35 +49,37 @@ func (c *cursor) retains() bool { return c.owner == model.RetentionOwner }
 func (m *Machine) History(view View) (h History, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	var longest *cursor
-	for _, c := range m.retainers {
-		if c.covers(view) && (longest == nil || c.precedes(longest)) {
-			longest = c
-		}
-	}
+	longest := m.longestHistory(view)
 	if longest == nil {
 		return h, false
 	}
-	h = History{
-		Sources: []HistorySource{longest.asSource()}, Floor: longest.floor.Seq,
-		Truncated: longest.truncation.time, TruncatedAge: longest.truncation.age, TruncatedBy: longest.truncation.cause,
-	}
-	for _, heir := range m.retainers {
-		if heir.covers(view) && heir.mayInherit() {
-			m.addInheritance(&h, heir, view)
+	h = History{Sources: []HistorySource{longest.asSource()}, Floor: longest.floor.Seq}
+	for _, newer := range m.retainers {
+		if newer.covers(view) && newer.mayInherit() {
+			m.addInheritance(&h, newer, view)
 		}
 	}
 	return h, true
 }
 
-// addInheritance adds to the history of a view what a new history that covers it has yet to inherit from narrower ones.
-func (m *Machine) addInheritance(h *History, heir *cursor, view View) {
+// longestHistory returns the history that covers a view and reaches furthest back, or nil.
+func (m *Machine) longestHistory(view View) (longest *cursor) {
 	for _, c := range m.retainers {
-		if c.floor.Seq >= h.Sources[0].Floor || !heir.covers(c.topic.view) {
+		if c.covers(view) && (longest == nil || c.precedes(longest)) {
+			longest = c
+		}
+	}
+	return longest
+}
+
+// addInheritance adds to the history of a view what a new history that covers it has yet to inherit from narrower ones.
+func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
+	for _, c := range m.retainers {
+		if c.floor.Seq >= h.Sources[0].Floor || !newer.covers(c.topic.view) {
 			continue
 		}
-		isOwn := heir.topic.view == view
-		if hole, ok := heir.topic.holes.last(); ok && hole.Through > c.floor.Seq {
+		isOwn := newer.topic.view == view
+		if hole, ok := newer.topic.holes.last(); ok && hole.Through > c.floor.Seq {
 			// A hole cannot be filled. But the topic is not held for this source, so the hole ends with the backlog before it.
 			h.Blocked = h.Blocked || isOwn
 			continue
@@ -113,14 +100,17 @@ func (c *cursor) asSource() HistorySource {
 }
 
 // mayInherit reports whether a history can still take older messages. Once it has dropped one, it would drop those too.
-func (c *cursor) mayInherit() bool { return c.seeks.count == 0 && c.truncation.cause == 0 }
+func (c *cursor) mayInherit() bool { return c.seeks.count == 0 && c.truncation.Cause == 0 }
 
 // precedes reports whether c's history is longer than another. Of two with the same messages, the one that began earlier is.
 func (c *cursor) precedes(other *cursor) bool {
 	if c.floor.Seq != other.floor.Seq {
 		return c.floor.Seq < other.floor.Seq
 	}
-	return c.truncation.complete() < other.truncation.complete()
+	if a, b := c.truncation.complete(), other.truncation.complete(); a != b {
+		return a < b
+	}
+	return c.sub < other.sub // so that all replicas choose the same one
 }
 
 // Retains reports whether a subscription holds a history. Unlike Cursor, it is cheap enough to call per batch.
@@ -143,33 +133,6 @@ func (m *Machine) retained() (sum Totals) {
 		sum = sum.Add(stored)
 	}
 	return sum
-}
-
-// recordTruncation records that a history has dropped its oldest messages.
-func (c *cursor) recordTruncation(cause model.Cause, time int64) {
-	if cause == model.CauseExpired {
-		return // no replay would have delivered them, so the history is still complete
-	}
-	c.truncation = truncation{time: time, cause: cause}
-	if cause == model.CauseMaxAge {
-		c.truncation.age = c.limits.MaxAge().Milliseconds()
-	}
-	c.dirty |= dirtyCursor
-}
-
-// inheritTruncation gives a history the latest drop of the related ones, because what it has inherited lacks those messages.
-func (m *Machine) inheritTruncation(heir *cursor) {
-	for _, c := range m.retainers {
-		if c.truncation.cause == 0 || !model.AreNested(c.topic.view.Address, heir.topic.view.Address) {
-			continue
-		}
-		// Comparing every field makes the result independent of the order, which may differ between replicas.
-		a, b := c.truncation, heir.truncation
-		order := cmp.Or(cmp.Compare(a.complete(), b.complete()), cmp.Compare(a.time, b.time), cmp.Compare(a.cause, b.cause))
-		if b.cause == 0 || order > 0 {
-			heir.truncation = a
-		}
-	}
 }
 
 // MessagesBefore reads up to n messages of a topic, without their payloads, newest first. Their seqs are above after

@@ -62,8 +62,13 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 	}
 	r.Interruptions = c.interruptions.proto()
 	r.Seeks, r.LastSeekId, r.LastSeekHead, r.Rewinds = c.seeks.count, c.seeks.lastID, c.seeks.lastHead, c.seeks.rewinds.proto()
-	r.Truncated, r.TruncatedAge = c.truncation.time, c.truncation.age
-	r.TruncatedBy = uint32(c.truncation.cause)
+	r.Truncated, r.TruncatedAge = c.truncation.Time, c.truncation.Age
+	r.TruncatedBy = uint32(c.truncation.Cause)
+	for _, x := range c.inherited {
+		r.Inherited = append(r.Inherited, &pb.ShardCursorRecord_Coverage{
+			Address: []byte(x.Address), Floor: x.Floor, Truncated: x.Time, TruncatedAge: x.Age, TruncatedBy: uint32(x.Cause),
+		})
+	}
 	r.LastSeekAdjusted = c.seeks.adjusted
 	r.Definition, r.UnknownGapVersion, r.UnknownGapCause = []byte(c.definition), c.unknownGap.version, uint32(c.unknownGap.cause)
 	return r
@@ -96,9 +101,16 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 	c.interruptions = interruptionsFromProto(r.Interruptions)
 	c.seeks = seeks{count: r.Seeks, lastID: r.LastSeekId, lastHead: r.LastSeekHead, rewinds: interruptionsFromProto(r.Rewinds)}
 	c.seeks.adjusted = r.LastSeekAdjusted
-	c.truncation = truncation{time: r.Truncated, age: r.TruncatedAge}
-	if c.truncation.cause, err = parseCause(uint64(r.TruncatedBy)); err != nil {
+	c.truncation = Truncation{Time: r.Truncated, Age: r.TruncatedAge}
+	if c.truncation.Cause, err = parseCause(uint64(r.TruncatedBy)); err != nil {
 		return nil, err
+	}
+	for _, x := range r.Inherited {
+		part := Coverage{Address: string(x.Address), Floor: x.Floor, Truncation: Truncation{Time: x.Truncated, Age: x.TruncatedAge}}
+		if part.Cause, err = parseCause(uint64(x.TruncatedBy)); err != nil {
+			return nil, err
+		}
+		c.inherited = append(c.inherited, part)
 	}
 	c.definition, c.unknownGap.version = string(r.Definition), r.UnknownGapVersion
 	c.payer = payerOf(c.owner, c.definition)

@@ -21,8 +21,8 @@ type Seek struct {
 	To        Position
 	Delivered uint64 // no message after this seq has been delivered
 
-	// Adjusted means that To is the start of the history, and the request was for an earlier position. If the history had
-	// dropped messages since then, GapCause is why, and the cursor gets a gap of unknown size.
+	// Adjusted means that the history does not have every message since the position that was requested. If it had
+	// dropped any since then, GapCause is why, and the cursor gets a gap of unknown size.
 	Adjusted bool
 	GapCause model.Cause
 }
@@ -105,6 +105,9 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		return
 	}
 	ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
+	if c.retains() {
+		ac.m.inheritCoverage(c)
+	}
 	c.gap.rewind(x.To.Seq)
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
@@ -127,9 +130,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 
 	c.seeks.count, c.seeks.lastID, c.seeks.lastHead = c.seeks.count+1, x.ID, c.topic.head.Seq
 	c.seeks.adjusted = x.Adjusted
-	if c.retains() {
-		ac.m.inheritTruncation(c)
-	} else if x.GapCause != 0 {
+	if x.GapCause != 0 && !c.retains() {
 		c.gap.version++
 		c.unknownGap = unknownGap{c.gap.version, x.GapCause}
 	}
