@@ -55,7 +55,10 @@ func (lc *lifecycle) isOrphan(id uint64) bool {
 }
 
 // task exists while a subscription has steps left. It is busy while a step is in progress.
-type task struct{ busy bool }
+type task struct {
+	busy        bool
+	seekFailure string // why the seek of a history last failed, so that each reason is logged once
+}
 
 // advance starts a subscription's next step, unless one is in progress, and retries the requests that are parked on it.
 func (lc *lifecycle) advance(id uint64) {

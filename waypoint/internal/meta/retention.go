@@ -41,13 +41,13 @@ func (r *retainer) reconcile() []*Subscription {
 	policy, _ := r.machine.Policy()
 	wanted, existing := policy.Retentions(), r.machine.retentions()
 	missing := maps.Clone(wanted)
-	heirs := maps.Clone(wanted) // those that may still have to inherit
+	inheriting := maps.Clone(wanted) // the rules whose history is not active yet
 	for _, s := range existing {
 		if s.State != Removing {
 			delete(missing, s.Address)
 		}
 		if s.State == Active {
-			delete(heirs, s.Address)
+			delete(inheriting, s.Address)
 		}
 	}
 	isSettled := true
@@ -55,7 +55,7 @@ func (r *retainer) reconcile() []*Subscription {
 		if _, isWanted := wanted[s.Address]; isWanted || s.State == Removing {
 			continue
 		}
-		if anyNested(maps.Keys(heirs), s.Address) {
+		if anyNested(maps.Keys(inheriting), s.Address) {
 			isSettled = false // a later tick removes it
 		} else if r.begin(s.Address) {
 			r.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: "the policy no longer retains these messages"}, func(outcome) {
@@ -158,8 +158,16 @@ func checkStart(text string) (string, error) {
 	return start.String(), nil
 }
 
+// The pauses before a failed seek is repeated. No client waits for that of a history, which can fail for as long as a
+// subscriber leaves a message unsettled.
+const (
+	seekRetryDelay        = 100 * time.Millisecond
+	historySeekRetryDelay = time.Second
+)
+
 // seekToStart moves the cursor of a new subscription to its start position, and then calls done. If the shard refuses,
-// it removes the subscription. The request names the cursor's first generation, so a late copy of it has no effect.
+// it removes the subscription, unless that is a history. The request names the cursor's first generation, so a late
+// copy of it has no effect.
 func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	if s.Start == "" {
 		done()
@@ -167,6 +175,10 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	}
 	t.busy = true
 	shard := lc.machine.Shard(s.Address)
+	retryDelay := seekRetryDelay
+	if s.retains() {
+		retryDelay = historySeekRetryDelay
+	}
 	lc.loop.Go(func() {
 		ctx, cancel := context.WithTimeout(lc.loop.Context(), callTimeout)
 		defer cancel()
@@ -178,7 +190,7 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 		if err != nil && !refused {
 			select {
 			case <-lc.loop.Context().Done():
-			case <-time.After(100 * time.Millisecond):
+			case <-time.After(retryDelay):
 			}
 		}
 		lc.loop.Post(func() {
@@ -186,6 +198,11 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 			case refused:
 				lc.refuseStart(t, s, refusal)
 			case err != nil:
+				if s.retains() && err.Error() != t.seekFailure {
+					t.seekFailure = err.Error()
+					lc.log.Warn("a new retention rule has not taken over the older messages yet; retrying",
+						"pattern", s.Address, "error", err)
+				}
 				lc.advance(s.ID)
 			default:
 				done()

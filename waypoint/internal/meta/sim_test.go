@@ -304,6 +304,8 @@ type simShards struct {
 	refuse    string            // cursors on this address are refused
 	failOneIn int               // one in this many calls fails; 0 for none
 	calls     int
+	seeks     int
+	seekError error // the result of every seek
 	down      bool
 	onEmpty   func() // called before the shard checks whether a cursor is empty
 	onFence   func() // called once, after the shard has fenced a cursor and before it responds
@@ -327,10 +329,31 @@ func (s *simShards) CallLeader(ctx context.Context, shard uint32, req proto.Mess
 		return s.checkLinks(check), nil
 	}
 	if _, ok := req.(*pb.SeekRequest); ok {
-		return new(pb.SeekResponse), nil // these shards store no messages
+		return s.seek()
 	}
 	stats, err := s.stats(ctx, shard, req.(*pb.StatsRequest).Subs)
 	return &pb.StatsResponse{Stats: stats}, err
+}
+
+// seek moves nothing, because these shards store no messages.
+func (s *simShards) seek() (proto.Message, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.seeks++
+	if s.seekError != nil {
+		return nil, s.seekError
+	}
+	return new(pb.SeekResponse), nil
+}
+
+// failSeeks sets the result of the following seeks, and returns the number of seeks since its last call.
+func (s *simShards) failSeeks(err error) (seeks int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.seekError = err
+	seeks = s.seeks
+	s.seeks = 0
+	return seeks
 }
 
 func (s *simShards) checkLinks(req *pb.CheckLinksRequest) *pb.CheckLinksResponse {
