@@ -185,15 +185,16 @@ func TestRetentionFollowsThePolicy(t *testing.T) {
 		t.Fatalf("got the histories %+v, want only %s with 10 messages", all, pattern)
 	}
 	c.publish("log.b", "other")
-	command(t, node, "those of 11 retained messages that are not in log.a", apply("pattern: log.a, retain-age: 1h", "--yes")...)
+	command(t, node, "deletes up to 11 messages that log.# retains for replay, except those of log.a",
+		apply("pattern: log.a, retain-age: 1h", "--yes")...)
 	awaitOnly("log.a")
 	command(t, node, "policy applied", apply("pattern: log.#, retain-age: 1h")...)
 	awaitOnly("log.#")
 
-	command(t, node, "deletes 7 retained messages", apply("pattern: log.#, retain-bytes: 4000", "--dry-run")...)
+	command(t, node, "deletes 7 messages that log.# retains", apply("pattern: log.#, retain-bytes: 4000", "--dry-run")...)
 	command(t, node, "policy applied", apply("pattern: log.#, retain-bytes: 4000", "--yes")...)
 	command(t, node, "log.a\t7xxx", "sub", "log.*", "--since", "earliest", "--count", "1")
 	commandFails(t, node, "deletes 3 messages", apply("pattern: log.#")...)
-	command(t, node, "deletes 3 retained messages", apply("pattern: log.#", "--yes")...)
+	command(t, node, "deletes 3 messages that log.# retains", apply("pattern: log.#", "--yes")...)
 	commandFails(t, node, "no policy retains", "sub", "log.a", "--since", "earliest")
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -60,7 +61,9 @@ func printPolicyChange(w io.Writer, change *admin.PolicyChange) {
 	printLimitsChanges(w, change)
 	printOrphanedQueues(w, change)
 	printPendingDeadLetters(w, change)
-	printRetentionChanges(w, change)
+	for _, text := range loss.OfRetention(change.Retention) {
+		fmt.Fprintln(w, "this change", human.Escape(text))
+	}
 	text := "policy applied, version %s\n"
 	if change.DryRun {
 		text = "dry run: nothing was changed; the current version is %s\n"

@@ -121,16 +121,3 @@ func printRetentions(w io.Writer, all []admin.Retention) {
 	}
 	t.flush()
 }
-
-func printRetentionChanges(w io.Writer, change *admin.PolicyChange) {
-	for _, r := range change.Retention {
-		amount := human.Plural(r.Drops, "retained message")
-		if r.Error != "" {
-			amount = "an unknown number of retained messages (" + human.Escape(r.Error) + ")"
-		}
-		if len(r.Except) > 0 {
-			amount = "those of " + amount + " that are not in " + human.Escape(strings.Join(r.Except, " or "))
-		}
-		fmt.Fprintf(w, "%s: this deletes %s, which cannot be replayed afterwards\n", human.Escape(r.Pattern), amount)
-	}
-}

@@ -31,17 +31,7 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 		add("ends the queue %s: new messages are no longer stored, which discards those that find no receiver; "+
 			"this detaches %s and freezes %s", q.Address, human.Plural(q.Consumers, "consumer"), backlog)
 	}
-	for _, h := range p.Retention {
-		switch {
-		case h.Error != "":
-			add("may delete messages that %s retains for replay: %s", h.Pattern, h.Error)
-		case h.Drops > 0 && len(h.Except) > 0:
-			add("deletes up to %s that %s retains for replay, except those of %s",
-				human.Plural(h.Drops, "message"), h.Pattern, strings.Join(h.Except, ", "))
-		case h.Drops > 0:
-			add("deletes %s that %s retains for replay", human.Plural(h.Drops, "message"), h.Pattern)
-		}
-	}
+	losses = append(losses, OfRetention(p.Retention)...)
 	for _, s := range p.Subscriptions {
 		switch {
 		case s.Error != "":
@@ -55,6 +45,23 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 	for _, d := range p.DeadLetters {
 		if d.To == "" {
 			add("drops up to %s of %s that wait for %s", human.Plural(d.Messages, "dead letter"), d.Name, d.From)
+		}
+	}
+	return losses
+}
+
+// OfRetention describes the retained messages that a new policy deletes. OfPolicy includes them.
+func OfRetention(changes []admin.RetentionChange) (losses []string) {
+	add := func(format string, args ...any) { losses = append(losses, fmt.Sprintf(format, args...)) }
+	for _, h := range changes {
+		switch {
+		case h.Error != "":
+			add("may delete messages that %s retains for replay: %s", h.Pattern, h.Error)
+		case h.Drops > 0 && len(h.Except) > 0:
+			add("deletes up to %s that %s retains for replay, except those of %s",
+				human.Plural(h.Drops, "message"), h.Pattern, strings.Join(h.Except, ", "))
+		case h.Drops > 0:
+			add("deletes %s that %s retains for replay", human.Plural(h.Drops, "message"), h.Pattern)
 		}
 	}
 	return losses
