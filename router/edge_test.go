@@ -65,6 +65,8 @@ func buildEdgeWith(t testing.TB, name string, c *cutter, change func(*Config), p
 		Edge: &Edge{Incarnation: 1, DecodePolicies: decodeFakePolicies}}
 	if c != nil {
 		cfg.DialNode = c.dialer(name)
+	} else if isSimulated(t) {
+		cfg.DialNode = dialPeer
 	}
 	for _, r := range parents {
 		cfg.Edge.Uplinks = append(cfg.Edge.Uplinks, r.cfg.Nodes.Addr().String())

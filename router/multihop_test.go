@@ -42,8 +42,7 @@ func (c *cutter) dialer(from string) func(context.Context, Peer) (net.Conn, erro
 		if c.cut[k] {
 			return nil, fmt.Errorf("%s is cut off", p.Address)
 		}
-		var d net.Dialer
-		nc, err := d.DialContext(ctx, "tcp", p.Address)
+		nc, err := dialPeer(ctx, p)
 		if err == nil {
 			c.conns[k] = append(c.conns[k], nc)
 		}

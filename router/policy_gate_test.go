@@ -44,22 +44,22 @@ func (s *startingStore) receivePolicy() {
 	}
 }
 
-func TestClientsWaitForTheFirstPolicy(t *testing.T) {
-	mostlyWaits(t)
-	st := newStartingStore()
-	r := start(t, func(c *Config) { c.Store = st })[0]
-	go func() {
-		for r.drainer.count() == 0 {
-			time.Sleep(time.Millisecond)
-		}
-		time.Sleep(200 * time.Millisecond)
-		st.receivePolicy()
-	}()
+// wantAttachToWaitForPolicy attaches to the queue at r. The policy arrives before any router would stop waiting.
+func (s *startingStore) wantAttachToWaitForPolicy(t *testing.T, r *Router) {
+	t.Helper()
+	defer time.AfterFunc(persistedPolicyWait/2, s.receivePolicy).Stop()
 	receiver(t, r, "jobs", 10)
-	if !st.received.Load() {
-		t.Error("the attach was answered before the policy had arrived")
+	if !s.received.Load() {
+		t.Fatal("the attach was answered before the policy had arrived")
 	}
-	st.sub.hasCredit(t, "10")
+	s.sub.hasCredit(t, "10")
+}
+
+func TestClientsWaitForTheFirstPolicy(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st := newStartingStore()
+		st.wantAttachToWaitForPolicy(t, start(t, func(c *Config) { c.Store = st })[0])
+	})
 }
 
 // A node that cannot reach its cluster serves clients after all. Those that turn out to use a queue keep their links.
@@ -75,21 +75,11 @@ func TestG09ClientsAreServedWithoutTheFirstPolicy(t *testing.T) {
 }
 
 func TestEdgeClientsWaitForTheFirstPolicy(t *testing.T) {
-	mostlyWaits(t)
-	st := newStartingStore()
-	st.distribution = map[string]store.Distribution{"jobs": store.Queue} // for Policies
-	e := buildEdge(t, "e", nil, start(t, func(c *Config) { c.Store = st })[0])
-	run(t, []*Router{e})
-	go func() {
-		for e.drainer.count() == 0 {
-			time.Sleep(time.Millisecond)
-		}
-		time.Sleep(200 * time.Millisecond)
-		st.receivePolicy()
-	}()
-	receiver(t, e, "jobs", 10)
-	if !st.received.Load() {
-		t.Error("the attach was answered before the policy had arrived")
-	}
-	st.sub.hasCredit(t, "10")
+	simulate(t, func(t *testing.T) {
+		st := newStartingStore()
+		st.distribution = map[string]store.Distribution{"jobs": store.Queue} // for Policies
+		e := buildEdge(t, "e", nil, start(t, func(c *Config) { c.Store = st })[0])
+		run(t, []*Router{e})
+		st.wantAttachToWaitForPolicy(t, e)
+	})
 }

@@ -30,6 +30,9 @@ func TestMain(m *testing.M) {
 
 func listen(t testing.TB) net.Listener {
 	t.Helper()
+	if isSimulated(t) {
+		return listenOnPipe(t)
+	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -87,6 +90,9 @@ func build(t testing.TB, change ...func(*Config)) []*Router {
 		}
 	}
 	for i := range configs {
+		if isSimulated(t) {
+			configs[i].DialNode = dialPeer
+		}
 		change[i](&configs[i])
 	}
 	for _, cfg := range configs {
@@ -178,7 +184,11 @@ func background(t testing.TB) context.Context {
 
 func session(t testing.TB, r *Router) *goamqp.Session {
 	t.Helper()
-	conn, err := goamqp.Dial(background(t), r.url(), nil)
+	nc, err := dialListener(background(t), r.cfg.Clients.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	conn, err := goamqp.NewConn(background(t), nc, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

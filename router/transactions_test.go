@@ -88,7 +88,9 @@ type txnFixture struct {
 }
 
 func newTxnFixture(t *testing.T, change func(*Config)) *txnFixture {
-	mostlyWaits(t)
+	if !isSimulated(t) {
+		mostlyWaits(t)
+	}
 	fake, sub := durableStore()
 	fake.admission = store.Admission{Kind: store.Durable}
 	fake.distribution = map[string]store.Distribution{"balanced": store.Balanced}
@@ -118,9 +120,12 @@ func (f *txnFixture) wantError(err error, condition amqp.Symbol, text string) {
 }
 
 func (f *txnFixture) dial() *txnclient.Client {
-	c, err := txnclient.Dial(background(f), f.router.cfg.Clients.Addr().String(), nil)
+	nc, err := dialListener(background(f), f.router.cfg.Clients.Addr().String())
+	f.ok(err)
+	c, err := txnclient.New(nc, nil)
 	f.ok(err)
 	f.Cleanup(c.Close)
+	f.ok(c.AttachCoordinator(background(f)))
 	return c
 }
 

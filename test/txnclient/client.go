@@ -71,6 +71,11 @@ func Connect(ctx context.Context, address string, login *endpoint.Credentials) (
 	if err != nil {
 		return nil, err
 	}
+	return New(nc, login)
+}
+
+// New is like Connect, on a connection that the Client then owns.
+func New(nc net.Conn, login *endpoint.Credentials) (_ *Client, err error) {
 	if login == nil {
 		login = &endpoint.Credentials{}
 	}
