@@ -181,12 +181,12 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	if req.Count < 0 {
 		return result, invalidf("count: %d is negative", req.Count)
 	}
+	if err := amqp.CheckPlainAddress(req.To); err != nil {
+		return result, invalidf("to: %v", err)
+	}
 	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
 	if err != nil {
 		return result, err
-	}
-	if err := amqp.CheckPlainAddress(req.To); err != nil {
-		return result, invalidf("to: %v", err)
 	}
 	to := amqp.CanonicalAddress(req.To)
 	switch {

@@ -84,7 +84,7 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 		switch limits, kept := limitsAfter(s, all, next); {
 		case !kept:
 			c.Removed, c.Drops, c.Error = true, s.Stats.GetMessages(), s.StatsError
-			c.Except = heirsOfPart(s, from.Retentions(), next)
+			c.Except = rulesKeepingPart(s, from.Retentions(), next)
 		case limits != rpc.Limits(s.Limits) && mayDrop(s, limits):
 			var counted [1]admin.LimitsChange
 			a.countDrops(ctx, s.Shard, []dropQuery{{0, s.Id, limits}}, counted[:])
@@ -130,8 +130,8 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 	return longest, kept
 }
 
-// heirsOfPart returns the sorted patterns of the new rules that keep a part of a history in full.
-func heirsOfPart(s *pb.SubscriptionInfo, before, after map[string]model.Limits) (patterns []string) {
+// rulesKeepingPart returns the sorted patterns of the new rules that keep a part of a history in full.
+func rulesKeepingPart(s *pb.SubscriptionInfo, before, after map[string]model.Limits) (patterns []string) {
 	for _, pattern := range slices.Sorted(maps.Keys(after)) {
 		_, exists := before[pattern] // it inherits nothing then
 		limits := after[pattern]

@@ -1,6 +1,7 @@
 package waypoint
 
 import (
+	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -78,5 +79,40 @@ func TestExplainQueueLimits(t *testing.T) {
 	}
 	if e := explain(p, "orders"); e.QueueLimits != nil {
 		t.Errorf("topic: got queue limits %+v, want none", e.QueueLimits)
+	}
+}
+
+// These are refused before the cluster is asked, so the Admin needs none.
+func TestOperatorsCannotUseOtherBrokersSpellings(t *testing.T) {
+	a := new(Admin)
+	for _, address := range []string{"/queues/orders", "topic://orders", "orders::billing"} {
+		errs := map[string]error{}
+		_, errs["create"] = a.CreateSubscription(t.Context(), nil, admin.CreateSubscriptionRequest{Name: "billing", Address: address})
+		_, errs["requeue"] = a.Requeue(t.Context(), nil, admin.RequeueRequest{To: address})
+		_, errs["broker rule"] = a.completeBrokerRule(t.Context(), new(model.Policy), model.BrokerRule{Address: address})
+		for operation, err := range errs {
+			if !errors.Is(err, admin.ErrInvalid) || !strings.Contains(err.Error(), `write "orders"`) {
+				t.Errorf("%s with %s: got %v, want a refusal that names the plain address", operation, address, err)
+			}
+		}
+	}
+}
+
+func TestRulesKeepingPartOfAHistory(t *testing.T) {
+	limits := model.Limits{MaxAgeMS: 60_000, MaxBytes: 1000}
+	history := &pb.SubscriptionInfo{Address: "news.#", Limits: limits.Encode(), Stats: &pb.CursorStats{Bytes: 500}}
+	before := map[string]model.Limits{"news.#": limits, "news.existing": limits}
+	after := map[string]model.Limits{
+		"news.same":     limits,
+		"news.fits":     {MaxAgeMS: 60_000, MaxBytes: 500}, // what is stored counts, not the old limit
+		"news.ageless":  {MaxAgeMS: model.Unlimited, MaxBytes: 1000},
+		"news.smaller":  {MaxAgeMS: 60_000, MaxBytes: 499},
+		"news.shorter":  {MaxAgeMS: 59_999, MaxBytes: 1000},
+		"news.existing": limits, // only a new rule inherits
+		"sport":         limits,
+	}
+	want := []string{"news.ageless", "news.fits", "news.same"}
+	if got := rulesKeepingPart(history, before, after); !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -350,6 +350,16 @@ func TestDeadLetterAddresses(t *testing.T) {
 	}
 }
 
+func TestRulesRefuseOtherBrokersSpellings(t *testing.T) {
+	for _, field := range []string{"pattern", "dead-letter-address"} {
+		for _, address := range []string{"/queues/orders", "topic://orders", "orders::billing"} {
+			if err := LookupField(field).Set(new(Rule), address); err == nil || !strings.Contains(err.Error(), `write "orders"`) {
+				t.Errorf("%s: %s: got %v, want a refusal that names the plain address", field, address, err)
+			}
+		}
+	}
+}
+
 func TestMatch(t *testing.T) {
 	for _, test := range []struct {
 		pattern, address string
