@@ -64,6 +64,18 @@ func TestOpenStackDriver(t *testing.T) {
 	run("migration", "threading", "stored", testMigration)
 }
 
+// TestOpenStackDriverTiming runs the driver's unit tests, which need no cluster.
+func TestOpenStackDriverTiming(t *testing.T) {
+	if err := checkOslo(); err != nil {
+		t.Skip(err)
+	}
+	cmd := exec.Command(python, "-B", "testdata/openstack_timing.py")
+	cmd.Env = driverEnv{site: filepath.Join(testenv.Root(), "deploy/openstack")}.variables(t)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
 // testNotificationFailover kills the shard's leader while the notifier and the listeners are connected to it, and while
 // the notifier waits for the outcome of a notification that is already stored.
 func testNotificationFailover(t *testing.T, env driverEnv) {
