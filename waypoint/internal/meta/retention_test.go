@@ -16,7 +16,7 @@ import (
 func (c *cluster) retainOnly(pattern string, bytes uint64) {
 	c.t.Helper()
 	policy := model.Policy{Rules: []model.Rule{{Pattern: pattern, RetainBytes: bytes}}}
-	if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: policy.Encode()}); err != nil {
+	if err := send(c.sim, c.client, &pb.SetPolicyRequest{Policy: policy.Encode()}); err != nil {
 		c.t.Fatal(err)
 	}
 }
