@@ -1,0 +1,119 @@
+"""Tests of the OpenStack driver's decisions. They use a fake clock and connection, and no cluster."""
+
+import unittest
+from unittest import mock
+
+import oslo_messaging
+from oslo_messaging._drivers import common
+
+from posthouse_oslo import connection, driver, once
+
+
+class WithClock(unittest.TestCase):
+    """Replaces time.monotonic with self.now."""
+
+    def setUp(self):
+        self.now = 100
+        clock = mock.patch("time.monotonic", lambda: self.now)
+        clock.start()
+        self.addCleanup(clock.stop)
+
+
+def stored_request(conn, ttl=0):
+    message = driver._encode({"request": common.serialize_msg({"method": "work"})}, ttl=ttl, first_acquirer=True)
+    return driver._StoredRequest(conn, message, "key", reply_timeout=30), message
+
+
+class FakeConnection:
+    """Records what a RequestQueue asks of its connection."""
+
+    def __init__(self):
+        self.confirmations, self.sent, self.browsers, self.timers = [], [], [], []
+        self.settle, self.detach = mock.Mock(), mock.Mock()
+        self.send, self.keep_attached = self.sent.append, self.browsers.append
+
+    def confirm(self, key, on_done):
+        self.confirmations.append(on_done)
+
+    def call_later(self, delay, function):
+        self.timers.append(function)
+
+    def call_soon(self, function):
+        function()
+
+
+class AtMostOnce(unittest.TestCase):
+    def setUp(self):
+        self.conn, self.ran = FakeConnection(), []
+        self.queue = once.RequestQueue(self.conn, "requests", "claims", self.ran.append)
+
+    def arrive(self, confirmed):
+        request, message = stored_request(self.conn)
+        self.queue.add(request, message, "key")
+        self.conn.confirmations.pop()(confirmed)
+        return request
+
+    def test_a_confirmed_request_runs_without_a_claim(self):
+        request = self.arrive(confirmed=True)
+        self.assertEqual((self.ran, self.conn.sent), ([request], []))
+
+    def test_a_purged_claim_is_stored_again(self):
+        request = self.arrive(confirmed=False)
+        self.conn.sent[0].on_done(None)
+        self.conn.timers.pop()()
+        first, second = self.conn.sent
+        self.assertNotEqual(first._message.id, second._message.id)
+        second.on_done(None)
+        [browser] = self.conn.browsers
+        self.assertEqual(self.ran, [])
+
+        browser.on_message(second._message, "claim")
+        self.conn.timers.pop()()
+        self.assertEqual((self.ran, len(self.conn.sent)), ([request], 2))
+
+    def test_a_stop_runs_the_confirmed_requests_behind_an_undecided_one(self):
+        self.arrive(confirmed=False)
+        request = self.arrive(confirmed=True)
+        self.assertEqual(self.ran, [])
+        with self.assertLogs(once.LOG):
+            self.queue.wait_idle(0)
+        self.assertEqual(self.ran, [request])
+        self.conn.settle.assert_not_called()
+
+
+class Fanouts(unittest.TestCase):
+    def test_a_fanout_keeps_its_credit_until_a_worker_has_it(self):
+        conn = FakeConnection()
+        listener = driver._Listener(conn, reply_timeout=30)
+        _, message = stored_request(conn)
+        self.assertIsNone(listener.on_fanout(message, "key"))
+        self.assertEqual(listener.on_fanout(message, "repeat"), connection.ACCEPT)
+        [fanout] = listener.poll(timeout=0, batch_size=2)
+        conn.settle.assert_not_called()
+        fanout.acknowledge()
+        conn.settle.assert_called_once_with("key", connection.ACCEPT)
+
+
+class ExpiryAtTheWorker(WithClock):
+    def test_a_call_runs_until_its_timeout(self):
+        conn = mock.Mock()
+        request, _ = stored_request(conn, ttl=5)
+        self.now += 4.9
+        request.acknowledge()
+        conn.settle.assert_called_once_with("key", connection.ACCEPT)
+
+    def test_a_call_that_has_timed_out_is_skipped_and_returns_its_credit(self):
+        conn = mock.Mock()
+        request, _ = stored_request(conn, ttl=5)
+        self.now += 5
+        self.assertRaises(oslo_messaging.MessagingTimeout, request.acknowledge)
+        conn.settle.assert_called_once_with("key", connection.ACCEPT)
+
+    def test_a_cast_never_expires(self):
+        request, _ = stored_request(mock.Mock())
+        self.now += 365 * 24 * 3600
+        request.acknowledge()
+
+
+if __name__ == "__main__":
+    unittest.main()
