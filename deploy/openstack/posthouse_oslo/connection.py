@@ -12,6 +12,7 @@ same thread.
 """
 
 import collections
+import heapq
 import itertools
 import logging
 import os
@@ -176,7 +177,7 @@ class Connection:
         self._links = {}  # _Sender or Receiver by link name
         self._unsettled = {}  # (Receiver, proton.Delivery) by key
         self._confirming = {}  # (Receiver, on_done) by proton.Delivery
-        self._timers = []  # (time, function)
+        self._timers = []  # a heap of (time, number, function)
         self._host = None
         self._quorum = quorum.Watch(self._hosts, options, tls)
         self._quorum_link = Receiver(quorum.ADDRESS, None, 0)
@@ -214,13 +215,9 @@ class Connection:
             self._drained.wait(STOP_TIMEOUT)
 
     def close(self):
-        """Sends the outcomes, waits for replies until their deadlines, fails all other messages, and disconnects."""
+        """Sends the outcomes, waits up to STOP_TIMEOUT for replies, fails all other messages, and disconnects."""
         self._post(self._start_close)
         self._thread.join()
-
-    def call_soon(self, function):
-        """Has the I/O thread call a function."""
-        self._post(function)
 
     def _post(self, function, *args):
         with self._lock:
@@ -253,7 +250,7 @@ class Connection:
             self._close_link(receiver)
 
     def call_later(self, delay, function):
-        self._timers.append((time.monotonic() + delay, function))
+        heapq.heappush(self._timers, (time.monotonic() + delay, next(self._numbers), function))
 
     # Connecting
 
@@ -389,6 +386,9 @@ class Connection:
         self._closing = True
         for sender in self._senders.values():
             self._abandon(sender, lambda o: o.stored or not o.repeatable, lambda o: _not_sent(o, "the transport is closed"))
+            # A caller that is changing its node is back soon. One that has died must not hold up the server's stop.
+            for reply in [*sender.waiting, *sender.in_flight.values()]:
+                reply.deadline = min(reply.deadline, time.monotonic() + STOP_TIMEOUT)
         for receiver in list(self._receivers):
             self._fail_attach(receiver, "the transport is closed", final=True)
 
@@ -409,9 +409,8 @@ class Connection:
                     self._close_link(sender)
         for receiver in [self._quorum_link, *self._receivers]:
             self._open_receiver(receiver)
-        for timer in [timer for timer in self._timers if timer[0] <= now]:
-            self._timers.remove(timer)
-            timer[1]()
+        while self._timers and self._timers[0][0] <= now:
+            heapq.heappop(self._timers)[-1]()
         if self._draining:
             self._continue_drain()
 

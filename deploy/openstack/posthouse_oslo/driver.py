@@ -25,7 +25,7 @@ from oslo_serialization import jsonutils
 
 from posthouse_oslo import once, options, wire
 from posthouse_oslo.addresses import Addresses
-from posthouse_oslo.connection import ACCEPT, RELEASE, REQUEUE, STOP_TIMEOUT, Connection, OutcomeUnknown, Outgoing, Receiver, ttl
+from posthouse_oslo.connection import ACCEPT, RELEASE, REQUEUE, Connection, OutcomeUnknown, Outgoing, Receiver, ttl
 
 LOG = logging.getLogger(__name__)
 
@@ -111,7 +111,7 @@ class Driver(base.BaseDriver):
 
     def listen_for_notifications(self, targets_and_priorities, pool, batch_size, batch_timeout):
         window = max(self._options.notification_prefetch, batch_size or 1)
-        listener = _Listener(self._connect(), self._options.reply_timeout)
+        listener = _Listener(self._connect(), self._options.reply_timeout, workers=self._workers())
         receivers = {}  # several targets can have the same source
         for target, priority in targets_and_priorities:
             for address, name, selector in self._notification_sources(target, f"{target.topic}.{priority}", pool):
@@ -120,6 +120,10 @@ class Driver(base.BaseDriver):
                                                     selector=selector, properties=properties)
         listener.attach(list(receivers.values()))
         return base.PollStyleListenerAdapter(listener, batch_size or 1, batch_timeout)
+
+    def _workers(self):
+        """Returns the configured size of a listener's executor. oslo.messaging registers that option with the first listener."""
+        return self.conf.executor_thread_pool_size if "executor_thread_pool_size" in self.conf else _FOREVER
 
     def _notification_sources(self, target, topic, pool):
         """Yields the address, subscription name and selector of each link for a target. The last two may be None."""
@@ -249,9 +253,13 @@ class _Client:
 
 
 class _Listener(base.PollStyleListener):
-    """The messages that have arrived on a listener's connection, until oslo.messaging polls them."""
+    """The messages that have arrived on a listener's connection, until oslo.messaging polls them.
 
-    def __init__(self, connection, reply_timeout):
+    The executor has a queue without a bound, and runs a notification even if its link has ended meanwhile, so that it runs
+    twice. So notifications wait here until one of the workers is free.
+    """
+
+    def __init__(self, connection, reply_timeout, workers=_FOREVER):
         super().__init__()
         self._connection = connection
         self._reply_timeout = reply_timeout
@@ -260,6 +268,7 @@ class _Listener(base.PollStyleListener):
         self._changed = threading.Condition()  # guards the fields below
         self._messages = collections.deque()
         self._stopped = False
+        self._free_workers = workers  # only notifications count
 
     def attach(self, receivers):
         """Waits until all receivers are attached. If one is refused, it closes the listener and raises the error."""
@@ -319,7 +328,9 @@ class _Listener(base.PollStyleListener):
 
     def poll(self, timeout=None, batch_size=1, batch_timeout=None):
         with self._changed:
-            self._changed.wait_for(lambda: self._stopped or self._messages, timeout)
+            self._changed.wait_for(lambda: self._stopped or (self._messages and self._free_workers > 0), timeout)
+            if self._free_workers <= 0 and not self._stopped:
+                return []
             if self._messages:
                 self._changed.wait_for(lambda: self._stopped or len(self._messages) >= batch_size, batch_timeout or timeout)
             batch = []
@@ -327,12 +338,20 @@ class _Listener(base.PollStyleListener):
                 incoming = self._messages.popleft()
                 if not incoming.is_stale():
                     batch.append(incoming)
+            if batch and isinstance(batch[-1], _Notification):
+                self._free_workers -= 1
+                batch[-1].on_settled = self._free_worker  # a worker takes a whole batch, and settles it in order
             return batch
+
+    def _free_worker(self):
+        with self._changed:
+            self._free_workers += 1
+            self._changed.notify()
 
     def stop(self):
         self._connection.drain()
         for requests in self._request_queues:
-            requests.wait_idle(STOP_TIMEOUT)
+            requests.wait_idle()
         with self._changed:
             self._stopped = True
             self._changed.notify_all()
@@ -347,6 +366,7 @@ class _Notification(base.IncomingMessage):
         super().__init__(body.get("context"), body["request"])
         self._connection = connection
         self._key = key
+        self.on_settled = lambda: None
 
     def is_stale(self):
         """Reports whether the link has ended, in which case the cluster delivers the notification again."""
@@ -354,9 +374,11 @@ class _Notification(base.IncomingMessage):
 
     def acknowledge(self):
         self._connection.settle(self._key, ACCEPT)
+        self.on_settled()
 
     def requeue(self):
         self._connection.settle(self._key, REQUEUE)
+        self.on_settled()
 
 
 class _Request(base.RpcIncomingMessage):

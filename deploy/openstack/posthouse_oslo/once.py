@@ -27,16 +27,18 @@ import uuid
 
 import proton
 
-from posthouse_oslo.connection import ACCEPT, Outgoing, Receiver
+from posthouse_oslo.connection import ACCEPT, STOP_TIMEOUT, Outgoing, Receiver
 
 LOG = logging.getLogger(__name__)
 
 _REMEMBERED_IDS = 10000  # the cluster repeats only what is in flight, and max-in-flight is at most this by default
+_BROWSER_WINDOW = 500
 
 # Times are in seconds.
 _CLAIM_LIFETIME = 7 * 24 * 3600  # as long as the policy keeps a request
 _CLAIM_RETRY_DELAY = 2
 _CLAIM_BROWSE_TIMEOUT = 10
+_BROWSER_IDLE_TIME = 30
 
 
 class RecentIDs:
@@ -63,7 +65,7 @@ class RequestQueue:
     def __init__(self, connection, address, claims_address, run):
         self._connection = connection
         self._address = address
-        self._claims_address = claims_address
+        self._claims = _Claims(connection, claims_address, address)
         self._run = run
         self._recent = RecentIDs()
         self._pending = collections.deque()
@@ -74,7 +76,7 @@ class RequestQueue:
         """Takes a delivery. Like Receiver.on_message, it returns an outcome or None."""
         if not self._recent.add(message.id):
             return ACCEPT
-        pending = _Pending(request, key)
+        pending = _Pending(request, key, int(message.annotations["x-opt-posthouse-sequence"]))
         self._pending.append(pending)
         self._idle.clear()
         if message.first_acquirer:
@@ -83,19 +85,11 @@ class RequestQueue:
             self._claim(pending)
         return None
 
-    def wait_idle(self, timeout):
-        """Waits until every request that has arrived is decided. After the timeout, it skips those that are not."""
-        if not self._idle.wait(timeout):
-            self._connection.call_soon(self._skip_undecided)
-            self._idle.wait(timeout)
-
-    def _skip_undecided(self):
-        """Lets the decided requests run, because the cluster no longer has them. The others stay unsettled."""
-        decided = collections.deque(p for p in self._pending if p.ours is not None)
-        LOG.warning("Stopping although the cluster has not confirmed %d requests from %s; they may never run",
-                    len(self._pending) - len(decided), self._address)
-        self._pending = decided
-        self._run_decided()
+    def wait_idle(self):
+        """Waits until every request that has arrived is decided. The cluster may no longer have them, so it sets no limit."""
+        while not self._idle.wait(STOP_TIMEOUT):
+            LOG.warning("Waiting for Posthouse to confirm %d requests from %s; killing this process would lose them",
+                        len(self._pending), self._address)
 
     def _on_confirmation(self, pending, confirmed):
         if confirmed:
@@ -104,14 +98,10 @@ class RequestQueue:
             self._claim(pending)
 
     def _claim(self, pending):
-        name = f"{self._address} {pending.request.msg_id}"
-        _Claim(self._connection, self._claims_address, name, lambda won: self._decide(pending, won)).store()
+        self._claims.claim(pending.request.msg_id, pending.sequence, lambda won: self._decide(pending, won))
 
     def _decide(self, pending, ours):
         pending.ours = ours
-        self._run_decided()
-
-    def _run_decided(self):
         while self._pending and self._pending[0].ours is not None:
             first = self._pending.popleft()
             if first.ours and not first.request.is_expired():
@@ -125,45 +115,99 @@ class RequestQueue:
 class _Pending:
     """A request that has arrived, and has been neither run nor discarded."""
 
-    def __init__(self, request, key):
+    def __init__(self, request, key, sequence):
         self.request = request
         self.key = key
+        self.sequence = sequence
         self.ours = None  # whether this server may run it; None until that is decided
 
 
 class _Claim:
-    """One server's claim to a request. It calls on_done once, with whether it was the first."""
+    """One server's claim to a request."""
 
-    def __init__(self, connection, address, name, on_done):
+    def __init__(self, request, sequence, on_done):
+        self.request = request  # the digest of the request's message ID
+        self.sequence = sequence  # of the request in its queue
+        self.on_done = on_done
+        self.id = uuid.uuid4().hex
+        self.copies = 0  # how often it has been stored
+
+
+class _Claims:
+    """Makes this server's claims to the requests of one queue, and learns whose claim was first.
+
+    After a restore, every request of a backlog needs a claim. A search for each would take quadratic time. So one browser
+    follows the claims for as long as more are needed, from the lowest sequence number on that needs one.
+    """
+
+    def __init__(self, connection, address, queue_address):
         self._connection = connection
         self._address = address
-        self._digest = hashlib.sha256(name.encode()).hexdigest()  # fits into a selector, whatever the sender chose
-        self._id = uuid.uuid4().hex
-        self._copies = 0  # how often it has been stored
-        self._done = False
-        self._on_done = on_done
-        self._browser = Receiver(address, self._on_first_claim, 1, queue=True, browse=True, selector=f"request = '{self._digest}'")
+        self._queue = _digest(queue_address)
+        self._undecided = {}  # _Claim by request
+        self._browser = None
+        self._lowest = None  # the sequence number at which the browser begins
+        self._first = {}  # the ID of the first claim by request, as far as the browser has come
+        self._was_used = False  # since the last check
 
-    def store(self):
-        if self._done:
+    def claim(self, message_id, sequence, on_done):
+        """Calls on_done once, with whether this server was the first."""
+        claim = _Claim(_digest(str(message_id)), sequence, on_done)
+        self._was_used = True
+        if claim.request in self._first:
+            on_done(False)
+            return
+        self._undecided[claim.request] = claim
+        self._store(claim)
+
+    def _store(self, claim):
+        if self._undecided.get(claim.request) is not claim:
             return
         # Each copy has its own message ID, or the cluster would discard it as a duplicate.
-        message = proton.Message(id=f"{self._id}/{self._copies}", subject=self._id, durable=True, ttl=_CLAIM_LIFETIME,
-                                 properties={"request": self._digest})
-        self._connection.send(Outgoing(self._address, message, self._on_stored, stored=True, queue=True))
+        message = proton.Message(id=f"{claim.id}/{claim.copies}", subject=claim.id, durable=True, ttl=_CLAIM_LIFETIME,
+                                 properties={"queue": self._queue, "sequence": claim.sequence, "request": claim.request})
+        self._connection.send(Outgoing(self._address, message, lambda error: self._on_stored(claim, error), stored=True, queue=True))
 
-    def _on_stored(self, error):
+    def _on_stored(self, claim, error):
         if error:
             LOG.warning("Cannot claim a redelivered request, trying again: %s", error)
-            self._connection.call_later(_CLAIM_RETRY_DELAY, self.store)
+            self._connection.call_later(_CLAIM_RETRY_DELAY, lambda: self._store(claim))
             return
-        self._copies += 1
-        if self._copies == 1:
-            self._connection.keep_attached(self._browser)
-        # If the queue is purged before the browser has found the claim, the browser would wait forever.
-        self._connection.call_later(_CLAIM_BROWSE_TIMEOUT, self.store)
+        claim.copies += 1
+        if self._undecided.get(claim.request) is claim:
+            self._browse_from(claim.sequence)
+            # If the queue is purged before the browser has found the claim, the browser would wait forever.
+            self._connection.call_later(_CLAIM_BROWSE_TIMEOUT, lambda: self._store(claim))
 
-    def _on_first_claim(self, message, key):
+    def _browse_from(self, sequence):
+        if not self._browser:
+            self._connection.call_later(_BROWSER_IDLE_TIME, self._close_if_idle)
+        elif sequence < self._lowest:
+            self._connection.detach(self._browser)
+        else:
+            return
+        self._lowest = min(claim.sequence for claim in self._undecided.values())
+        selector = f"queue = '{self._queue}' AND sequence >= {self._lowest}"
+        self._browser = Receiver(self._address, self._on_claim, _BROWSER_WINDOW, queue=True, browse=True, selector=selector)
+        self._connection.keep_attached(self._browser)
+
+    def _on_claim(self, message, key):
+        request = message.properties["request"]
+        first = self._first.setdefault(request, message.subject)
+        if claim := self._undecided.pop(request, None):
+            claim.on_done(first == claim.id)
+        return ACCEPT
+
+    def _close_if_idle(self):
+        if self._was_used or self._undecided:
+            self._was_used = False
+            self._connection.call_later(_BROWSER_IDLE_TIME, self._close_if_idle)
+            return
         self._connection.detach(self._browser)
-        self._done = True
-        self._on_done(message.subject == self._id)
+        self._browser = None
+        self._first = {}
+
+
+def _digest(text):
+    """Returns a name for text that fits into a selector, whatever the sender chose."""
+    return hashlib.sha256(text.encode()).hexdigest()

@@ -4,6 +4,7 @@ import unittest
 from unittest import mock
 
 import oslo_messaging
+import proton
 from oslo_messaging._drivers import common
 
 from posthouse_oslo import connection, driver, once
@@ -19,8 +20,9 @@ class WithClock(unittest.TestCase):
         self.addCleanup(clock.stop)
 
 
-def stored_request(conn, ttl=0):
-    message = driver._encode({"request": common.serialize_msg({"method": "work"})}, ttl=ttl, first_acquirer=True)
+def stored_request(conn, ttl=0, sequence=1):
+    message = driver._encode({"request": common.serialize_msg({"method": "work"})}, ttl=ttl, first_acquirer=True,
+                             annotations={"x-opt-posthouse-sequence": sequence})
     return driver._StoredRequest(conn, message, "key", reply_timeout=30), message
 
 
@@ -38,17 +40,14 @@ class FakeConnection:
     def call_later(self, delay, function):
         self.timers.append(function)
 
-    def call_soon(self, function):
-        function()
-
 
 class AtMostOnce(unittest.TestCase):
     def setUp(self):
         self.conn, self.ran = FakeConnection(), []
         self.queue = once.RequestQueue(self.conn, "requests", "claims", self.ran.append)
 
-    def arrive(self, confirmed):
-        request, message = stored_request(self.conn)
+    def arrive(self, confirmed, sequence=1):
+        request, message = stored_request(self.conn, sequence=sequence)
         self.queue.add(request, message, "key")
         self.conn.confirmations.pop()(confirmed)
         return request
@@ -71,14 +70,51 @@ class AtMostOnce(unittest.TestCase):
         self.conn.timers.pop()()
         self.assertEqual((self.ran, len(self.conn.sent)), ([request], 2))
 
-    def test_a_stop_runs_the_confirmed_requests_behind_an_undecided_one(self):
-        self.arrive(confirmed=False)
-        request = self.arrive(confirmed=True)
-        self.assertEqual(self.ran, [])
-        with self.assertLogs(once.LOG):
-            self.queue.wait_idle(0)
+    def test_one_browser_serves_all_claims_until_an_older_request_needs_one(self):
+        for sequence in 5, 6, 4:
+            self.arrive(confirmed=False, sequence=sequence)
+            self.conn.sent[-1].on_done(None)
+        self.assertEqual([b.selector.split()[-1] for b in self.conn.browsers], ["5", "4"])
+        self.conn.detach.assert_called_once_with(self.conn.browsers[0])
+
+    def test_a_request_that_another_server_has_claimed_is_discarded(self):
+        ours = self.arrive(confirmed=False)
+        self.conn.sent[0].on_done(None)
+        [browser] = self.conn.browsers
+        request, message = stored_request(self.conn)
+        browser.on_message(proton.Message(subject="other", properties={"request": once._digest(message.id)}), "claim")
+        browser.on_message(self.conn.sent[0]._message, "claim")
+
+        message.first_acquirer = False
+        self.queue.add(request, message, "theirs")
+        self.assertEqual(self.ran, [ours])
+        self.conn.settle.assert_called_once_with("theirs", connection.ACCEPT)
+
+    def test_a_stop_waits_for_an_undecided_request_beyond_its_timeout(self):
+        request = self.arrive(confirmed=False)
+        self.conn.sent[0].on_done(None)
+
+        def decide(*warning):
+            self.conn.browsers[0].on_message(self.conn.sent[0]._message, "claim")
+
+        with mock.patch.object(once, "STOP_TIMEOUT", 0), mock.patch.object(once.LOG, "warning", decide):
+            self.queue.wait_idle()
         self.assertEqual(self.ran, [request])
-        self.conn.settle.assert_not_called()
+
+
+class Notifications(unittest.TestCase):
+    def test_they_wait_for_a_worker_and_are_skipped_if_their_link_ends_meanwhile(self):
+        unsettled = {0, 1, 2}
+        conn = mock.Mock(is_unsettled=lambda key: key in unsettled)
+        listener = driver._Listener(conn, reply_timeout=30, workers=1)
+        for key in sorted(unsettled):
+            listener.on_notification(driver._encode({"request": {"number": key}}), key)
+        [first] = listener.poll(timeout=0)
+        self.assertEqual(listener.poll(timeout=0), [])
+
+        unsettled.remove(1)
+        first.acknowledge()
+        self.assertEqual([n.message for n in listener.poll(timeout=0)], [{"number": 2}])
 
 
 class Fanouts(unittest.TestCase):

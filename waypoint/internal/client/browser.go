@@ -34,6 +34,7 @@ type browser struct {
 	sub      uint64
 	selector *selector.Selector // may be nil
 	next     uint64             // the first seq that has not been examined
+	pause    time.Duration      // the last one at the end of the backlog, or 0 if there were messages since
 
 	mu        sync.Mutex
 	limit     uint64 // the consumer's credit, in deliveries since the link began
@@ -48,8 +49,9 @@ type browser struct {
 }
 
 const (
-	// browsePollInterval is how often a browser with credit asks for new messages at the end of the backlog.
-	browsePollInterval = 500 * time.Millisecond
+	// A browser with credit asks for new messages at the end of the backlog. The pause doubles each time that there are none.
+	minBrowsePause = 5 * time.Millisecond
+	maxBrowsePause = 500 * time.Millisecond
 	// browseReserve is the memory that a request reserves for its response.
 	browseReserve = 3 << 19
 	// browsePage is the most messages that a request asks for.
@@ -131,6 +133,9 @@ func (b *browser) step() error {
 	if err != nil {
 		return err
 	}
+	if len(page.Messages) > 0 {
+		b.pause = 0
+	}
 	for _, m := range page.Messages {
 		if delivered, err := b.deliver(m); err != nil || !delivered {
 			b.next = m.Seq
@@ -146,7 +151,8 @@ func (b *browser) step() error {
 	case drain:
 		b.completeDrain(flows)
 	default:
-		return b.await(browsePollInterval, func() bool { return b.drain })
+		b.pause = min(max(2*b.pause, minBrowsePause), maxBrowsePause)
+		return b.await(b.pause, func() bool { return b.drain })
 	}
 	return nil
 }
