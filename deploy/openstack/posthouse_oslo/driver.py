@@ -31,6 +31,7 @@ LOG = logging.getLogger(__name__)
 
 _DIRECT_WINDOW = 1000  # unanswered calls per server and address
 _STORED_WINDOW = 20  # requests per server and address that no worker has taken yet; a crash loses them
+_MAX_UNSTARTED = 2  # batches of notifications that wait in the executor
 _STORED_CAST_TIMEOUT, _DIRECT_CAST_TIMEOUT = 300, 30  # seconds
 _FOREVER = float("inf")
 
@@ -111,7 +112,7 @@ class Driver(base.BaseDriver):
 
     def listen_for_notifications(self, targets_and_priorities, pool, batch_size, batch_timeout):
         window = max(self._options.notification_prefetch, batch_size or 1)
-        listener = _Listener(self._connect(), self._options.reply_timeout, workers=self._workers())
+        listener = _Listener(self._connect(), self._options.reply_timeout)
         receivers = {}  # several targets can have the same source
         for target, priority in targets_and_priorities:
             for address, name, selector in self._notification_sources(target, f"{target.topic}.{priority}", pool):
@@ -120,10 +121,6 @@ class Driver(base.BaseDriver):
                                                     selector=selector, properties=properties)
         listener.attach(list(receivers.values()))
         return base.PollStyleListenerAdapter(listener, batch_size or 1, batch_timeout)
-
-    def _workers(self):
-        """Returns the configured size of a listener's executor. oslo.messaging registers that option with the first listener."""
-        return self.conf.executor_thread_pool_size if "executor_thread_pool_size" in self.conf else _FOREVER
 
     def _notification_sources(self, target, topic, pool):
         """Yields the address, subscription name and selector of each link for a target. The last two may be None."""
@@ -256,10 +253,10 @@ class _Listener(base.PollStyleListener):
     """The messages that have arrived on a listener's connection, until oslo.messaging polls them.
 
     The executor has a queue without a bound, and runs a notification even if its link has ended meanwhile, so that it runs
-    twice. So notifications wait here until one of the workers is free.
+    twice. So notifications wait here until the workers have begun those that the executor has.
     """
 
-    def __init__(self, connection, reply_timeout, workers=_FOREVER):
+    def __init__(self, connection, reply_timeout):
         super().__init__()
         self._connection = connection
         self._reply_timeout = reply_timeout
@@ -268,7 +265,7 @@ class _Listener(base.PollStyleListener):
         self._changed = threading.Condition()  # guards the fields below
         self._messages = collections.deque()
         self._stopped = False
-        self._free_workers = workers  # only notifications count
+        self._unstarted = 0  # batches of notifications in the executor's queue
 
     def attach(self, receivers):
         """Waits until all receivers are attached. If one is refused, it closes the listener and raises the error."""
@@ -328,8 +325,8 @@ class _Listener(base.PollStyleListener):
 
     def poll(self, timeout=None, batch_size=1, batch_timeout=None):
         with self._changed:
-            self._changed.wait_for(lambda: self._stopped or (self._messages and self._free_workers > 0), timeout)
-            if self._free_workers <= 0 and not self._stopped:
+            self._changed.wait_for(lambda: self._stopped or (self._messages and self._unstarted < _MAX_UNSTARTED), timeout)
+            if self._unstarted >= _MAX_UNSTARTED and not self._stopped:
                 return []
             if self._messages:
                 self._changed.wait_for(lambda: self._stopped or len(self._messages) >= batch_size, batch_timeout or timeout)
@@ -338,14 +335,14 @@ class _Listener(base.PollStyleListener):
                 incoming = self._messages.popleft()
                 if not incoming.is_stale():
                     batch.append(incoming)
-            if batch and isinstance(batch[-1], _Notification):
-                self._free_workers -= 1
-                batch[-1].on_settled = self._free_worker  # a worker takes a whole batch, and settles it in order
+            if batch and isinstance(batch[0], _Notification):
+                self._unstarted += 1
+                batch[0].on_start = self._batch_started
             return batch
 
-    def _free_worker(self):
+    def _batch_started(self):
         with self._changed:
-            self._free_workers += 1
+            self._unstarted -= 1
             self._changed.notify()
 
     def stop(self):
@@ -366,19 +363,34 @@ class _Notification(base.IncomingMessage):
         super().__init__(body.get("context"), body["request"])
         self._connection = connection
         self._key = key
-        self.on_settled = lambda: None
+        self.on_start = None
+
+    @property
+    def message(self):
+        """The body. oslo.messaging first reads it on the worker, and has no other hook for the start of a notification."""
+        self._report_start()
+        return self._message
+
+    @message.setter
+    def message(self, message):
+        self._message = message
+
+    def _report_start(self):
+        if on_start := self.on_start:
+            self.on_start = None
+            on_start()
 
     def is_stale(self):
         """Reports whether the link has ended, in which case the cluster delivers the notification again."""
         return not self._connection.is_unsettled(self._key)
 
     def acknowledge(self):
+        self._report_start()  # in case the dispatcher has failed before it read the body
         self._connection.settle(self._key, ACCEPT)
-        self.on_settled()
 
     def requeue(self):
+        self._report_start()
         self._connection.settle(self._key, REQUEUE)
-        self.on_settled()
 
 
 class _Request(base.RpcIncomingMessage):

@@ -104,17 +104,17 @@ class AtMostOnce(unittest.TestCase):
 
 class Notifications(unittest.TestCase):
     def test_they_wait_for_a_worker_and_are_skipped_if_their_link_ends_meanwhile(self):
-        unsettled = {0, 1, 2}
+        unsettled = {0, 1, 2, 3}
         conn = mock.Mock(is_unsettled=lambda key: key in unsettled)
-        listener = driver._Listener(conn, reply_timeout=30, workers=1)
+        listener = driver._Listener(conn, reply_timeout=30)
         for key in sorted(unsettled):
             listener.on_notification(driver._encode({"request": {"number": key}}), key)
-        [first] = listener.poll(timeout=0)
+        [first], [_] = listener.poll(timeout=0), listener.poll(timeout=0)
         self.assertEqual(listener.poll(timeout=0), [])
 
-        unsettled.remove(1)
-        first.acknowledge()
-        self.assertEqual([n.message for n in listener.poll(timeout=0)], [{"number": 2}])
+        unsettled.remove(2)
+        self.assertEqual(first.message, {"number": 0})  # as a worker does
+        self.assertEqual([n.message for n in listener.poll(timeout=0)], [{"number": 3}])
 
 
 class Fanouts(unittest.TestCase):
