@@ -16,6 +16,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 const (
@@ -97,47 +98,72 @@ func (t *roamingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return response, err
 }
 
-// dial connects over AMQP to the first of the target's nodes that takes clients, and logs in.
+// dial connects over AMQP to the first of the target's nodes that takes clients and has a quorum, and logs in. If none
+// has a quorum it uses the first that takes clients, because direct messages need none.
 func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, error) {
 	if len(c.target.nodes) < 2 {
 		return c.dialNode(ctx, c.target, containerID)
 	}
 	var failures []error
+	var partitioned *goamqp.Conn
 	for i, node := range c.target.nodes {
 		t := *c.target
 		t.url = node
 		t.nodes = nil // each error is about one node
-		try := c.tryNode
-		if i == len(c.target.nodes)-1 {
-			try = c.dialNode // the last node gets the rest of --timeout
+		timeout := nodeTimeout
+		if isLastResort := i == len(c.target.nodes)-1 && partitioned == nil; isLastResort {
+			timeout = c.timeout // it gets the rest of --timeout, which bounds ctx
 		}
-		conn, err := try(ctx, &t, containerID)
-		if err == nil {
+		conn, hasQuorum, err := c.tryNode(ctx, &t, containerID, timeout)
+		switch {
+		case err != nil:
+			failures = append(failures, err)
+		case hasQuorum:
+			if partitioned != nil {
+				partitioned.Close()
+			}
 			return conn, nil
+		case partitioned == nil:
+			partitioned = conn
+		default:
+			conn.Close()
 		}
-		failures = append(failures, err)
 		if ctx.Err() != nil {
 			break
 		}
 	}
+	if partitioned != nil {
+		return partitioned, nil
+	}
 	return nil, errors.Join(failures...)
 }
 
-// tryNode is dialNode within nodeTimeout. It also fails at a drained node, which closes a connection right after opening it.
-func (c *common) tryNode(ctx context.Context, t *target, containerID string) (*goamqp.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
+// tryNode is dialNode within a timeout. It also fails at a drained node, which closes a connection right after opening
+// it.
+func (c *common) tryNode(ctx context.Context, t *target, containerID string,
+	timeout time.Duration) (conn *goamqp.Conn, hasQuorum bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	conn, err := c.dialNode(ctx, t, containerID)
-	if err != nil {
-		return nil, err
+	if conn, err = c.dialNode(ctx, t, containerID); err != nil {
+		return nil, false, err
 	}
-	session, err := conn.NewSession(ctx, nil)
-	if err == nil {
-		err = session.Close(ctx)
-	}
-	if err != nil {
+	if hasQuorum, err = probeQuorum(ctx, conn); err != nil {
 		conn.Close()
-		return nil, fmt.Errorf("connect to %s: %w", t.url, err)
+		return nil, false, fmt.Errorf("connect to %s: %w", t.url, err)
 	}
-	return conn, nil
+	return conn, hasQuorum, nil
+}
+
+// probeQuorum reports whether a node can reach a quorum. One that cannot refuses receivers on the address $quorum.
+func probeQuorum(ctx context.Context, conn *goamqp.Conn) (bool, error) {
+	session, err := conn.NewSession(ctx, nil)
+	if err != nil {
+		return false, err
+	}
+	// Any other refusal, such as for lack of a permission, says nothing about the node. Close reports a failed
+	// connection.
+	_, err = session.NewReceiver(ctx, "$quorum", &goamqp.ReceiverOptions{Credit: -1})
+	refusal, refused := errors.AsType[*goamqp.Error](err)
+	isPartitioned := refused && refusal.Info["reason"] == model.ReasonNoQuorum.String()
+	return !isPartitioned, session.Close(ctx)
 }

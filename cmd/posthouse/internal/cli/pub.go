@@ -221,8 +221,11 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 			if len(q.resend) == 0 {
 				r.Unsent++
 			}
-			sendErr = fmt.Errorf("the node gave no credit for %v: the address has no consumer, or the node lacks disk, memory or a quorum",
-				p.timeout)
+			problem := fmt.Sprintf("the node gave no credit for %v", p.timeout)
+			if ctx.Err() != nil {
+				problem = "interrupted while waiting for credit"
+			}
+			sendErr = fmt.Errorf("%s: the address has no consumer, or the node lacks disk, memory or a quorum", problem)
 		} else {
 			q.pop()
 			unknown = append(unknown, last)

@@ -3,12 +3,16 @@ package cli
 import (
 	"context"
 	"fmt"
+	"io"
 	"maps"
 	"net"
 	"strings"
 	"testing"
 	"time"
 
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
@@ -97,11 +101,50 @@ func TestRerunAdvice(t *testing.T) {
 	}
 }
 
+func TestPubAndSubPreferANodeWithAQuorum(t *testing.T) {
+	healthy, partitioned := connScript{credit: 1, accepts: true}, connScript{credit: 1, accepts: true, partitioned: true}
+	for want, scripts := range [][2]connScript{{partitioned, partitioned}, {partitioned, healthy}} {
+		first, gotFirst := scriptedNode(t, scripts[0])
+		second, gotSecond := scriptedNode(t, scripts[1])
+		code, _, stderr := run("pub", "orders", "x", "--producer", "p", "--url", first+","+second)
+		if got := []int{len(gotFirst()), len(gotSecond())}; code != 0 || got[want] != 1 {
+			t.Errorf("pub: exit %d, and the nodes got %v messages; want one at node %d: %s", code, got, want, stderr)
+		}
+	}
+	first, _ := scriptedNode(t, partitioned)
+	second, _ := scriptedNode(t, healthy)
+	if code, _, stderr := run("sub", "orders", "--idle", "1ms", "--url", first+","+second); code != 0 {
+		t.Errorf("sub: exit %d: %s", code, stderr)
+	}
+}
+
+func TestInterruptedPubDoesNotClaimATimeout(t *testing.T) {
+	url, _ := scriptedNode(t, connScript{})
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	conn, err := goamqp.Dial(ctx, url, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	publisher, err := amqpclient.NewPublisher(ctx, conn, "orders", 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	time.AfterFunc(100*time.Millisecond, cancel)
+	p := &pub{common: &common{timeout: time.Minute}}
+	r, err := p.publish(ctx, publisher, &queue{peeked: goamqp.NewMessage(nil)}, Progress(io.Discard, 1, ""))
+	if err != nil || strings.Contains(r.Error, "no credit for") {
+		t.Errorf("got %+v, %v", r, err)
+	}
+}
+
 // connScript describes how the fake node treats one connection.
 type connScript struct {
-	credit     uint32 // link credit
-	accepts    bool   // if false, settle nothing and abort when the credit is used up
-	abortDelay time.Duration
+	credit      uint32 // link credit
+	accepts     bool   // if false, settle nothing and abort when the credit is used up
+	abortDelay  time.Duration
+	partitioned bool // refuse receivers, as a node without a quorum does on $quorum
 }
 
 // scriptedNode serves one connection per script. accepted stops the node and returns the IDs of the accepted messages.
@@ -136,7 +179,15 @@ type scriptedLink struct {
 }
 
 func (m *scriptedLink) Attached(l endpoint.Link) {
-	r := l.(*endpoint.Receiver)
+	r, ok := l.(*endpoint.Receiver)
+	switch {
+	case !ok && m.partitioned:
+		l.Refuse(&amqp.Error{Condition: amqp.ErrCondDetachForced, Info: map[amqp.Symbol]any{"reason": "no-quorum"}})
+		return
+	case !ok:
+		l.(*endpoint.Sender).Accept(l.AttachResponse())
+		return
+	}
 	answer := r.AttachResponse()
 	answer.Properties = map[amqp.Symbol]any{"posthouse:producer-window": uint64(600_000), "posthouse:producer-messages": uint64(50)}
 	r.Accept(answer, m.credit)
