@@ -77,3 +77,46 @@ func TestBrokerRuleDoesNotFillARemovedSubscription(t *testing.T) {
 		}
 	})
 }
+
+// startReader creates the subscription of a non-durable link with a start position.
+func (ts *testShard) startReader(address, selector string) uint64 {
+	ts.subs++
+	reader := &pb.StartCursor{Sub: ts.subs, Address: address, Selector: selector, Name: model.ReaderPrefix + "x",
+		Limits: model.Limits{}.Encode()}
+	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{reader}}, nil)
+	return ts.subs
+}
+
+func TestReaderDoesNotMakeABrokerRuleOverflowABacklog(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("orders", model.Limits{MaxMessages: 1})
+		ts.startReader("orders", "")
+		if answer := ts.connect("r1", 1).fromBroker("orders", 10, 10); !strings.Contains(answer, "(deferred") || ts.dropCauses(sub) != "" {
+			t.Errorf("got %s and drops %q, want the second message to wait", answer, ts.dropCauses(sub))
+		}
+	})
+}
+
+func TestReaderAloneTakesNothingFromABroker(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.startReader("orders", "")
+		ts.startReader("colors", "color = 'red'")
+		router := ts.connect("r1", 1)
+		if answer := router.fromBroker("orders", 10); !strings.Contains(answer, "(deferred") {
+			t.Errorf("without a selector: got %s, want the message to wait", answer)
+		}
+		router.publishItems(rpc.PublishItem{User: model.BridgeUser, Client: 2, Address: "colors", Payload: []byte(colored("blue", 1))})
+		if answer := router.receive(); !strings.Contains(answer, "(deferred") {
+			t.Errorf("with a selector: got %s, want the message to wait", answer)
+		}
+	})
+}
+
+func TestG01BrokerMessageIsRefusedOnceTheLastSubscriptionHasGone(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.unsubscribe(ts.subscribe("orders", model.Limits{}))
+		if answer := ts.connect("r1", 1).fromBroker("orders", 10); !strings.Contains(answer, "(removed") {
+			t.Errorf("got %s, want a refusal", answer)
+		}
+	})
+}

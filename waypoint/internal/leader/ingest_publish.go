@@ -342,7 +342,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
 	case !p.decided && (item.ToQueue && in.queueOn(p.topic) == 0 || item.NoLease && !p.topic.hasSubscription()):
-		refusal = &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: retryAfterMs}
+		refusal = removedRefusal()
 	case refusal != nil && len(p.into) == 0:
 	case len(p.into) == 0:
 		op.Decision = shard.DecisionNoSubscribers
@@ -369,8 +369,13 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setHeadFields(&op, p)
 	}
-	if refusal == nil && op.Decision == shard.DecisionStore && p.isFromBroker() {
-		refusal = in.awaitRoom(b, p)
+	if refusal == nil && p.isFromBroker() {
+		switch op.Decision {
+		case shard.DecisionStore:
+			refusal = in.awaitRoom(b, p)
+		case shard.DecisionNoSubscribers:
+			refusal = in.checkUnmatched(p)
+		}
 	}
 	if refusal != nil {
 		p.refuse(&op, refusal)
@@ -492,6 +497,11 @@ func (in *ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 		return nil
 	}
 	return sizeRefusal(&cur, size)
+}
+
+// removedRefusal refuses a message whose queue or last subscription has gone since its router admitted it.
+func removedRefusal() *pb.Refusal {
+	return &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: retryAfterMs}
 }
 
 // sizeRefusal refuses a message of size bytes, which alone exceeds the max-bytes of a subscription.
