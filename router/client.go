@@ -157,6 +157,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	if h.bridge != nil {
 		opts.Bridge, opts.Address = true, bridgeTarget(h.bridge)
+		opts.DiscardUnmatched = h.bridge.Rule.DiscardUnmatched
 	}
 	p := h.router.fwd.NewPublisher(l, opts)
 	p.SetPermissions(h.permissionsOf(l))

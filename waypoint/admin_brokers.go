@@ -123,7 +123,7 @@ func (a *Admin) CreateBrokerRule(ctx context.Context, req admin.CreateBrokerRule
 			return change, err
 		}
 		p.BrokerRules = append(p.BrokerRules, change.BrokerRule)
-		change.MayDrop, err = a.backlogsAtRisk(ctx, p, &change.BrokerRule)
+		err = a.addRisks(ctx, p, &change)
 		return change, err
 	})
 }
@@ -140,7 +140,7 @@ func (a *Admin) UpdateBrokerRule(ctx context.Context, req admin.UpdateBrokerRule
 		}
 		p.BrokerRules[i].Disabled = *req.Disabled
 		change = admin.BrokerRuleChange{BrokerRule: p.BrokerRules[i], DryRun: req.DryRun}
-		change.MayDrop, err = a.backlogsAtRisk(ctx, p, &change.BrokerRule)
+		err = a.addRisks(ctx, p, &change)
 		return change, err
 	})
 }
@@ -212,34 +212,82 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	return rule, err
 }
 
-// backlogsAtRisk lists the queue and the subscriptions that a rule can make drop messages. A rule waits while all of its
-// backlogs are full (leader/ingest_broker.go), so one that has a single backlog drops nothing.
-func (a *Admin) backlogsAtRisk(ctx context.Context, p *model.Policy, rule *model.BrokerRule) (atRisk []admin.BacklogAtRisk, err error) {
-	if rule.Mode != model.BrokerIn || rule.Disabled {
-		return nil, nil
-	}
-	backlogs := 0
-	add := func(name, owner string, limits model.Limits) {
-		backlogs++
-		hasSizeLimit := limits.MaxMessages != 0 || limits.MaxBytes != 0
-		if hasSizeLimit && limits.Overflow != model.OverflowReject {
-			atRisk = append(atRisk, admin.BacklogAtRisk{Name: name, Owner: owner, Overflow: limits.Overflow.String()})
-		}
-	}
+// backlog is a queue or a subscription that a broker rule fills.
+type backlog struct {
+	name, owner string
+	limits      model.Limits // as enforced
+	hasSelector bool
+}
+
+// takesMessages reports whether a rule moves a broker's backlog into Posthouse.
+func takesMessages(rule *model.BrokerRule) bool { return rule.Mode == model.BrokerIn && !rule.Disabled }
+
+// backlogsOf lists the backlogs that a rule fills.
+func (a *Admin) backlogsOf(ctx context.Context, p *model.Policy, rule *model.BrokerRule) (all []backlog, err error) {
 	hasQueue := false
 	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
-		if s.State != meta.Removing.String() && rule.Fills(s.Address) {
+		if s.State != meta.Removing.String() && rule.Fills(s.Address) && !model.IsReaderName(s.Name) {
 			hasQueue = hasQueue || s.Queue
-			add(s.Name, s.Owner, rpc.Limits(s.Limits).Enforced())
+			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced(), s.Selector != ""})
 		}
 	})
 	if !hasQueue && p.For(rule.Address).IsQueue() { // the rule's first message creates it
-		add(rule.Address, model.QueueOwner, meta.ResolveQueue(p, rule.Address).Enforced())
+		all = append(all, backlog{name: rule.Address, owner: model.QueueOwner, limits: meta.ResolveQueue(p, rule.Address).Enforced()})
 	}
-	if backlogs < 2 {
-		return nil, err
+	return all, err
+}
+
+// backlogsAtRisk selects those of a rule's backlogs that it can make drop messages. A rule waits while all of them are
+// full (leader/ingest_broker.go), so one that has a single backlog drops nothing.
+func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
+	if len(all) < 2 {
+		return nil
 	}
-	return atRisk, err
+	for _, b := range all {
+		hasSizeLimit := b.limits.MaxMessages != 0 || b.limits.MaxBytes != 0
+		if hasSizeLimit && b.limits.Overflow != model.OverflowReject {
+			atRisk = append(atRisk, admin.BacklogAtRisk{Name: b.name, Owner: b.owner, Overflow: b.limits.Overflow.String()})
+		}
+	}
+	return atRisk
+}
+
+// addRisks fills in how the rule of a change can lose messages.
+func (a *Admin) addRisks(ctx context.Context, p *model.Policy, change *admin.BrokerRuleChange) error {
+	if !takesMessages(&change.BrokerRule) {
+		return nil
+	}
+	all, err := a.backlogsOf(ctx, p, &change.BrokerRule)
+	change.MayDrop = backlogsAtRisk(all)
+	if slices.ContainsFunc(all, func(b backlog) bool { return !b.hasSelector }) {
+		return err // no message depends on a history
+	}
+	for i := range p.Rules {
+		if _, retains := p.Rules[i].Retention(); retains && change.Fills(p.Rules[i].Pattern) {
+			change.History = p.Rules[i].Pattern
+		}
+	}
+	return err
+}
+
+// rulesEndangeredBy lists the rules that could make a backlog drop messages after one is added at an address or a
+// pattern.
+func (a *Admin) rulesEndangeredBy(ctx context.Context, p *model.Policy, address string, added backlog) ([]admin.BrokerRuleChange, error) {
+	changes := []admin.BrokerRuleChange{}
+	for _, rule := range p.BrokerRules {
+		if !takesMessages(&rule) || !rule.Fills(address) {
+			continue
+		}
+		all, err := a.backlogsOf(ctx, p, &rule)
+		if err != nil {
+			return nil, err
+		}
+		exists := slices.ContainsFunc(all, func(b backlog) bool { return b.name == added.name && b.owner == added.owner })
+		if atRisk := backlogsAtRisk(append(all, added)); !exists && len(atRisk) > 0 {
+			changes = append(changes, admin.BrokerRuleChange{BrokerRule: rule, DryRun: true, MayDrop: atRisk})
+		}
+	}
+	return changes, nil
 }
 
 // brokerProblems are the rules that do not move messages.

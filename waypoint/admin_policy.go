@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -69,6 +70,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	change = admin.PolicyChange{
 		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to),
 		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.w.volume()),
+		Discarding: beginToDiscard(from, to),
 	}
 	for i := range all {
 		s := all[i]
@@ -96,6 +98,22 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	}
 	change.Version = resp.Version
 	return change, nil
+}
+
+// beginToDiscard returns the patterns whose messages without a receiver are accepted and discarded under the next
+// policy, but not under the current one. "#" stands for the default. Queues are reported one by one, as
+// admin.OrphanedQueue.
+func beginToDiscard(current, next *model.Policy) []string {
+	keepsUnrouted := func(r *model.Rule) bool { return r.Distribution.Anycast() || r.Unrouted == model.UnroutedRelease }
+	patterns := []string{"#"}
+	for _, rule := range slices.Concat(current.Rules, next.Rules) {
+		patterns = append(patterns, rule.Pattern)
+	}
+	slices.Sort(patterns)
+	return slices.DeleteFunc(slices.Compact(patterns), func(pattern string) bool {
+		after := next.For(pattern)
+		return !keepsUnrouted(current.For(pattern)) || keepsUnrouted(after) || after.IsQueue()
+	})
 }
 
 // volumeWarnings describes the defaults and histories of a policy that exceed a volume of the given size.

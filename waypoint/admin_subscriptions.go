@@ -74,37 +74,64 @@ func (a *Admin) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef) (
 func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.CreateSubscriptionRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
+	create, err := a.checkCreation(caller, req)
+	if err != nil {
+		return s, err
+	}
+	return a.change(ctx, create)
+}
+
+// PreviewSubscription reports the broker rules that could make a backlog drop messages once a subscription exists.
+func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permissions,
+	req admin.CreateSubscriptionRequest) (preview admin.SubscriptionPreview, err error) {
+	defer a.translate(ctx, &err)
+	create, err := a.checkCreation(caller, req)
+	if err != nil {
+		return preview, err
+	}
+	policy, err := a.Policy(ctx)
+	if err != nil {
+		return preview, err
+	}
+	limits, _ := policy.Resolve(create.Address, req.Limits)
+	added := backlog{name: create.Name, owner: create.Owner, limits: limits.Enforced()}
+	preview.BrokerRules, err = a.rulesEndangeredBy(ctx, &policy.Policy, create.Address, added)
+	return preview, err
+}
+
+// checkCreation validates a request for a new subscription, and converts it for meta.
+func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscriptionRequest) (*pb.CreateSubscriptionRequest, error) {
 	address := amqp.CanonicalAddress(req.Address)
 	if req.Name == "" || req.Address == "" {
-		return s, invalidf("name and address are required")
+		return nil, invalidf("name and address are required")
 	}
 	if address == "" {
-		return s, invalidf("address: %q is empty without its leading slash", req.Address)
+		return nil, invalidf("address: %q is empty without its leading slash", req.Address)
 	}
 	if err := amqp.CheckPlainAddress(req.Address); err != nil {
-		return s, invalidf("address: %v", err)
+		return nil, invalidf("address: %v", err)
 	}
 	if topic, name, ok := strings.Cut(address, "::"); ok {
-		return s, invalidf("address: %.200q is Artemis's spelling of a subscription; use the address %.200q and the name %.200q",
+		return nil, invalidf("address: %.200q is Artemis's spelling of a subscription; use the address %.200q and the name %.200q",
 			address, topic, name)
 	}
 	if req.Owner == admin.QueueOwner {
-		return s, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)
+		return nil, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)
 	}
 	if err := caller.Check(auth.Receive, address); err != nil && req.Selector != "" {
-		return s, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
+		return nil, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}
 	// Names are scoped to their owner, so with the wrong owner the subscriber would silently get a second subscription.
 	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.w.cfg.Guard
 	if guard.Required() && req.Owner == "" {
-		return s, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
+		return nil, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
 	} else if guard.Required() && owner != auth.Anonymous && guard.User(owner).Level == 0 {
-		return s, invalidf("owner: %v", errMissing("user", owner))
+		return nil, invalidf("owner: %v", errMissing("user", owner))
 	}
-	return a.change(ctx, &pb.CreateSubscriptionRequest{
+	return &pb.CreateSubscriptionRequest{
 		Owner: owner, Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(), Shared: req.Shared,
 		Start: req.Start,
-	})
+	}, nil
 }
 
 // change sends meta a request that creates or changes a subscription, and returns the subscription with its statistics.

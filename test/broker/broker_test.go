@@ -156,7 +156,7 @@ func TestInFollowsConsumers(t *testing.T) {
 	f := l.addFake("b%")
 	all := ids("m", 30)
 	f.put("q", all...)
-	l.run("broker rule add r% --broker b% --mode in --address topic.in% --broker-address q --prefetch 8")
+	l.run("broker rule add r% --broker b% --mode in --address topic.in% --broker-address q --prefetch 8 --discard-unmatched --yes")
 	status := l.await("r%", "in", inState("no-consumers"))
 	if waiting, _ := f.depth("q"); waiting != len(all) {
 		t.Fatalf("without a consumer, %d of %d messages wait at the broker", waiting, len(all))
@@ -181,7 +181,7 @@ func TestInFollowsConsumers(t *testing.T) {
 	l.equal(all[1], f.outcomesOf(all[1]), []string{"rejected"})
 	l.equal("the outcomes of a message that its consumer held", slices.Compact(f.outcomesOf(all[2])), []string{"returned"})
 
-	// A message that no selector matches must not block the others.
+	// With --discard-unmatched, a message that no selector matches must not block the others.
 	l.run("subscription create s% topic.in% --selector JMSType='m-029'")
 	l.until("the broker is empty", func() bool { waiting, inFlight := f.depth("q"); return waiting+inFlight == 0 })
 	if s := l.subscription("s%"); s.Messages != 1 {

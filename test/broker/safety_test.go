@@ -47,6 +47,53 @@ func TestG01InWaitsForAFullSubscription(t *testing.T) {
 	}
 }
 
+// wantAllReturned waits until a rule has no receiver, and checks that the queue q of its broker still has n messages.
+func (l *lab) wantAllReturned(rule string, f *fake, n int) {
+	l.t.Helper()
+	l.await(rule, "in", inState("no-consumers"))
+	l.until("the rule holds no message", func() bool { _, inFlight := f.depth("q"); return inFlight == 0 })
+	if waiting, _ := f.depth("q"); waiting != n {
+		l.t.Errorf("the broker has %d messages, want %d", waiting, n)
+	}
+}
+
+func TestG01InReturnsWhatWaitedForTheLastSubscription(t *testing.T) {
+	l := begin(t)
+	f := l.addFake("b%")
+	f.put("q", ids("m", 8)...)
+	l.run("subscription create full% topic.gone% --max-messages 2",
+		"broker rule add r% --broker b% --mode in --address topic.gone% --broker-address q --discard-unmatched --yes")
+	l.await("r%", "in", func(b admin.Bridge) bool { return b.Accepted == 2 && b.Unsettled > 0 })
+
+	l.refused("subscription create second% topic.gone%", l.name("drop messages of full%"))
+	l.run("subscription create full% topic.gone%") // it exists, so nothing changes
+
+	l.run("subscription rm full% --now --yes")
+	l.wantAllReturned("r%", f, 6)
+}
+
+func TestG01SelectorDiscardsNothingFromABroker(t *testing.T) {
+	for name, flags := range map[string]string{"durable": "", "non-durable": "--discard-unmatched --yes"} {
+		t.Run(name, func(t *testing.T) {
+			l := begin(t)
+			f := l.addFake("b%")
+			f.put("q", ids("m", 8)...)
+			l.run("broker rule add r% --broker b% --mode in --address topic.picky% --broker-address q " + flags)
+			leave := func() { l.run("subscription rm s% --now --yes") }
+			if name == "durable" {
+				l.run("subscription create s% topic.picky% --selector JMSType='other'")
+			} else {
+				options := &goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("JMSType='other'")}}
+				r := must(l.session(l.via).NewReceiver(l.ctx, l.name("topic.picky%.#"), options))(t)
+				leave = func() { l.check(r.Close(l.ctx)) }
+			}
+			l.await("r%", "in", withError("no selector matches"))
+			leave()
+			l.wantAllReturned("r%", f, 8)
+		})
+	}
+}
+
 func TestG01DisabledRuleDiscardsNothing(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")

@@ -85,7 +85,7 @@ func TestPolicyApplyAcrossMetaFailover(t *testing.T) {
 
 	s.Step("restore the policy, which restores the subscriber's requested limit")
 	before.Version = ""
-	if _, err := nodes[1].Command(apply(before)...); err != nil {
+	if _, err := nodes[1].Command(append(apply(before), "--yes")...); err != nil {
 		t.Fatal(err)
 	}
 	s.Eventually(func() bool { return s.MustShow(nodes[0], sub.Name()).Limits.MaxMessages == 5_000_000 }, func() string { return "the limit is still lowered" })

@@ -36,6 +36,7 @@ type PolicyChange struct {
 	Subscriptions []LimitsChange     `json:"subscriptions" doc:"Subscriptions whose limits change within seconds."`
 
 	OrphanedQueues []OrphanedQueue    `json:"orphanedQueues,omitempty" doc:"Addresses that stop being queues."`
+	Discarding     []string           `json:"discarding,omitempty" doc:"Patterns that begin to discard messages without a receiver."`
 	DeadLetters    []DeadLetterChange `json:"deadLetters,omitempty" doc:"Pending dead letters whose destination changes."`
 	Retention      []RetentionChange  `json:"retention,omitempty" doc:"Retained messages that are deleted."`
 	UnknownUsers   []string           `json:"unknownUsers,omitempty" doc:"Names that have caps in the policy, but are not users."`

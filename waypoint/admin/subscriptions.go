@@ -171,6 +171,20 @@ type CreateSubscriptionRequest struct {
 	Shared   bool         `json:"shared,omitempty" doc:"Let several consumers attach. Each message goes to one of them."`
 }
 
+// SubscriptionPreview is the effect that creating a subscription would have on others.
+type SubscriptionPreview struct {
+	BrokerRules []BrokerRuleChange `json:"brokerRules" doc:"The rules that fill its address, and could then make a backlog drop messages."`
+}
+
+// PreviewSubscription reports the effect of CreateSubscription on others, and changes nothing. The creation may still
+// fail.
+func (c *Client) PreviewSubscription(ctx context.Context, req CreateSubscriptionRequest) (SubscriptionPreview, error) {
+	return call[SubscriptionPreview](ctx, c, http.MethodPost, PathSubscriptions, struct {
+		CreateSubscriptionRequest
+		DryRun bool `json:"-" query:"dry-run"`
+	}{req, true})
+}
+
 // CreateSubscription creates a durable subscription. When it returns, every later publish is stored for the
 // subscription. It is idempotent: it returns an existing subscription with the same name, address and selector.
 func (c *Client) CreateSubscription(ctx context.Context, req CreateSubscriptionRequest) (Subscription, error) {

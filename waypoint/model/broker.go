@@ -140,6 +140,7 @@ type BrokerRule struct {
 	Prefetch         uint32     `json:"prefetch,omitempty" doc:"Unsettled messages in each direction. The default is 100."`
 	Subscription     string     `json:"subscription,omitempty" doc:"With mode out: the durable subscription that feeds the rule."`
 	Owner            string     `json:"owner,omitempty" doc:"The subscription's owner. Needed only if the name is ambiguous."`
+	DiscardUnmatched bool       `json:"discardUnmatched,omitempty" doc:"With mode in: discard what all durable selectors decline."`
 	Disabled         bool       `json:"disabled,omitempty" doc:"The rule does not connect. Its address behaves as if the broker were down."`
 
 	// The cluster sets the fields below when the rule is added.
@@ -175,6 +176,8 @@ func (r *BrokerRule) Check() error {
 		return fmt.Errorf("mode: %.200q is not one of out, in and waypoint", r.Mode)
 	case r.Mode != BrokerOut && r.Subscription != "":
 		return fmt.Errorf("subscription: %.200q can feed only a rule with the mode out", r.Subscription)
+	case r.Mode != BrokerIn && r.DiscardUnmatched:
+		return errors.New("discardUnmatched: only a rule with the mode in can discard messages")
 	case r.Subscription == "" && r.Owner != "":
 		return fmt.Errorf("owner: %.200q selects a subscription, but the rule names none", r.Owner)
 	case r.Address == "":

@@ -285,6 +285,9 @@ components:
         disabled:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
+        discardUnmatched:
+          description: "With mode in: discard what all durable selectors decline."
+          type: boolean
         mode:
           description: Which way messages move.
           enum:
@@ -340,9 +343,15 @@ components:
         disabled:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
+        discardUnmatched:
+          description: "With mode in: discard what all durable selectors decline."
+          type: boolean
         dryRun:
           description: Nothing was changed.
           type: boolean
+        history:
+          description: "With mode in: the retention rule whose history takes what no backlog would."
+          type: string
         mayDrop:
           description: "With mode in: the backlogs that the rule can fill beyond their limits."
           items:
@@ -411,6 +420,9 @@ components:
           type: string
         disabled:
           description: The rule does not connect. Its address behaves as if the broker were down.
+          type: boolean
+        discardUnmatched:
+          description: "With mode in: discard what all durable selectors decline."
           type: boolean
         mode:
           description: Which way messages move.
@@ -747,6 +759,9 @@ components:
           type: string
         disabled:
           description: The rule does not connect. Its address behaves as if the broker were down.
+          type: boolean
+        discardUnmatched:
+          description: "With mode in: discard what all durable selectors decline."
           type: boolean
         mode:
           description: Which way messages move.
@@ -2332,6 +2347,13 @@ components:
           type:
             - array
             - "null"
+        discarding:
+          description: Patterns that begin to discard messages without a receiver.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         dryRun:
           description: Nothing was changed.
           type: boolean
@@ -3148,6 +3170,18 @@ components:
         - acknowledged
         - dropped
         - unreported
+      type: object
+    SubscriptionPreview:
+      properties:
+        brokerRules:
+          description: The rules that fill its address, and could then make a backlog drop messages.
+          items:
+            $ref: "#/components/schemas/BrokerRuleChange"
+          type:
+            - array
+            - "null"
+      required:
+        - brokerRules
       type: object
     SubscriptionSummary:
       properties:
@@ -5723,6 +5757,14 @@ paths:
     post:
       description: Every publish after the response is stored for the subscription. If one with the same name, address and selector exists, it is returned unchanged. A different address or selector is a conflict.
       operationId: create-subscription
+      parameters:
+        - description: Return a SubscriptionPreview, and change nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Return a SubscriptionPreview, and change nothing.
+            type: boolean
       requestBody:
         content:
           application/json:
@@ -5734,7 +5776,9 @@ paths:
           content:
             application/json:
               schema:
-                $ref: "#/components/schemas/Subscription"
+                anyOf:
+                  - $ref: "#/components/schemas/Subscription"
+                  - $ref: "#/components/schemas/SubscriptionPreview"
           description: OK
         "400":
           content:

@@ -10,7 +10,7 @@ import (
 // brokerOutcome adjusts an outcome other than accepted if the publisher is a bridge, or the address has a broker rule.
 func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind) (amqp.DeliveryState, outcomeKind) {
 	d.mu.Lock()
-	final, filtered := d.decided, d.filtered
+	final, filtered, unmatched := d.decided, d.filtered, d.unmatched
 	d.mu.Unlock()
 	if original := wire.UnwrapBrokerOutcome(state); original != nil {
 		v, _ = outcomeKindOf(original)
@@ -23,13 +23,21 @@ func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKi
 	case r.p.fwd.store.Brokered(r.address.Name) != "":
 		// Some clients, such as go-amqp, report released and modified as success.
 		return amqp.Rejected{Error: errNoBroker(r.address.Name, v == modified)}, rejected
-	case v == noReceiver && r.p.bridge && filtered:
-		return amqp.Accepted{}, v // no selector matches, so the broker would redeliver it forever
+	case v == noReceiver && r.p.discardsUnmatched && unmatched:
+		// The selector of a non-durable subscriber does not suffice: it may only be looking while the consumer is away.
+		return amqp.Accepted{}, v
+	case v == noReceiver && r.p.bridge && (filtered || unmatched):
+		// The bridge holds a rejected message and retries. A released one would circle, and use up the broker's
+		// delivery limit.
+		return amqp.Rejected{Error: errUnselected}, rejected
 	case v == noReceiver && r.p.bridge:
 		return amqp.Released{}, v
 	}
 	return state, v
 }
+
+var errUnselected = amqp.Errorf(amqp.ErrCondPreconditionFailed, "no selector matches it; add a receiver that takes it, "+
+	"or use a durable subscription and a rule with --discard-unmatched")
 
 // errNoBroker returns the rejection of a message that got no outcome from a broker. sent reports that one may have it.
 func errNoBroker(address string, sent bool) *amqp.Error {

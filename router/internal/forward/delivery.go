@@ -84,7 +84,8 @@ type Delivery struct {
 	routed      bool // the distributor has created all copies
 	decided     bool // the outcome is final, whatever the copies report
 	reported    bool
-	filtered    bool // a subscriber's selector did not match, or the store found no match
+	filtered    bool // a subscriber's selector did not match
+	unmatched   bool // no subscription in the store selects it
 	best        outcomeKind
 	err         *amqp.Error
 	soleOutcome amqp.DeliveryState // the exact outcome of an anycast message's consumer, or nil
@@ -314,7 +315,7 @@ func (d *Delivery) storeDone(result store.Result) {
 		d.best, d.err = rejected, result.Err
 		d.decided = true
 	case store.Unmatched:
-		d.filtered = true
+		d.unmatched = true
 	case store.Forwarded:
 		if result.Exclusive {
 			d.soleOutcome = result.State

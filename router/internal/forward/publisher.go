@@ -31,10 +31,12 @@ type Publisher struct {
 	expects store.AddressType // from the target's capabilities
 	bridge  bool              // see PublisherOptions.Bridge
 	gone    chan struct{}     // closed with the link; nil unless it is a bridge's
-	access  publisherAccess
-	calls   *Calls              // of the link's connection; may be nil
-	conn    uint64              // see PublisherOptions.Conn
-	client  selector.ClientHash // an edge sends its own with each message
+
+	discardsUnmatched bool // see PublisherOptions.DiscardUnmatched
+	access            publisherAccess
+	calls             *Calls              // of the link's connection; may be nil
+	conn              uint64              // see PublisherOptions.Conn
+	client            selector.ClientHash // an edge sends its own with each message
 
 	producer  *[16]byte // from the link property (producer.go); may be nil
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
@@ -72,6 +74,8 @@ type PublisherOptions struct {
 	// Bridge marks the link of a bridge from an external broker. Whatever the policy says, its messages are accepted only
 	// by the store or a subscriber, and a subscriber's rejection has wire.InfoBySubscriber.
 	Bridge bool
+	// DiscardUnmatched is the model.BrokerRule.DiscardUnmatched of a bridge.
+	DiscardUnmatched bool
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
 	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
@@ -87,6 +91,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	p.memory = f.memory.of(link.Conn().Budget())
 	link.Pin() // until depart
 	if opts.Bridge {
+		p.discardsUnmatched = opts.DiscardUnmatched
 		p.gone = make(chan struct{})
 	}
 	p.access.actor = opts.Actor

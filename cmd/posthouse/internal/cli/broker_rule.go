@@ -40,6 +40,7 @@ func newBrokerRuleAdd(c *common) *cobra.Command {
   in         Receive from the broker while the address has a consumer, a queue or a durable subscription. The broker
              keeps each message until one of those has accepted it. The rule waits while all backlogs of the address are
              full, or one with the overflow reject is. The command names those that could drop messages, and asks.
+             The rule also waits at a message that no receiver's selector matches, unless you pass --discard-unmatched.
   waypoint   Use the broker as the address's queue. Publishers at any node send to it, and consumers receive from it.
              Consumers that are attached already must attach again.
 
@@ -75,13 +76,29 @@ To share the load among several brokers, add a rule for each. The command waits 
 	flags.StringVar(&rule.Owner, "owner", "", "`USER` who owns that subscription, if the name is ambiguous")
 	flags.StringVar(&rule.BrokerAddress, "broker-address", "", "`ADDRESS` at the broker (default: the address in Posthouse)")
 	flags.StringVar(&rule.BrokerCapability, "broker-capability", "", "terminus `CAPABILITY` for the broker, such as queue or topic")
+	flags.BoolVar(&rule.DiscardUnmatched, "discard-unmatched", false,
+		"with --mode in: discard the messages that the selectors of all durable subscriptions decline")
 	flags.BoolVar(&confirm.yes, "allow-drops", false, "the same as --yes")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultBrokerPrefetch, "at most `N` messages wait for an outcome in each direction")
 	return cmd
 }
 
-// ruleLosses describes the backlogs that a rule can make drop messages.
-func ruleLosses(change admin.BrokerRuleChange) (losses []string) {
+// ruleLosses describes how a rule can lose messages.
+func ruleLosses(change admin.BrokerRuleChange) []string {
+	losses := overflowLosses(change)
+	if change.DiscardUnmatched {
+		losses = append(losses, fmt.Sprintf("lets the rule %s discard the broker's messages that the selectors of all durable "+
+			"subscriptions of %s decline", change.Name, change.Address))
+	}
+	if change.History != "" {
+		losses = append(losses, fmt.Sprintf("lets the rule %s take messages that no subscription stores; only the history of %s "+
+			"keeps them, within retain-age and retain-bytes", change.Name, change.History))
+	}
+	return losses
+}
+
+// overflowLosses describes the backlogs that a rule can make drop messages.
+func overflowLosses(change admin.BrokerRuleChange) (losses []string) {
 	for _, b := range change.MayDrop {
 		losses = append(losses, fmt.Sprintf("lets the rule %s drop messages of %s (overflow %s), if that is full while another backlog "+
 			"of %s has room; with the overflow reject the rule would wait", change.Name, b.Name, b.Overflow, change.Address))

@@ -276,6 +276,7 @@ func TestSubscriptionCommands(t *testing.T) {
 		"GET /v1/subscriptions/open":                              open,
 		"PATCH /v1/subscriptions/billing":                         s,
 		"GET /v1/subscriptions/billing/why":                       admin.Diagnosis{Name: "billing", Text: "no subscriber is attached; and more"},
+		"POST /v1/subscriptions?dry-run=true":                     admin.SubscriptionPreview{},
 		"POST /v1/subscriptions":                                  s,
 		"DELETE /v1/subscriptions/billing?owner=bob":              s,
 		"DELETE /v1/subscriptions/billing?dry-run=true&owner=bob": restorable(s),
@@ -315,8 +316,8 @@ func TestSubscriptionCommands(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) { test.check(t, "subscription", "--api", url) })
 	}
-	if len(*requests) != 15 {
-		t.Errorf("got requests %v, want 15", *requests)
+	if len(*requests) != 16 {
+		t.Errorf("got requests %v, want 16", *requests)
 	}
 	code, out, _ := run("subscription", "ls", "--output", "json", "--api", url)
 	var all []admin.Subscription

@@ -14,12 +14,14 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 	billing := admin.Subscription{ID: 7, Name: "billing", Owner: "bob", Address: "orders", Messages: 500, Head: 500,
 		Limits: model.Limits{MaxMessages: 500}}
 	rule := admin.BrokerRuleChange{BrokerRule: model.BrokerRule{Name: "legacy", Address: "orders"},
-		MayDrop: []admin.BacklogAtRisk{{Name: "billing", Overflow: "drop-oldest"}}}
+		MayDrop: []admin.BacklogAtRisk{{Name: "billing", Overflow: "drop-oldest"}}, History: "orders.#"}
+	rule.DiscardUnmatched = true
 	letter := admin.Message{Seq: 1, DeadLetter: &admin.DeadLetter{Subscription: "billing", Owner: "bob"}}
 	dead := admin.Subscription{Name: "dead", Messages: 1, Head: 1}
 	url, requests := fakeAPI(t, map[string]any{
 		"PUT /v1/policy?dry-run=true": admin.PolicyChange{
 			OrphanedQueues: []admin.OrphanedQueue{{Address: "jobs"}},
+			Discarding:     []string{"rpc/#"},
 			Retention:      []admin.RetentionChange{{Pattern: "audit.#", Drops: 9}},
 			Subscriptions:  []admin.LimitsChange{{Name: "idle", Expires: true}},
 		},
@@ -36,7 +38,7 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 		"GET /v1/subscriptions":                                           []admin.Subscription{billing},
 	})
 	for line, want := range map[string][]string{
-		"policy apply -f -":             {"ends the queue jobs", "deletes 9 messages that audit.# retains", "removes idle"},
+		"policy apply -f -":             {"ends the queue jobs", "makes rpc/#", "deletes 9 messages that audit.# retains", "removes idle"},
 		"subscription rm billing --now": {"permanently removes billing", "500 messages"},
 		"subscription rm billing":       {"permanently removes billing"},
 		"subscription rm lost --now":    {"an unknown number of messages"},
@@ -44,7 +46,7 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 		"dlq requeue":                   {"billing has no room for 1 message"},
 		"dlq requeue --to orders":       {"billing has no room for 1 message"},
 		"broker rule add legacy --broker old --mode in --address orders": {"drop messages of billing"},
-		"broker rule enable legacy":                                      {"drop messages of billing"},
+		"broker rule enable legacy":                                      {"drop messages of billing", "discard the", "history of orders.#"},
 		"broker rm old":                                                  {"removes the broker old"},
 		"token rm abc":                                                   {"revokes the token abc"},
 	} {

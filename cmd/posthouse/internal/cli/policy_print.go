@@ -3,6 +3,7 @@ package cli
 import (
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
@@ -61,7 +62,7 @@ func printPolicyChange(w io.Writer, change *admin.PolicyChange) {
 	printLimitsChanges(w, change)
 	printOrphanedQueues(w, change)
 	printPendingDeadLetters(w, change)
-	for _, text := range loss.OfRetention(change.Retention) {
+	for _, text := range slices.Concat(loss.OfDiscarding(change.Discarding), loss.OfRetention(change.Retention)) {
 		fmt.Fprintln(w, "this change", human.Escape(text))
 	}
 	text := "policy applied, version %s\n"

@@ -122,7 +122,10 @@ func newSubscriptionCreate(c *common, sel *selection) *cobra.Command {
 		Short: "Create a durable subscription ahead of its subscriber",
 		Long: `Create a durable subscription. It stores every message that is published after the command returns.
 A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.
-Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".`,
+Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".
+
+A broker rule with the mode in fills an address while any of its backlogs has room. So a further subscription can make a full
+one drop messages. The command then names them, and asks.`,
 		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
   posthouse subscription create workers orders --shared
   posthouse subscription create audit orders --start earliest
@@ -133,20 +136,32 @@ Only its owner can attach. --owner is required, except on a node without logins,
 	selector := cmd.Flags().String("selector", "", selectorUsage)
 	shared := cmd.Flags().Bool("shared", false, "let several consumers attach; each message goes to one of them")
 	start := cmd.Flags().String("start", "latest", "where to start among the retained messages: "+positionUsage)
-	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
+	confirm := newConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		position, err := parsePosition("start", *start)
 		if err := cmp.Or(err, readLimits()); err != nil {
-			return admin.Subscription{}, err
+			return err
 		}
 		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: sel.owner, Limits: limits}
 		request.Shared = *shared
 		request.Start = position
-		s, err := c.admin.CreateSubscription(ctx, request)
-		if err == nil {
-			warnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
+		if ok, err := confirm.proceed(func() (preview, error) {
+			p, err := c.admin.PreviewSubscription(cmd.Context(), request)
+			var losses []string
+			for _, rule := range p.BrokerRules {
+				losses = append(losses, overflowLosses(rule)...)
+			}
+			return c.previewOf(p, losses...), err
+		}); !ok {
+			return err
 		}
-		return s, err
-	}, printSubscription)
+		s, err := c.admin.CreateSubscription(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		warnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
+		return printResult(c, s, printSubscription)
+	}
 	return cmd
 }
 

@@ -92,6 +92,11 @@ type setLimitsRequest struct {
 	DryRun bool `json:"-" query:"dry-run" doc:"Return a LimitsPreview, and change nothing."`
 }
 
+type createSubscriptionRequest struct {
+	admin.CreateSubscriptionRequest
+	DryRun bool `json:"-" query:"dry-run" doc:"Return a SubscriptionPreview, and change nothing."`
+}
+
 func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 	route(api, "GET "+admin.PathSubscriptions, auth.Monitor, operation{
 		id: "list-subscriptions", summary: "List durable subscriptions and queues", errors: []int{503},
@@ -112,7 +117,15 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		id: "create-subscription", summary: "Create a durable subscription", errors: []int{409, 429, 503},
 		description: "Every publish after the response is stored for the subscription. If one with the same name, address " +
 			"and selector exists, it is returned unchanged. A different address or selector is a conflict.",
-	}, withCaller(a.CreateSubscription))
+		response: jsonContent(&huma.Schema{
+			AnyOf: []*huma.Schema{schemaOf[admin.Subscription](api), schemaOf[admin.SubscriptionPreview](api)},
+		}),
+	}, withCaller(func(ctx context.Context, caller *auth.Permissions, req createSubscriptionRequest) (any, error) {
+		if req.DryRun {
+			return a.PreviewSubscription(ctx, caller, req.CreateSubscriptionRequest)
+		}
+		return a.CreateSubscription(ctx, caller, req.CreateSubscriptionRequest)
+	}))
 
 	route(api, "GET "+admin.PathSubscription, auth.Monitor, operation{
 		id: "get-subscription", summary: "Get a subscription or queue", errors: []int{404, 503},

@@ -31,6 +31,7 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 		add("ends the queue %s: new messages are no longer stored, which discards those that find no receiver; "+
 			"this detaches %s and freezes %s", q.Address, human.Plural(q.Consumers, "consumer"), backlog)
 	}
+	losses = append(losses, OfDiscarding(p.Discarding)...)
 	losses = append(losses, OfRetention(p.Retention)...)
 	for _, s := range p.Subscriptions {
 		switch {
@@ -46,6 +47,14 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 		if d.To == "" {
 			add("drops up to %s of %s that wait for %s", human.Plural(d.Messages, "dead letter"), d.Name, d.From)
 		}
+	}
+	return losses
+}
+
+// OfDiscarding describes the patterns that begin to discard messages without a receiver. OfPolicy includes them.
+func OfDiscarding(patterns []string) (losses []string) {
+	for _, pattern := range patterns {
+		losses = append(losses, fmt.Sprintf("makes %s a topic that discards messages that have no subscriber", pattern))
 	}
 	return losses
 }

@@ -182,6 +182,38 @@ func TestDryRunReportsOrphanedQueues(t *testing.T) {
 	}
 }
 
+func TestDryRunReportsPatternsThatBeginToDiscard(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=rpc/#,distribution=balanced", "--policies", "pattern=strict,unrouted=release")
+	const strict = `{"pattern": "strict", "unrouted": "release"}`
+	for rules, want := range map[string]string{
+		``: "[rpc/# strict]",
+		strict + `, {"pattern": "rpc/#", "distribution": "closest"}`:                                                       "[]",
+		strict + `, {"pattern": "rpc/#", "type": "queue"}`:                                                                 "[]",
+		strict + `, {"pattern": "rpc/#", "distribution": "balanced"}, {"pattern": "rpc/a/*", "distribution": "multicast"}`: "[rpc/a/*]",
+	} {
+		var change admin.PolicyChange
+		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"policies": [`+rules+`]}`, &change)
+		if got := fmt.Sprint(change.Discarding); code != 200 || got != want {
+			t.Errorf("%s: got status %d and %s, want %s", rules, code, got, want)
+		}
+	}
+}
+
+func TestDryRunReportsThatOnlyAHistoryKeepsABrokersMessages(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=log.#,retain-age=1h")
+	n.call("POST", admin.PathBrokers, `{"name": "old", "urls": ["amqp://127.0.0.1:1"]}`, nil)
+	n.call("POST", admin.PathSubscriptions, `{"name": "all", "address": "log.read"}`, nil)
+	for address, want := range map[string]string{"log.unread": "log.#", "log.read": "", "other": ""} {
+		var change admin.BrokerRuleChange
+		rule := `{"name": "r", "broker": "old", "mode": "in", "address": "` + address + `"}`
+		if code := n.call("POST", admin.PathBrokerRules+"?dry-run=true", rule, &change); code != 200 || change.History != want {
+			t.Errorf("%s: got status %d and the history %q, want %q", address, code, change.History, want)
+		}
+	}
+}
+
 // A queue cannot be undeleted, so deleting one that has a backlog requires now=true.
 func TestDeletingQueueBacklogRequiresNow(t *testing.T) {
 	t.Parallel()
