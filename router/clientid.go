@@ -17,8 +17,6 @@ const (
 	propEnforcementPolicy    amqp.Symbol = "sole-connection-enforcement-policy"
 	propDetectionPolicy      amqp.Symbol = "sole-connection-detection-policy"
 	infoEnforcement          amqp.Symbol = "sole-connection-enforcement"
-	// propEstablishmentFailed is the open property that announces a close, so that the client waits for its error.
-	propEstablishmentFailed amqp.Symbol = "amqp:connection-establishment-failed"
 
 	refuseNew     uint32 = 0
 	closeExisting uint32 = 1

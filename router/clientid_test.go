@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/auth"
@@ -50,7 +51,7 @@ func admitted(w *rawConn) bool {
 	if len(intersect(open.OfferedCapabilities, capabilitySoleConnection)) == 0 {
 		w.t.Errorf("offered capabilities %v lack %s", open.OfferedCapabilities, capabilitySoleConnection)
 	}
-	if open.Properties[propEstablishmentFailed] != true {
+	if open.Properties[endpoint.PropEstablishmentFailed] != true {
 		return true
 	}
 	c, _ := next[*amqp.Close](w)
@@ -133,7 +134,7 @@ func TestClientIDCloseExisting(t *testing.T) {
 	awaitClaim(t, routers[1], "a", auth.Anonymous, "app")
 	for _, r := range []*Router{routers[1], routers[1]} {
 		w := dialJMS(t, r, "", "app", map[amqp.Symbol]any{propEnforcementPolicy: closeExisting})
-		if open, _ := next[*amqp.Open](w); open.Properties[propEstablishmentFailed] == true {
+		if open, _ := next[*amqp.Open](w); open.Properties[endpoint.PropEstablishmentFailed] == true {
 			t.Fatal("refused")
 		} else if got := open.Properties[propEnforcementPolicy]; got != closeExisting {
 			t.Errorf("the open confirms the enforcement policy %v, want %d", got, closeExisting)

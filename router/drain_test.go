@@ -153,6 +153,9 @@ func TestG12DrainClosesConnectionsGradually(t *testing.T) {
 	late, err := goamqp.Dial(background(t), r.url(), nil)
 	if err == nil { // go-amqp has read our open frame but not yet the close that follows it
 		defer late.Close()
+		if late.Properties()["amqp:connection-establishment-failed"] != true {
+			t.Errorf("late client: the open has the properties %v, which do not announce the refusal", late.Properties())
+		}
 		_, err = late.NewSession(background(t), nil)
 	}
 	if e := remoteError(err); e == nil || e.Condition != goamqp.ErrCondConnectionForced || !strings.Contains(e.Description, "is stopping") {

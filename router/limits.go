@@ -58,9 +58,7 @@ func (h *clientConn) admitClient(c *endpoint.Conn, open *amqp.Open) (refusal *am
 		r.metrics.refused.WithLabelValues(refusedConnections).Inc()
 		return r.errTooManyConnections()
 	}
-	if h.sole, refusal = r.claimClientID(c, open); refusal != nil {
-		c.ExtendOpen(map[amqp.Symbol]any{propEstablishmentFailed: true})
-	}
+	h.sole, refusal = r.claimClientID(c, open)
 	return refusal
 }
 

@@ -45,6 +45,7 @@ type Conn struct {
 	open          *amqp.Open // the local open
 	remote        *amqp.Open // nil until received
 	openDeferred  bool       // a server's open waits until Handler.Opened has returned
+	refused       bool       // a server has closed the connection while its open was deferred
 	openSent      bool
 	needClose     bool
 	closeSent     bool
@@ -241,6 +242,9 @@ func (c *Conn) runErrorLocked() error {
 // Close starts an orderly close, sending err to the peer if it is not nil. Earlier settlements are still sent, but
 // unwritten deliveries are lost. Close does not block: Run returns when the peer has responded, or after
 // Config.CloseTimeout. Further calls do nothing.
+//
+// A server refuses a connection by calling Close before Handler.Opened returns. Its open then has
+// [PropEstablishmentFailed].
 func (c *Conn) Close(err *amqp.Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -255,6 +259,7 @@ func (c *Conn) closeLocked(err *amqp.Error) {
 	}
 	c.needClose, c.closeErr, c.localErr = true, err, err
 	c.discarding = true
+	c.refused = c.openDeferred
 	c.openDeferred = false // an open must precede the close
 	c.closeDeadline = time.Now().Add(c.cfg.CloseTimeout)
 	_ = c.nc.SetDeadline(c.closeDeadline)

@@ -2,6 +2,7 @@ package endpoint
 
 import (
 	"fmt"
+	"maps"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -30,7 +31,7 @@ func (w *writer) appendFramesLocked() {
 			return
 		}
 		c.openSent = true
-		if !w.frameLocked(0, c.open) {
+		if !w.openLocked() {
 			// 2.4.1: frames are limited to 512 bytes until the peer's open arrives.
 			c.ioErr = fmt.Errorf("local open does not fit in %d bytes", c.maxFrameSize)
 			c.markDeadLocked(c.ioErr)
@@ -87,6 +88,25 @@ func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
 	}
 	w.c.stats.FramesOut++
 	return true
+}
+
+// PropEstablishmentFailed is the open property which announces that a close follows. Without it, Qpid JMS takes a refused
+// connection for one that worked and was lost, and tries the same server first again.
+const PropEstablishmentFailed amqp.Symbol = "amqp:connection-establishment-failed"
+
+// openLocked appends the open, and reports whether it fits into a frame.
+func (w *writer) openLocked() bool {
+	c := w.c
+	if c.refused {
+		refusal := *c.open
+		refusal.Properties = map[amqp.Symbol]any{PropEstablishmentFailed: true}
+		maps.Copy(refusal.Properties, c.open.Properties)
+		if w.frameLocked(0, &refusal) {
+			return true
+		}
+		// The peer needs the error in the close more than the announcement.
+	}
+	return w.frameLocked(0, c.open)
 }
 
 // closeLocked appends the close, which is the last frame.

@@ -170,8 +170,8 @@ func TestRefusedInOpened(t *testing.T) {
 	}
 	runScript(t, Config{Properties: map[amqp.Symbol]any{"product": "p"}}, false, h, func(peer *testPeer) {
 		o := peer.hello(nil)
-		if len(o.Properties) != 1 {
-			t.Errorf("got %s", show(o))
+		if len(o.Properties) != 2 || o.Properties["product"] != "p" || o.Properties[PropEstablishmentFailed] != true {
+			t.Errorf("got %s, want the configured property and the announcement of the close", show(o))
 		}
 		if cl := next[*amqp.Close](peer); condition(cl.Error) != string(amqp.ErrCondInvalidField) {
 			t.Errorf("got %v", cl.Error)
