@@ -56,7 +56,7 @@ func (r *route) admitsImmediately(read uint64) bool {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if !r.idleLocked() {
+	if !r.idleLocked() || r.wasQueue {
 		return false
 	}
 	if read != 0 && read == r.directRead {

@@ -103,6 +103,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 		f.relays.Add(p)
 	} else {
 		p.route = &route{p: p, address: f.Table.acquire(opts.Address)}
+		p.route.wasQueue = p.keepsToQueue() && f.store.Distribution(opts.Address) == store.Queue
 		if p.edge != nil {
 			p.route.admitAddress()
 		}
@@ -279,7 +280,8 @@ func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcome
 		// in mode second, credit returns when the client settles
 		refund = (p.awaiting == nil || p.awaitSettlement(d, refund)) && refund
 		p.link.Settle(d.ref, sent, b)
-	} else if v == rejected && p.edge == nil {
+	}
+	if v == rejected && p.edge == nil {
 		p.reportRoutingError(d, state)
 	}
 	if refund {

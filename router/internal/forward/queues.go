@@ -3,6 +3,7 @@ package forward
 import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // CheckNewQueue returns an error if an address that is not a queue has non-durable subscribers by its exact name, at any
@@ -48,4 +49,30 @@ func (f *Forwarder) admitQueue(request store.QueueRequest) store.Admission {
 		}
 	}
 	return f.store.AdmitQueue(request)
+}
+
+// reasonRemoved is the reason in the rejection of a message whose queue has been removed.
+var reasonRemoved = model.ReasonRemoved.String()
+
+// keepsToQueue reports whether route.keepToQueue applies to the link. The link of an edge serves all its clients, an
+// edge does not know the queues, and a bridge's messages are never accepted and discarded.
+func (p *Publisher) keepsToQueue() bool {
+	return p.relay == nil && p.edge == nil && p.fwd.uplink == nil && !p.bridge
+}
+
+// keepToQueue returns the admission a, or a rejection if the link's target was a queue and has become a topic. The store
+// rejects publishes to a removed queue only for a while, and a publisher can be idle for longer. p.mu is held.
+func (r *route) keepToQueue(a store.Admission) store.Admission {
+	if a.Queue {
+		r.wasQueue = r.p.keepsToQueue()
+		return a
+	}
+	admitted := a.Kind == store.Direct || a.Kind == store.Durable
+	if !admitted || !r.wasQueue || r.p.fwd.store.Distribution(r.address.Name) != store.Multicast {
+		return a
+	}
+	err := amqp.Errorf(amqp.ErrCondResourceDeleted, "not stored: %.200q is no longer a queue; "+
+		"create the queue again, or attach a new link to use the address as a topic", r.address.Name)
+	err.Info = map[amqp.Symbol]any{"reason": reasonRemoved}
+	return store.Admission{Kind: store.Reject, Err: err}
 }

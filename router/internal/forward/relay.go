@@ -59,20 +59,24 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 	r.delivered(d, s, b)
 }
 
-// reportRoutingError ends a link if a pre-settled message was rejected because of its address. Such a message has no
-// outcome that could carry the error (Anonymous Terminus 2.2.2). Temporary conditions, such as a full queue or a lost
-// quorum, leave the link attached.
+// reportRoutingError ends a link if a message was rejected because of its address, and its outcome is not enough.
+// Temporary conditions, such as a full queue or a lost quorum, leave the link attached.
 func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 	_, err := outcomeKindOf(state)
 	if err == nil {
 		return
 	}
 	if p.relay == nil {
-		// The address was checked when the link attached, but its queue may have been removed since.
-		if err.Condition == amqp.ErrCondResourceDeleted {
+		// The address was checked when the link attached, but its queue may have been removed since. A link that stayed
+		// would publish to a topic later. A bridge may stay, because only a store or a subscriber accepts its messages.
+		endsLink := d.settled || (err.Info["reason"] == reasonRemoved && !p.bridge)
+		if err.Condition == amqp.ErrCondResourceDeleted && endsLink {
 			p.link.Detach(true, err)
 		}
 		return
+	}
+	if !d.settled {
+		return // only a pre-settled message has no outcome that could carry the error (Anonymous Terminus 2.2.2)
 	}
 	switch err.Condition {
 	case amqp.ErrCondInvalidField, amqp.ErrCondNotFound, amqp.ErrCondNotAllowed, amqp.ErrCondUnauthorizedAccess, amqp.ErrCondResourceDeleted:

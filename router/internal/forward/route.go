@@ -27,6 +27,7 @@ type route struct {
 	outage          bool        // at the last admission, the store was not just busy
 	backlogged      bool        // as last reported to the link
 	addressReleased bool
+	wasQueue        bool        // the link has had a queue at its target; see keepToQueue
 	large           *Delivery   // a large message that is being stored; later messages wait
 	largeHead       int64       // what is charged for the copy of its head
 	share           windowShare // used only on an anonymous link
@@ -190,7 +191,7 @@ func (r *route) expect(d *Delivery) store.Admission {
 	if a.Queue && d.expects == store.TopicType {
 		return store.Admission{Kind: store.Reject, Err: ErrNotTopic(r.address.Name)}
 	}
-	return a
+	return r.keepToQueue(a)
 }
 
 // admitPartitioned decides on a topic publish while the store cannot tell whether the address has a durable

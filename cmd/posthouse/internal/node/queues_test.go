@@ -305,7 +305,8 @@ func TestG01RemovedQueueRejectsPublishes(t *testing.T) {
 			wantCondition(t, "the earlier sender", s.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
 			wantCondition(t, "a new sender", c.sender(p+"work").Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
 			r := c.receiver(p+"work", "queue")
-			c.send(s, message("kept"))
+			wantCondition(t, "the earlier sender's link", s.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+			c.send(c.sender(p+"work"), message("kept"))
 			c.expect(r, "kept")
 		}
 	}
@@ -327,6 +328,7 @@ func TestG01RemovedQueueRejectsPublishes(t *testing.T) {
 }
 
 // The address of a removed queue rejects publishes also after a restart, and is a topic when limits.undelete has passed.
+// It never is one for a link that was attached to the queue.
 func TestG01RemovedQueueSurvivesRestartAndExpires(t *testing.T) {
 	t.Parallel()
 	data := t.TempDir()
@@ -340,14 +342,17 @@ func TestG01RemovedQueueSurvivesRestartAndExpires(t *testing.T) {
 
 	n := start(t, "--data", data, "--limits.undelete", "1ms")
 	c := connect(t, n)
+	olderThanQueue := c.sender("short")
+	c.sender("short", "queue")
+	c.send(olderThanQueue, message("stored"))
+	idle := c.sender("short")
 	remove(t, n, "short")
-	for s := c.sender("short"); s.Send(c.ctx, message("x"), nil) != nil; time.Sleep(20 * time.Millisecond) {
-		if c.ctx.Err() != nil {
-			t.Fatal("the address has not become a topic")
-		}
+	for c.sender("short").Send(c.ctx, message("x"), nil) != nil {
+		time.Sleep(20 * time.Millisecond)
 	}
-	s := c.sender("long")
-	wantCondition(t, "after the restart", s.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+	wantCondition(t, "a sender that was idle", idle.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+	wantCondition(t, "a sender older than the queue", olderThanQueue.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+	wantCondition(t, "after the restart", c.sender("long").Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
 
 	policy, err := n.client().Policy(c.ctx)
 	if err != nil {
@@ -357,5 +362,5 @@ func TestG01RemovedQueueSurvivesRestartAndExpires(t *testing.T) {
 	if _, err := n.client().SetPolicy(c.ctx, admin.SetPolicyRequest{Policy: policy}); err != nil {
 		t.Fatal(err)
 	}
-	c.send(s, message("the policy has declared a topic"))
+	c.send(c.sender("long"), message("the policy has declared a topic"))
 }
