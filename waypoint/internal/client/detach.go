@@ -91,7 +91,7 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 	case s.req.Lookup, s.req.Volatile:
 		// A link with a null source exists to unsubscribe, and a volatile subscription ends with its link.
 		return true
-	case s.req.Properties[PropertySubscription] != nil, s.createdByOperator:
+	case s.req.Properties[PropertySubscription] != nil, s.keepOnClose:
 		// Many clients close their links at every shutdown, so each restart would lose the backlog and the limits.
 		return false
 	}

@@ -99,8 +99,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,
 			Capabilities: symbolStrings(src.Capabilities)},
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
-		NamedByLink: s.req.Global && s.options.name == "",
-		Start:       s.options.start, Reattach: s.req.Reattach,
+		Start: s.options.start, Reattach: s.req.Reattach,
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {
@@ -124,7 +123,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
 	s.mu.Lock() // Detach may be deciding whether the link unsubscribes
-	s.createdByOperator = r.CreatedByOperator
+	s.keepOnClose = r.KeepOnClose
 	s.mu.Unlock()
 	s.join(s.client.shardOf(r.Shards[0]))
 	return nil

@@ -28,6 +28,7 @@ func (s *subscription) identity() *pb.Identity {
 	}
 	if s.req.Global {
 		i.Name = i.LinkName
+		i.NamedByLink = true
 	}
 	return i
 }

@@ -84,11 +84,11 @@ type subscription struct {
 	reopens    uint8  // see reopenLocked
 
 	// Detaching.
-	detached          bool // the consumer must not be called again
-	detachInfo        store.DetachInfo
-	createdByOperator bool              // see unsubscribes
-	done              func(*amqp.Error) // nil once it has been called
-	timer             *time.Timer       // bounds the wait for the shard: first for the attach, then for the detach
+	detached    bool // the consumer must not be called again
+	detachInfo  store.DetachInfo
+	keepOnClose bool              // see unsubscribes
+	done        func(*amqp.Error) // nil once it has been called
+	timer       *time.Timer       // bounds the wait for the shard: first for the attach, then for the detach
 }
 
 // phase is the lifecycle stage of a link. It only advances, except in reopenLocked.

@@ -54,7 +54,7 @@ func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 // requesting link.
 func canonical(i *pb.Identity) *pb.Identity {
 	if i.Name != "" {
-		return &pb.Identity{Owner: i.Owner, Name: i.Name, Queue: i.Queue, Shared: i.Shared, Volatile: i.Volatile}
+		return &pb.Identity{Owner: i.Owner, Name: i.Name, Queue: i.Queue, Shared: i.Shared, Volatile: i.Volatile, NamedByLink: i.NamedByLink}
 	}
 	return i
 }
@@ -139,13 +139,13 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		q.fail(err)
 		return
 	}
-	current, replacement := ls.machine.find(o.in.Identity)
+	current, replacement := ls.machine.findForLink(o.in.Identity)
 	switch {
 	case replacement != nil:
 		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed
 	case current == nil:
 		// JMS keeps names with and without a client ID apart, so its links are not refused.
-		if err := ls.machine.checkNameIsFree(o.in.Identity); err != nil && !o.in.NamedByLink {
+		if err := ls.machine.checkNameIsFree(o.in.Identity); err != nil && !o.in.Identity.NamedByLink {
 			q.fail(err)
 			return
 		}
@@ -155,7 +155,8 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current.Identity.Shared != o.in.Identity.Shared, current.Identity.Volatile != o.in.Identity.Volatile:
 		q.fail(errSharing(current))
 	case current.Address != o.in.Address, current.Selector != o.in.Selector && !o.in.KeepSelector:
-		if current.Identity.Name != "" && (!o.in.NamedByLink || current.CreatedBy != createdByLink) {
+		if hasExplicitName(current.Identity) || hasExplicitName(o.in.Identity) {
+			// Only the JMS rule replaces a subscription. Here the name may be another application's.
 			q.fail(errRedefined(current, o.in))
 			return
 		}
@@ -183,6 +184,21 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	}
 }
 
+// findForLink is find for the identity of a link. If its container has no subscription of that link name, the link gets
+// the one that was explicitly named CONTAINER-ID/LINK-NAME. So an operator can create a JMS client's subscription under
+// the name that is displayed for it.
+func (m *Machine) findForLink(i *pb.Identity) (current, replacement *Subscription) {
+	current, replacement = m.find(i)
+	if current != nil || replacement != nil || i.GetName() != "" {
+		return current, replacement
+	}
+	named, _ := m.find(&pb.Identity{Owner: i.GetOwner(), Name: displayName(i)})
+	if named == nil || !hasExplicitName(named.Identity) {
+		return nil, nil // JMS keeps names with and without a client ID apart
+	}
+	return named, nil
+}
+
 // checkNameIsFree refuses a new name under which its owner's subscription of some container is displayed. The request is
 // most likely meant for that subscription, which it cannot reach.
 func (m *Machine) checkNameIsFree(i *pb.Identity) *rpc.Error {
@@ -198,7 +214,7 @@ func (m *Machine) checkNameIsFree(i *pb.Identity) *rpc.Error {
 	return nil
 }
 
-// errRedefined refuses a link that would replace a subscription named by posthouse:subscription, and drop its backlog.
+// errRedefined refuses a link that would replace a subscription, and drop its backlog, if either has an explicit name.
 func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 	field, stored, requested := "address", s.Address, in.Address
 	if stored == requested {
@@ -334,7 +350,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
 			Terminus: current.Terminus, Limits: current.Limits.Encode(),
 			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Start: s.Start, Loss: current.loss().Proto(),
-			AckedLoss: current.AckedLoss.Proto(), CreatedByOperator: s.CreatedBy == createdByOperator,
+			AckedLoss: current.AckedLoss.Proto(), KeepOnClose: hasExplicitName(s.Identity),
 		})
 	})
 }
@@ -345,7 +361,7 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	if q.answered {
 		return
 	}
-	s, _ := ls.machine.find(in.Identity)
+	s, _ := ls.machine.findForLink(in.Identity)
 	switch {
 	case s == nil:
 		q.fail(errNotFound(displayName(in.Identity)))

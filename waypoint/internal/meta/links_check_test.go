@@ -85,9 +85,54 @@ func TestDisplayedNameIsTaken(t *testing.T) {
 		twin := sharedRequest(c, "a")
 		twin.Identity.Name = "c/l"
 		wantRefused(t, send(c.sim, c.client, twin), amqp.ErrCondPreconditionFailed, `belongs to the container-id (client ID) "c"`)
-		twin.NamedByLink = true
+		twin.Identity.NamedByLink = true
 		c.open(twin)
 		set := &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Name: "c/l", Owner: "anna"}}
 		wantRefused(t, send(c.sim, c.client, set), amqp.ErrCondPreconditionFailed, "select one with --id")
+	})
+}
+
+// A JMS client finds the subscription that an operator has created under its displayed name, and can unsubscribe from it.
+func TestG02OperatorCreatesTheSubscriptionOfAContainer(t *testing.T) {
+	for name, shared := range map[string]bool{"exclusive": false, "shared": true} {
+		t.Run(name, func(t *testing.T) {
+			inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+				created, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "c/l", Address: "a", Shared: shared})
+				if err != nil {
+					t.Fatal(err)
+				}
+				link := attachRequest("l", "a", c.routers[0])
+				link.Identity.Shared = shared
+				found, err := callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: link.Identity})
+				if err != nil || found.Sub != created.Id {
+					t.Errorf("the lookup got %v, %v, want subscription %d", found, err, created.Id)
+				}
+				if opened := c.open(link); opened.Sub != created.Id || !opened.KeepOnClose {
+					t.Errorf("the link got %v, want subscription %d, kept on close", opened, created.Id)
+				}
+				link.Selector = "x = 1"
+				wantRefused(t, send(c.sim, c.client, link), amqp.ErrCondPreconditionFailed, "has the selector")
+			})
+		})
+	}
+}
+
+// A shared JMS consumer without a client ID replaces what JMS has created, but not another application's ADDRESS::NAME.
+func TestJMSReplacesOnlyWhatALinkNameHasNamed(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		request := func(name, address string, jms bool) *pb.OpenRequest {
+			in := sharedRequest(c, address)
+			in.Identity.Name = name
+			in.Identity.NamedByLink = jms
+			in.MayReplace = "a"
+			return in
+		}
+		c.open(request("artemis", "a", false))
+		wantRefused(t, send(c.sim, c.client, request("artemis", "b", true)), amqp.ErrCondPreconditionFailed, `has the address "a"`)
+
+		first := c.open(request("jms", "a", true))
+		if second := c.open(request("jms", "b", true)); second.Sub == first.Sub || second.KeepOnClose {
+			t.Errorf("got %v, want a replacement that closing removes", second)
+		}
 	})
 }

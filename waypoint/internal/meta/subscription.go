@@ -102,6 +102,10 @@ func (s *Subscription) isShared() bool { return s.Identity.Queue || s.Identity.S
 // isReader reports whether i is the subscription of one non-durable link with a start position.
 func isReader(i *pb.Identity) bool { return i.Volatile && !i.Shared }
 
+// hasExplicitName reports whether an operator or posthouse:subscription has given the name. The other names follow from
+// a link's name, and the rules of JMS apply to them: closing removes the subscription, and redefining replaces it.
+func hasExplicitName(i *pb.Identity) bool { return i.Name != "" && !i.NamedByLink }
+
 // withoutReject returns the limits for a subscription of identity i. A non-durable one never rejects a publish (G9).
 func withoutReject(i *pb.Identity, limits model.Limits) model.Limits {
 	if i.Volatile && limits.Overflow == model.OverflowReject {

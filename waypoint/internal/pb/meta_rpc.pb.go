@@ -45,8 +45,6 @@ type OpenRequest struct {
 	// may_replace is the other address from which the link may remove a subscription of the same name. Without it, meta
 	// refuses the replacement and names the address, so that the router can check the subscriber's permission there.
 	MayReplace string `protobuf:"bytes,10,opt,name=may_replace,json=mayReplace,proto3" json:"may_replace,omitempty"`
-	// named_by_link means that identity.name comes from the name of a link with the capability "global".
-	NamedByLink bool `protobuf:"varint,11,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
 	Start string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
 	// reattach means that the subscriber's link is attached already, and expects its subscription to exist.
@@ -155,13 +153,6 @@ func (x *OpenRequest) GetMayReplace() string {
 	return ""
 }
 
-func (x *OpenRequest) GetNamedByLink() bool {
-	if x != nil {
-		return x.NamedByLink
-	}
-	return false
-}
-
 func (x *OpenRequest) GetStart() string {
 	if x != nil {
 		return x.Start
@@ -196,10 +187,10 @@ type OpenResponse struct {
 	AckedLoss *PartitionLoss `protobuf:"bytes,11,opt,name=acked_loss,json=ackedLoss,proto3" json:"acked_loss,omitempty"`
 	// start is the model.Start at which the subscription began. It is empty for "latest".
 	Start string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
-	// created_by_operator means that closing a link does not remove the subscription, unless the link asks for that.
-	CreatedByOperator bool `protobuf:"varint,13,opt,name=created_by_operator,json=createdByOperator,proto3" json:"created_by_operator,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// keep_on_close means that closing a link does not remove the subscription, unless the link asks for that.
+	KeepOnClose   bool `protobuf:"varint,13,opt,name=keep_on_close,json=keepOnClose,proto3" json:"keep_on_close,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *OpenResponse) Reset() {
@@ -316,9 +307,9 @@ func (x *OpenResponse) GetStart() string {
 	return ""
 }
 
-func (x *OpenResponse) GetCreatedByOperator() bool {
+func (x *OpenResponse) GetKeepOnClose() bool {
 	if x != nil {
-		return x.CreatedByOperator
+		return x.KeepOnClose
 	}
 	return false
 }
@@ -2430,7 +2421,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xb0\x03\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\x92\x03\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2443,10 +2434,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\tno_create\x18\t \x01(\bR\bnoCreate\x12\x1f\n" +
 	"\vmay_replace\x18\n" +
 	" \x01(\tR\n" +
-	"mayReplace\x12\"\n" +
-	"\rnamed_by_link\x18\v \x01(\bR\vnamedByLink\x12\x14\n" +
+	"mayReplace\x12\x14\n" +
 	"\x05start\x18\f \x01(\tR\x05start\x12\x1a\n" +
-	"\breattach\x18\r \x01(\bR\breattach\"\xa4\x03\n" +
+	"\breattach\x18\r \x01(\bR\breattachJ\x04\b\v\x10\f\"\x98\x03\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2461,8 +2451,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	" \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +
 	"\n" +
 	"acked_loss\x18\v \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\x12\x14\n" +
-	"\x05start\x18\f \x01(\tR\x05start\x12.\n" +
-	"\x13created_by_operator\x18\r \x01(\bR\x11createdByOperator\"@\n" +
+	"\x05start\x18\f \x01(\tR\x05start\x12\"\n" +
+	"\rkeep_on_close\x18\r \x01(\bR\vkeepOnClose\"@\n" +
 	"\rLookupRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\"\x9c\x02\n" +
 	"\x0eLookupResponse\x12\x10\n" +

@@ -36,8 +36,11 @@ type Identity struct {
 	// shared marks a subscription, other than a queue, for whose messages several links compete. volatile marks any
 	// subscription that ends with its last link. They never change, and do not distinguish two subscriptions of the same
 	// name.
-	Shared        bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
-	Volatile      bool `protobuf:"varint,7,opt,name=volatile,proto3" json:"volatile,omitempty"`
+	Shared   bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
+	Volatile bool `protobuf:"varint,7,opt,name=volatile,proto3" json:"volatile,omitempty"`
+	// named_by_link means that name comes from the name of a link with the capability "global", as in JMS, and not from
+	// an operator or posthouse:subscription. It does not distinguish two subscriptions either.
+	NamedByLink   bool `protobuf:"varint,8,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -117,6 +120,13 @@ func (x *Identity) GetShared() bool {
 func (x *Identity) GetVolatile() bool {
 	if x != nil {
 		return x.Volatile
+	}
+	return false
+}
+
+func (x *Identity) GetNamedByLink() bool {
+	if x != nil {
+		return x.NamedByLink
 	}
 	return false
 }
@@ -306,7 +316,7 @@ var File_subscription_proto protoreflect.FileDescriptor
 
 const file_subscription_proto_rawDesc = "" +
 	"\n" +
-	"\x12subscription.proto\x12\tposthouse\"\xbe\x01\n" +
+	"\x12subscription.proto\x12\tposthouse\"\xe2\x01\n" +
 	"\bIdentity\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12!\n" +
 	"\fcontainer_id\x18\x02 \x01(\tR\vcontainerId\x12\x1b\n" +
@@ -314,7 +324,8 @@ const file_subscription_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n" +
 	"\x05queue\x18\x05 \x01(\bR\x05queue\x12\x16\n" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x1a\n" +
-	"\bvolatile\x18\a \x01(\bR\bvolatile\"\x87\x01\n" +
+	"\bvolatile\x18\a \x01(\bR\bvolatile\x12\"\n" +
+	"\rnamed_by_link\x18\b \x01(\bR\vnamedByLink\"\x87\x01\n" +
 	"\bTerminus\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\rR\adurable\x12#\n" +
 	"\rexpiry_policy\x18\x02 \x01(\tR\fexpiryPolicy\x12\x18\n" +

@@ -122,6 +122,7 @@ func newSubscriptionCreate(c *common, sel *selection) *cobra.Command {
 		Short: "Create a durable subscription ahead of its subscriber",
 		Long: `Create a durable subscription. It stores every message that is published after the command returns.
 A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.
+For a JMS client with a client ID, name it CLIENT-ID/NAME. For other clients, CONTAINER-ID/LINK-NAME works the same way.
 Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".`,
 		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
   posthouse subscription create workers orders --shared
