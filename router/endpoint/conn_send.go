@@ -90,7 +90,7 @@ func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
 	return true
 }
 
-// PropEstablishmentFailed is the open property which announces that a close follows. Without it, Qpid JMS takes a refused
+// PropEstablishmentFailed is the open property that announces a close. Without it, Qpid JMS takes a refused
 // connection for one that worked and was lost, and tries the same server first again.
 const PropEstablishmentFailed amqp.Symbol = "amqp:connection-establishment-failed"
 

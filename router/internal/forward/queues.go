@@ -60,7 +60,7 @@ func (p *Publisher) keepsToQueue() bool {
 	return p.relay == nil && p.edge == nil && p.fwd.uplink == nil && !p.bridge
 }
 
-// keepToQueue returns the admission a, or a rejection if the link's target was a queue and has become a topic. The store
+// keepToQueue returns a, or a rejection if the link's target was a queue and has become a topic. The store
 // rejects publishes to a removed queue only for a while, and a publisher can be idle for longer. p.mu is held.
 func (r *route) keepToQueue(a store.Admission) store.Admission {
 	if a.Queue {

@@ -92,7 +92,7 @@ func TestDisplayedNameIsTaken(t *testing.T) {
 	})
 }
 
-// A JMS client finds the subscription that an operator has created under its displayed name, and can unsubscribe from it.
+// A JMS client finds the subscription that an operator has created under its displayed name, also to unsubscribe.
 func TestG02OperatorCreatesTheSubscriptionOfAContainer(t *testing.T) {
 	for name, shared := range map[string]bool{"exclusive": false, "shared": true} {
 		t.Run(name, func(t *testing.T) {
