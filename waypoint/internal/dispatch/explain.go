@@ -186,9 +186,12 @@ func (c *Cursor) hasRefusalsFromAll(e *Entry) bool {
 	return e.hasRefusals() && !slices.ContainsFunc(c.consumers.active, hasNotRefused)
 }
 
-// Capacity returns how many messages the consumers can take now, up to limit.
+// Capacity returns how many messages the scan may need for the consumers that can take one now, up to limit.
 func (c *Cursor) Capacity(limit int) (n int) {
 	for _, x := range c.consumers.ready {
+		if x.hasSelector {
+			return limit // the messages that it passes over use none of its credit
+		}
 		n += int(min(x.credit, uint64(c.consumers.window-x.unsettled)))
 		if n >= limit {
 			return limit

@@ -51,6 +51,14 @@ func (p *position) ruleOut(e *Entry) {
 	p.after = e.key()
 }
 
+// ruleOutThrough rules out e and every entry before it. The consumer must not need another look at any entry.
+func (p *position) ruleOutThrough(e *Entry) {
+	p.recheck = nil
+	if e.key().compare(p.after) > 0 {
+		p.after = e.key()
+	}
+}
+
 // reconsider makes sure that the entry at k is not ruled out.
 func (p *position) reconsider(k key) {
 	if k.compare(p.after) > 0 {

@@ -222,12 +222,11 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 
 // passUnselected continues the scan after the selector of x has refused e, which is now in listReady.
 func (c *Cursor) passUnselected(x *Consumer, e *Entry) Action {
-	if p := &x.search.ready; p.candidate(&c.index, listReady) == e {
-		// The scan runs only if x has nothing to take from the lists. That is still so, and saves it a search.
-		p.ruleOut(e)
-		c.searches.list(x)
-		c.searches.setCaughtUp(x, true, &c.consumers)
-	}
+	// The scan runs only if x has nothing to take from the lists. That is still so, and saves it a search.
+	c.searches.list(x)
+	x.search.ready.ruleOutThrough(e)
+	c.searches.setCaughtUp(x, true, &c.consumers)
+
 	if len(c.consumers.all) == 1 {
 		// No other consumer is there to take it, so its payload is not worth keeping.
 		return Action{Kind: Continue}

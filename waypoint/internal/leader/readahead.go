@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"errors"
-	"slices"
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
@@ -55,14 +54,21 @@ type cursorReads struct {
 	oweReadEnd bool  // the core has asked for waiting messages, and there was no memory
 }
 
-// readBuffer holds the results of reads, in order.
-type readBuffer []bufferedMessage
+// readBuffer holds the results of reads, in order. None of them is empty.
+type readBuffer []readResult
 
-type bufferedMessage struct {
-	message
-	// charge is the size of the whole read in its last message, and 0 in the others. The payloads of a read share an
-	// allocation, so their memory is freed only together.
-	charge int64
+type readResult struct {
+	messages []message // those that the scan has not passed
+	// size is that of the whole read. Its payloads share an allocation, so their memory is freed only together.
+	size int64
+}
+
+// len returns the number of messages.
+func (b readBuffer) len() (n int) {
+	for _, read := range b {
+		n += len(read.messages)
+	}
+	return n
 }
 
 // next returns the first message after a seq if it is in memory. Otherwise atEnd is false if a read is needed.
@@ -75,7 +81,7 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message, atEnd bool) {
 	from := max(after, cr.scanned)
 	switch {
 	case len(cr.ahead) > 0:
-		m = &cr.ahead[0].message
+		m = &cr.ahead[0].messages[0]
 	case from >= min(c.topic.head, c.end):
 		return nil, true
 	case !c.topic.recent.covers(from):
@@ -96,7 +102,7 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message, atEnd bool) {
 func (r *readAhead) passed(c *cursor, seq uint64) {
 	cr := &c.reads
 	cr.after = seq
-	for len(cr.ahead) > 0 && cr.ahead[0].seq <= seq {
+	for len(cr.ahead) > 0 && cr.ahead[0].messages[0].seq <= seq {
 		r.pop(c)
 	}
 }
@@ -166,8 +172,12 @@ func (r *readAhead) forgetAside(c *cursor, seq uint64) {
 // pop releases the first message of a cursor's ahead buffer.
 func (r *readAhead) pop(c *cursor) {
 	cr := &c.reads
-	size := cr.ahead[0].charge
-	cr.ahead[0] = bufferedMessage{}
+	first := &cr.ahead[0]
+	if first.messages = first.messages[1:]; len(first.messages) > 0 {
+		return
+	}
+	size := first.size
+	*first = readResult{}
 	if cr.ahead = cr.ahead[1:]; len(cr.ahead) == 0 {
 		cr.ahead = nil // an empty slice would still hold its array
 	}
@@ -188,13 +198,10 @@ func (r *readAhead) push(c *cursor, messages []message) {
 		return
 	}
 	var size int64
-	b := slices.Grow(c.reads.ahead, len(messages))
 	for i := range messages {
 		size += messages[i].memory()
-		b = append(b, bufferedMessage{message: messages[i]})
 	}
-	b[len(b)-1].charge = size
-	c.reads.ahead = b
+	c.reads.ahead = append(c.reads.ahead, readResult{messages, size})
 	c.reads.size += size
 	r.used += size
 	r.buffered[c] = struct{}{}
@@ -300,7 +307,8 @@ func (r *readAhead) prefetch(c *cursor) {
 	if !isReplaying || !runsLow || cr.running || cr.waiting {
 		return
 	}
-	if len(cr.ahead) < c.core.Capacity(len(cr.ahead)+1) && r.used+readChunkBytes <= r.cfg.ReadBytes {
+	buffered := cr.ahead.len()
+	if buffered < c.core.Capacity(buffered+1) && r.used+readChunkBytes <= r.cfg.ReadBytes {
 		r.readNew(c)
 	}
 }
