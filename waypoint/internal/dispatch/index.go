@@ -46,6 +46,9 @@ type index struct {
 	tree   *btree.BTreeG[*Entry]
 	pivot  *Entry // for searching the tree without an allocation
 	counts [numLists]int
+
+	// hints remember the last place in each list, because most lookups are at or next to it.
+	hints *[numLists]btree.PathHint
 }
 
 func lessInIndex(a, b *Entry) bool {
@@ -64,6 +67,7 @@ func (ix *index) file(e *Entry, l list, rank int64) {
 	if ix.tree == nil {
 		ix.tree = btree.NewBTreeGOptions(lessInIndex, btree.Options{NoLocks: true})
 		ix.pivot = new(Entry)
+		ix.hints = new([numLists]btree.PathHint)
 	}
 	e.list = l
 	e.rank = rank
@@ -76,7 +80,7 @@ func (ix *index) unfile(e *Entry) {
 	if e.list == listNone {
 		return
 	}
-	ix.tree.Delete(e)
+	ix.tree.DeleteHint(e, &ix.hints[e.list])
 	ix.counts[e.list]--
 	e.list = listNone
 }
@@ -90,7 +94,7 @@ func (ix *index) ascend(l list, k key, yield func(*Entry) bool) {
 	ix.pivot.list = l
 	ix.pivot.rank = k.rank
 	ix.pivot.Seq = k.seq + 1
-	ix.tree.Ascend(ix.pivot, func(e *Entry) bool { return e.list == l && yield(e) })
+	ix.tree.AscendHint(ix.pivot, func(e *Entry) bool { return e.list == l && yield(e) }, &ix.hints[l])
 }
 
 // after returns the first entry of a list that follows k, or nil.
