@@ -85,7 +85,7 @@ func TestExplainQueueLimits(t *testing.T) {
 // These are refused before the cluster is asked, so the Admin needs none.
 func TestOperatorsCannotUseOtherBrokersSpellings(t *testing.T) {
 	a := new(Admin)
-	for _, address := range []string{"/queues/orders", "topic://orders", "orders::billing"} {
+	for _, address := range []string{"/queues/orders", "topic://orders"} {
 		errs := map[string]error{}
 		_, errs["create"] = a.CreateSubscription(t.Context(), nil, admin.CreateSubscriptionRequest{Name: "billing", Address: address})
 		_, errs["requeue"] = a.Requeue(t.Context(), nil, admin.RequeueRequest{To: address})
@@ -95,6 +95,13 @@ func TestOperatorsCannotUseOtherBrokersSpellings(t *testing.T) {
 				t.Errorf("%s with %s: got %v, want a refusal that names the plain address", operation, address, err)
 			}
 		}
+	}
+	_, err := a.CreateSubscription(t.Context(), nil, admin.CreateSubscriptionRequest{Name: "billing", Address: "orders::billing"})
+	if !errors.Is(err, admin.ErrInvalid) || !strings.Contains(err.Error(), `the address "orders" and the name "billing"`) {
+		t.Errorf("create with orders::billing: got %v, want a refusal that names both parts", err)
+	}
+	if err := assignPatterns("send", new([]string), &[]string{"/queues/orders"}); !errors.Is(err, admin.ErrInvalid) {
+		t.Errorf("role with /queues/orders: got %v, want a refusal", err)
 	}
 }
 

@@ -152,7 +152,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "unselected-message-skipped-by-all", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/dispatch/step.go", `		p.ruleOut(e)`, `		c.discard(e)`}},
+		edits: []edit{{"waypoint/internal/dispatch/step.go", `	x.search.ready.ruleOutThrough(e)`, `	c.discard(e)`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG01QueueSelectors",
 		assertion: `blue got \[`,
 	},

@@ -352,10 +352,13 @@ func TestDeadLetterAddresses(t *testing.T) {
 
 func TestRulesRefuseOtherBrokersSpellings(t *testing.T) {
 	for _, field := range []string{"pattern", "dead-letter-address"} {
-		for _, address := range []string{"/queues/orders", "topic://orders", "orders::billing"} {
+		for _, address := range []string{"/queues/orders", "topic://orders"} {
 			if err := LookupField(field).Set(new(Rule), address); err == nil || !strings.Contains(err.Error(), `write "orders"`) {
 				t.Errorf("%s: %s: got %v, want a refusal that names the plain address", field, address, err)
 			}
+		}
+		if err := LookupField(field).Set(new(Rule), "App::Job"); err != nil {
+			t.Errorf("%s: a queue that a client has created as /queues/App::Job cannot be named: %v", field, err)
 		}
 	}
 }

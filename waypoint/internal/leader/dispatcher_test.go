@@ -138,7 +138,7 @@ func TestOutcomes(t *testing.T) {
 		}
 		// So are outcomes for settled and unknown messages.
 		c.accept(sub, 1, d[4], rpc.Deliver{Seq: 77})
-		c.want("committed 1.1 5 77")
+		c.want("ignored 1.1 5 77")
 	})
 }
 

@@ -227,7 +227,7 @@ type OutcomeAck struct {
 	// Ignored means that the link no longer had the deliveries. Another consumer may get the messages, or may have had them.
 	// The leader cannot tell that from the repeat of a committed outcome, so it ignores those too.
 	Ignored bool
-	Items    []DeliveryID
+	Items   []DeliveryID
 }
 
 // DeliveryID identifies one attempt to deliver a message to a subscription.
