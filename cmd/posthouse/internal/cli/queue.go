@@ -113,8 +113,13 @@ it as a topic at once, set type: topic in the policy.`,
 		if err != nil {
 			return err
 		}
+		if policy, err := c.admin.Policy(cmd.Context()); err == nil { // the queue is removed all the same
+			if policy.Prepare(); policy.For(s.Address).IsQueue() {
+				return c.printf(s, "removed %s\nthe policy creates it again, empty\n", describe(&s))
+			}
+		}
 		return c.printf(s, "removed %s\n"+
-			"unless a policy or a client creates the queue again, its address rejects publishes for limits.undelete, "+
+			"unless a client creates the queue again, its address rejects publishes for limits.undelete, "+
 			"and is then a topic\n", describe(&s))
 	}
 	return cmd
