@@ -216,7 +216,6 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 type backlog struct {
 	name, owner string
 	limits      model.Limits // as enforced
-	hasSelector bool
 }
 
 // takesMessages reports whether a rule moves a broker's backlog into Posthouse.
@@ -228,7 +227,7 @@ func (a *Admin) backlogsOf(ctx context.Context, p *model.Policy, rule *model.Bro
 	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
 		if s.State != meta.Removing.String() && rule.Fills(s.Address) && !model.IsReaderName(s.Name) {
 			hasQueue = hasQueue || s.Queue
-			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced(), s.Selector != ""})
+			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced()})
 		}
 	})
 	if !hasQueue && p.For(rule.Address).IsQueue() { // the rule's first message creates it
@@ -252,19 +251,19 @@ func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
 	return atRisk
 }
 
-// addRisks fills in how the rule of a change can lose messages.
+// addRisks fills in how the rule of a change can lose messages, and whether it finds only a history.
 func (a *Admin) addRisks(ctx context.Context, p *model.Policy, change *admin.BrokerRuleChange) error {
 	if !takesMessages(&change.BrokerRule) {
 		return nil
 	}
 	all, err := a.backlogsOf(ctx, p, &change.BrokerRule)
 	change.MayDrop = backlogsAtRisk(all)
-	if slices.ContainsFunc(all, func(b backlog) bool { return !b.hasSelector }) {
-		return err // no message depends on a history
+	if len(all) > 0 || change.DiscardUnmatched {
+		return err
 	}
 	for i := range p.Rules {
 		if _, retains := p.Rules[i].Retention(); retains && change.Fills(p.Rules[i].Pattern) {
-			change.History = p.Rules[i].Pattern
+			change.OnlyHistory = p.Rules[i].Pattern
 		}
 	}
 	return err

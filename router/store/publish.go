@@ -76,6 +76,11 @@ type Publish struct {
 	TargetSub uint64
 	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.
 	Cancel <-chan struct{}
+	// DiscardUnmatched is, with BridgeUser, that of the model.BrokerRule. A message that is discarded counts as Committed.
+	DiscardUnmatched bool
+	// HasReceiver reports, with BridgeUser, that a non-durable receiver may get the message. If no queue or lasting
+	// subscription does, the result is then Unmatched instead of Rejected, even if a history has stored a copy.
+	HasReceiver bool
 }
 
 // BridgeUser is the Publish.User of a message that is still safe at an external broker. While every backlog that would store

@@ -30,6 +30,7 @@ policies:
   - {pattern: lossy.#, type: queue, default-overflow: drop-oldest}
   - {pattern: full.#, type: queue, default-max-messages: 5, default-overflow: reject}
   - {pattern: poison.#, type: queue, default-max-deliveries: 3, dead-letter-address: queue.dead}
+  - {pattern: kept.#, retain-age: 1h}
   - {pattern: topic.#, type: topic}
 `
 

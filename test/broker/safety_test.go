@@ -94,6 +94,26 @@ func TestG01SelectorDiscardsNothingFromABroker(t *testing.T) {
 	}
 }
 
+func TestG01HistoryTakesNothingFromABroker(t *testing.T) {
+	l := begin(t)
+	f := l.addFake("b%")
+	all := ids("m", 8)
+	f.put("q", all...)
+	l.run("broker rule add r% --broker b% --mode in --address kept.in% --broker-address q")
+	status := l.await("r%", "in", withError("a history does not count"))
+
+	// A plain subscriber does not stall, and the broker keeps what that has not accepted.
+	r := l.receiver(l.Others(l.Named(status.Node))[0], "kept.in%", 3)
+	l.consume(r, 3)
+	l.await("r%", "in", func(b admin.Bridge) bool { return b.Accepted == 3 })
+	l.check(r.Close(l.ctx))
+	l.run("broker rule rm r% --yes")
+	l.until("the broker has the rest", func() bool { waiting, _ := f.depth("q"); return waiting == 5 })
+
+	l.run("broker rule add feed% --broker b% --mode in --address kept.in% --broker-address q --discard-unmatched --yes")
+	l.await("feed%", "in", func(b admin.Bridge) bool { return b.Accepted == 5 })
+}
+
 func TestG01DisabledRuleDiscardsNothing(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")

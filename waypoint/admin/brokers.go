@@ -147,7 +147,8 @@ type BrokerRuleChange struct {
 	model.BrokerRule
 	DryRun  bool            `json:"dryRun,omitempty" doc:"Nothing was changed."`
 	MayDrop []BacklogAtRisk `json:"mayDrop,omitempty" doc:"With mode in: the backlogs that the rule can fill beyond their limits."`
-	History string          `json:"history,omitempty" doc:"With mode in: the retention rule whose history takes what no backlog would."`
+
+	OnlyHistory string `json:"onlyHistory,omitempty" doc:"With mode in: a history's pattern, if the rule waits with only that."`
 }
 
 // BacklogAtRisk is a queue or subscription that drops messages if it is full while another one of its address has room.

@@ -140,7 +140,7 @@ type BrokerRule struct {
 	Prefetch         uint32     `json:"prefetch,omitempty" doc:"Unsettled messages in each direction. The default is 100."`
 	Subscription     string     `json:"subscription,omitempty" doc:"With mode out: the durable subscription that feeds the rule."`
 	Owner            string     `json:"owner,omitempty" doc:"The subscription's owner. Needed only if the name is ambiguous."`
-	DiscardUnmatched bool       `json:"discardUnmatched,omitempty" doc:"With mode in: discard what all durable selectors decline."`
+	DiscardUnmatched bool       `json:"discardUnmatched,omitempty" doc:"With mode in: also take what no consumer would get."`
 	Disabled         bool       `json:"disabled,omitempty" doc:"The rule does not connect. Its address behaves as if the broker were down."`
 
 	// The cluster sets the fields below when the rule is added.

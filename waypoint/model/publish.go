@@ -49,11 +49,12 @@ const (
 	ReasonTransactionSize    Reason = 14 // a transaction alone exceeds a limit of a subscription with OverflowReject, or is too much work
 	ReasonDelay              Reason = 15 // the max-age of the queue, or of every subscription, would drop the message before it is due
 	ReasonDeferred           Reason = 16 // the router must send the message again in a later turn; publishers never see it
+	ReasonUnwanted           Reason = 17 // no one would consume a message from a broker; only broker rules see it
 )
 
 var reasonNames = [...]string{
 	"", "limit", "no-quorum", "disk", "memory", "canceled", "size", "unauthorized", "isolated", "stream-full", "removed", "out-of-order",
-	"delivery-lost", "transaction-timeout", "transaction-size", "delay", "deferred",
+	"delivery-lost", "transaction-timeout", "transaction-size", "delay", "deferred", "unwanted",
 }
 
 // String returns the name that publishers see in an error's info map.

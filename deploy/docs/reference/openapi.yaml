@@ -286,7 +286,7 @@ components:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
         discardUnmatched:
-          description: "With mode in: discard what all durable selectors decline."
+          description: "With mode in: also take what no consumer would get."
           type: boolean
         mode:
           description: Which way messages move.
@@ -344,14 +344,11 @@ components:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
         discardUnmatched:
-          description: "With mode in: discard what all durable selectors decline."
+          description: "With mode in: also take what no consumer would get."
           type: boolean
         dryRun:
           description: Nothing was changed.
           type: boolean
-        history:
-          description: "With mode in: the retention rule whose history takes what no backlog would."
-          type: string
         mayDrop:
           description: "With mode in: the backlogs that the rule can fill beyond their limits."
           items:
@@ -368,6 +365,9 @@ components:
           type: string
         name:
           description: The rule's name.
+          type: string
+        onlyHistory:
+          description: "With mode in: a history's pattern, if the rule waits with only that."
           type: string
         owner:
           description: The subscription's owner. Needed only if the name is ambiguous.
@@ -422,7 +422,7 @@ components:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
         discardUnmatched:
-          description: "With mode in: discard what all durable selectors decline."
+          description: "With mode in: also take what no consumer would get."
           type: boolean
         mode:
           description: Which way messages move.
@@ -761,7 +761,7 @@ components:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
         discardUnmatched:
-          description: "With mode in: discard what all durable selectors decline."
+          description: "With mode in: also take what no consumer would get."
           type: boolean
         mode:
           description: Which way messages move.

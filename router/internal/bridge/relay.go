@@ -3,6 +3,7 @@ package bridge
 import (
 	"cmp"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -50,6 +51,7 @@ type relay struct {
 	pause        time.Duration // the length of the last pause; 0 if the target has accepted a message since
 	paused       *time.Timer   // nil unless the relay pauses
 	lastProgress time.Time     // when the relay last was idle and able to send, or the target accepted a message
+	lastRefusal  time.Time     // when the target last gave another outcome
 	stopped      chan struct{} // nil until stop is called; closed when nothing is outstanding
 	done         bool          // stopped is closed, or the connections are
 }
@@ -137,7 +139,14 @@ func (r *relay) poll() bool {
 	if !waiting && r.paused == nil && r.target.Credit() > 0 {
 		r.lastProgress = time.Now()
 	}
-	if r.parked > 0 || r.paused != nil && r.pause > minPause || time.Since(r.lastProgress) > blockedAfter {
+	stalled := time.Since(r.lastProgress) > blockedAfter
+	// A refusal has recorded its own reason, but a message waits for room without any outcome.
+	unexplained := r.parked == 0 && time.Since(r.lastRefusal) > blockedAfter
+	if stalled && unexplained && r.spec.Rule.Mode == model.BrokerIn {
+		r.stats.recordError(causeRefused, fmt.Sprintf("the rule waits, because the queues and subscriptions of %q are full, "+
+			"or its receivers accept nothing; see `posthouse subscription ls`", r.spec.Rule.Address))
+	}
+	if r.parked > 0 || (r.paused != nil && r.pause > minPause) || stalled {
 		r.stats.setState(Blocked, r.url)
 	} else {
 		r.stats.setState(Active, r.url)
@@ -332,6 +341,7 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 // refusedLocked handles an outcome other than accepted.
 func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.Batch) {
 	d := decide(r.spec, state)
+	r.lastRefusal = time.Now()
 	r.stats.update(func(s *Status) { s.Refused++ })
 	if d.problem != "" {
 		r.stats.recordError(causeRefused, d.problem)

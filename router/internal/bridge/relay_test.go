@@ -3,9 +3,11 @@ package bridge
 import (
 	"log/slog"
 	"net"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -68,7 +70,7 @@ func (s *slowStore) acceptAll() int {
 }
 
 // startRelay relays from an endlessBroker to a slowStore until the test ends.
-func startRelay(t *testing.T, mode model.BrokerMode, budget *endpoint.Budget) *slowStore {
+func startRelay(t *testing.T, mode model.BrokerMode, budget *endpoint.Budget) (*relay, *slowStore) {
 	cfg := &Config{Limits: endpoint.Config{Budget: budget}, Router: storingRouter{}, Logger: slog.New(slog.DiscardHandler)}
 	rule := model.BrokerRule{Name: "orders", Mode: mode, Address: "orders", BrokerAddress: "orders", Prefetch: 100}
 	b := newBridge(cfg, model.Bridge{Rule: rule, Direction: model.BrokerIn, Broker: new(model.Broker)})
@@ -88,7 +90,7 @@ func startRelay(t *testing.T, mode model.BrokerMode, budget *endpoint.Budget) *s
 	connect(store, b.routerAttach(), true)
 	r.poll()
 	synctest.Wait()
-	return store
+	return r, store
 }
 
 // The messages of an in rule can wait for a full backlog indefinitely, so the rule takes one at a time while half of
@@ -97,7 +99,7 @@ func TestG15InRuleTakesOneMessageAtATimeWhileMemoryIsShort(t *testing.T) {
 	for mode, isLimited := range map[model.BrokerMode]bool{model.BrokerIn: true, model.BrokerWaypoint: false} {
 		testenv.Synctest(t, func(t *testing.T) {
 			budget := endpoint.NewBudget(64 << 20)
-			store := startRelay(t, mode, budget)
+			_, store := startRelay(t, mode, budget)
 			inFlightAfter := func(rounds int) (n int) {
 				for range rounds {
 					n = store.acceptAll()
@@ -119,4 +121,17 @@ func TestG15InRuleTakesOneMessageAtATimeWhileMemoryIsShort(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestRuleThatGetsNoOutcomesSaysWhyItWaits(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		r, _ := startRelay(t, model.BrokerIn, endpoint.NewBudget(64<<20))
+		for range 20 { // the window fills first
+			time.Sleep(time.Second)
+			r.poll()
+		}
+		if s := r.stats.snapshot(); s.State != Blocked || !strings.Contains(s.LastError, "are full") {
+			t.Errorf("got the state %s with the error %q", s.State, s.LastError)
+		}
+	})
 }

@@ -23,9 +23,6 @@ func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKi
 	case r.p.fwd.store.Brokered(r.address.Name) != "":
 		// Some clients, such as go-amqp, report released and modified as success.
 		return amqp.Rejected{Error: errNoBroker(r.address.Name, v == modified)}, rejected
-	case v == noReceiver && r.p.discardsUnmatched && unmatched:
-		// The selector of a non-durable subscriber does not suffice: it may only be looking while the consumer is away.
-		return amqp.Accepted{}, v
 	case v == noReceiver && r.p.bridge && (filtered || unmatched):
 		// The bridge holds a rejected message and retries. A released one would circle, and use up the broker's
 		// delivery limit.

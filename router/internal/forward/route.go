@@ -342,6 +342,8 @@ func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
 		// The message may wait for room indefinitely. Once the link is gone the broker delivers it again, so this copy must go.
 		publish.User = store.BridgeUser
 		publish.Cancel = r.p.gone
+		publish.DiscardUnmatched = r.p.discardsUnmatched
+		publish.HasReceiver = r.address.hasSubscriber(d)
 	}
 	return publish
 }

@@ -20,7 +20,7 @@ type counters struct {
 }
 
 // maxReasons is the size of the arrays indexed by reason. Higher reasons share the last element.
-const maxReasons = 16
+const maxReasons = 32
 
 func (c *counters) record(a *completion) {
 	if _, isPart := a.receipt.(partReceipt); isPart {

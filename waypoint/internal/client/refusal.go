@@ -68,6 +68,12 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Description = "not stored: the disk is full on " + r.Nodes + "; consume or purge a backlog, or add disk space"
 	case reason == model.ReasonRemoved:
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
+	case reason == model.ReasonUnwanted && r.Subscription != "":
+		e.Description = fmt.Sprintf("it stays at the broker, because its subscription %s is removed; undelete that, "+
+			"or add a subscription or a receiver that takes it", r.Subscription)
+	case reason == model.ReasonUnwanted:
+		e.Description = "it stays at the broker, because there is no subscription or receiver, or no selector matches it, and a history " +
+			"does not count; add one that takes it, or use a rule with --discard-unmatched"
 	case reason == model.ReasonUnauthorized:
 		e.Description = "not stored: the address or the message's user-id is not granted to this router; see `posthouse router ls`"
 	case reason == model.ReasonDeliveryLost:

@@ -59,12 +59,15 @@ type entry struct {
 	noLease   bool   // see rpc.PublishItem.NoLease
 	targetSub uint64 // see store.Publish.TargetSub
 	cancel    <-chan struct{}
+
+	discardUnmatched, hasReceiver bool // see store.Publish
 }
 
 func newEntry(p *store.Publish, noLease bool) entry {
 	return entry{
 		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), user: p.User,
 		key: p.Key, client: p.Client, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
+		discardUnmatched: p.DiscardUnmatched, hasReceiver: p.HasReceiver,
 	}
 }
 
@@ -74,6 +77,7 @@ func (e *entry) item() rpc.PublishItem {
 	return rpc.PublishItem{
 		ToQueue: e.toQueue, NoLease: e.noLease, Transaction: isPart, Address: e.address, Payload: e.payload,
 		Upload: e.upload, TailSize: e.tailSize, Key: e.key, Client: e.client, TargetSub: e.targetSub, User: e.user, Resumes: e.resumes,
+		DiscardUnmatched: e.discardUnmatched, HasReceiver: e.hasReceiver,
 	}
 }
 
@@ -179,7 +183,13 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 		refused[r.StreamSeq] = cmp.Or(r.Refusal, new(pb.Refusal))
 	}
 	for ps.numbered > 0 && ps.first() <= w.LastSeq {
-		ps.complete(refused[ps.first()])
+		refusal := refused[ps.first()]
+		if refusal == nil && ps.at(0).hasReceiver {
+			// Perhaps only a history has this message, so the broker must keep it unless a receiver accepts it.
+			ps.pop(store.Result{Kind: store.Unmatched}, 0)
+			continue
+		}
+		ps.complete(refusal)
 	}
 	if len(w.Refused) > 0 {
 		ps.ackRefusals = w.LastSeq

@@ -575,3 +575,20 @@ func TestWithdrawnPublishIsCanceled(t *testing.T) {
 		want(t, w.storedPayloads(), "other")
 	})
 }
+
+// A new leader cannot tell whether only a history has stored a broker's message.
+func TestG01LostResultLeavesABrokerMessageToItsReceiver(t *testing.T) {
+	var ps publishStream
+	ps.id, ps.last, ps.numbered = 1, 1, 1
+	ps.append(newEntry(&store.Publish{User: store.BridgeUser, HasReceiver: true, Receipt: ignoredReceipt{}}, false))
+	if err := ps.handleWelcome(&pb.Welcome{Stream: 1, LastSeq: 1}); err != nil {
+		t.Fatal(err)
+	}
+	if len(ps.results) != 1 || ps.results[0].result.Kind != store.Unmatched {
+		t.Errorf("got %+v, want one unmatched result", ps.results)
+	}
+}
+
+type ignoredReceipt struct{}
+
+func (ignoredReceipt) Done(store.Result) {}

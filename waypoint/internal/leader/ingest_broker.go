@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -10,78 +11,47 @@ import (
 
 // Messages from external brokers.
 //
-// A broker rule with the mode in moves a whole backlog as fast as it can, and the broker keeps what the rule does not take.
-// So its message waits while every backlog that would store it is full. If one has room, the message is stored and the others
-// apply their overflow, because a full backlog must cost other subscribers nothing (G6). A provisional subscription,
-// which is about to go with all that it holds, justifies neither taking a message from the broker nor a drop in another
-// backlog.
+// A broker rule with the mode in moves a whole backlog as fast as it can, and the broker keeps what the rule does not
+// take. So it takes a message only for a queue, a lasting subscription or a non-durable receiver. A history, a reader
+// of it and a removed subscription lose their messages without anyone's action. They get a copy of what is taken, but
+// are no reason to take it. With model.BrokerRule.DiscardUnmatched the rule also takes the other messages, while the
+// address has a lasting subscription or a history.
 //
-// The message waits by being deferred (ingest_work.go); each rule is an rpc.Publisher of its own. A rejection would be
-// simpler. But the rule's later messages could then pass it, and non-durable subscribers would get a copy of every attempt.
+// A message also waits while every lasting subscription that selects it is full. If one has room, the message is stored
+// and the others apply their overflow, because a full backlog must cost other subscribers nothing (G6).
+//
+// A message waits for room by being deferred (ingest_work.go); each rule is an rpc.Publisher of its own. After a
+// refusal the rule's later messages could pass it, and non-durable receivers would get a copy of every attempt. A
+// message that no one wants is refused, because only another attempt through the router can reach a receiver that
+// attaches later.
 
 // roomRetryDelay is how long a message from a broker waits before the leader looks for room again.
 const roomRetryDelay = 200 * time.Millisecond
 
 func (p *publish) isFromBroker() bool { return p.session != nil && p.item.User == model.BridgeUser }
 
-// followsWaitingMessage reports whether awaitRoom has deferred an earlier message of the same rule in this batch.
+// followsWaitingMessage reports whether admitFromBroker has deferred an earlier message of the same rule in this batch.
 func (p *publish) followsWaitingMessage() bool {
 	return p.isFromBroker() && p.session.stream.turns.deferred[p.item.Publisher()]
 }
 
-// isProvisional reports whether a subscription is removed, and may never be restored, or only serves a reader of the
-// history.
-func isProvisional(cur *shard.Cursor) bool { return cur.Status.Removed || model.IsReaderName(cur.Name) }
-
-// checkUnmatched decides on a message from a broker that no subscription would store. It returns nil only if the
-// selector of a lasting subscription has declined it, because a rule may discard such a message
-// (model.BrokerRule.DiscardUnmatched).
-func (in *ingest) checkUnmatched(p *publish) *pb.Refusal {
-	if !p.topic.hasSubscription() {
-		// The last one has just gone. The rule tries again as for a direct address, or returns the message to the
-		// broker.
-		return removedRefusal()
-	}
-	for _, t := range p.topic.selected {
-		for _, sub := range in.machine.Subscribers(t.id) {
-			if cur, ok := in.machine.Cursor(sub); ok && !isProvisional(&cur) {
-				return nil
-			}
-		}
-	}
-	return p.wait()
-}
-
-// wait defers a message from a broker, and those behind it.
-func (p *publish) wait() *pb.Refusal {
-	p.session.stream.turns.startDeferring(p.item.Publisher())
-	return deferredRefusal(roomRetryDelay)
-}
-
-// awaitRoom returns nil if a message from a broker may be stored now. Otherwise it defers the message and those behind it, or
-// refuses it if it can never fit.
-func (in *ingest) awaitRoom(b *batch, p *publish) *pb.Refusal {
+// admitFromBroker returns nil if the operation for a message from a broker may go ahead. Otherwise it defers the
+// message and those behind it, or refuses it.
+func (in *ingest) admitFromBroker(b *batch, p *publish, op *shard.StreamPublish) *pb.Refusal {
 	var tooLarge *pb.Refusal
 	mayFitLater := false
-	removedHasRoom := false
-	hasReader, hasHistory := false, false
+	removed := "" // the name of a removed subscription that selects the message
 	for _, t := range p.into {
 		size := p.sizeIn(t)
 		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, size) {
 			return nil
 		}
 		for _, sub := range in.machine.Subscribers(t.id) {
-			cur, ok := in.machine.Cursor(sub)
-			switch hasRoom := ok && in.hasRoom(b, t, &cur, size); {
-			case !ok:
-			case cur.Retains():
-				// A history is always at its limit, and has no consumer that would make room.
-				hasHistory = true
-			case model.IsReaderName(cur.Name):
-				hasReader = true
-			case hasRoom && cur.Status.Removed:
-				removedHasRoom = true
-			case hasRoom:
+			switch cur, ok := in.machine.Cursor(sub); {
+			case !ok || cur.Retains() || model.IsReaderName(cur.Name):
+			case cur.Status.Removed:
+				removed = cur.Name
+			case in.hasRoom(b, t, &cur, size):
 				t.withRoom = &cur
 				return nil
 			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
@@ -91,14 +61,42 @@ func (in *ingest) awaitRoom(b *batch, p *publish) *pb.Refusal {
 			}
 		}
 	}
-	// A reader does not hold up what the history would take without it.
-	onlyProvisional := removedHasRoom || (hasReader && !hasHistory)
-	// A provisional subscription must not delay a refusal that is certain.
-	mustWait := mayFitLater || (onlyProvisional && tooLarge == nil)
-	if !mustWait {
-		return tooLarge // nil if no backlog is full
+	switch {
+	case mayFitLater:
+		p.session.stream.turns.startDeferring(p.item.Publisher())
+		return deferredRefusal(roomRetryDelay)
+	case tooLarge != nil:
+		return tooLarge
+	case p.item.DiscardUnmatched && in.hasLastingOrHistory(p.topic):
+		return nil
+	case p.item.HasReceiver:
+		// The receiver may yet decline the message, or leave. The broker then sends it again, which is no duplicate.
+		p.receiversDecide = true
+		op.Key = nil
+		return nil
 	}
-	return p.wait()
+	return &pb.Refusal{Condition: condNotFound, Reason: uint32(model.ReasonUnwanted), Subscription: removed}
+}
+
+// hasLastingOrHistory reports whether the address of t has a history or a lasting subscription, with any selector.
+func (in *ingest) hasLastingOrHistory(t *batchTopic) bool {
+	hasOne := func(t *batchTopic) bool {
+		for _, sub := range in.machine.Subscribers(t.id) {
+			if cur, ok := in.machine.Cursor(sub); ok && !cur.Status.Removed && !model.IsReaderName(cur.Name) {
+				return true
+			}
+		}
+		return false
+	}
+	return slices.ContainsFunc(t.asSlice(), hasOne) || slices.ContainsFunc(t.selected, hasOne)
+}
+
+// isUnmatched reports whether the router must leave the outcome of an admitted publish to the non-durable receivers.
+func (p *publish) isUnmatched(stored bool) bool {
+	if p.isFromBroker() {
+		return p.receiversDecide
+	}
+	return !stored
 }
 
 // hasRoom reports whether a subscription of t would store a further message of the batch without dropping one.

@@ -70,9 +70,8 @@ func TestBrokerRuleDoesNotWaitForAMessageThatNeverFits(t *testing.T) {
 func TestBrokerRuleDoesNotFillARemovedSubscription(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("orders", model.Limits{})
-		removal := &pb.CursorLimits{Sub: sub, Limits: model.Limits{}.Encode(), Version: 1, Removed: true}
-		ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{removal}}, nil)
-		if answer := ts.connect("r1", 1).fromBroker("orders", 10); !strings.Contains(answer, "(deferred") || ts.backlog(sub) != 0 {
+		ts.markRemoved(sub)
+		if answer := ts.connect("r1", 1).fromBroker("orders", 10); !strings.Contains(answer, "(unwanted s1") || ts.backlog(sub) != 0 {
 			t.Errorf("got %s and a backlog of %d, want the message to stay at the broker", answer, ts.backlog(sub))
 		}
 	})
@@ -102,11 +101,11 @@ func TestReaderAloneTakesNothingFromABroker(t *testing.T) {
 		ts.startReader("orders", "")
 		ts.startReader("colors", "color = 'red'")
 		router := ts.connect("r1", 1)
-		if answer := router.fromBroker("orders", 10); !strings.Contains(answer, "(deferred") {
+		if answer := router.fromBroker("orders", 10); !strings.Contains(answer, "(unwanted") {
 			t.Errorf("without a selector: got %s, want the message to wait", answer)
 		}
 		router.publishItems(rpc.PublishItem{User: model.BridgeUser, Client: 2, Address: "colors", Payload: []byte(colored("blue", 1))})
-		if answer := router.receive(); !strings.Contains(answer, "(deferred") {
+		if answer := router.receive(); !strings.Contains(answer, "(unwanted") {
 			t.Errorf("with a selector: got %s, want the message to wait", answer)
 		}
 	})
@@ -115,8 +114,52 @@ func TestReaderAloneTakesNothingFromABroker(t *testing.T) {
 func TestG01BrokerMessageIsRefusedOnceTheLastSubscriptionHasGone(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.unsubscribe(ts.subscribe("orders", model.Limits{}))
-		if answer := ts.connect("r1", 1).fromBroker("orders", 10); !strings.Contains(answer, "(removed") {
+		if answer := ts.connect("r1", 1).fromBroker("orders", 10); !strings.Contains(answer, "(unwanted") {
 			t.Errorf("got %s, want a refusal", answer)
 		}
 	})
+}
+
+// markRemoved removes a subscription so that it can be undeleted.
+func (ts *testShard) markRemoved(sub uint64) {
+	removal := &pb.CursorLimits{Sub: sub, Limits: model.Limits{}.Encode(), Version: 1, Removed: true}
+	ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{removal}}, nil)
+}
+
+func TestG01WhatMakesABrokerRuleTakeAMessage(t *testing.T) {
+	for name, tc := range map[string]struct {
+		history, other    bool // beside a removed subscription; the other one's selector declines the message
+		discard, receiver bool
+		want              string
+		copies            uint64
+	}{
+		"a history":                    {history: true, want: "(unwanted"},
+		"a history and a receiver":     {history: true, receiver: true, want: "unmatched 1", copies: 1},
+		"a history, discarding":        {history: true, discard: true, copies: 1},
+		"another selector":             {other: true, want: "(unwanted s1"},
+		"another selector, discarding": {other: true, discard: true, copies: 1},
+		"nothing else, discarding":     {discard: true, want: "(unwanted s1"},
+		"a receiver, discarding":       {discard: true, receiver: true, want: "unmatched 1", copies: 1},
+	} {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
+			removed := ts.subscribe("colors", model.Limits{})
+			ts.markRemoved(removed)
+			if tc.history {
+				ts.retain("colors", model.Limits{MaxMessages: 10})
+			}
+			if tc.other {
+				ts.subs++
+				red := &pb.StartCursor{Sub: ts.subs, Address: "colors", Selector: "color = 'red'", Name: "red", Limits: model.Limits{}.Encode()}
+				ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{red}}, nil)
+			}
+			router := ts.connect("r1", 1)
+			router.publishItems(rpc.PublishItem{User: model.BridgeUser, Address: "colors", Payload: []byte(colored("blue", 1)),
+				DiscardUnmatched: tc.discard, HasReceiver: tc.receiver})
+			answer := router.receive()
+			taken := strings.HasSuffix(answer, "ack through 1")
+			if taken != (tc.want == "") || !strings.Contains(answer, tc.want) || uint64(ts.backlog(removed)) != tc.copies {
+				t.Errorf("%s: got %s and %d copies, want %q and %d", name, answer, ts.backlog(removed), tc.want, tc.copies)
+			}
+		})
+	}
 }

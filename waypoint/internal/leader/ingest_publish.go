@@ -24,6 +24,8 @@ type publish struct {
 	complete bool          // false if it refers to an upload that is not completely stored
 	denied   bool          // its router may not publish it
 	decided  bool          // its transaction has committed, so nothing refuses it
+
+	receiversDecide bool // it is from a broker, and only a non-durable receiver can justify taking it
 }
 
 // batchTopic is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
@@ -45,7 +47,7 @@ type batchTopic struct {
 	firstOffer  int     // the index in ingest.proposedPublishes of the first publish or part that is offered
 	keys        batchKeys
 	ageLimit    *shard.AgeLimit // nil until it is needed; see ingest.ageLimitFor
-	withRoom    *shard.Cursor   // the subscription that had room for the last message from a broker; see ingest.awaitRoom
+	withRoom    *shard.Cursor   // the subscription that had room for the last message from a broker; see admitFromBroker
 
 	// Only for the topic without a selector.
 	selected         []*batchTopic  // the address's topics with a selector or a matching pattern
@@ -369,13 +371,8 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setHeadFields(&op, p)
 	}
-	if refusal == nil && p.isFromBroker() {
-		switch op.Decision {
-		case shard.DecisionStore:
-			refusal = in.awaitRoom(b, p)
-		case shard.DecisionNoSubscribers:
-			refusal = in.checkUnmatched(p)
-		}
+	if refusal == nil && p.isFromBroker() && op.Decision != shard.DecisionDuplicate {
+		refusal = in.admitFromBroker(b, p, &op)
 	}
 	if refusal != nil {
 		p.refuse(&op, refusal)
@@ -564,11 +561,15 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 		}
 		ack.Through = p.item.StreamSeq
 		switch result.Status {
-		case shard.StatusStored:
-			in.cacheStored(p, op, result, res.Time, &payloads)
+		case shard.StatusStored, shard.StatusNoSubscribers:
+			stored := result.Status == shard.StatusStored
+			if stored {
+				in.cacheStored(p, op, result, res.Time, &payloads)
+			}
+			if p.isUnmatched(stored) {
+				ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
+			}
 		case shard.StatusDuplicate, shard.StatusTransaction: // acknowledged as stored
-		case shard.StatusNoSubscribers:
-			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
 		case shard.StatusRefused:
 			refusal := &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
 			if op.Refusal != nil {

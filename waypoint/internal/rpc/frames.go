@@ -78,13 +78,14 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 	var user string
 	for i := range m.Items {
 		v := &m.Items[i]
-		namesUser := v.User != user || v.Resumes
+		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) // they follow the user
+		namesUser := v.User != user || rareFlags != 0
 		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|
 			flag(v.NoLease, 16)|flag(namesUser, 32)|flag(v.Client != client, 64)|flag(v.Transaction, 128))
 		if namesUser {
 			user = v.User
-			b = append(codec.AppendBytes(b, user), flag(v.Resumes, 1))
+			b = append(codec.AppendBytes(b, user), rareFlags)
 		}
 		if v.Client != client {
 			client = v.Client
@@ -115,7 +116,10 @@ func (m *PublishBatch) decode(r *reader) {
 		v.Transaction = flags&128 != 0
 		if flags&32 != 0 {
 			user = r.string()
-			v.Resumes = r.Byte()&1 != 0
+			rareFlags := r.Byte()
+			v.Resumes = rareFlags&1 != 0
+			v.DiscardUnmatched = rareFlags&2 != 0
+			v.HasReceiver = rareFlags&4 != 0
 		}
 		v.User = user
 		if flags&64 != 0 {

@@ -72,6 +72,8 @@ type PublishItem struct {
 	User string
 	// Resumes marks the first item that the router sends for a Publisher after the leader has deferred it.
 	Resumes bool
+	// DiscardUnmatched and HasReceiver are those of store.Publish.
+	DiscardUnmatched, HasReceiver bool
 	// Key identifies the message for deduplication. It may be nil.
 	Key *model.DedupKey
 }

@@ -40,7 +40,8 @@ func newBrokerRuleAdd(c *common) *cobra.Command {
   in         Receive from the broker while the address has a consumer, a queue or a durable subscription. The broker
              keeps each message until one of those has accepted it. The rule waits while all backlogs of the address are
              full, or one with the overflow reject is. The command names those that could drop messages, and asks.
-             The rule also waits at a message that no receiver's selector matches, unless you pass --discard-unmatched.
+             It also waits at a message that none of them would get, unless you pass --discard-unmatched. A history or a
+             removed subscription does not count.
   waypoint   Use the broker as the address's queue. Publishers at any node send to it, and consumers receive from it.
              Consumers that are attached already must attach again.
 
@@ -77,7 +78,7 @@ To share the load among several brokers, add a rule for each. The command waits 
 	flags.StringVar(&rule.BrokerAddress, "broker-address", "", "`ADDRESS` at the broker (default: the address in Posthouse)")
 	flags.StringVar(&rule.BrokerCapability, "broker-capability", "", "terminus `CAPABILITY` for the broker, such as queue or topic")
 	flags.BoolVar(&rule.DiscardUnmatched, "discard-unmatched", false,
-		"with --mode in: discard the messages that the selectors of all durable subscriptions decline")
+		"with --mode in: also take what no subscription gets; only a history keeps it")
 	flags.BoolVar(&confirm.yes, "allow-drops", false, "the same as --yes")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultBrokerPrefetch, "at most `N` messages wait for an outcome in each direction")
 	return cmd
@@ -87,12 +88,8 @@ To share the load among several brokers, add a rule for each. The command waits 
 func ruleLosses(change admin.BrokerRuleChange) []string {
 	losses := overflowLosses(change)
 	if change.DiscardUnmatched {
-		losses = append(losses, fmt.Sprintf("lets the rule %s discard the broker's messages that the selectors of all durable "+
-			"subscriptions of %s decline", change.Name, change.Address))
-	}
-	if change.History != "" {
-		losses = append(losses, fmt.Sprintf("lets the rule %s take messages that no subscription stores; only the history of %s "+
-			"keeps them, within retain-age and retain-bytes", change.Name, change.History))
+		losses = append(losses, fmt.Sprintf("lets the rule %s discard the broker's messages that no queue or durable subscription of %s "+
+			"gets; a history keeps them only within its limits", change.Name, change.Address))
 	}
 	return losses
 }
@@ -106,10 +103,15 @@ func overflowLosses(change admin.BrokerRuleChange) (losses []string) {
 	return losses
 }
 
-// warnOfLosses repeats the losses of a change that was made, because --yes skips the preview.
+// warnOfLosses repeats the losses of a change that was made, because --yes skips the preview. It also says if the
+// rule will wait.
 func warnOfLosses(cmd *cobra.Command, change admin.BrokerRuleChange) {
 	if losses := ruleLosses(change); len(losses) > 0 {
 		fmt.Fprintf(cmd.ErrOrStderr(), "warning: this command%s\n", listLosses(losses))
+	}
+	if change.OnlyHistory != "" {
+		fmt.Fprintf(cmd.ErrOrStderr(), "note: the rule %s waits for a subscription or a receiver, because only the history of %s would "+
+			"store its messages; to feed that, add the rule with --discard-unmatched\n", change.Name, human.Escape(change.OnlyHistory))
 	}
 }
 

@@ -14,7 +14,7 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 	billing := admin.Subscription{ID: 7, Name: "billing", Owner: "bob", Address: "orders", Messages: 500, Head: 500,
 		Limits: model.Limits{MaxMessages: 500}}
 	rule := admin.BrokerRuleChange{BrokerRule: model.BrokerRule{Name: "legacy", Address: "orders"},
-		MayDrop: []admin.BacklogAtRisk{{Name: "billing", Overflow: "drop-oldest"}}, History: "orders.#"}
+		MayDrop: []admin.BacklogAtRisk{{Name: "billing", Overflow: "drop-oldest"}}}
 	rule.DiscardUnmatched = true
 	letter := admin.Message{Seq: 1, DeadLetter: &admin.DeadLetter{Subscription: "billing", Owner: "bob"}}
 	dead := admin.Subscription{Name: "dead", Messages: 1, Head: 1}
@@ -46,7 +46,7 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 		"dlq requeue":                   {"billing has no room for 1 message"},
 		"dlq requeue --to orders":       {"billing has no room for 1 message"},
 		"broker rule add legacy --broker old --mode in --address orders": {"drop messages of billing"},
-		"broker rule enable legacy":                                      {"drop messages of billing", "discard the", "history of orders.#"},
+		"broker rule enable legacy":                                      {"drop messages of billing", "discard the", "a history keeps"},
 		"broker rm old":                                                  {"removes the broker old"},
 		"token rm abc":                                                   {"revokes the token abc"},
 	} {
