@@ -189,6 +189,21 @@ func TestInFollowsConsumers(t *testing.T) {
 	}
 }
 
+// No application has rejected a message that exceeds its link's max-message-size, so the broker must not discard it.
+func TestG01InKeepsAMessageThatIsTooLargeForItsReceiver(t *testing.T) {
+	l := begin(t)
+	f := l.addFake("b%")
+	id := strings.Repeat("large", 100)
+	f.put("q", id)
+	l.run("broker rule add r% --broker b% --mode in --address topic.in% --broker-address q")
+	status := l.await("r%", "in", inState("no-consumers"))
+
+	session := l.session(l.Others(l.Named(status.Node))[0])
+	must(session.NewReceiver(l.ctx, l.name("topic.in%"), &goamqp.ReceiverOptions{MaxMessageSize: 100}))(t)
+	l.await("r%", "in", func(b admin.Bridge) bool { return b.Refused > 0 && strings.Contains(b.LastError, "max-message-size") })
+	l.equal("the outcomes at the broker", f.outcomesOf(id), nil)
+}
+
 // Each return may count against the broker's delivery limit, so a rule takes little more than its consumers do.
 func TestG01ShortLivedConsumersReturnFewMessages(t *testing.T) {
 	l := begin(t)

@@ -49,7 +49,7 @@ func decideIn(state amqp.DeliveryState) decision {
 	if !rejected {
 		return decision{outcome: state}
 	}
-	if err := rejection.Error; err != nil && err.Info[wire.InfoBySubscriber] != nil && err.Info["reason"] != reasonLoop {
+	if err := rejection.Error; isSubscribersRejection(err) {
 		original := *err
 		original.Info = maps.Clone(err.Info)
 		delete(original.Info, wire.InfoBySubscriber)
@@ -63,6 +63,16 @@ func decideIn(state amqp.DeliveryState) decision {
 		return decision{park: true, problem: "Posthouse " + describe(state) + "; it stays at the broker"}
 	}
 	return decision{outcome: amqp.Released{}, resend: true, pause: true, problem: "Posthouse " + describe(state)}
+}
+
+// isSubscribersRejection reports whether an application has seen a message and rejected it.
+func isSubscribersRejection(err *amqp.Error) bool {
+	if err == nil || err.Info[wire.InfoBySubscriber] == nil {
+		return false
+	}
+	// With these reasons a router has rejected the subscriber's copy, without sending it.
+	reason := err.Info["reason"]
+	return reason != reasonLoop && reason != "size" && reason != "memory"
 }
 
 // reasonLoop is the reason in a bridge's rejection of a message that has returned to it.

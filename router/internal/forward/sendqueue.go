@@ -229,7 +229,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 	case errors.Is(err, endpoint.ErrTooLarge):
 		q.dropped.Add(1)
 		q.fwd.metrics.dropped.WithLabelValues(dropSize).Inc()
-		q.done(d, rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message exceeds the subscriber's max-message-size"), b)
+		q.done(d, rejected, errTooLargeForSubscriber, b)
 	case err != nil:
 		return false
 	default:
@@ -598,4 +598,10 @@ func (f *Forwarder) TooManyUnsettled(client *endpoint.Conn, n int) bool {
 
 func (u *userMemory) tooManyUnsettled(n int) bool {
 	return n >= maxUnsettled || (n >= maxUnsettledLowMemory && u.isLow())
+}
+
+var errTooLargeForSubscriber = &amqp.Error{
+	Condition:   amqp.ErrCondMessageSizeExceeded,
+	Description: "the message exceeds the subscriber's max-message-size",
+	Info:        map[amqp.Symbol]any{"reason": "size"},
 }
