@@ -525,11 +525,16 @@ func (q *SendQueue) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 const maxReasonBytes = 1024
 
 func truncateReason(err *amqp.Error) *amqp.Error {
-	if err == nil || len(err.Description) <= maxReasonBytes && err.Info == nil {
+	if err == nil || (len(err.Description) <= maxReasonBytes && err.Info == nil) {
 		return err
 	}
-	return &amqp.Error{Condition: err.Condition,
+	short := &amqp.Error{Condition: err.Condition,
 		Description: strings.ToValidUTF8(err.Description[:min(len(err.Description), maxReasonBytes)], "")}
+	// A bridge tells from the reason that another router has rejected the copy, and not its subscriber.
+	if reason, ok := err.Info["reason"].(string); ok && len(reason) <= maxReasonBytes {
+		short.Info = map[amqp.Symbol]any{"reason": strings.Clone(reason)}
+	}
+	return short
 }
 
 // expireCopies applies the timeouts of all queues that have buffered or streamed copies.
