@@ -6,7 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/router/auth"
 )
 
 // newLedger returns the ledger that charges this node's clients (G15).

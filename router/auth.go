@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Logins and the permissions of links (G13). A link is authorized when it attaches, and again whenever the permissions of

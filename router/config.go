@@ -15,12 +15,12 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Config configures a Router. Node and Clients are required. Run closes all listeners.

@@ -10,9 +10,9 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/forward"
-	"github.com/posthouse/posthouse/waypoint/auth"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 func withSelector(text string, credit int32) *goamqp.ReceiverOptions {

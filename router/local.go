@@ -5,8 +5,8 @@ import (
 	"net"
 	"sync"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Dial returns an in-process client connection for a user who has already logged in through another interface. The

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/bridge"
@@ -24,7 +25,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage/tick"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Router is an AMQP 1.0 message router. Create it with New, then call Run.

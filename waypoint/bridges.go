@@ -3,7 +3,7 @@ package waypoint
 import (
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 const (

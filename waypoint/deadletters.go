@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // deadLetterPublisher publishes dead letters and requeued messages for the shard leaders on this node. It uses the

@@ -5,9 +5,9 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // pressure returns the worse of the shard's disk pressure and this node's memory pressure. Only the leader calls it.

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Summary describes the contents of a data directory.

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // After `dlq requeue`, a subscriber of the dead-letter queue was once told "cause-13".

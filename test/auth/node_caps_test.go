@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestG15CapsApplyAtEachKindOfNode(t *testing.T) {

@@ -4,10 +4,10 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A clock that is an hour ahead ages no message, even on the leader, and time limits keep working. The same holds for

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // TestCLIReference generates the CLI reference from the help of every command.

@@ -5,10 +5,10 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // New limits from the CLI or the API take effect at once, even right after a leader failure, without detaching the

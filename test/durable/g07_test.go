@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 var backlogMiB = flag.Int("backlog", 128, "MiB that TestG07 publishes into backlogs")

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/txnclient"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A worker gets every good job, although many others are delayed, unselected, failing or behind a busy group.

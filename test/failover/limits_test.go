@@ -2,7 +2,7 @@ package failover
 
 import (
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // Limits that are high enough for any backlog in these tests, as link properties and for the admin API.

@@ -22,35 +22,35 @@ var allowedImports = map[string][]string{
 	"router/amqp":              {},
 	"router/endpoint":          {"router/amqp"},
 	"router/websocket":         {},
-	"router/store":             {"router/amqp", "waypoint/model"},
+	"router/store":             {"router/amqp", "router/model"},
 	"router/internal/mesh":     {"router/amqp"},
 	"router/internal/tunnel":   {"router/internal/syncutil"},
 	"router/internal/syncutil": {},
-	"router":                   {"waypoint/model", "waypoint/auth"},
+	"router":                   {"router/model", "router/auth"},
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
-	"router/internal/wire": {"waypoint/auth", "router/amqp", "router/endpoint", "router/store"},
+	"router/internal/wire": {"router/auth", "router/amqp", "router/endpoint", "router/store"},
 	"router/internal/forward": {
-		"waypoint/auth", "waypoint/model",
+		"router/auth", "router/model",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
 	},
 	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/txn":     {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
 	"router/internal/bridge": {
-		"waypoint/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil",
+		"router/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil",
 	},
 	"router/internal/peering": {
-		"waypoint/auth",
+		"router/auth",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
 		"router/internal/anycast", "router/internal/mesh", "router/internal/tunnel", "router/internal/syncutil",
 	},
 	"router/internal/edge": {
-		"waypoint/model",
+		"router/model",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
-		"waypoint/auth",
+		"router/auth",
 	},
 	"router/internal/edgeserver": {
-		"waypoint/auth",
+		"router/auth",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 	},
 
@@ -63,11 +63,11 @@ var allowedImports = map[string][]string{
 
 	"waypoint/internal/pb": {"storage"},
 
-	"waypoint/model": {"router/amqp"},
+	"router/model": {"router/amqp"},
 
-	"waypoint/auth": {"waypoint/model", "router/amqp"},
+	"router/auth": {"router/model", "router/amqp"},
 
-	"waypoint/admin": {"waypoint/model"},
+	"waypoint/admin": {"router/model"},
 
 	"waypoint/backup": {"raft", "storage"},
 
@@ -75,30 +75,30 @@ var allowedImports = map[string][]string{
 
 	"waypoint/internal/codec": {},
 
-	"waypoint/internal/rpc": {"waypoint/internal/codec", "waypoint/model", "waypoint/internal/pb", "router/amqp"},
+	"waypoint/internal/rpc": {"waypoint/internal/codec", "router/model", "waypoint/internal/pb", "router/amqp"},
 
 	"waypoint/internal/client": {
-		"waypoint/auth",
-		"waypoint/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp",
+		"router/auth",
+		"router/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp",
 	},
 
-	"waypoint/internal/shard": {"waypoint/internal/codec", "waypoint/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
+	"waypoint/internal/shard": {"waypoint/internal/codec", "router/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
 
 	"waypoint/internal/deadletter": {"router/amqp"},
 
-	"waypoint/internal/loop": {"waypoint/model", "waypoint/internal/rpc", "raft"},
+	"waypoint/internal/loop": {"router/model", "waypoint/internal/rpc", "raft"},
 
 	// Of package shard it uses only value types, such as Range.
-	"waypoint/internal/dispatch": {"waypoint/model", "waypoint/internal/shard"},
+	"waypoint/internal/dispatch": {"router/model", "waypoint/internal/shard"},
 
 	"waypoint/internal/leader": {
-		"waypoint/internal/dispatch", "waypoint/internal/loop", "router/store", "waypoint/model", "waypoint/auth",
+		"waypoint/internal/dispatch", "waypoint/internal/loop", "router/store", "router/model", "router/auth",
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
 	"waypoint/internal/meta": {
-		"waypoint/auth",
-		"waypoint/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
+		"router/auth",
+		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
 	"waypoint": {"router/store", "raft", "storage", "router/amqp"},
@@ -107,7 +107,7 @@ var allowedImports = map[string][]string{
 
 	// The console reaches the cluster only through the admin API, which checks and audits each request.
 	"cmd/posthouse/internal/console": {
-		"waypoint/admin", "waypoint/auth", "waypoint/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
+		"waypoint/admin", "router/auth", "router/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
 		"cmd/posthouse/internal/loss",
 	},
 
@@ -123,7 +123,7 @@ var libraryUsers = map[string][]string{
 	"github.com/cockroachdb/pebble":  {"storage"},
 	"github.com/hashicorp/raft":      {"raft"},
 	"github.com/hashicorp/go-hclog":  {"raft"},
-	"github.com/xdg-go/scram":        {"router/endpoint", "waypoint/auth"},
+	"github.com/xdg-go/scram":        {"router/endpoint", "router/auth"},
 	"github.com/coder/websocket":     {"router/websocket"},
 	"github.com/libp2p/go-yamux":     {"router/internal/tunnel"},
 	"github.com/Azure/go-amqp":       {"cmd", "test"},

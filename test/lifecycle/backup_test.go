@@ -16,13 +16,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/backup"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // restoreTarget returns a cluster of empty, stopped nodes whose names and cluster ID no other cluster has.

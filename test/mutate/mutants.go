@@ -58,7 +58,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "routers-get-broker-passwords", guarantee: "G13",
-		edits: []edit{{"waypoint/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
+		edits: []edit{{"router/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
 		pkg:   "./test/broker", test: "TestG13BrokerCredentials",
 		assertion: `node relay has the password`,
 	},
@@ -605,14 +605,14 @@ var mutants = []mutant{
 	},
 	{
 		name: "removed-member-stays-trusted", guarantee: "G13",
-		edits: []edit{{"waypoint/auth/members.go", `!g.Removed(router) && (slices`, `(slices`}},
-		pkg:   "./waypoint/auth", test: "TestG13TrustFollowsTheMembers",
+		edits: []edit{{"router/auth/members.go", `!g.Removed(router) && (slices`, `(slices`}},
+		pkg:   "./router/auth", test: "TestG13TrustFollowsTheMembers",
 		assertion: `wrong trust`,
 	},
 	{
 		name: "removed-member-outranks-its-removal", guarantee: "G13",
-		edits: []edit{{"waypoint/auth/members.go", `case m.disowns(held) && `, `case false && `}},
-		pkg:   "./waypoint/auth", test: "TestG13RemovalOutranksTheRemovedMember",
+		edits: []edit{{"router/auth/members.go", `case m.disowns(held) && `, `case false && `}},
+		pkg:   "./router/auth", test: "TestG13RemovalOutranksTheRemovedMember",
 		assertion: `wrong list`,
 	},
 	{
@@ -629,8 +629,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "logins-share-one-line", guarantee: "G15",
-		edits: []edit{{"waypoint/auth/delay.go", `l.acquire(slots, l.knownName())`, `l.acquire(slots, "")`}},
-		pkg:   "./waypoint/auth", test: "TestG15FailuresLockNoOneOut",
+		edits: []edit{{"router/auth/delay.go", `l.acquire(slots, l.knownName())`, `l.acquire(slots, "")`}},
+		pkg:   "./router/auth", test: "TestG15FailuresLockNoOneOut",
 		assertion: `alice's login`,
 	},
 	{

@@ -18,11 +18,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/test/txnclient"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 const (

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
@@ -19,7 +20,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/backup"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // backUp returns a backup from a node. It may run concurrently with the test's goroutine.

@@ -6,7 +6,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // Paths of external brokers and their rules.

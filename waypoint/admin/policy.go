@@ -5,7 +5,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // Policy returns the policy in force, with its version.

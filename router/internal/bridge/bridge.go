@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage/tick"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 const (

@@ -12,8 +12,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage/tick"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // pollInterval is how often a Manager looks for changed assignments, and a bridge for changed receivers.

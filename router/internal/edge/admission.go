@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // partitionState tracks how long the edge has had no interior router, and what interior routers have said about

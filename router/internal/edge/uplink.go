@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Options holds the settings of an edge router, which attaches to one interior router and takes no part in routing.

@@ -3,9 +3,9 @@ package forward
 import (
 	"log/slog"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // fakeNetwork stands in for the components above a forwarder. Without spread, no router is reachable through another.

@@ -1,8 +1,8 @@
 package forward
 
 import (
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Owner returns the authenticated user of a client's connection, or auth.Anonymous.

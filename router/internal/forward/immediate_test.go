@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/router/auth"
 )
 
 func TestG13ForgedUserIDIsNotSentImmediately(t *testing.T) {

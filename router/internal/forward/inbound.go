@@ -5,9 +5,9 @@ import (
 	"cmp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Inbound is a link on which another router sends copies of direct messages, for local consumers or for forwarding.

@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // Bounds on interest (G15).

@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // The router authorizes a link when it attaches. This file checks what only a message reveals: its user-id, its address

@@ -8,10 +8,10 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // MaxInline is the size in bytes of the largest message that the store gets in one piece.

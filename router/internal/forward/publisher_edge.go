@@ -6,10 +6,10 @@ import (
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // edgeDedupWindow is the deduplication window for an edge's sequence numbers. An edge resends within seconds, and at

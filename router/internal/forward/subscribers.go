@@ -5,7 +5,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // subscribingUser is what the non-durable subscribers of one user share at this router.

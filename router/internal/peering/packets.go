@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"maps"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // SendPacket routes a copy of a waypoint packet from this router or one of its edges. It returns false if there is no

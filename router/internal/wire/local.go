@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Names of the links between routers.

@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/auth"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // EdgeState is what an edge router needs while it is disconnected, also after a restart: the cluster's policies, its

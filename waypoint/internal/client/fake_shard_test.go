@@ -5,9 +5,9 @@ import (
 	"sync"
 	"testing/synctest"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // fakeShard simulates a shard's replicated state, which successive fakeLeaders share.

@@ -5,10 +5,10 @@ import (
 	"context"
 	"math"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A link reports each drop once. The leader repeats a report whose delivery was not accepted, and a new leader may repeat

@@ -1,8 +1,8 @@
 package client
 
 import (
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // policyView returns the newest policy that this router has received.

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 func TestParseProperties(t *testing.T) {

@@ -5,9 +5,9 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // addressTable is an immutable snapshot of the durable addresses, the policy and the shard map at one epoch of meta.

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // upload is a large publish whose tail is being sent to the shard, in parts, as the publisher supplies it. Once all

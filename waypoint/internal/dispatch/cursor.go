@@ -5,8 +5,8 @@ import (
 	"math"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Backlog answers a cursor's questions from what the caller has in memory. Its methods must neither block nor call the

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // The model test runs seeded histories of all events, with late reads, late commits and failovers. The world checks each

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Blockers of each kind lie before and among the good messages. Each must cost a constant number of operations, and not some

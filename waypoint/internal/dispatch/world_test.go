@@ -6,8 +6,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // world plays the leader, the state machine and the clients around one cursor. It keeps its own record of every message,

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 const (

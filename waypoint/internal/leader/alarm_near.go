@@ -1,9 +1,9 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A full queue normally rejects, which its publishers notice. One with drop-oldest, such as a dead-letter queue, loses

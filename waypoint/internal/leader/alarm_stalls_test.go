@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A message that fails again and again is reported once, when it has held back others for a minute.

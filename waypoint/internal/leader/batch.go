@@ -6,8 +6,8 @@ import (
 	"sort"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // batch is one command while it is built and until it is applied, together with what the components must know about each

@@ -3,10 +3,10 @@ package leader
 import (
 	"errors"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A queue browser is not a link of the cursor. Its router reads the backlog page by page, so the leader keeps no state

@@ -3,9 +3,9 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // DiskShare keeps the last of the disk from a user who stores most of the messages (G15). It is immutable.

@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // wantCounts checks the delivery-count of each delivery that the agent has received since the last call.

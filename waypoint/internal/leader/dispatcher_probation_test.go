@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func (a *fakeClient) timeOut(sub uint64, list ...rpc.Deliver) {

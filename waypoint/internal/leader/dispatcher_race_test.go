@@ -3,9 +3,9 @@ package leader
 import (
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // After a leader change, a read for dispatch may begin before the outcomes of held deliveries are applied and end after

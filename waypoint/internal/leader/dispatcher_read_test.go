@@ -5,8 +5,8 @@ import (
 	"testing"
 	"weak"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // The payloads of one read share an allocation. It is charged until its last message is sent, and is garbage then.

@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 var singleActive = model.Limits{MaxActiveConsumers: 1}

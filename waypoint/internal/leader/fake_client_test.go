@@ -6,9 +6,9 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // fakeClient is the router's end of a session. It records what it receives as a transcript of lines; see show.

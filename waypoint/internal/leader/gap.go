@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // gapReports decides which of a cursor's drops each delivery reports, and how far the gap may be acknowledged.

@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // gapFixture is a cursor whose unacknowledged drops are all merged into one range.

@@ -5,9 +5,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // fromBroker publishes messages of the given sizes as a broker rule that starts or resumes, and returns the leader's answer.

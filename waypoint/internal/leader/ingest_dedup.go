@@ -4,8 +4,8 @@ import (
 	"crypto/sha256"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A publish with a key (producer and message ID) is a duplicate if one of its topics has stored that key before, either

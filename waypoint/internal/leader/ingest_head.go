@@ -6,9 +6,9 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Longer delays and later delivery times are cut to these, which keeps deadlines from overflowing.

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // While the log is short of space a publish waits, but only for a limited time.

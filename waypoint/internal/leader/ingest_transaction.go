@@ -6,10 +6,10 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A transaction's part is one item of a publish stream. Its publishes are matched and admitted like any others, but

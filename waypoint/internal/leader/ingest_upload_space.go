@@ -2,10 +2,10 @@ package leader
 
 import (
 	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // UploadSpace compares the uploads of all shards with the disks. It is immutable.

@@ -4,9 +4,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // rates estimates how fast each backlog grows, from samples of its running totals that are 30 to 60 seconds old. It

@@ -12,10 +12,10 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // commandsBefore lets the work of send pile up behind one command, and returns how many commands precede the wanted one.

@@ -5,9 +5,9 @@ import (
 	"sort"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // limiter enforces the subscriptions' limits and the messages' TTLs (G6).

@@ -4,9 +4,9 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // eviction selects the messages that one subscription drops in a batch. It splits the backlog into free ranges, which no

@@ -1,8 +1,8 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // defaultMaxInFlight applies if a subscription sets no max-in-flight.

@@ -1,11 +1,11 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // lockTable holds, by subscription and seq, the messages that a transaction may settle: those of the prepared parts and

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A bounded number of subscriptions get their own series: the fullest, the soonest to reach a limit, those that pin

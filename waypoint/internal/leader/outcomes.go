@@ -3,10 +3,10 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // outcomeQueue commits the outcomes of deliveries. An outcome that changes replicated state is acknowledged when its batch

@@ -4,10 +4,10 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // backfill extends topics backward with the records of their histories (see shard/history.go). It handles one small

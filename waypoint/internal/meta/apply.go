@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // applyResult is what Apply returns to the proposer of a command.

@@ -4,9 +4,9 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // registerRouter adds or readmits a router. Links that were presumed detached when it was lost count as attached again.

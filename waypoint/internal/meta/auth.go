@@ -4,7 +4,7 @@ import (
 	"bytes"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )

@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // op is one operation of a command: a message of one of the types in pb.MetaOp, which meta.proto documents. It must not be

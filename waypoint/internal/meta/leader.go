@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Leader runs the meta controller on this node whenever its replica leads group 0. Every replica has one.

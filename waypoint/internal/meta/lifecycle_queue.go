@@ -2,9 +2,9 @@ package meta
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // beginRetiring returns the first step in removing a queue if it is empty. Without an interest, routers withhold

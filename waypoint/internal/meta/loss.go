@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/loglimit"
-	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )

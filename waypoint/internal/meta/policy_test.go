@@ -7,9 +7,9 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // capped returns a policy that caps max-messages everywhere and sets its default on one address.

@@ -2,9 +2,9 @@ package meta
 
 import (
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // quotaLedger knows what each user holds, and derives the limits of a subscription from what its user's caps leave.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp/selector"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // A shard's work for one message grows with the views that match its address: it evaluates each view's selector, and

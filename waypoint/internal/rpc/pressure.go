@@ -3,8 +3,8 @@ package rpc
 import (
 	"log/slog"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Level is how close a shard is to running out of disk space or memory.

@@ -1,9 +1,9 @@
 package shard
 
 import (
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // applyContext holds the state of applying one command. Operations change memory and mark cursors, topics and streams

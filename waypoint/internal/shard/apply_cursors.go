@@ -4,8 +4,8 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // createCursor creates a cursor, or accepts an existing one with the same view so that the operation can be retried.

@@ -3,9 +3,9 @@ package shard
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // openStream is idempotent, so a router that missed the response gets the same stream again.

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Check verifies the invariants of the in-memory state, such as acked + dropped + backlog = received for each cursor.

@@ -3,7 +3,7 @@ package shard
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // benchmarkCommands returns commands like those of a busy leader.

@@ -4,8 +4,8 @@ import (
 	"cmp"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Command is a batch of operations that the leader proposes as one Raft entry. Every replica applies them in the order

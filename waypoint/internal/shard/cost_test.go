@@ -5,8 +5,8 @@ import (
 	"runtime"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // discardBatch counts the bytes written to it and discards them.

@@ -1,6 +1,6 @@
 package shard
 
-import "github.com/posthouse/posthouse/waypoint/model"
+import "github.com/posthouse/posthouse/router/model"
 
 // cursor is a subscription's position in a topic. Messages up to the floor and in ranges are settled, meaning
 // acknowledged or dropped. The other messages up to the topic's head are the backlog.

@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // DedupIndex remembers the IDs of recently stored messages, so that a message is stored once even if its producer

@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // withDiskLimit returns l with max-bytes lowered to diskLimit, which is 0 if there is none.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 func TestExpiryDeadline(t *testing.T) {

@@ -3,7 +3,7 @@ package shard
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // drop drops ranges in a new entry, and returns the gap's new version.

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // The test applies commands with random small values, which no leader would build. Replicas must still agree, memory

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // openStore opens a store in memory for one test. Each replica uses one of its groups.

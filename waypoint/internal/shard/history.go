@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Messages are retained for replay by a cursor of model.RetentionOwner. It has no consumer and no gap, so its limits

@@ -4,8 +4,8 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // reference is a naive model of a shard. It records the outcome of every message for every cursor.

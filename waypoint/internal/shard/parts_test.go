@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func (r *replica) part(stream, upload, offset uint64, payload string) uint64 {

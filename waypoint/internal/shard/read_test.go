@@ -7,7 +7,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // Listing cursors releases the lock between chunks, so a command can run and delete cursors that are still to come.

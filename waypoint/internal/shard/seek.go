@@ -1,9 +1,9 @@
 package shard
 
 import (
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A seek starts a new generation of a cursor. Its backlog is then every message after the target, whatever their

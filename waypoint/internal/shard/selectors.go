@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Each view has its own topic, whose totals count only the matching messages. Limits, gaps and trimming therefore need no

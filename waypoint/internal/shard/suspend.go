@@ -3,8 +3,8 @@ package shard
 import (
 	"math"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // suspension is a position after which a cursor receives nothing. Later messages count as dropped for the cause, and

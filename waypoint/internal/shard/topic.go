@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // topic is the in-memory state of the stored messages of one View.

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // stored returns the seqs of a topic's stored messages.

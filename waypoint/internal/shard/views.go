@@ -1,9 +1,9 @@
 package shard
 
 import (
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // View is the set of messages that a subscription receives: those of an address or a pattern that match a

@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 func newCert(c *common) *cobra.Command {

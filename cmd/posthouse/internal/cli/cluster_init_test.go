@@ -11,7 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
-	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/router/auth"
 )
 
 func readLine(t *testing.T, path string) string {

@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestPolicyExampleInHelpIsValid(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"text/template"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 //go:embed snippets

@@ -14,8 +14,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/websocket"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // MinMemory is the lowest valid value of Config.Memory.

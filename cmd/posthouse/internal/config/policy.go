@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // ReadPolicy parses a policy file, in YAML or JSON. Its "policies" list has the same schema as that of a node's

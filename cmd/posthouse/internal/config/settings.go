@@ -1,8 +1,8 @@
 package config
 
 import (
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/websocket"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // newTable declares every setting of a node and binds it to c. The order is that of the help.

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // value is the type of a setting: a placeholder for the help, and a parser that stores into the configuration.

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // chart is the data of the template "chart": values over time. All coordinates are percentages of the plot, so that the

@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestDuration(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 const (

@@ -10,8 +10,8 @@ import (
 	"reflect"
 	"strings"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // caller is the authenticated source of a request.

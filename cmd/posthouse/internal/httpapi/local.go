@@ -6,8 +6,8 @@ import (
 	"io"
 	"net/http"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // localClient implements console.Config.Client. Its requests skip only the authentication, and cannot stream.

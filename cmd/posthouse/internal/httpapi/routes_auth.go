@@ -3,9 +3,9 @@ package httpapi
 import (
 	"context"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 func addUserRoutes(api *server, a *waypoint.Admin) {

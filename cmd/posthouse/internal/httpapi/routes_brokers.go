@@ -2,9 +2,9 @@ package httpapi
 
 import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 func addBrokerRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {

@@ -10,8 +10,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Publish sends a message over an in-process AMQP connection of the user who has logged in. So the router applies the same

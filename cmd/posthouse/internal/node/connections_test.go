@@ -13,8 +13,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 func (r *testNode) dial(ctx context.Context, container string) *goamqp.Session {

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/router/auth"
 )
 
 // memberFlags returns the flags of member a in a cluster with the given names.

@@ -23,11 +23,11 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint"
-	"github.com/posthouse/posthouse/waypoint/auth"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Node is an open node. Call Run, then Close.

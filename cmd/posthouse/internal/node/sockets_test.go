@@ -16,8 +16,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/coder/websocket"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 func TestG07DescriptorSharesFitTheLimit(t *testing.T) {

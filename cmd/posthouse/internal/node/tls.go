@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
-	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/router/auth"
 )
 
 // certPollInterval is how often certificate files are checked for changes.
