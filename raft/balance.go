@@ -159,7 +159,7 @@ func (b *balancer) survey(inst *instance, stalls stallReports) (voters, fit []st
 	own, last := stalls.score(b.group.node.Name(), voters, Stall.suspected), b.group.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
-		eligible := r.Self || r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull
+		eligible := r.Self || (r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull)
 		if !eligible || stalls.stranded(r.Node, voters) {
 			continue
 		}

@@ -265,7 +265,7 @@ func (n *Node) respond(request *status) *status {
 func (n *Node) pollIfChanged(s *status) {
 	last := n.peers.get(nodeOf(s.Self)).last
 	if last == nil || last.Self != s.Self || last.Membership.State != s.Membership.State ||
-		last.RosterVersion != s.RosterVersion || len(last.Stalls) == 0 && len(s.Stalls) > 0 {
+		last.RosterVersion != s.RosterVersion || (len(last.Stalls) == 0 && len(s.Stalls) > 0) {
 		n.peers.pollNow(nodeOf(s.Self))
 	}
 }
@@ -338,11 +338,11 @@ func (n *Node) handlePeerError(p *peer, err error) {
 	r, refused := errors.AsType[*refusal](err)
 	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, errRolledBack)
 	n.peers.recordError(p, err, refused || unfit)
-	if !p.member || refused && r.Text == errUnverified.Error() { // normal while this node opens its groups
+	if !p.member || (refused && r.Text == errUnverified.Error()) { // normal while this node opens its groups
 		return
 	}
 	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first of a series of refusals.
-	first := !p.loggedOutage || (refused || unfit) && !p.loggedRefusal
+	first := !p.loggedOutage || ((refused || unfit) && !p.loggedRefusal)
 	p.loggedOutage, p.loggedRefusal = true, refused || unfit
 	switch {
 	case !first:

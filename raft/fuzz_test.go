@@ -29,7 +29,7 @@ func FuzzEnvelope(f *testing.F) {
 			return // positions do not store this flag
 		}
 		p, perr := parsePosition(b)
-		if (err == nil) != (perr == nil) || err == nil && !bytes.Equal(p.append(nil), b) {
+		if (err == nil) != (perr == nil) || (err == nil && !bytes.Equal(p.append(nil), b)) {
 			t.Fatalf("%x is read as position %+v, %v", b, p, perr)
 		}
 		if err == nil && p.next(e).clock < p.clock {

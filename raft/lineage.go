@@ -166,7 +166,7 @@ func (l lineage) meet(s *status) error {
 func (l lineage) disowns(theirs membership) bool {
 	rec := l.node.record()
 	formation, s, ok := theirs.fork(rec.Membership)
-	return ok && (s.removedIn(rec.Roster) || formation == rec.Membership.Formation && s.replacedIn(rosterConfiguration(l.node.cfg.Store)))
+	return ok && (s.removedIn(rec.Roster) || (formation == rec.Membership.Formation && s.replacedIn(rosterConfiguration(l.node.cfg.Store))))
 }
 
 // rosterConfiguration returns the latest configuration of rosterGroup and its index, or zero values if it cannot be read.

@@ -117,7 +117,7 @@ func (v groupView) nextAddition() (memberChange, bool) {
 	for _, node := range slices.Sorted(maps.Keys(v.candidates)) {
 		c := v.candidates[node]
 		i := slices.IndexFunc(v.members, func(m Member) bool { return m.Replica == c.server })
-		if !v.roster.staying(node) || i < 0 && c.memberAt != 0 && c.memberAt < v.config {
+		if !v.roster.staying(node) || (i < 0 && c.memberAt != 0 && c.memberAt < v.config) {
 			continue // a removed replica never rejoins under the same ID; checkMember stops it
 		}
 		for _, m := range v.members {
@@ -135,7 +135,7 @@ func (v groupView) nextAddition() (memberChange, bool) {
 			behind++
 		}
 	}
-	if len(ready) == 0 || sole && len(ready) == 1 && behind > 0 {
+	if len(ready) == 0 || (sole && len(ready) == 1 && behind > 0) {
 		return memberChange{}, false
 	}
 	return memberChange{addVoter, ready[0]}, true

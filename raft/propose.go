@@ -145,7 +145,7 @@ func (p *proposer) settle(x *proposal, result any, err error) {
 func (p *proposer) complete() {
 	for {
 		p.mu.Lock()
-		for len(p.queue) == 0 && !p.closed || len(p.queue) > 0 && !p.queue[0].settled {
+		for (len(p.queue) == 0 && !p.closed) || (len(p.queue) > 0 && !p.queue[0].settled) {
 			p.changed.Wait()
 		}
 		if len(p.queue) == 0 {
@@ -181,7 +181,7 @@ func (p *proposer) beginEpoch(term, n uint64) uint64 {
 // endEpoch ends the given epoch, or the current one if epoch is 0. Commands that were not submitted fail with err.
 func (p *proposer) endEpoch(epoch uint64, err error) {
 	p.mu.Lock()
-	if p.epoch == 0 || epoch != 0 && epoch != p.epoch {
+	if p.epoch == 0 || (epoch != 0 && epoch != p.epoch) {
 		p.mu.Unlock()
 		return
 	}

@@ -176,7 +176,7 @@ func (g *Group) recordHandover(h handover) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	at := time.Now().Add(-h.Age)
-	if h.Term > g.handover.Term || h.Term == g.handover.Term && at.Sub(g.handoverAt) > handoverInterval/2 {
+	if h.Term > g.handover.Term || (h.Term == g.handover.Term && at.Sub(g.handoverAt) > handoverInterval/2) {
 		g.handover, g.handoverAt = h, at
 	}
 }
@@ -225,7 +225,7 @@ func (g *Group) Stalled() string {
 	}
 	self, leader, stalls := g.node.Name(), g.Leadership().LeaderNode, g.stallReports()
 	for _, s := range stalls[self] {
-		if s.stalled() && (s.Node == leader || s.Node == self && s.Group == g.id) {
+		if s.stalled() && (s.Node == leader || (s.Node == self && s.Group == g.id)) {
 			return fmt.Sprintf("work at node %s has made no progress for %v", s.Node, s.For.Truncate(time.Second))
 		}
 	}

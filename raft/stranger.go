@@ -58,7 +58,7 @@ func (w *strangerWatch) notice(from, formation string) string {
 	case own.Pending && !removed && slices.Contains(own.Predecessors, formation):
 		w.record(name)
 		return errPending.Error()
-	case own.Generation > 0 || own.State == stateRestored || own.member() && !n.roster.singleMember():
+	case own.Generation > 0 || own.State == stateRestored || (own.member() && !n.roster.singleMember()):
 		return ""
 	}
 	first := w.record(name)

@@ -90,7 +90,7 @@ func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshotPoi
 	if prev == 0 && n == 0 {
 		return // a heartbeat
 	}
-	if prev > snap.index || first != 0 && first <= prev {
+	if prev > snap.index || (first != 0 && first <= prev) {
 		return // Raft can compare the previous entry
 	}
 	covered := min(snap.index-prev, n) // entries that the snapshot covers

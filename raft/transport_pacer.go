@@ -51,7 +51,7 @@ func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.App
 	for start := time.Now(); ; delayed = true {
 		due, changed := p.due(id, args, start)
 		// A write that last misses has begun after the call of due, and closes changed.
-		if !due.After(time.Now()) || !isHeartbeat(args) && args.LeaderCommitIndex != p.last() {
+		if !due.After(time.Now()) || (!isHeartbeat(args) && args.LeaderCommitIndex != p.last()) {
 			return delayed
 		}
 		select {

@@ -288,7 +288,7 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 	if l.Data() != c {
 		return // it has joined a queue meanwhile
 	}
-	if queue || !c.entry.IsTemporary() && h.router.store.Distribution(c.address) == store.Queue {
+	if queue || (!c.entry.IsTemporary() && h.router.store.Distribution(c.address) == store.Queue) {
 		h.joinQueue(c)
 		return
 	}
@@ -319,7 +319,7 @@ func isDurable(a *amqp.Attach) bool {
 		return true
 	}
 	s := a.Source
-	outlivesLink := s.ExpiryPolicy == amqp.ExpireNever || s.Durable != amqp.DurabilityNone && s.Timeout > 0
+	outlivesLink := s.ExpiryPolicy == amqp.ExpireNever || (s.Durable != amqp.DurabilityNone && s.Timeout > 0)
 	return outlivesLink && !slices.Contains(s.Capabilities, capabilityQueue)
 }
 

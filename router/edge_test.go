@@ -380,7 +380,7 @@ func TestRequestReplyAcrossEdges(t *testing.T) {
 			t.Fatal(err)
 		}
 		state, err := receipt.Wait(background(t))
-		if x, ok := state.(*goamqp.StateRejected); err != nil || ok != (i == 0) || ok && x.Error.Condition != "mine" {
+		if x, ok := state.(*goamqp.StateRejected); err != nil || ok != (i == 0) || (ok && x.Error.Condition != "mine") {
 			t.Errorf("job %d: unexpected outcome %T, %v", i, state, err)
 		}
 		if err := sender(t, e, reply.Address(), nil).Send(background(t), goamqp.NewMessage([]byte("answer")),

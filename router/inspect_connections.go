@@ -139,7 +139,7 @@ func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
 // next page, or 0 after the last.
 func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range r.connections.from(from) {
-		if filter.User != "" && forward.Owner(x.conn) != filter.User || filter != (Filter{User: filter.User}) && !x.hasLink(&filter) {
+		if (filter.User != "" && forward.Owner(x.conn) != filter.User) || (filter != (Filter{User: filter.User}) && !x.hasLink(&filter)) {
 			continue
 		}
 		if len(infos) == limit {

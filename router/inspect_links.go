@@ -134,7 +134,7 @@ func stallReason(i *LinkInfo, stuck bool) string {
 	switch {
 	case stuck:
 		return fmt.Sprintf("the client has settled none of %d deliveries", i.Unsettled)
-	case i.Credit > 0 || i.Queued > 0 && i.Window > 0:
+	case i.Credit > 0 || (i.Queued > 0 && i.Window > 0):
 		return "the client does not read"
 	case i.Queued > 0:
 		return "the client's session has no window"

@@ -288,7 +288,7 @@ func TestTemporaryQueueBuffersWithoutAConsumer(t *testing.T) {
 			t.Fatal(err)
 		}
 		m := receive(t, rcv)
-		if text(m) != strconv.Itoa(i) || i == 1 && (m.Header == nil || m.Header.DeliveryCount != 1) {
+		if text(m) != strconv.Itoa(i) || (i == 1 && (m.Header == nil || m.Header.DeliveryCount != 1)) {
 			t.Fatalf("consumer %d got message %s with header %+v", i, text(m), m.Header)
 		}
 		if i == 0 {

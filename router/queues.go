@@ -49,7 +49,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if h.router.store.Distribution(req.address) == store.Queue {
 		return proceed(true)
 	}
-	if req.expects == store.AnyType || req.expects == store.TopicType && durable {
+	if req.expects == store.AnyType || (req.expects == store.TopicType && durable) {
 		return proceed(false)
 	}
 	if create {

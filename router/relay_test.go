@@ -79,7 +79,7 @@ func TestRelayRefuses(t *testing.T) {
 			s := sender(t, r, "", nil)
 			err := s.Send(background(t), test.m, nil)
 			var e *goamqp.Error
-			if test.want == "" && err != nil || test.want != "" && (!errors.As(err, &e) || e.Condition != test.want) {
+			if (test.want == "" && err != nil) || (test.want != "" && (!errors.As(err, &e) || e.Condition != test.want)) {
 				t.Errorf("got %v, want %q", err, test.want)
 			}
 			if err := s.Send(background(t), to("news", "y"), nil); err != nil {

@@ -181,7 +181,7 @@ func checkCompeting(s *amqp.Source) *amqp.Error {
 	switch {
 	case s.DistributionMode == amqp.DistributionCopy:
 		return errNoBrowsing(s.Address)
-	case len(s.Filter) > 1 || len(s.Filter) == 1 && !hasNoLocal(s): // JMS allows no-local on a queue, without effect
+	case len(s.Filter) > 1 || (len(s.Filter) == 1 && !hasNoLocal(s)): // JMS allows no-local on a queue, without effect
 		return amqp.Errorf(amqp.ErrCondNotImplemented,
 			"%q does not support selectors or other filters: each message goes to the next free receiver", s.Address)
 	}

@@ -212,5 +212,5 @@ func (v *ChunkVerifier) Verify(chunk []byte) (last bool, err error) {
 func isExported(key []byte) bool {
 	n := groupLen + len(key)
 	return len(key) > 0 &&
-		(key[0] == stateUser || key[0] == stateSummary && n >= summaryKeyLen || key[0] == statePayload && n == payloadKeyLen)
+		(key[0] == stateUser || (key[0] == stateSummary && n >= summaryKeyLen) || (key[0] == statePayload && n == payloadKeyLen))
 }

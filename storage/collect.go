@@ -101,7 +101,7 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 		st.withCollector(func(c *collector) {
 			c.findReplaced()
 			hasExtents = hasExtents || len(c.extents) > 0
-			hasObsolete = hasObsolete || len(c.obsolete) > 0 && !s.isExporting(st)
+			hasObsolete = hasObsolete || (len(c.obsolete) > 0 && !s.isExporting(st))
 		})
 	}
 	if hasObsolete && s.flushState(s.ctx) == nil {
@@ -197,11 +197,11 @@ func (c *collector) spaceIsLow() bool { return c.st.s.Space().Level >= SpaceLow 
 // fit would also block the deletion of dead segments. So the collector moves about one segment's worth between flushes,
 // and only if that fits twice. It moves nothing while a payload is damaged, because it might read that one.
 func (c *collector) shouldMove(e *extent) bool {
-	if e.sparseFor == 0 || e.sparseFor < sparseRounds && !c.spaceIsLow() || !c.isSparse(e) || c.st.log.Damage() != nil {
+	if e.sparseFor == 0 || (e.sparseFor < sparseRounds && !c.spaceIsLow()) || !c.isSparse(e) || c.st.log.Damage() != nil {
 		return false
 	}
 	space := c.st.s.Space()
-	fits := space.Total == 0 || !space.Waiting && space.Free >= 2*(c.moved+e.remaining())
+	fits := space.Total == 0 || (!space.Waiting && space.Free >= 2*(c.moved+e.remaining()))
 	return fits && c.moved < c.st.s.cfg.SegmentBytes
 }
 
@@ -210,7 +210,7 @@ func (c *collector) shouldMove(e *extent) bool {
 func (c *collector) checkDue() bool {
 	i := slices.IndexFunc(c.extents, func(e extent) bool { return e.deleted >= e.live })
 	if i < 0 {
-		i = slices.IndexFunc(c.extents, func(e extent) bool { return e.segment == 0 && e.deleted > e.live/4 || c.shouldMove(&e) })
+		i = slices.IndexFunc(c.extents, func(e extent) bool { return (e.segment == 0 && e.deleted > e.live/4) || c.shouldMove(&e) })
 	}
 	if i >= 0 && !c.check(&c.extents[i], false) {
 		c.extents = slices.Delete(c.extents, i, i+1)

@@ -203,7 +203,7 @@ func verifyLog(l *storage.Log, m *model) error {
 		return l.Damage()
 	case l.Last() != m.last():
 		return fmt.Errorf("Last() = %d, want %d", l.Last(), m.last())
-	case l.First() > m.first || len(m.entries) > 0 && l.First() < m.entries[0].Index:
+	case l.First() > m.first || (len(m.entries) > 0 && l.First() < m.entries[0].Index):
 		return fmt.Errorf("First() = %d, want %d", l.First(), m.first)
 	case l.Generation() != m.generation || l.Term() != m.term || term != m.voteTerm || vote != m.vote:
 		return fmt.Errorf("got generation %d, term %d, vote %d %s; want %d, %d, %d %s",

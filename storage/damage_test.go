@@ -170,7 +170,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 					if harmless := strings.Contains(path, "OPTIONS-") || strings.Contains(path, "MANIFEST-") ||
 						strings.HasSuffix(path, ".log") || // the state never writes to it
 						strings.HasSuffix(path, ".tail") || // a power loss may do the same
-						how == "cut" && (strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes")); !harmless {
+						(how == "cut" && (strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes"))); !harmless {
 						t.Errorf("%s was %s without any error", path, how)
 					}
 					continue
@@ -444,7 +444,7 @@ func TestRestoredOldStateIsRejected(t *testing.T) {
 		must(t, s.Close())
 	}
 	var corrupt *storage.CorruptError
-	if !errors.As(err, &corrupt) || corrupt.Path != "data/state" && corrupt.Path != "data/log" {
+	if !errors.As(err, &corrupt) || (corrupt.Path != "data/state" && corrupt.Path != "data/log") {
 		t.Fatal(err)
 	}
 }

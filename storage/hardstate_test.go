@@ -109,7 +109,7 @@ func TestLostVotesAreDamage(t *testing.T) {
 				}
 				var damaged *storage.DamagedError
 				for g := uint32(1); g <= 2; g++ {
-					if err := s.Log(g).Damage(); errors.As(err, &damaged) != c.lost || c.lost && damaged.Path != "data/votes" {
+					if err := s.Log(g).Damage(); errors.As(err, &damaged) != c.lost || (c.lost && damaged.Path != "data/votes") {
 						t.Errorf("group %d: %v", g, err)
 					}
 				}

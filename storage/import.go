@@ -186,7 +186,7 @@ func (im *Import) stage(c *chunkReader, next exportPosition) error {
 		}
 	}
 	im.pos = next
-	if c.last || im.w != nil && int64(im.w.Raw().EstimatedSize()) >= im.tableBytes {
+	if c.last || (im.w != nil && int64(im.w.Raw().EstimatedSize()) >= im.tableBytes) {
 		return im.checkpoint(c.last)
 	}
 	return nil

@@ -30,7 +30,7 @@ func (t tailWatermark) encode() []byte {
 func (l *Log) raiseToTail(m watermark) watermark {
 	path := l.path(disk.Tail)
 	b, err := readFile(l.s.fs, path)
-	if isNotExist(err) || err == nil && len(b) == 0 { // nothing was appended, or a power loss undid it
+	if isNotExist(err) || (err == nil && len(b) == 0) { // nothing was appended, or a power loss undid it
 		return m
 	}
 	if err == nil {
@@ -47,7 +47,7 @@ func (l *Log) raiseToTail(m watermark) watermark {
 		return m
 	}
 	// The list has every segment before its first append, so a higher number means that the list was lost.
-	if g := l.list.unsealed(); g != nil && g.number == t.segment || t.segment > l.list.created {
+	if g := l.list.unsealed(); (g != nil && g.number == t.segment) || t.segment > l.list.created {
 		m.index, m.term = t.index, t.term
 	}
 	return m

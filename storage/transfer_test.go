@@ -188,7 +188,7 @@ func TestChunkChain(t *testing.T) {
 			if err == nil {
 				_, err = r.verify(next)
 			}
-			if (err == nil) != c.ok || err != nil && !errors.Is(err, ErrChunk) {
+			if (err == nil) != c.ok || (err != nil && !errors.Is(err, ErrChunk)) {
 				t.Fatal(err)
 			}
 		})

@@ -33,7 +33,7 @@ type watermark struct {
 // exceeds reports whether a log that ends at (index, term) is below the watermark. Terms are compared first, because a
 // tail may be replaced by a shorter one with a newer term.
 func (m watermark) exceeds(index, term uint64) bool {
-	return term < m.term || term == m.term && index < m.index
+	return term < m.term || (term == m.term && index < m.index)
 }
 
 // watermarkSet is the content of the watermark file.

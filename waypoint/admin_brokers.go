@@ -331,7 +331,7 @@ func (a *Admin) explainBrokers(ctx context.Context, s *admin.Subscription) {
 
 func isNotFound(err error) bool {
 	refusal, ok := errors.AsType[*rpc.Error](err)
-	return ok && refusal.Condition == admin.ErrNotFound.Condition || errors.Is(err, admin.ErrNotFound)
+	return (ok && refusal.Condition == admin.ErrNotFound.Condition) || errors.Is(err, admin.ErrNotFound)
 }
 
 // checkFeedsNoRule returns an error if a queue or a subscription feeds a broker rule, which would create it again.
@@ -362,7 +362,7 @@ func keepBrokerRules(current, next *model.Policy) error {
 func (a *Admin) resolveFeed(ctx context.Context, rule *model.BrokerRule) error {
 	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a,
 		&pb.ListSubscriptionsRequest{Ref: metaRef(admin.SubscriptionRef{Name: rule.Subscription, Owner: rule.Owner}), AnyOwner: true})
-	if isNotFound(err) || err == nil && len(page.Subscriptions) == 0 {
+	if isNotFound(err) || (err == nil && len(page.Subscriptions) == 0) {
 		return invalidf("subscription %.200q not found; add it with `posthouse subscription create` first", rule.Subscription)
 	} else if err != nil {
 		return err

@@ -198,7 +198,7 @@ func diffLimits(before, after *model.Limits) (changes []admin.FieldChange) {
 func mayDrop(i *pb.SubscriptionInfo, l model.Limits) bool {
 	s := i.Stats
 	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestMs > l.MaxAgeMS ||
-		s.Messages > 0 && l.MaxDeliveries < rpc.Limits(i.Limits).MaxDeliveries
+		(s.Messages > 0 && l.MaxDeliveries < rpc.Limits(i.Limits).MaxDeliveries)
 }
 
 // dropQuery asks what new limits would drop from one subscription.

@@ -64,7 +64,7 @@ func (a *BridgeAssigner) Assigned() (bridges []model.Bridge) {
 		}
 		s := &a.shards[shard-1]
 		for _, direction := range rule.Directions() {
-			if s.runs || direction == model.BrokerOut && rule.Direct() && now.Sub(s.lastRun) < handoverOverlap {
+			if s.runs || (direction == model.BrokerOut && rule.Direct() && now.Sub(s.lastRun) < handoverOverlap) {
 				bridges = append(bridges, model.Bridge{Rule: *rule, Direction: direction, Broker: state.Brokers[rule.Broker]})
 			}
 		}

@@ -267,7 +267,7 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 		change.Nodes = append(change.Nodes, admin.Peer{Name: p.Name, Raft: p.Address, Router: p.Router})
 		m, _ := before.Member(p.Name)
 		moved := slices.ContainsFunc(req.Move, func(to admin.Peer) bool { return to.Name == p.Name })
-		if moved || m.State != admin.MemberDown && m.State != admin.MemberDamaged {
+		if moved || (m.State != admin.MemberDown && m.State != admin.MemberDamaged) {
 			healthy++
 		}
 	}

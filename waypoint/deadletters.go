@@ -85,7 +85,7 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 // rewordForRequeue replaces errors that were written for publishers, if the letter is requeued for one subscription.
 func rewordForRequeue(l *leader.MovedMessage, err error) error {
 	refusal, _ := errors.AsType[*amqp.Error](err)
-	if l.TargetSub != 0 && (err == errNotStored || refusal != nil && refusal.Condition == amqp.ErrCondNotFound) {
+	if l.TargetSub != 0 && (err == errNotStored || (refusal != nil && refusal.Condition == amqp.ErrCondNotFound)) {
 		return errTargetGone
 	}
 	return err

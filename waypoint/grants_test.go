@@ -61,7 +61,7 @@ func TestG13RequestsOfRestrictedRouters(t *testing.T) {
 		{"edge", &pb.RemoveRequest{Owner: "alice"}, false},
 	} {
 		if err := w.authorize(x.from, x.request); (err == nil) != x.allowed ||
-			err != nil && strings.Contains(err.Description, "this node is not a member") { // denied for the wrong reason
+			(err != nil && strings.Contains(err.Description, "this node is not a member")) { // denied for the wrong reason
 			t.Errorf("%T{%v} from %s: %v", x.request, x.request, x.from, err)
 		}
 	}

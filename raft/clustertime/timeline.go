@@ -113,7 +113,7 @@ func (t *Timeline) ExpirySkew() int64 {
 }
 
 // Settled reports whether no jump or reversal is waiting for Confirm.
-func (t *Timeline) Settled() bool { return t == nil || len(t.Pending) == 0 && t.Reversal == nil }
+func (t *Timeline) Settled() bool { return t == nil || (len(t.Pending) == 0 && t.Reversal == nil) }
 
 // Wall converts a past or present elapsed time to Unix milliseconds, for display. Zero means "not set" and stays zero.
 func (t *Timeline) Wall(elapsed int64) int64 {

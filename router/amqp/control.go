@@ -45,7 +45,7 @@ func DecodeControl(payload []byte) (Control, error) {
 	case isList && body.Is(CodeDischarge, "amqp:discharge:list"):
 		id, hasID := fields[0].([]byte)
 		fail, hasFail := fields[1].(bool)
-		if !hasID || len(id) > MaxTxnIDSize || !hasFail && fields[1] != nil {
+		if !hasID || len(id) > MaxTxnIDSize || (!hasFail && fields[1] != nil) {
 			return nil, errors.New("discharge: txn-id must be a binary of at most 32 bytes, and fail a boolean")
 		}
 		return Discharge{TxnID: id, Fail: fail}, nil

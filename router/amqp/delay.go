@@ -62,7 +62,7 @@ func delayMillis(key Symbol, v Raw, want string) (int64, error) {
 	} else if !ok && key == AnnotationDeliveryTime {
 		n, ok = v.Timestamp()
 	}
-	if v.IsNull() || ok && n >= 0 {
+	if v.IsNull() || (ok && n >= 0) {
 		return n, nil
 	}
 	// Decoding a large value only to quote its start would cost many times its size.

@@ -66,7 +66,7 @@ func (g *Guard) storeMembersLocked(m *Members) {
 	g.formation.Store(&m.Formation)
 	old := g.members.Swap(m)
 	if !slices.Equal(old.Names, m.Names) || !slices.Equal(old.Removed, m.Removed) || old.Formation != m.Formation ||
-		old.Version == 0 && m.Version > 0 {
+		(old.Version == 0 && m.Version > 0) {
 		g.notifyLocked()
 	}
 }
@@ -76,8 +76,8 @@ func (g *Guard) TrustsAll() bool { return g.cfg.Members == nil }
 
 // Trusts reports whether a router is exempt from grants. The result changes with the member list.
 func (g *Guard) Trusts(router string) bool {
-	return g.TrustsAll() || !g.Removed(router) && (slices.Contains(g.Members().Names, router) ||
-		slices.ContainsFunc(g.cfg.Members, func(p string) bool { return matchName(p, router) }))
+	return g.TrustsAll() || (!g.Removed(router) && (slices.Contains(g.Members().Names, router) ||
+		slices.ContainsFunc(g.cfg.Members, func(p string) bool { return matchName(p, router) })))
 }
 
 // Removed reports whether another router has the name of a former member. No grant applies to such a router.

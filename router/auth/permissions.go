@@ -131,7 +131,7 @@ func (p *Permissions) CheckUserID(s *amqp.Sections) error {
 	switch id, ok := field.Binary(); {
 	case !ok:
 		return errors.New("the message's user-id is not binary")
-	case len(id) == 0 || string(id) == p.User && len(p.via) == 0:
+	case len(id) == 0 || (string(id) == p.User && len(p.via) == 0):
 		return nil
 	default:
 		if err := p.CheckUser(string(id)); err != nil {

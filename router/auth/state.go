@@ -100,7 +100,7 @@ type Grant struct {
 
 // AllowsUser reports whether the router may act for a user. Names that begin with $ belong to the system.
 func (g *Grant) AllowsUser(user string) bool {
-	return g == nil || !strings.HasPrefix(user, "$") && slices.ContainsFunc(g.Users, func(p string) bool { return matchName(p, user) })
+	return g == nil || (!strings.HasPrefix(user, "$") && slices.ContainsFunc(g.Users, func(p string) bool { return matchName(p, user) }))
 }
 
 // Payer returns the user to charge for what the router requests in the name of user. A router can neither use up the caps
@@ -120,7 +120,7 @@ func (g *Grant) AllowsAddress(address string) bool {
 
 func matchName(pattern, name string) bool {
 	prefix, wildcard := strings.CutSuffix(pattern, "*")
-	return name == pattern || wildcard && strings.HasPrefix(name, prefix)
+	return name == pattern || (wildcard && strings.HasPrefix(name, prefix))
 }
 
 func matchAny(patterns []string, address string) bool {
@@ -141,7 +141,7 @@ func Decode(b []byte) (*State, error) {
 	if err := json.Unmarshal(b, s); err != nil {
 		return nil, fmt.Errorf("decode users and roles: %w", err)
 	}
-	if hasNil(s.Users) || hasNil(s.Roles) || hasNil(s.Routers) || s.Brokers != nil && hasNil(s.Brokers) {
+	if hasNil(s.Users) || hasNil(s.Roles) || hasNil(s.Routers) || (s.Brokers != nil && hasNil(s.Brokers)) {
 		return nil, fmt.Errorf("decode users and roles: version %d has a null entry", s.Version)
 	}
 	return s, nil

@@ -94,7 +94,7 @@ func (b *Budget) admits(f *nextFrame) (ok, needsTurn bool) {
 
 // frameRead records the progress of an admitted frame, for the readers that wait.
 func (b *Budget) frameRead(f *nextFrame) {
-	if b == nil || b.waiting.Load() == 0 && b.turn.Load() == nil {
+	if b == nil || (b.waiting.Load() == 0 && b.turn.Load() == nil) {
 		return
 	}
 	if whole := f.first && f.last; !whole {

@@ -59,7 +59,7 @@ const (
 
 // closeDueLocked reports whether the close frame should be written now.
 func (c *Conn) closeDueLocked() bool {
-	return c.needClose && (c.closeWait == closeWaitNone || c.closeWait == closeWaitHolds && c.endHolds == 0)
+	return c.needClose && (c.closeWait == closeWaitNone || (c.closeWait == closeWaitHolds && c.endHolds == 0))
 }
 
 // awaitWriter waits for the writer to send the last frame or fail. The reader has finished and dispatched all its

@@ -259,7 +259,7 @@ func (rd *reader) prepareBuffer() bool {
 		return false
 	}
 	switch {
-	case size != len(rd.chunk.b) || rd.chunk.shared() && len(rd.chunk.b)-rd.w < smallChunk:
+	case size != len(rd.chunk.b) || (rd.chunk.shared() && len(rd.chunk.b)-rd.w < smallChunk):
 		old := rd.chunk
 		rd.chunk = newChunk(size)
 		copy(rd.chunk.b, old.b[rd.r:rd.w])
@@ -315,7 +315,7 @@ func (rd *reader) armDeadline() {
 			until = rd.lastFrame.Add(c.cfg.IdleTimeout)
 		}
 	}
-	if rd.deadlineSet && (until.Equal(rd.readDeadline) || rd.opened && until.Sub(rd.readDeadline) < c.cfg.IdleTimeout/8) {
+	if rd.deadlineSet && (until.Equal(rd.readDeadline) || (rd.opened && until.Sub(rd.readDeadline) < c.cfg.IdleTimeout/8)) {
 		return
 	}
 	c.mu.Lock()

@@ -11,7 +11,7 @@ import (
 // hasWorkLocked reports whether the writer has anything to do.
 func (c *Conn) hasWorkLocked() bool {
 	return c.encoded != nil || c.hasQueuedFramesLocked() || c.closeDueLocked() || c.dead ||
-		(!c.openSent || c.probe.heartbeat) && !c.openDeferred
+		((!c.openSent || c.probe.heartbeat) && !c.openDeferred)
 }
 
 // hasQueuedFramesLocked reports whether any session or sender waits for the writer to encode its frames.
@@ -61,7 +61,7 @@ func (w *writer) appendFramesLocked() {
 	for !c.needClose && c.ready.len() > 0 && !w.full() {
 		w.transferLocked(c.ready.pop())
 	}
-	if len(w.buf) == 0 && (heartbeat || c.heartbeatInterval > 0 && time.Since(w.lastWrite) >= c.heartbeatInterval) {
+	if len(w.buf) == 0 && (heartbeat || (c.heartbeatInterval > 0 && time.Since(w.lastWrite) >= c.heartbeatInterval)) {
 		w.buf = amqp.AppendHeartbeat(w.buf)
 		c.stats.FramesOut++
 	}
@@ -142,7 +142,7 @@ func (w *writer) sessionLocked(s *Session) bool {
 		s.needBegin = false
 		w.beginLocked(s)
 	}
-	if !s.beginSent || s.remote == nil && !s.needEnd {
+	if !s.beginSent || (s.remote == nil && !s.needEnd) {
 		return true // attaches wait for the peer's handle-max
 	}
 	// Dispositions go first: some peers end the session if one follows the detach of its link.
@@ -317,7 +317,7 @@ func (w *writer) linkFlowLocked(l *link) {
 
 // finishDrainLocked returns the unused credit once Drained has been called and no queued delivery can be sent.
 func (s *Sender) finishDrainLocked() {
-	if !s.drained || s.queue.len() > 0 && (s.credit > 0 || s.queue.front().started) {
+	if !s.drained || (s.queue.len() > 0 && (s.credit > 0 || s.queue.front().started)) {
 		return
 	}
 	// 2.6.7: advance the delivery-count and send a flow.

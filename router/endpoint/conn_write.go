@@ -83,7 +83,7 @@ func (w *writer) writePending() bool {
 			c.stats.Writes++
 			c.stats.BytesOut += uint64(len(w.buf) + w.pieceBytes)
 		}
-		done := c.dead || c.closeSent && (c.closeRcvd || !pending)
+		done := c.dead || (c.closeSent && (c.closeRcvd || !pending))
 		if !pending && !done {
 			c.parked = true
 		}

@@ -196,7 +196,7 @@ func TestEcho(t *testing.T) {
 			}
 			n++
 			got := f.body.(*amqp.Flow)
-			if got.Handle == some(0) && got.LinkCredit != some(3) || got.Handle == some(1) && got.LinkCredit != some(4) {
+			if (got.Handle == some(0) && got.LinkCredit != some(3)) || (got.Handle == some(1) && got.LinkCredit != some(4)) {
 				t.Errorf("got %s", show(got))
 			}
 		}
@@ -436,7 +436,7 @@ func TestFlowPropertiesBeforeAttachResponse(t *testing.T) {
 			for i, role := range []amqp.Role{amqp.RoleSender, amqp.RoleReceiver} {
 				peer.attachAs(role, uint32(i), string(rune('a'+i)))
 				f := next[*amqp.Flow](peer)
-				if f.Handle != some(uint32(i)) || f.Properties["why"] != "disk" || role == amqp.RoleSender && f.LinkCredit != some(credit) {
+				if f.Handle != some(uint32(i)) || f.Properties["why"] != "disk" || (role == amqp.RoleSender && f.LinkCredit != some(credit)) {
 					t.Errorf("got %s", show(f))
 				}
 				peer.wantIdle()

@@ -205,7 +205,7 @@ const maxModelMessage = 2000
 
 // transfer sends a first, continuation or aborting transfer.
 func (p *modelPeer) transfer(s *modelSession, l *modelLink) {
-	if s.window == 0 || !l.begun && l.credit == 0 {
+	if s.window == 0 || (!l.begun && l.credit == 0) {
 		return
 	}
 	t := &amqp.Transfer{Handle: l.handle, More: p.yes(2)}
@@ -214,7 +214,7 @@ func (p *modelPeer) transfer(s *modelSession, l *modelLink) {
 		t.Aborted = p.yes(8)
 	} else {
 		t.DeliveryID, t.DeliveryTag, t.MessageFormat = some(s.deliveries), fmt.Append(nil, s.deliveries), some(uint32(0))
-		settled := l.mode == amqp.SenderSettled || l.mode == amqp.SenderMixed && p.yes(2)
+		settled := l.mode == amqp.SenderSettled || (l.mode == amqp.SenderMixed && p.yes(2))
 		t.Settled = amqp.Some(settled)
 		if !settled {
 			s.sent = append(s.sent, s.deliveries)

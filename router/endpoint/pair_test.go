@@ -192,7 +192,7 @@ func clientServerEcho(t *testing.T, cfg Config, mode amqp.ReceiverSettleMode) {
 	if err := <-ran; err != nil {
 		t.Errorf("Run: %v", err)
 	}
-	if x.got != len(x.sizes) || mode == amqp.ReceiverSecond && x.settled != x.got {
+	if x.got != len(x.sizes) || (mode == amqp.ReceiverSecond && x.settled != x.got) {
 		t.Errorf("%d echoed, %d settled, of %d", x.got, x.settled, len(x.sizes))
 	}
 }
@@ -328,7 +328,7 @@ func (h *chaos) act(rng *rand.Rand, budget *Budget) bool {
 		h.mu.Unlock()
 		out, err := snd.Send(&Outgoing{Message: m, Tail: m.Bytes(), Cookie: cookie}, nil)
 		m.Release()
-		if err != nil || rng.IntN(10) == 0 && snd.Cancel(out) {
+		if err != nil || (rng.IntN(10) == 0 && snd.Cancel(out)) {
 			h.mu.Lock()
 			delete(h.sent, cookie)
 			h.mu.Unlock()

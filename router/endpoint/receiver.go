@@ -269,7 +269,7 @@ func (r *Receiver) announceCreditLocked(force bool) {
 
 // receiveFlowLocked processes the link state in the sender's flow.
 func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
-	notify := f.Properties != nil || f.Available.Set && f.Available.Value != r.available
+	notify := f.Properties != nil || (f.Available.Set && f.Available.Value != r.available)
 	r.available = f.Available.Or(r.available)
 	if f.DeliveryCount.Set && serialLess(r.count, f.DeliveryCount.Value) {
 		// Some senders count a delivery when they start it.

@@ -44,7 +44,7 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		c.rd.pausedSession = s
 		return false
 	}
-	c.rd.refusing = noMemory || c.rd.refusing && !wanted
+	c.rd.refusing = noMemory || (c.rd.refusing && !wanted)
 	if !s.consumeWindowLocked(len(payload)) {
 		return true
 	}
@@ -163,9 +163,9 @@ func boundedState(s amqp.DeliveryState) amqp.DeliveryState {
 
 // contradicts reports whether a continuation transfer disagrees with the first transfer of the delivery.
 func (p *partial) contradicts(t *amqp.Transfer) bool {
-	return t.DeliveryID.Set && t.DeliveryID.Value != p.id ||
-		t.MessageFormat.Set && t.MessageFormat.Value != p.format ||
-		t.DeliveryTag != nil && !bytes.Equal(t.DeliveryTag, p.tag[:p.tagLen])
+	return (t.DeliveryID.Set && t.DeliveryID.Value != p.id) ||
+		(t.MessageFormat.Set && t.MessageFormat.Value != p.format) ||
+		(t.DeliveryTag != nil && !bytes.Equal(t.DeliveryTag, p.tag[:p.tagLen]))
 }
 
 // appendLocked adds a frame's payload to the current delivery.

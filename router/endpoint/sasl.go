@@ -80,7 +80,7 @@ func (c *Conn) mechanisms() (list []amqp.Symbol) {
 // checkInit authenticates the client with the mechanism that it chose. It returns the additional data for the
 // sasl-outcome.
 func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, error) {
-	if !slices.Contains(offered, init.Mechanism) || init.Mechanism == mechAnonymous && !c.cfg.Authenticate.Anonymous {
+	if !slices.Contains(offered, init.Mechanism) || (init.Mechanism == mechAnonymous && !c.cfg.Authenticate.Anonymous) {
 		return nil, c.finishAuth("", "", fmt.Errorf("mechanism %.32q is not offered", string(init.Mechanism)))
 	}
 	switch init.Mechanism {
@@ -125,7 +125,7 @@ func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 		return err
 	}
 	parts := bytes.Split(response, []byte{0})
-	if len(parts) != 3 || len(parts[0]) > 0 && !bytes.Equal(parts[0], parts[1]) {
+	if len(parts) != 3 || (len(parts[0]) > 0 && !bytes.Equal(parts[0], parts[1])) {
 		return c.finishAuth(mechPlain, "", errors.New("malformed PLAIN response"))
 	}
 	return c.checkUser(string(mechPlain), string(parts[1]), string(parts[2]))

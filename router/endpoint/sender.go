@@ -83,7 +83,7 @@ func (s *Sender) Drained(b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !s.draining || !s.usableLocked() || s.capacity.exhausted() && s.peerCreditLocked() > 0 {
+	if !s.draining || !s.usableLocked() || (s.capacity.exhausted() && s.peerCreditLocked() > 0) {
 		return
 	}
 	s.drained = true
@@ -194,7 +194,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	}
 	size := len(o.Prefix) + len(o.Tail)
 	if maxSize := s.remote.MaxMessageSize; maxSize != 0 &&
-		(uint64(size) > maxSize || o.Tap != nil && uint64(size)+uint64(o.Tap.size()) > maxSize) {
+		(uint64(size) > maxSize || (o.Tap != nil && uint64(size)+uint64(o.Tap.size()) > maxSize)) {
 		return SendRef{}, ErrTooLarge
 	}
 	if s.canEncodeLocked(o, size) {

@@ -17,7 +17,7 @@ type queueCapacity struct {
 func (r *queueCapacity) consume() { r.remaining-- }
 
 // exhausted reports whether the application believes that the queue is full.
-func (r *queueCapacity) exhausted() bool { return r.refused || r.reported && r.remaining <= 0 }
+func (r *queueCapacity) exhausted() bool { return r.refused || (r.reported && r.remaining <= 0) }
 
 // maxWindowFactor caps the session window's contribution to the queue limits, as a multiple of SendQueue and
 // SendQueueBytes. A peer with a huge window may still not read.
@@ -73,7 +73,7 @@ func (s *Sender) notifyCapacityLocked() {
 		return
 	}
 	n, bytes := s.queueLimitsLocked()
-	if int64(s.queue.len()) > n/2 || s.queuedBytes > bytes/2 || !s.capacity.refused && s.capacity.remaining > n/2 {
+	if int64(s.queue.len()) > n/2 || s.queuedBytes > bytes/2 || (!s.capacity.refused && s.capacity.remaining > n/2) {
 		return
 	}
 	s.capacity = queueCapacity{}

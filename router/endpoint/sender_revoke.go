@@ -39,7 +39,7 @@ func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, mode Rev
 		next = d.next
 		if d.finished && !d.revoked && !d.hasOutcome && match(d.cookie) {
 			revoked = append(revoked, Revoked{d.cookie, true})
-			if mode == SettleNow || mode == SettleUnlessHeld && !d.holdSettle {
+			if mode == SettleNow || (mode == SettleUnlessHeld && !d.holdSettle) {
 				s.settleLocked(d, state)
 				continue
 			}

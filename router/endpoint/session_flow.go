@@ -128,7 +128,7 @@ func (s *Session) targetWindowLocked() uint32 {
 // mustPauseLocked reports whether the reader must pause until the session's Streams drain. Internal connections never
 // pause: their peers respect the window, and their other sessions must continue.
 func (s *Session) mustPauseLocked() bool {
-	s.paused = !s.conn.cfg.Internal && (s.overrun.Load() > 0 || s.paused && s.lagging.Load() > 0) && !s.conn.readsAheadLocked()
+	s.paused = !s.conn.cfg.Internal && (s.overrun.Load() > 0 || (s.paused && s.lagging.Load() > 0)) && !s.conn.readsAheadLocked()
 	return s.paused
 }
 

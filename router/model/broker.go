@@ -71,7 +71,7 @@ func ParseBrokerURL(s string) (address string, secure bool, err error) {
 		return "", false, errors.New("a URL must not contain credentials; set the user and the password separately")
 	}
 	u, err := url.Parse(s)
-	if err != nil || u.Scheme != "amqp" && u.Scheme != "amqps" || u.Hostname() == "" || strings.Contains(s, ",") {
+	if err != nil || (u.Scheme != "amqp" && u.Scheme != "amqps") || u.Hostname() == "" || strings.Contains(s, ",") {
 		return "", false, fmt.Errorf("%.200q is not one URL of the form amqp://HOST[:PORT] or amqps://HOST[:PORT]", s)
 	}
 	if strings.Trim(u.Path, "/")+u.RawQuery+u.Fragment != "" {

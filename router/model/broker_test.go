@@ -71,7 +71,7 @@ func TestParseBrokerURL(t *testing.T) {
 		"amqp://user:secret@host": "", "amqp://user:secret%@host": "",
 	} {
 		got, secure, err := ParseBrokerURL(url)
-		if got != want || (err == nil) != (want != "") || err == nil && secure != strings.HasPrefix(url, "amqps") {
+		if got != want || (err == nil) != (want != "") || (err == nil && secure != strings.HasPrefix(url, "amqps")) {
 			t.Errorf("%s: got %q, %t, %v; want %q", url, got, secure, err, want)
 		}
 		if err != nil && strings.Contains(err.Error(), "secret") {

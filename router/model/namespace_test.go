@@ -82,7 +82,7 @@ func TestNamespaceDepthNeedsAFirstSegmentRule(t *testing.T) {
 		"#": "under default", "*.#": "under default", "$a.#": "begin with $",
 	} {
 		err := (&Policy{Rules: []Rule{{Pattern: pattern, NamespaceDepth: 2}}}).Validate()
-		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+		if (err == nil) != (want == "") || (err != nil && !strings.Contains(err.Error(), want)) {
 			t.Errorf("%q: got %v, want %q", pattern, err, want)
 		}
 	}

@@ -72,7 +72,7 @@ const NoDeadLetterAddress = "none"
 func (r *Rule) IsQueue() bool { return r.Type == Queue }
 
 // AllowsQueue reports whether an address can be a queue: the rule declares it one, or sets neither type nor distribution.
-func (r *Rule) AllowsQueue() bool { return r.IsQueue() || r.Type == "" && r.Distribution == "" }
+func (r *Rule) AllowsQueue() bool { return r.IsQueue() || (r.Type == "" && r.Distribution == "") }
 
 // MayAutoCreate reports whether a client that expects a queue at the address may create it.
 func (r *Rule) MayAutoCreate() bool { return r.AllowsQueue() && r.AutoCreateQueues != "false" }
@@ -235,7 +235,7 @@ func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
 }
 
 func (r *Rule) deadLetterAddress(expired bool) string {
-	if r.DeadLetterAddress == NoDeadLetterAddress || expired && !r.DeadLetterExpired {
+	if r.DeadLetterAddress == NoDeadLetterAddress || (expired && !r.DeadLetterExpired) {
 		return ""
 	}
 	return r.DeadLetterAddress

@@ -185,7 +185,7 @@ func TestG13EveryAPIOperation(t *testing.T) {
 
 			public := route == "GET /metrics" || route == "GET /healthz" || route == "GET /readyz"
 			status, body = request(t, http.DefaultClient, "http://"+member.Metrics, route, user)
-			if public && status != http.StatusOK || !public && status != http.StatusNotFound {
+			if (public && status != http.StatusOK) || (!public && status != http.StatusNotFound) {
 				t.Errorf("metrics listener: %s as %s: status %d: %.200s", route, principalNames[who], status, body)
 			}
 			if status, _ := request(t, https, "https://"+member.WS, route, user); status < 400 {

@@ -91,7 +91,7 @@ func withTB(f func(t testing.TB) error) (err error) {
 			err = f(b)
 		}
 	})
-	if !ran || r.N == 0 && err == nil {
+	if !ran || (r.N == 0 && err == nil) {
 		err = fmt.Errorf("cannot run the nodes (see above)")
 	}
 	return err

@@ -37,7 +37,7 @@ func TestBackup(t *testing.T) {
 				subscribers["s"].Received(Delivery{ID: id, Redelivered: true, Link: 1})
 			}
 			got := restored.Verify().Violations
-			if test.want == "" && len(got) > 0 || test.want != "" && (len(got) != 1 || !strings.Contains(got[0], test.want)) {
+			if (test.want == "" && len(got) > 0) || (test.want != "" && (len(got) != 1 || !strings.Contains(got[0], test.want))) {
 				t.Errorf("got violations %q, want %q", got, test.want)
 			}
 		})

@@ -154,7 +154,7 @@ func (l *Ledger) verifyMissing(v *Result, s *Subscriber, seen map[string][]bool)
 		from, until := s.expected(p)
 		for n := from; n < until; n++ {
 			switch {
-			case p.outcome(n) != Accepted || seen[name] != nil && seen[name][n]:
+			case p.outcome(n) != Accepted || (seen[name] != nil && seen[name][n]):
 			case n < s.partitioned[name]:
 				partitionLoss++
 			default:

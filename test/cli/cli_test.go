@@ -135,7 +135,7 @@ func TestDurableSubscription(t *testing.T) {
 	decode(t, run(t, c, "subscription", "ls", "--output", "json"), &all)
 	found := false
 	for _, s := range all {
-		found = found || s.Name == name && s.Messages == 10
+		found = found || (s.Name == name && s.Messages == 10)
 	}
 	if !found {
 		t.Errorf("ls does not list %s with 10 messages: %+v", name, all)

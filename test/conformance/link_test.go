@@ -196,7 +196,7 @@ func (l *link) addFrame(g *received, b *amqp.Transfer, f frame) {
 	}
 	if g.first == nil {
 		g.first, g.id, g.tag = b, b.DeliveryID.Value, bytes.Clone(b.DeliveryTag)
-	} else if b.DeliveryID.Set && b.DeliveryID.Value != g.id || b.DeliveryTag != nil && !bytes.Equal(b.DeliveryTag, g.tag) {
+	} else if (b.DeliveryID.Set && b.DeliveryID.Value != g.id) || (b.DeliveryTag != nil && !bytes.Equal(b.DeliveryTag, g.tag)) {
 		t.Fatalf("2.7.5: %s contradicts the first transfer of delivery %d", f, g.id)
 	}
 	g.settled = g.settled || b.Settled.Or(false)

@@ -89,7 +89,7 @@ func sameBare(got, sent []byte) bool {
 		return false
 	}
 	before := got[:len(got)-len(sent)]
-	return len(before) == 0 || before[0] == 0 && (before[1] == 0x53 || before[1] == 0x80)
+	return len(before) == 0 || (before[0] == 0 && (before[1] == 0x53 || before[1] == 0x80))
 }
 
 // sameText reports whether two messages have the same single data section. It tolerates a target that re-encodes

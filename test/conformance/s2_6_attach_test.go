@@ -14,8 +14,8 @@ func TestS2_6_3_AttachResponse(t *testing.T) {
 			s := newSession(t)
 			address := freshAddress()
 			l := s.attach(role, address, nil) // attach checks everything but the address
-			if role == amqp.RoleSender && l.remote.Target.Address != address ||
-				role == amqp.RoleReceiver && l.remote.Source.Address != address {
+			if (role == amqp.RoleSender && l.remote.Target.Address != address) ||
+				(role == amqp.RoleReceiver && l.remote.Source.Address != address) {
 				t.Fatalf("attached to %+v", l.remote)
 			}
 			l.detach(true)

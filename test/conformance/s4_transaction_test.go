@@ -161,7 +161,7 @@ func TestS4_2_Capabilities(t *testing.T) {
 	})
 	got := c.remote.Coordinator.Capabilities
 	if !slices.Contains(got, localTransactions) ||
-		!foreign() && !slices.Equal(got, []amqp.Symbol{localTransactions, "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn"}) {
+		(!foreign() && !slices.Equal(got, []amqp.Symbol{localTransactions, "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn"})) {
 		t.Errorf("got the capabilities %v", got)
 	}
 }

@@ -99,8 +99,8 @@ func TestWrongPassword(t *testing.T) {
 	forEachLibrary(t, func(t *testing.T, l library) {
 		p := l.start(t, unique("intruder"))
 		p.do("connect", "conn=1", "url=amqp://"+a.AMQP, "sasl=plain", "user=alice", "password=sesame")
-		e := p.await("an error", func(e event) bool { return e.Event == "error" && e.Conn == "1" || e.Event == "connected" })
-		if l.name != "go-amqp" && e.Condition != "amqp:unauthorized-access" || e.Event != "error" {
+		e := p.await("an error", func(e event) bool { return (e.Event == "error" && e.Conn == "1") || e.Event == "connected" })
+		if (l.name != "go-amqp" && e.Condition != "amqp:unauthorized-access") || e.Event != "error" {
 			t.Errorf("connect with a wrong password: got %s", e)
 		}
 	})

@@ -98,7 +98,7 @@ func TestPresettled(t *testing.T) {
 	settled := func(t *testing.T, l library, p *peer, from, last int) {
 		t.Helper()
 		for i, m := range p.messages("sub", last-from+1) {
-			if m.ID != id(from+i) || m.Count != 0 || !m.Settled && l.name != "go-amqp" { // go-amqp does not expose the flag
+			if m.ID != id(from+i) || m.Count != 0 || (!m.Settled && l.name != "go-amqp") { // go-amqp does not expose the flag
 				t.Errorf("got %s (settled %v), want %s, settled", m.ID, m.Settled, id(from+i))
 			}
 		}

@@ -74,7 +74,7 @@ func TestDurable(t *testing.T) {
 
 		p.connect("1", a)
 		e := p.receiver("1", "sub", address, "durable=1")
-		if s := e.Terminus; s.Address != address || l.name != "go-amqp" && (s.Durable != 2 || s.Expiry != "never") {
+		if s := e.Terminus; s.Address != address || (l.name != "go-amqp" && (s.Durable != 2 || s.Expiry != "never")) {
 			t.Errorf("attach response has source %+v", s)
 		}
 		p.publish("to", 1, 5)

@@ -623,7 +623,7 @@ func (s *service) must(format string, args ...any) {
 // want fails the test unless a result is the given value, or is an exception of that name whose text has all parts.
 func (s *service) want(result, value string, parts ...string) {
 	s.t.Helper()
-	if result != value && !strings.HasPrefix(result, value+":") || !containsAll(result, parts) {
+	if (result != value && !strings.HasPrefix(result, value+":")) || !containsAll(result, parts) {
 		s.t.Fatalf("result = %.2000s, want %s %q", result, value, parts)
 	}
 }

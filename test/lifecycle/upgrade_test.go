@@ -87,7 +87,7 @@ func (u *upgrade) awaitLevel(level uint32, blockers ...string) {
 		var c admin.Cluster
 		proc.Eventually(u.t, 5*time.Minute, func() bool {
 			c = admin.Cluster{}
-			return !n.Running() || n.Get(admin.PathCluster, &c) == nil && c.FeatureLevel == level && slices.Equal(c.FeatureLevelBlockers, blockers)
+			return !n.Running() || (n.Get(admin.PathCluster, &c) == nil && c.FeatureLevel == level && slices.Equal(c.FeatureLevelBlockers, blockers))
 		}, func() string {
 			return fmt.Sprintf("node %s has level %d and %q, want %d and %q", n.Name, c.FeatureLevel, c.FeatureLevelBlockers, level, blockers)
 		})

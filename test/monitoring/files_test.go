@@ -71,7 +71,7 @@ func TestEveryRuleHasARunbook(t *testing.T) {
 			t.Errorf("the runbook_url of %s does not lead to its section", r.Alert)
 		}
 		severity := r.Labels["severity"]
-		if r.Annotations["summary"] == "" || severity != "critical" && severity != "warning" {
+		if r.Annotations["summary"] == "" || (severity != "critical" && severity != "warning") {
 			t.Errorf("%s needs a summary, and the severity critical or warning", r.Alert)
 		}
 		if !strings.Contains(runbook, "\n### "+r.Alert+"\n\n*"+severity+"*") {

@@ -56,7 +56,7 @@ func TestJudge(t *testing.T) {
 		{"no such test", succeed(""), detected, "does not pass"},
 	} {
 		_, err := mutant{test: "TestX", assertion: `\d+ messages lost`}.judge(tc.control, tc.mutated)
-		if (err == nil) != (tc.wantErr == "") || err != nil && !strings.Contains(err.Error(), tc.wantErr) {
+		if (err == nil) != (tc.wantErr == "") || (err != nil && !strings.Contains(err.Error(), tc.wantErr)) {
 			t.Errorf("%s: got error %v, want %q", tc.name, err, tc.wantErr)
 		}
 	}

@@ -95,7 +95,7 @@ func TestNetworkStatusAndPaths(t *testing.T) {
 		t.Fatalf("%+v, %v", n, err)
 	}
 	for _, x := range n.Nodes {
-		if !x.Connected || x.Name == "near" && len(x.Neighbors) != 3 {
+		if !x.Connected || (x.Name == "near" && len(x.Neighbors) != 3) {
 			t.Errorf("%+v", x)
 		}
 	}

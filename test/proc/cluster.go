@@ -274,7 +274,7 @@ func (c *Cluster) leader(group uint32) *Node {
 		}
 	}
 	for _, n := range c.Nodes {
-		if votes[n.Name] > len(c.Nodes)/2 || len(votes) == 1 && votes[n.Name] > 0 {
+		if votes[n.Name] > len(c.Nodes)/2 || (len(votes) == 1 && votes[n.Name] > 0) {
 			return n
 		}
 	}

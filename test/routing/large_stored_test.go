@@ -62,7 +62,7 @@ func TestG07LargeMessagesAreStored(t *testing.T) {
 	// allowance is less than half of one of the four messages, so memory that follows their size fails the test.
 	cache, ok := nodes[0].Metric("posthouse_storage_memory_budget_bytes")
 	limit := maxMemoryGrowth + int64(cache)
-	if !ok || *largeMiB >= 200 && limit >= size/2 {
+	if !ok || (*largeMiB >= 200 && limit >= size/2) {
 		t.Fatalf("the storage's memory budget is missing or too large: %.0f bytes", cache)
 	}
 	before := memory(nodes)

@@ -269,7 +269,7 @@ func (l timeLimits) want(when string, ended bool, late ...string) {
 	}
 	deleted, err := l.c.Node("a").Admin().Subscriptions(ctx, admin.ListSubscriptionsRequest{Deleted: true})
 	gone := !slices.ContainsFunc(deleted, func(s admin.Subscription) bool { return s.Name == l.prefix+"dropped" })
-	if err != nil || l.limit == undeleteWindow && gone != ended {
+	if err != nil || (l.limit == undeleteWindow && gone != ended) {
 		t.Errorf("%s: the undelete window has ended: %v, want %v (error %v)", when, gone, ended, err)
 	}
 }

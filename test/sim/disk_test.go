@@ -268,7 +268,7 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 			select {
 			case err := <-closed:
 				// A follower's Raft may have had nothing to write, and then closes cleanly.
-				if err == nil || !strings.Contains(err.Error(), "storage was not closed cleanly") || role == "leader" && !strings.Contains(err.Error(), "raft did not stop cleanly because the disk is full") {
+				if err == nil || !strings.Contains(err.Error(), "storage was not closed cleanly") || (role == "leader" && !strings.Contains(err.Error(), "raft did not stop cleanly because the disk is full")) {
 					t.Errorf("Close returned %v, want an error about the full disk", err)
 				}
 			case <-time.After(10 * timeout):

@@ -39,7 +39,7 @@ func (c *Cluster) awaitReplaced(name string) {
 		for _, m := range ms {
 			if m.Node == name {
 				mine++
-				ok = ok || m.Replica == me && m.Voter
+				ok = ok || (m.Replica == me && m.Voter)
 			}
 		}
 		return ok && mine == 1

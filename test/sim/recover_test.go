@@ -383,7 +383,7 @@ func (c *Cluster) assess(name, objection string) raft.Assessment {
 	}
 	defer store.Close()
 	a, err := raft.Assess(context.Background(), raft.Config{Store: store, Peers: c.peers(), Dial: c.dialer(name)})
-	if err != nil || !strings.Contains(a.Objection, objection) || objection == "" && a.Objection != "" {
+	if err != nil || !strings.Contains(a.Objection, objection) || (objection == "" && a.Objection != "") {
 		t.Fatalf("%s: objection %q, error %v; want %q", name, a.Objection, err, objection)
 	}
 	return a

@@ -293,7 +293,7 @@ func (c *tokenCluster) check() {
 		for _, k := range c.drain(address) {
 			copies[k.id]++
 			slices.Sort(hops[k.id])
-			if h := hops[k.id]; k.hop%2 != queue || len(h) != k.hop || len(slices.Compact(h)) != k.hop || k.hop > 0 && h[k.hop-1] != k.hop {
+			if h := hops[k.id]; k.hop%2 != queue || len(h) != k.hop || len(slices.Compact(h)) != k.hop || (k.hop > 0 && h[k.hop-1] != k.hop) {
 				c.T.Errorf("token %d is in queue %d after %d hops, and the journal has hops %v", k.id, queue, k.hop, h)
 			}
 		}

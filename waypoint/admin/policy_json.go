@@ -99,7 +99,7 @@ func (s settings) MarshalJSON() ([]byte, error) {
 	for _, x := range s {
 		value := []byte(x.Text)
 		isName := x.Field == "pattern" || x.Field == "name" || strings.HasSuffix(x.Field, "-address")
-		if isName || x.Text != "true" && x.Text != "false" && strings.Trim(x.Text, "0123456789") != "" {
+		if isName || (x.Text != "true" && x.Text != "false" && strings.Trim(x.Text, "0123456789") != "") {
 			value, _ = json.Marshal(x.Text) // a string always marshals
 		}
 		members = append(members, fmt.Sprintf("%q:%s", x.Field, value))

@@ -246,7 +246,7 @@ func TestCertificateByServerName(t *testing.T) {
 func TestUser(t *testing.T) {
 	for name, ok := range map[string]bool{"alice": true, "": false, "$operator": false} {
 		user, err := User(&x509.Certificate{Subject: pkix.Name{CommonName: name}})
-		if ok != (err == nil) || ok && user != name {
+		if ok != (err == nil) || (ok && user != name) {
 			t.Errorf("%q: %q, %v", name, user, err)
 		}
 	}

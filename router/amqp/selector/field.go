@@ -61,7 +61,7 @@ var fieldNames = map[string]field{
 // reserved reports whether name cannot be an application property. JMS reserves its prefix, except for JMSX and JMS_.
 func reserved(name string) bool {
 	rest, jms := strings.CutPrefix(name, "JMS")
-	return strings.HasPrefix(name, "amqp.") || jms && rest != "" && 'A' <= rest[0] && rest[0] <= 'Z' && rest[0] != 'X'
+	return strings.HasPrefix(name, "amqp.") || (jms && rest != "" && 'A' <= rest[0] && rest[0] <= 'Z' && rest[0] != 'X')
 }
 
 var persistent, nonPersistent = []byte("PERSISTENT"), []byte("NON_PERSISTENT")

@@ -8,7 +8,7 @@ import (
 
 func digit(s string, at int) bool { return at < len(s) && '0' <= s[at] && s[at] <= '9' }
 
-func startsNumber(s string) bool { return digit(s, 0) || s[0] == '.' && digit(s, 1) }
+func startsNumber(s string) bool { return digit(s, 0) || (s[0] == '.' && digit(s, 1)) }
 
 // numberLength returns the length of the numeric literal at the start of s. It includes adjacent letters, so that 10abc
 // is rejected rather than read as two tokens.

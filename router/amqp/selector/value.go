@@ -41,7 +41,7 @@ func ofBool(is bool) value {
 func (k kind) number() bool { return k == exact || k == inexact }
 
 // comparableTo reports whether values of the two kinds can be compared.
-func (k kind) comparableTo(l kind) bool { return k == l && k != other || k.number() && l.number() }
+func (k kind) comparableTo(l kind) bool { return (k == l && k != other) || (k.number() && l.number()) }
 
 func (v *value) float() float64 {
 	if v.kind == exact {

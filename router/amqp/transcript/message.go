@@ -91,7 +91,7 @@ func (p *formatter) body(b []byte, maxBytes int) any {
 	for i := 0; i < len(start); {
 		r, n := utf8.DecodeRune(start[i:])
 		split := len(start) < len(b) && i > len(start)-utf8.UTFMax // truncation may have split a character
-		if r == utf8.RuneError && n <= 1 && !split || unicode.IsControl(r) && !unicode.IsSpace(r) {
+		if (r == utf8.RuneError && n <= 1 && !split) || (unicode.IsControl(r) && !unicode.IsSpace(r)) {
 			return p.bytes(b)
 		}
 		i += n

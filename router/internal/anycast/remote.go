@@ -94,7 +94,7 @@ func (bl *balancer) mayLendLocked(q *forward.SendQueue) bool {
 	switch {
 	case remote.awaitLoans:
 		return false
-	case remote.credit > 0 || remote.requestedAt.IsZero() && remote.lent == 0:
+	case remote.credit > 0 || (remote.requestedAt.IsZero() && remote.lent == 0):
 		return true
 	}
 	bl.requestCreditLocked(q, remote)

@@ -56,7 +56,7 @@ type trace struct {
 // only the first part of the message. A message that cannot be edited is left for the target to judge.
 func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	var s amqp.Sections
-	if complete, err := s.ScanHead(payload); err != nil || !complete && s.Scan(payload) != nil {
+	if complete, err := s.ScanHead(payload); err != nil || (!complete && s.Scan(payload) != nil) {
 		return nil, payload, notLooped
 	}
 	entries, looped := t.next(strings.Fields(annotationText(&s, annotationTrace)), t.hash(&s))

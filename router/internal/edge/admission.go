@@ -151,7 +151,7 @@ const partitionedTimeout = 10 * time.Second
 // durable, or its consumers compete at the interior router.
 func (u *Uplink) needsInterior(address string) bool {
 	return u.durable(address) || u.Distribution(address) != store.Multicast ||
-		!u.hasPolicies.Load() && forward.TemporaryOwner(address) == ""
+		(!u.hasPolicies.Load() && forward.TemporaryOwner(address) == "")
 }
 
 // durable reports whether the address is known to be durable.
@@ -257,7 +257,7 @@ func (u *Uplink) Unrouted(address string) store.Unrouted {
 // EndToEnd follows the policies. It is also true for addresses whose messages go to one consumer.
 func (u *Uplink) EndToEnd(address string) bool {
 	p := u.policies.Load()
-	return p != nil && ((*p).EndToEnd(address) || forward.TemporaryOwner(address) == "" && (*p).Distribution(address) != store.Multicast)
+	return p != nil && ((*p).EndToEnd(address) || (forward.TemporaryOwner(address) == "" && (*p).Distribution(address) != store.Multicast))
 }
 
 // Distribution implements store.Store. It reports anycast addresses as queues too, because their local consumers

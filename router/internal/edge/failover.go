@@ -265,7 +265,7 @@ func (u *Uplink) logFailure(address, kind string, err error) {
 	before, failedBefore := u.failures[address]
 	u.failures[address] = kind
 	u.mu.Unlock()
-	if !failedBefore || kind != "" && kind != before {
+	if !failedBefore || (kind != "" && kind != before) {
 		u.local.Logger.Warn("cannot connect to interior router", "address", address, "error", err)
 	}
 }

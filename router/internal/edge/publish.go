@@ -435,7 +435,7 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	up.pinned = up.pinned && !isAddressGone(d.Err)
 	up.invalidateStatus() // without a link, status changes are not reported
 	// Another router's temporary address turns out to be gone only after the attach, and a new link would end the same way.
-	if was && !isAddressGone(d.Err) || d.Err == nil {
+	if (was && !isAddressGone(d.Err)) || d.Err == nil {
 		up.retryAt = now.Add(200 * time.Millisecond)
 		// some message's outcome is unknown, most likely the oldest's
 		if d.Err != nil && d.Err.Info[wire.InfoOutcomeUnknown] != nil {

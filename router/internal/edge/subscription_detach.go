@@ -20,7 +20,7 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	u.mu.Lock()
 	before = u.holders[id]
 	u.mu.Unlock()
-	takesOver := !x.request.Competes() && (before == nil || !x.request.Lookup && !x.misaddressed(before) || before.isEnding())
+	takesOver := !x.request.Competes() && (before == nil || (!x.request.Lookup && !x.misaddressed(before)) || before.isEnding())
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.subs[x] = struct{}{}
@@ -258,7 +258,7 @@ func (u *Uplink) Close() {
 func (sub *subscription) tick(now time.Time) {
 	sub.mu.Lock()
 	connected := sub.link != nil
-	late := !sub.attached && now.Sub(sub.since) > requestTimeout || sub.ending != nil && now.Sub(sub.endedAt) > requestTimeout
+	late := (!sub.attached && now.Sub(sub.since) > requestTimeout) || (sub.ending != nil && now.Sub(sub.endedAt) > requestTimeout)
 	sub.mu.Unlock()
 	if late && !connected {
 		sub.end(endpoint.Detached{Err: errDisconnected})

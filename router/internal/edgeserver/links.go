@@ -82,7 +82,7 @@ func (ec *Conn) ReportAdmission(address string, a store.Admission) {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
 	t := ec.published[address]
-	if t == nil || !t.unreported && t.Durable == w.Durable && string(t.Refusal) == string(w.Refusal) {
+	if t == nil || (!t.unreported && t.Durable == w.Durable && string(t.Refusal) == string(w.Refusal)) {
 		return
 	}
 	t.AddressStatus, t.unreported, ec.statusUpdates[address] = w, false, w

@@ -27,7 +27,7 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 	if admission.MissingQueue {
 		admission = f.store.AdmitQueue(store.QueueRequest{Address: address})
 	}
-	if admission.Kind == store.Wait || admission.Kind == store.Direct && admission.Partitioned && !f.store.CountPartitioned(address) {
+	if admission.Kind == store.Wait || (admission.Kind == store.Direct && admission.Partitioned && !f.store.CountPartitioned(address)) {
 		return false, nil
 	}
 	if admission.Kind == store.Reject || f.Budget.Exhausted() {

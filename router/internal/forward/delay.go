@@ -40,7 +40,7 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 	switch {
 	case early && f.store.Brokered(name) != "":
 		return refuse("its broker rule makes the publisher wait for the broker's outcome")
-	case early && (r.address.Balancer() != nil || f.uplink != nil && f.uplink.IsAnycast(name)):
+	case early && (r.address.Balancer() != nil || (f.uplink != nil && f.uplink.IsAnycast(name))):
 		return refuse("its policy (distribution) gives each message to a live consumer")
 	case d.resent: // it gets no copies
 	case f.uplink != nil && admission.Kind == store.Durable:
@@ -87,7 +87,7 @@ type delayedHeap []delayedMessage
 
 func (h delayedHeap) Len() int { return len(h) }
 func (h delayedHeap) Less(i, j int) bool {
-	return h[i].due < h[j].due || h[i].due == h[j].due && h[i].number < h[j].number
+	return h[i].due < h[j].due || (h[i].due == h[j].due && h[i].number < h[j].number)
 }
 func (h delayedHeap) Swap(i, j int) { h[i], h[j] = h[j], h[i] }
 func (h *delayedHeap) Push(x any)   { *h = append(*h, x.(delayedMessage)) }

@@ -152,8 +152,8 @@ func TestTruncateReason(t *testing.T) {
 	}{{nil, 0}, {&amqp.Error{Condition: "a", Description: "b"}, 1},
 		{&amqp.Error{Condition: "a", Description: string(long), Info: map[amqp.Symbol]any{"k": string(long)}}, maxReasonBytes}} {
 		out := truncateReason(x.in)
-		if (out == nil) != (x.in == nil) || out != nil &&
-			(len(out.Description) > x.most || out.Condition != x.in.Condition || x.most == maxReasonBytes && out.Info != nil) {
+		if (out == nil) != (x.in == nil) || (out != nil &&
+			(len(out.Description) > x.most || out.Condition != x.in.Condition || (x.most == maxReasonBytes && out.Info != nil))) {
 			t.Errorf("truncateReason(%v) = %v", x.in, out)
 		}
 	}

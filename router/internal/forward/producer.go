@@ -88,7 +88,7 @@ func (r *route) assignKey(d *Delivery, s *amqp.Sections) *amqp.Error {
 	if p.edge != nil {
 		return nil // the edge has assigned it
 	}
-	if p.producer == nil && !r.dedup.All || !r.mayBeStored() {
+	if (p.producer == nil && !r.dedup.All) || !r.mayBeStored() {
 		return nil
 	}
 	producer := p.producerID()

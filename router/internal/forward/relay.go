@@ -47,7 +47,7 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 	}
 	if !taken {
 		p.fwd.metrics.dropped.WithLabelValues(dropShare).Inc()
-		if !r.mayBeStored() || d.expects != store.QueueType && p.fwd.store.Admit(r.address.Name).Kind == store.Direct {
+		if !r.mayBeStored() || (d.expects != store.QueueType && p.fwd.store.Admit(r.address.Name).Kind == store.Direct) {
 			d.abort(released, nil, b)
 		} else {
 			d.abort(rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,

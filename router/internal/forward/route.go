@@ -364,7 +364,7 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 	// Only wildcard subscribers get copies of a queue's message. Those at an edge get them from the interior router, which
 	// may yet refuse the message.
 	queue := d.expects == store.QueueType
-	if d.resent || d.plan != copyNow || queue && (r.p.fwd.uplink != nil || r.address.Targets().forQueue == nil) {
+	if d.resent || d.plan != copyNow || (queue && (r.p.fwd.uplink != nil || r.address.Targets().forQueue == nil)) {
 		d.Distributed(b)
 		return
 	}

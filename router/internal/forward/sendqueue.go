@@ -179,7 +179,7 @@ func (q *SendQueue) presettles(d *Delivery) bool {
 	case !q.Remote():
 		return d.presettled
 	case d.onEnqueue:
-		return d.pacing.taken.Load() || d.settled && !d.pacing.on.Load()
+		return d.pacing.taken.Load() || (d.settled && !d.pacing.on.Load())
 	}
 	return d.settled && d.balancer == nil // the other node reports whether a consumer took an anycast copy
 }
@@ -195,7 +195,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		return true
 	}
 	settled := q.presettles(d)
-	if q.paused || !q.redelivery.flush(b) || !settled && q.tooManyUnsettledLocked() {
+	if q.paused || !q.redelivery.flush(b) || (!settled && q.tooManyUnsettledLocked()) {
 		return false
 	}
 	out := endpoint.Outgoing{Message: d.msg, Prefix: d.head, Tail: d.bare, Settled: settled, Format: d.format}
@@ -240,7 +240,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		if !q.stalled.IsZero() {
 			q.stalled = time.Time{}
 		}
-		if !settled && (d.onEnqueue && q.Remote() || !d.onEnqueue && !d.settled) {
+		if !settled && ((d.onEnqueue && q.Remote()) || (!d.onEnqueue && !d.settled)) {
 			settled = !d.track(sentCopy{q, ref}) && q.Link.Forget(ref, nil, b)
 		}
 		q.sentBehindLocked(d)

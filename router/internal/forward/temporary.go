@@ -208,7 +208,7 @@ func (t *Temporaries) Delete(name string) {
 // deleteLocked deletes an address if force is set, or if it has no links left and no connection owns it. It returns the
 // links that must be detached.
 func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[endpoint.Link]struct{} {
-	if !force && (len(x.links)+len(x.nodes) > 0 || x.creator != nil && IsExclusive(name)) {
+	if !force && (len(x.links)+len(x.nodes) > 0 || (x.creator != nil && IsExclusive(name))) {
 		return nil
 	}
 	delete(t.all, name)

@@ -303,7 +303,7 @@ func (d *Delivery) markRedelivered() {
 		return
 	}
 	header, err := s.Header()
-	if err != nil || !header.FirstAcquirer && d.queued.failures == 0 {
+	if err != nil || (!header.FirstAcquirer && d.queued.failures == 0) {
 		return
 	}
 	header.FirstAcquirer = false

@@ -188,7 +188,7 @@ func (t *Table) newTree(root int) *tree {
 		}
 		for _, e := range t.edges[at.router] {
 			cost := at.cost + uint64(e.cost)
-			if cost < x.cost[e.to] || cost == x.cost[e.to] && at.router < x.parent[e.to] {
+			if cost < x.cost[e.to] || (cost == x.cost[e.to] && at.router < x.parent[e.to]) {
 				if cost < x.cost[e.to] {
 					heap.Push(q, queueItem{e.to, cost})
 				}

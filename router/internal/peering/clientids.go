@@ -178,7 +178,7 @@ func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 			continue
 		}
 		p.clientIDs[id] = theirs
-		if ours, held := c.local[id]; held && (theirs > ours.time || theirs == ours.time && p.name > c.peers.local.Node) {
+		if ours, held := c.local[id]; held && (theirs > ours.time || (theirs == ours.time && p.name > c.peers.local.Node)) {
 			lost = append(lost, id)
 		}
 	}

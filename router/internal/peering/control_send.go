@@ -78,7 +78,7 @@ func meshBatch(messages []*mesh.Message) []*mesh.Message {
 				size += len(address)
 			}
 		}
-		if i == maxMessages || i > 0 && size > wire.MaxNameBytes {
+		if i == maxMessages || (i > 0 && size > wire.MaxNameBytes) {
 			return messages[:i]
 		}
 	}

@@ -57,7 +57,7 @@ func (ps *Peers) handlePacket(sender string, payload []byte) error {
 // may relay only for edges, whose packets the members trust less than its own.
 func (ps *Peers) mayRelay(sender, from string) bool {
 	grant := ps.local.Guard.Grant(from)
-	return ps.local.Guard.Trusts(sender) || grant != nil && !grant.Interior
+	return ps.local.Guard.Trusts(sender) || (grant != nil && !grant.Interior)
 }
 
 // Advertise announces that this router serves an address in the given term. Term 0 withdraws it.

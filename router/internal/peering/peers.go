@@ -202,7 +202,7 @@ func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
 		if removed && !ps.local.Guard.TrustsAll() {
 			n.disconnect() // a connection that was opening has escaped applyTrust
 		}
-		if (removed && !known.Reaches(name) || now.Sub(n.addedAt) > mesh.ForgetAfter && !known.Knows(name)) && !n.isUp() {
+		if ((removed && !known.Reaches(name)) || (now.Sub(n.addedAt) > mesh.ForgetAfter && !known.Knows(name))) && !n.isUp() {
 			ps.forget(name)
 		}
 	}

@@ -302,7 +302,7 @@ func (c *Manager) to(neighbor string) *tunnel {
 	defer c.mu.Unlock()
 	var best *tunnel
 	for _, k := range c.tunnels[neighbor] {
-		if !k.session.IsClosed() && (best == nil || k.incarnation == best.incarnation && k.cost < best.cost) {
+		if !k.session.IsClosed() && (best == nil || (k.incarnation == best.incarnation && k.cost < best.cost)) {
 			best = k
 		}
 	}

@@ -90,7 +90,7 @@ func (s *stream) reserve(bytes int) (int, error) {
 	for {
 		l.mu.Lock()
 		n := min(int64(bytes), int64(l.limit/4))
-		if s.send.released || s.send.window > 0 && (l.queued < l.limit || bytes <= smallWrite) {
+		if s.send.released || (s.send.window > 0 && (l.queued < l.limit || bytes <= smallWrite)) {
 			if !s.send.released {
 				n = min(n, s.send.window)
 				s.send.window -= n

@@ -215,7 +215,7 @@ func (r *retirement) undo(failed bool) (acquired bool) {
 	case outcome != nil:
 	case !r.settled && !r.overdue:
 		return true
-	case r.overdue || !removes(byDefault) && (failed || r.Queue != nil):
+	case r.overdue || (!removes(byDefault) && (failed || r.Queue != nil)):
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
 		outcome = modified

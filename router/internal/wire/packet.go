@@ -116,7 +116,7 @@ func (q *PacketQueue) Send(local *Local, group uint32, header, content []byte) b
 
 // sendOne passes a packet to its group's link and releases it. It returns false if the packet must wait.
 func (q *PacketQueue) sendOne(local *Local, g *groupQueue, x queuedPacket, b *endpoint.Batch) bool {
-	if q.paused || g.link == nil && !q.attach(local, g) {
+	if q.paused || (g.link == nil && !q.attach(local, g)) {
 		return false
 	}
 	// One data section (3.2.6).

@@ -104,7 +104,7 @@ func (fs *FS) inject(name string, op Op) error {
 			continue
 		}
 		a.seen++
-		if a.seen <= a.Skip || a.Times > 0 && a.hits >= a.Times {
+		if a.seen <= a.Skip || (a.Times > 0 && a.hits >= a.Times) {
 			continue
 		}
 		a.hits++

@@ -117,7 +117,7 @@ func (b *browser) step() error {
 	var drain bool
 	err := b.await(0, func() bool {
 		credit, drain, flows = b.limit-min(b.delivered, b.limit), b.drain, b.flows
-		return credit == 0 && drain || credit > 0 && b.bytes == 0 && b.unsettled < maxBrowseUnsettled
+		return (credit == 0 && drain) || (credit > 0 && b.bytes == 0 && b.unsettled < maxBrowseUnsettled)
 	})
 	if err != nil {
 		return err

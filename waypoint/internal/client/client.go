@@ -144,7 +144,7 @@ func (c *Client) Admit(address string) store.Admission {
 		in = subscriptionInterest
 	}
 	needsQueue := in != queueInterest && t.declaresQueue(address)
-	if t.origin == fromConfig || t.origin == fromDisk && (in != noInterest || needsQueue) {
+	if t.origin == fromConfig || (t.origin == fromDisk && (in != noInterest || needsQueue)) {
 		// The address is or may be durable, and meta has not sent the shard map yet.
 		if l.currentMode() == partitioned {
 			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.cfg.LeaderTimeout}

@@ -28,7 +28,7 @@ func TestDedupKeysReachEveryLeader(t *testing.T) {
 		w.shard.mu.Lock()
 		defer w.shard.mu.Unlock()
 		for i, m := range w.shard.log {
-			if named := m.payload != "other"; len(w.shard.log) != 3 || named && (m.key == nil || *m.key != *key) || !named && m.key != nil {
+			if named := m.payload != "other"; len(w.shard.log) != 3 || (named && (m.key == nil || *m.key != *key)) || (!named && m.key != nil) {
 				t.Errorf("message %d of %d, %s, has the key %+v", i, len(w.shard.log), m.payload, m.key)
 			}
 		}

@@ -126,7 +126,7 @@ func (l *lease) tick() {
 	}
 	l.mu.Unlock()
 	graceEnd := time.Duration(l.graceEnd.Load())
-	if l.currentMode() != before || now-passed < graceEnd && graceEnd <= now {
+	if l.currentMode() != before || (now-passed < graceEnd && graceEnd <= now) {
 		l.client.onAdmission.call()
 	}
 }

@@ -169,7 +169,7 @@ func (s *subscription) join(sh *shard) {
 // leader, and for a queue it may come from the cache.
 func (s *subscription) attachTimedOut() {
 	s.mu.Lock()
-	if s.phase != joining && s.phase != attached || s.attachAnswered || s.pending.attached {
+	if (s.phase != joining && s.phase != attached) || s.attachAnswered || s.pending.attached {
 		s.mu.Unlock()
 		return
 	}

@@ -63,8 +63,8 @@ func TestParseProperties(t *testing.T) {
 			t.Errorf("%s=%v: %+v", test.key, test.value, a)
 		}
 		var e *amqp.Error
-		if test.err == "" && err != nil || test.err != "" &&
-			(!errors.As(err, &e) || e.Condition != test.err || e.Info["property"] != string(test.key)) {
+		if (test.err == "" && err != nil) || (test.err != "" &&
+			(!errors.As(err, &e) || e.Condition != test.err || e.Info["property"] != string(test.key))) {
 			t.Errorf("%s=%v: %v", test.key, test.value, err)
 		}
 	}

@@ -63,7 +63,7 @@ func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	call := r.calls[request]
-	if call != nil && (!call.completed() || call.err != nil && time.Now().Before(call.errExpiry) || call.err == nil && !fresh) {
+	if call != nil && (!call.completed() || (call.err != nil && time.Now().Before(call.errExpiry)) || (call.err == nil && !fresh)) {
 		return call
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}

@@ -19,7 +19,7 @@ func (s *subscription) identity() *pb.Identity {
 		Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.options.name,
 		Shared: s.req.Shared, Volatile: s.req.Volatile,
 	}
-	if i.Name != "" || !s.req.Shared && !s.req.Global {
+	if i.Name != "" || (!s.req.Shared && !s.req.Global) {
 		return i
 	}
 	i.LinkName, _, _ = strings.Cut(i.LinkName, "|")
@@ -48,7 +48,7 @@ func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error
 	return func(*amqp.Error) {
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(sub, 0)
-			if err != nil && (s.req.Volatile || err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "") {
+			if err != nil && (s.req.Volatile || (err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "")) {
 				err = nil // meta removes a volatile subscription by itself, only later
 			}
 			done(err)

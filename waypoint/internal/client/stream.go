@@ -146,7 +146,7 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 	if e.receipt != nil {
 		ps.results = append(ps.results, completion{e.receipt, result, reason})
 	}
-	ps.uploadsChanged = ps.uploadsChanged || e.upload != 0 && result.Kind != store.Committed
+	ps.uploadsChanged = ps.uploadsChanged || (e.upload != 0 && result.Kind != store.Committed)
 	*e = entry{}
 	ps.head++
 	ps.numbered--

@@ -137,7 +137,7 @@ func (s *subscription) fetchTails(session *rpc.Session) {
 		left = append(left, f)
 		n := f.nextFetchSize()
 		switch {
-		case n == 0 || !f.readerWaiting && f.read == 0: // nothing to fetch, or the consumer has not started reading
+		case n == 0 || (!f.readerWaiting && f.read == 0): // nothing to fetch, or the consumer has not started reading
 		case s.client.memory.mustWait(s.memory.full):
 			s.shard.awaitMemory(s)
 		default:

@@ -195,7 +195,7 @@ func (u *upload) openPart(budget *uploadBudget) *uploadPart {
 	if n > 0 && !u.parts[n-1].closed {
 		return u.parts[n-1]
 	}
-	if n >= maxUploadParts || n > 0 && budget.scarce() || !budget.acquire() {
+	if n >= maxUploadParts || (n > 0 && budget.scarce()) || !budget.acquire() {
 		return nil
 	}
 	p := &uploadPart{offset: u.size, b: partBuffers.Get().(*[rpc.MaxPartBytes]byte)}
@@ -325,7 +325,7 @@ func (s *shard) rejectUpload(u *upload) {
 // abortUpload ends an upload and has the shard discard its parts. The caller holds s.mu.
 func (s *shard) abortUpload(u *upload) {
 	s.removeUpload(u)
-	s.stream.uploadsChanged = s.stream.uploadsChanged || u.stream != 0 && u.stream == s.stream.id
+	s.stream.uploadsChanged = s.stream.uploadsChanged || (u.stream != 0 && u.stream == s.stream.id)
 	s.wakeUp()
 }
 

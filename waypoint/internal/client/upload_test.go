@@ -36,7 +36,7 @@ func (s *fakeTail) Read(b []byte) (int, error) {
 	n := copy(b, s.b)
 	s.b = s.b[n:]
 	s.read += n
-	if len(s.b) == 0 && (n < len(b) || s.err != nil && s.err != io.EOF) {
+	if len(s.b) == 0 && (n < len(b) || (s.err != nil && s.err != io.EOF)) {
 		return n, s.err
 	}
 	return n, nil
@@ -188,7 +188,7 @@ func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
 						n++
 					}
 				}
-				if a := r.of(names[i]).Kind; a == store.Committed && n != 1 || a == store.Rejected && n != 0 || n > 1 {
+				if a := r.of(names[i]).Kind; (a == store.Committed && n != 1) || (a == store.Rejected && n != 0) || n > 1 {
 					t.Errorf("seed %d: %shas result %v and is stored %d times", seed, names[i], a, n)
 				}
 			}

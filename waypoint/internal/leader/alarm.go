@@ -217,7 +217,7 @@ func (a *alarms) reportRaised(la *limitAlarm, budget int) int {
 func (a *alarms) reportCleared(la *limitAlarm, budget int) int {
 	for sub, state := range la.raised {
 		backlog, limits, exists := a.machine.Usage(sub)
-		if exists && (budget <= 0 || !state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised)) {
+		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised))) {
 			continue
 		}
 		delete(la.raised, sub)

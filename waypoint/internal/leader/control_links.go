@@ -69,7 +69,7 @@ func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool 
 	}
 	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
 		s := lm.holders.sessions.find(h.Router)
-		return s == nil || s.incarnation == h.Incarnation && !s.links.reattached
+		return s == nil || (s.incarnation == h.Incarnation && !s.links.reattached)
 	})
 }
 

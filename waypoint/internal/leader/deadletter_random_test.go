@@ -197,7 +197,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 		for _, cause := range []model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired} {
 			// Expired messages are not flagged in the state machine, so the next leader's limits may drop one that was
 			// moved.
-			if n := letters[gone{s.id, cause.String()}]; n < by[cause].Messages || n > by[cause].Messages && cause != model.CauseExpired {
+			if n := letters[gone{s.id, cause.String()}]; n < by[cause].Messages || (n > by[cause].Messages && cause != model.CauseExpired) {
 				t.Errorf("subscription %d dropped %d messages as %v, but has %d dead letters: %s",
 					s.id, by[cause].Messages, cause, n, ts.dropCauses(s.id))
 			}

@@ -61,7 +61,7 @@ func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 	limit, scanned, filtered := int(min(max(req.Count, 1), rpc.MaxPeekMessages)), 0, req.Subscription != "" || req.CheckOrigins
 	var readErr error
 	_, err = scanBacklog(m, req.Sub, req.From, func(stored *shard.Message) bool {
-		if ctx.Err() != nil || req.Through != 0 && stored.Seq > req.Through {
+		if ctx.Err() != nil || (req.Through != 0 && stored.Seq > req.Through) {
 			return false
 		}
 		if len(messages)+len(denied) == limit || scanned == maxRequeueScan {
@@ -97,7 +97,7 @@ func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 // droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by
 // its address, which may have a leading slash.
 func droppedBy(subscription, address, name string) bool {
-	return subscription == name || subscription == address && address == amqp.CanonicalAddress(name)
+	return subscription == name || (subscription == address && address == amqp.CanonicalAddress(name))
 }
 
 // beginRequeue starts moving the messages that no router may hold.

@@ -204,7 +204,7 @@ func TestG03MessageGroupsKeepOrder(t *testing.T) {
 							}
 							_, own := c.held[seq]
 							elsewhere := slices.ContainsFunc(consumers, func(o *groupConsumer) bool { return o != c && o.held[seq].Seq != 0 })
-							if elsewhere || seq < d.Seq && !own {
+							if elsewhere || (seq < d.Seq && !own) {
 								t.Fatalf("%s got message %d out of order with message %d of group %q", c.name, d.Seq, seq, group)
 							}
 						}

@@ -253,7 +253,7 @@ func (t *holderTracker) tick() {
 	for c := range t.awaiting {
 		for id, h := range c.holders {
 			switch s := t.sessions.find(id.router); {
-			case h.reconciled || s != nil && s.incarnation == id.incarnation:
+			case h.reconciled || (s != nil && s.incarnation == id.incarnation):
 			case s != nil && s.incarnation > id.incarnation:
 				t.dropDead(c, h)
 			default:

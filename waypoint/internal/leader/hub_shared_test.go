@@ -249,7 +249,7 @@ func (k *sharedLink) settle(n int) {
 	m := &rpc.Outcome{Sub: k.c.sub, Gen: k.gen}
 	for _, seq := range slices.Sorted(maps.Keys(k.held)) {
 		h := k.held[seq]
-		if h.outcome != 0 || len(m.Items) >= n && !k.leaving {
+		if h.outcome != 0 || (len(m.Items) >= n && !k.leaving) {
 			continue
 		}
 		item := rpc.OutcomeItem{Seq: seq, Attempts: h.count, State: rpc.Accepted}

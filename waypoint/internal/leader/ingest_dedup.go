@@ -83,6 +83,6 @@ func (in *ingest) superseded(topics []*batchTopic, key *shard.DedupKey) bool {
 	n := shard.Ordinal(key.ID)
 	return n != 0 && slices.ContainsFunc(topics, func(t *batchTopic) bool {
 		producer := t.keys[key.Producer]
-		return producer != nil && producer.highest > n || in.machine.Dedup.Superseded(t.id, key)
+		return (producer != nil && producer.highest > n) || in.machine.Dedup.Superseded(t.id, key)
 	})
 }

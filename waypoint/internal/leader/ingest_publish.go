@@ -343,7 +343,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	op.FilteredTopics = p.filteredTopics()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
-	case !p.decided && (item.ToQueue && in.queueOn(p.topic) == 0 || item.NoLease && !p.topic.hasSubscription()):
+	case !p.decided && ((item.ToQueue && in.queueOn(p.topic) == 0) || (item.NoLease && !p.topic.hasSubscription())):
 		refusal = removedRefusal()
 	case refusal != nil && len(p.into) == 0:
 	case len(p.into) == 0:

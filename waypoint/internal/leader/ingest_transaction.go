@@ -34,7 +34,7 @@ func (in *ingest) decodePart(payload []byte) (*batchPart, error) {
 	}
 	invalid := func(shard uint32) bool { return shard == rpc.MetaGroup || shard > in.cfg.ShardCount }
 	decides := request.Id != nil && request.Id.Decider == in.cfg.Shard
-	if request.Id != nil && invalid(request.Id.Decider) || decides != (len(request.Participants) > 0) ||
+	if (request.Id != nil && invalid(request.Id.Decider)) || decides != (len(request.Participants) > 0) ||
 		slices.ContainsFunc(request.Participants, invalid) || len(request.Participants) > rpc.Slots {
 		return nil, errors.New("invalid decider or participants")
 	}

@@ -120,7 +120,7 @@ func (in *ingest) collectParts(b *batch) {
 	in.backpressure.poll()
 	in.uploadLimiter.measure()
 	limit, added := in.cfg.CommandBytes, 0
-	for in.uploads.len() > 0 && (added == 0 || added < limit/4 && b.size < limit) {
+	for in.uploads.len() > 0 && (added == 0 || (added < limit/4 && b.size < limit)) {
 		u := in.uploads.pop()
 		if len(u.parts) == 0 {
 			continue // discarded

@@ -180,7 +180,7 @@ func (f *finder) expiredPrefix(x shard.Range, now int64) (prefix expiredPrefix) 
 			prefix = expiredPrefix{last, shard.Never}
 		case deadline > now:
 			prefix = expiredPrefix{last, deadline}
-		case steps > maxExpiryScan || steps%16 == 0 && f.cfg.Clock().Sub(start) > maxScanTime:
+		case steps > maxExpiryScan || (steps%16 == 0 && f.cfg.Clock().Sub(start) > maxScanTime):
 			prefix = expiredPrefix{last, now}
 		default:
 			last = message{seq: m.seq, after: m.after}

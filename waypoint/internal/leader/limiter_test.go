@@ -698,10 +698,10 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		for _, s := range subs {
 			cur := ts.cursor(s.id)
 			pending := ts.pending(s.id)
-			above := s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages ||
-				s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes
+			above := (s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages) ||
+				(s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes)
 			if had := before[s.id]; above &&
-				(s.limits.Overflow != model.OverflowReject || len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1])) {
+				(s.limits.Overflow != model.OverflowReject || (len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1]))) {
 				t.Fatalf("subscription %d has backlog %v, above its limits %+v", s.id, cur.Backlog, s.limits)
 			}
 			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published &&

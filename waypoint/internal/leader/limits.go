@@ -25,7 +25,7 @@ func lowMark(limit uint64) uint64 { return limit/10*9 + limit%10*9/10 }
 
 // aboveLowMark reports whether a backlog is above the low mark of max-messages or max-bytes.
 func aboveLowMark(l model.Limits, b shard.Totals) bool {
-	return l.MaxMessages > 0 && b.Messages > lowMark(l.MaxMessages) || l.MaxBytes > 0 && b.Bytes > lowMark(l.MaxBytes)
+	return (l.MaxMessages > 0 && b.Messages > lowMark(l.MaxMessages)) || (l.MaxBytes > 0 && b.Bytes > lowMark(l.MaxBytes))
 }
 
 // effectiveLimits returns the limits with the max-in-flight that applies.

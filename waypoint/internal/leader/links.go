@@ -241,7 +241,7 @@ func (lm *linkManager) collectAttaches(b *batch) {
 			lm.admitShared(b, c, l)
 		case c.exclusiveLink() != nil && c.exclusiveLink().state == linkLoading && l.gen > c.gen:
 			postponed = append(postponed, l) // the previous link's outcomes are valid and are about to be processed
-		case c == nil || c.status.Removed && !l.implicit:
+		case c == nil || (c.status.Removed && !l.implicit):
 			lm.refuse(l, condDeleted, textDeleted)
 		case l.gen == c.gen && c.holder.Router == s.router && c.holder.Incarnation == s.incarnation:
 			lm.bindExclusive(c, l)

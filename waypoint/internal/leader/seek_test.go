@@ -82,7 +82,7 @@ func TestG04SeekWithDeliveriesInFlight(t *testing.T) {
 				t.Fatalf("got [%s] and a backlog of %d, want messages 2 to 5 in both", seqs(again), ts.backlog(sub))
 			}
 			for i, d := range again {
-				if seen := d.Seq <= 4; d.Seq != uint64(i+2) || seen && !d.Redelivered || seen != (d.Attempts == 1) {
+				if seen := d.Seq <= 4; d.Seq != uint64(i+2) || (seen && !d.Redelivered) || seen != (d.Attempts == 1) {
 					t.Errorf("delivery %d is %s", i, show(&d))
 				}
 			}

@@ -31,7 +31,7 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 			rogue.attach(sub, 1000, 10)
 			got := rogue.receive()
 			if strings.Contains(got, "secret") != x.allowed ||
-				!x.allowed && (!strings.Contains(got, condUnauthorized) || ts.cursor(sub).Gen != 0) {
+				(!x.allowed && (!strings.Contains(got, condUnauthorized) || ts.cursor(sub).Gen != 0)) {
 				t.Errorf("%+v: the router received %q", x, got)
 			}
 		}

@@ -280,7 +280,7 @@ func (t *transactions) tick() {
 	}
 	for _, p := range t.prepared {
 		held := time.Since(p.since)
-		if !p.asking && !p.decided && (held >= prepareTimeout || held >= orphanTimeout && !t.routerIsConnected(p)) {
+		if !p.asking && !p.decided && (held >= prepareTimeout || (held >= orphanTimeout && !t.routerIsConnected(p))) {
 			p.asking = true
 			t.epoch.Go(func() { t.ask(p) })
 		}

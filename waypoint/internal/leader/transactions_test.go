@@ -100,7 +100,7 @@ func (a *fakeClient) commit(p *pb.TransactionPart, reason model.Reason) {
 	a.send(a.partBatch(p))
 	got := a.receive()
 	if !strings.Contains(got, "ack through") || strings.Contains(got, "refused") != (reason != 0) ||
-		reason != 0 && !strings.Contains(got, "("+reason.String()) {
+		(reason != 0 && !strings.Contains(got, "("+reason.String())) {
 		a.ts.t.Fatalf("got %q, want refusal %d", got, reason)
 	}
 }

@@ -17,7 +17,7 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		return outcome{code: codeNotFound}
 	}
 	deadline, expires := s.expiresAt(a.timeline)
-	if !expires || s.Identity.Shared && o.Gen != s.Gen {
+	if !expires || (s.Identity.Shared && o.Gen != s.Gen) {
 		return outcome{code: codeStale} // a link has attached
 	}
 	if a.time < deadline {
@@ -29,7 +29,7 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 
 func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 	s := a.subs[o.Id]
-	if s == nil || s.State == Removing || s.State == Deleted && o.UndeleteMs > 0 {
+	if s == nil || s.State == Removing || (s.State == Deleted && o.UndeleteMs > 0) {
 		return outcome{}
 	}
 	if (o.Gen != 0 || o.Unused) && o.Gen != s.Gen {
@@ -105,7 +105,7 @@ func (a *applyContext) retireQueue(o *pb.MetaRetireQueue) outcome {
 
 func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	s := a.subs[o.Id]
-	if s == nil || s.State != Removing && !(s.State == Active && s.Identity.Queue) {
+	if s == nil || (s.State != Removing && !(s.State == Active && s.Identity.Queue)) {
 		return outcome{code: codeNotFound}
 	}
 	if !s.HasInterest {
@@ -121,7 +121,7 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 		}
 	}
 	epoch := s.Epoch
-	if interest.Count == 0 || s.Identity.Queue && interest.Queues == 0 {
+	if interest.Count == 0 || (s.Identity.Queue && interest.Queues == 0) {
 		a.logInterestChange(s.Address)
 		epoch = a.index
 	}

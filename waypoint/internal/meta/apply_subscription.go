@@ -57,7 +57,7 @@ func (a *applyContext) insert(id uint64, o *pb.MetaCreate) {
 
 func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	s := a.subs[o.Id]
-	if s == nil || s.State != Creating && !s.isRetiring() {
+	if s == nil || (s.State != Creating && !s.isRetiring()) {
 		return outcome{code: codeNotFound}
 	}
 	if s.Retiring {

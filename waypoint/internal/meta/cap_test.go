@@ -43,7 +43,7 @@ func TestMaxSubscriptionsUnderConcurrentCreation(t *testing.T) {
 		if n := c.machine().count(); n != limit {
 			t.Errorf("got %d subscriptions, want %d", n, limit)
 		}
-		if created, same := created.Load(), same.Load(); created != limit-1 && created != limit || created == limit-1 && same != 10 {
+		if created, same := created.Load(), same.Load(); (created != limit-1 && created != limit) || (created == limit-1 && same != 10) {
 			t.Errorf("created %d distinct subscriptions, and %d requests for the shared name succeeded", created, same)
 		}
 	})

@@ -142,7 +142,7 @@ func (c *controller) End(reason string) {
 
 // earlier returns the earlier of two times. The zero time stands for never.
 func earlier(a, b time.Time) time.Time {
-	if a.IsZero() || !b.IsZero() && b.Before(a) {
+	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
 		return b
 	}
 	return a

@@ -48,7 +48,7 @@ func (m *Machine) checkInvariants() error {
 		if s.HasInterest && s.Identity.Queue {
 			queues[s.Address]++
 		}
-		if (s.State == Active && !s.isRetiring() || s.State == Deleted) && !s.HasInterest {
+		if ((s.State == Active && !s.isRetiring()) || s.State == Deleted) && !s.HasInterest {
 			return fmt.Errorf("subscription %d is active but has no interest", id)
 		}
 		if interest := m.interests[s.Address]; s.HasInterest && s.State == Creating && s.Epoch != interest.Since &&

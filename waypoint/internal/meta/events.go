@@ -33,7 +33,7 @@ func (er *eventReporter) opApplied(o op, out outcome) {
 
 func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	s := er.machine.sub(id)
-	if active, reported := er.reported[id]; s == nil || s.retains() || s.State != Active || reported && active {
+	if active, reported := er.reported[id]; s == nil || s.retains() || s.State != Active || (reported && active) {
 		return // the operation was a repetition
 	}
 	er.reported[id] = true
@@ -48,7 +48,7 @@ func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 func (er *eventReporter) reportRemoved(id uint64) {
 	s := er.machine.sub(id)
 	if active, reported := er.reported[id]; s == nil || s.retains() || !s.State.ended() ||
-		s.ActivatedIndex == 0 || reported && !active {
+		s.ActivatedIndex == 0 || (reported && !active) {
 		return
 	}
 	er.reported[id] = false

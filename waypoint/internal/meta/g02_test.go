@@ -162,7 +162,7 @@ func checkLossReported(s *sim, w *observer, h *rpc.Hub, sub uint64, missed map[r
 		for by, n := range missed {
 			found := false
 			for _, g := range now.Losses {
-				found = found || g.routerID == by && g.AtMost >= n
+				found = found || (g.routerID == by && g.AtMost >= n)
 			}
 			if !found {
 				return false

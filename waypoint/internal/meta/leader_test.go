@@ -510,7 +510,7 @@ func TestCreationFinishesWithoutItsRequester(t *testing.T) {
 		c.shards.down = false
 		c.shards.mu.Unlock()
 		c.until("the subscription is active", func() bool { return c.machine().countByState()[Active] == 1 })
-		if s := c.machine().listSubscriptions(0, 1)[0]; s.Gen > 1 || s.DetachedAt == 0 && s.Gen == 0 {
+		if s := c.machine().listSubscriptions(0, 1)[0]; s.Gen > 1 || (s.DetachedAt == 0 && s.Gen == 0) {
 			t.Errorf("%+v", s)
 		}
 	})

@@ -289,7 +289,7 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 			lc.leases.notifyRemoved(s.ID, out, o.Reason)
 		}
 		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", o.Reason)
-		if s.Identity.Queue || o.Reason == removedByOperator && o.UndeleteMs == 0 {
+		if s.Identity.Queue || (o.Reason == removedByOperator && o.UndeleteMs == 0) {
 			lc.respondWhenRemoved(q, s.ID)
 		} else {
 			q.respond(nil)

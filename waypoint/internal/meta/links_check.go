@@ -57,7 +57,7 @@ func (ck *linkChecker) check(shard uint32, subs []*Subscription, fence bool, don
 
 // ifUnused calls then if s has no link, and otherwise fails the request with refusal.
 func (ck *linkChecker) ifUnused(q *request, s *Subscription, fence bool, refusal *rpc.Error, then func()) {
-	if s.Gen == 0 || s.State != Active || !s.Identity.Shared && s.attachedRouter() == (routerID{}) {
+	if s.Gen == 0 || s.State != Active || (!s.Identity.Shared && s.attachedRouter() == (routerID{})) {
 		then()
 		return
 	}

@@ -198,7 +198,7 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	case !s.State.ended():
 		m.names[k] = s.ID
 	}
-	if s.State != Active && s.State != Deleted || s.ShardLimitsVersion != s.LimitsVersion || s.isRetiring() {
+	if (s.State != Active && s.State != Deleted) || s.ShardLimitsVersion != s.LimitsVersion || s.isRetiring() {
 		m.unfinished[s.ID] = struct{}{}
 	}
 	if at, ends := s.expiresAt(m.nextExpiryTimeline); ends {

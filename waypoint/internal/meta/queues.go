@@ -49,7 +49,7 @@ func (s *Subscription) limitsKind() limitsKind {
 // queueAllowedBy reports whether the queue s may stay in service under policy.
 func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 	rule := policy.For(s.Address)
-	return rule.IsQueue() || s.autoCreated() && rule.AllowsQueue()
+	return rule.IsQueue() || (s.autoCreated() && rule.AllowsQueue())
 }
 
 // Operator is the owner of all queues. No user name begins with $.
@@ -142,7 +142,7 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	rule := policy.For(in.Address)
 	var reason string
 	switch {
-	case rule.IsQueue() || s != nil && s.queueAllowedBy(policy):
+	case rule.IsQueue() || (s != nil && s.queueAllowedBy(policy)):
 		return nil
 	case !in.AutoCreate:
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)

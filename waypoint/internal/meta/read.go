@@ -295,7 +295,7 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	defer m.mu.RUnlock()
 	for key, id := range m.names {
 		// Comparing the key first avoids building most names.
-		if (ref.AnyOwner || key.owner == ref.Owner) && (key.name == ref.Name || key.name == "" && strings.HasSuffix(ref.Name, key.link)) {
+		if (ref.AnyOwner || key.owner == ref.Owner) && (key.name == ref.Name || (key.name == "" && strings.HasSuffix(ref.Name, key.link))) {
 			if s := m.subs[id]; s.Name() == ref.Name && !s.retains() {
 				list = append(list, s)
 			}

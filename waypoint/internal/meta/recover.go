@@ -345,7 +345,7 @@ func (r *recoverer) replaceAuthKey() []op {
 func (r *recoverer) updateCursors() {
 	for _, id := range r.machine.ids() {
 		s, c := r.machine.sub(id), r.cursors[id]
-		if s.State == Removing || c == nil && s.isRetiring() {
+		if s.State == Removing || (c == nil && s.isRetiring()) {
 			continue // the lifecycle ends the cursor, or has done so
 		}
 		update := r.update(r.machine.Shard(s.Address))

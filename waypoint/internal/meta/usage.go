@@ -148,7 +148,7 @@ func (u usage) remaining(maxBytes uint64) uint64 {
 }
 
 func (u usage) exceeds(caps model.UserCaps) bool {
-	return u.subs > caps.MaxSubscriptions || caps.MaxBytes != model.Unlimited && (u.high > 0 || u.low > caps.MaxBytes)
+	return u.subs > caps.MaxSubscriptions || (caps.MaxBytes != model.Unlimited && (u.high > 0 || u.low > caps.MaxBytes))
 }
 
 // grant returns the max-bytes for a subscription that has current, which u includes, and requests wanted. It may grow

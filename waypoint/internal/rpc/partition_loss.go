@@ -17,7 +17,7 @@ func (l PartitionLoss) Exceeds(acked PartitionLoss) bool {
 // Latest returns the more recent of two values for one subscription, whichever order they arrived in. Reports only
 // raise AtMost and lower Unknown.
 func (l PartitionLoss) Latest(other PartitionLoss) PartitionLoss {
-	if other.AtMost > l.AtMost || other.AtMost == l.AtMost && other.Unknown < l.Unknown {
+	if other.AtMost > l.AtMost || (other.AtMost == l.AtMost && other.Unknown < l.Unknown) {
 		return other
 	}
 	return l

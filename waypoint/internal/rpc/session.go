@@ -223,7 +223,7 @@ func (s *Session) notifyClosed() {
 func (s *Session) notifyClosedLocked() {
 	s.mu.Lock()
 	// A Client never learns of a session that was not welcomed; its Dialer just retries.
-	err, silent := s.err, s.silent || s.dir == toLeader && !s.welcomed
+	err, silent := s.err, s.silent || (s.dir == toLeader && !s.welcomed)
 	s.mu.Unlock()
 	if s.notified || err == nil {
 		return

@@ -98,7 +98,7 @@ func (s *spans) check(begin, end Position) error {
 
 func (c *cursor) check() error {
 	head, settled := c.end(), c.acked
-	if !c.topic.head.follows(head) || c.suspension.cause != 0 && c.lostSince == 0 {
+	if !c.topic.head.follows(head) || (c.suspension.cause != 0 && c.lostSince == 0) {
 		return fmt.Errorf("invalid suspension at %v: first loss at time %d, topic head %v", head, c.lostSince, c.topic.head)
 	}
 	for _, t := range c.dropped {
@@ -148,7 +148,7 @@ func (l *publishStream) check(last counters) error {
 		return fmt.Errorf("ID exceeds the shard's counter")
 	}
 	for i, r := range l.refused {
-		if r.Number > l.last || i > 0 && l.refused[i-1].Number >= r.Number {
+		if r.Number > l.last || (i > 0 && l.refused[i-1].Number >= r.Number) {
 			return fmt.Errorf("refusal %d is out of order or exceeds the last number %d", r.Number, l.last)
 		}
 	}
@@ -164,7 +164,7 @@ func (d *DedupIndex) check() error {
 			}
 			for i, page := range p.pages {
 				if d.pages[page.number] != page || len(page.seqs) == 0 || page.number > d.m.last.dedupPage ||
-					i > 0 && p.pages[i-1].number >= page.number {
+					(i > 0 && p.pages[i-1].number >= page.number) {
 					return fmt.Errorf("page %d of %x is empty, unknown or out of order", page.number, id)
 				}
 			}

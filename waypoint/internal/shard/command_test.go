@@ -186,7 +186,7 @@ func TestDecodeLeavesPayloadsInPlace(t *testing.T) {
 }
 
 // isEmpty reports whether a field of a Command holds no operation.
-func isEmpty(v reflect.Value) bool { return v.IsZero() || v.Kind() == reflect.Slice && v.Len() == 0 }
+func isEmpty(v reflect.Value) bool { return v.IsZero() || (v.Kind() == reflect.Slice && v.Len() == 0) }
 
 // A new field of Command must be added to fullCommand, Empty and Reset.
 func TestEveryCommandFieldIsCovered(t *testing.T) {

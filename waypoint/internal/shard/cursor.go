@@ -78,7 +78,7 @@ func (c *cursor) backlog() Totals { return c.end().Totals.Sub(c.settledTotals) }
 
 // settled reports whether the message at seq is acknowledged, dropped, or past the cursor's suspension.
 func (c *cursor) settled(seq uint64) bool {
-	return seq <= c.floor.Seq || c.ranges.contains(seq) || c.suspension.cause != 0 && seq > c.suspension.at.Seq
+	return seq <= c.floor.Seq || c.ranges.contains(seq) || (c.suspension.cause != 0 && seq > c.suspension.at.Seq)
 }
 
 // subtract appends the unsettled parts of r to buf, in order. It returns false if r's totals are inconsistent.

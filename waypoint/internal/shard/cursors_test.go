@@ -57,7 +57,7 @@ func TestOutOfOrderAcksMerge(t *testing.T) {
 	for _, s := range steps {
 		r.ack(1, s.ack...)
 		c := r.cursor(1)
-		if c.Ranges != s.ranges || s.floor != 0 && c.Floor.Seq != s.floor {
+		if c.Ranges != s.ranges || (s.floor != 0 && c.Floor.Seq != s.floor) {
 			t.Fatalf("%s: %d ranges, floor %d, want %d and %d", s.name, c.Ranges, c.Floor.Seq, s.ranges, s.floor)
 		}
 		if got := r.pending(1, 0); !slices.Equal(got, s.pending) {

@@ -160,7 +160,7 @@ func TestDedupWindowByTime(t *testing.T) {
 	// After 15 minutes, IDs younger than the window are found, and those older by more than a page are not.
 	for i := range 16 {
 		found, _ := r.Dedup.Find(r.topicID("a"), &DedupKey{Producer: digest("p"), ID: digest(fmt.Sprint("m", i))}, tenMinutes, r.now, nil)
-		if age := 15 - i; age < 10 && !found || age > 12 && found {
+		if age := 15 - i; (age < 10 && !found) || (age > 12 && found) {
 			t.Errorf("after %d minutes: found = %v", age, found)
 		}
 	}

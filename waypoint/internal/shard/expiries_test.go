@@ -72,7 +72,7 @@ func TestExpiryChecks(t *testing.T) {
 	check := func(at int64, subs ...uint64) {
 		t.Helper()
 		next, ok := r.Expiries.Next()
-		if ok != (at != 0) || ok && next != begin+at {
+		if ok != (at != 0) || (ok && next != begin+at) {
 			t.Errorf("Next() = %d, %v; want %d", next-begin, ok, at)
 		}
 		if got := r.dueForTTL(r.now); fmt.Sprint(got) != fmt.Sprint(subs) {

@@ -15,7 +15,7 @@ func TestInterruptionsOnlyRaiseCounts(t *testing.T) {
 		}
 		l = l.add(through, floor)
 		for seq := uint64(floor + 1); seq < last; seq++ {
-			if got := l.count(seq); got < before[seq] || seq <= through && got == before[seq] {
+			if got := l.count(seq); got < before[seq] || (seq <= through && got == before[seq]) {
 				t.Fatalf("after an interruption through %d, position %d went from %d to %d", through, seq, before[seq], got)
 			}
 		}

@@ -251,7 +251,7 @@ func TestProjectionMatchesApply(t *testing.T) {
 	}
 	for _, address := range []string{"a", "b", "c", "d", "x"} {
 		at, ok := f.Head(Unfiltered(address))
-		if topic, found := r.FindTopic(Unfiltered(address)); found != ok || found && topic.Head != at {
+		if topic, found := r.FindTopic(Unfiltered(address)); found != ok || (found && topic.Head != at) {
 			t.Errorf("topic %s: got %+v %v, projected %+v %v", address, topic, found, at, ok)
 		}
 	}

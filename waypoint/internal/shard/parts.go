@@ -176,7 +176,7 @@ func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer,
 // the references that it finds to ids.
 func (l partsList) check(ids, refs map[uint64]int, last counters) error {
 	for i, x := range l {
-		if ids[x.id] >= max(refs[x.id], 1) || x.id == 0 || x.id > last.seq || x.size == 0 || i > 0 && l[i-1].number >= x.number {
+		if ids[x.id] >= max(refs[x.id], 1) || x.id == 0 || x.id > last.seq || x.size == 0 || (i > 0 && l[i-1].number >= x.number) {
 			return fmt.Errorf("upload or tail %d (parts %d, %d bytes) is empty, out of order or wrongly shared", x.number, x.id, x.size)
 		}
 		ids[x.id]++

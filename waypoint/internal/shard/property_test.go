@@ -239,7 +239,7 @@ func (h *history) compareTopic(t *modelTopic) {
 		_, backlog := k.counts()
 		projected := backlog.Add(at.Sub(t.total()))
 		if l := withDiskLimit(k.limits, k.status.DiskLimit); k.suspendCause == 0 &&
-			(l.MaxMessages != 0 && projected.Messages > l.MaxMessages || l.MaxBytes != 0 && projected.Bytes > l.MaxBytes) {
+			((l.MaxMessages != 0 && projected.Messages > l.MaxMessages) || (l.MaxBytes != 0 && projected.Bytes > l.MaxBytes)) {
 			over = append(over, k.sub)
 		}
 	}
@@ -307,7 +307,7 @@ func (h *history) compareCursor(k *modelCursor) {
 			floor = k.topic.messages[i-1].seq
 		}
 	}
-	if c.Floor.Seq < floor && k.suspendCause == 0 || len(pending) > 0 && c.Floor.Seq >= pending[0] {
+	if (c.Floor.Seq < floor && k.suspendCause == 0) || (len(pending) > 0 && c.Floor.Seq >= pending[0]) {
 		h.t.Fatalf("subscription %d: floor %v, want from %d to below %v", k.sub, c.Floor, floor, pending)
 	}
 	for i, x := range k.topic.messages {
@@ -340,7 +340,7 @@ func (h *history) compareDeadLetters(k *modelCursor) {
 		switch limit := k.limits.MaxFailures(); {
 		case count >= FlagRejected:
 			want = model.CauseRejected
-		case count >= FlagExhausted || limit > 0 && count >= limit:
+		case count >= FlagExhausted || (limit > 0 && count >= limit):
 			want = model.CauseMaxDeliveries
 		}
 		if got := h.a.DeadLetterCause(k.sub, seq); got != want {

@@ -79,7 +79,7 @@ func (c *cursor) skipped(to Position) ([]Range, bool) {
 		return nil, false // a history only inherits, and has no gap for what it would skip
 	}
 	if !t.head.follows(to) || !to.follows(t.trimmed) || to.Seq < t.contiguousAfter() ||
-		to.Totals == t.head.Totals && to.Seq != t.head.Seq {
+		(to.Totals == t.head.Totals && to.Seq != t.head.Seq) {
 		return nil, false
 	}
 	if end := c.end(); to.Totals.Messages > end.Totals.Messages && !to.follows(end) {

@@ -67,7 +67,7 @@ func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (a
 	for deadline := time.Now().Add(limit); ; {
 		s, err := api.ClusterDetails(ctx)
 		refused := errors.Is(err, admin.ErrUnauthenticated) || errors.Is(err, admin.ErrForbidden)
-		if err == nil && !s.Degraded || refused || !time.Now().Before(deadline) {
+		if (err == nil && !s.Degraded) || refused || !time.Now().Before(deadline) {
 			return s, err
 		}
 		select {

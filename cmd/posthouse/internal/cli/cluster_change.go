@@ -127,7 +127,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 // needsConfirmation reports whether the change removes or moves a member. A repeated command does not ask again.
 func (r *changeRun) needsConfirmation(view admin.Cluster) bool {
 	return slices.ContainsFunc(view.Nodes, func(m admin.Member) bool {
-		return slices.Contains(r.change.Remove, m.Name) && m.State != admin.MemberLeaving ||
+		return (slices.Contains(r.change.Remove, m.Name) && m.State != admin.MemberLeaving) ||
 			slices.ContainsFunc(r.change.Move, func(p admin.Peer) bool { return p.Name == m.Name && p.Raft != m.Raft })
 	})
 }

@@ -146,7 +146,7 @@ var hostName = regexp.MustCompile(`^[\w-]+(\.[\w-]+)*$`)
 
 // checkHost returns a usage error unless host is a DNS name or an IP address that can be connected to.
 func checkHost(flag, host string) error {
-	if config.IsWildcard(host) || net.ParseIP(host) == nil && !hostName.MatchString(host) {
+	if config.IsWildcard(host) || (net.ParseIP(host) == nil && !hostName.MatchString(host)) {
 		return usage("%s: %q is not the DNS name or IP address of a host; write it without scheme or port, such as 10.0.0.1", flag, host)
 	}
 	return nil

@@ -262,7 +262,7 @@ func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
 		if member.MaxFeatureLevel != 0 && removed {
 			limiting = append(limiting, member.Name)
 		}
-		limitStays = limitStays || member.MaxFeatureLevel != 0 && !removed && !leaving
+		limitStays = limitStays || (member.MaxFeatureLevel != 0 && !removed && !leaving)
 	}
 	if len(limiting) > 0 && !limitStays {
 		warnings = append(warnings, fmt.Sprintf("no member other than %s has cluster.max-feature-level, so the feature level may "+

@@ -64,7 +64,7 @@ func TestParsePeer(t *testing.T) {
 		"d": "", "=host": "", "d=": "", "d=host:7100": "", "d=host:1:1": "", "d=host:1:70000": "", "d=0.0.0.0": "",
 	} {
 		p, err := parsePeer(text)
-		if (err != nil) != (want == "") || err == nil && p.Raft+" "+p.Router != want {
+		if (err != nil) != (want == "") || (err == nil && p.Raft+" "+p.Router != want) {
 			t.Errorf("%s: got %+v, %v; want %q", text, p, err, want)
 		}
 	}
@@ -146,7 +146,7 @@ func TestChangeWarnings(t *testing.T) {
 		"rules out a rollback": {{Name: "a", MaxFeatureLevel: 1}, {Name: "b"}},
 		"b is already leaving": {{Name: "a"}, {Name: "b", State: admin.MemberLeaving}},
 	} {
-		if got := strings.Join(change.warnings(admin.Cluster{Nodes: nodes}), ""); !strings.Contains(got, want) || want == "" && got != "" {
+		if got := strings.Join(change.warnings(admin.Cluster{Nodes: nodes}), ""); !strings.Contains(got, want) || (want == "" && got != "") {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}

@@ -61,7 +61,7 @@ func (w *clusterWatcher) learn(view admin.Cluster) {
 		}
 		address := adminAddress(m)
 		// As elsewhere, a login goes to another address only if the user's CA vouches for it, or on this machine.
-		if address != "" && (t.user == "" && t.token == "" || t.tls && t.ca != "" || t.secretContext == "" && config.IsLoopback(address)) {
+		if address != "" && ((t.user == "" && t.token == "") || (t.tls && t.ca != "") || (t.secretContext == "" && config.IsLoopback(address))) {
 			client := *c.admin
 			client.URL = t.url.Scheme + "://" + address
 			w.sources = append(w.sources, apiSource{m.Name, &client})
@@ -78,7 +78,7 @@ func adminAddress(m admin.Member) string {
 	if config.IsWildcard(host) {
 		host, _, _ = net.SplitHostPort(m.Raft)
 	}
-	if host == "" || isLoopback(host) && !config.IsLoopback(m.Raft) {
+	if host == "" || (isLoopback(host) && !config.IsLoopback(m.Raft)) {
 		return ""
 	}
 	return net.JoinHostPort(host, port)
@@ -125,7 +125,7 @@ func (w *clusterWatcher) view(ctx context.Context) (admin.Cluster, error) {
 	defer cancel()
 	s := w.sources[0]
 	view, err := s.client.ClusterDetails(ctx)
-	if err == nil && (view.ID != w.id || s.member != "" && view.Node != s.member) {
+	if err == nil && (view.ID != w.id || (s.member != "" && view.Node != s.member)) {
 		err = fmt.Errorf("found node %s of cluster %s at %s", view.Node, view.ID, s.client.URL)
 	}
 	return view, err

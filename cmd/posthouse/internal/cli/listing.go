@@ -48,7 +48,7 @@ func listAll[Row any](l *listing, getPage func(admin.ListConnectionsRequest) (pa
 		}
 		p, err := getPage(request)
 		all.rows, all.missing = append(all.rows, p.rows...), append(all.missing, p.missing...)
-		if err != nil || p.next == "" || l.limit > 0 && len(all.rows) >= l.limit {
+		if err != nil || p.next == "" || (l.limit > 0 && len(all.rows) >= l.limit) {
 			return all, err
 		}
 		request.After = p.next

@@ -94,7 +94,7 @@ func TestNetworkTopFits(t *testing.T) {
 	}
 	for _, height := range []int{1, 2, 10, 33, 40, 50, 200} {
 		lines := r.lines(60, height)
-		if len(lines) > height || height == 200 && len(lines) != 97 {
+		if len(lines) > height || (height == 200 && len(lines) != 97) {
 			t.Errorf("got %d lines for height %d", len(lines), height)
 		}
 		for _, line := range lines {

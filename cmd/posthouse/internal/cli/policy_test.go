@@ -34,8 +34,8 @@ func TestManyChangesAreSummarized(t *testing.T) {
 		printPolicyChange(&b, &change)
 		lines := strings.Count(b.String(), "\n")
 		if !strings.Contains(b.String(), "-  - pattern: \"a\"\n-    max-age: 1h\n") ||
-			!strings.Contains(b.String(), "limits: 10,000; messages dropped: 20,000") || dryRun != (lines > 10_000) || !dryRun &&
-			lines > 40 {
+			!strings.Contains(b.String(), "limits: 10,000; messages dropped: 20,000") || dryRun != (lines > 10_000) || (!dryRun &&
+			lines > 40) {
 			t.Errorf("dry run %t: %d lines\n%.500s", dryRun, lines, b.String())
 		}
 	}

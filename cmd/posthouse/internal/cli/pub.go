@@ -351,7 +351,7 @@ func (p *pub) template() (func([]byte) *goamqp.Message, error) {
 
 // Progress returns a progress bar. It is silent unless w is a terminal and total is large or unknown (-1).
 func Progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
-	if total < 1000 && total >= 0 || asTerminal(w) == nil {
+	if (total < 1000 && total >= 0) || asTerminal(w) == nil {
 		return progressbar.DefaultSilent(int64(total))
 	}
 	return progressbar.NewOptions(total, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(label),

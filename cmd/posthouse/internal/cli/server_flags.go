@@ -46,7 +46,7 @@ func (p *protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
 		address = scheme + "://" + address
 	}
 	u, err := url.Parse(strings.TrimRight(address, "/"))
-	if err != nil || u.Hostname() == "" || u.Scheme != p.plain && u.Scheme != p.secure ||
+	if err != nil || u.Hostname() == "" || (u.Scheme != p.plain && u.Scheme != p.secure) ||
 		strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") { // an unescaped password has ended the host early
 		return nil, usage("%s or %s: invalid URL; write %s://HOST:PORT or %s://HOST:PORT", p.flag, p.variable, p.plain, p.secure)
 	}
@@ -241,7 +241,9 @@ var errNoUser = usage("a password is given, but no user; pass --user or set $POS
 func (t *target) selectLogin(sources []*settings) error {
 	overAMQP := t.protocol == amqpProtocol
 	hasCert := func(s *settings) bool { return s.Cert != "" || s.Key != "" }
-	login := first(sources, func(s *settings) bool { return s.User != "" || overAMQP && hasCert(s) || !overAMQP && s.Token != "" })
+	login := first(sources, func(s *settings) bool {
+		return s.User != "" || (overAMQP && hasCert(s)) || (!overAMQP && s.Token != "")
+	})
 	password := first(sources, func(s *settings) bool { return s.Password != "" && (s.context == "" || s.User == login.User) })
 	switch flags := sources[0]; {
 	case overAMQP && flags.Token != "":

@@ -214,7 +214,7 @@ func TestAMQPLogin(t *testing.T) {
 			if err != nil {
 				err = explainAMQP(x, err)
 			}
-			if (err == nil) != (test.want == "") || err != nil && !strings.Contains(err.Error(), test.want) {
+			if (err == nil) != (test.want == "") || (err != nil && !strings.Contains(err.Error(), test.want)) {
 				t.Errorf("got error %v, want %q", err, test.want)
 			}
 		})

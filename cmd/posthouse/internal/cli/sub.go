@@ -174,7 +174,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	leaveCtx, cancelLeave := context.WithTimeout(context.WithoutCancel(cmd.Context()), s.timeout)
 	defer cancelLeave()
 	leave := subscriber.Leave
-	if s.unsubscribe || s.since != "" && s.durable == "" {
+	if s.unsubscribe || (s.since != "" && s.durable == "") {
 		leave = subscriber.Unsubscribe
 	}
 	if leaveErr := leave(leaveCtx); err == nil && leaveErr != nil {

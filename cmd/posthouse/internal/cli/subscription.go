@@ -62,7 +62,7 @@ func newSubscriptionList(c *common, sel *selection) *cobra.Command {
   posthouse subscription ls --idle 7d`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if deleted && risk || (deleted || risk) && idleFlag != "" {
+			if (deleted && risk) || ((deleted || risk) && idleFlag != "") {
 				return usage("pass only one of --deleted, --risk and --idle")
 			}
 			minIdle, err := model.ParseDuration(cmp.Or(idleFlag, "0s"))

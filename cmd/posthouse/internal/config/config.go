@@ -375,7 +375,7 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 	c.MaxConnectionsSet = t.byKey["amqp.max-connections"].source != ""
 	c.MaxNodeLinksSet = t.byKey["amqp.max-node-links"].source != ""
 	c.Auth.readPassword(environ)
-	c.Auth.Required = c.Auth.requiredSetting == "true" || c.Auth.requiredSetting == "auto" && c.requiresLoginByDefault()
+	c.Auth.Required = c.Auth.requiredSetting == "true" || (c.Auth.requiredSetting == "auto" && c.requiresLoginByDefault())
 	if invalid := c.validate(); invalid != nil {
 		return nil, t.locate(invalid)
 	}

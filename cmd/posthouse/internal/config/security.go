@@ -112,7 +112,7 @@ func (c *Config) exposures() []exposure {
 // Insecure is set.
 func (c *Config) Unprotected() (settings []string) {
 	for _, e := range c.exposures() {
-		if (!e.tls || e.clients && !c.Auth.Required) && !slices.Contains(settings, e.key) {
+		if (!e.tls || (e.clients && !c.Auth.Required)) && !slices.Contains(settings, e.key) {
 			settings = append(settings, e.key)
 		}
 	}
@@ -120,7 +120,7 @@ func (c *Config) Unprotected() (settings []string) {
 }
 
 func (c *Config) requiresLoginByDefault() bool {
-	return c.Auth.hasAdmin() || !c.Insecure && len(c.exposures()) > 0
+	return c.Auth.hasAdmin() || (!c.Insecure && len(c.exposures()) > 0)
 }
 
 // validateSecurity refuses a configuration that would let other machines in without TLS and a login (G13), or that would

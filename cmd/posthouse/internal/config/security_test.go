@@ -80,7 +80,7 @@ func TestFirstAdministrator(t *testing.T) {
 				t.Fatal(err)
 			}
 			v, err := c.Auth.AdminVerifier()
-			if valid && (err != nil || !v.Matches("open sesame")) || !valid && (err == nil || strings.Contains(err.Error(), secret)) {
+			if (valid && (err != nil || !v.Matches("open sesame"))) || (!valid && (err == nil || strings.Contains(err.Error(), secret))) {
 				t.Errorf("%q in %q: %v", secret, path, err)
 			}
 		}

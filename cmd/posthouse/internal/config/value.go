@@ -96,14 +96,14 @@ func reachable(to *string) value {
 // IsWildcard reports whether listening on host means listening on all interfaces.
 func IsWildcard(host string) bool {
 	ip := net.ParseIP(host)
-	return host == "" || ip != nil && ip.IsUnspecified()
+	return host == "" || (ip != nil && ip.IsUnspecified())
 }
 
 // IsLoopback reports whether a host:port is reachable only from the local machine.
 func IsLoopback(address string) bool {
 	host, _, _ := net.SplitHostPort(address)
 	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback()
+	return host == "localhost" || (ip != nil && ip.IsLoopback())
 }
 
 func positive(to *int) value {
@@ -180,7 +180,7 @@ func names(to *[]string) value {
 	return value{"NAME,...", func(s string) error {
 		*to = nil
 		for _, one := range strings.FieldsFunc(s, func(c rune) bool { return c == ',' || c == ' ' }) {
-			if begin, ok := strings.CutSuffix(one, "*"); !nameRE.MatchString(begin+"x") || !ok && !nameRE.MatchString(one) {
+			if begin, ok := strings.CutSuffix(one, "*"); !nameRE.MatchString(begin+"x") || (!ok && !nameRE.MatchString(one)) {
 				return fmt.Errorf("%q is neither a node name nor a prefix followed by *", one)
 			}
 			*to = append(*to, one)

@@ -177,7 +177,7 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 		limitName, limit, growth = "max-bytes", float64(s.Limits.MaxBytes), forecast.In.Bytes-forecast.Out.Bytes
 		valueOf, unit, format = func(a admin.Amount) float64 { return float64(a.Bytes) }, 1024, size
 	}
-	if forecast.Limit == "" && limit > 0 || s.Overflowing != nil {
+	if (forecast.Limit == "" && limit > 0) || s.Overflowing != nil {
 		growth = min(growth, 0) // the subscriber keeps up, or nothing new is stored
 	}
 

@@ -237,7 +237,7 @@ func (r *request) show() {
 	var err error
 	if r.Data, err = r.page.load(r); err != nil {
 		name, r.Data, status = "error.html", loadError{err, statusOf(err)}, statusOf(err)
-		live = err == errNoQuorum || live && status == http.StatusServiceUnavailable
+		live = err == errNoQuorum || (live && status == http.StatusServiceUnavailable)
 	}
 	// A reload would discard the input of a failed form, and would repeat a denial in the audit log.
 	r.Live = live && r.http.Method != http.MethodPost && !errors.Is(r.ClusterError, admin.ErrForbidden)

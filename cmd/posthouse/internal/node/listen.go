@@ -34,7 +34,7 @@ func listenTCP(ctx context.Context, log *slog.Logger, key, address string,
 			return l, nil
 		}
 		var dnsErr *net.DNSError
-		temporary := errors.As(err, &dnsErr) || isHostName(host) && errors.Is(err, syscall.EADDRNOTAVAIL)
+		temporary := errors.As(err, &dnsErr) || (isHostName(host) && errors.Is(err, syscall.EADDRNOTAVAIL))
 		err = fmt.Errorf("%s: cannot listen on %s: %w", key, address, explainListenError(err))
 		if !temporary || time.Since(start) > ownNameWait {
 			return nil, err

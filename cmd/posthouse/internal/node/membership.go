@@ -86,7 +86,7 @@ func (m *membership) apply(roster raft.Roster, formation string, guard *auth.Gua
 // applyDrain decides whether the node serves clients. One that is leaving does so until another member can.
 func (m *membership) applyDrain(source *raft.Node, r *router.Router) {
 	self, _ := m.roster.Load().Node(m.cfg.Node)
-	r.SetDrained(self.Drained || self.Leaving && !source.Irreplaceable())
+	r.SetDrained(self.Drained || (self.Leaving && !source.Irreplaceable()))
 }
 
 // raftCertificates returns the names whose certificates pass the TLS handshake on the Raft port. A node that has not

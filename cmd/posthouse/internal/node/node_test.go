@@ -352,7 +352,7 @@ func TestBadRequests(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var e admin.Error
 			code := n.call(test.method, test.path, test.body, &e)
-			if test.status != 0 && code != test.status || code/100 != 4 {
+			if (test.status != 0 && code != test.status) || code/100 != 4 {
 				t.Errorf("got status %d, want %d", code, test.status)
 			}
 			if !strings.Contains(e.Message, test.want) || e.Condition == "" {

@@ -101,7 +101,7 @@ func TestListenWaitsForItsOwnName(t *testing.T) {
 					}
 					return nil, nil
 				})
-			if (err == nil) != (c.want == "") || err != nil && !(errors.Is(err, c.err) && strings.Contains(err.Error(), c.want)) {
+			if (err == nil) != (c.want == "") || (err != nil && !(errors.Is(err, c.err) && strings.Contains(err.Error(), c.want))) {
 				t.Errorf("%s: got %v, want %q", c.name, err, c.want)
 			}
 		})

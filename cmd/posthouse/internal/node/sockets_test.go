@@ -38,8 +38,8 @@ func TestG07DescriptorSharesFitTheLimit(t *testing.T) {
 			sum := processFiles + dialed + b.store + b.raft + b.members + b.clients + b.routers +
 				2*b.admin + b.clientHandshakes + 2*b.peerHandshakes
 			if err != nil || sum > limit || min(b.clients, b.admin, b.clientHandshakes, b.peerHandshakes) < 1 ||
-				limit >= 20000 && b.clients < cfg.AMQP.MaxConnections ||
-				b.nodes < len(cfg.Cluster.Nodes) || limit >= 4096 && len(cfg.Cluster.Nodes) > 0 && b.nodes != plannedMembers {
+				(limit >= 20000 && b.clients < cfg.AMQP.MaxConnections) ||
+				b.nodes < len(cfg.Cluster.Nodes) || (limit >= 4096 && len(cfg.Cluster.Nodes) > 0 && b.nodes != plannedMembers) {
 				t.Errorf("%v, limit %d: %+v (sum %d), error %v", args, limit, b, sum, err)
 			}
 		}
