@@ -2,16 +2,18 @@
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 DIST ?= dist
 
-.PHONY: build packages test check soak demo fuzz bench bench-compare bench-scale docs
+.PHONY: build help packages test check soak demo fuzz bench bench-compare bench-scale docs
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
+help: ## list these targets
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 packages: ## deb and rpm for amd64 and arm64, in ./dist
 	bash deploy/packages/build $(VERSION) $(DIST)
 test: ## the short tests
 	go test ./...
 check: ## the CI gate
 	bash .ci/run
-soak: ## the slow tests, about 85 minutes
+soak: ## the slow tests, about 120 minutes
 	bash .ci/run soak
 demo: ## three nodes, a killed leader, nothing lost
 	go run ./cmd/posthouse demo

@@ -1,7 +1,9 @@
 // Package house checks the structure of the module: which package may import which, and where each library is used.
+// It also checks the rules of style that no linter does.
 package house
 
 import (
+	"go/ast"
 	"go/parser"
 	"go/token"
 	"io/fs"
@@ -26,7 +28,7 @@ var allowedImports = map[string][]string{
 	"router/internal/mesh":     {"router/amqp"},
 	"router/internal/tunnel":   {"router/internal/syncutil"},
 	"router/internal/syncutil": {},
-	"router":                   {"router/model", "router/auth"},
+	"router":                   {},
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
 	"router/internal/wire": {"router/auth", "router/amqp", "router/endpoint", "router/store"},
@@ -101,7 +103,7 @@ var allowedImports = map[string][]string{
 		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
-	"waypoint": {"router/store", "raft", "storage", "router/amqp"},
+	"waypoint": {"router/store", "router/model", "router/auth", "raft", "storage", "router/amqp"},
 
 	"cmd": {"router", "waypoint", "raft", "storage"},
 
@@ -167,6 +169,48 @@ func checkLibrary(t *testing.T, file, component, path string) {
 	}
 }
 
+// layers lists the top-level directories from the bottom up.
+var layers = []string{"storage", "raft", "router", "waypoint", "cmd", "deploy", "test"}
+
+// TestTopLevelImportsGoOneWay keeps an entry in allowedImports from forming a cycle between the top-level directories.
+func TestTopLevelImportsGoOneWay(t *testing.T) {
+	layerOf := func(path string) int {
+		return slices.IndexFunc(layers, func(dir string) bool { return under(path, dir) })
+	}
+	walk(t, func(file string, imports []string) {
+		for _, path := range imports {
+			if target, internal := strings.CutPrefix(path, module); internal && layerOf(target) > layerOf(file) {
+				t.Errorf("%s must not import %s, which is in a higher layer", file, target)
+			}
+		}
+	})
+}
+
+func TestAndInsideOrHasBrackets(t *testing.T) {
+	isOperation := func(n ast.Node, op token.Token) bool {
+		binary, ok := n.(*ast.BinaryExpr)
+		return ok && binary.Op == op
+	}
+	files := token.NewFileSet()
+	for _, file := range goFiles(t) {
+		f, err := parser.ParseFile(files, filepath.Join(testenv.Root(), file), nil, parser.ParseComments|parser.SkipObjectResolution)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if ast.IsGenerated(f) {
+			continue
+		}
+		for n := range ast.Preorder(f) {
+			if !isOperation(n, token.LOR) {
+				continue
+			}
+			if or := n.(*ast.BinaryExpr); isOperation(or.X, token.LAND) || isOperation(or.Y, token.LAND) {
+				t.Errorf("%s:%d mixes && and ||; add brackets, or name a part", file, files.Position(or.OpPos).Line)
+			}
+		}
+	}
+}
+
 func TestTopLevelDirectories(t *testing.T) {
 	allowed := []string{"cmd", "deploy", "raft", "router", "storage", "test", "waypoint", "posthouse-data"}
 	entries, err := os.ReadDir(testenv.Root())
@@ -199,30 +243,40 @@ func underAny(path string, dirs []string) bool {
 // walk calls visit for each Go file that is not a test, with its path relative to the module's root.
 func walk(t *testing.T, visit func(file string, imports []string)) {
 	t.Helper()
-	root := testenv.Root()
-	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
+	for _, file := range goFiles(t) {
+		if strings.HasSuffix(file, "_test.go") {
+			continue
+		}
+		f, err := parser.ParseFile(token.NewFileSet(), filepath.Join(testenv.Root(), file), nil, parser.ImportsOnly)
 		if err != nil {
-			return err
-		}
-		if d.IsDir() && ((strings.HasPrefix(d.Name(), ".") && path != root) || d.Name() == "testdata") {
-			return filepath.SkipDir
-		}
-		if !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
-			return nil
-		}
-		f, err := parser.ParseFile(token.NewFileSet(), path, nil, parser.ImportsOnly)
-		if err != nil {
-			return err
+			t.Fatal(err)
 		}
 		var imports []string
 		for _, i := range f.Imports {
 			imports = append(imports, strings.Trim(i.Path.Value, `"`))
 		}
-		relative, err := filepath.Rel(root, path)
-		visit(relative, imports)
-		return err
+		visit(file, imports)
+	}
+}
+
+// goFiles returns the paths of all Go files, relative to the module's root.
+func goFiles(t *testing.T) (files []string) {
+	t.Helper()
+	err := fs.WalkDir(os.DirFS(testenv.Root()), ".", func(path string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		isHidden := strings.HasPrefix(d.Name(), ".") && path != "."
+		if d.IsDir() && (isHidden || d.Name() == "testdata") {
+			return fs.SkipDir
+		}
+		if strings.HasSuffix(path, ".go") {
+			files = append(files, path)
+		}
+		return nil
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+	return files
 }
