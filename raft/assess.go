@@ -123,7 +123,8 @@ func assessReplica(n *Node, id uint32) (ReplicaAssessment, error) {
 	if err != nil {
 		return r, err
 	}
-	r.LastIndex, r.Damage = max(log.Last(), state.Applied()), replicaDamage(id, log, state)
+	r.LastIndex = max(log.Last(), state.Applied())
+	r.Damage = replicaDamage(id, log, state)
 	for directory, observed := range n.record().Observed {
 		if commit := observed[id].Commit; commit > r.Committed {
 			r.Committed, r.CommittedBy = commit, nodeOf(directory)
@@ -169,7 +170,8 @@ func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Config
 	metas, err := (&snapshotStore{state: state}).List()
 	first := max(log.First(), 1)
 	if len(metas) > 0 {
-		c, at, first = metas[0].Configuration, metas[0].ConfigurationIndex, max(first, metas[0].Index+1)
+		c, at = metas[0].Configuration, metas[0].ConfigurationIndex
+		first = max(first, metas[0].Index+1)
 	}
 	for index := log.Last(); index >= first && err == nil; index-- {
 		var e storage.Entry
@@ -194,8 +196,11 @@ func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
 		case !theirs.member() || s.Excluded:
 			continue
 		case theirs.Formation != own.Formation:
-			switch m.Foreign = true; {
+			m.Foreign = true
+			switch {
 			case own.succeeds(theirs):
+				// This directory was recovered from the member's formation, which matters only if that still has a
+				// leader.
 				if s.Serving {
 					original = append(original, name)
 				}
@@ -210,7 +215,8 @@ func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
 			}
 			continue
 		case s.Roster != nil && (survivor{Directory: self, Since: listed.Since}).removedIn(*s.Roster):
-			m.Removed, removedBy = true, append(removedBy, name)
+			m.Removed = true
+			removedBy = append(removedBy, name)
 			continue
 		}
 		same = append(same, s)
@@ -231,6 +237,7 @@ func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
 			withData = append(withData, name)
 		}
 	}
+	// The most specific objection wins. This directory counts towards a quorum only if it could start as it is.
 	usable := !a.Interrupted && a.Excluded == ""
 	switch {
 	case len(removedBy) > 0:
@@ -240,10 +247,13 @@ func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
 		a.Objection = fmt.Sprintf("this directory was already recovered, but the original cluster has a quorum and is serving (%s); "+
 			"move this data directory away and start the node with an empty one", strings.Join(original, ", "))
 	case a.Objection != "" || len(withData) == 0:
+		// Keep the objection about another formation. Or no responding member has data that a recovery could lose.
 	case !slices.ContainsFunc(a.Replicas, func(r ReplicaAssessment) bool { return !r.hasQuorum(usable, same) }):
+		// Every group has a quorum.
 		a.Objection = fmt.Sprintf("the cluster needs no recovery, which could lose messages: a quorum of its members has data "+
 			"(reachable: %s); start this node instead, with an empty data directory if this one is refused", strings.Join(withData, ", "))
 	case len(leaders) > 0:
+		// Some groups have lost their quorum, but others have a leader.
 		a.Objection = fmt.Sprintf("a part of the cluster still accepts messages, which a recovery would lose; stop %s first, "+
 			"and then compare the nodes with --dry-run", strings.Join(withData, ", "))
 	}
@@ -259,7 +269,8 @@ func (r ReplicaAssessment) hasQuorum(usable bool, responses []*status) bool {
 	}
 	for _, s := range responses {
 		if gs := cmp.Or(s.group(r.Group), &groupStatus{}); len(gs.Voters) > 0 && !gs.Damaged {
-			if intact = append(intact, gs.Replica); gs.Last > last {
+			intact = append(intact, gs.Replica)
+			if gs.Last > last {
 				voters, last = gs.Voters, gs.Last
 			}
 		}

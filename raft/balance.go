@@ -34,6 +34,8 @@ func preferredLeader(group uint32, groups []uint32, voters []string, eligible ma
 	if eligible[home(group)] {
 		return home(group), true
 	}
+	// Every leader must reach the same assignment without coordination. So count the groups at their homes, and replay
+	// the choices of the displaced groups with lower IDs.
 	leads := map[string]int{}
 	for _, id := range groups {
 		leads[home(id)]++
@@ -94,11 +96,13 @@ func newBalancer(g *Group) *balancer {
 
 // check transfers leadership if this replica leads and the preferred one is ready.
 func (b *balancer) check() {
-	g, self := b.group, b.group.node.Name()
+	g := b.group
+	self := b.group.node.Name()
 	roster := g.node.roster.current()
 	b.urgent = max(b.urgent-1, 0)
 	if roster.Rebalanced != b.rebalanced {
-		b.rebalanced, b.urgent = roster.Rebalanced, rebalanceChecks
+		b.rebalanced = roster.Rebalanced
+		b.urgent = rebalanceChecks
 	}
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() { // a witness hands over by itself
@@ -108,6 +112,7 @@ func (b *balancer) check() {
 	stalls := g.stallReports()
 	voters, fit := b.survey(inst, stalls)
 	if inst.replaceStalledLeader(stalls, voters, fit) || !g.Leadership().Leader {
+		// The leader has tried to hand over, or has no epoch. The candidates must prove to be stable again.
 		b.since = nil
 		return
 	}
@@ -118,9 +123,12 @@ func (b *balancer) check() {
 	stable := g.cfg.BalanceStable
 	_, serves := b.since[self]
 	if !eligible[self] || b.urgent > 0 {
+		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
 	} else if g.lastHandover().within(handoverInterval) || !roster.shouldLead(self) {
-		return // there is no point in moving from one drained node to another
+		// Leave a group alone after a handover. And a drained node is eligible only if all candidates are drained, so
+		// there is no point in moving.
+		return
 	} else if g.sender.sending() {
 		return // the next leader would have to send the snapshot from the beginning
 	}
@@ -151,12 +159,14 @@ func (b *balancer) check() {
 // caught up and with free disk space. It also updates since, which leaves out followers that have more stalls or lost members
 // than this leader or that stalled recently, and this leader if its disk is full and another voter is fit.
 func (b *balancer) survey(inst *instance, stalls stallReports) (voters, fit []string) {
-	minIndex, lost := inst.caughtUpIndex(), b.group.reach().Lost
+	minIndex := inst.caughtUpIndex()
+	lost := b.group.reach().Lost
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
 	for _, r := range reports {
 		voters = append(voters, r.Node)
 	}
-	own, last := stalls.score(b.group.node.Name(), voters, Stall.suspected), b.group.lastHandover()
+	own := stalls.score(b.group.node.Name(), voters, Stall.suspected)
+	last := b.group.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
 		eligible := r.Self || (r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull)

@@ -151,6 +151,7 @@ func (c *groupClock) check() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	g := c.group
+	// While a clock entry is in flight, the applied timeline is outdated and would show the same jump again.
 	if c.epoch == 0 || c.epoch != g.proposer.currentEpoch() || c.writing.Load() {
 		return
 	}
@@ -158,10 +159,12 @@ func (c *groupClock) check() {
 	if !ok {
 		return
 	}
-	now, timeline := g.Now(), g.Timeline()
+	now := g.Now()
+	timeline := g.Timeline()
 	// Clocks that disagree leave a range. Take the value in it that is closest to the time that expiry uses, so that
 	// only a quorum can cause a jump or sustain a forward one.
 	skew := min(max(timeline.Skew(reached, now), timeline.ExpirySkew()), timeline.Skew(notPassed, now))
+	// Only the part of the skew that the pending jumps do not explain is new.
 	jump := skew - timeline.PendingSize()
 	if max(jump, -jump) > clustertime.Tolerance {
 		next := timeline.WithJump(clustertime.Jump{After: c.agreed, Size: jump, Seen: now})
@@ -171,8 +174,10 @@ func (c *groupClock) check() {
 		return
 	}
 	if jump != 0 {
+		// A difference within the tolerance is drift, and needs no entry.
 		c.elapsed.slew(jump)
 	}
+	// agreed becomes the After of the next jump. While the clocks disagree, that jump may already have begun.
 	if notPassed-reached <= clustertime.Tolerance {
 		c.agreed = now
 	}
@@ -181,6 +186,7 @@ func (c *groupClock) check() {
 			"expiry_clock_step", millis(next.Offset+next.ExpirySkew()-timeline.Offset-timeline.ExpirySkew()))
 		c.write(next, nil)
 	} else if !timeline.Settled() && c.unrecorded() >= g.cfg.ClockJumpDelay/checkpointsPerDelay {
+		// Record elapsed time, so that a restart of all nodes does not restart the wait for confirmation.
 		c.write(timeline, nil)
 	}
 }
@@ -212,6 +218,7 @@ func (c *groupClock) checkpoint(ctx context.Context) {
 	done := make(chan struct{})
 	c.mu.Lock()
 	if c.writing.Load() || c.unrecorded() <= millis(clustertime.Tolerance) {
+		// The entry in flight records the time, or so little is unrecorded that the next leader corrects it as drift.
 		close(done)
 	} else {
 		c.write(c.group.Timeline(), done) // refused at once on a follower
@@ -262,6 +269,7 @@ func (n *Node) peerClock(m Member) (int64, bool) {
 	if p.last == nil || p.last.Self != directoryOf(m.Replica) {
 		return 0, false
 	}
+	// Assume that the peer read its clock halfway through the round trip.
 	age, roundTrip := time.Since(p.received), p.received.Sub(p.requested)
 	return p.last.Clock + (age + roundTrip/2).Milliseconds(), p.live && roundTrip <= maxClockRoundTrip
 }

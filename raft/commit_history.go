@@ -31,9 +31,11 @@ func newCommitHistory(cfg *Config) commitHistory {
 func (p *commitHistory) minIndex(now time.Time, commit uint64) uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	// Space the samples, so that frequent calls do not grow the history.
 	if n := len(p.samples); n == 0 || now.Sub(p.samples[n-1].at) >= p.lag/8 {
 		p.samples = append(p.samples, sample{now, commit})
 	}
+	// Keep the newest sample that is at least lag old, and all later ones.
 	old := 0
 	for old+1 < len(p.samples) && now.Sub(p.samples[old+1].at) >= p.lag {
 		old++
@@ -65,6 +67,7 @@ func (g *Group) CaughtUp() bool {
 	if inst == nil || !g.isKnownVoter() {
 		return false
 	}
+	// Only the leader of the current term counts. A deposed one may report a commit index that is too low.
 	reached := g.Leadership().Leader
 	for _, gs := range g.peerReplicas() {
 		if gs.Leader && gs.Term == inst.raft.CurrentTerm() && inst.raft.CommitIndex() >= gs.Commit {

@@ -187,6 +187,7 @@ func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 	defer cancel()
 	p := preamble{Kind: kindControl, From: n.self, To: to.Name}
 	if n.excluded.Err() == nil {
+		// An excluded node names no formation, so that the handshake does not make it a stranger.
 		p.Formation = n.record().Membership.Formation
 	}
 	return n.dialAddress(ctx, to, p)
@@ -233,23 +234,28 @@ func (n *Node) serveControl(c net.Conn, from string) {
 
 // respond returns the response to a status request.
 func (n *Node) respond(request *status) *status {
-	s, from := n.status(), nodeOf(request.Self)
+	s := n.status()
+	from := nodeOf(request.Self)
 	self, _ := Roster{Nodes: n.cfg.Peers}.Node(n.Name())
 	s.Address, s.Router = self.Address, self.Router
 	roster := n.record().Roster
+	// Versions of different formations are not comparable, and lineage.meet needs the Roster of the other one.
 	if request.RosterVersion < roster.Version || request.Membership.Formation != s.Membership.Formation {
 		s.Roster = &roster
 	}
 	s.Disowns = lineage{n}.disowns(request.Membership)
 	if n.peers.member(from) == nil {
+		// The requester is not a member, and gets the brief response. A removed node learns only of its own removal.
 		if s.Roster != nil && slices.Contains(roster.Removed, from) {
 			s.Roster = &Roster{Version: roster.Version, Removed: []string{from}}
 		}
-		s.Groups, s.Stalls, s.GroupIDs = nil, nil, n.groupIDs()
+		s.Groups, s.Stalls = nil, nil
+		s.GroupIDs = n.groupIDs()
 		if request.Membership.member() && !request.Excluded {
 			s.Refused = n.strangers.notice(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
+		// A probe has no incarnation to verify, and must have no effect on this node.
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
@@ -295,12 +301,15 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 	if err := (lineage{n}).meet(s); err != nil {
 		return err
 	}
+	// Adopt the Roster before the checks below. It is all that a contact contributes, and it is how this node learns of
+	// its own removal.
 	if s.Roster != nil {
 		if err := n.roster.adopt(s.Membership.Formation, *s.Roster); err != nil {
 			return err
 		}
 	}
 	if !p.member || p.ctx.Err() != nil {
+		// The peer is only a contact, or has left the set, perhaps through the Roster that was just adopted.
 		return nil
 	}
 	if s.Refused == errRolledBack.Error() {
@@ -315,6 +324,7 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 	case err != nil:
 		return err
 	}
+	// Only a verified incarnation of a member gets this far, so only such a peer counts as live.
 	n.observe(s)
 	for _, gs := range s.Groups {
 		if g := n.group(gs.ID); g != nil && gs.Handover.From != "" {
@@ -343,7 +353,8 @@ func (n *Node) handlePeerError(p *peer, err error) {
 	}
 	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first of a series of refusals.
 	first := !p.loggedOutage || ((refused || unfit) && !p.loggedRefusal)
-	p.loggedOutage, p.loggedRefusal = true, refused || unfit
+	p.loggedOutage = true
+	p.loggedRefusal = refused || unfit
 	switch {
 	case !first:
 	case errors.Is(err, ErrNotAdded):
@@ -410,6 +421,7 @@ func (n *Node) dialAddress(ctx context.Context, to Peer, p preamble) (net.Conn, 
 	p.Incarnation = n.incarnation
 	err = n.handshake(c, p)
 	if !stop() && err == nil {
+		// ctx ended during the handshake, and the connection is being closed.
 		err = ctx.Err()
 	}
 	if err != nil {
@@ -448,6 +460,8 @@ func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
 	if p.Cluster != n.cfg.Store.Identity().Cluster {
 		return nil, handshakeResponse{statusWrongCluster, fmt.Sprintf("this node belongs to cluster %q", n.cfg.Store.Identity().Cluster)}
 	}
+	// Nodes that are not members yet, or that belong to another formation, need a status too. So only the streams of a
+	// group must pass the checks further down.
 	if p.Kind == kindControl {
 		if p.To != n.Name() {
 			return nil, handshakeResponse{statusRefused, fmt.Sprintf("this node is %q", n.Name())}

@@ -55,6 +55,7 @@ func (n *Node) Cut(ctx context.Context) (map[uint32]*storage.Export, error) {
 		if err == nil {
 			return exports, nil
 		}
+		// An attempt that ctx has interrupted says less about the cause than the one before it.
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
@@ -110,7 +111,8 @@ func tryCut(ctx context.Context, groups []*Group) (map[uint32]*storage.Export, e
 	}
 	exports := map[uint32]*storage.Export{}
 	for _, c := range cuts {
-		exports[c.group.id], c.export = c.export, nil
+		exports[c.group.id] = c.export
+		c.export = nil // the caller owns it, so the deferred close must skip it
 	}
 	return exports, nil
 }
@@ -144,6 +146,7 @@ func (c *groupCut) connect(ctx context.Context) (err error) {
 	case "":
 		return errNoLeader
 	case inst.id:
+		// This replica leads. A pipe lets it use the same protocol as a remote leader.
 		var server net.Conn
 		c.conn, server = net.Pipe()
 		go g.cuts.serveHold(server)
@@ -282,6 +285,7 @@ func (p *cutPoints) serveHold(conn net.Conn) {
 		respond(position{}, errNoLeader)
 		return
 	}
+	// The proposer resumes exactly once, when held ends: at the release, on any return, or after maxHold.
 	g.proposer.pause()
 	held, release := context.WithTimeout(g.ctx, maxHold)
 	defer release()
@@ -294,10 +298,12 @@ func (p *cutPoints) serveHold(conn net.Conn) {
 		return
 	}
 	if held.Err() != nil {
+		// The proposer resumed before the exporter had armed all replicas, so the positions may not share an instant.
 		respond(position{}, errHoldExpired)
 		return
 	}
 	release()
+	// A deposed leader could have returned a stale position. The check follows the release, so it delays no command.
 	respond(position{}, p.verifyEpoch(leadership))
 }
 

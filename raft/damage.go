@@ -41,9 +41,11 @@ func (g *Group) canWitness(damage error) bool {
 // closes or fails.
 func (g *Group) repair(damage error) {
 	if g.node.roster.singleMember() {
+		// There is no other copy to reseed from.
 		g.fail(fmt.Errorf("%w: %w; %s", ErrInconsistent, damage, storage.RemedySingleNode))
 		return
 	}
+	// ctx ends when the group can do without this replica, or closes.
 	ctx, cancel := context.WithCancel(g.ctx)
 	defer cancel()
 	g.wg.Go(func() {
@@ -71,6 +73,7 @@ func (g *Group) canReseed() bool {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
 			leader = gs
 		}
+		// Voters is empty unless the peer's Raft is running, so a damaged peer that passes this test is a witness.
 		if len(gs.Voters) > 0 && (!gs.Damaged || nodeOf(s.Self) > g.node.Name()) {
 			running = append(running, gs.Replica)
 		}
@@ -88,6 +91,8 @@ func (g *Group) reseed(event string) {
 	g.caughtUp.Store(false)
 	g.sender.close() // transfers left from when this replica led
 	g.receiver.dropStaged()
+	// Record the applied index before the log goes. Otherwise a crash would leave a state that is ahead of its log,
+	// which checkConsistency refuses.
 	applied := g.state.Applied()
 	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
 	if err == nil {
@@ -103,7 +108,8 @@ func (g *Group) reseed(event string) {
 	g.setLastSnapshot(0, 0) // open reads the record again if the state was kept
 	id := serverID(g.node.self, g.log.Generation())
 	g.mu.Lock()
-	g.replica, g.damaged = id, nil
+	g.replica = id
+	g.damaged = nil
 	g.mu.Unlock()
 	g.logger.Warn(event+"; the replica rejoins as a new member", "replica", id)
 }

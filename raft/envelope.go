@@ -81,6 +81,7 @@ var positionKey = []byte{0}
 // accepts reports whether e is the next command in sequence.
 func (p position) accepts(entryTerm uint64, e envelope) bool {
 	if e.term != entryTerm {
+		// The command was built in one term and appended in another. Another leader may have changed the state between.
 		return false
 	}
 	if e.term == p.term {

@@ -82,6 +82,8 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 	if m.member() {
 		return m, nil
 	}
+	// An existing cluster takes precedence over forming one. A restored directory must not join it, because it has data
+	// of its own.
 	if m.State == stateRestored {
 		if err := checkEmpty(peers); err != nil {
 			return m, err
@@ -106,6 +108,7 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 	}
 	slices.Sort(initial)
 	if m.State == stateRestored {
+		// The restore has made this directory the only founder, so it needs no promises. The peers join it.
 		m.State = stateFormed
 		return m, nil
 	}
@@ -113,6 +116,7 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 		return membership{State: statePromised, Initial: initial}, nil
 	}
 	if !slices.Equal(m.Initial, initial) {
+		// This node cannot promise the new list, because the old one may have formed on another node.
 		return m, fmt.Errorf("%w: promised %s, but found %s", errHalfFormed, strings.Join(m.Initial, ","), strings.Join(initial, ","))
 	}
 	for _, p := range peers {
@@ -152,6 +156,7 @@ func (m membership) join(self string, peers map[string]peerMembership) (next mem
 		found = true
 		next = f.joined()
 		if slices.Contains(f.Initial, self) {
+			// A founder synced its promise before the cluster formed. A directory that lacks it has been rolled back.
 			if m.State != statePromised || !slices.Equal(m.Initial, f.Initial) {
 				return m, true, errOldDirectory
 			}

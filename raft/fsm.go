@@ -116,6 +116,8 @@ func (f *fsm) ApplyBatch(logs []*hraft.Log) []any {
 
 func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	if l.Type == hraft.LogConfiguration {
+		// This precedes the checks below. Only memory holds the configuration, so it is needed even from an entry that
+		// the state already covers.
 		f.applyConfiguration(l)
 	}
 	f.mu.Lock()
@@ -160,6 +162,7 @@ func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 		f.fatal("cannot apply a log entry", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 	}
 	if !pos.accepts(l.Term, e) {
+		// The command does not follow the one that it was built on; see envelope.go. Only the applied index advances.
 		f.group.counts.void.Add(1)
 		return applyResult{void: true}, pos
 	}
@@ -203,6 +206,7 @@ func (f *fsm) applyConfiguration(l *hraft.Log) {
 
 func (f *fsm) setConfig(c configuration) {
 	f.mu.Lock()
+	// An older configuration never replaces a newer one, such as when a reopened instance replays its log.
 	if c.index >= f.config.index {
 		f.config = c
 	}

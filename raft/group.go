@@ -148,6 +148,7 @@ func (g *Group) run() {
 	if err := (lineage{g.node}).awaitPeers(g); err != nil {
 		g.fail(err)
 	}
+	// repair returns when the replica is reseeded, or when the group has closed or failed.
 	if g.damaged != nil && g.Err() == nil { // only this goroutine changes damaged
 		g.repair(g.damaged)
 	}
@@ -309,7 +310,8 @@ func (g *Group) Status() Status {
 	inst, err, damage := g.inst, g.err, g.damaged
 	g.mu.Unlock()
 	if problem := cmp.Or(err, damage); problem != nil {
-		s.Damaged, s.Problem = damage != nil, problem.Error()
+		s.Damaged = damage != nil
+		s.Problem = problem.Error()
 	}
 	s.Applied, _, _ = g.fsm.current()
 	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()

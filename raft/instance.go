@@ -52,15 +52,19 @@ func (g *Group) checkConsistency() error {
 	applied := g.state.Applied()
 	switch first, last := g.log.First(), g.log.Last(); {
 	case applied < index:
+		// Raft would resume after the record, and never apply the entries in between.
 		return fmt.Errorf("%w: group %d: the state ends at index %d, before its snapshot record at %d", ErrInconsistent, g.id,
 			applied, index)
 	case last != 0 && first > index+1 && applied == 0:
+		// This is the gap of the next case, with a likely cause that the operator may be able to undo.
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; "+
 			"put the state directory back if it is intact; otherwise %s", ErrInconsistent, g.id, first, storage.RemedySingleNode)
 	case last != 0 && first > index+1:
+		// Raft needs every entry after the record.
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the snapshot record ends at %d", ErrInconsistent, g.id,
 			first, index)
 	case applied > max(last, index, g.maxStateAhead()):
+		// The log has lost entries that were applied, and neither a snapshot nor a reseed explains that.
 		return fmt.Errorf("%w: group %d: the state is at index %d, but the log ends at %d", ErrInconsistent, g.id, applied, last)
 	}
 	return nil
@@ -109,6 +113,7 @@ func (g *Group) open() (*instance, error) {
 	g.inst = inst
 	stopped := g.err != nil
 	g.mu.Unlock()
+	// If the group has failed while Raft started, its streams must stay disconnected.
 	if !stopped {
 		g.streams.resume()
 	}
@@ -144,6 +149,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 // entry.
 func (g *Group) bootstrap() error {
 	m := g.node.record().Membership
+	// Only a founder's first replica bootstraps, and only while it is empty. A reseeded one rejoins as a new member.
 	if !m.founder(g.node.self) || g.log.Generation() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
 		return nil
 	}
@@ -199,6 +205,7 @@ func (inst *instance) close() {
 	_ = inst.raft.Shutdown().Error() // waits for Raft's goroutines and closes the transport
 	inst.wg.Wait()
 	g.streams.wait()
+	// Raft has stopped, so it will not complete the proposals that are still in flight.
 	g.proposer.abandon()
 	g.mu.Lock()
 	g.inst = nil

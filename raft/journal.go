@@ -115,7 +115,10 @@ func (j *journal) update(change func(r *nodeRecord)) error {
 func (r nodeRecord) clone() nodeRecord {
 	c := r
 	c.Membership.Initial = append([]string(nil), r.Membership.Initial...)
-	c.Seen, c.Member, c.Removed, c.Reseeded = cloneMap(r.Seen), cloneMap(r.Member), cloneMap(r.Removed), cloneMap(r.Reseeded)
+	c.Seen = cloneMap(r.Seen)
+	c.Member = cloneMap(r.Member)
+	c.Removed = cloneMap(r.Removed)
+	c.Reseeded = cloneMap(r.Reseeded)
 	c.Observed = cloneMap(r.Observed) // the values are immutable
 	return c
 }

@@ -75,6 +75,7 @@ func (w *leadershipWatch) poll() {
 		leads = false // the term changed meanwhile; the next poll decides
 	}
 	if w.term != 0 && (!leads || w.term != term) {
+		// This replica has lost the leadership, even if it has regained it in a later term.
 		g.proposer.endEpoch(0, ErrNotLeader)
 		w.term = 0
 	}
@@ -85,7 +86,8 @@ func (w *leadershipWatch) poll() {
 	_, leader := r.LeaderWithID()
 	w.measureGap(nodeOf(string(leader)))
 	epoch := g.announce(term, nodeOf(string(leader)))
-	if leads && epoch == 0 && !w.preparing && !w.backingOff && !g.fenced.Load() {
+	needsEpoch := leads && epoch == 0
+	if needsEpoch && !w.preparing && !w.backingOff && !g.fenced.Load() {
 		w.preparing = true
 		w.wg.Go(func() { w.prepare(term) })
 	}
@@ -218,7 +220,8 @@ func (w *watcher) run(g *Group, fn func(Leadership)) {
 	first := true
 	notify := func() {
 		if l := g.Leadership(); first || l != last {
-			first, last = false, l
+			first = false
+			last = l
 			fn(l)
 		}
 	}

@@ -62,8 +62,10 @@ type survivor struct {
 // removedIn reports whether the survivor's node was removed in r, even if its name has been added again.
 func (s survivor) removedIn(r Roster) bool {
 	if p, ok := r.Node(nodeOf(s.Directory)); ok {
+		// The name is listed. A higher Since means that it was removed and then added again.
 		return p.Since > s.Since
 	}
+	// A Roster from before the survivor was added may record the removal of an earlier node with that name.
 	return r.Version > s.Since && slices.Contains(r.Removed, nodeOf(s.Directory))
 }
 
@@ -78,8 +80,10 @@ func (s survivor) replacedIn(c hraft.Configuration, index uint64) bool {
 // fork returns the recovery by which m has left the history of other: the formation that was recovered, and the directory.
 func (m membership) fork(other membership) (formation string, s survivor, ok bool) {
 	if m.Formation == other.Formation || other.succeeds(m) {
+		// other is m or descends from it, so m has not left its history.
 		return "", survivor{}, false
 	}
+	// The histories part at the newest formation that both contain.
 	for i, id := range slices.Backward(m.Predecessors) {
 		if i < len(m.Survivors) && (id == other.Formation || slices.Contains(other.Predecessors, id)) {
 			return id, m.Survivors[i], true
@@ -101,14 +105,21 @@ func (m membership) sharesPredecessor(other membership) bool {
 func (m membership) supersedes(other membership, claimed bool) bool {
 	switch {
 	case m.Pending:
+		// m may be a mistaken recovery, so it fences no node until it is confirmed.
 		return false
 	case m.succeeds(other):
 		return true
-	case other.succeeds(m), !m.sharesPredecessor(other) && (!claimed || m.Generation == other.Generation):
+	case other.succeeds(m):
+		return false
+	case !m.sharesPredecessor(other) && (!claimed || m.Generation == other.Generation):
+		// Formations without a common history are rivals only if m claims the member's name and address, and a recovery
+		// or a restore has made one of them later. Two that formed from empty directories both have generation 0.
 		return false
 	case m.NoPeerJoined != other.NoPeerJoined && m.Generation > 0 && other.Generation > 0:
+		// Both rivals were recovered or restored. The one that other nodes have joined wins, even if it is the earlier.
 		return other.NoPeerJoined
 	}
+	// The later rival wins. The ID breaks a tie, so that both sides reach the same result.
 	return cmp.Or(cmp.Compare(m.Generation, other.Generation), cmp.Compare(m.Formation, other.Formation)) > 0
 }
 
@@ -126,37 +137,55 @@ var (
 // meet handles the status of a peer. It returns an error if the status must not count for anything else.
 func (l lineage) meet(s *status) error {
 	n := l.node
-	own, theirs := n.record().Membership, s.Membership
+	own := n.record().Membership
+	theirs := s.Membership
 	switch {
 	case !theirs.member():
+		// The peer has no formation that could conflict, and forming a cluster needs its status.
 		return nil
 	case theirs.Pending && !s.Excluded:
+		// The peer's recovery may still be abandoned, so this node must neither join it nor yield to it.
 		return errPending
 	case !own.member() && s.Excluded:
+		// This node must not join a formation on the word of an excluded directory.
 		return errOtherFormation
 	case !own.member():
+		// Node.form decides whether this node joins the peer's formation.
 		return nil
 	case theirs.Formation == own.Formation && own.NoPeerJoined:
+		// The first peer has joined this recovered node, which now ranks higher against rivals; see supersedes.
 		return n.updateRecord(func(r *nodeRecord) { r.Membership.NoPeerJoined = false })
 	case theirs.Formation == own.Formation:
 		return nil
+	}
+	// The peer belongs to another formation. Decide whether this node yields.
+	switch {
 	case s.Excluded || l.disowns(theirs):
+		// Neither an excluded directory nor a recovery of a former member may fence this node.
 	case s.Serving && s.Disowns:
+		// This node's formation is the one that was recovered from a former member, and the original has a leader.
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
 			"and the original cluster is still serving (reported by node %s); %s", nodeOf(s.Self), fenceRemedy))
 	case s.Serving && own.Pending && own.succeeds(theirs):
+		// The original cluster has a leader, so it did not need the recovery.
 		l.abandon(s)
 	case s.Serving && own.Pending && theirs.Generation == 0 && l.claimed(s):
+		// Once confirmed, this node would fence a cluster that may have accepted messages. The operator must choose
+		// which data to keep, and awaitPeers keeps this node pending while the error lasts.
 		n.setProblem("this node was recovered, but other members serve in a cluster that has formed from empty data directories; " +
 			"this node waits; to keep its data, stop them, move their data directories away and start them again; " +
 			"to keep theirs, move this data directory away")
 		return errNewCluster
 	case !theirs.supersedes(own, l.claimed(s)):
+		// This node stays. If the peer has to yield, it finds that out from this node's status.
 	case hasData(n.cfg.Store):
+		// This node is superseded. It may hold messages that the winner lacks, so it stops and retains its files.
 		n.exclude(fenceReason(own, s))
 	case s.Roster != nil && s.Roster.staying(n.Name()):
+		// This node is superseded, has nothing to lose, and is a member of the winner.
 		return l.follow(own, s)
 	case s.Roster != nil:
+		// This node is superseded, and the winner has no place for it.
 		n.exclude(fenceReason(own, s))
 	}
 	return errOtherFormation
@@ -166,6 +195,7 @@ func (l lineage) meet(s *status) error {
 func (l lineage) disowns(theirs membership) bool {
 	rec := l.node.record()
 	formation, s, ok := theirs.fork(rec.Membership)
+	// Configuration indexes are comparable only within one formation, so only the recovered one can show a replacement.
 	return ok && (s.removedIn(rec.Roster) || (formation == rec.Membership.Formation && s.replacedIn(rosterConfiguration(l.node.cfg.Store))))
 }
 
@@ -213,6 +243,7 @@ func (l lineage) contacted(request *status) {
 	if n.cfg.Authenticated {
 		_ = l.meet(request) // this node may be unable to reach the sender
 	}
+	// If the sender claims to supersede this node, a response from its address settles that without delay.
 	if !request.Excluded && n.excluded.Err() == nil && request.Membership.supersedes(n.record().Membership, false) {
 		n.peers.pollNow(nodeOf(request.Self))
 	}
@@ -285,6 +316,7 @@ func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())
 	defer cancel()
 	l.node.peers.await(ctx, func() bool {
+		// A peer with neither a response nor an error has not been polled yet.
 		return g.peerLeads(0) || !slices.ContainsFunc(l.node.peers.members(), func(p peerState) bool { return p.last == nil && p.err == "" })
 	})
 	newCluster := func(p peerState) bool { return p.err == errNewCluster.Error() }

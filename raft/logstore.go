@@ -86,6 +86,7 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 	case last == 0 || high < first || low > last:
 		return nil
 	case low <= first:
+		// A prefix. It stops short of the entries that a follower is replaying after a snapshot transfer.
 		end := high + 1
 		// Raft always retains the last entry after a snapshot. A range that includes it is a conflict, and must go entirely.
 		if high < last && s.firstNeeded != nil {
@@ -95,6 +96,7 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 		s.check("truncate the start of the log", err)
 		return err
 	case high >= last:
+		// A suffix that conflicts with the leader's log.
 		s.op.begin()
 		err := s.log.TruncateFrom(low)
 		s.op.end()
@@ -121,6 +123,7 @@ func reconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 		// rejects a gap.
 		return past, nil
 	case last >= index:
+		// The log contains the snapshot's index. If the terms match there, so do all earlier entries.
 		e, err := log.Entry(index)
 		if err != nil {
 			return past, fmt.Errorf("compare the log with the snapshot at %d: %w", index, err)
@@ -129,6 +132,7 @@ func reconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 			return past, nil
 		}
 	}
+	// The log ends before the snapshot, or has another term at its index.
 	if err := log.TruncateFrom(first); err != nil {
 		return past, fmt.Errorf("discard the log that conflicts with the snapshot at %d: %w", index, err)
 	}

@@ -67,6 +67,7 @@ func (v groupView) nextChange() (memberChange, bool) {
 	if !v.confirmed() {
 		return memberChange{}, false
 	}
+	// A departing replica that does not vote, or does not run, adds nothing to the quorum and can go at once.
 	for _, m := range v.members {
 		if v.roster.departing(m.Node) && !(m.Voter && v.replica(m).running) {
 			return memberChange{removeServer, m.Replica}, true
@@ -117,11 +118,13 @@ func (v groupView) nextAddition() (memberChange, bool) {
 	for _, node := range slices.Sorted(maps.Keys(v.candidates)) {
 		c := v.candidates[node]
 		i := slices.IndexFunc(v.members, func(m Member) bool { return m.Replica == c.server })
-		if !v.roster.staying(node) || (i < 0 && c.memberAt != 0 && c.memberAt < v.config) {
+		wasRemoved := i < 0 && c.memberAt != 0 && c.memberAt < v.config
+		if !v.roster.staying(node) || wasRemoved {
 			continue // a removed replica never rejoins under the same ID; checkMember stops it
 		}
 		for _, m := range v.members {
 			if m.Node == node && m.Replica != c.server {
+				// The node has a new directory or log generation. Its old replica goes before the new one is added.
 				return memberChange{removeServer, m.Replica}, true
 			}
 		}
@@ -130,8 +133,10 @@ func (v groupView) nextAddition() (memberChange, bool) {
 			return memberChange{addNonvoter, c.server}, true
 		case v.members[i].Voter:
 		case c.running && c.last >= v.minIndex && c.last > 0 && !(sole && c.copying):
+			// The replica has caught up. An empty log never has, even while minIndex is still 0.
 			ready = append(ready, c.server)
 		case c.intact:
+			// The replica can still catch up, so a sole voter waits for it.
 			behind++
 		}
 	}
@@ -153,7 +158,9 @@ func (v groupView) nextRemoval() (change memberChange, ok bool) {
 	for _, m := range v.members {
 		switch {
 		case !v.roster.departing(m.Node), !v.hasQuorum(m.Replica, func(c candidate) bool { return c.running && c.intact }):
+			// The member stays, or the running and intact voters would be no quorum without it.
 		case m.Self:
+			// Keep looking: the leader hands over only if it can remove no other member.
 			change, ok = memberChange{stepDown, m.Replica}, true
 		default:
 			return memberChange{removeServer, m.Replica}, true
@@ -170,11 +177,13 @@ func (inst *instance) manageMembers() {
 	for l := g.Leadership(); l.Leader; {
 		v := g.view(l.Term, minIndex, g.node.peers.statuses())
 		c, ok := v.nextChange()
+		// Removing a replica that seems to be live is the one step that could cost the quorum, so decide it again.
 		if ok && c.kind == removeServer && v.candidates[nodeOf(c.server)].server == c.server {
 			// The voters that remain must be up now, and a node still counts as live for a moment after it has failed.
 			c, ok = g.view(l.Term, minIndex, g.node.peers.refresh(inst.ctx)).nextChange()
 		}
 		if !ok || l != g.Leadership() {
+			// No step is possible, or the view belongs to a leadership that has ended.
 			return
 		}
 		if c.kind == stepDown {
@@ -226,6 +235,7 @@ func (g *Group) view(term, minIndex uint64, peers []*status) groupView {
 			current: gs.Term == term && s.RosterVersion == v.roster.Version,
 		}
 		for _, other := range g.node.allGroups() {
+			// A group that the peer has not opened counts as empty, and so as both copying and joining.
 			r := cmp.Or(s.group(other.id), &groupStatus{})
 			c.copying = c.copying || r.Last < max(other.promotionIndex.Load(), 1)
 			c.joining = c.joining || !slices.Contains(r.Members, r.Replica) || slices.Contains(r.Nonvoters, r.Replica)
@@ -243,6 +253,7 @@ func (g *Group) memberAt() uint64 {
 	case t.Replica == self:
 		at = t.Index
 	case rec.Membership.founder(g.node.self) && self == serverID(g.node.self, 0):
+		// A founder's first replica is in the configuration that bootstrap writes at index 1.
 		at = 1
 	}
 	if _, _, c := g.fsm.current(); c.has(self) {
@@ -284,6 +295,7 @@ func (n *Node) checkMember(g *Group) {
 			return
 		}
 	}
+	// Only a configuration after index at proves a removal. An earlier one may precede this replica's addition.
 	removedAt, reporter := uint64(0), ""
 	if _, _, c := g.fsm.current(); c.index > at && !c.has(self) {
 		removedAt, reporter = c.index, n.Name()

@@ -55,6 +55,7 @@ func (m *mux) serve(c net.Conn) {
 	stop := context.AfterFunc(m.ctx, func() { _ = c.Close() })
 	handler, err := m.handshake(c)
 	if !stop() && err == nil {
+		// The mux was closed during the handshake, and is closing the connection.
 		err = net.ErrClosed
 	}
 	if err != nil {

@@ -100,7 +100,8 @@ func newNode(cfg Config) (*Node, error) {
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.excluded, n.setExcluded = context.WithCancelCause(context.Background())
-	n.peers, n.roster = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll), newRosterStore(n)
+	n.peers = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll)
+	n.roster = newRosterStore(n)
 	n.strangers = &strangerWatch{node: n, opened: time.Now()}
 	n.names = seedRoster(id.Node, cfg.Peers).names()
 	return n, nil
@@ -141,6 +142,7 @@ func (n *Node) start() {
 func (n *Node) routeAndAdmit(c net.Conn, p preamble) (func(net.Conn), handshakeResponse) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, nodeOf(p.From)); err != nil {
+			// A stranger that is refused here never reaches respond, so its poll has to be noticed now.
 			if errors.Is(err, ErrUnlisted) && p.Kind == kindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name() {
 				return nil, handshakeResponse{statusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error())}
 			}
@@ -166,7 +168,8 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 	n.openMu.Lock()
 	defer n.openMu.Unlock()
 	n.mu.Lock()
-	closed, open := n.closed, n.groups[id] != nil
+	closed := n.closed
+	open := n.groups[id] != nil
 	n.mu.Unlock()
 	if closed {
 		return nil, ErrClosed
@@ -211,7 +214,8 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 		return s
 	}
 	n.mu.Lock()
-	s.Unlisted, s.Problem = n.unlisted, n.problem
+	s.Unlisted = n.unlisted
+	s.Problem = n.problem
 	n.mu.Unlock()
 	s.Stranger, _ = n.strangers.latest()
 	peers := n.peers.members()
@@ -263,6 +267,8 @@ func (n *Node) Close(ctx context.Context) error {
 		return nil
 	case <-ctx.Done():
 	}
+	// ctx has ended, which only cuts the handover short. Keep waiting for the groups, unless a write that waits for
+	// disk space could block them forever.
 	ticker := time.NewTicker(closeInterval)
 	defer ticker.Stop()
 	for {
@@ -286,6 +292,7 @@ func (n *Node) stop(ctx context.Context) {
 	var wg sync.WaitGroup
 	for _, g := range groups {
 		wg.Go(func() {
+			// The checkpoint is a proposal, so it must precede the handover.
 			g.clock.checkpoint(ctx)
 			g.handOver(ctx)
 			g.close()
@@ -350,6 +357,7 @@ func (n *Node) updateRecord(change func(r *nodeRecord)) error {
 func (n *Node) form() error {
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
+	// Each round syncs one step. A single node needs no peer, and takes all steps in one call.
 	for {
 		m := n.record().Membership
 		if m.member() || len(n.groupIDs()) == 0 {
@@ -357,12 +365,14 @@ func (n *Node) form() error {
 		}
 		next, err := m.advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
 		if err == nil && m.State == stateEmpty && next.State == statePromised {
+			// A promise cannot be withdrawn, so check for an existing cluster before making it.
 			var ok bool
 			if ok, err = n.strangers.mayFound(); !ok {
 				next = m
 			}
 		}
 		if err != nil {
+			// Only the operator can fix this. The node keeps running, and tries again after the next poll.
 			n.setProblem(err.Error())
 			return nil
 		}
@@ -396,6 +406,7 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 	if !m.member() {
 		return Roster{}, true
 	}
+	// Find the newest Roster of the formation, and the highest feature level that all nodes allow.
 	var newest Roster
 	level := allowedLevel(n.cfg.Store.FeatureLevel(), n.cfg.MaxFeatureLevel)
 	for _, p := range n.peers.members() {
@@ -407,6 +418,8 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 		}
 	}
 	if restored := n.record().Roster; m.State == stateFormed && m.Generation > 0 {
+		// The restore has listed all members of the backup as removed. The configured nodes take their place, and may
+		// reuse their names.
 		restored.Nodes = seedRoster(n.Name(), n.cfg.Peers).Nodes
 		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), restored.staying)
 		return restored, true
@@ -415,6 +428,7 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 		r := seedRoster(n.Name(), n.cfg.Peers)
 		r.Version, r.FeatureLevel = 1, level
 		if newest.Version > 0 {
+			// Another founder has formed first, and has already chosen the level.
 			r.FeatureLevel = newest.FeatureLevel
 		}
 		return r, true
@@ -433,6 +447,7 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 // setProblem logs why this node cannot join the cluster, once per change. "" means that it can.
 func (n *Node) setProblem(problem string) {
 	n.mu.Lock()
+	// A rollback is final, so no later problem replaces its message.
 	changed := n.problem != problem && !n.rolledBack
 	if changed {
 		n.problem = problem
@@ -446,6 +461,7 @@ func (n *Node) setProblem(problem string) {
 // maintainMembership advances formation, adopts a committed Roster and checks for removal whenever a peer's status arrives.
 func (n *Node) maintainMembership() {
 	for {
+		// Take the channel first, so that a status that arrives during the checks causes another round.
 		changed := n.peers.changed()
 		if err := errors.Join(n.form(), n.roster.adoptCommitted()); err != nil {
 			n.logger.Error("cannot persist the cluster membership", "error", err)

@@ -64,7 +64,8 @@ func (ps *peerSet) update(members, contacts []Peer) {
 	defer ps.mu.Unlock()
 	next := map[string]*peer{}
 	for i, want := range slices.Concat(members, contacts) {
-		p, member := ps.peers[want.Name], i < len(members)
+		p := ps.peers[want.Name]
+		member := i < len(members)
 		if p == nil || p.address != want.Address || p.since != want.Since || p.member != member {
 			p = &peer{name: want.Name, address: want.Address, since: want.Since, member: member, wake: make(chan struct{}, 1)}
 			p.state = peerState{name: p.name, address: p.address, received: time.Now()}
@@ -140,9 +141,12 @@ func (ps *peerSet) recordResponse(p *peer, s *status, requested time.Time) {
 	defer ps.mu.Unlock()
 	old, now := ps.copyState(p), time.Now()
 	if !old.live || old.last.Incarnation != s.Incarnation || old.last.Self != s.Self {
+		// The contact was broken: the peer was silent, has restarted, or has another directory.
 		p.state.since = now
 	}
-	p.state.last, p.state.requested, p.state.received, p.state.err = s, requested, now, ""
+	p.state.last = s
+	p.state.requested, p.state.received = requested, now
+	p.state.err = ""
 	p.state.refused = false
 	p.state.notAdded = false
 	ps.signal()
@@ -152,7 +156,9 @@ func (ps *peerSet) recordResponse(p *peer, s *status, requested time.Time) {
 func (ps *peerSet) recordError(p *peer, err error, refused bool) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
-	p.state.err, p.state.refused, p.state.failed = err.Error(), refused, time.Now()
+	p.state.err = err.Error()
+	p.state.refused = refused
+	p.state.failed = time.Now()
 	p.state.notAdded = errors.Is(err, ErrNotAdded)
 	ps.signal()
 }

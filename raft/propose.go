@@ -68,6 +68,7 @@ func (p *proposer) enqueue(x *proposal) error {
 		return ErrNotLeader
 	case len(p.queue) >= maxProposals,
 		p.bytes+len(x.data) > p.group.cfg.MaxProposalBytes && p.bytes > 0:
+		// An empty queue accepts a command of any size, which could otherwise never be proposed.
 		p.group.counts.overloaded.Add(1)
 		return ErrOverloaded
 	}
@@ -84,7 +85,8 @@ func (p *proposer) submit() {
 		if !ok {
 			return
 		}
-		env.time, env.kind = p.group.Now(), x.kind
+		env.time = p.group.Now()
+		env.kind = x.kind
 		inst := p.group.instance()
 		if inst == nil {
 			p.settle(x, nil, ErrNotLeader)
@@ -118,6 +120,8 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 		if p.closed && p.sent == len(p.queue) {
 			return nil, envelope{}, false
 		}
+		// A settled command that was not sent belongs to an epoch that has ended. It must not reach Raft, and the
+		// commands behind it wait until complete has removed it.
 		if p.paused == 0 && p.sent < len(p.queue) && p.sent < p.group.cfg.MaxInFlight && !p.queue[p.sent].settled {
 			x := p.queue[p.sent]
 			p.sent++
@@ -145,6 +149,7 @@ func (p *proposer) settle(x *proposal, result any, err error) {
 func (p *proposer) complete() {
 	for {
 		p.mu.Lock()
+		// Wait for the oldest command, even if later ones have settled. After close, the queue is still emptied.
 		for (len(p.queue) == 0 && !p.closed) || (len(p.queue) > 0 && !p.queue[0].settled) {
 			p.changed.Wait()
 		}
@@ -156,6 +161,7 @@ func (p *proposer) complete() {
 		p.queue[0] = nil
 		p.queue = p.queue[1:]
 		p.bytes -= len(x.data)
+		// The submitted commands are a prefix of the queue. If there are none, x failed before it was submitted.
 		if p.sent > 0 {
 			p.sent--
 		}
@@ -174,7 +180,9 @@ func (p *proposer) beginEpoch(term, n uint64) uint64 {
 		return 0
 	}
 	p.lastEpoch++
-	p.epoch, p.term, p.n = p.lastEpoch, term, n
+	p.epoch = p.lastEpoch
+	p.term = term
+	p.n = n
 	return p.epoch
 }
 
@@ -187,6 +195,7 @@ func (p *proposer) endEpoch(epoch uint64, err error) {
 	}
 	p.epoch = 0
 	p.group.clock.elapsed.follow()
+	// The submitted commands may still commit, so only Raft can settle those.
 	for _, x := range p.queue[p.sent:] {
 		if !x.settled {
 			x.settled, x.err = true, err
@@ -199,6 +208,7 @@ func (p *proposer) endEpoch(epoch uint64, err error) {
 
 // drain waits until no command is in flight.
 func (p *proposer) drain(ctx context.Context) error {
+	// A sync.Cond cannot wait for a context, so the end of ctx wakes the loop below.
 	defer context.AfterFunc(ctx, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()

@@ -109,6 +109,7 @@ func Recover(ctx context.Context, cfg RecoveryConfig) error {
 			return fmt.Errorf("repair the state: %w", err)
 		}
 	}
+	// Move Repair's commands from the logs into the snapshots.
 	for _, g := range r.groups {
 		if err := r.seal(ctx, g, g.state.Applied()); err != nil {
 			return err
@@ -182,12 +183,14 @@ func (r *recovery) check() error {
 func (r *recovery) mark() error {
 	n := r.node
 	if n.record().Recovering {
+		// Keep the first attempt's Survivor, because that attempt may have replaced the configuration since.
 		return nil
 	}
 	self, _ := n.record().Roster.Node(n.Name())
 	_, index := rosterConfiguration(n.cfg.Store)
 	return n.updateRecord(func(rec *nodeRecord) {
-		rec.Recovering, rec.Survivor = true, survivor{Directory: n.self, Since: self.Since, Config: index}
+		rec.Recovering = true
+		rec.Survivor = survivor{Directory: n.self, Since: self.Since, Config: index}
 	})
 }
 
@@ -215,7 +218,8 @@ func (r *recovery) applyLogs(ctx context.Context) error {
 			if _, err := applyStored(g, index); err != nil {
 				return err
 			}
-			if done++; r.cfg.Progress != nil {
+			done++
+			if r.cfg.Progress != nil {
 				r.cfg.Progress(done, total)
 			}
 		}
@@ -255,7 +259,8 @@ func applyStored(g *Group, index uint64) (any, error) {
 
 // skipAhead chooses the new formation's first term and index, and moves every group there.
 func (r *recovery) skipAhead(ctx context.Context) error {
-	now, term := r.node.cfg.Clock(), max(r.node.record().Membership.Generation, r.cfg.Source.Generation)
+	now := r.node.cfg.Clock()
+	term := max(r.node.record().Membership.Generation, r.cfg.Source.Generation)
 	for _, g := range r.groups {
 		_, pos, _ := g.fsm.current()
 		term = max(term, g.log.Term(), pos.term)
@@ -302,8 +307,11 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 	if i < 0 {
 		return nil, fmt.Errorf("there is no group %d", group)
 	}
-	g, now := r.groups[i], r.node.cfg.Clock()
+	g := r.groups[i]
+	now := r.node.cfg.Clock()
 	_, pos, _ := g.fsm.current()
+	// Number the command as a leader of the new term would, or the fsm would treat it as void. Like a new leader, the
+	// first command also moves elapsed time past that of the last one.
 	e := envelope{term: r.term, n: 1, time: cmp.Or(pos.clock, now.UnixMilli()) + 1}
 	if pos.term == r.term {
 		e.n, e.time = pos.n+1, pos.clock
@@ -320,8 +328,13 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 func (r *recovery) finish() error {
 	m := membership{State: stateRestored, Initial: []string{r.node.self}, Formation: formationID(rand.Text(), nil), Generation: r.term}
 	if old := r.node.record().Membership; !r.cfg.Restored {
-		m.State, m.NoPeerJoined, m.Predecessors = stateFormed, true, append(slices.Clone(old.Predecessors), old.Formation)
-		m.Pending, m.Survivors = true, append(slices.Clone(old.Survivors), r.node.record().Survivor)
+		// A recovered directory forms at once, as the successor of its old formation, but starts pending; see
+		// lineage.go.
+		m.State = stateFormed
+		m.NoPeerJoined = true
+		m.Predecessors = append(slices.Clone(old.Predecessors), old.Formation)
+		m.Pending = true
+		m.Survivors = append(slices.Clone(old.Survivors), r.node.record().Survivor)
 	}
 	next := nodeRecord{Version: journalVersion, Membership: m, Roster: r.roster()}
 	if err := r.cfg.Store.RequireFeatureLevel(next.Roster.FeatureLevel); err != nil {
@@ -341,12 +354,15 @@ func (r *recovery) roster() Roster {
 		return roster
 	}
 	rec := n.record()
+	// The log that was just applied may have held a newer Roster than the journal.
 	old := rec.Roster
 	if e := r.groups[0].fsm.roster.Load(); e != nil && e.Formation == rec.Membership.Formation && e.Roster.Version > old.Version {
 		old = e.Roster
 	}
+	// This node is the only voter, so it must stay and lead, whatever the old Roster says.
 	self, _ := old.Node(n.Name())
-	self.Name, self.Leaving, self.Drained = n.Name(), false, false
+	self.Name = n.Name()
+	self.Leaving, self.Drained = false, false
 	if c, ok := (Roster{Nodes: r.cfg.Peers}).Node(self.Name); ok && (c.Address != self.Address || c.Router != self.Router) {
 		self.Address, self.Router, self.Moved = c.Address, c.Router, true // the volume is on another machine now
 	}
@@ -356,6 +372,7 @@ func (r *recovery) roster() Roster {
 		switch {
 		case p.Name == self.Name:
 		case p.Leaving:
+			// The new groups have no replica of this node, so its removal is complete.
 			roster.Removed = append(roster.Removed, p.Name)
 		default:
 			roster.Nodes = append(roster.Nodes, p)

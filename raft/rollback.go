@@ -49,8 +49,10 @@ func (n *Node) verifyIncarnation(directory string, o incarnation, reported *stat
 	case ok && seen == o:
 		return nil
 	case ok && o.Number <= seen.Number:
+		// Another run has already used this number or a higher one.
 		return errRolledBack
 	}
+	// The incarnation is new. That is a restart, unless the replicas have less than this node has observed.
 	if err := n.observationsOf(directory).check(reported); err != nil {
 		n.peers.pollNow(nodeOf(directory))
 		return err
@@ -81,6 +83,7 @@ func (k observations) check(reported *status) error {
 			return errUnverified
 		case g.Replica != known.Replica || g.Opened == nil: // a new replica, or a damaged one
 		case g.Opened.Term < known.Term || g.Opened.Last < known.Commit:
+			// The log is compared with the commit index, because a leader may rightly truncate any later entries.
 			return errRolledBack
 		}
 	}

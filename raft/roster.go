@@ -248,6 +248,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	if !rec.Membership.member() || formation != rec.Membership.Formation || r.Version <= rec.Roster.Version {
 		return nil
 	}
+	// Being listed is not enough. If the name was removed and added again, it belongs to another directory.
 	if !r.retains(rec.Roster, n.Name()) {
 		n.exclude(fmt.Sprintf("node %s is no longer a member of the cluster; to use the machine again, move the data "+
 			"directory away, start with an empty one, and run \"posthouse cluster add\"", n.Name()))
@@ -256,6 +257,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	if err := n.requireFeatureLevel(r); err != nil {
 		return err
 	}
+	// Rollback detection forgets the directories of the nodes that this Roster removes.
 	gone := func(directory string) bool { return !r.retains(rec.Roster, nodeOf(directory)) }
 	err := n.updateRecord(func(rec *nodeRecord) {
 		rec.Roster = r
@@ -294,6 +296,8 @@ func (rs *rosterStore) update(ctx context.Context, change func(Roster) (Roster, 
 		return Roster{}, fmt.Errorf("wait for another change of the member list: %w: %w", ErrTimeout, ctx.Err())
 	}
 	done := make(chan error, 1)
+	// The proposal's outcome frees the slot, not the return of this call. After a timeout the version may still commit,
+	// and no other may be derived until that is known.
 	finish := func(_ any, err error) {
 		<-rs.changing
 		done <- err
@@ -325,6 +329,7 @@ func (rs *rosterStore) propose(change func(Roster) (Roster, error), done func(an
 	if epoch == 0 {
 		return false, ErrNotLeader
 	}
+	// The journal may lag behind the replica, and the next version must build on the latest committed one.
 	if err := rs.adoptCommitted(); err != nil {
 		return false, err
 	}
@@ -376,6 +381,7 @@ func sameFormation(nodes []*status) []*status {
 // groupLeader returns the status of a group's leader and of its replica, or nil if none of nodes leads in the highest
 // term that they report.
 func groupLeader(group uint32, nodes []*status) (node *status, replica *groupStatus) {
+	// A deposed leader may still report that it leads. The highest term among the running voters exposes it.
 	var term uint64
 	for _, s := range nodes {
 		if gs := s.group(group); gs != nil && slices.Contains(gs.Voters, gs.Replica) {

@@ -72,6 +72,8 @@ func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
 	if err := checkNames(c); err != nil {
 		return r, err
 	}
+	// Removals come first, so that an added node can take the address of the one it replaces, and its place under
+	// maxMembers.
 	steps := []func(RosterChange) error{k.remove, k.move, k.add, k.drain, k.raiseLevel}
 	for _, step := range steps {
 		if err := step(c); err != nil {
@@ -159,7 +161,8 @@ func (k *changeCheck) remove(c RosterChange) error {
 		if err != nil {
 			return err
 		}
-		p.Leaving, k.removed = true, append(k.removed, name)
+		p.Leaving = true
+		k.removed = append(k.removed, name)
 	}
 	return nil
 }
@@ -198,6 +201,7 @@ func (k *changeCheck) add(c RosterChange) error {
 			return refuse("%s is already a member, so it cannot replace %s; name a new node, or shrink the cluster with "+
 				"`posthouse cluster remove`", p.Name, strings.Join(k.removed, ", "))
 		case exists && old.Address == p.Address && old.Router == p.Router:
+			// The change repeats an addition that has taken effect.
 			continue
 		case exists && old.Address == p.Address:
 			return refuse("%s is already a member, with the router address %s instead of %s; to change that, run "+
@@ -218,6 +222,7 @@ func (k *changeCheck) add(c RosterChange) error {
 		if s.Membership.member() {
 			return refuseData(p)
 		}
+		// A name that is used again counts as Moved, because Config.Peers may still have the former member's addresses.
 		removed := slices.Contains(k.next.Removed, p.Name)
 		k.next.Removed = slices.DeleteFunc(k.next.Removed, func(name string) bool { return name == p.Name })
 		k.next.Nodes = append(k.next.Nodes, Peer{Name: p.Name, Address: p.Address, Router: p.Router, Since: k.next.Version, Moved: removed})
@@ -355,10 +360,12 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	if leader == nil {
 		return name + " is not running; try again when the cluster is ready"
 	}
+	// A voter runs only if its node has responded, still has that very replica, and has Raft open.
 	running := slices.DeleteFunc(slices.Clone(leader.Voters), func(id string) bool {
 		s := k.live(nodeOf(id))
 		return s == nil || s.group(group) == nil || s.group(group).Replica != id || len(s.group(group).Voters) == 0
 	})
+	// Sort the nodes that stay. problems describes the unfit ones that vote, and absent the unfit ones that do not.
 	var problems, absent []string
 	healthy := 0
 	for _, p := range k.staying() {
@@ -379,9 +386,11 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	case !slices.ContainsFunc(running, func(id string) bool { return k.next.departing(nodeOf(id)) }):
 		return "" // the quorum does not depend on the nodes that leave
 	case healthy <= len(problems):
+		// The healthy nodes would not be a majority of the voters that remain.
 		return fmt.Sprintf("%s would lose its quorum, because %s; repair or remove those nodes first", name,
 			strings.Join(slices.Concat(problems, absent), " and "))
 	case len(absent) > 0:
+		// groupView.nextRemoval would wait for these nodes indefinitely, and a removal cannot be canceled.
 		return fmt.Sprintf("a running voter leaves only after all other members vote, but %s; repair or remove those nodes first",
 			strings.Join(absent, " and "))
 	}

@@ -78,6 +78,7 @@ func pinAllowance(room, sent, size int64) int64 {
 // they are, and would not if they were held back. rate is that of the copy, in bytes per second.
 func (g *Group) needsSlowerPublishers(export *storage.Export, sent, size int64, rate float64) bool {
 	if sent <= g.log.BytesAfter(export.Header().Index) {
+		// The copy is no faster than the publishers, and a slow follower must not slow the cluster (G8).
 		return false
 	}
 	used, room := g.pinUsage()
@@ -114,10 +115,12 @@ func (o *snapshotSender) review() {
 	for to, s := range o.transfers {
 		r, member := reports[to]
 		s.observe(r, leads)
+		// A case that does not continue the loop ends the transfer, which releases its pin.
 		switch {
 		case !s.reached() && (member || s.attempts > 0):
 			continue // it pins nothing
 		case !member:
+			// The follower was removed from the group.
 		case s.phase == phaseReplaying && g.withinTrailing(s.replayed):
 			// The follower has caught up.
 		case s.attempts == 0 && time.Since(s.lastActive) > g.cfg.transferExpiry():

@@ -86,6 +86,7 @@ func (in *snapshotReceiver) receive(t *transferStream) error {
 		return err
 	}
 	if g.hasApplied(o.Index) || in.stagedFor(o.Header) {
+		// The live state covers the snapshot, or an earlier attempt has staged it. The leader can send InstallSnapshot.
 		return t.send(messageStaged, nil)
 	}
 	g.caughtUp.Store(false)
@@ -141,6 +142,7 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err
 		}
 		switch _, err := im.Put(chunk); {
 		case errors.Is(err, storage.ErrChunk) && corrupt < 3:
+			// The import has not advanced, so the next round requests the same chunk again.
 			corrupt++
 		case err != nil:
 			return err
@@ -150,8 +152,11 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err
 		}
 	}
 	in.mu.Lock()
-	if keep = !in.closed; keep {
-		in.staged, in.header, in.stagedAt = im, o.Header, time.Now()
+	keep = !in.closed
+	if keep {
+		in.staged = im
+		in.header = o.Header
+		in.stagedAt = time.Now()
 	}
 	in.mu.Unlock()
 	if !keep {
@@ -186,7 +191,8 @@ func (in *snapshotReceiver) dropStaged() {
 func (in *snapshotReceiver) expire() {
 	applied, _, _ := in.group.fsm.current()
 	in.mu.Lock()
-	header, late := in.header, time.Since(in.stagedAt) > in.group.cfg.transferExpiry()
+	header := in.header
+	late := time.Since(in.stagedAt) > in.group.cfg.transferExpiry()
 	obsolete := in.staged != nil && in.stream == nil && (applied >= header.Index || late)
 	in.mu.Unlock()
 	if obsolete && in.group.ctx.Err() == nil {
@@ -277,6 +283,7 @@ func (g *Group) install(meta *hraft.SnapshotMeta) error {
 		g.setLastSnapshot(meta.Index, meta.Term)
 		return nil
 	} else if im != nil {
+		// The replica has reached the snapshot's index meanwhile, so the staged state is not needed.
 		_ = im.Abort()
 	}
 	if !g.hasApplied(meta.Index) {

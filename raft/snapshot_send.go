@@ -91,6 +91,7 @@ func (o *snapshotSender) begin(to string, index uint64) *transfer {
 	defer o.mu.Unlock()
 	s := o.transfers[to]
 	if s == nil || s.index != index {
+		// A retry for the same snapshot keeps its transfer and export, so that the follower can resume.
 		if s != nil {
 			s.closeExport()
 		}
@@ -172,6 +173,7 @@ func (o *snapshotSender) exportOf(inst *instance, s *transfer, to string) (*stor
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.transfers[to] != s {
+		// The transfer was removed or replaced during the flush, so nothing would close this export.
 		_ = e.Close()
 		return nil, storage.ErrExportGone
 	}

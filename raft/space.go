@@ -104,11 +104,14 @@ func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
 	_, healthy := sg.healthyPeers()
 	applied, _, _ := g.fsm.current()
 	lags := func(gs *groupStatus) bool { return gs.Applied <= applied || gs.Last < g.log.Last() }
+	// Every other member must be a healthy voter that is ahead, and at least two such copies must remain.
 	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers.members()), 2) || slices.ContainsFunc(healthy, lags) {
 		return false
 	}
 	_, freed, err := g.state.DiskUsage()
 	space := g.cfg.Store.PollSpace()
+	// Discarding must be both necessary and sufficient: the copy does not fit beside this replica, and in its place it
+	// leaves a disk that is not full.
 	left := space.Free - leaderSize
 	return err == nil && !space.Waiting && left < sg.minFree() && left+freed >= g.cfg.Store.FullSpace()
 }

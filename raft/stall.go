@@ -124,10 +124,12 @@ func (r stallReports) stranded(node string, voters []string) bool {
 // stalled, or if no candidate would do better.
 func (r stallReports) replacements(leader string, voters, candidates []string) (best []string) {
 	own := r.score(leader, voters, Stall.stalled)
+	// The leader is a suspect if a voter's work is stuck at it, or if it has stalls with a majority of the voters.
 	reported := slices.ContainsFunc(voters, func(v string) bool { return r.has(v, leader, Stall.stalled) })
 	if !reported && own <= len(voters)/2 {
 		return nil // the leader merely waits for a faulty follower
 	}
+	// A successor needs a strictly lower score. Its recent stalls count too; see suspectTimeout and Stall.Recovered.
 	lowest := own - 1
 	for _, c := range candidates {
 		switch score := r.score(c, voters, Stall.recent); {
@@ -176,6 +178,8 @@ func (g *Group) recordHandover(h handover) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	at := time.Now().Add(-h.Age)
+	// Copies of one record differ a little in their time, because Age omits the transit. Within a term, only a much
+	// later time means a new attempt.
 	if h.Term > g.handover.Term || (h.Term == g.handover.Term && at.Sub(g.handoverAt) > handoverInterval/2) {
 		g.handover, g.handoverAt = h, at
 	}
@@ -184,8 +188,11 @@ func (g *Group) recordHandover(h handover) {
 // replaceStalledLeader hands the leadership to one of candidates if this leader is stalled, and reports whether it
 // tried.
 func (inst *instance) replaceStalledLeader(stalls stallReports, voters, candidates []string) bool {
-	g, term := inst.group, inst.raft.CurrentTerm()
-	self, last := g.node.Name(), g.lastHandover()
+	g := inst.group
+	term := inst.raft.CurrentTerm()
+	self := g.node.Name()
+	last := g.lastHandover()
+	// A fault of the control streams comes first, because it also hides the peers' stall reports.
 	best, stalledWith := inst.betterConnected()
 	if len(best) == 0 {
 		best = stalls.replacements(self, voters, candidates)
@@ -197,6 +204,7 @@ func (inst *instance) replaceStalledLeader(stalls stallReports, voters, candidat
 	eligible := map[string]bool{}
 	best = preferUndrained(g.node.roster.current(), best)
 	for _, node := range best {
+		// Avoid the node that stalled last time, unless it is the only choice.
 		eligible[node] = len(best) == 1 || !last.penalizes(node)
 	}
 	to, _ := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
@@ -223,7 +231,9 @@ func (g *Group) Stalled() string {
 	if g.node.space().Waiting {
 		return "" // a full disk is backpressure, and is reported as such
 	}
-	self, leader, stalls := g.node.Name(), g.Leadership().LeaderNode, g.stallReports()
+	self := g.node.Name()
+	leader := g.Leadership().LeaderNode
+	stalls := g.stallReports()
 	for _, s := range stalls[self] {
 		if s.stalled() && (s.Node == leader || (s.Node == self && s.Group == g.id)) {
 			return fmt.Sprintf("work at node %s has made no progress for %v", s.Node, s.For.Truncate(time.Second))

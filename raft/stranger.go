@@ -42,25 +42,40 @@ type strangerWatch struct {
 
 // notice records the caller if it is a stranger. It then returns the explanation for the caller, and otherwise "".
 func (w *strangerWatch) notice(from, formation string) string {
-	n, name := w.node, nodeOf(from)
+	n := w.node
+	name := nodeOf(from)
 	rec := n.record()
-	own, removed := rec.Membership, slices.Contains(rec.Roster.Removed, name)
+	own := rec.Membership
+	removed := slices.Contains(rec.Roster.Removed, name)
 	switch {
 	case formation == "" || !validName(name) || name == n.Name() || n.peers.member(name) != nil:
+		// The caller is not a stranger: it belongs to no cluster, has no usable name of its own, or is a listed member.
 		return ""
 	case formation == own.Formation:
+		// The caller belongs to this node's own formation, but the Roster does not list it.
 		if removed || len(rec.Roster.Nodes) > 1 {
+			// A former member may still call. And a node with other members may just have missed an addition, which it
+			// will learn from them.
 			return ""
 		}
+		// A single member commits every addition itself, so only an old copy of its directory can lack one.
 		n.stopRolledBack()
 		return "its data directory is a copy from before the cluster grew; move that away, and start it with a " +
 			"cluster.nodes that lists the members"
 	case own.Pending && !removed && slices.Contains(own.Predecessors, formation):
+		// The original cluster added the caller after this directory's last Roster, so the recovery used outdated data.
+		// The recorded call keeps this node pending; see mayConfirm.
 		w.record(name)
 		return errPending.Error()
-	case own.Generation > 0 || own.State == stateRestored || (own.member() && !n.roster.singleMember()):
+	case own.Generation > 0 || own.State == stateRestored:
+		// An operator recovered or restored this cluster on purpose, and members of the earlier one may still call.
+		return ""
+	case own.member() && !n.roster.singleMember():
+		// Other members agreed to this cluster, so this node did not form it alone by mistake.
 		return ""
 	}
+	// This node has either not formed a cluster yet, which mayFound now keeps it from doing alone, or has formed one
+	// alone before the stranger's first call.
 	first := w.record(name)
 	if !own.member() {
 		return "it has an empty data directory, and its cluster.nodes does not list the members; correct that and restart it"
@@ -93,8 +108,11 @@ func (w *strangerWatch) latest() (name string, called time.Time) {
 func (w *strangerWatch) mayFound() (bool, error) {
 	n := w.node
 	if len(n.names) > 1 || n.cfg.Listener == nil {
+		// A node with configured peers needs their agreement anyway, and no stranger can call a node without a
+		// listener.
 		return true, nil
 	}
+	// The call never expires here: the existing cluster still has its data when its members fall silent.
 	if name, _ := w.latest(); name != "" {
 		return false, fmt.Errorf("cluster.nodes lists only this node, but node %s of an existing cluster with the same name has "+
 			"contacted it; list that cluster's members in cluster.nodes and restart, or set another cluster.id for a new cluster", name)

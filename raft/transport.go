@@ -82,7 +82,8 @@ func (t *transport) serve(accepted net.Conn) {
 		return
 	}
 	defer st.Close()
-	c, responses := newRPCConn(st), make(chan hraft.RPCResponse, 1)
+	c := newRPCConn(st)
+	responses := make(chan hraft.RPCResponse, 1)
 	for err == nil {
 		rpc := hraft.RPC{Reader: strings.NewReader(""), RespChan: responses}
 		if rpc.Command, err = c.readRequest(); err != nil {
@@ -92,6 +93,7 @@ func (t *transport) serve(accepted net.Conn) {
 		if req, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok && isHeartbeat(req) {
 			own = t.inst.group.reach()
 		}
+		// If admit refuses the RPC, it has already put the response into the channel.
 		if t.admit(rpc) {
 			select {
 			case t.rpcs <- rpc:

@@ -23,6 +23,7 @@ func (inst *instance) prepareAppend(args *hraft.AppendEntriesRequest) error {
 	if len(args.Entries) == appendEntries {
 		args.Entries = inst.extend(args.Entries) // the library reads the sent entries from args
 	}
+	// This check must follow the last read of the log. If the term still holds, no other leader has changed the log.
 	if inst.raft.CurrentTerm() != args.Term {
 		return ErrNotLeader
 	}
@@ -41,7 +42,8 @@ func (inst *instance) extend(entries []*hraft.Log) []*hraft.Log {
 		if inst.logs.GetLog(next, e) != nil {
 			break // the library handles the error in its next append
 		}
-		entries, bytes = append(entries, e), bytes+len(e.Data)
+		entries = append(entries, e)
+		bytes += len(e.Data)
 	}
 	return entries
 }

@@ -65,11 +65,15 @@ func newRPCConn(c net.Conn) *rpcConn {
 func (c *rpcConn) call(req rpcRequest) (resp rpcResponse, err error) {
 	var entries []*hraft.Log
 	if req.Append != nil {
+		// Encode copies of the request and its entries, without the data. The originals belong to Raft.
 		head := *req.Append
-		entries, head.Entries, req.Append = head.Entries, make([]*hraft.Log, len(head.Entries)), &head
+		entries = head.Entries
+		head.Entries = make([]*hraft.Log, len(entries))
+		req.Append = &head
 		for i, e := range entries {
 			withoutData := *e
-			withoutData.Data, head.Entries[i] = nil, &withoutData
+			withoutData.Data = nil
+			head.Entries[i] = &withoutData
 		}
 	}
 	if err := c.enc.Encode(&req); err != nil {

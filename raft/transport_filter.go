@@ -23,6 +23,8 @@ func (t *transport) admit(rpc hraft.RPC) bool {
 			return false
 		}
 		if len(req.Entries) > 0 && g.space.refusesEntries() {
+			// Requests without entries still pass, so the replica keeps its leader while it falls behind; see
+			// spaceGuard.
 			g.caughtUp.Store(false)
 			rpc.Respond(nil, errDiskFull)
 			return false
@@ -94,9 +96,10 @@ func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshotPoi
 		return // Raft can compare the previous entry
 	}
 	covered := min(snap.index-prev, n) // entries that the snapshot covers
-	switch {
-	case covered > 0 && prev+covered == snap.index && req.Entries[covered-1].Term != snap.term,
-		covered == 0 && prev == snap.index && req.PrevLogTerm != snap.term:
+	// Only the term at the snapshot's index is known. That index may be an entry of the request, or prev.
+	entryConflicts := covered > 0 && prev+covered == snap.index && req.Entries[covered-1].Term != snap.term
+	prevConflicts := covered == 0 && prev == snap.index && req.PrevLogTerm != snap.term
+	if entryConflicts || prevConflicts {
 		return // conflicts with committed entries; let Raft reject it
 	}
 	req.Entries = req.Entries[covered:]

@@ -72,9 +72,11 @@ func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest,
 	var due time.Time
 	switch f, heartbeat := p.followers[id], isHeartbeat(args); {
 	case p.urgent > 0:
+		// A log write or a leadership transfer needs the replication goroutines, so nothing is delayed.
 	case heartbeat && p.verifying == 0:
 		due = tick.Next(f.heartbeat, p.interval)
 	case !heartbeat && args.Term == f.term && args.LeaderCommitIndex == f.commit:
+		// The follower has already acknowledged this commit index.
 		due = tick.Next(start, repeatInterval)
 	}
 	if p.changed == nil {
@@ -96,6 +98,7 @@ func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, 
 	case isHeartbeat(args):
 		f.heartbeat = sent
 	case len(args.Entries) == 0:
+		// A follower commits only as far as the request proves its log; see adaptAppend.
 		f.term, f.commit = args.Term, min(args.LeaderCommitIndex, args.PrevLogEntry)
 	}
 	p.followers[id] = f
@@ -105,7 +108,8 @@ func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, 
 func (p *idlePacer) add(counter *int, delta int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if *counter += delta; delta > 0 {
+	*counter += delta
+	if delta > 0 {
 		p.notifyLocked()
 	}
 }

@@ -42,6 +42,7 @@ func (g *Group) logLimits() logLimits {
 	}
 	l.usualBytes = 2 * (l.snapshotBytes + l.trailingBytes)
 	if g.cfg.Store.Space().Level == storage.SpaceFull {
+		// Keep what live followers lack, since they would otherwise need a snapshot.
 		needed := l.trailingBytes / 8
 		for _, r := range g.Reports() {
 			if r.Live {

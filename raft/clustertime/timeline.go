@@ -86,6 +86,8 @@ func (t *Timeline) Deadline(start, age int64) int64 { return max(add(start-t.ski
 
 // Cutoff returns the latest elapsed time that has at least the given age at now.
 func (t *Timeline) Cutoff(now, age int64) int64 {
+	// Go back through the jumps, newest first. Each one after the cutoff supplies a part of the age, and so moves the
+	// cutoff later. It ages only what was stored before it, so the cutoff cannot move past its After.
 	cutoff, limit := now-age, int64(math.MaxInt64)
 	for _, j := range slices.Backward(t.orZero().Confirmed) {
 		if cutoff > j.After {
@@ -145,16 +147,19 @@ func (t *Timeline) Skew(wall, now int64) int64 { return wall - now - t.orZero().
 func (t *Timeline) WithJump(j Jump) *Timeline {
 	next := t.clone()
 	if next.Reversal != nil {
+		// The jump may restore one that was just canceled, so it must not age what was stored since that one.
 		j.After = min(j.After, next.Reversal.After)
 	}
 	for n := len(next.Pending); n > 0 && abs(j.Size) > Tolerance; n-- {
 		last := &next.Pending[n-1]
 		if (last.Size < 0) == (j.Size < 0) {
+			// All pending jumps have the same sign, so there is nothing to cancel.
 			break
 		}
 		j.After = min(j.After, last.After)
 		next.Reversal = &Reversal{Offset: t.Offset + t.ExpirySkew(), After: j.After, Seen: j.Seen}
 		if abs(last.Size) > abs(j.Size)+Tolerance {
+			// j cancels only a part of the last jump, and is used up.
 			last.Size += j.Size
 			return next
 		}
@@ -163,9 +168,11 @@ func (t *Timeline) WithJump(j Jump) *Timeline {
 	}
 	switch n := len(next.Pending); {
 	case abs(j.Size) <= Tolerance:
+		// The remainder is drift.
 	case n < maxJumps:
 		next.Pending = append(next.Pending, j)
 	default:
+		// The list is full. Merge j into the newest jump, whose wait starts again.
 		next.Pending[n-1].Size += j.Size
 		next.Pending[n-1].Seen = j.Seen
 	}
@@ -193,12 +200,15 @@ func (t *Timeline) Confirm(seenBy int64) *Timeline {
 	return next
 }
 
+// confirm makes a jump effective. All of it moves Offset, but only the part that was time passing adds to ages.
 func (t *Timeline) confirm(j Jump) {
 	passed := j.Size
 	switch {
 	case j.Size < 0:
+		// Ages never decrease. Remember the step, so that its correction does not count as time passing.
 		t.SetBack -= j.Size
 	case j.After+t.Offset < unsetClock:
+		// The clocks were set for the first time, which says nothing about how much time has passed.
 		passed, t.SetBack = 0, 0
 	case j.Size >= t.SetBack/2:
 		// Clocks that were set back have probably been corrected, which is not time passing. A much smaller jump is
