@@ -72,6 +72,7 @@ func (b *Batch) CopyReference(applying uint64, key []byte, p Pointer, value []by
 
 func (b *Batch) setReference(suffix, key []byte, p Pointer, value []byte) {
 	if p.Index != b.index || !bytes.Equal(suffix, b.suffix) {
+		// The reference belongs to another summary. References are set consecutively, so the current one is complete.
 		b.writeSummary()
 		b.index, b.suffix = p.Index, suffix
 	}
@@ -148,9 +149,13 @@ func (b *Batch) Commit(applied uint64) error {
 	disk.Point(st.s.cfg.FS, "commit.before")
 	b.writeSummary()
 	st.commit(b.batch(), applied)
-	st.deletedRanges = append(st.deletedRanges, b.deleted[:min(len(b.deleted), maxDeletedRanges-len(st.deletedRanges))]...)
+	// Ranges beyond the limit are dropped. The collector sees that the list is full, and checks every extent again.
+	room := maxDeletedRanges - len(st.deletedRanges)
+	st.deletedRanges = append(st.deletedRanges, b.deleted[:min(len(b.deleted), room)]...)
 	st.copied = st.copied.union(b.copied)
-	b.b, b.deleted, b.copied = nil, nil, keyRun{}
+	b.b = nil
+	b.deleted = nil
+	b.copied = keyRun{}
 	disk.Point(st.s.cfg.FS, "commit.done")
 	st.s.metrics.apply.Observe(time.Since(start).Seconds())
 	return nil
@@ -169,7 +174,10 @@ func (st *State) commit(b *pebble.Batch, applied uint64) {
 func (b *Batch) Close() {
 	if b.b != nil {
 		b.st.s.fail("cannot close batch", b.b.Close())
-		b.b, b.summary, b.deleted, b.copied = nil, summary{}, nil, keyRun{}
+		b.b = nil
+		b.summary = summary{}
+		b.deleted = nil
+		b.copied = keyRun{}
 	}
 }
 

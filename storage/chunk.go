@@ -111,7 +111,7 @@ func (c *chunkWriter) add(key, value []byte) {
 func (c *chunkWriter) finish(p exportPosition, last bool) (chunk []byte, sum uint64) {
 	binary.BigEndian.PutUint32(c.b[chunkHeaderLen-4:], c.count)
 	if last {
-		c.b[1+16+8] = chunkLast
+		c.b[1+16+8] = chunkLast // the flags
 		c.b = binary.BigEndian.AppendUint64(c.b, p.keys+uint64(c.count))
 		c.b = binary.BigEndian.AppendUint64(c.b, p.bytes+c.bytes)
 	}
@@ -168,8 +168,11 @@ func (c *chunkReader) next() (key, value []byte, ok bool) {
 // verify checks the whole chunk before any of it is used: the keys ascend, no bytes are left over, and a last chunk has
 // the right totals. It returns the position after the chunk.
 func (c chunkReader) verify(p exportPosition) (exportPosition, error) {
-	count, prev := uint64(0), p.key
+	// The receiver is a copy, so the caller can read the chunk again from its start.
+	var count uint64
+	prev := p.key
 	for key, _, ok := c.next(); ok; key, _, ok = c.next() {
+		// The order also holds across chunks. Only the export's first key has no predecessor.
 		if p.keys+count > 0 && string(key) <= string(prev) {
 			return p, fmt.Errorf("%w: keys are out of order", ErrChunk)
 		}
@@ -210,7 +213,17 @@ func (v *ChunkVerifier) Verify(chunk []byte) (last bool, err error) {
 
 // isExported reports whether key, without the group's number, is one that an export can contain.
 func isExported(key []byte) bool {
+	if len(key) == 0 {
+		return false
+	}
 	n := groupLen + len(key)
-	return len(key) > 0 &&
-		(key[0] == stateUser || (key[0] == stateSummary && n >= summaryKeyLen) || (key[0] == statePayload && n == payloadKeyLen))
+	switch key[0] {
+	case stateUser:
+		return true
+	case stateSummary:
+		return n >= summaryKeyLen // a supplement has a longer key
+	case statePayload:
+		return n == payloadKeyLen
+	}
+	return false // the receiver writes its own metadata; see stageMeta
 }

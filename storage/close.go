@@ -16,6 +16,7 @@ func (s *Store) Close() error {
 	s.closeOnce.Do(func() {
 		s.closing.Store(true)
 		done := make(chan error, 1)
+		// After a failure, shutdown would wait forever for the call that is blocked in fatal.
 		if s.Err() == nil {
 			go func() { done <- s.shutdown() }()
 		}
@@ -29,6 +30,7 @@ func (s *Store) Close() error {
 				s.closeErr = fmt.Errorf("storage was not closed cleanly: %w", s.Err())
 				return
 			case <-tick.C:
+				// shutdown may be waiting for the blocked writer, or may be that writer.
 				if s.space.hasWaiters() {
 					s.closeErr = errors.New("storage was not closed cleanly: disk is full")
 					return

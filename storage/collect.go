@@ -51,6 +51,7 @@ type extent struct {
 }
 
 // remaining returns the size of the live payloads. Between checks it is an estimate.
+// It assumes that the payloads shrink in proportion to the references.
 func (e *extent) remaining() int64 {
 	return int64(float64(e.live-e.deleted) / float64(max(e.live, 1)) * float64(e.liveSize))
 }
@@ -80,7 +81,8 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 	states := s.openStates()
 	limits, copied := make([]uint64, len(states)), make([]keyRun, len(states))
 	for i, st := range states {
-		limits[i], copied[i] = st.retiredThrough(), st.takeCopied()
+		limits[i] = st.retiredThrough()
+		copied[i] = st.takeCopied()
 	}
 	now = s.stateDB.NewSnapshot()
 	for i, st := range states {
@@ -95,6 +97,7 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 	var hasExtents, hasObsolete bool
 	for i, st := range states {
 		deadline := time.Now().Add(collectTime)
+		// Each check takes the lock anew, so that an import or a Reseed waits for at most one check.
 		for more := true; more && s.ctx.Err() == nil && time.Now().Before(deadline); {
 			st.withCollector(func(c *collector) { more = c.checkDue() || c.checkNext(limits[i]) })
 		}
@@ -104,12 +107,14 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 			hasObsolete = hasObsolete || (len(c.obsolete) > 0 && !s.isExporting(st))
 		})
 	}
+	// Without the flush, a crash could bring back references to the deleted segments. One flush serves all groups.
 	if hasObsolete && s.flushState(s.ctx) == nil {
 		for _, st := range states {
 			st.withCollector((*collector).deleteObsolete)
 		}
 	}
 	if !hasExtents {
+		// The next round has no extent to charge deletions to, and a snapshot would keep deleted keys on disk.
 		s.fail("cannot close snapshot", now.Close())
 		return nil
 	}
@@ -135,9 +140,11 @@ func (st *State) retiredThrough() uint64 {
 	if l.damage != nil {
 		return 0
 	}
+	// A segment is collected as a whole, so stop before the first one that has an entry in the log or an unapplied one.
 	if i := slices.IndexFunc(l.list.segments, func(g *segment) bool { return !g.retired() || g.last > limit }); i >= 0 {
 		limit = min(limit, l.list.segments[i].first-1)
 	}
+	// The payloads of an imported snapshot are in the state database, whatever segments exist.
 	return max(limit, restored.Index)
 }
 
@@ -149,16 +156,21 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 		return
 	}
 	if len(ranges) >= maxDeletedRanges {
-		c.next, c.extents = 0, nil
+		// Commit may have dropped ranges, so the counts would be too low. Start over, as after a restart.
+		c.next = 0
+		c.extents = nil
 		return
 	}
 	for _, r := range ranges {
 		i := 0
+		// The deleted references are still visible in the previous snapshot. Their pointers ascend within a range, so
+		// the extent of the previous reference usually matches, and none matches once the last extent is passed.
 		c.st.scan(before, r.Start, r.End, func(_, value []byte) (bool, error) {
 			p, _, err := CutPointer(value)
 			if e := &c.extents[i]; p.Index < e.first || p.Index > e.last {
 				i, _ = slices.BinarySearchFunc(c.extents, p.Index, func(e extent, i uint64) int { return cmp.Compare(e.last, i) })
 			}
+			// The search can also end at an extent that starts after the entry.
 			if i < len(c.extents) && p.Index >= c.extents[i].first {
 				c.extents[i].deleted += p.weight()
 			}
@@ -197,10 +209,13 @@ func (c *collector) spaceIsLow() bool { return c.st.s.Space().Level >= SpaceLow 
 // fit would also block the deletion of dead segments. So the collector moves about one segment's worth between flushes,
 // and only if that fits twice. It moves nothing while a payload is damaged, because it might read that one.
 func (c *collector) shouldMove(e *extent) bool {
-	if e.sparseFor == 0 || (e.sparseFor < sparseRounds && !c.spaceIsLow()) || !c.isSparse(e) || c.st.log.Damage() != nil {
+	// Give the consumers time to empty the segment, which is cheaper than a move. If space is low, one round is enough.
+	tooEarly := e.sparseFor == 0 || (e.sparseFor < sparseRounds && !c.spaceIsLow())
+	if tooEarly || !c.isSparse(e) || c.st.log.Damage() != nil {
 		return false
 	}
 	space := c.st.s.Space()
+	// A Total of 0 means that the free space is unknown.
 	fits := space.Total == 0 || (!space.Waiting && space.Free >= 2*(c.moved+e.remaining()))
 	return fits && c.moved < c.st.s.cfg.SegmentBytes
 }
@@ -210,7 +225,11 @@ func (c *collector) shouldMove(e *extent) bool {
 func (c *collector) checkDue() bool {
 	i := slices.IndexFunc(c.extents, func(e extent) bool { return e.deleted >= e.live })
 	if i < 0 {
-		i = slices.IndexFunc(c.extents, func(e extent) bool { return (e.segment == 0 && e.deleted > e.live/4) || c.shouldMove(&e) })
+		i = slices.IndexFunc(c.extents, func(e extent) bool {
+			// The state database frees payloads one by one, so a check pays off early. A segment is freed only whole.
+			worthSweeping := e.segment == 0 && e.deleted > e.live/4
+			return worthSweeping || c.shouldMove(&e)
+		})
 	}
 	if i >= 0 && !c.check(&c.extents[i], false) {
 		c.extents = slices.Delete(c.extents, i, i+1)
@@ -220,19 +239,25 @@ func (c *collector) checkDue() bool {
 
 // checkNext checks the first extent that has never been checked, and reports whether there was one up to limit.
 func (c *collector) checkNext(limit uint64) bool {
-	first, limit := max(c.next, 1), min(limit, c.st.Applied()) // Reseed may have emptied the state during this round
+	first := max(c.next, 1)
+	limit = min(limit, c.st.Applied()) // Reseed may have emptied the state during this round
 	if first > limit {
 		return false
 	}
+	// The extent ends where the location of the payloads changes.
 	e := extent{first: first, last: limit}
 	l := c.st.log
 	l.mu.RLock()
 	if restored, _ := c.st.Restored(); first <= restored.Index {
+		// These payloads came with a snapshot. They are in the state database even if a segment has the same indexes.
 		e.last = restored.Index
 	} else if i := l.list.search(first); i < len(l.list.segments) {
 		if g := l.list.segments[i]; g.first <= first {
-			e.last, e.segment, e.size = g.last, g.number, g.size
+			e.last = g.last
+			e.segment = g.number
+			e.size = g.size
 		} else {
+			// The entries before g have no segment anymore, so any live payloads have been moved.
 			e.last = min(limit, g.first-1)
 		}
 	}
@@ -257,8 +282,11 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 	for first, seen := e.first, 0; first <= e.last; {
 		w := st.readCurrentWindow(first, e.last)
 		c.sweep(&w, &summaries, &payloads)
-		e.live, e.liveSize, first = e.live+w.weight, e.liveSize+w.size, w.last+1
-		if seen += windowBytes; shorten && int64(seen) >= st.s.cfg.SegmentBytes {
+		e.live += w.weight
+		e.liveSize += w.size
+		first = w.last + 1
+		seen += windowBytes // an estimate, which is enough to bound the work of one check
+		if shorten && int64(seen) >= st.s.cfg.SegmentBytes {
 			e.last = w.last
 		}
 	}
@@ -266,9 +294,11 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 	payloads.flush()
 	st.commitLocal(b)
 	if payloads.total > 0 {
+		// Pebble may not compact the deleted payloads by itself; see reclaim.go.
 		st.s.deleted.add(payloadKey(st.group, e.first, 0), payloadKey(st.group, e.last+1, 0))
 	}
 	if e.segment != 0 && (e.live == 0 || c.shouldMove(e)) {
+		// move copies nothing from a dead segment. From here on the extent describes the state database.
 		c.move(e)
 		c.markObsolete(e.segment)
 		c.moved += e.liveSize
@@ -281,6 +311,7 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 	st := c.st
 	if w.intact {
+		// Nothing here is dead. End the current runs, or a range deletion could span this window's keys.
 		summaries.flush()
 		payloads.flush()
 		return
@@ -289,8 +320,10 @@ func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 		index := binary.BigEndian.Uint64(key[prefixLen:])
 		_, live := slices.BinarySearchFunc(w.live, index, func(p Pointer, i uint64) int { return cmp.Compare(p.Index, i) })
 		summaries.visit(key, live)
-		// A range deletion could cover a supplement that has been written since, so this one is deleted by its key.
-		if live && len(key) > summaryKeyLen+8 && w.emptySeries[string(key[summaryKeyLen+8:])] {
+		// A supplement is dead once its series has no references, even if other series keep the entry live. A range
+		// deletion could cover a supplement that has been written since, so this one is deleted by its key.
+		isSupplement := len(key) > summaryKeyLen+8
+		if live && isSupplement && w.emptySeries[string(key[summaryKeyLen+8:])] {
 			st.s.fail("cannot build batch", summaries.b.Delete(key, nil))
 		}
 	}
@@ -308,6 +341,7 @@ func (c *collector) move(e *extent) {
 		w := st.readCurrentWindow(first, e.last)
 		b := st.s.stateDB.NewBatch()
 		for i, payload := range st.readPayloads(st.s.stateDB, w.live) {
+			// A nil payload has lost its last reference meanwhile, and an empty one is read without storage.
 			if p := w.live[i]; len(payload) > 0 {
 				st.s.fail("cannot build batch", b.Set(payloadKey(st.group, p.Index, p.Offset), payload, nil))
 				st.s.metrics.movedBytes.Add(float64(len(payload)))
@@ -333,6 +367,7 @@ func (c *collector) findReplaced() {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	for _, g := range l.list.segments[:l.list.search(restored.Index+1)] {
+		// An entry that is still in the log needs its segment, and the files of a damaged log are never changed.
 		if g.retired() && l.damage == nil {
 			c.markObsolete(g.number)
 		}
@@ -341,10 +376,12 @@ func (c *collector) findReplaced() {
 
 // deleteObsolete deletes the segments that the flushed state does not need.
 func (c *collector) deleteObsolete() {
+	// An open export may still read these segments. They stay marked for a later round.
 	if st := c.st; len(c.obsolete) > 0 && !st.s.isExporting(st) {
 		disk.Point(st.s.cfg.FS, "collect.flushed")
 		st.log.deleteSegments(func(g *segment) bool { return c.obsolete[g.number] })
-		c.obsolete, c.moved = nil, 0
+		c.obsolete = nil
+		c.moved = 0
 	}
 }
 
@@ -370,12 +407,14 @@ func (d *keyDeleter) visit(key []byte, live bool) {
 		d.flush()
 		return
 	}
+	// Once the run is long enough for a range deletion, only its ends matter, so each key replaces the last one.
 	d.run = append(d.run[:min(len(d.run), minRangeDeletion-1)], slices.Clone(key))
 	d.total++
 }
 
 func (d *keyDeleter) flush() {
 	if len(d.run) == minRangeDeletion {
+		// The end is exclusive. Appending a zero byte gives the key that directly follows the last one.
 		d.s.fail("cannot build batch", d.b.DeleteRange(d.run[0], append(d.run[len(d.run)-1], 0), nil))
 	} else {
 		for _, key := range d.run {

@@ -98,6 +98,7 @@ func (c Config) volumeUsage() (usage vfs.DiskUsage, ok bool) {
 		if err == nil && usage.TotalBytes > 0 {
 			return usage, true
 		}
+		// A directory that does not exist yet will be on the volume of its closest existing ancestor.
 		if !isNotExist(err) || dir == fs.PathDir(dir) {
 			return usage, false
 		}

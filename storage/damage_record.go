@@ -29,6 +29,7 @@ type damageRecord struct {
 // segmentError returns the error for damage in the segment g.
 func (l *Log) segmentError(g segment, cause error) *CorruptError {
 	c := &CorruptError{Path: l.segmentPath(g.number), Remedy: remedySegment, Err: cause}
+	// g is a copy and may have retired since. Damage in a retired segment affects only payloads, not the log.
 	if now, _ := l.segmentOf(g.first); now.number == g.number && now.retired() {
 		c.intactFrom = max(l.First(), now.last+1)
 	}
@@ -40,6 +41,7 @@ func (l *Log) segmentError(g segment, cause error) *CorruptError {
 func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
 	path, intactFrom, err = l.s.readDamageRecord(l.path(disk.Damaged))
 	if intactFrom == 0 {
+		// The segment was part of the log, or the record is unreadable. The whole log counts as damaged.
 		return 0, path, fmt.Errorf("%w: %w", errInvalidRecord, err)
 	}
 	l.payloadDamage = &DamagedError{Path: path, Group: l.group, Err: err, PayloadsOnly: true}
@@ -48,11 +50,14 @@ func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
 
 // recordDamage writes a damageRecord. It bypasses the guard, which would wait for disk space.
 func (s *Store) recordDamage(c *CorruptError) {
-	dir, file, name := s.fs.PathDir(c.Path), s.fs.PathBase(c.Path), disk.Damaged
+	dir, file := s.fs.PathDir(c.Path), s.fs.PathBase(c.Path)
+	name := disk.Damaged
 	switch group, _, ok := parseGroupFile(file); {
 	case c.Path == s.path(disk.StateDir):
+		// The damaged file is unknown. The record goes inside the directory, so it moves away with the database.
 		dir, file = c.Path, ""
 	case ok && dir == s.path(disk.LogDir):
+		// All groups share the log directory, and the record must affect only this one.
 		name = groupFile(group, disk.Damaged)
 	case dir != s.path(disk.StateDir):
 		return // Open verifies all other files anyway

@@ -66,7 +66,9 @@ func (s *Store) stateOptions() *pebble.Options {
 		ErrorIfNotExists:            true,
 	}
 	if s.cfg.DryRun {
-		o.DisableAutomaticCompactions, o.L0StopWritesThreshold = true, math.MaxInt32
+		// Compactions would copy tables into the overlay's memory. Without them L0 only grows, and must not stop writes.
+		o.DisableAutomaticCompactions = true
+		o.L0StopWritesThreshold = math.MaxInt32
 	}
 	o.Experimental.FileCacheShards = 2
 	// An import must be durable when the ingestion returns, not queued behind memtables that have no write-ahead log.
@@ -88,6 +90,7 @@ func separatePayloads(start []byte) (policy pebble.SpanPolicy, end []byte, err e
 	if len(start) < prefixLen || start[groupLen] > statePayload {
 		return policy, nil, nil
 	}
+	// The span ends at the start of the group's payloads, or at their end if start is one of them.
 	return policy, stateKey(binary.BigEndian.Uint32(start), max(start[groupLen]+1, statePayload), nil), nil
 }
 
@@ -134,6 +137,7 @@ func (s *Store) openStateDatabase() (*pebble.DB, error) {
 	}
 	if !found {
 		s.cfg.Logger.Warn("database is missing; creating an empty one, to be filled from the other replicas", "dir", dir)
+		// Reset the watermarks first. Otherwise a crash would leave an empty database below them, which is damage.
 		if err := s.resetStateWatermarks(); err != nil {
 			return nil, err
 		}
@@ -143,6 +147,7 @@ func (s *Store) openStateDatabase() (*pebble.DB, error) {
 	} else if err := s.checkDamageRecord(); err != nil {
 		return nil, err
 	} else if m := s.watermarks.last.manifest; m.name != "" {
+		// This check must precede pebble.Open, which would delete the tables that a shortened manifest lacks.
 		if err := verifyManifest(s.fs, dir, m); IsDenied(err) {
 			return nil, err
 		} else if err != nil {
@@ -158,9 +163,10 @@ func (s *Store) openStateDatabase() (*pebble.DB, error) {
 	case err == nil:
 		return db, nil
 	case errors.As(err, &errno) && errno != syscall.ENOENT:
-		// An operating system error does not imply damage.
+		// An operating system error does not imply damage, unless it reports a missing file.
 		return nil, fmt.Errorf("open %s: %w", dir, err)
 	}
+	// Pebble's error may not name the file. The one that it opened last is the likely cause.
 	path := dir
 	if suspect := s.fs.suspect(); s.fs.PathDir(suspect) == dir && pebble.IsCorruptionError(err) {
 		path = suspect

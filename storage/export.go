@@ -79,7 +79,7 @@ func (e *Export) start() error {
 	e.snap = s.stateDB.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: lower, End: upper}})
 	err := s.view(e.snap, metaKey(group, metaApplied), func(v []byte) error { return parseFixed(v, &e.header.Index) })
 	if err == ErrNotFound {
-		return nil
+		return nil // nothing has been applied, so the index is 0
 	}
 	return err
 }
@@ -137,6 +137,7 @@ func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	e.lastUsed = time.Now()
 	chunk, next, last := e.build(e.starts[n])
 	if n+1 == uint64(len(e.starts)) {
+		// This is the first read of the chunk, which reveals where the next one starts.
 		e.starts = append(e.starts, next)
 		e.ended = last
 	}
@@ -161,15 +162,19 @@ func (e *Export) build(p exportPosition) (chunk []byte, next exportPosition, las
 	if start == nil {
 		start = stateKey(st.group, stateUser, nil)
 	}
+	// Unless an earlier chunk has reached the payloads, continue with the stored keys.
 	if start[groupLen] != statePayload {
 		st.scan(e.snap, start, stateKey(st.group, statePayload, nil), add)
 		start = payloadKey(st.group, 0, 0)
 	}
+	// Most payloads are in segments, so they are found through their references and not by a scan of their keys.
 	for from := parsePayloadKey(start); rest == nil && from.Index <= e.header.Index; {
 		w := st.readWindow(e.snap, from.Index, e.header.Index)
+		// The previous chunk may have ended in the middle of an entry.
 		skip, _ := slices.BinarySearchFunc(w.live, from, comparePointers)
 		live := w.live[skip:]
 		for i, payload := range st.readPayloads(e.snap, live) {
+			// An empty payload is read without storage, so it is not sent.
 			if rest == nil && len(payload) > 0 {
 				_, _ = add(payloadKey(st.group, live[i].Index, live[i].Offset), payload)
 			}
@@ -210,7 +215,8 @@ func (e *Export) idle() time.Duration {
 // expireExports closes idle exports, and all exports while a write waits for space, to free the files that they pin. At
 // SpaceFull an export that is in use continues, because a backlog that fills every disk must still reach a replaced node.
 func (s *Store) expireExports() {
-	space, maxIdle := s.Space(), s.cfg.ExportIdle
+	space := s.Space()
+	maxIdle := s.cfg.ExportIdle
 	full := space.Level == SpaceFull
 	if full {
 		maxIdle /= 10

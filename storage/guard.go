@@ -54,6 +54,7 @@ func (g *guard) retry(path string, op func() error) error {
 	for {
 		err := op()
 		if isNoDescriptor(err) && g.armed.Load() {
+			// Descriptors may be freed soon, as connections close. During Open the error is returned instead.
 			const pause = 20 * time.Millisecond
 			if waited >= descriptorWait {
 				g.failed(path, err)
@@ -61,6 +62,7 @@ func (g *guard) retry(path string, op func() error) error {
 			time.Sleep(pause)
 			waited += pause
 		} else if err == nil || !isNoSpace(err) || !g.space.wait(path) {
+			// The operation has succeeded or failed for another reason, or the Store was closed during the wait.
 			return err
 		}
 	}
@@ -84,6 +86,7 @@ const compactionCategory vfs.DiskWriteCategory = "pebble-compaction"
 func (g *guard) Create(name string, category vfs.DiskWriteCategory) (f vfs.File, err error) {
 	compaction := category == compactionCategory
 	if compaction && g.compactionFailed.Swap(false) {
+		// Pebble restarts a failed compaction at once, so it would spin without this wait; see shouldRetry.
 		g.space.wait(name)
 	}
 	err = g.retry(name, func() (err error) { f, err = g.FS.Create(name, category); return err })
@@ -231,6 +234,7 @@ func (f *guardFile) sync(op func() error) error {
 		return err
 	}
 	if f.manifest {
+		// The next update of the watermarks records this length; see verifyManifest.
 		dir, base := f.g.PathDir(f.name), f.g.PathBase(f.name)
 		f.g.mu.Lock()
 		f.g.manifests[dir] = manifestWatermark{name: base, size: f.written}

@@ -67,11 +67,14 @@ func (st *State) Import(h Header) (*Import, error) {
 	return im, nil
 }
 
+// open resumes from the staged files if they belong to the export h and are intact. In every other case it starts over
+// with an empty directory.
 func (im *Import) open(h Header) error {
 	fs := im.st.s.fs
 	p, err := readProgress(fs, im.dir)
 	switch {
 	case isNotExist(err):
+		// There is no earlier import to resume.
 	case err != nil:
 		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
 	case p.header != h:
@@ -82,8 +85,10 @@ func (im *Import) open(h Header) error {
 		verified := im.st.verified.id == h.ID && len(p.tables) <= im.st.verified.tables
 		err := p.verifyTables(fs, im.dir, verified)
 		if err == nil {
-			im.progress, im.pos = p, p.pos
+			im.progress = p
+			im.pos = p.pos
 			im.markVerified()
+			// A table that the progress file does not list may be incomplete. Its chunks are requested again.
 			return im.removeTablesFrom(uint32(len(p.tables)))
 		}
 		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
@@ -164,6 +169,7 @@ func (im *Import) Put(chunk []byte) (done bool, err error) {
 		return false, err
 	}
 	s := im.st.s
+	// Refuse the chunk while some space is left. A full disk would block the writes of all the node's groups.
 	if space := s.PollSpace(); space.Total > 0 && space.Free-int64(len(chunk)) < s.cfg.FullSpace/8 {
 		return false, fmt.Errorf("import of group %d: %w: %d bytes are free", im.st.group, ErrNoSpace, space.Free)
 	}
@@ -174,6 +180,8 @@ func (im *Import) Put(chunk []byte) (done bool, err error) {
 	return last && im.err == nil, im.err
 }
 
+// stage writes the keys of a verified chunk to the current table. Tables end only between chunks, so that an import can
+// resume at a chunk.
 func (im *Import) stage(c *chunkReader, next exportPosition) error {
 	for key, value, ok := c.next(); ok; key, value, ok = c.next() {
 		if im.w == nil {
@@ -214,6 +222,7 @@ func (im *Import) endTable() error {
 
 // checkpoint makes all accepted chunks durable.
 func (im *Import) checkpoint(complete bool) error {
+	// im.progress changes only after the file has been written, so it never claims more than is durable.
 	next := im.progress
 	if im.w != nil {
 		if err := im.endTable(); err != nil {
@@ -270,10 +279,11 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
 		return errors.Join(im.err, im.st.s.fs.RemoveAll(im.dir))
 	case err != nil:
-		return err
+		return err // ctx ended before the replacement began, so Finish can be called again
 	}
 	im.point("import.replaced")
 	im.st.s.metrics.restores.Inc()
+	// The import has taken effect, so a failure here is not an error. The next Open removes the files.
 	if err := im.st.s.fs.RemoveAll(im.dir); err != nil {
 		im.st.s.cfg.Logger.Warn("cannot remove the staged files of a finished import", "dir", im.dir, errAttr(err))
 	}
@@ -322,13 +332,16 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	if err != nil {
 		// Ingestion is atomic, and guard has already terminated the process if the manifest failed.
 		m, e := st.durableMeta()
-		if e == nil && (!m.hasRestored || m.restored.ID != restored.ID) {
+		// If the marker shows that the old state is still in place, the import can restart. Any other outcome is fatal.
+		unchanged := e == nil && (!m.hasRestored || m.restored.ID != restored.ID)
+		if unchanged {
 			st.watermarkLimit.Store(^uint64(0))
 			return fmt.Errorf("%w: %w", errStaged, err)
 		}
 	}
 	st.s.fail("cannot replace state", err)
 	disk.Point(st.s.cfg.FS, "import.ingested")
+	// The caller is about to rely on the new state, so confirm that it would survive a power loss.
 	m, err := st.durableMeta()
 	if err == nil && (m.applied != applied || !m.hasRestored) {
 		err = fmt.Errorf("state of group %d: replaced with index %d, but the durable index is %d", st.group, applied, m.applied)
@@ -336,7 +349,7 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	st.s.fail("cannot replace state", err)
 	st.applied.Store(applied)
 	st.restored.Store(&restored)
-	st.collector = collector{st: st}
+	st.collector = collector{st: st} // its extents describe the old state
 	st.watermarkLimit.Store(^uint64(0))
 	st.s.dirty.Store(true)
 	return nil

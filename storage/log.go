@@ -26,6 +26,11 @@ type Entry struct {
 //
 // The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. Entries
 // are stored in segment files (segment.go), which remain after a truncation while the group's State points into them.
+//
+// Three orderings make a crash safe:
+//   - A segment is in the durable segment list before an entry is written to it.
+//   - An entry is synced before readers can see it, and before a watermark covers it.
+//   - A truncation of the tail lowers the watermark, then writes the list, and only then deletes files.
 type Log struct {
 	s     *Store
 	group uint32
@@ -66,6 +71,7 @@ func (l *Log) Last() uint64 {
 func (l *Log) bounds() (first, last uint64) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
+	// startSegment sets list.first before the first append to an empty log completes. Until then both bounds are 0.
 	return min(l.list.first, l.last), l.last
 }
 
@@ -91,7 +97,7 @@ func (l *Log) read(i uint64) (Entry, error) {
 	for {
 		l.mu.RLock()
 		g, ok := l.list.find(i)
-		ok = ok && i >= l.list.first && i <= l.last
+		ok = ok && i >= l.list.first && i <= l.last // a segment can outlive the entries that it holds
 		l.mu.RUnlock()
 		if !ok {
 			return Entry{}, ErrNotFound
@@ -101,7 +107,9 @@ func (l *Log) read(i uint64) (Entry, error) {
 			l.s.fail("cannot read log", err)
 			return e, nil
 		}
-		if now, _ := l.segmentOf(i); now.number == g.number { // otherwise a truncation has deleted the segment
+		// The read held no lock, so a truncation may have deleted the file. In that case the loop looks up the entry
+		// again. Segment numbers are never reused, so if the number is unchanged, the damage is real.
+		if now, _ := l.segmentOf(i); now.number == g.number {
 			l.s.fatal("corrupt data", &CorruptError{Path: l.segmentPath(g.number), Remedy: remedySegment, Err: err})
 		}
 	}
@@ -156,18 +164,23 @@ func (l *Log) Append(entries []Entry) error {
 	}
 	start := time.Now()
 	if l.writer == nil || l.writer.size >= l.s.cfg.SegmentBytes {
+		// There is no writer after a restart or a truncation of the tail. The old file may end with invalid records, so
+		// it is never appended to again.
 		l.startSegment(entries[0].Index)
 	}
 	end := l.writer.size
 	l.writeRecords(entries)
 
+	// The entries are synced, so readers and the watermark may now see them.
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	g := l.list.unsealed()
 	for _, e := range entries {
 		end += int64(entrySize(&e))
 		g.offsets = append(g.offsets, uint32(end))
-		g.last, g.size, l.last, l.lastTerm = e.Index, end, e.Index, e.Term
+		g.last = e.Index
+		g.size = end
+		l.last, l.lastTerm = e.Index, e.Term
 		l.recent.add(e)
 	}
 	l.watermarkLimit.index, l.watermarkLimit.term = l.last, l.lastTerm
@@ -177,7 +190,8 @@ func (l *Log) Append(entries []Entry) error {
 }
 
 func (l *Log) checkAppend(entries []Entry) error {
-	last, term := cmp.Or(l.last, entries[0].Index-1), l.lastTerm
+	last := cmp.Or(l.last, entries[0].Index-1) // an empty log can start at any index
+	term := l.lastTerm
 	for i := range entries {
 		e := &entries[i]
 		if e.Index == 0 || e.Index != last+1 {
@@ -229,7 +243,8 @@ func (l *Log) startSegment(first uint64) {
 	l.s.fail("cannot write log", l.writer.write([]byte(segmentMagic)))
 	l.mu.Lock()
 	removed := l.list.cut(first) // an emptied log can restart below the end of its retired segments
-	l.list.segments, l.list.created = append(l.list.segments, g), g.number
+	l.list.segments = append(l.list.segments, g)
+	l.list.created = g.number
 	if l.last == 0 {
 		l.list.first = first
 	}
@@ -250,13 +265,15 @@ func (l *Log) sealSegment() {
 	table := appendOffsets(nil, g.offsets[:len(g.offsets)-1])
 	f, err := l.s.fs.OpenReadWrite(l.segmentPath(g.number), vfs.WriteCategoryUnspecified)
 	l.s.fail("cannot write log", err)
+	// The table follows the last valid record. After a crash it overwrites the start of any torn append.
 	_, err = f.WriteAt(table, g.size)
 	l.s.fail("cannot write log", errors.Join(err, f.SyncData(), f.Close()))
 	disk.Point(l.s.cfg.FS, "segment.sealed")
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	g.table, g.size = g.size, g.size+int64(len(table))
-	l.list.setFirst(l.list.first)
+	g.table = g.size
+	g.size += int64(len(table))
+	l.list.setFirst(l.list.first) // only a sealed segment can retire, so this one may be overdue
 }
 
 func (l *Log) closeWriter() (err error) {
@@ -310,6 +327,8 @@ func (l *Log) SetVote(term uint64, candidate string) error {
 	})
 }
 
+// updateHard applies change to a copy of the hard state, and syncs the result if it differs. point is the prefix of the
+// crash points for tests.
 func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -319,7 +338,7 @@ func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	l.vmu.Lock()
 	defer l.vmu.Unlock()
 	if l.damage != nil {
-		return l.damage
+		return l.damage // the replica may have forgotten a vote, or entries that a candidate must have
 	}
 	before := l.hard
 	next := before

@@ -31,11 +31,14 @@ func (c *recentEntries) dropFirst() {
 	*e = Entry{}
 	c.skip++
 	if c.skip == len(c.entries) {
-		c.entries, c.skip = c.entries[:0], 0
+		c.entries = c.entries[:0]
+		c.skip = 0
 	} else if c.skip > 256 && c.skip > len(c.entries)/2 {
+		// Most of the slice is unused. Moving the rest only now keeps the cost per entry constant.
 		n := copy(c.entries, c.entries[c.skip:])
 		clear(c.entries[n:])
-		c.entries, c.skip = c.entries[:n], 0
+		c.entries = c.entries[:n]
+		c.skip = 0
 	}
 }
 

@@ -31,6 +31,7 @@ func (s *Store) loadLogs() error {
 			add(group)[suffix] = true
 		}
 	}
+	// A group that has lost all its files must be loaded too, so that the loss is detected.
 	for group := range s.watermarks.last.groups {
 		add(group)
 	}
@@ -48,33 +49,48 @@ func (s *Store) loadLogs() error {
 
 // load reads a log whose files have the given suffixes. It changes no file of a damaged log, which may be the best
 // remaining copy.
+//
+// The segments and the votes show what the replica has now, and the watermark shows what it had synced. If it has less,
+// load sets l.damage and returns nil, so that the node still starts and can reseed the group.
 func (l *Log) load(files map[string]bool) error {
 	l.hard = l.s.votes.groups[l.group]
 	damage := &DamagedError{Group: l.group}
 	if path, err := l.loadSegments(files); isDamage(err) {
 		damage.Path, damage.Err = path, err
-		l.list, l.last, l.lastTerm = segmentList{created: l.list.created}, 0, 0
+		// The log now appears empty. It keeps the counter, because segment numbers are never reused.
+		l.list = segmentList{created: l.list.created}
+		l.last, l.lastTerm = 0, 0
 	} else if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
 	l.listedFirst = l.list.first
 	l.watermarkLimit = watermark{generation: l.hard.generation, index: l.last, term: l.lastTerm}
 	m := l.s.watermarks.last.groups[l.group]
+	onlyGeneration := m == (watermark{generation: m.generation, applied: m.applied}) // no entry and no term
 	switch {
-	case m.generation < l.hard.generation: // the newer watermark slot was lost, and m is from an earlier generation
+	case m.generation < l.hard.generation:
+		// The newer watermark slot was lost. m is from before a Reseed, so it says nothing about this log.
 		m = l.watermarkLimit
-	case m.generation > l.hard.generation && m == (watermark{generation: m.generation, applied: m.applied}):
+	case m.generation > l.hard.generation && onlyGeneration:
+		// Reseed writes such a watermark first and the votes last, so a crash has interrupted it. Finish it. The
+		// segments are discarded, so damage in them does not matter.
 		l.watermarkLimit = watermark{generation: m.generation}
-		return l.startGeneration(m.generation) // finish a Reseed that a crash interrupted
+		return l.startGeneration(m.generation)
 	case damage.Err == nil:
+		// The files are readable, but a damaged end looks like a torn write. Only the watermarks tell them apart.
 		m = l.raiseToTail(m)
 		damage.Path, damage.Err = l.checkWatermark(m)
 	}
 	if damage.Err != nil {
-		l.damage, l.watermarkLimit, l.hard.generation = damage, m, m.generation
+		l.damage = damage
+		// Keep the old watermark, so that the next Open finds the damage again. The generation comes from it too,
+		// because the votes file may be what was lost.
+		l.watermarkLimit = m
+		l.hard.generation = m.generation
 		l.s.cfg.Logger.Error("log is damaged; this replica must not vote", "group", l.group, errAttr(damage))
 		return nil
 	}
+	// Remove the files that the list does not name. A crash leaves them behind while a segment is added or deleted.
 	delete(files, disk.SegmentList)
 	delete(files, disk.Tail)
 	delete(files, disk.Damaged)
@@ -100,6 +116,7 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 	if isNotExist(err) {
 		// The first segment is created before the list. If it had entries, the watermarks reveal that.
 		for suffix := range files {
+			// Any later segment proves that a list existed, so its absence is damage.
 			if strings.HasSuffix(suffix, disk.SegmentSuffix) && suffix != segmentSuffix(1) {
 				return path, err
 			}
@@ -113,6 +130,8 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		return path, err
 	}
 	if l.list.first != 0 {
+		// The damaged segment was retired by a truncation that the list may not show yet. Repeat the truncation, so
+		// that the segment is not read as part of the log.
 		l.list.first = max(l.list.first, intactFrom)
 	}
 	for _, g := range l.list.segments {
@@ -122,12 +141,15 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		l.last = g.last
 	}
 	if l.list.first == 0 || l.list.first > l.last {
+		// The log is empty. It was truncated completely, or the first append to it did not complete.
 		l.last, l.lastTerm = 0, 0
 		l.list.setFirst(0)
 	}
 	return "", nil
 }
 
+// loadSegment verifies a listed segment, sets its offsets unless it is retired, and updates l.lastTerm. For an unsealed
+// segment it also finds the last entry.
 func (l *Log) loadSegment(g *segment) error {
 	path := l.segmentPath(g.number)
 	info, err := l.s.fs.Stat(path)
@@ -140,6 +162,7 @@ func (l *Log) loadSegment(g *segment) error {
 	case info.Size() < g.size:
 		return fmt.Errorf("%w: the file has %d bytes instead of %d", errInvalidRecord, info.Size(), g.size)
 	case g.sealed() && (l.list.first == 0 || g.last < l.list.first):
+		// The segment is retired. Reading it would make the time to start depend on the backlog.
 		return nil
 	}
 	f, err := l.s.fs.Open(path)
@@ -152,7 +175,7 @@ func (l *Log) loadSegment(g *segment) error {
 	} else if term, err = g.recover(f, info.Size()); err == nil {
 		err = f.SyncData() // a killed process may have written entries without syncing them
 	}
-	l.lastTerm = cmp.Or(term, l.lastTerm)
+	l.lastTerm = cmp.Or(term, l.lastTerm) // an empty segment has no term
 	return errors.Join(err, f.Close())
 }
 
@@ -167,6 +190,7 @@ func (l *Log) checkWatermark(m watermark) (path string, err error) {
 		return path, fmt.Errorf("it was synced up to entry %d of term %d, but now ends at entry %d of term %d",
 			m.index, m.term, l.last, l.lastTerm)
 	case l.hard.term < m.current || l.hard.generation != m.generation:
+		// The votes file is lost or outdated, so the replica could vote twice in one term.
 		return l.s.path(disk.Votes), fmt.Errorf("it had reached term %d in generation %d, but is now at term %d in generation %d",
 			m.current, m.generation, l.hard.term, l.hard.generation)
 	}

@@ -44,10 +44,14 @@ func (l *Log) raiseToTail(m watermark) watermark {
 		return m
 	}
 	if m.exceeds(t.index, t.term) {
-		return m
+		return m // the tail watermark is not synced, so it can be the older one
 	}
+	// Once the segment is sealed, a truncation may have removed the entry, and the tail watermark proves nothing.
+	g := l.list.unsealed()
+	stillUnsealed := g != nil && g.number == t.segment
 	// The list has every segment before its first append, so a higher number means that the list was lost.
-	if g := l.list.unsealed(); (g != nil && g.number == t.segment) || t.segment > l.list.created {
+	listLost := t.segment > l.list.created
+	if stillUnsealed || listLost {
 		m.index, m.term = t.index, t.term
 	}
 	return m

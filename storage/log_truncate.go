@@ -18,11 +18,15 @@ func (l *Log) TruncateBefore(i uint64) error {
 	defer done()
 	switch {
 	case l.last == 0 || i <= l.list.first:
+		// No entry is below i.
 	case i > l.last:
+		// The log becomes empty and may restart at any index, so the old entries must not reappear. Cutting after the
+		// last entry keeps every segment that has one, because the State may point into them.
 		l.truncateTail(l.last+1, Entry{})
 	default:
 		l.mu.Lock()
 		defer l.mu.Unlock()
+		// The next write of the segment list makes this durable.
 		l.list.setFirst(i)
 		l.recent.truncateBefore(i)
 	}
@@ -70,12 +74,14 @@ func (l *Log) TruncateFrom(i uint64) error {
 	if l.last == 0 || i > l.last {
 		return nil
 	}
+	// The watermark needs the term of the new last entry. last stays zero if no entry remains.
 	var last Entry
 	if i > l.list.first {
 		if last, err = l.read(i - 1); err != nil {
 			return err
 		}
 	}
+	// The cut stops at the first index, because the State may point into the entries before it.
 	l.truncateTail(max(i, l.list.first), last)
 	return nil
 }
@@ -83,7 +89,9 @@ func (l *Log) TruncateFrom(i uint64) error {
 // truncateTail durably removes the entries from index i on from the segments, and makes last the log's last entry. If
 // last is zero the log becomes empty, and all remaining segments are retired.
 func (l *Log) truncateTail(i uint64, last Entry) {
+	// Lower the watermark first. Otherwise a crash could leave the log below it, which Open reports as damage.
 	l.lowerWatermark(last.Index, last.Term)
+	// The records stay in the file. Only for a sealed segment does the list record where the valid ones end.
 	l.sealSegment()
 	l.mu.Lock()
 	removed := l.list.cut(i)
@@ -98,6 +106,7 @@ func (l *Log) truncateTail(i uint64, last Entry) {
 
 // close persists the first index, so that the next Open does not read truncated entries, and closes the last segment.
 func (l *Log) close() error {
+	// The files of a damaged log are never changed; see load.
 	if l.damage == nil && l.listedFirst != l.list.first {
 		l.writeList(nil)
 	}
@@ -118,7 +127,8 @@ func (l *Log) watermark() watermark {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	m := l.watermarkLimit
-	if m.generation == l.hard.generation { // otherwise a Reseed is in progress
+	// During a Reseed the generations differ. The term then belongs to the old one, and is about to be discarded.
+	if m.generation == l.hard.generation {
 		m.current = max(m.current, l.hard.term)
 	}
 	return m
@@ -163,17 +173,20 @@ func (l *Log) startGeneration(generation uint64) error {
 	if err != nil {
 		return err
 	}
+	// The state goes first, so that no durable reference outlives its segment.
 	if err := st.discardReferences(); err != nil {
 		return err
 	}
 	disk.Point(l.s.cfg.FS, "reseed.discarded")
 	l.s.fail("cannot write log", l.closeWriter())
 	l.mu.Lock()
-	l.list, l.last, l.lastTerm = segmentList{created: l.list.created}, 0, 0
+	l.list = segmentList{created: l.list.created}
+	l.last, l.lastTerm = 0, 0
 	l.recent = recentEntries{limit: l.recent.limit}
 	l.watermarkLimit = watermark{generation: generation}
 	l.mu.Unlock()
 	l.writeList(nil)
+	// The files are found in the directory, because a damaged log has no list of its segments.
 	dir := l.s.path(disk.LogDir)
 	names, err := l.s.fs.List(dir)
 	l.s.fail("cannot write log", err)

@@ -46,6 +46,7 @@ const recordPadding = 6
 // readRecords verifies that the first size bytes consist of complete records.
 func readRecords(f io.Reader, size int64) error {
 	r := dbrecord.NewReader(f, 0)
+	// whole is the end of the last complete record. The synced length may include padding after it.
 	for whole := int64(0); whole+recordPadding < size; whole = r.Offset() {
 		rec, err := r.Next()
 		if err == nil {
@@ -64,7 +65,8 @@ func currentManifest(fs vfs.FS, dir string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	current, newest := "", uint64(0)
+	var current string
+	var newest uint64
 	for _, name := range names {
 		suffix, ok := strings.CutPrefix(name, "marker.manifest.")
 		if !ok {

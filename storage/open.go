@@ -29,15 +29,17 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		if cfg.FS, err = disk.Overlay(cfg.FS, cfg.Dir); err != nil {
 			return nil, fmt.Errorf("open storage: %w", err)
 		}
-		cfg.Reserve = -1
+		cfg.Reserve = -1 // the overlay would keep the reserve file in memory
 	}
 	s := newStore(cfg, volume)
+	// A write to a full or failed disk cannot be interrupted, so another goroutine does the work. If Open stops
+	// waiting, that goroutine closes the Store. opened is unbuffered, so exactly one of the two owns the result.
 	opened := make(chan error)
 	abandoned := make(chan struct{})
 	go func() {
 		err := s.open()
 		if c := s.openErr.Load(); c != nil {
-			err = c
+			err = c // the corruption that Pebble reported explains any other error
 		}
 		if err != nil {
 			s.releaseAll()
@@ -129,6 +131,7 @@ func (s *Store) open() error {
 	if err := s.cleanStaging(); err != nil {
 		return err
 	}
+	// The new epoch is synced before the caller can show it to a peer.
 	s.identity.start(Now())
 	if err := s.identity.write(s.fs, s.cfg.Dir); err != nil {
 		return err
@@ -136,6 +139,7 @@ func (s *Store) open() error {
 	if err := s.metrics.register(s.cfg.Registerer, s); err != nil {
 		return err
 	}
+	// From here on, corruption terminates the process. Until now a background job of Pebble could only record it.
 	s.fs.armed.Store(true)
 	if c := s.openErr.Load(); c != nil {
 		return c
@@ -161,6 +165,7 @@ func (s *Store) lockDirectory() error {
 	var notCreated *iofs.PathError
 	switch {
 	case errors.As(err, &notCreated):
+		// The lock file could not be created, so the error says nothing about another process.
 		return err
 	case errors.Is(err, syscall.ENOLCK), errors.Is(err, errors.ErrUnsupported):
 		return fmt.Errorf("cannot lock %s: %w; use a file system that supports file locks", s.cfg.Dir, err)
@@ -188,6 +193,7 @@ func (s *Store) makeDirectory(dir string) error {
 	if err := s.fs.MkdirAll(dir, 0o750); err != nil {
 		return err
 	}
+	// A sync needs permission to read the parent, which the node's user may lack above the data directory.
 	if err := syncDir(s.fs, parent); err != nil && !errors.Is(err, iofs.ErrPermission) {
 		return err
 	}
@@ -221,6 +227,7 @@ func (s *Store) loadIdentity() error {
 		return err
 	}
 	s.identity = id
+	// An incomplete identity is either new or left by a crash during create.
 	if id.Complete {
 		return nil
 	}

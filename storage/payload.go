@@ -77,6 +77,7 @@ func (st *State) readPayloads(view pebble.Reader, pointers []Pointer) [][]byte {
 	for i := 0; i < len(pointers); {
 		n, err := r.read(pointers[i:], payloads[i:])
 		if err != nil {
+			// The first n payloads were read, and the error concerns the next one.
 			payloads[i+n] = st.retryPayload(view, pointers[i+n])
 			n++
 		}
@@ -95,12 +96,16 @@ func (st *State) retryPayload(view pebble.Reader, p Pointer) []byte {
 	var payload [1][]byte
 	_, err := r.read([]Pointer{p}, payload[:])
 	if _, listed := st.log.segmentOf(p.Index); err != nil && !listed {
+		// The collector may have deleted the segment during this attempt. It moves the live payloads first, so one more
+		// attempt finds them in the state database.
 		r.close()
-		_, err = r.read([]Pointer{p}, payload[:]) // the segment was deleted during this attempt
+		_, err = r.read([]Pointer{p}, payload[:])
 	}
+	// A payload without a reference may be gone, and the result is then nil. Only the loss of a live one is corruption.
 	if err == nil || !slices.Contains(st.readWindow(view, p.Index, p.Index).live, p) {
 		return payload[0]
 	}
+	// Blame the place that the last attempt read, because the remedies differ.
 	c := &CorruptError{Path: st.s.path(disk.StateDir), Remedy: remedyState, Err: err}
 	if r.segment.number != 0 {
 		c = st.log.segmentError(r.segment, err)
@@ -145,6 +150,7 @@ func (r *payloadReader) read(pointers []Pointer, out [][]byte) (n int, err error
 	} else if err == nil {
 		n, err = r.readMoved(p, out)
 	}
+	// Missing or invalid data can result from a race, which the caller resolves. An I/O error cannot.
 	if err != nil && !isDamage(err) {
 		r.st.s.fatal("cannot read log", err)
 	}
@@ -156,7 +162,7 @@ func (r *payloadReader) open(index uint64) (err error) {
 	// The log's entries up to an imported snapshot were never applied here, and may even be uncommitted.
 	restored, _ := r.st.Restored()
 	if r.file != nil && index > restored.Index && index >= r.segment.first && index <= r.segment.last {
-		return nil
+		return nil // the open segment has the entry
 	}
 	r.close()
 	if g, ok := r.st.log.segmentOf(index); ok && index > restored.Index {
@@ -186,11 +192,12 @@ func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, er
 	end := start
 	for _, p := range pointers {
 		if p.Index < pointers[0].Index || p.Index > r.segment.last {
-			break
+			break // the payload may be in another segment
 		}
 		at, err := r.position(p)
 		gap := at - end
 		isClose := gap >= 0 && gap <= maxReadGap && waste+gap <= maxReadWaste
+		// This payload starts the next read, which also reports the error. The first payload always passes.
 		if err != nil || !isClose {
 			break
 		}
@@ -210,6 +217,7 @@ func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, er
 		out[i] = payload
 	}
 	if waste > maxRetainedGap*int64(len(starts)) {
+		// The payloads alias b, so the caller would keep the gaps in memory too.
 		pack(out[:len(starts)])
 	}
 	return len(starts), nil
@@ -226,11 +234,14 @@ func pack(payloads [][]byte) {
 
 // position returns the position of a payload in the open segment.
 func (r *payloadReader) position(p Pointer) (int64, error) {
-	g, within := &r.segment, recordHeaderLen+int64(p.Offset)
+	g := &r.segment
+	within := recordHeaderLen + int64(p.Offset) // from the start of the entry's record
 	if !g.retired() {
 		return int64(g.offsets[p.Index-g.first]) + within, nil
 	}
-	if p.Index < r.tableFrom || p.Index >= r.tableFrom+uint64(len(r.table)/offsetLen) {
+	// A retired segment has no offsets in memory, so they are read from its table, several at a time.
+	haveOffset := p.Index >= r.tableFrom && p.Index < r.tableFrom+uint64(len(r.table)/offsetLen)
+	if !haveOffset {
 		table := make([]byte, offsetLen*min(g.last+1-p.Index, tableReadEntries))
 		if err := readAt(r.file, table, g.table+offsetLen*int64(p.Index-g.first)); err != nil {
 			return 0, err

@@ -57,6 +57,8 @@ func (s *Store) reclaimLoop() {
 		if err := compactRanges(s.ctx, s.stateDB, ranges, minBytes); err != nil && s.ctx.Err() == nil {
 			s.cfg.Logger.Warn("cannot compact deleted data; its disk space will be reclaimed later", errAttr(err))
 		}
+		// These ranges wait for the next tick. Until their deletions are flushed and the collector's snapshot is
+		// closed, a compaction would free little.
 		ranges = s.deleted.take()
 	})
 }

@@ -124,6 +124,7 @@ func (st *State) readCurrentWindow(first, last uint64) window {
 // meanwhile.
 func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 	w := window{first: first, last: last, emptySeries: map[string]bool{}}
+	// First merge the summaries, which gives one range of keys for each series.
 	var all summary
 	st.scan(view, summaryKey(st.group, first), summaryKey(st.group, last+1), func(key, value []byte) (bool, error) {
 		index := binary.BigEndian.Uint64(key[prefixLen:])
@@ -133,21 +134,26 @@ func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 		w.summaries = append(w.summaries, slices.Clone(key))
 		err := all.merge(value)
 		if all.references >= windowReferences || all.bytes >= windowBytes {
+			// The window is full. The scan still reads this entry's supplements, which may list more references.
 			w.last = index
 		}
 		return true, err
 	})
+	// Then read the references that remain in those ranges.
 	it := st.s.newIter(view, st.group, nil, nil)
 	var err error
 	for _, series := range slices.Sorted(maps.Keys(all.runs)) {
-		run, before := all.runs[series], len(w.live)
+		run := all.runs[series]
+		before := len(w.live)
 		lower := binary.BigEndian.AppendUint64([]byte(series), run.first)
 		upper := append(binary.BigEndian.AppendUint64([]byte(series), run.last), 0)
 		it.it.SetBounds(stateKey(st.group, stateUser, lower), stateKey(st.group, stateUser, upper))
 		for ok := it.First(); ok && err == nil; ok = it.Next() {
 			var p Pointer
-			if p, _, err = CutPointer(it.Value()); p.Index >= w.first && p.Index <= w.last {
-				w.live, w.weight = append(w.live, p), w.weight+p.weight()
+			p, _, err = CutPointer(it.Value())
+			if p.Index >= w.first && p.Index <= w.last {
+				w.live = append(w.live, p)
+				w.weight += p.weight()
 			}
 		}
 		w.emptySeries[series] = len(w.live) == before
@@ -156,6 +162,7 @@ func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 		}
 	}
 	st.check(errors.Join(err, it.Close()))
+	// Until it is compacted, w.live has one element per reference, so it can be compared with the number created.
 	w.intact = uint64(len(w.live)) == all.references
 	slices.SortFunc(w.live, comparePointers)
 	w.live = slices.Compact(w.live)

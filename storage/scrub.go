@@ -76,6 +76,7 @@ func (s *Store) Verify(ctx context.Context, progress func(done, total int64)) er
 func (l *Log) scrub(p *scrubPacer, damaged func(*CorruptError)) error {
 	for _, g := range l.segments() {
 		if g.empty() || l.Damage() != nil {
+			// An empty segment may have no file after a crash. Known damage must not terminate the process again.
 			continue
 		}
 		path := l.segmentPath(g.number)
@@ -85,9 +86,13 @@ func (l *Log) scrub(p *scrubPacer, damaged func(*CorruptError)) error {
 			err = errors.Join(err, f.Close())
 		}
 		if err != nil && !isDamage(err) && !errors.Is(err, syscall.EIO) {
+			// The scrub was stopped or could not run, which says nothing about the data. EIO counts as damage.
 			return fmt.Errorf("%s: %w", path, err)
 		}
-		if now, _ := l.segmentOf(g.first); err != nil && now.number == g.number { // otherwise it has been deleted
+		// The scrub pins nothing, so an error is expected if the segment has been deleted meanwhile.
+		now, _ := l.segmentOf(g.first)
+		stillListed := now.number == g.number
+		if err != nil && stillListed {
 			damaged(l.segmentError(g, err))
 		}
 	}
@@ -168,8 +173,10 @@ type scrubPacer struct {
 	paced    int64 // value of read at the last rate check
 }
 
+// take accounts for a read of n bytes, and sleeps if the scrub is ahead of its rate. It returns ErrClosed to abort.
 func (p *scrubPacer) take(n int) error {
-	if p.read += int64(n); p.read-p.paced < scrubPace {
+	p.read += int64(n)
+	if p.read-p.paced < scrubPace {
 		return nil
 	}
 	p.s.metrics.scrubBytes.Add(float64(p.read - p.paced))

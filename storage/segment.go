@@ -66,12 +66,13 @@ func entrySize(e *Entry) int { return recordHeaderLen + len(e.Data) + len(e.Exte
 
 // appendRecordHeader appends the part of an entry's record that precedes its data.
 func appendRecordHeader(b []byte, e *Entry, flags byte) []byte {
+	// UnixNano is undefined for the zero time, so MinInt64 stands for it.
 	at := int64(math.MinInt64)
 	if !e.AppendedAt.IsZero() {
 		at = e.AppendedAt.UnixNano()
 	}
 	start := len(b)
-	b = append(b, 0, 0, 0, 0)
+	b = append(b, 0, 0, 0, 0) // the checksum, filled in below
 	b = binary.BigEndian.AppendUint64(b, e.Index)
 	b = binary.BigEndian.AppendUint64(b, e.Term)
 	b = binary.BigEndian.AppendUint64(b, uint64(at))
@@ -156,7 +157,9 @@ func scanSegment(f io.ReaderAt, size int64, first, last uint64, visit func(e *En
 	end := int64(len(segmentMagic))
 	for i := first; i <= last; i++ {
 		header, err := r.Peek(recordHeaderLen)
+		// The lengths are not verified yet, so they are checked against the file before they size a buffer.
 		if err != nil || recordLen(header) > size-end {
+			// Both cases mean that the file is too short. The buffer is smaller than a header only if the file is.
 			if err == nil || err == bufio.ErrBufferFull {
 				err = io.EOF
 			}
@@ -181,7 +184,8 @@ func scanSegment(f io.ReaderAt, size int64, first, last uint64, visit func(e *En
 func (g segment) verify(f io.ReaderAt) (offsets []uint32, lastTerm uint64, err error) {
 	offsets = []uint32{uint32(len(segmentMagic))}
 	err = scanSegment(f, g.size, g.first, g.last, func(e *Entry, _ byte, end uint32) {
-		offsets, lastTerm = append(offsets, end), e.Term
+		offsets = append(offsets, end)
+		lastTerm = e.Term
 	})
 	if err != nil || !g.sealed() {
 		return offsets, lastTerm, err
@@ -199,13 +203,16 @@ func (g segment) verify(f io.ReaderAt) (offsets []uint32, lastTerm uint64, err e
 func (g *segment) recover(f io.ReaderAt, size int64) (lastTerm uint64, err error) {
 	offsets := []uint32{uint32(len(segmentMagic))}
 	err = scanSegment(f, size, g.first, math.MaxUint64, func(e *Entry, flags byte, end uint32) {
-		if offsets = append(offsets, end); flags&recordEndsAppend != 0 {
+		offsets = append(offsets, end)
+		if flags&recordEndsAppend != 0 {
 			g.last, lastTerm = e.Index, e.Term
 		}
 	})
+	// Drop the records of an incomplete Append. One offset per valid entry remains, and one for the end.
 	g.offsets = offsets[:g.last+2-g.first]
 	g.size = int64(g.offsets[len(g.offsets)-1])
 	if isDamage(err) {
+		// The scan has no last index, so it always ends at an invalid record or at the end of the file.
 		err = nil
 	}
 	return lastTerm, err
@@ -228,15 +235,19 @@ const maxCopiedData = 32 << 10
 func (w *segmentWriter) writeRecords(entries []Entry) error {
 	b := w.buffer[:0]
 	for i := range entries {
-		e, flags := &entries[i], byte(0)
+		e := &entries[i]
+		var flags byte
 		if i == len(entries)-1 {
 			flags = recordEndsAppend
 		}
-		if b = appendRecordHeader(b, e, flags); len(b)+len(e.Data) <= maxCopiedData {
+		b = appendRecordHeader(b, e, flags)
+		if len(b)+len(e.Data) <= maxCopiedData {
 			b = append(b, e.Data...)
-		} else if err := w.write(b, e.Data); err != nil {
-			return err
 		} else {
+			// Write the buffered bytes, and then the data without copying it.
+			if err := w.write(b, e.Data); err != nil {
+				return err
+			}
 			b = b[:0]
 		}
 		b = append(b, e.Extensions...)

@@ -51,7 +51,9 @@ func (sl *segmentList) encode() []byte {
 	}
 	add(sl.first, sl.created)
 	for _, g := range sl.segments {
-		if add(g.number, g.first, uint64(g.table)); g.sealed() {
+		add(g.number, g.first, uint64(g.table))
+		// The end of an unsealed segment moves with each append, so it is not stored.
+		if g.sealed() {
 			add(g.last+1-g.first, uint64(g.size-g.table))
 		}
 	}
@@ -70,7 +72,8 @@ func parseSegmentList(b []byte) (sl segmentList, err error) {
 	sl.first, sl.created = r.uvarint(), r.uvarint()
 	for len(r.b) > 0 && r.err == nil {
 		g := &segment{number: r.uvarint(), first: r.uvarint(), table: int64(r.uvarint())}
-		if g.last = g.first - 1; g.sealed() {
+		g.last = g.first - 1 // an unsealed segment stays empty until recover finds its end
+		if g.sealed() {
 			g.last += r.uvarint()
 			g.size = g.table + int64(r.uvarint())
 		}
@@ -108,10 +111,13 @@ func (sl *segmentList) cut(i uint64) (removed []*segment) {
 	for n > 0 && (sl.segments[n-1].first >= i || sl.segments[n-1].empty()) {
 		n--
 	}
-	sl.segments, removed = slices.Clip(sl.segments[:n]), sl.segments[n:]
+	removed = sl.segments[n:]
+	sl.segments = slices.Clip(sl.segments[:n]) // so that a later append does not overwrite removed
 	if n > 0 && sl.segments[n-1].last >= i {
+		// The cut falls inside this segment. Its file stays as it is.
 		g := sl.segments[n-1]
-		if g.last = i - 1; !g.retired() {
+		g.last = i - 1
+		if !g.retired() {
 			g.offsets = g.offsets[:i+1-g.first]
 		}
 	}
@@ -132,7 +138,8 @@ func (sl *segmentList) setFirst(i uint64) {
 func (l *Log) writeList(removed []*segment) {
 	l.listMu.Lock()
 	l.mu.RLock()
-	b, first := l.list.encode(), l.list.first
+	b := l.list.encode()
+	first := l.list.first
 	l.mu.RUnlock()
 	disk.Point(l.s.cfg.FS, "list.before")
 	l.s.fail("cannot write log", replaceFile(l.s.fs, l.s.path(disk.LogDir), groupFile(l.group, disk.SegmentList), b))

@@ -85,13 +85,17 @@ func (f slotFormat) open(fs vfs.FS, dir string) (*slotFile, []byte, error) {
 	var content []byte
 	var errs []error
 	for slot := range 2 {
+		// The file may be truncated, so either slot can be short or missing.
 		number, c, err := f.parse(b[min(len(b), slot*f.size):min(len(b), (slot+1)*f.size)])
 		if err != nil {
 			errs = append(errs, err)
 		} else if number > sf.number {
-			sf.number, sf.newest, content = number, slot, c
+			sf.number = number
+			sf.newest = slot
+			content = c
 		}
 	}
+	// Sequence numbers start at 1. One invalid slot is normal after a torn write, but two are damage.
 	if sf.number == 0 {
 		return nil, nil, &CorruptError{Path: sf.path, Remedy: remedyNewReplica, Err: errors.Join(errs...)}
 	}

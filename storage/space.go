@@ -63,6 +63,10 @@ func isNoSpace(err error) bool {
 
 // spaceMonitor polls the free disk space, manages the reserve file, and lets writers wait for space. Pebble must never
 // see a full disk as an error: a failed manifest write is fatal, and failed flushes are retried in a tight loop.
+//
+// The first write that hits ENOSPC deletes the reserve file and retries at once. Later ones block, and retry at each
+// tick. The disk counts as full until a whole tick passes without a blocked writer. Only after that can the reserve be
+// recreated, because the released space is meant for the waiting writes.
 type spaceMonitor struct {
 	fs  vfs.FS // not wrapped by guard
 	cfg Config
@@ -165,6 +169,7 @@ func (sp *spaceMonitor) wait(path string) bool {
 		freed := sp.reserve
 		sp.reserve = 0
 		if time.Since(sp.created) > maxReserveBackoff {
+			// This reserve has lasted, or is from an earlier process, so creating it did not fill the disk.
 			sp.backoff = 0
 		}
 		err := sp.fs.Remove(sp.reservePath())
@@ -177,6 +182,7 @@ func (sp *spaceMonitor) wait(path string) bool {
 		return true
 	}
 	if !sp.full {
+		// This is the first writer to block. Publish that now, so that publishes are refused before the next poll.
 		sp.full = true
 		next := sp.current()
 		next.Waiting = true
@@ -210,6 +216,8 @@ func (sp *spaceMonitor) hasWaiters() bool {
 func (sp *spaceMonitor) wakeWaiters() {
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
+	// A woken writer is not counted in waiters while it retries. newWaiters shows whether a retry failed since the last
+	// tick.
 	if sp.full && sp.waiters == 0 && sp.newWaiters == 0 {
 		sp.full = false
 		sp.log.Info("disk space is available again; writes resumed")
@@ -239,6 +247,7 @@ func (sp *spaceMonitor) poll() {
 	usage, err := sp.fs.GetDiskUsage(sp.cfg.Dir)
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
+	// A file system that cannot report its usage yields a Total of 0, which means unknown.
 	if err != nil && !errors.Is(err, vfs.ErrUnsupported) {
 		// Keep the last known values, so that a failed poll does not make a full disk look empty.
 		if !sp.pollFailed {
@@ -246,7 +255,8 @@ func (sp *spaceMonitor) poll() {
 		}
 		sp.pollFailed = true
 		next := sp.current()
-		next.Reserve, next.Waiting = sp.reserve, sp.full
+		next.Reserve = sp.reserve
+		next.Waiting = sp.full
 		sp.publishLocked(next)
 		return
 	}
@@ -330,6 +340,7 @@ func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
 	}
 	sp.creating = true
 	sp.wg.Go(func() {
+		// The slow write runs without the lock. The rename holds it, so that wait sees the file and sp.reserve agree.
 		err := sp.createReserve()
 		sp.mu.Lock()
 		defer sp.mu.Unlock()
@@ -345,7 +356,8 @@ func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
 		if sp.reserve > 0 {
 			sp.log.Info("replaced a reserve file that was too short", "bytes", sp.cfg.Reserve, "before", sp.reserve)
 		}
-		sp.reserve, sp.created = sp.cfg.Reserve, time.Now()
+		sp.reserve = sp.cfg.Reserve
+		sp.created = time.Now()
 		sp.pollSoon()
 	})
 }

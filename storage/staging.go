@@ -174,6 +174,7 @@ func (s *Store) cleanStaging() error {
 	return nil
 }
 
+// isResumable reports whether the staging directory dir, whose base name is name, holds an unfinished import.
 func (s *Store) isResumable(name, dir string) bool {
 	group, err := strconv.ParseUint(name, 16, 32)
 	if err != nil {
@@ -184,7 +185,9 @@ func (s *Store) isResumable(name, dir string) bool {
 		return false
 	}
 	m, err := (&State{s: s, group: uint32(group)}).durableMeta()
-	return err == nil && !(m.hasRestored && m.restored.ID == p.header.ID)
+	// A crash after the ingestion leaves the files of a finished import behind.
+	finished := m.hasRestored && m.restored.ID == p.header.ID
+	return err == nil && !finished
 }
 
 // RemoveObsoleteImport removes the staged files of an interrupted import once the state has reached its index by other
@@ -207,6 +210,7 @@ func (st *State) RemoveObsoleteImport() (remaining bool, err error) {
 	case isNotExist(err):
 		return false, nil
 	case err == nil && p.header.Index > st.Applied():
+		// The export is still ahead of the state, so resuming it may be useful.
 		return true, nil
 	}
 	st.s.cfg.Logger.Info(stagedRemoved, "dir", dir)

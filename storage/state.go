@@ -59,9 +59,11 @@ func (s *Store) loadState(group uint32) (*State, error) {
 			Err: fmt.Errorf("state of group %d: %w", group, fmt.Errorf(format, args...))}
 	}
 	if durable.hasRecord && durable.applied < durable.record.Index {
+		// Raft replays only the entries after the record's index, so those in between would be skipped silently.
 		return nil, refuse("applied index %d is below the snapshot record's index %d", durable.applied, durable.record.Index)
 	}
 	if marked := s.watermarks.get(group).applied; durable.applied < marked {
+		// A crash never undoes a flush, so the database has lost data.
 		return nil, refuse("it was flushed up to index %d, but is now at %d", marked, durable.applied)
 	}
 	return st, nil
@@ -156,7 +158,9 @@ func (st *State) DiskUsage() (total, freedByReseed int64, err error) {
 	for _, g := range st.log.segments() {
 		segments += g.size
 	}
-	if total = segments + int64(keys); st.hasReferences() {
+	total = segments + int64(keys)
+	if st.hasReferences() {
+		// Reseed discards such a state together with the segments.
 		return total, total, nil
 	}
 	return total, segments, nil
@@ -207,7 +211,8 @@ func (st *State) takeDeletedRanges() []pebble.KeyRange {
 func (st *State) takeCopied() (entries keyRun) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	entries, st.copied = st.copied, keyRun{}
+	entries = st.copied
+	st.copied = keyRun{}
 	return entries
 }
 
@@ -221,6 +226,7 @@ func (st *State) discardReferences() error {
 	defer st.mu.Unlock()
 	st.collector = collector{st: st}
 	if st.hasReferences() {
+		// Lower the watermark first. Otherwise Open would take the emptied state for a damaged one.
 		st.watermarkLimit.Store(0)
 		st.s.fail("cannot write watermarks", st.s.updateWatermarks())
 		b := st.s.stateDB.NewBatch()
@@ -232,6 +238,7 @@ func (st *State) discardReferences() error {
 	}
 	err := st.s.flushState(context.Background())
 	if err == nil {
+		// Any emptying is durable now, so the watermark may follow the state again.
 		st.watermarkLimit.Store(^uint64(0))
 	}
 	return err

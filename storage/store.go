@@ -111,6 +111,7 @@ func (s *Store) fatal(msg string, err error) {
 		close(s.failed)
 		s.cfg.Fatal(msg, err)
 	})
+	// Config.Fatal may have returned. The caller must not continue as if its write had succeeded.
 	select {}
 }
 
@@ -182,7 +183,7 @@ func (s *Store) state(group uint32) (*State, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if existing := s.states[group]; existing != nil {
-		return existing, nil
+		return existing, nil // a concurrent call has loaded it while the lock was released
 	}
 	s.states[group] = st
 	return st, nil

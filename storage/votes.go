@@ -67,6 +67,7 @@ func openVotes(fs vfs.FS, dir string) (*votesFile, error) {
 	if err != nil {
 		return nil, err
 	}
+	// The previous process may have stopped before it had filled the second slot.
 	v := &votesFile{slots: slots, needsMirror: true}
 	if v.groups, err = decodeVotes(content); err != nil {
 		return nil, errors.Join(&CorruptError{Path: slots.path, Remedy: remedyNewReplica, Err: err}, slots.close())
@@ -122,7 +123,8 @@ func (v *votesFile) mirror() error {
 
 func (v *votesFile) writeLocked() error {
 	v.mu.Lock()
-	content, version := encodeVotes(v.groups), v.version
+	content := encodeVotes(v.groups)
+	version := v.version
 	v.mu.Unlock()
 	if err := v.slots.write(content); err != nil {
 		return err

@@ -136,6 +136,7 @@ func (m *watermarkFile) close() error {
 func (s *Store) watermarkLoop() {
 	for took := time.Duration(0); s.sleep(max(tick.Until(s.cfg.WatermarkInterval), 10*took)); {
 		start := time.Now()
+		// The flag is cleared first, so a change during the update causes another one.
 		if s.dirty.Swap(false) {
 			s.fail("cannot write votes", s.votes.mirror())
 			s.fail("cannot write watermarks", s.updateWatermarks())
@@ -153,7 +154,8 @@ func (s *Store) updateWatermarks() error {
 		s.mu.Unlock()
 		for g, l := range logs {
 			m := l.watermark()
-			m.applied = next.groups[g].applied
+			m.applied = next.groups[g].applied // kept as it is unless the state has been opened
+			// A log that was opened but never written gets no watermark. An existing one may be lowered to zero.
 			if _, existed := next.groups[g]; existed || m != (watermark{}) {
 				next.groups[g] = m
 			}

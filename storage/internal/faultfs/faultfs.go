@@ -104,7 +104,8 @@ func (fs *FS) inject(name string, op Op) error {
 			continue
 		}
 		a.seen++
-		if a.seen <= a.Skip || (a.Times > 0 && a.hits >= a.Times) {
+		usedUp := a.Times > 0 && a.hits >= a.Times
+		if a.seen <= a.Skip || usedUp {
 			continue
 		}
 		a.hits++
@@ -112,6 +113,7 @@ func (fs *FS) inject(name string, op Op) error {
 		hit = append(hit, a.Fault)
 	}
 	fs.mu.Unlock()
+	// Wait without the lock, so that a hung operation does not block the others.
 	for _, f := range hit {
 		time.Sleep(f.Delay)
 		if f.Hang != nil {
