@@ -68,6 +68,7 @@ func (a *ackTimeout) setLimit(limit time.Duration, unacked map[uint64]*delivery)
 	case a.limit == 0:
 		a.stop()
 	case before == 0:
+		// Nothing was timed so far, so rebuild the order in which the consumer got its deliveries.
 		for _, d := range unacked {
 			if d.delivered && isTimed(d) {
 				a.timed = append(a.timed, d)
@@ -77,6 +78,7 @@ func (a *ackTimeout) setLimit(limit time.Duration, unacked map[uint64]*delivery)
 		a.restart()
 		a.arm()
 	default:
+		// Only the length has changed. The current period keeps its start.
 		a.arm()
 	}
 }
@@ -102,6 +104,7 @@ func (a *ackTimeout) add(d *delivery, unacked int) {
 		a.timed = slices.DeleteFunc(a.timed, func(d *delivery) bool { return !isTimed(d) })
 	}
 	a.timed = append(a.timed, d)
+	// Only the oldest delivery is timed. A later one waits until advance reaches it.
 	if len(a.timed) == 1 {
 		a.restart()
 		a.arm()
@@ -120,6 +123,7 @@ func (a *ackTimeout) noteOutcome(d *delivery) {
 // noteLateOutcome records that the consumer has settled a delivery that was taken back or superseded.
 func (a *ackTimeout) noteLateOutcome() {
 	if a.probation {
+		// The consumer is alive, but only a timely outcome ends a probation, so the period keeps running.
 		a.period.lateOutcome = true
 		return
 	}
@@ -171,6 +175,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 	oldest := a.timed[0]
 	switch {
 	case a.remaining() > 0:
+		// The timer was set for an earlier period.
 		return inTime, nil
 	case oldest.tail != nil && oldest.tail.read > a.period.tailRead:
 		// The consumer cannot settle a large message that it is still receiving.
@@ -181,16 +186,20 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 	case a.probation:
 		verdict = consumerIsHung
 	case a.period.settledOther:
+		// The consumer works, so the fault lies with this one message.
 		oldest.overdue = true
 		a.advance()
 		return messageIsStuck, []*delivery{oldest}
 	default:
 		verdict = consumerIsStuck
 	}
+	// The consumer is at fault, so take back all of its deliveries.
 	for _, d := range a.timed {
 		if isTimed(d) {
 			d.overdue = true
 			d.probation = true
+			// The later deliveries only waited in the prefetch. On probation, even the oldest may wait behind stale
+			// copies.
 			d.blameless = d != oldest || a.probation
 			overdue = append(overdue, d)
 		}
@@ -203,6 +212,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 // timeoutFlags returns the flags that the ack-timeout adds to the outcome o of d.
 func timeoutFlags(d *delivery, o *rpc.OutcomeItem) (flags uint8) {
 	if o.State != rpc.Modified && o.State != rpc.Released {
+		// The flags apply only to a message that returns to the subscription.
 		return 0
 	}
 	if d.probation {

@@ -70,13 +70,16 @@ func (c *Client) browse(req store.SubscribeRequest, consumer store.Consumer) sto
 
 func (b *browser) run() {
 	defer b.cancel()
-	end, err := b.consumer.Refused, b.open()
+	// An error refuses the attach, or ends the link once the attach has been answered.
+	end := b.consumer.Refused
+	err := b.open()
 	if err == nil {
 		end = b.consumer.Ended
 	}
 	for err == nil {
 		err = b.step()
 	}
+	// After a detach, or once the client is closed, the consumer must not be called.
 	if b.ctx.Err() == nil {
 		end(toAMQP(err))
 	}
@@ -116,8 +119,12 @@ func (b *browser) step() error {
 	var credit, flows uint64
 	var drain bool
 	err := b.await(0, func() bool {
-		credit, drain, flows = b.limit-min(b.delivered, b.limit), b.drain, b.flows
-		return (credit == 0 && drain) || (credit > 0 && b.bytes == 0 && b.unsettled < maxBrowseUnsettled)
+		credit = b.limit - min(b.delivered, b.limit)
+		drain = b.drain
+		flows = b.flows
+		drainIsDone := credit == 0 && drain
+		canFetch := credit > 0 && b.bytes == 0 && b.unsettled < maxBrowseUnsettled
+		return drainIsDone || canFetch
 	})
 	if err != nil {
 		return err
@@ -127,6 +134,7 @@ func (b *browser) step() error {
 		return nil
 	}
 	if b.selector != nil {
+		// Messages that do not match use no credit, so the credit does not say how many to ask for.
 		credit = browsePage
 	}
 	page, err := b.request(&pb.BrowseRequest{From: b.next, Count: uint32(min(credit, browsePage))})
@@ -138,6 +146,7 @@ func (b *browser) step() error {
 	}
 	for _, m := range page.Messages {
 		if delivered, err := b.deliver(m); err != nil || !delivered {
+			// The next page starts with this message, unless an error ends the link.
 			b.next = m.Seq
 			return err
 		}
@@ -146,11 +155,14 @@ func (b *browser) step() error {
 			return nil
 		}
 	}
-	switch b.next = page.Next; {
+	b.next = page.Next
+	switch {
 	case !page.AtEnd:
+		// The next step asks for the next page at once.
 	case drain:
 		b.completeDrain(flows)
 	default:
+		// The leader does not announce new messages to a browser, so poll. A drain must not wait for the pause.
 		b.pause = min(max(2*b.pause, minBrowsePause), maxBrowsePause)
 		return b.await(b.pause, func() bool { return b.drain })
 	}
@@ -167,7 +179,8 @@ func (b *browser) await(timeout time.Duration, ready func() bool) error {
 	b.mu.Unlock()
 	for b.ctx.Err() == nil {
 		b.mu.Lock()
-		done, settled := ready(), b.settled
+		done := ready()
+		settled := b.settled
 		b.settled = nil
 		b.mu.Unlock()
 		if len(settled) > 0 {
@@ -183,6 +196,7 @@ func (b *browser) await(timeout time.Duration, ready func() bool) error {
 			if timeout != 0 {
 				return nil
 			}
+			// Without a timeout, the ticker checks whether the consumer has released anything since the last tick.
 			b.mu.Lock()
 			stuck := b.bytes > 0 && b.freed == freed
 			freed = b.freed
@@ -204,6 +218,7 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 			return nil, err
 		}
 	}
+	// The size of the response is unknown until it arrives. deliver and fill then charge what they keep.
 	b.memory.acquire(browseReserve)
 	defer b.memory.release(browseReserve)
 	ctx, cancel := context.WithTimeout(b.ctx, c.cfg.OpenTimeout)
@@ -242,6 +257,7 @@ func (b *browser) deliver(m *pb.BrowsedMessage) (bool, error) {
 	}
 	b.mu.Lock()
 	if b.delivered >= b.limit {
+		// The page can exceed the credit: a selector asks for whole pages, and the consumer may lower its credit.
 		b.mu.Unlock()
 		return false, nil
 	}
@@ -256,6 +272,7 @@ func (b *browser) deliver(m *pb.BrowsedMessage) (bool, error) {
 	b.mu.Unlock()
 	b.consumer.Deliver(d)
 	if tail != nil {
+		// No other message is delivered until the whole tail has been fetched or the delivery has ended.
 		return true, tail.fill()
 	}
 	return true, nil
@@ -316,6 +333,7 @@ func (b *browser) Outcome(h store.Handle, _ amqp.DeliveryState) {
 	tail := b.tail
 	b.mu.Unlock()
 	if tail != nil && tail.seq == h.Seq {
+		// The consumer may settle before it has read the tail. fill must not wait for it to read more.
 		tail.Close()
 	}
 	b.wake()
@@ -363,16 +381,19 @@ func (t *browsedTail) fill() error {
 			response, err = b.request(&pb.BrowseRequest{Tail: true, From: t.seq, Offset: offset})
 		}
 		chunk := response.GetChunk()
+		// There is no chunk if the message is gone, the request has failed, or the tail is closed already.
 		if len(chunk) == 0 {
 			t.Close()
 		}
 		b.mu.Lock()
+		// Check again, because the consumer may have closed the tail during the request.
 		if closed = t.closed; !closed {
 			t.chunk = chunk
 			b.holdLocked(int64(len(chunk)))
 		}
 		readable := t.onReadable
 		b.mu.Unlock()
+		// A closed tail also wakes its reader, whose next Read fails.
 		if readable != nil {
 			readable()
 		}
@@ -398,6 +419,7 @@ func (t *browsedTail) Read(p []byte) (int, error) {
 		return n, io.EOF
 	}
 	if n > 0 && len(t.chunk) == 0 {
+		// fill waits for this before it fetches the next chunk.
 		b.wake()
 	}
 	return n, nil

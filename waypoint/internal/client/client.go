@@ -65,13 +65,16 @@ func New(cfg Config) (*Client, error) {
 	c.linkWorkers = newUserWorkers(maxLinkWorkers, c.spawn)
 	c.queues.workers = newUserWorkers(maxQueueWorkers, c.spawn)
 	c.queues.awaiting = newUserWorkers(maxLinkWorkers, c.spawn)
-	c.memory.total, c.memory.onChange = cfg.DeliveryBytes, c.wakeShards
-	c.uploadBudget.total, c.uploadBudget.onAvailable = cfg.UploadBytes/rpc.MaxPartBytes, c.wakeShards
+	c.memory.total = cfg.DeliveryBytes
+	c.memory.onChange = c.wakeShards
+	c.uploadBudget.total = cfg.UploadBytes / rpc.MaxPartBytes
+	c.uploadBudget.onAvailable = c.wakeShards
 	policy := cfg.Policy
 	policy.Prepare()
 	first := &addressTable{shards: new([rpc.Slots]*shard)}
 	first.setPolicy(&policy)
 	c.lease.restore(first)
+	// This shard map is a guess until meta sends the real one. It lets the sessions with the leaders open early.
 	for i := range first.shards {
 		first.shards[i] = c.shardOf(1 + uint32(i)%cfg.Shards)
 	}
@@ -100,6 +103,7 @@ func (c *Client) Close() {
 		return
 	}
 	shards := c.shardList()
+	// The dialer is nil if New has failed.
 	if c.lease.dialer != nil {
 		c.lease.dialer.Close()
 	}
@@ -110,6 +114,7 @@ func (c *Client) Close() {
 	c.wg.Wait()
 	c.lease.file.close()
 	c.lease.loss.close()
+	// The shards' goroutines have exited, so this goroutine completes their remaining work.
 	for _, s := range shards {
 		s.close()
 	}
@@ -144,19 +149,23 @@ func (c *Client) Admit(address string) store.Admission {
 		in = subscriptionInterest
 	}
 	needsQueue := in != queueInterest && t.declaresQueue(address)
-	if t.origin == fromConfig || (t.origin == fromDisk && (in != noInterest || needsQueue)) {
+	mayBeDurable := t.origin == fromConfig || in != noInterest || needsQueue
+	if t.origin != fromMeta && mayBeDurable {
 		// The address is or may be durable, and meta has not sent the shard map yet.
 		if l.currentMode() == partitioned {
 			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.cfg.LeaderTimeout}
 		}
 		return store.Admission{Kind: store.Wait}
 	}
+	// A removed queue rejects publishes, unless the policy declares it. Then it is created again.
 	if in == tombstoneInterest && !needsQueue {
 		return store.Admission{Kind: store.Reject, Err: errQueueRemoved}
 	}
+	// A known durable address needs no lease, because its shard decides what is stored.
 	if in != noInterest && !needsQueue {
 		return t.admit(address)
 	}
+	// The table lacks the address, or its declared queue. Only a valid lease proves that the table is complete (G2).
 	if int64(c.cfg.Clock()) < l.expiry.Load() {
 		if l.table.Load() != t {
 			return c.Admit(address) // the lease may have come with the newer table, and says nothing about t
@@ -166,15 +175,19 @@ func (c *Client) Admit(address string) store.Admission {
 		}
 		return store.Admission{Kind: store.Direct}
 	}
+	// A lease may be about to arrive: the router is starting or waking, or no tick has seen the expiry yet.
 	if l.currentMode() != partitioned {
 		return store.Admission{Kind: store.Wait}
 	}
 	if needsQueue {
 		return t.admit(address) // meta is unreachable, but the shard knows whether the queue exists
 	}
+	// The router is partitioned, and the address may have gained a subscription that it does not know of. The grace
+	// period lets publishes outlast an election in meta.
 	grace := max(time.Duration(l.graceEnd.Load())-c.cfg.Clock(), 0)
 	switch {
 	case t.policy.For(address).Isolated != model.IsolatedRefuse:
+		// Live subscribers get the message, and CountPartitioned records it for the gap reports.
 		return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
 	case grace > 0:
 		return store.Admission{Kind: store.Wait}
@@ -204,17 +217,22 @@ func (s *shard) admit(address string) store.Admission {
 	if !s.full.Load() {
 		a := store.Admission{Kind: store.Durable}
 		if len(selected) > 0 {
+			// The refusal depends on the message's content, which only the caller has.
 			a.Check = selected.check
 		}
 		if full := s.fullLanes.Load(); full != nil {
 			a.Throttle = *full
 		}
 		if s.disconnected.Load() {
-			a.Partitioned, a.Err, a.Timeout = true, s.errNoLeader, s.client.cfg.LeaderTimeout
+			// The publish may be rejected for lack of a leader, so live subscribers must not get a copy yet.
+			a.Partitioned = true
+			a.Err = s.errNoLeader
+			a.Timeout = s.client.cfg.LeaderTimeout
 		}
 		return a
 	}
 	if s.leaderless.Load() {
+		// The stream is full, and may not drain without a leader. See checkLeaderless.
 		return store.Admission{Kind: store.Reject, Err: s.errNoLeader}
 	}
 	return store.Admission{Kind: store.Wait}
@@ -246,6 +264,7 @@ func (c *Client) shardOf(id uint32) *shard {
 		s = newShard(c, id)
 		c.shards[id] = s
 		if c.closed {
+			// The shard is never started. It only rejects publishes.
 			s.closed = true
 			return s
 		}

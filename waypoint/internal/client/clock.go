@@ -51,6 +51,7 @@ func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duratio
 	return func() time.Duration {
 		mono, wall := fast()
 		r := last.Load()
+		// During sleep the wall clock advances and the monotonic clock does not, so their difference changes.
 		if r == nil || mono-r.mono > sleepAge || (wall-mono-r.apart).Abs() > sleepSkew {
 			r = read()
 		}

@@ -78,6 +78,7 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, rest time.Durat
 	if rest > 0 {
 		l.restsUntil = time.Now().Add(rest)
 	}
+	// Filter the queue in place.
 	kept := ps.queue[:ps.head]
 	for i, e := range ps.queue[ps.head:] {
 		if e.moved || e.publisher() != publisher {
@@ -85,6 +86,7 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, rest time.Durat
 			continue
 		}
 		ps.bytes -= e.bytes()
+		// An entry without a receipt has been completed as unknown, and is not sent again.
 		if e.receipt != nil {
 			l.push(e)
 		} else if e.upload != 0 {
@@ -100,6 +102,8 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, rest time.Durat
 	ps.queue = kept
 
 	if old := ps.lanes[publisher]; old != nil {
+		// The publisher is deferred again, so slow it down. The entries from the stream are older than those that still
+		// wait, and go first (G3).
 		l.window = max(old.window/2, 1)
 		l.waiting = slices.Concat(l.waiting, old.waiting)
 		l.waitingBytes += old.waitingBytes
@@ -117,11 +121,14 @@ func (ps *publishStream) feedFromLanes(messages int, bytes int64, now time.Time)
 			continue
 		}
 		l.window = min(l.window, float64(messages/laneShare+1))
+		// The lane must stay within its window and its share of the bytes, and the stream within its own bound.
 		for len(l.waiting) > 0 && l.active < int(l.window) && l.activeBytes <= bytes/laneShare && ps.bytes < bytes {
 			e := l.pop()
+			// The time in the lane does not count toward Config.LeaderTimeout.
 			e.since = now
 			ps.append(e)
 		}
+		// An empty lane stays while mustResume is set, because it must mark the publisher's next entry.
 		if len(l.waiting) == 0 && l.active == 0 && !l.mustResume {
 			delete(ps.lanes, publisher)
 		}
@@ -178,6 +185,7 @@ func (s *shard) checkLanes() {
 			full[publisher] = true
 		}
 	}
+	// Only a publisher that was held needs to be woken, and none was if before is nil.
 	if before != nil && !maps.Equal(*before, full) {
 		s.admissionChanged = true
 	}

@@ -9,6 +9,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
+// A link ends because the consumer detaches it (Detach), the router or meta ends it (terminate), or the leader does
+// (handleEnded).
+//
+// Invariants:
+//
+//   - Before a link sends its detach, every delivery has an outcome (settleAll). The link then stays registered with
+//     its shard until a leader confirms the detach or ends the link, so the outcomes survive a leader change.
+//   - The completion function is called at most once, and never under s.mu.
+
 // Detach implements store.Subscription. unsubscribes decides whether it deletes the subscription. done may be nil, and
 // may be called before Detach returns.
 func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
@@ -17,6 +26,7 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	}
 	s.mu.Lock()
 	if s.done != nil || s.detached || s.phase >= detaching {
+		// The link is already ending, because of an earlier call or because the server has ended it.
 		s.mu.Unlock()
 		done(nil)
 		return
@@ -25,6 +35,7 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	s.detachInfo = e
 	s.done = done
 	if s.req.Shared && s.phase != opening && s.removesShared(e) {
+		// Meta removes a shared subscription only when it is unused, so this link must leave the shard first.
 		s.done = s.thenRemoveShared(done)
 	}
 	deletes := s.deletesOnDetach()
@@ -52,12 +63,15 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 		s.detachUnjoined()
 		return
 	case deletes:
+		// The outcomes are still sent, because the deletion may fail.
 		s.settleAll(deleting)
 		s.mu.Unlock()
 		if _, started := s.client.linkWorkers.add(s.req.Owner, s.delete); !started {
 			s.finish(nil)
 		}
 	default:
+		// The subscription stays. Waiting for the commit keeps the client's next link from getting settled messages
+		// again.
 		s.settleAll(detaching)
 		s.mu.Unlock()
 		s.reportDetach(e.Event)
@@ -101,12 +115,14 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 // settleAll returns all deliveries that have no outcome. It does not apply the source's default outcome, which could
 // acknowledge or reject a message only because the server ended the link.
 func (s *subscription) settleAll(next phase) {
+	// The consumer has not got these, so they are released and keep their delivery-count.
 	for _, d := range s.waiting {
 		if d != nil && d.outcome == nil {
 			s.releaseUndelivered(d)
 		}
 	}
 	s.waiting = nil
+	// The phase changes first, so that settle also frees the payloads that the consumer holds.
 	s.phase = next
 	for _, d := range s.unacked {
 		if d.outcome == nil {
@@ -128,6 +144,7 @@ func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
 		s.endLocked()
 	}
 	if s.phase == finished {
+		// No leader will confirm the detach, so there is nothing to wait for.
 		s.mu.Unlock()
 		s.shard.removeLink(s)
 		s.finish(deleteErr)
@@ -173,7 +190,10 @@ func (s *subscription) handleEnded(condition, text string) {
 		s.mu.Unlock()
 		return
 	}
-	if c := amqp.Symbol(condition); (c == amqp.ErrCondResourceDeleted || c == amqp.ErrCondDetachForced) && s.reopenLocked() {
+	c := amqp.Symbol(condition)
+	mayReopen := c == amqp.ErrCondResourceDeleted || c == amqp.ErrCondDetachForced
+	if mayReopen && s.reopenLocked() {
+		// The attach is not answered yet, so the link starts over without the consumer noticing.
 		s.mu.Unlock()
 		s.shard.removeLink(s)
 		deadline := time.Now().Add(s.client.cfg.OpenTimeout)
@@ -195,6 +215,7 @@ func (s *subscription) handleEnded(condition, text string) {
 func (s *subscription) endLocked() {
 	s.phase = finished
 	for _, d := range s.unacked {
+		// The swap keeps a later delivery.Release from releasing the bytes again.
 		if n := d.size.Swap(0); n != 0 {
 			s.memory.release(n)
 		}
@@ -203,13 +224,15 @@ func (s *subscription) endLocked() {
 			d.tail.end()
 		}
 	}
-	s.bytes, s.tails = 0, nil
+	s.bytes = 0
+	s.tails = nil
 	s.ackTimeout.stop()
 	s.parked.clear()
 	clear(s.unacked)
 	s.superseded = nil
 	s.countRecords()
-	s.waiting, s.unsent = nil, nil
+	s.waiting = nil
+	s.unsent = nil
 }
 
 // terminate ends the link on behalf of meta or of the router itself. The shard may not know yet and still accepts
@@ -217,10 +240,12 @@ func (s *subscription) endLocked() {
 func (s *subscription) terminate(condition, text string) {
 	s.mu.Lock()
 	if s.phase >= deleting || s.phase == opening {
+		// The link is ending anyway, or has not joined a shard.
 		s.mu.Unlock()
 		return
 	}
 	if amqp.Symbol(condition) == amqp.ErrCondResourceDeleted {
+		// The subscription is gone, so there are no outcomes worth committing.
 		s.mu.Unlock()
 		s.handleEnded(condition, text)
 		return
@@ -259,6 +284,7 @@ func (s *subscription) detachUnjoined() {
 	s.phase = finished
 	deletes := s.deletesOnDetach()
 	s.mu.Unlock()
+	// A lookup has generation 0. Meta never counted it as attached, so it needs no detach report.
 	if deletes {
 		s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(s.link.sub, s.link.gen)

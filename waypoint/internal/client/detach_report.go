@@ -36,9 +36,11 @@ func (s *subscription) reportDetach(e store.EndEvent) {
 		l.waiting = map[uint64]detachReport{}
 	}
 	if e == 0 {
+		// Without a known event, report the last in the order, which starts the timeout of any terminus that expires.
 		e = store.ConnectionClose
 	}
 	old := l.waiting[s.link.sub]
+	// Keep the newest link's report. For one link, a later event implies the earlier ones.
 	if s.link.gen > old.gen || (s.link.gen == old.gen && e > old.event) {
 		l.waiting[s.link.sub] = detachReport{s.link.gen, e}
 	}

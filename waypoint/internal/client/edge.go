@@ -84,6 +84,7 @@ func (e *EdgeState) SetDurable(address string, durable bool) {
 	}
 	delete(all, address)
 	if durable {
+		// Make room by forgetting arbitrary addresses.
 		for other := range all {
 			if len(all) < maxEdgeAddresses {
 				break
@@ -100,6 +101,7 @@ func (e *EdgeState) save() {
 		e.mu.Lock()
 		defer e.mu.Unlock()
 		if e.mu.saved.Policy == nil {
+			// loadTable needs a policy, so there is no file until the first one arrives.
 			return nil
 		}
 		return savedTable{Policy: e.mu.saved.Policy, Addresses: maps.Clone(e.mu.saved.Addresses), Auth: encodedAuth(e.guard)}

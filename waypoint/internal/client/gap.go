@@ -45,6 +45,7 @@ type carriedGap struct {
 // report returns the report for a delivery that the consumer is about to get, or nil if there is nothing new.
 // ackedTotal is the running total before the shard's unacknowledged drops.
 func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport {
+	// One delivery at a time carries the partition loss, unless the loss has grown since.
 	carriesLoss := g.loss.Exceeds(g.ackedLoss.Max(g.carriedLoss))
 	if d.msg.Gap == nil && !carriesLoss {
 		return nil
@@ -57,13 +58,16 @@ func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport 
 	}
 	r := &store.GapReport{Mark: store.GapMark{Subscription: sub, GapSpan: d.gap.span}}
 	if d.msg.Gap != nil {
+		// Leave out the drops that this link has reported before.
 		r.Gap = d.msg.Gap.Keep(g.reported.Unreported)
 		g.total = max(g.total, r.Total)
 	}
 	if r.Messages == 0 {
+		// The shard has no new drops, but the report must still carry the running total.
 		r.Total = max(g.total, ackedTotal)
 	}
 	if r.UnknownCause == g.unknownCause {
+		// This link has reported that gap of unknown size before.
 		r.UnknownCause = 0
 	}
 	if carriesLoss {
@@ -71,7 +75,9 @@ func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport 
 		g.carriedLoss = g.carriedLoss.Max(g.loss)
 		g.addLoss(r)
 	}
+	// The shard's total does not include the partition loss.
 	r.Total += g.loss.AtMost
+	// The delivery keeps d.gap even without a report, so accepting it still acknowledges the drops.
 	if r.Messages == 0 && r.UnknownCause == 0 && r.Unknown == 0 {
 		return nil
 	}
@@ -91,6 +97,7 @@ func (g *linkGaps) addLoss(r *store.GapReport) {
 		r.Causes[model.CausePartitioned] += g.loss.AtMost - known
 		r.Mark.Partitioned = g.loss.AtMost
 	}
+	// A new count always says how many routers are still missing from it. Otherwise only an increase is news.
 	if grown || g.loss.Unknown > g.unknownRouters {
 		r.Unknown = g.loss.Unknown
 	}
@@ -102,6 +109,7 @@ func (g *linkGaps) unseen(d *delivery) {
 		return
 	}
 	g.reported.Remove(*d.gap.reported)
+	// The earlier values are not kept. Resetting them may repeat a report, but never omits one.
 	g.unknownRouters = 0
 	g.unknownCause = 0
 	d.gap.reported = nil
@@ -159,11 +167,13 @@ func (c *Client) applyEarlyLoss(s *subscription) {
 func (s *subscription) mergeLoss(total, acked rpc.PartitionLoss) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	total, acked = s.gaps.loss.Latest(total), s.gaps.ackedLoss.Max(acked)
+	total = s.gaps.loss.Latest(total)
+	acked = s.gaps.ackedLoss.Max(acked)
 	if total == s.gaps.loss && acked == s.gaps.ackedLoss {
 		return
 	}
-	s.gaps.loss, s.gaps.ackedLoss = total, acked
+	s.gaps.loss = total
+	s.gaps.ackedLoss = acked
 	if s.phase == attached {
 		s.pending.state = true
 		s.shard.markReady(s)
@@ -175,7 +185,8 @@ func (s *subscription) currentState() subscriptionState {
 	st := s.state
 	st.GapMessages += s.unackedLoss()
 	st.GapTotal += s.gaps.loss.AtMost
-	st.PartitionLoss, st.PartitionUnknown = s.gaps.loss.AtMost, s.gaps.loss.Unknown
+	st.PartitionLoss = s.gaps.loss.AtMost
+	st.PartitionUnknown = s.gaps.loss.Unknown
 	return st
 }
 

@@ -115,18 +115,22 @@ func (l *lease) tick() {
 		l.awake = 0
 	}
 	if l.awake < math.MaxInt64/2 {
+		// A late tick counts as one interval, so that time spent suspended does not use up a grace period.
 		l.awake += min(passed, tickInterval)
 	}
 	before := l.currentMode()
 	l.checkExpiry(now)
 	l.mu.Lock()
+	// After a suspension or a change of mode the lease may have expired, so do not wait for the interval.
 	due := now-l.renewed >= l.interval || suspended || l.currentMode() != before
 	if l.session != nil && due {
 		l.renewLocked(now)
 	}
 	l.mu.Unlock()
 	graceEnd := time.Duration(l.graceEnd.Load())
-	if l.currentMode() != before || (now-passed < graceEnd && graceEnd <= now) {
+	// A new mode and the end of the grace period both change Admit's answer to the publishes that wait.
+	graceJustEnded := now-passed < graceEnd && graceEnd <= now
+	if l.currentMode() != before || graceJustEnded {
 		l.client.onAdmission.call()
 	}
 }
@@ -138,21 +142,25 @@ func (l *lease) checkExpiry(now time.Duration) {
 	if now < time.Duration(l.expiry.Load()) {
 		return
 	}
+	// A case that does not return makes the router partitioned.
 	switch l.currentMode() {
 	case starting:
 		if l.awake < startupGrace {
 			return
 		}
+		// There has never been a lease, so the period reaches back to the start or the last suspension.
 		l.lapseLocked(l.awake)
 	case leased:
 		ago := now - time.Duration(l.expiry.Load())
 		l.lapseLocked(ago)
 		if l.awake < resumeGrace {
+			// The process could not renew, so the expiry does not show that meta is unreachable.
 			l.log.Warn("the lease expired while the process was suspended", "ago", ago)
 			l.mode.Store(int32(waking))
 			return
 		}
 	case waking:
+		// The period without a lease began when the mode became waking.
 		if l.awake < resumeGrace {
 			return
 		}
@@ -178,6 +186,7 @@ func (l *lease) renewLocked(now time.Duration) {
 	l.renewed = now
 	m := &pb.RenewLease{Id: l.lastID, AckedEpoch: l.persisted}
 	if l.wantFull {
+		// Meta answers epoch 0 with the whole table.
 		m.AckedEpoch = 0
 	}
 	l.session.Send(m)
@@ -195,7 +204,9 @@ func (l *lease) Opened(s *rpc.Session, w *pb.Welcome) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.session = s
-	l.update, l.updating = tableUpdate{}, false
+	// Discard the part of an update that the previous session left unfinished.
+	l.update = tableUpdate{}
+	l.updating = false
 	// Meta sends the changes since the acknowledged epoch, which would not apply to a newer table.
 	l.wantFull = l.wantFull || l.persisted != l.table.Load().epoch
 	clear(l.renewals)
@@ -219,6 +230,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 			l.progress.responded.Store(true)
 			before := l.table.Load()
 			changed, err := l.handleUpdate(s, m)
+			// A new policy or the first table from meta may affect any address. Other updates name the new queues.
 			if now := l.table.Load(); now.policy != before.policy || now.origin != before.origin {
 				l.client.onPolicy.call()
 			} else if now != before {
@@ -257,16 +269,19 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.session != s {
+		// The message is from a session that has been closed or replaced.
 		return false, nil
 	}
 	old := l.table.Load()
 	// Do not acknowledge an empty response to a renewal, or a leader that cannot grant leases would be asked in a loop.
 	ack := m.Id == 0
-	if m.Full || m.Epoch != old.epoch || l.updating {
+	carriesUpdate := m.Full || m.Epoch != old.epoch || l.updating
+	if carriesUpdate {
 		complete, err := l.update.collect(l.updating, m)
 		if err == nil && complete {
 			var next *addressTable
 			if next, err = l.update.apply(old, l.client.shardOf); err == nil {
+				// The table takes effect before its epoch is acknowledged, and before the lease is extended.
 				l.table.Store(next)
 				l.persist(next)
 				changed = true
@@ -278,9 +293,11 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 			l.update = tableUpdate{}
 		}
 		if err != nil {
+			// The caller closes the session, and the next one starts from the whole table.
 			l.wantFull = true
 			return false, err
 		}
+		// persist acknowledges the update once it is complete and on disk.
 		ack = false
 	}
 	if l.grant(m) {
@@ -297,6 +314,7 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	sent, known := l.renewals[m.Id]
 	if !known || m.DurationMs == 0 {
+		// The message answers no remembered renewal, or meta has refused because the acknowledged epoch is too old.
 		return false
 	}
 	delete(l.renewals, m.Id)
@@ -304,6 +322,7 @@ func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	l.interval = max(length/3, tickInterval)
 	until := sent + length
 	if int64(until) <= l.expiry.Load() || l.client.cfg.Clock() >= until {
+		// The grant adds nothing to the current lease, or took so long that it has already expired.
 		return false
 	}
 	before := l.expiry.Swap(int64(until))

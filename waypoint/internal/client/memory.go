@@ -93,11 +93,13 @@ func (a *deliveryAccount) allowance() int64 { return a.node.total / 8 }
 // scarce reports whether the user's links get one message at a time.
 func (a *deliveryAccount) scarce() bool {
 	held := a.bytes.Load()
+	// A shortage of the whole node spares the users who hold little, so that others cannot slow them down (G15).
 	return held >= a.node.total/2 || a.withheld.Load() || (a.node.scarce() && held >= a.allowance()/2)
 }
 
 // full reports whether the user may not even continue the messages that it has begun to receive.
 func (a *deliveryAccount) full() bool {
+	// One user must not take the last quarter, which the others need (G15).
 	return a.node.full() || (a.isUser && a.bytes.Load()-a.borrowed.Load() >= a.node.total/4*3)
 }
 
@@ -107,9 +109,11 @@ func (a *deliveryAccount) release(n int64) { a.add(-n) }
 func (a *deliveryAccount) add(n int64) {
 	a.node.bytes.Add(n)
 	held := a.bytes.Add(n)
+	// The loan changes only if the user is beyond its allowance before or after this call. Otherwise avoid the lock.
 	if a.lender != nil && max(held, held-n) > a.allowance() {
 		a.balance()
 	}
+	// Wake the shards that wait for memory. The swap lets only one of several concurrent releases do that.
 	if n <= 0 && a.node.wanted.Load() && !a.full() && a.node.wanted.Swap(false) {
 		a.node.onChange()
 	}
@@ -128,6 +132,7 @@ func (a *deliveryAccount) balance() {
 		a.borrowed.Add(missing)
 		a.node.borrowed.Add(missing)
 	}
+	// Without logins all clients share one account, and withholding it would stop them all.
 	if withheld := a.isUser && !covered; a.withheld.Swap(withheld) != withheld {
 		a.node.restraintChanged()
 	}
@@ -167,6 +172,7 @@ func (c *Client) watchMemory() {
 		waiting := false
 		for _, value := range c.memory.users.Range {
 			user := value.(*deliveryAccount)
+			// Adding nothing retries a loan that has failed.
 			user.add(0)
 			user.records.balance(true)
 			waiting = waiting || user.withheld.Load() || user.full()
@@ -223,8 +229,11 @@ func (s *subscription) stuckRounds(round uint64) int {
 	if s.bytes == 0 || slices.ContainsFunc(s.tails, (*deliveryTail).starved) { // a link that waits for others' memory is not at fault
 		return 0
 	}
+	// Both counters only grow, so the sum is unchanged only if neither has moved.
 	sample.progress += s.freed
-	if before.round != 0 && before.round == round-1 && before.progress == sample.progress {
+	// Rounds are skipped while no user waits. A sample from before such a break says nothing about now.
+	consecutive := before.round != 0 && before.round == round-1
+	if consecutive && before.progress == sample.progress {
 		sample.stuck = before.stuck + 1
 	}
 	s.lastSample = sample

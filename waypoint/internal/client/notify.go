@@ -17,6 +17,7 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		return false
 	case o.attached:
+		// The attach response precedes everything else, even the end of the link.
 		o.attached = false
 		s.attachAnswered = true
 		s.stopTimerLocked()
@@ -24,6 +25,7 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.Attached(info)
 	case o.ended != nil:
+		// The remaining callbacks are dropped. A link whose attach is unanswered is refused instead of ended.
 		err := o.ended
 		s.detached = true // this is the last callback
 		answered := s.attachAnswered
@@ -34,9 +36,11 @@ func (s *subscription) notifyNext() bool {
 			s.consumer.Ended(err)
 		}
 	case s.phase != attached || !s.attachAnswered:
+		// The callbacks below are only for a link that the consumer knows to be attached.
 		s.mu.Unlock()
 		return false
 	case len(s.waiting) > 0 && s.delivered < s.limit:
+		// The limit is checked here too, because the consumer may have lowered its credit after the leader sent these.
 		d := s.waiting[0]
 		s.waiting[0] = nil
 		s.waiting = s.waiting[1:]
@@ -73,6 +77,7 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Properties: state.flowProperties()})
 	case o.drained:
+		// This comes last, because the deliveries must use their credit before the drain consumes the rest.
 		o.drained = false
 		s.mu.Unlock()
 		s.consumer.Drained()

@@ -92,6 +92,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		}
 	}
 	if _, noLocal := selector.FindNoLocal(src.Filter); noLocal {
+		// The shard applies no-local as a selector that excludes this client's own messages.
 		expression, hasSelector = selector.Exclude(selector.HashClient(s.req.Owner, s.req.ContainerID), expression), true
 	}
 	req := &pb.OpenRequest{
@@ -103,6 +104,8 @@ func (s *subscription) openLink(ctx context.Context) error {
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {
+		// The link would replace a subscription of the same name. That removes it, so first check that the link may
+		// receive from its address (G13), and then repeat the request with that permission.
 		req.MayReplace, _ = refusal.Info[rpc.InfoReplaces].(string)
 		if err = s.checkAddress(req.MayReplace); err == nil {
 			r, err = queryMeta[*pb.OpenResponse](ctx, s.client, req)
@@ -118,7 +121,8 @@ func (s *subscription) openLink(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
-	s.gaps.loss, s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
+	s.gaps.loss = rpc.PartitionLossFromProto(r.Loss)
+	s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.AckedLoss)
 	s.info.Properties = startProperties(s.options.start, r)
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
@@ -151,6 +155,7 @@ func (s *subscription) join(sh *shard) {
 	}
 	s.mu.Unlock()
 	if detached {
+		// Detach left the deletion or the report to this goroutine, because the subscription was not known yet.
 		s.detachUnjoined()
 		return
 	}
@@ -169,10 +174,13 @@ func (s *subscription) join(sh *shard) {
 // leader, and for a queue it may come from the cache.
 func (s *subscription) attachTimedOut() {
 	s.mu.Lock()
-	if (s.phase != joining && s.phase != attached) || s.attachAnswered || s.pending.attached {
+	live := s.phase == joining || s.phase == attached
+	answered := s.attachAnswered || s.pending.attached
+	if !live || answered {
 		s.mu.Unlock()
 		return
 	}
+	// The attach may still reach a leader, so the link detaches in the usual way. Meta counts it as attached, too.
 	s.settleAll(detaching)
 	s.pending.ended = unavailable()
 	s.mu.Unlock()
@@ -198,7 +206,8 @@ func (s *subscription) lookup(ctx context.Context) error {
 	s.mu.Lock()
 	s.link = linkID{sub: r.Sub}
 	s.state = subscriptionState{Limits: rpc.Limits(r.Limits)}
-	s.gaps.loss, s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
+	s.gaps.loss = rpc.PartitionLossFromProto(r.Loss)
+	s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.AckedLoss)
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(s.req.Source, r.Address, r.Selector, r.Terminus),
 		Properties: attachProperties(r.Name, s.currentState())}
 	detached := s.detached
@@ -229,6 +238,7 @@ func (s *subscription) refuse(err error) {
 		s.consumer.Refused(e)
 	}
 	if done != nil {
+		// A detach that wanted to delete the subscription has been waiting for meta's response.
 		done(e)
 	}
 }

@@ -14,6 +14,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	defer s.mu.Unlock()
 	d := s.unsettled(h)
 	if d == nil {
+		// The leader no longer wants the outcome of a superseded delivery, but the consumer waits for an answer.
 		if _, ok := s.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
 			delete(s.superseded, h)
 			s.ackTimeout.noteLateOutcome()
@@ -27,6 +28,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	}
 	s.ackTimeout.noteOutcome(d) // before settle, which may begin the next period
 	if state == nil {
+		// The consumer has settled without an outcome, so the source's default applies.
 		s.settleUncounted(d, s.defaultOutcome())
 	} else {
 		s.settle(d, state)
@@ -60,14 +62,17 @@ func (s *subscription) unsettled(h store.Handle) *delivery {
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
+		// The consumer never learns of it, so its credit is free for the new copy.
 		if i := slices.Index(s.waiting, d); i >= 0 {
 			s.waiting = slices.Delete(s.waiting, i, i+1)
 			s.received--
 			s.shard.markDirty(s)
 		}
 	case d.outcome != nil:
+		// The consumer has settled it, and the leader's acknowledgment would no longer match any delivery.
 		s.reportUnconfirmed(s.handle(d))
 	case s.superseded == nil:
+		// In this case and the next, the consumer still has it. Outcome answers when the consumer settles it.
 		s.superseded = map[store.Handle]struct{}{s.handle(d): {}}
 	default:
 		s.superseded[s.handle(d)] = struct{}{}
@@ -126,13 +131,15 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 		s.gaps.returned(d)
 	}
 	if len(o.Encoded) > smallOutcome && d.delivered {
+		// The client chooses the size of the details, and they stay until the commit, so they count as its memory (G7).
 		if s.memory.full() {
 			o.Encoded = nil // the outcome itself must not be lost
 		}
 		d.outcomeSize = int32(len(o.Encoded))
 		s.memory.acquire(int64(d.outcomeSize))
 	}
-	d.outcomeBuf, d.outcome = o, &d.outcomeBuf
+	d.outcomeBuf = o
+	d.outcome = &d.outcomeBuf
 	s.unsent = append(s.unsent, d)
 	s.ackTimeout.advance()
 	// A client can settle a message of which it has read only the start. The router then still holds the payload.

@@ -92,6 +92,7 @@ func (l *lease) persist(t *addressTable) {
 		return savedTable{Policy: t.policy.Encode(), Addresses: t.addresses(), Auth: encodedAuth(l.client.cfg.Guard)}
 	}, func(err error) {
 		if err != nil && l.file.remove() != nil {
+			// An outdated file remains, so the epoch must not be acknowledged. The file retries the write.
 			return
 		}
 		l.mu.Lock()

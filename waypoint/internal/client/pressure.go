@@ -58,6 +58,7 @@ func (r *refusals) errorFor(address string) *amqp.Error {
 
 // selectorsFor returns the refused selectors of an address and of the patterns that match it.
 func (r *refusals) selectorsFor(address string) refusedSelectors {
+	// Clip makes append copy the slice, which belongs to a snapshot that other goroutines read.
 	list := slices.Clip(r.selected[address])
 	if r.selectedPatterns != nil {
 		r.selectedPatterns.Each(address, func(pattern string) bool {
@@ -158,14 +159,17 @@ func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 
 // setRefusals replaces the refusals and the pressure. The next step notifies the router. The caller holds s.mu.
 func (s *shard) setRefusals(topics map[string]*amqp.Error, selected map[string]refusedSelectors, p rpc.Pressure) {
+	// next stays nil if nothing is refused, which is the fast path of admit.
 	var next *refusals
 	if p.Level >= rpc.LevelFull {
+		// Keep the refusals of single addresses, which apply again when the pressure ends.
 		next = &refusals{all: refusalError(s.id, p.Refusal()), topics: topics, selected: selected}
 	} else if len(topics)+len(selected) > 0 {
 		next = &refusals{topics: topics, selected: selected}
 	}
 	if next != nil {
-		next.topicPatterns, next.selectedPatterns = indexPatterns(topics), indexPatterns(selected)
+		next.topicPatterns = indexPatterns(topics)
+		next.selectedPatterns = indexPatterns(selected)
 	}
 	if old := s.refusals.Swap(next); old != nil || next != nil {
 		s.admissionChanged = true
@@ -183,7 +187,8 @@ func (s *shard) setPressure(p rpc.Pressure) {
 	case p.Level == rpc.LevelOK:
 		s.client.pressured.Add(-1)
 	}
-	s.pressure, s.pressureChanged = p, true
+	s.pressure = p
+	s.pressureChanged = true
 	s.checkFull() // the stream may exceed the new bounds
 }
 

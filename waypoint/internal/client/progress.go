@@ -65,10 +65,12 @@ func (s *shard) waiting() bool {
 	publishes := p.publishes.sample(s.stream.numbered > 0)
 	parts := p.parts.sample(slices.ContainsFunc(s.uploads, func(u *upload) bool { return u.sent > 0 }))
 	var links []*subscription
+	// Clear the flag before the scan, so that outcomes sent during the scan set it again.
 	if p.outcomesSent.Swap(false) {
 		links = s.linkList()
 	}
 	s.mu.Unlock()
+	// The links are locked only now, because their locks precede s.mu.
 	uncommitted := slices.ContainsFunc(links, (*subscription).hasUncommittedOutcome)
 	if uncommitted {
 		p.outcomesSent.Store(true)

@@ -63,14 +63,24 @@ func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	call := r.calls[request]
-	if call != nil && (!call.completed() || (call.err != nil && time.Now().Before(call.errExpiry)) || (call.err == nil && !fresh)) {
-		return call
+	if call != nil {
+		// Share a pending call. Its other fields may be read only once it has completed.
+		if !call.completed() {
+			return call
+		}
+		// A cached refusal keeps a publisher from causing a request to meta with every message.
+		recentlyRefused := call.err != nil && time.Now().Before(call.errExpiry)
+		reusableSuccess := call.err == nil && !fresh
+		if recentlyRefused || reusableSuccess {
+			return call
+		}
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}
 	pending := account.Claim{
 		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
 	}
 	if pending.Verdict() != account.Granted {
+		// The refusal is not cached, so the request succeeds as soon as there is room.
 		call.err = errTooManyQueueCalls
 		close(call.done)
 		return call
@@ -129,6 +139,7 @@ func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 			c.awaitQueueInTable(call.request.Address)
 			return nil
 		}
+		// Only a timeout is worth retrying, and only while the client is open and meta may be reachable.
 		if !errors.As(err, new(timeoutError)) || c.ctx.Err() != nil || c.lease.currentMode() == partitioned {
 			return toAMQP(err)
 		}
@@ -179,6 +190,7 @@ func (c *Client) AdmitQueue(request store.QueueRequest) store.Admission {
 			return admission
 		}
 	}
+	// Either the queue does not exist yet, or a newer table no longer lists it.
 	return c.admitMissingQueue(request)
 }
 
@@ -261,7 +273,8 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
 	// The response may be cached; join applies later updates.
-	s.gaps.loss, s.gaps.ackedLoss = rpc.PartitionLossFromProto(call.response.Loss), rpc.PartitionLossFromProto(call.response.AckedLoss)
+	s.gaps.loss = rpc.PartitionLossFromProto(call.response.Loss)
+	s.gaps.ackedLoss = rpc.PartitionLossFromProto(call.response.AckedLoss)
 	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
 	s.join(s.client.shardOf(call.response.Shard))
 	return nil
@@ -273,14 +286,18 @@ const maxReopens = 3
 // reopenLocked prepares to open a queue or a shared subscription again, after it was deleted or taken for unused before
 // the link had reached the shard. It returns false if the link cannot be reopened.
 func (s *subscription) reopenLocked() bool {
+	// Only a joining link can start over unnoticed. After that, the consumer gets its attach response.
 	if !s.req.Competes() || s.phase != joining || s.reopens == maxReopens || s.detached {
 		return false
 	}
 	s.reopens++
-	s.phase, s.attachSent, s.session = opening, false, nil
+	s.phase = opening
+	s.attachSent = false
+	s.session = nil
 	r := &s.client.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	// Drop the cached response that led to the ended subscription. One that names another is newer, and stays.
 	if call := r.calls[store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}]; call != nil && call.completed() &&
 		call.response.GetSub() == s.link.sub {
 		delete(r.calls, call.request)

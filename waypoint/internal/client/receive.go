@@ -23,18 +23,23 @@ func (s *shard) Hello() *pb.Hello {
 // Opened reconciles the publish stream with the new leader and reattaches every link.
 func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 	s.mu.Lock()
-	stream, waiting := s.stream.id, s.stream.numbered
+	stream := s.stream.id
+	waiting := s.stream.numbered
 	err := s.stream.handleWelcome(w)
 	if err == nil {
-		s.session, s.recovery = session, w.Recovery
+		s.session = session
+		s.recovery = w.Recovery
 		s.window = deliveryWindow{}
 		s.resumeUploads()
-		s.dirty, s.reattaching = s.linkList(), true
+		// The leader knows no link in this session yet, so the next step attaches them all.
+		s.dirty = s.linkList()
+		s.reattaching = true
 		for _, sub := range s.dirty {
 			sub.isDirty = true
 		}
 		// An earlier generation must send its outcomes before a later one attaches.
 		slices.SortFunc(s.dirty, func(a, b *subscription) int { return a.link.compare(b.link) })
+		// A session starts without refusals. The leader sends those that still apply.
 		s.setRefusals(nil, nil, rpc.PressureFromProto(w.Pressure))
 		s.leaderless.Store(false)
 		s.disconnected.Store(false)
@@ -74,7 +79,8 @@ func (s *shard) Received(session *rpc.Session, list []rpc.Message) {
 func (s *shard) Closed(session *rpc.Session, err error) {
 	s.mu.Lock()
 	if s.session == session {
-		s.session, s.disconnectedAt = nil, time.Now()
+		s.session = nil
+		s.disconnectedAt = time.Now()
 		s.disconnected.Store(true)
 	}
 	s.mu.Unlock()
@@ -100,6 +106,7 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 		// The user is charged first, so that a step that extends the window also sees whether the user is withheld.
 		size := len(m.Payload) + len(m.Annotations)
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
+		// The leader has counted the delivery against the window, even if its link is gone.
 		s.mu.Lock()
 		s.window.bytes.received += uint64(size)
 		s.window.deliveries.received++
@@ -142,7 +149,8 @@ func (s *shard) withLink(sub, gen uint64, f func(*subscription)) {
 // handleStreamExpired resets the publish stream and closes the session.
 func (s *shard) handleStreamExpired(session *rpc.Session) {
 	s.mu.Lock()
-	stream, waiting := s.stream.id, s.stream.numbered
+	stream := s.stream.id
+	waiting := s.stream.numbered
 	s.stream.reset()
 	s.mu.Unlock()
 	s.log.Warn("the shard has expired the publish stream", "stream", stream, "unknown", waiting)

@@ -61,6 +61,7 @@ func (a *recordAccount) balance(recheck bool) {
 	a.charged = bytes
 
 	staysShort := a.short.Load() && !recheck
+	// Borrowing nothing only asks whether the router has memory to spare.
 	short := bytes > a.allowance && (staysShort || !a.lender.Borrow(0))
 	if a.short.Swap(short) != short {
 		a.onChange()

@@ -10,6 +10,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
+// Credit is counted twice. The consumer's side (limit, received, delivered) counts from the start of the link, and
+// survives leader changes. The leader's side (allowed, used) restarts with each session. send derives the second from
+// the first, capped by the link's memory, so the leader never learns of credit that the router has no room for.
+
 // maxOutcomeItems bounds the items in one Outcome message.
 const maxOutcomeItems = 1000
 
@@ -18,6 +22,7 @@ const maxOutcomeItems = 1000
 func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	s.mu.Lock()
 	if s.phase == opening || s.phase == finished {
+		// The link was marked before it was reopened or ended.
 		s.mu.Unlock()
 		return
 	}
@@ -27,16 +32,19 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		return
 	}
 	defer s.mu.Unlock()
+	// All credit decisions until the next send use this snapshot. markRestrained notices when it is outdated.
 	s.restraint = s.currentRestraint()
 	if s.session != session {
 		s.attachTo(session)
 	}
 	if s.ackTimeout.probation && s.isRestrained() && s.allowed > s.used {
 		// This must precede the outcomes, or the leader would send the same messages straight back.
-		s.allowed, s.draining = s.used, false
+		s.allowed = s.used
+		s.draining = false
 		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.allowed})
 	}
 	s.sendOutcomes(session)
+	// The detach follows the outcomes, so the leader's response confirms that they are committed.
 	if s.phase == detaching && !s.detachSent {
 		s.detachSent = true
 		session.Send(&pb.Detach{Sub: s.link.sub, Gen: s.link.gen})
@@ -50,9 +58,11 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		s.abandonDrainLocked()
 	}
 	credit := s.credit()
-	limit, drain := s.used+credit, s.drain && credit > 0
+	limit := s.used + credit // the leader counts deliveries since the attach in this session
+	drain := s.drain && credit > 0
 	if limit != s.allowed || drain != s.draining {
-		s.allowed, s.draining = limit, drain
+		s.allowed = limit
+		s.draining = drain
 		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Drain: drain})
 	}
 }
@@ -70,11 +80,14 @@ func (s *subscription) checkRecovery(id uint64) bool {
 // attachTo attaches the link in a new session, listing its unacknowledged deliveries and its credit. It requeues the
 // uncommitted outcomes, which may have been lost with the previous session.
 func (s *subscription) attachTo(session *rpc.Session) {
-	s.session, s.attachSent = session, true
-	s.used, s.detachSent = 0, false
+	s.session = session
+	s.attachSent = true
+	s.used = 0
+	s.detachSent = false
 	s.cancelFetches()
 	credit := s.credit()
-	s.allowed, s.draining = credit, s.drain && credit > 0
+	s.allowed = credit
+	s.draining = s.drain && credit > 0
 	unacked := make([]*pb.UnackedDelivery, 0, len(s.unacked))
 	s.unsent = s.unsent[:0]
 	for _, d := range s.unacked {
@@ -90,6 +103,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	slices.SortFunc(unacked, func(a, b *pb.UnackedDelivery) int { return cmp.Compare(a.Seq, b.Seq) })
 	slices.SortFunc(s.unsent, func(a, b *delivery) int { return cmp.Compare(a.seq, b.seq) })
 	parked := s.parkedPositions()
+	// Entries that do not fit into the Attach are sent ahead of it.
 	for len(unacked) > rpc.MaxUnackedPerMessage || len(parked) > rpc.MaxUnackedPerMessage {
 		h, p := min(len(unacked), rpc.MaxUnackedPerMessage), min(len(parked), rpc.MaxUnackedPerMessage)
 		session.Send(&pb.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: unacked[:h], Parked: parked[:p]})
@@ -100,6 +114,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 		buckets = append(buckets, &pb.BucketClaim{Bucket: uint32(bucket), Seq: seq})
 	}
 	var expression string
+	// A queue's selector belongs to the link. Any other is part of the subscription, which the shard knows.
 	if s.req.Queue {
 		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated it
 	}
@@ -110,6 +125,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 func (s *subscription) sendOutcomes(session *rpc.Session) {
 	for unsent := s.unsent; len(unsent) > 0; {
 		n := min(len(unsent), maxOutcomeItems)
+		// All links of the shard reuse this message, since only the shard's goroutine sends.
 		m := &s.shard.outcome
 		m.Sub, m.Gen, m.Items = s.link.sub, s.link.gen, m.Items[:0]
 		for _, d := range unsent[:n] {

@@ -142,7 +142,9 @@ const maxStepBytes = 512 << 10
 func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	cfg := &s.client.cfg
 	s.mu.Lock()
-	session, recovery := s.session, s.recovery
+	session := s.session
+	recovery := s.recovery
+	// Most steps have no large publishes, and skip the work for them.
 	large := len(s.uploads) > 0 || len(s.endedUploads) > 0 || s.stream.uploadsChanged
 	var due time.Time
 	var window *pb.DeliveryWindow
@@ -153,10 +155,13 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		more = s.sendPublishes(session, now)
 		window = s.extendWindow()
 	} else {
+		// Without a leader, only the publishes that were never sent can be rejected. The others may be stored.
 		s.stream.rejectWaiting(now.Add(-cfg.LeaderTimeout))
 		s.checkLeaderless(now)
 	}
 	s.stream.expireUnanswered(now.Add(-publishTimeout))
+
+	// Find the earliest deadline: of a publish, of a lane's rest, for becoming leaderless, or of an upload.
 	wait = time.Hour
 	if at, ok := s.stream.nextDeadline(cfg.LeaderTimeout); ok {
 		wait = max(at.Sub(now), time.Millisecond)
@@ -168,19 +173,26 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	if !due.IsZero() {
 		wait = min(wait, max(due.Sub(now), time.Millisecond))
 	}
+
+	// Take the marked work, so that it can be done without the lock.
 	s.checkCapacity()
 	s.checkLanes()
-	changed, pressureChanged, pressure := s.admissionChanged, s.pressureChanged, s.pressure
-	s.admissionChanged, s.pressureChanged = false, false
+	changed := s.admissionChanged
+	pressureChanged := s.pressureChanged
+	pressure := s.pressure
+	s.admissionChanged = false
+	s.pressureChanged = false
 	results := s.stream.results
 	s.stream.results = s.spare[:0]
 	s.wakeStarved()
 	s.markRestrained()
 	dirty, ready := s.takeMarked()
+	// ReattachDone stays due until a step has a session.
 	reattaching := s.reattaching && session != nil
 	s.reattaching = s.reattaching && session == nil
 	s.mu.Unlock()
 
+	// Without a session the dirty links are dropped, because Opened marks every link again.
 	if session != nil {
 		for _, sub := range dirty {
 			sub.send(session, recovery)
@@ -189,9 +201,11 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 			session.Send(window) // after the credit; see deliveryMemory
 		}
 		if reattaching {
+			// This must follow all attaches, because the leader then gives unlisted messages to other consumers.
 			session.Send(&pb.ReattachDone{})
 		}
 	} else if s.leaderless.Load() {
+		// No leader will answer a drain soon, and the consumer may be blocked on it.
 		for _, sub := range dirty {
 			sub.abandonDrain()
 		}
@@ -202,6 +216,8 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	if session != nil {
 		session.Flush()
 	}
+
+	// The callbacks come after the flush, so that they do not delay the messages to the leader.
 	s.complete(results)
 	clear(results)
 	s.spare = results
@@ -237,6 +253,7 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	}
 	messages, bytes := s.bounds()
 	s.stream.feedFromLanes(messages, bytes, now)
+	// more is true if the step's budget ends before the stream does.
 	for range maxStepBytes / rpc.BatchBytes {
 		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*15/16, now)
 		if len(s.items) == 0 {
@@ -295,7 +312,9 @@ func (s *shard) checkCapacity() {
 
 // checkFull blocks publishers if the stream has reached a bound.
 func (s *shard) checkFull() {
-	if messages, bytes := s.bounds(); (s.stream.len() >= messages || s.stream.bytes >= bytes) && !s.full.Load() {
+	messages, bytes := s.bounds()
+	atBound := s.stream.len() >= messages || s.stream.bytes >= bytes
+	if atBound && !s.full.Load() {
 		s.full.Store(true)
 		reason := model.Reason(0)
 		if s.pressure.Level >= rpc.LevelLow {
@@ -340,6 +359,7 @@ func (s *shard) enqueue(p *store.Publish, noLease bool) {
 		s.checkFull()
 	}
 	s.mu.Unlock()
+	// A rejection calls the receipt, so it must wait until the lock is released.
 	switch {
 	case closed:
 		s.reject(p, model.ReasonNoQuorum, 0)
@@ -418,6 +438,7 @@ func (s *shard) close() {
 	}
 	ended := s.endedUploads
 	s.endedUploads = nil
+	// Publishes that were sent may be stored, so reset completes them as unknown. The rest were never sent.
 	s.stream.reset()
 	err := localRefusal(s.id, model.ReasonNoQuorum, 0)
 	for i := range s.stream.len() {

@@ -20,6 +20,7 @@ func (s *subscription) identity() *pb.Identity {
 		Shared: s.req.Shared, Volatile: s.req.Volatile,
 	}
 	if i.Name != "" || (!s.req.Shared && !s.req.Global) {
+		// The name is explicit, or the link's name is used as it is.
 		return i
 	}
 	i.LinkName, _, _ = strings.Cut(i.LinkName, "|")
@@ -48,6 +49,7 @@ func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error
 	return func(*amqp.Error) {
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(sub, 0)
+			// Resource-locked means that other links still use the subscription.
 			if err != nil && (s.req.Volatile || (err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "")) {
 				err = nil // meta removes a volatile subscription by itself, only later
 			}

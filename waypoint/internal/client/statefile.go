@@ -86,19 +86,24 @@ func (f *stateFile) run() {
 		f.mu.Lock()
 		u := f.mu.next
 		if u == nil && !f.mu.closed {
+			// Retry the failed update only if no newer one replaces it. After close, a bad disk must not delay the
+			// exit.
 			u = failed
 		}
-		f.mu.next, f.mu.running = nil, u != nil
+		f.mu.next = nil
+		f.mu.running = u != nil
 		f.mu.Unlock()
 		if u == nil {
 			return
 		}
 		err := f.write(u.value())
+		// Log only the first failure of a series.
 		if err != nil && failed == nil {
 			f.log.Error("cannot write a state file; retrying", "path", f.path, "error", err)
 		}
 		u.done(err)
-		if failed = nil; err != nil {
+		failed = nil
+		if err != nil {
 			failed = u
 			select {
 			case <-time.After(fileRetry):
@@ -119,7 +124,8 @@ func (f *stateFile) write(v any) error {
 	if err != nil {
 		return err
 	}
-	sum, temp := checksum(line), f.path+".new"
+	sum := checksum(line)
+	temp := f.path + ".new"
 	out, err := os.OpenFile(temp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return err

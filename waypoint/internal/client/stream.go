@@ -131,6 +131,7 @@ func (ps *publishStream) release(e *entry) {
 
 func (ps *publishStream) append(e entry) {
 	if ps.head > 64 && ps.head > len(ps.queue)/2 {
+		// Reclaim the removed entries once they are the majority, so that the copying costs constant time per entry.
 		n := copy(ps.queue, ps.queue[ps.head:])
 		clear(ps.queue[n:])
 		ps.queue, ps.head = ps.queue[:n], 0
@@ -146,9 +147,13 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 	if e.receipt != nil {
 		ps.results = append(ps.results, completion{e.receipt, result, reason})
 	}
-	ps.uploadsChanged = ps.uploadsChanged || (e.upload != 0 && result.Kind != store.Committed)
+	if e.upload != 0 && result.Kind != store.Committed {
+		// The shard may still hold the tail, and drops it when the list of active uploads omits it.
+		ps.uploadsChanged = true
+	}
 	*e = entry{}
 	ps.head++
+	// These three counts start at the front, so each loses the entry if it included it.
 	ps.numbered--
 	ps.canceled = max(ps.canceled-1, 0)
 	ps.sent = max(ps.sent-1, 0)
@@ -165,14 +170,21 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 	ps.sent = 0
 	if w.Stream != ps.id {
+		// This is the first session, or the shard has expired the old stream and cannot say what it has stored of it.
 		ps.reset()
-		ps.id, ps.last = w.Stream, w.LastSeq
+		ps.id = w.Stream
+		ps.last = w.LastSeq
 		if w.LastSeq > 0 && len(w.Refused) > 0 {
+			// No entry waits for these refusals, so let the shard discard them.
 			ps.ackRefusals = w.LastSeq
 		}
 		return nil
 	}
-	if w.LastSeq > ps.last || w.LastSeq+1 < ps.first() {
+	// The leader's last number must lie between the last answered and the last assigned one. Otherwise the two sides
+	// disagree on what the numbers mean, and resending could duplicate or lose messages.
+	leaderIsAhead := w.LastSeq > ps.last
+	leaderIsBehind := w.LastSeq+1 < ps.first()
+	if leaderIsAhead || leaderIsBehind {
 		err := fmt.Errorf("shard %d has committed %d publishes of stream %d, but %d to %d are unanswered", ps.shard, w.LastSeq,
 			ps.id, ps.first(), ps.last)
 		ps.reset()
@@ -204,6 +216,8 @@ func (ps *publishStream) complete(r *pb.Refusal) {
 		return
 	}
 	if model.Reason(r.Reason) == model.ReasonDeferred {
+		// A deferral is not a result. The first one moves all of the publisher's entries to a lane and leaves
+		// placeholders, so pop calls no receipt, and the deferrals of the later placeholders move nothing.
 		if e := ps.at(0); !e.moved {
 			ps.deferPublisher(e.publisher(), time.Duration(r.RetryAfterMs)*time.Millisecond)
 		}
@@ -228,6 +242,7 @@ func (ps *publishStream) handleAck(m *rpc.PublishAck) error {
 		x := &m.Exceptions[i]
 		except[x.StreamSeq] = x
 		if !x.Unmatched() {
+			// The shard keeps each refusal, for the next Welcome, until the client acknowledges it.
 			ps.ackRefusals = m.Through
 		}
 	}
@@ -249,8 +264,13 @@ func (ps *publishStream) reset() {
 	for ps.numbered > 0 {
 		ps.pop(store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0)
 	}
-	ps.id, ps.last, ps.canceled, ps.sent, ps.ackRefusals = 0, 0, 0, 0, 0
-	ps.lastUpload, ps.uploadsChanged = 0, false
+	ps.id = 0
+	ps.last = 0
+	ps.canceled = 0
+	ps.sent = 0
+	ps.ackRefusals = 0
+	ps.lastUpload = 0
+	ps.uploadsChanged = false
 	ps.rejectUploaded()
 	ps.rejectLanes()
 }
@@ -260,16 +280,20 @@ func (ps *publishStream) reset() {
 func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Time) []rpc.PublishItem {
 	for first := ps.sent; ps.id != 0 && ps.sent < ps.len(); {
 		e := ps.at(ps.sent)
+		// The first entry is taken whatever its size, or a large one would never be sent.
 		if maxBytes -= int(e.bytes()); maxBytes < 0 && ps.sent > first {
 			break
 		}
 		if ps.sent == ps.numbered {
+			// The entry is sent for the first time. From now on it may be stored, and publishTimeout applies.
 			ps.last++
 			ps.numbered++
 			e.since = now
 		}
 		item := e.item()
 		item.StreamSeq = ps.first() + uint64(ps.sent)
+		// An entry that has timed out, was moved or was withdrawn must not be stored. Its number is still sent, so that
+		// the sequence has no hole.
 		item.Canceled = ps.sent < ps.canceled || e.moved || e.withdrawn()
 		items = append(items, item)
 		ps.sent++
@@ -310,6 +334,7 @@ func (ps *publishStream) expireUnanswered(before time.Time) {
 	for ps.canceled < ps.numbered && !ps.at(ps.canceled).since.After(before) {
 		e := ps.at(ps.canceled)
 		ps.release(e)
+		// A placeholder has no receipt. Its publish has moved to a lane.
 		if !e.moved {
 			ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0})
 		}

@@ -144,9 +144,11 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.session != session || s.phase == finished {
+		// The link has ended, or has attached in a newer session without listing this delivery.
 		return
 	}
 	s.used++
+	// If the link holds this message already, the attempts tell a duplicate from a new delivery that replaces the old.
 	if d := s.unacked[m.Seq]; d != nil && d.attempts >= m.Attempts {
 		s.client.counters.duplicates.Add(1)
 		s.shard.markDirty(s) // the duplicate used the leader's credit but not the consumer's, so replace it
@@ -173,6 +175,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.parked.remove(m.Seq)
 	exceedsProbation := s.ackTimeout.probation && len(s.unacked) > 1 // it was in transit when the credit was withdrawn
 	if s.phase >= deleting || exceedsProbation {
+		// The consumer must not get the message, but the leader needs an outcome to take it back.
 		s.releaseUndelivered(d)
 		s.shard.markDirty(s)
 		return
@@ -190,6 +193,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.waiting = append(s.waiting, d)
 	s.shard.markReady(s)
 	if s.drain && s.limit <= s.received {
+		// The deliveries have used up the credit, so the leader has no reason to send Drained.
 		s.endDrain()
 	}
 	if s.capacity() == 0 {
@@ -203,6 +207,7 @@ func (d *delivery) Release() {
 	s := d.sub
 	n := d.size.Swap(0)
 	if n == 0 {
+		// The payload is empty, or the link has released it already.
 		return
 	}
 	s.mu.Lock()
@@ -220,6 +225,7 @@ func (s *subscription) free(n int64) {
 // refill passes on withheld credit once the leader has used half of what memory allows, which avoids a message per
 // delivery.
 func (s *subscription) refill() {
+	// The leader's unused credit is allowed - used. The min guards against credit that was lowered below used.
 	if s.capped && s.phase < deleting && s.capacity() >= 2*(s.allowed-min(s.used, s.allowed)) {
 		s.shard.markDirty(s)
 	}
@@ -233,10 +239,13 @@ func (s *subscription) capacity() uint64 {
 	case s.bytes >= cfg.LinkDeliveryBytes, s.isRestrained():
 		return 0
 	case s.restraint.shortOfRecords, s.ackTimeout.probation:
+		// The link is not restrained, so it has nothing unsettled and may have one delivery.
 		return 1
 	case !s.memory.scarce():
+		// Credit counts messages, so estimate how many fit. At least one does, or large messages would stall the link.
 		return uint64(max((cfg.LinkDeliveryBytes-s.bytes)/max(s.avgSize, minAvgSize), 1))
 	case s.bytes > 0:
+		// Memory is scarce, so the link gets its next message only after it has released the previous one.
 		return 0
 	}
 	return 1
@@ -264,6 +273,7 @@ func (s *subscription) credit() uint64 {
 		return 0
 	}
 	n, capacity := s.limit-s.received, s.capacity()
+	// If memory holds back some of the credit, refill passes it on later.
 	s.capped = n > capacity
 	return min(n, capacity)
 }
@@ -320,6 +330,7 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 		s.info.Properties = properties
 		s.pending.attached = true
 	case attached:
+		// The link has attached again in a new session. The consumer sees only a state update.
 		s.setState(st)
 	default:
 		return
@@ -353,9 +364,11 @@ func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 	if s.session != session || s.phase >= deleting {
 		return
 	}
+	// If the leader has used all of its credit, it may have more messages, for which it lacked credit.
 	idle := s.used < limit
 	s.used = max(s.used, limit)
-	if s.drain && s.draining && limit == s.allowed && idle {
+	answersCurrentDrain := s.drain && s.draining && limit == s.allowed
+	if answersCurrentDrain && idle {
 		s.limit = s.received
 		s.endDrain()
 		return
@@ -366,7 +379,8 @@ func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 
 // endDrain schedules Consumer.Drained.
 func (s *subscription) endDrain() {
-	s.drain, s.draining = false, false
+	s.drain = false
+	s.draining = false
 	s.pending.drained = true
 	s.shard.markReady(s)
 }
@@ -383,14 +397,17 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 	for _, i := range ack.Items {
 		d := s.unacked[i.Seq]
 		if d == nil || d.outcome == nil || d.attempts != i.Attempts {
+			// The acknowledgment is a repeat, or belongs to a delivery that has been superseded.
 			continue
 		}
 		delete(s.unacked, i.Seq)
 		d.releaseOutcome()
 		if undeliverable(d) && s.phase < deleting {
+			// The record ends here, but a new leader must still learn not to send the message to this link.
 			s.parked.add(d.seq)
 		}
 		s.ackLoss(d)
+		// The consumer learns only of the deliveries that it has got.
 		if s.phase == attached && d.delivered {
 			*report = append(*report, s.handle(d))
 		}

@@ -64,13 +64,17 @@ func (t *addressTable) matchesPattern(address string) (found bool) {
 			})
 		}
 	}
+	// An anycast address is never stored, even if a subscription's pattern matches it.
 	return found && !t.policy.For(address).Distribution.Anycast()
 }
 
 // setBase replaces all addresses.
 func (t *addressTable) setBase(addresses map[string]interest) {
-	t.base, t.basePatterns, t.count = addresses, indexPatterns(addresses), len(addresses)
-	t.changes, t.addedPatterns = nil, nil
+	t.base = addresses
+	t.basePatterns = indexPatterns(addresses)
+	t.count = len(addresses)
+	t.changes = nil
+	t.addedPatterns = nil
 }
 
 // indexPatterns returns an index of the keys of m that are patterns, or nil if there are none.
@@ -97,7 +101,8 @@ func (t *addressTable) isQueue(address string) bool {
 }
 
 func (t *addressTable) setPolicy(p *model.Policy) {
-	t.policy, t.hasQueueRules = p, slices.ContainsFunc(p.Rules, func(a model.Rule) bool { return a.IsQueue() })
+	t.policy = p
+	t.hasQueueRules = slices.ContainsFunc(p.Rules, func(a model.Rule) bool { return a.IsQueue() })
 }
 
 // shardOf returns the shard of an address's namespace.
@@ -108,7 +113,9 @@ func (t *addressTable) shardOf(address string) *shard {
 // withSnapshot returns a table whose addresses are replaced by a full update.
 func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
 	n := *t
-	n.origin, n.epoch, n.queues = fromMeta, u.epoch, nil
+	n.origin = fromMeta
+	n.epoch = u.epoch
+	n.queues = nil
 	n.base = make(map[string]interest, len(u.add)+len(u.queues))
 	for _, address := range u.add {
 		n.base[address] = subscriptionInterest
@@ -129,10 +136,12 @@ func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
 // withDelta returns a table with an incremental update applied.
 func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 	n := *t
-	n.epoch, n.queues = u.epoch, u.queues
+	n.epoch = u.epoch
+	n.queues = u.queues
 	if u.size() == 0 {
 		return &n
 	}
+	// Readers use t without a lock, so its map is copied.
 	n.changes = make(map[string]interest, len(t.changes)+u.size())
 	maps.Copy(n.changes, t.changes)
 	set := func(address string, in interest) {
@@ -145,6 +154,8 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 		case in == noInterest:
 			n.count--
 		}
+		// changes holds only differences from the base. A removal is stored as noInterest, which hides the base's
+		// entry.
 		if n.base[address] == in {
 			delete(n.changes, address)
 		} else {
@@ -205,7 +216,9 @@ func (c *tableUpdate) collect(continued bool, m *pb.LeaseUpdate) (complete bool,
 	if continued && (c.epoch != m.Epoch || c.full != m.Full || c.since != m.Since) {
 		return false, fmt.Errorf("an update to epoch %d continued as one to epoch %d", c.epoch, m.Epoch)
 	}
-	c.epoch, c.full, c.since = m.Epoch, m.Full, m.Since
+	c.epoch = m.Epoch
+	c.full = m.Full
+	c.since = m.Since
 	c.add = append(c.add, m.Add...)
 	c.queues = append(c.queues, m.Queues...)
 	c.tombstones = append(c.tombstones, m.Tombstones...)
@@ -227,10 +240,12 @@ func (c *tableUpdate) apply(t *addressTable, shardOf func(uint32) *shard) (*addr
 	var n *addressTable
 	switch {
 	case c.epoch < t.epoch:
+		// An older table could lack addresses that meta relies on this router to know.
 		return nil, fmt.Errorf("received epoch %d after epoch %d", c.epoch, t.epoch)
 	case c.full:
 		n = t.withSnapshot(c)
 	case c.since != t.epoch:
+		// Changes are valid only for the table that they were computed from.
 		return nil, fmt.Errorf("received changes since epoch %d at epoch %d", c.since, t.epoch)
 	default:
 		n = t.withDelta(c)

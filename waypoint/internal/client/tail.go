@@ -50,6 +50,7 @@ func (f *deliveryTail) Read(b []byte) (n int, err error) {
 	if f.read == f.size {
 		return n, io.EOF
 	}
+	// After a short read, the consumer waits for onReadable.
 	f.readerWaiting = n < len(b)
 	if f.nextFetchSize() > 0 {
 		s.shard.markDirty(s)
@@ -89,6 +90,7 @@ func (f *deliveryTail) end() {
 	f.closed = true
 	s := f.delivery.sub
 	f.cancelFetch()
+	// Free only the unread bytes. Written frees those that the consumer has read.
 	if n := f.received - f.read; n > 0 {
 		s.free(int64(n))
 	}
@@ -139,6 +141,7 @@ func (s *subscription) fetchTails(session *rpc.Session) {
 		switch {
 		case n == 0 || (!f.readerWaiting && f.read == 0): // nothing to fetch, or the consumer has not started reading
 		case s.client.memory.mustWait(s.memory.full):
+			// wakeStarved marks the link again when there is memory.
 			s.shard.awaitMemory(s)
 		default:
 			f.requested = f.received + n
@@ -162,6 +165,7 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.session != session {
+		// The new session repeats the fetch; see cancelFetches.
 		return
 	}
 	for _, f := range s.tails {
@@ -171,6 +175,7 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 		n := uint64(len(m.Payload))
 		switch {
 		case m.Gone:
+			// The leader can no longer supply the tail, so the consumer's next Read fails.
 			f.end()
 		case m.Offset != f.received || n == 0 || n > f.requested-f.received:
 			s.client.log.Error("received a message chunk that was not requested", "subscription", s.info.Name, "position", m.Seq,
@@ -179,6 +184,7 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 		default:
 			f.chunks = append(f.chunks, m.Payload)
 			f.received += n
+			// The user was charged when the chunk was requested. Only the link's own count changes now.
 			s.bytes += int64(n)
 			f.wakeReader()
 			s.shard.markDirty(s)

@@ -75,12 +75,14 @@ func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
 	t := &transaction{client: c, outcomes: tx.Outcomes, parts: map[*shard]*transactionPart{}, done: done}
 	c.transactions.active.Add(1)
 	err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes())
+	// The cases that return have handed the transaction over. The others reject it before anything is sent.
 	switch {
 	case err != nil:
 	case len(t.large) == 0:
 		t.sendParts()
 		return
 	case c.spawn(t.uploadAndSendParts):
+		// Uploading blocks, so it needs a goroutine.
 		return
 	default:
 		err = errNoQuorum // the client is closed
@@ -145,6 +147,7 @@ func (t *transaction) sendParts() {
 	case len(parts) == 0:
 		t.complete(store.Result{Kind: store.Committed})
 	case len(parts) == 1:
+		// One shard commits its part atomically, so it needs neither an ID nor a second phase.
 		parts[0].send(nil, nil, t.complete)
 	case !c.spawn(func() { t.complete(t.commitAcrossShards(parts[0], parts[1:])) }):
 		t.complete(store.Result{Kind: store.Rejected, Err: errNoQuorum})
@@ -184,6 +187,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 			x = sub.transactionOutcome(o.Handle)
 		}
 		if x == nil {
+			// The transaction cannot settle this delivery, so none of it may take effect.
 			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
 			return refusalError(o.Handle.Shard, lost)
 		}
@@ -201,6 +205,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 		part.outcomes = append(part.outcomes, x)
 	}
 	for _, part := range t.parts {
+		// Sorting also makes two outcomes for one message adjacent.
 		slices.SortFunc(part.outcomes, rpc.CompareOutcomes)
 		n := len(part.outcomes)
 		if len(slices.CompactFunc(part.outcomes, func(a, b *pb.TransactionOutcome) bool { return rpc.CompareOutcomes(a, b) == 0 })) < n {
@@ -242,6 +247,7 @@ func (t *transaction) complete(r store.Result) {
 // commitAcrossShards runs the two-phase commit. It blocks.
 func (t *transaction) commitAcrossShards(decider *transactionPart, others []*transactionPart) store.Result {
 	c := t.client
+	// The transaction's ID names the decider's stream, so that must exist first.
 	stream := decider.shard.awaitStream()
 	if stream == 0 {
 		return store.Result{Kind: store.Rejected, Err: decider.shard.errNoLeader}
@@ -264,6 +270,7 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 		return rpc.FinishTransaction(ctx, c.cfg.Hub, id, participants, commit)
 	}
 
+	// Phase one: prepare every part but the decider's. Wait for all results, even after a failure.
 	for _, p := range others {
 		participants = append(participants, p.shard.id)
 		p.send(id, nil, receipt)
@@ -278,13 +285,17 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 		}
 	}
 	if result.Kind == store.Committed {
+		// All parts are prepared. The commit of the decider's part is the decision.
 		decider.send(id, participants, receipt)
 		result = next()
 	}
 
+	// Phase two: tell the prepared shards. After an unknown result the client does not know the decision, and leaves
+	// them to the shards.
 	switch result.Kind {
 	case store.Committed:
 		if err := finish(true, publishTimeout); err != nil {
+			// Committed would claim that every part has taken effect, which is not certain yet.
 			c.log.Warn("a transaction is committed, but a shard has not confirmed its part; the deciding shard will retry", "error", err)
 			return store.Result{Kind: store.Unknown, Err: unknownError(decider.shard.id)}
 		}
@@ -310,6 +321,7 @@ func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, rece
 		receipt(store.Result{Kind: store.Rejected, Err: refusal})
 		return
 	}
+	// The part counts as admitted, so a full stream does not reject it.
 	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt, User: p.user, Client: p.client, Admitted: true}, false)
 }
 

@@ -19,6 +19,12 @@ import (
 //
 // The upload of a transaction's message has no head. It waits in shard.uploaded until the transaction ends.
 //
+// Invariants:
+//
+//   - parts holds the bytes from committed to size, in order. Only the last part can be open.
+//   - A part stays in memory until it is committed, because a new leader may need it and a tail is read only once.
+//   - An upload's ID is valid only in the stream that assigned it.
+//
 // The shard's lock guards all fields. Only the shard's goroutine reads and closes the tail, without the lock.
 type upload struct {
 	entry
@@ -72,14 +78,18 @@ func (s *shard) addUpload(u *upload) {
 // shrunk, and returns the next deadline. It must precede everything else that a step sends. The caller holds s.mu.
 func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {
 	for _, u := range slices.Clone(s.uploads) {
-		since, timeout := u.lastProgress, publishTimeout
+		since := u.lastProgress
+		timeout := publishTimeout
 		switch {
 		case session != nil && u.sent == 0:
 			continue // waiting for its publisher or for memory, not for the leader
 		case u.stream == 0:
-			since, timeout = u.since, s.client.cfg.LeaderTimeout
+			// No part was ever sent, so it waits for a leader only as long as any unsent publish.
+			since = u.since
+			timeout = s.client.cfg.LeaderTimeout
 		}
 		if session == nil && s.disconnectedAt.After(since) {
+			// The upload may have been waiting for its publisher until the session ended. That time does not count.
 			since = s.disconnectedAt
 		}
 		if at := since.Add(timeout); !at.After(now) {
@@ -104,6 +114,7 @@ func (s *shard) activeUploads() (live []uint64) {
 		}
 	}
 	for _, u := range s.uploaded {
+		// Upload IDs restart with each stream, so one from an expired stream could name another upload.
 		if u.stream == s.stream.id {
 			live = append(live, u.upload)
 		}
@@ -128,7 +139,8 @@ func (s *shard) activeUploads() (live []uint64) {
 // is ready. The caller must not hold s.mu, because reading a tail takes connection locks.
 func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
 	s.mu.Lock()
-	list, ended := slices.Clone(s.uploads), s.endedUploads
+	list := slices.Clone(s.uploads)
+	ended := s.endedUploads
 	// The uploads take turns at the budget, or a new one would wait until the earlier ones have ended.
 	slices.SortStableFunc(list, func(a, b *upload) int { return a.lastProgress.Compare(b.lastProgress) })
 	s.endedUploads = nil
@@ -142,6 +154,7 @@ func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
 	for _, u := range list {
 		more = s.read(u) || more
 		s.mu.Lock()
+		// The session or the upload may have ended while the lock was released.
 		if s.session == session && !u.ended {
 			more = s.sendParts(u, session) || more
 		}
@@ -165,14 +178,17 @@ func (s *shard) read(u *upload) (more bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if u.ended {
+		// It ended during the read. The next pumpUploads frees its parts.
 		return false
 	}
 	p.n += n
 	u.size += uint64(n)
 	if p.n == len(p.b) {
+		// The read filled the part, so the tail may have more without calling OnReadable.
 		u.idle = false
 	}
 	if p.n == 0 {
+		// Return the empty part, so that a silent publisher does not hold it.
 		u.parts = u.parts[:len(u.parts)-1]
 		p.free(&s.client.uploadBudget)
 	}
@@ -195,6 +211,7 @@ func (u *upload) openPart(budget *uploadBudget) *uploadPart {
 	if n > 0 && !u.parts[n-1].closed {
 		return u.parts[n-1]
 	}
+	// While memory is scarce each upload gets one part, so that more uploads make progress.
 	if n >= maxUploadParts || (n > 0 && budget.scarce()) || !budget.acquire() {
 		return nil
 	}
@@ -214,15 +231,19 @@ func (p *uploadPart) free(budget *uploadBudget) {
 func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 	if n := len(u.parts); n > 0 {
 		p := u.parts[n-1]
+		// A partial part is sent only if no earlier one is outstanding. Otherwise it can keep filling. While memory is
+		// scarce, even a small one is sent, because the commit frees its buffer.
 		flush := n == 1 && (p.n >= minPartBytes || s.client.uploadBudget.scarce())
 		p.closed = p.closed || p.n == len(p.b) || u.eof || flush
 	}
 	for u.sent < len(u.parts) && u.parts[u.sent].closed {
 		if u.stream == 0 {
 			s.stream.lastUpload++
-			u.stream, u.upload = s.stream.id, s.stream.lastUpload
+			u.stream = s.stream.id
+			u.upload = s.stream.lastUpload
 		}
 		if u.sent == 0 {
+			// The wait for the leader begins now. Until now the upload waited for its publisher or for memory.
 			u.lastProgress = time.Now()
 		}
 		p := u.parts[u.sent]
@@ -233,8 +254,10 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 		return false
 	}
 	s.removeUpload(u)
-	u.tailSize, u.since = u.size, time.Now()
+	u.tailSize = u.size
+	u.since = time.Now()
 	if _, inTransaction := u.receipt.(partReceipt); inTransaction {
+		// There is no head to publish. The transaction's part will refer to the upload.
 		s.uploaded = append(s.uploaded, u)
 		s.stream.results = append(s.stream.results, completion{receipt: u.receipt, result: store.Result{Kind: store.Committed}})
 	} else {
@@ -304,15 +327,21 @@ func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
 // an upload restarts if all its bytes are still in memory, and is rejected otherwise. The caller holds s.mu.
 func (s *shard) resumeUploads() {
 	for _, u := range slices.Clone(s.uploads) {
-		u.sent, u.lastProgress = 0, time.Now()
+		u.sent = 0
+		u.lastProgress = time.Now()
 		switch {
 		case u.stream == 0 || u.stream == s.stream.id:
+			// The upload has not started, or its committed parts are still valid.
 		case u.committed == 0:
-			u.stream, u.upload = 0, 0
+			// The stream has expired, but no part has been freed, so start again under a new ID.
+			u.stream = 0
+			u.upload = 0
 		default:
+			// The committed parts are gone with the stream, and the tail cannot be read twice.
 			s.rejectUpload(u)
 		}
 	}
+	// The last list may have been lost with the previous session, so send one if the stream has ever had an upload.
 	s.stream.uploadsChanged = s.stream.lastUpload > 0
 }
 
@@ -325,7 +354,8 @@ func (s *shard) rejectUpload(u *upload) {
 // abortUpload ends an upload and has the shard discard its parts. The caller holds s.mu.
 func (s *shard) abortUpload(u *upload) {
 	s.removeUpload(u)
-	s.stream.uploadsChanged = s.stream.uploadsChanged || (u.stream != 0 && u.stream == s.stream.id)
+	shardMayHaveParts := u.stream != 0 && u.stream == s.stream.id
+	s.stream.uploadsChanged = s.stream.uploadsChanged || shardMayHaveParts
 	s.wakeUp()
 }
 

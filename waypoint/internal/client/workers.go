@@ -48,6 +48,7 @@ func (w *userWorkers) add(user string, job func()) (withdraw func() bool, ok boo
 	return func() bool {
 		w.mu.Lock()
 		defer w.mu.Unlock()
+		// Remove does nothing if a worker has taken the job, so the length shows whether it was still waiting.
 		before := jobs.waiting.Len()
 		jobs.waiting.Remove(element)
 		return jobs.waiting.Len() < before

@@ -52,7 +52,8 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	}
 	expiry, _ := s.Property(amqp.PropertyAbsoluteExpiryTime) // malformed properties stay as they are
 	at, expires := expiry.Timestamp()
-	if expires = expires && at > 0; expires { // some clients send 0 for none
+	expires = expires && at > 0 // some clients send 0 for none
+	if expires {
 		origin.ExpiryTime = time.UnixMilli(at).UTC()
 	}
 	edit.MessageAnnotations = append(changes, amqp.Set(Annotation, origin.encode()),
@@ -60,6 +61,7 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	if head, err = edit.AppendHead(b, s); err != nil || !expires {
 		return head, s.Tail(), err
 	}
+	// The expiry time is in the properties, so they become part of the head too.
 	return withExpiryTime(head, s, nil)
 }
 
@@ -81,7 +83,8 @@ func Unwrap(b, message []byte, now time.Time) (origin Origin, head, body []byte,
 	}
 	edit := amqp.Edit{MessageAnnotations: []amqp.Change{amqp.Remove(Annotation)}}
 	if origin.TTL > 0 {
-		h.TTL.Set, h.TTL.Value = true, origin.TTL
+		h.TTL.Set = true
+		h.TTL.Value = origin.TTL
 		edit.Header = &h
 	}
 	if head, err = edit.AppendHead(b, s); err != nil || !origin.ExpiryTime.After(now) {

@@ -98,10 +98,12 @@ func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool)
 			owners++
 		}
 	}
+	// owners is at least 1, because isOwed has checked that x may own buckets.
 	even := total / owners
 	// A leader change alone should move no groups, so a consumer that has most of its share gets no more.
 	hasEnough := x.share == shareReattached && 2*owned[x] > even
 	for i := 0; i < len(t.all) && owned[x] < even && !hasEnough; i++ {
+		// Only consumers above the even share lose buckets, so that few groups move.
 		if b := &t.all[i]; b.owner != nil && owned[b.owner] > even {
 			owned[b.owner]--
 			owned[x]++
@@ -111,6 +113,7 @@ func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool)
 	}
 	x.share = shareSettled
 	if owned[x] == 0 {
+		// There were too few buckets to share. isOwed tries again when more of them have an owner.
 		x.share = shareEmpty
 		x.bucketsSeen = t.used
 	}

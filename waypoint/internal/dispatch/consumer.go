@@ -186,6 +186,7 @@ func (s *consumerSet) unassign(e *Entry) {
 		x.unsettled--
 		s.update(x)
 	case e.Outcome.Result == Returned:
+		// The entry is Settling, so Settle has already taken it out of unsettled.
 		x.returning--
 	}
 }
@@ -290,6 +291,7 @@ func (c *Cursor) Leave(x *Consumer) {
 	s.notices = slices.DeleteFunc(s.notices, func(a Action) bool { return a.Consumer == x })
 	c.searches.remove(x)
 	c.buckets.release(x)
+	// The client may have seen these (G4). Settling entries stay with x until their outcomes are committed.
 	for e := range x.Deliveries {
 		if e.State == Sent {
 			e.Redelivered = true
@@ -319,7 +321,7 @@ func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
 	}
 	c.consumers.cancelDrained(x)
 	c.consumers.setDraining(x, drain)
-	c.pardon(x)
+	c.pardon(x) // a demotion that has run out ends only with credit
 	c.consumers.update(x)
 }
 

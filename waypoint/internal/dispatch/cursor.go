@@ -146,6 +146,8 @@ func (c *Cursor) SetLimits(limits model.Limits) {
 
 // regroup changes whether all messages form one group.
 func (c *Cursor) regroup(ordered bool) {
+	// Rescan takes the waiting messages out of their groups, and the scan files them into the new ones. Only the
+	// entries that are out have to be moved here.
 	c.Rescan()
 	var members []*Entry
 	for e := range c.Out {
@@ -161,13 +163,15 @@ func (c *Cursor) regroup(ordered bool) {
 		if g == nil {
 			continue
 		}
+		// Repeat for the new group what handTo, Settle and lock have counted in the old one.
 		if e.consumer != nil {
 			g.sent(e, c.now)
 		}
 		if e.State == Settling {
 			g.answered(e)
 		}
-		if e.State == Locked || (e.State == Settling && e.Outcome.Result == Returned) {
+		mayReturn := e.State == Locked || (e.State == Settling && e.Outcome.Result == Returned)
+		if mayReturn {
 			g.undecided++
 		}
 	}
@@ -175,11 +179,13 @@ func (c *Cursor) regroup(ordered bool) {
 
 // Rescan makes the scan file all waiting messages again, because their delivery times have changed.
 func (c *Cursor) Rescan() {
+	// The scan will meet settled messages again, and only their History tells it to skip them.
 	c.checkThrough = max(c.checkThrough, c.table.next.Seq)
 	c.rescanThrough = max(c.rescanThrough, c.table.next.Seq)
 	if _, first, ok := c.table.waiting.Min(); ok {
 		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
 	}
+	// All waiting entries now lie ahead. scanKnown files those that are in no list.
 	c.table.ahead.Scan(func(_ uint64, e *Entry) bool {
 		if e.State == Waiting {
 			c.detach(e)
@@ -263,7 +269,9 @@ func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 	for _, r := range ranges {
 		switch next := c.table.next.Seq; {
 		case r.Through <= next:
+			// The scan has passed the range.
 		case r.From <= next+1:
+			// The scan is within the range or just before it, so it can skip the range without reading it.
 			c.table.moveNext(shard.Position{Seq: r.Through, Totals: r.After})
 		}
 		// Even so, the provisional scan or a rescan may still reach these messages.

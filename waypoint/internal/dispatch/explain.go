@@ -58,7 +58,9 @@ func (c *Cursor) Explain() Explanation {
 	for _, l := range [...]list{listReady, listRetry, listParked} {
 		ruledOut := c.ruledOutByAll(l)
 		c.index.ascend(l, key{}, func(e *Entry) bool {
-			c.classify(&x, e, l == listParked || (e.group == nil && e.key().compare(ruledOut) <= 0))
+			// A skipped message of a group may just be for another consumer, so only parking rules it out.
+			isRuledOut := l == listParked || (e.group == nil && e.key().compare(ruledOut) <= 0)
+			c.classify(&x, e, isRuledOut)
 			return true
 		})
 	}
@@ -129,7 +131,7 @@ func (c *Cursor) Hold() (h Hold) {
 	for g := range c.groups.failing {
 		later := g.waiting
 		if g.failing.State == Waiting {
-			later--
+			later-- // the failing message does not wait for itself
 		}
 		if later == 0 && !c.groups.ordered {
 			continue

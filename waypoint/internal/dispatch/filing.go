@@ -61,6 +61,7 @@ func (c *Cursor) discard(e *Entry) {
 	c.groups.leave(e)
 	c.table.delete(e)
 	if e.isAhead {
+		// The scan has yet to reach the message. Without the entry, it must ask for the History.
 		c.checkThrough = max(c.checkThrough, e.Seq)
 	}
 	if e.State == Settling {
@@ -114,6 +115,7 @@ func (g *group) subtract(e *Entry) {
 func (c *Cursor) file(e *Entry) {
 	switch {
 	case e.Due > c.applied:
+		// A delayed message does not hold its group. It joins the group when it is due.
 		c.groups.leave(e)
 		c.index.file(e, listDelayed, e.Due)
 	case !c.groups.isGrouped(&e.Message):
@@ -129,6 +131,7 @@ func (c *Cursor) file(e *Entry) {
 		if e.strikes() > 0 {
 			c.groups.noteFailing(e, c.now)
 		}
+		// Behind the present head, e changes nothing about whose turn it is.
 		if g.head == nil || e.Seq < g.head.Seq {
 			c.refresh(g)
 		}
@@ -137,7 +140,8 @@ func (c *Cursor) file(e *Entry) {
 
 // offer files an entry whose turn it is, and tells the consumers if they can take it now.
 func (c *Cursor) offer(e *Entry) {
-	l, rank := listReady, int64(0)
+	l := listReady
+	rank := int64(0)
 	if until := max(e.RetryAt, e.group.heldUntil(e)); until > c.now {
 		l, rank = listBackoff, until
 	} else if e.RetryAt != 0 {
@@ -146,6 +150,7 @@ func (c *Cursor) offer(e *Entry) {
 	if e.list != l || e.rank != rank {
 		c.index.file(e, l, rank)
 	}
+	// Even an entry that has not moved is announced, because a change in its group may let other consumers take it.
 	c.announce(e)
 }
 
@@ -154,10 +159,12 @@ func (c *Cursor) refresh(g *group) {
 	if g == nil || g.waiting == 0 {
 		return
 	}
+	// The head is not in listBehind. An older message that has come back is, and replaces it.
 	first := g.head
 	if behind := c.index.firstBehind(g); first == nil || (behind != nil && behind.Seq < first.Seq) {
 		first = behind
 	}
+	// A message that is out may be about to return, and no later one may pass it (G3).
 	if g.undecided > 0 {
 		first = nil
 	}

@@ -67,6 +67,7 @@ func (g *group) countHeld(x *Consumer, n int) {
 
 // heldUntil returns the time before which a suspect holds e back, or 0. g may be nil.
 func (g *group) heldUntil(e *Entry) int64 {
+	// A message that has failed itself may follow a suspect; see group.
 	if g == nil || g.suspects == 0 || e.strikes() > 0 {
 		return 0
 	}

@@ -17,7 +17,7 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 		return c.wants(x, e, loaded)
 	}
 	if c.groups.find(&e.Message).isWithOther(x) {
-		return verdictSkip
+		return verdictSkip // two consumers could process the group out of order
 	}
 	if v := c.leavesItTo(x, e, loaded); v != verdictTake {
 		return v
@@ -40,10 +40,12 @@ func (c *Cursor) leavesItTo(x *Consumer, e *Entry, loaded bool) verdict {
 	other := verdictSkip
 	switch owner := c.ownerOf(e); {
 	case x.isDemoted():
+		// x may be hung, so it gets only what all consumers in good standing refuse.
 		other = c.anyWants(askOwners, x, e, loaded)
 	case owner != nil && owner != x:
 		other = c.wants(owner, e, loaded)
 	}
+	// The verdict for x is the opposite of the verdict for the others.
 	switch other {
 	case verdictTake:
 		return verdictSkip

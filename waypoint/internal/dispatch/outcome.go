@@ -61,6 +61,7 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		return false
 	}
 
+	// The entry keeps its consumer until the outcome is committed, but frees its place in the window at once.
 	e.State = Settling
 	e.Outcome = o
 	c.queued = append(c.queued, e)
@@ -76,6 +77,7 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	if g := e.group; g != nil {
 		g.answered(e)
 		if o.Result == Returned {
+			// The message comes again after the commit, so the later ones of its group must wait (G3).
 			g.undecided++
 		}
 		c.refresh(g)
@@ -95,7 +97,7 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	var strikes uint32
 	switch {
 	case o.Counted:
-		strikes = e.Failures + 1
+		strikes = e.Failures + 1 // Committed has yet to count this failure
 	case !o.needsCommit() && x.justFailed:
 		// After a rollback, Qpid JMS releases all that it has prefetched. That is not the fault of these messages.
 	default:
@@ -112,7 +114,7 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 		e.RetryAt = 0
 		x.search.tookRetry = true // so that no retry goes before it
 	default:
-		e.RetryAt = max(c.now+delay, 1)
+		e.RetryAt = max(c.now+delay, 1) // 0 would mean that it is no retry
 		if delay <= drainGrace {
 			x.expectedAt = e.RetryAt
 		}
@@ -145,6 +147,7 @@ func (c *Cursor) Propose(add func(*Entry) bool) {
 	slices.SortFunc(c.queued, func(a, b *Entry) int { return cmp.Compare(a.Seq, b.Seq) })
 	done := 0
 	for _, e := range c.queued {
+		// An entry in any other state was removed after it was queued.
 		if e.State == Settling {
 			c.checkMaxDeliveries(e)
 			if !add(e) {
@@ -160,10 +163,12 @@ func (c *Cursor) Propose(add func(*Entry) bool) {
 // checkMaxDeliveries turns a failure into Exhausted if it is the last that the present limit allows.
 func (c *Cursor) checkMaxDeliveries(e *Entry) {
 	isLast := e.Outcome.Result == Returned && e.Outcome.Counted && c.isExhausted(e, 1)
+	// A transaction may still settle a locked message, so it must not be dropped or moved.
 	if !isLast || c.backlog.IsLocked(e.Seq) {
 		return
 	}
 	e.Outcome.Result = Exhausted
+	// The message will not come again, so undo what Settle has counted for its return.
 	e.consumer.returning--
 	if g := e.group; g != nil {
 		g.undecided--
@@ -180,7 +185,7 @@ func (c *Cursor) Committed(done func(*Entry)) {
 		done(e)
 		if e.Outcome.Result != Returned {
 			c.discard(e)
-			c.pool.put(e)
+			c.pool.put(e) // discard leaves a Settling entry to the outcome queue
 			continue
 		}
 		if e.Outcome.Failed {

@@ -42,6 +42,7 @@ func (c *Cursor) pollOf(e *Entry, whom audience) *poll {
 func (c *Cursor) anyWants(whom audience, asker *Consumer, e *Entry, loaded bool) verdict {
 	p := c.pollOf(e, whom)
 	mayAskSelector := loaded
+	// Continue at the consumer at which the previous call stopped.
 	first, _ := findByID(c.consumers.active, p.next)
 	for _, x := range c.consumers.active[first:] {
 		if x.id != p.next {
@@ -54,6 +55,7 @@ func (c *Cursor) anyWants(whom audience, asker *Consumer, e *Entry, loaded bool)
 		}
 		if x.hasSelector && !p.selects {
 			if !mayAskSelector {
+				// The payload is not in memory, or this call has asked its one selector.
 				return verdictUnknown
 			}
 			mayAskSelector = false
@@ -64,6 +66,7 @@ func (c *Cursor) anyWants(whom audience, asker *Consumer, e *Entry, loaded bool)
 		}
 		return verdictTake
 	}
+	// No consumer wants the message. A later call asks only those that have joined since.
 	p.next = c.consumers.lastID + 1
 	p.selects = false
 	return verdictSkip

@@ -65,9 +65,11 @@ func (c *Cursor) elect() {
 	if !c.reconciled {
 		return
 	}
+	// Fill the free places, and then replace demoted consumers by better standbys.
 	for next := s.firstStandby(); next != nil; next = s.firstStandby() {
 		if uint64(len(s.active)) == limit {
 			last := s.lastActive()
+			// demotedUntil is 0 without a demotion, so a consumer in good standing never loses its place here.
 			if last.demotedUntil <= next.demotedUntil {
 				return
 			}
@@ -120,6 +122,7 @@ func (c *Cursor) setStandby(x *Consumer, standby bool) {
 	x.share = shareNew
 	c.buckets.release(x)
 	c.activeChanged(!standby)
+	// A consumer that is not connected learns its role when its link attaches.
 	if x.connected {
 		c.consumers.notices = append(c.consumers.notices, Action{Kind: RoleChanged, Consumer: x})
 	}
@@ -133,6 +136,7 @@ func (c *Cursor) activeChanged(hasNewConsumer bool) {
 		c.searches.restart(&c.consumers)
 	}
 	if hasNewConsumer && c.index.counts[listParked] > 0 {
+		// The new consumer may want what all others have refused. refile offers those entries again.
 		c.unparking = true
 	}
 }

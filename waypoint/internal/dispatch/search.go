@@ -62,7 +62,7 @@ func (p *position) ruleOutThrough(e *Entry) {
 // reconsider makes sure that the entry at k is not ruled out.
 func (p *position) reconsider(k key) {
 	if k.compare(p.after) > 0 {
-		return
+		return // the search has yet to reach it
 	}
 	i, found := slices.BinarySearchFunc(p.recheck, k, key.compare)
 	if !found {
@@ -188,6 +188,7 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 		if e == nil {
 			return Action{}, false
 		}
+		// Ask without the payload first, so that an entry that x must skip anyway costs no read.
 		v := c.mayTake(x, e, false)
 		askedSelector := v == verdictUnknown
 		if v == verdictTake || v == verdictUnknown {

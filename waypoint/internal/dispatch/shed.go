@@ -12,6 +12,7 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	if c.table.next.Seq < c.rescanThrough || c.table.waiting.Len() < 2 {
 		return 0
 	}
+	// The walk goes from the newest to the oldest, and must stop before the oldest.
 	limit = min(limit, c.table.waiting.Len()-1)
 
 	// A message of a group waits for the scan if it lies ahead of it, so the scan must stay after each one that is kept.
@@ -42,6 +43,7 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	for _, e := range shed {
 		c.discard(e)
 	}
+	// The scan will meet settled messages again, and only their History tells it to skip them.
 	c.checkThrough = max(c.checkThrough, c.table.next.Seq)
 	c.table.moveNext(next)
 	return visited

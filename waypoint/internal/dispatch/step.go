@@ -80,6 +80,7 @@ func (c *Cursor) Step() Action {
 		return Action{Kind: Continue}
 	}
 	if c.awaited > 0 {
+		// A failed message keeps its place (see backOff), so nothing may be sent until its failure is committed.
 		return c.wait(WaitCommit)
 	}
 	if c.index.available() == 0 && len(c.searches.started) > 0 {
@@ -88,6 +89,8 @@ func (c *Cursor) Step() Action {
 	}
 
 	x := c.consumers.next()
+	// Buckets move only after all routers have claimed theirs. A move changes who may take what, so the searches
+	// restart.
 	if c.reconciled && !c.groups.ordered && c.buckets.isOwed(x) && c.buckets.rebalance(x, c.consumers.all) {
 		c.searches.restart(&c.consumers)
 		return Action{Kind: Continue}
@@ -110,6 +113,7 @@ func (c *Cursor) search(x *Consumer) Action {
 		return a
 	}
 	if x.search.tookRetry {
+		// x has skipped listRetry. It returns to that list after a new message, or when the scan has none.
 		c.searches.postpone(x, &c.consumers)
 	} else {
 		c.searches.setCaughtUp(x, true, &c.consumers)
@@ -128,6 +132,7 @@ func (c *Cursor) scan(x *Consumer) Action {
 	case atEnd:
 		return c.idle(WaitMessage)
 	case c.stall(x):
+		// This comes before the read, which would be wasted on a consumer that cannot take the message.
 		return Action{Kind: Continue}
 	case m == nil:
 		return c.wait(WaitRead)
@@ -185,7 +190,7 @@ func (c *Cursor) hasMemory() bool {
 func (c *Cursor) scanKnown(m *Message, e *Entry) Action {
 	c.advance(m)
 	if e.State != Waiting || e.list != listNone {
-		return Action{Kind: Continue}
+		return Action{Kind: Continue} // it is out, or filed already
 	}
 	e.Due = m.Due // the timeline may have changed
 	c.file(e)
@@ -236,7 +241,7 @@ func (c *Cursor) passUnselected(x *Consumer, e *Entry) Action {
 
 func (c *Cursor) filed(e *Entry) Action {
 	if e.list == listDelayed {
-		return Action{Kind: Continue}
+		return Action{Kind: Continue} // its payload is not needed soon
 	}
 	return Action{Kind: Filed, Entry: e}
 }
@@ -285,6 +290,7 @@ func (c *Cursor) waitForMark(e *Entry) Action {
 func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	x.search.tookRetry = e.list == listRetry
 	if x.search.isPostponed {
+		// x has had its turn at another kind of message, so it must look at listRetry again.
 		c.searches.setCaughtUp(x, false, &c.consumers)
 	}
 	x.credit--
@@ -307,6 +313,7 @@ func (c *Cursor) idle(reason Reason) Action {
 	}
 	var wakeAt int64
 	for _, x := range c.consumers.draining {
+		// The drain stays open for a message that is about to come. A paused cursor would not send that message.
 		if !c.paused && c.expectsMessage(x) {
 			if x.expectedAt > c.now {
 				wakeAt = earliest(wakeAt, x.expectedAt)
@@ -315,7 +322,7 @@ func (c *Cursor) idle(reason Reason) Action {
 		}
 		c.consumers.endDrain(x)
 		c.consumers.update(x)
-		return Action{Kind: Continue}
+		return Action{Kind: Continue} // endDrain has changed the slice, and Step must return its notice
 	}
 	if c.paused {
 		return Action{Kind: Wait, Reason: reason}
@@ -343,6 +350,7 @@ func (c *Cursor) wait(reason Reason) Action {
 	switch e := c.index.first(listDelayed); {
 	case e == nil:
 	case e.rank <= c.now:
+		// It is due by the clock, but not yet by Conditions.Applied, which only a command advances.
 		a.NeedsCommand = true
 	default:
 		a.WakeAt = earliest(a.WakeAt, e.rank)

@@ -65,6 +65,7 @@ func (t *table) delete(e *Entry) {
 
 // setState changes the state of an entry, and adds the entry if it is new.
 func (t *table) setState(e *Entry, state State) {
+	// All states but Waiting share a container, so such a change moves nothing.
 	staysOut := e.State != Waiting && state != Waiting
 	if staysOut {
 		e.State = state

@@ -96,7 +96,8 @@ func newAlarms(e *env) *alarms {
 
 // restore starts with the subscriptions that earlier leaders have reported.
 func (la *limitAlarm) restore(subs []uint64, now time.Time) {
-	la.raised, la.unsaved = map[uint64]alarmState{}, map[uint64]bool{}
+	la.raised = map[uint64]alarmState{}
+	la.unsaved = map[uint64]bool{}
 	for _, sub := range subs {
 		la.raised[sub] = alarmState{reported: true, lastRaised: now}
 	}
@@ -107,6 +108,7 @@ func (la *limitAlarm) raise(sub uint64, now time.Time) {
 	if !ok {
 		la.unreported = append(la.unreported, sub)
 	}
+	// This also resets wasBelow.
 	la.raised[sub] = alarmState{reported: state.reported, lastRaised: now}
 }
 
@@ -205,7 +207,8 @@ func (a *alarms) reportRaised(la *limitAlarm, budget int) int {
 			"limit", e.Limit, "max", e.Max, "overflow", e.Overflow)
 		a.cfg.Events(e)
 		state.reported = true
-		la.raised[sub], la.unsaved[sub] = state, true
+		la.raised[sub] = state
+		la.unsaved[sub] = true
 	}
 	if len(la.unreported) == 0 {
 		la.unreported = nil
@@ -217,12 +220,15 @@ func (a *alarms) reportRaised(la *limitAlarm, budget int) int {
 func (a *alarms) reportCleared(la *limitAlarm, budget int) int {
 	for sub, state := range la.raised {
 		backlog, limits, exists := a.machine.Usage(sub)
+		// An alarm stays raised while its cause lasts, or until there is budget for its event. That of a deleted
+		// subscription needs no event, and always ends.
 		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised))) {
 			continue
 		}
 		delete(la.raised, sub)
 		cur, exists := a.machine.Cursor(sub)
 		if !exists || !state.reported {
+			// No event announced this alarm, or no subscription is left to report on.
 			continue
 		}
 		la.unsaved[sub] = false
@@ -253,7 +259,9 @@ func (a *alarms) reportDropped() {
 	for _, sub := range subs[:min(maxEvents, len(subs))] {
 		if cur, ok := a.machine.Cursor(sub); ok && reportable(&cur) {
 			e := a.newEvent(rpc.EventDropped, &cur)
-			e.Messages, e.Total, e.Causes = total(sub), cur.Dropped.Messages, map[string]uint64{}
+			e.Messages = total(sub)
+			e.Total = cur.Dropped.Messages
+			e.Causes = map[string]uint64{}
 			for cause, n := range a.dropped[sub] {
 				e.Causes[cause.String()] = n
 			}
@@ -263,7 +271,8 @@ func (a *alarms) reportDropped() {
 			// Like a gap, the event leaves out the messages that the subscriber itself has rejected.
 			e.Causes = maps.Clone(e.Causes)
 			delete(e.Causes, model.CauseRejected.String())
-			if e.Messages -= a.dropped[sub][model.CauseRejected]; e.Messages > 0 {
+			e.Messages -= a.dropped[sub][model.CauseRejected]
+			if e.Messages > 0 {
 				a.cfg.Events(e)
 			}
 		}
@@ -299,8 +308,9 @@ func reportable(cur *shard.Cursor) bool {
 func nearestLimit(cur *shard.Cursor) (name string, limit, used uint64) {
 	l := cur.SizeLimits()
 	backlog := cur.Backlog
-	if l.MaxMessages > 0 &&
-		(l.MaxBytes == 0 || float64(backlog.Messages)/float64(l.MaxMessages) >= float64(backlog.Bytes)/float64(l.MaxBytes)) {
+	messagesAreNearer := l.MaxMessages > 0 &&
+		(l.MaxBytes == 0 || float64(backlog.Messages)/float64(l.MaxMessages) >= float64(backlog.Bytes)/float64(l.MaxBytes))
+	if messagesAreNearer {
 		return model.CauseMaxMessages.String(), l.MaxMessages, backlog.Messages
 	}
 	return cur.BytesCause().String(), l.MaxBytes, backlog.Bytes

@@ -37,6 +37,8 @@ func (a *stallAlarms) tick() {
 	if !due(&a.nextCheck, a.epoch.Now(), stallAlarmInterval) {
 		return
 	}
+	// lasting replaces a.raised, so an alarm that is not raised again ends. One that finds no room among the events is
+	// left out, and the next check reports it.
 	lasting := map[stallAlarm]struct{}{}
 	events := 0
 	raise := func(alarm stallAlarm, report func(*shard.Cursor)) {

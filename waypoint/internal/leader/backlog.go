@@ -41,6 +41,7 @@ func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
 	if m == nil {
 		return nil, atEnd
 	}
+	// Only a message that has been sent before can have annotations.
 	if m.seq <= c.maybeSeen && m.annotationVersion() != d.machine.AnnotationVersion(c.sub, m.seq) {
 		d.reads.discardAhead(c) // the copy in memory lacks the current annotations
 		return nil, false
@@ -90,7 +91,8 @@ func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool { return b.expiryCau
 
 // expiryCause returns why a message is too old to be sent, or 0.
 func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
-	cfg, c := b.d.cfg, b.c
+	cfg := b.d.cfg
+	c := b.c
 	clock := cfg.Raft
 	if m.Expiry != (shard.Expiry{}) && m.Expiry.Deadline(m.Time, clock.Timeline()) <= clock.Now() {
 		return model.CauseExpired
@@ -113,6 +115,7 @@ func (b *cursorBacklog) HasWindow(x *dispatch.Consumer) bool {
 		return true
 	}
 	if !l.stalled {
+		// raiseWindow wakes the link when the router grants more.
 		l.stalled = true
 		l.session.links.stalled = append(l.session.links.stalled, l)
 	}

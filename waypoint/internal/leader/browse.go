@@ -38,8 +38,10 @@ func (in *inspector) browse(req *pb.BrowseRequest, reply replyFunc) {
 // readBrowsePage reads the messages that a consumer could get or has, so none that is expired, delayed or a dead letter.
 func (in *inspector) readBrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	response := &pb.BrowseResponse{Next: req.From}
-	now, timeline := in.cfg.Raft.Now(), in.cfg.Raft.Timeline()
-	count, scanned := int(min(max(req.Count, 1), maxReadMessages)), 0
+	now := in.cfg.Raft.Now()
+	timeline := in.cfg.Raft.Timeline()
+	count := int(min(max(req.Count, 1), maxReadMessages))
+	scanned := 0
 	chunk := newReadChunk(in.machine, cur.Sub)
 	defer chunk.close()
 	atEnd, err := scanBacklog(in.machine, cur.Sub, req.From, func(m *shard.Message) bool {
@@ -66,6 +68,7 @@ func (in *inspector) readBrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*
 			out.Annotations = m.annotations.encoded
 		}
 		if m.expiry != (shard.Expiry{}) {
+			// The age is at least 1, because 0 stands for a message without an expiry.
 			out.AgeMs = uint64(max(timeline.Age(m.time, now), 1))
 		}
 		response.Messages = append(response.Messages, out)

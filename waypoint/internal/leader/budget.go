@@ -92,10 +92,14 @@ func (b *DispatchBudget) update(c *cursor) {
 	holdsLittle := user.bytes < b.limit/16/int64(max(len(b.users), 1))
 	switch {
 	case !b.isTightLocked():
+		// Between three quarters and seven eighths of the limit are in use.
 		c.charge.mayGrow = c.charge.total < share-share/4
 	case used >= b.limit && holdsMuch:
+		// Shedding has not kept the sum within the limit. Only this user's small cursors may still grow.
 		c.charge.mayGrow = c.charge.total < share/32 && used < b.limit+b.limit/8
 	default:
+		// The budget is tight. A user who holds very little is exempt from the bound on the sum, which others can
+		// exceed.
 		c.charge.mayGrow = c.charge.total < share/4 && (holdsLittle || used < b.limit+b.limit/4)
 	}
 }
@@ -139,6 +143,7 @@ func (b *DispatchBudget) chargeLocked(c *cursor, entries, total int64) userCharg
 	if total == c.charge.total && entries == c.charge.entries {
 		return user
 	}
+	// Only cursors that hold something divide their user's part, so idle ones do not shrink the shares.
 	if c.charge.total == 0 {
 		user.cursors++
 	}

@@ -71,7 +71,9 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
 		collect: func(b *batch, cur *shard.Cursor) bool {
-			if skipping = req.Seq != 0 && c.skipToDeadLetters(b, cur, req.Seq, reply); skipping {
+			skipping = req.Seq != 0 && c.skipToDeadLetters(b, cur, req.Seq, reply)
+			if skipping {
+				// The move replies when it has ended, and a later batch drops the message.
 				return false
 			}
 			var drops []shard.Drop
@@ -117,18 +119,24 @@ func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
 		collect: func(b *batch, cur *shard.Cursor) bool {
-			duration, start := req.For, c.cfg.Raft.Now()
+			duration := req.For
+			start := c.cfg.Raft.Now()
 			if req.Until != 0 {
+				// A pause runs on elapsed time, so its end becomes a duration. That is at least 1, because 0 would mean
+				// "resume".
 				duration = max(req.Until-c.cfg.Raft.Timeline().Wall(start), 1)
 			}
 			if duration == 0 || duration == rpc.UntilResumed {
+				// Neither a resume nor an indefinite pause needs a start. Without one, repeating the request changes
+				// nothing.
 				start = 0
 			}
 			if status := b.status(cur); status.Paused == duration && status.PausedAt == start {
 				return false
 			}
 			status := b.editStatus(cur)
-			status.Paused, status.PausedAt = duration, start
+			status.Paused = duration
+			status.PausedAt = start
 			return true
 		},
 		respond: func(*shard.Cursor) { reply(nil, nil) },
@@ -144,12 +152,15 @@ func (c *control) collectOperations(b *batch) {
 		case op.collect(b, &cur):
 			c.proposedOperations = append(c.proposedOperations, op)
 		default:
+			// The operation has added nothing to the batch, so it need not wait for the command.
 			op.respond(&cur)
 		}
 	}
 	c.operations = emptied(c.operations)
 }
 
+// collectCursorUpdates adds meta's requests to the batch. Numbered requests take effect in order, one per command, so
+// that a late one cannot undo a newer one. Any other number is answered with the expected one.
 func (c *control) collectCursorUpdates(b *batch) {
 	for _, u := range c.updates {
 		if number := u.request.Number; number != 0 {
@@ -165,6 +176,7 @@ func (c *control) collectCursorUpdates(b *batch) {
 		c.proposedUpdates = append(c.proposedUpdates, u)
 	}
 	c.updates = emptied(c.updates)
+	// The other components need these cursors after the command has deleted them.
 	for _, sub := range b.cmd.DeleteCursor {
 		if cur, ok := c.machine.Cursor(sub); ok {
 			c.proposedDeletes = append(c.proposedDeletes, cur)
@@ -177,11 +189,14 @@ func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
 	u.firstCreate = len(b.cmd.CreateCursor)
 	for _, s := range req.Start {
 		b.cmd.CreateCursor = append(b.cmd.CreateCursor, shard.NewCursor(s))
+		// A repeated start must not turn an existing exclusive cursor into a shared one.
 		if cur, exists := c.machine.Cursor(s.Sub); s.Shared && (!exists || cur.Shared) {
 			b.cmd.Share = append(b.cmd.Share, s.Sub)
 		}
 	}
 	b.cmd.DeleteCursor = append(b.cmd.DeleteCursor, req.End...)
+	// Meta asked for these deletions on older information, so the leader checks again. A prepared transaction that will
+	// store messages in the topic also keeps the cursor.
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
 		for _, sub := range subs {
 			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.hasReservation(cur.Topic)) {
@@ -211,7 +226,8 @@ func (c *control) collectSettings(b *batch, update *pb.CursorLimits) model.Limit
 		return cur.Limits
 	case update.Removed != cur.Status.Removed:
 		status := b.editStatus(&cur)
-		status.Removed, status.Version = update.Removed, update.Version
+		status.Removed = update.Removed
+		status.Version = update.Version
 	}
 	if update.Name != "" && update.Name != cur.Name {
 		b.cmd.Rename = append(b.cmd.Rename, &shard.Rename{Sub: update.Sub, Name: []byte(update.Name)})
@@ -261,7 +277,8 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 	}
 	if len(u.request.Limits) > 0 {
 		// The next batch drops what the new limits do not allow. Respond after that one.
-		u.request, u.busy = &pb.UpdateCursorsRequest{}, nil
+		u.request = &pb.UpdateCursorsRequest{}
+		u.busy = nil
 		c.updates = append(c.updates, u)
 		return
 	}
@@ -300,7 +317,8 @@ const idleScanInterval = 5 * time.Second
 // reportIdle reports the queues that have been idle for their expires-after. Meta then makes publishers
 // look the address up again, and asks the shard to delete the cursor if it is still idle.
 func (c *control) reportIdle() {
-	now, previous := c.epoch.Now(), c.idle
+	now := c.epoch.Now()
+	previous := c.idle
 	c.idle = map[uint64]idleQueue{}
 	var expired []uint64
 	c.machine.IdleCursors(func(cur shard.Cursor, head uint64) {

@@ -13,7 +13,8 @@ import (
 // check or refused by the fence.
 func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 	var failure error
-	response, pending := new(pb.CheckLinksResponse), len(req.Checks)+1
+	response := new(pb.CheckLinksResponse)
+	pending := len(req.Checks) + 1 // the extra one is for the last call of done, which answers a request without checks
 	done := func() {
 		switch pending--; {
 		case pending > 0:
@@ -40,6 +41,7 @@ func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 			},
 			respond: func(*shard.Cursor) { done() },
 			fail: func(err error) {
+				// A subscription without a cursor has no link, so that is no failure.
 				if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != condNotFound {
 					failure = err
 				}
@@ -62,11 +64,14 @@ func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool 
 	}
 	switch {
 	case slices.ContainsFunc(b.cmd.Attach, func(a *shard.Attach) bool { return a.Sub == cur.Sub }):
+		// A link is attaching in this very batch.
 		return true
 	case c.exclusiveLink() != nil:
 		l := c.exclusiveLink()
 		return !l.implicit && l.state != linkDetaching
 	}
+	// This leader has no link, but the holder may have had one before. It may yet reattach if its router has no
+	// session, or has not finished reattaching. A router that has restarted has lost its links.
 	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
 		s := lm.holders.sessions.find(h.Router)
 		return s == nil || (s.incarnation == h.Incarnation && !s.links.reattached)

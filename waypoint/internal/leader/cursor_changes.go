@@ -61,6 +61,7 @@ func (d *dispatcher) remove(c *cursor) {
 // restart makes the core forget its entries and begin again at the floor, as after a seek. The links keep their deliveries,
 // but the outcomes are acknowledged and ignored, like those of dropped messages.
 func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub, seq uint64)) {
+	// The core forgets what it has sent, so those messages must count as possibly seen from now on (G4).
 	c.maybeSeen = max(c.maybeSeen, c.maxSent)
 	c.maybeSeenAt = max(c.maybeSeenAt, d.appliedTime)
 	d.coreOf(c).Reset(d.start(c, cur), func(e *dispatch.Entry) { c.entryRemoved(e, moveDropped) })
@@ -89,7 +90,9 @@ func ackUncommitted(e *dispatch.Entry) {
 func (d *dispatcher) releaseIdle() {
 	isShort := d.cfg.DispatchBudget.isSpent()
 	for _, c := range d.cursors {
+		// A restart must lose only waiting entries, which a scan can find again.
 		if isShort && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
+			// It also needs a cursor that is in step with the state machine, so no command may be in flight.
 			if cur, ok := d.machine.Cursor(c.sub); ok && cur.Seeks == c.seeks && !d.epoch.Proposing() {
 				d.restart(c, &cur, nil)
 			}
@@ -155,6 +158,7 @@ func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropp
 	if c == nil {
 		return
 	}
+	// Step serves a cursor that this batch has stopped before the next batch can stop it again.
 	d.evicted = d.evicted || (c.evicting && c.links > 0)
 	c.evicting = false
 	c.dropping = false
@@ -225,6 +229,7 @@ func (d *dispatcher) release(c *cursor, e *dispatch.Entry) {
 // join adds a member for a link. h is nil if the cursor is exclusive.
 func (d *dispatcher) join(c *cursor, l *link, h *holder) *member {
 	m := &member{memberKey: memberKey{l.session.routerID, l.gen}, holder: h, selector: l.selector}
+	// A link's claim to be the active consumer counts only if its router was a holder under the previous leader.
 	wasActive := h == nil || (l.report.active && h.inherited)
 	m.consumer = d.coreOf(c).Join(dispatch.JoinOptions{Data: m, HasSelector: m.selector != nil, WasActive: wasActive})
 	c.members[m.memberKey] = m

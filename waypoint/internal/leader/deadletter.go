@@ -187,7 +187,8 @@ func (d *deadLetters) collect(b *batch) {
 		}
 	}
 	d.moved = emptied(d.moved)
-	d.proposed, d.finished = append(d.proposed, d.finished...), emptied(d.finished)
+	d.proposed = append(d.proposed, d.finished...)
+	d.finished = emptied(d.finished)
 
 	budget := newScanBudget(d.cfg)
 	for d.hasPending() && d.scan(b, d.pending[0], budget) {
@@ -234,9 +235,11 @@ func (d *deadLetters) collectDead(b *batch) {
 		c := dead.cursor
 		e := c.find(dead.seq)
 		isWithheld := d.dispatcher.isLive(c) && e != nil && e.State == dispatch.Withheld
+		// Since dispatch queued the message, it may have left the backlog, or its move or drop may have begun.
 		if !isWithheld || d.isMoving(c.sub, e.Seq) || b.changes[c.sub].drops(e.Seq) {
 			continue
 		}
+		// The cause is worked out again, because the limits may have changed since.
 		cause := d.machine.DeadLetterCause(c.sub, e.Seq)
 		if cause == 0 {
 			cause = c.backlog.expiryCause(&e.Message)
@@ -247,6 +250,7 @@ func (d *deadLetters) collectDead(b *batch) {
 		case movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
 			d.begin(c, e, cause)
 		default:
+			// The message has no dead-letter address. order keeps the command independent of the map's iteration order.
 			if drops[key] == nil {
 				order = append(order, key)
 			}
@@ -273,6 +277,7 @@ func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
 	detached := len(cur.Holders) == 0 && d.dispatcher.find(sub).exclusiveLink() == nil
 	for _, seq := range d.machine.PendingDeadLetters(sub, detached) {
 		if e := d.dispatcher.find(sub).find(seq); e != nil && e.State == dispatch.Withheld {
+			// The message is being moved already, or waits for collectDead.
 			continue
 		}
 		if budget.exhausted() {
@@ -292,6 +297,7 @@ func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
 func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, m message) {
 	switch {
 	case d.machine.IsSettled(cur.Sub, m.seq), d.dispatcher.locks.has(cur.Sub, m.seq), b.changes[cur.Sub].drops(m.seq):
+		// The message has left the backlog, is locked by a transaction, or is dropped by this batch already.
 	case movesDrops(d.cfg, cur.Name, cur.Address, cause):
 		c := d.links.openCursor(cur.Sub)
 		d.begin(c, d.dispatcher.track(c, &m), cause)
@@ -336,6 +342,7 @@ func (d *deadLetters) startMove() {
 	for n := d.queue.len(); n > 0 && len(d.running) < maxMoveJobs; n-- {
 		s := d.queue.pop()
 		if d.running[s.cursor.payer] || d.epoch.Now().Before(s.retryAt) {
+			// The user has a job already, or the subscription backs off after a failure.
 			d.queue.push(s)
 			continue
 		}
@@ -393,6 +400,7 @@ func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 		case !ok:
 			continue // dropped in the meantime
 		case m.err != nil && pending.request == nil:
+			// A dead letter stays in toMove, and a job after the backoff tries again.
 			failure = m.err
 			continue
 		}
@@ -404,6 +412,7 @@ func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 			continue
 		}
 		d.metrics.deadLetters.WithLabelValues(m.cause.String()).Inc()
+		// The destination has the message. It stays withheld until the next batch drops it here.
 		s.toDrop.Set(m.seq, pendingMove{cause: m.cause})
 		if !s.hasMoved {
 			s.hasMoved = true
@@ -411,11 +420,15 @@ func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 		}
 	}
 	if failure == nil {
-		s.lastError, s.failingSince, s.backoff, s.retryAt = "", 0, 0, time.Time{}
+		s.lastError = ""
+		s.failingSince = 0
+		s.backoff = 0
+		s.retryAt = time.Time{}
 		return
 	}
 	s.lastError = failure.Error()
 	if s.failingSince == 0 {
+		// Only the first of a series of failures is logged.
 		s.failingSince = d.epoch.Now().UnixMilli()
 		d.log.Warn("cannot move dead letters; they stay in the backlog",
 			"subscription", c.name, "messages", s.toMove.Len(), "error", s.lastError)

@@ -49,7 +49,9 @@ func (j *moveJob) run(ctx context.Context, mover Mover) {
 		for i, err := range mover.Move(ctx, messages) {
 			moves[i].err = err
 		}
-		messages, moves, size = messages[:0], moves[:0], 0
+		messages = messages[:0]
+		moves = moves[:0]
+		size = 0
 	}
 	for i := range j.moves {
 		m := &j.moves[i]
@@ -57,11 +59,14 @@ func (j *moveJob) run(ctx context.Context, mover Mover) {
 		if m.discard || errors.Is(err, storage.ErrNotFound) {
 			continue // nothing to publish, or dropped in the meantime
 		}
-		if m.err = err; err != nil {
+		m.err = err
+		if err != nil {
 			continue
 		}
-		messages, moves = append(messages, msg), append(moves, m)
-		if size += len(msg.Payload); size >= maxMoveBytes {
+		messages = append(messages, msg)
+		moves = append(moves, m)
+		size += len(msg.Payload)
+		if size >= maxMoveBytes {
 			flush()
 		}
 	}
@@ -76,7 +81,8 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 	if err != nil {
 		return MovedMessage{}, err
 	}
-	address, to := cmp.Or(stored.Address, j.cur.Address), m.to
+	address := cmp.Or(stored.Address, j.cur.Address)
+	to := m.to
 	if m.cause != model.CauseRequeued {
 		if to = mover.DeadLetterAddress(address, m.cause); to == "" {
 			m.discard = true // the policy has changed, or differs among the addresses of a pattern
@@ -84,6 +90,7 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 		}
 	}
 	user := rpc.MovedFor + j.cur.Payer
+	// The key depends only on replicated state, so a new leader that repeats the move uses the same one.
 	out := MovedMessage{Address: to, User: user, Key: model.DedupKey{
 		Producer: digest(user, uint64(j.shard)), ID: digest("message", j.cur.Sub, j.seeks, m.seq), Window: moveDedupWindow,
 	}}
@@ -96,8 +103,11 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload, time.UnixMilli(j.now))
 		switch {
 		case m.to == "":
+			// The message returns to the subscription that dropped it. The address's other subscriptions have had their
+			// copies.
 			out.Address, out.TargetSub = origin.Address, origin.ID
 		case errors.Is(err, deadletter.ErrNotDeadLetter):
+			// The operator has named the destination, so a message without an origin can move unchanged.
 			head, body, err = nil, stored.Payload, nil
 		}
 		if err == nil && (strings.HasPrefix(out.Address, "$") || model.IsPattern(out.Address)) { // any publisher can forge the annotation

@@ -45,7 +45,8 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 				d.finishRequeue(r, &rpc.UnavailableError{Text: err.Error()})
 				return
 			}
-			r.response.Next, r.response.Failed = next, denied
+			r.response.Next = next
+			r.response.Failed = denied
 			d.beginRequeue(r, req.Sub, messages)
 		})
 	})
@@ -58,7 +59,9 @@ const maxRequeueScan = 10_000
 // not move. next is the seq at which the next request should continue, or 0 if the scan is complete.
 func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
 	messages []message, denied []*pb.RequeueFailure, next uint64, err error) {
-	limit, scanned, filtered := int(min(max(req.Count, 1), rpc.MaxPeekMessages)), 0, req.Subscription != "" || req.CheckOrigins
+	limit := int(min(max(req.Count, 1), rpc.MaxPeekMessages))
+	scanned := 0
+	filtered := req.Subscription != "" || req.CheckOrigins
 	var readErr error
 	_, err = scanBacklog(m, req.Sub, req.From, func(stored *shard.Message) bool {
 		if ctx.Err() != nil || (req.Through != 0 && stored.Seq > req.Through) {
@@ -70,11 +73,14 @@ func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 		}
 		scanned++
 		if filtered {
+			// Both filters need the origin, which is in the payload.
 			payload, err := readPayload(m, stored)
 			if errors.Is(err, storage.ErrNotFound) {
+				// The message was deleted during the scan.
 				return true
 			}
-			if readErr = err; err != nil {
+			readErr = err
+			if err != nil {
 				return false
 			}
 			origin, err := deadletter.Read(payload)
@@ -113,6 +119,7 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
 		m := &messages[i]
 		e := c.find(m.seq)
 		isOut := e != nil && e.State != dispatch.Waiting
+		// A consumer or a transaction may have the message, or it was settled after the scan, which ran off the loop.
 		if m.seq <= inDoubt || isOut || d.machine.IsSettled(sub, m.seq) || d.dispatcher.locks.has(sub, m.seq) {
 			r.response.Busy++
 			continue
@@ -130,6 +137,7 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
 func (d *deadLetters) skip(c *cursor, m *message, done func(error)) {
 	r := &requeue{moving: 1, response: new(pb.RequeueResponse)}
 	r.reply = func(_ proto.Message, err error) {
+		// A failed move does not matter if the message has left the backlog in another way.
 		if failed := r.response.Failed; err == nil && len(failed) > 0 && !d.machine.IsSettled(c.sub, m.seq) {
 			err = rpc.Errorf(condPrecondition, "message %d stays, because its dead-letter address has not accepted it: %s",
 				m.seq, failed[0].Error)
@@ -138,6 +146,7 @@ func (d *deadLetters) skip(c *cursor, m *message, done func(error)) {
 	}
 	d.requeues[r] = struct{}{}
 	e := d.dispatcher.track(c, m)
+	// The skip overrides an outcome that waits for its commit.
 	ackUncommitted(e)
 	d.beginMove(c, e, pendingMove{cause: model.CauseOperator, request: r})
 }
@@ -146,6 +155,7 @@ func (d *deadLetters) skip(c *cursor, m *message, done func(error)) {
 func (d *deadLetters) moveDropped(sub, seq uint64) {
 	if s := d.moves[sub]; s != nil {
 		s.toDrop.Delete(seq)
+		// A message that is still in toMove was dropped before its move finished, which is a failure for its request.
 		pending, _ := s.toMove.Delete(seq)
 		d.requeueResult(pending.request, seq, errDropped)
 	}
@@ -165,6 +175,7 @@ func (d *deadLetters) requeueResult(r *requeue, seq uint64, err error) {
 	switch {
 	case r.moving > 0:
 	case r.response.Requeued > 0:
+		// The answer waits for the batch that drops the moved messages, so that the operator no longer finds them here.
 		d.finished = append(d.finished, r)
 	default:
 		d.finishRequeue(r, nil)

@@ -116,6 +116,7 @@ func (d *diskLimits) collect(b *batch) {
 		case !ok:
 			continue
 		case cur.Status.DiskLimit != 0:
+			// poll lists a limited subscription only to lift its limit.
 			b.editStatus(&cur).DiskLimit = 0
 		case cur.DiskBytes >= d.survey.Threshold:
 			b.editStatus(&cur).DiskLimit = diskLimitFor(cur.Backlog)

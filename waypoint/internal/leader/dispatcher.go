@@ -135,6 +135,7 @@ func (d *dispatcher) shed() {
 		entries := c.core.Len()
 		left -= d.coreOf(c).Shed(excess, left)
 		if c.core.Len() < entries {
+			// The scan has to return to the shed messages, so the messages that were read ahead are of no use.
 			d.reads.discard(c)
 			budget.update(c)
 			d.wake(c)
@@ -234,7 +235,8 @@ func (d *dispatcher) run() bool {
 		c := d.ready.pop()
 		quantum, more := d.serve(c) // while c.ready is set, so that its own reads do not take its buffers
 		sent = sent.Add(quantum)
-		if c.ready = more; more {
+		c.ready = more
+		if more {
 			d.ready.push(c)
 		} else {
 			d.reads.yield(c)
@@ -251,6 +253,8 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	}
 	d.cfg.DispatchBudget.update(c)
 	if c.evicting || c.fenced || c.interruptThrough != 0 {
+		// A command is about to change which messages may be sent, or their counts. The cursor is woken once it is
+		// applied.
 		c.waitsFor = dispatch.WaitCommit
 		return sent, false
 	}
@@ -289,6 +293,7 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 		d.reads.readWaiting(c, a.Seqs, a.Seq)
 	case dispatch.Drained:
 		if l := memberOf(a.Consumer).link; l != nil {
+			// A drain uses up the remaining credit (AMQP 2.6.7).
 			l.sent = l.creditLimit
 			l.session.send(&pb.Drained{Sub: l.sub, Gen: l.gen, Limit: l.creditLimit})
 		}
@@ -302,18 +307,21 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 	c.waitsFor = a.Reason
 	switch a.Reason {
 	case dispatch.WaitMessage:
+		// A suspended subscription gets no new messages. resumed wakes it.
 		if c.end == noEnd {
 			d.waitAtHead(c)
 		}
 	case dispatch.WaitRead:
 		d.reads.requestNew(c)
 	case dispatch.WaitMark:
+		// The core may also be waiting at a lower sendLimit, which ends without a new mark.
 		if a.Seq > c.highWaterMark {
 			d.marks.request(c, a.Seq)
 		}
 	case dispatch.WaitMemory:
 		d.retryLater(c) // other cursors may make room
 	case dispatch.WaitResume:
+		// A pause with a duration ends without a command, so tick has to watch it.
 		if c.status.Paused != rpc.UntilResumed {
 			d.paused[c] = struct{}{}
 		}
@@ -345,9 +353,11 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 		out.Annotations = m.annotations.encoded
 	}
 	if m.expiry != (shard.Expiry{}) {
+		// The age is at least 1, because 0 stands for a message without an expiry.
 		out.AgeMS = uint64(max(age(d.cfg.Raft, m.time), 1))
 	}
 	if c.expiryChecked {
+		// The limiter has checked the oldest message that was not in flight. That may now be another one.
 		c.expiryChecked = false
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
@@ -367,6 +377,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 	c.gaps.returned(&e.GapTicket)
 	if e.Expiry != (shard.Expiry{}) {
+		// The expiry scan skips messages in flight, so it has to look at this one again.
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
 }

@@ -64,6 +64,7 @@ func (g *gapReports) send(cursor func() (shard.Cursor, bool)) (report *model.Gap
 	if _, free := g.firstFree(); free.through <= free.after {
 		return nil, 0
 	}
+	// The state machine may be ahead of g, so the free span is computed again from the gap that will be reported.
 	cur, _ := cursor()
 	g.update(&cur.Gap)
 	index, free := g.firstFree()
@@ -80,14 +81,17 @@ func (g *gapReports) send(cursor func() (shard.Cursor, bool)) (report *model.Gap
 
 // clipGap returns the part of a gap that lies in s.
 func clipGap(gap model.Gap, s gapSpan) *model.Gap {
+	// The running total must leave out the drops that came after the span.
 	for _, r := range gap.Ranges {
 		gap.Total -= min(r.Messages, r.Version-min(r.Version, s.through))
 	}
 	part := gap.Keep(func(after, through uint64) uint64 {
-		after, through = max(after, s.after), min(through, s.through)
+		after = max(after, s.after)
+		through = min(through, s.through)
 		return through - min(after, through)
 	})
-	part.After, part.Version = s.after, s.through
+	part.After = s.after
+	part.Version = s.through
 	for i := range part.Ranges {
 		part.Ranges[i].Version = min(part.Ranges[i].Version, s.through)
 	}
@@ -102,6 +106,7 @@ func (g *gapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]u
 		causes[cause] = totals[cause] - g.frontierTotals[cause]
 		messages += causes[cause]
 	}
+	// The difference of the totals describes this report only if the report covers all drops since the frontier.
 	if report.After == g.frontier && messages == report.Messages {
 		report.Causes = causes
 	}
@@ -145,6 +150,7 @@ func (g *gapReports) accepted(ticket *uint64) {
 		return
 	}
 	g.spans[i].accepted = true
+	// In this order, because joining at i-1 first would shift the span at i.
 	g.joinWithNext(i)
 	g.joinWithNext(i - 1)
 }

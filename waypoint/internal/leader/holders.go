@@ -101,7 +101,8 @@ func (t *holderTracker) beginLoading(b *batch, c *cursor, l *link) (joined bool)
 // joinApplied records that a router has been committed as a holder.
 func (t *holderTracker) joinApplied(c *cursor, id routerID) {
 	if h := c.holders[id]; h != nil {
-		h.joined, h.joining = true, false
+		h.joined = true
+		h.joining = false
 	}
 }
 
@@ -166,6 +167,8 @@ func (t *holderTracker) processReattached() {
 // reattached are then redelivered.
 func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 	s := t.sessions.find(h.router)
+	// The leader knows all deliveries of a router only when that same process has sent ReattachDone, and each of its
+	// links has finished attaching.
 	if h.reconciled || h.loading > 0 || s == nil || s.incarnation != h.incarnation || !s.links.reattached {
 		return
 	}
@@ -191,6 +194,7 @@ func (t *holderTracker) checkAllReconciled(c *cursor) {
 func (t *holderTracker) dropDead(c *cursor, h *holder) {
 	t.log.Info("router is dead; redelivering its unacknowledged messages",
 		"subscription", c.name, "router", h.router, "incarnation", h.incarnation)
+	// A dead router reports no outcomes, so the leader records an attempt for the messages that it may have held (G4).
 	t.dispatcher.marks.interrupt(c, h)
 	t.removeUnlinked(c, h)
 	t.leave(c, h)
@@ -239,6 +243,7 @@ func (t *holderTracker) tick() {
 		for _, h := range c.holders {
 			switch {
 			case h.members > 0 || h.loading > 0 || !h.joined:
+				// The holder is in use, or is still joining.
 			case !h.reconciled || t.epoch.Now().Sub(h.unusedSince) < holderLinger:
 				lingering = true
 			default:
@@ -254,9 +259,12 @@ func (t *holderTracker) tick() {
 		for id, h := range c.holders {
 			switch s := t.sessions.find(id.router); {
 			case h.reconciled || (s != nil && s.incarnation == id.incarnation):
+				// The router is reconciled, or is connected and about to reattach its links.
 			case s != nil && s.incarnation > id.incarnation:
+				// The router has restarted, so the process that held the deliveries is gone.
 				t.dropDead(c, h)
 			default:
+				// The router may be dead or only cut off from this leader. Meta knows whether it still has its lease.
 				absent[id] = struct{}{}
 			}
 		}

@@ -79,8 +79,10 @@ type publishStream struct {
 // pop removes the first publish from the queue.
 func (p *publishStream) pop() {
 	items := p.queue[0]
-	if p.queue[0] = items[1:]; len(items) == 1 {
-		p.queue[0], p.queue = nil, p.queue[1:]
+	p.queue[0] = items[1:]
+	if len(items) == 1 {
+		p.queue[0] = nil // so that the queue's array does not keep the payloads
+		p.queue = p.queue[1:]
 	}
 }
 
@@ -142,9 +144,12 @@ func (in *ingest) openStream(s *session, id uint64) {
 func (in *ingest) sessionClosed(s *session) {
 	stream := &s.stream
 	for _, u := range stream.uploads {
+		// The upload stays in in.uploads, where collectParts skips it. Its stored parts remain for the next session.
 		u.parts = nil
 	}
-	stream.queue, stream.fragments, stream.part = nil, nil, nil
+	stream.queue = nil
+	stream.fragments = nil
+	stream.part = nil
 	clear(stream.uploads)
 	if stream.id != 0 {
 		in.disconnected[stream.id] = time.Now()
@@ -158,11 +163,13 @@ func (in *ingest) queuePublishes(s *session, items []rpc.PublishItem) {
 	}
 	stream := &s.stream
 	if stream.fragments != nil {
+		// The router has sent the start of a large transaction part ahead. The first item has the remainder.
 		if !items[0].Transaction {
 			s.reset("fragments without a transaction")
 			return
 		}
-		items[0].Payload, stream.fragments = append(stream.fragments, items[0].Payload...), nil
+		items[0].Payload = append(stream.fragments, items[0].Payload...)
+		stream.fragments = nil
 	}
 	stream.queue = append(stream.queue, items)
 	if !stream.sending {
@@ -208,17 +215,21 @@ func (in *ingest) collectStreamOps(b *batch) {
 		b.cmd.AckRefusals = append(b.cmd.AckRefusals, &shard.AckRefusals{Stream: s.stream.id, Through: s.stream.ackedThrough})
 		s.stream.ackedThrough = 0
 	}
-	in.opening, in.acking = emptied(in.opening), emptied(in.acking)
+	in.opening = emptied(in.opening)
+	in.acking = emptied(in.acking)
 	if in.streamsDue {
 		in.streamsDue = false
 		in.collectIdleStreams(b)
 	}
 }
 
+// collectOpen welcomes a session, or has the batch create its stream first. id is the stream that it wants to continue.
 func (in *ingest) collectOpen(b *batch, s *session, id uint64) {
 	if id != 0 {
 		stream, ok := in.machine.Stream(id)
 		if !ok || stream.Router != s.router || stream.Incarnation != s.incarnation {
+			// The stream was deleted, or is not this router's. Without its last number, the leader cannot tell which
+			// resent publishes are stored already.
 			s.Send(&pb.StreamExpired{})
 			s.Flush()
 			s.reset("the publish stream has expired")
@@ -226,6 +237,7 @@ func (in *ingest) collectOpen(b *batch, s *session, id uint64) {
 		}
 		in.welcome(s, stream)
 	} else if stream, ok := in.machine.FindStream(s.router, s.incarnation); ok {
+		// An earlier session has created the stream, but the router did not receive that Welcome.
 		in.welcome(s, stream)
 	} else {
 		b.cmd.OpenStream = append(b.cmd.OpenStream, &shard.OpenStream{Router: s.router, Incarnation: s.incarnation})
@@ -248,7 +260,8 @@ func (in *ingest) welcome(s *session, stream shard.PublishStream) {
 	for _, r := range in.machine.Refusals(stream.ID) {
 		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: r.Number, Refusal: r.Refusal})
 	}
-	s.stream.id, s.stream.next = stream.ID, stream.Last+1
+	s.stream.id = stream.ID
+	s.stream.next = stream.Last + 1
 	delete(in.disconnected, stream.ID)
 	in.backpressure.welcome(s, w)
 }
@@ -270,7 +283,8 @@ func (in *ingest) ackRepeated(s *session, from uint64) {
 
 // collectIdleStreams deletes the streams that have had neither a publish nor a session for Config.StreamIdleTimeout.
 func (in *ingest) collectIdleStreams(b *batch) {
-	now, timeout := in.cfg.Raft.Now(), in.cfg.StreamIdleTimeout
+	now := in.cfg.Raft.Now()
+	timeout := in.cfg.StreamIdleTimeout
 	inUse := make(map[uint64]bool, in.sessions.len())
 	for s := range in.sessions.all() {
 		inUse[s.stream.id] = true
@@ -297,6 +311,7 @@ func (in *ingest) collectIdleStreams(b *batch) {
 func (in *ingest) collectCleanup(b *batch) {
 	in.collectAborts(b)
 	limit := in.cfg.DedupBytes
+	// Pages expire on a timer, but an index above its bound cannot wait for that.
 	if _, used := in.machine.Dedup.Usage(); used > 0 && (in.pagesDue || in.machine.Dedup.Exceeds(limit)) {
 		in.pagesDue = false
 		pages, evicted := in.machine.Dedup.ObsoletePages(in.cfg.Raft.Now(), limit)
@@ -318,7 +333,8 @@ func (in *ingest) applied(b *batch, res *shard.Result) {
 	}
 	in.wide.release()
 	in.partsApplied()
-	in.proposedPublishes, in.proposedTopics = emptied(in.proposedPublishes), emptied(in.proposedTopics)
+	in.proposedPublishes = emptied(in.proposedPublishes)
+	in.proposedTopics = emptied(in.proposedTopics)
 	in.work = 0
 	in.keys = 0
 	clear(in.endedUploads)

@@ -43,24 +43,28 @@ func (in *ingest) admitFromBroker(b *batch, p *publish, op *shard.StreamPublish)
 	removed := "" // the name of a removed subscription that selects the message
 	for _, t := range p.into {
 		size := p.sizeIn(t)
+		// The subscription that took the previous message probably takes this one too, which saves the search.
 		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, size) {
 			return nil
 		}
 		for _, sub := range in.machine.Subscribers(t.id) {
 			switch cur, ok := in.machine.Cursor(sub); {
 			case !ok || cur.Retains() || model.IsReaderName(cur.Name):
+				// Neither a history nor its reader is a reason to take the message.
 			case cur.Status.Removed:
 				removed = cur.Name
 			case in.hasRoom(b, t, &cur, size):
 				t.withRoom = &cur
 				return nil
 			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
+				// The message would not fit into an empty backlog, so waiting for this subscription cannot help.
 				tooLarge = sizeRefusal(&cur, size.Bytes)
 			default:
 				mayFitLater = true
 			}
 		}
 	}
+	// No lasting subscription can take the message now.
 	switch {
 	case mayFitLater:
 		p.session.stream.turns.startDeferring(p.item.Publisher())
@@ -68,6 +72,7 @@ func (in *ingest) admitFromBroker(b *batch, p *publish, op *shard.StreamPublish)
 	case tooLarge != nil:
 		return tooLarge
 	case p.item.DiscardUnmatched && in.hasLastingOrHistory(p.topic):
+		// No lasting subscription selects the message, and the rule is set to take such messages anyway.
 		return nil
 	case p.item.HasReceiver:
 		// The receiver may yet decline the message, or leave. The broker then sends it again, which is no duplicate.

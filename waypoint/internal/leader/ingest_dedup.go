@@ -36,17 +36,21 @@ func (k *batchKeys) add(key *shard.DedupKey) {
 func (in *ingest) checkDuplicate(b *batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
 	key := p.item.Key
 	op.Key = &shard.DedupKey{Producer: p.topic.scopeProducer(key.Producer), ID: key.ID}
+	// op.FilteredTopics is p.into without the unfiltered topic, in the same order. The loop does not stop at a
+	// duplicate.
 	selected := op.FilteredTopics
 	for _, t := range p.into {
 		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
 		duplicate = duplicate || found
 		if newPage != (shard.DedupWindow{}) {
+			// A new page is charged to the user whose key starts it.
 			op.Key.User = p.payer
 		}
 		if t == p.topic {
 			op.Key.Page = newPage
 		} else {
-			selected[0].Page, selected = newPage, selected[1:]
+			selected[0].Page = newPage
+			selected = selected[1:]
 		}
 	}
 	return duplicate
@@ -57,7 +61,8 @@ func (in *ingest) checkDuplicate(b *batch, p *publish, op *shard.StreamPublish) 
 func (t *batchTopic) scopeProducer(producer model.Digest) model.Digest {
 	if producer != t.producer || t.scoped == (model.Digest{}) {
 		sum := sha256.Sum256(append(producer[:], t.view.Address...))
-		t.producer, t.scoped = producer, model.Digest(sum[:len(t.scoped)])
+		t.producer = producer
+		t.scoped = model.Digest(sum[:len(t.scoped)])
 	}
 	return t.scoped
 }
@@ -71,6 +76,7 @@ func (in *ingest) findKey(b *batch, t *batchTopic, key *shard.DedupKey, window s
 		}
 	}
 	found, page := in.machine.Dedup.Find(t.id, key, window, in.cfg.Raft.Now(), b.cmd.DeleteDedupPage)
+	// If the batch has an earlier key of the producer, this key joins the page of that one.
 	if !found && page == 0 && producer == nil {
 		newPage = window
 	}

@@ -31,6 +31,7 @@ type headFields struct {
 // setHeadFields sets the headFields of op, or refuses its delay.
 func (in *ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
 	head := parseHead(op.Payload, in.cfg.Raft)
+	// A committed transaction cannot be refused. Its delays were checked when it was prepared.
 	if head.delay != (shard.Delay{}) && !p.decided {
 		if refusal := in.checkDelay(p, head.delay); refusal != nil {
 			return refusal

@@ -107,8 +107,10 @@ func (in *ingest) takeFromSessions(b *batch, topics batchTopics) {
 		s := in.senders.pop()
 		switch waits := in.takeFrom(b, s, topics); {
 		case len(s.stream.queue) == 0 || s.closed:
-			s.stream.queue, s.stream.sending = nil, false
+			s.stream.queue = nil
+			s.stream.sending = false
 		case waits:
+			// The session rejoins senders after the loop, which would otherwise spin on it.
 			waiting = append(waiting, s)
 		default:
 			in.senders.push(s)
@@ -120,6 +122,10 @@ func (in *ingest) takeFromSessions(b *batch, topics batchTopics) {
 }
 
 // collectPublishes fills the batch with publishes, and decides on each.
+//
+// It works in three passes. The first takes publishes and matches them to topics, which gives each topic an upper bound
+// on its growth. The second finds the subscriptions that this growth may take to a limit, and decides on the publishes
+// in order. The third evicts what the admitted messages push over a limit, in the same command (G6).
 func (in *ingest) collectPublishes(b *batch) {
 	topics := batchTopics{}
 	in.rests.started = in.epoch.Now()
@@ -157,6 +163,7 @@ func (in *ingest) collectPublishes(b *batch) {
 		if len(t.messages) > 0 {
 			in.limiter.enforce(b, &t.topicAppend, &t.near)
 			t.topic = in.topics.open(t.id)
+			// Raising the high-water marks in this command saves waiting consumers a second one.
 			in.dispatcher.marks.collectAtHead(b, t.topic, t.messages[len(t.messages)-1].seq)
 		}
 	}
@@ -164,9 +171,14 @@ func (in *ingest) collectPublishes(b *batch) {
 
 // takeFrom takes up to one quantum of a session's publishes, in order, and matches them to topics. It reports
 // whether it has stopped at an item that has to wait for a later batch.
+//
+// Every item with the stream's next number joins the batch, even a deferred or canceled one, because the state machine
+// accepts only consecutive numbers.
 func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool) {
 	stream := &s.stream
-	firstRepeated, taken := uint64(0), 0
+	firstRepeated := uint64(0)
+	taken := 0
+	// Each visit pays off one quantum of work. A session that still owes a whole quantum is passed over.
 	stream.turns.debt = max(stream.turns.debt-senderQuantumWork, 0)
 	hasQuantum := func() bool { return taken < senderQuantum && stream.turns.debt < senderQuantumWork }
 	for len(stream.queue) > 0 && !s.closed && hasQuantum() && !in.batchFull(b) {
@@ -174,6 +186,7 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		if waits = in.waitsForChurn(item, topics); waits {
 			break
 		}
+		// Only the next item is examined. The switch below deals with repeats and gaps.
 		isNext := item.StreamSeq == stream.next
 		deferred := isNext && stream.turns.defers(item, stream.lastQueued(), in.rests.remaining(item) > 0)
 		isPart := isNext && item.Transaction && !item.Canceled && !deferred
@@ -185,23 +198,28 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		stream.queuedBytes.Add(-size)
 		switch {
 		case item.StreamSeq < stream.next:
+			// The router has resent a number that is used. The item must not be stored again, and ackRepeated answers
+			// it.
 			if firstRepeated == 0 {
 				firstRepeated = item.StreamSeq
 			}
 			continue
 		case item.StreamSeq > stream.next:
+			// Storing the item would let it overtake the missing ones (G3). The next Welcome says where to resume.
 			s.reset("gap in the publish stream")
 			return false
 		}
 		stream.next++
 		workBefore := in.work
 		if isPart && !in.takePart(s, *item, stream.part, topics) {
+			// Another leader on this node has a wide transaction of the same publisher in progress.
 			deferred = true
 			stream.turns.startDeferring(item.Publisher())
 			in.rests.begin(item.Publisher(), wideRetryDelay)
 		}
 		switch {
 		case deferred:
+			// The command records only a refusal, so the payload does not count toward its size.
 			size = opBytes
 			p := publish{session: s, item: rpc.PublishItem{StreamSeq: item.StreamSeq, User: item.User, Client: item.Client}, deferred: true}
 			in.proposedPublishes = append(in.proposedPublishes, p)
@@ -210,6 +228,7 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		}
 		stream.part = nil
 		stream.turns.charge(item, in.work-workBefore)
+		// This item alone makes the command long, so its publisher rests afterwards; see ingest_rest.go.
 		if in.work-workBefore >= longCommandWork && !deferred {
 			in.rests.add(item.Publisher())
 		}
@@ -317,22 +336,30 @@ func (in *ingest) chargeLimits() {
 }
 
 // decide returns the operation for one publish. If it is stored, decide also records where.
+//
+// A publish gets the first result that applies, so the order of the checks matters. In particular, a duplicate is
+// acknowledged before any limit can refuse it, and a publish of a committed transaction skips every refusal for space.
 func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
 	item := &p.item
 	op := shard.StreamPublish{Address: item.Address, Payload: item.Payload, Upload: item.Upload, TailSize: item.TailSize}
 	if p.session != nil {
-		op.Stream, op.Number = p.session.stream.id, item.StreamSeq
+		op.Stream = p.session.stream.id
+		op.Number = item.StreamSeq
 	}
 	if item.Canceled {
-		op.Decision, op.Payload = shard.DecisionVoid, nil
+		// The router has withdrawn the publish. The operation only uses up its number.
+		op.Decision = shard.DecisionVoid
+		op.Payload = nil
 		return op
 	}
 	if p.deferred || p.followsWaitingMessage() {
+		// The router sends the publish again later. It must not overtake a deferred one of its publisher (G3).
 		p.refuse(&op, deferredRefusal(in.rests.remaining(item)))
 		return op
 	}
 	if p.denied {
-		op.Decision, op.Payload = shard.DecisionRefuse, nil
+		op.Decision = shard.DecisionRefuse
+		op.Payload = nil
 		op.Refusal = unauthorizedRefusal()
 		return op
 	}
@@ -344,16 +371,23 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
 	case !p.decided && ((item.ToQueue && in.queueOn(p.topic) == 0) || (item.NoLease && !p.topic.hasSubscription())):
+		// The router relied on a queue that no longer exists. Or it has no lease, so its table may be stale, and only a
+		// subscription here shows that this is the right shard. "No subscribers" could lose the message (G1).
 		refusal = removedRefusal()
 	case refusal != nil && len(p.into) == 0:
+		// The refusal stands. The next case would report a message whose target is gone as merely unmatched.
 	case len(p.into) == 0:
 		op.Decision = shard.DecisionNoSubscribers
 	case duplicate:
 		op.Decision = shard.DecisionDuplicate // it is stored already, so limits and pressure do not apply
 	case p.decided:
+		// The transaction has committed, so the message is stored whatever the limits are now.
 	case op.Key != nil && in.superseded(p.into, op.Key):
+		// A later message of the producer is stored, so this one would be out of order.
 		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonOutOfOrder)}
 	case refusal != nil:
+		// The refusal from resolveTarget or checkMovedSize stands. It comes this late so that a repeated move is still
+		// recognized as a duplicate.
 	case !p.complete:
 		in.log.Error("a publish refers to an incomplete upload", "router", p.session.router, "address", op.Address, "upload", op.Upload)
 		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
@@ -371,6 +405,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setHeadFields(&op, p)
 	}
+	// This also applies to a message without subscribers, which must stay at its broker.
 	if refusal == nil && p.isFromBroker() && op.Decision != shard.DecisionDuplicate {
 		refusal = in.admitFromBroker(b, p, &op)
 	}
@@ -378,8 +413,11 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		p.refuse(&op, refusal)
 	}
 	if op.Decision != shard.DecisionStore {
-		op.Payload, op.FilteredTopics, p.into = nil, nil, nil
+		op.Payload = nil
+		op.FilteredTopics = nil
+		p.into = nil
 		if !duplicate {
+			// A refused or unmatched message is not remembered, so its producer can send it again.
 			op.Key = nil
 		}
 		return op
@@ -405,6 +443,7 @@ func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
 // that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
 func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.topic {
+		// The unfiltered topic comes first in p.into, so it does not store this message.
 		op.Decision = shard.DecisionStoreSelected
 	}
 	*lastSeq++
@@ -536,20 +575,26 @@ func (in *ingest) resolveTarget(b *batch, p *publish) (sub uint64, refusal *pb.R
 
 // publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
 func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
+	// Each session gets one acknowledgement, which covers all of its items and lists those that were not simply stored.
 	var payloads arena
 	acks := map[*session]*rpc.PublishAck{}
 	var s *session
 	var ack *rpc.PublishAck // of s
 	next := 0               // in the command
 	for i := range in.proposedPublishes {
-		p, op, result := &in.proposedPublishes[i], &b.cmd.Publish[next], &res.Publish[next]
+		p := &in.proposedPublishes[i]
+		op := &b.cmd.Publish[next]
+		result := &res.Publish[next]
 		if p.part == nil {
 			in.metrics.published(op, result.Status)
 		} else {
 			in.partApplied(p.part, b.cmd.Publish[next:], res.Publish[next:], res.Time, &payloads)
 			next += len(p.part.publishes)
 		}
-		if next++; p.session == nil {
+		next++
+		if p.session == nil {
+			// This is a part that was prepared earlier. It is not an item of a stream, so it has no number to
+			// acknowledge.
 			continue
 		}
 		if p.session != s {
@@ -567,6 +612,7 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 				in.cacheStored(p, op, result, res.Time, &payloads)
 			}
 			if p.isUnmatched(stored) {
+				// An exception without a refusal leaves the outcome to the router's non-durable receivers.
 				ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
 			}
 		case shard.StatusDuplicate, shard.StatusTransaction: // acknowledged as stored
@@ -598,12 +644,14 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 
 // cacheStored appends a stored message to the cache of each of its topics.
 func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *arena) {
+	// result.FilteredTopics is p.into without the unfiltered topic, in the same order.
 	selected := result.FilteredTopics
 	var payload []byte
 	for _, t := range p.into {
 		location := result.Location
 		if t != p.topic {
-			location, selected = selected[0], selected[1:]
+			location = selected[0]
+			selected = selected[1:]
 		}
 		if t.topic == nil || location.Topic == 0 {
 			continue
@@ -613,10 +661,13 @@ func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 			seq: at.Seq, time: storedAt, expiry: op.Expiry, delay: op.Delay, group: op.Group,
 			before: at.Totals.Sub(p.sizeIn(t)), after: at.Totals, tailSize: op.TailSize,
 		}
-		if m.shared = len(p.into) > 1; t.view.Address != op.Address {
+		m.shared = len(p.into) > 1
+		if t.view.Address != op.Address {
+			// The topic of a pattern has many addresses, so each message names its own.
 			m.address = op.Address
 		}
 		if t.topic.hasLinks() {
+			// Only a topic with links caches payloads. All topics of the message share one copy.
 			if payload == nil {
 				payload = payloads.copy(p.item.Payload)
 			}

@@ -50,6 +50,7 @@ func splitQuotas(all []quota) (tight, slack []quota) {
 // reportQuotas makes t refuse on behalf of the subscriptions that have reached their limit.
 func (in *ingest) reportQuotas(t *batchTopic) {
 	for i := range t.slackQuotas {
+		// project has updated only the tight quotas.
 		t.slackQuotas[i].add(t.added)
 	}
 	for _, q := range slices.Concat(t.quotas, t.slackQuotas) {

@@ -50,6 +50,7 @@ func (in *ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
 	scanned := false
 	for _, t := range p.topic.selected {
 		if t.view.Selector == "" {
+			// This is the topic of a pattern that has no selector.
 			into = append(into, t)
 			continue
 		}

@@ -33,9 +33,12 @@ func (in *ingest) decodePart(payload []byte) (*batchPart, error) {
 		return nil, err
 	}
 	invalid := func(shard uint32) bool { return shard == rpc.MetaGroup || shard > in.cfg.ShardCount }
+	// A transaction with a single part has no ID. Of several parts, only the decider's lists the participants.
 	decides := request.Id != nil && request.Id.Decider == in.cfg.Shard
-	if (request.Id != nil && invalid(request.Id.Decider)) || decides != (len(request.Participants) > 0) ||
-		slices.ContainsFunc(request.Participants, invalid) || len(request.Participants) > rpc.Slots {
+	badDecider := request.Id != nil && invalid(request.Id.Decider)
+	listsParticipants := len(request.Participants) > 0
+	badParticipants := slices.ContainsFunc(request.Participants, invalid) || len(request.Participants) > rpc.Slots
+	if badDecider || decides != listsParticipants || badParticipants {
 		return nil, errors.New("invalid decider or participants")
 	}
 	return &batchPart{request: request, items: items}, nil
@@ -71,6 +74,7 @@ func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, to
 	}
 	switch fit := in.matchPart(s, part, topics); {
 	case fit == len(part.items):
+		// The whole part is within maxTransactionWork.
 	case part.prepared != nil:
 		in.matchAsPrepared(part, topics)
 	default:
@@ -78,10 +82,12 @@ func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, to
 		part.publishes = nil
 	}
 	isWide := in.work-workBefore >= longCommandWork && part.refusal == nil
+	// takeDecidedParts has dealt with the slot of a prepared part.
 	if isWide && part.prepared == nil && !in.wide.take(item.Publisher()) {
 		return false
 	}
 	if hasKeys(part.publishes) {
+		// saveProjections will copy the batch's keys for this part.
 		in.work += times(in.keys, keyCopyWork)
 	}
 	for i := range part.publishes {
@@ -118,6 +124,7 @@ func (in *ingest) matchPart(s *session, part *batchPart, topics batchTopics) (fi
 	part.publishes = make([]publish, 0, len(part.items))
 	for _, item := range part.items {
 		p := publish{item: item, payer: part.payer, topic: in.topicsOn(topics, item.Address), complete: true, decided: part.prepared != nil}
+		// A prepared part has no session. Its publishes were authorized when it was prepared.
 		p.denied = s != nil && !s.mayPublish(item.Address, item.Payload)
 		if !p.denied {
 			in.match(&p)
@@ -139,6 +146,7 @@ func (in *ingest) matchAsPrepared(part *batchPart, topics batchTopics) {
 		p := publish{item: item, payer: part.payer, topic: t, into: t.asSlice(), complete: true, decided: true}
 		part.publishes = append(part.publishes, p)
 	}
+	// The reservations say which publishes each other view selected at the prepare.
 	for _, r := range part.prepared.Transaction.Reservations {
 		stored, ok := in.machine.Topic(r.Topic)
 		if !ok {
@@ -171,6 +179,7 @@ func (in *ingest) takeDecidedParts(b *batch, topics batchTopics) {
 			in.rests.add(item.Publisher())
 		}
 		if in.batchFull(b) {
+			// This user has filled the batch, so the parts of others go first in the next one.
 			in.transactions.endTurn(p.Transaction.User)
 		}
 	}
@@ -180,10 +189,16 @@ func (in *ingest) takeDecidedParts(b *batch, topics batchTopics) {
 }
 
 // decidePart adds the operation of a part to the command, followed by those of its publishes if it commits.
+//
+// The only way to learn whether all publishes are admitted is to decide them, which changes the batch. So decidePart
+// saves that state first. A part that commits keeps the changes. One that is refused or only prepared undoes them, and
+// leaves a single operation in the command.
 func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) {
-	part, at := p.part, len(b.cmd.Publish)
+	part := p.part
+	at := len(b.cmd.Publish)
 	op := shard.StreamPublish{Decision: shard.DecisionTransaction}
 	if part.prepared != nil {
+		// The decider has committed, so the part needs no checks and no rollback.
 		op.Transaction = &shard.Transaction{Step: pb.ShardTransaction_COMMIT_PREPARED, Id: part.prepared.Transaction.Id}
 		b.cmd.Publish = append(b.cmd.Publish, op)
 		in.decidePublishes(b, part, lastSeq, nil)
@@ -191,12 +206,14 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 		return
 	}
 
-	op.Stream, op.Number = p.session.stream.id, p.item.StreamSeq
+	op.Stream = p.session.stream.id
+	op.Number = p.item.StreamSeq
 	x, refusal := in.checkPart(b, p.session, part)
 	op.Transaction = x
 	b.cmd.Publish = append(b.cmd.Publish, op)
 	before := saveProjections(part.publishes, *lastSeq)
 	if refusal == nil {
+		// If a limit refuses a part that could never fit, the client must learn that a retry is useless.
 		oversized := before.oversized(part.publishes)
 		refusal = in.decidePublishes(b, part, lastSeq, nodeRefusal)
 		if oversized != nil && model.Reason(refusal.GetReason()) == model.ReasonLimit { // it may fit without its duplicates
@@ -204,6 +221,7 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 		}
 	}
 	if refusal == nil && x.Step == pb.ShardTransaction_PREPARE {
+		// The publishes are not stored yet, but they reserve their room so that the commit finds it.
 		x.Reservations = before.added(part.publishes)
 		refusal = in.transactions.reserve(x, len(part.request.Publishes))
 	}
@@ -215,14 +233,21 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 		}
 	}
 
+	// The command stores none of the publishes. Those of a prepared part still count toward this batch's quotas.
 	*lastSeq = before.restore(refusal != nil)
 	if refusal != nil {
-		op.Decision, op.Refusal, op.Transaction = shard.DecisionRefuse, refusal, nil
-	} else if *lastSeq++; len(part.items) > 0 { // a prepare takes a seq
-		op.Payload = part.request.Publishes
+		op.Decision = shard.DecisionRefuse
+		op.Refusal = refusal
+		op.Transaction = nil
+	} else {
+		*lastSeq++ // a prepare takes a seq
+		if len(part.items) > 0 {
+			op.Payload = part.request.Publishes // the commit reads them back
+		}
 	}
 	clear(b.cmd.Publish[at:])
-	b.cmd.Publish, part.publishes = append(b.cmd.Publish[:at], op), nil
+	b.cmd.Publish = append(b.cmd.Publish[:at], op)
+	part.publishes = nil
 }
 
 // checkPart returns the operation for a part, or a refusal that needs no decision on its publishes.
@@ -279,13 +304,15 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 				continue
 			}
 			saved := savedTopic{t.topicAppend, slices.Clone(t.quotas), t.keys}
+			// The keys are maps, which decide changes in place. A part without keys leaves them alone.
 			if copyKeys {
 				saved.keys = batchKeys{}
 				for producer, k := range t.keys {
 					saved.keys[producer] = &producerKeys{ids: maps.Clone(k.ids), highest: k.highest}
 				}
 			}
-			p.topics, p.saved[t] = append(p.topics, t), saved
+			p.topics = append(p.topics, t)
+			p.saved[t] = saved
 		}
 	}
 	return p
@@ -343,7 +370,8 @@ func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
 // limits.
 func (p *projections) restore(quotas bool) (lastSeq uint64) {
 	for t, saved := range p.saved {
-		t.topicAppend, t.keys = saved.topicAppend, saved.keys
+		t.topicAppend = saved.topicAppend
+		t.keys = saved.keys
 		if quotas {
 			t.quotas = saved.quotas
 		}
@@ -354,8 +382,10 @@ func (p *projections) restore(quotas bool) (lastSeq uint64) {
 // partApplied acts on the result of a part. ops and results start with the part's own.
 func (in *ingest) partApplied(part *batchPart, ops []shard.StreamPublish, results []shard.PublishResult, at int64, payloads *arena) {
 	for i := range part.publishes {
-		op, result := &ops[1+i], &results[1+i]
-		if in.metrics.published(op, result.Status); result.Status == shard.StatusStored {
+		op := &ops[1+i]
+		result := &results[1+i]
+		in.metrics.published(op, result.Status)
+		if result.Status == shard.StatusStored {
 			in.cacheStored(&part.publishes[i], op, result, at, payloads)
 		}
 	}
@@ -365,6 +395,7 @@ func (in *ingest) partApplied(part *batchPart, ops []shard.StreamPublish, result
 	case results[0].Status != shard.StatusTransaction:
 		in.settlements.release(x.Settlements, false) // the stream is out of sync, which resets the session
 	case part.prepared != nil:
+		// The batch has committed a part that was prepared earlier.
 		in.transactions.remove(part.prepared, true)
 	case x.Step == pb.ShardTransaction_PREPARE:
 		prepared, ok := in.machine.Transactions.Prepared(shard.TransactionIDFromProto(x.Id))
@@ -373,6 +404,8 @@ func (in *ingest) partApplied(part *batchPart, ops []shard.StreamPublish, result
 		}
 		in.transactions.add(prepared)
 	default:
+		// The part has committed at once. It is either the only one or the decider's, whose participants must now
+		// finish.
 		in.settlements.release(x.Settlements, true)
 		in.metrics.transactionEnded(true)
 		if len(x.Participants) > 0 {

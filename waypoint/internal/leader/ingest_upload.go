@@ -119,13 +119,15 @@ func (in *ingest) collectParts(b *batch) {
 	}
 	in.backpressure.poll()
 	in.uploadLimiter.measure()
-	limit, added := in.cfg.CommandBytes, 0
+	limit := in.cfg.CommandBytes
+	added := 0
 	for in.uploads.len() > 0 && (added == 0 || (added < limit/4 && b.size < limit)) {
 		u := in.uploads.pop()
 		if len(u.parts) == 0 {
 			continue // discarded
 		}
-		part, stream := u.parts[0], &u.session.stream
+		part := u.parts[0]
+		stream := &u.session.stream
 		u.parts[0] = nil
 		u.parts = u.parts[1:]
 		stream.queuedBytes.Add(-partBytes(part))
@@ -148,6 +150,8 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 	stored := in.machine.UploadedBytes(s.stream.id, u.number)
 	next := max(stored, u.proposedEnd)
 	if part.Offset < next {
+		// The router has resent a part. If the batch has parts of this upload, partsApplied reports the progress
+		// instead.
 		if u.proposedEnd == 0 {
 			s.send(&pb.UploadAck{Upload: u.number, Through: stored})
 		}
@@ -165,12 +169,14 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 	}
 	if refusal != nil {
 		if next > 0 {
+			// Earlier parts are stored or in this batch. The next batch frees their space.
 			in.aborts = append(in.aborts, u.key())
 		}
 		s.send(&pb.UploadAck{Upload: u.number, Refusal: refusal})
 		u.discard()
 		return false
 	}
+	// This check follows admission, because a part that comes after a refused one also leaves a gap.
 	if part.Offset > next {
 		s.reset("gap in an upload")
 		return false
@@ -209,6 +215,7 @@ func (in *ingest) admitPart(b *batch, s *session, part *rpc.UploadPart, first bo
 // partsApplied reports the progress of the batch's uploads.
 func (in *ingest) partsApplied() {
 	for _, u := range in.proposedUploads {
+		// An upload is listed once for each of its parts, but needs only one acknowledgement.
 		if u.proposedEnd != 0 {
 			u.proposedEnd = 0
 			u.session.send(&pb.UploadAck{Upload: u.number, Through: in.machine.UploadedBytes(u.session.stream.id, u.number)})

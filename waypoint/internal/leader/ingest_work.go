@@ -68,14 +68,17 @@ type turns struct {
 // defers reports whether the stream's next item has to wait for a later turn. lastQueued is the number of its last one.
 func (t *turns) defers(item *rpc.PublishItem, lastQueued uint64, resting bool) bool {
 	if item.StreamSeq > t.roundEnd {
+		// A new round begins, in which every publisher has a new turn.
 		t.roundEnd = lastQueued
 		clear(t.work)
 	}
 	if len(t.work)+len(t.deferred) == 0 && !resting {
+		// This is the usual case, in which no publisher has done any work beyond storing its messages.
 		return false
 	}
 	publisher := item.Publisher()
 	if item.Resumes {
+		// The router has gone back to the first deferred item, so taking this one reorders nothing.
 		delete(t.deferred, publisher)
 	}
 	if item.Canceled {

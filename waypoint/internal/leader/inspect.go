@@ -72,6 +72,8 @@ func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 	if len(subs) == 0 {
 		subs = in.machine.Subs()
 	}
+	// The dispatch state belongs to the loop, so it is read here. The remainder may need the disk, and is read off the
+	// loop.
 	stats := make([]*pb.CursorStats, len(subs))
 	volume := in.cfg.Volume()
 	for i, sub := range subs {
@@ -99,20 +101,25 @@ func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 // addStoredStats fills in the statistics that come from the state machine. It runs off the loop.
 func (in *inspector) addStoredStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	clock := in.cfg.Raft
-	s.Messages, s.Bytes = cur.Backlog.Messages, cur.Backlog.Bytes
-	s.Acked, s.Dropped = cur.Acked.Messages, cur.Dropped.Messages
+	s.Messages = cur.Backlog.Messages
+	s.Bytes = cur.Backlog.Bytes
+	s.Acked = cur.Acked.Messages
+	s.Dropped = cur.Dropped.Messages
 	s.Stored = s.Acked + s.Dropped + s.Messages
 	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
 	if cause := cur.Gap.UnknownCause; cause != 0 {
 		s.UnknownGap = cause.String()
 	}
 	if cur.SuspendCause != 0 {
-		s.SuspendCause, s.SuspendedAt, s.Skipped = cur.SuspendCause.String(), clock.Timeline().Wall(cur.SuspendedAt), cur.Missed.Messages
+		s.SuspendCause = cur.SuspendCause.String()
+		s.SuspendedAt = clock.Timeline().Wall(cur.SuspendedAt)
+		s.Skipped = cur.Missed.Messages
 	}
 	if cur.BytesCause() == model.CauseDisk {
 		s.DiskLimit = cur.Status.DiskLimit
 	}
-	s.Floor, s.Seeks = cur.Floor.Seq, cur.Seeks
+	s.Floor = cur.Floor.Seq
+	s.Seeks = cur.Seeks
 	for cause, dropped := range cur.ByCause {
 		if dropped.Messages > 0 {
 			if s.Causes == nil {
@@ -122,7 +129,8 @@ func (in *inspector) addStoredStats(s *pb.CursorStats, cur *shard.Cursor) error 
 		}
 	}
 	if t, ok := in.machine.Topic(cur.Topic); ok {
-		s.Head, s.Pinned = t.Head.Seq, pinnedBytes(t, *cur)
+		s.Head = t.Head.Seq
+		s.Pinned = pinnedBytes(t, *cur)
 	}
 	old, err := readOldest(in.machine, cur.Sub)
 	if old.ok {
@@ -156,6 +164,7 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 		if err != nil {
 			return err
 		}
+		// Only the loop may look at the dispatch state.
 		in.epoch.PostOr(func() {
 			in.addMessageStates(req.Sub, response)
 			reply(response, nil)
@@ -166,7 +175,8 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 
 // readPeek reads the messages for a peek. It runs off the loop.
 func (in *inspector) readPeek(topic uint64, req *pb.PeekRequest) (*pb.PeekResponse, error) {
-	response, timeline := new(pb.PeekResponse), in.cfg.Raft.Timeline()
+	response := new(pb.PeekResponse)
+	timeline := in.cfg.Raft.Timeline()
 	var readErr error
 	room := uint64(rpc.WholePeekBytes)
 	atEnd, err := scanBacklog(in.machine, req.Sub, req.From, func(m *shard.Message) bool {
@@ -179,15 +189,18 @@ func (in *inspector) readPeek(topic uint64, req *pb.PeekRequest) (*pb.PeekRespon
 		if err == nil && req.Whole {
 			var offset uint64
 			if m.Seq == req.From {
+				// The request may continue within its first message, where the previous response ran out of room.
 				offset = req.Offset
 			}
 			payload, err = readRange(in.machine, topic, m, offset, room)
 			room -= uint64(len(payload))
 		}
 		if errors.Is(err, storage.ErrNotFound) {
+			// The message was deleted during the scan.
 			return true
 		}
-		if readErr = err; err != nil {
+		readErr = err
+		if err != nil {
 			return false
 		}
 		stored := timeline.Wall(m.Time)
@@ -230,10 +243,12 @@ func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 	for _, m := range response.Messages {
 		switch e := c.find(m.Seq); {
 		case m.State == rpc.MessageDelayed:
+			// readPeek has found that its delivery time is still to come.
 		case in.dispatcher.locks.has(sub, m.Seq):
 			m.State = rpc.MessageLocked
 		case e != nil && e.Consumer() != nil:
-			m.State, m.Since = rpc.MessageInFlight, e.SentAt
+			m.State = rpc.MessageInFlight
+			m.Since = e.SentAt
 		case e != nil && c.core.IsRefusedByAll(e):
 			m.State = rpc.MessageParked
 		case e != nil && e.State == dispatch.Withheld:
@@ -256,7 +271,8 @@ func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) 
 	for _, proposed := range req.Limits {
 		result := &pb.DryRunResult{Causes: map[string]*pb.Amount{}}
 		for _, drop := range in.limiter.dryRun(proposed.Sub, rpc.Limits(proposed.Limits).Enforced()) {
-			totals, cause := drop.Totals(), drop.Cause.String()
+			totals := drop.Totals()
+			cause := drop.Cause.String()
 			result.Messages += totals.Messages
 			sum := result.Causes[cause]
 			result.Causes[cause] = &pb.Amount{Messages: sum.GetMessages() + totals.Messages, Bytes: sum.GetBytes() + totals.Bytes}
@@ -276,6 +292,7 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 		reply(nil, errNoCursor(req.Sub))
 		return
 	}
+	// The batch only collects the drops, and is never proposed.
 	b := new(batch)
 	_, missing := in.limiter.dropRequested(b, &cur, req)
 	change := b.change(req.Sub)
@@ -295,7 +312,8 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 // stalls returns the reasons why a subscription gets no messages or refuses publishers, the most specific first. It
 // returns none if messages flow or are about to.
 func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
-	c, unmatched := in.dispatcher.find(cur.Sub), in.ingest.unmatched(cur.Topic)
+	c := in.dispatcher.find(cur.Sub)
+	unmatched := in.ingest.unmatched(cur.Topic)
 	if !c.hasSubscriber() {
 		stalls = detachedStalls(in.machine, cur, in.cfg.Raft, unmatched)
 	} else {

@@ -43,6 +43,8 @@ func (h *backlogHistory) sample(each func(func(sub uint64, backlog shard.Totals)
 		sub, rank uint64
 		backlog   shard.Totals
 	}
+	// best is sorted and cut back whenever it has grown by maxHistories, so its last kept rank is a bar for new
+	// candidates.
 	var best []candidate
 	trim := func() {
 		slices.SortFunc(best, func(a, b candidate) int { return cmp.Or(cmp.Compare(b.rank, a.rank), cmp.Compare(a.sub, b.sub)) })
@@ -56,7 +58,8 @@ func (h *backlogHistory) sample(each func(func(sub uint64, backlog shard.Totals)
 		if len(best) >= maxHistories && c.rank <= best[maxHistories-1].rank {
 			return
 		}
-		if best = append(best, c); len(best)%maxHistories == 0 {
+		best = append(best, c)
+		if len(best)%maxHistories == 0 {
 			trim()
 		}
 	})
@@ -79,7 +82,8 @@ func (h *backlogHistory) read(sub uint64, now time.Time) (out []*pb.BacklogSampl
 	if h.readAt == nil {
 		h.readAt = map[uint64]time.Time{}
 	}
-	if h.readAt[sub] = now; len(h.readAt) > maxHistories/2 {
+	h.readAt[sub] = now
+	if len(h.readAt) > maxHistories/2 {
 		delete(h.readAt, slices.MinFunc(slices.Collect(maps.Keys(h.readAt)), func(a, b uint64) int {
 			return h.readAt[a].Compare(h.readAt[b])
 		}))

@@ -76,6 +76,7 @@ func (x *rates) sampleAll(m *shard.Machine, now time.Time) {
 func (x *rates) forecast(cur *shard.Cursor, now time.Time, oldest time.Duration) *pb.Forecast {
 	x.mu.Lock()
 	s := x.samples[cur.Sub]
+	// A seek restarts the counters, so they may be below the sample.
 	if s == nil || now.Sub(s[0].at) < minRateWindow || !cur.Throughput.In.Covers(s[0].In) || !cur.Throughput.Out.Covers(s[0].Out) {
 		x.mu.Unlock()
 		return nil
@@ -90,7 +91,8 @@ func (x *rates) forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 		In: rate(cur.Throughput.In.Sub(since.In)), Out: rate(cur.Throughput.Out.Sub(since.Out))}
 	stuck := oldest >= window && cur.Throughput.Through == since.Through
 	if limit, remaining := nextLimit(cur, f, oldest, stuck); limit != 0 {
-		f.Limit, f.RemainingMs = limit.String(), uint64(remaining.Milliseconds())
+		f.Limit = limit.String()
+		f.RemainingMs = uint64(remaining.Milliseconds())
 	}
 	return f
 }
@@ -112,7 +114,8 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 	best := forecastHorizon.Seconds()
 	reaches := func(cause model.Cause, remaining, speed float64) {
 		if remaining = max(remaining, 0); speed > 0 && remaining/speed < best {
-			limit, best = cause, remaining/speed
+			limit = cause
+			best = remaining / speed
 		}
 	}
 	if l := cur.Limits.MaxMessages; l > 0 {

@@ -113,6 +113,7 @@ func (r *limiter) tick() {
 func (r *limiter) findNearLimit(topic uint64, head shard.Totals) (near nearLimit) {
 	// One more message also finds the subscriptions that end exactly at the limit.
 	subs := r.machine.Overflowing(topic, head.Add(shard.Size(0)))
+	// The state machine still has these cursors as suspended, but they will store the messages of this batch.
 	for i := range r.proposedResumes {
 		if r.proposedResumes[i].Topic == topic {
 			subs = append(subs, r.proposedResumes[i].Sub)
@@ -135,6 +136,8 @@ func (r *limiter) findNearLimit(topic uint64, head shard.Totals) (near nearLimit
 
 // enforce adds the suspensions and drops that the appended messages cause to the batch.
 func (r *limiter) enforce(b *batch, a *topicAppend, near *nearLimit) {
+	// Suspensions come first, because dropTargeted must know where each backlog will end. Evictions come last, so that
+	// they do not count the messages for other subscriptions.
 	for i := range near.suspend {
 		suspendIfFull(b, a, &near.suspend[i])
 	}
@@ -157,6 +160,7 @@ func suspendIfFull(b *batch, a *topicAppend, cur *shard.Cursor) {
 		m := &a.messages[i]
 		return before.Add(m.after.Sub(a.head.Totals)).Sub(a.forOthers(cur.Sub, m.seq))
 	}
+	// The backlog grows with each message, so a binary search finds how many of them fit.
 	fit := sort.Search(len(a.messages), func(i int) bool { return excess(l, backlogWith(i)) != shard.Totals{} })
 	if fit == len(a.messages) {
 		return
@@ -170,6 +174,7 @@ func suspendIfFull(b *batch, a *topicAppend, cur *shard.Cursor) {
 		cause = model.CauseMaxMessages
 	}
 	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {
+		// The cause disk stays, so that the gap names the true reason (G6). awaitsResume recognizes both causes.
 		cause = model.CauseSuspended
 	}
 	b.cmd.SuspendCursor = append(b.cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
@@ -194,12 +199,13 @@ func (r *limiter) dropTargeted(b *batch, a *topicAppend) {
 	}
 	for _, sub := range r.machine.Subscribers(a.id) {
 		if _, suspended := r.suspended[sub]; suspended && !slices.Contains(b.cmd.ResumeCursor, sub) {
-			continue
+			continue // its backlog ends before the appended messages
 		}
 		end, suspending := ends[sub]
 		var ranges []shard.Range
 		for _, m := range a.targeted {
-			if m.sub != sub && (!suspending || m.at.Through <= end) {
+			entersBacklog := !suspending || m.at.Through <= end
+			if m.sub != sub && entersBacklog {
 				ranges = shard.AppendRange(ranges, m.at)
 			}
 		}
@@ -223,9 +229,11 @@ func (r *limiter) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end 
 	}
 	e := r.newEviction(b, cur, end, appended)
 	drop := e.dropOldest
-	if suspendsAtLimit(cur.Limits) { // its limits were lowered
+	if suspendsAtLimit(cur.Limits) {
+		// A publish would have suspended it in time, so its limits were lowered. These modes keep the oldest messages.
 		drop = e.dropNewest
 	}
+	// Each limit gets its own pass, so that each drop has its true cause. The first pass also frees bytes.
 	if need.Messages > 0 {
 		dropped := drop(model.CauseMaxMessages, shard.Totals{Messages: need.Messages})
 		need.Bytes -= min(need.Bytes, dropped.Bytes)
@@ -295,7 +303,9 @@ func (r *limiter) maybeResume(sub uint64) {
 	case !ok:
 		delete(r.suspended, sub)
 	case l.Overflow == model.OverflowSuspend:
+		// Only an operator resumes it.
 	case l.Overflow == model.OverflowDropNewest && aboveLowMark(l, cur.Backlog):
+		// If it resumed just below the limit, the next few messages would suspend it again.
 	case !slices.Contains(r.resuming, sub):
 		r.resuming = append(r.resuming, sub)
 	}
@@ -306,7 +316,7 @@ func (r *limiter) collectResumes(b *batch) {
 	for _, sub := range r.resuming {
 		cur, head, ok := r.cursorAndHead(sub)
 		if !ok || !b.suspended(&cur) {
-			continue
+			continue // deleted, not suspended, or resumed by this batch already
 		}
 		b.cmd.ResumeCursor = append(b.cmd.ResumeCursor, sub)
 		r.proposedResumes = append(r.proposedResumes, cur)
@@ -336,6 +346,7 @@ func (r *limiter) applied(b *batch) {
 	}
 	for sub, change := range b.changes {
 		if change.settled != (shard.Totals{}) {
+			// The backlog has shrunk, so messages may be unneeded now, and it may have reached the low mark.
 			if topic, ok := r.machine.TopicOf(sub); ok {
 				r.trimmer.watch(topic)
 			}
@@ -417,6 +428,7 @@ func (r *limiter) dryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
 		e := r.newEviction(b, &cur, cur.End, nil)
 		var exhausted []shard.Range
 		for _, seq := range r.machine.ExhaustedBy(sub, limits.MaxFailures()) {
+			// A message that is out or locked may still be settled, so the new limit would not drop it at once.
 			if !e.isFree(seq) {
 				continue
 			}

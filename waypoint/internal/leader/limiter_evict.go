@@ -28,7 +28,9 @@ type eviction struct {
 // are the messages that the batch appends to the topic.
 func (r *limiter) newEviction(b *batch, cur *shard.Cursor, end shard.Position, appended []message) *eviction {
 	if b.suspended(cur) {
-		end, appended = cur.End, nil
+		// A suspended backlog has none of the later messages of its topic.
+		end = cur.End
+		appended = nil
 	}
 	e := &eviction{
 		sub: cur.Sub, cursor: r.dispatcher.find(cur.Sub), change: b.change(cur.Sub), inDoubt: r.dispatcher.inDoubtThrough(cur),
@@ -39,6 +41,7 @@ func (r *limiter) newEviction(b *batch, cur *shard.Cursor, end shard.Position, a
 		free:   freeRanges{machine: r.machine, sub: cur.Sub, at: cur.Floor, end: end},
 	}
 	if len(appended) > 0 {
+		// end lies among the appended messages, which are not on disk yet.
 		e.finder.applied = appended[0].seq - 1
 	}
 	if e.cursor != nil {
@@ -80,6 +83,8 @@ func (e *eviction) drop(cause model.Cause, x shard.Range) {
 // dropFront drops x, which is a prefix of the first free range.
 func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	e.free.consume(x)
+	// A router that has not reattached may hold the messages up to inDoubt, so they count as in flight. If x extends
+	// beyond that seq, it is split there. A failed search leaves all of x in doubt.
 	if x.From <= e.inDoubt {
 		doubtful := x
 		if x.Through > e.inDoubt {
@@ -121,6 +126,7 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 	for !dropped.Covers(need) && e.free.front() != nil {
 		x := *e.free.front()
 		if dropped.Add(x.Totals()).Covers(need) && x.Totals().Messages > 1 {
+			// A prefix of x may be enough. end is the running total of the topic at which need is met.
 			end := shortfall(x.Before.Add(need), dropped)
 			m, ok := e.finder.first(x, target{messages: end.Messages, bytes: end.Bytes})
 			if !ok {
@@ -134,6 +140,7 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 	if dropped.Covers(need) {
 		return dropped
 	}
+	// No free message is left, but the limit must hold (G6).
 	return e.dropInFlight(e.outWhere(isSent), dropped, need)
 }
 
@@ -167,12 +174,14 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 			x.From, x.Before = m.seq, m.before
 		}
 		if x.Before == last.Before {
+			// x is the whole range.
 			e.free.list = free[:len(free)-1]
 		} else {
 			last.Through, last.After = x.From-1, x.Before
 		}
 		dropped = dropped.Add(x.Totals())
 		if x.From <= e.inDoubt {
+			// A router that has not reattached may hold some of x.
 			e.drop(model.CauseInFlight, x)
 		} else {
 			e.drop(cause, x)
@@ -181,6 +190,7 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 	if dropped.Covers(need) {
 		return dropped
 	}
+	// No free message is left, but the limit must hold (G6).
 	inFlight := e.outWhere(isSent)
 	slices.Reverse(inFlight)
 	return e.dropInFlight(inFlight, dropped, need)
@@ -203,7 +213,8 @@ func (e *eviction) takeUpTo(t target, take func(shard.Range) bool) {
 		if hasLimit && x.Through >= limit.seq {
 			x.Through, x.After = limit.seq-1, limit.before
 		}
-		if x.After.Messages <= x.Before.Messages || !take(x) {
+		isPastLimit := x.After.Messages <= x.Before.Messages // nothing of the range precedes limit
+		if isPastLimit || !take(x) {
 			return
 		}
 	}
@@ -215,6 +226,7 @@ func (e *eviction) dropOlder(cutoff int64) {
 		e.dropFront(model.CauseMaxAge, x)
 		return true
 	})
+	// Unlike a TTL, max-age is a limit of the backlog, so it also drops messages in flight.
 	for _, x := range e.outWhere(func(entry *dispatch.Entry) bool { return isSent(entry) && entry.Time <= cutoff }) {
 		e.drop(model.CauseInFlight, x)
 	}
@@ -239,7 +251,7 @@ func (e *eviction) dropThrough(seq uint64) {
 		return true
 	})
 	if e.finder.failed {
-		return
+		return // ranges lacks the free messages, so the result would be partial
 	}
 	sortRanges(ranges) // so that adjacent ones merge
 	for _, x := range ranges {

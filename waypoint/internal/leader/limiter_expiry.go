@@ -81,6 +81,7 @@ func (r *limiter) checkExpiry(b *batch, budget *scanBudget, check shard.ExpiryCh
 		return 0
 	}
 	e := r.newEviction(b, &cur, head, nil)
+	// While routers may still report that they hold the first message, the check repeats every second.
 	next := now + time.Second.Milliseconds()
 	if !r.awaitsRouters(e) {
 		next = r.dropExpired(e, &cur, now)
@@ -104,6 +105,7 @@ func (r *limiter) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, 
 	case !r.deadLetters.movesExpired(cur):
 		e.dropOlder(cutoff)
 	case !r.awaitsRouters(e):
+		// The batch drops nothing here. Each message leaves the backlog after its move.
 		e.takeUpTo(target{storedAfter: cutoff}, func(x shard.Range) bool {
 			e.free.consume(x)
 			return r.deadLetters.moveExpired(cur, x, model.CauseMaxAge) == nil && !r.deadLetters.tooManyExpiring(cur)
@@ -132,8 +134,10 @@ func (r *limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 		prefix := e.finder.expiredPrefix(x, now)
 		switch {
 		case e.finder.failed:
+			// A failed read says nothing about the range, so check again in a second.
 			return now + time.Second.Milliseconds()
 		case prefix.last.seq != 0:
+			// Only the start of x has expired. If no case applies, all of x has.
 			x.Through, x.After = prefix.last.seq, prefix.last.after
 		case prefix.next != 0:
 			return prefix.next // the prefix is empty
@@ -147,8 +151,8 @@ func (r *limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 			e.free.consume(x)
 		}
 		if prefix.next != 0 {
-			return prefix.next
+			return prefix.next // the search has ended within x, so later ranges are not at the front
 		}
 	}
-	return now
+	return now // more ranges may have expired, so the next scan continues
 }

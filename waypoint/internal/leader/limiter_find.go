@@ -49,6 +49,8 @@ func (c *searchCache) reset() {
 
 // first returns the first message in x that reaches t.
 func (f *finder) first(x shard.Range, t target) (message, bool) {
+	// The sources are searched from the oldest to the newest. A failed read ends the search, because a match in a later
+	// source might not be the first.
 	if x.From <= f.applied {
 		if m, ok := f.firstApplied(x.From, min(x.Through, f.applied), &t); ok || f.failed {
 			return m, ok
@@ -96,6 +98,7 @@ func (f *finder) firstOnDisk(from, through uint64, t *target) (message, bool) {
 	if !ok && next != 0 {
 		found, ok = f.bisect(next, through, t)
 	}
+	// After a failed read, the cache would tell other finders that there is no such message.
 	if !f.failed {
 		if f.cache.found == nil {
 			f.cache.found = map[search]message{}
@@ -107,21 +110,27 @@ func (f *finder) firstOnDisk(from, through uint64, t *target) (message, bool) {
 
 // bisect gallops from low, because the result is usually near the front, and then does a binary search.
 func (f *finder) bisect(low, high uint64, t *target) (found message, ok bool) {
-	step, galloping := uint64(2*linearSteps), true
+	step := uint64(2 * linearSteps)
+	galloping := true
 	// Invariant: no message below low reaches t. If any does, the first is found or lies between low and high.
 	for low <= high && !f.failed {
 		probe := low + (high-low)/2
-		if galloping = galloping && step < high-low; galloping {
+		galloping = galloping && step < high-low
+		if galloping {
 			probe = low + step
 			step *= 2
 		}
+		// A topic does not have a message at every seq, so the probe reads the first one from there on.
 		m, exists, _ := f.scan(probe, high, 1, func(*message) bool { return true })
 		switch {
 		case !exists:
-			high, galloping = probe-1, false
+			high = probe - 1
+			galloping = false
 		case t.reachedBy(&m):
+			// No message lies between probe and m, so an earlier match must precede probe.
 			found, ok = m, true
-			high, galloping = probe-1, false
+			high = probe - 1
+			galloping = false
 		default:
 			low = m.seq + 1
 		}
@@ -166,13 +175,17 @@ type expiredPrefix struct {
 // maxExpiryScan bounds the messages that one search for an expiredPrefix examines. The next check continues after them.
 const maxExpiryScan = 4096
 
+// expiredPrefix finds the expired messages at the start of x, which must be applied. Each message has its own TTL, so
+// unlike first it cannot bisect.
 func (f *finder) expiredPrefix(x shard.Range, now int64) (prefix expiredPrefix) {
 	key := search{topic: f.topic, from: x.From, through: x.Through}
 	if cached, ok := f.cache.prefixes[key]; ok {
 		return cached
 	}
-	start, steps := f.cfg.Clock(), 0
+	start := f.cfg.Clock()
+	steps := 0
 	var last message
+	// ends reports whether the prefix ends before m, and if so sets the result.
 	ends := func(m *message) bool {
 		steps++
 		switch deadline := m.expiry.Deadline(m.time, f.cfg.Raft.Timeline()); {
@@ -181,6 +194,7 @@ func (f *finder) expiredPrefix(x shard.Range, now int64) (prefix expiredPrefix) 
 		case deadline > now:
 			prefix = expiredPrefix{last, deadline}
 		case steps > maxExpiryScan || (steps%16 == 0 && f.cfg.Clock().Sub(start) > maxScanTime):
+			// m has expired too, but the search has used up its budget. The next check is due at once.
 			prefix = expiredPrefix{last, now}
 		default:
 			last = message{seq: m.seq, after: m.after}
@@ -188,7 +202,8 @@ func (f *finder) expiredPrefix(x shard.Range, now int64) (prefix expiredPrefix) 
 		}
 		return true
 	}
-	uncached, ended := f.lastUncached(x.Through), false
+	uncached := f.lastUncached(x.Through)
+	ended := false
 	if x.From <= uncached {
 		_, ended, _ = f.scan(x.From, uncached, math.MaxInt, ends)
 	}

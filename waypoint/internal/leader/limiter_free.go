@@ -50,12 +50,14 @@ func (f *freeRanges) all() []shard.Range {
 
 // extend appends a range to list, and returns false if there is none left.
 func (f *freeRanges) extend() bool {
+	// Up to the position of the scan, the core has an entry for each unsettled message.
 	if f.core != nil && f.at.Seq < f.core.Scanned().Seq {
 		if f.extendScanned() {
 			return true
 		}
 		f.at = f.core.Scanned()
 	}
+	// After it, the free messages are the ones between obstacles. Two obstacles may have no message between them.
 	for f.at.Totals.Messages < f.end.Totals.Messages {
 		free := shard.Range{From: f.at.Seq + 1, Through: f.end.Seq, Before: f.at.Totals, After: f.end.Totals}
 		f.at = f.end
@@ -76,10 +78,11 @@ const maxWaitingRun = 1024
 
 // extendScanned is extend for the part that dispatch has scanned. The free messages there are exactly the waiting ones.
 func (f *freeRanges) extendScanned() bool {
+	// run has at most one element, because only adjacent messages are appended.
 	var run []shard.Range
 	f.core.WaitingAfter(f.at.Seq, func(e *dispatch.Entry) bool {
 		if x, ok := firstEndingAfter(f.taken, e.Seq-1); ok && x.From <= e.Seq {
-			return true
+			return true // locked or dropped; this leaves a hole, which ends the run at the next message
 		}
 		if len(run) > 0 && (run[0].After != e.Before || run[0].Totals().Messages == maxWaitingRun) {
 			return false

@@ -148,7 +148,8 @@ func (lm *linkManager) openCursor(sub uint64) *cursor {
 func (lm *linkManager) attachPrefix(s *session, m *pb.AttachPrefix) {
 	key := linkKey{m.Sub, m.Gen}
 	if prefix := s.links.prefixes[key]; prefix != nil {
-		prefix.Unacked, prefix.Parked = append(prefix.Unacked, m.Unacked...), append(prefix.Parked, m.Parked...)
+		prefix.Unacked = append(prefix.Unacked, m.Unacked...)
+		prefix.Parked = append(prefix.Parked, m.Parked...)
 		return
 	}
 	s.links.prefixes[key] = m
@@ -159,7 +160,8 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 	key := linkKey{m.Sub, m.Gen}
 	if prefix := s.links.prefixes[key]; prefix != nil {
 		delete(s.links.prefixes, key)
-		m.Unacked, m.Parked = append(prefix.Unacked, m.Unacked...), append(prefix.Parked, m.Parked...)
+		m.Unacked = append(prefix.Unacked, m.Unacked...)
+		m.Parked = append(prefix.Parked, m.Parked...)
 	}
 	l := &link{
 		linkKey: key, session: s, name: m.Name, creditLimit: m.Credit, drain: m.Drain,
@@ -170,6 +172,7 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 			s.reset("duplicate attach of a link generation")
 			return
 		}
+		// Outcomes have arrived before this Attach and have created an implicit link. The real link takes them over.
 		l.earlyOutcomes = old.earlyOutcomes
 		lm.close(old)
 	}
@@ -210,7 +213,7 @@ func (lm *linkManager) outcome(s *session, m *rpc.Outcome) {
 // detach handles a Detach. It is answered when the link's outcomes are committed.
 func (lm *linkManager) detach(s *session, m *pb.Detach) {
 	l := lm.findOrImplicit(s, linkKey{m.Sub, m.Gen})
-	l.earlyDetach = true
+	l.earlyDetach = true // if the link is not attached yet, activate or refuse handles the detach
 	if l.state == linkAttached {
 		lm.beginDetach(l)
 	}
@@ -227,32 +230,39 @@ func (lm *linkManager) collectAttaches(b *batch) {
 	var postponed []*link
 	for _, l := range lm.pending {
 		if l.state != linkPending || l.session.closed {
-			continue
+			continue // it has ended since it was queued
 		}
 		if err := l.session.checkAttach(l.sub); err != nil {
 			lm.refuse(l, condUnauthorized, err.Error())
 			continue
 		}
-		s, c := l.session, lm.openCursor(l.sub)
+		s := l.session
+		c := lm.openCursor(l.sub)
+		// The fence refuses the generations that could race with the removal of an unused subscription.
+		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
-		case c != nil && !c.status.Removed && !l.implicit && c.status.Fence > 0 && l.gen <= c.status.Fence:
+		case isFenced && !l.implicit:
 			lm.refuse(l, condForced, textFenced)
 		case c != nil && c.shared:
 			lm.admitShared(b, c, l)
 		case c.exclusiveLink() != nil && c.exclusiveLink().state == linkLoading && l.gen > c.gen:
 			postponed = append(postponed, l) // the previous link's outcomes are valid and are about to be processed
 		case c == nil || (c.status.Removed && !l.implicit):
+			// An implicit link gets no deliveries, so it may still commit its outcomes on a removed subscription.
 			lm.refuse(l, condDeleted, textDeleted)
 		case l.gen == c.gen && c.holder.Router == s.router && c.holder.Incarnation == s.incarnation:
+			// The committed link is back after a leader change or a lost session. That needs no command.
 			lm.bindExclusive(c, l)
 		case l.gen == c.gen && c.holder == (shard.Holder{}) && l.implicit:
 			lm.refuse(l, "", "") // its detach is committed already
 		case l.gen > c.gen && !l.implicit:
+			// A newer generation takes over once it is committed; see attachApplied.
 			b.cmd.Attach = append(b.cmd.Attach, &shard.Attach{
 				Sub: l.sub, Gen: l.gen, Router: s.router, Incarnation: s.incarnation, HighWaterMark: lm.dispatcher.marks.initial(c),
 			})
 			lm.proposedAttaches = append(lm.proposedAttaches, l)
 		default:
+			// The link is not the committed one, and cannot replace it.
 			lm.refuse(l, condStolen, textStolen)
 		}
 	}
@@ -264,12 +274,14 @@ func (lm *linkManager) collectAttaches(b *batch) {
 func (lm *linkManager) admitShared(b *batch, c *cursor, l *link) {
 	switch {
 	case l.implicit:
+		// The link has ended, and has no report of its deliveries. holderTracker has them redelivered.
 		lm.refuse(l, "", "")
 	case c.status.Removed:
 		lm.refuse(l, condDeleted, textDeleted)
 	case lm.holders.beginLoading(b, c, l):
 		lm.bind(c, l, l.loadingFor)
 	default:
+		// A new leader waits only for committed holders, so the router must get nothing before it is one.
 		lm.proposedJoins = append(lm.proposedJoins, l)
 	}
 }
@@ -318,6 +330,7 @@ func (lm *linkManager) activate(l *link, old oldest) {
 	l.report = attachReport{}
 	l.state = linkAttached
 	if !c.shared {
+		// No other link can hold a delivery. A shared cursor has to wait for all of its holders.
 		c.core.Reconciled()
 	}
 	if !l.implicit {
@@ -325,8 +338,10 @@ func (lm *linkManager) activate(l *link, old oldest) {
 		c.core.SetConnected(l.member.consumer, true)
 		lm.dispatcher.passCredit(l)
 	}
+	// The core now knows what the link holds, so the outcomes, the detach and the fetches that waited can follow.
 	early := l.earlyOutcomes
-	l.earlyOutcomes, l.earlyChecked = nil, 0
+	l.earlyOutcomes = nil
+	l.earlyChecked = 0
 	for _, m := range early {
 		lm.outcomes.add(l, m)
 	}
@@ -355,6 +370,7 @@ func (lm *linkManager) collectDepartures(b *batch) {
 func (lm *linkManager) tryDetach(b *batch, l *link) bool {
 	switch c := l.cursor; {
 	case l.state != linkDetaching:
+		// It was closed while it waited, so it only has to leave the list.
 	case c.shared:
 		// It needs no command of its own, so it has to wait until its outcomes are applied.
 		if l.member.consumer.Settling() > 0 {
@@ -363,6 +379,7 @@ func (lm *linkManager) tryDetach(b *batch, l *link) bool {
 		l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 		lm.close(l)
 	case c.core.Queued() > 0:
+		// The batch had no room for all outcomes. The detach must not be committed before them.
 		return false
 	default:
 		// Lower the high-water mark to what was really dispatched, so that no leader flags the messages that arrive while
@@ -419,6 +436,7 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	}
 	lm.endGeneration(c, &cur)
 	c.core.Reconciled() // a new generation holds nothing
+	// If the session has ended meanwhile, the router finds its generation committed when it reattaches.
 	if !l.session.closed {
 		lm.bindExclusive(c, l)
 	}
@@ -429,6 +447,7 @@ func (lm *linkManager) detachApplied(l *link) {
 		l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 		lm.close(l)
 	}
+	// If the cursor has a link, the same batch has attached a newer generation, which must keep its member.
 	if cur, ok := lm.machine.Cursor(l.sub); ok && l.cursor.links == 0 {
 		lm.endGeneration(l.cursor, &cur)
 	}
@@ -454,6 +473,7 @@ func (lm *linkManager) joinApplied(l *link) {
 	c.highWaterMark = max(c.highWaterMark, cur.HighWaterMark)
 	switch {
 	case l.state == linkClosed:
+		// The link has ended while the command was in flight.
 	case cur.Status.Removed:
 		lm.refuse(l, condDeleted, textDeleted)
 	default:

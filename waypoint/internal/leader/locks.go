@@ -38,8 +38,10 @@ type settlements struct {
 // ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
 func (s *settlements) ready(from *session, outcomes []*pb.TransactionOutcome) bool {
 	for _, o := range outcomes {
-		switch l := from.links.byKey[linkKey{o.Sub, o.Gen}]; {
-		case l == nil && !from.links.reattached, l != nil && (l.state == linkPending || l.state == linkLoading):
+		l := from.links.byKey[linkKey{o.Sub, o.Gen}]
+		mayStillAttach := l == nil && !from.links.reattached
+		isAttaching := l != nil && (l.state == linkPending || l.state == linkLoading)
+		if mayStillAttach || isAttaching {
 			return false
 		}
 	}
@@ -59,6 +61,7 @@ func (s *settlements) check(b *batch, from *session, outcomes []*pb.TransactionO
 			e = l.cursor.core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		}
 		isUnsettled := e != nil && e.State == dispatch.Sent
+		// The entry shows neither the lock of another transaction nor a drop in this batch.
 		if !isUnsettled || s.locks.has(o.Sub, o.Seq) || b.changes[o.Sub].drops(o.Seq) {
 			refusal := &pb.Refusal{Condition: "amqp:transaction:rollback", Reason: uint32(model.ReasonDeliveryLost)}
 			if cur, ok := s.machine.Cursor(o.Sub); ok && l != nil {
@@ -79,7 +82,8 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *s
 	if !o.Rejected {
 		return x
 	}
-	x.Count, x.Failures = e.Attempts+1, (e.Failures+1)|shard.FlagRejected
+	x.Count = e.Attempts + 1
+	x.Failures = (e.Failures + 1) | shard.FlagRejected
 	if len(o.Encoded) > 0 && len(o.Encoded) <= rpc.MaxOutcomeBytes && s.hasDiskForAnnotations(o.Sub) {
 		if encoded := encodeAnnotations(decodeAnnotations(o.Encoded)); encoded != nil {
 			x.Annotations = s.withStoredAnnotations(o.Sub, o.Seq, encoded)
@@ -100,6 +104,7 @@ func (s *settlements) lock(list []*shard.Settlement) {
 // commit records that the batch applies the settlements.
 func (s *settlements) commit(b *batch, list []*shard.Settlement) {
 	for _, x := range list {
+		// A rejected message stays in the backlog until it is moved. A settled one has left it already.
 		if change := b.change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
 			change.settled = change.settled.Add(shard.SettlementRange(x).Totals())
 		}
@@ -108,8 +113,10 @@ func (s *settlements) commit(b *batch, list []*shard.Settlement) {
 
 // release unlocks the messages of a part that has ended.
 func (s *settlements) release(list []*shard.Settlement, committed bool) {
+	// Each round handles a run of settlements of the same subscription.
 	for len(list) > 0 {
-		sub, rejected := list[0].Sub, false
+		sub := list[0].Sub
+		rejected := false
 		c := s.dispatcher.find(sub)
 		var ranges []shard.Range
 		for ; len(list) > 0 && list[0].Sub == sub; list = list[1:] {
@@ -123,6 +130,8 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 			case committed && !isRejected:
 				c.gaps.accepted(&e.GapTicket)
 			case !committed && e.State == dispatch.Locked:
+				// The message came back from its link while it was locked. An entry that is still Sent stays with its
+				// link.
 				s.dispatcher.release(c, e)
 			}
 		}
@@ -130,9 +139,9 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 			delete(s.locks, sub)
 		}
 		if rejected {
-			s.deadLetters.scanLater(sub)
+			s.deadLetters.scanLater(sub) // the commit has only flagged the messages
 		}
-		s.machine.Expiries.FrontMoved(sub)
+		s.machine.Expiries.FrontMoved(sub) // expiry checks have skipped the locked messages
 		if c != nil && committed {
 			s.dispatcher.removeRanges(c, ranges, s.deadLetters.moveDropped)
 			s.outcomes.schedule(c) // its gap may be acknowledged now

@@ -72,6 +72,7 @@ func (k *markKeeper) request(c *cursor, seq uint64) {
 func (k *markKeeper) sent(c *cursor, seq uint64) {
 	soon := seq + c.mark.reserve/2
 	isRequested := c.mark.wanted > c.highWaterMark
+	// If no stored message lies above the mark, collectAtHead raises it together with the next publish.
 	if soon > c.highWaterMark && c.topic.head > c.highWaterMark && !isRequested {
 		k.request(c, soon)
 	}
@@ -84,6 +85,7 @@ func (k *markKeeper) collect(b *batch) {
 		if c.links > 0 && c.mark.wanted > c.highWaterMark {
 			k.add(b, c)
 		} else {
+			// The mark is high enough, or no link needs it. Raising it would only flag more redeliveries.
 			c.mark.wanted = 0
 		}
 	}
@@ -94,6 +96,7 @@ func (k *markKeeper) collect(b *batch) {
 // messages up to last. Those messages can then be dispatched as soon as they are stored.
 func (k *markKeeper) collectAtHead(b *batch, t *topic, last uint64) {
 	td := &t.dispatch
+	// minMark spares most publishes a visit to each waiter.
 	if len(td.waiters) == 0 || last <= td.minMark {
 		return
 	}
@@ -115,6 +118,7 @@ func (k *markKeeper) add(b *batch, c *cursor) {
 // interrupt schedules the interruption of the deliveries of a shared cursor's dead router.
 func (k *markKeeper) interrupt(c *cursor, h *holder) {
 	through := c.maybeHeld(h)
+	// A cursor is in the list while its interruptThrough is set. Several dead routers share one interruption.
 	if c.interruptThrough == 0 && through > 0 {
 		k.interrupted = append(k.interrupted, c)
 	}
@@ -161,6 +165,7 @@ func (k *markKeeper) fence(b *batch, c *cursor, through uint64) {
 func (k *markKeeper) applied(b *batch) {
 	for i, c := range k.proposedMarks {
 		c.highWaterMark = max(c.highWaterMark, b.cmd.RaiseHighWaterMark[i].HighWaterMark)
+		// A higher mark may have been requested while the command was in flight. That request stays.
 		if c.mark.wanted <= c.highWaterMark {
 			c.mark.wanted = 0
 		}

@@ -45,7 +45,8 @@ type metrics struct {
 const metricPrefix = "posthouse_leader_"
 
 func newMetrics(l *Leader) *metrics {
-	m, machine := &metrics{registerer: l.cfg.Registerer}, l.cfg.Machine
+	m := &metrics{registerer: l.cfg.Registerer}
+	machine := l.cfg.Machine
 	labels := prometheus.Labels{"shard": strconv.FormatUint(uint64(l.cfg.Shard), 10)}
 	opts := func(name, help string) prometheus.Opts {
 		return prometheus.Opts{Name: metricPrefix + name, Help: help, ConstLabels: labels}
@@ -74,9 +75,12 @@ func newMetrics(l *Leader) *metrics {
 	}
 
 	m.publishes = vec("publishes_total", "Publishes processed, by result.", "result")
-	m.stored, m.unmatched = m.publishes.WithLabelValues("stored"), m.publishes.WithLabelValues("unmatched")
-	m.refused, m.canceled = m.publishes.WithLabelValues("refused"), m.publishes.WithLabelValues("canceled")
-	m.repeated, m.duplicate = m.publishes.WithLabelValues("repeated"), m.publishes.WithLabelValues("duplicate")
+	m.stored = m.publishes.WithLabelValues("stored")
+	m.unmatched = m.publishes.WithLabelValues("unmatched")
+	m.refused = m.publishes.WithLabelValues("refused")
+	m.canceled = m.publishes.WithLabelValues("canceled")
+	m.repeated = m.publishes.WithLabelValues("repeated")
+	m.duplicate = m.publishes.WithLabelValues("duplicate")
 	m.deferred = m.publishes.WithLabelValues("deferred")
 	m.dedupEvicted = vec("dedup_evicted_total", "Message IDs forgotten before the end of their window, for lack of memory.", "user")
 	m.deliveries = counter("deliveries_total", "Messages sent to subscribers' routers.")

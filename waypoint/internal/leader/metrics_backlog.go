@@ -137,7 +137,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *backlog) {
 	labels := []string{strconv.FormatUint(x.Sub, 10), x.Owner, x.Name, x.Address}
 	for i := range labels {
-		labels[i] = strings.ToValidUTF8(labels[i], "?")
+		labels[i] = strings.ToValidUTF8(labels[i], "?") // MustNewConstMetric panics on invalid UTF-8
 	}
 	for i, m := range subscriptionMetrics {
 		if v, ok := m.value(x); ok {

@@ -69,7 +69,8 @@ func (s *seriesSelector) choose(all []backlog) []*backlog {
 	defer s.mu.Unlock()
 	var unread []*backlog
 	for i := range all {
-		if s.observe(&all[i]); !all[i].exact {
+		s.observe(&all[i])
+		if !all[i].exact {
 			unread = append(unread, &all[i])
 		}
 	}
@@ -78,6 +79,7 @@ func (s *seriesSelector) choose(all []backlog) []*backlog {
 		s.readOldest(b)
 	}
 	chosen := rankTop(all)
+	// A bound is enough for ranking, but only an exact age is exported.
 	for _, b := range chosen {
 		if !b.exact {
 			s.readOldest(b)
@@ -98,16 +100,22 @@ func (s *seriesSelector) observe(b *backlog) {
 	if b.LostSince != 0 {
 		b.lastLoss = s.clock.Timeline().Wall(b.LostSince)
 	}
+	// A seek may have moved the cursor to older messages, which voids the previous observation.
 	if before, ok := s.previous[b.Sub]; ok && before.seeks == b.seeks {
-		if b.exact = before.exact && !before.empty && before.floor == b.floor; b.exact || before.oldest > b.oldest {
+		// While the floor stays, so does the oldest message. Otherwise the previous time is still a lower bound.
+		b.exact = before.exact && !before.empty && before.floor == b.floor
+		if b.exact || before.oldest > b.oldest {
 			b.oldest = before.oldest
 		}
-		if b.lastLoss = max(b.lastLoss, before.lastLoss); b.lost > before.lost {
+		b.lastLoss = max(b.lastLoss, before.lastLoss)
+		if b.lost > before.lost {
 			b.lastLoss = wallNow(s.clock)
 		}
 	}
 	if b.Backlog.Messages == 0 {
-		b.oldest, b.exact, b.empty = s.clock.Now(), true, true
+		b.oldest = s.clock.Now()
+		b.exact = true
+		b.empty = true
 	}
 	s.forecast(b)
 }
@@ -118,21 +126,26 @@ func (s *seriesSelector) readOldest(b *backlog) {
 	if err != nil {
 		return
 	}
-	b.oldest, b.exact = old.time, true
+	b.oldest = old.time
+	b.exact = true
 	if !old.ok { // the subscriber has caught up during the scrape
-		b.oldest, b.empty = s.clock.Now(), true
+		b.oldest = s.clock.Now()
+		b.empty = true
 	}
 	s.forecast(b)
 }
 
 // forecast sets the age of b's oldest message, and the time to its next limit.
 func (s *seriesSelector) forecast(b *backlog) {
-	b.oldestAge, b.approaching, b.timeToLimit = 0, false, 0
+	b.oldestAge = 0
+	b.approaching = false
+	b.timeToLimit = 0
 	if !b.empty {
 		b.oldestAge = time.Duration(age(s.clock, b.oldest)) * time.Millisecond
 	}
 	if f := s.rates.forecast(&b.Cursor, time.Now(), b.oldestAge); f != nil && f.Limit != "" {
-		b.approaching, b.timeToLimit = true, time.Duration(f.RemainingMs)*time.Millisecond
+		b.approaching = true
+		b.timeToLimit = time.Duration(f.RemainingMs) * time.Millisecond
 	}
 }
 
@@ -141,7 +154,8 @@ func rankTop(all []backlog) (chosen []*backlog) {
 	isChosen := make([]bool, len(all))
 	add := func(i int) {
 		if !isChosen[i] {
-			isChosen[i], chosen = true, append(chosen, &all[i])
+			isChosen[i] = true
+			chosen = append(chosen, &all[i])
 		}
 	}
 	var ranked []int

@@ -68,6 +68,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	if len(ack.Items) > 0 {
 		l.session.send(&ack)
 	}
+	// The consumer may be hung, so the others get its place and its groups. An exclusive cursor has no others.
 	if overdue && c.shared {
 		core.Demote(l.member.consumer)
 	}
@@ -92,6 +93,7 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Accepted})
 	case o.State == rpc.Rejected:
 		c.gaps.returned(&e.GapTicket)
+		// Only a dead letter can show the annotations. Without an address, the message is dropped.
 		if q.hasDeadLetterAddress(c, model.CauseRejected) {
 			q.queueAnnotations(c, o)
 		}
@@ -99,6 +101,7 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 	}
 	q.dispatcher.returned(c, e)
 	if o.Flags&rpc.FlagOversized != 0 {
+		// The router has returned the message before the client saw it, so there is no attempt to commit.
 		if !c.warnedOversized {
 			c.warnedOversized = true
 			q.log.Warn("a message exceeds its receiver's max-message-size; it stays stored",
@@ -172,6 +175,7 @@ func (q *outcomeQueue) collect(b *batch) {
 				break
 			}
 		}
+		// Annotations that are left belong to outcomes that will not be committed.
 		c.outcomes.queued = false
 		q.discardAnnotations(c)
 	}
@@ -204,6 +208,7 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 		case result == dispatch.Returned:
 			q.collectReturn(b, c, e)
 		case q.hasDeadLetterAddress(c, causeOf(result)):
+			// The result is Rejected or Exhausted. Without a dead-letter address, the cases below drop the message.
 			q.collectDeadLetter(b, c, e)
 		case result == dispatch.Rejected:
 			settle(&rejected, e)
@@ -293,6 +298,7 @@ func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause))
 	}
 	for i := range q.proposedDeadLetters {
 		x := &q.proposedDeadLetters[i]
+		// Committed has discarded the entry, but the message stays in the backlog until it is moved.
 		move(x.cursor, x.cursor.core.Track(&x.message), x.cause)
 	}
 	q.proposed = emptied(q.proposed)

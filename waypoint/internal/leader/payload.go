@@ -154,10 +154,12 @@ func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64, wanted uin
 	defer c.close()
 	hasRoom := true
 	for _, seq := range seqs {
+		// found is the subsequence of seqs that still exists.
 		if len(found) == 0 || found[0].Seq != seq {
 			deleted = append(deleted, seq)
 			continue
 		}
+		// A consumer waits for wanted, and would ask for the same read again without it.
 		if hasRoom || seq == wanted {
 			hasRoom = c.add(&found[0])
 		}
@@ -307,6 +309,7 @@ func (a *arena) copy(b []byte) []byte {
 	start := len(a.chunk)
 	a.chunk = append(a.chunk, b...)
 	a.size += len(b) + messageOverhead
+	// The capacity is cut, so that an append to the copy cannot overwrite the next payload.
 	return a.chunk[start:len(a.chunk):len(a.chunk)]
 }
 
@@ -326,6 +329,7 @@ func selectMessages(m *shard.Machine, expression string, messages []shard.Messag
 	if err != nil {
 		return messages, nil
 	}
+	// The payloads are read oldest first, in the order in which they were stored.
 	slices.Reverse(messages)
 	messages, err = m.ReadPayloads(messages)
 	slices.Reverse(messages)

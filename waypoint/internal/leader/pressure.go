@@ -130,6 +130,7 @@ func (p *backpressure) limitReached(sub uint64) {
 		return
 	}
 	if t := p.byTopic[id]; t != nil {
+		// The routers know already that the topic refuses, so only this subscription has to be recorded.
 		if _, refusing := t.refusals[sub]; !refusing {
 			t.refusals[sub] = refusal
 			p.alarms.limitReached(sub)
@@ -137,7 +138,8 @@ func (p *backpressure) limitReached(sub uint64) {
 		return
 	}
 	t := &refusingTopic{id: id, view: stored.View, refusals: map[uint64]*pb.Refusal{sub: refusal}}
-	p.refusing, p.byTopic[id] = append(p.refusing, t), t
+	p.refusing = append(p.refusing, t)
+	p.byTopic[id] = t
 	p.alarms.limitReached(sub)
 
 	p.log.Warn("rejecting publishes", "address", t.view.Address, "selector", t.view.Selector,
@@ -171,7 +173,7 @@ func (p *backpressure) update() {
 		if len(t.refusals) > 0 {
 			i++
 		} else {
-			p.stopRefusing(t)
+			p.stopRefusing(t) // removes element i
 		}
 	}
 }
@@ -220,11 +222,13 @@ func (p *backpressure) welcome(s *session, w *pb.Welcome) {
 	w.Pressure = p.pressure.Proto()
 	s.sendWelcome(w)
 
-	status, size := p.newTopicStatus(), 0
+	status := p.newTopicStatus()
+	size := 0
 	selectorsSent := map[string]bool{}
 	for _, t := range p.refusing {
 		address := t.view.Address
 		if t.view.Selector != "" {
+			// One SelectorStatus lists all refusing selectors of its address.
 			if !selectorsSent[address] {
 				selectorsSent[address] = true
 				s.send(p.selectorStatus(address))
@@ -233,9 +237,11 @@ func (p *backpressure) welcome(s *session, w *pb.Welcome) {
 		}
 		entry := &pb.TopicRefusal{Address: address, Refusal: t.refusal()}
 		entrySize := len(address) + refusalBytes(entry.Refusal)
-		if size += entrySize; size > maxListBytes && len(status.Refusing) > 0 {
+		size += entrySize
+		if size > maxListBytes && len(status.Refusing) > 0 {
 			s.send(status)
-			status, size = p.newTopicStatus(), entrySize
+			status = p.newTopicStatus()
+			size = entrySize
 		}
 		status.Refusing = append(status.Refusing, entry)
 	}
@@ -284,7 +290,9 @@ func NewMemory(limit int64) *Memory { return &Memory{limit: limit} }
 
 // Level returns the current pressure level. To avoid flapping, a level ends 1/8 of the limit below where it begins.
 func (m *Memory) Level() rpc.Level {
-	full, low, warn := m.limit+m.Overshoot, m.limit/2, m.limit/8*3
+	full := m.limit + m.Overshoot
+	low := m.limit / 2
+	warn := m.limit / 8 * 3
 	previous := rpc.Level(m.level.Load())
 	if previous >= rpc.LevelFull {
 		full -= m.limit / 8

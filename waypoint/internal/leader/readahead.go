@@ -78,6 +78,7 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message, atEnd bool) {
 		r.discardAhead(c) // the scan has started again
 	}
 	r.passed(c, after)
+	// Reads have covered the backlog up to scanned. If ahead is empty, no unsettled message is left there.
 	from := max(after, cr.scanned)
 	switch {
 	case len(cr.ahead) > 0:
@@ -85,14 +86,17 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message, atEnd bool) {
 	case from >= min(c.topic.head, c.end):
 		return nil, true
 	case !c.topic.recent.covers(from):
+		// The cache begins later, so its first message may not be the next one.
 		return nil, false
 	default:
 		m = c.topic.recent.after(from)
 	}
 	switch {
 	case m == nil || m.seq > c.end:
+		// The topic continues beyond the end of a suspended backlog.
 		return nil, true
 	case m.payload == nil:
+		// The cache has only the position, as for a message that was stored while the topic had no link.
 		return nil, false
 	}
 	return m, false
@@ -110,6 +114,7 @@ func (r *readAhead) passed(c *cursor, seq uint64) {
 // waiting returns a waiting message with its current annotations, or nil if a read is needed.
 func (r *readAhead) waiting(c *cursor, seq uint64) *message {
 	for _, m := range [...]*message{c.topic.recent.at(seq), c.reads.aside[seq]} {
+		// An outcome may have changed the annotations since the message was read.
 		if m != nil && m.payload != nil && m.annotationVersion() == r.machine.AnnotationVersion(c.sub, seq) {
 			return m
 		}
@@ -120,6 +125,7 @@ func (r *readAhead) waiting(c *cursor, seq uint64) *message {
 // sent releases a message that has been sent, and reads ahead if that is worthwhile.
 func (r *readAhead) sent(c *cursor, seq uint64) {
 	if c.backlog.scanned != nil {
+		// The message came straight from the scan. Otherwise it was a waiting one.
 		r.passed(c, seq)
 		r.prefetch(c)
 	} else {
@@ -139,6 +145,7 @@ func (r *readAhead) hasRoomAside(c *cursor, size int64) bool {
 // stay, because they are needed first.
 func (r *readAhead) setAside(c *cursor, m *message) {
 	cached := c.topic.recent.at(m.seq)
+	// The cache serves all subscriptions of the topic, so it has no annotations.
 	isCached := cached != nil && cached.payload != nil && m.annotations == nil
 	if !isCached && r.hasRoomAside(c, m.memory()) {
 		r.putAside(c, m)
@@ -173,12 +180,14 @@ func (r *readAhead) forgetAside(c *cursor, seq uint64) {
 func (r *readAhead) pop(c *cursor) {
 	cr := &c.reads
 	first := &cr.ahead[0]
-	if first.messages = first.messages[1:]; len(first.messages) > 0 {
+	first.messages = first.messages[1:]
+	if len(first.messages) > 0 {
 		return
 	}
 	size := first.size
 	*first = readResult{}
-	if cr.ahead = cr.ahead[1:]; len(cr.ahead) == 0 {
+	cr.ahead = cr.ahead[1:]
+	if len(cr.ahead) == 0 {
 		cr.ahead = nil // an empty slice would still hold its array
 	}
 	r.free(c, size)
@@ -258,14 +267,16 @@ func (r *readAhead) reserve() bool {
 func (r *readAhead) admitWaiters() {
 	free := r.cfg.ReadBytes - r.used
 	if r.used == 0 {
-		free = max(free, readChunkBytes)
+		free = max(free, readChunkBytes) // one read is always allowed
 	}
 	for r.hasWaiters() && free >= readChunkBytes {
 		if r.waitingCursors.len() > 0 {
 			c := r.waitingCursors.pop()
 			c.reads.waiting = false
+			// The cursor reserves its memory only when it runs. Counting it here avoids waking more than fit.
 			free -= readChunkBytes
 			if c.reads.oweReadEnd {
+				// The core believes that its read is running, and asks for no other until that has ended.
 				c.reads.oweReadEnd = false
 				c.core.ReadDone()
 			}
@@ -308,6 +319,7 @@ func (r *readAhead) prefetch(c *cursor) {
 		return
 	}
 	buffered := cr.ahead.len()
+	// Read only if the consumers can take more than is buffered. Unlike reserve, this discards no other buffers.
 	if buffered < c.core.Capacity(buffered+1) && r.used+readChunkBytes <= r.cfg.ReadBytes {
 		r.readNew(c)
 	}
@@ -319,8 +331,11 @@ func (r *readAhead) readNew(c *cursor) {
 	cr.running = true
 	cr.id++
 	r.used += readChunkBytes
-	id, sub := cr.id, c.sub
-	from, head := max(cr.after, cr.scanned)+1, c.topic.head
+	// The read runs off the loop, so it gets copies of the fields that it needs.
+	id := cr.id
+	sub := c.sub
+	from := max(cr.after, cr.scanned) + 1
+	head := c.topic.head
 	capacity := c.core.Capacity(maxReadMessages)
 	n := max(minReadMessages, capacity)
 	if r.hasWaiters() {
@@ -350,6 +365,7 @@ func (r *readAhead) readNew(c *cursor) {
 				r.push(c, messages)
 			}
 			r.endRead(c, err)
+			// Cursors and links that wait for memory come before a prefetch.
 			if err == nil && !r.hasWaiters() {
 				r.prefetch(c)
 			}
@@ -377,10 +393,12 @@ func (r *readAhead) readWaiting(c *cursor, seqs []uint64, wanted uint64) {
 		return
 	}
 	r.used += readChunkBytes
-	sub, topic := c.sub, c.topic.id
+	sub := c.sub
+	topic := c.topic.id
 	r.reader.do(func(m *shard.Machine) {
 		messages, deleted, err := readMessages(m, sub, topic, seqs, wanted)
 		r.epoch.Post(func() {
+			// If the last link has closed during the read, the cursor has released its buffers and needs no new ones.
 			if err == nil && c.links > 0 {
 				r.bufferWaiting(c, messages, deleted)
 			}
@@ -439,6 +457,7 @@ func (r *readAhead) fetchNext(l *link) {
 		return
 	}
 	l.fetching = true
+	// The link queues behind the waiters even if there is memory, or a long tail would starve them.
 	if !r.reserve() || r.hasWaiters() {
 		r.waitingLinks.push(l)
 		return
@@ -451,7 +470,8 @@ func (r *readAhead) readChunk(l *link) {
 		return
 	}
 	r.used += readChunkBytes
-	topic, f := l.cursor.topic.id, l.fetches[0]
+	topic := l.cursor.topic.id
+	f := l.fetches[0]
 	r.reader.do(func(m *shard.Machine) {
 		chunk, last, err := readTail(m, topic, f.seq, f.offset)
 		r.epoch.Post(func() {
@@ -475,6 +495,7 @@ func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	}
 	f := &l.fetches[0]
 	chunk = chunk[:min(uint64(len(chunk)), f.end-f.offset)]
+	// payloadID needs only the seq, and whether other topics store the message. That is known only if it is cached.
 	m := cmp.Or(l.cursor.topic.recent.at(f.seq), &message{seq: f.seq})
 	l.session.send(&rpc.TailChunk{
 		Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted,

@@ -58,6 +58,7 @@ func (lm *linkManager) reconcile(l *link) {
 	if !l.implicit { // an implicit link has made no report
 		for e := range l.member.consumer.Deliveries {
 			if e.State == dispatch.Sent && !l.report.holds(e) {
+				// This leader sent it in an earlier session, and the router does not have it.
 				lm.dispatcher.returned(c, e)
 				core.Lost(e)
 			}
@@ -122,6 +123,7 @@ func (lm *linkManager) appendEarlyUnknown(unknown []uint64, l *link) []uint64 {
 func (lm *linkManager) load(l *link, unknown []uint64) {
 	c := l.cursor
 	unknown = lm.appendEarlyUnknown(unknown, l)
+	// An empty backlog has no oldest message, so there may be nothing to read.
 	if backlog, _ := lm.machine.Backlog(c.sub); len(unknown) == 0 && backlog.Messages == 0 {
 		lm.loaded(l, nil, oldest{})
 		return
@@ -147,13 +149,13 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 // loaded adds entries for the messages that load has read, and activates the link.
 func (lm *linkManager) loaded(l *link, messages []message, old oldest) {
 	if l.state != linkLoading {
-		return
+		return // the link was closed during the read
 	}
 	c := l.cursor
 	for i := range messages {
 		m := &messages[i]
 		if c.find(m.seq) == nil && lm.machine.IsSettled(c.sub, m.seq) {
-			continue
+			continue // it has left the backlog during the read
 		}
 		e := lm.dispatcher.track(c, m)
 		isReported := l.report.unacked[m.seq] != nil || l.report.refused[m.seq]

@@ -31,6 +31,7 @@ func (q *ring[T]) pop() T {
 	*q.at(0) = zero
 	q.start = (q.start + 1) & (len(q.buf) - 1)
 	q.n--
+	// Shrinking at a quarter, not at half, keeps alternating pushes and pops from resizing each time.
 	if len(q.buf) > minRingSize && q.n <= len(q.buf)/4 {
 		q.resize(len(q.buf) / 2)
 	}
@@ -42,7 +43,8 @@ func (q *ring[T]) resize(size int) {
 	for i := range q.n {
 		list[i] = *q.at(i)
 	}
-	q.buf, q.start = list, 0
+	q.buf = list
+	q.start = 0
 }
 
 // search returns the first index that satisfies f, or the length if there is none. f must be monotonic.

@@ -60,7 +60,7 @@ func (s *seeker) seek(req *pb.SeekRequest, reply replyFunc) {
 func (s *seeker) collect(b *batch, publishesWait bool) {
 	s.backfill.collect(b)
 	if b.changesSubscriptions() {
-		return
+		return // a seek would be checked against cursors and limits that are about to change
 	}
 	yields := s.hadTurn && publishesWait
 	s.hadTurn = false
@@ -71,6 +71,7 @@ func (s *seeker) collect(b *batch, publishesWait bool) {
 	jobs := s.pending
 	s.pending = nil
 	for i, job := range jobs {
+		// The first job always runs, so that each batch makes progress.
 		if i > 0 && budget.exhausted() {
 			s.pending = append(s.pending, jobs[i:]...)
 			return
@@ -105,6 +106,7 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 		return err
 	}
 	if after < topic.Trimmed.Seq {
+		// The position is in the history, but before the first message of the cursor's own topic.
 		return s.awaitBackfill(job, &target, after)
 	}
 	to, response, err := target.plan(job.start, after)
@@ -123,6 +125,7 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 		s.pending = append(s.pending, job)
 		return nil
 	}
+	// Dispatch stops until the seek is applied, so that Delivered covers every message that was sent before it.
 	s.dispatcher.marks.fence(b, c, 0)
 	seek := shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent), Adjusted: target.adjusted}
 	seek.GapCause = target.gapCause
@@ -136,6 +139,8 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 // awaitBackfill decides a request again when its topic has been extended toward the position after.
 func (s *seeker) awaitBackfill(job *seekJob, target *seekTarget, after uint64) error {
 	topic := target.topic
+	// The new backlog includes all that the topic has so far. If that is too much, further backfill would be wasted. A
+	// history is exempt, as in plan.
 	err := target.checkSize(topic.Head.Totals.Sub(topic.Trimmed.Totals), "at least ")
 	if err != nil && !target.cursor.Retains() {
 		return err
@@ -158,6 +163,7 @@ func (s *seeker) obstacle(b *batch, c *cursor) string {
 	flagsDeadLetter := func(f shard.FailDelivery) bool {
 		return f.Sub == c.sub && f.Failures&(shard.FlagRejected|shard.FlagExhausted) != 0
 	}
+	// A move may be running, committed as a flag, or about to be flagged by this batch.
 	moving := s.deadLetters.moving(c.sub) > 0 || len(s.machine.PendingDeadLetters(c.sub, false)) > 0 ||
 		slices.ContainsFunc(b.cmd.FailDelivery, flagsDeadLetter)
 	switch {
@@ -173,7 +179,8 @@ func (s *seeker) obstacle(b *batch, c *cursor) string {
 
 // seekResult completes a response from the cursor as the seek has left it.
 func seekResult(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
-	response.Backlog, response.Skipped = amount(cur.Backlog), amount(cur.ByCause[model.CauseSeek])
+	response.Backlog = amount(cur.Backlog)
+	response.Skipped = amount(cur.ByCause[model.CauseSeek])
 	return response
 }
 
@@ -183,6 +190,7 @@ func (s *seeker) applied() {
 	s.backfill.applied()
 	for _, job := range s.proposed {
 		cur, ok := s.machine.Cursor(job.Sub)
+		// A seek that takes effect raises the count.
 		if !ok || cur.Seeks == job.Seeks {
 			job.reply(nil, &rpc.UnavailableError{Text: "the shard has skipped the seek"})
 			continue

@@ -34,7 +34,9 @@ const maxBackfillMessages = 512
 
 // extend calls done when one more chunk has been applied or has turned out to be stale.
 func (f *backfill) extend(topic, after uint64, sources []shard.HistorySource, done func(error)) {
-	if f.queue = append(f.queue, backfillRequest{topic, after, sources, done}); len(f.queue) == 1 {
+	f.queue = append(f.queue, backfillRequest{topic, after, sources, done})
+	// Behind other requests, finish starts the read.
+	if len(f.queue) == 1 {
 		f.read()
 	}
 }
@@ -44,17 +46,20 @@ func (f *backfill) read() {
 	req := f.queue[0]
 	topic, ok := f.machine.Topic(req.topic)
 	if !ok || topic.Trimmed.Seq <= req.after {
+		// The topic is gone, or an earlier request has extended it far enough.
 		f.epoch.Post(func() { f.finish(nil) })
 		return
 	}
-	paced, n := f.pacer.active(), maxBackfillMessages
+	paced := f.pacer.active()
+	n := maxBackfillMessages
 	if paced {
 		n = pacedBackfillMessages
 	}
 	f.pacer.read(paced, func(m *shard.Machine) {
 		chunk, err := readBackfill(m, &topic, req, n)
 		f.epoch.Post(func() {
-			if f.chunk = chunk; err != nil {
+			f.chunk = chunk
+			if err != nil {
 				f.finish(err)
 			}
 		})
@@ -63,7 +68,8 @@ func (f *backfill) read() {
 
 func (f *backfill) finish(err error) {
 	done := f.queue[0].done
-	if f.queue = slices.Delete(f.queue, 0, 1); len(f.queue) > 0 {
+	f.queue = slices.Delete(f.queue, 0, 1)
+	if len(f.queue) > 0 {
 		f.read()
 	}
 	done(err)
@@ -73,7 +79,8 @@ func (f *backfill) collect(b *batch) {
 	if f.chunk != nil {
 		b.cmd.Prepend = append(b.cmd.Prepend, f.chunk)
 		b.size += 2 * opBytes * len(f.chunk.Messages)
-		f.chunk, f.proposed = nil, true
+		f.chunk = nil
+		f.proposed = true
 	}
 }
 
@@ -103,7 +110,7 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n i
 	var all []sourced
 	for _, source := range req.sources {
 		if source.Floor >= chunk.Through {
-			continue
+			continue // it retains nothing from before the start of the topic
 		}
 		messages, after, err := readSource(m, topic, source, max(chunk.After, source.Floor), max(n/len(req.sources), 1))
 		if err != nil {
@@ -124,13 +131,14 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n i
 	var size shard.Totals
 	for _, msg := range all {
 		if msg.Seq <= chunk.After {
-			break
+			break // it was read before a later source shortened the chunk
 		}
 		prepended := msg.Prepended()
 		prepended.Source = uint32(msg.source)
 		chunk.Messages = append(chunk.Messages, prepended)
 		size = size.Add(msg.Range().Totals())
 	}
+	// The running totals of the new messages count down from the start of the topic, and must not go below zero.
 	if !topic.Trimmed.Totals.Covers(size) {
 		return nil, rpc.Errorf(condPrecondition, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)
@@ -146,6 +154,7 @@ func readSource(m *shard.Machine, topic *shard.Topic, source shard.HistorySource
 		return nil, 0, err
 	}
 	if len(messages) == n {
+		// The source may have older messages, so the result is complete only from the oldest one that was read.
 		after = messages[n-1].Seq - 1
 	}
 	for i := range messages {
@@ -155,6 +164,7 @@ func readSource(m *shard.Machine, topic *shard.Topic, source shard.HistorySource
 	if topic.Selector == "" {
 		return messages, after, nil
 	}
+	// A selector needs the payloads, so their size bounds the chunk too.
 	size := 0
 	for i := range messages {
 		size += messages[i].PayloadLen()

@@ -62,6 +62,8 @@ func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 	case start.Earliest && !t.retained:
 		return 0, rpc.Errorf(condPrecondition, "cannot start at earliest: %s", t.remedy())
 	case t.history.Growing && !t.cursor.Retains() && start != model.Start{}:
+		// The start of the history is not final yet. Only a seek to latest, and the history's own seek, can do without
+		// it.
 		return 0, &rpc.UnavailableError{Text: "a new retention rule is still taking over older messages; repeat the request"}
 	case t.cursor.Retains() && (t.history.Blocked || t.earliest() > t.history.Floor):
 		// The histories that it inherits from are removed after this seek, so it must wait until it can take everything.
@@ -71,6 +73,7 @@ func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 	case start.Seq > last+1:
 		return 0, rpc.Errorf(condPrecondition, "sequence %d does not exist yet; the next one is %d (latest)", start.Seq, last+1)
 	case start.Seq != 0 && start.Seq <= t.completeAfter():
+		// Some messages from that seq on may be missing.
 		if !t.isAdjustable() {
 			return 0, t.errTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.completeAfter()+1))
 		}
@@ -85,13 +88,14 @@ func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 		}
 		return after, err
 	default:
-		return last, nil
+		return last, nil // latest
 	}
 }
 
 // resolveTime searches the history or else the backlog, whichever provably has every message since the given time.
 func (t *seekTarget) resolveTime(at time.Time) (after uint64, err error) {
-	timeline, now := t.cfg.Raft.Timeline(), t.cfg.Raft.Now()
+	timeline := t.cfg.Raft.Timeline()
+	now := t.cfg.Raft.Now()
 	if wall := time.UnixMilli(timeline.Wall(now)); at.After(wall.Add(maxClockSkew)) {
 		return 0, rpc.Errorf(condPrecondition, "%s is in the future; the cluster's time is %s", formatTime(at), formatTime(wall))
 	}
@@ -109,15 +113,17 @@ func (t *seekTarget) resolveTime(at time.Time) (after uint64, err error) {
 	}
 	oldest := now
 	for _, c := range candidates {
-		after = t.machine.LastSeq()
+		after = t.machine.LastSeq() // if no message is that new, the backlog starts empty
 		if m, ok := t.first(c.topic, c.after, target{storedAfter: cutoff}); ok {
 			after = m.seq - 1
 		}
+		// The candidate must have every wanted message, and the cursor must be able to reach the position.
 		if cutoff >= c.complete && after >= t.earliest() {
 			return after, nil
 		}
 		oldest = min(oldest, c.complete)
 	}
+	// No candidate goes back far enough.
 	if !t.isAdjustable() {
 		return 0, t.errTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
 	}
@@ -208,6 +214,7 @@ func (t *seekTarget) plan(start model.Start, after uint64) (to shard.Position, r
 	case !ok:
 		return to, nil, rpc.Errorf(condPrecondition, "subscription %q cannot move to sequence %d", cur.Name, after+1)
 	case start.Earliest && skipped.Messages > 0:
+		// A request for earliest asks for more messages, so it must not drop any by moving the cursor forward.
 		return to, nil, rpc.Errorf(condPrecondition, "%d messages in the backlog of %q are older than its retained history; "+
 			"let the consumer finish them, or seek to %d to drop them", skipped.Messages, cur.Name, after+1)
 	}
@@ -216,7 +223,8 @@ func (t *seekTarget) plan(start model.Start, after uint64) (to shard.Position, r
 		Backlog: amount(backlog), Skipped: amount(skipped), Replayed: amount(backlog.Sub(cur.Backlog.Sub(skipped))),
 	}
 	if found {
-		response.FirstSeq, response.FirstTime = first.seq, t.cfg.Raft.Timeline().Wall(first.time)
+		response.FirstSeq = first.seq
+		response.FirstTime = t.cfg.Raft.Timeline().Wall(first.time)
 	}
 	if response.Replayed.Messages == 0 {
 		return to, response, nil // the backlog does not grow
@@ -245,7 +253,8 @@ func (t *seekTarget) checkSize(backlog shard.Totals, qualifier string) error {
 // checkAge returns an error if a message stored at the given time exceeds max-age. It allows for the delay with which a
 // history of the same age drops its messages.
 func (t *seekTarget) checkAge(stored int64) error {
-	limit, oldest := t.cursor.Limits.MaxAge(), time.Duration(age(t.cfg.Raft, stored))*time.Millisecond
+	limit := t.cursor.Limits.MaxAge()
+	oldest := time.Duration(age(t.cfg.Raft, stored)) * time.Millisecond
 	if limit == 0 || oldest <= limit+time.Second {
 		return nil
 	}

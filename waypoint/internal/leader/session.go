@@ -21,7 +21,8 @@ func (v *server) Closed(s *rpc.Session, _ error) { v.close(s.Data.(*session)) }
 func (v *server) open(conn Session, hello *pb.Hello) *session {
 	s := &session{Session: conn, table: v.state.sessions, routerID: routerID{hello.Router, hello.Incarnation}}
 	s.restricted = !v.state.cfg.Guard.Trusts(hello.Router)
-	s.links.byKey, s.links.prefixes = map[linkKey]*link{}, map[linkKey]*pb.AttachPrefix{}
+	s.links.byKey = map[linkKey]*link{}
+	s.links.prefixes = map[linkKey]*pb.AttachPrefix{}
 	s.stream.uploads = map[uint64]*upload{}
 	v.state.epoch.Post(func() {
 		if v.state.sessions.add(s, hello.Term) {
@@ -85,14 +86,17 @@ func (t *sessionTable) find(router string) *session { return t.byRouter[router] 
 func (t *sessionTable) add(s *session, term uint64) bool {
 	switch old := t.byRouter[s.router]; {
 	case term > t.epoch.Term():
+		// The client has seen a later leader, so this one is deposed and does not know it yet.
 		s.Refuse("")
 		s.closed = true
 		return false
 	case old != nil && old.incarnation > s.incarnation:
+		// The session comes from a process that has been replaced. It must not displace its successor.
 		s.Session.Close("a newer incarnation of this router is connected")
 		s.closed = true
 		return false
 	case old != nil:
+		// The router has reconnected or restarted before this leader noticed the end of its session.
 		old.reset("replaced by a newer session")
 	}
 	t.byRouter[s.router] = s
@@ -177,7 +181,8 @@ func refusalBytes(r *pb.Refusal) int {
 func (s *session) sendWelcome(w *pb.Welcome) {
 	size := 0
 	for i := range w.Refused {
-		if size += refusalBytes(w.Refused[i].Refusal); size > maxWelcomeBytes {
+		size += refusalBytes(w.Refused[i].Refusal)
+		if size > maxWelcomeBytes {
 			w.Refused[i].Refusal.Subscription = ""
 		}
 	}
@@ -187,15 +192,20 @@ func (s *session) sendWelcome(w *pb.Welcome) {
 
 // sendPublishAck sends ack in as many messages as its exceptions need.
 func (s *session) sendPublishAck(ack *rpc.PublishAck) {
-	from, size := 0, 0
+	from := 0 // the first exception that is not sent yet
+	size := 0
 	for i := range ack.Exceptions {
 		x := &ack.Exceptions[i]
-		if size += 16; x.Refusal != nil {
+		size += 16
+		if x.Refusal != nil {
 			size += refusalBytes(x.Refusal)
 		}
 		if size >= maxListBytes && i+1 < len(ack.Exceptions) {
+			// A partial ack must end at its last exception. Otherwise the client would take the later ones for
+			// accepted.
 			s.send(&rpc.PublishAck{Through: x.StreamSeq, Exceptions: ack.Exceptions[from : i+1]})
-			from, size = i+1, 0
+			from = i + 1
+			size = 0
 		}
 	}
 	s.send(&rpc.PublishAck{Through: ack.Through, Exceptions: ack.Exceptions[from:]})

@@ -46,10 +46,12 @@ func (s *session) checkAttach(sub uint64) error {
 	}
 	cur, ok := s.table.machine.Cursor(sub)
 	if !ok {
-		return nil
+		return nil // the caller refuses the link as deleted
 	}
-	p, err := s.table.cfg.Guard.Router(s.router), error(nil)
+	p := s.table.cfg.Guard.Router(s.router)
+	var err error
 	if cur.Owner != auth.QueueOwner {
+		// A subscription belongs to a user, for whom the router must be allowed to act. A queue belongs to no user.
 		p = s.table.cfg.Guard.UserAt(cur.Owner, s.router)
 		err = p.CheckUser(cur.Owner)
 	}
@@ -61,7 +63,8 @@ func (s *session) checkAttach(sub uint64) error {
 
 // denied counts err if it is not nil, records at most one per second in the audit log, and returns it.
 func (s *session) denied(err error) error {
-	guard, actor := s.table.cfg.Guard, auth.Actor{Via: auth.ViaRouter, Router: s.router}
+	guard := s.table.cfg.Guard
+	actor := auth.Actor{Via: auth.ViaRouter, Router: s.router}
 	switch {
 	case err == nil:
 	case time.Since(s.lastDenial) < time.Second:

@@ -47,6 +47,7 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 		case !c.shared:
 			s.Router = m.router
 		case c.limits.MaxActiveConsumers == 0:
+			// All consumers are active, so there are no roles to report.
 		case m.consumer.Standby():
 			s.Standby++
 		case !slices.Contains(s.ActiveRouters, m.router):
@@ -80,6 +81,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		return nil
 	}
 	x := diagnosis{Explanation: c.core.Explain(), clock: d.cfg.Raft, cursor: c, backlog: backlog}
+	// An oversized message is reported even without a subscriber. The other reasons describe the present consumers.
 	stalls := []*pb.Stall{x.tooLarge()}
 	if !c.hasSubscriber() {
 		return withoutNil(stalls)
@@ -89,9 +91,11 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 	waitsForOrder := x.Ordered || c.core.HasGroups()
 	switch {
 	case c.isAttaching() || pauseEnd(d.cfg.Raft, c.status) != 0:
+		// The cursor is not expected to send, so its lack of credit is no stall.
 	case x.Obstacle == dispatch.Stalled:
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
 	case awaitingRouter && (!c.core.IsReconciled() || (waitsForOrder && x.Obstacle != dispatch.NoObstacle)):
+		// The absent router may hold old messages, or the groups that the present consumers wait for.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	case x.Obstacle == dispatch.NoCredit:
 		stalls = append(stalls, x.unacked(rpc.StallNoCredit))
@@ -100,6 +104,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		s.Limit = uint64(maxInFlight(c.limits))
 		stalls = append(stalls, s)
 	case !c.ready && !isBriefly:
+		// A consumer could take a message, and the cursor has stopped nevertheless.
 		stalls = append(stalls, x.nothingToTake()...)
 	}
 	return withoutNil(stalls)
@@ -127,6 +132,8 @@ func (x *diagnosis) nothingToTake() []*pb.Stall {
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallMemory, Count: uint64(c.core.Waiting()), Size: uint64(c.charge.total)})
 	}
 	stalls = append(stalls, x.byTime(rpc.StallBackoff, x.Backoff))
+	// An ordered cursor has one group. If its next message is available but not taken, another consumer still has the
+	// group.
 	isHandover := x.Ordered && x.Grouped.Seq != 0
 	if !x.Ordered && x.Grouped.Seq != 0 {
 		stalls = append(stalls, x.count(rpc.StallReserved, rpc.DetailGroup, x.Grouped))

@@ -113,6 +113,8 @@ func (s *leaderState) End(reason string) {
 // Step implements loop.State.
 func (s *leaderState) Step() time.Duration {
 	if timeline := s.cfg.Raft.Timeline(); timeline != s.timeline {
+		// The mapping from wall time to elapsed time has changed, and with it the deadlines that are given in wall
+		// time.
 		s.timeline = timeline
 		s.machine.Reschedule(timeline)
 		s.dispatcher.timelineChanged()
@@ -138,6 +140,7 @@ func (s *leaderState) Step() time.Duration {
 	case more:
 		return 0
 	case s.epoch.Proposing():
+		// The result of the command wakes the loop. No expiry scan can run before then.
 		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.hasAborts():
 		return 0 // no incoming message would start the batch that these wait for

@@ -48,6 +48,7 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 			}
 			switch report := &c.report; {
 			case report.reading || !n.significant(c, cmp.Or(report.last, new(pb.SubscriptionStatus))):
+				// An update is under way, or none is needed.
 			case n.epoch.Now().Sub(report.sentAt) < statusInterval:
 				n.markDirty(t) // try again at the next tick
 			default:
@@ -62,8 +63,11 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) bool {
 	differs := func(a, b uint64) bool { return max(a, b)-min(a, b) > min(a, b)/10 }
 	backlog, _ := n.machine.Backlog(c.sub)
-	if differs(last.Messages, backlog.Messages) || differs(last.Bytes, backlog.Bytes) || last.GapVersion != c.gaps.latest ||
-		!bytes.Equal(last.Limits, effectiveLimits(c.limits).Encode()) || last.PausedUntil != uint64(pauseEnd(n.cfg.Raft, c.status)) {
+	backlogDiffers := differs(last.Messages, backlog.Messages) || differs(last.Bytes, backlog.Bytes)
+	if backlogDiffers || last.GapVersion != c.gaps.latest {
+		return true
+	}
+	if !bytes.Equal(last.Limits, effectiveLimits(c.limits).Encode()) || last.PausedUntil != uint64(pauseEnd(n.cfg.Raft, c.status)) {
 		return true
 	}
 	if c.end == noEnd {
@@ -79,6 +83,7 @@ func (n *statusNotifier) update(c *cursor) {
 	report.sentAt = n.epoch.Now()
 	cur, _ := n.machine.Cursor(c.sub)
 	if recent := &c.topic.recent; cur.Backlog.Messages == 0 || recent.covers(cur.Floor.Seq) {
+		// There is no oldest message, or the cache has it.
 		var old oldest
 		if m := recent.after(cur.Floor.Seq); m != nil && cur.Backlog.Messages > 0 {
 			old = oldest{m.time, true} // the first message above the floor is never settled

@@ -50,7 +50,7 @@ func (t *wakeTimers) fire() {
 // fireAll makes the next call of fire wake all waiting cursors, because their deadlines may have moved.
 func (t *wakeTimers) fireAll() {
 	for c := range t.waiting {
-		c.wakeAt = 1
+		c.wakeAt = 1 // the earliest time, because 0 means that no timer is set
 	}
 	t.next = 0
 }

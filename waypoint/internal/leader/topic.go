@@ -99,6 +99,7 @@ func (c *messageCache) push(r *recentMessages, m message) {
 	c.order.push(r)
 	c.bytes += int64(len(m.payload)+len(m.address)) + messageOverhead
 	for c.bytes > c.limit && c.order.len() > 0 {
+		// The oldest message of the cache is the first one of its topic, which may be another topic.
 		r := c.order.pop()
 		old := r.list.pop()
 		r.base = old.seq

@@ -142,6 +142,7 @@ func (t *transactions) admit(s *session, x *shard.Transaction) *pb.Refusal {
 	decides := x.Step != pb.ShardTransaction_PREPARE
 	switch {
 	case t.proposedIDs[id] || !t.machine.Transactions.MayRecord(s.stream.id, x):
+		// The part repeats one in this batch, or the state machine would not record it; see "Forgetting" in DESIGN.md.
 		return shard.LateRefusal()
 	case decides && !t.decisions.Allows(x.User, 1, maxDecisions):
 		return noRoomRefusal()
@@ -177,15 +178,17 @@ func (t *transactions) decided(d *pb.ShardDecisionRecord) {
 func (t *transactions) finish(req *pb.FinishTransactionRequest, reply replyFunc) {
 	p := t.prepared[shard.TransactionIDFromProto(req.Id)]
 	if p == nil || !req.Commit {
+		// Without a part the abort changes nothing. It is proposed anyway, so that a deposed leader cannot answer.
 		t.end(pb.ShardEndTransaction_ABORT, req.Id, reply)
 		return
 	}
 	p.waiters = append(p.waiters, reply)
 	if p.decided {
-		return
+		return // an earlier request has started the commit, which answers all waiters
 	}
 	p.decided = true
 	if p.PayloadBytes == 0 {
+		// The part has no publishes to read.
 		t.committing.push(p)
 		return
 	}
@@ -194,7 +197,7 @@ func (t *transactions) finish(req *pb.FinishTransactionRequest, reply replyFunc)
 		t.epoch.Post(func() {
 			if err != nil {
 				t.log.Error("cannot read a prepared transaction", "router", p.id.Router, "error", err)
-				p.decided = false
+				p.decided = false // so that a repeated request starts another read
 				p.answer(&rpc.UnavailableError{Text: "cannot read the prepared transaction: " + err.Error()})
 				return
 			}
@@ -207,6 +210,7 @@ func (t *transactions) finish(req *pb.FinishTransactionRequest, reply replyFunc)
 // nextCommit returns the next prepared part to commit, or nil.
 func (t *transactions) nextCommit() *preparedPart {
 	for t.committing.len() > 0 {
+		// Skip a part that has ended while it was queued.
 		if p := t.committing.pop(); t.prepared[p.id] == p {
 			return p
 		}
@@ -280,7 +284,12 @@ func (t *transactions) tick() {
 	}
 	for _, p := range t.prepared {
 		held := time.Since(p.since)
-		if !p.asking && !p.decided && (held >= prepareTimeout || (held >= orphanTimeout && !t.routerIsConnected(p))) {
+		if p.asking || p.decided {
+			continue
+		}
+		// Asking aborts a transaction that is not decided yet, so a router that is connected gets more time.
+		isOverdue := held >= prepareTimeout || (held >= orphanTimeout && !t.routerIsConnected(p))
+		if isOverdue {
 			p.asking = true
 			t.epoch.Go(func() { t.ask(p) })
 		}
@@ -299,9 +308,10 @@ func (t *transactions) drive(d *pb.ShardDecisionRecord) {
 	t.epoch.Post(func() {
 		if err != nil {
 			t.log.Debug("cannot finish a transaction in another shard", "router", d.Id.Router, "error", err)
-			t.undriven = append(t.undriven, d)
+			t.undriven = append(t.undriven, d) // the next tick tries again
 			return
 		}
+		// Every participant has confirmed its commit, so none needs the decision any more.
 		t.decisions.Add(d.User, -1)
 		t.end(pb.ShardEndTransaction_FORGET, d.Id, func(proto.Message, error) {})
 	})
@@ -343,8 +353,12 @@ func (t *transactions) stall(sub uint64) (*pb.Stall, bool) {
 			if x.Sub != sub || age(t.cfg.Raft, p.Time) < orphanTimeout.Milliseconds() {
 				continue
 			}
-			if s.Count++; s.Seq == 0 || x.Seq < s.Seq {
-				s.Seq, s.Since, s.Detail = x.Seq, t.cfg.Raft.Timeline().Wall(p.Time), fmt.Sprint(p.id.Decider)
+			s.Count++
+			if s.Seq == 0 || x.Seq < s.Seq {
+				// The stall names the oldest locked message.
+				s.Seq = x.Seq
+				s.Since = t.cfg.Raft.Timeline().Wall(p.Time)
+				s.Detail = fmt.Sprint(p.id.Decider)
 			}
 		}
 	}

@@ -111,6 +111,7 @@ func (t *trimmer) startSweep(id uint64, state *trimState) {
 		return
 	}
 	if !state.changed && state.history == 0 {
+		// The last sweep has reached the head, and no message has become unneeded since.
 		delete(t.watched, id)
 		return
 	}
@@ -122,6 +123,7 @@ func (t *trimmer) startSweep(id uint64, state *trimState) {
 		state.history = history.Sources[0].Topic
 	}
 	if !state.changed && through == state.sweep.Through {
+		// The history has not moved since the last sweep. Look again after another delay.
 		state.ended = t.epoch.Now()
 		return
 	}
@@ -179,7 +181,7 @@ func (t *trimmer) advance(b *batch, state *trimState) (steps int) {
 			var err error
 			if x, err = t.shorten(id, x, limit); err != nil {
 				t.log.Error("cannot read the start of a history to trim up to it", "address", topic.Address, "error", err)
-				state.changed = true
+				state.changed = true // so that the next sweep tries again
 				continue
 			}
 		}

@@ -100,7 +100,8 @@ func (e *Epoch) Propose(data []byte, applied func(result any)) {
 	if e.Proposing() {
 		panic("loop: a proposal is already in flight")
 	}
-	e.data, e.applied = data, applied
+	e.data = data
+	e.applied = applied
 	e.loop.proposal.Start()
 	e.submit()
 }
@@ -124,10 +125,13 @@ func (e *Epoch) proposalDone(result any, err error) {
 			e.loop.cfg.Overloaded()
 		}
 	case err != nil:
+		// The command may or may not be committed, so the state in memory can no longer be trusted.
 		e.End("proposal failed: " + err.Error())
 	default:
+		// The proposal is cleared before the callback, which may propose again.
 		applied := e.applied
-		e.data, e.applied = nil, nil
+		e.data = nil
+		e.applied = nil
 		e.loop.proposal.Stop()
 		applied(result)
 	}
@@ -137,6 +141,7 @@ func (e *Epoch) proposalDone(result any, err error) {
 func (e *Epoch) retryProposal() time.Duration {
 	switch {
 	case e.retryAt.IsZero():
+		// No proposal waits for a retry.
 	case e.now.Before(e.retryAt):
 		return e.retryAt.Sub(e.now)
 	default:

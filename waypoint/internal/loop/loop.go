@@ -98,6 +98,7 @@ func (l *Loop) Lead(leadership raft.Leadership) {
 	posted := l.mu.posted
 	l.mu.posted = true
 	l.mu.Unlock()
+	// followLeadership reads the latest report, so one queued call serves any number of reports.
 	if !posted {
 		l.inbox.put(l.followLeadership)
 	}
@@ -153,6 +154,7 @@ func (l *Loop) run() {
 		}
 		sleep := l.step()
 		if sleep <= 0 {
+			// Step has more work. The posted functions get their turn first.
 			continue
 		}
 		l.iteration.Stop()
@@ -189,11 +191,14 @@ func (l *Loop) followLeadership() {
 	l.mu.posted = false
 	l.mu.Unlock()
 	if l.closing {
-		return
+		return // shutDown runs the remaining functions, and they must not begin an epoch
 	}
+	// Reports are merged, so a different ID may be the only sign that the leadership was lost and regained.
 	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.id) {
 		l.endEpoch(reasonNotLeader)
 	}
+	// Each leadership begins only once, unless Restart lowers lastID. After a failed proposal the report may still be
+	// the old one, and the loop must wait until Raft reports a new epoch.
 	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastID {
 		l.lastID = leadership.Epoch
 		now := time.Now()
@@ -208,6 +213,7 @@ func (l *Loop) endEpoch(reason string) {
 	if e == nil {
 		return
 	}
+	// From here on, requests fail with NotLeaderError and functions posted to e are dropped.
 	l.epoch, l.state = nil, nil
 	l.proposal.Stop()
 	e.ended = true

@@ -13,7 +13,7 @@ type Stopwatch struct {
 
 var stopwatchEpoch = time.Now()
 
-// Start starts timing from zero.
+// Start starts timing from zero. It sets the lowest bit, because a stored 0 means stopped.
 func (s *Stopwatch) Start() { s.started.Store(int64(time.Since(stopwatchEpoch)) | 1) }
 
 // Stop ends the step.

@@ -34,6 +34,7 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 	i := &pb.Identity{Owner: in.Owner, Name: in.Name, Shared: in.Shared}
 	terminus := in.Terminus
 	if terminus.GetDurable() == 0 && terminus.GetExpiryPolicy() == "" {
+		// By the AMQP defaults the subscription would expire before its first link could attach.
 		terminus = neverExpiring(terminus)
 	}
 	if in.Name == "" {
@@ -82,6 +83,7 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 	}
 	current, replacement := as.machine.find(c.Identity)
 	if replacement != nil {
+		// The replacement is about to take the name, so the request is compared with it.
 		current = replacement
 	}
 	switch {
@@ -93,6 +95,7 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 		retry := func() { as.continueCreate(q, c, awaited) }
 		strict := rpc.Limits(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
 		if as.admission.admit(q, c, strict, retry) {
+			// Every outcome leads back here. If a concurrent request has won the name, the cases below compare the two.
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
 	case current.Identity.Shared != c.Identity.Shared || current.Identity.Volatile:
@@ -104,6 +107,7 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q",
 			current.Name(), current.Selector))
 	case c.Start != "" && c.Start != current.Start:
+		// The start position applies only at creation. Success would wrongly suggest that the cursor has moved.
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists; move it with posthouse subscription seek",
 			current.Name()))
 	case current.State == Creating:
@@ -140,10 +144,11 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 	case len(list) > 1:
 		choices, owners := make([]string, len(list)), map[string]bool{}
 		for i, s := range list {
-			choices[i], owners[s.Identity.Owner] = fmt.Sprintf("owner %q, ID %d", s.Identity.Owner, s.ID), true
+			choices[i] = fmt.Sprintf("owner %q, ID %d", s.Identity.Owner, s.ID)
+			owners[s.Identity.Owner] = true
 		}
 		flags := "--owner or --id (API: owner or id)"
-		if len(owners) < len(list) {
+		if len(owners) < len(list) { // one owner has several, so --owner may not suffice
 			flags = "--id (API: id)"
 		}
 		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one with %s: %s",
@@ -184,7 +189,8 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	if !ok {
 		return
 	}
-	if limits.MaxBytes < wanted.MaxBytes && rpc.Limits(in.Limits).MaxBytes != 0 {
+	reducedByQuota := limits.MaxBytes < wanted.MaxBytes
+	if reducedByQuota && rpc.Limits(in.Limits).MaxBytes != 0 { // an explicit max-bytes is granted in full or refused
 		q.fail(errUserBytes(s.payer(), policy.CapsFor(s.payer()), limits.MaxBytes))
 		return
 	}
@@ -222,6 +228,7 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil && in.Now {
+		// A deleted subscription has released its name, so resolve does not find it by name.
 		s, _ = as.resolveDeleted(in.Ref)
 	}
 	switch {
@@ -277,6 +284,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 		for i, bytes := 0, 0; i < len(page); i++ {
 			s := page[i]
 			if bytes > maxPageBytes {
+				// The page ends early. The next one starts after the last subscription that fit.
 				out.Next = page[i-1].ID
 				break
 			}
@@ -289,6 +297,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 		q.respond(out)
 		return
 	}
+	// The calls to the shards block, so they run outside the loop.
 	as.loop.Go(func() {
 		as.addStats(out.Subscriptions)
 		as.loop.Post(func() { q.respond(out) })
@@ -308,12 +317,15 @@ func (as *adminService) addStats(list []*pb.SubscriptionInfo) {
 			for _, i := range list {
 				switch {
 				case i.Shard != shard:
+					// The goroutine of that shard writes this entry.
 				case err != nil:
-					i.StatsError, i.ShardUnreachable = err.Error(), true
+					i.StatsError = err.Error()
+					i.ShardUnreachable = true
 				case stats[i.Id] == nil:
 					i.StatsError = "the shard has no cursor for this subscription"
 				default:
-					i.Stats, i.Router = stats[i.Id], stats[i.Id].Router // the shard learns of a link's end before meta does
+					i.Stats = stats[i.Id]
+					i.Router = stats[i.Id].Router // the shard learns of a link's end before meta does
 				}
 			}
 		})
@@ -349,7 +361,9 @@ func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, 
 	ref = cmp.Or(ref, new(pb.SubscriptionRef))
 	var found *Subscription
 	for _, s := range as.machine.deletedSubs() {
-		if (ref.Id == s.ID || ref.Id == 0) && hasName(s, ref) && (ref.AnyOwner || ref.Owner == s.Identity.Owner) {
+		idMatches := ref.Id == s.ID || ref.Id == 0
+		ownerMatches := ref.AnyOwner || ref.Owner == s.Identity.Owner
+		if idMatches && hasName(s, ref) && ownerMatches {
 			found = s
 		}
 	}

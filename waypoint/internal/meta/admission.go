@@ -54,8 +54,10 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 		c.Limits = s.Limits.Encode()
 		return true
 	case !ad.quotas.isExact():
+		// The ledger may count a pending operation twice, so the refusal may be wrong. Decide between two commands.
 		ad.turns.afterCommand(q, retry)
 	case !ad.makeRoom(q, s, refusal, retry):
+		// No ended subscription can give way. If one can, makeRoom retries the request once that one is gone.
 		q.fail(errRefused(refusal))
 	}
 	return false
@@ -69,6 +71,7 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	held := ad.quotas.held(user)
 	var inherited uint64
 	if old := ad.machine.sub(s.Replaces); old != nil && !old.State.ended() {
+		// A replacement takes over the share of the old subscription, so a user at its cap can still replace one.
 		held.subs--
 		inherited = old.Limits.MaxBytes
 	}
@@ -82,6 +85,7 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	fits := refusal == nil && !reduced
 	switch {
 	case !fits && !ad.quotas.isExact():
+		// The ledger may count a pending operation twice. Refuse or reduce only when it is exact.
 		ad.turns.afterCommand(q, retry)
 	case refusal != nil:
 		q.fail(errRefused(refusal))
@@ -156,6 +160,7 @@ func (ad *admission) makeRoom(q *request, s *Subscription, refusal *account.Refu
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Deletion.At, b.Deletion.At), compareIDs(a, b))
 	})
 	if victim.State == Deleted {
+		// A victim that is Removing needs no purge, because its record is already on the way out.
 		ad.expirer.purge(victim, "undelete window closed early: too many subscriptions", nil)
 	}
 	ad.lifecycle.whenRemoved(q, victim.ID, func() { ad.turns.add(q, retry) })
@@ -173,9 +178,11 @@ func givesWay(ended, s *Subscription, refusal *account.Refusal) bool {
 	case resourceQueues:
 		return false // ended queues are not counted
 	case resourceViews, resourceWeight:
+		// These bounds apply per address, so only a counted view on the same addresses frees anything.
 		overlaps := model.Match(ended.Address, s.Address) || model.Match(s.Address, ended.Address)
 		return overlaps && ended.view().filtered()
 	case resourceShapes:
+		// Each user has this bound to itself, and only patterns count against it.
 		return ended.payer() == s.payer() && model.IsPattern(ended.Address)
 	}
 	return true

@@ -150,6 +150,7 @@ func (a *applyContext) logInterestChange(address string) {
 	a.interestLogBytes += change.bytes()
 	for a.interestLogBytes > maxInterestLogBytes {
 		oldest := a.interestLog[0]
+		// A router that has not reached this epoch gets the full state instead; see deltaSince.
 		a.trimmedEpoch = oldest.epoch
 		a.interestLogBytes -= oldest.bytes()
 		a.interestLog = a.interestLog[1:]
@@ -206,7 +207,8 @@ func (a *applyContext) seed(o *pb.MetaSeed) outcome {
 		return outcome{code: codeStale}
 	}
 	a.header.Seeded = true
-	a.slots, a.slotsChanged = Slots(o.Slots), true
+	a.slots = Slots(o.Slots)
+	a.slotsChanged = true
 	a.installPolicy(policy, o.Policy)
 	return outcome{}
 }
@@ -217,11 +219,14 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 	case err != nil:
 		return outcome{code: codeNotFound}
 	case o.BaseVersion != "" && o.BaseVersion != policyVersion(a.encodedPolicy):
+		// The compare-and-set has failed. An empty base version overwrites any policy.
 		return outcome{code: codeStale}
 	}
 	if moved := a.movedByLocked(policy, nil); len(moved) > 0 {
+		// Stored messages do not move between shards, so an address with a subscription must keep its shard.
 		return outcome{code: codeInUse, moved: moved}
 	}
+	// An unchanged policy starts no epoch, so routers have nothing to acknowledge.
 	if !bytes.Equal(a.encodedPolicy, o.Policy) {
 		a.installPolicy(policy, o.Policy)
 	}
@@ -229,7 +234,10 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 }
 
 func (a *applyContext) installPolicy(policy *model.Policy, encoded []byte) {
-	a.policy, a.encodedPolicy, a.policyChanged, a.policyEpoch = policy, encoded, true, a.index
+	a.policy = policy
+	a.encodedPolicy = encoded
+	a.policyChanged = true
+	a.policyEpoch = a.index
 	a.startEpoch()
 	a.deleteOverruledTombstones()
 }

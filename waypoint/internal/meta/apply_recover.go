@@ -10,6 +10,8 @@ import (
 
 // This file applies the operations of a recovery or restore. They are documented in meta.proto, and proposed by Recover.
 
+// adopt creates an active subscription under the ID of a cursor that has no record. The outcome's id is the
+// subscription that had the name, or 0.
 func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 	name := nameKeyOf(o.Create.Identity)
 	holders := []uint64{a.names[name], a.replacements[name]}
@@ -17,6 +19,7 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 	case o.Id == 0 || a.subs[o.Id] != nil || o.Create.Replaces != 0:
 		return outcome{code: codeStale}
 	case slices.Max(holders) > o.Id:
+		// IDs grow with the log, so the holder is the newer subscription and keeps the name.
 		return outcome{code: codeNameTaken, id: slices.Max(holders)}
 	}
 	for _, id := range holders {
@@ -24,6 +27,7 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 			a.softDelete(id, "replaced: a recovery found a newer subscription of the same name", o.UndeleteMs)
 		}
 	}
+	// The cursor exists and no leader is running, so all steps of a creation happen in this entry.
 	a.insert(o.Id, o.Create)
 	a.addInterest(&pb.MetaAddInterest{Id: o.Id, ShardLimitsVersion: a.index})
 	a.activate(&pb.MetaActivate{Id: o.Id})
@@ -41,13 +45,18 @@ func (a *applyContext) recover(o *pb.MetaRecover) outcome {
 	restart := a.time + clustertime.Tolerance
 	for _, id := range slices.Sorted(maps.Keys(a.subs)) {
 		a.update(id, func(s *Subscription) {
-			s.Gen, s.LinkRouter = max(s.Gen, o.Id), routerID{}
-			s.DetachedAt, s.DetachEvent, s.FirstDetachedAt = restart, connectionClosed, 0
+			// Generations continue from the recovery's ID, so that new links outrank those of the lost history.
+			s.Gen = max(s.Gen, o.Id)
+			s.LinkRouter = routerID{}
+			s.DetachedAt = restart
+			s.DetachEvent = connectionClosed
+			s.FirstDetachedAt = 0
 		})
 	}
 	// No change leads from a table of the lost history to the current one, so every router gets the full table.
 	a.startEpoch()
-	a.interestLog, a.trimmedEpoch = nil, a.index
+	a.interestLog = nil
+	a.trimmedEpoch = a.index
 	a.interestLogBytes = 0
 	return outcome{}
 }

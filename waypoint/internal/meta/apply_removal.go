@@ -17,10 +17,13 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		return outcome{code: codeNotFound}
 	}
 	deadline, expires := s.expiresAt(a.timeline)
-	if !expires || (s.Identity.Shared && o.Gen != s.Gen) {
+	// The shard found a shared subscription unused at generation o.Gen. That says nothing about a later link.
+	attachedSinceCheck := s.Identity.Shared && o.Gen != s.Gen
+	if !expires || attachedSinceCheck {
 		return outcome{code: codeStale} // a link has attached
 	}
 	if a.time < deadline {
+		// The entry's time decides, not the proposer's clock, so all replicas agree.
 		return outcome{code: codeTooEarly}
 	}
 	a.startRemoving(o.Id, "expired: no link was attached within its terminus timeout or expires-after")
@@ -30,9 +33,13 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 	s := a.subs[o.Id]
 	if s == nil || s.State == Removing || (s.State == Deleted && o.UndeleteMs > 0) {
+		// The removal has already happened. Only one without an undelete window takes a Deleted subscription further.
 		return outcome{}
 	}
-	if (o.Gen != 0 || o.Unused) && o.Gen != s.Gen {
+	// A removal by a link, or of an unused subscription, holds only if no link has attached since. In the second case
+	// generation 0 is a condition too: it means that no link has ever attached.
+	conditional := o.Gen != 0 || o.Unused
+	if conditional && o.Gen != s.Gen {
 		return outcome{code: codeStale, gen: s.Gen}
 	}
 	if s.Identity.Queue {
@@ -46,19 +53,27 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 // there is no window; if the subscription is not active, since one that never was has no backlog; if it is volatile or ends
 // with its link anyway; and if it is a queue, since an address has only one and the next publish creates it again.
 func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
-	if s := a.subs[id]; s.State != Active || s.Identity.Queue || s.Identity.Volatile || s.endsWithLink() || windowMS <= 0 {
+	old := a.subs[id]
+	restorable := old.State == Active && !old.Identity.Queue && !old.Identity.Volatile && !old.endsWithLink()
+	if !restorable || windowMS <= 0 {
 		a.startRemoving(id, reason)
 		return
 	}
 	a.update(id, func(s *Subscription) {
-		s.State, s.Reason, s.Deletion = Deleted, reason, deletion{a.time, a.time + windowMS}
+		s.State = Deleted
+		s.Reason = reason
+		s.Deletion = deletion{a.time, a.time + windowMS}
 		s.LimitsVersion = a.index // the shard learns of the deletion with the limits
 	})
 }
 
 // startRemoving frees a subscription's name at once. A link that attaches with the name gets a new subscription.
 func (a *applyContext) startRemoving(id uint64, reason string) {
-	a.update(id, func(s *Subscription) { s.State, s.Reason, s.Epoch = Removing, reason, 0 })
+	a.update(id, func(s *Subscription) {
+		s.State = Removing
+		s.Reason = reason
+		s.Epoch = 0 // removeInterest sets it if routers must acknowledge the removal
+	})
 }
 
 func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
@@ -71,8 +86,13 @@ func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
 		return outcome{code: codeNameTaken, id: id}
 	}
 	a.update(o.Id, func(s *Subscription) {
-		s.State, s.Reason, s.Deletion, s.Identity = Active, "", deletion{}, o.Identity
-		s.LimitsVersion, s.DetachedAt, s.DetachEvent = a.index, a.time, connectionClosed
+		s.State = Active
+		s.Reason = ""
+		s.Deletion = deletion{}
+		s.Identity = o.Identity
+		s.LimitsVersion = a.index // the shard learns of the restoration with the limits
+		s.DetachedAt = a.time
+		s.DetachEvent = connectionClosed
 		// The subscriber may not return at once, so the subscription must not expire. The next link sets a new terminus.
 		s.Terminus = neverExpiring(s.Terminus)
 	})
@@ -85,6 +105,7 @@ func (a *applyContext) purge(o *pb.MetaPurge) outcome {
 	case s == nil || s.State != Deleted:
 		return outcome{code: codeNotFound}
 	case o.EarlyReason == "" && a.time < s.Deletion.deadline(a.timeline):
+		// Only a purge that states a reason may close the undelete window early.
 		return outcome{code: codeTooEarly}
 	}
 	reason := s.Reason
@@ -105,6 +126,8 @@ func (a *applyContext) retireQueue(o *pb.MetaRetireQueue) outcome {
 
 func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	s := a.subs[o.Id]
+	// A queue also loses its interest while it is Active, so that routers stop publishing before its shard checks
+	// whether it is idle.
 	if s == nil || (s.State != Removing && !(s.State == Active && s.Identity.Queue)) {
 		return outcome{code: codeNotFound}
 	}
@@ -121,12 +144,18 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 		}
 	}
 	epoch := s.Epoch
-	if interest.Count == 0 || (s.Identity.Queue && interest.Queues == 0) {
+	// Routers know only whether an address has an interest and whether it is a queue. If neither changes, the removal
+	// needs no new epoch.
+	wasLastQueue := s.Identity.Queue && interest.Queues == 0
+	if interest.Count == 0 || wasLastQueue {
 		a.logInterestChange(s.Address)
 		epoch = a.index
 	}
 	a.changedInterests.add(s.Address)
-	a.update(o.Id, func(s *Subscription) { s.HasInterest, s.Epoch = false, epoch })
+	a.update(o.Id, func(s *Subscription) {
+		s.HasInterest = false
+		s.Epoch = epoch
+	})
 	return outcome{}
 }
 
@@ -136,6 +165,7 @@ func (a *applyContext) finishRemoval(o *pb.MetaFinishRemoval) outcome {
 		return outcome{}
 	}
 	if s.State != Removing || s.HasInterest {
+		// The interest must be removed first. Without the record, no operation could decrement its count.
 		return outcome{code: codeNotFound}
 	}
 	a.removeFromIndexes(s)

@@ -16,9 +16,11 @@ func (a *applyContext) registerRouter(router routerID) outcome {
 		r = &pb.MetaRouterRecord{MinVersion: pb.BaseVersion, Router: router.Router, Incarnation: router.Incarnation}
 		a.routers[router] = r
 	} else if r.LostIndex == 0 {
-		return outcome{}
+		return outcome{} // already registered
 	}
-	r.RegisteredIndex, r.LostIndex, r.ChangedAt = a.index, 0, a.time
+	r.RegisteredIndex = a.index
+	r.LostIndex = 0
+	r.ChangedAt = a.time
 	a.changedRouters.add(router)
 	for _, id := range a.subscriptionsAt(router) {
 		if a.subs[id].DetachEvent == routerLost {
@@ -37,7 +39,8 @@ func (a *applyContext) expireLease(router routerID) outcome {
 	if r.LostIndex != 0 {
 		return outcome{}
 	}
-	r.LostIndex, r.ChangedAt = a.index, a.time
+	r.LostIndex = a.index
+	r.ChangedAt = a.time
 	a.changedRouters.add(router)
 	for _, id := range a.subscriptionsAt(router) {
 		if a.subs[id].DetachedAt == 0 {
@@ -59,6 +62,7 @@ func (a *applyContext) forgetRouter(router routerID) outcome {
 		return outcome{}
 	}
 	if r.LostIndex == 0 {
+		// The router has registered again since the leader proposed this, and may hold a lease.
 		return outcome{code: codeStale}
 	}
 	delete(a.routers, router)
@@ -77,13 +81,17 @@ func (a *applyContext) forgetRouter(router routerID) outcome {
 // A report cannot say whether a publish preceded a subscription, so a loss is an upper bound.
 func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 	router := routerOf(o)
-	total, counts := o.Other, make(map[string]uint64, len(o.Counts))
+	total := o.Other
+	counts := make(map[string]uint64, len(o.Counts))
 	for _, c := range o.Counts {
 		total += c.Messages
 		counts[c.Address] += c.Messages
 	}
+	// A final report turns this router's unknown losses into upper bounds.
 	final := !o.Incomplete
 	if o.Period != 0 {
+		// A numbered report comes from a registered router, whose record detects repetitions. Period 0 comes from an
+		// edge or an ended incarnation, which meta may not know.
 		r := a.routers[router]
 		if r == nil {
 			return outcome{code: codeNotFound}
@@ -94,6 +102,7 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		r.LossPeriods = o.Period
 		r.LossMessages += total
 		a.changedRouters.add(router)
+		// A router that is lost again may be bypassing the subscriptions right now, so their loss stays unknown.
 		final = final && r.LostIndex == 0
 	}
 	a.header.LossMessages += total
@@ -101,10 +110,13 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 	a.headerChanged = true
 
 	missed := map[uint64]uint64{} // messages by subscription
+	// A subscription that already has a loss from this router is updated even if it missed nothing, so that its loss
+	// can become known.
 	for id := range a.byLossRouter[router] {
 		missed[id] = o.Other
 	}
 	if o.Other > 0 {
+		// These publishes have no address. They can have bypassed any interest that is newer than the router's epoch.
 		for address, interest := range a.interests {
 			if interest.Since > o.Epoch {
 				for id := range a.byAddress[address] {
@@ -113,6 +125,7 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 			}
 		}
 	}
+	// The remaining publishes count for the subscriptions on their address, and on each pattern that matches it.
 	var patterns model.PatternMap[string]
 	for address := range a.byAddress {
 		if len(counts) > 0 && model.IsPattern(address) {
@@ -174,6 +187,7 @@ func addLoss(losses []routerLoss, router routerID, messages uint64, final, reope
 		})
 	}
 	if i < 0 && !final {
+		// The report would add another unknown loss. At the bound, it joins the oldest one of the same router instead.
 		var unknown []int
 		for j, l := range losses {
 			if l.Router == router.Router && !l.Known {
@@ -185,10 +199,13 @@ func addLoss(losses []routerLoss, router routerID, messages uint64, final, reope
 		}
 	}
 	if i < 0 {
-		i, losses = len(losses), append(losses, routerLoss{routerID: router})
+		i = len(losses)
+		losses = append(losses, routerLoss{routerID: router})
 	}
 	losses[i].AtMost += messages
 	losses[i].Known = (losses[i].Known || final) && !reopen
+	// Merging keeps the sum. The merged entry has no router and comes first. An unknown loss is never merged, because
+	// its router's report must still find it.
 	for len(losses) > maxLosses {
 		oldest := slices.IndexFunc(losses, func(l routerLoss) bool { return l.Known && l.routerID != routerID{} })
 		if oldest < 0 {

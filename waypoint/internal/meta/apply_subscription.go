@@ -15,6 +15,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	replacement, beingReplaced := a.replacements[name]
 	switch {
 	case beingReplaced:
+		// A name has at most one pending replacement. The requester waits for it and then decides again.
 		return outcome{code: codeNameTaken, id: replacement}
 	case taken && current != o.Replaces:
 		return outcome{code: codeNameTaken, id: current}
@@ -23,6 +24,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	case taken && a.subs[current].Identity.Shared && a.subs[current].Gen != o.ReplacesGen:
 		return outcome{code: codeStale} // a link has attached to the subscription to replace
 	case a.created == maxCreatesPerEntry:
+		// The entry has no IDs left; see subscriptionID.
 		return outcome{code: codeTooEarly}
 	case a.policy.CheckStoredPattern(o.Address) != nil:
 		return outcome{code: codeStale} // the policy has changed since the leader checked
@@ -57,6 +59,7 @@ func (a *applyContext) insert(id uint64, o *pb.MetaCreate) {
 
 func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	s := a.subs[o.Id]
+	// Besides a new subscription, a retiring queue that turned out to be in use returns to service here.
 	if s == nil || (s.State != Creating && !s.isRetiring()) {
 		return outcome{code: codeNotFound}
 	}
@@ -64,6 +67,7 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 		a.update(o.Id, func(s *Subscription) { s.Retiring = false })
 	}
 	if s.HasInterest {
+		// The operation is a repetition, or an auto-created queue has kept its interest while it was retiring.
 		return outcome{}
 	}
 	interest := a.interests[s.Address]
@@ -87,7 +91,9 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	}
 	a.changedInterests.add(s.Address)
 	a.update(o.Id, func(s *Subscription) {
-		s.HasInterest, s.Epoch = true, epoch
+		s.HasInterest = true
+		s.Epoch = epoch
+		// The shard got limits with the cursor. Its version never goes back, and never passes meta's own.
 		s.ShardLimitsVersion = min(max(o.ShardLimitsVersion, s.ShardLimitsVersion), s.LimitsVersion)
 	})
 	return outcome{}
@@ -102,10 +108,16 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 		return outcome{}
 	}
 	if old := a.subs[s.Replaces]; old != nil && !old.State.ended() {
+		// The old subscription ends in the entry that activates the new one, so the name never lacks an active one.
 		a.softDelete(old.ID, "replaced: the same name was attached with another address or selector", o.UndeleteMs)
 	}
 	a.update(o.Id, func(s *Subscription) {
-		s.State, s.ActivatedIndex, s.Epoch, s.DetachedAt, s.DetachEvent = Active, a.index, 0, a.time, connectionClosed
+		s.State = Active
+		s.ActivatedIndex = a.index
+		s.Epoch = 0
+		s.DetachedAt = a.time
+		s.DetachEvent = connectionClosed
+		// The activation has not waited for lost routers, so they may not know the interest (G2).
 		s.Losses = a.unknownLosses()
 	})
 	return outcome{}
@@ -133,8 +145,11 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 		return outcome{code: codeStale} // it is being replaced because it was unused
 	}
 	a.update(o.Id, func(s *Subscription) {
-		s.Gen, s.DetachedAt, s.DetachEvent, s.FirstDetachedAt = s.Gen+1, 0, 0, 0
-		if o.Terminus != nil {
+		s.Gen++
+		s.DetachedAt = 0
+		s.DetachEvent = 0
+		s.FirstDetachedAt = 0
+		if o.Terminus != nil { // nil: the link specifies no lifetime
 			s.Terminus = o.Terminus
 		}
 		if s.Identity.Shared {
@@ -146,21 +161,26 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 			s.DetachedAt, s.DetachEvent = a.time, routerLost
 		}
 	})
+	// update has changed a copy, so s still describes the previous link.
 	return outcome{gen: s.Gen + 1, previous: s.attachedRouter()}
 }
 
 func (a *applyContext) detach(o *pb.MetaDetach) outcome {
-	s, event := a.subs[o.Id], detachEvent(o.Event)
+	s := a.subs[o.Id]
+	event := detachEvent(o.Event)
 	switch {
 	case s == nil || s.State == Removing || s.Identity.Shared:
 		return outcome{code: codeNotFound}
 	case o.Gen != s.Gen:
+		// The report is about an earlier link, and must not start the expiry under the current one.
 		return outcome{code: codeStale}
 	case s.DetachedAt != 0 && event <= s.DetachEvent && s.DetachEvent != routerLost:
+		// This scope or a wider one has already ended. routerLost is only a presumption, so any report replaces it.
 		return outcome{}
 	}
 	a.update(o.Id, func(s *Subscription) {
 		if s.DetachEvent != routerLost {
+			// expires-after counts from the end of the link, even if its session or connection ends later.
 			s.FirstDetachedAt = s.unlinkedSince()
 		}
 		s.DetachedAt, s.DetachEvent = a.time, event
@@ -173,10 +193,12 @@ func (a *applyContext) setInUse(o *pb.MetaSetInUse) outcome {
 	case s == nil || s.State != Active || !s.Identity.Shared:
 		return outcome{code: codeNotFound}
 	case o.Gen != s.Gen:
+		// A link has attached since the shard was polled, so the answer is out of date.
 		return outcome{code: codeStale}
 	case o.InUse:
 		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = 0, 0 })
 	case s.DetachedAt == 0:
+		// The last link has left. A repeated answer skips this case, so that it does not restart the expiry.
 		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = a.time, connectionClosed })
 	}
 	return outcome{}
@@ -190,7 +212,8 @@ func (a *applyContext) setLimits(o *pb.MetaSetLimits) outcome {
 	a.update(o.Id, func(s *Subscription) {
 		s.OperatorLimits, s.ClientLimits = rpc.Limits(o.OperatorLimits), rpc.Limits(o.ClientLimits)
 		if limits := rpc.Limits(o.Limits); s.Limits != limits {
-			s.Limits, s.LimitsVersion = limits, a.index
+			s.Limits = limits
+			s.LimitsVersion = a.index
 		}
 	})
 	return outcome{}
@@ -202,7 +225,10 @@ func (a *applyContext) adjustLimits(o *pb.MetaAdjustLimits) outcome {
 		return outcome{code: codeNotFound}
 	}
 	if limits := rpc.Limits(o.Limits); s.Limits != limits {
-		a.update(o.Id, func(s *Subscription) { s.Limits, s.LimitsVersion = limits, a.index })
+		a.update(o.Id, func(s *Subscription) {
+			s.Limits = limits
+			s.LimitsVersion = a.index
+		})
 	}
 	return outcome{}
 }

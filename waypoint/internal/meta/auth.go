@@ -24,9 +24,12 @@ func (a *applyContext) setAuth(o *pb.MetaSetAuth) outcome {
 	switch {
 	case bytes.Equal(a.encodedAuth, o.State): // the retry of a request that succeeded
 	case err != nil || state.Version != a.auth.Version+1:
+		// This is the compare-and-set: the new state must be the direct successor of the one in force.
 		return outcome{code: codeStale}
 	default:
-		a.auth, a.encodedAuth, a.authChanged = state, o.State, true
+		a.auth = state
+		a.encodedAuth = o.State
+		a.authChanged = true
 		a.startEpoch()
 	}
 	return outcome{}

@@ -136,6 +136,7 @@ func checkKnownFields(m protoreflect.Message) (err error) {
 	m.Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
 		switch {
 		case field.Message() == nil:
+			// A scalar has no fields of its own.
 		case field.IsList():
 			for i := 0; i < value.List().Len() && err == nil; i++ {
 				err = checkKnownFields(value.List().Get(i).Message())

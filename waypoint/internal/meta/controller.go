@@ -106,11 +106,13 @@ func (c *controller) Step() (sleep time.Duration) {
 	c.turns.run(c.loop.Proposing())
 	next := c.nextTick
 	next = earlier(next, c.leases.expireLeases(now))
+	// Since the last step, a router may have acknowledged an epoch, or the expiry of its lease may have been applied.
 	c.leases.releaseWaiters()
 	next = earlier(next, c.sweep.step(now))
 	next = earlier(next, c.shardOps.flush(now))
 	c.proposer.flush()
 	if c.turns.hasTurns() {
+		// The turns were cut short to attend to leases and commands. Continue without sleeping.
 		return 0
 	}
 	return next.Sub(now)

@@ -33,7 +33,10 @@ func (er *eventReporter) opApplied(o op, out outcome) {
 
 func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	s := er.machine.sub(id)
-	if active, reported := er.reported[id]; s == nil || s.retains() || s.State != Active || (reported && active) {
+	if s == nil || s.retains() || s.State != Active {
+		return // it has ended since, or is a history, which clients do not see
+	}
+	if active, reported := er.reported[id]; reported && active {
 		return // the operation was a repetition
 	}
 	er.reported[id] = true
@@ -41,19 +44,26 @@ func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	e.By = s.CreatedBy
 	er.cfg.Events(e)
 	if kind == rpc.EventCreated && s.Replaces != 0 {
+		// The activation has also removed the replaced subscription, without an operation of its own.
 		er.reportRemoved(s.Replaces)
 	}
 }
 
 func (er *eventReporter) reportRemoved(id uint64) {
 	s := er.machine.sub(id)
-	if active, reported := er.reported[id]; s == nil || s.retains() || !s.State.ended() ||
-		s.ActivatedIndex == 0 || (reported && !active) {
+	if s == nil || s.retains() || !s.State.ended() {
 		return
+	}
+	if s.ActivatedIndex == 0 {
+		return // it was never active, so its creation was not reported either
+	}
+	if active, reported := er.reported[id]; reported && !active {
+		return // the operation was a repetition
 	}
 	er.reported[id] = false
 	e := er.event(rpc.EventRemoved, s)
-	e.Reason, e.Until = s.Reason, s.Deletion.wall(er.cfg.Group.Timeline()).Until
+	e.Reason = s.Reason
+	e.Until = s.Deletion.wall(er.cfg.Group.Timeline()).Until
 	er.cfg.Events(e)
 }
 

@@ -24,19 +24,25 @@ type expirer struct {
 // expireSubscriptions proposes to remove the subscriptions that have had no link for too long. The time of the entry
 // decides whether they are removed, not this node's clock.
 func (ex *expirer) expireSubscriptions(now time.Time) {
-	atLostRouters, elapsed := map[uint32][]uint64{}, ex.cfg.Group.Now() // by shard
+	atLostRouters := map[uint32][]uint64{} // by shard
+	elapsed := ex.cfg.Group.Now()
 	var shared []*Subscription
 	for _, id := range ex.machine.expired(elapsed, ex.cfg.Group.Timeline()) {
 		s := ex.machine.sub(id)
 		mayBeJoining := s.DetachEvent == routerLost && elapsed < s.DetachedAt+joinGrace.Milliseconds()
-		if _, ok := ex.pending[id]; ok || mayBeJoining || now.Sub(ex.loop.Started()) < leaderGrace(s) {
+		if _, pending := ex.pending[id]; pending || mayBeJoining {
 			continue
+		}
+		if now.Sub(ex.loop.Started()) < leaderGrace(s) {
+			continue // the subscriber may have been unable to attach for lack of a leader
 		}
 		ex.pending[id] = struct{}{}
 		switch {
 		case s.Identity.Shared:
+			// Only the shard knows the links, so it must confirm that there are none.
 			shared = append(shared, s)
 		case s.DetachEvent == routerLost:
+			// The detach is only presumed. The router may still reach the shard and serve its consumer.
 			shard := ex.machine.Shard(s.Address)
 			atLostRouters[shard] = append(atLostRouters[shard], id)
 		default:
@@ -95,6 +101,7 @@ func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
 			}
 		}
 	})
+	// The subscriptions that were not expired stay pending for a while, so that the shard is not asked at every tick.
 	select {
 	case <-ex.loop.Context().Done():
 	case <-time.After(recheckInterval):
@@ -123,12 +130,14 @@ func (ex *expirer) purgeDeleted() {
 	if len(list) == 0 {
 		return
 	}
-	now, diskPressure := ex.cfg.Group.Now(), ex.cfg.DiskPressure()
+	now := ex.cfg.Group.Now()
+	diskPressure := ex.cfg.DiskPressure()
 	overQuota := ex.quotas.overQuota(list)
 	for _, s := range list {
 		earlyReason := ""
 		switch {
 		case s.Deletion.deadline(ex.cfg.Group.Timeline()) <= now:
+			// The window has closed, so the purge is not early and needs no reason.
 		case diskPressure:
 			earlyReason = "undelete window closed early: the disks are nearly full"
 		case overQuota[s.ID]:
@@ -143,6 +152,7 @@ func (ex *expirer) purgeDeleted() {
 // purge proposes to remove a deleted subscription for good, and then calls done, if not nil.
 func (ex *expirer) purge(s *Subscription, earlyReason string, done func()) {
 	if _, ok := ex.pending[s.ID]; ok && done == nil {
+		// A purge is under way. A caller that waits for done proposes a second one, which is harmless.
 		return
 	}
 	ex.pending[s.ID] = struct{}{}

@@ -102,11 +102,13 @@ func (lt *leaseTable) leaseEnd(at time.Time) time.Time {
 // sessionOpened accepts a router's session, which replaces any earlier one of the same incarnation.
 func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 	if hello.Term > lt.loop.Term() {
+		// The router has seen a newer term, so this leader is deposed.
 		s.Refuse("")
 		return
 	}
 	router := routerID{Router: hello.Router, Incarnation: hello.Incarnation}
 	if router.Router == "" || router.Router != s.Node() {
+		// A node must not acknowledge epochs or hold a lease in another router's name.
 		lt.log.Error("refused a session whose router name differs from its node name", "node", s.Node(), "router", router.Router)
 		s.Close("router name does not match node name")
 		return
@@ -117,7 +119,11 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 		lt.routers[router] = lease
 	}
 	lt.disconnect(lease, "replaced by a new session")
-	lease.session, lease.sentEpoch, lease.sentEpochKnown, lease.sentAuth = s, 0, false, nil
+	lease.session = s
+	// What the router has received is unknown until its first renewal on this session.
+	lease.sentEpoch = 0
+	lease.sentEpochKnown = false
+	lease.sentAuth = nil
 	lt.sessions[s] = lease
 	s.Send(&pb.Welcome{Term: lt.loop.Term()})
 	s.Flush()
@@ -129,7 +135,8 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 func (lt *leaseTable) sessionClosed(s *rpc.Session) {
 	if lease := lt.sessions[s]; lease != nil {
 		delete(lt.sessions, s)
-		lease.session, lease.sentEpochKnown = nil, false
+		lease.session = nil
+		lease.sentEpochKnown = false
 	}
 }
 
@@ -150,11 +157,14 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		return
 	}
 	lease.ackedEpoch = max(lease.ackedEpoch, renew.AckedEpoch)
+	// The first renewal of a session says where the updates must start. Later ones may lag behind updates in flight.
 	if !lease.sentEpochKnown || renew.AckedEpoch == 0 { // 0 requests the full state
-		lease.sentEpoch, lease.sentEpochKnown = renew.AckedEpoch, true
+		lease.sentEpoch = renew.AckedEpoch
+		lease.sentEpochKnown = true
 	}
 	respond := func() {
 		lt.verifier.whenVerified(func() {
+			// The session may have ended during the verification, and the renewal with it.
 			if lease.session == s {
 				lt.grant(lease, renew.Id, at)
 			}
@@ -164,8 +174,12 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	case lease.registered && !lease.expiring:
 		respond()
 	case lease.ackedEpoch < lt.machine.Epoch():
+		// The router must catch up before it is registered, because earlier activations did not wait for it. It gets
+		// the changes without a lease.
 		lt.sendLease(lease, renew.Id, 0)
 	case !lease.registering:
+		// The router is up to date. If its registration is already being committed, the renewal that started it gets
+		// the response.
 		lt.register(lease, respond)
 	}
 }
@@ -176,7 +190,10 @@ func (lt *leaseTable) register(lease *routerLease, done func()) {
 	lease.registering = true
 	// This is applied after any pending expiry, so the router's state starts afresh.
 	lt.proposer.add(registerOp(lease.id), func(outcome) {
-		lease.registered, lease.leased, lease.expiring, lease.registering = true, false, false, false
+		lease.registered = true
+		lease.leased = false
+		lease.expiring = false
+		lease.registering = false
 		lease.expires = lt.leaseEnd(time.Now())
 		lt.routers[lease.id] = lease
 		done()
@@ -187,15 +204,19 @@ func (lt *leaseTable) disconnect(lease *routerLease, reason string) {
 	if lease.session != nil {
 		delete(lt.sessions, lease.session)
 		lease.session.Close(reason)
-		lease.session, lease.sentEpochKnown = nil, false
+		lease.session = nil
+		lease.sentEpochKnown = false
 	}
 }
 
 // grant responds to a renewal that arrived at the given time. The caller has verified the leadership since then.
 func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) {
 	if lease.expiring || !lease.registered {
+		// The lease has ended during the verification. Activations are about to stop waiting for this router.
 		return
 	}
+	// The first lease requires the newest epoch. A renewal may lag by one lease, so that a stream of new epochs does
+	// not cost a healthy router its lease.
 	needed := lt.machine.Epoch()
 	if lease.leased {
 		needed = lt.epochBefore(at.Add(-lt.cfg.Lease))
@@ -203,12 +224,14 @@ func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) 
 	var durationMS uint32
 	if lease.ackedEpoch >= needed {
 		lease.leased = true
+		// The expiry only moves forward, because the router may still trust an earlier grant.
 		if until := lt.leaseEnd(at); until.After(lease.expires) {
 			lease.expires = until
 		}
 		durationMS = uint32(lt.cfg.Lease / time.Millisecond)
 		lt.metrics.leases.Inc()
 	} else {
+		// The router lags too far. Its lease runs out unless it catches up, which bounds the wait of activations.
 		lt.metrics.withheld.Inc()
 	}
 	lt.sendLease(lease, renewalID, durationMS)
@@ -223,6 +246,7 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 	if delta.full {
 		since = 0
 	}
+	// A large delta is sent in parts of at most rpc.MaxLeaseAddresses addresses.
 	for {
 		update := &pb.LeaseUpdate{Epoch: delta.epoch, Full: delta.full, Since: since}
 		room := rpc.MaxLeaseAddresses
@@ -233,7 +257,9 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 		update.More = len(delta.add)+len(delta.queues)+len(delta.tombstones)+len(delta.remove) > 0
 		if !update.More {
 			// The router applies all parts, and the lease, when the last part arrives.
-			update.Id, update.DurationMs, update.Policy = renewalID, durationMS, delta.policy
+			update.Id = renewalID
+			update.DurationMs = durationMS
+			update.Policy = delta.policy
 			if delta.full {
 				slots := lt.machine.Slots()
 				update.Slots = slots[:]
@@ -290,6 +316,7 @@ func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
 	for router, lease := range lt.routers {
 		switch {
 		case !lease.registered || lease.expiring:
+			// There is no lease to expire. The entry is dropped once no session or pending command uses it.
 			if !lease.registered && !lease.registering && lease.session == nil {
 				delete(lt.routers, router)
 			}
@@ -303,8 +330,11 @@ func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
 }
 
 func (lt *leaseTable) expireLease(lease *routerLease) {
+	// The router gets no lease from now on. It stays registered, and activations wait for it, until the expiry is
+	// committed.
 	lease.expiring = true
-	s, removed := lease.session, lt.cfg.Removed(lease.id.Router)
+	s := lease.session
+	removed := lt.cfg.Removed(lease.id.Router)
 	lt.proposer.add(expireLeaseOp(lease.id), func(outcome) {
 		if removed {
 			lt.log.Info("lease of a removed member expired", "router", lease.id.Router, "incarnation", lease.id.Incarnation)
@@ -315,7 +345,11 @@ func (lt *leaseTable) expireLease(lease *routerLease) {
 				"router", lease.id.Router, "incarnation", lease.id.Incarnation)
 		}
 		lt.metrics.lost.Inc()
-		lease.registered, lease.expiring, lease.leased, lease.ackedEpoch = false, false, false, 0
+		lease.registered = false
+		lease.expiring = false
+		lease.leased = false
+		lease.ackedEpoch = 0
+		// A session that was opened during the commit is evidently alive, and stays.
 		if lease.session == s {
 			lt.disconnect(lease, "lease expired") // a live router reconnects
 		}
@@ -333,10 +367,14 @@ func (lt *leaseTable) withdraw(q *request, in *pb.WithdrawRequest) {
 	if lease != nil {
 		lease.expiring = true
 	}
+	// Only a lost router can be forgotten, so the expiry comes first.
 	lt.proposer.add(expireLeaseOp(router), nil)
 	lt.proposer.add(forgetOp(router), func(outcome) {
 		if lease != nil {
-			lease.registered, lease.expiring, lease.leased, lease.ackedEpoch = false, false, false, 0
+			lease.registered = false
+			lease.expiring = false
+			lease.leased = false
+			lease.ackedEpoch = 0
 			lt.disconnect(lease, "withdrawn")
 		}
 		q.respond(nil)
@@ -369,6 +407,7 @@ func (lt *leaseTable) releaseWaiters() {
 		return
 	}
 	acked := lt.minAckedEpoch()
+	// A callback may call whenAcked, so the list is detached first.
 	waits := lt.waits
 	lt.waits = nil
 	for _, w := range waits {

@@ -64,6 +64,7 @@ type task struct {
 func (lc *lifecycle) advance(id uint64) {
 	s := lc.machine.sub(id)
 	if s == nil {
+		// The record is gone. The start error is deleted last, because the parked requests read it.
 		delete(lc.tasks, id)
 		delete(lc.createdAt, id)
 		delete(lc.orphans, id)
@@ -77,37 +78,46 @@ func (lc *lifecycle) advance(id uint64) {
 		lc.tasks[id] = t
 	}
 	if _, changing := lc.changing[id]; t.busy || changing {
+		// The step or the change of limits calls advance again when it ends.
 		return
 	}
+	// The first case that matches is the next step, so the order matters.
 	switch {
 	case s.State == Creating && !s.HasInterest:
+		// The cursor comes before the interest, so that the shard keeps the first publish that a router sends for it.
 		lc.startCursor(t, s)
 	case s.isRunning() && lc.quotas.allowedLimits(s) != s.Limits:
 		limits := lc.quotas.allowedLimits(s) // the policy or the owner's free quota has changed
 		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
 	case (s.isRunning() || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
+		// The shard lacks the latest limits. They also tell it of a deletion or a restoration.
 		lc.sendLimits(t, s)
 	case s.State == Creating:
+		// The interest is committed. The subscription becomes active once no router with a lease can bypass it (G2).
 		lc.whenEpochAcked(t, s, func() {
 			lc.seekToStart(t, s, func() {
 				lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
 			})
 		})
 	case s.State == Deleted:
+		// No step is left until it is purged or restored.
 		delete(lc.tasks, id)
 	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):
 		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id}) // the policy changed during the creation
 	case s.isRetiring():
 		lc.retire(t, s)
 	case s.State == Active:
+		// No step is left. The activation has ended the subscription that this one replaces, which now has steps.
 		delete(lc.tasks, id)
 		lc.observeActive(s)
 		if s.Replaces != 0 && lc.machine.sub(s.Replaces) != nil {
 			lc.advance(s.Replaces)
 		}
 	case s.HasInterest:
+		// Only Removing remains. Routers stop publishing first.
 		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id})
 	default:
+		// It is Removing and has no interest. The cursor ends once the routers know that.
 		lc.whenEpochAcked(t, s, func() { lc.endCursor(t, s) })
 	}
 	lc.unpark(id)
@@ -243,6 +253,7 @@ func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted model.Limits
 // one, so further changes and steps wait until it has been applied.
 func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(outcome)) {
 	lc.changing[s.ID] = struct{}{}
+	// Only a growth of max-bytes is reserved. A reduction frees quota once it is applied.
 	release := lc.quotas.reserve(s.payer(), usage{low: limits.MaxBytes - min(limits.MaxBytes, s.Limits.MaxBytes)})
 	lc.proposer.add(o, func(out outcome) {
 		delete(lc.changing, s.ID)
@@ -256,6 +267,7 @@ func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, do
 func (lc *lifecycle) await(id uint64, q *request, retry func()) {
 	lc.park(id, q, retry)
 	if lc.tasks[id] == nil {
+		// advance retries the parked requests. Posting it keeps that from re-entering the caller.
 		lc.loop.Post(func() { lc.advance(id) })
 	}
 }
@@ -278,6 +290,7 @@ func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
 func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove) {
 	lc.proposer.add(o, func(out outcome) {
 		if out.code == codeStale && o.Unused {
+			// A link has attached since the subscription was found unused.
 			q.fail(errInUse(s))
 			return
 		}
@@ -289,7 +302,8 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 			lc.leases.notifyRemoved(s.ID, out, o.Reason)
 		}
 		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", o.Reason)
-		if s.Identity.Queue || (o.Reason == removedByOperator && o.UndeleteMs == 0) {
+		permanentByOperator := o.Reason == removedByOperator && o.UndeleteMs == 0
+		if s.Identity.Queue || permanentByOperator {
 			lc.respondWhenRemoved(q, s.ID)
 		} else {
 			q.respond(nil)

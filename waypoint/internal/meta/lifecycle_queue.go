@@ -32,9 +32,11 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 		lc.callShard(t, s, &pb.UpdateCursorsRequest{EndIdle: []uint64{s.ID}}, func(busy *rpc.Error) {
 			switch {
 			case busy == nil:
+				// The shard found the queue idle, and has ended its cursor.
 				lc.log.Info("removing an unused queue", "address", s.Address, "id", s.ID)
 				lc.commitStep(t, s.ID, lc.queueRemoval(s, removedAsUnused))
 			case lc.machine.allowsQueue(s):
+				// The queue is in use and allowed, so it returns to service.
 				delete(lc.orphans, s.ID)
 				lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: s.ShardLimitsVersion})
 			default:
@@ -50,6 +52,7 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 // in retire, routers stop publishing before the shard checks, so the check sees every accepted message.
 func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 	if s.State == Creating || lc.tasks[s.ID] != nil {
+		// A subscription takes one step at a time. Wait for the current one, which may itself remove the queue.
 		lc.await(s.ID, q, func() {
 			if current := lc.machine.sub(s.ID); current == nil || current.State == Removing {
 				lc.respondWhenRemoved(q, s.ID)

@@ -74,6 +74,7 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 	case identity.GetName() == "/": // the admin API could not address it
 		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
 	case isReader(identity) != (model.IsReaderName(identity.Name) && !identity.Queue):
+		// Readers, and only readers, have the prefix. Queues have a separate set of names, so theirs may have it too.
 		return rpc.Errorf(amqp.ErrCondInvalidField, "names that begin with %q are reserved for non-durable readers; choose another name",
 			model.ReaderPrefix)
 	case identity.GetOwner() == model.RetentionOwner:
@@ -151,6 +152,7 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		}
 		ls.create(q, o, nil)
 	case current.State == Creating:
+		// Links attach only to an active subscription (G2). The creation may also fail and free the name.
 		ls.await(q, o, current.ID)
 	case current.Identity.Shared != o.in.Identity.Shared, current.Identity.Volatile != o.in.Identity.Volatile:
 		q.fail(errSharing(current))
@@ -161,6 +163,8 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 			return
 		}
 		if current.Address != o.in.Address && current.Address != o.in.MayReplace {
+			// Replacing removes a backlog on the old address. The error names that address, so that the router can
+			// check the user's permission there and repeat the request.
 			err := rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q has another address; attach again", current.Name())
 			err.Info = map[string]string{rpc.InfoReplaces: current.Address}
 			q.fail(err)
@@ -172,12 +176,16 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 			ls.create(q, o, current)
 			return
 		}
+		// A shared subscription may have other consumers, and is replaced only if its shard finds none.
 		refusal := rpc.Errorf(amqp.ErrCondPreconditionFailed, "shared subscription %q is in use with another address or selector; "+
 			"use the same ones, or close its consumers first", current.Name())
 		ls.checker.ifUnused(q, current, true, refusal, func() { ls.create(q, o, current) })
 	case !o.limitsRecorded && current.ClientLimits != rpc.Limits(o.in.Limits).Or(current.ClientLimits):
+		// The link requests new limits. Each request records them only once, so that two links with different limits
+		// cannot overwrite each other forever.
 		ls.applyClientLimits(q, o, current)
 	case current.ShardLimitsVersion != current.LimitsVersion, ls.quotas.allowedLimits(current) != current.Limits:
+		// The attach is acknowledged only when the limits match the policy and the shard has them.
 		ls.await(q, o, current.ID)
 	default:
 		ls.attach(q, o, current)
@@ -202,6 +210,7 @@ func (m *Machine) findForLink(i *pb.Identity) (current, replacement *Subscriptio
 // checkNameIsFree refuses a new name under which its owner's subscription of some container is displayed. The request is
 // most likely meant for that subscription, which it cannot reach.
 func (m *Machine) checkNameIsFree(i *pb.Identity) *rpc.Error {
+	// Both a container-id and a link name may contain '/', so every split is tried.
 	for at, r := range i.Name {
 		if r != '/' {
 			continue
@@ -216,9 +225,13 @@ func (m *Machine) checkNameIsFree(i *pb.Identity) *rpc.Error {
 
 // errRedefined refuses a link that would replace a subscription, and drop its backlog, if either has an explicit name.
 func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
-	field, stored, requested := "address", s.Address, in.Address
+	field := "address"
+	stored := s.Address
+	requested := in.Address
 	if stored == requested {
-		field, stored, requested = "selector", s.Selector, in.Selector
+		field = "selector"
+		stored = s.Selector
+		requested = in.Selector
 	}
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed,
 		"subscription %q has the %s %q, not %q; correct the %s, use another name, or remove the subscription first",
@@ -245,7 +258,9 @@ func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 
 // checkCreation returns an error unless a link may create the subscription that it has not found.
 func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
-	reader, unstorable := isReader(in.Identity), policy.CheckStoredPattern(in.Address)
+	reader := isReader(in.Identity)
+	unstorable := policy.CheckStoredPattern(in.Address)
+	// A link that reattaches after an edge's failover expects its old position. A new subscription would hide the loss.
 	switch {
 	case in.Reattach && reader:
 		return rpc.Errorf(amqp.ErrCondResourceDeleted, "the link lost its position in %q while its edge router was disconnected; "+
@@ -294,7 +309,9 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	}
 	ls.lifecycle.create(c, func(out outcome) {
 		if out.code == codeOK {
-			o.created, o.limitsRecorded, o.awaited = true, true, out.id
+			o.created = true
+			o.limitsRecorded = true
+			o.awaited = out.id
 			if old != nil {
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
 					"subscription", old.Name(), "id", old.ID, "new-id", out.id,
@@ -336,12 +353,14 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	}
 	ls.proposer.add(attach, func(out outcome) {
 		if out.code != codeOK {
+			// The subscription has ended or is being replaced, so the request must decide again.
 			ls.continueOpen(q, o)
 			return
 		}
 		if out.previous != (routerID{}) {
 			ls.leases.notifyLinkEnded(out.previous, s.ID, out.gen-1, amqp.ErrCondStolen, "the subscription was attached by another link")
 		}
+		// s predates the attach, which may have changed the terminus.
 		current := ls.machine.sub(s.ID)
 		if current == nil {
 			current = s
@@ -391,6 +410,8 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 			ls.lifecycle.commitRemoval(q, s, o) // the only link removes its own subscription
 			return
 		}
+		// A lookup, or one of several links, may remove the subscription only if it is unused. The generation makes the
+		// removal fail if a link attaches after the shard's check; see linkChecker.
 		o.Gen, o.Unused = s.Gen, true
 		ls.checker.ifUnused(q, s, true, errInUse(s), func() { ls.lifecycle.commitRemoval(q, s, o) })
 	}

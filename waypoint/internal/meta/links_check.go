@@ -57,7 +57,9 @@ func (ck *linkChecker) check(shard uint32, subs []*Subscription, fence bool, don
 
 // ifUnused calls then if s has no link, and otherwise fails the request with refusal.
 func (ck *linkChecker) ifUnused(q *request, s *Subscription, fence bool, refusal *rpc.Error, then func()) {
-	if s.Gen == 0 || s.State != Active || (!s.Identity.Shared && s.attachedRouter() == (routerID{})) {
+	// Meta need not ask the shard if the subscription never had a link, accepts none, or its only link has detached.
+	onlyLinkDetached := !s.Identity.Shared && s.attachedRouter() == (routerID{})
+	if s.Gen == 0 || s.State != Active || onlyLinkDetached {
 		then()
 		return
 	}
@@ -96,7 +98,8 @@ func (ck *linkChecker) poll(now time.Time) {
 		ck.check(shard, subs, false, func(inUse map[uint64]bool, err error) {
 			delete(ck.polling, shard)
 			for _, s := range subs {
-				if err == nil && inUse[s.ID] != (s.DetachedAt == 0) {
+				recordedInUse := s.DetachedAt == 0
+				if err == nil && inUse[s.ID] != recordedInUse {
 					ck.proposer.add(&pb.MetaSetInUse{Id: s.ID, Gen: s.Gen, InUse: inUse[s.ID]}, nil)
 				}
 			}

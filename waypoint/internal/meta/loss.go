@@ -40,6 +40,7 @@ func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
 	o.Counts = boundReport(in.Counts, &o.Other)
 	granted := o.Counts
 	if !lo.cfg.Trusts(in.Router) {
+		// The report of an untrusted router must not create queues outside its grant.
 		state, _ := lo.machine.authState()
 		grant := cmp.Or(state.GrantOf(in.Router), &auth.Grant{})
 		granted = slices.DeleteFunc(slices.Clone(granted), func(c *pb.AddressCount) bool { return !grant.AllowsAddress(c.Address) })
@@ -50,6 +51,7 @@ func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
 func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.MetaReportLoss) {
 	lo.proposer.add(o, func(out outcome) {
 		if out.code == codeNotFound {
+			// The router retries after this error, and by then it may have registered.
 			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}

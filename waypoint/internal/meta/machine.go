@@ -94,18 +94,29 @@ func NewMachine(cfg MachineConfig) *Machine {
 
 func (m *Machine) clear() {
 	m.header = &pb.MetaHeaderRecord{MinVersion: pb.BaseVersion}
-	m.policy, m.encodedPolicy, m.slots = new(model.Policy), nil, Slots{}
+	m.policy = new(model.Policy)
+	m.encodedPolicy = nil
+	m.slots = Slots{}
 	m.auth, m.encodedAuth = auth.NewState(), nil
-	m.subs, m.names, m.replacements = map[uint64]*Subscription{}, map[nameKey]uint64{}, map[nameKey]uint64{}
-	m.interests, m.routers = map[string]*pb.MetaInterestRecord{}, map[routerID]*pb.MetaRouterRecord{}
-	m.unfinished, m.expiring, m.nextExpiry = map[uint64]struct{}{}, map[uint64]struct{}{}, math.MaxInt64
-	m.deleted, m.shared = map[uint64]struct{}{}, map[uint64]struct{}{}
-	m.byLinkRouter, m.byLossRouter = map[routerID]map[uint64]struct{}{}, map[routerID]map[uint64]struct{}{}
+	m.subs = map[uint64]*Subscription{}
+	m.names = map[nameKey]uint64{}
+	m.replacements = map[nameKey]uint64{}
+	m.interests = map[string]*pb.MetaInterestRecord{}
+	m.routers = map[routerID]*pb.MetaRouterRecord{}
+	m.unfinished = map[uint64]struct{}{}
+	m.expiring = map[uint64]struct{}{}
+	m.nextExpiry = math.MaxInt64
+	m.deleted = map[uint64]struct{}{}
+	m.shared = map[uint64]struct{}{}
+	m.byLinkRouter = map[routerID]map[uint64]struct{}{}
+	m.byLossRouter = map[routerID]map[uint64]struct{}{}
 	m.byAddress = map[string]map[uint64]struct{}{}
 	m.tombstones = map[string]*pb.MetaTombstoneRecord{}
 	m.accounts = accounts{}
 	m.interestLogBytes = 0
-	m.interestLog, m.trimmedEpoch, m.policyEpoch = nil, 0, 0
+	m.interestLog = nil
+	m.trimmedEpoch = 0
+	m.policyEpoch = 0
 }
 
 // Apply implements raft.StateMachine. It skips a malformed command, as every replica does, and calls Fatal for one that
@@ -125,6 +136,7 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	defer m.mu.Unlock()
 	ops, level, err := decodeCommand(data)
 	if errors.Is(err, pb.ErrNewer) {
+		// Newer replicas apply this command, so skipping it would make this one diverge.
 		m.fatal("cannot apply a command of meta", err)
 	}
 	r := &applyResult{err: err}
@@ -134,7 +146,9 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	}
 	a := &applyContext{Machine: m, index: index, time: time, timeline: timeline}
 	if level > m.header.MinVersion {
-		m.header.MinVersion, a.headerChanged = level, true
+		// The header records the highest level applied, so that an older version refuses this state.
+		m.header.MinVersion = level
+		a.headerChanged = true
 	}
 	for _, o := range ops {
 		r.outcomes = append(r.outcomes, a.applyOp(o))
@@ -167,6 +181,7 @@ func (m *Machine) Restore() error {
 	if err = errors.Join(err, loadErr); err != nil {
 		return err
 	}
+	// The log of changes is not stored, so a router at an earlier epoch gets the full state.
 	m.trimmedEpoch = m.header.Epoch
 	for _, s := range m.subs {
 		m.addToIndexes(s)
@@ -194,11 +209,14 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	k := nameKeyOf(s.Identity)
 	switch {
 	case s.State == Creating && s.Replaces != 0:
+		// The old subscription keeps the name until this one is active.
 		m.replacements[k] = s.ID
 	case !s.State.ended():
 		m.names[k] = s.ID
 	}
-	if (s.State != Active && s.State != Deleted) || s.ShardLimitsVersion != s.LimitsVersion || s.isRetiring() {
+	inTransition := s.State != Active && s.State != Deleted
+	shardLacksLimits := s.ShardLimitsVersion != s.LimitsVersion
+	if inTransition || shardLacksLimits || s.isRetiring() {
 		m.unfinished[s.ID] = struct{}{}
 	}
 	if at, ends := s.expiresAt(m.nextExpiryTimeline); ends {
@@ -218,6 +236,7 @@ func (m *Machine) addToIndexes(s *Subscription) {
 		addToSet(m.byLossRouter, g.routerID, s.ID)
 	}
 	if s.State == Active || s.State == Deleted {
+		// A Deleted subscription still stores messages, so partition losses must reach it too.
 		addToSet(m.byAddress, s.Address, s.ID)
 	}
 }
@@ -225,6 +244,7 @@ func (m *Machine) addToIndexes(s *Subscription) {
 func (m *Machine) removeFromIndexes(s *Subscription) {
 	m.accounts.refund(s.payer(), s.usage())
 	k := nameKeyOf(s.Identity)
+	// Several subscriptions may have this name, so an entry is deleted only if it points to s.
 	if m.replacements[k] == s.ID {
 		delete(m.replacements, k)
 	}

@@ -50,9 +50,11 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
 	stranded := slices.DeleteFunc(as.machine.listSubscriptions(0, math.MaxInt), func(s *Subscription) bool {
-		return s.State == Removing || s.Identity.Queue || s.retains() ||
-			!policy.For(s.Address).Distribution.Anycast() ||
-			current.For(s.Address).Distribution.Anycast()
+		if s.State == Removing || s.Identity.Queue || s.retains() {
+			return true
+		}
+		becomesAnycast := policy.For(s.Address).Distribution.Anycast() && !current.For(s.Address).Distribution.Anycast()
+		return !becomesAnycast
 	})
 	if len(stranded) == 0 {
 		return nil
@@ -82,6 +84,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	}
 	encoded := policy.Encode()
 	_, current := as.machine.Policy()
+	// An outdated base is no conflict if the requested policy is in force, as after a retry of a request that
+	// succeeded.
 	if version := policyVersion(current); in.Base != "" && in.Base != version && !bytes.Equal(current, encoded) {
 		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
 		return

@@ -48,6 +48,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	if ps.changed > 0 {
 		ps.log.Info("adjusted subscription limits to the policy", "changed", ps.changed)
 	}
-	ps.pending, ps.changed = nil, 0
+	ps.pending = nil
+	ps.changed = 0
 	return time.Time{}
 }

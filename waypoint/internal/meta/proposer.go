@@ -71,6 +71,7 @@ func (p *proposer) applied(batch []proposal, result *applyResult) {
 	}
 	p.onEpoch(result.epoch)
 	for i, proposed := range batch {
+		// A malformed command has no outcomes, but every operation's callback must still run.
 		out := outcome{code: codeNotFound}
 		if i < len(result.outcomes) {
 			out = result.outcomes[i]

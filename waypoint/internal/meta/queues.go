@@ -90,6 +90,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 			qs.lifecycle.create(c, func(out outcome) { qs.open(q, in, out.id) })
 		}
 	case s.State == Creating || s.isRetiring() || !qs.machine.allowsQueue(s):
+		// The queue is not in service. Its next steps activate it, return it to service or remove it.
 		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, s.ID) })
 	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
 		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, s.ID) })
@@ -106,6 +107,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 // be created is skipped.
 func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressCount, then func()) {
 	policy, _ := qs.machine.Policy()
+	// The initial count belongs to the loop below, so that then cannot run before all queues have been considered.
 	pending := 1
 	done := func() {
 		if pending--; pending == 0 {
@@ -153,11 +155,13 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	case !rule.MayAutoCreate():
 		reason = "its policy has auto-create-queues: false; declare the queue in the policy with type: queue"
 	case s != nil:
+		// The policy no longer declares the old queue, but would let the client auto-create a new one.
 		if !qs.lifecycle.isOrphan(s.ID) {
 			return nil // the old queue is about to be removed
 		}
 		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
 	case qs.machine.hasSubscribers(in.Address):
+		// A client must not change the type of an address that other subscribers use as a topic.
 		reason = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy"
 	default:
 		return nil
@@ -196,7 +200,8 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits, ki
 		return policy.Resolve(address, requested)
 	}
 	limits, adjusted := policy.ResolveQueue(address, requested)
-	if !kind.autoCreated && limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0 {
+	expiryUnset := limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0
+	if !kind.autoCreated && expiryUnset {
 		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
 	}
 	return limits, adjusted

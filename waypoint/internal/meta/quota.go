@@ -54,6 +54,7 @@ func (ql *quotaLedger) reserveCreation(c *pb.MetaCreate) (release func(outcome))
 		delete(ql.creating, name)
 		releaseCost()
 		if out.code != codeOK {
+			// After a success the view stays in the index until lifecycle.endCursor removes it.
 			ql.views.remove(s)
 		}
 	}
@@ -72,6 +73,7 @@ func (ql *quotaLedger) pendingAddresses() (list []string) {
 func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Limits, retry func()) (model.Limits, bool) {
 	limits := ql.capLimits(s, wanted)
 	if limits.MaxBytes < wanted.MaxBytes && !ql.isExact() {
+		// The reduction may be due to an operation that the ledger counts twice.
 		ql.turns.afterCommand(q, retry)
 		return limits, false
 	}
@@ -93,7 +95,7 @@ func (ql *quotaLedger) readerBytes(owner, address string) uint64 {
 		}
 	}
 	ordinary, _ := policy.Resolve(address, model.Limits{})
-	wanted := ordinary.MaxBytes + min(history, model.Unlimited-ordinary.MaxBytes)
+	wanted := ordinary.MaxBytes + min(history, model.Unlimited-ordinary.MaxBytes) // the sum saturates
 	if quota := policy.CapsFor(owner).MaxBytes; quota != model.Unlimited {
 		return min(wanted, max(ql.machine.usageOf(owner).remaining(quota)/2, minGrantBytes))
 	}
@@ -119,6 +121,7 @@ func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Lim
 // owners' caps. Live subscriptions take precedence.
 func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 	policy, _ := ql.machine.Policy()
+	// First add up what each user would hold if all of its deleted subscriptions were live.
 	total := map[string]usage{}
 	for _, s := range deleted {
 		u, found := total[s.payer()]
@@ -128,6 +131,7 @@ func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 		u = u.plus(liveUsage(false, s.Limits.MaxBytes))
 		total[s.payer()] = u
 	}
+	// Then take them out again, in order, until the user is within its caps.
 	excess := map[uint64]bool{}
 	for _, s := range deleted {
 		if u := total[s.payer()]; u.exceeds(policy.CapsFor(s.payer())) {

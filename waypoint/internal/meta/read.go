@@ -55,6 +55,7 @@ func (m *Machine) pageWhere(after uint64, limit int, match func(*Subscription) b
 			continue
 		}
 		if ids = append(ids, id); len(ids)/2 > limit {
+			// Keep the lowest limit IDs. No ID above the first one that is dropped can belong to the page.
 			slices.Sort(ids)
 			ids, bound = ids[:limit], ids[limit]
 		}
@@ -207,6 +208,7 @@ type interestDelta struct {
 
 // include adds the current state of an address. The caller holds m.mu.
 func (d *interestDelta) include(m *Machine, address string) {
+	// A tombstone outranks an ordinary interest, so routers reject publishes even if the address has subscriptions.
 	switch interest := m.interests[address]; {
 	case interest.GetQueues() > 0:
 		d.queues = append(d.queues, address)
@@ -225,12 +227,14 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	defer m.mu.RUnlock()
 	d := interestDelta{epoch: m.header.Epoch}
 	if epoch == 0 || epoch < m.trimmedEpoch {
-		d.full, d.policy = true, m.encodedPolicy
+		d.full = true
+		d.policy = m.encodedPolicy
 		for _, address := range slices.Sorted(maps.Keys(m.interests)) {
 			d.include(m, address)
 		}
 		for _, address := range slices.Sorted(maps.Keys(m.tombstones)) {
 			if m.interests[address] == nil {
+				// The loop above has included the others.
 				d.include(m, address)
 			}
 		}
@@ -240,6 +244,7 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 		d.policy = m.encodedPolicy
 	}
 	first, _ := slices.BinarySearchFunc(m.interestLog, epoch+1, func(c interestChange, e uint64) int { return cmp.Compare(c.epoch, e) })
+	// The delta carries each address's current state, so one entry covers all of its changes.
 	seen := map[string]bool{}
 	for _, c := range m.interestLog[first:] {
 		if !seen[c.address] {
@@ -260,10 +265,12 @@ func (m *Machine) listUnfinished() []uint64 {
 func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	// The cached bound saves the scan, but only on the timeline that it was computed on.
 	if now < m.nextExpiry && timeline == m.nextExpiryTimeline {
 		return nil
 	}
-	m.nextExpiry, m.nextExpiryTimeline = math.MaxInt64, timeline
+	m.nextExpiry = math.MaxInt64
+	m.nextExpiryTimeline = timeline
 	var list []uint64
 	for id := range m.expiring {
 		at, _ := m.subs[id].expiresAt(timeline)
@@ -295,7 +302,11 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	defer m.mu.RUnlock()
 	for key, id := range m.names {
 		// Comparing the key first avoids building most names.
-		if (ref.AnyOwner || key.owner == ref.Owner) && (key.name == ref.Name || (key.name == "" && strings.HasSuffix(ref.Name, key.link))) {
+		if !ref.AnyOwner && key.owner != ref.Owner {
+			continue
+		}
+		mayHaveName := key.name == ref.Name || (key.name == "" && strings.HasSuffix(ref.Name, key.link))
+		if mayHaveName {
 			if s := m.subs[id]; s.Name() == ref.Name && !s.retains() {
 				list = append(list, s)
 			}

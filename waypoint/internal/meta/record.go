@@ -88,12 +88,14 @@ func (m *Machine) loadRecord(key, value []byte) error {
 	case prefixSubscription:
 		var s *Subscription
 		if s, err = decodeSubscription(value); err == nil {
-			m.subs[s.ID], wantKey = s, subscriptionKey(s.ID)
+			m.subs[s.ID] = s
+			wantKey = subscriptionKey(s.ID)
 		}
 	case prefixInterest:
 		record := new(pb.MetaInterestRecord)
 		if err = unmarshal(value, record); err == nil {
-			m.interests[string(key[1:])], wantKey = record, key
+			m.interests[string(key[1:])] = record
+			wantKey = key
 			err = validateInterest(record)
 		}
 	case prefixTombstone:
@@ -105,7 +107,8 @@ func (m *Machine) loadRecord(key, value []byte) error {
 	case prefixRouter:
 		record := new(pb.MetaRouterRecord)
 		if err = unmarshal(value, record); err == nil {
-			m.routers[routerOf(record)], wantKey = record, routerKey(routerOf(record))
+			m.routers[routerOf(record)] = record
+			wantKey = routerKey(routerOf(record))
 		}
 	default:
 		return errors.New("unknown kind of key")

@@ -163,6 +163,7 @@ func (r *recoverer) adoptCursors() error {
 			all = append(all, placedCursor{&cursors[i], id})
 		}
 	}
+	// IDs grow with the log, so older cursors are adopted first, and the newest of a name ends up with it.
 	slices.SortFunc(all, func(a, b placedCursor) int { return cmp.Or(cmp.Compare(a.Sub, b.Sub), cmp.Compare(a.shard, b.shard)) })
 
 	var ops []op
@@ -171,8 +172,9 @@ func (r *recoverer) adoptCursors() error {
 	for _, c := range all {
 		if s := r.machine.sub(c.Sub); s != nil {
 			// The end of a recovered log may never have been committed, and another leader may have used its IDs.
-			if r.machine.Shard(s.Address) != c.shard || c.Address != s.Address || c.Selector != s.Selector ||
-				c.Owner != s.Identity.Owner || c.Shared != s.isShared() {
+			sameSubscription := r.machine.Shard(s.Address) == c.shard && c.Address == s.Address && c.Selector == s.Selector &&
+				c.Owner == s.Identity.Owner && c.Shared == s.isShared()
+			if !sameSubscription {
 				r.remove(c, "meta has another subscription with its ID")
 			} else {
 				r.cursors[c.Sub] = c.Cursor
@@ -187,6 +189,7 @@ func (r *recoverer) adoptCursors() error {
 		adopted[len(ops)] = c
 		ops = append(ops, &pb.MetaAdopt{Id: c.Sub, Create: create, UndeleteMs: window})
 		if c.Removed {
+			// Adoption makes it active. Deleting it again keeps its backlog restorable for a new window.
 			ops = append(ops, &pb.MetaRemove{Id: c.Sub, Reason: "deleted before a recovery", UndeleteMs: window})
 		}
 	}
@@ -194,6 +197,7 @@ func (r *recoverer) adoptCursors() error {
 	for i, out := range outcomes {
 		switch c, ok := adopted[i]; {
 		case !ok:
+			// This is the outcome of a MetaRemove, not of an adoption.
 		case out.code != codeOK:
 			r.remove(c, "a newer subscription has its name")
 		default:
@@ -240,7 +244,9 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 	if create.Identity.Queue && !rule.IsQueue() {
 		create.CreatedBy = createdByLink // the policy that declared it is lost
 	}
-	create.Address, create.Selector, create.Limits = c.Address, c.Selector, unbounded(c.Limits).Encode()
+	create.Address = c.Address
+	create.Selector = c.Selector
+	create.Limits = unbounded(c.Limits).Encode()
 	return create, nil
 }
 
@@ -255,8 +261,11 @@ func unbounded(l model.Limits) model.Limits {
 // preserveBacklogs returns the operations that keep meta's older view of a subscription from dropping its messages.
 func (r *recoverer) preserveBacklogs() (ops []op) {
 	for _, id := range r.machine.ids() {
-		s, c := r.machine.sub(id), r.cursors[id]
+		s := r.machine.sub(id)
+		c := r.cursors[id]
 		if r.Consistent || c == nil || s.State == Removing || s.retains() {
+			// Meta's view is not older, or there is no backlog to keep, or the policy alone sets the limits of a
+			// history.
 			continue
 		}
 		if s.State == Creating && c.Seeks > 0 {
@@ -292,10 +301,12 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 			higher.MaxBytes = own.MaxBytes
 		}
 		if l.MaxAgeMS < own.MaxAgeMS {
+			// The age of the backlog is not known here, so any lower max-age may drop messages.
 			higher.MaxAgeMS = own.MaxAgeMS
 		}
 		return higher
 	}
+	// Both can drop messages: the limits in force, and those that the next leader will derive from the policy.
 	higher := needed(resolve(s.OperatorLimits)).Or(needed(s.Limits))
 	if higher == (model.Limits{}) {
 		return nil
@@ -337,20 +348,23 @@ func (r *recoverer) replaceAuthKey() []op {
 		return nil
 	}
 	next := *current
-	next.Version, next.Key = current.Version+1, []byte(rand.Text())
+	next.Version = current.Version + 1
+	next.Key = []byte(rand.Text())
 	return []op{&pb.MetaSetAuth{State: next.Encode()}}
 }
 
 // updateCursors schedules the changes that give every record the cursor that it expects.
 func (r *recoverer) updateCursors() {
 	for _, id := range r.machine.ids() {
-		s, c := r.machine.sub(id), r.cursors[id]
+		s := r.machine.sub(id)
+		c := r.cursors[id]
 		if s.State == Removing || (c == nil && s.isRetiring()) {
 			continue // the lifecycle ends the cursor, or has done so
 		}
 		update := r.update(r.machine.Shard(s.Address))
 		if c == nil {
 			update.Start = append(update.Start, cursorStart(s))
+			// Without an interest the creation had only begun, so there was no backlog to lose.
 			if s.HasInterest {
 				r.reportRecord(CursorRecreated, s, "recreated with an empty backlog, because its shard did not have it")
 			}

@@ -57,7 +57,8 @@ func (rt *requestTable) admit(q *request, start func()) {
 		q.reply(nil, &rpc.UnavailableError{Text: "meta has too many requests in progress"})
 		return
 	}
-	q.table, q.deadline = rt, time.Now().Add(requestTimeout)
+	q.table = rt
+	q.deadline = time.Now().Add(requestTimeout)
 	rt.loop.PostOr(func() {
 		rt.open[q] = struct{}{}
 		start()

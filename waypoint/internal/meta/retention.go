@@ -39,7 +39,8 @@ func (s *Subscription) isRunning() bool {
 // reconcile proposes the creations and removals that the policy requires, and returns the subscriptions that exist.
 func (r *retainer) reconcile() []*Subscription {
 	policy, _ := r.machine.Policy()
-	wanted, existing := policy.Retentions(), r.machine.retentions()
+	wanted := policy.Retentions()
+	existing := r.machine.retentions()
 	missing := maps.Clone(wanted)
 	inheriting := maps.Clone(wanted) // the rules whose history is not active yet
 	for _, s := range existing {
@@ -56,6 +57,7 @@ func (r *retainer) reconcile() []*Subscription {
 			continue
 		}
 		if anyNested(maps.Keys(inheriting), s.Address) {
+			// A new history may still inherit from this one.
 			isSettled = false // a later tick removes it
 		} else if r.begin(s.Address) {
 			r.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: "the policy no longer retains these messages"}, func(outcome) {
@@ -72,6 +74,7 @@ func (r *retainer) reconcile() []*Subscription {
 			}, func(outcome) { r.end(pattern) })
 		}
 	}
+	// tick calls reconcile again until one pass finds nothing left to do.
 	r.settled = nil
 	if isSettled && len(r.pending) == 0 {
 		r.settled = policy
@@ -89,12 +92,14 @@ func anyNested(patterns iter.Seq[string], pattern string) bool {
 	return false
 }
 
+// begin marks a pattern as pending. It returns false if it already was.
 func (r *retainer) begin(pattern string) bool {
 	_, busy := r.pending[pattern]
 	r.pending[pattern] = struct{}{}
 	return !busy
 }
 
+// end undoes begin, and retries the waiting requests once no pattern is pending.
 func (r *retainer) end(pattern string) {
 	if delete(r.pending, pattern); len(r.pending) > 0 {
 		return
@@ -124,6 +129,7 @@ func (r *retainer) whenInForce(q *request, done func()) {
 	}
 	policy, _ := r.machine.Policy()
 	for _, s := range existing {
+		// Wait for a history that is still starting or being removed, or whose shard lacks the policy's limits.
 		if !s.isRunning() || s.ShardLimitsVersion != s.LimitsVersion || s.Limits != retentionLimits(policy, s) {
 			r.lifecycle.await(s.ID, q, retry)
 			return
@@ -188,13 +194,15 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 		refusal, refused := errors.AsType[*rpc.Error](err)
 		refused = refused && !s.retains() // removing a history would lose the messages that only it has
 		if err != nil && !refused {
+			// The seek will be repeated. The task stays busy during the pause, so no other advance repeats it sooner.
 			select {
 			case <-lc.loop.Context().Done():
 			case <-time.After(retryDelay):
 			}
 		}
 		lc.loop.Post(func() {
-			switch t.busy = false; {
+			t.busy = false
+			switch {
 			case refused:
 				lc.refuseStart(t, s, refusal)
 			case err != nil:

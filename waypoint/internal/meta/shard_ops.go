@@ -76,14 +76,16 @@ func (queue *shardQueue) add(list ...shardOp) {
 
 // nextBatch removes and returns the operations for the next call.
 func (queue *shardQueue) nextBatch() []shardOp {
-	n, size := 0, 0
+	n := 0
+	size := 0
 	for n < len(queue.ops) && n < maxOpsPerCall && size < maxCallBytes {
 		size += proto.Size(queue.ops[n].request)
 		n++
 	}
 	m := min(len(queue.limits), maxLimitsPerCall)
 	batch := slices.Concat(queue.ops[:n], queue.limits[:m])
-	queue.ops, queue.limits = queue.ops[n:], queue.limits[m:]
+	queue.ops = queue.ops[n:]
+	queue.limits = queue.limits[m:]
 	return batch
 }
 
@@ -119,14 +121,18 @@ func (sc *shardCaller) call(queue *shardQueue) {
 
 func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, resp *pb.UpdateCursorsResponse, err error) {
 	if err == nil && resp.ExpectedNumber != 0 {
+		// The shard has refused the call's number. A deposed leader must not adopt the right one, so the leadership is
+		// verified first. The queue stays in flight until then.
 		sc.verifier.whenVerified(func() {
-			queue.number, queue.inFlight = resp.ExpectedNumber, false
+			queue.number = resp.ExpectedNumber
+			queue.inFlight = false
 			queue.add(batch...)
 		})
 		return
 	}
 	queue.inFlight = false
 	if err != nil {
+		// The number stays the same. If the shard did apply the call, it refuses the retry and names the next number.
 		if queue.failures == 0 {
 			sc.log.Warn("cannot reach a shard to update subscriptions; retrying", "shard", queue.shard, "error", err)
 		}

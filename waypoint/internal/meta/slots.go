@@ -36,8 +36,8 @@ func (m *Machine) movedBy(policy *model.Policy, addresses []string) []string {
 
 func (m *Machine) movedByLocked(policy *model.Policy, addresses []string) (moved []string) {
 	check := func(address string) {
-		if m.slots.Shard(policy.Namespace(address)) != m.slots.Shard(m.policy.Namespace(address)) ||
-			policy.CheckStoredPattern(address) != nil {
+		changesShard := m.slots.Shard(policy.Namespace(address)) != m.slots.Shard(m.policy.Namespace(address))
+		if changesShard || policy.CheckStoredPattern(address) != nil {
 			moved = append(moved, address)
 		}
 	}

@@ -199,9 +199,11 @@ func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
 		return 0, false
 	}
 	if s.Identity.Volatile {
+		// A non-durable subscription ends with its last link, whatever its terminus says.
 		return s.DetachedAt, true
 	}
 	at, expires := s.terminusDeadline(timeline)
+	// A huge value, such as model.Unlimited, means never. It would overflow the deadline.
 	if after := s.Limits.ExpiresAfterMS; after != 0 && after < 1<<62 {
 		if byLimit := timeline.Deadline(s.unlinkedSince(), int64(after)); !expires || byLimit < at {
 			return byLimit, true
@@ -223,6 +225,7 @@ func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, 
 		starts = connectionClosed
 	}
 	if s.DetachEvent < starts {
+		// Only a narrower scope has ended, for example the link but not its session.
 		return 0, false
 	}
 	return timeline.Deadline(s.DetachedAt, int64(s.Terminus.GetTimeout())*1000), true

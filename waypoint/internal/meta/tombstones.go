@@ -89,6 +89,7 @@ func (m *Machine) overdueTombstones(now int64, timeline *clustertime.Timeline) (
 // expireTombstones proposes to delete the tombstones that are over.
 func (ex *expirer) expireTombstones() {
 	if ex.pendingTombstones > 0 {
+		// The previous batch is still being committed, and the scan would find the same tombstones.
 		return
 	}
 	for _, address := range ex.machine.overdueTombstones(ex.cfg.Group.Now(), ex.cfg.Group.Timeline()) {

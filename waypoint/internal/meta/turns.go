@@ -35,6 +35,7 @@ func (t *turnQueue) afterCommand(q *request, fn func()) {
 // run takes turns for up to maxTurnTime. proposing says whether a command is in flight.
 func (t *turnQueue) run(proposing bool) {
 	if !proposing {
+		// No command is in flight, so the quota ledger is exact and the deferred requests can be decided.
 		for _, p := range t.deferred {
 			t.add(p.q, p.retry)
 		}

@@ -148,7 +148,8 @@ func (u usage) remaining(maxBytes uint64) uint64 {
 }
 
 func (u usage) exceeds(caps model.UserCaps) bool {
-	return u.subs > caps.MaxSubscriptions || (caps.MaxBytes != model.Unlimited && (u.high > 0 || u.low > caps.MaxBytes))
+	tooManyBytes := caps.MaxBytes != model.Unlimited && (u.high > 0 || u.low > caps.MaxBytes)
+	return u.subs > caps.MaxSubscriptions || tooManyBytes
 }
 
 // grant returns the max-bytes for a subscription that has current, which u includes, and requests wanted. It may grow
@@ -171,7 +172,8 @@ func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Lim
 		if ended(all[i]) {
 			continue
 		}
-		u, current := used[payerOf(all[i])], rpc.Limits(all[i].Limits).MaxBytes
+		u := used[payerOf(all[i])]
+		current := rpc.Limits(all[i].Limits).MaxBytes
 		out[i].MaxBytes = u.grant(policy.CapsFor(payerOf(all[i])), current, out[i].MaxBytes)
 		u.shrink(current)
 		u.grow(out[i].MaxBytes)

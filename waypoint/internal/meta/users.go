@@ -93,7 +93,8 @@ func (u *userMetrics) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector.
 func (u *userMetrics) Collect(ch chan<- prometheus.Metric) {
 	u.m.mu.RLock()
-	policy, used := u.m.policy, maps.Clone(u.m.accounts.byUser)
+	policy := u.m.policy
+	used := maps.Clone(u.m.accounts.byUser)
 	u.m.mu.RUnlock()
 	list := sortedUsage(policy, used)
 	seen := map[string]bool{}

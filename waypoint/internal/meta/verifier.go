@@ -31,7 +31,8 @@ func (v *verifier) start() {
 		return
 	}
 	batch := v.waiting
-	v.waiting, v.inFlight = nil, true
+	v.waiting = nil
+	v.inFlight = true
 	v.loop.Go(func() {
 		ctx := v.loop.Context()
 		err := v.group.VerifyLeader(ctx)
@@ -50,6 +51,7 @@ func (v *verifier) start() {
 func (v *verifier) finished(batch []func(), err error) {
 	v.inFlight = false
 	if err != nil {
+		// The callers wait for the next check, ahead of those that arrived meanwhile.
 		v.waiting = append(batch, v.waiting...)
 	} else {
 		for _, fn := range batch {

@@ -193,6 +193,7 @@ func (n viewNode) branch(segment string) viewNode {
 
 // cutEnd separates the load of the views that end at n from its branches.
 func (n viewNode) cutEnd() (load, viewNode) {
+	// A path that ends at n is a prefix of all the others, so it sorts first.
 	if len(n.paths) == 0 || len(n.paths[0].path) > n.depth {
 		return load{}, n
 	}
@@ -245,8 +246,10 @@ func (n viewNode) wildcardPeak(except string) (sum load) {
 // peakThrough is peak, for the choices of branches that include path.
 func (n viewNode) peakThrough(path string) (sum load) {
 	for segment := range strings.SplitAfterSeq(path, "/") {
+		// An address that takes this branch also takes the other wildcard branches.
 		sum = sum.plus(n.wildcardPeak(segment))
 		if slices.Contains(wildcardSegments, segment) {
+			// A wildcard leaves the address's segment open, so the address may also take the heaviest literal branch.
 			sum = sum.plus(n.literalPeak())
 		}
 		n = n.branch(segment) // the last segment is empty, and leaves n unchanged

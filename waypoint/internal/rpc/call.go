@@ -101,8 +101,10 @@ func (h *Hub) CallLeader(ctx context.Context, group uint32, req proto.Message) (
 	var hint string
 	lastErr := ErrNoLeader
 	for failures := 0; ; failures++ {
+		// A node's hint may be newer than the advertised address, so it comes first. It is used only once.
 		node, ok := hint, hint != ""
-		if hint = ""; !ok {
+		hint = ""
+		if !ok {
 			node, ok = h.Resolve(group)
 		}
 		if ok {
@@ -136,6 +138,7 @@ func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.
 	wg.Go(func() {
 		for {
 			changed := h.networkChanged()
+			// A call that follows a hint differs from the advertised leader from the start, which is not a move.
 			if leader, ok := h.Resolve(group); ok && leader != node && leader != before {
 				abort(ErrMoved)
 				return
@@ -148,6 +151,7 @@ func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.
 		}
 	})
 	result, err := h.CallNode(callCtx, node, group, req)
+	// Report why the call was canceled, such as ErrMoved.
 	if cause := context.Cause(callCtx); err != nil && cause != nil && errors.Is(err, context.Canceled) {
 		err = cause
 	}
@@ -161,6 +165,7 @@ var errAttemptTimeout = errors.New("request timed out")
 // waitToRetry waits until the backoff has passed or the network changes. The first few retries do not wait if the
 // leader is already known to be a node other than the one tried.
 func (h *Hub) waitToRetry(ctx context.Context, failures int, group uint32, tried string) error {
+	// Take the channel before resolving, so that no change in between is missed.
 	changed := h.networkChanged()
 	if node, ok := h.Resolve(group); ok && node != tried && failures < 3 {
 		return ctx.Err()

@@ -73,6 +73,7 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 		h.mu.Unlock()
 		return 0
 	}
+	// The hint from a NotLeader may be newer than the advertised address, so it comes first.
 	node, ok := d.hint, d.hint != ""
 	resolved, found := h.Resolve(d.group)
 	if !ok {
@@ -83,16 +84,19 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 		return 0 // The network wakes the hub when a leader appears.
 	}
 	if networkChanged && node != d.tried {
+		// The backoff was for another node. A new leader is dialed at once.
 		d.retryAt = now
 	}
 	if wait := d.retryAt.Sub(now); wait > 0 {
 		h.mu.Unlock()
 		return wait
 	}
-	d.hint, d.tried = "", node
+	d.hint = "" // a hint may be wrong, so it is used only once
+	d.tried = node
 	term := d.term
 	h.mu.Unlock()
 
+	// The client is called without the lock, so the Dialer or the Hub may be closed meanwhile.
 	hello := d.client.Hello()
 	hello.Term = term
 	s := newSession(h, node, d.group, newID(), toLeader)
@@ -119,9 +123,12 @@ func (s *Session) checkLeader() {
 	defer s.mu.Unlock()
 	switch {
 	case !ok:
+		// No leader is advertised. The session may still work, and times out otherwise.
 	case node == s.node:
+		// The address has caught up with the session's node, so any later change is a move.
 		s.resolved = node
 	case node != s.resolved:
+		// A session that followed a hint differs from the address from the start. Only a change ends it.
 		s.abortLocked(ErrMoved, ErrMoved.Error())
 	}
 }
@@ -142,7 +149,9 @@ func (h *Hub) removeDialed(s *Session, now time.Time, err error) {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	d.session = nil
+	d.session = nil // only now, so that Closed precedes the next session
+	// A Welcome alone does not reset the backoff. Otherwise sessions that fail at once would be reopened in a tight
+	// loop.
 	if lasted {
 		d.failures = 0
 	}
@@ -173,6 +182,7 @@ func (d *Dialer) receive(s *Session, messages []Message) {
 			s.endSilently(ErrNoLeader)
 			return
 		case *pb.StreamExpired:
+			// This message may precede Welcome. The client receives it although the session is not open yet.
 		case *pb.Welcome:
 			if !d.acceptWelcome(s, m) {
 				return
@@ -201,7 +211,8 @@ func (d *Dialer) acceptWelcome(s *Session, m *pb.Welcome) bool {
 		return false
 	}
 	s.mu.Lock()
-	s.welcomed, s.welcomedAt = true, d.hub.cfg.Now()
+	s.welcomed = true
+	s.welcomedAt = d.hub.cfg.Now()
 	s.mu.Unlock()
 	return true
 }

@@ -79,6 +79,8 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 	for i := range m.Items {
 		v := &m.Items[i]
 		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) // they follow the user
+		// The user and the client are sent only when they change. The first flag byte has no bit left, so an item with
+		// a rare flag repeats the user to carry the second one.
 		namesUser := v.User != user || rareFlags != 0
 		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|
@@ -112,7 +114,9 @@ func (m *PublishBatch) decode(r *reader) {
 		v := &m.Items[i]
 		v.StreamSeq = r.Uint()
 		flags := r.Byte()
-		v.Canceled, v.ToQueue, v.NoLease = flags&1 != 0, flags&2 != 0, flags&16 != 0
+		v.Canceled = flags&1 != 0
+		v.ToQueue = flags&2 != 0
+		v.NoLease = flags&16 != 0
 		v.Transaction = flags&128 != 0
 		if flags&32 != 0 {
 			user = r.string()
@@ -131,10 +135,13 @@ func (m *PublishBatch) decode(r *reader) {
 		}
 		if flags&8 != 0 {
 			v.Key = &model.DedupKey{Producer: r.Digest(), ID: r.Digest()}
-			v.Key.Window.Millis, v.Key.Window.Messages = r.Uint(), r.Uint()
+			v.Key.Window.Millis = r.Uint()
+			v.Key.Window.Messages = r.Uint()
 		}
-		v.Address, v.Payload = r.string(), r.Bytes()
-		v.Upload, v.TailSize = r.Uint(), r.Uint()
+		v.Address = r.string()
+		v.Payload = r.Bytes()
+		v.Upload = r.Uint()
+		v.TailSize = r.Uint()
 	}
 }
 
@@ -186,8 +193,11 @@ func (m *Deliver) appendTo(b []byte) []byte {
 }
 
 func (m *Deliver) decode(r *reader) {
-	m.Sub, m.Gen, m.Seq = r.Uint(), r.Uint(), r.Uint()
-	m.Attempts, m.Interrupted = r.Uint32(), r.Uint32()
+	m.Sub = r.Uint()
+	m.Gen = r.Uint()
+	m.Seq = r.Uint()
+	m.Attempts = r.Uint32()
+	m.Interrupted = r.Uint32()
 	m.Time = int64(r.Uint())
 	flags := r.Byte()
 	m.Redelivered = flags&1 != 0
@@ -197,9 +207,12 @@ func (m *Deliver) decode(r *reader) {
 	if flags&2 != 0 {
 		m.Gap = readGap(r)
 	}
-	m.Address, m.Payload = r.string(), r.Bytes()
-	m.AgeMS, m.TailSize = r.Uint(), r.Uint()
-	m.Annotations, m.PayloadID = r.Bytes(), r.Uint()
+	m.Address = r.string()
+	m.Payload = r.Bytes()
+	m.AgeMS = r.Uint()
+	m.TailSize = r.Uint()
+	m.Annotations = r.Bytes()
+	m.PayloadID = r.Uint()
 }
 
 func appendGap(b []byte, g *model.Gap) []byte {
@@ -222,6 +235,7 @@ func readGap(r *reader) *model.Gap {
 	for i := range causes {
 		causes[i] = r.Uint()
 	}
+	// The sender may know more or fewer causes than this version does.
 	copy(g.Causes[:], causes)
 	g.Ranges = makeList[model.GapRange](r, 5)
 	for i := range g.Ranges {
@@ -247,14 +261,18 @@ func (m *Outcome) appendTo(b []byte) []byte {
 }
 
 func (m *Outcome) decode(r *reader) {
-	m.Sub, m.Gen = r.Uint(), r.Uint()
+	m.Sub = r.Uint()
+	m.Gen = r.Uint()
 	m.Items = makeList[OutcomeItem](r, 5)
 	for i := range m.Items {
 		v := &m.Items[i]
-		v.Seq, v.Attempts = r.Uint(), r.Uint32()
-		v.State, v.Flags = OutcomeState(r.Byte()), r.Byte()
+		v.Seq = r.Uint()
+		v.Attempts = r.Uint32()
+		v.State = OutcomeState(r.Byte())
+		v.Flags = r.Byte()
 		if v.Flags&FlagOversized != 0 {
-			v.Size, v.Limit = r.Uint(), r.Uint()
+			v.Size = r.Uint()
+			v.Limit = r.Uint()
 		}
 		v.Encoded = r.Bytes()
 	}
@@ -271,7 +289,8 @@ func (m *OutcomeAck) appendTo(b []byte) []byte {
 }
 
 func (m *OutcomeAck) decode(r *reader) {
-	m.Sub, m.Gen = r.Uint(), r.Uint()
+	m.Sub = r.Uint()
+	m.Gen = r.Uint()
 	m.Ignored = r.Byte() != 0
 	m.Items = makeList[DeliveryID](r, 2)
 	for i := range m.Items {
@@ -286,7 +305,8 @@ func (m *UploadPart) appendTo(b []byte) []byte {
 }
 
 func (m *UploadPart) decode(r *reader) {
-	m.Upload, m.Offset = r.Uint(), r.Uint()
+	m.Upload = r.Uint()
+	m.Offset = r.Uint()
 	m.Address = r.string()
 	m.User = r.string()
 	m.Payload = r.Bytes()
@@ -300,9 +320,12 @@ func (m *TailChunk) appendTo(b []byte) []byte {
 }
 
 func (m *TailChunk) decode(r *reader) {
-	m.Sub, m.Gen = r.Uint(), r.Uint()
-	m.Seq, m.Offset = r.Uint(), r.Uint()
-	m.Payload, m.Gone = r.Bytes(), r.Byte()&1 != 0
+	m.Sub = r.Uint()
+	m.Gen = r.Uint()
+	m.Seq = r.Uint()
+	m.Offset = r.Uint()
+	m.Payload = r.Bytes()
+	m.Gone = r.Byte()&1 != 0
 	m.PayloadID = r.Uint()
 }
 

@@ -209,7 +209,9 @@ func (h *Hub) sweep(now time.Time) time.Duration {
 
 	// Work on a snapshot, because owners are called without the lock.
 	h.mu.Lock()
-	sessions, dialers, networkChanged := h.sessionsLocked(), slices.Collect(maps.Keys(h.dialers)), h.changedSinceSweep
+	sessions := h.sessionsLocked()
+	dialers := slices.Collect(maps.Keys(h.dialers))
+	networkChanged := h.changedSinceSweep
 	h.changedSinceSweep = false
 	h.mu.Unlock()
 
@@ -223,6 +225,7 @@ func (h *Hub) sweep(now time.Time) time.Duration {
 		if s.dir == toLeader && networkChanged {
 			s.checkLeader()
 		}
+		// A Session's methods never call the owner, so the sweep removes the ended sessions and reports them.
 		switch err := s.failure(); {
 		case err == nil:
 		case s.dir == toLeader:
@@ -232,6 +235,7 @@ func (h *Hub) sweep(now time.Time) time.Duration {
 			s.notifyClosed()
 		}
 	}
+	// The dialers come last, so that a session that was just removed can be replaced in the same sweep.
 	for _, d := range dialers {
 		if wait := d.maybeDial(now, networkChanged); wait > 0 {
 			next = min(next, wait)

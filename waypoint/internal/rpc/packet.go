@@ -110,7 +110,8 @@ var fieldOf, newMessage = func() (map[reflect.Type]protowire.Number, map[protowi
 			if err != nil {
 				panic(err)
 			}
-			numbers[reflect.TypeOf(t.Zero().Interface())], types[f.Number()] = f.Number(), t
+			numbers[reflect.TypeOf(t.Zero().Interface())] = f.Number()
+			types[f.Number()] = t
 		}
 	}
 	return numbers, types
@@ -173,8 +174,10 @@ func parseMessages(b []byte) ([]Message, error) {
 			m, err = f, r.Err
 		} else if t := newMessage[field]; t != nil {
 			p := t.New().Interface()
-			m, err = p.(Message), proto.Unmarshal(data, p)
+			m = p.(Message)
+			err = proto.Unmarshal(data, p)
 		} else {
+			// Skipping the message would break the rule that each side receives a prefix of the messages.
 			return nil, fmt.Errorf("%w: unknown field %d", ErrMalformed, field)
 		}
 		if err != nil {

@@ -39,7 +39,9 @@ func (h *Hub) rejectPacket(from string, hd header, err error) {
 		s.abort(err, err.Error())
 		s.notifyClosed()
 	case hd.dir != call || !errors.Is(err, pb.ErrNewer):
+		// There is no session to end, and no newer version to explain. The packet is dropped.
 	case isResponse:
+		// The ID belongs to a call of this node. Fail that call with a permanent error, since a retry would not help.
 		h.completeCall(from, hd.session, &pb.Response{Refused: Errorf(amqp.ErrCondNotImplemented, "response %v", err).Proto()})
 	default:
 		h.send(from, hd.group, responsePacket(hd, nil, Errorf(amqp.ErrCondNotImplemented, "request %v", err)))
@@ -52,6 +54,7 @@ func (h *Hub) sessionLocked(from string, hd header) *Session {
 	case toLeader:
 		return h.served[servedKey{from, hd.group, hd.session}]
 	case toClient:
+		// Dialed sessions are keyed by ID alone, so check that the packet comes from the node that was dialed.
 		if s := h.dialed[hd.session]; s != nil && s.node == from && s.group == hd.group {
 			return s
 		}
@@ -77,13 +80,14 @@ func (h *Hub) receiveSession(from string, hd header, size int, messages []Messag
 	}
 	switch m := messages[0].(type) {
 	case *pb.SessionReset, *pb.NotLeader:
-		return // The peer has already ended the session.
+		return // The peer has already ended the session. Two nodes must not answer each other's resets forever.
 	case *pb.Hello:
 		if hd.dir == toLeader && hd.seq == 1 {
 			h.accept(from, hd, m, messages[1:])
 			return
 		}
 	}
+	// This node has restarted or has ended the session. A reset spares the peer the wait for its timeout.
 	reverse := toLeader
 	if hd.dir == toLeader {
 		reverse = toClient

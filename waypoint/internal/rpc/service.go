@@ -53,6 +53,7 @@ func (svc *Service) Stop() {
 		delete(h.services, svc.group)
 	}
 	h.mu.Unlock()
+	// If a later Serve has replaced this Service, the address belongs to the new one.
 	if current {
 		h.net.Withdraw(Address(svc.group))
 	}
@@ -96,6 +97,7 @@ func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Messag
 		return
 	}
 	if svc == nil {
+		// This node does not lead the group, and the Hub does not know which node does.
 		h.mu.Unlock()
 		s.Refuse("")
 		return
@@ -109,12 +111,14 @@ func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Messag
 	s.service = svc
 	h.served[servedKey{from, hd.group, hd.session}] = s
 	h.mu.Unlock()
+	// A Server may rely on Closed for the old session preceding Opened for the new one.
 	for _, o := range older {
 		o.fail(ErrReplaced)
 		o.notifyClosed()
 	}
 	s.callbackMu.Lock()
 	defer s.callbackMu.Unlock()
+	// The session is registered, so Service.Stop may have ended it by now. The server may also end it in Opened.
 	if !s.Ended() {
 		svc.server.Opened(s, hello)
 	}

@@ -86,6 +86,7 @@ func (s *Session) Send(m Message) {
 		s.packet.b = packet
 		s.sentPayloads.sent(m)
 		if len(packet) > BatchBytes {
+			// m is alone in the packet and exceeds the size by itself.
 			s.flushLocked()
 		}
 		return
@@ -120,7 +121,7 @@ func (s *Session) flushLocked() {
 // Refuse sends NotLeader and ends the session. A Server calls it instead of sending Welcome. leader may be empty.
 func (s *Session) Refuse(leader string) {
 	s.mu.Lock()
-	s.packet = nil
+	s.packet = nil // the Dialer looks for NotLeader only at the start of a packet
 	s.mu.Unlock()
 	s.Send(&pb.NotLeader{Leader: leader})
 	s.Flush()
@@ -163,7 +164,9 @@ func (s *Session) fail(err error) {
 
 func (s *Session) failLocked(err error) {
 	if s.err == nil {
-		s.err, s.packet, s.sentPayloads = err, nil, payloadCache{}
+		s.err = err
+		s.packet = nil
+		s.sentPayloads = payloadCache{}
 		s.hub.wakeUp()
 	}
 }
@@ -223,12 +226,15 @@ func (s *Session) notifyClosed() {
 func (s *Session) notifyClosedLocked() {
 	s.mu.Lock()
 	// A Client never learns of a session that was not welcomed; its Dialer just retries.
-	err, silent := s.err, s.silent || (s.dir == toLeader && !s.welcomed)
+	neverOpened := s.dir == toLeader && !s.welcomed
+	silent := s.silent || neverOpened
+	err := s.err
 	s.mu.Unlock()
 	if s.notified || err == nil {
 		return
 	}
-	s.notified, s.receivedPayloads = true, payloadCache{}
+	s.notified = true
+	s.receivedPayloads = payloadCache{}
 	switch {
 	case silent:
 	case s.dir == toLeader:
@@ -250,6 +256,7 @@ func (s *Session) receive(seq uint64, size int, messages []Message) {
 	if ended || s.notified {
 		return
 	}
+	// Resets and keepalives travel in packets of their own, which do not take a new sequence number.
 	switch m := messages[0].(type) {
 	case *pb.SessionReset:
 		s.hub.log.Debug("session reset by peer", "group", s.group, "node", s.node, "reason", m.Reason)
@@ -257,6 +264,7 @@ func (s *Session) receive(seq uint64, size int, messages []Message) {
 		s.notifyClosedLocked()
 		return
 	case *pb.Ping, *pb.Pong:
+		// A keepalive repeats the number of the last packet sent. That reveals a loss even if no packet follows.
 		if seq > s.receivedSeq {
 			s.packetLost()
 		} else if _, isPing := m.(*pb.Ping); isPing {
@@ -274,6 +282,7 @@ func (s *Session) receive(seq uint64, size int, messages []Message) {
 	}
 	s.receivedSeq = seq
 	if s.dir == toClient {
+		// This is the leader's end. Only packets to the client have shared payloads.
 		s.service.server.Received(s, messages)
 		return
 	}

@@ -95,6 +95,7 @@ func (c *payloadCache) endPacket(size int) {
 // packet, the caller must call sent.
 func (c *payloadCache) encode(packet []byte, m Message) ([]byte, error) {
 	if key, field := sharedPayload(m); key.id != 0 && c.has(key, len(*field)) {
+		// m belongs to the caller, so the payload is removed only while m is encoded.
 		payload := *field
 		*field = nil
 		defer func() { *field = payload }()
@@ -114,10 +115,13 @@ func (c *payloadCache) received(messages []Message, packetSize int) error {
 	for _, m := range messages {
 		switch key, field := sharedPayload(m); {
 		case key.id == 0:
+			// The message has no shared payload.
 		case len(*field) > 0:
 			c.add(key, cachedPayload{len(*field), *field})
 		default:
-			if *field = c.entries[key].data; *field == nil {
+			// A shared payload is never empty, so the leader has omitted this one.
+			*field = c.entries[key].data
+			if *field == nil {
 				return fmt.Errorf("%w: %s refers to payload %d, which is not cached", ErrMalformed, Name(m), key.id)
 			}
 		}

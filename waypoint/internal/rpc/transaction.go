@@ -23,7 +23,8 @@ func DecodePublishes(b []byte) ([]PublishItem, error) {
 	var m PublishBatch
 	var r reader
 	r.Buf = b
-	if m.decode(&r); r.Err != nil {
+	m.decode(&r)
+	if r.Err != nil {
 		return nil, r.Err
 	}
 	for i := range m.Items {

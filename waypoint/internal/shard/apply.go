@@ -35,7 +35,10 @@ type applyContext struct {
 const maxFaults = 16
 
 func (ac *applyContext) begin(m *Machine, b batch, result *Result) {
-	ac.m, ac.batch, ac.result, ac.lastBefore = m, b, result, m.last
+	ac.m = m
+	ac.batch = b
+	ac.result = result
+	ac.lastBefore = m.last
 }
 
 // run applies the operations of c in the order of its fields.
@@ -95,6 +98,7 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Publish {
 		ac.result.Publish[i] = ac.publish(&c.Publish[i])
 	}
+	// The last publishes may belong to a transaction's part, which must not extend into the next command.
 	ac.endPart()
 	each(c.EndTransaction, ac.endTransaction)
 	for i := range c.Evict {
@@ -128,17 +132,26 @@ func (ac *applyContext) end() {
 	each(ac.topics, ac.writeTopic)
 	each(ac.streams, ac.writeStream)
 	ac.writeSpanPages()
+	// The next command reuses the slices. Their old elements must not keep deleted cursors, topics and streams alive.
 	clear(ac.cursors)
 	clear(ac.topics)
 	clear(ac.streams)
 	clear(ac.stored)
 	clear(ac.targets)
-	ac.cursors, ac.topics, ac.streams, ac.stored = ac.cursors[:0], ac.topics[:0], ac.streams[:0], ac.stored[:0]
+	ac.cursors = ac.cursors[:0]
+	ac.topics = ac.topics[:0]
+	ac.streams = ac.streams[:0]
+	ac.stored = ac.stored[:0]
 	if last := ac.m.last; last != ac.lastBefore {
 		r := &ac.headerRecord
-		r.MinVersion, r.Time = last.level, ac.m.time
-		r.LastSeq, r.LastTopic, r.LastStream, r.LastMetaRequest = last.seq, last.topic, last.stream, last.metaRequest
-		r.LastDedupPage, r.LastRecovery = last.dedupPage, last.recovery
+		r.MinVersion = last.level
+		r.Time = ac.m.time
+		r.LastSeq = last.seq
+		r.LastTopic = last.topic
+		r.LastStream = last.stream
+		r.LastMetaRequest = last.metaRequest
+		r.LastDedupPage = last.dedupPage
+		r.LastRecovery = last.recovery
 		ac.setProto(r, keyHeader)
 	}
 	ac.batch, ac.result = nil, nil

@@ -30,6 +30,7 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 		m.retainers = append(m.retainers, c)
 		c.truncation.Time = m.time
 	}
+	// The backlog is empty, so it will hold no message older than this command, and nothing in it can expire yet.
 	m.Expiries.setOldestBound(c, m.time)
 	m.Expiries.park(c, ruleTTL)
 	ac.touch(c, dirtyCursor|dirtyProgress)
@@ -43,6 +44,7 @@ func (ac *applyContext) ensureTopic(view View) *topic {
 		return topic
 	}
 	m.last.topic++
+	// The totals do not start at zero, so that Prepend can add retained messages below them; see history.go.
 	topic := newTopic(m.last.topic, view, Position{Seq: m.last.seq, Totals: m.retained()})
 	m.addTopic(topic)
 	ac.touchTopic(topic)
@@ -62,6 +64,7 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 	m.Expiries.remove(c)
 	ac.delete(keyCursor, sub)
 	ac.delete(keyProgress, sub)
+	// Most cursors have none of the following records. The checks avoid needless tombstones in storage.
 	if c.gap.version > 0 {
 		ac.delete(keyGap, sub)
 	}
@@ -98,6 +101,7 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	if c == nil || c.limits == x.Limits {
 		return
 	}
+	// The bound depends on the old max-age, so it must be read before the limits change.
 	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
 	c.topic.updateHeaps(c)
@@ -108,6 +112,7 @@ func (ac *applyContext) setLimits(x SetLimits) {
 // attach makes a link the only holder, replacing any earlier link.
 func (ac *applyContext) attach(x *Attach) {
 	c := ac.m.cursors[x.Sub]
+	// An attach whose generation is not the newest is stale, and must not displace the current holder.
 	attached := c != nil && x.Gen > c.gen && !c.shared
 	ac.result.Attached = append(ac.result.Attached, attached)
 	if !attached {
@@ -133,7 +138,9 @@ func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark ui
 	}
 	c.holders = slices.Delete(c.holders, i, i+1)
 	ac.touch(c, dirtyCursor)
-	if low := max(mark, c.floor.Seq); mark != 0 && len(c.holders) == 0 && low < c.highWaterMark {
+	// While another holder remains, it may have deliveries above the mark that this one reports.
+	mayLower := mark != 0 && len(c.holders) == 0
+	if low := max(mark, c.floor.Seq); mayLower && low < c.highWaterMark {
 		c.highWaterMark = low
 		ac.touch(c, dirtyProgress)
 	}
@@ -141,7 +148,8 @@ func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark ui
 
 func (ac *applyContext) share(sub uint64) {
 	if c := ac.m.cursors[sub]; c != nil && !c.shared {
-		c.shared, c.holders = true, nil
+		c.shared = true
+		c.holders = nil
 		ac.touch(c, dirtyCursor)
 	}
 }
@@ -202,6 +210,7 @@ func (ac *applyContext) evict(item int, x *Drop) {
 // matchesProjection reports whether at is the topic's total at seq. It returns true if seq precedes every message that
 // the current command stored in the topic.
 func (ac *applyContext) matchesProjection(topic *topic, seq uint64, at Totals) bool {
+	// ac.stored mixes the messages of all topics. Search backward from seq for the last one of this topic.
 	for i := sort.Search(len(ac.stored), func(i int) bool { return ac.stored[i].at.Seq > seq }) - 1; i >= 0; i-- {
 		if ac.stored[i].topic == topic {
 			return ac.stored[i].at.Totals == at
@@ -216,6 +225,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 	if c == nil {
 		return
 	}
+	// This only queues the cursor for writing. The calls below mark the records that they change.
 	ac.touch(c, 0)
 	floor := c.floor
 	for _, r := range ranges {
@@ -224,6 +234,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 			ac.fault(op, item, sub, "range totals are inconsistent with the cursor")
 			continue
 		}
+		// The pieces exclude messages that are already settled, so the first outcome of a message wins.
 		for _, piece := range ac.pieces {
 			c.count(piece, cause, ac.result.Index)
 			ac.markSettled(c, piece)
@@ -233,6 +244,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 		}
 	}
 	if c.floor != floor && c.retains() {
+		// A history has no gap. It records why it no longer reaches as far back.
 		c.recordTruncation(cause, ac.m.time)
 	}
 	c.topic.updateHeaps(c)
@@ -242,6 +254,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 // markSettled removes a range that subtract returned from the backlog.
 func (ac *applyContext) markSettled(c *cursor, r Range) {
 	if r.Before.Messages != c.floor.Totals.Messages {
+		// An unsettled message lies between the floor and r, so the floor cannot move.
 		merged := ac.rangesOf(c).add(r)
 		ac.pruneFailed(c, merged.From, merged.Through)
 		return
@@ -249,6 +262,7 @@ func (ac *applyContext) markSettled(c *cursor, r Range) {
 	// If no message follows the new floor, it is the topic's head, because subtract normalizes ranges that way.
 	c.floor = r.end()
 	if c.ranges.len() > 0 {
+		// The floor may have reached the first range. It cannot reach a second one, because adjacent ranges are merged.
 		c.floor = ac.rangesOf(c).absorb(c.floor)
 	}
 	ac.pruneFailed(c, 0, c.floor.Seq)
@@ -261,7 +275,8 @@ func (ac *applyContext) pruneFailed(c *cursor, from, through uint64) {
 		if !ok || f.seq > through {
 			return
 		}
-		if f.count > 0 || f.failures > 0 || f.retryAt != 0 {
+		hasDeliveriesRecord := f.count > 0 || f.failures > 0 || f.retryAt != 0
+		if hasDeliveriesRecord {
 			ac.delete(keyDeliveries, c.sub, f.seq)
 		}
 		if f.annotationVersion > 0 {
@@ -288,6 +303,7 @@ func (ac *applyContext) failDelivery(x *FailDelivery) {
 	c := ac.m.cursors[x.Sub]
 	recordsNothing := x.Count == 0 && x.Failures == 0 && x.RetryAt == 0
 	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) || recordsNothing {
+		// Only messages in the backlog have an entry, because settling a message is what removes it.
 		return
 	}
 	f := ac.m.ensureFailed(c, x.Seq)
@@ -296,7 +312,9 @@ func (ac *applyContext) failDelivery(x *FailDelivery) {
 	f.retryAt = x.RetryAt
 	r := &ac.deliveriesRecord
 	r.RetryAt = f.retryAt
-	r.MinVersion, r.Count, r.Failures = pb.BaseVersion, f.count, f.failures
+	r.MinVersion = pb.BaseVersion
+	r.Count = f.count
+	r.Failures = f.failures
 	ac.setProto(r, keyDeliveries, x.Sub, x.Seq)
 }
 
@@ -320,6 +338,7 @@ func (ac *applyContext) ackGap(x *AckGap) {
 	if c.gap.ack(x.Version) {
 		ac.touch(c, dirtyGap)
 	}
+	// A gap of unknown size has a version too, but it is stored in the cursor's record.
 	if c.unknownGap.cause != 0 && c.unknownGap.version <= x.Version {
 		ac.touch(c, dirtyCursor)
 		c.unknownGap = unknownGap{}
@@ -352,7 +371,8 @@ func (ac *applyContext) touch(c *cursor, d dirty) {
 
 func (ac *applyContext) writeCursor(c *cursor) {
 	d := c.dirty
-	c.dirty, c.queued = 0, false
+	c.dirty = 0
+	c.queued = false
 	if ac.m.cursors[c.sub] != c {
 		return // deleted by this command
 	}

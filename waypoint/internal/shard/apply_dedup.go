@@ -49,6 +49,7 @@ func (ac *applyContext) deletePage(page *dedupPage) {
 // deleteDedupPages deletes all dedup pages of a topic.
 func (ac *applyContext) deleteDedupPages(topic *topic) {
 	for _, p := range topic.producers {
+		// Iterate over a copy, because deletePage modifies p.pages.
 		for _, page := range slices.Clone(p.pages) {
 			ac.deletePage(page)
 		}

@@ -16,8 +16,10 @@ func (ac *applyContext) appendPart(p *Part) {
 	i, found := s.uploads.find(p.Upload)
 	switch {
 	case found && p.Offset != s.uploads[i].size, !found && p.Offset != 0:
+		// The part repeats stored bytes, or an earlier part is missing.
 		return
 	case !found:
+		// The first part starts the upload. Its parts ID is a seq, so that the ID is never reused.
 		ac.m.last.seq++
 		s.uploads = slices.Insert(s.uploads, i, partsEntry{p.Upload, partsRef{id: ac.m.last.seq}})
 	}

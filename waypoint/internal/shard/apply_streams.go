@@ -59,8 +59,10 @@ func (ac *applyContext) ackRefusals(x *AckRefusals) {
 // publish applies p only if it has its stream's next number, so a publish that is proposed twice takes effect once.
 func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	if p.Stream == 0 {
+		// The publish belongs to a transaction, whose part has taken the number; see transactions.go.
 		return ac.unnumberedPublish(p)
 	}
+	// A numbered publish ends the publishes of the preceding part.
 	ac.endPart()
 	s := ac.m.streams[p.Stream]
 	if s == nil {
@@ -73,10 +75,12 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	case p.Number != s.last+1:
 		return PublishResult{Status: StatusOutOfOrder}
 	}
+	// The number is used whatever the outcome, so that the stream's next publish can follow.
 	s.last = p.Number
 	if p.Decision == DecisionTransaction {
 		return ac.transaction(s, p)
 	}
+	// The publish ends its upload whatever the decision. A message with an incomplete tail must not be stored.
 	parts := ac.takeUpload(s, p.Upload)
 	complete := parts.size == p.TailSize
 	store := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
@@ -86,6 +90,7 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 		}
 	}
 	if parts.id != 0 {
+		// The message was not stored, so its tail has no owner.
 		ac.deleteParts(parts.id)
 	}
 	switch {
@@ -94,11 +99,16 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	case p.Decision == DecisionDuplicate && ac.m.isDuplicate(p.Address, p.Key):
 		return PublishResult{Status: StatusDuplicate}
 	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, store && !complete:
+		// The router abandoned the publish, or the message that it duplicates is not stored, or its tail is incomplete.
+		// The publisher must not see any of these as accepted (G1).
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
 	}
+	// The leader found no subscription, or the last one has been deleted since it decided.
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
+// refuse records the refusal of publish n. The record stays until the router acknowledges it, so that a new leader can
+// repeat the answer.
 func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) PublishResult {
 	s.refused = append(s.refused, Refused{Number: n, Refusal: r})
 	ac.setProto(&pb.ShardRefusalRecord{MinVersion: pb.BaseVersion, Refusal: r}, keyRefusal, s.id, n)
@@ -139,10 +149,15 @@ func (ac *applyContext) touchStream(s *publishStream) {
 func (ac *applyContext) writeStream(s *publishStream) {
 	s.dirty = false
 	if ac.m.streams[s.id] != s {
+		// This command has deleted the stream.
 		return
 	}
 	r := &ac.streamRecord
-	r.MinVersion, r.Router, r.Incarnation = pb.BaseVersion, s.owner.router, s.owner.incarnation
-	r.Last, r.LastActive, r.Fence = s.last, s.lastActive, s.fence
+	r.MinVersion = pb.BaseVersion
+	r.Router = s.owner.router
+	r.Incarnation = s.owner.incarnation
+	r.Last = s.last
+	r.LastActive = s.lastActive
+	r.Fence = s.fence
 	ac.setProto(r, keyStream, s.id)
 }

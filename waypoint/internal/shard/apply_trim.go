@@ -18,6 +18,7 @@ func (ac *applyContext) trim(i int, x *Trim) {
 		return
 	}
 	for _, piece := range ac.pieces {
+		// Skip the messages that an earlier Trim has deleted, so that their totals count once.
 		ac.spare, ok = topic.holes.subtract(piece, ac.spare[:0])
 		if !ok {
 			ac.fault("Trim", i, 0, "range totals are inconsistent with the topic's holes")
@@ -34,9 +35,11 @@ func (ac *applyContext) deleteMessages(topic *topic, r Range) {
 	ac.deleteTails(topic, r.From, r.Through)
 	ac.result.Trimmed = ac.result.Trimmed.Add(r.Totals())
 	if r.Before.Messages != topic.trimmed.Totals.Messages {
+		// A stored message precedes r, so the trimmed position cannot move.
 		ac.holesOf(topic).add(r)
 		return
 	}
+	// If r reaches the first hole, the trimmed position moves past that too.
 	topic.trimmed = ac.holesOf(topic).absorb(r.end())
 	ac.touchTopic(topic)
 }
@@ -65,12 +68,14 @@ func (t *topic) clamp(r Range) (Range, bool) {
 		return empty, true
 	}
 	if r.After == t.head.Totals {
+		// No message follows r, so normalize its end to the head.
 		r.Through = t.head.Seq
 	}
 	if !t.head.follows(r.end()) {
 		return r, false
 	}
 	if r.Through <= t.trimmed.Seq {
+		// An earlier Trim has deleted all of r. That makes r stale, not inconsistent.
 		return empty, true
 	}
 	if r.From <= t.trimmed.Seq {
@@ -92,9 +97,11 @@ func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 		i := slices.IndexFunc(t.cursors, func(c *cursor) bool { return !c.needsNothing() })
 		return buf, i < 0 || t.cursors[i].floor.follows(r.end())
 	}
+	// Each cursor narrows buf to the parts that it has settled. The two buffers take turns as input and output.
 	other := *spare
 	for _, c := range t.cursors {
 		if c.floor.Seq >= r.Through || c.needsNothing() {
+			// The cursor needs no message of r.
 			continue
 		}
 		other = other[:0]
@@ -115,6 +122,7 @@ func (t *topic) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 
 // appendSettled appends the settled parts of r to buf, in order. It returns false if r's totals are inconsistent.
 func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
+	// The settled messages are in three places: up to the floor, in the ranges, and after a suspension.
 	if r.From <= c.floor.Seq {
 		part := r
 		if part.Through > c.floor.Seq {

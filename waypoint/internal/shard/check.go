@@ -45,6 +45,7 @@ func (m *Machine) check() error {
 		}
 	}
 	for id, n := range m.partRefs {
+		// partRefs lists only shared parts. Parts with one reference have no entry.
 		if n < 2 || ids[id] != n {
 			return fmt.Errorf("%w: parts %d have reference count %d, but %d references", storage.ErrCorrupt, id, n, ids[id])
 		}
@@ -81,7 +82,8 @@ func (t *topic) check(last counters) error {
 func (s *spans) check(begin, end Position) error {
 	var sum Totals
 	for e := range s.from(0) {
-		if !e.begin().follows(begin) || !e.end().follows(e.begin()) || !end.follows(e.end()) || e.After == e.Before {
+		inOrder := e.begin().follows(begin) && e.end().follows(e.begin()) && end.follows(e.end())
+		if !inOrder || e.After == e.Before {
 			return fmt.Errorf("%d..%d, totals %v to %v, is not between %v and %v", e.From, e.Through, e.Before, e.After, begin, end)
 		}
 		if e.Before.Messages == begin.Totals.Messages {
@@ -97,7 +99,8 @@ func (s *spans) check(begin, end Position) error {
 }
 
 func (c *cursor) check() error {
-	head, settled := c.end(), c.acked
+	head := c.end()
+	settled := c.acked
 	if !c.topic.head.follows(head) || (c.suspension.cause != 0 && c.lostSince == 0) {
 		return fmt.Errorf("invalid suspension at %v: first loss at time %d, topic head %v", head, c.lostSince, c.topic.head)
 	}
@@ -131,7 +134,9 @@ func (c *cursor) check() error {
 	for i := range c.gap.pieces {
 		p := &c.gap.pieces[i]
 		overlaps := i > 0 && c.gap.pieces[i-1].Version > p.previousVersion()
-		if p.Messages > p.Version || p.Version > c.gap.version || p.From > p.Through || p.Messages == 0 || overlaps {
+		validVersions := p.Messages <= p.Version && p.Version <= c.gap.version
+		empty := p.From > p.Through || p.Messages == 0
+		if !validVersions || empty || overlaps {
 			return fmt.Errorf("gap piece %d is invalid or out of order: %+v", i, *p)
 		}
 	}
@@ -163,8 +168,9 @@ func (d *DedupIndex) check() error {
 				return fmt.Errorf("producer %x of topic %d has %d pages and ID %x", id, t.id, len(p.pages), p.id)
 			}
 			for i, page := range p.pages {
-				if d.pages[page.number] != page || len(page.seqs) == 0 || page.number > d.m.last.dedupPage ||
-					(i > 0 && p.pages[i-1].number >= page.number) {
+				known := d.pages[page.number] == page && page.number <= d.m.last.dedupPage
+				outOfOrder := i > 0 && p.pages[i-1].number >= page.number
+				if !known || len(page.seqs) == 0 || outOfOrder {
 					return fmt.Errorf("page %d of %x is empty, unknown or out of order", page.number, id)
 				}
 			}

@@ -94,8 +94,10 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 		return buf, false
 	}
 	if !c.clip(&r) {
+		// All messages of r follow the suspension. They are counted when the cursor resumes.
 		return buf, true
 	}
+	// Everything up to the floor is settled already. A range that reaches below it is stale, not inconsistent.
 	if r.Through <= c.floor.Seq {
 		return buf, true
 	}
@@ -116,6 +118,7 @@ func (c *cursor) count(r Range, cause model.Cause, index uint64) {
 		c.acked = c.acked.Add(t)
 	} else {
 		c.dropped[cause] = c.dropped[cause].Add(t)
+		// A history has no subscriber that would acknowledge a gap.
 		if cause.Reported() && !c.retains() {
 			c.gap.add(index, c.topic.id, r, cause)
 			c.dirty |= dirtyGap

@@ -37,9 +37,12 @@ type decoder struct {
 // decode implements Command.Decode. If intern is not nil, it converts addresses to strings.
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
-	d.fieldReader, d.size = fieldReader{codec.Reader{Buf: data}}, len(data)
-	d.addresses, d.ranges = d.addresses[:0], d.ranges[:0]
-	d.keys, d.filteredTopics = d.keys[:0], d.filteredTopics[:0]
+	d.fieldReader = fieldReader{codec.Reader{Buf: data}}
+	d.size = len(data)
+	d.addresses = d.addresses[:0]
+	d.ranges = d.ranges[:0]
+	d.keys = d.keys[:0]
+	d.filteredTopics = d.filteredTopics[:0]
 	d.readHeader(c)
 	d.readSections(c, intern)
 	err := d.Finish()
@@ -48,6 +51,7 @@ func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) er
 	}
 	c.Reset()
 	if errors.Is(err, pb.ErrNewer) {
+		// The command may be valid for other replicas, so this one must not skip it as malformed.
 		return err
 	}
 	return fmt.Errorf("%w: %w", errMalformed, err)
@@ -59,12 +63,25 @@ func (d *decoder) readHeader(c *Command) {
 		d.Fail(err)
 		return
 	}
-	c.OpenStream, c.DeleteStream, c.Share, c.DeleteCursor = h.OpenStream, h.DeleteStream, h.Share, h.DeleteCursor
-	c.Attach, c.Detach, c.JoinShared, c.LeaveShared = h.Attach, h.Detach, h.JoinShared, h.LeaveShared
-	c.AckRefusals, c.Interrupt, c.Annotate, c.AckGap = h.AckRefusals, h.Interrupt, h.Annotate, h.AckGap
-	c.ResumeCursor, c.RaiseHighWaterMark = h.ResumeCursor, h.RaiseHighWaterMark
-	c.DeleteDedupPage, c.Rename, c.MetaRequest = h.DeleteDedupPage, h.Rename, h.MetaRequest
-	c.EndTransaction, c.Recover = h.EndTransaction, h.Recover
+	c.OpenStream = h.OpenStream
+	c.DeleteStream = h.DeleteStream
+	c.Share = h.Share
+	c.DeleteCursor = h.DeleteCursor
+	c.Attach = h.Attach
+	c.Detach = h.Detach
+	c.JoinShared = h.JoinShared
+	c.LeaveShared = h.LeaveShared
+	c.AckRefusals = h.AckRefusals
+	c.Interrupt = h.Interrupt
+	c.Annotate = h.Annotate
+	c.AckGap = h.AckGap
+	c.ResumeCursor = h.ResumeCursor
+	c.RaiseHighWaterMark = h.RaiseHighWaterMark
+	c.DeleteDedupPage = h.DeleteDedupPage
+	c.Rename = h.Rename
+	c.MetaRequest = h.MetaRequest
+	c.EndTransaction = h.EndTransaction
+	c.Recover = h.Recover
 	d.checkCause(uint64(h.Recover.GetCause()))
 	for _, x := range h.CreateCursor {
 		c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: x.Sub, Address: string(x.Address),
@@ -112,7 +129,9 @@ func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 	c.Evict = readSection(d, c.Evict, h.EvictCount, d.drop)
 	c.Publish = readSection(d, c.Publish, h.PublishCount, func(p *StreamPublish) { d.publish(p, intern) })
 	c.Part = readSection(d, c.Part, h.PartCount, func(x *Part) {
-		x.Stream, x.Upload, x.Offset = d.Uint(), d.Uint(), d.Uint()
+		x.Stream = d.Uint()
+		x.Upload = d.Uint()
+		x.Offset = d.Uint()
 		x.Payload, x.PayloadOffset = d.payload()
 	})
 	if len(d.refusals) > 0 {
@@ -139,6 +158,7 @@ func (d *decoder) rangeList() []Range {
 	for range d.Count(6) {
 		d.ranges = append(d.ranges, d.oneRange())
 	}
+	// All lists share one buffer. The capacity limit keeps an append to this list from overwriting the next one.
 	return d.ranges[start:len(d.ranges):len(d.ranges)]
 }
 
@@ -158,11 +178,15 @@ func (d *decoder) payload() (payload []byte, offset int) {
 }
 
 func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
-	p.Stream, p.Number, p.Decision = d.Uint(), d.Uint(), Decision(d.Byte())
-	flags, index := d.Byte(), d.Uint()
+	p.Stream = d.Uint()
+	p.Number = d.Uint()
+	p.Decision = Decision(d.Byte())
+	flags := d.Byte()
+	index := d.Uint()
 	if p.Decision > DecisionTransaction {
 		d.Fail(fmt.Errorf("%w: publish with decision %d", pb.ErrNewer, p.Decision))
 	}
+	// A command encodes each address once. Later publishes refer to it by index; see addressTable.
 	if flags&publishNewAddress != 0 {
 		if intern == nil {
 			d.addresses = append(d.addresses, string(d.Bytes()))
@@ -188,6 +212,7 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	case p.Decision != DecisionRefuse:
 		p.Payload, p.PayloadOffset = d.payload()
 	case len(d.refusals) > 0:
+		// A refused publish has no payload. Its refusal is the next one in the header.
 		p.Refusal, d.refusals = d.refusals[0], d.refusals[1:]
 	default:
 		d.Fail(errors.New("refused publish has no refusal"))

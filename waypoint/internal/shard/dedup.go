@@ -101,12 +101,14 @@ func (d *DedupIndex) addPage(t *topic, number uint64, producerID model.Digest, u
 
 func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time int64) {
 	if len(page.seqs) == 0 {
-		page.first, page.base = time, seq
+		page.first = time
+		page.base = seq
 	}
 	page.last = time
 	if n := Ordinal(id); n > page.highest {
 		page.highest, page.highestAt = n, seq
 	}
+	// The page may have the ID already, and it then does not grow.
 	before := len(page.seqs)
 	// Saturating makes the message look older than it is, which can cause a duplicate but never a loss.
 	page.seqs[id] = uint32(min(seq-page.base, math.MaxUint32))
@@ -138,9 +140,12 @@ func (page *dedupPage) contains(id model.Digest, after uint64) bool {
 
 // accepts reports whether the page can take another ID. total is the producer's number of IDs in all pages.
 func (page *dedupPage) accepts(window DedupWindow, now int64, total int) bool {
+	// Pages grow with the producer's number of IDs, so that a lookup probes few of them. But a page is forgotten as a
+	// whole, so it covers only a fraction of the window, both in messages and in time.
 	limit := min(max(uint64(total/pagesPerWindow), minPageMessages), max(window.Messages/pagesPerWindow, 1))
-	return page.window == window && !page.expired(now) && uint64(len(page.seqs)) < limit &&
-		uint64(max(now-page.first, 0)) < max(window.Millis/pagesPerWindow, 1)
+	hasRoom := uint64(len(page.seqs)) < limit
+	isRecent := uint64(max(now-page.first, 0)) < max(window.Millis/pagesPerWindow, 1)
+	return page.window == window && !page.expired(now) && hasRoom && isRecent
 }
 
 // Find reports whether the topic has already stored a message with key k for a subscription that still exists. If not,
@@ -154,7 +159,8 @@ func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int
 		return false, 0
 	}
 	pages := t.producers[k.Producer].pages
-	last, total := pages[len(pages)-1], 0
+	last := pages[len(pages)-1]
+	total := 0
 	for _, page := range slices.Backward(pages) {
 		if _, gone := slices.BinarySearch(deleting, page.number); gone {
 			continue
@@ -164,6 +170,7 @@ func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int
 		}
 		total += len(page.seqs)
 	}
+	// Apply adds an ID only to the producer's last page.
 	if _, gone := slices.BinarySearch(deleting, last.number); !gone && last.accepts(window, now, total) {
 		page = last.number
 	}
@@ -223,6 +230,7 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted 
 	for _, page := range d.pages {
 		p := page.producer
 		if page != p.pages[0] {
+			// Visit each producer once, at its first page.
 			continue
 		}
 		n := p.obsoletePages(now)
@@ -242,11 +250,13 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted 
 		evicted[page.user] += len(page.seqs)
 	}
 	slack := maxBytes / 16 // so that the next batch need not evict again
+	// A user that exceeds its share loses its own IDs first, before other users lose any.
 	if user, excess := bytes.Excess(maxBytes); excess > 0 {
 		evictPages(left[user], excess+slack, evict)
 	}
 	if bytes.Total() > maxBytes {
 		all := slices.Concat(slices.Collect(maps.Values(left))...)
+		// The eviction above may have left producers without pages.
 		all = slices.DeleteFunc(all, func(pages []*dedupPage) bool { return len(pages) == 0 })
 		evictPages(all, bytes.Total()-maxBytes+slack, evict)
 	}
@@ -270,6 +280,7 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 		for _, pages := range left {
 			largest = max(largest, bytesOf(pages))
 		}
+		// Lower a cap on the producers' size by a quarter per round, so that the largest ones shrink first.
 		for share := largest; bytes > 0 && share > 0; share -= share/4 + 1 {
 			for i := range left {
 				for bytes > 0 && len(left[i]) > 1 && bytesOf(left[i]) >= share && messagesOf(left[i][1:]) >= minimum {
@@ -287,6 +298,7 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 
 // obsoletePages returns the number of leading pages that have left their window.
 func (p *producer) obsoletePages(now int64) int {
+	// since counts the producer's messages after the current page. All pages before an obsolete one are obsolete too.
 	since := uint64(0)
 	for i, page := range slices.Backward(p.pages) {
 		if page.expired(now) || since >= page.window.Messages {

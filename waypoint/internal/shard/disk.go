@@ -63,6 +63,7 @@ func (t *topic) size() (s TopicSize) {
 	var annotations TopicSize
 	for _, c := range t.cursors {
 		if c.status.Removed {
+			// Its backlog stays on disk only so that the subscription can be restored.
 			s.Removed += c.backlog().Bytes
 			annotations.Removed += c.annotationBytes
 			continue

@@ -67,7 +67,8 @@ func (c *Command) header(level uint32) *pb.ShardCommand {
 		ResumeCursor: c.ResumeCursor, RaiseHighWaterMark: c.RaiseHighWaterMark,
 		DeleteDedupPage: c.DeleteDedupPage, Rename: c.Rename, MetaRequest: c.MetaRequest,
 	}
-	h.EndTransaction, h.Recover = c.EndTransaction, c.Recover
+	h.EndTransaction = c.EndTransaction
+	h.Recover = c.Recover
 	for _, x := range c.CreateCursor {
 		h.CreateCursor = append(h.CreateCursor, &pb.ShardCreateCursor{Sub: x.Sub, Address: []byte(x.Address),
 			Selector: []byte(x.Selector), Owner: []byte(x.Owner), Name: []byte(x.Name), Limits: x.Limits.Encode(),

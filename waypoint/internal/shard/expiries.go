@@ -112,6 +112,7 @@ func (e *ExpiryTracker) Due(now int64, limit int) ([]ExpiryCheck, error) {
 	for i, d := range due {
 		checks[i] = ExpiryCheck{Sub: d.c.sub, TTL: d.rule == ruleTTL}
 		if d.rule == ruleTTL || d.empty {
+			// No read is needed: the leader checks the TTL itself, and an empty backlog has no oldest message.
 			continue
 		}
 		if _, known := oldest[d.start]; !known {
@@ -146,6 +147,7 @@ func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 	e.scheduleAwake()
 	for rule := e.turn; len(due) < limit; rule = rule.other() {
 		if e.firstDeadline(rule) > now {
+			// This rule has nothing due, so the other one takes its turn.
 			rule = rule.other()
 		}
 		deadline := e.firstDeadline(rule)
@@ -153,6 +155,7 @@ func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 			break
 		}
 		c := e.heaps[rule].top()
+		// Remove the cursor only to reach the next one. The loop below puts it back.
 		e.heaps[rule].remove(c)
 		start := backlogStart{c.topic.id, c.floor.Seq}
 		due = append(due, dueCursor{c: c, rule: rule, deadline: deadline, start: start, empty: c.backlog() == Totals{}})
@@ -188,6 +191,7 @@ func (e *ExpiryTracker) Checked(check ExpiryCheck, now, nextTTL int64) {
 	e.turn = ruleMaxAge
 	c.expiry.lastTTLCheck = now
 	if nextTTL == 0 {
+		// The backlog has no front. The next message that can expire wakes the cursor.
 		e.park(c, ruleTTL)
 	} else {
 		e.schedule(c, ruleTTL, max(nextTTL, now+1))
@@ -206,9 +210,11 @@ func (e *ExpiryTracker) FrontMoved(sub uint64) {
 // frontMoved schedules a TTL check if a message in c's backlog may expire.
 func (e *ExpiryTracker) frontMoved(c *cursor) {
 	if c.floor.Seq >= c.topic.lastExpiring {
+		// The cursor has settled every message that can expire.
 		e.park(c, ruleTTL)
 		return
 	}
+	// The new front may expire sooner than the old one. Bring the check forward, but never postpone it.
 	if at := c.expiry.lastTTLCheck + minCheckInterval; at < e.deadline(c, ruleTTL) {
 		e.schedule(c, ruleTTL, at)
 	}
@@ -230,6 +236,7 @@ func (e *ExpiryTracker) oldestBound(c *cursor) int64 {
 	isParked := c.expiry.parkedIndex[ruleMaxAge] != 0
 	switch parked := &c.topic.parked[ruleMaxAge]; {
 	case isParked && parked.awake:
+		// The backlog was empty until the message that woke the parked cursors.
 		return parked.first
 	case isParked:
 		return e.m.time // the backlog is empty
@@ -281,6 +288,7 @@ func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
 
 // restart schedules c as if it had never been checked. Its backlog has no message older than bound.
 func (e *ExpiryTracker) restart(c *cursor, bound int64) {
+	// This allows a TTL check at once, even at elapsed time 0.
 	c.expiry.lastTTLCheck = -minCheckInterval
 	e.setOldestBound(c, bound)
 	e.frontMoved(c)
@@ -322,6 +330,7 @@ func (p *parkedCursors) remove(c *cursor) {
 	if index == 0 {
 		return
 	}
+	// The order does not matter, so the last cursor fills the slot. That may be c itself, whose index is cleared last.
 	last := len(p.cursors) - 1
 	moved := p.cursors[last]
 	p.cursors[index-1] = moved
@@ -340,6 +349,7 @@ func (e *ExpiryTracker) messageStored(t *topic, expiry Expiry) {
 	}
 }
 
+// wake records that a message for the parked cursors has arrived. It leaves the work per cursor to scheduleAwake.
 func (e *ExpiryTracker) wake(p *parkedCursors, time int64) {
 	switch {
 	case p.awake:

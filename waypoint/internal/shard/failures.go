@@ -181,6 +181,8 @@ func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count ui
 	if c == nil {
 		return 0, 0
 	}
+	// The entries are ordered by failures and then by seq, so only the first entry of each count can have the lowest
+	// seq.
 	for {
 		key, ok := c.failed.leastFailing(minimum)
 		if !ok || key.failures >= lowestFlag {

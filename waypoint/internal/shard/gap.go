@@ -55,6 +55,8 @@ func (g *gap) add(entry, topic uint64, r Range, cause model.Cause) {
 	}
 }
 
+// continuesLastPiece reports whether r can extend the last piece: the same entry has dropped both, and neither a
+// version nor a message lies between them.
 func (g *gap) continuesLastPiece(entry, topic uint64, r Range) bool {
 	if len(g.pieces) == 0 {
 		return false
@@ -65,13 +67,15 @@ func (g *gap) continuesLastPiece(entry, topic uint64, r Range) bool {
 
 // mergeSmallest merges the two neighbors that have the fewest messages, preferring older ones on a tie.
 func (g *gap) mergeSmallest() {
-	best, fewest := 0, uint64(math.MaxUint64)
+	best := 0
+	fewest := uint64(math.MaxUint64)
 	for i := range len(g.pieces) - 1 {
 		a, b := &g.pieces[i], &g.pieces[i+1]
 		// Merging across versions that a seek has removed would renumber the drops of a, so they could be reported twice.
 		consecutive := a.Version == b.previousVersion()
 		if consecutive && a.Messages+b.Messages < fewest {
-			best, fewest = i, a.Messages+b.Messages
+			best = i
+			fewest = a.Messages + b.Messages
 		}
 	}
 	a, b := &g.pieces[best], &g.pieces[best+1]
@@ -93,6 +97,8 @@ func (g *gap) ack(version uint64) bool {
 	}
 	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.Version <= version })
 	if len(g.pieces) > 0 && g.pieces[0].previousVersion() < version {
+		// The acknowledgement ends inside this piece. The piece does not record the order of its causes, so the split
+		// by cause is an estimate. The number of messages is exact.
 		p := &g.pieces[0]
 		acked := version - p.previousVersion()
 		model.SubtractCauses(&p.Causes, acked, p.dominantCause())
@@ -116,6 +122,7 @@ func (g *gap) describe(unknown unknownGap) model.Gap {
 	if len(g.pieces) == 0 && unknown.cause == 0 {
 		return t
 	}
+	// After starts at the last version, and is lowered to just before the oldest unacknowledged one.
 	t.After, t.Version = g.version, g.version
 	if unknown.cause != 0 {
 		t.After = unknown.version - 1

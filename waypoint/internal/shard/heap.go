@@ -51,6 +51,7 @@ func (h *cursorHeap) remove(c *cursor) {
 	if i == last {
 		return
 	}
+	// The last cursor fills the slot. It may come from another subtree, so it may have to move in either direction.
 	h.put(i, moved)
 	h.down(i)
 	h.up(moved.heapIndex[h.order] - 1)

@@ -78,7 +78,7 @@ func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
 	var older []HistorySource
 	for _, c := range m.retainers {
 		if c.floor.Seq >= h.Sources[0].Floor || !newer.covers(c.topic.view) {
-			continue
+			continue // c has no older messages, or newer does not cover its pattern
 		}
 		if hole, ok := newer.topic.holes.last(); ok && hole.Through > c.floor.Seq {
 			// A hole cannot be filled. But the topic is not held for this source, so the hole ends with the backlog before it.
@@ -178,12 +178,15 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		ac.fault("Prepend", item, 0, err.Error())
 		return
 	}
+	// The records are newest first. Write them oldest first, which keeps the tails sorted.
 	var tails partsList
 	for _, r := range slices.Backward(records) {
-		ac.key, ac.value = appendKey(ac.key[:0], keyMessage, t.id, r.seq), r.append(ac.value[:0])
+		ac.key = appendKey(ac.key[:0], keyMessage, t.id, r.seq)
+		ac.value = r.append(ac.value[:0])
 		ac.batch.CopyReference(ac.result.Index, ac.key, r.payload, ac.value)
 		if r.tail.id != 0 {
 			tails = append(tails, partsEntry{r.seq, r.tail})
+			// The source keeps its reference. A tail without an entry in partRefs has exactly one.
 			ac.m.partRefs[r.tail.id] = max(ac.m.partRefs[r.tail.id], 1) + 1
 			ac.setProto(r.tail.record(), keyTail, t.id, r.seq)
 		}
@@ -193,6 +196,7 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 	}
 	t.tails = slices.Insert(t.tails, 0, tails...)
 	t.trimmed = begin
+	// The topic's last record may now be a prepended one, from which Restore could not derive the head.
 	t.prependedAt = t.head
 	ac.touchTopic(t)
 }
@@ -224,11 +228,15 @@ func (ac *applyContext) prependedRecords(t *topic, x *Prepend) (records []prepen
 		}
 		r.payload, _, err = storage.CutPointer(msg.Pointer)
 		size := Size(int(r.payload.Length) + int(r.tail.size)).WithAddress(r.address)
-		if err != nil || r.payload.Index >= ac.result.Index || msg.Seq > begin.Seq || msg.Seq <= x.After || !begin.Totals.Covers(size) {
+		inEarlierEntry := r.payload.Index < ac.result.Index
+		inOrder := x.After < msg.Seq && msg.Seq <= begin.Seq
+		if err != nil || !inEarlierEntry || !inOrder || !begin.Totals.Covers(size) {
 			return nil, begin, fmt.Errorf("message %d is invalid, out of order, or does not fit below the topic's totals", msg.Seq)
 		}
-		records, begin = append(records, r), Position{Seq: msg.Seq - 1, Totals: begin.Totals.Sub(size)}
+		records = append(records, r)
+		begin = Position{Seq: msg.Seq - 1, Totals: begin.Totals.Sub(size)}
 	}
+	// The topic is now complete back to x.After, even if its oldest message has a higher seq.
 	begin.Seq = x.After
 	return records, begin, nil
 }

@@ -57,6 +57,7 @@ func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 		return whole, nil
 	}
 	parts = overlapping(longest.coverage(), view.Address)
+	// The parts are longest first, so the last match of this loop is the longest part that covers the whole view.
 	for _, part := range slices.Backward(parts) {
 		if model.Subscribes(part.Address, view.Address) {
 			whole = part
@@ -76,6 +77,7 @@ func (c *cursor) coverage() []Coverage {
 			continue // the drops have not reached it
 		}
 		parts[i].Floor = c.floor.Seq
+		// A part that is complete only since a later time keeps its own reason.
 		if c.truncation.Cause != 0 && c.truncation.complete() >= part.complete() {
 			parts[i].Truncation = c.truncation
 		}

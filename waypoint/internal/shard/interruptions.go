@@ -29,6 +29,8 @@ func (l interruptions) add(through, floor uint64) interruptions {
 	l[i].times++
 	l = slices.DeleteFunc(l, func(x interruption) bool { return x.through <= floor })
 	if len(l) > maxInterruptions {
+		// Merge the two lowest entries. That overcounts the messages between them, whereas dropping one would
+		// undercount.
 		l[1].times += l[0].times
 		l = slices.Delete(l, 0, 1)
 	}

@@ -93,7 +93,8 @@ func (m *Machine) reset() {
 	m.filteredTopics = model.PatternMap[[]*topic]{}
 	m.partRefs = make(map[uint64]int)
 	m.topicsByID = make(map[uint64]*topic)
-	m.cursors, m.retainers = make(map[uint64]*cursor), nil
+	m.cursors = make(map[uint64]*cursor)
+	m.retainers = nil
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
 	m.Expiries.reset()
@@ -122,6 +123,7 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	result := &Result{Index: e.Index, Time: e.Time}
 	if err := m.decoder.decode(&m.command, e.Data, m.intern); err != nil {
 		if errors.Is(err, pb.ErrNewer) {
+			// Newer replicas apply the command, so skipping it would make this one diverge.
 			m.config.Fatal("cannot apply a shard's command", err)
 			panic("shard: Fatal returned")
 		}
@@ -158,6 +160,7 @@ func (m *Machine) Applied(index uint64) {
 
 // internAddress converts b to a string. It does not allocate if the address has an unfiltered topic.
 func (m *Machine) internAddress(b []byte) string {
+	// This needs no lock, because it runs on the only goroutine that changes m.topics.
 	if t, ok := m.topics[View{Address: string(b)}]; ok {
 		return t.view.Address
 	}

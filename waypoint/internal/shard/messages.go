@@ -31,6 +31,7 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 		return Message{}, err
 	}
 	if r.after.Bytes-r.tail.size < Size(int(pointer.Length)).WithAddress(r.address).Bytes {
+		// The totals cannot include this message, so the subtraction below would underflow.
 		return Message{}, recordError(codec.ErrRange)
 	}
 	size := Size(int(pointer.Length) + int(r.tail.size)).WithAddress(r.address)
@@ -53,6 +54,7 @@ func (m *Machine) MessagesAt(topic uint64, seqs []uint64) ([]Message, error) {
 			break
 		}
 		if !bytes.Equal(it.Key(), key) {
+			// The message is deleted, and the iterator has stopped at a later one.
 			continue
 		}
 		message, err := messageOf(it)
@@ -110,6 +112,7 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 	m.mu.RUnlock()
 	first, found, err := m.firstAfter(topic, floor)
 	if found {
+		// The read also tightens the max-age deadline, which saves the tracker a read of its own.
 		m.Expiries.observeOldest(c, floor, first.Time)
 	}
 	return first, found, err
@@ -168,7 +171,9 @@ func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
 		m.mu.Unlock()
 		return nil, storage.ErrNotFound
 	}
-	topic, floor, through := c.topic.id, c.floor.Seq, uint64(math.MaxUint64)
+	topic := c.topic.id
+	floor := c.floor.Seq
+	through := uint64(math.MaxUint64)
 	if c.suspension.cause != 0 {
 		through = c.suspension.at.Seq
 	}
@@ -219,6 +224,7 @@ func (w *Iterator) Next() bool {
 		if !ok || settled.Through < w.message.Seq {
 			return true
 		}
+		// The message is settled. Skip its whole range with one seek.
 		valid = w.it.SeekGE(appendKey(nil, keyMessage, w.topic, settled.Through+1))
 	}
 	return false

@@ -152,12 +152,15 @@ func (m *Machine) tailOf(topic, seq uint64) (partsRef, bool) {
 // first one precede offset. The result is valid only if closing the iterator succeeds.
 func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer, skip uint64, err error) {
 	end := offset
+	// A record's key has the offset of its first byte, so the last key at or before offset has the first byte to read.
 	for ok := it.SeekLT(appendKeyAfter(nil, keyPart, id, offset)); ok; ok = it.Next() {
 		_, _, at, _ := parseKey(it.Key())
 		p, _, err := storage.CutPointer(it.Value())
 		if len(pointers) == 0 {
-			skip, end = offset-at, at
+			skip = offset - at
+			end = at
 		}
+		// Each record must start where the previous one ends, and the first must contain offset.
 		if err != nil || at != end || at+uint64(p.Length) <= offset {
 			return nil, 0, fmt.Errorf("%w: parts %d: no record for offset %d", storage.ErrCorrupt, id, max(end, offset))
 		}
@@ -176,7 +179,10 @@ func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer,
 // the references that it finds to ids.
 func (l partsList) check(ids, refs map[uint64]int, last counters) error {
 	for i, x := range l {
-		if ids[x.id] >= max(refs[x.id], 1) || x.id == 0 || x.id > last.seq || x.size == 0 || (i > 0 && l[i-1].number >= x.number) {
+		tooManyRefs := ids[x.id] >= max(refs[x.id], 1)
+		validID := x.id != 0 && x.id <= last.seq
+		outOfOrder := i > 0 && l[i-1].number >= x.number
+		if tooManyRefs || !validID || x.size == 0 || outOfOrder {
 			return fmt.Errorf("upload or tail %d (parts %d, %d bytes) is empty, out of order or wrongly shared", x.number, x.id, x.size)
 		}
 		ids[x.id]++

@@ -163,7 +163,9 @@ func (c *cursor) describe() Cursor {
 		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID, ReplayEnd: c.seeks.lastHead, Definition: c.definition,
 		SeekAdjusted: c.seeks.adjusted}
 	d.DiskBytes = c.diskBytes()
+	// The cursor counts the missed messages only when it resumes, but they are lost already.
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
+	// These messages were meant for another subscription, so they are no loss to this one.
 	d.ByCause[model.CauseElsewhere] = Totals{}
 	for _, t := range d.ByCause {
 		d.Dropped = d.Dropped.Add(t)

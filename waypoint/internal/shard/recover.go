@@ -37,7 +37,9 @@ func (ac *applyContext) recover(x *Recover) {
 		return
 	}
 	// Subscribers and the keys of dead letters identify a message by its seq, and transactions name their stream.
-	m.last.recovery, m.last.seq, m.last.stream = x.Id, x.Id, x.Id
+	m.last.recovery = x.Id
+	m.last.seq = x.Id
+	m.last.stream = x.Id
 
 	// A router that continued its stream would take the numbers of lost publishes for committed ones. Without the stream
 	// it reports them as unknown. The stream's uploads and undecided transactions end with it.
@@ -46,13 +48,17 @@ func (ac *applyContext) recover(x *Recover) {
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
 		c := m.cursors[sub]
 		if c.retains() {
+			// A history has no subscriber, and therefore no gap and no deliveries.
 			continue
 		}
 		c.gap.version = max(c.gap.version+1, x.Id) // an edge may remember versions of the lost history
 		c.unknownGap = unknownGap{c.gap.version, model.Cause(x.Cause)}
-		c.gen, c.holders = max(c.gen, x.Id), nil
+		// Links of the lost history may have higher generations than the cursor remembers. They must not attach again.
+		c.gen = max(c.gen, x.Id)
+		c.holders = nil
+		// Any message in the backlog may have been delivered, so its next delivery counts as a redelivery (G4).
 		c.highWaterMark = max(c.highWaterMark, c.topic.head.Seq)
-		c.interruptions = c.interruptions.add(c.topic.head.Seq, c.floor.Seq) // G4
+		c.interruptions = c.interruptions.add(c.topic.head.Seq, c.floor.Seq)
 		ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
 	}
 }

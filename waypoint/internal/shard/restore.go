@@ -76,10 +76,12 @@ func (r *restorer) run() error {
 			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
 		if t.prependedAt.Seq > t.head.Seq {
+			// Every stored message was prepended, and the head lies beyond the last of them.
 			t.head = t.prependedAt
 		}
 		t.lastExpiring = t.head.Seq // any stored message may expire
 	}
+	// A cursor's keys in the heaps depend on its progress, status and suspension and on the head, so this comes last.
 	for _, c := range r.cursors {
 		c.topic.addCursor(c)
 		m.Expiries.restart(c, 0)
@@ -149,6 +151,7 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 
 func (r *restorer) holes(t *topic, page uint64, value []byte) error {
 	last, err := t.holes.restore(page, value)
+	// The pages arrive in order, so this leaves the head at the last hole. run advances it if a message follows.
 	t.head = last.end()
 	return err
 }
@@ -157,6 +160,7 @@ func (r *restorer) tail(t *topic, seq uint64, value []byte) error {
 	var record pb.ShardPartsRecord
 	err := unmarshalRecord(value, &record)
 	t.tails = append(t.tails, partsEntry{seq, partsRef{record.Id, record.Bytes}})
+	// Reference counts are not stored. The Machine keeps only those of shared tails.
 	if r.partRefs[record.Id]++; r.partRefs[record.Id] > 1 {
 		r.m.partRefs[record.Id] = r.partRefs[record.Id]
 	}

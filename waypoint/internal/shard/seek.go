@@ -51,6 +51,7 @@ func (m *Machine) PositionAt(topic, seq uint64) (Position, error) {
 	case !found:
 		return t.Head, err
 	case seq < t.Contiguous:
+		// A hole may lie between seq and the next message. The message's totals are then valid only just before it.
 		return Position{Seq: next.Seq - 1, Totals: next.Before}, err
 	default:
 		return Position{Seq: seq, Totals: next.Before}, err
@@ -78,14 +79,20 @@ func (c *cursor) skipped(to Position) ([]Range, bool) {
 	if c.retains() && to.Totals.Messages > c.floor.Totals.Messages {
 		return nil, false // a history only inherits, and has no gap for what it would skip
 	}
-	if !t.head.follows(to) || !to.follows(t.trimmed) || to.Seq < t.contiguousAfter() ||
-		(to.Totals == t.head.Totals && to.Seq != t.head.Seq) {
+	// Every message after the target enters the backlog, so the topic must still store all of them.
+	if !t.head.follows(to) || !to.follows(t.trimmed) || to.Seq < t.contiguousAfter() {
 		return nil, false
 	}
+	// The target becomes the floor, and the floor of an empty backlog must be exactly the head.
+	if to.Totals == t.head.Totals && to.Seq != t.head.Seq {
+		return nil, false
+	}
+	// A seek past a suspension drops the range from the suspension to the target, so that range must be valid.
 	if end := c.end(); to.Totals.Messages > end.Totals.Messages && !to.follows(end) {
 		return nil, false
 	}
 	if to.Totals.Messages <= c.floor.Totals.Messages {
+		// The cursor moves backward or stays, which skips nothing.
 		return nil, true
 	}
 	if !to.follows(c.floor) {
@@ -109,17 +116,22 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		ac.m.inheritCoverage(c)
 	}
 	c.gap.rewind(x.To.Seq)
+	// The counters restart. The high-water mark never falls here, because earlier deliveries may have been seen (G4).
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
 	c.settledTotals = x.To.Totals
+	// Each drop moves the start back by its size, which preserves acknowledged + dropped + backlog = received.
 	drop := func(r Range, cause model.Cause) {
-		c.dropped[cause], c.start.Totals = c.dropped[cause].Add(r.Totals()), c.start.Totals.Sub(r.Totals())
+		c.dropped[cause] = c.dropped[cause].Add(r.Totals())
+		c.start.Totals = c.start.Totals.Sub(r.Totals())
 		c.gap.add(ac.result.Index, c.topic.id, r, cause)
 	}
 	for _, r := range skipped {
 		drop(r, model.CauseSeek)
 	}
 	if s := c.suspension; s.cause != 0 {
+		// A seek ends the suspension. The missed messages before the target keep the suspension's cause, and those
+		// after it enter the backlog.
 		if x.To.Totals.Messages > s.at.Totals.Messages {
 			drop(Range{From: s.at.Seq + 1, Through: x.To.Seq, Before: s.at.Totals, After: x.To.Totals}, s.cause)
 		}
@@ -128,18 +140,23 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	}
 	ac.rangesOf(c).clear()
 
-	c.seeks.count, c.seeks.lastID, c.seeks.lastHead = c.seeks.count+1, x.ID, c.topic.head.Seq
+	c.seeks.count++
+	c.seeks.lastID = x.ID
+	c.seeks.lastHead = c.topic.head.Seq
 	c.seeks.adjusted = x.Adjusted
 	if x.GapCause != 0 && !c.retains() {
+		// The history has dropped some of the requested messages, and their number is unknown.
 		c.gap.version++
 		c.unknownGap = unknownGap{c.gap.version, x.GapCause}
 	}
 	if x.Delivered != 0 {
+		// The floor argument is 0, because a later seek may return to messages below the current floor.
 		c.seeks.rewinds = c.seeks.rewinds.add(x.Delivered, 0)
 	}
 	ac.restartFailed(c)
 	c.topic.firstStart = min(c.topic.firstStart, c.start.Seq)
 	c.topic.updateHeaps(c)
+	// The age of the new backlog is unknown. A bound of 0 is safe, and the tracker corrects it with a read.
 	ac.m.Expiries.setOldestBound(c, 0)
 	ac.m.Expiries.frontMoved(c)
 }

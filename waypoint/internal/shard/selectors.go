@@ -90,6 +90,7 @@ type target struct {
 // An entry has a nil topic if it does not store the message. It returns the number of entries that do.
 func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	ac.targets = append(ac.targets[:0], target{})
+	// DecisionStoreSelected leaves out the unfiltered topic.
 	if own := ac.m.topics[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
 		ac.targets[0].topic = own
 		n++
@@ -103,9 +104,12 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 		if k.topic != nil && k.topic.id > last && k.topic.selects(p.Address) {
 			last = k.topic.id
 		} else {
+			// The topic has been deleted, or the entry is invalid. It keeps its slot, so that the results line up with
+			// p.FilteredTopics.
 			k.topic = nil
 		}
-		if ac.targets = append(ac.targets, k); k.topic != nil {
+		ac.targets = append(ac.targets, k)
+		if k.topic != nil {
 			n++
 		}
 	}
@@ -144,8 +148,10 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 func (ac *applyContext) releaseParts(id uint64) {
 	switch n := ac.m.partRefs[id]; n {
 	case 0:
+		// A tail without an entry has exactly one reference.
 		ac.deleteParts(id)
 	case 2:
+		// One reference remains, which needs no entry.
 		delete(ac.m.partRefs, id)
 	default:
 		ac.m.partRefs[id] = n - 1

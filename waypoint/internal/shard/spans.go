@@ -34,10 +34,13 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	if s.len() == 0 {
 		return appendPiece(buf, r), true // the usual case: everything is settled in order
 	}
+	// Walk the spans that overlap r, and cut r from the front. Every bound of a span is checked against r with follows,
+	// because a piece with wrong totals would corrupt the counters permanently.
 	start := len(buf)
 	first := r.From
 	if previous, ok := s.atOrBefore(r.From); ok {
 		if previous.Through >= r.From {
+			// r starts inside this span, so the walk must include it.
 			first = previous.From
 		} else if !r.begin().follows(previous.end()) {
 			return buf, false
@@ -45,12 +48,14 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	}
 	for e := range s.from(first) {
 		if e.From > r.Through {
+			// This span and all later ones lie beyond r.
 			if !e.begin().follows(r.end()) {
 				return buf[:start], false
 			}
 			break
 		}
 		if e.From > r.From {
+			// The part of r before this span is not in s.
 			if !e.begin().follows(r.begin()) {
 				return buf[:start], false
 			}
@@ -59,6 +64,7 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 			return buf[:start], false
 		}
 		if e.Through >= r.Through {
+			// The span covers the rest of r.
 			if !e.end().follows(r.end()) {
 				return buf[:start], false
 			}

@@ -102,6 +102,7 @@ func (w spanWriter) clear() {
 // touch marks the page of the range that starts at from as dirty.
 func (w spanWriter) touch(from uint64) {
 	page := spanPage{w.spans, w.kind, w.owner, from - from%spanPageSeqs}
+	// Consecutive changes usually hit the same page. writeSpanPages removes the other duplicates.
 	if n := len(w.ac.spanPages); n == 0 || w.ac.spanPages[n-1] != page {
 		w.ac.spanPages = append(w.ac.spanPages, page)
 	}

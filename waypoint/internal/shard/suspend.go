@@ -39,6 +39,8 @@ func (c *cursor) clip(r *Range) bool {
 	case r.From > end.Seq:
 		return false
 	}
+	// A range that ends with the last received message is extended to the suspension. The floor of an empty backlog
+	// must be exactly there.
 	if r.Through > end.Seq || r.After == end.Totals {
 		r.Through, r.After = end.Seq, end.Totals
 	}
@@ -61,7 +63,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	if c == nil || c.suspension.cause != 0 {
 		return
 	}
-	head, last := c.topic.head, c.floor
+	head := c.topic.head
+	last := c.floor // the end of the last settled message, which the suspension must not precede
 	if r, ok := c.ranges.last(); ok {
 		last = r.end()
 	}
@@ -72,13 +75,16 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	case head.Totals:
 		x.At.Seq = head.Seq
 	}
-	if x.Cause == 0 || !head.follows(x.At) || !x.At.follows(last) || !ac.matchesProjection(c.topic, x.At.Seq, x.At.Totals) {
+	inBounds := head.follows(x.At) && x.At.follows(last)
+	// The position may lie among the messages of this command, so the leader may have projected it; see evict.
+	if x.Cause == 0 || !inBounds || !ac.matchesProjection(c.topic, x.At.Seq, x.At.Totals) {
 		ac.fault("SuspendCursor", item, x.Sub, "invalid cause or position")
 		return
 	}
 	c.suspension = suspension{at: x.At, cause: x.Cause, time: ac.m.time}
 	c.recordLoss(ac.m.time)
 	ac.touch(c, dirtyLoss)
+	// The messages after the suspension have left the backlog.
 	ac.pruneFailed(c, x.At.Seq+1, math.MaxUint64)
 	c.topic.updateHeaps(c)
 	ac.m.Expiries.frontMoved(c)
@@ -92,10 +98,13 @@ func (ac *applyContext) resumeCursor(item int, sub uint64) {
 	}
 	x := c.afterSuspension(Range{From: c.suspension.at.Seq + 1, Through: c.topic.head.Seq,
 		Before: c.suspension.at.Totals, After: c.topic.head.Totals})
-	cause, since := c.suspension.cause, ac.m.time
+	cause := c.suspension.cause
+	// since bounds the age of the backlog after the resume. Without a backlog, only future messages will be in it.
+	since := ac.m.time
 	if !c.needsNothing() {
 		since = ac.m.Expiries.oldestBound(c)
 	}
+	// The suspension must end first, because settle ignores the messages after it.
 	c.suspension = suspension{}
 	ac.touch(c, dirtyLoss)
 	ac.settle("ResumeCursor", item, sub, []Range{x}, cause)
@@ -105,6 +114,7 @@ func (ac *applyContext) resumeCursor(item int, sub uint64) {
 // recordLoss records the time of the cursor's first loss to a limit.
 func (c *cursor) recordLoss(time int64) {
 	if c.lostSince == 0 {
+		// Zero means that there was no loss.
 		c.lostSince = max(time, 1)
 		c.dirty |= dirtyLoss
 	}

@@ -24,6 +24,7 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 		return found, 0
 	}
 	if s.at.Seq <= t.trimmed.Seq {
+		// The sweep is new, or a Trim has overtaken it since the last call.
 		s.at = t.trimmed
 	}
 	for steps < maxSteps {
@@ -47,6 +48,7 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 func (t *topic) storedAfter(pos Position) Range {
 	hole, ok := t.holes.next(pos.Seq + 1)
 	if ok && hole.Before.Messages <= pos.Totals.Messages {
+		// No stored message lies between pos and this hole, so the range starts after the hole.
 		pos = hole.end()
 		hole, ok = t.holes.atOrAfter(hole.From + 1)
 	}

@@ -68,6 +68,7 @@ func (t *topic) updateFirstStart() {
 	first := ^uint64(0)
 	for _, c := range t.cursors {
 		if first = min(first, c.start.Seq); first == t.firstStart {
+			// Another cursor starts at the same seq, and none starts earlier.
 			return
 		}
 	}
@@ -81,6 +82,7 @@ func (t *topic) find(sub uint64) (int, bool) {
 // updateHeaps repositions c in the topic's heaps after its progress or limits have changed.
 func (t *topic) updateHeaps(c *cursor) {
 	if c.needsNothing() {
+		// Its floor does not advance while it is suspended, and must not hold back trimming.
 		t.heaps[byFloor].remove(c)
 	} else {
 		t.heaps[byFloor].set(c, c.floor.Seq)
@@ -92,11 +94,13 @@ func (t *topic) updateHeaps(c *cursor) {
 // setThreshold keys c by the topic total above which it exceeds a limit: its settled total plus the limit.
 func (t *topic) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 	if limit == 0 || c.suspension.cause != 0 {
+		// No publish can push the cursor over this limit.
 		t.heaps[o].remove(c)
 		return
 	}
 	at := settled + limit
 	if at < settled {
+		// The sum has overflowed, so the limit can never be reached.
 		at = ^uint64(0)
 	}
 	t.heaps[o].set(c, at)

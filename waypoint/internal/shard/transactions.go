@@ -68,7 +68,8 @@ type TransactionTable struct {
 }
 
 func (t *TransactionTable) reset() {
-	t.prepared, t.decisions = map[TransactionID]PreparedPart{}, map[TransactionID]*pb.ShardDecisionRecord{}
+	t.prepared = map[TransactionID]PreparedPart{}
+	t.decisions = map[TransactionID]*pb.ShardDecisionRecord{}
 }
 
 // Usage returns the numbers of prepared parts and of decisions.
@@ -123,6 +124,7 @@ func (t *TransactionTable) mayRecord(s *publishStream, x *Transaction) bool {
 	_, prepared := t.prepared[id]
 	switch {
 	case id.Router != s.owner.router:
+		// A router may record only its own transactions.
 		return false
 	case x.Step == pb.ShardTransaction_PREPARE:
 		return !prepared
@@ -153,8 +155,10 @@ func LateRefusal() *pb.Refusal {
 func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishResult {
 	t, x := &ac.m.Transactions, p.Transaction
 	prepare := x.Step == pb.ShardTransaction_PREPARE
+	// A transaction within one shard commits at once and leaves no record.
+	needsRecord := prepare || len(x.Participants) > 0
 	switch {
-	case (prepare || len(x.Participants) > 0) && !t.mayRecord(s, x):
+	case needsRecord && !t.mayRecord(s, x):
 		return ac.refuse(s, p.Number, LateRefusal())
 	case !s.uploads.hasAll(x.Uploads):
 		return ac.refuse(s, p.Number, LateRefusal()) // the router no longer waits for the part, and has aborted its uploads
@@ -162,6 +166,7 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 		ac.prepare(s, p)
 		return PublishResult{Status: StatusTransaction}
 	case len(x.Participants) > 0:
+		// This shard is the decider. The record tells the prepared participants that the transaction has committed.
 		record := &pb.ShardDecisionRecord{MinVersion: pb.BaseVersion, Id: x.Id, Participants: x.Participants, User: x.User}
 		t.decisions[TransactionIDFromProto(x.Id)] = record
 		ac.setProto(record, keyDecision, x.Id.Stream, x.Id.Number)
@@ -198,6 +203,7 @@ func (ac *applyContext) storeFromPart(p *StreamPublish) (out PublishResult, stor
 	}
 	out, stored = ac.store(p, tail)
 	if stored && hasTail {
+		// The message owns the tail now, so endPart must not delete it.
 		ac.partTails = slices.Delete(ac.partTails, i, i+1)
 	}
 	return out, stored
@@ -213,8 +219,10 @@ func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
 				return ac.commit(part.Transaction, part.tails())
 			}
 		}
+		// No prepared part is left to commit. ac.committing stays false, so the publishes that follow are not stored.
 		return PublishResult{Status: StatusRepeated}
 	case !ac.committing:
+		// The part of this publish was refused or ignored, and a part is applied as a whole or not at all.
 		return PublishResult{Status: StatusUnknownStream}
 	case p.Decision == DecisionDuplicate:
 		return PublishResult{Status: StatusDuplicate}
@@ -238,7 +246,9 @@ func (ac *applyContext) commit(x *Transaction, tails partsList) PublishResult {
 		if len(s.Annotations) > 0 {
 			ac.annotate(&Annotate{Sub: s.Sub, Seq: s.Seq, Annotations: s.Annotations})
 		}
-		if i+1 == len(x.Settlements) || x.Settlements[i+1].Sub != s.Sub {
+		// Consecutive acknowledgements of one subscription are merged into ranges and settled together.
+		lastOfSub := i+1 == len(x.Settlements) || x.Settlements[i+1].Sub != s.Sub
+		if lastOfSub {
 			ac.settle("Transaction", i, s.Sub, acked, 0)
 			acked = acked[:0]
 		}
