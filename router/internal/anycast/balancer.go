@@ -109,6 +109,7 @@ func (q *backlog) pop() {
 	if q.head++; q.head == len(q.list) {
 		q.list, q.head = q.list[:0], 0
 	} else if q.head > 256 && q.head > len(q.list)/2 {
+		// Most of the slice is dead space. Compacting only then keeps the cost per pop constant.
 		q.list, q.head = append(q.list[:0], q.list[q.head:]...), 0
 	}
 }
@@ -121,6 +122,7 @@ func (q *backlog) putBack(d *forward.Delivery) {
 		g.since = q.list[i].since // it has waited at least as long as its successor
 	}
 	if i == q.head && i > 0 {
+		// The delivery is the oldest and there is room before the head, so nothing has to move.
 		q.head--
 		q.list[q.head] = g
 		return
@@ -139,6 +141,7 @@ func (bl *balancer) Offer(d *forward.Delivery, b *endpoint.Batch) {
 		bl.mu.Unlock()
 		d.Undeliverable(b)
 	case bl.waiting.len() == 0 && bl.sendLocked(d, false, b):
+		// The message is sent at once only if none is waiting, so it cannot overtake an older one.
 		bl.mu.Unlock()
 		d.Distributed(b)
 	case !d.MayWait():
@@ -157,6 +160,7 @@ func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.
 	for {
 		taker, again := bl.trySitesLocked(bl.sitesLocked(localOnly), d, b)
 		if again {
+			// The ready set has shrunk, so the candidates are chosen again. Each round removes one, so this ends.
 			continue
 		}
 		if taker == nil {
@@ -175,6 +179,7 @@ func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.
 // trySitesLocked is one attempt of sendLocked. It returns the site that took the message, if any. again reports that a
 // candidate has left the ready set.
 func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoint.Batch) (taker *site, again bool) {
+	// Each pass tries the candidates with one score, and finds the next higher score on the way.
 	for score := 0; ; {
 		awaiting := false // a router with this score may still grant credit
 		nextScore := -1   // the next higher score
@@ -182,6 +187,7 @@ func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoin
 			for q, location := range bl.candidatesLocked(sites[i]) {
 				switch n := bl.scoreLocked(q, location); {
 				case n < score:
+					// An earlier pass has tried this candidate.
 				case n > score:
 					if nextScore < 0 || n < nextScore {
 						nextScore = n
@@ -189,6 +195,7 @@ func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoin
 				case bl.trySendLocked(q, d, b):
 					return &sites[i], false
 				case !q.Remote():
+					// trySendLocked has removed q from the ready set, which invalidates the iteration.
 					return nil, true
 				default:
 					awaiting = awaiting || bl.awaitingGrantLocked(q)
@@ -196,6 +203,7 @@ func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoin
 			}
 		}
 		if nextScore < 0 || awaiting {
+			// No candidate is left, or the message waits for the nearer router instead of going farther.
 			return nil, false
 		}
 		score = nextScore
@@ -217,6 +225,7 @@ func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *
 	targets := bl.address.Targets()
 	switch {
 	case !q.Remote() && targets.LocalYields:
+		// This router is leaving, and another one has consumers.
 		bl.ready.remove(q)
 		return false
 	case q.Remote() && !slices.Contains(targets.Peers(), q):
@@ -231,9 +240,11 @@ func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *
 	}
 	sent, unsettled := q.TrySend(d, b)
 	if !unsettled {
+		// No outcome will follow, because the copy was not sent or was sent settled.
 		bl.finishLocked(q, d)
 	}
 	if !sent && q.Remote() {
+		// The link refused the copy, so it has used none of the other router's credit.
 		bl.remotes[q].credit++
 	} else if !sent {
 		bl.ready.remove(q)
@@ -274,6 +285,7 @@ func (bl *balancer) feed(q *forward.SendQueue, enters bool, b *endpoint.Batch) (
 			bl.ready.add(q)
 		}
 		if !q.Remote() {
+			// Routers with older messages get the consumer's credit before the local backlog does.
 			bl.grantLocked()
 		}
 		if bl.waiting.len() == 0 {
@@ -281,6 +293,7 @@ func (bl *balancer) feed(q *forward.SendQueue, enters bool, b *endpoint.Batch) (
 			return false
 		}
 		d := bl.waiting.first().d
+		// If all local credit is reserved for other routers, q has not refused anything, and so does not count as full.
 		reserved := !q.Remote() && bl.allReservedLocked()
 		if reserved || bl.preferNearerLocked(q) || !bl.trySendLocked(q, d, b) {
 			bl.mu.Unlock()
@@ -314,6 +327,7 @@ func (bl *balancer) dispatch() bool {
 	if !bl.address.HasConsumers() {
 		bl.releaseWaiting()
 	}
+	// A consumer that refuses a message leaves the ready set, so this loop ends.
 	for q := bl.anyReady(); q != nil; q = bl.anyReady() {
 		if full := bl.feed(q, false, nil); !full {
 			break // the other consumers would get nothing either
@@ -385,6 +399,7 @@ func (bl *balancer) Discard(d *forward.Delivery, b *endpoint.Batch) {
 	q := &bl.waiting
 	i := slices.IndexFunc(q.list[q.head:], func(g waitingMessage) bool { return g.d == d })
 	if i >= 0 {
+		// Move it to the front, keeping the order of the others, so that pop ends its charge.
 		discarded := q.list[q.head+i]
 		copy(q.list[q.head+1:], q.list[q.head:q.head+i])
 		*q.first() = discarded

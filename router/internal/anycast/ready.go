@@ -84,6 +84,7 @@ func (bl *balancer) ConsumerLeft(q *forward.SendQueue) {
 func (bl *balancer) sitesLocked(localOnly bool) []site {
 	bl.refillLocked()
 	sites := bl.sites[:0]
+	// Reserved credit is closed to local publishers, but a message from another router may use it.
 	if localOnly || !bl.allReservedLocked() {
 		sites = append(sites, site{location: forward.Location{Consumers: max(len(bl.ready.list), 1)}})
 	}

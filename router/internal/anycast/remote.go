@@ -52,6 +52,7 @@ func (bl *balancer) awaitingGrantLocked(q *forward.SendQueue) bool {
 	if bl.balanced || remote == nil || remote.full {
 		return false
 	}
+	// A router that leaves a request unanswered for nearTimeout counts as full until its next grant.
 	remote.full = !remote.requestedAt.IsZero() && time.Since(remote.requestedAt) >= bl.group.nearTimeout
 	return !remote.full
 }
@@ -93,8 +94,12 @@ func (bl *balancer) mayLendLocked(q *forward.SendQueue) bool {
 	}
 	switch {
 	case remote.awaitLoans:
+		// An earlier message may still come back, and this one would overtake it.
 		return false
-	case remote.credit > 0 || (remote.requestedAt.IsZero() && remote.lent == 0):
+	case remote.credit > 0:
+		return true
+	case remote.requestedAt.IsZero() && remote.lent == 0:
+		// Nothing is outstanding, so one message goes as a probe. That saves the round trip of a request.
 		return true
 	}
 	bl.requestCreditLocked(q, remote)
@@ -106,11 +111,13 @@ func (bl *balancer) requestCreditLocked(q *forward.SendQueue, remote *remoteStat
 	if !remote.requestedAt.IsZero() && now.Sub(remote.requestedAt) < requestInterval {
 		return
 	}
+	// The message that is being offered may not be in the backlog yet, and a count of 0 would cancel the request.
 	s := CreditRequest{Waiting: max(bl.waiting.len(), 1)}
 	if bl.waiting.len() > 0 {
 		s.Age = now.Sub(bl.waiting.first().since).Milliseconds()
 	}
-	remote.requestedAt, remote.requested = now, s.Waiting
+	remote.requestedAt = now
+	remote.requested = s.Waiting
 	bl.group.peers.RequestCredit(q.Node, bl.address.Name, s)
 }
 
@@ -139,6 +146,7 @@ func (bl *balancer) endLoanLocked(q *forward.SendQueue, d *forward.Delivery) (wa
 		return true
 	}
 	remote.lent--
+	// The end of the last loan unblocks a grant that arrived during the loans.
 	wait = !remote.awaitLoans || remote.lent > 0
 	remote.awaitLoans = remote.awaitLoans && remote.lent > 0
 	return wait
@@ -170,7 +178,9 @@ func (bl *balancer) TakeBack(q *forward.SendQueue, d *forward.Delivery) bool {
 	d.AddPending()
 	bl.waiting.putBack(d)
 	if remote := bl.remotes[q]; remote != nil {
-		remote.credit, remote.full = 0, true
+		// That router's consumers can take nothing now, so any remaining credit is stale.
+		remote.credit = 0
+		remote.full = true
 		bl.requestCreditLocked(q, remote)
 	}
 	return true
@@ -184,12 +194,18 @@ func (bl *balancer) HandleGrant(q *forward.SendQueue, credit int) {
 		bl.mu.Unlock()
 		return // this balancer has requested none
 	}
-	wanted := min(remote.requested, credit)
-	remote.credit, remote.requestedAt, remote.requested, remote.awaitLoans, remote.full = credit, time.Time{}, 0, remote.lent > 0, false
+	wanted := min(remote.requested, credit) // what the other router has reserved
+	// A grant replaces any earlier credit, and answers the outstanding request.
+	remote.credit = credit
+	remote.requestedAt = time.Time{}
+	remote.requested = 0
+	remote.awaitLoans = remote.lent > 0
+	remote.full = false
 	bl.mu.Unlock()
 	bl.Credit(q, nil)
 	bl.mu.Lock()
-	unused := credit-remote.credit < wanted && bl.waiting.len() == 0
+	used := credit - remote.credit
+	unused := used < wanted && bl.waiting.len() == 0
 	bl.mu.Unlock()
 	if unused { // other consumers took the rest, so cancel the reservation
 		bl.group.peers.RequestCredit(q.Node, bl.address.Name, CreditRequest{})
@@ -204,7 +220,10 @@ func (bl *balancer) pruneLocked() {
 		if slices.Contains(queues, q) {
 			continue
 		}
-		remote.credit, remote.requestedAt, remote.awaitLoans = 0, time.Time{}, false
+		remote.credit = 0
+		remote.requestedAt = time.Time{}
+		remote.awaitLoans = false
+		// The state stays while messages are lent, because it counts them.
 		if remote.lent == 0 {
 			delete(bl.remotes, q)
 		}
@@ -216,7 +235,10 @@ func (bl *balancer) OfferRemote(node string, d *forward.Delivery, b *endpoint.Ba
 	d.Assign(bl)
 	bl.mu.Lock()
 	sent := bl.sendLocked(d, true, b)
-	p, last := bl.reservations[node], false
+	// The message uses one copy of its router's reservation, even if it is sent back. Without a reservation the count
+	// becomes negative, and nothing is stored.
+	p := bl.reservations[node]
+	last := false
 	if p.copies--; p.copies > 0 {
 		bl.reservations[node] = p
 	} else if p.copies == 0 {
@@ -231,6 +253,7 @@ func (bl *balancer) OfferRemote(node string, d *forward.Delivery, b *endpoint.Ba
 		d.SendBack(b)
 	}
 	if last {
+		// The reservation has ended, and may have held up local messages or drains.
 		bl.dispatch()
 	}
 }
@@ -250,6 +273,7 @@ func (bl *balancer) HandleRequest(node string, request CreditRequest) {
 	}
 	bl.mu.Unlock()
 	if reserved {
+		// The credit of the old reservation may now be free for local messages and drains.
 		bl.dispatch()
 	}
 }
@@ -266,6 +290,7 @@ func (bl *balancer) grantLocked() {
 		}
 		s := bl.requests[first]
 		if bl.waiting.len() > 0 && bl.waiting.first().since.Before(s.since) {
+			// A local message is the oldest, so it gets the credit first.
 			return
 		}
 		free := bl.freeLocked()
@@ -273,6 +298,7 @@ func (bl *balancer) grantLocked() {
 			return
 		}
 		delete(bl.requests, first)
+		// The router may use all free credit, but only as much as it has messages waiting is withheld from others.
 		if bl.group.peers.GrantCredit(first, bl.address.Name, free) {
 			bl.reservations[first] = reservation{min(free, s.waiting), time.Now()}
 		}
@@ -287,6 +313,7 @@ func (bl *balancer) allReservedLocked() bool { return len(bl.reservations) > 0 &
 func (bl *balancer) freeLocked() (free int) {
 	bl.refillLocked()
 	yields := bl.address.Targets().LocalYields
+	// The loop runs backwards, because remove moves the last consumer into the freed place.
 	for i := len(bl.ready.list) - 1; i >= 0 && free < maxGrant && !yields; i-- {
 		q := bl.ready.list[i]
 		capacity := q.Capacity(maxGrant - free)
@@ -325,7 +352,8 @@ func (bl *balancer) completeDrains() {
 	bl.mu.Lock()
 	var all []*forward.SendQueue
 	if len(bl.drains) > 0 {
-		if bl.freeLocked(); len(bl.reservations) == 0 {
+		bl.freeLocked() // drops the expired reservations
+		if len(bl.reservations) == 0 {
 			all = slices.Collect(maps.Keys(bl.drains))
 			clear(bl.drains)
 		}

@@ -60,7 +60,8 @@ func (b *bridge) run(ctx context.Context) {
 		b.stats.recordError(causeConnect, fmt.Sprintf("broker %q does not exist; add it, or remove the rule", b.spec.Rule.Broker))
 		return
 	}
-	urls, current := b.spec.Broker.URLs, 0
+	urls := b.spec.Broker.URLs
+	current := 0
 	syncutil.Retry(ctx, maxRetryPause, nil, func() {
 		var failures []string // of this round; one URL's error must not hide another's
 		for len(failures) < len(urls) {
@@ -68,11 +69,15 @@ func (b *bridge) run(ctx context.Context) {
 			if ctx.Err() != nil {
 				return
 			} else if f == nil {
+				// The bridge has disconnected on purpose, and the URL is still good.
 				continue
 			}
 			b.stats.setState(Down, "")
-			current, failures = (current+1)%len(urls), append(failures, f.text)
+			current = (current + 1) % len(urls)
+			failures = append(failures, f.text)
 			if f.cause == causeLost {
+				// This URL did work, so its loss is reported at once and the round ends. The next round starts at the
+				// next URL.
 				b.stats.recordError(f.cause, f.text)
 				return
 			}
@@ -107,6 +112,7 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	nc, routerEnd := net.Pipe()
 	conns.wg.Go(func() { b.cfg.Router.Serve(routerEnd, &b.spec) })
 	cfg = b.config()
+	// The pipe is within this process, and needs no heartbeats.
 	cfg.IdleTimeout = -1
 	local := conns.open(nc, cfg, "Posthouse", r, b.routerAttach(), b.spec.Direction == model.BrokerIn)
 	if f := local.awaitAttach(ctx); f != nil {
@@ -124,6 +130,7 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 		}
 	}
 	select {
+	// The relay stops in order: messages in flight get some time for their outcomes, so that they are not sent twice.
 	case <-r.stop():
 	case <-remote.failed:
 	case <-local.failed:
@@ -162,7 +169,8 @@ func (b *bridge) name() string {
 
 func (b *bridge) config() endpoint.Config {
 	cfg := b.cfg.Limits
-	cfg.ContainerID, cfg.CloseTimeout = b.name(), closeTimeout
+	cfg.ContainerID = b.name()
+	cfg.CloseTimeout = closeTimeout
 	cfg.Properties = map[amqp.Symbol]any{"product": "Posthouse bridge"}
 	return cfg
 }
@@ -176,7 +184,8 @@ func (b *bridge) dial(ctx context.Context, url string) (nc net.Conn, cfg endpoin
 	}
 	host, _, _ := net.SplitHostPort(address)
 	cfg = b.config()
-	cfg.Hostname, cfg.IdleTimeout = cmp.Or(broker.Hostname, host), idleTimeout
+	cfg.Hostname = cmp.Or(broker.Hostname, host)
+	cfg.IdleTimeout = idleTimeout
 	cfg.SASL = &endpoint.Credentials{User: broker.User, Password: broker.Password, External: broker.Certificate != ""}
 	dialer := &net.Dialer{Timeout: dialTimeout}
 	if !secure {
@@ -251,6 +260,7 @@ func (cs *connections) open(nc net.Conn, cfg endpoint.Config, peer string, r *re
 func (cs *connections) close() {
 	for _, c := range cs.all {
 		if c.Remote() == nil {
+			// The peer has not sent its open, so waiting for its close would be pointless.
 			c.Abort()
 		} else {
 			c.Close(nil)
@@ -286,6 +296,7 @@ func (h *handler) awaitAttach(ctx context.Context) *failure {
 
 // fail reports that the link, its session or the connection has ended. err is nil if the peer gave no reason.
 func (h *handler) fail(err error) {
+	// The cause is the step that the connection had reached.
 	f := &failure{causeConnect, h.peer + ": "}
 	select {
 	case <-h.attached:
@@ -342,6 +353,7 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 // Attached passes the link to the relay.
 func (h *handler) Attached(l endpoint.Link) {
 	if l.Pending() {
+		// The peer has started a link of its own, which BaseHandler refuses.
 		h.BaseHandler.Attached(l)
 		return
 	}

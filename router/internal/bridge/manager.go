@@ -80,6 +80,8 @@ func (m *Manager) Run(ctx context.Context) {
 			k := key{spec.Rule.Name, spec.Direction}
 			b := m.running[k]
 			if b == nil || !reflect.DeepEqual(b.spec, spec) {
+				// The rule is new, or it or its broker has changed. The loop below stops the bridge that this one
+				// replaces.
 				var bridgeCtx context.Context
 				b = newBridge(&m.cfg, spec)
 				bridgeCtx, b.stop = context.WithCancel(ctx)

@@ -30,15 +30,21 @@ func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 	full := rejection.Error != nil && rejection.Error.Condition == amqp.ErrCondResourceLimitExceeded
 	switch {
 	case !spec.Rule.Stored() && !rejected:
-		d.outcome, d.pause = wire.WrapBrokerOutcome(state), true
+		// A publisher waits for the outcome. The wrapper carries the broker's released or modified to it through the
+		// routers.
+		d.outcome = wire.WrapBrokerOutcome(state)
+		d.pause = true
 	case !spec.Rule.Stored():
+		// The publisher gets the rejection. Only a full broker would refuse the next message too.
 		d.pause = full
 	case rejected && !full:
 		// The store would drop a rejected message, but RabbitMQ also rejects when a queue is full. A failed delivery leaves
 		// the decision to max-deliveries.
 		d.outcome, d.pause = amqp.Modified{DeliveryFailed: true}, true
 	default:
-		d.outcome, d.pause = amqp.Released{}, true
+		// The broker is full or has returned the message. That is no fault of the message, so it counts no failure.
+		d.outcome = amqp.Released{}
+		d.pause = true
 	}
 	return d
 }
@@ -50,6 +56,7 @@ func decideIn(state amqp.DeliveryState) decision {
 		return decision{outcome: state}
 	}
 	if err := rejection.Error; isSubscribersRejection(err) {
+		// The broker gets the application's rejection as it was sent, without the router's marker.
 		original := *err
 		original.Info = maps.Clone(err.Info)
 		delete(original.Info, wire.InfoBySubscriber)

@@ -103,6 +103,7 @@ func (r *relay) adjustWindowLocked(n int) {
 	case waiting > 1:
 		r.window = max(r.window-1, 1)
 	case waiting == 0 && r.credit < r.unsettled:
+		// The consumers keep up, and more messages are in flight than the source has credit left.
 		r.window = min(r.window+n, int(r.spec.Rule.Prefetch))
 	}
 }
@@ -124,9 +125,12 @@ func (r *relay) poll() bool {
 	wanted := r.spec.Direction == model.BrokerOut || r.cfg.Router.HasReceiver(r.spec)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.flowing = wanted; !wanted {
+	r.flowing = wanted
+	if !wanted {
 		r.lastProgress = time.Now()
 		r.stats.setState(NoConsumers, r.url)
+		// A relay without credit or messages can stay attached and wait. Otherwise it must disconnect to give them
+		// back.
 		return r.credit+r.unsettled == 0
 	}
 	r.sendReturnsLocked()
@@ -146,7 +150,8 @@ func (r *relay) poll() bool {
 		r.stats.recordError(causeRefused, fmt.Sprintf("the rule waits, because the queues and subscriptions of %q are full, "+
 			"or its receivers accept nothing; see `posthouse subscription ls`", r.spec.Rule.Address))
 	}
-	if r.parked > 0 || (r.paused != nil && r.pause > minPause) || stalled {
+	refusedRepeatedly := r.paused != nil && r.pause > minPause
+	if r.parked > 0 || refusedRepeatedly || stalled {
 		r.stats.setState(Blocked, r.url)
 	} else {
 		r.stats.setState(Active, r.url)
@@ -158,7 +163,8 @@ func (r *relay) poll() bool {
 func (r *relay) stop() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.flowing, r.stopped = false, make(chan struct{})
+	r.flowing = false
+	r.stopped = make(chan struct{})
 	if r.spec.Direction == model.BrokerOut {
 		r.source.Drain(nil) // a publisher's message must not be in flight when the connection closes
 	} else {
@@ -185,7 +191,8 @@ func (r *relay) sendReturnsLocked() {
 		}
 		r.source.Settle(o.ref, o.state, nil)
 	}
-	r.unsettled, r.returns = r.unsettled-len(r.returns), nil
+	r.unsettled -= len(r.returns)
+	r.returns = nil
 }
 
 // drained records that the source has returned its credit.
@@ -203,7 +210,8 @@ func (r *relay) close() {
 	for _, m := range r.queue {
 		m.release()
 	}
-	r.queue, r.done = nil, true
+	r.queue = nil
+	r.done = true
 	r.stats.update(func(s *Status) { s.Unsettled = 0 })
 }
 
@@ -212,6 +220,7 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	payload := d.Message.Bytes()
 	head, tail, looped := []byte(nil), payload, notLooped
 	if d.Format == 0 {
+		// Only the standard message format has annotations for the trace.
 		head, tail, looped = r.trace.forward(payload)
 	}
 	r.mu.Lock()
@@ -226,8 +235,12 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 		return
 	}
 	m.out = endpoint.Outgoing{Prefix: head, Format: d.Format, Cookie: m}
+	// The relay retains a complete message. A large one is still arriving, and a Tap passes it on from the end of its
+	// head.
 	if d.Stream == nil {
-		m.out.Message, m.out.Tail, m.queued = d.Message.Retain(), tail, len(payload)
+		m.out.Message = d.Message.Retain()
+		m.out.Tail = tail
+		m.queued = len(payload)
 	} else if m.out.Tap = d.Stream.Tap(int64(len(payload)-len(tail)), maxUnsentBytes); m.out.Tap == nil {
 		r.settleLocked(m, amqp.Released{}, b) // already aborted
 		r.advanceLocked(b)
@@ -263,6 +276,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	}
 	for len(r.queue) > 0 && r.sendFirstLocked(b) {
 	}
+	// Credit counts messages, so only the session can bound their bytes.
 	if full := r.unsentBytes > maxUnsentBytes; full != r.throttled {
 		r.throttled = full
 		r.source.Session().Throttle(full)
@@ -274,12 +288,15 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
 		capacity = min(capacity, 1+r.parked-r.unsettled)
 	}
+	// The source's credit must fit both the window and the target's credit that the queue does not need.
 	if n := min(r.window-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && mayGrant {
 		r.credit += n
 		r.source.Grant(uint32(n), b)
 	}
 	r.stats.update(func(s *Status) { s.Unsettled = r.unsettled })
-	if r.stopped != nil && r.credit == 0 && r.unsettled == len(r.returns)+r.parked {
+	// Deferred returns and parked messages wait for no outcome, so they do not hold up a stop.
+	awaitsOutcomes := r.unsettled != len(r.returns)+r.parked
+	if r.stopped != nil && r.credit == 0 && !awaitsOutcomes {
 		r.done = true
 		close(r.stopped)
 	}
@@ -292,17 +309,23 @@ func (r *relay) isShortOfMemory() bool {
 
 // sendFirstLocked sends or settles the first message of the queue. It returns false if that must wait.
 func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
-	m, err := r.queue[0], endpoint.ErrNoCredit
+	m := r.queue[0]
+	err := endpoint.ErrNoCredit // a pause counts as a lack of credit
 	if r.paused == nil {
 		_, err = r.target.Send(&m.out, b)
 	}
-	if r.stopped == nil && (errors.Is(err, endpoint.ErrNoCredit) || errors.Is(err, endpoint.ErrClosed)) {
+	// A relay that stops does not wait for the target. It releases the message below.
+	cannotSendNow := errors.Is(err, endpoint.ErrNoCredit) || errors.Is(err, endpoint.ErrClosed)
+	if r.stopped == nil && cannotSendNow {
 		return false
 	}
-	r.queue[0], r.queue = nil, r.queue[1:]
-	r.unsentBytes, m.queued = r.unsentBytes-m.queued, 0
+	r.queue[0] = nil
+	r.queue = r.queue[1:]
+	r.unsentBytes -= m.queued
+	m.queued = 0
 	switch {
 	case errors.Is(err, endpoint.ErrTooLarge):
+		// The target can never take the message, which is handled like its rejection.
 		r.refusedLocked(m, amqp.Rejected{Error: amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
 			"the message exceeds the max-message-size of %d bytes", r.target.MaxMessageSize())}, b)
 	case err != nil:
@@ -320,11 +343,16 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	m := o.Cookie.(*message)
 	switch _, accepted := o.State.(amqp.Accepted); {
 	case accepted:
-		r.pause, r.lastProgress = 0, time.Now()
+		r.pause = 0
+		r.lastProgress = time.Now()
 		r.adjustWindowLocked(1)
-		r.stats.update(func(s *Status) { s.Accepted, s.Bytes = s.Accepted+1, s.Bytes+uint64(m.size) })
+		r.stats.update(func(s *Status) {
+			s.Accepted++
+			s.Bytes += uint64(m.size)
+		})
 		r.settleLocked(m, o.State, b)
 	case o.Lost && o.State == nil && !o.Sent:
+		// The target has never seen the message, so it can be released without counting as a delivery.
 		r.settleLocked(m, amqp.Released{}, b)
 	case o.Lost && o.State == nil:
 		// The target may have it. Closing the source's connection redelivers it, with the delivery-count that says so.
@@ -349,6 +377,7 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 	if d.pause && r.spec.Direction == model.BrokerOut && r.spec.Rule.Direct() {
 		r.window = 1 // so that other brokers get the messages
 	}
+	// Refusals during a pause do not prolong it: they are for messages that were already in flight.
 	if d.pause && r.paused == nil {
 		r.pause = min(max(2*r.pause, minPause), maxPause)
 		r.paused = time.AfterFunc(r.pause, func() {
@@ -364,6 +393,7 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 		return
 	}
 	if d.resend && m.out.Message != nil {
+		// The message returns to its original place, ahead of those that were received after it.
 		i, _ := slices.BinarySearchFunc(r.queue, m.seq, func(x *message, seq uint64) int { return cmp.Compare(x.seq, seq) })
 		r.queue = slices.Insert(r.queue, i, m)
 		return
@@ -376,6 +406,7 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 	switch state.(type) {
 	case amqp.Released, amqp.Modified:
 		if r.spec.Direction == model.BrokerIn {
+			// The broker would redeliver the message at once; see deferredOutcome.
 			r.returns = append(r.returns, deferredOutcome{m.ref, state})
 			return
 		}
@@ -388,6 +419,7 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 func (r *relay) loopedLocked(m *message, kind loop, b *endpoint.Batch) {
 	r.stats.update(func(s *Status) { s.Looped++ })
 	if kind == echo {
+		// The target has had the message, so the source may discard this copy.
 		r.settleLocked(m, amqp.Accepted{}, b)
 		return
 	}
@@ -397,6 +429,8 @@ func (r *relay) loopedLocked(m *message, kind loop, b *endpoint.Batch) {
 	r.stats.recordError(causeLoop, err.Description)
 	switch {
 	case r.spec.Direction == model.BrokerIn:
+		// This is the only copy. The broker might discard it if it were rejected, and would send it again if it were
+		// released.
 		r.parked++
 	case r.spec.Rule.Queue:
 		r.settleLocked(m, amqp.Modified{UndeliverableHere: true}, b) // it stays for the queue's other consumers

@@ -96,7 +96,9 @@ func (s *stats) sample(now time.Time) {
 	if elapsed := now.Sub(s.sampled.at); elapsed >= rateWindow {
 		s.status.MessageRate = float64(s.status.Accepted-s.sampled.messages) / elapsed.Seconds()
 		s.status.ByteRate = float64(s.status.Bytes-s.sampled.bytes) / elapsed.Seconds()
-		s.sampled.at, s.sampled.messages, s.sampled.bytes = now, s.status.Accepted, s.status.Bytes
+		s.sampled.at = now
+		s.sampled.messages = s.status.Accepted
+		s.sampled.bytes = s.status.Bytes
 	}
 }
 
@@ -108,7 +110,8 @@ func (s *stats) setState(state State, url string) {
 		s.log.Info("bridge is connected", "url", url)
 	}
 	if state != s.status.State {
-		s.status.State, s.status.Since = state, time.Now()
+		s.status.State = state
+		s.status.Since = time.Now()
 	}
 	s.status.URL = url
 }
@@ -119,7 +122,9 @@ func (s *stats) recordError(cause Cause, text string) {
 	defer s.mu.Unlock()
 	now := time.Now()
 	text = strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "")
-	s.status.LastError, s.status.LastErrorTime, s.status.LastCause = text, now, cause
+	s.status.LastError = text
+	s.status.LastErrorTime = now
+	s.status.LastCause = cause
 	if now.Sub(s.logged[cause]) < logInterval {
 		return
 	}

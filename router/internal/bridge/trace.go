@@ -72,7 +72,8 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	}
 	// Posthouse stores a message whatever its header says, but brokers write only durable ones to disk (3.2.1).
 	if h, err := s.Header(); err == nil && !h.Durable && t.spec.Direction == model.BrokerOut {
-		h.Durable, edit.Header = true, &h
+		h.Durable = true
+		edit.Header = &h
 	}
 	head, err := edit.AppendHead(nil, &s)
 	if err != nil {
@@ -92,6 +93,7 @@ func (t trace) hash(s *amqp.Sections) string {
 	id, _ := raw.Value()
 	h := sha256.New()
 	fmt.Fprintf(h, "%s %q %v ", t.spec.Broker.ID, address, id)
+	// The body starts where the last of the sections before it ends.
 	start := 0
 	for x := range amqp.SectionBody {
 		start = max(start, s.Span(x).End)
@@ -111,16 +113,21 @@ func (t trace) next(entries []string, hash string) ([]string, loop) {
 		// The message has arrived, and its consumer may publish it to the same address again.
 		return slices.DeleteFunc(entries, func(e string) bool { return e == moved+hash }), notLooped
 	case in && has(copied), rule.Subscription != "" && (has(copied) || has(cameIn)):
+		// The topic's subscribers have had the message that comes back, or the broker has had the one that would go
+		// out.
 		return nil, echo
 	case in && has(cameIn) && t.router.IsTopic(t.spec):
+		// Every subscriber got the message when it first came in.
 		return nil, echo
 	case in && strings.Count(strings.Join(entries, " "), cameIn+hash) >= maxPasses:
+		// A consumer may send a message back for a retry, but this many passes indicate a loop.
 		return nil, returned
 	case in:
 		kind = cameIn
 	case rule.Subscription != "":
 		kind = copied
 	case has(moved):
+		// This bridge has moved the message to the broker before. It is the only copy, so it is no echo to discard.
 		return nil, returned
 	}
 	return append(entries[max(len(entries)-maxTraceEntries+1, 0):], kind+hash), notLooped

@@ -83,8 +83,9 @@ func (ps *partitionState) end() {
 func (ps *partitionState) update(now time.Time) bool {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
-	ps.disconnected.Store(!ps.since.IsZero() && now.Sub(ps.since) >= ps.timeout)
-	ps.expired.Store(!ps.since.IsZero() && now.Sub(ps.since) >= requestTimeout)
+	lost := !ps.since.IsZero()
+	ps.disconnected.Store(lost && now.Sub(ps.since) >= ps.timeout)
+	ps.expired.Store(lost && now.Sub(ps.since) >= requestTimeout)
 	return ps.disconnected.Load()
 }
 
@@ -99,36 +100,53 @@ var errIsolated = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
 // While the edge is disconnected, a publish to an address that may be durable waits and is then rejected. Any other
 // follows the address's policy (isolated) and the partition rules of package forward.
 func (u *Uplink) Admit(address string) store.Admission {
+	// In this function, store.Durable means only that the message is passed to Publish. It need not be stored.
 	h := u.partition.status(address)
 	if a := u.conn.Load(); a != nil && !a.quiescing.Load() {
 		switch {
 		case h.conn != a.number && u.hasLocalReceivers(address):
+			// This interior router has not said yet whether it accepts the address, and local copies cannot be taken
+			// back.
 			u.requestStatus(address)
 			return store.Admission{Kind: store.Wait, Err: errInteriorPartitioned, Timeout: requestTimeout}
 		case h.conn == a.number && h.refusal != nil:
 			return store.Admission{Kind: store.Reject, Err: h.refusal}
 		case a.partitionedAt.Load() > 0 && (h.durable || u.state.Durable(address)):
+			// The interior router will probably reject the message for lack of a quorum, so local clients get no copy
+			// yet.
 			return store.Admission{Kind: store.Durable, Partitioned: true, Err: errInteriorPartitioned, Timeout: partitionedTimeout}
 		}
 		return store.Admission{Kind: store.Durable}
 	}
-	disconnected, rejects := u.partition.disconnected.Load(), u.rejectsIsolated(address)
+	// The edge has no connection, or is about to switch to another one.
+	disconnected := u.partition.disconnected.Load()
+	rejects := u.rejectsIsolated(address)
 	switch needsInterior := u.needsInterior(address); {
 	case u.anycast.serves(address):
+		// Publish passes the message to a local consumer.
 		return store.Admission{Kind: store.Durable}
 	case needsInterior && u.partition.expired.Load():
+		// The outage has lasted for requestTimeout, so further publishes fail without waiting.
 		return store.Admission{Kind: store.Reject, Err: errDisconnected}
 	case !needsInterior && rejects && disconnected:
+		// The policy forbids delivery to local clients alone.
 		return store.Admission{Kind: store.Reject, Err: errIsolated}
 	case needsInterior || rejects:
+		// The message may still be rejected, so local clients must not get a copy.
 		return store.Admission{Kind: store.Wait, Err: errDisconnected, Timeout: requestTimeout}
 	case !disconnected && (u.hasLocalReceivers(address) || forward.TemporaryOwner(address) != ""):
+		// The edge expects a connection soon. Local clients get their copies now, and Publish queues the message for
+		// the next interior router.
 		return store.Admission{Kind: store.Durable}
 	case !disconnected:
+		// No local client needs a copy. The publish waits for a connection, or until the edge counts as disconnected.
 		return store.Admission{Kind: store.Wait}
 	case forward.TemporaryOwner(address) != "":
+		// A temporary address has no durable subscription, so there is no loss to count.
 		return store.Admission{Kind: store.Direct}
 	}
+	// The address may have a durable subscription that the edge does not know. The publish is counted if a local client
+	// gets it, and rejected otherwise.
 	return store.Admission{Kind: store.Direct, Partitioned: true, Err: errDisconnected}
 }
 
@@ -150,6 +168,7 @@ const partitionedTimeout = 10 * time.Second
 // needsInterior reports whether the edge's own clients cannot stand in for the network: the address is or may be
 // durable, or its consumers compete at the interior router.
 func (u *Uplink) needsInterior(address string) bool {
+	// Without the cluster's policies, any address but a temporary one may be a queue.
 	return u.durable(address) || u.Distribution(address) != store.Multicast ||
 		(!u.hasPolicies.Load() && forward.TemporaryOwner(address) == "")
 }
@@ -168,6 +187,7 @@ func (u *Uplink) CountPartitioned(address string) bool {
 // might reject.
 func (u *Uplink) hasLocalReceivers(address string) bool {
 	if u.fwd.Table.HasWildcardConsumers(address) {
+		// Wildcard subscribers count as local clients of every address that they match.
 		return true
 	}
 	if forward.TemporaryOwner(address) != "" || u.Distribution(address) != store.Multicast {
@@ -190,20 +210,32 @@ type timeoutResult struct {
 // timeoutResults returns the results for messages that an interior router may have received, and for those never sent.
 func (u *Uplink) timeoutResults(address string, disconnected bool) (seen, unseen timeoutResult) {
 	needsInterior := u.needsInterior(address)
-	seen = timeoutResult{store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}}, disconnected &&
-		!needsInterior, u.Distribution(address) == store.Multicast}
+	// A message that was sent may have been delivered, so it must be neither rejected nor released.
+	seen = timeoutResult{
+		Result: store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}},
+		now:    disconnected && !needsInterior,
+		count:  u.Distribution(address) == store.Multicast,
+	}
 	if u.durable(address) {
-		seen.Result, seen.count = store.Result{Kind: store.Unknown}, false
+		// It may also have been stored. A copy at a local client cannot make it accepted (G1).
+		seen.Result = store.Result{Kind: store.Unknown}
+		seen.count = false
 	}
 	switch {
 	case needsInterior:
+		// Only an interior router can take the message, so it waits for the whole requestTimeout.
 		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errDisconnected}}
 	case u.rejectsIsolated(address):
 		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, now: disconnected}
 	case forward.TemporaryOwner(address) != "":
 		unseen = timeoutResult{Result: store.Result{Kind: store.Unmatched}, now: disconnected}
 	default:
-		unseen = timeoutResult{store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected}}, disconnected, true}
+		// On an ordinary topic, the message is accepted if a local client has received it, and rejected otherwise.
+		unseen = timeoutResult{
+			Result: store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected}},
+			now:    disconnected,
+			count:  true,
+		}
 	}
 	return seen, unseen
 }

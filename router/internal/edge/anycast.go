@@ -31,7 +31,8 @@ type localDelivery struct {
 
 func newLocalAnycast(u *Uplink) *localAnycast {
 	l := &localAnycast{uplink: u}
-	l.mu.pending, l.mu.unsettled = map[string][]*pendingPublish{}, map[localDelivery]*pendingPublish{}
+	l.mu.pending = map[string][]*pendingPublish{}
+	l.mu.unsettled = map[localDelivery]*pendingPublish{}
 	return l
 }
 
@@ -64,11 +65,14 @@ func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	if disconnected {
 		for _, x := range subs {
 			source := x.request.Source
+			// attachLocally comes last, because it may answer the client's attach.
 			if x.request.Queue && l.uplink.IsAnycast(source.Address) && l.uplink.Brokered(source.Address) == "" && x.attachLocally() {
 				consumers[source.Address] = append(consumers[source.Address], x)
 			}
 		}
 	}
+	// A message that no consumer has seen is released. One whose consumer has left may have been processed, so it
+	// counts as a failed delivery. The publishers get these results after the lock is released.
 	var unseen, seen []*pendingPublish
 	l.mu.Lock()
 	l.mu.consumers = consumers
@@ -138,16 +142,20 @@ func (l *localAnycast) next() (localDelivery, *pendingPublish) {
 			if !ok {
 				continue
 			}
+			// Move the consumer to the back, so that the consumers take turns.
 			l.mu.consumers[address] = append(slices.Delete(consumers, i, i+1), x)
-			if l.mu.pending[address] = list[1:]; len(list) == 1 {
+			l.mu.pending[address] = list[1:]
+			if len(list) == 1 {
 				delete(l.mu.pending, address)
 			}
-			d, p := localDelivery{x, h}, list[0]
+			d := localDelivery{x, h}
+			p := list[0]
 			p.lent.Add(1)
 			l.mu.unsettled[d] = p
 			return d, p
 		}
 	}
+	// The flag is cleared under the same lock as the search, so wake cannot miss a new message.
 	l.mu.running = false
 	return localDelivery{}, nil
 }
@@ -156,7 +164,9 @@ func (l *localAnycast) next() (localDelivery, *pendingPublish) {
 func (sub *subscription) takeCredit() (store.Handle, bool) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	if sub.delivered >= sub.allowed || sub.conn != nil || sub.ending != nil || sub.closed {
+	// Once the subscription has a connection again, its credit belongs to the interior router.
+	servedLocally := sub.conn == nil && sub.ending == nil && !sub.closed
+	if sub.delivered >= sub.allowed || !servedLocally {
 		return store.Handle{}, false
 	}
 	sub.delivered++

@@ -59,6 +59,7 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 	uc.name = name
 	uc.uplink.mu.Lock()
+	// TemporaryDeleted queues updates only for connections that have an entry.
 	uc.uplink.deletedUpdates[uc.key()] = map[string]bool{}
 	uc.uplink.mu.Unlock()
 	s, e := c.Begin()
@@ -90,7 +91,9 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 
 // Attached passes a link to its user, or accepts a link that the interior router opens for large messages.
 func (uc *uplinkConn) Attached(l endpoint.Link) {
-	if r, ok := l.(*endpoint.Receiver); ok && l.Pending() && l.Remote().Target != nil && l.Remote().Target.Address == wire.LinkStream {
+	r, isReceiver := l.(*endpoint.Receiver)
+	opensStream := isReceiver && l.Pending() && l.Remote().Target != nil && l.Remote().Target.Address == wire.LinkStream
+	if opensStream {
 		l.SetData(uc.uplink.fwd.NewStreamInbound(r, ""))
 		r.Accept(l.AttachResponse(), wire.InboundCredit)
 		return
@@ -178,6 +181,7 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		if err := u.setPolicies(msg.Policies, msg.PartitionedFor == 0); err != nil {
 			return err
 		}
+		// Policies arrive again with each change. Only this goroutine closes the channel, so the check is safe.
 		select {
 		case <-uc.ready:
 		default:
@@ -206,6 +210,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	for address, up := range msg.Addresses {
 		if u.publishers[primaryKey(address)] != nil { // without a publisher, the status would never be updated or removed
 			first = u.partition.setStatus(address, up, uc.number) || first
+			// A partitioned interior router may not know every durable address, so the edge does not persist its
+			// denial.
 			if up.Durable || msg.PartitionedFor == 0 {
 				u.state.SetDurable(address, up.Durable)
 			}
@@ -305,6 +311,7 @@ func (uc *uplinkConn) Drained(r *endpoint.Receiver) {
 // StreamEnded handles the end of a large message.
 func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if sub, ok := r.Data().(*subscription); ok {
+		// deliver sets the stream's data only if it passes the message to the client.
 		if ref, given := st.Data().(endpoint.DeliveryRef); !whole {
 			sub.aborted(ref, given)
 		}
@@ -333,7 +340,8 @@ func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		x.detached(d)
 		l.Session().End(nil)
 	default: // the connection needs all its standard links, except those for large messages
-		if in, ok := x.(*forward.Inbound); !d.Lost && !(ok && in.IsStream()) {
+		in, ok := x.(*forward.Inbound)
+		if !d.Lost && !(ok && in.IsStream()) {
 			uc.conn.Close(nil)
 		}
 	}
@@ -358,8 +366,10 @@ func (uc *uplinkConn) Closed(_ *endpoint.Conn, err error) {
 	delete(u.deletedUpdates, uc.key())
 	u.mu.Unlock()
 	u.fwd.Temporaries.MarkStale(uc.key(), time.Now())
+	// Only the end of the active connection starts an outage. This one may be a candidate that was never activated.
 	if u.conn.CompareAndSwap(uc, nil) {
 		u.mu.Lock()
+		// An interior router that has lost the edge assumes that all its clients are gone; see sendEnded.
 		clear(u.endedUpdates)
 		u.mu.Unlock()
 		u.cfg.OnChange()

@@ -36,14 +36,18 @@ func (u *Uplink) Run(ctx context.Context) {
 
 // keepConn waits until the connection has ended. If it closed the connection in favor of a better one, it returns that.
 func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkConn) {
-	interval, leave := u.failbackInterval, a.leave
+	interval := u.failbackInterval
+	leave := a.leave // nil once the interior router has asked the edge to leave
 	for better == nil {
 		select {
 		case <-a.done:
 			return nil
 		case <-leave:
-			interval, leave = 100*time.Millisecond, nil // any other router will do, and this one refuses new connections
+			// Any other router will do, and this one refuses new connections.
+			interval = 100 * time.Millisecond
+			leave = nil
 		case <-time.After(interval/2 + rand.N(interval)):
+			// The interval is random, so that the edges of one router do not all move at once.
 		}
 		candidates := u.candidates(a)
 		if leave == nil {
@@ -80,6 +84,7 @@ const maxFinishTimeout = wire.DuplicateNameTimeout * 2 / 3
 func (u *Uplink) finishDeliveries(a *uplinkConn) {
 	a.finishing.Store(true)
 	_, subs, _ := u.snapshot()
+	// With finishing set, creditLocked withdraws the credit.
 	for _, sub := range subs {
 		sub.mu.Lock()
 		sub.creditLocked()
@@ -121,11 +126,13 @@ func (u *Uplink) quiesce(a *uplinkConn) {
 // awaitsOutcomes reports whether any publish has been sent and has no outcome.
 func (u *Uplink) awaitsOutcomes() bool {
 	u.mu.Lock()
-	publishers, busy := slices.Collect(maps.Values(u.publishers)), false
+	publishers := slices.Collect(maps.Values(u.publishers))
+	busy := false
 	for x := range u.large {
 		busy = busy || x.begun
 	}
 	u.mu.Unlock()
+	// A publisher's lock comes before the uplink's, so this loop must run without u.mu.
 	for _, up := range publishers {
 		up.mu.Lock()
 		busy = busy || up.head < up.next
@@ -149,8 +156,10 @@ func (u *Uplink) candidates(current *uplinkConn) (all []candidate) {
 		case current == nil:
 			all = append(all, candidate{index: i})
 		case i < current.index:
+			// A preferred router is better, unless the edge would trade a router with a quorum for one without.
 			all = append(all, candidate{i, !partitioned})
 		case i > current.index && partitioned:
+			// A less preferred router is better only if it has the quorum that the current one lacks.
 			all = append(all, candidate{i, true})
 		}
 	}
@@ -173,6 +182,7 @@ func (u *Uplink) dialAny(ctx, search context.Context, candidates []candidate) *u
 		})
 	}
 	var first *uplinkConn
+	// Wait for every attempt, even after one has succeeded, so that no second connection stays open.
 	for range candidates {
 		a := <-found
 		switch {
@@ -209,7 +219,8 @@ func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 	a := &uplinkConn{uplink: u, number: u.connSeq.Add(1), address: address, index: x.index,
 		ready: make(chan struct{}), done: make(chan struct{}), leave: syncutil.NewSignal()}
 	c := u.local.EdgeConfig()
-	c.Properties[wire.PropEdgeSince], c.Properties[wire.PropEdgeIncarnation] = uint64(time.Now().UnixMicro()), u.cfg.Incarnation
+	c.Properties[wire.PropEdgeSince] = uint64(time.Now().UnixMicro())
+	c.Properties[wire.PropEdgeIncarnation] = u.cfg.Incarnation
 	c.Properties[wire.PropEdgeMemory] = u.fwd.Budget.Limit()
 	if x.needsQuorum {
 		c.Properties[wire.PropEdgeNeedsQuorum] = true
@@ -232,6 +243,7 @@ func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 	case <-a.done:
 	case <-timed.Done():
 		if search.Err() == nil {
+			// The search is still running, so this is a timeout and not a cancellation.
 			u.logFailure(address, "", errors.New("handshake timed out; check that the address is a node's cluster or edge port"))
 		}
 		a.aborted.Store(true)
@@ -252,8 +264,10 @@ func (u *Uplink) handshakeFailed(a *uplinkConn, err error) {
 	}
 	switch {
 	case errors.As(err, &peerErr), errors.As(err, &localErr):
+		// One end has closed the connection with a reason. Each new reason is worth logging.
 		u.logFailure(a.address, err.Error(), err)
 	case err != nil && !a.aborted.Load():
+		// This is a network error. If dial aborted the handshake, the error is only a result of that.
 		u.logFailure(a.address, "", err)
 	}
 }

@@ -105,6 +105,8 @@ type pendingPublish struct {
 
 // Release implements endpoint.Releaser: a connection no longer needs the payload.
 func (p *pendingPublish) Release() {
+	// Release and Done may race. Each writes its own field before it reads the other's, so at least one of them calls
+	// report, which ignores a second call.
 	if p.lent.Add(-1) == 0 && p.hasResult.Load() {
 		go p.report()
 	}
@@ -254,9 +256,15 @@ func (up *uplinkPublisher) attach() {
 
 func (up *uplinkPublisher) attachLocked(now time.Time) {
 	a := up.uplink.conn.Load()
-	if a == nil || up.conn == a || !up.busyLocked() || now.Before(up.retryAt) || !a.attaches.tryAcquire(up) {
+	if a == nil || up.conn == a {
+		return // there is no connection, or the attach has been sent on it
+	}
+	// tryAcquire comes last, because it takes a slot that must be released.
+	if !up.busyLocked() || now.Before(up.retryAt) || !a.attaches.tryAcquire(up) {
 		return
 	}
+	// The new link starts at the oldest message without a result (G3). The attach tells the interior router which
+	// numbers may have been sent before, so that those messages are not delivered twice.
 	up.next = up.head
 	resentUpTo := uint64(0)
 	for _, p := range up.all[up.head:] {
@@ -280,10 +288,12 @@ func (up *uplinkPublisher) attached(l *endpoint.Sender) {
 	up.mu.Lock()
 	defer up.mu.Unlock()
 	if up.closed {
+		// tick closed the publisher while the attach was outstanding, and had no link to detach.
 		l.Detach(true, nil)
 		return
 	}
-	up.link, up.lastProgress = l, time.Now()
+	up.link = l
+	up.lastProgress = time.Now()
 	up.sendLocked(l.Conn().Batch())
 }
 
@@ -301,6 +311,8 @@ func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
 			return
 		}
 		up.next++
+		// The publisher settled the message while it was queued. It no longer waits for an outcome, so the edge settles
+		// the message too, now that it is sent.
 		if !p.completed && p.abandoned != forward.NotAbandoned && up.forgetLocked(p) {
 			up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
 		}
@@ -312,6 +324,7 @@ func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) b
 	tag := wire.PublishTag{Number: p.number, Client: p.Client, User: auth.HashUser(p.User), Expects: p.Type, Taken: ok && d.Taken()}
 	out := endpoint.Outgoing{Tag: tag.Append(p.tag[:0]), Cookie: p}
 	out.Prefix, out.Tail = withDedupKey(p.Key, p.Payload)
+	// The connection borrows the payload. The result is not reported until it calls p.Release.
 	p.lent.Add(1)
 	out.Message = endpoint.NewBorrowedMessage(out.Tail, p)
 	var err error
@@ -366,14 +379,19 @@ func (up *uplinkPublisher) pendingLocked(match func(*pendingPublish) bool) (all 
 // doneLocked removes a message from the queue.
 func (up *uplinkPublisher) doneLocked(p *pendingPublish) {
 	p.completed = true
+	// Results arrive in any order. A completed message keeps its slot until all earlier ones are completed.
 	for up.head < len(up.all) && up.all[up.head].completed {
 		up.all[up.head] = nil
 		up.head++
 	}
 	up.next = max(up.next, up.head)
 	if up.head == len(up.all) {
-		up.all, up.head, up.next = up.all[:0], 0, 0
+		up.all = up.all[:0]
+		up.head = 0
+		up.next = 0
 	} else if up.head > 1024 && up.head > len(up.all)/2 {
+		// A busy queue may never be empty. Compact it once most of it is unused, which keeps the cost per message
+		// constant.
 		up.next -= up.head
 		up.all = append(up.all[:0], up.all[up.head:]...)
 		up.head = 0
@@ -389,10 +407,12 @@ func (up *uplinkPublisher) outcome(o *endpoint.Outcome) {
 	}
 	up.mu.Lock()
 	if o.Lost {
+		// The flag is never cleared: a message that any link has sent may have been stored.
 		p.sent = p.sent || o.Sent
 		up.mu.Unlock()
 		return
 	}
+	// A timeout or Abandon may have given the message a result already.
 	before := p.completed
 	if !before {
 		up.doneLocked(p)
@@ -413,11 +433,14 @@ func (u *Uplink) resultOf(address string, state amqp.DeliveryState) store.Result
 		return store.Result{Kind: store.Committed, Taken: true}
 	case amqp.Rejected:
 		if wire.IsBuffered(state) {
+			// This is no rejection. The protocol uses it for a message that is accepted, but that no subscriber has
+			// taken.
 			return store.Result{Kind: store.Committed}
 		}
 		if s.Error == nil || s.Error.Info[wire.InfoBySubscriber] == nil {
 			return store.Result{Kind: store.Rejected, Err: s.Error}
 		}
+		// A subscriber rejected the message, not the router. The marker is internal, so the publisher must not see it.
 		delete(s.Error.Info, wire.InfoBySubscriber)
 	}
 	return store.Result{Kind: store.Forwarded, State: state, Exclusive: u.Distribution(address) != store.Multicast}
@@ -427,25 +450,34 @@ func (u *Uplink) resultOf(address string, state amqp.DeliveryState) store.Result
 func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	up.mu.Lock()
 	defer up.mu.Unlock()
-	now, was, conn := time.Now(), up.link != nil, up.conn
-	up.link, up.conn, up.lostAt = nil, nil, now
+	now := time.Now()
+	wasAttached := up.link != nil
+	conn := up.conn
+	up.link = nil
+	up.conn = nil
+	up.lostAt = now
 	if d.Lost || up.closed {
+		// After a lost connection, the messages stay queued for the next one. A closed publisher has no messages.
 		return
 	}
 	up.pinned = up.pinned && !isAddressGone(d.Err)
 	up.invalidateStatus() // without a link, status changes are not reported
 	// Another router's temporary address turns out to be gone only after the attach, and a new link would end the same way.
-	if (was && !isAddressGone(d.Err)) || d.Err == nil {
+	mayRetry := (wasAttached && !isAddressGone(d.Err)) || d.Err == nil
+	if mayRetry {
 		up.retryAt = now.Add(200 * time.Millisecond)
-		// some message's outcome is unknown, most likely the oldest's
+		// The outcome of some message is unknown, most likely that of the oldest. Messages are resent until they
+		// are older than requestTimeout.
 		if d.Err != nil && d.Err.Info[wire.InfoOutcomeUnknown] != nil {
 			up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return p.sent && now.Sub(p.since) > requestTimeout }),
 				store.Result{Kind: store.Unknown})
 		}
 		return
 	}
+	// The interior router has refused the link. The refusal answers a request for the status, and fails all messages.
 	refusal := resultOfDetach(d.Err)
 	up.needsStatus = false
+	// The refusal of a secondary link may concern only its user, so it does not become the status of the address.
 	if refusal.Kind == store.Rejected && !up.secondary {
 		up.uplink.partition.setRefused(up.address, d.Err, conn.number)
 		up.uplink.onChange() // publishes may be waiting for the status
@@ -501,6 +533,7 @@ func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle 
 			up.expireLocked(now, disconnected)
 			up.attachLocked(now)
 		} else if now.Sub(up.lastProgress) > requestTimeout {
+			// The link is attached but makes no progress. While outcomes arrive, queued messages may wait longer.
 			up.expireUnsentLocked(now)
 		}
 		return false
@@ -530,9 +563,12 @@ func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
 // expireLocked fails the messages that have waited too long for a link.
 func (up *uplinkPublisher) expireLocked(now time.Time, disconnected bool) {
 	seen, unseen := up.uplink.timeoutResults(up.address, disconnected)
+	// A message that was old when its link ended still gets the whole timeout to find a new link.
 	late := func(p *pendingPublish) bool {
 		return now.Sub(p.since) > requestTimeout && now.Sub(up.lostAt) > requestTimeout
 	}
+	// A message that must be counted stays queued until counting succeeds, so that its loss is always reported.
+	// CountPartitioned comes last, because it counts the message.
 	due := func(p *pendingPublish, f timeoutResult) bool {
 		return (f.now || late(p)) && (!f.count || up.uplink.CountPartitioned(up.address))
 	}
@@ -543,6 +579,7 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected bool) {
 // Abandon passes on to the interior router that the publisher of d has settled it.
 func (u *Uplink) Abandon(address, user string, d *forward.Delivery, how forward.Abandonment) {
 	u.mu.Lock()
+	// The secondary publisher takes precedence, as in publisherFor.
 	up := cmp.Or(u.publishers[secondaryKey(address, user)], u.publishers[primaryKey(address)])
 	u.mu.Unlock()
 	if up == nil {
@@ -553,6 +590,8 @@ func (u *Uplink) Abandon(address, user string, d *forward.Delivery, how forward.
 	for i := up.head; i < len(up.all); i++ {
 		if p := up.all[i]; p.Receipt == store.Receipt(d) && !p.completed {
 			p.abandoned = how
+			// A sent message is settled on the link. If that fails, its outcome or its loss is on the way. An unsent
+			// message is dropped only if it was canceled. Otherwise sendLocked settles it after sending it.
 			if sent := up.link != nil && i < up.next; sent || how == forward.Canceled {
 				if !sent || up.forgetLocked(p) {
 					up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})

@@ -48,7 +48,8 @@ func (lp *largePublish) attach() {
 	a := u.conn.Load()
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if a == nil || lp.link != nil || lp.begun || lp.done || !a.attaches.tryAcquire(lp) {
+	needsLink := lp.link == nil && !lp.begun && !lp.done
+	if a == nil || !needsLink || !a.attaches.tryAcquire(lp) {
 		return
 	}
 	s, err := a.conn.Begin()
@@ -68,6 +69,7 @@ func (lp *largePublish) attach() {
 func (lp *largePublish) credit(conn *uplinkConn, l *endpoint.Sender) {
 	u := lp.uplink
 	u.mu.Lock()
+	// A message that has begun cannot be retried, so it must not begin on a connection that is about to close.
 	if lp.begun || lp.done || l.Credit() == 0 || conn.quiescing.Load() {
 		u.mu.Unlock()
 		return
@@ -136,13 +138,17 @@ func (lp *largePublish) detached(d endpoint.Detached) {
 	lp.link = nil
 	begun := lp.begun
 	lp.uplink.mu.Unlock()
+	// If sending has not begun and there is no error, the message stays pending, and tick attaches a new link.
 	switch {
 	case !d.Lost && d.Err != nil:
+		// The interior router has refused the link or the message.
 		result := resultOfDetach(d.Err)
 		lp.end(&result)
 	case lp.sent.Load():
+		// The whole message was sent, so it may have been stored.
 		lp.end(&store.Result{Kind: store.Unknown})
 	case begun:
+		// An incomplete message is never stored, and the tail cannot be read again.
 		lp.end(&store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondIllegalState,
 			"the connection to the interior router was lost during the transfer; send the message again")})
 	}
@@ -161,7 +167,9 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 		a := u.noCreditResult(lp.Address)
 		lp.end(&a)
 	case linked:
+		// The link may still get credit.
 	case unseen.now || late:
+		// If the message cannot be counted yet, a later tick tries again.
 		if !unseen.count || u.CountPartitioned(lp.Address) {
 			lp.end(&unseen.Result)
 		}
@@ -174,7 +182,9 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 func (lp *largePublish) end(result *store.Result) {
 	u := lp.uplink
 	u.mu.Lock()
-	closed, link, begun := lp.done, lp.link, lp.begun
+	closed := lp.done
+	link := lp.link
+	begun := lp.begun
 	lp.done = true
 	delete(u.large, lp)
 	u.mu.Unlock()

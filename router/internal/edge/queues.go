@@ -36,6 +36,7 @@ func (u *Uplink) ResolveQueue(r store.QueueRequest, done func(bool, *amqp.Error)
 	case r.AutoCreate:
 		u.queues.add(r.Address, queueLookup{cmp.Or(r.User, auth.Anonymous), time.Now().Add(requestTimeout), done})
 	case u.conn.Load() == nil:
+		// The edge has no interior router to ask, so the caller treats the address as a topic.
 		return false
 	default:
 		u.queues.add(r.Address, queueLookup{"", time.Now().Add(u.partition.timeout), done})
@@ -51,7 +52,8 @@ func (q *queueLookups) add(address string, l queueLookup) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.pending == nil {
-		q.pending, q.unsent = map[string][]queueLookup{}, map[string]string{}
+		q.pending = map[string][]queueLookup{}
+		q.unsent = map[string]string{}
 	}
 	q.pending[address] = append(q.pending[address], l)
 	q.unsent[address] = cmp.Or(q.unsent[address], l.creator)
@@ -92,6 +94,7 @@ func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 		refusal = wire.DecodeRefusal(status.Refusal)
 	}
 	q.mu.Lock()
+	// An existing queue answers every lookup. Otherwise a request for creation needs the answer for its own user.
 	answered := q.removeLocked(address, func(l queueLookup) bool { return status.Queue || l.creator == "" || l.creator == status.Creator })
 	if refusal != nil {
 		delete(q.unsent, address)
@@ -118,6 +121,7 @@ func (q *queueLookups) expire(now time.Time) {
 
 func (l queueLookup) finish(queue bool, createErr *amqp.Error) {
 	if l.creator == "" {
+		// The lookup did not ask for creation, so a failure to create the queue does not concern it.
 		createErr = nil
 	}
 	l.done(queue, createErr)

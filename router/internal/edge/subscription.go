@@ -70,7 +70,8 @@ func (sub *subscription) attach() {
 	a := u.conn.Load()
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	if a == nil || sub.conn == a || sub.closed || !a.attaches.tryAcquire(sub) {
+	needsLink := sub.conn != a && !sub.closed
+	if a == nil || !needsLink || !a.attaches.tryAcquire(sub) {
 		return
 	}
 	s, err := a.conn.Begin()
@@ -86,8 +87,9 @@ func (sub *subscription) attach() {
 	if properties == nil {
 		properties = map[amqp.Symbol]any{}
 	}
-	properties[wire.PropEdgeOwner], properties[wire.PropEdgeContainer],
-		properties[wire.PropEdgeLink] = sub.request.Owner, sub.request.ContainerID, sub.request.LinkName
+	properties[wire.PropEdgeOwner] = sub.request.Owner
+	properties[wire.PropEdgeContainer] = sub.request.ContainerID
+	properties[wire.PropEdgeLink] = sub.request.LinkName
 	properties[wire.PropEdgeReattach] = sub.attached
 	properties[wire.PropEdgeGaps] = wire.EncodeReportedGaps(&sub.gaps.reported)
 	attach := amqp.Attach{
@@ -116,12 +118,15 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		sub.detachLink(l, store.DetachInfo{Abnormal: true, Event: store.LinkDetach})
 		return
 	}
-	sub.link, sub.received, sub.drainPending = l, 0, false
+	sub.link = l
+	sub.received = 0
+	sub.drainPending = false
 	first := !sub.attached
 	sub.attached = true
 	ending := sub.ending
 	sub.mu.Unlock()
 	if ending != nil {
+		// The client's link ended while there was no link to detach. The interior router learns of it now.
 		sub.detachLink(l, *ending)
 		return
 	}
@@ -131,6 +136,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		if response.Source != nil {
 			info.Source = *response.Source
 			if !sub.request.Queue {
+				// The address has a durable subscription now. The edge must know that even while it is disconnected.
 				sub.uplink.state.SetDurable(info.Source.Address, true)
 			}
 		}
@@ -149,7 +155,8 @@ func (sub *subscription) Credit(seen uint64, n uint32, drain bool) {
 	defer sub.uplink.anycast.wake()
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	sub.allowed, sub.drain = seen+uint64(n), drain
+	sub.allowed = seen + uint64(n)
+	sub.drain = drain
 	sub.creditLocked()
 }
 
@@ -161,6 +168,7 @@ func (sub *subscription) creditLocked() {
 	if sub.link == nil || !sub.attached {
 		return
 	}
+	// The link gets the client's remaining credit, unless the client lags in reading or the edge is about to move.
 	var credit int64
 	paused := sub.unwritten.paused.Load() && sub.allowed > sub.delivered
 	if sub.allowed > sub.delivered && !paused && !sub.conn.finishing.Load() {
@@ -172,7 +180,9 @@ func (sub *subscription) creditLocked() {
 	switch {
 	case paused: // a drain continues when the credit is restored
 	case !sub.drain || sub.link.Drain(nil):
+		// No drain is requested, or the interior router has been asked and its answer will call drained.
 	case ahead > 0:
+		// Deliveries that have arrived use up the credit. The client must get them before the drain completes.
 		sub.drainPending = true
 	default:
 		go sub.consumer.Drained() // the link has no credit to drain
@@ -239,6 +249,7 @@ func (sub *subscription) aborted(ref endpoint.DeliveryRef, given bool) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	if given {
+		// The link does not count an aborted delivery, so received must not count it either.
 		sub.received--
 	}
 	if h, ok := sub.refs[ref]; ok {
@@ -258,6 +269,7 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 		return
 	}
 	d := sub.open[h]
+	// The delivery is no longer open, for example because it was revoked or its link was lost.
 	if d == nil && state != nil {
 		go sub.consumer.Unconfirmed([]store.Handle{h}) // too late, but a client in mode second waits for settlement
 	}
@@ -305,6 +317,7 @@ func (sub *subscription) settled(ref endpoint.DeliveryRef, state amqp.DeliverySt
 	case !d.decided:
 		sub.consumer.Overdue([]store.Handle{h}) // the interior router has revoked the delivery
 	case state != nil:
+		// The client has decided, but the interior router could not confirm that its outcome is committed.
 		sub.consumer.Unconfirmed([]store.Handle{h})
 	default:
 		sub.consumer.Settled([]store.Handle{h})

@@ -20,6 +20,10 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	u.mu.Lock()
 	before = u.holders[id]
 	u.mu.Unlock()
+	// A competing link shares the subscription, and never takes it over. Any other link takes it from a holder that has
+	// ended. It steals it from a live holder only if it is neither a lookup nor misaddressed.
+	//
+	// isEnding takes the holder's lock, which comes before the uplink's, so u.mu is not held here.
 	takesOver := !x.request.Competes() && (before == nil || (!x.request.Lookup && !x.misaddressed(before)) || before.isEnding())
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -27,8 +31,9 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	if !takesOver {
 		return nil
 	}
-	before = u.holders[id]
-	x.previous, u.holders[id] = before, x
+	before = u.holders[id] // the holder may have changed while u.mu was released
+	x.previous = before
+	u.holders[id] = x
 	return before
 }
 
@@ -49,7 +54,8 @@ func (sub *subscription) isEnding() bool {
 // stolen ends a link because another local link has taken over its subscription.
 func (sub *subscription) stolen() {
 	sub.mu.Lock()
-	live, attached := sub.ending == nil && !sub.closed, sub.attached
+	live := sub.ending == nil && !sub.closed
+	attached := sub.attached
 	sub.mu.Unlock()
 	if !live {
 		return
@@ -77,6 +83,7 @@ func (sub *subscription) awaitsPrevious() bool {
 		if !closed {
 			return true
 		}
+		// Unlink the predecessor that has ended, so that the chain does not grow with each takeover.
 		before = next
 		sub.mu.Lock()
 		sub.previous = before
@@ -94,7 +101,8 @@ func (sub *subscription) predecessors() (all []*subscription) {
 		if before == nil {
 			return all
 		}
-		all, sub = append(all, before), before
+		all = append(all, before)
+		sub = before
 	}
 }
 
@@ -106,8 +114,12 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 		done(nil)
 		return
 	}
-	sub.ending, sub.done, sub.endedAt = &e, done, time.Now()
-	link, needless := sub.link, sub.conn == nil && sub.nothingToReportLocked()
+	sub.ending = &e
+	sub.done = done
+	sub.endedAt = time.Now()
+	link := sub.link
+	needless := sub.conn == nil && sub.nothingToReportLocked()
+	// If there is no link and the detach is needed, accepted sends it on the next link, or tick ends the wait.
 	sub.mu.Unlock()
 	switch {
 	case link != nil:
@@ -120,6 +132,8 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 // nothingToReportLocked reports whether an ending subscription without a link can end without contacting an interior
 // router.
 func (sub *subscription) nothingToReportLocked() bool {
+	// Only a deliberate close deletes a subscription, and an interior router must carry that out. Any other end of the
+	// link is implied by the lost connection.
 	closes := sub.ending.Closed && !sub.ending.Abnormal
 	deletable := !sub.request.Competes() || (sub.request.Shared && !sub.request.Volatile)
 	return !closes || !deletable
@@ -195,7 +209,10 @@ func (sub *subscription) detached(d endpoint.Detached) {
 // end finishes the subscription, notifies the client's link, and lets the successor attach.
 func (sub *subscription) end(d endpoint.Detached) {
 	sub.mu.Lock()
-	closed, attached, done, parentEnded := sub.closed, sub.attached, sub.done, sub.parentEnded
+	closed := sub.closed
+	attached := sub.attached
+	done := sub.done
+	parentEnded := sub.parentEnded
 	sub.closed = true
 	clear(sub.open)
 	sub.mu.Unlock()
@@ -208,6 +225,7 @@ func (sub *subscription) end(d endpoint.Detached) {
 	delete(u.subs, sub)
 	next := u.holders[id]
 	if next == sub {
+		// This is the newest link. The newest predecessor that has not ended, if any, becomes the holder again.
 		delete(u.holders, id)
 		for _, y := range earlier {
 			if _, live := u.subs[y]; live {
@@ -218,6 +236,7 @@ func (sub *subscription) end(d endpoint.Detached) {
 	}
 	u.mu.Unlock()
 	if next != nil && next != sub {
+		// The successor may be waiting for this link. It attaches last, after the end has been reported.
 		defer next.attach()
 	}
 	if parentEnded != 0 && !d.Lost {
@@ -225,7 +244,7 @@ func (sub *subscription) end(d endpoint.Detached) {
 	}
 	err := d.Err
 	switch {
-	case done != nil && err != nil && (err.Condition == amqp.ErrCondNotFound || err.Condition == amqp.ErrCondResourceDeleted):
+	case done != nil && isAddressGone(err):
 		done(nil) // it was deleted, but the response was lost
 	case done != nil:
 		done(err)
@@ -258,9 +277,11 @@ func (u *Uplink) Close() {
 func (sub *subscription) tick(now time.Time) {
 	sub.mu.Lock()
 	connected := sub.link != nil
-	late := (!sub.attached && now.Sub(sub.since) > requestTimeout) || (sub.ending != nil && now.Sub(sub.endedAt) > requestTimeout)
+	attachOverdue := !sub.attached && now.Sub(sub.since) > requestTimeout
+	detachOverdue := sub.ending != nil && now.Sub(sub.endedAt) > requestTimeout
 	sub.mu.Unlock()
-	if late && !connected {
+	// An attached client that has not detached never times out: it keeps its link through any outage.
+	if (attachOverdue || detachOverdue) && !connected {
 		sub.end(endpoint.Detached{Err: errDisconnected})
 		return
 	}

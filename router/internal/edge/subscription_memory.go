@@ -50,6 +50,8 @@ func (w *unwritten) userIsShort() bool { return w.userLags() && !w.budget.HasRoo
 
 func (w *unwritten) mustPause() bool {
 	bytes := w.bytes.Load()
+	// A link pauses at its own bound. While its user lags, it pauses as soon as it holds anything, so that the user's
+	// other links keep receiving. If memory is short as well, all of the user's links pause.
 	return bytes >= maxUnwritten || (bytes > 0 && w.userLags()) || w.userIsShort()
 }
 
@@ -88,6 +90,7 @@ func (h *heldMessage) Release() {
 	w.budget.Unhold(m)
 	m.Release()
 	if left == 0 && w.paused.Load() {
+		// updatePause sets the link's credit, which must not happen under a connection's lock.
 		go h.sub.updatePause()
 	}
 }
@@ -100,6 +103,7 @@ func (sub *subscription) updatePause() {
 	}
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
+	// The check above ran without the lock, and its result may be stale.
 	w.paused.Store(w.mustPause())
 	sub.creditLocked()
 }

@@ -101,7 +101,8 @@ func New(cfg Config) *Uplink {
 		endedUpdates: map[wire.Digest]store.EndEvent{}, deletedUpdates: map[string]map[string]bool{},
 		publishers: map[publisherKey]*uplinkPublisher{}, large: map[*largePublish]struct{}{},
 		failures: map[string]string{}, subs: map[*subscription]struct{}{}, holders: map[wire.Digest]*subscription{}}
-	u.state, u.anycast = noState{}, newLocalAnycast(u)
+	u.state = noState{}
+	u.anycast = newLocalAnycast(u)
 	u.hasPolicies.Store(true)
 	u.partition.timeout = disconnectTimeout
 	u.partition.begin(time.Now())
@@ -141,6 +142,7 @@ func (u *Uplink) setPolicies(document []byte, current bool) error {
 		return nil
 	}
 	if !current && u.hasPolicies.Load() && u.policies.Load() != nil {
+		// The edge has the cluster's policies, which may be newer than those of this partitioned router.
 		return nil
 	}
 	p, err := u.cfg.DecodePolicies(document)
@@ -163,6 +165,7 @@ func (u *Uplink) setPolicies(document []byte, current bool) error {
 func (u *Uplink) activate(a *uplinkConn) {
 	u.local.Logger.Info("connected to interior router", "node", a.name, "address", a.address)
 	u.mu.Lock()
+	// The new interior router knows nothing of the edge's interest, so all of it replaces the unsent changes.
 	clear(u.interestUpdates)
 	maps.Copy(u.interestUpdates, u.interest)
 	u.mu.Unlock()
@@ -199,10 +202,14 @@ func (u *Uplink) snapshot() ([]*uplinkPublisher, []*subscription, []*largePublis
 func (u *Uplink) SetInterest(name string, clients uint64) {
 	interested := clients > 0
 	u.mu.Lock()
-	if u.interestUpdates[name] = interested; interested {
+	u.interestUpdates[name] = interested
+	if interested {
 		u.interest[name] = true
-	} else if delete(u.interest, name); u.conn.Load() == nil {
-		delete(u.interestUpdates, name) // the next interior router starts with no interest
+	} else {
+		delete(u.interest, name)
+		if u.conn.Load() == nil {
+			delete(u.interestUpdates, name) // the next interior router starts with no interest
+		}
 	}
 	u.mu.Unlock()
 	u.flush(nil)
@@ -222,6 +229,7 @@ func (u *Uplink) flush(b *endpoint.Batch) {
 		c := wire.FromEdge{Interest: wire.Chunk(u.interestUpdates), Ended: wire.Chunk(u.endedUpdates),
 			Deleted: wire.Chunk(gone)}
 		if !a.sendControl(&c, b) {
+			// The updates stay queued. uplinkConn.Credit calls flush again.
 			return
 		}
 		wire.DeleteChunk(u.interestUpdates, c.Interest)
@@ -232,7 +240,8 @@ func (u *Uplink) flush(b *endpoint.Batch) {
 
 // Tick applies all timeouts. It must be called periodically.
 func (u *Uplink) Tick(now time.Time) {
-	was, expired := u.partition.disconnected.Load(), u.partition.expired.Load()
+	was := u.partition.disconnected.Load()
+	expired := u.partition.expired.Load()
 	disconnected := u.partition.update(now)
 	if disconnected != was || expired != u.partition.expired.Load() {
 		u.onChange() // blocked publishes may now be admitted or rejected
@@ -258,6 +267,7 @@ func (u *Uplink) Tick(now time.Time) {
 			u.mu.Lock()
 			delete(u.publishers, up.publisherKey)
 			if !up.secondary {
+				// Only the primary publisher's link keeps the status up to date.
 				u.partition.statuses.Delete(up.address)
 			}
 			u.mu.Unlock()

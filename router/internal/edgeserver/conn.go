@@ -81,10 +81,12 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		err = ec.server.local.CheckGrant(c.NetConn(), name, false)
 	}
 	if err == nil && (name == ec.server.local.Node || m.Knows(name)) {
+		// Routes go by name, so an edge must not have the name of an interior router.
 		err = errNameTaken(name)
 	}
-	if needsQuorum, _ := remote.Properties[wire.PropEdgeNeedsQuorum].(bool); needsQuorum &&
-		err == nil && ec.server.store.PartitionedFor() > 0 {
+	needsQuorum, _ := remote.Properties[wire.PropEdgeNeedsQuorum].(bool)
+	if needsQuorum && err == nil && ec.server.store.PartitionedFor() > 0 {
+		// The edge has another interior router to try, which may be able to store its messages.
 		c.Close(errPartitioned)
 		return
 	}
@@ -99,7 +101,9 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		c.Close(err)
 		return
 	}
-	ec.name, ec.incarnation, ec.conn = name, incarnation, c
+	ec.name = name
+	ec.incarnation = incarnation
+	ec.conn = c
 	ec.bounds = map[string]*userBounds{}
 	ec.memory, _ = remote.Properties[wire.PropEdgeMemory].(int64)
 	ec.Handler.Opened(c, remote)
@@ -112,6 +116,7 @@ func (ec *Conn) Attached(l endpoint.Link) {
 		return
 	}
 	if q, ok := l.Data().(*forward.SendQueue); ok && q.Stream {
+		// This router attached the link itself, for streamed messages. The edge has only responded.
 		return
 	}
 	if _, receives := l.(*endpoint.Sender); !ec.registered {
@@ -152,7 +157,7 @@ func (ec *Conn) attachStandard(l endpoint.Link) {
 			return
 		case wire.LinkDirect:
 			if ec.out != nil {
-				break
+				break // a second direct link is refused below
 			}
 			ec.out = ec.server.fwd.NewEdgeQueue(l, ec.name, &ec.streams)
 			l.SetData(ec.out)
@@ -179,7 +184,10 @@ func (ec *Conn) activate(control *endpoint.Sender) {
 	ec.server.local.Logger.Info("edge connected", "edge", ec.name)
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
-	ec.control, ec.policiesDirty, ec.viewDirty, ec.partitioned = control, true, true, ec.server.store.PartitionedFor() > 0
+	ec.control = control
+	ec.policiesDirty = true
+	ec.viewDirty = true
+	ec.partitioned = ec.server.store.PartitionedFor() > 0
 	ec.authDirty = true
 	ec.flushLocked(nil)
 }
@@ -201,6 +209,7 @@ func (ec *Conn) handleControl(c *wire.FromEdge) {
 		if s := ec.detached[key]; s != nil {
 			s.ParentEnded(event)
 			if event == store.ConnectionClose {
+				// The connection is the widest scope, so no further event follows.
 				delete(ec.detached, key)
 			}
 		}
@@ -213,12 +222,15 @@ func (ec *Conn) updateInterest(changes map[string]bool) {
 	for name, interested := range changes {
 		switch {
 		case interested == ec.interest[name] || ec.stopped:
+			// Nothing changes, or the send queue is closed and must not be added to an address again.
 		case !interested:
 			delete(ec.interest, name)
 			ec.server.fwd.Table.RemoveConsumer(name, ec.out)
 		case ec.check(auth.Receive, name) != nil:
-		// otherwise the edge's policies are stale, and it is about to get new ones
+			// The edge's grant does not cover the address. check has recorded the denial.
 		case forward.CheckAddress(name) == nil && ec.server.store.Distribution(name) == store.Multicast:
+			// An edge gets direct copies only of a multicast address. If it asks for another kind, its policies are
+			// stale, and it is about to get new ones.
 			ec.interest[name] = true
 			ec.server.fwd.Table.AddConsumer(name, ec.out)
 		}
@@ -297,6 +309,7 @@ func (ec *Conn) Credit(s *endpoint.Sender) {
 	case *forward.SendQueue:
 		x.Flush(s.Conn().Batch())
 	case string:
+		// The control and packet links have their names as data.
 		ec.mu.Lock()
 		ec.flushLocked(s.Conn().Batch())
 		ec.mu.Unlock()
@@ -323,6 +336,7 @@ func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
 	case *forward.SendQueue, string:
 		ec.stopCopies()
 		if !d.Lost {
+			// The connection is still open, but is of no use without all of its standard links.
 			l.Conn().Close(nil)
 		}
 	default:
@@ -333,14 +347,18 @@ func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
 // flushLocked sends the pending packets and control updates while the links have credit.
 func (ec *Conn) flushLocked(b *endpoint.Batch) {
 	ec.packets.Flush(ec.server.local, b)
+	// A message holds one chunk of each map, so a large update takes several.
 	for ec.control != nil && ec.hasUpdatesLocked() {
 		c := wire.ToEdge{Addresses: wire.Chunk(ec.statusUpdates), Linked: wire.Chunk(ec.linkedUpdates),
 			Queues: wire.Chunk(ec.queueUpdates), Leave: ec.leave, DuplicateAt: ec.duplicateAt,
 			InterestAllowance: ec.server.allowance.Load()}
 		if ec.partitioned {
+			// The quorum may have returned since the last poll. Zero would tell the edge so, but only pollStore may,
+			// because it also sends the policies again.
 			c.PartitionedFor = max(ec.server.store.PartitionedFor(), 1)
 		}
 		if ec.policiesDirty {
+			// The copy is never nil, because nil means "unchanged" to the edge.
 			c.Policies = append([]byte{}, ec.server.store.Policies()...)
 		}
 		if state := ec.server.local.Guard.State(); ec.authDirty && state != nil {
@@ -356,9 +374,14 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 			c.Network = ec.server.peers.View()
 		}
 		if _, err := ec.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(&c), Settled: true}, b); err != nil {
+			// Nothing has been marked as sent, so the next flush builds the message again.
 			return
 		}
-		ec.policiesDirty, ec.viewDirty, ec.leave, ec.duplicateSent, ec.partitionedSent = false, false, false, ec.duplicateAt, ec.partitioned
+		ec.policiesDirty = false
+		ec.viewDirty = false
+		ec.leave = false
+		ec.duplicateSent = ec.duplicateAt
+		ec.partitionedSent = ec.partitioned
 		ec.authDirty = false
 		ec.allowanceSent = c.InterestAllowance
 		wire.DeleteChunk(ec.statusUpdates, c.Addresses)
@@ -368,9 +391,11 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 }
 
 func (ec *Conn) hasUpdatesLocked() bool {
-	return ec.authDirty || ec.policiesDirty || ec.viewDirty || ec.leave || ec.duplicateAt != ec.duplicateSent ||
-		ec.allowanceSent != ec.server.allowance.Load() ||
-		ec.partitioned != ec.partitionedSent || len(ec.statusUpdates) > 0 || len(ec.linkedUpdates) > 0 || len(ec.queueUpdates) > 0
+	dirty := ec.authDirty || ec.policiesDirty || ec.viewDirty || ec.leave
+	changed := ec.duplicateAt != ec.duplicateSent || ec.allowanceSent != ec.server.allowance.Load() ||
+		ec.partitioned != ec.partitionedSent
+	queued := len(ec.statusUpdates) > 0 || len(ec.linkedUpdates) > 0 || len(ec.queueUpdates) > 0
+	return dirty || changed || queued
 }
 
 // Dropped counts the copies that were lost with a link.

@@ -30,6 +30,7 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	} {
 		delete(r.Properties, p)
 	}
+	// The subscription is being attached again, so the end of its previous session or connection no longer matters.
 	delete(ec.detached, wire.SubscriptionID(r))
 	if bounds := ec.boundsOf(r.Owner); bounds != nil {
 		r.UnsettledBound = &bounds.stored
@@ -82,10 +83,16 @@ func (ec *Conn) ReportAdmission(address string, a store.Admission) {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
 	t := ec.published[address]
-	if t == nil || (!t.unreported && t.Durable == w.Durable && string(t.Refusal) == string(w.Refusal)) {
+	if t == nil {
+		return // the edge has no publish link to the address
+	}
+	alreadyReported := !t.unreported && t.Durable == w.Durable && string(t.Refusal) == string(w.Refusal)
+	if alreadyReported {
 		return
 	}
-	t.AddressStatus, t.unreported, ec.statusUpdates[address] = w, false, w
+	t.AddressStatus = w
+	t.unreported = false
+	ec.statusUpdates[address] = w
 	ec.flushLocked(nil)
 }
 
@@ -159,6 +166,7 @@ func (ec *Conn) resolveQueue(address, creator string) {
 	case refusal != nil:
 		respond(false, refusal)
 	case st.Distribution(address) != store.Multicast:
+		// Anycast addresses count too, because to the edge a queue means that each message goes to one receiver.
 		respond(true, nil)
 	case !st.ResolveQueue(request, respond):
 		respond(false, nil)

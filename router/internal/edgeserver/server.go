@@ -195,8 +195,11 @@ func (srv *Server) pollStore() {
 		var due []string
 		ec.mu.Lock()
 		if ec.partitioned != partitioned {
-			// an edge does not trust the policies of a partitioned router
-			ec.partitioned, ec.policiesDirty = partitioned, ec.policiesDirty || !partitioned
+			ec.partitioned = partitioned
+			if !partitioned {
+				// An edge does not trust the policies of a partitioned router, so it needs them again.
+				ec.policiesDirty = true
+			}
 			ec.flushLocked(nil)
 		}
 		for address, t := range ec.published {
@@ -205,6 +208,7 @@ func (srv *Server) pollStore() {
 			}
 		}
 		ec.mu.Unlock()
+		// ReportAdmission takes ec.mu, so the lock is released first.
 		for _, address := range due {
 			a := srv.store.Admit(address)
 			if a.MissingQueue {
@@ -233,6 +237,7 @@ func (ec *Conn) register() bool {
 	server.mu.Unlock()
 	if before != nil {
 		if before.incarnation != ec.incarnation { // the edge has restarted, or two edges have this name
+			// A live edge gets a second to read the reason. A dead one would never complete the close.
 			before.conn.Close(ec.errSuperseded())
 			time.AfterFunc(time.Second, before.conn.Abort)
 		} else {
@@ -241,7 +246,7 @@ func (ec *Conn) register() bool {
 		before.stopCopies()
 	}
 	since, _ := ec.conn.Remote().Properties[wire.PropEdgeSince].(uint64)
-	since = max(since, 1)
+	since = max(since, 1) // 0 would withdraw the announcement
 	ec.server.fwd.Table.SetEdgeQueue(ec.name, ec.out, since)
 	ec.server.fwd.Temporaries.EdgeAttached(ec.name)
 	ec.server.peers.AdvertiseEdge(ec.name, since)
@@ -298,6 +303,7 @@ func (srv *Server) checkDuplicates(now time.Time) {
 		case nodes == nil:
 			ec.duplicateSince, ec.duplicateAt = time.Time{}, ""
 		case ec.duplicateSince.IsZero():
+			// A failover looks the same until the old connection times out, so the report waits.
 			ec.duplicateSince = now
 		case ec.duplicateAt == "" && now.Sub(ec.duplicateSince) >= wire.DuplicateNameTimeout:
 			ec.duplicateAt = strings.Join(slices.DeleteFunc(nodes, func(n string) bool { return n == srv.local.Node }), ", ")

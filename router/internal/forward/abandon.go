@@ -81,6 +81,7 @@ func abandonmentOf(state amqp.DeliveryState) Abandonment {
 func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, b *endpoint.Batch) {
 	d := p.open.find(ref)
 	if d == nil {
+		// The delivery already has its outcome, or it was aborted.
 		return
 	}
 	how := abandonmentOf(state)
@@ -96,11 +97,13 @@ func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 		return
 	}
 	if up := p.fwd.uplink; up != nil {
+		// The interior router has the message too, and must settle the copies there.
 		up.Abandon(r.address.Name, d.user, d, how)
 	}
 	if how != Canceled {
 		return
 	}
+	// A canceled message is discarded wherever it still waits: for an anycast consumer, or for admission.
 	if x := r.address.Balancer(); x != nil {
 		x.Discard(d, b)
 	}
@@ -146,6 +149,7 @@ func (d *Delivery) revoke(b *endpoint.Batch) {
 			continue
 		}
 		if !o.forget(c.ref, state, b) {
+			// The receiver's outcome came first, and SendQueue.Outcome finishes the copy.
 			continue
 		}
 		d.done(released, nil, b)
@@ -162,8 +166,10 @@ func (d *Delivery) track(c sentCopy) bool {
 	defer d.mu.Unlock()
 	switch how := d.abandoned.Load(); {
 	case d.onEnqueue && d.pacing.taken.Load():
+		// A subscriber has taken the message, so the answer to this copy no longer matters.
 		return false
 	case !d.onEnqueue && how != NotAbandoned && (d.balancer == nil || !c.queue.Remote()):
+		// The sender has settled. Only an anycast copy at another router stays unsettled, because it may come back.
 		return false
 	}
 	if d.copies == nil {

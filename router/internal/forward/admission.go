@@ -38,6 +38,7 @@ func (q *admissionQueue) enter(size int64) bool {
 	if size <= smallMessage {
 		return true
 	}
+	// The message's own size does not count, so a message of any size can enter alone.
 	if others := q.entering.Add(size) - size; others >= MaxInline/2 {
 		q.entering.Add(-size)
 		return false
@@ -65,6 +66,7 @@ func (q *admissionQueue) retry() (again bool) {
 		r.turnEnd = r.nextTurn + r.firstBlockedSize()
 	}
 	slices.SortFunc(routes, func(a, b *route) int { return cmp.Compare(a.turnEnd, b.turnEnd) })
+	// Group the routes by user. Each user's routes stay in the order of their turns.
 	var users [][]*route
 	index := map[*userMemory]int{}
 	for _, r := range routes {
@@ -79,6 +81,7 @@ func (q *admissionQueue) retry() (again bool) {
 	// The first user may get all the room. A fixed order, such as by last turn, would let a user's traffic to one shard
 	// cost it its turns at another.
 	rand.Shuffle(len(users), func(i, j int) { users[i], users[j] = users[j], users[i] })
+	// In each round, every user sends on one route.
 	for len(users) > 0 {
 		for i, waiting := range users {
 			var sent bool
@@ -109,6 +112,7 @@ func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 			return len(r.blocked) == 0
 		})
 		if bytes > 0 {
+			// The next turn is counted from the clock, so a route cannot save up turns while it is idle.
 			q.clock = max(q.clock, r.nextTurn)
 			r.nextTurn = q.clock + uint64(bytes)
 			return routes[i+1:], true

@@ -53,7 +53,8 @@ func (d *Delivery) Wait() Waiting {
 	w.publisher.kept.Add(1)
 	w.payer.Charge(bufferedOverhead)
 	w.payer.Hold(d.msg)
-	if w.holdsBack = w.payer.Crowded(); w.holdsBack {
+	w.holdsBack = w.payer.Crowded()
+	if w.holdsBack {
 		w.publisher.link.HoldBack(true)
 	}
 	return w

@@ -13,6 +13,7 @@ func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKi
 	final, filtered, unmatched := d.decided, d.filtered, d.unmatched
 	d.mu.Unlock()
 	if original := wire.UnwrapBrokerOutcome(state); original != nil {
+		// The external broker has answered, and the publisher gets that outcome unchanged.
 		v, _ = outcomeKindOf(original)
 		return original, v
 	}
@@ -20,6 +21,7 @@ func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKi
 	case v == rejected && r.p.bridge && !final:
 		return markBySubscriber(state), v
 	case v == rejected:
+		// The rejection already has its own error.
 	case r.p.fwd.store.Brokered(r.address.Name) != "":
 		// Some clients, such as go-amqp, report released and modified as success.
 		return amqp.Rejected{Error: errNoBroker(r.address.Name, v == modified)}, rejected
@@ -28,6 +30,7 @@ func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKi
 		// delivery limit.
 		return amqp.Rejected{Error: errUnselected}, rejected
 	case v == noReceiver && r.p.bridge:
+		// The broker must keep the message, even if the policy accepts unrouted ones.
 		return amqp.Released{}, v
 	}
 	return state, v

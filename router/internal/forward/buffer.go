@@ -62,6 +62,7 @@ func (q *buffer) count(w *waitingCopy, delta int) {
 func (q *SendQueue) pushLocked(w waitingCopy) {
 	if n := q.len(); len(q.waiting) == cap(q.waiting) {
 		if q.head > n/2 {
+			// Enough slots at the front are free to be worth moving the copies down instead of growing the array.
 			copy(q.waiting, q.waiting[q.head:])
 			clear(q.waiting[n:])
 			q.waiting, q.head = q.waiting[:n], 0
@@ -125,20 +126,27 @@ func (q *SendQueue) refusalLocked(size int64, active bool) (cause string) {
 // enqueueLocked buffers a copy. It returns the cause if the copy must be dropped instead.
 func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (cause string) {
 	if q.paced.copies > q.sweepAt.copies || q.paced.bytes > q.sweepAt.bytes {
+		// Some of these copies may no longer be paced, and must then count against the window.
 		q.sweepLocked(time.Now(), b)
 	}
-	w := waitingCopy{d: d, head: head, size: int64(d.size()), since: time.Now(), timed: !q.acceptsOnEnqueue(d) || d.stream != nil}
+	// A copy expires if it holds up its publisher, which waits for its outcome or for it to read the stream.
+	timed := !q.acceptsOnEnqueue(d) || d.stream != nil
+	w := waitingCopy{d: d, head: head, size: int64(d.size()), since: time.Now(), timed: timed}
 	active, memory := q.activeLocked(), q.memory()
 	switch {
 	case memory.Exhausted(), !w.timed && !active && memory.Crowded():
+		// An idle subscriber stops buffering accepted copies early, which leaves the memory to the active ones.
 		return dropMemory
 	case q.Remote():
+		// A copy for another router is a pending part of d, which already keeps d paced. It needs no waiter.
 		w.paced = d.pacing.on.Load()
 	case q.paced.bytes > q.window.Bytes && memory.isLow():
+		// Credit bounds paced copies only for each publisher. Under memory pressure, their total is bounded too.
 		return dropMemory
 	case q.tempQueue != nil && q.counted.copies < q.window.Copies/2 && q.counted.bytes+w.size <= q.window.Bytes/2:
 		// A responder serves many temporary queues, so one of them paces it only when its buffer is half full.
 	case active && !q.observer:
+		// The publisher's credit waits for this subscriber, unless pacing has ended already.
 		w.paced = d.addWaiter()
 	}
 	if !w.paced {
@@ -190,6 +198,7 @@ func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 	}
 	for i := q.head; i < len(q.waiting); i++ {
 		if w := &q.waiting[i]; w.paced {
+			// Only the oldest paced copy is considered. If it does not fit, it stays paced and is not dropped.
 			if q.counted.bytes+w.size <= limit.Bytes && q.refusalLocked(w.size, true) == "" {
 				q.unpaceLocked(w, b)
 			}
@@ -213,6 +222,7 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 		if q.paused {
 			w.since = now // the timeout starts when the successor takes over
 		}
+		// A copy stays paced only while its subscriber is active and the message holds its publisher's credit.
 		if w.paced && !(active && w.d.pacing.on.Load()) {
 			if cause = q.refusalLocked(w.size, active); cause == "" {
 				q.unpaceLocked(&w, b)
@@ -225,7 +235,9 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 			cause = cmp.Or(cause, q.refusalLocked(w.size, active), q.holdStreamLocked(w.d))
 			q.count(&w, 1)
 		}
-		if cause == "" && (w.timed || reclaim) && now.Sub(w.since) >= q.window.Timeout && !(w.paced && moving) {
+		mayExpire := w.timed || reclaim
+		waitsItsTurn := w.paced && moving // credit bounds the copy, and the receiver is still taking earlier ones
+		if cause == "" && mayExpire && !waitsItsTurn && now.Sub(w.since) >= q.window.Timeout {
 			cause = dropTime
 		}
 		if cause == "" {
@@ -238,6 +250,7 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	}
 	clear(q.waiting[len(remaining):])
 	q.waiting, q.head = remaining, 0
+	// A sweep visits every copy. Raising the thresholds in proportion keeps its cost per enqueued copy constant.
 	q.sweepAt = usage{q.paced.copies + len(remaining)/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.window.Bytes/8}
 }
 

@@ -128,6 +128,7 @@ type openCalls struct {
 func (o *openCalls) rotateLocked() {
 	switch age := time.Since(o.began); {
 	case age >= 2*callPeriod:
+		// Both counts have outlasted a whole period.
 		o.inDoubt += o.previous + o.current
 		o.previous = 0
 		o.began = time.Now()

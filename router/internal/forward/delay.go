@@ -33,7 +33,7 @@ const delayMemoryShare = 8
 func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 	f, name := r.p.fwd, r.address.Name
 	early := d.delay.Remaining(time.Now().UnixMilli()) > 0
-	d.exclude = nil
+	d.exclude = nil // a connected edge makes no copies of a message with a delay, so it needs one from here
 	refuse := func(reason string) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "cannot delay a message to %q: %s; use a queue", name, reason)
 	}
@@ -44,11 +44,15 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 		return refuse("its policy (distribution) gives each message to a live consumer")
 	case d.resent: // it gets no copies
 	case f.uplink != nil && admission.Kind == store.Durable:
+		// This edge passes the message to its interior router, which sends a copy back when it is due.
 		d.plan = copyNever
 	case !early:
+		// The delay has already ended, so the copies are made now.
 	case admission.Kind == store.Direct && f.store.EndToEnd(name): // r.endToEnd belongs to the reader goroutine
 		return refuse("its policy (settlement) makes the publisher wait for a subscriber's outcome")
 	case !r.address.hasSubscriber(d) && r.address.queue.Load() == nil, admission.Queue && r.address.Targets().forQueue == nil:
+		// The message would wait for no receiver. A temporary queue counts as one. Of a queue's message, only wildcard
+		// subscribers get copies.
 		d.plan = copyNever
 	case d.stream == nil && r.p.memory.delayed.fits(delayedSize(d)) && !r.p.memory.isFull():
 		d.plan = copyLater

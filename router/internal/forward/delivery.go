@@ -220,6 +220,7 @@ func (d *Delivery) payload() []byte {
 	case d.head == nil:
 		return d.bare
 	}
+	// The capacity limit keeps append from writing into the array of head, which the copies share.
 	return append(d.head[:len(d.head):len(d.head)], d.bare...)
 }
 
@@ -286,8 +287,8 @@ func (d *Delivery) Distributed(b *endpoint.Batch) {
 func (d *Delivery) abort(v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	d.Release()
 	d.mu.Lock()
-	// a router need not send the tail to get the outcome; a client must (stream.go)
-	if _, node := d.from.(*Inbound); node && d.endStreamLocked() {
+	// Another router gets the outcome of a refused stream at once. A client must first send the rest (stream.go).
+	if _, fromRouter := d.from.(*Inbound); fromRouter && d.endStreamLocked() {
 		d.pending--
 	}
 	d.decided = true
@@ -302,6 +303,7 @@ func (d *Delivery) Done(result store.Result) {
 	d.storeDone(result)
 }
 
+// storeDone finishes the store's part with its result.
 func (d *Delivery) storeDone(result store.Result) {
 	if result.Taken {
 		d.markTaken(nil)
@@ -312,16 +314,22 @@ func (d *Delivery) storeDone(result store.Result) {
 	case store.Committed:
 		d.mergeOutcomeLocked(accepted, nil)
 	case store.Rejected:
+		// The store's rejection overrides any copy that was accepted, because the message is not stored.
 		d.best, d.err = rejected, result.Err
 		d.decided = true
 	case store.Unmatched:
+		// The store has kept nothing, so the direct copies decide the outcome.
 		d.unmatched = true
 	case store.Forwarded:
+		// This router is an edge. The interior router's outcome competes with those of the local copies.
 		if result.Exclusive {
 			d.soleOutcome = result.State
 		}
 		d.mergeOutcomeLocked(outcomeKindOf(result.State))
 	case store.Unknown:
+		// Any outcome might be wrong, so a publisher that waits for one loses its link instead. If the publisher has
+		// settled, the delivery ends normally and returns its credit. The calls are deferred because they must run
+		// after finish has unlocked mu.
 		settled := d.settled || d.abandoned.Load() != NotAbandoned
 		d.decided = settled
 		if r, ok := d.from.(*route); ok && !settled && !d.reported {
@@ -350,11 +358,13 @@ func (d *Delivery) advance(b *endpoint.Batch) {
 	unpaced := d.paceLocked(b)
 	report := !d.reported && d.outcomeReadyLocked()
 	d.reported = d.reported || report
-	var in *Inbound // set if the other router has so far only been told that the copy was queued
+	// A router whose paced copy was answered with received still needs a final state when pacing ends (Inbound.settle).
+	var in *Inbound
 	if unpaced && d.reported && d.pacing.pacer == nil {
 		in, _ = d.from.(*Inbound)
 	}
 	best, err := d.best, d.err
+	// dropSourceLocked may replace d.from.
 	from := d.from
 	d.dropSourceLocked()
 	d.mu.Unlock()
@@ -365,22 +375,30 @@ func (d *Delivery) advance(b *endpoint.Batch) {
 	}
 }
 
+// outcomeReadyLocked reports whether the origin may get its outcome now. The cases are in order of precedence.
 func (d *Delivery) outcomeReadyLocked() bool {
 	abandoned := d.abandoned.Load()
 	switch {
 	case d.stream != nil && d.stream.arriving:
+		// A client may miss an outcome that comes before it has sent the last byte (stream.go).
 		return false
 	case abandoned == Canceled:
+		// The sender wants no result. It only needs its credit back.
 		return true
 	case d.storing || d.pacing.deferred:
+		// The store's result overrides those of the copies (G1). A deferred outcome holds back a publisher that has too
+		// many paced bytes (see pacer).
 		return false
 	case d.pending == 0 || d.decided:
+		// No remaining part can change the outcome.
 		return true
 	case d.best == accepted && !d.onEnqueue:
+		// No outcome overrides accepted, and an end-to-end message is not paced.
 		return true
 	}
 	// The outcome returns the publisher's credit, so it waits until pacing has withheld its share.
-	return d.routed && (d.best == accepted || d.settled || abandoned == SettledEarly)
+	needsNoMoreResults := d.best == accepted || d.settled || abandoned == SettledEarly
+	return d.routed && needsNoMoreResults
 }
 
 // rejectMalformed rejects a message that cannot be decoded. The link stays attached.
@@ -406,6 +424,7 @@ func (d *Delivery) scan(s *amqp.Sections) error {
 	// Delivery annotations are for the next node only (3.2.2), which is this one.
 	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(s)}
 	if !s.Has(amqp.SectionDeliveryAnnotations) && edit.MessageAnnotations == nil {
+		// There is nothing to remove, so the message goes out as it came in.
 		return nil
 	}
 	head, err := edit.AppendHead([]byte{}, s)
@@ -488,6 +507,7 @@ func scanHead(s *amqp.Sections, payload []byte) error {
 		if !s.Has(x) {
 			continue
 		}
+		// Iterating over the entries is what validates them.
 		entries := s.Map(x)
 		for entries.Next() {
 		}

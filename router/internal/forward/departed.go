@@ -31,6 +31,7 @@ func (d *Delivery) publisherLocked() *Publisher {
 
 // dropSourceLocked drops the references to d's link that are no longer needed. See also dropRef.
 func (d *Delivery) dropSourceLocked() {
+	// The stream refers to the link. It is needed only while it arrives or a copy may still read it.
 	if s := d.stream; s != nil && d.refs == 0 && !s.arriving {
 		s.in = nil
 	}
@@ -67,6 +68,7 @@ func (f *Forwarder) sweepDeparted() {
 // isReferenced reports whether a delivery that may last for long refers to a departed publisher.
 func (p *Publisher) isReferenced() bool {
 	p.mu.Lock()
+	// After this, an anonymous link has only the routes with outstanding messages.
 	p.forgetRoutesLocked()
 	blocked := len(p.relay) > 0 || (p.route != nil && !p.route.idleLocked())
 	p.mu.Unlock()

@@ -138,10 +138,13 @@ func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent ti
 	allowed := g.user.allowance(pass.publisher) - spent
 	tooCostly := time.Duration(g.lastWork.Load()) > allowed
 	if tooCostly || worker.holds(g, pass.d.conn) {
+		// The worker gets all members: the last message exceeded the allowance, or this one must not overtake an
+		// earlier one.
 		allowed = 0
 	}
 	left, work := offerWithin(members, allowed, pass.d, to, b)
 	if work >= guestAllowance {
+		// Remember the cost, so that a distributor with a smaller allowance passes the next message on without trying.
 		g.lastWork.Store(int64(work))
 	}
 	if spent+work > freeAllowance {
@@ -175,8 +178,11 @@ func (g *subscriberGroup) selects(d *Delivery) bool {
 func (u *subscribingUser) allowance(p *Publisher) time.Duration {
 	switch {
 	case p == nil && u.meter.exhausted():
+		// The user has had its share of the shared goroutines for this tick.
 		return freeAllowance
 	case p == nil || p.access.actor.User == u.name:
+		// The meter bounds the work on a shared goroutine. On the user's own connection, the work delays only that
+		// user.
 		return ownAllowance
 	}
 	return guestAllowance

@@ -70,6 +70,7 @@ func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Dura
 	d.retainBuffered(job.budget)
 	job.budget.Hold(d.msg)
 	if d.onEnqueue {
+		// The job stands in for the copies that it will make, as one buffered copy would.
 		d.enqueued()
 		job.paced = job.mayPace(job.added) && d.addWaiter()
 	} else {
@@ -141,6 +142,7 @@ func (w *fanoutWorker) run() {
 	swept := w.fwd.ticks.Load()
 	for jobs := w.take(nil); len(jobs) > 0; jobs = w.take(jobs) {
 		if now := w.fwd.ticks.Load(); now != swept {
+			// Apply the timeouts once per tick. That may drop every job, so the loop checks again.
 			swept = now
 			jobs = slices.DeleteFunc(jobs, func(job *fanoutJob) bool { return w.expire(job, now, &batch) })
 			batch.Flush()
@@ -151,6 +153,7 @@ func (w *fanoutWorker) run() {
 		job.work += work
 		meter.record(work, false, &batch)
 		if len(left) > 0 {
+			// The slice is used up. The job stays first, which keeps the order, and resumes at the next member.
 			job.first = left[0].joined
 			runtime.Gosched()
 			continue
@@ -167,6 +170,7 @@ func (w *fanoutWorker) run() {
 // expire applies the timeouts to a job, and reports whether it has dropped the job.
 func (w *fanoutWorker) expire(job *fanoutJob, now int64, b *endpoint.Batch) bool {
 	if job.paced && job.d.pacing.on.Load() && job.mayPace(now) {
+		// A job that holds its publisher's credit does not expire.
 		return false
 	}
 	job.unpace(b)
@@ -189,6 +193,7 @@ func (w *fanoutWorker) drop(job *fanoutJob, cause string, b *endpoint.Batch) {
 // mayPace reports whether the publisher should wait for the job.
 func (job *fanoutJob) mayPace(now int64) bool {
 	g := job.group
+	// A worker that finishes no job for the group is like an idle subscriber, which must not block a publisher (G9).
 	stuck := now-max(job.added, g.servedAt.Load()) >= g.user.worker.fwd.cfg.ActiveTicks
 	if g.observer || stuck {
 		return false

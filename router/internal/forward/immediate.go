@@ -14,11 +14,16 @@ import (
 // has sent nothing, and the caller takes the general path, which also reports any error.
 func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bool {
 	r := p.route
-	if !in.Settled || in.Stream != nil || in.State != nil || in.Format != wire.FormatAMQP || r == nil || p.edge != nil {
+	// A delivery state means that the message may belong to a transaction.
+	simpleTransfer := in.Settled && in.Stream == nil && in.State == nil && in.Format == wire.FormatAMQP
+	clientWithTarget := r != nil && p.edge == nil
+	if !simpleTransfer || !clientWithTarget {
 		return false
 	}
 	targets := r.address.Targets()
-	if len(targets.Queues) == 0 || targets.audience != nil || targets.hasRemote() || targets.balancer != nil || targets.forQueue != nil {
+	// Other routers and wildcard subscribers need a rewritten head.
+	needsNewHead := targets.audience != nil || targets.hasRemote() || targets.forQueue != nil
+	if len(targets.Queues) == 0 || needsNewHead || targets.balancer != nil {
 		return false
 	}
 	var s amqp.Sections
@@ -30,12 +35,14 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 		members := g.list()
 		sent := g.sendSettled(members, p, in.Message, part, b)
 		if i == 0 && sent == 0 {
+			// Nothing has been sent, so the general path can still take over.
 			return false
 		}
 		if i == 0 {
 			p.calls.published(part)
 		}
 		if sent < len(members) {
+			// The general path would now send duplicates. A Delivery serves only the remaining subscribers.
 			r.offerTaken(in, part, members[sent:], targets.groups[i:], b)
 			return true
 		}
@@ -51,11 +58,13 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 func (r *route) admitsImmediately(read uint64) bool {
 	r.refreshPolicy()
 	p := r.p
+	// Each of these needs a Delivery: for an outcome, a deduplication key, a queue's admission or a temporary queue.
 	if r.endToEnd || r.dedup.All || p.producer != nil || p.expects == store.QueueType || r.address.tempOwner != "" {
 		return false
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	// A link whose queue has been removed must not publish to a topic; see keepToQueue.
 	if !r.idleLocked() || r.wasQueue {
 		return false
 	}
@@ -87,7 +96,10 @@ func hasNoDelay(s *amqp.Sections) bool {
 // of the first group, and all of the other groups.
 func (r *route) offerTaken(in *endpoint.Delivery, part CallPart, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
 	d := newDelivery(r, in)
-	d.bare, d.body, d.onEnqueue, d.best = d.msg.Bytes(), d.msg.Bytes(), true, accepted
+	d.bare, d.body = d.msg.Bytes(), d.msg.Bytes()
+	// A subscriber already has the message, so it is accepted and not paced.
+	d.onEnqueue = true
+	d.best = accepted
 	d.pacing.taken.Store(true)
 	d.conn = r.p.conn
 	d.callPart = part
@@ -104,6 +116,7 @@ func (r *route) offerTaken(in *endpoint.Delivery, part CallPart, left []*SendQue
 func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, part CallPart,
 	b *endpoint.Batch) (sent int) {
 	work := time.Duration(len(members)) * copyWork
+	// The message must not overtake those at the user's worker, nor exceed the user's allowance (fanout.go).
 	if g.jobs.Load() > 0 || work > g.user.allowance(p) {
 		return 0
 	}

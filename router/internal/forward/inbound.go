@@ -31,9 +31,13 @@ type Inbound struct {
 // goroutine.
 func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	d := newDelivery(in, m)
-	d.priority, d.format = in.priority, wire.FormatAMQP
+	d.priority = in.priority
+	d.format = wire.FormatAMQP
 	if m.Format != wire.FormatAMQP {
-		d.onEnqueue, d.presettled = true, m.Format == formatOnEnqueueSettled
+		// Between routers the format says how the copy is settled (formatOnEnqueue). The bytes are always an AMQP
+		// message.
+		d.onEnqueue = true
+		d.presettled = m.Format == formatOnEnqueueSettled
 	}
 	defer in.open.add(d)
 	to, path, err := d.parseInbound(in.streams)
@@ -56,11 +60,15 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	var queue *tempQueue
 	if transit.local {
 		name, _ := to.Value.Text()
+		// An interior router sends a copy without a path only to an anycast or temporary address. At an edge every copy
+		// counts as multicast.
 		multicast := path != nil || in.from == ""
 		if a := in.fwd.Table.Find(string(name)); a != nil && !a.pattern {
 			switch x := a.Balancer(); {
 			case multicast || a.tempOwner != "":
+				// The copy goes to the address's targets below.
 			case x != nil:
+				// The sender has chosen this router for an anycast message, and waits for the consumer's outcome.
 				d.onEnqueue = false
 				x.OfferRemote(in.from, d, b)
 				return
@@ -68,21 +76,29 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 				d.abort(noReceiver, nil, b)
 				return
 			}
-			if local, queue = a.Targets(), a.queue.Load(); to.Key == annotationToQueue {
-				local, queue = local.forQueue, nil
+			local = a.Targets()
+			queue = a.queue.Load()
+			if to.Key == annotationToQueue {
+				// Only wildcard subscribers get the copy of a queue's message.
+				local = local.forQueue
+				queue = nil
 			}
 		} else if q := in.fwd.Table.edgeQueueFor(string(name)); q != nil {
+			// The address is a temporary one of an attached edge, which needs no entry in the table.
 			edge := []*SendQueue{q}
 			local = &Targets{Queues: edge, routers: edge}
 		} else if multicast {
+			// The address is not in the table, but a local subscriber's pattern may match it.
 			local = in.fwd.Table.matchLocal(string(name))
 		}
 	}
+	// A copy without an address is a flush marker. Its origin needs progress reports while it waits here.
 	if name, _ := to.Value.Text(); len(name) == 0 && len(transit.hops) > 0 {
 		d.marker = true
 		in.fwd.markers.add(d, transit.hops)
 	}
 	if !d.settled {
+		// The sender learns from this copy's settlement when pacing has ended here (pacing.go).
 		d.pace(nil)
 	}
 	in.fwd.streaming.begin(d)
@@ -97,7 +113,8 @@ var noTargets = &Targets{}
 
 func (in *Inbound) transit(path []byte) *transit {
 	if known := in.fwd.Table.transits.Load(); in.lastCache != known || !bytes.Equal(path, in.lastPath) {
-		in.lastPath, in.lastCache = append(in.lastPath[:0], path...), known
+		in.lastPath = append(in.lastPath[:0], path...)
+		in.lastCache = known
 		in.lastTransit = in.fwd.Table.transit(string(path))
 	}
 	return in.lastTransit
@@ -112,6 +129,8 @@ func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 		guard.mu.Lock()
 		defer guard.mu.Unlock()
 		if !guard.admitLocked(&transit.epoch) {
+			// A copy from a newer path has arrived first, so this one would be out of order (G3). It counts as lost
+			// only if it had a receiver here.
 			if len(local.Queues)+len(local.patterns) > 0 {
 				d.countLost(in.fwd, dropLate, 1, b)
 			}
@@ -122,6 +141,7 @@ func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 		local.offerToClients(d, to, b)
 	}
 	for _, q := range local.routers {
+		// Other interior routers get their copies from the origin, and would get a duplicate from here (G5).
 		if q.Edge {
 			q.offerLastHop(d, to, b)
 		}
@@ -141,11 +161,13 @@ func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoi
 		return
 	}
 	if v == accepted && d.pacing.on.Load() {
+		// The copy is queued, so the publisher can be answered. It stays unsettled to keep the publisher's credit.
 		in.link.Settle(d.ref, amqp.Received{}, b) // called again when pacing ends
 		return
 	}
 	in.open.remove(d)
 	if v == accepted && d.onEnqueue && d.stream == nil && !d.pacing.taken.Load() {
+		// No subscriber here has taken the copy. Accepted would end the pacing for the subscribers at other routers.
 		in.link.Settle(d.ref, wire.StateBuffered, b)
 		return
 	}
@@ -169,9 +191,12 @@ func (in *Inbound) aborted(d *Delivery, _ *endpoint.Batch) { in.open.remove(d) }
 func (in *Inbound) SenderSettled(ref endpoint.DeliveryRef, state amqp.DeliveryState, b *endpoint.Batch) {
 	switch d := in.open.find(ref); {
 	case d == nil:
+		// This router has settled the copy already.
 	case d.onEnqueue:
+		// The sender settles a paced copy when a subscriber elsewhere has taken the message.
 		d.markTaken(b)
 	default:
+		// The publisher has settled an end-to-end message (abandon.go).
 		d.abandon(abandonmentOf(state), b)
 	}
 }
@@ -205,6 +230,7 @@ func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, path []byte, err
 	if !foreign {
 		return to, path, nil
 	}
+	// The copy wraps a message in another format, which clients must get as it was published.
 	format, content, wrapped, err := wire.Unwrap(&s, streamed)
 	if wrapped {
 		d.format, d.head, d.bare, d.body = format, nil, content, content

@@ -95,6 +95,7 @@ type userInterest struct {
 // take charges the user for receiving from a, or refuses. allowance is as in Table.InterestAllowance.
 func (u *userInterest) take(user string, a *Address, allowance int64) error {
 	size := a.interestBytes(1)
+	// If this router already announces the address, another receiver adds nothing to the network's interest.
 	isNew := size > 0 && len(a.clients) == 0
 	if isNew && allowance > 0 && u.bytes+size > allowance {
 		return fmt.Errorf("the addresses of non-durable receivers have nearly filled their share of the routers' memory; "+

@@ -77,11 +77,13 @@ func (d *Delivery) copyHead() (b []byte, from int) {
 	}
 	var s amqp.Sections
 	_, _ = s.ScanHead(msg) // scan has validated it
+	// The head must contain every section before the body.
 	for x := range amqp.SectionBody {
 		from = max(from, s.Span(x).End)
 	}
 	const descriptor = 16 // enough of the body to show where it begins
 	from = min(max(from+descriptor, minHeadSize), len(msg))
+	// If scan has rewritten the header and annotations, d.head replaces those bytes of msg.
 	skipped := len(msg) - len(d.bare)
 	return append(d.head[:len(d.head):len(d.head)], msg[skipped:from]...), from
 }
@@ -138,6 +140,7 @@ func (r *route) largeDone(d *Delivery) {
 	p := r.p
 	p.mu.Lock()
 	blocked := false
+	// An aborted message can get here from both route.aborted and the store's receipt, and only the first call counts.
 	if r.large == d {
 		r.large = nil
 		p.memory.Release(r.largeHead)

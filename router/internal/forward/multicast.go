@@ -170,6 +170,7 @@ func (t *Table) hopsLocked(epoch *amqp.Change, tree []mesh.Branch) (hops []hop, 
 		case link == nil:
 			lost += recipients(b)
 		case b.Recipient && len(b.Next) == 0:
+			// The neighbor is the only recipient, so the epoch alone is its annotation.
 			hops = append(hops, hop{link, epoch, true, !t.guard.Trusts(b.Router)})
 		default:
 			hops = append(hops, hop{link, pathAnnotation(epoch, b), false, !t.guard.Trusts(b.Router)})
@@ -233,6 +234,7 @@ const maxTransitCacheBytes = 4 << 20
 
 // transit returns the parsed form of a path annotation.
 func (t *Table) transit(path string) *transit {
+	// The cache is loaded first. If the topology changes meanwhile, the stale result goes into the discarded cache.
 	known := t.transits.Load()
 	if r, ok := known.all.Load(path); ok {
 		return r.(*transit)
@@ -241,6 +243,8 @@ func (t *Table) transit(path string) *transit {
 	if words := strings.Fields(path); len(words) > 0 {
 		r.epoch = parseEpoch(words[0])
 		r.guards = t.peers.OrderGuards(r.epoch.origin)
+		// The words are the epoch, this router, and its children. Without a subtree the copy is only for this router.
+		// In a subtree, the name of a router that only forwards has a slash and does not compare equal.
 		r.local = len(words) == 1 || words[1] == t.node
 		epoch := amqp.Set(annotationPath, words[0])
 		next, _ := parsePath(words[min(2, len(words)):], 0)
@@ -250,6 +254,7 @@ func (t *Table) transit(path string) *transit {
 	}
 	known.all.Store(path, r)
 	if known.size.Add(int64(len(path))+100) > maxTransitCacheBytes {
+		// Another router chooses the annotations, so the cache starts over instead of growing without bound.
 		t.transits.CompareAndSwap(known, &transitCache{})
 	}
 	return r
@@ -292,6 +297,7 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 	if targets.audience != nil { // purely local traffic must not wait for a topology change
 		f.Table.pathMu.RLock()
 		defer f.Table.pathMu.RUnlock()
+		// The paths may have changed before the lock was taken.
 		targets = a.Targets()
 	}
 	to := &a.to
@@ -300,9 +306,11 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 		if targets = targets.forQueue; targets == nil {
 			return nil
 		}
-		to, d.remoteHead = &amqp.Change{Key: annotationToQueue, Value: a.to.Value}, nil
+		to = &amqp.Change{Key: annotationToQueue, Value: a.to.Value}
+		d.remoteHead = nil // it may have been encoded with annotationTo
 	}
 	if targets.balancer != nil {
+		// An anycast message gets its consumer's outcome, so it is neither accepted on enqueue nor paced.
 		d.mu.Lock()
 		d.onEnqueue = false
 		d.pacing.on.Store(false)
@@ -322,6 +330,7 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 		targets.offerToWildcardEdges(d, to, b)
 	}
 	d.sendToHops(others.hops, to, b)
+	// The copies for a router whose path is changing wait until the old path has drained (path.go).
 	for _, x := range others.held {
 		x.hold(f, d, to, b)
 	}
@@ -351,6 +360,7 @@ func (d *Delivery) sendToHops(hops []hop, to *amqp.Change, b *endpoint.Batch) {
 		var head []byte
 		var err error
 		if w.last {
+			// All last hops share one encoding, which a nil head selects.
 			err = d.ensureRemoteHead(to, w.path)
 		} else {
 			head, err = d.encodeHead(nil, *to, *w.path)

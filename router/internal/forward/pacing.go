@@ -104,6 +104,8 @@ func (d *Delivery) markTaken(b *endpoint.Batch) {
 	copies := d.copies
 	d.copies = nil
 	d.advance(b)
+	// Settling the copies at other routers ends their pacing there. A forgotten copy gets no Outcome, so its part ends
+	// here.
 	for _, c := range copies {
 		if c.queue.forget(c.ref, nil, b) {
 			d.done(accepted, nil, b)
@@ -122,9 +124,13 @@ func (d *Delivery) paceLocked(b *endpoint.Batch) (ended bool) {
 	if d.storing {
 		remote--
 	}
-	if !p.taken.Load() && (p.waiters > 0 || remote > 0) {
+	mayBeTaken := p.waiters > 0 || remote > 0
+	if !p.taken.Load() && mayBeTaken {
+		// Pacing continues. The charge waits until all copies are made, because a message that is taken by then
+		// needs none. A copy from another router has no pacer: its publisher's router withholds the credit.
 		if d.routed && !p.charged && p.pacer != nil {
-			p.charged, p.deferred = true, p.pacer.charge(p.size)
+			p.charged = true
+			p.deferred = p.pacer.charge(p.size)
 		}
 		return false
 	}
@@ -173,6 +179,7 @@ func (p *pacer) refund(size int64, b *endpoint.Batch) {
 	defer p.mu.Unlock()
 	p.messages--
 	p.bytes -= size
+	// The threshold is below that of charge, so the session window does not open and close with each message.
 	if p.throttled && p.bytes <= 3*p.limit {
 		p.throttled = false
 		p.link.Session().Throttle(false)

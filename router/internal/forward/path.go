@@ -69,6 +69,7 @@ func (t *Table) advanceEpochLocked() (switches []*pathSwitch) {
 	t.epochAnnotation = &epoch
 	for node, all := range t.paths {
 		link, path := t.currentPathLocked(node)
+		// An unreachable router keeps its state while peering knows it, or a switch holds copies for it.
 		if path == "" && t.peers.OrderGuards(node) == nil &&
 			!slices.ContainsFunc(all[:], func(c pathState) bool { return c.switching != nil }) {
 			delete(t.paths, node) // the router has been forgotten
@@ -79,8 +80,11 @@ func (t *Table) advanceEpochLocked() (switches []*pathSwitch) {
 			case c.switching != nil: // finishSwitch picks up the new path
 			case path == "": // remember the last path, which must be flushed before another is used
 			case c.path == "" || c.path == path:
+				// No copy is on another path, so there is nothing to flush.
 				c.queue, c.path = link, path
 			default:
+				// New copies could overtake those on the old path. The marker carries the old epoch, like the copies
+				// before it.
 				c.switching = &pathSwitch{table: t, state: c, priority: endpoint.PriorityLow + endpoint.Priority(i),
 					old: c.queue, oldPath: c.path, epoch: before, timeout: t.flushTimeout}
 				switches = append(switches, c.switching)
@@ -133,6 +137,7 @@ func (sw *pathSwitch) begin() {
 		panic("forward: encode flush marker: " + err.Error())
 	}
 	sw.lastAcked = sw.old.bytesAcked()
+	// checkProgress uses sw.timer, so the timer must not fire before it is assigned.
 	sw.timer = time.AfterFunc(time.Hour, sw.checkProgress)
 	sw.timer.Reset(sw.timeout)
 	d.AddPending()
@@ -147,7 +152,9 @@ func (sw *pathSwitch) checkProgress() {
 	sw.lastReports, sw.lastAcked = reports, acked
 	switch {
 	case sw.finished.Load():
+		// The switch ended while the timer was firing.
 	case progressed:
+		// The old path is slow but works. Switching now would make the destination drop the copies still on it.
 		sw.timer.Reset(sw.timeout)
 	default:
 		sw.end()
@@ -192,7 +199,8 @@ func (sw *pathSwitch) hold(f *Forwarder, d *Delivery, to *amqp.Change, b *endpoi
 	default:
 		d.AddPending()
 		d.Retain()
-		sw.held, sw.fwd = append(sw.held, heldCopy{d, to}), f
+		sw.held = append(sw.held, heldCopy{d, to})
+		sw.fwd = f
 		sw.bytes += size
 	}
 	sw.mu.Unlock()
@@ -208,6 +216,7 @@ func (t *Table) finishSwitch(x *pathSwitch) {
 	t.mu.Lock()
 	c := x.state
 	if c.switching != x {
+		// Both the marker and the timer can end a switch, and the other one was first.
 		t.mu.Unlock()
 		return
 	}
@@ -215,6 +224,7 @@ func (t *Table) finishSwitch(x *pathSwitch) {
 	x.timer.Stop()
 	c.switching = nil
 	c.queue, c.path = t.currentPathLocked(c.node)
+	// The fanouts must stop holding copies for this router. No publisher multicasts before pathMu is released.
 	for _, a := range t.audiences {
 		t.routeAudienceLocked(a)
 	}

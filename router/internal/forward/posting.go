@@ -96,7 +96,9 @@ func (t *Posting) reset() {
 		t.memory.committing.Add(-reserved)
 		t.fwd.AdmissionChanged()
 	}
-	t.messages, t.addresses, t.bytes = nil, nil, 0
+	t.messages = nil
+	t.addresses = nil
+	t.bytes = 0
 	t.inlineBytes = 0
 	t.commitBytes = 0
 }
@@ -114,6 +116,7 @@ func (t *Posting) check(d *Delivery) *amqp.Error {
 	share := t.fwd.MaxPostingBytes()
 	switch used := t.account.charged.Load(); {
 	case t.err != nil:
+		// The transaction has failed already, and the message gets the first error.
 	case size > share:
 		t.Fail(amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
 			"a message in a transaction may have at most %d MiB; send it outside of transactions, or raise the node's memory", share>>20))
@@ -181,7 +184,10 @@ func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 	r.p.kept.Add(1)
 	d.retainBuffered(t.memory.Budget)
 	d.Release() // the distributor's reference, which Distribute uses, is now the buffered one
-	d.from, d.posting, d.settled, d.onEnqueue = committedOrigin{r.p}, nil, true, true
+	d.from = committedOrigin{r.p}
+	d.posting = nil
+	d.settled = true
+	d.onEnqueue = true
 }
 
 // outcome returns the state that reports a message's outcome to its publisher. Any outcome but accepted fails the
@@ -215,6 +221,7 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.ended {
+		// The caller has canceled. Ending the admission keeps a concurrent retry away from the messages.
 		c.ended = true
 		c.err = errStoreBusy
 	}
@@ -283,6 +290,7 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 		a := m.admit()
 		if a.Kind == store.Wait {
 			if d.blockedAt.IsZero() {
+				// route.admit counts the store's timeout from the first wait.
 				d.blockedAt = time.Now()
 			}
 			return true, cmp.Or(a.Err, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
@@ -299,6 +307,7 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 			t.fwd.exemptStored(d)
 			c.stored = append(c.stored, m)
 		case m.wouldBeReleased():
+			// The publisher already has the outcome accepted, so only a failed commit can report this.
 			return false, amqp.Errorf(amqp.ErrCondPreconditionFailed,
 				"%q has no receiver, and its policy (distribution or unrouted) requires one", r.address.Name)
 		}
@@ -318,6 +327,7 @@ func (t *Posting) reserve() bool {
 	}
 	for {
 		others := t.memory.committing.Load()
+		// A transaction that is larger than the window may commit alone.
 		if others > 0 && others+t.commitBytes > t.memory.Limit()/commitShare {
 			return false
 		}
@@ -351,6 +361,7 @@ func (m *posted) wouldBeReleased() bool {
 // Distribute gives the messages of a committed transaction to the direct subscribers.
 func (t *Posting) Distribute(b *endpoint.Batch) {
 	for _, m := range t.messages {
+		// committedOrigin.settle returns this credit.
 		m.route.p.link.Withhold(1)
 		m.route.distribute(m.d, b)
 	}

@@ -145,18 +145,23 @@ func (p *Publisher) updateCreditLocked() {
 	share := whole
 	if p.route != nil {
 		if a := p.route.address; a.Balancer() != nil && !a.HasConsumers() {
-			pressure, p.rejectedOnce = store.Pressure{Level: store.PressureFull, Reason: noConsumers}, true
+			// Messages could only wait, so the link gets no credit, not even the one that would draw a rejection.
+			pressure = store.Pressure{Level: store.PressureFull, Reason: noConsumers}
+			p.rejectedOnce = true
 		}
 	}
+	// Each period of full pressure allows one new message.
 	p.rejectedOnce = p.rejectedOnce && pressure.Level == store.PressureFull
 	switch {
 	case pressure.Level == store.PressureLow:
 		share = max(whole/lowShare, 1)
 	case p.rejectedOnce:
+		// The publisher knows the reason, and further messages would fail too.
 		share = 0
 	case pressure.Level == store.PressureFull:
 		share = 1 // allow one message, so that its rejection tells the publisher why
 	}
+	// Messages in flight hold part of the window, so only the difference is applied to the link.
 	before := whole - p.withheld
 	p.withheld = whole - share
 	switch {
@@ -168,7 +173,8 @@ func (p *Publisher) updateCreditLocked() {
 	if pressure == p.pressure {
 		return
 	}
-	p.pressure, p.pressureSince = pressure, time.Now()
+	p.pressure = pressure
+	p.pressureSince = time.Now()
 	if pressure.Level >= store.PressureLow {
 		p.fwd.metrics.creditReduced.WithLabelValues(pressure.Reason).Inc()
 	}

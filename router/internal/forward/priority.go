@@ -80,10 +80,14 @@ func (f *Forwarder) OpenPeerQueues(session *endpoint.Session, node string, strea
 			return nil, err
 		}
 		q.Link.SetPriority(u)
-		q.fwd, q.Node, q.mode, q.window = f, node, amqp.SenderMixed, f.cfg.NodeWindow
+		q.fwd = f
+		q.Node = node
+		q.mode = amqp.SenderMixed
+		q.window = f.cfg.NodeWindow
 		queues[priorityIndex(u)] = q
 	}
-	main.streamQueue, main.byPriority = streams.pick, queues
+	main.streamQueue = streams.pick
+	main.byPriority = queues
 	streams.SetPrimary(main)
 	return main, nil
 }

@@ -139,6 +139,7 @@ func (p *Publisher) Close(how endpoint.Detached) {
 		name := p.route.address.Name
 		p.watch(false)
 		if p.edge != nil && how.Lost {
+			// The edge's clients may still use the address, and the edge may reconnect.
 			f.Temporaries.detachLater(name, p.link)
 		} else {
 			f.Temporaries.Detach(name, p.link)
@@ -184,10 +185,14 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 // Post is Delivered for a message that belongs to the transaction of posting, or to none if posting is nil.
 func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
 	d := newDelivery(p, in)
-	d.posting, d.conn = posting, p.conn
-	d.expects, d.noCreate, d.client = p.expects, p.access.noCreate, p.client
+	d.posting = posting
+	d.conn = p.conn
+	d.expects = p.expects
+	d.noCreate = p.access.noCreate
+	d.client = p.client
 	d.user = p.access.permissions.User
 	d.arrived = p.fwd.ticks.Load()
+	// If the message cannot be routed, the link's error must name its delivery tag (reportRoutingError).
 	if p.relay != nil && in.Settled {
 		d.tag = bytes.Clone(in.Tag)
 	}
@@ -242,8 +247,10 @@ func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 		return errNoSections // a missing body is tolerated, because Proton sends such messages
 	}
 	var err error
+	// An edge validates its clients' messages, but this router relies on that only if no grant limits the edge.
 	checkedByEdge := p.edge != nil && p.access.permissions.Unlimited()
 	if in.Stream != nil && p.edge == nil {
+		// The link checks a client's stream frame by frame; see NewPublisher.
 		err = in.Stream.Malformed()
 	} else if !checkedByEdge {
 		err = amqp.CheckMessage(in.Message.Bytes(), in.Stream == nil)
@@ -278,14 +285,16 @@ func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcome
 	}
 	sent := state
 	if d.posting != nil {
+		// The outcome of a transaction's message is wrapped in a transactional state (4.4.1).
 		sent = d.posting.outcome(state)
 	}
 	if !d.settled {
 		p.open.remove(d)
-		// in mode second, credit returns when the client settles
+		// In mode second the credit returns when the client settles, so awaitSettlement may take over the refund.
 		refund = (p.awaiting == nil || p.awaitSettlement(d, refund)) && refund
 		p.link.Settle(d.ref, sent, b)
 	}
+	// An edge's link serves all its clients, so one message must not end it.
 	if v == rejected && p.edge == nil {
 		p.reportRoutingError(d, state)
 	}
@@ -315,7 +324,8 @@ func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
 	}
 	p.mu.Lock()
 	refund, answered := p.awaiting[ref]
-	if delete(p.awaiting, ref); !answered {
+	delete(p.awaiting, ref)
+	if !answered {
 		p.settledEarly[ref] = struct{}{} // the outcome is still to come
 	}
 	p.mu.Unlock()

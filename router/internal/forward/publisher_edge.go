@@ -68,13 +68,15 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 		return amqp.Errorf(amqp.ErrCondInvalidField, "delivery tag %x is not that of an edge's publish", tag)
 	}
 	number := t.Number
-	d.expects, d.client = t.Expects, t.Client
+	d.expects = t.Expects
+	d.client = t.Client
 	if e.user == "" || t.User != e.userHash {
 		e.userHash = t.User
 		e.user = e.conn.Payer(t.User)
 	}
 	d.user = e.user
 	if d.expects == store.ExistingQueueType {
+		// The edge's client may not create the queue; see route.publishType.
 		d.expects, d.noCreate = store.QueueType, true
 	}
 	if d.expects != store.QueueType {
@@ -93,6 +95,7 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "annotation %s has an invalid length of %d bytes", wire.AnnotationDedupKey, len(b))
 		}
 	} else {
+		// Without a named producer, the edge's own numbering lets the store recognize a message that the edge resends.
 		d.key = &store.DedupKey{Producer: e.producer, Window: edgeDedupWindow}
 		binary.BigEndian.PutUint64(d.key.ID[8:], number)
 		if e.large {
@@ -118,8 +121,10 @@ func (e *edgePublisher) outcomeFor(d *Delivery, v outcomeKind, state amqp.Delive
 	case v == noReceiver:
 		return nil
 	case v == accepted && onEnqueue && !d.pacing.taken.Load():
+		// No subscriber has taken the message, so the edge continues to pace it for its own subscribers.
 		return wire.StateBuffered
 	case v == rejected && !final:
+		// A rejection by the store or this router is final, so this one is a subscriber's.
 		return markBySubscriber(state)
 	}
 	return state

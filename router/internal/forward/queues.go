@@ -68,6 +68,7 @@ func (r *route) keepToQueue(a store.Admission) store.Admission {
 		return a
 	}
 	admitted := a.Kind == store.Direct || a.Kind == store.Durable
+	// Only an admitted message could reach the topic by mistake. Any other admission already stops it.
 	if !admitted || !r.wasQueue || r.p.fwd.store.Distribution(r.address.Name) != store.Multicast {
 		return a
 	}

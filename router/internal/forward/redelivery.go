@@ -69,6 +69,7 @@ func (r *redelivery) free(c *retainedCopy) {
 
 // settled handles the subscriber's outcome, and reports whether the message waits to be sent again.
 func (r *redelivery) settled(d *Delivery, state amqp.DeliveryState) (waits bool) {
+	// c is nil if the message was not retained, for example for lack of room. It then cannot be sent again.
 	c := r.sent[d]
 	delete(r.sent, d)
 	returned, failed := givenBack(state)
@@ -107,7 +108,8 @@ func givenBack(state amqp.DeliveryState) (returned, failed bool) {
 // flush sends the returned messages, and reports whether none is left. r may be nil.
 func (r *redelivery) flush(b *endpoint.Batch) bool {
 	for r != nil && len(r.returned) > 0 {
-		c, d := r.returned[0], &Delivery{from: noOrigin{}, reported: true, onEnqueue: true}
+		c := r.returned[0]
+		d := &Delivery{from: noOrigin{}, reported: true, onEnqueue: true} // only a cookie, by which settled finds c
 		out := endpoint.Outgoing{Message: c.msg, Format: c.format, Cookie: d}
 		out.Prefix, out.Tail = c.redelivered()
 		if limit := r.queue.Link.MaxMessageSize(); limit != 0 && uint64(len(out.Prefix)+len(out.Tail)) > limit {
@@ -118,7 +120,9 @@ func (r *redelivery) flush(b *endpoint.Batch) bool {
 		}
 		r.queue.unsettled++
 		r.queue.fwd.metrics.direct.Inc()
-		r.sent[d], r.returned[0], r.returned = c, nil, r.returned[1:]
+		r.sent[d] = c
+		r.returned[0] = nil
+		r.returned = r.returned[1:]
 	}
 	return true
 }

@@ -46,6 +46,8 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		p.link.Conn().CountRequest() // the uplink will attach a link
 	}
 	if !taken {
+		// The address is stuck and has used its share of the window (windowShare). A direct message is released, like
+		// any that no receiver takes. One that was to be stored is rejected, so that its publisher gets an error.
 		p.fwd.metrics.dropped.WithLabelValues(dropShare).Inc()
 		if !r.mayBeStored() || (d.expects != store.QueueType && p.fwd.store.Admit(r.address.Name).Kind == store.Direct) {
 			d.abort(released, nil, b)
@@ -92,6 +94,8 @@ func (p *Publisher) routeTo(address string) (r *route, created, taken bool) {
 	r = p.relay[address]
 	created = r == nil
 	if created {
+		// The first route is free. If the link cannot pay for another, it drops its idle routes and still creates this
+		// one.
 		if len(p.relay) > p.paidRoutes && !p.payForRouteLocked() {
 			p.forgetRoutesLocked()
 		}
@@ -142,10 +146,12 @@ const stuckTimeout = 2 * time.Second
 
 // take counts a new message. It returns false if the address may have no more.
 func (s *windowShare) take(quarter int, now time.Time) bool {
+	// One outcome clears stuck. The address stays limited until the refunded messages have finished too.
 	if s.outstanding >= quarter && (s.stuck || s.refunded > 0) {
 		return false
 	}
 	if s.outstanding == 0 {
+		// The time during which the address was idle does not count towards stuckTimeout.
 		s.lastProgress = now
 	}
 	s.outstanding++
@@ -155,8 +161,10 @@ func (s *windowShare) take(quarter int, now time.Time) bool {
 // finish counts an outcome, and reports whether its credit is still to be returned.
 func (s *windowShare) finish(now time.Time) bool {
 	s.outstanding--
-	s.lastProgress, s.stuck = now, false
+	s.lastProgress = now
+	s.stuck = false
 	if s.refunded > 0 {
+		// refundIfStuck has returned this credit already.
 		s.refunded--
 		return false
 	}

@@ -47,10 +47,13 @@ type route struct {
 func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	r.refreshPolicy()
 	if !r.typed {
+		// A temporary or anycast address is neither a topic nor a queue, so it meets any expectation.
 		d.expects = store.AnyType
 	}
-	if d.noCreate && d.expects == store.QueueType && r.p.fwd.uplink == nil && r.p.fwd.store.Distribution(r.address.Name) != store.Queue {
-		r.p.deny(d, ErrNoCreate(r.address.Name), b) // an edge does not know the queues, and leaves this to its interior router
+	// An edge does not know the queues, and leaves this check to its interior router.
+	needsExistingQueue := d.noCreate && d.expects == store.QueueType
+	if needsExistingQueue && r.p.fwd.uplink == nil && r.p.fwd.store.Distribution(r.address.Name) != store.Queue {
+		r.p.deny(d, ErrNoCreate(r.address.Name), b)
 		return
 	}
 	if d.format == wire.FormatAMQP {
@@ -64,16 +67,19 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		d.abort(rejected, err, b)
 		return
 	}
-	d.priority, d.onEnqueue = r.priorityOf(s), !r.endToEnd
+	d.priority = r.priorityOf(s)
+	d.onEnqueue = !r.endToEnd
 	if d.posting != nil && r.p.fwd.store.Brokered(r.address.Name) != "" {
 		d.abort(rejected, errBrokerTransaction(r.address.Name), b)
 		return
 	}
 	if d.posting != nil {
+		// The store admits a transaction's messages only at the commit.
 		d.posting.add(r, d, b)
 		return
 	}
 	targets := r.address.Targets()
+	// Encode the head for other routers while the scanned sections are at hand. Later it would take a second scan.
 	if path := targets.audience.fanout(endpoint.PriorityNormal).lastHopPath; targets.hasRemote() || path != nil {
 		if err := d.encodeRemoteHead(s, &r.address.to, path); err != nil {
 			d.rejectMalformed(err, b)
@@ -83,11 +89,14 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	p := r.p
 	var admission store.Admission
 	p.mu.Lock()
+	// A message must not overtake those that wait (G3), so the store is asked only if the route is idle.
 	queued := !r.idleLocked()
 	if !queued {
 		admission = r.admit(d)
 	}
 	if admission.Kind == store.Durable {
+		// If other readers are already bringing the store too much, this message waits for a turn
+		// (admissionQueue.entering).
 		if size := int64(d.size()); p.fwd.admission.enter(size) {
 			defer p.fwd.admission.leave(size)
 		} else {
@@ -97,7 +106,8 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	if queued || admission.Kind == store.Wait {
 		full := r.noRoomToWaitLocked()
 		if !full {
-			if d.blockedAt = time.Now(); len(r.blocked) == 0 {
+			d.blockedAt = time.Now()
+			if len(r.blocked) == 0 {
 				r.since = d.blockedAt
 			}
 			d.chargeStoring(p)
@@ -110,6 +120,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 			p.noteRejection()
 			d.abort(rejected, errNoMemory, b)
 		case !queued:
+			// This is the first message to wait. Otherwise the route is registered, or largeDone will register it.
 			p.fwd.metrics.blocked.Inc()
 			p.fwd.block(r)
 		}
@@ -136,11 +147,13 @@ func (r *route) noRoomToWaitLocked() bool {
 
 // refreshPolicy reloads the cached policy if the policies have changed.
 func (r *route) refreshPolicy() {
+	// Adding 1 makes the zero policyVersion of a new route stale.
 	version, st := r.p.fwd.policies.Load()+1, r.p.fwd.store
 	if r.policyVersion == version {
 		return
 	}
-	r.policyVersion, r.dedup = version, st.Deduplication(r.address.Name)
+	r.policyVersion = version
+	r.dedup = st.Deduplication(r.address.Name)
 	priority, all := st.Priority(r.address.Name)
 	r.priority, r.perMessagePriority = priority, !all
 	r.typed = r.p.fwd.HasType(r.address.Name)
@@ -159,10 +172,14 @@ func (r *route) admit(d *Delivery) store.Admission {
 	}
 	throttled := a.Throttle != nil && a.Throttle.Holds(d.user, d.client)
 	if a.Kind == store.Durable && (throttled || r.uplinkWindowClosed(d)) {
+		// The address has room, but this publisher has used its share of the store or of the uplink.
 		return store.Admission{Kind: store.Wait}
 	}
-	if a.Kind == store.Wait && a.Timeout > 0 && !d.blockedAt.IsZero() && time.Since(d.blockedAt) >= a.Timeout {
+	mayTimeOut := a.Kind == store.Wait && a.Timeout > 0 && !d.blockedAt.IsZero()
+	if mayTimeOut && time.Since(d.blockedAt) >= a.Timeout {
 		a.Kind = store.Reject
+		// An edge applies a report to all its publishers, so a refusal that concerns a queue is not reported
+		// (admitToQueue).
 		if d.expects != store.QueueType {
 			r.p.edge.reportAdmission(r.address.Name, a)
 		}
@@ -186,6 +203,7 @@ func (r *route) expect(d *Delivery) store.Admission {
 	}
 	a := r.admitAddress()
 	if a.MissingQueue {
+		// The policy declares a queue that does not exist yet. The first message creates it.
 		a = r.admitToQueue(d)
 	}
 	if a.Queue && d.expects == store.TopicType {
@@ -202,9 +220,12 @@ func (r *route) admitPartitioned(d *Delivery, a store.Admission) store.Admission
 	case d.resent: // it gets no second copy
 	case r.address.hasSubscriber(d):
 		if !r.p.fwd.store.CountPartitioned(r.address.Name) {
+			// The store cannot count the message yet. Delivering it uncounted could cause a loss that no gap reports
+			// (G2).
 			return store.Admission{Kind: store.Wait}
 		}
 		if a.Timeout == 0 {
+			// If no subscriber gets the message after all, settle rejects it as if there had been none.
 			d.noQuorum = a.Err
 		}
 	case a.Timeout > 0:
@@ -255,6 +276,7 @@ func (r *route) retry() (bytes int) {
 	defer r.reportBacklogLocked()
 	for len(r.blocked) > 0 {
 		if r.large != nil || bytes >= turnBytes {
+			// The route must wait for the result of a large message, or its turn is over.
 			return bytes
 		}
 		admission := r.admit(r.blocked[0])
@@ -288,6 +310,7 @@ func (r *route) reportBacklogLocked() {
 // checkAdmitted applies an admission other than store.Wait to d, and returns it or a rejection of this one message.
 func (r *route) checkAdmitted(d *Delivery, admission store.Admission) store.Admission {
 	if admission.Queue {
+		// From here on, expects says whether the message goes to a queue.
 		d.expects = store.QueueType
 	} else if d.expects == store.QueueType { // the address became balanced or closest while the message waited
 		d.expects = store.AnyType
@@ -314,6 +337,8 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		p.noteRejection() // before the outcome returns its credit
 		d.abort(rejected, admission.Err, b)
 	case admission.Kind != store.Durable && d.resent:
+		// Only the store can recognize a duplicate. Direct subscribers may have the message from the edge's first
+		// attempt, so they get no copy, and the outcome says that it may have been seen.
 		d.abort(modified, nil, b)
 	case admission.Kind == store.Durable && d.isLarge():
 		r.storeLarge(d, b)
@@ -322,7 +347,10 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		publish.Receipt = d
 		r.enterUplinkWindow(d)
 		d.mu.Lock() // the publisher may settle a blocked message at this moment
-		d.storing, d.pending, d.refs = true, 2, 2
+		d.storing = true
+		// The distributor and the store each have one part and one reference.
+		d.pending = 2
+		d.refs = 2
 		d.chargeStoringLocked(p)
 		p.fwd.exemptStored(d)
 		d.mu.Unlock()
@@ -351,6 +379,7 @@ func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
 // publishType returns the store.Publish.Type of an admitted message.
 func (r *route) publishType(d *Delivery) store.AddressType {
 	if d.noCreate && d.expects == store.QueueType && r.p.fwd.uplink != nil {
+		// An edge cannot tell whether the queue exists, so it asks its interior router not to create one.
 		return store.ExistingQueueType
 	}
 	return d.expects
@@ -364,7 +393,8 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 	// Only wildcard subscribers get copies of a queue's message. Those at an edge get them from the interior router, which
 	// may yet refuse the message.
 	queue := d.expects == store.QueueType
-	if d.resent || d.plan != copyNow || (queue && (r.p.fwd.uplink != nil || r.address.Targets().forQueue == nil)) {
+	noCopiesNow := d.resent || d.plan != copyNow
+	if noCopiesNow || (queue && (r.p.fwd.uplink != nil || r.address.Targets().forQueue == nil)) {
 		d.Distributed(b)
 		return
 	}
@@ -383,16 +413,19 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 // settle implements origin.
 func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	if d.noQuorum != nil && v == noReceiver {
+		// The message was admitted without a quorum only for a live subscriber, and none got it (admitPartitioned).
 		v, err = rejected, d.noQuorum
 	}
 	defer d.dropRef()
 	state := d.outcome(v, err)
 	if r.p.edge != nil {
+		// The edge may have receivers of its own, so it decides whether the message is unrouted.
 		r.p.sendOutcome(d, r.p.edge.outcomeFor(d, v, state), v, r.releaseSlot(), b)
 		return
 	}
 	if v == noReceiver {
 		r.p.fwd.metrics.unrouted.Inc()
+		// The policy does not apply to temporary and anycast addresses, whose publishers always get released.
 		if r.address.tempOwner == "" && r.address.Balancer() == nil && r.p.fwd.store.Unrouted(r.address.Name) == store.UnroutedAccept {
 			state = amqp.Accepted{}
 		}

@@ -143,11 +143,13 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	q = link
 	q.mu.Lock()
 	if successor := q.successor; successor != nil {
+		// The caller found q in targets from before HandOver.
 		q.mu.Unlock()
 		successor.offer(d, head, b)
 		return
 	}
 	if d.stream != nil && q.streamsStalledLocked() {
+		// The receiver has let a stream time out and taken nothing since. This one would hold up its publisher too.
 		q.mu.Unlock()
 		q.drop(d, dropTime, b)
 		return
@@ -157,6 +159,7 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 		q.undeliverable(d, b)
 		return
 	}
+	// A copy may skip the buffer only if it overtakes no other, and the receiver's user has memory for it.
 	first := q.len() == 0
 	if first && q.memory().MayHold(d.msg) && q.sendLocked(d, head, b) {
 		q.mu.Unlock()
@@ -167,6 +170,7 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	if cause != "" {
 		q.drop(d, cause, b)
 	} else if first {
+		// The queue now has a copy whose timeout expireCopies must watch.
 		q.fwd.backlogged.Add(q)
 	}
 }
@@ -175,26 +179,33 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 func (q *SendQueue) presettles(d *Delivery) bool {
 	switch {
 	case q.mode != amqp.SenderMixed:
+		// The link's settle mode leaves no choice.
 		return q.mode == amqp.SenderSettled
 	case !q.Remote():
+		// A client gets the message settled only if its publisher sent it settled.
 		return d.presettled
 	case d.onEnqueue:
+		// The other router's answer is needed only to end pacing, or to answer a sender that waits (pacing.go).
 		return d.pacing.taken.Load() || (d.settled && !d.pacing.on.Load())
 	}
 	return d.settled && d.balancer == nil // the other node reports whether a consumer took an anycast copy
 }
 
-// sendLocked sends a copy. It returns false if the copy must wait. A copy that is sent unsettled finishes in Outcome.
+// sendLocked sends a copy. It returns false if the copy must wait, and true if the copy was sent or has ended unsent. A
+// copy that is sent unsettled finishes in Outcome.
 func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool {
 	if !d.onEnqueue && d.abandoned.Load() == Canceled {
+		// The sender has canceled the message. A copy that was accepted on enqueue would be independent of the sender.
 		d.done(released, nil, b)
 		return true
 	}
 	if q.streams.slow.bars(d) {
+		// This user's last stream held up other users on this link (slowstream.go).
 		q.drop(d, dropSlowPublisher, b)
 		return true
 	}
 	settled := q.presettles(d)
+	// Messages that the client has given back go first (G3). A settled copy does not add to the unsettled ones.
 	if q.paused || !q.redelivery.flush(b) || (!settled && q.tooManyUnsettledLocked()) {
 		return false
 	}
@@ -205,16 +216,20 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		}
 		out.Prefix, out.Tail, out.Format = head, d.body, wire.FormatAMQP
 		if d.onEnqueue {
-			if out.Format = formatOnEnqueue; d.presettled {
+			// The format tells the other router to accept the copy on enqueue too.
+			out.Format = formatOnEnqueue
+			if d.presettled {
 				out.Format = formatOnEnqueueSettled
 			}
 		}
 	} else if head != nil {
+		// A wildcard subscriber gets a head that names the address.
 		out.Prefix, out.Tail = head, d.body
 	}
 	q.setCookieLocked(&out, d)
 	if d.stream != nil {
 		if out.Tap = d.tap(out.Tail); out.Tap == nil {
+			// The bytes of the stream are gone, so the copy can never be sent.
 			q.done(d, released, nil, b)
 			return true
 		}
@@ -225,12 +240,15 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 	}
 	switch {
 	case errors.Is(err, endpoint.ErrAborted):
+		// The publisher has aborted the streamed message.
 		q.done(d, released, nil, b)
 	case errors.Is(err, endpoint.ErrTooLarge):
+		// The receiver's max-message-size does not change, so waiting would only block the later copies.
 		q.dropped.Add(1)
 		q.fwd.metrics.dropped.WithLabelValues(dropSize).Inc()
 		q.done(d, rejected, errTooLargeForSubscriber, b)
 	case err != nil:
+		// The link has no credit, or it is gone. Flush or Close deals with the buffered copy.
 		return false
 	default:
 		if !d.marker {
@@ -240,11 +258,15 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		if !q.stalled.IsZero() {
 			q.stalled = time.Time{}
 		}
-		if !settled && ((d.onEnqueue && q.Remote()) || (!d.onEnqueue && !d.settled)) {
+		// This router may have to settle before the receiver does: a paced copy when a subscriber elsewhere takes
+		// the message, and an end-to-end copy when its sender settles. If that has happened already, track refuses.
+		maySettleFirst := (d.onEnqueue && q.Remote()) || (!d.onEnqueue && !d.settled)
+		if !settled && maySettleFirst {
 			settled = !d.track(sentCopy{q, ref}) && q.Link.Forget(ref, nil, b)
 		}
 		q.sentBehindLocked(d)
 		if out.Tap != nil {
+			// The link is still writing this copy, and expire cancels it if it stalls.
 			q.startedLocked(streamCopy{d: d, tap: out.Tap, ref: ref, unsettled: !settled, user: d.userID()})
 			q.fwd.backlogged.Add(q)
 		}
@@ -254,6 +276,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 			q.addUnsettledLocked(1)
 		}
 		if q.acceptsOnEnqueue(d) {
+			// A temporary queue retains its own messages, in sentLocked.
 			if q.redelivery != nil && !settled && d.queued == nil {
 				q.redelivery.retain(d, &out)
 			}
@@ -283,8 +306,10 @@ func (q *SendQueue) setCookieLocked(out *endpoint.Outgoing, d *Delivery) {
 	takesLate := prefetches && !q.observer && d.pacing.on.Load()
 	switch {
 	case out.Settled:
+		// No outcome will follow.
 		out.Cookie = forgottenDelivery
 	case outcomeMatters, takesLate && d.pacing.lateTakers.Add(1) <= maxLateTakers:
+		// Outcome needs the delivery, so the client's user pays for it.
 		out.CookieSize = int(unsafe.Sizeof(*d))
 	default:
 		out.Cookie = forgottenDelivery
@@ -322,8 +347,10 @@ func (q *SendQueue) Flush(b *endpoint.Batch) {
 			return
 		}
 		q.releaseLocked(q.pop(), b)
+		// The copy has freed room in the window. Outcome lets a paced copy use such room, but a settled copy has no
+		// outcome.
 		if !w.paced && q.acceptsOnEnqueue(w.d) && q.presettles(w.d) {
-			q.trickleLocked(b) // no outcome will do so
+			q.trickleLocked(b)
 		}
 	}
 }
@@ -358,7 +385,8 @@ func (q *SendQueue) Close(b *endpoint.Batch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.redelivery.close()
-	q.closed, q.redelivery = true, nil
+	q.closed = true
+	q.redelivery = nil
 	for q.len() > 0 {
 		w := q.pop()
 		q.undeliverable(w.d, b)
@@ -396,6 +424,7 @@ func (q *SendQueue) undeliverable(d *Delivery, b *endpoint.Batch) {
 		q.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
 	}
 	if !q.Remote() && d.queued != nil {
+		// The message returns to its temporary queue for another consumer. It was never sent, so it has not failed.
 		d.queued.queue.park(d, true, false)
 	}
 	q.done(d, released, nil, b)
@@ -424,46 +453,61 @@ func (q *SendQueue) Pending() int {
 // Outcome handles a state change of a copy that was sent unsettled.
 func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	d := out.Cookie.(*Delivery)
+	// An anycast copy at another router is lent: that router may send it back.
 	lent := q.Remote() && d.balancer != nil
 	if !out.Final {
+		// Only the state received matters before the outcome. Routers use it to report progress.
 		if _, placed := out.State.(amqp.Received); placed && lent {
+			// A consumer has the copy, so it will not come back.
 			d.balancer.Placed(q.main(), d, b)
 			if d.abandoned.Load() != NotAbandoned {
+				// revoke left the copy alone while it was lent.
 				d.revoke(b)
 			}
 		} else if placed && d.onEnqueue && q.Remote() {
+			// The other router has queued the copy, so the publisher can be answered. The part stays pending for
+			// pacing.
 			d.mu.Lock()
 			d.mergeOutcomeLocked(accepted, nil)
 			d.advance(b)
 		} else if placed && d.marker {
+			// The old path is still draining (flushmarker.go).
 			d.from.(markerOrigin).reportProgress(d, b)
 		}
 		return
 	}
-	// Another router settles without a state if none of its consumers took the copy.
+	// Another router settles without a state if none of its consumers took the copy. A lost copy is untaken only if it
+	// was never written, because otherwise a consumer may have it.
 	untaken := q.Remote() && out.State == nil && (!out.Lost || !out.Sent)
 	requeued := untaken && lent && d.balancer.TakeBack(q.main(), d)
 	switch state := q.outcomeOf(out); {
 	case requeued, q.acceptsOnEnqueue(d):
+		// No part finishes. A requeued copy stays pending, and one that was accepted on enqueue never was.
 	case d.balancer != nil:
+		// An anycast message has one consumer, whose exact outcome goes to the publisher.
 		d.doneWithState(state, b)
 	case q.Remote() && isNotSelected(out.State):
+		// The other router has subscribers, but their selectors do not match.
 		d.markFiltered()
 		d.done(noReceiver, nil, b)
 	case untaken && d.onEnqueue && !out.Lost:
 		d.done(noReceiver, nil, b) // its last subscriber has just left, which must not fail the publisher
 	case q.Remote() && d.onEnqueue && wire.IsBuffered(state):
+		// The copy is queued there, but no subscriber has taken it. Pacing continues for the other copies.
 		d.done(accepted, nil, b)
 	default:
 		v, err := outcomeKindOf(state)
 		if d.onEnqueue && v == accepted {
+			// A subscriber at the other router has taken the message.
 			d.markTaken(b)
 		} else if d.onEnqueue && out.Lost {
+			// The publisher may get accepted because of another copy, so only the metric shows this loss.
 			q.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
 		}
 		d.done(v, truncateReason(err), b)
 	}
 	q.mu.Lock()
+	// No flow frame resumes a queue that stopped at the bound on unsettled copies, so the outcome that lifts it must.
 	stuck := q.tooManyUnsettledLocked()
 	q.addUnsettledLocked(-1)
 	freed := stuck && !q.tooManyUnsettledLocked() && q.len() > 0
@@ -473,6 +517,7 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		} else if q.redelivery != nil && !out.Lost {
 			freed = q.redelivery.settled(d, q.outcomeOf(out)) || freed
 		}
+		// A real outcome, unlike a lost link, shows that the subscriber is reading (pacing.go).
 		if !out.Lost {
 			q.sinceOutcome = 0
 			q.touchLocked()
@@ -509,8 +554,10 @@ func (q *SendQueue) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 	case wire.IsOutcome(out.State):
 		return out.State
 	case out.Lost && !out.Sent, q.Remote() && !out.Lost:
+		// No receiver has the copy: it was never written, or the other router has settled it without an outcome.
 		return amqp.Released{}
 	case q.defaultOutcome != nil:
+		// The subscriber has chosen what a missing outcome means (3.5.3).
 		return q.defaultOutcome
 	case out.Lost:
 		return amqp.Modified{DeliveryFailed: true} // the receiver may have seen it
@@ -590,6 +637,7 @@ func (q *SendQueue) Status() SendQueueStatus {
 	defer q.mu.Unlock()
 	dropped := q.dropped.Load()
 	if q.group != nil {
+		// Add the messages that the fan-out worker has dropped for the whole group since this queue joined it.
 		dropped += q.group.dropped.Load() - q.droppedBefore
 	}
 	return SendQueueStatus{Waiting: q.len(), Dropped: dropped, StalledSince: q.stalled,

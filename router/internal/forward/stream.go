@@ -91,6 +91,7 @@ func (d *Delivery) StreamEnded(whole bool, b *endpoint.Batch) {
 	d.mu.Lock()
 	switch {
 	case !d.endStreamLocked():
+		// abort has already ended the stream's part, because the message was refused to another router.
 		d.mu.Unlock()
 	case whole:
 		d.finish(b)
@@ -152,7 +153,9 @@ func (d *Delivery) tap(rest []byte) *endpoint.Tap {
 // checkProgressLocked records whether the link has written anything since the last check.
 func (q *SendQueue) checkProgressLocked(now time.Time) {
 	if n := q.Link.FramesWritten(); n != q.streams.frames || q.streams.since.IsZero() {
-		q.streams.frames, q.streams.since, q.streams.stalled = n, now, false
+		q.streams.frames = n
+		q.streams.since = now
+		q.streams.stalled = false
 	}
 }
 
@@ -161,6 +164,7 @@ func (q *SendQueue) startedLocked(c streamCopy) {
 	now := time.Now()
 	q.checkProgressLocked(now)
 	if len(q.streams.all) == 0 {
+		// The timeout starts now, because the link had no stream to write before.
 		q.streams.since = now
 	}
 	q.streams.all = append(q.streams.all, c)
@@ -192,7 +196,9 @@ func (q *SendQueue) streamsStalledLocked() bool {
 // receiver of its own.
 func (q *SendQueue) cancelStalledLocked(now time.Time) (stalled []streamCopy) {
 	lag := q.pruneStreamsLocked()
-	if q.checkProgressLocked(now); !lag {
+	q.checkProgressLocked(now)
+	if !lag {
+		// The receiver has all that has arrived, so this time does not count against it.
 		q.streams.since = now
 	}
 	timeout := q.window.Timeout
@@ -231,8 +237,10 @@ func (q *SendQueue) dropStreams(canceled []streamCopy, cause string) {
 		q.dropped.Add(1)
 		q.fwd.metrics.dropped.WithLabelValues(cause).Inc()
 		if !c.unsettled {
+			// The copy's part ended when it was settled.
 			continue
 		}
+		// The receiver may have seen a part of the message.
 		q.done(c.d, modified, nil, nil)
 		if c.d.balancer != nil {
 			c.d.balancer.Finished(q.main(), c.d, nil)
@@ -305,6 +313,7 @@ func (s *incomingStreams) relieveEdges() {
 	heaviest := map[*endpoint.Budget]edgeUser{}
 	for d, p := range s.all {
 		if !account.IsUser(p.user) {
+			// Only a message that a logged-in user has sent through an edge has a user here; see setUser.
 			continue
 		}
 		link := d.stream.in.Receiver()
@@ -317,7 +326,7 @@ func (s *incomingStreams) relieveEdges() {
 	wasFull := s.fullEdges
 	s.fullEdges = map[*endpoint.Budget]bool{}
 	for edge, key := range heaviest {
-		const margin = 2 // percent; the reader goes on for a moment whenever a little is freed
+		const margin = 2 // percent; the reader resumes for a moment whenever a little is freed
 		if edge.HasRoom(margin) {
 			continue
 		}

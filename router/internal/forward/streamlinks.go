@@ -97,12 +97,14 @@ func (l *StreamLinks) pick(party streamParty) *SendQueue {
 		}
 	}
 	if own.links > 0 && own.links+others.links >= sharedStreamLinks {
+		// Many links are busy. The remaining ones are kept for the parties that have none (G15).
 		return own.queue
 	}
 	if idle == nil && len(l.all) < maxStreamLinks {
 		idle = l.openLocked()
 	}
 	if idle == nil {
+		// No link can be opened. The message waits behind its own party if possible, and behind another one otherwise.
 		return cmp.Or(own.queue, others.queue)
 	}
 	idle.party = party

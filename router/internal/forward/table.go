@@ -186,6 +186,7 @@ func (t *Table) routeLocked(a *Address) {
 			targets.routers = append(targets.routers, q)
 		}
 	}
+	// An anycast or temporary address has a queue for each router. Any other reaches them through its audience's tree.
 	if a.usesPeerLinks() {
 		link(a.tempOwner)
 		others := a.remote.all()
@@ -203,14 +204,17 @@ func (t *Table) routeLocked(a *Address) {
 	} else {
 		targets.audience = a.remote
 	}
+	// Queues to single routers must be looked up again when the topology changes. An audience is rerouted as a whole.
 	if a.usesPeerLinks() && (a.remote != nil || a.tempOwner != "") {
 		t.peerLinked[a] = struct{}{}
 	} else {
 		delete(t.peerLinked, a)
 	}
 	if a.pattern || a.usesPeerLinks() {
+		// Patterns match neither other patterns nor anycast or temporary addresses.
 		targets.version = neverStale
 	} else if t.wildcards.patterns.Len() == 0 {
+		// There is nothing to match. Otherwise the version stays 0, and the next message matches the patterns.
 		targets.version = t.wildcards.version.Load()
 	}
 	old := a.targets.Swap(targets)
@@ -292,14 +296,18 @@ func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	t.mu.Lock()
 	a := t.addresses[name]
 	had := a != nil && slices.Contains(a.remote.all(), node)
-	if had == interested && (!had || max(a.remoteConsumers[node], 1) == consumers) {
+	// remoteConsumers has no entry for a count of 1.
+	unchanged := had == interested && (!had || max(a.remoteConsumers[node], 1) == consumers)
+	if unchanged {
 		t.mu.Unlock()
 		return
 	}
 	if interested && !had {
+		// Each interested router holds one reference to the address.
 		a = t.acquireLocked(name)
 	}
-	if delete(a.remoteConsumers, node); consumers > 1 {
+	delete(a.remoteConsumers, node)
+	if consumers > 1 {
 		if a.remoteConsumers == nil {
 			a.remoteConsumers = map[string]uint64{}
 		}
@@ -325,7 +333,8 @@ func (t *Table) SetPeerQueue(node string, link *SendQueue) {
 		t.pathMu.Unlock()
 		return
 	}
-	if t.queues[node] = link; link == nil {
+	t.queues[node] = link
+	if link == nil {
 		delete(t.queues, node)
 	}
 	t.rerouteLocked()
@@ -345,6 +354,7 @@ func (t *Table) rerouteLocked() {
 	for _, x := range t.audiences {
 		t.routeAudienceLocked(x)
 	}
+	// If addresses are still stale, a call of refresh is already scheduled, and it will work through the new list.
 	busy := len(t.stale) > 0
 	t.stale = t.stale[:0]
 	for a := range t.peerLinked {
@@ -357,6 +367,7 @@ func (t *Table) rerouteLocked() {
 	refresh := !busy && len(t.stale) > 0
 	t.transits.Store(&transitCache{})
 	t.mu.Unlock()
+	// begin locks send queues, so mu must be free. pathMu stays held, so that no publisher multicasts meanwhile.
 	for _, x := range switches {
 		x.begin()
 	}
@@ -374,10 +385,12 @@ func (t *Table) refresh() {
 	t.mu.Lock()
 	batch := t.stale[max(len(t.stale)-batchSize, 0):]
 	for _, a := range batch {
+		// The address may have left the table since it became stale.
 		if a.refs > 0 {
 			t.routeLocked(a)
 		}
 	}
+	// The balancers are notified without the lock, when rerouteLocked may reuse the array.
 	batch = slices.Clone(batch)
 	clear(t.stale[len(t.stale)-len(batch):])
 	t.stale = t.stale[:len(t.stale)-len(batch)]
@@ -422,7 +435,8 @@ func (t *Table) redistribute() {
 			continue
 		}
 		after := t.newBalancer(a)
-		if (before == nil) == (after == nil) && (before == nil || before.Distribution() == after.Distribution()) {
+		unchanged := (before == nil) == (after == nil) && (before == nil || before.Distribution() == after.Distribution())
+		if unchanged {
 			continue
 		}
 		a.setBalancer(after)
@@ -435,6 +449,7 @@ func (t *Table) redistribute() {
 		if c.before == nil {
 			continue
 		}
+		// The publishers' credit depended on the old balancer's consumers.
 		for _, p := range c.before.Close() {
 			if c.after != nil {
 				c.after.Watch(p, true)

@@ -54,6 +54,7 @@ func (t *Table) anycastRoutersLocked(a *Address) (routers []string, localYields 
 			staying = append(staying, node)
 		}
 	}
+	// The consumers at leaving routers get messages only if no router that stays has one, including this router.
 	routers = staying
 	if localStays := len(a.clients) > 0 && !t.leaving; len(staying) == 0 && !localStays {
 		routers = leaving

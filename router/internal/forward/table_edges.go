@@ -25,7 +25,8 @@ func (t *Table) setParentLocked(edge, node string, since uint64) {
 		all = append(all, parent{node, since})
 		slices.SortFunc(all, func(a, b parent) int { return cmp.Compare(a.since, b.since) })
 	}
-	if t.parents[edge] = all; len(all) == 0 {
+	t.parents[edge] = all
+	if len(all) == 0 {
 		delete(t.parents, edge)
 	}
 }

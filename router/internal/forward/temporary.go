@@ -95,7 +95,9 @@ func (t *Temporaries) Create(l endpoint.Link, address string, requested map[amqp
 	name = TemporaryPrefix + t.node + "/"
 	topic := slices.Contains(capabilities, "temporary-topic")
 	if topic || slices.Contains(capabilities, "temporary-queue") {
-		name, policy = name+exclusiveMarker, amqp.CodeDeleteOnClose
+		// The address belongs to the connection, so the requested policy does not apply.
+		name += exclusiveMarker
+		policy = amqp.CodeDeleteOnClose
 	}
 	name += strings.ToLower(rand.Text())
 	noLinks := policy == amqp.CodeDeleteOnNoLinks || policy == amqp.CodeDeleteOnNoLinksOrMessages
@@ -153,6 +155,7 @@ func (t *Temporaries) Attach(name string, l endpoint.Link) bool {
 	defer t.mu.Unlock()
 	if node != t.node {
 		if t.remote[name] == nil {
+			// The owner hears only of the first link and of the last.
 			t.remote[name] = map[endpoint.Link]struct{}{}
 			t.notifyLinkedLocked(node, name, true)
 		}
@@ -175,7 +178,8 @@ func (t *Temporaries) Detach(name string, l endpoint.Link) {
 	t.mu.Lock()
 	if node != t.node {
 		if _, had := t.remote[name][l]; had {
-			if delete(t.remote[name], l); len(t.remote[name]) == 0 {
+			delete(t.remote[name], l)
+			if len(t.remote[name]) == 0 {
 				delete(t.remote, name)
 				t.notifyLinkedLocked(node, name, false)
 			}
@@ -189,7 +193,9 @@ func (t *Temporaries) Detach(name string, l endpoint.Link) {
 		return
 	}
 	delete(x.links, l)
-	orphans := t.deleteLocked(name, x, l == x.creator && !x.noLinks && !IsExclusive(name))
+	// With delete-on-close the address ends with the link that created it. An exclusive one ends with its connection.
+	endsWithLink := l == x.creator && !x.noLinks && !IsExclusive(name)
+	orphans := t.deleteLocked(name, x, endsWithLink)
 	t.mu.Unlock()
 	detachDeleted(name, orphans)
 }
@@ -208,7 +214,9 @@ func (t *Temporaries) Delete(name string) {
 // deleteLocked deletes an address if force is set, or if it has no links left and no connection owns it. It returns the
 // links that must be detached.
 func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[endpoint.Link]struct{} {
-	if !force && (len(x.links)+len(x.nodes) > 0 || (x.creator != nil && IsExclusive(name))) {
+	hasLinks := len(x.links)+len(x.nodes) > 0
+	ownedByConnection := x.creator != nil && IsExclusive(name)
+	if !force && (hasLinks || ownedByConnection) {
 		return nil
 	}
 	delete(t.all, name)
@@ -216,6 +224,7 @@ func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[en
 		x.queue.close()
 	}
 	if edge := TemporaryOwner(name); edge != t.node && !force {
+		// x was a proxy that has lost its last link. The edge owns the address and decides whether it ends.
 		t.edges.SetTemporaryLinked(edge, name, false)
 	}
 	for node := range x.nodes {
@@ -242,13 +251,18 @@ func (t *Temporaries) setRemoteLinkedLocked(node, name string, linked bool) (orp
 	x := t.all[name]
 	switch edge := TemporaryOwner(name); {
 	case x == nil && linked && edge != t.node:
-		if t.edges.SetTemporaryLinked(edge, name, true) { // otherwise the edge has moved, and its new parent will be told
+		// This is the first link to an edge's address. A proxy collects the links of all routers on the edge's behalf.
+		// If the edge has moved, the routers report their links to its new parent instead.
+		if t.edges.SetTemporaryLinked(edge, name, true) {
 			t.all[name] = &temporary{noLinks: true, nodes: map[string]time.Time{node: {}}}
 		}
 	case x == nil && linked:
+		// The other router has attached a link to an address that does not exist, and must detach it.
 		t.upstream.TemporaryDeleted(node, name)
 	case x == nil:
+		// The address is gone already.
 	case linked:
+		// The zero time marks the router's links as confirmed.
 		x.nodes[node] = time.Time{}
 	default:
 		delete(x.nodes, node)

@@ -55,6 +55,8 @@ func (f *Forwarder) newTempQueue(name string, topic bool, creator *endpoint.Budg
 // q may be nil.
 func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 	if q == nil || !d.onEnqueue {
+		// The publisher of an end-to-end message waits for a consumer's outcome, so the queue does not take the
+		// message.
 		return false
 	}
 	if d.stream != nil && !q.topic {
@@ -63,6 +65,7 @@ func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 	}
 	d.enqueued()
 	if q.topic {
+		// A temporary topic accepts the message even without subscribers, but leaves the copies to the caller.
 		return false
 	}
 	q.dispatch.Lock()
@@ -79,6 +82,8 @@ func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 	}
 	switch {
 	case !decided:
+		// The goroutine will choose. The caller sends other routers their copies now, and handOver must not repeat
+		// that.
 		d.queued.undecided = true
 		d.queued.copied = q.address.Targets().hasRemote()
 		q.park(d, false, false)
@@ -87,8 +92,10 @@ func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 	case consumer != nil:
 		consumer.offer(d, nil, b)
 	case !q.targets.hasRemote():
+		// No consumer takes the message now. If another router had consumers, the caller's copy would serve them.
 		q.park(d, false, false)
 	}
+	// The current consumers have seen this message, so a flush need not offer it to them again.
 	q.offered = q.lastSeq
 	return true
 }
@@ -116,6 +123,7 @@ func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decid
 			continue
 		}
 		meter := &o.group.user.meter
+		// A few consumers without selectors are cheap enough to be served even when the allowance is spent.
 		if metered := work > freeAllowance || o.selector != nil; metered && !background && meter.exhausted() {
 			return nil, false
 		}
@@ -160,6 +168,7 @@ func (q *tempQueue) nextParked() *Delivery {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if targets != q.targets || q.returned {
+		// The consumers have changed, or an older message has come back. Start again from the oldest.
 		q.targets = targets
 		q.returned = false
 		q.offered = 0
@@ -193,8 +202,10 @@ func (q *tempQueue) handOver(d *Delivery, background bool, b *endpoint.Batch) bo
 		q.unpark(d)
 		consumer.adopt(d, b)
 	case d.queued.copied:
+		// No local consumer selects the message, and those at other routers have it already.
 		q.unpark(d)
 	case q.targets.hasRemote():
+		// No local consumer selects the message, but another router has consumers now. Otherwise it would stay parked.
 		q.unpark(d)
 		for _, o := range q.targets.routers {
 			o.offerLastHop(d, &q.address.to, b)
@@ -233,9 +244,11 @@ func (q *tempQueue) continueInBackgroundLocked() {
 			q.dispatch.Lock()
 			d := q.nextParked()
 			more = d != nil
+			// This is cleared under dispatch, so offer cannot park a message that the ending goroutine would miss.
 			q.background = more
 			q.dispatch.Unlock()
 			if more {
+				// The costly choice runs without dispatch, so that publishers can park messages meanwhile.
 				q.handOver(d, true, nil)
 			}
 			turn.Unlock()
@@ -346,7 +359,8 @@ func (q *tempQueue) retain(d *Delivery) {
 		q.retained += size
 	}
 	q.mu.Unlock()
-	if d.queued.retained = retain; retain {
+	d.queued.retained = retain
+	if retain {
 		d.Retain()
 		q.budget.Hold(d.msg)
 	}
@@ -356,6 +370,7 @@ func (q *tempQueue) retain(d *Delivery) {
 func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState) {
 	returned, failed := givenBack(state)
 	if !d.queued.retained {
+		// There was no room to keep the bytes, so a message that comes back is lost.
 		if returned {
 			q.fwd.metrics.dropped.WithLabelValues(dropWindow).Inc()
 		}
@@ -374,7 +389,8 @@ func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState) {
 func (q *tempQueue) close() {
 	q.mu.Lock()
 	parked := q.parked
-	q.parked, q.closed = nil, true
+	q.parked = nil
+	q.closed = true
 	q.mu.Unlock()
 	for _, d := range parked {
 		q.release(d)
@@ -395,8 +411,10 @@ func (q *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
 	q.mu.Lock()
 	switch {
 	case q.closed:
+		// The consumer has left since it was chosen. undeliverable parks the message again.
 		q.undeliverable(d, b)
 	case q.len() > 0 || !q.sendLocked(d, nil, b):
+		// The message waits behind earlier ones, or for credit.
 		q.pushLocked(waitingCopy{d: d, size: int64(d.size())})
 		q.stallLocked()
 		defer q.fwd.backlogged.Add(q)

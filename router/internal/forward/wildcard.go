@@ -59,6 +59,8 @@ func (t *Table) match(found []*Address, address string) []*Address {
 		return true
 	})
 	t.indexMu.RUnlock()
+	// An empty address is a flush marker's. The policy is asked only after a match, which spares most addresses the
+	// cost.
 	if len(found) > 0 && (address == "" || model.IsPattern(address) || !w.matchable(address)) {
 		return nil
 	}
@@ -91,6 +93,7 @@ func (t *Table) matchesOf(address string) matches {
 			m.local = append(m.local, p)
 		}
 		for _, node := range targets.audience.all() {
+			// Another router's pattern counts only if that router's grant covers it (G13).
 			if i, known := slices.BinarySearch(m.nodes, node); !known && t.guard.Grant(node).AllowsAddress(p.Name) {
 				m.nodes = slices.Insert(m.nodes, i, node)
 			}
@@ -109,6 +112,7 @@ func (t *Table) rematch(a *Address) *Targets {
 	if old.version == neverStale { // it has just become an anycast address
 		return old
 	}
+	// Targets are immutable, so the result is a copy.
 	next := *old
 	next.version = m.version
 	next.patterns = m.local
@@ -202,6 +206,7 @@ func (t *Table) HasWildcardConsumers(address string) bool { return t.matchLocal(
 // offerToWildcardEdges gives a copy to each edge that has a matching pattern. An edge gets one for all its patterns, and
 // none if it is among t.Queues.
 func (t *Targets) offerToWildcardEdges(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+	// An edge can appear twice only under two patterns, or under a pattern and the address itself.
 	overlap := len(t.patterns) > 1 || t.hasRemote()
 	served := map[*SendQueue]bool{}
 	for _, q := range t.routers {

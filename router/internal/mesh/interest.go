@@ -35,7 +35,8 @@ func (w *interestSet) set(values map[string]uint64) (all []InterestUpdate) {
 		}
 		if len(all) == 0 || size > maxUpdateBytes {
 			at := w.seq + uint64(len(all))
-			all, size = append(all, InterestUpdate{From: at, Seq: at + 1, Set: map[string]uint64{}}), 0
+			all = append(all, InterestUpdate{From: at, Seq: at + 1, Set: map[string]uint64{}})
+			size = 0
 		}
 		all[len(all)-1].Set[address] = value
 		size += len(address) + 10
@@ -65,6 +66,7 @@ func (w *interestSet) apply(change *InterestUpdate, fn func(address string, valu
 		fn(address, value)
 	}
 	if change.From == 0 {
+		// The update replaces the whole set, so it withdraws every address that it does not list.
 		for _, address := range slices.Sorted(maps.Keys(w.live)) {
 			if change.Set[address] == 0 {
 				set(address, 0)
@@ -76,7 +78,9 @@ func (w *interestSet) apply(change *InterestUpdate, fn func(address string, valu
 	}
 	w.seq = change.Seq
 	remembered := len(w.live) + 2*minTombstones
-	if len(w.changed)-len(w.live) > remembered || w.withdrawn > remembered*tombstoneBytes {
+	tombstones := len(w.changed) - len(w.live)
+	if tombstones > remembered || w.withdrawn > remembered*tombstoneBytes {
+		// Forget the withdrawals, to bound memory. A neighbor that has missed any of them gets the whole set.
 		w.withdrawn = 0
 		maps.DeleteFunc(w.changed, func(address string, _ uint64) bool { return w.live[address] == 0 })
 		w.compacted = w.seq
@@ -87,22 +91,28 @@ func (w *interestSet) apply(change *InterestUpdate, fn func(address string, valu
 func (w *interestSet) since(seq uint64) (all []InterestUpdate) {
 	from := seq
 	if seq < w.compacted {
+		// Withdrawals that the neighbor has missed may be forgotten, so it gets the whole set.
 		from = 0
 	}
 	var changed []string
 	for address, at := range w.changed {
+		// An update from 0 withdraws every address that it omits, so it need not list withdrawals.
 		if _, live := w.live[address]; at > from && (live || from > 0) {
 			changed = append(changed, address)
 		}
 	}
 	slices.SortFunc(changed, func(a, b string) int { return cmp.Compare(w.changed[a], w.changed[b]) })
-	part, size, last := InterestUpdate{From: from, Set: map[string]uint64{}}, 0, from
+	part := InterestUpdate{From: from, Set: map[string]uint64{}}
+	size := 0
+	last := from
 	for _, address := range changed {
+		// An update ends only between two sequence numbers, because it must hold all changes up to its Seq.
 		// The first update must end after seq, or the receiver would ignore it.
 		if at := w.changed[address]; size > maxUpdateBytes && at != last && last > seq {
 			part.Seq = last
 			all = append(all, part)
-			part, size = InterestUpdate{From: last, Set: map[string]uint64{}}, 0
+			part = InterestUpdate{From: last, Set: map[string]uint64{}}
+			size = 0
 		}
 		part.Set[address] = w.live[address]
 		size += len(address) + 10

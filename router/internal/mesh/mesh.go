@@ -141,6 +141,7 @@ func (m *Mesh) Tick(now time.Time) {
 	for _, l := range slices.Sorted(maps.Keys(m.links)) {
 		k := m.links[l]
 		if k.peer != "" && now.Sub(k.helloReceived) > deadInterval {
+			// The neighbor is silent. The link stays and still carries hellos, so the neighbor's next Hello revives it.
 			k.peer = ""
 			m.updateNeighbors()
 		}
@@ -161,6 +162,7 @@ func (m *Mesh) Tick(now time.Time) {
 			m.stale = true // the table contains the name
 			m.changes.Forgotten = append(m.changes.Forgotten, name)
 		case now.Sub(r.lost) > interestGrace:
+			// The interest has outlasted a short outage, and is now withdrawn. It is kept in case the router returns.
 			m.reportInterest(name, r, false)
 		}
 	}
@@ -174,8 +176,10 @@ func (m *Mesh) Take() ([]Send, Changes) {
 	}
 	clear(m.pending)
 	m.refresh()
-	out, changes := m.out, m.changes
-	m.out, m.changes = nil, Changes{}
+	out := m.out
+	changes := m.changes
+	m.out = nil
+	m.changes = Changes{}
 	return out, changes
 }
 
@@ -215,6 +219,7 @@ func (m *Mesh) handleHello(l Link, k *link, h *Hello, now time.Time) bool {
 		m.hello(l, now) // the peer has reset its end of the link
 	}
 	m.refresh()
+	// Every router starts as withheld. sendWithheld answers for the reachable ones now, and for the others later.
 	k.withheld = map[string]Digest{}
 	for name := range m.routers {
 		k.withheld[name] = h.Has[name]
@@ -229,8 +234,10 @@ func (m *Mesh) sendWithheld(l Link) {
 	var states Message
 	var updates []InterestUpdate
 	for _, name := range slices.Sorted(maps.Keys(withheld)) {
-		r, has := m.routers[name], withheld[name]
+		r := m.routers[name]
+		has := withheld[name]
 		if r != m.own && !m.table.Reaches(name) {
+			// Sending an unreachable router would keep the network from ever forgetting it.
 			continue
 		}
 		delete(withheld, name)
@@ -238,6 +245,7 @@ func (m *Mesh) sendWithheld(l Link) {
 			states.States = append(states.States, r.state)
 		}
 		if has.Version.Incarnation != r.state.Version.Incarnation {
+			// Sequence numbers are comparable only within one incarnation.
 			has.InterestSeq = 0
 		}
 		if has.InterestSeq < r.interest.seq {
@@ -247,6 +255,7 @@ func (m *Mesh) sendWithheld(l Link) {
 			}
 		}
 	}
+	// The states go first, because the peer ignores the interest of an incarnation that it does not know.
 	if len(states.States) > 0 {
 		m.send(l, &states)
 	}
@@ -259,6 +268,7 @@ func (m *Mesh) sendWithheld(l Link) {
 func (m *Mesh) updateNeighbors() {
 	current := map[string]uint32{}
 	for _, k := range m.links {
+		// Of several links to one neighbor, the cheapest counts.
 		if cost, ok := current[k.peer]; k.peer != "" && (!ok || k.cost < cost) {
 			current[k.peer] = k.cost
 		}
@@ -290,6 +300,7 @@ func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 		m.routers[s.Router] = r
 	}
 	if r.state.Version.Compare(s.Version) >= 0 {
+		// This router has already flooded that state or a newer one. Stopping here ends the flood.
 		return
 	}
 	m.resetIfRestarted(s.Router, r, s.Version.Incarnation)
@@ -311,8 +322,11 @@ func (m *Mesh) handleOwnState(from Link, v Version, now time.Time) {
 	}
 	switch own := &m.own.state; {
 	case v.Incarnation > own.Version.Incarnation && m.bumps == maxBumps:
+		// Higher incarnations keep appearing, so a live router has the same name. Outbidding it would never end.
 		m.changes.Conflicts = append(m.changes.Conflicts, m.links[from].peer)
 	case v.Incarnation > own.Version.Incarnation:
+		// The network remembers an earlier process with a higher incarnation. The other routers drop the interest when
+		// the incarnation changes, so all of it is sent again.
 		m.bumps++
 		m.lastBump = now
 		own.Version = Version{Incarnation: v.Incarnation + 1, Seq: 1}
@@ -322,6 +336,7 @@ func (m *Mesh) handleOwnState(from Link, v Version, now time.Time) {
 		}
 		m.flood(0, again)
 	case v.Compare(own.Version) > 0:
+		// An earlier process had the same incarnation and reached a higher sequence number.
 		own.Version.Seq = v.Seq + 1
 		m.flood(0, &Message{States: []State{*own}})
 	}
@@ -344,21 +359,24 @@ const resyncInterval = 100 * time.Millisecond
 func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 	r := m.routers[w.Router]
 	if r == m.own {
-		return
+		return // only Set changes this router's own interest
 	}
 	if r == nil || r.state.Version.Incarnation < w.Incarnation {
 		return // the response to the next Hello brings the state and the interest together
 	}
 	if r.state.Version.Incarnation > w.Incarnation || w.Seq <= r.interest.seq {
+		// The update comes from an earlier process, or has already arrived on another path.
 		return
 	}
 	if w.From > r.interest.seq {
+		// An earlier update is missing. Applying this one would advance the sequence number past the gap.
 		if now.Sub(m.links[from].helloSent) > resyncInterval {
 			m.hello(from, now) // request the missing updates
 		}
 		return
 	}
 	r.interest.apply(w, func(address string, value uint64) {
+		// Otherwise reportInterest reports the whole set when the router becomes reachable.
 		if r.reported {
 			m.changes.Interest = append(m.changes.Interest, Interest{Router: w.Router, Address: address, Value: value})
 		}

@@ -35,13 +35,16 @@ func newTable(self string, routers map[string]*router) *Table {
 		t.index[name] = i
 	}
 	t.self = t.index[self]
-	t.edges, t.trees = make([][]edge, len(t.names)), make([]atomic.Pointer[tree], len(t.names))
+	t.edges = make([][]edge, len(t.names))
+	t.trees = make([]atomic.Pointer[tree], len(t.names))
 	for i, name := range t.names {
 		for peer, cost := range routers[name].state.Neighbors {
 			other, known := t.index[peer]
 			if !known {
 				continue
 			}
+			// A link counts only if both ends list it, because the last state of a dead router still lists its
+			// neighbors.
 			if _, both := routers[peer].state.Neighbors[name]; both {
 				t.edges[i] = append(t.edges[i], edge{other, max(cost, 1)})
 			}
@@ -107,7 +110,8 @@ func (t *Table) Path(from, to string) []string {
 	if !ok || !also {
 		return nil
 	}
-	path, tree := []string{to}, t.tree(i)
+	path := []string{to}
+	tree := t.tree(i)
 	for ; j != i; path = append(path, t.names[j]) {
 		if j = tree.parent[j]; j < 0 {
 			return nil
@@ -130,7 +134,8 @@ type Branch struct {
 // Each copy of a message carries its branch, and transit routers follow it instead of their own tables. So even while
 // tables disagree, no recipient gets two copies, no copy loops, and all copies to one recipient take the same path.
 func (t *Table) MulticastTree(to []string) (next []Branch, unreachable []string) {
-	tree, root := t.tree(t.self), &Branch{}
+	tree := t.tree(t.self)
+	root := &Branch{}
 	for _, name := range to {
 		if i, ok := t.index[name]; ok && tree.next[i] >= 0 {
 			t.branch(root, tree, i).Recipient = true
@@ -166,20 +171,25 @@ func (t *Table) tree(root int) *tree {
 	return x
 }
 
+// newTree runs Dijkstra's algorithm from root.
 func (t *Table) newTree(root int) *tree {
 	n := len(t.names)
 	x := &tree{parent: make([]int, n), cost: make([]uint64, n), next: make([]int, n)}
 	for i := range n {
-		x.parent[i], x.cost[i], x.next[i] = -1, infiniteCost, -1
+		x.parent[i] = -1
+		x.cost[i] = infiniteCost
+		x.next[i] = -1
 	}
 	x.cost[root] = 0
 	done := make([]bool, n)
 	for q := (&queue{{root, 0}}); q.Len() > 0; {
 		at := heap.Pop(q).(queueItem)
 		if done[at.router] {
+			// The router was queued again with a lower cost, and this item is the outdated one.
 			continue
 		}
 		done[at.router] = true
+		// A child of this router is its own next hop. Every other router inherits the next hop of its parent.
 		switch parent := x.parent[at.router]; {
 		case parent == t.self:
 			x.next[at.router] = at.router
@@ -188,11 +198,15 @@ func (t *Table) newTree(root int) *tree {
 		}
 		for _, e := range t.edges[at.router] {
 			cost := at.cost + uint64(e.cost)
-			if cost < x.cost[e.to] || (cost == x.cost[e.to] && at.router < x.parent[e.to]) {
-				if cost < x.cost[e.to] {
+			shorter := cost < x.cost[e.to]
+			// Indexes are in order of name, so every router breaks a tie in the same way.
+			winsTie := cost == x.cost[e.to] && at.router < x.parent[e.to]
+			if shorter || winsTie {
+				if shorter {
 					heap.Push(q, queueItem{e.to, cost})
 				}
-				x.cost[e.to], x.parent[e.to] = cost, at.router
+				x.cost[e.to] = cost
+				x.parent[e.to] = at.router
 			}
 		}
 	}

@@ -56,6 +56,7 @@ type claim struct {
 func (c *ClientIDs) Acquire(ctx context.Context, id ClientID, h Holder) bool {
 	for attempt := 0; !c.grant(id, h, false); attempt++ {
 		if attempt == 0 {
+			// The holder may be the dead connection of this same client. Have it probed once, wherever it is.
 			c.probe(id)
 			c.peers.broadcast(func(p *peer) {
 				if p.clientIDs[id] != 0 {
@@ -63,6 +64,7 @@ func (c *ClientIDs) Acquire(ctx context.Context, id ClientID, h Holder) bool {
 				}
 			})
 		}
+		// Poll for the release, with a pause that doubles up to 128 ms.
 		select {
 		case <-ctx.Done():
 			return false
@@ -80,6 +82,7 @@ func (c *ClientIDs) grant(id ClientID, h Holder, force bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	old := c.local[id]
+	// Find the latest claim that this router knows of. Zero means that the ID is free.
 	latest := old.time
 	for _, p := range c.peers.all() {
 		p.mu.Lock()
@@ -92,6 +95,7 @@ func (c *ClientIDs) grant(id ClientID, h Holder, force bool) bool {
 	if old.holder != nil {
 		old.holder.Displace()
 	}
+	// The new claim must win against all known ones, even if another router's clock is ahead.
 	now := max(time.Now().UnixMicro(), latest+1)
 	c.local[id] = claim{h, now}
 	c.peers.broadcast(func(p *peer) { p.announceLocked(id, now) })
@@ -166,6 +170,7 @@ func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 	var lost []ClientID
 	p.mu.Lock()
 	if p.source != from {
+		// The connection has been replaced or closed meanwhile, so its claims no longer count.
 		p.mu.Unlock()
 		return
 	}
@@ -178,11 +183,15 @@ func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 			continue
 		}
 		p.clientIDs[id] = theirs
-		if ours, held := c.local[id]; held && (theirs > ours.time || (theirs == ours.time && p.name > c.peers.local.Node)) {
+		// The later claim wins. The names break a tie, so that both routers choose the same winner.
+		ours, held := c.local[id]
+		theirsWins := theirs > ours.time || (theirs == ours.time && p.name > c.peers.local.Node)
+		if held && theirsWins {
 			lost = append(lost, id)
 		}
 	}
 	p.mu.Unlock()
+	// Releasing locks every peer to announce it, so p.mu must be unlocked first.
 	for _, id := range lost {
 		c.local[id].holder.Displace()
 		c.releaseLocked(id)

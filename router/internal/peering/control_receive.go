@@ -9,10 +9,20 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
+// A router can have several inbound connections at once, during a handover or after it has reconnected.
+//
+// Invariants:
+//
+//   - Only one of them, the source, supplies the router's state. An older connection never replaces a newer source.
+//   - The state ends with its source. The close of any other connection leaves it alone.
+//   - The links of a connection are accepted only after the earlier connections have drained or fallen silent, which
+//     keeps messages in order (G3).
+
 // handleControl applies a control message. It ignores the message and returns false if a newer connection has already
 // sent the router's state.
 func (p *peer) handleControl(from *inbound, c *control) bool {
 	p.mu.Lock()
+	// A connection becomes the source with its first, full message, unless a newer connection is the source already.
 	takesOver := c.Full && p.source != from && (p.source == nil || p.source.seq < from.seq)
 	p.mu.Unlock()
 	if takesOver && !p.setSource(from) {
@@ -28,6 +38,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		p.mu.Unlock()
 		return false
 	}
+	// The full state replaces what an earlier connection has sent.
 	if c.Full {
 		clear(p.services)
 		p.clientAddresses = nil
@@ -41,12 +52,14 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 	if c.ClientAddresses != nil && trusted {
 		p.clientAddresses = c.ClientAddresses
 	}
+	// Routing messages count only while the router is a neighbor.
 	hasMesh := len(c.Mesh) > 0 && p.meshLink != 0
 	if hasMesh {
 		p.peers.routing.receive(p.meshLink, c.Mesh)
 	}
 	p.mu.Unlock()
 	if hasMesh {
+		// Apply new interest before the messages that follow on this connection. Sync must run without a lock.
 		p.peers.Sync()
 	}
 	if c.Full || c.Serve != nil {
@@ -62,6 +75,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 func (p *peer) handleTemporaries(c *control) {
 	t := p.peers.fwd.Temporaries
 	if c.Full {
+		// The router now reports its links again. Those that it omits expire.
 		t.MarkStale(p.name, time.Now())
 	}
 	for name, linked := range c.Linked {
@@ -80,6 +94,7 @@ func (p *peer) handleAnycast(c *control) {
 	p.mu.Lock()
 	direct := p.direct
 	p.mu.Unlock()
+	// A router takes part only for the addresses that it is granted (G13).
 	grant := p.peers.local.Guard.Grant(p.name)
 	for name, s := range c.CreditRequests {
 		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && grant.AllowsAddress(name) {
@@ -87,6 +102,7 @@ func (p *peer) handleAnycast(c *control) {
 		}
 	}
 	for name, copies := range c.CreditGrants {
+		// Credit is of no use without an outbound connection to send on.
 		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && direct != nil && grant.AllowsAddress(name) {
 			x.HandleGrant(direct, copies)
 		}
@@ -98,7 +114,8 @@ func (p *peer) addInbound(in *inbound) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.inboundSeq++
-	in.seq, in.unblocked = p.inboundSeq, len(p.inbounds) == 0
+	in.seq = p.inboundSeq
+	in.unblocked = len(p.inbounds) == 0
 	p.inbounds = append(p.inbounds, in)
 }
 
@@ -110,7 +127,8 @@ func (p *peer) afterEarlierInbounds(in *inbound, accept func()) {
 	p.mu.Lock()
 	first := in.unblocked
 	if !first {
-		if in.deferred = append(in.deferred, accept); len(in.deferred) == 1 {
+		in.deferred = append(in.deferred, accept)
+		if len(in.deferred) == 1 { // one timer serves all of the connection's links
 			p.waitLocked(in, p.earlierBytesLocked(in))
 		}
 	}
@@ -126,16 +144,21 @@ func (p *peer) waitLocked(in *inbound, received uint64) {
 	time.AfterFunc(forward.FlushTimeout, func() {
 		p.mu.Lock()
 		now := p.earlierBytesLocked(in)
-		switch waiting, duplicate := len(in.deferred) > 0, p.hasDuplicateLocked(in); {
+		waiting := len(in.deferred) > 0
+		duplicate := p.hasDuplicateLocked(in)
+		switch {
 		case waiting && duplicate && time.Since(in.openedAt) >= p.peers.duplicateTimeout:
+			// The old connection of a restarted router would have ended by now, so two live routers have this name.
 			p.mu.Unlock()
 			in.refuseDuplicate()
 			return
 		case waiting && (duplicate || now != received):
+			// An earlier connection is still delivering, or it is too early to tell a restart from a duplicate.
 			p.waitLocked(in, now)
 			p.mu.Unlock()
 			return
 		}
+		// The earlier connections are silent, or in has been unblocked already.
 		p.unblock(in)
 	})
 }
@@ -155,7 +178,8 @@ func (p *peer) earlierBytesLocked(in *inbound) (bytes uint64) {
 // unblock accepts the deferred links of a connection. It is called with mu held and unlocks it.
 func (p *peer) unblock(in *inbound) {
 	accepts := in.deferred
-	in.unblocked, in.deferred = true, nil
+	in.unblocked = true
+	in.deferred = nil
 	p.mu.Unlock()
 	for _, accept := range accepts {
 		accept()
@@ -166,12 +190,14 @@ func (p *peer) unblock(in *inbound) {
 // for a large message may still be attached on it.
 func (p *peer) removeInbound(in *inbound) {
 	p.mu.Lock()
-	in.unblocked, in.deferred = true, nil
+	in.unblocked = true
+	in.deferred = nil
 	p.inbounds = slices.DeleteFunc(p.inbounds, func(x *inbound) bool { return x == in })
 	if len(p.inbounds) == 0 {
 		p.mu.Unlock()
 		return
 	}
+	// Only the oldest remaining connection has none to wait for.
 	p.unblock(p.inbounds[0])
 }
 
@@ -197,7 +223,8 @@ func (p *peer) sourceClosed(in *inbound) {
 		p.mu.Unlock()
 		return
 	}
-	p.source, p.clientAddresses = nil, nil
+	p.source = nil
+	p.clientAddresses = nil
 	clear(p.services)
 	clear(p.clientIDs)
 	clear(p.deletedUpdates)

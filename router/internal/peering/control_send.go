@@ -14,7 +14,9 @@ import (
 func (p *peer) resetControl(control *endpoint.Sender) {
 	p.mu.Lock()
 	if !p.removed {
-		p.control, p.sentFull = control, false
+		// Updates for the previous link are dropped. The claims are queued again below, and credit requests repeat.
+		p.control = control
+		p.sentFull = false
 		clear(p.clientIDUpdates)
 		clear(p.probeUpdates)
 		clear(p.creditRequests)
@@ -78,6 +80,7 @@ func meshBatch(messages []*mesh.Message) []*mesh.Message {
 				size += len(address)
 			}
 		}
+		// The first message is taken whatever its size, or it would never be sent.
 		if i == maxMessages || (i > 0 && size > wire.MaxNameBytes) {
 			return messages[:i]
 		}
@@ -107,15 +110,21 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 			c.ClientAddresses = p.peers.clientAddresses()
 		}
 		members := p.peers.local.Guard.Members()
+		// Version 0 means that this router has no member list yet.
 		if members.Version > 0 && (!p.sentFull || members != p.sentMembers) {
 			c.Members = members
 		}
-		c.ClientIDs, c.Probes = wire.Chunk(p.clientIDUpdates), wire.Chunk(p.probeUpdates)
-		c.Linked, c.Deleted = wire.Chunk(p.linkedUpdates), wire.Chunk(p.deletedUpdates)
-		c.CreditRequests, c.CreditGrants = wire.Chunk(p.creditRequests), wire.Chunk(p.creditGrants)
+		// A message takes only a bounded part of each map, and the loop sends the rest.
+		c.ClientIDs = wire.Chunk(p.clientIDUpdates)
+		c.Probes = wire.Chunk(p.probeUpdates)
+		c.Linked = wire.Chunk(p.linkedUpdates)
+		c.Deleted = wire.Chunk(p.deletedUpdates)
+		c.CreditRequests = wire.Chunk(p.creditRequests)
+		c.CreditGrants = wire.Chunk(p.creditGrants)
 		c.Mesh = meshBatch(p.meshMessages)
-		if _, err := p.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true},
-			b); !p.peers.local.SentOrDropped(p.control, err) {
+		_, err := p.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true}, b)
+		if !p.peers.local.SentOrDropped(p.control, err) {
+			// Nothing has been removed yet, so the next flush sends these updates.
 			break
 		}
 		wire.DeleteChunk(p.clientIDUpdates, c.ClientIDs)
@@ -126,7 +135,10 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		wire.DeleteChunk(p.creditRequests, c.CreditRequests)
 		wire.DeleteChunk(p.creditGrants, c.CreditGrants)
 		p.sentMembers = members
-		p.sentFull, p.servesDirty, p.addressesDirty, p.resetClientIDs = true, false, false, false
+		p.sentFull = true
+		p.servesDirty = false
+		p.addressesDirty = false
+		p.resetClientIDs = false
 	}
 	p.packets.Flush(p.peers.local, b)
 }

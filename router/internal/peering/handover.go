@@ -28,6 +28,7 @@ const redialInterval = time.Second
 
 // runOutbound waits until a connection and all its successors have ended, and returns the last one's error.
 func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGroup) error {
+	// A cost of 0 means that x passes through other routers. A direct connection is never replaced.
 	for x.cost == 0 {
 		next := p.dialBetter(ctx, x, conns)
 		if next == nil {
@@ -39,6 +40,7 @@ func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGro
 		if p.draining != nil {
 			p.draining.conn.Close(nil) // keep at most one old connection
 		}
+		// x takes no new messages, but still carries outcomes and large messages.
 		p.draining = x
 		conns.Go(x.closeWhenIdle)
 		x = next
@@ -61,6 +63,7 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 		using := p.out == x && !x.detached
 		p.mu.Unlock()
 		if !using {
+			// x is not active yet or is ending, so there is nothing to hand over.
 			continue
 		}
 		nc, cost := p.dialDirect(x.ctx)
@@ -74,6 +77,8 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 		case <-next.done:
 		case <-x.done: // stop waiting: another tunneled path may be available
 		}
+		// If several cases were ready, the select above chose any of them. An identified connection is usable even if x
+		// has ended.
 		select {
 		case <-next.identified:
 			return next
@@ -90,6 +95,7 @@ func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
 			return nc, 1
 		}
 	}
+	// A tunnel to a neighbor, as through a connector, also passes through no other router.
 	if cost := p.peers.tunnels.Cost(p.name); cost > 0 {
 		if nc, err := p.peers.tunnels.Dial(ctx, p.name); err == nil {
 			return nc, cost
@@ -101,11 +107,14 @@ func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
 // handOver drains x and lets next take over. It returns false, and keeps using x, if next ends first.
 func (p *peer) handOver(x, next *outbound) bool {
 	p.mu.Lock()
-	control, direct := x.control, x.direct
+	control := x.control
+	direct := x.direct
 	p.mu.Unlock()
 	written := func(s *endpoint.Sender) func() bool {
 		return func() bool { p, _ := s.Queued(); return p == 0 }
 	}
+	// Pause each queue, and wait until its link has written what it holds. After one wait has timed out, the later ones
+	// are skipped, but all queues are still paused.
 	progressing := true
 	for _, o := range direct.ByPriority() {
 		o.SetPaused(true)
@@ -121,6 +130,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 	})
 	select {
 	case <-next.done:
+		// The new connection has failed. This is the last point at which x can resume, because its control link is
+		// still attached.
 		p.mu.Lock()
 		p.packets.SetPaused(false)
 		p.flushLocked(nil)
@@ -131,6 +142,7 @@ func (p *peer) handOver(x, next *outbound) bool {
 		return false
 	default:
 	}
+	// The response proves that the router has processed everything before it. outbound.Detached then switches to next.
 	control.Detach(true, nil)
 	progressing = progressing && x.wait(next, func() bool {
 		p.mu.Lock()
@@ -149,11 +161,14 @@ const handoverPoll = 5 * time.Millisecond
 // wait polls until done returns true or either connection ends. It returns false if out makes no progress for
 // Config.DrainTimeout.
 func (out *outbound) wait(next *outbound, done func() bool) bool {
-	acked, since := uint64(0), time.Now()
+	acked := uint64(0)
+	since := time.Now()
 	for !done() {
 		now := time.Now()
 		if n := out.conn.BytesAcked(); forward.Progressed(acked, n) {
-			acked, since = n, now
+			// A slow link may take any time, as long as the other end keeps acknowledging bytes.
+			acked = n
+			since = now
 		}
 		if now.Sub(since) >= out.peer.peers.cfg.DrainTimeout {
 			return false

@@ -35,10 +35,13 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	case in.expected == nil && !in.peers.local.Guard.Trusts(n.name):
 		err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q is not a member, and must connect through a tunnel", n.name)
 	case in.expected == nil:
+		// A member has dialed the listener directly.
 		err = in.peers.Admit(c.NetConn(), n.name)
 	case in.expected != n:
+		// The open frame must name the router that the tunnel comes from.
 		err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q connected through the tunnel of node %q", n.name, in.expected.name)
 	default:
+		// A tunneled connection has no socket of its own, so only the certificate is checked.
 		err = in.peers.verifyName(c.NetConn(), n.name)
 	}
 	if err != nil {
@@ -48,7 +51,9 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		c.Close(err)
 		return
 	}
-	in.from, in.conn, in.openedAt = n, c, time.Now()
+	in.from = n
+	in.conn = c
+	in.openedAt = time.Now()
 	in.start, _ = remote.Properties[wire.PropStart].(uint64)
 	n.addInbound(in)
 }
@@ -62,6 +67,7 @@ func (in *inbound) Attached(l endpoint.Link) {
 	}
 	name := l.Remote().Target.Address
 	if wire.IsPacketLink(name) {
+		// The links of all Raft groups are handled alike.
 		name = wire.LinkWaypoint
 	}
 	switch name {
@@ -124,6 +130,7 @@ func (in *inbound) Detached(l endpoint.Link, d endpoint.Detached) {
 	case d.Lost:
 		in.from.dropClientIDs(in) // after an idle timeout, Closed comes only when the wait for the router's close has ended too
 	default:
+		// The router is handing over, so its next connection may now be read.
 		in.from.removeInbound(in)
 	}
 }

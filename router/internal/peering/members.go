@@ -18,10 +18,13 @@ func (ps *Peers) SetPeers(members []Peer) {
 		switch old := *p.addr.Swap(&address); {
 		case old == address:
 		case address == "":
+			// It is no longer a member. While it is connected, it stays as a discovered router.
 			ps.forgetLocked(name)
 		case old == "":
+			// A discovered router has become a member. Its connections stay, but it can now be dialed directly.
 			p.redial()
 		default:
+			// The member has moved, so its connections may lead to a machine that it has left.
 			p.disconnect()
 			p.redial()
 		}

@@ -37,7 +37,8 @@ func (p *peer) startOutbound(ctx context.Context, nc net.Conn, cost uint32, conn
 	x := &outbound{peer: p, cost: cost, identified: make(chan struct{}), done: make(chan struct{})}
 	cfg := p.peers.local.PeerConfig()
 	if tunnel.IsStream(nc) {
-		cfg, nc = p.peers.tunneledConfig(), p.peers.cfg.Secure(nc, p.name, true)
+		cfg = p.peers.tunneledConfig()
+		nc = p.peers.cfg.Secure(nc, p.name, true)
 	}
 	x.conn = endpoint.Client(nc, cfg, x)
 	var end context.CancelFunc
@@ -62,6 +63,8 @@ func (out *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		return
 	}
 	if start, _ := remote.Properties[wire.PropStart].(uint64); !n.matchesInbound(start) {
+		// The two directions would lead to different processes with one name. If the router has only restarted, a later
+		// dial succeeds once its old connection has ended.
 		c.Close(errDuplicateName(n.name))
 		return
 	}
@@ -76,7 +79,8 @@ func (out *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 func (out *outbound) attach(c *endpoint.Conn) error {
 	n := out.peer
 	n.mu.Lock()
-	n.next, out.missing = out, 2+forward.NumPriorities
+	n.next = out
+	out.missing = 2 + forward.NumPriorities // the control link, the waypoint link, and one for each priority
 	n.mu.Unlock()
 	s, err := c.Begin()
 	if err != nil {
@@ -104,6 +108,7 @@ func (out *outbound) Attached(l endpoint.Link) {
 		return
 	}
 	if q, ok := l.Data().(*forward.SendQueue); ok && q.Stream {
+		// Activation does not wait for stream links, so missing does not count them.
 		return
 	}
 	if name, _ := l.Data().(string); name != wire.LinkWaypoint && wire.IsPacketLink(name) {
@@ -149,7 +154,9 @@ func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 		return
 	}
 	out.markDetached()
-	if !d.Lost && !(l.Data() == wire.LinkControl && d.Response) {
+	// After a handover, the connection stays open for outcomes and large messages; see closeWhenIdle.
+	handedOver := l.Data() == wire.LinkControl && d.Response
+	if !d.Lost && !handedOver {
 		l.Conn().Close(nil)
 	}
 }
@@ -177,12 +184,15 @@ func (p *peer) switchOutbound() {
 	p.switchMu.Lock()
 	defer p.switchMu.Unlock()
 	p.mu.Lock()
-	out, next := p.out, p.next
+	out := p.out
+	next := p.next
+	// activate and deactivate take p.mu themselves. switchMu keeps them in order while it is released.
 	switch {
 	case out != nil && !out.detached: // still in use
 	case next != nil && next.missing > 0: // messages wait until next is ready
 	case next != nil:
-		p.out, p.next = next, nil
+		p.out = next
+		p.next = nil
 		p.mu.Unlock()
 		p.activate(next)
 		return
@@ -200,16 +210,19 @@ func (p *peer) activate(x *outbound) {
 	p.resetControl(x.control)
 	p.mu.Lock()
 	if p.removed {
+		// The peer was forgotten while the connection opened, and must not return to the address table.
 		p.mu.Unlock()
 		x.conn.Abort()
 		return
 	}
 	before := p.direct
-	p.direct, p.cost = x.direct, x.cost
+	p.direct = x.direct
+	p.cost = x.cost
 	p.packets.SetLink(x.waypoint)
 	p.flushLocked(nil)
 	p.mu.Unlock()
 	if before != nil {
+		// The messages that waited in the old connection's queues move to the new ones, in order (G3).
 		for i, o := range before.ByPriority() {
 			o.HandOver(x.direct.ByPriority()[i])
 		}
@@ -225,7 +238,8 @@ func (p *peer) deactivate() {
 	p.mu.Lock()
 	wasUp := p.upLocked()
 	direct := p.direct
-	p.control, p.direct = nil, nil
+	p.control = nil
+	p.direct = nil
 	p.packets.Close()
 	p.mu.Unlock()
 	p.updateNeighbor()

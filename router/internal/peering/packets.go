@@ -22,12 +22,14 @@ func (ps *Peers) SendPacket(from, to string, group uint32, packet []byte) bool {
 	var header []byte
 	n := ps.find(to)
 	if n == nil {
+		// The destination may be an edge of another router, which passes the packet on.
 		n = ps.find(ps.fwd.Table.ParentOf(to))
 	}
 	if n == nil {
 		return false
 	}
 	if n.name != to || from != ps.local.Node {
+		// Without a header, the receiver takes the two ends of the connection for the sender and the destination.
 		header = wire.PacketHeader(from, to)
 	}
 	return n.sendPacket(group, header, packet)
@@ -41,8 +43,10 @@ func (ps *Peers) handlePacket(sender string, payload []byte) error {
 	case err != nil:
 		return err
 	case to == "":
+		// The packet has no header, so it is from the sender itself and for this router.
 		ps.cfg.Deliver(sender, packet)
 	case from != sender && !ps.mayRelay(sender, from):
+		// The packet is well formed, so it is dropped without closing the connection.
 		ps.local.Guard.Denied(auth.Actor{Via: auth.ViaRouter, Router: sender},
 			fmt.Errorf("router %s may not send packets in the name of %.100q, which is not an edge", sender, from))
 	case to == ps.local.Node:

@@ -89,6 +89,7 @@ func (p *peer) dial(ctx context.Context) {
 			return
 		}
 		p.peers.local.Logger.Debug("connection to node ended", "node", p.name, "error", err)
+		// A refusal needs the operator's attention, but it repeats with every dial, so only a new one is logged.
 		if peerErr := new(endpoint.PeerError); errors.As(err, &peerErr) &&
 			peerErr.Err.Condition == amqp.ErrCondNotAllowed && peerErr.Error() != refusal {
 			refusal = peerErr.Error()
@@ -103,6 +104,7 @@ func (p *peer) connect(ctx context.Context) (nc net.Conn, cost uint32, err error
 	if p.address() != "" {
 		timeout := p.peers.local.IdleTimeout
 		if _, tunneled := p.peers.routing.next(p.name); tunneled {
+			// A path through the network exists, so wait less for an address that may be unreachable.
 			timeout /= 3
 		}
 		if nc, err = p.dialAddress(ctx, timeout); err == nil {
@@ -162,13 +164,16 @@ func (p *peer) isAlive() bool {
 // count for their destination.
 func (p *peer) traffic() (messages, bytes uint64) {
 	p.mu.Lock()
-	control, direct, source, tunneled, out := p.control, p.direct, p.source, p.cost == 0, p.out
+	out, control, direct := p.out, p.control, p.direct
+	source := p.source
+	tunneled := p.cost == 0
 	p.mu.Unlock()
 	bytes = p.peers.tunnels.Written(p.name)
 	if control != nil && p.address() != "" && !tunneled { // a tunneled connection counts for the neighbor that carries it
 		bytes += control.Conn().Stats().BytesOut
 	}
 	if source != nil && source.expected == nil {
+		// This router also writes to a direct inbound connection: outcomes and credit.
 		bytes += source.conn.Stats().BytesOut
 	}
 	if direct != nil && out != nil {

@@ -124,7 +124,8 @@ func New(cfg Config) *Peers {
 
 // Connect attaches the components that were built on top of ps.
 func (ps *Peers) Connect(group *anycast.Group, edges Edges) {
-	ps.anycast, ps.edges = group, edges
+	ps.anycast = group
+	ps.edges = edges
 }
 
 // Knows reports whether name is an interior router, connected or not.
@@ -178,6 +179,7 @@ func (ps *Peers) forget(name string) {
 
 func (ps *Peers) forgetLocked(name string) {
 	n := ps.find(name)
+	// A peer with an address is a member, which is never forgotten.
 	if n == nil || n.address() != "" || !n.tryRemove() {
 		return
 	}
@@ -202,7 +204,10 @@ func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
 		if removed && !ps.local.Guard.TrustsAll() {
 			n.disconnect() // a connection that was opening has escaped applyTrust
 		}
-		if ((removed && !known.Reaches(name)) || (now.Sub(n.addedAt) > mesh.ForgetAfter && !known.Knows(name))) && !n.isUp() {
+		formerMemberGone := removed && !known.Reaches(name)
+		// A new peer gets time to appear in the topology.
+		unknownForLong := now.Sub(n.addedAt) > mesh.ForgetAfter && !known.Knows(name)
+		if (formerMemberGone || unknownForLong) && !n.isUp() {
 			ps.forget(name)
 		}
 	}

@@ -141,6 +141,7 @@ func (r *routing) step(now time.Time, isTick bool) {
 		f(r.core, now)
 	}
 	if isTick {
+		// A connection shows that a router is alive, whatever the protocol has heard from it.
 		for name, n := range r.peers.all() {
 			if n.isAlive() {
 				r.core.MarkAlive(name, now)
@@ -158,6 +159,7 @@ func (r *routing) step(now time.Time, isTick bool) {
 func (r *routing) applyOutput() {
 	out, changes := r.core.Take()
 	for _, x := range out {
+		// The link may have gone down since the protocol queued the message.
 		if n := r.links[x.Link]; n != nil {
 			n.sendMesh(x.Link, x.Message)
 		}
@@ -172,6 +174,7 @@ func (r *routing) applyOutput() {
 	if changes.Table {
 		table := r.core.Table()
 		r.table.Store(table)
+		// Every reachable router needs a connection, and the new topology may have a path where the last dial failed.
 		for _, name := range table.Reachable() {
 			r.peers.findOrAdd(name).redial()
 		}

@@ -23,6 +23,7 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 			if err == nil && ps.needsGrant(name, dialed) {
 				err = cfg.CheckGrant(nc, name, true)
 			}
+			// err is a *amqp.Error. Returning a nil one as an error would not be nil.
 			if err != nil {
 				return err
 			}
@@ -65,6 +66,7 @@ func (ps *Peers) GrantsChanged() {
 		for _, p := range ps.all() {
 			p.applyTrust()
 			ps.ClientIDs.resend(p)
+			// An empty change flushes the claims and any new member list.
 			p.update(func() {})
 		}
 	}
@@ -86,6 +88,7 @@ func (ps *Peers) runConnector(ctx context.Context, c Connector) {
 		if err == nil {
 			err = ps.tunnels.Serve(ctx, nc, true, c.Cost)
 		}
+		// Log the first failure, and the end of an attempt that lasted. Quick retries would flood the log.
 		if ctx.Err() == nil && (!failed || time.Since(start) > syncutil.StableAfter) {
 			failed = true
 			cfg.Logger.Warn("connector is not connected", "address", c.Address, "error", err)
@@ -108,6 +111,7 @@ func (ps *Peers) Accept(ctx context.Context, nc net.Conn, cost uint32) {
 	case wire.EdgePreface:
 		ps.cfg.ServeEdge(ctx, nc)
 	default:
+		// A plain connection has no preface, so the bytes that were read belong to AMQP.
 		endpoint.Accept(endpoint.WithPrefix(nc, first), ps.local.PeerConfig(), &inbound{peers: ps}).Run(ctx)
 	}
 }

@@ -35,9 +35,11 @@ func (h *bufferAccount) resetLargest() {
 	largest := int64(0)
 	for _, s := range h.all.List() {
 		if n := s.bufferedBytes(); n > largest {
-			worst, largest = s, n
+			worst = s
+			largest = n
 		}
 	}
+	// The readers of several tunnels may pick the same stream. untrack returns true to only one of them.
 	if worst != nil && worst.untrack() {
 		worst.tunnel.cfg.Logger.Warn("reset a stream because unread data exceeds the tunnel memory limit; its receiver is too slow",
 			"neighbor", worst.tunnel.neighbor, "bytes", largest, "limit", h.limit)
@@ -79,6 +81,7 @@ func (s *stream) onReceived(bytes int64) {
 		total = s.tunnel.buffers.add(bytes)
 	}
 	s.mu.Unlock()
+	// resetLargest locks every stream, including this one, so it runs after the unlock.
 	if total > s.tunnel.buffers.limit {
 		s.tunnel.buffers.resetLargest()
 	}
@@ -106,7 +109,8 @@ func (s *stream) untrack() bool {
 	s.mu.Lock()
 	was := s.untracked
 	s.tunnel.buffers.add(-s.buffered)
-	s.buffered, s.untracked = 0, true
+	s.buffered = 0
+	s.untracked = true
 	s.mu.Unlock()
 	if was {
 		return false
@@ -142,6 +146,7 @@ func (c *meteredConn) Write(b []byte) (int, error) {
 	n, err := c.Conn.Write(b)
 	c.written.Add(uint64(n))
 	if b[1] == frameData {
+		// The queue counts only the payload of data frames.
 		c.tunnel.queue.wrote(len(b) - len(c.head))
 	}
 	return n, err
@@ -150,14 +155,17 @@ func (c *meteredConn) Write(b []byte) (int, error) {
 func (c *meteredConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	c.read.Add(uint64(n))
+	// A read may end anywhere in a frame, so the position in the frame carries over to the next read.
 	for b := b[:n]; len(b) > 0; {
 		if c.remaining > 0 {
 			skip := min(c.remaining, len(b))
-			b, c.remaining = b[skip:], c.remaining-skip
+			b = b[skip:]
+			c.remaining -= skip
 			continue
 		}
 		k := copy(c.head[c.have:], b)
-		b, c.have = b[k:], c.have+k
+		b = b[k:]
+		c.have += k
 		if c.have < len(c.head) {
 			break
 		}
@@ -169,13 +177,15 @@ func (c *meteredConn) Read(b []byte) (int, error) {
 
 // frame handles a complete incoming frame header.
 func (c *meteredConn) frame() {
-	kind, flags, length := c.head[1], binary.BigEndian.Uint16(c.head[2:]), binary.BigEndian.Uint32(c.head[8:])
+	kind := c.head[1]
+	flags := binary.BigEndian.Uint16(c.head[2:])
+	length := binary.BigEndian.Uint32(c.head[8:])
 	if kind == frameData {
 		c.remaining = int(length)
 	}
 	x, ok := c.tunnel.streams.Load(binary.BigEndian.Uint32(c.head[4:]))
 	if !ok || kind > frameWindow {
-		return
+		return // the stream is not tracked, or the frame is a ping or go-away, which belongs to the session
 	}
 	switch s := x.(*stream); {
 	case flags&flagReset != 0:

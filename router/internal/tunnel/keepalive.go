@@ -12,7 +12,8 @@ import (
 func (k *tunnel) watch(timeout time.Duration) {
 	ticker := time.NewTicker(timeout / checksPerTimeout)
 	defer ticker.Stop()
-	read, alive := k.nc.read.Load(), time.Now()
+	read := k.nc.read.Load()
+	alive := time.Now()
 	pings := make(chan struct{}, 1)
 	for {
 		select {
@@ -20,13 +21,15 @@ func (k *tunnel) watch(timeout time.Duration) {
 			return
 		case now := <-ticker.C:
 			if h := k.nc.read.Load(); h != read {
-				read, alive = h, now
+				read = h
+				alive = now
 			}
 			if now.Sub(alive) >= timeout {
 				k.session.Close()
 				return
 			}
 		}
+		// Ping blocks, so it runs on its own goroutine and cannot delay the checks. At most one runs at a time.
 		select {
 		case pings <- struct{}{}:
 			go func() {

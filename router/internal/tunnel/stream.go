@@ -25,10 +25,13 @@ func (c *Manager) Dial(ctx context.Context, router string) (net.Conn, error) {
 
 // open opens a stream to the next hop for q. The next hop must not be from, the previous one.
 func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, error) {
-	next, ok := q.To, c.to(q.To) != nil
+	// A tunnel to the destination itself needs no route.
+	next := q.To
+	ok := c.to(q.To) != nil
 	if !ok {
 		next, ok = c.cfg.Next(q.To)
 	}
+	// While routes converge, the next hop may be a router that the stream has passed.
 	if !ok || next == from || slices.Contains(q.Via, next) {
 		return nil, fmt.Errorf("%s: %w from router %s", q.To, ErrNoRoute, c.cfg.Router)
 	}
@@ -41,12 +44,14 @@ func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, e
 		return nil, fmt.Errorf("router %s: %w", next, err)
 	}
 	s := k.track(raw)
+	// write and read take no context, so closing the stream is what interrupts them.
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	var r reply
 	if err = write(s, &q); err == nil {
 		err = read(s, &r)
 	}
 	if !stop() {
+		// ctx has ended and closes the stream, even if the reply has arrived.
 		err = errors.Join(context.Cause(ctx), err)
 	} else if err == nil && r.Error != "" {
 		err = errors.New(r.Error)
@@ -98,7 +103,7 @@ func (c *Manager) tunnelTo(ctx context.Context, neighbor string) (*tunnel, error
 		if busy {
 			select {
 			case <-done:
-				continue
+				continue // use the new tunnel, or dial if the other caller has failed
 			case <-ctx.Done():
 				return nil, context.Cause(ctx)
 			}
@@ -129,6 +134,8 @@ func (c *Manager) connect(ctx context.Context, neighbor string) (*tunnel, error)
 	if err != nil {
 		return nil, err
 	}
+	// The tunnel outlives this dial, so it runs under the context of Run. Run clears running under mu before it waits
+	// for dialed, so it cannot miss this tunnel.
 	c.mu.Lock()
 	running := c.running
 	if running != nil && running.Err() == nil {
@@ -157,6 +164,7 @@ func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full 
 		return
 	}
 	if full {
+		// The refusal is a reply instead of a reset, so that the dialer learns the reason.
 		_ = in.SetWriteDeadline(time.Now().Add(c.cfg.Timeout))
 		_ = write(in, &reply{Error: fmt.Sprintf("router %s accepts at most %d streams from router %s. %s",
 			c.cfg.Router, c.cfg.MaxStreams, k.neighbor, remedy)})
@@ -168,6 +176,8 @@ func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full 
 		}
 		return
 	}
+	// This is a transit router. It replies only after the rest of the path has, so success means that the destination
+	// has accepted.
 	out, err := c.openNextHop(ctx, k, q)
 	if err != nil {
 		_ = write(in, &reply{Error: err.Error()})

@@ -139,7 +139,8 @@ func (c *Manager) begin(ctx context.Context, nc net.Conn, dialed bool, cost uint
 	k := &tunnel{neighbor: other.Router, incarnation: other.Incarnation, cost: max(cost, other.Cost, 1), dialed: dialed,
 		nc: &meteredConn{Conn: nc}, cfg: &c.cfg, buffers: &c.buffers}
 	k.nc.tunnel = k
-	k.queue.wake, k.queue.limit = make(chan struct{}), minQueue
+	k.queue.wake = make(chan struct{})
+	k.queue.limit = minQueue
 	if err == nil {
 		k.session, err = c.session(k.nc, dialed)
 	}
@@ -153,6 +154,8 @@ func (c *Manager) begin(ctx context.Context, nc net.Conn, dialed bool, cost uint
 
 // serve accepts a tunnel's streams until it closes.
 func (c *Manager) serve(ctx context.Context, k *tunnel) error {
+	// The deferred calls run in reverse: close the session and cancel ctx, which ends the streams and watch, then wait
+	// for those goroutines, and only then remove the tunnel.
 	defer c.remove(k)
 	ctx, cancel := context.WithCancel(ctx)
 	var streams sync.WaitGroup
@@ -229,10 +232,10 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
 	cfg := yamux.DefaultConfig()
 	cfg.EnableKeepAlive = false // see watch
-	// a blocked ping must fail early enough for the next one to arrive in time
+	// A blocked ping must fail early enough for the next one to arrive in time.
 	cfg.ConnectionWriteTimeout = c.cfg.Timeout / checksPerTimeout / 2
 	cfg.MaxStreamWindowSize = cfg.InitialStreamWindowSize // otherwise it grows to 16 MiB
-	// leaves serve a margin to refuse streams with an error message
+	// The margin above MaxStreams lets serve refuse streams with an error message, before yamux resets them.
 	cfg.MaxIncomingStreams = uint32(c.cfg.MaxStreams + cfg.AcceptBacklog)
 	cfg.LogOutput = slog.NewLogLogger(c.cfg.Logger.Handler(), slog.LevelDebug).Writer()
 	if dialed {
@@ -243,7 +246,7 @@ func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
 
 func (c *Manager) add(k *tunnel) {
 	c.mu.Lock()
-	// a closed tunnel may still be listed
+	// A closed tunnel stays listed until its streams have ended, and does not count.
 	first := !slices.ContainsFunc(c.tunnels[k.neighbor], func(x *tunnel) bool { return !x.session.IsClosed() })
 	c.tunnels[k.neighbor] = append(c.tunnels[k.neighbor], k)
 	c.mu.Unlock()
@@ -255,7 +258,8 @@ func (c *Manager) add(k *tunnel) {
 func (c *Manager) remove(k *tunnel) {
 	c.mu.Lock()
 	rest := slices.DeleteFunc(slices.Clone(c.tunnels[k.neighbor]), func(x *tunnel) bool { return x == k })
-	if c.tunnels[k.neighbor] = rest; len(rest) == 0 {
+	c.tunnels[k.neighbor] = rest
+	if len(rest) == 0 {
 		delete(c.tunnels, k.neighbor)
 	}
 	c.mu.Unlock()
@@ -302,7 +306,11 @@ func (c *Manager) to(neighbor string) *tunnel {
 	defer c.mu.Unlock()
 	var best *tunnel
 	for _, k := range c.tunnels[neighbor] {
-		if !k.session.IsClosed() && (best == nil || (k.incarnation == best.incarnation && k.cost < best.cost)) {
+		if k.session.IsClosed() {
+			continue
+		}
+		// The list is oldest first, so the first open tunnel decides which incarnation has the name.
+		if best == nil || (k.incarnation == best.incarnation && k.cost < best.cost) {
 			best = k
 		}
 	}

@@ -43,10 +43,15 @@ func (l *writeQueue) wrote(bytes int) {
 	full := l.queued >= l.limit
 	l.written += bytes
 	if now := time.Now(); now.Sub(l.since) >= queueDelay {
-		l.limit = min(max(int(float64(l.written)*float64(queueDelay)/float64(now.Sub(l.since))), minQueue), maxQueue)
-		l.written, l.since = 0, now
+		// The interval may have been much longer than queueDelay, so its bytes are scaled down.
+		perDelay := int(float64(l.written) * float64(queueDelay) / float64(now.Sub(l.since)))
+		l.limit = min(max(perDelay, minQueue), maxQueue)
+		l.written = 0
+		l.since = now
 	}
-	if l.queued -= bytes; full && l.queued < l.limit {
+	l.queued -= bytes
+	// Writers wait for the queue only while it is full, so only the end of that state wakes them.
+	if full && l.queued < l.limit {
 		l.wakeLocked()
 	}
 }
@@ -76,7 +81,8 @@ func (s *stream) Write(b []byte) (total int, err error) {
 		if n < reserved {
 			s.tunnel.queue.wrote(reserved - n) // these bytes will never reach the socket
 		}
-		total, b = total+n, b[n:]
+		total += n
+		b = b[n:]
 		if err != nil {
 			return total, err
 		}
@@ -89,8 +95,12 @@ func (s *stream) reserve(bytes int) (int, error) {
 	l := &s.tunnel.queue
 	for {
 		l.mu.Lock()
+		// One piece takes at most a quarter of the queue, so that other streams get their turns.
 		n := min(int64(bytes), int64(l.limit/4))
-		if s.send.released || (s.send.window > 0 && (l.queued < l.limit || bytes <= smallWrite)) {
+		queueAllows := l.queued < l.limit || bytes <= smallWrite
+		// A stream without a window reserves nothing. Its bytes would block in yamux and fill the queue for all others.
+		mayWrite := s.send.window > 0 && queueAllows
+		if s.send.released || mayWrite {
 			if !s.send.released {
 				n = min(n, s.send.window)
 				s.send.window -= n
@@ -104,7 +114,9 @@ func (s *stream) reserve(bytes int) (int, error) {
 			l.mu.Unlock()
 			return 0, errPeerClosed
 		}
-		wake, deadline := l.wake, s.send.deadline
+		// wake is read under the same lock as the conditions, so no change after the unlock is missed.
+		wake := l.wake
+		deadline := s.send.deadline
 		l.mu.Unlock()
 		var expired <-chan time.Time
 		if !deadline.IsZero() {
@@ -118,7 +130,7 @@ func (s *stream) reserve(bytes int) (int, error) {
 		case <-wake:
 		case <-expired:
 		case <-s.tunnel.session.CloseChan():
-			s.release()
+			s.release() // the next round passes the write to yamux, which returns the error
 		}
 	}
 }
@@ -128,7 +140,8 @@ func (s *stream) addWindow(bytes int64) {
 	l := &s.tunnel.queue
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if s.send.window += bytes; bytes > 0 {
+	s.send.window += bytes
+	if bytes > 0 {
 		l.wakeLocked()
 	}
 }
@@ -159,7 +172,7 @@ func (s *stream) SetWriteDeadline(t time.Time) error {
 	l := &s.tunnel.queue
 	l.mu.Lock()
 	s.send.deadline = t
-	l.wakeLocked()
+	l.wakeLocked() // a writer that is waiting must see the new deadline
 	l.mu.Unlock()
 	return s.Stream.SetWriteDeadline(t)
 }

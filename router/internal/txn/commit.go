@@ -18,8 +18,10 @@ const maxAdmissionWait = time.Minute
 // startCommitLocked commits t on a goroutine of its own, and then responds to the discharge ref. The commits of one
 // coordinator link take effect in the order of their requests.
 func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef) {
-	c, start := k.conn, time.Now()
-	previous, finished := k.lastCommit, make(chan struct{})
+	c := k.conn
+	start := time.Now()
+	previous := k.lastCommit
+	finished := make(chan struct{})
 	k.lastCommit = finished
 	k.committing++
 	c.committing++
@@ -38,6 +40,7 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 		}
 		result := k.commit(t, outcomes, start.Add(min(c.manager.timeout, maxAdmissionWait)))
 		if result.Kind == store.Committed {
+			// Direct subscribers get their copies only now, because a copy cannot be taken back.
 			var b endpoint.Batch
 			t.posting.Distribute(&b)
 			b.Flush()
@@ -80,6 +83,8 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 	case store.Rejected:
 		k.failLocked(t, ref, result.Err)
 	default:
+		// The store may or may not have committed, so neither an outcome nor a rollback would be true. Ending the links
+		// leaves the stored deliveries to the store, which redelivers them unless it has committed.
 		err := errOutcomeUnknown(cmp.Or(result.Err, &amqp.Error{Description: "a shard cannot be reached"}).Description)
 		for _, r := range t.retirements {
 			if r.removesStored() {

@@ -36,7 +36,9 @@ type Coordinator struct {
 func (c *Conn) Attach(m *Manager, l *endpoint.Receiver) {
 	c.mu.Lock()
 	if c.manager == nil {
-		c.manager, c.open, c.sources = m, map[string]*transaction{}, map[*endpoint.Sender]*source{}
+		c.manager = m
+		c.open = map[string]*transaction{}
+		c.sources = map[*endpoint.Sender]*source{}
 	}
 	c.mu.Unlock()
 	response := l.AttachResponse()
@@ -44,7 +46,8 @@ func (c *Conn) Attach(m *Manager, l *endpoint.Receiver) {
 	s := response.Source
 	rejects := s == nil || len(s.Outcomes) == 0 || slices.Contains(s.Outcomes, amqp.OutcomeRejected)
 	l.SetData(&Coordinator{conn: c, link: l, rejects: rejects, ended: make(chan struct{})})
-	response.Coordinator, response.MaxMessageSize = &amqp.Coordinator{Capabilities: capabilities}, maxControlSize
+	response.Coordinator = &amqp.Coordinator{Capabilities: capabilities}
+	response.MaxMessageSize = maxControlSize
 	response.RcvSettleMode = amqp.ReceiverFirst
 	l.Accept(response, controlCredit)
 }
@@ -103,17 +106,21 @@ func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Dis
 		return
 	}
 	if t.work == 0 {
+		// An empty transaction moves no message, so only the limit on requests keeps a client from spinning on them.
 		k.link.Conn().CountRequest()
 	}
 	c.closeLocked(t)
 	switch err := t.posting.Err(); {
 	case request.Fail:
+		// The client has asked for a rollback, which succeeds even if the transaction has failed before.
 		c.rollBackLocked(t, failAll)
 		c.manager.metrics.end(rollbackResult(err))
 		k.respond(ref, amqp.Accepted{})
 	case err != nil:
+		// The transaction failed earlier, and has stayed open so that this discharge can report why.
 		k.failLocked(t, ref, err)
 	case t.pending > 0:
+		// Some of the client's work has not arrived, so a commit would be partial without the client knowing.
 		c.rollBackLocked(t, failNone)
 		c.manager.metrics.end(resultFailed)
 		k.endLocked(errIncomplete) // 4.4.1

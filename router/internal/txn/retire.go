@@ -89,6 +89,7 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if s := c.sources[d.Link]; s != nil && s.byKey[d.key(o)] != nil {
+		// The delivery has an outcome in a transaction already.
 		c.updateLocked(s.byKey[d.key(o)], o)
 		return true
 	}
@@ -100,16 +101,19 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 		txn: c.open[string(state.TxnID)]}
 	switch {
 	case r.txn == nil:
+		// The transaction is not open, so the outcome is treated as rolled back.
 		r.undo(false)
 		// The end of a coordinator link may cross with the work of its transactions, which needs no second error.
 		if !c.issued(state.TxnID) {
 			d.Link.Detach(true, errUnknownID(state.TxnID))
 		}
 	case d.Queue == nil && d.Subscription == nil:
+		// The store has ended the link and taken the message back, so the outcome cannot be committed.
 		r.txn.posting.Fail(errLinkEnded(d.Link))
 	case state.Outcome == nil && !o.Final: // the outcome is still to come
 	default:
 		if r.overdue {
+			// The message has returned to the store, and another consumer may have it.
 			r.txn.posting.Fail(amqp.Errorf(amqp.ErrCondTransactionTimeout,
 				"the transaction was rolled back: a message on link %.64q exceeded its ack-timeout before it was acknowledged, or "+
 					"waited in the prefetch buffer behind one that did; commit sooner, or raise the ack-timeout", d.Link.Name()))
@@ -128,6 +132,7 @@ func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 	t := r.txn
 	c.addWork(t)
 	if !wire.IsOutcome(outcome) {
+		// The client has settled the delivery without an outcome, so the source's default applies (3.5.3).
 		outcome = cmp.Or(r.defaultOutcome(), amqp.DeliveryState(amqp.Modified{DeliveryFailed: true}))
 	}
 	r.outcome = c.retainLocked(r, outcome)
@@ -169,9 +174,12 @@ func (c *Conn) updateLocked(r *retirement, o *endpoint.Outcome) {
 	state, transactional := o.State.(amqp.TransactionalState)
 	switch {
 	case r.finished:
+		// The transaction has dealt with the delivery, and a second outcome must not be reported.
 	case wire.IsOutcome(o.State) && r.fallback == nil:
+		// The client has sent an outcome outside of the transaction. It applies only if the transaction rolls back.
 		r.fallback = c.retainLocked(r, o.State)
 	case transactional && !bytes.Equal(state.TxnID, r.txn.id): // 4.4.2
+		// A delivery can belong to only one transaction. Both fail, unless they are discharged already.
 		err := amqp.Errorf(amqp.ErrCondTransactionRollback, "the transaction was rolled back: a delivery has outcomes in two transactions")
 		for _, t := range []*transaction{c.open[string(state.TxnID)], c.open[string(r.txn.id)]} {
 			if t != nil {
@@ -186,6 +194,7 @@ func (c *Conn) updateLocked(r *retirement, o *endpoint.Outcome) {
 func (c *Conn) applyLocked(r *retirement) {
 	r.settle(r.outcome)
 	if !r.removesStored() {
+		// store.Commit has applied the other outcomes.
 		r.report(r.outcome)
 	}
 	c.forgetLocked(r)
@@ -194,6 +203,7 @@ func (c *Conn) applyLocked(r *retirement) {
 // undoLocked rolls back retirements, which are in the order of their outcomes.
 func (c *Conn) undoLocked(list []*retirement, f failures) {
 	for _, r := range list {
+		// SourceDetached may have undone the retirement already.
 		if r.finished {
 			continue
 		}
@@ -213,15 +223,20 @@ func (r *retirement) undo(failed bool) (acquired bool) {
 	outcome := r.fallback
 	switch byDefault := r.defaultOutcome(); {
 	case outcome != nil:
+		// The client has sent an outcome outside of the transaction, which takes the place of the default.
 	case !r.settled && !r.overdue:
 		return true
 	case r.overdue || (!removes(byDefault) && (failed || r.Queue != nil)):
+		// An ack-timeout always counts as a failed attempt. Otherwise a default outcome that removes the message wins.
+		// A direct message is marked as failed regardless of failed, because it may have been seen (G4).
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
 		outcome = modified
 	case r.Queue != nil:
+		// The default removes the message.
 		outcome = byDefault
 	}
+	// For a stored message, outcome may still be nil. The store then applies the default and counts no failure.
 	r.settle(outcome)
 	r.report(outcome)
 	return false
@@ -266,7 +281,9 @@ func (c *Conn) forgetLocked(r *retirement) {
 			delete(s.byKey, r.index)
 		})
 	}
-	if s.unfinished--; s.unfinished == 0 && s.detached {
+	s.unfinished--
+	if s.unfinished == 0 && s.detached {
+		// The link has ended, and this was its last outcome in a transaction. The store may now learn of the detach.
 		delete(c.sources, r.Link)
 		for _, call := range s.deferred {
 			call()
@@ -289,7 +306,9 @@ func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) (rest []store
 		if r == nil {
 			return false
 		}
-		if r.overdue = true; !r.committing && !r.finished {
+		r.overdue = true
+		// A commit that has begun can no longer time out.
+		if !r.committing && !r.finished {
 			c.expire(r.txn, amqp.Errorf(amqp.ErrCondTransactionTimeout,
 				"the transaction was not committed within the ack-timeout of a message on link %.64q; commit sooner", l.Name()))
 		}
@@ -314,12 +333,15 @@ func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 	if s == nil {
 		return
 	}
-	if s.detached = true; s.unfinished == 0 {
+	s.detached = true
+	if s.unfinished == 0 {
 		delete(c.sources, l)
 	}
 	if !how.Lost && !how.Local {
+		// The client has detached the link itself, and may still commit its outcomes.
 		return
 	}
+	// A transaction that is committing is left to the store's result.
 	affected := map[*transaction]struct{}{}
 	for _, r := range s.byKey {
 		if !r.committing && !r.finished {

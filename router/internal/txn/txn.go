@@ -106,6 +106,7 @@ func (c *Conn) Post(id []byte, l *endpoint.Receiver, p *forward.Publisher, in *e
 		p.Refuse(in, errUnknownID(id), b)
 		return
 	}
+	// PendingWork counted this message when its transfer began.
 	t.pending--
 	c.addWork(t)
 	p.Post(in, t.posting, b)
@@ -117,7 +118,8 @@ var errTooMuchWork = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 // addWork counts a message or an outcome. The first one starts the timeout: a JMS session declares its next transaction
 // as soon as one ends, however long it is idle afterwards.
 func (c *Conn) addWork(t *transaction) {
-	if t.work++; t.work > MaxWork {
+	t.work++
+	if t.work > MaxWork {
 		t.posting.Fail(errTooMuchWork)
 	}
 	if t.timer == nil {
@@ -137,6 +139,7 @@ func (c *Conn) expire(t *transaction, err *amqp.Error) {
 	t.coordinator.link.Post(func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
+		// The discharge may have arrived before this function runs.
 		if c.open[string(t.id)] == t {
 			t.posting.Fail(err)
 			c.rollBackLocked(t, failAll)

@@ -32,7 +32,8 @@ const MaxNameBytes = 256 << 10
 // Chunk returns up to 500 arbitrary entries of all, and stops early once their string keys exceed MaxNameBytes.
 func Chunk[K comparable, V any](all map[K]V) map[K]V {
 	const limit = 500
-	part, size := make(map[K]V, min(len(all), limit)), 0
+	part := make(map[K]V, min(len(all), limit))
+	size := 0
 	for k, v := range all {
 		part[k] = v
 		if name, ok := any(k).(string); ok {

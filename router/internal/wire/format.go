@@ -40,6 +40,7 @@ func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wra
 			content, wrapped = tail[section:], true
 		}
 	} else {
+		// Only the head has been scanned so far, and the content is the first section of the body.
 		if err := s.Scan(s.Payload()); err != nil {
 			return 0, nil, false, err
 		}

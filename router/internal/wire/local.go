@@ -79,8 +79,11 @@ func (l *Local) EdgeConfig() endpoint.Config {
 	cfg := l.PeerConfig()
 	// The connection carries clients' publishes, so it is subject to backpressure, but only as a last resort.
 	cfg.Trunk = true
-	cfg.Internal, cfg.StreamThreshold = false, l.StreamThreshold
-	cfg.ChannelMax, cfg.HandleMax, cfg.MaxLinks = 65535, 65535, 1<<17
+	cfg.Internal = false
+	cfg.StreamThreshold = l.StreamThreshold
+	cfg.ChannelMax = 65535
+	cfg.HandleMax = 65535
+	cfg.MaxLinks = 1 << 17
 	cfg.MaxAttachBytes = 1 << 40                 // one user could exhaust a bound on the connection, so the users' accounts apply instead
 	cfg.MaxRefusedLinks = 2 * MaxPendingAttaches // the refused links of one burst may not be detached yet when the next burst arrives
 	return cfg
@@ -115,6 +118,7 @@ func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 // VerifyName checks that the peer's TLS certificate has exactly the DNS name node. Matching as for a host would ignore case
 // and a final dot, which select another grant. It accepts a connection without a certificate.
 func VerifyName(nc net.Conn, node string) error {
+	// The TLS connection may be wrapped, so each layer is tried in turn.
 	for {
 		if s, ok := nc.(interface{ ConnectionState() tls.ConnectionState }); ok {
 			if certs := s.ConnectionState().PeerCertificates; len(certs) > 0 && !slices.Contains(certs[0].DNSNames, node) {
@@ -170,6 +174,7 @@ func (l *LogLimiter) Allow(text string, now time.Time) bool {
 		return false
 	}
 	if l.last == nil || len(l.last) == maxRecentMessages {
+		// Starting afresh bounds the map. At worst a message is logged again early.
 		l.last = map[string]time.Time{}
 	}
 	l.last[text] = now

@@ -99,13 +99,18 @@ func (q *PacketQueue) Send(local *Local, group uint32, header, content []byte) b
 	}
 	i := slices.IndexFunc(q.groups, func(g *groupQueue) bool { return g.group == group })
 	if i < 0 {
-		i, q.groups = len(q.groups), append(q.groups, &groupQueue{group: group})
+		i = len(q.groups)
+		q.groups = append(q.groups, &groupQueue{group: group})
 	}
-	g, size := q.groups[i], int64(len(content))
-	if q.size+size > maxQueuedBytes && g.size >= reservedBytes {
+	g := q.groups[i]
+	size := int64(len(content))
+	queueFull := q.size+size > maxQueuedBytes
+	reserveUsed := g.size >= reservedBytes
+	if queueFull && reserveUsed {
 		return false
 	}
 	x := queuedPacket{endpoint.CopyMessage(content, local.Budget), header}
+	// A packet must not overtake the waiting packets of its group.
 	if len(g.waiting) > 0 || !q.sendOne(local, g, x, nil) {
 		g.waiting = append(g.waiting, x)
 		g.size += size
@@ -124,6 +129,7 @@ func (q *PacketQueue) sendOne(local *Local, g *groupQueue, x queuedPacket, b *en
 	head := [8]byte{0x00, 0x53, byte(amqp.CodeData), 0xb0, byte(size >> 24), byte(size >> 16), byte(size >> 8), byte(size)}
 	out := endpoint.Outgoing{Prefix: head[:], Tail: x.msg.Bytes(), Message: x.msg, Settled: true}
 	if x.header != nil {
+		// The capped slice makes append copy, so the caller's header is not written to.
 		out.Prefix = append(x.header[:len(x.header):len(x.header)], head[:]...)
 	}
 	if _, err := g.link.Send(&out, b); !local.SentOrDropped(g.link, err) {
@@ -195,7 +201,9 @@ func (q *PacketQueue) Close() {
 
 // SetLink makes the queue send on the connection of link, which is a LinkWaypoint, and ends a pause.
 func (q *PacketQueue) SetLink(link *endpoint.Sender) {
-	q.main, q.paused = link, false
+	q.main = link
+	q.paused = false
+	// The groups' links belong to the old connection. sendOne attaches new ones on demand.
 	for _, g := range q.groups {
 		g.link = nil
 	}
