@@ -74,7 +74,12 @@ func TestG10FollowerDiskHangs(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")
 			billing := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders, Limits: highLimits})
-			s.Cluster.WaitBalanced(actor.Timeout) // the balancer may still be moving leaders after an earlier test
+			// The balancer must not move a leader during the test. By itself it would take minutes to return one to a node
+			// that has stalled in an earlier test.
+			if _, err := s.Cluster.Nodes[0].Command("cluster", "rebalance", "--yes"); err != nil {
+				t.Fatal(err)
+			}
+			s.Cluster.WaitBalanced(actor.Timeout)
 			leader := s.LeaderOf(billing.Name())
 			follower := s.Cluster.Others(leader)[0]
 			followerLog := logFromNow(follower)
