@@ -48,7 +48,13 @@ func (ec *Conn) checkGrant() {
 	guard := ec.server.local.Guard
 	if err := guard.Admit(ec.name, false); err != nil {
 		ec.conn.Close(wire.Unauthorized(err))
-	} else if ec.grant != nil && !slices.Equal(ec.grant.Addresses, guard.Grant(ec.name).Addresses) {
+		return
+	}
+	if ec.grant == nil {
+		return // the edge is trusted
+	}
+	grant := guard.Grant(ec.name) // nil if the edge has become trusted since
+	if grant == nil || !slices.Equal(ec.grant.Addresses, grant.Addresses) {
 		ec.conn.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "the addresses that are granted to edge %s have changed", ec.name))
 	}
 }

@@ -286,13 +286,16 @@ func (s *subscription) detachUnjoined() {
 	s.mu.Unlock()
 	// A lookup has generation 0. Meta never counted it as attached, so it needs no detach report.
 	if deletes {
-		s.client.linkWorkers.add(s.req.Owner, func() {
+		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(s.link.sub, s.link.gen)
 			if err != nil && s.link.gen != 0 {
 				s.reportDetach(s.detachInfo.Event)
 			}
 			s.finish(err)
 		})
+		if !started {
+			s.finish(nil) // the client is closed
+		}
 		return
 	}
 	if s.link.gen != 0 {

@@ -208,8 +208,8 @@ func TestDryRunReportsThatOnlyAHistoryKeepsABrokersMessages(t *testing.T) {
 	for address, want := range map[string]string{"log.unread": "log.#", "log.read": "", "other": ""} {
 		var change admin.BrokerRuleChange
 		rule := `{"name": "r", "broker": "old", "mode": "in", "address": "` + address + `"}`
-		if code := n.call("POST", admin.PathBrokerRules+"?dry-run=true", rule, &change); code != 200 || change.History != want {
-			t.Errorf("%s: got status %d and the history %q, want %q", address, code, change.History, want)
+		if code := n.call("POST", admin.PathBrokerRules+"?dry-run=true", rule, &change); code != 200 || change.OnlyHistory != want {
+			t.Errorf("%s: got status %d and the history %q, want %q", address, code, change.OnlyHistory, want)
 		}
 	}
 }
