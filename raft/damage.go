@@ -91,8 +91,8 @@ func (g *Group) reseed(event string) {
 	g.caughtUp.Store(false)
 	g.sender.close() // transfers left from when this replica led
 	g.receiver.dropStaged()
-	// Record the applied index before the log goes. Otherwise a crash would leave a state that is ahead of its log,
-	// which checkConsistency refuses.
+	// A state that is kept will be ahead of the empty log, and checkConsistency accepts that only up to the recorded
+	// index. Record it before the log goes, in case of a crash in between.
 	applied := g.state.Applied()
 	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
 	if err == nil {

@@ -86,7 +86,8 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 	case last == 0 || high < first || low > last:
 		return nil
 	case low <= first:
-		// A prefix. It stops short of the entries that a follower is replaying after a snapshot transfer.
+		// A prefix, or the whole log. A prefix stops short of the entries that a follower is replaying after a snapshot
+		// transfer.
 		end := high + 1
 		// Raft always retains the last entry after a snapshot. A range that includes it is a conflict, and must go entirely.
 		if high < last && s.firstNeeded != nil {

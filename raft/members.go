@@ -177,7 +177,7 @@ func (inst *instance) manageMembers() {
 	for l := g.Leadership(); l.Leader; {
 		v := g.view(l.Term, minIndex, g.node.peers.statuses())
 		c, ok := v.nextChange()
-		// Removing a replica that seems to be live is the one step that could cost the quorum, so decide it again.
+		// Removing a replica that seems to be live could cost the quorum, so decide that step again.
 		if ok && c.kind == removeServer && v.candidates[nodeOf(c.server)].server == c.server {
 			// The voters that remain must be up now, and a node still counts as live for a moment after it has failed.
 			c, ok = g.view(l.Term, minIndex, g.node.peers.refresh(inst.ctx)).nextChange()

@@ -473,7 +473,7 @@ func (n *Node) maintainMembership() {
 		case <-n.ctx.Done():
 			return
 		case <-changed:
-		case <-n.wake:
+		case <-n.wake: // a local replica has applied a configuration, which may have removed it
 		case <-time.After(tick.Until(reportInterval)):
 		}
 	}

@@ -186,7 +186,7 @@ func (l *Log) startGeneration(generation uint64) error {
 	l.watermarkLimit = watermark{generation: generation}
 	l.mu.Unlock()
 	l.writeList(nil)
-	// The files are found in the directory, because a damaged log has no list of its segments.
+	// The files are found in the directory, because a damaged log may have no list of its segments.
 	dir := l.s.path(disk.LogDir)
 	names, err := l.s.fs.List(dir)
 	l.s.fail("cannot write log", err)

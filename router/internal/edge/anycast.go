@@ -65,6 +65,7 @@ func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	if disconnected {
 		for _, x := range subs {
 			source := x.request.Source
+			// An edge attaches the receivers of an anycast address like those of a queue, so they have Queue set.
 			// attachLocally comes last, because it may answer the client's attach.
 			if x.request.Queue && l.uplink.IsAnycast(source.Address) && l.uplink.Brokered(source.Address) == "" && x.attachLocally() {
 				consumers[source.Address] = append(consumers[source.Address], x)

@@ -86,7 +86,7 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 	needsQuorum, _ := remote.Properties[wire.PropEdgeNeedsQuorum].(bool)
 	if needsQuorum && err == nil && ec.server.store.PartitionedFor() > 0 {
-		// The edge has another interior router to try, which may be able to store its messages.
+		// The edge is connected to another interior router, and would gain nothing by moving to a partitioned one.
 		c.Close(errPartitioned)
 		return
 	}

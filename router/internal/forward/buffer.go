@@ -220,7 +220,8 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	for _, w := range q.waiting[q.head:] {
 		cause := ""
 		if q.paused {
-			w.since = now // the timeout starts when the successor takes over
+			// A new connection to the other router is taking over from this one. That wait must not expire the copy.
+			w.since = now
 		}
 		// A copy stays paced only while its subscriber is active and the message holds its publisher's credit.
 		if w.paced && !(active && w.d.pacing.on.Load()) {

@@ -145,7 +145,7 @@ func (p *Publisher) updateCreditLocked() {
 	share := whole
 	if p.route != nil {
 		if a := p.route.address; a.Balancer() != nil && !a.HasConsumers() {
-			// Messages could only wait, so the link gets no credit, not even the one that would draw a rejection.
+			// A message would only be released, so the link gets no credit, not even the one that draws a rejection.
 			pressure = store.Pressure{Level: store.PressureFull, Reason: noConsumers}
 			p.rejectedOnce = true
 		}

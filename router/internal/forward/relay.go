@@ -46,8 +46,8 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		p.link.Conn().CountRequest() // the uplink will attach a link
 	}
 	if !taken {
-		// The address is stuck and has used its share of the window (windowShare). A direct message is released, like
-		// any that no receiver takes. One that was to be stored is rejected, so that its publisher gets an error.
+		// The address is stuck and has used its share of the window (windowShare). A direct message is released.
+		// One that was to be stored is rejected, so that its publisher gets an error.
 		p.fwd.metrics.dropped.WithLabelValues(dropShare).Inc()
 		if !r.mayBeStored() || (d.expects != store.QueueType && p.fwd.store.Admit(r.address.Name).Kind == store.Direct) {
 			d.abort(released, nil, b)

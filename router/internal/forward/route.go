@@ -425,7 +425,7 @@ func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.
 	}
 	if v == noReceiver {
 		r.p.fwd.metrics.unrouted.Inc()
-		// The policy does not apply to temporary and anycast addresses, whose publishers always get released.
+		// The policy (unrouted) does not apply to temporary and anycast addresses.
 		if r.address.tempOwner == "" && r.address.Balancer() == nil && r.p.fwd.store.Unrouted(r.address.Name) == store.UnroutedAccept {
 			state = amqp.Accepted{}
 		}

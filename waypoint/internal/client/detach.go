@@ -245,7 +245,8 @@ func (s *subscription) terminate(condition, text string) {
 		return
 	}
 	if amqp.Symbol(condition) == amqp.ErrCondResourceDeleted {
-		// The subscription is gone, so there are no outcomes worth committing.
+		// The subscription is removed, so the pending outcomes are dropped. If it is undeleted, their messages come
+		// again.
 		s.mu.Unlock()
 		s.handleEnded(condition, text)
 		return

@@ -405,7 +405,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setHeadFields(&op, p)
 	}
-	// This also applies to a message without subscribers, which must stay at its broker.
+	// This also applies to a message without subscribers, which may have to stay at its broker.
 	if refusal == nil && p.isFromBroker() && op.Decision != shard.DecisionDuplicate {
 		refusal = in.admitFromBroker(b, p, &op)
 	}
@@ -443,7 +443,7 @@ func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
 // that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
 func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.topic {
-		// The unfiltered topic comes first in p.into, so it does not store this message.
+		// The unfiltered topic would come first in p.into. It is absent, so it does not store this message.
 		op.Decision = shard.DecisionStoreSelected
 	}
 	*lastSeq++

@@ -139,6 +139,8 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n i
 		size = size.Add(msg.Range().Totals())
 	}
 	// The running totals of the new messages count down from the start of the topic, and must not go below zero.
+	// A new topic's totals start at the size of all histories to leave room for this (shard/history.go), so the chunk
+	// should fit. If it does not, the state machine would not apply it.
 	if !topic.Trimmed.Totals.Covers(size) {
 		return nil, rpc.Errorf(condPrecondition, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)

@@ -178,7 +178,8 @@ func (t *transactions) decided(d *pb.ShardDecisionRecord) {
 func (t *transactions) finish(req *pb.FinishTransactionRequest, reply replyFunc) {
 	p := t.prepared[shard.TransactionIDFromProto(req.Id)]
 	if p == nil || !req.Commit {
-		// Without a part the abort changes nothing. It is proposed anyway, so that a deposed leader cannot answer.
+		// An abort is proposed even without a part, because the same batch may still prepare it. For a repeated commit
+		// it changes nothing, but keeps a deposed leader from answering.
 		t.end(pb.ShardEndTransaction_ABORT, req.Id, reply)
 		return
 	}

@@ -124,6 +124,7 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 		s := as.machine.sub(ref.Id)
 		switch {
 		case s == nil || s.retains():
+			// The subscription that holds a history for replay is hidden, so it is reported as missing too.
 			return nil, errNotFound(fmt.Sprintf("with ID %d", ref.Id))
 		case !hasName(s, ref):
 			return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the subscription with ID %d is named %q, not %q",

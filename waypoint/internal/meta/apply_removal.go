@@ -126,8 +126,8 @@ func (a *applyContext) retireQueue(o *pb.MetaRetireQueue) outcome {
 
 func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	s := a.subs[o.Id]
-	// A queue also loses its interest while it is Active, so that routers stop publishing before its shard checks
-	// whether it is idle.
+	// A queue can also lose its interest while it is Active: when the policy no longer allows it, or so that routers
+	// stop publishing before its shard checks whether it is idle. An auto-created one differs; see beginRetiring.
 	if s == nil || (s.State != Removing && !(s.State == Active && s.Identity.Queue)) {
 		return outcome{code: codeNotFound}
 	}
