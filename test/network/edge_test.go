@@ -10,7 +10,7 @@ import (
 )
 
 // Publishers and durable subscribers use edges while their interior routers and a shard's leader fail. The edges fail
-// over, and each accepted message arrives once and in order.
+// over, and each accepted message is stored once and arrives in order.
 func TestClientsAtEdges(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, proc.Options{Routers: []proc.Router{
@@ -22,6 +22,9 @@ func TestClientsAtEdges(t *testing.T) {
 	east, west := c.Named("east"), c.Named("west")
 	orders, news := s.Name("orders"), s.Name("news")
 	billing := s.Subscribe("billing", west, actor.Subscription{Address: orders})
+	// Links are not resumed, so an outcome that the edge's failover loses causes a flagged redelivery (G4). The other
+	// subscriber shows that no message is stored twice.
+	billing.Record.MayRepeat()
 	audit := s.Subscribe("audit", c.Named("b"), actor.Subscription{Address: orders})
 	publishers := []*actor.Publisher{
 		s.Publish("east", east, orders, actor.Load{Window: 100, Every: time.Millisecond}),
