@@ -21,8 +21,9 @@ import (
 // amqpClient is a session with one node. Its methods fail the test on unexpected errors.
 type amqpClient struct {
 	*goamqp.Session
-	t   *testing.T
-	ctx context.Context
+	conn *goamqp.Conn
+	t    *testing.T
+	ctx  context.Context
 }
 
 func connect(t *testing.T, n *testNode) amqpClient {
@@ -34,11 +35,18 @@ func connect(t *testing.T, n *testNode) amqpClient {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
-	s, err := conn.NewSession(ctx, nil)
-	if err != nil {
-		t.Fatal(err)
+	return amqpClient{conn: conn, t: t, ctx: ctx}.newSession()
+}
+
+// newSession returns a client with another session of the connection. A link that the node will detach needs its own,
+// because go-amqp can reuse the link's handle before it has answered the detach.
+func (c amqpClient) newSession() amqpClient {
+	c.t.Helper()
+	var err error
+	if c.Session, err = c.conn.NewSession(c.ctx, nil); err != nil {
+		c.t.Fatal(err)
 	}
-	return amqpClient{s, t, ctx}
+	return c
 }
 
 func (c amqpClient) sender(address string, capabilities ...string) *goamqp.Sender {
@@ -300,10 +308,10 @@ func TestG01RemovedQueueRejectsPublishes(t *testing.T) {
 	untilCreatedAgain := func(now bool) func(*testing.T, *testNode, amqpClient, string) {
 		return func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			c.sender(p+"work", "queue")
-			s := c.sender(p + "work")
+			s := c.newSession().sender(p + "work")
 			remove(t, interior, p+"work", now)
 			wantCondition(t, "the earlier sender", s.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
-			wantCondition(t, "a new sender", c.sender(p+"work").Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+			wantCondition(t, "a new sender", c.newSession().sender(p+"work").Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
 			r := c.receiver(p+"work", "queue")
 			wantCondition(t, "the earlier sender's link", s.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
 			c.send(c.sender(p+"work"), message("kept"))
@@ -316,7 +324,7 @@ func TestG01RemovedQueueRejectsPublishes(t *testing.T) {
 		"presettled": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			c.sender(p+"work", "queue")
 			remove(t, interior, p+"work", true)
-			s := c.sender(p + "work")
+			s := c.newSession().sender(p + "work")
 			var err error
 			for err == nil { // until the detach arrives
 				err = s.Send(c.ctx, message("x"), &goamqp.SendOptions{Settled: true})
@@ -342,17 +350,17 @@ func TestG01RemovedQueueSurvivesRestartAndExpires(t *testing.T) {
 
 	n := start(t, "--data", data, "--limits.undelete", "1ms")
 	c := connect(t, n)
-	olderThanQueue := c.sender("short")
+	olderThanQueue := c.newSession().sender("short")
 	c.sender("short", "queue")
 	c.send(olderThanQueue, message("stored"))
-	idle := c.sender("short")
+	idle := c.newSession().sender("short")
 	remove(t, n, "short")
-	for c.sender("short").Send(c.ctx, message("x"), nil) != nil {
+	for c.newSession().sender("short").Send(c.ctx, message("x"), nil) != nil {
 		time.Sleep(20 * time.Millisecond)
 	}
 	wantCondition(t, "a sender that was idle", idle.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
 	wantCondition(t, "a sender older than the queue", olderThanQueue.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
-	wantCondition(t, "after the restart", c.sender("long").Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
+	wantCondition(t, "after the restart", c.newSession().sender("long").Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceDeleted)
 
 	policy, err := n.client().Policy(c.ctx)
 	if err != nil {
