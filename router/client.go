@@ -19,7 +19,7 @@ import (
 )
 
 // clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
-// The data of each link is a *forward.Publisher, a *consumer, a *durableLink, a *txn.Coordinator or the *quorumWatch.
+// The data of each link is a *forward.Publisher, a *consumer, a *durableLink, a *txn.Coordinator or a *quorumLink.
 type clientConn struct {
 	endpoint.BaseHandler
 	router       *Router
@@ -421,7 +421,7 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 		}
 	case *durableLink:
 		l.flow()
-	case *quorumWatch:
+	case *quorumLink:
 		if s.Draining() {
 			s.Drained(b)
 		}
@@ -443,8 +443,8 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		h.transactions.SourceDetached(s, d)
 	}
 	switch x := l.Data().(type) {
-	case *quorumWatch:
-		x.detached(l.(*endpoint.Sender))
+	case *quorumLink:
+		x.detached()
 	case *txn.Coordinator:
 		x.Detached(d)
 	case *forward.Publisher:

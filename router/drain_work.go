@@ -62,6 +62,9 @@ type connWork struct {
 	untaken atomic.Int64                  // the publishes that were left unsettled in the stage closing
 }
 
+// isDraining reports whether a drain has begun for the connection.
+func (w *connWork) isDraining() bool { return w.stage.Load() != stageServing }
+
 // takes reports whether a publish is processed. It runs on the connection's reader goroutine.
 func (w *connWork) takes(d *endpoint.Delivery) bool {
 	if w.stage.Load() != stageClosing {
@@ -81,6 +84,12 @@ func (w *connWork) takes(d *endpoint.Delivery) bool {
 
 func (w *connWork) begin() (urgent bool) {
 	w.enter(stageFinishing)
+	// After enter, so that the jobs which the client releases do not come back to it.
+	for l := range w.links {
+		if link, ok := l.Data.(*quorumLink); ok {
+			link.reportDrain()
+		}
+	}
 	links := w.survey()
 	return links.takesJobs || w.awaitsReplies(links)
 }

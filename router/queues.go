@@ -27,7 +27,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		return h.deny(l, err)
 	}
 	if watchesQuorum(l, req.address) {
-		return h.router.quorum.attach(l.(*endpoint.Sender))
+		return h.router.quorum.attach(l.(*endpoint.Sender), &h.work)
 	}
 	create := req.expects == store.QueueType && h.permissionsOf(l).Check(auth.CreateQueue, req.address) == nil
 	sender, clientReceives := l.(*endpoint.Sender)

@@ -177,6 +177,28 @@ func testPlannedRestart(t *testing.T, env driverEnv) {
 	}
 }
 
+// testDrainDuringBacklog stops the node of a listener that has prefetched more than it can handle within amqp.drain.
+func testDrainDuringBacklog(t *testing.T, env driverEnv) {
+	const total = 100 // the default prefetch
+	c := startOpenStackCluster(t, proc.Options{})
+	stays := transportURL(c.Nodes[1].AMQP)
+	s := env.start(t)
+	s.must("notify(%q, 1, %d)", stays, total)
+	s.must("listen(%q, 'job-slow', seconds=0.7, workers=3)", transportURL(c.Nodes[0].AMQP))
+	waitNamedSubscription(t, c.Nodes[1], notificationQueue, "all prefetched", func(s admin.Subscription) bool {
+		return s.InFlight == s.Messages
+	})
+	s.must("listen(%q, 'job-fast')", stays)
+
+	if err := c.Nodes[0].Terminate(); err != nil {
+		t.Fatal(err)
+	}
+	waitNamedSubscription(t, c.Nodes[1], notificationQueue, "all acknowledged", allAcked(total))
+	for n := 1; n <= total; n++ {
+		s.output.waitFor(t, fmt.Sprint("job got ", n), 1)
+	}
+}
+
 // testMigration checks that the mode compatible exchanges messages with the default mode, in both directions.
 func testMigration(t *testing.T, env driverEnv) {
 	stored := transportURL(startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0].AMQP)

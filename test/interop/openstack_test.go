@@ -49,6 +49,7 @@ func TestOpenStackDriver(t *testing.T) {
 		run("partition and silent node", executor, "stored", testDriverPartition)
 		run("servers follow the quorum", executor, "stored", testServersFollowTheQuorum)
 		run("planned restart", executor, "stored", testPlannedRestart)
+		run("drain during a backlog", executor, "stored", testDrainDuringBacklog)
 		run("rolling restart", executor, "stored", testDriverRollingRestart)
 		run("rolling restart", executor, "direct", testDriverRollingRestart)
 	}

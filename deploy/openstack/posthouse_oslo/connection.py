@@ -166,12 +166,14 @@ class Connection:
         self._lock = threading.Lock()  # orders _post with the end of the thread
         self._ended = False
         self._drained = threading.Event()
+        self.on_node_draining = lambda: None  # the I/O thread calls it after it has set node_is_draining
 
         # The I/O thread owns the rest.
         self._wire = None
         self._established = False  # whether the node has accepted the login and the session
         self._has_logged_in = False
         self.problem = None  # why there is no connection; any thread may read it
+        self.node_is_draining = False
         self._senders = {}  # by address, or by itself if one with its own session has replaced it
         self._receivers = []
         self._links = {}  # _Sender or Receiver by link name
@@ -365,6 +367,7 @@ class Connection:
 
     def _disconnect(self, reason):
         self._established = False
+        self.node_is_draining = False
         for owner in list(self._links.values()):
             self._link_ended(owner, reason)
         self._quorum_link.attach_at = 0
@@ -505,7 +508,10 @@ class Connection:
     def _quorum_link_failed(self, condition):
         self._close_link(self._quorum_link)
         self._quorum_link.attach_at = time.monotonic() + _REATTACH_DELAY
-        if not quorum.is_missing(condition):
+        self.node_is_draining = quorum.is_draining(condition)
+        if self.node_is_draining:
+            self.on_node_draining()
+        elif not quorum.is_missing(condition):
             LOG.warning("Cannot watch the node's quorum, trying again: %s", wire.describe(condition))
         elif not self._quorum.lost:
             LOG.warning("Looking for a node with a quorum: %s", condition.description)
@@ -664,6 +670,7 @@ class Connection:
     def _receiver_attached(self, receiver):
         if receiver is self._quorum_link:
             self._quorum.reset()
+            self.node_is_draining = False  # the operator has resumed the node
             return
         if receiver.competing and receiver.link.remote_source.distribution_mode != proton.Terminus.DIST_MODE_MOVE:
             # On a topic, every server would run every call.

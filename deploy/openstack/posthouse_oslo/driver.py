@@ -11,6 +11,7 @@ Bodies are those of the former amqp:// driver. The mode compatible also sends to
 """
 
 import collections
+import itertools
 import logging
 import os
 import queue
@@ -254,6 +255,9 @@ class _Listener(base.PollStyleListener):
 
     The executor has a queue without a bound, and runs a notification even if its link has ended meanwhile, so that it runs
     twice. So notifications wait here until the workers have begun those that the executor has.
+
+    When the node drains, the notifications that no worker has started go back to the cluster. Otherwise the workers would
+    keep starting them until the node closes the connection, and those in progress at that moment would run twice.
     """
 
     def __init__(self, connection, reply_timeout):
@@ -265,7 +269,8 @@ class _Listener(base.PollStyleListener):
         self._changed = threading.Condition()  # guards the fields below
         self._messages = collections.deque()
         self._stopped = False
-        self._unstarted = 0  # batches of notifications in the executor's queue
+        self._unstarted = []  # the batches of notifications in the executor's queue
+        connection.on_node_draining = self._release_unstarted
 
     def attach(self, receivers):
         """Waits until all receivers are attached. If one is refused, it closes the listener and raises the error."""
@@ -314,7 +319,15 @@ class _Listener(base.PollStyleListener):
 
     def on_notification(self, message, key):
         _log_gap(message, "notifications")
+        if self._connection.node_is_draining:
+            return RELEASE
         return None if self._add(_Notification(self._connection, message, key)) else RELEASE
+
+    def _release_unstarted(self):
+        with self._changed:
+            for incoming in itertools.chain(*self._unstarted, self._messages):
+                if isinstance(incoming, _Notification):
+                    incoming.release()
 
     def _add(self, incoming):
         with self._changed:
@@ -325,8 +338,8 @@ class _Listener(base.PollStyleListener):
 
     def poll(self, timeout=None, batch_size=1, batch_timeout=None):
         with self._changed:
-            self._changed.wait_for(lambda: self._stopped or (self._messages and self._unstarted < _MAX_UNSTARTED), timeout)
-            if self._unstarted >= _MAX_UNSTARTED and not self._stopped:
+            self._changed.wait_for(lambda: self._stopped or (self._messages and self._executor_has_room()), timeout)
+            if not self._executor_has_room() and not self._stopped:
                 return []
             if self._messages:
                 self._changed.wait_for(lambda: self._stopped or len(self._messages) >= batch_size, batch_timeout or timeout)
@@ -336,13 +349,16 @@ class _Listener(base.PollStyleListener):
                 if not incoming.is_stale():
                     batch.append(incoming)
             if batch and isinstance(batch[0], _Notification):
-                self._unstarted += 1
-                batch[0].on_start = self._batch_started
+                self._unstarted.append(batch)
+                batch[0].on_start = lambda: self._batch_started(batch)
             return batch
 
-    def _batch_started(self):
+    def _executor_has_room(self):
+        return len(self._unstarted) < _MAX_UNSTARTED
+
+    def _batch_started(self, batch):
         with self._changed:
-            self._unstarted -= 1
+            self._unstarted.remove(batch)
             self._changed.notify()
 
     def stop(self):
@@ -358,18 +374,22 @@ class _Listener(base.PollStyleListener):
 
 
 class _Notification(base.IncomingMessage):
+    # Nothing can be removed from the executor's queue. But the dispatcher skips a priority that it does not know, and logs it.
+    _RELEASED_BODY = {"priority": "none; posthouse will deliver this notification again, because its node is draining"}
+
     def __init__(self, connection, message, key):
         body = _decode(message)
         super().__init__(body.get("context"), body["request"])
         self._connection = connection
         self._key = key
+        self._released = False
         self.on_start = None
 
     @property
     def message(self):
         """The body. oslo.messaging first reads it on the worker, and has no other hook for the start of a notification."""
         self._report_start()
-        return self._message
+        return self._RELEASED_BODY if self._released else self._message
 
     @message.setter
     def message(self, message):
@@ -381,8 +401,13 @@ class _Notification(base.IncomingMessage):
             on_start()
 
     def is_stale(self):
-        """Reports whether the link has ended, in which case the cluster delivers the notification again."""
-        return not self._connection.is_unsettled(self._key)
+        """Reports whether the cluster delivers the notification again, because it was released or its link has ended."""
+        return self._released or not self._connection.is_unsettled(self._key)
+
+    def release(self):
+        """Returns the notification to the cluster. No worker must have started it. Later outcomes have no effect."""
+        self._connection.settle(self._key, RELEASE)
+        self._released = True
 
     def acknowledge(self):
         self._report_start()  # in case the dispatcher has failed before it read the body

@@ -3,6 +3,8 @@
 A node keeps a receiver on the address $quorum attached only while it can. A connection holds such a link. When that ends,
 the driver asks the other nodes, and the connection moves only if one of them accepts the link. So direct traffic continues
 undisturbed while no node has a quorum.
+
+A node also ends the link when it begins to drain. The connection then stays until the node closes it.
 """
 
 import os
@@ -23,6 +25,11 @@ _SEARCH_INTERVAL = 5  # seconds, on average; every client of a cluster without a
 def is_missing(condition):
     """Reports whether an AMQP error says that the node cannot reach a quorum."""
     return bool(condition) and (condition.info or {}).get("reason") in ("no-quorum", "isolated")
+
+
+def is_draining(condition):
+    """Reports whether an AMQP error says that the node will close the connection once its work is finished."""
+    return bool(condition) and (condition.info or {}).get("reason") == "draining"
 
 
 class _Search:

@@ -93,7 +93,7 @@ class BatchListener:
             report(self.label, "got", message["payload"]["n"])
 
 
-def listen(url, name, pool=None, requeue=0, gate=None, batch=0, batch_timeout=None, exchanges=("nova",), seconds=0):
+def listen(url, name, pool=None, requeue=0, gate=None, batch=0, batch_timeout=None, exchanges=("nova",), seconds=0, workers=None):
     """Starts a notification listener. Listeners whose names differ only after a "-" report under the same label."""
     label = name.split("-")[0]
     targets = [oslo_messaging.Target(exchange=exchange, topic="notifications") for exchange in exchanges]
@@ -104,7 +104,7 @@ def listen(url, name, pool=None, requeue=0, gate=None, batch=0, batch_timeout=No
             *args, [BatchListener(label)], batch_size=batch, batch_timeout=batch_timeout, **options)
     else:
         servers[name] = oslo_messaging.get_notification_listener(*args, [Listener(label, requeue, gate, seconds)], **options)
-    servers[name].start()
+    servers[name].start(override_pool_size=workers)
 
 
 def notify(url, first, last, retry=-1, size=0, exchange=None):

@@ -105,7 +105,7 @@ class AtMostOnce(unittest.TestCase):
 class Notifications(unittest.TestCase):
     def test_they_wait_for_a_worker_and_are_skipped_if_their_link_ends_meanwhile(self):
         unsettled = {0, 1, 2, 3}
-        conn = mock.Mock(is_unsettled=lambda key: key in unsettled)
+        conn = mock.Mock(is_unsettled=lambda key: key in unsettled, node_is_draining=False)
         listener = driver._Listener(conn, reply_timeout=30)
         for key in sorted(unsettled):
             listener.on_notification(driver._encode({"request": {"number": key}}), key)
@@ -115,6 +115,21 @@ class Notifications(unittest.TestCase):
         unsettled.remove(2)
         self.assertEqual(first.message, {"number": 0})  # as a worker does
         self.assertEqual([n.message for n in listener.poll(timeout=0)], [{"number": 3}])
+
+    def test_a_drain_releases_those_that_have_not_started(self):
+        conn = mock.Mock(node_is_draining=False)
+        listener = driver._Listener(conn, reply_timeout=30)
+        for key in range(3):
+            listener.on_notification(driver._encode({"request": {"number": key}}), key)
+        [started], [in_executor] = listener.poll(timeout=0), listener.poll(timeout=0)
+        self.assertEqual(started.message, {"number": 0})
+
+        conn.node_is_draining = True
+        conn.on_node_draining()
+        self.assertEqual(conn.settle.call_args_list, [mock.call(1, connection.RELEASE), mock.call(2, connection.RELEASE)])
+        self.assertNotIn("number", in_executor.message)
+        self.assertEqual(listener.poll(timeout=0), [])
+        self.assertEqual(listener.on_notification(driver._encode({"request": {}}), 3), connection.RELEASE)
 
 
 class Fanouts(unittest.TestCase):
