@@ -7,7 +7,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // formNode simulates a node during formation. It may see outdated announcements from its peers.

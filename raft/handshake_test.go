@@ -7,7 +7,7 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 var testPreamble = preamble{

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestPositionAccepts(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // noWork is the finisher of an idle connection.

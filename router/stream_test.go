@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // rawConn is a client connection with one session, which the test drives frame by frame.

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/test/txnclient"
+	"github.com/posthouse/posthouse/test/harness/txnclient"
 )
 
 // txnStore is a fakeStore whose commits the test completes. Addresses that begin with "q" are stored.

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/storeclient"
 )
 
 // sampleInterval is how often the monitor measures progress.
@@ -29,7 +29,7 @@ const sampleInterval = 500 * time.Millisecond
 type monitor struct {
 	raft   *raft.Node
 	hub    *rpc.Hub
-	client *client.Client
+	client *storeclient.Client
 	log    *slog.Logger
 	groups []*groupMonitor      // meta first
 	paths  map[string]pathState // by member

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/storeclient"
 )
 
 // Status is the part of a node's health that its waypoint determines.
@@ -77,7 +77,7 @@ func replicaProblem(damaged bool, problem string) string {
 }
 
 // ClientStatus describes the lease and the publish streams of this node's waypoint client.
-func (w *Waypoint) ClientStatus() client.Status { return w.client.Status() }
+func (w *Waypoint) ClientStatus() storeclient.Status { return w.client.Status() }
 
 // raftGroups returns this node's replicas, meta first.
 func (w *Waypoint) raftGroups() []*raft.Group {

@@ -18,12 +18,12 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/storeclient"
 )
 
 // MetaGroup is the ID of meta's Raft group. The shards are numbered from 1.
@@ -33,7 +33,7 @@ const MetaGroup = rpc.MetaGroup
 func Slot(namespace string) int { return rpc.Slot(namespace) }
 
 // DiscardCache deletes the users, policy and addresses that a node has stored in Config.Dir. Call it before Open.
-func DiscardCache(dir string) error { return client.DiscardTable(dir) }
+func DiscardCache(dir string) error { return storeclient.DiscardTable(dir) }
 
 // Network carries packets between waypoints. The router provides one.
 type Network = rpc.Network
@@ -75,8 +75,8 @@ type Config struct {
 	// Memory bounds the bytes of messages that the waypoint buffers and caches; see memoryBudget. The default is 256
 	// MiB.
 	Memory int64
-	// Clock measures this node's leases. The default is client.BootClock.
-	Clock client.Clock
+	// Clock measures this node's leases. The default is storeclient.BootClock.
+	Clock storeclient.Clock
 	// TimeScale divides the lease duration, the session timeouts and the time a publish waits for a leader. It is for
 	// tests, and must be the same on every node. Zero means 1.
 	TimeScale int
@@ -119,8 +119,8 @@ type Waypoint struct {
 	cfg         Config
 	budget      memoryBudget
 	hub         *rpc.Hub
-	client      *client.Client
-	edge        *client.EdgeState
+	client      *storeclient.Client
+	edge        *storeclient.EdgeState
 	meta        *metaReplica
 	shards      []*shardReplica
 	memory      *leader.Memory
@@ -215,10 +215,10 @@ func (w *Waypoint) open() (err error) {
 	}
 	log := cfg.Logger.With("part", "client")
 	if cfg.Edge {
-		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Incarnation: cfg.Incarnation, Dir: cfg.Dir, Guard: cfg.Guard, Logger: log})
+		w.edge = storeclient.OpenEdgeState(storeclient.Config{Hub: w.hub, Incarnation: cfg.Incarnation, Dir: cfg.Dir, Guard: cfg.Guard, Logger: log})
 		return nil
 	}
-	w.client, err = client.New(client.Config{
+	w.client, err = storeclient.New(storeclient.Config{
 		Hub:               w.hub,
 		Incarnation:       cfg.Incarnation,
 		Dir:               cfg.Dir,
@@ -396,7 +396,7 @@ func (w *Waypoint) Locate(address string) (namespace string, shard uint32, leade
 }
 
 // EdgeState is the persistent state of an edge; other nodes have none.
-func (w *Waypoint) EdgeState() *client.EdgeState { return w.edge }
+func (w *Waypoint) EdgeState() *storeclient.EdgeState { return w.edge }
 
 // Close stops the client, the leaders and all sessions. ctx bounds the wait for outcomes that are not committed yet.
 // The caller then closes the Raft node and the store, in that order. Further calls do nothing.

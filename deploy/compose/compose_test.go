@@ -23,9 +23,9 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/test/check"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/ledger"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -85,7 +85,7 @@ func newStack(t *testing.T) *stack {
 		deploy/image/posthouse.yaml deploy/compose/up deploy/compose/docker-compose.yml | tar -xf -`, testenv.Root())
 	s.env = append(os.Environ(), "COMPOSE_PROJECT_NAME="+s.project, "IMAGE="+s.project)
 	for _, node := range []string{"A", "B", "C"} {
-		amqp, api := proc.FreePort(t), proc.FreePort(t)
+		amqp, api := cluster.FreePort(t), cluster.FreePort(t)
 		s.env = append(s.env, fmt.Sprintf("AMQP_%s=%d", node, amqp), fmt.Sprintf("API_%s=%d", node, api))
 		s.amqp = append(s.amqp, fmt.Sprintf("amqps://127.0.0.1:%d", amqp))
 		s.api = append(s.api, fmt.Sprintf("https://127.0.0.1:%d", api))
@@ -146,11 +146,11 @@ func TestUp(t *testing.T) {
 	if out := s.must("timeout", "60", "sh", "-ec", commands); !strings.Contains(out, "\nhello") {
 		t.Errorf("the printed commands did not deliver the message:\n%s\n%s", commands, out)
 	}
-	proc.Eventually(t, 30*time.Second, func() bool {
+	cluster.Eventually(t, 30*time.Second, func() bool {
 		return s.must("docker", "inspect", "--format", "{{.State.Health.Status}}", s.container("a")) == "healthy"
 	}, func() string { return "node a does not pass its health check" })
 	var reason string
-	proc.Eventually(t, 90*time.Second, func() bool {
+	cluster.Eventually(t, 90*time.Second, func() bool {
 		var err error
 		reason, err = s.run("docker", "exec", s.container("c"), "posthouse", "health", "--ready")
 		return err == nil
@@ -253,7 +253,7 @@ func checkImageDefaults(t *testing.T, image string) {
 	}
 	s.must("docker", append(run, "--detach", "--health-interval=500ms", image, "serve", "--insecure")...)
 	var state string
-	proc.Eventually(t, 30*time.Second, func() bool {
+	cluster.Eventually(t, 30*time.Second, func() bool {
 		state = s.must("docker", "inspect", "--format", "{{.Config.User}} {{.State.Health.Status}}", name)
 		return state == "65532:65532 healthy"
 	}, func() string { return "the image with --insecure: " + state })
@@ -270,13 +270,13 @@ func checkContainerIsKilled(t *testing.T, s *stack) {
 	if err := sub.Leave(ctx); err != nil {
 		t.Fatal(err)
 	}
-	ledger := check.New()
-	pending := ledger.Subscriber("billing", "orders")
+	l := ledger.New()
+	pending := l.Subscriber("billing", "orders")
 	publisher, err := amqpclient.NewPublisher(ctx, s.app(1), "orders", 100)
 	if err != nil {
 		t.Fatal(err)
 	}
-	page := ledger.Publisher("p", "orders")
+	page := l.Publisher("p", "orders")
 	const messages = 3000
 	for i := range messages {
 		if i == messages/2 {
@@ -287,7 +287,7 @@ func checkContainerIsKilled(t *testing.T, s *stack) {
 		m.Header = &goamqp.MessageHeader{Durable: true}
 		m.Properties = &goamqp.MessageProperties{MessageID: id}
 		err := publisher.Publish(ctx, m, func(o amqpclient.Outcome, _ error) {
-			page.Settle(n, map[amqpclient.Outcome]check.Outcome{amqpclient.Accepted: check.Accepted, amqpclient.Refused: check.Refused, amqpclient.Unknown: check.Unknown}[o])
+			page.Settle(n, map[amqpclient.Outcome]ledger.Outcome{amqpclient.Accepted: ledger.Accepted, amqpclient.Refused: ledger.Refused, amqpclient.Unknown: ledger.Unknown}[o])
 		})
 		if err != nil {
 			t.Fatalf("publish %d: %v", i, err)
@@ -302,12 +302,12 @@ func checkContainerIsKilled(t *testing.T, s *stack) {
 		if err != nil {
 			t.Fatalf("after %d messages: %v", pending.Len(), err)
 		}
-		pending.Received(check.Delivery{ID: m.Properties.MessageID.(string), Count: m.Header.DeliveryCount, Redelivered: !m.Header.FirstAcquirer})
+		pending.Received(ledger.Delivery{ID: m.Properties.MessageID.(string), Count: m.Header.DeliveryCount, Redelivered: !m.Header.FirstAcquirer})
 		if err := sub.AcceptMessage(ctx, m); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if v := ledger.Verify(); !v.OK() || v.Accepted != messages {
+	if v := l.Verify(); !v.OK() || v.Accepted != messages {
 		t.Error(v)
 	}
 }

@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 const timeout = 2 * time.Minute
@@ -50,7 +50,7 @@ func boot(t *testing.T, shared string) *machine {
 	})
 	m := &machine{t, cmd.Process.Pid}
 	// Until the script has become systemd, a command would still see the host's files.
-	proc.Eventually(t, timeout, func() bool {
+	cluster.Eventually(t, timeout, func() bool {
 		name, _ := os.ReadFile("/proc/" + strconv.Itoa(m.pid) + "/comm")
 		return string(name) == "systemd\n"
 	}, func() string { return "systemd did not start" })
@@ -126,7 +126,7 @@ func (m *machine) await(script string) {
 	m.t.Helper()
 	var out string
 	var err error
-	proc.Eventually(m.t, timeout, func() bool { out, err = m.try(script); return err == nil },
+	cluster.Eventually(m.t, timeout, func() bool { out, err = m.try(script); return err == nil },
 		func() string { return script + ": " + out })
 }
 

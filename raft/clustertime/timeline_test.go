@@ -4,7 +4,7 @@ import (
 	"math"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 const (

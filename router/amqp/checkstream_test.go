@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // compareStreamChecker checks that a StreamChecker agrees with CheckMessage, if the body arrives in parts of a size.

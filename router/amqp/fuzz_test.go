@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // FuzzValue checks that every decodable value survives a round trip. It compares encodings, because NaN differs from

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // TestIDTable compares idTable with a map, using ids that wrap around and ranges of all sizes.

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // testPeer is the remote end of a Conn under test. The test sends and checks frames one by one, inside a synctest

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // fill sets every member of a struct to a distinct valid value.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // benchCase is one row of the table.
@@ -23,8 +23,8 @@ type benchCase struct {
 // environment is the state that all cases share.
 type environment struct {
 	t       testing.TB
-	nodes   []*proc.Node
-	routers []*proc.Node // a chain that starts at the first node
+	nodes   []*cluster.Node
+	routers []*cluster.Node // a chain that starts at the first node
 	dir     string
 	scale   scale
 	topic   int

@@ -11,7 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/test/payload"
+	"github.com/posthouse/posthouse/test/harness/payload"
 )
 
 // client is a connection with one sending or receiving link.

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // crowd measures the attach rate and the memory per client with many clients on one node. It fails if the node uses
@@ -18,15 +18,15 @@ func crowd(t testing.TB, o tableOptions, bound float64) error {
 	if o.scale == quick {
 		connections, links = 500, 500
 	}
-	cluster := proc.Start(t, proc.Options{Nodes: 1, OnDisk: true})
-	n := cluster.Nodes[0]
+	servers := cluster.Start(t, cluster.Options{Nodes: 1, OnDisk: true})
+	n := servers.Nodes[0]
 	if o.format != "go" {
 		fmt.Printf("%-44s %10s %14s %14s %12s\n", "CASE", "COUNT", "PER SECOND", "BYTES EACH", "NODE'S RSS")
 	}
 	for _, c := range []struct {
 		name, what string
 		count      int
-		connect    func(n *proc.Node, count int) (leave func(), err error)
+		connect    func(n *cluster.Node, count int) (leave func(), err error)
 	}{
 		{"connections", "connections with one subscriber each", connections, oneLinkEach},
 		{"links", "subscribers on one connection", links, linksOnOne},
@@ -52,13 +52,13 @@ func crowd(t testing.TB, o tableOptions, bound float64) error {
 		}
 		n.Kill()
 		n.Restart()
-		cluster.WaitReady(time.Minute)
+		servers.WaitReady(time.Minute)
 	}
 	return nil
 }
 
 // settledRSS returns a node's memory once it has stopped changing.
-func settledRSS(n *proc.Node) int64 {
+func settledRSS(n *cluster.Node) int64 {
 	last := n.RSS()
 	for range 20 {
 		time.Sleep(250 * time.Millisecond)
@@ -71,7 +71,7 @@ func settledRSS(n *proc.Node) int64 {
 	return last
 }
 
-func oneLinkEach(n *proc.Node, count int) (func(), error) {
+func oneLinkEach(n *cluster.Node, count int) (func(), error) {
 	var mu sync.Mutex
 	var clients []*client
 	leave := func() {
@@ -108,7 +108,7 @@ func oneLinkEach(n *proc.Node, count int) (func(), error) {
 	return leave, nil
 }
 
-func linksOnOne(n *proc.Node, count int) (func(), error) {
+func linksOnOne(n *cluster.Node, count int) (func(), error) {
 	m, err := attachMany(n.AMQP, count, 10, func(i int) amqp.Attach {
 		return amqp.Attach{Name: fmt.Sprint("link-", i), Source: &amqp.Source{Address: fmt.Sprint("crowd.", i)}, Target: &amqp.Target{Address: "bench"}}
 	})

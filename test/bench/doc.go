@@ -13,6 +13,6 @@
 //	go run ./test/bench waiting        a queue's rate with 90,000 messages waiting; fails below half the in-order rate
 //
 // Fsyncs and bytes come from the nodes' metrics, summed over all three. The load generator uses router/endpoint, which
-// needs less CPU than other clients. Message bodies are JSON from test/payload. Nodes and clients all run on this
+// needs less CPU than other clients. Message bodies are JSON from test/harness/payload. Nodes and clients all run on this
 // machine. test/compare has the comparison with other brokers.
 package main

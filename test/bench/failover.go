@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -41,7 +41,7 @@ type outage struct {
 
 // failover kills the leader of a topic's shard repeatedly, and checks the pauses that clients of the other nodes see.
 func failover(t testing.TB, o failoverOptions) error {
-	c := proc.Start(t, proc.Options{OnDisk: true})
+	c := cluster.Start(t, cluster.Options{OnDisk: true})
 	var publishing, delivery []time.Duration
 	elections := uint64(0)
 	for round := range o.rounds {
@@ -68,7 +68,7 @@ func failover(t testing.TB, o failoverOptions) error {
 }
 
 // oneFailover kills the leader of the topic's shard under load, waits for traffic to resume, and restarts the node.
-func oneFailover(c *proc.Cluster, topic string) (outage, error) {
+func oneFailover(c *cluster.Cluster, topic string) (outage, error) {
 	const watched = 5 * time.Second // minimum observation time, which also catches a second pause
 	name := "sub-" + topic
 	s, err := makeSubscription(c.Nodes[0], name, topic, model.Limits{})
@@ -162,7 +162,7 @@ func (p *pause) sample(now time.Time) {
 func (p *pause) moving(now time.Time) bool { return now.Sub(p.last) < 100*time.Millisecond }
 
 // term returns a shard's Raft term, as seen by a node.
-func term(n *proc.Node, shard uint32) (uint64, error) {
+func term(n *cluster.Node, shard uint32) (uint64, error) {
 	var s admin.Cluster
 	if err := n.Get(admin.PathCluster, &s); err != nil {
 		return 0, err

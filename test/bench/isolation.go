@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // alternations is how often each measurement alternates with its baseline, which cancels out the machine's noise.
@@ -23,7 +23,7 @@ const alternations = 5
 // median ratio of the p99 latencies exceeds bound, unless bound is 0. The first case only burns a core. That cost is
 // not the node's fault, so it raises the bound.
 func isolation(t testing.TB, o tableOptions, bound float64) error {
-	n, length := proc.Start(t, proc.Options{Nodes: 1, OnDisk: true}).Nodes[0], o.scale.length/3
+	n, length := cluster.Start(t, cluster.Options{Nodes: 1, OnDisk: true}).Nodes[0], o.scale.length/3
 	fmt.Printf("%-44s %10s %10s %10s %8s %12s\n", "BESIDE", "P50", "P99", "P99 ALONE", "P99 TO", "NODE'S RSS")
 	var failed []error
 	for _, x := range []struct {
@@ -87,16 +87,16 @@ func isolation(t testing.TB, o tableOptions, bound float64) error {
 const busyCore = "a busy core"
 
 // neighbor generates load until stop is closed. It calls started once it has begun.
-type neighbor func(n *proc.Node, started func(), stop <-chan struct{}) error
+type neighbor func(n *cluster.Node, started func(), stop <-chan struct{}) error
 
-func noNeighbor(_ *proc.Node, started func(), stop <-chan struct{}) error {
+func noNeighbor(_ *cluster.Node, started func(), stop <-chan struct{}) error {
 	started()
 	<-stop
 	return nil
 }
 
 // probeBeside runs probe while a neighbor is active.
-func probeBeside(n *proc.Node, behave neighbor, length time.Duration) ([]time.Duration, error) {
+func probeBeside(n *cluster.Node, behave neighbor, length time.Duration) ([]time.Duration, error) {
 	begun, stop, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
 	go func() { ended <- behave(n, func() { close(begun) }, stop) }()
 	select {
@@ -116,8 +116,8 @@ func median(all []float64) float64 {
 }
 
 // crowded returns a neighbor with many idle connections or links.
-func crowded(connect func(*proc.Node, int) (func(), error), count int) neighbor {
-	return func(n *proc.Node, started func(), stop <-chan struct{}) error {
+func crowded(connect func(*cluster.Node, int) (func(), error), count int) neighbor {
+	return func(n *cluster.Node, started func(), stop <-chan struct{}) error {
 		leave, err := connect(n, count)
 		defer leave()
 		if err == nil {
@@ -129,7 +129,7 @@ func crowded(connect func(*proc.Node, int) (func(), error), count int) neighbor 
 }
 
 // probe sends messages one at a time to a subscriber, and returns their latencies.
-func probe(n *proc.Node, length time.Duration) ([]time.Duration, error) {
+func probe(n *cluster.Node, length time.Duration) ([]time.Duration, error) {
 	sub, err := newSubscriber(n.AMQP, "probe", "", 100)
 	if err != nil {
 		return nil, err
@@ -167,7 +167,7 @@ func (h *hostile) on(channel uint16, p amqp.Performative) []byte {
 }
 
 // dialHostile connects and begins a session.
-func dialHostile(n *proc.Node) (*hostile, error) {
+func dialHostile(n *cluster.Node) (*hostile, error) {
 	nc, err := net.DialTimeout("tcp", n.AMQP, 5*time.Second)
 	if err != nil {
 		return nil, err
@@ -180,7 +180,7 @@ func dialHostile(n *proc.Node) (*hostile, error) {
 
 // flood returns a neighbor that sends frames as fast as possible, and reconnects when it is disconnected.
 func flood(of func(*hostile) []byte) neighbor {
-	return func(n *proc.Node, started func(), stop <-chan struct{}) error {
+	return func(n *cluster.Node, started func(), stop <-chan struct{}) error {
 		started()
 		for {
 			h, err := dialHostile(n)
@@ -214,7 +214,7 @@ func flood(of func(*hostile) []byte) neighbor {
 
 // subscriber returns a neighbor with unlimited credit and a busy publisher, which reads with the given function.
 func subscriber(read func(net.Conn)) neighbor {
-	return func(n *proc.Node, started func(), stop <-chan struct{}) error {
+	return func(n *cluster.Node, started func(), stop <-chan struct{}) error {
 		h, err := dialHostile(n)
 		if err != nil {
 			return err
@@ -252,7 +252,7 @@ func subscriber(read func(net.Conn)) neighbor {
 
 // silent returns a neighbor whose connections stop in the middle of the protocol header.
 func silent(count int) neighbor {
-	return func(n *proc.Node, started func(), stop <-chan struct{}) error {
+	return func(n *cluster.Node, started func(), stop <-chan struct{}) error {
 		for range count {
 			nc, err := net.DialTimeout("tcp", n.AMQP, 5*time.Second)
 			if err != nil {
@@ -269,7 +269,7 @@ func silent(count int) neighbor {
 	}
 }
 
-func burn(_ *proc.Node, started func(), stop <-chan struct{}) error {
+func burn(_ *cluster.Node, started func(), stop <-chan struct{}) error {
 	started()
 	sum := sha256.Sum256(nil)
 	for {

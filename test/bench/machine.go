@@ -11,7 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/test/payload"
+	"github.com/posthouse/posthouse/test/harness/payload"
 )
 
 // fsync measures synced writes of 4 KiB.

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 func main() {
@@ -63,7 +63,7 @@ crowd: a node's memory with 10,000 connections, in MiB (default 1024)`)
 		os.Exit(2)
 	}
 	err = withTB(measure)
-	proc.RemoveBinaries()
+	cluster.RemoveBinaries()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
 		os.Exit(1)

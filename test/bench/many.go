@@ -10,7 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -156,7 +156,7 @@ func subscribeEach(e *environment, topic string, n int, l model.Limits, address 
 func nameOf(topic string, i int) string { return fmt.Sprintf("sub-%s-%d", topic, i) }
 
 // makeSubscription creates a durable subscription through the admin API.
-func makeSubscription(n *proc.Node, name, topic string, l model.Limits) (s admin.Subscription, err error) {
+func makeSubscription(n *cluster.Node, name, topic string, l model.Limits) (s admin.Subscription, err error) {
 	body, err := json.Marshal(admin.CreateSubscriptionRequest{Name: name, Address: topic, Limits: l})
 	if err != nil {
 		return s, err

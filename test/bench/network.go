@@ -5,17 +5,17 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // routers form a chain that starts at the first node.
-var routers = []proc.Router{{Name: "r1", To: []string{"a"}}, {Name: "r2", To: []string{"r1"}}}
+var routers = []cluster.Router{{Name: "r1", To: []string{"a"}}, {Name: "r2", To: []string{"r1"}}}
 
 // through measures direct traffic across the given number of nodes.
 func through(size, nodes int, settled bool) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
-		at := append([]*proc.Node{e.nodes[0]}, e.routers...)
+		at := append([]*cluster.Node{e.nodes[0]}, e.routers...)
 		from, topic := at[nodes-1], e.newTopic()
 		s, err := newSubscriber(at[0].AMQP, topic, "", 5000)
 		if err != nil {

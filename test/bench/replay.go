@@ -8,14 +8,14 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // replayCost measures the latency from a publish to a live durable subscriber, with and without a long replay from the
 // same shard. It fails if the median ratio of the p99 latencies exceeds bound, unless bound is 0.
 func replayCost(t testing.TB, o tableOptions, bound float64) error {
 	const policy = "policies:\n  - {pattern: replay.#, retain-bytes: 10GiB}\n"
-	e := &environment{t: t, nodes: proc.Start(t, proc.Options{OnDisk: true, Config: policy}).Nodes}
+	e := &environment{t: t, nodes: cluster.Start(t, cluster.Options{OnDisk: true, Config: policy}).Nodes}
 	history := o.scale.backlog
 	if err := fill(e, "replay.old", 1024, history); err != nil {
 		return err

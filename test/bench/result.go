@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // result is the measurement of one case.
@@ -52,7 +52,7 @@ func (r result) perOp() cost {
 }
 
 // spent returns the nodes' cost since they started.
-func spent(nodes []*proc.Node) (cost, error) {
+func spent(nodes []*cluster.Node) (cost, error) {
 	var c cost
 	for _, n := range nodes {
 		for name, sum := range map[string]*float64{"posthouse_storage_fsync_seconds_count": &c.fsyncs, "posthouse_storage_committed_bytes_total": &c.bytes} {

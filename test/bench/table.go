@@ -10,7 +10,7 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // tableOptions selects and configures the cases.
@@ -24,7 +24,7 @@ type tableOptions struct {
 
 // table runs the cases in order and prints a row for each.
 func table(t testing.TB, o tableOptions) error {
-	c := proc.Start(t, proc.Options{
+	c := cluster.Start(t, cluster.Options{
 		OnDisk: true, Routers: routers,
 		Config: "limits:\n  default: {max-messages: 5000000, max-bytes: 20GiB, max-in-flight: 5000}\n" +
 			"policies:\n  - {pattern: end-to-end.#, settlement: end-to-end}\n",

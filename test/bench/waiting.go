@@ -10,9 +10,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/test/payload"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/txnclient"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/payload"
+	"github.com/posthouse/posthouse/test/harness/txnclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -53,7 +53,7 @@ type backlog struct {
 // waitingCost compares the rate at which good messages leave a queue with and without as many messages that wait (G14).
 // It fails if a median ratio is below bound.
 func waitingCost(t testing.TB, o tableOptions, bound float64) error {
-	e := &environment{t: t, nodes: proc.Start(t, proc.Options{OnDisk: true, Config: waitingPolicy}).Nodes}
+	e := &environment{t: t, nodes: cluster.Start(t, cluster.Options{OnDisk: true, Config: waitingPolicy}).Nodes}
 	n := o.scale.waiting
 	fmt.Printf("%-24s %12s %12s %8s\n", "WAITING", "GOOD/S", "IN ORDER/S", "RATIO")
 	var errs []error
@@ -191,7 +191,7 @@ func (c *client) consume(node, queue, selector string, credit uint32, n int) err
 }
 
 // awaitBacklog waits until a queue has the given numbers of messages, in all and in flight.
-func awaitBacklog(node *proc.Node, queue string, messages, inFlight int) error {
+func awaitBacklog(node *cluster.Node, queue string, messages, inFlight int) error {
 	for end := time.Now().Add(waitingTimeout); ; time.Sleep(10 * time.Millisecond) {
 		got, err := node.API().Subscription(context.Background(), admin.SubscriptionRef{Name: queue})
 		if err != nil {

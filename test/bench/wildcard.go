@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/payload"
+	"github.com/posthouse/posthouse/test/harness/payload"
 )
 
 // maxPatternCost is how many times as long a publish may take with many patterns as with one.

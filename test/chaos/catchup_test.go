@@ -3,13 +3,13 @@ package chaos
 import (
 	"fmt"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // awaitCaughtUp waits until each group's leader reports the node as a live voter with little lag.
-func awaitCaughtUp(s *actor.Scenario, n *proc.Node) {
+func awaitCaughtUp(s *actor.Scenario, n *cluster.Node) {
 	s.T.Helper()
 	var reason string
 	s.Eventually(func() bool {
@@ -19,7 +19,7 @@ func awaitCaughtUp(s *actor.Scenario, n *proc.Node) {
 }
 
 // missing describes why a node has not caught up, or returns "".
-func missing(c *proc.Cluster, n *proc.Node) string {
+func missing(c *cluster.Cluster, n *cluster.Node) string {
 	var own admin.Cluster
 	if err := n.Get(admin.PathCluster, &own); err != nil {
 		return err.Error()
@@ -38,7 +38,7 @@ func missing(c *proc.Cluster, n *proc.Node) string {
 	return ""
 }
 
-func missingIn(c *proc.Cluster, g admin.Group, n *proc.Node) string {
+func missingIn(c *cluster.Cluster, g admin.Group, n *cluster.Node) string {
 	for _, leader := range c.Nodes {
 		if leader.Name != g.Leader {
 			continue

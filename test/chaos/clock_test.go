@@ -5,17 +5,17 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // A clock that is an hour ahead ages no message, even on the leader, and time limits keep working. The same holds for
 // a quorum of wrong clocks during the first five minutes.
 func TestWrongClockDropsNothing(t *testing.T) {
 	testenv.SoakOnly(t)
-	cluster.End() // clock jumps stay in the replicated state, so this test has its own cluster
-	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
+	sharedCluster.End() // clock jumps stay in the replicated state, so this test has its own cluster
+	s := actor.Begin(t, cluster.Start(t, cluster.Options{Tags: sharedCluster.Options.Tags, Env: sharedCluster.Options.Env}))
 	orders := s.Name("orders")
 	nodes := s.Cluster.Nodes
 	patient, hasty := s.Name("patient"), s.Name("hasty")

@@ -12,10 +12,10 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/check"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/ledger"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -23,10 +23,10 @@ import (
 // topic with a durable subscription and to a queue that no configuration file mentions.
 type outage struct {
 	*actor.Scenario
-	victim       *proc.Node
+	victim       *cluster.Node
 	topic, queue string
 	durable      *actor.Subscriber
-	jobs         *check.Subscriber // the messages that the queue must deliver
+	jobs         *ledger.Subscriber // the messages that the queue must deliver
 }
 
 // forEachVictim runs a test for a waypoint node, a plain router and an edge.
@@ -41,11 +41,11 @@ func forEachVictim(t *testing.T, test func(o *outage)) {
 }
 
 func newOutage(t *testing.T, victim string) *outage {
-	options := proc.Options{Proxies: true, OnDisk: true}
+	options := cluster.Options{Proxies: true, OnDisk: true}
 	if victim != "c" {
-		options.Routers = []proc.Router{{Name: victim, To: []string{"a"}, Edge: victim == "edge"}}
+		options.Routers = []cluster.Router{{Name: victim, To: []string{"a"}, Edge: victim == "edge"}}
 	}
-	s := actor.Begin(t, proc.Start(t, options))
+	s := actor.Begin(t, cluster.Start(t, options))
 	o := &outage{Scenario: s, victim: s.Cluster.Named(victim), topic: s.Name("orders"), queue: s.Name("jobs")}
 	o.jobs = s.Ledger.Subscriber("jobs", o.queue)
 	a := s.Cluster.Nodes[0]
@@ -163,7 +163,7 @@ func (o *outage) autoCreateQueue() {
 }
 
 // session connects to n until the test ends.
-func (o *outage) session(ctx context.Context, n *proc.Node) *goamqp.Session {
+func (o *outage) session(ctx context.Context, n *cluster.Node) *goamqp.Session {
 	conn, err := goamqp.Dial(ctx, "amqp://"+n.AMQP, nil)
 	if err != nil {
 		o.T.Fatal(err)

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -51,8 +51,8 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 	}
 	code := exitCode(victim.WaitExit(actor.Timeout))
 	s.Step("node %s has exited with code %d: %s", victim.Name, code, damageLines(logged()))
-	if code != proc.ExitFatal {
-		t.Errorf("exit code %d, not %d", code, proc.ExitFatal)
+	if code != cluster.ExitFatal {
+		t.Errorf("exit code %d, not %d", code, cluster.ExitFatal)
 	}
 	for _, word := range []string{"damaged", path} {
 		if !strings.Contains(logged(), word) {
@@ -91,8 +91,8 @@ func TestG10DamageDuringReplacement(t *testing.T) {
 		t.Fatal(err)
 	}
 	replaced.Restart()
-	if code := exitCode(victim.WaitExit(actor.Timeout)); code != proc.ExitFatal {
-		t.Errorf("exit code %d, not %d", code, proc.ExitFatal)
+	if code := exitCode(victim.WaitExit(actor.Timeout)); code != cluster.ExitFatal {
+		t.Errorf("exit code %d, not %d", code, cluster.ExitFatal)
 	}
 	s.Step("node %s has exited: %s", victim.Name, damageLines(logged()))
 	victim.Restart()
@@ -116,7 +116,7 @@ func changeMembers(s *actor.Scenario, change admin.ChangeMembersRequest) {
 }
 
 // awaitCaughtUpOrExit waits until a node has caught up or exited.
-func awaitCaughtUpOrExit(s *actor.Scenario, n *proc.Node) {
+func awaitCaughtUpOrExit(s *actor.Scenario, n *cluster.Node) {
 	s.T.Helper()
 	var reason string
 	s.Eventually(func() bool {

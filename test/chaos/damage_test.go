@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // reaction is what a node does about a damaged file at startup.
@@ -50,7 +50,7 @@ var classes = []struct {
 
 // victimOf returns the most important file of a class: the current manifest, the last or a retired segment of the
 // backlog's shard, or else the largest.
-func (b *backlogged) victimOf(n *proc.Node, pattern string) string {
+func (b *backlogged) victimOf(n *cluster.Node, pattern string) string {
 	t := b.T
 	t.Helper()
 	if dir, ok := strings.CutSuffix(pattern, "/MANIFEST-*"); ok {
@@ -76,13 +76,13 @@ func (b *backlogged) victimOf(n *proc.Node, pattern string) string {
 }
 
 // shardName returns the backlog's shard as it appears in file names. It asks another node than n.
-func (b *backlogged) shardName(n *proc.Node) string {
+func (b *backlogged) shardName(n *cluster.Node) string {
 	b.T.Helper()
 	return fmt.Sprintf("%08x", b.MustShow(b.Cluster.Others(n)[0], b.away.Name()).Shard)
 }
 
 // glob returns a node's files that match pattern. SHARD stands for the shard of the backlog.
-func (b *backlogged) glob(n *proc.Node, pattern string) []string {
+func (b *backlogged) glob(n *cluster.Node, pattern string) []string {
 	b.T.Helper()
 	found, err := filepath.Glob(filepath.Join(n.Dir, strings.Replace(pattern, "SHARD", b.shardName(n), 1)))
 	if err != nil {
@@ -123,7 +123,7 @@ var damages = []struct {
 }
 
 // replicaID returns the random ID of a data directory.
-func replicaID(t testing.TB, n *proc.Node) string {
+func replicaID(t testing.TB, n *cluster.Node) string {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join(n.Dir, "identity"))
 	if err != nil {
@@ -145,11 +145,11 @@ type backlogged struct {
 }
 
 // backlog starts the publishers at node shop and the subscriber at node reader.
-func backlog(s *actor.Scenario, shop, reader *proc.Node) *backlogged {
+func backlog(s *actor.Scenario, shop, reader *cluster.Node) *backlogged {
 	s.T.Helper()
 	orders, archive := s.Name("orders"), s.Name("quiet") // namespaces in different shards
 	b := &backlogged{Scenario: s}
-	b.reader = s.Subscribe("reader", reader, actor.Subscription{Address: orders, Limits: highLimits, MayBreak: []*proc.Node{reader, shop}})
+	b.reader = s.Subscribe("reader", reader, actor.Subscription{Address: orders, Limits: highLimits, MayBreak: []*cluster.Node{reader, shop}})
 	b.away = s.Subscribe("away", reader, actor.Subscription{Address: archive, Limits: highLimits, MayBreak: s.Cluster.Nodes})
 	b.away.Leave()
 	b.quiet = s.Publish("quiet", shop, archive, actor.Load{Window: 50, Size: 5000, Every: 2 * time.Millisecond})
@@ -161,7 +161,7 @@ func backlog(s *actor.Scenario, shop, reader *proc.Node) *backlogged {
 
 // end stops publishing, kills a node that was never damaged, and consumes the backlog at the repaired one. That exposes
 // any data that the repaired replica lacks.
-func (b *backlogged) end(returned, without *proc.Node) {
+func (b *backlogged) end(returned, without *cluster.Node) {
 	b.T.Helper()
 	b.shop.Stop()
 	b.quiet.Stop()
@@ -175,7 +175,7 @@ func (b *backlogged) end(returned, without *proc.Node) {
 }
 
 // wipe deletes a stopped node's data and starts it as a new replica.
-func (b *backlogged) wipe(n *proc.Node, before string) {
+func (b *backlogged) wipe(n *cluster.Node, before string) {
 	b.T.Helper()
 	if err := os.RemoveAll(n.Dir); err != nil {
 		b.T.Fatal(err)
@@ -251,7 +251,7 @@ func (v reaction) String() string {
 
 // stop stops a node so that it leaves a file that matches pattern: during a snapshot transfer for staging files, and
 // otherwise gracefully.
-func (b *backlogged) stop(n *proc.Node, pattern string) {
+func (b *backlogged) stop(n *cluster.Node, pattern string) {
 	b.T.Helper()
 	if strings.HasPrefix(pattern, "staging/") {
 		b.truncateLog(b.Cluster.Others(n))
@@ -287,7 +287,7 @@ var repairMessages = []string{"discarded the damaged log", "removing the staged 
 
 // reactionOf waits until a node has exited, or has caught up and scrubbed its files, and returns its reaction. The
 // damage counts as harmless only if the file was recreated.
-func (b *backlogged) reactionOf(n *proc.Node, logged func() string, path string) (got reaction) {
+func (b *backlogged) reactionOf(n *cluster.Node, logged func() string, path string) (got reaction) {
 	b.T.Helper()
 	damaged, err := os.ReadFile(path)
 	if err != nil && !os.IsNotExist(err) {
@@ -324,11 +324,11 @@ func (b *backlogged) reactionOf(n *proc.Node, logged func() string, path string)
 }
 
 // refusal waits for a node to exit, and checks that it names the damage and a remedy.
-func (b *backlogged) refusal(n *proc.Node, logged func() string, path string) {
+func (b *backlogged) refusal(n *cluster.Node, logged func() string, path string) {
 	b.T.Helper()
 	code := exitCode(n.WaitExit(actor.Timeout))
-	if code != proc.ExitFatal {
-		b.T.Errorf("exit code %d, not %d", code, proc.ExitFatal)
+	if code != cluster.ExitFatal {
+		b.T.Errorf("exit code %d, not %d", code, cluster.ExitFatal)
 	}
 	remedies := []string{"start again", "start the node again", "start with an empty one"}
 	for _, words := range [][]string{{path, filepath.Dir(path), "data directory"}, {"is damaged"}, remedies} {

@@ -13,12 +13,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // drive sends a command to a node's faulty disk. See faultfs.Controller for the commands.
-func drive(t testing.TB, n *proc.Node, command string) {
+func drive(t testing.TB, n *cluster.Node, command string) {
 	t.Helper()
 	if err := tryDrive(n, command); err != nil {
 		t.Fatalf("node %s, disk, %s: %v", n.Name, command, err)
@@ -26,14 +26,14 @@ func drive(t testing.TB, n *proc.Node, command string) {
 }
 
 // driveToEnd is like drive, for a fault that may end the node before it responds.
-func driveToEnd(t testing.TB, n *proc.Node, command string) {
+func driveToEnd(t testing.TB, n *cluster.Node, command string) {
 	t.Helper()
 	if err := tryDrive(n, command); err != nil && !errors.Is(err, io.EOF) {
 		t.Fatalf("node %s, disk, %s: %v", n.Name, command, err)
 	}
 }
 
-func tryDrive(n *proc.Node, command string) error {
+func tryDrive(n *cluster.Node, command string) error {
 	conn, err := net.DialTimeout("unix", filepath.Join(sockets, n.Name), 5*time.Second)
 	if err != nil {
 		return err
@@ -53,9 +53,9 @@ func tryDrive(n *proc.Node, command string) error {
 }
 
 // atStart returns the path of the file with the disk commands that apply from startup.
-func atStart(n *proc.Node) string { return filepath.Join(sockets, n.Name+".start") }
+func atStart(n *cluster.Node) string { return filepath.Join(sockets, n.Name+".start") }
 
-func driveAtStart(t testing.TB, n *proc.Node, commands ...string) {
+func driveAtStart(t testing.TB, n *cluster.Node, commands ...string) {
 	t.Helper()
 	if err := os.WriteFile(atStart(n), []byte(strings.Join(commands, "\n")+"\n"), 0o600); err != nil {
 		t.Fatal(err)
@@ -63,7 +63,7 @@ func driveAtStart(t testing.TB, n *proc.Node, commands ...string) {
 }
 
 // logFromNow returns a function that returns the node's log since this call.
-func logFromNow(n *proc.Node) func() string {
+func logFromNow(n *cluster.Node) func() string {
 	from := len(n.Log())
 	return func() string { return n.Log()[from:] }
 }
@@ -78,10 +78,10 @@ func exitCode(err error) int {
 }
 
 // mustFail waits for a node to exit with a fatal error, and checks that it has logged each of the texts.
-func mustFail(t testing.TB, n *proc.Node, logged func() string, texts ...string) {
+func mustFail(t testing.TB, n *cluster.Node, logged func() string, texts ...string) {
 	t.Helper()
-	if code := exitCode(n.WaitExit(60 * time.Second)); code != proc.ExitFatal {
-		t.Errorf("node %s ended with exit code %d, not %d", n.Name, code, proc.ExitFatal)
+	if code := exitCode(n.WaitExit(60 * time.Second)); code != cluster.ExitFatal {
+		t.Errorf("node %s ended with exit code %d, not %d", n.Name, code, cluster.ExitFatal)
 	}
 	for _, w := range append(texts, "fatal error") {
 		if !strings.Contains(logged(), w) {

@@ -4,9 +4,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // One fsync of a node's log fails. The process exits with the cause, and rejoins normally after a restart. Clients at
@@ -20,7 +20,7 @@ func TestG10FsyncError(t *testing.T) {
 			nodes := s.Cluster.Nodes
 			billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, MayBreak: nodes})
 			leader := s.LeaderOf(billing.Name())
-			victim := []*proc.Node{leader, s.Cluster.Others(leader)[0]}[i]
+			victim := []*cluster.Node{leader, s.Cluster.Others(leader)[0]}[i]
 			others := s.Cluster.Others(victim)
 			billing.Attach(others[0])
 			local := s.Publish("local", victim, orders, actor.Load{Window: 50, Every: time.Millisecond, MayBreak: true})

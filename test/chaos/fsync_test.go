@@ -3,9 +3,9 @@ package chaos
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // A publisher with a window of 1 needs one fsync per message on a quorum, and one with a window of 1000 shares them.
@@ -46,7 +46,7 @@ func TestMessagesShareFsyncs(t *testing.T) {
 }
 
 // fsyncs returns each node's total number of fsyncs.
-func fsyncs(t *testing.T, nodes []*proc.Node) (all []float64) {
+func fsyncs(t *testing.T, nodes []*cluster.Node) (all []float64) {
 	t.Helper()
 	for _, n := range nodes {
 		v, ok := n.Metric("posthouse_storage_fsync_seconds_count")

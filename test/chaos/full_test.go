@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -65,7 +65,7 @@ func TestG10DiskLow(t *testing.T) {
 
 // diskPressure returns the highest disk pressure level that a node sees on any shard: 1 for warn, 2 for low, 3 for
 // full, or -1 if it is unknown.
-func diskPressure(n *proc.Node) float64 {
+func diskPressure(n *cluster.Node) float64 {
 	worst := -1.0
 	for _, shard := range []string{"1", "2", "3"} {
 		if level, ok := n.Metric(fmt.Sprintf(`posthouse_client_shard_pressure{reason="disk",shard=%q}`, shard)); ok {
@@ -76,7 +76,7 @@ func diskPressure(n *proc.Node) float64 {
 }
 
 // diskOf returns the disk level of node of, as seen by node at.
-func diskOf(at, of *proc.Node) string {
+func diskOf(at, of *cluster.Node) string {
 	var view admin.Cluster
 	if err := at.Get(admin.PathCluster, &view); err != nil {
 		return err.Error()
@@ -135,7 +135,7 @@ func TestG10DiskNearlyFull(t *testing.T) {
 	direct.More(100)
 	shop.Stop()
 	direct.Stop()
-	for i, n := range []*proc.Node{leader, constrained, other} {
+	for i, n := range []*cluster.Node{leader, constrained, other} {
 		if n.PID() != pids[i] {
 			t.Errorf("node %s was restarted", n.Name)
 		}

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // The leader's fsyncs hang. If that lasts, another node takes over, and clients see no error while their own node is

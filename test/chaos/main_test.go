@@ -9,12 +9,12 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // cluster is shared by the package's tests. Its nodes reach each other through proxies.
-var cluster = proc.Shared{Options: proc.Options{Tags: []string{"posthouse_faults"}, Proxies: true, ShortTimeouts: true, OnDisk: true}}
+var sharedCluster = cluster.Shared{Options: cluster.Options{Tags: []string{"posthouse_faults"}, Proxies: true, ShortTimeouts: true, OnDisk: true}}
 
 // sockets is the directory of the nodes' fault control sockets. Socket paths must be short.
 var sockets string
@@ -28,9 +28,9 @@ func run(m *testing.M) int {
 		return 1
 	}
 	defer os.RemoveAll(sockets)
-	cluster.Options.Env = map[string]string{"POSTHOUSE_TEST_FAULTS": filepath.Join(sockets, "$NODE")}
-	defer proc.RemoveBinaries()
-	defer cluster.End()
+	sharedCluster.Options.Env = map[string]string{"POSTHOUSE_TEST_FAULTS": filepath.Join(sockets, "$NODE")}
+	defer cluster.RemoveBinaries()
+	defer sharedCluster.End()
 	return m.Run()
 }
 
@@ -40,10 +40,10 @@ func begin(t *testing.T) *actor.Scenario {
 	t.Helper()
 	t.Cleanup(func() {
 		if t.Failed() {
-			cluster.End()
+			sharedCluster.End()
 		}
 	})
-	s := actor.Begin(t, cluster.For(t))
+	s := actor.Begin(t, sharedCluster.For(t))
 	t.Cleanup(func() { // runs before the actors stop, which may be waiting on a fault
 		for i, n := range s.Cluster.Nodes {
 			s.Cluster.Rejoin(i)

@@ -4,9 +4,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // wire selects the connections between two nodes: Raft's, the routers' or both.
@@ -19,9 +19,9 @@ const (
 )
 
 // on wraps f for Cluster.Link, so that it applies only to w.
-func (w wire) on(f func(*proc.Proxy)) func(*proc.Proxy) {
+func (w wire) on(f func(*cluster.Proxy)) func(*cluster.Proxy) {
 	i := raftWire
-	return func(p *proc.Proxy) {
+	return func(p *cluster.Proxy) {
 		if w == bothWires || w == i {
 			f(p)
 		}
@@ -30,12 +30,12 @@ func (w wire) on(f func(*proc.Proxy)) func(*proc.Proxy) {
 }
 
 // mute stalls all bytes from one node to another, whichever of them dialed.
-func mute(c *proc.Cluster, w wire, from, to int) {
-	c.Link(from, to, w.on(func(p *proc.Proxy) { p.Silence(true, false) }))
-	c.Link(to, from, w.on(func(p *proc.Proxy) { p.Silence(false, true) }))
+func mute(c *cluster.Cluster, w wire, from, to int) {
+	c.Link(from, to, w.on(func(p *cluster.Proxy) { p.Silence(true, false) }))
+	c.Link(to, from, w.on(func(p *cluster.Proxy) { p.Silence(false, true) }))
 }
 
-func index(c *proc.Cluster, n *proc.Node) int {
+func index(c *cluster.Cluster, n *cluster.Node) int {
 	for i, x := range c.Nodes {
 		if x == n {
 			return i
@@ -48,18 +48,18 @@ func index(c *proc.Cluster, n *proc.Node) int {
 // reach the third. Clients at the other nodes see no error, and the stalled bytes do no harm when they arrive late.
 func TestG10OneWayPartitions(t *testing.T) {
 	testenv.SoakOnly(t)
-	type fault func(c *proc.Cluster, w wire, victim int, others [2]int)
-	muted := func(c *proc.Cluster, w wire, victim int, others [2]int) {
+	type fault func(c *cluster.Cluster, w wire, victim int, others [2]int)
+	muted := func(c *cluster.Cluster, w wire, victim int, others [2]int) {
 		mute(c, w, victim, others[0])
 		mute(c, w, victim, others[1])
 	}
-	deaf := func(c *proc.Cluster, w wire, victim int, others [2]int) {
+	deaf := func(c *cluster.Cluster, w wire, victim int, others [2]int) {
 		mute(c, w, others[0], victim)
 		mute(c, w, others[1], victim)
 	}
-	apart := func(c *proc.Cluster, w wire, victim int, others [2]int) {
-		c.Link(victim, others[0], w.on((*proc.Proxy).Disconnect))
-		c.Link(others[0], victim, w.on((*proc.Proxy).Disconnect))
+	apart := func(c *cluster.Cluster, w wire, victim int, others [2]int) {
+		c.Link(victim, others[0], w.on((*cluster.Proxy).Disconnect))
+		c.Link(others[0], victim, w.on((*cluster.Proxy).Disconnect))
 	}
 	for _, x := range []struct {
 		name   string

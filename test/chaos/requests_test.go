@@ -12,7 +12,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 var spaceMiB = flag.Int64("space", 512, "MiB that TestSpaceIsReclaimed publishes; from 2048 on, also TestUnackedDeliveriesPinOnlyThemselves")
@@ -18,11 +18,11 @@ var spaceMiB = flag.Int64("space", 512, "MiB that TestSpaceIsReclaimed publishes
 // not pin the log. It catches up from a snapshot under load, although it is killed twice during the transfer.
 func TestSpaceIsReclaimed(t *testing.T) {
 	testenv.SoakOnly(t)
-	cluster.End() // other tests' data would take space
+	sharedCluster.End() // other tests' data would take space
 	if *spaceMiB < largeVolumeMiB {
 		t.Setenv("GOGC", "200") // halves the run time without changing what is written
 	}
-	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
+	s := actor.Begin(t, cluster.Start(t, cluster.Options{Tags: sharedCluster.Options.Tags, Env: sharedCluster.Options.Env}))
 	c, away := s.Cluster, s.Cluster.Nodes[2]
 	others := c.Others(away)
 	away.Kill()
@@ -96,7 +96,7 @@ const (
 // volume publishes a large amount in rounds, each of which is consumed before the next.
 type volume struct {
 	*actor.Scenario
-	nodes     []*proc.Node
+	nodes     []*cluster.Node
 	addresses []string            // one per shard
 	readers   []*actor.Subscriber // one per address
 	rounds    int
@@ -131,7 +131,7 @@ func (v *volume) until(bytes int64) {
 }
 
 // awaitTruncated waits until the nodes have truncated their logs.
-func (v *volume) awaitTruncated(nodes []*proc.Node) {
+func (v *volume) awaitTruncated(nodes []*cluster.Node) {
 	v.T.Helper()
 	for _, reader := range v.readers {
 		shard := v.MustShow(nodes[0], reader.Name()).Shard
@@ -142,7 +142,7 @@ func (v *volume) awaitTruncated(nodes []*proc.Node) {
 }
 
 // awaitReclaimed waits until the log directories hold little more than the given number of shard logs.
-func (v *volume) awaitReclaimed(nodes []*proc.Node, shards int) {
+func (v *volume) awaitReclaimed(nodes []*cluster.Node, shards int) {
 	v.T.Helper()
 	limit := int64(shards * (maxLogMiB + logOverhead))
 	for _, n := range nodes {
@@ -154,7 +154,7 @@ func (v *volume) awaitReclaimed(nodes []*proc.Node, shards int) {
 }
 
 // watchSizes samples disk usage until peak is called, which returns the largest log and state seen on any node.
-func watchSizes(nodes []*proc.Node) (peak func() (log, state int64)) {
+func watchSizes(nodes []*cluster.Node) (peak func() (log, state int64)) {
 	stop, done := make(chan struct{}), make(chan struct{})
 	var log, state int64
 	go func() {

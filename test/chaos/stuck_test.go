@@ -6,17 +6,17 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // Unacknowledged deliveries pin only themselves on disk, not the acknowledged messages after them. One subscriber
 // leaves one delivery unsettled, and the other leaves every second one of hundreds. Only those are redelivered.
 func TestUnackedDeliveriesPinOnlyThemselves(t *testing.T) {
 	testenv.SoakOnly(t)
-	cluster.End() // what other tests have left there takes space
-	s := actor.Begin(t, proc.Start(t, proc.Options{Tags: cluster.Options.Tags, Env: cluster.Options.Env}))
+	sharedCluster.End() // what other tests have left there takes space
+	s := actor.Begin(t, cluster.Start(t, cluster.Options{Tags: sharedCluster.Options.Tags, Env: sharedCluster.Options.Env}))
 	nodes, orders := s.Cluster.Nodes, s.Name("orders")
 	const inFlight = 200 // the second subscriber leaves a few slots free to make progress
 	stuck := []int{1, inFlight - 20}

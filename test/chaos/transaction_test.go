@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/test/txnclient"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/test/harness/txnclient"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -31,7 +31,7 @@ type tokenMovers struct {
 }
 
 // run moves tokens out of one queue at one node until ctx is done, and reconnects after each error.
-func (m *tokenMovers) run(ctx context.Context, n *proc.Node, from int) {
+func (m *tokenMovers) run(ctx context.Context, n *cluster.Node, from int) {
 	for ctx.Err() == nil {
 		if m.moveUntilError(ctx, n, from) != nil {
 			time.Sleep(100 * time.Millisecond)
@@ -39,7 +39,7 @@ func (m *tokenMovers) run(ctx context.Context, n *proc.Node, from int) {
 	}
 }
 
-func (m *tokenMovers) moveUntilError(ctx context.Context, n *proc.Node, from int) error {
+func (m *tokenMovers) moveUntilError(ctx context.Context, n *cluster.Node, from int) error {
 	c, err := txnclient.Dial(ctx, n.AMQP, nil)
 	if err != nil {
 		return err
@@ -181,7 +181,7 @@ func TestTransactionsMoveMessagesUnderFaults(t *testing.T) {
 		return true
 	}
 	finished := func() bool {
-		return !slices.ContainsFunc(c.Nodes, func(n *proc.Node) bool {
+		return !slices.ContainsFunc(c.Nodes, func(n *cluster.Node) bool {
 			inDoubt, _ := n.Metric("posthouse_leader_transactions_in_doubt")
 			finishing, ok := n.Metric("posthouse_leader_transactions_finishing")
 			return !ok || inDoubt+finishing > 0

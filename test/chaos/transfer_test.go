@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -52,7 +52,7 @@ func TestG10StalledSnapshotTransfer(t *testing.T) {
 
 // truncateLog publishes more than the log retains, and waits until it is truncated. At least two segments of
 // the backlog are then retired.
-func (b *backlogged) truncateLog(nodes []*proc.Node) {
+func (b *backlogged) truncateLog(nodes []*cluster.Node) {
 	b.T.Helper()
 	shard := b.MustShow(nodes[0], b.away.Name()).Shard
 	for range 2 {
@@ -66,7 +66,7 @@ func (b *backlogged) truncateLog(nodes []*proc.Node) {
 
 // startSlowTransfer restarts a killed node with an empty directory and the given delay per staging write. It returns
 // the node's log once the backlog's shard is being transferred; the other groups are too small to observe.
-func (b *backlogged) startSlowTransfer(n *proc.Node, by time.Duration) (logged func() string) {
+func (b *backlogged) startSlowTransfer(n *cluster.Node, by time.Duration) (logged func() string) {
 	b.T.Helper()
 	shard := b.MustShow(b.Cluster.Others(n)[0], b.away.Name()).Shard
 	if err := os.RemoveAll(n.Dir); err != nil {
@@ -85,7 +85,7 @@ func groupMessage(message string, group uint32) string {
 }
 
 // logBytes returns the largest size of a shard's log on the nodes.
-func logBytes(s *actor.Scenario, nodes []*proc.Node, shard uint32) int64 {
+func logBytes(s *actor.Scenario, nodes []*cluster.Node, shard uint32) int64 {
 	largest := int64(0)
 	for _, n := range nodes {
 		var view admin.Cluster

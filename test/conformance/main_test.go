@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 var (
@@ -33,7 +33,7 @@ const (
 const idleThreshold = 6 * time.Second
 
 // shared is the node under test if -target is not set. Its limits are small enough for tests to reach.
-var shared = proc.Shared{Options: proc.Options{
+var shared = cluster.Shared{Options: cluster.Options{
 	Nodes: 1,
 	Env: map[string]string{
 		"POSTHOUSE_AMQP_IDLE_TIMEOUT":      idleThreshold.String(),
@@ -46,10 +46,10 @@ var shared = proc.Shared{Options: proc.Options{
 }}
 
 func TestMain(m *testing.M) {
-	proc.SetParallelism(4)
+	cluster.SetParallelism(4)
 	code := m.Run()
 	shared.End()
-	proc.RemoveBinaries()
+	cluster.RemoveBinaries()
 	os.Exit(code)
 }
 

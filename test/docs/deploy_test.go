@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -31,18 +31,18 @@ var standIns = map[string]string{
 func TestDeployGuide(t *testing.T) {
 	t.Parallel()
 	bin, work, hostsDir := t.TempDir(), t.TempDir(), t.TempDir()
-	must(t, os.Symlink(proc.Binary(t), filepath.Join(bin, "posthouse")))
+	must(t, os.Symlink(cluster.Binary(t), filepath.Join(bin, "posthouse")))
 	for name, script := range standIns {
 		// A shell writes the file. If this process did, a concurrent fork could inherit it and make it unexecutable (ETXTBSY).
 		must(t, exec.Command("sh", "-ec", `printf '#!/bin/sh -e\n%s\n' "$1" > "$0"; chmod +x "$0"`, filepath.Join(bin, name), script).Run())
 	}
 	substitutions := []string{
-		"cluster init ", fmt.Sprintf("cluster init --port-offset %d ", proc.PortOffset),
-		":5671", fmt.Sprintf(":%d", 5671+proc.PortOffset),
+		"cluster init ", fmt.Sprintf("cluster init --port-offset %d ", cluster.PortOffset),
+		":5671", fmt.Sprintf(":%d", 5671+cluster.PortOffset),
 	}
 	var stopped []string
 	for _, name := range []string{"10.0.0.1", "10.0.0.2", "10.0.0.3"} {
-		host := proc.LoopbackHost()
+		host := cluster.LoopbackHost()
 		stopped, substitutions = append(stopped, host), append(substitutions, name, host)
 		must(t, os.MkdirAll(filepath.Join(hostsDir, host, "home"), 0o700))
 		must(t, os.MkdirAll(filepath.Join(hostsDir, host, "etc/posthouse"), 0o700))
@@ -50,11 +50,11 @@ func TestDeployGuide(t *testing.T) {
 	env := append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "HOSTS="+hostsDir,
 		"POSTHOUSE_CONTEXTS="+filepath.Join(t.TempDir(), "contexts.yaml"))
 
-	var nodes []*proc.Node
+	var nodes []*cluster.Node
 	startIfEnabled := func(host string) bool {
 		_, err := os.Stat(filepath.Join(hostsDir, host, "enabled"))
 		if err == nil {
-			nodes = append(nodes, proc.ServeFile(t, filepath.Join(hostsDir, host, "etc/posthouse/posthouse.yaml"), host))
+			nodes = append(nodes, cluster.ServeFile(t, filepath.Join(hostsDir, host, "etc/posthouse/posthouse.yaml"), host))
 		}
 		return err == nil
 	}
@@ -94,11 +94,11 @@ func consoleLines(text string) (lines []string) {
 	return lines
 }
 
-func awaitNodes(t *testing.T, nodes []*proc.Node) {
+func awaitNodes(t *testing.T, nodes []*cluster.Node) {
 	t.Helper()
 	for _, n := range nodes {
 		var err error
-		proc.Eventually(t, time.Minute, func() bool { err = n.Get(admin.PathReady, nil); return err == nil || !n.Running() },
+		cluster.Eventually(t, time.Minute, func() bool { err = n.Get(admin.PathReady, nil); return err == nil || !n.Running() },
 			func() string { return fmt.Sprintf("the node at %s is not ready: %v", n.Name, err) })
 		must(t, err)
 	}

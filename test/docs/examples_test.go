@@ -16,8 +16,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 const (
@@ -32,9 +32,9 @@ var (
 )
 
 func TestMain(m *testing.M) {
-	proc.SetParallelism(4)
+	cluster.SetParallelism(4)
 	code := m.Run()
-	proc.RemoveBinaries()
+	cluster.RemoveBinaries()
 	os.Exit(code)
 }
 
@@ -47,7 +47,7 @@ func TestMain(m *testing.M) {
 //   - An sh block is not run, and must follow a comment "<!-- not run: reason -->".
 func TestExamples(t *testing.T) {
 	bin, scripts := t.TempDir(), t.TempDir()
-	if err := os.Symlink(proc.Binary(t), filepath.Join(bin, "posthouse")); err != nil {
+	if err := os.Symlink(cluster.Binary(t), filepath.Join(bin, "posthouse")); err != nil {
 		t.Fatal(err)
 	}
 	for path, text := range pages(t) {
@@ -115,7 +115,7 @@ func toScript(t *testing.T, path, text string) string {
 	free := map[string]string{}
 	return loopback.ReplaceAllStringFunc(b.String()+files, func(address string) string {
 		if free[address] == "" {
-			free[address] = proc.Address(t)
+			free[address] = cluster.Address(t)
 		}
 		return free[address]
 	})

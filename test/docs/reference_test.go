@@ -12,8 +12,8 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // TestCLIReference generates the CLI reference from the help of every command.
@@ -23,7 +23,7 @@ func TestCLIReference(t *testing.T) {
 	b.WriteString("# Command line\n\nThis page is generated from `posthouse --help`. The flags of `posthouse` itself apply to every command.\n")
 	var describe func(args ...string)
 	describe = func(args ...string) {
-		cmd := exec.Command(proc.Binary(t), append(slices.Clone(args), "--help")...)
+		cmd := exec.Command(cluster.Binary(t), append(slices.Clone(args), "--help")...)
 		cmd.Env = []string{}
 		out, err := cmd.Output()
 		if err != nil {

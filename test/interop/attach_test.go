@@ -21,7 +21,7 @@ func (p *peer) awaitRefusal(link string) event {
 // TestLookup checks that an attach without a source finds the subscription with that link name, reports its source, and
 // can close it. JMS clients unsubscribe this way.
 func TestLookup(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("lookup"), unique("lookup.topic")
 		p := l.start(t, container)
@@ -56,7 +56,7 @@ func TestLookup(t *testing.T) {
 
 // TestLogin checks SASL PLAIN, SASL ANONYMOUS and no SASL, and that a subscription belongs to the user who created it.
 func TestLogin(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("login"), unique("login.topic")
 		p := l.start(t, container)
@@ -95,7 +95,7 @@ func TestLogin(t *testing.T) {
 
 // TestWrongPassword checks that a wrong password fails with amqp:unauthorized-access.
 func TestWrongPassword(t *testing.T) {
-	a, _, _ := cluster(t)
+	a, _, _ := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		p := l.start(t, unique("intruder"))
 		p.do("connect", "conn=1", "url=amqp://"+a.AMQP, "sasl=plain", "user=alice", "password=sesame")
@@ -109,7 +109,7 @@ func TestWrongPassword(t *testing.T) {
 // TestLimits checks that limits given as link properties are enforced and echoed, and that the resulting drops are
 // reported.
 func TestLimits(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("limits"), unique("limits.topic")
 		limits := []string{"durable=1", "prop:posthouse:max-messages=10", "prop:posthouse:max-age=36h",

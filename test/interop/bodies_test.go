@@ -61,7 +61,7 @@ var goKinds = func() map[string]func() *goamqp.Message {
 // through a durable subscription. The sending library must decode an equal message, and a raw receiver must see the
 // same bytes in each section.
 func TestBodies(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("bodies"), unique("bodies.topic")
 		p := l.start(t, container)

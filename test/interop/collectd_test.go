@@ -18,7 +18,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -31,7 +31,7 @@ func TestCollectd(t *testing.T) {
 	if _, err := os.Stat(collectd); err != nil {
 		t.Skipf("collectd is not installed (Debian: collectd-core): %v", err)
 	}
-	a, _, c := cluster(t)
+	a, _, c := sharedNodes(t)
 	prefix := unique("collectd")
 	address := prefix + "/telemetry"
 	if _, err := c.Command("subscription", "create", prefix, address); err != nil {
@@ -41,12 +41,12 @@ func TestCollectd(t *testing.T) {
 		"compute-1": {"PreSettle false", "PreSettle true"},
 		"compute-2": {"RetryDelay", "User \"alice\"\nPassword \"open sesame\"\nRetryDelay"},
 	}
-	proxies, logs := map[string]*proc.Proxy{}, map[string]string{}
-	for host, n := range map[string]*proc.Node{"compute-1": a, "compute-2": a, "compute-3": shared.For(t).Named("edge")} {
-		proxies[host] = proc.NewProxy(t, n.AMQP)
+	proxies, logs := map[string]*cluster.Proxy{}, map[string]string{}
+	for host, n := range map[string]*cluster.Node{"compute-1": a, "compute-2": a, "compute-3": shared.For(t).Named("edge")} {
+		proxies[host] = cluster.NewProxy(t, n.AMQP)
 		logs[host] = startCollectd(t, host, proxies[host].Address(), prefix, changes[host]...)
 	}
-	proc.Eventually(t, timeout, func() bool {
+	cluster.Eventually(t, timeout, func() bool {
 		s, err := namedSubscription(c, prefix)
 		return err == nil && s.Messages > 0
 	}, func() string { return "no metrics were stored" })

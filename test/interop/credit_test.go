@@ -5,7 +5,7 @@ package interop
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -21,7 +21,7 @@ func (p *peer) drain(link string) {
 // TestDrain checks that a drain delivers the available messages up to the credit and consumes the remaining credit
 // (section 2.6.7).
 func TestDrain(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		t.Run("durable", func(t *testing.T) {
 			container, address := unique("drain"), unique("drain.topic")
@@ -89,7 +89,7 @@ func TestDrain(t *testing.T) {
 
 // TestPresettled checks that presettled messages all arrive, in order, when the cluster is healthy.
 func TestPresettled(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	send := func(p *peer, link string, from, last int) {
 		for i := from; i <= last; i++ {
 			p.send(link, id(i), "size=100", "settled=1")
@@ -148,10 +148,10 @@ func TestPresettled(t *testing.T) {
 
 // TestLarge sends 10 MiB messages directly from each library to each library, across two nodes.
 func TestLarge(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	const size = 10 << 20
 	address := unique("large.topic")
-	at := map[string]*proc.Node{"python": b, "c": c, "cpp": c, "go-amqp": b}
+	at := map[string]*cluster.Node{"python": b, "c": c, "cpp": c, "go-amqp": b}
 	var receivers []*peer
 	var publishers []*peer
 	for _, l := range installedLibraries(t) {
@@ -186,7 +186,7 @@ func TestLarge(t *testing.T) {
 // TestLargeDurable checks that messages at, just above and far above the size of one log entry are stored and delivered
 // in order.
 func TestLargeDurable(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		const entry = 1 << 20
 		sizes := []int{entry, entry + 1, 5*entry + 7, 100}

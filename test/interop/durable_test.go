@@ -8,32 +8,32 @@ import (
 	"net/url"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // subscription fetches a subscription from the admin API by container ID and link name.
-func subscription(n *proc.Node, container, link string) (admin.Subscription, error) {
+func subscription(n *cluster.Node, container, link string) (admin.Subscription, error) {
 	return namedSubscription(n, container+"/"+link)
 }
 
-func namedSubscription(n *proc.Node, name string) (admin.Subscription, error) {
+func namedSubscription(n *cluster.Node, name string) (admin.Subscription, error) {
 	var s admin.Subscription
 	err := n.Get(admin.PathSubscriptions+"/"+url.PathEscape(name), &s)
 	return s, err
 }
 
 // waitSubscription polls the admin API until the subscription satisfies ok.
-func waitSubscription(t *testing.T, n *proc.Node, container, link, what string, ok func(admin.Subscription) bool) {
+func waitSubscription(t *testing.T, n *cluster.Node, container, link, what string, ok func(admin.Subscription) bool) {
 	t.Helper()
 	waitNamedSubscription(t, n, container+"/"+link, what, ok)
 }
 
-func waitNamedSubscription(t *testing.T, n *proc.Node, name, what string, ok func(admin.Subscription) bool) {
+func waitNamedSubscription(t *testing.T, n *cluster.Node, name, what string, ok func(admin.Subscription) bool) {
 	t.Helper()
 	var s admin.Subscription
 	var err error
-	proc.Eventually(t, timeout, func() bool {
+	cluster.Eventually(t, timeout, func() bool {
 		s, err = namedSubscription(n, name)
 		return err == nil && ok(s)
 	}, func() string { return what + ": " + formatSubscription(s, err) })
@@ -48,7 +48,7 @@ func formatSubscription(s admin.Subscription, err error) string {
 }
 
 // wantNoSubscription fails the test if the subscription exists.
-func wantNoSubscription(t *testing.T, n *proc.Node, container, link string) {
+func wantNoSubscription(t *testing.T, n *cluster.Node, container, link string) {
 	t.Helper()
 	s, err := subscription(n, container, link)
 	var apiErr *admin.Error
@@ -65,7 +65,7 @@ func allAcked(n uint64) func(admin.Subscription) bool {
 // TestDurable checks that a standard durable subscription survives a detach, resumes at another node without loss or
 // duplicates, and is deleted when its link is closed.
 func TestDurable(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("durable"), unique("durable.topic")
 		p := l.start(t, container)
@@ -113,7 +113,7 @@ func TestDurable(t *testing.T) {
 // TestSelector checks that a durable subscription stores only the messages that match its selector, also while
 // detached, and that attaching with a different selector replaces the subscription.
 func TestSelector(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("selector"), unique("selector.topic")
 		p := l.start(t, container)
@@ -158,8 +158,8 @@ func TestSelector(t *testing.T) {
 // TestDurableAcrossLibraries checks that container ID and link name identify a subscription regardless of the client
 // library.
 func TestDurableAcrossLibraries(t *testing.T) {
-	a, b, c := cluster(t)
-	nodes := []*proc.Node{a, b, c}
+	a, b, c := sharedNodes(t)
+	nodes := []*cluster.Node{a, b, c}
 	container, address := unique("across"), unique("across.topic")
 	publisher := startGo(t, unique("publisher"))
 	publisher.connect("pub", a)
@@ -188,7 +188,7 @@ func TestDurableAcrossLibraries(t *testing.T) {
 // TestLinkStealing checks that a second attach takes over a subscription immediately. The first client gets
 // amqp:link:stolen, and its detach in response does not delete the subscription.
 func TestLinkStealing(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("takeover"), unique("takeover.topic")
 		first, second := l.start(t, container), l.start(t, container)

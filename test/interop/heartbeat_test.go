@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // tap is a TCP proxy that counts empty frames, which serve as heartbeats (section 2.4.5).
@@ -24,7 +24,7 @@ type tap struct {
 	wg         sync.WaitGroup
 }
 
-func newTap(t *testing.T, n *proc.Node) *tap {
+func newTap(t *testing.T, n *cluster.Node) *tap {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -90,7 +90,7 @@ type idleClient struct {
 // TestHeartbeats checks that an idle connection outlives the idle timeouts of both sides. Each library must send
 // heartbeats by default, and the node must send them when the client asks.
 func TestHeartbeats(t *testing.T) {
-	a, _, _ := cluster(t)
+	a, _, _ := sharedNodes(t)
 	var idle []idleClient // all clients wait concurrently
 	for _, l := range installedLibraries(t) {
 		for _, heartbeat := range []string{"", "heartbeat=2"} {
@@ -112,7 +112,7 @@ func TestHeartbeats(t *testing.T) {
 	}
 	start := time.Now()
 	for _, i := range idle {
-		proc.Eventually(t, timeout, func() bool {
+		cluster.Eventually(t, timeout, func() bool {
 			enough := i.fromClient.Load() >= 2 && (i.heartbeat == "" || i.fromNode.Load() >= 2)
 			return enough && time.Since(start) > idleTimeout+idleTimeout/4
 		}, func() string {

@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/proton"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/proton"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // timeout bounds every wait for an expected event.
@@ -20,8 +20,8 @@ const timeout = 60 * time.Second
 
 // shared is the cluster that the tests share: three nodes, a router, and an edge router attached to it. The idle
 // timeout is short enough to observe heartbeats and long enough for a client that is starved on a busy machine.
-var shared = proc.Shared{Options: proc.Options{
-	Routers: []proc.Router{{Name: "router", To: []string{"a", "b"}}, {Name: "edge", To: []string{"router", "c"}, Edge: true}},
+var shared = cluster.Shared{Options: cluster.Options{
+	Routers: []cluster.Router{{Name: "router", To: []string{"a", "b"}}, {Name: "edge", To: []string{"router", "c"}, Edge: true}},
 	Users:   map[string]string{"alice": "open sesame"},
 	Env:     map[string]string{"POSTHOUSE_AMQP_IDLE_TIMEOUT": idleTimeout.String(), "POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
 }}
@@ -43,16 +43,16 @@ func TestMain(m *testing.M) {
 	shared.Options.Config = rules
 	proton.CPP.Prepare("testdata/peer.cpp")
 	proton.C.Prepare("testdata/peer.c", "testdata/rpc.c")
-	proc.SetParallelism(6)
+	cluster.SetParallelism(6)
 	code := m.Run()
 	shared.End()
 	proton.RemovePrograms()
-	proc.RemoveBinaries()
+	cluster.RemoveBinaries()
 	os.Exit(code)
 }
 
-// cluster marks t as parallel and returns the nodes of the shared cluster, which t must not disturb.
-func cluster(t *testing.T) (a, b, c *proc.Node) {
+// sharedNodes marks t as parallel and returns the nodes of the shared cluster, which t must not disturb.
+func sharedNodes(t *testing.T) (a, b, c *cluster.Node) {
 	t.Helper()
 	t.Parallel()
 	all := shared.For(t)

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // scenarios are what OpenStack relies on. They use only oslo.messaging, so they run against Posthouse and RabbitMQ alike.
@@ -34,7 +34,7 @@ type cloud struct {
 
 func (c cloud) url() string { return c.prefix + c.address + "/" + c.virtualHost }
 
-func (c cloud) through(p *proc.Proxy) cloud {
+func (c cloud) through(p *cluster.Proxy) cloud {
 	c.address = p.Address()
 	return c
 }
@@ -55,7 +55,7 @@ func runScenarios(t *testing.T, env driverEnv, prefix, address string) {
 
 // testScenarios runs the scenarios against Posthouse.
 func testScenarios(t *testing.T, env driverEnv) {
-	c := startOpenStackCluster(t, proc.Options{Nodes: testenv.Size(1, 3)})
+	c := startOpenStackCluster(t, cluster.Options{Nodes: testenv.Size(1, 3)})
 	runScenarios(t, env, "posthouse://", c.Nodes[0].AMQP)
 }
 
@@ -79,7 +79,7 @@ func TestOpenStackOnRabbitMQAndPosthouse(t *testing.T) {
 			}
 		}
 		text, _ := json.Marshal(definitions)
-		rabbit := proc.StartRabbitMQ(t, proc.RabbitMQ{Definitions: string(text)})
+		rabbit := cluster.StartRabbitMQ(t, cluster.RabbitMQ{Definitions: string(text)})
 		runScenarios(t, env, "rabbit://nova:secret@", rabbit.Address)
 	})
 }
@@ -149,7 +149,7 @@ func scenarioKilledServer(t *testing.T, env driverEnv, c cloud) {
 
 // A server that has lost its connection gets what was sent meanwhile, and answers the call that it was running.
 func scenarioDisconnected(t *testing.T, env driverEnv, c cloud) {
-	url, s, proxy := c.url(), env.start(t), proc.NewProxy(t, c.address)
+	url, s, proxy := c.url(), env.start(t), cluster.NewProxy(t, c.address)
 	s.must("serve(%q, 'one')", c.through(proxy).url())
 	running := s.begin("call(%q, 'block', 'running')", url)
 	s.waitLine("ran running")

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -20,8 +20,8 @@ const requestQueue = "openstack.org/om/rpc/queue/_/nova/compute"
 // testUnconfirmedRequests cuts a server off between its acknowledgement and the confirmation. The request must run exactly
 // once, whether or not the cluster has received the acknowledgement.
 func testUnconfirmedRequests(t *testing.T, env driverEnv) {
-	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
-	url, proxy := transportURL(n.AMQP), proc.NewProxy(t, n.AMQP)
+	n := startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0]
+	url, proxy := transportURL(n.AMQP), cluster.NewProxy(t, n.AMQP)
 	s, other := env.start(t), env.start(t)
 	s.must("serve(%q, 'one')", transportURL(proxy.Address()))
 	castAndHoldAcknowledgement := func(value string) {
@@ -58,7 +58,7 @@ func testUnconfirmedRequests(t *testing.T, env driverEnv) {
 // testBusyServer checks that a server without a free worker leaves its backlog in the cluster, where it survives a kill.
 func testBusyServer(t *testing.T, env driverEnv) {
 	const casts, window = 60, 20
-	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
+	n := startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0]
 	url, s, busy := transportURL(n.AMQP), env.start(t), env.start(t)
 	busy.must("serve(%q, 'busy', workers=1)", url)
 	s.must("client(%q).cast({}, 'block', value='first')", url)
@@ -75,12 +75,12 @@ func testBusyServer(t *testing.T, env driverEnv) {
 
 // testAbandonedServers checks that a server which is gone for good leaves nothing behind, and blocks no caller.
 func testAbandonedServers(t *testing.T, env driverEnv) {
-	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
+	n := startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0]
 	url, s, victim := transportURL(n.AMQP), env.start(t), env.start(t)
 	waitFanoutSubscriptions := func(want int) {
 		t.Helper()
 		var all []admin.Subscription
-		proc.Eventually(t, timeout, func() bool {
+		cluster.Eventually(t, timeout, func() bool {
 			all = nil
 			err := n.Get(admin.PathSubscriptions, &all)
 			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return !strings.HasPrefix(s.Name, "fanout@") })
@@ -108,7 +108,7 @@ func testAbandonedServers(t *testing.T, env driverEnv) {
 // node has a quorum.
 func testServersFollowTheQuorum(t *testing.T, env driverEnv) {
 	testenv.SoakOnly(t)
-	c := startOpenStackCluster(t, proc.Options{Proxies: true})
+	c := startOpenStackCluster(t, cluster.Options{Proxies: true})
 	s, stranded := env.start(t), routeTo(t, c, c.Nodes[0])
 	majority, direct := transportURL(c.Nodes[1].AMQP), stranded.url+"?mode=direct"
 	s.must("serve(%q, 'one') or listen(%[1]q, 'default')", stranded.url)
@@ -134,7 +134,7 @@ func testServersFollowTheQuorum(t *testing.T, env driverEnv) {
 // casts and notifications whose handlers take a while, but less than amqp.drain.
 func testPlannedRestart(t *testing.T, env driverEnv) {
 	testenv.SoakOnly(t)
-	c := startOpenStackCluster(t, proc.Options{})
+	c := startOpenStackCluster(t, cluster.Options{})
 	url := transportURL(c.Nodes[0].AMQP, c.Nodes[1].AMQP, c.Nodes[2].AMQP)
 	s := env.start(t)
 	const servers = 3
@@ -180,7 +180,7 @@ func testPlannedRestart(t *testing.T, env driverEnv) {
 // testDrainDuringBacklog stops the node of a listener that has prefetched more than it can handle within amqp.drain.
 func testDrainDuringBacklog(t *testing.T, env driverEnv) {
 	const total = 100 // the default prefetch
-	c := startOpenStackCluster(t, proc.Options{})
+	c := startOpenStackCluster(t, cluster.Options{})
 	stays := transportURL(c.Nodes[1].AMQP)
 	s := env.start(t)
 	s.must("notify(%q, 1, %d)", stays, total)
@@ -201,7 +201,7 @@ func testDrainDuringBacklog(t *testing.T, env driverEnv) {
 
 // testMigration checks that the mode compatible exchanges messages with the default mode, in both directions.
 func testMigration(t *testing.T, env driverEnv) {
-	stored := transportURL(startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0].AMQP)
+	stored := transportURL(startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0].AMQP)
 	compatible, s := stored+"?mode=compatible", env.start(t)
 	s.must("serve(%q, 'stored') or serve(%q, 'compatible')", stored, compatible)
 	s.must("listen(%q, 'default') or listen(%[1]q, 'audit', pool='audit')", compatible)

@@ -16,8 +16,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -81,7 +81,7 @@ func TestOpenStackDriverUnits(t *testing.T) {
 // the notifier waits for the outcome of a notification that is already stored.
 func testNotificationFailover(t *testing.T, env driverEnv) {
 	const before, total = 30, 90
-	c := startOpenStackCluster(t, proc.Options{})
+	c := startOpenStackCluster(t, cluster.Options{})
 	s := env.start(t)
 	s.must("notify(%q, 1, 1)", transportURL(c.Nodes[0].AMQP))
 	c.WaitBalanced(timeout)
@@ -123,7 +123,7 @@ func testNotificationFailover(t *testing.T, env driverEnv) {
 
 // testListeners checks batches, a pool's limits, malformed messages, and listeners that die or stop.
 func testListeners(t *testing.T, env driverEnv) {
-	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
+	n := startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0]
 	url := transportURL(n.AMQP)
 	s, victim := env.start(t), env.start(t)
 
@@ -186,7 +186,7 @@ func testListeners(t *testing.T, env driverEnv) {
 
 // testRPC checks direct calls, casts and fanouts without faults.
 func testRPC(t *testing.T, env driverEnv) {
-	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
+	n := startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0]
 	url := transportURL(n.AMQP)
 	s := env.start(t)
 
@@ -242,8 +242,8 @@ func testRPC(t *testing.T, env driverEnv) {
 
 // testLargeMessageToHungServer checks that a message which cannot be written delays no other, and fails alone.
 func testLargeMessageToHungServer(t *testing.T, env driverEnv) {
-	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
-	url, hung := transportURL(n.AMQP), proc.NewProxy(t, n.AMQP)
+	n := startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0]
+	url, hung := transportURL(n.AMQP), cluster.NewProxy(t, n.AMQP)
 	s := env.start(t)
 	s.must("serve(%q, 'healthy/1')", url)
 	s.must("serve(%q, 'hung')", transportURL(hung.Address()))
@@ -253,7 +253,7 @@ func testLargeMessageToHungServer(t *testing.T, env driverEnv) {
 	hung.Silence(true, true)
 
 	large := s.begin("call(%q, 'echo', 'x' * (12 << 20), server='hung', timeout=5)", url)
-	proc.Eventually(t, timeout, func() bool {
+	cluster.Eventually(t, timeout, func() bool {
 		links, _ := n.API().Links(t.Context(), admin.ListLinksRequest{})
 		return slices.ContainsFunc(links.Links, func(l admin.Link) bool { return strings.HasSuffix(l.Address, "/hung") && l.Session != 0 })
 	}, func() string { return "the large message has no session of its own" })
@@ -267,7 +267,7 @@ func testLargeMessageToHungServer(t *testing.T, env driverEnv) {
 // testRPCFailover checks that a direct call survives the death of the node of both its caller and its server, and that no
 // failure makes a request run twice.
 func testRPCFailover(t *testing.T, env driverEnv) {
-	c := startOpenStackCluster(t, proc.Options{})
+	c := startOpenStackCluster(t, cluster.Options{})
 	leader := c.Leader(0, timeout)
 	servers, caller, caster := routeTo(t, c, leader), routeTo(t, c, leader), routeTo(t, c, leader)
 	s, victim := env.start(t), env.start(t)
@@ -306,7 +306,7 @@ func testRPCFailover(t *testing.T, env driverEnv) {
 // testDriverPartition checks that a notifier and a new listener leave a node that has no quorum, and one that is silent.
 func testDriverPartition(t *testing.T, env driverEnv) {
 	testenv.SoakOnly(t)
-	c := startOpenStackCluster(t, proc.Options{Proxies: true})
+	c := startOpenStackCluster(t, cluster.Options{Proxies: true})
 	s := env.start(t)
 	notifier, listener := routeTo(t, c, c.Nodes[0]), routeTo(t, c, c.Nodes[0])
 	s.must("notify(%q, 1, 1)", notifier.url)
@@ -334,7 +334,7 @@ func testDriverPartition(t *testing.T, env driverEnv) {
 // every cast that returns must run, and no cast may run twice.
 func testDriverRollingRestart(t *testing.T, env driverEnv) {
 	testenv.SoakOnly(t)
-	c := startOpenStackCluster(t, proc.Options{})
+	c := startOpenStackCluster(t, cluster.Options{})
 	url := transportURL(c.Nodes[0].AMQP, c.Nodes[1].AMQP, c.Nodes[2].AMQP)
 	s := env.start(t)
 	s.must("serve(%q, 'one') or serve(%[1]q, 'two') or listen(%[1]q, 'default') or listen(%[1]q, 'audit', pool='audit')", url)
@@ -378,7 +378,7 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := startOpenStackCluster(t, proc.Options{Nodes: 1, CA: ca, AMQPS: true}).Nodes[0]
+	n := startOpenStackCluster(t, cluster.Options{Nodes: 1, CA: ca, AMQPS: true}).Nodes[0]
 	const pattern = "openstack.org/om/*/*/cell1/#"
 	if _, err := n.Command("role", "add", "nova", "--send", pattern, "--receive", pattern, "--create", pattern); err != nil {
 		t.Fatal(err)
@@ -400,7 +400,7 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 	s.output.waitFor(t, "ran fanout", 1)
 
 	// The role also permits the claim to a redelivered request.
-	proxy := proc.NewProxy(t, n.AMQPS)
+	proxy := cluster.NewProxy(t, n.AMQPS)
 	s.must("serve(%q, 'two')", transportURL(login+proxy.Address())+trust)
 	proxy.Silence(true, false)
 	s.must("cast(%q, 'claimed', server='two')", byPassword)
@@ -425,7 +425,7 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 		s.waitLog("Could not send notification", want)
 	}
 
-	down := transportURL(proc.Address(t), proc.Address(t))
+	down := transportURL(cluster.Address(t), cluster.Address(t))
 	s.want(s.eval("cast(%q, 'down', retry=1)", down), "MessageDeliveryFailure", "cannot")
 	s.must("notify(%q, 2, 2, retry=0)", down)
 	s.waitLog("Could not send notification", "Errno 111")
@@ -476,7 +476,7 @@ func openStackGuide(t *testing.T) string {
 
 // testDriverWithoutPolicy checks that notifications are stored without the policy, and that RPC names the remedy.
 func testDriverWithoutPolicy(t *testing.T, env driverEnv) {
-	url := transportURL(proc.Start(t, proc.Options{Nodes: 1}).Nodes[0].AMQP)
+	url := transportURL(cluster.Start(t, cluster.Options{Nodes: 1}).Nodes[0].AMQP)
 	s := env.start(t)
 	s.must("listen(%q, 'audit', pool='audit')", url)
 	s.must("notify(%q, 1, 1)", url)
@@ -490,7 +490,7 @@ func testDriverWithoutPolicy(t *testing.T, env driverEnv) {
 
 // testFormerDriver checks that the amqp:// driver and the posthouse:// driver can serve one cloud.
 func testFormerDriver(t *testing.T, env driverEnv) {
-	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
+	n := startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0]
 	s := env.start(t)
 	for i, host := range []string{"", "cell1"} {
 		urls := []string{"amqp://" + n.AMQP + "/" + host + "?addressing_mode=routable", transportURL(n.AMQP) + host}
@@ -509,10 +509,10 @@ func testFormerDriver(t *testing.T, env driverEnv) {
 }
 
 // startOpenStackCluster starts a cluster with the shipped OpenStack policy.
-func startOpenStackCluster(t *testing.T, o proc.Options) *proc.Cluster {
+func startOpenStackCluster(t *testing.T, o cluster.Options) *cluster.Cluster {
 	t.Helper()
 	o.Config = shared.Options.Config
-	return proc.Start(t, o)
+	return cluster.Start(t, o)
 }
 
 func transportURL(hosts ...string) string { return "posthouse://" + strings.Join(hosts, ",") + "/" }
@@ -520,16 +520,16 @@ func transportURL(hosts ...string) string { return "posthouse://" + strings.Join
 // route is a transport URL that names all nodes through proxies, so that a test decides which node the driver uses.
 type route struct {
 	url    string
-	first  *proc.Proxy
-	others []*proc.Proxy
+	first  *cluster.Proxy
+	others []*cluster.Proxy
 }
 
 // routeTo returns a route on which only first is reachable.
-func routeTo(t *testing.T, c *proc.Cluster, first *proc.Node) *route {
-	r := &route{first: proc.NewProxy(t, first.AMQP)}
+func routeTo(t *testing.T, c *cluster.Cluster, first *cluster.Node) *route {
+	r := &route{first: cluster.NewProxy(t, first.AMQP)}
 	hosts := []string{r.first.Address()}
 	for _, n := range c.Others(first) {
-		p := proc.NewProxy(t, n.AMQP)
+		p := cluster.NewProxy(t, n.AMQP)
 		p.Disconnect()
 		r.others, hosts = append(r.others, p), append(hosts, p.Address())
 	}
@@ -605,7 +605,7 @@ func (s *service) begin(format string, args ...any) (wait func() string) {
 	fmt.Fprintln(s.input, s.next, expression)
 	return func() string {
 		s.t.Helper()
-		proc.Eventually(s.t, timeout, func() bool { return len(s.lines(prefix)) > 0 }, func() string { return "no result: " + expression })
+		cluster.Eventually(s.t, timeout, func() bool { return len(s.lines(prefix)) > 0 }, func() string { return "no result: " + expression })
 		return s.lines(prefix)[0]
 	}
 }
@@ -642,14 +642,14 @@ func (s *service) count(result string) int {
 // waitLine waits until one of the lines has been printed at least once.
 func (s *service) waitLine(lines ...string) {
 	s.t.Helper()
-	proc.Eventually(s.t, timeout, func() bool { return slices.ContainsFunc(lines, func(l string) bool { return s.output.count(l) > 0 }) },
+	cluster.Eventually(s.t, timeout, func() bool { return slices.ContainsFunc(lines, func(l string) bool { return s.output.count(l) > 0 }) },
 		func() string { return fmt.Sprintf("%q was not printed", lines) })
 }
 
 // waitTrue waits until an expression is true.
 func (s *service) waitTrue(expression string) {
 	s.t.Helper()
-	proc.Eventually(s.t, timeout, func() bool { return s.eval("%s", expression) == "True" }, func() string { return "not " + expression })
+	cluster.Eventually(s.t, timeout, func() bool { return s.eval("%s", expression) == "True" }, func() string { return "not " + expression })
 }
 
 // waitProgress waits for n new lines with each of the prefixes.
@@ -657,14 +657,14 @@ func (s *service) waitProgress(n int, prefixes ...string) {
 	s.t.Helper()
 	for _, prefix := range prefixes {
 		want := len(s.lines(prefix)) + n
-		proc.Eventually(s.t, timeout, func() bool { return len(s.lines(prefix)) >= want }, func() string { return "no more: " + prefix })
+		cluster.Eventually(s.t, timeout, func() bool { return len(s.lines(prefix)) >= want }, func() string { return "no more: " + prefix })
 	}
 }
 
 // waitLog waits for a log record that has all parts.
 func (s *service) waitLog(parts ...string) {
 	s.t.Helper()
-	proc.Eventually(s.t, timeout, func() bool {
+	cluster.Eventually(s.t, timeout, func() bool {
 		return slices.ContainsFunc(s.lines("log "), func(l string) bool { return containsAll(l, parts) })
 	}, func() string { return fmt.Sprintf("%q was not logged", parts) })
 }

@@ -13,7 +13,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -25,7 +25,7 @@ var checkOslo = sync.OnceValue(func() error {
 })
 
 // osloURL returns the transport URL for n with the given addressing mode.
-func osloURL(n *proc.Node, addressing string) string {
+func osloURL(n *cluster.Node, addressing string) string {
 	return "amqp://" + n.AMQP + "//?addressing_mode=" + addressing
 }
 
@@ -48,13 +48,13 @@ func TestOsloMessaging(t *testing.T) {
 	}
 	for _, x := range []struct {
 		name, addressing string
-		servers          []*proc.Node
-		client           *proc.Node
+		servers          []*cluster.Node
+		client           *cluster.Node
 	}{
-		{"three nodes", "legacy", []*proc.Node{a, b}, c},
-		{"server at an edge", "routable", []*proc.Node{edge, a}, router},
-		{"client at an edge", "routable", []*proc.Node{router, b}, edge}, // equidistant, or the nearer server gets all calls
-		{"client and server at one edge", "legacy", []*proc.Node{edge, b}, edge},
+		{"three nodes", "legacy", []*cluster.Node{a, b}, c},
+		{"server at an edge", "routable", []*cluster.Node{edge, a}, router},
+		{"client at an edge", "routable", []*cluster.Node{router, b}, edge}, // equidistant, or the nearer server gets all calls
+		{"client and server at one edge", "legacy", []*cluster.Node{edge, b}, edge},
 	} {
 		t.Run(x.addressing+" "+x.name, func(t *testing.T) {
 			runOsloRPC(t, x.addressing, x.servers, x.client, func() {})
@@ -63,7 +63,7 @@ func TestOsloMessaging(t *testing.T) {
 }
 
 // upstreamOf returns the name of the router that edge is attached to.
-func upstreamOf(t *testing.T, edge *proc.Node) string {
+func upstreamOf(t *testing.T, edge *cluster.Node) string {
 	t.Helper()
 	var n admin.Node
 	if err := edge.Get(admin.PathNode, &n); err != nil {
@@ -85,7 +85,7 @@ func TestOsloMessagingLeaderFailure(t *testing.T) {
 
 // runOsloRPC starts the servers, runs a client that calls, casts and notifies, and checks what the servers received. It
 // calls during while the client is running.
-func runOsloRPC(t *testing.T, addressing string, servers []*proc.Node, client *proc.Node, during func()) {
+func runOsloRPC(t *testing.T, addressing string, servers []*cluster.Node, client *cluster.Node, during func()) {
 	const count = 50
 	topic := unique("work")
 	output := &lineCounter{seen: map[string]int{}}
@@ -118,7 +118,7 @@ func TestOsloNotificationsAreQueued(t *testing.T) {
 	const count = 60
 	nodes := shared.For(t)
 	topic := unique("events")
-	notify := func(n *proc.Node, from, last int) {
+	notify := func(n *cluster.Node, from, last int) {
 		t.Helper()
 		startOslo(t, "done\n", "notify", osloURL(n, "routable"), topic, fmt.Sprint(from), fmt.Sprint(last))()
 	}
@@ -211,7 +211,7 @@ func (l *lineCounter) start(t *testing.T, cmd *exec.Cmd) {
 // waitFor waits until line has been printed n times, and fails the test if it has been printed more often.
 func (l *lineCounter) waitFor(t *testing.T, line string, n int) {
 	t.Helper()
-	proc.Eventually(t, timeout, func() bool { return l.count(line) >= n },
+	cluster.Eventually(t, timeout, func() bool { return l.count(line) >= n },
 		func() string { return fmt.Sprintf("%q printed %d times, want %d", line, l.count(line), n) })
 	if got := l.count(line); got > n {
 		t.Errorf("%q printed %d times, want %d", line, got, n)

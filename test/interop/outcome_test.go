@@ -19,7 +19,7 @@ func (p *peer) wantRedelivered(link string, i int, count uint32) {
 
 // TestOutcomes checks the effect of each outcome (section 3.4) on the message and on the header of its next delivery.
 func TestOutcomes(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("outcomes"), unique("outcomes.topic")
 		failed := uint32(1)
@@ -73,7 +73,7 @@ func TestOutcomes(t *testing.T) {
 // TestUndeliverableHere checks that a message marked undeliverable-here is redelivered to the next link but not to the
 // same one.
 func TestUndeliverableHere(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("undeliverable"), unique("undeliverable.topic")
 		p := l.start(t, container)
@@ -107,7 +107,7 @@ func TestUndeliverableHere(t *testing.T) {
 // TestUnsettledRedeliveredAfterDetach checks that unsettled messages, and only those, are redelivered on the next link
 // at any node. They come before newer messages and are marked as redelivered.
 func TestUnsettledRedeliveredAfterDetach(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("unsettled"), unique("unsettled.topic")
 		p := l.start(t, container)

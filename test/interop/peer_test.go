@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/proton"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/proton"
 )
 
 // event is a report from a peer. Peers in other processes print each as a line of JSON.
@@ -164,7 +164,7 @@ func (p *peer) awaitLink(kind, link string) event {
 }
 
 // connect opens a connection named conn to n.
-func (p *peer) connect(conn string, n *proc.Node, args ...string) {
+func (p *peer) connect(conn string, n *cluster.Node, args ...string) {
 	p.t.Helper()
 	p.do("connect", append([]string{"conn=" + conn, "url=amqp://" + n.AMQP}, args...)...)
 	p.awaitConnected(conn)

@@ -13,7 +13,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/posthouse/posthouse/test/proton"
+	"github.com/posthouse/posthouse/test/harness/proton"
 )
 
 // python is Debian's interpreter, the only one that sees python3-qpid-proton.

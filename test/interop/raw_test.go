@@ -10,7 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // rawReceiver accepts every message and passes on its bytes without decoding them.
@@ -22,7 +22,7 @@ type rawReceiver struct {
 }
 
 // receiveRaw connects to n and attaches a rawReceiver.
-func receiveRaw(t *testing.T, n *proc.Node, container, link string, source amqp.Source) *rawReceiver {
+func receiveRaw(t *testing.T, n *cluster.Node, container, link string, source amqp.Source) *rawReceiver {
 	t.Helper()
 	socket, err := net.Dial("tcp", n.AMQP)
 	if err != nil {

@@ -5,16 +5,16 @@ package interop
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // TestRing connects each library to a different router in a ring of four, one of which stores messages. Each must
 // receive the settled and unsettled messages of every other, and request/reply must work across the ring.
 func TestRing(t *testing.T) {
 	t.Parallel()
-	c := proc.Start(t, proc.Options{Nodes: 1,
-		Routers: []proc.Router{{Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}})
-	at := map[string]*proc.Node{"python": c.Named("b"), "c": c.Named("a"), "cpp": c.Named("c"), "go-amqp": c.Named("d")}
+	c := cluster.Start(t, cluster.Options{Nodes: 1,
+		Routers: []cluster.Router{{Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}})
+	at := map[string]*cluster.Node{"python": c.Named("b"), "c": c.Named("a"), "cpp": c.Named("c"), "go-amqp": c.Named("d")}
 	libraries := installedLibraries(t)
 	for _, from := range libraries {
 		t.Run("from "+from.name, func(t *testing.T) {

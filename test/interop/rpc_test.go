@@ -14,8 +14,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/proton"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/proton"
 )
 
 // rpcClient is a program that sends or serves requests. testdata/rpc.py and rpc.c take the same arguments.
@@ -37,11 +37,11 @@ func (p rpcClient) run(t *testing.T, ctx context.Context, args ...string) *exec.
 // TestRequestsAndReplies runs the usual request/reply pattern of Proton and go-amqp across nodes. Each caller has a
 // dynamic reply address, and the server replies to all of them on one anonymous link.
 func TestRequestsAndReplies(t *testing.T) {
-	a, b, c := cluster(t)
+	a, b, c := sharedNodes(t)
 	requestsAndReplies(t, a, a, b, c)
 }
 
-func requestsAndReplies(t *testing.T, at *proc.Node, callers ...*proc.Node) {
+func requestsAndReplies(t *testing.T, at *cluster.Node, callers ...*cluster.Node) {
 	for _, server := range rpcClients {
 		t.Run("server "+server.name, func(t *testing.T) {
 			address := unique("rpc")
@@ -65,7 +65,7 @@ func requestsAndReplies(t *testing.T, at *proc.Node, callers ...*proc.Node) {
 // callsPerClient is the number of requests that each client sends.
 const callsPerClient = 200
 
-func call(t *testing.T, p rpcClient, n *proc.Node, address string) {
+func call(t *testing.T, p rpcClient, n *cluster.Node, address string) {
 	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
 	out, err := p.run(t, ctx, "call", "amqp://"+n.AMQP, address, itoa(callsPerClient)).CombinedOutput()
@@ -75,7 +75,7 @@ func call(t *testing.T, p rpcClient, n *proc.Node, address string) {
 }
 
 // serve starts a server for address and waits until its links are attached.
-func serve(t *testing.T, p rpcClient, n *proc.Node, address string) {
+func serve(t *testing.T, p rpcClient, n *cluster.Node, address string) {
 	t.Helper()
 	cmd := p.run(t, context.Background(), "serve", "amqp://"+n.AMQP, address)
 	var stderr bytes.Buffer
@@ -106,7 +106,7 @@ func serve(t *testing.T, p rpcClient, n *proc.Node, address string) {
 	}
 }
 
-func callWithGo(t *testing.T, n *proc.Node, address string) {
+func callWithGo(t *testing.T, n *cluster.Node, address string) {
 	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
 	conn, err := goamqp.Dial(ctx, "amqp://"+n.AMQP, nil)

@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/proc"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -82,7 +82,7 @@ func (p *program) kill() {
 // TestSnippets runs the programs that `posthouse sub --print` generates. Each must subscribe durably with the requested
 // limits and selector, acknowledge messages, and resume after being killed.
 func TestSnippets(t *testing.T) {
-	a, b, _ := cluster(t)
+	a, b, _ := sharedNodes(t)
 	for _, l := range []struct {
 		language, file string
 		run            func(t *testing.T, path string) []string // returns the command line
@@ -127,7 +127,7 @@ func TestSnippets(t *testing.T) {
 
 // checkResumes checks that an attached program acknowledges the messages it prints, and resumes where it left off when
 // it is killed and restarted.
-func checkResumes(t *testing.T, a, b *proc.Node, program *program, command []string, name, address string, line func(body string) string) {
+func checkResumes(t *testing.T, a, b *cluster.Node, program *program, command []string, name, address string, line func(body string) string) {
 	t.Helper()
 	publish := func(from, last int) {
 		t.Helper()
@@ -159,7 +159,7 @@ func checkResumes(t *testing.T, a, b *proc.Node, program *program, command []str
 func TestPythonReconnects(t *testing.T) {
 	t.Parallel()
 	needPython(t)
-	n := proc.Start(t, proc.Options{Nodes: 1, Env: map[string]string{"POSTHOUSE_AMQP_IDLE_TIMEOUT": "1h"}}).Nodes[0]
+	n := cluster.Start(t, cluster.Options{Nodes: 1, Env: map[string]string{"POSTHOUSE_AMQP_IDLE_TIMEOUT": "1h"}}).Nodes[0]
 	source, err := n.Command("sub", "orders", "--durable", "billing", "--print", "python")
 	if err != nil {
 		t.Fatal(err)
@@ -188,7 +188,7 @@ func TestPythonReconnects(t *testing.T) {
 	if _, err := n.Command("connection", "close", before); err != nil {
 		t.Fatal(err)
 	}
-	proc.Eventually(t, timeout, func() bool { now := connection(); return now != "" && now != before },
+	cluster.Eventually(t, timeout, func() bool { now := connection(); return now != "" && now != before },
 		func() string { return "program did not reconnect" })
 	if _, err := n.Command("pub", "orders", "order 1"); err != nil {
 		t.Fatal(err)
@@ -220,7 +220,7 @@ func TestReadmeGo(t *testing.T) {
 func runReadmeExample(t *testing.T, language, file string, complete func(source string) string,
 	command func(t *testing.T, path string) []string, line func(body string) string) {
 	t.Helper()
-	a, b, _ := cluster(t)
+	a, b, _ := sharedNodes(t)
 	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/docs/clients", language+".md"))
 	if err != nil {
 		t.Fatal(err)
@@ -264,7 +264,7 @@ func buildSnippet(t *testing.T, path string) []string {
 }
 
 // findSubscription returns the subscription with the name given to --durable, or nil.
-func findSubscription(t *testing.T, n *proc.Node, name string) *admin.Subscription {
+func findSubscription(t *testing.T, n *cluster.Node, name string) *admin.Subscription {
 	t.Helper()
 	var all []admin.Subscription
 	if err := n.Get(admin.PathSubscriptions, &all); err != nil {
@@ -282,20 +282,20 @@ func findSubscription(t *testing.T, n *proc.Node, name string) *admin.Subscripti
 	return nil
 }
 
-func waitAttached(t *testing.T, n *proc.Node, name string) admin.Subscription {
+func waitAttached(t *testing.T, n *cluster.Node, name string) admin.Subscription {
 	t.Helper()
 	var s *admin.Subscription
-	proc.Eventually(t, timeout, func() bool {
+	cluster.Eventually(t, timeout, func() bool {
 		s = findSubscription(t, n, name)
 		return s != nil && s.State == "active" && s.AttachedNode != ""
 	}, func() string { return "subscription " + name + " has no attached link" })
 	return *s
 }
 
-func waitAcked(t *testing.T, n *proc.Node, name string, want uint64) {
+func waitAcked(t *testing.T, n *cluster.Node, name string, want uint64) {
 	t.Helper()
 	var s *admin.Subscription
-	proc.Eventually(t, timeout, func() bool {
+	cluster.Eventually(t, timeout, func() bool {
 		s = findSubscription(t, n, name)
 		return s != nil && s.Messages == 0 && s.Acknowledged == want
 	}, func() string {

@@ -12,7 +12,7 @@ import (
 // transaction closes its receiver before it commits.
 func TestTransactions(t *testing.T) {
 	needPython(t)
-	a, b, _ := cluster(t)
+	a, b, _ := sharedNodes(t)
 	from, to := unique("queue.requests"), unique("queue.replies")
 	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()

@@ -47,19 +47,19 @@ var mutants = []mutant{
 	{
 		name: "broker-rejection-drops-a-stored-message", guarantee: "G1",
 		edits: []edit{{"router/internal/bridge/outcome.go", `d.outcome, d.pause = amqp.Modified{DeliveryFailed: true}, true`, ``}},
-		pkg:   "./test/broker", test: "TestG01BrokerRejectionDropsNothing",
+		pkg:   "./test/e2e/broker", test: "TestG01BrokerRejectionDropsNothing",
 		assertion: `messages at the broker`,
 	},
 	{
 		name: "bridge-echoes-a-topic", guarantee: "G5",
 		edits: []edit{{"router/internal/bridge/trace.go", `(has(copied) || has(cameIn))`, `has(copied)`}},
-		pkg:   "./test/broker", test: "TestG05TopicBothWays",
+		pkg:   "./test/e2e/broker", test: "TestG05TopicBothWays",
 		assertion: `messages sent to the broker`,
 	},
 	{
 		name: "routers-get-broker-passwords", guarantee: "G13",
 		edits: []edit{{"router/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
-		pkg:   "./test/broker", test: "TestG13BrokerCredentials",
+		pkg:   "./test/e2e/broker", test: "TestG13BrokerCredentials",
 		assertion: `node relay has the password`,
 	},
 	{
@@ -120,7 +120,7 @@ var mutants = []mutant{
 	{
 		name: "console-form-without-token", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/console/session.go", `[]byte(r.CSRF)) != 1 {`, `[]byte(r.CSRF)) > 1 {`}},
-		pkg:   "./test/auth", test: "TestG13ConsoleActions",
+		pkg:   "./test/e2e/auth", test: "TestG13ConsoleActions",
 		assertion: `want 403 and "nothing was changed"`,
 	},
 	{
@@ -159,7 +159,7 @@ var mutants = []mutant{
 	{
 		name: "own-message-stored-despite-no-local", guarantee: "G6",
 		edits: []edit{{"waypoint/internal/leader/ingest_selector.go", `MatchFrom(p.item.Client, &message)`, `Selects(&message)`}},
-		pkg:   "./test/durable", test: "TestG06NoLocalSubscription",
+		pkg:   "./test/e2e/durable", test: "TestG06NoLocalSubscription",
 		assertion: `resource-limit-exceeded`,
 	},
 	{
@@ -221,8 +221,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "unsettled-deliveries-without-a-bound", guarantee: "G15",
-		edits: []edit{{"waypoint/internal/client/records.go", `short := bytes > a.allowance &&`, `short := false &&`}},
-		pkg:   "./waypoint/internal/client", test: "TestG15UnsettledDeliveriesStopAtTheirUsersMemory",
+		edits: []edit{{"waypoint/internal/storeclient/records.go", `short := bytes > a.allowance &&`, `short := false &&`}},
+		pkg:   "./waypoint/internal/storeclient", test: "TestG15UnsettledDeliveriesStopAtTheirUsersMemory",
 		assertion: `unsettled deliveries, and memory for`,
 	},
 	{
@@ -241,13 +241,13 @@ var mutants = []mutant{
 		name: "pattern-beyond-the-grant", guarantee: "G13",
 		edits: []edit{{"router/internal/edgeserver/conn.go", `case ec.check(auth.Receive, name) != nil:`,
 			`case name[len(name)-1] != '*' && ec.check(auth.Receive, name) != nil:`}},
-		pkg: "./test/auth", test: "TestG13CompromisedEdge",
+		pkg: "./test/e2e/auth", test: "TestG13CompromisedEdge",
 		assertion: `pattern matched an address that is not granted|pattern beyond the router's grant`,
 	},
 	{
 		name: "addresses-forgotten-at-restart", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/client/persist.go", `t.setBase(s.Addresses)`, `t.setBase(nil)`}},
-		pkg:   "./waypoint/internal/client", test: "TestG01RestartWithoutQuorum",
+		edits: []edit{{"waypoint/internal/storeclient/persist.go", `t.setBase(s.Addresses)`, `t.setBase(nil)`}},
+		pkg:   "./waypoint/internal/storeclient", test: "TestG01RestartWithoutQuorum",
 		assertion: `orders: admitted without a quorum`,
 	},
 	{
@@ -342,13 +342,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "lease-ignored", guarantee: "G2",
-		edits: []edit{{"waypoint/internal/client/client.go", `if int64(c.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
-		pkg:   "./waypoint/internal/client", test: "TestG02PublishesWaitAfterSuspension",
+		edits: []edit{{"waypoint/internal/storeclient/client.go", `if int64(c.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
+		pkg:   "./waypoint/internal/storeclient", test: "TestG02PublishesWaitAfterSuspension",
 		assertion: `with an expired lease: got direct`,
 	},
 	{
 		name: "stale-namespace-accepted", guarantee: "G2",
-		edits: []edit{{"waypoint/internal/client/stream.go", `NoLease: e.noLease`, `NoLease: false`}},
+		edits: []edit{{"waypoint/internal/storeclient/stream.go", `NoLease: e.noLease`, `NoLease: false`}},
 		pkg:   "./test/sim", test: "TestG02StaleNamespaceDepthIsRefused",
 		assertion: `by the old depth: got unmatched`,
 	},
@@ -477,8 +477,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "direct-needs-a-quorum", guarantee: "G9",
-		edits: []edit{{"waypoint/internal/client/client.go", `if l.currentMode() != partitioned {`, `if l.currentMode() != leased {`}},
-		pkg:   "./test/failover", test: "TestG09DirectStaysDirect",
+		edits: []edit{{"waypoint/internal/storeclient/client.go", `if l.currentMode() != partitioned {`, `if l.currentMode() != leased {`}},
+		pkg:   "./test/e2e/failover", test: "TestG09DirectStaysDirect",
 		assertion: `\d+ settled messages have arrived, \d+ before`,
 	},
 	{
@@ -527,7 +527,7 @@ var mutants = []mutant{
 		name: "relay-is-not-authorized", guarantee: "G13",
 		edits: []edit{{"router/internal/forward/relay.go", `CheckSend(permissions, address); err != nil`,
 			`CheckSend(permissions, address); false`}},
-		pkg: "./test/auth", test: "TestG13EveryAMQPOperation",
+		pkg: "./test/e2e/auth", test: "TestG13EveryAMQPOperation",
 		assertion: `relay as site-stranger\d+: got <nil>, want amqp:unauthorized-access`,
 	},
 	{
@@ -575,7 +575,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "old-outcomes-survive-a-restore", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/client/send.go", `return s.recovery == id`, `return true`}},
+		edits: []edit{{"waypoint/internal/storeclient/send.go", `return s.recovery == id`, `return true`}},
 		pkg:   "./test/sim", test: "TestG01RouterOutlivesRestore",
 		assertion: `the end of a link`,
 	},
@@ -594,13 +594,13 @@ var mutants = []mutant{
 	{
 		name: "monitors-can-operate", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/httpapi/auth.go", `c.permissions.Level >= level`, `c.permissions.Level+1 >= level`}},
-		pkg:   "./test/auth", test: "TestG13EveryAPIOperation",
+		pkg:   "./test/e2e/auth", test: "TestG13EveryAPIOperation",
 		assertion: `DELETE /v1/subscriptions/\{name\} as a monitor: status 404`,
 	},
 	{
 		name: "routers-are-administrators", guarantee: "G13",
 		edits: []edit{{"waypoint/grants.go", `ok && query.Op == QueryPing`, `!ok || query.Op == QueryPing`}},
-		pkg:   "./test/auth", test: "TestG13CompromisedEdge",
+		pkg:   "./test/e2e/auth", test: "TestG13CompromisedEdge",
 		assertion: `delete a subscription: got <nil>, want a denial`,
 	},
 	{
@@ -624,7 +624,7 @@ var mutants = []mutant{
 	{
 		name: "removed-member-poses-as-another", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/node/tls.go", `if slices.Contains(names, name) {`, `if slices.Contains(names, name) || true {`}},
-		pkg:   "./test/auth", test: "TestG13TrustFollowsTheMemberList",
+		pkg:   "./test/e2e/auth", test: "TestG13TrustFollowsTheMemberList",
 		assertion: `Raft port, a as c`,
 	},
 	{
@@ -648,7 +648,7 @@ var mutants = []mutant{
 	{
 		name: "any-router-can-lead-meta", guarantee: "G13",
 		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
-		pkg:   "./test/auth", test: "TestG13CompromisedRouter",
+		pkg:   "./test/e2e/auth", test: "TestG13CompromisedRouter",
 		assertion: `no response from the leader: \$waypoint/meta`,
 	},
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/test/check"
+	"github.com/posthouse/posthouse/test/harness/ledger"
 )
 
 func after() <-chan time.Time { return time.After(5 * time.Millisecond) }
@@ -141,7 +141,7 @@ func (c *Cluster) equal(group uint32, dump func(n *Node) string) {
 }
 
 // dump returns a hash of a replica's state. If record is not nil, it records the applied commands in log order.
-func (c *Cluster) dump(n *Node, group uint32, record *check.Subscriber) string {
+func (c *Cluster) dump(n *Node, group uint32, record *ledger.Subscriber) string {
 	c.T.Helper()
 	state, err := n.Store().State(group)
 	if err != nil {
@@ -156,7 +156,7 @@ func (c *Cluster) dump(n *Node, group uint32, record *check.Subscriber) string {
 		keys++
 		if record != nil && key[0] == 'e' {
 			id, _, _ := bytes.Cut(value[16:], []byte{0})
-			record.Received(check.Delivery{ID: string(id)})
+			record.Received(ledger.Delivery{ID: string(id)})
 		}
 		return true
 	})

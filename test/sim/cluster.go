@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/raft/rafttest"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/test/check"
+	"github.com/posthouse/posthouse/test/harness/ledger"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/rpctest"
 )
@@ -46,7 +46,7 @@ type Cluster struct {
 	Net   *rafttest.Network
 	Peers *rpctest.Fabric // the network between waypoints
 	// Ledger records the loads' outcomes and the replicas' contents.
-	Ledger *check.Ledger
+	Ledger *ledger.Ledger
 	opts   Options
 
 	mu     sync.Mutex
@@ -86,7 +86,7 @@ func New(t testing.TB, o Options) *Cluster {
 	if o.Think == 0 {
 		o.Think = 10 * time.Millisecond
 	}
-	c := &Cluster{T: t, Net: rafttest.NewNetwork(), Peers: rpctest.NewFabric(), Ledger: check.New(), opts: o, nodes: map[string]*Node{}}
+	c := &Cluster{T: t, Net: rafttest.NewNetwork(), Peers: rpctest.NewFabric(), Ledger: ledger.New(), opts: o, nodes: map[string]*Node{}}
 	for _, name := range o.Nodes {
 		c.nodes[name] = &Node{Name: name, FS: storagetest.New(), Clock: &rafttest.Clock{}, died: make(chan struct{})}
 	}

@@ -14,7 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // relayCluster commits the numbers 1, 2, 3, ... to its three groups in turn, each only after the one before. So at any

@@ -13,7 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // The watchdog disconnects a leader whose disk hangs, and the others elect a new one (hashicorp/raft#503).

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/test/check"
+	"github.com/posthouse/posthouse/test/harness/ledger"
 )
 
 // Load proposes one command at a time to a group's current leader, and records the outcomes in the ledger.
@@ -17,7 +17,7 @@ type Load struct {
 	group  uint32
 	name   string
 	size   int
-	record *check.Publisher
+	record *ledger.Publisher
 	stop   chan struct{}
 	once   sync.Once
 	done   chan struct{}
@@ -96,9 +96,9 @@ func (l *Load) propose(node *Node, g *raft.Group) {
 	}
 	l.record.Settle(n, outcome)
 	switch outcome {
-	case check.Accepted:
+	case ledger.Accepted:
 		l.acked.Add(1)
-	case check.Unknown:
+	case ledger.Unknown:
 		l.unknown.Add(1)
 	}
 }
@@ -111,14 +111,14 @@ func command(id string, size int) []byte {
 }
 
 // outcomeOf maps the result of a proposal to its outcome. It returns false for an error that Propose does not document.
-func outcomeOf(err error) (check.Outcome, bool) {
+func outcomeOf(err error) (ledger.Outcome, bool) {
 	switch {
 	case err == nil:
-		return check.Accepted, true
+		return ledger.Accepted, true
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrOverloaded), errors.Is(err, raft.ErrVoid):
-		return check.Refused, true
+		return ledger.Refused, true
 	}
-	return check.Unknown, errors.Is(err, raft.ErrUnknown)
+	return ledger.Unknown, errors.Is(err, raft.ErrUnknown)
 }
 
 // Acked returns the number of accepted commands.

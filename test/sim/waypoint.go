@@ -17,7 +17,7 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/test/check"
+	"github.com/posthouse/posthouse/test/harness/ledger"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -77,7 +77,7 @@ func (c *Cluster) StartPublisher(node, topic string) *PublisherLoad {
 func (p *PublisherLoad) run() {
 	defer close(p.done)
 	var at *waypoint.Waypoint
-	var record *check.Publisher
+	var record *ledger.Publisher
 	for run := 0; wait(p.stop, p.c.opts.Think); {
 		w := p.c.Node(p.node).Waypoint()
 		if w == nil || w.Store().Admit(p.topic).Kind != store.Durable {
@@ -111,19 +111,19 @@ func (p *PublisherLoad) Stop() {
 
 type receipt struct {
 	load   *PublisherLoad
-	record *check.Publisher
+	record *ledger.Publisher
 	n      int
 }
 
 func (r *receipt) Done(a store.Result) {
 	switch a.Kind {
 	case store.Committed:
-		r.record.Settle(r.n, check.Accepted)
+		r.record.Settle(r.n, ledger.Accepted)
 		r.load.accepted.Add(1)
 	case store.Rejected:
-		r.record.Settle(r.n, check.Refused)
+		r.record.Settle(r.n, ledger.Refused)
 	case store.Unknown:
-		r.record.Settle(r.n, check.Unknown)
+		r.record.Settle(r.n, ledger.Unknown)
 	default:
 		r.load.c.T.Errorf("%s to %s: message %d: got %v, although there is a subscription", r.load.node, r.load.topic, r.n, a.Kind)
 	}
@@ -136,7 +136,7 @@ type SubscriberLoad struct {
 	name    string
 	topic   string
 	rng     *rand.Rand
-	record  *check.Subscriber
+	record  *ledger.Subscriber
 	created chan struct{} // closed when the subscription exists
 	stop    chan struct{}
 	once    sync.Once
@@ -215,7 +215,7 @@ func (l *link) Deliver(d store.Delivery) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	id, _, _ := bytes.Cut(d.Payload, []byte{0})
-	l.load.record.Received(check.Delivery{ID: string(id), Count: d.DeliveryCount, Redelivered: d.Redelivered, Link: l.number})
+	l.load.record.Received(ledger.Delivery{ID: string(id), Count: d.DeliveryCount, Redelivered: d.Redelivered, Link: l.number})
 	l.got++
 	l.ids[d.Handle] = string(id)
 	d.Buffer.Release()

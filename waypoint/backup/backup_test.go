@@ -14,7 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 var testHeader = Header{Cluster: "c", Node: "n", Shards: 2, FeatureLevel: 1}

@@ -9,7 +9,7 @@ import (
 	"unicode"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestDecode(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestLostReplyIsForgottenUnderTraffic(t *testing.T) {

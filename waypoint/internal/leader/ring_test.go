@@ -3,7 +3,7 @@ package leader
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestRingAgainstSlice(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

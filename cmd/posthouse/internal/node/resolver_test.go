@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestG08DialsOutlastTheNameServer(t *testing.T) {

@@ -7,7 +7,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/txnclient"
+	"github.com/posthouse/posthouse/test/harness/txnclient"
 )
 
 // A transaction stores its large messages intact and in order, in several shards, and direct subscribers get them too.

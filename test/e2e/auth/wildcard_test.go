@@ -1,0 +1,48 @@
+package auth
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func TestG13PatternNeedsPermissionOnAllItsMatches(t *testing.T) {
+	atEachKindOfNode(t, func(t *testing.T, c *cluster.Cluster, n *cluster.Node) {
+		ctx, root := deadline(t), unique("site/tree")
+		user := addUser(t, c, "site-user", everything(root+"/*/#", "elsewhere/#"))
+		conn := connect(t, n, user)
+		for _, pattern := range []string{"#", "site/*/x", root + "/#"} {
+			err := errorOf(conn.receiver(pattern, nil))
+			if !unauthorized(err) || !strings.Contains(err.Error(), "every address that the pattern can match") {
+				t.Errorf("%s: got %v, want amqp:unauthorized-access with the reason", pattern, err)
+			}
+		}
+		if n.Name != "b" {
+			err := errorOf(conn.receiver("elsewhere/*", nil))
+			if !unauthorized(err) || !strings.Contains(err.Error(), "not granted every address") {
+				t.Errorf("a pattern outside the router's grant: got %v, want amqp:unauthorized-access with the reason", err)
+			}
+		}
+
+		keeps, loses := must(conn.receiver(root+"/eu/*", nil))(t), must(conn.receiver(root+"/*/orders", nil))(t)
+		only := &[]string{root + "/eu/#"}
+		must(c.Nodes[2].API().UpdateRole(ctx, admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: user}, Receive: only}))(t)
+		wantUnauthorized(t, "a pattern that is no longer covered", errorOf(loses.Receive(ctx, nil)))
+		publisher := connect(t, c.Nodes[2], "bob")
+		awaitReceivers(t, c.Nodes[2], root+"/eu/orders")
+		must(0, publisher.send(root+"/eu/orders", text("hello")))(t)
+		receive(t, keeps)
+	})
+}
+
+// awaitReceivers waits until a node knows of a receiver of an address.
+func awaitReceivers(t *testing.T, n *cluster.Node, address string) {
+	t.Helper()
+	cluster.Eventually(t, actor.Timeout, func() bool {
+		paths, _ := n.API().Paths(deadline(t), admin.PathsRequest{Address: address})
+		return len(paths.To) > 0
+	}, func() string { return "the interest in " + address + " has not arrived" })
+}

@@ -1,0 +1,23 @@
+// The tests of the web console in Chromium. They have their own module so that they add nothing to Posthouse's dependencies.
+module github.com/posthouse/posthouse/test/e2e/console
+
+go 1.26.0
+
+replace github.com/posthouse/posthouse => ../../..
+
+require (
+	github.com/Azure/go-amqp v1.7.0
+	github.com/go-rod/rod v0.116.2
+	github.com/posthouse/posthouse v0.0.0
+	golang.org/x/sync v0.24.0
+)
+
+require (
+	github.com/ysmood/fetchup v0.2.3 // indirect
+	github.com/ysmood/goob v0.4.0 // indirect
+	github.com/ysmood/got v0.40.0 // indirect
+	github.com/ysmood/gson v0.7.3 // indirect
+	github.com/ysmood/leakless v0.9.0 // indirect
+	golang.org/x/sys v0.49.0 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
+)

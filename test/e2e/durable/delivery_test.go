@@ -1,0 +1,95 @@
+package durable
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+// attachLimited connects and attaches to a named subscription with max-deliveries 2, as Qpid JMS would.
+func attachLimited(t *testing.T, n *cluster.Node, name, address string, maxSize uint64) *raw {
+	t.Helper()
+	c := dialRaw(t, n, name)
+	c.attach(amqp.Attach{
+		Name: name, Target: &amqp.Target{}, MaxMessageSize: maxSize,
+		Source:     &amqp.Source{Address: address, ExpiryPolicy: amqp.ExpireNever, DefaultOutcome: amqp.Modified{DeliveryFailed: true}},
+		Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name, amqpclient.PropMaxDeliveries: uint32(2)},
+	}, 10)
+	c.wantAttached()
+	return c
+}
+
+func TestG06OnlyTheMessageThatCrashesItsConsumerIsDropped(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
+	for i := range 2 {
+		c := attachLimited(t, nodes[i], name, orders, 0)
+		if i == 0 {
+			s.Publish("shop", nodes[2], orders, actor.Load{Count: 3}).Wait()
+		}
+		c.take("shop/0", "shop/1", "shop/2")
+		c.socket.Close()
+		s.Eventually(func() bool { return s.MustShow(nodes[2], name).InFlight == 0 }, func() string { return "deliveries are still in flight" })
+	}
+	for _, m := range attachLimited(t, nodes[2], name, orders, 0).take("shop/1", "shop/2") {
+		if m.Header.DeliveryCount != 2 {
+			t.Errorf("%v has delivery-count %d, want 2", m.Properties.MessageID, m.Header.DeliveryCount)
+		}
+	}
+	wantCounts(t, s.MustShow(nodes[0], name), 3, 0, 1, 2, map[string]uint64{"max-deliveries": 1})
+}
+
+func TestG01OversizedMessageStaysStored(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
+	c := attachLimited(t, nodes[0], name, orders, 1000)
+	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1, Size: 2000}).Wait()
+	if d := within(t, c.detached, "detach"); d.Err == nil || d.Err.Condition != amqp.ErrCondMessageSizeExceeded {
+		t.Fatalf("the link ends with %v", d.Err)
+	}
+	var output string
+	s.Eventually(func() bool {
+		output, _ = nodes[2].Command("subscription", "why", name)
+		return strings.Contains(output, "max-message-size is 1000")
+	}, func() string { return "subscription why printed " + output })
+	if m := attachLimited(t, nodes[1], name, orders, 0).take("shop/0")[0]; m.Header.DeliveryCount != 0 {
+		t.Errorf("delivery-count %d, want 0", m.Header.DeliveryCount)
+	}
+}
+
+// Restarts and deaths of nodes raise the delivery-count every time, and never count toward max-deliveries.
+func TestG04NodeFailuresRaiseDeliveryCount(t *testing.T) {
+	testenv.SoakOnly(t)
+	s := beginIsolated(t)
+	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
+	c := attachLimited(t, nodes[0], name, orders, 0)
+	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1}).Wait()
+	count := c.take("shop/0")[0].Header.DeliveryCount
+	terminate := func(n *cluster.Node) {
+		if err := n.Terminate(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	kill, killAll := (*cluster.Node).Kill, func(*cluster.Node) { s.Cluster.KillAll() }
+	for i, stop := range []func(*cluster.Node){terminate, terminate, terminate, kill, kill, kill, killAll, killAll} {
+		stop(nodes[i%3])
+		for _, n := range nodes {
+			if !n.Running() {
+				n.Start()
+			}
+		}
+		s.Cluster.WaitReady(actor.Timeout)
+		h := attachLimited(t, nodes[(i+1)%3], name, orders, 0).take("shop/0")[0].Header
+		if h.FirstAcquirer || h.DeliveryCount <= count {
+			t.Fatalf("after stop %d the header is %+v, want a delivery-count above %d", i+1, *h, count)
+		}
+		count = h.DeliveryCount
+	}
+}

@@ -1,0 +1,305 @@
+package durable
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Qpid JMS leaves a durable subscription with a non-closing detach, and unsubscribes by attaching with a null source
+// and closing. Each step may go to a different node.
+func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes := s.Cluster.Nodes
+	orders, container := s.Name("orders"), s.Name("client")
+	name := container + "/billing"
+
+	c := dialRaw(t, nodes[0], container)
+	c.lookup("billing")
+	c.wantRefused(amqp.ErrCondNotFound)
+	l := c.durable("billing", orders, 10, func(src *amqp.Source) {
+		src.DistributionMode = "copy"
+		src.DefaultOutcome = amqp.Modified{DeliveryFailed: true}
+		src.Outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
+		src.Capabilities = []amqp.Symbol{"topic"}
+	})
+	response := c.wantAttached()
+	wantSource(t, response.Source, orders)
+	if response.Source.DistributionMode != "copy" {
+		t.Errorf("distribution-mode %q", response.Source.DistributionMode)
+	}
+
+	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
+	messages := c.take("shop/0", "shop/1", "shop/2", "shop/3", "shop/4")
+	for _, m := range messages[:3] {
+		l.Settle(m.ref, amqp.Accepted{}, nil)
+	}
+	c.detach(l, false, nil)
+	wantCounts(t, s.MustShow(nodes[2], name), 5, 3, 0, 2, nil) // the detach response follows the commit of earlier outcomes
+
+	s.Step("reattach at another node, and get the unsettled messages with delivery-count 1")
+	c = dialRaw(t, nodes[2], container)
+	l = c.durable("billing", orders, 10, nil)
+	c.wantAttached()
+	for _, m := range c.take("shop/3", "shop/4") {
+		if m.Header.FirstAcquirer || m.Header.DeliveryCount != 1 {
+			t.Errorf("%v was redelivered with %+v", m.Properties.MessageID, *m.Header)
+		}
+	}
+	c.detach(l, false, nil)
+
+	s.Step("look it up at a third node, and remove it")
+	c = dialRaw(t, nodes[1], container)
+	l = c.lookup("billing")
+	wantSource(t, c.wantAttached().Source, orders)
+	c.detach(l, true, nil)
+	wantGone(s, name)
+	c.lookup("billing")
+	c.wantRefused(amqp.ErrCondNotFound)
+}
+
+// A lookup followed by a non-closing detach removes nothing.
+func TestLookupDoesNotRemove(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), model.Limits{}).Name
+	c := dialRaw(t, s.Cluster.Nodes[1], s.Name("client"))
+	l := c.attach(amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name}}, 0)
+	c.wantAttached()
+	c.detach(l, false, nil)
+	s.MustShow(s.Cluster.Nodes[2], name)
+}
+
+// A closing detach removes the subscription, unless it carries an error or the link has on-close=keep.
+func TestLinkEndAndSubscriptionLifetime(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes := s.Cluster.Nodes
+	for _, test := range []struct {
+		name  string
+		keeps bool
+		end   func(*raw, *endpoint.Receiver)
+		on    string
+	}{
+		{"detach", true, func(c *raw, l *endpoint.Receiver) { c.detach(l, false, nil) }, ""},
+		{"close", false, func(c *raw, l *endpoint.Receiver) { c.detach(l, true, nil) }, ""},
+		{"close with an error", true, func(c *raw, l *endpoint.Receiver) { c.detach(l, true, amqp.Errorf(amqp.ErrCondInternalError, "crash")) }, ""},
+		{"close, on-close=keep", true, func(c *raw, l *endpoint.Receiver) { c.detach(l, true, nil) }, "keep"},
+		{"close, on-close=remove", false, func(c *raw, l *endpoint.Receiver) { c.detach(l, true, nil) }, "remove"},
+		{"end of the session", true, func(c *raw, l *endpoint.Receiver) { c.session.End(nil); within(t, c.detached, "end") }, ""},
+		{"close of the connection", true, func(c *raw, l *endpoint.Receiver) { c.conn.Close(nil); within(t, c.detached, "close") }, ""},
+		{"loss of the connection", true, func(c *raw, l *endpoint.Receiver) { c.conn.Abort(); within(t, c.detached, "loss") }, ""},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			orders, container := s.Name("orders"), s.Name("client "+test.name)
+			c := dialRaw(t, nodes[0], container)
+			a := amqp.Attach{Name: "billing", Source: &amqp.Source{Address: orders, Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{}}
+			if test.on != "" {
+				a.Properties = map[amqp.Symbol]any{amqpclient.PropOnClose: test.on}
+			}
+			l := c.attach(a, 10)
+			c.wantAttached()
+			test.end(c, l)
+			if !test.keeps {
+				wantGone(s, container+"/billing")
+				return
+			}
+			// The subscription still stores new messages.
+			before := s.MustShow(nodes[1], container+"/billing").Enqueued
+			s.Publish("after "+test.name, nodes[1], orders, actor.Load{Count: 3}).Wait()
+			if show := s.MustShow(nodes[2], container+"/billing"); show.Enqueued != before+3 {
+				t.Errorf("%d messages enqueued, want %d", show.Enqueued, before+3)
+			}
+		})
+	}
+}
+
+// With go-amqp's defaults, only the link property names the subscription. Closing the connection keeps the subscription
+// and its backlog, whether an operator or such a link created it.
+func TestSubscriptionByLinkProperty(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes := s.Cluster.Nodes
+	orders := s.Name("orders")
+	created := s.Create(nodes[0], s.Name("billing"), orders, model.Limits{}).Name
+	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
+	for i, name := range []string{created, s.Name("new"), created} {
+		ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
+		defer cancel()
+		conn, err := actor.Dial(nodes[i], "", actor.User{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		session, err := conn.NewSession(ctx, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		r, err := session.NewReceiver(ctx, orders, &goamqp.ReceiverOptions{Credit: -1, Properties: map[string]any{amqpclient.PropSubscription: name}})
+		if err != nil {
+			t.Fatalf("attach to %s: %v", name, err)
+		}
+		if name == created {
+			if err := r.IssueCredit(1); err != nil {
+				t.Fatal(err)
+			}
+			m, err := r.Receive(ctx, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := r.AcceptMessage(ctx, m); err != nil {
+				t.Fatal(err)
+			}
+			s.Eventually(func() bool { return s.MustShow(nodes[2], name).Acknowledged == uint64(1+i/2) }, func() string { return "the message is not acknowledged" })
+		}
+		if err := conn.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.Publish("late", nodes[1], orders, actor.Load{Count: 1}).Wait()
+
+	s.Step("wait for a subscription that was detached later to expire")
+	c := dialRaw(t, nodes[0], s.Name("client"))
+	l := c.durable("other", orders, 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = amqp.ExpireLinkDetach, 1 })
+	c.wantAttached()
+	c.detach(l, false, nil)
+	wantGone(s, s.Name("client")+"/other")
+	wantCounts(t, s.MustShow(nodes[2], created), 6, 2, 0, 4, nil)
+	wantCounts(t, s.MustShow(nodes[2], s.Name("new")), 1, 0, 0, 1, nil)
+}
+
+// A subscription expires when its timeout has passed after the event that its expiry policy names, and not after an
+// earlier event.
+func TestExpiry(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes := s.Cluster.Nodes
+	container := s.Name("client")
+	c := dialRaw(t, nodes[0], container)
+	policies := []amqp.ExpiryPolicy{amqp.ExpireConnectionClose, amqp.ExpireSessionEnd, amqp.ExpireLinkDetach}
+	var links []*endpoint.Receiver
+	for _, policy := range policies {
+		links = append(links, c.durable(string(policy), s.Name("orders"), 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = policy, 1 }))
+		if src := c.wantAttached().Source; src.ExpiryPolicy != policy || src.Timeout != 1 {
+			t.Errorf("attached with %+v", src)
+		}
+	}
+	name := func(policy amqp.ExpiryPolicy) string { return container + "/" + string(policy) }
+	// A timer that started too early would have fired by now.
+	wantLeft := func(policies ...amqp.ExpiryPolicy) {
+		t.Helper()
+		for _, policy := range policies {
+			if _, err := s.Show(nodes[1], name(policy)); err != nil {
+				t.Errorf("%s: %v", policy, err)
+			}
+		}
+	}
+	for _, l := range links {
+		c.detach(l, false, nil)
+	}
+	wantGone(s, name(amqp.ExpireLinkDetach))
+	wantLeft(amqp.ExpireConnectionClose, amqp.ExpireSessionEnd)
+	s.Step("the session ends")
+	c.session.End(nil)
+	wantGone(s, name(amqp.ExpireSessionEnd))
+	wantLeft(amqp.ExpireConnectionClose)
+	s.Step("the connection is closed")
+	c.conn.Close(nil)
+	wantGone(s, name(amqp.ExpireConnectionClose))
+}
+
+// A subscription that expires with its connection outlives one that expires with its session.
+func TestExpiryFollowsItsOwnEvent(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes := s.Cluster.Nodes
+	container, orders := s.Name("client"), s.Name("orders")
+	c := dialRaw(t, nodes[0], container)
+	for name, policy := range map[string]amqp.ExpiryPolicy{"stays": amqp.ExpireConnectionClose, "goes": amqp.ExpireSessionEnd} {
+		c.durable(name, orders, 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = policy, 1 })
+		c.wantAttached()
+	}
+	c.session.End(nil)
+	within(t, c.detached, "end")
+	within(t, c.detached, "end")
+	wantGone(s, container+"/goes")
+	s.MustShow(nodes[1], container+"/stays")
+	c.conn.Close(nil)
+	wantGone(s, container+"/stays")
+}
+
+// A second link at any node steals the subscription. It first gets the old link's unsettled messages, in order and
+// flagged as redelivered.
+func TestLinkStealing(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes := s.Cluster.Nodes
+	orders := s.Name("orders")
+	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, Hold: 50, Credit: 100})
+	sub.Record.MayRepeat()
+	pub := s.Publish("shop", nodes[1], orders, actor.Load{Window: 100, Every: 200 * time.Microsecond})
+	for i := range 6 {
+		sub.More(100)
+		s.Step("steal the link from node %s", nodes[(i+1)%3].Name)
+		sub.Attach(nodes[(i+1)%3])
+	}
+	sub.More(100)
+	pub.Stop()
+	sub.CatchUp()
+	s.End()
+}
+
+func wantAttachError(t *testing.T, n *cluster.Node, u actor.User, name, address string, condition goamqp.ErrCond) {
+	t.Helper()
+	conn, err := actor.Dial(n, "", u)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), actor.Timeout)
+	defer cancel()
+	_, err = amqpclient.Subscribe(ctx, conn, amqpclient.Subscription{Address: address, Durable: name})
+	var e *goamqp.Error
+	var l *goamqp.LinkError
+	if errors.As(err, &l) {
+		e = l.RemoteErr
+	} else {
+		errors.As(err, &e)
+	}
+	if e == nil || e.Condition != condition {
+		t.Errorf("user %q attaches: %v, want %s", u.Name, err, condition)
+	}
+}
+
+func wantSource(t *testing.T, src *amqp.Source, address string) {
+	t.Helper()
+	if src == nil || src.Address != address || src.Durable != amqp.DurabilityUnsettledState || src.ExpiryPolicy != amqp.ExpireNever {
+		t.Errorf("attached with source %+v", src)
+	}
+}
+
+// wantGone waits until every running node reports that the subscription does not exist.
+func wantGone(s *actor.Scenario, name string) {
+	s.T.Helper()
+	for _, n := range s.Cluster.Nodes {
+		if !n.Running() {
+			continue
+		}
+		s.Eventually(func() bool {
+			_, err := s.Show(n, name)
+			var e *admin.Error
+			return errors.As(err, &e) && e.Condition == string(goamqp.ErrCondNotFound)
+		}, func() string { return "subscription " + name + " still exists" })
+	}
+}

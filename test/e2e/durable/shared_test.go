@@ -1,0 +1,326 @@
+package durable
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// jmsShared returns the attach of a shared consumer of Qpid JMS. A global one has no client ID.
+func jmsShared(link, address string, durable, global bool) amqp.Attach {
+	source := &amqp.Source{
+		Address: address, ExpiryPolicy: amqp.ExpireLinkDetach, Capabilities: []amqp.Symbol{"topic", "shared"},
+		DefaultOutcome: amqp.Modified{DeliveryFailed: true},
+		Outcomes:       []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified},
+	}
+	if durable {
+		source.Durable, source.ExpiryPolicy, source.DistributionMode = amqp.DurabilityUnsettledState, amqp.ExpireNever, "copy"
+	}
+	if global {
+		source.Capabilities = append(source.Capabilities, "global")
+	}
+	return amqp.Attach{Name: link, Source: source, Target: &amqp.Target{}, DesiredCapabilities: []amqp.Symbol{"SHARED-SUBS"}}
+}
+
+// lookupGlobal sends the attach with which Qpid JMS unsubscribes if it has no client ID.
+func (r *raw) lookupGlobal(name string) *endpoint.Receiver {
+	r.t.Helper()
+	return r.attach(amqp.Attach{Name: name + "|global", Target: &amqp.Target{}, DesiredCapabilities: []amqp.Symbol{"shared", "global"}}, 0)
+}
+
+// sharedByProperty attaches to a shared subscription as a client does that is not JMS.
+func (r *raw) sharedByProperty(name, address string, credit uint32, more map[amqp.Symbol]any) (*endpoint.Receiver, *amqp.Attach) {
+	r.t.Helper()
+	properties := map[amqp.Symbol]any{amqpclient.PropSubscription: name, amqpclient.PropShared: true}
+	for key, value := range more {
+		properties[key] = value
+	}
+	l := r.attach(amqp.Attach{Name: name, Source: &amqp.Source{Address: address}, Target: &amqp.Target{}, Properties: properties}, credit)
+	return l, r.wantAttached()
+}
+
+func wantSubscription(s *actor.Scenario, n *cluster.Node, name string, ok func(admin.Subscription) bool) {
+	s.T.Helper()
+	var got admin.Subscription
+	s.Eventually(func() bool {
+		var err error
+		got, err = s.Show(n, name)
+		return err == nil && ok(got)
+	}, func() string { return fmt.Sprintf("unexpected subscription %+v", got) })
+}
+
+func TestSharedDurableAsJMSDoes(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	testSharedDurable(t, s, s.Cluster.Nodes[0], s.Cluster.Nodes[1])
+}
+
+func testSharedDurable(t *testing.T, s *actor.Scenario, nodeA, nodeB *cluster.Node) {
+	member := s.Cluster.Nodes[2]
+	orders, name := s.Name("orders"), s.Name("workers")
+	a, b := dialRaw(t, nodeA, s.Name("a")), dialRaw(t, nodeB, s.Name("b"))
+	first := a.attach(jmsShared(name+"|global", orders, true, true), 1)
+	response := a.wantAttached()
+	wantSource(t, response.Source, orders)
+	if got := fmt.Sprint(response.Source.Capabilities, response.OfferedCapabilities); got != "[topic shared global] [SHARED-SUBS]" {
+		t.Errorf("got capabilities %s", got)
+	}
+	second := b.attach(jmsShared(name+"|global2", orders, true, true), 1)
+	b.wantAttached()
+	s.Publish("shop", member, orders, actor.Load{Count: 3}).Wait()
+	fromA, fromB := within(t, a.messages, "message"), within(t, b.messages, "message")
+	if fromA.Properties.MessageID == fromB.Properties.MessageID {
+		t.Fatalf("both consumers got %v", fromA.Properties.MessageID)
+	}
+	if got := s.MustShow(member, name); !got.Shared || got.Consumers != 2 || got.InFlight != 2 {
+		t.Errorf("unexpected subscription %+v", got)
+	}
+
+	s.Step("while it is in use, nothing removes, replaces or takes over the subscription")
+	c := dialRaw(t, nodeA, s.Name("c"))
+	c.lookupGlobal(name)
+	c.wantRefused(amqp.ErrCondResourceLocked)
+	c.attach(jmsShared(name+"|global", s.Name("other"), true, true), 0)
+	c.wantRefused(amqp.ErrCondPreconditionFailed)
+	c.named(name, orders, 0)
+	c.wantRefused(amqp.ErrCondPreconditionFailed)
+	first.Settle(fromA.ref, amqp.Accepted{}, nil)
+	a.detach(first, true, nil)
+	second.Settle(fromB.ref, amqp.Accepted{}, nil)
+	b.detach(second, false, nil)
+	wantCounts(t, s.MustShow(member, name), 3, 2, 0, 1, nil)
+
+	s.Step("once it is unused, another address replaces it, and a lookup removes it")
+	l := c.attach(jmsShared(name+"|global", s.Name("other"), true, true), 0)
+	wantSource(t, c.wantAttached().Source, s.Name("other"))
+	c.detach(l, false, nil)
+	l = c.lookupGlobal(name)
+	c.wantAttached()
+	c.detach(l, true, nil)
+	wantGone(s, name)
+}
+
+// With a client ID, the subscription belongs to the container. A volatile one has a name of its own, and is gone when the
+// detach of its last link is answered.
+func TestSharedVolatileAsJMSDoes(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	testSharedVolatile(t, s, s.Cluster.Nodes[0])
+}
+
+func testSharedVolatile(t *testing.T, s *actor.Scenario, n *cluster.Node) {
+	member := s.Cluster.Nodes[1]
+	news, container := s.Name("strict.news"), s.Name("client")
+	c := dialRaw(t, n, container)
+	c.attach(jmsShared("feed", news, true, false), 0)
+	c.wantAttached()
+	attach := jmsShared("feed|volatile1", news, false, false)
+	attach.Properties = map[amqp.Symbol]any{amqpclient.PropOverflow: "reject", amqpclient.PropMaxMessages: uint64(1)}
+	first := c.attach(attach, 0)
+	if source := c.wantAttached().Source; source.Durable != 0 || source.ExpiryPolicy != amqp.ExpireLinkDetach {
+		t.Errorf("attached with source %+v", source)
+	}
+	second := c.attach(jmsShared("feed|volatile2", news, false, false), 0)
+	c.wantAttached()
+	p := s.Publish("desk", member, news, actor.Load{Count: 3})
+	if p.Wait(); p.Accepted() != 3 {
+		t.Errorf("a non-durable subscriber made the publisher fail (G9): %v", p.Refusal())
+	}
+	name := container + "/feed|volatile"
+	c.detach(first, true, nil)
+	if got := s.MustShow(member, name); !got.NonDurable || got.Consumers != 1 || got.Messages != 1 {
+		t.Errorf("unexpected subscription %+v", got)
+	}
+	c.detach(second, true, nil)
+	if got, err := s.Show(member, name); err == nil {
+		t.Errorf("the subscription has outlived its last link: %+v", got)
+	}
+	deleted, err := member.API().Subscriptions(t.Context(), admin.ListSubscriptionsRequest{Deleted: true})
+	if err != nil || slices.ContainsFunc(deleted, func(d admin.Subscription) bool { return d.Name == name }) {
+		t.Errorf("the subscription can be undeleted: %v", err)
+	}
+	wantCounts(t, s.MustShow(member, container+"/feed"), 3, 0, 0, 3, nil)
+}
+
+// Replicas that can only close their links keep the subscription. It expires after the last one has left.
+func TestSharedByLinkProperty(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, orders, name := s.Cluster.Nodes, s.Name("orders"), s.Name("workers")
+	a, b := dialRaw(t, nodes[0], "replica"), dialRaw(t, nodes[1], "replica")
+	first, _ := a.sharedByProperty(name, orders, 0, nil)
+	second, _ := b.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{amqpclient.PropOnClose: "remove"})
+	second.Detach(true, nil)
+	if d := within(t, b.detached, "detach response"); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
+		t.Errorf("removing a subscription in use: got %v", d.Err)
+	}
+	_, err := nodes[2].Command("sub", orders, "--durable", name, "--shared", "--unsubscribe", "--idle", "1ms")
+	if err == nil || !strings.Contains(err.Error(), "unsubscribe: amqp:resource-locked") {
+		t.Errorf("sub --unsubscribe of a subscription in use: got %v", err)
+	}
+	a.detach(first, true, nil)
+	s.MustShow(nodes[2], name)
+	last, _ := a.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{amqpclient.PropExpiresAfter: "1ms"})
+	a.detach(last, true, nil)
+	wantGone(s, name)
+}
+
+func TestSharedWildcard(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, prefix := s.Cluster.Nodes, s.Name("events")
+	a, b := dialRaw(t, nodes[0], "a"), dialRaw(t, nodes[1], "b")
+	a.sharedByProperty(s.Name("workers"), prefix+".#", 1, nil)
+	b.sharedByProperty(s.Name("workers"), prefix+".#", 1, nil)
+	s.Publish("vm", nodes[2], prefix+".vm", actor.Load{Count: 1}).Wait()
+	s.Publish("disk", nodes[2], prefix+".disk", actor.Load{Count: 1}).Wait()
+	if x, y := within(t, a.messages, "message"), within(t, b.messages, "message"); x.Properties.MessageID == y.Properties.MessageID {
+		t.Errorf("both consumers got %v", x.Properties.MessageID)
+	}
+}
+
+// A lookup neither removes nor steals an exclusive subscription that has a link.
+func TestUnsubscribeIsRefusedWhileInUse(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, orders, container := s.Cluster.Nodes, s.Name("orders"), s.Name("client")
+	a, b := dialRaw(t, nodes[0], container), dialRaw(t, nodes[1], container)
+	l := a.durable("billing", orders, 1, nil)
+	a.wantAttached()
+	b.lookup("billing")
+	b.wantRefused(amqp.ErrCondResourceLocked)
+
+	s.Step("a link that attaches between the lookup and its close keeps the subscription too")
+	a.detach(l, false, nil)
+	lookup := b.lookup("billing")
+	b.wantAttached()
+	a.durable("billing", orders, 1, nil)
+	a.wantAttached()
+	lookup.Detach(true, nil)
+	if d := within(t, b.detached, "detach response"); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
+		t.Errorf("got %v, want amqp:resource-locked", d.Err)
+	}
+	s.Publish("shop", nodes[2], orders, actor.Load{Count: 1}).Wait()
+	a.take("shop/0")
+}
+
+func TestSingleActiveConsumer(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	testSingleActive(t, s, s.Name("orders"), s.Cluster.Nodes[0], s.Cluster.Nodes[1], func() {})
+}
+
+// testSingleActive calls disturb while the first consumer is active and has a message.
+func testSingleActive(t *testing.T, s *actor.Scenario, orders string, nodeA, nodeB *cluster.Node, disturb func()) {
+	name, single := s.Name("ledger"), map[amqp.Symbol]any{amqpclient.PropMaxActiveConsumers: 1}
+	a, b := dialRaw(t, nodeA, "a"), dialRaw(t, nodeB, "b")
+	first, active := a.sharedByProperty(name, orders, 1, single)
+	_, standby := b.sharedByProperty(name, orders, 10, single)
+	if active.Properties[amqpclient.PropActive] != true || standby.Properties[amqpclient.PropActive] != false {
+		t.Fatalf("attached with %v and %v", active.Properties, standby.Properties)
+	}
+	b.standby.Store(true)
+	s.Publish("shop", nodeA, orders, actor.Load{Count: 3}).Wait()
+	m := a.take("shop/0")[0]
+	disturb()
+	first.Settle(m.ref, amqp.Accepted{}, nil)
+	first.SetCredit(1, nil)
+	a.take("shop/1")
+	wantSubscription(s, nodeA, name, func(got admin.Subscription) bool {
+		return got.Standby == 1 && slices.Equal(got.ActiveNodes, []string{nodeA.Name})
+	})
+	a.conn.Abort()
+	b.take("shop/1", "shop/2")
+	s.Eventually(func() bool { return !b.standby.Load() }, func() string { return "the standby was not told that it is active" })
+}
+
+// testGroups calls disturb between two rounds of messages, when nothing is in flight.
+func testGroups(t *testing.T, s *actor.Scenario, orders string, nodes []*cluster.Node, disturb func()) {
+	name, owners := s.Name("workers"), map[string]*raw{}
+	links := map[*raw]*endpoint.Receiver{}
+	a, b := dialRaw(t, nodes[0], "a"), dialRaw(t, nodes[1], "b")
+	for _, c := range []*raw{a, b} {
+		links[c], _ = c.sharedByProperty(name, orders, 100, nil)
+	}
+	for _, groups := range []string{"uvwxyz", "zxvywu"} {
+		for _, group := range strings.Split(groups, "") {
+			if out, err := nodes[0].Command("pub", orders, "m", "--group-id", group); err != nil {
+				t.Fatal(out, err)
+			}
+			c, m := a, rawMessage{}
+			select {
+			case m = <-a.messages:
+			case m = <-b.messages:
+				c = b
+			case <-time.After(actor.Timeout):
+				t.Fatal("no message")
+			}
+			if owners[group] = cmp.Or(owners[group], c); owners[group] != c {
+				t.Errorf("group %s has changed its consumer", group)
+			}
+			links[c].Settle(m.ref, amqp.Accepted{}, nil)
+			wantSubscription(s, nodes[0], name, func(got admin.Subscription) bool { return got.Messages == 0 })
+		}
+		disturb()
+		disturb = func() {}
+	}
+}
+
+func TestSharedThroughAnEdgeAndFailures(t *testing.T) {
+	testenv.SoakOnly(t)
+	options := sharedCluster.Options
+	options.Routers = []cluster.Router{{Name: "edge", To: []string{"a"}, Edge: true}}
+	c := cluster.Start(t, options)
+	edge := c.Named("edge")
+	t.Run("durable", func(t *testing.T) { testSharedDurable(t, actor.Begin(t, c), edge, edge) })
+	t.Run("volatile", func(t *testing.T) { testSharedVolatile(t, actor.Begin(t, c), edge) })
+	t.Run("standby", func(t *testing.T) {
+		s := actor.Begin(t, c)
+		testSingleActive(t, s, s.Name("orders"), c.Nodes[1], edge, func() {})
+	})
+	withLeaderKill := func(name string, test func(t *testing.T, s *actor.Scenario, address string, others []*cluster.Node, kill func())) {
+		t.Run(name, func(t *testing.T) {
+			c.WaitBalanced(actor.Timeout)
+			s := actor.Begin(t, c)
+			leader := s.LeaderOf(s.Create(c.Nodes[0], s.Name("probe"), s.Name("orders"), model.Limits{}).Name)
+			test(t, s, s.Name("orders"), c.Others(leader)[:2], leader.Kill)
+			leader.Restart()
+			c.WaitReady(actor.Timeout)
+		})
+	}
+	withLeaderKill("standby, leader killed", func(t *testing.T, s *actor.Scenario, address string, others []*cluster.Node, kill func()) {
+		testSingleActive(t, s, address, others[0], others[1], kill)
+	})
+	withLeaderKill("groups, leader killed", testGroups)
+	t.Run("node killed", func(t *testing.T) {
+		s := actor.Begin(t, c)
+		news, orphan, kept := s.Name("news"), s.Name("orphan"), s.Name("kept")
+		leader := s.LeaderOf(s.Create(c.Nodes[0], s.Name("probe"), news, model.Limits{}).Name)
+		others := c.Others(leader)
+		doomed, survivor := dialRaw(t, leader, "a"), dialRaw(t, others[0], "b")
+		for _, name := range []string{orphan, kept} {
+			doomed.attach(jmsShared(name+"|global-volatile1", news, false, true), 1)
+			doomed.wantAttached()
+		}
+		l := survivor.attach(jmsShared(kept+"|global-volatile1", news, false, true), 0)
+		survivor.wantAttached()
+		s.Publish("desk", others[0], news, actor.Load{Count: 1}).Wait()
+		doomed.take("desk/0", "desk/0")
+		leader.Kill()
+		wantGone(s, orphan+"|volatile")
+		l.SetCredit(1, nil)
+		survivor.take("desk/0")
+	})
+}

@@ -1,0 +1,85 @@
+package cluster
+
+import (
+	"fmt"
+	"hash/fnv"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+var (
+	buildMu sync.Mutex
+	built   = map[string]string{} // path by build tags
+)
+
+// Binary builds posthouse as it is shipped, with the given build tags, and returns its path. It builds once per test
+// process. All test processes of a checkout share one output file, so that the go command links only once, and each
+// runs its own hard link to it.
+//
+// If no tags are given, POSTHOUSE_TEST_BINARY can name a binary to test instead.
+func Binary(t testing.TB, tags ...string) string {
+	t.Helper()
+	if path := os.Getenv("POSTHOUSE_TEST_BINARY"); path != "" && len(tags) == 0 {
+		return path
+	}
+	buildMu.Lock()
+	defer buildMu.Unlock()
+	key := strings.Join(tags, ",")
+	if path := built[key]; path != "" {
+		return path
+	}
+	root := fnv.New64a()
+	root.Write([]byte(testenv.Root()))
+	name := strings.ReplaceAll(key, ",", "-")
+	common := filepath.Join(os.TempDir(), fmt.Sprintf("posthouse-test-%x-%s", root.Sum64(), name))
+	path := filepath.Join(os.TempDir(), fmt.Sprintf("posthouse-test-%d-%s", os.Getpid(), name))
+	defer lock(t, common+".lock").Close()
+	cmd := exec.Command("go", "build", "-tags", key, "-o", common, "./cmd/posthouse")
+	cmd.Dir = testenv.Root()
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("build posthouse: %v\n%s", err, out)
+	}
+	os.Remove(path) // left by an earlier process with this pid
+	if err := os.Link(common, path); err != nil {
+		t.Fatal(err)
+	}
+	built[key] = path
+	return path
+}
+
+// lock takes an exclusive lock on a file, waiting if necessary. Closing the file releases the lock.
+func lock(t testing.TB, path string) *os.File {
+	t.Helper()
+	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o666)
+	if err != nil {
+		t.Fatalf("open a lock: %v", err)
+	}
+	for {
+		if err = unix.Flock(int(f.Fd()), unix.LOCK_EX); err != unix.EINTR {
+			break
+		}
+	}
+	if err != nil {
+		t.Fatalf("lock %s: %v", path, err)
+	}
+	return f
+}
+
+// RemoveBinaries removes the files that Binary created. Call it from TestMain.
+func RemoveBinaries() {
+	buildMu.Lock()
+	defer buildMu.Unlock()
+	for key, path := range built {
+		os.Remove(path)
+		delete(built, key)
+	}
+}

@@ -1,0 +1,282 @@
+// Package imports checks the structure of the module: which package may import which, and where each library is used.
+// It also checks the rules of style that no linter does.
+package imports
+
+import (
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+const module = "github.com/posthouse/posthouse/"
+
+// allowedImports lists the directories of this module that each component may import, besides its own subdirectories.
+// A file belongs to the component with the longest matching path. Test files are exempt.
+var allowedImports = map[string][]string{
+	"router/amqp":              {},
+	"router/endpoint":          {"router/amqp"},
+	"router/websocket":         {},
+	"router/store":             {"router/amqp", "router/model"},
+	"router/internal/mesh":     {"router/amqp"},
+	"router/internal/tunnel":   {"router/internal/syncutil"},
+	"router/internal/syncutil": {},
+	"router":                   {},
+
+	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
+	"router/internal/wire": {"router/auth", "router/amqp", "router/endpoint", "router/store"},
+	"router/internal/forward": {
+		"router/auth", "router/model",
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
+	},
+	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
+	"router/internal/txn":     {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
+	"router/internal/bridge": {
+		"router/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil",
+	},
+	"router/internal/peering": {
+		"router/auth",
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
+		"router/internal/anycast", "router/internal/mesh", "router/internal/tunnel", "router/internal/syncutil",
+	},
+	"router/internal/edge": {
+		"router/model",
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
+		"router/auth",
+	},
+	"router/internal/edgeserver": {
+		"router/auth",
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
+	},
+
+	"storage/tick":    {},
+	"router/account":  {},
+	"router/loglimit": {},
+
+	"storage": {},
+	"raft":    {"storage"},
+
+	"waypoint/internal/pb": {"storage"},
+
+	"router/model": {"router/amqp"},
+
+	"router/auth": {"router/model", "router/amqp"},
+
+	"waypoint/admin": {"router/model"},
+
+	"waypoint/backup": {"raft", "storage"},
+
+	"waypoint/rpctest": {"waypoint/internal/rpc"},
+
+	"waypoint/internal/codec": {},
+
+	"waypoint/internal/rpc": {"waypoint/internal/codec", "router/model", "waypoint/internal/pb", "router/amqp"},
+
+	"waypoint/internal/storeclient": {
+		"router/auth",
+		"router/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp",
+	},
+
+	"waypoint/internal/shard": {"waypoint/internal/codec", "router/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
+
+	"waypoint/internal/deadletter": {"router/amqp"},
+
+	"waypoint/internal/loop": {"router/model", "waypoint/internal/rpc", "raft"},
+
+	// Of package shard it uses only value types, such as Range.
+	"waypoint/internal/dispatch": {"router/model", "waypoint/internal/shard"},
+
+	"waypoint/internal/leader": {
+		"waypoint/internal/dispatch", "waypoint/internal/loop", "router/store", "router/model", "router/auth",
+		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
+	},
+
+	"waypoint/internal/meta": {
+		"router/auth",
+		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
+	},
+
+	"waypoint": {"router/store", "router/model", "router/auth", "raft", "storage", "router/amqp"},
+
+	"cmd": {"router", "waypoint", "raft", "storage"},
+
+	// The console reaches the cluster only through the admin API, which checks and audits each request.
+	"cmd/posthouse/internal/console": {
+		"waypoint/admin", "router/auth", "router/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
+		"cmd/posthouse/internal/loss",
+	},
+
+	"test/harness/ledger": {},
+	"test":                {"cmd", "router", "waypoint", "raft", "storage"},
+}
+
+// commonImports lists the packages that any component may import.
+var commonImports = []string{"storage/tick", "router/account", "router/loglimit"}
+
+// libraryUsers lists the only directories that may import each library, outside of test files.
+var libraryUsers = map[string][]string{
+	"github.com/cockroachdb/pebble":  {"storage"},
+	"github.com/hashicorp/raft":      {"raft"},
+	"github.com/hashicorp/go-hclog":  {"raft"},
+	"github.com/xdg-go/scram":        {"router/endpoint", "router/auth"},
+	"github.com/coder/websocket":     {"router/websocket"},
+	"github.com/libp2p/go-yamux":     {"router/internal/tunnel"},
+	"github.com/Azure/go-amqp":       {"cmd", "test"},
+	"github.com/danielgtaylor/huma":  {"cmd/posthouse/internal/httpapi"},
+	"github.com/pires/go-proxyproto": {"cmd/posthouse/internal/node"},
+	"github.com/spf13/cobra":         {"cmd"},
+	"github.com/goccy/go-yaml":       {"cmd"},
+}
+
+func TestImports(t *testing.T) {
+	files := 0
+	walk(t, func(file string, imports []string) {
+		files++
+		component := componentOf(file)
+		if component == "" {
+			t.Errorf("%s belongs to no component in allowedImports", file)
+			return
+		}
+		for _, path := range imports {
+			target, internal := strings.CutPrefix(path, module)
+			if !internal {
+				checkLibrary(t, file, component, path)
+			} else if !slices.Contains(commonImports, target) && !under(target, component) && !underAny(target, allowedImports[component]) {
+				t.Errorf("%s (%s) must not import %s", file, component, target)
+			}
+		}
+	})
+	if files < 100 {
+		t.Errorf("found only %d source files", files)
+	}
+}
+
+func checkLibrary(t *testing.T, file, component, path string) {
+	if host, _, _ := strings.Cut(path, "/"); strings.Contains(host, ".") && component == "router/amqp" {
+		t.Errorf("%s must not import %s: router/amqp uses only the standard library", file, path)
+	}
+	for library, users := range libraryUsers {
+		if under(path, library) && !underAny(file, users) {
+			t.Errorf("%s must not import %s: only %s may", file, path, strings.Join(users, ", "))
+		}
+	}
+}
+
+// layers lists the top-level directories from the bottom up.
+var layers = []string{"storage", "raft", "router", "waypoint", "cmd", "deploy", "test"}
+
+// TestTopLevelImportsGoOneWay keeps an entry in allowedImports from forming a cycle between the top-level directories.
+func TestTopLevelImportsGoOneWay(t *testing.T) {
+	layerOf := func(path string) int {
+		return slices.IndexFunc(layers, func(dir string) bool { return under(path, dir) })
+	}
+	walk(t, func(file string, imports []string) {
+		for _, path := range imports {
+			if target, internal := strings.CutPrefix(path, module); internal && layerOf(target) > layerOf(file) {
+				t.Errorf("%s must not import %s, which is in a higher layer", file, target)
+			}
+		}
+	})
+}
+
+func TestAndInsideOrHasBrackets(t *testing.T) {
+	isOperation := func(n ast.Node, op token.Token) bool {
+		binary, ok := n.(*ast.BinaryExpr)
+		return ok && binary.Op == op
+	}
+	files := token.NewFileSet()
+	for _, file := range goFiles(t) {
+		f, err := parser.ParseFile(files, filepath.Join(testenv.Root(), file), nil, parser.ParseComments|parser.SkipObjectResolution)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if ast.IsGenerated(f) {
+			continue
+		}
+		for n := range ast.Preorder(f) {
+			if !isOperation(n, token.LOR) {
+				continue
+			}
+			if or := n.(*ast.BinaryExpr); isOperation(or.X, token.LAND) || isOperation(or.Y, token.LAND) {
+				t.Errorf("%s:%d mixes && and ||; add brackets, or name a part", file, files.Position(or.OpPos).Line)
+			}
+		}
+	}
+}
+
+func TestTopLevelDirectories(t *testing.T) {
+	allowed := []string{"cmd", "deploy", "raft", "router", "storage", "test", "waypoint", "posthouse-data"}
+	entries, err := os.ReadDir(testenv.Root())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, e := range entries {
+		if e.IsDir() && !strings.HasPrefix(e.Name(), ".") && !slices.Contains(allowed, e.Name()) {
+			t.Errorf("unexpected top-level directory %s", e.Name())
+		}
+	}
+}
+
+func componentOf(file string) string {
+	longest := ""
+	for component := range allowedImports {
+		if under(file, component) && len(component) > len(longest) {
+			longest = component
+		}
+	}
+	return longest
+}
+
+func under(path, dir string) bool { return path == dir || strings.HasPrefix(path, dir+"/") }
+
+func underAny(path string, dirs []string) bool {
+	return slices.ContainsFunc(dirs, func(dir string) bool { return under(path, dir) })
+}
+
+// walk calls visit for each Go file that is not a test, with its path relative to the module's root.
+func walk(t *testing.T, visit func(file string, imports []string)) {
+	t.Helper()
+	for _, file := range goFiles(t) {
+		if strings.HasSuffix(file, "_test.go") {
+			continue
+		}
+		f, err := parser.ParseFile(token.NewFileSet(), filepath.Join(testenv.Root(), file), nil, parser.ImportsOnly)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var imports []string
+		for _, i := range f.Imports {
+			imports = append(imports, strings.Trim(i.Path.Value, `"`))
+		}
+		visit(file, imports)
+	}
+}
+
+// goFiles returns the paths of all Go files, relative to the module's root.
+func goFiles(t *testing.T) (files []string) {
+	t.Helper()
+	err := fs.WalkDir(os.DirFS(testenv.Root()), ".", func(path string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		isHidden := strings.HasPrefix(d.Name(), ".") && path != "."
+		if d.IsDir() && (isHidden || d.Name() == "testdata") {
+			return fs.SkipDir
+		}
+		if strings.HasSuffix(path, ".go") {
+			files = append(files, path)
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return files
+}

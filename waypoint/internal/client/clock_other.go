@@ -1,6 +1,0 @@
-//go:build !linux
-
-package client
-
-// BootClock returns the monotonic clock, which is the best available on this system.
-func BootClock() Clock { return monotonic() }

@@ -1,0 +1,270 @@
+package storeclient
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// The router enforces the ack-timeout, not the shard's leader: only the router knows when its consumer got a delivery,
+// and it keeps knowing across leader changes.
+//
+// The timeout runs for the link's oldest unsettled delivery, from when it became the oldest. Timing every delivery from
+// when it was sent was rejected, because that fails the messages that merely wait in a healthy consumer's prefetch.
+// What a timeout means depends on what the consumer did meanwhile; see timeoutVerdict.
+//
+// A consumer cannot be made to drop its prefetch. After its deliveries were taken back, it still works through the stale
+// copies, and would get to a new delivery only long after the timeout. So it is on probation: it has one delivery at a
+// time, whose timeouts count no failure, until it settles one in time. The link enforces that through the credit that
+// it gives the leader.
+
+// ackTimeout times the deliveries of one link. It is guarded by subscription.mu.
+type ackTimeout struct {
+	onTimer func() // called without a lock when check may have a verdict
+
+	limit     time.Duration // 0 if there is no timeout
+	probation bool
+	timer     *time.Timer
+
+	// timed holds the consumer's deliveries in the order in which it got them. The first is neither settled nor overdue.
+	timed []*delivery
+	// period is the time for which the first of timed has been the oldest.
+	period timedPeriod
+}
+
+type timedPeriod struct {
+	start        time.Time
+	tailRead     uint64 // how many bytes of the oldest delivery's tail had been read at start
+	settledOther bool   // the consumer has settled a later delivery
+	lateOutcome  bool   // the consumer has sent an outcome for a delivery that was taken back
+}
+
+// timeoutVerdict says what follows from the state of the oldest delivery.
+type timeoutVerdict uint8
+
+const (
+	inTime timeoutVerdict = iota
+	// messageIsStuck: the consumer has settled others. Only the oldest is taken back, and counts a failure.
+	messageIsStuck
+	// consumerIsStuck: it has settled nothing. All are taken back, the oldest counts a failure, and a probation starts.
+	consumerIsStuck
+	// consumerIsBehind: it is on probation, and still works through stale copies. The delivery is taken back uncounted.
+	consumerIsBehind
+	// consumerIsHung: it is on probation, and has sent no outcome at all. The link ends.
+	consumerIsHung
+)
+
+// setLimit applies a new ack-timeout. If there was none before, it runs from now for the deliveries in unacked.
+func (a *ackTimeout) setLimit(limit time.Duration, unacked map[uint64]*delivery) {
+	before := a.limit
+	a.limit = max(limit, 0)
+	switch {
+	case a.limit == before:
+	case a.limit == 0:
+		a.stop()
+	case before == 0:
+		// Nothing was timed so far, so rebuild the order in which the consumer got its deliveries.
+		for _, d := range unacked {
+			if d.delivered && isTimed(d) {
+				a.timed = append(a.timed, d)
+			}
+		}
+		slices.SortFunc(a.timed, func(x, y *delivery) int { return cmp.Compare(x.ordinal, y.ordinal) })
+		a.restart()
+		a.arm()
+	default:
+		// Only the length has changed. The current period keeps its start.
+		a.arm()
+	}
+}
+
+func isTimed(d *delivery) bool { return d.outcome == nil && !d.overdue }
+
+// stop ends the timing and the probation.
+func (a *ackTimeout) stop() {
+	a.timed = nil
+	a.probation = false
+	if a.timer != nil {
+		a.timer.Stop()
+	}
+}
+
+// add begins to time a delivery that the consumer is about to get. unacked is the number of the link's deliveries.
+func (a *ackTimeout) add(d *delivery, unacked int) {
+	if a.limit == 0 {
+		return
+	}
+	if len(a.timed) > 64 && len(a.timed) > 2*unacked {
+		// Settled entries pile up behind one that stays unsettled.
+		a.timed = slices.DeleteFunc(a.timed, func(d *delivery) bool { return !isTimed(d) })
+	}
+	a.timed = append(a.timed, d)
+	// Only the oldest delivery is timed. A later one waits until advance reaches it.
+	if len(a.timed) == 1 {
+		a.restart()
+		a.arm()
+	}
+}
+
+// noteOutcome records that the consumer has settled d.
+func (a *ackTimeout) noteOutcome(d *delivery) {
+	if d.overdue {
+		return // this is the router's answer to Consumer.Overdue
+	}
+	a.period.settledOther = true
+	a.probation = false
+}
+
+// noteLateOutcome records that the consumer has settled a delivery that was taken back or superseded.
+func (a *ackTimeout) noteLateOutcome() {
+	if a.probation {
+		// The consumer is alive, but only a timely outcome ends a probation, so the period keeps running.
+		a.period.lateOutcome = true
+		return
+	}
+	// That delivery was ahead of the timed ones in the consumer's prefetch, as after a seek or an edge's failover.
+	a.restart()
+}
+
+// advance moves on to the next delivery if the oldest has been settled or taken back.
+func (a *ackTimeout) advance() {
+	if len(a.timed) == 0 || isTimed(a.timed[0]) {
+		return
+	}
+	for len(a.timed) > 0 && !isTimed(a.timed[0]) {
+		a.timed[0] = nil
+		a.timed = a.timed[1:]
+	}
+	a.restart() // the timer fires early, and check sets it again
+}
+
+func (a *ackTimeout) restart() {
+	if len(a.timed) == 0 {
+		return
+	}
+	a.period = timedPeriod{start: time.Now()}
+	if tail := a.timed[0].tail; tail != nil {
+		a.period.tailRead = tail.read
+	}
+}
+
+func (a *ackTimeout) remaining() time.Duration { return a.limit - time.Since(a.period.start) }
+
+// arm sets the timer to the end of the period.
+func (a *ackTimeout) arm() {
+	switch {
+	case len(a.timed) == 0:
+	case a.timer == nil:
+		a.timer = time.AfterFunc(a.remaining(), a.onTimer)
+	default:
+		a.timer.Reset(a.remaining())
+	}
+}
+
+// check judges the oldest delivery. It marks the deliveries that must be taken back as overdue, and returns them.
+func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
+	if len(a.timed) == 0 {
+		return inTime, nil
+	}
+	defer a.arm()
+	oldest := a.timed[0]
+	switch {
+	case a.remaining() > 0:
+		// The timer was set for an earlier period.
+		return inTime, nil
+	case oldest.tail != nil && oldest.tail.read > a.period.tailRead:
+		// The consumer cannot settle a large message that it is still receiving.
+		a.restart()
+		return inTime, nil
+	case a.probation && a.period.lateOutcome:
+		verdict = consumerIsBehind
+	case a.probation:
+		verdict = consumerIsHung
+	case a.period.settledOther:
+		// The consumer works, so the fault lies with this one message.
+		oldest.overdue = true
+		a.advance()
+		return messageIsStuck, []*delivery{oldest}
+	default:
+		verdict = consumerIsStuck
+	}
+	// The consumer is at fault, so take back all of its deliveries.
+	for _, d := range a.timed {
+		if isTimed(d) {
+			d.overdue = true
+			d.probation = true
+			// The later deliveries only waited in the prefetch. On probation, even the oldest may wait behind stale
+			// copies.
+			d.blameless = d != oldest || a.probation
+			overdue = append(overdue, d)
+		}
+	}
+	a.timed = nil
+	a.probation = true
+	return verdict, overdue
+}
+
+// timeoutFlags returns the flags that the ack-timeout adds to the outcome o of d.
+func timeoutFlags(d *delivery, o *rpc.OutcomeItem) (flags uint8) {
+	if o.State != rpc.Modified && o.State != rpc.Released {
+		// The flags apply only to a message that returns to the subscription.
+		return 0
+	}
+	if d.probation {
+		flags |= rpc.FlagOverdue
+	}
+	if d.blameless && o.Flags&rpc.FlagFailed != 0 {
+		flags |= rpc.FlagUncounted
+	}
+	return flags
+}
+
+// checkAckTimeout acts on the verdict about the oldest delivery.
+func (s *subscription) checkAckTimeout() {
+	s.mu.Lock()
+	if s.phase != attached || s.detached {
+		s.mu.Unlock()
+		return
+	}
+	limit := s.ackTimeout.limit
+	verdict, overdue := s.ackTimeout.check()
+	for _, d := range overdue {
+		s.pending.overdue = append(s.pending.overdue, s.handle(d))
+	}
+	if verdict == consumerIsStuck {
+		s.returnWaiting()
+		s.shard.markDirty(s) // withdraws the leader's credit
+	}
+	s.mu.Unlock()
+
+	switch verdict {
+	case inTime:
+	case consumerIsHung:
+		s.terminate(string(amqp.ErrCondDetachForced), fmt.Sprintf("the consumer has exceeded the ack-timeout of %v twice, and "+
+			"has sent no outcome since; settle messages sooner or raise the ack-timeout, and attach again", limit))
+		s.reportDetach(store.LinkDetach)
+	default:
+		s.shard.markReady(s)
+	}
+}
+
+// returnWaiting returns the deliveries that the consumer has not got yet. They use none of its credit.
+func (s *subscription) returnWaiting() {
+	for _, d := range s.waiting {
+		s.releaseUndelivered(d)
+	}
+	s.received -= uint64(len(s.waiting))
+	s.waiting = nil
+}
+
+// LateOutcome implements store.Subscription.
+func (s *subscription) LateOutcome() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.ackTimeout.noteLateOutcome()
+}

@@ -1,0 +1,445 @@
+package storeclient
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// browser is the store.Subscription of a link that reads a queue without consuming. It asks the shard's leader for one
+// page of the backlog after another, and evaluates the selector itself. Outcomes change nothing.
+//
+// One goroutine, run, does all requests and callbacks. It asks for a page or a chunk only when the previous one has left
+// the router's memory.
+type browser struct {
+	memory   *deliveryAccount
+	client   *Client
+	req      store.SubscribeRequest
+	consumer store.Consumer
+	ctx      context.Context // done once the link is detached
+	cancel   context.CancelFunc
+	changed  chan struct{}
+
+	// Owned by run.
+	shard    uint32
+	sub      uint64
+	selector *selector.Selector // may be nil
+	next     uint64             // the first seq that has not been examined
+	pause    time.Duration      // the last one at the end of the backlog, or 0 if there were messages since
+
+	mu        sync.Mutex
+	limit     uint64 // the consumer's credit, in deliveries since the link began
+	delivered uint64
+	drain     bool
+	flows     uint64 // calls of Credit
+	unsettled int
+	settled   []store.Handle // to be reported
+	bytes     int64          // of the delivery memory
+	freed     uint64         // number of releases, which shows progress
+	tail      *browsedTail   // of the latest large message; may be nil
+}
+
+const (
+	// A browser with credit asks for new messages at the end of the backlog. The pause doubles each time that there are none.
+	minBrowsePause = 5 * time.Millisecond
+	maxBrowsePause = 500 * time.Millisecond
+	// browseReserve is the memory that a request reserves for its response.
+	browseReserve = 3 << 19
+	// browsePage is the most messages that a request asks for.
+	browsePage = 512
+	// maxBrowseUnsettled bounds the deliveries that a browser has not settled.
+	maxBrowseUnsettled = 10_000
+)
+
+func (c *Client) browse(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
+	b := &browser{memory: c.memory.account(req.Memory),
+		client: c, req: req, consumer: consumer, changed: make(chan struct{}, 1)}
+	b.ctx, b.cancel = context.WithCancel(c.ctx)
+	c.spawn(b.run)
+	return b
+}
+
+func (b *browser) run() {
+	defer b.cancel()
+	// An error refuses the attach, or ends the link once the attach has been answered.
+	end := b.consumer.Refused
+	err := b.open()
+	if err == nil {
+		end = b.consumer.Ended
+	}
+	for err == nil {
+		err = b.step()
+	}
+	// After a detach, or once the client is closed, the consumer must not be called.
+	if b.ctx.Err() == nil {
+		end(toAMQP(err))
+	}
+}
+
+// open finds the queue and answers the attach.
+func (b *browser) open() error {
+	if options, err := parseProperties(b.req.Properties); err != nil {
+		return err
+	} else if options != (linkOptions{}) {
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "a browser of %q has no limits; remove the posthouse: link properties", b.req.Source.Address)
+	}
+	if text, _, _ := selector.FromFilters(b.req.Source.Filter); text != "" {
+		var err error
+		if b.selector, err = selector.Parse(text); err != nil {
+			return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, err)
+		}
+	}
+	call := b.client.openQueue(store.QueueRequest{Address: b.req.Source.Address, User: b.req.Owner}, true)
+	select {
+	case <-call.done:
+	case <-b.ctx.Done():
+		return b.ctx.Err()
+	case <-time.After(b.client.cfg.OpenTimeout):
+		return unavailable()
+	}
+	if call.err != nil {
+		return call.err
+	}
+	b.shard, b.sub = call.response.Shard, call.response.Sub
+	b.consumer.Attached(store.SubscriptionInfo{Name: call.response.Name, Source: *b.req.Source})
+	return nil
+}
+
+// step waits for credit, and delivers one page or completes a drain.
+func (b *browser) step() error {
+	var credit, flows uint64
+	var drain bool
+	err := b.await(0, func() bool {
+		credit = b.limit - min(b.delivered, b.limit)
+		drain = b.drain
+		flows = b.flows
+		drainIsDone := credit == 0 && drain
+		canFetch := credit > 0 && b.bytes == 0 && b.unsettled < maxBrowseUnsettled
+		return drainIsDone || canFetch
+	})
+	if err != nil {
+		return err
+	}
+	if credit == 0 {
+		b.completeDrain(flows)
+		return nil
+	}
+	if b.selector != nil {
+		// Messages that do not match use no credit, so the credit does not say how many to ask for.
+		credit = browsePage
+	}
+	page, err := b.request(&pb.BrowseRequest{From: b.next, Count: uint32(min(credit, browsePage))})
+	if err != nil {
+		return err
+	}
+	if len(page.Messages) > 0 {
+		b.pause = 0
+	}
+	for _, m := range page.Messages {
+		if delivered, err := b.deliver(m); err != nil || !delivered {
+			// The next page starts with this message, unless an error ends the link.
+			b.next = m.Seq
+			return err
+		}
+		if m.TailSize > 0 {
+			b.next = m.Seq + 1 // sending the tail took time, so the rest of the page may be out of date
+			return nil
+		}
+	}
+	b.next = page.Next
+	switch {
+	case !page.AtEnd:
+		// The next step asks for the next page at once.
+	case drain:
+		b.completeDrain(flows)
+	default:
+		// The leader does not announce new messages to a browser, so poll. A drain must not wait for the pause.
+		b.pause = min(max(2*b.pause, minBrowsePause), maxBrowsePause)
+		return b.await(b.pause, func() bool { return b.drain })
+	}
+	return nil
+}
+
+// await waits until ready, which it calls with mu held, returns true, or for a timeout that is not 0. Meanwhile it reports
+// settlements. It fails if the link is detached, or holds scarce memory without reading.
+func (b *browser) await(timeout time.Duration, ready func() bool) error {
+	timer := time.NewTicker(cmp.Or(timeout, stuckTimeout))
+	defer timer.Stop()
+	b.mu.Lock()
+	freed := b.freed
+	b.mu.Unlock()
+	for b.ctx.Err() == nil {
+		b.mu.Lock()
+		done := ready()
+		settled := b.settled
+		b.settled = nil
+		b.mu.Unlock()
+		if len(settled) > 0 {
+			b.consumer.Settled(settled)
+		}
+		if done {
+			return nil
+		}
+		select {
+		case <-b.ctx.Done():
+		case <-b.changed:
+		case <-timer.C:
+			if timeout != 0 {
+				return nil
+			}
+			// Without a timeout, the ticker checks whether the consumer has released anything since the last tick.
+			b.mu.Lock()
+			stuck := b.bytes > 0 && b.freed == freed
+			freed = b.freed
+			b.mu.Unlock()
+			if stuck && b.memory.scarce() {
+				return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+					"the node is short of memory for deliveries, and this link has read nothing for %v", stuckTimeout)
+			}
+		}
+	}
+	return b.ctx.Err()
+}
+
+// request asks the shard's leader. It first waits while memory is scarce, so that browsers leave half of it to consumers.
+func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
+	c := b.client
+	for b.memory.scarce() {
+		if err := b.await(20*time.Millisecond, func() bool { return false }); err != nil {
+			return nil, err
+		}
+	}
+	// The size of the response is unknown until it arrives. deliver and fill then charge what they keep.
+	b.memory.acquire(browseReserve)
+	defer b.memory.release(browseReserve)
+	ctx, cancel := context.WithTimeout(b.ctx, c.cfg.OpenTimeout)
+	defer cancel()
+	req.Sub, req.Address = b.sub, b.req.Source.Address
+	response, err := rpc.Call[*pb.BrowseResponse](ctx, c.cfg.Hub, b.shard, req)
+	refused, ok := errors.AsType[*rpc.Error](err)
+	switch {
+	case err == nil:
+		return response, nil
+	case !ok:
+		// Completing a drain instead would tell the client that it has seen the whole queue.
+		return nil, amqp.Errorf(amqp.ErrCondDetachForced, "cannot browse %q: shard %d has no leader; try again later", req.Address, b.shard)
+	case refused.Condition == string(amqp.ErrCondNotFound):
+		return nil, amqp.Errorf(amqp.ErrCondResourceDeleted, "queue %q was removed", req.Address)
+	}
+	return nil, c.amqpError(req, err)
+}
+
+// deliver gives a message to the consumer unless the selector excludes it. It returns false if there is no credit.
+func (b *browser) deliver(m *pb.BrowsedMessage) (bool, error) {
+	if b.selector != nil {
+		var s amqp.Sections
+		if _, err := s.ScanHead(m.Payload); err != nil || !b.selector.Match(&s) {
+			return true, nil
+		}
+	}
+	size := int64(len(m.Payload) + len(m.Annotations))
+	d := store.Delivery{
+		Handle: store.Handle{Shard: b.shard, Seq: m.Seq}, Address: b.req.Source.Address, Payload: m.Payload, TailSize: m.TailSize,
+		Redelivered: m.Attempts > 0, DeliveryCount: m.Attempts, Annotations: m.Annotations, Time: m.Time,
+		Buffer: releaseFunc(sync.OnceFunc(func() { b.free(size) })),
+	}
+	if m.AgeMs > 0 {
+		d.StoredAt = time.Now().Add(-time.Duration(m.AgeMs) * time.Millisecond)
+	}
+	b.mu.Lock()
+	if b.delivered >= b.limit {
+		// The page can exceed the credit: a selector asks for whole pages, and the consumer may lower its credit.
+		b.mu.Unlock()
+		return false, nil
+	}
+	b.delivered++
+	b.unsettled++
+	b.holdLocked(size)
+	var tail *browsedTail
+	if m.TailSize > 0 {
+		tail = &browsedTail{browser: b, seq: m.Seq, size: m.TailSize}
+		b.tail, d.Tail = tail, tail
+	}
+	b.mu.Unlock()
+	b.consumer.Deliver(d)
+	if tail != nil {
+		// No other message is delivered until the whole tail has been fetched or the delivery has ended.
+		return true, tail.fill()
+	}
+	return true, nil
+}
+
+type releaseFunc func()
+
+func (f releaseFunc) Release() { f() }
+
+func (b *browser) holdLocked(n int64) {
+	b.bytes += n
+	b.memory.acquire(n)
+}
+
+func (b *browser) free(n int64) {
+	b.memory.release(n)
+	b.mu.Lock()
+	b.bytes -= n
+	b.freed++
+	b.mu.Unlock()
+	b.wake()
+}
+
+func (b *browser) wake() {
+	select {
+	case b.changed <- struct{}{}:
+	default:
+	}
+}
+
+// completeDrain uses up the credit, unless it has changed since the given number of flows.
+func (b *browser) completeDrain(flows uint64) {
+	b.mu.Lock()
+	current := b.flows == flows
+	if current {
+		b.limit, b.drain = b.delivered, false
+	}
+	b.mu.Unlock()
+	if current {
+		b.consumer.Drained()
+	}
+}
+
+// Credit implements store.Subscription.
+func (b *browser) Credit(seen uint64, n uint32, drain bool) {
+	b.mu.Lock()
+	b.limit, b.drain = seen+uint64(n), drain
+	b.flows++
+	b.mu.Unlock()
+	b.wake()
+}
+
+// Outcome implements store.Subscription.
+func (b *browser) Outcome(h store.Handle, _ amqp.DeliveryState) {
+	b.mu.Lock()
+	b.unsettled--
+	b.settled = append(b.settled, h)
+	tail := b.tail
+	b.mu.Unlock()
+	if tail != nil && tail.seq == h.Seq {
+		// The consumer may settle before it has read the tail. fill must not wait for it to read more.
+		tail.Close()
+	}
+	b.wake()
+}
+
+// Oversized implements store.Subscription. The browser does not see the message.
+func (b *browser) Oversized(h store.Handle, _, _ uint64) { b.Outcome(h, nil) }
+
+// Unseen does nothing, because a browser reports no gaps.
+func (b *browser) Unseen(store.Handle) {}
+
+// LateOutcome does nothing, because a browser has no ack-timeout.
+func (b *browser) LateOutcome() {}
+
+// Detach implements store.Subscription.
+func (b *browser) Detach(_ store.DetachInfo, done func(*amqp.Error)) {
+	b.cancel()
+	go done(nil)
+}
+
+// ParentEnded implements store.Subscription.
+func (b *browser) ParentEnded(store.EndEvent) {}
+
+// browsedTail is the store.DeliveryTail of a large message that is browsed. The browser's lock guards its fields.
+type browsedTail struct {
+	browser    *browser
+	seq, size  uint64
+	chunk      []byte // received and not yet read
+	read       uint64
+	closed     bool
+	onReadable func()
+}
+
+// fill fetches the chunks as the consumer reads them. If the message is deleted meanwhile, its delivery is aborted.
+func (t *browsedTail) fill() error {
+	b := t.browser
+	for offset := uint64(0); offset < t.size; {
+		var closed bool
+		var response *pb.BrowseResponse
+		err := b.await(0, func() bool {
+			closed = t.closed
+			return closed || len(t.chunk) == 0
+		})
+		if err == nil && !closed {
+			response, err = b.request(&pb.BrowseRequest{Tail: true, From: t.seq, Offset: offset})
+		}
+		chunk := response.GetChunk()
+		// There is no chunk if the message is gone, the request has failed, or the tail is closed already.
+		if len(chunk) == 0 {
+			t.Close()
+		}
+		b.mu.Lock()
+		// Check again, because the consumer may have closed the tail during the request.
+		if closed = t.closed; !closed {
+			t.chunk = chunk
+			b.holdLocked(int64(len(chunk)))
+		}
+		readable := t.onReadable
+		b.mu.Unlock()
+		// A closed tail also wakes its reader, whose next Read fails.
+		if readable != nil {
+			readable()
+		}
+		if closed {
+			return err
+		}
+		offset += uint64(len(chunk))
+	}
+	return nil
+}
+
+// Read implements store.Tail.
+func (t *browsedTail) Read(p []byte) (int, error) {
+	b := t.browser
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if t.closed {
+		return 0, errTailClosed
+	}
+	n := copy(p, t.chunk)
+	t.chunk = t.chunk[n:]
+	if t.read += uint64(n); t.read == t.size {
+		return n, io.EOF
+	}
+	if n > 0 && len(t.chunk) == 0 {
+		// fill waits for this before it fetches the next chunk.
+		b.wake()
+	}
+	return n, nil
+}
+
+// Written implements store.DeliveryTail.
+func (t *browsedTail) Written(n int) { t.browser.free(int64(n)) }
+
+// OnReadable implements store.Tail.
+func (t *browsedTail) OnReadable(f func()) {
+	t.browser.mu.Lock()
+	defer t.browser.mu.Unlock()
+	t.onReadable = f
+}
+
+// Close implements store.Tail.
+func (t *browsedTail) Close() {
+	t.browser.mu.Lock()
+	unread := len(t.chunk)
+	t.chunk, t.closed = nil, true
+	t.browser.mu.Unlock()
+	t.browser.free(int64(unread))
+}

@@ -1,0 +1,338 @@
+package storeclient
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Client is a node's store.Store. All methods are safe for concurrent use, and only Drain and Close block.
+type Client struct {
+	cfg           Config
+	log           *slog.Logger
+	ctx           context.Context // canceled by Close
+	cancel        context.CancelFunc
+	lease         *lease
+	counters      counters
+	memory        deliveryMemory
+	detachReports detachReports
+	queues        queueOpener
+	linkWorkers   *userWorkers
+	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
+	uploadBudget  uploadBudget
+	transactions  transactionCounters
+	pressured     atomic.Int32 // number of shards under pressure
+
+	onAdmission, onPressure, onPolicy callback
+
+	mu        sync.Mutex // acquired after all other locks
+	closed    bool
+	shards    map[uint32]*shard
+	earlyLoss map[uint64]*pb.PartitionLossUpdate // the latest update for each subscription; see updateLoss
+	wg        sync.WaitGroup
+}
+
+var _ store.Store = (*Client)(nil)
+
+// callback is a function that the router may register at any time.
+type callback struct{ atomic.Pointer[func()] }
+
+func (c *callback) call() {
+	if f := c.Load(); f != nil {
+		(*f)()
+	}
+}
+
+// New starts a client, which immediately dials the leaders of meta and the shards. Close it before closing the hub.
+func New(cfg Config) (*Client, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	cfg.setDefaults()
+	c := &Client{cfg: cfg, log: cfg.Logger, shards: map[uint32]*shard{}}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.lease = newLease(c)
+	c.linkWorkers = newUserWorkers(maxLinkWorkers, c.spawn)
+	c.queues.workers = newUserWorkers(maxQueueWorkers, c.spawn)
+	c.queues.awaiting = newUserWorkers(maxLinkWorkers, c.spawn)
+	c.memory.total = cfg.DeliveryBytes
+	c.memory.onChange = c.wakeShards
+	c.uploadBudget.total = cfg.UploadBytes / rpc.MaxPartBytes
+	c.uploadBudget.onAvailable = c.wakeShards
+	policy := cfg.Policy
+	policy.Prepare()
+	first := &addressTable{shards: new([rpc.Slots]*shard)}
+	first.setPolicy(&policy)
+	c.lease.restore(first)
+	// This shard map is a guess until meta sends the real one. It lets the sessions with the leaders open early.
+	for i := range first.shards {
+		first.shards[i] = c.shardOf(1 + uint32(i)%cfg.Shards)
+	}
+	c.lease.table.Store(first)
+	if cfg.Registerer != nil {
+		if err := cfg.Registerer.Register(collector{c}); err != nil {
+			c.Close()
+			return nil, err
+		}
+	}
+	c.spawn(c.lease.run)
+	c.spawn(c.watchMemory)
+	c.lease.dialer = cfg.Hub.Dial(rpc.MetaGroup, c.lease)
+	return c, nil
+}
+
+// Close stops the client. Publishes that were sent but not answered complete as store.Unknown, unsent ones are
+// rejected, and pending detaches complete. Uncommitted outcomes are lost, so call Drain first.
+func (c *Client) Close() {
+	c.mu.Lock()
+	wasClosed := c.closed
+	c.closed = true
+	c.mu.Unlock()
+	if wasClosed {
+		c.wg.Wait()
+		return
+	}
+	shards := c.shardList()
+	// The dialer is nil if New has failed.
+	if c.lease.dialer != nil {
+		c.lease.dialer.Close()
+	}
+	for _, s := range shards {
+		s.dialer.Close()
+	}
+	c.cancel()
+	c.wg.Wait()
+	c.lease.file.close()
+	c.lease.loss.close()
+	// The shards' goroutines have exited, so this goroutine completes their remaining work.
+	for _, s := range shards {
+		s.close()
+	}
+	if c.cfg.Registerer != nil {
+		c.cfg.Registerer.Unregister(collector{c})
+	}
+}
+
+// Drain waits until every publish and transaction is answered and every detach is committed, or until ctx is done.
+func (c *Client) Drain(ctx context.Context) error {
+	t := time.NewTicker(20 * time.Millisecond)
+	defer t.Stop()
+	for c.transactions.active.Load() > 0 || slices.ContainsFunc(c.shardList(), (*shard).busy) {
+		select {
+		case <-t.C:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// OnAdmissionChange implements store.Store.
+func (c *Client) OnAdmissionChange(f func()) { c.onAdmission.Store(&f) }
+
+// Admit implements store.Store. It takes no lock.
+func (c *Client) Admit(address string) store.Admission {
+	l := c.lease
+	t := l.table.Load()
+	in := t.interest(address)
+	if in == noInterest && t.matchesPattern(address) {
+		in = subscriptionInterest
+	}
+	needsQueue := in != queueInterest && t.declaresQueue(address)
+	mayBeDurable := t.origin == fromConfig || in != noInterest || needsQueue
+	if t.origin != fromMeta && mayBeDurable {
+		// The address is or may be durable, and meta has not sent the shard map yet.
+		if l.currentMode() == partitioned {
+			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.cfg.LeaderTimeout}
+		}
+		return store.Admission{Kind: store.Wait}
+	}
+	// A removed queue rejects publishes, unless the policy declares it. Then it is created again.
+	if in == tombstoneInterest && !needsQueue {
+		return store.Admission{Kind: store.Reject, Err: errQueueRemoved}
+	}
+	// A known durable address needs no lease, because its shard decides what is stored.
+	if in != noInterest && !needsQueue {
+		return t.admit(address)
+	}
+	// The table lacks the address, or its declared queue. Only a valid lease proves that the table is complete (G2).
+	if int64(c.cfg.Clock()) < l.expiry.Load() {
+		if l.table.Load() != t {
+			return c.Admit(address) // the lease may have come with the newer table, and says nothing about t
+		}
+		if needsQueue {
+			return store.Admission{Kind: store.Wait, MissingQueue: true}
+		}
+		return store.Admission{Kind: store.Direct}
+	}
+	// A lease may be about to arrive: the router is starting or waking, or no tick has seen the expiry yet.
+	if l.currentMode() != partitioned {
+		return store.Admission{Kind: store.Wait}
+	}
+	if needsQueue {
+		return t.admit(address) // meta is unreachable, but the shard knows whether the queue exists
+	}
+	// The router is partitioned, and the address may have gained a subscription that it does not know of. The grace
+	// period lets publishes outlast an election in meta.
+	grace := max(time.Duration(l.graceEnd.Load())-c.cfg.Clock(), 0)
+	switch {
+	case t.policy.For(address).Isolated != model.IsolatedRefuse:
+		// Live subscribers get the message, and CountPartitioned records it for the gap reports.
+		return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
+	case grace > 0:
+		return store.Admission{Kind: store.Wait}
+	}
+	return store.Admission{Kind: store.Reject, Err: l.errIsolated}
+}
+
+// CountPartitioned implements store.Store.
+func (c *Client) CountPartitioned(address string) bool { return c.lease.loss.pass(address) }
+
+// admit admits a publish to a durable address.
+func (t *addressTable) admit(address string) store.Admission {
+	a := t.shardOf(address).admit(address)
+	a.Queue = a.Kind == store.Durable && t.isQueue(address)
+	return a
+}
+
+// admit applies the shard's refusals and the bounds of its publish stream.
+func (s *shard) admit(address string) store.Admission {
+	var selected refusedSelectors
+	if r := s.refusals.Load(); r != nil {
+		if err := r.errorFor(address); err != nil {
+			return store.Admission{Kind: store.Reject, Err: err}
+		}
+		selected = r.selectorsFor(address)
+	}
+	if !s.full.Load() {
+		a := store.Admission{Kind: store.Durable}
+		if len(selected) > 0 {
+			// The refusal depends on the message's content, which only the caller has.
+			a.Check = selected.check
+		}
+		if full := s.fullLanes.Load(); full != nil {
+			a.Throttle = *full
+		}
+		if s.disconnected.Load() {
+			// The publish may be rejected for lack of a leader, so live subscribers must not get a copy yet.
+			a.Partitioned = true
+			a.Err = s.errNoLeader
+			a.Timeout = s.client.cfg.LeaderTimeout
+		}
+		return a
+	}
+	if s.leaderless.Load() {
+		// The stream is full, and may not drain without a leader. See checkLeaderless.
+		return store.Admission{Kind: store.Reject, Err: s.errNoLeader}
+	}
+	return store.Admission{Kind: store.Wait}
+}
+
+// Publish implements store.Store.
+func (c *Client) Publish(p store.Publish) {
+	s, noLease := c.route(&p)
+	s.publish(&p, noLease)
+}
+
+// route returns the shard of a publish, and whether it was chosen without a lease. It completes p.Type.
+func (c *Client) route(p *store.Publish) (s *shard, noLease bool) {
+	// The lease is checked first, because a new lease says nothing about a table that was loaded before it.
+	noLease = int64(c.cfg.Clock()) >= c.lease.expiry.Load()
+	t := c.lease.table.Load()
+	if t.isQueue(p.Address) {
+		p.Type = store.QueueType
+	}
+	return t.shardOf(p.Address), noLease
+}
+
+// shardOf returns the shard with the given ID, and starts it on first use.
+func (c *Client) shardOf(id uint32) *shard {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.shards[id]
+	if s == nil {
+		s = newShard(c, id)
+		c.shards[id] = s
+		if c.closed {
+			// The shard is never started. It only rejects publishes.
+			s.closed = true
+			return s
+		}
+		c.wg.Go(s.run)
+		s.dialer = c.cfg.Hub.Dial(id, s)
+	}
+	return s
+}
+
+// wakeShards makes every shard's goroutine run a step.
+func (c *Client) wakeShards() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.shards {
+		s.wakeUp()
+	}
+}
+
+// shardList returns the started shards.
+func (c *Client) shardList() []*shard {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	list := make([]*shard, 0, len(c.shards))
+	for _, s := range c.shards {
+		if s.dialer != nil {
+			list = append(list, s)
+		}
+	}
+	return list
+}
+
+// spawn runs f on a goroutine that Close waits for. It returns false if the client is closed.
+func (c *Client) spawn(f func()) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed {
+		return false
+	}
+	c.wg.Go(f)
+	return true
+}
+
+// handleNotice ends the links that meta reports as stolen or deleted.
+func (c *Client) handleNotice(n *pb.LinkEnded) {
+	for _, s := range c.shardList() {
+		for _, sub := range s.linksOf(n.Sub, n.Gen) {
+			sub.terminate(n.Condition, n.Description)
+		}
+	}
+}
+
+// timeoutError marks an error caused by a missing response, as opposed to a refusal.
+type timeoutError struct{ err *amqp.Error }
+
+func (n timeoutError) Error() string { return n.err.Error() }
+func (n timeoutError) Unwrap() error { return n.err }
+
+// unavailable returns the error for a subscriber whose request the cluster did not answer.
+func unavailable() *amqp.Error {
+	e := localRefusal(0, model.ReasonNoQuorum, retryAfter)
+	e.Description = "the waypoint cluster is not responding"
+	return e
+}
+
+// toAMQP returns the AMQP error that err wraps, or else reports err as an internal error. It returns nil for nil.
+func toAMQP(err error) (e *amqp.Error) {
+	if err != nil && !errors.As(err, &e) {
+		e = amqp.Errorf(amqp.ErrCondInternalError, "%v", err)
+	}
+	return e
+}

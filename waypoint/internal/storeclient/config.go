@@ -1,0 +1,126 @@
+package storeclient
+
+import (
+	"cmp"
+	"errors"
+	"log/slog"
+	"math"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+const (
+	// publishTimeout is how long a sent publish waits for its result before that becomes store.Unknown.
+	publishTimeout = 30 * time.Second
+	// detachTimeout bounds how long a detach waits for earlier outcomes to be committed.
+	detachTimeout = 5 * time.Second
+	// startupGrace is how long publishes wait for the first lease before the router counts as partitioned. resumeGrace
+	// is the same after the process was suspended; it is shorter, because the address table is more recent then.
+	startupGrace = 10 * time.Second
+	resumeGrace  = time.Second
+)
+
+// Config configures a Client. Hub, Logger and Shards are required; other zero fields take their defaults.
+type Config struct {
+	Hub        *rpc.Hub
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer // nil turns metrics off
+
+	// Router is the router's name; the default is the hub's node. Incarnation must increase with every start of the
+	// process; the default is the time in nanoseconds.
+	Router      string
+	Incarnation uint64
+	// Dir is the existing directory in which the router persists what it needs after a restart without a quorum.
+	// If it is empty, nothing is persisted.
+	Dir string
+	// Shards is the number of shards to assume until meta sends the shard map.
+	Shards uint32
+	// Policy applies until meta sends the cluster's policy.
+	Policy model.Policy
+	// Guard receives the users, roles and grants, from meta or from the persisted table. The default is one that nothing reads.
+	Guard *auth.Guard
+	// Clock measures the lease. The default is BootClock.
+	Clock Clock
+
+	// StreamMessages and StreamBytes bound each publish stream. At either bound, Admit makes publishers wait until a
+	// quarter is free again. The defaults are 8192 and 16 MiB.
+	StreamMessages int
+	StreamBytes    int64
+	// UploadBytes bounds the buffered tails of large publishes, over all shards. The default is 8 MiB.
+	UploadBytes int64
+	// LeaderTimeout is how long a publish waits for a leader of its shard, or of meta, before it is rejected. The
+	// default is 5 s.
+	LeaderTimeout time.Duration
+
+	// MaxDedupMessages caps the deduplication window at what a shard can remember per producer. By default there is no
+	// cap.
+	MaxDedupMessages uint64
+
+	// DeliveryWindow bounds the delivery bytes in transit from one shard. The default is 8 MiB.
+	DeliveryWindow int64
+	// PayloadCacheBytes bounds the recent packets from one shard that are retained so that a payload is sent once for
+	// all subscriptions. The default is rpc.MaxPayloadCacheBytes.
+	PayloadCacheBytes int64
+	// LinkDeliveryBytes and DeliveryBytes bound the unreleased payloads of one link and of all links; see
+	// deliveryMemory. The defaults are 4 MiB and 64 MiB.
+	LinkDeliveryBytes, DeliveryBytes int64
+	// OpenTimeout bounds the opening, lookup or deletion of a subscription. The default is 30 s.
+	OpenTimeout time.Duration
+	// MaxLossAddresses bounds the addresses that are counted separately during a partition. The default is 1024.
+	MaxLossAddresses int
+	// TimeScale divides the default of LeaderTimeout. It is for tests. Zero means 1.
+	TimeScale int
+}
+
+func (c *Config) setDefaults() {
+	if c.Router == "" && c.Hub != nil {
+		c.Router = c.Hub.Node()
+	}
+	if c.Incarnation == 0 {
+		c.Incarnation = uint64(time.Now().UnixNano())
+	}
+	if c.Guard == nil {
+		c.Guard = auth.NewGuard(auth.Config{})
+	}
+	if c.Clock == nil {
+		c.Clock = BootClock()
+	}
+	setDefault(&c.StreamMessages, 8192)
+	setDefault(&c.StreamBytes, 16<<20)
+	setDefault(&c.UploadBytes, 8<<20)
+	setDefault(&c.LeaderTimeout, 5*time.Second/time.Duration(max(c.TimeScale, 1)))
+	setDefault(&c.MaxDedupMessages, math.MaxUint64)
+	setDefault(&c.DeliveryWindow, 8<<20)
+	setDefault(&c.PayloadCacheBytes, rpc.MaxPayloadCacheBytes)
+	setDefault(&c.LinkDeliveryBytes, 4<<20)
+	setDefault(&c.DeliveryBytes, 64<<20)
+	setDefault(&c.OpenTimeout, 30*time.Second)
+	setDefault(&c.MaxLossAddresses, 1024)
+}
+
+func setDefault[T comparable](p *T, v T) { *p = cmp.Or(*p, v) }
+
+// Validate checks the configuration.
+func (c Config) Validate() error {
+	c.setDefaults()
+	switch {
+	case c.Hub == nil:
+		return errors.New("waypoint client: Config.Hub is nil")
+	case c.Logger == nil:
+		return errors.New("waypoint client: Config.Logger is nil")
+	case c.Shards < 1 || c.Shards > rpc.Slots:
+		return errors.New("waypoint client: Config.Shards must be 1 to 256")
+	case c.StreamMessages < 1 || c.StreamBytes < rpc.MaxInlineBytes || c.UploadBytes < 2*rpc.MaxPartBytes ||
+		c.DeliveryWindow < 1 || c.PayloadCacheBytes < 1 ||
+		c.LinkDeliveryBytes < 1 || c.DeliveryBytes < c.LinkDeliveryBytes:
+		return errors.New("waypoint client: a buffer size is too small")
+	case c.LeaderTimeout < 0 || c.OpenTimeout < 0:
+		return errors.New("waypoint client: a timeout is negative")
+	}
+	return nil
+}

@@ -1,0 +1,306 @@
+package storeclient
+
+import (
+	"context"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// A link ends because the consumer detaches it (Detach), the router or meta ends it (terminate), or the leader does
+// (handleEnded).
+//
+// Invariants:
+//
+//   - Before a link sends its detach, every delivery has an outcome (settleAll). The link then stays registered with
+//     its shard until a leader confirms the detach or ends the link, so the outcomes survive a leader change.
+//   - The completion function is called at most once, and never under s.mu.
+
+// Detach implements store.Subscription. unsubscribes decides whether it deletes the subscription. done may be nil, and
+// may be called before Detach returns.
+func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
+	if done == nil {
+		done = func(*amqp.Error) {}
+	}
+	s.mu.Lock()
+	if s.done != nil || s.detached || s.phase >= detaching {
+		// The link is already ending, because of an earlier call or because the server has ended it.
+		s.mu.Unlock()
+		done(nil)
+		return
+	}
+	s.detached = true
+	s.detachInfo = e
+	s.done = done
+	if s.req.Shared && s.phase != opening && s.removesShared(e) {
+		// Meta removes a shared subscription only when it is unused, so this link must leave the shard first.
+		s.done = s.thenRemoveShared(done)
+	}
+	deletes := s.deletesOnDetach()
+	switch {
+	case s.withdrawOpen != nil && s.withdrawOpen():
+		// Meta has not heard of the link. Keeping its request would let a client pile them up without holding links.
+		s.phase = finished
+		s.mu.Unlock()
+		var err *amqp.Error
+		if deletes {
+			err = amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the subscription was not removed, because over %d requests "+
+				"of this user are in progress; close the link after its attach has been answered", maxLinkWorkers)
+		}
+		s.finish(err)
+	case s.phase == opening:
+		// When meta responds, the subscription is deleted or the detach is reported. Only a deletion is worth making
+		// the peer wait for.
+		s.mu.Unlock()
+		if !deletes {
+			s.finish(nil)
+		}
+		return
+	case s.shard == nil: // a lookup
+		s.mu.Unlock()
+		s.detachUnjoined()
+		return
+	case deletes:
+		// The outcomes are still sent, because the deletion may fail.
+		s.settleAll(deleting)
+		s.mu.Unlock()
+		if _, started := s.client.linkWorkers.add(s.req.Owner, s.delete); !started {
+			s.finish(nil)
+		}
+	default:
+		// The subscription stays. Waiting for the commit keeps the client's next link from getting settled messages
+		// again.
+		s.settleAll(detaching)
+		s.mu.Unlock()
+		s.reportDetach(e.Event)
+		s.awaitCommit(nil)
+	}
+}
+
+// ParentEnded implements store.Subscription. The event may start the terminus's expiry timeout.
+func (s *subscription) ParentEnded(e store.EndEvent) {
+	s.mu.Lock()
+	gone := s.detached && s.shard != nil && s.expires
+	s.mu.Unlock()
+	if gone {
+		s.reportDetach(e)
+	}
+}
+
+// deletesOnDetach reports whether the way the link ended deletes a subscription that has no other links. For a shared one,
+// see removesShared.
+func (s *subscription) deletesOnDetach() bool {
+	return !s.req.Competes() && s.unsubscribes(s.detachInfo)
+}
+
+// unsubscribes reports whether a link that ends in this way asks for the removal of its subscription. The caller holds s.mu.
+func (s *subscription) unsubscribes(e store.DetachInfo) bool {
+	switch requested := onClose(s.req.Properties); {
+	case !e.Closed || e.Abnormal:
+		return false
+	case requested != "":
+		return requested == "remove"
+	case s.req.Lookup, s.req.Volatile:
+		// A link with a null source exists to unsubscribe, and a volatile subscription ends with its link.
+		return true
+	case s.req.Properties[PropertySubscription] != nil, s.keepOnClose:
+		// Many clients close their links at every shutdown, so each restart would lose the backlog and the limits.
+		return false
+	}
+	return true // the rule of JMS, and of AMQP 2.6.6
+}
+
+// settleAll returns all deliveries that have no outcome. It does not apply the source's default outcome, which could
+// acknowledge or reject a message only because the server ended the link.
+func (s *subscription) settleAll(next phase) {
+	// The consumer has not got these, so they are released and keep their delivery-count.
+	for _, d := range s.waiting {
+		if d != nil && d.outcome == nil {
+			s.releaseUndelivered(d)
+		}
+	}
+	s.waiting = nil
+	// The phase changes first, so that settle also frees the payloads that the consumer holds.
+	s.phase = next
+	for _, d := range s.unacked {
+		if d.outcome == nil {
+			s.settleUncounted(d, maybeSeen)
+		}
+	}
+	s.pending = notifications{}
+}
+
+// awaitCommit completes the detach once the outcomes are committed, or after detachTimeout. The outcomes are
+// retried beyond that. deleteErr, if set, is why the subscription could not be deleted, and the detach completes with
+// it in any case.
+func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
+	s.mu.Lock()
+	if done := s.done; done != nil && deleteErr != nil {
+		s.done = func(*amqp.Error) { done(deleteErr) }
+	}
+	if !s.attachSent { // no leader knows this link
+		s.endLocked()
+	}
+	if s.phase == finished {
+		// No leader will confirm the detach, so there is nothing to wait for.
+		s.mu.Unlock()
+		s.shard.removeLink(s)
+		s.finish(deleteErr)
+		return
+	}
+	s.phase = detaching
+	s.stopTimerLocked()
+	s.timer = time.AfterFunc(detachTimeout, func() { s.finish(deleteErr) })
+	s.mu.Unlock()
+	s.shard.markDirty(s)
+}
+
+// finish calls the detach's completion function, at most once.
+func (s *subscription) finish(err *amqp.Error) {
+	s.mu.Lock()
+	done := s.done
+	s.done = nil
+	s.stopTimerLocked()
+	s.mu.Unlock()
+	if done != nil {
+		done(err)
+	}
+}
+
+// handleDetached processes the leader's report that all outcomes before the detach are committed.
+func (s *subscription) handleDetached() {
+	s.mu.Lock()
+	ours := s.phase == detaching && s.detachSent
+	if ours {
+		s.endLocked()
+	}
+	s.mu.Unlock()
+	if ours {
+		s.shard.removeLink(s)
+		s.finish(nil)
+	}
+}
+
+// handleEnded processes a report from the leader or meta that the link has ended.
+func (s *subscription) handleEnded(condition, text string) {
+	s.mu.Lock()
+	if s.phase == finished {
+		s.mu.Unlock()
+		return
+	}
+	c := amqp.Symbol(condition)
+	mayReopen := c == amqp.ErrCondResourceDeleted || c == amqp.ErrCondDetachForced
+	if mayReopen && s.reopenLocked() {
+		// The attach is not answered yet, so the link starts over without the consumer noticing.
+		s.mu.Unlock()
+		s.shard.removeLink(s)
+		deadline := time.Now().Add(s.client.cfg.OpenTimeout)
+		s.client.linkWorkers.add(s.req.Owner, func() { s.open(deadline) })
+		return
+	}
+	completes := s.phase != deleting // a deletion completes with meta's response instead
+	s.endLocked()
+	s.pending.ended = &amqp.Error{Condition: amqp.Symbol(condition), Description: text}
+	s.mu.Unlock()
+	s.shard.removeLink(s)
+	s.shard.markReady(s)
+	if completes {
+		s.finish(nil)
+	}
+}
+
+// endLocked releases all deliveries and moves the link to its final phase.
+func (s *subscription) endLocked() {
+	s.phase = finished
+	for _, d := range s.unacked {
+		// The swap keeps a later delivery.Release from releasing the bytes again.
+		if n := d.size.Swap(0); n != 0 {
+			s.memory.release(n)
+		}
+		d.releaseOutcome()
+		if d.tail != nil {
+			d.tail.end()
+		}
+	}
+	s.bytes = 0
+	s.tails = nil
+	s.ackTimeout.stop()
+	s.parked.clear()
+	clear(s.unacked)
+	s.superseded = nil
+	s.countRecords()
+	s.waiting = nil
+	s.unsent = nil
+}
+
+// terminate ends the link on behalf of meta or of the router itself. The shard may not know yet and still accepts
+// outcomes until it does, so the pending ones are still sent.
+func (s *subscription) terminate(condition, text string) {
+	s.mu.Lock()
+	if s.phase >= deleting || s.phase == opening {
+		// The link is ending anyway, or has not joined a shard.
+		s.mu.Unlock()
+		return
+	}
+	if amqp.Symbol(condition) == amqp.ErrCondResourceDeleted {
+		// The subscription is removed, so the pending outcomes are dropped. If it is undeleted, their messages come
+		// again.
+		s.mu.Unlock()
+		s.handleEnded(condition, text)
+		return
+	}
+	s.settleAll(detaching)
+	s.pending.ended = &amqp.Error{Condition: amqp.Symbol(condition), Description: text}
+	s.mu.Unlock()
+	s.shard.markReady(s)
+	s.shard.markDirty(s)
+}
+
+// delete asks meta to delete the subscription. If that fails, it detaches instead and reports the detach, because meta
+// never expires a subscription that it believes to be attached.
+func (s *subscription) delete() {
+	if err := s.requestRemoval(s.link.sub, s.link.gen); err != nil {
+		s.reportDetach(s.detachInfo.Event)
+		s.awaitCommit(err)
+		return
+	}
+	s.mu.Lock()
+	s.endLocked()
+	s.mu.Unlock()
+	s.shard.removeLink(s)
+	s.finish(nil)
+}
+
+func (s *subscription) requestRemoval(sub, gen uint64) *amqp.Error {
+	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
+	defer cancel()
+	return toAMQP(s.client.callMeta(ctx, &pb.RemoveRequest{Sub: sub, Owner: s.req.Owner, Gen: gen}))
+}
+
+// detachUnjoined ends a link that no shard knows: a lookup, or a link that detached while it was opening.
+func (s *subscription) detachUnjoined() {
+	s.mu.Lock()
+	s.phase = finished
+	deletes := s.deletesOnDetach()
+	s.mu.Unlock()
+	// A lookup has generation 0. Meta never counted it as attached, so it needs no detach report.
+	if deletes {
+		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
+			err := s.requestRemoval(s.link.sub, s.link.gen)
+			if err != nil && s.link.gen != 0 {
+				s.reportDetach(s.detachInfo.Event)
+			}
+			s.finish(err)
+		})
+		if !started {
+			s.finish(nil) // the client is closed
+		}
+		return
+	}
+	if s.link.gen != 0 {
+		s.reportDetach(s.detachInfo.Event)
+	}
+	s.finish(nil)
+}

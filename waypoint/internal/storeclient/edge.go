@@ -1,0 +1,128 @@
+package storeclient
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// EdgeState is what an edge router needs while it is disconnected, also after a restart: the cluster's policies, its
+// users, the durable addresses that its clients have used, and the count of publishes that were not stored. An edge has no lease,
+// so meta never waits for these writes. All methods are safe for concurrent use, and only Close blocks.
+type EdgeState struct {
+	guard    *auth.Guard
+	file     *stateFile
+	loss     *lossTracker
+	onChange callback
+
+	mu struct {
+		sync.Mutex
+		saved savedTable
+	}
+}
+
+// maxEdgeAddresses bounds the durable addresses that an edge remembers. An edge learns that an address is no longer
+// durable only when a client uses it again.
+const maxEdgeAddresses = 100_000
+
+// OpenEdgeState loads an edge's state from cfg.Dir. It also uses cfg.Guard, cfg.Hub, cfg.Logger, cfg.Router
+// and cfg.Incarnation.
+func OpenEdgeState(cfg Config) *EdgeState {
+	cfg.setDefaults()
+	e := &EdgeState{guard: cfg.Guard, file: newStateFile(cfg.Dir, tableFile, cfg.Logger)}
+	if s, _ := loadTable(e.file, cfg.Guard, cfg.Logger); s != nil {
+		e.mu.saved = *s
+	}
+	if e.mu.saved.Addresses == nil {
+		e.mu.saved.Addresses = map[string]interest{}
+	}
+	e.loss = newLossTracker(&cfg, e.onChange.call)
+	cfg.Guard.Watch(e.save)
+	return e
+}
+
+// OnChange sets the function that is called when CountPartitioned may succeed for more addresses. It must not block.
+func (e *EdgeState) OnChange(f func()) { e.onChange.Store(&f) }
+
+// Policies returns the policy in the format of model.DecodePolicy, or nil if the edge has never received one.
+func (e *EdgeState) Policies() []byte {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.mu.saved.Policy
+}
+
+// SetPolicies persists the policies that the interior router has sent.
+func (e *EdgeState) SetPolicies(document []byte) error {
+	if _, err := model.DecodePolicy(document); err != nil {
+		return err
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.mu.saved.Policy = slices.Clone(document)
+	e.save()
+	return nil
+}
+
+// Durable reports whether the address had a durable subscription or was a queue when a client last used it.
+func (e *EdgeState) Durable(address string) bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.mu.saved.Addresses[address] != noInterest
+}
+
+// SetDurable persists whether an address is durable.
+func (e *EdgeState) SetDurable(address string, durable bool) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	all := e.mu.saved.Addresses
+	if durable == (all[address] != noInterest) {
+		return
+	}
+	delete(all, address)
+	if durable {
+		// Make room by forgetting arbitrary addresses.
+		for other := range all {
+			if len(all) < maxEdgeAddresses {
+				break
+			}
+			delete(all, other)
+		}
+		all[address] = subscriptionInterest
+	}
+	e.save()
+}
+
+func (e *EdgeState) save() {
+	e.file.update(func() any {
+		e.mu.Lock()
+		defer e.mu.Unlock()
+		if e.mu.saved.Policy == nil {
+			// loadTable needs a policy, so there is no file until the first one arrives.
+			return nil
+		}
+		return savedTable{Policy: e.mu.saved.Policy, Addresses: maps.Clone(e.mu.saved.Addresses), Auth: encodedAuth(e.guard)}
+	}, func(err error) {
+		if err != nil {
+			_ = e.file.remove() // no file is safer than an outdated one; the write is retried in any case
+		}
+	})
+}
+
+// CountPartitioned counts a publish that only the edge's own clients receive. If it returns false, the publish must wait.
+func (e *EdgeState) CountPartitioned(address string) bool {
+	e.loss.begin(0, 0, time.Now())
+	return e.loss.pass(address)
+}
+
+// Report sends the counts of CountPartitioned to meta, in the background.
+func (e *EdgeState) Report() { e.loss.end() }
+
+// Close finishes pending writes. Call it before closing the hub.
+func (e *EdgeState) Close() {
+	e.loss.close()
+	e.file.close()
+}

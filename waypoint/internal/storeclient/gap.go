@@ -1,0 +1,211 @@
+package storeclient
+
+import (
+	"cmp"
+	"context"
+	"math"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// A link reports each drop once. The leader repeats a report whose delivery was not accepted, and a new leader may repeat
+// any that is unacknowledged. So the link remembers what its subscriber has been told, and removes that. The delivery still
+// carries the report as far as the leader is concerned, and accepting it acknowledges the drops.
+//
+// Partition loss is the part of a subscription's gap that partitioned routers published past it. Those messages never
+// reached a shard, so meta counts them. This file merges that count with the shard's gap, in link properties and in the
+// annotation of a delivery.
+
+// linkGaps decides what the deliveries of one link report. It is guarded by subscription.mu.
+type linkGaps struct {
+	// The subscription's partition loss, and the part that its subscriber has acknowledged.
+	loss, ackedLoss rpc.PartitionLoss
+
+	reported store.ReportedGaps
+	total    uint64 // the highest running total from the shard
+
+	// What has been reported that has no number of messages.
+	unknownRouters uint64
+	unknownCause   model.Cause
+
+	// carriedLoss is the loss that an outstanding or accepted delivery acknowledges.
+	carriedLoss rpc.PartitionLoss
+}
+
+// carriedGap is what a delivery has to do with gaps.
+type carriedGap struct {
+	span     store.GapSpan     // from the leader
+	loss     rpc.PartitionLoss // accepting the delivery acknowledges it
+	reported *store.GapMark    // nil unless the subscriber gets a report
+}
+
+// report returns the report for a delivery that the consumer is about to get, or nil if there is nothing new.
+// ackedTotal is the running total before the shard's unacknowledged drops.
+func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport {
+	// One delivery at a time carries the partition loss, unless the loss has grown since.
+	carriesLoss := g.loss.Exceeds(g.ackedLoss.Max(g.carriedLoss))
+	if d.msg.Gap == nil && !carriesLoss {
+		return nil
+	}
+	if g.reported.Subscription != sub {
+		g.reported = store.ReportedGaps{Subscription: sub} // the edge's client had a subscription that is gone
+	}
+	if d.gap == nil {
+		d.gap = &carriedGap{}
+	}
+	r := &store.GapReport{Mark: store.GapMark{Subscription: sub, GapSpan: d.gap.span}}
+	if d.msg.Gap != nil {
+		// Leave out the drops that this link has reported before.
+		r.Gap = d.msg.Gap.Keep(g.reported.Unreported)
+		g.total = max(g.total, r.Total)
+	}
+	if r.Messages == 0 {
+		// The shard has no new drops, but the report must still carry the running total.
+		r.Total = max(g.total, ackedTotal)
+	}
+	if r.UnknownCause == g.unknownCause {
+		// This link has reported that gap of unknown size before.
+		r.UnknownCause = 0
+	}
+	if carriesLoss {
+		d.gap.loss = g.loss
+		g.carriedLoss = g.carriedLoss.Max(g.loss)
+		g.addLoss(r)
+	}
+	// The shard's total does not include the partition loss.
+	r.Total += g.loss.AtMost
+	// The delivery keeps d.gap even without a report, so accepting it still acknowledges the drops.
+	if r.Messages == 0 && r.UnknownCause == 0 && r.Unknown == 0 {
+		return nil
+	}
+	g.reported.Add(r.Mark)
+	g.unknownCause = cmp.Or(r.UnknownCause, g.unknownCause)
+	g.unknownRouters = max(g.unknownRouters, r.Unknown)
+	d.gap.reported = &r.Mark
+	return r
+}
+
+// addLoss adds the partition loss that is neither acknowledged nor reported on this link.
+func (g *linkGaps) addLoss(r *store.GapReport) {
+	known := max(g.ackedLoss.AtMost, g.reported.Partitioned)
+	grown := g.loss.AtMost > known
+	if grown {
+		r.Messages += g.loss.AtMost - known
+		r.Causes[model.CausePartitioned] += g.loss.AtMost - known
+		r.Mark.Partitioned = g.loss.AtMost
+	}
+	// A new count always says how many routers are still missing from it. Otherwise only an increase is news.
+	if grown || g.loss.Unknown > g.unknownRouters {
+		r.Unknown = g.loss.Unknown
+	}
+}
+
+// unseen undoes report.
+func (g *linkGaps) unseen(d *delivery) {
+	if d.gap == nil || d.gap.reported == nil {
+		return
+	}
+	g.reported.Remove(*d.gap.reported)
+	// The earlier values are not kept. Resetting them may repeat a report, but never omits one.
+	g.unknownRouters = 0
+	g.unknownCause = 0
+	d.gap.reported = nil
+}
+
+// returned has the next delivery carry the partition loss of one that was not accepted.
+func (g *linkGaps) returned(d *delivery) {
+	if d.carriesLoss() {
+		g.carriedLoss = rpc.PartitionLoss{}
+	}
+}
+
+func (d *delivery) carriesLoss() bool { return d.gap != nil && d.gap.loss != rpc.PartitionLoss{} }
+
+// Unseen implements store.Subscription.
+func (s *subscription) Unseen(h store.Handle) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if d := s.unsettled(h); d != nil {
+		s.gaps.unseen(d)
+	}
+}
+
+// maxEarlyLoss bounds Client.earlyLoss. Dropping an update is safe, because the next attach response repeats it.
+const maxEarlyLoss = 1024
+
+// updateLoss handles meta's update of a subscription's partition loss. The update can overtake the attach response,
+// which takes another path, so it is recorded before the links are looked up.
+func (c *Client) updateLoss(n *pb.PartitionLossUpdate) {
+	c.mu.Lock()
+	if c.earlyLoss == nil || len(c.earlyLoss) >= maxEarlyLoss {
+		c.earlyLoss = map[uint64]*pb.PartitionLossUpdate{}
+	}
+	c.earlyLoss[n.Sub] = n
+	c.mu.Unlock()
+	for _, s := range c.shardList() {
+		for _, sub := range s.linksOf(n.Sub, math.MaxUint64) {
+			c.applyEarlyLoss(sub)
+		}
+	}
+}
+
+// applyEarlyLoss gives a link the latest recorded update for its subscription. Applying an update again, or an outdated
+// one, is harmless.
+func (c *Client) applyEarlyLoss(s *subscription) {
+	c.mu.Lock()
+	n := c.earlyLoss[s.link.sub]
+	c.mu.Unlock()
+	if n != nil {
+		s.mergeLoss(rpc.PartitionLossFromProto(n.Loss), rpc.PartitionLossFromProto(n.AckedLoss))
+	}
+}
+
+// mergeLoss merges the total and the acknowledged loss into the link's, regardless of arrival order.
+func (s *subscription) mergeLoss(total, acked rpc.PartitionLoss) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	total = s.gaps.loss.Latest(total)
+	acked = s.gaps.ackedLoss.Max(acked)
+	if total == s.gaps.loss && acked == s.gaps.ackedLoss {
+		return
+	}
+	s.gaps.loss = total
+	s.gaps.ackedLoss = acked
+	if s.phase == attached {
+		s.pending.state = true
+		s.shard.markReady(s)
+	}
+}
+
+// currentState combines the shard's state of the subscription with the partition loss.
+func (s *subscription) currentState() subscriptionState {
+	st := s.state
+	st.GapMessages += s.unackedLoss()
+	st.GapTotal += s.gaps.loss.AtMost
+	st.PartitionLoss = s.gaps.loss.AtMost
+	st.PartitionUnknown = s.gaps.loss.Unknown
+	return st
+}
+
+func (s *subscription) unackedLoss() uint64 {
+	return s.gaps.loss.AtMost - min(s.gaps.loss.AtMost, s.gaps.ackedLoss.AtMost)
+}
+
+// ackLoss acknowledges the partition loss that a delivery carried, if its committed outcome is accepted.
+func (s *subscription) ackLoss(d *delivery) {
+	if !d.carriesLoss() || d.outcome.State != rpc.Accepted {
+		return
+	}
+	reported := d.gap.loss
+	s.gaps.ackedLoss = s.gaps.ackedLoss.Max(reported)
+	s.pending.state = true
+	s.client.spawn(func() {
+		ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
+		defer cancel()
+		// If this fails, the next link gets the report again.
+		_ = s.client.callMeta(ctx, &pb.AckLossRequest{Sub: s.link.sub, Loss: reported.Proto()})
+	})
+}

@@ -1,0 +1,339 @@
+package storeclient
+
+import (
+	"log/slog"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// mode is how far the router can trust its address table.
+type mode int32
+
+const (
+	// starting means that there has been no lease yet, and startupGrace has not passed.
+	starting mode = iota
+	// leased means that the lease was valid at the last tick. Each publish still checks the clock.
+	leased
+	// waking means that the lease expired while the process was suspended, and resumeGrace has not passed.
+	waking
+	// partitioned means that there is no lease, and any grace period has passed.
+	partitioned
+)
+
+func (m mode) String() string { return [...]string{"starting", "leased", "waking", "partitioned"}[m&3] }
+
+// tickInterval is how often the lease is checked. A tick that arrives more than suspendThreshold after the previous
+// one shows that the process was suspended.
+const (
+	tickInterval     = 100 * time.Millisecond
+	suspendThreshold = 5 * tickInterval
+	// maxRenewals bounds the unanswered renewals that are remembered.
+	maxRenewals = 16
+)
+
+// lease is the client's session with meta. It maintains the address table and the time until which the table can be
+// trusted: meta activates a subscription only after each router has acknowledged it or has let its lease expire.
+//
+// All times are readings of Config.Clock.
+type lease struct {
+	client      *Client
+	log         *slog.Logger
+	dialer      *rpc.Dialer
+	file        *stateFile // the persisted table
+	loss        *lossTracker
+	errIsolated *amqp.Error // the error for model.IsolatedRefuse
+	started     time.Duration
+
+	progress progress // of renewals
+
+	// Admit reads these without a lock.
+	table    atomic.Pointer[addressTable]
+	expiry   atomic.Int64 // 0 before the first lease
+	mode     atomic.Int32
+	graceEnd atomic.Int64 // when a partitioned router starts to reject publishes; until then they wait
+
+	mu        sync.Mutex
+	session   *rpc.Session
+	update    tableUpdate // partial, while updating is set
+	updating  bool
+	wantFull  bool // an update did not apply, so request a full one
+	lastID    uint64
+	renewals  map[uint64]time.Duration // when each unanswered renewal was sent, by ID
+	renewed   time.Duration            // when the last renewal was sent
+	interval  time.Duration            // between renewals
+	persisted uint64                   // the newest epoch that may be acknowledged; see persist
+	periods   uint64                   // number of periods without a lease so far
+
+	// Owned by run.
+	lastTick time.Duration // the time of the last tick
+	awake    time.Duration // running time since the start or the last suspension
+}
+
+func newLease(c *Client) *lease {
+	l := &lease{
+		client: c, log: c.log,
+		file:        newStateFile(c.cfg.Dir, tableFile, c.log),
+		loss:        newLossTracker(&c.cfg, c.onAdmission.call),
+		errIsolated: localRefusal(0, model.ReasonPartitioned, retryAfter),
+		renewals:    map[uint64]time.Duration{},
+		interval:    500 * time.Millisecond,
+		lastTick:    c.cfg.Clock(),
+	}
+	l.started = l.lastTick
+	return l
+}
+
+// expiredFor returns how long the router has been without a lease, or 0 if it has one.
+func (l *lease) expiredFor() time.Duration {
+	until := time.Duration(l.expiry.Load())
+	if until == 0 {
+		until = l.started
+	}
+	return max(l.client.cfg.Clock()-until, 0)
+}
+
+func (l *lease) currentMode() mode { return mode(l.mode.Load()) }
+
+// run ticks until the client is closed.
+func (l *lease) run() { tick.Every(l.client.ctx, tickInterval, l.tick) }
+
+// tick detects suspension and expiry, and renews the lease when that is due.
+func (l *lease) tick() {
+	now := l.client.cfg.Clock()
+	passed := now - l.lastTick
+	l.lastTick = now
+	suspended := passed > suspendThreshold
+	if suspended {
+		l.awake = 0
+	}
+	if l.awake < math.MaxInt64/2 {
+		// A late tick counts as one interval, so that time spent suspended does not use up a grace period.
+		l.awake += min(passed, tickInterval)
+	}
+	before := l.currentMode()
+	l.checkExpiry(now)
+	l.mu.Lock()
+	// After a suspension or a change of mode the lease may have expired, so do not wait for the interval.
+	due := now-l.renewed >= l.interval || suspended || l.currentMode() != before
+	if l.session != nil && due {
+		l.renewLocked(now)
+	}
+	l.mu.Unlock()
+	graceEnd := time.Duration(l.graceEnd.Load())
+	// A new mode and the end of the grace period both change Admit's answer to the publishes that wait.
+	graceJustEnded := now-passed < graceEnd && graceEnd <= now
+	if l.currentMode() != before || graceJustEnded {
+		l.client.onAdmission.call()
+	}
+}
+
+// checkExpiry advances the mode if the lease has expired.
+func (l *lease) checkExpiry(now time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now < time.Duration(l.expiry.Load()) {
+		return
+	}
+	// A case that does not return makes the router partitioned.
+	switch l.currentMode() {
+	case starting:
+		if l.awake < startupGrace {
+			return
+		}
+		// There has never been a lease, so the period reaches back to the start or the last suspension.
+		l.lapseLocked(l.awake)
+	case leased:
+		ago := now - time.Duration(l.expiry.Load())
+		l.lapseLocked(ago)
+		if l.awake < resumeGrace {
+			// The process could not renew, so the expiry does not show that meta is unreachable.
+			l.log.Warn("the lease expired while the process was suspended", "ago", ago)
+			l.mode.Store(int32(waking))
+			return
+		}
+	case waking:
+		// The period without a lease began when the mode became waking.
+		if l.awake < resumeGrace {
+			return
+		}
+	case partitioned:
+		return
+	}
+	l.graceEnd.Store(int64(now + l.client.cfg.LeaderTimeout)) // hides a mere change of meta's leader from publishers
+	l.mode.Store(int32(partitioned))
+	l.log.Warn("partitioned: no lease from meta; publishes to addresses not known to be durable follow their isolated policy")
+}
+
+// lapseLocked starts a period without a lease, which began some time ago.
+func (l *lease) lapseLocked(ago time.Duration) {
+	l.periods++
+	l.loss.begin(l.periods, l.table.Load().epoch, time.Now().Add(-ago))
+}
+
+// renewLocked requests a renewal and acknowledges the persisted table. If granted, the lease runs from now.
+func (l *lease) renewLocked(now time.Duration) {
+	l.lastID++
+	delete(l.renewals, l.lastID-maxRenewals)
+	l.renewals[l.lastID] = now
+	l.renewed = now
+	m := &pb.RenewLease{Id: l.lastID, AckedEpoch: l.persisted}
+	if l.wantFull {
+		// Meta answers epoch 0 with the whole table.
+		m.AckedEpoch = 0
+	}
+	l.session.Send(m)
+	l.session.Flush()
+}
+
+// Hello returns the message that registers the router with meta's leader.
+func (l *lease) Hello() *pb.Hello {
+	return &pb.Hello{Router: l.client.cfg.Router, Incarnation: l.client.cfg.Incarnation}
+}
+
+// Opened requests a lease in a new session.
+func (l *lease) Opened(s *rpc.Session, w *pb.Welcome) {
+	l.log.Debug("connected to meta's leader", "node", s.Node(), "term", w.Term)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.session = s
+	// Discard the part of an update that the previous session left unfinished.
+	l.update = tableUpdate{}
+	l.updating = false
+	// Meta sends the changes since the acknowledged epoch, which would not apply to a newer table.
+	l.wantFull = l.wantFull || l.persisted != l.table.Load().epoch
+	clear(l.renewals)
+	l.renewLocked(l.client.cfg.Clock())
+}
+
+// Closed forgets the session. The lease remains valid until it expires.
+func (l *lease) Closed(s *rpc.Session, _ error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.session == s {
+		l.session = nil
+	}
+}
+
+// Received handles the messages from meta's leader.
+func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
+	for _, m := range list {
+		switch m := m.(type) {
+		case *pb.LeaseUpdate:
+			l.progress.responded.Store(true)
+			before := l.table.Load()
+			changed, err := l.handleUpdate(s, m)
+			// A new policy or the first table from meta may affect any address. Other updates name the new queues.
+			if now := l.table.Load(); now.policy != before.policy || now.origin != before.origin {
+				l.client.onPolicy.call()
+			} else if now != before {
+				l.client.notifyQueues(now.queues)
+			}
+			if err != nil {
+				l.log.Error("closing the session with meta", "node", s.Node(), "error", err)
+				s.Close(err.Error())
+				l.Closed(s, err)
+				return
+			}
+			if changed {
+				l.client.tableChanged()
+				l.client.onAdmission.call()
+			}
+		case *pb.AuthUpdate: // the LeaseUpdate that follows persists it
+			if err := l.client.cfg.Guard.Update(m.State, false); err != nil {
+				l.log.Error("closing the session with meta", "node", s.Node(), "error", err)
+				s.Close(err.Error())
+				l.Closed(s, err)
+				return
+			}
+		case *pb.LinkEnded:
+			l.client.handleNotice(m)
+		case *pb.PartitionLossUpdate:
+			l.client.updateLoss(m)
+		default:
+			l.log.Error("unexpected message from meta's leader", "node", s.Node(), "kind", rpc.Name(m))
+		}
+	}
+}
+
+// handleUpdate applies any table update in m and persists it, which later acknowledges it. It then extends the lease,
+// if m grants one. changed reports whether Admit may answer differently.
+func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.session != s {
+		// The message is from a session that has been closed or replaced.
+		return false, nil
+	}
+	old := l.table.Load()
+	// Do not acknowledge an empty response to a renewal, or a leader that cannot grant leases would be asked in a loop.
+	ack := m.Id == 0
+	carriesUpdate := m.Full || m.Epoch != old.epoch || l.updating
+	if carriesUpdate {
+		complete, err := l.update.collect(l.updating, m)
+		if err == nil && complete {
+			var next *addressTable
+			if next, err = l.update.apply(old, l.client.shardOf); err == nil {
+				// The table takes effect before its epoch is acknowledged, and before the lease is extended.
+				l.table.Store(next)
+				l.persist(next)
+				changed = true
+				l.wantFull = false
+			}
+		}
+		l.updating = err == nil && !complete
+		if !l.updating {
+			l.update = tableUpdate{}
+		}
+		if err != nil {
+			// The caller closes the session, and the next one starts from the whole table.
+			l.wantFull = true
+			return false, err
+		}
+		// persist acknowledges the update once it is complete and on disk.
+		ack = false
+	}
+	if l.grant(m) {
+		changed = true
+	}
+	if ack {
+		l.renewLocked(l.client.cfg.Clock())
+	}
+	return changed, nil
+}
+
+// grant extends the lease, counting from when its renewal was sent. It reports whether Admit may answer differently:
+// the mode has changed, or the previous lease expired between two ticks and publishes may be waiting.
+func (l *lease) grant(m *pb.LeaseUpdate) bool {
+	sent, known := l.renewals[m.Id]
+	if !known || m.DurationMs == 0 {
+		// The message answers no remembered renewal, or meta has refused because the acknowledged epoch is too old.
+		return false
+	}
+	delete(l.renewals, m.Id)
+	length := time.Duration(m.DurationMs) * time.Millisecond
+	l.interval = max(length/3, tickInterval)
+	until := sent + length
+	if int64(until) <= l.expiry.Load() || l.client.cfg.Clock() >= until {
+		// The grant adds nothing to the current lease, or took so long that it has already expired.
+		return false
+	}
+	before := l.expiry.Swap(int64(until))
+	if l.currentMode() == leased {
+		// Read the clock after the swap, so that it is later than any reading that saw the old lease expired.
+		return int64(l.client.cfg.Clock()) >= before
+	}
+	if l.currentMode() == partitioned {
+		l.log.Info("no longer partitioned", "epoch", l.table.Load().epoch)
+	}
+	l.mode.Store(int32(leased))
+	l.loss.end()
+	return true
+}

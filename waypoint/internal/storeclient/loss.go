@@ -1,0 +1,271 @@
+package storeclient
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// lossTracker counts the publishes that a partitioned router delivers to live subscribers without storing them, and
+// reports the counts to meta afterwards. Meta turns them into gaps of the subscriptions on those addresses.
+//
+// The counts must survive a crash, but a write for each message would put the disk on the path of ephemeral traffic.
+// The tracker therefore writes its file once for each address, before the first message to that address passes. The
+// next process finds the file and reports it as incomplete, which subscribers see as a gap of unknown size. The file
+// is removed when meta has committed every report.
+type lossTracker struct {
+	cfg    *Config
+	file   *stateFile
+	onSave func() // called when pass may succeed for more addresses
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+
+	mu struct {
+		sync.Mutex
+		period    *lossPeriod             // nil: not partitioned
+		reports   []*pb.ReportLossRequest // not committed yet, oldest first
+		reporting bool                    // a goroutine is sending reports
+		requested uint64                  // version of the newest file update
+		written   uint64                  // version of the newest one that was attempted
+		total     uint64                  // publishes counted by this process
+	}
+}
+
+// lossPeriod is one partition.
+type lossPeriod struct {
+	report *pb.ReportLossRequest // without counts
+	counts map[string]*lossCount // by address; the key "" counts all addresses beyond Config.MaxLossAddresses
+}
+
+type lossCount struct {
+	messages uint64
+	version  uint64    // of the first file that names the address
+	since    time.Time // when that file was requested
+}
+
+const (
+	// lossFile is the name of the tracker's file in the data directory.
+	lossFile = "partition-loss"
+	// lossFileTimeout is how long a publish waits for the file. Ephemeral traffic must flow even if the disk hangs.
+	lossFileTimeout = time.Second
+	// maxReports bounds the reports that wait for meta. Later ones are merged.
+	maxReports = 16
+)
+
+// newLossTracker returns a tracker, which starts to send the reports that an earlier process left behind.
+func newLossTracker(cfg *Config, onSave func()) *lossTracker {
+	t := &lossTracker{cfg: cfg, file: newStateFile(cfg.Dir, lossFile, cfg.Logger), onSave: onSave}
+	t.ctx, t.cancel = context.WithCancel(context.Background())
+	var found []*pb.ReportLossRequest
+	if err := t.file.load(&found); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		t.cfg.Logger.Error("cannot read the record of an earlier partition; all subscriptions get a gap of unknown size",
+			"path", t.file.path, "error", err)
+		found = []*pb.ReportLossRequest{{Router: cfg.Router, Other: 1, Incomplete: true}}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, r := range found {
+		r.Period = 0 // meta may have forgotten that incarnation, or never have known it
+		t.enqueueLocked(r)
+	}
+	return t
+}
+
+// begin starts a period, unless one is in progress. The arguments become the fields of its report.
+func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.mu.period != nil {
+		return
+	}
+	r := &pb.ReportLossRequest{Router: t.cfg.Router, Incarnation: t.cfg.Incarnation, Period: period, Epoch: epoch, From: from.UnixMilli()}
+	t.mu.period = &lossPeriod{report: r, counts: map[string]*lossCount{}}
+}
+
+// pass counts one publish. It returns false, and counts nothing, if the period has ended or the address is not on
+// disk yet.
+func (t *lossTracker) pass(address string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	p := t.mu.period
+	if p == nil {
+		return false
+	}
+	if p.counts[address] == nil && len(p.counts) >= t.cfg.MaxLossAddresses {
+		address = ""
+	}
+	c := p.counts[address]
+	if c == nil {
+		c = &lossCount{version: t.saveLocked(), since: time.Now()}
+		p.counts[address] = c
+	}
+	if c.version > t.mu.written && t.file.path != "" && time.Since(c.since) < lossFileTimeout {
+		return false
+	}
+	c.messages++
+	t.mu.total++
+	return true
+}
+
+// end ends the period, if there is one, and sends its report.
+func (t *lossTracker) end() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	p := t.mu.period
+	if p == nil {
+		return
+	}
+	t.mu.period = nil
+	t.enqueueLocked(p.snapshot(false))
+	if len(p.counts) > 0 {
+		t.saveLocked()
+	}
+}
+
+// snapshot returns the period's report. In an incomplete one every address counts at least the message that is about
+// to pass.
+func (p *lossPeriod) snapshot(incomplete bool) *pb.ReportLossRequest {
+	r := proto.CloneOf(p.report)
+	r.Until, r.Incomplete = time.Now().UnixMilli(), incomplete
+	for _, address := range slices.Sorted(maps.Keys(p.counts)) {
+		n := p.counts[address].messages
+		if incomplete {
+			n = max(n, 1)
+		}
+		if address == "" {
+			r.Other = n
+		} else if n > 0 {
+			r.Counts = append(r.Counts, &pb.AddressCount{Address: address, Messages: n})
+		}
+	}
+	return r
+}
+
+func isEmpty(r *pb.ReportLossRequest) bool { return len(r.Counts) == 0 && r.Other == 0 }
+
+// saveLocked schedules a write of the file and returns its version.
+func (t *lossTracker) saveLocked() uint64 {
+	t.mu.requested++
+	version := t.mu.requested
+	t.file.update(t.unreported, func(error) {
+		// Publishes pass after a failed write, too. The file logs the error and retries.
+		t.mu.Lock()
+		t.mu.written = version
+		t.mu.Unlock()
+		t.onSave()
+	})
+	return version
+}
+
+// unreported returns the content of the file.
+func (t *lossTracker) unreported() any {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	all := slices.Clone(t.mu.reports)
+	if p := t.mu.period; p != nil {
+		all = append(all, p.snapshot(true))
+	}
+	if all = slices.DeleteFunc(all, isEmpty); len(all) == 0 {
+		return nil
+	}
+	return all
+}
+
+func (t *lossTracker) enqueueLocked(r *pb.ReportLossRequest) {
+	if n := len(t.mu.reports); n >= maxReports {
+		t.mu.reports[n-1] = merge(t.mu.reports[n-1], r) // not the first, which may be in flight
+	} else {
+		t.mu.reports = append(t.mu.reports, r)
+	}
+	if !t.mu.reporting && t.ctx.Err() == nil {
+		t.mu.reporting = true
+		t.wg.Go(t.sendReports)
+	}
+}
+
+// merge returns one report that covers a and the later b.
+func merge(a, b *pb.ReportLossRequest) *pb.ReportLossRequest {
+	out := proto.CloneOf(b)
+	out.From, out.Epoch = a.From, min(a.Epoch, b.Epoch)
+	out.Other, out.Incomplete = a.Other+b.Other, a.Incomplete || b.Incomplete
+	counts := map[string]uint64{}
+	for _, c := range slices.Concat(a.Counts, b.Counts) {
+		counts[c.Address] += c.Messages
+	}
+	out.Counts = nil
+	for _, address := range slices.Sorted(maps.Keys(counts)) {
+		out.Counts = append(out.Counts, &pb.AddressCount{Address: address, Messages: counts[address]})
+	}
+	return out
+}
+
+// sendReports sends the reports in order until none is left or the tracker is closed.
+func (t *lossTracker) sendReports() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for len(t.mu.reports) > 0 && t.ctx.Err() == nil {
+		r := t.mu.reports[0]
+		t.mu.Unlock()
+		sent := t.send(r)
+		t.mu.Lock()
+		if !sent {
+			break
+		}
+		t.mu.reports = t.mu.reports[1:]
+		if !isEmpty(r) {
+			t.saveLocked()
+		}
+	}
+	t.mu.reporting = false
+}
+
+// maxReportBytes bounds the addresses of a report, so that it fits in one request.
+const maxReportBytes = 128 << 10
+
+// send retries until meta has committed or refused the report. It returns false if the node stops first.
+func (t *lossTracker) send(report *pb.ReportLossRequest) bool {
+	r := proto.CloneOf(report)
+	r.Counts = nil
+	size := 0
+	for _, c := range report.Counts {
+		if size += len(c.Address) + 32; size <= maxReportBytes {
+			r.Counts = append(r.Counts, c)
+		} else {
+			r.Other += c.Messages
+		}
+	}
+	_, err := t.cfg.Hub.CallLeader(t.ctx, rpc.MetaGroup, r)
+	var refused *rpc.Error
+	if errors.As(err, &refused) {
+		t.cfg.Logger.Error("meta refused a partition report", "period", r.Period, "error", err)
+		return true
+	}
+	return err == nil
+}
+
+// total returns the number of publishes that this process has counted.
+func (t *lossTracker) total() uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.mu.total
+}
+
+// close stops reporting and persists exact counts for the next process.
+func (t *lossTracker) close() {
+	t.mu.Lock()
+	t.cancel()
+	t.mu.Unlock()
+	t.end()
+	t.wg.Wait()
+	t.file.close()
+}

@@ -1,0 +1,107 @@
+package storeclient
+
+import "github.com/posthouse/posthouse/router/store"
+
+// notify makes all pending consumer callbacks. Only the shard's goroutine calls it.
+func (s *subscription) notify() {
+	for s.notifyNext() {
+	}
+}
+
+// notifyNext makes the most urgent callback, without the lock. It returns false if there is none.
+func (s *subscription) notifyNext() bool {
+	s.mu.Lock()
+	o := &s.pending
+	switch {
+	case s.detached:
+		s.mu.Unlock()
+		return false
+	case o.attached:
+		// The attach response precedes everything else, even the end of the link.
+		o.attached = false
+		s.attachAnswered = true
+		s.stopTimerLocked()
+		info := s.info
+		s.mu.Unlock()
+		s.consumer.Attached(info)
+	case o.ended != nil:
+		// The remaining callbacks are dropped. A link whose attach is unanswered is refused instead of ended.
+		err := o.ended
+		s.detached = true // this is the last callback
+		answered := s.attachAnswered
+		s.mu.Unlock()
+		if !answered {
+			s.consumer.Refused(err)
+		} else {
+			s.consumer.Ended(err)
+		}
+	case s.phase != attached || !s.attachAnswered:
+		// The callbacks below are only for a link that the consumer knows to be attached.
+		s.mu.Unlock()
+		return false
+	case len(s.waiting) > 0 && s.delivered < s.limit:
+		// The limit is checked here too, because the consumer may have lowered its credit after the leader sent these.
+		d := s.waiting[0]
+		s.waiting[0] = nil
+		s.waiting = s.waiting[1:]
+		d.ordinal = s.delivered
+		s.delivered++
+		d.delivered = true
+		s.ackTimeout.add(d, len(s.unacked))
+		stored := s.toDelivery(d)
+		s.mu.Unlock()
+		s.consumer.Deliver(stored)
+	case len(o.readable) > 0:
+		more := o.readable[0]
+		o.readable = o.readable[1:]
+		s.mu.Unlock()
+		more()
+	case len(o.settled) > 0:
+		handles := o.settled
+		o.settled = nil
+		s.mu.Unlock()
+		s.consumer.Settled(handles)
+	case len(o.unconfirmed) > 0:
+		handles := o.unconfirmed
+		o.unconfirmed = nil
+		s.mu.Unlock()
+		s.consumer.Unconfirmed(handles)
+	case len(o.overdue) > 0:
+		handles := o.overdue
+		o.overdue = nil
+		s.mu.Unlock()
+		s.consumer.Overdue(handles)
+	case o.state:
+		state := s.currentState()
+		o.state = false
+		s.mu.Unlock()
+		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Properties: state.flowProperties()})
+	case o.drained:
+		// This comes last, because the deliveries must use their credit before the drain consumes the rest.
+		o.drained = false
+		s.mu.Unlock()
+		s.consumer.Drained()
+	default:
+		s.mu.Unlock()
+		return false
+	}
+	return true
+}
+
+func (s *subscription) toDelivery(d *delivery) store.Delivery {
+	m := d.msg
+	st := store.Delivery{
+		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, Redelivered: m.Redelivered,
+		Annotations: m.Annotations, Time: m.Time, StoredAt: d.storedAt, Buffer: d,
+	}
+	st.Gap = s.gaps.report(d, s.link.sub, s.state.GapAcknowledged)
+	if st.Gap != nil {
+		st.Gap.Address = s.info.Source.Address
+		st.Gap.Shard = s.shard.id
+	}
+	if d.tail != nil {
+		st.Tail, st.TailSize = d.tail, d.tail.size
+	}
+	d.msg = nil // the consumer owns the payload now
+	return st
+}

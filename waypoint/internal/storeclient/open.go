@@ -1,0 +1,300 @@
+package storeclient
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Subscribe implements store.Store.
+func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
+	var source amqp.Source // a copy, and empty for a lookup
+	if req.Source != nil {
+		source = *req.Source
+	}
+	req.Source = &source
+	if req.Browse {
+		return c.browse(req, consumer)
+	}
+	s := &subscription{client: c, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
+	s.gaps.reported = req.ReportedGaps
+	s.ackTimeout.onTimer = s.checkAckTimeout
+	s.memory = c.memory.account(req.Memory)
+	deadline := time.Now().Add(c.cfg.OpenTimeout)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var started bool
+	s.withdrawOpen, started = c.linkWorkers.add(req.Owner, func() { s.open(deadline) })
+	if !started {
+		s.phase = finished // the client is closed, so the consumer is never called
+	}
+	return s
+}
+
+// open resolves the subscription through meta and joins its shard.
+func (s *subscription) open(deadline time.Time) {
+	ctx, cancel := context.WithDeadline(s.client.ctx, deadline)
+	defer cancel()
+	var err error
+	if s.options, err = parseProperties(s.req.Properties); err != nil {
+		s.refuse(err)
+		return
+	}
+	switch {
+	case s.req.Queue:
+		err = s.openQueueLink(ctx)
+	case s.req.Lookup:
+		err = s.lookup(ctx)
+	default:
+		err = s.openLink(ctx)
+		for n := 0; n < maxStartRetries && s.mayBeBackfilling(err); n++ {
+			ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
+			err = s.openLink(ctx)
+			cancel()
+		}
+	}
+	if err != nil {
+		s.refuse(err)
+	}
+}
+
+// maxStartRetries is how many further OpenTimeouts a link may wait for its subscription to reach its start position.
+const maxStartRetries = 10
+
+// mayBeBackfilling reports whether opening may have timed out only because the shard is still indexing a long history.
+func (s *subscription) mayBeBackfilling(err error) bool {
+	s.mu.Lock()
+	detached := s.detached
+	s.mu.Unlock()
+	return s.options.start != "" && s.options.start != "latest" && errors.As(err, new(timeoutError)) && !detached &&
+		s.client.ctx.Err() == nil && s.client.lease.currentMode() != partitioned
+}
+
+func (s *subscription) openLink(ctx context.Context) error {
+	src := s.req.Source
+	expression, hasSelector, filterErr := selector.FromFilters(src.Filter)
+	if filterErr != nil {
+		return filterErr
+	}
+	if s.req.Volatile { // it ends with its last link, whatever the source asks for
+		src = &amqp.Source{
+			Address: src.Address, ExpiryPolicy: amqp.ExpireLinkDetach, Filter: src.Filter, DefaultOutcome: src.DefaultOutcome,
+			Capabilities: src.Capabilities,
+		}
+	}
+	if _, noLocal := selector.FindNoLocal(src.Filter); noLocal {
+		// The shard applies no-local as a selector that excludes this client's own messages.
+		expression, hasSelector = selector.Exclude(selector.HashClient(s.req.Owner, s.req.ContainerID), expression), true
+	}
+	req := &pb.OpenRequest{
+		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: !hasSelector && s.options.name != "",
+		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,
+			Capabilities: symbolStrings(src.Capabilities)},
+		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
+		Start: s.options.start, Reattach: s.req.Reattach,
+	}
+	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
+	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {
+		// The link would replace a subscription of the same name. That removes it, so first check that the link may
+		// receive from its address (G13), and then repeat the request with that permission.
+		req.MayReplace, _ = refusal.Info[rpc.InfoReplaces].(string)
+		if err = s.checkAddress(req.MayReplace); err == nil {
+			r, err = queryMeta[*pb.OpenResponse](ctx, s.client, req)
+		}
+	}
+	if err != nil {
+		return err
+	}
+	if len(r.Shards) != 1 {
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
+	}
+	if s.shard != nil && s.shard.id != r.Shards[0] { // see openQueueLink
+		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
+	}
+	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
+	s.gaps.loss = rpc.PartitionLossFromProto(r.Loss)
+	s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.AckedLoss)
+	s.info.Properties = startProperties(s.options.start, r)
+	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
+	s.link = linkID{r.Sub, r.Gen}
+	s.mu.Lock() // Detach may be deciding whether the link unsubscribes
+	s.keepOnClose = r.KeepOnClose
+	s.mu.Unlock()
+	s.join(s.client.shardOf(r.Shards[0]))
+	return nil
+}
+
+// checkAddress returns an error unless the link may remove the subscription that it has found on an address. The error does
+// not reveal the address.
+func (s *subscription) checkAddress(address string) error {
+	if s.req.CheckAddress == nil || s.req.CheckAddress(address) == nil {
+		return nil
+	}
+	return amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
+		"user %q has a subscription of this name, but may not receive from its address here; an operator can remove it", s.req.Owner)
+}
+
+// join registers the link with its shard, unless it has been detached meanwhile.
+func (s *subscription) join(sh *shard) {
+	s.mu.Lock()
+	s.shard = sh
+	detached := s.detached
+	if !detached {
+		s.phase = joining
+		s.stopTimerLocked()
+		s.timer = time.AfterFunc(s.client.cfg.OpenTimeout, s.attachTimedOut)
+	}
+	s.mu.Unlock()
+	if detached {
+		// Detach left the deletion or the report to this goroutine, because the subscription was not known yet.
+		s.detachUnjoined()
+		return
+	}
+	s.client.applyEarlyLoss(s) // for the attach response
+	sh.addLink(s)
+	s.mu.Lock()
+	ended := s.phase == finished
+	s.mu.Unlock()
+	s.client.applyEarlyLoss(s) // an update may have arrived before the link was registered
+	if ended {
+		sh.removeLink(s) // it ended before it was registered, so nothing else removes it
+	}
+}
+
+// attachTimedOut refuses a link that its shard has not answered. Meta's response does not prove that the shard has a
+// leader, and for a queue it may come from the cache.
+func (s *subscription) attachTimedOut() {
+	s.mu.Lock()
+	live := s.phase == joining || s.phase == attached
+	answered := s.attachAnswered || s.pending.attached
+	if !live || answered {
+		s.mu.Unlock()
+		return
+	}
+	// The attach may still reach a leader, so the link detaches in the usual way. Meta counts it as attached, too.
+	s.settleAll(detaching)
+	s.pending.ended = unavailable()
+	s.mu.Unlock()
+	s.shard.markReady(s)
+	s.reportDetach(store.ConnectionClose)
+	s.awaitCommit(nil)
+}
+
+func (s *subscription) stopTimerLocked() {
+	if s.timer != nil {
+		s.timer.Stop()
+	}
+}
+
+func (s *subscription) lookup(ctx context.Context) error {
+	r, err := queryMeta[*pb.LookupResponse](ctx, s.client, &pb.LookupRequest{Identity: s.identity()})
+	if err == nil {
+		err = s.checkAddress(r.Address)
+	}
+	if err != nil {
+		return err
+	}
+	s.mu.Lock()
+	s.link = linkID{sub: r.Sub}
+	s.state = subscriptionState{Limits: rpc.Limits(r.Limits)}
+	s.gaps.loss = rpc.PartitionLossFromProto(r.Loss)
+	s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.AckedLoss)
+	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(s.req.Source, r.Address, r.Selector, r.Terminus),
+		Properties: attachProperties(r.Name, s.currentState())}
+	detached := s.detached
+	if !detached {
+		s.phase = attached
+	}
+	info := s.info
+	s.mu.Unlock()
+	if detached {
+		s.detachUnjoined()
+		return nil
+	}
+	s.consumer.Attached(info)
+	return nil
+}
+
+// refuse ends a link that could not be opened.
+func (s *subscription) refuse(err error) {
+	s.mu.Lock()
+	s.phase = finished
+	detached := s.detached
+	s.detached = true
+	done := s.done
+	s.done = nil
+	s.mu.Unlock()
+	e := toAMQP(err)
+	if !detached {
+		s.consumer.Refused(e)
+	}
+	if done != nil {
+		// A detach that wanted to delete the subscription has been waiting for meta's response.
+		done(e)
+	}
+}
+
+// callMeta calls meta's leader, retrying until ctx is done. The error is suitable for an AMQP peer.
+func (c *Client) callMeta(ctx context.Context, req proto.Message) error {
+	_, err := c.cfg.Hub.CallLeader(ctx, rpc.MetaGroup, req)
+	return c.amqpError(req, err)
+}
+
+// queryMeta is callMeta for an operation with a result.
+func queryMeta[Resp proto.Message](ctx context.Context, c *Client, req proto.Message) (Resp, error) {
+	resp, err := rpc.Call[Resp](ctx, c.cfg.Hub, rpc.MetaGroup, req)
+	return resp, c.amqpError(req, err)
+}
+
+// amqpError converts the error of a call to meta, which may be nil.
+func (c *Client) amqpError(req proto.Message, err error) error {
+	var refused *rpc.Error
+	switch {
+	case errors.As(err, &refused):
+		e := &amqp.Error{Condition: amqp.Symbol(refused.Condition), Description: refused.Description}
+		for k, v := range refused.Info {
+			if e.Info == nil {
+				e.Info = make(map[amqp.Symbol]any, len(refused.Info))
+			}
+			e.Info[amqp.Symbol(k)] = v
+		}
+		return e
+	case err != nil:
+		c.log.Warn("meta is not responding", "request", rpc.Name(req), "error", err)
+		return timeoutError{unavailable()}
+	}
+	return nil
+}
+
+func symbolStrings(list []amqp.Symbol) []string {
+	out := make([]string, len(list))
+	for i, s := range list {
+		out[i] = string(s)
+	}
+	return out
+}
+
+// outcomes lists the outcomes that a subscription supports.
+var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
+
+// effectiveSource returns the source for the attach response, which describes the settings in force (AMQP 3.5.3).
+func effectiveSource(requested *amqp.Source, address, expression string, t *pb.Terminus) amqp.Source {
+	src := amqp.Source{
+		Address: address, Durable: amqp.Durability(t.Durable), ExpiryPolicy: amqp.ExpiryPolicy(t.ExpiryPolicy), Timeout: t.Timeout,
+		Filter: selector.ResponseFilters(requested.Filter, expression), DistributionMode: amqp.DistributionCopy,
+		DefaultOutcome: requested.DefaultOutcome, Outcomes: slices.Clone(outcomes),
+	}
+	for _, c := range t.Capabilities {
+		src.Capabilities = append(src.Capabilities, amqp.Symbol(c))
+	}
+	return src
+}

@@ -1,0 +1,192 @@
+package storeclient
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Outcome implements store.Subscription. It ignores non-terminal states and unknown deliveries.
+func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	d := s.unsettled(h)
+	if d == nil {
+		// The leader no longer wants the outcome of a superseded delivery, but the consumer waits for an answer.
+		if _, ok := s.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
+			delete(s.superseded, h)
+			s.ackTimeout.noteLateOutcome()
+			s.recordsFreed()
+			s.reportUnconfirmed(h)
+		}
+		return
+	}
+	if state != nil && !amqp.IsOutcome(state) {
+		return
+	}
+	s.ackTimeout.noteOutcome(d) // before settle, which may begin the next period
+	if state == nil {
+		// The consumer has settled without an outcome, so the source's default applies.
+		s.settleUncounted(d, s.defaultOutcome())
+	} else {
+		s.settle(d, state)
+	}
+	s.shard.markDirty(s)
+}
+
+// Oversized implements store.Subscription. The message's counts do not change.
+func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if d := s.unsettled(h); d != nil {
+		s.gaps.unseen(d)
+		s.settle(d, amqp.Modified{UndeliverableHere: true})
+		d.outcome.Flags |= rpc.FlagOversized
+		d.outcome.Size, d.outcome.Limit = size, limit
+		s.shard.markDirty(s)
+	}
+}
+
+// unsettled returns the delivery that h names, or nil unless it waits for the consumer's outcome.
+func (s *subscription) unsettled(h store.Handle) *delivery {
+	if d := s.unacked[h.Seq]; d != nil && d.attempts == h.Count && d.outcome == nil && d.delivered {
+		return d
+	}
+	return nil
+}
+
+// supersede ends a delivery whose message the leader has sent again without waiting for its outcome, as it does after a seek.
+// The outcome no longer matters, so it is reported as unconfirmed as soon as the consumer has given it.
+func (s *subscription) supersede(d *delivery) {
+	switch {
+	case !d.delivered:
+		// The consumer never learns of it, so its credit is free for the new copy.
+		if i := slices.Index(s.waiting, d); i >= 0 {
+			s.waiting = slices.Delete(s.waiting, i, i+1)
+			s.received--
+			s.shard.markDirty(s)
+		}
+	case d.outcome != nil:
+		// The consumer has settled it, and the leader's acknowledgment would no longer match any delivery.
+		s.reportUnconfirmed(s.handle(d))
+	case s.superseded == nil:
+		// In this case and the next, the consumer still has it. Outcome answers when the consumer settles it.
+		s.superseded = map[store.Handle]struct{}{s.handle(d): {}}
+	default:
+		s.superseded[s.handle(d)] = struct{}{}
+	}
+	if d.outcome == nil {
+		s.releaseUndelivered(d) // frees its memory; the leader ignores the outcome
+	}
+}
+
+func (s *subscription) reportUnconfirmed(h store.Handle) {
+	if s.phase == attached {
+		s.pending.unconfirmed = append(s.pending.unconfirmed, h)
+		s.shard.markReady(s)
+	}
+}
+
+// settleUncounted settles a delivery with an outcome that the consumer did not choose for it. Such an outcome may raise
+// the delivery-count, but does not count toward max-deliveries.
+func (s *subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
+	s.settle(d, state)
+	if d.outcome.Flags&rpc.FlagFailed != 0 {
+		d.outcome.Flags |= rpc.FlagUncounted
+	}
+}
+
+// settle queues a delivery's outcome for the leader. It returns false if state is not
+// terminal.
+func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
+	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.attempts}
+	switch v := state.(type) {
+	case amqp.Accepted:
+		o.State = rpc.Accepted
+	case amqp.Released:
+		o.State = rpc.Released
+	case amqp.Rejected:
+		o.State = rpc.Rejected
+		if v.Error != nil {
+			o.Encoded = encodeOutcome(v)
+		}
+	case amqp.Modified:
+		o.State = rpc.Modified
+		if v.DeliveryFailed {
+			o.Flags |= rpc.FlagFailed
+		}
+		if v.UndeliverableHere {
+			o.Flags |= rpc.FlagUndeliverable
+		}
+		if len(v.MessageAnnotations) > 0 {
+			o.Encoded = encodeOutcome(v)
+		}
+	default:
+		return false
+	}
+	o.Flags |= timeoutFlags(d, &o)
+	if o.State != rpc.Accepted {
+		s.gaps.returned(d)
+	}
+	if len(o.Encoded) > smallOutcome && d.delivered {
+		// The client chooses the size of the details, and they stay until the commit, so they count as its memory (G7).
+		if s.memory.full() {
+			o.Encoded = nil // the outcome itself must not be lost
+		}
+		d.outcomeSize = int32(len(o.Encoded))
+		s.memory.acquire(int64(d.outcomeSize))
+	}
+	d.outcomeBuf = o
+	d.outcome = &d.outcomeBuf
+	s.unsent = append(s.unsent, d)
+	s.ackTimeout.advance()
+	// A client can settle a message of which it has read only the start. The router then still holds the payload.
+	if !d.delivered || s.phase >= deleting {
+		s.free(d.size.Swap(0))
+	}
+	if d.tail != nil {
+		d.tail.end()
+	}
+	return true
+}
+
+// smallOutcome is the size up to which the details of an outcome are not worth charging.
+const smallOutcome = 512
+
+// releaseOutcome ends the charge for the details of the outcome.
+func (d *delivery) releaseOutcome() {
+	if d.outcomeSize > 0 {
+		d.sub.memory.release(int64(d.outcomeSize))
+		d.outcomeSize = 0
+	}
+}
+
+// releaseUndelivered returns a delivery that the consumer has not seen to the shard.
+func (s *subscription) releaseUndelivered(d *delivery) {
+	d.msg = nil
+	s.settle(d, amqp.Released{})
+}
+
+// encodeOutcome returns the AMQP encoding of an outcome, or nil if it is too large to store.
+func encodeOutcome(state amqp.DeliveryState) []byte {
+	// A default outcome comes straight from the attach frame.
+	b := amqp.AppendState(nil, amqp.WithoutReserved(state))
+	if len(b) > rpc.MaxOutcomeBytes {
+		return nil
+	}
+	return b
+}
+
+// maybeSeen is the outcome of a delivery that the consumer may have seen and gave no outcome for (G4).
+var maybeSeen = amqp.Modified{DeliveryFailed: true}
+
+// defaultOutcome returns the source's default outcome, or maybeSeen if the source has none.
+func (s *subscription) defaultOutcome() amqp.DeliveryState {
+	switch o := s.req.Source.DefaultOutcome.(type) {
+	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
+		return o
+	}
+	return maybeSeen
+}

@@ -1,0 +1,105 @@
+package storeclient
+
+import (
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// A router persists its table before it acknowledges the table's epoch. Meta activates a subscription once every router
+// with a lease has acknowledged it, so after a restart without a quorum the router still knows every address that meta
+// relies on it to know.
+//
+// The file is a cache of meta's state. A missing or corrupt file is safe, because a router that knows nothing rejects
+// every topic publish. An outdated file is not, so a router that cannot write the file deletes it.
+
+// tableFile is the name of the persisted table in the data directory.
+const tableFile = "addresses"
+
+// DiscardTable deletes the persisted table in dir, if there is one. No client may be using dir.
+func DiscardTable(dir string) error {
+	if err := os.Remove(filepath.Join(dir, tableFile)); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// origin says where a table comes from.
+type origin uint8
+
+const (
+	fromMeta   origin = iota // received by this process
+	fromDisk                 // persisted by an earlier process; it has neither an epoch nor the shard map
+	fromConfig               // only the configured policy: any address may be durable
+)
+
+// savedTable is the content of tableFile.
+type savedTable struct {
+	Policy    []byte              `json:"policy"` // see model.Policy.Encode
+	Addresses map[string]interest `json:"addresses"`
+	Auth      json.RawMessage     `json:"auth,omitempty"` // see auth.State.Encode
+}
+
+// encodedAuth returns the guard's state for savedTable.Auth.
+func encodedAuth(g *auth.Guard) []byte {
+	if s := g.State(); s != nil {
+		return s.Encode()
+	}
+	return nil
+}
+
+// loadTable reads the persisted table, decodes its policy, and gives its users to the guard. It returns nil if there is no
+// usable table.
+func loadTable(f *stateFile, guard *auth.Guard, log *slog.Logger) (*savedTable, *model.Policy) {
+	var s savedTable
+	err := f.load(&s)
+	var policy *model.Policy
+	if err == nil {
+		policy, err = model.DecodePolicy(s.Policy)
+	}
+	if err == nil && s.Auth != nil {
+		err = guard.Load(s.Auth)
+	}
+	if err == nil {
+		return &s, policy
+	}
+	if !errors.Is(err, fs.ErrNotExist) {
+		log.Warn("ignoring the persisted addresses and users; logins and topic publishes are rejected until the cluster is reachable",
+			"path", f.path, "error", err)
+	}
+	return nil, nil
+}
+
+// restore fills the router's first table from the file.
+func (l *lease) restore(t *addressTable) {
+	t.origin = fromConfig
+	if s, policy := loadTable(l.file, l.client.cfg.Guard, l.log); s != nil {
+		t.origin = fromDisk
+		t.setBase(s.Addresses)
+		t.setPolicy(policy)
+	}
+}
+
+// persist writes the table in the background and then acknowledges its epoch.
+func (l *lease) persist(t *addressTable) {
+	l.file.update(func() any {
+		return savedTable{Policy: t.policy.Encode(), Addresses: t.addresses(), Auth: encodedAuth(l.client.cfg.Guard)}
+	}, func(err error) {
+		if err != nil && l.file.remove() != nil {
+			// An outdated file remains, so the epoch must not be acknowledged. The file retries the write.
+			return
+		}
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.persisted = t.epoch
+		if l.session != nil {
+			l.renewLocked(l.client.cfg.Clock())
+		}
+	})
+}

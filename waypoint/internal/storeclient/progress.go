@@ -1,0 +1,91 @@
+package storeclient
+
+import (
+	"slices"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Waiting returns the groups whose leader has made no progress on this client's work since the previous call: there is
+// no session, or a publish, an upload, an outcome or a lease renewal is outstanding and none of its kind was answered.
+// A refusal is an answer, and work that backpressure keeps from being sent is not outstanding.
+//
+// Only one goroutine may call Waiting.
+func (c *Client) Waiting() (groups []uint32) {
+	// The client renews continuously, so there is always work; the gaps between renewals are far below the stall timeout.
+	if c.lease.progress.sample(true) {
+		groups = append(groups, rpc.MetaGroup)
+	}
+	for _, s := range c.shardList() {
+		if s.waiting() {
+			groups = append(groups, s.id)
+		}
+	}
+	return groups
+}
+
+// progress tracks one kind of request to a leader.
+type progress struct {
+	responded   atomic.Bool // since the previous sample
+	outstanding bool        // at the previous sample
+}
+
+// sample reports whether requests have been outstanding, without a response, since the previous sample.
+func (p *progress) sample(outstanding bool) (waiting bool) {
+	waiting = !p.responded.Swap(false) && p.outstanding && outstanding
+	p.outstanding = outstanding
+	return waiting
+}
+
+// shardProgress tracks each kind of request separately, so that progress of one kind does not hide a stall of another.
+type shardProgress struct {
+	publishes, parts, outcomes progress
+	// outcomesSent is set when outcomes are sent and cleared when all are committed. It saves scanning idle links.
+	outcomesSent atomic.Bool
+}
+
+// received records a message from the leader.
+func (p *shardProgress) received(m rpc.Message) {
+	switch m.(type) {
+	case *rpc.PublishAck:
+		p.publishes.responded.Store(true)
+	case *pb.UploadAck:
+		p.parts.responded.Store(true)
+	case *rpc.OutcomeAck:
+		p.outcomes.responded.Store(true)
+	}
+}
+
+func (s *shard) waiting() bool {
+	p := &s.progress
+	s.mu.Lock()
+	noSession := s.session == nil
+	publishes := p.publishes.sample(s.stream.numbered > 0)
+	parts := p.parts.sample(slices.ContainsFunc(s.uploads, func(u *upload) bool { return u.sent > 0 }))
+	var links []*subscription
+	// Clear the flag before the scan, so that outcomes sent during the scan set it again.
+	if p.outcomesSent.Swap(false) {
+		links = s.linkList()
+	}
+	s.mu.Unlock()
+	// The links are locked only now, because their locks precede s.mu.
+	uncommitted := slices.ContainsFunc(links, (*subscription).hasUncommittedOutcome)
+	if uncommitted {
+		p.outcomesSent.Store(true)
+	}
+	outcomes := p.outcomes.sample(uncommitted)
+	return noSession || publishes || parts || outcomes
+}
+
+func (s *subscription) hasUncommittedOutcome() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, d := range s.unacked {
+		if d.outcome != nil {
+			return true
+		}
+	}
+	return false
+}

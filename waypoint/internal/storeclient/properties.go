@@ -1,0 +1,302 @@
+package storeclient
+
+import (
+	"cmp"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// Link properties of an attach request. In addition, each limit in model.LimitFields has a property; see limitProperty.
+const (
+	propertyPrefix       = "posthouse:"
+	PropertySubscription = amqp.Symbol("posthouse:subscription") // names the subscription, for clients with random container-ids
+	PropertyShared       = amqp.Symbol("posthouse:shared")       // true to share that subscription with other links
+	PropertyOverflow     = amqp.Symbol("posthouse:overflow")     // the name of a model.Overflow
+	PropertyOnClose      = amqp.Symbol("posthouse:on-close")     // "keep" or "remove"
+	PropertyStart        = amqp.Symbol("posthouse:start")        // where a new subscription starts; see startOf
+	// PropertyStartIgnored replaces PropertyStart in the attach response, with the reason.
+	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
+	// PropertyStartAdjusted says in the attach response why PropertyStart differs from the request.
+	PropertyStartAdjusted = amqp.Symbol("posthouse:start-adjusted")
+)
+
+// limitProperty returns the link property that requests a limit and, in the attach response, reports its effective value.
+func limitProperty(f *model.LimitField) amqp.Symbol { return amqp.Symbol(propertyPrefix + f.Name) }
+
+// Properties that report a subscription's state, in flows and in the attach response.
+const (
+	PropertyBacklogMessages = amqp.Symbol("posthouse:backlog-messages")
+	PropertyBacklogBytes    = amqp.Symbol("posthouse:backlog-bytes")
+	PropertyBacklogAge      = amqp.Symbol("posthouse:backlog-age") // of the oldest message, in milliseconds
+	PropertyGapMessages     = amqp.Symbol("posthouse:gap-messages")
+	PropertyGapTotal        = amqp.Symbol("posthouse:gap-total")
+	// The part of gap-total that bypassed the subscription during partitions, as an upper bound, and the number of
+	// routers that have not reported their share yet.
+	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-partitioned")
+	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-partitioned-unknown")
+	// The cause of an unacknowledged gap of unknown size. It is absent if there is none.
+	PropertyGapUnknownCause = amqp.Symbol("posthouse:gap-unknown-cause")
+	// Whether an operator has paused delivery.
+	PropertyPaused = amqp.Symbol("posthouse:paused")
+	// False while the link stands by because of max-active-consumers.
+	PropertyActive = amqp.Symbol("posthouse:active")
+)
+
+// linkOptions is what a subscriber requests through link properties.
+type linkOptions struct {
+	name   string
+	start  string // a model.Start, or empty
+	limits model.Limits
+}
+
+// parseProperties parses the link properties with the prefix "posthouse:". An error is an *amqp.Error that names the
+// property.
+func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
+	var a linkOptions
+	for key, value := range props {
+		if !strings.HasPrefix(string(key), propertyPrefix) {
+			continue
+		}
+		var err error
+		switch key {
+		case PropertySubscription:
+			a.name, err = textOf(value)
+			if err == nil && a.name == "" {
+				err = fmt.Errorf("is empty")
+			}
+		case PropertyShared:
+			if text, _ := textOf(value); value != true && value != false && text != "true" && text != "false" {
+				err = fmt.Errorf("must be true or false")
+			} else if props[PropertySubscription] == nil {
+				err = fmt.Errorf("requires %s, which names the subscription to share", PropertySubscription)
+			}
+		case PropertyOverflow:
+			var s string
+			if s, err = textOf(value); err == nil {
+				a.limits.Overflow, err = model.ParseOverflow(s)
+			}
+		case PropertyStart:
+			a.start, err = startOf(value)
+		case PropertyOnClose:
+			var s string
+			if s, err = textOf(value); err == nil && s != "keep" && s != "remove" {
+				err = fmt.Errorf("%q: must be keep or remove", s)
+			}
+		default:
+			err = parseLimit(&a.limits, key, value)
+		}
+		if err != nil {
+			return linkOptions{}, propertyError(amqp.ErrCondInvalidField, key, err.Error())
+		}
+	}
+	return a, nil
+}
+
+// parseLimit stores the limit that a link property requests. The value is an integer in the limit's unit, a string with
+// digits or with a unit suffix ("64MiB", "36h"), or "none".
+func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
+	var names []string
+	for _, f := range model.LimitFields() {
+		if names = append(names, f.Name); limitProperty(&f) != key {
+			continue
+		}
+		to := f.At(limits)
+		switch text, _ := textOf(value); {
+		case text == "none" && to != &limits.MaxInFlight: // max-in-flight is always bounded
+			*to = model.Unlimited
+		case f.Unit == model.Bytes:
+			*to, err = bytesOf(value)
+		case f.Unit == model.Millis:
+			*to, err = millisOf(value)
+		default:
+			*to, err = countOf(value)
+		}
+		return err
+	}
+	return fmt.Errorf("is not known; use subscription, shared, %s, overflow, start or on-close", strings.Join(names, ", "))
+}
+
+func propertyError(condition amqp.Symbol, key amqp.Symbol, text string) *amqp.Error {
+	e := amqp.Errorf(condition, "link property %s: %s", key, text)
+	e.Info = map[amqp.Symbol]any{"property": string(key)}
+	return e
+}
+
+// onClose returns what the properties ask a closing detach to do with the subscription: "keep", "remove" or "".
+func onClose(props map[amqp.Symbol]any) string {
+	s, _ := textOf(props[PropertyOnClose])
+	return s
+}
+
+func textOf(v any) (string, error) {
+	switch v := v.(type) {
+	case string:
+		return v, nil
+	case amqp.Symbol:
+		return string(v), nil
+	}
+	return "", fmt.Errorf("must be a string")
+}
+
+// startOf parses a model.Start, given as text, as an integer (a sequence number) or as a timestamp.
+func startOf(v any) (string, error) {
+	text, err := textOf(v)
+	if t, ok := v.(time.Time); ok {
+		text = t.Format(time.RFC3339Nano)
+	} else if err != nil {
+		text = fmt.Sprint(v)
+	}
+	start, err := model.ParseStart(text)
+	return start.String(), err
+}
+
+// startProperties returns the properties with which the attach response answers PropertyStart.
+func startProperties(requested string, r *pb.OpenResponse) map[amqp.Symbol]any {
+	switch {
+	case requested == "":
+		return nil
+	case r.Created, r.Gen == 1 && r.Start == requested: // the request that created it may have timed out
+		return map[amqp.Symbol]any{PropertyStart: requested}
+	}
+	return map[amqp.Symbol]any{PropertyStartIgnored: "the subscription exists, having started at " + cmp.Or(r.Start, "latest") +
+		", and continues with its backlog; move it with posthouse subscription seek"}
+}
+
+// adjustStart corrects the properties of an attach response if the link's subscription lacks messages since its
+// position.
+func adjustStart(p map[amqp.Symbol]any, s subscriptionState) {
+	if requested, ok := p[PropertyStart]; ok && s.StartAdjusted {
+		p[PropertyStart] = "earliest"
+		p[PropertyStartAdjusted] = fmt.Sprintf("not every message since %v is retained, so the subscription starts "+
+			"at the earliest one that is", requested)
+	}
+}
+
+// countOf parses a positive integer, given as any AMQP integer type or as a string of digits.
+func countOf(v any) (uint64, error) {
+	var n int64
+	switch v := v.(type) {
+	case uint8:
+		n = int64(v)
+	case uint16:
+		n = int64(v)
+	case uint32:
+		n = int64(v)
+	case uint64:
+		if v >= model.Unlimited>>1 {
+			return 0, fmt.Errorf("%d is too large", v)
+		}
+		n = int64(v)
+	case int8:
+		n = int64(v)
+	case int16:
+		n = int64(v)
+	case int32:
+		n = int64(v)
+	case int64:
+		n = v
+	default:
+		s, err := textOf(v)
+		if err != nil {
+			return 0, fmt.Errorf("must be an integer")
+		}
+		if n, err = strconv.ParseInt(s, 10, 64); err != nil {
+			return 0, fmt.Errorf("%q is not an integer", s)
+		}
+	}
+	if n < 1 {
+		return 0, fmt.Errorf("%d: must be at least 1", n)
+	}
+	return uint64(n), nil
+}
+
+// bytesOf parses a positive size, given as a count of bytes or as a string with a unit.
+func bytesOf(v any) (uint64, error) {
+	s, err := textOf(v)
+	if err != nil {
+		return countOf(v)
+	}
+	n, err := model.ParseSize(s)
+	if err != nil {
+		return 0, err
+	}
+	return countOf(n)
+}
+
+// millisOf parses a duration of at least 1ms, given as a count of milliseconds or as a string with a unit.
+func millisOf(v any) (uint64, error) {
+	s, err := textOf(v)
+	if err != nil {
+		return countOf(v)
+	}
+	if _, err := strconv.ParseInt(s, 10, 64); err == nil {
+		return countOf(s)
+	}
+	d, err := model.ParseDuration(s)
+	if err != nil {
+		return 0, err
+	}
+	if d < time.Millisecond {
+		return 0, fmt.Errorf("%q: must be at least 1ms", s)
+	}
+	return uint64(d.Milliseconds()), nil
+}
+
+// subscriptionState is the state of a subscription as reported to its subscriber.
+type subscriptionState struct {
+	Messages, Bytes  uint64        // the backlog
+	Oldest           time.Duration // age of the oldest message in the backlog
+	GapMessages      uint64        // dropped and not yet acknowledged by the subscriber
+	GapTotal         uint64        // dropped since the subscription was created
+	GapAcknowledged  uint64        // as in pb.SubscriptionStatus
+	PartitionLoss    uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
+	PartitionUnknown uint64        // partitioned routers that have not reported their count yet
+	UnknownGap       model.Cause   // see model.Gap.UnknownCause
+	Limits           model.Limits
+	Paused           bool
+	Standby          bool
+	StartAdjusted    bool
+}
+
+func stateOf(s *pb.SubscriptionStatus) subscriptionState {
+	s = cmp.Or(s, new(pb.SubscriptionStatus))
+	limits, _ := model.DecodeLimits(s.Limits) // Unreadable limits count as unset; the shard enforces its own.
+	return subscriptionState{
+		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
+		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
+		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged, StartAdjusted: s.StartAdjusted,
+	}
+}
+
+// attachProperties returns the properties of the attach response. Limits without a bound are omitted.
+func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
+	p := s.flowProperties()
+	p[PropertySubscription] = name
+	p[PropertyOverflow] = s.Limits.Overflow.String()
+	for _, f := range model.LimitFields() {
+		if n := model.Bound(*f.At(&s.Limits)); n != 0 {
+			p[limitProperty(&f)] = n
+		}
+	}
+	return p
+}
+
+// flowProperties returns the state as link properties, which for some client libraries is the only way to read it.
+func (s subscriptionState) flowProperties() map[amqp.Symbol]any {
+	p := map[amqp.Symbol]any{
+		PropertyBacklogMessages: s.Messages, PropertyBacklogBytes: s.Bytes, PropertyBacklogAge: uint64(s.Oldest.Milliseconds()),
+		PropertyGapMessages: s.GapMessages, PropertyGapTotal: s.GapTotal,
+		PropertyGapPartitioned: s.PartitionLoss, PropertyGapPartitionedUnknown: s.PartitionUnknown,
+		PropertyPaused: s.Paused, PropertyActive: !s.Standby,
+	}
+	if s.UnknownGap != 0 {
+		p[PropertyGapUnknownCause] = s.UnknownGap.String()
+	}
+	return p
+}

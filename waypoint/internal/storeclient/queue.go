@@ -1,0 +1,306 @@
+package storeclient
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// queueOpener asks meta to create a queue when it is first used, and caches the responses. Publishers ignore the
+// response and wait until the address table lists the queue, which gives them the same guarantee as for any durable
+// address. Receivers need the subscription's ID from the response.
+type queueOpener struct {
+	mu      sync.Mutex
+	calls   map[store.QueueRequest]*queueCall
+	pending uint64 // calls that have not completed
+
+	workers  *userWorkers // perform the calls
+	awaiting *userWorkers // wait for them on behalf of links; see createQueue
+
+	onQueue atomic.Pointer[func(address string)]
+}
+
+// queueCall is one request to open a queue, pending or completed.
+type queueCall struct {
+	request   store.QueueRequest
+	done      chan struct{} // closed once the fields below are set
+	response  *pb.OpenQueueResponse
+	err       *amqp.Error // why the queue could not be opened
+	errExpiry time.Time   // err is cached until then
+}
+
+const (
+	// maxQueueWorkers bounds one user's concurrent requests to meta.
+	maxQueueWorkers = 32
+	// maxQueueCalls bounds pending and cached calls together. A publisher can name a new address in every message.
+	maxQueueCalls = 4096
+	// queueErrorTTL is how long a refusal is cached.
+	queueErrorTTL = time.Second
+)
+
+func (call *queueCall) completed() bool {
+	select {
+	case <-call.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// openQueue returns the pending or cached call for a request, or starts one. With fresh set, it ignores a cached
+// success.
+func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
+	r := &c.queues
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	call := r.calls[request]
+	if call != nil {
+		// Share a pending call. Its other fields may be read only once it has completed.
+		if !call.completed() {
+			return call
+		}
+		// A cached refusal keeps a publisher from causing a request to meta with every message.
+		recentlyRefused := call.err != nil && time.Now().Before(call.errExpiry)
+		reusableSuccess := call.err == nil && !fresh
+		if recentlyRefused || reusableSuccess {
+			return call
+		}
+	}
+	call = &queueCall{request: request, done: make(chan struct{})}
+	pending := account.Claim{
+		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
+	}
+	if pending.Verdict() != account.Granted {
+		// The refusal is not cached, so the request succeeds as soon as there is room.
+		call.err = errTooManyQueueCalls
+		close(call.done)
+		return call
+	}
+	if len(r.calls) >= maxQueueCalls {
+		r.evict()
+	}
+	if r.calls == nil {
+		r.calls = map[store.QueueRequest]*queueCall{}
+	}
+	r.calls[request] = call
+	r.pending++
+	r.workers.add(request.User, func() { c.runQueueCall(call) })
+	return call
+}
+
+var errTooManyQueueCalls = func() *amqp.Error {
+	err := localRefusal(0, model.ReasonStreamFull, retryAfter)
+	err.Description = "too many queues are being opened at this node; try again later"
+	return err
+}()
+
+// evict removes completed calls, up to half of all. The caller holds r.mu.
+func (r *queueOpener) evict() {
+	before := len(r.calls)
+	for request, call := range r.calls {
+		if call.completed() {
+			delete(r.calls, request)
+		}
+		if len(r.calls) <= before/2 {
+			break
+		}
+	}
+}
+
+// runQueueCall performs a pending call.
+func (c *Client) runQueueCall(call *queueCall) {
+	call.err = c.requestQueue(call)
+	call.errExpiry = time.Now().Add(queueErrorTTL)
+	close(call.done)
+	c.queues.mu.Lock()
+	c.queues.pending--
+	c.queues.mu.Unlock()
+	c.onAdmission.call()
+}
+
+// requestQueue retries until meta responds, and publishers wait meanwhile. It fails once the router is partitioned.
+func (c *Client) requestQueue(call *queueCall) *amqp.Error {
+	for {
+		ctx, cancel := context.WithTimeout(c.ctx, c.cfg.OpenTimeout)
+		var err error
+		call.response, err = queryMeta[*pb.OpenQueueResponse](ctx, c,
+			&pb.OpenQueueRequest{Address: call.request.Address, AutoCreate: call.request.AutoCreate, User: call.request.User})
+		cancel()
+		if err == nil {
+			c.awaitQueueInTable(call.request.Address)
+			return nil
+		}
+		// Only a timeout is worth retrying, and only while the client is open and meta may be reachable.
+		if !errors.As(err, new(timeoutError)) || c.ctx.Err() != nil || c.lease.currentMode() == partitioned {
+			return toAMQP(err)
+		}
+	}
+}
+
+// awaitQueueInTable waits briefly until the address table lists the queue. It already does when meta responds, unless
+// the router is still acquiring its lease.
+func (c *Client) awaitQueueInTable(address string) {
+	for range 50 {
+		if c.lease.table.Load().interest(address) == queueInterest {
+			return
+		}
+		select {
+		case <-time.After(20 * time.Millisecond):
+		case <-c.ctx.Done():
+			return
+		}
+	}
+}
+
+// admitMissingQueue requests a queue that is not in the address table, and makes the publish wait for it.
+func (c *Client) admitMissingQueue(request store.QueueRequest) store.Admission {
+	if call := c.openQueue(request, true); call.completed() && call.err != nil {
+		return store.Admission{Kind: store.Reject, Err: call.err}
+	}
+	return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.createTimeout()}
+}
+
+// createTimeout is how long a client waits for a queue to be created.
+func (c *Client) createTimeout() time.Duration {
+	if c.lease.currentMode() == partitioned {
+		return c.cfg.LeaderTimeout
+	}
+	return c.cfg.OpenTimeout
+}
+
+// isQueue reports whether an address is a queue, declared by the policy or auto-created, as far as this router knows.
+func (c *Client) isQueue(address string) bool { return c.lease.table.Load().isQueue(address) }
+
+// AdmitQueue implements store.Store.
+func (c *Client) AdmitQueue(request store.QueueRequest) store.Admission {
+	if c.isQueue(request.Address) {
+		switch admission := c.Admit(request.Address); {
+		case admission.MissingQueue:
+			request.AutoCreate = false // the policy declares it, so all of the user's links can share one call
+		case admission.Queue, admission.Kind == store.Wait, admission.Kind == store.Reject:
+			return admission
+		}
+	}
+	// Either the queue does not exist yet, or a newer table no longer lists it.
+	return c.admitMissingQueue(request)
+}
+
+// ResolveQueue implements store.Store. The address table already lists every queue, so only creation needs a request.
+func (c *Client) ResolveQueue(request store.QueueRequest, done func(bool, *amqp.Error)) bool {
+	if request.AutoCreate {
+		c.createQueue(request, func(err *amqp.Error) { done(err == nil, err) })
+	}
+	return request.AutoCreate
+}
+
+// createQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
+// a nil error, every router with a lease stores publishes to the address.
+func (c *Client) createQueue(request store.QueueRequest, done func(*amqp.Error)) {
+	if c.queues.awaiting.count(request.User) >= maxQueueCalls {
+		// The bound on links does not cover these jobs, which outlast a link that detaches.
+		go done(errTooManyQueueCalls)
+		return
+	}
+	call := c.openQueue(request, true)
+	deadline := time.Now().Add(c.createTimeout())
+	_, started := c.queues.awaiting.add(request.User, func() {
+		ctx, cancel := context.WithDeadline(c.ctx, deadline)
+		defer cancel()
+		select {
+		case <-call.done:
+			done(call.err)
+		case <-ctx.Done():
+			done(errNoQuorum)
+		}
+	})
+	if !started {
+		go done(errNoQuorum)
+	}
+}
+
+// OnQueue implements store.Store.
+func (c *Client) OnQueue(f func(address string)) { c.queues.onQueue.Store(&f) }
+
+// notifyQueues calls the OnQueue function for the queues that a change of the table added.
+func (c *Client) notifyQueues(added []string) {
+	if f := c.queues.onQueue.Load(); f != nil {
+		for _, address := range added {
+			if c.isQueue(address) {
+				(*f)(address)
+			}
+		}
+	}
+}
+
+// openQueueLink attaches a receiver to the subscription that all receivers of a queue share. Meta does not track such
+// links, so the router numbers them itself.
+func (s *subscription) openQueueLink(ctx context.Context) error {
+	if s.options.limits != (model.Limits{}) {
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
+			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Source.Address)
+	}
+	if s.options.start != "" {
+		return propertyError(amqp.ErrCondNotAllowed, PropertyStart, "one consumer cannot move a queue; "+
+			"use `posthouse subscription seek`, or read its history without the source capability queue")
+	}
+	request := store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}
+	call := s.client.openQueue(request, false)
+	current := s.client.lease.table.Load().shardOf(request.Address)
+	if call.completed() && call.err == nil && call.response.Shard != current.id {
+		call = s.client.openQueue(request, true) // the cached queue was removed, and its namespace has changed since
+	}
+	select {
+	case <-call.done:
+	case <-ctx.Done():
+		return timeoutError{unavailable()}
+	}
+	if call.err != nil {
+		return call.err
+	}
+	if s.shard != nil && s.shard.id != call.response.Shard {
+		// A reopened link cannot change its shard, whose goroutine may still have work for it.
+		return amqp.Errorf(amqp.ErrCondResourceDeleted,
+			"queue %q was removed and has moved to another shard; attach again", request.Address)
+	}
+	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
+	// The response may be cached; join applies later updates.
+	s.gaps.loss = rpc.PartitionLossFromProto(call.response.Loss)
+	s.gaps.ackedLoss = rpc.PartitionLossFromProto(call.response.AckedLoss)
+	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
+	s.join(s.client.shardOf(call.response.Shard))
+	return nil
+}
+
+// maxReopens bounds how often one link is reopened.
+const maxReopens = 3
+
+// reopenLocked prepares to open a queue or a shared subscription again, after it was deleted or taken for unused before
+// the link had reached the shard. It returns false if the link cannot be reopened.
+func (s *subscription) reopenLocked() bool {
+	// Only a joining link can start over unnoticed. After that, the consumer gets its attach response.
+	if !s.req.Competes() || s.phase != joining || s.reopens == maxReopens || s.detached {
+		return false
+	}
+	s.reopens++
+	s.phase = opening
+	s.attachSent = false
+	s.session = nil
+	r := &s.client.queues
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	// Drop the cached response that led to the ended subscription. One that names another is newer, and stays.
+	if call := r.calls[store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}]; call != nil && call.completed() &&
+		call.response.GetSub() == s.link.sub {
+		delete(r.calls, call.request)
+	}
+	return true
+}

@@ -1,0 +1,138 @@
+package storeclient
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Keys in the info map of a rejection.
+const (
+	infoSubscription amqp.Symbol = "subscription"
+	infoReason       amqp.Symbol = "reason"
+	infoLimit        amqp.Symbol = "limit"
+	infoUsed         amqp.Symbol = "used"
+	infoRetryAfter   amqp.Symbol = "retry-after-ms"
+	infoShard        amqp.Symbol = "shard"
+)
+
+// refusalError converts a shard's refusal into the error for the publisher.
+func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
+	r = cmp.Or(r, new(pb.Refusal))
+	reason := model.Reason(r.Reason)
+	e := &amqp.Error{Condition: amqp.Symbol(r.Condition), Info: map[amqp.Symbol]any{infoReason: reason.String(), infoShard: shard}}
+	if e.Condition == "" {
+		e.Condition = amqp.ErrCondResourceLimitExceeded
+	}
+	if r.Subscription != "" {
+		e.Info[infoSubscription] = r.Subscription
+	}
+	if r.Limit != 0 || r.Used != 0 {
+		e.Info[infoLimit] = r.Limit
+		e.Info[infoUsed] = r.Used
+	}
+	if r.RetryAfterMs != 0 {
+		e.Info[infoRetryAfter] = r.RetryAfterMs
+	}
+	switch {
+	case reason == model.ReasonLimit && r.Subscription != "":
+		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
+	case reason == model.ReasonTransactionSize && r.LimitName == "":
+		e.Description = fmt.Sprintf("not committed: the transaction's messages, times the selectors and patterns of their subscriptions, "+
+			"are too much work for one commit (%d messages, of which %d fit); commit more often", r.Used, r.Limit)
+	case reason == model.ReasonTransactionSize:
+		e.Description = fmt.Sprintf("not committed: the transaction is larger than the %s of subscription %s (%d, but the limit is %d); "+
+			"commit more often, or raise the limit", r.LimitName, r.Subscription, r.Used, r.Limit)
+	case reason == model.ReasonSize && r.Subscription != "":
+		e.Description = fmt.Sprintf("not stored: the message (%d bytes) is larger than the max-bytes of %s (%d); "+
+			"raise the limit with `posthouse subscription set %[2]s --max-bytes SIZE`", r.Used, r.Subscription, r.Limit)
+	case reason == model.ReasonDelay:
+		e.Description = fmt.Sprintf("not stored: the max-age of %s (%s) would drop the message before its delay (%s) ends; "+
+			"shorten the delay, or raise the limit with `posthouse subscription set %[1]s --max-age DURATION`",
+			r.Subscription, model.FormatDuration(time.Duration(r.Limit)*time.Millisecond), model.FormatDuration(time.Duration(r.Used)*time.Millisecond))
+	case r.LimitName == rpc.LimitDiskShare:
+		e.Description = fmt.Sprintf("not stored: the disks are short and this user stores most of the messages, so it may fill each "+
+			"backlog only up to %d bytes; consume or purge its backlogs, or add disk space", r.Limit)
+	case r.LimitName == rpc.LimitUploadSpace:
+		e.Description = fmt.Sprintf("not stored: unfinished large messages take more of the disks (%d bytes) than remains available "+
+			"(%d bytes); send fewer of them at a time, or add disk space", r.Used, r.Limit)
+	case reason == model.ReasonDisk && r.Subscription != "":
+		e.Description = fmt.Sprintf("not stored: the disks are short, so the backlog of %s may not grow beyond %d bytes; "+
+			"consume or purge it, or add disk space", r.Subscription, r.Limit)
+	case reason == model.ReasonDisk && r.Nodes != "":
+		e.Description = "not stored: the disk is full on " + r.Nodes + "; consume or purge a backlog, or add disk space"
+	case reason == model.ReasonRemoved:
+		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
+	case reason == model.ReasonUnwanted && r.Subscription != "":
+		e.Description = fmt.Sprintf("it stays at the broker, because its subscription %s is removed; undelete that, "+
+			"or add a subscription or a receiver that takes it", r.Subscription)
+	case reason == model.ReasonUnwanted:
+		e.Description = "it stays at the broker, because there is no subscription or receiver, or no selector matches it, and a history " +
+			"does not count; add one that takes it, or use a rule with --discard-unmatched"
+	case reason == model.ReasonUnauthorized:
+		e.Description = "not stored: the address or the message's user-id is not granted to this router; see `posthouse router ls`"
+	case reason == model.ReasonDeliveryLost:
+		e.Description = "not committed: a message that the transaction settles no longer belongs to its link; it was " +
+			"returned after the ack-timeout, given to another consumer, or dropped"
+	case reason == model.ReasonTransactionTimeout:
+		e.Description = "not committed: the commit took too long; repeat the transaction"
+	case reason == model.ReasonOutOfOrder:
+		e.Description = "not stored: an earlier attempt was not stored, and a later message from this producer has been; " +
+			"publish it as a new message"
+	default:
+		e.Description = "not stored: " + reason.String()
+	}
+	return e
+}
+
+// localRefusal returns the error for a publish that the client rejects without sending it.
+//
+// A fault of the network is amqp:internal-error (AMQP 2.8.15), because amqp:resource-limit-exceeded would blame the
+// publisher.
+func localRefusal(shard uint32, reason model.Reason, retryAfter time.Duration) *amqp.Error {
+	condition, text := amqp.ErrCondInternalError, "not stored: "+reason.String()
+	switch reason {
+	case model.ReasonNoQuorum:
+		text = "not stored: the cluster has no quorum, or this router cannot reach it"
+	case model.ReasonStreamFull:
+		condition, text = amqp.ErrCondResourceLimitExceeded, "not stored: too many messages are waiting to be stored"
+	case model.ReasonSize:
+		condition, text = amqp.ErrCondMessageSizeExceeded, fmt.Sprintf("a stored message may have at most %d bytes", rpc.MaxInlineBytes)
+	case model.ReasonPartitioned:
+		text = "not delivered: this router is partitioned and cannot tell whether the message must be stored"
+	}
+	e := &amqp.Error{Condition: condition, Description: text, Info: map[amqp.Symbol]any{infoReason: reason.String()}}
+	if shard != 0 {
+		e.Info[infoShard] = shard
+	}
+	if retryAfter > 0 {
+		e.Info[infoRetryAfter] = uint32(retryAfter.Milliseconds())
+	}
+	return e
+}
+
+var (
+	// errNoQuorum rejects a publish to an address that is or may be durable before the router has reached meta.
+	errNoQuorum = localRefusal(0, model.ReasonNoQuorum, retryAfter)
+	// errQueueRemoved rejects a publish to an address that has a tombstone.
+	errQueueRemoved = &amqp.Error{
+		Condition: amqp.ErrCondResourceDeleted,
+		Description: "not stored: the queue at this address was removed; create it again, set type: topic in the policy, " +
+			"or wait for limits.undelete to pass",
+		Info: map[amqp.Symbol]any{infoReason: model.ReasonRemoved.String()},
+	}
+	// errNoSubscriber rejects a topic publish that a partitioned router can neither store nor deliver.
+	errNoSubscriber = &amqp.Error{Condition: errNoQuorum.Condition, Info: errNoQuorum.Info,
+		Description: "not delivered: the address has no live subscriber, and this router cannot reach a quorum to store the message"}
+)
+
+// unknownError returns the error that accompanies store.Unknown.
+func unknownError(shard uint32) *amqp.Error {
+	return &amqp.Error{Condition: amqp.ErrCondDetachForced, Description: "it is unknown whether the message was stored",
+		Info: map[amqp.Symbol]any{infoReason: "outcome-unknown", infoShard: shard}}
+}

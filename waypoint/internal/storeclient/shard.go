@@ -1,0 +1,470 @@
+package storeclient
+
+import (
+	"cmp"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// shard is the client's connection to one shard: the publish stream, the uploads, and the links whose cursors live
+// there.
+//
+// Callers do not queue messages or callbacks. They change state and mark it, and the shard's goroutine turns all marked
+// state into messages and callbacks in its next step. Work is therefore batched under load, and queues cannot grow.
+//
+// Lock order: subscription.mu, then shard.mu.
+type shard struct {
+	id          uint32
+	client      *Client
+	log         *slog.Logger
+	dialer      *rpc.Dialer
+	errNoLeader *amqp.Error
+	wake        chan struct{} // capacity 1
+	progress    shardProgress
+
+	// Admit reads these without a lock.
+	full         atomic.Bool
+	disconnected atomic.Bool               // session is nil
+	leaderless   atomic.Bool               // disconnected for at least Config.LeaderTimeout
+	refusals     atomic.Pointer[refusals]  // nil if nothing is refused
+	fullLanes    atomic.Pointer[fullLanes] // nil if there are none
+
+	mu               sync.Mutex
+	closed           bool
+	session          *rpc.Session // nil while there is none
+	recovery         uint64       // from the latest Welcome
+	disconnectedAt   time.Time    // when the last session ended
+	stream           publishStream
+	links            map[uint64][]*subscription // by subscription ID; one link per generation
+	dirty            []*subscription            // links with messages for the leader
+	reattaching      bool                       // ReattachDone must follow the attaches of this session
+	ready            []*subscription            // links with callbacks for their consumer
+	admissionChanged bool                       // the router must be notified
+	pressureChanged  bool                       // likewise
+	pressure         rpc.Pressure               // as reported by the leader
+	window           deliveryWindow
+	uploads          []*upload
+	// uploadHeadBytes is the size of the heads of unfinished uploads. It is bounded separately, so that slow large
+	// publishes do not block the stream.
+	uploadHeadBytes int64
+	endedUploads    []*upload                  // to be released by the shard's goroutine
+	uploaded        []*upload                  // complete, and waiting for their transactions to end
+	starved         map[*subscription]struct{} // links that wait for memory to fetch a tail
+
+	// Owned by the shard's goroutine. The slices are reused.
+	items            []rpc.PublishItem
+	outcome          rpc.Outcome
+	spare            []completion
+	reportedPressure rpc.Pressure
+	memoryChanges    uint64 // deliveryMemory.changes at the last step
+}
+
+// linkID identifies a link as one generation of a subscription.
+type linkID struct{ sub, gen uint64 }
+
+// deliveryWindow is the flow control of one session. What is received moves to the links' own accounts, so each step can
+// extend the window unless delivery memory is full.
+type deliveryWindow struct {
+	bytes, deliveries windowCounter
+}
+
+// windowCounter is one measure of a deliveryWindow, counted from the start of the session.
+type windowCounter struct {
+	received uint64
+	limit    uint64
+}
+
+// isDue reports whether a quarter of a window of the given size is used, or the window has not been opened.
+func (c *windowCounter) isDue(size uint64) bool {
+	return c.limit == 0 || c.received+size-c.limit >= size/4
+}
+
+// extend opens a whole window, and returns the new limit.
+func (c *windowCounter) extend(size uint64) uint64 {
+	c.limit = c.received + size
+	return c.limit
+}
+
+func newShard(c *Client, id uint32) *shard {
+	s := &shard{
+		id: id, client: c, log: c.log.With("shard", id),
+		errNoLeader:    localRefusal(id, model.ReasonNoQuorum, retryAfter),
+		wake:           make(chan struct{}, 1),
+		stream:         publishStream{shard: id},
+		links:          map[uint64][]*subscription{},
+		starved:        map[*subscription]struct{}{},
+		disconnectedAt: time.Now(),
+	}
+	s.disconnected.Store(true)
+	return s
+}
+
+func (s *shard) wakeUp() {
+	select {
+	case s.wake <- struct{}{}:
+	default:
+	}
+}
+
+// run steps the shard until the client is closed.
+func (s *shard) run() {
+	timer := time.NewTimer(time.Hour)
+	defer timer.Stop()
+	for {
+		wait, more := s.step(time.Now())
+		if more {
+			continue
+		}
+		timer.Reset(wait)
+		select {
+		case <-s.wake:
+		case <-timer.C:
+		case <-s.client.ctx.Done():
+			return
+		}
+	}
+}
+
+// maxStepBytes bounds the publishes sent in one step, so that resending a whole stream does not delay other work.
+const maxStepBytes = 512 << 10
+
+// step sends all pending messages to the leader, and then, without the lock, makes all pending callbacks. It returns
+// the time until the next deadline, and whether more work is ready now.
+func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
+	cfg := &s.client.cfg
+	s.mu.Lock()
+	session := s.session
+	recovery := s.recovery
+	// Most steps have no large publishes, and skip the work for them.
+	large := len(s.uploads) > 0 || len(s.endedUploads) > 0 || s.stream.uploadsChanged
+	var due time.Time
+	var window *pb.DeliveryWindow
+	if large {
+		due = s.expireUploads(session, now)
+	}
+	if session != nil {
+		more = s.sendPublishes(session, now)
+		window = s.extendWindow()
+	} else {
+		// Without a leader, only the publishes that were never sent can be rejected. The others may be stored.
+		s.stream.rejectWaiting(now.Add(-cfg.LeaderTimeout))
+		s.checkLeaderless(now)
+	}
+	s.stream.expireUnanswered(now.Add(-publishTimeout))
+
+	// Find the earliest deadline: of a publish, of a lane's rest, for becoming leaderless, or of an upload.
+	wait = time.Hour
+	if at, ok := s.stream.nextDeadline(cfg.LeaderTimeout); ok {
+		wait = max(at.Sub(now), time.Millisecond)
+	}
+	wait = s.stream.untilRestEnds(now, wait)
+	if session == nil && !s.leaderless.Load() {
+		wait = min(wait, s.disconnectedAt.Add(cfg.LeaderTimeout).Sub(now))
+	}
+	if !due.IsZero() {
+		wait = min(wait, max(due.Sub(now), time.Millisecond))
+	}
+
+	// Take the marked work, so that it can be done without the lock.
+	s.checkCapacity()
+	s.checkLanes()
+	changed := s.admissionChanged
+	pressureChanged := s.pressureChanged
+	pressure := s.pressure
+	s.admissionChanged = false
+	s.pressureChanged = false
+	results := s.stream.results
+	s.stream.results = s.spare[:0]
+	s.wakeStarved()
+	s.markRestrained()
+	dirty, ready := s.takeMarked()
+	// ReattachDone stays due until a step has a session.
+	reattaching := s.reattaching && session != nil
+	s.reattaching = s.reattaching && session == nil
+	s.mu.Unlock()
+
+	// Without a session the dirty links are dropped, because Opened marks every link again.
+	if session != nil {
+		for _, sub := range dirty {
+			sub.send(session, recovery)
+		}
+		if window != nil {
+			session.Send(window) // after the credit; see deliveryMemory
+		}
+		if reattaching {
+			// This must follow all attaches, because the leader then gives unlisted messages to other consumers.
+			session.Send(&pb.ReattachDone{})
+		}
+	} else if s.leaderless.Load() {
+		// No leader will answer a drain soon, and the consumer may be blocked on it.
+		for _, sub := range dirty {
+			sub.abandonDrain()
+		}
+	}
+	if large {
+		more = s.pumpUploads(session) || more
+	}
+	if session != nil {
+		session.Flush()
+	}
+
+	// The callbacks come after the flush, so that they do not delay the messages to the leader.
+	s.complete(results)
+	clear(results)
+	s.spare = results
+	for _, sub := range ready {
+		sub.notify()
+	}
+	if pressureChanged {
+		s.reportPressure(pressure)
+	}
+	if changed {
+		s.client.onAdmission.call()
+	}
+	return wait, more
+}
+
+func (s *shard) takeMarked() (dirty, ready []*subscription) {
+	dirty, ready = s.dirty, s.ready
+	s.dirty, s.ready = nil, nil
+	for _, sub := range dirty {
+		sub.isDirty = false
+	}
+	for _, sub := range ready {
+		sub.isReady = false
+	}
+	return dirty, ready
+}
+
+// sendPublishes sends unsent publishes, in batches that fit into a packet.
+func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
+	if s.stream.ackRefusals != 0 {
+		session.Send(&pb.AckRefusals{Through: s.stream.ackRefusals})
+		s.stream.ackRefusals = 0
+	}
+	messages, bytes := s.bounds()
+	s.stream.feedFromLanes(messages, bytes, now)
+	// more is true if the step's budget ends before the stream does.
+	for range maxStepBytes / rpc.BatchBytes {
+		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*15/16, now)
+		if len(s.items) == 0 {
+			return false
+		}
+		if s.items[0].Transaction {
+			sendFragments(session, &s.items[0]) // a large item is alone in its batch
+		}
+		session.Send(&rpc.PublishBatch{Items: s.items})
+		clear(s.items)
+	}
+	return true
+}
+
+// The bounds of the window's deliveries. With fewer, a node would often wait for the leader. With more, the windows of all
+// shards could overrun the store.UnsettledBound of a small edge.
+const (
+	minWindowDeliveries = 1024
+	maxWindowDeliveries = 4096
+)
+
+// extendWindow extends the delivery window once a quarter of it is used. While delivery memory is full it returns nil;
+// releasing memory triggers another step.
+func (s *shard) extendWindow() *pb.DeliveryWindow {
+	if memory := &s.client.memory; memory.mustWait(memory.full) {
+		return nil
+	}
+	bytes := uint64(s.client.cfg.DeliveryWindow)
+	deliveries := min(max(bytes/recordBytes, minWindowDeliveries), maxWindowDeliveries)
+	w := &s.window
+	if !w.bytes.isDue(bytes) && !w.deliveries.isDue(deliveries) {
+		return nil
+	}
+	return &pb.DeliveryWindow{Bytes: w.bytes.extend(bytes), Deliveries: w.deliveries.extend(deliveries)}
+}
+
+// checkLeaderless makes admit reject publishes to a full stream after Config.LeaderTimeout without a leader. Such a
+// stream may never drain, because its numbered entries must wait for the next leader.
+func (s *shard) checkLeaderless(now time.Time) {
+	if !s.leaderless.Load() && now.Sub(s.disconnectedAt) >= s.client.cfg.LeaderTimeout {
+		s.leaderless.Store(true)
+		s.stream.rejectLanes()
+		s.admissionChanged = true
+		s.dirty = s.linkList() // some may wait for a drain
+	}
+}
+
+// checkCapacity unblocks publishers once a quarter of the stream is free.
+func (s *shard) checkCapacity() {
+	messages, bytes := s.bounds()
+	if s.full.Load() && s.stream.len() <= messages*3/4 && s.stream.bytes <= bytes*3/4 {
+		s.full.Store(false)
+		s.admissionChanged = true
+	}
+}
+
+// checkFull blocks publishers if the stream has reached a bound.
+func (s *shard) checkFull() {
+	messages, bytes := s.bounds()
+	atBound := s.stream.len() >= messages || s.stream.bytes >= bytes
+	if atBound && !s.full.Load() {
+		s.full.Store(true)
+		reason := model.Reason(0)
+		if s.pressure.Level >= rpc.LevelLow {
+			reason = s.pressure.Reason
+		}
+		s.client.counters.stalled[min(int(reason), maxReasons-1)].Add(1)
+	}
+}
+
+// publish appends a publish to the stream, or starts its upload.
+func (s *shard) publish(p *store.Publish, noLease bool) {
+	limit := rpc.MaxInlineBytes
+	if rpc.IsMoved(p.User) {
+		limit = rpc.MaxMovedBytes
+	}
+	if len(p.Payload) > limit {
+		s.reject(p, model.ReasonSize, 0)
+		return
+	}
+	s.enqueue(p, noLease)
+}
+
+// enqueue is publish without the limit on the size, which a transaction's part may exceed.
+func (s *shard) enqueue(p *store.Publish, noLease bool) {
+	var u *upload
+	if p.Tail != nil {
+		u = s.newUpload(p, noLease)
+	}
+	cfg := &s.client.cfg
+	s.mu.Lock()
+	// A caller that uses Admit waits at the bounds. Twice the bounds is the limit for one that does not.
+	streamHasRoom := s.stream.len() < 2*cfg.StreamMessages && s.stream.bytes < 2*cfg.StreamBytes
+	uploadsHaveRoom := u == nil || s.uploadHeadBytes < cfg.StreamBytes
+	fits := p.Admitted || (streamHasRoom && uploadsHaveRoom)
+	closed := s.closed
+	if fits && !closed {
+		if u != nil {
+			s.addUpload(u)
+		} else {
+			s.stream.push(newEntry(p, noLease))
+		}
+		s.checkFull()
+	}
+	s.mu.Unlock()
+	// A rejection calls the receipt, so it must wait until the lock is released.
+	switch {
+	case closed:
+		s.reject(p, model.ReasonNoQuorum, 0)
+	case !fits:
+		s.reject(p, model.ReasonStreamFull, retryAfter)
+	default:
+		s.wakeUp()
+	}
+}
+
+// reject completes a publish that did not enter the stream.
+func (s *shard) reject(p *store.Publish, reason model.Reason, retry time.Duration) {
+	a := completion{p.Receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, reason, retry)}, reason}
+	s.client.counters.record(&a)
+	if p.Tail != nil {
+		p.Tail.Close()
+	}
+	p.Receipt.Done(a.result)
+}
+
+// markDirty schedules sub.send. Like markReady, it may be called with sub.mu held.
+func (s *shard) markDirty(sub *subscription) {
+	s.mu.Lock()
+	if !sub.isDirty {
+		sub.isDirty = true
+		s.dirty = append(s.dirty, sub)
+	}
+	s.mu.Unlock()
+	s.wakeUp()
+}
+
+// markReady schedules sub.notify.
+func (s *shard) markReady(sub *subscription) {
+	s.mu.Lock()
+	if !sub.isReady {
+		sub.isReady = true
+		s.ready = append(s.ready, sub)
+	}
+	s.mu.Unlock()
+	s.wakeUp()
+}
+
+func (s *shard) addLink(sub *subscription) {
+	id := sub.link.sub
+	s.mu.Lock()
+	s.links[id] = append(s.links[id], sub)
+	s.mu.Unlock()
+	s.markDirty(sub)
+}
+
+func (s *shard) removeLink(sub *subscription) {
+	id := sub.link.sub
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	list := slices.DeleteFunc(s.links[id], func(o *subscription) bool { return o == sub })
+	if s.links[id] = list; len(list) == 0 {
+		delete(s.links, id)
+	}
+}
+
+// linkList returns all links. The caller holds s.mu.
+func (s *shard) linkList() []*subscription {
+	list := make([]*subscription, 0, len(s.links))
+	for _, generations := range s.links {
+		list = append(list, generations...)
+	}
+	return list
+}
+
+// close completes all remaining publishes and detaches. The shard's goroutine must have exited.
+func (s *shard) close() {
+	s.mu.Lock()
+	s.closed = true
+	for _, u := range slices.Clone(s.uploads) {
+		s.rejectUpload(u)
+	}
+	ended := s.endedUploads
+	s.endedUploads = nil
+	// Publishes that were sent may be stored, so reset completes them as unknown. The rest were never sent.
+	s.stream.reset()
+	err := localRefusal(s.id, model.ReasonNoQuorum, 0)
+	for i := range s.stream.len() {
+		s.stream.reject(s.stream.at(i), err, model.ReasonNoQuorum)
+	}
+	results := s.stream.results
+	s.stream = publishStream{shard: s.id}
+	links := s.linkList()
+	s.mu.Unlock()
+	for _, u := range ended {
+		u.release(&s.client.uploadBudget)
+	}
+	for _, sub := range links {
+		sub.finish(nil)
+	}
+	s.complete(results)
+}
+
+// complete counts the results and calls their receipts. The caller must not hold s.mu.
+func (s *shard) complete(results []completion) {
+	for i := range results {
+		s.client.counters.record(&results[i])
+		results[i].receipt.Done(results[i].result)
+	}
+}
+
+func (l linkID) compare(o linkID) int {
+	return cmp.Or(cmp.Compare(l.sub, o.sub), cmp.Compare(l.gen, o.gen))
+}

@@ -1,0 +1,271 @@
+package storeclient
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// addressTable is an immutable snapshot of the durable addresses, the policy and the shard map at one epoch of meta.
+//
+// The addresses are a base map plus a small map of changes, so that one new subscription copies only the changes. They
+// are merged into a new base once they exceed mergeThreshold.
+type addressTable struct {
+	origin  origin
+	epoch   uint64
+	base    map[string]interest
+	changes map[string]interest
+	// basePatterns and addedPatterns index the keys of base and changes that are patterns. Either may be nil.
+	basePatterns, addedPatterns *model.PatternMap[string]
+	count                       int
+	queues                      []string // that the change to this epoch added; nil after a full update
+	policy                      *model.Policy
+	hasQueueRules               bool // the policy declares at least one queue
+	shards                      *[rpc.Slots]*shard
+}
+
+// interest is the reason why publishes to an address are not simply direct. The values are persisted.
+type interest uint8
+
+const (
+	noInterest           interest = iota
+	subscriptionInterest          // the address or pattern has a durable subscription
+	queueInterest                 // the address has a queue
+	tombstoneInterest             // the address's queue was removed recently, so publishes are rejected
+)
+
+func (t *addressTable) interest(address string) interest {
+	if len(t.changes) > 0 {
+		if in, changed := t.changes[address]; changed {
+			return in
+		}
+	}
+	return t.base[address]
+}
+
+// stores reports whether publishes to an address go to its shard: it has an interest, or a pattern with one selects it.
+func (t *addressTable) stores(address string) bool {
+	if in := t.interest(address); in != noInterest {
+		return in != tombstoneInterest
+	}
+	return t.matchesPattern(address)
+}
+
+func (t *addressTable) matchesPattern(address string) (found bool) {
+	for _, patterns := range [...]*model.PatternMap[string]{t.basePatterns, t.addedPatterns} {
+		if patterns != nil && !found {
+			patterns.Each(address, func(pattern string) bool {
+				found = t.interest(pattern) != noInterest // changes may have removed it
+				return !found
+			})
+		}
+	}
+	// An anycast address is never stored, even if a subscription's pattern matches it.
+	return found && !t.policy.For(address).Distribution.Anycast()
+}
+
+// setBase replaces all addresses.
+func (t *addressTable) setBase(addresses map[string]interest) {
+	t.base = addresses
+	t.basePatterns = indexPatterns(addresses)
+	t.count = len(addresses)
+	t.changes = nil
+	t.addedPatterns = nil
+}
+
+// indexPatterns returns an index of the keys of m that are patterns, or nil if there are none.
+func indexPatterns[V any](m map[string]V) (index *model.PatternMap[string]) {
+	for key := range m {
+		if model.IsPattern(key) {
+			if index == nil {
+				index = new(model.PatternMap[string])
+			}
+			index.Set(key, key)
+		}
+	}
+	return index
+}
+
+// declaresQueue reports whether the policy declares the address a queue, which may not have been created yet.
+func (t *addressTable) declaresQueue(address string) bool {
+	return t.hasQueueRules && t.policy.For(address).IsQueue() && !model.IsPattern(address)
+}
+
+// isQueue reports whether an address is a queue: the policy declares it, or it was auto-created.
+func (t *addressTable) isQueue(address string) bool {
+	return t.interest(address) == queueInterest || t.declaresQueue(address)
+}
+
+func (t *addressTable) setPolicy(p *model.Policy) {
+	t.policy = p
+	t.hasQueueRules = slices.ContainsFunc(p.Rules, func(a model.Rule) bool { return a.IsQueue() })
+}
+
+// shardOf returns the shard of an address's namespace.
+func (t *addressTable) shardOf(address string) *shard {
+	return t.shards[rpc.Slot(t.policy.Namespace(address))]
+}
+
+// withSnapshot returns a table whose addresses are replaced by a full update.
+func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
+	n := *t
+	n.origin = fromMeta
+	n.epoch = u.epoch
+	n.queues = nil
+	n.base = make(map[string]interest, len(u.add)+len(u.queues))
+	for _, address := range u.add {
+		n.base[address] = subscriptionInterest
+	}
+	for _, address := range u.queues {
+		n.base[address] = queueInterest
+	}
+	for _, address := range u.tombstones {
+		n.base[address] = tombstoneInterest
+	}
+	for _, address := range u.del {
+		delete(n.base, address)
+	}
+	n.setBase(n.base)
+	return &n
+}
+
+// withDelta returns a table with an incremental update applied.
+func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
+	n := *t
+	n.epoch = u.epoch
+	n.queues = u.queues
+	if u.size() == 0 {
+		return &n
+	}
+	// Readers use t without a lock, so its map is copied.
+	n.changes = make(map[string]interest, len(t.changes)+u.size())
+	maps.Copy(n.changes, t.changes)
+	set := func(address string, in interest) {
+		before := n.interest(address)
+		switch {
+		case before == in:
+			return
+		case before == noInterest:
+			n.count++
+		case in == noInterest:
+			n.count--
+		}
+		// changes holds only differences from the base. A removal is stored as noInterest, which hides the base's
+		// entry.
+		if n.base[address] == in {
+			delete(n.changes, address)
+		} else {
+			n.changes[address] = in
+		}
+	}
+	for _, address := range u.del {
+		set(address, noInterest)
+	}
+	for _, address := range u.add {
+		set(address, subscriptionInterest)
+	}
+	for _, address := range u.queues {
+		set(address, queueInterest)
+	}
+	for _, address := range u.tombstones {
+		set(address, tombstoneInterest)
+	}
+	if len(n.changes) > mergeThreshold+len(n.base)/16 {
+		n.setBase(n.addresses())
+	} else {
+		n.addedPatterns = indexPatterns(n.changes)
+	}
+	return &n
+}
+
+// mergeThreshold, plus a sixteenth of the base's size, is the number of changes at which they are merged into the base.
+const mergeThreshold = 64
+
+// addresses returns a new map of all durable addresses.
+func (t *addressTable) addresses() map[string]interest {
+	all := make(map[string]interest, t.count)
+	maps.Copy(all, t.base)
+	maps.Copy(all, t.changes)
+	maps.DeleteFunc(all, func(_ string, in interest) bool { return in == noInterest })
+	return all
+}
+
+// tableUpdate is an update of the address table, assembled from one or more LeaseUpdate messages.
+type tableUpdate struct {
+	epoch      uint64
+	since      uint64
+	full       bool
+	add        []string
+	queues     []string
+	tombstones []string
+	del        []string
+	policy     []byte
+	slots      []uint32
+}
+
+// size returns the number of addresses in the update.
+func (c *tableUpdate) size() int { return len(c.add) + len(c.queues) + len(c.tombstones) + len(c.del) }
+
+// collect adds a message to the update and reports whether the update is complete. continued is true for all but the
+// first message.
+func (c *tableUpdate) collect(continued bool, m *pb.LeaseUpdate) (complete bool, err error) {
+	if continued && (c.epoch != m.Epoch || c.full != m.Full || c.since != m.Since) {
+		return false, fmt.Errorf("an update to epoch %d continued as one to epoch %d", c.epoch, m.Epoch)
+	}
+	c.epoch = m.Epoch
+	c.full = m.Full
+	c.since = m.Since
+	c.add = append(c.add, m.Add...)
+	c.queues = append(c.queues, m.Queues...)
+	c.tombstones = append(c.tombstones, m.Tombstones...)
+	c.del = append(c.del, m.Remove...)
+	if len(m.Policy) > 0 {
+		c.policy = m.Policy
+	}
+	if len(m.Slots) > 0 {
+		if len(m.Slots) != rpc.Slots {
+			return false, fmt.Errorf("the shard map has %d slots", len(m.Slots))
+		}
+		c.slots = m.Slots
+	}
+	return !m.More, nil
+}
+
+// apply returns the table that results from the update.
+func (c *tableUpdate) apply(t *addressTable, shardOf func(uint32) *shard) (*addressTable, error) {
+	var n *addressTable
+	switch {
+	case c.epoch < t.epoch:
+		// An older table could lack addresses that meta relies on this router to know.
+		return nil, fmt.Errorf("received epoch %d after epoch %d", c.epoch, t.epoch)
+	case c.full:
+		n = t.withSnapshot(c)
+	case c.since != t.epoch:
+		// Changes are valid only for the table that they were computed from.
+		return nil, fmt.Errorf("received changes since epoch %d at epoch %d", c.since, t.epoch)
+	default:
+		n = t.withDelta(c)
+	}
+	if len(c.policy) > 0 {
+		p, err := model.DecodePolicy(c.policy)
+		if err != nil {
+			return nil, err
+		}
+		n.setPolicy(p)
+	}
+	if len(c.slots) > 0 {
+		shards := new([rpc.Slots]*shard)
+		for i, id := range c.slots {
+			if id < 1 || id > rpc.Slots {
+				return nil, fmt.Errorf("slot %d maps to invalid shard %d", i, id)
+			}
+			shards[i] = shardOf(id)
+		}
+		n.shards = shards
+	}
+	return n, nil
+}

@@ -1,0 +1,346 @@
+package storeclient
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// A transaction has one part for each shard that it involves. A part is an entry of that shard's publish stream, so it
+// follows the router's earlier publishes, survives leader changes, and takes effect at most once. A single part commits
+// by itself. Otherwise the client has all but one prepared, sends the last to the decider, and then finishes the
+// prepared ones; see ../leader/DESIGN.md. The shards finish a transaction that the client abandons at any step.
+//
+// The tails of large messages are uploaded first, and the parts refer to the uploads.
+
+// maxRejectionBytes bounds the errors of a transaction's rejected outcomes. Later ones lose their error.
+const maxRejectionBytes = 256 << 10
+
+// transactionCounters numbers a client's transactions, and counts those in progress for Drain.
+type transactionCounters struct {
+	last   atomic.Uint64
+	active atomic.Int64
+}
+
+// transaction is one call of Commit.
+type transaction struct {
+	client   *Client
+	outcomes []store.TransactionOutcome
+	large    []largePublish
+	parts    map[*shard]*transactionPart
+	done     func(store.Result)
+}
+
+// transactionPart is one shard's share of a transaction.
+type transactionPart struct {
+	shard     *shard
+	user      string
+	client    selector.ClientHash
+	publishes []rpc.PublishItem
+	bytes     int // of their payloads, without the tails
+	outcomes  []*pb.TransactionOutcome
+
+	uploads      []*upload // of the tails
+	uploadStream uint64    // see pb.TransactionPart
+}
+
+// largePublish is a transaction's publish with a tail.
+type largePublish struct {
+	store.Publish
+	part   *transactionPart
+	index  int // in part.publishes
+	upload *upload
+}
+
+// partReceipt receives the result of a part, or of one of its uploads.
+type partReceipt func(store.Result)
+
+func (f partReceipt) Done(r store.Result) { f(r) }
+
+// Commit implements store.Store.
+func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
+	t := &transaction{client: c, outcomes: tx.Outcomes, parts: map[*shard]*transactionPart{}, done: done}
+	c.transactions.active.Add(1)
+	err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes())
+	// The cases that return have handed the transaction over. The others reject it before anything is sent.
+	switch {
+	case err != nil:
+	case len(t.large) == 0:
+		t.sendParts()
+		return
+	case c.spawn(t.uploadAndSendParts):
+		// Uploading blocks, so it needs a goroutine.
+		return
+	default:
+		err = errNoQuorum // the client is closed
+	}
+	for _, p := range tx.Publishes {
+		if p.Tail != nil {
+			p.Tail.Close()
+		}
+	}
+	t.complete(store.Result{Kind: store.Rejected, Err: err})
+}
+
+// uploadAndSendParts is sendParts for a transaction with large messages. It blocks.
+func (t *transaction) uploadAndSendParts() {
+	if err := t.uploadTails(); err != nil {
+		t.complete(store.Result{Kind: store.Rejected, Err: err})
+		return
+	}
+	t.sendParts()
+}
+
+// uploadTails uploads the tails of the large messages, and refers to the uploads in the parts. No part has been sent yet, so
+// after an error nothing takes effect.
+func (t *transaction) uploadTails() *amqp.Error {
+	results := make(chan store.Result, len(t.large))
+	for i := range t.large {
+		p := &t.large[i]
+		p.upload = p.part.shard.uploadForTransaction(&p.Publish, func(r store.Result) { results <- r })
+		p.part.uploads = append(p.part.uploads, p.upload)
+	}
+	for range t.large {
+		select {
+		case r := <-results:
+			if r.Kind != store.Committed {
+				return r.Err
+			}
+		case <-t.client.ctx.Done():
+			return errNoQuorum
+		}
+	}
+	for _, p := range t.large {
+		u := p.upload // it has ended, so it no longer changes
+		if p.part.uploadStream != 0 && p.part.uploadStream != u.stream {
+			return errNoQuorum // a stream has expired with its uploads
+		}
+		p.part.uploadStream = u.stream
+		item := &p.part.publishes[p.index]
+		item.Upload = u.upload
+		item.TailSize = u.tailSize
+	}
+	return nil
+}
+
+// sendParts commits the parts, and completes the transaction.
+func (t *transaction) sendParts() {
+	c := t.client
+	// The shard with the most bytes decides, because the others write their payloads twice.
+	parts := slices.SortedFunc(maps.Values(t.parts), func(a, b *transactionPart) int {
+		return cmp.Or(cmp.Compare(b.bytes, a.bytes), cmp.Compare(a.shard.id, b.shard.id))
+	})
+	switch {
+	case len(parts) == 0:
+		t.complete(store.Result{Kind: store.Committed})
+	case len(parts) == 1:
+		// One shard commits its part atomically, so it needs neither an ID nor a second phase.
+		parts[0].send(nil, nil, t.complete)
+	case !c.spawn(func() { t.complete(t.commitAcrossShards(parts[0], parts[1:])) }):
+		t.complete(store.Result{Kind: store.Rejected, Err: errNoQuorum})
+	}
+}
+
+func (t *transaction) part(s *shard, user string, client selector.ClientHash) *transactionPart {
+	if t.parts[s] == nil {
+		t.parts[s] = &transactionPart{shard: s, user: user, client: client}
+	}
+	return t.parts[s]
+}
+
+func (t *transaction) addPublishes(publishes []store.Publish) *amqp.Error {
+	for _, p := range publishes {
+		s, noLease := t.client.route(&p)
+		if len(p.Payload) > rpc.MaxInlineBytes {
+			return localRefusal(s.id, model.ReasonSize, 0)
+		}
+		e := newEntry(&p, noLease)
+		part := t.part(s, p.User, p.Client)
+		if p.Tail != nil {
+			t.large = append(t.large, largePublish{Publish: p, part: part, index: len(part.publishes)})
+		}
+		part.publishes = append(part.publishes, e.item())
+		part.bytes += len(p.Payload)
+	}
+	return nil
+}
+
+func (t *transaction) addOutcomes() *amqp.Error {
+	rejectionBytes := 0
+	for _, o := range t.outcomes {
+		var x *pb.TransactionOutcome
+		sub, ok := o.Subscription.(*subscription) // a browser owns no deliveries
+		if ok {
+			x = sub.transactionOutcome(o.Handle)
+		}
+		if x == nil {
+			// The transaction cannot settle this delivery, so none of it may take effect.
+			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
+			return refusalError(o.Handle.Shard, lost)
+		}
+		if rejected, ok := o.State.(amqp.Rejected); ok {
+			x.Rejected = true
+			if rejected.Error != nil && rejectionBytes < maxRejectionBytes {
+				x.Encoded = encodeOutcome(rejected)
+				rejectionBytes += len(x.Encoded)
+			}
+		}
+		part := t.parts[sub.shard]
+		if part == nil {
+			part = t.part(sub.shard, sub.req.Owner, selector.HashClient(sub.req.Owner, sub.req.ContainerID))
+		}
+		part.outcomes = append(part.outcomes, x)
+	}
+	for _, part := range t.parts {
+		// Sorting also makes two outcomes for one message adjacent.
+		slices.SortFunc(part.outcomes, rpc.CompareOutcomes)
+		n := len(part.outcomes)
+		if len(slices.CompactFunc(part.outcomes, func(a, b *pb.TransactionOutcome) bool { return rpc.CompareOutcomes(a, b) == 0 })) < n {
+			return amqp.Errorf(amqp.ErrCondNotAllowed, "the transaction has two outcomes for the same message")
+		}
+	}
+	return nil
+}
+
+// transactionOutcome returns an outcome that accepts a delivery, or nil if the link no longer has that delivery
+// unsettled.
+func (s *subscription) transactionOutcome(h store.Handle) *pb.TransactionOutcome {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	d := s.unsettled(h)
+	if d == nil {
+		return nil
+	}
+	return &pb.TransactionOutcome{Sub: s.link.sub, Gen: s.link.gen, Seq: d.seq, Attempts: d.attempts}
+}
+
+// complete reports the result. The shard has settled the deliveries of a committed transaction, and acknowledges their
+// outcomes like any repeated ones, which releases them here.
+func (t *transaction) complete(r store.Result) {
+	if r.Kind == store.Committed {
+		for _, o := range t.outcomes {
+			o.Subscription.Outcome(o.Handle, o.State)
+		}
+	}
+	for s, part := range t.parts {
+		if len(part.uploads) > 0 {
+			s.endTransactionUploads(part.uploads)
+		}
+	}
+	t.done(r)
+	t.client.transactions.active.Add(-1)
+}
+
+// commitAcrossShards runs the two-phase commit. It blocks.
+func (t *transaction) commitAcrossShards(decider *transactionPart, others []*transactionPart) store.Result {
+	c := t.client
+	// The transaction's ID names the decider's stream, so that must exist first.
+	stream := decider.shard.awaitStream()
+	if stream == 0 {
+		return store.Result{Kind: store.Rejected, Err: decider.shard.errNoLeader}
+	}
+	id := &pb.TransactionID{Router: c.cfg.Router, Decider: decider.shard.id, Stream: stream, Number: c.transactions.last.Add(1)}
+	var participants []uint32
+	results := make(chan store.Result, len(others))
+	receipt := func(r store.Result) { results <- r }
+	next := func() store.Result {
+		select {
+		case r := <-results:
+			return r
+		case <-c.ctx.Done():
+			return store.Result{Kind: store.Unknown, Err: unknownError(decider.shard.id)}
+		}
+	}
+	finish := func(commit bool, timeout time.Duration) error {
+		ctx, cancel := context.WithTimeout(c.ctx, timeout)
+		defer cancel()
+		return rpc.FinishTransaction(ctx, c.cfg.Hub, id, participants, commit)
+	}
+
+	// Phase one: prepare every part but the decider's. Wait for all results, even after a failure.
+	for _, p := range others {
+		participants = append(participants, p.shard.id)
+		p.send(id, nil, receipt)
+	}
+	result := store.Result{Kind: store.Committed}
+	for range others {
+		switch r := next(); r.Kind {
+		case store.Rejected:
+			result = r
+		case store.Unknown: // the part may be prepared, but there will be no decision
+			result = store.Result{Kind: store.Rejected, Err: errNoQuorum}
+		}
+	}
+	if result.Kind == store.Committed {
+		// All parts are prepared. The commit of the decider's part is the decision.
+		decider.send(id, participants, receipt)
+		result = next()
+	}
+
+	// Phase two: tell the prepared shards. After an unknown result the client does not know the decision, and leaves
+	// them to the shards.
+	switch result.Kind {
+	case store.Committed:
+		if err := finish(true, publishTimeout); err != nil {
+			// Committed would claim that every part has taken effect, which is not certain yet.
+			c.log.Warn("a transaction is committed, but a shard has not confirmed its part; the deciding shard will retry", "error", err)
+			return store.Result{Kind: store.Unknown, Err: unknownError(decider.shard.id)}
+		}
+	case store.Rejected:
+		if err := finish(false, c.cfg.LeaderTimeout); err != nil {
+			c.log.Debug("cannot abort a prepared transaction; it will time out", "error", err)
+		}
+	}
+	return result
+}
+
+// send appends the part to its shard's publish stream. id is nil if it is the only part.
+func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, receipt partReceipt) {
+	payload, err := proto.Marshal(&pb.TransactionPart{
+		Id: id, Participants: participants, Publishes: rpc.EncodePublishes(p.publishes), Outcomes: p.outcomes,
+		UploadStream: p.uploadStream,
+	})
+	if err == nil && len(payload) > rpc.MaxTransactionPartBytes {
+		err = fmt.Errorf("its %d bytes for shard %d exceed the maximum of %d", len(payload), p.shard.id, rpc.MaxTransactionPartBytes)
+	}
+	if err != nil {
+		refusal := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "cannot send the transaction: %v", err)
+		receipt(store.Result{Kind: store.Rejected, Err: refusal})
+		return
+	}
+	// The part counts as admitted, so a full stream does not reject it.
+	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt, User: p.user, Client: p.client, Admitted: true}, false)
+}
+
+// awaitStream returns the ID of the publish stream, or 0 if the shard assigns none within Config.LeaderTimeout. The ID
+// is missing only until the first session, or after the stream has expired.
+func (s *shard) awaitStream() uint64 {
+	for deadline := time.Now().Add(s.client.cfg.LeaderTimeout); ; time.Sleep(10 * time.Millisecond) {
+		s.mu.Lock()
+		id := s.stream.id
+		s.mu.Unlock()
+		if id != 0 || s.client.ctx.Err() != nil || time.Now().After(deadline) {
+			return id
+		}
+	}
+}
+
+// sendFragments sends all but the end of a part that is too large for one packet, and removes that from the item.
+func sendFragments(session *rpc.Session, item *rpc.PublishItem) {
+	for ; len(item.Payload) > rpc.MaxInlineBytes; item.Payload = item.Payload[rpc.MaxPartBytes:] {
+		session.Send(&pb.TransactionFragment{Data: item.Payload[:rpc.MaxPartBytes]})
+	}
+}

@@ -1,0 +1,391 @@
+package storeclient
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// upload is a large publish whose tail is being sent to the shard, in parts, as the publisher supplies it. Once all
+// parts are committed, its head enters the publish stream like any other publish. Until then it has no sequence number,
+// so a failure always means that the message is not stored.
+//
+// The upload of a transaction's message has no head. It waits in shard.uploaded until the transaction ends.
+//
+// Invariants:
+//
+//   - parts holds the bytes from committed to size, in order. Only the last part can be open.
+//   - A part stays in memory until it is committed, because a new leader may need it and a tail is read only once.
+//   - An upload's ID is valid only in the stream that assigned it.
+//
+// The shard's lock guards all fields. Only the shard's goroutine reads and closes the tail, without the lock.
+type upload struct {
+	entry
+	tail         store.Tail
+	stream       uint64        // the stream in which its ID was assigned; 0 until a part is sent
+	parts        []*uploadPart // read and not yet committed
+	sent         int           // how many parts the current leader has been sent
+	committed    uint64        // bytes committed, which precede parts
+	size         uint64        // bytes read
+	idle         bool          // waiting for the tail's OnReadable callback
+	eof          bool          // the tail has been read to its end
+	ended        bool
+	lastProgress time.Time // the last commit, or the last send with nothing outstanding
+}
+
+// uploadPart is a buffered piece of a tail. A closed part takes no more bytes and can be sent.
+type uploadPart struct {
+	offset uint64
+	n      int
+	closed bool
+	b      *[rpc.MaxPartBytes]byte
+}
+
+const (
+	// maxUploadParts bounds the uncommitted parts of one upload.
+	maxUploadParts = 8
+	// minPartBytes is the smallest part sent for a slow publisher, because each part costs a log entry. It does not
+	// apply while memory is scarce.
+	minPartBytes = 64 << 10
+)
+
+// newUpload returns the upload for a publish with a tail.
+func (s *shard) newUpload(p *store.Publish, noLease bool) *upload {
+	u := &upload{entry: newEntry(p, noLease), tail: p.Tail}
+	p.Tail.OnReadable(func() {
+		s.mu.Lock()
+		u.idle = false
+		s.mu.Unlock()
+		s.wakeUp()
+	})
+	return u
+}
+
+// addUpload registers an upload. The caller holds s.mu.
+func (s *shard) addUpload(u *upload) {
+	s.uploads = append(s.uploads, u)
+	s.uploadHeadBytes += u.bytes()
+}
+
+// expireUploads rejects the uploads that have waited too long for a leader, sends the list of active uploads if it has
+// shrunk, and returns the next deadline. It must precede everything else that a step sends. The caller holds s.mu.
+func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {
+	for _, u := range slices.Clone(s.uploads) {
+		since := u.lastProgress
+		timeout := publishTimeout
+		switch {
+		case session != nil && u.sent == 0:
+			continue // waiting for its publisher or for memory, not for the leader
+		case u.stream == 0:
+			// No part was ever sent, so it waits for a leader only as long as any unsent publish.
+			since = u.since
+			timeout = s.client.cfg.LeaderTimeout
+		}
+		if session == nil && s.disconnectedAt.After(since) {
+			// The upload may have been waiting for its publisher until the session ended. That time does not count.
+			since = s.disconnectedAt
+		}
+		if at := since.Add(timeout); !at.After(now) {
+			s.rejectUpload(u)
+		} else if next.IsZero() || at.Before(next) {
+			next = at
+		}
+	}
+	if session != nil && s.stream.uploadsChanged {
+		s.stream.uploadsChanged = false
+		session.Send(&pb.ActiveUploads{Uploads: s.activeUploads()})
+	}
+	return next
+}
+
+// activeUploads returns the IDs of the uploads that the shard must retain: the unfinished ones, and those of unanswered
+// publishes and transactions.
+func (s *shard) activeUploads() (live []uint64) {
+	for _, u := range s.uploads {
+		if u.stream != 0 {
+			live = append(live, u.upload)
+		}
+	}
+	for _, u := range s.uploaded {
+		// Upload IDs restart with each stream, so one from an expired stream could name another upload.
+		if u.stream == s.stream.id {
+			live = append(live, u.upload)
+		}
+	}
+	for _, l := range s.stream.lanes {
+		for i := range l.waiting {
+			if id := l.waiting[i].upload; id != 0 {
+				live = append(live, id)
+			}
+		}
+	}
+	for i := range s.stream.len() {
+		if id := s.stream.at(i).upload; id != 0 {
+			live = append(live, id)
+		}
+	}
+	slices.Sort(live)
+	return live
+}
+
+// pumpUploads releases ended uploads and advances each other upload by at most one part. It reports whether more work
+// is ready. The caller must not hold s.mu, because reading a tail takes connection locks.
+func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
+	s.mu.Lock()
+	list := slices.Clone(s.uploads)
+	ended := s.endedUploads
+	// The uploads take turns at the budget, or a new one would wait until the earlier ones have ended.
+	slices.SortStableFunc(list, func(a, b *upload) int { return a.lastProgress.Compare(b.lastProgress) })
+	s.endedUploads = nil
+	s.mu.Unlock()
+	for _, u := range ended {
+		u.release(&s.client.uploadBudget)
+	}
+	if session == nil {
+		return false
+	}
+	for _, u := range list {
+		more = s.read(u) || more
+		s.mu.Lock()
+		// The session or the upload may have ended while the lock was released.
+		if s.session == session && !u.ended {
+			more = s.sendParts(u, session) || more
+		}
+		s.mu.Unlock()
+	}
+	return more
+}
+
+// read reads from the tail into the open part, or into a new one if the budget allows. It reports whether more may be
+// readable.
+func (s *shard) read(u *upload) (more bool) {
+	s.mu.Lock()
+	p := u.openPart(&s.client.uploadBudget)
+	if p == nil {
+		s.mu.Unlock()
+		return false
+	}
+	u.idle = true // set first, because OnReadable may fire during Read
+	s.mu.Unlock()
+	n, err := u.tail.Read(p.b[p.n:])
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if u.ended {
+		// It ended during the read. The next pumpUploads frees its parts.
+		return false
+	}
+	p.n += n
+	u.size += uint64(n)
+	if p.n == len(p.b) {
+		// The read filled the part, so the tail may have more without calling OnReadable.
+		u.idle = false
+	}
+	if p.n == 0 {
+		// Return the empty part, so that a silent publisher does not hold it.
+		u.parts = u.parts[:len(u.parts)-1]
+		p.free(&s.client.uploadBudget)
+	}
+	switch {
+	case errors.Is(err, io.EOF):
+		u.eof = true
+	case err != nil: // the publisher aborted the message and expects no result
+		s.abortUpload(u)
+		return false
+	}
+	return !u.idle
+}
+
+// openPart returns the part to read into, or nil if there is nothing to read or no memory.
+func (u *upload) openPart(budget *uploadBudget) *uploadPart {
+	if u.idle || u.eof || u.ended {
+		return nil
+	}
+	n := len(u.parts)
+	if n > 0 && !u.parts[n-1].closed {
+		return u.parts[n-1]
+	}
+	// While memory is scarce each upload gets one part, so that more uploads make progress.
+	if n >= maxUploadParts || (n > 0 && budget.scarce()) || !budget.acquire() {
+		return nil
+	}
+	p := &uploadPart{offset: u.size, b: partBuffers.Get().(*[rpc.MaxPartBytes]byte)}
+	u.parts = append(u.parts, p)
+	return p
+}
+
+func (p *uploadPart) free(budget *uploadBudget) {
+	partBuffers.Put(p.b)
+	p.b = nil
+	budget.release()
+}
+
+// sendParts sends the closed parts. Once all are committed, it moves the publish to the stream and returns true. The
+// caller holds s.mu.
+func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
+	if n := len(u.parts); n > 0 {
+		p := u.parts[n-1]
+		// A partial part is sent only if no earlier one is outstanding. Otherwise it can keep filling. While memory is
+		// scarce, even a small one is sent, because the commit frees its buffer.
+		flush := n == 1 && (p.n >= minPartBytes || s.client.uploadBudget.scarce())
+		p.closed = p.closed || p.n == len(p.b) || u.eof || flush
+	}
+	for u.sent < len(u.parts) && u.parts[u.sent].closed {
+		if u.stream == 0 {
+			s.stream.lastUpload++
+			u.stream = s.stream.id
+			u.upload = s.stream.lastUpload
+		}
+		if u.sent == 0 {
+			// The wait for the leader begins now. Until now the upload waited for its publisher or for memory.
+			u.lastProgress = time.Now()
+		}
+		p := u.parts[u.sent]
+		session.Send(&rpc.UploadPart{Upload: u.upload, Offset: p.offset, Address: u.address, User: u.user, Payload: p.b[:p.n]})
+		u.sent++
+	}
+	if !u.eof || len(u.parts) > 0 {
+		return false
+	}
+	s.removeUpload(u)
+	u.tailSize = u.size
+	u.since = time.Now()
+	if _, inTransaction := u.receipt.(partReceipt); inTransaction {
+		// There is no head to publish. The transaction's part will refer to the upload.
+		s.uploaded = append(s.uploaded, u)
+		s.stream.results = append(s.stream.results, completion{receipt: u.receipt, result: store.Result{Kind: store.Committed}})
+	} else {
+		s.stream.push(u.entry)
+	}
+	return true
+}
+
+// uploadForTransaction starts to upload the tail of a transaction's message, and calls receipt once the shard has stored all
+// of it or refused it. The caller must be a goroutine of Client.spawn, so that the shard is not closed, and must call
+// endTransactionUploads.
+func (s *shard) uploadForTransaction(p *store.Publish, receipt partReceipt) *upload {
+	u := s.newUpload(&store.Publish{Address: p.Address, User: p.User, Tail: p.Tail, Receipt: receipt}, false)
+	s.mu.Lock()
+	s.addUpload(u)
+	s.mu.Unlock()
+	s.wakeUp()
+	return u
+}
+
+// endTransactionUploads has the shard discard those of a transaction's uploads that its part has not taken over.
+func (s *shard) endTransactionUploads(uploads []*upload) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, u := range uploads {
+		if !u.ended {
+			s.removeUpload(u)
+		}
+	}
+	s.uploaded = slices.DeleteFunc(s.uploaded, func(u *upload) bool { return slices.Contains(uploads, u) })
+	s.stream.uploadsChanged = true
+	s.wakeUp()
+}
+
+// handleUploadAck releases the committed parts of an upload, or rejects it if the leader has refused it.
+func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.session != session {
+		return nil
+	}
+	i := slices.IndexFunc(s.uploads, func(u *upload) bool { return u.stream != 0 && u.upload == m.Upload })
+	if i < 0 {
+		return nil // the upload has ended meanwhile
+	}
+	u := s.uploads[i]
+	if m.Refusal != nil {
+		s.stream.reject(&u.entry, refusalError(s.id, m.Refusal), model.Reason(m.Refusal.Reason))
+		s.abortUpload(u)
+		return nil
+	}
+	for u.sent > 0 && u.parts[0].offset+uint64(u.parts[0].n) <= m.Through {
+		p := u.parts[0]
+		u.committed = p.offset + uint64(p.n)
+		u.parts = slices.Delete(u.parts, 0, 1)
+		u.sent--
+		u.lastProgress = time.Now()
+		p.free(&s.client.uploadBudget)
+	}
+	if m.Through > u.committed {
+		return fmt.Errorf("shard %d acknowledged %d bytes of upload %d, but only %d were sent", s.id, m.Through, m.Upload, u.committed)
+	}
+	return nil
+}
+
+// resumeUploads continues the uploads in a new session, from their first uncommitted part. If the stream has expired,
+// an upload restarts if all its bytes are still in memory, and is rejected otherwise. The caller holds s.mu.
+func (s *shard) resumeUploads() {
+	for _, u := range slices.Clone(s.uploads) {
+		u.sent = 0
+		u.lastProgress = time.Now()
+		switch {
+		case u.stream == 0 || u.stream == s.stream.id:
+			// The upload has not started, or its committed parts are still valid.
+		case u.committed == 0:
+			// The stream has expired, but no part has been freed, so start again under a new ID.
+			u.stream = 0
+			u.upload = 0
+		default:
+			// The committed parts are gone with the stream, and the tail cannot be read twice.
+			s.rejectUpload(u)
+		}
+	}
+	// The last list may have been lost with the previous session, so send one if the stream has ever had an upload.
+	s.stream.uploadsChanged = s.stream.lastUpload > 0
+}
+
+// rejectUpload rejects an upload for lack of a leader. The caller holds s.mu.
+func (s *shard) rejectUpload(u *upload) {
+	s.stream.reject(&u.entry, localRefusal(s.id, model.ReasonNoQuorum, retryAfter), model.ReasonNoQuorum)
+	s.abortUpload(u)
+}
+
+// abortUpload ends an upload and has the shard discard its parts. The caller holds s.mu.
+func (s *shard) abortUpload(u *upload) {
+	s.removeUpload(u)
+	shardMayHaveParts := u.stream != 0 && u.stream == s.stream.id
+	s.stream.uploadsChanged = s.stream.uploadsChanged || shardMayHaveParts
+	s.wakeUp()
+}
+
+// removeUpload unregisters an upload. The shard's goroutine, which may be reading from it, releases it later. The
+// caller holds s.mu.
+func (s *shard) removeUpload(u *upload) {
+	s.uploads = slices.DeleteFunc(s.uploads, func(o *upload) bool { return o == u })
+	s.uploadHeadBytes -= u.bytes()
+	u.ended = true
+	s.endedUploads = append(s.endedUploads, u)
+}
+
+func (u *upload) release(budget *uploadBudget) {
+	for _, p := range u.parts {
+		p.free(budget)
+	}
+	u.parts = nil
+	u.tail.Close()
+}
+
+// rejectUploaded rejects the unnumbered entries whose tails were uploaded in an expired stream.
+func (ps *publishStream) rejectUploaded() {
+	queue := ps.queue[ps.head:]
+	left := slices.DeleteFunc(queue, func(e entry) bool {
+		if e.upload == 0 {
+			return false
+		}
+		ps.release(&e)
+		ps.reject(&e, localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter), model.ReasonNoQuorum)
+		return true
+	})
+	ps.queue = ps.queue[:ps.head+len(left)]
+}

@@ -1,0 +1,42 @@
+package storeclient
+
+import (
+	"errors"
+	"sync"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// errTailClosed is the read error of a tail whose delivery has ended.
+var errTailClosed = errors.New("the delivery has ended")
+
+// partBuffers recycles the buffers of upload parts.
+var partBuffers = sync.Pool{New: func() any { return new([rpc.MaxPartBytes]byte) }}
+
+// uploadBudget bounds the memory of all uploads, in parts. An upload that gets no part is not read, which blocks its
+// publisher.
+type uploadBudget struct {
+	used        atomic.Int64
+	total       int64
+	wanted      atomic.Bool // an acquire has failed since the last onAvailable
+	onAvailable func()      // must not block
+}
+
+// scarce reports whether each upload is limited to one part.
+func (b *uploadBudget) scarce() bool { return b.used.Load() >= b.total/2 }
+
+func (b *uploadBudget) acquire() bool {
+	if b.used.Add(1) <= b.total {
+		return true
+	}
+	b.wanted.Store(true)
+	b.release() // the other parts may have been released meanwhile, in which case this calls onAvailable
+	return false
+}
+
+func (b *uploadBudget) release() {
+	if b.used.Add(-1) < b.total && b.wanted.Swap(false) {
+		b.onAvailable()
+	}
+}
