@@ -199,6 +199,30 @@ func testDrainDuringBacklog(t *testing.T, env driverEnv) {
 	}
 }
 
+// testDrainDuringCall drains the node of a client that awaits a reply. Its other messages must not wait for that reply.
+func testDrainDuringCall(t *testing.T, env driverEnv) {
+	c := startOpenStackCluster(t, cluster.Options{Env: map[string]string{"POSTHOUSE_AMQP_DRAIN": "1h"}})
+	drained, stays := c.Nodes[0], c.Nodes[1]
+	client := routeTo(t, c, drained)
+	s := env.start(t)
+	s.must("serve(%q, 'one')", transportURL(stays.AMQP))
+	call := s.begin("call(%q, 'block', 'call')", client.url)
+	s.waitLine("ran call")
+
+	client.allowOthers()
+	if _, err := stays.Command("cluster", "drain", drained.Name, "--no-wait", "--yes"); err != nil {
+		t.Fatal(err)
+	}
+	casts := s.begin("repeat('enough', lambda n: cast(%q, n) or time.sleep(0.1))", client.url)
+	s.waitLog("the node is draining")
+	s.waitProgress(10, "ran ")
+	s.must("release('enough') or release('call')")
+	s.want(call(), "call")
+	for n := range s.count(casts()) {
+		s.output.waitFor(t, fmt.Sprint("ran ", n+1), 1)
+	}
+}
+
 // testMigration checks that the mode compatible exchanges messages with the default mode, in both directions.
 func testMigration(t *testing.T, env driverEnv) {
 	stored := transportURL(startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0].AMQP)

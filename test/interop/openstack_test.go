@@ -50,6 +50,7 @@ func TestOpenStackDriver(t *testing.T) {
 		run("servers follow the quorum", executor, "stored", testServersFollowTheQuorum)
 		run("planned restart", executor, "stored", testPlannedRestart)
 		run("drain during a backlog", executor, "stored", testDrainDuringBacklog)
+		run("drain during a call", executor, "stored", testDrainDuringCall)
 		run("rolling restart", executor, "stored", testDriverRollingRestart)
 		run("rolling restart", executor, "direct", testDriverRollingRestart)
 	}

@@ -166,6 +166,7 @@ class Connection:
         self._lock = threading.Lock()  # orders _post with the end of the thread
         self._ended = False
         self._drained = threading.Event()
+        self.leaves_draining_node = False  # see _may_leave_early
         self.on_node_draining = lambda: None  # the I/O thread calls it after it has set node_is_draining
 
         # The I/O thread owns the rest.
@@ -325,6 +326,8 @@ class Connection:
                 raise wire.Disconnected(f"no response within {self._options.connect_timeout} s")
             if self._quorum.better_host():
                 raise wire.Disconnected("the node cannot reach a quorum, and another one can")
+            if self._may_leave_early() and self._has_messages_to_send():
+                raise wire.Disconnected("the node is draining")
             if now >= sweep_at:
                 self._sweep()
                 sweep_at = now + _SWEEP_INTERVAL
@@ -335,6 +338,20 @@ class Connection:
                 self._wait(_SWEEP_INTERVAL)
         if self._established:
             self._close_wire()
+
+    def _may_leave_early(self):
+        """Reports whether the connection can move to another node before a draining one closes it.
+
+        Such a node stops taking messages, but keeps the connection until all calls have their replies. A handler that sends
+        meanwhile would wait, and could outlast the drain.
+        """
+        if not (self.node_is_draining and self.leaves_draining_node and len(self._hosts) > 1):
+            return False
+        in_flight = (outgoing for sender in self._senders.values() for outgoing in sender.in_flight.values())
+        return all(outgoing.repeatable and outgoing.failures < outgoing.retry for outgoing in in_flight)
+
+    def _has_messages_to_send(self):
+        return any(sender.waiting or sender.in_flight for sender in self._senders.values())
 
     def _close_wire(self):
         """Waits for the node's close frame, which shows that the node has read all outcomes."""
@@ -396,7 +413,7 @@ class Connection:
             self._fail_attach(receiver, "the transport is closed", final=True)
 
     def _finished(self):
-        return self._closing and not any(sender.waiting or sender.in_flight for sender in self._senders.values())
+        return self._closing and not self._has_messages_to_send()
 
     def _sweep(self):
         """Does everything that depends on the time."""
@@ -543,6 +560,8 @@ class Connection:
     def _transmit(self, sender):
         if not self._established or not sender.waiting or time.monotonic() < sender.paused_until:
             return
+        if self._may_leave_early():
+            return  # the next node gets the messages
         if not sender.link:
             session = self._wire.session
             if sender.own_session:

@@ -184,6 +184,7 @@ class _Client:
 
     def __init__(self, connection, reply_address):
         self.connection = connection
+        connection.leaves_draining_node = True  # the replies follow it to the next node
         self._replies = Receiver(reply_address, self._on_reply, _DIRECT_WINDOW, competing=True)
         self._requests = {}  # the queue of results by message ID
 

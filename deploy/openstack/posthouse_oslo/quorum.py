@@ -4,7 +4,7 @@ A node keeps a receiver on the address $quorum attached only while it can. A con
 the driver asks the other nodes, and the connection moves only if one of them accepts the link. So direct traffic continues
 undisturbed while no node has a quorum.
 
-A node also ends the link when it begins to drain. The connection then stays until the node closes it.
+A node also ends the link when it begins to drain. A listener then returns what it has not started, and a sender moves.
 """
 
 import os
