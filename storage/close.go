@@ -46,9 +46,9 @@ func (s *Store) shutdown() error {
 	defer s.gate.Unlock()
 	s.metrics.unregister(s.cfg.Registerer)
 	s.cancel()
-	s.closeExports()
+	err := s.closeExports()
 	s.wg.Wait()
-	err := s.stateDB.Flush()
+	err = errors.Join(err, s.stateDB.Flush())
 	for _, l := range s.openLogs() {
 		err = errors.Join(err, l.close())
 	}

@@ -97,7 +97,7 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 	var hasExtents, hasObsolete bool
 	for i, st := range states {
 		deadline := time.Now().Add(collectTime)
-		// Each check takes the lock anew, so that an import or a Reseed waits for at most one check.
+		// The lock is released between checks, so that an import or a Reseed waits for at most one check.
 		for more := true; more && s.ctx.Err() == nil && time.Now().Before(deadline); {
 			st.withCollector(func(c *collector) { more = c.checkDue() || c.checkNext(limits[i]) })
 		}
