@@ -202,7 +202,7 @@ func (in *snapshotReceiver) expire() {
 	in.removeStaleChunks()
 }
 
-// removeStaleChunks removes obsolete files of an interrupted transfer, including one from before a restart.
+// removeStaleChunks removes obsolete files of an interrupted transfer.
 func (in *snapshotReceiver) removeStaleChunks() {
 	select {
 	case in.slot <- struct{}{}:

@@ -34,6 +34,7 @@ type transfer struct {
 	export     *storage.Export
 	chunks     uint64    // how many different chunks of the export were requested
 	sent       int64     // their size
+	recounted  bool      // chunks and sent were reset because the follower started over
 	replayed   uint64    // where the follower's log ends; 0 before phaseReplaying
 	lastActive time.Time // the follower's last progress; zero if it was never reached, which pins nothing
 	attempts   int
@@ -180,6 +181,7 @@ func (o *snapshotSender) exportOf(inst *instance, s *transfer, to string) (*stor
 	s.export = e
 	s.chunks = 0
 	s.sent = 0
+	s.recounted = false
 	return e, nil
 }
 
@@ -274,6 +276,13 @@ func (o *snapshotSender) serveChunks(inst *instance, s *transfer, t *transferStr
 func (o *snapshotSender) countChunk(s *transfer, n uint64, size int) (sent int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+	if startsOver := n == 0 && s.chunks > 1; startsOver && !s.recounted {
+		// A follower that has restarted needs every chunk again, so those requests are progress. That holds only once
+		// per export, because a follower that keeps restarting would otherwise keep the log pinned.
+		s.recounted = true
+		s.chunks = 0
+		s.sent = 0
+	}
 	if n >= s.chunks {
 		s.chunks = n + 1
 		s.sent += int64(size)

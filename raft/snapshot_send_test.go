@@ -119,3 +119,22 @@ func TestInstallingFollowerIsActive(t *testing.T) {
 		}
 	}
 }
+
+// The chunks that a restarted follower requests again are progress. Those of one that keeps restarting are not, so it
+// does not keep the log pinned.
+func TestRepeatedChunksAreProgressOnlyAfterFirstRestart(t *testing.T) {
+	var sender snapshotSender
+	var s transfer
+	for i, step := range []struct {
+		chunk    uint64
+		wantSent int64
+	}{
+		{0, 1}, {0, 1}, {1, 2}, {2, 3}, {2, 3}, // a damaged chunk is requested twice
+		{0, 1}, {1, 2}, // the first restart
+		{0, 2}, {1, 2}, {2, 3}, // the second
+	} {
+		if sent := sender.countChunk(&s, step.chunk, 1); sent != step.wantSent {
+			t.Fatalf("request %d, for chunk %d: %d bytes count as sent, want %d", i, step.chunk, sent, step.wantSent)
+		}
+	}
+}

@@ -4,9 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
-	"github.com/cespare/xxhash/v2"
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/objstorage/objstorageprovider"
 	"github.com/cockroachdb/pebble/v2/sstable"
@@ -14,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// tableBytes is the size at which an import closes a staged table and saves its progress.
+// tableBytes is the size at which an import closes a staged table.
 const tableBytes = 32 << 20
 
 // Restored identifies the export that a state was imported from.
@@ -26,18 +24,19 @@ type Restored struct {
 // Import stages the chunks of one Export on disk, and then atomically replaces the group's state with them. It is not
 // safe for concurrent use.
 //
-// Chunks are written directly into Pebble tables, so each byte is written once. When a table is closed it is synced,
-// and its size and checksum are added to the progress file. After a crash the import resumes after the last recorded
-// table if all of them are intact, and restarts otherwise.
+// Chunks are written directly into Pebble tables, so each byte is written once. An interrupted import resumes after its
+// last closed table, unless the Store was closed meanwhile; see staging.go.
+//
+// The tables are not read back. The ingestion rejects one that is missing or truncated. Other damage is found by the
+// block checksums, as in any table of the state: when the block is read, or by the scrub.
 type Import struct {
 	st         *State
 	dir        string
 	tableBytes int64
-	progress   progress
+	progress   *progress      // shared with State.staged, which outlives the Import
 	pos        exportPosition // after the last accepted chunk
 	w          *sstable.Writer
-	file       *summedFile // the file that w writes to
-	err        error       // sticky, because the staged files are in an unknown state
+	err        error // sticky, because the staged files are in an unknown state
 	closed     bool
 }
 
@@ -52,7 +51,7 @@ func (st *State) Import(h Header) (*Import, error) {
 		return nil, err
 	}
 	defer leave()
-	im := &Import{st: st, dir: st.s.stagingDir(st.group), tableBytes: st.s.tableBytes}
+	im := &Import{st: st, dir: st.stagingDir(), tableBytes: st.s.tableBytes}
 	st.s.mu.Lock()
 	if st.importer != nil {
 		st.s.mu.Unlock()
@@ -67,65 +66,35 @@ func (st *State) Import(h Header) (*Import, error) {
 	return im, nil
 }
 
-// open resumes from the staged files if they belong to the export h and are intact. In every other case it starts over
-// with an empty directory.
+// open resumes from the staged files if they belong to the export h. Otherwise it starts over with an empty directory.
 func (im *Import) open(h Header) error {
-	fs := im.st.s.fs
-	p, err := readProgress(fs, im.dir)
-	switch {
-	case isNotExist(err):
-		// There is no earlier import to resume.
-	case err != nil:
-		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
-	case p.header != h:
-		im.st.s.cfg.Logger.Info(stagedRemoved, "dir", im.dir, "reason", "a different export was offered")
-	default:
-		// Skip the checksums of tables that this process has written or verified, so that the sender does not wait for
-		// them on every retry.
-		verified := im.st.verified.id == h.ID && len(p.tables) <= im.st.verified.tables
-		err := p.verifyTables(fs, im.dir, verified)
-		if err == nil {
-			im.progress = p
-			im.pos = p.pos
-			im.markVerified()
-			// A table that the progress file does not list may be incomplete. Its chunks are requested again.
-			return im.removeTablesFrom(uint32(len(p.tables)))
-		}
-		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
-	}
-	if err := fs.RemoveAll(im.dir); err != nil && !isNotExist(err) {
-		return err
-	}
-	if err := im.st.s.makeDirectory(im.dir); err != nil {
-		return err
-	}
-	im.progress = progress{header: h}
-	return im.progress.write(fs, im.dir)
-}
-
-// markVerified records that all tables in the progress are intact.
-func (im *Import) markVerified() {
-	im.st.verified = verifiedTables{im.progress.header.ID, len(im.progress.tables)}
-}
-
-// removeTablesFrom removes all staged files except the progress file and the first n tables.
-func (im *Import) removeTablesFrom(n uint32) error {
-	fs := im.st.s.fs
-	names, err := fs.List(im.dir)
+	st := im.st
+	found, err := exists(st.s.fs, im.dir)
 	if err != nil {
 		return err
 	}
-	keep := map[string]bool{progressName: true}
-	for i := range n {
-		keep[tableName(i)] = true
-	}
-	for _, name := range names {
-		if !keep[name] {
-			if err := fs.Remove(fs.PathJoin(im.dir, name)); err != nil {
-				return err
-			}
+	switch {
+	case st.staged == nil || !found:
+		// There is no earlier import, or an operator has removed its files.
+	case st.staged.header != h:
+		st.s.cfg.Logger.Info(stagedRemoved, "dir", im.dir, "reason", "a different export was offered")
+	default:
+		im.progress = st.staged
+		im.pos = st.staged.pos
+		// A disk error may have left an incomplete table. Its chunks are requested again.
+		if err := st.s.fs.Remove(im.path(tableName(im.progress.tables))); !isNotExist(err) {
+			return err
 		}
+		return nil
 	}
+	if err := st.removeStaged(); err != nil && !isNotExist(err) {
+		return err
+	}
+	if err := st.s.fs.MkdirAll(im.dir, 0o750); err != nil {
+		return err
+	}
+	im.progress = &progress{header: h}
+	st.staged = im.progress
 	return nil
 }
 
@@ -133,12 +102,7 @@ func (im *Import) removeTablesFrom(n uint32) error {
 func (im *Import) Next() uint64 { return im.pos.number }
 
 // Staged returns the size in bytes of the tables that have been completed.
-func (im *Import) Staged() (bytes int64) {
-	for _, t := range im.progress.tables {
-		bytes += t.size
-	}
-	return bytes
-}
+func (im *Import) Staged() int64 { return im.progress.bytes }
 
 // Done reports whether the last chunk has been staged, so that Finish can be called.
 func (im *Import) Done() bool { return im.progress.complete }
@@ -185,7 +149,7 @@ func (im *Import) Put(chunk []byte) (done bool, err error) {
 func (im *Import) stage(c *chunkReader, next exportPosition) error {
 	for key, value, ok := c.next(); ok; key, value, ok = c.next() {
 		if im.w == nil {
-			if err := im.beginTable(tableName(uint32(len(im.progress.tables)))); err != nil {
+			if err := im.beginTable(tableName(im.progress.tables)); err != nil {
 				return err
 			}
 		}
@@ -208,36 +172,33 @@ func (im *Import) beginTable(name string) error {
 	o := im.st.s.stateOptions()
 	o.EnsureDefaults()
 	const lowest = 6 // the level that will most likely hold the table
-	im.file = &summedFile{File: f, sum: xxhash.New()}
-	im.w = sstable.NewWriter(objstorageprovider.NewFileWritable(im.file), o.MakeWriterOptions(lowest, im.st.s.stateDB.TableFormat()))
+	im.w = sstable.NewWriter(objstorageprovider.NewFileWritable(f), o.MakeWriterOptions(lowest, im.st.s.stateDB.TableFormat()))
 	return nil
 }
 
-// endTable syncs and closes the current table. Its directory entry is synced with the progress file.
+// endTable syncs and closes the current table. Pebble ingests a table without syncing it.
 func (im *Import) endTable() error {
 	w := im.w
 	im.w = nil
 	return w.Close()
 }
 
-// checkpoint makes all accepted chunks durable.
+// checkpoint closes the current table, so that the import can resume after the chunks that it has accepted.
 func (im *Import) checkpoint(complete bool) error {
-	// im.progress changes only after the file has been written, so it never claims more than is durable.
-	next := im.progress
-	if im.w != nil {
+	if w := im.w; w != nil {
 		if err := im.endTable(); err != nil {
 			return err
 		}
-		next.tables = append(slices.Clip(next.tables), im.file.table())
+		table, err := w.Metadata()
+		if err != nil {
+			return err
+		}
+		im.progress.tables++
+		im.progress.bytes += int64(table.Size)
 	}
+	im.progress.pos = im.pos
+	im.progress.complete = complete
 	im.point("import.table")
-	next.pos, next.complete = im.pos, complete
-	if err := next.write(im.st.s.fs, im.dir); err != nil {
-		return err
-	}
-	im.progress = next
-	im.markVerified()
-	im.point("import.progress")
 	return nil
 }
 
@@ -269,22 +230,21 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	}
 	paths := []string{im.path(metaName)}
 	for i := range im.progress.tables {
-		paths = append(paths, im.path(tableName(uint32(i))))
+		paths = append(paths, im.path(tableName(i)))
 	}
 	switch err := im.st.replace(ctx, paths, Restored{ID: h.ID, Index: h.Index}); {
 	case errors.Is(err, errStaged):
 		// The state is unchanged. Remove the staged files so that the next Import starts over.
 		im.err = fmt.Errorf("import of group %d: %w", im.st.group, err)
-		im.st.verified = verifiedTables{}
 		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
-		return errors.Join(im.err, im.st.s.fs.RemoveAll(im.dir))
+		return errors.Join(im.err, im.st.removeStaged())
 	case err != nil:
 		return err // ctx ended before the replacement began, so Finish can be called again
 	}
 	im.point("import.replaced")
 	im.st.s.metrics.restores.Inc()
 	// The import has taken effect, so a failure here is not an error. The next Open removes the files.
-	if err := im.st.s.fs.RemoveAll(im.dir); err != nil {
+	if err := im.st.removeStaged(); err != nil {
 		im.st.s.cfg.Logger.Warn("cannot remove the staged files of a finished import", "dir", im.dir, errAttr(err))
 	}
 	im.point("import.cleaned")
@@ -355,14 +315,15 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	return nil
 }
 
-// Close closes the Import and keeps its staged files, so that it can be resumed. It is idempotent.
+// Close closes the Import and keeps its staged files, so that it can be resumed while the Store is open. It is
+// idempotent.
 func (im *Import) Close() error {
 	return im.closeWith(func() error {
 		switch {
 		case im.w == nil:
 			return nil
 		case im.err != nil:
-			return im.endTable() // the table is not in the progress file, so it will be removed
+			return im.endTable() // the progress does not count this table, so it will be removed
 		}
 		return im.checkpoint(im.progress.complete)
 	})
@@ -374,7 +335,7 @@ func (im *Import) Abort() error {
 		if im.w != nil {
 			err = im.endTable()
 		}
-		return errors.Join(err, im.st.s.fs.RemoveAll(im.dir))
+		return errors.Join(err, im.st.removeStaged())
 	})
 }
 

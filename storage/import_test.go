@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"os"
+	"path/filepath"
 	"syscall"
 	"testing"
 	"time"
@@ -68,11 +70,10 @@ func seedState(t testing.TB, s *storage.Store, group uint32) map[string]string {
 }
 
 // The power fails at each step of an import. The old state is intact before the ingestion, and the new one after it. An
-// interrupted import resumes at its last checkpoint.
+// interrupted import starts over.
 func TestImportSurvivesAPowerLossAtEveryStep(t *testing.T) {
 	d := makeDump(t, 4)
-	for _, point := range []string{"import.table", "import.progress", "import.before", "import.ingested", "import.replaced",
-		"import.cleaned"} {
+	for _, point := range []string{"import.table", "import.before", "import.ingested", "import.replaced", "import.cleaned"} {
 		for skip := range 3 {
 			for _, percent := range []int{0, 60} {
 				t.Run(fmt.Sprintf("%s/%d/%d%%", point, skip, percent), func(t *testing.T) {
@@ -102,46 +103,112 @@ func crashImport(t *testing.T, d dump, point string, skip, percent int) {
 		return
 	}
 
-	s = open(t, storagetest.Config(t, after, "data"))
+	ingested := point != "import.table" && point != "import.before"
+	if got := recoverImport(t, after, d, before, neighbor); got != ingested {
+		t.Errorf("the import has taken effect: %v, want %v", got, ingested)
+	}
+}
+
+// The power fails inside the ingestion, when a table has a name in both staging/ and state/. Emptying staging/ does not
+// harm the state, whether or not the manifest's update has survived.
+func TestImportSurvivesAPowerLossDuringIngestion(t *testing.T) {
+	d := makeDump(t, 3)
+	fs := storagetest.New()
+	s := open(t, storagetest.Config(t, fs, "data"))
+	before := seedState(t, s, 1)
+	neighbor := seedState(t, s, 0)
+	s.SetTableBytes(1) // one for each chunk
+	release := make(chan struct{})
+	fs.At("import.before", 0, func() {
+		fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Manifest}, Op: storagetest.Sync, Hang: release})
+	})
+	finished := started(func() { finish(t, s, d, 0) })
+	until(t, "the manifest is being synced", func() bool { return fs.Hits() > 0 })
+	lost := fs.Crash(0, 0)
+	kept := fs.Kill()
+	close(release)
+	await(t, "the import", finished)
+	must(t, s.Close())
+
+	if len(stagedFiles(t, kept)) == 0 {
+		t.Fatal("nothing is staged")
+	}
+	if recoverImport(t, lost, d, before, neighbor) {
+		t.Error("the import has taken effect without the manifest's update")
+	}
+	if !recoverImport(t, kept, d, before, neighbor) {
+		t.Error("the import was lost although the manifest has it")
+	}
+}
+
+// recoverImport opens fs after a crash during the import of d, and reports whether the import has taken effect. If not,
+// it checks that group 1 still has the contents before, and that the import starts over and completes.
+func recoverImport(t *testing.T, fs *storagetest.FS, d dump, before, neighbor map[string]string) (ingested bool) {
+	t.Helper()
+	// The power fails again right after Open has emptied staging/.
+	first := open(t, storagetest.Config(t, fs, "data"))
+	checkNothingStaged(t, fs)
+	after := fs.Crash(50, 1)
+	must(t, first.Close())
+
+	s := open(t, storagetest.Config(t, after, "data"))
 	defer func() { must(t, s.Close()) }()
+	checkNothingStaged(t, after)
 	st := stateOf(t, s, 1)
 	got := contents(t, st)
 	marker, restored := st.Restored()
 	switch {
 	case restored && marker.ID == d.header.ID && marker.Index == 500 && st.Applied() == 500 && maps.Equal(got, d.want):
-		if point == "import.table" || point == "import.progress" || point == "import.before" {
-			t.Errorf("the import is visible before the ingestion")
-		}
 		if r, err := st.SnapshotRecord(); err != nil || r.Index != 499 {
 			t.Errorf("record %+v %v", r, err)
 		}
 	case !restored && st.Applied() == 20 && maps.Equal(got, before):
-		if point != "import.table" && point != "import.progress" && point != "import.before" {
-			t.Errorf("the import was lost after the ingestion")
-		}
-		minimum := uint64(0)
-		if point == "import.progress" {
-			minimum = uint64(skip + 1) // each checkpoint covers at least one chunk
-		}
-		finish(t, s, d, minimum)
+		finish(t, s, d, 0)
 		if !maps.Equal(contents(t, st), d.want) || st.Applied() != 500 {
-			t.Error("the resumed import produced a different state")
+			t.Error("the repeated import produced a different state")
 		}
+		checkNothingStaged(t, after)
 	default:
 		t.Errorf("partial import: restored %v at %d, applied %d, %d keys", restored, marker.Index, st.Applied(), len(got))
 	}
 	if !maps.Equal(contents(t, stateOf(t, s, 0)), neighbor) {
 		t.Error("another group has changed")
 	}
+	return restored
 }
 
-// finish imports the remaining chunks into group 1. It checks that at least minimum chunks were already staged.
-func finish(t *testing.T, s *storage.Store, d dump, minimum uint64) {
+// stagedFiles returns the staged files of group 1.
+func stagedFiles(t *testing.T, fs *storagetest.FS) []string {
+	t.Helper()
+	return fs.Files(t, "data/staging/00000001", storagetest.Staging)
+}
+
+func checkNothingStaged(t *testing.T, fs *storagetest.FS) {
+	t.Helper()
+	if files := stagedFiles(t, fs); len(files) > 0 {
+		t.Errorf("staged files remain: %v", files)
+	}
+}
+
+// interrupt stages the chunks before chunk end in group 1, and closes the Import.
+func interrupt(t *testing.T, s *storage.Store, d dump, end uint64) {
 	t.Helper()
 	im, err := stateOf(t, s, 1).Import(d.header)
 	must(t, err)
-	if im.Next() < minimum {
-		t.Errorf("the import resumes at chunk %d, want at least %d", im.Next(), minimum)
+	for im.Next() < end {
+		_, err := im.Put(d.chunks[im.Next()])
+		must(t, err)
+	}
+	must(t, im.Close())
+}
+
+// finish imports the remaining chunks into group 1. It checks that the import starts at chunk from.
+func finish(t *testing.T, s *storage.Store, d dump, from uint64) {
+	t.Helper()
+	im, err := stateOf(t, s, 1).Import(d.header)
+	must(t, err)
+	if im.Next() != from {
+		t.Errorf("the import starts at chunk %d, want %d", im.Next(), from)
 	}
 	for !im.Done() {
 		_, err := im.Put(d.chunks[im.Next()])
@@ -210,6 +277,7 @@ func TestImportResumesAfterDiskError(t *testing.T) {
 	s := open(t, storagetest.Config(t, fs, "data"))
 	defer func() { must(t, s.Close()) }()
 	s.SetTableBytes(1 << 20)
+	interrupt(t, s, d, 1)
 	for _, op := range []storagetest.Op{storagetest.Write, storagetest.Sync, storagetest.Create} {
 		im, err := stateOf(t, s, 1).Import(d.header)
 		must(t, err)
@@ -234,7 +302,7 @@ func TestImportResumesAfterDiskError(t *testing.T) {
 	if err := s.Err(); err != nil {
 		t.Fatal(err)
 	}
-	finish(t, s, d, 0)
+	finish(t, s, d, 1)
 	if !maps.Equal(contents(t, stateOf(t, s, 1)), d.want) {
 		t.Fatal("the imported state is incomplete")
 	}
@@ -244,18 +312,14 @@ func TestImportResumesOnlySameExport(t *testing.T) {
 	d, other := makeDump(t, 4), makeDump(t, 2)
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
-	im, err := stateOf(t, s, 1).Import(d.header)
-	must(t, err)
-	for range 3 {
-		_, err := im.Put(d.chunks[im.Next()])
-		must(t, err)
-	}
-	must(t, im.Close())
-	must(t, s.Close())
-	s = open(t, storagetest.Config(t, fs, "data"))
 	defer func() { must(t, s.Close()) }()
-	if im, err = stateOf(t, s, 1).Import(d.header); err != nil || im.Next() != 3 {
+	interrupt(t, s, d, 3)
+	im, err := stateOf(t, s, 1).Import(d.header)
+	if err != nil || im.Next() != 3 {
 		t.Fatalf("resumes at %d: %v", im.Next(), err)
+	}
+	if want := fs.Size(t, stagedFiles(t, fs)[0]); im.Staged() != want {
+		t.Errorf("%d bytes are staged, want %d", im.Staged(), want)
 	}
 	must(t, im.Close())
 	if im, err = stateOf(t, s, 1).Import(other.header); err != nil || im.Next() != 0 {
@@ -263,6 +327,44 @@ func TestImportResumesOnlySameExport(t *testing.T) {
 	}
 	must(t, im.Close())
 	finish(t, s, other, 0)
+}
+
+func TestImportStartsOverAfterRestart(t *testing.T) {
+	d := makeDump(t, 4)
+	fs := storagetest.New()
+	cfg := storagetest.Config(t, fs, "data")
+	s := open(t, cfg)
+	interrupt(t, s, d, 3)
+	must(t, s.Close())
+
+	dryRun := cfg
+	dryRun.DryRun = true
+	must(t, open(t, dryRun).Close())
+	if len(stagedFiles(t, fs)) == 0 {
+		t.Fatal("nothing is staged after a dry run")
+	}
+
+	s = open(t, cfg)
+	defer func() { must(t, s.Close()) }()
+	checkNothingStaged(t, fs)
+	finish(t, s, d, 0)
+	if !maps.Equal(contents(t, stateOf(t, s, 1)), d.want) {
+		t.Error("the imported state is incomplete")
+	}
+	checkNothingStaged(t, fs)
+}
+
+func TestImportStartsOverIfItsDirectoryIsRemoved(t *testing.T) {
+	d := makeDump(t, 2)
+	dir := t.TempDir()
+	s := open(t, storagetest.Config(t, storagetest.OnDisk(), dir))
+	defer func() { must(t, s.Close()) }()
+	interrupt(t, s, d, 1)
+	must(t, os.RemoveAll(filepath.Join(dir, "staging")))
+	finish(t, s, d, 0)
+	if !maps.Equal(contents(t, stateOf(t, s, 1)), d.want) {
+		t.Error("the imported state is incomplete")
+	}
 }
 
 func TestExportOfEmptyState(t *testing.T) {
@@ -350,23 +452,16 @@ func TestExportIsIsolatedFromCommits(t *testing.T) {
 	}
 }
 
-// If any staged file is damaged between two runs, the import restarts.
+// Damage to a staged file between two runs is harmless, because the import restarts.
 func TestDamagedStagingRestartsImport(t *testing.T) {
-	const staging = "data/staging/00000001"
 	d := makeDump(t, 6)
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
 	s.SetTableBytes(1) // one for each chunk
 	seedState(t, s, 1)
-	im, err := stateOf(t, s, 1).Import(d.header)
-	must(t, err)
-	for im.Next() < uint64(len(d.chunks)-1) {
-		_, err := im.Put(d.chunks[im.Next()])
-		must(t, err)
-	}
-	must(t, im.Close())
+	interrupt(t, s, d, uint64(len(d.chunks)-1))
 	must(t, s.Close())
-	files := fs.Files(t, staging, storagetest.Staging)
+	files := stagedFiles(t, fs)
 	if len(files) < 4 {
 		t.Fatalf("only %v is staged", files)
 	}
@@ -383,6 +478,7 @@ func TestDamagedStagingRestartsImport(t *testing.T) {
 			clone := fs.Kill()
 			damage(clone)
 			s := open(t, storagetest.Config(t, clone, "data"))
+			checkNothingStaged(t, clone)
 			im, err := stateOf(t, s, 1).Import(d.header)
 			if err != nil || im.Next() != 0 {
 				t.Errorf("%s, %s: resumes at chunk %d: %v", path, name, im.Next(), err)
@@ -395,9 +491,6 @@ func TestDamagedStagingRestartsImport(t *testing.T) {
 			must(t, s.Close())
 		}
 	}
-	s = open(t, storagetest.Config(t, fs, "data"))
-	defer func() { must(t, s.Close()) }()
-	finish(t, s, d, uint64(len(d.chunks)-1))
 }
 
 // Damage to a staged table in a running process is found at ingestion. That fails only the import, and leaves the state
@@ -408,6 +501,7 @@ func TestDamagedStagingFailsTheImportOnly(t *testing.T) {
 		"cut":     func(fs *storagetest.FS, path string) { fs.Truncate(t, path, fs.Size(t, path)/2) },
 		"emptied": func(fs *storagetest.FS, path string) { fs.Truncate(t, path, 0) },
 		"deleted": func(fs *storagetest.FS, path string) { fs.Delete(t, path) },
+		"footer":  func(fs *storagetest.FS, path string) { fs.FlipBit(t, path, fs.Size(t, path)-1) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			fs := storagetest.New()
@@ -440,6 +534,30 @@ func TestDamagedStagingFailsTheImportOnly(t *testing.T) {
 				t.Error("the imported state is incomplete")
 			}
 		})
+	}
+}
+
+// The ingestion does not read every block of a table. A flipped bit in another block is found by its checksum
+// afterwards.
+func TestScrubFindsBitFlippedWhileStaged(t *testing.T) {
+	d := makeDump(t, 2)
+	fs := storagetest.New()
+	s := open(t, storagetest.Config(t, fs, "data"))
+	chunks := uint64(len(d.chunks))
+	interrupt(t, s, d, chunks)
+	table := stagedFiles(t, fs)[0]
+	fs.FlipBit(t, table, fs.Size(t, table)/2)
+	finish(t, s, d, chunks)
+	must(t, s.Close())
+
+	cfg, fatal, _ := scrubConfig(t, fs)
+	_, err := storage.Open(t.Context(), cfg)
+	if err == nil { // otherwise the scrub was faster than Open
+		await(t, "the scrub finds the damage", fatal.Done())
+		err = fatal.Err()
+	}
+	if !errors.Is(err, storage.ErrCorrupt) {
+		t.Errorf("got %v, want corruption", err)
 	}
 }
 

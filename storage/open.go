@@ -111,7 +111,8 @@ func (s *Store) open() error {
 	if err := s.loadIdentity(); err != nil {
 		return err
 	}
-	if err := s.freeStaging(); err != nil {
+	// The staged files may have filled the disk, so they go before the steps that need space.
+	if err := s.emptyStaging(); err != nil {
 		return err
 	}
 	var err error
@@ -126,9 +127,6 @@ func (s *Store) open() error {
 		return err
 	}
 	if err := s.loadLogs(); err != nil {
-		return err
-	}
-	if err := s.cleanStaging(); err != nil {
 		return err
 	}
 	// The new epoch is synced before the caller can show it to a peer.

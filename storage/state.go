@@ -29,16 +29,10 @@ type State struct {
 	copied         keyRun            // the entries that have gained references since then; guarded by mu
 	applied        atomic.Uint64
 	restored       atomic.Pointer[Restored]
-	watermarkLimit atomic.Uint64  // upper bound for the watermark of the applied index
-	importer       *Import        // guarded by Store.mu
-	replacing      bool           // no export may start; guarded by Store.mu
-	verified       verifiedTables // owned by importer
-}
-
-// verifiedTables is the number of leading tables of an import that this process has written or verified.
-type verifiedTables struct {
-	id     [16]byte
-	tables int
+	watermarkLimit atomic.Uint64 // upper bound for the watermark of the applied index
+	importer       *Import       // guarded by Store.mu
+	replacing      bool          // no export may start; guarded by Store.mu
+	staged         *progress     // of the open or interrupted import, or nil; owned by importer
 }
 
 // loadState reads and validates a group's metadata.

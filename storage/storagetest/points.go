@@ -14,6 +14,6 @@ var Points = []string{
 	"commit.before", "commit.done",
 	"flush.before", "flush.done",
 	"record.committed", "record.durable",
-	"import.table", "import.progress", // staging chunks
+	"import.table",                                                          // a staged table was closed, or the last chunk was staged
 	"import.before", "import.ingested", "import.replaced", "import.cleaned", // Finish
 }

@@ -44,8 +44,7 @@ var classes = []struct {
 	{"watermarks", "watermarks", [3]reaction{harmless, harmless, refuses}}, // holds two copies
 	{"votes", "votes", [3]reaction{harmless, harmless, heals}},             // holds two copies
 	{"reserve", "reserve", [3]reaction{none, harmless, harmless}},          // never read
-	{"staging", "staging/*/progress", [3]reaction{heals, heals, heals}},
-	{"staged table", stagedTables, [3]reaction{heals, heals, heals}},
+	{"staged table", stagedTables, [3]reaction{heals, heals, heals}},       // removed at every start
 }
 
 // victimOf returns the most important file of a class: the current manifest, the last or a retired segment of the
@@ -239,6 +238,7 @@ func TestG10DamagedFiles(t *testing.T) {
 				}
 				b.shop.More(100)
 				awaitCaughtUp(s, victim)
+				awaitNothingStaged(s, victim)
 				b.end(victim, others[0])
 			})
 		}
@@ -253,17 +253,13 @@ func (v reaction) String() string {
 // otherwise gracefully.
 func (b *backlogged) stop(n *cluster.Node, pattern string) {
 	b.T.Helper()
-	if strings.HasPrefix(pattern, "staging/") {
+	if pattern == stagedTables {
 		b.truncateLog(b.Cluster.Others(n))
 		n.Kill()
-		by := 200 * time.Millisecond
-		if pattern == stagedTables {
-			// The first table is recorded in the progress file only once the second exists.
-			pattern, by = "staging/*/00000001.sst", time.Millisecond
-		}
-		b.startSlowTransfer(n, by)
-		// Wait for a file of the large shard, because small transfers finish before the kill.
-		pattern = strings.Replace(pattern, "*", b.shardName(n), 1)
+		b.startSlowTransfer(n, time.Millisecond)
+		// Wait for the large shard, because small transfers finish before the kill. Its first table is complete once the
+		// second exists.
+		pattern = "staging/" + b.shardName(n) + "/00000001.sst"
 		b.Eventually(func() bool {
 			found, err := filepath.Glob(filepath.Join(n.Dir, pattern))
 			return err == nil && len(found) > 0

@@ -58,6 +58,7 @@ func TestSpaceIsReclaimed(t *testing.T) {
 	awaitLog(s, logged, snapshotInstalled)
 	s.Step("node %s has installed the snapshot", away.Name)
 	awaitCaughtUp(s, away)
+	awaitNothingStaged(s, away)
 	s.Step("node %s has caught up", away.Name)
 	for i := range loads {
 		loads[i].Stop()

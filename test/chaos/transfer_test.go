@@ -4,6 +4,9 @@ import (
 	"fmt"
 	"math"
 	"os"
+	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -14,7 +17,7 @@ import (
 )
 
 // An empty node stops receiving data in the middle of a snapshot transfer. The groups continue without it. It logs the
-// interruption, is killed, and completes the transfer when the network has healed.
+// interruption, is killed, and repeats the transfer when the network has healed.
 func TestG10StalledSnapshotTransfer(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
@@ -39,9 +42,12 @@ func TestG10StalledSnapshotTransfer(t *testing.T) {
 	if err := os.Remove(atStart(victim)); err != nil {
 		t.Fatal(err)
 	}
+	logged = logFromNow(victim)
 	victim.Restart()
 	c.WaitReady(actor.Timeout)
 	awaitCaughtUp(s, victim)
+	checkStartedOver(t, logged(), shard)
+	awaitNothingStaged(s, victim)
 	if replicaID(t, victim) == before {
 		t.Errorf("node %s has come back as the replica that it was, without its data", victim.Name)
 	}
@@ -77,6 +83,25 @@ func (b *backlogged) startSlowTransfer(n *cluster.Node, by time.Duration) (logge
 	n.Restart()
 	awaitLog(b.Scenario, logged, groupMessage(snapshotStarted, shard))
 	return logged
+}
+
+// checkStartedOver checks that a group's first transfer in a node's log begins with the first chunk.
+func checkStartedOver(t *testing.T, log string, group uint32) {
+	t.Helper()
+	_, rest, _ := strings.Cut(log, groupMessage(snapshotStarted, group))
+	if fields, _, _ := strings.Cut(rest, "\n"); !slices.Contains(strings.Fields(fields), "from_chunk=0") {
+		t.Errorf("the transfer of group %d has not started over: %q", group, fields)
+	}
+}
+
+// awaitNothingStaged waits until a node has no files of a snapshot transfer.
+func awaitNothingStaged(s *actor.Scenario, n *cluster.Node) {
+	s.T.Helper()
+	var found []string
+	s.Eventually(func() bool {
+		found, _ = filepath.Glob(filepath.Join(n.Dir, "staging", "*")) // fails only for a malformed pattern
+		return len(found) == 0
+	}, func() string { return fmt.Sprintf("node %s still has %v", n.Name, found) })
 }
 
 // groupMessage returns a Raft group's message as it appears in the log.

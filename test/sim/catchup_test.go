@@ -38,8 +38,8 @@ func TestReturningReplicaCatchesUpAtOnce(t *testing.T) {
 	})
 }
 
-// The same holds for a replica that crashed during a snapshot transfer.
-func TestSnapshotResumesAtOnceAfterCrash(t *testing.T) {
+// The same holds for a replica that crashed during a snapshot transfer, which starts over.
+func TestSnapshotStartsOverAtOnceAfterCrash(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 200)
@@ -57,6 +57,7 @@ func TestSnapshotResumesAtOnceAfterCrash(t *testing.T) {
 		if took := time.Since(start); took > 1500*time.Millisecond {
 			t.Errorf("c caught up only after %v", took)
 		}
+		c.Await("no staged files remain", func() bool { return c.stagedFiles("c") == 0 })
 		l.Stop()
 		c.Settle(1)
 		c.Check(1)

@@ -22,7 +22,7 @@ var (
 		"collect.flushed",
 	}
 	restoring = []string{
-		"import.table", "import.progress", "import.before", "import.ingested", "import.replaced", "import.cleaned",
+		"import.table", "import.before", "import.ingested", "import.replaced", "import.cleaned",
 		"truncate.marked",
 	}
 )

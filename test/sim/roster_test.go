@@ -443,7 +443,7 @@ func TestG12ReplacementFailsWhileCopying(t *testing.T) {
 		awaitMore(loads, 300) // so that b needs snapshots
 		c.upEmpty("b")
 		held, release := make(chan struct{}), make(chan struct{})
-		c.Node("b").FS.At("import.progress", 0, func() {
+		c.Node("b").FS.At("import.table", 0, func() {
 			close(held)
 			<-release
 		})

@@ -3,7 +3,10 @@ package sim
 import (
 	"context"
 	"fmt"
+	"io"
+	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -198,13 +201,25 @@ func TestDivergentFollowerGetsSnapshot(t *testing.T) {
 	}
 }
 
+func retainWholeLog(rc *raft.Config) {
+	rc.SnapshotBytes = 1 << 30
+	rc.TrailingBytes = 1 << 30
+	rc.TrailingMin = 1 << 20
+	rc.TrailingMax = 1 << 20
+}
+
+// stagedFiles returns the number of files that a node has staged for group 1.
+func (c *Cluster) stagedFiles(name string) int {
+	return len(c.Node(name).FS.Files(c.T, "data/staging/00000001", storagetest.Staging))
+}
+
 // stageSnapshot makes node a send a snapshot to c, and calls f when c has it on disk but has not reported that yet. b
 // retains its whole log.
 func stageSnapshot(t *testing.T, f func(c *Cluster)) (*Cluster, *Load) {
 	c := Start(t, Options{Think: 20 * time.Millisecond, Tune: func(node string, rc *raft.Config) {
 		shortLog(node, rc)
 		if node == "b" {
-			rc.SnapshotBytes, rc.TrailingBytes, rc.TrailingMin, rc.TrailingMax = 1<<30, 1<<30, 1<<20, 1<<20
+			retainWholeLog(rc)
 		}
 	}})
 	l := c.StartLoad(1, "l", 2000)
@@ -220,7 +235,7 @@ func stageSnapshot(t *testing.T, f func(c *Cluster)) (*Cluster, *Load) {
 	l.AwaitMore(50)
 	c.Await("a has truncated its log", func() bool { return c.Node("a").Group(1).Status().FirstIndex > 20 })
 	staged := make(chan struct{})
-	c.Node("c").FS.At("import.progress", 0, func() {
+	c.Node("c").FS.At("import.table", 0, func() {
 		f(c)
 		close(staged)
 	})
@@ -255,11 +270,10 @@ func TestUninstalledSnapshotDoesNotPinLog(t *testing.T) {
 func TestStagedSnapshotExpires(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c, l := stageSnapshot(t, func(c *Cluster) { c.Net.Partition("c", "a", "b") })
-		staging := func() int { return len(c.Node("c").FS.Files(t, "data/staging/00000001", storagetest.Staging)) }
-		if staging() == 0 {
+		if c.stagedFiles("c") == 0 {
 			t.Error("nothing is staged")
 		}
-		c.Await("the staged snapshot is dropped", func() bool { return staging() == 0 })
+		c.Await("the staged snapshot is dropped", func() bool { return c.stagedFiles("c") == 0 })
 		c.heal()
 		l.AwaitMore(50)
 		l.Stop()
@@ -268,23 +282,110 @@ func TestStagedSnapshotExpires(t *testing.T) {
 	})
 }
 
-// The files of an interrupted transfer are removed once the replica has caught up from the log.
-func TestObsoleteImportIsRemoved(t *testing.T) {
+// A restart removes a staged snapshot. The replica then catches up from the next leader's log.
+func TestRestartRemovesStagedSnapshot(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c, l := stageSnapshot(t, func(c *Cluster) { c.Net.Unplug("a") })
-		c.Crash("c", 0, 1)
-		staging := func() int { return len(c.Node("c").FS.Files(t, "data/staging/00000001", storagetest.Staging)) }
-		c.Up("c")
-		if staging() == 0 {
+		if c.stagedFiles("c") == 0 {
 			t.Fatal("nothing is staged")
 		}
+		c.Crash("c", 100, 1)
+		c.Up("c")
+		if n := c.stagedFiles("c"); n != 0 {
+			t.Errorf("%d staged files remain after the restart", n)
+		}
 		l.AwaitMore(50)
-		c.Await("the staged files are removed", func() bool { return staging() == 0 })
 		if n := c.Node("c").Group(1).Status().Installed; n != 0 {
 			t.Errorf("c installed %d snapshots, want 0", n)
 		}
 		c.Net.Plug("a")
 		l.Stop()
+		c.Settle(1)
+		c.Check(1)
+	})
+}
+
+// startSlowTransfer returns when c has received a part of a snapshot from a. The channel receives the chunk at which
+// each later attempt starts. b retains its whole log.
+func startSlowTransfer(t *testing.T) (*Cluster, <-chan uint64) {
+	starts := make(chan uint64, 100)
+	recordStart := func(_ []string, a slog.Attr) slog.Attr {
+		if a.Key == "from_chunk" {
+			starts <- a.Value.Uint64()
+		}
+		return a
+	}
+	c := Start(t, Options{Tune: func(node string, rc *raft.Config) {
+		shortLog(node, rc)
+		rc.TransferRate = 512 << 10
+		switch node {
+		case "b":
+			retainWholeLog(rc)
+		case "c":
+			rc.Logger = slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{ReplaceAttr: recordStart}))
+		}
+	}})
+	c.lead("a")
+	c.Crash("c", 0, 1)
+	l := c.StartLoad(1, "l", 64<<10)
+	l.AwaitMore(80)
+	l.Stop()
+	c.Await("a has truncated its log", func() bool { return c.Node("a").Group(1).Status().FirstIndex > 20 })
+	c.Up("c")
+	await(t, "the transfer starts", starts)
+	c.Await("c has two chunks", func() bool {
+		return slices.ContainsFunc(c.Node("c").Group(1).Survey(), func(r raft.Report) bool { return r.Transfer.Received >= 2<<20 })
+	})
+	return c, starts
+}
+
+// finishTransfer checks that c installs a snapshot, keeps no staged files, and agrees with the others.
+func (c *Cluster) finishTransfer() {
+	c.T.Helper()
+	c.Await("c has the snapshot", func() bool { return c.Node("c").Group(1).Status().Installed > 0 })
+	if n := c.stagedFiles("c"); n != 0 {
+		c.T.Errorf("%d staged files remain", n)
+	}
+	c.Settle(1)
+	c.Check(1)
+}
+
+func TestTransferResumesAfterBrokenConnection(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, starts := startSlowTransfer(t)
+		c.Net.Reset("c")
+		if chunk := await(t, "the next attempt", starts); chunk < 2 {
+			t.Errorf("the transfer resumes at chunk %d, want at least 2", chunk)
+		}
+		c.finishTransfer()
+	})
+}
+
+func TestTransferStartsOverAfterRestart(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, starts := startSlowTransfer(t)
+		c.Down("c")
+		c.Up("c")
+		if chunk := await(t, "the next attempt", starts); chunk != 0 {
+			t.Errorf("the transfer starts at chunk %d, want 0", chunk)
+		}
+		c.finishTransfer()
+	})
+}
+
+// The files of an interrupted transfer are removed once the replica has caught up from the log.
+func TestObsoleteImportIsRemoved(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, _ := startSlowTransfer(t)
+		c.Crash("a", 0, 1)
+		if c.stagedFiles("c") == 0 {
+			t.Fatal("nothing is staged")
+		}
+		c.Await("the staged files are removed", func() bool { return c.stagedFiles("c") == 0 })
+		if n := c.Node("c").Group(1).Status().Installed; n != 0 {
+			t.Errorf("c installed %d snapshots, want 0", n)
+		}
+		c.Up("a")
 		c.Settle(1)
 		c.Check(1)
 	})

@@ -22,7 +22,7 @@ func TestClassOf(t *testing.T) {
 		"/d/reserve":                                 ReserveFile,
 		"/d/reserve.tmp":                             ReserveFile,
 		"/d/staging/00000001/00000000.sst":           Staging,
-		"/d/staging/00000001/progress.tmp":           Staging,
+		"/d/staging/00000001/meta.sst":               Staging,
 		"/d/LOCK":                                    Other,
 		"/d":                                         Other,
 	} {
