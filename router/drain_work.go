@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/txn"
 )
@@ -55,7 +56,7 @@ const (
 type connWork struct {
 	isEdge       bool
 	transactions *txn.Conn
-	calls        forward.Calls
+	calls        calls.Counter
 
 	conn    atomic.Pointer[endpoint.Conn] // nil until the connection has opened
 	stage   atomic.Uint32                 // a drainStage

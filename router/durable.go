@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/txn"
@@ -206,7 +207,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		d.returnOversizedLocked(m, size)
 		return returned
 	}
-	part := forward.CallPartOf(m.Payload)
+	part := calls.PartOfPayload(m.Payload)
 	message := endpoint.NewBorrowedMessage(m.Payload, m.Buffer)
 	out.Message = message
 	if d.edge != nil && m.Gap != nil {

@@ -88,7 +88,7 @@ func (q *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled boo
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.closed || q.Calls.refuses(d.callPart) || (d.stream != nil && q.streamsStalledLocked()) {
+	if q.closed || q.Calls.Refuses(d.callPart) || (d.stream != nil && q.streamsStalledLocked()) {
 		return false, false
 	}
 	before := q.unsettled
@@ -100,7 +100,7 @@ func (q *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled boo
 func (q *SendQueue) Capacity(limit int) int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.closed || q.Calls.refusesAll() || q.tooManyUnsettledLocked() || (q.streams.stalled && q.streamsStalledLocked()) {
+	if q.closed || q.Calls.RefusesAll() || q.tooManyUnsettledLocked() || (q.streams.stalled && q.streamsStalledLocked()) {
 		return 0
 	}
 	return int(min(q.Link.Credit(), uint32(limit)))

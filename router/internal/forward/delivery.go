@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -28,7 +29,7 @@ type Delivery struct {
 	ref          endpoint.DeliveryRef // invalid if settled
 	settled      bool
 	settleSecond bool // the link uses receiver settle mode second
-	callPart     CallPart
+	callPart     calls.Part
 	format       uint32
 	balancer     Balancer // set for an anycast message
 	stream       *stream  // nil if the message arrived whole
@@ -420,7 +421,7 @@ func (d *Delivery) scan(s *amqp.Sections) error {
 		return err
 	}
 	d.bare, d.body = d.msg.Bytes(), s.Tail()
-	d.callPart = callPartOf(s)
+	d.callPart = calls.PartOf(s)
 	// Delivery annotations are for the next node only (3.2.2), which is this one.
 	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(s)}
 	if !s.Has(amqp.SectionDeliveryAnnotations) && edit.MessageAnnotations == nil {

@@ -5,6 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -30,7 +31,7 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 	if !r.admitsImmediately(in.Read) || !p.isPlain(&s, in.Message.Bytes()) {
 		return false
 	}
-	part := callPartOf(&s)
+	part := calls.PartOf(&s)
 	for i, g := range targets.groups {
 		members := g.list()
 		sent := g.sendSettled(members, p, in.Message, part, b)
@@ -39,7 +40,7 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 			return false
 		}
 		if i == 0 {
-			p.calls.published(part)
+			p.calls.Published(part)
 		}
 		if sent < len(members) {
 			// The general path would now send duplicates. A Delivery serves only the remaining subscribers.
@@ -94,7 +95,7 @@ func hasNoDelay(s *amqp.Sections) bool {
 
 // offerTaken gives a message that sendImmediately has sent to some subscribers to the remaining ones: left
 // of the first group, and all of the other groups.
-func (r *route) offerTaken(in *endpoint.Delivery, part CallPart, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
+func (r *route) offerTaken(in *endpoint.Delivery, part calls.Part, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
 	d := newDelivery(r, in)
 	d.bare, d.body = d.msg.Bytes(), d.msg.Bytes()
 	// A subscriber already has the message, so it is accepted and not paced.
@@ -113,7 +114,7 @@ func (r *route) offerTaken(in *endpoint.Delivery, part CallPart, left []*SendQue
 }
 
 // sendSettled sends a presettled message to members of the group until one cannot take it, and returns how many did.
-func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, part CallPart,
+func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, part calls.Part,
 	b *endpoint.Batch) (sent int) {
 	work := time.Duration(len(members)) * copyWork
 	// The message must not overtake those at the user's worker, nor exceed the user's allowance (fanout.go).

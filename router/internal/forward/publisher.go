@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -34,7 +35,7 @@ type Publisher struct {
 
 	discardsUnmatched bool // see PublisherOptions.DiscardUnmatched
 	access            publisherAccess
-	calls             *Calls              // of the link's connection; may be nil
+	calls             *calls.Counter      // of the link's connection; may be nil
 	conn              uint64              // see PublisherOptions.Conn
 	client            selector.ClientHash // an edge sends its own with each message
 
@@ -81,7 +82,7 @@ type PublisherOptions struct {
 	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
 	Conn uint64
 	// Calls counts the requests and replies of the link's connection. It may be nil.
-	Calls *Calls
+	Calls *calls.Counter
 }
 
 // NewPublisher returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
@@ -218,7 +219,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 		d.rejectMalformed(err, b)
 		return
 	}
-	p.calls.published(d.callPart)
+	p.calls.Published(d.callPart)
 	if p.edge != nil {
 		if err := p.edge.read(d, &s, in.Tag); err != nil {
 			d.rejectMalformed(err, b)
@@ -281,7 +282,7 @@ func (p *Publisher) outcomeUnknown(bool) { panic("forward: a message without a r
 func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind, refund bool, b *endpoint.Batch) {
 	p.fwd.metrics.outcomes[v].Inc()
 	if v != accepted {
-		p.calls.failed(d.callPart)
+		p.calls.Failed(d.callPart)
 	}
 	sent := state
 	if d.posting != nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
@@ -47,7 +48,7 @@ type SendQueue struct {
 
 	// These may be set before the queue is added to the address table.
 	UnsettledBound *store.UnsettledBound
-	Calls          *Calls // of the client's connection
+	Calls          *calls.Counter // of the client's connection
 
 	// Set by Table.Subscribe.
 	group         *subscriberGroup

@@ -1,4 +1,9 @@
-package forward
+// Package calls counts the requests of a client connection that have no reply yet, so that a drain can wait for them.
+// Outcomes do not show that, because a server may acknowledge a request before it runs it.
+//
+// Replies are not matched with their requests, which would take memory for each call. A count that is too high delays a
+// drain until its deadline. One that is too low closes the connection early, and the client sends its reply elsewhere.
+package calls
 
 import (
 	"sync"
@@ -8,100 +13,98 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// CallPart is the part that a message plays in a request and its reply.
-type CallPart uint8
+// Part is the part that a message plays in a request and its reply.
+type Part uint8
 
+// The parts of a call.
 const (
-	notInCall   CallPart = iota
-	callRequest          // it has a reply-to
-	callReply            // it has a correlation-id, but no reply-to
+	None    Part = iota
+	Request      // it has a reply-to
+	Reply        // it has a correlation-id, but no reply-to
 )
 
-// CallPartOf classifies an encoded message, of which it needs only the sections before the body.
-func CallPartOf(payload []byte) CallPart {
+// PartOfPayload classifies an encoded message, of which it needs only the sections before the body.
+func PartOfPayload(payload []byte) Part {
 	var s amqp.Sections
 	if _, err := s.ScanHead(payload); err != nil {
-		return notInCall
+		return None
 	}
-	return callPartOf(&s)
+	return PartOf(&s)
 }
 
-func callPartOf(s *amqp.Sections) CallPart {
+// PartOf classifies a scanned message.
+func PartOf(s *amqp.Sections) Part {
 	if !s.Has(amqp.SectionProperties) {
-		return notInCall
+		return None
 	}
 	if replyTo, _ := s.Property(amqp.PropertyReplyTo); replyTo != nil {
-		return callRequest
+		return Request
 	}
 	if id, _ := s.Property(amqp.PropertyCorrelationID); id != nil {
-		return callReply
+		return Reply
 	}
-	return notInCall
+	return None
 }
 
-// Calls counts the requests of one client connection that have no reply yet, so that a drain can wait for them. Outcomes
-// do not show that, because a server may acknowledge a request before it runs it.
+// Counter counts the open calls of one client connection, in both directions. The zero value is ready to use.
 //
-// Replies are not matched with their requests, which would take memory for each call. A count that is too high delays a
-// drain until its deadline. One that is too low closes the connection early, and the client sends its reply elsewhere.
-//
-// The methods are safe for concurrent use. Those that count do nothing on a nil *Calls.
-type Calls struct {
+// The methods are safe for concurrent use. Those that count do nothing on a nil *Counter.
+type Counter struct {
 	owed    openCalls // requests that the client has received
 	awaited openCalls // requests that the client has sent
 	refused atomic.Bool
 }
 
 // Received counts a message that the client has been sent.
-func (c *Calls) Received(part CallPart) {
+func (c *Counter) Received(part Part) {
 	switch {
 	case c == nil:
-	case part == callRequest:
+	case part == Request:
 		c.owed.begin()
-	case part == callReply:
+	case part == Reply:
 		c.awaited.end()
 	}
 }
 
-// published counts a message from the client.
-func (c *Calls) published(part CallPart) {
+// Published counts a message from the client.
+func (c *Counter) Published(part Part) {
 	switch {
 	case c == nil:
-	case part == callRequest:
+	case part == Request:
 		c.awaited.begin()
-	case part == callReply:
+	case part == Reply:
 		c.owed.end()
 	}
 }
 
-// failed counts a message from the client that was not accepted. Such a request gets no reply.
-func (c *Calls) failed(part CallPart) {
-	if c != nil && part == callRequest {
+// Failed counts a message from the client that was not accepted. Such a request gets no reply.
+func (c *Counter) Failed(part Part) {
+	if c != nil && part == Request {
 		c.awaited.end()
 	}
 }
 
 // OwesReplies reports whether the client has not answered all requests that it has received.
-func (c *Calls) OwesReplies() bool { return c.owed.any() }
+func (c *Counter) OwesReplies() bool { return c.owed.any() }
 
 // AwaitsReplies reports whether the client has sent requests that are not answered.
-func (c *Calls) AwaitsReplies() bool { return c.awaited.any() }
+func (c *Counter) AwaitsReplies() bool { return c.awaited.any() }
 
 // Refuse stops or resumes giving the client jobs from balanced and closest addresses. Replies are not jobs.
-func (c *Calls) Refuse(refused bool) { c.refused.Store(refused) }
+func (c *Counter) Refuse(refused bool) { c.refused.Store(refused) }
 
-// refuses reports whether the client must not get a message of a balanced or closest address.
-func (c *Calls) refuses(part CallPart) bool {
+// Refuses reports whether the client must not get a message of a balanced or closest address.
+func (c *Counter) Refuses(part Part) bool {
 	if c == nil || !c.refused.Load() {
 		return false
 	}
 	// A job may have a correlation-id too, for tracing. It is no reply if the client has never sent a request.
-	mayBeReply := part == callReply && c.awaited.wasUsed()
+	mayBeReply := part == Reply && c.awaited.wasUsed()
 	return !mayBeReply
 }
 
-// refusesAll is like refuses for any message. A client that has ever sent a request may need its credit for replies.
-func (c *Calls) refusesAll() bool { return c != nil && c.refused.Load() && !c.awaited.wasUsed() }
+// RefusesAll is like Refuses for any message. A client that has ever sent a request may need its credit for replies.
+func (c *Counter) RefusesAll() bool { return c != nil && c.refused.Load() && !c.awaited.wasUsed() }
 
 const (
 	// callPeriod is how long an unanswered request is counted as open at least. It is in doubt after twice that.

@@ -1,4 +1,4 @@
-package forward
+package calls
 
 import (
 	"testing"
@@ -9,20 +9,20 @@ import (
 
 func TestLostReplyIsForgottenUnderTraffic(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
-		var calls Calls
+		var c Counter
 		callFor := func(d time.Duration) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Second) {
-				calls.published(callRequest)
-				calls.Received(callReply)
+				c.Published(Request)
+				c.Received(Reply)
 			}
 		}
-		calls.published(callRequest)
+		c.Published(Request)
 		callFor(callPeriod)
-		if !calls.AwaitsReplies() {
+		if !c.AwaitsReplies() {
 			t.Error("a request was forgotten within one period")
 		}
 		callFor(callPeriod)
-		if calls.AwaitsReplies() {
+		if c.AwaitsReplies() {
 			t.Error("a request is still counted after two periods")
 		}
 	})
@@ -31,36 +31,36 @@ func TestLostReplyIsForgottenUnderTraffic(t *testing.T) {
 func TestCallsThatAlwaysOverlapAreAwaited(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		const inProgress, interval = 10, 3 * time.Second
-		var calls Calls
+		var c Counter
 		for range inProgress {
-			calls.published(callRequest)
+			c.Published(Request)
 		}
 		for range 5 * callPeriod / interval {
 			time.Sleep(interval)
-			calls.Received(callReply)
-			calls.published(callRequest)
+			c.Received(Reply)
+			c.Published(Request)
 		}
 		for left := inProgress; left > 0; left-- {
 			time.Sleep(interval)
-			if !calls.AwaitsReplies() {
+			if !c.AwaitsReplies() {
 				t.Fatalf("%d calls are in progress, but none is awaited", left)
 			}
-			calls.Received(callReply)
+			c.Received(Reply)
 		}
-		if calls.AwaitsReplies() {
+		if c.AwaitsReplies() {
 			t.Error("a call is awaited after the last reply")
 		}
 	})
 }
 
 func TestJobWithCorrelationIDIsRefusedUnlessTheClientMakesCalls(t *testing.T) {
-	var calls Calls
-	calls.Refuse(true)
-	if !calls.refuses(callReply) {
+	var c Counter
+	c.Refuse(true)
+	if !c.Refuses(Reply) {
 		t.Error("a client that has sent no request gets the message")
 	}
-	calls.published(callRequest)
-	if calls.refuses(callReply) {
+	c.Published(Request)
+	if c.Refuses(Reply) {
 		t.Error("a caller does not get its reply")
 	}
 }
