@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
@@ -141,7 +142,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 			return err
 		}
 	} else if target.Address != "" {
-		if err := forward.CheckPublishable(target.Address); err != nil {
+		if err := naming.CheckPublishable(target.Address); err != nil {
 			return err
 		}
 		if err := h.attachAddress(l, target.Address); err != nil {
@@ -183,14 +184,14 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 
 // attachAddress validates the address of a terminus, and registers the link if the address is temporary.
 func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error {
-	if err := forward.CheckAddress(address); err != nil {
+	if err := naming.CheckAddress(address); err != nil {
 		return err
 	}
 	if err := h.temporaries.attach(l, address); err != nil {
 		return err
 	}
 	if !h.router.fwd.Temporaries.Attach(address, l) {
-		return forward.ErrTemporaryDeleted(address)
+		return naming.ErrTemporaryDeleted(address)
 	}
 	return nil
 }
@@ -205,14 +206,14 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	case remote.Source == nil:
 		h.newDurable(l, remote).subscribe() // a null source looks up an existing subscription by link name
 		return nil
-	case isShared(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
+	case isShared(remote) && (remote.Source.Dynamic || naming.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a shared subscription; attach without sharing")
 	case isShared(remote) && hasNoLocal(remote.Source):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a shared subscription cannot have the no-local filter; use a selector")
-	case isDurable(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
+	case isDurable(remote) && (remote.Source.Dynamic || naming.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a durable subscription; attach without durability")
 	case isDurable(remote) || isShared(remote):
-		if err := forward.CheckAddress(remote.Source.Address); err != nil {
+		if err := naming.CheckAddress(remote.Source.Address); err != nil {
 			return err
 		}
 		if h.router.store.Distribution(remote.Source.Address).Anycast() {
@@ -224,7 +225,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		return nil
 	case queue:
 		return h.attachQueue(l, remote, nil)
-	case req.address != "" && forward.TemporaryOwner(req.address) == "" && h.router.store.Distribution(req.address).Anycast():
+	case req.address != "" && naming.TemporaryOwner(req.address) == "" && h.router.store.Distribution(req.address).Anycast():
 		if err := checkCompeting(remote.Source); err != nil {
 			return err
 		}

@@ -6,7 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -84,8 +84,8 @@ func (e *connectionEntry) countAddresses(all map[string]*AddressTraffic) {
 			case wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkStream: // an edge's internal links
 				continue
 			}
-			if node := forward.TemporaryOwner(name); node != "" {
-				name = forward.TemporaryPrefix + node
+			if node := naming.TemporaryOwner(name); node != "" {
+				name = naming.TemporaryPrefix + node
 			}
 			a := all[name]
 			if a == nil {

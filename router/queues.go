@@ -5,6 +5,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -43,7 +44,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		}
 		return h.attachPublisher(l.(*endpoint.Receiver), req)
 	}
-	if req.address == "" || req.pattern || forward.TemporaryOwner(req.address) != "" {
+	if req.address == "" || req.pattern || naming.TemporaryOwner(req.address) != "" {
 		return proceed(false)
 	}
 	if h.router.store.Distribution(req.address) == store.Queue {

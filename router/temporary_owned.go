@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
 // ownedTemporaries holds the exclusive temporary addresses of one connection, which JMS calls temporary queues and
@@ -25,7 +26,7 @@ type ownedTemporaries struct {
 func (o *ownedTemporaries) create(l endpoint.Link, address string, requested map[amqp.Symbol]any,
 	capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
 	name, properties, err = o.router.fwd.Temporaries.Create(l, address, requested, capabilities)
-	if err != nil || !forward.IsExclusive(name) {
+	if err != nil || !naming.IsExclusive(name) {
 		return name, properties, err
 	}
 	if err := o.charge(nameOf(l)).take(); err != nil {
@@ -46,9 +47,9 @@ func (o *ownedTemporaries) attach(l endpoint.Link, address string) *amqp.Error {
 	if owned && creator == nameOf(l) {
 		o.attached[l] = address
 	}
-	if _, receives := l.(*endpoint.Sender); receives && !owned && forward.IsExclusive(address) {
+	if _, receives := l.(*endpoint.Sender); receives && !owned && naming.IsExclusive(address) {
 		if !o.router.fwd.Temporaries.Exists(address) {
-			return forward.ErrTemporaryDeleted(address)
+			return naming.ErrTemporaryDeleted(address)
 		}
 		return amqp.Errorf(amqp.ErrCondResourceLocked,
 			"%q is a temporary queue or topic of another connection, and only that connection may receive from it", address)

@@ -8,7 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
 // createTemporary attaches the link with which Qpid JMS creates a temporary destination, and returns the address.
@@ -75,7 +75,7 @@ func TestTemporaryDestinationLifetime(t *testing.T) {
 		t.Fatalf("after a closing detach: error %v, exists %t", err, exists(address))
 	}
 	w.write(&amqp.Attach{Name: "late", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: address}})
-	if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != forward.ErrTemporaryDeleted(address).Condition {
+	if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != naming.ErrTemporaryDeleted(address).Condition {
 		t.Fatalf("a receiver on the deleted address got %v", d.Error)
 	}
 	w.write(&amqp.Detach{Closed: true})

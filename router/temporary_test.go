@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
 func temporaryReceiver(t *testing.T, s *goamqp.Session) *goamqp.Receiver {
@@ -208,7 +209,7 @@ func TestEdgeAnswersPublishesToDeletedAddresses(t *testing.T) {
 	e := startEdge(t, "e", newCutter(), routers[0])
 	s, ctx := sender(t, e, "", nil), background(t)
 	for i := range 200 {
-		receipt, err := s.SendWithReceipt(ctx, to(fmt.Sprint(forward.TemporaryPrefix, "b/gone", i), "x"), nil)
+		receipt, err := s.SendWithReceipt(ctx, to(fmt.Sprint(naming.TemporaryPrefix, "b/gone", i), "x"), nil)
 		if err != nil {
 			t.Fatal(err)
 		}

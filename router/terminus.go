@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
@@ -65,7 +66,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		}
 		*address = meaning.Name
 		*capabilities = withType(*capabilities, meaning.Type)
-		if err := forward.CheckAddress(*address); err != nil && !watchesQuorum(l, *address) {
+		if err := naming.CheckAddress(*address); err != nil && !watchesQuorum(l, *address) {
 			return req, err
 		}
 		req.address, req.pattern = *address, model.IsPattern(*address)
@@ -78,7 +79,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	requested := *capabilities
 	*capabilities = nil
 	switch {
-	case dynamic || forward.TemporaryOwner(req.address) != "":
+	case dynamic || naming.TemporaryOwner(req.address) != "":
 		*capabilities = intersect(requested, capabilityTemporaryQueue, capabilityTemporaryTopic)
 	case !h.router.fwd.HasType(req.address):
 	case slices.Contains(requested, capabilityQueue):
@@ -95,7 +96,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 // checkPattern refuses a link to a pattern unless it is a topic subscriber.
 func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *amqp.Error {
 	if _, receives := l.(*endpoint.Sender); !receives {
-		return forward.CheckPublishable(pattern)
+		return naming.CheckPublishable(pattern)
 	}
 	if slices.Contains(capabilities, capabilityQueue) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed,
@@ -105,11 +106,11 @@ func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *
 }
 
 // parseAddress returns the meaning of a terminus address.
-func (h *clientConn) parseAddress(address string) (forward.ClientAddress, *amqp.Error) {
+func (h *clientConn) parseAddress(address string) (naming.ClientAddress, *amqp.Error) {
 	if h.edge != nil || h.bridge != nil {
-		return forward.ClientAddress{Name: address}, nil // an edge has parsed its client's address, and a rule's is canonical
+		return naming.ClientAddress{Name: address}, nil // an edge has parsed its client's address, and a rule's is canonical
 	}
-	return forward.ParseAddress(address)
+	return naming.ParseAddress(address)
 }
 
 // withType returns a terminus's capabilities with the one for the type that its address asks for, instead of any other type.
@@ -126,7 +127,7 @@ func withType(capabilities []amqp.Symbol, t store.AddressType) []amqp.Symbol {
 
 // joinSubscription changes the attach of a link to ADDRESS::NAME into one that names a shared subscription by its
 // properties. a and its source must be copies.
-func joinSubscription(a *amqp.Attach, address forward.ClientAddress) *amqp.Error {
+func joinSubscription(a *amqp.Attach, address naming.ClientAddress) *amqp.Error {
 	if a.Role == amqp.RoleSender {
 		return address.CheckTarget()
 	}

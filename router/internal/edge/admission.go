@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
@@ -134,14 +134,14 @@ func (u *Uplink) Admit(address string) store.Admission {
 	case needsInterior || rejects:
 		// The message may still be rejected, so local clients must not get a copy.
 		return store.Admission{Kind: store.Wait, Err: errDisconnected, Timeout: requestTimeout}
-	case !disconnected && (u.hasLocalReceivers(address) || forward.TemporaryOwner(address) != ""):
+	case !disconnected && (u.hasLocalReceivers(address) || naming.TemporaryOwner(address) != ""):
 		// The edge expects a connection soon. Local clients get their copies now, and Publish queues the message for
 		// the next interior router.
 		return store.Admission{Kind: store.Durable}
 	case !disconnected:
 		// No local client needs a copy. The publish waits for a connection, or until the edge counts as disconnected.
 		return store.Admission{Kind: store.Wait}
-	case forward.TemporaryOwner(address) != "":
+	case naming.TemporaryOwner(address) != "":
 		// A temporary address has no durable subscription, so there is no loss to count.
 		return store.Admission{Kind: store.Direct}
 	}
@@ -170,7 +170,7 @@ const partitionedTimeout = 10 * time.Second
 func (u *Uplink) needsInterior(address string) bool {
 	// Without the cluster's policies, any address but a temporary one may be a queue.
 	return u.durable(address) || u.Distribution(address) != store.Multicast ||
-		(!u.hasPolicies.Load() && forward.TemporaryOwner(address) == "")
+		(!u.hasPolicies.Load() && naming.TemporaryOwner(address) == "")
 }
 
 // durable reports whether the address is known to be durable.
@@ -180,7 +180,7 @@ func (u *Uplink) durable(address string) bool {
 
 // CountPartitioned counts a publish that only the edge's own clients receive.
 func (u *Uplink) CountPartitioned(address string) bool {
-	return forward.TemporaryOwner(address) != "" || u.state.CountPartitioned(address)
+	return naming.TemporaryOwner(address) != "" || u.state.CountPartitioned(address)
 }
 
 // hasLocalReceivers reports whether local clients get copies of local publishes to an address that the interior router
@@ -190,7 +190,7 @@ func (u *Uplink) hasLocalReceivers(address string) bool {
 		// Wildcard subscribers count as local clients of every address that they match.
 		return true
 	}
-	if forward.TemporaryOwner(address) != "" || u.Distribution(address) != store.Multicast {
+	if naming.TemporaryOwner(address) != "" || u.Distribution(address) != store.Multicast {
 		return false
 	}
 	u.mu.Lock()
@@ -227,7 +227,7 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (seen, unseen
 		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errDisconnected}}
 	case u.rejectsIsolated(address):
 		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, now: disconnected}
-	case forward.TemporaryOwner(address) != "":
+	case naming.TemporaryOwner(address) != "":
 		unseen = timeoutResult{Result: store.Result{Kind: store.Unmatched}, now: disconnected}
 	default:
 		// On an ordinary topic, the message is accepted if a local client has received it, and rejected otherwise.
@@ -289,7 +289,7 @@ func (u *Uplink) Unrouted(address string) store.Unrouted {
 // EndToEnd follows the policies. It is also true for addresses whose messages go to one consumer.
 func (u *Uplink) EndToEnd(address string) bool {
 	p := u.policies.Load()
-	return p != nil && ((*p).EndToEnd(address) || (forward.TemporaryOwner(address) == "" && (*p).Distribution(address) != store.Multicast))
+	return p != nil && ((*p).EndToEnd(address) || (naming.TemporaryOwner(address) == "" && (*p).Distribution(address) != store.Multicast))
 }
 
 // Distribution implements store.Store. It reports anycast addresses as queues too, because their local consumers

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -511,7 +512,7 @@ func resultOfDetach(err *amqp.Error) store.Result {
 
 // idleLimit returns how long the publisher may be unused. shared says that its address has a secondary publisher.
 func (up *uplinkPublisher) idleLimit(usual time.Duration, shared bool) time.Duration {
-	switch isTemporary := forward.TemporaryOwner(up.address) != ""; {
+	switch isTemporary := naming.TemporaryOwner(up.address) != ""; {
 	case isTemporary && up.secondary:
 		return idleTimeoutMany // its link would keep the address from being deleted
 	case shared && !up.secondary:

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -201,7 +202,7 @@ func (ec *Conn) handleControl(c *wire.FromEdge) {
 	}
 	ec.resolveQueues(c)
 	for name := range c.Deleted {
-		if forward.TemporaryOwner(name) == ec.name {
+		if naming.TemporaryOwner(name) == ec.name {
 			ec.server.fwd.Temporaries.EdgeDeleted(name)
 		}
 	}
@@ -228,7 +229,7 @@ func (ec *Conn) updateInterest(changes map[string]bool) {
 			ec.server.fwd.Table.RemoveConsumer(name, ec.out)
 		case ec.check(auth.Receive, name) != nil:
 			// The edge's grant does not cover the address. check has recorded the denial.
-		case forward.CheckAddress(name) == nil && ec.server.store.Distribution(name) == store.Multicast:
+		case naming.CheckAddress(name) == nil && ec.server.store.Distribution(name) == store.Multicast:
 			// An edge gets direct copies only of a multicast address. If it asks for another kind, its policies are
 			// stale, and it is about to get new ones.
 			ec.interest[name] = true

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -113,7 +114,7 @@ func (ec *Conn) AddPublisher(address string) *atomic.Uint32 {
 	}
 	t := ec.published[address]
 	t.links++
-	t.unreported = forward.TemporaryOwner(address) == ""
+	t.unreported = naming.TemporaryOwner(address) == ""
 	return &t.lastKind
 }
 
@@ -160,7 +161,7 @@ func (ec *Conn) resolveQueue(address, creator string) {
 	if err := ec.check(auth.CreateQueue, address); err != nil {
 		refusal = wire.Unauthorized(err)
 	} else if request.AutoCreate {
-		refusal = cmp.Or(forward.CheckPublishable(address), ec.server.fwd.CheckNewQueue(address))
+		refusal = cmp.Or(naming.CheckPublishable(address), ec.server.fwd.CheckNewQueue(address))
 	}
 	switch {
 	case refusal != nil:

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -20,8 +21,8 @@ func (noOrigin) aborted(*Delivery, *endpoint.Batch) {}
 
 // Announce publishes an encoded event that this node has generated. It implements Router.Announce in package router.
 func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err error) {
-	if !strings.HasPrefix(address, EventsPrefix) {
-		return false, fmt.Errorf("announce to %q: the address must begin with %s", address, EventsPrefix)
+	if !strings.HasPrefix(address, naming.EventsPrefix) {
+		return false, fmt.Errorf("announce to %q: the address must begin with %s", address, naming.EventsPrefix)
 	}
 	admission := f.store.Admit(address)
 	if admission.MissingQueue {

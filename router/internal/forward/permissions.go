@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -52,7 +53,7 @@ func (l *denialLog) deny(f *Forwarder, actor auth.Actor, reason error) *amqp.Err
 // CheckSend returns an error unless the principal may publish to a canonical address. The name of a temporary address
 // cannot be guessed, so any messaging user who has been given the name may reply to it.
 func CheckSend(p *auth.Permissions, address string) error {
-	if TemporaryOwner(address) != "" && p.UsesMessaging() {
+	if naming.TemporaryOwner(address) != "" && p.UsesMessaging() {
 		return nil
 	}
 	return p.Check(auth.Send, address)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -40,7 +41,7 @@ func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 		problem = "must be a string"
 	case name == "":
 		problem = "must not be empty; use a name that stays the same across reconnects"
-	case target.Dynamic || TemporaryOwner(target.Address) != "":
+	case target.Dynamic || naming.TemporaryOwner(target.Address) != "":
 		problem = "messages to a temporary address are not stored, so they cannot be deduplicated"
 	case target.Address != "" && f.store.Distribution(target.Address).Anycast():
 		problem = fmt.Sprintf("messages to the anycast address %q are not stored, so they cannot be deduplicated", target.Address)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/model"
 )
 
@@ -138,7 +139,7 @@ func (t *Table) acquire(name string) *Address {
 func (t *Table) acquireLocked(name string) *Address {
 	a := t.addresses[name]
 	if a == nil {
-		a = &Address{Name: name, table: t, tempOwner: TemporaryOwner(name), to: amqp.Set(annotationTo, name)}
+		a = &Address{Name: name, table: t, tempOwner: naming.TemporaryOwner(name), to: amqp.Set(annotationTo, name)}
 		a.pattern = a.tempOwner == "" && model.IsPattern(name)
 		if a.tempOwner == "" && !a.pattern {
 			a.setBalancer(t.newBalancer(a))

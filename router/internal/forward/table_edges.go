@@ -3,6 +3,8 @@ package forward
 import (
 	"cmp"
 	"slices"
+
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
 // parent is an interior router that claims an edge.
@@ -111,7 +113,7 @@ func (t *Table) parentLocked(edge string) string {
 
 // edgeQueueFor returns the queue to the attached edge that created a temporary address, or nil.
 func (t *Table) edgeQueueFor(name string) *SendQueue {
-	edge := TemporaryOwner(name)
+	edge := naming.TemporaryOwner(name)
 	if edge == "" {
 		return nil
 	}

@@ -1,47 +1,14 @@
 package forward
 
 import (
-	"crypto/rand"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/naming"
 )
-
-// TemporaryPrefix begins the name of a temporary address, which is created for a link with a dynamic terminus (3.5.3,
-// 3.5.4):
-//
-//	_temp/<node>/<random>
-//
-// The name includes the router that owns the address, so every router can route a reply to it without waiting for an
-// announcement. Messages to temporary addresses are never stored.
-const TemporaryPrefix = "_temp/"
-
-// TemporaryOwner returns the router that created a temporary address, or "" if name is not a temporary address.
-func TemporaryOwner(name string) string {
-	rest, ok := strings.CutPrefix(name, TemporaryPrefix)
-	if !ok {
-		return ""
-	}
-	node, id, ok := strings.Cut(rest, "/")
-	if !ok || id == "" {
-		return ""
-	}
-	return node
-}
-
-// exclusiveMarker begins the random part of an exclusive address's name, so that every router can refuse receivers.
-const exclusiveMarker = "exclusive-"
-
-// IsExclusive reports whether name is a temporary address that belongs to the connection that created it: one that was
-// requested with the capability temporary-queue or temporary-topic.
-func IsExclusive(name string) bool {
-	node := TemporaryOwner(name)
-	return node != "" && strings.HasPrefix(name[len(TemporaryPrefix)+len(node)+1:], exclusiveMarker)
-}
 
 // Temporaries implements the lifetime of temporary addresses (3.5.10 to 3.5.13). It tracks the addresses that this
 // router owns, and the local links to those of other routers. Each router tells an address's owner whether it has links
@@ -92,14 +59,13 @@ func (t *Temporaries) Create(l endpoint.Link, address string, requested map[amqp
 						"delete-on-no-messages or delete-on-no-links-or-messages")
 		}
 	}
-	name = TemporaryPrefix + t.node + "/"
 	topic := slices.Contains(capabilities, "temporary-topic")
-	if topic || slices.Contains(capabilities, "temporary-queue") {
+	exclusive := topic || slices.Contains(capabilities, "temporary-queue")
+	if exclusive {
 		// The address belongs to the connection, so the requested policy does not apply.
-		name += exclusiveMarker
 		policy = amqp.CodeDeleteOnClose
 	}
-	name += strings.ToLower(rand.Text())
+	name = naming.NewTemporary(t.node, exclusive)
 	noLinks := policy == amqp.CodeDeleteOnNoLinks || policy == amqp.CodeDeleteOnNoLinksOrMessages
 	queue := t.fwd.newTempQueue(name, topic, l.Conn().Budget())
 	t.mu.Lock()
@@ -128,7 +94,7 @@ func lifetime(v any) uint64 {
 // Exists returns false if name is a temporary address of this router that does not exist. Any other name is assumed to
 // exist.
 func (t *Temporaries) Exists(name string) bool {
-	if TemporaryOwner(name) != t.node {
+	if naming.TemporaryOwner(name) != t.node {
 		return true
 	}
 	t.mu.Lock()
@@ -147,7 +113,7 @@ func (t *Temporaries) CreatedBy(name, user string) bool {
 // Attach registers a link to an address, and reports whether the address exists. If another router's address does not,
 // that router says so later.
 func (t *Temporaries) Attach(name string, l endpoint.Link) bool {
-	node := TemporaryOwner(name)
+	node := naming.TemporaryOwner(name)
 	if node == "" {
 		return true
 	}
@@ -171,7 +137,7 @@ func (t *Temporaries) Attach(name string, l endpoint.Link) bool {
 
 // Detach unregisters a link, and deletes the address if its lifetime ends with that link.
 func (t *Temporaries) Detach(name string, l endpoint.Link) {
-	node := TemporaryOwner(name)
+	node := naming.TemporaryOwner(name)
 	if node == "" {
 		return
 	}
@@ -194,7 +160,7 @@ func (t *Temporaries) Detach(name string, l endpoint.Link) {
 	}
 	delete(x.links, l)
 	// With delete-on-close the address ends with the link that created it. An exclusive one ends with its connection.
-	endsWithLink := l == x.creator && !x.noLinks && !IsExclusive(name)
+	endsWithLink := l == x.creator && !x.noLinks && !naming.IsExclusive(name)
 	orphans := t.deleteLocked(name, x, endsWithLink)
 	t.mu.Unlock()
 	detachDeleted(name, orphans)
@@ -215,7 +181,7 @@ func (t *Temporaries) Delete(name string) {
 // links that must be detached.
 func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[endpoint.Link]struct{} {
 	hasLinks := len(x.links)+len(x.nodes) > 0
-	ownedByConnection := x.creator != nil && IsExclusive(name)
+	ownedByConnection := x.creator != nil && naming.IsExclusive(name)
 	if !force && (hasLinks || ownedByConnection) {
 		return nil
 	}
@@ -223,7 +189,7 @@ func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[en
 	if x.queue != nil {
 		x.queue.close()
 	}
-	if edge := TemporaryOwner(name); edge != t.node && !force {
+	if edge := naming.TemporaryOwner(name); edge != t.node && !force {
 		// x was a proxy that has lost its last link. The edge owns the address and decides whether it ends.
 		t.edges.SetTemporaryLinked(edge, name, false)
 	}
@@ -249,7 +215,7 @@ func (t *Temporaries) SetRemoteLinked(node, name string, linked bool) {
 
 func (t *Temporaries) setRemoteLinkedLocked(node, name string, linked bool) (orphans map[endpoint.Link]struct{}) {
 	x := t.all[name]
-	switch edge := TemporaryOwner(name); {
+	switch edge := naming.TemporaryOwner(name); {
 	case x == nil && linked && edge != t.node:
 		// This is the first link to an edge's address. A proxy collects the links of all routers on the edge's behalf.
 		// If the edge has moved, the routers report their links to its new parent instead.
@@ -327,7 +293,7 @@ func (t *Temporaries) WithLinksTo(node string, f func(names []string)) {
 	defer t.mu.Unlock()
 	var names []string
 	for name := range t.remote {
-		if at := TemporaryOwner(name); at == node || t.fwd.Table.ParentOf(at) == node {
+		if at := naming.TemporaryOwner(name); at == node || t.fwd.Table.ParentOf(at) == node {
 			names = append(names, name)
 		}
 	}
@@ -362,7 +328,7 @@ func (t *Temporaries) queues() (list []*tempQueue) {
 // detachLater calls Detach after staleLinkTimeout. It is for the lost link of an edge, whose clients may still use the
 // address.
 func (t *Temporaries) detachLater(name string, l endpoint.Link) {
-	if TemporaryOwner(name) != "" {
+	if naming.TemporaryOwner(name) != "" {
 		time.AfterFunc(staleLinkTimeout, func() { t.Detach(name, l) })
 	}
 }
@@ -378,12 +344,12 @@ func (t *Temporaries) EdgeAttached(edge string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for name := range t.remote {
-		if TemporaryOwner(name) == edge {
+		if naming.TemporaryOwner(name) == edge {
 			t.notifyLinkedLocked(edge, name, true)
 		}
 	}
 	for name := range t.all {
-		if TemporaryOwner(name) == edge {
+		if naming.TemporaryOwner(name) == edge {
 			t.edges.SetTemporaryLinked(edge, name, true)
 		}
 	}
@@ -395,7 +361,7 @@ func (t *Temporaries) EdgeDetached(edge string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for name := range t.all {
-		if TemporaryOwner(name) == edge {
+		if naming.TemporaryOwner(name) == edge {
 			delete(t.all, name)
 		}
 	}

@@ -1,4 +1,4 @@
-package forward
+package naming
 
 import (
 	"net/url"

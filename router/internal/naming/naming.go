@@ -1,0 +1,48 @@
+// Package naming says what the name of an address means: how clients may spell it, which names are reserved, and which
+// router owns a temporary address. It has no state, so all routers agree on a name without asking each other.
+//
+// A client's spelling goes through [ParseAddress] exactly once. All other functions take the canonical name.
+package naming
+
+import (
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+const maxAddress = 1024
+
+// EventsPrefix begins the addresses that only nodes publish to. Clients may subscribe to them, also durably.
+const EventsPrefix = "$events."
+
+// CheckAddress returns an error if a is empty, too long, reserved or an invalid pattern.
+func CheckAddress(a string) *amqp.Error {
+	switch {
+	case a == "":
+		return amqp.Errorf(amqp.ErrCondInvalidField, "the terminus has no address")
+	case strings.HasPrefix(a, "$") && !strings.HasPrefix(a, EventsPrefix):
+		return amqp.Errorf(amqp.ErrCondNotFound, "address %q is reserved: client addresses cannot begin with $", a)
+	case len(a) > maxAddress:
+		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; the limit is %d", len(a), maxAddress)
+	case !model.IsPattern(a):
+		return nil
+	case strings.HasPrefix(a, TemporaryPrefix):
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "pattern %q: wildcards never match temporary addresses; use the exact address", a)
+	}
+	if _, err := model.ParsePattern(a); err != nil {
+		return amqp.Errorf(amqp.ErrCondInvalidField, "invalid pattern %v", err)
+	}
+	return nil
+}
+
+// CheckPublishable returns an error if clients may not publish to a.
+func CheckPublishable(a string) *amqp.Error {
+	if strings.HasPrefix(a, EventsPrefix) {
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to %q: only nodes publish events", a)
+	}
+	if model.IsPattern(a) {
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to the pattern %.200q: * and # are for subscribers; name one address", a)
+	}
+	return nil
+}

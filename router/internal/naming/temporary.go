@@ -1,0 +1,54 @@
+package naming
+
+import (
+	"crypto/rand"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// TemporaryPrefix begins the name of a temporary address, which is created for a link with a dynamic terminus (3.5.3,
+// 3.5.4):
+//
+//	_temp/<node>/<random>
+//
+// The name includes the router that owns the address, so every router can route a reply to it without waiting for an
+// announcement. Messages to temporary addresses are never stored.
+const TemporaryPrefix = "_temp/"
+
+// TemporaryOwner returns the router that created a temporary address, or "" if name is not a temporary address.
+func TemporaryOwner(name string) string {
+	rest, ok := strings.CutPrefix(name, TemporaryPrefix)
+	if !ok {
+		return ""
+	}
+	node, id, ok := strings.Cut(rest, "/")
+	if !ok || id == "" {
+		return ""
+	}
+	return node
+}
+
+// exclusiveMarker begins the random part of an exclusive address's name, so that every router can refuse receivers.
+const exclusiveMarker = "exclusive-"
+
+// NewTemporary returns a new name for a temporary address of a router. The name cannot be guessed.
+func NewTemporary(node string, exclusive bool) string {
+	name := TemporaryPrefix + node + "/"
+	if exclusive {
+		name += exclusiveMarker
+	}
+	return name + strings.ToLower(rand.Text())
+}
+
+// IsExclusive reports whether name is a temporary address that belongs to the connection that created it: one that was
+// requested with the capability temporary-queue or temporary-topic.
+func IsExclusive(name string) bool {
+	node := TemporaryOwner(name)
+	return node != "" && strings.HasPrefix(name[len(TemporaryPrefix)+len(node)+1:], exclusiveMarker)
+}
+
+// ErrTemporaryDeleted returns the error for a temporary address that no longer exists.
+func ErrTemporaryDeleted(a string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotFound, "temporary address %q no longer exists", a)
+}
