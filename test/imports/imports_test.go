@@ -31,13 +31,14 @@ var allowedImports = map[string][]string{
 	"router":                   {},
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
-	"router/internal/wire":   {"router/auth", "router/amqp", "router/endpoint", "router/store"},
-	"router/internal/calls":  {"router/amqp"},
-	"router/internal/naming": {"router/amqp", "router/model", "router/store"},
+	"router/internal/wire":    {"router/auth", "router/amqp", "router/endpoint", "router/store"},
+	"router/internal/calls":   {"router/amqp"},
+	"router/internal/naming":  {"router/amqp", "router/model", "router/store"},
+	"router/internal/usermem": {"router/endpoint", "router/store"},
 	"router/internal/forward": {
 		"router/auth", "router/model",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
-		"router/internal/calls", "router/internal/naming",
+		"router/internal/calls", "router/internal/naming", "router/internal/usermem",
 	},
 	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/txn":     {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},

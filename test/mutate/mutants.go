@@ -471,7 +471,7 @@ var mutants = []mutant{
 	{
 		name: "buffer-slots-not-charged", guarantee: "G7",
 		edits: []edit{{"router/internal/forward/buffer.go",
-			`chargeSlots(int64(slots-cap(q.waiting)) *`, `chargeSlots(0 *`}},
+			`ChargeSlots(int64(slots-cap(q.waiting)) *`, `ChargeSlots(0 *`}},
 		pkg: "./router", test: "TestG07ManyStalledSubscribers",
 		assertion: `the heap grew by \d+ bytes`,
 	},

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // admissionQueue decides whose messages go next when the store has room again.
@@ -68,7 +69,7 @@ func (q *admissionQueue) retry() (again bool) {
 	slices.SortFunc(routes, func(a, b *route) int { return cmp.Compare(a.turnEnd, b.turnEnd) })
 	// Group the routes by user. Each user's routes stay in the order of their turns.
 	var users [][]*route
-	index := map[*userMemory]int{}
+	index := map[*usermem.User]int{}
 	for _, r := range routes {
 		i, known := index[r.p.memory]
 		if !known {
@@ -138,14 +139,14 @@ func (r *route) uplinkWindowClosed(d *Delivery) bool {
 	if r.atUplink.Load() == 0 {
 		limit *= 3
 	}
-	return r.p.memory.atUplink.Load() >= limit && r.usesUplinkWindow(d)
+	return r.p.memory.AtUplink.Load() >= limit && r.usesUplinkWindow(d)
 }
 
 func (r *route) enterUplinkWindow(d *Delivery) {
 	if r.usesUplinkWindow(d) {
 		d.atUplink = true
 		r.atUplink.Add(1)
-		r.p.memory.atUplink.Add(int64(d.size()))
+		r.p.memory.AtUplink.Add(int64(d.size()))
 	}
 }
 
@@ -153,7 +154,7 @@ func (d *Delivery) leaveUplinkWindow() {
 	if d.atUplink {
 		r := d.from.(*route)
 		r.atUplink.Add(-1)
-		r.p.memory.atUplink.Add(-int64(d.size()))
+		r.p.memory.AtUplink.Add(-int64(d.size()))
 		r.p.fwd.AdmissionChanged()
 	}
 }

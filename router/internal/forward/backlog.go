@@ -1,6 +1,9 @@
 package forward
 
-import "github.com/posthouse/posthouse/router/endpoint"
+import (
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+)
 
 // Messages that wait for the consumers of an anycast address (G15).
 //
@@ -12,7 +15,7 @@ import "github.com/posthouse/posthouse/router/endpoint"
 type Waiting struct {
 	d         *Delivery
 	publisher *Publisher // nil if the message no longer refers to one
-	payer     *userMemory
+	payer     *usermem.User
 	holdsBack bool
 }
 
@@ -23,7 +26,7 @@ func (d *Delivery) waiting() Waiting {
 	switch p := w.publisher; {
 	case p == nil:
 	case p.edge != nil:
-		w.payer = p.fwd.memory.of(p.fwd.Budget.For(d.user))
+		w.payer = p.fwd.memory.Of(p.fwd.Budget.For(d.user))
 	default:
 		w.payer = p.memory
 	}
@@ -35,7 +38,7 @@ func (d *Delivery) MayWait() bool {
 	w := d.waiting()
 	// Each link of an edge has messages on their way when it is held back. Stopping those would stop all its users.
 	sharesConnection := w.publisher != nil && w.publisher.edge != nil && w.payer.User() != ""
-	return !sharesConnection || !(w.payer.isFull() || w.publisher.memory.isFull())
+	return !sharesConnection || !(w.payer.IsFull() || w.publisher.memory.IsFull())
 }
 
 // RejectForMemory ends an assigned delivery that may not wait.

@@ -78,7 +78,7 @@ func (q *SendQueue) pushLocked(w waitingCopy) {
 
 // resizeLocked moves the copies to a new array with the given number of slots.
 func (q *SendQueue) resizeLocked(slots int) {
-	q.memory().chargeSlots(int64(slots-cap(q.waiting)) * int64(unsafe.Sizeof(waitingCopy{})))
+	q.memory().ChargeSlots(int64(slots-cap(q.waiting)) * int64(unsafe.Sizeof(waitingCopy{})))
 	q.waiting, q.head = append(make([]waitingCopy, 0, slots), q.waiting[q.head:]...), 0
 }
 
@@ -117,7 +117,7 @@ func (q *SendQueue) refusalLocked(size int64, active bool) (cause string) {
 	switch {
 	case q.counted.copies >= q.window.Copies || q.counted.bytes+size > q.window.Bytes:
 		return dropWindow
-	case !q.Remote() && q.memory().slotsExhausted(active || q.tempQueue != nil):
+	case !q.Remote() && q.memory().SlotsExhausted(active || q.tempQueue != nil):
 		return dropMemory
 	}
 	return ""
@@ -140,7 +140,7 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 	case q.Remote():
 		// A copy for another router is a pending part of d, which already keeps d paced. It needs no waiter.
 		w.paced = d.pacing.on.Load()
-	case q.paced.bytes > q.window.Bytes && memory.isLow():
+	case q.paced.bytes > q.window.Bytes && memory.IsLow():
 		// Credit bounds paced copies only for each publisher. Under memory pressure, their total is bounded too.
 		return dropMemory
 	case q.tempQueue != nil && q.counted.copies < q.window.Copies/2 && q.counted.bytes+w.size <= q.window.Bytes/2:
@@ -211,7 +211,7 @@ func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 // Accepted copies expire only if their subscriber is idle, its address is a topic, and the node needs the memory.
 func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	active := q.activeLocked()
-	reclaim := !active && q.tempQueue == nil && (q.memory().Crowded() || q.memory().slotsExhausted(false))
+	reclaim := !active && q.tempQueue == nil && (q.memory().Crowded() || q.memory().SlotsExhausted(false))
 	if q.paced.copies == 0 && q.timed == 0 && !reclaim {
 		return
 	}

@@ -3,11 +3,13 @@ package forward
 import (
 	"container/heap"
 	"context"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -25,9 +27,6 @@ const (
 	copyLater
 	copyNever
 )
-
-// delayMemoryShare divides the memory budget to bound the delayed messages.
-const delayMemoryShare = 8
 
 // planCopies sets d.plan for an admitted message that has a delay. It returns an error if the delay cannot be honored.
 func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
@@ -54,7 +53,7 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 		// The message would wait for no receiver. A temporary queue counts as one. Of a queue's message, only wildcard
 		// subscribers get copies.
 		d.plan = copyNever
-	case d.stream == nil && r.p.memory.delayed.fits(delayedSize(d)) && !r.p.memory.isFull():
+	case d.stream == nil && r.p.memory.Delayed.Fits(delayedSize(d)) && !r.p.memory.IsFull():
 		d.plan = copyLater
 	case admission.Kind == store.Durable: // a non-durable subscriber must not keep a message from being stored (G9)
 		d.plan = copyNever
@@ -81,7 +80,7 @@ type delayedMessages struct {
 
 type delayedMessage struct {
 	delivery  *Delivery
-	publisher *userMemory
+	publisher *usermem.User
 	address   *Address
 	due       int64  // in Unix milliseconds
 	number    uint64 // orders messages with the same due time
@@ -108,7 +107,7 @@ func delayedSize(d *Delivery) int64 { return int64(len(d.head)+cap(d.msg.Bytes()
 const maxDelay = 100 * 365 * 24 * time.Hour
 
 // add keeps a presettled twin of d until its delay ends, and counts that as an accepted copy of d.
-func (m *delayedMessages) add(d *Delivery, address string, publisher *userMemory) {
+func (m *delayedMessages) add(d *Delivery, address string, publisher *usermem.User) {
 	twin := &Delivery{
 		from: noOrigin{}, settled: true, presettled: d.presettled, onEnqueue: true, priority: d.priority, expects: d.expects,
 		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body, pending: 1, conn: d.conn,
@@ -119,7 +118,7 @@ func (m *delayedMessages) add(d *Delivery, address string, publisher *userMemory
 	a := m.fwd.Table.acquire(address)
 	m.mu.Lock()
 	m.count++
-	publisher.delayed.add(delayedSize(twin))
+	publisher.Delayed.Add(delayedSize(twin))
 	heap.Push(&m.heap, delayedMessage{twin, publisher, a, due, m.count})
 	m.mu.Unlock()
 	m.added.Notify()
@@ -141,7 +140,7 @@ func (m *delayedMessages) take(now time.Time) (next delayedMessage, wait time.Du
 		return next, min(wait, time.Second) // the wall clock may change
 	}
 	next = heap.Pop(&m.heap).(delayedMessage)
-	next.publisher.delayed.add(-delayedSize(next.delivery))
+	next.publisher.Delayed.Add(-delayedSize(next.delivery))
 	return next, 0
 }
 
@@ -166,7 +165,7 @@ func (m *delayedMessages) run(ctx context.Context) {
 func (m *delayedMessages) discard() { m.dropUser(nil) }
 
 // dropUser frees the messages of one publisher, or of all if publisher is nil.
-func (m *delayedMessages) dropUser(publisher *userMemory) {
+func (m *delayedMessages) dropUser(publisher *usermem.User) {
 	var waiting, kept delayedHeap
 	m.mu.Lock()
 	for _, x := range m.heap {
@@ -183,8 +182,23 @@ func (m *delayedMessages) dropUser(publisher *userMemory) {
 		m.fwd.cfg.Logger.Warn("dropping delayed messages for non-durable subscribers", "messages", len(waiting))
 	}
 	for _, x := range waiting {
-		x.publisher.delayed.add(-delayedSize(x.delivery))
+		x.publisher.Delayed.Add(-delayedSize(x.delivery))
 		x.delivery.Distributed(nil)
 		m.fwd.Table.release(x.address)
+	}
+}
+
+// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. Their other messages end
+// with their connections, or belong to the receivers.
+func (f *Forwarder) UsersChanged() {
+	state := f.cfg.Guard.State()
+	if state == nil {
+		return
+	}
+	for user := range f.memory.Users {
+		isLogin := user.User() != "" && !strings.HasPrefix(user.User(), EdgeUserPrefix)
+		if isLogin && state.Users[user.User()] == nil && user.Delayed.Held() > 0 {
+			f.delayed.dropUser(user)
+		}
 	}
 }

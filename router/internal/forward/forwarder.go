@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -100,8 +101,8 @@ type Forwarder struct {
 	peers  Peers
 	uplink Uplink // nil at an interior router
 
-	memory     *memoryMonitor
-	unowned    *userMemory // for what no user holds
+	memory     *usermem.Monitor
+	unowned    *usermem.User // for what no user holds
 	publishers syncutil.Set[*Publisher]
 	relays     syncutil.Set[*Publisher] // the anonymous publishers
 	departed   syncutil.Set[*Publisher] // see departed.go
@@ -134,8 +135,8 @@ func New(cfg Config) *Forwarder {
 	}
 	f.Temporaries.fwd = f
 	f.delayed.fwd, f.delayed.added = f, syncutil.NewSignal()
-	f.memory = newMemoryMonitor(f.Budget, f.PressureChanged)
-	f.unowned = f.memory.of(f.Budget)
+	f.memory = usermem.NewMonitor(f.Budget, f.PressureChanged)
+	f.unowned = f.memory.Of(f.Budget)
 	f.metrics = newMetrics(cfg.Registerer, func() float64 { return float64(f.Budget.Used()) })
 	return f
 }

@@ -15,3 +15,6 @@ func Owner(c *endpoint.Conn) string {
 
 // hasNoContainerID reports whether a client's container-id is empty, which is the default of Proton's C library.
 func hasNoContainerID(c *endpoint.Conn) bool { return c.Remote().ContainerID == "" }
+
+// EdgeUserPrefix and an edge's name form the user that is charged for the messages from that edge.
+const EdgeUserPrefix = "edge "

@@ -8,22 +8,20 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/store"
 )
 
 // maxInlinePosting bounds the bytes that a transaction commits in one piece: its messages, without the tails of large ones.
 const maxInlinePosting = 8 << 20
 
-// postingShare divides the memory budget into the part that the messages of all transactions may use. Clients decide
-// how long those stay, so they must not be able to raise the memory pressure.
-const postingShare = 3
-
-// connectionShare divides that part again, so that one connection cannot make the transactions of the others fail.
+// connectionShare divides the memory for transactions (usermem.PostingDivisor), so that one connection cannot make the
+// transactions of the others fail.
 const connectionShare = 4
 
 // MaxPostingBytes returns the bound on the messages of one transaction, and of all open transactions of one connection.
 func (f *Forwarder) MaxPostingBytes() int64 {
-	return max(f.cfg.Memory/postingShare/connectionShare, maxInlinePosting)
+	return max(f.cfg.Memory/usermem.PostingDivisor/connectionShare, maxInlinePosting)
 }
 
 // PostingAccount is the memory that the postings of one connection use. The zero value is ready to use.
@@ -39,7 +37,7 @@ type PostingAccount struct{ charged atomic.Int64 }
 // A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
 type Posting struct {
 	fwd         *Forwarder
-	memory      *userMemory
+	memory      *usermem.User
 	account     *PostingAccount
 	id          []byte
 	messages    []posted
@@ -47,7 +45,7 @@ type Posting struct {
 	bytes       int64                 // of the payloads
 	inlineBytes int64                 // see maxInlinePosting
 	commitBytes int64                 // estimates the memory that the store needs to commit the messages
-	charged     int64                 // added to memory.posted and to account
+	charged     int64                 // added to memory.Posted and to account
 	err         *amqp.Error
 	commit      commitAdmission
 }
@@ -63,7 +61,7 @@ type posted struct {
 
 // NewPosting returns an empty posting for the transaction with the given id.
 func (f *Forwarder) NewPosting(id []byte, client *endpoint.Conn, account *PostingAccount) *Posting {
-	return &Posting{fwd: f, memory: f.memory.of(client.Budget()), account: account, id: id}
+	return &Posting{fwd: f, memory: f.memory.Of(client.Budget()), account: account, id: id}
 }
 
 // Err returns why the transaction cannot commit, or nil.
@@ -93,7 +91,7 @@ func (t *Posting) reset() {
 	t.charge(-t.charged)
 	if reserved := t.commit.reserved; reserved > 0 {
 		t.commit.reserved = 0
-		t.memory.committing.Add(-reserved)
+		t.memory.ReleaseCommit(reserved)
 		t.fwd.AdmissionChanged()
 	}
 	t.messages = nil
@@ -106,13 +104,13 @@ func (t *Posting) reset() {
 func (t *Posting) charge(n int64) {
 	t.charged += n
 	t.account.charged.Add(n)
-	t.memory.posted.add(n)
+	t.memory.Posted.Add(n)
 }
 
 // check returns an error if the transaction cannot take a message that has just begun to arrive.
 func (t *Posting) check(d *Delivery) *amqp.Error {
 	size := d.receivedSize()
-	total := t.fwd.cfg.Memory / postingShare
+	total := t.fwd.cfg.Memory / usermem.PostingDivisor
 	share := t.fwd.MaxPostingBytes()
 	switch used := t.account.charged.Load(); {
 	case t.err != nil:
@@ -128,7 +126,7 @@ func (t *Posting) check(d *Delivery) *amqp.Error {
 		t.Fail(errPostingMemory("the node is short of memory for a message of over %d bytes in a transaction; try again later", size))
 	case used > t.charged && used+size > share: // a single transaction may exceed the share by its overhead
 		t.Fail(errPostingMemory("the open transactions of this connection use its %d bytes of memory; commit or roll back some first", share))
-	case !t.memory.posted.fits(size):
+	case !t.memory.Posted.Fits(size):
 		t.Fail(errPostingMemory("open transactions use the %d bytes that the node has for them; try again later, or raise its memory", total))
 	}
 	return t.err
@@ -258,7 +256,7 @@ type commitAdmission struct {
 	mu       sync.Mutex
 	next     int // the first message that is not admitted yet
 	stored   []*posted
-	reserved int64 // added to userMemory.committing
+	reserved int64 // see usermem.User.ReserveCommit
 	ended    bool
 	err      *amqp.Error
 }
@@ -315,9 +313,6 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 	return false, nil
 }
 
-// commitShare divides the memory budget into one user's window for commits.
-const commitShare = 32
-
 // reserve takes room in the user's window for commits, unless the transaction has it already. The store gets a
 // transaction some time after its admission, so the store's own bound would let any number of them through at once.
 // Small transactions are exempt, so that a shard without a leader does not hold up those to other shards.
@@ -325,17 +320,11 @@ func (t *Posting) reserve() bool {
 	if t.commit.reserved > 0 || t.commitBytes <= turnBytes {
 		return true
 	}
-	for {
-		others := t.memory.committing.Load()
-		// A transaction that is larger than the window may commit alone.
-		if others > 0 && others+t.commitBytes > t.memory.Limit()/commitShare {
-			return false
-		}
-		if t.memory.committing.CompareAndSwap(others, others+t.commitBytes) {
-			t.commit.reserved = t.commitBytes
-			return true
-		}
+	if !t.memory.ReserveCommit(t.commitBytes) {
+		return false
 	}
+	t.commit.reserved = t.commitBytes
+	return true
 }
 
 func (m *posted) admit() store.Admission {

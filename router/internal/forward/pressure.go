@@ -2,12 +2,9 @@ package forward
 
 import (
 	"context"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -20,66 +17,6 @@ const lowShare = 64
 
 // propPressure is the flow property that tells a publisher the pressure level and its reason, or "ok".
 const propPressure amqp.Symbol = "posthouse:pressure"
-
-// memoryMonitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low
-// and full, their credit is reduced. With logins, the level applies only to a user who holds more than half of the
-// memory. Credit cannot be taken back, so it is the budget that bounds the memory: it stops reading from connections.
-type memoryMonitor struct {
-	budget                 *endpoint.Budget
-	warn, low, full        int64
-	level                  atomic.Uint32
-	slots, posted, delayed portion
-	users                  sync.Map // of *userMemory, by *endpoint.Budget
-	changed                func()
-}
-
-func newMemoryMonitor(b *endpoint.Budget, changed func()) *memoryMonitor {
-	limit := b.Limit()
-	return &memoryMonitor{
-		budget: b, warn: limit / 8 * 5, low: limit / 4 * 3, full: limit / 8 * 7, changed: changed,
-		slots: portion{limit: limit / slotShare}, posted: portion{limit: limit / postingShare}, delayed: portion{limit: limit / delayMemoryShare},
-	}
-}
-
-// poll recomputes the level, and the users to whom it applies.
-func (m *memoryMonitor) poll() {
-	level := m.update(m.budget.Used())
-	for _, value := range m.users.Range {
-		user := value.(*userMemory)
-		pressed := level != store.PressureNone && user.holdsMajority()
-		if user.pressed.Swap(pressed) != pressed {
-			m.changed()
-		}
-	}
-}
-
-// update recomputes the level, with a hysteresis of an eighth of the limit.
-func (m *memoryMonitor) update(used int64) store.PressureLevel {
-	before := store.PressureLevel(m.level.Load())
-	warn, low, full := m.warn, m.low, m.full
-	if before >= store.PressureWarn {
-		warn -= m.budget.Limit() / 8
-	}
-	if before >= store.PressureLow {
-		low -= m.budget.Limit() / 8
-	}
-	if before == store.PressureFull {
-		full -= m.budget.Limit() / 8
-	}
-	level := store.PressureNone
-	switch {
-	case used >= full:
-		level = store.PressureFull
-	case used >= low:
-		level = store.PressureLow
-	case used >= warn:
-		level = store.PressureWarn
-	}
-	if level != before && m.level.CompareAndSwap(uint32(before), uint32(level)) {
-		m.changed()
-	}
-	return level
-}
 
 var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not stored: the node is out of memory",
 	Info: map[amqp.Symbol]any{"reason": "memory", "retry-after-ms": uint32(1000)}}
@@ -100,9 +37,9 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-t.C:
-			f.memory.poll()
+			f.memory.Poll()
 			// A burst changes the level many times a second, so a fall is logged only after a while.
-			level := store.PressureLevel(f.memory.level.Load())
+			level := f.memory.Level()
 			if level > logged || (level < logged && time.Since(loggedAt) >= pressureLogInterval) {
 				logged = level
 				loggedAt = time.Now()
@@ -112,7 +49,7 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 			continue
 		case <-f.pressureChanged:
 		}
-		f.metrics.memory.Set(float64(f.memory.level.Load()))
+		f.metrics.memory.Set(float64(f.memory.Level()))
 		for _, p := range f.publishers.List() {
 			p.UpdateCredit()
 		}
@@ -126,7 +63,7 @@ func (p *Publisher) currentPressure() store.Pressure {
 	if p.route != nil && p.route.address.tempOwner == "" {
 		pressure = p.fwd.store.Pressure(p.route.address.Name)
 	}
-	if level := p.memory.level(); level > pressure.Level {
+	if level := p.memory.Level(); level > pressure.Level {
 		return store.Pressure{Level: level, Reason: "memory"}
 	}
 	return pressure

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -28,7 +29,7 @@ type Publisher struct {
 	paidRoutes int               // idle routes that relay may keep besides the first; guarded by mu
 	edge       *edgePublisher    // nil for a client's link
 
-	memory  *userMemory
+	memory  *usermem.User
 	expects store.AddressType // from the target's capabilities
 	bridge  bool              // see PublisherOptions.Bridge
 	gone    chan struct{}     // closed with the link; nil unless it is a bridge's
@@ -89,7 +90,7 @@ type PublisherOptions struct {
 // and Close when the link is gone.
 func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions) *Publisher {
 	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, bridge: opts.Bridge}
-	p.memory = f.memory.of(link.Conn().Budget())
+	p.memory = f.memory.Of(link.Conn().Budget())
 	link.Pin() // until depart
 	if opts.Bridge {
 		p.discardsUnmatched = opts.DiscardUnmatched
@@ -433,7 +434,7 @@ func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
 		s.StalledSince, s.StallReason = first, "messages are waiting for admission by the store"
 	case p.pressure.Reason == noConsumers:
 		s.StalledSince, s.StallReason = p.pressureSince, "the anycast address has no consumers"
-	case p.pressure.Level == store.PressureFull && p.memory.isFull():
+	case p.pressure.Level == store.PressureFull && p.memory.IsFull():
 		s.StalledSince = p.pressureSince
 		s.StallReason = "memory is full: credit is withheld"
 	case p.pressure.Level == store.PressureFull:

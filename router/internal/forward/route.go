@@ -17,7 +17,7 @@ type route struct {
 	p       *Publisher
 	address *Address
 
-	atUplink          atomic.Int32 // messages that count in userMemory.atUplink
+	atUplink          atomic.Int32 // messages that count in usermem.User.AtUplink
 	nextTurn, turnEnd uint64       // see admissionQueue.clock
 
 	// Guarded by p.mu.
@@ -135,14 +135,14 @@ func (r *route) noRoomToWaitLocked() bool {
 	switch {
 	case r.outage:
 		// Holding the client back would stop the direct traffic of its connection (G9).
-		return r.p.memory.isFull()
+		return r.p.memory.IsFull()
 	case r.p.edge == nil:
 		return false // the client is held back at its connection
 	case len(r.blocked) == 0:
 		// Holding an edge back would stop all its users. Its quiet addresses should not pay for the busy ones.
 		return r.p.fwd.Budget.Exhausted()
 	}
-	return r.p.memory.isFull()
+	return r.p.memory.IsFull()
 }
 
 // refreshPolicy reloads the cached policy if the policies have changed.

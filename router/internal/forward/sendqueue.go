@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
@@ -40,11 +41,11 @@ type SendQueue struct {
 	// selector filters the messages for a client, and may be nil. For a message that does not match, the client does
 	// not count as a receiver.
 	selector  *selector.Selector
-	excluded  uint64      // the connection whose messages are filtered likewise (no-local), or 0
-	wildcard  bool        // the client has subscribed to a pattern, so each copy names its address
-	observer  bool        // its pattern begins with a wildcard, so it has no part in pacing
-	tempQueue *tempQueue  // set for a consumer of a temporary queue of this node
-	user      *userMemory // of a client; see memory
+	excluded  uint64        // the connection whose messages are filtered likewise (no-local), or 0
+	wildcard  bool          // the client has subscribed to a pattern, so each copy names its address
+	observer  bool          // its pattern begins with a wildcard, so it has no part in pacing
+	tempQueue *tempQueue    // set for a consumer of a temporary queue of this node
+	user      *usermem.User // of a client; see memory
 
 	// These may be set before the queue is added to the address table.
 	UnsettledBound *store.UnsettledBound
@@ -83,7 +84,7 @@ const (
 func (q *SendQueue) Remote() bool { return q.Node != "" }
 
 // memory returns who is charged for the copies that wait. Those for another router stay charged to their publishers.
-func (q *SendQueue) memory() *userMemory { return cmp.Or(q.user, q.fwd.unowned) }
+func (q *SendQueue) memory() *usermem.User { return cmp.Or(q.user, q.fwd.unowned) }
 
 // acceptsOnEnqueue reports whether this queue's copy of d counts as accepted when it is enqueued. Such a copy is not a
 // pending part of d.
@@ -101,7 +102,7 @@ func (q *SendQueue) tooManyUnsettledLocked() bool {
 	if q.unsettled > 0 && q.UnsettledBound.Reached() {
 		return true
 	}
-	return !q.Remote() && q.memory().tooManyUnsettled(q.unsettled)
+	return !q.Remote() && tooManyUnsettled(q.memory(), q.unsettled)
 }
 
 func (q *SendQueue) addUnsettledLocked(n int) {
@@ -601,7 +602,7 @@ func (f *Forwarder) NewClientQueue(link *endpoint.Sender, source *amqp.Source, f
 		defaultOutcome: source.DefaultOutcome, selector: filter, tempQueue: f.Temporaries.queueOf(source.Address),
 		wildcard: model.IsPattern(source.Address), observer: model.BeginsWithWildcard(source.Address),
 	}
-	q.user = f.memory.of(link.Conn().Budget())
+	q.user = f.memory.Of(link.Conn().Budget())
 	if q.tempQueue != nil {
 		q.window = q.tempQueue.window
 	}
@@ -647,11 +648,11 @@ func (q *SendQueue) Status() SendQueueStatus {
 
 // TooManyUnsettled reports whether a client with n unsettled deliveries must get no more.
 func (f *Forwarder) TooManyUnsettled(client *endpoint.Conn, n int) bool {
-	return f.memory.of(client.Budget()).tooManyUnsettled(n)
+	return tooManyUnsettled(f.memory.Of(client.Budget()), n)
 }
 
-func (u *userMemory) tooManyUnsettled(n int) bool {
-	return n >= maxUnsettled || (n >= maxUnsettledLowMemory && u.isLow())
+func tooManyUnsettled(u *usermem.User, n int) bool {
+	return n >= maxUnsettled || (n >= maxUnsettledLowMemory && u.IsLow())
 }
 
 var errTooLargeForSubscriber = &amqp.Error{

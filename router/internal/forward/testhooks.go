@@ -43,10 +43,10 @@ func (h TestHooks) Counters() (c struct{ Accepted, Direct, Unrouted, Withheld pr
 }
 
 // MemoryLow reports whether publishers get less credit because of memory.
-func (h TestHooks) MemoryLow() bool { return h.f.unowned.isLow() }
+func (h TestHooks) MemoryLow() bool { return h.f.unowned.IsLow() }
 
 // MemoryFull reports whether publishes are rejected because of memory.
-func (h TestHooks) MemoryFull() bool { return h.f.unowned.isFull() }
+func (h TestHooks) MemoryFull() bool { return h.f.unowned.IsFull() }
 
 // SetAllowanceSpent uses up or renews the work that shared goroutines do for a user's subscribers in this tick.
 func (h TestHooks) SetAllowanceSpent(user string, spent bool) {

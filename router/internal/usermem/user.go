@@ -1,0 +1,104 @@
+package usermem
+
+import (
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// User is one user's view of the message memory. Without logins, all clients have the same one.
+type User struct {
+	*endpoint.Budget
+	monitor *Monitor
+	pressed atomic.Bool // the monitor's level applied to the user at the last poll
+
+	Posted  Share // the messages of open transactions
+	Delayed Share // delayed messages for non-durable subscribers
+	// AtUplink counts the bytes that a user of an edge has at the interior router. The caller bounds them.
+	AtUplink atomic.Int64
+
+	slots      Share        // the slots of send queues' buffers
+	committing atomic.Int64 // bytes of the transactions that the store is committing
+}
+
+func (u *User) holdsMajority() bool { return u.Held() > u.Limit()/2 }
+
+// Level returns the memory pressure on the user.
+func (u *User) Level() store.PressureLevel {
+	if !u.pressed.Load() {
+		return store.PressureNone
+	}
+	return u.monitor.Level()
+}
+
+// IsLow reports whether the user's publishers get less credit.
+func (u *User) IsLow() bool { return u.Level() >= store.PressureLow }
+
+// IsFull reports whether the user's messages that cannot be held back at their connection must be rejected.
+func (u *User) IsFull() bool {
+	return u.Used() >= u.monitor.full && (u.holdsMajority() || u.Exhausted())
+}
+
+// ChargeSlots charges n bytes of buffer slots. A negative n releases them.
+func (u *User) ChargeSlots(n int64) {
+	u.slots.Add(n)
+	u.Charge(n)
+}
+
+// SlotsExhausted reports whether a subscriber may buffer only paced copies. A user's idle subscribers stop at half of the
+// slots, which leaves the rest to active ones.
+func (u *User) SlotsExhausted(active bool) bool {
+	if !active && u.slots.held.Load() >= u.slots.of.limit/2 {
+		return true
+	}
+	return !u.slots.Fits(1)
+}
+
+// ReserveCommit takes n bytes of the user's window for commits, and reports whether there was room.
+func (u *User) ReserveCommit(n int64) bool {
+	for {
+		others := u.committing.Load()
+		// A transaction that is larger than the window may commit alone.
+		if others > 0 && others+n > u.Limit()/commitDivisor {
+			return false
+		}
+		if u.committing.CompareAndSwap(others, others+n) {
+			return true
+		}
+	}
+}
+
+// ReleaseCommit undoes ReserveCommit.
+func (u *User) ReleaseCommit(n int64) { u.committing.Add(-n) }
+
+// portion bounds one use of the message memory whose duration clients decide.
+type portion struct {
+	limit int64
+	used  atomic.Int64
+}
+
+// Share is what one user holds of a portion.
+type Share struct {
+	of   *portion
+	user string
+	held atomic.Int64
+}
+
+// Add counts n bytes, which may be negative.
+func (s *Share) Add(n int64) {
+	s.held.Add(n)
+	s.of.used.Add(n)
+}
+
+// Held returns the bytes that the user holds.
+func (s *Share) Held() int64 { return s.held.Load() }
+
+// Fits reports whether the user may take n more bytes.
+func (s *Share) Fits(n int64) bool {
+	claim := account.Claim{
+		User: s.user, Amount: uint64(n), Held: uint64(s.held.Load()), Total: uint64(s.of.used.Load()), Bound: uint64(s.of.limit),
+	}
+	return claim.Verdict() == account.Granted
+}
