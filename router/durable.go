@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/txn"
@@ -192,7 +193,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
 	var err error
-	if d.head, out.Tail, out.Format, err = forward.StoredHead(d.head[:0], m); err != nil {
+	if d.head, out.Tail, out.Format, err = content.StoredHead(d.head[:0], m); err != nil {
 		m.Discard()
 		if d.sub != nil {
 			d.sub.Unseen(m.Handle)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -397,7 +398,7 @@ func TestLargeMessageWithOtherFormat(t *testing.T) {
 		k := <-kept
 		k.Receipt.Done(store.Result{Kind: store.Committed})
 		d := store.Delivery{Payload: k.Payload, Tail: deliveryTail{k.Tail}}
-		head, tail, format, err := forward.StoredHead(nil, &d)
+		head, tail, format, err := content.StoredHead(nil, &d)
 		if got := append(append(head, tail...), k.bytes[len(k.Payload):]...); err != nil || format != 5 || !bytes.Equal(got, message) {
 			t.Errorf("got %d bytes, want %d (format %d, error %v)", len(got), len(message), format, err)
 		}

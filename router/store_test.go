@@ -18,7 +18,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -405,7 +405,7 @@ func TestDeliveryHasRemainingTTL(t *testing.T) {
 		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, TTL: x.ttl},
 			Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
 		stored := store.Delivery{Payload: m.Append(nil), StoredAt: x.since}
-		head, tail, _, err := forward.StoredHead(nil, &stored)
+		head, tail, _, err := content.StoredHead(nil, &stored)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -35,10 +35,11 @@ var allowedImports = map[string][]string{
 	"router/internal/calls":   {"router/amqp"},
 	"router/internal/naming":  {"router/amqp", "router/model", "router/store"},
 	"router/internal/usermem": {"router/endpoint", "router/store"},
+	"router/internal/content": {"router/amqp", "router/endpoint", "router/store", "router/internal/wire"},
 	"router/internal/forward": {
 		"router/auth", "router/model",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
-		"router/internal/calls", "router/internal/naming", "router/internal/usermem",
+		"router/internal/calls", "router/internal/naming", "router/internal/usermem", "router/internal/content",
 	},
 	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/txn":     {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},

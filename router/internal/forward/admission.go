@@ -100,7 +100,7 @@ func (r *route) firstBlockedSize() uint64 {
 	if len(r.blocked) == 0 {
 		return 0
 	}
-	return uint64(r.blocked[0].size())
+	return uint64(r.blocked[0].content.Size())
 }
 
 // giveTurn lets the first route that can send do so, and returns the routes after it.
@@ -129,7 +129,7 @@ const uplinkWindow = 8 << 20
 // usesUplinkWindow leaves out the messages whose outcome a consumer may delay for as long as it likes.
 func (r *route) usesUplinkWindow(d *Delivery) bool {
 	uplink := r.p.fwd.uplink
-	return uplink != nil && d.size() > smallMessage && d.onEnqueue && !uplink.IsAnycast(r.address.Name)
+	return uplink != nil && d.content.Size() > smallMessage && d.onEnqueue && !uplink.IsAnycast(r.address.Name)
 }
 
 // uplinkWindowClosed reports whether d must wait. Up to three windows, each route may have one message, so that one
@@ -146,7 +146,7 @@ func (r *route) enterUplinkWindow(d *Delivery) {
 	if r.usesUplinkWindow(d) {
 		d.atUplink = true
 		r.atUplink.Add(1)
-		r.p.memory.AtUplink.Add(int64(d.size()))
+		r.p.memory.AtUplink.Add(int64(d.content.Size()))
 	}
 }
 
@@ -154,7 +154,7 @@ func (d *Delivery) leaveUplinkWindow() {
 	if d.atUplink {
 		r := d.from.(*route)
 		r.atUplink.Add(-1)
-		r.p.memory.AtUplink.Add(-int64(d.size()))
+		r.p.memory.AtUplink.Add(-int64(d.content.Size()))
 		r.p.fwd.AdmissionChanged()
 	}
 }

@@ -6,7 +6,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -37,7 +39,7 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 	a := f.Table.acquire(address)
 	defer f.Table.release(a)
 	d := &Delivery{from: noOrigin{}, settled: true, presettled: true, onEnqueue: true,
-		msg: endpoint.NewMessage(payload, f.Budget), pending: 1, refs: 1}
+		content: content.New(endpoint.NewMessage(payload, f.Budget), wire.FormatAMQP, false), pending: 1, refs: 1}
 	var s amqp.Sections
 	if err := d.scan(&s); err != nil {
 		d.abort(rejected, nil, nil)

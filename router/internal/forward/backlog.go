@@ -55,7 +55,7 @@ func (d *Delivery) Wait() Waiting {
 	}
 	w.publisher.kept.Add(1)
 	w.payer.Charge(bufferedOverhead)
-	w.payer.Hold(d.msg)
+	w.payer.Hold(d.content.Buffer())
 	w.holdsBack = w.payer.Crowded()
 	if w.holdsBack {
 		w.publisher.link.HoldBack(true)
@@ -71,7 +71,7 @@ func (w Waiting) End() {
 	if w.holdsBack {
 		w.publisher.link.HoldBack(false)
 	}
-	w.payer.Unhold(w.d.msg)
+	w.payer.Unhold(w.d.content.Buffer())
 	w.payer.Release(bufferedOverhead)
 	w.publisher.kept.Add(-1)
 }

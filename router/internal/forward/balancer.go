@@ -83,7 +83,7 @@ func (d *Delivery) SendBack(b *endpoint.Batch) {
 // TrySend sends a copy of d if the link can take it now, and never buffers it. The caller must have added a pending
 // part for the copy. unsettled reports that an outcome will follow.
 func (q *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled bool) {
-	if q = q.queueFor(d); q == nil || !q.memory().MayHold(d.msg) {
+	if q = q.queueFor(d); q == nil || !q.memory().MayHold(d.content.Buffer()) {
 		return false, false
 	}
 	q.mu.Lock()

@@ -71,7 +71,7 @@ func (q *SendQueue) pushLocked(w waitingCopy) {
 		}
 	}
 	w.d.retainBuffered(q.memory().Budget)
-	q.memory().Hold(w.d.msg)
+	q.memory().Hold(w.d.content.Buffer())
 	q.waiting = append(q.waiting, w)
 	q.count(&w, 1)
 }
@@ -131,7 +131,7 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 	}
 	// A copy expires if it holds up its publisher, which waits for its outcome or for it to read the stream.
 	timed := !q.acceptsOnEnqueue(d) || d.stream != nil
-	w := waitingCopy{d: d, head: head, size: int64(d.size()), since: time.Now(), timed: timed}
+	w := waitingCopy{d: d, head: head, size: int64(d.content.Size()), since: time.Now(), timed: timed}
 	active, memory := q.activeLocked(), q.memory()
 	switch {
 	case memory.Exhausted(), !w.timed && !active && memory.Crowded():
@@ -162,7 +162,7 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 
 // releaseLocked releases a copy that has left the buffer.
 func (q *SendQueue) releaseLocked(w waitingCopy, b *endpoint.Batch) {
-	q.memory().Unhold(w.d.msg)
+	q.memory().Unhold(w.d.content.Buffer())
 	if release := q.heldStreams[w.d]; release != nil {
 		delete(q.heldStreams, w.d)
 		release()

@@ -101,7 +101,7 @@ func (h *delayedHeap) Pop() any {
 	return last
 }
 
-func delayedSize(d *Delivery) int64 { return int64(len(d.head)+cap(d.msg.Bytes())) + bufferedOverhead }
+func delayedSize(d *Delivery) int64 { return int64(d.content.Footprint()) + bufferedOverhead }
 
 // maxDelay keeps a delay within the range of a time.Duration.
 const maxDelay = 100 * 365 * 24 * time.Hour
@@ -110,7 +110,7 @@ const maxDelay = 100 * 365 * 24 * time.Hour
 func (m *delayedMessages) add(d *Delivery, address string, publisher *usermem.User) {
 	twin := &Delivery{
 		from: noOrigin{}, settled: true, presettled: d.presettled, onEnqueue: true, priority: d.priority, expects: d.expects,
-		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body, pending: 1, conn: d.conn,
+		content: d.content.Share(), pending: 1, conn: d.conn,
 	}
 	twin.retainBuffered(publisher.Budget)
 	now := time.Now().UnixMilli()

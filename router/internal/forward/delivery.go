@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/calls"
-	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -30,7 +30,6 @@ type Delivery struct {
 	settled      bool
 	settleSecond bool // the link uses receiver settle mode second
 	callPart     calls.Part
-	format       uint32
 	balancer     Balancer // set for an anycast message
 	stream       *stream  // nil if the message arrived whole
 	marker       bool     // a flush marker, not a message (path.go)
@@ -66,17 +65,7 @@ type Delivery struct {
 	noCreate bool              // the publisher may not auto-create a queue
 	expects  store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue
 
-	// The bytes are set by scan, and may be used only while holding a reference. Clients and the store get head
-	// followed by bare. Other routers get remoteHead followed by body.
-	msg        *endpoint.Message
-	head       []byte // the rewritten header and annotations; nil if msg needs no change
-	bare       []byte // all of msg if head is nil, and otherwise body
-	remoteHead []byte // the header and annotations for another router, encoded with remotePath
-	remotePath *amqp.Change
-	body       []byte         // the part of msg after the annotations
-	sections   *amqp.Sections // cache of headSections
-
-	addressedHead []byte // cache of headWithAddress
+	content content.Message // may be used only while holding a reference
 
 	mu          sync.Mutex
 	pending     int  // unfinished parts
@@ -135,9 +124,9 @@ func outcomeKindOf(state amqp.DeliveryState) (outcomeKind, *amqp.Error) {
 
 // newDelivery returns a delivery with one pending part and one reference, which the caller ends with Distributed or
 // abort.
-func newDelivery(from origin, in *endpoint.Delivery) *Delivery {
+func newDelivery(from origin, in *endpoint.Delivery, format uint32) *Delivery {
 	d := &Delivery{from: from, ref: in.Ref, settled: in.Settled, presettled: in.Settled,
-		settleSecond: in.SettleSecond, format: in.Format, msg: in.Message.Retain(), pending: 1, refs: 1}
+		settleSecond: in.SettleSecond, content: content.New(in.Message.Retain(), format, in.Stream != nil), pending: 1, refs: 1}
 	if in.Stream != nil {
 		d.startStream(in.Stream)
 	}
@@ -190,11 +179,9 @@ func (d *Delivery) Release() {
 	d.refs--
 	var freed *endpoint.Message
 	if d.refs == 0 {
-		freed = d.msg
+		freed = d.content.Clear()
 		d.budget.Release(bufferedOverhead)
 		d.payer.Release(storingOverhead)
-		d.msg, d.head, d.bare, d.remoteHead, d.addressedHead, d.body = nil, nil, nil, nil, nil, nil
-		d.sections = nil // they refer to the bytes
 		d.dropSourceLocked()
 	}
 	d.mu.Unlock()
@@ -202,39 +189,6 @@ func (d *Delivery) Release() {
 		freed.Release()
 		d.stream.release()
 	}
-}
-
-// size returns the size of the payload in bytes; for a stream, of the part that had arrived. The caller must hold a
-// reference.
-func (d *Delivery) size() int {
-	if d.format != wire.FormatAMQP {
-		return len(wire.AppendWrapper(nil, d.format, 0)) + len(d.bare)
-	}
-	return len(d.head) + len(d.bare)
-}
-
-// payload returns the message in one piece, as the store gets it. The caller must hold a reference.
-func (d *Delivery) payload() []byte {
-	switch {
-	case d.format != wire.FormatAMQP:
-		return append(wire.AppendWrapper(nil, d.format, len(d.bare)), d.bare...)
-	case d.head == nil:
-		return d.bare
-	}
-	// The capacity limit keeps append from writing into the array of head, which the copies share.
-	return append(d.head[:len(d.head):len(d.head)], d.bare...)
-}
-
-// headSections returns the scanned sections before the body, which are empty for a message in another format. Only the
-// distributor may call it.
-func (d *Delivery) headSections() *amqp.Sections {
-	if d.sections == nil {
-		d.sections = new(amqp.Sections)
-		if d.format == wire.FormatAMQP {
-			_, _ = d.sections.ScanHead(d.msg.Bytes()) // scan has validated it
-		}
-	}
-	return d.sections
 }
 
 // markFiltered records that a subscriber's selector did not match.
@@ -411,34 +365,18 @@ func errMalformed(err error) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
 }
 
-// scan validates the sections before the body into s, and sets head, bare and body.
+// scan validates the sections before the body into s, and prepares the content for its receivers.
 func (d *Delivery) scan(s *amqp.Sections) error {
-	if d.format != wire.FormatAMQP {
-		d.bare, d.body = d.msg.Bytes(), d.msg.Bytes()
-		return nil
-	}
-	if err := scanHead(s, d.msg.Bytes()); err != nil {
+	if err := d.content.Scan(s); err != nil {
 		return err
 	}
-	d.bare, d.body = d.msg.Bytes(), s.Tail()
 	d.callPart = calls.PartOf(s)
-	// Delivery annotations are for the next node only (3.2.2), which is this one.
-	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(s)}
-	if !s.Has(amqp.SectionDeliveryAnnotations) && edit.MessageAnnotations == nil {
-		// There is nothing to remove, so the message goes out as it came in.
-		return nil
-	}
-	head, err := edit.AppendHead([]byte{}, s)
-	if err == nil {
-		d.head = d.charged(head)
-		d.bare = d.body
-	}
-	return err
+	return d.content.StripAnnotations(s)
 }
 
-// encodeRemoteHead sets remoteHead with the address annotation to and the optional path annotation. s may be nil.
-func (d *Delivery) encodeRemoteHead(s *amqp.Sections, to, path *amqp.Change) (err error) {
-	d.remotePath = path
+// encodeRemoteHead caches the head for other routers, with the address annotation to and the optional path
+// annotation. s may be nil.
+func (d *Delivery) encodeRemoteHead(s *amqp.Sections, to, path *amqp.Change) error {
 	annotations := append(make([]amqp.Change, 0, 3), *to)
 	if path != nil {
 		annotations = append(annotations, *path)
@@ -446,77 +384,17 @@ func (d *Delivery) encodeRemoteHead(s *amqp.Sections, to, path *amqp.Change) (er
 	if user := d.userID(); user != noUser {
 		annotations = append(annotations, amqp.Change{Key: annotationUser, Value: amqp.AppendUlong(nil, uint64(user))})
 	}
-	d.remoteHead, err = d.encodeHead(s, annotations...)
+	head, err := d.content.EncodeHead(s, annotations...)
+	d.content.SetRemoteHead(head, path)
 	return err
 }
 
-// ensureRemoteHead calls encodeRemoteHead unless remoteHead is already encoded for path.
+// ensureRemoteHead calls encodeRemoteHead unless the head is already encoded for path.
 func (d *Delivery) ensureRemoteHead(to, path *amqp.Change) error {
-	if d.remoteHead != nil && d.remotePath == path {
+	if d.content.HasRemoteHead(path) {
 		return nil
 	}
 	return d.encodeRemoteHead(nil, to, path)
-}
-
-// encodeHead returns the bytes that precede body on a link to another router, with the given delivery annotations. s
-// may be nil.
-func (d *Delivery) encodeHead(s *amqp.Sections, annotations ...amqp.Change) ([]byte, error) {
-	if d.format != wire.FormatAMQP {
-		size := len(d.body)
-		if d.stream != nil {
-			size = 0 // see wire.Unwrap
-		}
-		return wire.AppendWrapper(nil, d.format, size, annotations...), nil
-	}
-	if s == nil {
-		s = &amqp.Sections{}
-		if err := scanHead(s, d.msg.Bytes()); err != nil {
-			return nil, err
-		}
-	}
-	edit := amqp.Edit{DropDeliveryAnnotations: true, DeliveryAnnotations: annotations}
-	if d.head != nil { // scan has changed the annotations
-		edit.MessageAnnotations = wire.RemoveReserved(s)
-	}
-	head, err := edit.AppendHead(nil, s)
-	return d.charged(head), err
-}
-
-// charged returns a rewritten head, which it charges together with the message unless it is small.
-func (d *Delivery) charged(head []byte) []byte {
-	const small = 256
-	if cap(head) > small {
-		d.msg.ChargeExtra(int64(cap(head)))
-	}
-	return head
-}
-
-// scanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be
-// able to read and edit them. The bare message is validated once, at the publisher's router, by amqp.CheckMessage.
-func scanHead(s *amqp.Sections, payload []byte) error {
-	complete, err := s.ScanHead(payload)
-	if err == nil && !complete {
-		err = s.Scan(payload) // there is no body, or the head is truncated
-	}
-	if err != nil {
-		return err
-	}
-	if _, err := s.Header(); err != nil {
-		return err
-	}
-	for _, x := range []amqp.Section{amqp.SectionDeliveryAnnotations, amqp.SectionMessageAnnotations} {
-		if !s.Has(x) {
-			continue
-		}
-		// Iterating over the entries is what validates them.
-		entries := s.Map(x)
-		for entries.Next() {
-		}
-		if err := entries.Err(); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 func stateOf(v outcomeKind, err *amqp.Error) amqp.DeliveryState {

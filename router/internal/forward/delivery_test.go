@@ -7,17 +7,23 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
+// unscanned returns a delivery of an encoded message in the standard format.
+func unscanned(encoded []byte) *Delivery {
+	return &Delivery{content: content.New(endpoint.NewMessage(encoded, nil), wire.FormatAMQP, false)}
+}
+
 // A message with a non-standard format is wrapped for the store and for peers, and unwraps to the original bytes.
 func TestWrappedFormats(t *testing.T) {
 	to := amqp.Set(annotationTo, "news")
-	for _, content := range []string{"", "x", "\x00\x53\x71\xd1 no message at all", string(make([]byte, 70_000))} {
-		d := &Delivery{format: 0x4d594601, msg: endpoint.NewMessage([]byte(content), nil)}
+	for _, text := range []string{"", "x", "\x00\x53\x71\xd1 no message at all", string(make([]byte, 70_000))} {
+		d := &Delivery{content: content.New(endpoint.NewMessage([]byte(text), nil), 0x4d594601, false)}
 		var s amqp.Sections
 		if err := d.scan(&s); err != nil {
 			t.Fatal(err)
@@ -25,19 +31,20 @@ func TestWrappedFormats(t *testing.T) {
 		if err := d.encodeRemoteHead(&s, &to, nil); err != nil {
 			t.Fatal(err)
 		}
-		if d.size() != len(d.payload()) {
-			t.Errorf("payload has %d bytes, size() = %d", len(d.payload()), d.size())
+		if d.content.Size() != len(d.content.ForStore()) {
+			t.Errorf("payload has %d bytes, size() = %d", len(d.content.ForStore()), d.content.Size())
 		}
-		head, tail, format, err := StoredHead(nil,
-			&store.Delivery{Payload: d.payload(), Redelivered: true, Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}})
-		if err != nil || len(head) > 0 || string(tail) != content || format != d.format {
+		head, tail, format, err := content.StoredHead(nil,
+			&store.Delivery{Payload: d.content.ForStore(), Redelivered: true, Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}})
+		if err != nil || len(head) > 0 || string(tail) != text || format != d.content.Format() {
 			t.Errorf("StoredHead = %q, %q, format %#x, %v", head, tail, format, err)
 		}
-		in := &Delivery{msg: endpoint.NewMessage(bytes.Join([][]byte{d.remoteHead, d.body}, nil), nil)}
+		in := unscanned(bytes.Join([][]byte{d.content.RemoteHead(), d.content.Body()}, nil))
 		arrived, _, err := in.parseInbound(false)
 		name, _ := arrived.Value.Text()
-		if err != nil || string(name) != "news" || in.format != d.format || string(in.bare) != content || len(in.head) > 0 {
-			t.Errorf("peer parsed address %q, head %q, body %q, format %#x, %v", name, in.head, in.bare, in.format, err)
+		head, tail = in.content.ForClient()
+		if err != nil || string(name) != "news" || in.content.Format() != d.content.Format() || string(tail) != text || len(head) > 0 {
+			t.Errorf("peer parsed address %q, head %q, body %q, format %#x, %v", name, head, tail, in.content.Format(), err)
 		}
 	}
 }
@@ -50,7 +57,7 @@ func FuzzHead(f *testing.F) {
 	}
 	batch := amqp.Message{Header: &amqp.Header{Durable: true, TTL: amqp.Some(uint32(7))},
 		DeliveryAnnotations: amqp.Map{{Key: amqp.Symbol("a"), Value: "b"}},
-		MessageAnnotations:  amqp.Map{{Key: annotationGap, Value: uint64(1)}},
+		MessageAnnotations:  amqp.Map{{Key: amqp.Symbol("x-opt-posthouse-gap"), Value: uint64(1)}},
 		Properties:          &amqp.Properties{Subject: "s"}, Data: [][]byte{[]byte("body")}}
 	f.Add(batch.Append(nil))
 	f.Add((&amqp.Message{Value: "x"}).Append(nil))
@@ -59,7 +66,7 @@ func FuzzHead(f *testing.F) {
 	to := amqp.Set(annotationTo, "orders")
 	f.Fuzz(func(t *testing.T, payload []byte) {
 		testenv.LimitCost(t, len(payload))
-		d := &Delivery{msg: endpoint.NewMessage(bytes.Clone(payload), nil)}
+		d := unscanned(bytes.Clone(payload))
 		var head amqp.Sections
 		if d.scan(&head) != nil || d.encodeRemoteHead(&head, &to, nil) != nil {
 			return
@@ -68,8 +75,8 @@ func FuzzHead(f *testing.F) {
 		for _, x := range []struct {
 			s *amqp.Sections
 			b []byte
-		}{{&in, payload}, {&payloadSections, d.payload()}, {&sent, append(d.remoteHead, d.body...)}} {
-			if err := scanHead(x.s, x.b); err != nil {
+		}{{&in, payload}, {&payloadSections, d.content.ForStore()}, {&sent, append(d.content.RemoteHead(), d.content.Body()...)}} {
+			if err := content.ScanHead(x.s, x.b); err != nil {
 				t.Fatalf("scan an accepted message: %v", err)
 			}
 		}
@@ -77,12 +84,12 @@ func FuzzHead(f *testing.F) {
 			t.Fatal("the bare message changed")
 		}
 		annotations := amqp.AppendState(nil, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"a": "b", "x-opt-a": nil}})
-		front, tail, _, err := StoredHead(nil, &store.Delivery{Payload: d.payload(), Redelivered: true,
+		front, tail, _, err := content.StoredHead(nil, &store.Delivery{Payload: d.content.ForStore(), Redelivered: true,
 			DeliveryCount: 3, StoredAt: time.Now(), Gap: &store.GapReport{Gap: model.Gap{Messages: 1}}, Annotations: annotations})
 		if err != nil {
 			t.Fatalf("StoredHead of an accepted message: %v", err)
 		}
-		if err := scanHead(&stored, append(front, tail...)); err != nil || !bytes.Equal(tail, in.Tail()) {
+		if err := content.ScanHead(&stored, append(front, tail...)); err != nil || !bytes.Equal(tail, in.Tail()) {
 			t.Fatalf("scan the stored delivery: %v", err)
 		}
 	})
@@ -94,16 +101,16 @@ func FuzzInbound(f *testing.F) {
 		f.Add(costly)
 	}
 	message := func(annotations ...amqp.Change) []byte {
-		d := &Delivery{msg: endpoint.NewMessage((&amqp.Message{Data: [][]byte{[]byte("body")}}).Append(nil), nil)}
+		d := unscanned((&amqp.Message{Data: [][]byte{[]byte("body")}}).Append(nil))
 		var s amqp.Sections
 		if err := d.scan(&s); err != nil {
 			f.Fatal(err)
 		}
-		head, err := d.encodeHead(&s, annotations...)
+		head, err := d.content.EncodeHead(&s, annotations...)
 		if err != nil {
 			f.Fatal(err)
 		}
-		return append(head, d.body...)
+		return append(head, d.content.Body()...)
 	}
 	f.Add(message(amqp.Set(annotationTo, "orders")))
 	f.Add(message(amqp.Set(annotationTo, "orders"), amqp.Set(annotationPath, "c/x/1 a b / /d x / / /")))
@@ -115,17 +122,17 @@ func FuzzInbound(f *testing.F) {
 	}
 	f.Fuzz(func(tt *testing.T, payload []byte) {
 		testenv.LimitCost(tt, len(payload))
-		d := &Delivery{msg: endpoint.NewMessage(bytes.Clone(payload), nil)}
+		d := unscanned(bytes.Clone(payload))
 		to, path, err := d.parseInbound(false)
 		if err != nil {
 			return
 		}
 		for _, w := range t.transit(string(path)).hops {
-			head, err := d.encodeHead(nil, to, *w.path)
+			head, err := d.content.EncodeHead(nil, to, *w.path)
 			if err != nil {
 				tt.Fatalf("encode an accepted copy: %v", err)
 			}
-			next := &Delivery{msg: endpoint.NewMessage(append(head, d.body...), nil)}
+			next := unscanned(append(head, d.content.Body()...))
 			again, then, err := next.parseInbound(false)
 			if err != nil {
 				tt.Fatalf("parse the forwarded copy: %v", err)
@@ -133,9 +140,11 @@ func FuzzInbound(f *testing.F) {
 			label, _ := w.path.Value.Text()
 			was, _ := to.Value.Text()
 			is, _ := again.Value.Text()
-			if !bytes.Equal(was, is) || !bytes.Equal(then, label) || next.format != d.format || !bytes.Equal(next.bare, d.bare) {
+			_, sent := d.content.ForClient()
+			_, forwarded := next.content.ForClient()
+			if !bytes.Equal(was, is) || !bytes.Equal(then, label) || next.content.Format() != d.content.Format() || !bytes.Equal(forwarded, sent) {
 				tt.Fatalf("%q (format %d, address %q) was forwarded as %q (format %d, address %q)",
-					d.bare, d.format, was, next.bare, next.format, is)
+					sent, d.content.Format(), was, forwarded, next.content.Format(), is)
 			}
 		}
 	})

@@ -59,16 +59,16 @@ func (w *fanoutWorker) holds(g *subscriberGroup, conn uint64) bool {
 func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Duration, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
 	job := &fanoutJob{
 		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,
-		size: int64(d.size()) + jobOverhead, added: w.fwd.ticks.Load(), work: work,
+		size: int64(d.content.Size()) + jobOverhead, added: w.fwd.ticks.Load(), work: work,
 	}
 	// Fill the delivery's caches, so that workers only read them.
-	d.headSections()
+	d.content.Sections()
 	if g.wildcard {
-		job.size += int64(len(d.headWithAddress(to)))
+		job.size += int64(len(d.content.HeadWithAddress(to)))
 	}
 	job.budget = left[0].memory().Budget
 	d.retainBuffered(job.budget)
-	job.budget.Hold(d.msg)
+	job.budget.Hold(d.content.Buffer())
 	if d.onEnqueue {
 		// The job stands in for the copies that it will make, as one buffered copy would.
 		d.enqueued()
@@ -214,7 +214,7 @@ func (job *fanoutJob) unpace(b *endpoint.Batch) {
 
 // finish releases what the job holds of its delivery.
 func (job *fanoutJob) finish(v outcomeKind, b *endpoint.Batch) {
-	job.budget.Unhold(job.d.msg)
+	job.budget.Unhold(job.d.content.Buffer())
 	job.d.Release()
 	job.unpace(b)
 	if !job.d.onEnqueue {

@@ -30,7 +30,7 @@ func (f *messageFilter) passes(q *SendQueue) (passes bool, work time.Duration) {
 	}
 	if f.message == nil {
 		f.message = selectorMessages.Get().(*selector.Message)
-		*f.message = selector.NewMessage(f.d.headSections())
+		*f.message = selector.NewMessage(f.d.content.Sections())
 	}
 	before := f.message.Work()
 	passes = q.selector.Selects(f.message)

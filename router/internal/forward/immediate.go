@@ -6,6 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -83,7 +84,7 @@ func (r *route) admitsImmediately(read uint64) bool {
 // isPlain scans a message into s, and reports whether it is valid, is authorized, and reaches subscribers unchanged and
 // at once.
 func (p *Publisher) isPlain(s *amqp.Sections, payload []byte) bool {
-	return len(payload) > 0 && amqp.CheckMessage(payload, true) == nil && scanHead(s, payload) == nil &&
+	return len(payload) > 0 && amqp.CheckMessage(payload, true) == nil && content.ScanHead(s, payload) == nil &&
 		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(s) == nil && hasNoDelay(s) &&
 		(p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(s) == nil)
 }
@@ -96,8 +97,8 @@ func hasNoDelay(s *amqp.Sections) bool {
 // offerTaken gives a message that sendImmediately has sent to some subscribers to the remaining ones: left
 // of the first group, and all of the other groups.
 func (r *route) offerTaken(in *endpoint.Delivery, part calls.Part, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
-	d := newDelivery(r, in)
-	d.bare, d.body = d.msg.Bytes(), d.msg.Bytes()
+	d := newDelivery(r, in, in.Format)
+	d.content.KeepUnchanged()
 	// A subscriber already has the message, so it is accepted and not paced.
 	d.onEnqueue = true
 	d.best = accepted

@@ -30,9 +30,8 @@ type Inbound struct {
 // Delivered gives a copy to the local consumers and forwards it along its path. It runs on the connection's reader
 // goroutine.
 func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
-	d := newDelivery(in, m)
+	d := newDelivery(in, m, wire.FormatAMQP)
 	d.priority = in.priority
-	d.format = wire.FormatAMQP
 	if m.Format != wire.FormatAMQP {
 		// Between routers the format says how the copy is settled (formatOnEnqueue). The bytes are always an AMQP
 		// message.
@@ -231,11 +230,7 @@ func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, path []byte, err
 		return to, path, nil
 	}
 	// The copy wraps a message in another format, which clients must get as it was published.
-	format, content, wrapped, err := wire.Unwrap(&s, streamed)
-	if wrapped {
-		d.format, d.head, d.bare, d.body = format, nil, content, content
-	}
-	return to, path, err
+	return to, path, d.content.Unwrap(&s, streamed)
 }
 
 // NewInbound returns the state of a link on which the router named from sends copies of one priority. from is empty if

@@ -6,36 +6,30 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
 // A message larger than MaxInline goes to the store in two parts: a head with every section that the store must read,
 // and a tail that the store reads at its own pace while it arrives. The store delivers it in the same two parts.
 
-const (
-	// minHeadSize is the minimum size of the head, in bytes.
-	minHeadSize = 64 << 10
-	// storeBuffer is how many bytes a streamed message may arrive ahead of the store, which also has buffers of its
-	// own.
-	storeBuffer = 256 << 10
-)
+// storeBuffer is how many bytes a streamed message may arrive ahead of the store, which also has buffers of its own.
+const storeBuffer = 256 << 10
 
 // isLarge reports whether the store gets the message as a head and a tail. The caller must hold a reference.
-func (d *Delivery) isLarge() bool { return d.stream != nil || d.size() > MaxInline }
+func (d *Delivery) isLarge() bool { return d.stream != nil || d.content.Size() > MaxInline }
 
 // receivedSize returns how many bytes of the message have arrived. The caller must hold a reference.
 func (d *Delivery) receivedSize() int64 {
 	if d.stream != nil {
 		return d.stream.in.Size()
 	}
-	return int64(len(d.msg.Bytes()))
+	return int64(len(d.content.Buffer().Bytes()))
 }
 
 // storeLarge passes a large message to the store and gives direct subscribers their copies. To preserve order, later
 // messages on the route wait until the store has returned a result.
 func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
-	head, from := d.copyHead()
+	head, from := d.content.SplitForStore()
 	if len(head) > MaxInline {
 		d.abort(rejected, amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
 			"the header, annotations and properties exceed %d bytes, the limit for messages stored for %q", MaxInline, r.address.Name), b)
@@ -67,32 +61,11 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	r.p.fwd.store.Publish(publish)
 }
 
-// copyHead returns a copy of the message's head as the store gets it, and the offset in msg at which the tail begins.
-// The caller must hold a reference.
-func (d *Delivery) copyHead() (b []byte, from int) {
-	msg := d.msg.Bytes()
-	if d.format != wire.FormatAMQP {
-		from = min(minHeadSize, len(msg))
-		return append(wire.AppendWrapper(nil, d.format, 0), msg[:from]...), from // see wire.Unwrap
-	}
-	var s amqp.Sections
-	_, _ = s.ScanHead(msg) // scan has validated it
-	// The head must contain every section before the body.
-	for x := range amqp.SectionBody {
-		from = max(from, s.Span(x).End)
-	}
-	const descriptor = 16 // enough of the body to show where it begins
-	from = min(max(from+descriptor, minHeadSize), len(msg))
-	// If scan has rewritten the header and annotations, d.head replaces those bytes of msg.
-	skipped := len(msg) - len(d.bare)
-	return append(d.head[:len(d.head):len(d.head)], msg[skipped:from]...), from
-}
-
 // tailFrom returns the message from an offset on, or nil if it was aborted. The caller must hold a reference.
 func (d *Delivery) tailFrom(from int) store.Tail {
 	if d.stream == nil {
 		d.Retain()
-		return &bufferedTail{d: d, b: d.msg.Bytes()[from:]}
+		return &bufferedTail{d: d, b: d.content.Buffer().Bytes()[from:]}
 	}
 	if t := d.stream.in.Tap(int64(from), storeBuffer); t != nil {
 		return t

@@ -307,7 +307,7 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 			return nil
 		}
 		to = &amqp.Change{Key: annotationToQueue, Value: a.to.Value}
-		d.remoteHead = nil // it may have been encoded with annotationTo
+		d.content.SetRemoteHead(nil, nil) // it may have been encoded with annotationTo
 	}
 	if targets.balancer != nil {
 		// An anycast message gets its consumer's outcome, so it is neither accepted on enqueue nor paced.
@@ -363,7 +363,7 @@ func (d *Delivery) sendToHops(hops []hop, to *amqp.Change, b *endpoint.Batch) {
 			// All last hops share one encoding, which a nil head selects.
 			err = d.ensureRemoteHead(to, w.path)
 		} else {
-			head, err = d.encodeHead(nil, *to, *w.path)
+			head, err = d.content.EncodeHead(nil, *to, *w.path)
 		}
 		if err == nil {
 			d.AddPending()

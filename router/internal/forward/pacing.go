@@ -62,7 +62,7 @@ const (
 func (d *Delivery) pace(p *pacer) {
 	if d.onEnqueue && d.stream == nil && !d.pacing.taken.Load() {
 		d.mu.Lock()
-		d.pacing.pacer, d.pacing.size = p, int64(d.size())
+		d.pacing.pacer, d.pacing.size = p, int64(d.content.Size())
 		d.pacing.on.Store(true)
 		d.mu.Unlock()
 	}

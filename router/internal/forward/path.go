@@ -10,6 +10,8 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // Message order across path changes (G3).
@@ -126,12 +128,13 @@ type heldCopy struct {
 func (sw *pathSwitch) begin() {
 	epoch, _ := sw.epoch.Value.Text()
 	empty := amqp.Message{Data: [][]byte{nil}}
-	d := &Delivery{from: sw, marker: true, priority: sw.priority, pending: 1, refs: 1, msg: endpoint.NewMessage(empty.Append(nil), nil)}
+	d := &Delivery{from: sw, marker: true, priority: sw.priority, pending: 1, refs: 1,
+		content: content.New(endpoint.NewMessage(empty.Append(nil), nil), wire.FormatAMQP, false)}
 	var s amqp.Sections
 	err := d.scan(&s)
 	var head []byte
 	if err == nil {
-		head, err = d.encodeHead(&s, amqp.Set(annotationTo, ""), amqp.Set(annotationPath, string(epoch)+sw.oldPath))
+		head, err = d.content.EncodeHead(&s, amqp.Set(annotationTo, ""), amqp.Set(annotationPath, string(epoch)+sw.oldPath))
 	}
 	if err != nil {
 		panic("forward: encode flush marker: " + err.Error())
@@ -188,7 +191,7 @@ func (sw *pathSwitch) end() { sw.table.peers.Defer(func() { sw.table.finishSwitc
 
 // hold buffers a copy until the switch finishes, or drops it if Config.NodeWindow or memory is exhausted.
 func (sw *pathSwitch) hold(f *Forwarder, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
-	size, window := int64(d.size()), f.cfg.NodeWindow
+	size, window := int64(d.content.Size()), f.cfg.NodeWindow
 	sw.mu.Lock()
 	cause := ""
 	switch {
@@ -240,7 +243,7 @@ func (t *Table) finishSwitch(x *pathSwitch) {
 func (sw *pathSwitch) release(h heldCopy, hops []hop) {
 	defer h.d.Release()
 	if len(hops) == 1 {
-		if head, err := h.d.encodeHead(nil, *h.to, *hops[0].path); err == nil {
+		if head, err := h.d.content.EncodeHead(nil, *h.to, *hops[0].path); err == nil {
 			hops[0].queue.offer(h.d, head, nil)
 			return
 		}

@@ -70,10 +70,10 @@ func checkUserID(p *auth.Permissions, d *Delivery, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil
 	}
-	if s == nil || d.format != wire.FormatAMQP {
-		payload := d.body
-		if d.format == wire.FormatAMQP {
-			payload = d.msg.Bytes()
+	if s == nil || d.content.Format() != wire.FormatAMQP {
+		payload := d.content.Body()
+		if d.content.Format() == wire.FormatAMQP {
+			payload = d.content.Buffer().Bytes()
 		}
 		return p.CheckMessage(payload)
 	}

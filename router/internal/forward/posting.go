@@ -54,7 +54,7 @@ type posted struct {
 	route *route
 	d     *Delivery
 
-	// Set for a large message; see copyHead.
+	// Set for a large message; see content.Message.SplitForStore.
 	head     []byte
 	tailFrom int
 }
@@ -148,11 +148,11 @@ func errPostingMemory(format string, limit int64) *amqp.Error {
 // add takes over a checked message and answers its publisher. From then on the message is like a presettled one.
 func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 	m := posted{route: r, d: d}
-	size := int64(d.size())
+	size := int64(d.content.Size())
 	inline := size
 	if d.isLarge() {
-		m.head, m.tailFrom = d.copyHead()
-		d.charged(m.head)
+		m.head, m.tailFrom = d.content.SplitForStore()
+		d.content.Charge(m.head)
 		inline = int64(len(m.head))
 		size = d.receivedSize() + inline
 	}
@@ -239,7 +239,7 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 // storePublish returns the request to store an admitted message.
 func (m *posted) storePublish() store.Publish {
 	if m.head == nil {
-		return m.route.storePublish(m.d, m.d.payload())
+		return m.route.storePublish(m.d, m.d.content.ForStore())
 	}
 	publish := m.route.storePublish(m.d, m.head)
 	publish.Tail = m.d.tailFrom(m.tailFrom) // not nil, because a complete message cannot be aborted

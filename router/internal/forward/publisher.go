@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
@@ -181,12 +182,12 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 	if in.Settled {
 		defer p.link.Detach(true, err)
 	}
-	newDelivery(p, in).abort(rejected, err, b)
+	newDelivery(p, in, in.Format).abort(rejected, err, b)
 }
 
 // Post is Delivered for a message that belongs to the transaction of posting, or to none if posting is nil.
 func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
-	d := newDelivery(p, in)
+	d := newDelivery(p, in, in.Format)
 	d.posting = posting
 	d.conn = p.conn
 	d.expects = p.expects
@@ -264,7 +265,7 @@ func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 		return nil
 	}
 	var s amqp.Sections
-	if err := scanHead(&s, in.Message.Bytes()); err != nil {
+	if err := content.ScanHead(&s, in.Message.Bytes()); err != nil {
 		return errMalformed(err)
 	}
 	return wire.CheckOpaque(&s)

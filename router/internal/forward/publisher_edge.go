@@ -102,11 +102,7 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 			d.key.ID[0] = 1 // not a sequence number: large messages are unordered and never resent
 		}
 	}
-	format, content, wrapped, err := wire.Unwrap(s, e.large)
-	if wrapped {
-		d.format, d.head, d.bare, d.body = format, nil, content, content
-	}
-	return err
+	return d.content.Unwrap(s, e.large)
 }
 
 // outcomeFor returns the state to send to the edge. The edge merges it with the outcomes of its own subscribers, so the

@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -130,8 +131,8 @@ func (r *redelivery) flush(b *endpoint.Batch) bool {
 // redelivered returns the message with the header of a redelivery (G4). One in another format cannot be edited.
 func (c *retainedCopy) redelivered() (head, tail []byte) {
 	var s amqp.Sections
-	if c.format == wire.FormatAMQP && scanHead(&s, c.msg.Bytes()) == nil {
-		header, _ := s.Header() // scanHead has validated it
+	if c.format == wire.FormatAMQP && content.ScanHead(&s, c.msg.Bytes()) == nil {
+		header, _ := s.Header() // content.ScanHead has validated it
 		header.FirstAcquirer = false
 		header.DeliveryCount += c.failures
 		if head, err := (&amqp.Edit{Header: &header}).AppendHead(nil, &s); err == nil {

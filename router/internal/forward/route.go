@@ -56,7 +56,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		r.p.deny(d, ErrNoCreate(r.address.Name), b)
 		return
 	}
-	if d.format == wire.FormatAMQP {
+	if d.content.Format() == wire.FormatAMQP {
 		var err error
 		if d.delay, err = s.Delay(); err != nil {
 			d.abort(rejected, amqp.Errorf(amqp.ErrCondInvalidField, "%v", err), b)
@@ -97,7 +97,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	if admission.Kind == store.Durable {
 		// If other readers are already bringing the store too much, this message waits for a turn
 		// (admissionQueue.entering).
-		if size := int64(d.size()); p.fwd.admission.enter(size) {
+		if size := int64(d.content.Size()); p.fwd.admission.enter(size) {
 			defer p.fwd.admission.leave(size)
 		} else {
 			admission.Kind = store.Wait
@@ -284,7 +284,7 @@ func (r *route) retry() (bytes int) {
 			return bytes
 		}
 		d := r.blocked[0]
-		bytes += d.size() + int(bufferedOverhead)
+		bytes += d.content.Size() + int(bufferedOverhead)
 		r.blocked[0] = nil
 		r.blocked = r.blocked[1:]
 		// The message is sent without the lock, and new messages must not overtake it.
@@ -316,7 +316,7 @@ func (r *route) checkAdmitted(d *Delivery, admission store.Admission) store.Admi
 		d.expects = store.AnyType
 	}
 	if admission.Check != nil && !d.resent {
-		if err := admission.Check(d.client, d.headSections()); err != nil {
+		if err := admission.Check(d.client, d.content.Sections()); err != nil {
 			return store.Admission{Kind: store.Reject, Err: err}
 		}
 	}
@@ -343,7 +343,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	case admission.Kind == store.Durable && d.isLarge():
 		r.storeLarge(d, b)
 	case admission.Kind == store.Durable:
-		publish := r.storePublish(d, d.payload())
+		publish := r.storePublish(d, d.content.ForStore())
 		publish.Receipt = d
 		r.enterUplinkWindow(d)
 		d.mu.Lock() // the publisher may settle a blocked message at this moment

@@ -122,9 +122,9 @@ func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch
 		if d.ensureRemoteHead(to, nil) != nil {
 			return // unreachable: scan has validated the message
 		}
-		head = d.remoteHead // remoteHead may be re-encoded for other hops while this copy waits
+		head = d.content.RemoteHead() // it may be re-encoded for other hops while this copy waits
 	} else if q.wildcard {
-		head = d.headWithAddress(to)
+		head = d.content.HeadWithAddress(to)
 	}
 	if q.acceptsOnEnqueue(d) {
 		d.enqueued()
@@ -135,7 +135,7 @@ func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch
 }
 
 // offer sends, buffers or drops a copy, and never blocks. The caller must have accounted for the copy in d. head
-// precedes the body; nil means d.remoteHead for another router, and the message as published for a client.
+// precedes the body; nil means the cached RemoteHead for another router, and the message as published for a client.
 func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	link := q.queueFor(d)
 	if link == nil {
@@ -163,7 +163,7 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	}
 	// A copy may skip the buffer only if it overtakes no other, and the receiver's user has memory for it.
 	first := q.len() == 0
-	if first && q.memory().MayHold(d.msg) && q.sendLocked(d, head, b) {
+	if first && q.memory().MayHold(d.content.Buffer()) && q.sendLocked(d, head, b) {
 		q.mu.Unlock()
 		return
 	}
@@ -211,12 +211,13 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 	if q.paused || !q.redelivery.flush(b) || (!settled && q.tooManyUnsettledLocked()) {
 		return false
 	}
-	out := endpoint.Outgoing{Message: d.msg, Prefix: d.head, Tail: d.bare, Settled: settled, Format: d.format}
+	out := endpoint.Outgoing{Message: d.content.Buffer(), Settled: settled, Format: d.content.Format()}
+	out.Prefix, out.Tail = d.content.ForClient()
 	if q.Remote() {
 		if head == nil {
-			head = d.remoteHead
+			head = d.content.RemoteHead()
 		}
-		out.Prefix, out.Tail, out.Format = head, d.body, wire.FormatAMQP
+		out.Prefix, out.Tail, out.Format = head, d.content.Body(), wire.FormatAMQP
 		if d.onEnqueue {
 			// The format tells the other router to accept the copy on enqueue too.
 			out.Format = formatOnEnqueue
@@ -226,7 +227,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		}
 	} else if head != nil {
 		// A wildcard subscriber gets a head that names the address.
-		out.Prefix, out.Tail = head, d.body
+		out.Prefix, out.Tail = head, d.content.Body()
 	}
 	q.setCookieLocked(&out, d)
 	if d.stream != nil {

@@ -145,9 +145,9 @@ type streamCopies struct {
 }
 
 // tap returns a reader for the part of the stream that follows a copy's rewritten head, or nil if the bytes are gone. rest
-// is d.bare or d.body.
+// is the tail that follows that head in the first part.
 func (d *Delivery) tap(rest []byte) *endpoint.Tap {
-	return d.stream.in.Tap(int64(len(d.msg.Bytes())-len(rest)), 0)
+	return d.stream.in.Tap(int64(len(d.content.Buffer().Bytes())-len(rest)), 0)
 }
 
 // checkProgressLocked records whether the link has written anything since the last check.

@@ -9,7 +9,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // tempQueueFactor is how many times more messages a temporary queue buffers than a topic subscriber. The byte limit is
@@ -132,7 +131,7 @@ func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decid
 		if !background {
 			meter.record(filterWork+visitWork, true, nil)
 		}
-		if limit := o.Link.MaxMessageSize(); !selected || (limit != 0 && uint64(d.size()) > limit) {
+		if limit := o.Link.MaxMessageSize(); !selected || (limit != 0 && uint64(d.content.Size()) > limit) {
 			continue
 		}
 		if n := o.load(); best == nil || n < least {
@@ -226,7 +225,7 @@ func (q *tempQueue) unpark(d *Delivery) {
 	copy(q.parked[1:], q.parked[:i])
 	q.parked[0] = nil
 	q.parked = q.parked[1:]
-	q.bytes -= int64(d.size())
+	q.bytes -= int64(d.content.Size())
 	q.release(d)
 }
 
@@ -265,7 +264,7 @@ func (q *SendQueue) overfull() bool {
 
 // release ends the parking or retention of a message.
 func (q *tempQueue) release(d *Delivery) {
-	q.budget.Unhold(d.msg)
+	q.budget.Unhold(d.content.Buffer())
 	d.Release()
 }
 
@@ -284,8 +283,8 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	state.retained = false
 	state.copied = state.copied && !again
 	c := &Delivery{
-		from: noOrigin{}, reported: true, onEnqueue: true, presettled: d.presettled, format: d.format, queued: &state,
-		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body,
+		from: noOrigin{}, reported: true, onEnqueue: true, presettled: d.presettled, queued: &state,
+		content: d.content.Share(),
 	}
 	c.retainBuffered(q.budget)
 	if failed {
@@ -308,32 +307,16 @@ func (q *tempQueue) lacksMemoryFor(d *Delivery) bool {
 
 // markRedelivered rewrites the header of a parked message for its next delivery.
 func (d *Delivery) markRedelivered() {
-	if d.format != wire.FormatAMQP {
-		return
-	}
-	var s amqp.Sections
-	if scanHead(&s, d.msg.Bytes()) != nil {
-		return
-	}
-	header, err := s.Header()
-	if err != nil || (!header.FirstAcquirer && d.queued.failures == 0) {
-		return
-	}
-	header.FirstAcquirer = false
-	header.DeliveryCount += d.queued.failures
-	edit := amqp.Edit{Header: &header, DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(&s)}
-	if head, err := edit.AppendHead(nil, &s); err == nil {
-		if !d.queued.headCharged { // each later head replaces this one
-			d.queued.headCharged = true
-			d.charged(head)
-		}
-		d.head, d.bare = head, d.body
+	head := d.content.MarkRedelivered(d.queued.failures)
+	if head != nil && !d.queued.headCharged { // each later head replaces this one
+		d.queued.headCharged = true
+		d.content.Charge(head)
 	}
 }
 
 // insert takes over the caller's reference to d. It drops d if the queue holds more than limit times its window.
 func (q *tempQueue) insert(d *Delivery, limit int, returned bool) {
-	size := int64(d.size())
+	size := int64(d.content.Size())
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.closed || len(q.parked) >= limit*q.window.Copies || q.bytes+size > int64(limit)*q.window.Bytes {
@@ -345,14 +328,14 @@ func (q *tempQueue) insert(d *Delivery, limit int, returned bool) {
 	}
 	i, _ := q.findLocked(d.queued.seq)
 	q.parked = slices.Insert(q.parked, i, d)
-	q.budget.Hold(d.msg)
+	q.budget.Hold(d.content.Buffer())
 	q.bytes += size
 	q.returned = q.returned || returned
 }
 
 // retain holds the bytes of a message that was sent unsettled, within the window's byte limit.
 func (q *tempQueue) retain(d *Delivery) {
-	size := int64(d.size())
+	size := int64(d.content.Size())
 	q.mu.Lock()
 	retain := q.retained+size <= q.window.Bytes && !q.budget.Crowded()
 	if retain {
@@ -362,7 +345,7 @@ func (q *tempQueue) retain(d *Delivery) {
 	d.queued.retained = retain
 	if retain {
 		d.Retain()
-		q.budget.Hold(d.msg)
+		q.budget.Hold(d.content.Buffer())
 	}
 }
 
@@ -380,7 +363,7 @@ func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState) {
 		q.park(d, true, failed)
 	}
 	q.mu.Lock()
-	q.retained -= int64(d.size())
+	q.retained -= int64(d.content.Size())
 	q.mu.Unlock()
 	q.release(d)
 }
@@ -415,7 +398,7 @@ func (q *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
 		q.undeliverable(d, b)
 	case q.len() > 0 || !q.sendLocked(d, nil, b):
 		// The message waits behind earlier ones, or for credit.
-		q.pushLocked(waitingCopy{d: d, size: int64(d.size())})
+		q.pushLocked(waitingCopy{d: d, size: int64(d.content.Size())})
 		q.stallLocked()
 		defer q.fwd.backlogged.Add(q)
 	}

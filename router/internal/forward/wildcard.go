@@ -7,7 +7,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
 )
 
@@ -225,24 +224,4 @@ func (t *Targets) offerToWildcardEdges(d *Delivery, to *amqp.Change, b *endpoint
 			}
 		}
 	}
-}
-
-// headWithAddress returns the bytes that precede body for a wildcard subscriber: the header and annotations, with the
-// address. It returns nil for a message in another format, which cannot be edited. The distributor must call it first;
-// a fan-out worker then gets the same result with a nil to.
-func (d *Delivery) headWithAddress(to *amqp.Change) []byte {
-	if d.addressedHead != nil || to == nil || d.format != wire.FormatAMQP {
-		return d.addressedHead
-	}
-	var s amqp.Sections
-	if scanHead(&s, d.msg.Bytes()) != nil {
-		return nil // unreachable: scan has validated the message
-	}
-	address := amqp.Change{Key: wire.AnnotationAddress, Value: to.Value}
-	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: append(wire.RemoveReserved(&s), address)}
-	room := make([]byte, 0, len(d.msg.Bytes())-len(d.body)+len(address.Key)+len(address.Value)+16)
-	if head, err := edit.AppendHead(room, &s); err == nil {
-		d.addressedHead = d.charged(head)
-	}
-	return d.addressedHead
 }

@@ -1,4 +1,4 @@
-package forward
+package content
 
 import (
 	"maps"
@@ -26,8 +26,8 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	if _, err := s.ScanHead(m.Payload); err != nil {
 		return b, nil, 0, err
 	}
-	if format, content, wrapped, err := wire.Unwrap(&s, m.Tail != nil); wrapped || err != nil {
-		return b, content, format, err
+	if format, inner, wrapped, err := wire.Unwrap(&s, m.Tail != nil); wrapped || err != nil {
+		return b, inner, format, err
 	}
 	h, err := s.Header()
 	if err != nil {

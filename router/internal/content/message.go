@@ -1,0 +1,179 @@
+// Package content holds the bytes of a message, and encodes them for each kind of receiver without copying the body.
+//
+// A router may change only the head of a message, which is its header and annotations (3.2). So each receiver gets a head
+// of its own, followed by bytes that all receivers share:
+//
+//	client               ForClient: the message as published, without delivery annotations and reserved annotations
+//	wildcard subscriber  HeadWithAddress, then Body
+//	another router       RemoteHead or EncodeHead, then Body
+//	the store            ForStore, or SplitForStore if the message is large
+//	durable subscriber   StoredHead, from the store's copy
+//
+// A message in another format than wire.FormatAMQP cannot be edited. It is all body, and routers and the store get it inside
+// a standard message (see wire.AppendWrapper).
+package content
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// Message is the bytes of one message, or the first part of a streamed one, and the heads that were encoded for it.
+//
+// It has no lock. The methods that say so write to it, and only one goroutine may call those. Others may use the remaining
+// methods meanwhile, on what was written before they got the message. Returned bytes are shared, and must not be changed.
+type Message struct {
+	buffer   *endpoint.Message
+	format   uint32
+	streamed bool // buffer holds only the first part
+
+	head []byte // the rewritten header and annotations; nil if buffer needs no change
+	bare []byte // all of buffer if head is nil, and otherwise body
+	body []byte // the part of buffer after the annotations
+
+	// Caches.
+	remoteHead    []byte
+	remotePath    *amqp.Change // with which remoteHead was encoded
+	addressedHead []byte
+	sections      *amqp.Sections
+}
+
+// New returns a message that takes over the caller's reference to buffer. Scan or KeepUnchanged must be called next.
+func New(buffer *endpoint.Message, format uint32, streamed bool) Message {
+	return Message{buffer: buffer, format: format, streamed: streamed}
+}
+
+// Share returns a message with the same bytes, a reference of its own to the buffer, and empty caches.
+func (m *Message) Share() Message {
+	return Message{buffer: m.buffer.Retain(), format: m.format, streamed: m.streamed, head: m.head, bare: m.bare, body: m.body}
+}
+
+// Clear drops everything that refers to the bytes, and returns the buffer, which the caller must release. It writes to m.
+func (m *Message) Clear() *endpoint.Message {
+	buffer := m.buffer
+	m.buffer = nil
+	m.head, m.bare, m.body = nil, nil, nil
+	m.remoteHead, m.addressedHead, m.sections = nil, nil, nil
+	return buffer
+}
+
+// Buffer returns the bytes as they arrived.
+func (m *Message) Buffer() *endpoint.Message { return m.buffer }
+
+// Format returns the message format that clients get (2.8.11).
+func (m *Message) Format() uint32 { return m.format }
+
+// Body returns the bytes after the annotations: the bare message and the footer.
+func (m *Message) Body() []byte { return m.body }
+
+// Scan validates the sections before the body into s, which it leaves empty for a message in another format.
+// StripAnnotations must be called next. It writes to m.
+func (m *Message) Scan(s *amqp.Sections) error {
+	if m.format != wire.FormatAMQP {
+		m.KeepUnchanged()
+		return nil
+	}
+	if err := ScanHead(s, m.buffer.Bytes()); err != nil {
+		return err
+	}
+	m.bare = m.buffer.Bytes()
+	m.body = s.Tail()
+	return nil
+}
+
+// StripAnnotations removes the annotations that must not be passed on. s is the result of Scan. It fails if a reserved
+// annotation appears twice. It writes to m.
+func (m *Message) StripAnnotations(s *amqp.Sections) error {
+	if m.format != wire.FormatAMQP {
+		return nil
+	}
+	// Delivery annotations are for the next node only (3.2.2), which is this one.
+	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(s)}
+	if !s.Has(amqp.SectionDeliveryAnnotations) && edit.MessageAnnotations == nil {
+		// There is nothing to remove, so the message goes out as it came in.
+		return nil
+	}
+	head, err := edit.AppendHead([]byte{}, s)
+	if err == nil {
+		m.Charge(head)
+		m.head = head
+		m.bare = m.body
+	}
+	return err
+}
+
+// KeepUnchanged replaces Scan for a message that gets no new head. All of it counts as the body. It writes to m.
+func (m *Message) KeepUnchanged() { m.bare, m.body = m.buffer.Bytes(), m.buffer.Bytes() }
+
+// Unwrap replaces a wrapper from another router by the message inside it, and leaves any other message alone. s is the
+// result of Scan, and streamed is as in wire.Unwrap. It writes to m.
+func (m *Message) Unwrap(s *amqp.Sections, streamed bool) error {
+	format, inner, wrapped, err := wire.Unwrap(s, streamed)
+	if wrapped {
+		m.format = format
+		m.head = nil
+		m.bare, m.body = inner, inner
+	}
+	return err
+}
+
+// Sections returns the scanned sections before the body, which are empty for a message in another format. The first call
+// writes to m.
+func (m *Message) Sections() *amqp.Sections {
+	if m.sections == nil {
+		m.sections = new(amqp.Sections)
+		if m.format == wire.FormatAMQP {
+			_, _ = m.sections.ScanHead(m.buffer.Bytes()) // Scan has validated it
+		}
+	}
+	return m.sections
+}
+
+// Size returns the length of ForStore.
+func (m *Message) Size() int {
+	if m.format != wire.FormatAMQP {
+		return len(wire.AppendWrapper(nil, m.format, 0)) + len(m.bare)
+	}
+	return len(m.head) + len(m.bare)
+}
+
+// Footprint returns the bytes of memory that the result of Share keeps in use.
+func (m *Message) Footprint() int { return len(m.head) + cap(m.buffer.Bytes()) }
+
+// Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods that
+// return or cache a head do that themselves, except SplitForStore and MarkRedelivered.
+func (m *Message) Charge(head []byte) {
+	const small = 256
+	if cap(head) > small {
+		m.buffer.ChargeExtra(int64(cap(head)))
+	}
+}
+
+// ScanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be
+// able to read and edit them. The bare message is validated once, at the publisher's router, by amqp.CheckMessage.
+func ScanHead(s *amqp.Sections, payload []byte) error {
+	complete, err := s.ScanHead(payload)
+	if err == nil && !complete {
+		err = s.Scan(payload) // there is no body, or the head is truncated
+	}
+	if err != nil {
+		return err
+	}
+	if _, err := s.Header(); err != nil {
+		return err
+	}
+	for _, x := range []amqp.Section{amqp.SectionDeliveryAnnotations, amqp.SectionMessageAnnotations} {
+		if !s.Has(x) {
+			continue
+		}
+		// Iterating over the entries is what validates them.
+		entries := s.Map(x)
+		for entries.Next() {
+		}
+		if err := entries.Err(); err != nil {
+			return err
+		}
+	}
+	return nil
+}

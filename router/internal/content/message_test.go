@@ -1,0 +1,139 @@
+package content
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// scanned returns a message as a router holds it after Scan and StripAnnotations.
+func scanned(t *testing.T, encoded []byte, format uint32, budget *endpoint.Budget) *Message {
+	t.Helper()
+	m := New(endpoint.NewMessage(encoded, budget), format, false)
+	var s amqp.Sections
+	if err := errors.Join(m.Scan(&s), m.StripAnnotations(&s)); err != nil {
+		t.Fatal(err)
+	}
+	return &m
+}
+
+func decode(t *testing.T, head, tail []byte) *amqp.Message {
+	t.Helper()
+	m, err := amqp.DecodeMessage(slices.Concat(head, tail))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m
+}
+
+// annotated returns a message with both kinds of annotations that a router removes.
+func annotated(value string) []byte {
+	m := amqp.Message{
+		DeliveryAnnotations: amqp.Map{{Key: amqp.Symbol("x-opt-hop"), Value: "1"}},
+		MessageAnnotations:  amqp.Map{{Key: annotationGap, Value: "forged"}, {Key: amqp.Symbol("x-opt-kept"), Value: "yes"}},
+		Value:               value,
+	}
+	return m.Append(nil)
+}
+
+func TestPlainMessageIsNotCopied(t *testing.T) {
+	encoded := (&amqp.Message{Value: "x"}).Append(nil)
+	m := scanned(t, encoded, wire.FormatAMQP, nil)
+	if head, tail := m.ForClient(); head != nil || &tail[0] != &encoded[0] || &m.ForStore()[0] != &encoded[0] {
+		t.Error("a client or the store gets a copy")
+	}
+}
+
+func TestDeliveryAnnotationsAndReservedOnesAreRemoved(t *testing.T) {
+	m := scanned(t, annotated("x"), wire.FormatAMQP, nil)
+	head, tail := m.ForClient()
+	got := decode(t, head, tail)
+	if len(got.DeliveryAnnotations) != 0 || len(got.MessageAnnotations) != 1 || got.MessageAnnotations[0].Value != "yes" || got.Value != "x" {
+		t.Errorf("a client gets %+v", got)
+	}
+	if stored := m.ForStore(); !bytes.Equal(stored, slices.Concat(head, tail)) || len(stored) != m.Size() {
+		t.Errorf("the store gets %q with the size %d", stored, m.Size())
+	}
+}
+
+func TestSplitMessageJoinsToTheWholeOne(t *testing.T) {
+	encoded := annotated(strings.Repeat("x", 2*minStoreHead))
+	m := scanned(t, encoded, wire.FormatAMQP, nil)
+	head, from := m.SplitForStore()
+	if from != minStoreHead || !bytes.Equal(slices.Concat(head, encoded[from:]), m.ForStore()) {
+		t.Errorf("a head of %d bytes and the tail from %d are not the message", len(head), from)
+	}
+}
+
+func TestWildcardSubscribersShareOneHead(t *testing.T) {
+	m := scanned(t, annotated("x"), wire.FormatAMQP, nil)
+	to := amqp.Set("to", "orders.eu")
+	head := m.HeadWithAddress(&to)
+	want := amqp.MapEntry{Key: wire.AnnotationAddress, Value: "orders.eu"}
+	if got := decode(t, head, m.Body()).MessageAnnotations; len(got) != 2 || !slices.Contains(got, want) {
+		t.Errorf("the annotations are %v", got)
+	}
+	if again := m.HeadWithAddress(nil); &again[0] != &head[0] {
+		t.Error("the head was encoded again")
+	}
+}
+
+func TestRedeliveryChangesOnlyItsOwnShare(t *testing.T) {
+	published := amqp.Message{Header: &amqp.Header{FirstAcquirer: true, DeliveryCount: 1}, Value: "x"}
+	m := scanned(t, published.Append(nil), wire.FormatAMQP, nil)
+	again := m.Share()
+	again.MarkRedelivered(1)
+	again.MarkRedelivered(2)
+	head, tail := again.ForClient()
+	if got := decode(t, head, tail).Header; got.FirstAcquirer || got.DeliveryCount != 3 {
+		t.Errorf("after two failures the header is %+v", got)
+	}
+	if head, _ := m.ForClient(); head != nil {
+		t.Error("the original has changed")
+	}
+}
+
+func TestOtherFormatIsWrappedForRoutersAndNeverEdited(t *testing.T) {
+	const format = 7
+	m := scanned(t, []byte("opaque"), format, nil)
+	to := amqp.Set("to", "orders")
+	if m.HeadWithAddress(&to) != nil || m.MarkRedelivered(1) != nil {
+		t.Error("the message was edited")
+	}
+	head, err := m.EncodeHead(nil, to)
+	if err != nil {
+		t.Fatal(err)
+	}
+	next := New(endpoint.NewMessage(slices.Concat(head, m.Body()), nil), wire.FormatAMQP, false)
+	var s amqp.Sections
+	if err := errors.Join(next.Scan(&s), next.Unwrap(&s, false)); err != nil {
+		t.Fatal(err)
+	}
+	if head, tail := next.ForClient(); head != nil || string(tail) != "opaque" || next.Format() != format {
+		t.Errorf("a client of the next router gets %q and %q in the format %d", head, tail, next.Format())
+	}
+}
+
+func TestG07LargeHeadIsChargedUntilTheLastShareIsReleased(t *testing.T) {
+	const annotationSize = 4096
+	budget := endpoint.NewBudget(1 << 20)
+	m := scanned(t, (&amqp.Message{Value: "x"}).Append(nil), wire.FormatAMQP, budget)
+	if _, err := m.EncodeHead(nil, amqp.Set("path", strings.Repeat("x", annotationSize))); err != nil {
+		t.Fatal(err)
+	}
+	shared := m.Share()
+	m.Clear().Release()
+	if budget.Used() < annotationSize {
+		t.Errorf("only %d bytes are charged", budget.Used())
+	}
+	shared.Clear().Release()
+	if budget.Used() != 0 {
+		t.Errorf("%d bytes stay charged", budget.Used())
+	}
+}
