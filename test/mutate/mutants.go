@@ -40,7 +40,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "slow-publisher-holds-up-others", guarantee: "G15",
-		edits: []edit{{"router/internal/forward/inbound.go", `d.remoteUser = userID(user)`, `_ = user`}},
+		edits: []edit{{"router/internal/forward/inbound.go", `d.envelope.remoteUser = userID(user)`, `_ = user`}},
 		pkg:   "./router", test: "TestG15SlowPublisherHoldsUpNoOtherUser",
 		assertion: `an unfinished message timed out`, // only that lets the small message pass
 	},
@@ -215,7 +215,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "buffered-messages-keep-their-publisher", guarantee: "G15",
-		edits: []edit{{"router/internal/forward/departed.go", `d.from = noOrigin{}`, ``}},
+		edits: []edit{{"router/internal/forward/departed.go", `d.source.origin = noOrigin{}`, ``}},
 		pkg:   "./router", test: "TestG15MessagesKeepNothingUncharged",
 		assertion: `kept without a charge`,
 	},

@@ -8,9 +8,9 @@ import (
 // ForClient returns the message as a client gets it. head is nil unless the message had to be changed.
 func (m *Message) ForClient() (head, tail []byte) { return m.head, m.bare }
 
-// MarkRedelivered changes the header that ForClient returns: the message is no longer first-acquired, and its delivery-count
-// is failures more than it was published with. It returns the new head without charging it, or nil if nothing has
-// changed. It writes to m.
+// MarkRedelivered changes the header that ForClient returns: the message is no longer first-acquired, and its
+// delivery-count is failures more than it was published with. It returns the new head without charging it, or nil if
+// nothing has changed. It writes to m.
 func (m *Message) MarkRedelivered(failures uint32) []byte {
 	if m.format != wire.FormatAMQP {
 		return nil

@@ -9,8 +9,8 @@
 //	the store            ForStore, or SplitForStore if the message is large
 //	durable subscriber   StoredHead, from the store's copy
 //
-// A message in another format than wire.FormatAMQP cannot be edited. It is all body, and routers and the store get it inside
-// a standard message (see wire.AppendWrapper).
+// A message in another format than wire.FormatAMQP cannot be edited. It is all body, and routers and the store get it
+// inside a standard message (see wire.AppendWrapper).
 package content
 
 import (
@@ -141,8 +141,8 @@ func (m *Message) Size() int {
 // Footprint returns the bytes of memory that the result of Share keeps in use.
 func (m *Message) Footprint() int { return len(m.head) + cap(m.buffer.Bytes()) }
 
-// Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods that
-// return or cache a head do that themselves, except SplitForStore and MarkRedelivered.
+// Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods
+// that return or cache a head do that themselves, except SplitForStore and MarkRedelivered.
 func (m *Message) Charge(head []byte) {
 	const small = 256
 	if cap(head) > small {

@@ -54,7 +54,8 @@ func TestDeliveryAnnotationsAndReservedOnesAreRemoved(t *testing.T) {
 	m := scanned(t, annotated("x"), wire.FormatAMQP, nil)
 	head, tail := m.ForClient()
 	got := decode(t, head, tail)
-	if len(got.DeliveryAnnotations) != 0 || len(got.MessageAnnotations) != 1 || got.MessageAnnotations[0].Value != "yes" || got.Value != "x" {
+	kept := amqp.Map{{Key: amqp.Symbol("x-opt-kept"), Value: "yes"}}
+	if len(got.DeliveryAnnotations) != 0 || !slices.Equal(got.MessageAnnotations, kept) || got.Value != "x" {
 		t.Errorf("a client gets %+v", got)
 	}
 	if stored := m.ForStore(); !bytes.Equal(stored, slices.Concat(head, tail)) || len(stored) != m.Size() {

@@ -30,6 +30,20 @@ type sentCopy struct {
 	ref   endpoint.SendRef
 }
 
+// sentCopies lists the copies of a delivery that must be settled if pacing ends or the sender settles.
+// Delivery.mu guards it.
+type sentCopies struct {
+	list  []sentCopy
+	first [1]sentCopy // backs list, so that a single copy needs no allocation
+}
+
+func (s *sentCopies) add(c sentCopy) {
+	if s.list == nil {
+		s.list = s.first[:0]
+	}
+	s.list = append(s.list, c)
+}
+
 // openDeliveries indexes the deliveries of an incoming link that its sender may still settle.
 type openDeliveries struct {
 	mu  sync.Mutex
@@ -40,20 +54,20 @@ type openDeliveries struct {
 func (o *openDeliveries) add(d *Delivery) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if d.settled || d.unindexed {
+	if d.source.settled || d.unindexed {
 		return
 	}
 	if o.all == nil {
 		o.all = map[endpoint.DeliveryRef]*Delivery{}
 	}
-	o.all[d.ref] = d
+	o.all[d.source.ref] = d
 }
 
 func (o *openDeliveries) remove(d *Delivery) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	d.unindexed = true
-	delete(o.all, d.ref)
+	delete(o.all, d.source.ref)
 }
 
 func (o *openDeliveries) find(ref endpoint.DeliveryRef) *Delivery {
@@ -86,11 +100,11 @@ func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 	}
 	how := abandonmentOf(state)
 	// A streamed message may be settled by its last transfer, long after it began. An edge has classified it already.
-	if d.stream == nil && p.edge == nil && p.fwd.ticks.Load()-d.arrived >= ActiveTicks {
+	if d.stream == nil && p.edge == nil && !d.envelope.isRecent(p.fwd.ticks.Load()) {
 		how = Canceled
 	}
 	d.mu.Lock()
-	r, routed := d.from.(*route)
+	r, routed := d.source.origin.(*route)
 	d.mu.Unlock()
 	d.abandon(how, b)
 	if !routed {
@@ -98,7 +112,7 @@ func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 	}
 	if up := p.fwd.uplink; up != nil {
 		// The interior router has the message too, and must settle the copies there.
-		up.Abandon(r.address.Name, d.user, d, how)
+		up.Abandon(r.address.Name, d.envelope.user, d, how)
 	}
 	if how != Canceled {
 		return
@@ -122,11 +136,8 @@ func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 // enqueue are independent of the sender and stay.
 func (d *Delivery) abandon(how Abandonment, b *endpoint.Batch) {
 	d.mu.Lock()
-	d.abandoned.Store(how)
-	if how == Canceled {
-		d.mergeOutcomeLocked(released, nil)
-	}
-	onEnqueue := d.onEnqueue
+	d.outcome.abandon(how)
+	onEnqueue := d.routing.onEnqueue
 	d.advance(b)
 	if !onEnqueue {
 		d.revoke(b)
@@ -137,15 +148,15 @@ func (d *Delivery) abandon(how Abandonment, b *endpoint.Batch) {
 // alone until it is placed, unless the sender has canceled it.
 func (d *Delivery) revoke(b *endpoint.Batch) {
 	var state amqp.DeliveryState
-	if d.abandoned.Load() == Canceled {
+	if d.outcome.abandoned.Load() == Canceled {
 		state = amqp.Released{}
 	}
 	d.mu.Lock()
-	copies := slices.Clone(d.copies)
+	copies := slices.Clone(d.copies.list)
 	d.mu.Unlock()
 	for _, c := range copies {
 		o := c.queue
-		if state == nil && d.balancer != nil && d.balancer.IsLent(d) {
+		if state == nil && d.routing.balancer != nil && d.routing.balancer.IsLent(d) {
 			continue
 		}
 		if !o.forget(c.ref, state, b) {
@@ -154,8 +165,8 @@ func (d *Delivery) revoke(b *endpoint.Batch) {
 		}
 		d.done(released, nil, b)
 		o.Flush(b) // the copy may have counted against maxUnsettled
-		if d.balancer != nil {
-			d.balancer.Finished(o.main(), d, b)
+		if d.routing.balancer != nil {
+			d.routing.balancer.Finished(o.main(), d, b)
 		}
 	}
 }
@@ -164,18 +175,15 @@ func (d *Delivery) revoke(b *endpoint.Batch) {
 func (d *Delivery) track(c sentCopy) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	switch how := d.abandoned.Load(); {
-	case d.onEnqueue && d.pacing.taken.Load():
+	switch how := d.outcome.abandoned.Load(); {
+	case d.routing.onEnqueue && d.pacing.taken.Load():
 		// A subscriber has taken the message, so the answer to this copy no longer matters.
 		return false
-	case !d.onEnqueue && how != NotAbandoned && (d.balancer == nil || !c.queue.Remote()):
+	case !d.routing.onEnqueue && how != NotAbandoned && (d.routing.balancer == nil || !c.queue.Remote()):
 		// The sender has settled. Only an anycast copy at another router stays unsettled, because it may come back.
 		return false
 	}
-	if d.copies == nil {
-		d.copies = d.firstCopy[:0]
-	}
-	d.copies = append(d.copies, c)
+	d.copies.add(c)
 	return true
 }
 

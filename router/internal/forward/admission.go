@@ -129,7 +129,7 @@ const uplinkWindow = 8 << 20
 // usesUplinkWindow leaves out the messages whose outcome a consumer may delay for as long as it likes.
 func (r *route) usesUplinkWindow(d *Delivery) bool {
 	uplink := r.p.fwd.uplink
-	return uplink != nil && d.content.Size() > smallMessage && d.onEnqueue && !uplink.IsAnycast(r.address.Name)
+	return uplink != nil && d.content.Size() > smallMessage && d.routing.onEnqueue && !uplink.IsAnycast(r.address.Name)
 }
 
 // uplinkWindowClosed reports whether d must wait. Up to three windows, each route may have one message, so that one
@@ -144,15 +144,15 @@ func (r *route) uplinkWindowClosed(d *Delivery) bool {
 
 func (r *route) enterUplinkWindow(d *Delivery) {
 	if r.usesUplinkWindow(d) {
-		d.atUplink = true
+		d.routing.atUplink = true
 		r.atUplink.Add(1)
 		r.p.memory.AtUplink.Add(int64(d.content.Size()))
 	}
 }
 
 func (d *Delivery) leaveUplinkWindow() {
-	if d.atUplink {
-		r := d.from.(*route)
+	if d.routing.atUplink {
+		r := d.source.origin.(*route)
 		r.atUplink.Add(-1)
 		r.p.memory.AtUplink.Add(-int64(d.content.Size()))
 		r.p.fwd.AdmissionChanged()

@@ -5,21 +5,9 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/naming"
-	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
-
-// noOrigin is the origin of a message whose outcome is not reported anywhere.
-type noOrigin struct{}
-
-func (noOrigin) settle(*Delivery, outcomeKind, *amqp.Error, *endpoint.Batch) {}
-
-func (noOrigin) outcomeUnknown(bool) {}
-
-func (noOrigin) aborted(*Delivery, *endpoint.Batch) {}
 
 // Announce publishes an encoded event that this node has generated. It implements Router.Announce in package router.
 func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err error) {
@@ -38,15 +26,17 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 	}
 	a := f.Table.acquire(address)
 	defer f.Table.release(a)
-	d := &Delivery{from: noOrigin{}, settled: true, presettled: true, onEnqueue: true,
-		content: content.New(endpoint.NewMessage(payload, f.Budget), wire.FormatAMQP, false), pending: 1, refs: 1}
+	d := newOwnDelivery(noOrigin{}, payload, f.Budget)
+	d.source.settled = true
+	d.envelope.presettled = true
+	d.routing.onEnqueue = true
 	var s amqp.Sections
 	if err := d.scan(&s); err != nil {
 		d.abort(rejected, nil, nil)
 		return false, fmt.Errorf("announce to %q: %w", address, err)
 	}
 	if admission.Kind == store.Durable {
-		d.storing, d.pending, d.refs = true, 2, 2
+		d.awaitStoreLocked() // no other goroutine has d yet
 	}
 	d.distribute(f, a, nil)
 	if admission.Kind == store.Durable {

@@ -22,11 +22,11 @@ type Waiting struct {
 func (d *Delivery) waiting() Waiting {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	w := Waiting{d: d, publisher: d.publisherLocked()}
+	w := Waiting{d: d, publisher: d.source.publisher()}
 	switch p := w.publisher; {
 	case p == nil:
 	case p.edge != nil:
-		w.payer = p.fwd.memory.Of(p.fwd.Budget.For(d.user))
+		w.payer = p.fwd.memory.Of(p.fwd.Budget.For(d.envelope.user))
 	default:
 		w.payer = p.memory
 	}

@@ -55,7 +55,7 @@ func (a *Address) HasConsumers() bool { return len(a.Targets().Queues) > 0 }
 
 // Assign makes x responsible for the single copy of d.
 func (d *Delivery) Assign(x Balancer) {
-	d.balancer = x
+	d.routing.balancer = x
 	d.AddPending()
 }
 
@@ -71,7 +71,7 @@ func (d *Delivery) Undeliverable(b *endpoint.Batch) {
 // ReportPlaced tells the router that sent d that a consumer has it. The received state is not an outcome (3.4.1), and a
 // fast consumer's outcome may replace it.
 func (d *Delivery) ReportPlaced(b *endpoint.Batch) {
-	d.from.(*Inbound).link.Settle(d.ref, amqp.Received{}, b)
+	d.source.origin.(*Inbound).link.Settle(d.source.ref, amqp.Received{}, b)
 }
 
 // SendBack returns an assigned delivery to the router that sent it, because no local consumer takes it now.
@@ -88,7 +88,7 @@ func (q *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled boo
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.closed || q.Calls.Refuses(d.callPart) || (d.stream != nil && q.streamsStalledLocked()) {
+	if q.closed || q.Calls.Refuses(d.envelope.callPart) || (d.stream != nil && q.streamsStalledLocked()) {
 		return false, false
 	}
 	before := q.unsettled

@@ -10,7 +10,7 @@ import (
 // brokerOutcome adjusts an outcome other than accepted if the publisher is a bridge, or the address has a broker rule.
 func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind) (amqp.DeliveryState, outcomeKind) {
 	d.mu.Lock()
-	final, filtered, unmatched := d.decided, d.filtered, d.unmatched
+	final, filtered, unmatched := d.outcome.decided, d.outcome.filtered, d.outcome.unmatched
 	d.mu.Unlock()
 	if original := wire.UnwrapBrokerOutcome(state); original != nil {
 		// The external broker has answered, and the publisher gets that outcome unchanged.

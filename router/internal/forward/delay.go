@@ -19,20 +19,12 @@ import (
 //
 // A connected edge router leaves all of this to its interior router, which therefore sends the edge a copy as well.
 
-// copyPlan says when a message's non-durable subscribers get their copies.
-type copyPlan uint8
-
-const (
-	copyNow copyPlan = iota
-	copyLater
-	copyNever
-)
-
-// planCopies sets d.plan for an admitted message that has a delay. It returns an error if the delay cannot be honored.
+// planCopies sets routing.plan for an admitted message that has a delay. It returns an error if the delay cannot be
+// honored.
 func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 	f, name := r.p.fwd, r.address.Name
-	early := d.delay.Remaining(time.Now().UnixMilli()) > 0
-	d.exclude = nil // a connected edge makes no copies of a message with a delay, so it needs one from here
+	early := d.envelope.delay.Remaining(time.Now().UnixMilli()) > 0
+	d.routing.exclude = nil // a connected edge makes no copies of a message with a delay, so it needs one from here
 	refuse := func(reason string) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "cannot delay a message to %q: %s; use a queue", name, reason)
 	}
@@ -41,10 +33,10 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 		return refuse("its broker rule makes the publisher wait for the broker's outcome")
 	case early && (r.address.Balancer() != nil || (f.uplink != nil && f.uplink.IsAnycast(name))):
 		return refuse("its policy (distribution) gives each message to a live consumer")
-	case d.resent: // it gets no copies
+	case d.envelope.resent: // it gets no copies
 	case f.uplink != nil && admission.Kind == store.Durable:
 		// This edge passes the message to its interior router, which sends a copy back when it is due.
-		d.plan = copyNever
+		d.routing.plan = copyNever
 	case !early:
 		// The delay has already ended, so the copies are made now.
 	case admission.Kind == store.Direct && f.store.EndToEnd(name): // r.endToEnd belongs to the reader goroutine
@@ -52,11 +44,11 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 	case !r.address.hasSubscriber(d) && r.address.queue.Load() == nil, admission.Queue && r.address.Targets().forQueue == nil:
 		// The message would wait for no receiver. A temporary queue counts as one. Of a queue's message, only wildcard
 		// subscribers get copies.
-		d.plan = copyNever
+		d.routing.plan = copyNever
 	case d.stream == nil && r.p.memory.Delayed.Fits(delayedSize(d)) && !r.p.memory.IsFull():
-		d.plan = copyLater
+		d.routing.plan = copyLater
 	case admission.Kind == store.Durable: // a non-durable subscriber must not keep a message from being stored (G9)
-		d.plan = copyNever
+		d.routing.plan = copyNever
 		f.metrics.dropped.WithLabelValues(dropMemory).Inc()
 	case d.stream != nil:
 		return refuse("the message is too large to wait in memory")
@@ -109,12 +101,15 @@ const maxDelay = 100 * 365 * 24 * time.Hour
 // add keeps a presettled twin of d until its delay ends, and counts that as an accepted copy of d.
 func (m *delayedMessages) add(d *Delivery, address string, publisher *usermem.User) {
 	twin := &Delivery{
-		from: noOrigin{}, settled: true, presettled: d.presettled, onEnqueue: true, priority: d.priority, expects: d.expects,
-		content: d.content.Share(), pending: 1, conn: d.conn,
+		source:   source{origin: noOrigin{}, settled: true},
+		envelope: envelope{presettled: d.envelope.presettled, priority: d.envelope.priority, conn: d.envelope.conn},
+		routing:  routing{onEnqueue: true, expects: d.routing.expects},
+		content:  d.content.Share(),
+		outcome:  outcome{pending: 1},
 	}
 	twin.retainBuffered(publisher.Budget)
 	now := time.Now().UnixMilli()
-	due := now + 1 + min(d.delay.Remaining(now), maxDelay.Milliseconds()) // now is rounded down
+	due := now + 1 + min(d.envelope.delay.Remaining(now), maxDelay.Milliseconds()) // now is rounded down
 	a := m.fwd.Table.acquire(address)
 	m.mu.Lock()
 	m.count++
@@ -124,7 +119,7 @@ func (m *delayedMessages) add(d *Delivery, address string, publisher *usermem.Us
 	m.added.Notify()
 
 	d.mu.Lock()
-	d.mergeOutcomeLocked(accepted, nil)
+	d.outcome.merge(accepted, nil)
 	d.mu.Unlock()
 }
 

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"testing"
 	"time"
+	"unsafe"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -142,7 +143,8 @@ func FuzzInbound(f *testing.F) {
 			is, _ := again.Value.Text()
 			_, sent := d.content.ForClient()
 			_, forwarded := next.content.ForClient()
-			if !bytes.Equal(was, is) || !bytes.Equal(then, label) || next.content.Format() != d.content.Format() || !bytes.Equal(forwarded, sent) {
+			sameContent := next.content.Format() == d.content.Format() && bytes.Equal(forwarded, sent)
+			if !bytes.Equal(was, is) || !bytes.Equal(then, label) || !sameContent {
 				tt.Fatalf("%q (format %d, address %q) was forwarded as %q (format %d, address %q)",
 					sent, d.content.Format(), was, forwarded, next.content.Format(), is)
 			}
@@ -165,5 +167,69 @@ func TestTruncateReason(t *testing.T) {
 			(len(out.Description) > x.most || out.Condition != x.in.Condition || (x.most == maxReasonBytes && out.Info != nil))) {
 			t.Errorf("truncateReason(%v) = %v", x.in, out)
 		}
+	}
+}
+
+// Each buffered message is charged for its Delivery, so a larger one lets fewer small messages wait.
+func TestDeliveryStaysSmall(t *testing.T) {
+	const limit = 576 // a size class of Go's allocator
+	if size := unsafe.Sizeof(Delivery{}); size > limit {
+		t.Errorf("a Delivery has %d bytes, want at most %d", size, limit)
+	}
+}
+
+func TestG07DeliveryIsChargedOnceUntilItsLastReference(t *testing.T) {
+	pool := endpoint.NewBudget(1 << 20)
+	publisher, first, second := pool.For("publisher"), pool.For("first"), pool.For("second")
+	refs := references{count: 2}
+	for range 2 {
+		refs.chargeStoring(publisher)
+		refs.chargeBuffered(first)
+		refs.chargeBuffered(second)
+	}
+	if refs.release() || publisher.Held() != storingOverhead || first.Held() != bufferedOverhead || second.Held() != 0 {
+		t.Errorf("with one reference left, the users hold %d, %d and %d bytes", publisher.Held(), first.Held(), second.Held())
+	}
+	if !refs.release() || pool.Used() != 0 {
+		t.Errorf("%d bytes are charged after the last reference", pool.Used())
+	}
+}
+
+func TestAdmissionDecidesWhetherAMessageGoesToAQueue(t *testing.T) {
+	for _, test := range []struct {
+		expects store.AddressType
+		queue   bool
+		want    store.AddressType
+	}{
+		{store.AnyType, true, store.QueueType},
+		{store.QueueType, false, store.AnyType},
+		{store.TopicType, false, store.TopicType},
+	} {
+		r := routing{expects: test.expects}
+		if r.admitted(test.queue); r.expects != test.want || r.toQueue() != test.queue {
+			t.Errorf("%+v: got %v", test, r.expects)
+		}
+	}
+}
+
+func TestUserIDIsTheSameAtEveryRouter(t *testing.T) {
+	alice, bob, anonymous := envelope{user: "alice"}, envelope{user: "bob"}, envelope{}
+	forwarded := envelope{remoteUser: alice.userID()}
+	if forwarded.userID() != alice.userID() || alice.userID() == bob.userID() || anonymous.userID() != noUser {
+		t.Errorf("alice is %d here and %d elsewhere, bob is %d, and no user is %d",
+			alice.userID(), forwarded.userID(), bob.userID(), anonymous.userID())
+	}
+}
+
+func TestG15ReportedMessageLetsGoOfItsPublisher(t *testing.T) {
+	p := &Publisher{}
+	d := newOwnDelivery(&route{p: p}, nil, nil)
+	d.outcome.routed = true
+	if d.dropSourceLocked(); d.source.publisher() != p {
+		t.Fatal("the publisher is dropped before it has its outcome")
+	}
+	d.outcome.reported = true
+	if d.dropSourceLocked(); d.source.publisher() != nil {
+		t.Error("the publisher is kept after it has its outcome")
 	}
 }

@@ -1,9 +1,6 @@
 package forward
 
-import (
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/endpoint"
-)
+import "github.com/posthouse/posthouse/router/account"
 
 // Messages that outlive their publisher (G15).
 //
@@ -18,32 +15,18 @@ import (
 // departedOverhead estimates the bytes of a Publisher with its route.
 const departedOverhead = 3 << 10
 
-// publisherLocked returns the client or edge that sent d, or nil if there is none or d has dropped it.
-func (d *Delivery) publisherLocked() *Publisher {
-	switch from := d.from.(type) {
-	case *route:
-		return from.p
-	case committedOrigin:
-		return from.p
-	}
-	return nil
-}
-
-// dropSourceLocked drops the references to d's link that are no longer needed. See also dropRef.
+// dropSourceLocked drops the references to d's link that are no longer needed. See also source.dropRef.
 func (d *Delivery) dropSourceLocked() {
 	// The stream refers to the link. It is needed only while it arrives or a copy may still read it.
-	if s := d.stream; s != nil && d.refs == 0 && !s.arriving {
+	if s := d.stream; s != nil && d.refs.count == 0 && !s.arriving {
 		s.in = nil
 	}
-	finished := d.reported && d.routed && !d.storing && !d.pacing.on.Load()
-	if finished && d.publisherLocked() != nil {
-		d.from = noOrigin{}
+	finished := d.outcome.reported && d.outcome.routed && !d.outcome.storing && !d.pacing.on.Load()
+	if finished && d.source.publisher() != nil {
+		d.source.origin = noOrigin{}
 		d.pacing.pacer = nil
 	}
 }
-
-// dropRef must be called only by the goroutine that has sent the publisher its outcome.
-func (d *Delivery) dropRef() { d.ref = endpoint.DeliveryRef{} }
 
 // depart ends the charges for a link that is gone, or leaves that to sweepDeparted.
 func (p *Publisher) depart() {

@@ -6,7 +6,7 @@
 //	router -> Inbound ------------'               '-> store.Store
 //
 // A [Publisher] has one route per address, which asks the store for admission. A [Delivery] tracks the copies of a message
-// and owns its bytes. The [Table] maps each [Address] to its send queues, and to the multicast tree that reaches the other
+// and holds its content. The [Table] maps each [Address] to its send queues, and to the multicast tree that reaches the other
 // routers. A [SendQueue] buffers the copies for which a link has no credit. The [Forwarder] holds the state that they share,
 // and reaches peering, edges and anycast through [Hooks].
 //

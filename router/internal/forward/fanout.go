@@ -46,7 +46,7 @@ type subscriberGroup struct {
 	dropped     atomic.Uint64                // messages that the worker has dropped
 
 	jobs       atomic.Int32   // at the worker
-	jobsByConn map[uint64]int // by Delivery.conn; guarded by fanoutWorker.mu
+	jobsByConn map[uint64]int // by envelope.conn; guarded by fanoutWorker.mu
 }
 
 func (g *subscriberGroup) list() []*SendQueue { return *g.members.Load() }
@@ -99,7 +99,7 @@ type fanoutPass struct {
 func (t *Targets) offerToClients(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
 	pass := fanoutPass{d: d}
 	// Only reader goroutines pass a batch. The one that retries blocked messages does not, and is shared.
-	if r, ok := d.from.(*route); ok && r.p.edge == nil && b != nil {
+	if r, ok := d.source.origin.(*route); ok && r.p.edge == nil && b != nil {
 		pass.publisher = r.p
 	}
 	if len(t.patterns) == 0 {
@@ -137,7 +137,7 @@ func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent ti
 	worker := &g.user.worker
 	allowed := g.user.allowance(pass.publisher) - spent
 	tooCostly := time.Duration(g.lastWork.Load()) > allowed
-	if tooCostly || worker.holds(g, pass.d.conn) {
+	if tooCostly || worker.holds(g, pass.d.envelope.conn) {
 		// The worker gets all members: the last message exceeded the allowance, or this one must not overtake an
 		// earlier one.
 		allowed = 0

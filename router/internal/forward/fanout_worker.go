@@ -69,7 +69,7 @@ func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Dura
 	job.budget = left[0].memory().Budget
 	d.retainBuffered(job.budget)
 	job.budget.Hold(d.content.Buffer())
-	if d.onEnqueue {
+	if d.routing.onEnqueue {
 		// The job stands in for the copies that it will make, as one buffered copy would.
 		d.enqueued()
 		job.paced = job.mayPace(job.added) && d.addWaiter()
@@ -84,7 +84,7 @@ func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Dura
 // push queues a job. It returns the cause if the job must be dropped instead.
 func (w *fanoutWorker) push(job *fanoutJob) (cause string) {
 	limit := w.fwd.cfg.Memory / workerMemoryShare
-	if job.paced || !job.d.onEnqueue {
+	if job.paced || !job.d.routing.onEnqueue {
 		limit *= 2
 	}
 	w.mu.Lock()
@@ -99,7 +99,7 @@ func (w *fanoutWorker) push(job *fanoutJob) (cause string) {
 	if g.jobsByConn == nil {
 		g.jobsByConn = map[uint64]int{}
 	}
-	g.jobsByConn[job.d.conn]++
+	g.jobsByConn[job.d.envelope.conn]++
 	g.jobs.Add(1)
 	w.bytes += job.size
 	w.incoming = append(w.incoming, job)
@@ -116,9 +116,9 @@ func (w *fanoutWorker) remove(job *fanoutJob) {
 	defer w.mu.Unlock()
 	w.bytes -= job.size
 	g := job.group
-	g.jobsByConn[job.d.conn]--
-	if g.jobsByConn[job.d.conn] == 0 {
-		delete(g.jobsByConn, job.d.conn)
+	g.jobsByConn[job.d.envelope.conn]--
+	if g.jobsByConn[job.d.envelope.conn] == 0 {
+		delete(g.jobsByConn, job.d.envelope.conn)
 	}
 	if g.jobs.Add(-1) == 0 {
 		g.jobsByConn = nil
@@ -217,7 +217,7 @@ func (job *fanoutJob) finish(v outcomeKind, b *endpoint.Batch) {
 	job.budget.Unhold(job.d.content.Buffer())
 	job.d.Release()
 	job.unpace(b)
-	if !job.d.onEnqueue {
+	if !job.d.routing.onEnqueue {
 		job.d.done(v, nil, b)
 	}
 }

@@ -22,7 +22,7 @@ var selectorMessages = sync.Pool{New: func() any { return new(selector.Message) 
 
 // passes reports whether the message passes a client's filters, and estimates how long that took.
 func (f *messageFilter) passes(q *SendQueue) (passes bool, work time.Duration) {
-	if q.excluded != 0 && q.excluded == f.d.conn {
+	if q.excluded != 0 && q.excluded == f.d.envelope.conn {
 		return false, visitWork
 	}
 	if q.selector == nil {

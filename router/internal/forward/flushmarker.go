@@ -56,13 +56,13 @@ func (m *transitMarkers) reportProgress() {
 	}
 	m.mu.Unlock()
 	for _, d := range moving {
-		d.from.(*Inbound).reportProgress(d, nil)
+		d.source.origin.(*Inbound).reportProgress(d, nil)
 	}
 }
 
 // reportProgress tells the router that sent a flush marker that the path ahead of it is still moving.
 func (in *Inbound) reportProgress(d *Delivery, b *endpoint.Batch) {
-	in.link.Settle(d.ref, amqp.Received{}, b)
+	in.link.Settle(d.source.ref, amqp.Received{}, b)
 }
 
 // markerOrigin is the origin of a flush marker.

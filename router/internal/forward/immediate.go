@@ -100,12 +100,12 @@ func (r *route) offerTaken(in *endpoint.Delivery, part calls.Part, left []*SendQ
 	d := newDelivery(r, in, in.Format)
 	d.content.KeepUnchanged()
 	// A subscriber already has the message, so it is accepted and not paced.
-	d.onEnqueue = true
-	d.best = accepted
+	d.routing.onEnqueue = true
+	d.outcome.best = accepted
 	d.pacing.taken.Store(true)
-	d.conn = r.p.conn
-	d.callPart = part
-	d.user = r.p.access.permissions.User
+	d.envelope.conn = r.p.conn
+	d.envelope.callPart = part
+	d.envelope.user = r.p.access.permissions.User
 	pass := fanoutPass{d: d, publisher: r.p}
 	pass.offer(groups[0], left, 0, &r.address.to, b)
 	for _, g := range groups[1:] {

@@ -31,12 +31,12 @@ type Inbound struct {
 // goroutine.
 func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	d := newDelivery(in, m, wire.FormatAMQP)
-	d.priority = in.priority
+	d.envelope.priority = in.priority
 	if m.Format != wire.FormatAMQP {
 		// Between routers the format says how the copy is settled (formatOnEnqueue). The bytes are always an AMQP
 		// message.
-		d.onEnqueue = true
-		d.presettled = m.Format == formatOnEnqueueSettled
+		d.routing.onEnqueue = true
+		d.envelope.presettled = m.Format == formatOnEnqueueSettled
 	}
 	defer in.open.add(d)
 	to, path, err := d.parseInbound(in.streams)
@@ -45,7 +45,7 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 		return
 	}
 	if name, _ := to.Value.Text(); d.stream != nil {
-		d.stream.party = partyOf(d.remoteUser, string(name))
+		d.stream.party = partyOf(d.envelope.remoteUser, string(name))
 	}
 	if err := in.authorize(d, &to); err != nil {
 		d.abort(rejected, in.denials.deny(in.fwd, auth.Actor{Via: auth.ViaRouter, Router: in.from}, err), b)
@@ -68,7 +68,7 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 				// The copy goes to the address's targets below.
 			case x != nil:
 				// The sender has chosen this router for an anycast message, and waits for the consumer's outcome.
-				d.onEnqueue = false
+				d.routing.onEnqueue = false
 				x.OfferRemote(in.from, d, b)
 				return
 			default: // the sender treats the address as anycast but this router does not yet, and would multicast it
@@ -93,10 +93,10 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	}
 	// A copy without an address is a flush marker. Its origin needs progress reports while it waits here.
 	if name, _ := to.Value.Text(); len(name) == 0 && len(transit.hops) > 0 {
-		d.marker = true
+		d.envelope.marker = true
 		in.fwd.markers.add(d, transit.hops)
 	}
-	if !d.settled {
+	if !d.source.settled {
 		// The sender learns from this copy's settlement when pacing has ended here (pacing.go).
 		d.pace(nil)
 	}
@@ -124,7 +124,7 @@ func (in *Inbound) transit(path []byte) *transit {
 func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 	queue *tempQueue, to *amqp.Change, b *endpoint.Batch) {
 	if transit.local && transit.guards != nil && !in.streams {
-		guard := &transit.guards[priorityIndex(d.priority)]
+		guard := &transit.guards[priorityIndex(d.envelope.priority)]
 		guard.mu.Lock()
 		defer guard.mu.Unlock()
 		if !guard.admitLocked(&transit.epoch) {
@@ -153,32 +153,32 @@ func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 // settle implements origin. If there was no receiver it settles without a state, which no consumer's outcome can be
 // mistaken for.
 func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
-	if d.marker {
+	if d.envelope.marker {
 		in.fwd.markers.remove(d)
 	}
-	if d.settled {
+	if d.source.settled {
 		return
 	}
 	if v == accepted && d.pacing.on.Load() {
 		// The copy is queued, so the publisher can be answered. It stays unsettled to keep the publisher's credit.
-		in.link.Settle(d.ref, amqp.Received{}, b) // called again when pacing ends
+		in.link.Settle(d.source.ref, amqp.Received{}, b) // called again when pacing ends
 		return
 	}
 	in.open.remove(d)
-	if v == accepted && d.onEnqueue && d.stream == nil && !d.pacing.taken.Load() {
+	if v == accepted && d.routing.onEnqueue && d.stream == nil && !d.pacing.taken.Load() {
 		// No subscriber here has taken the copy. Accepted would end the pacing for the subscribers at other routers.
-		in.link.Settle(d.ref, wire.StateBuffered, b)
+		in.link.Settle(d.source.ref, wire.StateBuffered, b)
 		return
 	}
 	if v == noReceiver {
 		var state amqp.DeliveryState
-		if d.filtered { // no longer written at this point
+		if d.outcome.filtered { // no longer written at this point
 			state = notSelected
 		}
-		in.link.Settle(d.ref, state, b)
+		in.link.Settle(d.source.ref, state, b)
 		return
 	}
-	in.link.Settle(d.ref, d.outcome(v, err), b)
+	in.link.Settle(d.source.ref, d.finalState(v, err), b)
 }
 
 func (in *Inbound) outcomeUnknown(bool) { panic("forward: a copy from another router is never stored") }
@@ -191,7 +191,7 @@ func (in *Inbound) SenderSettled(ref endpoint.DeliveryRef, state amqp.DeliverySt
 	switch d := in.open.find(ref); {
 	case d == nil:
 		// This router has settled the copy already.
-	case d.onEnqueue:
+	case d.routing.onEnqueue:
 		// The sender settles a paced copy when a subscriber elsewhere has taken the message.
 		d.markTaken(b)
 	default:
@@ -218,7 +218,7 @@ func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, path []byte, err
 			path, _ = annotations.Value().Text()
 		case annotationUser:
 			user, _ := annotations.Value().Uint64()
-			d.remoteUser = userID(user)
+			d.envelope.remoteUser = userID(user)
 		case wire.AnnotationFormat:
 			foreign = true
 		}

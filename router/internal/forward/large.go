@@ -42,7 +42,7 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	r.p.mu.Unlock()
 	tail := d.tailFrom(from)
 	d.mu.Lock()
-	if aborted := d.reported; aborted || tail == nil { // aborted while it waited for admission
+	if aborted := d.outcome.reported; aborted || tail == nil { // aborted while it waited for admission
 		d.mu.Unlock()
 		if tail != nil {
 			tail.Close()
@@ -51,8 +51,8 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 		d.abort(released, nil, b)
 		return
 	}
-	d.storing = true
-	d.pending++
+	d.outcome.storing = true
+	d.outcome.pending++
 	r.p.fwd.exemptStored(d)
 	d.mu.Unlock()
 	publish := r.storePublish(d, head)

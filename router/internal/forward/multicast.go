@@ -10,7 +10,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/mesh"
-	"github.com/posthouse/posthouse/router/store"
 )
 
 // Multicast between routers is source-routed. The origin computes a tree that reaches all interested routers, and sends
@@ -301,7 +300,7 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 		targets = a.Targets()
 	}
 	to := &a.to
-	if d.expects == store.QueueType {
+	if d.routing.toQueue() {
 		// Receivers of the address that have not joined the queue yet would process the message twice.
 		if targets = targets.forQueue; targets == nil {
 			return nil
@@ -312,17 +311,17 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 	if targets.balancer != nil {
 		// An anycast message gets its consumer's outcome, so it is neither accepted on enqueue nor paced.
 		d.mu.Lock()
-		d.onEnqueue = false
+		d.routing.onEnqueue = false
 		d.pacing.on.Store(false)
 		d.mu.Unlock()
 		return targets.balancer
 	}
-	others := targets.audience.fanout(d.priority)
+	others := targets.audience.fanout(d.envelope.priority)
 	if queued := a.queue.Load().offer(d, b); !queued {
 		targets.offerToClients(d, to, b)
 	}
 	for _, q := range targets.routers {
-		if q != d.exclude {
+		if q != d.routing.exclude {
 			q.offerLastHop(d, to, b)
 		}
 	}
@@ -342,7 +341,7 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 // receivers.
 func (d *Delivery) countLost(f *Forwarder, cause string, copies int, b *endpoint.Batch) {
 	if copies > 0 {
-		if !d.marker {
+		if !d.envelope.marker {
 			f.metrics.dropped.WithLabelValues(cause).Add(float64(copies))
 		}
 		d.AddPending()

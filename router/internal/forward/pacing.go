@@ -60,7 +60,7 @@ const (
 
 // pace starts pacing. The distributor calls it before it makes copies. Streamed messages have their own flow control.
 func (d *Delivery) pace(p *pacer) {
-	if d.onEnqueue && d.stream == nil && !d.pacing.taken.Load() {
+	if d.routing.onEnqueue && d.stream == nil && !d.pacing.taken.Load() {
 		d.mu.Lock()
 		d.pacing.pacer, d.pacing.size = p, int64(d.content.Size())
 		d.pacing.on.Store(true)
@@ -71,7 +71,7 @@ func (d *Delivery) pace(p *pacer) {
 // enqueued records that a subscriber of this node is given a copy.
 func (d *Delivery) enqueued() {
 	d.mu.Lock()
-	d.mergeOutcomeLocked(accepted, nil)
+	d.outcome.merge(accepted, nil)
 	d.mu.Unlock()
 }
 
@@ -101,8 +101,8 @@ func (d *Delivery) markTaken(b *endpoint.Batch) {
 	}
 	d.mu.Lock()
 	d.pacing.taken.Store(true)
-	copies := d.copies
-	d.copies = nil
+	copies := d.copies.list
+	d.copies.list = nil
 	d.advance(b)
 	// Settling the copies at other routers ends their pacing there. A forgotten copy gets no Outcome, so its part ends
 	// here.
@@ -113,22 +113,18 @@ func (d *Delivery) markTaken(b *endpoint.Batch) {
 	}
 }
 
-// paceLocked charges the publisher once all copies are made, and ends pacing when it is due. It reports whether pacing
-// has just ended.
-func (d *Delivery) paceLocked(b *endpoint.Batch) (ended bool) {
-	p := &d.pacing
+// advance charges the publisher once all copies are made, and ends pacing when it is due. It reports whether pacing has
+// just ended.
+func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	if !p.on.Load() {
 		return false
 	}
-	remote := d.pending // the pending parts other than the store are the distributor and the copies to other routers
-	if d.storing {
-		remote--
-	}
-	mayBeTaken := p.waiters > 0 || remote > 0
+	// The pending parts other than the store are the distributor and the copies to other routers.
+	mayBeTaken := p.waiters > 0 || o.pendingBesidesStore() > 0
 	if !p.taken.Load() && mayBeTaken {
 		// Pacing continues. The charge waits until all copies are made, because a message that is taken by then
 		// needs none. A copy from another router has no pacer: its publisher's router withholds the credit.
-		if d.routed && !p.charged && p.pacer != nil {
+		if o.routed && !p.charged && p.pacer != nil {
 			p.charged = true
 			p.deferred = p.pacer.charge(p.size)
 		}

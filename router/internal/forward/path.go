@@ -10,8 +10,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/content"
-	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // Message order across path changes (G3).
@@ -128,8 +126,9 @@ type heldCopy struct {
 func (sw *pathSwitch) begin() {
 	epoch, _ := sw.epoch.Value.Text()
 	empty := amqp.Message{Data: [][]byte{nil}}
-	d := &Delivery{from: sw, marker: true, priority: sw.priority, pending: 1, refs: 1,
-		content: content.New(endpoint.NewMessage(empty.Append(nil), nil), wire.FormatAMQP, false)}
+	d := newOwnDelivery(sw, empty.Append(nil), nil)
+	d.envelope.marker = true
+	d.envelope.priority = sw.priority
 	var s amqp.Sections
 	err := d.scan(&s)
 	var head []byte

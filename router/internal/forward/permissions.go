@@ -31,7 +31,7 @@ func (p *Publisher) SetPermissions(permissions *auth.Permissions) {
 // deny rejects a message. A presettled one has no outcome that could carry the error, so its link is ended instead.
 func (p *Publisher) deny(d *Delivery, reason error, b *endpoint.Batch) {
 	err := p.access.denials.deny(p.fwd, p.access.actor, reason)
-	if d.settled && p.relay == nil && p.edge == nil { // for an anonymous link, see reportRoutingError
+	if d.source.settled && p.relay == nil && p.edge == nil { // for an anonymous link, see reportRoutingError
 		defer p.link.Detach(true, err)
 	}
 	d.abort(rejected, err, b)

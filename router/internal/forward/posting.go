@@ -178,14 +178,14 @@ func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 	t.commitBytes += size + int64(len(r.address.Name)) + bufferedOverhead // the store copies the address for each message
 	t.charge(size + bufferedOverhead)
 	r.p.sendOutcome(d, amqp.Accepted{}, accepted, r.releaseSlot(), b)
-	d.dropRef()
+	d.source.dropRef()
 	r.p.kept.Add(1)
 	d.retainBuffered(t.memory.Budget)
 	d.Release() // the distributor's reference, which Distribute uses, is now the buffered one
-	d.from = committedOrigin{r.p}
-	d.posting = nil
-	d.settled = true
-	d.onEnqueue = true
+	d.source.origin = committedOrigin{r.p}
+	d.source.posting = nil
+	d.source.settled = true
+	d.routing.onEnqueue = true
 }
 
 // outcome returns the state that reports a message's outcome to its publisher. Any outcome but accepted fails the

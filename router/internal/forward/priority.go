@@ -46,7 +46,7 @@ func (q *SendQueue) queueFor(d *Delivery) *SendQueue {
 	case d.stream != nil:
 		return q.forStreams(d.stream.party)
 	case q.byPriority != nil:
-		return q.byPriority[priorityIndex(d.priority)]
+		return q.byPriority[priorityIndex(d.envelope.priority)]
 	}
 	return q
 }

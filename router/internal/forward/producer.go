@@ -105,7 +105,7 @@ func (r *route) assignKey(d *Delivery, s *amqp.Sections) *amqp.Error {
 	if key.ID, ok = idDigest(id); !ok {
 		return p.errNoID()
 	}
-	d.key = key
+	d.envelope.key = key
 	return nil
 }
 

@@ -188,16 +188,16 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 // Post is Delivered for a message that belongs to the transaction of posting, or to none if posting is nil.
 func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
 	d := newDelivery(p, in, in.Format)
-	d.posting = posting
-	d.conn = p.conn
-	d.expects = p.expects
-	d.noCreate = p.access.noCreate
-	d.client = p.client
-	d.user = p.access.permissions.User
-	d.arrived = p.fwd.ticks.Load()
+	d.source.posting = posting
+	d.envelope.conn = p.conn
+	d.routing.expects = p.expects
+	d.envelope.noCreate = p.access.noCreate
+	d.envelope.client = p.client
+	d.envelope.user = p.access.permissions.User
+	d.envelope.arrived = p.fwd.ticks.Load()
 	// If the message cannot be routed, the link's error must name its delivery tag (reportRoutingError).
 	if p.relay != nil && in.Settled {
-		d.tag = bytes.Clone(in.Tag)
+		d.envelope.tag = bytes.Clone(in.Tag)
 	}
 	defer p.open.add(d)
 	if d.stream != nil {
@@ -221,7 +221,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 		d.rejectMalformed(err, b)
 		return
 	}
-	p.calls.Published(d.callPart)
+	p.calls.Published(d.envelope.callPart)
 	if p.edge != nil {
 		if err := p.edge.read(d, &s, in.Tag); err != nil {
 			d.rejectMalformed(err, b)
@@ -239,7 +239,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 		p.relayMessage(d, &s, b)
 		return
 	}
-	d.from = p.route
+	d.source.origin = p.route
 	p.route.delivered(d, &s, b)
 }
 
@@ -284,18 +284,18 @@ func (p *Publisher) outcomeUnknown(bool) { panic("forward: a message without a r
 func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind, refund bool, b *endpoint.Batch) {
 	p.fwd.metrics.outcomes[v].Inc()
 	if v != accepted {
-		p.calls.Failed(d.callPart)
+		p.calls.Failed(d.envelope.callPart)
 	}
 	sent := state
-	if d.posting != nil {
+	if d.source.posting != nil {
 		// The outcome of a transaction's message is wrapped in a transactional state (4.4.1).
-		sent = d.posting.outcome(state)
+		sent = d.source.posting.outcome(state)
 	}
-	if !d.settled {
+	if !d.source.settled {
 		p.open.remove(d)
 		// In mode second the credit returns when the client settles, so awaitSettlement may take over the refund.
 		refund = (p.awaiting == nil || p.awaitSettlement(d, refund)) && refund
-		p.link.Settle(d.ref, sent, b)
+		p.link.Settle(d.source.ref, sent, b)
 	}
 	// An edge's link serves all its clients, so one message must not end it.
 	if v == rejected && p.edge == nil {
@@ -311,12 +311,12 @@ func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcome
 func (p *Publisher) awaitSettlement(d *Delivery, refund bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	_, settled := p.settledEarly[d.ref]
-	delete(p.settledEarly, d.ref)
-	if settled || !d.settleSecond {
+	_, settled := p.settledEarly[d.source.ref]
+	delete(p.settledEarly, d.source.ref)
+	if settled || !d.source.settleSecond {
 		return true
 	}
-	p.awaiting[d.ref] = refund
+	p.awaiting[d.source.ref] = refund
 	return false
 }
 
@@ -368,8 +368,8 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	for r := range p.routesLocked {
 		var remaining []*Delivery
 		for _, d := range r.blocked {
-			pipelined := orderly && p.edge == nil && d.stream == nil && p.fwd.ticks.Load()-d.arrived < ActiveTicks
-			if d.settled || pipelined {
+			pipelined := orderly && p.edge == nil && d.stream == nil && d.envelope.isRecent(p.fwd.ticks.Load())
+			if d.source.settled || pipelined {
 				remaining = append(remaining, d)
 			} else {
 				discarded = append(discarded, d)

@@ -68,22 +68,22 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 		return amqp.Errorf(amqp.ErrCondInvalidField, "delivery tag %x is not that of an edge's publish", tag)
 	}
 	number := t.Number
-	d.expects = t.Expects
-	d.client = t.Client
+	d.routing.expects = t.Expects
+	d.envelope.client = t.Client
 	if e.user == "" || t.User != e.userHash {
 		e.userHash = t.User
 		e.user = e.conn.Payer(t.User)
 	}
-	d.user = e.user
-	if d.expects == store.ExistingQueueType {
+	d.envelope.user = e.user
+	if d.routing.expects == store.ExistingQueueType {
 		// The edge's client may not create the queue; see route.publishType.
-		d.expects, d.noCreate = store.QueueType, true
+		d.routing.expects, d.envelope.noCreate = store.QueueType, true
 	}
-	if d.expects != store.QueueType {
-		d.exclude = e.conn.Queue() // the edge has already served its own clients
+	if !d.routing.toQueue() {
+		d.routing.exclude = e.conn.Queue() // the edge has already served its own clients
 	}
 	d.pacing.taken.Store(t.Taken)
-	d.resent = number <= e.resentUpTo
+	d.envelope.resent = number <= e.resentUpTo
 	named, err := s.DeliveryAnnotation(wire.AnnotationDedupKey)
 	if err != nil {
 		return err
@@ -91,15 +91,15 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 	if named != nil {
 		b, _ := named.Binary()
 		var ok bool
-		if d.key, ok = wire.ParseDedupKey(b); !ok {
+		if d.envelope.key, ok = wire.ParseDedupKey(b); !ok {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "annotation %s has an invalid length of %d bytes", wire.AnnotationDedupKey, len(b))
 		}
 	} else {
 		// Without a named producer, the edge's own numbering lets the store recognize a message that the edge resends.
-		d.key = &store.DedupKey{Producer: e.producer, Window: edgeDedupWindow}
-		binary.BigEndian.PutUint64(d.key.ID[8:], number)
+		d.envelope.key = &store.DedupKey{Producer: e.producer, Window: edgeDedupWindow}
+		binary.BigEndian.PutUint64(d.envelope.key.ID[8:], number)
 		if e.large {
-			d.key.ID[0] = 1 // not a sequence number: large messages are unordered and never resent
+			d.envelope.key.ID[0] = 1 // not a sequence number: large messages are unordered and never resent
 		}
 	}
 	return d.content.Unwrap(s, e.large)
@@ -109,10 +109,10 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 // state distinguishes "no receiver" (nil) and a subscriber's rejection from the store's.
 func (e *edgePublisher) outcomeFor(d *Delivery, v outcomeKind, state amqp.DeliveryState) amqp.DeliveryState {
 	d.mu.Lock()
-	final, onEnqueue := d.decided, d.onEnqueue
+	final, onEnqueue := d.outcome.decided, d.routing.onEnqueue
 	d.mu.Unlock()
 	switch {
-	case v == noReceiver && d.resent:
+	case v == noReceiver && d.envelope.resent:
 		return amqp.Modified{DeliveryFailed: true} // the outcome of the first attempt is unknown
 	case v == noReceiver:
 		return nil

@@ -61,9 +61,9 @@ func TestModeSecondUnsettled(t *testing.T) {
 		"first": {false, false, true}, "first, settled early": {false, true, true},
 	} {
 		p := &Publisher{awaiting: map[endpoint.DeliveryRef]bool{}, settledEarly: map[endpoint.DeliveryRef]struct{}{}}
-		d := &Delivery{settleSecond: x.second}
+		d := &Delivery{source: source{settleSecond: x.second}}
 		if x.early {
-			p.clientSettled(d.ref, nil)
+			p.clientSettled(d.source.ref, nil)
 		}
 		if p.awaitSettlement(d, true) != x.free || len(p.settledEarly) != 0 || (len(p.awaiting) == 0) != x.free {
 			t.Errorf("%s: %d deliveries await settlement and %d are marked as settled early", name, len(p.awaiting), len(p.settledEarly))

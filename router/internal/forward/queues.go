@@ -30,7 +30,7 @@ func (t *Table) hasExactSubscribers(address string) bool {
 // admitToQueue returns the store's admission for a message that needs a queue, and has a missing one created for its
 // publisher. p.mu is held.
 func (r *route) admitToQueue(d *Delivery) store.Admission {
-	request := store.QueueRequest{Address: r.address.Name, User: d.user, AutoCreate: d.expects == store.QueueType && !d.noCreate}
+	request := store.QueueRequest{Address: r.address.Name, User: d.envelope.user, AutoCreate: d.routing.toQueue() && !d.envelope.noCreate}
 	a := r.p.fwd.admitQueue(request)
 	if a.Kind != store.Reject { // an edge must not apply a refusal to its other publishers
 		r.p.edge.reportAdmission(request.Address, a)

@@ -110,7 +110,7 @@ func givenBack(state amqp.DeliveryState) (returned, failed bool) {
 func (r *redelivery) flush(b *endpoint.Batch) bool {
 	for r != nil && len(r.returned) > 0 {
 		c := r.returned[0]
-		d := &Delivery{from: noOrigin{}, reported: true, onEnqueue: true} // only a cookie, by which settled finds c
+		d := newFinishedDelivery() // only a cookie, by which settled finds c
 		out := endpoint.Outgoing{Message: c.msg, Format: c.format, Cookie: d}
 		out.Prefix, out.Tail = c.redelivered()
 		if limit := r.queue.Link.MaxMessageSize(); limit != 0 && uint64(len(out.Prefix)+len(out.Tail)) > limit {

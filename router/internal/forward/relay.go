@@ -33,23 +33,23 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		return
 	}
 	address := target.Name
-	d.expects = cmp.Or(target.Type, messageType(s, p.expects))
+	d.routing.expects = cmp.Or(target.Type, messageType(s, p.expects))
 	if permissions := p.access.permissions; !permissions.Unlimited() {
 		if err := CheckSend(permissions, address); err != nil {
 			p.deny(d, err, b)
 			return
 		}
-		d.noCreate = d.expects == store.QueueType && permissions.Check(auth.CreateQueue, address) != nil
+		d.envelope.noCreate = d.routing.toQueue() && permissions.Check(auth.CreateQueue, address) != nil
 	}
 	r, created, taken := p.routeTo(address)
-	if uplink := p.fwd.uplink; created && uplink != nil && !uplink.PublishesTo(r.address.Name, d.user) {
+	if uplink := p.fwd.uplink; created && uplink != nil && !uplink.PublishesTo(r.address.Name, d.envelope.user) {
 		p.link.Conn().CountRequest() // the uplink will attach a link
 	}
 	if !taken {
 		// The address is stuck and has used its share of the window (windowShare). A direct message is released.
 		// One that was to be stored is rejected, so that its publisher gets an error.
 		p.fwd.metrics.dropped.WithLabelValues(dropShare).Inc()
-		if !r.mayBeStored() || (d.expects != store.QueueType && p.fwd.store.Admit(r.address.Name).Kind == store.Direct) {
+		if !r.mayBeStored() || (!d.routing.toQueue() && p.fwd.store.Admit(r.address.Name).Kind == store.Direct) {
 			d.abort(released, nil, b)
 		} else {
 			d.abort(rejected, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
@@ -57,7 +57,7 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		}
 		return
 	}
-	d.from = r
+	d.source.origin = r
 	r.delivered(d, s, b)
 }
 
@@ -71,18 +71,18 @@ func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 	if p.relay == nil {
 		// The address was checked when the link attached, but its queue may have been removed since. A link that stayed
 		// would publish to a topic later. A bridge may stay, because only a store or a subscriber accepts its messages.
-		endsLink := d.settled || (err.Info["reason"] == reasonRemoved && !p.bridge)
+		endsLink := d.source.settled || (err.Info["reason"] == reasonRemoved && !p.bridge)
 		if err.Condition == amqp.ErrCondResourceDeleted && endsLink {
 			p.link.Detach(true, err)
 		}
 		return
 	}
-	if !d.settled {
+	if !d.source.settled {
 		return // only a pre-settled message has no outcome that could carry the error (Anonymous Terminus 2.2.2)
 	}
 	switch err.Condition {
 	case amqp.ErrCondInvalidField, amqp.ErrCondNotFound, amqp.ErrCondNotAllowed, amqp.ErrCondUnauthorizedAccess, amqp.ErrCondResourceDeleted:
-		info := map[amqp.Symbol]any{"delivery-tag": d.tag}
+		info := map[amqp.Symbol]any{"delivery-tag": d.envelope.tag}
 		p.link.Detach(true, &amqp.Error{Condition: err.Condition, Description: err.Description, Info: info})
 	}
 }

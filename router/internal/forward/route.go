@@ -48,17 +48,17 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	r.refreshPolicy()
 	if !r.typed {
 		// A temporary or anycast address is neither a topic nor a queue, so it meets any expectation.
-		d.expects = store.AnyType
+		d.routing.expects = store.AnyType
 	}
 	// An edge does not know the queues, and leaves this check to its interior router.
-	needsExistingQueue := d.noCreate && d.expects == store.QueueType
+	needsExistingQueue := d.envelope.noCreate && d.routing.toQueue()
 	if needsExistingQueue && r.p.fwd.uplink == nil && r.p.fwd.store.Distribution(r.address.Name) != store.Queue {
 		r.p.deny(d, ErrNoCreate(r.address.Name), b)
 		return
 	}
 	if d.content.Format() == wire.FormatAMQP {
 		var err error
-		if d.delay, err = s.Delay(); err != nil {
+		if d.envelope.delay, err = s.Delay(); err != nil {
 			d.abort(rejected, amqp.Errorf(amqp.ErrCondInvalidField, "%v", err), b)
 			return
 		}
@@ -67,15 +67,15 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		d.abort(rejected, err, b)
 		return
 	}
-	d.priority = r.priorityOf(s)
-	d.onEnqueue = !r.endToEnd
-	if d.posting != nil && r.p.fwd.store.Brokered(r.address.Name) != "" {
+	d.envelope.priority = r.priorityOf(s)
+	d.routing.onEnqueue = !r.endToEnd
+	if d.source.posting != nil && r.p.fwd.store.Brokered(r.address.Name) != "" {
 		d.abort(rejected, errBrokerTransaction(r.address.Name), b)
 		return
 	}
-	if d.posting != nil {
+	if d.source.posting != nil {
 		// The store admits a transaction's messages only at the commit.
-		d.posting.add(r, d, b)
+		d.source.posting.add(r, d, b)
 		return
 	}
 	targets := r.address.Targets()
@@ -170,7 +170,7 @@ func (r *route) admit(d *Delivery) store.Admission {
 	case a.Partitioned && r.address.hasSubscriber(d):
 		a.Kind = store.Wait // the store will probably reject it, and a rejected message is delivered to no one
 	}
-	throttled := a.Throttle != nil && a.Throttle.Holds(d.user, d.client)
+	throttled := a.Throttle != nil && a.Throttle.Holds(d.envelope.user, d.envelope.client)
 	if a.Kind == store.Durable && (throttled || r.uplinkWindowClosed(d)) {
 		// The address has room, but this publisher has used its share of the store or of the uplink.
 		return store.Admission{Kind: store.Wait}
@@ -180,7 +180,7 @@ func (r *route) admit(d *Delivery) store.Admission {
 		a.Kind = store.Reject
 		// An edge applies a report to all its publishers, so a refusal that concerns a queue is not reported
 		// (admitToQueue).
-		if d.expects != store.QueueType {
+		if !d.routing.toQueue() {
 			r.p.edge.reportAdmission(r.address.Name, a)
 		}
 	}
@@ -198,7 +198,7 @@ func (r *route) admitAddress() (a store.Admission) {
 
 // expect returns the store's admission for the type of address that d expects.
 func (r *route) expect(d *Delivery) store.Admission {
-	if d.expects == store.QueueType && r.mayBeStored() {
+	if d.routing.toQueue() && r.mayBeStored() {
 		return r.admitToQueue(d)
 	}
 	a := r.admitAddress()
@@ -206,7 +206,7 @@ func (r *route) expect(d *Delivery) store.Admission {
 		// The policy declares a queue that does not exist yet. The first message creates it.
 		a = r.admitToQueue(d)
 	}
-	if a.Queue && d.expects == store.TopicType {
+	if a.Queue && d.routing.expects == store.TopicType {
 		return store.Admission{Kind: store.Reject, Err: ErrNotTopic(r.address.Name)}
 	}
 	return r.keepToQueue(a)
@@ -217,7 +217,7 @@ func (r *route) expect(d *Delivery) store.Admission {
 // Without one it is rejected, but not while a.Timeout is set: the cluster may only be changing its leader.
 func (r *route) admitPartitioned(d *Delivery, a store.Admission) store.Admission {
 	switch {
-	case d.resent: // it gets no second copy
+	case d.envelope.resent: // it gets no second copy
 	case r.address.hasSubscriber(d):
 		if !r.p.fwd.store.CountPartitioned(r.address.Name) {
 			// The store cannot count the message yet. Delivering it uncounted could cause a loss that no gap reports
@@ -226,7 +226,7 @@ func (r *route) admitPartitioned(d *Delivery, a store.Admission) store.Admission
 		}
 		if a.Timeout == 0 {
 			// If no subscriber gets the message after all, settle rejects it as if there had been none.
-			d.noQuorum = a.Err
+			d.routing.noQuorum = a.Err
 		}
 	case a.Timeout > 0:
 		a.Kind = store.Wait
@@ -238,7 +238,7 @@ func (r *route) admitPartitioned(d *Delivery, a store.Admission) store.Admission
 
 // hasSubscriber reports whether a copy of d would go to a client, an edge or a reachable router.
 func (a *Address) hasSubscriber(d *Delivery) bool {
-	return a.reaches(d.priority, func(g *subscriberGroup) bool { return g.selects(d) })
+	return a.reaches(d.envelope.priority, func(g *subscriberGroup) bool { return g.selects(d) })
 }
 
 // reaches reports whether the address has a subscriber at an edge or a reachable router, or local ones that satisfy wants.
@@ -309,18 +309,13 @@ func (r *route) reportBacklogLocked() {
 
 // checkAdmitted applies an admission other than store.Wait to d, and returns it or a rejection of this one message.
 func (r *route) checkAdmitted(d *Delivery, admission store.Admission) store.Admission {
-	if admission.Queue {
-		// From here on, expects says whether the message goes to a queue.
-		d.expects = store.QueueType
-	} else if d.expects == store.QueueType { // the address became balanced or closest while the message waited
-		d.expects = store.AnyType
-	}
-	if admission.Check != nil && !d.resent {
-		if err := admission.Check(d.client, d.content.Sections()); err != nil {
+	d.routing.admitted(admission.Queue)
+	if admission.Check != nil && !d.envelope.resent {
+		if err := admission.Check(d.envelope.client, d.content.Sections()); err != nil {
 			return store.Admission{Kind: store.Reject, Err: err}
 		}
 	}
-	if d.delay != (amqp.Delay{}) && admission.Kind != store.Reject {
+	if d.envelope.delay != (amqp.Delay{}) && admission.Kind != store.Reject {
 		if err := r.planCopies(d, admission); err != nil {
 			return store.Admission{Kind: store.Reject, Err: err}
 		}
@@ -336,7 +331,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	case admission.Kind == store.Reject:
 		p.noteRejection() // before the outcome returns its credit
 		d.abort(rejected, admission.Err, b)
-	case admission.Kind != store.Durable && d.resent:
+	case admission.Kind != store.Durable && d.envelope.resent:
 		// Only the store can recognize a duplicate. Direct subscribers may have the message from the edge's first
 		// attempt, so they get no copy, and the outcome says that it may have been seen.
 		d.abort(modified, nil, b)
@@ -347,11 +342,8 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		publish.Receipt = d
 		r.enterUplinkWindow(d)
 		d.mu.Lock() // the publisher may settle a blocked message at this moment
-		d.storing = true
-		// The distributor and the store each have one part and one reference.
-		d.pending = 2
-		d.refs = 2
-		d.chargeStoringLocked(p)
+		d.awaitStoreLocked()
+		d.refs.chargeStoring(p.memory.Budget)
 		p.fwd.exemptStored(d)
 		d.mu.Unlock()
 		r.distribute(d, b)
@@ -364,7 +356,8 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 // storePublish returns the request to store an admitted message, without a receipt.
 func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
 	publish := store.Publish{
-		Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key, Client: d.client, User: d.user, Admitted: true,
+		Address: r.address.Name, Type: r.publishType(d), Payload: payload, Admitted: true,
+		Key: d.envelope.key, Client: d.envelope.client, User: d.envelope.user,
 	}
 	if r.p.bridge {
 		// The message may wait for room indefinitely. Once the link is gone the broker delivers it again, so this copy must go.
@@ -378,22 +371,22 @@ func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
 
 // publishType returns the store.Publish.Type of an admitted message.
 func (r *route) publishType(d *Delivery) store.AddressType {
-	if d.noCreate && d.expects == store.QueueType && r.p.fwd.uplink != nil {
+	if d.envelope.noCreate && d.routing.toQueue() && r.p.fwd.uplink != nil {
 		// An edge cannot tell whether the queue exists, so it asks its interior router not to create one.
 		return store.ExistingQueueType
 	}
-	return d.expects
+	return d.routing.expects
 }
 
 // distribute gives the message to the direct subscribers.
 func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
-	if d.plan == copyLater {
+	if d.routing.plan == copyLater {
 		r.p.fwd.delayed.add(d, r.address.Name, r.p.memory)
 	}
 	// Only wildcard subscribers get copies of a queue's message. Those at an edge get them from the interior router, which
 	// may yet refuse the message.
-	queue := d.expects == store.QueueType
-	noCopiesNow := d.resent || d.plan != copyNow
+	queue := d.routing.toQueue()
+	noCopiesNow := d.envelope.resent || d.routing.plan != copyNow
 	if noCopiesNow || (queue && (r.p.fwd.uplink != nil || r.address.Targets().forQueue == nil)) {
 		d.Distributed(b)
 		return
@@ -404,7 +397,7 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 		d.mu.Unlock()
 	}
 	if d.stream != nil {
-		d.stream.party = partyOf(d.userID(), r.address.Name)
+		d.stream.party = partyOf(d.envelope.userID(), r.address.Name)
 	}
 	d.pace(&r.p.pacer)
 	d.distribute(r.p.fwd, r.address, b)
@@ -412,12 +405,12 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 
 // settle implements origin.
 func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
-	if d.noQuorum != nil && v == noReceiver {
+	if d.routing.noQuorum != nil && v == noReceiver {
 		// The message was admitted without a quorum only for a live subscriber, and none got it (admitPartitioned).
-		v, err = rejected, d.noQuorum
+		v, err = rejected, d.routing.noQuorum
 	}
-	defer d.dropRef()
-	state := d.outcome(v, err)
+	defer d.source.dropRef()
+	state := d.finalState(v, err)
 	if r.p.edge != nil {
 		// The edge may have receivers of its own, so it decides whether the message is unrouted.
 		r.p.sendOutcome(d, r.p.edge.outcomeFor(d, v, state), v, r.releaseSlot(), b)
@@ -450,7 +443,7 @@ func (r *route) releaseSlot() bool {
 func (r *route) forget(d *Delivery) {
 	r.p.open.remove(d)
 	r.releaseSlot()
-	d.dropRef()
+	d.source.dropRef()
 }
 
 func (r *route) outcomeUnknown(settled bool) { r.p.endUnknown(r.address.Name, settled) }

@@ -88,7 +88,7 @@ func (q *SendQueue) memory() *usermem.User { return cmp.Or(q.user, q.fwd.unowned
 
 // acceptsOnEnqueue reports whether this queue's copy of d counts as accepted when it is enqueued. Such a copy is not a
 // pending part of d.
-func (q *SendQueue) acceptsOnEnqueue(d *Delivery) bool { return d.onEnqueue && !q.Remote() }
+func (q *SendQueue) acceptsOnEnqueue(d *Delivery) bool { return d.routing.onEnqueue && !q.Remote() }
 
 // done reports the end of a copy to its delivery.
 func (q *SendQueue) done(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
@@ -185,18 +185,18 @@ func (q *SendQueue) presettles(d *Delivery) bool {
 		return q.mode == amqp.SenderSettled
 	case !q.Remote():
 		// A client gets the message settled only if its publisher sent it settled.
-		return d.presettled
-	case d.onEnqueue:
+		return d.envelope.presettled
+	case d.routing.onEnqueue:
 		// The other router's answer is needed only to end pacing, or to answer a sender that waits (pacing.go).
-		return d.pacing.taken.Load() || (d.settled && !d.pacing.on.Load())
+		return d.pacing.taken.Load() || (d.source.settled && !d.pacing.on.Load())
 	}
-	return d.settled && d.balancer == nil // the other node reports whether a consumer took an anycast copy
+	return d.source.settled && d.routing.balancer == nil // the other node reports whether a consumer took an anycast copy
 }
 
 // sendLocked sends a copy. It returns false if the copy must wait, and true if the copy was sent or has ended unsent. A
 // copy that is sent unsettled finishes in Outcome.
 func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool {
-	if !d.onEnqueue && d.abandoned.Load() == Canceled {
+	if !d.routing.onEnqueue && d.outcome.abandoned.Load() == Canceled {
 		// The sender has canceled the message. A copy that was accepted on enqueue would be independent of the sender.
 		d.done(released, nil, b)
 		return true
@@ -218,10 +218,10 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 			head = d.content.RemoteHead()
 		}
 		out.Prefix, out.Tail, out.Format = head, d.content.Body(), wire.FormatAMQP
-		if d.onEnqueue {
+		if d.routing.onEnqueue {
 			// The format tells the other router to accept the copy on enqueue too.
 			out.Format = formatOnEnqueue
-			if d.presettled {
+			if d.envelope.presettled {
 				out.Format = formatOnEnqueueSettled
 			}
 		}
@@ -254,23 +254,23 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		// The link has no credit, or it is gone. Flush or Close deals with the buffered copy.
 		return false
 	default:
-		if !d.marker {
+		if !d.envelope.marker {
 			q.fwd.metrics.direct.Inc()
 		}
-		q.Calls.Received(d.callPart)
+		q.Calls.Received(d.envelope.callPart)
 		if !q.stalled.IsZero() {
 			q.stalled = time.Time{}
 		}
 		// This router may have to settle before the receiver does: a paced copy when a subscriber elsewhere takes
 		// the message, and an end-to-end copy when its sender settles. If that has happened already, track refuses.
-		maySettleFirst := (d.onEnqueue && q.Remote()) || (!d.onEnqueue && !d.settled)
+		maySettleFirst := (d.routing.onEnqueue && q.Remote()) || (!d.routing.onEnqueue && !d.source.settled)
 		if !settled && maySettleFirst {
 			settled = !d.track(sentCopy{q, ref}) && q.Link.Forget(ref, nil, b)
 		}
 		q.sentBehindLocked(d)
 		if out.Tap != nil {
 			// The link is still writing this copy, and expire cancels it if it stalls.
-			q.startedLocked(streamCopy{d: d, tap: out.Tap, ref: ref, unsettled: !settled, user: d.userID()})
+			q.startedLocked(streamCopy{d: d, tap: out.Tap, ref: ref, unsettled: !settled, user: d.envelope.userID()})
 			q.fwd.backlogged.Add(q)
 		}
 		if settled {
@@ -290,7 +290,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 }
 
 // forgottenDelivery is the cookie of the copies whose outcome does not concern their delivery.
-var forgottenDelivery = &Delivery{from: noOrigin{}, reported: true, onEnqueue: true}
+var forgottenDelivery = newFinishedDelivery()
 
 // maxLateTakers is how many copies of a message count as taken when they are settled; see maxPrefetch. Without a bound,
 // a large audience would be charged many times for the same Delivery.
@@ -303,7 +303,7 @@ func (q *SendQueue) setCookieLocked(out *endpoint.Outgoing, d *Delivery) {
 	if q.Remote() {
 		return
 	}
-	outcomeMatters := !d.onEnqueue || d.queued != nil || q.redelivery != nil
+	outcomeMatters := !d.routing.onEnqueue || d.queued != nil || q.redelivery != nil
 	// A client that has settled nothing for even longer is not the fastest subscriber.
 	prefetches := q.sinceOutcome >= maxPrefetch && q.sinceOutcome < 4*maxPrefetch
 	takesLate := prefetches && !q.observer && d.pacing.on.Load()
@@ -423,7 +423,7 @@ func (q *SendQueue) HandOver(successor *SendQueue) {
 // undeliverable releases a copy whose link is gone. A copy for another router is counted as dropped, because that
 // router still has subscribers and the publisher of a presettled message gets no outcome.
 func (q *SendQueue) undeliverable(d *Delivery, b *endpoint.Batch) {
-	if q.Remote() && !d.marker {
+	if q.Remote() && !d.envelope.marker {
 		q.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
 	}
 	if !q.Remote() && d.queued != nil {
@@ -457,53 +457,53 @@ func (q *SendQueue) Pending() int {
 func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	d := out.Cookie.(*Delivery)
 	// An anycast copy at another router is lent: that router may send it back.
-	lent := q.Remote() && d.balancer != nil
+	lent := q.Remote() && d.routing.balancer != nil
 	if !out.Final {
 		// Only the state received matters before the outcome. Routers use it to report progress.
 		if _, placed := out.State.(amqp.Received); placed && lent {
 			// A consumer has the copy, so it will not come back.
-			d.balancer.Placed(q.main(), d, b)
-			if d.abandoned.Load() != NotAbandoned {
+			d.routing.balancer.Placed(q.main(), d, b)
+			if d.outcome.abandoned.Load() != NotAbandoned {
 				// revoke left the copy alone while it was lent.
 				d.revoke(b)
 			}
-		} else if placed && d.onEnqueue && q.Remote() {
+		} else if placed && d.routing.onEnqueue && q.Remote() {
 			// The other router has queued the copy, so the publisher can be answered. The part stays pending for
 			// pacing.
 			d.mu.Lock()
-			d.mergeOutcomeLocked(accepted, nil)
+			d.outcome.merge(accepted, nil)
 			d.advance(b)
-		} else if placed && d.marker {
+		} else if placed && d.envelope.marker {
 			// The old path is still draining (flushmarker.go).
-			d.from.(markerOrigin).reportProgress(d, b)
+			d.source.origin.(markerOrigin).reportProgress(d, b)
 		}
 		return
 	}
 	// Another router settles without a state if none of its consumers took the copy. A lost copy is untaken only if it
 	// was never written, because otherwise a consumer may have it.
 	untaken := q.Remote() && out.State == nil && (!out.Lost || !out.Sent)
-	requeued := untaken && lent && d.balancer.TakeBack(q.main(), d)
+	requeued := untaken && lent && d.routing.balancer.TakeBack(q.main(), d)
 	switch state := q.outcomeOf(out); {
 	case requeued, q.acceptsOnEnqueue(d):
 		// No part finishes. A requeued copy stays pending, and one that was accepted on enqueue never was.
-	case d.balancer != nil:
+	case d.routing.balancer != nil:
 		// An anycast message has one consumer, whose exact outcome goes to the publisher.
 		d.doneWithState(state, b)
 	case q.Remote() && isNotSelected(out.State):
 		// The other router has subscribers, but their selectors do not match.
 		d.markFiltered()
 		d.done(noReceiver, nil, b)
-	case untaken && d.onEnqueue && !out.Lost:
+	case untaken && d.routing.onEnqueue && !out.Lost:
 		d.done(noReceiver, nil, b) // its last subscriber has just left, which must not fail the publisher
-	case q.Remote() && d.onEnqueue && wire.IsBuffered(state):
+	case q.Remote() && d.routing.onEnqueue && wire.IsBuffered(state):
 		// The copy is queued there, but no subscriber has taken it. Pacing continues for the other copies.
 		d.done(accepted, nil, b)
 	default:
 		v, err := outcomeKindOf(state)
-		if d.onEnqueue && v == accepted {
+		if d.routing.onEnqueue && v == accepted {
 			// A subscriber at the other router has taken the message.
 			d.markTaken(b)
-		} else if d.onEnqueue && out.Lost {
+		} else if d.routing.onEnqueue && out.Lost {
 			// The publisher may get accepted because of another copy, so only the metric shows this loss.
 			q.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
 		}
@@ -536,9 +536,9 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	}
 	switch {
 	case requeued:
-		d.balancer.Wake()
-	case d.balancer != nil:
-		d.balancer.Finished(q.main(), d, b)
+		d.routing.balancer.Wake()
+	case d.routing.balancer != nil:
+		d.routing.balancer.Finished(q.main(), d, b)
 	}
 }
 

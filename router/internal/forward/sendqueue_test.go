@@ -4,10 +4,6 @@ import (
 	"testing"
 
 	dto "github.com/prometheus/client_model/go"
-
-	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/content"
-	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // Copies lost with a link to a peer count as dropped, since a publisher of pre-settled messages gets no other signal.
@@ -15,8 +11,8 @@ func TestClosedPeerQueueCountsDrops(t *testing.T) {
 	f := newTestForwarder("a", fakeNetwork{})
 	for _, node := range []string{"b", ""} {
 		o := &SendQueue{fwd: f, Node: node}
-		d := &Delivery{from: noOrigin{}, settled: true, pending: 1, refs: 1}
-		d.content = content.New(endpoint.NewMessage(nil, f.Budget), wire.FormatAMQP, false)
+		d := newOwnDelivery(noOrigin{}, nil, f.Budget)
+		d.source.settled = true
 		d.AddPending()
 		o.pushLocked(waitingCopy{d: d})
 		o.Close(nil)

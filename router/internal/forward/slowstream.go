@@ -1,12 +1,8 @@
 package forward
 
 import (
-	"hash/fnv"
 	"slices"
 	"time"
-
-	"github.com/posthouse/posthouse/router/account"
-	"github.com/posthouse/posthouse/router/amqp"
 )
 
 // A link carries one message at a time, so a streamed message that arrives slowly holds up everything behind it. Most
@@ -21,25 +17,6 @@ import (
 // maxSlowTicks is for how many router ticks a slow stream may hold up other users: between 1.5 and 2 seconds.
 const maxSlowTicks = 4
 
-// annotationUser is the delivery annotation that holds the userID of a copy between routers. It is omitted for noUser.
-const annotationUser amqp.Symbol = "x-opt-posthouse-user"
-
-// userID tells the publishers' users apart. It is a hash, so that copies between routers do not reveal user names.
-type userID uint64
-
-// noUser is the userID of a publisher without a login.
-const noUser userID = 0
-
-// userID returns the ID of the user who has published d.
-func (d *Delivery) userID() userID {
-	if !account.IsUser(d.user) {
-		return d.remoteUser
-	}
-	h := fnv.New64a()
-	h.Write([]byte(d.user))
-	return userID(h.Sum64())
-}
-
 // slowStreams is what a client's send queue knows about slow publishers. The queue's lock guards it.
 type slowStreams struct {
 	ticks int // for which other users have waited behind a stream that had nothing to send
@@ -53,7 +30,7 @@ func (s *slowStreams) bars(d *Delivery) bool {
 	if d.stream == nil || len(s.barredUntil) == 0 {
 		return false
 	}
-	return time.Now().Before(s.barredUntil[d.userID()]) && !d.stream.in.Complete()
+	return time.Now().Before(s.barredUntil[d.envelope.userID()]) && !d.stream.in.Complete()
 }
 
 // bar bars a user until the given time, and forgets the bars that have ended.
@@ -73,7 +50,7 @@ func (s *slowStreams) bar(user userID, now, until time.Time) {
 func (q *SendQueue) sentBehindLocked(d *Delivery) {
 	for i := range q.streams.all {
 		c := &q.streams.all[i]
-		c.blocksOthers = c.blocksOthers || c.user != d.userID()
+		c.blocksOthers = c.blocksOthers || c.user != d.envelope.userID()
 	}
 }
 
@@ -113,6 +90,6 @@ func (q *SendQueue) cancelSlowLocked(now time.Time) (slow []streamCopy) {
 
 // othersWaitLocked reports whether a message of another user waits behind c, on the link or in the buffer.
 func (q *SendQueue) othersWaitLocked(c streamCopy) bool {
-	isOther := func(w waitingCopy) bool { return w.d.userID() != c.user }
+	isOther := func(w waitingCopy) bool { return w.d.envelope.userID() != c.user }
 	return c.blocksOthers || slices.ContainsFunc(q.waiting[q.head:], isOther)
 }

@@ -33,7 +33,7 @@ type stream struct {
 func (d *Delivery) startStream(in *endpoint.Stream) {
 	in.SetData(d)
 	d.stream = &stream{in: in, retained: in.Tap(0, StreamBuffer), arriving: true}
-	d.pending++
+	d.outcome.pending++
 }
 
 // streamOrder serializes the distribution of streamed messages, so that all queues of this router have them in the same
@@ -96,10 +96,10 @@ func (d *Delivery) StreamEnded(whole bool, b *endpoint.Batch) {
 	case whole:
 		d.finish(b)
 	default:
-		d.pending--
-		first := !d.reported
-		d.reported = true // aborting has settled it, so no outcome is sent
-		from := d.from
+		d.outcome.pending--
+		first := !d.outcome.reported
+		d.outcome.reported = true // aborting has settled it, so no outcome is sent
+		from := d.source.origin
 		d.mu.Unlock()
 		if first {
 			from.aborted(d, b)
@@ -118,7 +118,7 @@ func (r *route) aborted(d *Delivery, b *endpoint.Batch) {
 func (p *Publisher) returnCredit(d *Delivery, refund bool, b *endpoint.Batch) {
 	p.open.remove(d)
 	p.mu.Lock()
-	delete(p.settledEarly, d.ref)
+	delete(p.settledEarly, d.source.ref)
 	p.mu.Unlock()
 	if refund {
 		p.link.Grant(1, b)
@@ -242,8 +242,8 @@ func (q *SendQueue) dropStreams(canceled []streamCopy, cause string) {
 		}
 		// The receiver may have seen a part of the message.
 		q.done(c.d, modified, nil, nil)
-		if c.d.balancer != nil {
-			c.d.balancer.Finished(q.main(), c.d, nil)
+		if c.d.routing.balancer != nil {
+			c.d.routing.balancer.Finished(q.main(), c.d, nil)
 		}
 	}
 }
@@ -273,7 +273,7 @@ func (s *incomingStreams) setUser(d *Delivery) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if p, ok := s.all[d]; ok {
-		p.user = d.user
+		p.user = d.envelope.user
 		s.all[d] = p
 	}
 }

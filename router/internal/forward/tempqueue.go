@@ -53,7 +53,7 @@ func (f *Forwarder) newTempQueue(name string, topic bool, creator *endpoint.Budg
 // offer enqueues a message. It returns false if the caller must copy the message to the local subscribers instead.
 // q may be nil.
 func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
-	if q == nil || !d.onEnqueue {
+	if q == nil || !d.routing.onEnqueue {
 		// The publisher of an end-to-end message waits for a consumer's outcome, so the queue does not take the
 		// message.
 		return false
@@ -282,10 +282,10 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	state := *d.queued
 	state.retained = false
 	state.copied = state.copied && !again
-	c := &Delivery{
-		from: noOrigin{}, reported: true, onEnqueue: true, presettled: d.presettled, queued: &state,
-		content: d.content.Share(),
-	}
+	c := newFinishedDelivery()
+	c.envelope.presettled = d.envelope.presettled
+	c.content = d.content.Share()
+	c.queued = &state
 	c.retainBuffered(q.budget)
 	if failed {
 		state.failures++

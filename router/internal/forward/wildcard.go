@@ -219,7 +219,7 @@ func (t *Targets) offerToWildcardEdges(d *Delivery, to *amqp.Change, b *endpoint
 				}
 				served[q] = true
 			}
-			if q != d.exclude {
+			if q != d.routing.exclude {
 				q.offerLastHop(d, to, b)
 			}
 		}
