@@ -194,7 +194,8 @@ func TestJobsSurviveConsumerChurn(t *testing.T) {
 	}
 	eventually(t, "no job is in flight", func() bool {
 		s := x.TestingState()
-		return s.Lent == 0 && s.Unsettled == 0 && s.Waiting == 0
+		waiting, _ := x.Backlog()
+		return s.Lent == 0 && s.Unsettled == 0 && waiting == 0
 	})
 }
 

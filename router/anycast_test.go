@@ -16,7 +16,6 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/anycast"
-	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -142,8 +141,8 @@ func TestAnycast(t *testing.T) {
 			for _, r := range routers {
 				x := anycast.At(r.fwd.Table.Find("jobs"))
 				eventually(t, "no job is in flight", func() bool {
-					s := x.TestingState()
-					return s.Unsettled == 0 && s.Waiting == 0
+					waiting, _ := x.Backlog()
+					return x.TestingState().Unsettled == 0 && waiting == 0
 				})
 			}
 		})
@@ -263,8 +262,8 @@ func TestAnycastWithoutConsumers(t *testing.T) {
 			}
 		}
 		eventually(t, "all credit is withheld", func() bool {
-			all := routers[0].fwd.Testing().Publishers()
-			i := slices.IndexFunc(all, func(p forward.PublisherState) bool { return p.Address == "jobs" })
+			all, _, _ := routers[0].Links(Filter{Address: "jobs"}, 0, LinkPosition{}, 10)
+			i := slices.IndexFunc(all, func(l LinkInfo) bool { return l.Publisher() })
 			return all[i].Withheld == uint32(routers[0].cfg.LinkCredit)
 		})
 	}

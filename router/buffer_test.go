@@ -92,7 +92,7 @@ func TestG09IdleSubscribersLeaveMemoryForActiveOnes(t *testing.T) {
 	flood(t, s, 1, total)()
 	consume(t, fast, 1, total)
 	r.fwd.Testing().ExpireCopies(time.Now())
-	if counter(t, r.fwd.Testing().Dropped("memory")) == 0 {
+	if metric(t, r, "dropped_total", "memory") == 0 {
 		t.Error("the idle subscribers have not used up their share")
 	}
 	consume(t, slow, 1, total)
@@ -157,7 +157,7 @@ func TestG09SelectiveSubscriberCostsOthersNothing(t *testing.T) {
 	})
 	publish(smallBuffer/2, true)
 	r.fwd.Testing().ExpireCopies(time.Now())
-	if got := counter(t, r.fwd.Testing().Dropped("window")); got != 0 {
+	if got := metric(t, r, "dropped_total", "window"); got != 0 {
 		t.Fatalf("%v copies were dropped", got)
 	}
 	grant(total)

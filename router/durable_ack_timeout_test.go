@@ -7,7 +7,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -93,7 +92,7 @@ func TestG07OverdueDeliveriesDoNotAccumulate(t *testing.T) {
 			most := r.fwd.Budget.Limit() / 16 * 13
 			r.fwd.Budget.Charge(most)
 			t.Cleanup(func() { r.fwd.Budget.Release(most) })
-			eventually(t, "memory is low", r.fwd.Testing().MemoryLow)
+			eventually(t, "memory is low", func() bool { return metric(t, r, "memory_pressure") >= float64(store.PressureLow) })
 			w := dialDurable(t, r, mode, 1<<20)
 			w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20,
 				OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),
@@ -101,7 +100,7 @@ func TestG07OverdueDeliveriesDoNotAccumulate(t *testing.T) {
 			eventually(t, "the store has the credit",
 				func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit > 10) }) == "true" })
 			var all []store.Handle
-			for i := range uint64(forward.TestingMaxUnsettledLowMemory) {
+			for i := range uint64(maxUnsettledLowMemory) {
 				all = append(all, store.Handle{Seq: i + 1})
 				sub.consumer.Deliver(store.Delivery{Handle: all[i], Payload: payload("x")})
 			}

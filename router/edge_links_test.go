@@ -12,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -150,9 +151,9 @@ func TestEdgeWithNodeNameIsRefused(t *testing.T) {
 	e := buildEdgeWith(t, "x", nil, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }, a)
 	runEdge(t, e)
 	a.peers.Testing().Add("x")
-	link := a.fwd.Testing().NewPeerQueue("x")
+	link := &forward.SendQueue{Node: "x"}
 	a.fwd.Table.SetPeerQueue("x", link)
-	eventually(t, "the edge is disconnected", func() bool { return a.edges.TestingLen() == 0 && e.Parent() == "" })
+	eventually(t, "the edge is disconnected", func() bool { return edgeCount(a) == 0 && e.Parent() == "" })
 	eventually(t, "the edge logs the error", func() bool { return strings.Contains(log.text(), "names must be unique") })
 	if a.fwd.Testing().PeerQueue("x") != link {
 		t.Error("the node's send queue was removed")

@@ -338,7 +338,7 @@ func TestEdgeFailoverStartsNoExpiry(t *testing.T) {
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	first.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.LinkDetach}),
 		func() string { return first.sub.detached })
-	eventually(t, "the old parent has dropped the edge", func() bool { return routers[0].edges.TestingLen() == 0 })
+	eventually(t, "the old parent has dropped the edge", func() bool { return edgeCount(routers[0]) == 0 })
 	if first.sub.parentEnds.Load() != 0 {
 		t.Error("the store saw the client's connection end")
 	}

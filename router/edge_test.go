@@ -10,6 +10,7 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
@@ -62,7 +63,7 @@ func buildEdge(t testing.TB, name string, c *cutter, parents ...*Router) *Router
 func buildEdgeWith(t testing.TB, name string, c *cutter, change func(*Config), parents ...*Router) *Router {
 	t.Helper()
 	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: forward.MaxInline,
-		Edge: &Edge{Incarnation: 1, DecodePolicies: decodeFakePolicies}}
+		Edge: &Edge{Incarnation: 1, DecodePolicies: decodeFakePolicies}, Registerer: prometheus.NewRegistry()}
 	if c != nil {
 		cfg.DialNode = c.dialer(name)
 	} else if isSimulated(t) {

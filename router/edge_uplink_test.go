@@ -15,7 +15,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -30,7 +29,7 @@ func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 	a := build(t, plain)[0]
 	b := start(t, func(c *Config) { c.Node, c.Store = "b", kept() })[0]
 	a.SetStore(kept(), func() {
-		if n := a.edges.TestingLen(); n != 0 {
+		if n := edgeCount(a); n != 0 {
 			t.Errorf("%d edges are still connected", n)
 		}
 	})
@@ -416,24 +415,6 @@ func TestEdgeRetriesUnknownResult(t *testing.T) {
 	}
 }
 
-// Idle upstream links expire sooner when there are many, as with a server that replies to many temporary addresses.
-func TestManyUpstreamLinksExpireSooner(t *testing.T) {
-	e := startEdge(t, "e", nil, start(t, plain)[0])
-	after := func(addresses int) int {
-		for i := range addresses {
-			e.uplink.Testing().AddPublisher(fmt.Sprint(i))
-		}
-		e.uplink.Tick(time.Now().Add(edge.TestingIdleTimeoutMany + time.Second))
-		return len(e.uplink.Testing().Publishers())
-	}
-	if n := after(10); n != 10 {
-		t.Errorf("with few publishers, %d remain, want 10", n)
-	}
-	if n := after(edge.TestingManyPublishers + 10); n != 0 {
-		t.Errorf("with many publishers, %d remain, want 0", n)
-	}
-}
-
 // If the uplink's main session ends, the edge reconnects and publishers see no error.
 func TestEdgeReconnectsWhenSessionEnds(t *testing.T) {
 	a := start(t, plain)[0]
@@ -443,7 +424,7 @@ func TestEdgeReconnectsWhenSessionEnds(t *testing.T) {
 		t.Fatalf("%T", state)
 	}
 	before := e.uplink.Testing().ConnID()
-	a.edges.TestingConn("e").Queue().Link.Session().End(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough"))
+	a.fwd.Testing().PeerQueue("e").Link.Session().End(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough"))
 	eventually(t, "the edge has reconnected", func() bool { now := e.uplink.Testing().ConnID(); return now != "" && now != before })
 	if state := send(t, s, "y"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)

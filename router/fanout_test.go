@@ -86,23 +86,9 @@ func TestG15CostlySelectorsPayForThemselves(t *testing.T) {
 		mustSend(t, s, m)
 		consume(t, bystander, i, i+1)
 	}
-	if counter(t, routers[1].fwd.Testing().Dropped("work")) == 0 {
+	if metric(t, routers[1], "dropped_total", "work") == 0 {
 		t.Error("the connection between the routers waited for the costly selectors")
 	}
-}
-
-func TestG15TemporaryQueueDispatchesInTheBackground(t *testing.T) {
-	r := start(t, plain)[0]
-	options := withSelector("colour IS NULL", 10)
-	options.DynamicAddress = true
-	rcv := mustReceiver(t, session(t, r), "", options)
-	s := sender(t, r, rcv.Address(), nil)
-	const rounds, burst = 6, 50
-	for i := range rounds {
-		r.fwd.Testing().SetAllowanceSpent(auth.Anonymous, i%2 == 0)
-		flood(t, s, i*burst, (i+1)*burst)()
-	}
-	consume(t, rcv, 0, rounds*burst)
 }
 
 // When interest has filled the routers, a user who holds much of it is refused, also at an edge. Other users are not.

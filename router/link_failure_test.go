@@ -331,5 +331,5 @@ func TestCopiesOnBrokenLinkCountAsDropped(t *testing.T) {
 		return waiting > 0 && link.Link.Deliveries()+uint64(queued+waiting) == many
 	})
 	link.Link.Conn().Abort()
-	eventually(t, "all copies are counted as dropped", func() bool { return counter(t, a.fwd.Testing().Dropped("no-path")) == many })
+	eventually(t, "all copies are counted as dropped", func() bool { return metric(t, a, "dropped_total", "no-path") == many })
 }

@@ -315,7 +315,8 @@ func TestG15EdgeBoundsUnsettledAnycastDeliveries(t *testing.T) {
 		held = append(held, receive(t, worker))
 	}
 	eventually(t, "the other messages wait at the interior router", func() bool {
-		return anycast.At(r.fwd.Table.Find("jobs")).TestingState().Waiting == total-bound
+		waiting, _ := anycast.At(r.fwd.Table.Find("jobs")).Backlog()
+		return waiting == total-bound
 	})
 	for _, m := range held {
 		if err := worker.AcceptMessage(background(t), m); err != nil {

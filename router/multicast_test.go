@@ -22,7 +22,7 @@ func copiesSent(t *testing.T, atLeast int, routers ...*Router) (copies int) {
 	eventually(t, fmt.Sprint(atLeast, " copies are counted"), func() bool {
 		copies = 0
 		for _, r := range routers {
-			copies += int(counter(t, r.fwd.Testing().Counters().Direct))
+			copies += int(metric(t, r, "delivered_direct_total"))
 		}
 		return copies >= atLeast
 	})
@@ -255,16 +255,4 @@ func TestManyRemoteSubscriptions(t *testing.T) {
 	for _, i := range []int{0, addresses / 2, addresses - 1} {
 		reaches(t, routers[0], fmt.Sprintf("<&>.%050d", i), 1)
 	}
-}
-
-// A publish with only local subscribers does not take the lock that guards paths.
-func TestLocalCopiesSkipPathLock(t *testing.T) {
-	r := start(t, plain)[0]
-	rcv, s := receiver(t, r, "news", 1), sender(t, r, "news", nil)
-	r.fwd.Testing().PathLock().Lock()
-	defer r.fwd.Testing().PathLock().Unlock()
-	if err := s.Send(background(t), goamqp.NewMessage([]byte("one")), &goamqp.SendOptions{Settled: true}); err != nil {
-		t.Fatal(err)
-	}
-	receive(t, rcv)
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
-	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -243,7 +242,7 @@ func TestUnconfiguredPeersAreForgotten(t *testing.T) {
 	if !r.peers.Knows("stranger") {
 		t.Error("the peer was forgotten too early")
 	}
-	r.peers.Testing().ForgetUnknown(time.Now().Add(2 * peering.TestingForgetAfter))
+	r.peers.Testing().ForgetUnknown(time.Now().Add(2 * mesh.ForgetAfter))
 	if r.peers.Knows("stranger") || !r.peers.Knows("b") {
 		t.Errorf("known peers = %v, want only b", r.Connected())
 	}

@@ -10,7 +10,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -77,7 +76,7 @@ func (n smallNetwork) routed(t *testing.T, at byte, address string) {
 func (n smallNetwork) dropped(t *testing.T) (sum float64) {
 	for _, r := range n {
 		for _, cause := range []string{"window", "time", "memory", "no-path", "share"} {
-			sum += counter(t, r.fwd.Testing().Dropped(cause))
+			sum += metric(t, r, "dropped_total", cause)
 		}
 	}
 	return sum
@@ -241,7 +240,7 @@ func TestG07PacedBytesAreBounded(t *testing.T) {
 // A responder with one anonymous link serves a client while another client's temporary queue is stalled.
 func TestG09StalledTemporaryQueue(t *testing.T) {
 	n := startSmall(t, noPolicy, plain)
-	const total = smallBuffer * forward.TestingTempQueueFactor
+	const total = smallBuffer * tempQueueFactor
 	for _, p := range placements {
 		stalled, err := session(t, n[p[1]]).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
 		if err != nil {

@@ -235,7 +235,7 @@ func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
 			t.Fatalf("got message %d, want %d", n, i)
 		}
 	}
-	if n := counter(t, d.fwd.Testing().Dropped("late")); n != 0 {
+	if n := metric(t, d, "dropped_total", "late"); n != 0 {
 		t.Errorf("%v copies were dropped as late", n)
 	}
 }
@@ -292,7 +292,7 @@ func TestG03OldRouteTimesOut(t *testing.T) {
 	if late := stop(); len(late) > 0 {
 		t.Fatalf("%q arrived out of order, after the last message", late)
 	}
-	if n := counter(t, d.fwd.Testing().Dropped("late")); n == 0 || int(n) != len(receipts)-len(received) {
+	if n := metric(t, d, "dropped_total", "late"); n == 0 || int(n) != len(receipts)-len(received) {
 		t.Errorf("%v copies were dropped as late, want the %d that were not received", n, len(receipts)-len(received))
 	}
 }

@@ -23,8 +23,7 @@ func TestG05PresettledReachesLocalSubscribersOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	accepted := r.fwd.Testing().Counters().Accepted
-	eventually(t, "each message is accepted", func() bool { return counter(t, accepted) == n })
+	eventually(t, "each message is accepted", func() bool { return metric(t, r, "outcomes_total", "accepted") == n })
 	for _, rcv := range receivers {
 		for i := range n {
 			if m := receive(t, rcv); text(m) != fmt.Sprint(i) {

@@ -211,7 +211,7 @@ func TestG07FullMemoryRejectsBlockedPublishes(t *testing.T) {
 		late = sender(t, r, "a", nil) // the rejected publisher has no credit left
 	}
 	full.Release()
-	eventually(t, "the memory is free", func() bool { return !r.fwd.Testing().MemoryFull() })
+	eventually(t, "the memory is free", func() bool { return !r.fwd.Budget.Crowded() })
 	st.admit(store.Admission{Kind: store.Durable})
 	if _, ok := (<-outcome).(*goamqp.StateAccepted); !ok {
 		t.Error("the waiting publish was not accepted")

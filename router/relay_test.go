@@ -8,8 +8,6 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
-
-	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
 func to(address, body string) *goamqp.Message {
@@ -127,7 +125,7 @@ func TestRelayIsNotBlockedByOneAddress(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if time.Since(began) < forward.TestingStuckTimeout/2 {
+	if time.Since(began) < stuckTimeout/2 {
 		t.Error("the other address was never blocked, so the test is ineffective")
 	}
 	if unsettled.Load() != 20 || refused.Load() != 0 {
@@ -166,25 +164,4 @@ func TestRelayIsNotBlockedByOneAddress(t *testing.T) {
 	}
 	p := anyPublisher(r)
 	eventually(t, "the publisher has its full credit", func() bool { return p.Link.Credit() == 20 })
-}
-
-// A relay caches a bounded number of addresses, and releases them when it closes.
-func TestRelayEvictsAddresses(t *testing.T) {
-	r := start(t, plain)[0]
-	s := sender(t, r, "", nil)
-	for i := range 3 * forward.TestingMaxRoutes {
-		if err := s.Send(background(t), to(fmt.Sprint("news.", i), "x"), nil); err != nil {
-			t.Fatal(err)
-		}
-	}
-	addresses := func() int {
-		return len(r.fwd.Testing().Addresses())
-	}
-	if n := addresses(); n > forward.TestingMaxRoutes {
-		t.Errorf("%d addresses are cached", n)
-	}
-	if err := s.Close(background(t)); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "no address is left", func() bool { return addresses() == 0 })
 }

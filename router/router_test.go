@@ -7,12 +7,15 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+	"github.com/prometheus/client_golang/prometheus"
+	dto "github.com/prometheus/client_model/go"
 	"go.uber.org/goleak"
 
 	"github.com/posthouse/posthouse/router/account"
@@ -80,7 +83,7 @@ func build(t testing.TB, change ...func(*Config)) []*Router {
 	configs := make([]Config, len(change))
 	for i := range configs {
 		configs[i] = Config{Node: string(rune('a' + i)), Cluster: "test", Clients: listen(t), Nodes: listen(t),
-			StreamThreshold: forward.MaxInline, StreamReadAhead: forward.MaxInline}
+			StreamThreshold: forward.MaxInline, StreamReadAhead: forward.MaxInline, Registerer: prometheus.NewRegistry()}
 	}
 	for i := range configs {
 		for j := range configs {
@@ -370,7 +373,7 @@ func TestUnroutedOutcomes(t *testing.T) {
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
 		t.Errorf("with a subscriber: got %T, %v, want accepted", state, err)
 	}
-	if n := counter(t, r.fwd.Testing().Counters().Unrouted); n != 2 {
+	if n := metric(t, r, "unrouted_total"); n != 2 {
 		t.Errorf("got %v unrouted messages, want 2", n)
 	}
 }
@@ -576,6 +579,14 @@ func TestPacketsIgnoreMaxMessageSize(t *testing.T) {
 // annotationGap is the annotation that reports dropped messages to a subscriber.
 const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 
+// Limits of package forward that clients can observe.
+const (
+	maxUnsettledLowMemory = 1024             // deliveries of one subscriber
+	tempQueueFactor       = 10               // how many subscriber windows a temporary queue buffers
+	stuckTimeout          = 2 * time.Second  // for which one address may block an anonymous link
+	staleLinkTimeout      = 10 * time.Second // for which an unreachable router's links keep a temporary address
+)
+
 // Indexes into SendQueue.ByPriority.
 const (
 	normalPriority = 1
@@ -592,3 +603,32 @@ func anyPublisher(r *Router) forward.PublisherState {
 
 // peerOf returns a snapshot of r's connections with another router.
 func peerOf(r *Router, node string) peering.PeerState { return r.peers.Testing().Peer(node) }
+
+// edgeCount returns the number of edges whose connection to r has not been cleaned up.
+func edgeCount(r *Router) (n int) {
+	for _, c := range r.connections.from(0) {
+		if c.client.edge != nil {
+			n++
+		}
+	}
+	return n
+}
+
+// metric returns the value of one of r's counters or gauges, given its name without the prefix and its label values.
+func metric(t testing.TB, r *Router, name string, labels ...string) float64 {
+	t.Helper()
+	families, err := r.cfg.Registerer.(prometheus.Gatherer).Gather()
+	if err != nil {
+		t.Fatal(err)
+	}
+	hasValue := func(label *dto.LabelPair, value string) bool { return label.GetValue() == value }
+	for _, family := range families {
+		for _, m := range family.Metric {
+			if family.GetName() == "posthouse_router_"+name && slices.EqualFunc(m.Label, labels, hasValue) {
+				return m.GetCounter().GetValue() + m.GetGauge().GetValue() // the other kind reads as 0
+			}
+		}
+	}
+	t.Fatalf("%s has no metric %s%q", r.cfg.Node, name, labels)
+	return 0
+}

@@ -60,7 +60,7 @@ func TestSelectors(t *testing.T) {
 			t.Errorf("unmatched message: got %T, %v, want accepted", state, err)
 		}
 	}
-	if got := counter(t, routers[0].fwd.Testing().Counters().Unrouted); got != 10 {
+	if got := metric(t, routers[0], "unrouted_total"); got != 10 {
 		t.Errorf("got %v unrouted messages, want 10", got)
 	}
 }

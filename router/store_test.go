@@ -226,7 +226,7 @@ func TestWithheldPublishesReachNewSubscribers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the publish is withheld", func() bool { return counter(t, routers[0].fwd.Testing().Counters().Withheld) == 1 })
+	eventually(t, "the publish is withheld", func() bool { return metric(t, routers[0], "credit_stalls_total") == 1 })
 	rcv := receiver(t, routers[1], "a", 10)
 	reaches(t, routers[0], "a", 1)
 	st.admit(store.Admission{})

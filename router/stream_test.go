@@ -521,7 +521,7 @@ func TestConcurrentLargeMessagesDoNotDeadlock(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	if n := counter(t, r.fwd.Testing().Dropped("time")); n != 0 {
+	if n := metric(t, r, "dropped_total", "time"); n != 0 {
 		t.Errorf("%v copies were dropped", n)
 	}
 }
@@ -552,7 +552,7 @@ func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
 			t.Errorf("got %T, want accepted", state)
 		}
 	}
-	eventually(t, "the second message is dropped", func() bool { return counter(t, r.fwd.Testing().Dropped("window")) == 1 })
+	eventually(t, "the second message is dropped", func() bool { return metric(t, r, "dropped_total", "window") == 1 })
 	r.fwd.Testing().ExpireCopies(time.Now().Add(time.Hour))
 	if err := rcv.IssueCredit(1); err != nil {
 		t.Fatal(err)

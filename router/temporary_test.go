@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -11,7 +12,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
@@ -57,7 +57,7 @@ func TestTemporaryAddress(t *testing.T) {
 		}
 		if i > 0 {
 			for _, name := range r.fwd.Testing().Addresses() {
-				if r.fwd.Testing().Address(name).RemoteInterest {
+				if nodes, _ := r.fwd.Table.Receivers(name); slices.ContainsFunc(nodes, func(node string) bool { return node != r.cfg.Node }) {
 					t.Errorf("%s has remote interest in %s", r.cfg.Node, name)
 				}
 			}
@@ -264,7 +264,7 @@ func TestTemporaryAddressSurvivesEdgeFailback(t *testing.T) {
 	c.set(e, a, false)
 	eventually(t, "the edge has failed back", func() bool { return e.Parent() == "a" })
 	awaitRemoteLinks(t, e, name)
-	e.fwd.Testing().ExpireTemporaries(time.Now().Add(time.Hour))
+	e.fwd.Tick(time.Now().Add(time.Hour))
 	if !e.fwd.Temporaries.Exists(name) {
 		t.Fatal("the address was deleted although it has a link")
 	}
@@ -360,16 +360,16 @@ func TestTemporaryAddressLinkedFromDisconnectedNode(t *testing.T) {
 		x := routers[0].fwd.Testing().Temporaries()[name]
 		return x != nil && x.Nodes["b"].IsZero() && x.Links == 0
 	})
-	routers[0].fwd.Testing().ExpireTemporaries(time.Now().Add(time.Hour))
+	routers[0].fwd.Tick(time.Now().Add(time.Hour))
 	if !temporaries.Exists(name) {
 		t.Fatal("the address was deleted although a node has links to it")
 	}
 	now := time.Now()
 	temporaries.MarkStale("b", now)
-	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout - 1)); !temporaries.Exists(name) {
+	if routers[0].fwd.Tick(now.Add(staleLinkTimeout - 1)); !temporaries.Exists(name) {
 		t.Fatal("the address was deleted before the timeout")
 	}
-	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout)); temporaries.Exists(name) {
+	if routers[0].fwd.Tick(now.Add(staleLinkTimeout)); temporaries.Exists(name) {
 		t.Fatal("the address was not deleted after the timeout")
 	}
 	reconnect()

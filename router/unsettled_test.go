@@ -3,13 +3,9 @@ package router
 import (
 	"context"
 	"fmt"
-	"sync/atomic"
 	"testing"
-	"time"
 
 	goamqp "github.com/Azure/go-amqp"
-
-	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
 // publishAll sends n messages of size bytes, 50 at a time, and checks that all are accepted.
@@ -105,47 +101,6 @@ func TestG07LoopbackOnOneConnection(t *testing.T) {
 	publishAll(t, snd, 1000, 50_000)
 }
 
-// A subscriber that settles nothing gets a bounded number of copies, and one more for each that it settles.
-func TestG07UnsettledCopiesAreBounded(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 100, Bytes: 1 << 20, Timeout: time.Hour} })[0]
-	lazy := receiver(t, r, "news", 100_000)
-	acceptAll(t, receiver(t, r, "news", 100_000))
-	reaches(t, r, "news", 2)
-	var got atomic.Int64
-	var first *goamqp.Message
-	ctx, cancel := context.WithCancel(background(t))
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		for {
-			m, err := lazy.Receive(ctx, nil)
-			if err != nil {
-				return
-			}
-			if got.Add(1) == 1 {
-				first = m
-			}
-		}
-	}()
-	// A step is smaller than the window, so no copy is dropped merely because the connection lags.
-	const step = 64
-	snd := sender(t, r, "news", nil)
-	for sent := int64(step); sent <= forward.TestingMaxUnsettled; sent += step {
-		publishAll(t, snd, step, 1)
-		eventually(t, "the copies have arrived", func() bool { return got.Load() == sent })
-	}
-	publishAll(t, snd, 500, 1)
-	eventually(t, "100 of 500 copies wait and the rest is dropped", func() bool {
-		return counter(t, r.fwd.Testing().Dropped("window")) == 400
-	})
-	if err := lazy.AcceptMessage(background(t), first); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "one more copy has arrived", func() bool { return got.Load() == forward.TestingMaxUnsettled+1 })
-	cancel()
-	<-done
-}
-
 // Subscribers share one payload even if the message has delivery annotations, which many routers add.
 func TestDeliveryAnnotationsCostNoCopies(t *testing.T) {
 	r := start(t, plain)[0]
@@ -163,18 +118,5 @@ func TestDeliveryAnnotationsCostNoCopies(t *testing.T) {
 	eventually(t, "the message is queued", func() bool { return r.fwd.Budget.Used() > size/2 })
 	if used := r.fwd.Budget.Used(); used > 3*size {
 		t.Errorf("%d bytes are used for one message of %d", used, size)
-	}
-}
-
-// In settle mode second, a delivery uses the publisher's window until the publisher settles it.
-func TestModeSecondUsesWindowUntilSettled(t *testing.T) {
-	r := start(t, func(c *Config) { c.LinkCredit = 10 })[0]
-	acceptAll(t, receiver(t, r, "news", 100))
-	reaches(t, r, "news", 1)
-	second := &goamqp.SenderOptions{RequestedReceiverSettleMode: goamqp.ReceiverSettleModeSecond.Ptr()}
-	publishAll(t, sender(t, r, "news", second), 100, 10) // go-amqp settles, so its window opens again
-	p := anyPublisher(r)
-	if p.Unsettled > 10 {
-		t.Errorf("%d deliveries are remembered", p.Unsettled)
 	}
 }

@@ -4,8 +4,8 @@ package anycast
 
 // TestingState is a snapshot of a balancer.
 type TestingState struct {
-	// Waiting, Unsettled and Lent count the messages that have no consumer, that have no outcome, and that may come back.
-	Waiting, Unsettled, Lent int
+	// Unsettled and Lent count the messages that have no outcome, and those that may come back.
+	Unsettled, Lent int
 	// Ready counts the local consumers that are considered for the next message.
 	Ready int
 	// Credit holds the unused credit from each other router.
@@ -16,7 +16,7 @@ type TestingState struct {
 func (bl *balancer) TestingState() TestingState {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
-	s := TestingState{Waiting: bl.waiting.len(), Ready: len(bl.ready.list)}
+	s := TestingState{Ready: len(bl.ready.list)}
 	for _, n := range bl.unsettled {
 		s.Unsettled += n
 	}

@@ -9,12 +9,8 @@ import (
 
 // This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
 
-// Limits that tests must exceed.
-const (
-	TestingDisconnectTimeout = disconnectTimeout
-	TestingIdleTimeoutMany   = idleTimeoutMany
-	TestingManyPublishers    = manyPublishers
-)
+// TestingDisconnectTimeout is how long an edge has no uplink before it counts as disconnected.
+const TestingDisconnectTimeout = disconnectTimeout
 
 // TestHooks inspects and manipulates an Uplink.
 type TestHooks struct{ u *Uplink }
@@ -47,9 +43,6 @@ func (h TestHooks) ConnCount() uint64 { return h.u.connSeq.Load() }
 
 // KnowsDurable reports whether an interior router has said that an address is durable.
 func (h TestHooks) KnowsDurable(address string) bool { return h.u.partition.status(address).durable }
-
-// AddPublisher creates an idle publisher for an address.
-func (h TestHooks) AddPublisher(address string) { h.u.publisher(address) }
 
 // RequestStatus requests an address's status from the interior router, and keeps its publisher from expiring as idle.
 func (h TestHooks) RequestStatus(address string) {

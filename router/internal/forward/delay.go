@@ -183,8 +183,8 @@ func (m *delayedMessages) dropUser(publisher *usermem.User) {
 	}
 }
 
-// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. Their other messages end
-// with their connections, or belong to the receivers.
+// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. Their other messages
+// end with their connections, or belong to the receivers.
 func (f *Forwarder) UsersChanged() {
 	state := f.cfg.Guard.State()
 	if state == nil {

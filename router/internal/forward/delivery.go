@@ -15,8 +15,8 @@ import (
 // Delivery tracks one message on its way through this router: from its origin to any number of send queues, and perhaps
 // to the store. It gives the origin exactly one outcome.
 //
-// Its distributor is the goroutine that makes the copies. That is the one that has read the message, unless the message had
-// to wait for admission, a commit or its delay.
+// Its distributor is the goroutine that makes the copies. That is the one that has read the message, unless the message
+// had to wait for admission, a commit or its delay.
 //
 // A delivery has two counters. outcome.pending counts the parts that have not finished, and refs counts those that still
 // need the content. The content is freed first, so a subscriber that never settles pins only this struct.

@@ -2,6 +2,10 @@ package forward
 
 import (
 	"log/slog"
+	"testing"
+	"time"
+
+	dto "github.com/prometheus/client_model/go"
 
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/mesh"
@@ -27,8 +31,22 @@ func (fakeNetwork) OrderGuards(string) *[NumPriorities]OrderGuard { return nil }
 func (fakeNetwork) SetInterest(string, uint64)                    {}
 
 func newTestForwarder(node string, network fakeNetwork) *Forwarder {
-	f := New(Config{Node: node, Guard: auth.NewGuard(auth.Config{}), Memory: 32 << 20, Logger: slog.New(slog.DiscardHandler)})
+	window := Window{Copies: 100, Bytes: 1 << 20, Timeout: time.Hour}
+	f := New(Config{
+		Node: node, LinkCredit: 1000, Memory: 32 << 20, SubscriberWindow: window, NodeWindow: window, ActiveTicks: ActiveTicks,
+		Guard: auth.NewGuard(auth.Config{}), Logger: slog.New(slog.DiscardHandler),
+	})
 	f.Connect(Hooks{Peers: network, Upstream: network})
 	f.SetStore(store.NoStore{})
 	return f
+}
+
+// droppedCopies returns the metric of the copies that were dropped for a cause.
+func droppedCopies(t *testing.T, f *Forwarder, cause string) float64 {
+	t.Helper()
+	var m dto.Metric
+	if err := f.metrics.dropped.WithLabelValues(cause).Write(&m); err != nil {
+		t.Fatal(err)
+	}
+	return m.GetCounter().GetValue()
 }

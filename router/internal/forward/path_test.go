@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	goamqp "github.com/Azure/go-amqp"
+
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
@@ -59,5 +61,20 @@ func TestLabelCacheIsBounded(t *testing.T) {
 	}
 	if x := b.transit("a/x/1 b nobody / /"); !x.local || x.unreachable != 1 {
 		t.Errorf("%+v", x)
+	}
+}
+
+// A publish with only local subscribers does not take the lock that guards paths. A mutex stops virtual time, so this test
+// runs in real time.
+func TestLocalCopiesSkipPathLock(t *testing.T) {
+	f := newTestForwarder("a", fakeNetwork{})
+	r, s := newReceiver(t, f, "news", goamqp.ReceiverOptions{Credit: 2}), newSender(t, f, "news", nil)
+	f.Table.pathMu.Lock()
+	defer f.Table.pathMu.Unlock()
+	for _, settled := range []bool{true, false} { // with and without the shortcut of sendImmediately
+		if err := s.Send(limited(t), goamqp.NewMessage([]byte("one")), &goamqp.SendOptions{Settled: settled}); err != nil {
+			t.Fatal(err)
+		}
+		receive(t, r)
 	}
 }

@@ -1,8 +1,11 @@
 package forward
 
 import (
+	"fmt"
 	"testing"
 	"time"
+
+	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/endpoint"
 )
@@ -69,4 +72,48 @@ func TestModeSecondUnsettled(t *testing.T) {
 			t.Errorf("%s: %d deliveries await settlement and %d are marked as settled early", name, len(p.awaiting), len(p.settledEarly))
 		}
 	}
+}
+
+// In settle mode second, a delivery uses the publisher's window until the publisher settles it.
+func TestModeSecondUsesWindowUntilSettled(t *testing.T) {
+	withClients(t, func(t *testing.T, f *Forwarder) {
+		f.cfg.LinkCredit = 10
+		acceptAll(t, newReceiver(t, f, "news", goamqp.ReceiverOptions{Credit: 100}))
+		second := &goamqp.SenderOptions{RequestedReceiverSettleMode: goamqp.ReceiverSettleModeSecond.Ptr()}
+		publish(t, newSender(t, f, "news", second), 0, 100) // go-amqp settles, so its window opens again
+		p := f.publishers.List()[0]
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if n := len(p.awaiting) + len(p.settledEarly); n > 10 {
+			t.Errorf("%d deliveries are remembered", n)
+		}
+	})
+}
+
+// A relay caches a bounded number of addresses, and releases them when it closes.
+func TestRelayEvictsAddresses(t *testing.T) {
+	withClients(t, func(t *testing.T, f *Forwarder) {
+		s := newSender(t, f, "", nil)
+		for i := range 3 * maxRoutes {
+			m := goamqp.NewMessage([]byte("x"))
+			m.Properties = &goamqp.MessageProperties{To: new(fmt.Sprint("news.", i))}
+			if err := s.Send(limited(t), m, nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		addresses := func() int {
+			f.Table.mu.Lock()
+			defer f.Table.mu.Unlock()
+			return len(f.Table.addresses)
+		}
+		if n := addresses(); n == 0 || n > maxRoutes {
+			t.Errorf("%d addresses are cached, want 1 to %d", n, maxRoutes)
+		}
+		if err := s.Close(limited(t)); err != nil {
+			t.Fatal(err)
+		}
+		if awaitIdle(); addresses() != 0 {
+			t.Errorf("%d addresses are left", addresses())
+		}
+	})
 }

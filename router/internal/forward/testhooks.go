@@ -6,47 +6,17 @@ import (
 	"sync"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
 )
 
 // This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
 
-// Limits that tests must exceed.
-const (
-	TestingStuckTimeout          = stuckTimeout
-	TestingStaleLinkTimeout      = staleLinkTimeout
-	TestingMaxRoutes             = maxRoutes
-	TestingMaxUnsettled          = maxUnsettled
-	TestingMaxUnsettledLowMemory = maxUnsettledLowMemory
-	TestingTempQueueFactor       = tempQueueFactor
-)
-
 // TestHooks inspects and manipulates a Forwarder.
 type TestHooks struct{ f *Forwarder }
 
 // Testing returns the hooks of f.
 func (f *Forwarder) Testing() TestHooks { return TestHooks{f} }
-
-// Dropped returns the counter of copies dropped for a cause.
-func (h TestHooks) Dropped(cause string) prometheus.Counter {
-	return h.f.metrics.dropped.WithLabelValues(cause)
-}
-
-// Counters returns the forwarder's other counters.
-func (h TestHooks) Counters() (c struct{ Accepted, Direct, Unrouted, Withheld prometheus.Counter }) {
-	m := h.f.metrics
-	c.Accepted, c.Direct, c.Unrouted, c.Withheld = m.outcomes[accepted], m.direct, m.unrouted, m.blocked
-	return c
-}
-
-// MemoryLow reports whether publishers get less credit because of memory.
-func (h TestHooks) MemoryLow() bool { return h.f.unowned.IsLow() }
-
-// MemoryFull reports whether publishes are rejected because of memory.
-func (h TestHooks) MemoryFull() bool { return h.f.unowned.IsFull() }
 
 // SetAllowanceSpent uses up or renews the work that shared goroutines do for a user's subscribers in this tick.
 func (h TestHooks) SetAllowanceSpent(user string, spent bool) {
@@ -62,9 +32,6 @@ func (h TestHooks) SetAllowanceSpent(user string, spent bool) {
 // ExpireCopies applies the timeouts of send queues as of now.
 func (h TestHooks) ExpireCopies(now time.Time) { h.f.expireCopies(now) }
 
-// ExpireTemporaries applies the timeout of stale links to temporary addresses as of now.
-func (h TestHooks) ExpireTemporaries(now time.Time) { h.f.Temporaries.expire(now) }
-
 // IncomingStreams returns the number of large messages that are arriving from clients.
 func (h TestHooks) IncomingStreams() int {
 	h.f.incoming.mu.Lock()
@@ -75,29 +42,16 @@ func (h TestHooks) IncomingStreams() int {
 // PublisherState is a snapshot of a publisher.
 type PublisherState struct {
 	Link     *endpoint.Receiver
-	Address  string
 	Withheld uint32
 	Pressure store.PressureLevel
-	// Blocked and Unsettled count the messages that wait for admission, and for settlement in mode second.
-	Blocked, Unsettled int
 }
 
 // Publishers returns a snapshot of each publisher.
 func (h TestHooks) Publishers() (list []PublisherState) {
 	for _, p := range h.f.publishers.List() {
 		p.mu.Lock()
-		s := PublisherState{
-			Link: p.link, Withheld: p.withheld, Pressure: p.pressure.Level,
-			Unsettled: len(p.awaiting) + len(p.settledEarly),
-		}
-		if p.route != nil {
-			s.Address = p.route.address.Name
-		}
-		for r := range p.routesLocked {
-			s.Blocked += len(r.blocked)
-		}
+		list = append(list, PublisherState{Link: p.link, Withheld: p.withheld, Pressure: p.pressure.Level})
 		p.mu.Unlock()
-		list = append(list, s)
 	}
 	return list
 }
@@ -106,8 +60,8 @@ func (h TestHooks) Publishers() (list []PublisherState) {
 type AddressState struct {
 	// Destinations counts the send queues and the reachable routers that a message would go to.
 	Destinations int
-	// RemoteInterest is true if another router has announced consumers. Remote is true if messages leave this router.
-	RemoteInterest, Remote bool
+	// Remote is true if messages leave this router.
+	Remote bool
 	// Patterns counts the matching patterns with local consumers.
 	Patterns int
 }
@@ -124,9 +78,9 @@ func (h TestHooks) Address(name string) AddressState {
 	defer t.mu.Unlock()
 	fanout := targets.audience.fanout(endpoint.PriorityNormal)
 	return AddressState{
-		Destinations:   len(targets.Queues) + len(targets.audience.all()) - fanout.unreachable - len(fanout.held),
-		RemoteInterest: a.remote != nil, Remote: targets.audience != nil || targets.hasRemote(),
-		Patterns: len(targets.patterns),
+		Destinations: len(targets.Queues) + len(targets.audience.all()) - fanout.unreachable - len(fanout.held),
+		Remote:       targets.audience != nil || targets.hasRemote(),
+		Patterns:     len(targets.patterns),
 	}
 }
 
@@ -150,9 +104,6 @@ func (h TestHooks) PeerQueue(node string) *SendQueue {
 	defer h.f.Table.mu.Unlock()
 	return h.f.Table.queues[node]
 }
-
-// NewPeerQueue returns a send queue to a router that has no link.
-func (h TestHooks) NewPeerQueue(node string) *SendQueue { return &SendQueue{fwd: h.f, Node: node} }
 
 // SetFlushTimeout overrides FlushTimeout for path switches.
 func (h TestHooks) SetFlushTimeout(d time.Duration) {

@@ -12,9 +12,6 @@ import (
 
 // This file exposes internal state to the tests of package router, which drive whole routers. Product code must not use it.
 
-// TestingForgetAfter is how long an unreachable router is remembered.
-const TestingForgetAfter = mesh.ForgetAfter
-
 // TestHooks inspects and manipulates a Peers. A method that names a router requires it to be known.
 type TestHooks struct{ m *Peers }
 
