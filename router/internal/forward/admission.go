@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 )
 
 // admissionQueue decides whose messages go next when the store has room again.
@@ -68,7 +69,7 @@ func (q *admissionQueue) retry() (again bool) {
 	slices.SortFunc(routes, func(a, b *route) int { return cmp.Compare(a.turnEnd, b.turnEnd) })
 	// Group the routes by user. Each user's routes stay in the order of their turns.
 	var users [][]*route
-	index := map[*userMemory]int{}
+	index := map[*usermem.User]int{}
 	for _, r := range routes {
 		i, known := index[r.p.memory]
 		if !known {
@@ -99,7 +100,7 @@ func (r *route) firstBlockedSize() uint64 {
 	if len(r.blocked) == 0 {
 		return 0
 	}
-	return uint64(r.blocked[0].size())
+	return uint64(r.blocked[0].content.Size())
 }
 
 // giveTurn lets the first route that can send do so, and returns the routes after it.
@@ -128,7 +129,7 @@ const uplinkWindow = 8 << 20
 // usesUplinkWindow leaves out the messages whose outcome a consumer may delay for as long as it likes.
 func (r *route) usesUplinkWindow(d *Delivery) bool {
 	uplink := r.p.fwd.uplink
-	return uplink != nil && d.size() > smallMessage && d.onEnqueue && !uplink.IsAnycast(r.address.Name)
+	return uplink != nil && d.content.Size() > smallMessage && d.routing.onEnqueue && !uplink.IsAnycast(r.address.Name)
 }
 
 // uplinkWindowClosed reports whether d must wait. Up to three windows, each route may have one message, so that one
@@ -138,22 +139,22 @@ func (r *route) uplinkWindowClosed(d *Delivery) bool {
 	if r.atUplink.Load() == 0 {
 		limit *= 3
 	}
-	return r.p.memory.atUplink.Load() >= limit && r.usesUplinkWindow(d)
+	return r.p.memory.AtUplink.Load() >= limit && r.usesUplinkWindow(d)
 }
 
 func (r *route) enterUplinkWindow(d *Delivery) {
 	if r.usesUplinkWindow(d) {
-		d.atUplink = true
+		d.routing.atUplink = true
 		r.atUplink.Add(1)
-		r.p.memory.atUplink.Add(int64(d.size()))
+		r.p.memory.AtUplink.Add(int64(d.content.Size()))
 	}
 }
 
 func (d *Delivery) leaveUplinkWindow() {
-	if d.atUplink {
-		r := d.from.(*route)
+	if d.routing.atUplink {
+		r := d.source.origin.(*route)
 		r.atUplink.Add(-1)
-		r.p.memory.atUplink.Add(-int64(d.size()))
+		r.p.memory.AtUplink.Add(-int64(d.content.Size()))
 		r.p.fwd.AdmissionChanged()
 	}
 }

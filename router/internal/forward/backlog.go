@@ -1,6 +1,9 @@
 package forward
 
-import "github.com/posthouse/posthouse/router/endpoint"
+import (
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/usermem"
+)
 
 // Messages that wait for the consumers of an anycast address (G15).
 //
@@ -12,18 +15,18 @@ import "github.com/posthouse/posthouse/router/endpoint"
 type Waiting struct {
 	d         *Delivery
 	publisher *Publisher // nil if the message no longer refers to one
-	payer     *userMemory
+	payer     *usermem.User
 	holdsBack bool
 }
 
 func (d *Delivery) waiting() Waiting {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	w := Waiting{d: d, publisher: d.publisherLocked()}
+	w := Waiting{d: d, publisher: d.source.publisher()}
 	switch p := w.publisher; {
 	case p == nil:
 	case p.edge != nil:
-		w.payer = p.fwd.memory.of(p.fwd.Budget.For(d.user))
+		w.payer = p.fwd.memory.Of(p.fwd.Budget.For(d.envelope.user))
 	default:
 		w.payer = p.memory
 	}
@@ -35,7 +38,7 @@ func (d *Delivery) MayWait() bool {
 	w := d.waiting()
 	// Each link of an edge has messages on their way when it is held back. Stopping those would stop all its users.
 	sharesConnection := w.publisher != nil && w.publisher.edge != nil && w.payer.User() != ""
-	return !sharesConnection || !(w.payer.isFull() || w.publisher.memory.isFull())
+	return !sharesConnection || !(w.payer.IsFull() || w.publisher.memory.IsFull())
 }
 
 // RejectForMemory ends an assigned delivery that may not wait.
@@ -52,7 +55,7 @@ func (d *Delivery) Wait() Waiting {
 	}
 	w.publisher.kept.Add(1)
 	w.payer.Charge(bufferedOverhead)
-	w.payer.Hold(d.msg)
+	w.payer.Hold(d.content.Buffer())
 	w.holdsBack = w.payer.Crowded()
 	if w.holdsBack {
 		w.publisher.link.HoldBack(true)
@@ -68,7 +71,7 @@ func (w Waiting) End() {
 	if w.holdsBack {
 		w.publisher.link.HoldBack(false)
 	}
-	w.payer.Unhold(w.d.msg)
+	w.payer.Unhold(w.d.content.Buffer())
 	w.payer.Release(bufferedOverhead)
 	w.publisher.kept.Add(-1)
 }

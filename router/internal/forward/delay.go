@@ -3,11 +3,13 @@ package forward
 import (
 	"container/heap"
 	"context"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -17,23 +19,12 @@ import (
 //
 // A connected edge router leaves all of this to its interior router, which therefore sends the edge a copy as well.
 
-// copyPlan says when a message's non-durable subscribers get their copies.
-type copyPlan uint8
-
-const (
-	copyNow copyPlan = iota
-	copyLater
-	copyNever
-)
-
-// delayMemoryShare divides the memory budget to bound the delayed messages.
-const delayMemoryShare = 8
-
-// planCopies sets d.plan for an admitted message that has a delay. It returns an error if the delay cannot be honored.
+// planCopies sets routing.plan for an admitted message that has a delay. It returns an error if the delay cannot be
+// honored.
 func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 	f, name := r.p.fwd, r.address.Name
-	early := d.delay.Remaining(time.Now().UnixMilli()) > 0
-	d.exclude = nil // a connected edge makes no copies of a message with a delay, so it needs one from here
+	early := d.envelope.delay.Remaining(time.Now().UnixMilli()) > 0
+	d.routing.exclude = nil // a connected edge makes no copies of a message with a delay, so it needs one from here
 	refuse := func(reason string) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "cannot delay a message to %q: %s; use a queue", name, reason)
 	}
@@ -42,10 +33,10 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 		return refuse("its broker rule makes the publisher wait for the broker's outcome")
 	case early && (r.address.Balancer() != nil || (f.uplink != nil && f.uplink.IsAnycast(name))):
 		return refuse("its policy (distribution) gives each message to a live consumer")
-	case d.resent: // it gets no copies
+	case d.envelope.resent: // it gets no copies
 	case f.uplink != nil && admission.Kind == store.Durable:
 		// This edge passes the message to its interior router, which sends a copy back when it is due.
-		d.plan = copyNever
+		d.routing.plan = copyNever
 	case !early:
 		// The delay has already ended, so the copies are made now.
 	case admission.Kind == store.Direct && f.store.EndToEnd(name): // r.endToEnd belongs to the reader goroutine
@@ -53,11 +44,11 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 	case !r.address.hasSubscriber(d) && r.address.queue.Load() == nil, admission.Queue && r.address.Targets().forQueue == nil:
 		// The message would wait for no receiver. A temporary queue counts as one. Of a queue's message, only wildcard
 		// subscribers get copies.
-		d.plan = copyNever
-	case d.stream == nil && r.p.memory.delayed.fits(delayedSize(d)) && !r.p.memory.isFull():
-		d.plan = copyLater
+		d.routing.plan = copyNever
+	case d.stream == nil && r.p.memory.Delayed.Fits(delayedSize(d)) && !r.p.memory.IsFull():
+		d.routing.plan = copyLater
 	case admission.Kind == store.Durable: // a non-durable subscriber must not keep a message from being stored (G9)
-		d.plan = copyNever
+		d.routing.plan = copyNever
 		f.metrics.dropped.WithLabelValues(dropMemory).Inc()
 	case d.stream != nil:
 		return refuse("the message is too large to wait in memory")
@@ -81,7 +72,7 @@ type delayedMessages struct {
 
 type delayedMessage struct {
 	delivery  *Delivery
-	publisher *userMemory
+	publisher *usermem.User
 	address   *Address
 	due       int64  // in Unix milliseconds
 	number    uint64 // orders messages with the same due time
@@ -102,30 +93,33 @@ func (h *delayedHeap) Pop() any {
 	return last
 }
 
-func delayedSize(d *Delivery) int64 { return int64(len(d.head)+cap(d.msg.Bytes())) + bufferedOverhead }
+func delayedSize(d *Delivery) int64 { return int64(d.content.Footprint()) + bufferedOverhead }
 
 // maxDelay keeps a delay within the range of a time.Duration.
 const maxDelay = 100 * 365 * 24 * time.Hour
 
 // add keeps a presettled twin of d until its delay ends, and counts that as an accepted copy of d.
-func (m *delayedMessages) add(d *Delivery, address string, publisher *userMemory) {
+func (m *delayedMessages) add(d *Delivery, address string, publisher *usermem.User) {
 	twin := &Delivery{
-		from: noOrigin{}, settled: true, presettled: d.presettled, onEnqueue: true, priority: d.priority, expects: d.expects,
-		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body, pending: 1, conn: d.conn,
+		source:   source{origin: noOrigin{}, settled: true},
+		envelope: envelope{presettled: d.envelope.presettled, priority: d.envelope.priority, conn: d.envelope.conn},
+		routing:  routing{onEnqueue: true, expects: d.routing.expects},
+		content:  d.content.Share(),
+		outcome:  outcome{pending: 1},
 	}
 	twin.retainBuffered(publisher.Budget)
 	now := time.Now().UnixMilli()
-	due := now + 1 + min(d.delay.Remaining(now), maxDelay.Milliseconds()) // now is rounded down
+	due := now + 1 + min(d.envelope.delay.Remaining(now), maxDelay.Milliseconds()) // now is rounded down
 	a := m.fwd.Table.acquire(address)
 	m.mu.Lock()
 	m.count++
-	publisher.delayed.add(delayedSize(twin))
+	publisher.Delayed.Add(delayedSize(twin))
 	heap.Push(&m.heap, delayedMessage{twin, publisher, a, due, m.count})
 	m.mu.Unlock()
 	m.added.Notify()
 
 	d.mu.Lock()
-	d.mergeOutcomeLocked(accepted, nil)
+	d.outcome.merge(accepted, nil)
 	d.mu.Unlock()
 }
 
@@ -141,7 +135,7 @@ func (m *delayedMessages) take(now time.Time) (next delayedMessage, wait time.Du
 		return next, min(wait, time.Second) // the wall clock may change
 	}
 	next = heap.Pop(&m.heap).(delayedMessage)
-	next.publisher.delayed.add(-delayedSize(next.delivery))
+	next.publisher.Delayed.Add(-delayedSize(next.delivery))
 	return next, 0
 }
 
@@ -166,7 +160,7 @@ func (m *delayedMessages) run(ctx context.Context) {
 func (m *delayedMessages) discard() { m.dropUser(nil) }
 
 // dropUser frees the messages of one publisher, or of all if publisher is nil.
-func (m *delayedMessages) dropUser(publisher *userMemory) {
+func (m *delayedMessages) dropUser(publisher *usermem.User) {
 	var waiting, kept delayedHeap
 	m.mu.Lock()
 	for _, x := range m.heap {
@@ -183,8 +177,23 @@ func (m *delayedMessages) dropUser(publisher *userMemory) {
 		m.fwd.cfg.Logger.Warn("dropping delayed messages for non-durable subscribers", "messages", len(waiting))
 	}
 	for _, x := range waiting {
-		x.publisher.delayed.add(-delayedSize(x.delivery))
+		x.publisher.Delayed.Add(-delayedSize(x.delivery))
 		x.delivery.Distributed(nil)
 		m.fwd.Table.release(x.address)
+	}
+}
+
+// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. Their other messages
+// end with their connections, or belong to the receivers.
+func (f *Forwarder) UsersChanged() {
+	state := f.cfg.Guard.State()
+	if state == nil {
+		return
+	}
+	for user := range f.memory.Users {
+		isLogin := user.User() != "" && !strings.HasPrefix(user.User(), EdgeUserPrefix)
+		if isLogin && state.Users[user.User()] == nil && user.Delayed.Held() > 0 {
+			f.delayed.dropUser(user)
+		}
 	}
 }

@@ -59,17 +59,17 @@ func (w *fanoutWorker) holds(g *subscriberGroup, conn uint64) bool {
 func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Duration, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
 	job := &fanoutJob{
 		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,
-		size: int64(d.size()) + jobOverhead, added: w.fwd.ticks.Load(), work: work,
+		size: int64(d.content.Size()) + jobOverhead, added: w.fwd.ticks.Load(), work: work,
 	}
 	// Fill the delivery's caches, so that workers only read them.
-	d.headSections()
+	d.content.Sections()
 	if g.wildcard {
-		job.size += int64(len(d.headWithAddress(to)))
+		job.size += int64(len(d.content.HeadWithAddress(to)))
 	}
 	job.budget = left[0].memory().Budget
 	d.retainBuffered(job.budget)
-	job.budget.Hold(d.msg)
-	if d.onEnqueue {
+	job.budget.Hold(d.content.Buffer())
+	if d.routing.onEnqueue {
 		// The job stands in for the copies that it will make, as one buffered copy would.
 		d.enqueued()
 		job.paced = job.mayPace(job.added) && d.addWaiter()
@@ -84,7 +84,7 @@ func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Dura
 // push queues a job. It returns the cause if the job must be dropped instead.
 func (w *fanoutWorker) push(job *fanoutJob) (cause string) {
 	limit := w.fwd.cfg.Memory / workerMemoryShare
-	if job.paced || !job.d.onEnqueue {
+	if job.paced || !job.d.routing.onEnqueue {
 		limit *= 2
 	}
 	w.mu.Lock()
@@ -99,7 +99,7 @@ func (w *fanoutWorker) push(job *fanoutJob) (cause string) {
 	if g.jobsByConn == nil {
 		g.jobsByConn = map[uint64]int{}
 	}
-	g.jobsByConn[job.d.conn]++
+	g.jobsByConn[job.d.envelope.conn]++
 	g.jobs.Add(1)
 	w.bytes += job.size
 	w.incoming = append(w.incoming, job)
@@ -116,9 +116,9 @@ func (w *fanoutWorker) remove(job *fanoutJob) {
 	defer w.mu.Unlock()
 	w.bytes -= job.size
 	g := job.group
-	g.jobsByConn[job.d.conn]--
-	if g.jobsByConn[job.d.conn] == 0 {
-		delete(g.jobsByConn, job.d.conn)
+	g.jobsByConn[job.d.envelope.conn]--
+	if g.jobsByConn[job.d.envelope.conn] == 0 {
+		delete(g.jobsByConn, job.d.envelope.conn)
 	}
 	if g.jobs.Add(-1) == 0 {
 		g.jobsByConn = nil
@@ -214,10 +214,10 @@ func (job *fanoutJob) unpace(b *endpoint.Batch) {
 
 // finish releases what the job holds of its delivery.
 func (job *fanoutJob) finish(v outcomeKind, b *endpoint.Batch) {
-	job.budget.Unhold(job.d.msg)
+	job.budget.Unhold(job.d.content.Buffer())
 	job.d.Release()
 	job.unpace(b)
-	if !job.d.onEnqueue {
+	if !job.d.routing.onEnqueue {
 		job.d.done(v, nil, b)
 	}
 }

@@ -5,6 +5,8 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -30,7 +32,7 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 	if !r.admitsImmediately(in.Read) || !p.isPlain(&s, in.Message.Bytes()) {
 		return false
 	}
-	part := callPartOf(&s)
+	part := calls.PartOf(&s)
 	for i, g := range targets.groups {
 		members := g.list()
 		sent := g.sendSettled(members, p, in.Message, part, b)
@@ -39,7 +41,7 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 			return false
 		}
 		if i == 0 {
-			p.calls.published(part)
+			p.calls.Published(part)
 		}
 		if sent < len(members) {
 			// The general path would now send duplicates. A Delivery serves only the remaining subscribers.
@@ -82,7 +84,7 @@ func (r *route) admitsImmediately(read uint64) bool {
 // isPlain scans a message into s, and reports whether it is valid, is authorized, and reaches subscribers unchanged and
 // at once.
 func (p *Publisher) isPlain(s *amqp.Sections, payload []byte) bool {
-	return len(payload) > 0 && amqp.CheckMessage(payload, true) == nil && scanHead(s, payload) == nil &&
+	return len(payload) > 0 && amqp.CheckMessage(payload, true) == nil && content.ScanHead(s, payload) == nil &&
 		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(s) == nil && hasNoDelay(s) &&
 		(p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(s) == nil)
 }
@@ -94,16 +96,16 @@ func hasNoDelay(s *amqp.Sections) bool {
 
 // offerTaken gives a message that sendImmediately has sent to some subscribers to the remaining ones: left
 // of the first group, and all of the other groups.
-func (r *route) offerTaken(in *endpoint.Delivery, part CallPart, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
-	d := newDelivery(r, in)
-	d.bare, d.body = d.msg.Bytes(), d.msg.Bytes()
+func (r *route) offerTaken(in *endpoint.Delivery, part calls.Part, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
+	d := newDelivery(r, in, in.Format)
+	d.content.KeepUnchanged()
 	// A subscriber already has the message, so it is accepted and not paced.
-	d.onEnqueue = true
-	d.best = accepted
+	d.routing.onEnqueue = true
+	d.outcome.best = accepted
 	d.pacing.taken.Store(true)
-	d.conn = r.p.conn
-	d.callPart = part
-	d.user = r.p.access.permissions.User
+	d.envelope.conn = r.p.conn
+	d.envelope.callPart = part
+	d.envelope.user = r.p.access.permissions.User
 	pass := fanoutPass{d: d, publisher: r.p}
 	pass.offer(groups[0], left, 0, &r.address.to, b)
 	for _, g := range groups[1:] {
@@ -113,7 +115,7 @@ func (r *route) offerTaken(in *endpoint.Delivery, part CallPart, left []*SendQue
 }
 
 // sendSettled sends a presettled message to members of the group until one cannot take it, and returns how many did.
-func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, part CallPart,
+func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, part calls.Part,
 	b *endpoint.Batch) (sent int) {
 	work := time.Duration(len(members)) * copyWork
 	// The message must not overtake those at the user's worker, nor exceed the user's allowance (fanout.go).

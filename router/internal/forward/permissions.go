@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -30,7 +31,7 @@ func (p *Publisher) SetPermissions(permissions *auth.Permissions) {
 // deny rejects a message. A presettled one has no outcome that could carry the error, so its link is ended instead.
 func (p *Publisher) deny(d *Delivery, reason error, b *endpoint.Batch) {
 	err := p.access.denials.deny(p.fwd, p.access.actor, reason)
-	if d.settled && p.relay == nil && p.edge == nil { // for an anonymous link, see reportRoutingError
+	if d.source.settled && p.relay == nil && p.edge == nil { // for an anonymous link, see reportRoutingError
 		defer p.link.Detach(true, err)
 	}
 	d.abort(rejected, err, b)
@@ -52,7 +53,7 @@ func (l *denialLog) deny(f *Forwarder, actor auth.Actor, reason error) *amqp.Err
 // CheckSend returns an error unless the principal may publish to a canonical address. The name of a temporary address
 // cannot be guessed, so any messaging user who has been given the name may reply to it.
 func CheckSend(p *auth.Permissions, address string) error {
-	if TemporaryOwner(address) != "" && p.UsesMessaging() {
+	if naming.TemporaryOwner(address) != "" && p.UsesMessaging() {
 		return nil
 	}
 	return p.Check(auth.Send, address)
@@ -69,10 +70,10 @@ func checkUserID(p *auth.Permissions, d *Delivery, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil
 	}
-	if s == nil || d.format != wire.FormatAMQP {
-		payload := d.body
-		if d.format == wire.FormatAMQP {
-			payload = d.msg.Bytes()
+	if s == nil || d.content.Format() != wire.FormatAMQP {
+		payload := d.content.Body()
+		if d.content.Format() == wire.FormatAMQP {
+			payload = d.content.Buffer().Bytes()
 		}
 		return p.CheckMessage(payload)
 	}

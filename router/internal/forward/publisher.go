@@ -10,6 +10,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -27,14 +30,14 @@ type Publisher struct {
 	paidRoutes int               // idle routes that relay may keep besides the first; guarded by mu
 	edge       *edgePublisher    // nil for a client's link
 
-	memory  *userMemory
+	memory  *usermem.User
 	expects store.AddressType // from the target's capabilities
 	bridge  bool              // see PublisherOptions.Bridge
 	gone    chan struct{}     // closed with the link; nil unless it is a bridge's
 
 	discardsUnmatched bool // see PublisherOptions.DiscardUnmatched
 	access            publisherAccess
-	calls             *Calls              // of the link's connection; may be nil
+	calls             *calls.Counter      // of the link's connection; may be nil
 	conn              uint64              // see PublisherOptions.Conn
 	client            selector.ClientHash // an edge sends its own with each message
 
@@ -81,14 +84,14 @@ type PublisherOptions struct {
 	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
 	Conn uint64
 	// Calls counts the requests and replies of the link's connection. It may be nil.
-	Calls *Calls
+	Calls *calls.Counter
 }
 
 // NewPublisher returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
 // and Close when the link is gone.
 func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions) *Publisher {
 	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, bridge: opts.Bridge}
-	p.memory = f.memory.of(link.Conn().Budget())
+	p.memory = f.memory.Of(link.Conn().Budget())
 	link.Pin() // until depart
 	if opts.Bridge {
 		p.discardsUnmatched = opts.DiscardUnmatched
@@ -179,22 +182,22 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 	if in.Settled {
 		defer p.link.Detach(true, err)
 	}
-	newDelivery(p, in).abort(rejected, err, b)
+	newDelivery(p, in, in.Format).abort(rejected, err, b)
 }
 
 // Post is Delivered for a message that belongs to the transaction of posting, or to none if posting is nil.
 func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
-	d := newDelivery(p, in)
-	d.posting = posting
-	d.conn = p.conn
-	d.expects = p.expects
-	d.noCreate = p.access.noCreate
-	d.client = p.client
-	d.user = p.access.permissions.User
-	d.arrived = p.fwd.ticks.Load()
+	d := newDelivery(p, in, in.Format)
+	d.source.posting = posting
+	d.envelope.conn = p.conn
+	d.routing.expects = p.expects
+	d.envelope.noCreate = p.access.noCreate
+	d.envelope.client = p.client
+	d.envelope.user = p.access.permissions.User
+	d.envelope.arrived = p.fwd.ticks.Load()
 	// If the message cannot be routed, the link's error must name its delivery tag (reportRoutingError).
 	if p.relay != nil && in.Settled {
-		d.tag = bytes.Clone(in.Tag)
+		d.envelope.tag = bytes.Clone(in.Tag)
 	}
 	defer p.open.add(d)
 	if d.stream != nil {
@@ -218,7 +221,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 		d.rejectMalformed(err, b)
 		return
 	}
-	p.calls.published(d.callPart)
+	p.calls.Published(d.envelope.callPart)
 	if p.edge != nil {
 		if err := p.edge.read(d, &s, in.Tag); err != nil {
 			d.rejectMalformed(err, b)
@@ -236,7 +239,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 		p.relayMessage(d, &s, b)
 		return
 	}
-	d.from = p.route
+	d.source.origin = p.route
 	p.route.delivered(d, &s, b)
 }
 
@@ -262,7 +265,7 @@ func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 		return nil
 	}
 	var s amqp.Sections
-	if err := scanHead(&s, in.Message.Bytes()); err != nil {
+	if err := content.ScanHead(&s, in.Message.Bytes()); err != nil {
 		return errMalformed(err)
 	}
 	return wire.CheckOpaque(&s)
@@ -281,18 +284,18 @@ func (p *Publisher) outcomeUnknown(bool) { panic("forward: a message without a r
 func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind, refund bool, b *endpoint.Batch) {
 	p.fwd.metrics.outcomes[v].Inc()
 	if v != accepted {
-		p.calls.failed(d.callPart)
+		p.calls.Failed(d.envelope.callPart)
 	}
 	sent := state
-	if d.posting != nil {
+	if d.source.posting != nil {
 		// The outcome of a transaction's message is wrapped in a transactional state (4.4.1).
-		sent = d.posting.outcome(state)
+		sent = d.source.posting.outcome(state)
 	}
-	if !d.settled {
+	if !d.source.settled {
 		p.open.remove(d)
 		// In mode second the credit returns when the client settles, so awaitSettlement may take over the refund.
 		refund = (p.awaiting == nil || p.awaitSettlement(d, refund)) && refund
-		p.link.Settle(d.ref, sent, b)
+		p.link.Settle(d.source.ref, sent, b)
 	}
 	// An edge's link serves all its clients, so one message must not end it.
 	if v == rejected && p.edge == nil {
@@ -308,12 +311,12 @@ func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcome
 func (p *Publisher) awaitSettlement(d *Delivery, refund bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	_, settled := p.settledEarly[d.ref]
-	delete(p.settledEarly, d.ref)
-	if settled || !d.settleSecond {
+	_, settled := p.settledEarly[d.source.ref]
+	delete(p.settledEarly, d.source.ref)
+	if settled || !d.source.settleSecond {
 		return true
 	}
-	p.awaiting[d.ref] = refund
+	p.awaiting[d.source.ref] = refund
 	return false
 }
 
@@ -365,8 +368,8 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	for r := range p.routesLocked {
 		var remaining []*Delivery
 		for _, d := range r.blocked {
-			pipelined := orderly && p.edge == nil && d.stream == nil && p.fwd.ticks.Load()-d.arrived < ActiveTicks
-			if d.settled || pipelined {
+			pipelined := orderly && p.edge == nil && d.stream == nil && d.envelope.isRecent(p.fwd.ticks.Load())
+			if d.source.settled || pipelined {
 				remaining = append(remaining, d)
 			} else {
 				discarded = append(discarded, d)
@@ -432,7 +435,7 @@ func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
 		s.StalledSince, s.StallReason = first, "messages are waiting for admission by the store"
 	case p.pressure.Reason == noConsumers:
 		s.StalledSince, s.StallReason = p.pressureSince, "the anycast address has no consumers"
-	case p.pressure.Level == store.PressureFull && p.memory.isFull():
+	case p.pressure.Level == store.PressureFull && p.memory.IsFull():
 		s.StalledSince = p.pressureSince
 		s.StallReason = "memory is full: credit is withheld"
 	case p.pressure.Level == store.PressureFull:
