@@ -12,9 +12,9 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 )
 
 // txnStore is a fakeStore whose commits the test completes. Addresses that begin with "q" are stored.
@@ -84,7 +84,7 @@ type txnFixture struct {
 	router   *Router
 	store    *txnStore
 	outcomes *failureLog
-	client   *txnclient.Client
+	client   *endpointtest.Client
 }
 
 func newTxnFixture(t *testing.T, change func(*Config)) *txnFixture {
@@ -119,36 +119,36 @@ func (f *txnFixture) wantError(err error, condition amqp.Symbol, text string) {
 	}
 }
 
-func (f *txnFixture) dial() *txnclient.Client {
+func (f *txnFixture) dial() *endpointtest.Client {
 	nc, err := dialListener(background(f), f.router.cfg.Clients.Addr().String())
 	f.ok(err)
-	c, err := txnclient.New(nc, nil)
+	c, err := endpointtest.New(nc, nil)
 	f.ok(err)
 	f.Cleanup(c.Close)
 	f.ok(c.AttachCoordinator(background(f)))
 	return c
 }
 
-func (f *txnFixture) declare() *txnclient.Transaction {
+func (f *txnFixture) declare() *endpointtest.Transaction {
 	f.Helper()
 	t, err := f.client.Declare(background(f))
 	f.ok(err)
 	return t
 }
 
-func (f *txnFixture) sender(address string) *txnclient.Sender {
+func (f *txnFixture) sender(address string) *endpointtest.Sender {
 	f.Helper()
 	s, err := f.client.Sender(background(f), address)
 	f.ok(err)
 	return s
 }
 
-func (f *txnFixture) send(t *txnclient.Transaction, s *txnclient.Sender, to, body string) error {
+func (f *txnFixture) send(t *endpointtest.Transaction, s *endpointtest.Sender, to, body string) error {
 	return t.Send(background(f), s, &amqp.Message{Properties: &amqp.Properties{To: to}, Data: [][]byte{[]byte(body)}})
 }
 
 // consume attaches a durable subscriber, and returns its first n messages, which have the positions 1 to n.
-func (f *txnFixture) consume(n int) (r *txnclient.Receiver, messages []*txnclient.Message) {
+func (f *txnFixture) consume(n int) (r *endpointtest.Receiver, messages []*endpointtest.Message) {
 	f.Helper()
 	r, err := f.client.Receiver(background(f), amqp.Attach{Source: &amqp.Source{
 		Address: "q", ExpiryPolicy: amqp.ExpireNever, DefaultOutcome: amqp.Modified{DeliveryFailed: true}}}, n)
@@ -162,7 +162,7 @@ func (f *txnFixture) consume(n int) (r *txnclient.Receiver, messages []*txnclien
 	return r, messages
 }
 
-func (f *txnFixture) receive(r *txnclient.Receiver) *txnclient.Message {
+func (f *txnFixture) receive(r *endpointtest.Receiver) *endpointtest.Message {
 	f.Helper()
 	m, err := r.Receive(background(f))
 	f.ok(err)
@@ -173,7 +173,7 @@ func (f *txnFixture) receive(r *txnclient.Receiver) *txnclient.Message {
 func (f *txnFixture) sync() { f.ok(f.declare().Rollback(background(f))) }
 
 // commit commits t. The store must be given want, and responds with result.
-func (f *txnFixture) commit(t *txnclient.Transaction, want string, result store.Result) error {
+func (f *txnFixture) commit(t *endpointtest.Transaction, want string, result store.Result) error {
 	f.Helper()
 	ctx, done := background(f), make(chan error, 1)
 	go func() { done <- t.Commit(ctx) }()
@@ -253,32 +253,32 @@ func TestTransactionCommitsAsOne(t *testing.T) {
 // Nothing of a transaction that does not commit reaches a subscriber, and its deliveries return to the store.
 func TestTransactionRollsBack(t *testing.T) {
 	for name, test := range map[string]struct {
-		end      func(*txnFixture, *txnclient.Transaction)
+		end      func(*txnFixture, *endpointtest.Transaction)
 		outcomes string
 	}{
-		"by the client": {func(f *txnFixture, tx *txnclient.Transaction) { f.ok(tx.Rollback(background(f))) }, "1 failed, 2 failed"},
-		"with its coordinator link": {func(f *txnFixture, _ *txnclient.Transaction) { f.client.Coordinator.Link.Detach(true, nil) },
+		"by the client": {func(f *txnFixture, tx *endpointtest.Transaction) { f.ok(tx.Rollback(background(f))) }, "1 failed, 2 failed"},
+		"with its coordinator link": {func(f *txnFixture, _ *endpointtest.Transaction) { f.client.Coordinator.Link.Detach(true, nil) },
 			"1 failed, 2 default"},
-		"with its connection": {func(f *txnFixture, _ *txnclient.Transaction) { f.client.Close(); f.client = f.dial() },
+		"with its connection": {func(f *txnFixture, _ *endpointtest.Transaction) { f.client.Close(); f.client = f.dial() },
 			"1 failed, 2 default, 3 default"},
-		"by the store": {func(f *txnFixture, tx *txnclient.Transaction) {
+		"by the store": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			full := store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "q is full")}
 			f.wantError(f.commit(tx, "q:b, 1 amqp.Accepted, 2 amqp.Accepted", full), amqp.ErrCondTransactionRollback, "q is full")
 		}, "1 default, 2 default"},
-		"at admission": {func(f *txnFixture, tx *txnclient.Transaction) {
+		"at admission": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			f.store.admit(store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no quorum")})
 			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "no quorum")
 		}, "1 default, 2 default"},
-		"after a rejected publish": {func(f *txnFixture, tx *txnclient.Transaction) {
+		"after a rejected publish": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			f.wantError(f.send(tx, f.sender(""), "$reserved", "c"), amqp.ErrCondNotFound, "reserved")
 			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "reserved")
 		}, "1 default, 2 default"},
-		"after a large message": {func(f *txnFixture, tx *txnclient.Transaction) {
+		"after a large message": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			f.ok(f.send(tx, f.sender("topic"), "", strings.Repeat("x", 3<<20)))
 			f.wantError(f.send(tx, f.sender(""), "$reserved", "c"), amqp.ErrCondNotFound, "reserved")
 			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "reserved")
 		}, "1 default, 2 default"},
-		"beyond its size": {func(f *txnFixture, tx *txnclient.Transaction) {
+		"beyond its size": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			s, body := f.sender("q"), strings.Repeat("x", 1_000_000)
 			for range 8 {
 				f.ok(f.send(tx, s, "", body))
@@ -286,11 +286,11 @@ func TestTransactionRollsBack(t *testing.T) {
 			f.wantError(f.send(tx, s, "", body), amqp.ErrCondResourceLimitExceeded, "8 MiB")
 			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "8 MiB")
 		}, "1 default, 2 default"},
-		"without a consumer for a balanced address": {func(f *txnFixture, tx *txnclient.Transaction) {
+		"without a consumer for a balanced address": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			f.ok(f.send(tx, f.sender(""), "balanced", "c"))
 			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "no receiver")
 		}, "1 default, 2 default"},
-		"after the ack-timeout": {func(f *txnFixture, tx *txnclient.Transaction) {
+		"after the ack-timeout": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			f.store.sub.consumer.Overdue([]store.Handle{{Seq: 1}})
 			f.wantOutcomes("1 failed, 2 failed")
 			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionTimeout, "ack-timeout")
@@ -396,7 +396,7 @@ func TestTransactionOutlivesDetachedConsumer(t *testing.T) {
 	tx := f.declare()
 	tx.Accept(messages[0])
 	r.Link.Detach(false, nil)
-	if err := r.Ended(background(t)); !errors.Is(err, txnclient.ErrLinkLost) {
+	if err := r.Ended(background(t)); !errors.Is(err, endpointtest.ErrLinkLost) {
 		t.Fatal(err)
 	}
 	sub := f.store.sub
@@ -428,7 +428,7 @@ func TestTransactionRedeliversToTopicSubscriber(t *testing.T) {
 	f := newTxnFixture(t, plain)
 	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Address: "topic"}}, 1)
 	f.ok(err)
-	next := func(body string, count uint32) *txnclient.Message {
+	next := func(body string, count uint32) *endpointtest.Message {
 		t.Helper()
 		m := f.receive(r)
 		if string(m.Data[0]) != body || m.Header.DeliveryCount != count {
@@ -610,6 +610,6 @@ func TestTransactionIDIsScopedToConnection(t *testing.T) {
 func TestG11EdgeRefusesTransactions(t *testing.T) {
 	f := newTxnFixture(t, plain)
 	edge := startEdge(t, "edge", nil, f.router)
-	_, err := txnclient.Dial(background(t), edge.cfg.Clients.Addr().String(), nil)
+	_, err := endpointtest.Dial(background(t), edge.cfg.Clients.Addr().String(), nil)
 	f.wantError(err, amqp.ErrCondNotImplemented, "edge router")
 }

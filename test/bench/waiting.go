@@ -10,9 +10,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/payload"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -172,7 +172,7 @@ func (b blocker) mark(m *amqp.Message) {
 func (c *client) consume(node, queue, selector string, credit uint32, n int) error {
 	attach := amqp.Attach{Name: "bench", Source: &amqp.Source{Address: queue}, Target: &amqp.Target{}}
 	if selector != "" {
-		attach = txnclient.Selecting(attach, selector)
+		attach = endpointtest.Selecting(attach, selector)
 	}
 	err := dial(node, c, func(s *endpoint.Session) error {
 		_, err := s.NewReceiver(attach, credit, nil)

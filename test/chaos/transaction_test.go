@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -40,12 +40,12 @@ func (m *tokenMovers) run(ctx context.Context, n *cluster.Node, from int) {
 }
 
 func (m *tokenMovers) moveUntilError(ctx context.Context, n *cluster.Node, from int) error {
-	c, err := txnclient.Dial(ctx, n.AMQP, nil)
+	c, err := endpointtest.Dial(ctx, n.AMQP, nil)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	in, err := c.Receiver(ctx, txnclient.Queue(m.queues[from]), 2)
+	in, err := c.Receiver(ctx, endpointtest.Queue(m.queues[from]), 2)
 	if err != nil {
 		return err
 	}
@@ -56,7 +56,7 @@ func (m *tokenMovers) moveUntilError(ctx context.Context, n *cluster.Node, from 
 	return err
 }
 
-func (m *tokenMovers) move(ctx context.Context, c *txnclient.Client, in *txnclient.Receiver, out *txnclient.Sender) error {
+func (m *tokenMovers) move(ctx context.Context, c *endpointtest.Client, in *endpointtest.Receiver, out *endpointtest.Sender) error {
 	message, err := in.Receive(ctx)
 	if err != nil {
 		return err
@@ -77,7 +77,7 @@ func (m *tokenMovers) move(ctx context.Context, c *txnclient.Client, in *txnclie
 	case err == nil:
 		m.moves[fmt.Sprint(id, " ", hops+1)]++
 		m.committed.Add(1)
-	case txnclient.RolledBack(err):
+	case endpointtest.RolledBack(err):
 		m.rolledBack++
 	default:
 		m.unknown++
@@ -102,15 +102,15 @@ func TestTransactionsMoveMessagesUnderFaults(t *testing.T) {
 	s, rng := begin(t), testenv.Rand(1)
 	c, m := s.Cluster, &tokenMovers{queues: queuesInTwoShards(s), moves: map[string]int{}}
 	shard := func(i int) uint32 { return uint32(i + 1) }
-	withClient := func(use func(context.Context, *txnclient.Client)) {
+	withClient := func(use func(context.Context, *endpointtest.Client)) {
 		ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 		defer cancel()
-		client, err := txnclient.Dial(ctx, c.Nodes[0].AMQP, nil)
+		client, err := endpointtest.Dial(ctx, c.Nodes[0].AMQP, nil)
 		noError(t, err)
 		defer client.Close()
 		use(ctx, client)
 	}
-	withClient(func(ctx context.Context, client *txnclient.Client) {
+	withClient(func(ctx context.Context, client *endpointtest.Client) {
 		out, err := client.Sender(ctx, m.queues[0], "queue")
 		noError(t, err)
 		txn, err := client.Declare(ctx)
@@ -190,12 +190,12 @@ func TestTransactionsMoveMessagesUnderFaults(t *testing.T) {
 	s.Eventually(func() bool { return unused() && finished() && unused() }, func() string { return "all transactions finish" })
 
 	final := map[int]int{} // hops by ID
-	withClient(func(ctx context.Context, client *txnclient.Client) {
+	withClient(func(ctx context.Context, client *endpointtest.Client) {
 		for i, queue := range m.queues {
 			if backlogs[i].Shard != shard(i) {
 				t.Errorf("%s is in shard %d, want %d", queue, backlogs[i].Shard, shard(i))
 			}
-			in, err := client.Receiver(ctx, txnclient.Queue(queue), tokens)
+			in, err := client.Receiver(ctx, endpointtest.Queue(queue), tokens)
 			noError(t, err)
 			for range backlogs[i].Messages {
 				message, err := in.Receive(ctx)
@@ -238,7 +238,7 @@ func TestLargestTransactions(t *testing.T) {
 		for _, x := range []struct{ messages, bytes, queues int }{{8, 1000 << 10, 1}, {8, 1000 << 10, 2}, {10_000, 100, 2}} {
 			ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 			defer cancel()
-			client, err := txnclient.Dial(ctx, n.AMQP, nil)
+			client, err := endpointtest.Dial(ctx, n.AMQP, nil)
 			noError(t, err)
 			defer client.Close()
 			txn, err := client.Declare(ctx)

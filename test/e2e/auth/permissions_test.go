@@ -17,10 +17,10 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -77,7 +77,7 @@ func TestG13Transactions(t *testing.T) {
 	n, queue := c.Nodes[0], unique("site/queue")
 	user := addUser(t, c, "site-user", everything("site/#"))
 	conn := connect(t, n, user)
-	client := must(txnclient.Dial(deadline(t), n.AMQP, &endpoint.Credentials{User: user, Password: password}))(t)
+	client := must(endpointtest.Dial(deadline(t), n.AMQP, &endpoint.Credentials{User: user, Password: password}))(t)
 	defer client.Close()
 	relay := must(client.Sender(deadline(t), "", "queue"))(t)
 	to := func(address, body string) *amqp.Message {
@@ -91,7 +91,7 @@ func TestG13Transactions(t *testing.T) {
 		denial.Condition != amqp.ErrCondUnauthorizedAccess {
 		t.Errorf("send without permission: got %v", err)
 	}
-	if err := tx.Commit(deadline(t)); !txnclient.RolledBack(err) {
+	if err := tx.Commit(deadline(t)); !endpointtest.RolledBack(err) {
 		t.Errorf("commit after a denial: got %v", err)
 	}
 	tx = must(client.Declare(deadline(t)))(t)

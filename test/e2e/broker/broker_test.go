@@ -14,8 +14,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/cluster"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -263,7 +263,7 @@ func TestTransactions(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")
 	l.run("broker rule add r% --broker b% --mode waypoint --address tx%")
-	c := must(txnclient.Dial(l.ctx, l.Nodes[1].AMQP, nil))(t)
+	c := must(endpointtest.Dial(l.ctx, l.Nodes[1].AMQP, nil))(t)
 	defer c.Close()
 	tx, s := must(c.Declare(l.ctx))(t), must(c.Sender(l.ctx, l.name("tx%")))(t)
 	if err := tx.Send(l.ctx, s, &amqp.Message{Data: [][]byte{{1}}}); err == nil || !strings.Contains(err.Error(), "directly to a broker") {
@@ -272,7 +272,7 @@ func TestTransactions(t *testing.T) {
 
 	// A consumer's transaction works: the broker gets the outcome at the commit.
 	f.put(l.name("tx%"), "m")
-	r := must(c.Receiver(l.ctx, txnclient.Queue(l.name("tx%")), 10))(t)
+	r := must(c.Receiver(l.ctx, endpointtest.Queue(l.name("tx%")), 10))(t)
 	tx = must(c.Declare(l.ctx))(t)
 	tx.Accept(must(r.Receive(l.ctx))(t))
 	l.check(tx.Rollback(l.ctx))

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 )
 
 // A worker gets every good job, although many others are delayed, unselected, failing or behind a busy group.
@@ -25,7 +25,7 @@ func TestG14GoodJobsPassAllOthers(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	client, err := txnclient.Dial(ctx, nodes[0].AMQP, nil)
+	client, err := endpointtest.Dial(ctx, nodes[0].AMQP, nil)
 	must(err)
 	defer client.Close()
 
@@ -49,12 +49,12 @@ func TestG14GoodJobsPassAllOthers(t *testing.T) {
 	s.Set(nodes[0], queue, model.Limits{MaxInFlight: window})
 
 	// This worker takes the start of the busy group, and never finishes it.
-	busy, err := client.Receiver(ctx, txnclient.Selecting(txnclient.Queue(queue), "kind = 'busy'"), 1)
+	busy, err := client.Receiver(ctx, endpointtest.Selecting(endpointtest.Queue(queue), "kind = 'busy'"), 1)
 	must(err)
 	_, err = busy.Receive(ctx)
 	must(err)
 
-	worker, err := client.Receiver(ctx, txnclient.Selecting(txnclient.Queue(queue), "kind <> 'unselected'"), window)
+	worker, err := client.Receiver(ctx, endpointtest.Selecting(endpointtest.Queue(queue), "kind <> 'unselected'"), window)
 	must(err)
 	for finished := 0; finished < each; {
 		m, err := worker.Receive(ctx)

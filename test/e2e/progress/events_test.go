@@ -9,10 +9,10 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/ledger"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -73,8 +73,8 @@ type audit struct {
 	replay     map[uint64]int // the messages that the last seek must repeat, with their deliveries before it
 }
 
-func (a *audit) consume(stopping context.Context, c *txnclient.Client) error {
-	return consumer(subscription("audit"), 100, func(m *txnclient.Message) {
+func (a *audit) consume(stopping context.Context, c *endpointtest.Client) error {
+	return consumer(subscription("audit"), 100, func(m *endpointtest.Message) {
 		annotation, _ := m.MessageAnnotations.Get("x-opt-posthouse-sequence")
 		sequence := annotation.(uint64)
 		a.mu.Lock()
@@ -135,9 +135,9 @@ type lossy struct {
 	highest  uint64          // the highest total so far
 }
 
-func (l *lossy) consume(stopping context.Context, c *txnclient.Client) error {
+func (l *lossy) consume(stopping context.Context, c *endpointtest.Client) error {
 	firstReport := true
-	return consumer(subscription("lossy"), lossyWindow, func(m *txnclient.Message) {
+	return consumer(subscription("lossy"), lossyWindow, func(m *endpointtest.Message) {
 		time.Sleep(15 * time.Millisecond)
 		if count, _ := l.meter.read(); count%100 == 0 {
 			// On a busy machine the publisher is slow too, and only a longer pause makes the backlog overflow.

@@ -18,11 +18,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 )
 
 const (
@@ -165,7 +165,7 @@ func checkDisks(s *actor.Scenario, jobs *queue) {
 }
 
 // role is what a client does on one connection. It returns when the connection fails, or when stopping ends.
-type role func(stopping context.Context, c *txnclient.Client) error
+type role func(stopping context.Context, c *endpointtest.Client) error
 
 // clients is a set of clients that stop together.
 type clients struct {
@@ -188,7 +188,7 @@ func (all *clients) start(n *cluster.Node, play role) {
 	test := all.scenario.T.Context()
 	all.running.Go(func() {
 		for ; test.Err() == nil; time.Sleep(100 * time.Millisecond) {
-			c, err := txnclient.Connect(test, n.AMQP, nil)
+			c, err := endpointtest.Connect(test, n.AMQP, nil)
 			if err != nil {
 				continue
 			}
@@ -197,7 +197,7 @@ func (all *clients) start(n *cluster.Node, play role) {
 			if errors.Is(err, context.Canceled) {
 				return
 			}
-			if !errors.Is(err, txnclient.ErrLinkLost) {
+			if !errors.Is(err, endpointtest.ErrLinkLost) {
 				all.scenario.Step("a client at %s reconnects: %v", n.Name, err)
 			}
 		}

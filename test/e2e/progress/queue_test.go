@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/ledger"
 	"github.com/posthouse/posthouse/test/harness/testenv"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -187,7 +187,7 @@ func (q *queue) onAccepted(j *jobState) {
 func producer(test context.Context, name, address string, pause time.Duration, next func() (*amqp.Message, func())) role {
 	var unanswered *amqp.Message
 	var onAccepted func()
-	return func(stopping context.Context, c *txnclient.Client) error {
+	return func(stopping context.Context, c *endpointtest.Client) error {
 		out, err := c.AttachSender(test, amqp.Attach{
 			Source: &amqp.Source{}, Target: &amqp.Target{Address: address}, Properties: map[amqp.Symbol]any{"posthouse:producer": name},
 		})
@@ -216,7 +216,7 @@ func producer(test context.Context, name, address string, pause time.Duration, n
 	}
 }
 
-func idOf(m *txnclient.Message) string { return m.Properties.MessageID.(string) }
+func idOf(m *endpointtest.Message) string { return m.Properties.MessageID.(string) }
 
 // record adds a delivery to the ledger. Workers record in another order than the leader sends, so an unflagged first
 // delivery can come after its flagged repeat. The flags are therefore not checked here.
@@ -257,11 +257,11 @@ func (q *queue) work(id string) bool {
 
 // worker returns a role that works on the jobs of one colour, or on all if colour is empty.
 func (q *queue) worker(colour string) role {
-	attach := txnclient.Queue(q.address)
+	attach := endpointtest.Queue(q.address)
 	if colour != "" {
-		attach = txnclient.Selecting(attach, fmt.Sprintf("colour = '%s'", colour))
+		attach = endpointtest.Selecting(attach, fmt.Sprintf("colour = '%s'", colour))
 	}
-	return consumer(attach, 20, func(m *txnclient.Message) {
+	return consumer(attach, 20, func(m *endpointtest.Message) {
 		if q.work(idOf(m)) {
 			m.Settle(amqp.Accepted{})
 		} else {
@@ -271,8 +271,8 @@ func (q *queue) worker(colour string) role {
 }
 
 // consumer returns a role that calls handle with each message of a link.
-func consumer(attach amqp.Attach, prefetch int, handle func(*txnclient.Message)) role {
-	return func(stopping context.Context, c *txnclient.Client) error {
+func consumer(attach amqp.Attach, prefetch int, handle func(*endpointtest.Message)) role {
+	return func(stopping context.Context, c *endpointtest.Client) error {
 		in, err := c.Receiver(stopping, attach, prefetch)
 		if err != nil {
 			return err
@@ -292,8 +292,8 @@ func consumer(attach amqp.Attach, prefetch int, handle func(*txnclient.Message))
 func (q *queue) transactedWorker(r *results, stream uint64) role {
 	rng := testenv.Rand(stream)
 	attempts := q.ledger.Publisher(fmt.Sprint("transactions-", stream), resultsQueue)
-	attach := txnclient.Selecting(txnclient.Queue(q.address), fmt.Sprintf("colour <> '%s'", unselected))
-	return func(stopping context.Context, c *txnclient.Client) error {
+	attach := endpointtest.Selecting(endpointtest.Queue(q.address), fmt.Sprintf("colour <> '%s'", unselected))
+	return func(stopping context.Context, c *endpointtest.Client) error {
 		if err := c.AttachCoordinator(stopping); err != nil {
 			return err
 		}
@@ -334,14 +334,14 @@ func (q *queue) transactedWorker(r *results, stream uint64) role {
 }
 
 // discharge ends a transaction, and returns the outcome of what it has published.
-func discharge(ctx context.Context, txn *txnclient.Transaction, commit bool) (ledger.Outcome, error) {
+func discharge(ctx context.Context, txn *endpointtest.Transaction, commit bool) (ledger.Outcome, error) {
 	if !commit {
 		return ledger.Refused, txn.Rollback(ctx)
 	}
 	switch err := txn.Commit(ctx); {
 	case err == nil:
 		return ledger.Accepted, nil
-	case txnclient.RolledBack(err):
+	case endpointtest.RolledBack(err):
 		return ledger.Refused, nil
 	default:
 		return ledger.Unknown, err
@@ -386,8 +386,8 @@ func newResults(s *actor.Scenario) *results {
 	return r
 }
 
-func (r *results) consume(stopping context.Context, c *txnclient.Client) error {
-	return consumer(txnclient.Queue(resultsQueue), 100, func(m *txnclient.Message) {
+func (r *results) consume(stopping context.Context, c *endpointtest.Client) error {
+	return consumer(endpointtest.Queue(resultsQueue), 100, func(m *endpointtest.Message) {
 		id, job := idOf(m), m.Value.(string)
 		if earlier := r.byJob[job]; earlier != "" && earlier != id {
 			r.scenario.T.Errorf("job %s was committed twice, with the results %s and %s", job, earlier, id)

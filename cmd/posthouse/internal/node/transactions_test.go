@@ -7,7 +7,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/test/harness/txnclient"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 )
 
 // A transaction stores its large messages intact and in order, in several shards, and direct subscribers get them too.
@@ -25,7 +25,7 @@ func TestG01TransactionWithLargeMessages(t *testing.T) {
 	for _, queue := range []string{"a", "b", "c"} {
 		receivers[queue] = c.receiver(queue, "queue")
 	}
-	client, err := txnclient.Dial(c.ctx, n.clientListener.Addr().String(), nil)
+	client, err := endpointtest.Dial(c.ctx, n.clientListener.Addr().String(), nil)
 	must(err)
 	defer client.Close()
 
@@ -38,7 +38,7 @@ func TestG01TransactionWithLargeMessages(t *testing.T) {
 		_, _ = rand.NewChaCha8([32]byte{m.to[0]}).Read(b)
 		return b
 	}
-	post := func(messages []sent) *txnclient.Transaction {
+	post := func(messages []sent) *endpointtest.Transaction {
 		tx, err := client.Declare(c.ctx)
 		must(err)
 		relay, err := client.Sender(c.ctx, "")

@@ -1,8 +1,8 @@
-// Package txnclient is a small AMQP client for tests that need transactions, which go-amqp lacks. Like Qpid JMS, it
+// Package endpointtest is a small AMQP client for tests that need transactions, which go-amqp lacks. Like Qpid JMS, it
 // settles a message when it puts the outcome into a transaction.
 //
-//	c, err := txnclient.Dial(ctx, "127.0.0.1:5672", nil)
-//	in, err := c.Receiver(ctx, txnclient.Queue("a"), 10)
+//	c, err := endpointtest.Dial(ctx, "127.0.0.1:5672", nil)
+//	in, err := c.Receiver(ctx, endpointtest.Queue("a"), 10)
 //	out, err := c.Sender(ctx, "b", "queue")
 //	t, err := c.Declare(ctx)
 //	m, err := in.Receive(ctx)
@@ -11,7 +11,7 @@
 //	err = t.Commit(ctx)
 //
 // An error that the server sends is an *amqp.Error. If Commit fails and RolledBack is false, the outcome is unknown.
-package txnclient
+package endpointtest
 
 import (
 	"context"
@@ -25,7 +25,7 @@ import (
 )
 
 // ErrLinkLost is the error of a link that ended without one from the server.
-var ErrLinkLost = errors.New("txnclient: the link has ended")
+var ErrLinkLost = errors.New("endpointtest: the link has ended")
 
 // RolledBack reports whether err, from Transaction.Commit, says that nothing of the transaction takes effect.
 func RolledBack(err error) bool {
@@ -79,7 +79,7 @@ func New(nc net.Conn, login *endpoint.Credentials) (_ *Client, err error) {
 	if login == nil {
 		login = &endpoint.Credentials{}
 	}
-	c := &Client{Conn: endpoint.Client(nc, endpoint.Config{ContainerID: "txnclient", SASL: login}, handler{}), done: make(chan struct{})}
+	c := &Client{Conn: endpoint.Client(nc, endpoint.Config{ContainerID: "endpointtest", SASL: login}, handler{}), done: make(chan struct{})}
 	if c.session, err = c.Conn.Begin(); err != nil {
 		nc.Close()
 		return nil, err
@@ -199,7 +199,7 @@ func errorOf(state amqp.DeliveryState, err error) error {
 			return s.Error
 		}
 	}
-	return fmt.Errorf("txnclient: the outcome is %T", state)
+	return fmt.Errorf("endpointtest: the outcome is %T", state)
 }
 
 // Receiver is a link on which the client receives.
@@ -269,7 +269,7 @@ func (c *Client) Declare(ctx context.Context) (*Transaction, error) {
 		return &Transaction{ID: declared.TxnID, client: c}, nil
 	}
 	if err = errorOf(state, err); err == nil {
-		err = errors.New("txnclient: the declare has no transaction id")
+		err = errors.New("endpointtest: the declare has no transaction id")
 	}
 	return nil, err
 }
@@ -291,7 +291,7 @@ func (t *Transaction) Settle(m *Message, outcome amqp.DeliveryState) {
 // Commit commits the transaction.
 func (t *Transaction) Commit(ctx context.Context) error {
 	if t.lost {
-		return errors.Join(amqp.Errorf(amqp.ErrCondTransactionRollback, "txnclient: an outcome could not be sent"), t.Rollback(ctx))
+		return errors.Join(amqp.Errorf(amqp.ErrCondTransactionRollback, "endpointtest: an outcome could not be sent"), t.Rollback(ctx))
 	}
 	return t.discharge(ctx, false)
 }
