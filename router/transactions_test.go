@@ -12,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/store"
@@ -122,9 +123,9 @@ func (f *txnFixture) wantError(err error, condition amqp.Symbol, text string) {
 func (f *txnFixture) dial() *endpointtest.Client {
 	nc, err := dialListener(background(f), f.router.cfg.Clients.Addr().String())
 	f.ok(err)
-	c, err := endpointtest.New(nc, nil)
+	c, err := endpointtest.New(background(f), nc, endpoint.Config{SASL: &endpoint.Credentials{}})
 	f.ok(err)
-	f.Cleanup(c.Close)
+	f.Cleanup(c.Abort)
 	f.ok(c.AttachCoordinator(background(f)))
 	return c
 }
@@ -207,7 +208,7 @@ func (f *txnFixture) wantNoCommit() {
 // wantNext publishes a marker outside of transactions, and checks what rcv gets before it.
 func (f *txnFixture) wantNext(rcv *goamqp.Receiver, address string, want ...string) {
 	f.Helper()
-	_, err := f.sender(address).Transfer(background(f), payload("marker"), nil)
+	_, err := f.sender(address).Transfer(background(f), endpoint.Outgoing{Tail: payload("marker")})
 	f.ok(err)
 	var got []string
 	for body := text(receive(f, rcv)); body != "marker"; body = text(receive(f, rcv)) {
@@ -259,7 +260,7 @@ func TestTransactionRollsBack(t *testing.T) {
 		"by the client": {func(f *txnFixture, tx *endpointtest.Transaction) { f.ok(tx.Rollback(background(f))) }, "1 failed, 2 failed"},
 		"with its coordinator link": {func(f *txnFixture, _ *endpointtest.Transaction) { f.client.Coordinator.Link.Detach(true, nil) },
 			"1 failed, 2 default"},
-		"with its connection": {func(f *txnFixture, _ *endpointtest.Transaction) { f.client.Close(); f.client = f.dial() },
+		"with its connection": {func(f *txnFixture, _ *endpointtest.Transaction) { f.client.Abort(); f.client = f.dial() },
 			"1 failed, 2 default, 3 default"},
 		"by the store": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			full := store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "q is full")}
@@ -438,7 +439,7 @@ func TestTransactionRedeliversToTopicSubscriber(t *testing.T) {
 	}
 	s := f.sender("topic")
 	publish := func(body string) {
-		_, err := s.Transfer(background(t), payload(body), nil)
+		_, err := s.Transfer(background(t), endpoint.Outgoing{Tail: payload(body)})
 		f.ok(err)
 	}
 	publish("a")
@@ -610,6 +611,6 @@ func TestTransactionIDIsScopedToConnection(t *testing.T) {
 func TestG11EdgeRefusesTransactions(t *testing.T) {
 	f := newTxnFixture(t, plain)
 	edge := startEdge(t, "edge", nil, f.router)
-	_, err := endpointtest.Dial(background(t), edge.cfg.Clients.Addr().String(), nil)
+	_, err := endpointtest.DialTransacted(background(t), edge.cfg.Clients.Addr().String(), nil)
 	f.wantError(err, amqp.ErrCondNotImplemented, "edge router")
 }

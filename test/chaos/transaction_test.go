@@ -40,11 +40,11 @@ func (m *tokenMovers) run(ctx context.Context, n *cluster.Node, from int) {
 }
 
 func (m *tokenMovers) moveUntilError(ctx context.Context, n *cluster.Node, from int) error {
-	c, err := endpointtest.Dial(ctx, n.AMQP, nil)
+	c, err := endpointtest.DialTransacted(ctx, n.AMQP, nil)
 	if err != nil {
 		return err
 	}
-	defer c.Close()
+	defer c.Abort()
 	in, err := c.Receiver(ctx, endpointtest.Queue(m.queues[from]), 2)
 	if err != nil {
 		return err
@@ -105,9 +105,9 @@ func TestTransactionsMoveMessagesUnderFaults(t *testing.T) {
 	withClient := func(use func(context.Context, *endpointtest.Client)) {
 		ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 		defer cancel()
-		client, err := endpointtest.Dial(ctx, c.Nodes[0].AMQP, nil)
+		client, err := endpointtest.DialTransacted(ctx, c.Nodes[0].AMQP, nil)
 		noError(t, err)
-		defer client.Close()
+		defer client.Abort()
 		use(ctx, client)
 	}
 	withClient(func(ctx context.Context, client *endpointtest.Client) {
@@ -238,9 +238,9 @@ func TestLargestTransactions(t *testing.T) {
 		for _, x := range []struct{ messages, bytes, queues int }{{8, 1000 << 10, 1}, {8, 1000 << 10, 2}, {10_000, 100, 2}} {
 			ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 			defer cancel()
-			client, err := endpointtest.Dial(ctx, n.AMQP, nil)
+			client, err := endpointtest.DialTransacted(ctx, n.AMQP, nil)
 			noError(t, err)
-			defer client.Close()
+			defer client.Abort()
 			txn, err := client.Declare(ctx)
 			noError(t, err)
 			for i, queue := range queues[:x.queues] {

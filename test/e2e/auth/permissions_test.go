@@ -77,8 +77,8 @@ func TestG13Transactions(t *testing.T) {
 	n, queue := c.Nodes[0], unique("site/queue")
 	user := addUser(t, c, "site-user", everything("site/#"))
 	conn := connect(t, n, user)
-	client := must(endpointtest.Dial(deadline(t), n.AMQP, &endpoint.Credentials{User: user, Password: password}))(t)
-	defer client.Close()
+	client := must(endpointtest.DialTransacted(deadline(t), n.AMQP, &endpoint.Credentials{User: user, Password: password}))(t)
+	defer client.Abort()
 	relay := must(client.Sender(deadline(t), "", "queue"))(t)
 	to := func(address, body string) *amqp.Message {
 		return &amqp.Message{Properties: &amqp.Properties{To: address}, Data: [][]byte{[]byte(body)}}

@@ -263,8 +263,8 @@ func TestTransactions(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")
 	l.run("broker rule add r% --broker b% --mode waypoint --address tx%")
-	c := must(endpointtest.Dial(l.ctx, l.Nodes[1].AMQP, nil))(t)
-	defer c.Close()
+	c := must(endpointtest.DialTransacted(l.ctx, l.Nodes[1].AMQP, nil))(t)
+	defer c.Abort()
 	tx, s := must(c.Declare(l.ctx))(t), must(c.Sender(l.ctx, l.name("tx%")))(t)
 	if err := tx.Send(l.ctx, s, &amqp.Message{Data: [][]byte{{1}}}); err == nil || !strings.Contains(err.Error(), "directly to a broker") {
 		t.Errorf("a send in a transaction: got %v, want a rejection", err)

@@ -25,9 +25,9 @@ func TestG14GoodJobsPassAllOthers(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	client, err := endpointtest.Dial(ctx, nodes[0].AMQP, nil)
+	client, err := endpointtest.DialTransacted(ctx, nodes[0].AMQP, nil)
 	must(err)
-	defer client.Close()
+	defer client.Abort()
 
 	out, err := client.Sender(ctx, queue)
 	must(err)

@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
@@ -188,12 +189,12 @@ func (all *clients) start(n *cluster.Node, play role) {
 	test := all.scenario.T.Context()
 	all.running.Go(func() {
 		for ; test.Err() == nil; time.Sleep(100 * time.Millisecond) {
-			c, err := endpointtest.Connect(test, n.AMQP, nil)
+			c, err := endpointtest.Dial(test, n.AMQP, endpoint.Config{SASL: &endpoint.Credentials{}})
 			if err != nil {
 				continue
 			}
 			err = play(all.stopping, c)
-			c.Close()
+			c.Abort()
 			if errors.Is(err, context.Canceled) {
 				return
 			}

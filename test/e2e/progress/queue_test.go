@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/ledger"
@@ -201,7 +202,7 @@ func producer(test context.Context, name, address string, pause time.Duration, n
 				unanswered, onAccepted = next()
 			}
 			ctx, cancel := context.WithTimeout(test, actor.Timeout)
-			outcome, err := out.Transfer(ctx, unanswered.Append(nil), nil)
+			outcome, err := out.Transfer(ctx, endpoint.Outgoing{Tail: unanswered.Append(nil)})
 			cancel()
 			if err != nil {
 				return err

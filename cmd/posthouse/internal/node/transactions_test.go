@@ -25,9 +25,9 @@ func TestG01TransactionWithLargeMessages(t *testing.T) {
 	for _, queue := range []string{"a", "b", "c"} {
 		receivers[queue] = c.receiver(queue, "queue")
 	}
-	client, err := endpointtest.Dial(c.ctx, n.clientListener.Addr().String(), nil)
+	client, err := endpointtest.DialTransacted(c.ctx, n.clientListener.Addr().String(), nil)
 	must(err)
-	defer client.Close()
+	defer client.Abort()
 
 	type sent struct {
 		to   string

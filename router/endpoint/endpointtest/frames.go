@@ -1,0 +1,122 @@
+package endpointtest
+
+import (
+	"bufio"
+	"bytes"
+	"fmt"
+	"io"
+	"net"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// LinkFrameSize is the max-frame-size that [FrameConn.OpenLink] announces, in bytes.
+const LinkFrameSize = 64 << 10
+
+// FrameConn writes and reads single frames on channel 0. It keeps no session or link state, and neither answers nor
+// reads anything by itself. One goroutine may write while another reads.
+type FrameConn struct {
+	socket       net.Conn
+	in           *bufio.Reader
+	timeout      time.Duration
+	maxFrameSize uint32 // of incoming frames
+}
+
+// NewFrameConn returns a FrameConn that has written nothing yet, and accepts frames of up to 1 MiB. Each of its calls
+// fails after timeout. The caller closes socket, and may also write to it directly.
+func NewFrameConn(socket net.Conn, timeout time.Duration) *FrameConn {
+	return &FrameConn{socket: socket, in: bufio.NewReaderSize(socket, LinkFrameSize), timeout: timeout, maxFrameSize: 1 << 20}
+}
+
+// OpenLink writes the protocol header, an open, a begin with an incoming window of window frames, and the attach a. It
+// does not wait for the responses (2.4.2). From then on, a frame above LinkFrameSize is an error.
+func (c *FrameConn) OpenLink(containerID string, window uint32, a amqp.Attach) error {
+	if a.Role == amqp.RoleSender {
+		a.InitialDeliveryCount = amqp.Some(uint32(0))
+	}
+	c.maxFrameSize = LinkFrameSize
+	b := amqp.HeaderAMQP.Append(nil)
+	b = amqp.AppendFrame(b, 0, &amqp.Open{ContainerID: containerID, MaxFrameSize: LinkFrameSize, ChannelMax: 1})
+	b = amqp.AppendFrame(b, 0, &amqp.Begin{IncomingWindow: window, OutgoingWindow: outgoingWindow, HandleMax: 10})
+	return c.write(amqp.AppendFrame(b, 0, &a))
+}
+
+// outgoingWindow is large enough never to hold a test back.
+const outgoingWindow = 1 << 30
+
+// Grant writes a flow for the receiving link with handle 0. After the given numbers of transfer frames and deliveries
+// so far, the server may send window more frames and credit more deliveries.
+func (c *FrameConn) Grant(frames, window, deliveries, credit uint32) error {
+	return c.Write(&amqp.Flow{
+		NextIncomingID: amqp.Some(frames), IncomingWindow: window, OutgoingWindow: outgoingWindow,
+		Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(deliveries), LinkCredit: amqp.Some(credit),
+	}, nil)
+}
+
+// Write writes one frame. Only a transfer should have a payload.
+func (c *FrameConn) Write(p amqp.Performative, payload []byte) error {
+	b := amqp.BeginFrame(nil, amqp.FrameAMQP, 0)
+	b = append(p.Append(b), payload...)
+	return c.write(amqp.EndFrame(b, 0, 0))
+}
+
+func (c *FrameConn) write(b []byte) error {
+	_ = c.socket.SetWriteDeadline(time.Now().Add(c.timeout)) // if this fails, so does Write
+	_, err := c.socket.Write(b)
+	return err
+}
+
+// Next returns the next frame of type T and its payload, and skips all others. With the type [amqp.Performative], it
+// skips only heartbeats and the protocol header. The caller owns the results.
+func Next[T amqp.Performative](c *FrameConn) (frame T, payload []byte, err error) {
+	_ = c.socket.SetReadDeadline(time.Now().Add(c.timeout)) // if this fails, so does the read
+	for {
+		body, err := c.readBody()
+		if err != nil {
+			return frame, nil, fmt.Errorf("no %T: %w", frame, err)
+		}
+		if len(body) == 0 {
+			continue
+		}
+		p, payload, err := amqp.DecodePerformative(body)
+		if err != nil {
+			return frame, nil, err
+		}
+		if wanted, ok := p.(T); ok {
+			return wanted, payload, nil
+		}
+	}
+}
+
+// readBody returns the body of the next frame. It is empty for a heartbeat or a protocol header.
+func (c *FrameConn) readBody() ([]byte, error) {
+	header, err := c.in.Peek(amqp.FrameHeaderSize)
+	if err != nil {
+		return nil, err
+	}
+	if bytes.HasPrefix(header, []byte("AMQP")) {
+		_, err := c.in.Discard(amqp.ProtocolHeaderSize)
+		return nil, err
+	}
+	size, err := amqp.FrameSize(header, c.maxFrameSize)
+	if err != nil {
+		return nil, err
+	}
+	b := make([]byte, size)
+	if _, err := io.ReadFull(c.in, b); err != nil {
+		return nil, err
+	}
+	frame, _, _, err := amqp.NextFrame(b, c.maxFrameSize)
+	return frame.Body, err
+}
+
+// AwaitCredit returns the next flow that grants link credit, and skips all other frames.
+func (c *FrameConn) AwaitCredit() (*amqp.Flow, error) {
+	for {
+		flow, _, err := Next[*amqp.Flow](c)
+		if err != nil || flow.LinkCredit.Or(0) > 0 {
+			return flow, err
+		}
+	}
+}

@@ -1,0 +1,155 @@
+package endpointtest
+
+import (
+	"bytes"
+	"context"
+	"maps"
+	"sync"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Receiver is a link on which the client receives. One goroutine at a time may use it.
+type Receiver struct {
+	link
+	Link    *endpoint.Receiver
+	options ReceiverOptions
+	arrived signal
+	drained signal
+
+	mu             sync.Mutex
+	queue          []*Message // bounded by the credit
+	flowProperties map[amqp.Symbol]any
+}
+
+// ReceiverOptions says how a [Receiver] gives credit and takes deliveries.
+type ReceiverOptions struct {
+	// Credit is the initial credit. Link.Grant and Link.SetCredit change it.
+	Credit uint32
+	// Replenish makes Receive grant one credit for each message that it returns.
+	Replenish bool
+	// OnDelivery, if set, gets each delivery undecoded, and Receive gets none. It runs on the connection's reader, under
+	// the rules of [endpoint.Handler], and is responsible for settling and for credit.
+	OnDelivery func(*endpoint.Receiver, *endpoint.Delivery)
+}
+
+// Message is a message that the client has received.
+type Message struct {
+	*amqp.Message
+	receiver *Receiver
+	ref      endpoint.DeliveryRef
+}
+
+// Queue returns the attach of a JMS consumer of a queue.
+func Queue(address string) amqp.Attach {
+	return amqp.Attach{Source: &amqp.Source{
+		Address: address, Capabilities: []amqp.Symbol{"queue"}, DefaultOutcome: amqp.Modified{DeliveryFailed: true},
+	}}
+}
+
+// Selecting returns a with a JMS selector on its source.
+func Selecting(a amqp.Attach, selector string) amqp.Attach {
+	source := *a.Source
+	source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
+	a.Source = &source
+	return a
+}
+
+// Receiver attaches a link for unsettled deliveries from the source of a, and waits for the response. Up to prefetch
+// messages arrive ahead of Receive.
+func (c *Client) Receiver(ctx context.Context, a amqp.Attach, prefetch int) (*Receiver, error) {
+	a.Target = &amqp.Target{}
+	a.SndSettleMode = amqp.SenderUnsettled
+	r, err := c.StartReceiver(a, ReceiverOptions{Credit: uint32(prefetch), Replenish: true})
+	if err != nil {
+		return nil, err
+	}
+	if _, err := r.Attached(ctx); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// StartReceiver attaches a receiving link as a describes it. An empty name is generated. It does not wait for the
+// response, so many attaches can be in flight; [Receiver.Attached] does.
+func (c *Client) StartReceiver(a amqp.Attach, options ReceiverOptions) (r *Receiver, err error) {
+	r = &Receiver{link: c.newLink(&a), options: options, arrived: newSignal(), drained: newSignal()}
+	if r.Link, err = c.Session.NewReceiver(a, options.Credit, r); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+func (r *Receiver) delivered(l *endpoint.Receiver, d *endpoint.Delivery) {
+	if r.options.OnDelivery != nil {
+		r.options.OnDelivery(l, d)
+		return
+	}
+	// The decoded message points into its bytes, which the connection reuses.
+	m, err := amqp.DecodeMessage(bytes.Clone(d.Message.Bytes()))
+	if err != nil {
+		l.ForceDetach(amqp.Errorf(amqp.ErrCondDecodeError, "%v", err))
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.queue = append(r.queue, &Message{Message: m, receiver: r, ref: d.Ref})
+	r.arrived.raise()
+}
+
+// Receive returns the next message, even if the link has ended since it arrived. A message that cannot be decoded ends
+// the link with amqp:decode-error.
+func (r *Receiver) Receive(ctx context.Context) (*Message, error) {
+	// Without this, a consumer that always has a message queued would never stop.
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	for r.Queued() == 0 {
+		if _, err := await(ctx, &r.link, r.arrived); err != nil {
+			return nil, err
+		}
+	}
+	r.mu.Lock()
+	m := r.queue[0]
+	r.queue = r.queue[1:]
+	r.mu.Unlock()
+	if r.options.Replenish {
+		r.Link.Grant(1, nil)
+	}
+	return m, nil
+}
+
+// Queued returns how many messages Receive can return without waiting.
+func (r *Receiver) Queued() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.queue)
+}
+
+// Drained waits until the server has used or returned all credit after Link.Drain.
+func (r *Receiver) Drained(ctx context.Context) error {
+	_, err := await(ctx, &r.link, r.drained)
+	return err
+}
+
+func (r *Receiver) senderFlow(properties map[amqp.Symbol]any) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.flowProperties == nil {
+		r.flowProperties = map[amqp.Symbol]any{}
+	}
+	maps.Copy(r.flowProperties, properties)
+}
+
+// FlowProperty returns the latest value that a flow of the server has given a property, or nil if none has.
+func (r *Receiver) FlowProperty(name amqp.Symbol) any {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.flowProperties[name]
+}
+
+// Settle settles the message. It returns false if its link has ended or the server has settled it.
+func (m *Message) Settle(state amqp.DeliveryState) bool {
+	return m.receiver.Link.Settle(m.ref, state, nil)
+}

@@ -1,0 +1,90 @@
+package endpointtest
+
+import (
+	"context"
+	"errors"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// Sender is a link on which the client sends. One goroutine at a time may use it.
+type Sender struct {
+	link
+	Link *endpoint.Sender
+
+	// OnOutcome, if set, gets the final outcome of each unsettled delivery of Send, also if the delivery is lost with the
+	// link. It runs on the connection's reader, and must not block or retain its argument. Set it before the first Send.
+	OnOutcome func(*endpoint.Outcome)
+
+	credit signal
+}
+
+// Sender attaches a link to address, or an anonymous one if address is empty.
+func (c *Client) Sender(ctx context.Context, address string, capabilities ...amqp.Symbol) (*Sender, error) {
+	return c.AttachSender(ctx, amqp.Attach{Source: &amqp.Source{}, Target: &amqp.Target{Address: address, Capabilities: capabilities}})
+}
+
+// AttachSender attaches a sending link as a describes it, and waits for the response. An empty name is generated.
+func (c *Client) AttachSender(ctx context.Context, a amqp.Attach) (s *Sender, err error) {
+	s = &Sender{link: c.newLink(&a), credit: newSignal()}
+	if s.Link, err = c.Session.NewSender(a, s); err != nil {
+		return nil, err
+	}
+	if _, err := s.Attached(ctx); err != nil {
+		return nil, err
+	}
+	return s, nil
+}
+
+// Send waits for credit and queues a delivery, as [endpoint.Sender.Send] does. It does not wait for the outcome.
+func (s *Sender) Send(ctx context.Context, o *endpoint.Outgoing) (endpoint.SendRef, error) {
+	for {
+		ref, err := s.Link.Send(o, nil)
+		switch {
+		case errors.Is(err, endpoint.ErrNoCredit):
+			if _, err := await(ctx, &s.link, s.credit); err != nil {
+				return ref, err
+			}
+		case errors.Is(err, endpoint.ErrClosed):
+			// The reason comes with the link's end, which the reader may not have reported yet.
+			return ref, s.Ended(ctx)
+		default:
+			return ref, err
+		}
+	}
+}
+
+// transferResult is the cookie of a delivery whose outcome Transfer waits for.
+type transferResult chan amqp.DeliveryState
+
+// Transfer sends a delivery and returns its outcome. On a link that presettles, it returns nil once the delivery is
+// written. It replaces o.Track and o.Cookie.
+func (s *Sender) Transfer(ctx context.Context, o endpoint.Outgoing) (amqp.DeliveryState, error) {
+	result := make(transferResult, 1)
+	o.Track = true
+	o.Cookie = result
+	if _, err := s.Send(ctx, &o); err != nil {
+		return nil, err
+	}
+	state, err := await(ctx, &s.link, result)
+	if s.response.SndSettleMode == amqp.SenderSettled {
+		return nil, err // the state is from Track, and not from the server
+	}
+	return state, err
+}
+
+func (s *Sender) outcome(o *endpoint.Outcome) {
+	if !o.Final {
+		return
+	}
+	result, isTransfer := o.Cookie.(transferResult)
+	switch {
+	case isTransfer && o.Lost:
+		// The link's end follows, and gives Transfer its error.
+	case isTransfer:
+		result <- o.State
+	case s.OnOutcome != nil:
+		s.OnOutcome(o)
+	}
+}
