@@ -37,7 +37,7 @@ func dialJMS(t *testing.T, r *Router, user, clientID string, properties map[amqp
 			t.Fatal(err)
 		}
 	}
-	w := &rawConn{t: t, nc: nc}
+	w := newRawConn(t, nc)
 	w.write(&amqp.Open{ContainerID: clientID, MaxFrameSize: 1 << 20, ChannelMax: 32767, Properties: properties,
 		DesiredCapabilities: []amqp.Symbol{capabilitySoleConnection, "DELAYED_DELIVERY", capabilityRelay, "SHARED-SUBS"}})
 	w.write(&amqp.Begin{IncomingWindow: 2047, OutgoingWindow: 1 << 30, HandleMax: 65535})

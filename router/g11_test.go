@@ -1,104 +1,17 @@
 package router
 
 import (
-	"context"
 	"maps"
-	"net"
 	"testing"
-	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
-
-// A rawSender sends arbitrary bytes as messages and reports their outcomes.
-type rawSender struct {
-	endpoint.BaseHandler
-	attach   amqp.Attach
-	credit   chan *endpoint.Sender
-	outcomes chan *endpoint.Outcome
-}
-
-// dialRawSender attaches a rawSender to an address.
-func dialRawSender(t *testing.T, to net.Addr, address string, properties map[amqp.Symbol]any) *rawSender {
-	t.Helper()
-	return dialRawSenderMode(t, to, address, properties, amqp.SenderUnsettled)
-}
-
-func dialRawSenderMode(t *testing.T, to net.Addr, address string, properties map[amqp.Symbol]any,
-	mode amqp.SenderSettleMode) *rawSender {
-	t.Helper()
-	socket, err := net.Dial("tcp", to.String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	r := &rawSender{
-		attach: amqp.Attach{Name: "raw", SndSettleMode: mode, Source: &amqp.Source{},
-			Target: &amqp.Target{Address: address}},
-		credit: make(chan *endpoint.Sender, 1), outcomes: make(chan *endpoint.Outcome, 1),
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan struct{})
-	go func() {
-		defer close(ended)
-		_ = endpoint.Client(socket, endpoint.Config{ContainerID: "raw", Properties: properties}, r).Run(ctx)
-	}()
-	t.Cleanup(func() { cancel(); <-ended })
-	return r
-}
-
-func (r *rawSender) Opened(c *endpoint.Conn, _ *amqp.Open) {
-	session, err := c.Begin()
-	if err == nil {
-		_, err = session.NewSender(r.attach, nil)
-	}
-	if err != nil {
-		c.Abort()
-	}
-}
-
-func (r *rawSender) Attached(endpoint.Link) {}
-
-func (r *rawSender) Credit(s *endpoint.Sender) {
-	select {
-	case r.credit <- s:
-	default:
-	}
-}
-
-func (r *rawSender) Outcome(_ *endpoint.Sender, o *endpoint.Outcome) { c := *o; r.outcomes <- &c }
-
-// send sends one message and returns its outcome.
-func (r *rawSender) send(t *testing.T, payload []byte) amqp.DeliveryState {
-	t.Helper()
-	timeout := time.After(testTimeout)
-	var s *endpoint.Sender
-	select {
-	case s = <-r.credit:
-	case <-timeout:
-		t.Fatal("no credit")
-	}
-	if _, err := s.Send(&endpoint.Outgoing{Tail: payload}, nil); err != nil {
-		t.Fatal(err)
-	}
-	if s.Credit() > 0 {
-		r.Credit(s)
-	}
-	select {
-	case o := <-r.outcomes:
-		if o.Lost {
-			t.Fatal("the link is gone")
-		}
-		return o.State
-	case <-timeout:
-		t.Fatal("timed out waiting for the outcome")
-	}
-	return nil
-}
 
 // A malformed message is rejected with amqp:decode-error, is not delivered, and leaves the link open. Messages from
 // clients
@@ -159,16 +72,19 @@ func TestG11MalformedMessages(t *testing.T) {
 		return append(head, s.Tail()...)
 	}
 	unchanged := func(payload []byte) []byte { return payload }
-	client := func(t *testing.T, r *Router) *rawSender { return dialRawSender(t, r.cfg.Clients.Addr(), "a", nil) }
-	node := func(t *testing.T, r *Router) *rawSender {
+	client := func(t *testing.T, r *Router) *endpointtest.Sender {
+		return rawSender(t, dialClient(t, r), "a", amqp.SenderUnsettled)
+	}
+	node := func(t *testing.T, r *Router) *endpointtest.Sender {
 		start := peerOf(r, "b").Start // another value would look like a duplicate node name
-		return dialRawSender(t, r.cfg.Nodes.Addr(), wire.LinkDirect, map[amqp.Symbol]any{wire.PropCluster: "test",
-			wire.PropNode: "b", wire.PropVersion: uint32(wire.ProtocolVersion), wire.PropStart: start})
+		peer := dialEndpoint(t, r.cfg.Nodes.Addr(), endpoint.Config{Properties: map[amqp.Symbol]any{wire.PropCluster: "test",
+			wire.PropNode: "b", wire.PropVersion: uint32(wire.ProtocolVersion), wire.PropStart: start}})
+		return rawSender(t, peer, wire.LinkDirect, amqp.SenderUnsettled)
 	}
 	for _, where := range []struct {
 		name   string
 		store  *fakeStore
-		sender func(t *testing.T, r *Router) *rawSender
+		sender func(t *testing.T, r *Router) *endpointtest.Sender
 		made   func([]byte) []byte
 	}{
 		{"direct", &fakeStore{}, client, unchanged},
@@ -200,12 +116,12 @@ func TestG11MalformedMessages(t *testing.T) {
 				maps.Copy(all, bare)
 			}
 			for name, payload := range all {
-				rejected, ok := s.send(t, where.made(payload)).(amqp.Rejected)
+				rejected, ok := outcomeOf(t, s, where.made(payload)).(amqp.Rejected)
 				if !ok || rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
 					t.Errorf("%s: got %+v, want amqp:decode-error", name, rejected)
 				}
 			}
-			if state := s.send(t, where.made(good)); state != (amqp.Accepted{}) {
+			if state := outcomeOf(t, s, where.made(good)); state != (amqp.Accepted{}) {
 				t.Errorf("valid message: got %+v, want accepted", state)
 			}
 			if n := where.store.len(); where.store.admission.Kind == store.Durable && n != 1 {

@@ -33,12 +33,14 @@ func TestG15SectionsCannotBeForged(t *testing.T) {
 		} {
 			for format := range uint32(2) {
 				t.Run(fmt.Sprint(name, " ", size, " ", format), func(t *testing.T) {
-					forger := dialRawSender(t, r.cfg.Clients.Addr(), "a", nil)
-					if _, err := (<-forger.credit).Send(&endpoint.Outgoing{Tail: payload, Format: format}, nil); err != nil {
+					forger := rawSender(t, dialClient(t, r), "a", amqp.SenderUnsettled)
+					outcomes := make(chan endpoint.Outcome, 1)
+					forger.OnOutcome = func(o *endpoint.Outcome) { outcomes <- *o }
+					if _, err := forger.Send(background(t), &endpoint.Outgoing{Tail: payload, Format: format}); err != nil {
 						t.Fatal(err)
 					}
 					select {
-					case o := <-forger.outcomes:
+					case o := <-outcomes:
 						if _, rejected := o.State.(amqp.Rejected); rejected || o.Lost {
 							return
 						}
@@ -78,16 +80,8 @@ func TestG15BusyConnectionDoesNotBlockRevocations(t *testing.T) {
 
 func TestG11TransferWithoutPayloadIsRejected(t *testing.T) {
 	r := start(t, plain)[0]
-	publisher := dialRawSender(t, r.cfg.Clients.Addr(), "a", nil)
-	if _, err := (<-publisher.credit).Send(&endpoint.Outgoing{}, nil); err != nil {
-		t.Fatal(err)
-	}
-	select {
-	case o := <-publisher.outcomes:
-		if rejected, _ := o.State.(amqp.Rejected); rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
-			t.Errorf("got the outcome %v, want a rejection with %s", o.State, amqp.ErrCondDecodeError)
-		}
-	case <-time.After(testTimeout):
-		t.Fatal("no outcome")
+	state := outcomeOf(t, rawSender(t, dialClient(t, r), "a", amqp.SenderUnsettled), nil)
+	if rejected, _ := state.(amqp.Rejected); rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
+		t.Errorf("got the outcome %v, want a rejection with %s", state, amqp.ErrCondDecodeError)
 	}
 }

@@ -318,17 +318,16 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 					Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1000)),
 				})
 				n.routed(t, p[1], "a")
-				x := connectPublisher(t, n[p[0]])
-				l := x.attached()
+				l := rawSender(t, dialClient(t, n[p[0]]), "a", amqp.SenderMixed)
 				for i := range 2 * smallCredit {
-					ref := x.sendWithCredit(l, fmt.Sprint(i))
+					ref := sendRaw(t, l, payload(fmt.Sprint(i)))
 					transfer, _ := next[*amqp.Transfer](consumer)
-					l.Forget(ref, []amqp.DeliveryState{amqp.Released{}, nil}[i%2], nil)
+					l.Link.Forget(ref, []amqp.DeliveryState{amqp.Released{}, nil}[i%2], nil)
 					if d, _ := next[*amqp.Disposition](consumer); !d.Settled || d.First != transfer.DeliveryID.Value {
 						t.Fatalf("%s: the consumer got %+v for delivery %d", p, d, transfer.DeliveryID.Value)
 					}
 				}
-				l.Conn().NetConn().Close()
+				l.Link.Conn().Abort()
 				consumer.nc.Close()
 				for _, r := range n {
 					reaches(t, r, "a", 0)
@@ -341,12 +340,11 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 			s := newManualStore()
 			s.admission.Kind = admission
 			r := start(t, func(c *Config) { c.Store, c.LinkCredit = s, 1 })[0]
-			x := connectPublisher(t, r)
-			l := x.attached()
+			l := rawSender(t, dialClient(t, r), "a", amqp.SenderMixed)
 			for i := range 3 {
-				ref := x.sendWithCredit(l, fmt.Sprint(i))
+				ref := sendRaw(t, l, payload(fmt.Sprint(i)))
 				eventually(t, "the message has arrived", func() bool { return counter(t, r.metrics.published) == float64(i+1) })
-				l.Forget(ref, amqp.Released{}, nil)
+				l.Link.Forget(ref, amqp.Released{}, nil)
 				if admission == store.Durable {
 					defer waitFor(t, s.receipts, "the message").Done(store.Result{Kind: store.Unknown})
 				}

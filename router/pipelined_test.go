@@ -53,7 +53,7 @@ func pipelineTransfers(t *testing.T, r *Router, sasl, settled bool, address stri
 	if _, err := nc.Write(b); err != nil {
 		t.Fatal(err)
 	}
-	return &rawConn{t: t, nc: nc}
+	return newRawConn(t, nc)
 }
 
 func TestPipelinedMessagesAreStored(t *testing.T) {
@@ -125,7 +125,7 @@ func TestQpidJMSWritesLargeMessagesAtOnce(t *testing.T) {
 	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
 		t.Fatal(err)
 	}
-	w := &rawConn{t: t, nc: nc}
+	w := newRawConn(t, nc)
 	w.write(&amqp.Open{ContainerID: "jms", MaxFrameSize: 1 << 20, Properties: map[amqp.Symbol]any{"product": "QpidJMS"}})
 	w.write(&amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1 << 30, HandleMax: 1})
 	if begin, _ := next[*amqp.Begin](w); begin.IncomingWindow < 1<<30 {

@@ -7,7 +7,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -42,7 +41,7 @@ func TestG11PresettledMessagesAreChecked(t *testing.T) {
 	r := start(t, plain)[0]
 	rcv := receiver(t, r, "a", 100)
 	reaches(t, r, "a", 1)
-	s := <-dialRawSenderMode(t, r.cfg.Clients.Addr(), "a", nil, amqp.SenderSettled).credit
+	s := rawSender(t, dialClient(t, r), "a", amqp.SenderSettled)
 	body := [][]byte{[]byte("body")}
 	valid := (&amqp.Message{Data: body}).Append(nil)
 	reserved := amqp.Map{{Key: amqp.Symbol("x-opt-posthouse-gap"), Value: "forged"}}
@@ -53,9 +52,7 @@ func TestG11PresettledMessagesAreChecked(t *testing.T) {
 		valid,
 	}
 	for _, payload := range payloads {
-		if _, err := s.Send(&endpoint.Outgoing{Tail: payload}, nil); err != nil {
-			t.Fatal(err)
-		}
+		sendRaw(t, s, payload)
 	}
 	for range payloads[1:] {
 		if m := receive(t, rcv); text(m) != "body" || len(m.DeliveryAnnotations)+len(m.Annotations) > 0 {

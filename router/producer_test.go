@@ -268,7 +268,7 @@ func TestEmptyContainerIDIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer nc.Close()
-	w := &rawConn{t: t, nc: nc}
+	w := newRawConn(t, nc)
 	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
 		t.Fatal(err)
 	}

@@ -1,68 +1,61 @@
 package router
 
 import (
-	"context"
 	"net"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// rawPublisher publishes to "a" through package endpoint.
-type rawPublisher struct {
-	endpoint.BaseHandler
-	t      *testing.T
-	attach amqp.Attach
-	link   chan *endpoint.Sender
-	credit chan struct{}
+// dialClient connects a client that can send any attach and any payload. It is closed with the test.
+func dialClient(t *testing.T, r *Router) *endpointtest.Client {
+	t.Helper()
+	return dialEndpoint(t, r.cfg.Clients.Addr(), endpoint.Config{})
 }
 
-func connectPublisher(t *testing.T, r *Router) *rawPublisher {
+// dialEndpoint is like dialClient, for any listener.
+func dialEndpoint(t *testing.T, to net.Addr, cfg endpoint.Config) *endpointtest.Client {
 	t.Helper()
-	nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
+	c, err := endpointtest.Dial(background(t), to.String(), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
-	x := &rawPublisher{
-		t: t, link: make(chan *endpoint.Sender, 1), credit: make(chan struct{}, 1),
-		attach: amqp.Attach{Name: "road", SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{}, Target: &amqp.Target{Address: "a"}},
+	t.Cleanup(c.Abort)
+	return c
+}
+
+// rawSender attaches a link that sends any bytes as messages.
+func rawSender(t *testing.T, c *endpointtest.Client, address string, mode amqp.SenderSettleMode) *endpointtest.Sender {
+	t.Helper()
+	s, err := c.AttachSender(background(t), amqp.Attach{SndSettleMode: mode, Source: &amqp.Source{}, Target: &amqp.Target{Address: address}})
+	if err != nil {
+		t.Fatal(err)
 	}
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan struct{})
-	go func() {
-		defer close(ended)
-		_ = endpoint.Client(nc, endpoint.Config{ContainerID: "traveller", CloseTimeout: time.Millisecond}, x).Run(ctx)
-	}()
-	t.Cleanup(func() { nc.Close(); cancel(); <-ended })
-	return x
+	return s
 }
 
-func (x *rawPublisher) Opened(c *endpoint.Conn, _ *amqp.Open) {
-	if s, err := c.Begin(); err == nil {
-		_, _ = s.NewSender(x.attach, nil)
+// sendRaw sends a payload as soon as the link has credit.
+func sendRaw(t *testing.T, s *endpointtest.Sender, payload []byte) endpoint.SendRef {
+	t.Helper()
+	ref, err := s.Send(background(t), &endpoint.Outgoing{Tail: payload})
+	if err != nil {
+		t.Fatal(err)
 	}
+	return ref
 }
 
-func (x *rawPublisher) Attached(l endpoint.Link) {
-	x.link <- l.(*endpoint.Sender)
-}
-
-func (x *rawPublisher) Credit(*endpoint.Sender) {
-	select {
-	case x.credit <- struct{}{}:
-	default:
+// outcomeOf sends a payload, and waits for its outcome.
+func outcomeOf(t *testing.T, s *endpointtest.Sender, payload []byte) amqp.DeliveryState {
+	t.Helper()
+	state, err := s.Transfer(background(t), endpoint.Outgoing{Tail: payload})
+	if err != nil {
+		t.Fatalf("no outcome: %v", err)
 	}
-}
-
-// attached waits for the link and its credit.
-func (x *rawPublisher) attached() *endpoint.Sender {
-	x.t.Helper()
-	l := waitFor(x.t, x.link, "the link")
-	waitFor(x.t, x.credit, "credit")
-	return l
+	return state
 }
 
 func waitFor[T any](t *testing.T, c <-chan T, what string) (v T) {
@@ -73,19 +66,6 @@ func waitFor[T any](t *testing.T, c <-chan T, what string) (v T) {
 		t.Fatalf("timed out waiting for %s", what)
 	}
 	return v
-}
-
-// sendWithCredit sends a message as soon as the link has credit.
-func (x *rawPublisher) sendWithCredit(l *endpoint.Sender, body string) endpoint.SendRef {
-	x.t.Helper()
-	for l.Credit() == 0 {
-		waitFor(x.t, x.credit, "credit")
-	}
-	ref, err := l.Send(&endpoint.Outgoing{Tail: payload(body)}, nil)
-	if err != nil {
-		x.t.Fatal(err)
-	}
-	return ref
 }
 
 // manualStore passes the receipt of each publish to the test.
@@ -100,35 +80,16 @@ func newManualStore() *manualStore {
 	return s
 }
 
-// attachingReceiver attaches one link, and passes on the response.
-type attachingReceiver struct {
-	endpoint.BaseHandler
-	attach   amqp.Attach
-	response chan *amqp.Attach
-}
-
-func (x *attachingReceiver) Opened(c *endpoint.Conn, _ *amqp.Open) {
-	if s, err := c.Begin(); err == nil {
-		_, _ = s.NewReceiver(x.attach, 1, nil)
-	}
-}
-
-func (x *attachingReceiver) Attached(l endpoint.Link) { x.response <- l.Remote() }
-
 // attachResponse attaches a receiver, and returns the router's attach.
 func attachResponse(t *testing.T, r *Router, a amqp.Attach) *amqp.Attach {
 	t.Helper()
-	socket, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
+	l, err := dialClient(t, r).StartReceiver(a, endpointtest.ReceiverOptions{Credit: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
-	x := &attachingReceiver{attach: a, response: make(chan *amqp.Attach, 1)}
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan struct{})
-	go func() {
-		defer close(ended)
-		_ = endpoint.Client(socket, endpoint.Config{ContainerID: "reader"}, x).Run(ctx)
-	}()
-	t.Cleanup(func() { cancel(); <-ended })
-	return waitFor(t, x.response, "the attach response")
+	response, err := l.Attached(background(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return response
 }

@@ -12,18 +12,30 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-// rawConn is a client connection with one session, which the test drives frame by frame.
+// rawConn is a client connection with one session, which the test drives frame by frame. Any error fails the test.
 type rawConn struct {
-	t  *testing.T
-	nc net.Conn
-	in []byte
-	id uint32 // of the next delivery
+	t      *testing.T
+	nc     net.Conn
+	frames *endpointtest.FrameConn
+	id     uint32 // of the next delivery
+}
+
+func newRawConn(t *testing.T, nc net.Conn) *rawConn {
+	return &rawConn{t: t, nc: nc, frames: endpointtest.NewFrameConn(nc, testTimeout)}
+}
+
+func (w *rawConn) check(err error) {
+	w.t.Helper()
+	if err != nil {
+		w.t.Fatal(err)
+	}
 }
 
 // dialRaw connects, begins a session with the given incoming window, and attaches a link with handle 0.
@@ -50,82 +62,34 @@ func dialRawContainer(t *testing.T, r *Router, container func(net.Addr) string, 
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { nc.Close() })
-	w := &rawConn{t: t, nc: nc}
-	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
-		t.Fatal(err)
-	}
-	w.write(&amqp.Open{ContainerID: container(nc.LocalAddr()), MaxFrameSize: 64 << 10, ChannelMax: 1})
-	w.write(&amqp.Begin{IncomingWindow: window, OutgoingWindow: 1 << 30, HandleMax: 10})
-	a.Name, a.SndSettleMode = "wire", amqp.SenderMixed
-	if a.Role == amqp.RoleSender {
-		a.InitialDeliveryCount = amqp.Some(uint32(0))
-	}
-	w.write(a)
+	w := newRawConn(t, nc)
+	a.Name = "wire"
+	a.SndSettleMode = amqp.SenderMixed
+	w.check(w.frames.OpenLink(container(nc.LocalAddr()), window, *a))
 	if a.Role == amqp.RoleReceiver {
-		w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: window, OutgoingWindow: 1 << 30,
-			Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(10))})
+		w.check(w.frames.Grant(endpointtest.Grant{Window: window, Credit: 10}))
 	}
 	return w
 }
 
 func (w *rawConn) write(p amqp.Performative, payload ...byte) {
 	w.t.Helper()
-	b := amqp.BeginFrame(nil, amqp.FrameAMQP, 0)
-	b = append(p.Append(b), payload...)
-	_ = w.nc.SetWriteDeadline(time.Now().Add(testTimeout))
-	if _, err := w.nc.Write(amqp.EndFrame(b, 0, 0)); err != nil {
-		w.t.Fatal(err)
-	}
+	w.check(w.frames.Write(p, payload))
 }
 
 // next returns the next frame of type T and its payload, skipping all others.
 func next[T amqp.Performative](w *rawConn) (T, []byte) {
 	w.t.Helper()
-	_ = w.nc.SetReadDeadline(time.Now().Add(testTimeout))
-	buf := make([]byte, 64<<10)
-	if len(w.in) == 0 {
-		w.in = make([]byte, 0, 1<<17)
-	}
-	for {
-		b := w.in
-		if bytes.HasPrefix(b, []byte("AMQP")) {
-			b = b[min(8, len(b)):]
-		}
-		f, rest, ok, err := amqp.NextFrame(b, 1<<20)
-		if err != nil {
-			w.t.Fatal(err)
-		}
-		if ok {
-			body := append([]byte(nil), f.Body...)
-			w.in = append([]byte(nil), rest...)
-			if len(body) == 0 {
-				continue
-			}
-			p, payload, err := amqp.DecodePerformative(body)
-			if err != nil {
-				w.t.Fatal(err)
-			}
-			if p, ok := p.(T); ok {
-				return p, payload
-			}
-			continue
-		}
-		n, err := w.nc.Read(buf)
-		if err != nil {
-			w.t.Fatalf("no %T: %v", *new(T), err)
-		}
-		w.in = append(w.in, buf[:n]...)
-	}
+	frame, payload, err := endpointtest.Next[T](w.frames)
+	w.check(err)
+	return frame, payload
 }
 
 // awaitCredit waits for a flow that grants credit.
 func (w *rawConn) awaitCredit() {
 	w.t.Helper()
-	for {
-		if f, _ := next[*amqp.Flow](w); f.LinkCredit.Or(0) > 0 {
-			return
-		}
-	}
+	_, err := w.frames.AwaitCredit()
+	w.check(err)
 }
 
 // begin sends the first frame of a delivery; part sends the others.

@@ -3,67 +3,42 @@
 package interop
 
 import (
-	"context"
-	"net"
+	"bytes"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
 // rawReceiver accepts every message and passes on its bytes without decoding them.
-type rawReceiver struct {
-	endpoint.BaseHandler
-	attach   amqp.Attach
-	attached chan struct{}
-	payloads chan []byte
-}
+type rawReceiver struct{ payloads chan []byte }
 
 // receiveRaw connects to n and attaches a rawReceiver.
 func receiveRaw(t *testing.T, n *cluster.Node, container, link string, source amqp.Source) *rawReceiver {
 	t.Helper()
-	socket, err := net.Dial("tcp", n.AMQP)
+	c, err := endpointtest.Dial(t.Context(), n.AMQP, endpoint.Config{ContainerID: container})
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &rawReceiver{attach: amqp.Attach{Name: link, Source: &source, Target: &amqp.Target{}},
-		attached: make(chan struct{}), payloads: make(chan []byte, 1<<10)}
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- endpoint.Client(socket, endpoint.Config{ContainerID: container}, r).Run(ctx) }()
-	t.Cleanup(func() {
-		cancel()
-		<-ended
-	})
-	select {
-	case <-r.attached:
-	case err := <-ended:
-		ended <- err
-		t.Fatalf("raw receiver: connection ended: %v", err)
-	case <-time.After(timeout):
-		t.Fatal("raw receiver: timed out attaching")
+	t.Cleanup(c.Close)
+	c.Timeout = timeout
+	r := &rawReceiver{payloads: make(chan []byte, 1<<10)}
+	attach := amqp.Attach{Name: link, Source: &source, Target: &amqp.Target{}}
+	l, err := c.StartReceiver(attach, endpointtest.ReceiverOptions{Credit: 100, OnDelivery: r.accept})
+	if err == nil {
+		_, err = l.Attached(t.Context())
+	}
+	if err != nil {
+		t.Fatalf("raw receiver: attach: %v", err)
 	}
 	return r
 }
 
-func (r *rawReceiver) Opened(c *endpoint.Conn, _ *amqp.Open) {
-	session, err := c.Begin()
-	if err == nil {
-		_, err = session.NewReceiver(r.attach, 100, nil)
-	}
-	if err != nil {
-		c.Close(amqp.Errorf(amqp.ErrCondInternalError, "%v", err))
-	}
-}
-
-func (r *rawReceiver) Attached(endpoint.Link) { close(r.attached) }
-
-func (r *rawReceiver) Detached(l endpoint.Link, _ endpoint.Detached) { l.Conn().Abort() }
-
-func (r *rawReceiver) Delivered(l *endpoint.Receiver, d *endpoint.Delivery) {
-	r.payloads <- append([]byte(nil), d.Message.Bytes()...)
+func (r *rawReceiver) accept(l *endpoint.Receiver, d *endpoint.Delivery) {
+	r.payloads <- bytes.Clone(d.Message.Bytes())
 	l.Settle(d.Ref, amqp.Accepted{}, nil)
 	l.Grant(1, nil)
 }

@@ -45,12 +45,17 @@ func (c *FrameConn) OpenLink(containerID string, window uint32, a amqp.Attach) e
 // outgoingWindow is large enough never to hold a test back.
 const outgoingWindow = 1 << 30
 
-// Grant writes a flow for the receiving link with handle 0. After the given numbers of transfer frames and deliveries
-// so far, the server may send window more frames and credit more deliveries.
-func (c *FrameConn) Grant(frames, window, deliveries, credit uint32) error {
+// Grant is what a receiver has got so far, and what it allows the server to send beyond that (2.5.6, 2.6.7).
+type Grant struct {
+	Frames, Window     uint32 // in transfer frames
+	Deliveries, Credit uint32 // in deliveries
+}
+
+// Grant writes a flow for the receiving link with handle 0.
+func (c *FrameConn) Grant(g Grant) error {
 	return c.Write(&amqp.Flow{
-		NextIncomingID: amqp.Some(frames), IncomingWindow: window, OutgoingWindow: outgoingWindow,
-		Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(deliveries), LinkCredit: amqp.Some(credit),
+		NextIncomingID: amqp.Some(g.Frames), IncomingWindow: g.Window, OutgoingWindow: outgoingWindow,
+		Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(g.Deliveries), LinkCredit: amqp.Some(g.Credit),
 	}, nil)
 }
 

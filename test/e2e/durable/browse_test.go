@@ -11,6 +11,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -57,19 +58,19 @@ func browserAttach(address, selector string) amqp.Attach {
 }
 
 // browse reads a queue to its end, and checks the IDs.
-func browse(t *testing.T, n *cluster.Node, address, selector string, ids ...string) []rawMessage {
+func browse(t *testing.T, n *cluster.Node, address, selector string, ids ...string) []*endpointtest.Message {
 	t.Helper()
-	r := dialRaw(t, n, "browser")
-	l := r.attach(browserAttach(address, selector), 1000)
-	if source := r.wantAttached().Source; source.DistributionMode != amqp.DistributionCopy || (len(source.Filter) > 0) != (selector != "") {
+	l := dialRaw(t, n, "browser").attach(browserAttach(address, selector), 1000)
+	if source := l.wantAttached().Source; source.DistributionMode != amqp.DistributionCopy || (len(source.Filter) > 0) != (selector != "") {
 		t.Errorf("got source %+v", source)
 	}
-	l.Drain(nil)
-	messages := r.take(ids...)
-	if within(t, r.drained, "the drain"); len(r.messages) > 0 {
-		t.Errorf("got %v after the last message", (<-r.messages).Properties)
+	l.Link.Drain(nil)
+	messages := l.take(ids...)
+	l.wantDrained()
+	if l.Queued() > 0 {
+		t.Errorf("got %v after the last message", l.next().Properties)
 	}
-	r.detach(l, true, nil)
+	l.detach(true, nil)
 	return messages
 }
 
@@ -83,8 +84,7 @@ func checkBrowsing(t *testing.T, s *actor.Scenario, nodes ...*cluster.Node) {
 		}
 		browse(t, n, jobs, "n = 1 OR n = 3", "m3")
 	}
-	consumer := dialRaw(t, nodes[0], "consumer")
-	consumer.named("", jobs, 10)
+	consumer := dialRaw(t, nodes[0], "consumer").named("", jobs, 10)
 	for _, m := range consumer.take("m0", "m2", "m3") {
 		if m.Header.DeliveryCount != 0 {
 			t.Errorf("%s has the delivery-count %d", m.Properties.MessageID, m.Header.DeliveryCount)
@@ -116,11 +116,10 @@ func TestQueueCommands(t *testing.T) {
 	run(`there is no queue "`+jobs+`.missing"`, "queue", "show", jobs+".missing")
 	run("dropped 1 message", "queue", "purge", jobs, "--yes")
 
-	browser := dialRaw(t, n, "browser")
-	browser.attach(browserAttach(jobs, ""), 10)
+	browser := dialRaw(t, n, "browser").attach(browserAttach(jobs, ""), 10)
 	browser.wantAttached()
 	run("removed queue "+jobs+" with 0 messages (0B) and 0 consumers", "queue", "rm", jobs, "--yes")
-	if d := within(t, browser.detached, "the end of the browser"); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceDeleted {
+	if d := browser.wantDetached(); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceDeleted {
 		t.Errorf("the browser ended with %v", d.Err)
 	}
 }
@@ -138,19 +137,18 @@ func TestBrowseAndDelayAcrossALeaderKill(t *testing.T) {
 	const delay = 15 * time.Second
 	jobs, start := s.Name("queued.delayed"), time.Now()
 	publishAll(t, edge, jobs, delayed(delay), goamqp.NewMessage(nil), goamqp.NewMessage(nil))
-	browser, consumer := dialRaw(t, edge, "browser"), dialRaw(t, router, "consumer")
-	l := browser.attach(browserAttach(jobs, ""), 1)
+	browser := dialRaw(t, edge, "browser").attach(browserAttach(jobs, ""), 1)
 	browser.take("m1")
-	consumer.named("", jobs, 10)
+	consumer := dialRaw(t, router, "consumer").named("", jobs, 10)
 	consumer.take("m1", "m2")
 	s.LeaderOf(jobs).Kill()
-	l.SetCredit(10, nil)
+	browser.Link.SetCredit(10, nil)
 	browser.take("m2")
 	if m := consumer.take("m0")[0]; time.Since(start) < delay || !m.Header.FirstAcquirer || m.Header.DeliveryCount != 0 {
 		t.Errorf("the delayed message came after %v with the header %+v", time.Since(start), m.Header)
 	}
 	router.Kill()
-	if d := within(t, browser.detached, "the end of the browser"); d.Err == nil || d.Err.Condition != amqp.ErrCondDetachForced {
+	if d := browser.wantDetached(); d.Err == nil || d.Err.Condition != amqp.ErrCondDetachForced {
 		t.Errorf("the browser ended with %v", d.Err)
 	}
 }

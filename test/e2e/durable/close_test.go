@@ -43,10 +43,9 @@ func TestClosingIsNotUnsubscribing(t *testing.T) {
 		if test.onClose != "" {
 			a.Properties[amqpclient.PropOnClose] = test.onClose
 		}
-		c := dialRaw(t, node, name)
-		l := c.attach(a, 0)
-		c.wantAttached()
-		c.detach(l, true, nil)
+		l := dialRaw(t, node, name).attach(a, 0)
+		l.wantAttached()
+		l.detach(true, nil)
 		if !test.keeps {
 			wantGone(s, name)
 			continue

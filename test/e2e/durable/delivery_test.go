@@ -12,16 +12,15 @@ import (
 )
 
 // attachLimited connects and attaches to a named subscription with max-deliveries 2, as Qpid JMS would.
-func attachLimited(t *testing.T, n *cluster.Node, name, address string, maxSize uint64) *raw {
+func attachLimited(t *testing.T, n *cluster.Node, name, address string, maxSize uint64) *rawLink {
 	t.Helper()
-	c := dialRaw(t, n, name)
-	c.attach(amqp.Attach{
+	l := dialRaw(t, n, name).attach(amqp.Attach{
 		Name: name, Target: &amqp.Target{}, MaxMessageSize: maxSize,
 		Source:     &amqp.Source{Address: address, ExpiryPolicy: amqp.ExpireNever, DefaultOutcome: amqp.Modified{DeliveryFailed: true}},
 		Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name, amqpclient.PropMaxDeliveries: uint32(2)},
 	}, 10)
-	c.wantAttached()
-	return c
+	l.wantAttached()
+	return l
 }
 
 func TestG06OnlyTheMessageThatCrashesItsConsumerIsDropped(t *testing.T) {
@@ -29,12 +28,12 @@ func TestG06OnlyTheMessageThatCrashesItsConsumerIsDropped(t *testing.T) {
 	s := begin(t)
 	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
 	for i := range 2 {
-		c := attachLimited(t, nodes[i], name, orders, 0)
+		l := attachLimited(t, nodes[i], name, orders, 0)
 		if i == 0 {
 			s.Publish("shop", nodes[2], orders, actor.Load{Count: 3}).Wait()
 		}
-		c.take("shop/0", "shop/1", "shop/2")
-		c.socket.Close()
+		l.take("shop/0", "shop/1", "shop/2")
+		l.Link.Conn().Abort()
 		s.Eventually(func() bool { return s.MustShow(nodes[2], name).InFlight == 0 }, func() string { return "deliveries are still in flight" })
 	}
 	for _, m := range attachLimited(t, nodes[2], name, orders, 0).take("shop/1", "shop/2") {
@@ -49,9 +48,9 @@ func TestG01OversizedMessageStaysStored(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
-	c := attachLimited(t, nodes[0], name, orders, 1000)
+	l := attachLimited(t, nodes[0], name, orders, 1000)
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1, Size: 2000}).Wait()
-	if d := within(t, c.detached, "detach"); d.Err == nil || d.Err.Condition != amqp.ErrCondMessageSizeExceeded {
+	if d := l.wantDetached(); d.Err == nil || d.Err.Condition != amqp.ErrCondMessageSizeExceeded {
 		t.Fatalf("the link ends with %v", d.Err)
 	}
 	var output string
@@ -69,9 +68,9 @@ func TestG04NodeFailuresRaiseDeliveryCount(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
-	c := attachLimited(t, nodes[0], name, orders, 0)
+	l := attachLimited(t, nodes[0], name, orders, 0)
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1}).Wait()
-	count := c.take("shop/0")[0].Header.DeliveryCount
+	count := l.take("shop/0")[0].Header.DeliveryCount
 	terminate := func(n *cluster.Node) {
 		if err := n.Terminate(); err != nil {
 			t.Fatal(err)

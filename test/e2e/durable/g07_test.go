@@ -39,14 +39,12 @@ func TestG07BoundedMemory(t *testing.T) {
 			}
 		case 2: // unlimited credit, and an unread socket
 			stalled := dialRaw(t, nodes[0], s.Name("deaf"))
-			stalled.named(sub.Name(), orders, 1_000_000)
-			stalled.wantAttached()
+			stalled.named(sub.Name(), orders, 1_000_000).wantAttached()
 			stalled.socket.stall()
 		}
 	}
 	stalled := dialRaw(t, nodes[0], s.Name("deaf"))
-	stalled.named("", news, 1_000_000)
-	stalled.wantAttached()
+	stalled.named("", news, 1_000_000).wantAttached()
 	stalled.socket.stall()
 
 	stop := make(chan struct{})

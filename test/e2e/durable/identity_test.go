@@ -10,7 +10,6 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
@@ -27,47 +26,45 @@ func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
 	name := container + "/billing"
 
 	c := dialRaw(t, nodes[0], container)
-	c.lookup("billing")
-	c.wantRefused(amqp.ErrCondNotFound)
+	c.lookup("billing").wantRefused(amqp.ErrCondNotFound)
 	l := c.durable("billing", orders, 10, func(src *amqp.Source) {
 		src.DistributionMode = "copy"
 		src.DefaultOutcome = amqp.Modified{DeliveryFailed: true}
 		src.Outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
 		src.Capabilities = []amqp.Symbol{"topic"}
 	})
-	response := c.wantAttached()
+	response := l.wantAttached()
 	wantSource(t, response.Source, orders)
 	if response.Source.DistributionMode != "copy" {
 		t.Errorf("distribution-mode %q", response.Source.DistributionMode)
 	}
 
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
-	messages := c.take("shop/0", "shop/1", "shop/2", "shop/3", "shop/4")
+	messages := l.take("shop/0", "shop/1", "shop/2", "shop/3", "shop/4")
 	for _, m := range messages[:3] {
-		l.Settle(m.ref, amqp.Accepted{}, nil)
+		m.Settle(amqp.Accepted{})
 	}
-	c.detach(l, false, nil)
+	l.detach(false, nil)
 	wantCounts(t, s.MustShow(nodes[2], name), 5, 3, 0, 2, nil) // the detach response follows the commit of earlier outcomes
 
 	s.Step("reattach at another node, and get the unsettled messages with delivery-count 1")
 	c = dialRaw(t, nodes[2], container)
 	l = c.durable("billing", orders, 10, nil)
-	c.wantAttached()
-	for _, m := range c.take("shop/3", "shop/4") {
+	l.wantAttached()
+	for _, m := range l.take("shop/3", "shop/4") {
 		if m.Header.FirstAcquirer || m.Header.DeliveryCount != 1 {
 			t.Errorf("%v was redelivered with %+v", m.Properties.MessageID, *m.Header)
 		}
 	}
-	c.detach(l, false, nil)
+	l.detach(false, nil)
 
 	s.Step("look it up at a third node, and remove it")
 	c = dialRaw(t, nodes[1], container)
 	l = c.lookup("billing")
-	wantSource(t, c.wantAttached().Source, orders)
-	c.detach(l, true, nil)
+	wantSource(t, l.wantAttached().Source, orders)
+	l.detach(true, nil)
 	wantGone(s, name)
-	c.lookup("billing")
-	c.wantRefused(amqp.ErrCondNotFound)
+	c.lookup("billing").wantRefused(amqp.ErrCondNotFound)
 }
 
 // A lookup followed by a non-closing detach removes nothing.
@@ -77,8 +74,8 @@ func TestLookupDoesNotRemove(t *testing.T) {
 	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), model.Limits{}).Name
 	c := dialRaw(t, s.Cluster.Nodes[1], s.Name("client"))
 	l := c.attach(amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name}}, 0)
-	c.wantAttached()
-	c.detach(l, false, nil)
+	l.wantAttached()
+	l.detach(false, nil)
 	s.MustShow(s.Cluster.Nodes[2], name)
 }
 
@@ -90,17 +87,17 @@ func TestLinkEndAndSubscriptionLifetime(t *testing.T) {
 	for _, test := range []struct {
 		name  string
 		keeps bool
-		end   func(*raw, *endpoint.Receiver)
+		end   func(*raw, *rawLink)
 		on    string
 	}{
-		{"detach", true, func(c *raw, l *endpoint.Receiver) { c.detach(l, false, nil) }, ""},
-		{"close", false, func(c *raw, l *endpoint.Receiver) { c.detach(l, true, nil) }, ""},
-		{"close with an error", true, func(c *raw, l *endpoint.Receiver) { c.detach(l, true, amqp.Errorf(amqp.ErrCondInternalError, "crash")) }, ""},
-		{"close, on-close=keep", true, func(c *raw, l *endpoint.Receiver) { c.detach(l, true, nil) }, "keep"},
-		{"close, on-close=remove", false, func(c *raw, l *endpoint.Receiver) { c.detach(l, true, nil) }, "remove"},
-		{"end of the session", true, func(c *raw, l *endpoint.Receiver) { c.session.End(nil); within(t, c.detached, "end") }, ""},
-		{"close of the connection", true, func(c *raw, l *endpoint.Receiver) { c.conn.Close(nil); within(t, c.detached, "close") }, ""},
-		{"loss of the connection", true, func(c *raw, l *endpoint.Receiver) { c.conn.Abort(); within(t, c.detached, "loss") }, ""},
+		{"detach", true, func(_ *raw, l *rawLink) { l.detach(false, nil) }, ""},
+		{"close", false, func(_ *raw, l *rawLink) { l.detach(true, nil) }, ""},
+		{"close with an error", true, func(_ *raw, l *rawLink) { l.detach(true, amqp.Errorf(amqp.ErrCondInternalError, "crash")) }, ""},
+		{"close, on-close=keep", true, func(_ *raw, l *rawLink) { l.detach(true, nil) }, "keep"},
+		{"close, on-close=remove", false, func(_ *raw, l *rawLink) { l.detach(true, nil) }, "remove"},
+		{"end of the session", true, func(c *raw, l *rawLink) { c.Session.End(nil); l.wantDetached() }, ""},
+		{"close of the connection", true, func(c *raw, l *rawLink) { c.Conn.Close(nil); l.wantDetached() }, ""},
+		{"loss of the connection", true, func(c *raw, _ *rawLink) { c.Abort() }, ""},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			orders, container := s.Name("orders"), s.Name("client "+test.name)
@@ -110,7 +107,7 @@ func TestLinkEndAndSubscriptionLifetime(t *testing.T) {
 				a.Properties = map[amqp.Symbol]any{amqpclient.PropOnClose: test.on}
 			}
 			l := c.attach(a, 10)
-			c.wantAttached()
+			l.wantAttached()
 			test.end(c, l)
 			if !test.keeps {
 				wantGone(s, container+"/billing")
@@ -172,8 +169,8 @@ func TestSubscriptionByLinkProperty(t *testing.T) {
 	s.Step("wait for a subscription that was detached later to expire")
 	c := dialRaw(t, nodes[0], s.Name("client"))
 	l := c.durable("other", orders, 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = amqp.ExpireLinkDetach, 1 })
-	c.wantAttached()
-	c.detach(l, false, nil)
+	l.wantAttached()
+	l.detach(false, nil)
 	wantGone(s, s.Name("client")+"/other")
 	wantCounts(t, s.MustShow(nodes[2], created), 6, 2, 0, 4, nil)
 	wantCounts(t, s.MustShow(nodes[2], s.Name("new")), 1, 0, 0, 1, nil)
@@ -188,10 +185,11 @@ func TestExpiry(t *testing.T) {
 	container := s.Name("client")
 	c := dialRaw(t, nodes[0], container)
 	policies := []amqp.ExpiryPolicy{amqp.ExpireConnectionClose, amqp.ExpireSessionEnd, amqp.ExpireLinkDetach}
-	var links []*endpoint.Receiver
+	var links []*rawLink
 	for _, policy := range policies {
-		links = append(links, c.durable(string(policy), s.Name("orders"), 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = policy, 1 }))
-		if src := c.wantAttached().Source; src.ExpiryPolicy != policy || src.Timeout != 1 {
+		l := c.durable(string(policy), s.Name("orders"), 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = policy, 1 })
+		links = append(links, l)
+		if src := l.wantAttached().Source; src.ExpiryPolicy != policy || src.Timeout != 1 {
 			t.Errorf("attached with %+v", src)
 		}
 	}
@@ -206,16 +204,16 @@ func TestExpiry(t *testing.T) {
 		}
 	}
 	for _, l := range links {
-		c.detach(l, false, nil)
+		l.detach(false, nil)
 	}
 	wantGone(s, name(amqp.ExpireLinkDetach))
 	wantLeft(amqp.ExpireConnectionClose, amqp.ExpireSessionEnd)
 	s.Step("the session ends")
-	c.session.End(nil)
+	c.Session.End(nil)
 	wantGone(s, name(amqp.ExpireSessionEnd))
 	wantLeft(amqp.ExpireConnectionClose)
 	s.Step("the connection is closed")
-	c.conn.Close(nil)
+	c.Conn.Close(nil)
 	wantGone(s, name(amqp.ExpireConnectionClose))
 }
 
@@ -226,16 +224,19 @@ func TestExpiryFollowsItsOwnEvent(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	container, orders := s.Name("client"), s.Name("orders")
 	c := dialRaw(t, nodes[0], container)
+	var links []*rawLink
 	for name, policy := range map[string]amqp.ExpiryPolicy{"stays": amqp.ExpireConnectionClose, "goes": amqp.ExpireSessionEnd} {
-		c.durable(name, orders, 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = policy, 1 })
-		c.wantAttached()
+		l := c.durable(name, orders, 10, func(src *amqp.Source) { src.ExpiryPolicy, src.Timeout = policy, 1 })
+		l.wantAttached()
+		links = append(links, l)
 	}
-	c.session.End(nil)
-	within(t, c.detached, "end")
-	within(t, c.detached, "end")
+	c.Session.End(nil)
+	for _, l := range links {
+		l.wantDetached()
+	}
 	wantGone(s, container+"/goes")
 	s.MustShow(nodes[1], container+"/stays")
-	c.conn.Close(nil)
+	c.Conn.Close(nil)
 	wantGone(s, container+"/stays")
 }
 

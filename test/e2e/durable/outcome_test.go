@@ -154,7 +154,7 @@ func TestDrain(t *testing.T) {
 	orders := s.Name("orders")
 	c := dialRaw(t, nodes[0], s.Name("client"))
 	l := c.durable("billing", orders, 0, nil)
-	c.wantAttached()
+	l.wantAttached()
 	var waiting []string
 	for round := range 50 {
 		publisher := fmt.Sprint("shop", round)
@@ -166,21 +166,21 @@ func TestDrain(t *testing.T) {
 		if credit == 0 {
 			continue
 		}
-		l.Grant(uint32(credit), nil)
-		if l.Drain(nil) { // false if the credit is already used up
-			within(t, c.drained, "drain response")
+		l.Link.Grant(uint32(credit), nil)
+		if l.Link.Drain(nil) { // false if the credit is already used up
+			l.wantDrained()
 		}
 		for range min(credit, len(waiting)) {
-			for _, m := range c.take(waiting[0]) {
-				l.Settle(m.ref, amqp.Accepted{}, nil)
+			for _, m := range l.take(waiting[0]) {
+				m.Settle(amqp.Accepted{})
 			}
 			waiting = waiting[1:]
 		}
-		if n := l.Credit(); n != 0 {
+		if n := l.Link.Credit(); n != 0 {
 			t.Fatalf("round %d: credit %d is left after the drain", round, n)
 		}
 	}
-	c.detach(l, true, nil)
+	l.detach(true, nil)
 }
 
 // go-amqp's drain also revokes its credit, so it may or may not get messages. The drain completes, and nothing is lost.
@@ -249,28 +249,26 @@ func TestDefaultOutcome(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			orders, container := s.Name("orders "+test.name), s.Name("client "+test.name)
 			c := dialRaw(t, nodes[0], container)
-			c.durable("billing", orders, 10, func(src *amqp.Source) { src.DefaultOutcome = test.outcome })
-			c.wantAttached()
+			l := c.durable("billing", orders, 10, func(src *amqp.Source) { src.DefaultOutcome = test.outcome })
+			l.wantAttached()
 			publisher := "shop " + test.name
 			s.Publish(publisher, nodes[1], orders, actor.Load{Count: 2}).Wait()
-			c.take(publisher+"/0", publisher+"/1")
-			c.conn.Abort()
-			within(t, c.detached, "loss")
+			l.take(publisher+"/0", publisher+"/1")
+			c.Abort()
 			s.Eventually(func() bool { return s.MustShow(nodes[1], container+"/billing").InFlight == 0 },
 				func() string { return "deliveries are still in flight" })
 
-			c = dialRaw(t, nodes[2], container)
-			c.durable("billing", orders, 10, nil)
-			c.wantAttached()
+			l = dialRaw(t, nodes[2], container).durable("billing", orders, 10, nil)
+			l.wantAttached()
 			s.Publish(publisher, nodes[1], orders, actor.Load{Count: 1}).Wait()
 			if test.redelivered {
-				for i, m := range c.take(publisher+"/0", publisher+"/1") {
+				for i, m := range l.take(publisher+"/0", publisher+"/1") {
 					if m.Header.FirstAcquirer || m.Header.DeliveryCount != []uint32{1, test.count}[i] {
 						t.Errorf("%v comes again with %+v", m.Properties.MessageID, *m.Header)
 					}
 				}
 			}
-			c.take(publisher + "#2/0")
+			l.take(publisher + "#2/0")
 		})
 	}
 }

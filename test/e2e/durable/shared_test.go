@@ -6,11 +6,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
@@ -35,20 +33,20 @@ func jmsShared(link, address string, durable, global bool) amqp.Attach {
 }
 
 // lookupGlobal sends the attach with which Qpid JMS unsubscribes if it has no client ID.
-func (r *raw) lookupGlobal(name string) *endpoint.Receiver {
+func (r *raw) lookupGlobal(name string) *rawLink {
 	r.t.Helper()
 	return r.attach(amqp.Attach{Name: name + "|global", Target: &amqp.Target{}, DesiredCapabilities: []amqp.Symbol{"shared", "global"}}, 0)
 }
 
 // sharedByProperty attaches to a shared subscription as a client does that is not JMS.
-func (r *raw) sharedByProperty(name, address string, credit uint32, more map[amqp.Symbol]any) (*endpoint.Receiver, *amqp.Attach) {
+func (r *raw) sharedByProperty(name, address string, credit uint32, more map[amqp.Symbol]any) (*rawLink, *amqp.Attach) {
 	r.t.Helper()
 	properties := map[amqp.Symbol]any{amqpclient.PropSubscription: name, amqpclient.PropShared: true}
 	for key, value := range more {
 		properties[key] = value
 	}
 	l := r.attach(amqp.Attach{Name: name, Source: &amqp.Source{Address: address}, Target: &amqp.Target{}, Properties: properties}, credit)
-	return l, r.wantAttached()
+	return l, l.wantAttached()
 }
 
 func wantSubscription(s *actor.Scenario, n *cluster.Node, name string, ok func(admin.Subscription) bool) {
@@ -72,15 +70,15 @@ func testSharedDurable(t *testing.T, s *actor.Scenario, nodeA, nodeB *cluster.No
 	orders, name := s.Name("orders"), s.Name("workers")
 	a, b := dialRaw(t, nodeA, s.Name("a")), dialRaw(t, nodeB, s.Name("b"))
 	first := a.attach(jmsShared(name+"|global", orders, true, true), 1)
-	response := a.wantAttached()
+	response := first.wantAttached()
 	wantSource(t, response.Source, orders)
 	if got := fmt.Sprint(response.Source.Capabilities, response.OfferedCapabilities); got != "[topic shared global] [SHARED-SUBS]" {
 		t.Errorf("got capabilities %s", got)
 	}
 	second := b.attach(jmsShared(name+"|global2", orders, true, true), 1)
-	b.wantAttached()
+	second.wantAttached()
 	s.Publish("shop", member, orders, actor.Load{Count: 3}).Wait()
-	fromA, fromB := within(t, a.messages, "message"), within(t, b.messages, "message")
+	fromA, fromB := first.next(), second.next()
 	if fromA.Properties.MessageID == fromB.Properties.MessageID {
 		t.Fatalf("both consumers got %v", fromA.Properties.MessageID)
 	}
@@ -90,25 +88,22 @@ func testSharedDurable(t *testing.T, s *actor.Scenario, nodeA, nodeB *cluster.No
 
 	s.Step("while it is in use, nothing removes, replaces or takes over the subscription")
 	c := dialRaw(t, nodeA, s.Name("c"))
-	c.lookupGlobal(name)
-	c.wantRefused(amqp.ErrCondResourceLocked)
-	c.attach(jmsShared(name+"|global", s.Name("other"), true, true), 0)
-	c.wantRefused(amqp.ErrCondPreconditionFailed)
-	c.named(name, orders, 0)
-	c.wantRefused(amqp.ErrCondPreconditionFailed)
-	first.Settle(fromA.ref, amqp.Accepted{}, nil)
-	a.detach(first, true, nil)
-	second.Settle(fromB.ref, amqp.Accepted{}, nil)
-	b.detach(second, false, nil)
+	c.lookupGlobal(name).wantRefused(amqp.ErrCondResourceLocked)
+	c.attach(jmsShared(name+"|global", s.Name("other"), true, true), 0).wantRefused(amqp.ErrCondPreconditionFailed)
+	c.named(name, orders, 0).wantRefused(amqp.ErrCondPreconditionFailed)
+	fromA.Settle(amqp.Accepted{})
+	first.detach(true, nil)
+	fromB.Settle(amqp.Accepted{})
+	second.detach(false, nil)
 	wantCounts(t, s.MustShow(member, name), 3, 2, 0, 1, nil)
 
 	s.Step("once it is unused, another address replaces it, and a lookup removes it")
 	l := c.attach(jmsShared(name+"|global", s.Name("other"), true, true), 0)
-	wantSource(t, c.wantAttached().Source, s.Name("other"))
-	c.detach(l, false, nil)
+	wantSource(t, l.wantAttached().Source, s.Name("other"))
+	l.detach(false, nil)
 	l = c.lookupGlobal(name)
-	c.wantAttached()
-	c.detach(l, true, nil)
+	l.wantAttached()
+	l.detach(true, nil)
 	wantGone(s, name)
 }
 
@@ -124,26 +119,25 @@ func testSharedVolatile(t *testing.T, s *actor.Scenario, n *cluster.Node) {
 	member := s.Cluster.Nodes[1]
 	news, container := s.Name("strict.news"), s.Name("client")
 	c := dialRaw(t, n, container)
-	c.attach(jmsShared("feed", news, true, false), 0)
-	c.wantAttached()
+	c.attach(jmsShared("feed", news, true, false), 0).wantAttached()
 	attach := jmsShared("feed|volatile1", news, false, false)
 	attach.Properties = map[amqp.Symbol]any{amqpclient.PropOverflow: "reject", amqpclient.PropMaxMessages: uint64(1)}
 	first := c.attach(attach, 0)
-	if source := c.wantAttached().Source; source.Durable != 0 || source.ExpiryPolicy != amqp.ExpireLinkDetach {
+	if source := first.wantAttached().Source; source.Durable != 0 || source.ExpiryPolicy != amqp.ExpireLinkDetach {
 		t.Errorf("attached with source %+v", source)
 	}
 	second := c.attach(jmsShared("feed|volatile2", news, false, false), 0)
-	c.wantAttached()
+	second.wantAttached()
 	p := s.Publish("desk", member, news, actor.Load{Count: 3})
 	if p.Wait(); p.Accepted() != 3 {
 		t.Errorf("a non-durable subscriber made the publisher fail (G9): %v", p.Refusal())
 	}
 	name := container + "/feed|volatile"
-	c.detach(first, true, nil)
+	first.detach(true, nil)
 	if got := s.MustShow(member, name); !got.NonDurable || got.Consumers != 1 || got.Messages != 1 {
 		t.Errorf("unexpected subscription %+v", got)
 	}
-	c.detach(second, true, nil)
+	second.detach(true, nil)
 	if got, err := s.Show(member, name); err == nil {
 		t.Errorf("the subscription has outlived its last link: %+v", got)
 	}
@@ -162,18 +156,18 @@ func TestSharedByLinkProperty(t *testing.T) {
 	a, b := dialRaw(t, nodes[0], "replica"), dialRaw(t, nodes[1], "replica")
 	first, _ := a.sharedByProperty(name, orders, 0, nil)
 	second, _ := b.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{amqpclient.PropOnClose: "remove"})
-	second.Detach(true, nil)
-	if d := within(t, b.detached, "detach response"); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
+	second.Link.Detach(true, nil)
+	if d := second.wantDetached(); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
 		t.Errorf("removing a subscription in use: got %v", d.Err)
 	}
 	_, err := nodes[2].Command("sub", orders, "--durable", name, "--shared", "--unsubscribe", "--idle", "1ms")
 	if err == nil || !strings.Contains(err.Error(), "unsubscribe: amqp:resource-locked") {
 		t.Errorf("sub --unsubscribe of a subscription in use: got %v", err)
 	}
-	a.detach(first, true, nil)
+	first.detach(true, nil)
 	s.MustShow(nodes[2], name)
 	last, _ := a.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{amqpclient.PropExpiresAfter: "1ms"})
-	a.detach(last, true, nil)
+	last.detach(true, nil)
 	wantGone(s, name)
 }
 
@@ -182,11 +176,11 @@ func TestSharedWildcard(t *testing.T) {
 	s := begin(t)
 	nodes, prefix := s.Cluster.Nodes, s.Name("events")
 	a, b := dialRaw(t, nodes[0], "a"), dialRaw(t, nodes[1], "b")
-	a.sharedByProperty(s.Name("workers"), prefix+".#", 1, nil)
-	b.sharedByProperty(s.Name("workers"), prefix+".#", 1, nil)
+	first, _ := a.sharedByProperty(s.Name("workers"), prefix+".#", 1, nil)
+	second, _ := b.sharedByProperty(s.Name("workers"), prefix+".#", 1, nil)
 	s.Publish("vm", nodes[2], prefix+".vm", actor.Load{Count: 1}).Wait()
 	s.Publish("disk", nodes[2], prefix+".disk", actor.Load{Count: 1}).Wait()
-	if x, y := within(t, a.messages, "message"), within(t, b.messages, "message"); x.Properties.MessageID == y.Properties.MessageID {
+	if x, y := first.next(), second.next(); x.Properties.MessageID == y.Properties.MessageID {
 		t.Errorf("both consumers got %v", x.Properties.MessageID)
 	}
 }
@@ -198,22 +192,21 @@ func TestUnsubscribeIsRefusedWhileInUse(t *testing.T) {
 	nodes, orders, container := s.Cluster.Nodes, s.Name("orders"), s.Name("client")
 	a, b := dialRaw(t, nodes[0], container), dialRaw(t, nodes[1], container)
 	l := a.durable("billing", orders, 1, nil)
-	a.wantAttached()
-	b.lookup("billing")
-	b.wantRefused(amqp.ErrCondResourceLocked)
+	l.wantAttached()
+	b.lookup("billing").wantRefused(amqp.ErrCondResourceLocked)
 
 	s.Step("a link that attaches between the lookup and its close keeps the subscription too")
-	a.detach(l, false, nil)
+	l.detach(false, nil)
 	lookup := b.lookup("billing")
-	b.wantAttached()
-	a.durable("billing", orders, 1, nil)
-	a.wantAttached()
-	lookup.Detach(true, nil)
-	if d := within(t, b.detached, "detach response"); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
+	lookup.wantAttached()
+	l = a.durable("billing", orders, 1, nil)
+	l.wantAttached()
+	lookup.Link.Detach(true, nil)
+	if d := lookup.wantDetached(); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
 		t.Errorf("got %v, want amqp:resource-locked", d.Err)
 	}
 	s.Publish("shop", nodes[2], orders, actor.Load{Count: 1}).Wait()
-	a.take("shop/0")
+	l.take("shop/0")
 }
 
 func TestSingleActiveConsumer(t *testing.T) {
@@ -227,50 +220,45 @@ func testSingleActive(t *testing.T, s *actor.Scenario, orders string, nodeA, nod
 	name, single := s.Name("ledger"), map[amqp.Symbol]any{amqpclient.PropMaxActiveConsumers: 1}
 	a, b := dialRaw(t, nodeA, "a"), dialRaw(t, nodeB, "b")
 	first, active := a.sharedByProperty(name, orders, 1, single)
-	_, standby := b.sharedByProperty(name, orders, 10, single)
+	second, standby := b.sharedByProperty(name, orders, 10, single)
 	if active.Properties[amqpclient.PropActive] != true || standby.Properties[amqpclient.PropActive] != false {
 		t.Fatalf("attached with %v and %v", active.Properties, standby.Properties)
 	}
-	b.standby.Store(true)
 	s.Publish("shop", nodeA, orders, actor.Load{Count: 3}).Wait()
-	m := a.take("shop/0")[0]
+	m := first.take("shop/0")[0]
 	disturb()
-	first.Settle(m.ref, amqp.Accepted{}, nil)
-	first.SetCredit(1, nil)
-	a.take("shop/1")
+	m.Settle(amqp.Accepted{})
+	first.Link.SetCredit(1, nil)
+	first.take("shop/1")
 	wantSubscription(s, nodeA, name, func(got admin.Subscription) bool {
 		return got.Standby == 1 && slices.Equal(got.ActiveNodes, []string{nodeA.Name})
 	})
-	a.conn.Abort()
-	b.take("shop/1", "shop/2")
-	s.Eventually(func() bool { return !b.standby.Load() }, func() string { return "the standby was not told that it is active" })
+	a.Abort()
+	second.take("shop/1", "shop/2")
+	s.Eventually(func() bool { return second.FlowProperty(amqpclient.PropActive) == true },
+		func() string { return "the standby was not told that it is active" })
 }
 
 // testGroups calls disturb between two rounds of messages, when nothing is in flight.
 func testGroups(t *testing.T, s *actor.Scenario, orders string, nodes []*cluster.Node, disturb func()) {
-	name, owners := s.Name("workers"), map[string]*raw{}
-	links := map[*raw]*endpoint.Receiver{}
-	a, b := dialRaw(t, nodes[0], "a"), dialRaw(t, nodes[1], "b")
-	for _, c := range []*raw{a, b} {
-		links[c], _ = c.sharedByProperty(name, orders, 100, nil)
-	}
+	name := s.Name("workers")
+	owners := map[string]*rawLink{}
+	a, _ := dialRaw(t, nodes[0], "a").sharedByProperty(name, orders, 100, nil)
+	b, _ := dialRaw(t, nodes[1], "b").sharedByProperty(name, orders, 100, nil)
 	for _, groups := range []string{"uvwxyz", "zxvywu"} {
 		for _, group := range strings.Split(groups, "") {
 			if out, err := nodes[0].Command("pub", orders, "m", "--group-id", group); err != nil {
 				t.Fatal(out, err)
 			}
-			c, m := a, rawMessage{}
-			select {
-			case m = <-a.messages:
-			case m = <-b.messages:
+			s.Eventually(func() bool { return a.Queued()+b.Queued() > 0 }, func() string { return "no message" })
+			c := a
+			if a.Queued() == 0 {
 				c = b
-			case <-time.After(actor.Timeout):
-				t.Fatal("no message")
 			}
 			if owners[group] = cmp.Or(owners[group], c); owners[group] != c {
 				t.Errorf("group %s has changed its consumer", group)
 			}
-			links[c].Settle(m.ref, amqp.Accepted{}, nil)
+			c.next().Settle(amqp.Accepted{})
 			wantSubscription(s, nodes[0], name, func(got admin.Subscription) bool { return got.Messages == 0 })
 		}
 		disturb()
@@ -310,17 +298,21 @@ func TestSharedThroughAnEdgeAndFailures(t *testing.T) {
 		leader := s.LeaderOf(s.Create(c.Nodes[0], s.Name("probe"), news, model.Limits{}).Name)
 		others := c.Others(leader)
 		doomed, survivor := dialRaw(t, leader, "a"), dialRaw(t, others[0], "b")
+		var doomedLinks []*rawLink
 		for _, name := range []string{orphan, kept} {
-			doomed.attach(jmsShared(name+"|global-volatile1", news, false, true), 1)
-			doomed.wantAttached()
+			l := doomed.attach(jmsShared(name+"|global-volatile1", news, false, true), 1)
+			l.wantAttached()
+			doomedLinks = append(doomedLinks, l)
 		}
 		l := survivor.attach(jmsShared(kept+"|global-volatile1", news, false, true), 0)
-		survivor.wantAttached()
+		l.wantAttached()
 		s.Publish("desk", others[0], news, actor.Load{Count: 1}).Wait()
-		doomed.take("desk/0", "desk/0")
+		for _, l := range doomedLinks {
+			l.take("desk/0")
+		}
 		leader.Kill()
 		wantGone(s, orphan+"|volatile")
-		l.SetCredit(1, nil)
-		survivor.take("desk/0")
+		l.Link.SetCredit(1, nil)
+		l.take("desk/0")
 	})
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
@@ -160,12 +161,8 @@ func TestG04LeaderDiesDuringLargeMessage(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for begun := false; !begun; {
-		p, _, err := gone.next()
-		if err != nil {
-			t.Fatal(err)
-		}
-		_, begun = p.(*amqp.Transfer)
+	if _, _, err := endpointtest.Next[*amqp.Transfer](gone.FrameConn); err != nil {
+		t.Fatal(err)
 	}
 	gone.nc.Close()
 	var received sync.WaitGroup

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"io"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -76,7 +75,7 @@ func TestG07LargeMessagesStream(t *testing.T) {
 		seen[0] = append(seen[0], receive(n, all, messages[0], 0, nil))
 	}
 	seen[1] = []*atomic.Int64{receive(nodes[1], slow, messages[1], rate, nil), receive(nodes[0], slow, messages[1], 0, nil)}
-	seen[2] = []*atomic.Int64{receive(nodes[2], aborted, messages[2], 0, io.ErrUnexpectedEOF)}
+	seen[2] = []*atomic.Int64{receive(nodes[2], aborted, messages[2], 0, errAborted)}
 	publish(all, messages[0], size, amqp.Accepted{}, seen[0]...)
 	publish(slow, messages[1], size-1, amqp.Accepted{}, seen[1]...)
 	publish(aborted, messages[2], size/10*9, nil, seen[2]...)
