@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"math"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -30,6 +30,7 @@ type posthouse struct {
 	shard         uint32 // stores the topic
 	subscriptions int
 	follower      int // the node that clients connect to
+	connections   int // so far; gives each its own container ID
 }
 
 var nodeNames = []string{"a", "b", "c"}
@@ -158,14 +159,23 @@ func (p *posthouse) publisher(ctx context.Context, confirm func(error)) (sendFun
 }
 
 func (p *posthouse) sender(ctx context.Context, mode amqp.SenderSettleMode, confirm func(error)) (sendFunc, error) {
-	var sender *endpoint.Sender
-	c := &amqpClient{confirm: confirm, fail: confirm}
-	err := p.connect(c, 1, func(s *endpoint.Session, _ int) (err error) {
-		sender, err = s.NewSender(amqp.Attach{
-			Name: "publisher", SndSettleMode: mode, Source: &amqp.Source{}, Target: &amqp.Target{Address: p.topic},
-		}, nil)
-		return err
+	c, err := p.connect(1, confirm)
+	if err != nil {
+		return nil, err
+	}
+	sender, err := c.AttachSender(ctx, amqp.Attach{
+		Name: "publisher", SndSettleMode: mode, Source: &amqp.Source{}, Target: &amqp.Target{Address: p.topic},
 	})
+	if err != nil {
+		return nil, err
+	}
+	sender.OnOutcome = func(o *endpoint.Outcome) {
+		if _, ok := o.State.(amqp.Accepted); ok {
+			confirm(nil)
+		} else {
+			confirm(fmt.Errorf("the outcome is %+v instead of accepted", o.State))
+		}
+	}
 	var prefix []byte // the encoding up to the body; all bodies have the same size
 	return func(body []byte) error {
 		if prefix == nil {
@@ -174,20 +184,9 @@ func (p *posthouse) sender(ctx context.Context, mode amqp.SenderSettleMode, conf
 			prefix = m.Append(nil)
 			prefix = prefix[:len(prefix)-len(body)]
 		}
-		for {
-			_, err := sender.Send(&endpoint.Outgoing{Prefix: prefix, Tail: body}, nil)
-			if err != endpoint.ErrNoCredit {
-				return err
-			}
-			select {
-			case <-c.credit:
-			case <-ctx.Done():
-				return context.Cause(ctx)
-			case <-time.After(timeout):
-				return fmt.Errorf("the publisher had no credit for %v", timeout)
-			}
-		}
-	}, err
+		_, err := sender.Send(ctx, &endpoint.Outgoing{Prefix: prefix, Tail: body})
+		return err
+	}, nil
 }
 
 func (p *posthouse) subscribe(subscription int, r *reader) error {
@@ -200,142 +199,93 @@ func (p *posthouse) subscribe(subscription int, r *reader) error {
 
 // attach attaches a link for each reader to consecutive subscriptions, on one connection and without credit.
 func (p *posthouse) attach(first int, readers []*reader) ([]*receiverLink, error) {
-	links := make([]*receiverLink, len(readers))
 	source := &amqp.Source{Address: p.topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
-	c := &amqpClient{fail: readers[0].fail}
-	return links, p.connect(c, len(links), func(s *endpoint.Session, i int) (err error) {
+	return p.receivers(readers, func(i int) amqp.Attach {
 		name := subscriptionName(first + i)
-		links[i] = &receiverLink{reader: readers[i]}
-		links[i].receiver, err = s.NewReceiver(amqp.Attach{
+		return amqp.Attach{
 			Name:       name,
 			Source:     source,
 			Target:     &amqp.Target{},
 			Properties: map[amqp.Symbol]any{"posthouse:subscription": name},
-		}, 0, links[i])
-		return err
+		}
 	})
 }
 
 func (p *posthouse) direct(ctx context.Context, r *reader) (sendFunc, error) {
-	link := &receiverLink{reader: r}
-	err := p.connect(&amqpClient{fail: r.fail}, 1, func(s *endpoint.Session, _ int) (err error) {
-		link.receiver, err = s.NewReceiver(amqp.Attach{
+	links, err := p.receivers([]*reader{r}, func(int) amqp.Attach {
+		return amqp.Attach{
 			Name: "subscriber", SndSettleMode: amqp.SenderSettled,
 			Source: &amqp.Source{Address: p.topic}, Target: &amqp.Target{},
-		}, 0, link)
-		return err
+		}
 	})
 	if err != nil {
 		return nil, err
 	}
-	link.request(noLimit)
+	links[0].request(noLimit)
 	return p.sender(ctx, amqp.SenderSettled, r.fail)
 }
 
-// connect opens a connection, calls attach for each of its links, and waits until the node has attached them.
-func (p *posthouse) connect(c *amqpClient, links int, attach func(s *endpoint.Session, i int) error) error {
-	nc, err := net.Dial("tcp", loopback(p.amqp[p.follower]))
+// receivers opens a connection with a link for each reader, without credit, and waits until the node has attached all.
+func (p *posthouse) receivers(readers []*reader, attach func(i int) amqp.Attach) ([]*receiverLink, error) {
+	c, err := p.connect(len(readers), readers[0].fail)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	c.attached, c.credit = make(chan error, 2*links+1), make(chan struct{}, 1)
-	conn := endpoint.Client(nc, endpoint.Config{
-		ContainerID: "compare-" + nc.LocalAddr().String(), SessionWindow: 1 << 16,
+	links := make([]*receiverLink, len(readers))
+	for i, r := range readers {
+		link := &receiverLink{reader: r}
+		if link.receiver, err = c.StartReceiver(attach(i), endpointtest.ReceiverOptions{OnDelivery: link.take}); err != nil {
+			return nil, err
+		}
+		links[i] = link
+	}
+	for i, link := range links {
+		if _, err := link.receiver.Attached(context.Background()); err != nil {
+			return nil, fmt.Errorf("attach link %d of %d: %w", i+1, len(links), err)
+		}
+	}
+	return links, nil
+}
+
+// connect opens a connection with room for the given number of links. It calls fail if it loses one of them.
+func (p *posthouse) connect(links int, fail func(error)) (*endpointtest.Client, error) {
+	p.connections++
+	c, err := endpointtest.Dial(context.Background(), loopback(p.amqp[p.follower]), endpoint.Config{
+		ContainerID: fmt.Sprint("compare-", p.connections), SessionWindow: 1 << 16,
 		HandleMax: uint32(links), MaxLinks: links,
-	}, c)
-	c.open = func() error {
-		s, err := conn.Begin()
-		for i := 0; i < links && err == nil; i++ {
-			err = attach(s, i)
-		}
-		return err
-	}
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		c.attached <- fmt.Errorf("the connection ended: %v", conn.Run(context.Background()))
-	}()
-	p.closers = append(p.closers, func() {
-		c.closing.Store(true)
-		conn.Close(nil)
-		<-done
 	})
-	for i := 0; i < links && err == nil; i++ {
-		select {
-		case err = <-c.attached:
-		case <-time.After(timeout):
-			err = fmt.Errorf("only %d of %d links were attached, and none for %v", i, links, timeout)
-		}
+	if err != nil {
+		return nil, err
 	}
-	return err
-}
-
-// amqpClient handles the events of one connection.
-type amqpClient struct {
-	endpoint.BaseHandler
-	open     func() error
-	confirm  func(error)
-	fail     func(error)
-	attached chan error    // the result of each attach
-	credit   chan struct{} // signaled when the sender can send again
-	closing  atomic.Bool
-}
-
-func (c *amqpClient) Opened(conn *endpoint.Conn, _ *amqp.Open) {
-	if err := c.open(); err != nil {
-		c.fail(err)
-		conn.Abort()
-	}
-}
-
-func (c *amqpClient) Attached(endpoint.Link) { c.attached <- nil }
-
-func (c *amqpClient) Detached(_ endpoint.Link, d endpoint.Detached) {
-	if !c.closing.Load() {
-		err := fmt.Errorf("the link was detached: %v", d.Err)
-		c.fail(err)
-		c.attached <- err
-	}
-}
-
-func (c *amqpClient) Credit(*endpoint.Sender) {
-	select {
-	case c.credit <- struct{}{}:
-	default:
-	}
-}
-
-func (c *amqpClient) Outcome(_ *endpoint.Sender, o *endpoint.Outcome) {
-	if _, ok := o.State.(amqp.Accepted); ok && o.Final {
-		c.confirm(nil)
-	} else if o.Final {
-		c.confirm(fmt.Errorf("the outcome is %+v instead of accepted", o.State))
-	}
-}
-
-func (c *amqpClient) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
-	link, batch := r.Data().(*receiverLink), r.Conn().Batch()
-	if !d.Settled {
-		r.Settle(d.Ref, amqp.Accepted{}, batch)
-	}
-	if link.ungranted.Add(-1) >= 0 {
-		r.Grant(1, batch)
-	}
-	link.reader.receive(d.Message.Bytes())
+	c.Timeout = timeout
+	c.OnLinkLost = func(err error) { fail(fmt.Errorf("the link was detached: %w", err)) }
+	p.closers = append(p.closers, c.Close)
+	return c, nil
 }
 
 // receiverLink is a subscriber's link.
 type receiverLink struct {
-	receiver  *endpoint.Receiver
+	receiver  *endpointtest.Receiver
 	reader    *reader
 	ungranted atomic.Int64 // requested messages for which no credit was granted yet
+}
+
+func (l *receiverLink) take(r *endpoint.Receiver, d *endpoint.Delivery) {
+	batch := r.Conn().Batch()
+	if !d.Settled {
+		r.Settle(d.Ref, amqp.Accepted{}, batch)
+	}
+	if l.ungranted.Add(-1) >= 0 {
+		r.Grant(1, batch)
+	}
+	l.reader.receive(d.Message.Bytes())
 }
 
 // request lets the link receive n messages, with at most prefetch of them in flight.
 func (l *receiverLink) request(n int) {
 	credit := min(n, prefetch)
 	l.ungranted.Store(int64(n - credit))
-	l.receiver.Grant(uint32(credit), nil)
+	l.receiver.Link.Grant(uint32(credit), nil)
 }
 
 // profile starts a CPU profile and an allocation profile of each node, and returns a function that waits for them.
