@@ -19,8 +19,8 @@ demo: ## three nodes, a killed leader, nothing lost
 	go run ./cmd/posthouse demo
 fuzz: ## a minute of fuzzing
 	bash .ci/run soak fuzz
-bench: ## the benchmarks, as a table
-	go run ./test/bench
+bench: ## the benchmarks that have a bound; ARGS=-help lists them
+	go run ./test/bench $(ARGS)
 bench-compare: ## Posthouse beside NATS and RabbitMQ, about 20 minutes; draws compare.svg; ARGS=-help lists the flags
 	go -C test/compare run . -chart compare.svg $(ARGS)
 bench-scale: ## rates and memory as backlog, subscriptions and message size grow; takes ARGS too

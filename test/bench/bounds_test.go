@@ -1,7 +1,6 @@
 package main
 
 import (
-	"slices"
 	"testing"
 	"time"
 )
@@ -25,28 +24,18 @@ func TestCheckPauses(t *testing.T) {
 }
 
 func TestCheckBytes(t *testing.T) {
-	cases := selectCases(allCases(full), "10000-idle")
-	x := cases[len(cases)-1]
-	if !slices.ContainsFunc(cases, func(c benchCase) bool { return c.name == x.base }) {
-		t.Errorf("%s is selected without its base %s", x.name, x.base)
-	}
-	base := result{ops: 10, cost: cost{bytes: 1000}}
+	base := result{messages: 10, bytes: 1000}
 	for bytes, fails := range map[float64]bool{1050: false, 1200: true, 0: true} {
-		if err := checkBytes(x, result{ops: 10, cost: cost{bytes: bytes}}, base, 1.1); (err != nil) != fails {
+		if err := checkBytes(result{messages: 10, bytes: bytes}, base, 1.1); (err != nil) != fails {
 			t.Errorf("%v bytes against 1000: got error %v, want failure %t", bytes, err, fails)
 		}
 	}
 }
 
 func TestCheckCost(t *testing.T) {
-	cases := selectCases(allCases(full), "wildcard/durable/10000-")
-	x := cases[len(cases)-1]
-	if base := cases[len(cases)-2]; base.name != x.base {
-		t.Errorf("%s is selected without its base %s", x.name, x.base)
-	}
-	for ops, fails := range map[int]bool{700: false, 600: true, 0: true} {
-		if err := checkCost(x, result{ops: ops, took: time.Second}, result{ops: 1000, took: time.Second}); (err != nil) != fails {
-			t.Errorf("%d messages against 1000: got error %v, want failure %t", ops, err, fails)
+	for n, fails := range map[int]bool{700: false, 600: true, 0: true} {
+		if err := checkCost(result{messages: n, took: time.Second}, result{messages: 1000, took: time.Second}, 1.5); (err != nil) != fails {
+			t.Errorf("%d messages against 1000: got error %v, want failure %t", n, err, fails)
 		}
 	}
 }

@@ -4,248 +4,227 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/payload"
 )
 
-// client is a connection with one sending or receiving link.
-type client struct {
-	endpoint.BaseHandler
-	conn *endpoint.Conn
-	done chan struct{}
-	up   chan error // the result of the attach
+// attachTimeout limits the time to connect and to attach all links of a connection.
+const attachTimeout = time.Minute
 
-	// Publisher state.
-	sender   *endpoint.Sender
-	mu       sync.Mutex
-	changed  *sync.Cond
-	inFlight int
-	window   int
-	settled  bool
-	failed   error
-	accepted atomic.Int64
-	refused  atomic.Int64 // outcomes other than accepted
+var containers atomic.Int64
 
-	// Subscriber state.
-	receiver      *endpoint.Receiver
-	attachSent    time.Time // when the attach was sent
-	attachLatency time.Duration
-	received      atomic.Int64
-	arrived       chan struct{} // if not nil, gets a value for each delivery
-	passive       bool          // never settle or replenish credit
-	fails         bool          // fail each delivery instead of accepting it
+// dial opens a connection with room for the given number of links.
+func dial(ctx context.Context, node string, links int) (*endpointtest.Client, error) {
+	return endpointtest.Dial(ctx, node, endpoint.Config{
+		ContainerID: fmt.Sprint("bench-", containers.Add(1)), SessionWindow: 1 << 16,
+		HandleMax: uint32(links), MaxLinks: links, MaxAttachBytes: 64 << 20,
+	})
 }
 
-func dial(address string, c *client, begin func(s *endpoint.Session) error) error {
-	nc, err := net.DialTimeout("tcp", address, 5*time.Second)
+// publisher is a connection with one sending link. One goroutine at a time may publish.
+type publisher struct {
+	*endpointtest.Client
+	link   *endpointtest.Sender
+	window int64 // the limit for unsettled
+
+	unsettled atomic.Int64
+	accepted  atomic.Int64
+	refused   atomic.Int64  // outcomes other than accepted
+	settled   chan struct{} // wakes awaitUnsettled
+}
+
+// presettled is the window of a publisher that gets no outcomes.
+const presettled = 0
+
+// newPublisher attaches a sender with at most window unsettled messages.
+func newPublisher(node, topic string, window int64) (*publisher, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), attachTimeout)
+	defer cancel()
+	c, err := dial(ctx, node, 1)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	c.up = make(chan error, 2)
-	run(nc, c, endpoint.Config{ContainerID: fmt.Sprintf("bench-%p", c), SessionWindow: 1 << 16, MaxFrameSize: 64 << 10}, &opener{client: c, begin: begin})
-	select {
-	case err := <-c.up:
-		return err
-	case <-time.After(30 * time.Second):
-		return fmt.Errorf("no attach response from %s", address)
+	mode := amqp.SenderUnsettled
+	if window == presettled {
+		mode = amqp.SenderSettled
 	}
-}
-
-// run starts a client's connection.
-func run(nc net.Conn, c *client, cfg endpoint.Config, h endpoint.Handler) {
-	c.changed = sync.NewCond(&c.mu)
-	c.done = make(chan struct{})
-	c.conn = endpoint.Client(nc, cfg, h)
-	go func() { defer close(c.done); c.conn.Run(context.Background()) }()
-}
-
-// opener starts the session and link once the connection is open.
-type opener struct {
-	*client
-	begin func(s *endpoint.Session) error
-}
-
-func (o *opener) Opened(c *endpoint.Conn, _ *amqp.Open) {
-	s, err := c.Begin()
-	if err == nil {
-		err = o.begin(s)
-	}
+	link, err := c.AttachSender(ctx, amqp.Attach{SndSettleMode: mode, Source: &amqp.Source{}, Target: &amqp.Target{Address: topic}})
 	if err != nil {
-		o.up <- err
+		c.Abort()
+		return nil, err
 	}
+	p := &publisher{Client: c, link: link, window: window, settled: make(chan struct{}, 1)}
+	link.OnOutcome = p.count
+	return p, nil
 }
 
-func (c *client) Attached(l endpoint.Link) {
-	switch l := l.(type) {
-	case *endpoint.Sender:
-		c.sender = l
-	case *endpoint.Receiver:
-		c.receiver, c.attachLatency = l, time.Since(c.attachSent)
+func (p *publisher) count(o *endpoint.Outcome) {
+	if _, ok := o.State.(amqp.Accepted); ok {
+		p.accepted.Add(1)
+	} else {
+		p.refused.Add(1)
 	}
-	c.up <- nil
-}
-
-func (c *client) Detached(_ endpoint.Link, d endpoint.Detached) {
-	err := fmt.Errorf("detached: %v", d.Err)
+	p.unsettled.Add(-1)
 	select {
-	case c.up <- err:
+	case p.settled <- struct{}{}:
 	default:
 	}
-	c.mu.Lock()
-	c.failed = err
-	c.changed.Broadcast()
-	c.mu.Unlock()
 }
 
-// failure returns the error with which the link was detached, or nil.
-func (c *client) failure() error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.failed
-}
-
-func (c *client) Credit(*endpoint.Sender) {
-	c.mu.Lock()
-	c.changed.Broadcast()
-	c.mu.Unlock()
-}
-
-func (c *client) Outcome(_ *endpoint.Sender, o *endpoint.Outcome) {
-	if !o.Final {
-		return
+// awaitUnsettled waits until at most n messages lack an outcome. If the link ends, each of them gets one.
+func (p *publisher) awaitUnsettled(n int64) {
+	for p.unsettled.Load() > n {
+		<-p.settled
 	}
-	if _, ok := o.State.(amqp.Accepted); ok {
-		c.accepted.Add(1)
-	} else {
-		c.refused.Add(1)
-	}
-	c.mu.Lock()
-	c.inFlight--
-	c.changed.Broadcast()
-	c.mu.Unlock()
 }
 
-func (c *client) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
-	if !c.passive {
+// publish sends a message without waiting for its outcome.
+func (p *publisher) publish(message []byte) error {
+	if p.window != presettled {
+		p.awaitUnsettled(p.window - 1)
+	}
+	_, err := p.link.Send(context.Background(), &endpoint.Outgoing{Tail: message})
+	if err == nil && p.window != presettled {
+		p.unsettled.Add(1) // it was briefly too low if the outcome came first, but only this goroutine reads it
+	}
+	return err
+}
+
+// flush waits for all outcomes, and returns an error unless all were accepted.
+func (p *publisher) flush() error {
+	p.awaitUnsettled(0)
+	if err := p.link.Err(); err != nil {
+		return err
+	}
+	if n := p.refused.Load(); n > 0 {
+		return fmt.Errorf("%d messages were not accepted", n)
+	}
+	return nil
+}
+
+// publishSync sends a message and waits for its outcome.
+func (p *publisher) publishSync(message []byte) error {
+	if err := p.publish(message); err != nil {
+		return err
+	}
+	return p.flush()
+}
+
+// publishFor publishes at full speed with a window of 1,000. The result includes the wait for the last outcomes.
+func publishFor(length time.Duration, node, topic string, next func() []byte) (r result, err error) {
+	p, err := newPublisher(node, topic, 1000)
+	if err != nil {
+		return r, err
+	}
+	defer p.Close()
+	start := time.Now()
+	for ; time.Since(start) < length; r.messages++ {
+		if err := p.publish(next()); err != nil {
+			return r, err
+		}
+	}
+	err = p.flush()
+	r.took = time.Since(start)
+	return r, err
+}
+
+// subscriber is a connection with receiving links. By default it accepts each message and replaces its credit.
+type subscriber struct {
+	// These are set before attach.
+	arrived chan struct{} // if not nil, gets a value for each delivery
+	passive bool          // never settle or replenish credit
+	fails   bool          // fail each delivery instead of accepting it
+
+	*endpointtest.Client
+	received atomic.Int64
+	lost     atomic.Pointer[error] // why a link has ended
+}
+
+// newSubscriber attaches a receiver, which is durable if name is not empty.
+func newSubscriber(node, topic, name string, credit uint32) (*subscriber, error) {
+	s := &subscriber{}
+	return s, s.attach(node, credit, subscription(topic, name))
+}
+
+// attach connects, and attaches the links together. It stays connected unless there is an error.
+func (s *subscriber) attach(node string, credit uint32, links ...amqp.Attach) (err error) {
+	ctx, cancel := context.WithTimeout(context.Background(), attachTimeout)
+	defer cancel()
+	if s.Client, err = dial(ctx, node, len(links)); err != nil {
+		return err
+	}
+	defer func() {
+		if err != nil {
+			s.Abort()
+		}
+	}()
+	s.OnLinkLost = func(err error) { s.lost.Store(&err) }
+	receivers := make([]*endpointtest.Receiver, len(links))
+	for i, a := range links {
+		if receivers[i], err = s.StartReceiver(a, endpointtest.ReceiverOptions{Credit: credit, OnDelivery: s.take}); err != nil {
+			return err
+		}
+	}
+	for i, r := range receivers {
+		if _, err := r.Attached(ctx); err != nil {
+			return fmt.Errorf("attach link %d of %d: %w", i+1, len(links), err)
+		}
+	}
+	return nil
+}
+
+func (s *subscriber) take(r *endpoint.Receiver, d *endpoint.Delivery) {
+	if !s.passive {
 		b := r.Conn().Batch()
 		if !d.Settled {
-			r.Settle(d.Ref, c.outcome(), b)
+			r.Settle(d.Ref, s.outcome(), b)
 		}
 		r.Grant(1, b)
 	}
-	c.received.Add(1)
-	if c.arrived != nil {
-		c.arrived <- struct{}{}
+	s.received.Add(1)
+	if s.arrived != nil {
+		s.arrived <- struct{}{}
 	}
 }
 
-func (c *client) outcome() amqp.DeliveryState {
-	if c.fails {
+func (s *subscriber) outcome() amqp.DeliveryState {
+	if s.fails {
 		return amqp.Modified{DeliveryFailed: true}
 	}
 	return amqp.Accepted{}
 }
 
-func (c *client) close() {
-	c.conn.Close(nil)
-	<-c.done
-}
-
-// newPublisher attaches a sender with at most window unsettled messages.
-func newPublisher(node, topic string, window int, settled bool) (*client, error) {
-	c := &client{window: window, settled: settled}
-	mode := amqp.SenderUnsettled
-	if settled {
-		mode = amqp.SenderSettled
+// await waits until the subscriber has received n messages in total.
+func (s *subscriber) await(n int, timeout time.Duration) error {
+	for end := time.Now().Add(timeout); s.received.Load() < int64(n); time.Sleep(time.Millisecond) {
+		if err := s.lost.Load(); err != nil {
+			return *err
+		}
+		if time.Now().After(end) {
+			return fmt.Errorf("a subscriber got only %d of %d messages", s.received.Load(), n)
+		}
 	}
-	err := dial(node, c, func(s *endpoint.Session) error {
-		_, err := s.NewSender(amqp.Attach{Name: "bench", SndSettleMode: mode, Source: &amqp.Source{Address: "bench"}, Target: &amqp.Target{Address: topic}}, nil)
-		return err
-	})
-	return c, err
+	return nil
 }
 
-// publish sends a message without waiting for its outcome.
-func (c *client) publish(message []byte) error {
-	for {
-		c.mu.Lock()
-		for c.failed == nil && c.inFlight >= c.window && !c.settled {
-			c.changed.Wait()
-		}
-		if c.failed != nil {
-			defer c.mu.Unlock()
-			return c.failed
-		}
-		if !c.settled {
-			c.inFlight++
-		}
-		c.mu.Unlock()
-		_, err := c.sender.Send(&endpoint.Outgoing{Tail: message, Settled: c.settled}, nil)
-		if err == nil {
-			return nil
-		}
-		c.mu.Lock()
-		if !c.settled {
-			c.inFlight--
-		}
-		if c.sender.Credit() == 0 && c.failed == nil {
-			c.changed.Wait()
-		}
-		c.mu.Unlock()
-	}
-}
-
-// flush waits for all outcomes, and returns an error unless all were accepted.
-func (c *client) flush() error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for c.failed == nil && c.inFlight > 0 {
-		c.changed.Wait()
-	}
-	if n := c.refused.Load(); n > 0 && c.failed == nil {
-		return fmt.Errorf("%d messages were not accepted", n)
-	}
-	return c.failed
-}
-
-// publishSync sends a message and waits for its outcome.
-func (c *client) publishSync(message []byte) error {
-	if err := c.publish(message); err != nil {
-		return err
-	}
-	return c.flush()
-}
-
-// newSubscriber attaches a receiver, which is durable if name is not empty.
-func newSubscriber(node, topic, name string, credit uint32) (*client, error) {
-	c := &client{}
-	return c, c.subscribe(node, topic, name, credit)
-}
-
-func (c *client) subscribe(node, topic, name string, credit uint32) error {
-	a := amqp.Attach{Name: "bench", Source: &amqp.Source{Address: topic}, Target: &amqp.Target{Address: "bench"}}
+// subscription returns the attach of a subscriber. If name is not empty, it creates or resumes a durable subscription.
+func subscription(topic, name string) amqp.Attach {
+	a := amqp.Attach{Name: name, Source: &amqp.Source{Address: topic}, Target: &amqp.Target{}}
 	if name != "" {
-		a = durableAttach(topic, name)
+		a.Source.Durable = amqp.DurabilityUnsettledState
+		a.Source.ExpiryPolicy = amqp.ExpireNever
+		a.Properties = map[amqp.Symbol]any{
+			"posthouse:subscription": name, "posthouse:max-messages": int64(5_000_000), "posthouse:max-bytes": int64(20 << 30),
+			"posthouse:max-in-flight": int64(5000),
+		}
 	}
-	return dial(node, c, func(s *endpoint.Session) error {
-		c.attachSent = time.Now()
-		_, err := s.NewReceiver(a, credit, nil)
-		return err
-	})
-}
-
-// durableAttach returns the attach that creates or resumes a durable subscription.
-func durableAttach(topic, name string) amqp.Attach {
-	return amqp.Attach{
-		Name: name, Source: &amqp.Source{Address: topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{Address: "bench"},
-		Properties: map[amqp.Symbol]any{"posthouse:subscription": name, "posthouse:max-messages": int64(5_000_000), "posthouse:max-bytes": int64(20 << 30), "posthouse:max-in-flight": int64(5000)},
-	}
+	return a
 }
 
 // encoded caches the messages of each size.

@@ -12,24 +12,18 @@ import (
 )
 
 // crowd measures the attach rate and the memory per client with many clients on one node. It fails if the node uses
-// more than bound MiB, unless bound is 0.
-func crowd(t testing.TB, o tableOptions, bound float64) error {
-	connections, links := 10_000, 5_000
-	if o.scale == quick {
-		connections, links = 500, 500
-	}
+// more than o.bound MiB.
+func crowd(t testing.TB, o options) error {
 	servers := cluster.Start(t, cluster.Options{Nodes: 1, OnDisk: true})
 	n := servers.Nodes[0]
-	if o.format != "go" {
-		fmt.Printf("%-44s %10s %14s %14s %12s\n", "CASE", "COUNT", "PER SECOND", "BYTES EACH", "NODE'S RSS")
-	}
+	fmt.Printf("%-44s %10s %14s %14s %12s\n", "CASE", "COUNT", "PER SECOND", "BYTES EACH", "NODE'S RSS")
 	for _, c := range []struct {
-		name, what string
-		count      int
-		connect    func(n *cluster.Node, count int) (leave func(), err error)
+		what    string
+		count   int
+		connect func(n *cluster.Node, count int) (leave func(), err error)
 	}{
-		{"connections", "connections with one subscriber each", connections, oneLinkEach},
-		{"links", "subscribers on one connection", links, linksOnOne},
+		{"connections with one subscriber each", o.connections, oneLinkEach},
+		{"subscribers on one connection", o.links, linksOnOne},
 	} {
 		before := settledRSS(n)
 		start := time.Now()
@@ -41,14 +35,10 @@ func crowd(t testing.TB, o tableOptions, bound float64) error {
 		took := time.Since(start)
 		rss := settledRSS(n)
 		each, rate := (rss-before)/int64(c.count), float64(c.count)/took.Seconds()
-		if o.format == "go" {
-			fmt.Printf("Benchmarkcrowd/%s %d %.1f ns/op %.0f op/s %d B/each %d node-B\n", c.name, c.count, float64(took.Nanoseconds())/float64(c.count), rate, each, rss)
-		} else {
-			fmt.Printf("%-44s %10d %14.0f %14d %8d MiB\n", c.what, c.count, rate, each, rss>>20)
-		}
+		fmt.Printf("%-44s %10d %14.0f %14d %8d MiB\n", c.what, c.count, rate, each, rss>>20)
 		leave()
-		if bound > 0 && float64(rss)/(1<<20) > bound {
-			return fmt.Errorf("a node with %d %s uses %d MiB, more than %.0f", c.count, c.what, rss>>20, bound)
+		if o.bound > 0 && float64(rss)/(1<<20) > o.bound {
+			return fmt.Errorf("a node with %d %s uses %d MiB, more than %.0f", c.count, c.what, rss>>20, o.bound)
 		}
 		n.Kill()
 		n.Restart()
@@ -73,10 +63,10 @@ func settledRSS(n *cluster.Node) int64 {
 
 func oneLinkEach(n *cluster.Node, count int) (func(), error) {
 	var mu sync.Mutex
-	var clients []*client
+	var clients []*subscriber
 	leave := func() {
 		for _, c := range clients {
-			c.conn.Abort()
+			c.Conn.Abort()
 		}
 	}
 	var next atomic.Int64
@@ -109,11 +99,13 @@ func oneLinkEach(n *cluster.Node, count int) (func(), error) {
 }
 
 func linksOnOne(n *cluster.Node, count int) (func(), error) {
-	m, err := attachMany(n.AMQP, count, 10, func(i int) amqp.Attach {
-		return amqp.Attach{Name: fmt.Sprint("link-", i), Source: &amqp.Source{Address: fmt.Sprint("crowd.", i)}, Target: &amqp.Target{Address: "bench"}}
-	})
-	if m == nil {
+	links := make([]amqp.Attach, count)
+	for i := range links {
+		links[i] = subscription(fmt.Sprint("crowd.", i), "")
+	}
+	s := &subscriber{}
+	if err := s.attach(n.AMQP, 10, links...); err != nil {
 		return func() {}, err
 	}
-	return m.conn.Abort, err
+	return s.Conn.Abort, nil
 }

@@ -11,16 +11,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// failoverOptions configures the failover benchmark.
-type failoverOptions struct {
-	rounds int           // how many times a leader is killed
-	bound  time.Duration // the limit for the median pause; 0 disables all limits
-}
-
 // maxPause is the limit for any single pause. It is the bound that G8 gives for a degraded node.
 const maxPause = 10 * time.Second
 
 // checkPauses returns an error if the median of the pauses exceeds bound, or if any of them exceeds maxPause.
+// A bound of 0 disables both limits.
 func checkPauses(command string, pauses []time.Duration, bound time.Duration) error {
 	switch median, worst := percentile(pauses, 50), percentile(pauses, 100); {
 	case bound == 0:
@@ -40,11 +35,12 @@ type outage struct {
 }
 
 // failover kills the leader of a topic's shard repeatedly, and checks the pauses that clients of the other nodes see.
-func failover(t testing.TB, o failoverOptions) error {
+func failover(t testing.TB, o options) error {
+	bound := time.Duration(o.bound * float64(time.Second))
 	c := cluster.Start(t, cluster.Options{OnDisk: true})
 	var publishing, delivery []time.Duration
 	elections := uint64(0)
-	for round := range o.rounds {
+	for round := range o.failovers {
 		s, err := oneFailover(c, fmt.Sprintf("failover-%d", round))
 		if err != nil {
 			return fmt.Errorf("round %d: %w", round+1, err)
@@ -61,9 +57,9 @@ func failover(t testing.TB, o failoverOptions) error {
 	}{{"publishing", publishing}, {"delivery", delivery}} {
 		ms := func(p int) time.Duration { return percentile(x.all, p).Round(time.Millisecond) }
 		fmt.Printf("%-10s  p50 %v, p99 %v, worst %v of %d\n", x.what, ms(50), ms(99), ms(100), len(x.all))
-		errs = append(errs, checkPauses(x.what, x.all, o.bound))
+		errs = append(errs, checkPauses(x.what, x.all, bound))
 	}
-	fmt.Printf("%-10s  %d in %d rounds\n", "elections", elections, o.rounds)
+	fmt.Printf("%-10s  %d in %d rounds\n", "elections", elections, o.failovers)
 	return errors.Join(errs...)
 }
 
@@ -81,12 +77,12 @@ func oneFailover(c *cluster.Cluster, topic string) (outage, error) {
 	if err != nil {
 		return outage{}, err
 	}
-	defer sub.close()
-	p, err := newPublisher(others[1].AMQP, topic, 10, false)
+	defer sub.Close()
+	p, err := newPublisher(others[1].AMQP, topic, 10)
 	if err != nil {
 		return outage{}, err
 	}
-	defer p.close()
+	defer p.Close()
 	before, err := term(others[0], s.Shard)
 	if err != nil {
 		return outage{}, err
@@ -108,10 +104,8 @@ func oneFailover(c *cluster.Cluster, topic string) (outage, error) {
 		}
 	}()
 	accepted, delivered := &pause{count: &p.accepted}, &pause{count: &sub.received}
-	for end := time.Now().Add(time.Minute); sub.received.Load() < 1000; time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			return outage{}, fmt.Errorf("no traffic before the leader is killed")
-		}
+	if err := sub.await(1000, time.Minute); err != nil {
+		return outage{}, fmt.Errorf("before the leader is killed: %w", err)
 	}
 	leader.Kill()
 	start := time.Now()

@@ -16,14 +16,13 @@ import (
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
-// alternations is how often each measurement alternates with its baseline, which cancels out the machine's noise.
-const alternations = 5
-
 // isolation measures a client's latency with and without a misbehaving neighbor on the same node. It fails if the
-// median ratio of the p99 latencies exceeds bound, unless bound is 0. The first case only burns a core. That cost is
+// median ratio of the p99 latencies exceeds o.bound. The first case only burns a core. That cost is
 // not the node's fault, so it raises the bound.
-func isolation(t testing.TB, o tableOptions, bound float64) error {
-	n, length := cluster.Start(t, cluster.Options{Nodes: 1, OnDisk: true}).Nodes[0], o.scale.length/3
+func isolation(t testing.TB, o options) error {
+	n := cluster.Start(t, cluster.Options{Nodes: 1, OnDisk: true}).Nodes[0]
+	length := o.length / 3
+	bound := o.bound
 	fmt.Printf("%-44s %10s %10s %10s %8s %12s\n", "BESIDE", "P50", "P99", "P99 ALONE", "P99 TO", "NODE'S RSS")
 	var failed []error
 	for _, x := range []struct {
@@ -37,8 +36,9 @@ func isolation(t testing.TB, o tableOptions, bound float64) error {
 		{"a flood of dispositions", flood(func(h *hostile) []byte {
 			return h.frame(&amqp.Disposition{Role: amqp.RoleReceiver, First: 0, Last: 1 << 30, Settled: true, State: amqp.Accepted{}})
 		})},
-		{"a flood of sessions", flood(func(h *hostile) []byte {
-			return slices.Concat(h.on(1, &amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1, HandleMax: 7}), h.on(1, &amqp.End{}))
+		{"a flood of sessions", flood(func(*hostile) []byte {
+			begin := amqp.AppendFrame(nil, 1, &amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1, HandleMax: 7})
+			return amqp.AppendFrame(begin, 1, &amqp.End{})
 		})},
 		{"a flood of links", flood(func(h *hostile) []byte {
 			h.links++
@@ -46,8 +46,8 @@ func isolation(t testing.TB, o tableOptions, bound float64) error {
 				h.frame(&amqp.Detach{Closed: true}))
 		})},
 		{"a flood of empty frames", flood(func(*hostile) []byte { return []byte{0, 0, 0, 8, 2, 0, 0, 0} })},
-		{"a subscriber that reads a byte a second", subscriber(func(nc net.Conn) { _, _ = nc.Read(make([]byte, 1)); time.Sleep(time.Second) })},
-		{"a subscriber that never reads", subscriber(func(net.Conn) { time.Sleep(time.Second) })},
+		{"a subscriber that reads a byte a second", slowSubscriber(func(nc net.Conn) { _, _ = nc.Read(make([]byte, 1)); time.Sleep(time.Second) })},
+		{"a subscriber that never reads", slowSubscriber(func(net.Conn) { time.Sleep(time.Second) })},
 		{"500 silent connections", silent(500)},
 		{"5,000 links on one connection", crowded(linksOnOne, 5000)},
 		{"2,000 connections with a link each", crowded(oneLinkEach, 2000)},
@@ -110,11 +110,6 @@ func probeBeside(n *cluster.Node, behave neighbor, length time.Duration) ([]time
 	return took, errors.Join(err, <-ended)
 }
 
-func median(all []float64) float64 {
-	sorted := slices.Sorted(slices.Values(all))
-	return sorted[len(sorted)/2]
-}
-
 // crowded returns a neighbor with many idle connections or links.
 func crowded(connect func(*cluster.Node, int) (func(), error), count int) neighbor {
 	return func(n *cluster.Node, started func(), stop <-chan struct{}) error {
@@ -134,12 +129,12 @@ func probe(n *cluster.Node, length time.Duration) ([]time.Duration, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer sub.close()
-	pub, err := newPublisher(n.AMQP, "probe", 1, false)
+	defer sub.Close()
+	pub, err := newPublisher(n.AMQP, "probe", 1)
 	if err != nil {
 		return nil, err
 	}
-	defer pub.close()
+	defer pub.Close()
 	next := messages(128)
 	var took []time.Duration
 	for end := time.Now().Add(length); time.Now().Before(end); {
@@ -158,13 +153,7 @@ type hostile struct {
 	links int
 }
 
-func (h *hostile) frame(p amqp.Performative) []byte { return h.on(0, p) }
-
-func (h *hostile) on(channel uint16, p amqp.Performative) []byte {
-	body := p.Append(nil)
-	size := len(body) + 8
-	return append([]byte{byte(size >> 24), byte(size >> 16), byte(size >> 8), byte(size), 2, 0, byte(channel >> 8), byte(channel)}, body...)
-}
+func (h *hostile) frame(p amqp.Performative) []byte { return amqp.AppendFrame(nil, 0, p) }
 
 // dialHostile connects and begins a session.
 func dialHostile(n *cluster.Node) (*hostile, error) {
@@ -212,8 +201,8 @@ func flood(of func(*hostile) []byte) neighbor {
 	}
 }
 
-// subscriber returns a neighbor with unlimited credit and a busy publisher, which reads with the given function.
-func subscriber(read func(net.Conn)) neighbor {
+// slowSubscriber returns a neighbor with unlimited credit and a busy publisher, which reads with the given function.
+func slowSubscriber(read func(net.Conn)) neighbor {
 	return func(n *cluster.Node, started func(), stop <-chan struct{}) error {
 		h, err := dialHostile(n)
 		if err != nil {
@@ -226,7 +215,7 @@ func subscriber(read func(net.Conn)) neighbor {
 		)); err != nil {
 			return err
 		}
-		pub, err := newPublisher(n.AMQP, "slow", 1000, true)
+		pub, err := newPublisher(n.AMQP, "slow", presettled)
 		if err != nil {
 			return err
 		}
@@ -240,7 +229,7 @@ func subscriber(read func(net.Conn)) neighbor {
 		for {
 			select {
 			case <-stop:
-				pub.close()
+				pub.Close()
 				wg.Wait()
 				return nil
 			default:

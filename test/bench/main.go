@@ -2,85 +2,128 @@ package main
 
 import (
 	"cmp"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
-	"strconv"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
+// benchmark is a measurement with a bound.
+type benchmark struct {
+	name    string
+	bound   float64
+	meaning string // of the bound
+	run     func(testing.TB, options) error
+}
+
+var benchmarks = []benchmark{
+	{"idle", 1.1, "bytes written per message with 10,000 idle subscriptions, as a multiple of one subscription's", idleCost},
+	{"wildcard", 1.5, "time per publish with 10,000 patterns, as a multiple of the time with one", wildcardCost},
+	{"crowd", 1024, "a node's memory with 10,000 connections, in MiB", crowd},
+	{"isolation", 2, "p99 latency beside a misbehaving client, as a multiple of p99 alone; or the cost of a busy core", isolation},
+	{"replay", 2, "a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone", replayCost},
+	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
+	{"failover", 3, "the median pause after a leader is killed, in seconds; any pause above 10 also fails", failover},
+}
+
+// options configures one benchmark.
+type options struct {
+	scale
+	bound float64 // 0 disables it
+	run   string  // a substring of the rows to run
+}
+
+// scale sets the size of the benchmarks.
+type scale struct {
+	length      time.Duration // of one measurement
+	history     int           // messages to replay
+	waiting     int           // messages that wait in a queue, and good messages that pass them
+	many        int           // subscriptions or patterns in one namespace
+	connections int           // to one node
+	links       int           // on one connection
+	failovers   int           // leader kills
+}
+
+var (
+	full = scale{
+		length: 3 * time.Second, history: 100_000, waiting: 90_000, many: 10_000, connections: 10_000, links: 5000, failovers: 30,
+	}
+	quick = scale{
+		length: 200 * time.Millisecond, history: 2000, waiting: 2000, many: 200, connections: 500, links: 500, failovers: 1,
+	}
+)
+
 func main() {
-	var o tableOptions
-	var f failoverOptions
-	small := flag.Bool("quick", false, "run each case briefly, only to check that it works")
-	flag.StringVar(&o.run, "run", "", "run only cases (or isolation neighbors, or waiting rows) whose name contains this")
-	flag.StringVar(&o.format, "format", "table", "table, or go for benchstat")
-	flag.DurationVar(&o.scale.length, "time", 0, "how long each case publishes (default 3s)")
-	flag.IntVar(&o.count, "count", 1, "how many times each case is run")
-	flag.IntVar(&f.rounds, "rounds", 30, "failover: how many times a leader is killed")
-	bound := flag.String("bound", "", `the limit above which the benchmark fails; 0 disables it
-table: bytes written per message with many idle subscriptions, as a multiple of one subscription's (default 1.1)
-failover: the median pause in publishing or delivery (default 3s); any pause above 10s also fails
-isolation: p99 latency beside a neighbor, as a multiple of p99 alone (default 2, or the cost of a busy core)
-replay: a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone (default 2)
-waiting: a lower limit for the rate past 90,000 waiting messages, as a fraction of the in-order rate (default 0.5)
-crowd: a node's memory with 10,000 connections, in MiB (default 1024)`)
-	flag.Parse()
-	command := "table"
-	if flag.NArg() > 0 {
-		command = flag.Arg(0)
-		flag.CommandLine.Parse(flag.Args()[1:])
-	}
-	length := o.scale.length
-	o.scale = full
-	if *small {
-		o.scale = quick
-	}
-	if length > 0 {
-		o.scale.length = length
-	}
-	boundValue, err := limit(command, *bound)
-	if err != nil {
-		fmt.Fprintln(os.Stderr, "bench: -bound:", err)
-		os.Exit(2)
-	}
-	o.bound = boundValue
-	f.bound = time.Duration(boundValue * float64(time.Second))
-	measure, ok := map[string]func(testing.TB) error{
-		"table":     func(t testing.TB) error { return table(t, o) },
-		"failover":  func(t testing.TB) error { return failover(t, f) },
-		"crowd":     func(t testing.TB) error { return crowd(t, o, boundValue) },
-		"replay":    func(t testing.TB) error { return replayCost(t, o, boundValue) },
-		"waiting":   func(t testing.TB) error { return waitingCost(t, o, boundValue) },
-		"isolation": func(t testing.TB) error { return isolation(t, o, boundValue) },
-	}[command]
-	if !ok || flag.NArg() > 0 {
-		fmt.Fprintf(os.Stderr, "bench: unknown arguments %q; the commands are failover, crowd, isolation, replay and waiting (see -help)\n",
-			flag.Args())
-		os.Exit(2)
-	}
-	err = withTB(measure)
-	cluster.RemoveBinaries()
+	selected, o, err := parseFlags()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
-		os.Exit(1)
+		os.Exit(2)
 	}
+	status := 0
+	for _, b := range selected {
+		fmt.Printf("== %s\n", b.name)
+		o.bound = b.bound
+		if err := withTB(func(t testing.TB) error { return b.run(t, o) }); err != nil {
+			fmt.Fprintf(os.Stderr, "bench: %s: %v\n", b.name, err)
+			status = 1
+		}
+	}
+	cluster.RemoveBinaries()
+	os.Exit(status)
 }
 
-// limit parses -bound: a duration in seconds for failover, and otherwise a number.
-func limit(command, bound string) (float64, error) {
-	if command == "failover" {
-		d, err := time.ParseDuration(cmp.Or(bound, "3s"))
-		return d.Seconds(), err
+// parseFlags returns the benchmarks to run, each with the bound that applies.
+func parseFlags() (selected []benchmark, o options, err error) {
+	isQuick := flag.Bool("quick", false, "run briefly and without bounds, only to check that each benchmark works")
+	flag.StringVar(&o.run, "run", "", "wildcard, isolation, waiting: run only the rows whose name contains this")
+	length := flag.Duration("time", 0, "the length of one measurement (default 3s)")
+	rounds := flag.Int("rounds", 0, "failover: how many times a leader is killed (default 30)")
+	bound := flag.Float64("bound", -1, "replaces the benchmark's bound, unless negative; 0 disables it")
+	flag.Usage = usage
+	flag.Parse()
+
+	selected = slices.Clone(benchmarks)
+	if name := flag.Arg(0); name != "" {
+		selected = slices.DeleteFunc(selected, func(b benchmark) bool { return b.name != name })
+		if len(selected) == 0 {
+			return nil, o, fmt.Errorf("there is no benchmark %q; -help lists them", name)
+		}
+		flag.CommandLine.Parse(flag.Args()[1:])
 	}
-	defaults := map[string]string{"table": "1.1", "crowd": "1024", "isolation": "2", "replay": "2", "waiting": "0.5"}
-	return strconv.ParseFloat(cmp.Or(bound, defaults[command], "0"), 64)
+	if flag.NArg() > 0 {
+		return nil, o, fmt.Errorf("unexpected arguments %q; name one benchmark, or none to run all", flag.Args())
+	}
+
+	o.scale = full
+	if *isQuick {
+		o.scale = quick
+		*bound = max(*bound, 0)
+	}
+	o.length = cmp.Or(*length, o.length)
+	o.failovers = cmp.Or(*rounds, o.failovers)
+	if *bound >= 0 {
+		for i := range selected {
+			selected[i].bound = *bound
+		}
+	}
+	return selected, o, nil
 }
 
-// withTB runs f with a testing.TB, which the cluster harness needs.
+func usage() {
+	fmt.Fprint(os.Stderr, "usage: go run ./test/bench [BENCHMARK] [FLAG...]\n\nbenchmarks and their bounds:\n")
+	for _, b := range benchmarks {
+		fmt.Fprintf(os.Stderr, "  %-10s %4v  %s\n", b.name, b.bound, b.meaning)
+	}
+	fmt.Fprintln(os.Stderr, "\nflags:")
+	flag.PrintDefaults()
+}
+
+// withTB runs f with a testing.TB, which the cluster harness needs. The nodes have stopped when it returns.
 func withTB(f func(t testing.TB) error) (err error) {
 	testing.Init()
 	flag.Set("test.benchtime", "1x")
@@ -92,7 +135,7 @@ func withTB(f func(t testing.TB) error) (err error) {
 		}
 	})
 	if !ran || (r.N == 0 && err == nil) {
-		err = fmt.Errorf("cannot run the nodes (see above)")
+		err = errors.New("cannot run the nodes (see above)")
 	}
 	return err
 }

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/payload"
@@ -51,10 +50,10 @@ type backlog struct {
 }
 
 // waitingCost compares the rate at which good messages leave a queue with and without as many messages that wait (G14).
-// It fails if a median ratio is below bound.
-func waitingCost(t testing.TB, o tableOptions, bound float64) error {
-	e := &environment{t: t, nodes: cluster.Start(t, cluster.Options{OnDisk: true, Config: waitingPolicy}).Nodes}
-	n := o.scale.waiting
+// It fails if a median ratio is below o.bound.
+func waitingCost(t testing.TB, o options) error {
+	nodes := cluster.Start(t, cluster.Options{OnDisk: true, Config: waitingPolicy}).Nodes
+	n := o.waiting
 	fmt.Printf("%-24s %12s %12s %8s\n", "WAITING", "GOOD/S", "IN ORDER/S", "RATIO")
 	var errs []error
 	for _, b := range blockers {
@@ -65,11 +64,11 @@ func waitingCost(t testing.TB, o tableOptions, bound float64) error {
 			}
 			var inOrder, blocked, ratios []float64
 			for range alternations {
-				without, err := consumeRate(e, backlog{good: n})
+				without, err := consumeRate(nodes, backlog{good: n})
 				if err != nil {
 					return fmt.Errorf("in order: %w", err)
 				}
-				with, err := consumeRate(e, backlog{blocker: b, blockers: n, good: n, among: place == "among"})
+				with, err := consumeRate(nodes, backlog{blocker: b, blockers: n, good: n, among: place == "among"})
 				if err != nil {
 					return fmt.Errorf("%s: %w", name, err)
 				}
@@ -79,8 +78,8 @@ func waitingCost(t testing.TB, o tableOptions, bound float64) error {
 			}
 			ratio := median(ratios)
 			fmt.Printf("%-24s %12.0f %12.0f %8.2f\n", name, median(blocked), median(inOrder), ratio)
-			if ratio < bound {
-				errs = append(errs, fmt.Errorf("%s: the rate is %.2f of the in-order rate, less than %.2f", name, ratio, bound))
+			if ratio < o.bound {
+				errs = append(errs, fmt.Errorf("%s: the rate is %.2f of the in-order rate, less than %.2f", name, ratio, o.bound))
 			}
 		}
 	}
@@ -90,18 +89,18 @@ func waitingCost(t testing.TB, o tableOptions, bound float64) error {
 
 // consumeRate fills a new queue, and returns how many good messages a new consumer gets per second. The time starts at
 // its attach, so it includes passing over the blockers.
-func consumeRate(e *environment, b backlog) (float64, error) {
-	queue := "waiting." + e.newTopic()
-	node := e.nodes[1]
-	if err := b.publish(e.nodes[0].AMQP, queue); err != nil {
+func consumeRate(nodes []*cluster.Node, b backlog) (float64, error) {
+	queue := "waiting." + newTopic()
+	node := nodes[1]
+	if err := b.publish(nodes[0].AMQP, queue); err != nil {
 		return 0, err
 	}
 	if b.blocker.fails {
-		failing := &client{fails: true}
+		failing := &subscriber{fails: true}
 		if err := failing.consume(node.AMQP, queue, "NOT good", waitingCredit, b.blockers); err != nil {
 			return 0, err
 		}
-		defer failing.close()
+		defer failing.Close()
 		if err := awaitBacklog(node, queue, b.good+b.blockers, 0); err != nil {
 			return 0, err
 		}
@@ -109,19 +108,19 @@ func consumeRate(e *environment, b backlog) (float64, error) {
 	held := 0
 	if b.blocker.group != "" {
 		held = 1
-		busy := &client{passive: true}
+		busy := &subscriber{passive: true}
 		if err := busy.consume(node.AMQP, queue, "", 1, held); err != nil {
 			return 0, err
 		}
-		defer busy.close()
+		defer busy.Close()
 	}
 
 	start := time.Now()
-	worker := &client{}
+	worker := &subscriber{}
 	if err := worker.consume(node.AMQP, queue, b.blocker.selector, waitingCredit, b.good); err != nil {
 		return 0, err
 	}
-	defer worker.close()
+	defer worker.Close()
 	rate := float64(b.good) / time.Since(start).Seconds()
 
 	if err := awaitBacklog(node, queue, b.blockers, held); err != nil {
@@ -133,11 +132,11 @@ func consumeRate(e *environment, b backlog) (float64, error) {
 }
 
 func (b backlog) publish(node, queue string) error {
-	p, err := newPublisher(node, queue, waitingCredit, false)
+	p, err := newPublisher(node, queue, waitingCredit)
 	if err != nil {
 		return err
 	}
-	defer p.close()
+	defer p.Close()
 	bodies := payload.JSON(waitingSize)
 	for i := range b.good + b.blockers {
 		good := i >= b.blockers
@@ -168,24 +167,18 @@ func (b blocker) mark(m *amqp.Message) {
 	}
 }
 
-// consume attaches to a queue, and waits for n deliveries. The client stays attached unless there is an error.
-func (c *client) consume(node, queue, selector string, credit uint32, n int) error {
-	attach := amqp.Attach{Name: "bench", Source: &amqp.Source{Address: queue}, Target: &amqp.Target{}}
+// consume attaches to a queue, and waits for n deliveries. The subscriber stays attached unless there is an error.
+func (s *subscriber) consume(node, queue, selector string, credit uint32, n int) error {
+	attach := subscription(queue, "")
 	if selector != "" {
 		attach = endpointtest.Selecting(attach, selector)
 	}
-	err := dial(node, c, func(s *endpoint.Session) error {
-		_, err := s.NewReceiver(attach, credit, nil)
-		return err
-	})
-	if err != nil {
+	if err := s.attach(node, credit, attach); err != nil {
 		return err
 	}
-	for end := time.Now().Add(waitingTimeout); c.received.Load() < int64(n); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			c.close()
-			return fmt.Errorf("a consumer got only %d of %d messages", c.received.Load(), n)
-		}
+	if err := s.await(n, waitingTimeout); err != nil {
+		s.Close()
+		return err
 	}
 	return nil
 }

@@ -1,35 +1,58 @@
 package main
 
 import (
+	"errors"
 	"fmt"
+	"slices"
+	"strings"
+	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/payload"
 )
 
-// maxPatternCost is how many times as long a publish may take with many patterns as with one.
-const maxPatternCost = 1.5
-
-// wildcardCases compares one pattern with many, of which only the first matches what is published.
-func wildcardCases(s scale) (cases []benchCase) {
-	for _, kind := range []struct {
-		name string
-		run  func(patterns int) func(*environment) (result, error)
+// wildcardCost compares one pattern with many, of which only the first matches what is published. It fails if a publish
+// takes more than o.bound times as long with many.
+func wildcardCost(t testing.TB, o options) error {
+	nodes := startBalanced(t)
+	fmt.Printf("%-18s %14s %14s %8s\n", "SUBSCRIBERS", "ONE PATTERN/S", "MANY/S", "COST")
+	var errs []error
+	for _, row := range []struct {
+		name    string
+		measure func(patterns int) (result, error)
 	}{
-		{"direct", func(n int) func(*environment) (result, error) { return directPatterns(n, 0) }},
-		{"direct-anonymous", func(n int) func(*environment) (result, error) { return directPatterns(n, s.many) }},
-		{"durable", durablePatterns},
+		{"direct", func(n int) (result, error) { return directPatterns(nodes[0], n, 0, o.length) }},
+		{"direct-anonymous", func(n int) (result, error) { return directPatterns(nodes[0], n, o.many, o.length) }},
+		{"durable", func(n int) (result, error) { return durablePatterns(nodes, n, o.length) }},
 	} {
-		name := func(n int) string { return fmt.Sprintf("wildcard/%s/%d-patterns/128B", kind.name, n) }
-		cases = append(cases, benchCase{name: name(1), size: 128, base: name(1), run: kind.run(1)},
-			benchCase{name: name(s.many), size: 128, base: name(1), run: kind.run(s.many), maxCost: s.patternCost})
+		if !strings.Contains(row.name, o.run) {
+			continue
+		}
+		one, err := row.measure(1)
+		if err != nil {
+			return fmt.Errorf("%s, one pattern: %w", row.name, err)
+		}
+		many, err := row.measure(o.many)
+		if err != nil {
+			return fmt.Errorf("%s, %d patterns: %w", row.name, o.many, err)
+		}
+		fmt.Printf("%-18s %14.0f %14.0f %8.2f\n", row.name, one.rate(), many.rate(), one.rate()/many.rate())
+		if err := checkCost(many, one, o.bound); err != nil {
+			errs = append(errs, fmt.Errorf("%s, %d patterns: %w", row.name, o.many, err))
+		}
 	}
-	for _, n := range []int{1, s.many} {
-		cases = append(cases, benchCase{name: fmt.Sprintf("wildcard/attach/%d-addresses", n), base: "wildcard/attach/1-addresses",
-			run: attachPatterns(s.many, n)})
+	fmt.Printf("\nMessages have 128 B. COST is the time per message with %d patterns, as a multiple of the time with one.\n", o.many)
+	return errors.Join(errs...)
+}
+
+// checkCost returns an error if a message of r took more than bound times as long as one of base, unless bound is 0.
+func checkCost(r, base result, bound float64) error {
+	if cost := base.rate() / r.rate(); bound > 0 && cost > bound {
+		return fmt.Errorf("a message takes %.2f times as long as with one; the limit is %.2f", cost, bound)
 	}
-	return cases
+	return nil
 }
 
 // patternOf returns the i-th pattern in a namespace. Only the first matches "TOPIC.0.*".
@@ -37,95 +60,55 @@ func patternOf(topic string, i int) string {
 	return fmt.Sprintf([...]string{"%s.%d.#", "%s.%d.*", "%s.*.word-%d"}[i%3], topic, i)
 }
 
-// attachSpread attaches n links to a node, on as many connections as their number needs.
-func attachSpread(node string, n int, link func(i int) amqp.Attach) (all readers, err error) {
-	const perConnection = 2000
-	for from := 0; from < n && err == nil; from += perConnection {
-		var m *multiLink
-		m, err = attachMany(node, min(perConnection, n-from), 5000, func(i int) amqp.Attach { return link(from + i) })
-		if m != nil {
-			all = append(all, m)
-		}
-	}
-	return all, err
-}
-
-func (all readers) close() {
-	for _, r := range all {
-		r.close()
-	}
-}
-
-func subscribePatterns(node, topic string, n int) (readers, error) {
-	return attachSpread(node, n, func(i int) amqp.Attach {
-		return amqp.Attach{Name: fmt.Sprint(i), Source: &amqp.Source{Address: patternOf(topic, i)}, Target: &amqp.Target{}}
-	})
-}
-
 // directPatterns measures publishing at a node with n non-durable wildcard subscribers. If addresses is positive, the
 // publisher has an anonymous link and cycles through that many addresses.
-func directPatterns(n, addresses int) func(*environment) (result, error) {
-	return func(e *environment) (result, error) {
-		topic, node := e.newTopic(), e.nodes[0].AMQP
-		subscribers, err := subscribePatterns(node, topic, n)
-		defer subscribers.close()
-		if err != nil {
+func directPatterns(node *cluster.Node, n, addresses int, length time.Duration) (result, error) {
+	const linksPerConnection = 2000
+	topic := newTopic()
+	links := make([]amqp.Attach, n)
+	for i := range links {
+		links[i] = subscription(patternOf(topic, i), "")
+	}
+	var subscribers []*subscriber
+	for part := range slices.Chunk(links, linksPerConnection) {
+		s := &subscriber{}
+		if err := s.attach(node.AMQP, 5000, part...); err != nil {
 			return result{}, err
 		}
-		target, next := topic+".0.x", messages(128)
-		if addresses > 0 {
-			all, body := make([][]byte, addresses), payload.JSON(128)[0]
-			for i := range all {
-				m := amqp.Message{Properties: &amqp.Properties{To: fmt.Sprintf("%s.0.%d", topic, i)}, Data: [][]byte{body}}
-				all[i] = m.Append(nil)
-			}
-			target, next = "", cycle(all)
-		}
-		p, err := newPublisher(node, target, 1000, false)
-		if err != nil {
-			return result{}, err
-		}
-		defer p.close()
-		r, err := e.timed(1, func(int) error { return p.publish(next()) })
-		if err != nil {
-			return r, err
-		}
-		start := time.Now()
-		err = p.flush()
-		r.took += time.Since(start)
-		if err == nil {
-			err = subscribers.until(1)
-		}
+		defer s.Close()
+		subscribers = append(subscribers, s)
+	}
+
+	target := topic + ".0.x"
+	next := messages(128)
+	if addresses > 0 {
+		target = ""
+		next = messagesTo(topic+".0", addresses)
+	}
+	r, err := publishFor(length, node.AMQP, target, next)
+	if err != nil {
 		return r, err
 	}
+	// The rate would mean nothing if the first pattern did not match.
+	return r, subscribers[0].await(1, time.Minute)
+}
+
+// messagesTo is like messages(128), with n different addresses below prefix.
+func messagesTo(prefix string, n int) (next func() []byte) {
+	body := payload.JSON(128)[0]
+	all := make([][]byte, n)
+	for i := range all {
+		m := amqp.Message{Properties: &amqp.Properties{To: fmt.Sprintf("%s.%d", prefix, i)}, Data: [][]byte{body}}
+		all[i] = m.Append(nil)
+	}
+	return cycle(all)
 }
 
 // durablePatterns measures publishing with n detached durable wildcard subscriptions.
-func durablePatterns(n int) func(*environment) (result, error) {
-	return func(e *environment) (result, error) {
-		topic := e.newTopic()
-		if err := subscribeEach(e, topic, n, highLimits, func(i int) string { return patternOf(topic, i) }); err != nil {
-			return result{}, err
-		}
-		return publishing(e, topic+".0.x", 128, 1, 1000)
+func durablePatterns(nodes []*cluster.Node, n int, length time.Duration) (result, error) {
+	topic := newTopic()
+	if err := makeSubscriptions(nodes, topic, n, func(i int) string { return patternOf(topic, i) }); err != nil {
+		return result{}, err
 	}
-}
-
-// attachPatterns measures attaching n wildcard subscribers while some addresses have publishers. The number of addresses
-// should make no difference.
-func attachPatterns(n, addresses int) func(*environment) (result, error) {
-	return func(e *environment) (result, error) {
-		topic, node := e.newTopic(), e.nodes[0].AMQP
-		publishers, err := attachSpread(node, addresses, func(i int) amqp.Attach {
-			return amqp.Attach{Name: fmt.Sprint(i), Target: &amqp.Target{Address: fmt.Sprintf("%s.%d.x", topic, i)}}
-		})
-		defer publishers.close()
-		if err != nil {
-			return result{}, err
-		}
-		start := time.Now()
-		subscribers, err := subscribePatterns(node, topic, n)
-		defer subscribers.close()
-		return result{ops: n, took: time.Since(start)}, err
-	}
+	return publishFor(length, nodes[0].AMQP, topic+".0.x", messages(128))
 }

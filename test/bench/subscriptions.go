@@ -1,0 +1,59 @@
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// startBalanced starts three nodes, and waits until no leader is going to move during a measurement.
+func startBalanced(t testing.TB) []*cluster.Node {
+	const limits = "limits:\n  default: {max-messages: 5000000, max-bytes: 20GiB, max-in-flight: 5000}\n"
+	c := cluster.Start(t, cluster.Options{OnDisk: true, Config: limits})
+	c.WaitBalanced(time.Minute)
+	return c.Nodes
+}
+
+var topics int
+
+// newTopic returns an unused address in a namespace of its own, so that the measurements spread over the shards.
+func newTopic() string {
+	topics++
+	return fmt.Sprintf("bench-%d", topics)
+}
+
+// makeSubscriptions creates n durable subscriptions concurrently, with names that derive from topic. Their limits all
+// differ, and no benchmark reaches them.
+func makeSubscriptions(nodes []*cluster.Node, topic string, n int, address func(i int) string) error {
+	const atOnce = 64
+	errs := make([]error, atOnce)
+	var wg sync.WaitGroup
+	for w := range atOnce {
+		wg.Go(func() {
+			for i := w; i < n && errs[w] == nil; i += atOnce {
+				limits := model.Limits{MaxMessages: 3_000_000 + uint64(i%100), MaxBytes: 10<<30 + uint64(i)}
+				_, errs[w] = makeSubscription(nodes[i%len(nodes)], fmt.Sprintf("sub-%s-%d", topic, i), address(i), limits)
+			}
+		})
+	}
+	wg.Wait()
+	return cmp.Or(errs...)
+}
+
+// makeSubscription creates a durable subscription through the admin API.
+func makeSubscription(n *cluster.Node, name, topic string, l model.Limits) (s admin.Subscription, err error) {
+	body, err := json.Marshal(admin.CreateSubscriptionRequest{Name: name, Address: topic, Limits: l})
+	if err != nil {
+		return s, err
+	}
+	return s, n.Call(http.MethodPost, admin.PathSubscriptions, bytes.NewReader(body), &s)
+}
