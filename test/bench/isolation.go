@@ -46,7 +46,10 @@ func isolation(t testing.TB, o options) error {
 				h.frame(&amqp.Detach{Closed: true}))
 		})},
 		{"a flood of empty frames", flood(func(*hostile) []byte { return []byte{0, 0, 0, 8, 2, 0, 0, 0} })},
-		{"a subscriber that reads a byte a second", slowSubscriber(func(nc net.Conn) { _, _ = nc.Read(make([]byte, 1)); time.Sleep(time.Second) })},
+		{"a subscriber that reads a byte a second", slowSubscriber(func(nc net.Conn) {
+			_, _ = nc.Read(make([]byte, 1))
+			time.Sleep(time.Second)
+		})},
 		{"a subscriber that never reads", slowSubscriber(func(net.Conn) { time.Sleep(time.Second) })},
 		{"500 silent connections", silent(500)},
 		{"5,000 links on one connection", crowded(linksOnOne, 5000)},
