@@ -287,3 +287,35 @@ func TestG12DrainWaitsForTransactions(t *testing.T) {
 		})
 	}
 }
+
+// A reply that has waited in a temporary queue ends its call too. Otherwise a drain would wait for it until the deadline.
+func TestG12DrainCountsAReplyThatWaitedForItsReceiver(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		r := start(t, patient())[0]
+		ctx, caller := background(t), session(t, r)
+		requests := receiver(t, r, "calls", 1)
+		selectsNothing := []goamqp.LinkFilter{goamqp.NewSelectorFilter("JMSCorrelationID = 'other'")}
+		owner, err := caller.NewReceiver(ctx, "", &goamqp.ReceiverOptions{DynamicAddress: true, Filters: selectsNothing})
+		if err != nil {
+			t.Fatal(err)
+		}
+		replyTo := owner.Address()
+		request := &goamqp.Message{Properties: &goamqp.MessageProperties{MessageID: "1", ReplyTo: &replyTo}, Value: "call"}
+		if err := senderIn(t, caller, "calls").Send(ctx, request, nil); err != nil {
+			t.Fatal(err)
+		}
+		receive(t, requests)
+		reply := &goamqp.Message{Properties: &goamqp.MessageProperties{CorrelationID: "1"}, Value: "result"}
+		if err := sender(t, r, replyTo, nil).Send(ctx, reply, nil); err != nil {
+			t.Fatal(err)
+		}
+		replies, err := caller.NewReceiver(ctx, replyTo, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		receive(t, replies)
+
+		callersCalls := &r.connections.from(0)[0].client.work.calls
+		eventually(t, "the caller awaits no reply", func() bool { return !callersCalls.AwaitsReplies() })
+	})
+}

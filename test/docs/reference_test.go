@@ -79,7 +79,7 @@ func TestNamesMatchTheCode(t *testing.T) {
 		for file, source := range readAll(t, dir, isSource) {
 			for _, n := range name.FindAllString(source, -1) {
 				known[n] = true
-				if strings.HasSuffix(file, "/client/properties.go") && !strings.Contains(reference, "`"+n+"`") {
+				if strings.HasSuffix(file, "/storeclient/properties.go") && !strings.Contains(reference, "`"+n+"`") {
 					t.Errorf("%s is missing from the AMQP reference", n)
 				}
 			}

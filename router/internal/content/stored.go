@@ -39,7 +39,7 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 		held := max(time.Since(m.StoredAt).Milliseconds(), 0)
 		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // the store handed it out before it expired
 	}
-	var changes [3]amqp.Change // these buffers spare an ordinary delivery all allocations
+	var changes [3]amqp.Change // these buffers are large enough for an ordinary delivery
 	var sequence, storedAt [9]byte
 	var address [64]byte
 	edit := amqp.Edit{Header: &h, MessageAnnotations: changes[:0]}

@@ -101,11 +101,16 @@ const maxDelay = 100 * 365 * 24 * time.Hour
 // add keeps a presettled twin of d until its delay ends, and counts that as an accepted copy of d.
 func (m *delayedMessages) add(d *Delivery, address string, publisher *usermem.User) {
 	twin := &Delivery{
-		source:   source{origin: noOrigin{}, settled: true},
-		envelope: envelope{presettled: d.envelope.presettled, priority: d.envelope.priority, conn: d.envelope.conn},
-		routing:  routing{onEnqueue: true, expects: d.routing.expects},
-		content:  d.content.Share(),
-		outcome:  outcome{pending: 1},
+		source: source{origin: noOrigin{}, settled: true},
+		envelope: envelope{
+			presettled: d.envelope.presettled,
+			priority:   d.envelope.priority,
+			conn:       d.envelope.conn,
+			callPart:   d.envelope.callPart,
+		},
+		routing: routing{onEnqueue: true, expects: d.routing.expects},
+		content: d.content.Share(),
+		outcome: outcome{pending: 1},
 	}
 	twin.retainBuffered(publisher.Budget)
 	now := time.Now().UnixMilli()

@@ -280,8 +280,12 @@ func (d *Delivery) scan(s *amqp.Sections) error {
 	if err := d.content.Scan(s); err != nil {
 		return err
 	}
-	d.envelope.callPart = calls.PartOf(s)
-	return d.content.StripAnnotations(s)
+	part := calls.PartOf(s)
+	if err := d.content.StripAnnotations(s); err != nil {
+		return err
+	}
+	d.envelope.callPart = part // only now, because a malformed request is not counted as a call
+	return nil
 }
 
 // encodeRemoteHead caches the head for other routers, with the address annotation to and the optional path

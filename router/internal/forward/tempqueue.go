@@ -292,6 +292,8 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	}
 	if again {
 		c.markRedelivered()
+	} else {
+		c.envelope.callPart = d.envelope.callPart // a redelivery has been counted as a request or reply already
 	}
 	q.insert(c, limit, again)
 }
