@@ -62,44 +62,10 @@ func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 		case cluster.Version == 0 && len(cluster.Problems) > 0: // the node has not formed or joined a cluster
 			return cluster.Problems[0]
 		default:
-			return g.Name + " " + quorumProblem(g.Replicas)
+			return g.Problem
 		}
 	}
 	return ""
-}
-
-// quorumProblem describes a leaderless group with the given replicas.
-func quorumProblem(replicas []admin.Replica) string {
-	var down, causes []string
-	voters, usable := 0, 0
-	for _, r := range replicas {
-		if !r.Voter {
-			continue
-		}
-		voters++
-		switch {
-		case r.Replaced:
-			causes = append(causes, "the data directory of "+r.Node+" is empty or was replaced, and only a leader can make the new replica a voter")
-		case !r.Live:
-			down = append(down, r.Node)
-		case r.Damaged:
-			causes = append(causes, "the replica on "+r.Node+" is damaged")
-		case r.Problem != "":
-			causes = append(causes, "the replica on "+r.Node+" has stopped")
-		default:
-			usable++
-		}
-	}
-	switch {
-	case voters == 0:
-		return "has no leader: no intact voter is reachable"
-	case usable > voters/2:
-		return "has no leader"
-	}
-	if len(down) > 0 {
-		causes = append(causes, "no contact with "+strings.Join(down, ", "))
-	}
-	return "has no quorum: " + strings.Join(causes, "; ")
 }
 
 // diagnosisText joins a subscription's blocked reasons and its client, which may be nil, into one line.

@@ -13,25 +13,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-func TestQuorumProblem(t *testing.T) {
-	// Upper-case replicas are down.
-	for replicas, want := range map[string]string{
-		"abc":   "has no leader",
-		"abC":   "has no leader",
-		"aBC":   "has no quorum: no contact with B, C",
-		"aB":    "has no quorum: no contact with B",
-		"abcDE": "has no leader",
-	} {
-		list := []admin.Replica{{Node: "learner"}}
-		for name := range strings.SplitSeq(replicas, "") {
-			list = append(list, admin.Replica{Node: name, Voter: true, Live: name == strings.ToLower(name)})
-		}
-		if got := quorumProblem(list); got != want {
-			t.Errorf("%s: got %q, want %q", replicas, got, want)
-		}
-	}
-}
-
 func TestDiagnosisNamesLeaderlessShard(t *testing.T) {
 	s := subscriptionView(&pb.SubscriptionInfo{Name: "billing", State: "active", Shard: 2, StatsError: "timeout", ShardUnreachable: true})
 	want := admin.BlockedReason{Reason: rpc.StallNoQuorum, Text: "shard 2 has no leader: timeout"}

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/backup"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 const (
@@ -157,9 +158,9 @@ func (b *Backup) sendGroup(ctx context.Context, w *backup.Writer, limiter *rate.
 		var err error
 		if chunk, last, err = export.Chunk(n); errors.Is(err, storage.ErrExportGone) {
 			return fmt.Errorf("the snapshot of %s was released because the client paused, the disk is full or the replica "+
-				"was replaced; try again", groupName(group))
+				"was replaced; try again", rpc.GroupName(group))
 		} else if err != nil {
-			return fmt.Errorf("read %s: %w", groupName(group), err)
+			return fmt.Errorf("read %s: %w", rpc.GroupName(group), err)
 		}
 		if err := w.Chunk(chunk); err != nil {
 			return err

@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // quorumAdvice follows every report of a lost quorum.
@@ -47,7 +48,7 @@ func (w *Waypoint) Leaving() bool {
 func (w *Waypoint) removalProblem() string {
 	for _, g := range w.raftGroups() {
 		if err := g.Err(); errors.Is(err, raft.ErrRemoved) {
-			return fmt.Sprintf("node %s no longer takes part in %s: %v", w.cfg.Raft.Name(), groupName(g.ID()), err)
+			return fmt.Sprintf("node %s no longer takes part in %s: %v", w.cfg.Raft.Name(), rpc.GroupName(g.ID()), err)
 		}
 	}
 	return ""
@@ -134,7 +135,7 @@ func memberState(p raft.Peer, live bool, groups []admin.Group) (admin.MemberStat
 func groupView(g Group) admin.Group {
 	s := &g.Status
 	out := admin.Group{
-		ID: g.ID, Name: groupName(g.ID), Leader: s.LeaderNode, Term: s.Term, Applied: s.Applied, Commit: s.CommitIndex,
+		ID: g.ID, Name: rpc.GroupName(g.ID), Leader: s.LeaderNode, Term: s.Term, Applied: s.Applied, Commit: s.CommitIndex,
 		LogBytes: s.LogBytes, Voters: []string{}, PreferredLeader: g.PreferredLeader,
 	}
 	last := s.CommitIndex
@@ -170,6 +171,40 @@ func groupView(g Group) admin.Group {
 		out.Problem = out.Name + " " + quorumProblem(out.Replicas)
 	}
 	return out
+}
+
+// quorumProblem describes a leaderless group with the given replicas.
+func quorumProblem(replicas []admin.Replica) string {
+	var down, causes []string
+	voters, usable := 0, 0
+	for _, r := range replicas {
+		if !r.Voter {
+			continue
+		}
+		voters++
+		switch {
+		case r.Replaced:
+			causes = append(causes, "the data directory of "+r.Node+" is empty or was replaced, and only a leader can make the new replica a voter")
+		case !r.Live:
+			down = append(down, r.Node)
+		case r.Damaged:
+			causes = append(causes, "the replica on "+r.Node+" is damaged")
+		case r.Problem != "":
+			causes = append(causes, "the replica on "+r.Node+" has stopped")
+		default:
+			usable++
+		}
+	}
+	switch {
+	case voters == 0:
+		return "has no leader: no intact voter is reachable"
+	case usable > voters/2:
+		return "has no leader"
+	}
+	if len(down) > 0 {
+		causes = append(causes, "no contact with "+strings.Join(down, ", "))
+	}
+	return "has no quorum: " + strings.Join(causes, "; ")
 }
 
 // failuresTolerated returns how many of the healthy voters can fail without the loss of the quorum.

@@ -124,7 +124,7 @@ func (l *clusterLog) sampleHealth(c admin.Cluster) {
 func groupNames(ids []uint32) string {
 	switch {
 	case len(ids) == 1:
-		return groupName(ids[0])
+		return rpc.GroupName(ids[0])
 	case ids[0] == rpc.MetaGroup:
 		return "meta, " + groupNames(ids[1:])
 	}

@@ -80,6 +80,25 @@ func TestG12ClusterHealth(t *testing.T) {
 	}
 }
 
+func TestQuorumProblem(t *testing.T) {
+	// Upper-case replicas are down.
+	for replicas, want := range map[string]string{
+		"abc":   "has no leader",
+		"abC":   "has no leader",
+		"aBC":   "has no quorum: no contact with B, C",
+		"aB":    "has no quorum: no contact with B",
+		"abcDE": "has no leader",
+	} {
+		list := []admin.Replica{{Node: "learner"}}
+		for name := range strings.SplitSeq(replicas, "") {
+			list = append(list, admin.Replica{Node: name, Voter: true, Live: name == strings.ToLower(name)})
+		}
+		if got := quorumProblem(list); got != want {
+			t.Errorf("%s: got %q, want %q", replicas, got, want)
+		}
+	}
+}
+
 func TestDebouncer(t *testing.T) {
 	for _, tc := range []struct{ name, samples, want string }{
 		{"a lasting state is logged once", "aaaaaaaaaa", "a"},

@@ -83,7 +83,8 @@ func (w *Waypoint) checkSubscription(router string, id uint64) error {
 	if w.meta == nil {
 		return errors.New("this node is not a member")
 	}
-	s, grant := w.meta.machine.Named(byID(id)), w.cfg.Guard.Grant(router)
+	s := w.meta.machine.Named(&pb.SubscriptionRef{Id: id, AnyOwner: true})
+	grant := w.cfg.Guard.Grant(router)
 	if s != nil && (!grant.AllowsAddress(s.Address) || (!s.Identity.Queue && !grant.AllowsUser(s.Identity.Owner))) {
 		return fmt.Errorf("the subscription with ID %d is not granted to router %s", id, router)
 	}

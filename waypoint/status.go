@@ -46,11 +46,11 @@ func (w *Waypoint) Status() (s Status) {
 		if !g.CaughtUp() {
 			status := g.Status()
 			problem := cmp.Or(replicaProblem(status.Damaged, status.Problem), "has not caught up yet, or is not a voter yet")
-			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s %s", groupName(g.ID()), problem))
+			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s %s", rpc.GroupName(g.ID()), problem))
 		}
 	}
 	for _, stall := range w.Stalls() {
-		s.NotReady = append(s.NotReady, fmt.Sprintf("%s is stalled: %s", groupName(stall.Group), stall.Reason))
+		s.NotReady = append(s.NotReady, fmt.Sprintf("%s is stalled: %s", rpc.GroupName(stall.Group), stall.Reason))
 	}
 	if len(s.NotReady) > 0 && w.cfg.Raft != nil {
 		causes := w.cfg.Raft.Unreachable() // one alone does no harm
@@ -89,13 +89,6 @@ func (w *Waypoint) raftGroups() []*raft.Group {
 		groups = append(groups, s.group)
 	}
 	return groups
-}
-
-func groupName(id uint32) string {
-	if id == rpc.MetaGroup {
-		return "meta"
-	}
-	return fmt.Sprintf("shard %d", id)
 }
 
 // Group is the state of one of this node's replicas.

@@ -36,6 +36,14 @@ const MetaGroup uint32 = 0
 // NodeGroup is a pseudo-group for requests to a node itself, whichever groups it leads.
 const NodeGroup uint32 = 1<<32 - 1
 
+// GroupName returns the name of a group in messages for operators: "meta", or for example "shard 2".
+func GroupName(group uint32) string {
+	if group == MetaGroup {
+		return "meta"
+	}
+	return "shard " + strconv.FormatUint(uint64(group), 10)
+}
+
 // Address returns the address that the leader of a group advertises.
 func Address(group uint32) string {
 	if group == MetaGroup {
