@@ -81,6 +81,7 @@ type Cursor struct {
 	buckets   bucketTable
 	consumers consumerSet
 	searches  searchSet
+	outcomes  outcomeQueue
 
 	// reconciled is false until all routers have reported what they hold. Until then the messages up to Start.MaybeSeen
 	// must wait, so table.next stays at the floor, and a provisional scan sends the later ones that are in no group.
@@ -92,10 +93,6 @@ type Cursor struct {
 	unparking     bool   // the parked entries have to be offered to a new consumer
 	nextPardon    int64  // when a demotion may end; 0 if none does
 	visits        int    // see TakeVisits
-
-	queued   []*Entry // Settling and not yet proposed, or removed since
-	proposed []*Entry
-	awaited  int // the Settling entries that a lone consumer has to get next
 }
 
 // New returns a cursor without consumers that is not yet reconciled.
@@ -251,9 +248,7 @@ func (c *Cursor) Withhold(e *Entry) {
 	}
 	if e.State == Settling {
 		// It may be released and get a new outcome, which Committed must not take for the one that was proposed.
-		isEntry := func(other *Entry) bool { return other == e }
-		c.queued = slices.DeleteFunc(c.queued, isEntry)
-		c.proposed = slices.DeleteFunc(c.proposed, isEntry)
+		c.outcomes.withdraw(e)
 	}
 	c.withhold(e)
 }
@@ -315,7 +310,6 @@ func (c *Cursor) Shrink() {
 	}
 	if c.table.len() == 0 {
 		c.index = index{}
-		c.queued = nil
-		c.proposed = nil
+		c.outcomes.shrink()
 	}
 }

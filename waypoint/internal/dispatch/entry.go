@@ -65,7 +65,7 @@ type Entry struct {
 	wasSent      bool  // a consumer has had it since the entry was made
 	isAhead      bool  // the scan has not passed it
 	isSuspect    bool  // it is Sent, and counts in group.suspects
-	isAwaited    bool  // it is Settling, and counts in Cursor.awaited
+	isAwaited    bool  // it is Settling, and counts in outcomeQueue.awaited
 	returns      uint8 // how often in a row a consumer has returned it without a counted failure
 	list         list  // where the index has it; listNone unless it is Waiting
 	rank         int64 // its order in that list; see key

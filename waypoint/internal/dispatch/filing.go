@@ -83,10 +83,7 @@ func (c *Cursor) detach(e *Entry) *group {
 	if e.consumer != nil {
 		c.consumers.unassign(e)
 	}
-	if e.isAwaited {
-		e.isAwaited = false
-		c.awaited--
-	}
+	c.outcomes.stopAwaiting(e)
 	return g
 }
 

@@ -1,10 +1,5 @@
 package dispatch
 
-import (
-	"cmp"
-	"slices"
-)
-
 // Result is what becomes of a delivered message.
 type Result uint8
 
@@ -64,15 +59,11 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	// The entry keeps its consumer until the outcome is committed, but frees its place in the window at once.
 	e.State = Settling
 	e.Outcome = o
-	c.queued = append(c.queued, e)
+	c.outcomes.add(e, isAwaited)
 	x.unsettled--
 	c.consumers.update(x)
 	if o.Result == Returned {
 		x.returning++
-	}
-	if isAwaited {
-		e.isAwaited = true
-		c.awaited++
 	}
 	if g := e.group; g != nil {
 		g.answered(e)
@@ -139,25 +130,15 @@ func (c *Cursor) isExhausted(e *Entry, extra uint32) bool {
 }
 
 // Queued returns how many outcomes wait for [Cursor.Propose].
-func (c *Cursor) Queued() int { return len(c.queued) }
+func (c *Cursor) Queued() int { return len(c.outcomes.queued) }
 
 // Propose calls add for the entries whose outcomes have to be committed, in order of seq, until add returns false. The
 // entry that add refuses, and the later ones, wait for the next call. add must not change the cursor.
 func (c *Cursor) Propose(add func(*Entry) bool) {
-	slices.SortFunc(c.queued, func(a, b *Entry) int { return cmp.Compare(a.Seq, b.Seq) })
-	done := 0
-	for _, e := range c.queued {
-		// An entry in any other state was removed after it was queued.
-		if e.State == Settling {
-			c.checkMaxDeliveries(e)
-			if !add(e) {
-				break
-			}
-			c.proposed = append(c.proposed, e)
-		}
-		done++
-	}
-	c.queued = slices.Delete(c.queued, 0, done)
+	c.outcomes.propose(func(e *Entry) bool {
+		c.checkMaxDeliveries(e)
+		return add(e)
+	})
 }
 
 // checkMaxDeliveries turns a failure into Exhausted if it is the last that the present limit allows.
@@ -178,15 +159,12 @@ func (c *Cursor) checkMaxDeliveries(e *Entry) {
 
 // Committed records that the proposed outcomes are applied. It calls done for each entry, which is still Settling.
 func (c *Cursor) Committed(done func(*Entry)) {
-	for _, e := range c.proposed {
-		if e.State != Settling {
-			continue // it was dropped meanwhile
-		}
+	c.outcomes.commit(func(e *Entry) {
 		done(e)
 		if e.Outcome.Result != Returned {
 			c.discard(e)
 			c.pool.put(e) // discard leaves a Settling entry to the outcome queue
-			continue
+			return
 		}
 		if e.Outcome.Failed {
 			e.Attempts++
@@ -195,7 +173,5 @@ func (c *Cursor) Committed(done func(*Entry)) {
 			e.Failures++
 		}
 		c.putBack(e)
-	}
-	clear(c.proposed)
-	c.proposed = c.proposed[:0]
+	})
 }

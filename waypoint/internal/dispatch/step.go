@@ -79,7 +79,7 @@ func (c *Cursor) Step() Action {
 	if c.refile() {
 		return Action{Kind: Continue}
 	}
-	if c.awaited > 0 {
+	if c.outcomes.awaited > 0 {
 		// A failed message keeps its place (see backOff), so nothing may be sent until its failure is committed.
 		return c.wait(WaitCommit)
 	}
