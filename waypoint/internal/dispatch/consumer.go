@@ -290,6 +290,7 @@ func (c *Cursor) Leave(x *Consumer) {
 	s.all = without(s.all, x)
 	s.notices = slices.DeleteFunc(s.notices, func(a Action) bool { return a.Consumer == x })
 	c.searches.remove(x)
+	c.reads.remove(x)
 	c.buckets.release(x)
 	// The client may have seen these (G4). Settling entries stay with x until their outcomes are committed.
 	for e := range x.Deliveries {

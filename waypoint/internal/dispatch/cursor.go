@@ -81,6 +81,7 @@ type Cursor struct {
 	buckets   bucketTable
 	consumers consumerSet
 	searches  searchSet
+	reads     readQueue
 	outcomes  outcomeQueue
 
 	// reconciled is false until all routers have reported what they hold. Until then the messages up to Start.MaybeSeen

@@ -9,33 +9,60 @@ const (
 	maxReadBytes    = 256 << 10 // the first message may exceed it
 )
 
+// readQueue holds the consumers that wait for a payload. Only it writes Consumer.wanted.
+//
+// A consumer that has not left is in the queue exactly while its wanted is not 0. It gets no message meanwhile, so it
+// cannot ask twice.
+type readQueue struct {
+	waiting []*Consumer // in the order of asking
+	current *Consumer   // the one whose turn it is, or nil; between Steps, a read is running for it
+}
+
+// add makes x wait for the payload of the message at seq.
+func (q *readQueue) add(x *Consumer, seq uint64, consumers *consumerSet) {
+	x.wanted = seq
+	q.waiting = append(q.waiting, x)
+	consumers.update(x)
+}
+
+// beginTurn returns the consumer that has waited longest. It returns nil if none waits, or the last turn has not ended.
+func (q *readQueue) beginTurn() *Consumer {
+	if q.current != nil || len(q.waiting) == 0 {
+		return nil
+	}
+	q.current = q.waiting[0]
+	q.waiting = q.waiting[1:]
+	return q.current
+}
+
+// endTurn lets the current consumer, if there is one, take messages again.
+func (q *readQueue) endTurn(consumers *consumerSet) {
+	if x := q.current; x != nil {
+		q.current = nil
+		x.wanted = 0
+		consumers.update(x)
+	}
+}
+
+// remove forgets a consumer that has left. If its read is running, it keeps its turn, so that no second read starts.
+func (q *readQueue) remove(x *Consumer) { q.waiting = without(q.waiting, x) }
+
 // nextRead returns the ReadWaiting action for the consumer that has waited longest, if no read is running.
 func (c *Cursor) nextRead() (Action, bool) {
-	s := &c.searches
-	for s.reader == nil && len(s.readers) > 0 {
-		x := s.readers[0]
-		s.readers = s.readers[1:]
+	for x := c.reads.beginTurn(); x != nil; x = c.reads.beginTurn() {
 		e := c.table.find(x.wanted)
 		if e != nil && e.list.isAvailable() && !c.backlog.IsLoaded(e.Seq) {
-			s.reader = x
 			return Action{Kind: ReadWaiting, Seq: e.Seq, Seqs: c.planRead(x, e)}, true
 		}
 		// An earlier read has brought the message, or it has gone elsewhere.
-		x.wanted = 0
-		c.consumers.update(x)
+		c.reads.endTurn(&c.consumers)
 	}
 	return Action{}, false
 }
 
 // ReadDone records that the read for a ReadWaiting action has ended. If the read has failed or was not started, the cursor
 // asks for it again.
-func (c *Cursor) ReadDone() {
-	if x := c.searches.reader; x != nil {
-		c.searches.reader = nil
-		x.wanted = 0
-		c.consumers.update(x)
-	}
-}
+func (c *Cursor) ReadDone() { c.reads.endTurn(&c.consumers) }
 
 // readPlan collects the messages of one read.
 type readPlan struct {

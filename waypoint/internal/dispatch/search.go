@@ -89,9 +89,6 @@ type searchSet struct {
 	// postponed are those that count as caught up although they have not looked at listRetry, because it is the turn of a
 	// new message.
 	postponed []*Consumer
-
-	readers []*Consumer // wait for a payload, in the order of asking
-	reader  *Consumer   // the one for which a read is running, or nil
 }
 
 // list adds x to started. It must be called before its search moves.
@@ -147,7 +144,6 @@ func (s *searchSet) restart(consumers *consumerSet) {
 func (s *searchSet) remove(x *Consumer) {
 	s.started = without(s.started, x)
 	s.postponed = without(s.postponed, x)
-	s.readers = without(s.readers, x)
 	x.search = search{}
 }
 
@@ -232,8 +228,6 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 		return c.waitForMark(e), false
 	}
 	// The other consumers are served during the read.
-	x.wanted = e.Seq
-	c.searches.readers = append(c.searches.readers, x)
-	c.consumers.update(x)
+	c.reads.add(x, e.Seq, &c.consumers)
 	return Action{Kind: Continue}, false
 }
