@@ -76,6 +76,7 @@ type Cursor struct {
 	paused, mayGrow bool
 
 	table     table
+	marks     scanMarks
 	index     index
 	groups    groupTable
 	buckets   bucketTable
@@ -89,11 +90,9 @@ type Cursor struct {
 	reconciled bool
 	earlyNext  uint64 // where the provisional scan continues
 
-	checkThrough  uint64 // no message after this seq has a History, unless it has an entry
-	rescanThrough uint64 // where the scan was when Rescan moved it back
-	unparking     bool   // the parked entries have to be offered to a new consumer
-	nextPardon    int64  // when a demotion may end; 0 if none does
-	visits        int    // see TakeVisits
+	unparking  bool  // the parked entries have to be offered to a new consumer
+	nextPardon int64 // when a demotion may end; 0 if none does
+	visits     int   // see TakeVisits
 }
 
 // New returns a cursor without consumers that is not yet reconciled.
@@ -109,9 +108,8 @@ func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.discardWithin([]shard.Range{{Through: math.MaxUint64}}, removed)
 	c.table = table{next: start.Floor}
 	c.index = index{}
-	c.rescanThrough = 0
 	c.earlyNext = max(start.Floor.Seq, start.MaybeSeen)
-	c.checkThrough = max(start.MaybeSeen, start.LastSettled)
+	c.marks = scanMarks{historyThrough: max(start.MaybeSeen, start.LastSettled)}
 }
 
 // Set updates the conditions. Call it before any other method whenever they may have changed.
@@ -177,9 +175,7 @@ func (c *Cursor) regroup(ordered bool) {
 
 // Rescan makes the scan file all waiting messages again, because their delivery times have changed.
 func (c *Cursor) Rescan() {
-	// The scan will meet settled messages again, and only their History tells it to skip them.
-	c.checkThrough = max(c.checkThrough, c.table.next.Seq)
-	c.rescanThrough = max(c.rescanThrough, c.table.next.Seq)
+	c.marks.beginRescan(c.table.next.Seq)
 	if _, first, ok := c.table.waiting.Min(); ok {
 		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
 	}
@@ -271,7 +267,7 @@ func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 			c.table.moveNext(shard.Position{Seq: r.Through, Totals: r.After})
 		}
 		// Even so, the provisional scan or a rescan may still reach these messages.
-		c.checkThrough = max(c.checkThrough, r.Through)
+		c.marks.expectHistory(r.Through)
 	}
 }
 

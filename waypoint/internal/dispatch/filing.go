@@ -62,7 +62,7 @@ func (c *Cursor) discard(e *Entry) {
 	c.table.delete(e)
 	if e.isAhead {
 		// The scan has yet to reach the message. Without the entry, it must ask for the History.
-		c.checkThrough = max(c.checkThrough, e.Seq)
+		c.marks.expectHistory(e.Seq)
 	}
 	if e.State == Settling {
 		e.State = removed // the outcome queue still points to it

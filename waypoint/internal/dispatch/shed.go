@@ -9,7 +9,7 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 // consumer, whose entries know more than the scan would. All that it keeps can still be sent without memory.
 func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	// During a rescan, the scan has to get to the entries ahead. It could not cross a gap without memory.
-	if c.table.next.Seq < c.rescanThrough || c.table.waiting.Len() < 2 {
+	if c.marks.isRescanning(c.table.next.Seq) || c.table.waiting.Len() < 2 {
 		return 0
 	}
 	// The walk goes from the newest to the oldest, and must stop before the oldest.
@@ -44,7 +44,7 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 		c.discard(e)
 	}
 	// The scan will meet settled messages again, and only their History tells it to skip them.
-	c.checkThrough = max(c.checkThrough, c.table.next.Seq)
+	c.marks.expectHistory(c.table.next.Seq)
 	c.table.moveNext(next)
 	return visited
 }

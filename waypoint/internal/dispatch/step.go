@@ -141,7 +141,7 @@ func (c *Cursor) scan(x *Consumer) Action {
 		return c.scanKnown(m, e)
 	}
 	var history History
-	if m.Seq <= c.checkThrough {
+	if c.marks.mayHaveHistory(m.Seq) {
 		history = c.backlog.History(m)
 	}
 	// Until all routers have reported, a group may be with any of them. The scan returns to it afterward.
