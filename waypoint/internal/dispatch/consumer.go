@@ -97,6 +97,12 @@ func (l *deliveryList) remove(e *Entry) {
 }
 
 // consumerSet holds the consumers of a cursor, and knows whose turn it is.
+//
+//   - ready is a subset of active, and active of all. all and active are sorted by id, and no id is used twice.
+//   - A consumer is in draining exactly while its draining is set.
+//   - The entries in a consumer's deliveries are those that point to it. unacked counts them, also for consumers that
+//     have left.
+//   - No notice is for a consumer that has left.
 type consumerSet struct {
 	all    []*Consumer // those that have not left, in the order of joining
 	active []*Consumer // those of them that do not stand by, in the same order
@@ -111,6 +117,16 @@ type consumerSet struct {
 
 	draining []*Consumer
 	notices  []Action // Drained and RoleChanged, for Step to return
+}
+
+// add gives a new consumer its id, and adds it in the role that it has.
+func (s *consumerSet) add(x *Consumer) {
+	s.lastID++
+	x.id = s.lastID
+	s.all = append(s.all, x)
+	if !x.standby {
+		s.active = append(s.active, x)
+	}
 }
 
 // next returns the consumer whose turn it is, or nil if none can take a message.
@@ -175,6 +191,17 @@ func (s *consumerSet) assign(x *Consumer, e *Entry) {
 	x.lastServed = s.served
 }
 
+// settling records that a Sent entry has become Settling. It keeps its consumer until the outcome is committed, but frees
+// its place in the window at once.
+func (s *consumerSet) settling(e *Entry) {
+	x := e.consumer
+	x.unsettled--
+	s.update(x)
+	if e.Outcome.Result == Returned {
+		x.returning++
+	}
+}
+
 // unassign takes e from its consumer.
 func (s *consumerSet) unassign(e *Entry) {
 	x := e.consumer
@@ -186,7 +213,7 @@ func (s *consumerSet) unassign(e *Entry) {
 		x.unsettled--
 		s.update(x)
 	case e.Outcome.Result == Returned:
-		// The entry is Settling, so Settle has already taken it out of unsettled.
+		// The entry is Settling, so settling has already taken it out of unsettled.
 		x.returning--
 	}
 }
@@ -263,18 +290,15 @@ type JoinOptions struct {
 
 // Join adds a consumer. It gets nothing until it is connected and has credit.
 func (c *Cursor) Join(options JoinOptions) *Consumer {
-	s := &c.consumers
-	s.lastID++
-	x := &Consumer{Data: options.Data, id: s.lastID, hasSelector: options.HasSelector, share: shareNew}
+	x := &Consumer{Data: options.Data, hasSelector: options.HasSelector, share: shareNew}
 	// Once the cursor is reconciled, such a report comes from a router that was taken for dead and has been replaced.
 	if options.WasActive && !c.reconciled {
 		x.share = shareReattached
 	} else {
 		x.standby = c.limits.MaxActiveConsumers > 0
 	}
-	s.all = append(s.all, x)
+	c.consumers.add(x)
 	if !x.standby {
-		s.active = append(s.active, x)
 		c.activeChanged(true)
 	}
 	c.elect()

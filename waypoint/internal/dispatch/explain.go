@@ -47,16 +47,16 @@ type Explanation struct {
 func (c *Cursor) Explain() Explanation {
 	x := Explanation{
 		Ordered: c.groups.ordered,
-		Delayed: c.tallyByTime(listDelayed),
-		Backoff: c.tallyByTime(listBackoff),
+		Delayed: c.index.tallyByTime(listDelayed),
+		Backoff: c.index.tallyByTime(listBackoff),
 	}
 	x.Grouped.Count = c.index.counts[listBehind]
 	for _, consumer := range c.consumers.all {
-		x.Obstacle = max(x.Obstacle, c.obstacleOf(consumer))
+		x.Obstacle = max(x.Obstacle, c.consumers.obstacleOf(consumer))
 		x.HasStandbys = x.HasStandbys || consumer.standby
 	}
 	for _, l := range [...]list{listReady, listRetry, listParked} {
-		ruledOut := c.ruledOutByAll(l)
+		ruledOut := c.consumers.ruledOutByAll(l)
 		c.index.ascend(l, key{}, func(e *Entry) bool {
 			// A skipped message of a group may just be for another consumer, so only parking rules it out.
 			isRuledOut := l == listParked || (e.group == nil && e.key().compare(ruledOut) <= 0)
@@ -67,11 +67,19 @@ func (c *Cursor) Explain() Explanation {
 	return x
 }
 
-func (c *Cursor) obstacleOf(x *Consumer) Obstacle {
+func (ix *index) tallyByTime(l list) Tally {
+	e := ix.first(l)
+	if e == nil {
+		return Tally{}
+	}
+	return Tally{Count: ix.counts[l], Seq: e.Seq, Until: e.rank}
+}
+
+func (s *consumerSet) obstacleOf(x *Consumer) Obstacle {
 	switch {
 	case x.standby || x.credit == 0:
 		return NoCredit
-	case x.unsettled >= c.consumers.window:
+	case x.unsettled >= s.window:
 		return WindowFull
 	case x.stalled:
 		return Stalled
@@ -79,17 +87,9 @@ func (c *Cursor) obstacleOf(x *Consumer) Obstacle {
 	return NoObstacle
 }
 
-func (c *Cursor) tallyByTime(l list) Tally {
-	e := c.index.first(l)
-	if e == nil {
-		return Tally{}
-	}
-	return Tally{Count: c.index.counts[l], Seq: e.Seq, Until: e.rank}
-}
-
 // ruledOutByAll returns the key up to which mayTake has told every active consumer to skip the entries of l.
-func (c *Cursor) ruledOutByAll(l list) (k key) {
-	for i, x := range c.consumers.active {
+func (s *consumerSet) ruledOutByAll(l list) (k key) {
+	for i, x := range s.active {
 		if start := x.search.in(l).start(); i == 0 || start.compare(k) < 0 {
 			k = start
 		}
@@ -97,9 +97,16 @@ func (c *Cursor) ruledOutByAll(l list) (k key) {
 	return k
 }
 
+// hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. A consumer without credit has not
+// looked at it since, but a refusal needs no payload.
+func (s *consumerSet) hasRefusalsFromAll(e *Entry) bool {
+	hasNotRefused := func(x *Consumer) bool { return !e.isRefusedBy(x) }
+	return e.hasRefusals() && !slices.ContainsFunc(s.active, hasNotRefused)
+}
+
 // classify adds an available or parked entry to its tally.
 func (c *Cursor) classify(x *Explanation, e *Entry, isRuledOut bool) {
-	isRuledOut = isRuledOut || c.hasRefusalsFromAll(e)
+	isRuledOut = isRuledOut || c.consumers.hasRefusalsFromAll(e)
 	switch {
 	case e.returned != nil && e.returned.oversize != (Oversize{}):
 		x.Oversized.add(e)
@@ -175,17 +182,10 @@ func (c *Cursor) IsRefusedByAll(e *Entry) bool {
 		return true
 	case e.State != Waiting || len(c.consumers.all) == 0:
 		return false
-	case e.list.isAvailable() && e.group == nil && e.key().compare(c.ruledOutByAll(e.list)) <= 0:
+	case e.list.isAvailable() && e.group == nil && e.key().compare(c.consumers.ruledOutByAll(e.list)) <= 0:
 		return true
 	}
-	return c.hasRefusalsFromAll(e)
-}
-
-// hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. A consumer without credit has not
-// looked at it since, but a refusal needs no payload.
-func (c *Cursor) hasRefusalsFromAll(e *Entry) bool {
-	hasNotRefused := func(x *Consumer) bool { return !e.isRefusedBy(x) }
-	return e.hasRefusals() && !slices.ContainsFunc(c.consumers.active, hasNotRefused)
+	return c.consumers.hasRefusalsFromAll(e)
 }
 
 // Capacity returns how many messages the scan may need for the consumers that can take one now, up to limit.

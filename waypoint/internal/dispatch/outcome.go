@@ -56,15 +56,10 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		return false
 	}
 
-	// The entry keeps its consumer until the outcome is committed, but frees its place in the window at once.
 	e.State = Settling
 	e.Outcome = o
 	c.outcomes.add(e, isAwaited)
-	x.unsettled--
-	c.consumers.update(x)
-	if o.Result == Returned {
-		x.returning++
-	}
+	c.consumers.settling(e)
 	if g := e.group; g != nil {
 		g.answered(e)
 		if o.Result == Returned {
