@@ -119,24 +119,3 @@ func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool)
 	}
 	return moved
 }
-
-// Claim gives x a bucket of which an earlier leader has sent it the message at seq. The claim with the highest seq wins.
-// Invalid claims, and those after [Cursor.Reconciled], are ignored.
-func (c *Cursor) Claim(x *Consumer, bucket uint32, seq uint64) {
-	isValid := bucket >= 1 && bucket <= Buckets
-	if !isValid || c.reconciled || !x.mayOwn() {
-		return
-	}
-	if b := c.buckets.at(uint16(bucket)); seq > b.claimed {
-		b.owner = x
-		b.claimed = seq
-	}
-}
-
-// Bucket returns the bucket that the consumer of e can claim after a leader change, or 0 if there is none.
-func (c *Cursor) Bucket(e *Entry) uint16 {
-	if e.Group == 0 || c.groups.ordered {
-		return 0
-	}
-	return bucketOf(e.Group)
-}

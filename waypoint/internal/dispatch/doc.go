@@ -46,6 +46,23 @@
 // remembers how far it has looked in each list, so a message that it cannot take costs it one check, however long that
 // message waits.
 //
+// # The parts
+//
+// Each part of a cursor's state has a type, which does not refer to the Cursor:
+//
+//	table         the entries by seq, and the position of the scan
+//	scanMarks     which messages ahead of the scan may have a history
+//	index         the lists of waiting entries
+//	groupTable    the message groups, and whose turn it is in each
+//	bucketTable   which consumer owns which groups
+//	consumerSet   the consumers, their deliveries, and whose turn it is
+//	searchSet     how far the consumers have looked through the lists
+//	readQueue     the consumers that wait for a payload
+//	outcomeQueue  the outcomes that are not committed yet
+//
+// Cursor has the rules that span several parts: the transitions of an entry (filing.go), who may take a message
+// (maytake.go), the roles of consumers (roles.go), and what to do next (step.go).
+//
 // # Invariants
 //
 //   - Each unsettled message up to next has an entry. A message after next has one only if an earlier leader has sent

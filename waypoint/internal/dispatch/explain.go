@@ -154,27 +154,6 @@ func (c *Cursor) Hold() (h Hold) {
 	return h
 }
 
-// Unacked returns how many messages are Sent or Settling.
-func (c *Cursor) Unacked() int { return c.consumers.unacked }
-
-// Waiting returns how many messages are filed in the index.
-func (c *Cursor) Waiting() int {
-	if c.index.tree == nil {
-		return 0
-	}
-	return c.index.tree.Len()
-}
-
-// OldestUnacked returns the Sent or Settling entry that went out first, by Entry.SentAt, or nil.
-func (c *Cursor) OldestUnacked() (oldest *Entry) {
-	for _, x := range c.consumers.all {
-		if e := x.deliveries.first; e != nil && (oldest == nil || e.SentAt < oldest.SentAt) {
-			oldest = e
-		}
-	}
-	return oldest
-}
-
 // IsRefusedByAll reports whether e is Waiting, and no active consumer takes it.
 func (c *Cursor) IsRefusedByAll(e *Entry) bool {
 	switch {
@@ -187,29 +166,3 @@ func (c *Cursor) IsRefusedByAll(e *Entry) bool {
 	}
 	return c.consumers.hasRefusalsFromAll(e)
 }
-
-// Capacity returns how many messages the scan may need for the consumers that can take one now, up to limit.
-func (c *Cursor) Capacity(limit int) (n int) {
-	for _, x := range c.consumers.ready {
-		if x.hasSelector {
-			return limit // the messages that it passes over use none of its credit
-		}
-		n += int(min(x.credit, uint64(c.consumers.window-x.unsettled)))
-		if n >= limit {
-			return limit
-		}
-	}
-	return n
-}
-
-// HasDelayed reports whether any message waits for its delivery time.
-func (c *Cursor) HasDelayed() bool { return c.index.counts[listDelayed] > 0 }
-
-// HasGroups reports whether any message group has or has had an owner.
-func (c *Cursor) HasGroups() bool { return c.buckets.all != nil }
-
-// IsOrdered reports whether all messages form one group.
-func (c *Cursor) IsOrdered() bool { return c.groups.ordered }
-
-// Len returns the number of entries.
-func (c *Cursor) Len() int { return c.table.len() }

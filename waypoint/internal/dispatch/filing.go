@@ -87,27 +87,6 @@ func (c *Cursor) detach(e *Entry) *group {
 	return g
 }
 
-// subtract takes e out of the counts of the group.
-func (g *group) subtract(e *Entry) {
-	switch e.State {
-	case Waiting:
-		g.waiting--
-		if g.head == e {
-			g.head = nil
-		}
-	case Sent:
-		g.countHeld(e.consumer, -1)
-		g.answered(e)
-	case Settling:
-		g.countHeld(e.consumer, -1)
-		if e.Outcome.Result == Returned {
-			g.undecided--
-		}
-	case Locked:
-		g.undecided--
-	}
-}
-
 // file puts a Waiting entry, which its group does not count, into the list where it belongs.
 func (c *Cursor) file(e *Entry) {
 	switch {

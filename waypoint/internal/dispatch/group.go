@@ -97,6 +97,27 @@ func (g *group) answered(e *Entry) {
 	}
 }
 
+// subtract takes e out of the counts of the group.
+func (g *group) subtract(e *Entry) {
+	switch e.State {
+	case Waiting:
+		g.waiting--
+		if g.head == e {
+			g.head = nil
+		}
+	case Sent:
+		g.countHeld(e.consumer, -1)
+		g.answered(e)
+	case Settling:
+		g.countHeld(e.consumer, -1)
+		if e.Outcome.Result == Returned {
+			g.undecided--
+		}
+	case Locked:
+		g.undecided--
+	}
+}
+
 // groupTable holds the groups of a cursor.
 type groupTable struct {
 	ordered bool  // all messages are in whole

@@ -130,35 +130,3 @@ func appendWithin(found []*Entry, tree *btree.Map[uint64, *Entry], r shard.Range
 	})
 	return found
 }
-
-// Find returns the entry of a message, or nil if it has none.
-func (c *Cursor) Find(seq uint64) *Entry { return c.table.find(seq) }
-
-// Scanned returns the position up to which every unsettled message has an entry.
-func (c *Cursor) Scanned() shard.Position { return c.table.next }
-
-// WaitingAfter calls yield, in order, for the Waiting entries between seq and [Cursor.Scanned], until it returns false.
-func (c *Cursor) WaitingAfter(seq uint64, yield func(*Entry) bool) {
-	c.table.waiting.Ascend(seq+1, func(_ uint64, e *Entry) bool { return yield(e) })
-}
-
-// NextOut returns the first entry that is out and lies after both seq and [Cursor.Scanned], or nil.
-func (c *Cursor) NextOut(seq uint64) (found *Entry) {
-	c.table.ahead.Ascend(seq+1, func(_ uint64, e *Entry) bool {
-		if e.State != Waiting {
-			found = e
-		}
-		return found == nil
-	})
-	return found
-}
-
-// Out yields the entries that are out, in no particular order.
-func (c *Cursor) Out(yield func(*Entry) bool) {
-	for _, e := range c.table.out {
-		if !yield(e) {
-			return
-		}
-	}
-	c.table.ahead.Scan(func(_ uint64, e *Entry) bool { return e.State == Waiting || yield(e) })
-}

@@ -1,0 +1,92 @@
+package dispatch
+
+import "github.com/posthouse/posthouse/waypoint/internal/shard"
+
+// This file has the methods with which the caller looks at a cursor. They change nothing.
+
+// Find returns the entry of a message, or nil if it has none.
+func (c *Cursor) Find(seq uint64) *Entry { return c.table.find(seq) }
+
+// Scanned returns the position up to which every unsettled message has an entry.
+func (c *Cursor) Scanned() shard.Position { return c.table.next }
+
+// WaitingAfter calls yield, in order, for the Waiting entries between seq and [Cursor.Scanned], until it returns false.
+func (c *Cursor) WaitingAfter(seq uint64, yield func(*Entry) bool) {
+	c.table.waiting.Ascend(seq+1, func(_ uint64, e *Entry) bool { return yield(e) })
+}
+
+// NextOut returns the first entry that is out and lies after both seq and [Cursor.Scanned], or nil.
+func (c *Cursor) NextOut(seq uint64) (found *Entry) {
+	c.table.ahead.Ascend(seq+1, func(_ uint64, e *Entry) bool {
+		if e.State != Waiting {
+			found = e
+		}
+		return found == nil
+	})
+	return found
+}
+
+// Out yields the entries that are out, in no particular order.
+func (c *Cursor) Out(yield func(*Entry) bool) {
+	for _, e := range c.table.out {
+		if !yield(e) {
+			return
+		}
+	}
+	c.table.ahead.Scan(func(_ uint64, e *Entry) bool { return e.State == Waiting || yield(e) })
+}
+
+// Bucket returns the bucket that the consumer of e can claim after a leader change, or 0 if there is none.
+func (c *Cursor) Bucket(e *Entry) uint16 {
+	if e.Group == 0 || c.groups.ordered {
+		return 0
+	}
+	return bucketOf(e.Group)
+}
+
+// Unacked returns how many messages are Sent or Settling.
+func (c *Cursor) Unacked() int { return c.consumers.unacked }
+
+// Waiting returns how many messages are filed in the index.
+func (c *Cursor) Waiting() int {
+	if c.index.tree == nil {
+		return 0
+	}
+	return c.index.tree.Len()
+}
+
+// OldestUnacked returns the Sent or Settling entry that went out first, by Entry.SentAt, or nil.
+func (c *Cursor) OldestUnacked() (oldest *Entry) {
+	for _, x := range c.consumers.all {
+		if e := x.deliveries.first; e != nil && (oldest == nil || e.SentAt < oldest.SentAt) {
+			oldest = e
+		}
+	}
+	return oldest
+}
+
+// Capacity returns how many messages the scan may need for the consumers that can take one now, up to limit.
+func (c *Cursor) Capacity(limit int) (n int) {
+	for _, x := range c.consumers.ready {
+		if x.hasSelector {
+			return limit // the messages that it passes over use none of its credit
+		}
+		n += int(min(x.credit, uint64(c.consumers.window-x.unsettled)))
+		if n >= limit {
+			return limit
+		}
+	}
+	return n
+}
+
+// HasDelayed reports whether any message waits for its delivery time.
+func (c *Cursor) HasDelayed() bool { return c.index.counts[listDelayed] > 0 }
+
+// HasGroups reports whether any message group has or has had an owner.
+func (c *Cursor) HasGroups() bool { return c.buckets.all != nil }
+
+// IsOrdered reports whether all messages form one group.
+func (c *Cursor) IsOrdered() bool { return c.groups.ordered }
+
+// Len returns the number of entries.
+func (c *Cursor) Len() int { return c.table.len() }
