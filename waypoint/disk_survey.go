@@ -288,10 +288,7 @@ func quorumVolume(reports []raft.Report) uint64 {
 	return uint64(sizes[(len(sizes)-1)/2])
 }
 
-// volume returns the quorumVolume of the cluster, or 0 on a node without replicas.
+// volume returns the quorumVolume of the cluster. Only a node with replicas may call it.
 func (w *Waypoint) volume() uint64 {
-	if w.meta == nil {
-		return 0
-	}
 	return quorumVolume(w.meta.group.Reports())
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/operations"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -125,8 +126,8 @@ type Waypoint struct {
 	shards      []*shardReplica
 	memory      *leader.Memory
 	disk        diskSurveyor
-	backups     *backups      // nil on a node without replicas
-	clientReady chan struct{} // closed once client is set
+	backups     *operations.Backups // nil on a node without replicas
+	clientReady chan struct{}       // closed once client is set
 
 	stopMonitor    func() // nil on a node without replicas
 	stopFeatures   func() // likewise
@@ -201,7 +202,7 @@ func (w *Waypoint) open() (err error) {
 			return fmt.Errorf("register metrics: %w", err)
 		}
 		cfg.Guard.Watch(w.recheckLinks)
-		if w.backups, err = newBackups(cfg.Registerer); err != nil {
+		if w.backups, err = operations.NewBackups(cfg.Registerer); err != nil {
 			return err
 		}
 		if err = w.openMeta(); err != nil {

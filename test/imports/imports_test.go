@@ -103,6 +103,12 @@ var allowedImports = map[string][]string{
 		"router/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
+	// It reaches leaders only through package rpc, also those on its own node.
+	"waypoint/internal/operations": {
+		"router/amqp", "router/auth", "router/model", "raft", "storage", "waypoint/admin", "waypoint/backup",
+		"waypoint/internal/deadletter", "waypoint/internal/meta", "waypoint/internal/pb", "waypoint/internal/rpc", "waypoint/internal/shard",
+	},
+
 	"waypoint": {"router/store", "router/model", "router/auth", "raft", "storage", "router/amqp"},
 
 	"cmd": {"router", "waypoint", "raft", "storage"},

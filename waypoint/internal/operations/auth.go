@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -19,8 +19,8 @@ import (
 )
 
 // readAuth returns the users, roles and router grants from meta's leader. The caller owns the result.
-func (w *Waypoint) readAuth(ctx context.Context) (*auth.State, error) {
-	resp, err := rpc.Call[*pb.AuthUpdate](ctx, w.hub, rpc.MetaGroup, &pb.GetAuthRequest{})
+func readAuth(ctx context.Context, leaders rpc.Caller) (*auth.State, error) {
+	resp, err := rpc.Call[*pb.AuthUpdate](ctx, leaders, rpc.MetaGroup, &pb.GetAuthRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -28,9 +28,9 @@ func (w *Waypoint) readAuth(ctx context.Context) (*auth.State, error) {
 }
 
 // editAuth applies edit to the next version of the state and commits it. It starts over if another edit wins the race.
-func (w *Waypoint) editAuth(ctx context.Context, edit func(*auth.State) error) error {
+func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) error) error {
 	for {
-		s, err := w.readAuth(ctx)
+		s, err := readAuth(ctx, leaders)
 		if err != nil {
 			return err
 		}
@@ -49,29 +49,31 @@ func (w *Waypoint) editAuth(ctx context.Context, edit func(*auth.State) error) e
 			return admin.Errorf(admin.ErrLimitExceeded, "users, roles and grants would take %d bytes, but at most %d are allowed; "+
 				"remove some, or use client certificates instead of passwords", len(encoded), auth.MaxStateBytes)
 		}
-		_, err = w.hub.CallLeader(ctx, rpc.MetaGroup, &pb.SetAuthRequest{State: encoded})
+		_, err = leaders.CallLeader(ctx, rpc.MetaGroup, &pb.SetAuthRequest{State: encoded})
 		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
 			return err
 		}
 	}
 }
 
-// createFirstAdmin makes Config.FirstAdmin an administrator unless the cluster has one. It waits for the cluster until ctx
-// is done.
-func (w *Waypoint) createFirstAdmin(ctx context.Context) {
-	name, errExists := w.cfg.FirstAdmin, errors.New("the cluster has an administrator")
-	err := w.editAuth(ctx, func(s *auth.State) error {
+// CreateFirstAdmin makes the named user an administrator unless the cluster has one. It waits for the cluster until ctx
+// is done, and logs a failure.
+func CreateFirstAdmin(ctx context.Context, cfg Config, name string, password *auth.Verifier) {
+	errExists := errors.New("the cluster has an administrator")
+	err := editAuth(ctx, cfg.Leaders, func(s *auth.State) error {
 		if s.HasAdministrator() {
 			return errExists
 		}
 		u := auth.NewUser()
-		s.Users[name], u.Roles, u.Password = u, []string{auth.Administrator.String()}, w.cfg.FirstAdminPassword
+		u.Roles = []string{auth.Administrator.String()}
+		u.Password = password
+		s.Users[name] = u
 		return nil
 	})
 	if err == nil {
-		w.cfg.Guard.Audit(auth.Actor{Via: auth.ViaAdmin, User: name}, "created the first administrator")
+		cfg.Guard.Audit(auth.Actor{Via: auth.ViaAdmin, User: name}, "created the first administrator")
 	} else if err != errExists && ctx.Err() == nil {
-		w.cfg.Logger.Error("cannot create the first administrator", "user", name, "error", err)
+		cfg.Logger.Error("cannot create the first administrator", "user", name, "error", err)
 	}
 }
 
@@ -81,7 +83,7 @@ func listAuth[Entry, View any](ctx context.Context, a *Admin, table func(*auth.S
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
 	defer cancel()
-	s, err := a.w.readAuth(ctx)
+	s, err := readAuth(ctx, a.cfg.Leaders)
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +97,7 @@ func listAuth[Entry, View any](ctx context.Context, a *Admin, table func(*auth.S
 // changeAuth commits an edit, and returns the edit's result.
 func changeAuth[View any](ctx context.Context, a *Admin, edit func(*auth.State) (View, error)) (view View, err error) {
 	defer a.translate(ctx, &err)
-	err = a.w.editAuth(ctx, func(s *auth.State) (err error) {
+	err = editAuth(ctx, a.cfg.Leaders, func(s *auth.State) (err error) {
 		view, err = edit(s)
 		return err
 	})
@@ -344,7 +346,7 @@ func (a *Admin) RouterGrants(ctx context.Context) ([]admin.RouterGrant, error) {
 
 // CreateRouterGrant adds a router grant.
 func (a *Admin) CreateRouterGrant(ctx context.Context, req admin.RouterGrant) (admin.RouterGrant, error) {
-	if a.w.cfg.Guard.TrustsAll() {
+	if a.cfg.Guard.TrustsAll() {
 		return admin.RouterGrant{}, admin.Errorf(admin.ErrConflict,
 			"a grant would limit nothing, because this node trusts every router that connects; set cluster.tls on all nodes first")
 	}
@@ -352,7 +354,7 @@ func (a *Admin) CreateRouterGrant(ctx context.Context, req admin.RouterGrant) (a
 		if s.Routers[req.Name] != nil {
 			return admin.RouterGrant{}, errTaken("router", req.Name)
 		}
-		if a.w.cfg.Guard.Trusts(req.Name) {
+		if a.cfg.Guard.Trusts(req.Name) {
 			return admin.RouterGrant{}, invalidf("name: %s is a cluster member, which no grant limits", req.Name)
 		}
 		s.Routers[req.Name] = &auth.Grant{Interior: req.Interior}

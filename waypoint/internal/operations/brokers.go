@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -27,14 +27,14 @@ func brokerView(name string, b *model.Broker) admin.Broker {
 	}
 }
 
-// Brokers returns the brokers and rules that this member knows, without their bridges.
-func (w *Waypoint) Brokers() admin.BrokerList {
+// KnownBrokers returns the brokers and rules that a member knows, without their bridges. It asks no other node.
+func KnownBrokers(guard *auth.Guard, rules BrokerRules) admin.BrokerList {
 	list := admin.BrokerList{Brokers: []admin.Broker{}, Rules: []admin.BrokerRuleStatus{}}
-	brokers := cmp.Or(w.cfg.Guard.State(), auth.NewState()).Brokers
+	brokers := cmp.Or(guard.State(), auth.NewState()).Brokers
 	for _, name := range slices.Sorted(maps.Keys(brokers)) {
 		list.Brokers = append(list.Brokers, brokerView(name, brokers[name]))
 	}
-	w.client.EachBrokerRule(func(rule *model.BrokerRule, _ uint32) {
+	rules(func(rule *model.BrokerRule, _ uint32) {
 		list.Rules = append(list.Rules, admin.BrokerRuleStatus{BrokerRule: *rule})
 	})
 	slices.SortFunc(list.Rules, func(a, b admin.BrokerRuleStatus) int { return cmp.Compare(a.Name, b.Name) })
@@ -160,7 +160,7 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 		return rule, invalidf("address: %v", err)
 	}
 	rule.Address, rule.Selector, rule.Shared, rule.Queue = amqp.CanonicalAddress(rule.Address), "", false, false
-	state, err := a.w.readAuth(ctx)
+	state, err := readAuth(ctx, a.cfg.Leaders)
 	if err != nil {
 		return rule, err
 	} else if state.Brokers[rule.Broker] == nil {
@@ -296,8 +296,8 @@ type brokerProblems []admin.BrokerRuleStatus
 // not a member.
 func (a *Admin) brokerProblems(ctx context.Context, relevant func(*model.BrokerRule) bool) brokerProblems {
 	found := false
-	if a.w.client != nil {
-		a.w.client.EachBrokerRule(func(rule *model.BrokerRule, _ uint32) { found = found || relevant(rule) })
+	if a.cfg.BrokerRules != nil {
+		a.cfg.BrokerRules(func(rule *model.BrokerRule, _ uint32) { found = found || relevant(rule) })
 	}
 	if !found {
 		return nil

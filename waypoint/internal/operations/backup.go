@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/time/rate"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/backup"
@@ -27,15 +29,16 @@ const (
 	backupRate = 64 << 20
 )
 
-// backups is a member's state across its backups. It runs one at a time, which bounds their memory to a few chunks.
-type backups struct {
+// Backups is a member's state across its backups. It runs one at a time, which bounds their memory to a few chunks.
+type Backups struct {
 	running     atomic.Bool
 	lastSuccess prometheus.Gauge
 	failures    prometheus.Counter
 }
 
-func newBackups(reg prometheus.Registerer) (*backups, error) {
-	b := &backups{
+// NewBackups registers the metrics of backups with reg, which may be nil.
+func NewBackups(reg prometheus.Registerer) (*Backups, error) {
+	b := &Backups{
 		lastSuccess: prometheus.NewGauge(prometheus.GaugeOpts{Name: "posthouse_backup_last_success_timestamp_seconds",
 			Help: "Unix time of the last backup that this node has sent completely, or 0 if there was none since it started."}),
 		failures: prometheus.NewCounter(prometheus.CounterOpts{Name: "posthouse_backup_failures_total",
@@ -51,7 +54,8 @@ func newBackups(reg prometheus.Registerer) (*backups, error) {
 type Backup struct {
 	Header backup.Header
 
-	w       *Waypoint
+	member  *Member
+	log     *slog.Logger
 	exports map[uint32]*storage.Export
 	wasFull bool // the disk was full before the backup pinned anything
 }
@@ -59,34 +63,34 @@ type Backup struct {
 // Backup takes a snapshot of this member's replicas that holds everything accepted before the call. version is recorded in
 // its header. It needs a quorum.
 func (a *Admin) Backup(ctx context.Context, version string) (*Backup, error) {
-	w := a.w
-	if w.backups == nil {
+	m := a.cfg.Member
+	if m == nil {
 		return nil, a.notMemberError(ctx)
 	}
-	if !w.backups.running.CompareAndSwap(false, true) {
+	if !m.Backups.running.CompareAndSwap(false, true) {
 		return nil, admin.Errorf(admin.ErrLimitExceeded,
-			"node %s is already sending a backup; wait for it, or use another member", w.cfg.Raft.Name())
+			"node %s is already sending a backup; wait for it, or use another member", m.Raft.Name())
 	}
-	b := &Backup{w: w, wasFull: w.cfg.Store.Space().Level == storage.SpaceFull, Header: backup.Header{
-		Cluster: w.cfg.Store.Identity().Cluster, Node: w.cfg.Raft.Name(), Created: storage.Now().UTC(), Version: version,
-		Shards: uint32(len(w.shards)),
+	b := &Backup{member: m, log: a.log, wasFull: m.Store.Space().Level == storage.SpaceFull, Header: backup.Header{
+		Cluster: m.Store.Identity().Cluster, Node: m.Raft.Name(), Created: storage.Now().UTC(), Version: version,
+		Shards: uint32(len(m.Shards)),
 	}}
 	cutCtx, cancel := a.readContext(ctx)
 	defer cancel()
 	cutCtx, cancel = context.WithTimeout(cutCtx, cutTimeout)
 	defer cancel()
 	var err error
-	if b.exports, err = w.cfg.Raft.Cut(cutCtx); err != nil {
+	if b.exports, err = m.Raft.Cut(cutCtx); err != nil {
 		problem := ""
-		for _, g := range w.raftGroups() {
-			problem = cmp.Or(problem, a.leaderProblem(ctx, g.ID()))
+		for group := range b.Header.Shards + 1 {
+			problem = cmp.Or(problem, a.leaderProblem(ctx, group))
 		}
 		err = admin.Errorf(admin.ErrUnavailable, "cannot start a backup: %s; it needs a quorum, and a member whose replicas "+
 			"are intact and up to date (see `posthouse cluster status`)", cmp.Or(problem, err.Error()))
 		b.end(err)
 		return nil, err
 	}
-	b.describe()
+	b.describe(a.cfg.Guard)
 	return b, nil
 }
 
@@ -102,19 +106,19 @@ func (a *Admin) notMemberError(ctx context.Context) error {
 	if len(names) > 0 {
 		hint = ": " + strings.Join(names, ", ")
 	}
-	return invalidf("node %s stores no replicas; take the backup from a member of the cluster%s", a.w.cfg.Network.Node(), hint)
+	return invalidf("node %s stores no replicas; take the backup from a member of the cluster%s", a.cfg.Node, hint)
 }
 
 // describe completes the header. It runs after the cut, so the feature level covers everything in the exports.
-func (b *Backup) describe() {
+func (b *Backup) describe(guard *auth.Guard) {
 	h := &b.Header
-	roster, _ := b.w.cfg.Raft.Roster()
-	h.FeatureLevel, h.Formation = roster.FeatureLevel, b.w.cfg.Raft.Formation()
-	if state := b.w.cfg.Guard.State(); state != nil {
+	roster, _ := b.member.Raft.Roster()
+	h.FeatureLevel, h.Formation = roster.FeatureLevel, b.member.Raft.Formation()
+	if state := guard.State(); state != nil {
 		h.Users = len(state.Users)
 	}
-	for _, s := range b.w.shards {
-		for _, t := range s.machine.Topics() {
+	for _, s := range b.member.Shards {
+		for _, t := range s.Topics() {
 			h.Subscriptions += t.Cursors
 			h.Messages += t.Stored.Messages
 			h.MessageBytes += t.Stored.Bytes
@@ -148,7 +152,7 @@ func (b *Backup) sendGroup(ctx context.Context, w *backup.Writer, limiter *rate.
 		return err
 	}
 	for n, last := uint64(0), false; !last; n++ {
-		if !b.wasFull && b.w.cfg.Store.Space().Level == storage.SpaceFull {
+		if !b.wasFull && b.member.Store.Space().Level == storage.SpaceFull {
 			return errors.New("the node's disk became full, and the backup kept it from freeing space")
 		}
 		for _, e := range b.exports {
@@ -178,11 +182,11 @@ func (b *Backup) end(err error) {
 		err = errors.Join(err, e.Close())
 	}
 	if err != nil {
-		b.w.backups.failures.Inc()
-		b.w.cfg.Logger.Warn("backup failed", "error", err)
+		b.member.Backups.failures.Inc()
+		b.log.Warn("backup failed", "error", err)
 	} else {
-		b.w.backups.lastSuccess.Set(float64(b.Header.Created.Unix()))
-		b.w.cfg.Logger.Info("backup sent", "created", b.Header.Created, "messages", b.Header.Messages)
+		b.member.Backups.lastSuccess.Set(float64(b.Header.Created.Unix()))
+		b.log.Info("backup sent", "created", b.Header.Created, "messages", b.Header.Messages)
 	}
-	b.w.backups.running.Store(false)
+	b.member.Backups.running.Store(false)
 }

@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -56,7 +56,7 @@ func (a *Admin) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef) (
 	if s.Error != "" {
 		return nil, admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.Error)
 	}
-	resp, err := rpc.Call[*pb.BacklogHistoryResponse](ctx, a.w.hub, s.Shard, &pb.BacklogHistoryRequest{Sub: s.ID})
+	resp, err := rpc.Call[*pb.BacklogHistoryResponse](ctx, a.cfg.Leaders, s.Shard, &pb.BacklogHistoryRequest{Sub: s.ID})
 	if err != nil {
 		return nil, err
 	}
@@ -122,7 +122,7 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 		return nil, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}
 	// Names are scoped to their owner, so with the wrong owner the subscriber would silently get a second subscription.
-	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.w.cfg.Guard
+	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.cfg.Guard
 	if guard.Required() && req.Owner == "" {
 		return nil, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
 	} else if guard.Required() && owner != auth.Anonymous && guard.User(owner).Level == 0 {
@@ -162,7 +162,7 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 		return p, err
 	}
 	dryRun := &pb.DryRunLimitsRequest{Limits: []*pb.CursorLimits{{Sub: after.Id, Limits: after.Limits}}}
-	resp, err := rpc.Call[*pb.DryRunLimitsResponse](ctx, a.w.hub, after.Shard, dryRun)
+	resp, err := rpc.Call[*pb.DryRunLimitsResponse](ctx, a.cfg.Leaders, after.Shard, dryRun)
 	if err != nil {
 		return p, err
 	}
@@ -206,12 +206,12 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 			"%q is a queue, which cannot be undeleted: its backlog (%s) would be lost; pass --now (API: now=true) to delete it anyway",
 			s.Name, countMessages(s.Messages))
 	case req.DryRun:
-		if window := a.w.cfg.UndeleteWindow; window > 0 && !req.Now && s.Owner != model.QueueOwner {
+		if window := a.cfg.UndeleteWindow; window > 0 && !req.Now && s.Owner != model.QueueOwner {
 			s.DeletedUntil = new(time.Now().Add(window).UTC())
 		}
 		return s, nil
 	}
-	_, err = a.w.hub.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: byID(s.ID), Now: req.Now})
+	_, err = a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: byID(s.ID), Now: req.Now})
 	if err != nil || req.Now {
 		return s, err
 	}
@@ -259,7 +259,7 @@ func (a *Admin) Pause(ctx context.Context, req admin.PauseRequest) (s admin.Subs
 		return s, err
 	}
 	pause.Sub = s.ID
-	if _, err := a.w.hub.CallLeader(ctx, s.Shard, pause); err != nil {
+	if _, err := a.cfg.Leaders.CallLeader(ctx, s.Shard, pause); err != nil {
 		return s, err
 	}
 	a.log.Info("operator paused a subscription", "subscription", s.Name, "address", s.Address)
@@ -273,10 +273,10 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 		return s, err
 	}
 	// A pause without an end time clears the pause.
-	if _, err := a.w.hub.CallLeader(ctx, s.Shard, &pb.PauseRequest{Sub: s.ID}); err != nil {
+	if _, err := a.cfg.Leaders.CallLeader(ctx, s.Shard, &pb.PauseRequest{Sub: s.ID}); err != nil {
 		return s, err
 	}
-	if _, err := a.w.hub.CallLeader(ctx, s.Shard, &pb.UpdateCursorsRequest{Resume: []uint64{s.ID}}); err != nil {
+	if _, err := a.cfg.Leaders.CallLeader(ctx, s.Shard, &pb.UpdateCursorsRequest{Resume: []uint64{s.ID}}); err != nil {
 		return s, err
 	}
 	a.log.Info("operator resumed a subscription", "subscription", s.Name, "address", s.Address)
@@ -338,16 +338,13 @@ func rateView(r *pb.Rate) admin.Rate {
 	return admin.Rate{Messages: math.Round(r.GetMessages()*100) / 100, Bytes: math.Round(r.GetBytes()*100) / 100}
 }
 
-// publishEvent passes an event from one of this node's leaders to Config.Events.
-func (w *Waypoint) publishEvent(e rpc.Event) {
-	if w.cfg.Events == nil {
-		return
-	}
-	w.cfg.Events(admin.Event{
+// EventView converts an event from a leader on the named node to the form that the admin API reports.
+func EventView(e rpc.Event, node string) admin.Event {
+	return admin.Event{
 		Event: string(e.Kind), Subscription: e.Name, Address: e.Address, ID: e.Sub, Owner: e.Owner, Shard: e.Shard,
-		Node: w.cfg.Network.Node(), Time: time.UnixMilli(e.Time).UTC(),
+		Node: node, Time: time.UnixMilli(e.Time).UTC(),
 		Limit: e.Limit, Max: e.Max, Used: e.Used, Overflow: e.Overflow,
 		Seq: e.Seq, Messages: e.Messages, Causes: e.Causes, TotalDropped: e.Total,
 		By: e.By, Reason: e.Reason, Until: optionalTime(e.Until),
-	})
+	}
 }

@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -88,7 +88,7 @@ func (a *Admin) readBacklog(ctx context.Context, caller *auth.Permissions, ref a
 		return nil, admin.Errorf(admin.ErrForbidden, "%v", err)
 	}
 	peek.Sub = s.ID
-	return rpc.Call[*pb.PeekResponse](ctx, a.w.hub, s.Shard, peek)
+	return rpc.Call[*pb.PeekResponse](ctx, a.cfg.Leaders, s.Shard, peek)
 }
 
 // deadLetterView returns the origin of a message, or nil if it is not a dead letter.
@@ -133,13 +133,13 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 	}
 	req := &pb.DropMessagesRequest{Sub: s.ID, Seq: seq, Through: through}
 	if dryRun {
-		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.w.hub, s.Shard, &pb.DryRunDropRequest{Drop: req})
+		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.cfg.Leaders, s.Shard, &pb.DryRunDropRequest{Drop: req})
 		return admin.DropResult{
 			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetGone(), DryRun: true, Bytes: resp.GetBytes(),
 			InFlight: resp.GetInFlight(), DeadLetterAddress: resp.GetDeadLetterAddress(),
 		}, err
 	}
-	resp, err := rpc.Call[*pb.DropMessagesResponse](ctx, a.w.hub, s.Shard, req)
+	resp, err := rpc.Call[*pb.DropMessagesResponse](ctx, a.cfg.Leaders, s.Shard, req)
 	if err != nil {
 		return admin.DropResult{}, err
 	}
@@ -209,7 +209,7 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 		Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,
 		CheckOrigins: to == "" && caller.Level < auth.Administrator, Origins: caller.Patterns(auth.Send),
 	}
-	resp, err := rpc.Call[*pb.RequeueResponse](ctx, a.w.hub, s.Shard, requeue)
+	resp, err := rpc.Call[*pb.RequeueResponse](ctx, a.cfg.Leaders, s.Shard, requeue)
 	if err != nil {
 		return result, err
 	}
@@ -217,7 +217,7 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	for _, f := range resp.Failed {
 		result.Failed = append(result.Failed, admin.RequeueFailure{Seq: f.Seq, Error: f.Error})
 		if f.Denied {
-			a.w.cfg.Guard.Denied(auth.Actor{Via: auth.ViaAdmin, User: caller.User}, errors.New(f.Error), "address", s.Address, "seq", f.Seq)
+			a.cfg.Guard.Denied(auth.Actor{Via: auth.ViaAdmin, User: caller.User}, errors.New(f.Error), "address", s.Address, "seq", f.Seq)
 		}
 	}
 	a.log.Info("operator requeued dead letters", "address", s.Address, "messages", resp.Requeued, "failed", len(resp.Failed), "to", to)

@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -69,7 +69,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	from, to := &current.Policy, &req.Policy.Policy
 	change = admin.PolicyChange{
 		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to),
-		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.w.volume()),
+		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.volume()),
 		Discarding: beginToDiscard(from, to),
 	}
 	for i := range all {
@@ -114,6 +114,14 @@ func beginToDiscard(current, next *model.Policy) []string {
 		after := next.For(pattern)
 		return !keepsUnrouted(current.For(pattern)) || keepsUnrouted(after) || after.IsQueue()
 	})
+}
+
+// volume returns Member.Volume, or 0 on a node without replicas.
+func (a *Admin) volume() uint64 {
+	if a.cfg.Member == nil {
+		return 0
+	}
+	return a.cfg.Member.Volume()
 }
 
 // volumeWarnings describes the defaults and histories of a policy that exceed a volume of the given size.
@@ -216,7 +224,7 @@ func (a *Admin) countDrops(ctx context.Context, shard uint32, queries []dropQuer
 		for _, q := range queries[:min(len(queries), previewBatch)] {
 			req.Limits = append(req.Limits, &pb.CursorLimits{Sub: q.sub, Limits: q.limits.Encode()})
 		}
-		resp, err := rpc.Call[*pb.DryRunLimitsResponse](ctx, a.w.hub, shard, req)
+		resp, err := rpc.Call[*pb.DryRunLimitsResponse](ctx, a.cfg.Leaders, shard, req)
 		if err == nil && (len(resp.Results) == 0 || len(resp.Results) > len(req.Limits)) {
 			err = fmt.Errorf("shard %d returned %d results for %d subscriptions", shard, len(resp.Results), len(req.Limits))
 		}
@@ -334,6 +342,3 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	}
 	return e
 }
-
-// CheckPolicy returns the error with which the cluster would refuse p, whatever its subscriptions.
-func CheckPolicy(p *model.Policy) error { return meta.CheckPolicy(p) }

@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -31,7 +31,7 @@ func (a *Admin) Seek(ctx context.Context, req admin.SeekRequest) (result admin.S
 		return result, admin.Errorf(admin.ErrConflict, "subscription %q is %s; only an active one can seek", s.Name, s.State)
 	}
 	seek := &pb.SeekRequest{Sub: s.ID, To: req.To, Id: rand.Uint64(), Seeks: s.Seeks, DryRun: req.DryRun}
-	resp, err := rpc.Call[*pb.SeekResponse](ctx, a.w.hub, s.Shard, seek)
+	resp, err := rpc.Call[*pb.SeekResponse](ctx, a.cfg.Leaders, s.Shard, seek)
 	if err != nil {
 		return result, err
 	}

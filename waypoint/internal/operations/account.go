@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"context"
@@ -37,7 +37,7 @@ func (a *Admin) Account(ctx context.Context, ref admin.NameRef) (account admin.A
 }
 
 func (a *Admin) userExists(name string) bool {
-	return name == auth.Anonymous || a.w.cfg.Guard.UserID(name) != ""
+	return name == auth.Anonymous || a.cfg.Guard.UserID(name) != ""
 }
 
 func usageView(u *pb.ResourceUsage) admin.ResourceUsage {
@@ -58,11 +58,11 @@ const shardUsageTimeout = 2 * time.Second
 func (a *Admin) addShardUsage(ctx context.Context, account *admin.Account) {
 	ctx, cancel := context.WithTimeout(ctx, shardUsageTimeout)
 	defer cancel()
-	responses := make([]*pb.AccountResponse, a.w.cfg.Shards)
+	responses := make([]*pb.AccountResponse, a.cfg.Shards)
 	var wg sync.WaitGroup
 	for i := range responses {
 		wg.Go(func() {
-			responses[i], _ = rpc.Call[*pb.AccountResponse](ctx, a.w.hub, uint32(i+1), &pb.GetAccountRequest{User: account.Name})
+			responses[i], _ = rpc.Call[*pb.AccountResponse](ctx, a.cfg.Leaders, uint32(i+1), &pb.GetAccountRequest{User: account.Name})
 		})
 	}
 	wg.Wait()

@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -9,24 +9,54 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Admin implements the admin API's operations on subscriptions, messages and the policy. Its methods take and return the
-// types of package admin, and match the methods of admin.Client, which documents them.
-//
-// Any node can serve any operation. A typical one asks meta's leader to resolve the subscription, and then sends a
-// request to the leader of its shard. Both calls are retried across leader changes until ctx is done. Every error is an
-// *admin.Error. Admin is safe for concurrent use.
+// Admin implements the admin API's operations. Its methods take and return the types of package admin, and match the
+// methods of admin.Client, which documents them. It is safe for concurrent use.
 type Admin struct {
-	w     *Waypoint
+	cfg   Config
 	nodes NodeView
 	log   *slog.Logger
 	index subscriptionIndex
 }
+
+// Config is what the operations use of their node. The node owns all of it, and closes it.
+type Config struct {
+	Node    string     // this node's name
+	Leaders rpc.Caller // reaches the leaders of meta and of the shards, on any node
+	Shards  uint32     // the number of shards
+	Guard   *auth.Guard
+	Logger  *slog.Logger
+	// UndeleteWindow is this node's setting. It is only reported, because the value of meta's leader applies.
+	UndeleteWindow time.Duration
+
+	BrokerRules BrokerRules // nil on an edge
+	Member      *Member     // nil on a node without replicas
+}
+
+// Member is the part of Config that only a node with replicas has. The operations only read the replicas, which may be
+// behind their leaders.
+type Member struct {
+	Store   *storage.Store
+	Raft    *raft.Node
+	Meta    *meta.Machine
+	Shards  []*shard.Machine
+	Backups *Backups // shared by all Admins of the node
+	// Volume returns the size in bytes that the volumes of a majority of the voters reach, or 0 if it is unknown.
+	Volume func() uint64
+}
+
+// BrokerRules calls visit with each broker rule that this node has received, and the shard of the rule's address.
+type BrokerRules func(visit func(rule *model.BrokerRule, shard uint32))
 
 // NodeView gives Admin the information that only the routers have.
 type NodeView interface {
@@ -41,9 +71,9 @@ type NodeView interface {
 	CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error)
 }
 
-// NewAdmin returns the admin operations of w.
-func NewAdmin(w *Waypoint, nodes NodeView) *Admin {
-	return &Admin{w: w, nodes: nodes, log: w.cfg.Logger}
+// New returns the admin operations of a node. They need not be closed.
+func New(cfg Config, nodes NodeView) *Admin {
+	return &Admin{cfg: cfg, nodes: nodes, log: cfg.Logger}
 }
 
 // translate replaces *err with an *admin.Error. Each operation defers it. If no leader responded, the message names the
@@ -72,7 +102,7 @@ func (a *Admin) readContext(ctx context.Context) (context.Context, context.Cance
 
 // callMeta calls meta's leader, and retries until it responds or ctx ends.
 func callMeta[Resp proto.Message](ctx context.Context, a *Admin, req proto.Message) (Resp, error) {
-	return rpc.Call[Resp](ctx, a.w.hub, rpc.MetaGroup, req)
+	return rpc.Call[Resp](ctx, a.cfg.Leaders, rpc.MetaGroup, req)
 }
 
 // listAll returns the subscriptions of all pages. It modifies req.

@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -45,7 +45,7 @@ func (a *Admin) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (d admi
 // diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be
 // behind, so a subscription that it lacks is reported as unavailable, not as missing.
 func (a *Admin) diagnoseLocally(ctx context.Context, ref admin.SubscriptionRef, problem string) (admin.Diagnosis, error) {
-	name, shard, ok := a.w.findLocally(metaRef(ref))
+	name, shard, ok := a.findLocally(metaRef(ref))
 	if !ok {
 		return admin.Diagnosis{}, admin.Errorf(admin.ErrUnavailable, "%s", problem)
 	}
@@ -256,13 +256,14 @@ func remaining(until int64) string {
 }
 
 // findLocally finds a subscription in this node's replica of meta, which may be stale.
-func (w *Waypoint) findLocally(ref *pb.SubscriptionRef) (name string, shard uint32, ok bool) {
-	if w.meta == nil {
+func (a *Admin) findLocally(ref *pb.SubscriptionRef) (name string, shard uint32, ok bool) {
+	m := a.cfg.Member
+	if m == nil {
 		return "", 0, false
 	}
-	s := w.meta.machine.Named(ref)
+	s := m.Meta.Named(ref)
 	if s == nil {
 		return "", 0, false
 	}
-	return s.Name(), w.meta.machine.Shard(s.Address), true
+	return s.Name(), m.Meta.Shard(s.Address), true
 }

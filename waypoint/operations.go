@@ -1,0 +1,69 @@
+package waypoint
+
+import (
+	"context"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/operations"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Admin implements the admin API's operations on subscriptions, messages, the policy, users, brokers and backups. Its
+// methods take and return the types of package admin, and match the methods of [admin.Client], which documents them.
+//
+// Calls to leaders are retried across leader changes until the context is done. Every error is an *admin.Error. Admin is
+// safe for concurrent use.
+type Admin = operations.Admin
+
+// NodeView gives Admin the information that only the routers have.
+type NodeView = operations.NodeView
+
+// Backup is a snapshot of the whole cluster at one instant, which Admin.Backup takes. It pins disk space, so the caller
+// must call its Send method promptly.
+type Backup = operations.Backup
+
+// NewAdmin returns the admin operations of w.
+func NewAdmin(w *Waypoint, nodes NodeView) *Admin { return operations.New(w.operationsConfig(), nodes) }
+
+func (w *Waypoint) operationsConfig() operations.Config {
+	cfg := operations.Config{
+		Node:           w.cfg.Network.Node(),
+		Leaders:        w.hub,
+		Shards:         w.cfg.Shards,
+		Guard:          w.cfg.Guard,
+		Logger:         w.cfg.Logger,
+		UndeleteWindow: w.cfg.UndeleteWindow,
+	}
+	if w.client != nil {
+		cfg.BrokerRules = w.client.EachBrokerRule
+	}
+	if w.meta != nil {
+		cfg.Member = &operations.Member{Store: w.cfg.Store, Raft: w.cfg.Raft, Meta: w.meta.machine, Backups: w.backups, Volume: w.volume}
+		for _, s := range w.shards {
+			cfg.Member.Shards = append(cfg.Member.Shards, s.machine)
+		}
+	}
+	return cfg
+}
+
+// createFirstAdmin makes Config.FirstAdmin an administrator unless the cluster has one.
+func (w *Waypoint) createFirstAdmin(ctx context.Context) {
+	operations.CreateFirstAdmin(ctx, w.operationsConfig(), w.cfg.FirstAdmin, w.cfg.FirstAdminPassword)
+}
+
+// publishEvent passes an event from one of this node's leaders to Config.Events.
+func (w *Waypoint) publishEvent(e rpc.Event) {
+	if w.cfg.Events != nil {
+		w.cfg.Events(operations.EventView(e, w.cfg.Network.Node()))
+	}
+}
+
+// Brokers returns the brokers and rules that this member knows, without their bridges.
+func (w *Waypoint) Brokers() admin.BrokerList {
+	return operations.KnownBrokers(w.cfg.Guard, w.client.EachBrokerRule)
+}
+
+// CheckPolicy returns the error with which the cluster would refuse p, whatever its subscriptions.
+func CheckPolicy(p *model.Policy) error { return meta.CheckPolicy(p) }
