@@ -96,7 +96,7 @@ func (l *deliveryList) remove(e *Entry) {
 	l.len--
 }
 
-// consumerSet holds the consumers of a cursor, and knows whose turn it is.
+// consumerSet holds the consumers of a cursor, and knows whose turn it is. Between calls of the cursor:
 //
 //   - ready is a subset of active, and active of all. all and active are sorted by id, and no id is used twice.
 //   - A consumer is in draining exactly while its draining is set.
