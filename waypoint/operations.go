@@ -13,8 +13,8 @@ import (
 // Admin implements the admin API's operations on subscriptions, messages, the policy, users, brokers and backups. Its
 // methods take and return the types of package admin, and match the methods of [admin.Client], which documents them.
 //
-// Calls to leaders are retried across leader changes until the context is done. Every error is an *admin.Error. Admin is
-// safe for concurrent use.
+// Calls to leaders are retried across leader changes until the context is done. Every error is an *admin.Error. Admin
+// is safe for concurrent use.
 type Admin = operations.Admin
 
 // NodeView gives Admin the information that only the routers have.

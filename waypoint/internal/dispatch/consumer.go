@@ -191,8 +191,8 @@ func (s *consumerSet) assign(x *Consumer, e *Entry) {
 	x.lastServed = s.served
 }
 
-// settling records that a Sent entry has become Settling. It keeps its consumer until the outcome is committed, but frees
-// its place in the window at once.
+// settling records that a Sent entry has become Settling. It keeps its consumer until the outcome is committed, but
+// frees its place in the window at once.
 func (s *consumerSet) settling(e *Entry) {
 	x := e.consumer
 	x.unsettled--

@@ -2,8 +2,8 @@
 // brokers and backups. Package waypoint exports [Admin] as waypoint.Admin.
 //
 // Any node can serve any operation but a backup, which needs replicas. A typical one validates the request, asks meta's
-// leader to resolve the subscription, sends a request to the leader of its shard, and converts the response to the types
-// of package admin. Both calls are retried across leader changes until the context is done.
+// leader to resolve the subscription, sends a request to the leader of its shard, and converts the response to the
+// types of package admin. Both calls are retried across leader changes until the context is done.
 //
 // # Invariants
 //
