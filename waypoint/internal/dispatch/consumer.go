@@ -96,7 +96,13 @@ func (l *deliveryList) remove(e *Entry) {
 	l.len--
 }
 
-// consumerSet holds the consumers of a cursor, and knows whose turn it is.
+// consumerSet holds the consumers of a cursor, and knows whose turn it is. Between calls of the cursor:
+//
+//   - ready is a subset of active, and active of all. all and active are sorted by id, and no id is used twice.
+//   - A consumer is in draining exactly while its draining is set.
+//   - The entries in a consumer's deliveries are those that point to it. unacked counts them, also for consumers that
+//     have left.
+//   - No notice is for a consumer that has left.
 type consumerSet struct {
 	all    []*Consumer // those that have not left, in the order of joining
 	active []*Consumer // those of them that do not stand by, in the same order
@@ -111,6 +117,16 @@ type consumerSet struct {
 
 	draining []*Consumer
 	notices  []Action // Drained and RoleChanged, for Step to return
+}
+
+// add gives a new consumer its id, and adds it in the role that it has.
+func (s *consumerSet) add(x *Consumer) {
+	s.lastID++
+	x.id = s.lastID
+	s.all = append(s.all, x)
+	if !x.standby {
+		s.active = append(s.active, x)
+	}
 }
 
 // next returns the consumer whose turn it is, or nil if none can take a message.
@@ -175,6 +191,17 @@ func (s *consumerSet) assign(x *Consumer, e *Entry) {
 	x.lastServed = s.served
 }
 
+// settling records that a Sent entry has become Settling. It keeps its consumer until the outcome is committed, but
+// frees its place in the window at once.
+func (s *consumerSet) settling(e *Entry) {
+	x := e.consumer
+	x.unsettled--
+	s.update(x)
+	if e.Outcome.Result == Returned {
+		x.returning++
+	}
+}
+
 // unassign takes e from its consumer.
 func (s *consumerSet) unassign(e *Entry) {
 	x := e.consumer
@@ -186,7 +213,7 @@ func (s *consumerSet) unassign(e *Entry) {
 		x.unsettled--
 		s.update(x)
 	case e.Outcome.Result == Returned:
-		// The entry is Settling, so Settle has already taken it out of unsettled.
+		// The entry is Settling, so settling has already taken it out of unsettled.
 		x.returning--
 	}
 }
@@ -252,81 +279,4 @@ func (h *consumerHeap) Pop() any {
 	*h = (*h)[:last]
 	x.heapIndex = 0
 	return x
-}
-
-// JoinOptions describes a new consumer.
-type JoinOptions struct {
-	Data        any  // see Consumer.Data
-	HasSelector bool // Backlog.Selects must be asked about each message
-	WasActive   bool // it was an active consumer under the previous leader
-}
-
-// Join adds a consumer. It gets nothing until it is connected and has credit.
-func (c *Cursor) Join(options JoinOptions) *Consumer {
-	s := &c.consumers
-	s.lastID++
-	x := &Consumer{Data: options.Data, id: s.lastID, hasSelector: options.HasSelector, share: shareNew}
-	// Once the cursor is reconciled, such a report comes from a router that was taken for dead and has been replaced.
-	if options.WasActive && !c.reconciled {
-		x.share = shareReattached
-	} else {
-		x.standby = c.limits.MaxActiveConsumers > 0
-	}
-	s.all = append(s.all, x)
-	if !x.standby {
-		s.active = append(s.active, x)
-		c.activeChanged(true)
-	}
-	c.elect()
-	return x
-}
-
-// Leave removes a consumer. Its unsettled deliveries become Waiting, and its outcomes are still committed.
-func (c *Cursor) Leave(x *Consumer) {
-	c.SetConnected(x, false)
-	x.left = true
-	x.Data = nil
-	s := &c.consumers
-	s.all = without(s.all, x)
-	s.notices = slices.DeleteFunc(s.notices, func(a Action) bool { return a.Consumer == x })
-	c.searches.remove(x)
-	c.buckets.release(x)
-	// The client may have seen these (G4). Settling entries stay with x until their outcomes are committed.
-	for e := range x.Deliveries {
-		if e.State == Sent {
-			e.Redelivered = true
-			c.putBack(e)
-		}
-	}
-	if !x.standby {
-		s.active = without(s.active, x)
-		c.activeChanged(false)
-	}
-	c.elect()
-}
-
-// SetConnected says whether messages can be sent to x. A consumer that is not connected loses its credit, but keeps its
-// deliveries, its role and its groups.
-func (c *Cursor) SetConnected(x *Consumer, connected bool) {
-	x.connected = connected
-	x.stalled = false
-	c.SetCredit(x, 0, false)
-}
-
-// SetCredit sets how many more messages x accepts, and whether it drains (AMQP 2.6.7).
-func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
-	x.credit = credit
-	if drain && !x.draining {
-		x.drainBegan = c.now
-	}
-	c.consumers.cancelDrained(x)
-	c.consumers.setDraining(x, drain)
-	c.pardon(x) // a demotion that has run out ends only with credit
-	c.consumers.update(x)
-}
-
-// Unstall records that the router of x has memory again, after [Backlog.HasWindow] returned false.
-func (c *Cursor) Unstall(x *Consumer) {
-	x.stalled = false
-	c.consumers.update(x)
 }

@@ -62,7 +62,7 @@ func (c *Cursor) discard(e *Entry) {
 	c.table.delete(e)
 	if e.isAhead {
 		// The scan has yet to reach the message. Without the entry, it must ask for the History.
-		c.checkThrough = max(c.checkThrough, e.Seq)
+		c.marks.expectHistory(e.Seq)
 	}
 	if e.State == Settling {
 		e.State = removed // the outcome queue still points to it
@@ -83,32 +83,8 @@ func (c *Cursor) detach(e *Entry) *group {
 	if e.consumer != nil {
 		c.consumers.unassign(e)
 	}
-	if e.isAwaited {
-		e.isAwaited = false
-		c.awaited--
-	}
+	c.outcomes.stopAwaiting(e)
 	return g
-}
-
-// subtract takes e out of the counts of the group.
-func (g *group) subtract(e *Entry) {
-	switch e.State {
-	case Waiting:
-		g.waiting--
-		if g.head == e {
-			g.head = nil
-		}
-	case Sent:
-		g.countHeld(e.consumer, -1)
-		g.answered(e)
-	case Settling:
-		g.countHeld(e.consumer, -1)
-		if e.Outcome.Result == Returned {
-			g.undecided--
-		}
-	case Locked:
-		g.undecided--
-	}
 }
 
 // file puts a Waiting entry, which its group does not count, into the list where it belongs.

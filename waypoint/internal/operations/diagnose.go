@@ -1,4 +1,4 @@
-package waypoint
+package operations
 
 import (
 	"cmp"
@@ -45,7 +45,7 @@ func (a *Admin) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (d admi
 // diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be
 // behind, so a subscription that it lacks is reported as unavailable, not as missing.
 func (a *Admin) diagnoseLocally(ctx context.Context, ref admin.SubscriptionRef, problem string) (admin.Diagnosis, error) {
-	name, shard, ok := a.w.findLocally(metaRef(ref))
+	name, shard, ok := a.findLocally(metaRef(ref))
 	if !ok {
 		return admin.Diagnosis{}, admin.Errorf(admin.ErrUnavailable, "%s", problem)
 	}
@@ -62,44 +62,10 @@ func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 		case cluster.Version == 0 && len(cluster.Problems) > 0: // the node has not formed or joined a cluster
 			return cluster.Problems[0]
 		default:
-			return g.Name + " " + quorumProblem(g.Replicas)
+			return g.Problem
 		}
 	}
 	return ""
-}
-
-// quorumProblem describes a leaderless group with the given replicas.
-func quorumProblem(replicas []admin.Replica) string {
-	var down, causes []string
-	voters, usable := 0, 0
-	for _, r := range replicas {
-		if !r.Voter {
-			continue
-		}
-		voters++
-		switch {
-		case r.Replaced:
-			causes = append(causes, "the data directory of "+r.Node+" is empty or was replaced, and only a leader can make the new replica a voter")
-		case !r.Live:
-			down = append(down, r.Node)
-		case r.Damaged:
-			causes = append(causes, "the replica on "+r.Node+" is damaged")
-		case r.Problem != "":
-			causes = append(causes, "the replica on "+r.Node+" has stopped")
-		default:
-			usable++
-		}
-	}
-	switch {
-	case voters == 0:
-		return "has no leader: no intact voter is reachable"
-	case usable > voters/2:
-		return "has no leader"
-	}
-	if len(down) > 0 {
-		causes = append(causes, "no contact with "+strings.Join(down, ", "))
-	}
-	return "has no quorum: " + strings.Join(causes, "; ")
 }
 
 // diagnosisText joins a subscription's blocked reasons and its client, which may be nil, into one line.
@@ -290,13 +256,14 @@ func remaining(until int64) string {
 }
 
 // findLocally finds a subscription in this node's replica of meta, which may be stale.
-func (w *Waypoint) findLocally(ref *pb.SubscriptionRef) (name string, shard uint32, ok bool) {
-	if w.meta == nil {
+func (a *Admin) findLocally(ref *pb.SubscriptionRef) (name string, shard uint32, ok bool) {
+	m := a.cfg.Member
+	if m == nil {
 		return "", 0, false
 	}
-	s := w.meta.machine.Named(ref)
+	s := m.Meta.Named(ref)
 	if s == nil {
 		return "", 0, false
 	}
-	return s.Name(), w.meta.machine.Shard(s.Address), true
+	return s.Name(), m.Meta.Shard(s.Address), true
 }
