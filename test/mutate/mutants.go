@@ -568,7 +568,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "prepared-messages-are-not-locked", guarantee: "G5",
-		edits: []edit{{"waypoint/internal/leader/transactions.go", `		s.lock(p.Transaction.Settlements)
+		edits: []edit{{"waypoint/internal/leader/transactions.go", `		s.Lock(p.Transaction.Settlements)
 `, ``}},
 		pkg: "./waypoint/internal/leader", test: "TestPreparedMessagesAreLocked",
 		assertion: `were delivered past the lock`,

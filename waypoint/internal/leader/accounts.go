@@ -20,7 +20,7 @@ func (s *leaderState) usageOf(user string) *pb.AccountResponse {
 	}
 	return &pb.AccountResponse{Usage: []*pb.ResourceUsage{
 		row(resourceDedup, s.machine.Dedup.HeldBy(user), s.cfg.DedupBytes),
-		row(resourceDispatch, s.dispatcher.heldBy(user), s.cfg.DispatchBudget.limit),
+		row(resourceDispatch, s.dispatcher.heldBy(user), s.cfg.DispatchBudget.usage().Limit),
 		row(resourcePrepared, s.transactions.preparedBytes.Held(user), maxPreparedBytes),
 		row(resourceDecisions, s.transactions.decisions.Held(user), maxDecisions),
 	}}

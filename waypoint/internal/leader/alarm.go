@@ -2,6 +2,7 @@ package leader
 
 import (
 	"cmp"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
@@ -24,10 +25,21 @@ const (
 	minAgeQuiet = 10 * time.Minute
 )
 
+// alarmConfig is what the alarms of one epoch need. All fields are required.
+type alarmConfig struct {
+	Shard   uint32
+	Machine *shard.Machine
+	Raft    Clock
+	Now     func() time.Time // the loop's time
+	Events  func(rpc.Event)  // must not block
+	Log     *slog.Logger
+	Metrics *metrics
+}
+
 // alarms emits the events and log lines with which operators learn, without asking, that a subscription has reached a
 // limit, has fallen below it again, or has dropped messages.
 type alarms struct {
-	*env
+	cfg  alarmConfig
 	size limitAlarm // max-messages and max-bytes
 	age  limitAlarm // max-age
 
@@ -57,10 +69,11 @@ type alarmState struct {
 	lastRaised time.Time
 }
 
-func newAlarms(e *env) *alarms {
-	now := e.epoch.Now()
+// newAlarms returns alarms that continue those that earlier leaders have reported.
+func newAlarms(cfg alarmConfig) *alarms {
+	now := cfg.Now()
 	a := &alarms{
-		env: e, grown: map[uint64]struct{}{}, dropped: map[uint64]map[model.Cause]uint64{}, nextDropReport: now.Add(dropReportInterval),
+		cfg: cfg, grown: map[uint64]struct{}{}, dropped: map[uint64]map[model.Cause]uint64{}, nextDropReport: now.Add(dropReportInterval),
 		nearLimit: map[uint64]struct{}{},
 	}
 	// The size alarm clears at the low mark of both limits, provided that the subscription is not suspended.
@@ -70,7 +83,7 @@ func newAlarms(e *env) *alarms {
 			if aboveLowMark(limits, backlog) {
 				return false
 			}
-			cur, _ := e.machine.Cursor(sub)
+			cur, _ := cfg.Machine.Cursor(sub)
 			return cur.SuspendCause == 0
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
@@ -83,14 +96,14 @@ func newAlarms(e *env) *alarms {
 	a.age = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
 		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
-			return limits.MaxAge() == 0 || e.epoch.Now().Sub(lastRaised) >= max(limits.MaxAge()/10, minAgeQuiet)
+			return limits.MaxAge() == 0 || cfg.Now().Sub(lastRaised) >= max(limits.MaxAge()/10, minAgeQuiet)
 		},
 		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
 			return model.CauseMaxAge.String(), uint64(cur.Limits.MaxAge() / time.Second), 0, ""
 		},
 	}
-	a.size.restore(e.machine.AtLimit(), now)
-	a.age.restore(e.machine.AtMaxAge(), now)
+	a.size.restore(cfg.Machine.AtLimit(), now)
+	a.age.restore(cfg.Machine.AtMaxAge(), now)
 	return a
 }
 
@@ -115,8 +128,8 @@ func (la *limitAlarm) raise(sub uint64, now time.Time) {
 // limitReached records that a subscription has reached max-messages or max-bytes, however briefly. That is normal
 // for a history.
 func (a *alarms) limitReached(sub uint64) {
-	if !a.machine.Retains(sub) {
-		a.size.raise(sub, a.epoch.Now())
+	if !a.cfg.Machine.Retains(sub) {
+		a.size.raise(sub, a.cfg.Now())
 	}
 }
 
@@ -139,10 +152,10 @@ func (a *alarms) topicGrew(topic uint64) { a.grown[topic] = struct{}{} }
 
 // countDropped records that a subscription has dropped n messages.
 func (a *alarms) countDropped(sub uint64, cause model.Cause, n uint64) {
-	if n == 0 || cause == model.CauseElsewhere || a.machine.Retains(sub) {
+	if n == 0 || cause == model.CauseElsewhere || a.cfg.Machine.Retains(sub) {
 		return
 	}
-	a.metrics.dropped.WithLabelValues(cause.String()).Add(float64(n))
+	a.cfg.Metrics.dropped.WithLabelValues(cause.String()).Add(float64(n))
 	if a.dropped[sub] == nil {
 		a.dropped[sub] = map[model.Cause]uint64{}
 	}
@@ -151,24 +164,24 @@ func (a *alarms) countDropped(sub uint64, cause model.Cause, n uint64) {
 	case model.CauseMaxMessages, model.CauseMaxBytes, model.CauseDisk:
 		a.limitReached(sub)
 	case model.CauseMaxAge:
-		a.age.raise(sub, a.epoch.Now())
+		a.age.raise(sub, a.cfg.Now())
 	}
 }
 
 // tick emits the events that are due.
 func (a *alarms) tick() {
-	now := a.epoch.Now()
+	now := a.cfg.Now()
 	if !due(&a.nextCheck, now, alarmInterval) {
 		return
 	}
 	budget := maxEvents
 	a.forgetDrainedQueues()
 	for _, id := range slices.Sorted(maps.Keys(a.grown)) {
-		if t, ok := a.machine.Topic(id); ok {
+		if t, ok := a.cfg.Machine.Topic(id); ok {
 			if budget > 0 && a.warnNearLimit(&t) {
 				budget--
 			}
-			for _, sub := range fullSubscriptions(a.machine, &t) {
+			for _, sub := range fullSubscriptions(a.cfg.Machine, &t) {
 				a.limitReached(sub)
 			}
 		}
@@ -181,13 +194,7 @@ func (a *alarms) tick() {
 	if due(&a.nextDropReport, now, dropReportInterval) {
 		a.reportDropped()
 	}
-	a.metrics.full.Set(float64(len(a.size.raised)))
-}
-
-// fullSubscriptions returns the subscriptions of a topic whose limits leave no capacity for a message of average size.
-func fullSubscriptions(m *shard.Machine, t *shard.Topic) []uint64 {
-	average := shard.Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
-	return m.Overflowing(t.ID, t.Head.Totals.Add(average))
+	a.cfg.Metrics.full.Set(float64(len(a.size.raised)))
 }
 
 // reportRaised emits up to budget events for newly raised alarms, and returns what is left of the budget.
@@ -195,15 +202,15 @@ func (a *alarms) reportRaised(la *limitAlarm, budget int) int {
 	for len(la.unreported) > 0 && budget > 0 {
 		sub := la.unreported[0]
 		la.unreported = la.unreported[1:]
-		cur, exists := a.machine.Cursor(sub)
+		cur, exists := a.cfg.Machine.Cursor(sub)
 		state, raised := la.raised[sub]
 		if !exists || !reportable(&cur) || !raised {
 			continue
 		}
 		budget--
-		e := a.newEvent(rpc.EventLimitReached, &cur)
+		e := a.cfg.newEvent(rpc.EventLimitReached, &cur)
 		e.Limit, e.Max, e.Used, e.Overflow = la.describe(&cur)
-		a.log.Warn("a subscription has reached its limit", "subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
+		a.cfg.Log.Warn("a subscription has reached its limit", "subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
 			"limit", e.Limit, "max", e.Max, "overflow", e.Overflow)
 		a.cfg.Events(e)
 		state.reported = true
@@ -219,14 +226,14 @@ func (a *alarms) reportRaised(la *limitAlarm, budget int) int {
 // reportCleared is like reportRaised for the alarms that have cleared.
 func (a *alarms) reportCleared(la *limitAlarm, budget int) int {
 	for sub, state := range la.raised {
-		backlog, limits, exists := a.machine.Usage(sub)
+		backlog, limits, exists := a.cfg.Machine.Usage(sub)
 		// An alarm stays raised while its cause lasts, or until there is budget for its event. That of a deleted
 		// subscription needs no event, and always ends.
 		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised))) {
 			continue
 		}
 		delete(la.raised, sub)
-		cur, exists := a.machine.Cursor(sub)
+		cur, exists := a.cfg.Machine.Cursor(sub)
 		if !exists || !state.reported {
 			// No event announced this alarm, or no subscription is left to report on.
 			continue
@@ -236,9 +243,9 @@ func (a *alarms) reportCleared(la *limitAlarm, budget int) int {
 			continue
 		}
 		budget--
-		e := a.newEvent(rpc.EventLimitCleared, &cur)
+		e := a.cfg.newEvent(rpc.EventLimitCleared, &cur)
 		e.Limit, e.Max, e.Used, _ = la.describe(&cur)
-		a.log.Info("a subscription is below its limit again",
+		a.cfg.Log.Info("a subscription is below its limit again",
 			"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "limit", e.Limit, "max", e.Max, "used", e.Used)
 		a.cfg.Events(e)
 	}
@@ -257,15 +264,15 @@ func (a *alarms) reportDropped() {
 		return cmp.Or(cmp.Compare(total(y), total(x)), cmp.Compare(x, y))
 	})
 	for _, sub := range subs[:min(maxEvents, len(subs))] {
-		if cur, ok := a.machine.Cursor(sub); ok && reportable(&cur) {
-			e := a.newEvent(rpc.EventDropped, &cur)
+		if cur, ok := a.cfg.Machine.Cursor(sub); ok && reportable(&cur) {
+			e := a.cfg.newEvent(rpc.EventDropped, &cur)
 			e.Messages = total(sub)
 			e.Total = cur.Dropped.Messages
 			e.Causes = map[string]uint64{}
 			for cause, n := range a.dropped[sub] {
 				e.Causes[cause.String()] = n
 			}
-			a.log.InfoContext(loglimit.Keep(), "a subscription has dropped messages",
+			a.cfg.Log.InfoContext(loglimit.Keep(), "a subscription has dropped messages",
 				"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
 				"messages", e.Messages, "causes", e.Causes, "total", e.Total)
 			// Like a gap, the event leaves out the messages that the subscriber itself has rejected.
@@ -284,7 +291,7 @@ func (a *alarms) reportDropped() {
 func (a *alarms) collect(b *batch) {
 	for _, la := range [...]*limitAlarm{&a.size, &a.age} {
 		for sub, raised := range la.unsaved {
-			if cur, ok := a.machine.Cursor(sub); ok && *la.flag(&cur.Status) != raised {
+			if cur, ok := a.cfg.Machine.Cursor(sub); ok && *la.flag(&cur.Status) != raised {
 				*la.flag(b.editStatus(&cur)) = raised
 			}
 		}
@@ -292,9 +299,9 @@ func (a *alarms) collect(b *batch) {
 	}
 }
 
-func (a *alarms) newEvent(kind rpc.EventKind, cur *shard.Cursor) rpc.Event {
+func (c *alarmConfig) newEvent(kind rpc.EventKind, cur *shard.Cursor) rpc.Event {
 	return rpc.Event{
-		Time: wallNow(a.cfg.Raft), Kind: kind, Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Address: cur.Address, Shard: a.cfg.Shard,
+		Time: wallNow(c.Raft), Kind: kind, Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Address: cur.Address, Shard: c.Shard,
 	}
 }
 

@@ -20,19 +20,19 @@ func (a *alarms) warnNearLimit(t *shard.Topic) bool {
 	if t.View != shard.Unfiltered(t.Address) {
 		return false // a queue has no selector
 	}
-	sub, _ := a.machine.QueueOn(t.Address)
+	sub, _ := a.cfg.Machine.QueueOn(t.Address)
 	if _, warned := a.nearLimit[sub]; warned {
 		return false
 	}
-	cur, ok := a.machine.Cursor(sub)
+	cur, ok := a.cfg.Machine.Cursor(sub)
 	dropsWork := ok && cur.Limits.Overflow == model.OverflowDropOldest
 	if !dropsWork || !reportable(&cur) || fill(&cur) < nearLimitFill {
 		return false
 	}
 	a.nearLimit[sub] = struct{}{}
-	e := a.newEvent(rpc.EventLimitNear, &cur)
+	e := a.cfg.newEvent(rpc.EventLimitNear, &cur)
 	e.Limit, e.Max, e.Used, e.Overflow = a.size.describe(&cur)
-	a.log.Warn("a queue is nearly full, and will then drop its oldest messages; consume it or raise its limit",
+	a.cfg.Log.Warn("a queue is nearly full, and will then drop its oldest messages; consume it or raise its limit",
 		"subscription", e.Name, "id", e.Sub, "address", e.Address, "limit", e.Limit, "max", e.Max, "used", e.Used)
 	a.cfg.Events(e)
 	return true
@@ -41,7 +41,7 @@ func (a *alarms) warnNearLimit(t *shard.Topic) bool {
 // forgetDrainedQueues lets the queues that are no longer near their limits warn again.
 func (a *alarms) forgetDrainedQueues() {
 	for sub := range a.nearLimit {
-		if cur, ok := a.machine.Cursor(sub); !ok || fill(&cur) <= rearmFill {
+		if cur, ok := a.cfg.Machine.Cursor(sub); !ok || fill(&cur) <= rearmFill {
 			delete(a.nearLimit, sub)
 		}
 	}

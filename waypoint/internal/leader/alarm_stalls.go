@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"iter"
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
@@ -19,9 +20,7 @@ const (
 // failing message holds its group, or the DispatchBudget stops the scan. Each is reported once while it lasts, and again by a
 // new leader.
 type stallAlarms struct {
-	*env
-	alarms     *alarms
-	dispatcher *dispatcher
+	cfg alarmConfig
 
 	raised    map[stallAlarm]struct{}
 	nextCheck time.Time
@@ -33,8 +32,22 @@ type stallAlarm struct {
 	seq uint64 // of the message that holds its group; 0 for the budget
 }
 
-func (a *stallAlarms) tick() {
-	if !due(&a.nextCheck, a.epoch.Now(), stallAlarmInterval) {
+// dispatchState is the state of a subscription that has a subscriber.
+type dispatchState struct {
+	Sub            uint64
+	Hold           dispatch.Hold
+	WaitsForMemory bool  // the budget has stopped its scan
+	MayGrow        bool  // the budget would let its scan continue
+	Entries        int   // the messages that are in flight or passed over
+	Bytes          int64 // that the budget charges for it
+}
+
+// newStallAlarms returns stall alarms of which none is raised.
+func newStallAlarms(cfg alarmConfig) *stallAlarms { return &stallAlarms{cfg: cfg} }
+
+// tick emits the events that are due. It iterates over cursors only when a check is due.
+func (a *stallAlarms) tick(cursors iter.Seq[dispatchState]) {
+	if !due(&a.nextCheck, a.cfg.Now(), stallAlarmInterval) {
 		return
 	}
 	// lasting replaces a.raised, so an alarm that is not raised again ends. One that finds no room among the events is
@@ -43,7 +56,7 @@ func (a *stallAlarms) tick() {
 	events := 0
 	raise := func(alarm stallAlarm, report func(*shard.Cursor)) {
 		if _, known := a.raised[alarm]; !known {
-			cur, ok := a.machine.Cursor(alarm.sub)
+			cur, ok := a.cfg.Machine.Cursor(alarm.sub)
 			if !ok || !reportable(&cur) || events == maxEvents {
 				return
 			}
@@ -52,38 +65,34 @@ func (a *stallAlarms) tick() {
 		}
 		lasting[alarm] = struct{}{}
 	}
-	for _, c := range a.dispatcher.cursors {
-		if !c.hasSubscriber() {
-			continue
-		}
-		backlog, _ := a.machine.Backlog(c.sub)
-		if h := c.hold(backlog.Messages); h.Waiting > 0 && age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
-			raise(stallAlarm{c.sub, h.Seq}, func(cur *shard.Cursor) { a.reportHold(cur, h) })
+	for c := range cursors {
+		if h := c.Hold; h.Waiting > 0 && age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
+			raise(stallAlarm{c.Sub, h.Seq}, func(cur *shard.Cursor) { a.reportHold(cur, h) })
 		}
 		// The reason changes whenever the consumers run out of credit, but the shortage lasts.
-		_, wasShort := a.raised[stallAlarm{sub: c.sub}]
-		if c.waitsFor == dispatch.WaitMemory || (wasShort && !c.charge.mayGrow) {
-			raise(stallAlarm{sub: c.sub}, func(cur *shard.Cursor) { a.reportMemory(cur, c) })
+		_, wasShort := a.raised[stallAlarm{sub: c.Sub}]
+		if c.WaitsForMemory || (wasShort && !c.MayGrow) {
+			raise(stallAlarm{sub: c.Sub}, func(cur *shard.Cursor) { a.reportMemory(cur, c) })
 		}
 	}
 	a.raised = lasting
 }
 
 func (a *stallAlarms) reportHold(cur *shard.Cursor, h dispatch.Hold) {
-	e := a.alarms.newEvent(rpc.EventHeld, cur)
+	e := a.cfg.newEvent(rpc.EventHeld, cur)
 	e.Seq = h.Seq
 	e.Messages = uint64(h.Waiting)
-	a.log.Warn("a failing message has held back later ones for a minute; fix its consumer, "+
+	a.cfg.Log.Warn("a failing message has held back later ones for a minute; fix its consumer, "+
 		"remove it with `posthouse subscription skip`, or set max-deliveries",
 		"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "seq", e.Seq, "waiting", e.Messages)
 	a.cfg.Events(e)
 }
 
-func (a *stallAlarms) reportMemory(cur *shard.Cursor, c *cursor) {
-	e := a.alarms.newEvent(rpc.EventOutOfMemory, cur)
-	e.Messages = uint64(c.core.Len())
-	a.log.Warn("a subscription has used up its share of the memory for messages that are in flight or passed over, and sends "+
+func (a *stallAlarms) reportMemory(cur *shard.Cursor, c dispatchState) {
+	e := a.cfg.newEvent(rpc.EventOutOfMemory, cur)
+	e.Messages = uint64(c.Entries)
+	a.cfg.Log.Warn("a subscription has used up its share of the memory for messages that are in flight or passed over, and sends "+
 		"no later ones; consume or purge those messages, or raise the memory setting",
-		"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "messages", e.Messages, "bytes", c.charge.total)
+		"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "messages", e.Messages, "bytes", c.Bytes)
 	a.cfg.Events(e)
 }

@@ -159,18 +159,19 @@ func compareRanges(a, b shard.Range) int { return cmp.Compare(a.From, b.From) }
 
 func sortRanges(ranges []shard.Range) { slices.SortFunc(ranges, compareRanges) }
 
-// maxScanTime bounds the time that one kind of scan may take per batch.
-const maxScanTime = 10 * time.Millisecond
-
 // scanBudget limits a scan over many subscriptions to maxScanTime and an eighth of the command. Each kind of scan has
 // its own budget, so that none starves another.
 type scanBudget struct {
-	cfg   *Config
-	start time.Time
-	bytes int
+	stopwatch func() time.Time
+	start     time.Time
+	bytes     int
+	maxBytes  int
 }
 
-func newScanBudget(cfg *Config) *scanBudget { return &scanBudget{cfg: cfg, start: cfg.Clock()} }
+// newScanBudget starts a scan for a command of commandBytes. stopwatch measures its time.
+func newScanBudget(stopwatch func() time.Time, commandBytes int) scanBudget {
+	return scanBudget{stopwatch: stopwatch, start: stopwatch(), maxBytes: commandBytes / 8}
+}
 
 // addDrops adds drops to the batch and charges them to the budget.
 func (s *scanBudget) addDrops(b *batch, drops []shard.Drop) {
@@ -183,5 +184,5 @@ func (s *scanBudget) addDrops(b *batch, drops []shard.Drop) {
 }
 
 func (s *scanBudget) exhausted() bool {
-	return s.bytes > s.cfg.CommandBytes/8 || s.cfg.Clock().Sub(s.start) > maxScanTime
+	return s.bytes > s.maxBytes || s.stopwatch().Sub(s.start) > maxScanTime
 }

@@ -42,14 +42,30 @@ type userCharge struct {
 // cursorCharge is a cursor's state in the DispatchBudget.
 type cursorCharge struct {
 	tracked int64 // its Machine.TrackedBytes; the dispatcher keeps it up to date
-	mayGrow bool
+	mayGrow bool  // its scan may continue
 
-	entries, total int64 // as last charged
+	total   int64 // bytes, as last charged; read-only
+	entries int64 // the part of the total that is in its core
 }
 
 // NewDispatchBudget returns a budget of limit bytes.
 func NewDispatchBudget(limit int64) *DispatchBudget {
 	return &DispatchBudget{limit: limit, users: map[string]userCharge{}}
+}
+
+// budgetUsage is a snapshot of a budget. The sizes are in bytes.
+type budgetUsage struct {
+	Limit   int64
+	Tracked int64 // by the replicas, as of the last refresh
+	Entries int64 // of the cursors' cores
+	Users   int   // that are charged for anything
+}
+
+// usage returns the limit, and what is charged against it.
+func (b *DispatchBudget) usage() budgetUsage {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return budgetUsage{Limit: b.limit, Tracked: b.tracked, Entries: b.entries, Users: len(b.users)}
 }
 
 // addReplica counts the state of a replica from now on, whether or not it leads.
@@ -76,14 +92,13 @@ func (b *DispatchBudget) refresh() {
 	}
 }
 
-// update charges what a cursor holds now, and decides whether it may grow.
-func (b *DispatchBudget) update(c *cursor) {
+// update charges what a cursor of payer holds now, and sets c.MayGrow. entries is the size of its core in bytes.
+func (b *DispatchBudget) update(c *cursorCharge, payer string, entries int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	entries := c.core.Bytes()
-	user := b.chargeLocked(c, entries, entries+c.charge.tracked)
+	user := b.chargeLocked(c, payer, entries, entries+c.tracked)
 	if !b.isSpentLocked() {
-		c.charge.mayGrow = true
+		c.mayGrow = true
 		return
 	}
 	used := b.tracked + b.entries
@@ -93,14 +108,14 @@ func (b *DispatchBudget) update(c *cursor) {
 	switch {
 	case !b.isTightLocked():
 		// Between three quarters and seven eighths of the limit are in use.
-		c.charge.mayGrow = c.charge.total < share-share/4
+		c.mayGrow = c.total < share-share/4
 	case used >= b.limit && holdsMuch:
 		// Shedding has not kept the sum within the limit. Only this user's small cursors may still grow.
-		c.charge.mayGrow = c.charge.total < share/32 && used < b.limit+b.limit/8
+		c.mayGrow = c.total < share/32 && used < b.limit+b.limit/8
 	default:
 		// The budget is tight. A user who holds very little is exempt from the bound on the sum, which others can
 		// exceed.
-		c.charge.mayGrow = c.charge.total < share/4 && (holdsLittle || used < b.limit+b.limit/4)
+		c.mayGrow = c.total < share/4 && (holdsLittle || used < b.limit+b.limit/4)
 	}
 }
 
@@ -119,45 +134,45 @@ func (b *DispatchBudget) isTight() bool {
 func (b *DispatchBudget) isTightLocked() bool { return b.tracked+b.entries > b.limit-b.limit/8 }
 
 // excess returns how many bytes a cursor should shed while the budget is tight. It may be negative.
-func (b *DispatchBudget) excess(c *cursor) int64 {
+func (b *DispatchBudget) excess(c *cursorCharge, payer string) int64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	share := b.shareLocked(b.users[c.payer])
-	if c.charge.tracked >= share/32 {
+	share := b.shareLocked(b.users[payer])
+	if c.tracked >= share/32 {
 		// Its settled ranges alone could keep the scan from returning to the shed messages, and only settling those frees them.
 		return 0
 	}
-	return c.charge.total - (share - share/8)
+	return c.total - (share - share/8)
 }
 
 // release ends the charge for a cursor.
-func (b *DispatchBudget) release(c *cursor) {
+func (b *DispatchBudget) release(c *cursorCharge, payer string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.chargeLocked(c, 0, 0)
+	b.chargeLocked(c, payer, 0, 0)
 }
 
 // chargeLocked replaces the charge for a cursor, and returns that of its user.
-func (b *DispatchBudget) chargeLocked(c *cursor, entries, total int64) userCharge {
-	user := b.users[c.payer]
-	if total == c.charge.total && entries == c.charge.entries {
+func (b *DispatchBudget) chargeLocked(c *cursorCharge, payer string, entries, total int64) userCharge {
+	user := b.users[payer]
+	if total == c.total && entries == c.entries {
 		return user
 	}
 	// Only cursors that hold something divide their user's part, so idle ones do not shrink the shares.
-	if c.charge.total == 0 {
+	if c.total == 0 {
 		user.cursors++
 	}
 	if total == 0 {
 		user.cursors--
 	}
-	user.bytes += total - c.charge.total
-	b.entries += entries - c.charge.entries
-	c.charge.entries = entries
-	c.charge.total = total
+	user.bytes += total - c.total
+	b.entries += entries - c.entries
+	c.entries = entries
+	c.total = total
 	if user.cursors == 0 {
-		delete(b.users, c.payer)
+		delete(b.users, payer)
 	} else {
-		b.users[c.payer] = user
+		b.users[payer] = user
 	}
 	return user
 }

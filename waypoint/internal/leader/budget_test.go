@@ -55,8 +55,8 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 			}
 		}
 		ts.sleep(10 * time.Second)
-		if used := budget.tracked + budget.entries; used < budget.limit*5/4 {
-			t.Fatalf("bob holds only %d of %d bytes, so the test shows nothing", used, budget.limit)
+		if u := budget.usage(); u.Tracked+u.Entries < u.Limit*5/4 {
+			t.Fatalf("bob holds only %d of %d bytes, so the test shows nothing", u.Tracked+u.Entries, u.Limit)
 		}
 
 		alice.attachAll(ts.subscribeAs("alice", "alice"), 1, 100)

@@ -10,8 +10,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -23,27 +23,6 @@ type Proposer interface {
 	loop.Proposer
 	Clock
 	VerifyLeader(ctx context.Context) error
-}
-
-// Clock is the time of a raft.Group.
-type Clock interface {
-	Now() int64
-	Timeline() *clustertime.Timeline
-}
-
-// age returns the milliseconds since the elapsed time start.
-func age(c Clock, start int64) int64 { return c.Timeline().Age(start, c.Now()) }
-
-// wallNow returns the quorum's wall-clock time in Unix milliseconds.
-func wallNow(c Clock) int64 { return c.Timeline().Wall(c.Now()) }
-
-// Session is a session with one router's waypoint client. *rpc.Session implements it.
-type Session interface {
-	Node() string
-	Send(rpc.Message)
-	Flush()
-	Refuse(leader string)
-	Close(reason string)
 }
 
 // Config configures a Leader. Shard, Machine, Raft and Serve are required; other zero fields take their defaults.
@@ -188,4 +167,13 @@ func (c Config) Validate() error {
 	check(min(int64(c.CommandBytes), c.CacheBytes, c.ReadBytes, c.DedupBytes, c.InboxBytes, c.TrimBytes) < 0, "a size is negative")
 	check(c.StreamIdleTimeout < 0, "a duration is negative")
 	return errors.Join(errs...)
+}
+
+// noMover is the default Mover. No address has a dead-letter address.
+type noMover struct{}
+
+func (noMover) DeadLetterAddress(string, model.Cause) string { return "" }
+
+func (noMover) Move(_ context.Context, messages []MovedMessage) []error {
+	return make([]error, len(messages))
 }

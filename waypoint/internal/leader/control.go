@@ -16,6 +16,7 @@ import (
 type control struct {
 	*env
 	links        *linkManager
+	deadLetters  *deadLetters
 	limiter      *limiter
 	transactions *transactions
 
@@ -63,7 +64,7 @@ func (c *control) updateCursors(req *pb.UpdateCursorsRequest, reply replyFunc) {
 
 // dropMessages handles pb.DropMessagesRequest.
 func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
-	if req.Seq != 0 && c.transactions.settlements.locks.has(req.Sub, req.Seq) {
+	if req.Seq != 0 && c.links.dispatcher.locks.has(req.Sub, req.Seq) {
 		reply(nil, rpc.Errorf("amqp:resource-locked", "message %d is locked by a transaction; repeat when that has ended", req.Seq))
 		return
 	}
@@ -93,17 +94,16 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 // skipToDeadLetters starts moving a message that an operator skips, and replies when that has ended. It returns false if the
 // message is not in the backlog, has no dead-letter address, or is on its way there already.
 func (c *control) skipToDeadLetters(b *batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
-	deadLetters := c.limiter.deadLetters
-	if !movesDrops(c.cfg, cur.Name, cur.Address, model.CauseOperator) || deadLetters.isMoving(cur.Sub, seq) {
+	if !movesDrops(c.cfg, cur.Name, cur.Address, model.CauseOperator) || c.deadLetters.isMoving(cur.Sub, seq) {
 		return false
 	}
-	m, found := c.limiter.newEviction(b, cur, cur.End, nil).findForOperator(seq)
+	m, found := c.limiter.findMessage(b, cur, seq)
 	if !found {
 		return false
 	}
 	sub := cur.Sub
 	to := c.cfg.Mover.DeadLetterAddress(cmp.Or(m.address, cur.Address), model.CauseOperator)
-	deadLetters.skip(c.links.openCursor(sub), &m, func(err error) {
+	c.deadLetters.skip(c.links.openCursor(sub), &m, func(err error) {
 		if err != nil {
 			reply(nil, err)
 			return

@@ -74,7 +74,7 @@ func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool 
 	// session, or has not finished reattaching. A router that has restarted has lost its links.
 	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
 		s := lm.holders.sessions.find(h.Router)
-		return s == nil || (s.incarnation == h.Incarnation && !s.links.reattached)
+		return s == nil || (s.incarnation == h.Incarnation && !s.reattached)
 	})
 }
 

@@ -66,12 +66,6 @@ type cursor struct {
 // noEnd is the end of a backlog that is not suspended.
 const noEnd = uint64(math.MaxUint64)
 
-// routerID identifies one process of a router.
-type routerID struct {
-	router      string
-	incarnation uint64
-}
-
 // memberKey identifies a link across sessions. The routers of a shared subscription number their own links, so they need
 // no agreement on generations.
 type memberKey struct {
@@ -153,14 +147,6 @@ func (c *cursor) out(yield func(*dispatch.Entry) bool) {
 // high-water mark of 0 in a command means "unchanged".
 func (c *cursor) handedOut() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
 
-// markExpiryChecked makes the next delivery schedule a new expiry check, since the oldest message then changes. c may
-// be nil.
-func (c *cursor) markExpiryChecked() {
-	if c != nil {
-		c.expiryChecked = true
-	}
-}
-
 // payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. It is 0 if no other subscription can
 // share the payload, which spares both nodes the cost of caching it.
 func (c *cursor) payloadID(m *message, payload []byte) uint64 {
@@ -182,5 +168,5 @@ type topicDispatch struct {
 	statusDirty bool // in statusNotifier.dirty
 }
 
-// hasLinks reports whether any subscription of the topic has a link, in which case its payloads are worth caching.
-func (t *topic) hasLinks() bool { return t.dispatch.links > 0 }
+// HasLinks reports whether any subscription of the topic has a link, in which case its payloads are worth caching.
+func (t *topic) HasLinks() bool { return t.dispatch.links > 0 }

@@ -53,7 +53,7 @@ func (c *cursor) copyHolder(cur *shard.Cursor) {
 
 func (d *dispatcher) remove(c *cursor) {
 	d.reads.discard(c)
-	d.cfg.DispatchBudget.release(c)
+	d.cfg.DispatchBudget.release(&c.charge, c.payer)
 	delete(d.timers.waiting, c)
 	delete(d.cursors, c.sub)
 }
@@ -175,22 +175,6 @@ func (d *dispatcher) removeRanges(c *cursor, ranges []shard.Range, moveDropped f
 	}
 	c.charge.tracked = d.machine.TrackedBytes(c.sub)
 	d.changed(c)
-}
-
-// suspended records that a subscription's backlog now ends at end.
-func (d *dispatcher) suspended(sub, end uint64) {
-	if c := d.cursors[sub]; c != nil {
-		c.end = end
-		d.notifier.markDirty(c.topic)
-	}
-}
-
-// resumed records that a suspended subscription stores new messages again. backlogChanged reports what it has skipped.
-func (d *dispatcher) resumed(sub uint64) {
-	if c := d.cursors[sub]; c != nil {
-		c.end = noEnd
-		d.wake(c)
-	}
 }
 
 func (d *dispatcher) limitsChanged(cur *shard.Cursor) {

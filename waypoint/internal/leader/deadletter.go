@@ -1,52 +1,21 @@
 package leader
 
 import (
-	"context"
 	"slices"
 	"time"
 
 	"github.com/tidwall/btree"
 
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Mover publishes messages to other addresses on a Leader's behalf.
-type Mover interface {
-	// DeadLetterAddress returns where a subscription on address sends the messages that it drops for cause, or "" if it
-	// discards them. It must not block.
-	DeadLetterAddress(address string, cause model.Cause) string
-	// Move publishes messages in order and returns one error for each, which is nil if the message was stored. It may
-	// block until ctx is done.
-	Move(ctx context.Context, messages []MovedMessage) []error
-}
-
-// MovedMessage is a message for Mover.Move to publish.
-type MovedMessage struct {
-	Address   string
-	User      string // see rpc.MovedFor
-	Payload   []byte
-	Tail      store.Tail     // the remainder of a large message, or nil
-	Key       model.DedupKey // deduplicates repeated moves of the same message
-	TargetSub uint64         // if not 0, only this subscription stores the message
-}
-
-// noMover is the default Mover. No address has a dead-letter address.
-type noMover struct{}
-
-func (noMover) DeadLetterAddress(string, model.Cause) string { return "" }
-func (noMover) Move(_ context.Context, messages []MovedMessage) []error {
-	return make([]error, len(messages))
-}
-
 const (
-	// maxMoveMessages bounds the messages of one moveJob. maxMoveBytes bounds those in memory, plus one message.
+	// maxMoveMessages bounds the messages of one moveJob.
 	maxMoveMessages = 64
-	maxMoveBytes    = 1 << 20
 	// maxMoveJobs bounds the jobs that run at a time.
 	maxMoveJobs = 4
 	// maxExpiring is how many expired messages of a subscription are moved at a time. The others wait in its backlog.
@@ -190,8 +159,8 @@ func (d *deadLetters) collect(b *batch) {
 	d.proposed = append(d.proposed, d.finished...)
 	d.finished = emptied(d.finished)
 
-	budget := newScanBudget(d.cfg)
-	for d.hasPending() && d.scan(b, d.pending[0], budget) {
+	budget := newScanBudget(d.cfg.Clock, d.cfg.CommandBytes)
+	for d.hasPending() && d.scan(b, d.pending[0], &budget) {
 		d.pending = d.pending[1:]
 	}
 }
@@ -306,14 +275,14 @@ func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, m 
 	}
 }
 
-// movesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
-func (d *deadLetters) movesExpired(cur *shard.Cursor) bool {
+// MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
+func (d *deadLetters) MovesExpired(cur *shard.Cursor) bool {
 	return !cur.Retains() && movesDrops(d.cfg, cur.Name, cur.Address, model.CauseExpired)
 }
 
-// tooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.
-func (d *deadLetters) tooManyExpiring(cur *shard.Cursor) bool {
-	return d.moving(cur.Sub) >= maxExpiring && d.movesExpired(cur)
+// TooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.
+func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
+	return d.moving(cur.Sub) >= maxExpiring && d.MovesExpired(cur)
 }
 
 // movesDrops reports whether a subscription dead-letters the messages that it drops for cause. A non-durable reader of
@@ -322,8 +291,8 @@ func movesDrops(cfg *Config, name, address string, cause model.Cause) bool {
 	return !model.IsReaderName(name) && cfg.Mover.DeadLetterAddress(address, cause) != ""
 }
 
-// moveExpired starts moving the free messages in x, up to maxExpiring.
-func (d *deadLetters) moveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error {
+// MoveExpired starts moving the free messages in x, up to maxExpiring.
+func (d *deadLetters) MoveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error {
 	c := d.links.openCursor(cur.Sub)
 	it, err := d.machine.Messages(cur.Topic, x.From)
 	if err != nil {

@@ -20,6 +20,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
+// maxMoveBytes bounds the messages that a job has in memory, plus one message.
+const maxMoveBytes = 1 << 20
+
 // moveJob moves some messages of one subscription. It runs off the loop, because it reads from disk and waits for other
 // shards.
 type moveJob struct {
@@ -95,7 +98,7 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 		Producer: digest(user, uint64(j.shard)), ID: digest("message", j.cur.Sub, j.seeks, m.seq), Window: moveDedupWindow,
 	}}
 	if stored.TailSize > 0 {
-		out.Tail = &storedTail{machine: j.machine, topic: j.cur.Topic, seq: m.seq}
+		out.Tail = openTail(j.machine, j.cur.Topic, m.seq)
 	}
 	var head, body []byte
 	if m.cause == model.CauseRequeued {

@@ -157,15 +157,6 @@ func TestFailedRequeueRestoresMessage(t *testing.T) {
 	}
 }
 
-func TestRequeueNamesAQueueByItsAddress(t *testing.T) {
-	if !droppedBy("jobs", "jobs", "/jobs") {
-		t.Error("/jobs does not name the queue jobs")
-	}
-	if droppedBy("billing", "orders", "/billing") {
-		t.Error("/billing names the subscription billing, but only addresses lose their leading slash")
-	}
-}
-
 // A requeue scans a bounded number of messages and stops when its context is canceled.
 func TestRequeueScanIsBounded(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {

@@ -371,7 +371,7 @@ func TestStoredTailFillsBuffer(t *testing.T) {
 		p.sendPart(1, 0, 1000)
 		p.sendPart(1, 1000, 500)
 		p.publishHead(1, 1500, "head")
-		tail := &storedTail{machine: ts.machine, topic: ts.cursor(sub).Topic, seq: 2}
+		tail := openTail(ts.machine, ts.cursor(sub).Topic, 2)
 		b := make([]byte, rpc.MaxPartBytes)
 		if n, err := tail.Read(b[:1200]); n != 1200 || err != nil {
 			t.Errorf("Read = %d, %v", n, err)

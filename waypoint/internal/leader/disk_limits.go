@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"log/slog"
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
@@ -21,6 +22,16 @@ const (
 	volumeWarningInterval = 10 * time.Second
 )
 
+// diskLimitsConfig is what the disk limits of one epoch need. All fields are required.
+type diskLimitsConfig struct {
+	Machine   *shard.Machine
+	Survey    func() *DiskSurvey  // the latest one, or nil to leave the limits as they are
+	Volume    func() uint64       // the size of the members' volumes in bytes, or 0 if it is unknown
+	OnChanged func(*shard.Cursor) // called after a batch has set or lifted a subscription's limit
+	Now       func() time.Time    // the loop's time
+	Log       *slog.Logger
+}
+
 // diskLimits stops the largest backlogs from growing while the disks are short (G15). It gives each of them a disk
 // limit, which the limiter and ingest enforce like max-bytes, with the cause "disk".
 //
@@ -28,8 +39,7 @@ const (
 //   - It is part of the subscription's status, so a new leader enforces it before it has a survey.
 //   - It stays when other backlogs become larger. Otherwise two backlogs could take turns to grow.
 type diskLimits struct {
-	*env
-	onChanged func(*shard.Cursor)
+	cfg diskLimitsConfig
 
 	limited  map[uint64]uint64 // the topic of each subscription that has a disk limit
 	topics   map[uint64]int    // the number of such subscriptions, by topic
@@ -40,10 +50,11 @@ type diskLimits struct {
 	nextVolumeWarning time.Time
 }
 
-func newDiskLimits(e *env, onChanged func(*shard.Cursor)) *diskLimits {
-	d := &diskLimits{env: e, onChanged: onChanged, limited: map[uint64]uint64{}, topics: map[uint64]int{}}
-	for _, sub := range e.machine.DiskLimited() {
-		topic, _ := e.machine.TopicOf(sub)
+// newDiskLimits starts with the limits that earlier leaders have set.
+func newDiskLimits(cfg diskLimitsConfig) *diskLimits {
+	d := &diskLimits{cfg: cfg, limited: map[uint64]uint64{}, topics: map[uint64]int{}}
+	for _, sub := range cfg.Machine.DiskLimited() {
+		topic, _ := cfg.Machine.TopicOf(sub)
 		d.add(sub, topic)
 	}
 	return d
@@ -71,7 +82,7 @@ func (d *diskLimits) affects(topic uint64) bool { return d.topics[topic] > 0 }
 
 // poll finds the subscriptions whose disk limit a new survey changes.
 func (d *diskLimits) poll() {
-	survey := d.cfg.DiskSurvey()
+	survey := d.cfg.Survey()
 	if survey == d.survey {
 		return
 	}
@@ -81,10 +92,10 @@ func (d *diskLimits) poll() {
 		return
 	}
 	if survey.Threshold > 0 {
-		d.pending = d.machine.WithoutDiskLimit(survey.Threshold)
+		d.pending = d.cfg.Machine.WithoutDiskLimit(survey.Threshold)
 	}
 	for sub := range d.limited {
-		if cur, _ := d.machine.Cursor(sub); survey.lifts(&cur) {
+		if cur, _ := d.cfg.Machine.Cursor(sub); survey.lifts(&cur) {
 			d.pending = append(d.pending, sub)
 		}
 	}
@@ -110,7 +121,7 @@ func (d *diskLimits) collect(b *batch) {
 		return // the seek may enlarge a backlog, which a limit at its present size would then shrink
 	}
 	for len(d.pending) > 0 && len(d.proposed) < maxDiskLimitChanges {
-		cur, ok := d.machine.Cursor(d.pending[0])
+		cur, ok := d.cfg.Machine.Cursor(d.pending[0])
 		d.pending = d.pending[1:]
 		switch {
 		case !ok:
@@ -131,7 +142,7 @@ func (d *diskLimits) collect(b *batch) {
 // applied puts the batch's disk limits into effect, and checks the other limits that it has granted.
 func (d *diskLimits) applied(b *batch) {
 	for i, sub := range d.proposed {
-		cur, ok := d.machine.Cursor(sub)
+		cur, ok := d.cfg.Machine.Cursor(sub)
 		if !ok {
 			continue
 		}
@@ -143,7 +154,7 @@ func (d *diskLimits) applied(b *batch) {
 		if i < maxDiskLimitLogs {
 			d.logChange(&cur)
 		}
-		d.onChanged(&cur)
+		d.cfg.OnChanged(&cur)
 	}
 	d.proposed = d.proposed[:0]
 	for i := range b.cmd.CreateCursor {
@@ -155,7 +166,7 @@ func (d *diskLimits) applied(b *batch) {
 }
 
 func (d *diskLimits) logChange(cur *shard.Cursor) {
-	log := d.log.With("subscription", cur.Name, "id", cur.Sub, "owner", cur.Owner, "address", cur.Address)
+	log := d.cfg.Log.With("subscription", cur.Name, "id", cur.Sub, "owner", cur.Owner, "address", cur.Address)
 	if cur.Status.DiskLimit == 0 {
 		log.Info("a backlog is no longer limited by disk space")
 		return
@@ -165,13 +176,13 @@ func (d *diskLimits) logChange(cur *shard.Cursor) {
 }
 
 func (d *diskLimits) warnIfAboveVolume(sub uint64) {
-	cur, ok := d.machine.Cursor(sub)
-	now := d.epoch.Now()
+	cur, ok := d.cfg.Machine.Cursor(sub)
+	now := d.cfg.Now()
 	if !ok || !reportable(&cur) || now.Before(d.nextVolumeWarning) {
 		return
 	}
 	if warning := model.VolumeWarning("max-bytes", cur.Limits.MaxBytes, d.cfg.Volume()); warning != "" {
 		d.nextVolumeWarning = now.Add(volumeWarningInterval)
-		d.log.Warn("a limit exceeds the disk volume", "subscription", cur.Name, "id", sub, "address", cur.Address, "detail", warning)
+		d.cfg.Log.Warn("a limit exceeds the disk volume", "subscription", cur.Name, "id", sub, "address", cur.Address, "detail", warning)
 	}
 }

@@ -1,8 +1,6 @@
 package leader
 
 import (
-	"slices"
-
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -16,16 +14,6 @@ type DiskShare struct {
 	User string
 	// BacklogBytes is the size up to which the user may still fill each of its backlogs that has no disk limit.
 	BacklogBytes uint64
-}
-
-// refuses reports whether a publish exceeds the share. s may be nil.
-func (s *DiskShare) refuses(p *publish) bool {
-	if s == nil || p.payer != s.User {
-		return false
-	}
-	return slices.ContainsFunc(p.into, func(t *batchTopic) bool {
-		return t.hasShare && t.shareUsed+t.added.Bytes+p.sizeIn(t).Bytes > s.BacklogBytes
-	})
 }
 
 func (s *DiskShare) refusal() *pb.Refusal {

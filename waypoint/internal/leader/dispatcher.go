@@ -48,7 +48,9 @@ func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
 		env: e, notifier: notifier, cursors: map[uint64]*cursor{}, locks: lockTable{}, appliedTime: e.machine.Time(),
 		paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{}, needClock: map[*cursor]struct{}{},
 	}
-	d.reads = &readAhead{env: e, wake: d.wake, retryLater: d.retryLater, pacer: &replayPacer{env: e}, buffered: map[*cursor]struct{}{}}
+	d.reads = &readAhead{
+		env: e, wake: d.wake, retryLater: d.retryLater, pacer: newReplayPacer(e.epoch, e.reader), buffered: map[*cursor]struct{}{},
+	}
 	d.marks = &markKeeper{env: e, wake: d.wake}
 	d.timers = wakeTimers{clock: e.cfg.Raft, wake: d.wake, waiting: map[*cursor]struct{}{}}
 	return d
@@ -117,6 +119,11 @@ func (d *dispatcher) tick() {
 	d.shed()
 }
 
+// charge charges the DispatchBudget for what a cursor holds now, which decides whether it may grow.
+func (d *dispatcher) charge(c *cursor) {
+	d.cfg.DispatchBudget.update(&c.charge, c.payer, c.core.Bytes())
+}
+
 // maxShedMessages bounds the messages that one tick looks at to shed them, and so its time to a few milliseconds.
 const maxShedMessages = 16 << 10
 
@@ -128,7 +135,7 @@ func (d *dispatcher) shed() {
 		if left == 0 || !budget.isTight() {
 			return
 		}
-		excess := budget.excess(c)
+		excess := budget.excess(&c.charge, c.payer)
 		if excess <= 0 {
 			continue
 		}
@@ -137,7 +144,7 @@ func (d *dispatcher) shed() {
 		if c.core.Len() < entries {
 			// The scan has to return to the shed messages, so the messages that were read ahead are of no use.
 			d.reads.discard(c)
-			budget.update(c)
+			d.charge(c)
 			d.wake(c)
 		}
 	}
@@ -251,14 +258,14 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	if !d.isLive(c) {
 		return sent, false
 	}
-	d.cfg.DispatchBudget.update(c)
+	d.charge(c)
 	if c.evicting || c.fenced || c.interruptThrough != 0 {
 		// A command is about to change which messages may be sent, or their counts. The cursor is woken once it is
 		// applied.
 		c.waitsFor = dispatch.WaitCommit
 		return sent, false
 	}
-	defer d.cfg.DispatchBudget.update(c)
+	defer d.charge(c)
 	core := d.coreOf(c)
 	workLimit := d.work + maxQuantumWork
 	for sent.Messages < maxQuantumMessages && sent.Bytes < maxQuantumBytes && d.work < workLimit {
@@ -307,7 +314,7 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 	c.waitsFor = a.Reason
 	switch a.Reason {
 	case dispatch.WaitMessage:
-		// A suspended subscription gets no new messages. resumed wakes it.
+		// A suspended subscription gets no new messages. cursorPort.Resumed wakes it.
 		if c.end == noEnd {
 			d.waitAtHead(c)
 		}
@@ -380,15 +387,4 @@ func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 		// The expiry scan skips messages in flight, so it has to look at this one again.
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
-}
-
-// pauseEnd returns the end of a subscription's pause in Unix milliseconds, rpc.UntilResumed, or 0 if it is not paused.
-func pauseEnd(clock Clock, s shard.SubscriptionStatus) int64 {
-	switch {
-	case s.Paused == 0 || s.Paused == rpc.UntilResumed:
-		return s.Paused
-	case age(clock, s.PausedAt) >= s.Paused:
-		return 0
-	}
-	return clock.Timeline().Wall(s.PausedAt) + s.Paused
 }

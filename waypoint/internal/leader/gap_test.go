@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -91,19 +90,4 @@ func TestG06NewLeaderAdoptsReports(t *testing.T) {
 	f.accepted(f.wantReport("10 of 10, 10 max-age")) // it was lost in transit
 	f.wantAck(15)
 	f.wantReport("5 of 20, 5 max-age")
-}
-
-func TestG06TransactionAcknowledgesItsReports(t *testing.T) {
-	withTransactions(t, model.Limits{MaxMessages: 6}, model.Limits{}, func(t *testing.T, x *txnTest) {
-		x.a.publishValues("in", "m4", "m5", "m6", "m7")
-		x.a.send(&pb.Credit{Sub: 1, Gen: 1, Limit: 3})
-		carriers := x.a.deliveries()
-		if len(carriers) != 1 || carriers[0].Gap == nil {
-			t.Fatalf("got %+v, want one delivery with a gap", carriers)
-		}
-		x.a.commit(part(carriers), 0)
-		if n := x.stats(1).Unreported; n != 0 {
-			t.Errorf("%d drops are unreported after the commit", n)
-		}
-	})
 }

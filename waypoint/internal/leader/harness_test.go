@@ -85,6 +85,7 @@ func newTestShard(t testing.TB, configureStore func(*storage.Config), configure 
 	}
 	if configure != nil {
 		configure(&ts.config)
+		ts.memory = ts.config.Memory
 	}
 	if ts.leader, err = New(ts.config); err != nil {
 		t.Fatal(err)
@@ -431,6 +432,3 @@ func (l *Leader) Status() leaderStatus {
 	}, func(error) { out <- leaderStatus{} })
 	return <-out
 }
-
-// Used returns the bytes that are queued.
-func (m *Memory) Used() int64 { return m.used.Load() }

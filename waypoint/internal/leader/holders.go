@@ -153,7 +153,7 @@ func (t *holderTracker) reattachDone(s *session) { t.reattached = append(t.reatt
 
 func (t *holderTracker) processReattached() {
 	for _, s := range t.reattached {
-		s.links.reattached = true
+		s.reattached = true
 		for c := range t.awaiting {
 			if h := c.holders[s.routerID]; h != nil {
 				t.tryReconcile(c, h)
@@ -169,7 +169,7 @@ func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 	s := t.sessions.find(h.router)
 	// The leader knows all deliveries of a router only when that same process has sent ReattachDone, and each of its
 	// links has finished attaching.
-	if h.reconciled || h.loading > 0 || s == nil || s.incarnation != h.incarnation || !s.links.reattached {
+	if h.reconciled || h.loading > 0 || s == nil || s.incarnation != h.incarnation || !s.reattached {
 		return
 	}
 	h.reconciled = true

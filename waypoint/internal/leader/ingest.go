@@ -19,39 +19,39 @@ import (
 // This file has the streams, ingest_publish.go the admission of publishes, ingest_upload.go large messages, and
 // ingest_transaction.go the parts of transactions.
 type ingest struct {
-	*env
-	sessions      *sessionTable
-	topics        *topicTable
-	dispatcher    *dispatcher
-	alarms        *alarms
-	backpressure  *backpressure
-	limiter       *limiter
-	transactions  *transactions
+	cfg          *ingestConfig
+	dispatch     ingestDispatch
+	alarms       *alarms
+	backpressure *backpressure
+	limiter      *limiter
+	transactions *transactions
+	settlements  messageLocks
+
 	churn         churnPacer
 	rests         rests
 	wide          wideSlots
-	uploadLimiter uploadLimiter
-	settlements   *settlements
+	uploadLimiter *uploadLimiter
 
 	// Work for the next batch.
 	opening     []streamOpen
-	acking      []*session     // have acknowledged refusals
-	senders     ring[*session] // have queued publishes
-	uploads     ring[*upload]  // have queued parts
+	acking      []*publishStream     // have acknowledged refusals
+	senders     ring[*publishStream] // have queued publishes
+	uploads     ring[*upload]        // have queued parts
 	liveUploads []liveUploads
 	aborts      []shard.UploadID
 	streamsDue  bool // look for idle streams
 	pagesDue    bool // look for obsolete deduplication pages
 
-	disconnected map[uint64]time.Time      // by stream, when its last session of this epoch ended
-	selectors    map[uint64]*topicSelector // by topic
-	reported     int64                     // this leader's share of Config.Memory
+	open         map[*publishStream]struct{} // those whose session is open
+	disconnected map[uint64]time.Time        // by stream, when its last session of this epoch ended
+	selectors    map[uint64]*topicSelector   // by topic
+	reported     int64                       // this leader's share of Config.Memory
 
 	nextStreamScan, nextPageScan time.Time
 	lastStored                   time.Time // when a batch with publishes or parts was last applied
 
-	proposedOpens     []*session // parallel to the command's OpenStream
-	proposedPublishes []publish  // in the order of the command's Publish, where a part is followed by its own publishes
+	proposedOpens     []*publishStream // parallel to the command's OpenStream
+	proposedPublishes []publish        // in the order of the command's Publish, where a part is followed by its own publishes
 	proposedTopics    []*batchTopic
 	proposedUploads   []*upload
 	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
@@ -63,6 +63,9 @@ type ingest struct {
 
 // publishStream is the ingest state of a session.
 type publishStream struct {
+	*peerSession
+	deliveries partOutcomes
+
 	id           uint64              // 0 until the session is welcomed
 	next         uint64              // the number that the next new publish must have
 	queue        [][]rpc.PublishItem // the items of each received PublishBatch; none is empty
@@ -75,6 +78,14 @@ type publishStream struct {
 
 	queuedBytes atomic.Int64 // of publishes and parts that were received and are not yet in a batch
 }
+
+// newPublishStream returns the state for a new session, whose links have the given deliveries. It is safe to call off the loop.
+func newPublishStream(s *peerSession, deliveries partOutcomes) *publishStream {
+	return &publishStream{peerSession: s, deliveries: deliveries, uploads: map[uint64]*upload{}}
+}
+
+// addFragment retains the start of the next item's payload, which is a large part of a transaction.
+func (p *publishStream) addFragment(data []byte) { p.fragments = append(p.fragments, data...) }
 
 // pop removes the first publish from the queue.
 func (p *publishStream) pop() {
@@ -121,28 +132,36 @@ func partBytes(p *rpc.UploadPart) int64 {
 
 // streamOpen is a session that waits for its Welcome.
 type streamOpen struct {
-	session *session
-	id      uint64 // the stream that it wants to continue; 0 if it has none
+	stream *publishStream
+	id     uint64 // the stream that it wants to continue; 0 if it has none
 }
 
-func newIngest(
-	e *env, sessions *sessionTable, topics *topicTable, d *dispatcher, a *alarms, p *backpressure, r *limiter, t *transactions,
-) *ingest {
-	return &ingest{
-		env: e, sessions: sessions, topics: topics, dispatcher: d, alarms: a, backpressure: p, limiter: r,
-		transactions: t, settlements: t.settlements, uploadLimiter: uploadLimiter{env: e}, wide: wideSlots{node: e.cfg.Memory},
-		disconnected: map[uint64]time.Time{}, selectors: map[uint64]*topicSelector{}, endedUploads: map[shard.UploadID]struct{}{},
+// newIngest returns an ingest without streams. t must have the same cfg.
+func newIngest(cfg *ingestConfig, d ingestDispatch, a *alarms, p *backpressure, dl *diskLimits, l *limiter, t *transactions) *ingest {
+	in := &ingest{
+		cfg: cfg, dispatch: d, alarms: a, backpressure: p, limiter: l, transactions: t, settlements: t.settlements,
+		churn:         churnPacer{limits: dl, volume: cfg.Volume},
+		uploadLimiter: newUploadLimiter(cfg.Machine, cfg.ShardCount, cfg.UploadSpace),
+		open:          map[*publishStream]struct{}{},
+		disconnected:  map[uint64]time.Time{},
+		selectors:     map[uint64]*topicSelector{},
+		endedUploads:  map[shard.UploadID]struct{}{},
 	}
+	if cfg.Memory != nil {
+		in.wide = newWideSlots(&cfg.Memory.Wide)
+	}
+	return in
 }
 
 // openStream queues a new session. The Welcome waits until no command is in flight, because that command may contain
 // publishes from the router's previous session.
-func (in *ingest) openStream(s *session, id uint64) {
+func (in *ingest) openStream(s *publishStream, id uint64) {
+	in.open[s] = struct{}{}
 	in.opening = append(in.opening, streamOpen{s, id})
 }
 
-func (in *ingest) sessionClosed(s *session) {
-	stream := &s.stream
+func (in *ingest) sessionClosed(stream *publishStream) {
+	delete(in.open, stream)
 	for _, u := range stream.uploads {
 		// The upload stays in in.uploads, where collectParts skips it. Its stored parts remain for the next session.
 		u.parts = nil
@@ -157,15 +176,14 @@ func (in *ingest) sessionClosed(s *session) {
 }
 
 // queuePublishes takes ownership of items. Their numbers are checked when they are added to a batch.
-func (in *ingest) queuePublishes(s *session, items []rpc.PublishItem) {
+func (in *ingest) queuePublishes(stream *publishStream, items []rpc.PublishItem) {
 	if len(items) == 0 {
 		return
 	}
-	stream := &s.stream
 	if stream.fragments != nil {
 		// The router has sent the start of a large transaction part ahead. The first item has the remainder.
 		if !items[0].Transaction {
-			s.reset("fragments without a transaction")
+			stream.reset("fragments without a transaction")
 			return
 		}
 		items[0].Payload = append(stream.fragments, items[0].Payload...)
@@ -174,19 +192,19 @@ func (in *ingest) queuePublishes(s *session, items []rpc.PublishItem) {
 	stream.queue = append(stream.queue, items)
 	if !stream.sending {
 		stream.sending = true
-		in.senders.push(s)
+		in.senders.push(stream)
 	}
 }
 
 // ackRefusals records that a router has received its refusals up to a number, so that the shard can forget them.
-func (in *ingest) ackRefusals(s *session, through uint64) {
+func (in *ingest) ackRefusals(s *publishStream, through uint64) {
 	if through == 0 {
 		return
 	}
-	if s.stream.ackedThrough == 0 {
+	if s.ackedThrough == 0 {
 		in.acking = append(in.acking, s)
 	}
-	s.stream.ackedThrough = max(s.stream.ackedThrough, through)
+	s.ackedThrough = max(s.ackedThrough, through)
 }
 
 // pageScanInterval is how often obsolete deduplication pages are deleted.
@@ -194,7 +212,7 @@ const pageScanInterval = time.Second
 
 func (in *ingest) tick() {
 	in.churn.tick()
-	now := in.epoch.Now()
+	now := in.cfg.Epoch.Now()
 	if due(&in.nextStreamScan, now, min(10*time.Second, in.cfg.StreamIdleTimeout/4)) {
 		in.streamsDue = true
 	}
@@ -206,14 +224,14 @@ func (in *ingest) tick() {
 // collectStreamOps welcomes the sessions whose stream exists, and adds the streams to create, update or delete to the batch.
 func (in *ingest) collectStreamOps(b *batch) {
 	for _, o := range in.opening {
-		if !o.session.closed {
-			in.collectOpen(b, o.session, o.id)
+		if !o.stream.closed {
+			in.collectOpen(b, o.stream, o.id)
 		}
 	}
 	for _, s := range in.acking {
 		// The acknowledgement holds even if the session has ended since.
-		b.cmd.AckRefusals = append(b.cmd.AckRefusals, &shard.AckRefusals{Stream: s.stream.id, Through: s.stream.ackedThrough})
-		s.stream.ackedThrough = 0
+		b.cmd.AckRefusals = append(b.cmd.AckRefusals, &shard.AckRefusals{Stream: s.id, Through: s.ackedThrough})
+		s.ackedThrough = 0
 	}
 	in.opening = emptied(in.opening)
 	in.acking = emptied(in.acking)
@@ -224,19 +242,18 @@ func (in *ingest) collectStreamOps(b *batch) {
 }
 
 // collectOpen welcomes a session, or has the batch create its stream first. id is the stream that it wants to continue.
-func (in *ingest) collectOpen(b *batch, s *session, id uint64) {
+func (in *ingest) collectOpen(b *batch, s *publishStream, id uint64) {
 	if id != 0 {
-		stream, ok := in.machine.Stream(id)
+		stream, ok := in.cfg.Machine.Stream(id)
 		if !ok || stream.Router != s.router || stream.Incarnation != s.incarnation {
 			// The stream was deleted, or is not this router's. Without its last number, the leader cannot tell which
 			// resent publishes are stored already.
-			s.Send(&pb.StreamExpired{})
-			s.Flush()
+			s.sendNow(&pb.StreamExpired{})
 			s.reset("the publish stream has expired")
 			return
 		}
 		in.welcome(s, stream)
-	} else if stream, ok := in.machine.FindStream(s.router, s.incarnation); ok {
+	} else if stream, ok := in.cfg.Machine.FindStream(s.router, s.incarnation); ok {
 		// An earlier session has created the stream, but the router did not receive that Welcome.
 		in.welcome(s, stream)
 	} else {
@@ -255,25 +272,27 @@ func (in *ingest) streamsOpened(res *shard.Result) {
 	in.proposedOpens = emptied(in.proposedOpens)
 }
 
-func (in *ingest) welcome(s *session, stream shard.PublishStream) {
-	w := &pb.Welcome{Term: in.epoch.Term(), Stream: stream.ID, LastSeq: stream.Last, Recovery: in.machine.Recovery()}
-	for _, r := range in.machine.Refusals(stream.ID) {
+func (in *ingest) welcome(s *publishStream, stream shard.PublishStream) {
+	w := &pb.Welcome{Term: in.cfg.Epoch.Term(), Stream: stream.ID, LastSeq: stream.Last, Recovery: in.cfg.Machine.Recovery()}
+	for _, r := range in.cfg.Machine.Refusals(stream.ID) {
 		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: r.Number, Refusal: r.Refusal})
 	}
-	s.stream.id = stream.ID
-	s.stream.next = stream.Last + 1
+	s.id = stream.ID
+	s.next = stream.Last + 1
 	delete(in.disconnected, stream.ID)
-	in.backpressure.welcome(s, w)
+	w.Pressure = in.backpressure.current().Proto()
+	s.sendWelcome(w)
+	in.backpressure.sendRefusing(s.send)
 }
 
 // ackRepeated acknowledges from the state machine the publishes, from a number on, that the router has sent again.
-func (in *ingest) ackRepeated(s *session, from uint64) {
-	stream, ok := in.machine.Stream(s.stream.id)
+func (in *ingest) ackRepeated(s *publishStream, from uint64) {
+	stream, ok := in.cfg.Machine.Stream(s.id)
 	if !ok || s.closed {
 		return
 	}
 	ack := &rpc.PublishAck{Through: stream.Last}
-	for _, r := range in.machine.Refusals(stream.ID) {
+	for _, r := range in.cfg.Machine.Refusals(stream.ID) {
 		if r.Number >= from {
 			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: r.Number, Refusal: r.Refusal})
 		}
@@ -285,11 +304,11 @@ func (in *ingest) ackRepeated(s *session, from uint64) {
 func (in *ingest) collectIdleStreams(b *batch) {
 	now := in.cfg.Raft.Now()
 	timeout := in.cfg.StreamIdleTimeout
-	inUse := make(map[uint64]bool, in.sessions.len())
-	for s := range in.sessions.all() {
-		inUse[s.stream.id] = true
+	inUse := make(map[uint64]bool, len(in.open))
+	for s := range in.open {
+		inUse[s.id] = true
 	}
-	for _, stream := range in.machine.Streams() {
+	for _, stream := range in.cfg.Machine.Streams() {
 		if inUse[stream.ID] {
 			continue
 		}
@@ -297,12 +316,12 @@ func (in *ingest) collectIdleStreams(b *batch) {
 		// the earliest. It is measured locally, because the group's clock can jump.
 		since, ok := in.disconnected[stream.ID]
 		if !ok {
-			since = in.epoch.Started()
+			since = in.cfg.Epoch.Started()
 		}
 		if now-stream.LastActive >= timeout.Milliseconds() && time.Since(since) >= timeout {
 			b.cmd.DeleteStream = append(b.cmd.DeleteStream, stream.ID)
 			delete(in.disconnected, stream.ID)
-			in.log.Info("deleting idle publish stream", "stream", stream.ID, "router", stream.Router)
+			in.cfg.Log.Info("deleting idle publish stream", "stream", stream.ID, "router", stream.Router)
 		}
 	}
 }
@@ -312,12 +331,12 @@ func (in *ingest) collectCleanup(b *batch) {
 	in.collectAborts(b)
 	limit := in.cfg.DedupBytes
 	// Pages expire on a timer, but an index above its bound cannot wait for that.
-	if _, used := in.machine.Dedup.Usage(); used > 0 && (in.pagesDue || in.machine.Dedup.Exceeds(limit)) {
+	if _, used := in.cfg.Machine.Dedup.Usage(); used > 0 && (in.pagesDue || in.cfg.Machine.Dedup.Exceeds(limit)) {
 		in.pagesDue = false
-		pages, evicted := in.machine.Dedup.ObsoletePages(in.cfg.Raft.Now(), limit)
+		pages, evicted := in.cfg.Machine.Dedup.ObsoletePages(in.cfg.Raft.Now(), limit)
 		b.cmd.DeleteDedupPage = append(b.cmd.DeleteDedupPage, pages...)
 		for user, keys := range evicted {
-			in.metrics.dedupEvicted.WithLabelValues(user).Add(float64(keys))
+			in.cfg.Metrics.dedupEvicted.WithLabelValues(user).Add(float64(keys))
 		}
 	}
 }
@@ -325,11 +344,11 @@ func (in *ingest) collectCleanup(b *batch) {
 // applied acknowledges the batch's publishes and parts.
 func (in *ingest) applied(b *batch, res *shard.Result) {
 	if len(in.proposedPublishes)+len(in.proposedUploads) > 0 {
-		in.lastStored = in.epoch.Now()
+		in.lastStored = in.cfg.Epoch.Now()
 	}
 	if len(in.proposedPublishes) > 0 {
 		in.publishesApplied(b, res)
-		in.rests.applied(in.epoch.Now())
+		in.rests.applied(in.cfg.Epoch.Now())
 	}
 	in.wide.release()
 	in.partsApplied()
@@ -342,16 +361,24 @@ func (in *ingest) applied(b *batch, res *shard.Result) {
 
 // queuedBytes sums over the open sessions, so that what a closed session had queued cannot leak into the total.
 func (in *ingest) queuedBytes() (size int64) {
-	for s := range in.sessions.all() {
-		size += s.stream.queuedBytes.Load()
+	for s := range in.open {
+		size += s.queuedBytes.Load()
 	}
 	return size
 }
 
-// reportMemory sets this leader's share of Config.Memory.
-func (in *ingest) reportMemory(size int64) {
+// reportMemory brings this leader's share of Config.Memory up to date.
+func (in *ingest) reportMemory() { in.setMemory(in.queuedBytes()) }
+
+func (in *ingest) setMemory(size int64) {
 	if m := in.cfg.Memory; m != nil && size != in.reported {
-		m.used.Add(size - in.reported)
+		m.add(size - in.reported)
 		in.reported = size
 	}
+}
+
+// end releases what this leader holds of Config.Memory, at the end of the epoch.
+func (in *ingest) end() {
+	in.setMemory(0)
+	in.wide.release()
 }

@@ -28,11 +28,11 @@ import (
 // roomRetryDelay is how long a message from a broker waits before the leader looks for room again.
 const roomRetryDelay = 200 * time.Millisecond
 
-func (p *publish) isFromBroker() bool { return p.session != nil && p.item.User == model.BridgeUser }
+func (p *publish) isFromBroker() bool { return p.stream != nil && p.item.User == model.BridgeUser }
 
 // followsWaitingMessage reports whether admitFromBroker has deferred an earlier message of the same rule in this batch.
 func (p *publish) followsWaitingMessage() bool {
-	return p.isFromBroker() && p.session.stream.turns.deferred[p.item.Publisher()]
+	return p.isFromBroker() && p.stream.turns.isDeferring(p.item.Publisher())
 }
 
 // admitFromBroker returns nil if the operation for a message from a broker may go ahead. Otherwise it defers the
@@ -47,8 +47,8 @@ func (in *ingest) admitFromBroker(b *batch, p *publish, op *shard.StreamPublish)
 		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, size) {
 			return nil
 		}
-		for _, sub := range in.machine.Subscribers(t.id) {
-			switch cur, ok := in.machine.Cursor(sub); {
+		for _, sub := range in.cfg.Machine.Subscribers(t.id) {
+			switch cur, ok := in.cfg.Machine.Cursor(sub); {
 			case !ok || cur.Retains() || model.IsReaderName(cur.Name):
 				// Neither a history nor its reader is a reason to take the message.
 			case cur.Status.Removed:
@@ -67,7 +67,7 @@ func (in *ingest) admitFromBroker(b *batch, p *publish, op *shard.StreamPublish)
 	// No lasting subscription can take the message now.
 	switch {
 	case mayFitLater:
-		p.session.stream.turns.startDeferring(p.item.Publisher())
+		p.stream.turns.startDeferring(p.item.Publisher())
 		return deferredRefusal(roomRetryDelay)
 	case tooLarge != nil:
 		return tooLarge
@@ -86,8 +86,8 @@ func (in *ingest) admitFromBroker(b *batch, p *publish, op *shard.StreamPublish)
 // hasLastingOrHistory reports whether the address of t has a history or a lasting subscription, with any selector.
 func (in *ingest) hasLastingOrHistory(t *batchTopic) bool {
 	hasOne := func(t *batchTopic) bool {
-		for _, sub := range in.machine.Subscribers(t.id) {
-			if cur, ok := in.machine.Cursor(sub); ok && !cur.Status.Removed && !model.IsReaderName(cur.Name) {
+		for _, sub := range in.cfg.Machine.Subscribers(t.id) {
+			if cur, ok := in.cfg.Machine.Cursor(sub); ok && !cur.Status.Removed && !model.IsReaderName(cur.Name) {
 				return true
 			}
 		}

@@ -21,6 +21,7 @@ const (
 // churnPacer paces the publishes to topics with a disk limit.
 type churnPacer struct {
 	limits    *diskLimits
+	volume    func() uint64
 	used      uint64 // bytes since the last tick
 	exhausted bool
 }
@@ -46,7 +47,7 @@ func (c *churnPacer) charge(b *batch, topics []*batchTopic) {
 	}
 	// Topics may share payloads, but each has its own records.
 	c.used += min(bytes, uint64(b.size)+records)
-	rate := min(max(c.limits.cfg.Volume()/16, minChurnRate), maxChurnRate)
+	rate := min(max(c.volume()/16, minChurnRate), maxChurnRate)
 	c.exhausted = c.used >= rate/uint64(time.Second/tickInterval)
 }
 

@@ -75,7 +75,7 @@ func (in *ingest) findKey(b *batch, t *batchTopic, key *shard.DedupKey, window s
 			return newPage, true
 		}
 	}
-	found, page := in.machine.Dedup.Find(t.id, key, window, in.cfg.Raft.Now(), b.cmd.DeleteDedupPage)
+	found, page := in.cfg.Machine.Dedup.Find(t.id, key, window, in.cfg.Raft.Now(), b.cmd.DeleteDedupPage)
 	// If the batch has an earlier key of the producer, this key joins the page of that one.
 	if !found && page == 0 && producer == nil {
 		newPage = window
@@ -89,6 +89,6 @@ func (in *ingest) superseded(topics []*batchTopic, key *shard.DedupKey) bool {
 	n := shard.Ordinal(key.ID)
 	return n != 0 && slices.ContainsFunc(topics, func(t *batchTopic) bool {
 		producer := t.keys[key.Producer]
-		return (producer != nil && producer.highest > n) || in.machine.Dedup.Superseded(t.id, key)
+		return (producer != nil && producer.highest > n) || in.cfg.Machine.Dedup.Superseded(t.id, key)
 	})
 }

@@ -9,5 +9,5 @@ const maxLogSpaceWait = time.Second
 // waitsForLogSpace reports whether publishes and parts must stay out of the next batch, so that the copy to a new replica
 // can finish. Everything else continues, because acknowledgements take little log and free disk space.
 func (in *ingest) waitsForLogSpace() bool {
-	return in.cfg.ShortOfLog() && in.epoch.Now().Sub(in.lastStored) < maxLogSpaceWait
+	return in.cfg.ShortOfLog() && in.cfg.Epoch.Now().Sub(in.lastStored) < maxLogSpaceWait
 }

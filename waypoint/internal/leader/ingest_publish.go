@@ -2,6 +2,7 @@ package leader
 
 import (
 	"math"
+	"slices"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -14,8 +15,8 @@ const senderQuantum = 64 << 10
 
 // publish is one publish in a batch.
 type publish struct {
-	session  *session   // nil unless it is an item of a publish stream
-	part     *batchPart // set, instead of the fields after item, if it is a transaction's part
+	stream   *publishStream // nil unless it is an item of a publish stream
+	part     *batchPart     // set, instead of the fields after item, if it is a transaction's part
 	item     rpc.PublishItem
 	topic    *batchTopic   // the address's topic without a selector
 	into     []*batchTopic // the topics that store it
@@ -33,7 +34,7 @@ type batchTopic struct {
 	topicAppend
 	view        shard.View
 	cursors     int
-	topic       *topic         // nil until the batch stores something in it
+	topic       openTopic      // nil until the batch stores something in it
 	selector    *topicSelector // nil until it is needed
 	offered     shard.Totals   // of all publishes that match it, whether or not they are admitted
 	recordBytes uint64         // the part of added that is not payload
@@ -102,13 +103,13 @@ func (in *ingest) batchFull(b *batch) bool {
 
 // takeFromSessions takes publishes round-robin over the sessions, until the batch is full.
 func (in *ingest) takeFromSessions(b *batch, topics batchTopics) {
-	var waiting []*session
+	var waiting []*publishStream
 	for in.senders.len() > 0 && !in.batchFull(b) {
 		s := in.senders.pop()
 		switch waits := in.takeFrom(b, s, topics); {
-		case len(s.stream.queue) == 0 || s.closed:
-			s.stream.queue = nil
-			s.stream.sending = false
+		case len(s.queue) == 0 || s.closed:
+			s.queue = nil
+			s.sending = false
 		case waits:
 			// The session rejoins senders after the loop, which would otherwise spin on it.
 			waiting = append(waiting, s)
@@ -128,7 +129,7 @@ func (in *ingest) takeFromSessions(b *batch, topics batchTopics) {
 // in order. The third evicts what the admitted messages push over a limit, in the same command (G6).
 func (in *ingest) collectPublishes(b *batch) {
 	topics := batchTopics{}
-	in.rests.started = in.epoch.Now()
+	in.rests.startBatch(in.cfg.Epoch.Now())
 	// Either source can fill every batch, so they go first in turn.
 	in.decidedFirst = !in.decidedFirst
 	if in.decidedFirst {
@@ -143,7 +144,7 @@ func (in *ingest) collectPublishes(b *batch) {
 		return
 	}
 
-	lastSeq := in.machine.LastSeq()
+	lastSeq := in.cfg.Machine.LastSeq()
 	in.backpressure.poll()
 	nodeRefusal := in.backpressure.nodeRefusal()
 	in.diskShare = in.cfg.DiskShare()
@@ -162,9 +163,7 @@ func (in *ingest) collectPublishes(b *batch) {
 	for _, t := range in.proposedTopics {
 		if len(t.messages) > 0 {
 			in.limiter.enforce(b, &t.topicAppend, &t.near)
-			t.topic = in.topics.open(t.id)
-			// Raising the high-water marks in this command saves waiting consumers a second one.
-			in.dispatcher.marks.collectAtHead(b, t.topic, t.messages[len(t.messages)-1].seq)
+			t.topic = in.dispatch.Appending(b, t.id, t.messages[len(t.messages)-1].seq)
 		}
 	}
 }
@@ -174,14 +173,12 @@ func (in *ingest) collectPublishes(b *batch) {
 //
 // Every item with the stream's next number joins the batch, even a deferred or canceled one, because the state machine
 // accepts only consecutive numbers.
-func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool) {
-	stream := &s.stream
+func (in *ingest) takeFrom(b *batch, stream *publishStream, topics batchTopics) (waits bool) {
 	firstRepeated := uint64(0)
 	taken := 0
-	// Each visit pays off one quantum of work. A session that still owes a whole quantum is passed over.
-	stream.turns.debt = max(stream.turns.debt-senderQuantumWork, 0)
-	hasQuantum := func() bool { return taken < senderQuantum && stream.turns.debt < senderQuantumWork }
-	for len(stream.queue) > 0 && !s.closed && hasQuantum() && !in.batchFull(b) {
+	stream.turns.startQuantum()
+	hasQuantum := func() bool { return taken < senderQuantum && stream.turns.hasQuantum() }
+	for len(stream.queue) > 0 && !stream.closed && hasQuantum() && !in.batchFull(b) {
 		item := &stream.queue[0][0]
 		if waits = in.waitsForChurn(item, topics); waits {
 			break
@@ -190,7 +187,7 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		isNext := item.StreamSeq == stream.next
 		deferred := isNext && stream.turns.defers(item, stream.lastQueued(), in.rests.remaining(item) > 0)
 		isPart := isNext && item.Transaction && !item.Canceled && !deferred
-		if waits = isPart && !in.partIsReady(s, item); waits {
+		if waits = isPart && !in.partIsReady(stream, item); waits {
 			break
 		}
 		stream.pop()
@@ -206,12 +203,12 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 			continue
 		case item.StreamSeq > stream.next:
 			// Storing the item would let it overtake the missing ones (G3). The next Welcome says where to resume.
-			s.reset("gap in the publish stream")
+			stream.reset("gap in the publish stream")
 			return false
 		}
 		stream.next++
 		workBefore := in.work
-		if isPart && !in.takePart(s, *item, stream.part, topics) {
+		if isPart && !in.takePart(stream, *item, stream.part, topics) {
 			// Another leader on this node has a wide transaction of the same publisher in progress.
 			deferred = true
 			stream.turns.startDeferring(item.Publisher())
@@ -221,10 +218,10 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		case deferred:
 			// The command records only a refusal, so the payload does not count toward its size.
 			size = opBytes
-			p := publish{session: s, item: rpc.PublishItem{StreamSeq: item.StreamSeq, User: item.User, Client: item.Client}, deferred: true}
+			p := publish{stream: stream, item: rpc.PublishItem{StreamSeq: item.StreamSeq, User: item.User, Client: item.Client}, deferred: true}
 			in.proposedPublishes = append(in.proposedPublishes, p)
 		case !isPart:
-			in.takePublish(s, item, topics)
+			in.takePublish(stream, item, topics)
 		}
 		stream.part = nil
 		stream.turns.charge(item, in.work-workBefore)
@@ -236,14 +233,14 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool
 		b.size += int(size)
 	}
 	if firstRepeated != 0 && firstRepeated < stream.next {
-		in.ackRepeated(s, firstRepeated)
+		in.ackRepeated(stream, firstRepeated)
 	}
 	return waits
 }
 
 // takePublish adds a single publish to the batch.
-func (in *ingest) takePublish(s *session, item *rpc.PublishItem, topics batchTopics) {
-	p := publish{session: s, item: *item, payer: s.payer(item.User), topic: in.topicsOn(topics, item.Address)}
+func (in *ingest) takePublish(s *publishStream, item *rpc.PublishItem, topics batchTopics) {
+	p := publish{stream: s, item: *item, payer: s.payer(item.User), topic: in.topicsOn(topics, item.Address)}
 	p.complete = in.completeUpload(s, item)
 	if !p.complete {
 		p.item.TailSize = 0 // it is unverified, and must not count toward any total
@@ -261,7 +258,7 @@ func (in *ingest) topicsOn(topics batchTopics, address string) *batchTopic {
 	t := in.unfilteredTopic(topics, address)
 	if !t.selectedLoaded {
 		t.selectedLoaded = true
-		filtered, compared := in.machine.FilteredTopics(address)
+		filtered, compared := in.cfg.Machine.FilteredTopics(address)
 		for i := range filtered {
 			t.selected = append(t.selected, in.addTopic(topics, &filtered[i]))
 		}
@@ -277,7 +274,7 @@ func (in *ingest) unfilteredTopic(topics batchTopics, address string) *batchTopi
 	if t := topics[view]; t != nil {
 		return t
 	}
-	stored, _ := in.machine.FindTopic(view)
+	stored, _ := in.cfg.Machine.FindTopic(view)
 	stored.View = view // even if it does not exist
 	return in.addTopic(topics, &stored)
 }
@@ -300,7 +297,7 @@ func (in *ingest) loadLimits(b *batch, t *batchTopic) {
 	}
 	t.refusal = in.backpressure.topicRefusal(t.id)
 	if in.diskShare != nil {
-		t.shareUsed, t.hasShare = in.machine.LargestUnlimited(t.id, in.diskShare.User)
+		t.shareUsed, t.hasShare = in.cfg.Machine.LargestUnlimited(t.id, in.diskShare.User)
 	}
 	reserved := in.transactions.reserved[t.id]
 	t.near = in.limiter.findNearLimit(t.id, t.head.Totals.Add(t.offered).Add(reserved))
@@ -324,8 +321,8 @@ func (in *ingest) chargeLimits() {
 		}
 		p := &in.proposedPublishes[t.firstOffer]
 		visits[p.item.Publisher()] += visited
-		if p.session != nil {
-			p.session.stream.turns.charge(&p.item, times(visited, recordWork))
+		if p.stream != nil {
+			p.stream.turns.charge(&p.item, times(visited, recordWork))
 		}
 	}
 	for publisher, visited := range visits {
@@ -342,8 +339,8 @@ func (in *ingest) chargeLimits() {
 func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
 	item := &p.item
 	op := shard.StreamPublish{Address: item.Address, Payload: item.Payload, Upload: item.Upload, TailSize: item.TailSize}
-	if p.session != nil {
-		op.Stream = p.session.stream.id
+	if p.stream != nil {
+		op.Stream = p.stream.id
 		op.Number = item.StreamSeq
 	}
 	if item.Canceled {
@@ -389,11 +386,11 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		// The refusal from resolveTarget or checkMovedSize stands. It comes this late so that a repeated move is still
 		// recognized as a duplicate.
 	case !p.complete:
-		in.log.Error("a publish refers to an incomplete upload", "router", p.session.router, "address", op.Address, "upload", op.Upload)
+		in.cfg.Log.Error("a publish refers to an incomplete upload", "router", p.stream.router, "address", op.Address, "upload", op.Upload)
 		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
-	case in.diskShare.refuses(p):
+	case p.exceedsShare(in.diskShare):
 		refusal = in.diskShare.refusal()
-	case op.Upload != 0 && p.session != nil:
+	case op.Upload != 0 && p.stream != nil:
 		// Its first part was admitted, but selectors could not be evaluated then. A transaction's messages get the full check
 		// below, because their first parts were admitted without counting each other.
 		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredTopics):], targetSub)
@@ -472,11 +469,21 @@ func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *ui
 	}
 }
 
+// exceedsShare reports whether storing a publish would exceed a disk share. s may be nil.
+func (p *publish) exceedsShare(s *DiskShare) bool {
+	if s == nil || p.payer != s.User {
+		return false
+	}
+	return slices.ContainsFunc(p.into, func(t *batchTopic) bool {
+		return t.hasShare && t.shareUsed+t.added.Bytes+p.sizeIn(t).Bytes > s.BacklogBytes
+	})
+}
+
 // queueOn returns the queue of an address, or 0. The search visits all of its subscriptions, so a batch does it only once.
 func (in *ingest) queueOn(t *batchTopic) uint64 {
 	if !t.queueLoaded {
 		t.queueLoaded = true
-		t.queue, _ = in.machine.QueueOn(t.view.Address)
+		t.queue, _ = in.cfg.Machine.QueueOn(t.view.Address)
 	}
 	return t.queue
 }
@@ -493,7 +500,7 @@ func (in *ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 			if targetSub != 0 && targetSub != q.cur.Sub {
 				continue
 			}
-			if refusal := in.checkFit(q.cur, q.backlog, p.sizeIn(t)); refusal != nil {
+			if refusal := checkFit(q.cur, q.backlog, p.sizeIn(t)); refusal != nil {
 				q.reached = true
 				return refusal
 			}
@@ -503,12 +510,12 @@ func (in *ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 }
 
 // checkFit returns a refusal if a message would take backlog above cur's limits, and otherwise nil.
-func (in *ingest) checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
+func checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
 	switch over := excess(cur.SizeLimits(), backlog.Add(size)); {
 	case over.Messages > 0:
-		return in.backpressure.limitRefusal(cur, cur.Limits.MaxMessages, backlog.Messages)
+		return limitRefusal(cur, cur.Limits.MaxMessages, backlog.Messages)
 	case over.Bytes > 0:
-		return in.backpressure.bytesRefusal(cur, backlog.Bytes)
+		return bytesRefusal(cur, backlog.Bytes)
 	}
 	return nil
 }
@@ -520,7 +527,7 @@ func (in *ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 	if targetSub == 0 {
 		targetSub = in.queueOn(p.topic)
 	}
-	cur, ok := in.machine.Cursor(targetSub)
+	cur, ok := in.cfg.Machine.Cursor(targetSub)
 	if !ok || cur.Limits.MaxBytes == 0 {
 		return nil
 	}
@@ -553,9 +560,9 @@ func (in *ingest) resolveTarget(b *batch, p *publish) (sub uint64, refusal *pb.R
 	if p.item.TargetSub == 0 {
 		return 0, nil
 	}
-	cur, ok := in.machine.Cursor(p.item.TargetSub)
+	cur, ok := in.cfg.Machine.Cursor(p.item.TargetSub)
 	if !ok || !model.Subscribes(cur.Address, p.item.Address) {
-		cur, ok = in.machine.Cursor(in.queueOn(p.topic))
+		cur, ok = in.cfg.Machine.Cursor(in.queueOn(p.topic))
 	}
 	if !ok || cur.Status.Removed {
 		return 0, &pb.Refusal{Condition: condNotFound, Reason: uint32(model.ReasonRemoved)}
@@ -568,17 +575,17 @@ func (in *ingest) resolveTarget(b *batch, p *publish) (sub uint64, refusal *pb.R
 	// A full subscription would skip the message, which would then be lost at both ends.
 	backlog := b.remaining(cur.Sub, cur.Backlog)
 	if b.suspended(&cur) {
-		return cur.Sub, in.backpressure.limitRefusal(&cur, cur.Limits.MaxMessages, backlog.Messages)
+		return cur.Sub, limitRefusal(&cur, cur.Limits.MaxMessages, backlog.Messages)
 	}
-	return cur.Sub, in.checkFit(&cur, backlog.Add(t.added).Sub(t.forOthers(cur.Sub, noEnd)), p.sizeIn(t))
+	return cur.Sub, checkFit(&cur, backlog.Add(t.added).Sub(t.forOthers(cur.Sub, math.MaxUint64)), p.sizeIn(t))
 }
 
 // publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
 func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 	// Each session gets one acknowledgement, which covers all of its items and lists those that were not simply stored.
 	var payloads arena
-	acks := map[*session]*rpc.PublishAck{}
-	var s *session
+	acks := map[*publishStream]*rpc.PublishAck{}
+	var s *publishStream
 	var ack *rpc.PublishAck // of s
 	next := 0               // in the command
 	for i := range in.proposedPublishes {
@@ -586,19 +593,19 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 		op := &b.cmd.Publish[next]
 		result := &res.Publish[next]
 		if p.part == nil {
-			in.metrics.published(op, result.Status)
+			in.cfg.Metrics.published(op, result.Status)
 		} else {
 			in.partApplied(p.part, b.cmd.Publish[next:], res.Publish[next:], res.Time, &payloads)
 			next += len(p.part.publishes)
 		}
 		next++
-		if p.session == nil {
+		if p.stream == nil {
 			// This is a part that was prepared earlier. It is not an item of a stream, so it has no number to
 			// acknowledge.
 			continue
 		}
-		if p.session != s {
-			s = p.session
+		if p.stream != s {
+			s = p.stream
 			if ack = acks[s]; ack == nil {
 				ack = new(rpc.PublishAck)
 				acks[s] = ack
@@ -635,7 +642,7 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 	}
 	for _, t := range in.proposedTopics {
 		if t.topic != nil {
-			in.dispatcher.topicGrew(t.topic)
+			in.dispatch.Grew(t.id)
 			in.alarms.topicGrew(t.id)
 		}
 		in.reportQuotas(t)
@@ -666,13 +673,17 @@ func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 			// The topic of a pattern has many addresses, so each message names its own.
 			m.address = op.Address
 		}
-		if t.topic.hasLinks() {
+		if t.topic.HasLinks() {
 			// Only a topic with links caches payloads. All topics of the message share one copy.
 			if payload == nil {
 				payload = payloads.copy(p.item.Payload)
 			}
 			m.payload = payload
 		}
-		in.topics.append(t.topic, m)
+		t.topic.Append(m)
 	}
+}
+
+func unauthorizedRefusal() *pb.Refusal {
+	return &pb.Refusal{Condition: condUnauthorized, Reason: uint32(model.ReasonUnauthorized)}
 }

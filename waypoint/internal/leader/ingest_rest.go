@@ -26,6 +26,9 @@ type rests struct {
 	proposed []rpc.Publisher // that make it long
 }
 
+// startBatch must be called when a batch is begun.
+func (r *rests) startBatch(now time.Time) { r.started = now }
+
 // remaining returns how long a publisher still rests, as of the start of the batch.
 func (r *rests) remaining(item *rpc.PublishItem) time.Duration {
 	if len(r.until) == 0 {

@@ -2,6 +2,7 @@ package leader
 
 import (
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
@@ -83,7 +84,7 @@ func (in *ingest) selectorOf(t *batchTopic) *topicSelector {
 	if parsed, err := selector.Parse(t.view.Selector); err == nil {
 		s.parsed = parsed
 	} else {
-		in.log.Error("cannot parse a selector; its subscriptions get all messages of the address",
+		in.cfg.Log.Error("cannot parse a selector; its subscriptions get all messages of the address",
 			"address", t.view.Address, "selector", t.view.Selector, "error", err)
 	}
 	in.selectors[t.id] = s
@@ -108,4 +109,13 @@ func (p *publish) filteredTopics() (topics []shard.FilteredTopic) {
 		}
 	}
 	return topics
+}
+
+// storeWork returns the work of storing a matched publish in all but the first of its topics.
+func (p *publish) storeWork() time.Duration {
+	each := recordWork + addressWork(p.item.Address)
+	if p.item.Key != nil {
+		each += recordWork
+	}
+	return times(max(len(p.into)-1, 0), each)
 }

@@ -45,21 +45,21 @@ func (in *ingest) decodePart(payload []byte) (*batchPart, error) {
 }
 
 // partIsReady decodes the part at the front of a session's queue, and reports whether it can join a batch.
-func (in *ingest) partIsReady(s *session, item *rpc.PublishItem) bool {
-	if s.stream.part == nil {
+func (in *ingest) partIsReady(s *publishStream, item *rpc.PublishItem) bool {
+	if s.part == nil {
 		var err error
-		if s.stream.part, err = in.decodePart(item.Payload); err != nil {
-			in.log.Error("a router has sent a malformed transaction", "router", s.router, "error", err)
+		if s.part, err = in.decodePart(item.Payload); err != nil {
+			in.cfg.Log.Error("a router has sent a malformed transaction", "router", s.router, "error", err)
 			s.reset("malformed transaction")
 			return false
 		}
 	}
-	return in.settlements.ready(s, s.stream.part.request.Outcomes)
+	return s.deliveries.Ready(s.part.request.Outcomes)
 }
 
 // takePart adds a part to the batch and matches its publishes to topics. s is nil for a prepared part. It returns
 // false, and adds nothing, if a new part has to wait for its publisher's slot in wideSlots.
-func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, topics batchTopics) (taken bool) {
+func (in *ingest) takePart(s *publishStream, item rpc.PublishItem, part *batchPart, topics batchTopics) (taken bool) {
 	workBefore := in.work
 	if part.prepared != nil {
 		part.payer = part.prepared.Transaction.User
@@ -93,17 +93,17 @@ func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, to
 	for i := range part.publishes {
 		in.offer(&part.publishes[i])
 	}
-	in.proposedPublishes = append(in.proposedPublishes, publish{session: s, item: item, part: part})
+	in.proposedPublishes = append(in.proposedPublishes, publish{stream: s, item: item, part: part})
 	return true
 }
 
 // completeUploads is completeUpload for the publishes of a part. An upload is missing if its stream has expired, or if the
 // router has stopped waiting for the part.
-func (in *ingest) completeUploads(s *session, part *batchPart) bool {
+func (in *ingest) completeUploads(s *publishStream, part *batchPart) bool {
 	for i := range part.items {
 		item := &part.items[i]
 		// Another stream may have given the same number to the tail of another message.
-		inOtherStream := item.Upload != 0 && part.request.UploadStream != s.stream.id
+		inOtherStream := item.Upload != 0 && part.request.UploadStream != s.id
 		if inOtherStream || !in.completeUpload(s, item) {
 			return false
 		}
@@ -119,7 +119,7 @@ func hasKeys(publishes []publish) bool {
 }
 
 // matchPart matches a part's publishes to topics, and returns how many of them fit into maxTransactionWork.
-func (in *ingest) matchPart(s *session, part *batchPart, topics batchTopics) (fit int) {
+func (in *ingest) matchPart(s *publishStream, part *batchPart, topics batchTopics) (fit int) {
 	limit := in.work + maxTransactionWork
 	part.publishes = make([]publish, 0, len(part.items))
 	for _, item := range part.items {
@@ -148,7 +148,7 @@ func (in *ingest) matchAsPrepared(part *batchPart, topics batchTopics) {
 	}
 	// The reservations say which publishes each other view selected at the prepare.
 	for _, r := range part.prepared.Transaction.Reservations {
-		stored, ok := in.machine.Topic(r.Topic)
+		stored, ok := in.cfg.Machine.Topic(r.Topic)
 		if !ok {
 			continue
 		}
@@ -202,13 +202,13 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 		op.Transaction = &shard.Transaction{Step: pb.ShardTransaction_COMMIT_PREPARED, Id: part.prepared.Transaction.Id}
 		b.cmd.Publish = append(b.cmd.Publish, op)
 		in.decidePublishes(b, part, lastSeq, nil)
-		in.settlements.commit(b, part.prepared.Transaction.Settlements)
+		in.settlements.Commit(b, part.prepared.Transaction.Settlements)
 		return
 	}
 
-	op.Stream = p.session.stream.id
+	op.Stream = p.stream.id
 	op.Number = p.item.StreamSeq
-	x, refusal := in.checkPart(b, p.session, part)
+	x, refusal := in.checkPart(b, p.stream, part)
 	op.Transaction = x
 	b.cmd.Publish = append(b.cmd.Publish, op)
 	before := saveProjections(part.publishes, *lastSeq)
@@ -226,9 +226,9 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 		refusal = in.transactions.reserve(x, len(part.request.Publishes))
 	}
 	if refusal == nil {
-		in.settlements.lock(x.Settlements)
+		in.settlements.Lock(x.Settlements)
 		if x.Step == pb.ShardTransaction_COMMIT {
-			in.settlements.commit(b, x.Settlements)
+			in.settlements.Commit(b, x.Settlements)
 			return
 		}
 	}
@@ -251,7 +251,7 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 }
 
 // checkPart returns the operation for a part, or a refusal that needs no decision on its publishes.
-func (in *ingest) checkPart(b *batch, s *session, part *batchPart) (x *shard.Transaction, refusal *pb.Refusal) {
+func (in *ingest) checkPart(b *batch, s *publishStream, part *batchPart) (x *shard.Transaction, refusal *pb.Refusal) {
 	if part.refusal != nil {
 		return nil, part.refusal
 	}
@@ -266,7 +266,7 @@ func (in *ingest) checkPart(b *batch, s *session, part *batchPart) (x *shard.Tra
 			return x, refusal
 		}
 	}
-	x.Settlements, refusal = in.settlements.check(b, s, request.Outcomes)
+	x.Settlements, refusal = s.deliveries.Check(b, request.Outcomes)
 	return x, refusal
 }
 
@@ -384,21 +384,21 @@ func (in *ingest) partApplied(part *batchPart, ops []shard.StreamPublish, result
 	for i := range part.publishes {
 		op := &ops[1+i]
 		result := &results[1+i]
-		in.metrics.published(op, result.Status)
+		in.cfg.Metrics.published(op, result.Status)
 		if result.Status == shard.StatusStored {
 			in.cacheStored(&part.publishes[i], op, result, at, payloads)
 		}
 	}
 	switch x := ops[0].Transaction; {
 	case x == nil:
-		in.metrics.transactions.WithLabelValues("refused").Inc()
+		in.cfg.Metrics.transactions.WithLabelValues("refused").Inc()
 	case results[0].Status != shard.StatusTransaction:
-		in.settlements.release(x.Settlements, false) // the stream is out of sync, which resets the session
+		in.settlements.Release(x.Settlements, false) // the stream is out of sync, which resets the session
 	case part.prepared != nil:
 		// The batch has committed a part that was prepared earlier.
 		in.transactions.remove(part.prepared, true)
 	case x.Step == pb.ShardTransaction_PREPARE:
-		prepared, ok := in.machine.Transactions.Prepared(shard.TransactionIDFromProto(x.Id))
+		prepared, ok := in.cfg.Machine.Transactions.Prepared(shard.TransactionIDFromProto(x.Id))
 		if !ok { // the same command has aborted it
 			prepared.ShardPreparedRecord = &pb.ShardPreparedRecord{Transaction: x}
 		}
@@ -406,10 +406,15 @@ func (in *ingest) partApplied(part *batchPart, ops []shard.StreamPublish, result
 	default:
 		// The part has committed at once. It is either the only one or the decider's, whose participants must now
 		// finish.
-		in.settlements.release(x.Settlements, true)
-		in.metrics.transactionEnded(true)
+		in.settlements.Release(x.Settlements, true)
+		in.cfg.Metrics.transactionEnded(true)
 		if len(x.Participants) > 0 {
 			in.transactions.decided(&pb.ShardDecisionRecord{Id: x.Id, Participants: x.Participants, User: x.User})
 		}
 	}
+}
+
+// tooWideRefusal refuses a transaction of which only the first fit messages are within maxTransactionWork.
+func tooWideRefusal(fit, messages int) *pb.Refusal {
+	return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonTransactionSize), Limit: uint64(fit), Used: uint64(messages)}
 }

@@ -18,7 +18,7 @@ import (
 
 // upload holds the queued parts of one large message.
 type upload struct {
-	session     *session
+	stream      *publishStream
 	number      uint64
 	parts       []*rpc.UploadPart
 	proposedEnd uint64 // the offset after its last part in the batch; 0 if the batch has none
@@ -26,18 +26,18 @@ type upload struct {
 
 // liveUploads lists the uploads that a session's router still wants.
 type liveUploads struct {
-	session *session
+	stream  *publishStream
 	numbers []uint64 // sorted
 }
 
 // key identifies the upload in the state machine.
 func (u *upload) key() shard.UploadID {
-	return shard.UploadID{Stream: u.session.stream.id, Upload: u.number}
+	return shard.UploadID{Stream: u.stream.id, Upload: u.number}
 }
 
 // discard releases the upload's queued parts.
 func (u *upload) discard() {
-	stream := &u.session.stream
+	stream := u.stream
 	for _, part := range u.parts {
 		stream.queuedBytes.Add(-partBytes(part))
 	}
@@ -45,15 +45,15 @@ func (u *upload) discard() {
 	delete(stream.uploads, u.number)
 }
 
-func (in *ingest) queuePart(s *session, part *rpc.UploadPart) {
+func (in *ingest) queuePart(s *publishStream, part *rpc.UploadPart) {
 	if part.Upload == 0 || len(part.Payload) == 0 || len(part.Payload) > rpc.MaxPartBytes {
 		s.reset("an upload part is empty, too large, or has no upload number")
 		return
 	}
-	u := s.stream.uploads[part.Upload]
+	u := s.uploads[part.Upload]
 	if u == nil {
-		u = &upload{session: s, number: part.Upload}
-		s.stream.uploads[part.Upload] = u
+		u = &upload{stream: s, number: part.Upload}
+		s.uploads[part.Upload] = u
 		in.uploads.push(u)
 	}
 	u.parts = append(u.parts, part)
@@ -61,12 +61,12 @@ func (in *ingest) queuePart(s *session, part *rpc.UploadPart) {
 
 // retainUploads ends the session's uploads that are not in numbers. It discards queued parts now. The next batch deletes
 // the stored parts, because a command in flight may still add to them. A command applies its aborts before its parts.
-func (in *ingest) retainUploads(s *session, numbers []uint64) {
+func (in *ingest) retainUploads(s *publishStream, numbers []uint64) {
 	if !slices.IsSorted(numbers) {
 		s.reset("the list of uploads is not sorted")
 		return
 	}
-	for number, u := range s.stream.uploads {
+	for number, u := range s.uploads {
 		if _, live := slices.BinarySearch(numbers, number); !live {
 			u.discard()
 		}
@@ -79,11 +79,11 @@ func (in *ingest) hasAborts() bool { return len(in.aborts) > 0 }
 
 func (in *ingest) collectAborts(b *batch) {
 	for _, live := range in.liveUploads {
-		if live.session.closed {
+		if live.stream.closed {
 			continue // the next session sends the list again
 		}
-		stream := live.session.stream.id
-		for _, u := range in.machine.Uploads(stream) {
+		stream := live.stream.id
+		for _, u := range in.cfg.Machine.Uploads(stream) {
 			if _, ok := slices.BinarySearch(live.numbers, u.Number); !ok {
 				in.aborts = append(in.aborts, shard.UploadID{Stream: stream, Upload: u.Number})
 			}
@@ -98,16 +98,16 @@ func (in *ingest) collectAborts(b *batch) {
 
 // completeUpload ends the upload that a publish refers to, if any, and reports whether the publish's whole tail is stored.
 // An incomplete tail is a router bug that resending cannot fix, so the caller refuses the publish.
-func (in *ingest) completeUpload(s *session, item *rpc.PublishItem) bool {
+func (in *ingest) completeUpload(s *publishStream, item *rpc.PublishItem) bool {
 	if item.Upload == 0 {
 		return item.TailSize == 0
 	}
-	key := shard.UploadID{Stream: s.stream.id, Upload: item.Upload}
+	key := shard.UploadID{Stream: s.id, Upload: item.Upload}
 	if _, ended := in.endedUploads[key]; ended {
 		return false
 	}
 	in.endedUploads[key] = struct{}{}
-	stored := in.machine.UploadedBytes(s.stream.id, item.Upload)
+	stored := in.cfg.Machine.UploadedBytes(s.id, item.Upload)
 	return stored == item.TailSize && stored > 0
 }
 
@@ -127,7 +127,7 @@ func (in *ingest) collectParts(b *batch) {
 			continue // discarded
 		}
 		part := u.parts[0]
-		stream := &u.session.stream
+		stream := u.stream
 		u.parts[0] = nil
 		u.parts = u.parts[1:]
 		stream.queuedBytes.Add(-partBytes(part))
@@ -146,8 +146,8 @@ func (in *ingest) collectParts(b *batch) {
 // collectPart adds an upload's next part to the batch, and reports whether it did. It skips a repeated part, ends the
 // upload on a refusal, and resets the session on a gap.
 func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
-	s := u.session
-	stored := in.machine.UploadedBytes(s.stream.id, u.number)
+	s := u.stream
+	stored := in.cfg.Machine.UploadedBytes(s.id, u.number)
 	next := max(stored, u.proposedEnd)
 	if part.Offset < next {
 		// The router has resent a part. If the batch has parts of this upload, partsApplied reports the progress
@@ -181,7 +181,7 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 		s.reset("gap in an upload")
 		return false
 	}
-	b.cmd.Part = append(b.cmd.Part, shard.Part{Stream: s.stream.id, Upload: u.number, Offset: part.Offset, Payload: part.Payload})
+	b.cmd.Part = append(b.cmd.Part, shard.Part{Stream: s.id, Upload: u.number, Offset: part.Offset, Payload: part.Payload})
 	in.proposedUploads = append(in.proposedUploads, u)
 	u.proposedEnd = part.Offset + uint64(len(part.Payload))
 	return true
@@ -189,7 +189,7 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 
 // admitPart returns the refusal for a part, or nil. After the first part, a full disk is the only reason to refuse: an
 // upload that may never complete must not use the remaining space.
-func (in *ingest) admitPart(b *batch, s *session, part *rpc.UploadPart, first bool) *pb.Refusal {
+func (in *ingest) admitPart(b *batch, s *publishStream, part *rpc.UploadPart, first bool) *pb.Refusal {
 	switch refusal := in.backpressure.nodeRefusal(); {
 	case refusal != nil && (first || model.Reason(refusal.Reason) == model.ReasonDisk):
 		return refusal
@@ -202,7 +202,7 @@ func (in *ingest) admitPart(b *batch, s *session, part *rpc.UploadPart, first bo
 		return unauthorizedRefusal()
 	}
 	// The final size is unknown, so only this part has to fit. The other topics are checked with the head, which comes last.
-	stored, _ := in.machine.FindTopic(shard.Unfiltered(part.Address))
+	stored, _ := in.cfg.Machine.FindTopic(shard.Unfiltered(part.Address))
 	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
 	t := &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, view: shard.Unfiltered(part.Address)}
 	t.offered = p.sizeIn(t)
@@ -218,7 +218,7 @@ func (in *ingest) partsApplied() {
 		// An upload is listed once for each of its parts, but needs only one acknowledgement.
 		if u.proposedEnd != 0 {
 			u.proposedEnd = 0
-			u.session.send(&pb.UploadAck{Upload: u.number, Through: in.machine.UploadedBytes(u.session.stream.id, u.number)})
+			u.stream.send(&pb.UploadAck{Upload: u.number, Through: in.cfg.Machine.UploadedBytes(u.stream.id, u.number)})
 		}
 	}
 	in.proposedUploads = emptied(in.proposedUploads)

@@ -22,7 +22,10 @@ type UploadSpace struct {
 //
 // Only the leader knows the users. A new one learns of each upload's user with its next part.
 type uploadLimiter struct {
-	*env
+	machine    *shard.Machine
+	shardCount uint32
+	survey     func() *UploadSpace
+
 	users map[shard.UploadID]string
 
 	// For the batch.
@@ -30,9 +33,14 @@ type uploadLimiter struct {
 	held  account.Tally // bytes in this shard
 }
 
+// newUploadLimiter returns the limiter of one of shardCount shards. survey returns the space, or nil for no bound.
+func newUploadLimiter(m *shard.Machine, shardCount uint32, survey func() *UploadSpace) *uploadLimiter {
+	return &uploadLimiter{machine: m, shardCount: shardCount, survey: survey}
+}
+
 // measure prepares admit for a new batch, and forgets the uploads that have ended.
 func (l *uploadLimiter) measure() {
-	l.space = l.cfg.UploadSpace()
+	l.space = l.survey()
 	l.held = account.Tally{}
 	for id, user := range l.users {
 		if bytes := l.machine.UploadedBytes(id.Stream, id.Upload); bytes > 0 {
@@ -45,7 +53,7 @@ func (l *uploadLimiter) measure() {
 
 // smallPart returns the bytes that a user may always have in this shard. In all shards they add up to half of the free space.
 func (l *uploadLimiter) smallPart() uint64 {
-	return l.space.Free / 2 / uint64(max(l.cfg.ShardCount, 1))
+	return l.space.Free / 2 / uint64(max(l.shardCount, 1))
 }
 
 // admit charges a user for a part of an upload, or returns a refusal.

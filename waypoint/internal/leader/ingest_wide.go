@@ -2,6 +2,7 @@ package leader
 
 import (
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -16,16 +17,24 @@ const wideRetryDelay = 200 * time.Millisecond
 // Such a command takes up to 50 MB on every replica. The bound on a transaction's work holds for one shard, so a user
 // could otherwise multiply that by the number of shards. A bound for all users together would make them wait for each other.
 type wideSlots struct {
-	node *Memory         // nil if there is no bound
+	node *nodeSlots      // nil if there is no bound
 	held []rpc.Publisher // by the batch
 }
+
+// nodeSlots holds the slots of all leaders of a node. It is safe for concurrent use, and the zero value is ready for use.
+type nodeSlots struct {
+	taken sync.Map // a set of rpc.Publisher
+}
+
+// newWideSlots returns one leader's access to the slots of its node. If node is nil, there is no bound.
+func newWideSlots(node *nodeSlots) wideSlots { return wideSlots{node: node} }
 
 // take reports whether the batch may have a wide transaction of the publisher.
 func (w *wideSlots) take(publisher rpc.Publisher) bool {
 	if w.node == nil || slices.Contains(w.held, publisher) {
 		return true
 	}
-	if _, taken := w.node.wide.LoadOrStore(publisher, nil); taken {
+	if _, taken := w.node.taken.LoadOrStore(publisher, nil); taken {
 		return false
 	}
 	w.held = append(w.held, publisher)
@@ -35,16 +44,7 @@ func (w *wideSlots) take(publisher rpc.Publisher) bool {
 // release must be called when the batch has been applied, or the epoch has ended.
 func (w *wideSlots) release() {
 	for _, publisher := range w.held {
-		w.node.wide.Delete(publisher)
+		w.node.taken.Delete(publisher)
 	}
 	w.held = emptied(w.held)
-}
-
-// isWide reports whether committing a prepared part is longCommandWork, judging by the views at the time of its prepare.
-func (p *preparedPart) isWide() bool {
-	records := len(p.Transaction.Settlements)
-	for _, r := range p.Transaction.Reservations {
-		records += int(r.Messages)
-	}
-	return times(records, recordWork) >= longCommandWork
 }

@@ -48,15 +48,6 @@ func addressWork(address string) time.Duration {
 	return times(max(len(address)-shortAddress, 0), addressByteWork)
 }
 
-// storeWork returns the work of storing a matched publish in all but the first of its topics.
-func (p *publish) storeWork() time.Duration {
-	each := recordWork + addressWork(p.item.Address)
-	if p.item.Key != nil {
-		each += recordWork
-	}
-	return times(max(len(p.into)-1, 0), each)
-}
-
 // turns shares a session's part of the shard among its publishers. The zero value is ready for use.
 type turns struct {
 	roundEnd uint64                          // the number of the round's last item
@@ -64,6 +55,12 @@ type turns struct {
 	deferred map[rpc.Publisher]bool
 	debt     time.Duration // the session's work that no quantum has covered yet
 }
+
+// startQuantum begins a visit to the session, which pays off one quantum of its work.
+func (t *turns) startQuantum() { t.debt = max(t.debt-senderQuantumWork, 0) }
+
+// hasQuantum reports whether the visit may continue. A session that owes a whole quantum is passed over.
+func (t *turns) hasQuantum() bool { return t.debt < senderQuantumWork }
 
 // defers reports whether the stream's next item has to wait for a later turn. lastQueued is the number of its last one.
 func (t *turns) defers(item *rpc.PublishItem, lastQueued uint64, resting bool) bool {
@@ -98,6 +95,9 @@ func (t *turns) startDeferring(publisher rpc.Publisher) {
 	t.deferred[publisher] = true
 }
 
+// isDeferring reports whether a publisher's items are being deferred.
+func (t *turns) isDeferring(publisher rpc.Publisher) bool { return t.deferred[publisher] }
+
 // charge records work that an item has caused.
 func (t *turns) charge(item *rpc.PublishItem, work time.Duration) {
 	if work == 0 {
@@ -114,9 +114,4 @@ func (t *turns) charge(item *rpc.PublishItem, work time.Duration) {
 func deferredRefusal(rest time.Duration) *pb.Refusal {
 	roundedUp := rest + time.Millisecond - 1
 	return &pb.Refusal{Reason: uint32(model.ReasonDeferred), RetryAfterMs: uint32(roundedUp.Milliseconds())}
-}
-
-// tooWideRefusal refuses a transaction of which only the first fit messages are within maxTransactionWork.
-func tooWideRefusal(fit, messages int) *pb.Refusal {
-	return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonTransactionSize), Limit: uint64(fit), Used: uint64(messages)}
 }

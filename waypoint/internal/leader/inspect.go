@@ -1,16 +1,13 @@
 package leader
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"iter"
 	"maps"
 	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -28,6 +25,7 @@ type inspector struct {
 	transactions *transactions
 	ingest       *ingest
 
+	stored  *storedReader
 	history backlogHistory
 
 	nextDiagnosis, nextSample, nextHistory time.Time
@@ -87,7 +85,7 @@ func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 		response := new(pb.StatsResponse)
 		for i := range stats {
 			if cur, ok := in.machine.Cursor(stats[i].Sub); ok {
-				if err := in.addStoredStats(stats[i], &cur); err != nil {
+				if err := in.stored.addStoredStats(stats[i], &cur); err != nil {
 					return err
 				}
 				response.Stats = append(response.Stats, stats[i])
@@ -96,51 +94,6 @@ func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 		reply(response, nil)
 		return nil
 	})
-}
-
-// addStoredStats fills in the statistics that come from the state machine. It runs off the loop.
-func (in *inspector) addStoredStats(s *pb.CursorStats, cur *shard.Cursor) error {
-	clock := in.cfg.Raft
-	s.Messages = cur.Backlog.Messages
-	s.Bytes = cur.Backlog.Bytes
-	s.Acked = cur.Acked.Messages
-	s.Dropped = cur.Dropped.Messages
-	s.Stored = s.Acked + s.Dropped + s.Messages
-	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
-	if cause := cur.Gap.UnknownCause; cause != 0 {
-		s.UnknownGap = cause.String()
-	}
-	if cur.SuspendCause != 0 {
-		s.SuspendCause = cur.SuspendCause.String()
-		s.SuspendedAt = clock.Timeline().Wall(cur.SuspendedAt)
-		s.Skipped = cur.Missed.Messages
-	}
-	if cur.BytesCause() == model.CauseDisk {
-		s.DiskLimit = cur.Status.DiskLimit
-	}
-	s.Floor = cur.Floor.Seq
-	s.Seeks = cur.Seeks
-	for cause, dropped := range cur.ByCause {
-		if dropped.Messages > 0 {
-			if s.Causes == nil {
-				s.Causes = map[string]uint64{}
-			}
-			s.Causes[model.Cause(cause).String()] = dropped.Messages
-		}
-	}
-	if t, ok := in.machine.Topic(cur.Topic); ok {
-		s.Head = t.Head.Seq
-		s.Pinned = pinnedBytes(t, *cur)
-	}
-	old, err := readOldest(in.machine, cur.Sub)
-	if old.ok {
-		s.OldestMs = uint64(age(clock, old.time))
-	}
-	s.LostSince = clock.Timeline().Wall(cur.LostSince)
-	lost := lostToLimits(cur)
-	s.Lost = &pb.Amount{Messages: lost.Messages, Bytes: lost.Bytes}
-	s.Forecast = in.rates.forecast(cur, time.Now(), time.Duration(s.OldestMs)*time.Millisecond)
-	return err
 }
 
 // backlogHistory handles pb.BacklogHistoryRequest.
@@ -160,7 +113,7 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 		return
 	}
 	in.readVerified(reply, func() error {
-		response, err := in.readPeek(cur.Topic, req)
+		response, err := in.stored.readPeek(cur.Topic, req)
 		if err != nil {
 			return err
 		}
@@ -171,68 +124,6 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 		}, func() { reply(nil, in.epoch.NotLeader()) })
 		return nil
 	})
-}
-
-// readPeek reads the messages for a peek. It runs off the loop.
-func (in *inspector) readPeek(topic uint64, req *pb.PeekRequest) (*pb.PeekResponse, error) {
-	response := new(pb.PeekResponse)
-	timeline := in.cfg.Raft.Timeline()
-	var readErr error
-	room := uint64(rpc.WholePeekBytes)
-	atEnd, err := scanBacklog(in.machine, req.Sub, req.From, func(m *shard.Message) bool {
-		if len(response.Messages) == int(min(max(req.Count, 1), rpc.MaxPeekMessages)) || room == 0 {
-			return false
-		}
-		var err error
-		m.Payload, err = readPayload(in.machine, m)
-		payload := m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]
-		if err == nil && req.Whole {
-			var offset uint64
-			if m.Seq == req.From {
-				// The request may continue within its first message, where the previous response ran out of room.
-				offset = req.Offset
-			}
-			payload, err = readRange(in.machine, topic, m, offset, room)
-			room -= uint64(len(payload))
-		}
-		if errors.Is(err, storage.ErrNotFound) {
-			// The message was deleted during the scan.
-			return true
-		}
-		readErr = err
-		if err != nil {
-			return false
-		}
-		stored := timeline.Wall(m.Time)
-		response.Messages = append(response.Messages, &pb.PeekedMessage{
-			Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: in.machine.Failures(req.Sub, m.Seq),
-			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
-			Payload: slices.Clone(payload), Address: m.Address,
-		})
-		if m.Delay.Due(m.Time, timeline) > in.cfg.Raft.Now() {
-			response.Messages[len(response.Messages)-1].State = rpc.MessageDelayed
-		}
-		return true
-	})
-	response.More = !atEnd
-	return response, errors.Join(err, readErr)
-}
-
-// readRange reads up to limit bytes of a message from an offset on, across its payload and its tail.
-func readRange(machine *shard.Machine, topic uint64, m *shard.Message, offset, limit uint64) ([]byte, error) {
-	head := uint64(len(m.Payload))
-	size := head + m.TailSize
-	offset = min(offset, size)
-	end := min(offset+limit, size)
-	data := slices.Clip(m.Payload[min(offset, head):min(end, head)])
-	for at := max(offset, head); at < end; at = offset + uint64(len(data)) {
-		chunk, _, err := readTail(machine, topic, m.Seq, at-head)
-		if len(chunk) == 0 {
-			return nil, cmp.Or(err, storage.ErrNotFound)
-		}
-		data = append(data, chunk[:min(uint64(len(chunk)), end-at)]...)
-	}
-	return data, nil
 }
 
 // addMessageStates fills in where each peeked message is.
@@ -267,7 +158,7 @@ func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 // the caller asks again for the remaining subscriptions.
 func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) {
 	response := new(pb.DryRunLimitsResponse)
-	budget := newScanBudget(in.cfg)
+	budget := newScanBudget(in.cfg.Clock, in.cfg.CommandBytes)
 	for _, proposed := range req.Limits {
 		result := &pb.DryRunResult{Causes: map[string]*pb.Amount{}}
 		for _, drop := range in.limiter.dryRun(proposed.Sub, rpc.Limits(proposed.Limits).Enforced()) {
@@ -317,10 +208,7 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	if !c.hasSubscriber() {
 		stalls = detachedStalls(in.machine, cur, in.cfg.Raft, unmatched)
 	} else {
-		stalls = append(operatorStalls(cur, in.cfg.Raft), poisonStalls(in.machine, cur)...)
-		if cur.Backlog.Messages == 0 {
-			stalls = append(stalls, emptyStall(cur, unmatched))
-		}
+		stalls = attachedStalls(in.machine, cur, in.cfg.Raft, unmatched)
 	}
 	stalls = append(stalls, in.dispatcher.stalls(c, cur.Backlog.Messages, in.holders.isAwaiting(c))...)
 	if i := slices.IndexFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallTooLarge }); i > 0 {
@@ -355,46 +243,25 @@ func (in *inspector) publishStalls() {
 			}
 		}
 	}
-	in.metrics.stalls.Store(&all)
+	in.metrics.setStalls(all)
 }
 
-// detachedStalls returns the stalls of a subscription without a link. It is safe to call off the loop.
-func detachedStalls(m *shard.Machine, cur *shard.Cursor, clock Clock, unmatched uint64) []*pb.Stall {
-	stalls := operatorStalls(cur, clock)
-	if cur.Backlog.Messages == 0 {
-		return append(stalls, emptyStall(cur, unmatched))
+// browse handles pb.BrowseRequest.
+func (in *inspector) browse(req *pb.BrowseRequest, reply replyFunc) {
+	cur, ok := in.machine.Cursor(req.Sub)
+	if !ok || cur.Owner != model.QueueOwner || cur.Address != req.Address { // the address is what was authorized
+		reply(nil, errNoCursor(req.Sub))
+		return
 	}
-	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoLink})
-}
-
-// operatorStalls returns the stalls that hold with or without a link: a pause and a suspension.
-func operatorStalls(cur *shard.Cursor, clock Clock) (stalls []*pb.Stall) {
-	if until := pauseEnd(clock, cur.Status); until != 0 {
-		stalls = append(stalls, &pb.Stall{Reason: rpc.StallPaused, Until: until})
-	}
-	if awaitsResume(cur) {
-		since := clock.Timeline().Wall(cur.SuspendedAt)
-		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
-	}
-	return stalls
-}
-
-// poisonThreshold is the number of failed deliveries from which a message is reported as poison.
-const poisonThreshold = 3
-
-// poisonStalls returns a stall for the first poison message, if there is one.
-func poisonStalls(m *shard.Machine, cur *shard.Cursor) []*pb.Stall {
-	if seq, failures := m.FirstFailing(cur.Sub, poisonThreshold); failures > 0 {
-		return []*pb.Stall{{Reason: rpc.StallPoison, Seq: seq, Count: uint64(failures)}}
-	}
-	return nil
-}
-
-// emptyStall distinguishes a subscription that has consumed everything from one that has never had a message, whose
-// address or selector may be wrong. unmatched is how many messages its selector has rejected lately.
-func emptyStall(cur *shard.Cursor, unmatched uint64) *pb.Stall {
-	if cur.Acked.Messages == 0 && cur.Dropped.Messages == 0 {
-		return &pb.Stall{Reason: rpc.StallNoMatch, Count: unmatched}
-	}
-	return &pb.Stall{Reason: rpc.StallEmpty}
+	in.readVerified(reply, func() error {
+		read := in.stored.readBrowsePage
+		if req.Tail {
+			read = in.stored.readBrowseTail
+		}
+		response, err := read(&cur, req)
+		if err == nil {
+			reply(response, nil)
+		}
+		return err
+	})
 }

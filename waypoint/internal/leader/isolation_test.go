@@ -150,8 +150,8 @@ func TestG15DispatchBudgetLeavesAShare(t *testing.T) {
 		bob.after(ts, time.Second, 2001)
 		ts.unsubscribe(bobs)
 		ts.unsubscribe(alices)
-		if budget.entries != 0 || len(budget.users) != 0 {
-			t.Errorf("%d bytes of %d users are still charged", budget.entries, len(budget.users))
+		if u := budget.usage(); u.Entries != 0 || u.Users != 0 {
+			t.Errorf("%d bytes of %d users are still charged", u.Entries, u.Users)
 		}
 	})
 }
@@ -173,8 +173,8 @@ func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
 			worker.publish(name, slices.Repeat([]string{later}, perQueue)...)
 			ts.sleep(time.Second)
 		}
-		if budget.entries > budget.limit {
-			t.Errorf("the large queues hold %d bytes, more than the limit", budget.entries)
+		if u := budget.usage(); u.Entries > u.Limit {
+			t.Errorf("the large queues hold %d bytes, more than the limit", u.Entries)
 		}
 
 		worker.attach(ts.subscribeShared("small", model.Limits{}), 1, 10)
@@ -221,9 +221,7 @@ func TestG15QueueSelectorsYield(t *testing.T) {
 		router.send(&pb.ReattachDone{})
 		router.publish("jobs", slices.Repeat([]string{colored(strings.Repeat("a", 4000), 1)}, messages)...)
 		ts.onLoop(func(s *leaderState) {
-			for session := range s.sessions.all() {
-				s.dispatcher.setCredit(session, &pb.Credit{Sub: sub, Gen: 1, Limit: 1})
-			}
+			s.dispatcher.setCredit(router.s, &pb.Credit{Sub: sub, Gen: 1, Limit: 1})
 			more := s.dispatcher.run()
 			if examined := s.dispatcher.find(sub).core.Scanned().Seq; !more || examined == 0 || examined > messages/2 {
 				t.Errorf("one step has examined %d of %d messages (more: %v)", examined, messages, more)
@@ -488,7 +486,7 @@ func TestG15WideTransactionsOfOneUserTakeTurns(t *testing.T) {
 			router.send(wide)
 			return strings.Contains(router.receive(), "(deferred")
 		}
-		otherLeader := wideSlots{node: node}
+		otherLeader := newWideSlots(&node.Wide)
 		otherLeader.take(rpc.NewPublisher("bob", 0))
 		if !isDeferred("bob") || isDeferred("alice") {
 			t.Fatal("want bob to be deferred, and not alice")

@@ -28,7 +28,9 @@ func New(cfg Config) (*Leader, error) {
 	cfg = cfg.withDefaults()
 	l := &Leader{cfg: cfg, log: cfg.Logger.With("shard", cfg.Shard)}
 	cfg.DispatchBudget.addReplica(cfg.Machine)
-	l.metrics = newMetrics(l)
+	l.metrics = newMetrics(metricsConfig{
+		Shard: cfg.Shard, Machine: cfg.Machine, Raft: cfg.Raft, Rates: &l.rates, Registerer: cfg.Registerer, Log: l.log,
+	})
 	l.reader = newReader(cfg.Machine, cfg.TestHook)
 	l.loop = loop.New(loop.Config{
 		Raft: cfg.Raft, Begin: l.begin, Overloaded: l.metrics.overloads.Inc, TestHook: cfg.TestHook,

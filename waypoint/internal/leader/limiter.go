@@ -1,14 +1,64 @@
 package leader
 
 import (
+	"log/slog"
 	"slices"
 	"sort"
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
+
+// limiterConfig is what the limiter of one epoch needs. All fields are required.
+type limiterConfig struct {
+	Machine      *shard.Machine
+	Raft         Clock
+	Clock        func() time.Time // measures the time budget of scans
+	Now          func() time.Time // the loop's time
+	Started      time.Time        // when the epoch began, by the loop's time
+	CommandBytes int              // the usual bound on the size of a command
+	Log          *slog.Logger
+
+	Cursors      limitedCursors
+	DeadLetters  expiredMover
+	Alarms       *alarms
+	Backpressure *backpressure
+	Trimmer      *trimmer
+}
+
+// limitedCursors is the side of the leader that sends messages. It knows which ones are out, and follows the limiter's changes.
+type limitedCursors interface {
+	// View returns what dispatch knows of a backlog. It is valid until dispatch runs again.
+	View(cur *shard.Cursor) backlogView
+	// ExpiryChecked asks for a new expiry check at the next delivery, since the oldest free message then changes.
+	ExpiryChecked(sub uint64)
+	// BacklogChanged reports a change that has been applied.
+	BacklogChanged(sub uint64, change *backlogChange)
+	// Suspended reports that a backlog now ends at the seq end, and Resumed that it takes new messages again.
+	Suspended(sub, end uint64)
+	Resumed(sub uint64)
+}
+
+// backlogView is what the leader knows of a backlog beyond the state machine. The limiter only reads it.
+type backlogView struct {
+	Core    *dispatch.Cursor       // nil if the subscription has not been opened in this epoch
+	Recent  *recentMessages        // of its topic; may be nil
+	Locked  map[uint64]shard.Range // by seq, the messages that transactions have locked
+	InDoubt uint64                 // a router that has not reattached may hold the messages up to this seq; 0 if none may
+}
+
+// expiredMover moves expired messages to a dead-letter address.
+type expiredMover interface {
+	// MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
+	MovesExpired(cur *shard.Cursor) bool
+	// MoveExpired starts moving the free messages in x. They stay in the backlog until they have been moved.
+	MoveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error
+	// TooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.
+	TooManyExpiring(cur *shard.Cursor) bool
+}
 
 // limiter enforces the subscriptions' limits and the messages' TTLs (G6).
 //
@@ -21,13 +71,7 @@ import (
 //
 // Suspensions are in the state machine, so they survive a leader change.
 type limiter struct {
-	*env
-	topics       *topicTable
-	dispatcher   *dispatcher
-	deadLetters  *deadLetters
-	alarms       *alarms
-	backpressure *backpressure
-	trimmer      *trimmer
+	cfg limiterConfig
 
 	recheck    []uint64          // topics whose subscriptions may exceed their limits
 	suspended  map[uint64]uint64 // the topic of each suspended subscription
@@ -66,27 +110,14 @@ func (a *topicAppend) forOthers(sub, seq uint64) (sum shard.Totals) {
 // nearLimit lists, by overflow, the subscriptions of a topic that a batch may take to a limit.
 type nearLimit struct{ dropOldest, suspend, reject []shard.Cursor }
 
-// suspendsAtLimit reports whether a full subscription retains its backlog and skips new messages.
-func suspendsAtLimit(l model.Limits) bool {
-	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
-}
-
-// awaitsResume reports whether overflow suspend has suspended a subscription.
-func awaitsResume(cur *shard.Cursor) bool {
-	byDiskLimit := cur.SuspendCause == model.CauseDisk && cur.Limits.Overflow == model.OverflowSuspend
-	return cur.SuspendCause == model.CauseSuspended || byDiskLimit
-}
-
 // newLimiter schedules a check of all topics, because the previous leader may have left limits exceeded.
-func newLimiter(e *env, topics *topicTable, d *dispatcher, dead *deadLetters, a *alarms, p *backpressure, t *trimmer) *limiter {
-	r := &limiter{
-		env: e, topics: topics, dispatcher: d, deadLetters: dead, alarms: a, backpressure: p, trimmer: t, suspended: map[uint64]uint64{},
-	}
-	for _, topic := range e.machine.Topics() {
+func newLimiter(cfg limiterConfig) *limiter {
+	r := &limiter{cfg: cfg, suspended: map[uint64]uint64{}}
+	for _, topic := range cfg.Machine.Topics() {
 		r.recheck = append(r.recheck, topic.ID)
 	}
-	for _, sub := range e.machine.Suspended() {
-		if topic, ok := e.machine.TopicOf(sub); ok {
+	for _, sub := range cfg.Machine.Suspended() {
+		if topic, ok := cfg.Machine.TopicOf(sub); ok {
 			r.suspended[sub] = topic
 			r.maybeResume(sub)
 		}
@@ -104,7 +135,7 @@ func (r *limiter) cursorDeleted(sub uint64) { delete(r.suspended, sub) }
 // tick has the topics of suspended subscriptions trimmed. Their new messages become unneeded without any outcome.
 func (r *limiter) tick() {
 	for _, topic := range r.suspended {
-		r.trimmer.watch(topic)
+		r.cfg.Trimmer.watch(topic)
 	}
 }
 
@@ -112,7 +143,7 @@ func (r *limiter) tick() {
 // visit the others.
 func (r *limiter) findNearLimit(topic uint64, head shard.Totals) (near nearLimit) {
 	// One more message also finds the subscriptions that end exactly at the limit.
-	subs := r.machine.Overflowing(topic, head.Add(shard.Size(0)))
+	subs := r.cfg.Machine.Overflowing(topic, head.Add(shard.Size(0)))
 	// The state machine still has these cursors as suspended, but they will store the messages of this batch.
 	for i := range r.proposedResumes {
 		if r.proposedResumes[i].Topic == topic {
@@ -121,7 +152,7 @@ func (r *limiter) findNearLimit(topic uint64, head shard.Totals) (near nearLimit
 	}
 	near.dropOldest = make([]shard.Cursor, 0, len(subs)) // there may be thousands, usually all of this kind
 	for _, sub := range subs {
-		switch cur, ok := r.machine.Cursor(sub); {
+		switch cur, ok := r.cfg.Machine.Cursor(sub); {
 		case !ok:
 		case suspendsAtLimit(cur.Limits):
 			near.suspend = append(near.suspend, cur)
@@ -180,24 +211,13 @@ func suspendIfFull(b *batch, a *topicAppend, cur *shard.Cursor) {
 	b.cmd.SuspendCursor = append(b.cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
 }
 
-// excess returns by how much a backlog exceeds max-messages and max-bytes.
-func excess(l model.Limits, backlog shard.Totals) (over shard.Totals) {
-	if l.MaxMessages > 0 && backlog.Messages > l.MaxMessages {
-		over.Messages = backlog.Messages - l.MaxMessages
-	}
-	if l.MaxBytes > 0 && backlog.Bytes > l.MaxBytes {
-		over.Bytes = backlog.Bytes - l.MaxBytes
-	}
-	return over
-}
-
 // dropTargeted drops each targeted message from the other subscriptions that would store it.
 func (r *limiter) dropTargeted(b *batch, a *topicAppend) {
 	ends := make(map[uint64]uint64, len(b.cmd.SuspendCursor))
 	for _, op := range b.cmd.SuspendCursor {
 		ends[op.Sub] = op.At.Seq
 	}
-	for _, sub := range r.machine.Subscribers(a.id) {
+	for _, sub := range r.cfg.Machine.Subscribers(a.id) {
 		if _, suspended := r.suspended[sub]; suspended && !slices.Contains(b.cmd.ResumeCursor, sub) {
 			continue // its backlog ends before the appended messages
 		}
@@ -244,12 +264,10 @@ func (r *limiter) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end 
 	return e.drops
 }
 
-// collectDrops adds the drops that no publish causes: for changed limits, for age and expiry, and for the dead messages
-// that dispatch has found.
+// collectDrops adds the drops that no publish causes: for changed limits, and for age and expiry.
 func (r *limiter) collectDrops(b *batch) {
 	r.recheckTopics(b)
 	r.collectExpired(b)
-	r.deadLetters.collectDead(b)
 }
 
 // recheckTopics checks the scheduled topics. It visits each subscription at most once, however many have changed.
@@ -271,19 +289,19 @@ func (r *limiter) recheckTopics(b *batch) {
 // recheckTopic brings the backlogs of a topic down to their limits. It also makes the topic refuse if its next message
 // would be refused, because the previous leader may have failed before it persisted the alarm.
 func (r *limiter) recheckTopic(b *batch, id uint64, suspended []uint64) {
-	topic, ok := r.machine.Topic(id)
+	topic, ok := r.cfg.Machine.Topic(id)
 	if !ok {
 		return
 	}
 	slices.Sort(suspended)
-	for _, sub := range append(fullSubscriptions(r.machine, &topic), suspended...) {
-		cur, ok := r.machine.Cursor(sub)
+	for _, sub := range append(fullSubscriptions(r.cfg.Machine, &topic), suspended...) {
+		cur, ok := r.cfg.Machine.Cursor(sub)
 		if !ok {
 			continue
 		}
-		r.alarms.limitReached(sub)
+		r.cfg.Alarms.limitReached(sub)
 		if cur.Limits.Overflow == model.OverflowReject {
-			r.backpressure.limitReached(sub) // it never drops what it has accepted
+			r.cfg.Backpressure.limitReached(sub) // it never drops what it has accepted
 			continue
 		}
 		b.cmd.Drop = append(b.cmd.Drop, r.shrink(b, &cur, b.remaining(sub, cur.Backlog), topic.Head, nil)...)
@@ -298,7 +316,7 @@ func (r *limiter) maybeResume(sub uint64) {
 	if _, suspended := r.suspended[sub]; !suspended {
 		return
 	}
-	cur, ok := r.machine.Cursor(sub)
+	cur, ok := r.cfg.Machine.Cursor(sub)
 	switch l := cur.SizeLimits(); {
 	case !ok:
 		delete(r.suspended, sub)
@@ -328,10 +346,10 @@ func (r *limiter) collectResumes(b *batch) {
 
 // cursorAndHead returns a subscription's cursor and the head of its topic.
 func (r *limiter) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Position, ok bool) {
-	if cur, ok = r.machine.Cursor(sub); !ok {
+	if cur, ok = r.cfg.Machine.Cursor(sub); !ok {
 		return cur, head, false
 	}
-	topic, ok := r.machine.Topic(cur.Topic)
+	topic, ok := r.cfg.Machine.Topic(cur.Topic)
 	return cur, topic.Head, ok
 }
 
@@ -347,42 +365,42 @@ func (r *limiter) applied(b *batch) {
 	for sub, change := range b.changes {
 		if change.settled != (shard.Totals{}) {
 			// The backlog has shrunk, so messages may be unneeded now, and it may have reached the low mark.
-			if topic, ok := r.machine.TopicOf(sub); ok {
-				r.trimmer.watch(topic)
+			if topic, ok := r.cfg.Machine.TopicOf(sub); ok {
+				r.cfg.Trimmer.watch(topic)
 			}
 			r.maybeResume(sub)
 		}
-		r.dispatcher.backlogChanged(sub, change, r.deadLetters.moveDropped)
+		r.cfg.Cursors.BacklogChanged(sub, change)
 	}
 	for _, drops := range [...][]shard.Drop{b.cmd.Drop, b.cmd.Evict} {
 		for i := range drops {
-			r.alarms.countDropped(drops[i].Sub, drops[i].Cause, drops[i].Totals().Messages)
+			r.cfg.Alarms.countDropped(drops[i].Sub, drops[i].Cause, drops[i].Totals().Messages)
 		}
 	}
 	for _, x := range b.cmd.Rejected {
-		r.alarms.countDropped(x.Sub, model.CauseRejected, (&shard.Drop{Ranges: x.Ranges}).Totals().Messages)
+		r.cfg.Alarms.countDropped(x.Sub, model.CauseRejected, (&shard.Drop{Ranges: x.Ranges}).Totals().Messages)
 	}
 }
 
 func (r *limiter) resumeApplied(x *shard.Cursor) {
 	delete(r.suspended, x.Sub)
-	r.alarms.countDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
+	r.cfg.Alarms.countDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
 	if awaitsResume(x) {
-		r.log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
+		r.cfg.Log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
 	}
-	r.dispatcher.resumed(x.Sub)
+	r.cfg.Cursors.Resumed(x.Sub)
 }
 
 func (r *limiter) suspendApplied(sub uint64) {
-	cur, ok := r.machine.Cursor(sub)
+	cur, ok := r.cfg.Machine.Cursor(sub)
 	if !ok || cur.SuspendCause == 0 {
 		return
 	}
 	r.suspended[sub] = cur.Topic
-	r.alarms.limitReached(sub)
-	r.dispatcher.suspended(sub, cur.End.Seq)
+	r.cfg.Alarms.limitReached(sub)
+	r.cfg.Cursors.Suspended(sub, cur.End.Seq)
 	if awaitsResume(&cur) {
-		r.log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
+		r.cfg.Log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
 			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
 	}
 	r.maybeResume(sub) // a single message above the limit suspends even an empty backlog
@@ -391,7 +409,7 @@ func (r *limiter) suspendApplied(sub uint64) {
 // dropRequested returns the drops for an operator's request. They include messages in flight, whose outcomes are then
 // acknowledged and ignored. missing reports that the request names one message and it is not in the backlog.
 func (r *limiter) dropRequested(b *batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
-	topic, ok := r.machine.Topic(cur.Topic)
+	topic, ok := r.cfg.Machine.Topic(cur.Topic)
 	if !ok {
 		return nil, false
 	}
@@ -406,6 +424,11 @@ func (r *limiter) dropRequested(b *batch, cur *shard.Cursor, req *pb.DropMessage
 		e.dropThrough(min(req.Through, topic.Head.Seq))
 	}
 	return e.drops, missing
+}
+
+// findMessage returns a message without its payload, unless it is not in the backlog, is locked, or is about to be settled.
+func (r *limiter) findMessage(b *batch, cur *shard.Cursor, seq uint64) (message, bool) {
+	return r.newEviction(b, cur, cur.End, nil).findForOperator(seq)
 }
 
 // dryRun returns what a subscription would drop at once if it had the given limits. It changes nothing.
@@ -427,12 +450,12 @@ func (r *limiter) dryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
 	if limits.MaxDeliveries > 0 {
 		e := r.newEviction(b, &cur, cur.End, nil)
 		var exhausted []shard.Range
-		for _, seq := range r.machine.ExhaustedBy(sub, limits.MaxFailures()) {
+		for _, seq := range r.cfg.Machine.ExhaustedBy(sub, limits.MaxFailures()) {
 			// A message that is out or locked may still be settled, so the new limit would not drop it at once.
 			if !e.isFree(seq) {
 				continue
 			}
-			if m, err := r.machine.Message(cur.Topic, seq); err == nil {
+			if m, err := r.cfg.Machine.Message(cur.Topic, seq); err == nil {
 				exhausted = append(exhausted, m.Range())
 			}
 		}

@@ -14,12 +14,12 @@ import (
 // processed with model.CauseInFlight.
 type eviction struct {
 	sub    uint64
-	cursor *cursor // may be nil
+	core   *dispatch.Cursor // may be nil
 	change *backlogChange
 	finder finder
 
 	locked  map[uint64]shard.Range // by seq; neither free nor in flight
-	inDoubt uint64                 // see dispatcher.inDoubtThrough
+	inDoubt uint64                 // see backlogView.InDoubt
 	free    freeRanges
 	drops   []shard.Drop // the result, one for each cause
 }
@@ -32,29 +32,35 @@ func (r *limiter) newEviction(b *batch, cur *shard.Cursor, end shard.Position, a
 		end = cur.End
 		appended = nil
 	}
+	view := r.cfg.Cursors.View(cur)
 	e := &eviction{
-		sub: cur.Sub, cursor: r.dispatcher.find(cur.Sub), change: b.change(cur.Sub), inDoubt: r.dispatcher.inDoubtThrough(cur),
+		sub: cur.Sub, core: view.Core, change: b.change(cur.Sub), locked: view.Locked, inDoubt: view.InDoubt,
 		finder: finder{
-			env: r.env, cache: &b.searches, topic: cur.Topic, recent: r.topics.recent(cur.Topic), appended: appended, applied: end.Seq,
+			machine: r.cfg.Machine, log: r.cfg.Log, cache: &b.searches,
+			topic: cur.Topic, recent: view.Recent, appended: appended, applied: end.Seq,
 		},
-		locked: r.dispatcher.locks[cur.Sub],
-		free:   freeRanges{machine: r.machine, sub: cur.Sub, at: cur.Floor, end: end},
+		free: freeRanges{machine: r.cfg.Machine, sub: cur.Sub, core: view.Core, at: cur.Floor, end: end},
 	}
 	if len(appended) > 0 {
 		// end lies among the appended messages, which are not on disk yet.
 		e.finder.applied = appended[0].seq - 1
-	}
-	if e.cursor != nil {
-		e.free.core = e.cursor.core
 	}
 	e.free.taken = slices.AppendSeq(slices.Clone(e.change.dropped), maps.Values(e.locked))
 	sortRanges(e.free.taken)
 	return e
 }
 
+// entry returns the dispatch state of a message, or nil if it has none.
+func (e *eviction) entry(seq uint64) *dispatch.Entry {
+	if e.core == nil {
+		return nil
+	}
+	return e.core.Find(seq)
+}
+
 // isFree reports whether a message of the backlog is neither out, locked nor dropped already.
 func (e *eviction) isFree(seq uint64) bool {
-	entry := e.cursor.find(seq)
+	entry := e.entry(seq)
 	return (entry == nil || entry.State == dispatch.Waiting) && e.mayDrop(seq)
 }
 
@@ -100,7 +106,10 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 
 // outWhere returns, in order, the messages that are out, that the batch may drop, and that match.
 func (e *eviction) outWhere(match func(*dispatch.Entry) bool) (found []shard.Range) {
-	for entry := range e.cursor.out {
+	if e.core == nil {
+		return nil
+	}
+	for entry := range e.core.Out {
 		if match(entry) && e.mayDrop(entry.Seq) {
 			found = append(found, entry.Range())
 		}
@@ -234,7 +243,7 @@ func (e *eviction) dropOlder(cutoff int64) {
 
 // findForOperator returns a message, unless it is not in the backlog or the batch settles it.
 func (e *eviction) findForOperator(seq uint64) (message, bool) {
-	entry := e.cursor.find(seq)
+	entry := e.entry(seq)
 	isLeaving := entry != nil && !staysInBacklog(entry)
 	if isLeaving || !e.mayDrop(seq) || e.finder.machine.IsSettled(e.sub, seq) {
 		return message{}, false

@@ -22,42 +22,42 @@ const (
 // untilNextExpiry returns how long the loop may sleep before the next expiry scan. It is at most a second, because the
 // group's clock may run at another rate than the local one.
 func (r *limiter) untilNextExpiry() time.Duration {
-	deadline, ok := r.machine.Expiries.Next()
+	deadline, ok := r.cfg.Machine.Expiries.Next()
 	if !ok {
 		return time.Second
 	}
 	sleep := time.Duration(min(max(deadline-r.cfg.Raft.Now(), 1), 1000)) * time.Millisecond
-	return max(sleep, r.nextExpiry.Sub(r.epoch.Now()))
+	return max(sleep, r.nextExpiry.Sub(r.cfg.Now()))
 }
 
 // collectExpired drops the messages that exceed max-age or have expired, if a scan is due.
 func (r *limiter) collectExpired(b *batch) {
-	deadline, ok := r.machine.Expiries.Next()
-	if !ok || r.epoch.Now().Before(r.nextExpiry) {
+	deadline, ok := r.cfg.Machine.Expiries.Next()
+	if !ok || r.cfg.Now().Before(r.nextExpiry) {
 		return
 	}
 	now := r.cfg.Raft.Now()
 	if deadline > now {
 		return
 	}
-	r.nextExpiry = r.epoch.Now().Add(expiryInterval)
+	r.nextExpiry = r.cfg.Now().Add(expiryInterval)
 	r.scanExpiries(b, now)
 }
 
 // scanExpiries checks the subscriptions that are due, starting with those that have waited longest. It checks at least
 // one, and none twice for the same rule.
 func (r *limiter) scanExpiries(b *batch, now int64) {
-	budget := newScanBudget(r.cfg)
+	budget := newScanBudget(r.cfg.Clock, r.cfg.CommandBytes)
 	for {
-		checks, err := r.machine.Expiries.Due(now, expiryPage)
+		checks, err := r.cfg.Machine.Expiries.Due(now, expiryPage)
 		for _, check := range checks {
-			r.machine.Expiries.Checked(check, now, r.checkExpiry(b, budget, check, now))
+			r.cfg.Machine.Expiries.Checked(check, now, r.checkExpiry(b, &budget, check, now))
 			if budget.exhausted() {
 				break // the remaining subscriptions come first in the next scan
 			}
 		}
 		if err != nil {
-			r.log.Error("cannot scan for messages above max-age", "error", err)
+			r.cfg.Log.Error("cannot scan for messages above max-age", "error", err)
 			return
 		}
 		if len(checks) == 0 || budget.exhausted() {
@@ -87,7 +87,9 @@ func (r *limiter) checkExpiry(b *batch, budget *scanBudget, check shard.ExpiryCh
 		next = r.dropExpired(e, &cur, now)
 		budget.addDrops(b, e.drops)
 	}
-	e.cursor.markExpiryChecked()
+	if e.core != nil {
+		r.cfg.Cursors.ExpiryChecked(cur.Sub)
+	}
 	return next
 }
 
@@ -102,13 +104,13 @@ func (r *limiter) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, 
 	e := r.newEviction(b, cur, head, nil)
 	cutoff := r.ageCutoff(cur, now)
 	switch {
-	case !r.deadLetters.movesExpired(cur):
+	case !r.cfg.DeadLetters.MovesExpired(cur):
 		e.dropOlder(cutoff)
 	case !r.awaitsRouters(e):
 		// The batch drops nothing here. Each message leaves the backlog after its move.
 		e.takeUpTo(target{storedAfter: cutoff}, func(x shard.Range) bool {
 			e.free.consume(x)
-			return r.deadLetters.moveExpired(cur, x, model.CauseMaxAge) == nil && !r.deadLetters.tooManyExpiring(cur)
+			return r.cfg.DeadLetters.MoveExpired(cur, x, model.CauseMaxAge) == nil && !r.cfg.DeadLetters.TooManyExpiring(cur)
 		})
 	}
 	return e.drops
@@ -117,7 +119,7 @@ func (r *limiter) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, 
 // awaitsRouters reports whether the first free message may be with a router that has had too little time to reattach.
 func (r *limiter) awaitsRouters(e *eviction) bool {
 	first := e.free.front()
-	return first != nil && first.From <= e.inDoubt && r.epoch.Now().Sub(r.epoch.Started()) <= reattachGrace
+	return first != nil && first.From <= e.inDoubt && r.cfg.Now().Sub(r.cfg.Started) <= reattachGrace
 }
 
 // dropExpired drops or moves free messages from the oldest on, up to the first one that has not expired. It returns when
@@ -127,11 +129,11 @@ func (r *limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 		if e.free.front() == nil {
 			return 0
 		}
-		if r.deadLetters.tooManyExpiring(cur) {
+		if r.cfg.DeadLetters.TooManyExpiring(cur) {
 			return shard.Never // dropping a moved message schedules the next check
 		}
 		x := *e.free.front()
-		prefix := e.finder.expiredPrefix(x, now)
+		prefix := e.finder.expiredPrefix(x, now, r.cfg.Raft, r.cfg.Clock)
 		switch {
 		case e.finder.failed:
 			// A failed read says nothing about the range, so check again in a second.
@@ -142,10 +144,10 @@ func (r *limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 		case prefix.next != 0:
 			return prefix.next // the prefix is empty
 		}
-		if !r.deadLetters.movesExpired(cur) {
+		if !r.cfg.DeadLetters.MovesExpired(cur) {
 			e.dropFront(model.CauseExpired, x)
 		} else {
-			if err := r.deadLetters.moveExpired(cur, x, model.CauseExpired); err != nil {
+			if err := r.cfg.DeadLetters.MoveExpired(cur, x, model.CauseExpired); err != nil {
 				e.finder.failed = true
 			}
 			e.free.consume(x)

@@ -1,8 +1,10 @@
 package leader
 
 import (
+	"log/slog"
 	"math"
 	"sort"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -22,7 +24,8 @@ func (t *target) reachedBy(m *message) bool {
 // finder searches the messages of one topic: on disk, in the cache, and among those that the batch appends. It returns
 // positions, not payloads.
 type finder struct {
-	*env
+	machine  *shard.Machine
+	log      *slog.Logger
 	cache    *searchCache
 	topic    uint64
 	recent   *recentMessages // may be nil
@@ -176,24 +179,24 @@ type expiredPrefix struct {
 const maxExpiryScan = 4096
 
 // expiredPrefix finds the expired messages at the start of x, which must be applied. Each message has its own TTL, so
-// unlike first it cannot bisect.
-func (f *finder) expiredPrefix(x shard.Range, now int64) (prefix expiredPrefix) {
+// unlike first it cannot bisect. now is by clock, and stopwatch measures the time that the search takes.
+func (f *finder) expiredPrefix(x shard.Range, now int64, clock Clock, stopwatch func() time.Time) (prefix expiredPrefix) {
 	key := search{topic: f.topic, from: x.From, through: x.Through}
 	if cached, ok := f.cache.prefixes[key]; ok {
 		return cached
 	}
-	start := f.cfg.Clock()
+	start := stopwatch()
 	steps := 0
 	var last message
 	// ends reports whether the prefix ends before m, and if so sets the result.
 	ends := func(m *message) bool {
 		steps++
-		switch deadline := m.expiry.Deadline(m.time, f.cfg.Raft.Timeline()); {
+		switch deadline := m.expiry.Deadline(m.time, clock.Timeline()); {
 		case deadline == 0:
 			prefix = expiredPrefix{last, shard.Never}
 		case deadline > now:
 			prefix = expiredPrefix{last, deadline}
-		case steps > maxExpiryScan || (steps%16 == 0 && f.cfg.Clock().Sub(start) > maxScanTime):
+		case steps > maxExpiryScan || (steps%16 == 0 && stopwatch().Sub(start) > maxScanTime):
 			// m has expired too, but the search has used up its budget. The next check is due at once.
 			prefix = expiredPrefix{last, now}
 		default:

@@ -44,7 +44,7 @@ func TestFinderAgainstScan(t *testing.T) {
 				to := all[rnd.IntN(len(all))]
 				g := [...]target{{messages: to.after.Messages}, {bytes: to.after.Bytes - 1}, {storedAfter: to.time - 1}, {seqAbove: to.seq},
 					{messages: to.after.Messages, bytes: from.after.Bytes + 3000}}[rnd.IntN(5)]
-				f := &finder{env: s.env, cache: new(searchCache), topic: topic.ID, applied: topic.Head.Seq}
+				f := &finder{machine: s.machine, log: s.log, cache: new(searchCache), topic: topic.ID, applied: topic.Head.Seq}
 				if rnd.IntN(2) == 0 {
 					f.recent = s.topics.recent(topic.ID)
 				}

@@ -33,3 +33,31 @@ func effectiveLimits(l model.Limits) model.Limits {
 	l.MaxInFlight = uint64(maxInFlight(l))
 	return l
 }
+
+// excess returns by how much a backlog exceeds max-messages and max-bytes.
+func excess(l model.Limits, backlog shard.Totals) (over shard.Totals) {
+	if l.MaxMessages > 0 && backlog.Messages > l.MaxMessages {
+		over.Messages = backlog.Messages - l.MaxMessages
+	}
+	if l.MaxBytes > 0 && backlog.Bytes > l.MaxBytes {
+		over.Bytes = backlog.Bytes - l.MaxBytes
+	}
+	return over
+}
+
+// suspendsAtLimit reports whether a full subscription retains its backlog and skips new messages.
+func suspendsAtLimit(l model.Limits) bool {
+	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
+}
+
+// awaitsResume reports whether overflow suspend has suspended a subscription.
+func awaitsResume(cur *shard.Cursor) bool {
+	byDiskLimit := cur.SuspendCause == model.CauseDisk && cur.Limits.Overflow == model.OverflowSuspend
+	return cur.SuspendCause == model.CauseSuspended || byDiskLimit
+}
+
+// fullSubscriptions returns the subscriptions of a topic whose limits leave no capacity for a message of average size.
+func fullSubscriptions(m *shard.Machine, t *shard.Topic) []uint64 {
+	average := shard.Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
+	return m.Overflowing(t.ID, t.Head.Totals.Add(average))
+}

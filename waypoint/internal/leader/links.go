@@ -35,9 +35,8 @@ type linkManager struct {
 
 // sessionLinks is the dispatch state of a session.
 type sessionLinks struct {
-	byKey      map[linkKey]*link
-	prefixes   map[linkKey]*pb.AttachPrefix // received ahead of their Attach
-	reattached bool                         // the router has reattached all of its links
+	byKey    map[linkKey]*link
+	prefixes map[linkKey]*pb.AttachPrefix // received ahead of their Attach
 
 	window  shard.Totals // what the session accepts in total; see pb.DeliveryWindow
 	sent    shard.Totals
@@ -104,17 +103,6 @@ func (l *link) ignoreEarlyOutcomes() {
 		l.session.send(&ack)
 	}
 }
-
-// AMQP error conditions (2.8.15, 2.8.18).
-const (
-	condStolen       = "amqp:link:stolen"
-	condForced       = "amqp:link:detach-forced"
-	condDeleted      = "amqp:resource-deleted"
-	condLimit        = "amqp:resource-limit-exceeded"
-	condNotFound     = "amqp:not-found"
-	condUnauthorized = "amqp:unauthorized-access"
-	condInternal     = "amqp:internal-error"
-)
 
 // Descriptions for condStolen, condForced and condDeleted.
 const (

@@ -35,11 +35,17 @@ type settlements struct {
 	outcomes    *outcomeQueue
 }
 
-// ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
-func (s *settlements) ready(from *session, outcomes []*pb.TransactionOutcome) bool {
+// sessionDeliveries implements partOutcomes for the links of one session.
+type sessionDeliveries struct {
+	*settlements
+	from *session
+}
+
+// Ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
+func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	for _, o := range outcomes {
-		l := from.links.byKey[linkKey{o.Sub, o.Gen}]
-		mayStillAttach := l == nil && !from.links.reattached
+		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
+		mayStillAttach := l == nil && !s.from.reattached
 		isAttaching := l != nil && (l.state == linkPending || l.state == linkLoading)
 		if mayStillAttach || isAttaching {
 			return false
@@ -48,14 +54,14 @@ func (s *settlements) ready(from *session, outcomes []*pb.TransactionOutcome) bo
 	return true
 }
 
-// check converts outcomes into settlements. It returns a refusal unless each delivery belongs to its link, unsettled.
+// Check converts outcomes into settlements. It returns a refusal unless each delivery belongs to its link, unsettled.
 //
 // That includes a message that a limit has dropped. The shard cannot distinguish it from one that another consumer
 // has settled, and a gap reports it to the subscriber as dropped, so it must not also count as processed.
-func (s *settlements) check(b *batch, from *session, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
+func (s sessionDeliveries) Check(b *batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
-		l := from.links.byKey[linkKey{o.Sub, o.Gen}]
+		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
 		var e *dispatch.Entry
 		if l != nil && l.state == linkAttached {
 			e = l.cursor.core.Delivery(l.member.consumer, o.Seq, o.Attempts)
@@ -92,7 +98,11 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *s
 	return x
 }
 
-func (s *settlements) lock(list []*shard.Settlement) {
+// HasLocks reports whether any message of a subscription is locked.
+func (s *settlements) HasLocks(sub uint64) bool { return s.locks.any(sub) }
+
+// Lock locks the messages of a part.
+func (s *settlements) Lock(list []*shard.Settlement) {
 	for _, x := range list {
 		if s.locks[x.Sub] == nil {
 			s.locks[x.Sub] = map[uint64]shard.Range{}
@@ -101,8 +111,8 @@ func (s *settlements) lock(list []*shard.Settlement) {
 	}
 }
 
-// commit records that the batch applies the settlements.
-func (s *settlements) commit(b *batch, list []*shard.Settlement) {
+// Commit records that the batch applies the settlements.
+func (s *settlements) Commit(b *batch, list []*shard.Settlement) {
 	for _, x := range list {
 		// A rejected message stays in the backlog until it is moved. A settled one has left it already.
 		if change := b.change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
@@ -111,8 +121,8 @@ func (s *settlements) commit(b *batch, list []*shard.Settlement) {
 	}
 }
 
-// release unlocks the messages of a part that has ended.
-func (s *settlements) release(list []*shard.Settlement, committed bool) {
+// Release unlocks the messages of a part that has ended.
+func (s *settlements) Release(list []*shard.Settlement, committed bool) {
 	// Each round handles a run of settlements of the same subscription.
 	for len(list) > 0 {
 		sub := list[0].Sub

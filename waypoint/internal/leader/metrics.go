@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"log/slog"
 	"strconv"
 	"sync/atomic"
 	"time"
@@ -19,6 +20,7 @@ type metrics struct {
 	stalls     atomic.Pointer[map[uint64][]*pb.Stall]
 	registered []prometheus.Collector
 	registerer prometheus.Registerer
+	log        *slog.Logger
 
 	publishes     *prometheus.CounterVec
 	deliveries    prometheus.Counter
@@ -44,29 +46,40 @@ type metrics struct {
 
 const metricPrefix = "posthouse_leader_"
 
-func newMetrics(l *Leader) *metrics {
-	m := &metrics{registerer: l.cfg.Registerer}
-	machine := l.cfg.Machine
-	labels := prometheus.Labels{"shard": strconv.FormatUint(uint64(l.cfg.Shard), 10)}
+// metricsConfig is what the metrics of one replica need.
+type metricsConfig struct {
+	Shard      uint32
+	Machine    *shard.Machine
+	Raft       Clock
+	Rates      *rates
+	Registerer prometheus.Registerer // if nil, the metrics are counted but not exported
+	Log        *slog.Logger
+}
+
+// newMetrics creates and registers the metrics. It logs those that it cannot register.
+func newMetrics(cfg metricsConfig) *metrics {
+	m := &metrics{registerer: cfg.Registerer, log: cfg.Log}
+	machine := cfg.Machine
+	labels := prometheus.Labels{"shard": strconv.FormatUint(uint64(cfg.Shard), 10)}
 	opts := func(name, help string) prometheus.Opts {
 		return prometheus.Opts{Name: metricPrefix + name, Help: help, ConstLabels: labels}
 	}
 	counter := func(name, help string) prometheus.Counter {
-		return register(l, m, prometheus.NewCounter(prometheus.CounterOpts(opts(name, help))))
+		return register(m, prometheus.NewCounter(prometheus.CounterOpts(opts(name, help))))
 	}
 	vec := func(name, help, label string) *prometheus.CounterVec {
-		return register(l, m, prometheus.NewCounterVec(prometheus.CounterOpts(opts(name, help)), []string{label}))
+		return register(m, prometheus.NewCounterVec(prometheus.CounterOpts(opts(name, help)), []string{label}))
 	}
 	histogram := func(name, help string, start, factor float64, n int) prometheus.Histogram {
-		return register(l, m, prometheus.NewHistogram(prometheus.HistogramOpts{
+		return register(m, prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: metricPrefix + name, Help: help, ConstLabels: labels, Buckets: prometheus.ExponentialBuckets(start, factor, n),
 		}))
 	}
 	gauge := func(name, help string) prometheus.Gauge {
-		return register(l, m, prometheus.NewGauge(prometheus.GaugeOpts(opts(name, help))))
+		return register(m, prometheus.NewGauge(prometheus.GaugeOpts(opts(name, help))))
 	}
 	whileLeading := func(name, help string, value func() int) {
-		register(l, m, prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts(name, help)), func() float64 {
+		register(m, prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts(name, help)), func() float64 {
 			if !m.leading.Load() {
 				return 0
 			}
@@ -127,17 +140,17 @@ func newMetrics(l *Leader) *metrics {
 		func() int { n, _ := machine.Transactions.Usage(); return n })
 	whileLeading("transactions_finishing", "Transactions that this shard has committed and other shards have yet to confirm.",
 		func() int { _, n := machine.Transactions.Usage(); return n })
-	register(l, m, newBacklogCollector(l, m, labels))
+	register(m, newBacklogCollector(cfg, m, labels))
 	return m
 }
 
 // register registers c, if there is a Registerer, and returns it.
-func register[C prometheus.Collector](l *Leader, m *metrics, c C) C {
+func register[C prometheus.Collector](m *metrics, c C) C {
 	if m.registerer == nil {
 		return c
 	}
 	if err := m.registerer.Register(c); err != nil {
-		l.log.Error("cannot register metric", "error", err)
+		m.log.Error("cannot register metric", "error", err)
 	} else {
 		m.registered = append(m.registered, c)
 	}
@@ -158,14 +171,26 @@ func (m *metrics) setLeading(leading bool) {
 	}
 }
 
-// update copies the state that only the loop may read, so that a scrape never waits for the loop.
-func (m *metrics) update(s *leaderState) {
-	m.sessions.Set(float64(s.sessions.len()))
-	m.attached.Set(float64(s.links.bound))
-	m.queuedBytes.Set(float64(s.ingest.queuedBytes()))
-	m.inFlight.Set(float64(s.dispatcher.unacked()))
-	m.cacheBytes.Set(float64(s.topics.cache.bytes))
+// loopUsage is the state that only the loop may read.
+type loopUsage struct {
+	Sessions    int
+	Links       int
+	InFlight    int   // deliveries
+	QueuedBytes int64 // of publishes that wait for a batch
+	CacheBytes  int64
 }
+
+// update copies the state of the loop, so that a scrape never waits for the loop.
+func (m *metrics) update(u loopUsage) {
+	m.sessions.Set(float64(u.Sessions))
+	m.attached.Set(float64(u.Links))
+	m.queuedBytes.Set(float64(u.QueuedBytes))
+	m.inFlight.Set(float64(u.InFlight))
+	m.cacheBytes.Set(float64(u.CacheBytes))
+}
+
+// setStalls takes ownership of the stalls, by subscription, that a scrape cannot derive from the state machine.
+func (m *metrics) setStalls(stalls map[uint64][]*pb.Stall) { m.stalls.Store(&stalls) }
 
 func (m *metrics) published(p *shard.StreamPublish, s shard.PublishStatus) {
 	switch {

@@ -64,7 +64,7 @@ var subscriptionMetrics = [...]struct {
 func always(v uint64) (float64, bool)     { return float64(v), true }
 func ifSet(limit float64) (float64, bool) { return limit, limit > 0 }
 
-func newBacklogCollector(l *Leader, m *metrics, labels prometheus.Labels) *backlogCollector {
+func newBacklogCollector(cfg metricsConfig, m *metrics, labels prometheus.Labels) *backlogCollector {
 	desc := func(name, help string, variable ...string) *prometheus.Desc {
 		return prometheus.NewDesc(metricPrefix+name, help, variable, labels)
 	}
@@ -72,8 +72,8 @@ func newBacklogCollector(l *Leader, m *metrics, labels prometheus.Labels) *backl
 		return desc("subscription_"+name, help, append([]string{"id", "owner", "subscription", "address"}, extra...)...)
 	}
 	b := &backlogCollector{
-		machine: l.cfg.Machine, clock: l.cfg.Raft, metrics: m,
-		selector: seriesSelector{machine: l.cfg.Machine, clock: l.cfg.Raft, rates: &l.rates},
+		machine: cfg.Machine, clock: cfg.Raft, metrics: m,
+		selector: seriesSelector{machine: cfg.Machine, clock: cfg.Raft, rates: cfg.Rates},
 		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
 		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
 		retained: desc("retained_bytes", "Total size of the messages that policies retain for replay."),
@@ -153,24 +153,6 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 	for _, stall := range b.stallsOf(&x.Cursor) {
 		ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
 	}
-}
-
-// lostToLimits returns the totals of the messages that a subscription's limits have dropped.
-func lostToLimits(cur *shard.Cursor) (t shard.Totals) {
-	for cause, x := range cur.ByCause {
-		if model.Cause(cause).IsLimit() {
-			t = t.Add(x)
-		}
-	}
-	return t
-}
-
-// pinnedBytes returns how many of the topic's stored bytes lie above the cursor's floor.
-func pinnedBytes(t shard.Topic, cur shard.Cursor) uint64 {
-	if !t.Head.Totals.Covers(cur.Floor.Totals) {
-		return 0
-	}
-	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes, t.Stored.Bytes)
 }
 
 // stallsOf returns a subscription's stalls. If the inspector has not diagnosed it, they follow from the state machine

@@ -317,3 +317,25 @@ func (q *outcomeQueue) queueAck(e *dispatch.Entry) {
 	}
 	m.acks = append(m.acks, deliveryID(e))
 }
+
+// hasDiskForAnnotations reports whether a subscription may store further annotations. They are not part of its backlog,
+// so a disk limit or DiskShare would not stop them otherwise (G15).
+func (e *env) hasDiskForAnnotations(sub uint64) bool {
+	cur, _ := e.machine.Cursor(sub)
+	share := e.cfg.DiskShare()
+	exceedsShare := share != nil && share.User == cur.Payer
+	return cur.Status.DiskLimit == 0 && !exceedsShare
+}
+
+// withStoredAnnotations merges encoded into a message's stored annotations. It reads on the loop, but the record was
+// read for the delivery and is probably still cached.
+func (e *env) withStoredAnnotations(sub, seq uint64, encoded []byte) []byte {
+	if e.machine.AnnotationVersion(sub, seq) == 0 {
+		return encoded
+	}
+	stored, _, err := e.machine.Annotations(sub, seq)
+	if err != nil {
+		e.log.Error("cannot read a message's annotations", "subscription", sub, "seq", seq, "error", err)
+	}
+	return mergeAnnotations(stored, encoded)
+}

@@ -6,12 +6,11 @@ import (
 	"io"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -19,77 +18,12 @@ import (
 // This file is the only one that reads payloads from the state machine. Its functions do disk I/O and are safe to call
 // off the loop.
 
-// readerGoroutines is more than one so that a slow read does not hold up all others.
-const readerGoroutines = 2
-
-// reader is a pool of goroutines that read from disk, so that dispatch never blocks the loop.
-type reader struct {
-	machine *shard.Machine
-	hook    func(step string)                // Config.TestHook
-	running [readerGoroutines]loop.Stopwatch // times each goroutine's job
-	wg      sync.WaitGroup
-
-	mu       sync.Mutex
-	nonEmpty sync.Cond
-	jobs     []func(*shard.Machine)
-	closed   bool
-}
-
-func newReader(m *shard.Machine, hook func(string)) *reader {
-	r := &reader{machine: m, hook: hook}
-	r.nonEmpty.L = &r.mu
-	for i := range readerGoroutines {
-		r.wg.Go(func() { r.run(&r.running[i]) })
-	}
-	return r
-}
-
-// do queues a job for one of the goroutines.
-func (r *reader) do(job func(*shard.Machine)) {
-	r.mu.Lock()
-	r.jobs = append(r.jobs, job)
-	r.mu.Unlock()
-	r.nonEmpty.Signal()
-}
-
-// busy returns the age of the oldest running job.
-func (r *reader) busy() (oldest time.Duration) {
-	for i := range r.running {
-		oldest = max(oldest, r.running[i].Elapsed())
-	}
-	return oldest
-}
-
-// close discards the queued jobs and waits for the running ones.
-func (r *reader) close() {
-	r.mu.Lock()
-	r.closed = true
-	r.jobs = nil
-	r.mu.Unlock()
-	r.nonEmpty.Broadcast()
-	r.wg.Wait()
-}
-
-func (r *reader) run(running *loop.Stopwatch) {
-	for {
-		r.mu.Lock()
-		for len(r.jobs) == 0 && !r.closed {
-			r.nonEmpty.Wait()
-		}
-		if r.closed {
-			r.mu.Unlock()
-			return
-		}
-		job := r.jobs[0]
-		r.jobs[0] = nil
-		r.jobs = r.jobs[1:]
-		r.mu.Unlock()
-		running.Start()
-		r.hook("read")
-		job(r.machine)
-		running.Stop()
-	}
-}
+// One read returns enough that the number of reads does not limit a replay, and little enough that many cursors can read
+// at the same time.
+const (
+	maxReadMessages = 1024
+	readChunkBytes  = 256 << 10
+)
 
 // readMessage reads one message. It returns storage.ErrNotFound if the message has been deleted.
 func readMessage(m *shard.Machine, topic, seq uint64) (shard.Message, error) {
@@ -207,6 +141,9 @@ func (c *readChunk) add(stored *shard.Message) bool {
 	return c.err == nil && c.size < readChunkBytes
 }
 
+// len returns the number of messages that were added.
+func (c *readChunk) len() int { return len(c.stored) }
+
 // finish reads the payloads, and returns the messages that have not been deleted in the meantime. The caller owns them.
 func (c *readChunk) finish() ([]message, error) {
 	if c.err != nil {
@@ -239,11 +176,6 @@ func readPositions(m *shard.Machine, topic uint64, seqs []uint64) (messages []me
 	return messages, nil
 }
 
-func withoutPayload(m *shard.Message) message {
-	return message{seq: m.Seq, time: m.Time, expiry: m.Expiry, delay: m.Delay, group: m.Group, before: m.Before, after: m.After,
-		tailSize: m.TailSize, shared: m.Shared, address: m.Address}
-}
-
 // oldest is the time at which the oldest message of a backlog was stored.
 type oldest struct {
 	time int64
@@ -262,6 +194,11 @@ type storedTail struct {
 	offset     uint64 // of the next chunk
 	chunk      []byte // read from disk and not yet returned
 	last       bool   // chunk ends the message
+}
+
+// openTail returns a reader of the tail of a large message. It reads from disk only when it is read.
+func openTail(m *shard.Machine, topic, seq uint64) store.Tail {
+	return &storedTail{machine: m, topic: topic, seq: seq}
 }
 
 // Read fills b unless the message ends, because a short read would mean that more data is still to arrive.
@@ -288,30 +225,6 @@ func (t *storedTail) OnReadable(func()) {}
 
 // Close releases the buffered chunk.
 func (t *storedTail) Close() { t.chunk, t.last = nil, true }
-
-// arena copies payloads into a few large allocations.
-type arena struct {
-	chunk []byte
-	size  int // of all messages copied so far, with messageOverhead
-}
-
-// Chunks grow with the arena, so that a few small messages do not pin a large allocation.
-const (
-	minArenaChunk = 4 << 10
-	maxArenaChunk = 64 << 10
-)
-
-// copy returns a copy of b that is never nil.
-func (a *arena) copy(b []byte) []byte {
-	if a.chunk == nil || cap(a.chunk)-len(a.chunk) < len(b) {
-		a.chunk = make([]byte, 0, max(min(max(minArenaChunk, a.size), maxArenaChunk), len(b)))
-	}
-	start := len(a.chunk)
-	a.chunk = append(a.chunk, b...)
-	a.size += len(b) + messageOverhead
-	// The capacity is cut, so that an append to the copy cannot overwrite the next payload.
-	return a.chunk[start:len(a.chunk):len(a.chunk)]
-}
 
 // readPrepared reads the publishes of a prepared part.
 func readPrepared(m *shard.Machine, p shard.PreparedPart) ([]rpc.PublishItem, error) {

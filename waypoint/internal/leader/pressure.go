@@ -1,10 +1,11 @@
 package leader
 
 import (
+	"log/slog"
 	"math"
 	"slices"
-	"sync"
-	"sync/atomic"
+
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -12,13 +13,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
+// pressureConfig is what the backpressure of one epoch needs. All fields are required.
+type pressureConfig struct {
+	Machine   *shard.Machine
+	Pressure  func() rpc.Pressure // the node's; must not block
+	Broadcast func(rpc.Message)   // sends to all routers
+	Log       *slog.Logger
+	Level     prometheus.Gauge // follows the node's pressure
+}
+
 // backpressure knows when publishers are throttled or refused, and keeps all routers informed so that they can refuse
 // without asking. There are two causes: the node is short of disk or memory (Config.Pressure), or a subscription with
 // overflow reject has reached a limit. Its topic then refuses until the backlog has fallen to the low mark.
 type backpressure struct {
-	*env
-	sessions *sessionTable
-	alarms   *alarms
+	cfg    pressureConfig
+	alarms *alarms
 
 	pressure rpc.Pressure // as last sent to the routers
 	refusing []*refusingTopic
@@ -43,16 +52,13 @@ func (t *refusingTopic) refusal() *pb.Refusal {
 
 // newBackpressure resumes the refusals of the previous leader. They follow the persisted alarm and not the backlog,
 // because a subscription between the low mark and the limit refuses only if it has reached the limit.
-func newBackpressure(e *env, sessions *sessionTable, alarms *alarms) *backpressure {
-	p := &backpressure{env: e, sessions: sessions, alarms: alarms, byTopic: map[uint64]*refusingTopic{}}
-	for _, sub := range e.machine.AtLimit() {
+func newBackpressure(cfg pressureConfig, alarms *alarms) *backpressure {
+	p := &backpressure{cfg: cfg, alarms: alarms, byTopic: map[uint64]*refusingTopic{}}
+	for _, sub := range cfg.Machine.AtLimit() {
 		p.limitReached(sub)
 	}
 	return p
 }
-
-// retryAfterMs is the delay that is suggested to a refused publisher.
-const retryAfterMs = 1000
 
 // poll reads the node's pressure and broadcasts it if it has changed.
 func (p *backpressure) poll() {
@@ -67,9 +73,9 @@ func (p *backpressure) poll() {
 		return
 	}
 	p.pressure = current
-	p.metrics.pressure.Set(float64(current.Level))
-	current.Log(p.log, previous)
-	p.sessions.broadcast(p.newTopicStatus())
+	p.cfg.Level.Set(float64(current.Level))
+	current.Log(p.cfg.Log, previous)
+	p.cfg.Broadcast(p.newTopicStatus())
 }
 
 // nodeRefusal returns the refusal for all publishes if the node's disk or memory is full, and otherwise nil.
@@ -92,7 +98,7 @@ func (p *backpressure) topicRefusal(topic uint64) *pb.Refusal {
 }
 
 // limitRefusal returns a refusal on behalf of a subscription that uses so much of a limit.
-func (p *backpressure) limitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
+func limitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	return &pb.Refusal{
 		Condition: condLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
 		Limit: limit, Used: used, RetryAfterMs: retryAfterMs,
@@ -100,8 +106,8 @@ func (p *backpressure) limitRefusal(cur *shard.Cursor, limit, used uint64) *pb.R
 }
 
 // bytesRefusal is limitRefusal for max-bytes or the disk limit, whichever is lower.
-func (p *backpressure) bytesRefusal(cur *shard.Cursor, used uint64) *pb.Refusal {
-	r := p.limitRefusal(cur, cur.SizeLimits().MaxBytes, used)
+func bytesRefusal(cur *shard.Cursor, used uint64) *pb.Refusal {
+	r := limitRefusal(cur, cur.SizeLimits().MaxBytes, used)
 	if cur.BytesCause() == model.CauseDisk {
 		r.Reason = uint32(model.ReasonDisk)
 	}
@@ -110,21 +116,21 @@ func (p *backpressure) bytesRefusal(cur *shard.Cursor, used uint64) *pb.Refusal 
 
 // ongoingRefusal returns the refusal of a subscription that has reached its limit, or nil if it no longer refuses.
 func (p *backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
-	cur, ok := p.machine.Cursor(sub)
+	cur, ok := p.cfg.Machine.Cursor(sub)
 	switch l, backlog := cur.SizeLimits(), cur.Backlog; {
 	case !ok || l.Overflow != model.OverflowReject:
 	case l.MaxMessages > 0 && backlog.Messages > lowMark(l.MaxMessages):
-		return p.limitRefusal(&cur, l.MaxMessages, backlog.Messages)
+		return limitRefusal(&cur, l.MaxMessages, backlog.Messages)
 	case l.MaxBytes > 0 && backlog.Bytes > lowMark(l.MaxBytes):
-		return p.bytesRefusal(&cur, backlog.Bytes)
+		return bytesRefusal(&cur, backlog.Bytes)
 	}
 	return nil
 }
 
 // limitReached makes a subscription's topic refuse, if its overflow is reject and its backlog is above the low mark.
 func (p *backpressure) limitReached(sub uint64) {
-	id, _ := p.machine.TopicOf(sub)
-	stored, ok := p.machine.Topic(id)
+	id, _ := p.cfg.Machine.TopicOf(sub)
+	stored, ok := p.cfg.Machine.Topic(id)
 	refusal := p.ongoingRefusal(sub)
 	if !ok || refusal == nil {
 		return
@@ -142,7 +148,7 @@ func (p *backpressure) limitReached(sub uint64) {
 	p.byTopic[id] = t
 	p.alarms.limitReached(sub)
 
-	p.log.Warn("rejecting publishes", "address", t.view.Address, "selector", t.view.Selector,
+	p.cfg.Log.Warn("rejecting publishes", "address", t.view.Address, "selector", t.view.Selector,
 		"subscription", refusal.Subscription, "limit", refusal.Limit, "used", refusal.Used)
 	status := p.newTopicStatus()
 	status.Refusing = []*pb.TopicRefusal{{Address: t.view.Address, Refusal: refusal}}
@@ -166,7 +172,7 @@ func (p *backpressure) update() {
 				continue
 			}
 			delete(t.refusals, sub)
-			if backlog, limits, ok := p.machine.Usage(sub); ok && !aboveLowMark(limits, backlog) {
+			if backlog, limits, ok := p.cfg.Machine.Usage(sub); ok && !aboveLowMark(limits, backlog) {
 				p.alarms.fellBelowLimit(sub) // otherwise the next leader could refuse what this one accepts
 			}
 		}
@@ -187,7 +193,7 @@ func (p *backpressure) topicDeleted(id uint64) {
 func (p *backpressure) stopRefusing(t *refusingTopic) {
 	delete(p.byTopic, t.id)
 	p.refusing = slices.DeleteFunc(p.refusing, func(other *refusingTopic) bool { return other == t })
-	p.log.Info("topic accepts publishes again", "address", t.view.Address, "selector", t.view.Selector)
+	p.cfg.Log.Info("topic accepts publishes again", "address", t.view.Address, "selector", t.view.Selector)
 	status := p.newTopicStatus()
 	status.Cleared = []string{t.view.Address}
 	p.announce(t, status)
@@ -196,9 +202,9 @@ func (p *backpressure) stopRefusing(t *refusingTopic) {
 // announce broadcasts status, or the address's complete SelectorStatus if t has a selector.
 func (p *backpressure) announce(t *refusingTopic, status *pb.TopicStatus) {
 	if t.view.Selector == "" {
-		p.sessions.broadcast(status)
+		p.cfg.Broadcast(status)
 	} else {
-		p.sessions.broadcast(p.selectorStatus(t.view.Address))
+		p.cfg.Broadcast(p.selectorStatus(t.view.Address))
 	}
 }
 
@@ -217,11 +223,11 @@ func (p *backpressure) selectorStatus(address string) *pb.SelectorStatus {
 	return status
 }
 
-// welcome adds the pressure to w, sends it to a new session, and follows it with all refusing topics.
-func (p *backpressure) welcome(s *session, w *pb.Welcome) {
-	w.Pressure = p.pressure.Proto()
-	s.sendWelcome(w)
+// current returns the node's pressure as it was last sent to the routers.
+func (p *backpressure) current() rpc.Pressure { return p.pressure }
 
+// sendRefusing sends all refusing topics to a new session, in as many messages as they need.
+func (p *backpressure) sendRefusing(send func(rpc.Message)) {
 	status := p.newTopicStatus()
 	size := 0
 	selectorsSent := map[string]bool{}
@@ -231,22 +237,22 @@ func (p *backpressure) welcome(s *session, w *pb.Welcome) {
 			// One SelectorStatus lists all refusing selectors of its address.
 			if !selectorsSent[address] {
 				selectorsSent[address] = true
-				s.send(p.selectorStatus(address))
+				send(p.selectorStatus(address))
 			}
 			continue
 		}
 		entry := &pb.TopicRefusal{Address: address, Refusal: t.refusal()}
 		entrySize := len(address) + refusalBytes(entry.Refusal)
 		size += entrySize
-		if size > maxListBytes && len(status.Refusing) > 0 {
-			s.send(status)
+		if size > rpc.BatchBytes && len(status.Refusing) > 0 {
+			send(status)
 			status = p.newTopicStatus()
 			size = entrySize
 		}
 		status.Refusing = append(status.Refusing, entry)
 	}
 	if len(status.Refusing) > 0 {
-		s.send(status)
+		send(status)
 	}
 }
 
@@ -271,49 +277,7 @@ func (p *backpressure) refusingSubs(yield func(sub uint64) bool) {
 	}
 }
 
-// Memory bounds the publishes that are queued at all leaders of a node. A router's window bounds only what it sends to
-// one leader, and the node does not control how many routers and leaders there are. Memory is safe for concurrent use.
-type Memory struct {
-	// Overshoot is how far beyond the limit publishes are still taken, in bytes. It is for what routers have sent before
-	// they learn that they are throttled. Set it before use.
-	Overshoot int64
-
-	limit int64
-	used  atomic.Int64
-	level atomic.Uint32
-	wide  sync.Map // the set of rpc.Publisher that have taken their slot; see wideSlots
-}
-
-// NewMemory returns a Memory of limit bytes. Publishers are warned above 3/8 of the limit, throttled above half of it,
-// and refused above all of it.
-func NewMemory(limit int64) *Memory { return &Memory{limit: limit} }
-
-// Level returns the current pressure level. To avoid flapping, a level ends 1/8 of the limit below where it begins.
-func (m *Memory) Level() rpc.Level {
-	full := m.limit + m.Overshoot
-	low := m.limit / 2
-	warn := m.limit / 8 * 3
-	previous := rpc.Level(m.level.Load())
-	if previous >= rpc.LevelFull {
-		full -= m.limit / 8
-	}
-	if previous >= rpc.LevelLow {
-		low -= m.limit / 8
-	}
-	if previous >= rpc.LevelWarn {
-		warn -= m.limit / 8
-	}
-	level := rpc.LevelOK
-	switch used := m.used.Load(); {
-	case used > full:
-		level = rpc.LevelFull
-	case used > low:
-		level = rpc.LevelLow
-	case used > warn:
-		level = rpc.LevelWarn
-	}
-	if level != previous {
-		m.level.Store(uint32(level))
-	}
-	return level
+// refusalBytes returns the approximate encoded size of a refusal.
+func refusalBytes(r *pb.Refusal) int {
+	return 48 + len(r.Condition) + len(r.Subscription) + len(r.Nodes)
 }

@@ -62,9 +62,8 @@ func TestNewLeaderReportsPressure(t *testing.T) {
 // Publishes that are queued at a leader without quorum count toward the node's memory, together with those of other
 // leaders. Publishers are throttled and then refused, until the queue drains.
 func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
+	withShard(t, func(c *Config) { c.Memory = NewMemory(10_000) }, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
-		ts.memory.limit = 10_000
 		a := ts.connect("r1", 1)
 		a.want("welcome stream 1 last 0")
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -76,7 +75,7 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 		if n := ts.memory.Used(); n < 6*1000 || n > 8*1000 {
 			t.Errorf("unexpected queue size of %d bytes", n)
 		}
-		ts.memory.used.Add(5000) // queued at another leader
+		ts.memory.add(5000) // queued at another leader
 		waitForTick(t, ts)
 		a.want("topics pressure full(memory, 1000 ms)")
 		ts.raft.release()
@@ -84,7 +83,7 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 		if got := a.receive(); !strings.Contains(got, "ack through 7 refused 2(memory)") || !strings.Contains(got, "7(memory)") {
 			t.Error(got)
 		}
-		ts.memory.used.Add(-5000)
+		ts.memory.add(-5000)
 		waitForTick(t, ts)
 		if n := ts.memory.Used(); n != 0 {
 			t.Errorf("unexpected queue size of %d bytes", n)
@@ -107,21 +106,6 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 		}
 		ts.raft.release()
 	})
-}
-
-func TestMemoryLevelsHaveHysteresis(t *testing.T) {
-	m := NewMemory(800)
-	for _, step := range []struct {
-		used int64
-		want rpc.Level
-	}{{300, rpc.LevelOK}, {301, rpc.LevelWarn}, {201, rpc.LevelWarn}, {200, rpc.LevelOK},
-		{400, rpc.LevelWarn}, {401, rpc.LevelLow}, {301, rpc.LevelLow}, {300, rpc.LevelWarn}, {801, rpc.LevelFull}, {701, rpc.LevelFull},
-		{700, rpc.LevelLow}, {800, rpc.LevelLow}, {801, rpc.LevelFull}, {0, rpc.LevelOK}} {
-		m.used.Store(step.used)
-		if got := m.Level(); got != step.want {
-			t.Errorf("at %d bytes: got level %v, want %v", step.used, got, step.want)
-		}
-	}
 }
 
 // waitForTick lets the leader run its periodic work.

@@ -12,13 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// One read returns enough that the number of reads does not limit a replay, and little enough that many cursors can read
-// at the same time.
-const (
-	maxReadMessages = 1024
-	minReadMessages = 64
-	readChunkBytes  = 256 << 10
-)
+// minReadMessages is the least that a read for dispatch asks for, unless others wait for memory.
+const minReadMessages = 64
 
 // readAhead supplies the dispatcher with messages. It takes them from the topic's cache if it can, and otherwise reads
 // them from disk into per-cursor buffers. It also reads the tails of large messages.

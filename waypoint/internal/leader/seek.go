@@ -41,8 +41,6 @@ type seekJob struct {
 // where the backfill has stopped.
 const seekTimeout = 5 * time.Second
 
-const condPrecondition = "amqp:precondition-failed"
-
 // seek handles pb.SeekRequest.
 func (s *seeker) seek(req *pb.SeekRequest, reply replyFunc) {
 	start, err := model.ParseStart(req.To)
@@ -67,7 +65,7 @@ func (s *seeker) collect(b *batch, publishesWait bool) {
 	if yields || len(s.pending) == 0 {
 		return
 	}
-	budget := newScanBudget(s.cfg)
+	budget := newScanBudget(s.cfg.Clock, s.cfg.CommandBytes)
 	jobs := s.pending
 	s.pending = nil
 	for i, job := range jobs {
@@ -95,19 +93,13 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 	case cur.Seeks != job.Seeks:
 		return rpc.Errorf(condPrecondition, "another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
 	}
-	topic, _ := s.machine.Topic(cur.Topic)
-	target := seekTarget{env: s.env, cursor: &cur, topic: &topic, mayAdjust: job.Adjust}
-	if !target.isNoLocal() {
-		target.history, target.retained = s.machine.History(cur.View)
-		target.whole, target.parts = s.machine.Coverage(cur.View)
-	}
+	target := newSeekTarget(s.machine, s.cfg.Raft, s.log, &cur, job.Adjust)
 	after, err := target.resolve(job.start)
 	if err != nil {
 		return err
 	}
-	if after < topic.Trimmed.Seq {
-		// The position is in the history, but before the first message of the cursor's own topic.
-		return s.awaitBackfill(job, &target, after)
+	if target.needsBackfill(after) {
+		return s.awaitBackfill(job, target, after)
 	}
 	to, response, err := target.plan(job.start, after)
 	switch {
@@ -138,17 +130,13 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 
 // awaitBackfill decides a request again when its topic has been extended toward the position after.
 func (s *seeker) awaitBackfill(job *seekJob, target *seekTarget, after uint64) error {
-	topic := target.topic
-	// The new backlog includes all that the topic has so far. If that is too much, further backfill would be wasted. A
-	// history is exempt, as in plan.
-	err := target.checkSize(topic.Head.Totals.Sub(topic.Trimmed.Totals), "at least ")
-	if err != nil && !target.cursor.Retains() {
+	if err := target.checkBackfill(); err != nil {
 		return err
 	}
 	if s.epoch.Now().After(job.deadline) {
 		return &rpc.UnavailableError{Text: "the retained messages are still being indexed for the subscription; repeat the request"}
 	}
-	s.backfill.extend(topic.ID, after, target.history.Sources, func(err error) {
+	s.backfill.extend(target, after, func(err error) {
 		if err != nil {
 			job.reply(nil, err)
 		} else {
@@ -176,15 +164,6 @@ func (s *seeker) obstacle(b *batch, c *cursor) string {
 	}
 	return ""
 }
-
-// seekResult completes a response from the cursor as the seek has left it.
-func seekResult(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
-	response.Backlog = amount(cur.Backlog)
-	response.Skipped = amount(cur.ByCause[model.CauseSeek])
-	return response
-}
-
-func amount(t shard.Totals) *pb.Amount { return &pb.Amount{Messages: t.Messages, Bytes: t.Bytes} }
 
 func (s *seeker) applied() {
 	s.backfill.applied()

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -14,11 +15,17 @@ import (
 // chunk at a time in the whole shard, and reads it off the loop, so it adds little to any command and to the latency of
 // live messages.
 type backfill struct {
-	*env
+	machine  *shard.Machine
+	epoch    *loop.Epoch
 	pacer    *replayPacer
 	queue    []backfillRequest // the first one is in progress
 	chunk    *shard.Prepend    // read, and waiting for a batch
 	proposed bool
+}
+
+// newBackfill returns an idle backfill, whose reads share pacer with the replays.
+func newBackfill(m *shard.Machine, epoch *loop.Epoch, pacer *replayPacer) *backfill {
+	return &backfill{machine: m, epoch: epoch, pacer: pacer}
 }
 
 // backfillRequest asks for one chunk of the messages after a seq.
@@ -32,9 +39,10 @@ type backfillRequest struct {
 // payloads.
 const maxBackfillMessages = 512
 
-// extend calls done when one more chunk has been applied or has turned out to be stale.
-func (f *backfill) extend(topic, after uint64, sources []shard.HistorySource, done func(error)) {
-	f.queue = append(f.queue, backfillRequest{topic, after, sources, done})
+// extend extends the topic of t toward the position after a seq. It calls done when one more chunk has been applied or has
+// turned out to be stale.
+func (f *backfill) extend(t *seekTarget, after uint64, done func(error)) {
+	f.queue = append(f.queue, backfillRequest{t.topic.ID, after, t.history.Sources, done})
 	// Behind other requests, finish starts the read.
 	if len(f.queue) == 1 {
 		f.read()

@@ -3,6 +3,7 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -21,9 +22,16 @@ const (
 // Only the messages that were stored before a seek are paced. They are finite, so a replay always ends, and a subscriber
 // that has merely fallen behind catches up at full speed.
 type replayPacer struct {
-	*env
+	epoch  *loop.Epoch
+	reader *reader
+
 	liveUntil time.Time
 	nextRead  time.Time
+}
+
+// newReplayPacer returns a pacer whose reads run on r.
+func newReplayPacer(epoch *loop.Epoch, r *reader) *replayPacer {
+	return &replayPacer{epoch: epoch, reader: r}
 }
 
 // sawLive records that a new message has woken a subscriber that had received everything.

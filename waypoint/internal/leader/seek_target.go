@@ -3,6 +3,7 @@ package leader
 import (
 	"cmp"
 	"fmt"
+	"log/slog"
 	"math"
 	"sort"
 	"time"
@@ -18,7 +19,10 @@ import (
 // history or its backlog. What only other subscriptions keep stored is out of its reach, because it may vanish at any
 // time.
 type seekTarget struct {
-	*env
+	machine *shard.Machine
+	clock   Clock
+	log     *slog.Logger
+
 	cursor   *shard.Cursor
 	topic    *shard.Topic
 	history  shard.History
@@ -30,6 +34,17 @@ type seekTarget struct {
 	adjusted   bool        // resolve has accepted a position although the history lacks messages since then
 	gapCause   model.Cause // why the history has dropped any of those, or 0
 	readFailed bool        // a search has failed, so the result of resolveTime is void
+}
+
+// newSeekTarget prepares a seek of cur. mayAdjust is pb.SeekRequest.Adjust.
+func newSeekTarget(m *shard.Machine, clock Clock, log *slog.Logger, cur *shard.Cursor, mayAdjust bool) *seekTarget {
+	topic, _ := m.Topic(cur.Topic)
+	t := &seekTarget{machine: m, clock: clock, log: log, cursor: cur, topic: &topic, mayAdjust: mayAdjust}
+	if !t.isNoLocal() {
+		t.history, t.retained = m.History(cur.View)
+		t.whole, t.parts = m.Coverage(cur.View)
+	}
+	return t
 }
 
 // maxClockSkew is how far a target may lie in the future and still mean "latest".
@@ -94,8 +109,8 @@ func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 
 // resolveTime searches the history or else the backlog, whichever provably has every message since the given time.
 func (t *seekTarget) resolveTime(at time.Time) (after uint64, err error) {
-	timeline := t.cfg.Raft.Timeline()
-	now := t.cfg.Raft.Now()
+	timeline := t.clock.Timeline()
+	now := t.clock.Now()
 	if wall := time.UnixMilli(timeline.Wall(now)); at.After(wall.Add(maxClockSkew)) {
 		return 0, rpc.Errorf(condPrecondition, "%s is in the future; the cluster's time is %s", formatTime(at), formatTime(wall))
 	}
@@ -133,7 +148,7 @@ func (t *seekTarget) resolveTime(at time.Time) (after uint64, err error) {
 
 // coveredSince returns the elapsed time after which the history has every message of a part.
 func (t *seekTarget) coveredSince(part shard.Coverage) int64 {
-	known := min(part.Time, t.cfg.Raft.Timeline().Cutoff(part.Time, part.Age))
+	known := min(part.Time, t.clock.Timeline().Cutoff(part.Time, part.Age))
 	return t.completeSince(t.history.Sources[0].Topic, part.Floor, known)
 }
 
@@ -148,7 +163,7 @@ func (t *seekTarget) completeSince(topic, after uint64, known int64) int64 {
 
 // first returns a topic's first message after a seq that reaches want. It sets readFailed if it cannot tell.
 func (t *seekTarget) first(topic, after uint64, want target) (message, bool) {
-	f := finder{env: t.env, cache: new(searchCache), topic: topic, applied: t.machine.LastSeq()}
+	f := finder{machine: t.machine, log: t.log, cache: new(searchCache), topic: topic, applied: t.machine.LastSeq()}
 	m, ok := f.first(shard.Range{From: after + 1, Through: f.applied}, want)
 	t.readFailed = t.readFailed || f.failed
 	return m, ok
@@ -199,12 +214,25 @@ func (t *seekTarget) remedy() string {
 	return fmt.Sprintf("no policy retains the messages of %q; set retain-age or retain-bytes in a rule that covers it", t.cursor.Address)
 }
 
+// needsBackfill reports whether the position after a seq is in the history, but before the first message of the cursor's
+// own topic.
+func (t *seekTarget) needsBackfill(after uint64) bool { return after < t.topic.Trimmed.Seq }
+
+// checkBackfill returns an error if further backfill would be wasted. The new backlog includes all that the topic has so
+// far, which may be too much already. A history is exempt, as in plan.
+func (t *seekTarget) checkBackfill() error {
+	if t.cursor.Retains() {
+		return nil
+	}
+	return t.checkSize(t.topic.Head.Totals.Sub(t.topic.Trimmed.Totals), "at least ")
+}
+
 // plan returns the position after a seq that the topic has reached, and the effect of moving there. It refuses a
 // backlog that the subscription's limits would cut at once.
 func (t *seekTarget) plan(start model.Start, after uint64) (to shard.Position, response *pb.SeekResponse, err error) {
 	cur := t.cursor
 	to, err = t.machine.PositionAt(t.topic.ID, after)
-	f := finder{env: t.env, cache: new(searchCache), topic: t.topic.ID, applied: t.topic.Head.Seq}
+	f := finder{machine: t.machine, log: t.log, cache: new(searchCache), topic: t.topic.ID, applied: t.topic.Head.Seq}
 	first, found := f.first(shard.Range{From: to.Seq + 1, Through: f.applied}, target{})
 	if err != nil || f.failed {
 		return to, nil, &rpc.UnavailableError{Text: "cannot read the stored messages"}
@@ -224,7 +252,7 @@ func (t *seekTarget) plan(start model.Start, after uint64) (to shard.Position, r
 	}
 	if found {
 		response.FirstSeq = first.seq
-		response.FirstTime = t.cfg.Raft.Timeline().Wall(first.time)
+		response.FirstTime = t.clock.Timeline().Wall(first.time)
 	}
 	if response.Replayed.Messages == 0 {
 		return to, response, nil // the backlog does not grow
@@ -254,10 +282,19 @@ func (t *seekTarget) checkSize(backlog shard.Totals, qualifier string) error {
 // history of the same age drops its messages.
 func (t *seekTarget) checkAge(stored int64) error {
 	limit := t.cursor.Limits.MaxAge()
-	oldest := time.Duration(age(t.cfg.Raft, stored)) * time.Millisecond
+	oldest := time.Duration(age(t.clock, stored)) * time.Millisecond
 	if limit == 0 || oldest <= limit+time.Second {
 		return nil
 	}
 	return rpc.Errorf(condLimit, "the oldest message would be %s old, but max-age is %s; raise that limit, or choose a later position",
 		model.FormatDuration(oldest.Round(time.Second)), model.FormatDuration(limit))
 }
+
+// seekResult completes a response from the cursor as the seek has left it.
+func seekResult(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
+	response.Backlog = amount(cur.Backlog)
+	response.Skipped = amount(cur.ByCause[model.CauseSeek])
+	return response
+}
+
+func amount(t shard.Totals) *pb.Amount { return &pb.Amount{Messages: t.Messages, Bytes: t.Bytes} }

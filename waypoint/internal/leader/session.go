@@ -1,98 +1,88 @@
 package leader
 
 import (
-	"iter"
-	"maps"
+	"log/slog"
 	"time"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// server implements rpc.Server. It runs on the sessions' goroutines and posts each event to the loop.
-type server struct{ state *leaderState }
-
-func (v *server) Opened(s *rpc.Session, hello *pb.Hello) { s.Data = v.open(s, hello) }
-func (v *server) Received(s *rpc.Session, messages []rpc.Message) {
-	v.receive(s.Data.(*session), messages)
-}
-func (v *server) Closed(s *rpc.Session, _ error) { v.close(s.Data.(*session)) }
-
-func (v *server) open(conn Session, hello *pb.Hello) *session {
-	s := &session{Session: conn, table: v.state.sessions, routerID: routerID{hello.Router, hello.Incarnation}}
-	s.restricted = !v.state.cfg.Guard.Trusts(hello.Router)
-	s.links.byKey = map[linkKey]*link{}
-	s.links.prefixes = map[linkKey]*pb.AttachPrefix{}
-	s.stream.uploads = map[uint64]*upload{}
-	v.state.epoch.Post(func() {
-		if v.state.sessions.add(s, hello.Term) {
-			v.state.ingest.openStream(s, hello.Stream)
-		}
-	})
-	return s
+// Session is the transport of a session. *rpc.Session implements it.
+type Session interface {
+	Node() string
+	Send(rpc.Message)
+	Flush()
+	Refuse(leader string)
+	Close(reason string)
 }
 
-func (v *server) receive(s *session, messages []rpc.Message) {
-	if s.stream.charge(messages) > v.state.cfg.InboxBytes {
-		// The client has ignored its own window. It must not be able to exhaust this node's memory.
-		s.Session.Close("too many queued publishes")
-		v.close(s)
-		return
-	}
-	v.state.epoch.Post(func() { v.state.receive(s, messages) })
+// routerID identifies one process of a router.
+type routerID struct {
+	router      string
+	incarnation uint64
 }
 
-func (v *server) close(s *session) {
-	v.state.epoch.Post(func() { v.state.sessions.remove(s) })
-}
-
-// session is a session with one router's waypoint client.
-type session struct {
-	Session
+// peerSession is a session with one router's waypoint client.
+type peerSession struct {
 	routerID
-	table *sessionTable
+	welcomed   bool // sendWelcome has been called; read-only
+	reattached bool // the router has reattached all of its links; the caller sets it
+	closed     bool // read-only
 
+	conn       Session
+	table      *sessionTable
+	onClose    func()
 	restricted bool      // the router is limited by a grant
 	lastDenial time.Time // of the last audit record
-	welcomed   bool
-	closed     bool
-	unflushed  bool // in sessionTable.unflushed
+	unflushed  bool      // in sessionTable.unflushed
+}
 
-	stream publishStream // owned by ingest
-	links  sessionLinks  // owned by dispatch
+// sessionConfig is what the sessions of one epoch need. All fields are required.
+type sessionConfig struct {
+	Term    uint64 // of this leader
+	Guard   *auth.Guard
+	Machine *shard.Machine
+	Log     *slog.Logger
 }
 
 // sessionTable holds the open sessions. A router has at most one, and a newer session replaces an older one.
 type sessionTable struct {
-	*env
-	onClose func(*session)
+	cfg sessionConfig
 
-	byRouter  map[string]*session
-	unflushed []*session // have buffered messages
+	byRouter  map[string]*peerSession
+	unflushed []*peerSession // have buffered messages
 }
 
-func newSessionTable(e *env, onClose func(*session)) *sessionTable {
-	return &sessionTable{env: e, onClose: onClose, byRouter: map[string]*session{}}
+// newSessionTable returns an empty table.
+func newSessionTable(cfg sessionConfig) *sessionTable {
+	return &sessionTable{cfg: cfg, byRouter: map[string]*peerSession{}}
+}
+
+// newSession returns a session that is not in the table yet. It is safe to call off the loop. onClose is called when the
+// session is reset or removed, but not when add refuses it or the epoch ends.
+func (t *sessionTable) newSession(conn Session, id routerID, onClose func()) *peerSession {
+	return &peerSession{routerID: id, conn: conn, table: t, onClose: onClose, restricted: !t.cfg.Guard.Trusts(id.router)}
 }
 
 func (t *sessionTable) len() int { return len(t.byRouter) }
 
-func (t *sessionTable) all() iter.Seq[*session] { return maps.Values(t.byRouter) }
-
 // find returns the session of any incarnation of a router, or nil.
-func (t *sessionTable) find(router string) *session { return t.byRouter[router] }
+func (t *sessionTable) find(router string) *peerSession { return t.byRouter[router] }
 
 // add registers a new session, or refuses it and returns false. term is the highest term that its client has seen.
-func (t *sessionTable) add(s *session, term uint64) bool {
+func (t *sessionTable) add(s *peerSession, term uint64) bool {
 	switch old := t.byRouter[s.router]; {
-	case term > t.epoch.Term():
+	case term > t.cfg.Term:
 		// The client has seen a later leader, so this one is deposed and does not know it yet.
-		s.Refuse("")
+		s.conn.Refuse("")
 		s.closed = true
 		return false
 	case old != nil && old.incarnation > s.incarnation:
 		// The session comes from a process that has been replaced. It must not displace its successor.
-		s.Session.Close("a newer incarnation of this router is connected")
+		s.conn.Close("a newer incarnation of this router is connected")
 		s.closed = true
 		return false
 	case old != nil:
@@ -104,7 +94,7 @@ func (t *sessionTable) add(s *session, term uint64) bool {
 }
 
 // remove forgets a session that has been closed.
-func (t *sessionTable) remove(s *session) {
+func (t *sessionTable) remove(s *peerSession) {
 	if s.closed {
 		return
 	}
@@ -112,20 +102,20 @@ func (t *sessionTable) remove(s *session) {
 	if t.byRouter[s.router] == s {
 		delete(t.byRouter, s.router)
 	}
-	t.onClose(s)
+	s.onClose()
 }
 
 // closeAll closes all sessions at the end of the epoch.
 func (t *sessionTable) closeAll(reason string) {
-	for s := range t.all() {
+	for _, s := range t.byRouter {
 		s.closed = true
-		s.Session.Close(reason)
+		s.conn.Close(reason)
 	}
 }
 
 // broadcast sends m to every session that has been welcomed.
 func (t *sessionTable) broadcast(m rpc.Message) {
-	for s := range t.all() {
+	for _, s := range t.byRouter {
 		if s.welcomed {
 			s.send(m)
 		}
@@ -136,27 +126,36 @@ func (t *sessionTable) broadcast(m rpc.Message) {
 func (t *sessionTable) flush() {
 	for _, s := range t.unflushed {
 		s.unflushed = false
-		s.Flush()
+		s.conn.Flush()
 	}
 	t.unflushed = emptied(t.unflushed)
 }
 
 // reset closes the session. Its client opens a new one, in which both sides resynchronize.
-func (s *session) reset(reason string) {
+func (s *peerSession) reset(reason string) {
 	if s.closed {
 		return
 	}
-	s.table.log.Debug("session reset", "node", s.Node(), "router", s.router, "reason", reason)
-	s.Session.Close(reason)
+	s.table.cfg.Log.Debug("session reset", "node", s.conn.Node(), "router", s.router, "reason", reason)
+	s.conn.Close(reason)
 	s.table.remove(s)
 }
 
+// abort closes the transport. It is safe to call off the loop, which must then remove the session.
+func (s *peerSession) abort(reason string) { s.conn.Close(reason) }
+
+// sendNow writes a message out at once, so that it arrives although the session is about to be reset.
+func (s *peerSession) sendNow(m rpc.Message) {
+	s.conn.Send(m)
+	s.conn.Flush()
+}
+
 // send buffers a message until the end of the iteration.
-func (s *session) send(m rpc.Message) {
+func (s *peerSession) send(m rpc.Message) {
 	if s.closed {
 		return
 	}
-	s.Send(m)
+	s.conn.Send(m)
 	if !s.unflushed {
 		s.unflushed = true
 		s.table.unflushed = append(s.table.unflushed, s)
@@ -171,14 +170,9 @@ const (
 	maxOutcomeAckItems = 4096
 )
 
-// refusalBytes returns the approximate encoded size of a refusal.
-func refusalBytes(r *pb.Refusal) int {
-	return 48 + len(r.Condition) + len(r.Subscription) + len(r.Nodes)
-}
-
 // sendWelcome completes the handshake. A Welcome must list all refusals, so beyond maxWelcomeBytes they lose the name
 // of their subscription instead.
-func (s *session) sendWelcome(w *pb.Welcome) {
+func (s *peerSession) sendWelcome(w *pb.Welcome) {
 	size := 0
 	for i := range w.Refused {
 		size += refusalBytes(w.Refused[i].Refusal)
@@ -191,7 +185,7 @@ func (s *session) sendWelcome(w *pb.Welcome) {
 }
 
 // sendPublishAck sends ack in as many messages as its exceptions need.
-func (s *session) sendPublishAck(ack *rpc.PublishAck) {
+func (s *peerSession) sendPublishAck(ack *rpc.PublishAck) {
 	from := 0 // the first exception that is not sent yet
 	size := 0
 	for i := range ack.Exceptions {
@@ -212,7 +206,7 @@ func (s *session) sendPublishAck(ack *rpc.PublishAck) {
 }
 
 // sendOutcomeAck sends ack in as many messages as its items need.
-func (s *session) sendOutcomeAck(ack *rpc.OutcomeAck) {
+func (s *peerSession) sendOutcomeAck(ack *rpc.OutcomeAck) {
 	for len(ack.Items) > maxOutcomeAckItems {
 		s.send(&rpc.OutcomeAck{Sub: ack.Sub, Gen: ack.Gen, Items: ack.Items[:maxOutcomeAckItems]})
 		ack.Items = ack.Items[maxOutcomeAckItems:]

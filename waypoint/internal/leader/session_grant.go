@@ -7,8 +7,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/auth"
-	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -16,7 +14,7 @@ import (
 // the users or grants change, the waypoint resets the router's session, so that its links are checked again.
 
 // mayPublish reports whether the router may publish to the address, and with the user-id in payload, which may be nil.
-func (s *session) mayPublish(address string, payload []byte) bool {
+func (s *peerSession) mayPublish(address string, payload []byte) bool {
 	if !s.restricted {
 		return true
 	}
@@ -25,26 +23,22 @@ func (s *session) mayPublish(address string, payload []byte) bool {
 }
 
 // payer returns the user to charge for what the router publishes in the name of user.
-func (s *session) payer(user string) string {
+func (s *peerSession) payer(user string) string {
 	if !s.restricted {
 		return strings.TrimPrefix(user, rpc.MovedFor)
 	}
 	return s.table.cfg.Guard.Grant(s.router).Payer(user)
 }
 
-func unauthorizedRefusal() *pb.Refusal {
-	return &pb.Refusal{Condition: condUnauthorized, Reason: uint32(model.ReasonUnauthorized)}
-}
-
 // errLinkDenied does not name the subscription's owner or address, which the router may not know.
 var errLinkDenied = errors.New("the subscription's owner or address is not granted to this router; see `posthouse router ls`")
 
 // checkAttach returns an error if the subscription exists and the router may not receive from it.
-func (s *session) checkAttach(sub uint64) error {
+func (s *peerSession) checkAttach(sub uint64) error {
 	if !s.restricted {
 		return nil
 	}
-	cur, ok := s.table.machine.Cursor(sub)
+	cur, ok := s.table.cfg.Machine.Cursor(sub)
 	if !ok {
 		return nil // the caller refuses the link as deleted
 	}
@@ -62,7 +56,7 @@ func (s *session) checkAttach(sub uint64) error {
 }
 
 // denied counts err if it is not nil, records at most one per second in the audit log, and returns it.
-func (s *session) denied(err error) error {
+func (s *peerSession) denied(err error) error {
 	guard := s.table.cfg.Guard
 	actor := auth.Actor{Via: auth.ViaRouter, Router: s.router}
 	switch {

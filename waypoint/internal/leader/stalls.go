@@ -28,6 +28,23 @@ func (d *dispatcher) heldBy(user string) (bytes int64) {
 	return bytes
 }
 
+// subscribed yields the state of each cursor that has a subscriber.
+func (d *dispatcher) subscribed(yield func(dispatchState) bool) {
+	for _, c := range d.cursors {
+		if !c.hasSubscriber() {
+			continue
+		}
+		backlog, _ := d.machine.Backlog(c.sub)
+		state := dispatchState{
+			Sub: c.sub, Hold: c.hold(backlog.Messages), WaitsForMemory: c.waitsFor == dispatch.WaitMemory,
+			MayGrow: c.charge.mayGrow, Entries: c.core.Len(), Bytes: c.charge.total,
+		}
+		if !yield(state) {
+			return
+		}
+	}
+}
+
 // addStats fills in the statistics that only dispatch knows. c may be nil.
 func (c *cursor) addStats(s *pb.CursorStats) {
 	if c == nil {

@@ -6,7 +6,6 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -26,6 +25,7 @@ type leaderState struct {
 	outcomes     *outcomeQueue
 	links        *linkManager
 	deadLetters  *deadLetters
+	settlements  *settlements
 	alarms       *alarms
 	stallAlarms  *stallAlarms
 	backpressure *backpressure
@@ -51,7 +51,21 @@ func newLeaderState(e *env) *leaderState {
 	e.machine.Reschedule(s.timeline)
 	e.rates.reset()
 
-	s.sessions = newSessionTable(e, s.sessionClosed)
+	s.sessions = newSessionTable(sessionConfig{Term: e.epoch.Term(), Guard: e.cfg.Guard, Machine: e.machine, Log: e.log})
+	cursors := s.wireDelivery()
+	s.wireLimits(cursors)
+	s.wireIngest(cursors)
+	s.wireRequests()
+
+	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
+	e.metrics.setLeading(true)
+	s.stopServing = e.cfg.Serve(e.epoch.Term(), &server{s})
+	return s
+}
+
+// wireDelivery creates the components that send messages and settle them.
+func (s *leaderState) wireDelivery() *cursorPort {
+	e := s.env
 	s.topics = newTopicTable(e)
 	s.notifier = &statusNotifier{env: e}
 	s.dispatcher = newDispatcher(e, s.notifier)
@@ -63,41 +77,71 @@ func newLeaderState(e *env) *leaderState {
 		outcomes: s.outcomes,
 	}
 	s.deadLetters = newDeadLetters(e, s.dispatcher, s.links)
-	s.alarms = newAlarms(e)
-	s.stallAlarms = &stallAlarms{env: e, alarms: s.alarms, dispatcher: s.dispatcher, raised: map[stallAlarm]struct{}{}}
-	s.backpressure = newBackpressure(e, s.sessions, s.alarms)
-	s.diskLimits = newDiskLimits(e, s.diskLimitChanged)
-	s.trimmer = newTrimmer(e, s.diskLimits)
-	s.limiter = newLimiter(e, s.topics, s.dispatcher, s.deadLetters, s.alarms, s.backpressure, s.trimmer)
-	settlements := &settlements{
+	s.settlements = &settlements{
 		env: e, locks: s.dispatcher.locks, dispatcher: s.dispatcher, deadLetters: s.deadLetters, outcomes: s.outcomes,
 	}
-	s.transactions = newTransactions(e, s.sessions, settlements)
-	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.limiter, s.transactions)
-	s.ingest.churn.limits = s.diskLimits
+	return &cursorPort{topics: s.topics, dispatcher: s.dispatcher, deadLetters: s.deadLetters}
+}
+
+// wireLimits creates the components that bound the backlogs and report on them.
+func (s *leaderState) wireLimits(cursors *cursorPort) {
+	cfg := s.cfg
+	alarms := alarmConfig{
+		Shard: cfg.Shard, Machine: s.machine, Raft: cfg.Raft, Now: s.epoch.Now, Events: cfg.Events, Log: s.log, Metrics: s.metrics,
+	}
+	s.alarms = newAlarms(alarms)
+	s.stallAlarms = newStallAlarms(alarms)
+	s.backpressure = newBackpressure(pressureConfig{
+		Machine: s.machine, Pressure: cfg.Pressure, Broadcast: s.sessions.broadcast, Log: s.log, Level: s.metrics.pressure,
+	}, s.alarms)
+	s.diskLimits = newDiskLimits(diskLimitsConfig{
+		Machine: s.machine, Survey: cfg.DiskSurvey, Volume: cfg.Volume, OnChanged: s.diskLimitChanged, Now: s.epoch.Now, Log: s.log,
+	})
+	s.trimmer = newTrimmer(trimConfig{
+		Machine: s.machine, CommandBytes: cfg.CommandBytes, TrimBytes: cfg.TrimBytes, HasDiskLimit: s.diskLimits.affects,
+		Now: s.epoch.Now, Log: s.log, Trimmed: s.metrics.trimmed,
+	})
+	s.limiter = newLimiter(limiterConfig{
+		Machine: s.machine, Raft: cfg.Raft, Clock: cfg.Clock, Now: s.epoch.Now, Started: s.epoch.Started(),
+		CommandBytes: cfg.CommandBytes, Log: s.log,
+		Cursors: cursors, DeadLetters: s.deadLetters, Alarms: s.alarms, Backpressure: s.backpressure, Trimmer: s.trimmer,
+	})
+}
+
+// wireIngest creates the components that store publishes.
+func (s *leaderState) wireIngest(cursors *cursorPort) {
+	cfg := &ingestConfig{
+		Shard: s.cfg.Shard, ShardCount: s.cfg.ShardCount, Shards: s.cfg.Shards,
+		Machine: s.machine, Raft: s.cfg.Raft, Epoch: s.epoch, Reader: s.reader, Log: s.log, Metrics: s.metrics,
+		Memory: s.cfg.Memory, DiskShare: s.cfg.DiskShare, UploadSpace: s.cfg.UploadSpace, ShortOfLog: s.cfg.ShortOfLog, Volume: s.cfg.Volume,
+		CommandBytes: s.cfg.CommandBytes, DedupBytes: s.cfg.DedupBytes, StreamIdleTimeout: s.cfg.StreamIdleTimeout,
+	}
+	s.transactions = newTransactions(cfg, s.sessions, s.settlements)
+	s.ingest = newIngest(cfg, cursors, s.alarms, s.backpressure, s.diskLimits, s.limiter, s.transactions)
+}
+
+// wireRequests creates the components that serve meta and the operators.
+func (s *leaderState) wireRequests() {
+	e := s.env
 	s.control = &control{
-		env: e, links: s.links, limiter: s.limiter, transactions: s.transactions,
+		env: e, links: s.links, deadLetters: s.deadLetters, limiter: s.limiter, transactions: s.transactions,
 		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,
 	}
-	s.seeker = &seeker{env: e, dispatcher: s.dispatcher, links: s.links, deadLetters: s.deadLetters, onSought: s.cursorSought}
-	s.seeker.backfill = &backfill{env: e, pacer: s.reads.pacer}
+	s.seeker = &seeker{
+		env: e, dispatcher: s.dispatcher, links: s.links, deadLetters: s.deadLetters, onSought: s.cursorSought,
+		backfill: newBackfill(e.machine, e.epoch, s.reads.pacer),
+	}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
-		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest,
+		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest, stored: newStoredReader(e.machine, e.cfg.Raft, e.rates),
 	}
-
-	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
-	e.metrics.setLeading(true)
-	s.stopServing = e.cfg.Serve(e.epoch.Term(), &server{s})
-	return s
 }
 
 // End implements loop.State. It closes the sessions and fails the requests that wait.
 func (s *leaderState) End(reason string) {
-	s.ingest.reportMemory(0)
-	s.ingest.wide.release()
+	s.ingest.end()
 	for _, c := range s.dispatcher.cursors {
-		s.cfg.DispatchBudget.release(c)
+		s.cfg.DispatchBudget.release(&c.charge, c.payer)
 	}
 	s.metrics.setLeading(false)
 	s.log.Log(context.Background(), loop.EndLevel(reason), "no longer leading", "term", s.epoch.Term(), "reason", reason)
@@ -119,7 +163,7 @@ func (s *leaderState) Step() time.Duration {
 		s.machine.Reschedule(timeline)
 		s.dispatcher.timelineChanged()
 	}
-	s.ingest.reportMemory(s.ingest.queuedBytes())
+	s.ingest.reportMemory()
 	now := s.epoch.Now()
 	if due(&s.nextTick, now, tickInterval) {
 		s.tick()
@@ -168,6 +212,7 @@ func (s *leaderState) buildBatch(b *batch) {
 		s.control.collectOperations(b) // after outcomes, which are older; before limits, which then have less to drop
 		s.alarms.collect(b)
 		s.limiter.collectDrops(b) // before publishes, so that a new leader restores the limits first
+		s.deadLetters.collectDead(b)
 	}
 	s.limiter.collectResumes(b)
 	s.seeker.collect(b, s.ingest.hasPublishes())
@@ -251,9 +296,6 @@ func (s *leaderState) proposalApplied(b *batch, result any) {
 	}
 }
 
-// tickInterval is the period of the work that no message triggers.
-const tickInterval = 200 * time.Millisecond
-
 // scanIntervalPerCursor spaces out the work that visits every cursor, so that it takes a small share of the loop's time
 // however many there are. It is every tick up to 4,000 cursors, and every 5 s with 100,000.
 const scanIntervalPerCursor = 50 * time.Microsecond
@@ -264,11 +306,14 @@ func (s *leaderState) tick() {
 	s.dispatcher.tick()
 	s.alarms.tick()
 	if due(&s.nextScan, s.epoch.Now(), max(tickInterval, time.Duration(len(s.dispatcher.cursors))*scanIntervalPerCursor)) {
-		s.metrics.update(s)
+		s.metrics.update(loopUsage{
+			Sessions: s.sessions.len(), Links: s.links.bound, InFlight: s.dispatcher.unacked(),
+			QueuedBytes: s.ingest.queuedBytes(), CacheBytes: s.topics.cache.size(),
+		})
 		s.inspector.tick()
 		s.notifier.tick(s.dispatcher.find)
 		s.dispatcher.releaseIdle()
-		s.stallAlarms.tick()
+		s.stallAlarms.tick(s.dispatcher.subscribed)
 	}
 	s.holders.tick()
 	s.limiter.tick()
@@ -290,15 +335,15 @@ func (s *leaderState) receive(from *session, messages []rpc.Message) {
 		}
 		switch m := m.(type) {
 		case *rpc.PublishBatch:
-			s.ingest.queuePublishes(from, m.Items)
+			s.ingest.queuePublishes(from.stream, m.Items)
 		case *pb.TransactionFragment:
-			from.stream.fragments = append(from.stream.fragments, m.Data...)
+			from.stream.addFragment(m.Data)
 		case *rpc.UploadPart:
-			s.ingest.queuePart(from, m)
+			s.ingest.queuePart(from.stream, m)
 		case *pb.ActiveUploads:
-			s.ingest.retainUploads(from, m.Uploads)
+			s.ingest.retainUploads(from.stream, m.Uploads)
 		case *pb.AckRefusals:
-			s.ingest.ackRefusals(from, m.Through)
+			s.ingest.ackRefusals(from.stream, m.Through)
 		case *pb.AttachPrefix:
 			s.links.attachPrefix(from, m)
 		case *pb.Attach:
@@ -324,7 +369,7 @@ func (s *leaderState) receive(from *session, messages []rpc.Message) {
 // The remaining methods broadcast an event to the components that it concerns.
 
 func (s *leaderState) sessionClosed(closed *session) {
-	s.ingest.sessionClosed(closed)
+	s.ingest.sessionClosed(closed.stream)
 	s.links.sessionClosed(closed)
 }
 
@@ -364,19 +409,4 @@ func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 		s.backpressure.topicDeleted(cur.Topic)
 	}
 	s.trimmer.watch(cur.Topic)
-}
-
-// due reports whether the time *next has come, and if so schedules the next time.
-func due(next *time.Time, now time.Time, interval time.Duration) bool {
-	if now.Before(*next) {
-		return false
-	}
-	*next = tick.Next(now, interval)
-	return true
-}
-
-// emptied returns s with length zero, after clearing it so that its array holds no references.
-func emptied[T any](s []T) []T {
-	clear(s)
-	return s[:0]
 }

@@ -29,7 +29,7 @@ type statusReport struct {
 
 // markDirty records that the status of a subscription of t may have changed.
 func (n *statusNotifier) markDirty(t *topic) {
-	if !t.dispatch.statusDirty && t.hasLinks() {
+	if !t.dispatch.statusDirty && t.HasLinks() {
 		t.dispatch.statusDirty = true
 		n.dirty = append(n.dirty, t)
 	}

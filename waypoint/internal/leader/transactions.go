@@ -34,9 +34,9 @@ const (
 // Every response follows a command, even one that changes nothing, because a deposed leader must not report that it
 // has no part or no decision.
 type transactions struct {
-	*env
+	cfg         *ingestConfig
 	sessions    *sessionTable
-	settlements *settlements
+	settlements messageLocks
 
 	prepared      map[shard.TransactionID]*preparedPart
 	preparedBytes account.Tally
@@ -75,16 +75,17 @@ type transactionEnd struct {
 	reply replyFunc
 }
 
-func newTransactions(e *env, sessions *sessionTable, s *settlements) *transactions {
+// newTransactions locks the messages of the parts that are prepared already, and resumes the unconfirmed decisions.
+func newTransactions(cfg *ingestConfig, sessions *sessionTable, s messageLocks) *transactions {
 	t := &transactions{
-		env: e, sessions: sessions, settlements: s, prepared: map[shard.TransactionID]*preparedPart{}, reserved: map[uint64]shard.Totals{},
+		cfg: cfg, sessions: sessions, settlements: s, prepared: map[shard.TransactionID]*preparedPart{}, reserved: map[uint64]shard.Totals{},
 		proposedIDs: map[shard.TransactionID]bool{},
 	}
-	for _, p := range e.machine.Transactions.AllPrepared() {
-		s.lock(p.Transaction.Settlements)
+	for _, p := range cfg.Machine.Transactions.AllPrepared() {
+		s.Lock(p.Transaction.Settlements)
 		t.add(p)
 	}
-	for _, d := range e.machine.Transactions.Decisions() {
+	for _, d := range cfg.Machine.Transactions.Decisions() {
 		t.decided(d)
 	}
 	return t
@@ -121,8 +122,8 @@ func (t *transactions) remove(p *preparedPart, committed bool) {
 			delete(t.reserved, r.Topic)
 		}
 	}
-	t.settlements.release(p.Transaction.Settlements, committed)
-	t.metrics.transactionEnded(committed)
+	t.settlements.Release(p.Transaction.Settlements, committed)
+	t.cfg.Metrics.transactionEnded(committed)
 	p.answer(nil)
 }
 
@@ -137,11 +138,11 @@ func (p *preparedPart) answer(err error) {
 func (t *transactions) hasReservation(topic uint64) bool { return t.reserved[topic].Messages > 0 }
 
 // admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
-func (t *transactions) admit(s *session, x *shard.Transaction) *pb.Refusal {
+func (t *transactions) admit(s *publishStream, x *shard.Transaction) *pb.Refusal {
 	id := shard.TransactionIDFromProto(x.Id)
 	decides := x.Step != pb.ShardTransaction_PREPARE
 	switch {
-	case t.proposedIDs[id] || !t.machine.Transactions.MayRecord(s.stream.id, x):
+	case t.proposedIDs[id] || !t.cfg.Machine.Transactions.MayRecord(s.id, x):
 		// The part repeats one in this batch, or the state machine would not record it; see "Forgetting" in DESIGN.md.
 		return shard.LateRefusal()
 	case decides && !t.decisions.Allows(x.User, 1, maxDecisions):
@@ -193,11 +194,11 @@ func (t *transactions) finish(req *pb.FinishTransactionRequest, reply replyFunc)
 		t.committing.push(p)
 		return
 	}
-	t.reader.do(func(m *shard.Machine) {
+	t.cfg.Reader.do(func(m *shard.Machine) {
 		publishes, err := readPrepared(m, p.PreparedPart)
-		t.epoch.Post(func() {
+		t.cfg.Epoch.Post(func() {
 			if err != nil {
-				t.log.Error("cannot read a prepared transaction", "router", p.id.Router, "error", err)
+				t.cfg.Log.Error("cannot read a prepared transaction", "router", p.id.Router, "error", err)
 				p.decided = false // so that a repeated request starts another read
 				p.answer(&rpc.UnavailableError{Text: "cannot read the prepared transaction: " + err.Error()})
 				return
@@ -261,7 +262,7 @@ func (t *transactions) applied() {
 			}
 			e.reply(nil, nil)
 		case pb.ShardEndTransaction_FENCE:
-			e.reply(&pb.ResolveTransactionResponse{Committed: t.machine.Transactions.Committed(id)}, nil)
+			e.reply(&pb.ResolveTransactionResponse{Committed: t.cfg.Machine.Transactions.Committed(id)}, nil)
 		}
 	}
 	t.proposedEnds = emptied(t.proposedEnds)
@@ -281,7 +282,7 @@ func (t *transactions) tick() {
 	undriven := t.undriven
 	t.undriven = nil
 	for _, d := range undriven {
-		t.epoch.Go(func() { t.drive(d) })
+		t.cfg.Epoch.Go(func() { t.drive(d) })
 	}
 	for _, p := range t.prepared {
 		held := time.Since(p.since)
@@ -292,7 +293,7 @@ func (t *transactions) tick() {
 		isOverdue := held >= prepareTimeout || (held >= orphanTimeout && !t.routerIsConnected(p))
 		if isOverdue {
 			p.asking = true
-			t.epoch.Go(func() { t.ask(p) })
+			t.cfg.Epoch.Go(func() { t.ask(p) })
 		}
 	}
 }
@@ -305,10 +306,10 @@ func (t *transactions) routerIsConnected(p *preparedPart) bool {
 
 // drive makes the participants of a decision commit, and then has the decision forgotten. It runs off the loop.
 func (t *transactions) drive(d *pb.ShardDecisionRecord) {
-	err := rpc.FinishTransaction(t.epoch.Context(), t.cfg.Shards, d.Id, d.Participants, true)
-	t.epoch.Post(func() {
+	err := rpc.FinishTransaction(t.cfg.Epoch.Context(), t.cfg.Shards, d.Id, d.Participants, true)
+	t.cfg.Epoch.Post(func() {
 		if err != nil {
-			t.log.Debug("cannot finish a transaction in another shard", "router", d.Id.Router, "error", err)
+			t.cfg.Log.Debug("cannot finish a transaction in another shard", "router", d.Id.Router, "error", err)
 			t.undriven = append(t.undriven, d) // the next tick tries again
 			return
 		}
@@ -321,14 +322,14 @@ func (t *transactions) drive(d *pb.ShardDecisionRecord) {
 // ask finishes a part according to its decider. It runs off the loop.
 func (t *transactions) ask(p *preparedPart) {
 	req := &pb.ResolveTransactionRequest{Id: p.Transaction.Id}
-	resp, err := rpc.Call[*pb.ResolveTransactionResponse](t.epoch.Context(), t.cfg.Shards, p.id.Decider, req)
-	t.epoch.Post(func() {
+	resp, err := rpc.Call[*pb.ResolveTransactionResponse](t.cfg.Epoch.Context(), t.cfg.Shards, p.id.Decider, req)
+	t.cfg.Epoch.Post(func() {
 		if err != nil {
-			t.log.Debug("cannot ask for the decision of a transaction", "router", p.id.Router, "decider", p.id.Decider, "error", err)
+			t.cfg.Log.Debug("cannot ask for the decision of a transaction", "router", p.id.Router, "decider", p.id.Decider, "error", err)
 			p.asking = false
 			return
 		}
-		t.log.Info("finishing a transaction that its router has not finished", "router", p.id.Router, "committed", resp.Committed)
+		t.cfg.Log.Info("finishing a transaction that its router has not finished", "router", p.id.Router, "committed", resp.Committed)
 		t.finish(&pb.FinishTransactionRequest{Id: req.Id, Commit: resp.Committed}, func(proto.Message, error) { p.asking = false })
 	})
 }
@@ -345,7 +346,7 @@ func (t *transactions) failAll(unknown error) {
 
 // stall describes the messages of a subscription that overdue parts have locked, if there are any.
 func (t *transactions) stall(sub uint64) (*pb.Stall, bool) {
-	if !t.settlements.locks.any(sub) {
+	if !t.settlements.HasLocks(sub) {
 		return nil, false
 	}
 	s := &pb.Stall{Reason: rpc.StallTransaction}
@@ -364,4 +365,13 @@ func (t *transactions) stall(sub uint64) (*pb.Stall, bool) {
 		}
 	}
 	return s, s.Count > 0
+}
+
+// isWide reports whether committing a prepared part is longCommandWork, judging by the views at the time of its prepare.
+func (p *preparedPart) isWide() bool {
+	records := len(p.Transaction.Settlements)
+	for _, r := range p.Transaction.Reservations {
+		records += int(r.Messages)
+	}
+	return times(records, recordWork) >= longCommandWork
 }

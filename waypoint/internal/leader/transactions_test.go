@@ -384,3 +384,18 @@ func TestTransactionLargerThanTheLimit(t *testing.T) {
 		x.wantBacklogs(3, 1)
 	})
 }
+
+func TestG06TransactionAcknowledgesItsReports(t *testing.T) {
+	withTransactions(t, model.Limits{MaxMessages: 6}, model.Limits{}, func(t *testing.T, x *txnTest) {
+		x.a.publishValues("in", "m4", "m5", "m6", "m7")
+		x.a.send(&pb.Credit{Sub: 1, Gen: 1, Limit: 3})
+		carriers := x.a.deliveries()
+		if len(carriers) != 1 || carriers[0].Gap == nil {
+			t.Fatalf("got %+v, want one delivery with a gap", carriers)
+		}
+		x.a.commit(part(carriers), 0)
+		if n := x.stats(1).Unreported; n != 0 {
+			t.Errorf("%d drops are unreported after the commit", n)
+		}
+	})
+}

@@ -1,9 +1,12 @@
 package leader
 
 import (
+	"log/slog"
 	"math"
 	"slices"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -24,6 +27,17 @@ const (
 	sweepTurn = 1024
 )
 
+// trimConfig is what the trimmer of one epoch needs. All fields are required.
+type trimConfig struct {
+	Machine      *shard.Machine
+	CommandBytes int                     // the usual bound on the size of a command
+	TrimBytes    int64                   // how much a topic must grow to be swept before the usual delay
+	HasDiskLimit func(topic uint64) bool // reports whether a subscription of the topic has a disk limit
+	Now          func() time.Time        // the loop's time
+	Log          *slog.Logger
+	Trimmed      prometheus.Counter // counts the deleted bytes
+}
+
 // trimmer deletes the messages that no subscription needs, wherever they are in a topic (G14). It deletes nothing after
 // the start of a topic's history, so that a cursor can seek back to there.
 //
@@ -38,8 +52,7 @@ const (
 // A sweep takes a few steps for each hole. A queue of newly settled ranges would avoid that, but sweeps would still be
 // needed: a new leader, a deleted or suspended cursor and a history that moves on all free messages that nobody settles.
 type trimmer struct {
-	*env
-	diskLimits *diskLimits
+	cfg trimConfig
 
 	watched  map[uint64]*trimState // by topic; those that may have something to delete
 	sweeping []*trimState          // in the order of their turns
@@ -58,9 +71,10 @@ type trimState struct {
 	history uint64    // the topic of the history that it stopped at; 0 if none
 }
 
-func newTrimmer(e *env, diskLimits *diskLimits) *trimmer {
-	t := &trimmer{env: e, diskLimits: diskLimits, watched: map[uint64]*trimState{}}
-	for _, topic := range e.machine.Topics() {
+// newTrimmer returns a trimmer that watches all topics, because the previous leader may have left unneeded messages.
+func newTrimmer(cfg trimConfig) *trimmer {
+	t := &trimmer{cfg: cfg, watched: map[uint64]*trimState{}}
+	for _, topic := range cfg.Machine.Topics() {
 		t.watch(topic.ID)
 	}
 	return t
@@ -70,7 +84,7 @@ func newTrimmer(e *env, diskLimits *diskLimits) *trimmer {
 func (t *trimmer) watch(topic uint64) {
 	state := t.watched[topic]
 	if state == nil {
-		state = &trimState{ended: t.epoch.Now()}
+		state = &trimState{ended: t.cfg.Now()}
 		t.watched[topic] = state
 	}
 	state.changed = true
@@ -78,14 +92,14 @@ func (t *trimmer) watch(topic uint64) {
 
 // tick starts the sweeps that are due, and forgets the topics that have nothing left to delete.
 func (t *trimmer) tick() {
-	now := t.epoch.Now()
+	now := t.cfg.Now()
 	delay := max(trimDelay, time.Duration(len(t.watched))*trimDelayPerTopic)
 	for id, state := range t.watched {
 		if state.sweeping {
 			continue
 		}
 		waited := now.Sub(state.ended) >= max(delay, time.Duration(state.steps)*trimDelayPerStep)
-		diskIsShort := t.diskLimits.affects(id) || t.diskLimits.affects(state.history)
+		diskIsShort := t.cfg.HasDiskLimit(id) || t.cfg.HasDiskLimit(state.history)
 		if waited || diskIsShort || t.isPilingUp(id, state) {
 			t.startSweep(id, state)
 		}
@@ -97,15 +111,15 @@ func (t *trimmer) isPilingUp(id uint64, state *trimState) bool {
 	if !state.changed {
 		return false
 	}
-	topic, _ := t.machine.Topic(id)
+	topic, _ := t.cfg.Machine.Topic(id)
 	hasGrown := topic.Stored.Bytes >= state.kept+max(uint64(t.cfg.TrimBytes), state.kept/4)
 	// G14 allows twice the backlog. Below that, an early sweep would only slow the consumers that work on the backlog.
-	return hasGrown && topic.Stored.Bytes > 2*t.machine.Needed(id).Bytes
+	return hasGrown && topic.Stored.Bytes > 2*t.cfg.Machine.Needed(id).Bytes
 }
 
 // startSweep starts a sweep of a topic, unless it cannot find anything.
 func (t *trimmer) startSweep(id uint64, state *trimState) {
-	topic, exists := t.machine.Topic(id)
+	topic, exists := t.cfg.Machine.Topic(id)
 	if !exists || topic.Stored.Messages == 0 {
 		delete(t.watched, id)
 		return
@@ -117,14 +131,14 @@ func (t *trimmer) startSweep(id uint64, state *trimState) {
 	}
 	through := topic.Head.Seq
 	state.history = 0
-	if history, ok := t.machine.History(topic.View); ok && history.Floor < through {
+	if history, ok := t.cfg.Machine.History(topic.View); ok && history.Floor < through {
 		// No event reports that the history has moved on, so the topic stays watched until the history has passed it.
 		through = history.Floor
 		state.history = history.Sources[0].Topic
 	}
 	if !state.changed && through == state.sweep.Through {
 		// The history has not moved since the last sweep. Look again after another delay.
-		state.ended = t.epoch.Now()
+		state.ended = t.cfg.Now()
 		return
 	}
 	*state = trimState{sweeping: true, sweep: shard.Sweep{Topic: id, Through: through}, kept: topic.Stored.Bytes, history: state.history}
@@ -144,7 +158,7 @@ func (t *trimmer) collect(b *batch) {
 		budget -= t.advance(b, state)
 		if state.sweep.Done {
 			state.sweeping = false
-			state.ended = t.epoch.Now()
+			state.ended = t.cfg.Now()
 		} else {
 			t.sweeping = append(t.sweeping, state)
 		}
@@ -165,22 +179,22 @@ func settledRanges(cmd *shard.Command) (n int) {
 // advance gives a sweep one turn, and returns the number of steps that it took.
 func (t *trimmer) advance(b *batch, state *trimState) (steps int) {
 	id := state.sweep.Topic
-	t.found, steps = t.machine.Unneeded(&state.sweep, sweepTurn, t.found[:0])
+	t.found, steps = t.cfg.Machine.Unneeded(&state.sweep, sweepTurn, t.found[:0])
 	state.steps += steps
 	if len(t.found) == 0 {
 		return steps
 	}
 	// The last range may extend beyond the end of the sweep, and so into the history.
-	topic, _ := t.machine.Topic(id)
+	topic, _ := t.cfg.Machine.Topic(id)
 	limit := uint64(math.MaxUint64)
-	if history, ok := t.machine.History(topic.View); ok {
+	if history, ok := t.cfg.Machine.History(topic.View); ok {
 		limit = history.Floor
 	}
 	for _, x := range t.found {
 		if x.Through > limit {
 			var err error
 			if x, err = t.shorten(id, x, limit); err != nil {
-				t.log.Error("cannot read the start of a history to trim up to it", "address", topic.Address, "error", err)
+				t.cfg.Log.Error("cannot read the start of a history to trim up to it", "address", topic.Address, "error", err)
 				state.changed = true // so that the next sweep tries again
 				continue
 			}
@@ -199,7 +213,7 @@ func (t *trimmer) shorten(topic uint64, x shard.Range, through uint64) (shard.Ra
 	if x.From > through {
 		return shard.Range{}, nil
 	}
-	end, err := t.machine.PositionAt(topic, through)
+	end, err := t.cfg.Machine.PositionAt(topic, through)
 	x.Through = through
 	// If x has no message after that seq, the position may be beyond a hole that follows x.
 	if end.Totals.Messages < x.After.Messages {
@@ -210,6 +224,6 @@ func (t *trimmer) shorten(topic uint64, x shard.Range, through uint64) (shard.Ra
 
 func (t *trimmer) applied(res *shard.Result) {
 	if res.Trimmed.Bytes > 0 {
-		t.metrics.trimmed.Add(float64(res.Trimmed.Bytes))
+		t.cfg.Trimmed.Add(float64(res.Trimmed.Bytes))
 	}
 }

@@ -1,0 +1,52 @@
+package leader
+
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// session is a session with one router's waypoint client, and the state of its publishes and links.
+type session struct {
+	*peerSession
+	stream *publishStream
+	links  sessionLinks
+}
+
+// server implements rpc.Server. It runs on the sessions' goroutines and posts each event to the loop.
+type server struct{ state *leaderState }
+
+func (v *server) Opened(s *rpc.Session, hello *pb.Hello) { s.Data = v.open(s, hello) }
+
+func (v *server) Received(s *rpc.Session, messages []rpc.Message) {
+	v.receive(s.Data.(*session), messages)
+}
+
+func (v *server) Closed(s *rpc.Session, _ error) { v.close(s.Data.(*session)) }
+
+func (v *server) open(conn Session, hello *pb.Hello) *session {
+	s := new(session)
+	s.peerSession = v.state.sessions.newSession(conn, routerID{hello.Router, hello.Incarnation}, func() { v.state.sessionClosed(s) })
+	s.stream = newPublishStream(s.peerSession, sessionDeliveries{v.state.settlements, s})
+	s.links.byKey = map[linkKey]*link{}
+	s.links.prefixes = map[linkKey]*pb.AttachPrefix{}
+	v.state.epoch.Post(func() {
+		if v.state.sessions.add(s.peerSession, hello.Term) {
+			v.state.ingest.openStream(s.stream, hello.Stream)
+		}
+	})
+	return s
+}
+
+func (v *server) receive(s *session, messages []rpc.Message) {
+	if s.stream.charge(messages) > v.state.cfg.InboxBytes {
+		// The client has ignored its own window. It must not be able to exhaust this node's memory.
+		s.abort("too many queued publishes")
+		v.close(s)
+		return
+	}
+	v.state.epoch.Post(func() { v.state.receive(s, messages) })
+}
+
+func (v *server) close(s *session) {
+	v.state.epoch.Post(func() { v.state.sessions.remove(s.peerSession) })
+}
