@@ -237,7 +237,7 @@ func (a *Admin) backlogsOf(ctx context.Context, p *model.Policy, rule *model.Bro
 }
 
 // backlogsAtRisk selects those of a rule's backlogs that it can make drop messages. A rule waits while all of them are
-// full (leader/ingest_broker.go), so one that has a single backlog drops nothing.
+// full (leader/ingest/broker.go), so one that has a single backlog drops nothing.
 func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
 	if len(all) < 2 {
 		return nil

@@ -158,7 +158,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "own-message-stored-despite-no-local", guarantee: "G6",
-		edits: []edit{{"waypoint/internal/leader/ingest_selector.go", `MatchFrom(p.item.Client, &message)`, `Selects(&message)`}},
+		edits: []edit{{"waypoint/internal/leader/ingest/selector.go", `MatchFrom(p.item.Client, &message)`, `Selects(&message)`}},
 		pkg:   "./test/e2e/durable", test: "TestG06NoLocalSubscription",
 		assertion: `resource-limit-exceeded`,
 	},
@@ -252,7 +252,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "pattern-mixes-message-ids", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/leader/ingest_dedup.go", `p.topic.scopeProducer(key.Producer)`, `key.Producer`}},
+		edits: []edit{{"waypoint/internal/leader/ingest/dedup.go", `p.topic.scopeProducer(key.Producer)`, `key.Producer`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG01PatternDeduplicatesPerAddress",
 		assertion: `want one message for each of 3 addresses`,
 	},
@@ -361,9 +361,9 @@ var mutants = []mutant{
 	{
 		name: "stream-window-dropped", guarantee: "G4",
 		edits: []edit{
-			{"waypoint/internal/leader/ingest_publish.go", `case item.StreamSeq < stream.next:`,
+			{"waypoint/internal/leader/ingest/publish.go", `case item.StreamSeq < stream.next:`,
 				`case item.StreamSeq < stream.next && item.Canceled:`},
-			{"waypoint/internal/leader/ingest_publish.go", `stream.next++`, `stream.next = max(stream.next, item.StreamSeq+1)`},
+			{"waypoint/internal/leader/ingest/publish.go", `stream.next++`, `stream.next = max(stream.next, item.StreamSeq+1)`},
 			{"waypoint/internal/shard/apply_streams.go", `	case p.Number <= s.last:
 		return PublishResult{Status: StatusRepeated}
 	case p.Number != s.last+1:`, `	case p.Number > s.last+1:`},
@@ -507,7 +507,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "costly-publisher-keeps-its-turn", guarantee: "G15",
-		edits: []edit{{"waypoint/internal/leader/ingest_work.go", `t.work[publisher] >= maxTurnWork`, `false`}},
+		edits: []edit{{"waypoint/internal/leader/work/work.go", `t.work[publisher] >= maxTurn`, `false`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG15CostlyPublisherWaitsItsTurn",
 		assertion: `alice waited for 50 costly messages`,
 	},
@@ -538,7 +538,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "old-message-pins-the-disk", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/leader/trim.go", `Through: through}, kept`, `Through: min(through, topic.Floor.Seq)}, kept`}},
+		edits: []edit{{"waypoint/internal/leader/trim/trim.go", `Through: through}, kept`, `Through: min(through, topic.Floor.Seq)}, kept`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG14StoredBytesFollowTheBacklog",
 		assertion: `messages are stored for a backlog of`,
 	},
@@ -550,7 +550,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "dead-letter-key-ignores-seeks", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/leader/deadletter_job.go", `j.cur.Sub, j.seeks, m.seq`, `j.cur.Sub, m.seq`}},
+		edits: []edit{{"waypoint/internal/leader/move/job.go", `j.Cursor.Sub, j.Seeks, m.Seq`, `j.Cursor.Sub, m.Seq`}},
 		pkg:   "./waypoint/internal/leader", test: "TestDeadLetterAgainAfterASeek",
 		assertion: `dead letters:`,
 	},
@@ -568,7 +568,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "prepared-messages-are-not-locked", guarantee: "G5",
-		edits: []edit{{"waypoint/internal/leader/transactions.go", `		s.Lock(p.Transaction.Settlements)
+		edits: []edit{{"waypoint/internal/leader/ingest/transactions.go", `		s.Lock(p.Transaction.Settlements)
 `, ``}},
 		pkg: "./waypoint/internal/leader", test: "TestPreparedMessagesAreLocked",
 		assertion: `were delivered past the lock`,
@@ -587,7 +587,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "participant-aborts-without-asking", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/leader/transactions.go", `Commit: resp.Committed}`, `Commit: false}`}},
+		edits: []edit{{"waypoint/internal/leader/ingest/transactions.go", `Commit: resp.Committed}`, `Commit: false}`}},
 		pkg:   "./waypoint/internal/leader", test: "TestAbandonedPartAsksItsDecider",
 		assertion: `the backlogs are`,
 	},
@@ -641,7 +641,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "short-disk-limits-nothing", guarantee: "G15",
-		edits: []edit{{"waypoint/internal/leader/disk_limits.go", `DiskLimit = diskLimitFor(cur.Backlog)`, `DiskLimit = 1 << 60`}},
+		edits: []edit{{"waypoint/internal/leader/disk/limits.go", `DiskLimit = diskLimitFor(cur.Backlog)`, `DiskLimit = 1 << 60`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG15ShortDiskIsALimit",
 		assertion: `the large backlog has dropped`,
 	},

@@ -2,6 +2,7 @@ package leader
 
 import (
 	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -20,8 +21,8 @@ func (s *leaderState) usageOf(user string) *pb.AccountResponse {
 	}
 	return &pb.AccountResponse{Usage: []*pb.ResourceUsage{
 		row(resourceDedup, s.machine.Dedup.HeldBy(user), s.cfg.DedupBytes),
-		row(resourceDispatch, s.dispatcher.heldBy(user), s.cfg.DispatchBudget.usage().Limit),
-		row(resourcePrepared, s.transactions.preparedBytes.Held(user), maxPreparedBytes),
-		row(resourceDecisions, s.transactions.decisions.Held(user), maxDecisions),
+		row(resourceDispatch, s.dispatcher.heldBy(user), s.cfg.DispatchBudget.Usage().Limit),
+		row(resourcePrepared, s.transactions.PreparedBytes.Held(user), ingest.MaxPreparedBytes),
+		row(resourceDecisions, s.transactions.Decisions.Held(user), ingest.MaxDecisions),
 	}}
 }

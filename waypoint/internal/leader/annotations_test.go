@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -28,7 +29,7 @@ func showAnnotated(list []rpc.Deliver) string {
 	var out []string
 	for _, d := range list {
 		s := seqs([]rpc.Deliver{d})
-		values := decodeAnnotations(d.Annotations)
+		values := message.DecodeAnnotations(d.Annotations)
 		for _, key := range slices.Sorted(maps.Keys(values)) {
 			s += fmt.Sprintf(" %s=%v", key, values[key])
 		}

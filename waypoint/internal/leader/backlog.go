@@ -5,6 +5,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -14,10 +15,10 @@ type cursorBacklog struct {
 	c *cursor
 
 	// scanned is the message that After has returned during the present Step, or nil. Later it may have left the memory.
-	scanned *message
+	scanned *message.Message
 	// loaded is the message that IsLoaded has last found during the present Step, or nil. A second lookup could fail, because
 	// Raft's goroutine may change the message's annotations at any time.
-	loaded *message
+	loaded *message.Message
 }
 
 // endStep forgets the messages of a Step, after its action has been carried out.
@@ -27,10 +28,10 @@ func (b *cursorBacklog) endStep() {
 }
 
 // describe returns what the core has to know of a message.
-func (d *dispatcher) describe(m *message) dispatch.Message {
-	described := dispatch.Message{Seq: m.seq, Before: m.before, After: m.after, Time: m.time, Expiry: m.expiry, Group: m.group}
-	if m.delay != (shard.Delay{}) {
-		described.Due = m.due(d.cfg.Raft.Timeline())
+func (d *dispatcher) describe(m *message.Message) dispatch.Message {
+	described := dispatch.Message{Seq: m.Seq, Before: m.Before, After: m.After, Time: m.Time, Expiry: m.Expiry, Group: m.Group}
+	if m.Delay != (shard.Delay{}) {
+		described.Due = m.Due(d.cfg.Raft.Timeline())
 	}
 	return described
 }
@@ -42,7 +43,7 @@ func (b *cursorBacklog) After(seq uint64) (*dispatch.Message, bool) {
 		return nil, atEnd
 	}
 	// Only a message that has been sent before can have annotations.
-	if m.seq <= c.maybeSeen && m.annotationVersion() != d.machine.AnnotationVersion(c.sub, m.seq) {
+	if m.Seq <= c.maybeSeen && m.AnnotationVersion() != d.machine.AnnotationVersion(c.sub, m.Seq) {
 		d.reads.discardAhead(c) // the copy in memory lacks the current annotations
 		return nil, false
 	}
@@ -62,11 +63,11 @@ func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 }
 
 // message returns a message with its payload and current annotations, or nil if it is not in memory.
-func (b *cursorBacklog) message(seq uint64) *message {
-	if b.scanned != nil && b.scanned.seq == seq {
+func (b *cursorBacklog) message(seq uint64) *message.Message {
+	if b.scanned != nil && b.scanned.Seq == seq {
 		return b.scanned
 	}
-	if b.loaded == nil || b.loaded.seq != seq {
+	if b.loaded == nil || b.loaded.Seq != seq {
 		b.loaded = b.d.reads.waiting(b.c, seq)
 	}
 	return b.loaded
@@ -78,7 +79,7 @@ func (b *cursorBacklog) IsLoaded(seq uint64) bool { return b.message(seq) != nil
 // there, a malformed message matches.
 func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
 	var head amqp.Sections
-	if _, err := head.ScanHead(b.message(seq).payload); err != nil {
+	if _, err := head.ScanHead(b.message(seq).Payload); err != nil {
 		return true
 	}
 	scanned := selector.NewMessage(&head)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -55,7 +56,7 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 			}
 		}
 		ts.sleep(10 * time.Second)
-		if u := budget.usage(); u.Tracked+u.Entries < u.Limit*5/4 {
+		if u := budget.Usage(); u.Tracked+u.Entries < u.Limit*5/4 {
 			t.Fatalf("bob holds only %d of %d bytes, so the test shows nothing", u.Tracked+u.Entries, u.Limit)
 		}
 
@@ -137,7 +138,7 @@ func TestQueuesThatWaitForMemoryDoNotRead(t *testing.T) {
 		if n := reads.Load() - before; n > 0 {
 			t.Errorf("%d reads while nothing happened", n)
 		}
-		if used := ts.leader.Status().ReadBytes; used > 8*readChunkBytes {
+		if used := ts.leader.Status().ReadBytes; used > 8*message.ChunkBytes {
 			t.Errorf("the two queues buffer %d bytes, want a few reads each", used)
 		}
 	})

@@ -12,6 +12,11 @@ import (
 
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -21,7 +26,7 @@ import (
 // Proposer is the part of the replica's raft.Group that a Leader uses. The methods are documented there.
 type Proposer interface {
 	loop.Proposer
-	Clock
+	timing.Clock
 	VerifyLeader(ctx context.Context) error
 }
 
@@ -67,7 +72,7 @@ type Config struct {
 	Memory *Memory
 
 	// Mover publishes dead letters. If it is nil, no address has a dead-letter address.
-	Mover Mover
+	Mover move.Mover
 
 	// Events, if set, receives events about subscriptions. It must not block.
 	Events func(rpc.Event)
@@ -177,3 +182,19 @@ func (noMover) DeadLetterAddress(string, model.Cause) string { return "" }
 func (noMover) Move(_ context.Context, messages []MovedMessage) []error {
 	return make([]error, len(messages))
 }
+
+// The types in a Config, for the callers of this package, which need none of its subpackages otherwise.
+type (
+	DiskSurvey     = disk.Survey
+	DiskShare      = disk.Share
+	UploadSpace    = disk.UploadSpace
+	DispatchBudget = budget.Budget
+	Memory         = pressure.Memory
+	MovedMessage   = move.Message
+)
+
+// NewDispatchBudget returns a Config.DispatchBudget of limit bytes.
+func NewDispatchBudget(limit int64) *DispatchBudget { return budget.New(limit) }
+
+// NewMemory returns a Config.Memory of limit bytes.
+func NewMemory(limit int64) *Memory { return pressure.NewMemory(limit) }

@@ -6,6 +6,12 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -17,8 +23,8 @@ type control struct {
 	*env
 	links        *linkManager
 	deadLetters  *deadLetters
-	limiter      *limiter
-	transactions *transactions
+	limiter      *limiter.Limiter
+	transactions *ingest.Transactions
 
 	// Called after a batch has deleted a cursor or changed its limits.
 	onDeleted, onLimitsChanged func(*shard.Cursor)
@@ -47,14 +53,14 @@ type cursorUpdate struct {
 type operation struct {
 	sub uint64
 	// collect adds the change to the batch. It returns false if there is nothing to change.
-	collect func(*batch, *shard.Cursor) bool
+	collect func(*batch.Batch, *shard.Cursor) bool
 	// respond sends the response, given the cursor after the change.
 	respond func(*shard.Cursor)
 	fail    func(error)
 }
 
 func errNoCursor(sub uint64) error {
-	return rpc.Errorf(condNotFound, "the shard has no cursor for subscription %d", sub)
+	return rpc.Errorf(cond.NotFound, "the shard has no cursor for subscription %d", sub)
 }
 
 // updateCursors handles pb.UpdateCursorsRequest.
@@ -71,15 +77,15 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 	var missing, skipping bool
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
-		collect: func(b *batch, cur *shard.Cursor) bool {
+		collect: func(b *batch.Batch, cur *shard.Cursor) bool {
 			skipping = req.Seq != 0 && c.skipToDeadLetters(b, cur, req.Seq, reply)
 			if skipping {
 				// The move replies when it has ended, and a later batch drops the message.
 				return false
 			}
 			var drops []shard.Drop
-			drops, missing = c.limiter.dropRequested(b, cur, req)
-			b.cmd.Drop = append(b.cmd.Drop, drops...)
+			drops, missing = c.limiter.DropRequested(b, cur, req)
+			b.Cmd.Drop = append(b.Cmd.Drop, drops...)
 			return len(drops) > 0
 		},
 		respond: func(cur *shard.Cursor) {
@@ -93,16 +99,16 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 
 // skipToDeadLetters starts moving a message that an operator skips, and replies when that has ended. It returns false if the
 // message is not in the backlog, has no dead-letter address, or is on its way there already.
-func (c *control) skipToDeadLetters(b *batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
+func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
 	if !movesDrops(c.cfg, cur.Name, cur.Address, model.CauseOperator) || c.deadLetters.isMoving(cur.Sub, seq) {
 		return false
 	}
-	m, found := c.limiter.findMessage(b, cur, seq)
+	m, found := c.limiter.FindMessage(b, cur, seq)
 	if !found {
 		return false
 	}
 	sub := cur.Sub
-	to := c.cfg.Mover.DeadLetterAddress(cmp.Or(m.address, cur.Address), model.CauseOperator)
+	to := c.cfg.Mover.DeadLetterAddress(cmp.Or(m.Address, cur.Address), model.CauseOperator)
 	c.deadLetters.skip(c.links.openCursor(sub), &m, func(err error) {
 		if err != nil {
 			reply(nil, err)
@@ -118,7 +124,7 @@ func (c *control) skipToDeadLetters(b *batch, cur *shard.Cursor, seq uint64, rep
 func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
-		collect: func(b *batch, cur *shard.Cursor) bool {
+		collect: func(b *batch.Batch, cur *shard.Cursor) bool {
 			duration := req.For
 			start := c.cfg.Raft.Now()
 			if req.Until != 0 {
@@ -131,10 +137,10 @@ func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 				// nothing.
 				start = 0
 			}
-			if status := b.status(cur); status.Paused == duration && status.PausedAt == start {
+			if status := b.Status(cur); status.Paused == duration && status.PausedAt == start {
 				return false
 			}
-			status := b.editStatus(cur)
+			status := b.EditStatus(cur)
 			status.Paused = duration
 			status.PausedAt = start
 			return true
@@ -144,7 +150,7 @@ func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 	})
 }
 
-func (c *control) collectOperations(b *batch) {
+func (c *control) collectOperations(b *batch.Batch) {
 	for _, op := range c.operations {
 		switch cur, ok := c.machine.Cursor(op.sub); {
 		case !ok:
@@ -156,67 +162,67 @@ func (c *control) collectOperations(b *batch) {
 			op.respond(&cur)
 		}
 	}
-	c.operations = emptied(c.operations)
+	c.operations = queue.Emptied(c.operations)
 }
 
 // collectCursorUpdates adds meta's requests to the batch. Numbered requests take effect in order, one per command, so
 // that a late one cannot undo a newer one. Any other number is answered with the expected one.
-func (c *control) collectCursorUpdates(b *batch) {
+func (c *control) collectCursorUpdates(b *batch.Batch) {
 	for _, u := range c.updates {
 		if number := u.request.Number; number != 0 {
 			// The response must name a committed number, so it ignores what this batch may add.
 			expected := c.machine.LastMetaRequest() + 1
-			if number != expected || b.cmd.MetaRequest != 0 {
+			if number != expected || b.Cmd.MetaRequest != 0 {
 				u.reply(&pb.UpdateCursorsResponse{ExpectedNumber: expected}, nil)
 				continue
 			}
-			b.cmd.MetaRequest = number
+			b.Cmd.MetaRequest = number
 		}
 		c.collectUpdate(b, u)
 		c.proposedUpdates = append(c.proposedUpdates, u)
 	}
-	c.updates = emptied(c.updates)
+	c.updates = queue.Emptied(c.updates)
 	// The other components need these cursors after the command has deleted them.
-	for _, sub := range b.cmd.DeleteCursor {
+	for _, sub := range b.Cmd.DeleteCursor {
 		if cur, ok := c.machine.Cursor(sub); ok {
 			c.proposedDeletes = append(c.proposedDeletes, cur)
 		}
 	}
 }
 
-func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
+func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	req := u.request
-	u.firstCreate = len(b.cmd.CreateCursor)
+	u.firstCreate = len(b.Cmd.CreateCursor)
 	for _, s := range req.Start {
-		b.cmd.CreateCursor = append(b.cmd.CreateCursor, shard.NewCursor(s))
+		b.Cmd.CreateCursor = append(b.Cmd.CreateCursor, shard.NewCursor(s))
 		// A repeated start must not turn an existing exclusive cursor into a shared one.
 		if cur, exists := c.machine.Cursor(s.Sub); s.Shared && (!exists || cur.Shared) {
-			b.cmd.Share = append(b.cmd.Share, s.Sub)
+			b.Cmd.Share = append(b.Cmd.Share, s.Sub)
 		}
 	}
-	b.cmd.DeleteCursor = append(b.cmd.DeleteCursor, req.End...)
+	b.Cmd.DeleteCursor = append(b.Cmd.DeleteCursor, req.End...)
 	// Meta asked for these deletions on older information, so the leader checks again. A prepared transaction that will
 	// store messages in the topic also keeps the cursor.
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
 		for _, sub := range subs {
-			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.hasReservation(cur.Topic)) {
+			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.HasReservation(cur.Topic)) {
 				u.busy = append(u.busy, sub)
 			} else {
-				b.cmd.DeleteCursor = append(b.cmd.DeleteCursor, sub)
+				b.Cmd.DeleteCursor = append(b.Cmd.DeleteCursor, sub)
 			}
 		}
 	}
 	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool { return cur.Shared && cur.Backlog.Messages == 0 && len(cur.Holders) == 0 })
 	deleteIf(req.EndEmpty, func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 })
 	for _, update := range req.Limits {
-		b.cmd.SetLimits = append(b.cmd.SetLimits, shard.SetLimits{Sub: update.Sub, Limits: c.collectSettings(b, update)})
+		b.Cmd.SetLimits = append(b.Cmd.SetLimits, shard.SetLimits{Sub: update.Sub, Limits: c.collectSettings(b, update)})
 	}
-	c.limiter.resume(req.Resume)
+	c.limiter.Resume(req.Resume)
 }
 
 // collectSettings adds a subscription's new name and its removed flag to the batch, and returns the limits to set. An
 // update with an old version changes nothing.
-func (c *control) collectSettings(b *batch, update *pb.CursorLimits) model.Limits {
+func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model.Limits {
 	limits := rpc.Limits(update.Limits).Enforced()
 	cur, ok := c.machine.Cursor(update.Sub)
 	switch {
@@ -225,22 +231,22 @@ func (c *control) collectSettings(b *batch, update *pb.CursorLimits) model.Limit
 	case update.Version != 0 && update.Version < cur.Status.Version:
 		return cur.Limits
 	case update.Removed != cur.Status.Removed:
-		status := b.editStatus(&cur)
+		status := b.EditStatus(&cur)
 		status.Removed = update.Removed
 		status.Version = update.Version
 	}
 	if update.Name != "" && update.Name != cur.Name {
-		b.cmd.Rename = append(b.cmd.Rename, &shard.Rename{Sub: update.Sub, Name: []byte(update.Name)})
+		b.Cmd.Rename = append(b.Cmd.Rename, &shard.Rename{Sub: update.Sub, Name: []byte(update.Name)})
 	}
 	return limits
 }
 
 // applied notifies the other components of the batch's changes and answers its requests.
-func (c *control) applied(b *batch, res *shard.Result) {
+func (c *control) applied(b *batch.Batch, res *shard.Result) {
 	for i := range c.proposedDeletes {
 		c.onDeleted(&c.proposedDeletes[i])
 	}
-	for _, op := range b.cmd.SetLimits {
+	for _, op := range b.Cmd.SetLimits {
 		if cur, ok := c.machine.Cursor(op.Sub); ok {
 			c.onLimitsChanged(&cur)
 		}
@@ -255,9 +261,9 @@ func (c *control) applied(b *batch, res *shard.Result) {
 			op.fail(errNoCursor(op.sub))
 		}
 	}
-	c.proposedDeletes = emptied(c.proposedDeletes)
-	c.proposedUpdates = emptied(c.proposedUpdates)
-	c.proposedOperations = emptied(c.proposedOperations)
+	c.proposedDeletes = queue.Emptied(c.proposedDeletes)
+	c.proposedUpdates = queue.Emptied(c.proposedUpdates)
+	c.proposedOperations = queue.Emptied(c.proposedOperations)
 }
 
 func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
@@ -266,7 +272,7 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 	}
 	for i := range u.request.Start {
 		created := res.Created[u.firstCreate+i]
-		c.rates.add(created.Sub, c.epoch.Now())
+		c.rates.Add(created.Sub, c.epoch.Now())
 		if created.Refused {
 			refuse(created.Sub, "amqp:precondition-failed",
 				"subscription %d has no address, or already has a cursor with another address or selector")
@@ -301,7 +307,7 @@ func (c *control) failAll(unknown error) {
 }
 
 func (c *control) tick() {
-	if c.cfg.Meta != nil && due(&c.nextIdleScan, c.epoch.Now(), idleScanInterval) {
+	if c.cfg.Meta != nil && timing.Due(&c.nextIdleScan, c.epoch.Now(), idleScanInterval) {
 		c.reportIdle()
 	}
 }

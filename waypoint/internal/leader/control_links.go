@@ -4,6 +4,8 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -27,7 +29,7 @@ func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 	for _, check := range req.Checks {
 		c.operations = append(c.operations, &operation{
 			sub: check.Sub,
-			collect: func(b *batch, cur *shard.Cursor) bool {
+			collect: func(b *batch.Batch, cur *shard.Cursor) bool {
 				if c.links.inUse(b, cur, check.RouterLost) {
 					response.InUse = append(response.InUse, check.Sub)
 					return false
@@ -35,14 +37,14 @@ func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 				if check.Fence <= cur.Status.Fence {
 					return false
 				}
-				status := b.editStatus(cur)
+				status := b.EditStatus(cur)
 				status.Fence = max(status.Fence, check.Fence)
 				return true
 			},
 			respond: func(*shard.Cursor) { done() },
 			fail: func(err error) {
 				// A subscription without a cursor has no link, so that is no failure.
-				if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != condNotFound {
+				if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != cond.NotFound {
 					failure = err
 				}
 				done()
@@ -54,7 +56,7 @@ func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 
 // inUse reports whether a subscription has a link, or a router that may be about to reattach one. routerLost means that
 // the holder of an exclusive subscription has no lease.
-func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool {
+func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool) bool {
 	c := lm.dispatcher.find(cur.Sub)
 	if cur.Shared {
 		if len(cur.Holders) > 0 {
@@ -63,7 +65,7 @@ func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool 
 		return c != nil && c.sharedInUse()
 	}
 	switch {
-	case slices.ContainsFunc(b.cmd.Attach, func(a *shard.Attach) bool { return a.Sub == cur.Sub }):
+	case slices.ContainsFunc(b.Cmd.Attach, func(a *shard.Attach) bool { return a.Sub == cur.Sub }):
 		// A link is attaching in this very batch.
 		return true
 	case c.exclusiveLink() != nil:
@@ -73,8 +75,8 @@ func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool 
 	// This leader has no link, but the holder may have had one before. It may yet reattach if its router has no
 	// session, or has not finished reattaching. A router that has restarted has lost its links.
 	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
-		s := lm.holders.sessions.find(h.Router)
-		return s == nil || (s.incarnation == h.Incarnation && !s.reattached)
+		s := lm.holders.sessions.Find(h.Router)
+		return s == nil || (s.Incarnation == h.Incarnation && !s.Reattached)
 	})
 }
 

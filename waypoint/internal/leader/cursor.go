@@ -6,6 +6,10 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/gap"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -32,9 +36,9 @@ type cursor struct {
 	seeks         uint64       // the generation
 	replayEnd     uint64       // the last seq that was stored before the latest seek
 
-	members map[memberKey]*member // an exclusive cursor has at most one
-	links   int                   // the members that have a link
-	holders map[routerID]*holder  // nil unless it is shared
+	members map[memberKey]*member     // an exclusive cursor has at most one
+	links   int                       // the members that have a link
+	holders map[peer.RouterID]*holder // nil unless it is shared
 
 	maybeSeen   uint64 // messages up to this seq may have been sent before the core began
 	maybeSeenAt int64  // but no delayed message with a later delivery time
@@ -54,10 +58,10 @@ type cursor struct {
 	expiryChecked   bool            // the oldest message was checked for expiry, and nothing was delivered since
 	warnedOversized bool
 
-	gaps     gapReports
+	gaps     gap.Reports
 	wakeAt   int64          // owned by wakeTimers; 0 if no timer is set
 	mark     cursorMark     // owned by markKeeper
-	charge   cursorCharge   // owned by DispatchBudget
+	charge   budget.Charge  // owned by DispatchBudget
 	reads    cursorReads    // owned by readAhead
 	outcomes cursorOutcomes // owned by outcomeQueue
 	report   statusReport   // owned by statusNotifier
@@ -69,7 +73,7 @@ const noEnd = uint64(math.MaxUint64)
 // memberKey identifies a link across sessions. The routers of a shared subscription number their own links, so they need
 // no agreement on generations.
 type memberKey struct {
-	routerID
+	peer.RouterID
 	gen uint64
 }
 
@@ -149,12 +153,12 @@ func (c *cursor) handedOut() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
 
 // payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. It is 0 if no other subscription can
 // share the payload, which spares both nodes the cost of caching it.
-func (c *cursor) payloadID(m *message, payload []byte) uint64 {
-	mayBeShared := m.shared || c.topic.dispatch.links > c.links
+func (c *cursor) payloadID(m *message.Message, payload []byte) uint64 {
+	mayBeShared := m.Shared || c.topic.dispatch.links > c.links
 	if len(payload) == 0 || !mayBeShared {
 		return 0
 	}
-	return m.seq
+	return m.Seq
 }
 
 // topicDispatch is the dispatch state of a topic.

@@ -2,6 +2,9 @@ package leader
 
 import (
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -19,7 +22,7 @@ func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
 	c.core = dispatch.New(dispatch.Config{
-		Backlog: &c.backlog, Pool: &d.pool, Exclusive: !cur.Shared, Limits: effectiveLimits(cur.Limits), Start: d.start(c, cur),
+		Backlog: &c.backlog, Pool: &d.pool, Exclusive: !cur.Shared, Limits: capacity.Effective(cur.Limits), Start: d.start(c, cur),
 	})
 	d.cursors[c.sub] = c
 	return c
@@ -29,12 +32,12 @@ func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 	c.seeks = cur.Seeks
 	c.replayEnd = cur.ReplayEnd
-	c.gaps.update(&cur.Gap)
+	c.gaps.Update(&cur.Gap)
 	c.end = noEnd
 	if cur.SuspendCause != 0 {
 		c.end = cur.End.Seq
 	}
-	c.charge.tracked = d.machine.TrackedBytes(c.sub)
+	c.charge.Tracked = d.machine.TrackedBytes(c.sub)
 	return dispatch.Start{Floor: cur.Floor, MaybeSeen: c.maybeSeen, LastSettled: d.machine.LastSettled(c.sub)}
 }
 
@@ -53,7 +56,7 @@ func (c *cursor) copyHolder(cur *shard.Cursor) {
 
 func (d *dispatcher) remove(c *cursor) {
 	d.reads.discard(c)
-	d.cfg.DispatchBudget.release(&c.charge, c.payer)
+	d.cfg.DispatchBudget.Release(&c.charge, c.payer)
 	delete(d.timers.waiting, c)
 	delete(d.cursors, c.sub)
 }
@@ -74,21 +77,21 @@ func (c *cursor) entryRemoved(e *dispatch.Entry, moveDropped func(sub, seq uint6
 	if e.State == dispatch.Withheld {
 		moveDropped(c.sub, e.Seq)
 	}
-	c.gaps.returned(&e.GapTicket)
+	c.gaps.Returned(&e.GapTicket)
 	ackUncommitted(e)
 }
 
 // ackUncommitted acknowledges the outcome of a message, if it has one that will not be committed after all.
 func ackUncommitted(e *dispatch.Entry) {
 	if l := linkOf(e); l != nil && e.State == dispatch.Settling {
-		l.session.send(&rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Ignored: true, Items: []rpc.DeliveryID{deliveryID(e)}})
+		l.session.Send(&rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Ignored: true, Items: []rpc.DeliveryID{deliveryID(e)}})
 	}
 }
 
 // releaseIdle frees the memory that cursors no longer need. While memory is short, that includes the waiting messages of a
 // subscription without links. Its next link scans them again.
 func (d *dispatcher) releaseIdle() {
-	isShort := d.cfg.DispatchBudget.isSpent()
+	isShort := d.cfg.DispatchBudget.IsSpent()
 	for _, c := range d.cursors {
 		// A restart must lose only waiting entries, which a scan can find again.
 		if isShort && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
@@ -123,37 +126,37 @@ func (d *dispatcher) timelineChanged() {
 }
 
 // collectClock makes sure that the batch is proposed if a cursor waits for the state machine's time. It must come last.
-func (d *dispatcher) collectClock(b *batch) {
-	if len(d.needClock) > 0 && b.cmd.Empty() {
-		b.cmd.RaiseHighWaterMark = append(b.cmd.RaiseHighWaterMark, new(shard.RaiseHighWaterMark)) // changes nothing
+func (d *dispatcher) collectClock(b *batch.Batch) {
+	if len(d.needClock) > 0 && b.Cmd.Empty() {
+		b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, new(shard.RaiseHighWaterMark)) // changes nothing
 	}
 }
 
 // proposing stops the cursors from which the batch evicts messages, until backlogChanged is called. If the command were
 // lost, a message that was sent meanwhile would have overtaken them.
-func (d *dispatcher) proposing(b *batch) {
-	for sub, change := range b.changes {
+func (d *dispatcher) proposing(b *batch.Batch) {
+	for sub, change := range b.Changes {
 		if c := d.cursors[sub]; c != nil {
-			c.dropping = len(change.dropped) > 0
-			c.evicting = change.evicts
+			c.dropping = len(change.Dropped) > 0
+			c.evicting = change.Evicts
 		}
 	}
 }
 
 // applied wakes the cursors that waited for a command. time is that of the command.
-func (d *dispatcher) applied(b *batch, time int64) {
+func (d *dispatcher) applied(b *batch.Batch, time int64) {
 	d.appliedTime = max(d.appliedTime, time)
 	d.marks.applied(b)
 	for c := range d.needClock {
 		d.wake(c)
 	}
 	clear(d.needClock)
-	d.cfg.DispatchBudget.refresh()
+	d.cfg.DispatchBudget.Refresh()
 }
 
 // backlogChanged updates a cursor after a change of its backlog has been applied. It calls moveDropped for each dropped
 // message that was being moved.
-func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropped func(sub, seq uint64)) {
+func (d *dispatcher) backlogChanged(sub uint64, change *batch.Change, moveDropped func(sub, seq uint64)) {
 	c := d.cursors[sub]
 	if c == nil {
 		return
@@ -162,9 +165,9 @@ func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropp
 	d.evicted = d.evicted || (c.evicting && c.links > 0)
 	c.evicting = false
 	c.dropping = false
-	d.removeRanges(c, change.dropped, moveDropped)
+	d.removeRanges(c, change.Dropped, moveDropped)
 	if cur, ok := d.machine.Cursor(sub); ok {
-		c.gaps.update(&cur.Gap)
+		c.gaps.Update(&cur.Gap)
 	}
 }
 
@@ -173,14 +176,14 @@ func (d *dispatcher) removeRanges(c *cursor, ranges []shard.Range, moveDropped f
 	if len(ranges) > 0 {
 		d.coreOf(c).Remove(ranges, func(e *dispatch.Entry) { c.entryRemoved(e, moveDropped) })
 	}
-	c.charge.tracked = d.machine.TrackedBytes(c.sub)
+	c.charge.Tracked = d.machine.TrackedBytes(c.sub)
 	d.changed(c)
 }
 
 func (d *dispatcher) limitsChanged(cur *shard.Cursor) {
 	if c := d.cursors[cur.Sub]; c != nil {
 		c.limits = cur.Limits
-		d.coreOf(c).SetLimits(effectiveLimits(cur.Limits))
+		d.coreOf(c).SetLimits(capacity.Effective(cur.Limits))
 		d.changed(c)
 	}
 }
@@ -197,7 +200,7 @@ func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
 }
 
 // track returns the entry of an unsettled message, which it gets if it has none.
-func (d *dispatcher) track(c *cursor, m *message) *dispatch.Entry {
+func (d *dispatcher) track(c *cursor, m *message.Message) *dispatch.Entry {
 	described := d.describe(m)
 	d.wake(c)
 	return d.coreOf(c).Track(&described)
@@ -212,7 +215,7 @@ func (d *dispatcher) release(c *cursor, e *dispatch.Entry) {
 
 // join adds a member for a link. h is nil if the cursor is exclusive.
 func (d *dispatcher) join(c *cursor, l *link, h *holder) *member {
-	m := &member{memberKey: memberKey{l.session.routerID, l.gen}, holder: h, selector: l.selector}
+	m := &member{memberKey: memberKey{l.session.RouterID, l.gen}, holder: h, selector: l.selector}
 	// A link's claim to be the active consumer counts only if its router was a holder under the previous leader.
 	wasActive := h == nil || (l.report.active && h.inherited)
 	m.consumer = d.coreOf(c).Join(dispatch.JoinOptions{Data: m, HasSelector: m.selector != nil, WasActive: wasActive})

@@ -8,13 +8,18 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 const (
-	// maxMoveMessages bounds the messages of one moveJob.
+	// maxMoveMessages bounds the messages of one move.Job.
 	maxMoveMessages = 64
 	// maxMoveJobs bounds the jobs that run at a time.
 	maxMoveJobs = 4
@@ -30,7 +35,7 @@ const (
 // A message that is being moved stays in its backlog, withheld from dispatch, until it is stored at its destination; only then
 // does a batch drop it. If the leader fails in between, the next one finds the message by its flags in the state machine
 // and moves it again with the same key, so the destination stores it once.
-// Each user has one moveJob at a time, so that its large or numerous dead letters do not delay those of others (G15).
+// Each user has one move.Job at a time, so that its large or numerous dead letters do not delay those of others (G15).
 //
 // The key includes the cursor's generation, because a message that a seek has brought back may be moved again. A seek
 // waits for the moves in progress, and abandons any that begin while it commits, so no move changes its key.
@@ -39,11 +44,11 @@ type deadLetters struct {
 	dispatcher *dispatcher
 	links      *linkManager
 
-	pending []uint64              // subscriptions to scan for messages that must not be delivered again
-	moves   map[uint64]*moveState // by subscription
-	queue   ring[*moveState]      // have messages to move
-	running map[string]bool       // the users that have a moveJob
-	moved   []*moveState          // have moved messages for the next batch to drop
+	pending []uint64               // subscriptions to scan for messages that must not be delivered again
+	moves   map[uint64]*moveState  // by subscription
+	queue   queue.Ring[*moveState] // have messages to move
+	running map[string]bool        // the users that have a move.Job
+	moved   []*moveState           // have moved messages for the next batch to drop
 
 	requeues map[*requeue]struct{} // not yet answered
 	finished []*requeue            // answered once the next batch has dropped their messages
@@ -136,36 +141,36 @@ func (d *deadLetters) beginMove(c *cursor, e *dispatch.Entry, m pendingMove) {
 	if d.isMoving(c.sub, e.Seq) {
 		return
 	}
-	c.gaps.returned(&e.GapTicket)
+	c.gaps.Returned(&e.GapTicket)
 	d.dispatcher.coreOf(c).Withhold(e)
 	d.dispatcher.wake(c) // the message may have held its group
 	s := d.stateOf(c)
 	s.toMove.Set(e.Seq, m)
 	if !s.queued {
 		s.queued = true
-		d.queue.push(s)
+		d.queue.Push(s)
 	}
 }
 
 // collect adds the drops of moved messages to the batch, and continues the scan of pending subscriptions.
-func (d *deadLetters) collect(b *batch) {
+func (d *deadLetters) collect(b *batch.Batch) {
 	for _, s := range d.moved {
 		s.hasMoved = false
 		if d.dispatcher.isLive(s.cursor) {
 			d.dropMoved(b, s)
 		}
 	}
-	d.moved = emptied(d.moved)
+	d.moved = queue.Emptied(d.moved)
 	d.proposed = append(d.proposed, d.finished...)
-	d.finished = emptied(d.finished)
+	d.finished = queue.Emptied(d.finished)
 
-	budget := newScanBudget(d.cfg.Clock, d.cfg.CommandBytes)
+	budget := batch.NewScanBudget(d.cfg.Clock, d.cfg.CommandBytes)
 	for d.hasPending() && d.scan(b, d.pending[0], &budget) {
 		d.pending = d.pending[1:]
 	}
 }
 
-func (d *deadLetters) dropMoved(b *batch, s *moveState) {
+func (d *deadLetters) dropMoved(b *batch.Batch, s *moveState) {
 	var byCause [model.NumCauses][]shard.Range
 	s.toDrop.Scan(func(seq uint64, m pendingMove) bool {
 		byCause[m.cause] = shard.AppendRange(byCause[m.cause], s.cursor.find(seq).Range())
@@ -179,33 +184,33 @@ func (d *deadLetters) dropMoved(b *batch, s *moveState) {
 }
 
 // drop adds messages that dispatch would not send to the batch as dropped.
-func (d *deadLetters) drop(b *batch, sub uint64, cause model.Cause, messages ...shard.Range) {
-	change := b.change(sub)
+func (d *deadLetters) drop(b *batch.Batch, sub uint64, cause model.Cause, messages ...shard.Range) {
+	change := b.Change(sub)
 	for _, x := range messages {
-		change.drop(x)
+		change.Drop(x)
 	}
-	b.discard(sub, cause, messages)
-	b.size += rangesBytes(len(messages))
+	b.Discard(sub, cause, messages)
+	b.Size += batch.RangesBytes(len(messages))
 }
 
 // maxDeadPerBatch bounds the messages that collectDead handles.
 const maxDeadPerBatch = 4096
 
 // collectDead moves or drops the messages that dispatch has withheld because they have expired or failed too often.
-func (d *deadLetters) collectDead(b *batch) {
+func (d *deadLetters) collectDead(b *batch.Batch) {
 	type dropKey struct {
 		sub   uint64
 		cause model.Cause
 	}
 	var order []dropKey
 	drops := map[dropKey][]shard.Range{}
-	for range min(d.dispatcher.dead.len(), maxDeadPerBatch) {
+	for range min(d.dispatcher.dead.Len(), maxDeadPerBatch) {
 		dead := d.dispatcher.takeDead()
 		c := dead.cursor
 		e := c.find(dead.seq)
 		isWithheld := d.dispatcher.isLive(c) && e != nil && e.State == dispatch.Withheld
 		// Since dispatch queued the message, it may have left the backlog, or its move or drop may have begun.
-		if !isWithheld || d.isMoving(c.sub, e.Seq) || b.changes[c.sub].drops(e.Seq) {
+		if !isWithheld || d.isMoving(c.sub, e.Seq) || b.Changes[c.sub].Drops(e.Seq) {
 			continue
 		}
 		// The cause is worked out again, because the limits may have changed since.
@@ -227,7 +232,7 @@ func (d *deadLetters) collectDead(b *batch) {
 		}
 	}
 	for _, key := range order {
-		sortRanges(drops[key])
+		batch.SortRanges(drops[key])
 		var merged []shard.Range
 		for _, x := range slices.Compact(drops[key]) {
 			merged = shard.AppendRange(merged, x)
@@ -238,7 +243,7 @@ func (d *deadLetters) collectDead(b *batch) {
 
 // scan disposes of the messages of a subscription that an earlier leader has flagged. If the subscription has no link, it
 // also disposes of those that exceed max-deliveries; otherwise dispatch finds them. It returns false if the budget ran out.
-func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
+func (d *deadLetters) scan(b *batch.Batch, sub uint64, budget *batch.ScanBudget) bool {
 	cur, ok := d.machine.Cursor(sub)
 	if !ok {
 		return true
@@ -249,7 +254,7 @@ func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
 			// The message is being moved already, or waits for collectDead.
 			continue
 		}
-		if budget.exhausted() {
+		if budget.Exhausted() {
 			return false
 		}
 		m, err := d.machine.Message(cur.Topic, seq)
@@ -257,21 +262,21 @@ func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
 			d.log.Error("cannot read a message that is to be dropped", "subscription", cur.Name, "seq", seq, "error", err)
 			break
 		}
-		d.dispose(b, &cur, d.machine.DeadLetterCause(sub, seq), withoutPayload(&m))
+		d.dispose(b, &cur, d.machine.DeadLetterCause(sub, seq), message.WithoutPayload(&m))
 	}
 	return true
 }
 
 // dispose moves or drops a message that was rejected or has reached max-deliveries.
-func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, m message) {
+func (d *deadLetters) dispose(b *batch.Batch, cur *shard.Cursor, cause model.Cause, m message.Message) {
 	switch {
-	case d.machine.IsSettled(cur.Sub, m.seq), d.dispatcher.locks.has(cur.Sub, m.seq), b.changes[cur.Sub].drops(m.seq):
+	case d.machine.IsSettled(cur.Sub, m.Seq), d.dispatcher.locks.has(cur.Sub, m.Seq), b.Changes[cur.Sub].Drops(m.Seq):
 		// The message has left the backlog, is locked by a transaction, or is dropped by this batch already.
 	case movesDrops(d.cfg, cur.Name, cur.Address, cause):
 		c := d.links.openCursor(cur.Sub)
 		d.begin(c, d.dispatcher.track(c, &m), cause)
 	default:
-		d.drop(b, cur.Sub, cause, m.asRange())
+		d.drop(b, cur.Sub, cause, m.Range())
 	}
 }
 
@@ -299,20 +304,20 @@ func (d *deadLetters) MoveExpired(cur *shard.Cursor, x shard.Range, cause model.
 		return err
 	}
 	for d.moving(c.sub) < maxExpiring && it.Next() && it.Message().Seq <= x.Through {
-		m := withoutPayload(new(it.Message()))
+		m := message.WithoutPayload(new(it.Message()))
 		d.begin(c, d.dispatcher.track(c, &m), cause)
 	}
 	return it.Close()
 }
 
-// startMove starts a moveJob for the next subscription of each user that has none running.
+// startMove starts a move.Job for the next subscription of each user that has none running.
 func (d *deadLetters) startMove() {
 	var served []*moveState
-	for n := d.queue.len(); n > 0 && len(d.running) < maxMoveJobs; n-- {
-		s := d.queue.pop()
+	for n := d.queue.Len(); n > 0 && len(d.running) < maxMoveJobs; n-- {
+		s := d.queue.Pop()
 		if d.running[s.cursor.payer] || d.epoch.Now().Before(s.retryAt) {
 			// The user has a job already, or the subscription backs off after a failure.
-			d.queue.push(s)
+			d.queue.Push(s)
 			continue
 		}
 		job := d.newJob(s)
@@ -323,18 +328,18 @@ func (d *deadLetters) startMove() {
 		served = append(served, s)
 		d.running[s.cursor.payer] = true
 		d.epoch.Go(func() {
-			job.run(d.epoch.Context(), d.cfg.Mover)
+			job.Run(d.epoch.Context(), d.cfg.Mover)
 			d.epoch.Post(func() { d.jobDone(s, job) })
 		})
 	}
 	// These go behind the subscriptions that were passed over, so that those of one user take turns.
 	for _, s := range served {
-		d.queue.push(s)
+		d.queue.Push(s)
 	}
 }
 
 // newJob returns a job for a subscription's oldest unmoved messages, or nil if it has none.
-func (d *deadLetters) newJob(s *moveState) *moveJob {
+func (d *deadLetters) newJob(s *moveState) *move.Job {
 	c := s.cursor
 	if !d.dispatcher.isLive(c) || s.toMove.Len() == 0 {
 		return nil
@@ -343,46 +348,46 @@ func (d *deadLetters) newJob(s *moveState) *moveJob {
 	if !ok {
 		return nil
 	}
-	job := &moveJob{machine: d.machine, shard: d.cfg.Shard, cur: cur, seeks: c.seeks, now: wallNow(d.cfg.Raft)}
+	job := &move.Job{Machine: d.machine, Shard: d.cfg.Shard, Cursor: cur, Seeks: c.seeks, Now: timing.WallNow(d.cfg.Raft)}
 	s.toMove.Scan(func(seq uint64, pending pendingMove) bool {
-		m := move{seq: seq, cause: pending.cause}
+		m := move.Item{Seq: seq, Cause: pending.cause}
 		if pending.request != nil {
-			m.to = pending.request.to
+			m.To = pending.request.to
 		}
-		job.moves = append(job.moves, m)
-		return len(job.moves) < maxMoveMessages
+		job.Moves = append(job.Moves, m)
+		return len(job.Moves) < maxMoveMessages
 	})
 	return job
 }
 
 // jobDone records the results of a job, and backs off if a dead letter could not be moved.
-func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
+func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 	delete(d.running, s.cursor.payer)
 	c := s.cursor
-	if !d.dispatcher.isLive(c) || c.seeks != job.seeks {
+	if !d.dispatcher.isLive(c) || c.seeks != job.Seeks {
 		return // its moves were abandoned, and its requeues answered
 	}
 	var failure error
-	for _, m := range job.moves {
-		pending, ok := s.toMove.Get(m.seq)
+	for _, m := range job.Moves {
+		pending, ok := s.toMove.Get(m.Seq)
 		switch {
 		case !ok:
 			continue // dropped in the meantime
-		case m.err != nil && pending.request == nil:
+		case m.Err != nil && pending.request == nil:
 			// A dead letter stays in toMove, and a job after the backoff tries again.
-			failure = m.err
+			failure = m.Err
 			continue
 		}
-		s.toMove.Delete(m.seq)
-		d.requeueResult(pending.request, m.seq, m.err)
-		if m.err != nil {
+		s.toMove.Delete(m.Seq)
+		d.requeueResult(pending.request, m.Seq, m.Err)
+		if m.Err != nil {
 			// The operator gets the error, so the move is not repeated.
-			d.dispatcher.release(c, c.find(m.seq))
+			d.dispatcher.release(c, c.find(m.Seq))
 			continue
 		}
-		d.metrics.deadLetters.WithLabelValues(m.cause.String()).Inc()
+		d.metrics.DeadLetters.WithLabelValues(m.Cause.String()).Inc()
 		// The destination has the message. It stays withheld until the next batch drops it here.
-		s.toDrop.Set(m.seq, pendingMove{cause: m.cause})
+		s.toDrop.Set(m.Seq, pendingMove{cause: m.Cause})
 		if !s.hasMoved {
 			s.hasMoved = true
 			d.moved = append(d.moved, s)

@@ -7,6 +7,10 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -32,7 +36,7 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 	r := &requeue{to: req.To, reply: reply, response: new(pb.RequeueResponse)}
 	d.requeues[r] = struct{}{}
 	d.epoch.Go(func() {
-		messages, denied, next, err := findRequeueable(d.epoch.Context(), d.machine, req)
+		messages, denied, next, err := move.FindRequeueable(d.epoch.Context(), d.machine, req)
 		d.epoch.Post(func() {
 			if err != nil {
 				d.finishRequeue(r, &rpc.UnavailableError{Text: err.Error()})
@@ -46,7 +50,7 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 }
 
 // beginRequeue starts moving the messages that no router may hold.
-func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
+func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Message) {
 	c := d.links.openCursor(sub)
 	if c == nil {
 		d.finishRequeue(r, errNoCursor(sub))
@@ -56,10 +60,10 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
 	inDoubt := d.dispatcher.inDoubtThrough(&cur)
 	for i := range messages {
 		m := &messages[i]
-		e := c.find(m.seq)
+		e := c.find(m.Seq)
 		isOut := e != nil && e.State != dispatch.Waiting
 		// A consumer or a transaction may have the message, or it was settled after the scan, which ran off the loop.
-		if m.seq <= inDoubt || isOut || d.machine.IsSettled(sub, m.seq) || d.dispatcher.locks.has(sub, m.seq) {
+		if m.Seq <= inDoubt || isOut || d.machine.IsSettled(sub, m.Seq) || d.dispatcher.locks.has(sub, m.Seq) {
 			r.response.Busy++
 			continue
 		}
@@ -73,13 +77,13 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
 
 // skip starts moving a message to its dead-letter address for an operator, even if it is in flight. It calls done when the
 // message has left the backlog, or with the reason why it stays.
-func (d *deadLetters) skip(c *cursor, m *message, done func(error)) {
+func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 	r := &requeue{moving: 1, response: new(pb.RequeueResponse)}
 	r.reply = func(_ proto.Message, err error) {
 		// A failed move does not matter if the message has left the backlog in another way.
-		if failed := r.response.Failed; err == nil && len(failed) > 0 && !d.machine.IsSettled(c.sub, m.seq) {
-			err = rpc.Errorf(condPrecondition, "message %d stays, because its dead-letter address has not accepted it: %s",
-				m.seq, failed[0].Error)
+		if failed := r.response.Failed; err == nil && len(failed) > 0 && !d.machine.IsSettled(c.sub, m.Seq) {
+			err = rpc.Errorf(cond.Precondition, "message %d stays, because its dead-letter address has not accepted it: %s",
+				m.Seq, failed[0].Error)
 		}
 		done(err)
 	}
@@ -126,7 +130,7 @@ func (d *deadLetters) applied() {
 	for _, r := range d.proposed {
 		d.finishRequeue(r, nil)
 	}
-	d.proposed = emptied(d.proposed)
+	d.proposed = queue.Emptied(d.proposed)
 }
 
 // finishRequeue answers a request, unless it has been answered already.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -18,7 +19,7 @@ type gatedMover struct {
 	gate chan struct{}
 }
 
-func (g *gatedMover) Move(ctx context.Context, list []MovedMessage) []error {
+func (g *gatedMover) Move(ctx context.Context, list []move.Message) []error {
 	select {
 	case <-g.gate:
 	case <-ctx.Done():
@@ -161,14 +162,14 @@ func TestFailedRequeueRestoresMessage(t *testing.T) {
 func TestRequeueScanIsBounded(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		sub := ts.subscribe("dead", model.Limits{})
-		ts.connect("r1", 1).publishN("dead", maxRequeueScan+5, 1)
+		ts.connect("r1", 1).publishN("dead", move.MaxRequeueScan+5, 1)
 		in := &pb.RequeueRequest{Sub: sub, Count: 10, Subscription: "billing"}
-		wantResponse(t, ts.requeue(in), fmt.Sprintf("{Requeued:0 Busy:0 Failed:[] Next:%d} <nil>", maxRequeueScan+1))
-		in.From = maxRequeueScan + 1
+		wantResponse(t, ts.requeue(in), fmt.Sprintf("{Requeued:0 Busy:0 Failed:[] Next:%d} <nil>", move.MaxRequeueScan+1))
+		in.From = move.MaxRequeueScan + 1
 		wantResponse(t, ts.requeue(in), "{Requeued:0 Busy:0 Failed:[] Next:0} <nil>")
 		over, end := context.WithCancel(context.Background())
 		end()
-		if _, _, _, err := findRequeueable(over, ts.machine, in); !errors.Is(err, context.Canceled) {
+		if _, _, _, err := move.FindRequeueable(over, ts.machine, in); !errors.Is(err, context.Canceled) {
 			t.Errorf("got error %v, want context.Canceled", err)
 		}
 	})

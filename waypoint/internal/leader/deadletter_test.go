@@ -15,6 +15,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -25,7 +27,7 @@ type fakeMover struct {
 	to      string // the dead-letter address; "" if there is none
 	expired bool   // expired messages are moved too
 	fail    error
-	got     []MovedMessage
+	got     []move.Message
 	seen    map[model.DedupKey]bool
 	sent    int
 	lookups int // calls of DeadLetterAddress
@@ -41,7 +43,7 @@ func (o *fakeMover) DeadLetterAddress(_ string, cause model.Cause) string {
 	return o.to
 }
 
-func (o *fakeMover) Move(_ context.Context, list []MovedMessage) []error {
+func (o *fakeMover) Move(_ context.Context, list []move.Message) []error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	errs := make([]error, len(list))
@@ -363,7 +365,7 @@ func TestTargetedMessage(t *testing.T) {
 	})
 }
 
-// storedTail must not return short reads, which would mean that more data is still to arrive.
+// The tail of a stored message must not return short reads, which would mean that more data is still to arrive.
 func TestStoredTailFillsBuffer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -371,7 +373,7 @@ func TestStoredTailFillsBuffer(t *testing.T) {
 		p.sendPart(1, 0, 1000)
 		p.sendPart(1, 1000, 500)
 		p.publishHead(1, 1500, "head")
-		tail := openTail(ts.machine, ts.cursor(sub).Topic, 2)
+		tail := message.OpenTail(ts.machine, ts.cursor(sub).Topic, 2)
 		b := make([]byte, rpc.MaxPartBytes)
 		if n, err := tail.Read(b[:1200]); n != 1200 || err != nil {
 			t.Errorf("Read = %d, %v", n, err)
@@ -390,7 +392,7 @@ func TestBlockedDeadLettersCostNothing(t *testing.T) {
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		a.attach(sub, 1, 1)
 		var bodies []string
-		for i := range maxExpiring + maxExpiryScan + 10 {
+		for i := range maxExpiring + message.MaxExpiryScan + 10 {
 			m := amqp.Message{Header: &amqp.Header{TTL: amqp.Optional[uint32]{Value: 1000, Set: true}}, Value: fmt.Sprint(i)}
 			bodies = append(bodies, string(m.Append(nil)))
 		}

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -24,14 +25,14 @@ func TestG15ShortDiskIsALimit(t *testing.T) {
 		{model.OverflowReject, span(1, 10), ""},
 	} {
 		t.Run(test.overflow.String(), func(t *testing.T) {
-			var survey atomic.Pointer[DiskSurvey]
+			var survey atomic.Pointer[disk.Survey]
 			withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
 				large := ts.subscribe("news", model.Limits{Overflow: test.overflow})
 				small := ts.subscribe("jobs", model.Limits{})
 				p := ts.connect("r1", 1)
 				p.publishN("news", 10, 100)
 
-				survey.Store(&DiskSurvey{Threshold: 8 * shard.MessageBytes(100)})
+				survey.Store(&disk.Survey{Threshold: 8 * shard.MessageBytes(100)})
 				p.publishN("news", 2, 100)
 				if got := p.receive(); strings.Contains(got, "disk") != (test.overflow == model.OverflowReject) {
 					t.Errorf("the publisher got %q", got)
@@ -46,7 +47,7 @@ func TestG15ShortDiskIsALimit(t *testing.T) {
 				ts.wantPending(large, test.kept)
 
 				for range 3 {
-					survey.Store(&DiskSurvey{Threshold: 8 * shard.MessageBytes(100)})
+					survey.Store(&disk.Survey{Threshold: 8 * shard.MessageBytes(100)})
 					p.publishN("jobs", 1, 100)
 					waitForTick(t, ts)
 				}
@@ -57,7 +58,7 @@ func TestG15ShortDiskIsALimit(t *testing.T) {
 					t.Errorf("%d messages are on disk for a backlog of 10", topic.Stored.Messages)
 				}
 
-				survey.Store(new(DiskSurvey))
+				survey.Store(new(disk.Survey))
 				waitForTick(t, ts)
 				if test.overflow == model.OverflowSuspend {
 					ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{large}}, new(pb.UpdateCursorsResponse))
@@ -74,13 +75,13 @@ func TestG15ShortDiskIsALimit(t *testing.T) {
 // Publishes to a backlog with a disk limit wait once they exceed the rate. Those of another router do not.
 func TestG15ChurnIsPaced(t *testing.T) {
 	const size = 512 << 10
-	var survey atomic.Pointer[DiskSurvey]
+	var survey atomic.Pointer[disk.Survey]
 	withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
 		large := ts.subscribe("news", model.Limits{})
 		small := ts.subscribe("jobs", model.Limits{})
 		fast := ts.connect("r1", 1)
 		fast.publishN("news", 1, size)
-		survey.Store(&DiskSurvey{Threshold: size})
+		survey.Store(&disk.Survey{Threshold: size})
 		for range 10 {
 			fast.publishN("news", 1, size)
 		}

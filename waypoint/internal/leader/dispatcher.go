@@ -4,6 +4,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -21,7 +24,7 @@ type dispatcher struct {
 	timers   wakeTimers
 
 	cursors   map[uint64]*cursor // by subscription
-	ready     ring[*cursor]
+	ready     queue.Ring[*cursor]
 	paused    map[*cursor]struct{} // paused until a certain time
 	retry     map[*cursor]struct{} // woken by the next tick, after a failed read or for lack of memory
 	needClock map[*cursor]struct{} // have a delayed message that is due once any command is applied
@@ -33,8 +36,8 @@ type dispatcher struct {
 	described   dispatch.Message
 	scratch     rpc.Deliver
 
-	evicted bool              // the last batch has stopped a cursor, which has not been served since
-	dead    ring[deadMessage] // for the next batch to drop or move
+	evicted bool                    // the last batch has stopped a cursor, which has not been served since
+	dead    queue.Ring[deadMessage] // for the next batch to drop or move
 }
 
 // deadMessage is a message that a core has withheld because it has expired or failed too often.
@@ -49,7 +52,7 @@ func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
 		paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{}, needClock: map[*cursor]struct{}{},
 	}
 	d.reads = &readAhead{
-		env: e, wake: d.wake, retryLater: d.retryLater, pacer: newReplayPacer(e.epoch, e.reader), buffered: map[*cursor]struct{}{},
+		env: e, wake: d.wake, retryLater: d.retryLater, pacer: replay.NewPacer(e.epoch, e.reader), buffered: map[*cursor]struct{}{},
 	}
 	d.marks = &markKeeper{env: e, wake: d.wake}
 	d.timers = wakeTimers{clock: e.cfg.Raft, wake: d.wake, waiting: map[*cursor]struct{}{}}
@@ -66,7 +69,7 @@ func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
 func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	c.core.Set(dispatch.Conditions{
 		Now: d.cfg.Raft.Now(), Applied: d.appliedTime, Mark: c.sendLimit(),
-		Paused: pauseEnd(d.cfg.Raft, c.status) != 0, MayGrow: c.charge.mayGrow,
+		Paused: timing.PauseEnd(d.cfg.Raft, c.status) != 0, MayGrow: c.charge.MayGrow,
 	})
 	return c.core
 }
@@ -82,7 +85,7 @@ func (c *cursor) sendLimit() uint64 {
 
 // takeDead removes the oldest dead message from the queue.
 func (d *dispatcher) takeDead() deadMessage {
-	dead := d.dead.pop()
+	dead := d.dead.Pop()
 	dead.cursor.dead--
 	d.wake(dead.cursor)
 	return dead
@@ -92,7 +95,7 @@ func (d *dispatcher) takeDead() deadMessage {
 func (d *dispatcher) wake(c *cursor) {
 	if !c.ready {
 		c.ready = true
-		d.ready.push(c)
+		d.ready.Push(c)
 	}
 }
 
@@ -107,7 +110,7 @@ func (d *dispatcher) retryLater(c *cursor) { d.retry[c] = struct{}{} }
 // tick wakes the cursors whose pause has ended, and those that retry.
 func (d *dispatcher) tick() {
 	for c := range d.paused {
-		if pauseEnd(d.cfg.Raft, c.status) == 0 || !d.isLive(c) {
+		if timing.PauseEnd(d.cfg.Raft, c.status) == 0 || !d.isLive(c) {
 			delete(d.paused, c)
 			d.changed(c)
 		}
@@ -121,7 +124,7 @@ func (d *dispatcher) tick() {
 
 // charge charges the DispatchBudget for what a cursor holds now, which decides whether it may grow.
 func (d *dispatcher) charge(c *cursor) {
-	d.cfg.DispatchBudget.update(&c.charge, c.payer, c.core.Bytes())
+	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes())
 }
 
 // maxShedMessages bounds the messages that one tick looks at to shed them, and so its time to a few milliseconds.
@@ -132,10 +135,10 @@ func (d *dispatcher) shed() {
 	budget := d.cfg.DispatchBudget
 	left := maxShedMessages
 	for _, c := range d.cursors {
-		if left == 0 || !budget.isTight() {
+		if left == 0 || !budget.IsTight() {
 			return
 		}
-		excess := budget.excess(&c.charge, c.payer)
+		excess := budget.Excess(&c.charge, c.payer)
 		if excess <= 0 {
 			continue
 		}
@@ -152,7 +155,7 @@ func (d *dispatcher) shed() {
 
 // needsBatch reports whether a cursor waits for a batch that nothing else would start.
 func (d *dispatcher) needsBatch() bool {
-	return len(d.marks.wanted)+d.dead.len()+len(d.needClock) > 0
+	return len(d.marks.wanted)+d.dead.Len()+len(d.needClock) > 0
 }
 
 // setCredit handles a link's flow state.
@@ -196,13 +199,13 @@ func (d *dispatcher) raiseWindow(s *session, m *pb.DeliveryWindow) {
 func (d *dispatcher) topicGrew(t *topic) {
 	d.notifier.markDirty(t)
 	if len(t.dispatch.waiters) > 0 {
-		d.reads.pacer.sawLive()
+		d.reads.pacer.SawLive()
 	}
 	for _, c := range t.dispatch.waiters {
 		c.atHead = false
 		d.wake(c)
 	}
-	t.dispatch.waiters = emptied(t.dispatch.waiters)
+	t.dispatch.waiters = queue.Emptied(t.dispatch.waiters)
 }
 
 // waitAtHead makes the next message of c's topic wake c.
@@ -238,19 +241,19 @@ func (d *dispatcher) run() bool {
 	d.timers.fire()
 	var sent shard.Totals
 	d.work = 0
-	for d.ready.len() > 0 && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
-		c := d.ready.pop()
+	for d.ready.Len() > 0 && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
+		c := d.ready.Pop()
 		quantum, more := d.serve(c) // while c.ready is set, so that its own reads do not take its buffers
 		sent = sent.Add(quantum)
 		c.ready = more
 		if more {
-			d.ready.push(c)
+			d.ready.Push(c)
 		} else {
 			d.reads.yield(c)
 		}
 	}
 	d.reads.admitWaiters()
-	return d.ready.len() > 0
+	return d.ready.Len() > 0
 }
 
 // serve steps a cursor for one quantum. more reports that the quantum was used up.
@@ -293,7 +296,7 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 	case dispatch.Filed:
 		d.reads.setAside(c, c.backlog.scanned)
 	case dispatch.Dispose:
-		d.dead.push(deadMessage{c, a.Entry.Seq})
+		d.dead.Push(deadMessage{c, a.Entry.Seq})
 		c.dead++
 		d.coreOf(c) // its sendLimit has changed
 	case dispatch.ReadWaiting:
@@ -302,7 +305,7 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 		if l := memberOf(a.Consumer).link; l != nil {
 			// A drain uses up the remaining credit (AMQP 2.6.7).
 			l.sent = l.creditLimit
-			l.session.send(&pb.Drained{Sub: l.sub, Gen: l.gen, Limit: l.creditLimit})
+			l.session.Send(&pb.Drained{Sub: l.sub, Gen: l.gen, Limit: l.creditLimit})
 		}
 	case dispatch.RoleChanged:
 		d.notifier.roleChanged(c, memberOf(a.Consumer))
@@ -344,36 +347,36 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 // deliver sends a message, and returns what it takes of the session's window.
 func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals {
 	m := c.backlog.message(e.Seq)
-	c.maxSent = max(c.maxSent, m.seq)
+	c.maxSent = max(c.maxSent, m.Seq)
 	e.SentAt = d.epoch.Now().UnixMilli()
 
 	out := &d.scratch
 	*out = rpc.Deliver{
-		Sub: l.sub, Gen: l.gen, Seq: m.seq, Attempts: e.Attempts, Redelivered: e.Redelivered,
-		Time: d.cfg.Raft.Timeline().Wall(m.time), Address: m.address, Payload: m.payload, TailSize: m.tailSize,
-		Bucket: c.core.Bucket(e), PayloadID: c.payloadID(m, m.payload),
+		Sub: l.sub, Gen: l.gen, Seq: m.Seq, Attempts: e.Attempts, Redelivered: e.Redelivered,
+		Time: d.cfg.Raft.Timeline().Wall(m.Time), Address: m.Address, Payload: m.Payload, TailSize: m.TailSize,
+		Bucket: c.core.Bucket(e), PayloadID: c.payloadID(m, m.Payload),
 	}
 	if e.Redelivered {
-		out.Interrupted = d.machine.Interruptions(c.sub, m.seq)
+		out.Interrupted = d.machine.Interruptions(c.sub, m.Seq)
 	}
-	if m.annotations != nil {
-		out.Annotations = m.annotations.encoded
+	if m.Annotations != nil {
+		out.Annotations = m.Annotations.Encoded
 	}
-	if m.expiry != (shard.Expiry{}) {
+	if m.Expiry != (shard.Expiry{}) {
 		// The age is at least 1, because 0 stands for a message without an expiry.
-		out.AgeMS = uint64(max(age(d.cfg.Raft, m.time), 1))
+		out.AgeMS = uint64(max(timing.Age(d.cfg.Raft, m.Time), 1))
 	}
 	if c.expiryChecked {
 		// The limiter has checked the oldest message that was not in flight. That may now be another one.
 		c.expiryChecked = false
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
-	out.Gap, e.GapTicket = c.gaps.send(func() (shard.Cursor, bool) { return d.machine.Cursor(c.sub) })
-	size := shard.Totals{Messages: 1, Bytes: uint64(m.size())}
+	out.Gap, e.GapTicket = c.gaps.Send(func() (shard.Cursor, bool) { return d.machine.Cursor(c.sub) })
+	size := shard.Totals{Messages: 1, Bytes: uint64(m.Size())}
 	l.sent++
 	l.session.links.sent = l.session.links.sent.Add(size)
-	l.session.send(out)
-	d.metrics.delivered(e.Redelivered)
+	l.session.Send(out)
+	d.metrics.Delivered(e.Redelivered)
 
 	d.reads.sent(c, e.Seq)
 	d.marks.sent(c, e.Seq)
@@ -382,7 +385,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 
 // returned must be called for a delivery that comes back from its consumer.
 func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
-	c.gaps.returned(&e.GapTicket)
+	c.gaps.Returned(&e.GapTicket)
 	if e.Expiry != (shard.Expiry{}) {
 		// The expiry scan skips messages in flight, so it has to look at this one again.
 		d.machine.Expiries.FrontMoved(c.sub)

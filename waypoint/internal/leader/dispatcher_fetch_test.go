@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -69,7 +70,7 @@ func TestFetchOfDroppedMessage(t *testing.T) {
 
 // With memory for only two reads, many fetching links and a replay all finish.
 func TestFetchesShareReadBudget(t *testing.T) {
-	withShard(t, func(c *Config) { c.ReadBytes, c.CacheBytes = 2*readChunkBytes, 1 }, func(t *testing.T, ts *testShard) {
+	withShard(t, func(c *Config) { c.ReadBytes, c.CacheBytes = 2*message.ChunkBytes, 1 }, func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
 		replay := ts.subscribe("news", model.Limits{})
 		var subs []uint64

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -23,13 +24,13 @@ func TestG04ReadRacesAck(t *testing.T) {
 		c.attach(sub, 1, 0, unackedOf(d...)...)
 		c.receive()
 		// Run the two halves of readNew with the outcomes in between.
-		var list []message
+		var list []message.Message
 		var head uint64
 		ts.onLoop(func(s *leaderState) {
 			cur := s.dispatcher.find(sub)
 			cur.reads.running = true
 			head = cur.topic.head
-			list, _, _ = readPending(s.machine, sub, 1, 64)
+			list, _, _ = message.ReadPending(s.machine, sub, 1, 64)
 		})
 		ts.wait()
 		c.accept(sub, 1, d...)
@@ -62,8 +63,8 @@ func TestG04OutcomeRacesRead(t *testing.T) {
 		c = ts.reconnect(c)
 		c.receive()
 		gate := make(chan struct{})
-		for range readerGoroutines {
-			ts.leader.reader.do(func(*shard.Machine) { <-gate })
+		for range message.ReaderGoroutines {
+			ts.leader.reader.Do(func(*shard.Machine) { <-gate })
 		}
 		c.accept(sub, 1, d[0])
 		c.accept(sub, 1, d[1])

@@ -6,6 +6,7 @@ import (
 	"weak"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -15,7 +16,7 @@ func TestG07ReadAheadChargesWhatItRetains(t *testing.T) {
 	r, c := &readAhead{buffered: map[*cursor]struct{}{}}, new(cursor)
 	read := func(seq uint64) weak.Pointer[byte] {
 		b := make([]byte, size)
-		r.push(c, []message{{seq: seq, payload: b[:size-1]}, {seq: seq + 1, payload: b[size-1:]}})
+		r.push(c, []message.Message{{Seq: seq, Payload: b[:size-1]}, {Seq: seq + 1, Payload: b[size-1:]}})
 		return weak.Make(&b[0])
 	}
 	reads := []weak.Pointer[byte]{read(1), read(3)}

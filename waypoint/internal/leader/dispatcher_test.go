@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -844,7 +845,7 @@ func TestReadsAreBounded(t *testing.T) {
 		for window := uint64(0); got < 30*500; window += 100_000 {
 			c.send(&pb.DeliveryWindow{Bytes: window})
 			got += len(c.deliveries())
-			if n := ts.leader.Status().ReadBytes; n > limit+readChunkBytes {
+			if n := ts.leader.Status().ReadBytes; n > limit+message.ChunkBytes {
 				t.Fatalf("%d bytes are read ahead, above the limit", n)
 			}
 			if window > 100_000_000 {

@@ -3,6 +3,9 @@ package leader
 import (
 	"log/slog"
 
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -11,10 +14,10 @@ import (
 type env struct {
 	cfg     *Config
 	log     *slog.Logger
-	metrics *metrics
+	metrics *metrics.Metrics
 	machine *shard.Machine
-	reader  *reader
-	rates   *rates
+	reader  *message.Reader
+	rates   *inspect.Rates
 	epoch   *loop.Epoch
 
 	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message above it.

@@ -22,6 +22,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -46,14 +47,14 @@ type testShard struct {
 	stopped int
 
 	pressure atomic.Pointer[rpc.Pressure] // if nil, the pressure follows memory
-	memory   *Memory
+	memory   *pressure.Memory
 	subs     uint64
 }
 
 // newTestShard opens a store, in memory unless configureStore changes that, and makes the replica the leader.
 func newTestShard(t testing.TB, configureStore func(*storage.Config), configure func(*Config)) *testShard {
 	t.Helper()
-	ts := &testShard{t: t, memory: NewMemory(1 << 30)}
+	ts := &testShard{t: t, memory: pressure.NewMemory(1 << 30)}
 	fatal := func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }
 	var err error
 	config := storage.Config{Dir: "data", FS: storagetest.New().Handle(), Cluster: "c", Node: "n", Reserve: -1, Fatal: fatal}
@@ -428,7 +429,7 @@ func (l *Leader) Status() leaderStatus {
 	out := make(chan leaderStatus, 1)
 	l.loop.Do(func(state loop.State) {
 		s := state.(*leaderState)
-		out <- leaderStatus{true, s.links.bound, s.dispatcher.unacked(), s.ingest.queuedBytes(), s.reads.used}
+		out <- leaderStatus{true, s.links.bound, s.dispatcher.unacked(), s.ingest.QueuedBytes(), s.reads.used}
 	}, func(error) { out <- leaderStatus{} })
 	return <-out
 }

@@ -4,6 +4,9 @@ import (
 	"context"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -18,7 +21,7 @@ import (
 // lease.
 type holderTracker struct {
 	*env
-	sessions   *sessionTable
+	sessions   *peer.Table
 	dispatcher *dispatcher
 
 	awaiting   map[*cursor]struct{} // have a holder that is not reconciled
@@ -32,7 +35,7 @@ type holderTracker struct {
 
 // holder is a router that may hold deliveries of one shared cursor.
 type holder struct {
-	routerID
+	peer.RouterID
 	joined      bool // it is in the state machine
 	inherited   bool // it was a holder under the previous leader
 	joining     bool // the batch adds it to the state machine
@@ -47,18 +50,19 @@ type leavingHolder struct {
 	holder *holder
 }
 
-func newHolderTracker(e *env, sessions *sessionTable, d *dispatcher) *holderTracker {
+func newHolderTracker(e *env, sessions *peer.Table, d *dispatcher) *holderTracker {
 	return &holderTracker{env: e, sessions: sessions, dispatcher: d, awaiting: map[*cursor]struct{}{}, hasUnused: map[*cursor]struct{}{}}
 }
 
 // add starts tracking a new shared cursor. Messages that an earlier leader may have dispatched wait until all holders are
 // reconciled; later messages are dispatched at once.
 func (t *holderTracker) add(c *cursor, holders []shard.Holder) {
-	c.holders = map[routerID]*holder{}
+	c.holders = map[peer.RouterID]*holder{}
 	t.awaiting[c] = struct{}{}
 	for _, stored := range holders {
-		h := &holder{routerID: routerID{stored.Router, stored.Incarnation}, joined: true, inherited: true, unusedSince: t.epoch.Now()}
-		c.holders[h.routerID] = h
+		id := peer.RouterID{Router: stored.Router, Incarnation: stored.Incarnation}
+		h := &holder{RouterID: id, joined: true, inherited: true, unusedSince: t.epoch.Now()}
+		c.holders[h.RouterID] = h
 	}
 	for _, h := range c.holders {
 		t.tryReconcile(c, h)
@@ -79,11 +83,11 @@ func (t *holderTracker) isAwaiting(c *cursor) bool {
 
 // beginLoading registers a new link with its router's holder. It reports whether the router is a committed holder
 // already; if not, the batch makes it one.
-func (t *holderTracker) beginLoading(b *batch, c *cursor, l *link) (joined bool) {
-	id := l.session.routerID
+func (t *holderTracker) beginLoading(b *batch.Batch, c *cursor, l *link) (joined bool) {
+	id := l.session.RouterID
 	h := c.holders[id]
 	if h == nil {
-		h = &holder{routerID: id}
+		h = &holder{RouterID: id}
 		c.holders[id] = h
 		t.awaiting[c] = struct{}{}
 	}
@@ -91,15 +95,15 @@ func (t *holderTracker) beginLoading(b *batch, c *cursor, l *link) (joined bool)
 	l.loadingFor = h
 	if !h.joined && !h.joining {
 		h.joining = true
-		b.cmd.JoinShared = append(b.cmd.JoinShared, &shard.JoinShared{
-			Sub: c.sub, Router: h.router, Incarnation: h.incarnation, HighWaterMark: t.dispatcher.marks.initial(c),
+		b.Cmd.JoinShared = append(b.Cmd.JoinShared, &shard.JoinShared{
+			Sub: c.sub, Router: h.Router, Incarnation: h.Incarnation, HighWaterMark: t.dispatcher.marks.initial(c),
 		})
 	}
 	return h.joined
 }
 
 // joinApplied records that a router has been committed as a holder.
-func (t *holderTracker) joinApplied(c *cursor, id routerID) {
+func (t *holderTracker) joinApplied(c *cursor, id peer.RouterID) {
 	if h := c.holders[id]; h != nil {
 		h.joined = true
 		h.joining = false
@@ -153,23 +157,23 @@ func (t *holderTracker) reattachDone(s *session) { t.reattached = append(t.reatt
 
 func (t *holderTracker) processReattached() {
 	for _, s := range t.reattached {
-		s.reattached = true
+		s.Reattached = true
 		for c := range t.awaiting {
-			if h := c.holders[s.routerID]; h != nil {
+			if h := c.holders[s.RouterID]; h != nil {
 				t.tryReconcile(c, h)
 			}
 		}
 	}
-	t.reattached = emptied(t.reattached)
+	t.reattached = queue.Emptied(t.reattached)
 }
 
 // tryReconcile marks a holder as reconciled once all of its links are attached. The deliveries of links that it has not
 // reattached are then redelivered.
 func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
-	s := t.sessions.find(h.router)
+	s := t.sessions.Find(h.Router)
 	// The leader knows all deliveries of a router only when that same process has sent ReattachDone, and each of its
 	// links has finished attaching.
-	if h.reconciled || h.loading > 0 || s == nil || s.incarnation != h.incarnation || !s.reattached {
+	if h.reconciled || h.loading > 0 || s == nil || s.Incarnation != h.Incarnation || !s.Reattached {
 		return
 	}
 	h.reconciled = true
@@ -193,7 +197,7 @@ func (t *holderTracker) checkAllReconciled(c *cursor) {
 // dropDead removes a holder that will never reattach, and redelivers what it held.
 func (t *holderTracker) dropDead(c *cursor, h *holder) {
 	t.log.Info("router is dead; redelivering its unacknowledged messages",
-		"subscription", c.name, "router", h.router, "incarnation", h.incarnation)
+		"subscription", c.name, "router", h.Router, "incarnation", h.Incarnation)
 	// A dead router reports no outcomes, so the leader records an attempt for the messages that it may have held (G4).
 	t.dispatcher.marks.interrupt(c, h)
 	t.removeUnlinked(c, h)
@@ -203,23 +207,23 @@ func (t *holderTracker) dropDead(c *cursor, h *holder) {
 
 // leave removes a holder, and schedules its removal from the state machine.
 func (t *holderTracker) leave(c *cursor, h *holder) {
-	delete(c.holders, h.routerID)
+	delete(c.holders, h.RouterID)
 	t.leaving = append(t.leaving, leavingHolder{c, h})
 }
 
 // collect adds the holders that have left to the batch. The last one to leave lowers the high-water mark, as a detach does.
-func (t *holderTracker) collect(b *batch) {
+func (t *holderTracker) collect(b *batch.Batch) {
 	for _, x := range t.leaving {
 		c, h := x.cursor, x.holder
-		if c.holders[h.routerID] != nil || !t.dispatcher.isLive(c) {
+		if c.holders[h.RouterID] != nil || !t.dispatcher.isLive(c) {
 			continue // the router is back, or the subscription was removed
 		}
-		b.cmd.LeaveShared = append(b.cmd.LeaveShared, &shard.LeaveShared{
-			Sub: c.sub, Router: h.router, Incarnation: h.incarnation, HighWaterMark: c.handedOut(),
+		b.Cmd.LeaveShared = append(b.Cmd.LeaveShared, &shard.LeaveShared{
+			Sub: c.sub, Router: h.Router, Incarnation: h.Incarnation, HighWaterMark: c.handedOut(),
 		})
 		t.proposedLeaves = append(t.proposedLeaves, c)
 	}
-	t.leaving = emptied(t.leaving)
+	t.leaving = queue.Emptied(t.leaving)
 }
 
 func (t *holderTracker) applied() {
@@ -230,7 +234,7 @@ func (t *holderTracker) applied() {
 			t.dispatcher.wake(c) // a link that has joined since may need a higher mark
 		}
 	}
-	t.proposedLeaves = emptied(t.proposedLeaves)
+	t.proposedLeaves = queue.Emptied(t.proposedLeaves)
 }
 
 // holderLinger is how long a router stays a holder without links, so that short-lived links cost no commands.
@@ -254,13 +258,13 @@ func (t *holderTracker) tick() {
 			delete(t.hasUnused, c)
 		}
 	}
-	absent := map[routerID]struct{}{}
+	absent := map[peer.RouterID]struct{}{}
 	for c := range t.awaiting {
 		for id, h := range c.holders {
-			switch s := t.sessions.find(id.router); {
-			case h.reconciled || (s != nil && s.incarnation == id.incarnation):
+			switch s := t.sessions.Find(id.Router); {
+			case h.reconciled || (s != nil && s.Incarnation == id.Incarnation):
 				// The router is reconciled, or is connected and about to reattach its links.
-			case s != nil && s.incarnation > id.incarnation:
+			case s != nil && s.Incarnation > id.Incarnation:
 				// The router has restarted, so the process that held the deliveries is gone.
 				t.dropDead(c, h)
 			default:
@@ -279,12 +283,12 @@ func (t *holderTracker) tick() {
 const deadQueryTimeout = 5 * time.Second
 
 // queryDead asks meta which of the absent routers have lost their lease. It runs off the loop.
-func (t *holderTracker) queryDead(absent map[routerID]struct{}) {
+func (t *holderTracker) queryDead(absent map[peer.RouterID]struct{}) {
 	ctx, cancel := context.WithTimeout(t.epoch.Context(), deadQueryTimeout)
 	defer cancel()
 	routers := make([]*pb.RouterIncarnation, 0, len(absent))
 	for id := range absent {
-		routers = append(routers, &pb.RouterIncarnation{Router: id.router, Incarnation: id.incarnation})
+		routers = append(routers, &pb.RouterIncarnation{Router: id.Router, Incarnation: id.Incarnation})
 	}
 	resp, err := rpc.Call[*pb.FindDeadRoutersResponse](ctx, t.cfg.Meta, rpc.MetaGroup, &pb.FindDeadRoutersRequest{Routers: routers})
 	t.epoch.Post(func() {
@@ -294,13 +298,13 @@ func (t *holderTracker) queryDead(absent map[routerID]struct{}) {
 			return
 		}
 		for _, r := range resp.Dead {
-			t.routerDied(routerID{r.Router, r.Incarnation})
+			t.routerDied(peer.RouterID{Router: r.Router, Incarnation: r.Incarnation})
 		}
 	})
 }
 
-func (t *holderTracker) routerDied(id routerID) {
-	if s := t.sessions.find(id.router); s != nil && s.incarnation == id.incarnation {
+func (t *holderTracker) routerDied(id peer.RouterID) {
+	if s := t.sessions.Find(id.Router); s != nil && s.Incarnation == id.Incarnation {
 		return // it has reconnected in the meantime
 	}
 	for c := range t.awaiting {

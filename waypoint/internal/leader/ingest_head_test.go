@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -20,15 +21,15 @@ func TestIngestStoresTheGroupAndTheDeliveryTime(t *testing.T) {
 		ts.wait()
 
 		cur, _ := ts.machine.Cursor(sub)
-		for i, want := range []headFields{
-			{group: 0xd24ec4f1a98c6e5b}, // XXH64 of "a"
-			{delay: shard.Delay{Until: due.UnixMilli()}},
+		for i, want := range []message.Head{
+			{Group: 0xd24ec4f1a98c6e5b}, // XXH64 of "a"
+			{Delay: shard.Delay{Until: due.UnixMilli()}},
 			{}, // its time had come
-			{delay: shard.Delay{Millis: 1000}},
+			{Delay: shard.Delay{Millis: 1000}},
 		} {
 			stored, err := ts.machine.Message(cur.Topic, uint64(i+1))
-			m := withoutPayload(&stored)
-			if got := (headFields{delay: m.delay, group: m.group}); err != nil || got != want {
+			m := message.WithoutPayload(&stored)
+			if got := (message.Head{Delay: m.Delay, Group: m.Group}); err != nil || got != want {
 				t.Errorf("message %d: got %+v and %v, want %+v", i+1, got, err, want)
 			}
 		}

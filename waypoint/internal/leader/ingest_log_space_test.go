@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 )
 
 // While the log is short of space a publish waits, but only for a limited time.
@@ -20,7 +21,7 @@ func TestG10PublishesWaitForLogSpace(t *testing.T) {
 		waitForTick(t, ts)
 		ts.wantPending(sub, span(1, 1))
 
-		time.Sleep(maxLogSpaceWait)
+		time.Sleep(ingest.MaxLogSpaceWait)
 		waitForTick(t, ts)
 		ts.wantPending(sub, span(1, 2))
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -179,7 +180,7 @@ func TestSelectorRecordsAreBounded(t *testing.T) {
 			for _, x := range c.Publish {
 				records += len(x.FilteredTopics)
 			}
-			if stored += len(c.Publish); times(records-2*selectors, recordWork) >= maxBatchWork {
+			if stored += len(c.Publish); work.Times(records-2*selectors, work.Record) >= work.MaxBatch {
 				t.Errorf("a command writes %d message records", records)
 			}
 		}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -139,7 +140,7 @@ func TestG04StreamAcrossLeaderChange(t *testing.T) {
 					}
 					var got []string
 					for _, seq := range ts.pending(sub) {
-						m, err := readMessage(ts.machine, ts.cursor(sub).Topic, seq)
+						m, err := message.Read(ts.machine, ts.cursor(sub).Topic, seq)
 						if err != nil {
 							t.Fatal(err)
 						}

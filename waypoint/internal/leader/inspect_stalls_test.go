@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -79,7 +80,7 @@ func TestStalls(t *testing.T) {
 		want("unacknowledged #1 3/3")
 
 		// The subscriber keeps failing the first message.
-		for range poisonThreshold {
+		for range inspect.PoisonThreshold {
 			c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 			d[0] = c.deliveries()[0]
 		}

@@ -13,6 +13,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -77,8 +82,8 @@ func TestG15SeeksTakeTurnsWithPublishes(t *testing.T) {
 }
 
 func TestG15DiskShareRefusesOnlyItsUser(t *testing.T) {
-	share := &DiskShare{User: "me", BacklogBytes: 3 * shard.MessageBytes(1)}
-	withShard(t, func(c *Config) { c.DiskShare = func() *DiskShare { return share } }, func(t *testing.T, ts *testShard) {
+	share := &disk.Share{User: "me", BacklogBytes: 3 * shard.MessageBytes(1)}
+	withShard(t, func(c *Config) { c.DiskShare = func() *disk.Share { return share } }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		router := ts.connect("r1", 1)
 		for _, step := range []struct {
@@ -150,7 +155,7 @@ func TestG15DispatchBudgetLeavesAShare(t *testing.T) {
 		bob.after(ts, time.Second, 2001)
 		ts.unsubscribe(bobs)
 		ts.unsubscribe(alices)
-		if u := budget.usage(); u.Entries != 0 || u.Users != 0 {
+		if u := budget.Usage(); u.Entries != 0 || u.Users != 0 {
 			t.Errorf("%d bytes of %d users are still charged", u.Entries, u.Users)
 		}
 	})
@@ -173,7 +178,7 @@ func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
 			worker.publish(name, slices.Repeat([]string{later}, perQueue)...)
 			ts.sleep(time.Second)
 		}
-		if u := budget.usage(); u.Entries > u.Limit {
+		if u := budget.Usage(); u.Entries > u.Limit {
 			t.Errorf("the large queues hold %d bytes, more than the limit", u.Entries)
 		}
 
@@ -196,7 +201,7 @@ func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
 
 func TestG15PreparedTransactionsLeaveAShare(t *testing.T) {
 	withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
-		x.onLoop(func(s *leaderState) { s.transactions.preparedBytes.Add("bob", maxPreparedBytes*9/10) })
+		x.onLoop(func(s *leaderState) { s.transactions.PreparedBytes.Add("bob", ingest.MaxPreparedBytes*9/10) })
 		first := x.prepare(part(nil, "m"), 0)
 		for i, user := range []string{"bob", "alice"} {
 			p := part(nil, "m")
@@ -299,7 +304,7 @@ func TestG15PatternsThatDoNotMatchAreWork(t *testing.T) {
 }
 
 func TestG15AnnotationsStopGrowingOnAShortDisk(t *testing.T) {
-	var survey atomic.Pointer[DiskSurvey]
+	var survey atomic.Pointer[disk.Survey]
 	withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		router := ts.connect("r1", 1)
@@ -313,7 +318,7 @@ func TestG15AnnotationsStopGrowingOnAShortDisk(t *testing.T) {
 			t.Fatalf("the survey sees %d bytes, want the annotations too", size)
 		}
 
-		survey.Store(&DiskSurvey{Threshold: size})
+		survey.Store(&disk.Survey{Threshold: size})
 		ts.sleep(time.Second)
 		router.modify(sub, 1, 0, padding, deliveries[5:]...)
 		ts.restart()
@@ -324,7 +329,7 @@ func TestG15AnnotationsStopGrowingOnAShortDisk(t *testing.T) {
 }
 
 func TestG15UploadsLeaveDiskSpace(t *testing.T) {
-	var space atomic.Pointer[UploadSpace]
+	var space atomic.Pointer[disk.UploadSpace]
 	withShard(t, func(c *Config) { c.UploadSpace = space.Load }, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
 		router := ts.connect("r1", 1)
@@ -335,7 +340,7 @@ func TestG15UploadsLeaveDiskSpace(t *testing.T) {
 		if isRefused("bob", 1, 0, 5000) {
 			t.Fatal("bob is refused although there is space")
 		}
-		space.Store(&UploadSpace{Used: 5000, Free: 4000})
+		space.Store(&disk.UploadSpace{Used: 5000, Free: 4000})
 		if !isRefused("bob", 2, 0, 100) || isRefused("alice", 3, 0, 100) {
 			t.Error("want bob's next large message to be refused, and not alice's")
 		}
@@ -353,7 +358,7 @@ func TestG15UploadsLeaveDiskSpace(t *testing.T) {
 func TestG15RefusedUploadKeepsTheSession(t *testing.T) {
 	short := func(c *Config) {
 		c.ShardCount = 1
-		c.UploadSpace = func() *UploadSpace { return &UploadSpace{Used: 1 << 30, Free: 5000} }
+		c.UploadSpace = func() *disk.UploadSpace { return &disk.UploadSpace{Used: 1 << 30, Free: 5000} }
 	}
 	withShard(t, short, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
@@ -378,7 +383,7 @@ func TestG15RefusedUploadKeepsTheSession(t *testing.T) {
 // slowMover takes 100 ms for each job.
 type slowMover struct{ fakeMover }
 
-func (m *slowMover) Move(ctx context.Context, list []MovedMessage) []error {
+func (m *slowMover) Move(ctx context.Context, list []move.Message) []error {
 	time.Sleep(100 * time.Millisecond)
 	return m.fakeMover.Move(ctx, list)
 }
@@ -413,7 +418,7 @@ type stuckMover struct {
 	user string
 }
 
-func (m *stuckMover) Move(ctx context.Context, list []MovedMessage) []error {
+func (m *stuckMover) Move(ctx context.Context, list []move.Message) []error {
 	if list[0].User == rpc.MovedFor+m.user {
 		<-ctx.Done()
 	}
@@ -445,8 +450,8 @@ func TestG15PreparedSettlementsAreClaimed(t *testing.T) {
 	withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
 		first := x.prepare(part(nil, "m"), 0)
 		x.onLoop(func(s *leaderState) {
-			held := &s.transactions.preparedBytes
-			held.Add("others", maxPreparedBytes-preparedOverhead-held.Total())
+			held := &s.transactions.PreparedBytes
+			held.Add("others", ingest.MaxPreparedBytes-ingest.PreparedOverhead-held.Total())
 		})
 		p := part(x.held)
 		p.Id = proto.CloneOf(first)
@@ -475,7 +480,7 @@ func TestG15WindowCountsDeliveries(t *testing.T) {
 
 // While another leader of the node has a wide transaction of bob, his next ones wait, and those of alice do not.
 func TestG15WideTransactionsOfOneUserTakeTurns(t *testing.T) {
-	node := NewMemory(1 << 30)
+	node := pressure.NewMemory(1 << 30)
 	withShard(t, func(c *Config) { c.Memory = node }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeViews("out", "color <> '%d'", 30)
 		router := ts.connect("r1", 1)
@@ -486,17 +491,17 @@ func TestG15WideTransactionsOfOneUserTakeTurns(t *testing.T) {
 			router.send(wide)
 			return strings.Contains(router.receive(), "(deferred")
 		}
-		otherLeader := newWideSlots(&node.Wide)
-		otherLeader.take(rpc.NewPublisher("bob", 0))
+		otherLeader := work.NewWideSlots(&node.Wide)
+		otherLeader.Take(rpc.NewPublisher("bob", 0))
 		if !isDeferred("bob") || isDeferred("alice") {
 			t.Fatal("want bob to be deferred, and not alice")
 		}
-		otherLeader.release()
+		otherLeader.Release()
 		ts.sleep(time.Second)
 		if isDeferred("bob") || ts.backlog(sub) != 800 {
 			t.Errorf("after the other transaction, the backlog has %d of 800 messages", ts.backlog(sub))
 		}
-		if !otherLeader.take(rpc.NewPublisher("bob", 0)) {
+		if !otherLeader.Take(rpc.NewPublisher("bob", 0)) {
 			t.Error("the slot was not released")
 		}
 	})

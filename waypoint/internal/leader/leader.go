@@ -6,6 +6,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
@@ -13,9 +16,9 @@ import (
 type Leader struct {
 	cfg       Config
 	log       *slog.Logger
-	metrics   *metrics
-	reader    *reader
-	rates     rates
+	metrics   *metrics.Metrics
+	reader    *message.Reader
+	rates     inspect.Rates
 	loop      *loop.Loop
 	closeOnce sync.Once
 }
@@ -27,13 +30,13 @@ func New(cfg Config) (*Leader, error) {
 	}
 	cfg = cfg.withDefaults()
 	l := &Leader{cfg: cfg, log: cfg.Logger.With("shard", cfg.Shard)}
-	cfg.DispatchBudget.addReplica(cfg.Machine)
-	l.metrics = newMetrics(metricsConfig{
+	cfg.DispatchBudget.AddReplica(cfg.Machine)
+	l.metrics = metrics.New(metrics.Config{
 		Shard: cfg.Shard, Machine: cfg.Machine, Raft: cfg.Raft, Rates: &l.rates, Registerer: cfg.Registerer, Log: l.log,
 	})
-	l.reader = newReader(cfg.Machine, cfg.TestHook)
+	l.reader = message.NewReader(cfg.Machine, cfg.TestHook)
 	l.loop = loop.New(loop.Config{
-		Raft: cfg.Raft, Begin: l.begin, Overloaded: l.metrics.overloads.Inc, TestHook: cfg.TestHook,
+		Raft: cfg.Raft, Begin: l.begin, Overloaded: l.metrics.Overloads.Inc, TestHook: cfg.TestHook,
 	})
 	return l, nil
 }
@@ -53,15 +56,15 @@ func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 
 // Busy returns the age of the oldest unfinished work: an iteration of the loop, a command in flight or a read. Waiting
 // for messages, credit or memory does not count. Busy never blocks.
-func (l *Leader) Busy() time.Duration { return max(l.loop.Busy(), l.reader.busy()) }
+func (l *Leader) Busy() time.Duration { return max(l.loop.Busy(), l.reader.Busy()) }
 
 // Close fails the requests that are waiting and stops all goroutines. Close the Raft group afterwards. Close may be
 // called more than once.
 func (l *Leader) Close() {
 	l.closeOnce.Do(func() {
 		l.loop.Close()
-		l.reader.close()
-		l.cfg.DispatchBudget.removeReplica(l.cfg.Machine)
-		l.metrics.close()
+		l.reader.Close()
+		l.cfg.DispatchBudget.RemoveReplica(l.cfg.Machine)
+		l.metrics.Close()
 	})
 }

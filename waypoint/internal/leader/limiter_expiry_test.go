@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -205,7 +206,7 @@ func TestTTLAfterALeaderChange(t *testing.T) {
 	}
 }
 
-// Expired messages that an absent router may hold are dropped after reattachGrace, as possibly processed. That holds
+// Expired messages that an absent router may hold are dropped after limiter.ReattachGrace, as possibly processed. That holds
 // even if the same replica knew in an earlier epoch that they were in flight.
 func TestTTLWithAbsentRouter(t *testing.T) {
 	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() },
@@ -221,7 +222,7 @@ func TestTTLWithAbsentRouter(t *testing.T) {
 				ts.wait()
 				ts.wantPending(sub, span(1, 2))
 				change(ts)
-				time.Sleep(reattachGrace + 3*time.Second)
+				time.Sleep(limiter.ReattachGrace + 3*time.Second)
 				ts.wait()
 				ts.wantPending(sub, nil)
 				if got := ts.dropCauses(sub); got != "limit-in-flight:2" {

@@ -6,12 +6,13 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // Searches for random targets in a topic with sparse seqs, in the cache and on disk, compared with a linear scan.
 func TestFinderAgainstScan(t *testing.T) {
-	withShard(t, func(c *Config) { c.CacheBytes = 100 * messageOverhead }, func(t *testing.T, ts *testShard) {
+	withShard(t, func(c *Config) { c.CacheBytes = 100 * message.Overhead }, func(t *testing.T, ts *testShard) {
 		rnd := testenv.Rand(6)
 		ts.subscribe("news", model.Limits{})
 		ts.subscribe("noise", model.Limits{})
@@ -22,14 +23,14 @@ func TestFinderAgainstScan(t *testing.T) {
 			time.Sleep(time.Duration(rnd.IntN(100)) * time.Millisecond)
 		}
 		topic := ts.topicOf("news")
-		var all []message
+		var all []message.Message
 		walk, err := ts.machine.Messages(topic.ID, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for walk.Next() {
 			m := walk.Message()
-			all = append(all, message{seq: m.Seq, time: m.Time, before: m.Before, after: m.After})
+			all = append(all, message.Message{Seq: m.Seq, Time: m.Time, Before: m.Before, After: m.After})
 		}
 		if err := walk.Close(); err != nil {
 			t.Fatal(err)
@@ -39,24 +40,26 @@ func TestFinderAgainstScan(t *testing.T) {
 			defer close(done)
 			for range 3000 {
 				from := all[rnd.IntN(len(all))]
-				x := shard.Range{From: from.seq - uint64(rnd.IntN(2)), Through: topic.Head.Seq,
-					Before: from.before, After: topic.Head.Totals}
+				x := shard.Range{From: from.Seq - uint64(rnd.IntN(2)), Through: topic.Head.Seq,
+					Before: from.Before, After: topic.Head.Totals}
 				to := all[rnd.IntN(len(all))]
-				g := [...]target{{messages: to.after.Messages}, {bytes: to.after.Bytes - 1}, {storedAfter: to.time - 1}, {seqAbove: to.seq},
-					{messages: to.after.Messages, bytes: from.after.Bytes + 3000}}[rnd.IntN(5)]
-				f := &finder{machine: s.machine, log: s.log, cache: new(searchCache), topic: topic.ID, applied: topic.Head.Seq}
+				g := [...]message.Target{{Messages: to.After.Messages}, {Bytes: to.After.Bytes - 1},
+					{StoredAfter: to.Time - 1}, {SeqAbove: to.Seq},
+					{Messages: to.After.Messages, Bytes: from.After.Bytes + 3000}}[rnd.IntN(5)]
+				f := &message.Finder{Machine: s.machine, Log: s.log,
+					Cache: new(message.SearchCache), Topic: topic.ID, Applied: topic.Head.Seq}
 				if rnd.IntN(2) == 0 {
-					f.recent = s.topics.recent(topic.ID)
+					f.Recent = s.topics.recent(topic.ID)
 				}
-				got, ok := f.first(x, g)
-				want, found := message{}, false
+				got, ok := f.First(x, g)
+				want, found := message.Message{}, false
 				for i := range all {
-					if all[i].seq >= x.From && g.reachedBy(&all[i]) {
+					if all[i].Seq >= x.From && g.ReachedBy(&all[i]) {
 						want, found = all[i], true
 						break
 					}
 				}
-				if ok != found || got.seq != want.seq || got.before != want.before || got.after != want.after {
+				if ok != found || got.Seq != want.Seq || got.Before != want.Before || got.After != want.After {
 					t.Errorf("from %d, target %+v: got %+v (%v), want %+v (%v)", x.From, g, got, ok, want, found)
 					return
 				}

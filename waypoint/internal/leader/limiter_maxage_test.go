@@ -122,7 +122,7 @@ func TestG10MaxAgeDropsNothingAfterReadError(t *testing.T) {
 			out := make(chan uint64)
 			ts.onLoop(func(s *leaderState) {
 				n := uint64(0)
-				for _, drop := range s.limiter.dryRun(sub, model.Limits{MaxAgeMS: 60_000}) {
+				for _, drop := range s.limiter.DryRun(sub, model.Limits{MaxAgeMS: 60_000}) {
 					n += drop.Totals().Messages
 				}
 				out <- n

@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -326,7 +327,7 @@ func TestRefusalSurvivesFailover(t *testing.T) {
 					p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 					c.attach(sub, 1, 20)
 					p.publishN("news", x.published, 10)
-					time.Sleep(2 * alarmInterval)
+					time.Sleep(2 * alarm.Interval)
 					d := c.deliveries()
 					c.accept(sub, 1, d[:x.taken]...)
 					ts.restart()
@@ -360,10 +361,10 @@ func TestClearedRefusalSurvivesFailover(t *testing.T) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 10)
-		time.Sleep(2 * alarmInterval)
+		time.Sleep(2 * alarm.Interval)
 		c.accept(sub, 1, c.deliveries()[:10]...)
 		p.publishN("news", 5, 10)
-		time.Sleep(2 * alarmInterval)
+		time.Sleep(2 * alarm.Interval)
 		ts.restart()
 		ts.reconnect(p).want("welcome stream 1 last 105")
 	})
@@ -376,7 +377,7 @@ func TestOverflowChangesToReject(t *testing.T) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 10)
-		time.Sleep(2 * alarmInterval)
+		time.Sleep(2 * alarm.Interval)
 		c.accept(sub, 1, c.deliveries()[:5]...)
 		p.receive()
 		ts.setLimits(sub, model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})

@@ -4,6 +4,10 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -100,11 +104,11 @@ func (l *link) ignoreEarlyOutcomes() {
 		for i := range m.Items {
 			ack.Items = append(ack.Items, rpc.DeliveryID{Seq: m.Items[i].Seq, Attempts: m.Items[i].Attempts})
 		}
-		l.session.send(&ack)
+		l.session.Send(&ack)
 	}
 }
 
-// Descriptions for condStolen, condForced and condDeleted.
+// Descriptions for cond.Stolen, cond.Forced and cond.Deleted.
 const (
 	textStolen  = "a newer link of the subscription has taken over"
 	textFenced  = "the subscription was taken for unused; attach again"
@@ -157,7 +161,7 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 	}
 	if old := s.links.byKey[key]; old != nil {
 		if !old.implicit {
-			s.reset("duplicate attach of a link generation")
+			s.Reset("duplicate attach of a link generation")
 			return
 		}
 		// Outcomes have arrived before this Attach and have created an implicit link. The real link takes them over.
@@ -214,14 +218,14 @@ func (lm *linkManager) beginDetach(l *link) {
 }
 
 // collectAttaches admits or refuses the pending links. Those that need a command wait for the batch.
-func (lm *linkManager) collectAttaches(b *batch) {
+func (lm *linkManager) collectAttaches(b *batch.Batch) {
 	var postponed []*link
 	for _, l := range lm.pending {
-		if l.state != linkPending || l.session.closed {
+		if l.state != linkPending || l.session.Closed {
 			continue // it has ended since it was queued
 		}
-		if err := l.session.checkAttach(l.sub); err != nil {
-			lm.refuse(l, condUnauthorized, err.Error())
+		if err := l.session.CheckAttach(l.sub); err != nil {
+			lm.refuse(l, cond.Unauthorized, err.Error())
 			continue
 		}
 		s := l.session
@@ -230,28 +234,28 @@ func (lm *linkManager) collectAttaches(b *batch) {
 		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
 		case isFenced && !l.implicit:
-			lm.refuse(l, condForced, textFenced)
+			lm.refuse(l, cond.Forced, textFenced)
 		case c != nil && c.shared:
 			lm.admitShared(b, c, l)
 		case c.exclusiveLink() != nil && c.exclusiveLink().state == linkLoading && l.gen > c.gen:
 			postponed = append(postponed, l) // the previous link's outcomes are valid and are about to be processed
 		case c == nil || (c.status.Removed && !l.implicit):
 			// An implicit link gets no deliveries, so it may still commit its outcomes on a removed subscription.
-			lm.refuse(l, condDeleted, textDeleted)
-		case l.gen == c.gen && c.holder.Router == s.router && c.holder.Incarnation == s.incarnation:
+			lm.refuse(l, cond.Deleted, textDeleted)
+		case l.gen == c.gen && c.holder.Router == s.Router && c.holder.Incarnation == s.Incarnation:
 			// The committed link is back after a leader change or a lost session. That needs no command.
 			lm.bindExclusive(c, l)
 		case l.gen == c.gen && c.holder == (shard.Holder{}) && l.implicit:
 			lm.refuse(l, "", "") // its detach is committed already
 		case l.gen > c.gen && !l.implicit:
 			// A newer generation takes over once it is committed; see attachApplied.
-			b.cmd.Attach = append(b.cmd.Attach, &shard.Attach{
-				Sub: l.sub, Gen: l.gen, Router: s.router, Incarnation: s.incarnation, HighWaterMark: lm.dispatcher.marks.initial(c),
+			b.Cmd.Attach = append(b.Cmd.Attach, &shard.Attach{
+				Sub: l.sub, Gen: l.gen, Router: s.Router, Incarnation: s.Incarnation, HighWaterMark: lm.dispatcher.marks.initial(c),
 			})
 			lm.proposedAttaches = append(lm.proposedAttaches, l)
 		default:
 			// The link is not the committed one, and cannot replace it.
-			lm.refuse(l, condStolen, textStolen)
+			lm.refuse(l, cond.Stolen, textStolen)
 		}
 	}
 	lm.pending = postponed
@@ -259,13 +263,13 @@ func (lm *linkManager) collectAttaches(b *batch) {
 }
 
 // admitShared binds a link to a shared cursor, at once or when its router has been committed as a holder.
-func (lm *linkManager) admitShared(b *batch, c *cursor, l *link) {
+func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 	switch {
 	case l.implicit:
 		// The link has ended, and has no report of its deliveries. holderTracker has them redelivered.
 		lm.refuse(l, "", "")
 	case c.status.Removed:
-		lm.refuse(l, condDeleted, textDeleted)
+		lm.refuse(l, cond.Deleted, textDeleted)
 	case lm.holders.beginLoading(b, c, l):
 		lm.bind(c, l, l.loadingFor)
 	default:
@@ -282,7 +286,7 @@ func (lm *linkManager) refuse(l *link, condition, description string) {
 		return
 	}
 	if l.earlyDetach {
-		l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
+		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 	}
 	lm.close(l)
 }
@@ -298,7 +302,7 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 
 // bind connects a link to its member, which an earlier session may have created. h is nil if the cursor is exclusive.
 func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
-	m := c.members[memberKey{l.session.routerID, l.gen}]
+	m := c.members[memberKey{l.session.RouterID, l.gen}]
 	if m == nil {
 		m = lm.dispatcher.join(c, l, h)
 	}
@@ -313,7 +317,7 @@ func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
 }
 
 // activate completes the attach of a link whose deliveries are reconciled.
-func (lm *linkManager) activate(l *link, old oldest) {
+func (lm *linkManager) activate(l *link, old message.Oldest) {
 	c := l.cursor
 	l.report = attachReport{}
 	l.state = linkAttached
@@ -322,7 +326,7 @@ func (lm *linkManager) activate(l *link, old oldest) {
 		c.core.Reconciled()
 	}
 	if !l.implicit {
-		l.session.send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: lm.notifier.attached(c, l.member, old)})
+		l.session.Send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: lm.notifier.attached(c, l.member, old)})
 		c.core.SetConnected(l.member.consumer, true)
 		lm.dispatcher.passCredit(l)
 	}
@@ -342,7 +346,7 @@ func (lm *linkManager) activate(l *link, old oldest) {
 
 // collectDepartures adds to the batch the links and routers that lose their deliveries: those that another link replaces,
 // those that have died, and those that detach.
-func (lm *linkManager) collectDepartures(b *batch) {
+func (lm *linkManager) collectDepartures(b *batch.Batch) {
 	marks := lm.dispatcher.marks
 	for _, l := range lm.proposedAttaches {
 		if c := lm.dispatcher.find(l.sub); !c.fenced && c.holder != (shard.Holder{}) {
@@ -355,7 +359,7 @@ func (lm *linkManager) collectDepartures(b *batch) {
 }
 
 // tryDetach detaches a link, or returns false if some of its outcomes need a later batch.
-func (lm *linkManager) tryDetach(b *batch, l *link) bool {
+func (lm *linkManager) tryDetach(b *batch.Batch, l *link) bool {
 	switch c := l.cursor; {
 	case l.state != linkDetaching:
 		// It was closed while it waited, so it only has to leave the list.
@@ -364,7 +368,7 @@ func (lm *linkManager) tryDetach(b *batch, l *link) bool {
 		if l.member.consumer.Settling() > 0 {
 			return false
 		}
-		l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
+		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 		lm.close(l)
 	case c.core.Queued() > 0:
 		// The batch had no room for all outcomes. The detach must not be committed before them.
@@ -372,14 +376,14 @@ func (lm *linkManager) tryDetach(b *batch, l *link) bool {
 	default:
 		// Lower the high-water mark to what was really dispatched, so that no leader flags the messages that arrive while
 		// the subscription has no link.
-		b.cmd.Detach = append(b.cmd.Detach, &shard.Detach{Sub: l.sub, Gen: l.gen, HighWaterMark: c.handedOut()})
+		b.Cmd.Detach = append(b.Cmd.Detach, &shard.Detach{Sub: l.sub, Gen: l.gen, HighWaterMark: c.handedOut()})
 		lm.proposedDetaches = append(lm.proposedDetaches, l)
 	}
 	return true
 }
 
 // applied completes the batch's attaches and detaches, and acts on the changed statuses.
-func (lm *linkManager) applied(b *batch, res *shard.Result) {
+func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 	for i, l := range lm.proposedAttaches {
 		lm.attachApplied(l, res.Attached[i])
 	}
@@ -390,11 +394,11 @@ func (lm *linkManager) applied(b *batch, res *shard.Result) {
 	for _, l := range lm.proposedJoins {
 		lm.joinApplied(l)
 	}
-	lm.proposedAttaches = emptied(lm.proposedAttaches)
-	lm.proposedDetaches = emptied(lm.proposedDetaches)
-	lm.proposedJoins = emptied(lm.proposedJoins)
+	lm.proposedAttaches = queue.Emptied(lm.proposedAttaches)
+	lm.proposedDetaches = queue.Emptied(lm.proposedDetaches)
+	lm.proposedJoins = queue.Emptied(lm.proposedJoins)
 
-	for _, op := range b.cmd.SetStatus {
+	for _, op := range b.Cmd.SetStatus {
 		if c := lm.dispatcher.find(op.Sub); c != nil {
 			c.status = op.Status
 			if c.status.Removed {
@@ -410,7 +414,7 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	c := lm.dispatcher.find(l.sub)
 	cur, ok := lm.machine.Cursor(l.sub)
 	if c == nil || !ok {
-		lm.refuse(l, condDeleted, textDeleted)
+		lm.refuse(l, cond.Deleted, textDeleted)
 		return
 	}
 	if !accepted && c.gen == cur.Gen {
@@ -420,19 +424,19 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	}
 	if old := c.exclusiveLink(); old != nil {
 		old.ignoreEarlyOutcomes()
-		lm.closeWithError(old, condStolen, textStolen)
+		lm.closeWithError(old, cond.Stolen, textStolen)
 	}
 	lm.endGeneration(c, &cur)
 	c.core.Reconciled() // a new generation holds nothing
 	// If the session has ended meanwhile, the router finds its generation committed when it reattaches.
-	if !l.session.closed {
+	if !l.session.Closed {
 		lm.bindExclusive(c, l)
 	}
 }
 
 func (lm *linkManager) detachApplied(l *link) {
 	if l.state == linkDetaching { // otherwise it was taken over, or its session has ended
-		l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
+		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 		lm.close(l)
 	}
 	// If the cursor has a link, the same batch has attached a newer generation, which must keep its member.
@@ -454,16 +458,16 @@ func (lm *linkManager) joinApplied(l *link) {
 	c := lm.dispatcher.find(l.sub)
 	cur, ok := lm.machine.Cursor(l.sub)
 	if c == nil || !ok {
-		lm.refuse(l, condDeleted, textDeleted)
+		lm.refuse(l, cond.Deleted, textDeleted)
 		return
 	}
-	lm.holders.joinApplied(c, l.session.routerID)
+	lm.holders.joinApplied(c, l.session.RouterID)
 	c.highWaterMark = max(c.highWaterMark, cur.HighWaterMark)
 	switch {
 	case l.state == linkClosed:
 		// The link has ended while the command was in flight.
 	case cur.Status.Removed:
-		lm.refuse(l, condDeleted, textDeleted)
+		lm.refuse(l, cond.Deleted, textDeleted)
 	default:
 		lm.bind(c, l, l.loadingFor)
 	}
@@ -485,7 +489,7 @@ func (lm *linkManager) close(l *link) {
 		c.topic.dispatch.links--
 		lm.bound--
 		if c.shared {
-			lm.holders.memberUnlinked(c, m, l.session.closed)
+			lm.holders.memberUnlinked(c, m, l.session.Closed)
 		}
 		if c.links == 0 {
 			lm.reads.discard(c)
@@ -498,7 +502,7 @@ func (lm *linkManager) closeWithError(l *link, condition, description string) {
 	if l.state == linkClosed {
 		return
 	}
-	l.session.send(&pb.LinkEnded{Sub: l.sub, Gen: l.gen, Condition: condition, Description: description})
+	l.session.Send(&pb.LinkEnded{Sub: l.sub, Gen: l.gen, Condition: condition, Description: description})
 	lm.close(l)
 }
 
@@ -506,7 +510,7 @@ func (lm *linkManager) closeWithError(l *link, condition, description string) {
 func (lm *linkManager) closeAll(c *cursor) {
 	for _, m := range c.members {
 		if m.link != nil {
-			lm.closeWithError(m.link, condDeleted, textDeleted)
+			lm.closeWithError(m.link, cond.Deleted, textDeleted)
 		}
 	}
 }

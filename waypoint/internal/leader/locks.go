@@ -3,6 +3,8 @@ package leader
 import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -35,7 +37,7 @@ type settlements struct {
 	outcomes    *outcomeQueue
 }
 
-// sessionDeliveries implements partOutcomes for the links of one session.
+// sessionDeliveries implements ingest.Deliveries for the links of one session.
 type sessionDeliveries struct {
 	*settlements
 	from *session
@@ -45,7 +47,7 @@ type sessionDeliveries struct {
 func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	for _, o := range outcomes {
 		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
-		mayStillAttach := l == nil && !s.from.reattached
+		mayStillAttach := l == nil && !s.from.Reattached
 		isAttaching := l != nil && (l.state == linkPending || l.state == linkLoading)
 		if mayStillAttach || isAttaching {
 			return false
@@ -58,7 +60,7 @@ func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 //
 // That includes a message that a limit has dropped. The shard cannot distinguish it from one that another consumer
 // has settled, and a gap reports it to the subscriber as dropped, so it must not also count as processed.
-func (s sessionDeliveries) Check(b *batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
+func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
 		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
@@ -68,7 +70,7 @@ func (s sessionDeliveries) Check(b *batch, outcomes []*pb.TransactionOutcome) ([
 		}
 		isUnsettled := e != nil && e.State == dispatch.Sent
 		// The entry shows neither the lock of another transaction nor a drop in this batch.
-		if !isUnsettled || s.locks.has(o.Sub, o.Seq) || b.changes[o.Sub].drops(o.Seq) {
+		if !isUnsettled || s.locks.has(o.Sub, o.Seq) || b.Changes[o.Sub].Drops(o.Seq) {
 			refusal := &pb.Refusal{Condition: "amqp:transaction:rollback", Reason: uint32(model.ReasonDeliveryLost)}
 			if cur, ok := s.machine.Cursor(o.Sub); ok && l != nil {
 				refusal.Subscription = cur.Name
@@ -91,7 +93,7 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *s
 	x.Count = e.Attempts + 1
 	x.Failures = (e.Failures + 1) | shard.FlagRejected
 	if len(o.Encoded) > 0 && len(o.Encoded) <= rpc.MaxOutcomeBytes && s.hasDiskForAnnotations(o.Sub) {
-		if encoded := encodeAnnotations(decodeAnnotations(o.Encoded)); encoded != nil {
+		if encoded := message.EncodeAnnotations(message.DecodeAnnotations(o.Encoded)); encoded != nil {
 			x.Annotations = s.withStoredAnnotations(o.Sub, o.Seq, encoded)
 		}
 	}
@@ -112,11 +114,11 @@ func (s *settlements) Lock(list []*shard.Settlement) {
 }
 
 // Commit records that the batch applies the settlements.
-func (s *settlements) Commit(b *batch, list []*shard.Settlement) {
+func (s *settlements) Commit(b *batch.Batch, list []*shard.Settlement) {
 	for _, x := range list {
 		// A rejected message stays in the backlog until it is moved. A settled one has left it already.
-		if change := b.change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
-			change.settled = change.settled.Add(shard.SettlementRange(x).Totals())
+		if change := b.Change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
+			change.Settled = change.Settled.Add(shard.SettlementRange(x).Totals())
 		}
 	}
 }
@@ -138,7 +140,7 @@ func (s *settlements) Release(list []*shard.Settlement, committed bool) {
 			switch e := c.find(x.Seq); {
 			case e == nil:
 			case committed && !isRejected:
-				c.gaps.accepted(&e.GapTicket)
+				c.gaps.Accepted(&e.GapTicket)
 			case !committed && e.State == dispatch.Locked:
 				// The message came back from its link while it was locked. An entry that is still Sent stays with its
 				// link.

@@ -4,6 +4,8 @@ import (
 	"math"
 
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -79,7 +81,7 @@ func (k *markKeeper) sent(c *cursor, seq uint64) {
 }
 
 // collect adds the requested high-water marks to the batch.
-func (k *markKeeper) collect(b *batch) {
+func (k *markKeeper) collect(b *batch.Batch) {
 	for _, c := range k.wanted {
 		c.mark.queued = false
 		if c.links > 0 && c.mark.wanted > c.highWaterMark {
@@ -89,12 +91,12 @@ func (k *markKeeper) collect(b *batch) {
 			c.mark.wanted = 0
 		}
 	}
-	k.wanted = emptied(k.wanted)
+	k.wanted = queue.Emptied(k.wanted)
 }
 
 // collectAtHead raises the high-water marks of the cursors that wait at the head of t, to which the batch appends
 // messages up to last. Those messages can then be dispatched as soon as they are stored.
-func (k *markKeeper) collectAtHead(b *batch, t *topic, last uint64) {
+func (k *markKeeper) collectAtHead(b *batch.Batch, t *topic, last uint64) {
 	td := &t.dispatch
 	// minMark spares most publishes a visit to each waiter.
 	if len(td.waiters) == 0 || last <= td.minMark {
@@ -110,8 +112,8 @@ func (k *markKeeper) collectAtHead(b *batch, t *topic, last uint64) {
 	}
 }
 
-func (k *markKeeper) add(b *batch, c *cursor) {
-	b.cmd.RaiseHighWaterMark = append(b.cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.mark.wanted})
+func (k *markKeeper) add(b *batch.Batch, c *cursor) {
+	b.Cmd.RaiseHighWaterMark = append(b.Cmd.RaiseHighWaterMark, &shard.RaiseHighWaterMark{Sub: c.sub, HighWaterMark: c.mark.wanted})
 	k.proposedMarks = append(k.proposedMarks, c)
 }
 
@@ -126,12 +128,12 @@ func (k *markKeeper) interrupt(c *cursor, h *holder) {
 }
 
 // collectInterrupts adds the scheduled interruptions to the batch.
-func (k *markKeeper) collectInterrupts(b *batch) {
+func (k *markKeeper) collectInterrupts(b *batch.Batch) {
 	for _, c := range k.interrupted {
 		k.fence(b, c, c.interruptThrough)
 		c.interruptThrough = 0
 	}
-	k.interrupted = emptied(k.interrupted)
+	k.interrupted = queue.Emptied(k.interrupted)
 }
 
 // maybeHeld returns the highest seq that a lost router may have held, or 0. h is nil for an exclusive cursor.
@@ -153,18 +155,18 @@ func (c *cursor) maybeHeld(h *holder) (through uint64) {
 }
 
 // fence stops dispatch from c until the batch is applied, and adds an interruption unless through is 0.
-func (k *markKeeper) fence(b *batch, c *cursor, through uint64) {
+func (k *markKeeper) fence(b *batch.Batch, c *cursor, through uint64) {
 	c.fenced = true
 	k.proposedFences = append(k.proposedFences, c)
 	if through > 0 {
-		b.cmd.Interrupt = append(b.cmd.Interrupt, &shard.Interrupt{Sub: c.sub, Through: through})
+		b.Cmd.Interrupt = append(b.Cmd.Interrupt, &shard.Interrupt{Sub: c.sub, Through: through})
 	}
 }
 
 // applied wakes the cursors that waited for the batch's high-water marks and interruptions.
-func (k *markKeeper) applied(b *batch) {
+func (k *markKeeper) applied(b *batch.Batch) {
 	for i, c := range k.proposedMarks {
-		c.highWaterMark = max(c.highWaterMark, b.cmd.RaiseHighWaterMark[i].HighWaterMark)
+		c.highWaterMark = max(c.highWaterMark, b.Cmd.RaiseHighWaterMark[i].HighWaterMark)
 		// A higher mark may have been requested while the command was in flight. That request stays.
 		if c.mark.wanted <= c.highWaterMark {
 			c.mark.wanted = 0
@@ -175,6 +177,6 @@ func (k *markKeeper) applied(b *batch) {
 		c.fenced = false
 		k.wake(c)
 	}
-	k.proposedMarks = emptied(k.proposedMarks)
-	k.proposedFences = emptied(k.proposedFences)
+	k.proposedMarks = queue.Emptied(k.proposedMarks)
+	k.proposedFences = queue.Emptied(k.proposedFences)
 }

@@ -9,6 +9,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -60,7 +62,7 @@ func TestMetrics(t *testing.T) {
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.accept(sub, 1, d[0])
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
-		time.Sleep(2 * tickInterval)
+		time.Sleep(2 * timing.TickInterval)
 		for _, x := range []struct {
 			name, value string
 			want        float64
@@ -98,7 +100,7 @@ func TestTimeToLimitByAge(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{MaxMessages: 1000, MaxAgeMS: 3_600_000}
-		for range 10 * topSubscriptions {
+		for range 10 * metrics.TopSubscriptions {
 			ts.subscribe("late", limits)
 		}
 		first := ts.subscribe("early", limits)
@@ -112,7 +114,7 @@ func TestTimeToLimitByAge(t *testing.T) {
 		if o := ts.stats(first).Forecast; left < 1199 || left > 1201 || o.Limit != "max-age" || o.RemainingMs/1000 != uint64(left) {
 			t.Errorf("got %v s to the limit and forecast %+v, want 1200 s", left, o)
 		}
-		const others = float64(maxSubscriptionSeries - 1)
+		const others = float64(metrics.MaxSubscriptionSeries - 1)
 		if sum := metric(t, registry, "subscription_time_to_limit_seconds", ""); sum < 1199+others*2999 || sum > 1201+others*3001 {
 			t.Errorf("unexpected sum of %v s over all series", sum)
 		}
@@ -123,17 +125,17 @@ func TestTimeToLimitByAge(t *testing.T) {
 func TestIdleSubscriptionsHaveSeries(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
-		for range maxSubscriptionSeries {
+		for range metrics.MaxSubscriptionSeries {
 			ts.subscribe("idle", model.Limits{MaxMessages: 1})
 		}
-		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(maxSubscriptionSeries))
+		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(metrics.MaxSubscriptionSeries))
 		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "idle", 0)
 		wantMetric(t, registry, "omitted_subscriptions", "", 0)
 		wantMetric(t, registry, "dropped_total", "max-age", 0)
 		wantMetric(t, registry, "dead_letters_total", "rejected", 0)
 
 		ts.subscribe("idle", model.Limits{MaxMessages: 1})
-		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(maxSubscriptionSeries))
+		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(metrics.MaxSubscriptionSeries))
 		wantMetric(t, registry, "omitted_subscriptions", "", 1)
 	})
 }
@@ -143,7 +145,7 @@ func TestIdleSubscriptionsHaveSeries(t *testing.T) {
 func TestOldAndLosingSubscriptionsHaveSeries(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
-		for range maxSubscriptionSeries {
+		for range metrics.MaxSubscriptionSeries {
 			ts.subscribe("busy", model.Limits{MaxMessages: 5})
 		}
 		ts.subscribe("old", model.Limits{MaxMessages: 1000})
@@ -160,7 +162,7 @@ func TestOldAndLosingSubscriptionsHaveSeries(t *testing.T) {
 		time.Sleep(time.Minute)
 		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "old", 180)
 		wantMetric(t, registry, "subscription_dropped_messages_total", "max-age", 2)
-		noticed := float64(wallNow(ts.raft)) / 1000
+		noticed := float64(timing.WallNow(ts.raft)) / 1000
 		wantMetric(t, registry, "subscription_last_loss_timestamp_seconds", "losing", noticed)
 		time.Sleep(time.Minute)
 		wantMetric(t, registry, "subscription_last_loss_timestamp_seconds", "losing", noticed)

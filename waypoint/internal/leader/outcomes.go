@@ -5,6 +5,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -46,7 +49,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	overdue := false
 	for i := range m.Items {
 		o := &m.Items[i]
-		q.metrics.outcomes.WithLabelValues(o.State.String()).Inc()
+		q.metrics.Outcomes.WithLabelValues(o.State.String()).Inc()
 		id := rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts}
 		e := core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		switch {
@@ -63,10 +66,10 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		}
 	}
 	if len(ignored.Items) > 0 {
-		l.session.send(&ignored)
+		l.session.Send(&ignored)
 	}
 	if len(ack.Items) > 0 {
-		l.session.send(&ack)
+		l.session.Send(&ack)
 	}
 	// The consumer may be hung, so the others get its place and its groups. An exclusive cursor has no others.
 	if overdue && c.shared {
@@ -92,7 +95,7 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 	case o.State == rpc.Accepted:
 		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Accepted})
 	case o.State == rpc.Rejected:
-		c.gaps.returned(&e.GapTicket)
+		c.gaps.Returned(&e.GapTicket)
 		// Only a dead letter can show the annotations. Without an address, the message is dropped.
 		if q.hasDeadLetterAddress(c, model.CauseRejected) {
 			q.queueAnnotations(c, o)
@@ -130,7 +133,7 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	if len(o.Encoded) == 0 || len(o.Encoded) > rpc.MaxOutcomeBytes {
 		return false
 	}
-	encoded := encodeAnnotations(decodeAnnotations(o.Encoded))
+	encoded := message.EncodeAnnotations(message.DecodeAnnotations(o.Encoded))
 	if encoded == nil {
 		return false
 	}
@@ -162,7 +165,7 @@ func (q *outcomeQueue) discardAnnotations(c *cursor) {
 }
 
 // collect adds queued outcomes to the batch until it is half full.
-func (q *outcomeQueue) collect(b *batch) {
+func (q *outcomeQueue) collect(b *batch.Batch) {
 	done := 0
 	for done < len(q.queue) && q.hasRoom(b) {
 		c := q.queue[done]
@@ -182,20 +185,20 @@ func (q *outcomeQueue) collect(b *batch) {
 	q.queue = slices.Delete(q.queue, 0, done)
 }
 
-func (q *outcomeQueue) hasRoom(b *batch) bool { return b.size < q.cfg.CommandBytes/2 }
+func (q *outcomeQueue) hasRoom(b *batch.Batch) bool { return b.Size < q.cfg.CommandBytes/2 }
 
 // collectCursor adds one cursor's outcomes to the batch, merging adjacent messages into ranges.
-func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
-	if c.core.Queued() == 0 && !c.gaps.hasAck() {
+func (q *outcomeQueue) collectCursor(b *batch.Batch, c *cursor) {
+	if c.core.Queued() == 0 && !c.gaps.HasAck() {
 		return
 	}
 	var acked, rejected, exhausted []shard.Range
-	change := b.change(c.sub)
+	change := b.Change(c.sub)
 	settle := func(ranges *[]shard.Range, e *dispatch.Entry) {
 		before := len(*ranges)
 		*ranges = shard.AppendRange(*ranges, e.Range())
-		b.size += (len(*ranges) - before) * rangeBytes
-		change.settled = change.settled.Add(e.Range().Totals())
+		b.Size += (len(*ranges) - before) * batch.RangeBytes
+		change.Settled = change.Settled.Add(e.Range().Totals())
 	}
 	q.dispatcher.coreOf(c).Propose(func(e *dispatch.Entry) bool {
 		if !q.hasRoom(b) {
@@ -204,7 +207,7 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 		switch result := e.Outcome.Result; {
 		case result == dispatch.Accepted:
 			settle(&acked, e)
-			c.gaps.accepted(&e.GapTicket)
+			c.gaps.Accepted(&e.GapTicket)
 		case result == dispatch.Returned:
 			q.collectReturn(b, c, e)
 		case q.hasDeadLetterAddress(c, causeOf(result)):
@@ -218,18 +221,18 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 		return true
 	})
 	if len(acked) > 0 {
-		b.cmd.Ack = append(b.cmd.Ack, shard.Ack{Sub: c.sub, Ranges: acked})
+		b.Cmd.Ack = append(b.Cmd.Ack, shard.Ack{Sub: c.sub, Ranges: acked})
 	}
 	if len(rejected) > 0 {
-		b.discard(c.sub, model.CauseRejected, rejected)
+		b.Discard(c.sub, model.CauseRejected, rejected)
 	}
 	if len(exhausted) > 0 {
-		b.discard(c.sub, model.CauseMaxDeliveries, exhausted)
+		b.Discard(c.sub, model.CauseMaxDeliveries, exhausted)
 	}
-	if c.gaps.hasAck() {
-		b.cmd.AckGap = append(b.cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: c.gaps.takeAck()})
+	if c.gaps.HasAck() {
+		b.Cmd.AckGap = append(b.Cmd.AckGap, &shard.AckGap{Sub: c.sub, Version: c.gaps.TakeAck()})
 	}
-	b.size += rangesBytes(0)
+	b.Size += batch.RangesBytes(0)
 	q.proposed = append(q.proposed, c)
 }
 
@@ -242,7 +245,7 @@ func causeOf(result dispatch.Result) model.Cause {
 }
 
 // collectReturn adds the failure and the annotations of a message that is delivered again.
-func (q *outcomeQueue) collectReturn(b *batch, c *cursor, e *dispatch.Entry) {
+func (q *outcomeQueue) collectReturn(b *batch.Batch, c *cursor, e *dispatch.Entry) {
 	if e.Outcome.Failed {
 		failures := e.Failures
 		if e.Outcome.Counted {
@@ -255,7 +258,7 @@ func (q *outcomeQueue) collectReturn(b *batch, c *cursor, e *dispatch.Entry) {
 
 // collectDeadLetter flags a message as a pending dead letter, so that no leader dispatches it again. It stays in the
 // backlog until it has been moved.
-func (q *outcomeQueue) collectDeadLetter(b *batch, c *cursor, e *dispatch.Entry) {
+func (q *outcomeQueue) collectDeadLetter(b *batch.Batch, c *cursor, e *dispatch.Entry) {
 	flag := shard.FlagExhausted
 	if e.Outcome.Result == dispatch.Rejected {
 		flag = shard.FlagRejected
@@ -266,15 +269,15 @@ func (q *outcomeQueue) collectDeadLetter(b *batch, c *cursor, e *dispatch.Entry)
 }
 
 // addFailure adds an unsuccessful delivery to the batch. failures is the message's new failure count.
-func addFailure(b *batch, c *cursor, e *dispatch.Entry, failures uint32) {
-	b.cmd.FailDelivery = append(b.cmd.FailDelivery, shard.FailDelivery{
+func addFailure(b *batch.Batch, c *cursor, e *dispatch.Entry, failures uint32) {
+	b.Cmd.FailDelivery = append(b.Cmd.FailDelivery, shard.FailDelivery{
 		Sub: c.sub, Seq: e.Seq, Count: e.Attempts + 1, Failures: failures, RetryAt: e.RetryAt,
 	})
-	b.size += opBytes
+	b.Size += batch.OpBytes
 }
 
 // collectAnnotations adds a message's queued annotations to the batch, merged with its stored ones.
-func (q *outcomeQueue) collectAnnotations(b *batch, c *cursor, seq uint64) {
+func (q *outcomeQueue) collectAnnotations(b *batch.Batch, c *cursor, seq uint64) {
 	encoded := c.outcomes.annotations[seq]
 	if encoded == nil {
 		return
@@ -282,8 +285,8 @@ func (q *outcomeQueue) collectAnnotations(b *batch, c *cursor, seq uint64) {
 	delete(c.outcomes.annotations, seq)
 	q.annotationBytes -= int64(len(encoded))
 	encoded = q.withStoredAnnotations(c.sub, seq, encoded)
-	b.cmd.Annotate = append(b.cmd.Annotate, &shard.Annotate{Sub: c.sub, Seq: seq, Annotations: encoded})
-	b.size += len(encoded) + opBytes
+	b.Cmd.Annotate = append(b.Cmd.Annotate, &shard.Annotate{Sub: c.sub, Seq: seq, Annotations: encoded})
+	b.Size += len(encoded) + batch.OpBytes
 }
 
 // applied acknowledges the batch's outcomes, and calls move for each new dead letter.
@@ -293,7 +296,7 @@ func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause))
 		q.dispatcher.changed(c)
 	}
 	for _, m := range q.acking {
-		m.link.session.sendOutcomeAck(&rpc.OutcomeAck{Sub: m.link.sub, Gen: m.gen, Items: m.acks})
+		m.link.session.SendOutcomeAck(&rpc.OutcomeAck{Sub: m.link.sub, Gen: m.gen, Items: m.acks})
 		m.acks = nil
 	}
 	for i := range q.proposedDeadLetters {
@@ -301,9 +304,9 @@ func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause))
 		// Committed has discarded the entry, but the message stays in the backlog until it is moved.
 		move(x.cursor, x.cursor.core.Track(&x.message), x.cause)
 	}
-	q.proposed = emptied(q.proposed)
-	q.acking = emptied(q.acking)
-	q.proposedDeadLetters = emptied(q.proposedDeadLetters)
+	q.proposed = queue.Emptied(q.proposed)
+	q.acking = queue.Emptied(q.acking)
+	q.proposedDeadLetters = queue.Emptied(q.proposedDeadLetters)
 }
 
 // queueAck adds a committed outcome to its member's next OutcomeAck.
@@ -337,5 +340,5 @@ func (e *env) withStoredAnnotations(sub, seq uint64, encoded []byte) []byte {
 	if err != nil {
 		e.log.Error("cannot read a message's annotations", "subscription", sub, "seq", seq, "error", err)
 	}
-	return mergeAnnotations(stored, encoded)
+	return message.MergeAnnotations(stored, encoded)
 }

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -62,7 +64,7 @@ func TestNewLeaderReportsPressure(t *testing.T) {
 // Publishes that are queued at a leader without quorum count toward the node's memory, together with those of other
 // leaders. Publishers are throttled and then refused, until the queue drains.
 func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
-	withShard(t, func(c *Config) { c.Memory = NewMemory(10_000) }, func(t *testing.T, ts *testShard) {
+	withShard(t, func(c *Config) { c.Memory = pressure.NewMemory(10_000) }, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
 		a := ts.connect("r1", 1)
 		a.want("welcome stream 1 last 0")
@@ -75,7 +77,7 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 		if n := ts.memory.Used(); n < 6*1000 || n > 8*1000 {
 			t.Errorf("unexpected queue size of %d bytes", n)
 		}
-		ts.memory.add(5000) // queued at another leader
+		ts.memory.Add(5000) // queued at another leader
 		waitForTick(t, ts)
 		a.want("topics pressure full(memory, 1000 ms)")
 		ts.raft.release()
@@ -83,7 +85,7 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 		if got := a.receive(); !strings.Contains(got, "ack through 7 refused 2(memory)") || !strings.Contains(got, "7(memory)") {
 			t.Error(got)
 		}
-		ts.memory.add(-5000)
+		ts.memory.Add(-5000)
 		waitForTick(t, ts)
 		if n := ts.memory.Used(); n != 0 {
 			t.Errorf("unexpected queue size of %d bytes", n)
@@ -111,6 +113,6 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 // waitForTick lets the leader run its periodic work.
 func waitForTick(t *testing.T, ts *testShard) {
 	t.Helper()
-	time.Sleep(2 * tickInterval)
+	time.Sleep(2 * timing.TickInterval)
 	ts.wait()
 }

@@ -7,6 +7,9 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -23,12 +26,12 @@ const minReadMessages = 64
 type readAhead struct {
 	*env
 	wake, retryLater func(*cursor)
-	pacer            *replayPacer
+	pacer            *replay.Pacer
 
-	used           int64 // buffered bytes, plus readChunkBytes for each running read
+	used           int64 // buffered bytes, plus message.ChunkBytes for each running read
 	buffered       map[*cursor]struct{}
-	waitingCursors ring[*cursor]
-	waitingLinks   ring[*link]
+	waitingCursors queue.Ring[*cursor]
+	waitingLinks   queue.Ring[*link]
 }
 
 // cursorReads is a cursor's read-ahead state.
@@ -41,7 +44,7 @@ type cursorReads struct {
 	id      uint64 // of the latest read; the results of earlier ones are ignored
 
 	// aside holds waiting messages by seq. Consumers take those in any order, so each would otherwise cost a read.
-	aside     map[uint64]*message
+	aside     map[uint64]*message.Message
 	asideSize int64
 
 	size       int64 // of ahead and aside
@@ -53,7 +56,7 @@ type cursorReads struct {
 type readBuffer []readResult
 
 type readResult struct {
-	messages []message // those that the scan has not passed
+	messages []message.Message // those that the scan has not passed
 	// size is that of the whole read. Its payloads share an allocation, so their memory is freed only together.
 	size int64
 }
@@ -67,7 +70,7 @@ func (b readBuffer) len() (n int) {
 }
 
 // next returns the first message after a seq if it is in memory. Otherwise atEnd is false if a read is needed.
-func (r *readAhead) next(c *cursor, after uint64) (m *message, atEnd bool) {
+func (r *readAhead) next(c *cursor, after uint64) (m *message.Message, atEnd bool) {
 	cr := &c.reads
 	if after < cr.after {
 		r.discardAhead(c) // the scan has started again
@@ -80,17 +83,17 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message, atEnd bool) {
 		m = &cr.ahead[0].messages[0]
 	case from >= min(c.topic.head, c.end):
 		return nil, true
-	case !c.topic.recent.covers(from):
+	case !c.topic.recent.Covers(from):
 		// The cache begins later, so its first message may not be the next one.
 		return nil, false
 	default:
-		m = c.topic.recent.after(from)
+		m = c.topic.recent.After(from)
 	}
 	switch {
-	case m == nil || m.seq > c.end:
+	case m == nil || m.Seq > c.end:
 		// The topic continues beyond the end of a suspended backlog.
 		return nil, true
-	case m.payload == nil:
+	case m.Payload == nil:
 		// The cache has only the position, as for a message that was stored while the topic had no link.
 		return nil, false
 	}
@@ -101,16 +104,16 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message, atEnd bool) {
 func (r *readAhead) passed(c *cursor, seq uint64) {
 	cr := &c.reads
 	cr.after = seq
-	for len(cr.ahead) > 0 && cr.ahead[0].messages[0].seq <= seq {
+	for len(cr.ahead) > 0 && cr.ahead[0].messages[0].Seq <= seq {
 		r.pop(c)
 	}
 }
 
 // waiting returns a waiting message with its current annotations, or nil if a read is needed.
-func (r *readAhead) waiting(c *cursor, seq uint64) *message {
-	for _, m := range [...]*message{c.topic.recent.at(seq), c.reads.aside[seq]} {
+func (r *readAhead) waiting(c *cursor, seq uint64) *message.Message {
+	for _, m := range [...]*message.Message{c.topic.recent.At(seq), c.reads.aside[seq]} {
 		// An outcome may have changed the annotations since the message was read.
-		if m != nil && m.payload != nil && m.annotationVersion() == r.machine.AnnotationVersion(c.sub, seq) {
+		if m != nil && m.Payload != nil && m.AnnotationVersion() == r.machine.AnnotationVersion(c.sub, seq) {
 			return m
 		}
 	}
@@ -138,36 +141,36 @@ func (r *readAhead) hasRoomAside(c *cursor, size int64) bool {
 
 // setAside retains a message that the scan has just passed over, if there is memory. If there is none, the older messages
 // stay, because they are needed first.
-func (r *readAhead) setAside(c *cursor, m *message) {
-	cached := c.topic.recent.at(m.seq)
+func (r *readAhead) setAside(c *cursor, m *message.Message) {
+	cached := c.topic.recent.At(m.Seq)
 	// The cache serves all subscriptions of the topic, so it has no annotations.
-	isCached := cached != nil && cached.payload != nil && m.annotations == nil
-	if !isCached && r.hasRoomAside(c, m.memory()) {
+	isCached := cached != nil && cached.Payload != nil && m.Annotations == nil
+	if !isCached && r.hasRoomAside(c, m.Memory()) {
 		r.putAside(c, m)
 	}
-	r.passed(c, m.seq)
+	r.passed(c, m.Seq)
 }
 
-func (r *readAhead) putAside(c *cursor, m *message) {
-	r.forgetAside(c, m.seq)
+func (r *readAhead) putAside(c *cursor, m *message.Message) {
+	r.forgetAside(c, m.Seq)
 	cr := &c.reads
 	if cr.aside == nil {
-		cr.aside = map[uint64]*message{}
+		cr.aside = map[uint64]*message.Message{}
 	}
 	retained := *m
-	retained.payload = bytes.Clone(m.payload) // it shares an allocation with the rest of its read
-	cr.aside[m.seq] = &retained
-	cr.asideSize += m.memory()
-	cr.size += m.memory()
-	r.used += m.memory()
+	retained.Payload = bytes.Clone(m.Payload) // it shares an allocation with the rest of its read
+	cr.aside[m.Seq] = &retained
+	cr.asideSize += m.Memory()
+	cr.size += m.Memory()
+	r.used += m.Memory()
 	r.buffered[c] = struct{}{}
 }
 
 func (r *readAhead) forgetAside(c *cursor, seq uint64) {
 	if m := c.reads.aside[seq]; m != nil {
 		delete(c.reads.aside, seq)
-		c.reads.asideSize -= m.memory()
-		r.free(c, m.memory())
+		c.reads.asideSize -= m.Memory()
+		r.free(c, m.Memory())
 	}
 }
 
@@ -197,13 +200,13 @@ func (r *readAhead) free(c *cursor, size int64) {
 }
 
 // push appends the result of one read to a cursor's ahead buffer.
-func (r *readAhead) push(c *cursor, messages []message) {
+func (r *readAhead) push(c *cursor, messages []message.Message) {
 	if len(messages) == 0 {
 		return
 	}
 	var size int64
 	for i := range messages {
-		size += messages[i].memory()
+		size += messages[i].Memory()
 	}
 	c.reads.ahead = append(c.reads.ahead, readResult{messages, size})
 	c.reads.size += size
@@ -242,11 +245,11 @@ func (r *readAhead) yield(c *cursor) {
 	}
 }
 
-func (r *readAhead) hasWaiters() bool { return r.waitingCursors.len()+r.waitingLinks.len() > 0 }
+func (r *readAhead) hasWaiters() bool { return r.waitingCursors.Len()+r.waitingLinks.Len() > 0 }
 
 // reserve reports whether there is memory for another read, after discarding the buffers of blocked cursors if necessary.
 func (r *readAhead) reserve() bool {
-	fits := func() bool { return r.used == 0 || r.used+readChunkBytes <= r.cfg.ReadBytes }
+	fits := func() bool { return r.used == 0 || r.used+message.ChunkBytes <= r.cfg.ReadBytes }
 	if fits() {
 		return true
 	}
@@ -262,14 +265,14 @@ func (r *readAhead) reserve() bool {
 func (r *readAhead) admitWaiters() {
 	free := r.cfg.ReadBytes - r.used
 	if r.used == 0 {
-		free = max(free, readChunkBytes) // one read is always allowed
+		free = max(free, message.ChunkBytes) // one read is always allowed
 	}
-	for r.hasWaiters() && free >= readChunkBytes {
-		if r.waitingCursors.len() > 0 {
-			c := r.waitingCursors.pop()
+	for r.hasWaiters() && free >= message.ChunkBytes {
+		if r.waitingCursors.Len() > 0 {
+			c := r.waitingCursors.Pop()
 			c.reads.waiting = false
 			// The cursor reserves its memory only when it runs. Counting it here avoids waking more than fit.
-			free -= readChunkBytes
+			free -= message.ChunkBytes
 			if c.reads.oweReadEnd {
 				// The core believes that its read is running, and asks for no other until that has ended.
 				c.reads.oweReadEnd = false
@@ -277,9 +280,9 @@ func (r *readAhead) admitWaiters() {
 			}
 			r.wake(c) // it requests the read again if it still needs it
 		}
-		if r.waitingLinks.len() > 0 && free >= readChunkBytes {
-			free -= readChunkBytes
-			r.readChunk(r.waitingLinks.pop())
+		if r.waitingLinks.Len() > 0 && free >= message.ChunkBytes {
+			free -= message.ChunkBytes
+			r.readChunk(r.waitingLinks.Pop())
 		}
 	}
 }
@@ -288,7 +291,7 @@ func (r *readAhead) admitWaiters() {
 func (r *readAhead) awaitMemory(c *cursor) {
 	if !c.reads.waiting {
 		c.reads.waiting = true
-		r.waitingCursors.push(c)
+		r.waitingCursors.Push(c)
 	}
 }
 
@@ -307,15 +310,15 @@ func (r *readAhead) requestNew(c *cursor) {
 // prefetch reads the next part of a replay while the current one is being sent, if memory is free.
 func (r *readAhead) prefetch(c *cursor) {
 	cr := &c.reads
-	isReplaying := cr.scanned > cr.after && cr.scanned < c.topic.head && !c.topic.recent.covers(cr.scanned)
+	isReplaying := cr.scanned > cr.after && cr.scanned < c.topic.head && !c.topic.recent.Covers(cr.scanned)
 	// Messages are sent or passed over faster than they are read, so reads follow each other until two are buffered.
-	runsLow := cr.size-cr.asideSize <= 2*readChunkBytes
+	runsLow := cr.size-cr.asideSize <= 2*message.ChunkBytes
 	if !isReplaying || !runsLow || cr.running || cr.waiting {
 		return
 	}
 	buffered := cr.ahead.len()
 	// Read only if the consumers can take more than is buffered. Unlike reserve, this discards no other buffers.
-	if buffered < c.core.Capacity(buffered+1) && r.used+readChunkBytes <= r.cfg.ReadBytes {
+	if buffered < c.core.Capacity(buffered+1) && r.used+message.ChunkBytes <= r.cfg.ReadBytes {
 		r.readNew(c)
 	}
 }
@@ -325,29 +328,29 @@ func (r *readAhead) readNew(c *cursor) {
 	cr := &c.reads
 	cr.running = true
 	cr.id++
-	r.used += readChunkBytes
+	r.used += message.ChunkBytes
 	// The read runs off the loop, so it gets copies of the fields that it needs.
 	id := cr.id
 	sub := c.sub
 	from := max(cr.after, cr.scanned) + 1
 	head := c.topic.head
-	capacity := c.core.Capacity(maxReadMessages)
+	capacity := c.core.Capacity(message.MaxRead)
 	n := max(minReadMessages, capacity)
 	if r.hasWaiters() {
 		n = min(max(1, capacity), maxQuantumMessages) // the cursor might have to yield any more than that
 	}
-	paced := from <= c.replayEnd && r.pacer.active()
+	paced := from <= c.replayEnd && r.pacer.Active()
 	if paced {
-		n = min(n, pacedReadMessages)
+		n = min(n, replay.PacedReadMessages)
 	}
-	r.pacer.read(paced, func(m *shard.Machine) {
-		messages, atEnd, err := readPending(m, sub, from, n)
+	r.pacer.Read(paced, func(m *shard.Machine) {
+		messages, atEnd, err := message.ReadPending(m, sub, from, n)
 		scanned := from - 1
 		switch {
 		case atEnd:
 			scanned = head // as of the start of the read
 		case len(messages) > 0:
-			scanned = messages[len(messages)-1].seq
+			scanned = messages[len(messages)-1].Seq
 		}
 		r.epoch.Post(func() {
 			if cr.id != id {
@@ -370,7 +373,7 @@ func (r *readAhead) readNew(c *cursor) {
 
 // endRead releases the reservation of a read, and wakes its cursor.
 func (r *readAhead) endRead(c *cursor, err error) {
-	r.used -= readChunkBytes
+	r.used -= message.ChunkBytes
 	if err != nil {
 		r.retryLater(c) // a storage failure is about to end the process
 		r.log.Error("cannot read messages for dispatch", "subscription", c.name, "error", err)
@@ -387,11 +390,11 @@ func (r *readAhead) readWaiting(c *cursor, seqs []uint64, wanted uint64) {
 		r.awaitMemory(c)
 		return
 	}
-	r.used += readChunkBytes
+	r.used += message.ChunkBytes
 	sub := c.sub
 	topic := c.topic.id
-	r.reader.do(func(m *shard.Machine) {
-		messages, deleted, err := readMessages(m, sub, topic, seqs, wanted)
+	r.reader.Do(func(m *shard.Machine) {
+		messages, deleted, err := message.ReadAt(m, sub, topic, seqs, wanted)
 		r.epoch.Post(func() {
 			// If the last link has closed during the read, the cursor has released its buffers and needs no new ones.
 			if err == nil && c.links > 0 {
@@ -404,7 +407,7 @@ func (r *readAhead) readWaiting(c *cursor, seqs []uint64, wanted uint64) {
 }
 
 // bufferWaiting keeps the messages of a read, and takes those that it did not find out of dispatch.
-func (r *readAhead) bufferWaiting(c *cursor, messages []message, deleted []uint64) {
+func (r *readAhead) bufferWaiting(c *cursor, messages []message.Message, deleted []uint64) {
 	if !r.hasRoomAside(c, 0) {
 		r.discardAside(c) // no consumer has wanted these so far
 	}
@@ -435,11 +438,11 @@ const maxFetches = 256
 func (r *readAhead) fetchTail(s *session, m *pb.FetchTail) {
 	l := s.links.byKey[linkKey{m.Sub, m.Gen}]
 	if l == nil || l.implicit {
-		s.send(&rpc.TailChunk{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: m.Offset, Gone: true})
+		s.Send(&rpc.TailChunk{Sub: m.Sub, Gen: m.Gen, Seq: m.Seq, Offset: m.Offset, Gone: true})
 		return
 	}
 	if len(l.fetches) == maxFetches {
-		s.reset("too many outstanding fetches on a link")
+		s.Reset("too many outstanding fetches on a link")
 		return
 	}
 	l.fetches = append(l.fetches, tailFetch{m.Seq, m.Offset, m.Offset + min(m.Bytes, rpc.MaxFetchBytes)})
@@ -454,7 +457,7 @@ func (r *readAhead) fetchNext(l *link) {
 	l.fetching = true
 	// The link queues behind the waiters even if there is memory, or a long tail would starve them.
 	if !r.reserve() || r.hasWaiters() {
-		r.waitingLinks.push(l)
+		r.waitingLinks.Push(l)
 		return
 	}
 	r.readChunk(l)
@@ -464,13 +467,13 @@ func (r *readAhead) readChunk(l *link) {
 	if l.state == linkClosed {
 		return
 	}
-	r.used += readChunkBytes
+	r.used += message.ChunkBytes
 	topic := l.cursor.topic.id
 	f := l.fetches[0]
-	r.reader.do(func(m *shard.Machine) {
-		chunk, last, err := readTail(m, topic, f.seq, f.offset)
+	r.reader.Do(func(m *shard.Machine) {
+		chunk, last, err := message.ReadTail(m, topic, f.seq, f.offset)
 		r.epoch.Post(func() {
-			r.used -= readChunkBytes
+			r.used -= message.ChunkBytes
 			r.sendChunk(l, chunk, last, err)
 			r.admitWaiters()
 		})
@@ -485,14 +488,14 @@ func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	deleted := errors.Is(err, storage.ErrNotFound)
 	if err != nil && !deleted {
 		r.log.Error("cannot read the tail of a message", "subscription", l.name, "error", err)
-		l.session.reset("storage failed")
+		l.session.Reset("storage failed")
 		return
 	}
 	f := &l.fetches[0]
 	chunk = chunk[:min(uint64(len(chunk)), f.end-f.offset)]
 	// payloadID needs only the seq, and whether other topics store the message. That is known only if it is cached.
-	m := cmp.Or(l.cursor.topic.recent.at(f.seq), &message{seq: f.seq})
-	l.session.send(&rpc.TailChunk{
+	m := cmp.Or(l.cursor.topic.recent.At(f.seq), &message.Message{Seq: f.seq})
+	l.session.Send(&rpc.TailChunk{
 		Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted,
 		PayloadID: l.cursor.payloadID(m, chunk),
 	})

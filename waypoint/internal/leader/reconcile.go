@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -95,7 +96,7 @@ func (lm *linkManager) adopt(l *link, e *dispatch.Entry) {
 	l.cursor.core.Adopt(l.member.consumer, e)
 	e.SentAt = lm.epoch.Now().UnixMilli()
 	u := l.report.unacked[e.Seq]
-	e.GapTicket = l.cursor.gaps.adopt(u.GetGapAfter(), u.GetGapVersion())
+	e.GapTicket = l.cursor.gaps.Adopt(u.GetGapAfter(), u.GetGapVersion())
 }
 
 // appendIfUnknown appends seq if it is in the backlog and may have been dispatched, but has no entry.
@@ -125,20 +126,20 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 	unknown = lm.appendEarlyUnknown(unknown, l)
 	// An empty backlog has no oldest message, so there may be nothing to read.
 	if backlog, _ := lm.machine.Backlog(c.sub); len(unknown) == 0 && backlog.Messages == 0 {
-		lm.loaded(l, nil, oldest{})
+		lm.loaded(l, nil, message.Oldest{})
 		return
 	}
 	sub, topic := c.sub, c.topic.id
-	lm.reader.do(func(m *shard.Machine) {
-		messages, err := readPositions(m, topic, unknown)
-		var old oldest
+	lm.reader.Do(func(m *shard.Machine) {
+		messages, err := message.ReadPositions(m, topic, unknown)
+		var old message.Oldest
 		if err == nil {
-			old, err = readOldest(m, sub)
+			old, err = message.ReadOldest(m, sub)
 		}
 		lm.epoch.Post(func() {
 			if err != nil {
 				lm.log.Error("cannot read a link's unacknowledged messages", "subscription", c.name, "error", err)
-				l.session.reset("storage failed")
+				l.session.Reset("storage failed")
 				return
 			}
 			lm.loaded(l, messages, old)
@@ -147,18 +148,18 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 }
 
 // loaded adds entries for the messages that load has read, and activates the link.
-func (lm *linkManager) loaded(l *link, messages []message, old oldest) {
+func (lm *linkManager) loaded(l *link, messages []message.Message, old message.Oldest) {
 	if l.state != linkLoading {
 		return // the link was closed during the read
 	}
 	c := l.cursor
 	for i := range messages {
 		m := &messages[i]
-		if c.find(m.seq) == nil && lm.machine.IsSettled(c.sub, m.seq) {
+		if c.find(m.Seq) == nil && lm.machine.IsSettled(c.sub, m.Seq) {
 			continue // it has left the backlog during the read
 		}
 		e := lm.dispatcher.track(c, m)
-		isReported := l.report.unacked[m.seq] != nil || l.report.refused[m.seq]
+		isReported := l.report.unacked[m.Seq] != nil || l.report.refused[m.Seq]
 		if isReported {
 			lm.applyReport(l, e)
 		} else if e.State == dispatch.Waiting {

@@ -35,9 +35,9 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 	case *pb.RequeueRequest:
 		s.deadLetters.requeue(req, reply)
 	case *pb.FinishTransactionRequest:
-		s.transactions.finish(req, reply)
+		s.transactions.Finish(req, reply)
 	case *pb.ResolveTransactionRequest:
-		s.transactions.resolve(req, reply)
+		s.transactions.Resolve(req, reply)
 	case *pb.GetAccountRequest:
 		reply(s.usageOf(req.User), nil)
 	case *pb.StatsRequest:

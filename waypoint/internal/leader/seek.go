@@ -5,6 +5,11 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -18,7 +23,7 @@ type seeker struct {
 	dispatcher  *dispatcher
 	links       *linkManager
 	deadLetters *deadLetters
-	backfill    *backfill
+	backfill    *replay.Backfill
 	onSought    func(*shard.Cursor) // called after a batch has moved a cursor
 
 	pending  []*seekJob // to be decided in the next batch
@@ -49,15 +54,15 @@ func (s *seeker) seek(req *pb.SeekRequest, reply replyFunc) {
 		return
 	}
 	if start.Ago != 0 {
-		start = model.Start{Time: time.UnixMilli(wallNow(s.cfg.Raft)).Add(-start.Ago)}
+		start = model.Start{Time: time.UnixMilli(timing.WallNow(s.cfg.Raft)).Add(-start.Ago)}
 	}
 	s.pending = append(s.pending, &seekJob{SeekRequest: req, start: start, deadline: s.epoch.Now().Add(seekTimeout), reply: reply})
 }
 
 // collect decides the pending requests. It must follow every step that settles messages.
-func (s *seeker) collect(b *batch, publishesWait bool) {
-	s.backfill.collect(b)
-	if b.changesSubscriptions() {
+func (s *seeker) collect(b *batch.Batch, publishesWait bool) {
+	s.backfill.Collect(b)
+	if b.ChangesSubscriptions() {
 		return // a seek would be checked against cursors and limits that are about to change
 	}
 	yields := s.hadTurn && publishesWait
@@ -65,12 +70,12 @@ func (s *seeker) collect(b *batch, publishesWait bool) {
 	if yields || len(s.pending) == 0 {
 		return
 	}
-	budget := newScanBudget(s.cfg.Clock, s.cfg.CommandBytes)
+	budget := batch.NewScanBudget(s.cfg.Clock, s.cfg.CommandBytes)
 	jobs := s.pending
 	s.pending = nil
 	for i, job := range jobs {
 		// The first job always runs, so that each batch makes progress.
-		if i > 0 && budget.exhausted() {
+		if i > 0 && budget.Exhausted() {
 			s.pending = append(s.pending, jobs[i:]...)
 			return
 		}
@@ -82,26 +87,26 @@ func (s *seeker) collect(b *batch, publishesWait bool) {
 
 // decide responds to a request, adds it to the batch, or makes it wait. If it returns an error it has done none of
 // that.
-func (s *seeker) decide(b *batch, job *seekJob) error {
+func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 	cur, ok := s.machine.Cursor(job.Sub)
 	switch {
 	case !ok:
 		return errNoCursor(job.Sub)
 	case cur.Seeks > 0 && cur.LastSeekID == job.Id && !job.DryRun:
-		job.reply(seekResult(&cur, new(pb.SeekResponse)), nil) // a retry
+		job.reply(replay.Result(&cur, new(pb.SeekResponse)), nil) // a retry
 		return nil
 	case cur.Seeks != job.Seeks:
-		return rpc.Errorf(condPrecondition, "another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
+		return rpc.Errorf(cond.Precondition, "another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
 	}
-	target := newSeekTarget(s.machine, s.cfg.Raft, s.log, &cur, job.Adjust)
-	after, err := target.resolve(job.start)
+	target := replay.NewTarget(s.machine, s.cfg.Raft, s.log, &cur, job.Adjust)
+	after, err := target.Resolve(job.start)
 	if err != nil {
 		return err
 	}
-	if target.needsBackfill(after) {
+	if target.NeedsBackfill(after) {
 		return s.awaitBackfill(job, target, after)
 	}
-	to, response, err := target.plan(job.start, after)
+	to, response, err := target.Plan(job.start, after)
 	switch {
 	case err != nil:
 		return err
@@ -119,9 +124,9 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 	}
 	// Dispatch stops until the seek is applied, so that Delivered covers every message that was sent before it.
 	s.dispatcher.marks.fence(b, c, 0)
-	seek := shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent), Adjusted: target.adjusted}
-	seek.GapCause = target.gapCause
-	b.cmd.Seek = append(b.cmd.Seek, seek)
+	seek := shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent), Adjusted: target.Adjusted}
+	seek.GapCause = target.GapCause
+	b.Cmd.Seek = append(b.Cmd.Seek, seek)
 	s.hadTurn = true
 	job.response = response
 	s.proposed = append(s.proposed, job)
@@ -129,14 +134,14 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 }
 
 // awaitBackfill decides a request again when its topic has been extended toward the position after.
-func (s *seeker) awaitBackfill(job *seekJob, target *seekTarget, after uint64) error {
-	if err := target.checkBackfill(); err != nil {
+func (s *seeker) awaitBackfill(job *seekJob, target *replay.Target, after uint64) error {
+	if err := target.CheckBackfill(); err != nil {
 		return err
 	}
 	if s.epoch.Now().After(job.deadline) {
 		return &rpc.UnavailableError{Text: "the retained messages are still being indexed for the subscription; repeat the request"}
 	}
-	s.backfill.extend(target, after, func(err error) {
+	s.backfill.Extend(target, after, func(err error) {
 		if err != nil {
 			job.reply(nil, err)
 		} else {
@@ -147,26 +152,26 @@ func (s *seeker) awaitBackfill(job *seekJob, target *seekTarget, after uint64) e
 }
 
 // obstacle returns why the batch cannot move a cursor, or "".
-func (s *seeker) obstacle(b *batch, c *cursor) string {
+func (s *seeker) obstacle(b *batch.Batch, c *cursor) string {
 	flagsDeadLetter := func(f shard.FailDelivery) bool {
 		return f.Sub == c.sub && f.Failures&(shard.FlagRejected|shard.FlagExhausted) != 0
 	}
 	// A move may be running, committed as a flag, or about to be flagged by this batch.
 	moving := s.deadLetters.moving(c.sub) > 0 || len(s.machine.PendingDeadLetters(c.sub, false)) > 0 ||
-		slices.ContainsFunc(b.cmd.FailDelivery, flagsDeadLetter)
+		slices.ContainsFunc(b.Cmd.FailDelivery, flagsDeadLetter)
 	switch {
 	case moving:
 		return "has messages that are being dead-lettered or requeued"
 	case s.dispatcher.locks.any(c.sub):
 		return "has messages that a transaction is committing"
-	case slices.Contains(b.cmd.ResumeCursor, c.sub) || slices.ContainsFunc(b.cmd.Seek, func(x shard.Seek) bool { return x.Sub == c.sub }):
+	case slices.Contains(b.Cmd.ResumeCursor, c.sub) || slices.ContainsFunc(b.Cmd.Seek, func(x shard.Seek) bool { return x.Sub == c.sub }):
 		return "is being changed by another request"
 	}
 	return ""
 }
 
 func (s *seeker) applied() {
-	s.backfill.applied()
+	s.backfill.Applied()
 	for _, job := range s.proposed {
 		cur, ok := s.machine.Cursor(job.Sub)
 		// A seek that takes effect raises the count.
@@ -177,9 +182,9 @@ func (s *seeker) applied() {
 		s.log.Info("moved a subscription", "subscription", cur.Name, "address", cur.Address, "to", job.To,
 			"backlog", cur.Backlog.Messages, "skipped", cur.ByCause[model.CauseSeek].Messages)
 		s.onSought(&cur)
-		job.reply(seekResult(&cur, job.response), nil)
+		job.reply(replay.Result(&cur, job.response), nil)
 	}
-	s.proposed = emptied(s.proposed)
+	s.proposed = queue.Emptied(s.proposed)
 }
 
 // failAll is like control.failAll.
@@ -190,5 +195,5 @@ func (s *seeker) failAll(unknown error) {
 	for _, job := range s.pending {
 		job.reply(nil, s.epoch.NotLeader())
 	}
-	s.backfill.failAll(s.epoch.NotLeader())
+	s.backfill.FailAll(s.epoch.NotLeader())
 }

@@ -12,6 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -124,7 +126,7 @@ func TestSeekBackfillsAView(t *testing.T) {
 		for range 4 {
 			for _, address := range []string{"news.eu", "news.us.ny"} {
 				var bodies []string
-				for i := range maxBackfillMessages / 3 {
+				for i := range replay.MaxBackfillMessages / 3 {
 					bodies = append(bodies, colored([]string{"red", "blue"}[i%2], 3000))
 					if i%2 == 0 && address == "news.eu" {
 						want = append(want, fmt.Sprint(p.n+uint64(i)+1))
@@ -154,7 +156,7 @@ func TestSeekBackfillsAView(t *testing.T) {
 // A rule for news.# replaces three narrower ones, and is then replaced by a narrower one itself.
 func TestHistoryInheritsFromNestedOnes(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		const rounds, perAddress = 3, maxBackfillMessages / 2
+		const rounds, perAddress = 3, replay.MaxBackfillMessages / 2
 		old := []uint64{ts.retain("news.eu.#", model.Limits{}), ts.retain("news.eu.de", model.Limits{}), ts.retain("news.us", model.Limits{})}
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		var want []string
@@ -171,7 +173,7 @@ func TestHistoryInheritsFromNestedOnes(t *testing.T) {
 		for _, sub := range old {
 			ts.unsubscribe(sub)
 		}
-		ts.sleep(2 * trimDelay)
+		ts.sleep(2 * trim.Delay)
 		ts.restart()
 
 		reader := ts.subscribe("news.#", model.Limits{MaxInFlight: 10_000})
@@ -207,12 +209,12 @@ func TestHistoryDoesNotInheritAcrossAHole(t *testing.T) {
 		p.publishN("news.eu", 3, 1)
 		deliveries := p.deliveries()
 		p.accept(sub, 1, deliveries[1])
-		ts.sleep(2 * trimDelay)
+		ts.sleep(2 * trim.Delay)
 
 		wide := ts.retain("news.#", model.Limits{})
 		ts.seekFails(wide, "earliest", "out of order")
 		p.accept(sub, 1, deliveries[0])
-		ts.sleep(2 * trimDelay)
+		ts.sleep(2 * trim.Delay)
 		ts.seek(wide, "earliest", 3, 3, 0)
 	})
 }
@@ -226,7 +228,7 @@ func TestHistoryThatWaitsForAHoleStopsNoReader(t *testing.T) {
 		p.attach(sub, 1, 10)
 		p.publishN("news.eu", 3, 1)
 		p.accept(sub, 1, p.deliveries()[1])
-		ts.sleep(2 * trimDelay)
+		ts.sleep(2 * trim.Delay)
 		ts.retain("news.us", model.Limits{}) // begins after the hole
 		p.publishN("news.us", 2, 1)
 
@@ -455,7 +457,7 @@ func TestG11NoLocalCannotReplay(t *testing.T) {
 // A replay is paced while another subscriber gets live messages, also under a new leader, and at no other time.
 func TestReplayYieldsToLiveMessages(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		const n = 10 * pacedReadMessages
+		const n = 10 * replay.PacedReadMessages
 		ts.retain("old", model.Limits{})
 		old, live := ts.subscribe("old", model.Limits{}), ts.subscribe("live", model.Limits{})
 		ts.connect("r1", 1).publishN("old", 2*n, 1)
@@ -466,10 +468,10 @@ func TestReplayYieldsToLiveMessages(t *testing.T) {
 		listener.publishN("live", 1, 1)
 		replayer.attach(old, 1, n)
 		got := len(replayer.deliveries())
-		if got > pacedReadMessages {
+		if got > replay.PacedReadMessages {
 			t.Fatalf("%d messages were replayed at once beside a live subscriber", got)
 		}
-		ts.sleep(liveFor)
+		ts.sleep(replay.LiveFor)
 		replayer.send(&pb.Credit{Sub: old, Gen: 1, Limit: 2 * n})
 		if got += len(replayer.deliveries()); got != 2*n {
 			t.Errorf("got %d messages after the live traffic ended, want %d", got, 2*n)

@@ -1,14 +1,16 @@
 package leader
 
 import (
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // session is a session with one router's waypoint client, and the state of its publishes and links.
 type session struct {
-	*peerSession
-	stream *publishStream
+	*peer.Session
+	stream *ingest.Stream
 	links  sessionLinks
 }
 
@@ -23,24 +25,25 @@ func (v *server) Received(s *rpc.Session, messages []rpc.Message) {
 
 func (v *server) Closed(s *rpc.Session, _ error) { v.close(s.Data.(*session)) }
 
-func (v *server) open(conn Session, hello *pb.Hello) *session {
+func (v *server) open(conn peer.Conn, hello *pb.Hello) *session {
 	s := new(session)
-	s.peerSession = v.state.sessions.newSession(conn, routerID{hello.Router, hello.Incarnation}, func() { v.state.sessionClosed(s) })
-	s.stream = newPublishStream(s.peerSession, sessionDeliveries{v.state.settlements, s})
+	id := peer.RouterID{Router: hello.Router, Incarnation: hello.Incarnation}
+	s.Session = v.state.sessions.NewSession(conn, id, func() { v.state.sessionClosed(s) })
+	s.stream = ingest.NewStream(s.Session, sessionDeliveries{v.state.settlements, s})
 	s.links.byKey = map[linkKey]*link{}
 	s.links.prefixes = map[linkKey]*pb.AttachPrefix{}
 	v.state.epoch.Post(func() {
-		if v.state.sessions.add(s.peerSession, hello.Term) {
-			v.state.ingest.openStream(s.stream, hello.Stream)
+		if v.state.sessions.Add(s.Session, hello.Term) {
+			v.state.ingest.OpenStream(s.stream, hello.Stream)
 		}
 	})
 	return s
 }
 
 func (v *server) receive(s *session, messages []rpc.Message) {
-	if s.stream.charge(messages) > v.state.cfg.InboxBytes {
+	if s.stream.Charge(messages) > v.state.cfg.InboxBytes {
 		// The client has ignored its own window. It must not be able to exhaust this node's memory.
-		s.abort("too many queued publishes")
+		s.Abort("too many queued publishes")
 		v.close(s)
 		return
 	}
@@ -48,5 +51,5 @@ func (v *server) receive(s *session, messages []rpc.Message) {
 }
 
 func (v *server) close(s *session) {
-	v.state.epoch.Post(func() { v.state.sessions.remove(s.peerSession) })
+	v.state.epoch.Post(func() { v.state.sessions.Remove(s.Session) })
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -14,7 +15,7 @@ import (
 
 // sizeRecorder records the messages of a session and the approximate size of the largest.
 type sizeRecorder struct {
-	Session
+	peer.Conn
 	largest int
 	list    []rpc.Message
 }
@@ -41,7 +42,7 @@ func (s *sizeRecorder) Send(m rpc.Message) {
 	}
 	s.largest = max(s.largest, n)
 	s.list = append(s.list, m)
-	s.Session.Send(m)
+	s.Conn.Send(m)
 }
 
 // Thousands of refusals with long names are split so that every message fits in a packet and none is lost, also at the
@@ -59,7 +60,7 @@ func TestLongListsAreSplit(t *testing.T) {
 		}
 		ts.request(q, nil)
 		open := func(a *fakeClient) (*fakeClient, *sizeRecorder) {
-			v := &sizeRecorder{Session: a}
+			v := &sizeRecorder{Conn: a}
 			a.s = ts.server.open(v, &pb.Hello{Router: a.name, Incarnation: a.incarnation, Stream: a.stream, Term: 1})
 			ts.wait()
 			return a, v
@@ -109,7 +110,7 @@ func TestLongListsAreSplit(t *testing.T) {
 
 		// A repeated publish is acknowledged from the state machine, with all later refusals.
 		v.list, v.largest = nil, 0
-		ts.server.receive(v.Session.(*fakeClient).s, []rpc.Message{&rpc.PublishBatch{Items: p.Items[:1]}})
+		ts.server.receive(v.Conn.(*fakeClient).s, []rpc.Message{&rpc.PublishBatch{Items: p.Items[:1]}})
 		ts.wait()
 		check(v, topics*(each-1), 0)
 	})
@@ -127,8 +128,8 @@ func TestAttachPrefix(t *testing.T) {
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[:10]...)
 		c.disconnect()
 		ts.restart()
-		v := &sizeRecorder{Session: &fakeClient{ts: ts, name: "r2", incarnation: 1, stream: c.stream}}
-		c = v.Session.(*fakeClient)
+		v := &sizeRecorder{Conn: &fakeClient{ts: ts, name: "r2", incarnation: 1, stream: c.stream}}
+		c = v.Conn.(*fakeClient)
 		c.s = ts.server.open(v, &pb.Hello{Router: "r2", Incarnation: 1, Stream: c.stream, Term: 1})
 		ts.wait()
 		c.send(&pb.DeliveryWindow{Bytes: 1 << 40})
@@ -147,7 +148,7 @@ func TestAttachPrefix(t *testing.T) {
 		for _, m := range v.list {
 			if m, ok := m.(*rpc.OutcomeAck); ok {
 				settled += len(m.Items)
-				if len(m.Items) > maxOutcomeAckItems {
+				if len(m.Items) > peer.MaxOutcomeAckItems {
 					t.Errorf("got %d items in one OutcomeAck, above the limit", len(m.Items))
 				}
 			}

@@ -4,6 +4,9 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -22,22 +25,22 @@ func (d *dispatcher) unacked() (n int) {
 func (d *dispatcher) heldBy(user string) (bytes int64) {
 	for _, c := range d.cursors {
 		if c.payer == user {
-			bytes += c.charge.total
+			bytes += c.charge.Total
 		}
 	}
 	return bytes
 }
 
 // subscribed yields the state of each cursor that has a subscriber.
-func (d *dispatcher) subscribed(yield func(dispatchState) bool) {
+func (d *dispatcher) subscribed(yield func(alarm.DispatchState) bool) {
 	for _, c := range d.cursors {
 		if !c.hasSubscriber() {
 			continue
 		}
 		backlog, _ := d.machine.Backlog(c.sub)
-		state := dispatchState{
+		state := alarm.DispatchState{
 			Sub: c.sub, Hold: c.hold(backlog.Messages), WaitsForMemory: c.waitsFor == dispatch.WaitMemory,
-			MayGrow: c.charge.mayGrow, Entries: c.core.Len(), Bytes: c.charge.total,
+			MayGrow: c.charge.MayGrow, Entries: c.core.Len(), Bytes: c.charge.Total,
 		}
 		if !yield(state) {
 			return
@@ -62,13 +65,13 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 		s.Links++
 		switch {
 		case !c.shared:
-			s.Router = m.router
+			s.Router = m.Router
 		case c.limits.MaxActiveConsumers == 0:
 			// All consumers are active, so there are no roles to report.
 		case m.consumer.Standby():
 			s.Standby++
-		case !slices.Contains(s.ActiveRouters, m.router):
-			s.ActiveRouters = append(s.ActiveRouters, m.router)
+		case !slices.Contains(s.ActiveRouters, m.Router):
+			s.ActiveRouters = append(s.ActiveRouters, m.Router)
 		}
 	}
 	slices.Sort(s.ActiveRouters)
@@ -86,7 +89,7 @@ func (d *dispatcher) diagnosable(yield func(sub uint64) bool) {
 // diagnosis is the state of one cursor's dispatch at one moment.
 type diagnosis struct {
 	dispatch.Explanation
-	clock   Clock
+	clock   timing.Clock
 	cursor  *cursor
 	backlog uint64 // messages
 }
@@ -107,7 +110,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 	isBriefly := c.waitsFor == dispatch.WaitCommit || c.waitsFor == dispatch.WaitRead || c.waitsFor == dispatch.WaitMark
 	waitsForOrder := x.Ordered || c.core.HasGroups()
 	switch {
-	case c.isAttaching() || pauseEnd(d.cfg.Raft, c.status) != 0:
+	case c.isAttaching() || timing.PauseEnd(d.cfg.Raft, c.status) != 0:
 		// The cursor is not expected to send, so its lack of credit is no stall.
 	case x.Obstacle == dispatch.Stalled:
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
@@ -118,7 +121,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		stalls = append(stalls, x.unacked(rpc.StallNoCredit))
 	case x.Obstacle == dispatch.WindowFull:
 		s := x.unacked(rpc.StallUnacked)
-		s.Limit = uint64(maxInFlight(c.limits))
+		s.Limit = uint64(capacity.MaxInFlight(c.limits))
 		stalls = append(stalls, s)
 	case !c.ready && !isBriefly:
 		// A consumer could take a message, and the cursor has stopped nevertheless.
@@ -146,7 +149,7 @@ func (x *diagnosis) nothingToTake() []*pb.Stall {
 	c := x.cursor
 	var stalls []*pb.Stall
 	if c.waitsFor == dispatch.WaitMemory {
-		stalls = append(stalls, &pb.Stall{Reason: rpc.StallMemory, Count: uint64(c.core.Waiting()), Size: uint64(c.charge.total)})
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallMemory, Count: uint64(c.core.Waiting()), Size: uint64(c.charge.Total)})
 	}
 	stalls = append(stalls, x.byTime(rpc.StallBackoff, x.Backoff))
 	// An ordered cursor has one group. If its next message is available but not taken, another consumer still has the
@@ -175,7 +178,7 @@ func (x *diagnosis) unacked(reason string) *pb.Stall {
 		s.Seq = e.Seq
 		s.Since = e.SentAt
 		if x.cursor.shared {
-			s.Router = memberOf(e.Consumer()).router
+			s.Router = memberOf(e.Consumer()).Router
 		}
 	}
 	return s

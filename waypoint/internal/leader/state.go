@@ -6,6 +6,18 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -16,7 +28,7 @@ import (
 type leaderState struct {
 	*env
 
-	sessions     *sessionTable
+	sessions     *peer.Table
 	topics       *topicTable
 	reads        *readAhead
 	notifier     *statusNotifier
@@ -26,19 +38,19 @@ type leaderState struct {
 	links        *linkManager
 	deadLetters  *deadLetters
 	settlements  *settlements
-	alarms       *alarms
-	stallAlarms  *stallAlarms
-	backpressure *backpressure
-	diskLimits   *diskLimits
-	trimmer      *trimmer
-	limiter      *limiter
-	transactions *transactions
-	ingest       *ingest
+	alarms       *alarm.Alarms
+	stallAlarms  *alarm.Stalls
+	backpressure *pressure.Backpressure
+	diskLimits   *disk.Limits
+	trimmer      *trim.Trimmer
+	limiter      *limiter.Limiter
+	transactions *ingest.Transactions
+	ingest       *ingest.Ingest
 	control      *control
 	seeker       *seeker
 	inspector    *inspector
 
-	batch       batch                 // being built or in flight; reused
+	batch       batch.Batch           // being built or in flight; reused
 	timeline    *clustertime.Timeline // as last passed to Machine.Reschedule
 	nextTick    time.Time
 	nextScan    time.Time
@@ -49,16 +61,16 @@ type leaderState struct {
 func newLeaderState(e *env) *leaderState {
 	s := &leaderState{env: e, timeline: e.cfg.Raft.Timeline()}
 	e.machine.Reschedule(s.timeline)
-	e.rates.reset()
+	e.rates.Reset()
 
-	s.sessions = newSessionTable(sessionConfig{Term: e.epoch.Term(), Guard: e.cfg.Guard, Machine: e.machine, Log: e.log})
+	s.sessions = peer.NewTable(peer.Config{Term: e.epoch.Term(), Guard: e.cfg.Guard, Machine: e.machine, Log: e.log})
 	cursors := s.wireDelivery()
 	s.wireLimits(cursors)
 	s.wireIngest(cursors)
 	s.wireRequests()
 
 	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
-	e.metrics.setLeading(true)
+	e.metrics.SetLeading(true)
 	s.stopServing = e.cfg.Serve(e.epoch.Term(), &server{s})
 	return s
 }
@@ -86,22 +98,22 @@ func (s *leaderState) wireDelivery() *cursorPort {
 // wireLimits creates the components that bound the backlogs and report on them.
 func (s *leaderState) wireLimits(cursors *cursorPort) {
 	cfg := s.cfg
-	alarms := alarmConfig{
+	alarms := alarm.Config{
 		Shard: cfg.Shard, Machine: s.machine, Raft: cfg.Raft, Now: s.epoch.Now, Events: cfg.Events, Log: s.log, Metrics: s.metrics,
 	}
-	s.alarms = newAlarms(alarms)
-	s.stallAlarms = newStallAlarms(alarms)
-	s.backpressure = newBackpressure(pressureConfig{
-		Machine: s.machine, Pressure: cfg.Pressure, Broadcast: s.sessions.broadcast, Log: s.log, Level: s.metrics.pressure,
+	s.alarms = alarm.New(alarms)
+	s.stallAlarms = alarm.NewStalls(alarms)
+	s.backpressure = pressure.New(pressure.Config{
+		Machine: s.machine, Pressure: cfg.Pressure, Broadcast: s.sessions.Broadcast, Log: s.log, Level: s.metrics.Pressure,
 	}, s.alarms)
-	s.diskLimits = newDiskLimits(diskLimitsConfig{
+	s.diskLimits = disk.NewLimits(disk.Config{
 		Machine: s.machine, Survey: cfg.DiskSurvey, Volume: cfg.Volume, OnChanged: s.diskLimitChanged, Now: s.epoch.Now, Log: s.log,
 	})
-	s.trimmer = newTrimmer(trimConfig{
-		Machine: s.machine, CommandBytes: cfg.CommandBytes, TrimBytes: cfg.TrimBytes, HasDiskLimit: s.diskLimits.affects,
-		Now: s.epoch.Now, Log: s.log, Trimmed: s.metrics.trimmed,
+	s.trimmer = trim.New(trim.Config{
+		Machine: s.machine, CommandBytes: cfg.CommandBytes, TrimBytes: cfg.TrimBytes, HasDiskLimit: s.diskLimits.Affects,
+		Now: s.epoch.Now, Log: s.log, Trimmed: s.metrics.Trimmed,
 	})
-	s.limiter = newLimiter(limiterConfig{
+	s.limiter = limiter.New(limiter.Config{
 		Machine: s.machine, Raft: cfg.Raft, Clock: cfg.Clock, Now: s.epoch.Now, Started: s.epoch.Started(),
 		CommandBytes: cfg.CommandBytes, Log: s.log,
 		Cursors: cursors, DeadLetters: s.deadLetters, Alarms: s.alarms, Backpressure: s.backpressure, Trimmer: s.trimmer,
@@ -110,14 +122,15 @@ func (s *leaderState) wireLimits(cursors *cursorPort) {
 
 // wireIngest creates the components that store publishes.
 func (s *leaderState) wireIngest(cursors *cursorPort) {
-	cfg := &ingestConfig{
+	cfg := &ingest.Config{
 		Shard: s.cfg.Shard, ShardCount: s.cfg.ShardCount, Shards: s.cfg.Shards,
 		Machine: s.machine, Raft: s.cfg.Raft, Epoch: s.epoch, Reader: s.reader, Log: s.log, Metrics: s.metrics,
-		Memory: s.cfg.Memory, DiskShare: s.cfg.DiskShare, UploadSpace: s.cfg.UploadSpace, ShortOfLog: s.cfg.ShortOfLog, Volume: s.cfg.Volume,
+		Memory: s.cfg.Memory, DiskShare: s.cfg.DiskShare, UploadSpace: s.cfg.UploadSpace,
+		ShortOfLog: s.cfg.ShortOfLog, Volume: s.cfg.Volume,
 		CommandBytes: s.cfg.CommandBytes, DedupBytes: s.cfg.DedupBytes, StreamIdleTimeout: s.cfg.StreamIdleTimeout,
 	}
-	s.transactions = newTransactions(cfg, s.sessions, s.settlements)
-	s.ingest = newIngest(cfg, cursors, s.alarms, s.backpressure, s.diskLimits, s.limiter, s.transactions)
+	s.transactions = ingest.NewTransactions(cfg, s.sessions, s.settlements)
+	s.ingest = ingest.New(cfg, cursors, s.alarms, s.backpressure, s.diskLimits, s.limiter, s.transactions)
 }
 
 // wireRequests creates the components that serve meta and the operators.
@@ -129,29 +142,29 @@ func (s *leaderState) wireRequests() {
 	}
 	s.seeker = &seeker{
 		env: e, dispatcher: s.dispatcher, links: s.links, deadLetters: s.deadLetters, onSought: s.cursorSought,
-		backfill: newBackfill(e.machine, e.epoch, s.reads.pacer),
+		backfill: replay.NewBackfill(e.machine, e.epoch, s.reads.pacer),
 	}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
-		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest, stored: newStoredReader(e.machine, e.cfg.Raft, e.rates),
+		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest, stored: inspect.NewReader(e.machine, e.cfg.Raft, e.rates),
 	}
 }
 
 // End implements loop.State. It closes the sessions and fails the requests that wait.
 func (s *leaderState) End(reason string) {
-	s.ingest.end()
+	s.ingest.End()
 	for _, c := range s.dispatcher.cursors {
-		s.cfg.DispatchBudget.release(&c.charge, c.payer)
+		s.cfg.DispatchBudget.Release(&c.charge, c.payer)
 	}
-	s.metrics.setLeading(false)
+	s.metrics.SetLeading(false)
 	s.log.Log(context.Background(), loop.EndLevel(reason), "no longer leading", "term", s.epoch.Term(), "reason", reason)
 	s.stopServing()
-	s.sessions.closeAll(reason)
+	s.sessions.CloseAll(reason)
 	unknown := &rpc.UnavailableError{Text: "the leader changed: " + reason}
 	s.control.failAll(unknown)
 	s.seeker.failAll(unknown)
 	s.deadLetters.failAll(unknown)
-	s.transactions.failAll(unknown)
+	s.transactions.FailAll(unknown)
 }
 
 // Step implements loop.State.
@@ -163,9 +176,9 @@ func (s *leaderState) Step() time.Duration {
 		s.machine.Reschedule(timeline)
 		s.dispatcher.timelineChanged()
 	}
-	s.ingest.reportMemory()
+	s.ingest.ReportMemory()
 	now := s.epoch.Now()
-	if due(&s.nextTick, now, tickInterval) {
+	if timing.Due(&s.nextTick, now, timing.TickInterval) {
 		s.tick()
 	}
 	if !s.epoch.Proposing() {
@@ -178,7 +191,7 @@ func (s *leaderState) Step() time.Duration {
 	}
 	s.deadLetters.startMove()
 	more := s.dispatcher.run()
-	s.sessions.flush()
+	s.sessions.Flush()
 
 	switch {
 	case more:
@@ -186,17 +199,17 @@ func (s *leaderState) Step() time.Duration {
 	case s.epoch.Proposing():
 		// The result of the command wakes the loop. No expiry scan can run before then.
 		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
-	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.hasAborts():
+	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
 		return 0 // no incoming message would start the batch that these wait for
 	}
-	return min(s.nextTick.Sub(now), s.limiter.untilNextExpiry(), s.dispatcher.timers.untilNext())
+	return min(s.nextTick.Sub(now), s.limiter.UntilNextExpiry(), s.dispatcher.timers.untilNext())
 }
 
 // buildBatch lets each component add its operations to the next command. No command is in flight, so the state machine
 // is the one that the command will be applied to. The order matters, because later steps decide on the backlogs as
-// earlier steps leave them (batch.changes), and get what is left of the size limit.
-func (s *leaderState) buildBatch(b *batch) {
-	s.ingest.collectStreamOps(b)
+// earlier steps leave them (Batch.Changes), and get what is left of the size limit.
+func (s *leaderState) buildBatch(b *batch.Batch) {
+	s.ingest.CollectStreamOps(b)
 	s.control.collectCursorUpdates(b)
 
 	// Attaches come first because they replay the outcomes that waited for them. Departures come last because a link
@@ -210,68 +223,68 @@ func (s *leaderState) buildBatch(b *batch) {
 	mayDrop := !s.deadLetters.hasPending()
 	if mayDrop {
 		s.control.collectOperations(b) // after outcomes, which are older; before limits, which then have less to drop
-		s.alarms.collect(b)
-		s.limiter.collectDrops(b) // before publishes, so that a new leader restores the limits first
+		s.alarms.Collect(b)
+		s.limiter.CollectDrops(b) // before publishes, so that a new leader restores the limits first
 		s.deadLetters.collectDead(b)
 	}
-	s.limiter.collectResumes(b)
-	s.seeker.collect(b, s.ingest.hasPublishes())
-	s.diskLimits.collect(b)
-	s.trimmer.collect(b)
+	s.limiter.CollectResumes(b)
+	s.seeker.collect(b, s.ingest.HasPublishes())
+	s.diskLimits.Collect(b)
+	s.trimmer.Collect(b)
 
 	// Publishes must see which uploads and deduplication pages the command deletes. They stay out of a command that
 	// changes subscriptions or limits, because admission would use stale state.
-	s.ingest.collectCleanup(b)
-	if !s.ingest.waitsForLogSpace() {
-		if mayDrop && !b.changesSubscriptions() {
-			s.ingest.collectPublishes(b)
+	s.ingest.CollectCleanup(b)
+	if !s.ingest.WaitsForLogSpace() {
+		if mayDrop && !b.ChangesSubscriptions() {
+			s.ingest.CollectPublishes(b)
 		}
-		s.ingest.collectParts(b) // after publishes, because a first part takes a seq that admission has not projected
+		s.ingest.CollectParts(b) // after publishes, because a first part takes a seq that admission has not projected
 	}
-	s.transactions.collectEnds(b)
+	s.transactions.CollectEnds(b)
 	s.dispatcher.marks.collect(b)
 	s.dispatcher.collectClock(b)
 }
 
 // batchApplied lets each component act on the applied command. Backlog changes come before new messages and new links,
 // so that those find the cursors up to date, and requests are answered last.
-func (s *leaderState) batchApplied(b *batch, res *shard.Result) {
-	s.ingest.streamsOpened(res)
+func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
+	s.ingest.StreamsOpened(res)
 	s.dispatcher.applied(b, res.Time)
 	s.outcomes.applied(s.deadLetters.begin)
-	s.limiter.applied(b)
+	s.limiter.Applied(b)
 	s.seeker.applied()
-	s.ingest.applied(b, res)
-	s.transactions.applied()
+	s.ingest.Applied(b, res)
+	s.transactions.Applied()
 	s.links.applied(b, res)
 	s.deadLetters.applied()
-	s.diskLimits.applied(b)
+	s.diskLimits.Applied(b)
 	s.control.applied(b, res)
-	s.trimmer.applied(res)
-	s.backpressure.update()
+	s.trimmer.Applied(res)
+	s.backpressure.Update()
 }
 
 // propose builds a batch and proposes it unless it is empty.
 func (s *leaderState) propose() {
 	b := &s.batch
-	b.reset()
+	b.Reset()
 	s.buildBatch(b)
-	if b.cmd.Empty() {
+	if b.Cmd.Empty() {
 		// The state already is what the requests ask for.
 		s.deadLetters.applied()
 		s.control.applied(b, new(shard.Result))
 		return
 	}
 	s.dispatcher.proposing(b)
-	data := b.cmd.EncodeAt(make([]byte, 0, b.size+b.size/8+512), s.cfg.FeatureLevel())
+	data := b.Cmd.EncodeAt(make([]byte, 0, b.Size+b.Size/8+512), s.cfg.FeatureLevel())
 	start, size := s.epoch.Now(), len(data)
 	s.epoch.Propose(data, func(result any) {
-		s.metrics.batchApplied(s.epoch.Now().Sub(start), len(b.cmd.Publish), size)
+		s.metrics.BatchApplied(s.epoch.Now().Sub(start), len(b.Cmd.Publish), size)
 		s.proposalApplied(b, result)
 	})
 }
 
-func (s *leaderState) proposalApplied(b *batch, result any) {
+func (s *leaderState) proposalApplied(b *batch.Batch, result any) {
 	res, ok := result.(*shard.Result)
 	if !ok {
 		s.log.Error("the state machine returned a result of the wrong type")
@@ -284,11 +297,11 @@ func (s *leaderState) proposalApplied(b *batch, result any) {
 		return
 	}
 	s.batchApplied(b, res)
-	b.reset() // release the payloads
+	b.Reset() // release the payloads
 
 	// A fault means that this leader's view disagrees with the state machine, so it is rebuilt.
 	for _, f := range res.Faults {
-		s.metrics.faults.Inc()
+		s.metrics.Faults.Inc()
 		s.log.Error("the state machine skipped an operation", "op", f.Op, "item", f.Item, "subscription", f.Sub, "reason", f.Reason)
 	}
 	if len(res.Faults) > 0 {
@@ -301,49 +314,49 @@ func (s *leaderState) proposalApplied(b *batch, result any) {
 const scanIntervalPerCursor = 50 * time.Microsecond
 
 func (s *leaderState) tick() {
-	s.backpressure.poll()
-	s.cfg.DispatchBudget.refresh()
+	s.backpressure.Poll()
+	s.cfg.DispatchBudget.Refresh()
 	s.dispatcher.tick()
-	s.alarms.tick()
-	if due(&s.nextScan, s.epoch.Now(), max(tickInterval, time.Duration(len(s.dispatcher.cursors))*scanIntervalPerCursor)) {
-		s.metrics.update(loopUsage{
-			Sessions: s.sessions.len(), Links: s.links.bound, InFlight: s.dispatcher.unacked(),
-			QueuedBytes: s.ingest.queuedBytes(), CacheBytes: s.topics.cache.size(),
+	s.alarms.Tick()
+	if timing.Due(&s.nextScan, s.epoch.Now(), max(timing.TickInterval, time.Duration(len(s.dispatcher.cursors))*scanIntervalPerCursor)) {
+		s.metrics.Update(metrics.Usage{
+			Sessions: s.sessions.Len(), Links: s.links.bound, InFlight: s.dispatcher.unacked(),
+			QueuedBytes: s.ingest.QueuedBytes(), CacheBytes: s.topics.cache.Size(),
 		})
 		s.inspector.tick()
 		s.notifier.tick(s.dispatcher.find)
 		s.dispatcher.releaseIdle()
-		s.stallAlarms.tick(s.dispatcher.subscribed)
+		s.stallAlarms.Tick(s.dispatcher.subscribed)
 	}
 	s.holders.tick()
-	s.limiter.tick()
-	s.trimmer.tick()
-	s.transactions.tick()
-	s.ingest.tick()
+	s.limiter.Tick()
+	s.trimmer.Tick()
+	s.transactions.Tick()
+	s.ingest.Tick()
 	s.control.tick()
 }
 
 // receive passes a session's messages to the components, in order.
 func (s *leaderState) receive(from *session, messages []rpc.Message) {
 	for _, m := range messages {
-		if from.closed {
+		if from.Closed {
 			return
 		}
-		if !from.welcomed {
-			from.reset("message before Welcome")
+		if !from.Welcomed {
+			from.Reset("message before Welcome")
 			return
 		}
 		switch m := m.(type) {
 		case *rpc.PublishBatch:
-			s.ingest.queuePublishes(from.stream, m.Items)
+			s.ingest.QueuePublishes(from.stream, m.Items)
 		case *pb.TransactionFragment:
-			from.stream.addFragment(m.Data)
+			from.stream.AddFragment(m.Data)
 		case *rpc.UploadPart:
-			s.ingest.queuePart(from.stream, m)
+			s.ingest.QueuePart(from.stream, m)
 		case *pb.ActiveUploads:
-			s.ingest.retainUploads(from.stream, m.Uploads)
+			s.ingest.RetainUploads(from.stream, m.Uploads)
 		case *pb.AckRefusals:
-			s.ingest.ackRefusals(from.stream, m.Through)
+			s.ingest.AckRefusals(from.stream, m.Through)
 		case *pb.AttachPrefix:
 			s.links.attachPrefix(from, m)
 		case *pb.Attach:
@@ -361,7 +374,7 @@ func (s *leaderState) receive(from *session, messages []rpc.Message) {
 		case *pb.FetchTail:
 			s.reads.fetchTail(from, m)
 		default:
-			from.reset("unexpected message " + rpc.Name(m))
+			from.Reset("unexpected message " + rpc.Name(m))
 		}
 	}
 }
@@ -369,44 +382,44 @@ func (s *leaderState) receive(from *session, messages []rpc.Message) {
 // The remaining methods broadcast an event to the components that it concerns.
 
 func (s *leaderState) sessionClosed(closed *session) {
-	s.ingest.sessionClosed(closed.stream)
+	s.ingest.SessionClosed(closed.stream)
 	s.links.sessionClosed(closed)
 }
 
 func (s *leaderState) limitsChanged(cur *shard.Cursor) {
-	s.limiter.limitsChanged(cur)
+	s.limiter.LimitsChanged(cur)
 	s.deadLetters.scanLater(cur.Sub)
-	s.backpressure.limitsChanged(cur)
+	s.backpressure.LimitsChanged(cur)
 	s.dispatcher.limitsChanged(cur)
 }
 
 func (s *leaderState) diskLimitChanged(cur *shard.Cursor) {
-	s.limiter.maybeResume(cur.Sub)
-	s.trimmer.watch(cur.Topic)
+	s.limiter.MaybeResume(cur.Sub)
+	s.trimmer.Watch(cur.Topic)
 }
 
 // cursorSought is called with a cursor as a seek has left it.
 func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.dispatcher.restart(s.dispatcher.find(cur.Sub), cur, s.deadLetters.moveDropped)
-	s.limiter.cursorDeleted(cur.Sub) // it is no longer suspended
+	s.limiter.CursorDeleted(cur.Sub) // it is no longer suspended
 	for cause, dropped := range cur.ByCause {
-		s.alarms.countDropped(cur.Sub, model.Cause(cause), dropped.Messages)
+		s.alarms.CountDropped(cur.Sub, model.Cause(cause), dropped.Messages)
 	}
 	s.limitsChanged(cur)
-	s.rates.restart(cur, s.epoch.Now())
-	s.trimmer.watch(cur.Topic)
+	s.rates.Restart(cur, s.epoch.Now())
+	s.trimmer.Watch(cur.Topic)
 }
 
 // cursorDeleted is called with a cursor as it was before it was deleted.
 func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
-	s.limiter.cursorDeleted(cur.Sub)
-	s.diskLimits.remove(cur.Sub)
+	s.limiter.CursorDeleted(cur.Sub)
+	s.diskLimits.Remove(cur.Sub)
 	s.links.cursorDeleted(cur.Sub)
 	s.deadLetters.cursorDeleted(cur.Sub)
 	if _, ok := s.machine.Topic(cur.Topic); !ok {
 		s.topics.remove(cur.Topic)
-		s.ingest.topicDeleted(cur.Topic)
-		s.backpressure.topicDeleted(cur.Topic)
+		s.ingest.TopicDeleted(cur.Topic)
+		s.backpressure.TopicDeleted(cur.Topic)
 	}
-	s.trimmer.watch(cur.Topic)
+	s.trimmer.Watch(cur.Topic)
 }

@@ -7,6 +7,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -64,10 +67,11 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 	differs := func(a, b uint64) bool { return max(a, b)-min(a, b) > min(a, b)/10 }
 	backlog, _ := n.machine.Backlog(c.sub)
 	backlogDiffers := differs(last.Messages, backlog.Messages) || differs(last.Bytes, backlog.Bytes)
-	if backlogDiffers || last.GapVersion != c.gaps.latest {
+	if backlogDiffers || last.GapVersion != c.gaps.Latest {
 		return true
 	}
-	if !bytes.Equal(last.Limits, effectiveLimits(c.limits).Encode()) || last.PausedUntil != uint64(pauseEnd(n.cfg.Raft, c.status)) {
+	limitsDiffer := !bytes.Equal(last.Limits, capacity.Effective(c.limits).Encode())
+	if limitsDiffer || last.PausedUntil != uint64(timing.PauseEnd(n.cfg.Raft, c.status)) {
 		return true
 	}
 	if c.end == noEnd {
@@ -82,19 +86,19 @@ func (n *statusNotifier) update(c *cursor) {
 	report := &c.report
 	report.sentAt = n.epoch.Now()
 	cur, _ := n.machine.Cursor(c.sub)
-	if recent := &c.topic.recent; cur.Backlog.Messages == 0 || recent.covers(cur.Floor.Seq) {
+	if recent := &c.topic.recent; cur.Backlog.Messages == 0 || recent.Covers(cur.Floor.Seq) {
 		// There is no oldest message, or the cache has it.
-		var old oldest
-		if m := recent.after(cur.Floor.Seq); m != nil && cur.Backlog.Messages > 0 {
-			old = oldest{m.time, true} // the first message above the floor is never settled
+		var old message.Oldest
+		if m := recent.After(cur.Floor.Seq); m != nil && cur.Backlog.Messages > 0 {
+			old = message.Oldest{Time: m.Time, OK: true} // the first message above the floor is never settled
 		}
 		n.send(c, old)
 		return
 	}
 	report.reading = true
 	sub := c.sub
-	n.reader.do(func(m *shard.Machine) {
-		old, err := readOldest(m, sub)
+	n.reader.Do(func(m *shard.Machine) {
+		old, err := message.ReadOldest(m, sub)
 		n.epoch.Post(func() {
 			report.reading = false
 			if err == nil {
@@ -105,7 +109,7 @@ func (n *statusNotifier) update(c *cursor) {
 }
 
 // send sends the subscription's status to all attached links.
-func (n *statusNotifier) send(c *cursor, old oldest) {
+func (n *statusNotifier) send(c *cursor, old message.Oldest) {
 	status := n.status(c, old)
 	c.report.last = status
 	c.report.sentAt = n.epoch.Now()
@@ -115,7 +119,7 @@ func (n *statusNotifier) send(c *cursor, old oldest) {
 }
 
 // attached returns the status for the attach response of a member's link.
-func (n *statusNotifier) attached(c *cursor, m *member, old oldest) *pb.SubscriptionStatus {
+func (n *statusNotifier) attached(c *cursor, m *member, old message.Oldest) *pb.SubscriptionStatus {
 	status := n.status(c, old)
 	if c.links == 1 { // otherwise the other links may still need an update
 		c.report.last = status
@@ -126,14 +130,14 @@ func (n *statusNotifier) attached(c *cursor, m *member, old oldest) *pb.Subscrip
 
 // roleChanged tells a member's client that it has become active, or stands by.
 func (n *statusNotifier) roleChanged(c *cursor, m *member) {
-	m.sendStatus(n.status(c, oldest{}))
+	m.sendStatus(n.status(c, message.Oldest{}))
 	c.report.last = nil // the next update has the age of the backlog
 	n.markDirty(c.topic)
 }
 
 func (m *member) sendStatus(s *pb.SubscriptionStatus) {
 	if l := m.link; l != nil && l.state == linkAttached && !l.implicit {
-		l.session.send(&pb.StatusUpdate{Sub: l.sub, Gen: l.gen, Status: m.withRole(s)})
+		l.session.Send(&pb.StatusUpdate{Sub: l.sub, Gen: l.gen, Status: m.withRole(s)})
 	}
 }
 
@@ -146,17 +150,17 @@ func (m *member) withRole(s *pb.SubscriptionStatus) *pb.SubscriptionStatus {
 }
 
 // status returns the cursor's current status.
-func (n *statusNotifier) status(c *cursor, old oldest) *pb.SubscriptionStatus {
+func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionStatus {
 	cur, _ := n.machine.Cursor(c.sub)
 	status := &pb.SubscriptionStatus{
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
-		Limits: effectiveLimits(cur.Limits).Encode(), PausedUntil: uint64(pauseEnd(n.cfg.Raft, c.status)),
+		Limits: capacity.Effective(cur.Limits).Encode(), PausedUntil: uint64(timing.PauseEnd(n.cfg.Raft, c.status)),
 		UnknownGap: uint32(cur.Gap.UnknownCause), GapAcknowledged: cur.Gap.Total - cur.Gap.Messages,
 		StartAdjusted: cur.SeekAdjusted,
 	}
-	if old.ok {
-		status.OldestMs = uint64(age(n.cfg.Raft, old.time))
+	if old.OK {
+		status.OldestMs = uint64(timing.Age(n.cfg.Raft, old.Time))
 	}
 	return status
 }

@@ -3,11 +3,13 @@ package leader
 import (
 	"math"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 )
 
 // wakeTimers wakes cursors at given times on the Raft group's clock.
 type wakeTimers struct {
-	clock Clock
+	clock timing.Clock
 	wake  func(*cursor)
 
 	waiting map[*cursor]struct{} // those with cursor.wakeAt set

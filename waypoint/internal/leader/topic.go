@@ -1,14 +1,17 @@
 package leader
 
-import "github.com/posthouse/posthouse/waypoint/internal/shard"
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
 
 // topic is the leader's record of a topic that has had a publish or a link in this epoch.
 type topic struct {
 	id     uint64
 	view   shard.View
 	head   uint64 // the seq of its last applied message
-	recent recentMessages
-	cache  *messageCache // that recent is a part of
+	recent message.Recent
+	cache  *message.Cache // that recent is a part of
 
 	dispatch topicDispatch // owned by dispatch
 }
@@ -18,11 +21,11 @@ type topic struct {
 type topicTable struct {
 	*env
 	byID  map[uint64]*topic
-	cache *messageCache
+	cache *message.Cache
 }
 
 func newTopicTable(e *env) *topicTable {
-	return &topicTable{env: e, byID: map[uint64]*topic{}, cache: newMessageCache(e.cfg.CacheBytes)}
+	return &topicTable{env: e, byID: map[uint64]*topic{}, cache: message.NewCache(e.cfg.CacheBytes)}
 }
 
 // open returns a topic's record, creating it from the state machine if necessary. It returns nil if the topic does not
@@ -35,7 +38,7 @@ func (tt *topicTable) open(id uint64) *topic {
 	if !ok {
 		return nil
 	}
-	t := &topic{id: id, view: stored.View, head: stored.Head.Seq, recent: newRecentMessages(stored.Head.Seq), cache: tt.cache}
+	t := &topic{id: id, view: stored.View, head: stored.Head.Seq, recent: message.NewRecent(stored.Head.Seq), cache: tt.cache}
 	tt.byID[id] = t
 	return t
 }
@@ -43,7 +46,7 @@ func (tt *topicTable) open(id uint64) *topic {
 func (tt *topicTable) remove(id uint64) { delete(tt.byID, id) }
 
 // recent returns a topic's cached messages, or nil if it has no record.
-func (tt *topicTable) recent(id uint64) *recentMessages {
+func (tt *topicTable) recent(id uint64) *message.Recent {
 	if t := tt.byID[id]; t != nil {
 		return &t.recent
 	}
@@ -51,7 +54,7 @@ func (tt *topicTable) recent(id uint64) *recentMessages {
 }
 
 // Append records a message that has been applied.
-func (t *topic) Append(m message) {
-	t.head = m.seq
-	t.cache.push(&t.recent, m)
+func (t *topic) Append(m message.Message) {
+	t.head = m.Seq
+	t.cache.Push(&t.recent, m)
 }

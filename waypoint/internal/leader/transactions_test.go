@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -294,12 +295,12 @@ func TestAbandonedPartAsksItsDecider(t *testing.T) {
 			withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
 				x.shards.start(commit)
 				x.prepare(part(x.held, "o"), 0)
-				x.sleep(prepareTimeout / 2)
+				x.sleep(ingest.PrepareTimeout / 2)
 				if prepared, _ := x.machine.Transactions.Usage(); prepared != 1 {
 					t.Fatal("the part was finished while its router was connected")
 				}
 				x.a.disconnect()
-				x.sleep(orphanTimeout)
+				x.sleep(ingest.OrphanTimeout)
 				if prepared, _ := x.machine.Transactions.Usage(); prepared != 0 {
 					t.Fatal("the part was not finished")
 				}

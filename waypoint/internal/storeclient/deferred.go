@@ -13,9 +13,9 @@ import (
 // Deferred publishes (G15).
 //
 // All users of a router share its publish stream, and only the leader knows what a message costs. When a publisher has used
-// up its turn, the leader refuses its items with model.ReasonDeferred (leader/ingest_work.go). The client then moves all of
+// up its turn, the leader refuses its items with model.ReasonDeferred (leader/work/work.go). The client then moves all of
 // that publisher's entries to a lane, from which they enter the stream again a few at a time. The publisher only waits.
-// A broker rule waits for room in a full backlog in the same way (leader/ingest_broker.go).
+// A broker rule waits for room in a full backlog in the same way (leader/ingest/broker.go).
 //
 // Invariants:
 //

@@ -1,0 +1,332 @@
+// Package alarm emits the events and log lines about limits, dropped messages and stalls.
+//
+// Each condition is reported once while it lasts, and one check emits a bounded number of events. A new leader may repeat an
+// event, but loses none about a limit. All methods belong to the loop.
+package alarm
+
+import (
+	"cmp"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/loglimit"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+const (
+	// Interval is how often the alarms are checked.
+	Interval = time.Second
+	// dropReportInterval is how often dropped messages are reported.
+	dropReportInterval = 10 * time.Second
+	// maxEvents bounds the events of one check, because one message may take thousands of subscriptions to their limits.
+	maxEvents = 200
+	// minAgeQuiet is the least time without a max-age drop after which that alarm clears.
+	minAgeQuiet = 10 * time.Minute
+)
+
+// Config is what the alarms of one epoch need. All fields are required.
+type Config struct {
+	Shard   uint32
+	Machine *shard.Machine
+	Raft    timing.Clock
+	Now     func() time.Time // the loop's time
+	Events  func(rpc.Event)  // must not block
+	Log     *slog.Logger
+	Metrics *metrics.Metrics
+}
+
+// Alarms emits the events and log lines with which operators learn, without asking, that a subscription has reached a
+// limit, has fallen below it again, or has dropped messages.
+type Alarms struct {
+	cfg  Config
+	size limitAlarm // max-messages and max-bytes
+	age  limitAlarm // max-age
+
+	nearLimit map[uint64]struct{} // the queues for which this leader has emitted rpc.EventLimitNear
+
+	grown   map[uint64]struct{}               // topics with new messages since the last check
+	dropped map[uint64]map[model.Cause]uint64 // by subscription, messages not yet reported
+
+	nextCheck, nextDropReport time.Time
+}
+
+// limitAlarm tracks the subscriptions that are at one kind of limit. The event is emitted first and persisted in the
+// subscription's status afterwards, so a failover may repeat it but never loses it.
+type limitAlarm struct {
+	raised     map[uint64]alarmState
+	unreported []uint64        // raised subscriptions without an event yet
+	unsaved    map[uint64]bool // flags for the next batch to persist
+
+	flag     func(*shard.SubscriptionStatus) *bool
+	cleared  func(sub uint64, limits model.Limits, backlog shard.Totals, lastRaised time.Time) bool
+	describe func(cur *shard.Cursor) (name string, limit, used uint64, overflow string)
+}
+
+type alarmState struct {
+	reported   bool
+	wasBelow   bool // the backlog was below the limit since lastRaised, however briefly
+	lastRaised time.Time
+}
+
+// New returns alarms that continue those that earlier leaders have reported.
+func New(cfg Config) *Alarms {
+	now := cfg.Now()
+	a := &Alarms{
+		cfg: cfg, grown: map[uint64]struct{}{}, dropped: map[uint64]map[model.Cause]uint64{}, nextDropReport: now.Add(dropReportInterval),
+		nearLimit: map[uint64]struct{}{},
+	}
+	// The size alarm clears at the low mark of both limits, provided that the subscription is not suspended.
+	a.size = limitAlarm{
+		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
+		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
+			if capacity.AboveLowMark(limits, backlog) {
+				return false
+			}
+			cur, _ := cfg.Machine.Cursor(sub)
+			return cur.SuspendCause == 0
+		},
+		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
+			name, limit, used := nearestLimit(cur)
+			return name, limit, used, cur.Limits.Overflow.String()
+		},
+	}
+	// The age alarm clears after a tenth of max-age without a drop. The age of the oldest message would not do: with
+	// little traffic, every message may be dropped although the next one is still young.
+	a.age = limitAlarm{
+		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
+		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
+			return limits.MaxAge() == 0 || cfg.Now().Sub(lastRaised) >= max(limits.MaxAge()/10, minAgeQuiet)
+		},
+		describe: func(cur *shard.Cursor) (string, uint64, uint64, string) {
+			return model.CauseMaxAge.String(), uint64(cur.Limits.MaxAge() / time.Second), 0, ""
+		},
+	}
+	a.size.restore(cfg.Machine.AtLimit(), now)
+	a.age.restore(cfg.Machine.AtMaxAge(), now)
+	return a
+}
+
+// restore starts with the subscriptions that earlier leaders have reported.
+func (la *limitAlarm) restore(subs []uint64, now time.Time) {
+	la.raised = map[uint64]alarmState{}
+	la.unsaved = map[uint64]bool{}
+	for _, sub := range subs {
+		la.raised[sub] = alarmState{reported: true, lastRaised: now}
+	}
+}
+
+func (la *limitAlarm) raise(sub uint64, now time.Time) {
+	state, ok := la.raised[sub]
+	if !ok {
+		la.unreported = append(la.unreported, sub)
+	}
+	// This also resets wasBelow.
+	la.raised[sub] = alarmState{reported: state.reported, lastRaised: now}
+}
+
+// LimitReached records that a subscription has reached max-messages or max-bytes, however briefly. That is normal
+// for a history.
+func (a *Alarms) LimitReached(sub uint64) {
+	if !a.cfg.Machine.Retains(sub) {
+		a.size.raise(sub, a.cfg.Now())
+	}
+}
+
+// FellBelowLimit clears a subscription's size alarm at the next check, even if its backlog has grown again by then.
+func (a *Alarms) FellBelowLimit(sub uint64) {
+	if state, ok := a.size.raised[sub]; ok {
+		state.wasBelow = true
+		a.size.raised[sub] = state
+	}
+}
+
+// AtLimit reports whether a subscription's size alarm is raised.
+func (a *Alarms) AtLimit(sub uint64) bool {
+	_, ok := a.size.raised[sub]
+	return ok
+}
+
+// TopicGrew schedules a check of the topic's subscriptions.
+func (a *Alarms) TopicGrew(topic uint64) { a.grown[topic] = struct{}{} }
+
+// CountDropped records that a subscription has dropped n messages.
+func (a *Alarms) CountDropped(sub uint64, cause model.Cause, n uint64) {
+	if n == 0 || cause == model.CauseElsewhere || a.cfg.Machine.Retains(sub) {
+		return
+	}
+	a.cfg.Metrics.Dropped.WithLabelValues(cause.String()).Add(float64(n))
+	if a.dropped[sub] == nil {
+		a.dropped[sub] = map[model.Cause]uint64{}
+	}
+	a.dropped[sub][cause] += n
+	switch cause {
+	case model.CauseMaxMessages, model.CauseMaxBytes, model.CauseDisk:
+		a.LimitReached(sub)
+	case model.CauseMaxAge:
+		a.age.raise(sub, a.cfg.Now())
+	}
+}
+
+// Tick emits the events that are due.
+func (a *Alarms) Tick() {
+	now := a.cfg.Now()
+	if !timing.Due(&a.nextCheck, now, Interval) {
+		return
+	}
+	budget := maxEvents
+	a.forgetDrainedQueues()
+	for _, id := range slices.Sorted(maps.Keys(a.grown)) {
+		if t, ok := a.cfg.Machine.Topic(id); ok {
+			if budget > 0 && a.warnNearLimit(&t) {
+				budget--
+			}
+			for _, sub := range capacity.FullSubscriptions(a.cfg.Machine, &t) {
+				a.LimitReached(sub)
+			}
+		}
+	}
+	clear(a.grown)
+	for _, la := range [...]*limitAlarm{&a.size, &a.age} {
+		budget = a.reportRaised(la, budget)
+		budget = a.reportCleared(la, budget)
+	}
+	if timing.Due(&a.nextDropReport, now, dropReportInterval) {
+		a.reportDropped()
+	}
+	a.cfg.Metrics.Full.Set(float64(len(a.size.raised)))
+}
+
+// reportRaised emits up to budget events for newly raised alarms, and returns what is left of the budget.
+func (a *Alarms) reportRaised(la *limitAlarm, budget int) int {
+	for len(la.unreported) > 0 && budget > 0 {
+		sub := la.unreported[0]
+		la.unreported = la.unreported[1:]
+		cur, exists := a.cfg.Machine.Cursor(sub)
+		state, raised := la.raised[sub]
+		if !exists || !Reportable(&cur) || !raised {
+			continue
+		}
+		budget--
+		e := a.cfg.newEvent(rpc.EventLimitReached, &cur)
+		e.Limit, e.Max, e.Used, e.Overflow = la.describe(&cur)
+		a.cfg.Log.Warn("a subscription has reached its limit", "subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
+			"limit", e.Limit, "max", e.Max, "overflow", e.Overflow)
+		a.cfg.Events(e)
+		state.reported = true
+		la.raised[sub] = state
+		la.unsaved[sub] = true
+	}
+	if len(la.unreported) == 0 {
+		la.unreported = nil
+	}
+	return budget
+}
+
+// reportCleared is like reportRaised for the alarms that have cleared.
+func (a *Alarms) reportCleared(la *limitAlarm, budget int) int {
+	for sub, state := range la.raised {
+		backlog, limits, exists := a.cfg.Machine.Usage(sub)
+		// An alarm stays raised while its cause lasts, or until there is budget for its event. That of a deleted
+		// subscription needs no event, and always ends.
+		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised))) {
+			continue
+		}
+		delete(la.raised, sub)
+		cur, exists := a.cfg.Machine.Cursor(sub)
+		if !exists || !state.reported {
+			// No event announced this alarm, or no subscription is left to report on.
+			continue
+		}
+		la.unsaved[sub] = false
+		if !Reportable(&cur) {
+			continue
+		}
+		budget--
+		e := a.cfg.newEvent(rpc.EventLimitCleared, &cur)
+		e.Limit, e.Max, e.Used, _ = la.describe(&cur)
+		a.cfg.Log.Info("a subscription is below its limit again",
+			"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "limit", e.Limit, "max", e.Max, "used", e.Used)
+		a.cfg.Events(e)
+	}
+	return budget
+}
+
+// reportDropped reports the subscriptions that have dropped the most. The counts of the others accumulate.
+func (a *Alarms) reportDropped() {
+	total := func(sub uint64) (sum uint64) {
+		for _, n := range a.dropped[sub] {
+			sum += n
+		}
+		return sum
+	}
+	subs := slices.SortedFunc(maps.Keys(a.dropped), func(x, y uint64) int {
+		return cmp.Or(cmp.Compare(total(y), total(x)), cmp.Compare(x, y))
+	})
+	for _, sub := range subs[:min(maxEvents, len(subs))] {
+		if cur, ok := a.cfg.Machine.Cursor(sub); ok && Reportable(&cur) {
+			e := a.cfg.newEvent(rpc.EventDropped, &cur)
+			e.Messages = total(sub)
+			e.Total = cur.Dropped.Messages
+			e.Causes = map[string]uint64{}
+			for cause, n := range a.dropped[sub] {
+				e.Causes[cause.String()] = n
+			}
+			a.cfg.Log.InfoContext(loglimit.Keep(), "a subscription has dropped messages",
+				"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
+				"messages", e.Messages, "causes", e.Causes, "total", e.Total)
+			// Like a gap, the event leaves out the messages that the subscriber itself has rejected.
+			e.Causes = maps.Clone(e.Causes)
+			delete(e.Causes, model.CauseRejected.String())
+			e.Messages -= a.dropped[sub][model.CauseRejected]
+			if e.Messages > 0 {
+				a.cfg.Events(e)
+			}
+		}
+		delete(a.dropped, sub)
+	}
+}
+
+// Collect persists which alarms have been reported.
+func (a *Alarms) Collect(b *batch.Batch) {
+	for _, la := range [...]*limitAlarm{&a.size, &a.age} {
+		for sub, raised := range la.unsaved {
+			if cur, ok := a.cfg.Machine.Cursor(sub); ok && *la.flag(&cur.Status) != raised {
+				*la.flag(b.EditStatus(&cur)) = raised
+			}
+		}
+		clear(la.unsaved)
+	}
+}
+
+func (c *Config) newEvent(kind rpc.EventKind, cur *shard.Cursor) rpc.Event {
+	return rpc.Event{
+		Time: timing.WallNow(c.Raft), Kind: kind, Sub: cur.Sub, Name: cur.Name, Owner: cur.Owner, Address: cur.Address, Shard: c.Shard,
+	}
+}
+
+// Reportable excludes removed subscriptions and those on system addresses. A full subscription to the events would
+// otherwise cause events forever.
+func Reportable(cur *shard.Cursor) bool {
+	return !cur.Status.Removed && !strings.HasPrefix(cur.Address, "$")
+}
+
+// nearestLimit returns the size limit of which a backlog uses the larger fraction.
+func nearestLimit(cur *shard.Cursor) (name string, limit, used uint64) {
+	l := cur.SizeLimits()
+	backlog := cur.Backlog
+	messagesAreNearer := l.MaxMessages > 0 &&
+		(l.MaxBytes == 0 || float64(backlog.Messages)/float64(l.MaxMessages) >= float64(backlog.Bytes)/float64(l.MaxBytes))
+	if messagesAreNearer {
+		return model.CauseMaxMessages.String(), l.MaxMessages, backlog.Messages
+	}
+	return cur.BytesCause().String(), l.MaxBytes, backlog.Bytes
+}

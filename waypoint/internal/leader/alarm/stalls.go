@@ -1,0 +1,99 @@
+package alarm
+
+import (
+	"iter"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+const (
+	// holdAlarmAfter is for how long a failing message may hold its group before operators are told.
+	holdAlarmAfter = time.Minute
+	// stallAlarmInterval is how often the cursors are checked.
+	stallAlarmInterval = 5 * time.Second
+)
+
+// Stalls tells operators about the two ways in which a consumer with credit can go without messages for long: a
+// failing message holds its group, or the DispatchBudget stops the scan. Each is reported once while it lasts, and again by a
+// new leader.
+type Stalls struct {
+	cfg Config
+
+	raised    map[stallAlarm]struct{}
+	nextCheck time.Time
+}
+
+// stallAlarm identifies one occurrence.
+type stallAlarm struct {
+	sub uint64
+	seq uint64 // of the message that holds its group; 0 for the budget
+}
+
+// DispatchState is the state of a subscription that has a subscriber.
+type DispatchState struct {
+	Sub            uint64
+	Hold           dispatch.Hold
+	WaitsForMemory bool  // the budget has stopped its scan
+	MayGrow        bool  // the budget would let its scan continue
+	Entries        int   // the messages that are in flight or passed over
+	Bytes          int64 // that the budget charges for it
+}
+
+// NewStalls returns stall alarms of which none is raised.
+func NewStalls(cfg Config) *Stalls { return &Stalls{cfg: cfg} }
+
+// Tick emits the events that are due. It iterates over cursors only when a check is due.
+func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
+	if !timing.Due(&a.nextCheck, a.cfg.Now(), stallAlarmInterval) {
+		return
+	}
+	// lasting replaces a.raised, so an alarm that is not raised again ends. One that finds no room among the events is
+	// left out, and the next check reports it.
+	lasting := map[stallAlarm]struct{}{}
+	events := 0
+	raise := func(alarm stallAlarm, report func(*shard.Cursor)) {
+		if _, known := a.raised[alarm]; !known {
+			cur, ok := a.cfg.Machine.Cursor(alarm.sub)
+			if !ok || !Reportable(&cur) || events == maxEvents {
+				return
+			}
+			events++
+			report(&cur)
+		}
+		lasting[alarm] = struct{}{}
+	}
+	for c := range cursors {
+		if h := c.Hold; h.Waiting > 0 && timing.Age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
+			raise(stallAlarm{c.Sub, h.Seq}, func(cur *shard.Cursor) { a.reportHold(cur, h) })
+		}
+		// The reason changes whenever the consumers run out of credit, but the shortage lasts.
+		_, wasShort := a.raised[stallAlarm{sub: c.Sub}]
+		if c.WaitsForMemory || (wasShort && !c.MayGrow) {
+			raise(stallAlarm{sub: c.Sub}, func(cur *shard.Cursor) { a.reportMemory(cur, c) })
+		}
+	}
+	a.raised = lasting
+}
+
+func (a *Stalls) reportHold(cur *shard.Cursor, h dispatch.Hold) {
+	e := a.cfg.newEvent(rpc.EventHeld, cur)
+	e.Seq = h.Seq
+	e.Messages = uint64(h.Waiting)
+	a.cfg.Log.Warn("a failing message has held back later ones for a minute; fix its consumer, "+
+		"remove it with `posthouse subscription skip`, or set max-deliveries",
+		"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "seq", e.Seq, "waiting", e.Messages)
+	a.cfg.Events(e)
+}
+
+func (a *Stalls) reportMemory(cur *shard.Cursor, c DispatchState) {
+	e := a.cfg.newEvent(rpc.EventOutOfMemory, cur)
+	e.Messages = uint64(c.Entries)
+	a.cfg.Log.Warn("a subscription has used up its share of the memory for messages that are in flight or passed over, and sends "+
+		"no later ones; consume or purge those messages, or raise the memory setting",
+		"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address, "messages", e.Messages, "bytes", c.Bytes)
+	a.cfg.Events(e)
+}

@@ -1,0 +1,197 @@
+// Package batch has the command that the leader is building, and what its components must know of each other's operations.
+//
+// A component that removes messages from a backlog must record that in the subscription's Change, and must add the size of
+// its operations to Size. Later components then decide on the backlog as the command will leave it.
+package batch
+
+import (
+	"cmp"
+	"slices"
+	"sort"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Batch is one command while it is built and until it is applied, together with what the components must know about each
+// other's operations in it. Only one batch exists at a time, so each component remembers its own share in its own
+// fields, whose names start with "proposed".
+type Batch struct {
+	Cmd  shard.Command
+	Size int // approximate encoded size of Cmd
+
+	Changes  map[uint64]*Change // by subscription
+	statuses map[uint64]int     // by subscription, its index in Cmd.SetStatus
+	Searches message.SearchCache
+
+	ChangesDiskLimits bool
+}
+
+// Change is what a batch removes from one subscription's backlog.
+type Change struct {
+	Settled  shard.Totals  // acknowledged, rejected or dropped
+	Dropped  []shard.Range // dropped without an outcome
+	unsorted bool          // Dropped may be out of order
+	Evicts   bool          // Dropped includes messages that dispatch has not withheld
+}
+
+// Drop records that the batch drops x.
+func (c *Change) Drop(x shard.Range) {
+	c.Exclude(x)
+	c.Settled = c.Settled.Add(x.Totals())
+}
+
+// Exclude records that x is not in the backlog after the batch.
+func (c *Change) Exclude(x shard.Range) {
+	if n := len(c.Dropped); n > 0 && c.Dropped[n-1].From > x.From {
+		c.unsorted = true
+	}
+	c.Dropped = append(c.Dropped, x)
+}
+
+// sortedDrops returns Dropped, in order.
+func (c *Change) sortedDrops() []shard.Range {
+	if c.unsorted {
+		SortRanges(c.Dropped)
+		c.unsorted = false
+	}
+	return c.Dropped
+}
+
+// Drops reports whether the batch drops the message at seq. c may be nil.
+func (c *Change) Drops(seq uint64) bool {
+	if c == nil {
+		return false
+	}
+	x, ok := FirstEndingAfter(c.sortedDrops(), seq-1)
+	return ok && x.From <= seq
+}
+
+// FirstEndingAfter returns the first of the sorted, disjoint ranges that ends after seq.
+func FirstEndingAfter(ranges []shard.Range, seq uint64) (shard.Range, bool) {
+	i := sort.Search(len(ranges), func(i int) bool { return ranges[i].Through > seq })
+	if i == len(ranges) {
+		return shard.Range{}, false
+	}
+	return ranges[i], true
+}
+
+// Reset empties the batch and retains its memory.
+func (b *Batch) Reset() {
+	b.Cmd.Reset()
+	b.Size = 0
+	b.ChangesDiskLimits = false
+	clear(b.Changes)
+	clear(b.statuses)
+	b.Searches.Reset()
+}
+
+// Change returns the change to a subscription's backlog, creating an empty one if necessary.
+func (b *Batch) Change(sub uint64) *Change {
+	c := b.Changes[sub]
+	if c == nil {
+		if b.Changes == nil {
+			b.Changes = map[uint64]*Change{}
+		}
+		c = new(Change)
+		b.Changes[sub] = c
+	}
+	return c
+}
+
+// Remaining returns backlog minus what the batch so far removes from the subscription.
+func (b *Batch) Remaining(sub uint64, backlog shard.Totals) shard.Totals {
+	if c := b.Changes[sub]; c != nil && backlog.Covers(c.Settled) {
+		return backlog.Sub(c.Settled)
+	}
+	return backlog
+}
+
+// Status returns a subscription's status as the batch so far leaves it.
+func (b *Batch) Status(cur *shard.Cursor) shard.SubscriptionStatus {
+	if i, ok := b.statuses[cur.Sub]; ok {
+		return b.Cmd.SetStatus[i].Status
+	}
+	return cur.Status
+}
+
+// EditStatus returns the status that the batch writes for a subscription, for the caller to change at once.
+func (b *Batch) EditStatus(cur *shard.Cursor) *shard.SubscriptionStatus {
+	i, ok := b.statuses[cur.Sub]
+	if !ok {
+		if b.statuses == nil {
+			b.statuses = map[uint64]int{}
+		}
+		i = len(b.Cmd.SetStatus)
+		b.statuses[cur.Sub] = i
+		b.Cmd.SetStatus = append(b.Cmd.SetStatus, shard.SetStatus{Sub: cur.Sub, Status: cur.Status})
+		b.Size += OpBytes
+	}
+	return &b.Cmd.SetStatus[i].Status
+}
+
+// Discard adds an operation that removes ranges from a backlog for the given cause.
+func (b *Batch) Discard(sub uint64, cause model.Cause, ranges []shard.Range) {
+	if cause == model.CauseRejected {
+		b.Cmd.Rejected = append(b.Cmd.Rejected, shard.Ack{Sub: sub, Ranges: ranges})
+		return
+	}
+	b.Cmd.Drop = append(b.Cmd.Drop, shard.Drop{Sub: sub, Cause: cause, Ranges: ranges})
+}
+
+// ChangesSubscriptions reports whether the batch creates, deletes or moves a cursor or changes limits.
+func (b *Batch) ChangesSubscriptions() bool {
+	return b.ChangesDiskLimits || len(b.Cmd.CreateCursor)+len(b.Cmd.DeleteCursor)+len(b.Cmd.SetLimits)+len(b.Cmd.Seek) > 0
+}
+
+// Suspended reports whether a subscription is suspended and the batch does not resume it.
+func (b *Batch) Suspended(cur *shard.Cursor) bool {
+	return cur.SuspendCause != 0 && !slices.Contains(b.Cmd.ResumeCursor, cur.Sub)
+}
+
+// OpBytes is the approximate encoded size of a small operation.
+const OpBytes = 24
+
+// RangeBytes is the approximate encoded size of a range.
+const RangeBytes = 32
+
+// RangesBytes returns the approximate encoded size of an operation with n ranges.
+func RangesBytes(n int) int { return 16 + RangeBytes*n }
+
+// CompareRanges orders ranges by their first seq.
+func CompareRanges(a, b shard.Range) int { return cmp.Compare(a.From, b.From) }
+
+// SortRanges sorts ranges by their first seq.
+func SortRanges(ranges []shard.Range) { slices.SortFunc(ranges, CompareRanges) }
+
+// ScanBudget limits a scan over many subscriptions to timing.MaxScan and an eighth of the command. Each kind of scan has
+// its own budget, so that none starves another.
+type ScanBudget struct {
+	stopwatch func() time.Time
+	start     time.Time
+	bytes     int
+	maxBytes  int
+}
+
+// NewScanBudget starts a scan for a command of commandBytes. stopwatch measures its time.
+func NewScanBudget(stopwatch func() time.Time, commandBytes int) ScanBudget {
+	return ScanBudget{stopwatch: stopwatch, start: stopwatch(), maxBytes: commandBytes / 8}
+}
+
+// AddDrops adds drops to the batch and charges them to the budget.
+func (s *ScanBudget) AddDrops(b *Batch, drops []shard.Drop) {
+	b.Cmd.Drop = append(b.Cmd.Drop, drops...)
+	for i := range drops {
+		size := RangesBytes(len(drops[i].Ranges))
+		s.bytes += size
+		b.Size += size
+	}
+}
+
+// Exhausted reports whether the scan has to leave the remainder to a later batch.
+func (s *ScanBudget) Exhausted() bool {
+	return s.bytes > s.maxBytes || s.stopwatch().Sub(s.start) > timing.MaxScan
+}

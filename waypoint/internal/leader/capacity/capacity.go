@@ -1,0 +1,65 @@
+// Package capacity compares backlogs with their limits. It has no state. Admission, eviction, alarms and seeks all use it,
+// so that they agree on when a backlog is full, and on when it no longer is.
+package capacity
+
+import (
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// defaultMaxInFlight applies if a subscription sets no max-in-flight.
+const defaultMaxInFlight = 1000
+
+// MaxInFlight returns how many deliveries of one consumer may be unsettled. By default it is at most half of
+// max-messages, so that with one consumer the limit always finds messages to drop that are not in flight.
+func MaxInFlight(l model.Limits) int {
+	switch {
+	case l.MaxInFlight > 0:
+		return int(l.MaxInFlight)
+	case l.MaxMessages > 0:
+		return int(min(defaultMaxInFlight, max(1, l.MaxMessages/2)))
+	}
+	return defaultMaxInFlight
+}
+
+// LowMark returns 90% of limit. A backlog that has reached a limit counts as full until it has fallen to the low mark.
+func LowMark(limit uint64) uint64 { return limit/10*9 + limit%10*9/10 }
+
+// AboveLowMark reports whether a backlog is above the low mark of max-messages or max-bytes.
+func AboveLowMark(l model.Limits, b shard.Totals) bool {
+	return (l.MaxMessages > 0 && b.Messages > LowMark(l.MaxMessages)) || (l.MaxBytes > 0 && b.Bytes > LowMark(l.MaxBytes))
+}
+
+// Effective returns the limits with the max-in-flight that applies.
+func Effective(l model.Limits) model.Limits {
+	l.MaxInFlight = uint64(MaxInFlight(l))
+	return l
+}
+
+// Excess returns by how much a backlog exceeds max-messages and max-bytes.
+func Excess(l model.Limits, backlog shard.Totals) (over shard.Totals) {
+	if l.MaxMessages > 0 && backlog.Messages > l.MaxMessages {
+		over.Messages = backlog.Messages - l.MaxMessages
+	}
+	if l.MaxBytes > 0 && backlog.Bytes > l.MaxBytes {
+		over.Bytes = backlog.Bytes - l.MaxBytes
+	}
+	return over
+}
+
+// SuspendsAtLimit reports whether a full subscription retains its backlog and skips new messages.
+func SuspendsAtLimit(l model.Limits) bool {
+	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
+}
+
+// AwaitsResume reports whether overflow suspend has suspended a subscription.
+func AwaitsResume(cur *shard.Cursor) bool {
+	byDiskLimit := cur.SuspendCause == model.CauseDisk && cur.Limits.Overflow == model.OverflowSuspend
+	return cur.SuspendCause == model.CauseSuspended || byDiskLimit
+}
+
+// FullSubscriptions returns the subscriptions of a topic whose limits leave no capacity for a message of average size.
+func FullSubscriptions(m *shard.Machine, t *shard.Topic) []uint64 {
+	average := shard.Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
+	return m.Overflowing(t.ID, t.Head.Totals.Add(average))
+}

@@ -1,0 +1,64 @@
+package leader
+
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// cursorPort is the side of the leader that sends messages, as the limiter and ingest use it.
+type cursorPort struct {
+	topics      *topicTable
+	dispatcher  *dispatcher
+	deadLetters *deadLetters
+}
+
+// View implements limiter.Cursors.
+func (p *cursorPort) View(cur *shard.Cursor) limiter.View {
+	d := p.dispatcher
+	view := limiter.View{Recent: p.topics.recent(cur.Topic), Locked: d.locks[cur.Sub], InDoubt: d.inDoubtThrough(cur)}
+	if c := d.find(cur.Sub); c != nil {
+		view.Core = c.core
+	}
+	return view
+}
+
+// ExpiryChecked implements limiter.Cursors.
+func (p *cursorPort) ExpiryChecked(sub uint64) {
+	if c := p.dispatcher.find(sub); c != nil {
+		c.expiryChecked = true
+	}
+}
+
+// BacklogChanged implements limiter.Cursors.
+func (p *cursorPort) BacklogChanged(sub uint64, change *batch.Change) {
+	p.dispatcher.backlogChanged(sub, change, p.deadLetters.moveDropped)
+}
+
+// Suspended implements limiter.Cursors.
+func (p *cursorPort) Suspended(sub, end uint64) {
+	if c := p.dispatcher.find(sub); c != nil {
+		c.end = end
+		p.dispatcher.notifier.markDirty(c.topic)
+	}
+}
+
+// Resumed implements limiter.Cursors. BacklogChanged reports what the subscription has skipped.
+func (p *cursorPort) Resumed(sub uint64) {
+	if c := p.dispatcher.find(sub); c != nil {
+		c.end = noEnd
+		p.dispatcher.wake(c)
+	}
+}
+
+// Appending implements ingest.Dispatch.
+func (p *cursorPort) Appending(b *batch.Batch, id, last uint64) ingest.Topic {
+	t := p.topics.open(id)
+	// Raising the high-water marks in this command saves waiting consumers a second one.
+	p.dispatcher.marks.collectAtHead(b, t, last)
+	return t
+}
+
+// Grew implements ingest.Dispatch.
+func (p *cursorPort) Grew(id uint64) { p.dispatcher.topicGrew(p.topics.byID[id]) }

@@ -1,0 +1,26 @@
+package disk
+
+import (
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Share keeps the last of the disk from a user who stores most of the messages (G15). It is immutable.
+//
+// Disk limits stop only the largest backlogs, so a user could fill the disk with new ones. Giving all of them a disk limit
+// was rejected, because small backlogs would then drop accepted messages. Instead the user's own publishes are refused.
+type Share struct {
+	User string
+	// BacklogBytes is the size up to which the user may still fill each of its backlogs that has no disk limit.
+	BacklogBytes uint64
+}
+
+// Refusal returns the refusal for a publish that exceeds the share.
+func (s *Share) Refusal() *pb.Refusal {
+	return &pb.Refusal{
+		Condition: cond.Limit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitDiskShare, Limit: s.BacklogBytes,
+		RetryAfterMs: cond.RetryAfterMs,
+	}
+}

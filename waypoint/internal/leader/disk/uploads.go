@@ -1,0 +1,75 @@
+package disk
+
+import (
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// UploadSpace compares the uploads of all shards with the disks. It is immutable.
+type UploadSpace struct {
+	Used uint64 // bytes of all uploads
+	Free uint64 // bytes that can still be written before publishers are throttled or refused
+}
+
+// UploadLimiter keeps uploads from filling the disk (G15). They belong to no backlog yet, so no limit applies to them,
+// and a client may take hours to finish one.
+//
+// Uploads may grow until they are as large as the space that remains, so they take about half of it. Beyond that, a user
+// may still have a small part in each shard, so that one user's uploads do not shut out the large messages of others.
+//
+// Only the leader knows the users. A new one learns of each upload's user with its next part.
+type UploadLimiter struct {
+	machine    *shard.Machine
+	shardCount uint32
+	survey     func() *UploadSpace
+
+	users map[shard.UploadID]string
+
+	// For the batch.
+	space *UploadSpace  // may be nil
+	held  account.Tally // bytes in this shard
+}
+
+// NewUploadLimiter returns the limiter of one of shardCount shards. survey returns the space, or nil for no bound.
+func NewUploadLimiter(m *shard.Machine, shardCount uint32, survey func() *UploadSpace) *UploadLimiter {
+	return &UploadLimiter{machine: m, shardCount: shardCount, survey: survey}
+}
+
+// Measure prepares Admit for a new batch, and forgets the uploads that have ended.
+func (l *UploadLimiter) Measure() {
+	l.space = l.survey()
+	l.held = account.Tally{}
+	for id, user := range l.users {
+		if bytes := l.machine.UploadedBytes(id.Stream, id.Upload); bytes > 0 {
+			l.held.Add(user, int64(bytes))
+		} else {
+			delete(l.users, id)
+		}
+	}
+}
+
+// smallPart returns the bytes that a user may always have in this shard. In all shards they add up to half of the free space.
+func (l *UploadLimiter) smallPart() uint64 {
+	return l.space.Free / 2 / uint64(max(l.shardCount, 1))
+}
+
+// Admit charges a user for a part of an upload, or returns a refusal.
+func (l *UploadLimiter) Admit(id shard.UploadID, user string, size int) *pb.Refusal {
+	isShort := l.space != nil && l.space.Used > l.space.Free
+	if isShort && uint64(l.held.Held(user))+uint64(size) > l.smallPart() {
+		return &pb.Refusal{
+			Condition: cond.Limit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitUploadSpace,
+			Used: l.space.Used, Limit: l.space.Free, RetryAfterMs: cond.RetryAfterMs,
+		}
+	}
+	if l.users == nil {
+		l.users = map[shard.UploadID]string{}
+	}
+	l.users[id] = user
+	l.held.Add(user, int64(size))
+	return nil
+}

@@ -1,7 +1,0 @@
-package leader
-
-// emptied returns s with length zero, after clearing it so that its array holds no references.
-func emptied[T any](s []T) []T {
-	clear(s)
-	return s[:0]
-}

@@ -1,0 +1,118 @@
+package ingest
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Messages from external brokers.
+//
+// A broker rule with the mode in moves a whole backlog as fast as it can, and the broker keeps what the rule does not
+// take. So it takes a message only for a queue, a lasting subscription or a non-durable receiver. A history, a reader
+// of it and a removed subscription lose their messages without anyone's action. They get a copy of what is taken, but
+// are no reason to take it. With model.BrokerRule.DiscardUnmatched the rule also takes the other messages, while the
+// address has a lasting subscription or a history.
+//
+// A message also waits while every lasting subscription that selects it is full. If one has room, the message is stored
+// and the others apply their overflow, because a full backlog must cost other subscribers nothing (G6).
+//
+// A message waits for room by being deferred (see package work); each rule is an rpc.Publisher of its own. After a
+// refusal the rule's later messages could pass it, and non-durable receivers would get a copy of every attempt. A
+// message that no one wants is refused, because only another attempt through the router can reach a receiver that
+// attaches later.
+
+// roomRetryDelay is how long a message from a broker waits before the leader looks for room again.
+const roomRetryDelay = 200 * time.Millisecond
+
+func (p *publish) isFromBroker() bool { return p.stream != nil && p.item.User == model.BridgeUser }
+
+// followsWaitingMessage reports whether admitFromBroker has deferred an earlier message of the same rule in this batch.
+func (p *publish) followsWaitingMessage() bool {
+	return p.isFromBroker() && p.stream.turns.IsDeferring(p.item.Publisher())
+}
+
+// admitFromBroker returns nil if the operation for a message from a broker may go ahead. Otherwise it defers the
+// message and those behind it, or refuses it.
+func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPublish) *pb.Refusal {
+	var tooLarge *pb.Refusal
+	mayFitLater := false
+	removed := "" // the name of a removed subscription that selects the message
+	for _, t := range p.into {
+		size := p.sizeIn(t)
+		// The subscription that took the previous message probably takes this one too, which saves the search.
+		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, size) {
+			return nil
+		}
+		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
+			switch cur, ok := in.cfg.Machine.Cursor(sub); {
+			case !ok || cur.Retains() || model.IsReaderName(cur.Name):
+				// Neither a history nor its reader is a reason to take the message.
+			case cur.Status.Removed:
+				removed = cur.Name
+			case in.hasRoom(b, t, &cur, size):
+				t.withRoom = &cur
+				return nil
+			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
+				// The message would not fit into an empty backlog, so waiting for this subscription cannot help.
+				tooLarge = sizeRefusal(&cur, size.Bytes)
+			default:
+				mayFitLater = true
+			}
+		}
+	}
+	// No lasting subscription can take the message now.
+	switch {
+	case mayFitLater:
+		p.stream.turns.StartDeferring(p.item.Publisher())
+		return work.DeferredRefusal(roomRetryDelay)
+	case tooLarge != nil:
+		return tooLarge
+	case p.item.DiscardUnmatched && in.hasLastingOrHistory(p.topic):
+		// No lasting subscription selects the message, and the rule is set to take such messages anyway.
+		return nil
+	case p.item.HasReceiver:
+		// The receiver may yet decline the message, or leave. The broker then sends it again, which is no duplicate.
+		p.receiversDecide = true
+		op.Key = nil
+		return nil
+	}
+	return &pb.Refusal{Condition: cond.NotFound, Reason: uint32(model.ReasonUnwanted), Subscription: removed}
+}
+
+// hasLastingOrHistory reports whether the address of t has a history or a lasting subscription, with any selector.
+func (in *Ingest) hasLastingOrHistory(t *batchTopic) bool {
+	hasOne := func(t *batchTopic) bool {
+		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
+			if cur, ok := in.cfg.Machine.Cursor(sub); ok && !cur.Status.Removed && !model.IsReaderName(cur.Name) {
+				return true
+			}
+		}
+		return false
+	}
+	return slices.ContainsFunc(t.asSlice(), hasOne) || slices.ContainsFunc(t.selected, hasOne)
+}
+
+// isUnmatched reports whether the router must leave the outcome of an admitted publish to the non-durable receivers.
+func (p *publish) isUnmatched(stored bool) bool {
+	if p.isFromBroker() {
+		return p.receiversDecide
+	}
+	return !stored
+}
+
+// hasRoom reports whether a subscription of t would store a further message of the batch without dropping one.
+func (in *Ingest) hasRoom(b *batch.Batch, t *batchTopic, cur *shard.Cursor, size shard.Totals) bool {
+	if cur.Limits.Overflow == model.OverflowReject {
+		return true // checkLimits has admitted the message
+	}
+	backlog := b.Remaining(cur.Sub, cur.Backlog).Add(t.Added).Add(in.transactions.reserved[t.ID])
+	return !b.Suspended(cur) && capacity.Excess(cur.SizeLimits(), backlog.Add(size)) == shard.Totals{}
+}

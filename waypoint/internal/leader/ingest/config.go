@@ -1,0 +1,77 @@
+package ingest
+
+import (
+	"log/slog"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/metrics"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Config is what ingest and the transactions of one epoch need. The fields without a comment are as in the leader's
+// Config, with its defaults filled in.
+type Config struct {
+	Shard      uint32
+	ShardCount uint32
+	Shards     rpc.Caller
+	Machine    *shard.Machine
+	Raft       timing.Clock
+	Epoch      *loop.Epoch     // whose goroutine calls all methods
+	Reader     *message.Reader // reads the publishes of prepared parts
+	Log        *slog.Logger
+	Metrics    *metrics.Metrics
+
+	Memory      *pressure.Memory
+	DiskShare   func() *disk.Share
+	UploadSpace func() *disk.UploadSpace
+	ShortOfLog  func() bool
+	Volume      func() uint64
+
+	CommandBytes      int
+	DedupBytes        int64
+	StreamIdleTimeout time.Duration
+}
+
+// Dispatch is the side of the leader that sends the stored messages to subscribers.
+type Dispatch interface {
+	// Appending reports that the batch stores messages up to the seq last in a topic. It may add to the batch.
+	Appending(b *batch.Batch, topic, last uint64) Topic
+	// Grew reports that the batch is applied, and that all of its messages have been appended to the topic.
+	Grew(topic uint64)
+}
+
+// Topic receives the messages of one topic when their batch is applied.
+type Topic interface {
+	// HasLinks reports whether a subscriber is attached, in which case the payloads are worth caching.
+	HasLinks() bool
+	// Append takes ownership of the topic's next message.
+	Append(m message.Message)
+}
+
+// Deliveries checks the outcomes in a transaction's part against the deliveries of one session.
+type Deliveries interface {
+	// Ready reports whether Check can be called. It cannot while the links of the outcomes may still be attaching.
+	Ready(outcomes []*pb.TransactionOutcome) bool
+	// Check converts outcomes into settlements. It returns a refusal unless each delivery is unsettled and with its link.
+	Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal)
+}
+
+// Locks locks the messages that a transaction may settle. A locked message is not dispatched, dropped or moved.
+type Locks interface {
+	// Lock locks the messages of a part that is prepared or in the batch.
+	Lock(list []*shard.Settlement)
+	// Commit records that the batch applies the settlements.
+	Commit(b *batch.Batch, list []*shard.Settlement)
+	// Release unlocks the messages of a part that has ended.
+	Release(list []*shard.Settlement, committed bool)
+	// HasLocks reports whether any message of a subscription is locked.
+	HasLocks(sub uint64) bool
+}

@@ -1,0 +1,97 @@
+package ingest
+
+import (
+	"crypto/sha256"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// A publish with a key (producer and message ID) is a duplicate if one of its topics has stored that key before, either
+// in the state machine or earlier in the same batch.
+
+// batchKeys holds the keys of the messages that a batch stores in one topic, by producer.
+type batchKeys map[model.Digest]*producerKeys
+
+type producerKeys struct {
+	ids     map[model.Digest]struct{}
+	highest uint64 // the highest shard.Ordinal among ids
+}
+
+func (k *batchKeys) add(key *shard.DedupKey) {
+	if *k == nil {
+		*k = batchKeys{}
+	}
+	producer := (*k)[key.Producer]
+	if producer == nil {
+		producer = &producerKeys{ids: map[model.Digest]struct{}{}}
+		(*k)[key.Producer] = producer
+	}
+	producer.ids[key.ID] = struct{}{}
+	producer.highest = max(producer.highest, shard.Ordinal(key.ID))
+}
+
+// checkDuplicate sets the operation's key and its page in each topic, and reports whether the publish is a duplicate.
+func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
+	key := p.item.Key
+	op.Key = &shard.DedupKey{Producer: p.topic.scopeProducer(key.Producer), ID: key.ID}
+	// op.FilteredTopics is p.into without the unfiltered topic, in the same order. The loop does not stop at a
+	// duplicate.
+	selected := op.FilteredTopics
+	for _, t := range p.into {
+		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
+		duplicate = duplicate || found
+		if newPage != (shard.DedupWindow{}) {
+			// A new page is charged to the user whose key starts it.
+			op.Key.User = p.payer
+		}
+		if t == p.topic {
+			op.Key.Page = newPage
+		} else {
+			selected[0].Page = newPage
+			selected = selected[1:]
+		}
+	}
+	return duplicate
+}
+
+// scopeProducer returns the digest of a producer at t's address. Message IDs are unique only within an address, and the
+// topic of a pattern has many addresses.
+func (t *batchTopic) scopeProducer(producer model.Digest) model.Digest {
+	if producer != t.producer || t.scoped == (model.Digest{}) {
+		sum := sha256.Sum256(append(producer[:], t.view.Address...))
+		t.producer = producer
+		t.scoped = model.Digest(sum[:len(t.scoped)])
+	}
+	return t.scoped
+}
+
+// findKey looks a key up in one topic. If the key is new and has to start a page, newPage is window; otherwise it is zero.
+func (in *Ingest) findKey(
+	b *batch.Batch, t *batchTopic, key *shard.DedupKey, window shard.DedupWindow,
+) (newPage shard.DedupWindow, found bool) {
+	producer := t.keys[key.Producer]
+	if producer != nil {
+		if _, ok := producer.ids[key.ID]; ok {
+			return newPage, true
+		}
+	}
+	found, page := in.cfg.Machine.Dedup.Find(t.ID, key, window, in.cfg.Raft.Now(), b.Cmd.DeleteDedupPage)
+	// If the batch has an earlier key of the producer, this key joins the page of that one.
+	if !found && page == 0 && producer == nil {
+		newPage = window
+	}
+	return newPage, found
+}
+
+// superseded reports whether a key is numbered and one of topics has stored a later message of its producer. Storing
+// the message now would reorder it.
+func (in *Ingest) superseded(topics []*batchTopic, key *shard.DedupKey) bool {
+	n := shard.Ordinal(key.ID)
+	return n != 0 && slices.ContainsFunc(topics, func(t *batchTopic) bool {
+		producer := t.keys[key.Producer]
+		return (producer != nil && producer.highest > n) || in.cfg.Machine.Dedup.Superseded(t.ID, key)
+	})
+}

@@ -1,0 +1,57 @@
+package ingest
+
+import (
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// setHeadFields sets the message.Head of op, or refuses its delay.
+func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
+	head := message.ParseHead(op.Payload, in.cfg.Raft)
+	// A committed transaction cannot be refused. Its delays were checked when it was prepared.
+	if head.Delay != (shard.Delay{}) && !p.decided {
+		if refusal := in.checkDelay(p, head.Delay); refusal != nil {
+			return refusal
+		}
+	}
+	op.Expiry = head.Expiry
+	op.Delay = head.Delay
+	op.Group = head.Group
+	return nil
+}
+
+// checkDelay refuses a message that max-age would drop before it is due, in its queue or else in every subscription
+// that would store it. One subscription that keeps it is enough, because the limits of the others must not cost it
+// anything (G6).
+func (in *Ingest) checkDelay(p *publish, d shard.Delay) *pb.Refusal {
+	delay := max(d.Millis, d.Until-timing.WallNow(in.cfg.Raft))
+	limit := in.ageLimitFor(p)
+	if limit.Sub == 0 || delay < limit.Millis {
+		return nil
+	}
+	cur, _ := in.cfg.Machine.Cursor(limit.Sub)
+	return &pb.Refusal{
+		Condition: cond.Precondition, Reason: uint32(model.ReasonDelay), Subscription: cur.Name,
+		Limit: uint64(limit.Millis), Used: uint64(delay),
+	}
+}
+
+// ageLimitFor returns the max-age that bounds the delay of a publish.
+func (in *Ingest) ageLimitFor(p *publish) (longest shard.AgeLimit) {
+	for _, t := range p.into {
+		if t.ageLimit == nil { // the search visits the topic's subscriptions, so a batch does it only once
+			t.ageLimit = new(in.cfg.Machine.AgeLimit(t.ID))
+		}
+		if t.ageLimit.Queue {
+			return *t.ageLimit
+		}
+		if t.ageLimit.Millis > longest.Millis {
+			longest = *t.ageLimit
+		}
+	}
+	return longest
+}

@@ -1,0 +1,397 @@
+// Package ingest receives publishes and transactions, and decides which of them are stored.
+//
+// Each router numbers its publishes to a shard consecutively; that sequence is its publish stream. The state machine
+// records each stream's last number and its unacknowledged refusals in the command that stores the messages, and a
+// session starts with a Welcome that reports both. The router then resends the remainder in order, so a leader change
+// neither loses, duplicates nor reorders a publish (G3, G4).
+//
+// This file has the streams, publish.go the admission of publishes, upload.go large messages, part.go the admission of
+// transactions, and transactions.go their two-phase commit. Ingest sees subscribers only through the interfaces in config.go.
+// All methods belong to the loop, unless their comments say otherwise.
+package ingest
+
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Ingest holds the publish streams of one epoch, and fills batches from them.
+type Ingest struct {
+	cfg          *Config
+	dispatch     Dispatch
+	alarms       *alarm.Alarms
+	backpressure *pressure.Backpressure
+	limiter      *limiter.Limiter
+	transactions *Transactions
+	settlements  Locks
+
+	churn         churnPacer
+	rests         work.Rests
+	wide          work.WideSlots
+	uploadLimiter *disk.UploadLimiter
+
+	// Work for the next batch.
+	opening     []streamOpen
+	acking      []*Stream           // have acknowledged refusals
+	senders     queue.Ring[*Stream] // have queued publishes
+	uploads     queue.Ring[*upload] // have queued parts
+	liveUploads []liveUploads
+	aborts      []shard.UploadID
+	streamsDue  bool // look for idle streams
+	pagesDue    bool // look for obsolete deduplication pages
+
+	open         map[*Stream]struct{}      // those whose session is open
+	disconnected map[uint64]time.Time      // by stream, when its last session of this epoch ended
+	selectors    map[uint64]*topicSelector // by topic
+	reported     int64                     // this leader's share of Config.Memory
+
+	nextStreamScan, nextPageScan time.Time
+	lastStored                   time.Time // when a batch with publishes or parts was last applied
+
+	proposedOpens     []*Stream // parallel to the command's OpenStream
+	proposedPublishes []publish // in the order of the command's Publish, where a part is followed by its own publishes
+	proposedTopics    []*batchTopic
+	proposedUploads   []*upload
+	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
+	work              time.Duration               // of the batch; see package work
+	keys              int                         // deduplication keys that the batch may write
+	diskShare         *disk.Share                 // for the batch; usually nil
+	decidedFirst      bool                        // the batch takes prepared parts before the sessions' publishes
+}
+
+// Stream is the ingest state of a session.
+type Stream struct {
+	*peer.Session
+	deliveries Deliveries
+
+	id           uint64              // 0 until the session is welcomed
+	next         uint64              // the number that the next new publish must have
+	queue        [][]rpc.PublishItem // the items of each received PublishBatch; none is empty
+	sending      bool                // in ingest.senders
+	uploads      map[uint64]*upload  // by number; those with queued parts
+	ackedThrough uint64              // refusals that the router has acknowledged since the last batch
+	fragments    []byte              // the start of the next item's payload
+	part         *batchPart          // the decoded first item of queue, while it waits for its links
+	turns        work.Turns
+
+	queuedBytes atomic.Int64 // of publishes and parts that were received and are not yet in a batch
+}
+
+// NewStream returns the state for a new session, whose links have the given deliveries. It is safe to call off the loop.
+func NewStream(s *peer.Session, deliveries Deliveries) *Stream {
+	return &Stream{Session: s, deliveries: deliveries, uploads: map[uint64]*upload{}}
+}
+
+// AddFragment retains the start of the next item's payload, which is a large part of a transaction.
+func (p *Stream) AddFragment(data []byte) { p.fragments = append(p.fragments, data...) }
+
+// pop removes the first publish from the queue.
+func (p *Stream) pop() {
+	items := p.queue[0]
+	p.queue[0] = items[1:]
+	if len(items) == 1 {
+		p.queue[0] = nil // so that the queue's array does not keep the payloads
+		p.queue = p.queue[1:]
+	}
+}
+
+// lastQueued returns the number of the last publish in the queue, which must not be empty.
+func (p *Stream) lastQueued() uint64 {
+	items := p.queue[len(p.queue)-1]
+	return items[len(items)-1].StreamSeq
+}
+
+// Charge adds the publishes and parts among messages to QueuedBytes and returns the new total. It is safe to call off
+// the loop.
+func (p *Stream) Charge(messages []rpc.Message) int64 {
+	size := int64(0)
+	for _, m := range messages {
+		switch m := m.(type) {
+		case *rpc.PublishBatch:
+			for i := range m.Items {
+				size += publishBytes(&m.Items[i])
+			}
+		case *rpc.UploadPart:
+			size += partBytes(m)
+		case *pb.TransactionFragment:
+			size += int64(len(m.Data))
+		}
+	}
+	return p.queuedBytes.Add(size)
+}
+
+// publishBytes and partBytes return the approximate memory that a queued message takes.
+func publishBytes(p *rpc.PublishItem) int64 {
+	return int64(len(p.Payload) + len(p.Address) + len(p.User) + 64)
+}
+func partBytes(p *rpc.UploadPart) int64 {
+	return int64(len(p.Payload) + len(p.Address) + len(p.User) + 64)
+}
+
+// streamOpen is a session that waits for its Welcome.
+type streamOpen struct {
+	stream *Stream
+	id     uint64 // the stream that it wants to continue; 0 if it has none
+}
+
+// New returns an ingest without streams. t must have the same cfg.
+func New(cfg *Config, d Dispatch, a *alarm.Alarms, p *pressure.Backpressure, dl *disk.Limits, l *limiter.Limiter, t *Transactions) *Ingest {
+	in := &Ingest{
+		cfg: cfg, dispatch: d, alarms: a, backpressure: p, limiter: l, transactions: t, settlements: t.settlements,
+		churn:         churnPacer{limits: dl, volume: cfg.Volume},
+		uploadLimiter: disk.NewUploadLimiter(cfg.Machine, cfg.ShardCount, cfg.UploadSpace),
+		open:          map[*Stream]struct{}{},
+		disconnected:  map[uint64]time.Time{},
+		selectors:     map[uint64]*topicSelector{},
+		endedUploads:  map[shard.UploadID]struct{}{},
+	}
+	if cfg.Memory != nil {
+		in.wide = work.NewWideSlots(&cfg.Memory.Wide)
+	}
+	return in
+}
+
+// OpenStream queues a new session. The Welcome waits until no command is in flight, because that command may contain
+// publishes from the router's previous session.
+func (in *Ingest) OpenStream(s *Stream, id uint64) {
+	in.open[s] = struct{}{}
+	in.opening = append(in.opening, streamOpen{s, id})
+}
+
+// SessionClosed discards what a stream has queued. The router resends it in its next session.
+func (in *Ingest) SessionClosed(stream *Stream) {
+	delete(in.open, stream)
+	for _, u := range stream.uploads {
+		// The upload stays in in.uploads, where CollectParts skips it. Its stored parts remain for the next session.
+		u.parts = nil
+	}
+	stream.queue = nil
+	stream.fragments = nil
+	stream.part = nil
+	clear(stream.uploads)
+	if stream.id != 0 {
+		in.disconnected[stream.id] = time.Now()
+	}
+}
+
+// QueuePublishes takes ownership of items. Their numbers are checked when they are added to a batch.
+func (in *Ingest) QueuePublishes(stream *Stream, items []rpc.PublishItem) {
+	if len(items) == 0 {
+		return
+	}
+	if stream.fragments != nil {
+		// The router has sent the start of a large transaction part ahead. The first item has the remainder.
+		if !items[0].Transaction {
+			stream.Reset("fragments without a transaction")
+			return
+		}
+		items[0].Payload = append(stream.fragments, items[0].Payload...)
+		stream.fragments = nil
+	}
+	stream.queue = append(stream.queue, items)
+	if !stream.sending {
+		stream.sending = true
+		in.senders.Push(stream)
+	}
+}
+
+// AckRefusals records that a router has received its refusals up to a number, so that the shard can forget them.
+func (in *Ingest) AckRefusals(s *Stream, through uint64) {
+	if through == 0 {
+		return
+	}
+	if s.ackedThrough == 0 {
+		in.acking = append(in.acking, s)
+	}
+	s.ackedThrough = max(s.ackedThrough, through)
+}
+
+// pageScanInterval is how often obsolete deduplication pages are deleted.
+const pageScanInterval = time.Second
+
+// Tick schedules the periodic work for the next batch. Call it every timing.TickInterval.
+func (in *Ingest) Tick() {
+	in.churn.tick()
+	now := in.cfg.Epoch.Now()
+	if timing.Due(&in.nextStreamScan, now, min(10*time.Second, in.cfg.StreamIdleTimeout/4)) {
+		in.streamsDue = true
+	}
+	if timing.Due(&in.nextPageScan, now, pageScanInterval) {
+		in.pagesDue = true
+	}
+}
+
+// CollectStreamOps welcomes the sessions whose stream exists, and adds the streams to create, update or delete to the batch.
+func (in *Ingest) CollectStreamOps(b *batch.Batch) {
+	for _, o := range in.opening {
+		if !o.stream.Closed {
+			in.collectOpen(b, o.stream, o.id)
+		}
+	}
+	for _, s := range in.acking {
+		// The acknowledgement holds even if the session has ended since.
+		b.Cmd.AckRefusals = append(b.Cmd.AckRefusals, &shard.AckRefusals{Stream: s.id, Through: s.ackedThrough})
+		s.ackedThrough = 0
+	}
+	in.opening = queue.Emptied(in.opening)
+	in.acking = queue.Emptied(in.acking)
+	if in.streamsDue {
+		in.streamsDue = false
+		in.collectIdleStreams(b)
+	}
+}
+
+// collectOpen welcomes a session, or has the batch create its stream first. id is the stream that it wants to continue.
+func (in *Ingest) collectOpen(b *batch.Batch, s *Stream, id uint64) {
+	if id != 0 {
+		stream, ok := in.cfg.Machine.Stream(id)
+		if !ok || stream.Router != s.Router || stream.Incarnation != s.Incarnation {
+			// The stream was deleted, or is not this router's. Without its last number, the leader cannot tell which
+			// resent publishes are stored already.
+			s.SendNow(&pb.StreamExpired{})
+			s.Reset("the publish stream has expired")
+			return
+		}
+		in.welcome(s, stream)
+	} else if stream, ok := in.cfg.Machine.FindStream(s.Router, s.Incarnation); ok {
+		// An earlier session has created the stream, but the router did not receive that Welcome.
+		in.welcome(s, stream)
+	} else {
+		b.Cmd.OpenStream = append(b.Cmd.OpenStream, &shard.OpenStream{Router: s.Router, Incarnation: s.Incarnation})
+		in.proposedOpens = append(in.proposedOpens, s)
+	}
+}
+
+// StreamsOpened welcomes the sessions whose stream the batch has created.
+func (in *Ingest) StreamsOpened(res *shard.Result) {
+	for i, s := range in.proposedOpens {
+		if !s.Closed {
+			in.welcome(s, res.Streams[i])
+		}
+	}
+	in.proposedOpens = queue.Emptied(in.proposedOpens)
+}
+
+func (in *Ingest) welcome(s *Stream, stream shard.PublishStream) {
+	w := &pb.Welcome{Term: in.cfg.Epoch.Term(), Stream: stream.ID, LastSeq: stream.Last, Recovery: in.cfg.Machine.Recovery()}
+	for _, r := range in.cfg.Machine.Refusals(stream.ID) {
+		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: r.Number, Refusal: r.Refusal})
+	}
+	s.id = stream.ID
+	s.next = stream.Last + 1
+	delete(in.disconnected, stream.ID)
+	w.Pressure = in.backpressure.Current().Proto()
+	s.SendWelcome(w)
+	in.backpressure.SendRefusing(s.Send)
+}
+
+// ackRepeated acknowledges from the state machine the publishes, from a number on, that the router has sent again.
+func (in *Ingest) ackRepeated(s *Stream, from uint64) {
+	stream, ok := in.cfg.Machine.Stream(s.id)
+	if !ok || s.Closed {
+		return
+	}
+	ack := &rpc.PublishAck{Through: stream.Last}
+	for _, r := range in.cfg.Machine.Refusals(stream.ID) {
+		if r.Number >= from {
+			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: r.Number, Refusal: r.Refusal})
+		}
+	}
+	s.SendPublishAck(ack)
+}
+
+// collectIdleStreams deletes the streams that have had neither a publish nor a session for Config.StreamIdleTimeout.
+func (in *Ingest) collectIdleStreams(b *batch.Batch) {
+	now := in.cfg.Raft.Now()
+	timeout := in.cfg.StreamIdleTimeout
+	inUse := make(map[uint64]bool, len(in.open))
+	for s := range in.open {
+		inUse[s.id] = true
+	}
+	for _, stream := range in.cfg.Machine.Streams() {
+		if inUse[stream.ID] {
+			continue
+		}
+		// Sessions leave no trace in the state machine, so the time without one counts from the start of the epoch at
+		// the earliest. It is measured locally, because the group's clock can jump.
+		since, ok := in.disconnected[stream.ID]
+		if !ok {
+			since = in.cfg.Epoch.Started()
+		}
+		if now-stream.LastActive >= timeout.Milliseconds() && time.Since(since) >= timeout {
+			b.Cmd.DeleteStream = append(b.Cmd.DeleteStream, stream.ID)
+			delete(in.disconnected, stream.ID)
+			in.cfg.Log.Info("deleting idle publish stream", "stream", stream.ID, "router", stream.Router)
+		}
+	}
+}
+
+// CollectCleanup adds the uploads and deduplication pages that are no longer needed to the batch.
+func (in *Ingest) CollectCleanup(b *batch.Batch) {
+	in.collectAborts(b)
+	limit := in.cfg.DedupBytes
+	// Pages expire on a timer, but an index above its bound cannot wait for that.
+	if _, used := in.cfg.Machine.Dedup.Usage(); used > 0 && (in.pagesDue || in.cfg.Machine.Dedup.Exceeds(limit)) {
+		in.pagesDue = false
+		pages, evicted := in.cfg.Machine.Dedup.ObsoletePages(in.cfg.Raft.Now(), limit)
+		b.Cmd.DeleteDedupPage = append(b.Cmd.DeleteDedupPage, pages...)
+		for user, keys := range evicted {
+			in.cfg.Metrics.DedupEvicted.WithLabelValues(user).Add(float64(keys))
+		}
+	}
+}
+
+// Applied acknowledges the batch's publishes and parts.
+func (in *Ingest) Applied(b *batch.Batch, res *shard.Result) {
+	if len(in.proposedPublishes)+len(in.proposedUploads) > 0 {
+		in.lastStored = in.cfg.Epoch.Now()
+	}
+	if len(in.proposedPublishes) > 0 {
+		in.publishesApplied(b, res)
+		in.rests.Applied(in.cfg.Epoch.Now())
+	}
+	in.wide.Release()
+	in.partsApplied()
+	in.proposedPublishes = queue.Emptied(in.proposedPublishes)
+	in.proposedTopics = queue.Emptied(in.proposedTopics)
+	in.work = 0
+	in.keys = 0
+	clear(in.endedUploads)
+}
+
+// QueuedBytes sums over the open sessions, so that what a closed session had queued cannot leak into the total.
+func (in *Ingest) QueuedBytes() (size int64) {
+	for s := range in.open {
+		size += s.queuedBytes.Load()
+	}
+	return size
+}
+
+// ReportMemory brings this leader's share of Config.Memory up to date.
+func (in *Ingest) ReportMemory() { in.setMemory(in.QueuedBytes()) }
+
+func (in *Ingest) setMemory(size int64) {
+	if m := in.cfg.Memory; m != nil && size != in.reported {
+		m.Add(size - in.reported)
+		in.reported = size
+	}
+}
+
+// End releases what this leader holds of Config.Memory, at the end of the epoch.
+func (in *Ingest) End() {
+	in.setMemory(0)
+	in.wide.Release()
+}

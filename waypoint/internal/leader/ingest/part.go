@@ -1,0 +1,428 @@
+package ingest
+
+import (
+	"cmp"
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// A transaction's part is one item of a publish stream. Its publishes are matched and admitted like any others, but
+// together: if one is refused, or the part is only prepared, the batch's projections are rolled back.
+
+// batchPart is a transaction's part in a batch.
+type batchPart struct {
+	request   *pb.TransactionPart
+	items     []rpc.PublishItem
+	prepared  *preparedPart // set instead of request if the batch commits a part that was prepared earlier
+	payer     string        // the user that is charged for it
+	refusal   *pb.Refusal   // set if it lacks an upload, or its publishes exceed work.MaxTransaction
+	uploads   []uint64      // that hold the tails of items
+	publishes []publish     // their operations follow the part's own; nil once the batch is known not to store them
+}
+
+// decodePart decodes and validates the payload of a stream item.
+func (in *Ingest) decodePart(payload []byte) (*batchPart, error) {
+	request, items, err := rpc.DecodeTransactionPart(payload)
+	if err != nil {
+		return nil, err
+	}
+	invalid := func(shard uint32) bool { return shard == rpc.MetaGroup || shard > in.cfg.ShardCount }
+	// A transaction with a single part has no ID. Of several parts, only the decider's lists the participants.
+	decides := request.Id != nil && request.Id.Decider == in.cfg.Shard
+	badDecider := request.Id != nil && invalid(request.Id.Decider)
+	listsParticipants := len(request.Participants) > 0
+	badParticipants := slices.ContainsFunc(request.Participants, invalid) || len(request.Participants) > rpc.Slots
+	if badDecider || decides != listsParticipants || badParticipants {
+		return nil, errors.New("invalid decider or participants")
+	}
+	return &batchPart{request: request, items: items}, nil
+}
+
+// partIsReady decodes the part at the front of a session's queue, and reports whether it can join a batch.
+func (in *Ingest) partIsReady(s *Stream, item *rpc.PublishItem) bool {
+	if s.part == nil {
+		var err error
+		if s.part, err = in.decodePart(item.Payload); err != nil {
+			in.cfg.Log.Error("a router has sent a malformed transaction", "router", s.Router, "error", err)
+			s.Reset("malformed transaction")
+			return false
+		}
+	}
+	return s.deliveries.Ready(s.part.request.Outcomes)
+}
+
+// takePart adds a part to the batch and matches its publishes to topics. s is nil for a prepared part. It returns
+// false, and adds nothing, if a new part has to wait for its publisher's slot in work.WideSlots.
+func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, topics batchTopics) (taken bool) {
+	workBefore := in.work
+	if part.prepared != nil {
+		part.payer = part.prepared.Transaction.User
+		in.work += work.Times(len(part.prepared.Transaction.Settlements), work.Record)
+	} else {
+		part.payer = s.Payer(item.User)
+		in.work += work.Times(len(part.request.Outcomes), work.Record)
+		if !in.completeUploads(s, part) {
+			part.refusal = shard.LateRefusal()
+			part.items = nil // their sizes are unverified, and must not count toward any total
+		}
+	}
+	switch fit := in.matchPart(s, part, topics); {
+	case fit == len(part.items):
+		// The whole part is within work.MaxTransaction.
+	case part.prepared != nil:
+		in.matchAsPrepared(part, topics)
+	default:
+		part.refusal = tooWideRefusal(fit, len(part.items))
+		part.publishes = nil
+	}
+	isWide := in.work-workBefore >= work.LongCommand && part.refusal == nil
+	// takeDecidedParts has dealt with the slot of a prepared part.
+	if isWide && part.prepared == nil && !in.wide.Take(item.Publisher()) {
+		return false
+	}
+	if hasKeys(part.publishes) {
+		// saveProjections will copy the batch's keys for this part.
+		in.work += work.Times(in.keys, work.KeyCopy)
+	}
+	for i := range part.publishes {
+		in.offer(&part.publishes[i])
+	}
+	in.proposedPublishes = append(in.proposedPublishes, publish{stream: s, item: item, part: part})
+	return true
+}
+
+// completeUploads is completeUpload for the publishes of a part. An upload is missing if its stream has expired, or if the
+// router has stopped waiting for the part.
+func (in *Ingest) completeUploads(s *Stream, part *batchPart) bool {
+	for i := range part.items {
+		item := &part.items[i]
+		// Another stream may have given the same number to the tail of another message.
+		inOtherStream := item.Upload != 0 && part.request.UploadStream != s.id
+		if inOtherStream || !in.completeUpload(s, item) {
+			return false
+		}
+		if item.Upload != 0 {
+			part.uploads = append(part.uploads, item.Upload)
+		}
+	}
+	return true
+}
+
+func hasKeys(publishes []publish) bool {
+	return slices.ContainsFunc(publishes, func(p publish) bool { return p.item.Key != nil })
+}
+
+// matchPart matches a part's publishes to topics, and returns how many of them fit into work.MaxTransaction.
+func (in *Ingest) matchPart(s *Stream, part *batchPart, topics batchTopics) (fit int) {
+	limit := in.work + work.MaxTransaction
+	part.publishes = make([]publish, 0, len(part.items))
+	for _, item := range part.items {
+		p := publish{item: item, payer: part.payer, topic: in.topicsOn(topics, item.Address), complete: true, decided: part.prepared != nil}
+		// A prepared part has no session. Its publishes were authorized when it was prepared.
+		p.denied = s != nil && !s.MayPublish(item.Address, item.Payload)
+		if !p.denied {
+			in.match(&p)
+		}
+		if in.work > limit {
+			break
+		}
+		part.publishes = append(part.publishes, p)
+	}
+	return len(part.publishes)
+}
+
+// matchAsPrepared matches a decided part that new views have made too wide. It can no longer be refused, so it leaves those
+// views out. G2 allows that, because the commit was requested before they were created.
+func (in *Ingest) matchAsPrepared(part *batchPart, topics batchTopics) {
+	part.publishes = part.publishes[:0]
+	for _, item := range part.items {
+		t := in.unfilteredTopic(topics, item.Address)
+		p := publish{item: item, payer: part.payer, topic: t, into: t.asSlice(), complete: true, decided: true}
+		part.publishes = append(part.publishes, p)
+	}
+	// The reservations say which publishes each other view selected at the prepare.
+	for _, r := range part.prepared.Transaction.Reservations {
+		stored, ok := in.cfg.Machine.Topic(r.Topic)
+		if !ok {
+			continue
+		}
+		t := in.addTopic(topics, &stored)
+		for _, i := range r.Publishes {
+			part.publishes[i].into = append(part.publishes[i].into, t)
+		}
+	}
+}
+
+// takeDecidedParts adds the prepared parts that are to commit to the batch.
+func (in *Ingest) takeDecidedParts(b *batch.Batch, topics batchTopics) {
+	var waiting []*preparedPart
+	for !in.batchFull(b) {
+		p := in.transactions.nextCommit()
+		if p == nil {
+			break
+		}
+		item := rpc.PublishItem{User: p.Transaction.User}
+		if p.isWide() && !in.wide.Take(item.Publisher()) {
+			waiting = append(waiting, p) // for a later batch, at the next tick at the latest
+			continue
+		}
+		b.Size += int(p.PayloadBytes) + batch.OpBytes
+		workBefore := in.work
+		in.takePart(nil, item, &batchPart{items: p.publishes, prepared: p}, topics)
+		if in.work-workBefore >= work.LongCommand {
+			in.rests.Add(item.Publisher())
+		}
+		if in.batchFull(b) {
+			// This user has filled the batch, so the parts of others go first in the next one.
+			in.transactions.endTurn(p.Transaction.User)
+		}
+	}
+	for _, p := range waiting {
+		in.transactions.committing.Push(p)
+	}
+}
+
+// decidePart adds the operation of a part to the command, followed by those of its publishes if it commits.
+//
+// The only way to learn whether all publishes are admitted is to decide them, which changes the batch. So decidePart
+// saves that state first. A part that commits keeps the changes. One that is refused or only prepared undoes them, and
+// leaves a single operation in the command.
+func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) {
+	part := p.part
+	at := len(b.Cmd.Publish)
+	op := shard.StreamPublish{Decision: shard.DecisionTransaction}
+	if part.prepared != nil {
+		// The decider has committed, so the part needs no checks and no rollback.
+		op.Transaction = &shard.Transaction{Step: pb.ShardTransaction_COMMIT_PREPARED, Id: part.prepared.Transaction.Id}
+		b.Cmd.Publish = append(b.Cmd.Publish, op)
+		in.decidePublishes(b, part, lastSeq, nil)
+		in.settlements.Commit(b, part.prepared.Transaction.Settlements)
+		return
+	}
+
+	op.Stream = p.stream.id
+	op.Number = p.item.StreamSeq
+	x, refusal := in.checkPart(b, p.stream, part)
+	op.Transaction = x
+	b.Cmd.Publish = append(b.Cmd.Publish, op)
+	before := saveProjections(part.publishes, *lastSeq)
+	if refusal == nil {
+		// If a limit refuses a part that could never fit, the client must learn that a retry is useless.
+		oversized := before.oversized(part.publishes)
+		refusal = in.decidePublishes(b, part, lastSeq, nodeRefusal)
+		if oversized != nil && model.Reason(refusal.GetReason()) == model.ReasonLimit { // it may fit without its duplicates
+			refusal = oversized
+		}
+	}
+	if refusal == nil && x.Step == pb.ShardTransaction_PREPARE {
+		// The publishes are not stored yet, but they reserve their room so that the commit finds it.
+		x.Reservations = before.added(part.publishes)
+		refusal = in.transactions.reserve(x, len(part.request.Publishes))
+	}
+	if refusal == nil {
+		in.settlements.Lock(x.Settlements)
+		if x.Step == pb.ShardTransaction_COMMIT {
+			in.settlements.Commit(b, x.Settlements)
+			return
+		}
+	}
+
+	// The command stores none of the publishes. Those of a prepared part still count toward this batch's quotas.
+	*lastSeq = before.restore(refusal != nil)
+	if refusal != nil {
+		op.Decision = shard.DecisionRefuse
+		op.Refusal = refusal
+		op.Transaction = nil
+	} else {
+		*lastSeq++ // a prepare takes a seq
+		if len(part.items) > 0 {
+			op.Payload = part.request.Publishes // the commit reads them back
+		}
+	}
+	clear(b.Cmd.Publish[at:])
+	b.Cmd.Publish = append(b.Cmd.Publish[:at], op)
+	part.publishes = nil
+}
+
+// checkPart returns the operation for a part, or a refusal that needs no decision on its publishes.
+func (in *Ingest) checkPart(b *batch.Batch, s *Stream, part *batchPart) (x *shard.Transaction, refusal *pb.Refusal) {
+	if part.refusal != nil {
+		return nil, part.refusal
+	}
+	request := part.request
+	x = &shard.Transaction{Id: request.Id, Participants: request.Participants, Uploads: part.uploads}
+	if x.Id != nil {
+		x.User = part.payer
+		if x.Id.Decider != in.cfg.Shard {
+			x.Step = pb.ShardTransaction_PREPARE
+		}
+		if refusal = in.transactions.admit(s, x); refusal != nil {
+			return x, refusal
+		}
+	}
+	x.Settlements, refusal = s.deliveries.Check(b, request.Outcomes)
+	return x, refusal
+}
+
+// decidePublishes adds the operations of a part's publishes to the command, up to the first refusal.
+func (in *Ingest) decidePublishes(b *batch.Batch, part *batchPart, lastSeq *uint64, nodeRefusal *pb.Refusal) *pb.Refusal {
+	for i := range part.publishes {
+		op := in.decide(b, &part.publishes[i], lastSeq, nodeRefusal)
+		if op.Decision == shard.DecisionRefuse {
+			return op.Refusal
+		}
+		b.Cmd.Publish = append(b.Cmd.Publish, op)
+	}
+	return nil
+}
+
+// projections is a copy of what decide changes, for the topics of a part.
+type projections struct {
+	lastSeq uint64
+	topics  []*batchTopic
+	saved   map[*batchTopic]savedTopic
+}
+
+type savedTopic struct {
+	limiter.TopicAppend
+	quotas []quota
+	keys   batchKeys
+}
+
+func saveProjections(publishes []publish, lastSeq uint64) *projections {
+	p := &projections{lastSeq: lastSeq, saved: map[*batchTopic]savedTopic{}}
+	copyKeys := hasKeys(publishes)
+	for i := range publishes {
+		for _, t := range publishes[i].into {
+			if _, ok := p.saved[t]; ok {
+				continue
+			}
+			saved := savedTopic{t.TopicAppend, slices.Clone(t.quotas), t.keys}
+			// The keys are maps, which decide changes in place. A part without keys leaves them alone.
+			if copyKeys {
+				saved.keys = batchKeys{}
+				for producer, k := range t.keys {
+					saved.keys[producer] = &producerKeys{ids: maps.Clone(k.ids), highest: k.highest}
+				}
+			}
+			p.topics = append(p.topics, t)
+			p.saved[t] = saved
+		}
+	}
+	return p
+}
+
+// oversized returns a refusal if publishes would exceed a limit with overflow reject even in an empty backlog, so that a
+// retry cannot help. Call it before they are decided.
+func (p *projections) oversized(publishes []publish) *pb.Refusal {
+	sizes := map[*batchTopic]shard.Totals{}
+	for i := range publishes {
+		for _, t := range publishes[i].into {
+			if len(t.quotas) > 0 {
+				sizes[t] = sizes[t].Add(publishes[i].sizeIn(t))
+			}
+		}
+	}
+	for _, t := range p.topics {
+		size := sizes[t]
+		for _, q := range t.quotas {
+			r := &pb.Refusal{Condition: cond.Limit, Subscription: q.cur.Name, Reason: uint32(model.ReasonTransactionSize)}
+			switch over := capacity.Excess(q.cur.Limits, size); {
+			case over.Messages > 0:
+				r.LimitName, r.Limit, r.Used = "max-messages", q.cur.Limits.MaxMessages, size.Messages
+				return r
+			case over.Bytes > 0:
+				r.LimitName, r.Limit, r.Used = "max-bytes", q.cur.Limits.MaxBytes, size.Bytes
+				return r
+			}
+		}
+	}
+	return nil
+}
+
+// added returns what publishes have projected into each topic since the copy was made. The list is sorted by topic, as a
+// publish's topics must be.
+func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
+	selected := map[*batchTopic][]uint32{}
+	for i := range publishes {
+		for _, t := range publishes[i].into {
+			if t != publishes[i].topic {
+				selected[t] = append(selected[t], uint32(i))
+			}
+		}
+	}
+	slices.SortFunc(p.topics, func(a, b *batchTopic) int { return cmp.Compare(a.ID, b.ID) })
+	for _, t := range p.topics {
+		if added := t.Added.Sub(p.saved[t].Added); added.Messages > 0 {
+			list = append(list, &pb.ShardReservation{Topic: t.ID, Messages: added.Messages, Bytes: added.Bytes, Publishes: selected[t]})
+		}
+	}
+	return list
+}
+
+// restore rolls the topics back and returns the last seq. Unless quotas is set, the messages stay counted toward
+// limits.
+func (p *projections) restore(quotas bool) (lastSeq uint64) {
+	for t, saved := range p.saved {
+		t.TopicAppend = saved.TopicAppend
+		t.keys = saved.keys
+		if quotas {
+			t.quotas = saved.quotas
+		}
+	}
+	return p.lastSeq
+}
+
+// partApplied acts on the result of a part. ops and results start with the part's own.
+func (in *Ingest) partApplied(
+	part *batchPart, ops []shard.StreamPublish, results []shard.PublishResult, at int64, payloads *message.Arena,
+) {
+	for i := range part.publishes {
+		op := &ops[1+i]
+		result := &results[1+i]
+		in.cfg.Metrics.Published(op, result.Status)
+		if result.Status == shard.StatusStored {
+			in.cacheStored(&part.publishes[i], op, result, at, payloads)
+		}
+	}
+	switch x := ops[0].Transaction; {
+	case x == nil:
+		in.cfg.Metrics.Transactions.WithLabelValues("refused").Inc()
+	case results[0].Status != shard.StatusTransaction:
+		in.settlements.Release(x.Settlements, false) // the stream is out of sync, which resets the session
+	case part.prepared != nil:
+		// The batch has committed a part that was prepared earlier.
+		in.transactions.remove(part.prepared, true)
+	case x.Step == pb.ShardTransaction_PREPARE:
+		prepared, ok := in.cfg.Machine.Transactions.Prepared(shard.TransactionIDFromProto(x.Id))
+		if !ok { // the same command has aborted it
+			prepared.ShardPreparedRecord = &pb.ShardPreparedRecord{Transaction: x}
+		}
+		in.transactions.add(prepared)
+	default:
+		// The part has committed at once. It is either the only one or the decider's, whose participants must now
+		// finish.
+		in.settlements.Release(x.Settlements, true)
+		in.cfg.Metrics.TransactionEnded(true)
+		if len(x.Participants) > 0 {
+			in.transactions.decided(&pb.ShardDecisionRecord{Id: x.Id, Participants: x.Participants, User: x.User})
+		}
+	}
+}
+
+// tooWideRefusal refuses a transaction of which only the first fit messages are within work.MaxTransaction.
+func tooWideRefusal(fit, messages int) *pb.Refusal {
+	return &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonTransactionSize), Limit: uint64(fit), Used: uint64(messages)}
+}

@@ -1,0 +1,61 @@
+package ingest
+
+import (
+	"cmp"
+	"math"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// quota tracks the backlog of a subscription with overflow reject while publishes are admitted.
+type quota struct {
+	cur     *shard.Cursor
+	backlog shard.Totals
+	reached bool // it has refused a publish, or is exactly at a limit
+}
+
+// add counts messages that were admitted.
+func (q *quota) add(size shard.Totals) {
+	q.backlog = q.backlog.Add(size)
+	if q.messagesLeft() == 0 || q.bytesLeft() == 0 {
+		q.reached = true
+	}
+}
+
+func (q quota) maxMessages() uint64 { return cmp.Or(q.cur.Limits.MaxMessages, math.MaxUint64) }
+func (q quota) maxBytes() uint64    { return cmp.Or(q.cur.SizeLimits().MaxBytes, math.MaxUint64) }
+func (q quota) messagesLeft() uint64 {
+	return q.maxMessages() - min(q.backlog.Messages, q.maxMessages())
+}
+func (q quota) bytesLeft() uint64 { return q.maxBytes() - min(q.backlog.Bytes, q.maxBytes()) }
+
+// splitQuotas finds the few quotas that decide on publishes, so that a message need not visit every subscription. All
+// backlogs of a topic grow alike, so those with the least room refuse first, and those with the lowest limits say whether a
+// transaction can ever fit.
+func splitQuotas(all []quota) (tight, slack []quota) {
+	measures := [...]func(quota) uint64{quota.messagesLeft, quota.bytesLeft, quota.maxMessages, quota.maxBytes}
+	if len(all) <= len(measures) {
+		return all, nil
+	}
+	for _, measure := range measures {
+		least := slices.MinFunc(all, func(a, b quota) int { return cmp.Compare(measure(a), measure(b)) })
+		if !slices.Contains(tight, least) {
+			tight = append(tight, least)
+		}
+	}
+	return tight, slices.DeleteFunc(all, func(q quota) bool { return slices.Contains(tight, q) })
+}
+
+// reportQuotas makes t refuse on behalf of the subscriptions that have reached their limit.
+func (in *Ingest) reportQuotas(t *batchTopic) {
+	for i := range t.slackQuotas {
+		// project has updated only the tight quotas.
+		t.slackQuotas[i].add(t.Added)
+	}
+	for _, q := range slices.Concat(t.quotas, t.slackQuotas) {
+		if q.reached {
+			in.backpressure.LimitReached(q.cur.Sub)
+		}
+	}
+}

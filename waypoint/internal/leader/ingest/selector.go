@@ -1,0 +1,123 @@
+package ingest
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// topicSelector is the parsed selector of a topic. All subscriptions with the same address and selector share one topic,
+// so each selector is evaluated once per message.
+type topicSelector struct {
+	parsed    *selector.Selector // nil if it cannot be parsed; it then matches everything
+	unmatched uint64             // messages that it has rejected in this epoch
+}
+
+// match sets the topics that would store a publish: the unfiltered one, and then the others that select it.
+func (in *Ingest) match(p *publish) {
+	p.into = p.topic.asSlice()
+	if len(p.topic.selected) > 0 {
+		p.into = in.appendSelected(slices.Clone(p.into), p)
+		in.work += p.storeWork()
+	}
+}
+
+// offer counts a matched publish toward its topics. Call it before the publish or its part joins proposedPublishes.
+func (in *Ingest) offer(p *publish) {
+	for _, t := range p.into {
+		if t.offered.Messages == 0 {
+			t.firstOffer = len(in.proposedPublishes)
+		}
+		t.offered = t.offered.Add(p.sizeIn(t))
+		if p.item.TargetSub != 0 {
+			t.hasTargeted = true
+			in.work += work.Times(t.cursors-1, work.Record) // all other subscriptions drop it
+		}
+	}
+	if p.item.Key != nil {
+		in.keys += len(p.into)
+	}
+}
+
+// appendSelected appends the topics whose selector matches a publish. A malformed message matches all, because storing
+// it is safer than losing it. So does a targeted message, which resolveTarget narrows down later.
+func (in *Ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
+	var head amqp.Sections
+	var message selector.Message
+	var err error
+	scanned := false
+	for _, t := range p.topic.selected {
+		if t.view.Selector == "" {
+			// This is the topic of a pattern that has no selector.
+			into = append(into, t)
+			continue
+		}
+		if !scanned {
+			_, err = head.ScanHead(p.item.Payload)
+			message = selector.NewMessage(&head)
+			scanned = true
+		}
+		if t.selector == nil {
+			t.selector = in.selectorOf(t)
+		}
+		if s := t.selector; err != nil || s.parsed == nil || p.item.TargetSub != 0 || s.parsed.MatchFrom(p.item.Client, &message) {
+			into = append(into, t)
+		} else {
+			s.unmatched++
+		}
+	}
+	in.work += message.Work()
+	return into
+}
+
+// selectorOf parses a topic's selector once per epoch. Meta has validated it, so it fails only for the syntax of a newer
+// version.
+func (in *Ingest) selectorOf(t *batchTopic) *topicSelector {
+	s := in.selectors[t.ID]
+	if s != nil {
+		return s
+	}
+	s = new(topicSelector)
+	if parsed, err := selector.Parse(t.view.Selector); err == nil {
+		s.parsed = parsed
+	} else {
+		in.cfg.Log.Error("cannot parse a selector; its subscriptions get all messages of the address",
+			"address", t.view.Address, "selector", t.view.Selector, "error", err)
+	}
+	in.selectors[t.ID] = s
+	return s
+}
+
+// Unmatched returns how many messages a topic's selector has rejected in this epoch.
+func (in *Ingest) Unmatched(topic uint64) uint64 {
+	if s := in.selectors[topic]; s != nil {
+		return s.unmatched
+	}
+	return 0
+}
+
+// TopicDeleted forgets the selector of a topic.
+func (in *Ingest) TopicDeleted(topic uint64) { delete(in.selectors, topic) }
+
+// filteredTopics lists the topics, except for the unfiltered one, that store the publish.
+func (p *publish) filteredTopics() (topics []shard.FilteredTopic) {
+	for _, t := range p.into {
+		if t != p.topic {
+			topics = append(topics, shard.FilteredTopic{Topic: t.ID})
+		}
+	}
+	return topics
+}
+
+// storeWork returns the work of storing a matched publish in all but the first of its topics.
+func (p *publish) storeWork() time.Duration {
+	each := work.Record + work.Address(p.item.Address)
+	if p.item.Key != nil {
+		each += work.Record
+	}
+	return work.Times(max(len(p.into)-1, 0), each)
+}

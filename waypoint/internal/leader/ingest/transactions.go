@@ -1,0 +1,388 @@
+package ingest
+
+import (
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/peer"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+const (
+	// A leader asks the decider about a part that it has held for PrepareTimeout, which outlasts a failover of the
+	// decider. If the part's router has no session, it asks after OrphanTimeout. A diagnosis reports a part from that
+	// age on.
+	PrepareTimeout = 10 * time.Second
+	OrphanTimeout  = time.Second
+
+	// A shard refuses further transactions with other shards while its prepared parts, or its decisions, exceed these.
+	MaxPreparedBytes = 32 << 20
+	MaxDecisions     = 16 << 10
+	// PreparedOverhead is the memory that is charged for a prepared part and for each of its settlements and reservations.
+	PreparedOverhead = 256
+)
+
+// Transactions finishes the transactions that involve several shards; ../DESIGN.md describes the protocol. As a
+// participant it holds the locks and reservations of the prepared parts until it learns their decisions. As the decider
+// it answers the participants, and makes them commit.
+//
+// Every response follows a command, even one that changes nothing, because a deposed leader must not report that it
+// has no part or no decision.
+type Transactions struct {
+	cfg         *Config
+	sessions    *peer.Table
+	settlements Locks
+
+	prepared      map[shard.TransactionID]*preparedPart
+	PreparedBytes account.Tally           // by user, the memory of the prepared parts
+	Decisions     account.Tally           // that the participants have yet to confirm
+	reserved      map[uint64]shard.Totals // by topic, what the prepared parts will add
+
+	undriven   []*pb.ShardDecisionRecord // decisions whose participants this leader is not calling yet
+	committing queue.Ring[*preparedPart] // are decided and read; ingest adds them to a batch
+	ends       []transactionEnd          // for the next batch
+
+	proposedEnds    []transactionEnd
+	proposedIDs     map[shard.TransactionID]bool // of the batch's prepares and decisions
+	proposedCharges []charge                     // see reserve
+}
+
+// replyFunc completes a request with a response or an error. It must be called exactly once.
+type replyFunc = func(response proto.Message, err error)
+
+// charge is an amount that a user holds in transactions.PreparedBytes.
+type charge struct {
+	user  string
+	bytes int64
+}
+
+// preparedPart is a part in the state machine, and this leader's progress in finishing it.
+type preparedPart struct {
+	shard.PreparedPart
+	id        shard.TransactionID
+	since     time.Time // when this leader learned of it
+	asking    bool      // a ResolveTransactionRequest is under way
+	decided   bool      // it is being read, or is in transactions.committing or in a batch
+	publishes []rpc.PublishItem
+	waiters   []replyFunc // requests to commit it
+}
+
+// transactionEnd is an operation, and the request that waits for it, if any.
+type transactionEnd struct {
+	op    *shard.EndTransaction
+	reply replyFunc
+}
+
+// NewTransactions locks the messages of the parts that are prepared already, and resumes the unconfirmed decisions.
+func NewTransactions(cfg *Config, sessions *peer.Table, s Locks) *Transactions {
+	t := &Transactions{
+		cfg: cfg, sessions: sessions, settlements: s,
+		prepared: map[shard.TransactionID]*preparedPart{}, reserved: map[uint64]shard.Totals{},
+		proposedIDs: map[shard.TransactionID]bool{},
+	}
+	for _, p := range cfg.Machine.Transactions.AllPrepared() {
+		s.Lock(p.Transaction.Settlements)
+		t.add(p)
+	}
+	for _, d := range cfg.Machine.Transactions.Decisions() {
+		t.decided(d)
+	}
+	return t
+}
+
+func (p *preparedPart) bytes() int64 { return preparedSize(p.Transaction, int(p.PayloadBytes)) }
+
+// preparedSize returns the memory that is charged for a prepared part.
+func preparedSize(x *shard.Transaction, payloadBytes int) int64 {
+	size := payloadBytes + proto.Size(x) + PreparedOverhead*(1+len(x.Settlements)+len(x.Reservations))
+	for _, r := range x.Reservations {
+		size += 4 * len(r.Publishes)
+	}
+	return int64(size)
+}
+
+// add tracks a part that has been prepared. Its messages are locked already.
+func (t *Transactions) add(stored shard.PreparedPart) {
+	p := &preparedPart{PreparedPart: stored, id: shard.TransactionIDFromProto(stored.Transaction.Id), since: time.Now()}
+	t.prepared[p.id] = p
+	t.PreparedBytes.Add(p.Transaction.User, p.bytes())
+	for _, r := range p.Transaction.Reservations {
+		t.reserved[r.Topic] = t.reserved[r.Topic].Add(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
+	}
+}
+
+// remove releases a part that has been committed or aborted, and answers the requests that wait for it.
+func (t *Transactions) remove(p *preparedPart, committed bool) {
+	delete(t.prepared, p.id)
+	t.PreparedBytes.Add(p.Transaction.User, -p.bytes())
+	for _, r := range p.Transaction.Reservations {
+		t.reserved[r.Topic] = t.reserved[r.Topic].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
+		if !t.HasReservation(r.Topic) {
+			delete(t.reserved, r.Topic)
+		}
+	}
+	t.settlements.Release(p.Transaction.Settlements, committed)
+	t.cfg.Metrics.TransactionEnded(committed)
+	p.answer(nil)
+}
+
+func (p *preparedPart) answer(err error) {
+	for _, reply := range p.waiters {
+		reply(nil, err)
+	}
+	p.waiters = nil
+}
+
+// HasReservation reports whether a prepared part has publishes for a topic.
+func (t *Transactions) HasReservation(topic uint64) bool { return t.reserved[topic].Messages > 0 }
+
+// admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
+func (t *Transactions) admit(s *Stream, x *shard.Transaction) *pb.Refusal {
+	id := shard.TransactionIDFromProto(x.Id)
+	decides := x.Step != pb.ShardTransaction_PREPARE
+	switch {
+	case t.proposedIDs[id] || !t.cfg.Machine.Transactions.MayRecord(s.id, x):
+		// The part repeats one in this batch, or the state machine would not record it; see "Forgetting" in ../DESIGN.md.
+		return shard.LateRefusal()
+	case decides && !t.Decisions.Allows(x.User, 1, MaxDecisions):
+		return noRoomRefusal()
+	}
+	t.proposedIDs[id] = true
+	return nil
+}
+
+// reserve charges a part that the batch is to prepare, or returns a refusal. x must be complete. The charge lasts until the
+// batch is applied, so that the parts of one batch count against each other.
+func (t *Transactions) reserve(x *shard.Transaction, payloadBytes int) *pb.Refusal {
+	size := preparedSize(x, payloadBytes)
+	if !t.PreparedBytes.Allows(x.User, size, MaxPreparedBytes) {
+		return noRoomRefusal()
+	}
+	t.PreparedBytes.Add(x.User, size)
+	t.proposedCharges = append(t.proposedCharges, charge{x.User, size})
+	return nil
+}
+
+func noRoomRefusal() *pb.Refusal {
+	return &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonMemory), RetryAfterMs: cond.RetryAfterMs}
+}
+
+// decided schedules the participants of a transaction that this shard has committed to be driven.
+func (t *Transactions) decided(d *pb.ShardDecisionRecord) {
+	t.undriven = append(t.undriven, d)
+	t.Decisions.Add(d.User, 1)
+}
+
+// Finish handles pb.FinishTransactionRequest. A part that does not exist has been committed before, if commit is set,
+// because a transaction is decided only after all of its parts are prepared.
+func (t *Transactions) Finish(req *pb.FinishTransactionRequest, reply replyFunc) {
+	p := t.prepared[shard.TransactionIDFromProto(req.Id)]
+	if p == nil || !req.Commit {
+		// An abort is proposed even without a part, because the same batch may still prepare it. For a repeated commit
+		// it changes nothing, but keeps a deposed leader from answering.
+		t.end(pb.ShardEndTransaction_ABORT, req.Id, reply)
+		return
+	}
+	p.waiters = append(p.waiters, reply)
+	if p.decided {
+		return // an earlier request has started the commit, which answers all waiters
+	}
+	p.decided = true
+	if p.PayloadBytes == 0 {
+		// The part has no publishes to read.
+		t.committing.Push(p)
+		return
+	}
+	t.cfg.Reader.Do(func(m *shard.Machine) {
+		publishes, err := message.ReadPrepared(m, p.PreparedPart)
+		t.cfg.Epoch.Post(func() {
+			if err != nil {
+				t.cfg.Log.Error("cannot read a prepared transaction", "router", p.id.Router, "error", err)
+				p.decided = false // so that a repeated request starts another read
+				p.answer(&rpc.UnavailableError{Text: "cannot read the prepared transaction: " + err.Error()})
+				return
+			}
+			p.publishes = publishes
+			t.committing.Push(p)
+		})
+	})
+}
+
+// nextCommit returns the next prepared part to commit, or nil.
+func (t *Transactions) nextCommit() *preparedPart {
+	for t.committing.Len() > 0 {
+		// Skip a part that has ended while it was queued.
+		if p := t.committing.Pop(); t.prepared[p.id] == p {
+			return p
+		}
+	}
+	return nil
+}
+
+// endTurn moves a user's parts that are to commit behind those of all other users.
+func (t *Transactions) endTurn(user string) {
+	var own []*preparedPart
+	for range t.committing.Len() {
+		if p := t.committing.Pop(); p.Transaction.User == user {
+			own = append(own, p)
+		} else {
+			t.committing.Push(p)
+		}
+	}
+	for _, p := range own {
+		t.committing.Push(p)
+	}
+}
+
+// Resolve handles pb.ResolveTransactionRequest.
+func (t *Transactions) Resolve(req *pb.ResolveTransactionRequest, reply replyFunc) {
+	t.end(pb.ShardEndTransaction_FENCE, req.Id, reply)
+}
+
+func (t *Transactions) end(action pb.ShardEndTransaction_Action, id *pb.TransactionID, reply replyFunc) {
+	t.ends = append(t.ends, transactionEnd{&shard.EndTransaction{Action: action, Id: id}, reply})
+}
+
+// CollectEnds adds the aborts, fences and forgotten decisions to the batch. They take effect after its publishes.
+func (t *Transactions) CollectEnds(b *batch.Batch) {
+	for _, e := range t.ends {
+		b.Cmd.EndTransaction = append(b.Cmd.EndTransaction, e.op)
+	}
+	t.proposedEnds, t.ends = t.ends, t.proposedEnds
+}
+
+// Applied releases the aborted parts and answers the requests of CollectEnds.
+func (t *Transactions) Applied() {
+	for _, e := range t.proposedEnds {
+		switch id := shard.TransactionIDFromProto(e.op.Id); e.op.Action {
+		case pb.ShardEndTransaction_ABORT:
+			if p := t.prepared[id]; p != nil {
+				t.remove(p, false)
+			}
+			e.reply(nil, nil)
+		case pb.ShardEndTransaction_FENCE:
+			e.reply(&pb.ResolveTransactionResponse{Committed: t.cfg.Machine.Transactions.Committed(id)}, nil)
+		}
+	}
+	t.proposedEnds = queue.Emptied(t.proposedEnds)
+	clear(t.proposedIDs)
+	for _, c := range t.proposedCharges {
+		t.PreparedBytes.Add(c.user, -c.bytes) // add has charged the part again if it was prepared
+	}
+	t.proposedCharges = queue.Emptied(t.proposedCharges)
+}
+
+// Tick drives the new decisions and asks about the overdue parts. Neither is urgent, because a router that survives
+// finishes its transaction by itself.
+func (t *Transactions) Tick() {
+	if t.cfg.Shards == nil {
+		return
+	}
+	undriven := t.undriven
+	t.undriven = nil
+	for _, d := range undriven {
+		t.cfg.Epoch.Go(func() { t.drive(d) })
+	}
+	for _, p := range t.prepared {
+		held := time.Since(p.since)
+		if p.asking || p.decided {
+			continue
+		}
+		// Asking aborts a transaction that is not decided yet, so a router that is connected gets more time.
+		isOverdue := held >= PrepareTimeout || (held >= OrphanTimeout && !t.routerIsConnected(p))
+		if isOverdue {
+			p.asking = true
+			t.cfg.Epoch.Go(func() { t.ask(p) })
+		}
+	}
+}
+
+// routerIsConnected reports whether the router's session is the one that may still finish p.
+func (t *Transactions) routerIsConnected(p *preparedPart) bool {
+	s := t.sessions.Find(p.id.Router)
+	return s != nil && s.Incarnation == p.Incarnation
+}
+
+// drive makes the participants of a decision commit, and then has the decision forgotten. It runs off the loop.
+func (t *Transactions) drive(d *pb.ShardDecisionRecord) {
+	err := rpc.FinishTransaction(t.cfg.Epoch.Context(), t.cfg.Shards, d.Id, d.Participants, true)
+	t.cfg.Epoch.Post(func() {
+		if err != nil {
+			t.cfg.Log.Debug("cannot finish a transaction in another shard", "router", d.Id.Router, "error", err)
+			t.undriven = append(t.undriven, d) // the next tick tries again
+			return
+		}
+		// Every participant has confirmed its commit, so none needs the decision any more.
+		t.Decisions.Add(d.User, -1)
+		t.end(pb.ShardEndTransaction_FORGET, d.Id, func(proto.Message, error) {})
+	})
+}
+
+// ask finishes a part according to its decider. It runs off the loop.
+func (t *Transactions) ask(p *preparedPart) {
+	req := &pb.ResolveTransactionRequest{Id: p.Transaction.Id}
+	resp, err := rpc.Call[*pb.ResolveTransactionResponse](t.cfg.Epoch.Context(), t.cfg.Shards, p.id.Decider, req)
+	t.cfg.Epoch.Post(func() {
+		if err != nil {
+			t.cfg.Log.Debug("cannot ask for the decision of a transaction", "router", p.id.Router, "decider", p.id.Decider, "error", err)
+			p.asking = false
+			return
+		}
+		t.cfg.Log.Info("finishing a transaction that its router has not finished", "router", p.id.Router, "committed", resp.Committed)
+		t.Finish(&pb.FinishTransactionRequest{Id: req.Id, Commit: resp.Committed}, func(proto.Message, error) { p.asking = false })
+	})
+}
+
+// FailAll fails all requests at the end of the epoch. They are idempotent, so their senders retry.
+func (t *Transactions) FailAll(unknown error) {
+	for _, e := range append(t.proposedEnds, t.ends...) {
+		e.reply(nil, unknown)
+	}
+	for _, p := range t.prepared {
+		p.answer(unknown)
+	}
+}
+
+// Stall describes the messages of a subscription that overdue parts have locked, if there are any.
+func (t *Transactions) Stall(sub uint64) (*pb.Stall, bool) {
+	if !t.settlements.HasLocks(sub) {
+		return nil, false
+	}
+	s := &pb.Stall{Reason: rpc.StallTransaction}
+	for _, p := range t.prepared {
+		for _, x := range p.Transaction.Settlements {
+			if x.Sub != sub || timing.Age(t.cfg.Raft, p.Time) < OrphanTimeout.Milliseconds() {
+				continue
+			}
+			s.Count++
+			if s.Seq == 0 || x.Seq < s.Seq {
+				// The stall names the oldest locked message.
+				s.Seq = x.Seq
+				s.Since = t.cfg.Raft.Timeline().Wall(p.Time)
+				s.Detail = fmt.Sprint(p.id.Decider)
+			}
+		}
+	}
+	return s, s.Count > 0
+}
+
+// isWide reports whether committing a prepared part is work.LongCommand, judging by the views at the time of its prepare.
+func (p *preparedPart) isWide() bool {
+	records := len(p.Transaction.Settlements)
+	for _, r := range p.Transaction.Reservations {
+		records += int(r.Messages)
+	}
+	return work.Times(records, work.Record) >= work.LongCommand
+}

@@ -1,0 +1,230 @@
+package ingest
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// A large message consists of a head, its first bytes, and a tail, the streamed remainder. The router uploads the tail
+// in parts, and then publishes the head with the upload's number. The state machine records how much of each upload is
+// stored, so a new leader can continue it.
+//
+// The leader checks limits at the first part, except for subscriptions with selectors, which it checks at the publish.
+// An upload ends when it is published or refused, when its router stops listing it, or when its stream is deleted.
+
+// upload holds the queued parts of one large message.
+type upload struct {
+	stream      *Stream
+	number      uint64
+	parts       []*rpc.UploadPart
+	proposedEnd uint64 // the offset after its last part in the batch; 0 if the batch has none
+}
+
+// liveUploads lists the uploads that a session's router still wants.
+type liveUploads struct {
+	stream  *Stream
+	numbers []uint64 // sorted
+}
+
+// key identifies the upload in the state machine.
+func (u *upload) key() shard.UploadID {
+	return shard.UploadID{Stream: u.stream.id, Upload: u.number}
+}
+
+// discard releases the upload's queued parts.
+func (u *upload) discard() {
+	stream := u.stream
+	for _, part := range u.parts {
+		stream.queuedBytes.Add(-partBytes(part))
+	}
+	u.parts = nil
+	delete(stream.uploads, u.number)
+}
+
+// QueuePart takes ownership of a part of a large message. It resets the session if the part is invalid.
+func (in *Ingest) QueuePart(s *Stream, part *rpc.UploadPart) {
+	if part.Upload == 0 || len(part.Payload) == 0 || len(part.Payload) > rpc.MaxPartBytes {
+		s.Reset("an upload part is empty, too large, or has no upload number")
+		return
+	}
+	u := s.uploads[part.Upload]
+	if u == nil {
+		u = &upload{stream: s, number: part.Upload}
+		s.uploads[part.Upload] = u
+		in.uploads.Push(u)
+	}
+	u.parts = append(u.parts, part)
+}
+
+// RetainUploads ends the session's uploads that are not in numbers. It discards queued parts now. The next batch deletes
+// the stored parts, because a command in flight may still add to them. A command applies its aborts before its parts.
+func (in *Ingest) RetainUploads(s *Stream, numbers []uint64) {
+	if !slices.IsSorted(numbers) {
+		s.Reset("the list of uploads is not sorted")
+		return
+	}
+	for number, u := range s.uploads {
+		if _, live := slices.BinarySearch(numbers, number); !live {
+			u.discard()
+		}
+	}
+	in.liveUploads = append(in.liveUploads, liveUploads{s, numbers})
+}
+
+// HasAborts reports whether refused uploads wait for a batch to free their disk space.
+func (in *Ingest) HasAborts() bool { return len(in.aborts) > 0 }
+
+func (in *Ingest) collectAborts(b *batch.Batch) {
+	for _, live := range in.liveUploads {
+		if live.stream.Closed {
+			continue // the next session sends the list again
+		}
+		stream := live.stream.id
+		for _, u := range in.cfg.Machine.Uploads(stream) {
+			if _, ok := slices.BinarySearch(live.numbers, u.Number); !ok {
+				in.aborts = append(in.aborts, shard.UploadID{Stream: stream, Upload: u.Number})
+			}
+		}
+	}
+	for _, abort := range in.aborts {
+		in.endedUploads[abort] = struct{}{}
+	}
+	b.Cmd.AbortUpload = append(b.Cmd.AbortUpload, in.aborts...)
+	in.liveUploads, in.aborts = queue.Emptied(in.liveUploads), queue.Emptied(in.aborts)
+}
+
+// completeUpload ends the upload that a publish refers to, if any, and reports whether the publish's whole tail is stored.
+// An incomplete tail is a router bug that resending cannot fix, so the caller refuses the publish.
+func (in *Ingest) completeUpload(s *Stream, item *rpc.PublishItem) bool {
+	if item.Upload == 0 {
+		return item.TailSize == 0
+	}
+	key := shard.UploadID{Stream: s.id, Upload: item.Upload}
+	if _, ended := in.endedUploads[key]; ended {
+		return false
+	}
+	in.endedUploads[key] = struct{}{}
+	stored := in.cfg.Machine.UploadedBytes(s.id, item.Upload)
+	return stored == item.TailSize && stored > 0
+}
+
+// CollectParts adds parts to the batch, round-robin over the uploads. It adds at least one if any is ready, so that
+// publishes cannot starve uploads. It stops when the parts fill a quarter of a command, or the command is full.
+func (in *Ingest) CollectParts(b *batch.Batch) {
+	if in.uploads.Len() == 0 {
+		return
+	}
+	in.backpressure.Poll()
+	in.uploadLimiter.Measure()
+	limit := in.cfg.CommandBytes
+	added := 0
+	for in.uploads.Len() > 0 && (added == 0 || (added < limit/4 && b.Size < limit)) {
+		u := in.uploads.Pop()
+		if len(u.parts) == 0 {
+			continue // discarded
+		}
+		part := u.parts[0]
+		stream := u.stream
+		u.parts[0] = nil
+		u.parts = u.parts[1:]
+		stream.queuedBytes.Add(-partBytes(part))
+		if in.collectPart(b, u, part) {
+			added += int(partBytes(part))
+			b.Size += int(partBytes(part))
+		}
+		if len(u.parts) > 0 {
+			in.uploads.Push(u)
+		} else if stream.uploads[u.number] == u {
+			delete(stream.uploads, u.number)
+		}
+	}
+}
+
+// collectPart adds an upload's next part to the batch, and reports whether it did. It skips a repeated part, ends the
+// upload on a refusal, and resets the session on a gap.
+func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) bool {
+	s := u.stream
+	stored := in.cfg.Machine.UploadedBytes(s.id, u.number)
+	next := max(stored, u.proposedEnd)
+	if part.Offset < next {
+		// The router has resent a part. If the batch has parts of this upload, partsApplied reports the progress
+		// instead.
+		if u.proposedEnd == 0 {
+			s.Send(&pb.UploadAck{Upload: u.number, Through: stored})
+		}
+		return false
+	}
+	if _, ended := in.endedUploads[u.key()]; ended {
+		// The part was on its way when an earlier one was refused. It leaves a gap, but that is no fault of the router.
+		s.Send(&pb.UploadAck{Upload: u.number, Refusal: &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}})
+		u.discard()
+		return false
+	}
+	refusal := in.admitPart(b, s, part, next == 0)
+	if refusal == nil {
+		refusal = in.uploadLimiter.Admit(u.key(), s.Payer(part.User), len(part.Payload))
+	}
+	if refusal != nil {
+		if next > 0 {
+			// Earlier parts are stored or in this batch. The next batch frees their space.
+			in.aborts = append(in.aborts, u.key())
+		}
+		s.Send(&pb.UploadAck{Upload: u.number, Refusal: refusal})
+		u.discard()
+		return false
+	}
+	// This check follows admission, because a part that comes after a refused one also leaves a gap.
+	if part.Offset > next {
+		s.Reset("gap in an upload")
+		return false
+	}
+	b.Cmd.Part = append(b.Cmd.Part, shard.Part{Stream: s.id, Upload: u.number, Offset: part.Offset, Payload: part.Payload})
+	in.proposedUploads = append(in.proposedUploads, u)
+	u.proposedEnd = part.Offset + uint64(len(part.Payload))
+	return true
+}
+
+// admitPart returns the refusal for a part, or nil. After the first part, a full disk is the only reason to refuse: an
+// upload that may never complete must not use the remaining space.
+func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, first bool) *pb.Refusal {
+	switch refusal := in.backpressure.NodeRefusal(); {
+	case refusal != nil && (first || model.Reason(refusal.Reason) == model.ReasonDisk):
+		return refusal
+	case !first:
+		return nil
+	case part.Offset != 0:
+		// The earlier parts were refused or aborted.
+		return &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
+	case !s.MayPublish(part.Address, nil):
+		return unauthorizedRefusal()
+	}
+	// The final size is unknown, so only this part has to fit. The other topics are checked with the head, which comes last.
+	stored, _ := in.cfg.Machine.FindTopic(shard.Unfiltered(part.Address))
+	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
+	t := &batchTopic{TopicAppend: limiter.TopicAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}
+	t.offered = p.sizeIn(t)
+	in.loadLimits(b, t)
+	refusal := in.checkLimits(p, t.asSlice(), 0)
+	in.reportQuotas(t)
+	return refusal
+}
+
+// partsApplied reports the progress of the batch's uploads.
+func (in *Ingest) partsApplied() {
+	for _, u := range in.proposedUploads {
+		// An upload is listed once for each of its parts, but needs only one acknowledgement.
+		if u.proposedEnd != 0 {
+			u.proposedEnd = 0
+			u.stream.Send(&pb.UploadAck{Upload: u.number, Through: in.cfg.Machine.UploadedBytes(u.stream.id, u.number)})
+		}
+	}
+	in.proposedUploads = queue.Emptied(in.proposedUploads)
+}

@@ -1,0 +1,66 @@
+package inspect
+
+import (
+	"errors"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// A queue browser is not a link of the cursor. Its router reads the backlog page by page, so the leader keeps no state
+// for it, and any later leader can serve the next page.
+
+// maxBrowseScan bounds the messages that one page examines, including those that it omits.
+const maxBrowseScan = 4096
+
+// BrowsePage reads the messages that a consumer could get or has, so none that is expired, delayed or a dead letter.
+func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
+	response := &pb.BrowseResponse{Next: req.From}
+	now := r.clock.Now()
+	timeline := r.clock.Timeline()
+	count := int(min(max(req.Count, 1), message.MaxRead))
+	scanned := 0
+	chunk := message.NewChunk(r.machine, cur.Sub)
+	defer chunk.Close()
+	atEnd, err := message.ScanBacklog(r.machine, cur.Sub, req.From, func(m *shard.Message) bool {
+		response.Next = m.Seq + 1
+		scanned++
+		expires := m.Expiry.Deadline(m.Time, timeline)
+		expired := expires != 0 && expires <= now
+		delayed := m.Delay.Due(m.Time, timeline) > now
+		if expired || delayed || r.machine.DeadLetterCause(cur.Sub, m.Seq) != 0 {
+			return scanned < maxBrowseScan
+		}
+		return chunk.Add(m) && chunk.Len() < count
+	})
+	if err != nil {
+		return nil, err
+	}
+	response.AtEnd = atEnd
+	messages, err := chunk.Finish()
+	for _, m := range messages {
+		out := &pb.BrowsedMessage{
+			Seq: m.Seq, Time: timeline.Wall(m.Time), Payload: m.Payload, TailSize: m.TailSize, Attempts: r.machine.Attempts(cur.Sub, m.Seq),
+		}
+		if m.Annotations != nil {
+			out.Annotations = m.Annotations.Encoded
+		}
+		if m.Expiry != (shard.Expiry{}) {
+			// The age is at least 1, because 0 stands for a message without an expiry.
+			out.AgeMs = uint64(max(timeline.Age(m.Time, now), 1))
+		}
+		response.Messages = append(response.Messages, out)
+	}
+	return response, err
+}
+
+// BrowseTail reads a chunk of a large message's tail. The response is empty if the message has been deleted.
+func (r *Reader) BrowseTail(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
+	chunk, _, err := message.ReadTail(r.machine, cur.Topic, req.From, req.Offset)
+	if errors.Is(err, storage.ErrNotFound) {
+		return new(pb.BrowseResponse), nil
+	}
+	return &pb.BrowseResponse{Chunk: chunk}, err
+}

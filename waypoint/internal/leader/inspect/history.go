@@ -1,0 +1,95 @@
+package inspect
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+const (
+	HistoryInterval = 10 * time.Second
+	historyLength   = time.Hour
+	// maxHistories bounds the subscriptions of a shard that have a history, and with it the memory, to about 3 MiB.
+	maxHistories = 200
+)
+
+// History records the sizes of backlogs during one epoch, for charts. If the shard has more than maxHistories
+// subscriptions, it prefers those that were read most recently, and then the largest backlogs. It is safe for concurrent
+// use.
+type History struct {
+	mu      sync.Mutex
+	samples map[uint64][]backlogSample // by subscription, oldest first
+	readAt  map[uint64]time.Time       // the latest read of at most maxHistories/2 subscriptions
+}
+
+type backlogSample struct {
+	at time.Time
+	shard.Totals
+}
+
+// Sample adds a sample of the backlogs that each visits, and discards the histories that no longer fit.
+func (h *History) Sample(each func(func(sub uint64, backlog shard.Totals)), now time.Time) {
+	h.mu.Lock()
+	maps.DeleteFunc(h.readAt, func(_ uint64, at time.Time) bool { return now.Sub(at) > historyLength })
+	watched := maps.Clone(h.readAt)
+	h.mu.Unlock()
+
+	type candidate struct {
+		sub, rank uint64
+		backlog   shard.Totals
+	}
+	// best is sorted and cut back whenever it has grown by maxHistories, so its last kept rank is a bar for new
+	// candidates.
+	var best []candidate
+	trim := func() {
+		slices.SortFunc(best, func(a, b candidate) int { return cmp.Or(cmp.Compare(b.rank, a.rank), cmp.Compare(a.sub, b.sub)) })
+		best = best[:min(len(best), maxHistories)]
+	}
+	each(func(sub uint64, backlog shard.Totals) {
+		c := candidate{sub, backlog.Messages, backlog}
+		if _, ok := watched[sub]; ok {
+			c.rank = ^uint64(0)
+		}
+		if len(best) >= maxHistories && c.rank <= best[maxHistories-1].rank {
+			return
+		}
+		best = append(best, c)
+		if len(best)%maxHistories == 0 {
+			trim()
+		}
+	})
+	trim()
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	samples := make(map[uint64][]backlogSample, len(best))
+	for _, c := range best {
+		recent := slices.DeleteFunc(h.samples[c.sub], func(s backlogSample) bool { return now.Sub(s.at) >= historyLength })
+		samples[c.sub] = append(recent, backlogSample{now, c.backlog})
+	}
+	h.samples = samples
+}
+
+// Read returns the history of a subscription, and makes sure that it has one from now on.
+func (h *History) Read(sub uint64, now time.Time) (out []*pb.BacklogSample) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.readAt == nil {
+		h.readAt = map[uint64]time.Time{}
+	}
+	h.readAt[sub] = now
+	if len(h.readAt) > maxHistories/2 {
+		delete(h.readAt, slices.MinFunc(slices.Collect(maps.Keys(h.readAt)), func(a, b uint64) int {
+			return h.readAt[a].Compare(h.readAt[b])
+		}))
+	}
+	for _, s := range h.samples[sub] {
+		out = append(out, &pb.BacklogSample{AgeMs: uint64(now.Sub(s.at).Milliseconds()), Messages: s.Messages, Bytes: s.Bytes})
+	}
+	return out
+}

@@ -1,0 +1,75 @@
+package inspect
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Peek reads the messages for a peek. It runs off the loop.
+func (r *Reader) Peek(topic uint64, req *pb.PeekRequest) (*pb.PeekResponse, error) {
+	response := new(pb.PeekResponse)
+	timeline := r.clock.Timeline()
+	var readErr error
+	room := uint64(rpc.WholePeekBytes)
+	atEnd, err := message.ScanBacklog(r.machine, req.Sub, req.From, func(m *shard.Message) bool {
+		if len(response.Messages) == int(min(max(req.Count, 1), rpc.MaxPeekMessages)) || room == 0 {
+			return false
+		}
+		var err error
+		m.Payload, err = message.ReadPayload(r.machine, m)
+		payload := m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]
+		if err == nil && req.Whole {
+			var offset uint64
+			if m.Seq == req.From {
+				// The request may continue within its first message, where the previous response ran out of room.
+				offset = req.Offset
+			}
+			payload, err = readRange(r.machine, topic, m, offset, room)
+			room -= uint64(len(payload))
+		}
+		if errors.Is(err, storage.ErrNotFound) {
+			// The message was deleted during the scan.
+			return true
+		}
+		readErr = err
+		if err != nil {
+			return false
+		}
+		stored := timeline.Wall(m.Time)
+		response.Messages = append(response.Messages, &pb.PeekedMessage{
+			Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: r.machine.Failures(req.Sub, m.Seq),
+			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
+			Payload: slices.Clone(payload), Address: m.Address,
+		})
+		if m.Delay.Due(m.Time, timeline) > r.clock.Now() {
+			response.Messages[len(response.Messages)-1].State = rpc.MessageDelayed
+		}
+		return true
+	})
+	response.More = !atEnd
+	return response, errors.Join(err, readErr)
+}
+
+// readRange reads up to limit bytes of a message from an offset on, across its payload and its tail.
+func readRange(machine *shard.Machine, topic uint64, m *shard.Message, offset, limit uint64) ([]byte, error) {
+	head := uint64(len(m.Payload))
+	size := head + m.TailSize
+	offset = min(offset, size)
+	end := min(offset+limit, size)
+	data := slices.Clip(m.Payload[min(offset, head):min(end, head)])
+	for at := max(offset, head); at < end; at = offset + uint64(len(data)) {
+		chunk, _, err := message.ReadTail(machine, topic, m.Seq, at-head)
+		if len(chunk) == 0 {
+			return nil, cmp.Or(err, storage.ErrNotFound)
+		}
+		data = append(data, chunk[:min(uint64(len(chunk)), end-at)]...)
+	}
+	return data, nil
+}

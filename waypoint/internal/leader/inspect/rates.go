@@ -1,0 +1,145 @@
+package inspect
+
+import (
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Rates estimates how fast each backlog grows, from samples of its running totals that are 30 to 60 seconds old. It
+// costs nothing per message. It is safe for concurrent use.
+type Rates struct {
+	mu      sync.Mutex
+	samples map[uint64]*[2]sample // by subscription, the older sample first
+}
+
+type sample struct {
+	at time.Time
+	shard.Throughput
+}
+
+// SampleInterval is the time between two samples of all subscriptions.
+const SampleInterval = 30 * time.Second
+
+// minRateWindow is the shortest time over which a rate is computed.
+const minRateWindow = time.Second
+
+// Reset discards the samples of earlier epochs.
+func (x *Rates) Reset() {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.samples = map[uint64]*[2]sample{}
+}
+
+// Add starts sampling a new subscription.
+func (x *Rates) Add(sub uint64, now time.Time) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.samples[sub] == nil {
+		x.samples[sub] = &[2]sample{{at: now}, {at: now}}
+	}
+}
+
+// Restart discards the samples of a subscription whose counters a seek has restarted.
+func (x *Rates) Restart(cur *shard.Cursor, now time.Time) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.samples[cur.Sub] = &[2]sample{{now, cur.Throughput}, {now, cur.Throughput}}
+}
+
+// SampleAll takes a sample of every subscription.
+func (x *Rates) SampleAll(m *shard.Machine, now time.Time) {
+	m.EachThroughput(func(sub uint64, throughput shard.Throughput) {
+		x.mu.Lock()
+		defer x.mu.Unlock()
+		s := x.samples[sub]
+		if s == nil {
+			s = &[2]sample{1: {now, throughput}}
+			x.samples[sub] = s
+		}
+		s[0], s[1] = s[1], sample{now, throughput}
+	})
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for sub, s := range x.samples {
+		if s[1].at.Before(now) {
+			delete(x.samples, sub) // the subscription was removed
+		}
+	}
+}
+
+// Forecast returns a subscription's recent rates and the time until it reaches a limit at those rates, or nil if there
+// is no usable sample yet. oldest is the age of the oldest message in the backlog, or 0 if it is unknown.
+func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration) *pb.Forecast {
+	x.mu.Lock()
+	s := x.samples[cur.Sub]
+	// A seek restarts the counters, so they may be below the sample.
+	if s == nil || now.Sub(s[0].at) < minRateWindow || !cur.Throughput.In.Covers(s[0].In) || !cur.Throughput.Out.Covers(s[0].Out) {
+		x.mu.Unlock()
+		return nil
+	}
+	since := s[0]
+	x.mu.Unlock()
+	window := now.Sub(since.at)
+	rate := func(t shard.Totals) *pb.Rate {
+		return &pb.Rate{Messages: float64(t.Messages) / window.Seconds(), Bytes: float64(t.Bytes) / window.Seconds()}
+	}
+	f := &pb.Forecast{WindowMs: uint64(window.Milliseconds()),
+		In: rate(cur.Throughput.In.Sub(since.In)), Out: rate(cur.Throughput.Out.Sub(since.Out))}
+	stuck := oldest >= window && cur.Throughput.Through == since.Through
+	if limit, remaining := nextLimit(cur, f, oldest, stuck); limit != 0 {
+		f.Limit = limit.String()
+		f.RemainingMs = uint64(remaining.Milliseconds())
+	}
+	return f
+}
+
+// nextLimit returns the limit that a backlog reaches first and the time until then, or 0 if it is not approaching any.
+// stuck means that the oldest message stays while others are acknowledged.
+func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
+	if cur.SuspendCause != 0 {
+		return cur.SuspendCause, 0
+	}
+	fallsBehind := oldest >= minLag && f.Out.Messages < .9*f.In.Messages
+	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight && !fallsBehind {
+		// The subscriber keeps up: the whole backlog may be in flight, and its size only fluctuates.
+		if stuck && l > 0 {
+			return model.CauseMaxAge, max(l-oldest, 0)
+		}
+		return 0, 0
+	}
+	best := forecastHorizon.Seconds()
+	reaches := func(cause model.Cause, remaining, speed float64) {
+		if remaining = max(remaining, 0); speed > 0 && remaining/speed < best {
+			limit = cause
+			best = remaining / speed
+		}
+	}
+	if l := cur.Limits.MaxMessages; l > 0 {
+		reaches(model.CauseMaxMessages, float64(l)-float64(cur.Backlog.Messages), f.In.Messages-f.Out.Messages)
+	}
+	if l := cur.SizeLimits().MaxBytes; l > 0 {
+		reaches(cur.BytesCause(), float64(l)-float64(cur.Backlog.Bytes), f.In.Bytes-f.Out.Bytes)
+	}
+	if l := cur.Limits.MaxAge(); l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
+		// The age of the oldest message grows by one second per second, minus what consuming the backlog takes off.
+		speed := 1 - f.Out.Messages*oldest.Seconds()/float64(cur.Backlog.Messages)
+		if stuck {
+			speed = 1
+		}
+		reaches(model.CauseMaxAge, (l - oldest).Seconds(), speed)
+	}
+	if limit == 0 {
+		return 0, 0
+	}
+	return limit, time.Duration(best * float64(time.Second))
+}
+
+// minLag is the age that the oldest message of a small backlog must have before its growth counts as a trend.
+const minLag = 10 * time.Second
+
+// forecastHorizon is the longest time to a limit that is reported.
+const forecastHorizon = 10 * 365 * 24 * time.Hour

@@ -1,0 +1,55 @@
+package inspect
+
+import (
+	"cmp"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+func TestNextLimit(t *testing.T) {
+	limits := model.Limits{MaxMessages: 1000, MaxBytes: 100_000, MaxAgeMS: 3_600_000, MaxInFlight: 100}
+	for name, test := range map[string]struct {
+		messages, bytes uint64
+		in, out         *pb.Rate
+		oldest          time.Duration
+		stuck           bool
+		cut             model.Cause
+		limit           model.Cause
+		left            time.Duration
+	}{
+		"messages": {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10, Bytes: 20},
+			limit: model.CauseMaxMessages, left: 50 * time.Second},
+		"bytes": {messages: 500, bytes: 60_000, in: &pb.Rate{Messages: 10, Bytes: 4000},
+			limit: model.CauseMaxBytes, left: 10 * time.Second},
+		"slow consumer": {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10},
+			out: &pb.Rate{Messages: 5}, limit: model.CauseMaxMessages, left: 100 * time.Second},
+		"balanced":      {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 10}},
+		"all in flight": {messages: 100, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 9}},
+		"small, but falling behind": {messages: 100, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 5},
+			oldest: 10 * time.Second, limit: model.CauseMaxMessages, left: 3 * time.Minute},
+		"a recent burst": {messages: 100, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 5}, oldest: time.Second},
+		"age":            {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"age, slow consumer": {messages: 1200 / 2, bytes: 1000, in: &pb.Rate{Messages: .2},
+			out: &pb.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 80 * time.Minute},
+		"age, steady": {messages: 600, bytes: 1000, in: &pb.Rate{Messages: .5},
+			out: &pb.Rate{Messages: .5}, oldest: 20 * time.Minute},
+		"age, stuck": {messages: 600, bytes: 1000, in: &pb.Rate{Messages: .5},
+			out: &pb.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"age, single message": {messages: 1, bytes: 100, in: &pb.Rate{Messages: 10},
+			out: &pb.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"at the limit":       {messages: 1001, bytes: 1000, in: &pb.Rate{Messages: 1}, limit: model.CauseMaxMessages},
+		"suspended":          {messages: 10, cut: model.CauseSuspended, limit: model.CauseSuspended},
+		"beyond the horizon": {messages: 10, in: &pb.Rate{Messages: 1e-7}},
+	} {
+		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, SuspendCause: test.cut}
+		limit, left := nextLimit(&cur, &pb.Forecast{In: cmp.Or(test.in, new(pb.Rate)), Out: cmp.Or(test.out, new(pb.Rate))},
+			test.oldest, test.stuck)
+		if limit != test.limit || (left-test.left).Abs() > time.Second {
+			t.Errorf("%s: got %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
+		}
+	}
+}

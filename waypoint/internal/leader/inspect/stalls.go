@@ -1,0 +1,59 @@
+package inspect
+
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// DetachedStalls returns the stalls of a subscription without a link. It is safe to call off the loop.
+func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock timing.Clock, unmatched uint64) []*pb.Stall {
+	stalls := operatorStalls(cur, clock)
+	if cur.Backlog.Messages == 0 {
+		return append(stalls, emptyStall(cur, unmatched))
+	}
+	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoLink})
+}
+
+// AttachedStalls returns those stalls of a subscription with a link that follow from the state machine.
+func AttachedStalls(m *shard.Machine, cur *shard.Cursor, clock timing.Clock, unmatched uint64) []*pb.Stall {
+	stalls := append(operatorStalls(cur, clock), poisonStalls(m, cur)...)
+	if cur.Backlog.Messages == 0 {
+		stalls = append(stalls, emptyStall(cur, unmatched))
+	}
+	return stalls
+}
+
+// operatorStalls returns the stalls that hold with or without a link: a pause and a suspension.
+func operatorStalls(cur *shard.Cursor, clock timing.Clock) (stalls []*pb.Stall) {
+	if until := timing.PauseEnd(clock, cur.Status); until != 0 {
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallPaused, Until: until})
+	}
+	if capacity.AwaitsResume(cur) {
+		since := clock.Timeline().Wall(cur.SuspendedAt)
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
+	}
+	return stalls
+}
+
+// PoisonThreshold is the number of failed deliveries from which a message is reported as poison.
+const PoisonThreshold = 3
+
+// poisonStalls returns a stall for the first poison message, if there is one.
+func poisonStalls(m *shard.Machine, cur *shard.Cursor) []*pb.Stall {
+	if seq, failures := m.FirstFailing(cur.Sub, PoisonThreshold); failures > 0 {
+		return []*pb.Stall{{Reason: rpc.StallPoison, Seq: seq, Count: uint64(failures)}}
+	}
+	return nil
+}
+
+// emptyStall distinguishes a subscription that has consumed everything from one that has never had a message, whose
+// address or selector may be wrong. unmatched is how many messages its selector has rejected lately.
+func emptyStall(cur *shard.Cursor, unmatched uint64) *pb.Stall {
+	if cur.Acked.Messages == 0 && cur.Dropped.Messages == 0 {
+		return &pb.Stall{Reason: rpc.StallNoMatch, Count: unmatched}
+	}
+	return &pb.Stall{Reason: rpc.StallEmpty}
+}

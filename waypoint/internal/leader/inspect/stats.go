@@ -1,0 +1,90 @@
+// Package inspect describes subscriptions for operators and queue browsers, as far as that follows from the state machine:
+// statistics, messages, stalls, rates and the history of a backlog.
+//
+// It changes nothing and knows nothing of links, so all of it is safe to call off the loop. The caller confirms its leadership.
+package inspect
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Reader answers requests from the state machine. Its methods read from disk, and are safe for concurrent use.
+type Reader struct {
+	machine *shard.Machine
+	clock   timing.Clock
+	rates   *Rates
+}
+
+// NewReader returns a reader of m, whose forecasts come from rates.
+func NewReader(m *shard.Machine, clock timing.Clock, rates *Rates) *Reader {
+	return &Reader{machine: m, clock: clock, rates: rates}
+}
+
+// AddStats fills in the statistics that come from the state machine. It runs off the loop.
+func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
+	clock := r.clock
+	s.Messages = cur.Backlog.Messages
+	s.Bytes = cur.Backlog.Bytes
+	s.Acked = cur.Acked.Messages
+	s.Dropped = cur.Dropped.Messages
+	s.Stored = s.Acked + s.Dropped + s.Messages
+	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
+	if cause := cur.Gap.UnknownCause; cause != 0 {
+		s.UnknownGap = cause.String()
+	}
+	if cur.SuspendCause != 0 {
+		s.SuspendCause = cur.SuspendCause.String()
+		s.SuspendedAt = clock.Timeline().Wall(cur.SuspendedAt)
+		s.Skipped = cur.Missed.Messages
+	}
+	if cur.BytesCause() == model.CauseDisk {
+		s.DiskLimit = cur.Status.DiskLimit
+	}
+	s.Floor = cur.Floor.Seq
+	s.Seeks = cur.Seeks
+	for cause, dropped := range cur.ByCause {
+		if dropped.Messages > 0 {
+			if s.Causes == nil {
+				s.Causes = map[string]uint64{}
+			}
+			s.Causes[model.Cause(cause).String()] = dropped.Messages
+		}
+	}
+	if t, ok := r.machine.Topic(cur.Topic); ok {
+		s.Head = t.Head.Seq
+		s.Pinned = PinnedBytes(t, *cur)
+	}
+	old, err := message.ReadOldest(r.machine, cur.Sub)
+	if old.OK {
+		s.OldestMs = uint64(timing.Age(clock, old.Time))
+	}
+	s.LostSince = clock.Timeline().Wall(cur.LostSince)
+	lost := LostToLimits(cur)
+	s.Lost = &pb.Amount{Messages: lost.Messages, Bytes: lost.Bytes}
+	s.Forecast = r.rates.Forecast(cur, time.Now(), time.Duration(s.OldestMs)*time.Millisecond)
+	return err
+}
+
+// LostToLimits returns the totals of the messages that a subscription's limits have dropped.
+func LostToLimits(cur *shard.Cursor) (t shard.Totals) {
+	for cause, x := range cur.ByCause {
+		if model.Cause(cause).IsLimit() {
+			t = t.Add(x)
+		}
+	}
+	return t
+}
+
+// PinnedBytes returns how many of the topic's stored bytes lie above the cursor's floor.
+func PinnedBytes(t shard.Topic, cur shard.Cursor) uint64 {
+	if !t.Head.Totals.Covers(cur.Floor.Totals) {
+		return 0
+	}
+	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes, t.Stored.Bytes)
+}

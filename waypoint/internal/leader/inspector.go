@@ -1,0 +1,273 @@
+package leader
+
+import (
+	"context"
+	"iter"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/limiter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// inspector answers the read-only requests of operators: statistics, peeks, diagnoses and dry runs. It proposes nothing.
+type inspector struct {
+	*env
+	dispatcher   *dispatcher
+	holders      *holderTracker
+	deadLetters  *deadLetters
+	backpressure *pressure.Backpressure
+	limiter      *limiter.Limiter
+	transactions *ingest.Transactions
+	ingest       *ingest.Ingest
+
+	stored  *inspect.Reader
+	history inspect.History
+
+	nextDiagnosis, nextSample, nextHistory time.Time
+}
+
+// stallInterval is how often the stalls for the metrics are diagnosed.
+const stallInterval = 2 * time.Second
+
+func (in *inspector) tick() {
+	now := in.epoch.Now()
+	if in.cfg.Registerer != nil && timing.Due(&in.nextDiagnosis, now, stallInterval) {
+		in.publishStalls()
+	}
+	if timing.Due(&in.nextSample, now, inspect.SampleInterval) {
+		in.epoch.Go(func() { in.rates.SampleAll(in.machine, now) })
+	}
+	if timing.Due(&in.nextHistory, now, inspect.HistoryInterval) {
+		in.epoch.Go(func() { in.history.Sample(in.machine.EachBacklog, now) })
+	}
+}
+
+// verifyTimeout bounds how long a read waits for a quorum.
+const verifyTimeout = 3 * time.Second
+
+// readVerified runs read off the loop, after a quorum has confirmed the leadership, so that a deposed leader returns no
+// stale data. read must reply unless it returns an error.
+func (in *inspector) readVerified(reply replyFunc, read func() error) {
+	in.epoch.Go(func() {
+		ctx, cancel := context.WithTimeout(in.epoch.Context(), verifyTimeout)
+		defer cancel()
+		if err := in.cfg.Raft.VerifyLeader(ctx); err != nil {
+			reply(nil, &rpc.UnavailableError{Text: "no quorum confirms this leader: " + err.Error()})
+		} else if err := read(); err != nil {
+			reply(nil, &rpc.UnavailableError{Text: err.Error()})
+		}
+	})
+}
+
+// stats handles pb.StatsRequest.
+func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
+	subs := req.Subs
+	if len(subs) == 0 {
+		subs = in.machine.Subs()
+	}
+	// The dispatch state belongs to the loop, so it is read here. The remainder may need the disk, and is read off the
+	// loop.
+	stats := make([]*pb.CursorStats, len(subs))
+	volume := in.cfg.Volume()
+	for i, sub := range subs {
+		stats[i] = &pb.CursorStats{Sub: sub, Volume: volume}
+		if cur, ok := in.machine.Cursor(sub); ok {
+			stats[i].Stalls = in.stalls(&cur)
+		}
+		in.dispatcher.find(sub).addStats(stats[i])
+	}
+	in.readVerified(reply, func() error {
+		response := new(pb.StatsResponse)
+		for i := range stats {
+			if cur, ok := in.machine.Cursor(stats[i].Sub); ok {
+				if err := in.stored.AddStats(stats[i], &cur); err != nil {
+					return err
+				}
+				response.Stats = append(response.Stats, stats[i])
+			}
+		}
+		reply(response, nil)
+		return nil
+	})
+}
+
+// backlogHistory handles pb.BacklogHistoryRequest.
+func (in *inspector) backlogHistory(req *pb.BacklogHistoryRequest, reply replyFunc) {
+	if _, ok := in.machine.Cursor(req.Sub); !ok {
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	reply(&pb.BacklogHistoryResponse{Samples: in.history.Read(req.Sub, in.epoch.Now())}, nil)
+}
+
+// peek handles pb.PeekRequest.
+func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
+	cur, ok := in.machine.Cursor(req.Sub)
+	if !ok {
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	in.readVerified(reply, func() error {
+		response, err := in.stored.Peek(cur.Topic, req)
+		if err != nil {
+			return err
+		}
+		// Only the loop may look at the dispatch state.
+		in.epoch.PostOr(func() {
+			in.addMessageStates(req.Sub, response)
+			reply(response, nil)
+		}, func() { reply(nil, in.epoch.NotLeader()) })
+		return nil
+	})
+}
+
+// addMessageStates fills in where each peeked message is.
+func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
+	c := in.dispatcher.find(sub)
+	cur, _ := in.machine.Cursor(sub)
+	inDoubt := in.dispatcher.inDoubtThrough(&cur)
+	for _, m := range response.Messages {
+		switch e := c.find(m.Seq); {
+		case m.State == rpc.MessageDelayed:
+			// Peek has found that its delivery time is still to come.
+		case in.dispatcher.locks.has(sub, m.Seq):
+			m.State = rpc.MessageLocked
+		case e != nil && e.Consumer() != nil:
+			m.State = rpc.MessageInFlight
+			m.Since = e.SentAt
+		case e != nil && c.core.IsRefusedByAll(e):
+			m.State = rpc.MessageParked
+		case e != nil && e.State == dispatch.Withheld:
+			m.State = rpc.MessageMoving
+		case e != nil && e.RetryAt > in.cfg.Raft.Now():
+			m.State = rpc.MessageDelayed
+		case m.Seq <= inDoubt:
+			m.State = rpc.MessageInDoubt
+		default:
+			m.State = rpc.MessageWaiting
+		}
+	}
+}
+
+// dryRunLimits handles pb.DryRunLimitsRequest: it reports what the proposed limits would drop. It stops after timing.MaxScan, and
+// the caller asks again for the remaining subscriptions.
+func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) {
+	response := new(pb.DryRunLimitsResponse)
+	budget := batch.NewScanBudget(in.cfg.Clock, in.cfg.CommandBytes)
+	for _, proposed := range req.Limits {
+		result := &pb.DryRunResult{Causes: map[string]*pb.Amount{}}
+		for _, drop := range in.limiter.DryRun(proposed.Sub, rpc.Limits(proposed.Limits).Enforced()) {
+			totals := drop.Totals()
+			cause := drop.Cause.String()
+			result.Messages += totals.Messages
+			sum := result.Causes[cause]
+			result.Causes[cause] = &pb.Amount{Messages: sum.GetMessages() + totals.Messages, Bytes: sum.GetBytes() + totals.Bytes}
+		}
+		response.Results = append(response.Results, result)
+		if budget.Exhausted() {
+			break
+		}
+	}
+	reply(response, nil)
+}
+
+// dryRunDrop handles pb.DryRunDropRequest: it reports what an operator's request would drop.
+func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
+	cur, ok := in.machine.Cursor(req.Sub)
+	if !ok {
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	// The batch only collects the drops, and is never proposed.
+	b := new(batch.Batch)
+	_, missing := in.limiter.DropRequested(b, &cur, req)
+	change := b.Change(req.Sub)
+	response := &pb.DryRunDropResponse{Gone: missing}
+	response.Messages, response.Bytes = change.Settled.Messages, change.Settled.Bytes
+	for e := range in.dispatcher.find(req.Sub).out {
+		if e.Consumer() != nil && change.Drops(e.Seq) {
+			response.InFlight++
+		}
+	}
+	if req.Seq != 0 && movesDrops(in.cfg, cur.Name, cur.Address, model.CauseOperator) {
+		response.DeadLetterAddress = in.cfg.Mover.DeadLetterAddress(cur.Address, model.CauseOperator)
+	}
+	reply(response, nil)
+}
+
+// stalls returns the reasons why a subscription gets no messages or refuses publishers, the most specific first. It
+// returns none if messages flow or are about to.
+func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
+	c := in.dispatcher.find(cur.Sub)
+	unmatched := in.ingest.Unmatched(cur.Topic)
+	if !c.hasSubscriber() {
+		stalls = inspect.DetachedStalls(in.machine, cur, in.cfg.Raft, unmatched)
+	} else {
+		stalls = inspect.AttachedStalls(in.machine, cur, in.cfg.Raft, unmatched)
+	}
+	stalls = append(stalls, in.dispatcher.stalls(c, cur.Backlog.Messages, in.holders.isAwaiting(c))...)
+	if i := slices.IndexFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallTooLarge }); i > 0 {
+		// It also explains why the last link has gone away without these messages.
+		tooLarge := stalls[i]
+		stalls = slices.Insert(slices.Delete(stalls, i, i+1), 0, tooLarge)
+	}
+	if s, ok := in.transactions.Stall(cur.Sub); ok {
+		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
+			return other.Reason == rpc.StallUnacked && other.Count <= s.Count // the consumer has acknowledged them
+		})
+		stalls = slices.Insert(stalls, 0, s)
+	}
+	if s, ok := in.deadLetters.stall(cur.Sub); ok {
+		stalls = slices.Insert(stalls, 0, s)
+	}
+	if s, ok := in.backpressure.Stall(cur); ok {
+		stalls = append(stalls, s)
+	}
+	return stalls
+}
+
+// publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.
+func (in *inspector) publishStalls() {
+	all := map[uint64][]*pb.Stall{}
+	for _, subs := range [...]iter.Seq[uint64]{
+		in.dispatcher.diagnosable, in.deadLetters.failing, in.backpressure.RefusingSubs, maps.Keys(in.dispatcher.locks),
+	} {
+		for sub := range subs {
+			if cur, ok := in.machine.Cursor(sub); ok {
+				all[sub] = in.stalls(&cur)
+			}
+		}
+	}
+	in.metrics.SetStalls(all)
+}
+
+// browse handles pb.BrowseRequest.
+func (in *inspector) browse(req *pb.BrowseRequest, reply replyFunc) {
+	cur, ok := in.machine.Cursor(req.Sub)
+	if !ok || cur.Owner != model.QueueOwner || cur.Address != req.Address { // the address is what was authorized
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	in.readVerified(reply, func() error {
+		read := in.stored.BrowsePage
+		if req.Tail {
+			read = in.stored.BrowseTail
+		}
+		response, err := read(&cur, req)
+		if err == nil {
+			reply(response, nil)
+		}
+		return err
+	})
+}

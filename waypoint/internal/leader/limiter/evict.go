@@ -1,0 +1,271 @@
+package limiter
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// eviction selects the messages that one subscription drops in a batch. It splits the backlog into free ranges, which no
+// router holds, and deliveries in flight. Limits drop free messages first, and report a message that a client may have
+// processed with model.CauseInFlight.
+type eviction struct {
+	sub    uint64
+	core   *dispatch.Cursor // may be nil
+	change *batch.Change
+	finder message.Finder
+
+	locked  map[uint64]shard.Range // by seq; neither free nor in flight
+	inDoubt uint64                 // see View.InDoubt
+	free    freeRanges
+	drops   []shard.Drop // the result, one for each cause
+}
+
+// newEviction starts an eviction from the backlog up to end, without what the batch already removes from it. appended
+// are the messages that the batch appends to the topic.
+func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Position, appended []message.Message) *eviction {
+	if b.Suspended(cur) {
+		// A suspended backlog has none of the later messages of its topic.
+		end = cur.End
+		appended = nil
+	}
+	view := r.cfg.Cursors.View(cur)
+	e := &eviction{
+		sub: cur.Sub, core: view.Core, change: b.Change(cur.Sub), locked: view.Locked, inDoubt: view.InDoubt,
+		finder: message.Finder{
+			Machine: r.cfg.Machine, Log: r.cfg.Log, Cache: &b.Searches,
+			Topic: cur.Topic, Recent: view.Recent, Appended: appended, Applied: end.Seq,
+		},
+		free: freeRanges{machine: r.cfg.Machine, sub: cur.Sub, core: view.Core, at: cur.Floor, end: end},
+	}
+	if len(appended) > 0 {
+		// end lies among the appended messages, which are not on disk yet.
+		e.finder.Applied = appended[0].Seq - 1
+	}
+	e.free.taken = slices.AppendSeq(slices.Clone(e.change.Dropped), maps.Values(e.locked))
+	batch.SortRanges(e.free.taken)
+	return e
+}
+
+// entry returns the dispatch state of a message, or nil if it has none.
+func (e *eviction) entry(seq uint64) *dispatch.Entry {
+	if e.core == nil {
+		return nil
+	}
+	return e.core.Find(seq)
+}
+
+// isFree reports whether a message of the backlog is neither out, locked nor dropped already.
+func (e *eviction) isFree(seq uint64) bool {
+	entry := e.entry(seq)
+	return (entry == nil || entry.State == dispatch.Waiting) && e.mayDrop(seq)
+}
+
+// mayDrop reports whether a message is neither locked nor dropped already.
+func (e *eviction) mayDrop(seq uint64) bool {
+	_, locked := e.locked[seq]
+	return !locked && !e.change.Drops(seq)
+}
+
+// drop adds a range to the result, unless it has no messages.
+func (e *eviction) drop(cause model.Cause, x shard.Range) {
+	if x.After.Messages == x.Before.Messages {
+		return
+	}
+	e.change.Drop(x)
+	e.change.Evicts = true
+	for i := range e.drops {
+		if e.drops[i].Cause == cause {
+			e.drops[i].Ranges = shard.AppendRange(e.drops[i].Ranges, x)
+			return
+		}
+	}
+	e.drops = append(e.drops, shard.Drop{Sub: e.sub, Cause: cause, Ranges: []shard.Range{x}})
+}
+
+// dropFront drops x, which is a prefix of the first free range.
+func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
+	e.free.consume(x)
+	// A router that has not reattached may hold the messages up to inDoubt, so they count as in flight. If x extends
+	// beyond that seq, it is split there. A failed search leaves all of x in doubt.
+	if x.From <= e.inDoubt {
+		doubtful := x
+		if x.Through > e.inDoubt {
+			if m, ok := e.finder.First(x, message.Target{SeqAbove: e.inDoubt}); ok {
+				doubtful.Through, doubtful.After = m.Seq-1, m.Before
+			}
+		}
+		e.drop(model.CauseInFlight, doubtful)
+		x.From, x.Before = doubtful.Through+1, doubtful.After
+	}
+	e.drop(cause, x)
+}
+
+// outWhere returns, in order, the messages that are out, that the batch may drop, and that match.
+func (e *eviction) outWhere(match func(*dispatch.Entry) bool) (found []shard.Range) {
+	if e.core == nil {
+		return nil
+	}
+	for entry := range e.core.Out {
+		if match(entry) && e.mayDrop(entry.Seq) {
+			found = append(found, entry.Range())
+		}
+	}
+	batch.SortRanges(found)
+	return found
+}
+
+func isSent(e *dispatch.Entry) bool { return e.State == dispatch.Sent }
+
+// staysInBacklog reports whether a message has no outcome that removes it. One whose failure is being committed stays.
+func staysInBacklog(e *dispatch.Entry) bool {
+	return e.State != dispatch.Settling || e.Outcome.Result == dispatch.Returned
+}
+
+// shortfall returns how much of need is not covered by have.
+func shortfall(need, have shard.Totals) shard.Totals {
+	return shard.Totals{Messages: need.Messages - min(have.Messages, need.Messages), Bytes: need.Bytes - min(have.Bytes, need.Bytes)}
+}
+
+// dropOldest drops the oldest messages until they amount to need, and returns their totals.
+func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped shard.Totals) {
+	for !dropped.Covers(need) && e.free.front() != nil {
+		x := *e.free.front()
+		if dropped.Add(x.Totals()).Covers(need) && x.Totals().Messages > 1 {
+			// A prefix of x may be enough. end is the running total of the topic at which need is met.
+			end := shortfall(x.Before.Add(need), dropped)
+			m, ok := e.finder.First(x, message.Target{Messages: end.Messages, Bytes: end.Bytes})
+			if !ok {
+				return dropped
+			}
+			x.Through, x.After = m.Seq, m.After
+		}
+		dropped = dropped.Add(x.Totals())
+		e.dropFront(cause, x)
+	}
+	if dropped.Covers(need) {
+		return dropped
+	}
+	// No free message is left, but the limit must hold (G6).
+	return e.dropInFlight(e.outWhere(isSent), dropped, need)
+}
+
+// dropInFlight drops the first of the given messages until dropped covers need, and returns the new totals.
+func (e *eviction) dropInFlight(messages []shard.Range, dropped, need shard.Totals) shard.Totals {
+	for _, x := range messages {
+		if dropped.Covers(need) {
+			break
+		}
+		dropped = dropped.Add(x.Totals())
+		e.drop(model.CauseInFlight, x)
+	}
+	return dropped
+}
+
+// dropNewest is like dropOldest, from the other end. need has either messages or bytes.
+func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped shard.Totals) {
+	for free := e.free.all(); len(free) > 0 && !dropped.Covers(need); free = e.free.list {
+		last := &free[len(free)-1]
+		x := *last
+		if missing := shortfall(need, dropped); x.Totals().Covers(missing) {
+			// Find the first message that does not fit within what may stay.
+			t := message.Target{Messages: x.After.Messages - missing.Messages + 1}
+			if need.Messages == 0 {
+				t = message.Target{Bytes: x.After.Bytes - missing.Bytes + 1}
+			}
+			m, ok := e.finder.First(x, t)
+			if !ok {
+				return dropped
+			}
+			x.From, x.Before = m.Seq, m.Before
+		}
+		if x.Before == last.Before {
+			// x is the whole range.
+			e.free.list = free[:len(free)-1]
+		} else {
+			last.Through, last.After = x.From-1, x.Before
+		}
+		dropped = dropped.Add(x.Totals())
+		if x.From <= e.inDoubt {
+			// A router that has not reattached may hold some of x.
+			e.drop(model.CauseInFlight, x)
+		} else {
+			e.drop(cause, x)
+		}
+	}
+	if dropped.Covers(need) {
+		return dropped
+	}
+	// No free message is left, but the limit must hold (G6).
+	inFlight := e.outWhere(isSent)
+	slices.Reverse(inFlight)
+	return e.dropInFlight(inFlight, dropped, need)
+}
+
+// takeUpTo calls take for the free messages before the first one that reaches t, range by range. take must consume the
+// range and return true, or return false to stop.
+func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
+	first := e.free.front()
+	if first == nil {
+		return
+	}
+	// One search covers all ranges, because a target that is reached stays reached.
+	limit, hasLimit := e.finder.First(shard.Range{From: first.From, Through: e.free.end.Seq}, t)
+	if e.finder.Failed {
+		return // a storage failure is about to end the process
+	}
+	for e.free.front() != nil {
+		x := *e.free.front()
+		if hasLimit && x.Through >= limit.Seq {
+			x.Through, x.After = limit.Seq-1, limit.Before
+		}
+		isPastLimit := x.After.Messages <= x.Before.Messages // nothing of the range precedes limit
+		if isPastLimit || !take(x) {
+			return
+		}
+	}
+}
+
+// dropOlder drops the messages that were stored at or before cutoff.
+func (e *eviction) dropOlder(cutoff int64) {
+	e.takeUpTo(message.Target{StoredAfter: cutoff}, func(x shard.Range) bool {
+		e.dropFront(model.CauseMaxAge, x)
+		return true
+	})
+	// Unlike a TTL, max-age is a limit of the backlog, so it also drops messages in flight.
+	for _, x := range e.outWhere(func(entry *dispatch.Entry) bool { return isSent(entry) && entry.Time <= cutoff }) {
+		e.drop(model.CauseInFlight, x)
+	}
+}
+
+// findForOperator returns a message, unless it is not in the backlog or the batch settles it.
+func (e *eviction) findForOperator(seq uint64) (message.Message, bool) {
+	entry := e.entry(seq)
+	isLeaving := entry != nil && !staysInBacklog(entry)
+	if isLeaving || !e.mayDrop(seq) || e.finder.Machine.IsSettled(e.sub, seq) {
+		return message.Message{}, false
+	}
+	return e.finder.First(shard.Range{From: seq, Through: seq}, message.Target{})
+}
+
+// dropThrough drops all messages up to seq for an operator.
+func (e *eviction) dropThrough(seq uint64) {
+	ranges := e.outWhere(func(entry *dispatch.Entry) bool { return entry.Seq <= seq && staysInBacklog(entry) })
+	e.takeUpTo(message.Target{SeqAbove: seq}, func(x shard.Range) bool {
+		e.free.consume(x)
+		ranges = append(ranges, x)
+		return true
+	})
+	if e.finder.Failed {
+		return // ranges lacks the free messages, so the result would be partial
+	}
+	batch.SortRanges(ranges) // so that adjacent ones merge
+	for _, x := range ranges {
+		e.drop(model.CauseOperator, x)
+	}
+}

@@ -1,0 +1,128 @@
+package limiter
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// freeRanges lists the free messages of a backlog, oldest first: those that are not out, locked, settled or dropped by the
+// batch. It works them out on demand, because a backlog can have very many ranges and a limit usually needs the first.
+type freeRanges struct {
+	machine *shard.Machine
+	sub     uint64
+	core    *dispatch.Cursor // may be nil
+	taken   []shard.Range    // locked or dropped; sorted
+
+	list    []shard.Range  // worked out and not yet consumed; none is empty
+	at, end shard.Position // what is left to work out
+
+	// nextOut is the result of the last core.NextOut, which may have to walk over many waiting messages.
+	nextOut      *dispatch.Entry
+	knowsNextOut bool
+}
+
+// front returns the first range, which the caller may shorten, or nil if there is none.
+func (f *freeRanges) front() *shard.Range {
+	if len(f.list) == 0 && !f.extend() {
+		return nil
+	}
+	return &f.list[0]
+}
+
+// consume removes a prefix of the first range.
+func (f *freeRanges) consume(x shard.Range) {
+	if first := &f.list[0]; x.After.Messages >= first.After.Messages {
+		f.list = f.list[1:]
+	} else {
+		first.From = x.Through + 1
+		first.Before = x.After
+	}
+}
+
+// all returns all ranges.
+func (f *freeRanges) all() []shard.Range {
+	for f.extend() {
+	}
+	return f.list
+}
+
+// extend appends a range to list, and returns false if there is none left.
+func (f *freeRanges) extend() bool {
+	// Up to the position of the scan, the core has an entry for each unsettled message.
+	if f.core != nil && f.at.Seq < f.core.Scanned().Seq {
+		if f.extendScanned() {
+			return true
+		}
+		f.at = f.core.Scanned()
+	}
+	// After it, the free messages are the ones between obstacles. Two obstacles may have no message between them.
+	for f.at.Totals.Messages < f.end.Totals.Messages {
+		free := shard.Range{From: f.at.Seq + 1, Through: f.end.Seq, Before: f.at.Totals, After: f.end.Totals}
+		f.at = f.end
+		if x, ok := f.nextObstacle(free.From - 1); ok && x.From <= free.Through {
+			free.Through, free.After = x.From-1, x.Before
+			f.at = shard.Position{Seq: x.Through, Totals: x.After}
+		}
+		if free.After.Messages > free.Before.Messages {
+			f.list = append(f.list, free)
+			return true
+		}
+	}
+	return false
+}
+
+// maxWaitingRun bounds the waiting messages that extendScanned merges into one range.
+const maxWaitingRun = 1024
+
+// extendScanned is extend for the part that dispatch has scanned. The free messages there are exactly the waiting ones.
+func (f *freeRanges) extendScanned() bool {
+	// run has at most one element, because only adjacent messages are appended.
+	var run []shard.Range
+	f.core.WaitingAfter(f.at.Seq, func(e *dispatch.Entry) bool {
+		if x, ok := batch.FirstEndingAfter(f.taken, e.Seq-1); ok && x.From <= e.Seq {
+			return true // locked or dropped; this leaves a hole, which ends the run at the next message
+		}
+		if len(run) > 0 && (run[0].After != e.Before || run[0].Totals().Messages == maxWaitingRun) {
+			return false
+		}
+		run = shard.AppendRange(run, e.Range())
+		return true
+	})
+	if len(run) == 0 {
+		return false
+	}
+	f.list = append(f.list, run[0])
+	f.at = shard.Position{Seq: run[0].Through, Totals: run[0].After}
+	return true
+}
+
+// nextObstacle returns the first range that is not free and ends after seq.
+func (f *freeRanges) nextObstacle(seq uint64) (shard.Range, bool) {
+	candidates := make([]shard.Range, 0, 3)
+	if x, ok := batch.FirstEndingAfter(f.taken, seq); ok {
+		candidates = append(candidates, x)
+	}
+	if x, ok := f.machine.NextRange(f.sub, seq); ok {
+		candidates = append(candidates, x)
+	}
+	if e := f.firstOutAfter(seq); e != nil {
+		candidates = append(candidates, e.Range())
+	}
+	if len(candidates) == 0 {
+		return shard.Range{}, false
+	}
+	return slices.MinFunc(candidates, batch.CompareRanges), true
+}
+
+// firstOutAfter returns the first message after seq that is out and not scanned, or nil. seq must not decrease between calls.
+func (f *freeRanges) firstOutAfter(seq uint64) *dispatch.Entry {
+	hasPassed := f.nextOut != nil && f.nextOut.Seq <= seq
+	if f.core != nil && (!f.knowsNextOut || hasPassed) {
+		f.nextOut = f.core.NextOut(seq)
+		f.knowsNextOut = true
+	}
+	return f.nextOut
+}

@@ -1,0 +1,486 @@
+// Package limiter chooses the messages that limits, expiry and operators drop, and suspends full subscriptions.
+//
+//   - A backlog is within its size limits after every command, unless its limits have just changed or its overflow is reject.
+//   - A limit drops messages in flight last, with their own cause, and never drops a locked one.
+//   - A failed read drops nothing.
+//
+// It sees dispatch only through Cursors and DeadLetters. All methods belong to the loop.
+package limiter
+
+import (
+	"log/slog"
+	"slices"
+	"sort"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/trim"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Config is what the limiter of one epoch needs. All fields are required.
+type Config struct {
+	Machine      *shard.Machine
+	Raft         timing.Clock
+	Clock        func() time.Time // measures the time budget of scans
+	Now          func() time.Time // the loop's time
+	Started      time.Time        // when the epoch began, by the loop's time
+	CommandBytes int              // the usual bound on the size of a command
+	Log          *slog.Logger
+
+	Cursors      Cursors
+	DeadLetters  DeadLetters
+	Alarms       *alarm.Alarms
+	Backpressure *pressure.Backpressure
+	Trimmer      *trim.Trimmer
+}
+
+// Cursors is the side of the leader that sends messages. It knows which ones are out, and follows the limiter's changes.
+type Cursors interface {
+	// View returns what dispatch knows of a backlog. It is valid until dispatch runs again.
+	View(cur *shard.Cursor) View
+	// ExpiryChecked asks for a new expiry check at the next delivery, since the oldest free message then changes.
+	ExpiryChecked(sub uint64)
+	// BacklogChanged reports a change that has been applied.
+	BacklogChanged(sub uint64, change *batch.Change)
+	// Suspended reports that a backlog now ends at the seq end, and Resumed that it takes new messages again.
+	Suspended(sub, end uint64)
+	Resumed(sub uint64)
+}
+
+// View is what the leader knows of a backlog beyond the state machine. The limiter only reads it.
+type View struct {
+	Core    *dispatch.Cursor       // nil if the subscription has not been opened in this epoch
+	Recent  *message.Recent        // of its topic; may be nil
+	Locked  map[uint64]shard.Range // by seq, the messages that transactions have locked
+	InDoubt uint64                 // a router that has not reattached may hold the messages up to this seq; 0 if none may
+}
+
+// DeadLetters moves expired messages to a dead-letter address.
+type DeadLetters interface {
+	// MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
+	MovesExpired(cur *shard.Cursor) bool
+	// MoveExpired starts moving the free messages in x. They stay in the backlog until they have been moved.
+	MoveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error
+	// TooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.
+	TooManyExpiring(cur *shard.Cursor) bool
+}
+
+// Limiter enforces the subscriptions' limits and the messages' TTLs (G6).
+//
+// Size limits are enforced by the batch that stores the publishes, according to the subscription's overflow:
+//
+//   - drop-oldest: the batch drops the oldest messages, those in flight last.
+//   - drop-newest and suspend: the batch suspends the cursor, whose backlog then ends at that position. Later messages
+//     count as dropped and cost nothing. drop-newest resumes at the low mark, and suspend when an operator says so.
+//   - reject: ingest refuses the publishes; see package pressure.
+//
+// Suspensions are in the state machine, so they survive a leader change.
+type Limiter struct {
+	cfg Config
+
+	recheck    []uint64          // topics whose subscriptions may exceed their limits
+	suspended  map[uint64]uint64 // the topic of each suspended subscription
+	resuming   []uint64          // subscriptions for the next batch to resume
+	nextExpiry time.Time         // the earliest time for the next expiry scan
+
+	proposedResumes []shard.Cursor // as they were before the batch
+}
+
+// TopicAppend is what a batch appends to one topic.
+type TopicAppend struct {
+	ID       uint64
+	Head     shard.Position // before the batch
+	Added    shard.Totals
+	Messages []message.Message // projected positions, without payloads
+	Targeted []TargetedMessage
+}
+
+// TargetedMessage is a message for a single subscription, namely a requeued dead letter. The topic stores it like any
+// other, and the same batch drops it from all other subscriptions without reporting a gap to them.
+type TargetedMessage struct {
+	Sub uint64
+	At  shard.Range
+}
+
+// ForOthers returns the totals of the messages up to seq that are targeted at subscriptions other than sub.
+func (a *TopicAppend) ForOthers(sub, seq uint64) (sum shard.Totals) {
+	for _, m := range a.Targeted {
+		if m.Sub != sub && m.At.From <= seq {
+			sum = sum.Add(m.At.Totals())
+		}
+	}
+	return sum
+}
+
+// Near lists, by overflow, the subscriptions of a topic that a batch may take to a limit.
+type Near struct{ DropOldest, Suspend, Reject []shard.Cursor }
+
+// New schedules a check of all topics, because the previous leader may have left limits exceeded.
+func New(cfg Config) *Limiter {
+	r := &Limiter{cfg: cfg, suspended: map[uint64]uint64{}}
+	for _, topic := range cfg.Machine.Topics() {
+		r.recheck = append(r.recheck, topic.ID)
+	}
+	for _, sub := range cfg.Machine.Suspended() {
+		if topic, ok := cfg.Machine.TopicOf(sub); ok {
+			r.suspended[sub] = topic
+			r.MaybeResume(sub)
+		}
+	}
+	return r
+}
+
+// LimitsChanged makes the next batch enforce a subscription's new limits, or resume it if they allow that.
+func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
+	r.recheck = append(r.recheck, cur.Topic)
+	r.MaybeResume(cur.Sub)
+}
+
+// CursorDeleted forgets that a subscription is suspended.
+func (r *Limiter) CursorDeleted(sub uint64) { delete(r.suspended, sub) }
+
+// Tick has the topics of suspended subscriptions trimmed. Their new messages become unneeded without any outcome.
+func (r *Limiter) Tick() {
+	for _, topic := range r.suspended {
+		r.cfg.Trimmer.Watch(topic)
+	}
+}
+
+// FindNearLimit returns the subscriptions that would reach a limit if the topic's totals grew to head. It does not
+// visit the others.
+func (r *Limiter) FindNearLimit(topic uint64, head shard.Totals) (near Near) {
+	// One more message also finds the subscriptions that end exactly at the limit.
+	subs := r.cfg.Machine.Overflowing(topic, head.Add(shard.Size(0)))
+	// The state machine still has these cursors as suspended, but they will store the messages of this batch.
+	for i := range r.proposedResumes {
+		if r.proposedResumes[i].Topic == topic {
+			subs = append(subs, r.proposedResumes[i].Sub)
+		}
+	}
+	near.DropOldest = make([]shard.Cursor, 0, len(subs)) // there may be thousands, usually all of this kind
+	for _, sub := range subs {
+		switch cur, ok := r.cfg.Machine.Cursor(sub); {
+		case !ok:
+		case capacity.SuspendsAtLimit(cur.Limits):
+			near.Suspend = append(near.Suspend, cur)
+		case cur.Limits.Overflow == model.OverflowReject:
+			near.Reject = append(near.Reject, cur)
+		default:
+			near.DropOldest = append(near.DropOldest, cur)
+		}
+	}
+	return near
+}
+
+// Enforce adds the suspensions and drops that the appended messages cause to the batch.
+func (r *Limiter) Enforce(b *batch.Batch, a *TopicAppend, near *Near) {
+	// Suspensions come first, because dropTargeted must know where each backlog will end. Evictions come last, so that
+	// they do not count the messages for other subscriptions.
+	for i := range near.Suspend {
+		suspendIfFull(b, a, &near.Suspend[i])
+	}
+	if len(a.Targeted) > 0 {
+		r.dropTargeted(b, a)
+	}
+	end := shard.Position{Seq: a.Messages[len(a.Messages)-1].Seq, Totals: a.Head.Totals.Add(a.Added)}
+	for i := range near.DropOldest {
+		cur := &near.DropOldest[i]
+		backlog := b.Remaining(cur.Sub, cur.Backlog.Add(a.Added))
+		b.Cmd.Evict = append(b.Cmd.Evict, r.shrink(b, cur, backlog, end, a.Messages)...)
+	}
+}
+
+// suspendIfFull suspends a cursor before the first appended message that exceeds its limits, if there is one.
+func suspendIfFull(b *batch.Batch, a *TopicAppend, cur *shard.Cursor) {
+	before := b.Remaining(cur.Sub, cur.Backlog)
+	l := cur.SizeLimits()
+	backlogWith := func(i int) shard.Totals {
+		m := &a.Messages[i]
+		return before.Add(m.After.Sub(a.Head.Totals)).Sub(a.ForOthers(cur.Sub, m.Seq))
+	}
+	// The backlog grows with each message, so a binary search finds how many of them fit.
+	fit := sort.Search(len(a.Messages), func(i int) bool { return capacity.Excess(l, backlogWith(i)) != shard.Totals{} })
+	if fit == len(a.Messages) {
+		return
+	}
+	at := a.Head
+	if fit > 0 {
+		at = shard.Position{Seq: a.Messages[fit-1].Seq, Totals: a.Messages[fit-1].After}
+	}
+	cause := cur.BytesCause()
+	if capacity.Excess(l, backlogWith(fit)).Messages > 0 {
+		cause = model.CauseMaxMessages
+	}
+	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {
+		// The cause disk stays, so that the gap names the true reason (G6). capacity.AwaitsResume recognizes both causes.
+		cause = model.CauseSuspended
+	}
+	b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
+}
+
+// dropTargeted drops each targeted message from the other subscriptions that would store it.
+func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
+	ends := make(map[uint64]uint64, len(b.Cmd.SuspendCursor))
+	for _, op := range b.Cmd.SuspendCursor {
+		ends[op.Sub] = op.At.Seq
+	}
+	for _, sub := range r.cfg.Machine.Subscribers(a.ID) {
+		if _, suspended := r.suspended[sub]; suspended && !slices.Contains(b.Cmd.ResumeCursor, sub) {
+			continue // its backlog ends before the appended messages
+		}
+		end, suspending := ends[sub]
+		var ranges []shard.Range
+		for _, m := range a.Targeted {
+			entersBacklog := !suspending || m.At.Through <= end
+			if m.Sub != sub && entersBacklog {
+				ranges = shard.AppendRange(ranges, m.At)
+			}
+		}
+		if len(ranges) == 0 {
+			continue
+		}
+		b.Cmd.Evict = append(b.Cmd.Evict, shard.Drop{Sub: sub, Cause: model.CauseElsewhere, Ranges: ranges})
+		b.Size += batch.RangesBytes(len(ranges))
+		for _, x := range ranges {
+			b.Change(sub).Drop(x)
+		}
+	}
+}
+
+// shrink returns the drops that bring a backlog down to its size limits. The backlog ends at end, and includes appended
+// if the batch appends messages.
+func (r *Limiter) shrink(
+	b *batch.Batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message.Message,
+) []shard.Drop {
+	need := capacity.Excess(cur.SizeLimits(), backlog)
+	if need == (shard.Totals{}) {
+		return nil
+	}
+	e := r.newEviction(b, cur, end, appended)
+	drop := e.dropOldest
+	if capacity.SuspendsAtLimit(cur.Limits) {
+		// A publish would have suspended it in time, so its limits were lowered. These modes keep the oldest messages.
+		drop = e.dropNewest
+	}
+	// Each limit gets its own pass, so that each drop has its true cause. The first pass also frees bytes.
+	if need.Messages > 0 {
+		dropped := drop(model.CauseMaxMessages, shard.Totals{Messages: need.Messages})
+		need.Bytes -= min(need.Bytes, dropped.Bytes)
+	}
+	if need.Bytes > 0 {
+		drop(cur.BytesCause(), shard.Totals{Bytes: need.Bytes})
+	}
+	return e.drops
+}
+
+// CollectDrops adds the drops that no publish causes: for changed limits, and for age and expiry.
+func (r *Limiter) CollectDrops(b *batch.Batch) {
+	r.recheckTopics(b)
+	r.collectExpired(b)
+}
+
+// recheckTopics checks the scheduled topics. It visits each subscription at most once, however many have changed.
+func (r *Limiter) recheckTopics(b *batch.Batch) {
+	if len(r.recheck) == 0 {
+		return
+	}
+	suspended := map[uint64][]uint64{} // by topic
+	for sub, topic := range r.suspended {
+		suspended[topic] = append(suspended[topic], sub)
+	}
+	slices.Sort(r.recheck)
+	for _, topic := range slices.Compact(r.recheck) {
+		r.recheckTopic(b, topic, suspended[topic])
+	}
+	r.recheck = r.recheck[:0]
+}
+
+// recheckTopic brings the backlogs of a topic down to their limits. It also makes the topic refuse if its next message
+// would be refused, because the previous leader may have failed before it persisted the alarm.
+func (r *Limiter) recheckTopic(b *batch.Batch, id uint64, suspended []uint64) {
+	topic, ok := r.cfg.Machine.Topic(id)
+	if !ok {
+		return
+	}
+	slices.Sort(suspended)
+	for _, sub := range append(capacity.FullSubscriptions(r.cfg.Machine, &topic), suspended...) {
+		cur, ok := r.cfg.Machine.Cursor(sub)
+		if !ok {
+			continue
+		}
+		r.cfg.Alarms.LimitReached(sub)
+		if cur.Limits.Overflow == model.OverflowReject {
+			r.cfg.Backpressure.LimitReached(sub) // it never drops what it has accepted
+			continue
+		}
+		b.Cmd.Drop = append(b.Cmd.Drop, r.shrink(b, &cur, b.Remaining(sub, cur.Backlog), topic.Head, nil)...)
+	}
+}
+
+// Resume schedules suspended subscriptions to resume, at an operator's request.
+func (r *Limiter) Resume(subs []uint64) { r.resuming = append(r.resuming, subs...) }
+
+// MaybeResume schedules a suspended subscription to resume if it has fallen to the low mark or its overflow has changed.
+func (r *Limiter) MaybeResume(sub uint64) {
+	if _, suspended := r.suspended[sub]; !suspended {
+		return
+	}
+	cur, ok := r.cfg.Machine.Cursor(sub)
+	switch l := cur.SizeLimits(); {
+	case !ok:
+		delete(r.suspended, sub)
+	case l.Overflow == model.OverflowSuspend:
+		// Only an operator resumes it.
+	case l.Overflow == model.OverflowDropNewest && capacity.AboveLowMark(l, cur.Backlog):
+		// If it resumed just below the limit, the next few messages would suspend it again.
+	case !slices.Contains(r.resuming, sub):
+		r.resuming = append(r.resuming, sub)
+	}
+}
+
+// CollectResumes adds the scheduled resumptions to the batch.
+func (r *Limiter) CollectResumes(b *batch.Batch) {
+	for _, sub := range r.resuming {
+		cur, head, ok := r.cursorAndHead(sub)
+		if !ok || !b.Suspended(&cur) {
+			continue // deleted, not suspended, or resumed by this batch already
+		}
+		b.Cmd.ResumeCursor = append(b.Cmd.ResumeCursor, sub)
+		r.proposedResumes = append(r.proposedResumes, cur)
+		// The skipped messages were never part of the backlog, so later evictions must leave them out.
+		b.Change(sub).Exclude(shard.Range{From: cur.End.Seq + 1, Through: head.Seq, Before: cur.End.Totals, After: head.Totals})
+	}
+	r.resuming = r.resuming[:0]
+}
+
+// cursorAndHead returns a subscription's cursor and the head of its topic.
+func (r *Limiter) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Position, ok bool) {
+	if cur, ok = r.cfg.Machine.Cursor(sub); !ok {
+		return cur, head, false
+	}
+	topic, ok := r.cfg.Machine.Topic(cur.Topic)
+	return cur, topic.Head, ok
+}
+
+// Applied passes the batch's suspensions, resumptions and backlog changes on to the other components.
+func (r *Limiter) Applied(b *batch.Batch) {
+	for i := range r.proposedResumes {
+		r.resumeApplied(&r.proposedResumes[i])
+	}
+	r.proposedResumes = queue.Emptied(r.proposedResumes)
+	for _, op := range b.Cmd.SuspendCursor {
+		r.suspendApplied(op.Sub)
+	}
+	for sub, change := range b.Changes {
+		if change.Settled != (shard.Totals{}) {
+			// The backlog has shrunk, so messages may be unneeded now, and it may have reached the low mark.
+			if topic, ok := r.cfg.Machine.TopicOf(sub); ok {
+				r.cfg.Trimmer.Watch(topic)
+			}
+			r.MaybeResume(sub)
+		}
+		r.cfg.Cursors.BacklogChanged(sub, change)
+	}
+	for _, drops := range [...][]shard.Drop{b.Cmd.Drop, b.Cmd.Evict} {
+		for i := range drops {
+			r.cfg.Alarms.CountDropped(drops[i].Sub, drops[i].Cause, drops[i].Totals().Messages)
+		}
+	}
+	for _, x := range b.Cmd.Rejected {
+		r.cfg.Alarms.CountDropped(x.Sub, model.CauseRejected, (&shard.Drop{Ranges: x.Ranges}).Totals().Messages)
+	}
+}
+
+func (r *Limiter) resumeApplied(x *shard.Cursor) {
+	delete(r.suspended, x.Sub)
+	r.cfg.Alarms.CountDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
+	if capacity.AwaitsResume(x) {
+		r.cfg.Log.Info("a suspended subscription has resumed", "subscription", x.Name, "address", x.Address, "missed", x.Missed.Messages)
+	}
+	r.cfg.Cursors.Resumed(x.Sub)
+}
+
+func (r *Limiter) suspendApplied(sub uint64) {
+	cur, ok := r.cfg.Machine.Cursor(sub)
+	if !ok || cur.SuspendCause == 0 {
+		return
+	}
+	r.suspended[sub] = cur.Topic
+	r.cfg.Alarms.LimitReached(sub)
+	r.cfg.Cursors.Suspended(sub, cur.End.Seq)
+	if capacity.AwaitsResume(&cur) {
+		r.cfg.Log.Warn("a subscription has reached its limit and is suspended; it stores no new messages until it is resumed",
+			"subscription", cur.Name, "address", cur.Address, "messages", cur.Backlog.Messages, "bytes", cur.Backlog.Bytes)
+	}
+	r.MaybeResume(sub) // a single message above the limit suspends even an empty backlog
+}
+
+// DropRequested returns the drops for an operator's request. They include messages in flight, whose outcomes are then
+// acknowledged and ignored. missing reports that the request names one message and it is not in the backlog.
+func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
+	topic, ok := r.cfg.Machine.Topic(cur.Topic)
+	if !ok {
+		return nil, false
+	}
+	e := r.newEviction(b, cur, topic.Head, nil)
+	if req.Seq != 0 {
+		m, found := e.findForOperator(req.Seq)
+		if found {
+			e.drop(model.CauseOperator, m.Range())
+		}
+		missing = !found
+	} else {
+		e.dropThrough(min(req.Through, topic.Head.Seq))
+	}
+	return e.drops, missing
+}
+
+// FindMessage returns a message without its payload, unless it is not in the backlog, is locked, or is about to be settled.
+func (r *Limiter) FindMessage(b *batch.Batch, cur *shard.Cursor, seq uint64) (message.Message, bool) {
+	return r.newEviction(b, cur, cur.End, nil).findForOperator(seq)
+}
+
+// DryRun returns what a subscription would drop at once if it had the given limits. It changes nothing.
+func (r *Limiter) DryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
+	cur, head, ok := r.cursorAndHead(sub)
+	if !ok {
+		return nil
+	}
+	cur.Limits = limits
+	b := new(batch.Batch)
+	if limits.Overflow != model.OverflowReject {
+		drops = r.shrink(b, &cur, cur.Backlog, head, nil)
+	}
+	if limits.MaxAge() > 0 {
+		e := r.newEviction(b, &cur, head, nil)
+		e.dropOlder(r.ageCutoff(&cur, r.cfg.Raft.Now()))
+		drops = append(drops, e.drops...)
+	}
+	if limits.MaxDeliveries > 0 {
+		e := r.newEviction(b, &cur, cur.End, nil)
+		var exhausted []shard.Range
+		for _, seq := range r.cfg.Machine.ExhaustedBy(sub, limits.MaxFailures()) {
+			// A message that is out or locked may still be settled, so the new limit would not drop it at once.
+			if !e.isFree(seq) {
+				continue
+			}
+			if m, err := r.cfg.Machine.Message(cur.Topic, seq); err == nil {
+				exhausted = append(exhausted, m.Range())
+			}
+		}
+		if len(exhausted) > 0 {
+			drops = append(drops, shard.Drop{Sub: sub, Cause: model.CauseMaxDeliveries, Ranges: exhausted})
+		}
+	}
+	return drops
+}

@@ -1,0 +1,81 @@
+package message
+
+import (
+	"maps"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// annotations are the message annotations that a subscriber has set with modified outcomes (AMQP 3.4.5). They are stored
+// per subscription and message, and are read together with the payload for a redelivery.
+type annotations struct {
+	version uint32 // they are current while Machine.AnnotationVersion returns this
+	Encoded []byte // a modified outcome that has only message-annotations
+}
+
+// RejectionKey stores the error of a rejected outcome among the annotations, until it is copied into the dead letter.
+const RejectionKey amqp.Symbol = "x-opt-posthouse-rejection"
+
+// MergeAnnotations applies the encoded annotations newer on top of older. If the result is larger than an outcome may
+// be, it returns newer alone.
+func MergeAnnotations(older, newer []byte) []byte {
+	merged := DecodeAnnotations(older)
+	if merged == nil {
+		return newer
+	}
+	maps.Copy(merged, DecodeAnnotations(newer))
+	if b := EncodeAnnotations(merged); len(b) <= rpc.MaxOutcomeBytes {
+		return b
+	}
+	return newer
+}
+
+// EncodeAnnotations returns a modified outcome that has only these annotations, or nil if there are none.
+func EncodeAnnotations(values map[amqp.Symbol]any) []byte {
+	if len(values) == 0 {
+		return nil
+	}
+	return amqp.AppendState(nil, amqp.Modified{MessageAnnotations: values})
+}
+
+// DecodeAnnotations returns the annotations of an encoded outcome, or nil if it has none or is malformed.
+func DecodeAnnotations(encoded []byte) map[amqp.Symbol]any {
+	state, _, err := amqp.DecodeState(encoded)
+	if err != nil {
+		return nil
+	}
+	switch s := state.(type) {
+	case amqp.Modified:
+		return s.MessageAnnotations
+	case amqp.Rejected:
+		if s.Error != nil {
+			return map[amqp.Symbol]any{RejectionKey: s.Error.Error()}
+		}
+	}
+	return nil
+}
+
+// annotationReader reads a subscription's annotations in ascending order of seq, without I/O for messages that have none.
+type annotationReader struct {
+	machine *shard.Machine
+	sub     uint64
+	hasAny  bool // some message of the backlog has annotations
+}
+
+func newAnnotationReader(m *shard.Machine, sub uint64) annotationReader {
+	return annotationReader{m, sub, m.HasAnnotations(sub)}
+}
+
+// read returns the annotations of the message at seq, or nil.
+func (r *annotationReader) read(seq uint64) (*annotations, error) {
+	if !r.hasAny || r.machine.AnnotationVersion(r.sub, seq) == 0 {
+		return nil, nil
+	}
+	encoded, version, err := r.machine.Annotations(r.sub, seq)
+	if version == 0 || err != nil {
+		return nil, err
+	}
+	return &annotations{version, encoded}, nil
+}

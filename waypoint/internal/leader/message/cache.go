@@ -1,0 +1,96 @@
+package message
+
+import "github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+
+// Cache bounds the recently stored messages of all topics together, and evicts the oldest first. It has payloads
+// only for topics with a link, so that a consumer that keeps up causes no disk reads. It has the positions for all
+// topics, so that a limit can find the messages to drop without reading.
+type Cache struct {
+	limit int64
+	bytes int64
+	order queue.Ring[*Recent] // one entry per cached message, oldest first
+}
+
+// Recent is one topic's part of the Cache: all of its messages with a seq above base.
+type Recent struct {
+	base uint64
+	list queue.Ring[Message]
+}
+
+// NewCache returns an empty cache of limit bytes.
+func NewCache(limit int64) *Cache { return &Cache{limit: limit} }
+
+// NewRecent returns the empty part of a topic whose last message so far is at head.
+func NewRecent(head uint64) Recent { return Recent{base: head} }
+
+// Size returns the approximate bytes that the cached messages take.
+func (c *Cache) Size() int64 { return c.bytes }
+
+// Push adds the newest message of a topic.
+func (c *Cache) Push(r *Recent, m Message) {
+	r.list.Push(m)
+	c.order.Push(r)
+	c.bytes += int64(len(m.Payload)+len(m.Address)) + Overhead
+	for c.bytes > c.limit && c.order.Len() > 0 {
+		// The oldest message of the cache is the first one of its topic, which may be another topic.
+		r := c.order.Pop()
+		old := r.list.Pop()
+		r.base = old.Seq
+		c.bytes -= int64(len(old.Payload)+len(old.Address)) + Overhead
+		if r.list.Len() == 0 {
+			r.list = queue.Ring[Message]{} // the buffer would take nearly as much memory as a subscription
+		}
+	}
+}
+
+// Covers reports whether all messages above seq are cached.
+func (r *Recent) Covers(seq uint64) bool { return seq >= r.base }
+
+// After returns the first cached message above seq, or nil. The pointer is valid until the next push.
+func (r *Recent) After(seq uint64) *Message {
+	return r.firstWhere(seq, func(*Message) bool { return true })
+}
+
+// At returns the cached message at seq, or nil.
+func (r *Recent) At(seq uint64) *Message {
+	if seq == 0 {
+		return nil
+	}
+	if m := r.After(seq - 1); m != nil && m.Seq == seq {
+		return m
+	}
+	return nil
+}
+
+// firstWhere returns the first cached message above seq that satisfies f, or nil. f must be monotonic.
+func (r *Recent) firstWhere(seq uint64, f func(*Message) bool) *Message {
+	i := r.list.Search(func(m *Message) bool { return m.Seq > seq && f(m) })
+	if i == r.list.Len() {
+		return nil
+	}
+	return r.list.At(i)
+}
+
+// Arena copies payloads into a few large allocations.
+type Arena struct {
+	chunk []byte
+	size  int // of all messages copied so far, with Overhead
+}
+
+// Chunks grow with the arena, so that a few small messages do not pin a large allocation.
+const (
+	minArenaChunk = 4 << 10
+	maxArenaChunk = 64 << 10
+)
+
+// Copy returns a copy of b that is never nil.
+func (a *Arena) Copy(b []byte) []byte {
+	if a.chunk == nil || cap(a.chunk)-len(a.chunk) < len(b) {
+		a.chunk = make([]byte, 0, max(min(max(minArenaChunk, a.size), maxArenaChunk), len(b)))
+	}
+	start := len(a.chunk)
+	a.chunk = append(a.chunk, b...)
+	a.size += len(b) + Overhead
+	// The capacity is cut, so that an append to the copy cannot overwrite the next payload.
+	return a.chunk[start:len(a.chunk):len(a.chunk)]
+}

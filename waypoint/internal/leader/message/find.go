@@ -1,0 +1,230 @@
+package message
+
+import (
+	"log/slog"
+	"math"
+	"sort"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Target is a condition on a message that, once met, is met by all later messages of the topic. Zero fields always match.
+type Target struct {
+	Messages, Bytes uint64 // minimum running totals, including the message
+	StoredAfter     int64
+	SeqAbove        uint64
+}
+
+// ReachedBy reports whether m meets the condition.
+func (t *Target) ReachedBy(m *Message) bool {
+	return m.After.Messages >= t.Messages && m.After.Bytes >= t.Bytes &&
+		(t.StoredAfter == 0 || m.Time > t.StoredAfter) && m.Seq > t.SeqAbove
+}
+
+// Finder searches the messages of one topic: on disk, in the cache, and among those that the batch appends. It returns
+// positions, not payloads.
+type Finder struct {
+	Machine  *shard.Machine
+	Log      *slog.Logger
+	Cache    *SearchCache
+	Topic    uint64
+	Recent   *Recent // may be nil
+	Applied  uint64  // messages above this seq are only in Appended
+	Appended []Message
+	Failed   bool // a read has failed, so "not found" is unreliable
+}
+
+// SearchCache holds the results of one batch's searches, so that many subscriptions at the same position read only once.
+type SearchCache struct {
+	found    map[search]Message // seq 0 means that there is no such message
+	prefixes map[search]ExpiredPrefix
+}
+
+type search struct {
+	topic, from, through uint64
+	target               Target
+}
+
+// Reset forgets the results, which an applied command may have changed.
+func (c *SearchCache) Reset() {
+	clear(c.found)
+	clear(c.prefixes)
+}
+
+// First returns the first message in x that reaches t.
+func (f *Finder) First(x shard.Range, t Target) (Message, bool) {
+	// The sources are searched from the oldest to the newest. A failed read ends the search, because a match in a later
+	// source might not be the first.
+	if x.From <= f.Applied {
+		if m, ok := f.firstApplied(x.From, min(x.Through, f.Applied), &t); ok || f.Failed {
+			return m, ok
+		}
+	}
+	i := sort.Search(len(f.Appended), func(i int) bool { return f.Appended[i].Seq >= x.From && t.ReachedBy(&f.Appended[i]) })
+	if i < len(f.Appended) && f.Appended[i].Seq <= x.Through {
+		return f.Appended[i], true
+	}
+	return Message{}, false
+}
+
+// lastUncached returns the highest seq up to through that has to be read from disk.
+func (f *Finder) lastUncached(through uint64) uint64 {
+	if f.Recent == nil {
+		return through
+	}
+	return min(through, f.Recent.base)
+}
+
+func (f *Finder) firstApplied(from, through uint64, t *Target) (Message, bool) {
+	uncached := f.lastUncached(through)
+	if from <= uncached {
+		if m, ok := f.firstOnDisk(from, uncached, t); ok || f.Failed {
+			return m, ok
+		}
+	}
+	if through > uncached {
+		if m := f.Recent.firstWhere(max(from-1, f.Recent.base), t.ReachedBy); m != nil && m.Seq <= through {
+			return *m, true
+		}
+	}
+	return Message{}, false
+}
+
+// linearSteps is how many messages are scanned before bisecting, since the result is usually among the first.
+const linearSteps = 32
+
+func (f *Finder) firstOnDisk(from, through uint64, t *Target) (Message, bool) {
+	key := search{f.Topic, from, through, *t}
+	if m, ok := f.Cache.found[key]; ok {
+		return m, m.Seq != 0
+	}
+	found, ok, next := f.scan(from, through, linearSteps, t.ReachedBy)
+	if !ok && next != 0 {
+		found, ok = f.bisect(next, through, t)
+	}
+	// After a failed read, the cache would tell other finders that there is no such message.
+	if !f.Failed {
+		if f.Cache.found == nil {
+			f.Cache.found = map[search]Message{}
+		}
+		f.Cache.found[key] = found
+	}
+	return found, ok
+}
+
+// bisect gallops from low, because the result is usually near the front, and then does a binary search.
+func (f *Finder) bisect(low, high uint64, t *Target) (found Message, ok bool) {
+	step := uint64(2 * linearSteps)
+	galloping := true
+	// Invariant: no message below low reaches t. If any does, the first is found or lies between low and high.
+	for low <= high && !f.Failed {
+		probe := low + (high-low)/2
+		galloping = galloping && step < high-low
+		if galloping {
+			probe = low + step
+			step *= 2
+		}
+		// A topic does not have a message at every seq, so the probe reads the first one from there on.
+		m, exists, _ := f.scan(probe, high, 1, func(*Message) bool { return true })
+		switch {
+		case !exists:
+			high = probe - 1
+			galloping = false
+		case t.ReachedBy(&m):
+			// No message lies between probe and m, so an earlier match must precede probe.
+			found, ok = m, true
+			high = probe - 1
+			galloping = false
+		default:
+			low = m.Seq + 1
+		}
+	}
+	return found, ok && !f.Failed
+}
+
+// scan reads up to n messages from disk and returns the first that matches. If it stops after n messages, next is the
+// seq at which to continue; at the end of the range it is 0.
+func (f *Finder) scan(from, through uint64, n int, match func(*Message) bool) (found Message, ok bool, next uint64) {
+	it, err := f.Machine.Messages(f.Topic, from)
+	if err == nil {
+		for range n {
+			if !it.Next() || it.Message().Seq > through {
+				next = 0
+				break
+			}
+			stored := it.Message()
+			m := WithoutPayload(&stored)
+			if match(&m) {
+				found, ok = m, true
+				break
+			}
+			next = m.Seq + 1
+		}
+		err = it.Close()
+	}
+	if err != nil {
+		f.Failed = true
+		f.Log.Error("cannot search for the messages to drop", "error", err)
+		return Message{}, false, 0
+	}
+	return found, ok, next
+}
+
+// ExpiredPrefix describes the expired messages at the start of a range. It is zero if the whole range has expired.
+type ExpiredPrefix struct {
+	Last Message // the last expired message; its seq is 0 if there is none
+	Next int64   // when to check the message after it; shard.Never if that one does not expire
+}
+
+// MaxExpiryScan bounds the messages that one search for an ExpiredPrefix examines. The next check continues after them.
+const MaxExpiryScan = 4096
+
+// ExpiredPrefix finds the expired messages at the start of x, which must be applied. Each message has its own TTL, so
+// unlike First it cannot bisect. now is by clock, and stopwatch measures the time that the search takes.
+func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock timing.Clock, stopwatch func() time.Time) (prefix ExpiredPrefix) {
+	key := search{topic: f.Topic, from: x.From, through: x.Through}
+	if cached, ok := f.Cache.prefixes[key]; ok {
+		return cached
+	}
+	start := stopwatch()
+	steps := 0
+	var last Message
+	// ends reports whether the prefix ends before m, and if so sets the result.
+	ends := func(m *Message) bool {
+		steps++
+		switch deadline := m.Expiry.Deadline(m.Time, clock.Timeline()); {
+		case deadline == 0:
+			prefix = ExpiredPrefix{last, shard.Never}
+		case deadline > now:
+			prefix = ExpiredPrefix{last, deadline}
+		case steps > MaxExpiryScan || (steps%16 == 0 && stopwatch().Sub(start) > timing.MaxScan):
+			// m has expired too, but the search has used up its budget. The next check is due at once.
+			prefix = ExpiredPrefix{last, now}
+		default:
+			last = Message{Seq: m.Seq, After: m.After}
+			return false
+		}
+		return true
+	}
+	uncached := f.lastUncached(x.Through)
+	ended := false
+	if x.From <= uncached {
+		_, ended, _ = f.scan(x.From, uncached, math.MaxInt, ends)
+	}
+	if !ended && !f.Failed && x.Through > uncached {
+		cached := &f.Recent.list
+		i := cached.Search(func(m *Message) bool { return m.Seq >= x.From })
+		for i < cached.Len() && cached.At(i).Seq <= x.Through && !ends(cached.At(i)) {
+			i++
+		}
+	}
+	if !f.Failed {
+		if f.Cache.prefixes == nil {
+			f.Cache.prefixes = map[search]ExpiredPrefix{}
+		}
+		f.Cache.prefixes[key] = prefix
+	}
+	return prefix
+}

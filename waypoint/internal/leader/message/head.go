@@ -1,0 +1,71 @@
+package message
+
+import (
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Longer delays and later delivery times are cut to these, which keeps deadlines from overflowing.
+const (
+	maxDelay        = 100 * 365 * 24 * 3600 * 1000 // milliseconds
+	maxDeliveryTime = 3 * maxDelay                 // Unix milliseconds, in the year 2269
+)
+
+// firstAMQP is the publication date of AMQP 1.0 in Unix milliseconds.
+var firstAMQP = time.Date(2011, time.October, 7, 0, 0, 0, 0, time.UTC).UnixMilli()
+
+// Head are the fields of a message that its record repeats, so that dispatch and limits need not read its
+// payload.
+type Head struct {
+	Expiry shard.Expiry
+	Delay  shard.Delay
+	Group  uint64
+}
+
+// ParseHead extracts the Head of an encoded message. It ignores values that are malformed.
+func ParseHead(payload []byte, clock timing.Clock) Head {
+	var s amqp.Sections
+	if _, err := s.ScanHead(payload); err != nil {
+		return Head{}
+	}
+	return Head{Expiry: expiryOf(&s), Delay: delayOf(&s, clock), Group: groupOf(&s)}
+}
+
+// expiryOf returns a message's ttl (AMQP 3.2.1) and absolute-expiry-time (3.2.4). It ignores values that cannot be
+// meant: a ttl of 0, which means "none" to JMS and most clients, and a time before firstAMQP, which oslo.messaging
+// sends from a monotonic clock along with a correct ttl.
+func expiryOf(s *amqp.Sections) (expiry shard.Expiry) {
+	if h, err := s.Header(); err == nil && h.TTL.Set {
+		expiry.TTL = h.TTL.Value
+	}
+	if v, err := s.Property(amqp.PropertyAbsoluteExpiryTime); err == nil && v != nil {
+		if at, ok := v.Timestamp(); ok && at >= firstAMQP {
+			expiry.Until = at
+		}
+	}
+	return expiry
+}
+
+// delayOf returns a message's delivery delay. A delivery time that has passed is no delay.
+func delayOf(s *amqp.Sections, clock timing.Clock) shard.Delay {
+	d, _ := s.Delay() // the router has rejected an invalid one
+	if d.Until != 0 && d.Until > timing.WallNow(clock) {
+		return shard.Delay{Until: min(d.Until, maxDeliveryTime)}
+	}
+	return shard.Delay{Millis: min(d.Millis, maxDelay)}
+}
+
+// groupOf returns the hash of a message's group-id, or 0 if it has none. The hash is stored, so it must never change.
+func groupOf(s *amqp.Sections) uint64 {
+	raw, _ := s.Property(amqp.PropertyGroupID)
+	id, _ := raw.Text()
+	if len(id) == 0 {
+		return 0
+	}
+	return max(xxhash.Sum64(id), 1)
+}

@@ -1,0 +1,67 @@
+// Package message brings stored messages into the leader's memory. It is the only one that reads payloads from the state machine.
+//
+//   - The Read functions, ScanBacklog, Select and Chunk do disk I/O, and are safe to call off the loop. A message may be
+//     deleted at any time, so they omit it or return storage.ErrNotFound. Reader has goroutines to run them on.
+//   - Cache has the newest messages of all topics. A topic's part, Recent, has no holes. Both belong to the loop.
+//   - Finder searches a topic for a position, in the cache and on disk.
+//   - ParseHead extracts the fields of a payload that its record repeats.
+package message
+
+import (
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Message is a stored message in memory, with or without its payload. Before and After are the running totals of its
+// topic without and with the message, and Time is when it was stored, by the Raft group's clock.
+type Message struct {
+	Seq         uint64
+	Time        int64
+	Expiry      shard.Expiry
+	Delay       shard.Delay
+	Group       uint64 // see shard.StreamPublish.Group
+	Before      shard.Totals
+	After       shard.Totals
+	Payload     []byte       // nil if the payload is not in memory
+	Shared      bool         // other topics store it too
+	Address     string       // where it was published; empty unless the topic has a pattern
+	TailSize    uint64       // the bytes of a large message that follow Payload; they are only on disk
+	Annotations *annotations // set by the subscription that the message was read for; may be nil
+}
+
+// Overhead is the approximate size of a message in memory, without its payload.
+const Overhead = 160
+
+// Range returns the range that contains only this message.
+func (m *Message) Range() shard.Range {
+	return shard.Range{From: m.Seq, Through: m.Seq, Before: m.Before, After: m.After}
+}
+
+// Due returns the elapsed time from which the message may be delivered, or 0 if it was not delayed when it was stored.
+// The result is valid until the timeline changes; see shard.Delay.Due.
+func (m *Message) Due(timeline *clustertime.Timeline) int64 { return m.Delay.Due(m.Time, timeline) }
+
+// Size returns the bytes that the message takes of a session's delivery window.
+func (m *Message) Size() int {
+	if m.Annotations == nil {
+		return len(m.Payload)
+	}
+	return len(m.Payload) + len(m.Annotations.Encoded)
+}
+
+// AnnotationVersion returns the version of the annotations that were read with the message, or 0 if it had none.
+func (m *Message) AnnotationVersion() uint32 {
+	if m.Annotations == nil {
+		return 0
+	}
+	return m.Annotations.version
+}
+
+// Memory returns the approximate bytes that the message takes in a buffer.
+func (m *Message) Memory() int64 { return int64(m.Size()) + Overhead }
+
+// WithoutPayload converts the record of a stored message. The result has neither payload nor annotations.
+func WithoutPayload(m *shard.Message) Message {
+	return Message{Seq: m.Seq, Time: m.Time, Expiry: m.Expiry, Delay: m.Delay, Group: m.Group, Before: m.Before, After: m.After,
+		TailSize: m.TailSize, Shared: m.Shared, Address: m.Address}
+}

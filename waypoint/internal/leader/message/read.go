@@ -1,0 +1,254 @@
+package message
+
+import (
+	"cmp"
+	"errors"
+	"io"
+	"slices"
+	"sync"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// One read returns enough that the number of reads does not limit a replay, and little enough that many cursors can read
+// at the same time.
+const (
+	MaxRead    = 1024
+	ChunkBytes = 256 << 10
+)
+
+// Read reads one message. It returns storage.ErrNotFound if the message has been deleted.
+func Read(m *shard.Machine, topic, seq uint64) (shard.Message, error) {
+	msg, err := m.Message(topic, seq)
+	if err == nil {
+		msg.Payload, err = ReadPayload(m, &msg)
+	}
+	return msg, err
+}
+
+// ReadPayload reads the payload of one message. It returns storage.ErrNotFound if the message has been deleted.
+func ReadPayload(m *shard.Machine, msg *shard.Message) ([]byte, error) {
+	found, err := m.ReadPayloads([]shard.Message{*msg})
+	if len(found) == 0 {
+		return nil, cmp.Or(err, storage.ErrNotFound)
+	}
+	return found[0].Payload, nil
+}
+
+// ReadTail reads a chunk of a large message's tail, starting at offset. last is true if the chunk ends the message.
+func ReadTail(m *shard.Machine, topic, seq, offset uint64) (chunk []byte, last bool, err error) {
+	return m.ReadTail(topic, seq, offset)
+}
+
+// ScanBacklog calls fn for each message of a backlog from a seq on, without its payload, until fn returns false. The
+// message is valid only during the call. atEnd reports that fn has seen the last message.
+func ScanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) bool) (atEnd bool, err error) {
+	it, err := m.Pending(sub, from)
+	if err != nil {
+		return false, err
+	}
+	var msg shard.Message
+	for it.Next() {
+		if msg = it.Message(); !fn(&msg) {
+			return false, it.Close()
+		}
+	}
+	return true, it.Close()
+}
+
+// ReadPending reads up to n messages of a backlog from a seq on, with their annotations, and stops early after
+// ChunkBytes. atEnd reports that the backlog has no further messages.
+func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message, atEnd bool, err error) {
+	c := NewChunk(m, sub)
+	defer c.Close()
+	atEnd, err = ScanBacklog(m, sub, from, func(stored *shard.Message) bool { return c.Add(stored) && len(c.stored) < n })
+	if err != nil {
+		return nil, false, err
+	}
+	messages, err = c.Finish()
+	return messages, atEnd, err
+}
+
+// ReadAt reads the messages at seqs, which must be sorted, with their annotations. After ChunkBytes it omits
+// all but the one at wanted. deleted lists the seqs that have no message.
+func ReadAt(m *shard.Machine, sub, topic uint64, seqs []uint64, wanted uint64) (messages []Message, deleted []uint64, err error) {
+	found, err := m.MessagesAt(topic, seqs)
+	if err != nil {
+		return nil, nil, err
+	}
+	c := NewChunk(m, sub)
+	defer c.Close()
+	hasRoom := true
+	for _, seq := range seqs {
+		// found is the subsequence of seqs that still exists.
+		if len(found) == 0 || found[0].Seq != seq {
+			deleted = append(deleted, seq)
+			continue
+		}
+		// A consumer waits for wanted, and would ask for the same read again without it.
+		if hasRoom || seq == wanted {
+			hasRoom = c.Add(&found[0])
+		}
+		found = found[1:]
+	}
+	messages, err = c.Finish()
+	return messages, deleted, err
+}
+
+// Chunk collects the messages of one read, so that their payloads are read together.
+type Chunk struct {
+	machine  *shard.Machine
+	reader   annotationReader
+	stored   []shard.Message
+	messages []Message // one for each of stored
+	size     int       // with Overhead
+	err      error     // the first error from reading annotations
+}
+
+// chunks holds closed chunks, because their arrays are larger than the payloads of small messages.
+var chunks = sync.Pool{New: func() any { return new(Chunk) }}
+
+// NewChunk returns an empty chunk. The caller must close it.
+func NewChunk(m *shard.Machine, sub uint64) *Chunk {
+	c := chunks.Get().(*Chunk)
+	c.machine = m
+	c.reader = newAnnotationReader(m, sub)
+	return c
+}
+
+// Close returns the chunk to its pool. The messages that Finish has returned stay valid.
+func (c *Chunk) Close() {
+	*c = Chunk{stored: queue.Emptied(c.stored), messages: queue.Emptied(c.messages)}
+	chunks.Put(c)
+}
+
+// Add adds a message and reads its annotations. It reports whether the chunk takes more.
+func (c *Chunk) Add(stored *shard.Message) bool {
+	msg := WithoutPayload(stored)
+	if c.err == nil {
+		msg.Annotations, c.err = c.reader.read(msg.Seq)
+	}
+	c.stored = append(c.stored, *stored)
+	c.messages = append(c.messages, msg)
+	c.size += stored.PayloadLen() + msg.Size() + Overhead
+	return c.err == nil && c.size < ChunkBytes
+}
+
+// Len returns the number of messages that were added.
+func (c *Chunk) Len() int { return len(c.stored) }
+
+// Finish reads the payloads, and returns the messages that have not been deleted in the meantime. The caller owns them.
+func (c *Chunk) Finish() ([]Message, error) {
+	if c.err != nil {
+		return nil, c.err
+	}
+	found, err := c.machine.ReadPayloads(c.stored)
+	messages := make([]Message, 0, len(found))
+	for _, msg := range c.messages {
+		if len(found) > 0 && found[0].Seq == msg.Seq {
+			msg.Payload = found[0].Payload
+			messages = append(messages, msg)
+			found = found[1:]
+		}
+	}
+	return messages, err
+}
+
+// ReadPositions reads the messages at seqs without their payloads. It omits deleted messages.
+func ReadPositions(m *shard.Machine, topic uint64, seqs []uint64) (messages []Message, err error) {
+	for _, seq := range seqs {
+		stored, err := m.Message(topic, seq)
+		if errors.Is(err, storage.ErrNotFound) {
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		messages = append(messages, WithoutPayload(&stored))
+	}
+	return messages, nil
+}
+
+// Oldest is the time at which the oldest message of a backlog was stored.
+type Oldest struct {
+	Time int64
+	OK   bool // false if the backlog is empty
+}
+
+// ReadOldest reads when the oldest message of a subscription's backlog was stored.
+func ReadOldest(m *shard.Machine, sub uint64) (Oldest, error) {
+	msg, ok, err := m.Oldest(sub)
+	return Oldest{msg.Time, ok}, err
+}
+
+// storedTail implements store.Tail for a large message on disk.
+type storedTail struct {
+	machine    *shard.Machine
+	topic, seq uint64
+	offset     uint64 // of the next chunk
+	chunk      []byte // read from disk and not yet returned
+	last       bool   // chunk ends the message
+}
+
+// OpenTail returns a reader of the tail of a large message. It reads from disk only when it is read.
+func OpenTail(m *shard.Machine, topic, seq uint64) store.Tail {
+	return &storedTail{machine: m, topic: topic, seq: seq}
+}
+
+// Read fills b unless the message ends, because a short read would mean that more data is still to arrive.
+func (t *storedTail) Read(b []byte) (n int, err error) {
+	for n < len(b) {
+		if len(t.chunk) == 0 {
+			if t.last {
+				return n, io.EOF
+			}
+			if t.chunk, t.last, err = ReadTail(t.machine, t.topic, t.seq, t.offset); err != nil {
+				return n, err
+			}
+			t.offset += uint64(len(t.chunk))
+		}
+		copied := copy(b[n:], t.chunk)
+		t.chunk = t.chunk[copied:]
+		n += copied
+	}
+	return n, nil
+}
+
+// OnReadable does nothing, because all of the tail is available.
+func (t *storedTail) OnReadable(func()) {}
+
+// Close releases the buffered chunk.
+func (t *storedTail) Close() { t.chunk, t.last = nil, true }
+
+// ReadPrepared reads the publishes of a prepared part.
+func ReadPrepared(m *shard.Machine, p shard.PreparedPart) ([]rpc.PublishItem, error) {
+	payload, err := m.Transactions.ReadPayload(p)
+	if err != nil {
+		return nil, err
+	}
+	return rpc.DecodePublishes(payload)
+}
+
+// Select returns the messages, which are newest first, that match a selector. As on ingest, a malformed message
+// matches, and so does any message if the selector cannot be parsed.
+func Select(m *shard.Machine, expression string, messages []shard.Message) ([]shard.Message, error) {
+	parsed, err := selector.Parse(expression)
+	if err != nil {
+		return messages, nil
+	}
+	// The payloads are read oldest first, in the order in which they were stored.
+	slices.Reverse(messages)
+	messages, err = m.ReadPayloads(messages)
+	slices.Reverse(messages)
+	return slices.DeleteFunc(messages, func(msg shard.Message) bool {
+		var head amqp.Sections
+		_, err := head.ScanHead(msg.Payload)
+		return err == nil && !parsed.Match(&head)
+	}), err
+}

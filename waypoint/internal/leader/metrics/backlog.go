@@ -1,0 +1,172 @@
+package metrics
+
+import (
+	"strconv"
+	"strings"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// backlogCollector exports the backlogs and stalls of the whole shard, and of the subscriptions that its selector
+// chooses, while this replica is the leader. Each scrape visits all cursors once.
+type backlogCollector struct {
+	machine  *shard.Machine
+	clock    timing.Clock
+	metrics  *Metrics
+	selector seriesSelector
+
+	messages, bytes, retained, stalled, omitted *prometheus.Desc   // totals over all subscriptions
+	perSubscription                             []*prometheus.Desc // parallel to subscriptionMetrics
+	subscriptionStalled, subscriptionDropped    *prometheus.Desc
+}
+
+// subscriptionMetrics have one series per subscription. If value returns false, the series is omitted.
+var subscriptionMetrics = [...]struct {
+	name, help string
+	kind       prometheus.ValueType
+	value      func(*backlog) (float64, bool)
+}{
+	{"backlog_messages", "Messages in the backlog.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return always(b.Backlog.Messages) }},
+	{"backlog_bytes", "Size of the backlog.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) }},
+	{"oldest_message_age_seconds", "Age of the oldest message in the backlog; 0 if the backlog is empty.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return b.oldestAge.Seconds(), b.exact }},
+	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return always(b.pinned) }},
+	{"enqueued_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue,
+		func(b *backlog) (float64, bool) { return always(b.Throughput.In.Messages) }},
+	{"acknowledged_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue,
+		func(b *backlog) (float64, bool) { return always(b.Acked.Messages) }},
+	{"lost_messages_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue,
+		func(b *backlog) (float64, bool) { return always(b.lost) }},
+	{"last_loss_timestamp_seconds", "Unix time at which a limit last dropped messages, to within a scrape; absent if none has.",
+		prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.lastLoss) / 1000) }},
+	{"time_to_limit_seconds", "Time until a limit is reached at the rates of the last minute; absent if none is approached.",
+		prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return b.timeToLimit.Seconds(), b.approaching }},
+	{"limit_messages", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Limits.MaxMessages)) }},
+	{"limit_bytes", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Limits.MaxBytes)) }},
+	{"disk_limit_bytes", "Size at which a shortage of disk space holds the backlog; absent if it does not.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.Status.DiskLimit)) }},
+	{"limit_age_seconds", "The max-age limit; absent if unlimited.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(b.Limits.MaxAge().Seconds()) }},
+}
+
+func always(v uint64) (float64, bool)     { return float64(v), true }
+func ifSet(limit float64) (float64, bool) { return limit, limit > 0 }
+
+func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *backlogCollector {
+	desc := func(name, help string, variable ...string) *prometheus.Desc {
+		return prometheus.NewDesc(metricPrefix+name, help, variable, labels)
+	}
+	subscriptionDesc := func(name, help string, extra ...string) *prometheus.Desc {
+		return desc("subscription_"+name, help, append([]string{"id", "owner", "subscription", "address"}, extra...)...)
+	}
+	b := &backlogCollector{
+		machine: cfg.Machine, clock: cfg.Raft, metrics: m,
+		selector: seriesSelector{machine: cfg.Machine, clock: cfg.Raft, rates: cfg.Rates},
+		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
+		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
+		retained: desc("retained_bytes", "Total size of the messages that policies retain for replay."),
+		stalled: desc("stalled_subscriptions",
+			"Subscriptions that get no messages, by reason. A subscription may have several reasons.", "reason"),
+		omitted:             desc("omitted_subscriptions", "Subscriptions that have no series of their own, because the shard has too many."),
+		subscriptionStalled: subscriptionDesc("stalled", "1 while this reason applies.", "reason"),
+		subscriptionDropped: subscriptionDesc("dropped_messages_total", "Messages dropped, by cause; absent while 0.", "cause"),
+	}
+	for _, m := range subscriptionMetrics {
+		b.perSubscription = append(b.perSubscription, subscriptionDesc(m.name, m.help))
+	}
+	return b
+}
+
+// Describe implements prometheus.Collector.
+func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
+	descs := []*prometheus.Desc{b.messages, b.bytes, b.retained, b.stalled, b.omitted, b.subscriptionStalled, b.subscriptionDropped}
+	for _, desc := range append(descs, b.perSubscription...) {
+		ch <- desc
+	}
+}
+
+// Collect implements prometheus.Collector. It reads the applied state.
+func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
+	var all []backlog
+	var sum, retained shard.Totals
+	stalled := map[string]int{} // subscriptions by reason
+	if b.metrics.leading.Load() {
+		heads := map[uint64]shard.Topic{}
+		for _, t := range b.machine.Topics() {
+			heads[t.ID] = t
+		}
+		for _, cur := range b.machine.Cursors() {
+			if cur.Retains() {
+				retained = retained.Add(cur.Backlog)
+				continue
+			}
+			sum = sum.Add(cur.Backlog)
+			for _, stall := range b.stallsOf(&cur) {
+				stalled[stall.Reason]++
+			}
+			if !cur.Status.Removed { // a deleted subscription must not raise alerts while it can still be restored
+				all = append(all, backlog{Cursor: cur, pinned: inspect.PinnedBytes(heads[cur.Topic], cur)})
+			}
+		}
+	}
+	ch <- prometheus.MustNewConstMetric(b.messages, prometheus.GaugeValue, float64(sum.Messages))
+	ch <- prometheus.MustNewConstMetric(b.bytes, prometheus.GaugeValue, float64(sum.Bytes))
+	ch <- prometheus.MustNewConstMetric(b.retained, prometheus.GaugeValue, float64(retained.Bytes))
+	for _, reason := range rpc.StallReasons {
+		ch <- prometheus.MustNewConstMetric(b.stalled, prometheus.GaugeValue, float64(stalled[reason]), reason)
+	}
+	chosen := b.selector.choose(all)
+	ch <- prometheus.MustNewConstMetric(b.omitted, prometheus.GaugeValue, float64(len(all)-len(chosen)))
+	for _, x := range chosen {
+		b.collectSubscription(ch, x)
+	}
+}
+
+func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *backlog) {
+	labels := []string{strconv.FormatUint(x.Sub, 10), x.Owner, x.Name, x.Address}
+	for i := range labels {
+		labels[i] = strings.ToValidUTF8(labels[i], "?") // MustNewConstMetric panics on invalid UTF-8
+	}
+	for i, m := range subscriptionMetrics {
+		if v, ok := m.value(x); ok {
+			ch <- prometheus.MustNewConstMetric(b.perSubscription[i], m.kind, v, labels...)
+		}
+	}
+	for cause, dropped := range x.ByCause {
+		if dropped.Messages > 0 {
+			ch <- prometheus.MustNewConstMetric(b.subscriptionDropped, prometheus.CounterValue, float64(dropped.Messages),
+				append(labels, model.Cause(cause).String())...)
+		}
+	}
+	for _, stall := range b.stallsOf(&x.Cursor) {
+		ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
+	}
+}
+
+// stallsOf returns a subscription's stalls. If the inspector has not diagnosed it, they follow from the state machine
+// alone.
+func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
+	if cur.Status.Removed {
+		return nil
+	}
+	if all := b.metrics.stalls.Load(); all != nil {
+		if list, ok := (*all)[cur.Sub]; ok {
+			return list
+		}
+	}
+	return inspect.DetachedStalls(b.machine, cur, b.clock, 0)
+}

@@ -1,0 +1,245 @@
+// Package metrics exports the Prometheus metrics of a shard's leader.
+//
+// A scrape never waits for the loop: it reads the state machine, and the values that the loop has last set. The number of
+// series is bounded, however many subscriptions there are.
+package metrics
+
+import (
+	"log/slog"
+	"strconv"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/inspect"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Metrics holds a Leader's Prometheus metrics. All labels have bounded cardinality; see seriesSelector for
+// subscriptions.
+type Metrics struct {
+	leading    atomic.Bool
+	stalls     atomic.Pointer[map[uint64][]*pb.Stall]
+	registered []prometheus.Collector
+	registerer prometheus.Registerer
+	log        *slog.Logger
+
+	publishes     *prometheus.CounterVec
+	deliveries    prometheus.Counter
+	redeliveries  prometheus.Counter
+	Outcomes      *prometheus.CounterVec
+	Dropped       *prometheus.CounterVec
+	DeadLetters   *prometheus.CounterVec
+	Transactions  *prometheus.CounterVec
+	DedupEvicted  *prometheus.CounterVec
+	batchSeconds  prometheus.Histogram
+	batchMessages prometheus.Histogram
+	batchBytes    prometheus.Histogram
+	Overloads     prometheus.Counter
+	Faults        prometheus.Counter
+	Trimmed       prometheus.Counter
+	Pressure      prometheus.Gauge
+	Full          prometheus.Gauge
+
+	sessions, attached, queuedBytes, inFlight, cacheBytes prometheus.Gauge // as of the last tick
+
+	stored, unmatched, refused, canceled, repeated, duplicate, deferred prometheus.Counter // the series of publishes
+}
+
+const metricPrefix = "posthouse_leader_"
+
+// Config is what the metrics of one replica need.
+type Config struct {
+	Shard      uint32
+	Machine    *shard.Machine
+	Raft       timing.Clock
+	Rates      *inspect.Rates
+	Registerer prometheus.Registerer // if nil, the metrics are counted but not exported
+	Log        *slog.Logger
+}
+
+// New creates and registers the metrics. It logs those that it cannot register.
+func New(cfg Config) *Metrics {
+	m := &Metrics{registerer: cfg.Registerer, log: cfg.Log}
+	machine := cfg.Machine
+	labels := prometheus.Labels{"shard": strconv.FormatUint(uint64(cfg.Shard), 10)}
+	opts := func(name, help string) prometheus.Opts {
+		return prometheus.Opts{Name: metricPrefix + name, Help: help, ConstLabels: labels}
+	}
+	counter := func(name, help string) prometheus.Counter {
+		return register(m, prometheus.NewCounter(prometheus.CounterOpts(opts(name, help))))
+	}
+	vec := func(name, help, label string) *prometheus.CounterVec {
+		return register(m, prometheus.NewCounterVec(prometheus.CounterOpts(opts(name, help)), []string{label}))
+	}
+	histogram := func(name, help string, start, factor float64, n int) prometheus.Histogram {
+		return register(m, prometheus.NewHistogram(prometheus.HistogramOpts{
+			Name: metricPrefix + name, Help: help, ConstLabels: labels, Buckets: prometheus.ExponentialBuckets(start, factor, n),
+		}))
+	}
+	gauge := func(name, help string) prometheus.Gauge {
+		return register(m, prometheus.NewGauge(prometheus.GaugeOpts(opts(name, help))))
+	}
+	whileLeading := func(name, help string, value func() int) {
+		register(m, prometheus.NewGaugeFunc(prometheus.GaugeOpts(opts(name, help)), func() float64 {
+			if !m.leading.Load() {
+				return 0
+			}
+			return float64(value())
+		}))
+	}
+
+	m.publishes = vec("publishes_total", "Publishes processed, by result.", "result")
+	m.stored = m.publishes.WithLabelValues("stored")
+	m.unmatched = m.publishes.WithLabelValues("unmatched")
+	m.refused = m.publishes.WithLabelValues("refused")
+	m.canceled = m.publishes.WithLabelValues("canceled")
+	m.repeated = m.publishes.WithLabelValues("repeated")
+	m.duplicate = m.publishes.WithLabelValues("duplicate")
+	m.deferred = m.publishes.WithLabelValues("deferred")
+	m.DedupEvicted = vec("dedup_evicted_total", "Message IDs forgotten before the end of their window, for lack of memory.", "user")
+	m.deliveries = counter("deliveries_total", "Messages sent to subscribers' routers.")
+	m.redeliveries = counter("redeliveries_total", "Deliveries flagged as possibly seen before.")
+	m.Outcomes = vec("outcomes_total", "Outcomes received from subscribers.", "outcome")
+	m.Dropped = vec("dropped_total", "Messages dropped, by cause, summed over subscriptions.", "cause")
+	m.DeadLetters = vec("dead_letters_total",
+		"Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause")
+	// Prometheus cannot see the first increase of a series that did not exist before.
+	for cause := model.CauseMaxMessages; cause < model.NumCauses; cause++ {
+		switch cause {
+		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored: // never counted here
+		default:
+			m.Dropped.WithLabelValues(cause.String())
+		}
+	}
+	for _, cause := range []model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired, model.CauseRequeued} {
+		m.DeadLetters.WithLabelValues(cause.String())
+	}
+	m.Transactions = vec("transactions_total",
+		"Transactions that involve this shard, by result: `committed`, `refused`, or `aborted` after being prepared.", "result")
+	m.batchSeconds = histogram("batch_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14)
+	m.batchMessages = histogram("batch_messages", "Publishes per batch.", 1, 4, 9)
+	m.batchBytes = histogram("batch_bytes", "Encoded size of a batch.", 256, 4, 8)
+	m.Overloads = counter("overloads_total", "Proposals that were retried because Raft was overloaded.")
+	m.Faults = counter("faults_total", "Operations that the state machine skipped as inconsistent.")
+	m.Trimmed = counter("trimmed_bytes_total", "Bytes of messages deleted because no subscription needs them.")
+	m.Pressure = gauge("pressure", "Disk or memory pressure: 0 none, 1 publishers are warned, 2 throttled, 3 refused.")
+	m.Full = gauge("full_subscriptions", "Subscriptions that reached a backlog limit and have not yet fallen to 90% of it.")
+	m.sessions = gauge("sessions", "Open sessions with routers.")
+	m.attached = gauge("attached", "Links attached to subscriptions.")
+	m.queuedBytes = gauge("queued_bytes", "Bytes of publishes that wait for a batch.")
+	m.inFlight = gauge("in_flight", "Deliveries that are not yet acknowledged.")
+	m.cacheBytes = gauge("cache_bytes", "Size of the cache of recently stored messages.")
+	whileLeading("leading", "1 while this replica is the leader.", func() int { return 1 })
+	whileLeading("disk_limited_backlogs", "Backlogs and histories that may not grow, because the disks are short.",
+		func() int { return len(machine.DiskLimited()) })
+	whileLeading("publish_streams", "Publish streams of routers.", func() int { return len(machine.Streams()) })
+	whileLeading("uploads", "Large messages that are partly uploaded.", func() int { n, _ := machine.UploadUsage(); return n })
+	whileLeading("upload_bytes", "Stored bytes of partly uploaded messages.", func() int { _, n := machine.UploadUsage(); return int(n) })
+	whileLeading("dedup_messages", "Message IDs remembered for deduplication.", func() int { n, _ := machine.Dedup.Usage(); return n })
+	whileLeading("dedup_bytes", "Approximate memory used for deduplication.", func() int { _, n := machine.Dedup.Usage(); return int(n) })
+	whileLeading("transactions_in_doubt", "Prepared transactions that wait for the decision of another shard.",
+		func() int { n, _ := machine.Transactions.Usage(); return n })
+	whileLeading("transactions_finishing", "Transactions that this shard has committed and other shards have yet to confirm.",
+		func() int { _, n := machine.Transactions.Usage(); return n })
+	register(m, newBacklogCollector(cfg, m, labels))
+	return m
+}
+
+// register registers c, if there is a Registerer, and returns it.
+func register[C prometheus.Collector](m *Metrics, c C) C {
+	if m.registerer == nil {
+		return c
+	}
+	if err := m.registerer.Register(c); err != nil {
+		m.log.Error("cannot register metric", "error", err)
+	} else {
+		m.registered = append(m.registered, c)
+	}
+	return c
+}
+
+// Close unregisters the metrics.
+func (m *Metrics) Close() {
+	for _, c := range m.registered {
+		m.registerer.Unregister(c)
+	}
+}
+
+// SetLeading records the start or the end of an epoch, and resets the gauges.
+func (m *Metrics) SetLeading(leading bool) {
+	m.leading.Store(leading)
+	m.stalls.Store(nil)
+	for _, g := range []prometheus.Gauge{m.Pressure, m.Full, m.sessions, m.attached, m.queuedBytes, m.inFlight, m.cacheBytes} {
+		g.Set(0)
+	}
+}
+
+// Usage is the state that only the loop may read.
+type Usage struct {
+	Sessions    int
+	Links       int
+	InFlight    int   // deliveries
+	QueuedBytes int64 // of publishes that wait for a batch
+	CacheBytes  int64
+}
+
+// Update copies the state of the loop, so that a scrape never waits for the loop.
+func (m *Metrics) Update(u Usage) {
+	m.sessions.Set(float64(u.Sessions))
+	m.attached.Set(float64(u.Links))
+	m.queuedBytes.Set(float64(u.QueuedBytes))
+	m.inFlight.Set(float64(u.InFlight))
+	m.cacheBytes.Set(float64(u.CacheBytes))
+}
+
+// SetStalls takes ownership of the stalls, by subscription, that a scrape cannot derive from the state machine.
+func (m *Metrics) SetStalls(stalls map[uint64][]*pb.Stall) { m.stalls.Store(&stalls) }
+
+// Published counts a publish by the result of its operation.
+func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {
+	switch {
+	case s == shard.StatusStored:
+		m.stored.Inc()
+	case s == shard.StatusNoSubscribers:
+		m.unmatched.Inc()
+	case s == shard.StatusDuplicate:
+		m.duplicate.Inc()
+	case s == shard.StatusRefused && p.Decision == shard.DecisionVoid:
+		m.canceled.Inc()
+	case s == shard.StatusRefused && model.Reason(p.Refusal.GetReason()) == model.ReasonDeferred:
+		m.deferred.Inc()
+	case s == shard.StatusRefused:
+		m.refused.Inc()
+	default:
+		m.repeated.Inc()
+	}
+}
+
+// TransactionEnded counts a transaction that was committed, or aborted after it was prepared.
+func (m *Metrics) TransactionEnded(committed bool) {
+	result := "aborted"
+	if committed {
+		result = "committed"
+	}
+	m.Transactions.WithLabelValues(result).Inc()
+}
+
+// Delivered counts a message that was sent to a router.
+func (m *Metrics) Delivered(redelivered bool) {
+	m.deliveries.Inc()
+	if redelivered {
+		m.redeliveries.Inc()
+	}
+}
+
+// BatchApplied records a command of size bytes, and the time from its proposal until it was applied.
+func (m *Metrics) BatchApplied(elapsed time.Duration, publishes, size int) {
+	m.batchSeconds.Observe(elapsed.Seconds())
+	m.batchMessages.Observe(float64(publishes))
+	m.batchBytes.Observe(float64(size))
+}

@@ -1,0 +1,71 @@
+package move
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// MaxRequeueScan bounds the messages that one request examines, since few of millions may match.
+const MaxRequeueScan = 10_000
+
+// FindRequeueable returns the messages that match a request, without payloads, and those among them that the operator may
+// not move. next is the seq at which the next request should continue, or 0 if the scan is complete.
+func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
+	messages []message.Message, denied []*pb.RequeueFailure, next uint64, err error) {
+	limit := int(min(max(req.Count, 1), rpc.MaxPeekMessages))
+	scanned := 0
+	filtered := req.Subscription != "" || req.CheckOrigins
+	var readErr error
+	_, err = message.ScanBacklog(m, req.Sub, req.From, func(stored *shard.Message) bool {
+		if ctx.Err() != nil || (req.Through != 0 && stored.Seq > req.Through) {
+			return false
+		}
+		if len(messages)+len(denied) == limit || scanned == MaxRequeueScan {
+			next = stored.Seq
+			return false
+		}
+		scanned++
+		if filtered {
+			// Both filters need the origin, which is in the payload.
+			payload, err := message.ReadPayload(m, stored)
+			if errors.Is(err, storage.ErrNotFound) {
+				// The message was deleted during the scan.
+				return true
+			}
+			readErr = err
+			if err != nil {
+				return false
+			}
+			origin, err := deadletter.Read(payload)
+			if req.Subscription != "" && (err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription)) {
+				return true
+			}
+			permitted := func(pattern string) bool { return model.Match(pattern, origin.Address) }
+			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) { // a move fails if err is set
+				denied = append(denied, &pb.RequeueFailure{Seq: stored.Seq, Denied: true,
+					Error: fmt.Sprintf("requeuing it requires the send permission on %q", origin.Address)})
+				return true
+			}
+		}
+		messages = append(messages, message.WithoutPayload(stored))
+		return true
+	})
+	return messages, denied, next, errors.Join(ctx.Err(), err, readErr)
+}
+
+// droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by
+// its address, which may have a leading slash.
+func droppedBy(subscription, address, name string) bool {
+	return subscription == name || (subscription == address && address == amqp.CanonicalAddress(name))
+}

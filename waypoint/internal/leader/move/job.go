@@ -1,0 +1,177 @@
+package move
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// maxMoveBytes bounds the messages that a job has in memory, plus one message.
+const maxMoveBytes = 1 << 20
+
+// Job moves some messages of one subscription. It runs off the loop, because it reads from disk and waits for other
+// shards.
+type Job struct {
+	Machine *shard.Machine
+	Shard   uint32
+	Cursor  shard.Cursor
+	Seeks   uint64 // the generation in which the moves began
+	Now     int64  // Unix milliseconds
+	Moves   []Item
+}
+
+// Item is one message of a Job.
+type Item struct {
+	Seq     uint64
+	Cause   model.Cause
+	To      string // only for a requeue; "" means the subscription that the dead letter came from
+	discard bool   // the message has no dead-letter address, and is dropped without being published
+	Err     error  // the result
+}
+
+// Run publishes the messages and sets their results.
+func (j *Job) Run(ctx context.Context, mover Mover) {
+	var messages []Message
+	var moves []*Item // parallel to messages
+	size := 0
+	flush := func() {
+		for i, err := range mover.Move(ctx, messages) {
+			moves[i].Err = err
+		}
+		messages = messages[:0]
+		moves = moves[:0]
+		size = 0
+	}
+	for i := range j.Moves {
+		m := &j.Moves[i]
+		msg, err := j.build(m, mover)
+		if m.discard || errors.Is(err, storage.ErrNotFound) {
+			continue // nothing to publish, or dropped in the meantime
+		}
+		m.Err = err
+		if err != nil {
+			continue
+		}
+		messages = append(messages, msg)
+		moves = append(moves, m)
+		size += len(msg.Payload)
+		if size >= maxMoveBytes {
+			flush()
+		}
+	}
+	if len(messages) > 0 {
+		flush()
+	}
+}
+
+// build reads a message and adds or removes its dead-letter annotation.
+func (j *Job) build(m *Item, mover Mover) (Message, error) {
+	stored, err := message.Read(j.Machine, j.Cursor.Topic, m.Seq)
+	if err != nil {
+		return Message{}, err
+	}
+	address := cmp.Or(stored.Address, j.Cursor.Address)
+	to := m.To
+	if m.Cause != model.CauseRequeued {
+		if to = mover.DeadLetterAddress(address, m.Cause); to == "" {
+			m.discard = true // the policy has changed, or differs among the addresses of a pattern
+			return Message{}, nil
+		}
+	}
+	user := rpc.MovedFor + j.Cursor.Payer
+	// The key depends only on replicated state, so a new leader that repeats the move uses the same one.
+	out := Message{Address: to, User: user, Key: model.DedupKey{
+		Producer: digest(user, uint64(j.Shard)), ID: digest("message", j.Cursor.Sub, j.Seeks, m.Seq), Window: moveDedupWindow,
+	}}
+	if stored.TailSize > 0 {
+		out.Tail = message.OpenTail(j.Machine, j.Cursor.Topic, m.Seq)
+	}
+	var head, body []byte
+	if m.Cause == model.CauseRequeued {
+		var origin deadletter.Origin
+		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload, time.UnixMilli(j.Now))
+		switch {
+		case m.To == "":
+			// The message returns to the subscription that dropped it. The address's other subscriptions have had their
+			// copies.
+			out.Address, out.TargetSub = origin.Address, origin.ID
+		case errors.Is(err, deadletter.ErrNotDeadLetter):
+			// The operator has named the destination, so a message without an origin can move unchanged.
+			head, body, err = nil, stored.Payload, nil
+		}
+		if err == nil && (strings.HasPrefix(out.Address, "$") || model.IsPattern(out.Address)) { // any publisher can forge the annotation
+			err = fmt.Errorf("address %q is reserved or has a wildcard", out.Address)
+		}
+		if err != nil {
+			return out, err
+		}
+	} else if head, body, err = j.wrap(m, address, stored.Payload); err != nil {
+		head, body = nil, stored.Payload // a dead letter without the annotation is better than none
+	}
+	out.Payload = append(head, body...)
+	return out, nil
+}
+
+// wrap adds the dead-letter annotation and the subscriber's own annotations to a payload.
+func (j *Job) wrap(m *Item, address string, payload []byte) (head, body []byte, err error) {
+	encoded, _, err := j.Machine.Annotations(j.Cursor.Sub, m.Seq)
+	if err != nil {
+		return nil, nil, err
+	}
+	origin := deadletter.Origin{
+		Reason: m.Cause.String(), Address: address, Shard: j.Shard, Sequence: m.Seq,
+		Subscription: j.Cursor.Name, Owner: j.Cursor.Owner, ID: j.Cursor.Sub,
+		Deliveries: j.Machine.Failures(j.Cursor.Sub, m.Seq), Time: time.UnixMilli(j.Now).UTC(),
+	}
+	values := message.DecodeAnnotations(encoded)
+	origin.Error, _ = values[message.RejectionKey].(string)
+	delete(values, message.RejectionKey)
+	var changes []amqp.Change
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		changes = append(changes, amqp.Set(key, values[key]))
+	}
+	head, body, err = deadletter.Wrap(nil, payload, changes, origin)
+	switch {
+	case err != nil && encoded != nil:
+		// The publisher has duplicated a key that the subscriber changes.
+		return deadletter.Wrap(nil, payload, nil, origin)
+	case len(head)+len(body) > maxAnnotatedBytes:
+		// A subscriber's annotations survive a requeue, so they have added up over several rounds.
+		return deadletter.Wrap(nil, payload, nil, origin)
+	}
+	return head, body, err
+}
+
+// maxAnnotatedBytes is the size up to which a dead letter's head takes its subscriber's annotations. The remainder of
+// rpc.MaxMovedBytes is for the origin: an address, two names, and an error from an outcome of at most
+// rpc.MaxOutcomeBytes.
+const maxAnnotatedBytes = rpc.MaxMovedBytes - 32<<10
+
+// moveDedupWindow is how long the destination remembers a moved message. It has to last until the source has committed
+// the drop, and the source may have no quorum for a while or many other messages to move first.
+var moveDedupWindow = model.DedupWindow{Millis: uint64((30 * 24 * time.Hour).Milliseconds()), Messages: model.DefaultDedupWindow.Messages}
+
+func digest(label string, numbers ...uint64) (d model.Digest) {
+	b := []byte(label)
+	for _, n := range numbers {
+		b = binary.BigEndian.AppendUint64(b, n)
+	}
+	sum := sha256.Sum256(b)
+	copy(d[:], sum[:])
+	return d
+}

@@ -1,0 +1,291 @@
+// Package pressure decides when publishers are throttled or refused, and announces that to the routers.
+//
+// Every change is broadcast, and a new session gets the whole state, so a router's copy is never wrong for long. Backpressure
+// belongs to the loop of one leader, and Memory is shared by the leaders of a node.
+package pressure
+
+import (
+	"log/slog"
+	"math"
+	"slices"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Config is what the backpressure of one epoch needs. All fields are required.
+type Config struct {
+	Machine   *shard.Machine
+	Pressure  func() rpc.Pressure // the node's; must not block
+	Broadcast func(rpc.Message)   // sends to all routers
+	Log       *slog.Logger
+	Level     prometheus.Gauge // follows the node's pressure
+}
+
+// Backpressure knows when publishers are throttled or refused, and keeps all routers informed so that they can refuse
+// without asking. There are two causes: the node is short of disk or memory (Config.Pressure), or a subscription with
+// overflow reject has reached a limit. Its topic then refuses until the backlog has fallen to the low mark.
+type Backpressure struct {
+	cfg    Config
+	alarms *alarm.Alarms
+
+	pressure rpc.Pressure // as last sent to the routers
+	refusing []*refusingTopic
+	byTopic  map[uint64]*refusingTopic
+}
+
+// refusingTopic is a topic that refuses publishes.
+type refusingTopic struct {
+	id       uint64
+	view     shard.View
+	refusals map[uint64]*pb.Refusal // by subscription; never empty
+}
+
+// refusal returns the refusal of the subscription with the lowest ID, so that publishers see a stable reason.
+func (t *refusingTopic) refusal() *pb.Refusal {
+	lowest := uint64(math.MaxUint64)
+	for sub := range t.refusals {
+		lowest = min(lowest, sub)
+	}
+	return t.refusals[lowest]
+}
+
+// New resumes the refusals of the previous leader. They follow the persisted alarm and not the backlog,
+// because a subscription between the low mark and the limit refuses only if it has reached the limit.
+func New(cfg Config, alarms *alarm.Alarms) *Backpressure {
+	p := &Backpressure{cfg: cfg, alarms: alarms, byTopic: map[uint64]*refusingTopic{}}
+	for _, sub := range cfg.Machine.AtLimit() {
+		p.LimitReached(sub)
+	}
+	return p
+}
+
+// Poll reads the node's pressure and broadcasts it if it has changed.
+func (p *Backpressure) Poll() {
+	current := p.cfg.Pressure()
+	if current.Level == rpc.LevelOK {
+		current = rpc.Pressure{}
+	} else if current.RetryAfterMS == 0 {
+		current.RetryAfterMS = cond.RetryAfterMs
+	}
+	previous := p.pressure
+	if current == previous {
+		return
+	}
+	p.pressure = current
+	p.cfg.Level.Set(float64(current.Level))
+	current.Log(p.cfg.Log, previous)
+	p.cfg.Broadcast(p.newTopicStatus())
+}
+
+// NodeRefusal returns the refusal for all publishes if the node's disk or memory is full, and otherwise nil.
+func (p *Backpressure) NodeRefusal() *pb.Refusal {
+	if p.pressure.Level < rpc.LevelFull {
+		return nil
+	}
+	r := p.pressure.Refusal()
+	r.Condition = cond.Limit
+	return r
+}
+
+// TopicRefusal returns the refusal for publishes to a topic, or nil.
+func (p *Backpressure) TopicRefusal(topic uint64) *pb.Refusal {
+	t := p.byTopic[topic]
+	if t == nil {
+		return nil
+	}
+	return t.refusal()
+}
+
+// LimitRefusal returns a refusal on behalf of a subscription that uses so much of a limit.
+func LimitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
+	return &pb.Refusal{
+		Condition: cond.Limit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
+		Limit: limit, Used: used, RetryAfterMs: cond.RetryAfterMs,
+	}
+}
+
+// BytesRefusal is LimitRefusal for max-bytes or the disk limit, whichever is lower.
+func BytesRefusal(cur *shard.Cursor, used uint64) *pb.Refusal {
+	r := LimitRefusal(cur, cur.SizeLimits().MaxBytes, used)
+	if cur.BytesCause() == model.CauseDisk {
+		r.Reason = uint32(model.ReasonDisk)
+	}
+	return r
+}
+
+// ongoingRefusal returns the refusal of a subscription that has reached its limit, or nil if it no longer refuses.
+func (p *Backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
+	cur, ok := p.cfg.Machine.Cursor(sub)
+	switch l, backlog := cur.SizeLimits(), cur.Backlog; {
+	case !ok || l.Overflow != model.OverflowReject:
+	case l.MaxMessages > 0 && backlog.Messages > capacity.LowMark(l.MaxMessages):
+		return LimitRefusal(&cur, l.MaxMessages, backlog.Messages)
+	case l.MaxBytes > 0 && backlog.Bytes > capacity.LowMark(l.MaxBytes):
+		return BytesRefusal(&cur, backlog.Bytes)
+	}
+	return nil
+}
+
+// LimitReached makes a subscription's topic refuse, if its overflow is reject and its backlog is above the low mark.
+func (p *Backpressure) LimitReached(sub uint64) {
+	id, _ := p.cfg.Machine.TopicOf(sub)
+	stored, ok := p.cfg.Machine.Topic(id)
+	refusal := p.ongoingRefusal(sub)
+	if !ok || refusal == nil {
+		return
+	}
+	if t := p.byTopic[id]; t != nil {
+		// The routers know already that the topic refuses, so only this subscription has to be recorded.
+		if _, refusing := t.refusals[sub]; !refusing {
+			t.refusals[sub] = refusal
+			p.alarms.LimitReached(sub)
+		}
+		return
+	}
+	t := &refusingTopic{id: id, view: stored.View, refusals: map[uint64]*pb.Refusal{sub: refusal}}
+	p.refusing = append(p.refusing, t)
+	p.byTopic[id] = t
+	p.alarms.LimitReached(sub)
+
+	p.cfg.Log.Warn("rejecting publishes", "address", t.view.Address, "selector", t.view.Selector,
+		"subscription", refusal.Subscription, "limit", refusal.Limit, "used", refusal.Used)
+	status := p.newTopicStatus()
+	status.Refusing = []*pb.TopicRefusal{{Address: t.view.Address, Refusal: refusal}}
+	p.announce(t, status)
+}
+
+// LimitsChanged handles a subscription at its limit whose overflow has become reject, as a new leader would.
+func (p *Backpressure) LimitsChanged(cur *shard.Cursor) {
+	if p.alarms.AtLimit(cur.Sub) {
+		p.LimitReached(cur.Sub)
+	}
+}
+
+// Update ends the refusals of subscriptions that have fallen to the low mark. It runs after each batch.
+func (p *Backpressure) Update() {
+	for i := 0; i < len(p.refusing); {
+		t := p.refusing[i]
+		for sub := range t.refusals {
+			if refusal := p.ongoingRefusal(sub); refusal != nil {
+				t.refusals[sub] = refusal // with the current usage
+				continue
+			}
+			delete(t.refusals, sub)
+			if backlog, limits, ok := p.cfg.Machine.Usage(sub); ok && !capacity.AboveLowMark(limits, backlog) {
+				p.alarms.FellBelowLimit(sub) // otherwise the next leader could refuse what this one accepts
+			}
+		}
+		if len(t.refusals) > 0 {
+			i++
+		} else {
+			p.stopRefusing(t) // removes element i
+		}
+	}
+}
+
+// TopicDeleted ends a topic's refusal, if it has one.
+func (p *Backpressure) TopicDeleted(id uint64) {
+	if t := p.byTopic[id]; t != nil {
+		p.stopRefusing(t)
+	}
+}
+
+func (p *Backpressure) stopRefusing(t *refusingTopic) {
+	delete(p.byTopic, t.id)
+	p.refusing = slices.DeleteFunc(p.refusing, func(other *refusingTopic) bool { return other == t })
+	p.cfg.Log.Info("topic accepts publishes again", "address", t.view.Address, "selector", t.view.Selector)
+	status := p.newTopicStatus()
+	status.Cleared = []string{t.view.Address}
+	p.announce(t, status)
+}
+
+// announce broadcasts status, or the address's complete SelectorStatus if t has a selector.
+func (p *Backpressure) announce(t *refusingTopic, status *pb.TopicStatus) {
+	if t.view.Selector == "" {
+		p.cfg.Broadcast(status)
+	} else {
+		p.cfg.Broadcast(p.selectorStatus(t.view.Address))
+	}
+}
+
+func (p *Backpressure) newTopicStatus() *pb.TopicStatus {
+	return &pb.TopicStatus{Pressure: p.pressure.Proto()}
+}
+
+// selectorStatus lists the selectors of an address whose messages are refused.
+func (p *Backpressure) selectorStatus(address string) *pb.SelectorStatus {
+	status := &pb.SelectorStatus{Address: address}
+	for _, t := range p.refusing {
+		if t.view.Address == address && t.view.Selector != "" {
+			status.Refusing = append(status.Refusing, &pb.SelectorRefusal{Selector: t.view.Selector, Refusal: t.refusal()})
+		}
+	}
+	return status
+}
+
+// Current returns the node's pressure as it was last sent to the routers.
+func (p *Backpressure) Current() rpc.Pressure { return p.pressure }
+
+// SendRefusing sends all refusing topics to a new session, in as many messages as they need.
+func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
+	status := p.newTopicStatus()
+	size := 0
+	selectorsSent := map[string]bool{}
+	for _, t := range p.refusing {
+		address := t.view.Address
+		if t.view.Selector != "" {
+			// One SelectorStatus lists all refusing selectors of its address.
+			if !selectorsSent[address] {
+				selectorsSent[address] = true
+				send(p.selectorStatus(address))
+			}
+			continue
+		}
+		entry := &pb.TopicRefusal{Address: address, Refusal: t.refusal()}
+		entrySize := len(address) + RefusalBytes(entry.Refusal)
+		size += entrySize
+		if size > rpc.BatchBytes && len(status.Refusing) > 0 {
+			send(status)
+			status = p.newTopicStatus()
+			size = entrySize
+		}
+		status.Refusing = append(status.Refusing, entry)
+	}
+	if len(status.Refusing) > 0 {
+		send(status)
+	}
+}
+
+// Stall describes the refusal that a subscription causes, if there is one.
+func (p *Backpressure) Stall(cur *shard.Cursor) (*pb.Stall, bool) {
+	t := p.byTopic[cur.Topic]
+	if t == nil || t.refusals[cur.Sub] == nil {
+		return nil, false
+	}
+	refusal := t.refusals[cur.Sub]
+	return &pb.Stall{Reason: rpc.StallRefusing, Count: refusal.Used, Limit: refusal.Limit}, true
+}
+
+// RefusingSubs yields the subscriptions that make their topic refuse.
+func (p *Backpressure) RefusingSubs(yield func(sub uint64) bool) {
+	for _, t := range p.refusing {
+		for sub := range t.refusals {
+			if !yield(sub) {
+				return
+			}
+		}
+	}
+}
+
+// RefusalBytes returns the approximate encoded size of a refusal.
+func RefusalBytes(r *pb.Refusal) int {
+	return 48 + len(r.Condition) + len(r.Subscription) + len(r.Nodes)
+}

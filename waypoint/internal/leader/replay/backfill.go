@@ -1,0 +1,195 @@
+package replay
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Backfill extends topics backward with the records of their histories (see shard/history.go). It handles one small
+// chunk at a time in the whole shard, and reads it off the loop, so it adds little to any command and to the latency of
+// live messages.
+type Backfill struct {
+	machine  *shard.Machine
+	epoch    *loop.Epoch
+	pacer    *Pacer
+	queue    []backfillRequest // the first one is in progress
+	chunk    *shard.Prepend    // read, and waiting for a batch
+	proposed bool
+}
+
+// NewBackfill returns an idle backfill, whose reads share pacer with the replays.
+func NewBackfill(m *shard.Machine, epoch *loop.Epoch, pacer *Pacer) *Backfill {
+	return &Backfill{machine: m, epoch: epoch, pacer: pacer}
+}
+
+// backfillRequest asks for one chunk of the messages after a seq.
+type backfillRequest struct {
+	topic, after uint64
+	sources      []shard.HistorySource
+	done         func(error)
+}
+
+// MaxBackfillMessages bounds the source records of one chunk. With a selector, message.ChunkBytes also bounds their
+// payloads.
+const MaxBackfillMessages = 512
+
+// Extend extends the topic of t toward the position after a seq. It calls done when one more chunk has been applied or has
+// turned out to be stale.
+func (f *Backfill) Extend(t *Target, after uint64, done func(error)) {
+	f.queue = append(f.queue, backfillRequest{t.topic.ID, after, t.history.Sources, done})
+	// Behind other requests, finish starts the read.
+	if len(f.queue) == 1 {
+		f.read()
+	}
+}
+
+// read starts reading the chunk of the first request.
+func (f *Backfill) read() {
+	req := f.queue[0]
+	topic, ok := f.machine.Topic(req.topic)
+	if !ok || topic.Trimmed.Seq <= req.after {
+		// The topic is gone, or an earlier request has extended it far enough.
+		f.epoch.Post(func() { f.finish(nil) })
+		return
+	}
+	paced := f.pacer.Active()
+	n := MaxBackfillMessages
+	if paced {
+		n = pacedBackfillMessages
+	}
+	f.pacer.Read(paced, func(m *shard.Machine) {
+		chunk, err := readBackfill(m, &topic, req, n)
+		f.epoch.Post(func() {
+			f.chunk = chunk
+			if err != nil {
+				f.finish(err)
+			}
+		})
+	})
+}
+
+func (f *Backfill) finish(err error) {
+	done := f.queue[0].done
+	f.queue = slices.Delete(f.queue, 0, 1)
+	if len(f.queue) > 0 {
+		f.read()
+	}
+	done(err)
+}
+
+// Collect adds the chunk that has been read, if there is one, to the batch.
+func (f *Backfill) Collect(b *batch.Batch) {
+	if f.chunk != nil {
+		b.Cmd.Prepend = append(b.Cmd.Prepend, f.chunk)
+		b.Size += 2 * batch.OpBytes * len(f.chunk.Messages)
+		f.chunk = nil
+		f.proposed = true
+	}
+}
+
+// Applied completes the request whose chunk was in the batch, and starts the next one.
+func (f *Backfill) Applied() {
+	if f.proposed {
+		f.proposed = false
+		f.finish(nil)
+	}
+}
+
+// FailAll fails all requests at the end of the epoch.
+func (f *Backfill) FailAll(err error) {
+	for _, req := range f.queue {
+		req.done(err)
+	}
+}
+
+// sourced is a message of a backfill, and the index of the source that it was read from.
+type sourced struct {
+	shard.Message
+	source int
+}
+
+// readBackfill reads the sources' newest messages before the start of a topic, about n in all, and returns those that
+// belong to its view. If a source is trimmed meanwhile, the result lacks messages, but is then ignored as stale.
+func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n int) (*shard.Prepend, error) {
+	chunk := &shard.Prepend{Topic: topic.ID, After: req.after, Through: topic.Trimmed.Seq}
+	var all []sourced
+	for _, source := range req.sources {
+		if source.Floor >= chunk.Through {
+			continue // it retains nothing from before the start of the topic
+		}
+		messages, after, err := readSource(m, topic, source, max(chunk.After, source.Floor), max(n/len(req.sources), 1))
+		if err != nil {
+			return nil, err
+		}
+		if after > source.Floor {
+			chunk.After = after // the source has more, so the chunk must end here for the others too
+		}
+		for _, msg := range messages {
+			all = append(all, sourced{msg, len(chunk.Sources)})
+		}
+		chunk.Sources = append(chunk.Sources, &pb.ShardPrepend_Source{Topic: source.Topic, Floor: source.Floor})
+	}
+
+	// Nested histories have messages in common.
+	slices.SortFunc(all, func(a, b sourced) int { return cmp.Compare(b.Seq, a.Seq) })
+	all = slices.CompactFunc(all, func(a, b sourced) bool { return a.Seq == b.Seq })
+	var size shard.Totals
+	for _, msg := range all {
+		if msg.Seq <= chunk.After {
+			break // it was read before a later source shortened the chunk
+		}
+		prepended := msg.Prepended()
+		prepended.Source = uint32(msg.source)
+		chunk.Messages = append(chunk.Messages, prepended)
+		size = size.Add(msg.Range().Totals())
+	}
+	// The running totals of the new messages count down from the start of the topic, and must not go below zero.
+	// A new topic's totals start at the size of all histories to leave room for this (shard/history.go), so the chunk
+	// should fit. If it does not, the state machine would not apply it.
+	if !topic.Trimmed.Totals.Covers(size) {
+		return nil, rpc.Errorf(cond.Precondition, "the messages up to sequence %d cannot be replayed to this subscription; "+
+			"choose a later position", chunk.Through)
+	}
+	return chunk, nil
+}
+
+// readSource reads up to n messages of a source between the seq after and the start of a topic, newest first. It returns
+// those that belong to the topic's view, and the seq after which it has read all.
+func readSource(m *shard.Machine, topic *shard.Topic, source shard.HistorySource, after uint64, n int) ([]shard.Message, uint64, error) {
+	messages, err := m.MessagesBefore(source.Topic, after, topic.Trimmed.Seq, n)
+	if err != nil {
+		return nil, 0, err
+	}
+	if len(messages) == n {
+		// The source may have older messages, so the result is complete only from the oldest one that was read.
+		after = messages[n-1].Seq - 1
+	}
+	for i := range messages {
+		messages[i].Address = cmp.Or(messages[i].Address, source.Address) // only the topic of a pattern stores it
+	}
+	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool { return !model.Subscribes(topic.Address, msg.Address) })
+	if topic.Selector == "" {
+		return messages, after, nil
+	}
+	// A selector needs the payloads, so their size bounds the chunk too.
+	size := 0
+	for i := range messages {
+		size += messages[i].PayloadLen()
+		if size >= message.ChunkBytes {
+			after = messages[i].Seq - 1
+			messages = messages[:i+1]
+			break
+		}
+	}
+	messages, err = message.Select(m, topic.Selector, messages)
+	return messages, after, err
+}

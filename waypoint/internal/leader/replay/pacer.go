@@ -1,0 +1,53 @@
+package replay
+
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// While the shard has live traffic, all replays together get one small read per replayInterval.
+const (
+	replayInterval        = 2 * time.Millisecond
+	PacedReadMessages     = 32
+	pacedBackfillMessages = 128
+	// LiveFor is how long after its last live message a shard counts as having live traffic.
+	LiveFor = time.Second
+)
+
+// Pacer keeps replays from delaying live subscribers. An unpaced replay saturates the leader, the subscriber's
+// router and the connection between them, and live messages then wait behind it at each.
+//
+// Only the messages that were stored before a seek are paced. They are finite, so a replay always ends, and a subscriber
+// that has merely fallen behind catches up at full speed.
+type Pacer struct {
+	epoch  *loop.Epoch
+	reader *message.Reader
+
+	liveUntil time.Time
+	nextRead  time.Time
+}
+
+// NewPacer returns a pacer whose reads run on r.
+func NewPacer(epoch *loop.Epoch, r *message.Reader) *Pacer {
+	return &Pacer{epoch: epoch, reader: r}
+}
+
+// SawLive records that a new message has woken a subscriber that had received everything.
+func (p *Pacer) SawLive() { p.liveUntil = p.epoch.Now().Add(LiveFor) }
+
+// Active reports whether replays are paced now.
+func (p *Pacer) Active() bool { return p.epoch.Now().Before(p.liveUntil) }
+
+// Read runs f off the loop: at once, or in its turn if paced is set.
+func (p *Pacer) Read(paced bool, f func(*shard.Machine)) {
+	if !paced {
+		p.reader.Do(f)
+		return
+	}
+	wait := max(p.nextRead.Sub(p.epoch.Now()), 0)
+	p.nextRead = p.epoch.Now().Add(wait + replayInterval)
+	time.AfterFunc(wait, func() { p.epoch.Post(func() { p.reader.Do(f) }) })
+}

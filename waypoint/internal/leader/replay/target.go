@@ -1,0 +1,308 @@
+// Package replay prepares seeks. Target finds and checks the new position, Backfill extends a topic with the retained
+// messages before its start, and Pacer keeps the reads for both from delaying live subscribers.
+//
+// It moves no cursor; the leader proposes the seek. All methods belong to the loop.
+package replay
+
+import (
+	"cmp"
+	"fmt"
+	"log/slog"
+	"math"
+	"sort"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// Target finds and checks the position for one seek, while no command is in flight. A cursor can go anywhere in its
+// history or its backlog. What only other subscriptions keep stored is out of its reach, because it may vanish at any
+// time.
+type Target struct {
+	machine *shard.Machine
+	clock   timing.Clock
+	log     *slog.Logger
+
+	cursor   *shard.Cursor
+	topic    *shard.Topic
+	history  shard.History
+	retained bool           // history, whole and parts are valid
+	whole    shard.Coverage // see Machine.Coverage
+	parts    []shard.Coverage
+
+	mayAdjust  bool        // pb.SeekRequest.Adjust
+	Adjusted   bool        // Resolve has accepted a position although the history lacks messages since then
+	GapCause   model.Cause // why the history has dropped any of those, or 0
+	readFailed bool        // a search has failed, so the result of resolveTime is void
+}
+
+// NewTarget prepares a seek of cur. mayAdjust is pb.SeekRequest.Adjust.
+func NewTarget(m *shard.Machine, clock timing.Clock, log *slog.Logger, cur *shard.Cursor, mayAdjust bool) *Target {
+	topic, _ := m.Topic(cur.Topic)
+	t := &Target{machine: m, clock: clock, log: log, cursor: cur, topic: &topic, mayAdjust: mayAdjust}
+	if !t.isNoLocal() {
+		t.history, t.retained = m.History(cur.View)
+		t.whole, t.parts = m.Coverage(cur.View)
+	}
+	return t
+}
+
+// maxClockSkew is how far a target may lie in the future and still mean "latest".
+const maxClockSkew = time.Minute
+
+// backlogStart returns the seq after which the cursor's topic stores everything for the cursor's own sake.
+func (t *Target) backlogStart() uint64 { return max(t.cursor.Floor.Seq, t.topic.Contiguous) }
+
+// earliest returns the lowest seq after which the cursor can continue.
+func (t *Target) earliest() uint64 {
+	if !t.retained {
+		return t.backlogStart()
+	}
+	floor := t.history.Floor
+	if t.topic.Contiguous > t.topic.Trimmed.Seq { // a hole cannot be filled
+		floor = max(floor, t.topic.Contiguous)
+	}
+	return min(floor, t.backlogStart())
+}
+
+// completeAfter returns the lowest seq after which the cursor would miss no message. It is later than earliest if the
+// history has inherited older messages of only some of the cursor's addresses.
+func (t *Target) completeAfter() uint64 {
+	return max(t.earliest(), min(t.whole.Floor, t.backlogStart()))
+}
+
+// Resolve returns the seq after which the new backlog starts.
+func (t *Target) Resolve(start model.Start) (after uint64, err error) {
+	switch last := t.machine.LastSeq(); {
+	case start.Earliest && !t.retained:
+		return 0, rpc.Errorf(cond.Precondition, "cannot start at earliest: %s", t.remedy())
+	case t.history.Growing && !t.cursor.Retains() && start != model.Start{}:
+		// The start of the history is not final yet. Only a seek to latest, and the history's own seek, can do without
+		// it.
+		return 0, &rpc.UnavailableError{Text: "a new retention rule is still taking over older messages; repeat the request"}
+	case t.cursor.Retains() && (t.history.Blocked || t.earliest() > t.history.Floor):
+		// The histories that it inherits from are removed after this seek, so it must wait until it can take everything.
+		return 0, &rpc.UnavailableError{Text: "a subscription to the same pattern has settled some of the messages out of order"}
+	case start.Earliest:
+		return t.earliest(), nil
+	case start.Seq > last+1:
+		return 0, rpc.Errorf(cond.Precondition, "sequence %d does not exist yet; the next one is %d (latest)", start.Seq, last+1)
+	case start.Seq != 0 && start.Seq <= t.completeAfter():
+		// Some messages from that seq on may be missing.
+		if !t.isAdjustable() {
+			return 0, t.errTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.completeAfter()+1))
+		}
+		t.adjust(func(part shard.Coverage) bool { return start.Seq <= part.Floor })
+		return max(start.Seq-1, t.earliest()), nil
+	case start.Seq != 0:
+		return start.Seq - 1, nil
+	case !start.Time.IsZero():
+		after, err = t.resolveTime(start.Time)
+		if t.readFailed {
+			return 0, &rpc.UnavailableError{Text: "cannot read the stored messages"}
+		}
+		return after, err
+	default:
+		return last, nil // latest
+	}
+}
+
+// resolveTime searches the history or else the backlog, whichever provably has every message since the given time.
+func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
+	timeline := t.clock.Timeline()
+	now := t.clock.Now()
+	if wall := time.UnixMilli(timeline.Wall(now)); at.After(wall.Add(maxClockSkew)) {
+		return 0, rpc.Errorf(cond.Precondition, "%s is in the future; the cluster's time is %s", formatTime(at), formatTime(wall))
+	}
+	// The messages stored after the elapsed time cutoff are wanted.
+	cutoff := int64(sort.Search(int(now), func(i int) bool { return timeline.Wall(int64(i)+1) >= at.UnixMilli() }))
+
+	type candidate struct {
+		topic, after uint64
+		complete     int64 // the topic has every message that was stored after this elapsed time
+	}
+	candidates := []candidate{{t.topic.ID, t.backlogStart(), t.completeSince(t.topic.ID, t.backlogStart(), math.MaxInt64)}}
+	if t.retained {
+		source := t.history.Sources[0]
+		candidates = append(candidates, candidate{source.Topic, source.Floor, t.coveredSince(t.whole)})
+	}
+	oldest := now
+	for _, c := range candidates {
+		after = t.machine.LastSeq() // if no message is that new, the backlog starts empty
+		if m, ok := t.first(c.topic, c.after, message.Target{StoredAfter: cutoff}); ok {
+			after = m.Seq - 1
+		}
+		// The candidate must have every wanted message, and the cursor must be able to reach the position.
+		if cutoff >= c.complete && after >= t.earliest() {
+			return after, nil
+		}
+		oldest = min(oldest, c.complete)
+	}
+	// No candidate goes back far enough.
+	if !t.isAdjustable() {
+		return 0, t.errTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
+	}
+	t.adjust(func(part shard.Coverage) bool { return cutoff < t.coveredSince(part) })
+	return max(after, t.earliest()), nil // after is from the history, which is the last candidate
+}
+
+// coveredSince returns the elapsed time after which the history has every message of a part.
+func (t *Target) coveredSince(part shard.Coverage) int64 {
+	known := min(part.Time, t.clock.Timeline().Cutoff(part.Time, part.Age))
+	return t.completeSince(t.history.Sources[0].Topic, part.Floor, known)
+}
+
+// completeSince turns a seq after which no message is missing from a topic into an elapsed time, which is at most
+// known.
+func (t *Target) completeSince(topic, after uint64, known int64) int64 {
+	if first, ok := t.first(topic, after, message.Target{}); ok {
+		return min(known, first.Time-1)
+	}
+	return known
+}
+
+// first returns a topic's first message after a seq that reaches want. It sets readFailed if it cannot tell.
+func (t *Target) first(topic, after uint64, want message.Target) (message.Message, bool) {
+	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Topic: topic, Applied: t.machine.LastSeq()}
+	m, ok := f.First(shard.Range{From: after + 1, Through: f.Applied}, want)
+	t.readFailed = t.readFailed || f.Failed
+	return m, ok
+}
+
+func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05.000Z") }
+
+// isAdjustable reports whether the cursor may take what the history has, although that lacks messages since its
+// position.
+func (t *Target) isAdjustable() bool {
+	return t.mayAdjust && t.retained && t.earliest() <= t.history.Floor
+}
+
+// adjust records that the cursor will miss messages. Those that were never retained are not a gap, but dropped ones
+// are. beginsLater reports whether a part of the history begins after the requested position.
+func (t *Target) adjust(beginsLater func(shard.Coverage) bool) {
+	t.Adjusted = true
+	for _, part := range t.parts {
+		if part.Cause != 0 && beginsLater(part) {
+			t.GapCause = part.Cause
+			return
+		}
+	}
+}
+
+func (t *Target) errTooOld(target, earliest string) error {
+	what := "what is retained"
+	if t.completeAfter() > t.earliest() {
+		what = "what is retained for some of the addresses"
+	}
+	return rpc.Errorf(cond.Precondition, "%s is older than %s; the earliest is %s: %s", target, what, earliest, t.remedy())
+}
+
+// isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name
+// theirs.
+func (t *Target) isNoLocal() bool {
+	client, _ := selector.CutExcluded(t.cursor.Selector)
+	return client != 0
+}
+
+func (t *Target) remedy() string {
+	if t.isNoLocal() {
+		return "a subscription with no-local cannot replay retained messages; use a selector instead"
+	}
+	if t.retained {
+		return `use that or "earliest"`
+	}
+	return fmt.Sprintf("no policy retains the messages of %q; set retain-age or retain-bytes in a rule that covers it", t.cursor.Address)
+}
+
+// NeedsBackfill reports whether the position after a seq is in the history, but before the first message of the cursor's
+// own topic.
+func (t *Target) NeedsBackfill(after uint64) bool { return after < t.topic.Trimmed.Seq }
+
+// CheckBackfill returns an error if further backfill would be wasted. The new backlog includes all that the topic has so
+// far, which may be too much already. A history is exempt, as in Plan.
+func (t *Target) CheckBackfill() error {
+	if t.cursor.Retains() {
+		return nil
+	}
+	return t.checkSize(t.topic.Head.Totals.Sub(t.topic.Trimmed.Totals), "at least ")
+}
+
+// Plan returns the position after a seq that the topic has reached, and the effect of moving there. It refuses a
+// backlog that the subscription's limits would cut at once.
+func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, response *pb.SeekResponse, err error) {
+	cur := t.cursor
+	to, err = t.machine.PositionAt(t.topic.ID, after)
+	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Topic: t.topic.ID, Applied: t.topic.Head.Seq}
+	first, found := f.First(shard.Range{From: to.Seq + 1, Through: f.Applied}, message.Target{})
+	if err != nil || f.Failed {
+		return to, nil, &rpc.UnavailableError{Text: "cannot read the stored messages"}
+	}
+	skipped, ok := t.machine.Skipped(cur.Sub, to)
+	switch {
+	case !ok:
+		return to, nil, rpc.Errorf(cond.Precondition, "subscription %q cannot move to sequence %d", cur.Name, after+1)
+	case start.Earliest && skipped.Messages > 0:
+		// A request for earliest asks for more messages, so it must not drop any by moving the cursor forward.
+		return to, nil, rpc.Errorf(cond.Precondition, "%d messages in the backlog of %q are older than its retained history; "+
+			"let the consumer finish them, or seek to %d to drop them", skipped.Messages, cur.Name, after+1)
+	}
+	backlog := t.topic.Head.Totals.Sub(to.Totals)
+	response = &pb.SeekResponse{
+		Backlog: amount(backlog), Skipped: amount(skipped), Replayed: amount(backlog.Sub(cur.Backlog.Sub(skipped))),
+	}
+	if found {
+		response.FirstSeq = first.Seq
+		response.FirstTime = t.clock.Timeline().Wall(first.Time)
+	}
+	if response.Replayed.Messages == 0 {
+		return to, response, nil // the backlog does not grow
+	}
+	if cur.Retains() {
+		return to, response, nil // the limiter drops what a history inherits beyond its limits
+	}
+	return to, response, cmp.Or(t.checkSize(backlog, ""), t.checkAge(first.Time))
+}
+
+// checkSize returns an error if a backlog exceeds the subscription's size limits. qualifier precedes the size.
+func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
+	const format = "the backlog would have %s%d %s, but %s is %s; raise that limit, or choose a later position"
+	switch l, over := t.cursor.Limits, capacity.Excess(t.cursor.Limits, backlog); {
+	case over.Messages > 0:
+		return rpc.Errorf(cond.Limit, format, qualifier, backlog.Messages, "messages", "max-messages", model.Count.Format(l.MaxMessages))
+	case over.Bytes > 0:
+		return rpc.Errorf(cond.Limit, format, qualifier, backlog.Bytes, "bytes", "max-bytes", model.Bytes.Format(l.MaxBytes))
+	case capacity.Excess(t.cursor.SizeLimits(), backlog).Bytes > 0:
+		return rpc.Errorf(cond.Limit, "the backlog would have %s%d bytes, but the disks are short, which limits it to %d; "+
+			"free disk space, or choose a later position", qualifier, backlog.Bytes, t.cursor.Status.DiskLimit)
+	}
+	return nil
+}
+
+// checkAge returns an error if a message stored at the given time exceeds max-age. It allows for the delay with which a
+// history of the same age drops its messages.
+func (t *Target) checkAge(stored int64) error {
+	limit := t.cursor.Limits.MaxAge()
+	oldest := time.Duration(timing.Age(t.clock, stored)) * time.Millisecond
+	if limit == 0 || oldest <= limit+time.Second {
+		return nil
+	}
+	return rpc.Errorf(cond.Limit, "the oldest message would be %s old, but max-age is %s; raise that limit, or choose a later position",
+		model.FormatDuration(oldest.Round(time.Second)), model.FormatDuration(limit))
+}
+
+// Result completes a response from the cursor as the seek has left it.
+func Result(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
+	response.Backlog = amount(cur.Backlog)
+	response.Skipped = amount(cur.ByCause[model.CauseSeek])
+	return response
+}
+
+func amount(t shard.Totals) *pb.Amount { return &pb.Amount{Messages: t.Messages, Bytes: t.Bytes} }
