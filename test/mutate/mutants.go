@@ -319,8 +319,8 @@ var mutants = []mutant{
 	{
 		name: "delayed-never-flagged", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/leader/backlog.go", `m.Due <= c.maybeSeenAt ||`, `m.Due == 0 ||`}},
-		pkg:   "./waypoint/internal/leader", test: "TestG04DelayedMessagesAcrossARestart",
-		assertion: `the message that was sent is not flagged`,
+		pkg:   "./waypoint/internal/leader", test: "TestG04Scripts",
+		assertion: `g04_new_leader_flags_only_what_was_due:\d+:(.*\n)*?.*alice gets 2 again`,
 	},
 	{
 		name: "removal-costs-the-quorum", guarantee: "G12",
@@ -375,8 +375,8 @@ var mutants = []mutant{
 	{
 		name: "delivery-mark-dropped", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/dispatch/entry.go", `e.Redelivered = h.MaybeSeen`, ``}},
-		pkg:   "./waypoint/internal/leader", test: "TestG04LeaderChange",
-		assertion: `deliver 1.1 #1 1\n(.*\n)*?.*deliver 1.1 #1 1 again`,
+		pkg:   "./waypoint/internal/leader", test: "TestG04Scripts",
+		assertion: `g04_leader_change_is_invisible:\d+:(.*\n)*?.*alice gets 1 6 again`,
 	},
 	{
 		name: "router-death-not-counted", guarantee: "G4",
@@ -496,8 +496,8 @@ var mutants = []mutant{
 	{
 		name: "hung-consumer-stays-active", guarantee: "G08",
 		edits: []edit{{"waypoint/internal/leader/outcomes.go", `if overdue && c.shared {`, `if overdue && false {`}},
-		pkg:   "./waypoint/internal/leader", test: "TestAckTimeoutReplacesTheActiveConsumer",
-		assertion: `got active routers`,
+		pkg:   "./waypoint/internal/leader", test: "TestScripts",
+		assertion: `ack_timeout_replaces_the_active_consumer:\d+:(.*\n)*?.*active=\[alice\]`,
 	},
 	{
 		name: "groups-overtake-a-failure", guarantee: "G03",

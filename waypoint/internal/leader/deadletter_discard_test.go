@@ -9,36 +9,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// The failure that reaches max-deliveries drops the message, across leader changes, and the subscriber gets a gap.
-func TestMaxDeliveries(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub, other := ts.subscribe("jobs", model.Limits{MaxDeliveries: 3}), ts.subscribe("jobs", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishN("jobs", 2, 2)
-		c.attach(sub, 1, 10)
-		d := wantSeqs(t, c, "1 2")
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
-		d = wantSeqs(t, c, "1x1!")
-		c.outcome(sub, 1, rpc.Released, 0, d[0]) // not a failure
-		d = wantSeqs(t, c, "1x1!")
-		ts.restart()
-		c = ts.reconnect(c)
-		c.attach(sub, 1, 10, unackedOf(d[0], rpc.Deliver{Seq: 2})...)
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
-		d = wantSeqs(t, c, "1x2!")
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, d[0])
-		c.want("committed 1.1 1")
-		ts.wantPending(sub, span(2, 2))
-		ts.wantPending(other, span(1, 2))
-		if got := ts.dropCauses(sub); got != "max-deliveries:1" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-		p = ts.reconnect(p)
-		p.publish("jobs", "3")
-		c.want("deliver 1.1 #3 3 gap 1 max-deliveries:1")
-	})
-}
-
 // Lowering max-deliveries drops a message at once if the subscription has no link, and otherwise when it is returned or
 // dispatch reaches it.
 func TestMaxDeliveriesLowered(t *testing.T) {

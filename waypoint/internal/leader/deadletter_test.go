@@ -77,20 +77,26 @@ func (o *fakeMover) show(t *testing.T) string {
 	defer o.mu.Unlock()
 	var out []string
 	for _, l := range o.got {
-		m, err := amqp.DecodeMessage(l.Payload)
-		if err != nil {
-			t.Fatal(err)
-		}
-		s := fmt.Sprintf("%s:%v", l.Address, m.Value)
-		if l.TargetSub != 0 {
-			s += fmt.Sprintf(">%d", l.TargetSub)
-		}
-		if d, err := deadletter.Read(l.Payload); err == nil {
-			s += fmt.Sprintf("(%s %s/%d.%d of %s x%d)", d.Reason, d.Address, d.Shard, d.Sequence, d.Subscription, d.Deliveries)
-		}
-		out = append(out, s)
+		out = append(out, showMoved(t, l))
 	}
 	return strings.Join(out, " ")
+}
+
+// showMoved formats a message as address:body, followed by its target and its origin if it has them.
+func showMoved(t testing.TB, l move.Message) string {
+	t.Helper()
+	m, err := amqp.DecodeMessage(l.Payload)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := fmt.Sprintf("%s:%v", l.Address, m.Value)
+	if l.TargetSub != 0 {
+		s += fmt.Sprintf(">%d", l.TargetSub)
+	}
+	if d, err := deadletter.Read(l.Payload); err == nil {
+		s += fmt.Sprintf("(%s %s/%d.%d of %s x%d)", d.Reason, d.Address, d.Shard, d.Sequence, d.Subscription, d.Deliveries)
+	}
+	return s
 }
 
 func withMover(t *testing.T, test func(t *testing.T, ts *testShard, o *fakeMover)) {
@@ -118,42 +124,6 @@ func (ts *testShard) wantMoved(o *fakeMover, want string) {
 	if got := o.show(ts.t.(*testing.T)); got != want {
 		ts.t.Fatalf("dead letters:\n got %s\nwant %s", got, want)
 	}
-}
-
-// A message that is rejected or reaches max-deliveries leaves the backlog once its dead letter is stored. Its outcome
-// is acknowledged before that.
-func TestDeadLetters(t *testing.T) {
-	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
-		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 2})
-		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishValues("jobs", "a", "b", "c", "d")
-		a.attach(sub, 1, 10)
-		d := wantSeqs(t, a, "1 2 3 4")
-		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
-		a.outcome(sub, 1, rpc.Rejected, 0, d[1])
-		a.want("committed 1.1 2")
-		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[2])
-		d3 := wantSeqs(t, a, "3x1!")
-		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d3...)
-		a.want("committed 1.1 3")
-		ts.wantPending(sub, span(1, 4))
-		s := ts.stats(sub)
-		if stalledBy(s) != rpc.StallDeadLetters || s.Stalls[0].Detail != "full" || s.Stalls[0].Count != 2 {
-			t.Errorf("got stalls %+v, want a dead-letter stall first", s.Stalls)
-		}
-		a.accept(sub, 1, d[0], d[3])
-		a.want("committed 1.1 1 4")
-		o.set(func(o *fakeMover) { o.fail = nil })
-		ts.sleep(2 * time.Second)
-		ts.wantMoved(o, "dead:b(rejected jobs/1.2 of s1 x1) dead:c(max-deliveries jobs/1.3 of s1 x2)")
-		ts.wantPending(sub, nil)
-		if got := ts.dropCauses(sub); got != "rejected:1 max-deliveries:1" {
-			t.Errorf("unexpected drops: %s", got)
-		}
-		if s := ts.stats(sub); stalledBy(s) != rpc.StallEmpty {
-			t.Errorf("got stalls %+v, want an empty backlog", s.Stalls)
-		}
-	})
 }
 
 // A new leader completes the moves of the previous one, whatever links attach, and does not redeliver the messages.
@@ -253,23 +223,6 @@ func TestExpiredDeadLetters(t *testing.T) {
 		if d, err := deadletter.Read(o.got[0].Payload); err != nil || d.Reason != "expired" || d.TTL != 1000 {
 			t.Errorf("%+v, %v", d, err)
 		}
-	})
-}
-
-// Pending dead letters are dropped when the policy no longer has a dead-letter address.
-func TestDeadLetterAddressRemoved(t *testing.T) {
-	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
-		sub := ts.subscribe("jobs", model.Limits{})
-		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishValues("jobs", "a")
-		a.attach(sub, 1, 10)
-		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
-		a.outcome(sub, 1, rpc.Rejected, 0, wantSeqs(t, a, "1")...)
-		ts.wantPending(sub, span(1, 1))
-		o.set(func(o *fakeMover) { o.to = "" })
-		ts.sleep(time.Minute)
-		ts.wantPending(sub, nil)
-		ts.wantMoved(o, "")
 	})
 }
 
@@ -417,27 +370,6 @@ func TestBlockedDeadLettersCostNothing(t *testing.T) {
 	})
 }
 
-// A pending dead letter stays one when max-deliveries is raised.
-func TestDeadLetterSurvivesRaisedLimit(t *testing.T) {
-	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
-		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 1})
-		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishValues("jobs", "a")
-		a.attach(sub, 1, 10)
-		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
-		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, wantSeqs(t, a, "1")...)
-		ts.setLimits(sub, model.Limits{MaxDeliveries: 5})
-		ts.restart()
-		b := ts.connect("r3", 1)
-		b.attach(sub, 2, 10)
-		wantSeqs(t, b, "")
-		o.set(func(o *fakeMover) { o.fail = nil })
-		ts.sleep(time.Minute)
-		ts.wantMoved(o, "dead:a(max-deliveries jobs/1.1 of s1 x1)")
-		ts.wantPending(sub, nil)
-	})
-}
-
 // A dead letter carries the subscriber's annotations, including those of the last failure.
 func TestDeadLettersKeepAnnotations(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
@@ -489,24 +421,5 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 		if n := len(o.got); n != subs*maxMoveMessages {
 			t.Errorf("%d dead letters, want %d", n, subs*maxMoveMessages)
 		}
-	})
-}
-
-// Limits do not drop pending dead letters, even after a leader change.
-func TestLimitsSparePendingDeadLetters(t *testing.T) {
-	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
-		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
-		sub := ts.subscribe("jobs", model.Limits{MaxMessages: 2, MaxInFlight: 2, MaxAgeMS: 1000})
-		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishValues("jobs", "a", "b")
-		a.attach(sub, 1, 10)
-		a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
-		p.publishValues("jobs", "c")
-		ts.sleep(time.Minute)
-		ts.restart()
-		ts.wantPending(sub, []uint64{1, 2})
-		o.set(func(o *fakeMover) { o.fail = nil })
-		ts.sleep(time.Minute)
-		ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s1 x1) dead:b(rejected jobs/1.2 of s1 x1)")
 	})
 }

@@ -84,27 +84,6 @@ func TestDelayedMessagesComeWhenDue(t *testing.T) {
 	})
 }
 
-// A new leader flags a delayed message if and only if it may have been sent, even if its clock starts behind.
-func TestG04DelayedMessagesAcrossARestart(t *testing.T) {
-	exclusiveAndShared(t, model.Limits{}, func(t *testing.T, ts *testShard, sub uint64) {
-		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 100)
-		a.publish("jobs", delayedBy(t, time.Minute), delayedBy(t, time.Second))
-		a.after(ts, 1100*ms, 2)
-		ts.restart()
-		a = ts.connect("a", 2)
-		a.attach(sub, 2, 100)
-		a.send(&pb.ReattachDone{})
-		if d := a.after(ts, time.Second, 2)[0]; !d.Redelivered {
-			t.Error("the message that was sent is not flagged")
-		}
-		a.after(ts, 57*time.Second)
-		if d := a.after(ts, time.Second, 1)[0]; d.Redelivered || d.Interrupted != 0 {
-			t.Errorf("the message that was never sent is flagged: %+v", d)
-		}
-	})
-}
-
 // Far more delayed messages than max-in-flight, each followed by a settled one, hold nothing back.
 func TestManyDelayedMessages(t *testing.T) {
 	exclusiveAndShared(t, model.Limits{MaxInFlight: 50}, func(t *testing.T, ts *testShard, sub uint64) {
@@ -143,42 +122,6 @@ func TestBackoffDoubles(t *testing.T) {
 		a.receive()
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100, Drain: true})
 		a.want(show(&pb.Drained{Sub: sub, Gen: 1, Limit: 100}))
-	})
-}
-
-// A new leader neither shortens a redelivery delay nor starts it again.
-func TestBackoffSurvivesALeaderChange(t *testing.T) {
-	limits := model.Limits{RedeliveryDelayMS: 60_000, MaxRedeliveryDelayMS: 60_000}
-	exclusiveAndShared(t, limits, func(t *testing.T, ts *testShard, sub uint64) {
-		worker := ts.connect("a", 1)
-		worker.attachAll(sub, 1, 100)
-		worker.publish("jobs", "poison")
-		worker.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, worker.after(ts, 0, 1)...)
-		worker.after(ts, 20*time.Second)
-
-		ts.restart()
-		worker = ts.connect("a", 2)
-		worker.attach(sub, 2, 100)
-		worker.send(&pb.ReattachDone{})
-		worker.after(ts, 39*time.Second)
-		worker.after(ts, 2*time.Second, 1)
-	})
-}
-
-// Qpid JMS releases a message when a listener throws.
-func TestRepeatedReleasesBackOff(t *testing.T) {
-	exclusiveAndShared(t, backoffLimits, func(t *testing.T, ts *testShard, sub uint64) {
-		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 100)
-		a.publish("jobs", "poison")
-		const freeReturns = 2
-		for range freeReturns + 1 {
-			a.outcome(sub, 1, rpc.Released, 0, a.after(ts, 0, 1)...)
-		}
-		a.after(ts, 999*ms)
-		a.outcome(sub, 1, rpc.Released, 0, a.after(ts, 2*ms, 1)...)
-		a.after(ts, 1999*ms)
-		a.after(ts, 2*ms, 1)
 	})
 }
 

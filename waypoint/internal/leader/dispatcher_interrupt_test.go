@@ -54,42 +54,6 @@ func TestG04RouterDeathRaisesDeliveryCount(t *testing.T) {
 	}
 }
 
-// Neither a leader change alone nor a router's death raises the count of a message that was never dispatched.
-func TestG04UnseenMessagesKeepTheirCount(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		c := ts.connect("c", 1)
-		c.attach(sub, 1, 1)
-		c.publish("news", "1", "2", "3")
-		first := wantCounts(t, c, "[0]")
-		ts.restart()
-		c = ts.reconnect(c)
-		c.attach(sub, 1, 1, unackedOf(first...)...)
-		wantCounts(t, c, "[0]")
-		c.disconnect()
-		c = ts.connect("c", 2)
-		c.attach(sub, 2, 10)
-		wantCounts(t, c, "[1 1 0]")
-	})
-}
-
-// A link gets nothing while the command that replaces it is in flight, because the command would not cover it.
-func TestG04ReplacedLinkGetsNothingMore(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		old, next := ts.connect("a", 1), ts.connect("b", 1)
-		old.attach(sub, 1, 1)
-		old.publish("news", "1", "2")
-		wantCounts(t, old, "[0]")
-		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		next.attach(sub, 2, 10)
-		old.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
-		ts.raft.release()
-		wantCounts(t, old, "[]")
-		wantCounts(t, next, "[1 0]")
-	})
-}
-
 // Only counted failures reach max-deliveries. Both counts survive leader changes, and an outcome that is repeated to a
 // new leader counts once.
 func TestG06OnlyCountedFailuresReachMaxDeliveries(t *testing.T) {

@@ -23,44 +23,6 @@ func (a *fakeClient) publishGroups(groups ...string) {
 	a.publish("jobs", bodies...)
 }
 
-// A consumer without credit holds back its own groups, and no others.
-func TestG14BusyGroupStopsNoOther(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 5})
-		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 1, 1)
-		a.publishGroups("x")
-		a.accept(sub, 1, wantSeqs(t, a, "1")...)
-		b.attachAll(sub, 1, 100)
-		a.publishGroups("x", "y", "x", "", "y")
-		b.accept(sub, 1, wantSeqs(t, b, "3 5 6")...)
-		a.publishGroups(append(slices.Repeat([]string{"x"}, 8), "y")...)
-		wantSeqs(t, b, "15")
-		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
-		wantSeqs(t, a, "2 4 7")
-	})
-}
-
-// A new consumer gets its share of the groups, each once it has nothing in flight.
-func TestMessageGroupsMoveToANewConsumer(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{})
-		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 1, 100)
-		a.publishGroups("w", "x", "y", "z")
-		first := wantSeqs(t, a, "1 2 3 4")
-		b.attachAll(sub, 1, 100)
-		a.publishGroups("w", "x", "y", "z")
-		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 2 || toB != 0 {
-			t.Fatalf("while two groups drain, the consumers got %d and %d messages, want 2 and 0", toA, toB)
-		}
-		a.accept(sub, 1, first...)
-		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 0 || toB != 2 {
-			t.Errorf("after the groups have drained, the consumers got %d and %d messages, want 0 and 2", toA, toB)
-		}
-	})
-}
-
 // Groups move although their owner always has credit.
 func TestMessageGroupsScaleOutUnderABacklog(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
@@ -83,66 +45,6 @@ func TestMessageGroupsScaleOutUnderABacklog(t *testing.T) {
 		}
 		if done != [2]int{108, 92} { // a had 16 messages when b attached
 			t.Errorf("the consumers processed %v messages, want 108 and 92", done)
-		}
-	})
-}
-
-// Qpid JMS withdraws its credit while a listener is set. It gets its share although all groups appeared in that moment.
-func TestMessageGroupsMoveToAConsumerThatMissedThem(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{})
-		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 1, 100)
-		a.publishGroups("w")
-		b.attachAll(sub, 1, 100)
-		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 0})
-		a.publishGroups("x", "y", "z")
-		a.accept(sub, 1, wantSeqs(t, a, "1 2 3 4")...)
-		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
-		a.publishGroups("w", "x", "y", "z")
-		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 2 || toB != 2 {
-			t.Errorf("the consumers got %d and %d groups, want 2 each", toA, toB)
-		}
-	})
-}
-
-// A new leader resumes the moves that were pending.
-func TestMessageGroupsMoveAfterALeaderChange(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{})
-		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 1, 100)
-		a.publishGroups("w", "x", "y", "z")
-		got := wantSeqs(t, a, "1 2 3 4")
-		b.attachAll(sub, 1, 100)
-		ts.restart()
-		a, b = ts.reconnect(a), ts.reconnect(b)
-		attach := &pb.Attach{Sub: sub, Gen: 1, Credit: 100, Active: true}
-		for _, d := range got {
-			attach.Unacked = append(attach.Unacked, &pb.UnackedDelivery{Seq: d.Seq, Bucket: uint32(d.Bucket)})
-		}
-		a.send(attach, &pb.ReattachDone{})
-		b.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Active: true}, &pb.ReattachDone{})
-		a.accept(sub, 1, got...)
-		b.publishGroups("w", "x", "y", "z")
-		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 2 || toB != 2 {
-			t.Errorf("the consumers got %d and %d groups, want 2 each", toA, toB)
-		}
-	})
-}
-
-// A group stops draining when the consumer that it was moving to leaves.
-func TestMessageGroupsStayIfTheNewConsumerLeaves(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribeShared("jobs", model.Limits{})
-		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 1, 100)
-		a.publishGroups("x", "y")
-		b.attachAll(sub, 1, 100)
-		a.publishGroups("x", "y")
-		b.send(&pb.Detach{Sub: sub, Gen: 1})
-		if got := a.deliveries(); len(got) != 4 {
-			t.Errorf("got deliveries [%s], want all 4", seqs(got))
 		}
 	})
 }

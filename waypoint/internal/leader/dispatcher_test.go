@@ -51,31 +51,6 @@ func unackedOf(list ...rpc.Deliver) (out []*pb.UnackedDelivery) {
 	return out
 }
 
-func TestDeliverBacklogThenLive(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p := ts.connect("r1", 1)
-		p.publish("news", "a", "b")
-		c := ts.connect("r2", 1)
-		c.receive()
-		c.attach(sub, 1, 3)
-		c.want("attached 1.1 backlog 2", "deliver 1.1 #1 a", "deliver 1.1 #2 b")
-		p.publish("news", "c", "d")
-		c.want("deliver 1.1 #3 c")
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
-		c.want("deliver 1.1 #4 d")
-		list := []rpc.Deliver{{Seq: 1}, {Seq: 2}, {Seq: 4}}
-		c.accept(sub, 1, list...)
-		c.want("committed 1.1 1 2 4")
-		if cur := ts.cursor(sub); cur.Floor.Seq != 2 || cur.Ranges != 1 || cur.Backlog.Messages != 1 {
-			t.Fatalf("unexpected cursor %+v", cur)
-		}
-		if s := ts.stats(sub); s.InFlight != 1 || s.Router != "r2" || stalledBy(s) != rpc.StallNoCredit || s.Acked != 3 || s.Stored != 4 {
-			t.Fatalf("unexpected stats %+v", s)
-		}
-	})
-}
-
 // Acknowledgements of adjacent messages form one range in the command.
 func TestAcksMergeIntoRanges(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
@@ -97,125 +72,6 @@ func TestAcksMergeIntoRanges(t *testing.T) {
 			t.Fatalf("got acks %+v, want one with three ranges", last.Ack)
 		}
 	})
-}
-
-func TestOutcomes(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 5)
-		p.publish("news", "1", "2", "3", "4", "5", "6")
-		d := wantSeqs(t, c, "1 2 3 4 5")
-		entries := ts.raft.count()
-		c.outcome(sub, 1, rpc.Released, 0, d[2])
-		c.want("committed 1.1 3") // no command is needed
-		c.outcome(sub, 1, rpc.Modified, 0, d[1])
-		c.want("committed 1.1 2")
-		if ts.raft.count() != entries {
-			t.Fatal("a release caused a command")
-		}
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
-		c.want("committed 1.1 1")
-		c.outcome(sub, 1, rpc.Rejected, 0, d[3])
-		c.want("committed 1.1 4")
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 9})
-		// Redeliveries come first, in order and flagged.
-		again := wantSeqs(t, c, "1x1! 2! 3! 6")
-		// An outcome for an earlier attempt is acknowledged and ignored.
-		c.outcome(sub, 1, rpc.Accepted, 0, d[0])
-		c.want("ignored 1.1 1")
-		if n := ts.stats(sub).InFlight; n != 5 {
-			t.Fatalf("got %d in flight, want 5", n)
-		}
-		c.accept(sub, 1, again...)
-		c.accept(sub, 1, d[4])
-		c.receive()
-		cur := ts.cursor(sub)
-		if cur.Backlog.Messages != 0 || cur.Acked.Messages != 5 || cur.Dropped.Messages != 1 || cur.Gap.Version != 0 {
-			t.Fatalf("unexpected cursor %+v", cur)
-		}
-		if s := ts.stats(sub); s.Causes["rejected"] != 1 || s.Floor != 6 {
-			t.Fatalf("unexpected stats %+v", s)
-		}
-		// So are outcomes for settled and unknown messages.
-		c.accept(sub, 1, d[4], rpc.Deliver{Seq: 77})
-		c.want("ignored 1.1 5 77")
-	})
-}
-
-// Nothing is dispatched while the failure of an earlier message is being committed.
-func TestG03FailedIsNotOvertaken(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 3)
-		p.publish("news", "1", "2", "3", "4")
-		d := wantSeqs(t, c, "1 2 3")
-		c.receive()
-		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
-		c.outcome(sub, 1, rpc.Released, 0, d[1])
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
-		c.want("committed 1.1 2")
-		ts.raft.release()
-		c.want("committed 1.1 1", "deliver 1.1 #1 1 count 1 again", "deliver 1.1 #2 2 again", "deliver 1.1 #4 4")
-	})
-}
-
-// An undeliverable-here message is parked until another link attaches.
-func TestUndeliverableHere(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
-		p.publish("news", "1", "2", "3")
-		d := wantSeqs(t, c, "1 2 3")
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[0])
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, d[1])
-		c.accept(sub, 1, d[2])
-		wantSeqs(t, c, "")
-		if s := ts.stats(sub); s.Parked != 2 || s.InFlight != 0 {
-			t.Fatalf("unexpected stats %+v", s)
-		}
-		c.attach(sub, 2, 100)
-		wantSeqs(t, c, "1! 2x1!")
-	})
-}
-
-// A parked message stays parked for its link across sessions and leaders, whether or not its outcome was acknowledged.
-// A new link gets it.
-func TestUndeliverableHereSurvivesFailover(t *testing.T) {
-	for name, change := range map[string]func(*testShard){"new leader": (*testShard).restart,
-		"new epoch": func(ts *testShard) { ts.depose(); ts.elect() }, "new session": func(*testShard) {}} {
-		t.Run(name, func(t *testing.T) {
-			withShard(t, nil, func(t *testing.T, ts *testShard) {
-				sub := ts.subscribe("news", model.Limits{})
-				p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-				c.attach(sub, 1, 100)
-				p.publish("news", "1", "2", "3", "4", "5")
-				d := wantSeqs(t, c, "1 2 3 4 5")
-				c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[0])
-				c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, d[1], d[2])
-				c.accept(sub, 1, d[3])
-				c.receive()
-				c.disconnect()
-				change(ts)
-				// The router has no acknowledgement for 3 and sends its outcome again. 5 is unsettled.
-				c = ts.reconnect(c)
-				c.receive()
-				c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: unackedOf(d[2], d[4]), Parked: []uint64{1, 2, 3, 4, 99}})
-				c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, d[2])
-				p = ts.reconnect(p)
-				p.publish("news", "6")
-				wantSeqs(t, c, "6")
-				if s := ts.stats(sub); s.Parked != 3 || s.InFlight != 2 || s.Messages != 5 {
-					t.Fatalf("unexpected stats %+v", s)
-				}
-				c.attach(sub, 2, 100)
-				wantSeqs(t, c, "1! 2x1! 3x1! 5! 6!")
-			})
-		})
-	}
 }
 
 func TestMaxInFlightAndTheFloor(t *testing.T) {
@@ -324,28 +180,6 @@ func TestG14RefusedMessagesStopNothing(t *testing.T) {
 	})
 }
 
-func TestDrain(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxInFlight: 4})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.receive()
-		c.attach(sub, 1, 0)
-		p.publish("news", "1", "2")
-		c.receive()
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
-		c.want("deliver 1.1 #1 1", "deliver 1.1 #2 2", "drained 1.1 limit 5")
-		p.publish("news", "3", "4", "5")
-		c.want() // the drain has used up the credit
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 6, Drain: true})
-		c.want("deliver 1.1 #3 3") // using up the credit needs no Drained
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10, Drain: true})
-		c.want("deliver 1.1 #4 4", "drained 1.1 limit 10") // max-in-flight is reached
-		if len(ts.pending(sub)) != 5 {
-			t.Fatal("the backlog does not have all 5 messages")
-		}
-	})
-}
-
 func TestWindow(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		one, two := ts.subscribe("a", model.Limits{}), ts.subscribe("b", model.Limits{})
@@ -376,68 +210,6 @@ func TestWindow(t *testing.T) {
 		}
 		if by[one]+by[two]+len(list) != 200 {
 			t.Errorf("got %v and %d deliveries, want 200 in total", by, len(list))
-		}
-	})
-}
-
-// A new generation ends the old link, whose deliveries are redelivered and flagged.
-func TestG04Takeover(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 3)
-		p.publish("news", "1", "2", "3", "4")
-		d := wantSeqs(t, c, "1 2 3")
-		c.accept(sub, 1, d[1])
-		c.receive()
-		other := ts.connect("r3", 1)
-		other.receive()
-		// An outcome that arrives after the new generation is proposed still counts, and the new link waits for it.
-		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		other.attach(sub, 2, 10)
-		c.accept(sub, 1, d[0])
-		c.want()
-		ts.raft.release()
-		c.want("ended 1.1 amqp:link:stolen")
-		other.want("attached 1.2 backlog 2", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4")
-		// A later one is void.
-		c.accept(sub, 1, d[2])
-		c.want("ignored 1.1 3")
-		if cur := ts.cursor(sub); cur.Acked.Messages != 2 {
-			t.Fatalf("a void outcome was committed: %+v", cur)
-		}
-		// An older generation that attaches late is refused.
-		c.attach(sub, 1, 3)
-		c.want("ended 1.1 amqp:link:stolen")
-		if s := ts.stats(sub); s.Router != "r3" {
-			t.Fatalf("unexpected stats %+v", s)
-		}
-	})
-}
-
-// A leader change is invisible to a link: it retains what its router holds, and gets again what was lost in transit.
-func TestG04LeaderChange(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 5)
-		p.publish("news", "1", "2", "3", "4", "5", "6")
-		d := wantSeqs(t, c, "1 2 3 4 5")
-		c.accept(sub, 1, d[1])
-		c.receive()
-		ts.restart()
-		p = ts.reconnect(p)
-		p.publish("news", "7")
-		c = ts.reconnect(c)
-		c.receive()
-		// The router holds 3 and 5, and an unacknowledged outcome for 4. Message 1 was lost in transit.
-		c.attach(sub, 1, 10, unackedOf(d[2], d[3], d[4])...)
-		c.accept(sub, 1, d[3])
-		c.want("attached 1.1 backlog 6", "deliver 1.1 #1 1 again", "deliver 1.1 #6 6 again", "deliver 1.1 #7 7", "committed 1.1 4")
-		c.accept(sub, 1, d[2], d[4])
-		c.want("committed 1.1 3 5")
-		if cur := ts.cursor(sub); cur.Acked.Messages != 4 || cur.Gen != 1 {
-			t.Fatalf("unexpected cursor %+v", cur)
 		}
 	})
 }
@@ -498,24 +270,6 @@ func TestOutcomesOfPreviousGenerationCount(t *testing.T) {
 	})
 }
 
-// After a leader change, another router can take a subscription over only with a higher generation.
-func TestGenerationBelongsToItsRouter(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 2)
-		p.publish("news", "1", "2", "3")
-		c.deliveries()
-		ts.restart()
-		stranger := ts.connect("r3", 1)
-		stranger.receive()
-		stranger.attach(sub, 1, 10) // the generation belongs to r2
-		stranger.want("ended 1.1 amqp:link:stolen")
-		stranger.attach(sub, 2, 10)
-		wantSeqs(t, stranger, "1! 2! 3!")
-	})
-}
-
 // A link reattaches to the same leader in a new session. Nothing is sent twice, and what was lost in transit is not
 // flagged.
 func TestReattachInNewSession(t *testing.T) {
@@ -540,115 +294,6 @@ func TestReattachInNewSession(t *testing.T) {
 		c.want("attached 1.1 backlog 4", "deliver 1.1 #2 2", "ignored 1.1 1")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5})
 		wantSeqs(t, c, "2 4 5")
-	})
-}
-
-// A new leader commits the outcomes of a link that its router does not reattach.
-func TestOutcomeOfEndedLink(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 3)
-		p.publish("news", "1", "2", "3")
-		d := wantSeqs(t, c, "1 2 3")
-		ts.restart()
-		c = ts.reconnect(c)
-		c.receive()
-		c.accept(sub, 1, d[1])
-		c.want("committed 1.1 2")
-		c.send(&pb.Detach{Sub: sub, Gen: 1})
-		c.want("detached 1.1")
-		cur := ts.cursor(sub)
-		if cur.Acked.Messages != 1 || len(cur.Holders) != 0 {
-			t.Fatalf("unexpected cursor %+v", cur)
-		}
-		// The unsettled messages go to the next link.
-		c.attach(sub, 2, 10)
-		wantSeqs(t, c, "1! 3!")
-	})
-}
-
-func TestDetach(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 3)
-		p.publish("news", "1", "2", "3", "4")
-		d := wantSeqs(t, c, "1 2 3")
-		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		c.accept(sub, 1, d[0])
-		c.send(&pb.Detach{Sub: sub, Gen: 1})
-		c.want()
-		ts.raft.release()
-		c.want("committed 1.1 1", "detached 1.1")
-		if s := ts.stats(sub); s.InFlight != 0 || stalledBy(s) != rpc.StallNoLink || s.Messages != 3 {
-			t.Fatalf("unexpected stats %+v", s)
-		}
-		p.publish("news", "5")
-		c.want()
-		// A repeated detach is answered again.
-		c.send(&pb.Detach{Sub: sub, Gen: 1})
-		c.want("detached 1.1")
-		c.attach(sub, 2, 10)
-		c.want("attached 1.2 backlog 4", "deliver 1.2 #2 2 again", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4", "deliver 1.2 #5 5")
-	})
-}
-
-// Messages that arrive while the subscription has no link are not flagged as redelivered, even by a new leader. Those
-// that may have been seen are.
-func TestG04UnseenMessagesAreNotFlagged(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 2)
-		p.publish("news", "1", "2", "3")
-		wantSeqs(t, c, "1 2")
-		c.send(&pb.Detach{Sub: sub, Gen: 1})
-		p.publish("news", "4")
-		ts.restart()
-		p, c = ts.reconnect(p), ts.reconnect(c)
-		p.publish("news", "5")
-		c.attach(sub, 2, 3)
-		wantSeqs(t, c, "1! 2! 3")
-		c.send(&pb.Detach{Sub: sub, Gen: 2})
-		ts.restart()
-		c = ts.reconnect(c)
-		c.attach(sub, 3, 10)
-		wantSeqs(t, c, "1! 2! 3! 4 5")
-		// A link that got no deliveries causes no flags.
-		none := ts.subscribe("news", model.Limits{})
-		c.attach(none, 1, 0)
-		c.send(&pb.Detach{Sub: none, Gen: 1})
-		ts.reconnect(p).publish("news", "6")
-		ts.restart()
-		c = ts.reconnect(c)
-		c.attach(none, 2, 10)
-		wantSeqs(t, c, "6")
-	})
-}
-
-func TestRemoveWhileAttached(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub, stays := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 10)
-		p.publish("news", "1")
-		p.receive()
-		c.deliveries()
-		ts.unsubscribe(sub)
-		c.want("ended 1.1 amqp:resource-deleted")
-		c.accept(sub, 1, rpc.Deliver{Seq: 1})
-		c.want("ignored 1.1 1")
-		c.attach(sub, 2, 10)
-		c.want("ended 1.2 amqp:resource-deleted")
-		ts.unsubscribe(stays)
-		p.publish("news", "2")
-		p.want("ack through 2 unmatched 2")
-		// A new subscription to the address gets a new topic.
-		again := ts.subscribe("news", model.Limits{})
-		c.attach(again, 1, 10)
-		p.publish("news", "3")
-		wantSeqs(t, c, "2")
 	})
 }
 

@@ -23,6 +23,7 @@ type fakeClient struct {
 	mu         sync.Mutex
 	unflushed  []string // received, but not yet flushed by the leader
 	transcript []string
+	inbox      []rpc.Message // what the transcript shows
 	got        []rpc.Deliver
 	tail       []byte // the payloads of all TailChunk messages
 	welcomed   bool
@@ -38,6 +39,7 @@ func (a *fakeClient) Send(m rpc.Message) {
 		copied := *d
 		copied.Payload = bytes.Clone(d.Payload)
 		a.got = append(a.got, copied)
+		m = &copied // the leader reuses the original
 	}
 	if p, ok := m.(*rpc.TailChunk); ok {
 		a.tail = append(a.tail, p.Payload...)
@@ -45,6 +47,7 @@ func (a *fakeClient) Send(m rpc.Message) {
 	if w, ok := m.(*pb.Welcome); ok {
 		a.stream, a.welcomed = w.Stream, true
 	}
+	a.inbox = append(a.inbox, m)
 	a.unflushed = append(a.unflushed, show(m))
 }
 
@@ -84,7 +87,18 @@ func (a *fakeClient) receive() string {
 	}
 	out := strings.Join(a.transcript, "\n")
 	a.transcript = nil
+	a.inbox = nil
 	return out
+}
+
+// messages is like receive, but returns the messages themselves.
+func (a *fakeClient) messages() []rpc.Message {
+	a.ts.wait()
+	a.mu.Lock()
+	inbox := a.inbox
+	a.mu.Unlock()
+	a.receive()
+	return inbox
 }
 
 // want checks that receive returns exactly lines.
@@ -102,7 +116,9 @@ func (a *fakeClient) deliveries() []rpc.Deliver {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	got := a.got
-	a.got, a.transcript = nil, nil
+	a.got = nil
+	a.transcript = nil
+	a.inbox = nil
 	return got
 }
 

@@ -68,23 +68,6 @@ func TestG06DropNewest(t *testing.T) {
 	})
 }
 
-// With drop-newest, a message that can never fit is the only one dropped.
-func TestDropNewestByBytes(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(100), Overflow: model.OverflowDropNewest})
-		p := ts.connect("r1", 1)
-		p.publishN("news", 3, 100)
-		p.publishN("news", 1, 5000)
-		p.publishN("news", 7, 100)
-		ts.wantPending(sub, append(span(1, 3), span(5, 11)...))
-		if got := ts.dropCauses(sub); got != "max-bytes:1" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-		p.publishN("news", 1, 1)
-		ts.wantPending(sub, append(span(1, 3), span(5, 11)...))
-	})
-}
-
 // With suspend, a full subscription skips new messages until it is resumed, and does not pin them on disk.
 func TestG06Suspend(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
@@ -163,27 +146,6 @@ func TestOverflowChanges(t *testing.T) {
 			})
 		}
 	}
-}
-
-// Lowered limits drop deliveries in flight only when nothing else is left, the newest first.
-func TestDropNewestSparesInFlight(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, Overflow: model.OverflowDropNewest})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishN("news", 8, 10)
-		c.attach(sub, 1, 5)
-		d := wantSeqs(t, c, "1 2 3 4 5")
-		ts.setLimits(sub, model.Limits{MaxMessages: 3, MaxInFlight: 10, Overflow: model.OverflowDropNewest})
-		ts.wantPending(sub, span(1, 3))
-		if got := ts.dropCauses(sub); got != "max-messages:3 limit-in-flight:2" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-		c.accept(sub, 1, d...)
-		p.publishN("news", 1, 10)
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 9})
-		wantSeqs(t, c, "9")
-		ts.wantPending(sub, span(9, 9))
-	})
 }
 
 // Suspended subscriptions add nothing to later commands.

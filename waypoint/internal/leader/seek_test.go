@@ -283,7 +283,7 @@ func TestG06AdjustedStartReportsDroppedHistory(t *testing.T) {
 	})
 }
 
-// wantStart starts a link's subscription at a position, and compares its backlog and what the link is told.
+// wantStart starts a link's subscription at a position, and checks its backlog, whether the start was adjusted, and its gap.
 func (ts *testShard) wantStart(address, to, want string) {
 	ts.t.Helper()
 	sub := ts.subscribe(address, model.Limits{})
