@@ -1,0 +1,35 @@
+package budget
+
+import "testing"
+
+func TestG15SpentBudgetStopsOnlyCursorsAboveTheirShare(t *testing.T) {
+	b := New(1000)
+	var large, small Charge
+	b.Update(&large, "bob", 700)
+	if !large.MayGrow || b.IsSpent() {
+		t.Error("a cursor is stopped below three quarters of the limit")
+	}
+	b.Update(&small, "alice", 60)
+	b.Update(&large, "bob", 700)
+	if large.MayGrow || !small.MayGrow {
+		t.Errorf("the large cursor may grow: %t, the small one: %t; want only the small one", large.MayGrow, small.MayGrow)
+	}
+}
+
+func TestTightBudgetShedsToSevenEighthsOfAShare(t *testing.T) {
+	b := New(1600)
+	var large, small Charge
+	b.Update(&large, "bob", 1400)
+	b.Update(&small, "alice", 100)
+	if !b.IsTight() {
+		t.Fatal("the budget is not tight above seven eighths of the limit")
+	}
+	if got := b.Excess(&large, "bob"); got != 700 {
+		t.Errorf("a cursor with 1400 bytes and a share of 800 should shed %d, want 700", got)
+	}
+	b.Release(&large, "bob")
+	b.Release(&small, "alice")
+	if got := b.Usage(); got != (Usage{Limit: 1600}) {
+		t.Errorf("%+v is still charged", got)
+	}
+}
