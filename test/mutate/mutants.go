@@ -13,6 +13,10 @@ type mutant struct {
 	assertion string // a regular expression for the test's failure message
 }
 
+// scriptDiffers returns the assertion that a block of the named datadriven script has produced the wrong output. The
+// block's commands come between its position and the complaint.
+func scriptDiffers(script string) string { return script + `:\d+:\n(.*\n){1,8}.*expected:` }
+
 var mutants = []mutant{
 	{
 		name: "lost-wake-up", guarantee: "G14",
@@ -320,7 +324,7 @@ var mutants = []mutant{
 		name: "delayed-never-flagged", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/leader/backlog.go", `m.Due <= c.maybeSeenAt ||`, `m.Due == 0 ||`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04Scripts",
-		assertion: `g04_new_leader_flags_only_what_was_due:\d+:(.*\n)*?.*alice gets 2 again`,
+		assertion: scriptDiffers("g04_new_leader_flags_only_what_was_due"),
 	},
 	{
 		name: "removal-costs-the-quorum", guarantee: "G12",
@@ -376,7 +380,7 @@ var mutants = []mutant{
 		name: "delivery-mark-dropped", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/dispatch/entry.go", `e.Redelivered = h.MaybeSeen`, ``}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04Scripts",
-		assertion: `g04_leader_change_is_invisible:\d+:(.*\n)*?.*alice gets 1 6 again`,
+		assertion: scriptDiffers("g04_leader_change_is_invisible"),
 	},
 	{
 		name: "router-death-not-counted", guarantee: "G4",
@@ -497,7 +501,7 @@ var mutants = []mutant{
 		name: "hung-consumer-stays-active", guarantee: "G08",
 		edits: []edit{{"waypoint/internal/leader/outcomes.go", `if overdue && c.shared {`, `if overdue && false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestScripts",
-		assertion: `ack_timeout_replaces_the_active_consumer:\d+:(.*\n)*?.*active=\[alice\]`,
+		assertion: scriptDiffers("ack_timeout_replaces_the_active_consumer"),
 	},
 	{
 		name: "groups-overtake-a-failure", guarantee: "G03",

@@ -189,7 +189,7 @@ func TestStallReserved(t *testing.T) {
 		want   string
 	}{
 		{model.Limits{}, selectors, "reserved #2 2/0 selector"},
-		{singleActive, selectors, "unselected #2 2/0 standby"},
+		{model.Limits{MaxActiveConsumers: 1}, selectors, "unselected #2 2/0 standby"},
 		{model.Limits{}, group(3), "reserved #2 2/0 group"},
 		{model.Limits{MaxInFlight: 5}, group(20), "reserved #2 19/0 group"},
 	} {

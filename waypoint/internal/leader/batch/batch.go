@@ -1,7 +1,7 @@
 // Package batch has the command that the leader is building, and what its components must know of each other's operations.
 //
-// A component that removes messages from a backlog must record that in the subscription's Change, and must add the size of
-// its operations to Size. Later components then decide on the backlog as the command will leave it.
+// A component that removes messages from a backlog must record that in the subscription's Change, so that later components
+// decide on the backlog as the command will leave it. Size is an estimate, and may leave out small operations.
 package batch
 
 import (

@@ -1,8 +1,8 @@
 // Package limiter chooses the messages that limits, expiry and operators drop, and suspends full subscriptions.
 //
-//   - A backlog is within its size limits after every command, unless its limits have just changed or its overflow is reject.
+//   - The command that stores a message also drops what the message pushes over a size limit.
 //   - A limit drops messages in flight last, with their own cause, and never drops a locked one.
-//   - A failed read drops nothing.
+//   - A search that cannot read from disk selects nothing.
 //
 // It sees dispatch only through Cursors and DeadLetters. All methods belong to the loop.
 package limiter
