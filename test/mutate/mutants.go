@@ -13,6 +13,10 @@ type mutant struct {
 	assertion string // a regular expression for the test's failure message
 }
 
+// scriptDiffers returns the assertion that a block of the named datadriven script has produced the wrong output. The
+// block's commands come between its position and the complaint.
+func scriptDiffers(script string) string { return script + `:\d+:\n(.*\n){1,8}.*expected:` }
+
 var mutants = []mutant{
 	{
 		name: "lost-wake-up", guarantee: "G14",
@@ -158,7 +162,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "own-message-stored-despite-no-local", guarantee: "G6",
-		edits: []edit{{"waypoint/internal/leader/ingest_selector.go", `MatchFrom(p.item.Client, &message)`, `Selects(&message)`}},
+		edits: []edit{{"waypoint/internal/leader/ingest/selector.go", `MatchFrom(p.item.Client, &message)`, `Selects(&message)`}},
 		pkg:   "./test/e2e/durable", test: "TestG06NoLocalSubscription",
 		assertion: `resource-limit-exceeded`,
 	},
@@ -252,7 +256,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "pattern-mixes-message-ids", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/leader/ingest_dedup.go", `p.topic.scopeProducer(key.Producer)`, `key.Producer`}},
+		edits: []edit{{"waypoint/internal/leader/ingest/dedup.go", `p.topic.scopeProducer(key.Producer)`, `key.Producer`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG01PatternDeduplicatesPerAddress",
 		assertion: `want one message for each of 3 addresses`,
 	},
@@ -319,8 +323,8 @@ var mutants = []mutant{
 	{
 		name: "delayed-never-flagged", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/leader/backlog.go", `m.Due <= c.maybeSeenAt ||`, `m.Due == 0 ||`}},
-		pkg:   "./waypoint/internal/leader", test: "TestG04DelayedMessagesAcrossARestart",
-		assertion: `the message that was sent is not flagged`,
+		pkg:   "./waypoint/internal/leader", test: "TestG04Scripts",
+		assertion: scriptDiffers("g04_new_leader_flags_only_what_was_due"),
 	},
 	{
 		name: "removal-costs-the-quorum", guarantee: "G12",
@@ -361,9 +365,9 @@ var mutants = []mutant{
 	{
 		name: "stream-window-dropped", guarantee: "G4",
 		edits: []edit{
-			{"waypoint/internal/leader/ingest_publish.go", `case item.StreamSeq < stream.next:`,
+			{"waypoint/internal/leader/ingest/publish.go", `case item.StreamSeq < stream.next:`,
 				`case item.StreamSeq < stream.next && item.Canceled:`},
-			{"waypoint/internal/leader/ingest_publish.go", `stream.next++`, `stream.next = max(stream.next, item.StreamSeq+1)`},
+			{"waypoint/internal/leader/ingest/publish.go", `stream.next++`, `stream.next = max(stream.next, item.StreamSeq+1)`},
 			{"waypoint/internal/shard/apply_streams.go", `	case p.Number <= s.last:
 		return PublishResult{Status: StatusRepeated}
 	case p.Number != s.last+1:`, `	case p.Number > s.last+1:`},
@@ -375,8 +379,8 @@ var mutants = []mutant{
 	{
 		name: "delivery-mark-dropped", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/dispatch/entry.go", `e.Redelivered = h.MaybeSeen`, ``}},
-		pkg:   "./waypoint/internal/leader", test: "TestG04LeaderChange",
-		assertion: `deliver 1.1 #1 1\n(.*\n)*?.*deliver 1.1 #1 1 again`,
+		pkg:   "./waypoint/internal/leader", test: "TestG04Scripts",
+		assertion: scriptDiffers("g04_leader_change_is_invisible"),
 	},
 	{
 		name: "router-death-not-counted", guarantee: "G4",
@@ -496,8 +500,8 @@ var mutants = []mutant{
 	{
 		name: "hung-consumer-stays-active", guarantee: "G08",
 		edits: []edit{{"waypoint/internal/leader/outcomes.go", `if overdue && c.shared {`, `if overdue && false {`}},
-		pkg:   "./waypoint/internal/leader", test: "TestAckTimeoutReplacesTheActiveConsumer",
-		assertion: `got active routers`,
+		pkg:   "./waypoint/internal/leader", test: "TestScripts",
+		assertion: scriptDiffers("ack_timeout_replaces_the_active_consumer"),
 	},
 	{
 		name: "groups-overtake-a-failure", guarantee: "G03",
@@ -507,7 +511,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "costly-publisher-keeps-its-turn", guarantee: "G15",
-		edits: []edit{{"waypoint/internal/leader/ingest_work.go", `t.work[publisher] >= maxTurnWork`, `false`}},
+		edits: []edit{{"waypoint/internal/leader/work/work.go", `t.work[publisher] >= maxTurn`, `false`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG15CostlyPublisherWaitsItsTurn",
 		assertion: `alice waited for 50 costly messages`,
 	},
@@ -538,7 +542,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "old-message-pins-the-disk", guarantee: "G14",
-		edits: []edit{{"waypoint/internal/leader/trim.go", `Through: through}, kept`, `Through: min(through, topic.Floor.Seq)}, kept`}},
+		edits: []edit{{"waypoint/internal/leader/trim/trim.go", `Through: through}, kept`, `Through: min(through, topic.Floor.Seq)}, kept`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG14StoredBytesFollowTheBacklog",
 		assertion: `messages are stored for a backlog of`,
 	},
@@ -550,7 +554,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "dead-letter-key-ignores-seeks", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/leader/deadletter_job.go", `j.cur.Sub, j.seeks, m.seq`, `j.cur.Sub, m.seq`}},
+		edits: []edit{{"waypoint/internal/leader/move/job.go", `j.Cursor.Sub, j.Seeks, m.Seq`, `j.Cursor.Sub, m.Seq`}},
 		pkg:   "./waypoint/internal/leader", test: "TestDeadLetterAgainAfterASeek",
 		assertion: `dead letters:`,
 	},
@@ -568,7 +572,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "prepared-messages-are-not-locked", guarantee: "G5",
-		edits: []edit{{"waypoint/internal/leader/transactions.go", `		s.lock(p.Transaction.Settlements)
+		edits: []edit{{"waypoint/internal/leader/ingest/transactions.go", `		s.Lock(p.Transaction.Settlements)
 `, ``}},
 		pkg: "./waypoint/internal/leader", test: "TestPreparedMessagesAreLocked",
 		assertion: `were delivered past the lock`,
@@ -587,7 +591,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "participant-aborts-without-asking", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/leader/transactions.go", `Commit: resp.Committed}`, `Commit: false}`}},
+		edits: []edit{{"waypoint/internal/leader/ingest/transactions.go", `Commit: resp.Committed}`, `Commit: false}`}},
 		pkg:   "./waypoint/internal/leader", test: "TestAbandonedPartAsksItsDecider",
 		assertion: `the backlogs are`,
 	},
@@ -641,7 +645,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "short-disk-limits-nothing", guarantee: "G15",
-		edits: []edit{{"waypoint/internal/leader/disk_limits.go", `DiskLimit = diskLimitFor(cur.Backlog)`, `DiskLimit = 1 << 60`}},
+		edits: []edit{{"waypoint/internal/leader/disk/limits.go", `DiskLimit = diskLimitFor(cur.Backlog)`, `DiskLimit = 1 << 60`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG15ShortDiskIsALimit",
 		assertion: `the large backlog has dropped`,
 	},

@@ -10,8 +10,13 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/budget"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/timing"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -21,29 +26,8 @@ import (
 // Proposer is the part of the replica's raft.Group that a Leader uses. The methods are documented there.
 type Proposer interface {
 	loop.Proposer
-	Clock
+	timing.Clock
 	VerifyLeader(ctx context.Context) error
-}
-
-// Clock is the time of a raft.Group.
-type Clock interface {
-	Now() int64
-	Timeline() *clustertime.Timeline
-}
-
-// age returns the milliseconds since the elapsed time start.
-func age(c Clock, start int64) int64 { return c.Timeline().Age(start, c.Now()) }
-
-// wallNow returns the quorum's wall-clock time in Unix milliseconds.
-func wallNow(c Clock) int64 { return c.Timeline().Wall(c.Now()) }
-
-// Session is a session with one router's waypoint client. *rpc.Session implements it.
-type Session interface {
-	Node() string
-	Send(rpc.Message)
-	Flush()
-	Refuse(leader string)
-	Close(reason string)
 }
 
 // Config configures a Leader. Shard, Machine, Raft and Serve are required; other zero fields take their defaults.
@@ -88,7 +72,7 @@ type Config struct {
 	Memory *Memory
 
 	// Mover publishes dead letters. If it is nil, no address has a dead-letter address.
-	Mover Mover
+	Mover move.Mover
 
 	// Events, if set, receives events about subscriptions. It must not block.
 	Events func(rpc.Event)
@@ -189,3 +173,28 @@ func (c Config) Validate() error {
 	check(c.StreamIdleTimeout < 0, "a duration is negative")
 	return errors.Join(errs...)
 }
+
+// noMover is the default Mover. No address has a dead-letter address.
+type noMover struct{}
+
+func (noMover) DeadLetterAddress(string, model.Cause) string { return "" }
+
+func (noMover) Move(_ context.Context, messages []MovedMessage) []error {
+	return make([]error, len(messages))
+}
+
+// The types in a Config, for the callers of this package, which need none of its subpackages otherwise.
+type (
+	DiskSurvey     = disk.Survey
+	DiskShare      = disk.Share
+	UploadSpace    = disk.UploadSpace
+	DispatchBudget = budget.Budget
+	Memory         = pressure.Memory
+	MovedMessage   = move.Message
+)
+
+// NewDispatchBudget returns a Config.DispatchBudget of limit bytes.
+func NewDispatchBudget(limit int64) *DispatchBudget { return budget.New(limit) }
+
+// NewMemory returns a Config.Memory of limit bytes.
+func NewMemory(limit int64) *Memory { return pressure.NewMemory(limit) }

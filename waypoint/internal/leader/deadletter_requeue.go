@@ -1,21 +1,18 @@
 package leader
 
 import (
-	"context"
 	"errors"
-	"fmt"
-	"slices"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
-	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // requeue is an operator's request to move messages of a subscription back to their origin or to another address. It is
@@ -39,7 +36,7 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 	r := &requeue{to: req.To, reply: reply, response: new(pb.RequeueResponse)}
 	d.requeues[r] = struct{}{}
 	d.epoch.Go(func() {
-		messages, denied, next, err := findRequeueable(d.epoch.Context(), d.machine, req)
+		messages, denied, next, err := move.FindRequeueable(d.epoch.Context(), d.machine, req)
 		d.epoch.Post(func() {
 			if err != nil {
 				d.finishRequeue(r, &rpc.UnavailableError{Text: err.Error()})
@@ -52,62 +49,8 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 	})
 }
 
-// maxRequeueScan bounds the messages that one request examines, since few of millions may match.
-const maxRequeueScan = 10_000
-
-// findRequeueable returns the messages that match a request, without payloads, and those among them that the operator may
-// not move. next is the seq at which the next request should continue, or 0 if the scan is complete.
-func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
-	messages []message, denied []*pb.RequeueFailure, next uint64, err error) {
-	limit := int(min(max(req.Count, 1), rpc.MaxPeekMessages))
-	scanned := 0
-	filtered := req.Subscription != "" || req.CheckOrigins
-	var readErr error
-	_, err = scanBacklog(m, req.Sub, req.From, func(stored *shard.Message) bool {
-		if ctx.Err() != nil || (req.Through != 0 && stored.Seq > req.Through) {
-			return false
-		}
-		if len(messages)+len(denied) == limit || scanned == maxRequeueScan {
-			next = stored.Seq
-			return false
-		}
-		scanned++
-		if filtered {
-			// Both filters need the origin, which is in the payload.
-			payload, err := readPayload(m, stored)
-			if errors.Is(err, storage.ErrNotFound) {
-				// The message was deleted during the scan.
-				return true
-			}
-			readErr = err
-			if err != nil {
-				return false
-			}
-			origin, err := deadletter.Read(payload)
-			if req.Subscription != "" && (err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription)) {
-				return true
-			}
-			permitted := func(pattern string) bool { return model.Match(pattern, origin.Address) }
-			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) { // a move fails if err is set
-				denied = append(denied, &pb.RequeueFailure{Seq: stored.Seq, Denied: true,
-					Error: fmt.Sprintf("requeuing it requires the send permission on %q", origin.Address)})
-				return true
-			}
-		}
-		messages = append(messages, withoutPayload(stored))
-		return true
-	})
-	return messages, denied, next, errors.Join(ctx.Err(), err, readErr)
-}
-
-// droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by
-// its address, which may have a leading slash.
-func droppedBy(subscription, address, name string) bool {
-	return subscription == name || (subscription == address && address == amqp.CanonicalAddress(name))
-}
-
 // beginRequeue starts moving the messages that no router may hold.
-func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
+func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Message) {
 	c := d.links.openCursor(sub)
 	if c == nil {
 		d.finishRequeue(r, errNoCursor(sub))
@@ -117,10 +60,10 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
 	inDoubt := d.dispatcher.inDoubtThrough(&cur)
 	for i := range messages {
 		m := &messages[i]
-		e := c.find(m.seq)
+		e := c.find(m.Seq)
 		isOut := e != nil && e.State != dispatch.Waiting
 		// A consumer or a transaction may have the message, or it was settled after the scan, which ran off the loop.
-		if m.seq <= inDoubt || isOut || d.machine.IsSettled(sub, m.seq) || d.dispatcher.locks.has(sub, m.seq) {
+		if m.Seq <= inDoubt || isOut || d.machine.IsSettled(sub, m.Seq) || d.dispatcher.locks.has(sub, m.Seq) {
 			r.response.Busy++
 			continue
 		}
@@ -134,13 +77,13 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
 
 // skip starts moving a message to its dead-letter address for an operator, even if it is in flight. It calls done when the
 // message has left the backlog, or with the reason why it stays.
-func (d *deadLetters) skip(c *cursor, m *message, done func(error)) {
+func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 	r := &requeue{moving: 1, response: new(pb.RequeueResponse)}
 	r.reply = func(_ proto.Message, err error) {
 		// A failed move does not matter if the message has left the backlog in another way.
-		if failed := r.response.Failed; err == nil && len(failed) > 0 && !d.machine.IsSettled(c.sub, m.seq) {
-			err = rpc.Errorf(condPrecondition, "message %d stays, because its dead-letter address has not accepted it: %s",
-				m.seq, failed[0].Error)
+		if failed := r.response.Failed; err == nil && len(failed) > 0 && !d.machine.IsSettled(c.sub, m.Seq) {
+			err = rpc.Errorf(cond.Precondition, "message %d stays, because its dead-letter address has not accepted it: %s",
+				m.Seq, failed[0].Error)
 		}
 		done(err)
 	}
@@ -187,7 +130,7 @@ func (d *deadLetters) applied() {
 	for _, r := range d.proposed {
 		d.finishRequeue(r, nil)
 	}
-	d.proposed = emptied(d.proposed)
+	d.proposed = queue.Emptied(d.proposed)
 }
 
 // finishRequeue answers a request, unless it has been answered already.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -42,67 +43,6 @@ func (ts *testShard) dropCauses(sub uint64) string {
 		}
 	}
 	return strings.Join(out, " ")
-}
-
-func TestG06DropOldestByMessages(t *testing.T) {
-	for _, cacheBytes := range []int64{16 << 20, 1} { // with and without the cache
-		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
-			sub, other := ts.subscribe("news", model.Limits{MaxMessages: 10}), ts.subscribe("news", model.Limits{})
-			p := ts.connect("r1", 1)
-			p.publishN("news", 10, 10)
-			ts.wantPending(sub, span(1, 10))
-			p.publishN("news", 1, 10)
-			ts.wantPending(sub, span(2, 11))
-			p.publishN("news", 3, 10)
-			ts.wantPending(sub, span(5, 14))
-			p.publishN("news", 500, 10) // most of these are dropped by their own batch
-			ts.wantPending(sub, span(505, 514))
-			if got := ts.dropCauses(sub); got != "max-messages:504" {
-				t.Fatalf("unexpected drops: %s", got)
-			}
-			ts.wantPending(other, span(1, 514))
-		})
-	}
-}
-
-func TestG06DropOldestByBytes(t *testing.T) {
-	for _, cacheBytes := range []int64{16 << 20, 1} {
-		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
-			sub := ts.subscribe("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(100)})
-			p := ts.connect("r1", 1)
-			p.publishN("news", 10, 100)
-			ts.wantPending(sub, span(1, 10))
-			p.publishN("news", 1, 1) // a single byte above the limit drops a message
-			ts.wantPending(sub, span(2, 11))
-			p.publishN("news", 1, 400) // about three times the size, but some space is free
-			ts.wantPending(sub, span(5, 12))
-			if b := ts.cursor(sub).Backlog.Bytes; b > 10*shard.MessageBytes(100) {
-				t.Fatalf("%d bytes", b)
-			}
-			p.publishN("news", 1, 5000) // larger than the limit, so nothing stays
-			ts.wantPending(sub, nil)
-			if got := ts.dropCauses(sub); got != "max-bytes:13" {
-				t.Fatalf("unexpected drops: %s", got)
-			}
-		})
-	}
-}
-
-// With both limits set, each drop has the cause that required it.
-func TestG06BothLimits(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxBytes: 10 * shard.MessageBytes(100)})
-		p := ts.connect("r1", 1)
-		p.publishN("news", 12, 10)
-		if got := ts.dropCauses(sub); got != "max-messages:2" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-		p.publishN("news", 1, 1000) // max-messages drops one message, and max-bytes two more
-		cur := ts.cursor(sub)
-		if got := ts.dropCauses(sub); got != "max-messages:3 max-bytes:2" || cur.Backlog.Messages != 8 {
-			t.Fatalf("unexpected drops %s or backlog %v", got, cur.Backlog)
-		}
-	})
 }
 
 func TestG06MaxAge(t *testing.T) {
@@ -135,145 +75,6 @@ func TestG06MaxAge(t *testing.T) {
 			}
 		})
 	}
-}
-
-// Setting the group's clock back delays the drop.
-func TestMaxAgeUsesGroupClock(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
-		p := ts.connect("r1", 1)
-		p.publishN("news", 5, 10)
-		ts.raft.set(func(f *fakeRaft) { f.skew = -20_000 })
-		time.Sleep(15 * time.Second)
-		ts.wait()
-		ts.wantPending(sub, span(1, 5))
-		time.Sleep(16 * time.Second)
-		ts.wait()
-		ts.wantPending(sub, nil)
-	})
-}
-
-// max-age also drops messages in flight, with their own cause.
-func TestMaxAgeInFlight(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 2)
-		p.publishN("news", 4, 2)
-		d := wantSeqs(t, c, "1 2")
-		time.Sleep(11 * time.Second)
-		ts.wait()
-		if got := ts.dropCauses(sub); got != "max-age:2 limit-in-flight:2" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-		c.receive()
-		c.accept(sub, 1, d...)
-		c.want("ignored 1.1 1 2")
-		p.publish("news", "5")
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
-		c.want("deliver 1.1 #5 5 gap 4 max-age:2 limit-in-flight:2")
-	})
-}
-
-// Limits drop the oldest undispatched messages before any in flight.
-func TestG06InFlightIsDroppedLast(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 4})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 4)
-		p.publishN("news", 10, 2)
-		d := wantSeqs(t, c, "1 2 3 4")
-		p.publishN("news", 3, 2)
-		ts.wantPending(sub, append(span(1, 4), span(8, 13)...))
-		p.publishN("news", 50, 2)
-		ts.wantPending(sub, append(span(1, 4), span(58, 63)...))
-		if got := ts.dropCauses(sub); got != "max-messages:53" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-		// A released message is no longer in flight, and is now the oldest.
-		c.outcome(sub, 1, rpc.Released, 0, d[2])
-		p.publishN("news", 1, 2)
-		ts.wantPending(sub, append([]uint64{1, 2, 4}, span(58, 64)...))
-		// Lower the limit below the number in flight.
-		ts.setLimits(sub, model.Limits{MaxMessages: 2, MaxInFlight: 4})
-		ts.wantPending(sub, []uint64{2, 4})
-		if got := ts.dropCauses(sub); got != "max-messages:61 limit-in-flight:1" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-		c.deliveries()
-		c.accept(sub, 1, d[0], d[1])
-		c.want("ignored 1.1 1", "committed 1.1 2")
-		if n := ts.cursor(sub).Acked.Messages; n != 1 {
-			t.Fatalf("unexpected number of acknowledged messages: %d", n)
-		}
-	})
-}
-
-// Acknowledgements make space for the publishes of the same batch.
-func TestAcksInSameBatchFreeCapacity(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 5)
-		p.publishN("news", 10, 2)
-		d := wantSeqs(t, c, "1 2 3 4 5")
-		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		p.publish("other", "x")
-		c.accept(sub, 1, d[:3]...)
-		p.publishN("news", 4, 2)
-		ts.raft.release()
-		ts.wantPending(sub, append([]uint64{4, 5}, span(7, 14)...))
-		if got := ts.dropCauses(sub); got != "max-messages:1" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-	})
-}
-
-// Messages are not dispatched while the batch that drops them is in flight.
-func TestDroppedMessagesAreNotDispatched(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 0)
-		p.publishN("news", 10, 2)
-		c.receive()
-		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		p.publishN("news", 5, 2)
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
-		c.want() // the drops are not applied yet
-		ts.raft.release()
-		wantSeqs(t, c, "6 7 8")
-	})
-}
-
-func TestG06RejectUntilNinetyPercent(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 10, Overflow: model.OverflowReject})
-		ts.subscribe("news", model.Limits{})
-		p, c, q := ts.connect("r1", 1), ts.connect("r2", 1), ts.connect("r3", 1)
-		for _, a := range []*fakeClient{p, c, q} {
-			a.receive()
-		}
-		c.attach(sub, 1, 100)
-		p.publishN("news", 9, 2)
-		p.want("ack through 9")
-		p.publishN("news", 1, 2) // the last that fits; the topic refuses from now on
-		p.want("ack through 10", "topics refusing news(s1 10/10)")
-		q.want("topics refusing news(s1 10/10)")
-		p.publishN("news", 2, 2)
-		p.publish("other", "x")
-		p.want("ack through 12 refused 11(limit s1 10/10) refused 12(limit s1 10/10)", "ack through 13 unmatched 13")
-		ts.connect("r4", 1).want("welcome stream 4 last 0", "topics refusing news(s1 10/10)")
-		d := c.deliveries()
-		c.accept(sub, 1, d[0])
-		q.want("topics cleared news")
-		p.publishN("news", 3, 2)
-		p.want("topics cleared news", "ack through 16 refused 15(limit s1 10/10) refused 16(limit s1 10/10)",
-			"topics refusing news(s1 10/10)")
-		if got := ts.dropCauses(sub); got != "" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-	})
 }
 
 // A topic refuses until the backlog has fallen to 90% of the limit.
@@ -326,7 +127,7 @@ func TestRefusalSurvivesFailover(t *testing.T) {
 					p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 					c.attach(sub, 1, 20)
 					p.publishN("news", x.published, 10)
-					time.Sleep(2 * alarmInterval)
+					time.Sleep(2 * alarm.Interval)
 					d := c.deliveries()
 					c.accept(sub, 1, d[:x.taken]...)
 					ts.restart()
@@ -353,68 +154,6 @@ func TestRefusalSurvivesFailover(t *testing.T) {
 	}
 }
 
-// A new leader does not refuse for a subscription that has fallen to the low mark, however briefly.
-func TestClearedRefusalSurvivesFailover(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
-		p.publishN("news", 100, 10)
-		time.Sleep(2 * alarmInterval)
-		c.accept(sub, 1, c.deliveries()[:10]...)
-		p.publishN("news", 5, 10)
-		time.Sleep(2 * alarmInterval)
-		ts.restart()
-		ts.reconnect(p).want("welcome stream 1 last 105")
-	})
-}
-
-// A full subscription starts refusing when its overflow changes to reject, as it would under a new leader.
-func TestOverflowChangesToReject(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
-		p.publishN("news", 100, 10)
-		time.Sleep(2 * alarmInterval)
-		c.accept(sub, 1, c.deliveries()[:5]...)
-		p.receive()
-		ts.setLimits(sub, model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
-		p.want("topics refusing news(s1 95/100)")
-		ts.restart()
-		ts.reconnect(p).want("welcome stream 1 last 100", "topics refusing news(s1 95/100)")
-	})
-}
-
-// Changes of limits and overflow take effect at once.
-func TestLimitsChangeAtOnce(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{})
-		p := ts.connect("r1", 1)
-		p.publishN("news", 100, 10)
-		ts.setLimits(sub, model.Limits{MaxMessages: 30})
-		ts.wantPending(sub, span(71, 100))
-		ts.setLimits(sub, model.Limits{MaxMessages: 30, MaxBytes: 10 * shard.MessageBytes(10)})
-		ts.wantPending(sub, span(91, 100))
-		p.receive()
-		ts.setLimits(sub, model.Limits{MaxMessages: 5, Overflow: model.OverflowReject})
-		ts.wantPending(sub, span(91, 100)) // reject never drops accepted messages
-		p.want("topics refusing news(s1 10/5)")
-		p.publishN("news", 1, 10)
-		p.want("ack through 101 refused 101(limit s1 10/5)")
-		ts.setLimits(sub, model.Limits{MaxMessages: 20, Overflow: model.OverflowReject})
-		p.want("topics cleared news")
-		time.Sleep(time.Minute)
-		ts.setLimits(sub, model.Limits{MaxAgeMS: 30_000})
-		time.Sleep(time.Second)
-		ts.wait()
-		ts.wantPending(sub, nil)
-		if got := ts.dropCauses(sub); got != "max-messages:70 max-bytes:20 max-age:10" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-	})
-}
-
 // A new leader enforces limits that the previous one left exceeded.
 func TestG06NewLeaderRechecks(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
@@ -432,34 +171,6 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 		p = ts.reconnect(p)
 		p.publishN("news", 1, 10)
 		ts.wantPending(sub, span(92, 101))
-	})
-}
-
-// Messages that a router may hold from an earlier leader are dropped as possibly processed.
-func TestDropBeforeReattach(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 3)
-		p.publishN("news", 10, 2)
-		d := wantSeqs(t, c, "1 2 3")
-		ts.restart()
-		p = ts.reconnect(p)
-		p.publishN("news", 2, 2)
-		if got := ts.dropCauses(sub); got != "limit-in-flight:2" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
-		c = ts.reconnect(c)
-		c.receive()
-		c.attach(sub, 1, 3, unackedOf(d...)...)
-		c.accept(sub, 1, d[1], d[2])
-		c.want("attached 1.1 backlog 10", "deliver 1.1 #4 4. again gap 2 limit-in-flight:2",
-			"deliver 1.1 #5 5. again", "deliver 1.1 #6 6. again",
-			"ignored 1.1 2", "committed 1.1 3")
-		p.publishN("news", 2, 2)
-		if got := ts.dropCauses(sub); got != "max-messages:1 limit-in-flight:2" {
-			t.Fatalf("unexpected drops: %s", got)
-		}
 	})
 }
 
@@ -495,51 +206,6 @@ func (ts *testShard) apply(c shard.Command) {
 	ts.raft.mu.Lock()
 	ts.raft.applyLocked(proposal{c.Encode(nil), func(any, error) {}})
 	ts.raft.mu.Unlock()
-}
-
-// A gap is reported with deliveries until one that carries it is acknowledged.
-func TestG06GapIsReportedUntilAcked(t *testing.T) {
-	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub := ts.subscribe("news", model.Limits{MaxMessages: 4, MaxInFlight: 2})
-		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.receive()
-		p.publish("news", "1", "2", "3", "4", "5", "6")
-		c.attach(sub, 1, 1)
-		c.want("attached 1.1 backlog 4", "deliver 1.1 #3 3 gap 2 max-messages:2")
-		d := c.deliveries()
-		// A release does not acknowledge the gap.
-		c.outcome(sub, 1, rpc.Released, 0, d[0])
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
-		c.want("committed 1.1 3", "deliver 1.1 #3 3 again gap 2 max-messages:2")
-		d = c.deliveries()
-		// The gap grows, and the next delivery carries what is new.
-		p.publish("news", "7")
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
-		c.want("deliver 1.1 #5 5 gap 1 max-messages:1")
-		newer := c.deliveries()
-		// Acknowledging the delivery with the older gap leaves one message unreported.
-		c.accept(sub, 1, d[0])
-		c.want("committed 1.1 3")
-		if n := ts.stats(sub).Unreported; n != 1 {
-			t.Fatalf("unexpected number of unreported drops: %d", n)
-		}
-		// The link reattaches to a new leader, holding an unacknowledged delivery with the gap.
-		ts.restart()
-		c = ts.reconnect(c)
-		c.receive()
-		c.attach(sub, 1, 1, unackedOf(newer...)...)
-		c.want("attached 1.1 backlog 3", "deliver 1.1 #6 6 again")
-		c.accept(sub, 1, newer...)
-		c.want("committed 1.1 5")
-		if n := ts.stats(sub).Unreported; n != 0 {
-			t.Fatalf("unexpected number of unreported drops: %d", n)
-		}
-		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
-		c.want("deliver 1.1 #7 7 again") // below the previous leader's high-water mark
-		if s := ts.stats(sub); s.Dropped != 3 || s.Stored != 7 {
-			t.Fatalf("unexpected stats %+v", s)
-		}
-	})
 }
 
 // A gap has a bounded number of ranges, which add up to its messages.

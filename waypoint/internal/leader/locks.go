@@ -3,6 +3,8 @@ package leader
 import (
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -35,11 +37,17 @@ type settlements struct {
 	outcomes    *outcomeQueue
 }
 
-// ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
-func (s *settlements) ready(from *session, outcomes []*pb.TransactionOutcome) bool {
+// sessionDeliveries implements ingest.Deliveries for the links of one session.
+type sessionDeliveries struct {
+	*settlements
+	from *session
+}
+
+// Ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
+func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	for _, o := range outcomes {
-		l := from.links.byKey[linkKey{o.Sub, o.Gen}]
-		mayStillAttach := l == nil && !from.links.reattached
+		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
+		mayStillAttach := l == nil && !s.from.Reattached
 		isAttaching := l != nil && (l.state == linkPending || l.state == linkLoading)
 		if mayStillAttach || isAttaching {
 			return false
@@ -48,21 +56,21 @@ func (s *settlements) ready(from *session, outcomes []*pb.TransactionOutcome) bo
 	return true
 }
 
-// check converts outcomes into settlements. It returns a refusal unless each delivery belongs to its link, unsettled.
+// Check converts outcomes into settlements. It returns a refusal unless each delivery belongs to its link, unsettled.
 //
 // That includes a message that a limit has dropped. The shard cannot distinguish it from one that another consumer
 // has settled, and a gap reports it to the subscriber as dropped, so it must not also count as processed.
-func (s *settlements) check(b *batch, from *session, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
+func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
-		l := from.links.byKey[linkKey{o.Sub, o.Gen}]
+		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
 		var e *dispatch.Entry
 		if l != nil && l.state == linkAttached {
 			e = l.cursor.core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		}
 		isUnsettled := e != nil && e.State == dispatch.Sent
 		// The entry shows neither the lock of another transaction nor a drop in this batch.
-		if !isUnsettled || s.locks.has(o.Sub, o.Seq) || b.changes[o.Sub].drops(o.Seq) {
+		if !isUnsettled || s.locks.has(o.Sub, o.Seq) || b.Changes[o.Sub].Drops(o.Seq) {
 			refusal := &pb.Refusal{Condition: "amqp:transaction:rollback", Reason: uint32(model.ReasonDeliveryLost)}
 			if cur, ok := s.machine.Cursor(o.Sub); ok && l != nil {
 				refusal.Subscription = cur.Name
@@ -85,14 +93,18 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *s
 	x.Count = e.Attempts + 1
 	x.Failures = (e.Failures + 1) | shard.FlagRejected
 	if len(o.Encoded) > 0 && len(o.Encoded) <= rpc.MaxOutcomeBytes && s.hasDiskForAnnotations(o.Sub) {
-		if encoded := encodeAnnotations(decodeAnnotations(o.Encoded)); encoded != nil {
+		if encoded := message.EncodeAnnotations(message.DecodeAnnotations(o.Encoded)); encoded != nil {
 			x.Annotations = s.withStoredAnnotations(o.Sub, o.Seq, encoded)
 		}
 	}
 	return x
 }
 
-func (s *settlements) lock(list []*shard.Settlement) {
+// HasLocks reports whether any message of a subscription is locked.
+func (s *settlements) HasLocks(sub uint64) bool { return s.locks.any(sub) }
+
+// Lock locks the messages of a part.
+func (s *settlements) Lock(list []*shard.Settlement) {
 	for _, x := range list {
 		if s.locks[x.Sub] == nil {
 			s.locks[x.Sub] = map[uint64]shard.Range{}
@@ -101,18 +113,18 @@ func (s *settlements) lock(list []*shard.Settlement) {
 	}
 }
 
-// commit records that the batch applies the settlements.
-func (s *settlements) commit(b *batch, list []*shard.Settlement) {
+// Commit records that the batch applies the settlements.
+func (s *settlements) Commit(b *batch.Batch, list []*shard.Settlement) {
 	for _, x := range list {
 		// A rejected message stays in the backlog until it is moved. A settled one has left it already.
-		if change := b.change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
-			change.settled = change.settled.Add(shard.SettlementRange(x).Totals())
+		if change := b.Change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
+			change.Settled = change.Settled.Add(shard.SettlementRange(x).Totals())
 		}
 	}
 }
 
-// release unlocks the messages of a part that has ended.
-func (s *settlements) release(list []*shard.Settlement, committed bool) {
+// Release unlocks the messages of a part that has ended.
+func (s *settlements) Release(list []*shard.Settlement, committed bool) {
 	// Each round handles a run of settlements of the same subscription.
 	for len(list) > 0 {
 		sub := list[0].Sub
@@ -128,7 +140,7 @@ func (s *settlements) release(list []*shard.Settlement, committed bool) {
 			switch e := c.find(x.Seq); {
 			case e == nil:
 			case committed && !isRejected:
-				c.gaps.accepted(&e.GapTicket)
+				c.gaps.Accepted(&e.GapTicket)
 			case !committed && e.State == dispatch.Locked:
 				// The message came back from its link while it was locked. An entry that is still Sent stays with its
 				// link.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -294,12 +295,12 @@ func TestAbandonedPartAsksItsDecider(t *testing.T) {
 			withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
 				x.shards.start(commit)
 				x.prepare(part(x.held, "o"), 0)
-				x.sleep(prepareTimeout / 2)
+				x.sleep(ingest.PrepareTimeout / 2)
 				if prepared, _ := x.machine.Transactions.Usage(); prepared != 1 {
 					t.Fatal("the part was finished while its router was connected")
 				}
 				x.a.disconnect()
-				x.sleep(orphanTimeout)
+				x.sleep(ingest.OrphanTimeout)
 				if prepared, _ := x.machine.Transactions.Usage(); prepared != 0 {
 					t.Fatal("the part was not finished")
 				}
@@ -382,5 +383,20 @@ func TestTransactionLargerThanTheLimit(t *testing.T) {
 		x.a.commit(part(nil, "1"), 0)
 		x.a.commit(part(nil, "2", "3", "4"), model.ReasonLimit)
 		x.wantBacklogs(3, 1)
+	})
+}
+
+func TestG06TransactionAcknowledgesItsReports(t *testing.T) {
+	withTransactions(t, model.Limits{MaxMessages: 6}, model.Limits{}, func(t *testing.T, x *txnTest) {
+		x.a.publishValues("in", "m4", "m5", "m6", "m7")
+		x.a.send(&pb.Credit{Sub: 1, Gen: 1, Limit: 3})
+		carriers := x.a.deliveries()
+		if len(carriers) != 1 || carriers[0].Gap == nil {
+			t.Fatalf("got %+v, want one delivery with a gap", carriers)
+		}
+		x.a.commit(part(carriers), 0)
+		if n := x.stats(1).Unreported; n != 0 {
+			t.Errorf("%d drops are unreported after the commit", n)
+		}
 	})
 }
