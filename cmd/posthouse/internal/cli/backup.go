@@ -19,6 +19,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/backup"
 )
 
+// backupCommands returns the backup command.
+func backupCommands(c *common) []*cobra.Command {
+	return c.useAdminAPI(newBackup(c))
+}
+
 func newBackup(c *common) *cobra.Command {
 	return Group(&cobra.Command{
 		Use:   "backup",
@@ -71,16 +76,16 @@ FILE is a symbolic link, --force replaces its target. For a device or a named pi
 		switch path := args[0]; {
 		case path != "-":
 			err = writeFileAtomically(path, *force, receive)
-		case asTerminal(c.stdout) != nil:
+		case asTerminal(c.out.stdout) != nil:
 			err = usage("standard output is a terminal; redirect it, or name a file")
 		default:
-			err = receive(c.stdout)
-			c.stdout = cmd.ErrOrStderr()
+			err = receive(c.out.stdout)
+			c.out.stdout = cmd.ErrOrStderr()
 		}
 		if err != nil {
 			return err
 		}
-		return printResult(c, s, printBackup)
+		return printResult(c.out, s, printBackup)
 	}
 	return cmd
 }
@@ -162,7 +167,7 @@ Exit codes: 0 intact, 1 truncated, corrupt or from a newer version.`,
 			if err != nil {
 				return fmt.Errorf("%s: %w", name, err)
 			}
-			return printResult(c, s, printBackup)
+			return printResult(c.out, s, printBackup)
 		},
 	}
 }

@@ -31,6 +31,7 @@ func newByteProgress(w io.Writer, label string, total int64) *byteProgress {
 	return p
 }
 
+// add records that n more bytes are done.
 func (p *byteProgress) add(n int) {
 	p.done += int64(n)
 	p.total = max(p.total, p.done+1) // a full bar would end the display
@@ -44,6 +45,9 @@ func (p *byteProgress) add(n int) {
 		fmt.Fprintf(p.w, "%s: %s of about %s\n", p.label, sizeText(p.done), sizeText(p.total))
 	}
 }
+
+// set records that done bytes are done in all.
+func (p *byteProgress) set(done int64) { p.add(int(done - p.done)) }
 
 // finish removes the bar.
 func (p *byteProgress) finish() {

@@ -72,7 +72,7 @@ an interrupted restore the node does not start; run the command again.`,
 		if p.finish(); err != nil {
 			return err
 		}
-		return printResult(c, result, printRestore)
+		return printResult(c.out, result, printRestore)
 	})
 	return cmd
 }

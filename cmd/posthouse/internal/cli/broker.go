@@ -16,6 +16,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+// brokerCommands returns the broker command.
+func brokerCommands(c *common) []*cobra.Command {
+	return c.useAdminAPI(newBroker(c))
+}
+
 func newBroker(c *common) *cobra.Command {
 	return Group(&cobra.Command{
 		Use:     "broker",

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -67,7 +68,7 @@ To share the load among several brokers, add a rule for each. The command waits 
 			return err
 		}
 		warnOfLosses(cmd, added)
-		return printResult(c, awaitBridges(cmd.Context(), c, added.BrokerRule)[0], printAddedRule)
+		return printResult(c.out, awaitBridges(cmd.Context(), c, added.BrokerRule)[0], printAddedRule)
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&rule.Broker, "broker", "", "`NAME` of the broker")
@@ -86,19 +87,10 @@ To share the load among several brokers, add a rule for each. The command waits 
 
 // ruleLosses describes how a rule can lose messages.
 func ruleLosses(change admin.BrokerRuleChange) []string {
-	losses := overflowLosses(change)
+	losses := loss.OfBrokerRule(change)
 	if change.DiscardUnmatched {
 		losses = append(losses, fmt.Sprintf("lets the rule %s discard the broker's messages that no queue or durable subscription of %s "+
 			"gets; a history keeps them only within its limits", change.Name, change.Address))
-	}
-	return losses
-}
-
-// overflowLosses describes the backlogs that a rule can make drop messages.
-func overflowLosses(change admin.BrokerRuleChange) (losses []string) {
-	for _, b := range change.MayDrop {
-		losses = append(losses, fmt.Sprintf("lets the rule %s drop messages of %s (overflow %s), if that is full while another backlog "+
-			"of %s has room; with the overflow reject the rule would wait", change.Name, b.Name, b.Overflow, change.Address))
 	}
 	return losses
 }
@@ -154,11 +146,11 @@ rejected or get no credit.`,
 		Example: "  posthouse broker rule disable jobs",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, names []string) error {
-			changes, err := c.updateRules(cmd.Context(), names, admin.UpdateBrokerRuleRequest{Disabled: new(true)})
+			changes, err := updateRules(cmd.Context(), c, names, admin.UpdateBrokerRuleRequest{Disabled: new(true)})
 			if err != nil {
 				return err
 			}
-			return c.printf(changes, "disabled %s: %s\n", human.Plural(len(names), "broker rule"), strings.Join(names, ", "))
+			return c.out.printf(changes, "disabled %s: %s\n", human.Plural(len(names), "broker rule"), strings.Join(names, ", "))
 		},
 	}
 }
@@ -175,7 +167,7 @@ the original cluster's messages from the broker. Like "add", the command asks if
 	confirm := newConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
 		if ok, err := confirm.proceed(func() (preview, error) {
-			changes, err := c.updateRules(cmd.Context(), names, admin.UpdateBrokerRuleRequest{Disabled: new(false), DryRun: true})
+			changes, err := updateRules(cmd.Context(), c, names, admin.UpdateBrokerRuleRequest{Disabled: new(false), DryRun: true})
 			var losses []string
 			for _, change := range changes {
 				losses = append(losses, ruleLosses(change)...)
@@ -184,7 +176,7 @@ the original cluster's messages from the broker. Like "add", the command asks if
 		}); !ok {
 			return err
 		}
-		changes, err := c.updateRules(cmd.Context(), names, admin.UpdateBrokerRuleRequest{Disabled: new(false)})
+		changes, err := updateRules(cmd.Context(), c, names, admin.UpdateBrokerRuleRequest{Disabled: new(false)})
 		if err != nil {
 			return err
 		}
@@ -193,7 +185,7 @@ the original cluster's messages from the broker. Like "add", the command asks if
 			warnOfLosses(cmd, change)
 			rules = append(rules, change.BrokerRule)
 		}
-		return printResult(c, awaitBridges(cmd.Context(), c, rules...), func(w io.Writer, all []admin.BrokerRuleStatus) {
+		return printResult(c.out, awaitBridges(cmd.Context(), c, rules...), func(w io.Writer, all []admin.BrokerRuleStatus) {
 			fmt.Fprintf(w, "enabled %s\n\n", human.Plural(len(all), "broker rule"))
 			printBridges(w, all)
 		})
@@ -202,7 +194,7 @@ the original cluster's messages from the broker. Like "add", the command asks if
 }
 
 // updateRules sends request for each of the named rules, and stops at the first error.
-func (c *common) updateRules(ctx context.Context, names []string, request admin.UpdateBrokerRuleRequest) ([]admin.BrokerRuleChange, error) {
+func updateRules(ctx context.Context, c *common, names []string, request admin.UpdateBrokerRuleRequest) ([]admin.BrokerRuleChange, error) {
 	var changes []admin.BrokerRuleChange
 	for i, name := range names {
 		request.Name = name
@@ -278,9 +270,9 @@ discards messages that have no subscriber. So stop the publishers first, or decl
 			return err
 		}
 		if warning != "" {
-			return c.printf(removed, "removed broker rule %s; this %s\n", removed.Name, human.Escape(warning))
+			return c.out.printf(removed, "removed broker rule %s; this %s\n", removed.Name, human.Escape(warning))
 		}
-		return c.printf(removed, "removed broker rule %s\n", removed.Name)
+		return c.out.printf(removed, "removed broker rule %s\n", removed.Name)
 	}
 	return cmd
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
-	"github.com/posthouse/posthouse/router/model"
 )
 
 func newCert(c *common) *cobra.Command {
@@ -107,17 +106,6 @@ func newCertRenew(c *common) *cobra.Command {
 	f.StringVar(&valid, "valid", "365d", "validity period, capped at the CA's expiry")
 	f.BoolVar(&newCA, "new-ca", false, "renew a certificate that another CA has signed")
 	return cmd
-}
-
-func parseValidity(s string) (time.Duration, error) {
-	d, err := model.ParseDuration(s)
-	if err != nil {
-		return 0, usage("--valid: %w", err)
-	}
-	if d <= 0 {
-		return 0, usage("--valid: %q must be positive, for example 365d", s)
-	}
-	return d, nil
 }
 
 func printCertificate(w io.Writer, m certs.Issued) {

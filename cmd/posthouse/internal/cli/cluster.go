@@ -15,6 +15,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+// clusterCommands returns the cluster command.
+func clusterCommands(c *common) []*cobra.Command {
+	return c.useAdminAPI(newCluster(c))
+}
+
 func newCluster(c *common) *cobra.Command {
 	cluster := &cobra.Command{Use: "cluster", Short: "Set up, inspect and change the cluster",
 		Example: `  posthouse cluster init --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3
@@ -47,12 +52,12 @@ cluster.nodes that differs from the member list are only warnings.`,
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			c.roam()
+			c.target.roam(c.admin)
 			s, err := awaitHealth(cmd.Context(), c.admin, wait)
 			if err != nil {
 				return err
 			}
-			if err := printResult(c, s, printCluster); err != nil || !s.Degraded {
+			if err := printResult(c.out, s, printCluster); err != nil || !s.Degraded {
 				return err
 			}
 			return errors.New("the cluster is degraded:\n  " + strings.Join(s.Problems, "\n  "))
@@ -120,21 +125,6 @@ func toleranceText(s admin.Cluster) string {
 		return "the cluster is not serving all groups"
 	}
 	return "the cluster can tolerate " + human.Plural(s.FailuresTolerated, "more failure")
-}
-
-// freeDiskText formats a member's free disk space, or returns "" if it is unknown.
-func freeDiskText(n admin.Member) string {
-	if n.FreeDisk <= 0 {
-		return ""
-	}
-	return config.FormatSize(n.FreeDisk)
-}
-
-func upDown(up bool) string {
-	if up {
-		return "up"
-	}
-	return "down"
 }
 
 // replicaState returns what keeps a replica from being a full member, or "".

@@ -21,10 +21,11 @@ const drainWait = time.Minute
 // changeRun is one run of a command that changes the member list. It checks the change with a dry run, asks for
 // confirmation, commits the change and watches the cluster until the change has finished.
 type changeRun struct {
-	c *common
-	*confirmation
-	noWait bool
-	wait   time.Duration // 0 means no limit
+	c       *common
+	cmd     *cobra.Command
+	confirm *confirmation
+	noWait  bool
+	wait    time.Duration // 0 means no limit
 
 	change  memberChange
 	watcher *clusterWatcher
@@ -41,7 +42,7 @@ type changeResult struct {
 
 // changeCommand completes cmd as a command that makes the change which parse derives from its arguments.
 func changeCommand(c *common, cmd *cobra.Command, parse func(args []string) (memberChange, error)) *cobra.Command {
-	r := &changeRun{c: c, confirmation: newConfirmation(cmd)}
+	r := &changeRun{c: c, cmd: cmd, confirm: newConfirmation(cmd)}
 	cmd.Long += "\n\n" + changeHelp
 	flags := cmd.Flags()
 	flags.BoolVar(&r.noWait, "no-wait", false, "return as soon as the cluster has accepted the change")
@@ -70,8 +71,8 @@ func changeCommand(c *common, cmd *cobra.Command, parse func(args []string) (mem
 func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	req := r.change.ChangeMembersRequest
 	req.DryRun = true
-	result := changeResult{DryRun: r.dryRun}
-	if !r.noWait && !r.dryRun { // first, because a node that is already leaving may exit at any time
+	result := changeResult{DryRun: r.confirm.dryRun}
+	if !r.noWait && !r.confirm.dryRun { // first, because a node that is already leaving may exit at any time
 		if err := r.watcher.avoid(ctx, view, req.Remove); err != nil {
 			return err
 		}
@@ -92,12 +93,12 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 		effect = fmt.Sprintf("  members:             %s -> %s\n  failures tolerated:  %d -> %d\n", strings.Join(memberNames(view), ", "),
 			strings.Join(peerNames(result.Nodes), ", "), result.ToleratedBefore, result.ToleratedAfter)
 	}
-	p := preview{print: func() error { return r.c.printf(result, "would %s\n%s", r.change.describe(false), effect) }}
-	if r.needsConfirmation(view) && !r.dryRun {
+	p := preview{print: func() error { return r.c.out.printf(result, "would %s\n%s", r.change.describe(false), effect) }}
+	if r.needsConfirmation(view) && !r.confirm.dryRun {
 		fmt.Fprintf(r.cmd.ErrOrStderr(), "This will %s.\n%s", r.change.describe(false), effect)
 		p.losses = []string{"removes or moves a member"}
 	}
-	if ok, err := r.proceed(func() (preview, error) { return p, nil }); !ok {
+	if ok, err := r.confirm.proceed(func() (preview, error) { return p, nil }); !ok {
 		return err
 	}
 	req.DryRun = false
@@ -207,7 +208,7 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 	if err := checkNewDisk(view, name); err != nil {
 		return err
 	}
-	result := changeResult{DryRun: r.dryRun, MemberChange: admin.MemberChange{Version: view.Version, ToleratedBefore: view.FailuresTolerated}}
+	result := changeResult{DryRun: r.confirm.dryRun, MemberChange: admin.MemberChange{Version: view.Version, ToleratedBefore: view.FailuresTolerated}}
 	for _, m := range view.Nodes {
 		result.Nodes = append(result.Nodes, admin.Peer{Name: m.Name, Raft: m.Raft, Router: m.Router})
 	}
@@ -216,7 +217,7 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", result.Warnings[0])
 	}
 	fmt.Fprint(r.cmd.ErrOrStderr(), newDiskSteps(name, result.Nodes))
-	if !r.dryRun && !r.noWait {
+	if !r.confirm.dryRun && !r.noWait {
 		var err error
 		if view, err = r.await(ctx, view.Version); err != nil {
 			return err
@@ -231,7 +232,7 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 }
 
 func (r *changeRun) print(result changeResult, summary string) error {
-	return printResult(r.c, result, func(w io.Writer, result changeResult) {
+	return printResult(r.c.out, result, func(w io.Writer, result changeResult) {
 		fmt.Fprintln(w, summary)
 		if len(result.NextSteps) > 0 {
 			fmt.Fprintf(w, "\nNext:\n  %s\n", strings.Join(result.NextSteps, "\n  "))

@@ -87,7 +87,7 @@ Then start the new nodes, and run "posthouse cluster add".`,
 				if err != nil {
 					return err
 				}
-				return printResult(c, files, printAddedNodes)
+				return printResult(c.out, files, printAddedNodes)
 			}
 			files, err := i.run()
 			if err != nil {
@@ -97,7 +97,7 @@ Then start the new nodes, and run "posthouse cluster add".`,
 				defer noteOverrides(cmd.ErrOrStderr())
 			}
 			defer warnOfSharedHost(cmd.ErrOrStderr(), files.Nodes)
-			return printResult(c, files, printClusterFiles)
+			return printResult(c.out, files, printClusterFiles)
 		},
 	}
 	f := cmd.Flags()

@@ -49,13 +49,13 @@ with empty data directories. An interrupted recovery must be repeated before the
 		}
 		result := newRecoveryResult(n, found, allowIncomplete, allowStale)
 		if confirm.dryRun || result.Refused != "" {
-			if err := printResult(c, result, printRecoveryPreview); err != nil || result.Refused == "" {
+			if err := printResult(c.out, result, printRecoveryPreview); err != nil || result.Refused == "" {
 				return err
 			}
 			return errors.New("nothing was changed: " + result.Refused)
 		}
-		if c.output == "text" {
-			printRecoveryPreview(c.stdout, result)
+		if c.out.format == "text" {
+			printRecoveryPreview(c.out.stdout, result)
 		} else if !confirm.yes {
 			printRecoveryPreview(cmd.ErrOrStderr(), result)
 		}
@@ -68,7 +68,7 @@ with empty data directories. An interrupted recovery must be repeated before the
 			return err
 		}
 		result.Recovered = true
-		return printResult(c, result, printRecovered)
+		return printResult(c.out, result, printRecovered)
 	})
 	return cmd
 }
@@ -290,7 +290,7 @@ func (p *recoveryProgress) verifying(done, total int64) {
 	if p.bytes == nil {
 		p.bytes = newByteProgress(p.w, "verifying", total)
 	}
-	p.bytes.add(int(done - p.bytes.done))
+	p.bytes.set(done)
 }
 
 func (p *recoveryProgress) applying(done, total uint64) {

@@ -187,7 +187,7 @@ func (w *clusterWatcher) show(lines []string) {
 	}
 	if asTerminal(w.out) != nil {
 		w.clear()
-		fmt.Fprint(w.out, wrapOff+strings.Join(lines, "\n")+"\n"+wrapOn)
+		printLines(w.out, lines)
 	} else if time.Since(w.shownAt) < plainInterval {
 		return
 	} else {
@@ -203,7 +203,7 @@ func (w *clusterWatcher) show(lines []string) {
 // clear erases the progress report from a terminal.
 func (w *clusterWatcher) clear() {
 	if len(w.shown) > 0 && asTerminal(w.out) != nil {
-		fmt.Fprintf(w.out, "\r"+linesUp+clearRest, len(w.shown))
+		eraseLines(w.out, len(w.shown))
 	}
 	w.shown, w.shownAt = nil, time.Time{}
 }

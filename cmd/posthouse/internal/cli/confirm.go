@@ -1,7 +1,7 @@
 package cli
 
 import (
-	"bufio"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -60,12 +60,15 @@ func (c *confirmation) proceed(getPreview func() (preview, error)) (ok bool, err
 	return true, nil
 }
 
+// maxLosses limits the losses that a question lists. --dry-run lists all.
+const maxLosses = 20
+
 // listLosses returns the text that follows "this command".
 func listLosses(losses []string) string {
 	if len(losses) == 1 {
 		return " " + human.Escape(losses[0]) + "."
 	}
-	shown := slices.Clone(losses[:min(len(losses), maxShown)])
+	shown := slices.Clone(losses[:min(len(losses), maxLosses)])
 	if more := len(losses) - len(shown); more > 0 {
 		shown = append(shown, "has "+human.Count(more)+" more such effects, which --dry-run lists")
 	}
@@ -80,7 +83,7 @@ func listLosses(losses []string) string {
 // previewOf returns the preview of a command whose dry run has nothing to show but its losses. result is the JSON output.
 func (c *common) previewOf(result any, losses ...string) preview {
 	return preview{losses, func() error {
-		return printResult(c, result, func(w io.Writer, _ any) {
+		return printResult(c.out, result, func(w io.Writer, _ any) {
 			for _, loss := range losses {
 				fmt.Fprintf(w, "this command %s\n", human.Escape(loss))
 			}
@@ -103,10 +106,19 @@ func (c *common) previewLosses(losses ...string) preview {
 	return c.previewOf(dryRunResult{DryRun: true, Losses: append([]string{}, losses...)}, losses...)
 }
 
-// promptYesNo prints question and reports whether the reply is "y" or "yes".
-func promptYesNo(in io.Reader, out io.Writer, question string) bool {
-	fmt.Fprintf(out, "%s [y/N] ", question)
-	line, _ := bufio.NewReader(in).ReadString('\n')
-	reply := strings.ToLower(strings.TrimSpace(line))
-	return reply == "y" || reply == "yes"
+// newRemove completes cmd as a command that calls remove after confirmation. loss and done are formats for its argument.
+func newRemove(c *common, cmd *cobra.Command, loss, done string, remove func(context.Context, string) (any, error)) *cobra.Command {
+	confirm := newConfirmation(cmd)
+	cmd.Aliases, cmd.Args = []string{"remove", "delete"}, cobra.ExactArgs(1)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if ok, err := confirm.proceed(func() (preview, error) { return c.previewLosses(fmt.Sprintf(loss, args[0])), nil }); !ok {
+			return err
+		}
+		removed, err := remove(cmd.Context(), args[0])
+		if err != nil {
+			return err
+		}
+		return c.out.printf(removed, done, human.Escape(args[0]))
+	}
+	return cmd
 }

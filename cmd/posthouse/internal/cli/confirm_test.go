@@ -3,7 +3,6 @@ package cli
 import (
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -65,10 +64,4 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 			t.Errorf("%s was sent without confirmation", request)
 		}
 	}
-}
-
-// restorable returns the dry run of removing s, if it can be undeleted.
-func restorable(s admin.Subscription) admin.Subscription {
-	s.DeletedUntil = new(time.Now())
-	return s
 }

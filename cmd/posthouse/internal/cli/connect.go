@@ -10,6 +10,7 @@ import (
 	"net/url"
 	"strings"
 	"syscall"
+	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
@@ -24,20 +25,25 @@ func amqpPort(u *url.URL) string {
 	return cmp.Or(u.Port(), "5672")
 }
 
-// dialNode connects to t.url over AMQP and logs in.
-func (c *common) dialNode(ctx context.Context, t *target, containerID string) (*goamqp.Conn, error) {
+// dialOptions configures an AMQP connection.
+type dialOptions struct {
+	containerID string        // random if empty
+	timeout     time.Duration // for the last node of several; the others get nodeTimeout
+	// wrap is called for each node that is reached, and returns the connection to use. It sees the bytes inside TLS,
+	// including the login. It must not be nil.
+	wrap func(net.Conn) net.Conn
+}
+
+// dialNode connects to t.URL over AMQP and logs in.
+func (t *target) dialNode(ctx context.Context, o dialOptions) (*goamqp.Conn, error) {
 	dial := (&net.Dialer{}).DialContext
 	if t.tls {
 		dial = (&tls.Dialer{Config: t.tlsConfig}).DialContext
 	}
 	nc, err := dial(ctx, "tcp", net.JoinHostPort(t.url.Hostname(), amqpPort(t.url)))
 	if err == nil {
-		traced := c.frames.wrap(nc)
-		if c.rawMessages {
-			traced = newRawMessageConn(traced)
-		}
 		var conn *goamqp.Conn
-		if conn, err = openAMQP(ctx, traced, t, containerID); err == nil {
+		if conn, err = openAMQP(ctx, o.wrap(nc), t, o.containerID); err == nil {
 			return conn, nil
 		}
 		nc.Close()
@@ -90,18 +96,4 @@ func explainAMQP(t *target, err error) error {
 		return fmt.Errorf("%w (if this is a TLS port, begin --url with amqps://)", err)
 	}
 	return t.explainConnect(err)
-}
-
-// errorText returns err's text, with any AMQP error in it as "condition: description" instead of go-amqp's struct dump.
-func errorText(err error) string {
-	text := err.Error()
-	amqpErr, _ := errors.AsType[*goamqp.Error](err)
-	if amqpErr == nil {
-		return text
-	}
-	plain := string(amqpErr.Condition)
-	if amqpErr.Description != "" {
-		plain += ": " + amqpErr.Description
-	}
-	return strings.ReplaceAll(text, amqpErr.Error(), plain)
 }

@@ -55,7 +55,7 @@ If a node is unreachable, the command lists the others and exits with 1.`,
 			if err != nil {
 				return err
 			}
-			return cmp.Or(printResult(c, all.rows, printConnections), missingNodes(all.missing))
+			return cmp.Or(printResult(c.out, all.rows, printConnections), missingNodes(all.missing))
 		},
 	}
 	l.addFlags(cmd.Flags())
@@ -101,12 +101,6 @@ func printConnections(w io.Writer, all []ratedConnection) {
 
 func byteRate(r float64) string { return config.FormatSize(int64(r)) }
 
-// timeNow is the clock that ago reads. Tests replace it.
-var timeNow = time.Now
-
-// ago formats the time since t. A time in the future, from a node whose clock is ahead, gives 0s.
-func ago(t time.Time) string { return human.Age(max(timeNow().Sub(t), 0).Truncate(time.Second)) }
-
 func newConnectionShow(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:     "show ID",
@@ -127,7 +121,7 @@ func newConnectionShow(c *common) *cobra.Command {
 				return err
 			}
 			shown := connectionDetails{connection, append([]ratedLink(nil), links.rows...)}
-			return cmp.Or(printResult(c, shown, printConnection), missingNodes(links.missing))
+			return cmp.Or(printResult(c.out, shown, printConnection), missingNodes(links.missing))
 		},
 	}
 }
@@ -181,7 +175,7 @@ its password or use a firewall. Durable subscriptions remain, and unsettled mess
 			if err != nil {
 				return err
 			}
-			return c.printf(closed, "closed connection %s (user %s, container %s, from %s)\n", closed.ID,
+			return c.out.printf(closed, "closed connection %s (user %s, container %s, from %s)\n", closed.ID,
 				human.Escape(closed.User), human.Escape(closed.ContainerID), closed.Remote)
 		},
 	}

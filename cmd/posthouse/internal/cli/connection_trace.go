@@ -3,16 +3,13 @@ package cli
 import (
 	"cmp"
 	"context"
-	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"io"
-	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -41,7 +38,7 @@ Tracing never slows the connection: if frames arrive too fast, some are skipped 
 				ctx, cancel = context.WithTimeout(ctx, duration)
 				defer cancel()
 			}
-			return c.trace(ctx, admin.TraceRequest{ConnectionRef: ref, Payload: payload}, count, cmd.OutOrStdout(), cmd.ErrOrStderr())
+			return trace(ctx, c, admin.TraceRequest{ConnectionRef: ref, Payload: payload}, count, cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
 	f := cmd.Flags()
@@ -53,7 +50,7 @@ Tracing never slows the connection: if frames arrive too fast, some are skipped 
 }
 
 // trace prints the frames that the node streams, until ctx is canceled or count frames are printed.
-func (c *common) trace(ctx context.Context, request admin.TraceRequest, count int, out, stderr io.Writer) error {
+func trace(ctx context.Context, c *common, request admin.TraceRequest, count int, out, stderr io.Writer) error {
 	stream, err := c.admin.TraceConnection(ctx, request)
 	if err != nil {
 		return err
@@ -72,7 +69,7 @@ func (c *common) trace(ctx context.Context, request admin.TraceRequest, count in
 		if err != nil {
 			return fmt.Errorf("the node at %s ended the trace: %w", c.admin.URL, err)
 		}
-		if c.output == "json" {
+		if c.out.format == "json" {
 			if err := encoder.Encode(f); err != nil {
 				return err
 			}
@@ -88,26 +85,4 @@ func (c *common) trace(ctx context.Context, request admin.TraceRequest, count in
 			}
 		}
 	}
-}
-
-// printFrame prints one trace entry as text.
-func printFrame(out, stderr io.Writer, f *admin.Frame) error {
-	if f.Dropped > 0 {
-		fmt.Fprintf(stderr, "-- %s frames skipped: they arrived too fast\n", human.Count(f.Dropped))
-	}
-	if f.Ended != "" {
-		fmt.Fprintf(stderr, "-- %s\n", f.Ended)
-	}
-	if f.Performative == "" {
-		return nil
-	}
-	payload := ""
-	if f.Payload > 0 {
-		payload = fmt.Sprintf(" payload=(%d-bytes)", f.Payload)
-		if head, err := hex.DecodeString(f.PayloadHead); err == nil && len(head) > 0 {
-			payload += " " + strconv.Quote(string(head))
-		}
-	}
-	_, err := fmt.Fprintf(out, "%s %-6s %3d %s%s\n", f.Time.Local().Format("15:04:05.000000"), f.From, f.Channel, f.Text, payload)
-	return err
 }

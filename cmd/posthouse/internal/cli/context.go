@@ -7,14 +7,16 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"os"
-	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 )
+
+// contextsCommands returns the context command.
+func contextsCommands(c *common) []*cobra.Command {
+	return []*cobra.Command{newContext(c)}
+}
 
 // contextView is a context as it is printed, without its secrets.
 type contextView struct {
@@ -66,16 +68,6 @@ on Linux). Only you can read the file. Its passwords and tokens are not encrypte
 	}, newContextAdd(c), newContextSet(c), newContextUse(c), newContextList(c), newContextShow(c), newContextRemove(c))
 }
 
-// validName matches the names of contexts, clusters and nodes.
-var validName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?$`)
-
-func checkName(what, name string) error {
-	if !validName.MatchString(name) {
-		return usage("%s: %q is not a valid name; use up to 64 letters and digits, with . _ - between them", what, name)
-	}
-	return nil
-}
-
 func newContextAdd(c *common) *cobra.Command {
 	var use, force, passwordStdin bool
 	cmd := &cobra.Command{
@@ -124,7 +116,7 @@ With --user and no password, a terminal prompts for it. If none is saved, each c
 				next = "it is the current context"
 				noteOverrides(cmd.ErrOrStderr())
 			}
-			return c.printf(viewContext(name, file.Current, *s), "added context %s; %s\n", name, next)
+			return c.out.printf(viewContext(name, file.Current, *s), "added context %s; %s\n", name, next)
 		},
 	}
 	cmd.Flags().BoolVar(&use, "use", false, "make it the current context")
@@ -170,69 +162,8 @@ To change anything else, use "posthouse context add --force".`,
 			if err := file.save(); err != nil {
 				return err
 			}
-			return c.printf(viewContext(name, file.Current, s), "changed context %s\n", name)
+			return c.out.printf(viewContext(name, file.Current, s), "changed context %s\n", name)
 		},
-	}
-}
-
-// normalize checks the settings of a new context, completes its URLs and makes its paths absolute.
-func (s *settings) normalize() (err error) {
-	if s.URL == "" && s.API == "" {
-		return usage("pass --url (for pub and sub), --api (for other commands) or both")
-	}
-	for p, address := range map[*protocol]*string{amqpProtocol: &s.URL, adminProtocol: &s.API} {
-		if *address == "" {
-			continue
-		}
-		urls, err := p.parseList(*address, s.CA != "")
-		if err != nil {
-			return err
-		}
-		if urls[0].User != nil {
-			return usage("%s: name the user with --user, not in the URL", p.flag)
-		}
-		*address = joinURLs(urls)
-	}
-	for _, path := range []*string{&s.CA, &s.Cert, &s.Key} {
-		if *path != "" {
-			if *path, err = filepath.Abs(*path); err != nil {
-				return err
-			}
-		}
-	}
-	_, err = loadTLS(s.CA, s.Cert, s.Key)
-	return err
-}
-
-// readSecrets completes a new context with a password or token that the flags did not provide.
-func (s *settings) readSecrets(cmd *cobra.Command, passwordStdin bool) (err error) {
-	switch env := fromEnvironment(); {
-	case s.User == "" && (s.Password != "" || passwordStdin):
-		return usage("a password is given, but no user; pass --user")
-	case s.User == "":
-		s.Token = cmp.Or(s.Token, env.Token)
-	case passwordStdin:
-		s.Password, err = readSecret("--password-stdin", stdin(cmd))
-	case s.Password != "" || env.Password != "":
-		s.Password = cmp.Or(s.Password, env.Password)
-	case asTerminal(cmd.InOrStdin()) != nil:
-		var password string
-		password, err = promptSecret(cmd, fmt.Sprintf("Password of %s (empty to be asked each time)", s.User))
-		s.Password = secret(password)
-	}
-	return err
-}
-
-// noteOverrides names the environment variables that take precedence over the current context.
-func noteOverrides(stderr io.Writer) {
-	var set []string
-	for _, name := range []string{"CONTEXT", "URL", "API", "TLS_CA", "TLS_CERT", "USER", "PASSWORD", "TOKEN"} {
-		if os.Getenv("POSTHOUSE_"+name) != "" {
-			set = append(set, "$POSTHOUSE_"+name)
-		}
-	}
-	if len(set) > 0 {
-		fmt.Fprintf(stderr, "note: the environment overrides the current context: %s\n", strings.Join(set, ", "))
 	}
 }
 
@@ -263,7 +194,7 @@ func newContextUse(c *common) *cobra.Command {
 			if err := file.save(); err != nil {
 				return err
 			}
-			return c.printf(map[string]string{"current": file.Current}, "current context: %s\n", cmp.Or(file.Current, "none"))
+			return c.out.printf(map[string]string{"current": file.Current}, "current context: %s\n", cmp.Or(file.Current, "none"))
 		},
 	}
 	cmd.Flags().BoolVar(&none, "none", false, "select no context")
@@ -372,7 +303,7 @@ func newContextRemove(c *common) *cobra.Command {
 			if err := file.save(); err != nil {
 				return err
 			}
-			return c.printf(viewContext(name, file.Current, s), "removed context %s\n", name)
+			return c.out.printf(viewContext(name, file.Current, s), "removed context %s\n", name)
 		},
 	}
 	confirm = newConfirmation(cmd)

@@ -1,14 +1,18 @@
 package cli
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"syscall"
 
 	"github.com/goccy/go-yaml"
+	"github.com/spf13/cobra"
 )
 
 // contextsFile is the user's saved contexts.
@@ -97,4 +101,80 @@ func replaceFile(path string, content []byte) error {
 		return err
 	}
 	return os.Rename(tmp.Name(), path)
+}
+
+// normalize checks the settings of a new context, completes its URLs and makes its paths absolute.
+func (s *settings) normalize() (err error) {
+	if s.URL == "" && s.API == "" {
+		return usage("pass --url (for pub and sub), --api (for other commands) or both")
+	}
+	for p, address := range map[*protocol]*string{amqpProtocol: &s.URL, adminProtocol: &s.API} {
+		if *address == "" {
+			continue
+		}
+		urls, err := p.parseList(*address, s.CA != "")
+		if err != nil {
+			return err
+		}
+		if urls[0].User != nil {
+			return usage("%s: name the user with --user, not in the URL", p.flag)
+		}
+		*address = joinURLs(urls)
+	}
+	for _, path := range []*string{&s.CA, &s.Cert, &s.Key} {
+		if *path != "" {
+			if *path, err = filepath.Abs(*path); err != nil {
+				return err
+			}
+		}
+	}
+	_, err = loadTLS(s.CA, s.Cert, s.Key)
+	return err
+}
+
+// readSecrets completes a new context with a password or token that the flags did not provide.
+func (s *settings) readSecrets(cmd *cobra.Command, passwordStdin bool) (err error) {
+	switch env := fromEnvironment(); {
+	case s.User == "" && (s.Password != "" || passwordStdin):
+		return usage("a password is given, but no user; pass --user")
+	case s.User == "":
+		s.Token = cmp.Or(s.Token, env.Token)
+	case passwordStdin:
+		s.Password, err = readSecret("--password-stdin", stdin(cmd))
+	case s.Password != "" || env.Password != "":
+		s.Password = cmp.Or(s.Password, env.Password)
+	case asTerminal(cmd.InOrStdin()) != nil:
+		var password string
+		password, err = promptSecret(cmd, fmt.Sprintf("Password of %s (empty to be asked each time)", s.User))
+		s.Password = secret(password)
+	}
+	return err
+}
+
+// noteOverrides names the environment variables that take precedence over the current context.
+func noteOverrides(stderr io.Writer) {
+	var set []string
+	for _, name := range []string{"CONTEXT", "URL", "API", "TLS_CA", "TLS_CERT", "USER", "PASSWORD", "TOKEN"} {
+		if os.Getenv("POSTHOUSE_"+name) != "" {
+			set = append(set, "$POSTHOUSE_"+name)
+		}
+	}
+	if len(set) > 0 {
+		fmt.Fprintf(stderr, "note: the environment overrides the current context: %s\n", strings.Join(set, ", "))
+	}
+}
+
+// savePassword replaces the password of a context.
+func savePassword(name string, password secret) error {
+	file, err := loadContexts()
+	if err != nil {
+		return err
+	}
+	s, err := file.get(name)
+	if err != nil {
+		return err
+	}
+	s.Password = password
+	file.put(name, s)
+	return file.save()
 }

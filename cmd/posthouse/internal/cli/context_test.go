@@ -1,39 +1,10 @@
 package cli
 
 import (
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 )
-
-// step runs a command line and checks its exit code and output.
-func step(t *testing.T, line string, code int, want ...string) string {
-	t.Helper()
-	return invocation{strings.Fields(line), code, want}.check(t)
-}
-
-func savedContext(t *testing.T, name string) settings {
-	t.Helper()
-	file, err := loadContexts()
-	if err != nil {
-		t.Fatal(err)
-	}
-	s, err := file.get(name)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return s
-}
-
-func wantMode(t *testing.T, path string, want os.FileMode) {
-	t.Helper()
-	if info, err := os.Stat(path); err != nil {
-		t.Error(err)
-	} else if info.Mode().Perm() != want {
-		t.Errorf("%s has mode %o, want %o", path, info.Mode().Perm(), want)
-	}
-}
 
 func TestContextCommands(t *testing.T) {
 	inTempDir(t, map[string]string{"password": "hunter22\n"})
@@ -69,15 +40,6 @@ func TestContextsKeepAnyPassword(t *testing.T) {
 		if s := savedContext(t, "1.0"); code != 0 || string(s.Password) != password || s.User != "true" {
 			t.Errorf("saved %q, got %+v: %s", password, s, stderr)
 		}
-	}
-}
-
-func TestLocalCommandsDoNotReadContexts(t *testing.T) {
-	inTempDir(t, map[string]string{"contexts.yaml": "{"})
-	step(t, "whoami", ExitFailed, "invalid YAML")
-	for _, line := range []string{"serve", "demo", "version", "cert init", "cert issue --user bob",
-		"cluster init --nodes a=h --no-context"} {
-		step(t, line, 0)
 	}
 }
 

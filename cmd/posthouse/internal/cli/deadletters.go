@@ -35,7 +35,7 @@ You can omit ADDRESS if there is only one dead-letter queue.`,
 // deadLetterAddress returns the dead-letter queue that args select, or the only one. If the queue has not been created
 // yet, it says so, or prints emptyResult as JSON, and returns no address. With anyQueue it also accepts a queue that the
 // policy no longer names.
-func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue bool,
+func deadLetterAddress(c *common, cmd *cobra.Command, args []string, anyQueue bool,
 	emptyResult func(address string) any) (address string, err error) {
 	all, err := c.admin.DeadLetterQueues(cmd.Context())
 	if err != nil {
@@ -48,7 +48,7 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue b
 	switch {
 	case len(args) > 0 && slices.Contains(names, amqp.CanonicalAddress(args[0])):
 		address = amqp.CanonicalAddress(args[0])
-	case len(args) > 0 && anyQueue && c.isQueue(cmd.Context(), args[0]):
+	case len(args) > 0 && anyQueue && isQueue(cmd.Context(), c, args[0]):
 		return args[0], nil
 	case len(all) == 0:
 		return "", fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy apply --help`")
@@ -61,12 +61,12 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue b
 		address = all[0].Address
 	}
 	if all[slices.Index(names, address)].Subscription == nil {
-		return "", c.printf(emptyResult(address), "%s has not received any dead letters\n", human.Escape(address))
+		return "", c.out.printf(emptyResult(address), "%s has not received any dead letters\n", human.Escape(address))
 	}
 	return address, nil
 }
 
-func (c *common) isQueue(ctx context.Context, address string) bool {
+func isQueue(ctx context.Context, c *common, address string) bool {
 	_, err := c.admin.Subscription(ctx, subscriptionRef(address, admin.QueueOwner))
 	return err == nil
 }
@@ -113,11 +113,11 @@ func newDeadLettersShow(c *common) *cobra.Command {
 			if err := atLeast("count", count, 1); err != nil {
 				return err
 			}
-			address, err := c.deadLetterAddress(cmd, args, true, func(string) any { return []admin.Message{} })
+			address, err := deadLetterAddress(c, cmd, args, true, func(string) any { return []admin.Message{} })
 			if address == "" {
 				return err
 			}
-			return c.peek(cmd.Context(), subscriptionRef(address, admin.QueueOwner), at, count, "dead letters", deadLetterHeading)
+			return peek(cmd.Context(), c, subscriptionRef(address, admin.QueueOwner), at, count, "dead letters", deadLetterHeading)
 		},
 	}
 	peekFlags(cmd, &at, &count)
@@ -172,7 +172,7 @@ instead, as new messages for all its subscribers.`,
 		if cmd.Flags().Changed("at") && position == 0 {
 			return usage("--at: must be at least 1, got 0")
 		}
-		address, err := c.deadLetterAddress(cmd, args, true, func(string) any { return admin.RequeueResult{} })
+		address, err := deadLetterAddress(c, cmd, args, true, func(string) any { return admin.RequeueResult{} })
 		if address == "" {
 			return err
 		}
@@ -189,11 +189,11 @@ instead, as new messages for all its subscribers.`,
 		}); !ok {
 			return err
 		}
-		all, err := c.requeue(cmd, &s, request)
+		all, err := requeue(c, cmd, &s, request)
 		if err != nil {
 			return err
 		}
-		return c.printRequeued(address, requeueFilter(position, request.Subscription), all)
+		return printRequeued(c, address, requeueFilter(position, request.Subscription), all)
 	}
 	cmd.Flags().Uint64Var(&position, "at", 0, "only the dead letter at this position, as listed by \"dlq show\"")
 	cmd.Flags().StringVar(&request.Subscription, "subscription", "", "only the dead letters of this subscription")
@@ -202,7 +202,7 @@ instead, as new messages for all its subscribers.`,
 }
 
 // requeue requeues page by page, with a progress bar, and returns the totals.
-func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
+func requeue(c *common, cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
 	all := &admin.RequeueResult{}
 	if s.Head == 0 {
 		return all, nil
@@ -236,7 +236,7 @@ func requeueFilter(position uint64, subscription string) (text string) {
 }
 
 // printRequeued prints the result. It returns an error if a dead letter could not be moved, or if a filter matched none.
-func (c *common) printRequeued(address, filter string, all *admin.RequeueResult) error {
+func printRequeued(c *common, address, filter string, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {
 		failed = fmt.Errorf("could not requeue %s from %s; the first is at position %d: %s", human.Plural(len(all.Failed), "dead letter"),
@@ -249,7 +249,7 @@ func (c *common) printRequeued(address, filter string, all *admin.RequeueResult)
 	if all.Busy > 0 {
 		text += fmt.Sprintf("; skipped %s in flight", human.Count(all.Busy))
 	}
-	return cmp.Or(c.printf(all, "%s\n", text), failed)
+	return cmp.Or(c.out.printf(all, "%s\n", text), failed)
 }
 
 func newDeadLettersPurge(c *common) *cobra.Command {
@@ -262,11 +262,11 @@ func newDeadLettersPurge(c *common) *cobra.Command {
 	}
 	confirm := newConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		address, err := c.deadLetterAddress(cmd, args, false, func(address string) any { return admin.DropResult{Name: address} })
+		address, err := deadLetterAddress(c, cmd, args, false, func(address string) any { return admin.DropResult{Name: address} })
 		if address == "" {
 			return err
 		}
-		return c.purge(cmd, subscriptionRef(address, admin.QueueOwner), confirm)
+		return purge(c, cmd, subscriptionRef(address, admin.QueueOwner), confirm)
 	}
 	return cmd
 }

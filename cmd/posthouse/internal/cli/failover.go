@@ -38,7 +38,10 @@ func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url
 	results := make(chan result, len(nodes))
 	for i, node := range nodes {
 		go func() {
-			sleep(ctx, time.Duration(i)*probeStagger)
+			select {
+			case <-time.After(time.Duration(i) * probeStagger):
+			case <-ctx.Done():
+			}
 			probe := client
 			probe.URL = node.String()
 			results <- result{i, probe.Ready(ctx)}
@@ -61,16 +64,17 @@ func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url
 	return nodes[responding]
 }
 
-// roam makes c.admin choose another node after a request has got no response. Only a command that changes nothing may call it.
-func (c *common) roam() {
-	if len(c.target.nodes) < 2 {
+// roam makes client, which is from t.OpenAdmin, choose another node after a request has got no response. Only a command
+// that changes nothing may call it.
+func (t *target) roam(client *admin.Client) {
+	if len(t.nodes) < 2 {
 		return
 	}
-	transport := &roamingTransport{direct: *c.admin, nodes: c.target.nodes}
-	transport.current.Store(c.target.url)
-	client := *c.admin.HTTPClient
-	client.Transport = transport
-	c.admin.HTTPClient = &client
+	transport := &roamingTransport{direct: *client, nodes: t.nodes}
+	transport.current.Store(t.url)
+	roaming := *client.HTTPClient
+	roaming.Transport = transport
+	client.HTTPClient = &roaming
 }
 
 // roamingTransport sends each request to the current node. The caller polls, so a request that fails is not repeated.
@@ -100,21 +104,21 @@ func (t *roamingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 
 // dial connects over AMQP to the first of the target's nodes that takes clients and has a quorum, and logs in. If none
 // has a quorum it uses the first that takes clients, because direct messages need none.
-func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, error) {
-	if len(c.target.nodes) < 2 {
-		return c.dialNode(ctx, c.target, containerID)
+func (t *target) dial(ctx context.Context, o dialOptions) (*goamqp.Conn, error) {
+	if len(t.nodes) < 2 {
+		return t.dialNode(ctx, o)
 	}
 	var failures []error
 	var partitioned *goamqp.Conn
-	for i, node := range c.target.nodes {
-		t := *c.target
-		t.url = node
-		t.nodes = nil // each error is about one node
+	for i, node := range t.nodes {
+		single := *t
+		single.url = node
+		single.nodes = nil // each error is about one node
 		timeout := nodeTimeout
-		if isLastResort := i == len(c.target.nodes)-1 && partitioned == nil; isLastResort {
-			timeout = c.timeout // it gets the rest of --timeout, which bounds ctx
+		if isLastResort := i == len(t.nodes)-1 && partitioned == nil; isLastResort {
+			timeout = o.timeout // it gets the rest of --timeout, which bounds ctx
 		}
-		conn, hasQuorum, err := c.tryNode(ctx, &t, containerID, timeout)
+		conn, hasQuorum, err := single.tryNode(ctx, o, timeout)
 		switch {
 		case err != nil:
 			failures = append(failures, err)
@@ -140,11 +144,10 @@ func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, er
 
 // tryNode is dialNode within a timeout. It also fails at a drained node, which closes a connection right after opening
 // it.
-func (c *common) tryNode(ctx context.Context, t *target, containerID string,
-	timeout time.Duration) (conn *goamqp.Conn, hasQuorum bool, err error) {
+func (t *target) tryNode(ctx context.Context, o dialOptions, timeout time.Duration) (conn *goamqp.Conn, hasQuorum bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if conn, err = c.dialNode(ctx, t, containerID); err != nil {
+	if conn, err = t.dialNode(ctx, o); err != nil {
 		return nil, false, err
 	}
 	if hasQuorum, err = probeQuorum(ctx, conn); err != nil {

@@ -47,7 +47,7 @@ If a node is unreachable, the command lists the others and exits with 1.`,
 			if stalled {
 				all.rows = slices.DeleteFunc(all.rows, func(r ratedLink) bool { return r.Stalled == nil })
 			}
-			return cmp.Or(printResult(c, all.rows, printLinks), missingNodes(all.missing))
+			return cmp.Or(printResult(c.out, all.rows, printLinks), missingNodes(all.missing))
 		},
 	}
 	l.addFlags(cmd.Flags())

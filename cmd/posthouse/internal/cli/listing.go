@@ -78,16 +78,6 @@ func listWithRates[Row any, Key comparable](ctx context.Context, l *listing, lis
 	return first, err
 }
 
-// sleep waits for d. It returns false if ctx is canceled first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}
-
 // rate returns a counter's increase per second, or 0 if the counter was reset.
 func rate(before, after uint64, seconds float64) float64 {
 	if after < before || seconds <= 0 {

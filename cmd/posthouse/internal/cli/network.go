@@ -38,7 +38,7 @@ Exits with 1 if a node is unreachable.`,
 			if err != nil {
 				return err
 			}
-			return cmp.Or(printResult(c, n, printNetwork), unreachableError(&n))
+			return cmp.Or(printResult(c.out, n, printNetwork), unreachableError(&n))
 		},
 	}
 }

@@ -35,8 +35,8 @@ On a terminal the view refreshes until you press q or Ctrl-C. Otherwise, and wit
 			if err := atLeast("count", t.count, 0); err != nil {
 				return err
 			}
-			c.roam()
-			if c.output == "text" && t.count == 0 && asTerminal(c.stdout) != nil {
+			c.target.roam(c.admin)
+			if c.out.format == "text" && t.count == 0 && asTerminal(c.out.stdout) != nil {
 				return withScreen(cmd, t.watch)
 			}
 			return t.print(cmd)
@@ -86,7 +86,7 @@ func (t *networkTop) print(cmd *cobra.Command) error {
 			}
 			break
 		}
-		if t.output == "json" {
+		if t.out.format == "json" {
 			err = printJSONLine(out, r)
 		} else {
 			_, err = fmt.Fprintf(out, "%s\n\n", strings.Join(r.lines(standardWidth, standardHeight), "\n"))

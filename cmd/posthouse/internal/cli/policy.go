@@ -17,6 +17,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+// policyCommands returns the policy command.
+func policyCommands(c *common) []*cobra.Command {
+	return c.useAdminAPI(newPolicy(c))
+}
+
 func newPolicy(c *common) *cobra.Command {
 	return Group(&cobra.Command{
 		Use:     "policy",
@@ -43,7 +48,7 @@ Remove the version line to overwrite any policy.`,
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
+			if c.out.format == "json" {
 				return printJSON(cmd.OutOrStdout(), p)
 			}
 			return config.WritePolicy(cmd.OutOrStdout(), &p)
@@ -136,9 +141,9 @@ Exits with 0 if they are equal, 1 if they differ, and 2 on an error.`,
 		}
 		list := admin.Differences(&current.Policy, &wanted.Policy)
 		if len(list) == 0 {
-			return c.printf([]admin.PolicyDifference{}, "")
+			return c.out.printf([]admin.PolicyDifference{}, "")
 		}
-		err = printResult(c, list, func(w io.Writer, list []admin.PolicyDifference) {
+		err = printResult(c.out, list, func(w io.Writer, list []admin.PolicyDifference) {
 			fmt.Fprintf(w, "--- current policy, version %s\n+++ %s\n", current.Version, human.Escape(*file))
 			writeDifference(w, list)
 		})
@@ -187,7 +192,7 @@ Lowering a cap does not affect existing subscriptions.`,
 			if len(losses) > 0 {
 				wanted.Version = change.Version // the confirmation does not cover a change that comes after the preview
 			}
-			return preview{losses: losses, print: func() error { return c.reportPolicyChange(cmd, &change) }}, err
+			return preview{losses: losses, print: func() error { return reportPolicyChange(c, cmd, &change) }}, err
 		}); !ok {
 			return err
 		}
@@ -195,20 +200,20 @@ Lowering a cap does not affect existing subscriptions.`,
 		if err != nil {
 			return err
 		}
-		return c.reportPolicyChange(cmd, &change)
+		return reportPolicyChange(c, cmd, &change)
 	}
 	return cmd
 }
 
 // reportPolicyChange prints a change with its warnings.
-func (c *common) reportPolicyChange(cmd *cobra.Command, change *admin.PolicyChange) error {
+func reportPolicyChange(c *common, cmd *cobra.Command, change *admin.PolicyChange) error {
 	for _, warning := range change.Warnings {
 		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
 	}
 	for _, name := range change.UnknownUsers {
 		fmt.Fprintf(cmd.ErrOrStderr(), "warning: the policy has caps for %q, which is not a user; see `posthouse user ls`\n", name)
 	}
-	return printResult(c, change, printPolicyChange)
+	return printResult(c.out, change, printPolicyChange)
 }
 
 // policyExample is the example in the help text. A test checks that it is valid.
@@ -288,11 +293,4 @@ func capText(limit int64, text func(int64) string) string {
 		return "any"
 	}
 	return text(limit)
-}
-
-func sizeText(n int64) string {
-	if n < 0 {
-		return "any"
-	}
-	return config.FormatSize(n)
 }

@@ -23,7 +23,7 @@ import (
 )
 
 type pub struct {
-	*common
+	client
 	count      int
 	size       string
 	file       string
@@ -52,7 +52,7 @@ type pubResult struct {
 }
 
 func newPub(c *common) *cobra.Command {
-	p := &pub{common: c}
+	p := &pub{client: client{common: c}}
 	cmd := &cobra.Command{
 		Use:   "pub ADDRESS [BODY]",
 		Short: "Publish messages",
@@ -117,7 +117,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	} else if cmd.Flags().Changed("from") {
 		return usage("--from requires --producer")
 	}
-	if err := p.frames.start(cmd.ErrOrStderr(), p.output); err != nil {
+	if err := p.frames.start(cmd.ErrOrStderr(), p.out.format); err != nil {
 		return err
 	}
 	if err := p.selectTarget(cmd, amqpProtocol); err != nil {
@@ -247,10 +247,10 @@ func (p *pub) print(address string, r *pubResult, advice string) error {
 	if r.Unsent > 0 {
 		unsent = ", the remainder not sent"
 	}
-	err := p.printf(r, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),
+	err := p.out.printf(r, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),
 		human.Count(r.Unknown), unsent, rate)
 	if err == nil && r.Refused+r.Unknown+r.Unsent > 0 {
-		return &exitError{ExitUnsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice)}
+		return Exit(ExitUnsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice))
 	}
 	return err
 }
@@ -347,14 +347,4 @@ func (p *pub) template() (func([]byte) *goamqp.Message, error) {
 		}
 		return m
 	}, nil
-}
-
-// Progress returns a progress bar. It is silent unless w is a terminal and total is large or unknown (-1).
-func Progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
-	if (total < 1000 && total >= 0) || asTerminal(w) == nil {
-		return progressbar.DefaultSilent(int64(total))
-	}
-	return progressbar.NewOptions(total, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(label),
-		progressbar.OptionShowCount(), progressbar.OptionShowIts(), progressbar.OptionThrottle(100*time.Millisecond),
-		progressbar.OptionClearOnFinish())
 }

@@ -132,7 +132,7 @@ func TestInterruptedPubDoesNotClaimATimeout(t *testing.T) {
 		t.Fatal(err)
 	}
 	time.AfterFunc(100*time.Millisecond, cancel)
-	p := &pub{common: &common{timeout: time.Minute}}
+	p := &pub{client: client{common: &common{timeout: time.Minute}}}
 	r, err := p.publish(ctx, publisher, &queue{peeked: goamqp.NewMessage(nil)}, Progress(io.Discard, 1, ""))
 	if err != nil || strings.Contains(r.Error, "no credit for") {
 		t.Errorf("got %+v, %v", r, err)

@@ -75,7 +75,7 @@ The queue, its consumers and later messages remain.`,
 		Args:    cobra.ExactArgs(1),
 	}
 	confirm := newConfirmation(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error { return c.purge(cmd, queueRef(args[0]), confirm) }
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return purge(c, cmd, queueRef(args[0]), confirm) }
 	return cmd
 }
 
@@ -103,7 +103,7 @@ it as a topic at once, set type: topic in the policy.`,
 			request.ID = s.ID // the confirmation is for this queue, even if another takes its address
 			return preview{
 				losses: []string{"removes " + describe(&s)},
-				print:  func() error { return c.printf(s, "would remove %s\n", describe(&s)) },
+				print:  func() error { return c.out.printf(s, "would remove %s\n", describe(&s)) },
 			}, err
 		}); !ok {
 			return err
@@ -115,10 +115,10 @@ it as a topic at once, set type: topic in the policy.`,
 		}
 		if policy, err := c.admin.Policy(cmd.Context()); err == nil { // the queue is removed all the same
 			if policy.Prepare(); policy.For(s.Address).IsQueue() {
-				return c.printf(s, "removed %s\nthe policy creates it again, empty\n", describe(&s))
+				return c.out.printf(s, "removed %s\nthe policy creates it again, empty\n", describe(&s))
 			}
 		}
-		return c.printf(s, "removed %s\n"+
+		return c.out.printf(s, "removed %s\n"+
 			"unless a client creates the queue again, its address rejects publishes for limits.undelete, "+
 			"and is then a topic\n", describe(&s))
 	}

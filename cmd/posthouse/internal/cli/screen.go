@@ -79,3 +79,9 @@ func (s screen) draw(lines []string) error {
 	_, err := io.WriteString(s.out, frame)
 	return err
 }
+
+// The size of the view when the output is not a terminal.
+const (
+	standardWidth  = 80
+	standardHeight = 50
+)

@@ -7,9 +7,6 @@ import (
 	"os"
 	"strconv"
 	"strings"
-
-	"github.com/spf13/cobra"
-	"golang.org/x/term"
 )
 
 // secret is a password or a token.
@@ -43,29 +40,4 @@ func readSecret(flag string, r io.Reader) (secret, error) {
 		return "", usage("%s: the input must be one line that is not empty", flag)
 	}
 	return secret(line), nil
-}
-
-// promptSecret reads a line without echo from standard input, which must be a terminal.
-func promptSecret(cmd *cobra.Command, prompt string) (string, error) {
-	fd := int(asTerminal(cmd.InOrStdin()).Fd())
-	saved, err := term.GetState(fd)
-	if err != nil {
-		return "", err
-	}
-	defer term.Restore(fd, saved) // after an interrupt, ReadPassword is still blocked with the echo off
-	fmt.Fprintf(cmd.ErrOrStderr(), "%s: ", prompt)
-	defer fmt.Fprintln(cmd.ErrOrStderr())
-	var line []byte
-	done := make(chan error, 1)
-	go func() {
-		var err error
-		line, err = term.ReadPassword(fd)
-		done <- err
-	}()
-	select {
-	case <-cmd.Context().Done():
-		return "", errors.New("interrupted")
-	case err := <-done:
-		return string(line), err
-	}
 }

@@ -1,39 +1,19 @@
 package cli
 
 import (
-	"context"
 	"encoding/pem"
-	"errors"
 	"fmt"
 	"io"
 	"log"
-	"net"
 	"net/http"
 	"net/http/httptest"
-	"net/url"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/spf13/pflag"
 
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
-
-// inTempDir runs the test in an empty directory that also holds its contexts file, and writes files there.
-func inTempDir(t *testing.T, files map[string]string) {
-	t.Helper()
-	dir := t.TempDir()
-	t.Chdir(dir)
-	t.Setenv("POSTHOUSE_CONTEXTS", filepath.Join(dir, "contexts.yaml"))
-	for name, content := range files {
-		if err := os.WriteFile(name, []byte(content), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-}
 
 func TestResolve(t *testing.T) {
 	inTempDir(t, map[string]string{"ca.crt": "CA", "copy.crt": "CA", "other.crt": "other CA", "file": "from-file\r\n", "contexts.yaml": `
@@ -184,52 +164,37 @@ func TestAdminLogin(t *testing.T) {
 	}
 }
 
-// PLAIN is a last resort, and is never used where the network could read it.
-func TestAMQPLogin(t *testing.T) {
-	plain := func(_, user, _ string) (string, error) { return user, nil }
-	scram := func(mechanism, user string) (endpoint.SCRAMKeys, error) {
-		return endpoint.DeriveSCRAMKeys(mechanism, user, "right", []byte("salt"), 4096)
+func TestURLVariableDoesNotSelectTheAdminAPI(t *testing.T) {
+	t.Setenv("POSTHOUSE_URL", "amqp://production")
+	invocation{code: ExitUsage, want: []string{"pass --api"}}.check(t, "subscription", "ls")
+	url, _ := fakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{}})
+	t.Setenv("POSTHOUSE_API", url)
+	invocation{}.check(t, "subscription", "ls")
+	invocation{code: ExitUsage, want: []string{"pass --api"}}.check(t, "subscription", "ls", "--url", "amqp://staging")
+}
+
+func TestUnreachableNode(t *testing.T) {
+	code, _, stderr := run("subscription", "ls", "--api", "http://127.0.0.1:1")
+	if code != ExitFailed || !strings.Contains(stderr, "is it running?") {
+		t.Errorf("exit %d: %s", code, stderr)
 	}
-	later := func(string, string) (endpoint.SCRAMKeys, error) { return endpoint.SCRAMKeys{}, endpoint.ErrTemporary }
-	for name, test := range map[string]struct {
-		server               endpoint.Authentication
-		host, user, password string
-		want                 string // a part of the error; empty for success
-	}{
-		"SCRAM":             {endpoint.Authentication{SCRAM: scram}, "remote", "alice", "right", ""},
-		"wrong password":    {endpoint.Authentication{SCRAM: scram}, "remote", "alice", "wrong", `login as "alice" failed`},
-		"no login":          {endpoint.Authentication{SCRAM: scram}, "remote", "", "", "requires a login"},
-		"temporary failure": {endpoint.Authentication{SCRAM: later}, "remote", "alice", "right", "too many failed logins"},
-		"PLAIN on loopback": {endpoint.Authentication{Check: plain}, "localhost", "alice", "right", ""},
-		"PLAIN elsewhere":   {endpoint.Authentication{Check: plain}, "remote", "alice", "right", "not sent without TLS"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			client, server := net.Pipe()
-			defer client.Close()
-			config := endpoint.Config{ContainerID: "node", Authenticate: &test.server}
-			go endpoint.Accept(server, config, endpoint.BaseHandler{}).Run(t.Context())
-			x := &target{protocol: amqpProtocol, url: &url.URL{Scheme: "amqp", Host: test.host},
-				user: test.user, password: test.password}
-			_, err := openAMQP(t.Context(), client, x, "")
-			if err != nil {
-				err = explainAMQP(x, err)
-			}
-			if (err == nil) != (test.want == "") || (err != nil && !strings.Contains(err.Error(), test.want)) {
-				t.Errorf("got error %v, want %q", err, test.want)
-			}
-		})
+	code, _, stderr = run("pub", "orders", "x", "--url", "amqp://127.0.0.1:1")
+	if code != ExitFailed || !strings.Contains(stderr, "connect to amqp://127.0.0.1:1") {
+		t.Errorf("exit %d: %s", code, stderr)
 	}
 }
 
-func TestAMQPLoginIsInterruptible(t *testing.T) {
-	client, server := net.Pipe()
-	defer server.Close()
-	ctx, cancel := context.WithCancel(t.Context())
-	go func() {
-		server.Read(make([]byte, 8)) // the protocol header, which gets no response
-		cancel()
-	}()
-	if _, err := openAMQP(ctx, client, &target{url: &url.URL{Host: "node"}, user: "alice"}, ""); !errors.Is(err, context.Canceled) {
-		t.Errorf("got error %v, want the context's", err)
-	}
+func TestTimeoutIsExplained(t *testing.T) {
+	s := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
+	defer s.Close()
+	step(t, "user ls --timeout 10ms --api "+s.URL, ExitFailed, "did not respond within --timeout", "quorum")
+}
+
+func TestUserFilterWithPasswordVariable(t *testing.T) {
+	t.Setenv("POSTHOUSE_PASSWORD", "hunter22")
+	step(t, "link ls --user mon2", ExitUsage, "--user is a filter")
+
+	// Before the command's name it is the global flag.
+	url, _ := fakeAPI(t, map[string]any{"GET /v1/links?user=alice": admin.Links{}})
+	step(t, "--user mon2 link ls --user alice --api "+url, 0)
 }

@@ -3,15 +3,12 @@ package cli
 import (
 	"cmp"
 	"context"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"slices"
-	"strings"
 	"time"
-	"unicode/utf8"
 
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/cobra"
@@ -22,7 +19,7 @@ import (
 )
 
 type sub struct {
-	*common
+	client
 	durable     string
 	shared      bool
 	containerID string
@@ -36,23 +33,8 @@ type sub struct {
 	since       string
 }
 
-// subMessage is one line of sub --output json.
-type subMessage struct {
-	Address       string                    `json:"address,omitempty"`  // where it was published; only for a pattern
-	Sequence      uint64                    `json:"sequence,omitempty"` // only for a stored message, like Time
-	Time          time.Time                 `json:"time,omitzero"`
-	Body          string                    `json:"body"`
-	BodyEncoding  string                    `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
-	Subject       string                    `json:"subject,omitempty"`
-	MessageID     any                       `json:"messageId,omitempty"`
-	Properties    map[string]any            `json:"properties,omitempty"`
-	DeliveryCount uint32                    `json:"deliveryCount,omitempty"`
-	Redelivered   bool                      `json:"redelivered,omitempty"`
-	Gap           *amqpclient.GapAnnotation `json:"gap,omitempty"`
-}
-
 func newSub(c *common) *cobra.Command {
-	s := &sub{common: c}
+	s := &sub{client: client{common: c}}
 	cmd := &cobra.Command{
 		Use:   "sub ADDRESS",
 		Short: "Subscribe and print messages",
@@ -118,7 +100,7 @@ ones. It leaves nothing behind, unless --durable is given too; --since then appl
 		if err := cmp.Or(atLeast("count", s.count, 0), atLeast("credit", s.credit, 1)); err != nil {
 			return err
 		}
-		if err := s.frames.start(cmd.ErrOrStderr(), s.output); err != nil {
+		if err := s.frames.start(cmd.ErrOrStderr(), s.out.format); err != nil {
 			return err
 		}
 		if s.snippet != "" {
@@ -183,7 +165,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	if refusal := s.frames.detachError.Load(); err == nil && s.unsubscribe && refusal != nil {
 		err = fmt.Errorf("unsubscribe: %w", refusal)
 	}
-	if s.output == "text" {
+	if s.out.format == "text" {
 		fmt.Fprintln(cmd.ErrOrStderr(), human.Plural(received, "message"))
 	}
 	return err
@@ -231,43 +213,9 @@ func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, ou
 	return received, nil
 }
 
-func newSubMessage(m *goamqp.Message) subMessage {
-	view := subMessage{Body: bodyText(m), Properties: m.ApplicationProperties}
-	if m.Properties != nil {
-		view.MessageID = m.Properties.MessageID
-		if m.Properties.Subject != nil {
-			view.Subject = *m.Properties.Subject
-		}
-	}
-	view.Address, _ = m.Annotations[amqpclient.AnnotationAddress].(string)
-	view.Sequence, _ = m.Annotations[amqpclient.AnnotationSequence].(uint64)
-	if stored, ok := m.Annotations[amqpclient.AnnotationTime].(time.Time); ok {
-		view.Time = stored.UTC()
-	}
-	if m.Header != nil {
-		view.DeliveryCount, view.Redelivered = m.Header.DeliveryCount, !m.Header.FirstAcquirer
-	}
-	if gap, ok := amqpclient.GapOf(m); ok {
-		view.Gap = &gap
-	}
-	return view
-}
-
-// forJSON converts the values that JSON cannot represent. It modifies Properties in place.
-func (view subMessage) forJSON() subMessage {
-	if !utf8.ValidString(view.Body) { // JSON would replace the invalid bytes
-		view.Body = base64.StdEncoding.EncodeToString([]byte(view.Body))
-		view.BodyEncoding = "base64"
-	}
-	for key, value := range view.Properties {
-		view.Properties[key] = jsonValue(value)
-	}
-	return view
-}
-
 func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 	view := newSubMessage(m)
-	if s.output == "json" {
+	if s.out.format == "json" {
 		return printJSONLine(out, view.forJSON())
 	}
 	if view.Gap != nil {
@@ -281,27 +229,6 @@ func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 	}
 	_, err := fmt.Fprintln(out, view.Body)
 	return err
-}
-
-// bodyText returns a message's body for printing: the bytes of data sections and of binary or string values, and JSON
-// for maps, lists and sequences.
-func bodyText(m *goamqp.Message) string {
-	value := m.Value
-	if m.Sequence != nil {
-		value = slices.Concat(m.Sequence...)
-	}
-	switch v := value.(type) {
-	case nil:
-		return string(slices.Concat(m.Data...))
-	case []byte:
-		return string(v)
-	case []any, map[string]any:
-		var text strings.Builder
-		if printJSONLine(&text, v) == nil {
-			return strings.TrimSuffix(text.String(), "\n")
-		}
-	}
-	return fmt.Sprint(value)
 }
 
 // printGap reports the messages lost before a delivery. The loss at partitioned nodes is an upper bound, and may still

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"bytes"
 	"encoding/binary"
-	"encoding/json"
 	"fmt"
 	"io"
 	"net"
@@ -112,12 +111,4 @@ func unmarshalMessage(payload []byte) (m *goamqp.Message, err error) {
 	}()
 	m = new(goamqp.Message)
 	return m, m.UnmarshalBinary(payload)
-}
-
-// jsonValue returns v, or its text if JSON cannot represent it: NaN, a year above 9999, or a map with other keys than strings.
-func jsonValue(v any) any {
-	if _, err := json.Marshal(v); err != nil {
-		return fmt.Sprint(v)
-	}
-	return v
 }

@@ -2,13 +2,14 @@ package cli
 
 import (
 	"encoding/json"
-	"fmt"
 	"io"
 	"math"
 	"strings"
 	"testing"
-	"unicode/utf8"
 
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
@@ -32,7 +33,7 @@ func TestG15SubPrintsAnyMessage(t *testing.T) {
 			}
 			m, _ := decodeMessage(sent.Append(nil))
 			var out strings.Builder
-			if err := (&sub{common: &common{output: "json"}}).printMessage(m, &out, io.Discard); err != nil {
+			if err := newPrintingSub("json").printMessage(m, &out, io.Discard); err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
 			var got subMessage
@@ -43,16 +44,51 @@ func TestG15SubPrintsAnyMessage(t *testing.T) {
 	}
 }
 
-func TestG15OutputHasNoTerminalEscapes(t *testing.T) {
-	for _, format := range []string{"text", "json"} {
-		var out strings.Builder
-		err := printResult(&common{output: format, stdout: &out}, terminalEscapes, func(w io.Writer, s string) { fmt.Fprint(w, s, "\x9b") })
-		if err != nil || strings.ContainsAny(out.String(), terminalEscapes[4:]+"\x1b") || !utf8.ValidString(out.String()) {
-			t.Errorf("%s: printed %q, %v", format, out.String(), err)
-		}
-		var decoded string
-		if format == "json" && (json.Unmarshal([]byte(out.String()), &decoded) != nil || decoded != terminalEscapes) {
-			t.Errorf("%s decodes to %q", out.String(), decoded)
+func TestBodiesArePrintedAsText(t *testing.T) {
+	for want, m := range map[string]*goamqp.Message{
+		`[{"a":1}]`: {Value: []byte(`[{"a":1}]`)},
+		"text":      {Value: "text"},
+		"one two":   {Data: [][]byte{[]byte("one "), []byte("two")}},
+		`{"a":"<"}`: {Value: map[string]any{"a": "<"}},
+		`[1,"b"]`:   {Sequence: [][]any{{1}, {"b"}}},
+	} {
+		if got := bodyText(m); got != want {
+			t.Errorf("got %q, want %q", got, want)
 		}
 	}
+	var out strings.Builder
+	s := newPrintingSub("json")
+	if err := s.printMessage(goamqp.NewMessage([]byte{0xff}), &out, &out); err != nil ||
+		out.String() != `{"body":"/w==","bodyEncoding":"base64"}`+"\n" {
+		t.Errorf("binary body: %s, %v", &out, err)
+	}
+}
+
+func TestAddressOfAWildcardDeliveryIsPrinted(t *testing.T) {
+	m := &goamqp.Message{Value: "hello", Annotations: goamqp.Annotations{amqpclient.AnnotationAddress: "orders.eu"}}
+	for output, want := range map[string]string{"text": "orders.eu\thello\n", "json": `{"address":"orders.eu","body":"hello"}` + "\n"} {
+		var out strings.Builder
+		if err := newPrintingSub(output).printMessage(m, &out, &out); err != nil || out.String() != want {
+			t.Errorf("got %q, %v, want %q", &out, err, want)
+		}
+	}
+}
+
+func TestGapsArePrinted(t *testing.T) {
+	for want, g := range map[string]amqpclient.GapAnnotation{
+		"-- 1,500 messages dropped before this one: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
+		"-- 2 messages dropped before this one: max-age\n-- at most 3 messages bypassed the subscription at nodes that were partitioned when it was created\n": {
+			Messages: 5, Causes: map[string]uint64{"max-age": 2, "partitioned": 3}},
+		"-- an unknown number of messages bypassed the subscription at 1 node (crashed or still partitioned)\n": {PartitionedUnknown: 1},
+	} {
+		var b strings.Builder
+		if printGap(&b, &g); b.String() != want {
+			t.Errorf("%+v is printed as %q, want %q", g, b.String(), want)
+		}
+	}
+}
+
+// newPrintingSub returns a sub that can only print messages, in the given format.
+func newPrintingSub(format string) *sub {
+	return &sub{client: client{common: &common{out: printer{format: format}}}}
 }

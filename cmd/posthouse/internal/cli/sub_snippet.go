@@ -30,13 +30,6 @@ type snippet struct {
 	Properties              []property // limits as link properties
 }
 
-type property struct {
-	Key    string
-	Number int64
-	Text   string // replaces Number if not empty
-	Flag   string // the same limit as a command-line flag
-}
-
 func printSnippet(w io.Writer, language string, node *target, address, name, selector string, limits model.Limits) error {
 	if !slices.Contains(languages, language) {
 		return usage("--print: %q is not one of %s", language, strings.Join(languages, ", "))

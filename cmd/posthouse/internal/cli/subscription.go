@@ -14,9 +14,15 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
+
+// subscriptionCommands returns subscription, queue and dead-letters.
+func subscriptionCommands(c *common) []*cobra.Command {
+	return c.useAdminAPI(newSubscription(c), newQueue(c), newDeadLetters(c))
+}
 
 func newSubscription(c *common) *cobra.Command {
 	s := &cobra.Command{
@@ -76,13 +82,13 @@ func newSubscriptionList(c *common, sel *selection) *cobra.Command {
 			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return sel.owner != "" && s.Owner != sel.owner })
 			switch {
 			case deleted:
-				return printResult(c, all, printDeleted)
+				return printResult(c.out, all, printDeleted)
 			case risk:
-				return printResult(c, atRisk(all), printRisk)
+				return printResult(c.out, atRisk(all), printRisk)
 			case idleFlag != "":
-				return printResult(c, idle(all, minIdle, time.Now()), printIdle)
+				return printResult(c.out, idle(all, minIdle, time.Now()), printIdle)
 			}
-			return printResult(c, all, printSubscriptions)
+			return printResult(c.out, all, printSubscriptions)
 		},
 	}
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
@@ -112,8 +118,6 @@ func newSubscriptionShow(c *common, sel *selection) *cobra.Command {
 		}, printSubscription),
 	}
 }
-
-const selectorUsage = "only messages that match this JMS selector `EXPRESSION`, such as \"type = 'vm' AND region <> 'eu'\""
 
 func newSubscriptionCreate(c *common, sel *selection) *cobra.Command {
 	var limits model.Limits
@@ -150,7 +154,7 @@ one drop messages. The command then names them, and asks.`,
 			p, err := c.admin.PreviewSubscription(cmd.Context(), request)
 			var losses []string
 			for _, rule := range p.BrokerRules {
-				losses = append(losses, overflowLosses(rule)...)
+				losses = append(losses, loss.OfBrokerRule(rule)...)
 			}
 			return c.previewOf(p, losses...), err
 		}); !ok {
@@ -161,7 +165,7 @@ one drop messages. The command then names them, and asks.`,
 			return err
 		}
 		warnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
-		return printResult(c, s, printSubscription)
+		return printResult(c.out, s, printSubscription)
 	}
 	return cmd
 }
@@ -192,7 +196,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset}
 		if ok, err := confirm.proceed(func() (preview, error) {
 			p, err := c.admin.PreviewLimits(cmd.Context(), change)
-			return preview{losses: limitsLosses(p), print: func() error { return printResult(c, p, printLimitsPreview) }}, err
+			return preview{losses: limitsLosses(p), print: func() error { return printResult(c.out, p, printLimitsPreview) }}, err
 		}); !ok {
 			return err
 		}
@@ -200,17 +204,9 @@ Limits set here override those that the subscriber requests, until --reset clear
 		if err != nil {
 			return err
 		}
-		return printResult(c, s, printSubscription)
+		return printResult(c.out, s, printSubscription)
 	}
 	return cmd
-}
-
-// attachmentText returns the node of a subscription's subscriber, or the number of consumers that share it.
-func attachmentText(s *admin.Subscription) string {
-	if s.Queue || s.Shared {
-		return human.Plural(s.Consumers, "consumer")
-	}
-	return s.AttachedNode
 }
 
 func printSubscription(w io.Writer, s admin.Subscription) {
@@ -321,15 +317,6 @@ func lossText(s *admin.Subscription) string {
 	return text
 }
 
-// unknownGapText describes a gap of unknown size.
-func unknownGapText(cause string) string {
-	const missing = "an unknown number of messages may be missing, because "
-	if cause == model.CauseRecovered.String() || cause == model.CauseRestored.String() {
-		return missing + "the cluster was " + cause
-	}
-	return missing + "the retained history has dropped some since the start position (" + cause + ")"
-}
-
 func partitionLossText(i *admin.PartitionLoss) string {
 	text := fmt.Sprintf("at most %s, at nodes that were partitioned when it was created; "+
 		"%s not yet reported to the subscriber", human.Plural(i.AtMost, "message"), human.Count(i.Unreported))
@@ -339,4 +326,7 @@ func partitionLossText(i *admin.PartitionLoss) string {
 	return text
 }
 
-func none(s string) string { return cmp.Or(s, "none") }
+// subscriptionRef refers to a subscription. owner may be empty if the name is unique.
+func subscriptionRef(name, owner string) admin.SubscriptionRef {
+	return admin.SubscriptionRef{Name: name, Owner: owner}
+}

@@ -32,7 +32,7 @@ an interrupted export, pass the last line's "sequence" plus one to --at.`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := admin.ExportRequest{SubscriptionRef: sel.ref(args[0]), At: at}
-			exported, err := c.export(cmd.Context(), req, cmd.OutOrStdout(), cmd.ErrOrStderr())
+			exported, err := export(cmd.Context(), c, req, cmd.OutOrStdout(), cmd.ErrOrStderr())
 			if err != nil {
 				return fmt.Errorf("after %s: %w", human.Plural(exported, "message"), err)
 			}
@@ -45,7 +45,7 @@ an interrupted export, pass the last line's "sequence" plus one to --at.`,
 }
 
 // export prints a backlog, and returns the number of messages.
-func (c *common) export(ctx context.Context, req admin.ExportRequest, out, stderr io.Writer) (exported int, err error) {
+func export(ctx context.Context, c *common, req admin.ExportRequest, out, stderr io.Writer) (exported int, err error) {
 	var encoded []byte
 	for {
 		page, err := c.admin.Export(ctx, req)

@@ -20,18 +20,6 @@ func atRisk(all []admin.Subscription) []admin.Subscription {
 	return all
 }
 
-func isAtRisk(s *admin.Subscription) bool { return s.Forecast != nil && s.Forecast.Limit != "" }
-
-// limitDrops returns s.LimitDrops, or zeros if there are none.
-func limitDrops(s *admin.Subscription) *admin.LimitDrops {
-	return cmp.Or(s.LimitDrops, &admin.LimitDrops{})
-}
-
-func limitIn(s *admin.Subscription) time.Duration {
-	d, _ := time.ParseDuration(s.Forecast.LimitIn)
-	return d
-}
-
 func printRisk(w io.Writer, all []admin.Subscription) {
 	if len(all) == 0 {
 		fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
@@ -45,14 +33,6 @@ func printRisk(w io.Writer, all []admin.Subscription) {
 			human.Count(limitDrops(s).Messages), timeText(limitDrops(s).Since))
 	}
 	t.flush()
-}
-
-// timeToLimitText formats when the limit will be reached.
-func timeToLimitText(f *admin.Forecast) string {
-	if f.LimitIn == "0s" {
-		return "now"
-	}
-	return "in " + f.LimitIn
 }
 
 // idle returns the subscriptions that have had no subscriber for at least minIdle, longest first.

@@ -28,7 +28,7 @@ failed deliveries and content. Long content is truncated. Deliveries are not aff
 			if err := atLeast("count", count, 1); err != nil {
 				return err
 			}
-			return c.peek(cmd.Context(), sel.ref(args[0]), at, count, "messages", messageHeading)
+			return peek(cmd.Context(), c, sel.ref(args[0]), at, count, "messages", messageHeading)
 		},
 	}
 	peekFlags(cmd, &at, &count)
@@ -42,7 +42,7 @@ func peekFlags(cmd *cobra.Command, at *uint64, count *int) {
 
 // peek prints up to count messages of a backlog, starting at position at. In text, each has a heading and its content,
 // and noun names the messages.
-func (c *common) peek(ctx context.Context, ref admin.SubscriptionRef, at uint64, count int, noun string,
+func peek(ctx context.Context, c *common, ref admin.SubscriptionRef, at uint64, count int, noun string,
 	heading func(admin.Message) string) error {
 	all := []admin.Message{}
 	for len(all) < count {
@@ -55,7 +55,7 @@ func (c *common) peek(ctx context.Context, ref admin.SubscriptionRef, at uint64,
 			break
 		}
 	}
-	return printResult(c, all, func(w io.Writer, all []admin.Message) {
+	return printResult(c.out, all, func(w io.Writer, all []admin.Message) {
 		if len(all) == 0 {
 			fmt.Fprintf(w, "no %s found in %s\n", noun, human.Escape(ref.Name))
 		}
@@ -117,7 +117,7 @@ it, the message is moved there. Otherwise it is dropped. The subscriber is notif
 			r, err := skip(true)
 			return preview{
 				losses: []string{describe(r, "drops", "moves")},
-				print:  func() error { return c.printf(r, "would %s\n", describe(r, "drop", "move")) },
+				print:  func() error { return c.out.printf(r, "would %s\n", describe(r, "drop", "move")) },
 			}, err
 		}); !ok {
 			return err
@@ -126,7 +126,7 @@ it, the message is moved there. Otherwise it is dropped. The subscriber is notif
 		if err != nil {
 			return err
 		}
-		return c.printf(done, "%s\n", describe(done, "dropped", "moved"))
+		return c.out.printf(done, "%s\n", describe(done, "dropped", "moved"))
 	}
 	return cmd
 }
@@ -141,12 +141,12 @@ of a gap with the cause "operator". The subscription and later messages remain.`
 		Args:    cobra.ExactArgs(1),
 	}
 	confirm := newConfirmation(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error { return c.purge(cmd, sel.ref(args[0]), confirm) }
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return purge(c, cmd, sel.ref(args[0]), confirm) }
 	return cmd
 }
 
 // purge drops the backlog that a subscription has now. Messages that arrive while the user decides remain.
-func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, confirm *confirmation) error {
+func purge(c *common, cmd *cobra.Command, ref admin.SubscriptionRef, confirm *confirmation) error {
 	s, err := c.admin.Subscription(cmd.Context(), ref)
 	if err != nil {
 		return err
@@ -159,7 +159,7 @@ func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, confirm *c
 		amount := amountText(r.Name, r.Messages, r.Bytes, r.InFlight)
 		return preview{
 			losses: []string{"drops " + amount},
-			print:  func() error { return c.printf(r, "would drop %s\n", amount) },
+			print:  func() error { return c.out.printf(r, "would drop %s\n", amount) },
 		}, err
 	}); !ok {
 		return err
@@ -170,7 +170,7 @@ func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, confirm *c
 			return err
 		}
 	}
-	return c.printf(done, "dropped %s of %s\n", human.Plural(done.Messages, "message"), done.Name)
+	return c.out.printf(done, "dropped %s of %s\n", human.Plural(done.Messages, "message"), done.Name)
 }
 
 func amountText(name string, messages, bytes, inFlight uint64) string {

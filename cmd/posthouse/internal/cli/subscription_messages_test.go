@@ -2,7 +2,6 @@ package cli
 
 import (
 	"encoding/json"
-	"io"
 	"strings"
 	"testing"
 	"time"
@@ -94,13 +93,5 @@ func TestSubscriptionOperations(t *testing.T) {
 	}
 	if purged != 1 {
 		t.Errorf("purged %d times: %q", purged, *requests)
-	}
-}
-
-func TestPromptYesNo(t *testing.T) {
-	for answer, want := range map[string]bool{"y\n": true, " YES \n": true, "\n": false, "n\n": false, "": false, "yellow\n": false} {
-		if got := promptYesNo(strings.NewReader(answer), io.Discard, "Really?"); got != want {
-			t.Errorf("reply %q: got %v", answer, got)
-		}
 	}
 }

@@ -35,7 +35,7 @@ backlog requires --now. The command asks before it removes anything that cannot 
 		if ok, err := confirm.proceed(func() (preview, error) {
 			s, err := c.admin.DeleteSubscription(cmd.Context(), request)
 			what := fmt.Sprintf("%s on %s, with a backlog of %s%s", s.Name, s.Address, backlogText(&s), attachedText(&s))
-			p := preview{print: func() error { return c.printf(s, "would remove %s\n", what) }}
+			p := preview{print: func() error { return c.out.printf(s, "would remove %s\n", what) }}
 			if now || s.DeletedUntil == nil {
 				p.losses = []string{"permanently removes " + what}
 				request.ID = s.ID // the confirmation is for this subscription, even if another takes its name
@@ -53,7 +53,7 @@ backlog requires --now. The command asks before it removes anything that cannot 
 		if s.DeletedUntil != nil && !now {
 			undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.DeletedUntil.Local().Format(time.TimeOnly))
 		}
-		return c.printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, human.Plural(s.Messages, "message"), undo)
+		return c.out.printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, human.Plural(s.Messages, "message"), undo)
 	}
 	return cmd
 }
@@ -91,7 +91,7 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 			if err != nil {
 				return err
 			}
-			return c.printf(s, "restored %s on %s with %s\n", s.Name, s.Address, human.Plural(s.Messages, "message"))
+			return c.out.printf(s, "restored %s on %s with %s\n", s.Name, s.Address, human.Plural(s.Messages, "message"))
 		},
 	}
 	cmd.Flags().StringVar(&as, "as", "", "restore it under this name")

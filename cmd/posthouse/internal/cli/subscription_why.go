@@ -1,12 +1,9 @@
 package cli
 
 import (
-	"strings"
-
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
-	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newSubscriptionWhy(c *common, sel *selection) *cobra.Command {
@@ -23,16 +20,7 @@ a quorum, a broker rule that is down or disabled, no publishers, and an empty ba
 			if err != nil {
 				return err
 			}
-			return c.printf(d, "%s: %s\n", human.Escape(d.Name), human.Escape(d.Text))
+			return c.out.printf(d, "%s: %s\n", human.Escape(d.Name), human.Escape(d.Text))
 		},
 	}
-}
-
-// reasonsText joins the names of the blocked reasons.
-func reasonsText(list []admin.BlockedReason) string {
-	names := make([]string, len(list))
-	for i := range list {
-		names[i] = list[i].Reason
-	}
-	return strings.Join(names, ",")
 }

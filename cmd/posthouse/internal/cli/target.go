@@ -33,29 +33,29 @@ type target struct {
 	withheld      string // it is selected, but its login is not sent to url
 }
 
-// selectTarget sets c.target. It may prompt for a password, so call it before a timeout starts.
-func (c *common) selectTarget(cmd *cobra.Command, p *protocol) error {
-	t, err := c.server.resolve(p)
+// selectTarget returns a target that is ready to connect: unlike resolve, it loads the TLS files and may prompt for a
+// password. It refuses to expose a login to the admin API without --allow-plaintext.
+func (f *serverFlags) selectTarget(cmd *cobra.Command, p *protocol) (*target, error) {
+	t, err := f.resolve(p)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if t.tlsConfig, err = loadTLS(t.ca, t.cert, t.key); err != nil {
-		return err
+		return nil, err
 	}
 	if p == adminProtocol && t.exposed() && (t.user != "" || t.token != "") && !t.allowPlaintext {
-		return usage("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext",
+		return nil, usage("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext",
 			joinURLs(t.nodes))
 	}
 	if t.user != "" && t.password == "" {
 		if asTerminal(cmd.InOrStdin()) == nil {
-			return usage("no password for user %q; pass --password-file or set $POSTHOUSE_PASSWORD", t.user)
+			return nil, usage("no password for user %q; pass --password-file or set $POSTHOUSE_PASSWORD", t.user)
 		}
 		if t.password, err = promptSecret(cmd, fmt.Sprintf("Password of %s at %s", t.user, t.url.Host)); err != nil {
-			return err
+			return nil, err
 		}
 	}
-	c.target = t
-	return nil
+	return t, nil
 }
 
 // exposed reports whether other machines could read the connection, whichever node it goes to.

@@ -48,11 +48,11 @@ func newTokenAdd(c *common) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if c.output == "text" {
+			if c.out.format == "text" {
 				fmt.Fprintf(cmd.ErrOrStderr(), "added token %s for user %s (expires: %s); it cannot be shown again\n",
 					t.ID, human.Escape(t.User), expiryText(t))
 			}
-			return c.printf(t, "%s\n", t.Secret)
+			return c.out.printf(t, "%s\n", t.Secret)
 		},
 	}
 	cmd.Flags().StringVar(&r.Description, "description", "", "what the token is for")

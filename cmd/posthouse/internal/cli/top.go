@@ -27,12 +27,12 @@ func newTop(c *common) *cobra.Command {
 			if interval <= 0 {
 				return usage("--interval: must be positive, got %v", interval)
 			}
-			c.roam()
+			c.target.roam(c.admin)
 			t := &top{common: c, interval: interval, changed: make(chan struct{}, 1), errors: map[string]string{}}
 			if once {
 				return t.once(cmd)
 			}
-			if c.output != "text" || asTerminal(c.stdout) == nil {
+			if c.out.format != "text" || asTerminal(c.out.stdout) == nil {
 				return usage("top needs a terminal and text output; pass --once to print one report")
 			}
 			return withScreen(cmd, t.watch)
@@ -170,7 +170,7 @@ func (t *top) once(cmd *cobra.Command) error {
 		Links         []ratedLink          `json:"links"`
 		Errors        map[string]string    `json:"errors,omitempty"`
 	}{t.cluster, t.subscriptions, t.links, t.errors}
-	err := t.printf(report, "%s\n", strings.Join(t.lines(standardWidth, standardHeight, time.Now()), "\n"))
+	err := t.out.printf(report, "%s\n", strings.Join(t.lines(standardWidth, standardHeight, time.Now()), "\n"))
 	if err == nil && len(t.errors) > 0 {
 		err = errors.New(strings.Join(t.errorLines(), "; "))
 	}

@@ -3,7 +3,10 @@ package cli
 import (
 	"encoding/json"
 	"fmt"
+	"io"
+	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 	"unicode/utf8"
@@ -44,19 +47,6 @@ func topAPI(t *testing.T, without string) string {
 	delete(answers, without)
 	url, _ := fakeAPI(t, answers)
 	return url
-}
-
-// wantOrder fails unless text contains the words in order.
-func wantOrder(t *testing.T, text string, words ...string) {
-	t.Helper()
-	rest := text
-	for _, word := range words {
-		i := strings.Index(rest, word)
-		if i < 0 {
-			t.Fatalf("%q is missing or out of order in\n%s", word, text)
-		}
-		rest = rest[i+len(word):]
-	}
 }
 
 func TestTopOnce(t *testing.T) {
@@ -112,5 +102,23 @@ func TestTopJSON(t *testing.T) {
 	}
 	if code, _, stderr := run("top", "--once", "--interval", "0s"); code != ExitUsage || !strings.Contains(stderr, "--interval") {
 		t.Errorf("exit %d: %s", code, stderr)
+	}
+}
+
+func TestTopOnceMeasuresRates(t *testing.T) {
+	var deliveries atomic.Uint64
+	api := fakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+		switch r.URL.Path {
+		case admin.PathLinks:
+			link := admin.Link{Connection: "a/1", Role: admin.Publisher, Deliveries: deliveries.Add(100)}
+			json.NewEncoder(w).Encode(admin.Links{Links: []admin.Link{link}})
+		default:
+			io.WriteString(w, "null")
+		}
+	})
+	_, out, _ := run("top", "--once", "--interval", "10ms", "-o", "json", "--api", api)
+	var report struct{ Links []ratedLink }
+	if err := json.Unmarshal([]byte(out), &report); err != nil || len(report.Links) != 1 || linkRate(&report.Links[0]) == 0 {
+		t.Errorf("the link has no rate: %v\n%s", err, out)
 	}
 }

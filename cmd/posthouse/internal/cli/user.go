@@ -69,23 +69,6 @@ until you remove them. The last administrator cannot be removed.`,
 			}))
 }
 
-// newRemove completes cmd as a command that calls remove after confirmation. loss and done are formats for its argument.
-func newRemove(c *common, cmd *cobra.Command, loss, done string, remove func(context.Context, string) (any, error)) *cobra.Command {
-	confirm := newConfirmation(cmd)
-	cmd.Aliases, cmd.Args = []string{"remove", "delete"}, cobra.ExactArgs(1)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if ok, err := confirm.proceed(func() (preview, error) { return c.previewLosses(fmt.Sprintf(loss, args[0])), nil }); !ok {
-			return err
-		}
-		removed, err := remove(cmd.Context(), args[0])
-		if err != nil {
-			return err
-		}
-		return c.printf(removed, done, human.Escape(args[0]))
-	}
-	return cmd
-}
-
 // passwordFlags holds the flags with which a command reads a user's new password.
 type passwordFlags struct{ stdin, none bool }
 
@@ -142,7 +125,7 @@ func newUserAdd(c *common) *cobra.Command {
 			if request.Password, err = password.read(cmd, args[0]); err != nil {
 				return err
 			}
-			inherited := c.countSubscriptions(cmd.Context(), args[0])
+			inherited := countSubscriptions(cmd.Context(), c, args[0])
 			u, err := c.admin.CreateUser(cmd.Context(), request)
 			if err != nil {
 				return err
@@ -154,7 +137,7 @@ func newUserAdd(c *common) *cobra.Command {
 			if !identity.LoginRequired {
 				defer fmt.Fprintln(cmd.ErrOrStderr(), anonymousNote)
 			}
-			return c.printf(u, "added user %s with %s\n", human.Escape(u.Name), rolesText(u.Roles))
+			return c.out.printf(u, "added user %s with %s\n", human.Escape(u.Name), rolesText(u.Roles))
 		},
 	}
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "`ROLE` of the user (repeatable)")
@@ -163,7 +146,7 @@ func newUserAdd(c *common) *cobra.Command {
 }
 
 // countSubscriptions returns the number of subscriptions that a user name owns, or 0 if they cannot be listed quickly.
-func (c *common) countSubscriptions(ctx context.Context, owner string) int {
+func countSubscriptions(ctx context.Context, c *common, owner string) int {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	all, _ := c.admin.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
@@ -202,14 +185,6 @@ func newUserList(c *common) *cobra.Command {
 	}
 }
 
-// replacement returns the values of a list flag without empty ones, or nil if the flag is absent.
-func replacement(cmd *cobra.Command, flag string, values []string) *[]string {
-	if !cmd.Flags().Changed(flag) {
-		return nil
-	}
-	return new(slices.DeleteFunc(append([]string{}, values...), func(v string) bool { return v == "" }))
-}
-
 func newUserSet(c *common) *cobra.Command {
 	var roles []string
 	cmd := &cobra.Command{
@@ -228,7 +203,7 @@ func newUserSet(c *common) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return c.printf(u, "user %s now has %s\n", human.Escape(u.Name), rolesText(u.Roles))
+			return c.out.printf(u, "user %s now has %s\n", human.Escape(u.Name), rolesText(u.Roles))
 		},
 	}
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "`ROLE` of the user (repeatable)")
@@ -266,24 +241,9 @@ as that user with a password from a context, it updates the context too. The use
 			if u.Tokens > 0 {
 				defer fmt.Fprintf(cmd.ErrOrStderr(), "note: the user's API tokens (%d) stay valid; see `posthouse token ls`\n", u.Tokens)
 			}
-			return c.printf(u, "%s\n", done)
+			return c.out.printf(u, "%s\n", done)
 		},
 	}
 	flags.add(cmd)
 	return cmd
-}
-
-// savePassword replaces the password of a context.
-func savePassword(name string, password secret) error {
-	file, err := loadContexts()
-	if err != nil {
-		return err
-	}
-	s, err := file.get(name)
-	if err != nil {
-		return err
-	}
-	s.Password = password
-	file.put(name, s)
-	return file.save()
 }

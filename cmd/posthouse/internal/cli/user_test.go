@@ -109,18 +109,3 @@ func TestPasswdUpdatesTheContext(t *testing.T) {
 		}
 	}
 }
-
-func TestTimeoutIsExplained(t *testing.T) {
-	s := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
-	defer s.Close()
-	step(t, "user ls --timeout 10ms --api "+s.URL, ExitFailed, "did not respond within --timeout", "quorum")
-}
-
-func TestUserFilterWithPasswordVariable(t *testing.T) {
-	t.Setenv("POSTHOUSE_PASSWORD", "hunter22")
-	step(t, "link ls --user mon2", ExitUsage, "--user is a filter")
-
-	// Before the command's name it is the global flag.
-	url, _ := fakeAPI(t, map[string]any{"GET /v1/links?user=alice": admin.Links{}})
-	step(t, "--user mon2 link ls --user alice --api "+url, 0)
-}

@@ -14,6 +14,11 @@ func versionLine() string {
 	return fmt.Sprintf("posthouse %s (%s, %s/%s)", Version, runtime.Version(), runtime.GOOS, runtime.GOARCH)
 }
 
+// versionCommands returns the version command.
+func versionCommands(c *common) []*cobra.Command {
+	return []*cobra.Command{newVersion(c)}
+}
+
 func newVersion(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:     "version",
@@ -22,7 +27,7 @@ func newVersion(c *common) *cobra.Command {
 		Example: "  posthouse version\n  posthouse version --output json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			info := map[string]string{"version": Version, "go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH}
-			return c.printf(info, "%s\n", versionLine())
+			return c.out.printf(info, "%s\n", versionLine())
 		},
 	}
 }

@@ -171,3 +171,12 @@ func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) 
 func sum(a, b admin.Amount) admin.Amount {
 	return admin.Amount{Messages: a.Messages + b.Messages, Bytes: a.Bytes + b.Bytes}
 }
+
+// OfBrokerRule describes the backlogs that a rule can make drop messages.
+func OfBrokerRule(change admin.BrokerRuleChange) (losses []string) {
+	for _, b := range change.MayDrop {
+		losses = append(losses, fmt.Sprintf("lets the rule %s drop messages of %s (overflow %s), if that is full while another backlog "+
+			"of %s has room; with the overflow reject the rule would wait", change.Name, b.Name, b.Overflow, change.Address))
+	}
+	return losses
+}

@@ -1,0 +1,74 @@
+package cli
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// terminal is a pseudo-terminal, with the program's end and the user's end.
+type terminal struct {
+	program, user *os.File
+	mu            sync.Mutex
+	seen          strings.Builder
+}
+
+func newTerminal(t *testing.T, width, height uint16) *terminal {
+	t.Helper()
+	user, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)
+	if err != nil {
+		t.Skip(err)
+	}
+	t.Cleanup(func() { user.Close() })
+	fd := int(user.Fd())
+	if err := unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0); err != nil {
+		t.Fatal(err)
+	}
+	n, err := unix.IoctlGetInt(fd, unix.TIOCGPTN)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Row: height, Col: width}); err != nil {
+		t.Fatal(err)
+	}
+	program, err := os.OpenFile(fmt.Sprint("/dev/pts/", n), os.O_RDWR|unix.O_NOCTTY, 0)
+	if err != nil {
+		t.Skip(err)
+	}
+	t.Cleanup(func() { program.Close() })
+	x := &terminal{program: program, user: user}
+	go func() {
+		b := make([]byte, 4096)
+		for {
+			n, err := user.Read(b)
+			if err != nil {
+				return
+			}
+			x.mu.Lock()
+			x.seen.Write(b[:n])
+			x.mu.Unlock()
+		}
+	}()
+	return x
+}
+
+// await waits until the output contains what, and returns the output.
+func (x *terminal) await(t *testing.T, what string) string {
+	t.Helper()
+	for end := time.Now().Add(30 * time.Second); ; time.Sleep(time.Millisecond) {
+		x.mu.Lock()
+		seen := x.seen.String()
+		x.mu.Unlock()
+		if strings.Contains(seen, what) {
+			return seen
+		}
+		if time.Now().After(end) {
+			t.Fatalf("%q was not drawn: %q", what, seen)
+		}
+	}
+}
