@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 )
@@ -15,7 +15,7 @@ import (
 func newConfig() *cobra.Command {
 	c := &cobra.Command{Use: "config", Short: "Check a node's configuration",
 		Example: "  posthouse config check node-a.yaml"}
-	return cli.Group(c, &cobra.Command{
+	return command.Group(c, &cobra.Command{
 		Use:   "check FILE",
 		Short: "Validate a configuration file and summarize it",
 		Long: `Validate a node's configuration file as ` +

@@ -14,7 +14,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -43,7 +43,7 @@ Exit codes: 0 alive or ready, 1 not.`,
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		for _, name := range []string{"api", "url", "context"} {
 			if cmd.Flags().Changed(name) {
-				return cli.Exit(cli.ExitUsage, fmt.Errorf("--%s does not apply to this command; pass --metrics HOST:PORT", name))
+				return exit.With(exit.Usage, fmt.Errorf("--%s does not apply to this command; pass --metrics HOST:PORT", name))
 			}
 		}
 		source := "--metrics"
@@ -66,7 +66,7 @@ Exit codes: 0 alive or ready, 1 not.`,
 				path += "?drained=ok"
 			}
 		} else if *drainedOK {
-			return cli.Exit(cli.ExitUsage, errors.New("--drained-ok requires --ready"))
+			return exit.With(exit.Usage, errors.New("--drained-ok requires --ready"))
 		}
 		ctx, cancel := context.WithTimeout(cmd.Context(), *timeout)
 		defer cancel()

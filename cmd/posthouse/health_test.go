@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -62,7 +62,7 @@ func TestHealth(t *testing.T) {
 			var out strings.Builder
 			root := newRoot(t.Context(), nil)
 			root.SetOut(&out)
-			code := cli.Main(t.Context(), root, strings.Fields("health "+ports.Replace(c.args)), &out)
+			code := command.Main(t.Context(), root, strings.Fields("health "+ports.Replace(c.args)), &out)
 			if want := ports.Replace(c.want); code != c.code || !strings.Contains(out.String(), want) {
 				t.Errorf("exit code %d, output %q; want %d and %q", code, &out, c.code, want)
 			}

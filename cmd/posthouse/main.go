@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/demo"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 )
@@ -19,7 +20,7 @@ import (
 func main() {
 	ctx, hurry := signalContexts()
 	stderr := logqueue.New(os.Stderr)
-	exit(stderr, cli.Main(ctx, newRoot(hurry, stderr), os.Args[1:], stderr))
+	flushAndExit(stderr, command.Main(ctx, newRoot(hurry, stderr), os.Args[1:], stderr))
 }
 
 // newRoot returns the root command with all of its subcommands.
@@ -27,8 +28,8 @@ func newRoot(hurry context.Context, stderr *logqueue.Queue) *cobra.Command {
 	return cli.New(newServe(hurry, stderr), demo.New(), newConfig(), newHealth(), newPause())
 }
 
-// exit ends the process. It waits briefly for the last lines of the log, whose reader may be stuck.
-func exit(stderr *logqueue.Queue, code int) {
+// flushAndExit ends the process. It waits briefly for the last lines of the log, whose reader may be stuck.
+func flushAndExit(stderr *logqueue.Queue, code int) {
 	stderr.Flush(2 * time.Second)
 	os.Exit(code)
 }

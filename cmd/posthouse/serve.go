@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
@@ -69,7 +70,7 @@ Exit codes:
 		signal.Notify(hangups, syscall.SIGHUP)
 		cfg, err := config.Load(*file, os.Environ(), cmd.Flags())
 		if err != nil {
-			return cli.Exit(cli.ExitConfig, err)
+			return exit.With(exit.Config, err)
 		}
 		return serve(cmd.Context(), hurry, hangups, cfg, stderr)
 	}
@@ -96,13 +97,13 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	slog.SetDefault(log) // for libraries that use the standard log package
 	fatal := func(msg string, err error) {
 		log.ErrorContext(loglimit.Keep(), "fatal error: "+msg, "error", node.WithRemedy(err))
-		code := cli.ExitFatal
+		code := exit.Fatal
 		if errors.Is(err, storage.ErrNewer) {
-			code = cli.ExitNewer
+			code = exit.Newer
 		} else if node.DiskIsSound(err) {
-			code = cli.ExitFailed
+			code = exit.Failed
 		}
-		exit(stderr, code) // no orderly shutdown: nothing more may be written to the disk
+		flushAndExit(stderr, code) // no orderly shutdown: nothing more may be written to the disk
 	}
 	cfg.OpenFiles = node.OpenFileLimit()
 	node.FitMemory(cfg, log)
@@ -127,13 +128,13 @@ func runNode(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.C
 	if err != nil {
 		err = fmt.Errorf("start node %s: %w", cfg.Node, err)
 		if errors.Is(err, storage.ErrNewer) {
-			return cli.Exit(cli.ExitNewer, err)
+			return exit.With(exit.Newer, err)
 		}
 		if node.Damaged(err) {
-			return cli.Exit(cli.ExitFatal, err)
+			return exit.With(exit.Fatal, err)
 		}
 		if node.Misconfigured(err) {
-			return cli.Exit(cli.ExitConfig, err)
+			return exit.With(exit.Config, err)
 		}
 		return err
 	}
@@ -156,7 +157,7 @@ func runNode(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.C
 		log.Info("node has stopped", "node", cfg.Node)
 	}
 	if node.Misconfigured(err) {
-		return cli.Exit(cli.ExitConfig, err)
+		return exit.With(exit.Config, err)
 	}
 	return err
 }

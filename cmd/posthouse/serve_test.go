@@ -6,7 +6,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 )
 
@@ -15,7 +16,7 @@ func runMain(t *testing.T, args ...string) (int, string) {
 	var stderr strings.Builder
 	root := newRoot(t.Context(), logqueue.New(io.Discard))
 	root.SetOut(io.Discard)
-	return cli.Main(t.Context(), root, args, &stderr), stderr.String()
+	return command.Main(t.Context(), root, args, &stderr), stderr.String()
 }
 
 // The systemd unit relies on this code.
@@ -39,7 +40,7 @@ func TestConfigCheckVerifiesTheClusterCertificate(t *testing.T) {
 			t.Fatalf("%s: %s", line, out)
 		}
 	}
-	if code, out := runMain(t, "config", "check", file); code != cli.ExitFailed || !strings.Contains(out, "likely to refuse") {
+	if code, out := runMain(t, "config", "check", file); code != exit.Failed || !strings.Contains(out, "likely to refuse") {
 		t.Errorf("with another CA's certificate: exit code %d: %s", code, out)
 	}
 }

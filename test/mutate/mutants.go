@@ -101,8 +101,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "new-disk-counts-its-own-vote", guarantee: "G12",
-		edits: []edit{{"cmd/posthouse/internal/cli/cluster_members.go", `r.Node != name && replicaState`, `replicaState`}},
-		pkg:   "./cmd/posthouse/internal/cli", test: "TestG12NewDiskNeedsAQuorumOfTheOthers",
+		edits: []edit{{"cmd/posthouse/internal/cli/cmd/cluster/members.go", `r.Node != name && replicaState`, `replicaState`}},
+		pkg:   "./cmd/posthouse/internal/cli/cmd/cluster", test: "TestG12NewDiskNeedsAQuorumOfTheOthers",
 		assertion: `another is down: got <nil>`,
 	},
 	{

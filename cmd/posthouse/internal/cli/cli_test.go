@@ -10,8 +10,18 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
+
+// posthouse has every family, and a serve and a demo that do nothing.
+var posthouse = clitest.CLI(func() *cobra.Command {
+	return New(&cobra.Command{Use: "serve", RunE: func(*cobra.Command, []string) error { return nil }},
+		&cobra.Command{Use: "demo", Run: func(*cobra.Command, []string) {}})
+})
+
+func TestMain(m *testing.M) { clitest.Main(m) }
 
 func TestEveryCommandHasHelpWithExamples(t *testing.T) {
 	var visit func(c *cobra.Command)
@@ -63,37 +73,37 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 		"nothing to set":     {[]string{"subscription", "set", "x"}, "nothing to change"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			code, _, stderr := run(test.args...)
-			if code != ExitUsage || !strings.Contains(stderr, test.want) {
-				t.Errorf("exit %d, %q; want %d and %q", code, stderr, ExitUsage, test.want)
+			code, _, stderr := posthouse.Run(test.args...)
+			if code != exit.Usage || !strings.Contains(stderr, test.want) {
+				t.Errorf("exit %d, %q; want %d and %q", code, stderr, exit.Usage, test.want)
 			}
 		})
 	}
 }
 
 func TestVersionFlag(t *testing.T) {
-	invocation{want: []string{versionLine() + "\n"}}.check(t, "--version")
+	clitest.Invocation{Want: []string{versionLine() + "\n"}}.Check(t, posthouse, "--version")
 }
 
 func TestLocalCommandsDoNotReadContexts(t *testing.T) {
-	inTempDir(t, map[string]string{"contexts.yaml": "{"})
-	step(t, "whoami", ExitFailed, "invalid YAML")
+	clitest.InTempDir(t, map[string]string{"contexts.yaml": "{"})
+	posthouse.Step(t, "whoami", exit.Failed, "invalid YAML")
 	for _, line := range []string{"serve", "demo", "version", "cert init", "cert issue --user bob",
 		"cluster init --nodes a=h --no-context"} {
-		step(t, line, 0)
+		posthouse.Step(t, line, 0)
 	}
 }
 
 // `broker add` has a --url of its own. One before the command's name is still the global flag.
 func TestGlobalFlagIsNotTakenForACommandsOwn(t *testing.T) {
 	var got admin.CreateBrokerRequest
-	api := fakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+	api := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
 		json.NewDecoder(r.Body).Decode(&got)
 		io.WriteString(w, "{}")
 	})
 	for _, global := range []string{"--url amqp://site", "--url=amqp://site", "-o json --url amqp://site"} {
 		args := strings.Fields(global + " --api " + api + " broker add hub --url amqp://hub")
-		if code, _, stderr := run(args...); code != 0 || !slices.Equal(*got.URLs, []string{"amqp://hub"}) {
+		if code, _, stderr := posthouse.Run(args...); code != 0 || !slices.Equal(*got.URLs, []string{"amqp://hub"}) {
 			t.Errorf("%s: exit %d, URLs %v: %s", global, code, got.URLs, stderr)
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -17,7 +19,7 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 	rule.DiscardUnmatched = true
 	letter := admin.Message{Seq: 1, DeadLetter: &admin.DeadLetter{Subscription: "billing", Owner: "bob"}}
 	dead := admin.Subscription{Name: "dead", Messages: 1, Head: 1}
-	url, requests := fakeAPI(t, map[string]any{
+	url, requests := clitest.FakeAPI(t, map[string]any{
 		"PUT /v1/policy?dry-run=true": admin.PolicyChange{
 			OrphanedQueues: []admin.OrphanedQueue{{Address: "jobs"}},
 			Discarding:     []string{"rpc/#"},
@@ -50,12 +52,12 @@ func TestDestructiveCommandsAskFirst(t *testing.T) {
 		"token rm abc":                                                   {"revokes the token abc"},
 	} {
 		args := append(strings.Fields(line), "--api", url)
-		code, _, stderr := runWithInput(strings.NewReader("policies: []"), args...)
-		if code != ExitUsage {
+		code, _, stderr := posthouse.RunWithInput(strings.NewReader("policies: []"), args...)
+		if code != exit.Usage {
 			t.Errorf("%s: exit %d: %s", line, code, stderr)
 		}
-		wantOrder(t, stderr, append(want, "pass --yes")...)
-		if code, _, stderr := runWithInput(strings.NewReader("policies: []"), append(args, "--dry-run", "--yes")...); code != 0 {
+		clitest.WantOrder(t, stderr, append(want, "pass --yes")...)
+		if code, _, stderr := posthouse.RunWithInput(strings.NewReader("policies: []"), append(args, "--dry-run", "--yes")...); code != 0 {
 			t.Errorf("%s --dry-run: exit %d: %s", line, code, stderr)
 		}
 	}

@@ -1,20 +1,31 @@
-// Package cli implements the posthouse commands. It talks to nodes as any client does, over AMQP and the admin API. The
-// commands that start nodes, serve and demo, are defined elsewhere and passed to New.
 package cli
 
-import "github.com/spf13/cobra"
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/access"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/backup"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/broker"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/cluster"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/contexts"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/messaging"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/monitor"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/policy"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/subscription"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+)
 
 // families lists the sources of the root's subcommands. Their order does not matter, because the help sorts by name.
-var families = []family{
-	accessCommands,
-	backupCommands,
-	brokerCommands,
-	clusterCommands,
-	contextsCommands,
-	messagingCommands,
-	monitorCommands,
-	policyCommands,
-	subscriptionCommands,
+var families = []command.Family{
+	access.Commands,
+	backup.Commands,
+	broker.Commands,
+	cluster.Commands,
+	contexts.Commands,
+	messaging.Commands,
+	monitor.Commands,
+	policy.Commands,
+	subscription.Commands,
 	versionCommands,
 }
 
@@ -34,5 +45,5 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 	root.SetVersionTemplate(versionLine() + "\n")
 	root.AddCommand(serve, demo)
 	root.AddCommand(more...)
-	return assemble(root, families...)
+	return command.Assemble(root, families...)
 }

@@ -5,6 +5,8 @@ import (
 	"runtime"
 
 	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
 // Version is set at link time (-X) for releases.
@@ -15,11 +17,11 @@ func versionLine() string {
 }
 
 // versionCommands returns the version command.
-func versionCommands(c *common) []*cobra.Command {
-	return []*cobra.Command{newVersion(c)}
+func versionCommands(env *command.Env) []*cobra.Command {
+	return []*cobra.Command{newVersion(env)}
 }
 
-func newVersion(c *common) *cobra.Command {
+func newVersion(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:     "version",
 		Short:   "Print the version",
@@ -27,7 +29,7 @@ func newVersion(c *common) *cobra.Command {
 		Example: "  posthouse version\n  posthouse version --output json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			info := map[string]string{"version": Version, "go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH}
-			return c.out.printf(info, "%s\n", versionLine())
+			return env.Out.Printf(info, "%s\n", versionLine())
 		},
 	}
 }

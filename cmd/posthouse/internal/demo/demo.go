@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 )
 
 // The demo's address and its two subscriptions. The second has a small limit.
@@ -58,7 +58,7 @@ of the web console and the command that stops everything.`,
 				return nil
 			}
 			if d.messages < 1000 {
-				return cli.Exit(cli.ExitUsage,
+				return exit.With(exit.Usage,
 					fmt.Errorf("--messages: %d is too few to kill a leader half-way; use at least 1000", d.messages))
 			}
 			d.out = cmd.OutOrStdout()

@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -31,7 +31,7 @@ func (d *demo) publish(ctx context.Context) error {
 	}
 	d.printf("Publishing %d messages of 64 B to 16 KiB to %s, from one publisher per node; no subscriber is attached", d.messages, address)
 	start := time.Now()
-	bar := cli.Progress(os.Stderr, d.messages, "  publishing")
+	bar := terminal.Progress(os.Stderr, d.messages, "  publishing")
 	var settled atomic.Int64
 	publishers, publishing := errgroup.WithContext(ctx)
 	for i, n := range d.cluster.nodes {

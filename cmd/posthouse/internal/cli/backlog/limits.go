@@ -1,0 +1,78 @@
+package backlog
+
+import (
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// LimitFlags declares a flag for each limit. It returns a function that parses the flags into l.
+func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
+	text := map[string]*string{}
+	for _, f := range model.LimitFields() {
+		text[f.Name] = flags.String(f.Name, "", fmt.Sprintf("%s (`%s` or none)", f.Usage, f.Unit))
+	}
+	overflow := flags.String("overflow", "", "`MODE` at a limit: drop-oldest, drop-newest, suspend, or reject if the policy allows it")
+	return func() (err error) {
+		for _, f := range model.LimitFields() {
+			if !flags.Changed(f.Name) {
+				continue
+			}
+			if err := f.Set(l, *text[f.Name]); err != nil {
+				return exit.Usagef("--%s: %w", f.Name, err)
+			}
+		}
+		if *overflow != "" {
+			if l.Overflow, err = model.ParseOverflow(*overflow); err != nil {
+				return exit.Usagef("--overflow: %w", err)
+			}
+		}
+		return nil
+	}
+}
+
+// WarnIgnoredLimits names each requested limit that a subscription does not have.
+func WarnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) {
+	warn := func(name, value string) {
+		fmt.Fprintf(w, "warning: %s is %s, because %s; see `subscription set`\n", name, value, reason)
+	}
+	for _, f := range model.LimitFields() {
+		if want, have := *f.At(&requested), *f.At(&got); want != 0 && model.Bound(want) != model.Bound(have) {
+			warn(f.Name, human.Limit(f.Unit, have))
+		}
+	}
+	if requested.Overflow != 0 && requested.Overflow != got.Overflow {
+		warn("overflow", got.Overflow.String())
+	}
+}
+
+// LimitsText lists the limits on one line.
+func LimitsText(l model.Limits) string {
+	var parts []string
+	for _, f := range model.LimitFields() {
+		if f.Name == "max-active-consumers" && model.Bound(l.MaxActiveConsumers) == 0 {
+			continue // it does not apply to most subscriptions
+		}
+		parts = append(parts, f.Name+" "+human.Limit(f.Unit, *f.At(&l)))
+		if f.Name == "max-in-flight" { // the last of the backlog's limits
+			parts = append(parts, "overflow "+output.OrNone(l.Overflow.String()))
+		}
+	}
+	return strings.Join(parts, ", ")
+}
+
+// QueueLimitsText is LimitsText for a queue. It points out that a queue with a backlog never expires.
+func QueueLimitsText(l model.Limits) string {
+	text := LimitsText(l)
+	if l.ExpiresAfter() > 0 {
+		text += " (only while empty and unused)"
+	}
+	return text
+}

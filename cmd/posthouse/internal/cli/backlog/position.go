@@ -1,0 +1,32 @@
+package backlog
+
+import (
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+const SelectorUsage = "only messages that match this JMS selector `EXPRESSION`, such as \"type = 'vm' AND region <> 'eu'\""
+
+// PositionUsage lists the forms of a position.
+const PositionUsage = "earliest, latest, a sequence number, a time (2030-01-31 08:00, or RFC 3339), or a duration ago (-2h)"
+
+// ParsePosition converts the value of a flag to a model.Start. It also accepts a local time, and a duration without a sign.
+func ParsePosition(flag, text string) (string, error) {
+	for _, layout := range []string{time.DateTime, "2006-01-02 15:04", time.DateOnly} {
+		if at, err := time.ParseInLocation(layout, text, time.Local); err == nil {
+			return model.Start{Time: at}.String(), nil
+		}
+	}
+	if strings.HasPrefix(strings.TrimPrefix(text, "-"), "+") {
+		return "", exit.Usagef("--%s: %q is not in the past; use %s", flag, text, PositionUsage)
+	}
+	for _, form := range []string{text, "-" + text} {
+		if start, err := model.ParseStart(form); err == nil {
+			return start.String(), nil
+		}
+	}
+	return "", exit.Usagef("--%s: %q is not a position; use %s", flag, text, PositionUsage)
+}

@@ -1,0 +1,57 @@
+package backlog
+
+import (
+	"cmp"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// AttachmentText returns the node of a subscription's subscriber, or the number of consumers that share it.
+func AttachmentText(s *admin.Subscription) string {
+	if s.Queue || s.Shared {
+		return human.Plural(s.Consumers, "consumer")
+	}
+	return s.AttachedNode
+}
+
+// ReasonsText joins the names of the blocked reasons.
+func ReasonsText(list []admin.BlockedReason) string {
+	names := make([]string, len(list))
+	for i := range list {
+		names[i] = list[i].Reason
+	}
+	return strings.Join(names, ",")
+}
+
+func IsAtRisk(s *admin.Subscription) bool { return s.Forecast != nil && s.Forecast.Limit != "" }
+
+func LimitIn(s *admin.Subscription) time.Duration {
+	d, _ := time.ParseDuration(s.Forecast.LimitIn)
+	return d
+}
+
+// TimeToLimitText formats when the limit will be reached.
+func TimeToLimitText(f *admin.Forecast) string {
+	if f.LimitIn == "0s" {
+		return "now"
+	}
+	return "in " + f.LimitIn
+}
+
+// LimitDrops returns s.LimitDrops, or zeros if there are none.
+func LimitDrops(s *admin.Subscription) *admin.LimitDrops {
+	return cmp.Or(s.LimitDrops, &admin.LimitDrops{})
+}
+
+// UnknownGapText describes a gap of unknown size.
+func UnknownGapText(cause string) string {
+	const missing = "an unknown number of messages may be missing, because "
+	if cause == model.CauseRecovered.String() || cause == model.CauseRestored.String() {
+		return missing + "the cluster was " + cause
+	}
+	return missing + "the retained history has dropped some since the start position (" + cause + ")"
+}

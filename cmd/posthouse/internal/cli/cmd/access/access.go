@@ -1,0 +1,12 @@
+package access
+
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+)
+
+// Commands returns whoami, user, role, token, router and cert.
+func Commands(env *command.Env) []*cobra.Command {
+	return append(env.UseAdminAPI(newWhoAmI(env), newUser(env), newRole(env), newToken(env), newRouter(env)), newCert(env))
+}

@@ -1,0 +1,251 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// drainWait bounds the wait for the clients of a member that is about to be removed.
+const drainWait = time.Minute
+
+// changeRun is one run of a command that changes the member list. It checks the change with a dry run, asks for
+// confirmation, commits the change and watches the cluster until the change has finished.
+type changeRun struct {
+	c       *command.Env
+	cmd     *cobra.Command
+	confirm *command.Confirmation
+	noWait  bool
+	wait    time.Duration // 0 means no limit
+
+	change  memberChange
+	watcher *clusterWatcher
+}
+
+// changeResult is the JSON output of a changeRun.
+type changeResult struct {
+	admin.MemberChange
+	DryRun    bool     `json:"dryRun"`
+	Finished  bool     `json:"finished"`
+	Warnings  []string `json:"warnings,omitempty"`
+	NextSteps []string `json:"nextSteps,omitempty"`
+}
+
+// changeCommand completes cmd as a command that makes the change which parse derives from its arguments.
+func changeCommand(env *command.Env, cmd *cobra.Command, parse func(args []string) (memberChange, error)) *cobra.Command {
+	r := &changeRun{c: env, cmd: cmd, confirm: command.NewConfirmation(cmd)}
+	cmd.Long += "\n\n" + changeHelp
+	flags := cmd.Flags()
+	flags.BoolVar(&r.noWait, "no-wait", false, "return as soon as the cluster has accepted the change")
+	flags.Var((*command.Duration)(&r.wait), "wait", "fail if the change has not finished after this long (default: no limit)")
+	cmd.PreRunE = func(_ *cobra.Command, args []string) (err error) {
+		if r.noWait && r.wait != 0 {
+			return exit.Usagef("--wait and --no-wait exclude each other")
+		}
+		r.change, err = parse(args)
+		return err
+	}
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		view, err := env.Admin.ClusterDetails(cmd.Context())
+		if err != nil {
+			return err
+		}
+		r.watcher = newClusterWatcher(env, view, cmd.ErrOrStderr())
+		if r.change.newDisk != "" {
+			return r.replaceDisk(cmd.Context(), view)
+		}
+		return r.run(cmd.Context(), view)
+	}
+	return cmd
+}
+
+func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
+	req := r.change.ChangeMembersRequest
+	req.DryRun = true
+	result := changeResult{DryRun: r.confirm.DryRun}
+	if !r.noWait && !r.confirm.DryRun { // first, because a node that is already leaving may exit at any time
+		if err := r.watcher.avoid(ctx, view, req.Remove); err != nil {
+			return err
+		}
+	}
+	if result.MemberChange, err = r.watcher.client().ChangeMembers(ctx, req); err != nil {
+		return err
+	}
+	resizes := len(req.Add)+len(req.Remove) > 0
+	if n := len(result.Nodes); resizes && n%2 == 0 {
+		result.Warnings = append(result.Warnings, fmt.Sprintf("%d members tolerate no more failures than %d; use an odd number", n, n-1))
+	}
+	result.Warnings = append(result.Warnings, r.change.warnings(view)...)
+	for _, warning := range result.Warnings {
+		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", warning)
+	}
+	effect := ""
+	if resizes || len(req.Move) > 0 {
+		effect = fmt.Sprintf("  members:             %s -> %s\n  failures tolerated:  %d -> %d\n", strings.Join(memberNames(view), ", "),
+			strings.Join(peerNames(result.Nodes), ", "), result.ToleratedBefore, result.ToleratedAfter)
+	}
+	p := command.Preview{Print: func() error { return r.c.Out.Printf(result, "would %s\n%s", r.change.describe(false), effect) }}
+	if r.needsConfirmation(view) && !r.confirm.DryRun {
+		fmt.Fprintf(r.cmd.ErrOrStderr(), "This will %s.\n%s", r.change.describe(false), effect)
+		p.Losses = []string{"removes or moves a member"}
+	}
+	if ok, err := r.confirm.Proceed(func() (command.Preview, error) { return p, nil }); !ok {
+		return err
+	}
+	req.DryRun = false
+	if r.watcher.sourceLeaving && len(view.Nodes) == 1 {
+		if view, err = r.addFirst(ctx); err != nil {
+			return err
+		}
+		req.Add = nil
+	}
+	if result.MemberChange, err = r.commit(ctx, view, req); err != nil {
+		return err
+	}
+	result.NextSteps = r.change.nextSteps(result.Nodes, !r.noWait)
+	if r.noWait {
+		return r.print(result, "started to "+r.change.describe(false)+"; `posthouse cluster status` shows the progress")
+	}
+	if view, err = r.await(ctx, result.Version); err != nil {
+		return err
+	}
+	result.Finished = true
+	if url := r.watcher.client().URL; slices.Contains(r.watcher.leaving, r.watcher.first) {
+		result.NextSteps = append(result.NextSteps, fmt.Sprintf("Use another member for --api, such as %s.", url))
+	}
+	return r.print(result, r.change.describe(true)+"; "+toleranceText(view))
+}
+
+// needsConfirmation reports whether the change removes or moves a member. A repeated command does not ask again.
+func (r *changeRun) needsConfirmation(view admin.Cluster) bool {
+	return slices.ContainsFunc(view.Nodes, func(m admin.Member) bool {
+		return (slices.Contains(r.change.Remove, m.Name) && m.State != admin.MemberLeaving) ||
+			slices.ContainsFunc(r.change.Move, func(p admin.Peer) bool { return p.Name == m.Name && p.Raft != m.Raft })
+	})
+}
+
+// addFirst adds the replacement of a single node, and waits until it is ready. The watcher then knows its admin API before
+// the node at --api exits.
+func (r *changeRun) addFirst(ctx context.Context) (view admin.Cluster, err error) {
+	add := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: r.change.Add}}
+	change, err := r.watcher.client().ChangeMembers(ctx, add.ChangeMembersRequest)
+	if err == nil {
+		view, err = r.watcher.watch(ctx, r.wait, change.Version, add.pending)
+	}
+	if err != nil && ctx.Err() != nil {
+		err = errors.New("interrupted")
+	}
+	if err != nil {
+		return view, fmt.Errorf("%w\n%s has not been removed; keep it running. Once `posthouse cluster status` shows %s as a voter, "+
+			"run `posthouse cluster remove %[2]s`", err, r.change.Remove[0], add.Add[0].Name)
+	}
+	return view, nil
+}
+
+// commit sends the change. Unless --no-wait is set, it first drains the members that leave and have clients, because
+// the other members disconnect a node as soon as it is removed.
+func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.ChangeMembersRequest) (change admin.MemberChange, err error) {
+	var drain []string
+	for _, m := range view.Nodes {
+		if slices.Contains(r.change.Remove, m.Name) && m.State != admin.MemberLeaving && m.Status != nil && m.Status.Clients > 0 {
+			drain = append(drain, m.Name)
+		}
+	}
+	note := ""
+	if len(drain) > 0 && !r.noWait {
+		note = fmt.Sprintf("\n%s may have been drained but not removed; repeat the command, or run `posthouse cluster resume`",
+			strings.Join(drain, ", "))
+		change, err = r.watcher.client().ChangeMembers(ctx, admin.ChangeMembersRequest{Drain: drain})
+		if err == nil {
+			_, err = r.watcher.watch(ctx, min(cmp.Or(r.wait, drainWait), drainWait), change.Version, func(view admin.Cluster) ([]string, error) {
+				return pendingClients(view, drain), nil
+			})
+		}
+		if errors.Is(err, admin.ErrConflict) || errors.Is(err, errUnfinished) {
+			err = nil // the removal disconnects the remaining clients
+		}
+	}
+	if err == nil {
+		change, err = r.watcher.client().ChangeMembers(ctx, req)
+	}
+	if ctx.Err() != nil && err != nil {
+		err = errors.New("interrupted; the cluster may have accepted the change, and repeating the command is safe")
+	}
+	if err != nil {
+		return change, fmt.Errorf("%w%s", err, note)
+	}
+	return change, nil
+}
+
+// await watches the cluster until the change has finished, and returns the last view.
+func (r *changeRun) await(ctx context.Context, version uint64) (admin.Cluster, error) {
+	view, err := r.watcher.watch(ctx, r.wait, version, r.change.pending)
+	continues := "the cluster continues the work. To watch it, repeat the command or run `posthouse cluster status`"
+	if len(r.change.Remove) > 0 {
+		continues += "\n" + r.change.keepRunning()
+	}
+	switch {
+	case err != nil && ctx.Err() != nil:
+		return view, errors.New("interrupted; " + continues)
+	case errors.Is(err, errUnfinished):
+		return view, fmt.Errorf("%w\n%s", err, continues)
+	}
+	return view, err
+}
+
+// replaceDisk guides the operator through `replace NAME`. The member list does not change.
+func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
+	name := r.change.newDisk
+	if err := checkNewDisk(view, name); err != nil {
+		return err
+	}
+	result := changeResult{DryRun: r.confirm.DryRun, MemberChange: admin.MemberChange{Version: view.Version, ToleratedBefore: view.FailuresTolerated}}
+	for _, m := range view.Nodes {
+		result.Nodes = append(result.Nodes, admin.Peer{Name: m.Name, Raft: m.Raft, Router: m.Router})
+	}
+	if m, _ := view.Member(name); m.Status != nil && m.Status.ConfigMismatch != "" {
+		result.Warnings = []string{fmt.Sprintf("%s was started with another member list; do not skip step 1", name)}
+		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", result.Warnings[0])
+	}
+	fmt.Fprint(r.cmd.ErrOrStderr(), newDiskSteps(name, result.Nodes))
+	if !r.confirm.DryRun && !r.noWait {
+		var err error
+		if view, err = r.await(ctx, view.Version); err != nil {
+			return err
+		}
+		result.Finished = true
+	}
+	result.ToleratedAfter = view.FailuresTolerated
+	if !result.Finished {
+		return r.print(result, "after step 3, run `posthouse cluster replace "+name+"` to wait for the copy")
+	}
+	return r.print(result, name+" is a healthy voter with all data; "+toleranceText(view))
+}
+
+func (r *changeRun) print(result changeResult, summary string) error {
+	return output.Print(r.c.Out, result, func(w io.Writer, result changeResult) {
+		fmt.Fprintln(w, summary)
+		if len(result.NextSteps) > 0 {
+			fmt.Fprintf(w, "\nNext:\n  %s\n", strings.Join(result.NextSteps, "\n  "))
+		}
+	})
+}
+
+func memberNames(view admin.Cluster) (names []string) {
+	for _, m := range view.Nodes {
+		names = append(names, m.Name)
+	}
+	return names
+}

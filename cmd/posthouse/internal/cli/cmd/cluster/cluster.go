@@ -1,0 +1,168 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Commands returns the cluster command.
+func Commands(env *command.Env) []*cobra.Command {
+	return env.UseAdminAPI(newCluster(env))
+}
+
+func newCluster(env *command.Env) *cobra.Command {
+	cluster := &cobra.Command{Use: "cluster", Short: "Set up, inspect and change the cluster",
+		Example: `  posthouse cluster init --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3
+  posthouse cluster status
+  posthouse cluster replace c d=10.0.0.4`}
+	cluster.AddCommand(newMemberCommands(env)...)
+	return command.Group(cluster, newClusterInit(env), newClusterStatus(env), newClusterRecover(env))
+}
+
+func newClusterStatus(env *command.Env) *cobra.Command {
+	var wait time.Duration
+	cmd := &cobra.Command{
+		Use:   "status",
+		Short: "Show the members, the groups and how many failures the cluster tolerates",
+		Long: `Show the members and the Raft groups (meta and the shards), as seen by the node at --api. A member's state is one of:
+
+  voter    it has all data, and counts towards the quorum of every group
+  drained  the same, but it takes no clients and avoids leading
+  joining  it is receiving the data, and does not vote in every group yet
+  behind   it votes, but has not caught up yet
+  damaged  one of its replicas is damaged or has stopped
+  down     it is not running, or is unreachable
+  leaving  it is being removed
+
+The command exits with 1, and says why, if the cluster is degraded: a group has no leader, or a member is neither a
+voter nor drained, or is not ready. Do not stop another node then. A drained member, an even number of members and a
+cluster.nodes that differs from the member list are only warnings.`,
+		Example: `  posthouse cluster status
+  posthouse cluster status --wait 10m   # until the cluster is healthy, as between two restarts
+  posthouse cluster status --api https://10.0.0.2:8672 --output json`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			env.Target.Roam(env.Admin)
+			s, err := awaitHealth(cmd.Context(), env.Admin, wait)
+			if err != nil {
+				return err
+			}
+			if err := output.Print(env.Out, s, printCluster); err != nil || !s.Degraded {
+				return err
+			}
+			return errors.New("the cluster is degraded:\n  " + strings.Join(s.Problems, "\n  "))
+		},
+	}
+	cmd.Flags().Var((*command.Duration)(&wait), "wait", "wait up to this long for the node to respond and the cluster to be healthy")
+	return cmd
+}
+
+// awaitHealth returns the first view of the cluster that is not degraded, or the last result within the limit.
+func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (admin.Cluster, error) {
+	for deadline := time.Now().Add(limit); ; {
+		s, err := api.ClusterDetails(ctx)
+		refused := errors.Is(err, admin.ErrUnauthenticated) || errors.Is(err, admin.ErrForbidden)
+		if (err == nil && !s.Degraded) || refused || !time.Now().Before(deadline) {
+			return s, err
+		}
+		select {
+		case <-ctx.Done():
+			return s, err
+		case <-time.After(watchInterval):
+		}
+	}
+}
+
+func printCluster(w io.Writer, s admin.Cluster) {
+	fmt.Fprintf(w, "cluster %s, seen from node %s\n\n", s.ID, s.Node)
+	if s.Version == 0 { // the node has not joined, and knows nothing about the members
+		return
+	}
+	t := output.NewTable(w, "NODE", "STATE", "ROUTER", "LEADS", "CLIENTS", "DISK", "FREE", "VERSION", "FEATURE LEVEL")
+	for _, n := range s.Nodes {
+		var level, clients, version string
+		if n.FeatureLevel > 0 {
+			level = fmt.Sprint(n.FeatureLevel)
+		}
+		if n.Status != nil {
+			clients, version = human.Count(n.Status.Clients), n.Status.Version
+		}
+		t.Row(n.Name, n.State, output.UpDown(n.Connected), n.LeaderCount, clients, n.Disk, output.FreeDisk(n), version, level)
+	}
+	t.Flush()
+	fmt.Fprintln(w)
+	t = output.NewTable(w, "GROUP", "LEADER", "VOTERS", "TERM", "APPLIED", "LOG", "REPLICAS (LAG)")
+	for _, g := range s.Groups {
+		t.Row(g.Name, g.Leader, strings.Join(g.Voters, ","), g.Term, g.Applied, config.FormatSize(g.LogBytes), replicasText(s, g))
+	}
+	t.Flush()
+	if s.Version > 0 {
+		fmt.Fprintf(w, "\nfeature level %d", s.FeatureLevel)
+		if len(s.FeatureLevelBlockers) > 0 {
+			fmt.Fprint(w, ", held back because ", human.Escape(strings.Join(s.FeatureLevelBlockers, "; ")))
+		}
+		fmt.Fprintln(w)
+		fmt.Fprintln(w, toleranceText(s))
+	}
+	for _, warning := range s.Warnings {
+		fmt.Fprintln(w, "warning:", human.Escape(warning))
+	}
+}
+
+// toleranceText says how many failures a cluster tolerates.
+func toleranceText(s admin.Cluster) string {
+	if leaderless(s) {
+		return "the cluster is not serving all groups"
+	}
+	return "the cluster can tolerate " + human.Plural(s.FailuresTolerated, "more failure")
+}
+
+// replicaState returns what keeps a replica from being a full member, or "".
+func replicaState(r admin.Replica) string {
+	switch {
+	case r.Replaced:
+		return "replaced"
+	case !r.Live:
+		return "down"
+	case r.Damaged:
+		return "damaged"
+	case r.Problem != "":
+		return "stopped"
+	case r.CatchingUp || !r.Voter:
+		return "catching up"
+	}
+	return ""
+}
+
+func replicasText(s admin.Cluster, g admin.Group) string {
+	var texts []string
+	for _, r := range g.Replicas {
+		state := replicaState(r)
+		switch m, member := s.Member(r.Node); {
+		case !r.Voter && (!member || m.State == admin.MemberLeaving):
+			continue
+		case state == "":
+			state = fmt.Sprint(r.Lag)
+		case r.TotalBytes > 0:
+			state = copyText(r)
+		case state == "catching up":
+			state = fmt.Sprintf("%d, catching up", r.Lag)
+		case state == "down" && !r.Voter:
+			state = "down, catching up"
+		}
+		texts = append(texts, fmt.Sprintf("%s (%s)", r.Node, state))
+	}
+	return strings.Join(texts, " ")
+}

@@ -1,0 +1,165 @@
+package cluster
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const getDetails = "GET /v1/cluster?details=true"
+
+// clusterOf returns a view with one group, led by a, and a member for each replica.
+func clusterOf(replicas ...admin.Replica) admin.Cluster {
+	c := admin.Cluster{ID: "test", Node: "a", Version: 1, Groups: []admin.Group{{ID: 1, Name: "shard 1", Leader: "a", Replicas: replicas}}}
+	for _, r := range replicas {
+		if r.Voter {
+			c.Groups[0].Voters = append(c.Groups[0].Voters, r.Node)
+		}
+		if !r.Replaced {
+			c.Nodes = append(c.Nodes, admin.Member{Name: r.Node, State: admin.MemberVoter, Live: r.Live, Status: &admin.Node{Ready: true}})
+		}
+	}
+	return c
+}
+
+func voter(name string) admin.Replica { return admin.Replica{Node: name, Voter: true, Live: true} }
+
+func TestClusterStatus(t *testing.T) {
+	c := clusterOf(
+		admin.Replica{Node: "a", Voter: true, Live: true, Lag: 3},
+		admin.Replica{Node: "b", Voter: true, Live: true, Damaged: true, Problem: "is damaged: checksum mismatch"},
+		admin.Replica{Node: "c", Voter: true, Replaced: true},
+		admin.Replica{Node: "c", Live: true, CatchingUp: true, Lag: 7},
+		admin.Replica{Node: "d"},
+	)
+	c.Nodes[1].State, c.Warnings = admin.MemberDamaged, []string{"node a is drained"}
+	for _, degraded := range []bool{false, true} {
+		wantCode, wantErr := 0, ""
+		if c.Degraded = degraded; degraded {
+			wantCode, wantErr, c.Problems = exit.Failed, "degraded: node d is down", []string{"node d is down"}
+		}
+		url, _ := clitest.FakeAPI(t, map[string]any{getDetails: c})
+		code, out, stderr := posthouse.Run("cluster", "status", "--api", url)
+		got := strings.Join(strings.Fields(out+stderr), " ")
+		for _, want := range []string{
+			"b damaged", "a,b,c", "a (3) b (damaged) c (replaced) c (7, catching up) d (down, catching up)",
+			"can tolerate 0 more failures", "warning: node a is drained", wantErr,
+		} {
+			if code != wantCode || !strings.Contains(got, want) {
+				t.Errorf("want exit %d and %q, got exit %d\n%s%s", wantCode, want, code, out, stderr)
+			}
+		}
+	}
+}
+
+func TestParsePeer(t *testing.T) {
+	for text, want := range map[string]string{
+		"d=10.0.0.4":           "10.0.0.4:7100 10.0.0.4:7101",
+		"d=D.example.com:1:2":  "d.example.com:1 d.example.com:2",
+		"d=fd00::1:2":          "[fd00::1:2]:7100 [fd00::1:2]:7101",
+		"d=[fd00::1]:7110:711": "[fd00::1]:7110 [fd00::1]:711",
+
+		"d": "", "=host": "", "d=": "", "d=host:7100": "", "d=host:1:1": "", "d=host:1:70000": "", "d=0.0.0.0": "",
+	} {
+		p, err := parsePeer(text)
+		if (err != nil) != (want == "") || (err == nil && p.Raft+" "+p.Router != want) {
+			t.Errorf("%s: got %+v, %v; want %q", text, p, err, want)
+		}
+	}
+}
+
+func TestChangeShowsProgressUntilFinished(t *testing.T) {
+	for want, r := range map[string]admin.Replica{
+		"d: waiting for the node to respond":       {},
+		"d: shard 1: copied 1MiB of about 8MiB":    {Live: true, CopiedBytes: 1 << 20, TotalBytes: 8 << 20},
+		"d: shard 1: log entries left to copy: 12": {Live: true, Applied: 1, Lag: 12},
+		"d: shard 1: copied; becoming a voter":     {Live: true, Voter: true, CatchingUp: true},
+	} {
+		r.Node = "d"
+		url, _ := clitest.FakeAPI(t, map[string]any{
+			getDetails:                              clusterOf(voter("a"), r),
+			"POST /v1/cluster/members?dry-run=true": admin.MemberChange{},
+			"POST /v1/cluster/members":              admin.MemberChange{Version: 1},
+		})
+		code, _, stderr := posthouse.Run("cluster", "add", "d=host", "--wait", "1ms", "--api", url)
+		if code != exit.Failed || !strings.Contains(stderr, want) || !strings.Contains(stderr, "the cluster continues") {
+			t.Errorf("want %q, got exit %d: %s", want, code, stderr)
+		}
+	}
+}
+
+func TestRemovalNeedsConfirmationAndAnotherMember(t *testing.T) {
+	for args, want := range map[string]string{
+		"remove c":           "pass --yes",
+		"replace c d=host":   "pass --yes",
+		"replace c=host":     "pass --yes",
+		"remove c --dry-run": "failures tolerated:  1 -> 0",
+		"remove a --yes":     "set --api to a member that stays",
+	} {
+		url, requests := clitest.FakeAPI(t, map[string]any{
+			getDetails:                              clusterOf(voter("a"), voter("b"), voter("c")),
+			"GET /v1/node":                          admin.Node{Name: "a"},
+			"POST /v1/cluster/members?dry-run=true": admin.MemberChange{ToleratedBefore: 1},
+		})
+		_, out, stderr := posthouse.Run(strings.Fields("cluster " + args + " --api " + url)...)
+		if !strings.Contains(out+stderr, want) || slices.Contains(*requests, "POST /v1/cluster/members") {
+			t.Errorf("%s: want %q and no change, got %q\n%s%s", args, want, *requests, out, stderr)
+		}
+	}
+}
+
+func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
+	behind := admin.Replica{Node: "c", Voter: true, Live: true, CatchingUp: true}
+	for name, tc := range map[string]struct {
+		view admin.Cluster
+		safe bool
+	}{
+		"three voters":       {clusterOf(voter("a"), voter("b"), voter("c")), true},
+		"it is down":         {clusterOf(voter("a"), admin.Replica{Node: "b", Voter: true}, voter("c")), true},
+		"two voters":         {clusterOf(voter("a"), voter("b")), false},
+		"another is down":    {clusterOf(voter("a"), voter("b"), admin.Replica{Node: "c", Voter: true}), false},
+		"another is behind":  {clusterOf(voter("a"), voter("b"), behind), false},
+		"it is not a member": {clusterOf(voter("a")), false},
+	} {
+		if err := checkNewDisk(tc.view, "b"); (err == nil) != tc.safe {
+			t.Errorf("%s: got %v, want safe: %t", name, err, tc.safe)
+		}
+	}
+}
+
+func TestG12UnfinishedRemovalKeepsTheData(t *testing.T) {
+	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Remove: []string{"a"}}}
+	for _, finished := range []bool{false, true} {
+		steps := strings.Join(change.nextSteps(nil, finished), "\n")
+		if strings.Contains(steps, "you can delete") != finished || strings.Contains(steps, "Do not stop a") == finished {
+			t.Errorf("finished is %t, and the steps are:\n%s", finished, steps)
+		}
+	}
+}
+
+func TestChangeWarnings(t *testing.T) {
+	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Remove: []string{"a"}}}
+	for want, nodes := range map[string][]admin.Member{
+		"":                     {{Name: "a", MaxFeatureLevel: 1}, {Name: "b", MaxFeatureLevel: 1}},
+		"rules out a rollback": {{Name: "a", MaxFeatureLevel: 1}, {Name: "b"}},
+		"b is already leaving": {{Name: "a"}, {Name: "b", State: admin.MemberLeaving}},
+	} {
+		if got := strings.Join(change.warnings(admin.Cluster{Nodes: nodes}), ""); !strings.Contains(got, want) || (want == "" && got != "") {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
+func TestReplacementWaitsForAnEarlierRemoval(t *testing.T) {
+	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: []admin.Peer{{Name: "c"}}, Remove: []string{"b"}}}
+	lines, err := change.pending(admin.Cluster{Nodes: []admin.Member{
+		{Name: "a", State: admin.MemberLeaving}, {Name: "c", Live: true, Status: &admin.Node{Ready: true}},
+	}})
+	if err != nil || len(lines) != 1 || !strings.HasPrefix(lines[0], "a: leaving") {
+		t.Errorf("got %q, %v; want to wait for a", lines, err)
+	}
+}

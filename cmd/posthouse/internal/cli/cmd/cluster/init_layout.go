@@ -1,0 +1,208 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	"path"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+)
+
+// The conventional ports of a node.
+const (
+	portAMQPS   = 5671
+	portAMQP    = 5672
+	portRaft    = 7100
+	portRouter  = 7101
+	portAdmin   = 8672
+	portMetrics = 9672
+
+	portStride = 10 // between nodes on the same host
+)
+
+const defaultDataDir = "/var/lib/posthouse"
+
+// layout holds the flags of cluster init that decide the nodes' addresses and data directories.
+type layout struct {
+	nodes      []string // NAME=HOST
+	data       string
+	portOffset int
+}
+
+// member is a node of a new cluster.
+type member struct {
+	Name string `json:"name"`
+	Host string `json:"host"`
+	Dir  string `json:"dir"`
+	URL  string `json:"url"`
+	API  string `json:"api"`
+
+	data          string
+	portOffset    int
+	sharesMachine bool // the host is loopback, or is also another node's
+}
+
+// address returns host with this node's variant of a conventional port.
+func (m *member) address(host string, port int) string {
+	return net.JoinHostPort(host, strconv.Itoa(port+m.portOffset))
+}
+
+// hostKey is equal for nodes whose ports would collide.
+func (m *member) hostKey() string {
+	if m.Host == "localhost" {
+		return "127.0.0.1"
+	}
+	return m.Host
+}
+
+// node returns the node's entry in cluster.nodes.
+func (m *member) node() config.Node {
+	return config.Node{Name: m.Name, Raft: m.address(m.Host, portRaft), Router: m.address(m.Host, portRouter)}
+}
+
+// members checks the flags and returns the nodes of a new cluster.
+func (l *layout) members() ([]member, error) {
+	all, err := l.place("--nodes", l.nodes, nil)
+	if err == nil && len(all)%2 == 0 {
+		return nil, exit.Usagef("--nodes: %d nodes tolerate no more failures than %d; list an odd number, usually 3", len(all), len(all)-1)
+	}
+	return all, err
+}
+
+// place returns the nodes in the value of a flag, with ports that neither they nor the existing nodes share.
+func (l *layout) place(flag string, nodes []string, existing []member) ([]member, error) {
+	all, err := parseMembers(flag, nodes, existing)
+	if err := cmp.Or(err, command.AtLeast("port-offset", l.portOffset, 0)); err != nil {
+		return nil, err
+	}
+	onHost := map[string]int{}
+	for _, m := range all {
+		onHost[m.hostKey()]++
+	}
+	for i := len(existing); i < len(all); i++ {
+		m := &all[i]
+		collides := func(other member) bool { return other.hostKey() == m.hostKey() && other.portOffset == m.portOffset }
+		for m.portOffset = l.portOffset; slices.ContainsFunc(all[:i], collides); {
+			m.portOffset += portStride
+		}
+		if m.portOffset > 65535-portMetrics {
+			return nil, exit.Usagef("--port-offset: %d takes port %d beyond 65535; use a lower number", l.portOffset, portMetrics)
+		}
+		m.URL, m.API = "amqps://"+m.address(m.Host, portAMQPS), "https://"+m.address(m.Host, portAdmin)
+		m.sharesMachine = target.IsLoopback(m.Host) || onHost[m.hostKey()] > 1
+		switch m.data = cmp.Or(l.data, defaultDataDir); {
+		case l.data == "" && target.IsLoopback(m.Host):
+			m.data = "data" // next to the configuration, so that a trial needs no privileges
+		case m.sharesMachine && len(all) > 1:
+			m.data = path.Join(m.data, m.Name)
+		}
+	}
+	return all[len(existing):], nil
+}
+
+// parseMembers returns the existing nodes, followed by those in the value of a flag.
+func parseMembers(flag string, nodes []string, existing []member) ([]member, error) {
+	example := "for example " + flag + " a=10.0.0.1,b=10.0.0.2,c=10.0.0.3"
+	if len(nodes) == 0 {
+		return nil, exit.Usagef("%s is required, %s", flag, example)
+	}
+	all := slices.Clone(existing)
+	for _, text := range nodes {
+		name, host, ok := strings.Cut(strings.TrimSpace(text), "=")
+		if !ok {
+			return nil, exit.Usagef("%s: %q is not NAME=HOST; %s", flag, text, example)
+		}
+		m := member{Name: name, Host: strings.ToLower(host)}
+		if ip := net.ParseIP(strings.Trim(host, "[]")); ip != nil {
+			m.Host = ip.String()
+		}
+		if err := cmp.Or(command.CheckName(flag, name), checkHost(flag, m.Host)); err != nil {
+			return nil, err
+		}
+		// Names are compared without case, as they are in certificates. Every node's certificate names localhost.
+		sameName := func(other member) bool { return strings.EqualFold(other.Name, name) }
+		switch {
+		case slices.Contains([]string{caDir, passwordFileName, "localhost", "127.0.0.1"}, strings.ToLower(name)):
+			return nil, exit.Usagef("%s: the name %q is reserved; choose another", flag, name)
+		case slices.ContainsFunc(existing, sameName):
+			return nil, exit.Usagef("%s: node %q already has a directory; choose another name, or delete that directory", flag, name)
+		case slices.ContainsFunc(all, sameName):
+			return nil, exit.Usagef("%s: duplicate name %q", flag, name)
+		case len(all) > 0 && target.IsLoopback(m.Host) != target.IsLoopback(all[0].Host):
+			return nil, exit.Usagef("%s: only one of %s and %s is loopback, so the nodes could not reach each other; "+
+				"use loopback for all nodes or for none", flag, all[0].Host, m.Host)
+		}
+		all = append(all, m)
+	}
+	return all, nil
+}
+
+var hostName = regexp.MustCompile(`^[\w-]+(\.[\w-]+)*$`)
+
+// checkHost returns a usage error unless host is a DNS name or an IP address that can be connected to.
+func checkHost(flag, host string) error {
+	if config.IsWildcard(host) || (net.ParseIP(host) == nil && !hostName.MatchString(host)) {
+		return exit.Usagef("%s: %q is not the DNS name or IP address of a host; write it without scheme or port, such as 10.0.0.1", flag, host)
+	}
+	return nil
+}
+
+// nodeConfig returns the posthouse.yaml of m.
+func nodeConfig(t clusterTemplate, m member) []byte {
+	var b []byte
+	add := func(format string, args ...any) { b = fmt.Appendf(b, format+"\n", args...) }
+	local := target.IsLoopback(m.Host)
+	bind, loopback := "0.0.0.0", "127.0.0.1" // Go's wildcard listeners accept IPv6 too
+	if local {
+		bind, loopback = m.Host, m.Host
+	}
+	add("# Node %s of the Posthouse cluster %s. Paths are relative to this file. `posthouse serve --help` lists all settings.",
+		m.Name, t.id)
+	add("node: %q", m.Name)
+	add("data: %q", m.data)
+	add("\nauth:")
+	add("  required: true")
+	add("  admin-password-file: admin.verifier  # of the user %s; used only while the cluster has no administrator", firstAdmin)
+	add("\namqp:")
+	add("  listen: %q  # without TLS, for this machine only", m.address(loopback, portAMQP))
+	if !local {
+		add("  advertise: %q  # TLS clients get this host, with the port below, for failover", m.address(m.Host, portAMQP))
+	}
+	add("  tls:")
+	add("    listen: %q  # for clients", m.address(bind, portAMQPS))
+	add("    cert: node.crt")
+	add("    key: node.key")
+	add("    # client-ca: ca.crt  # lets users log in with a certificate")
+	add("\nadmin:")
+	add("  listen: %q  # for operators", m.address(bind, portAdmin))
+	add("  tls: {cert: node.crt, key: node.key}")
+	add("\nmetrics:")
+	add("  listen: %q  # /metrics, /healthz and /readyz, without TLS or login", m.address(bind, portMetrics))
+	add("\ncluster:")
+	add("  id: %q", t.id)
+	if t.shards > 0 {
+		add("  shards: %d", t.shards)
+	}
+	if !local {
+		add("  bind: %q", bind)
+	}
+	add("  tls: {cert: node.crt, key: node.key, ca: ca.crt}")
+	add("  nodes:  # the same on every node; `posthouse cluster add` and `remove` change the members of a running cluster")
+	for _, n := range t.nodes {
+		add("    %s", nodeEntry(n))
+	}
+	return b
+}
+
+// nodeEntry returns a node as an item of cluster.nodes.
+func nodeEntry(n config.Node) string {
+	return fmt.Sprintf("- {name: %q, raft: %q, router: %q}", n.Name, n.Raft, n.Router)
+}

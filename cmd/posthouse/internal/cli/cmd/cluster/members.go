@@ -1,0 +1,306 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const (
+	addressHelp = `HOST alone means the ports 7100 (Raft) and 7101 (router). For other ports, write NAME=HOST:RAFT-PORT:ROUTER-PORT.`
+	changeHelp  = `The command shows the progress until the change has finished. If you interrupt it, the cluster continues the work; run
+it again to keep watching. It needs a quorum. Without one, see "posthouse cluster recover --help".`
+)
+
+// newMemberCommands returns the commands that change the member list.
+func newMemberCommands(env *command.Env) []*cobra.Command {
+	return []*cobra.Command{
+		newClusterAdd(env), newClusterRemove(env), newClusterReplace(env), newClusterDrain(env), newClusterResume(env), newClusterRebalance(env),
+	}
+}
+
+func newClusterAdd(env *command.Env) *cobra.Command {
+	return changeCommand(env, &cobra.Command{
+		Use:   "add NAME=HOST...",
+		Short: "Add members to the cluster",
+		Long: `Add nodes to the cluster. Start each one first, with an empty data directory and a cluster.nodes that lists the members
+and itself. It receives a copy of all data, and then votes. Three members tolerate one failure, and five tolerate two.
+
+` + addressHelp,
+		Example: `  posthouse cluster add d=10.0.0.4 e=10.0.0.5
+  posthouse cluster add d=localhost:7130:7131 --dry-run`,
+		Args: cobra.MinimumNArgs(1),
+	}, func(args []string) (change memberChange, err error) {
+		for _, arg := range args {
+			p, err := parsePeer(arg)
+			if err != nil {
+				return change, err
+			}
+			change.Add = append(change.Add, p)
+		}
+		return change, nil
+	})
+}
+
+func newClusterRemove(env *command.Env) *cobra.Command {
+	return changeCommand(env, &cobra.Command{
+		Use:     "remove NAME...",
+		Aliases: []string{"rm"},
+		Short:   "Remove members from the cluster",
+		Long: `Remove members, whether they are running or not. A running member first hands over its groups and disconnects its
+clients. It then exits with 78, and keeps its files. It can return only with an empty data directory.
+
+The command shows how many failures the cluster tolerates before and after, and asks for confirmation. It refuses a
+removal that would lose the quorum.`,
+		Example: `  posthouse cluster remove d e --dry-run
+  posthouse cluster remove d e`,
+		Args: cobra.MinimumNArgs(1),
+	}, func(args []string) (change memberChange, err error) {
+		change.Remove = args
+		return change, nil
+	})
+}
+
+func newClusterReplace(env *command.Env) *cobra.Command {
+	return changeCommand(env, &cobra.Command{
+		Use:   "replace {OLD NEW=HOST | NAME=HOST | NAME}",
+		Short: "Replace a member, its address or its disk",
+		Long: `Replace a member, in one of three ways:
+
+  OLD NEW=HOST  Add NEW and remove OLD in one change. Start NEW first, as for "add". If OLD is running, it votes until
+                NEW does, so the cluster tolerates as many failures as before.
+  NAME=HOST     Move a member to another address. Stop it first, and start it there with its data directory or an empty
+                one. Its own cluster.nodes must have the new address.
+  NAME          Give a member an empty data directory at the same address. The command checks that this is safe, and
+                lists the steps. If the member is not healthy, it waits until the data has been copied.
+
+` + addressHelp,
+		Example: `  posthouse cluster replace c d=10.0.0.4
+  posthouse cluster replace c=10.0.0.4
+  posthouse cluster replace c`,
+		Args: cobra.RangeArgs(1, 2),
+	}, func(args []string) (change memberChange, err error) {
+		if len(args) == 1 && !strings.Contains(args[0], "=") {
+			return memberChange{newDisk: args[0]}, nil
+		}
+		p, err := parsePeer(args[len(args)-1])
+		if len(args) == 1 || args[0] == p.Name {
+			change.Move = []admin.Peer{p}
+		} else {
+			change.Add, change.Remove = []admin.Peer{p}, args[:1]
+		}
+		return change, err
+	})
+}
+
+func newClusterDrain(env *command.Env) *cobra.Command {
+	return changeCommand(env, &cobra.Command{
+		Use:   "drain NAME",
+		Short: "Move leaders and clients away from a member",
+		Long: `Prepare a member for maintenance. It hands over the groups that it leads, disconnects its clients over amqp.drain, and
+refuses new ones. Its /readyz fails, so that load balancers avoid it. It still stores data and votes.
+
+The member stays drained, even after a restart, until "posthouse cluster resume".`,
+		Example: "  posthouse cluster drain b",
+		Args:    cobra.ExactArgs(1),
+	}, func(args []string) (change memberChange, err error) {
+		change.Drain = args
+		return change, nil
+	})
+}
+
+func newClusterResume(env *command.Env) *cobra.Command {
+	return changeCommand(env, &cobra.Command{
+		Use:     "resume NAME",
+		Short:   "Return a drained member to service",
+		Long:    "Let a drained member accept clients and lead groups again.",
+		Example: "  posthouse cluster resume b",
+		Args:    cobra.ExactArgs(1),
+	}, func(args []string) (change memberChange, err error) {
+		change.Resume, change.Rebalance = args, true
+		return change, nil
+	})
+}
+
+func newClusterRebalance(env *command.Env) *cobra.Command {
+	return changeCommand(env, &cobra.Command{
+		Use:   "rebalance",
+		Short: "Spread the leaders over the members",
+		Long: `Move each group's leadership to its preferred member now. The cluster also does this by itself, once that member has
+been healthy for ten seconds. No data moves, because every member stores every group. Clients stay where they are.`,
+		Example: "  posthouse cluster rebalance",
+		Args:    cobra.NoArgs,
+	}, func([]string) (change memberChange, err error) {
+		change.Rebalance = true
+		return change, nil
+	})
+}
+
+var peerAddress = regexp.MustCompile(`^(\[[^]]*]|[^:]*):(\d+):(\d+)$`)
+
+// parsePeer parses NAME=HOST or NAME=HOST:RAFT-PORT:ROUTER-PORT.
+func parsePeer(text string) (admin.Peer, error) {
+	name, host, ok := strings.Cut(text, "=")
+	ports := []string{strconv.Itoa(portRaft), strconv.Itoa(portRouter)}
+	if m := peerAddress.FindStringSubmatch(host); m != nil && net.ParseIP(host) == nil {
+		host, ports = m[1], m[2:]
+	}
+	if ip := net.ParseIP(strings.Trim(host, "[]")); ip != nil {
+		host = ip.String()
+	}
+	if !ok || checkHost(text, host) != nil {
+		return admin.Peer{}, exit.Usagef("%q is neither NAME=HOST nor NAME=HOST:RAFT-PORT:ROUTER-PORT; for example d=10.0.0.4 or "+
+			"d=10.0.0.4:7100:7101", text)
+	}
+	for _, port := range ports {
+		if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || ports[0] == ports[1] {
+			return admin.Peer{}, exit.Usagef("%s: the ports must be two different numbers from 1 to 65535", text)
+		}
+	}
+	host = strings.ToLower(host)
+	return admin.Peer{Name: name, Raft: net.JoinHostPort(host, ports[0]), Router: net.JoinHostPort(host, ports[1])}, command.CheckName(text, name)
+}
+
+// memberChange is the change that a command line asks for.
+type memberChange struct {
+	admin.ChangeMembersRequest
+	newDisk string // the member that gets an empty directory; the request is then empty
+}
+
+// arriving returns the members that must be healthy voters when the change has finished.
+func (m memberChange) arriving() []string {
+	if m.newDisk != "" {
+		return []string{m.newDisk}
+	}
+	return peerNames(slices.Concat(m.Add, m.Move))
+}
+
+func peerNames(peers []admin.Peer) (names []string) {
+	for _, p := range peers {
+		names = append(names, p.Name)
+	}
+	return names
+}
+
+// describe returns the change as a phrase, with verbs such as "add" or, if done, "added".
+func (m memberChange) describe(done bool) string {
+	var parts []string
+	part := func(verb, past string, objects ...string) {
+		if done {
+			verb = past
+		}
+		if len(objects) > 0 {
+			parts = append(parts, verb+" "+strings.Join(objects, ", "))
+		}
+	}
+	part("add", "added", peerNames(m.Add)...)
+	for _, p := range m.Move {
+		part("move", "moved", p.Name+" to "+p.Raft)
+	}
+	part("remove", "removed", m.Remove...)
+	part("drain", "drained", m.Drain...)
+	part("resume", "resumed", m.Resume...)
+	if len(parts) == 0 {
+		part("rebalance", "rebalanced", "the leaders")
+	}
+	return strings.Join(parts, " and ")
+}
+
+// nextSteps returns what the operator still has to do after the cluster has accepted or finished the change.
+func (m memberChange) nextSteps(members []admin.Peer, finished bool) (steps []string) {
+	for _, name := range m.Drain {
+		steps = append(steps, "When the maintenance is done, run `posthouse cluster resume "+name+"`.")
+	}
+	if len(m.Add)+len(m.Move)+len(m.Remove) == 0 {
+		return steps
+	}
+	if len(m.Remove) > 0 && !finished {
+		steps = append(steps, m.keepRunning())
+	} else if len(m.Remove) > 0 {
+		steps = append(steps, fmt.Sprintf("Disable the service of %s. A removed node exits with 78, and you can delete its data directory.",
+			strings.Join(m.Remove, ", ")))
+	}
+	list := "Required: set cluster.nodes in each member's configuration to this list. No restart is needed, but a member\n" +
+		"  that starts with an old list and an empty data directory may form a separate cluster." + nodeList(members)
+	return append(steps, list,
+		"Update the clients' URLs, load balancers and your contexts (`posthouse context ls`).",
+		"On routers and edges that connect to the cluster, update connectors.")
+}
+
+// keepRunning warns against stopping the members that an unfinished change removes.
+func (m memberChange) keepRunning() string {
+	return fmt.Sprintf("Do not stop %s or delete any data yet: the cluster may still need that copy. A removed node exits with 78 "+
+		"by itself\n  when the change has finished, and `posthouse cluster status` then no longer lists it.", strings.Join(m.Remove, ", "))
+}
+
+// nodeList formats members as the value of cluster.nodes. Each one starts a new line.
+func nodeList(members []admin.Peer) (list string) {
+	for _, p := range members {
+		list += fmt.Sprintf("\n    - {name: %q, raft: %q, router: %q}", p.Name, p.Raft, p.Router)
+	}
+	return list
+}
+
+// warnings returns the side effects of the change on the cluster in a view.
+func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
+	var limiting []string // the members that have cluster.max-feature-level
+	limitStays := false
+	for _, member := range view.Nodes {
+		removed, leaving := slices.Contains(m.Remove, member.Name), member.State == admin.MemberLeaving
+		if leaving && !removed && len(m.Remove) > 0 {
+			warnings = append(warnings, fmt.Sprintf("%s is already leaving, and goes too; this change does not bring it back", member.Name))
+		}
+		if member.MaxFeatureLevel != 0 && removed {
+			limiting = append(limiting, member.Name)
+		}
+		limitStays = limitStays || (member.MaxFeatureLevel != 0 && !removed && !leaving)
+	}
+	if len(limiting) > 0 && !limitStays {
+		warnings = append(warnings, fmt.Sprintf("no member other than %s has cluster.max-feature-level, so the feature level may "+
+			"rise, which rules out a rollback; set it on a member that stays first", strings.Join(limiting, ", ")))
+	}
+	return warnings
+}
+
+// checkNewDisk returns an error unless every group keeps its quorum when the member loses its data.
+func checkNewDisk(view admin.Cluster, name string) error {
+	if _, ok := view.Member(name); !ok {
+		return fmt.Errorf("%s is not a member; `posthouse cluster status` lists the members", name)
+	}
+	for _, g := range view.Groups {
+		others := 0
+		for _, r := range g.Replicas {
+			if r.Node != name && replicaState(r) == "" {
+				others++
+			}
+		}
+		if others > len(g.Voters)/2 {
+			continue
+		}
+		advice := fmt.Sprintf("add a node in its place with `posthouse cluster replace %s NEW=HOST`", name)
+		return fmt.Errorf("do not empty the data directory of %s: without it, %s has %d of its %s, which is not a quorum\n%s",
+			name, g.Name, others, human.Plural(len(g.Voters), "voter"), cmp.Or(strings.Join(view.Problems, "\n"), advice))
+	}
+	return nil
+}
+
+// newDiskSteps lists the steps that give a member an empty data directory.
+func newDiskSteps(name string, members []admin.Peer) string {
+	return fmt.Sprintf(`The other members have a quorum without %s. To replace its data, unless you already have:
+  1. Required: make sure that cluster.nodes in the configuration of %[1]s is this list. With an older one, %[1]s may form a
+     separate cluster.%[2]s
+  2. Stop %[1]s. Move its data directory away, or attach the new disk.
+  3. Start %[1]s. The cluster copies the data to it.
+`, name, strings.ReplaceAll(nodeList(members), "\n", "\n   "))
+}

@@ -1,0 +1,130 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// pending returns a line for each part of the change that has not finished in a view. It returns an error if a later
+// change has undone this one.
+func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
+	for _, name := range m.arriving() {
+		member, ok := view.Member(name)
+		if !ok || member.State == admin.MemberLeaving {
+			return nil, fmt.Errorf("another command has removed %s", name)
+		}
+		lines = append(lines, pendingArrival(view, member)...)
+	}
+	replaces := len(m.Add) > 0 && len(m.Remove) > 0 // the new node may also take over from one that was already leaving
+	for _, member := range view.Nodes {
+		drain, resume := slices.Contains(m.Drain, member.Name), slices.Contains(m.Resume, member.Name)
+		switch {
+		case (slices.Contains(m.Remove, member.Name) || replaces) && member.State == admin.MemberLeaving:
+			lines = append(lines, pendingRemoval(view, member))
+		case drain && !member.Drained:
+			return nil, fmt.Errorf("another command has resumed %s", member.Name)
+		case drain && member.LeaderCount > 0:
+			lines = append(lines, fmt.Sprintf("%s: still leads %s", member.Name, human.Plural(member.LeaderCount, "group")))
+		case resume && !member.Drained && member.Status != nil && member.Status.Drained:
+			lines = append(lines, member.Name+": does not accept clients yet")
+		}
+	}
+	lines = append(lines, pendingClients(view, m.Drain)...)
+	for _, g := range view.Groups {
+		if m.Rebalance && g.Leader != "" && g.PreferredLeader != "" && g.Leader != g.PreferredLeader {
+			lines = append(lines, fmt.Sprintf("%s: moving the leader from %s to %s", g.Name, g.Leader, g.PreferredLeader))
+		}
+	}
+	if leaderless(view) {
+		lines = append(lines, view.Problems...)
+	}
+	return lines, nil
+}
+
+// pendingArrival describes what keeps a member from being a healthy voter that is ready.
+func pendingArrival(view admin.Cluster, m admin.Member) (lines []string) {
+	if !m.Live {
+		return []string{fmt.Sprintf("%s: waiting for the node to respond at %s", m.Name, m.Raft)}
+	}
+	for _, g := range view.Groups {
+		i := slices.IndexFunc(g.Replicas, func(r admin.Replica) bool { return r.Node == m.Name && r.Live })
+		text := "starting"
+		if i >= 0 {
+			text = copyText(g.Replicas[i])
+		}
+		if text != "" {
+			lines = append(lines, fmt.Sprintf("%s: %s: %s", m.Name, g.Name, text))
+		}
+	}
+	switch {
+	case len(lines) > 0:
+		if m.Disk == "full" {
+			lines = append(lines, m.Name+": the disk is full")
+		}
+	case m.Status == nil:
+		lines = append(lines, fmt.Sprintf("%s: votes; waiting for its router at %s", m.Name, m.Router))
+	case !m.Status.Ready:
+		lines = append(lines, fmt.Sprintf("%s: votes, but is not ready: %s", m.Name, strings.Join(m.Status.Reasons, "; ")))
+	}
+	return lines
+}
+
+// copyText describes the progress of a live replica, or returns "" if it is a healthy voter.
+func copyText(r admin.Replica) string {
+	switch {
+	case replicaState(r) == "":
+		return ""
+	case r.TotalBytes > 0:
+		return fmt.Sprintf("copied %s of about %s", config.FormatSize(r.CopiedBytes), config.FormatSize(r.TotalBytes))
+	case r.Problem != "":
+		return "the replica " + r.Problem
+	case r.Lag > 0 && r.Applied == 0: // the lag counts the entries that a snapshot will replace
+		return "waiting for the first data"
+	case r.Lag > 0:
+		return "log entries left to copy: " + human.Count(r.Lag)
+	}
+	return "copied; becoming a voter"
+}
+
+// pendingRemoval describes a member that is leaving.
+func pendingRemoval(view admin.Cluster, m admin.Member) string {
+	votes := 0
+	for _, g := range view.Groups {
+		if slices.Contains(g.Voters, m.Name) {
+			votes++
+		}
+	}
+	text := fmt.Sprintf("%s: leaving; votes in %d of %d groups, leads %d", m.Name, votes, len(view.Groups), m.LeaderCount)
+	if m.Status != nil {
+		text += ", has " + human.Plural(m.Status.Clients, "client")
+	}
+	var unhealthy []string
+	for _, other := range view.Nodes {
+		if !other.State.Healthy() && other.State != admin.MemberLeaving {
+			unhealthy = append(unhealthy, fmt.Sprintf("%s is %s", other.Name, other.State))
+		}
+	}
+	if len(unhealthy) > 0 {
+		text += " (" + strings.Join(unhealthy, ", ") + ")"
+	}
+	return text
+}
+
+// pendingClients describes those of the named members that are running and may still serve clients.
+func pendingClients(view admin.Cluster, names []string) (lines []string) {
+	for _, m := range view.Nodes {
+		switch {
+		case !slices.Contains(names, m.Name), !m.Live:
+		case m.Status == nil || !m.Status.Drained:
+			lines = append(lines, m.Name+": waiting for the node to start draining")
+		case m.Status.Clients > 0:
+			lines = append(lines, fmt.Sprintf("%s: disconnecting %s", m.Name, human.Plural(m.Status.Clients, "client")))
+		}
+	}
+	return lines
+}

@@ -1,0 +1,115 @@
+package messaging
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+	"github.com/spf13/pflag"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/router/amqp/transcript"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// frameTracer implements --trace frames: it prints the frames of the command's own connection.
+type frameTracer struct {
+	mode string
+	json bool
+	mu   sync.Mutex
+	out  io.Writer
+
+	// keepDetachError makes the tracer record the error in the node's latest detach frame, even without --trace. go-amqp
+	// discards the error in the response to its own detach.
+	keepDetachError bool
+	detachError     atomic.Pointer[goamqp.Error]
+}
+
+func (f *frameTracer) addFlags(set *pflag.FlagSet) {
+	set.StringVar(&f.mode, "trace", "",
+		"\"frames\" prints the connection's decoded frames to standard error, without payloads or passwords")
+}
+
+// start validates the flag and directs the trace to out.
+func (f *frameTracer) start(out io.Writer, output string) error {
+	if f.mode != "" && f.mode != "frames" {
+		return exit.Usagef("--trace: unknown value %q; the only value is frames", f.mode)
+	}
+	f.out, f.json = out, output == "json"
+	return nil
+}
+
+// tracedConn decodes the bytes that pass through it. It supports one reader and one writer goroutine.
+type tracedConn struct {
+	net.Conn
+	in, out transcript.Stream
+}
+
+// wrap returns nc, traced if the flag or keepDetachError is set.
+func (f *frameTracer) wrap(nc net.Conn) net.Conn {
+	if f.mode == "" && !f.keepDetachError {
+		return nc
+	}
+	return &tracedConn{nc, transcript.Stream{OnFrame: f.printer("node")}, transcript.Stream{OnFrame: f.printer("client")}}
+}
+
+func (w *tracedConn) Read(b []byte) (int, error) {
+	n, err := w.Conn.Read(b)
+	w.in.Write(b[:n])
+	return n, err
+}
+
+func (w *tracedConn) Write(b []byte) (int, error) {
+	w.out.Write(b) // first, so that a frame is printed before its response
+	return w.Conn.Write(b)
+}
+
+// printer returns a function that prints the frames sent by one side.
+func (f *frameTracer) printer(from string) func(channel uint16, size int, frame transcript.Frame) {
+	return func(channel uint16, size int, frame transcript.Frame) {
+		if from == "node" && frame.Name == "detach" {
+			f.detachError.Store(frameError(&frame))
+		}
+		if f.mode == "" {
+			return
+		}
+		line := admin.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: frame.Name,
+			Text: frame.String(), Payload: len(frame.Payload)}
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		if !f.json {
+			_ = output.PrintFrame(f.out, f.out, &line)
+			return
+		}
+		if len(frame.Fields.Members) > 0 {
+			line.Fields, _ = json.Marshal(frame.Fields)
+		}
+		_ = output.JSONLine(f.out, line)
+	}
+}
+
+// frameError returns the error field of a frame, or nil.
+func frameError(frame *transcript.Frame) *goamqp.Error {
+	fields, ok := fieldValue(frame.Fields, "error").(transcript.Object)
+	if !ok {
+		return nil
+	}
+	description, _ := fieldValue(fields, "description").(string)
+	return &goamqp.Error{Condition: goamqp.ErrCond(fmt.Sprint(fieldValue(fields, "condition"))), Description: description}
+}
+
+// fieldValue returns the value of an object's member, or nil.
+func fieldValue(o transcript.Object, name string) any {
+	for _, m := range o.Members {
+		if m.Name == name {
+			return m.Value
+		}
+	}
+	return nil
+}

@@ -1,0 +1,97 @@
+package messaging
+
+import (
+	"encoding/json"
+	"io"
+	"math"
+	"strings"
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/message"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+const terminalEscapes = "\x1b[2J\u009b\u202e\x7f\r\U000e0001"
+
+func TestG15SubPrintsAnyMessage(t *testing.T) {
+	for name, value := range map[string]any{
+		"NaN":             math.NaN(),
+		"infinity":        math.Inf(-1),
+		"a distant time":  amqp.Timestamp(math.MaxInt64),
+		"a number as key": amqp.Map{{Key: 1.5, Value: 1}},
+		"a list as key":   amqp.Map{{Key: []any{1}, Value: 1}},
+		"a described key": amqp.Map{{Key: amqp.Described{Descriptor: amqp.Symbol("d"), Value: []any{1}}, Value: 1}},
+		"escapes":         terminalEscapes,
+	} {
+		for _, body := range []any{"order", []any{"order", value}} {
+			sent := amqp.Message{
+				MessageAnnotations:    amqp.Map{{Key: amqp.Symbol("x-opt-posthouse-sequence"), Value: uint64(7)}},
+				ApplicationProperties: amqp.Map{{Key: "p", Value: value}},
+				Value:                 body,
+			}
+			m, _ := message.Decode(sent.Append(nil))
+			var out strings.Builder
+			if err := newPrintingSub("json").printMessage(m, &out, io.Discard); err != nil {
+				t.Fatalf("%s: %v", name, err)
+			}
+			var got message.View
+			if err := json.Unmarshal([]byte(out.String()), &got); err != nil || got.Sequence != 7 || !strings.Contains(got.Body, "order") {
+				t.Errorf("%s: printed %q, %v", name, out.String(), err)
+			}
+		}
+	}
+}
+
+func TestBodiesArePrintedAsText(t *testing.T) {
+	for want, m := range map[string]*goamqp.Message{
+		`[{"a":1}]`: {Value: []byte(`[{"a":1}]`)},
+		"text":      {Value: "text"},
+		"one two":   {Data: [][]byte{[]byte("one "), []byte("two")}},
+		`{"a":"<"}`: {Value: map[string]any{"a": "<"}},
+		`[1,"b"]`:   {Sequence: [][]any{{1}, {"b"}}},
+	} {
+		if got := message.BodyText(m); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+	var out strings.Builder
+	s := newPrintingSub("json")
+	if err := s.printMessage(goamqp.NewMessage([]byte{0xff}), &out, &out); err != nil ||
+		out.String() != `{"body":"/w==","bodyEncoding":"base64"}`+"\n" {
+		t.Errorf("binary body: %s, %v", &out, err)
+	}
+}
+
+func TestAddressOfAWildcardDeliveryIsPrinted(t *testing.T) {
+	m := &goamqp.Message{Value: "hello", Annotations: goamqp.Annotations{amqpclient.AnnotationAddress: "orders.eu"}}
+	for output, want := range map[string]string{"text": "orders.eu\thello\n", "json": `{"address":"orders.eu","body":"hello"}` + "\n"} {
+		var out strings.Builder
+		if err := newPrintingSub(output).printMessage(m, &out, &out); err != nil || out.String() != want {
+			t.Errorf("got %q, %v, want %q", &out, err, want)
+		}
+	}
+}
+
+func TestGapsArePrinted(t *testing.T) {
+	for want, g := range map[string]amqpclient.GapAnnotation{
+		"-- 1,500 messages dropped before this one: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
+		"-- 2 messages dropped before this one: max-age\n-- at most 3 messages bypassed the subscription at nodes that were partitioned when it was created\n": {
+			Messages: 5, Causes: map[string]uint64{"max-age": 2, "partitioned": 3}},
+		"-- an unknown number of messages bypassed the subscription at 1 node (crashed or still partitioned)\n": {PartitionedUnknown: 1},
+	} {
+		var b strings.Builder
+		if printGap(&b, &g); b.String() != want {
+			t.Errorf("%+v is printed as %q, want %q", g, b.String(), want)
+		}
+	}
+}
+
+// newPrintingSub returns a sub that can only print messages, in the given format.
+func newPrintingSub(format string) *sub {
+	return &sub{client: client{Env: &command.Env{Out: output.Printer{Format: format}}}}
+}

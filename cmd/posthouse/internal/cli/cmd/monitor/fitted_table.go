@@ -1,0 +1,65 @@
+package monitor
+
+import (
+	"strings"
+	"unicode/utf8"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+)
+
+// fittedTable is a table whose columns are truncated to fit a width.
+type fittedTable []column
+
+type column struct {
+	name     string
+	right    bool // right-aligned
+	minWidth int  // the column may be truncated to this width; 0 means never
+}
+
+func (t fittedTable) lines(width int, rows [][]string) []string {
+	heading := make([]string, len(t))
+	widths, sum := make([]int, len(t)), 2*(len(t)-1)
+	for i := range t {
+		heading[i], widths[i] = t[i].name, len(t[i].name)
+		for _, row := range rows {
+			row[i] = human.Escape(row[i])
+			widths[i] = max(widths[i], utf8.RuneCountInString(row[i]))
+		}
+		sum += widths[i]
+	}
+	for ; sum > width; sum-- {
+		widest := -1
+		for i := range t {
+			if t[i].minWidth > 0 && widths[i] > t[i].minWidth && (widest < 0 || widths[i] > widths[widest]) {
+				widest = i
+			}
+		}
+		if widest < 0 {
+			break
+		}
+		widths[widest]--
+	}
+	out := make([]string, 0, len(rows)+1)
+	for _, row := range append([][]string{heading}, rows...) {
+		for i := range row {
+			row[i] = pad(truncate(row[i], widths[i]), widths[i], t[i].right)
+		}
+		out = append(out, strings.TrimRight(strings.Join(row, "  "), " "))
+	}
+	return out
+}
+
+func truncate(s string, width int) string {
+	if utf8.RuneCountInString(s) <= width {
+		return s
+	}
+	return string([]rune(s)[:max(width-1, 0)]) + "…"
+}
+
+func pad(s string, width int, right bool) string {
+	space := strings.Repeat(" ", max(width-utf8.RuneCountInString(s), 0))
+	if right {
+		return space + s
+	}
+	return s + space
+}

@@ -1,0 +1,11 @@
+package monitor
+
+import (
+	"testing"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
+)
+
+var posthouse = clitest.Of(Commands)
+
+func TestMain(m *testing.M) { clitest.Main(m) }

@@ -1,0 +1,12 @@
+package monitor
+
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+)
+
+// Commands returns connection, link, network, trace and top.
+func Commands(env *command.Env) []*cobra.Command {
+	return env.UseAdminAPI(newConnection(env), newLink(env), newNetwork(env), newTrace(env), newTop(env))
+}

@@ -1,0 +1,64 @@
+package monitor
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+)
+
+// lines renders the report within width and height. Nodes come first; neighbors and addresses share the remaining rows.
+func (r *networkRates) lines(width, height int) []string {
+	out := []string{truncate(human.Escape(fmt.Sprintf("%s  network %s, seen from node %s; rates per second",
+		r.Time.Local().Format(time.TimeOnly), r.ID, r.Node)), width), ""}
+	out = append(out, r.nodeLines(width)...)
+	left := max(height-len(out)-4, 0) // two blank lines, two headings
+	busy := 0
+	for busy < len(r.Addresses) && r.Addresses[busy].In+r.Addresses[busy].Out > 0 {
+		busy++
+	}
+	between := min(len(r.Between), max(left/2, left-busy))
+	out = append(append(out, ""), betweenLines(width, r.Between[:between])...)
+	out = append(append(out, ""), addressLines(width, r.Addresses[:min(busy, left-between)])...)
+	return out[:min(len(out), height)]
+}
+
+func (r *networkRates) nodeLines(width int) []string {
+	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "CLIENTS", right: true}, {name: "LINKS", right: true},
+		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true},
+		{name: "BYTES IN", right: true}, {name: "BYTES OUT", right: true}}
+	var rows [][]string
+	for _, n := range r.Nodes {
+		row := []string{n.Node, human.Count(n.Connections), human.Count(n.Links), "", "", "", ""}
+		if n.In != nil {
+			row[3], row[4] = human.Rate(n.In.Messages), human.Rate(n.Out.Messages)
+			row[5], row[6] = byteRate(n.In.Bytes), byteRate(n.Out.Bytes)
+		}
+		rows = append(rows, row)
+	}
+	for _, u := range r.Unreachable {
+		rows = append(rows, []string{u.Node, "down", "", "", "", "", ""})
+	}
+	return t.lines(width, rows)
+}
+
+func betweenLines(width int, all []betweenRates) []string {
+	t := fittedTable{{name: "FROM", minWidth: 8}, {name: "TO", minWidth: 8}, {name: "MSG", right: true}, {name: "BYTES", right: true}}
+	var rows [][]string
+	for i := range all {
+		rows = append(rows, []string{all[i].From, all[i].To, human.Rate(all[i].Messages), byteRate(all[i].Bytes)})
+	}
+	return t.lines(width, rows)
+}
+
+func addressLines(width int, all []addressRates) []string {
+	t := fittedTable{{name: "ADDRESS", minWidth: 10}, {name: "PUBLISHERS", right: true}, {name: "SUBSCRIBERS", right: true},
+		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true}}
+	var rows [][]string
+	for _, a := range all {
+		rows = append(rows, []string{cmp.Or(a.Address, "(any)"), human.Count(a.Publishers), human.Count(a.Subscribers),
+			human.Rate(a.In), human.Rate(a.Out)})
+	}
+	return t.lines(width, rows)
+}

@@ -1,0 +1,144 @@
+package monitor
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// lines renders the view within width and height.
+func (t *top) lines(width, height int, now time.Time) []string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var out []string
+	if t.cluster != nil {
+		out = append(out, fmt.Sprintf("%s  cluster %s, seen from node %s", now.Format(time.TimeOnly), t.cluster.ID, t.cluster.Node))
+	}
+	out = append(out, t.errorLines()...)
+	if t.cluster != nil {
+		out = append(append(out, ""), nodeLines(width, t.cluster.Nodes, t.links)...)
+		out = append(append(out, ""), groupLines(width, t.cluster.Groups)...)
+	}
+	// Reserve two blank lines and two headings. Subscriptions get at least two thirds of the remaining rows.
+	left := max(height-len(out)-4, 0)
+	subs := min(len(t.subscriptions), max(left*2/3, left-len(t.links)))
+	out = append(append(out, ""), subscriptionLines(width, t.subscriptions[:subs])...)
+	out = append(append(out, ""), linkLines(width, t.links[:min(len(t.links), left-subs)])...)
+	out = out[:min(len(out), height)]
+	for i := range out {
+		out[i] = truncate(human.Escape(out[i]), width)
+	}
+	return out
+}
+
+// errorLines returns one line for each part that is unavailable.
+func (t *top) errorLines() (out []string) {
+	for part, text := range t.errors {
+		out = append(out, part+": "+text)
+	}
+	slices.Sort(out)
+	return out
+}
+
+func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
+	type traffic struct {
+		links   int
+		in, out float64
+	}
+	at := map[string]traffic{}
+	for i := range links {
+		node := links[i].Connection[:max(strings.LastIndexByte(links[i].Connection, '/'), 0)]
+		x := at[node]
+		x.links++
+		if links[i].Role == admin.Publisher {
+			x.in += linkRate(&links[i])
+		} else {
+			x.out += linkRate(&links[i])
+		}
+		at[node] = x
+	}
+	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "ROUTER"}, {name: "REPLICAS"}, {name: "LEADS", right: true},
+		{name: "DISK"}, {name: "FREE", right: true},
+		{name: "LINKS", right: true}, {name: "IN/S", right: true}, {name: "OUT/S", right: true}}
+	rows := make([][]string, len(nodes))
+	for i, n := range nodes {
+		x := at[n.Name]
+		rows[i] = []string{n.Name, output.UpDown(n.Connected), output.UpDown(n.Live), strconv.Itoa(n.LeaderCount), n.Disk, output.FreeDisk(n),
+			human.Count(x.links), human.Rate(x.in), human.Rate(x.out)}
+	}
+	return t.lines(width, rows)
+}
+
+// groupLines packs several groups into each line, because there are many and a healthy one needs little space.
+func groupLines(width int, groups []admin.Group) []string {
+	cells, widest := make([]string, len(groups)), 0
+	for i, g := range groups {
+		lag, down := uint64(0), 0
+		for _, r := range g.Replicas {
+			if !r.Live || r.Problem != "" {
+				down++
+				continue
+			}
+			lag = max(lag, r.Lag)
+		}
+		cells[i] = g.Name + " " + cmp.Or(g.Leader, "NO LEADER")
+		if lag > 0 {
+			cells[i] += fmt.Sprintf(" -%s", human.Count(lag))
+		}
+		if down > 0 {
+			cells[i] += fmt.Sprintf(" %d down", down)
+		}
+		widest = max(widest, utf8.RuneCountInString(cells[i]))
+	}
+	out := []string{"SHARDS: leader, replica lag in entries, replicas down"}
+	for line := range slices.Chunk(cells, max((width+2)/(widest+2), 1)) {
+		for i := range line[:len(line)-1] {
+			line[i] = pad(line[i], widest, false)
+		}
+		out = append(out, strings.Join(line, "  "))
+	}
+	return out
+}
+
+func subscriptionLines(width int, subs []admin.Subscription) []string {
+	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true},
+		{name: "USED", right: true}, {name: "LIMIT", right: true},
+		{name: "DROPPED", right: true}, {name: "ATTACHED", minWidth: 8}, {name: "BLOCKED", minWidth: 9}}
+	rows := make([][]string, len(subs))
+	for i := range subs {
+		s := &subs[i]
+		limit := ""
+		if backlog.IsAtRisk(s) {
+			limit = backlog.TimeToLimitText(s.Forecast)
+		}
+		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), strconv.Itoa(int(s.Used()*100)) + "%", limit,
+			human.Count(backlog.LimitDrops(s).Messages), backlog.AttachmentText(s), backlog.ReasonsText(s.BlockedReasons)}
+	}
+	return t.lines(width, rows)
+}
+
+func linkLines(width int, links []ratedLink) []string {
+	t := fittedTable{{name: "CONN", minWidth: 7}, {name: "ROLE"}, {name: "ADDRESS", minWidth: 10}, {name: "CREDIT", right: true},
+		{name: "WAITING", right: true},
+		{name: "MSG/S", right: true}, {name: "STALLED", minWidth: 9}}
+	rows := make([][]string, len(links))
+	for i := range links {
+		l := &links[i]
+		stalled := ""
+		if l.Stalled != nil {
+			stalled = output.Ago(l.Stalled.Since) + ": " + l.Stalled.Reason
+		}
+		rows[i] = []string{l.Connection, l.Role, l.Address, human.Count(uint64(l.Credit)), human.Count(l.Waiting + l.Queued),
+			human.Rate(linkRate(l)), stalled}
+	}
+	return t.lines(width, rows)
+}

@@ -1,0 +1,92 @@
+package subscription
+
+import (
+	"context"
+	"encoding/base64"
+	"fmt"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/message"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// exportedMessage is one line of subscription export.
+type exportedMessage struct {
+	message.View
+	Encoded []byte `json:"encoded"`
+}
+
+func newSubscriptionExport(env *command.Env, sel *selection) *cobra.Command {
+	var at uint64
+	cmd := &cobra.Command{
+		Use:   "export NAME",
+		Short: "Print a whole backlog as JSON lines without consuming it",
+		Long: `Print every message in the backlog of a subscription or queue, including those that are delayed or in flight.
+Deliveries are not affected. The subscription may belong to another user.
+
+Each line has the fields of "posthouse sub --output json", and in "encoded" the complete AMQP message in base64. To continue
+an interrupted export, pass the last line's "sequence" plus one to --at.`,
+		Example: "  posthouse subscription export billing --owner alice > billing.jsonl",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req := admin.ExportRequest{SubscriptionRef: sel.ref(args[0]), At: at}
+			exported, err := export(cmd.Context(), env, req, cmd.OutOrStdout(), cmd.ErrOrStderr())
+			if err != nil {
+				return fmt.Errorf("after %s: %w", human.Plural(exported, "message"), err)
+			}
+			fmt.Fprintln(cmd.ErrOrStderr(), human.Plural(exported, "message"))
+			return nil
+		},
+	}
+	cmd.Flags().Uint64Var(&at, "at", 0, "position to start at (default: the oldest message)")
+	return cmd
+}
+
+// export prints a backlog, and returns the number of messages.
+func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out, stderr io.Writer) (exported int, err error) {
+	var encoded []byte
+	for {
+		page, err := env.Admin.Export(ctx, req)
+		if err != nil {
+			return exported, err
+		}
+		for _, part := range page.Parts {
+			if part.Offset == 0 {
+				encoded = nil // also drops the start of a message that has left the backlog since the last page
+			}
+			if encoded, err = base64.StdEncoding.AppendDecode(encoded, []byte(part.Data)); err != nil {
+				return exported, fmt.Errorf("message %d: %w", part.Seq, err)
+			}
+			if uint64(len(encoded)) < part.Size {
+				continue
+			}
+			if err := printExported(part, encoded, out, stderr); err != nil {
+				return exported, err
+			}
+			exported++
+		}
+		if page.Next == 0 {
+			return exported, nil
+		}
+		req.At = page.Next
+		req.Offset = page.NextOffset
+	}
+}
+
+func printExported(last admin.MessagePart, encoded []byte, out, stderr io.Writer) error {
+	decoded, err := message.Decode(encoded)
+	if err != nil {
+		fmt.Fprintf(stderr, "warning: only \"encoded\" has all of message %d: %.200s\n", last.Seq, human.Escape(err.Error()))
+	}
+	view := message.NewView(decoded)
+	view.Address = last.Address
+	view.Sequence = last.Seq
+	view.Time = last.Stored
+	view.Redelivered = false // the header is the publisher's, and says nothing about deliveries
+	return output.JSONLine(out, exportedMessage{view.ForJSON(), encoded})
+}

@@ -1,0 +1,90 @@
+package subscription
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// atRisk returns the subscriptions that will reach a limit at the current rates, soonest first.
+func atRisk(all []admin.Subscription) []admin.Subscription {
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return !backlog.IsAtRisk(&s) })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(backlog.LimitIn(&a), backlog.LimitIn(&b)) })
+	return all
+}
+
+func printRisk(w io.Writer, all []admin.Subscription) {
+	if len(all) == 0 {
+		fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
+		return
+	}
+	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE")
+	for i := range all {
+		s := &all[i]
+		t.Row(s.Name, s.Owner, s.Address, s.Forecast.Limit, backlog.TimeToLimitText(s.Forecast), human.Count(s.Messages),
+			config.FormatSize(int64(s.Bytes)), human.Rate(s.Forecast.In.Messages), human.Rate(s.Forecast.Out.Messages),
+			human.Count(backlog.LimitDrops(s).Messages), timeText(backlog.LimitDrops(s).Since))
+	}
+	t.Flush()
+}
+
+// idle returns the subscriptions that have had no subscriber for at least minIdle, longest first.
+func idle(all []admin.Subscription, minIdle time.Duration, now time.Time) []admin.Subscription {
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.DetachedSince == nil || now.Sub(*s.DetachedSince) < minIdle })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return a.DetachedSince.Compare(*b.DetachedSince) })
+	return all
+}
+
+func printIdle(w io.Writer, all []admin.Subscription) {
+	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "IDLE SINCE", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "DROPPED")
+	for i := range all {
+		s := &all[i]
+		t.Row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
+			human.Count(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)),
+			human.Count(backlog.LimitDrops(s).Messages))
+	}
+	t.Flush()
+}
+
+func timeText(at *time.Time) string {
+	if at == nil {
+		return ""
+	}
+	return at.Local().Format(time.DateTime)
+}
+
+// forecastText describes the next limit that a backlog will reach.
+func forecastText(f *admin.Forecast) string {
+	switch {
+	case f.Limit == "":
+		return "none at the current rates"
+	case f.LimitIn == "0s":
+		return f.Limit + ", reached"
+	}
+	return f.Limit + ", reached " + backlog.TimeToLimitText(f) + " at the current rates"
+}
+
+// flowText describes the rates at which a backlog fills and drains.
+func flowText(f *admin.Forecast) string {
+	format := func(r admin.Rate) string {
+		return fmt.Sprintf("%s/s (%s/s)", human.Rate(r.Messages), config.FormatSize(int64(r.Bytes)))
+	}
+	return fmt.Sprintf("in %s, out %s, over the last %s", format(f.In), format(f.Out), f.Window)
+}
+
+func limitDropsText(l *admin.LimitDrops) string {
+	text := fmt.Sprintf("%s, %s", human.Plural(l.Messages, "message"), config.FormatSize(int64(l.Bytes)))
+	if l.Since != nil {
+		text += ", the first at " + timeText(l.Since)
+	}
+	return text
+}

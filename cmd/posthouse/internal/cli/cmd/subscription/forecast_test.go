@@ -1,0 +1,44 @@
+package subscription
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// --risk and --idle filter the subscriptions and list the most urgent first.
+func TestRiskAndIdleness(t *testing.T) {
+	now := time.Now()
+	ago := func(d time.Duration) *time.Time {
+		at := now.Add(-d)
+		return &at
+	}
+	sub := func(name, limit, in string, left *time.Time) admin.Subscription {
+		return admin.Subscription{Name: name, DetachedSince: left,
+			Forecast: &admin.Forecast{Limit: limit, LimitIn: in, In: admin.Rate{Messages: 1234.5}, Out: admin.Rate{Messages: 0.25}}}
+	}
+	all := func() []admin.Subscription {
+		return []admin.Subscription{sub("later", "max-age", "26h0m0s", ago(time.Hour)), sub("never", "", "", ago(50*time.Hour)),
+			sub("soon", "max-bytes", "9m0s", nil),
+			sub("full", "max-messages", "0s", ago(30*time.Hour)), {Name: "unknown"}}
+	}
+	shown := func(text string) (names []string) {
+		for _, line := range strings.Split(strings.TrimSpace(text), "\n")[1:] {
+			names = append(names, strings.Fields(line)[0])
+		}
+		return names
+	}
+	var b strings.Builder
+	printRisk(&b, atRisk(all()))
+	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m0s") ||
+		!strings.Contains(b.String(), "1,235") || !strings.Contains(b.String(), "0.25") {
+		t.Errorf("%s\n%s", got, b.String())
+	}
+	b.Reset()
+	printIdle(&b, idle(all(), 24*time.Hour, now))
+	if got := strings.Join(shown(b.String()), " "); got != "never full" {
+		t.Errorf("%s\n%s", got, b.String())
+	}
+}

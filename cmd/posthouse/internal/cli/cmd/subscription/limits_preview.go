@@ -1,0 +1,52 @@
+package subscription
+
+import (
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// limitsLosses describes how a change of limits drops messages or removes the subscription.
+func limitsLosses(p admin.LimitsPreview) []string {
+	var dropped admin.Amount
+	for _, amount := range p.Drops {
+		dropped.Messages += amount.Messages
+		dropped.Bytes += amount.Bytes
+	}
+	switch {
+	case p.Expires:
+		return []string{fmt.Sprintf("removes %s, which has had no subscriber for %s", p.Name, model.FormatDuration(p.After.ExpiresAfter()))}
+	case dropped.Messages > 0:
+		size := config.FormatSize(int64(dropped.Bytes))
+		return []string{fmt.Sprintf("drops %s (%s) of %s", human.Plural(dropped.Messages, "message"), size, p.Name)}
+	}
+	return nil
+}
+
+// printLimitsPreview prints the effect of a change of limits.
+func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
+	fmt.Fprintf(w, "%s (dry run)\n", p.Name)
+	t := output.NewTable(w, "  current limits", backlog.LimitsText(p.Before))
+	t.Row("  new limits", backlog.LimitsText(p.After))
+	if p.Expires {
+		t.Row("  would remove", "the subscription, which has had no subscriber for "+model.FormatDuration(p.After.ExpiresAfter()))
+		t.Flush()
+		return
+	}
+	if len(p.Drops) == 0 {
+		t.Row("  would drop", "nothing")
+	}
+	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
+		t.Row("  would drop", fmt.Sprintf("%s, %s: %s", human.Plural(p.Drops[cause].Messages, "message"),
+			config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
+	}
+	t.Flush()
+}

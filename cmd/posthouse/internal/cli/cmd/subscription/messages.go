@@ -1,0 +1,182 @@
+package subscription
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newSubscriptionPeek(env *command.Env, sel *selection) *cobra.Command {
+	at, count := uint64(0), 0
+	cmd := &cobra.Command{
+		Use:   "peek NAME",
+		Short: "Show messages in a backlog without consuming them",
+		Long: `Show the oldest messages in a backlog, or those from a given position. Each has its position, storage time, size, state,
+failed deliveries and content. Long content is truncated. Deliveries are not affected.`,
+		Example: "  posthouse subscription peek billing\n  posthouse subscription peek billing --at 4711 --count 1 --output json",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := command.AtLeast("count", count, 1); err != nil {
+				return err
+			}
+			return peek(cmd.Context(), env, sel.ref(args[0]), at, count, "messages", messageHeading)
+		},
+	}
+	peekFlags(cmd, &at, &count)
+	return cmd
+}
+
+func peekFlags(cmd *cobra.Command, at *uint64, count *int) {
+	cmd.Flags().Uint64Var(at, "at", 0, "position to start at (default: the oldest message)")
+	cmd.Flags().IntVar(count, "count", 10, "maximum number of messages")
+}
+
+// peek prints up to count messages of a backlog, starting at position at. In text, each has a heading and its content,
+// and noun names the messages.
+func peek(ctx context.Context, env *command.Env, ref admin.SubscriptionRef, at uint64, count int, noun string,
+	heading func(admin.Message) string) error {
+	all := []admin.Message{}
+	for len(all) < count {
+		page, err := env.Admin.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref, At: at, Count: uint64(count - len(all))})
+		if err != nil {
+			return err
+		}
+		all = append(all, page.Messages...)
+		if at = page.Next; at == 0 {
+			break
+		}
+	}
+	return output.Print(env.Out, all, func(w io.Writer, all []admin.Message) {
+		if len(all) == 0 {
+			fmt.Fprintf(w, "no %s found in %s\n", noun, human.Escape(ref.Name))
+		}
+		for _, m := range all {
+			fmt.Fprintf(w, "%s\n    %s\n", heading(m), human.Escape(m.Text))
+		}
+	})
+}
+
+func messageHeading(m admin.Message) string {
+	line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)),
+		strings.ReplaceAll(m.State, "-", " "))
+	if m.Since != nil {
+		line += " for " + output.Ago(*m.Since)
+	}
+	if m.Address != "" {
+		line += "  to " + human.Escape(m.Address)
+	}
+	if m.Failures > 0 {
+		line += "  failed " + human.Plural(m.Failures, "time")
+	}
+	if m.Expires != nil {
+		line += "  expires " + m.Expires.Local().Format(time.DateTime)
+	}
+	return line
+}
+
+func newSubscriptionSkip(env *command.Env, sel *selection) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "skip NAME POSITION",
+		Short: "Remove one message from a backlog",
+		Long: `Remove one message, for example one that its subscriber keeps failing on. If the policy has a dead-letter address for
+it, the message is moved there. Otherwise it is dropped. The subscriber is notified of a gap with the cause "operator".
+"peek" and "why" show positions.`,
+		Example: "  posthouse subscription skip billing 4711 --dry-run\n  posthouse subscription skip billing 4711 --yes",
+		Args:    cobra.ExactArgs(2),
+	}
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		seq, err := strconv.ParseUint(args[1], 10, 64)
+		if err != nil || seq == 0 {
+			return exit.Usagef("invalid position %q: must be a positive integer", args[1])
+		}
+		skip := func(dryRun bool) (admin.DropResult, error) {
+			r, err := env.Admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, DryRun: dryRun})
+			if r.NotFound {
+				err = fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
+					seq, human.Escape(r.Name))
+			}
+			return r, err
+		}
+		describe := func(r admin.DropResult, drop, move string) string {
+			if r.DeadLetterAddress != "" {
+				return fmt.Sprintf("%s message %d of %s to %s", move, seq, r.Name, r.DeadLetterAddress)
+			}
+			return fmt.Sprintf("%s message %d of %s", drop, seq, r.Name)
+		}
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			r, err := skip(true)
+			return command.Preview{
+				Losses: []string{describe(r, "drops", "moves")},
+				Print:  func() error { return env.Out.Printf(r, "would %s\n", describe(r, "drop", "move")) },
+			}, err
+		}); !ok {
+			return err
+		}
+		done, err := skip(false)
+		if err != nil {
+			return err
+		}
+		return env.Out.Printf(done, "%s\n", describe(done, "dropped", "moved"))
+	}
+	return cmd
+}
+
+func newSubscriptionPurge(env *command.Env, sel *selection) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "purge NAME",
+		Short: "Drop the whole backlog of a subscription",
+		Long: `Drop all messages that are in the backlog when the command starts, including those in flight. The subscriber is notified
+of a gap with the cause "operator". The subscription and later messages remain.`,
+		Example: "  posthouse subscription purge billing --dry-run\n  posthouse subscription purge billing --yes",
+		Args:    cobra.ExactArgs(1),
+	}
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return purge(env, cmd, sel.ref(args[0]), confirm) }
+	return cmd
+}
+
+// purge drops the backlog that a subscription has now. Messages that arrive while the user decides remain.
+func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, confirm *command.Confirmation) error {
+	s, err := env.Admin.Subscription(cmd.Context(), ref)
+	if err != nil {
+		return err
+	}
+	if s.Error != "" {
+		return fmt.Errorf("cannot read the backlog of %s: %s", s.Name, s.Error)
+	}
+	if ok, err := confirm.Proceed(func() (command.Preview, error) {
+		r, err := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
+		amount := amountText(r.Name, r.Messages, r.Bytes, r.InFlight)
+		return command.Preview{
+			Losses: []string{"drops " + amount},
+			Print:  func() error { return env.Out.Printf(r, "would drop %s\n", amount) },
+		}, err
+	}); !ok {
+		return err
+	}
+	done := admin.DropResult{Name: s.Name}
+	if s.Head > 0 {
+		if done, err = env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Through: s.Head}); err != nil {
+			return err
+		}
+	}
+	return env.Out.Printf(done, "dropped %s of %s\n", human.Plural(done.Messages, "message"), done.Name)
+}
+
+func amountText(name string, messages, bytes, inFlight uint64) string {
+	return fmt.Sprintf("%s of %s (%s, %s in flight)", human.Plural(messages, "message"), name, config.FormatSize(int64(bytes)),
+		human.Count(inFlight))
+}

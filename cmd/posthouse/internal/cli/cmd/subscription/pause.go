@@ -1,0 +1,79 @@
+package subscription
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newSubscriptionPause(env *command.Env, sel *selection) *cobra.Command {
+	until := ""
+	cmd := &cobra.Command{
+		Use:   "pause NAME",
+		Short: "Pause delivery",
+		Long: `Pause delivery to a subscriber. Its link stays attached and receives the flow property posthouse:paused. It can still
+acknowledge the messages it has. The backlog grows, and its limits apply.`,
+		Example: `  posthouse subscription pause billing
+  posthouse subscription pause billing --until 30m
+  posthouse subscription pause billing --until '2026-03-01 06:00'`,
+		Args: cobra.ExactArgs(1),
+		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
+			request, err := pauseRequest(until)
+			if err != nil {
+				return admin.Subscription{}, err
+			}
+			request.SubscriptionRef = sel.ref(args[0])
+			return env.Admin.Pause(ctx, *request)
+		}, printPauseState),
+	}
+	cmd.Flags().StringVar(&until, "until", "",
+		"resume automatically at this time (2026-03-01 06:00, or RFC 3339) or after this duration (30m, 2d)")
+	return cmd
+}
+
+func newSubscriptionResume(env *command.Env, sel *selection) *cobra.Command {
+	return &cobra.Command{
+		Use:     "resume NAME",
+		Short:   "Resume a paused or suspended subscription",
+		Example: "  posthouse subscription resume billing",
+		Args:    cobra.ExactArgs(1),
+		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
+			return env.Admin.Resume(ctx, sel.ref(args[0]))
+		}, printPauseState),
+	}
+}
+
+// pauseRequest parses --until.
+func pauseRequest(until string) (*admin.PauseRequest, error) {
+	if until == "" {
+		return &admin.PauseRequest{}, nil
+	}
+	if d, err := model.ParseDuration(until); err == nil && d > 0 {
+		return &admin.PauseRequest{For: until}, nil
+	}
+	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04"} {
+		if at, err := time.ParseInLocation(layout, until, time.Local); err == nil {
+			return &admin.PauseRequest{Until: &at}, nil
+		}
+	}
+	return nil, exit.Usagef("--until: %q is neither a time (2026-03-01 06:00) nor a duration (30m)", until)
+}
+
+func printPauseState(w io.Writer, s admin.Subscription) {
+	text := "not paused"
+	for _, w := range s.BlockedReasons {
+		if w.Reason == "paused" {
+			text = w.Text
+		}
+	}
+	fmt.Fprintf(w, "%s: %s\n", human.Escape(s.Name), human.Escape(text))
+}

@@ -1,0 +1,129 @@
+package subscription
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newQueue(env *command.Env) *cobra.Command {
+	return command.Group(&cobra.Command{
+		Use:     "queue",
+		Aliases: []string{"queues"},
+		Short:   "List, inspect, purge and remove queues",
+		Long: `List, inspect, purge and remove queues. A queue is a subscription that is named by its address, so the other
+"posthouse subscription" commands, such as set, peek, pause and why, apply to it too.`,
+		Example: "  posthouse queue ls",
+	}, newQueueList(env), newQueueShow(env), newQueuePurge(env), newQueueRemove(env))
+}
+
+func queueRef(address string) admin.SubscriptionRef {
+	return subscriptionRef(address, admin.QueueOwner)
+}
+
+func newQueueList(env *command.Env) *cobra.Command {
+	return &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List queues with their messages and consumers",
+		Long:    "List queues with their messages and consumers. A queue that a policy declares appears once it has been used.",
+		Example: "  posthouse queue ls\n  posthouse queue ls --output json | jq '.[] | select(.messages > 1000)'",
+		Args:    cobra.NoArgs,
+		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.Subscription, error) {
+			all, err := env.Admin.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
+			return slices.DeleteFunc(all, func(s admin.Subscription) bool { return !s.Queue }), err
+		}, printQueues),
+	}
+}
+
+func printQueues(w io.Writer, all []admin.Subscription) {
+	t := output.NewTable(w, "QUEUE", "MESSAGES", "LIMIT", "SIZE", "IN FLIGHT", "CONSUMERS", "OLDEST", "DROPPED", "BLOCKED")
+	for _, s := range all {
+		t.Row(s.Address, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)),
+			human.Count(s.InFlight), s.Consumers, s.OldestAge, lossText(&s), backlog.ReasonsText(s.BlockedReasons))
+	}
+	t.Flush()
+}
+
+func newQueueShow(env *command.Env) *cobra.Command {
+	return &cobra.Command{
+		Use:     "show ADDRESS",
+		Short:   "Show the details of a queue",
+		Example: "  posthouse queue show jobs",
+		Args:    cobra.ExactArgs(1),
+		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
+			return env.Admin.Subscription(ctx, queueRef(args[0]))
+		}, printSubscription),
+	}
+}
+
+func newQueuePurge(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "purge ADDRESS",
+		Short: "Drop all messages of a queue",
+		Long: `Drop all messages that are in the queue when the command starts, including those that are in flight or delayed.
+The queue, its consumers and later messages remain.`,
+		Example: "  posthouse queue purge jobs --dry-run\n  posthouse queue purge jobs --yes",
+		Args:    cobra.ExactArgs(1),
+	}
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return purge(env, cmd, queueRef(args[0]), confirm) }
+	return cmd
+}
+
+func newQueueRemove(env *command.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "rm ADDRESS",
+		Aliases: []string{"remove", "delete"},
+		Short:   "Remove a queue and its messages",
+		Long: `Remove a queue and its messages permanently, and detach its consumers. If a policy declares the queue, or a client asks
+for a queue at that address, its next use creates it again.
+
+Otherwise publishes to the address are rejected for limits.undelete (10 minutes by default), and then it is a topic. To use
+it as a topic at once, set type: topic in the policy.`,
+		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
+		Args:    cobra.ExactArgs(1),
+	}
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		describe := func(s *admin.Subscription) string {
+			return fmt.Sprintf("queue %s with %s and %s", s.Address, backlogText(s), human.Plural(s.Consumers, "consumer"))
+		}
+		request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
+			request.ID = s.ID // the confirmation is for this queue, even if another takes its address
+			return command.Preview{
+				Losses: []string{"removes " + describe(&s)},
+				Print:  func() error { return env.Out.Printf(s, "would remove %s\n", describe(&s)) },
+			}, err
+		}); !ok {
+			return err
+		}
+		request.DryRun = false
+		s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		if policy, err := env.Admin.Policy(cmd.Context()); err == nil { // the queue is removed all the same
+			if policy.Prepare(); policy.For(s.Address).IsQueue() {
+				return env.Out.Printf(s, "removed %s\nthe policy creates it again, empty\n", describe(&s))
+			}
+		}
+		return env.Out.Printf(s, "removed %s\n"+
+			"unless a client creates the queue again, its address rejects publishes for limits.undelete, "+
+			"and is then a topic\n", describe(&s))
+	}
+	return cmd
+}

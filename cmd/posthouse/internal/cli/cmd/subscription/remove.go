@@ -1,0 +1,111 @@
+package subscription
+
+import (
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newSubscriptionRemove(env *command.Env, sel *selection) *cobra.Command {
+	var now bool
+	cmd := &cobra.Command{
+		Use:     "rm NAME",
+		Aliases: []string{"remove", "delete"},
+		Short:   "Remove a durable subscription and its backlog",
+		Long: `Remove a durable subscription. Its name is free at once, but "undelete" can restore it for a while (limits.undelete, by
+default 10m). Until then its backlog remains and grows within its limits.
+
+--now deletes it permanently, even if it was already removed. A queue cannot be restored, so removing one that has a
+backlog requires --now. The command asks before it removes anything that cannot be restored.`,
+		Example: `  posthouse subscription rm billing --dry-run
+  posthouse subscription rm billing
+  posthouse subscription rm billing --now --yes`,
+		Args: cobra.ExactArgs(1),
+	}
+	cmd.Flags().BoolVar(&now, "now", false, "delete permanently")
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		request := admin.DeleteSubscriptionRequest{SubscriptionRef: sel.ref(args[0]), Now: now, DryRun: true}
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
+			what := fmt.Sprintf("%s on %s, with a backlog of %s%s", s.Name, s.Address, backlogText(&s), attachedText(&s))
+			p := command.Preview{Print: func() error { return env.Out.Printf(s, "would remove %s\n", what) }}
+			if now || s.DeletedUntil == nil {
+				p.Losses = []string{"permanently removes " + what}
+				request.ID = s.ID // the confirmation is for this subscription, even if another takes its name
+			}
+			return p, err
+		}); !ok {
+			return err
+		}
+		request.DryRun = false
+		s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		undo := ""
+		if s.DeletedUntil != nil && !now {
+			undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.DeletedUntil.Local().Format(time.TimeOnly))
+		}
+		return env.Out.Printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, human.Plural(s.Messages, "message"), undo)
+	}
+	return cmd
+}
+
+// backlogText describes the size of a backlog. One whose shard does not respond must not look empty.
+func backlogText(s *admin.Subscription) string {
+	if s.Error != "" {
+		return "an unknown number of messages (" + s.Error + ")"
+	}
+	return fmt.Sprintf("%s (%s)", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes)))
+}
+
+func attachedText(s *admin.Subscription) string {
+	if s.AttachedNode == "" {
+		return "; no subscriber is attached"
+	}
+	return "; its subscriber is attached at node " + s.AttachedNode
+}
+
+func newSubscriptionUndelete(env *command.Env, sel *selection) *cobra.Command {
+	as := ""
+	cmd := &cobra.Command{
+		Use:   "undelete NAME",
+		Short: "Restore a removed subscription with its backlog",
+		Long: `Restore a subscription that an operator removed, or that a client deleted by closing its link instead of detaching.
+The backlog is complete, except for what its limits dropped. If the name is in use again, choose another with --as.
+"ls --deleted" lists the subscriptions that can be restored.`,
+		Example: `  posthouse subscription ls --deleted
+  posthouse subscription undelete billing
+  posthouse subscription undelete billing --as billing-before`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			ref := sel.ref(args[0])
+			s, err := env.Admin.Undelete(cmd.Context(), admin.UndeleteRequest{SubscriptionRef: ref, As: as})
+			if err != nil {
+				return err
+			}
+			return env.Out.Printf(s, "restored %s on %s with %s\n", s.Name, s.Address, human.Plural(s.Messages, "message"))
+		},
+	}
+	cmd.Flags().StringVar(&as, "as", "", "restore it under this name")
+	return cmd
+}
+
+// printDeleted lists the subscriptions that can be restored.
+func printDeleted(w io.Writer, all []admin.Subscription) {
+	t := output.NewTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "RESTORABLE UNTIL", "REASON")
+	for _, s := range all {
+		t.Row(s.Name, s.ID, s.Owner, s.Address, human.Count(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted),
+			timeText(s.DeletedUntil), s.Reason)
+	}
+	t.Flush()
+}

@@ -1,0 +1,70 @@
+package subscription
+
+import (
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newSubscriptionSeek(env *command.Env, sel *selection) *cobra.Command {
+	var to string
+	cmd := &cobra.Command{
+		Use:   "seek NAME --to POSITION",
+		Short: "Move a subscription back to replay messages, or forward to skip them",
+		Long: `Move a subscription or queue to another position. Its consumers may stay attached. They get every message from there on,
+acknowledged or not, after those that they have already prefetched. Unacknowledged messages before the position are dropped,
+and reported as a gap with the cause "seek".
+
+Going back needs a policy with retain-age or retain-bytes; "posthouse policy retention" shows what is retained. A position
+that is older than that is refused, and so is one that would put the backlog over its limits.`,
+		Example: `  posthouse subscription seek billing --to -2h --dry-run
+  posthouse subscription seek billing --to '2030-01-31 08:00' --yes
+  posthouse subscription seek billing --to latest`,
+		Args: cobra.ExactArgs(1),
+	}
+	cmd.Flags().StringVar(&to, "to", "", backlog.PositionUsage)
+	cmd.MarkFlagRequired("to")
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
+		request := admin.SeekRequest{SubscriptionRef: sel.ref(args[0]), DryRun: true}
+		if request.To, err = backlog.ParsePosition("to", to); err != nil {
+			return err
+		}
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			r, err := env.Admin.Seek(cmd.Context(), request)
+			effect := fmt.Sprintf("replays %s and drops %s of %s",
+				human.Plural(r.Replayed.Messages, "message"), human.Count(r.Skipped.Messages), r.Name)
+			return command.Preview{Losses: []string{effect}, Print: func() error { return output.Print(env.Out, r, printSeek) }}, err
+		}); !ok {
+			return err
+		}
+		request.DryRun = false
+		r, err := env.Admin.Seek(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		return output.Print(env.Out, r, printSeek)
+	}
+	return cmd
+}
+
+func printSeek(w io.Writer, r admin.SeekResult) {
+	format := "%s: replaying %s, dropped %s; the backlog is %s (%s)\n"
+	if r.DryRun {
+		format = "%s: would replay %s and drop %s; the backlog would be %s (%s)\n"
+	}
+	fmt.Fprintf(w, format, human.Escape(r.Name), human.Plural(r.Replayed.Messages, "message"), human.Count(r.Skipped.Messages),
+		human.Plural(r.Backlog.Messages, "message"), config.FormatSize(int64(r.Backlog.Bytes)))
+	if r.FirstStored != nil {
+		fmt.Fprintf(w, "it starts at sequence %d, stored %s\n", r.FirstSeq, r.FirstStored.Local().Format(time.DateTime))
+	}
+}

@@ -1,0 +1,336 @@
+package subscription
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"sort"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Commands returns subscription, queue and dead-letters.
+func Commands(env *command.Env) []*cobra.Command {
+	return env.UseAdminAPI(newSubscription(env), newQueue(env), newDeadLetters(env))
+}
+
+func newSubscription(env *command.Env) *cobra.Command {
+	s := &cobra.Command{
+		Use:     "subscription",
+		Aliases: []string{"subscriptions", "subs"},
+		Short:   "Manage durable subscriptions and queues",
+		Example: "  posthouse subscription ls",
+	}
+	sel := new(selection)
+	s.PersistentFlags().StringVar(&sel.owner, "owner", "",
+		"the subscription's owner: needed to create one, or if several users have one of this name")
+	existing := []*cobra.Command{
+		newSubscriptionShow(env, sel), newSubscriptionWhy(env, sel), newSubscriptionSet(env, sel), newSubscriptionRemove(env, sel),
+		newSubscriptionPeek(env, sel), newSubscriptionSkip(env, sel), newSubscriptionPurge(env, sel), newSubscriptionPause(env, sel),
+		newSubscriptionResume(env, sel), newSubscriptionUndelete(env, sel), newSubscriptionSeek(env, sel), newSubscriptionExport(env, sel),
+	}
+	for _, cmd := range existing {
+		cmd.Flags().Uint64Var(&sel.id, "id", 0, "subscription ID, if several have this name")
+	}
+	return command.Group(s, append([]*cobra.Command{newSubscriptionList(env, sel), newSubscriptionCreate(env, sel)}, existing...)...)
+}
+
+// selection holds the flags that choose among subscriptions with the same name.
+type selection struct {
+	owner string
+	id    uint64
+}
+
+func (s *selection) ref(name string) admin.SubscriptionRef {
+	return admin.SubscriptionRef{Name: name, Owner: s.owner, ID: s.id}
+}
+
+func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
+	deleted, risk, idleFlag := false, false, ""
+	cmd := &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List durable subscriptions and queues with their backlogs and limits",
+		Example: `  posthouse subscription ls
+  posthouse subscription ls --owner alice
+  posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'
+  posthouse subscription ls --risk
+  posthouse subscription ls --idle 7d`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if (deleted && risk) || ((deleted || risk) && idleFlag != "") {
+				return exit.Usagef("pass only one of --deleted, --risk and --idle")
+			}
+			minIdle, err := model.ParseDuration(cmp.Or(idleFlag, "0s"))
+			if err != nil {
+				return exit.Usagef("--idle: %w", err)
+			}
+			all, err := env.Admin.Subscriptions(cmd.Context(), admin.ListSubscriptionsRequest{Deleted: deleted})
+			if err != nil {
+				return err
+			}
+			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return sel.owner != "" && s.Owner != sel.owner })
+			switch {
+			case deleted:
+				return output.Print(env.Out, all, printDeleted)
+			case risk:
+				return output.Print(env.Out, atRisk(all), printRisk)
+			case idleFlag != "":
+				return output.Print(env.Out, idle(all, minIdle, time.Now()), printIdle)
+			}
+			return output.Print(env.Out, all, printSubscriptions)
+		},
+	}
+	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
+	cmd.Flags().BoolVar(&risk, "risk", false, "list subscriptions that will reach a limit at the current rates, soonest first")
+	cmd.Flags().StringVar(&idleFlag, "idle", "", "list subscriptions without a subscriber for at least `DURATION`, longest first")
+	return cmd
+}
+
+func printSubscriptions(w io.Writer, all []admin.Subscription) {
+	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
+	for _, s := range all {
+		t.Row(s.Name, s.Owner, s.Address, s.State, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages),
+			config.FormatSize(int64(s.Bytes)), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(&s),
+			backlog.AttachmentText(&s), backlog.ReasonsText(s.BlockedReasons))
+	}
+	t.Flush()
+}
+
+func newSubscriptionShow(env *command.Env, sel *selection) *cobra.Command {
+	return &cobra.Command{
+		Use:     "show NAME",
+		Short:   "Show the details of a subscription or queue",
+		Example: "  posthouse subscription show billing",
+		Args:    cobra.ExactArgs(1),
+		RunE: command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Subscription, error) {
+			return env.Admin.Subscription(ctx, sel.ref(args[0]))
+		}, printSubscription),
+	}
+}
+
+func newSubscriptionCreate(env *command.Env, sel *selection) *cobra.Command {
+	var limits model.Limits
+	cmd := &cobra.Command{
+		Use:   "create NAME ADDRESS",
+		Short: "Create a durable subscription ahead of its subscriber",
+		Long: `Create a durable subscription. It stores every message that is published after the command returns.
+A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.
+For a JMS client with a client ID, name it CLIENT-ID/NAME. For other clients, CONTAINER-ID/LINK-NAME works the same way.
+Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".
+
+A broker rule with the mode in fills an address while any of its backlogs has room. So a further subscription can make a full
+one drop messages. The command then names them, and asks.`,
+		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
+  posthouse subscription create workers orders --shared
+  posthouse subscription create audit orders --start earliest
+  posthouse subscription create urgent orders --selector "priority = 'high' AND region = 'eu'"`,
+		Args: cobra.ExactArgs(2),
+	}
+	readLimits := backlog.LimitFlags(cmd.Flags(), &limits)
+	selector := cmd.Flags().String("selector", "", backlog.SelectorUsage)
+	shared := cmd.Flags().Bool("shared", false, "let several consumers attach; each message goes to one of them")
+	start := cmd.Flags().String("start", "latest", "where to start among the retained messages: "+backlog.PositionUsage)
+	confirm := command.NewConfirmation(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		position, err := backlog.ParsePosition("start", *start)
+		if err := cmp.Or(err, readLimits()); err != nil {
+			return err
+		}
+		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: sel.owner, Limits: limits}
+		request.Shared = *shared
+		request.Start = position
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			p, err := env.Admin.PreviewSubscription(cmd.Context(), request)
+			var losses []string
+			for _, rule := range p.BrokerRules {
+				losses = append(losses, loss.OfBrokerRule(rule)...)
+			}
+			return env.PreviewOf(p, losses...), err
+		}); !ok {
+			return err
+		}
+		s, err := env.Admin.CreateSubscription(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		backlog.WarnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
+		return output.Print(env.Out, s, printSubscription)
+	}
+	return cmd
+}
+
+func newSubscriptionSet(env *command.Env, sel *selection) *cobra.Command {
+	var limits model.Limits
+	var reset bool
+	cmd := &cobra.Command{
+		Use:   "set NAME",
+		Short: "Change the limits of a subscription or queue",
+		Long: `Change the given limits and keep the others. The subscriber does not need to reconnect. A limit below the current
+backlog takes effect at once: with drop-oldest, the leader drops the oldest messages and notifies the subscriber.
+The command asks before it drops messages or removes the subscription. --dry-run shows the effect and changes nothing.
+Limits set here override those that the subscriber requests, until --reset clears them.`,
+		Example: "  posthouse subscription set billing --max-messages 200000\n  posthouse subscription set billing --max-age 12h --dry-run",
+		Args:    cobra.ExactArgs(1),
+	}
+	readLimits := backlog.LimitFlags(cmd.Flags(), &limits)
+	confirm := command.NewConfirmation(cmd)
+	cmd.Flags().BoolVar(&reset, "reset", false, "first clear all limits that an operator set earlier")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := readLimits(); err != nil {
+			return err
+		}
+		if limits == (model.Limits{}) && !reset {
+			return exit.Usagef("nothing to change: pass at least one limit, such as --max-messages 50000")
+		}
+		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset}
+		if ok, err := confirm.Proceed(func() (command.Preview, error) {
+			p, err := env.Admin.PreviewLimits(cmd.Context(), change)
+			return command.Preview{Losses: limitsLosses(p), Print: func() error { return output.Print(env.Out, p, printLimitsPreview) }}, err
+		}); !ok {
+			return err
+		}
+		s, err := env.Admin.SetLimits(cmd.Context(), change)
+		if err != nil {
+			return err
+		}
+		return output.Print(env.Out, s, printSubscription)
+	}
+	return cmd
+}
+
+func printSubscription(w io.Writer, s admin.Subscription) {
+	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Address)
+	t := output.NewTable(w, "  owner", s.Owner)
+	if s.Creator != "" {
+		t.Row("  charged to", s.Creator)
+	}
+	if s.Selector != "" {
+		t.Row("  selector", human.Escape(s.Selector))
+	}
+	switch {
+	case s.AutoCreated:
+		t.Row("  type", "queue, auto-created by a client")
+	case s.NonDurable:
+		t.Row("  type", "shared, removed with its last consumer")
+	case s.Shared:
+		t.Row("  type", "shared")
+	}
+	t.Row("  state", s.State)
+	t.Row("  created", s.Created.Local().Format(time.DateTime))
+	t.Row("  namespace", human.Escape(s.Namespace))
+	t.Row("  shard", s.Shard)
+	t.Row("  attached", backlog.AttachmentText(&s))
+	if len(s.ActiveNodes) > 0 || s.Standby > 0 {
+		t.Row("  active", fmt.Sprintf("%d at %s; %d on standby", s.Consumers-s.Standby, output.OrNone(strings.Join(s.ActiveNodes, ", ")), s.Standby))
+	}
+	if s.DetachedSince != nil {
+		t.Row("  idle since", timeText(s.DetachedSince))
+	}
+	if s.PartitionLoss != nil {
+		t.Row("  partition loss", partitionLossText(s.PartitionLoss))
+	}
+	if s.Error != "" {
+		t.Row("  statistics", "unavailable: "+s.Error)
+		t.Flush()
+		return
+	}
+	t.Row("  backlog", fmt.Sprintf("%s, %s", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes))))
+	t.Row("  oldest", s.OldestAge)
+	t.Row("  in flight", human.Count(s.InFlight))
+	for i, w := range s.BlockedReasons {
+		t.Row([2]string{"  blocked", ""}[min(i, 1)], w.Text)
+	}
+	t.Row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", human.Count(s.Enqueued),
+		human.Count(s.Acknowledged), human.Count(s.Dropped), human.Count(s.Messages)))
+	if s.Seeks > 0 {
+		t.Row("  seeks", human.Count(s.Seeks)+"; the counters start at the last one")
+	}
+	t.Row("  dropped", droppedText(&s))
+	if s.UnknownGap != "" {
+		t.Row("  gap", backlog.UnknownGapText(s.UnknownGap)+"; not yet reported to the subscriber")
+	}
+	if s.LimitDrops != nil {
+		t.Row("  dropped by limits", limitDropsText(s.LimitDrops))
+	}
+	if s.Forecast != nil {
+		t.Row("  flow", flowText(s.Forecast))
+		t.Row("  next limit", forecastText(s.Forecast))
+	}
+	if s.Overflowing != nil {
+		t.Row("  overflowing", overflowText(&s))
+	}
+	if s.Queue {
+		t.Row("  limits", backlog.QueueLimitsText(s.Limits))
+	} else {
+		t.Row("  limits", backlog.LimitsText(s.Limits))
+	}
+	if s.Warning != "" {
+		t.Row("  warning", s.Warning)
+	}
+	t.Row("  pinned on disk", config.FormatSize(int64(s.PinnedBytes)))
+	t.Flush()
+}
+
+func droppedText(s *admin.Subscription) string {
+	if s.Dropped == 0 {
+		return "nothing"
+	}
+	var parts []string
+	for cause, n := range s.Causes {
+		parts = append(parts, fmt.Sprintf("%s: %s", cause, human.Count(n)))
+	}
+	sort.Strings(parts)
+	return fmt.Sprintf("%s (%s); %s not yet reported to the subscriber", human.Count(s.Dropped), strings.Join(parts, ", "),
+		human.Count(s.Unreported))
+}
+
+// overflowText describes why a subscription drops new messages.
+func overflowText(s *admin.Subscription) string {
+	text := fmt.Sprintf("since %s, at %s; %s dropped", s.Overflowing.Since.Local().Format(time.DateTime),
+		s.Overflowing.Cause, human.Plural(s.Overflowing.Dropped, "new message"))
+	if s.Limits.Overflow == model.OverflowSuspend {
+		text += "; run `posthouse subscription resume " + s.Name + "`"
+	}
+	return text
+}
+
+// lossText summarizes a subscription's losses: its dropped messages, plus the upper bound on its partition loss.
+func lossText(s *admin.Subscription) string {
+	text := human.Count(s.Dropped)
+	switch i := s.PartitionLoss; {
+	case s.UnknownGap != "", i != nil && i.PendingNodes > 0:
+		text += " + unknown"
+	case i != nil && i.AtMost > 0:
+		text += " + at most " + human.Count(i.AtMost)
+	}
+	return text
+}
+
+func partitionLossText(i *admin.PartitionLoss) string {
+	text := fmt.Sprintf("at most %s, at nodes that were partitioned when it was created; "+
+		"%s not yet reported to the subscriber", human.Plural(i.AtMost, "message"), human.Count(i.Unreported))
+	if i.PendingNodes > 0 {
+		text += fmt.Sprintf("; an unknown number at %s (crashed or still partitioned)", human.Plural(i.PendingNodes, "node"))
+	}
+	return text
+}
+
+// subscriptionRef refers to a subscription. owner may be empty if the name is unique.
+func subscriptionRef(name, owner string) admin.SubscriptionRef {
+	return admin.SubscriptionRef{Name: name, Owner: owner}
+}

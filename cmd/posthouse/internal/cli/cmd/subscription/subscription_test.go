@@ -1,0 +1,85 @@
+package subscription
+
+import (
+	"encoding/json"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func TestSubscriptionCommands(t *testing.T) {
+	s := admin.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456,
+		Bytes:    3 << 20,
+		Enqueued: 200000, Acknowledged: 76000, Dropped: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: model.Limits{MaxMessages: 200000, MaxAgeMS: 604_800_000}}
+	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"},
+		{Reason: "no-link", Text: "no subscriber is attached"}}
+	passed, open := s, s
+	passed.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, Unreported: 200}
+	open.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, PendingNodes: 1}
+	url, requests := clitest.FakeAPI(t, map[string]any{
+		"GET /v1/subscriptions":                                   []admin.Subscription{s, passed, open},
+		"GET /v1/subscriptions/a%2Fb?owner=bob":                   s,
+		"GET /v1/subscriptions/passed":                            passed,
+		"GET /v1/subscriptions/open":                              open,
+		"PATCH /v1/subscriptions/billing":                         s,
+		"GET /v1/subscriptions/billing/why":                       admin.Diagnosis{Name: "billing", Text: "no subscriber is attached; and more"},
+		"POST /v1/subscriptions?dry-run=true":                     admin.SubscriptionPreview{},
+		"POST /v1/subscriptions":                                  s,
+		"DELETE /v1/subscriptions/billing?owner=bob":              s,
+		"DELETE /v1/subscriptions/billing?dry-run=true&owner=bob": restorable(s),
+		"PATCH /v1/subscriptions/billing?dry-run=true&owner=bob": admin.LimitsPreview{Name: "billing", Before: s.Limits,
+			After: model.Limits{MaxMessages: 5},
+			Drops: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20},
+				"limit-in-flight": {Messages: 7, Bytes: 700}}},
+		"PATCH /v1/subscriptions/billing?dry-run=true": admin.LimitsPreview{Name: "billing",
+			After: model.Limits{ExpiresAfterMS: 2_592_000_000}, Expires: true},
+		"POST /v1/subscriptions/billing/resume?owner=bob": s,
+	})
+	for name, test := range map[string]clitest.Invocation{
+		"ls": {Args: []string{"ls"}, Want: []string{"NAME     OWNER      ADDRESS", "billing  anonymous  orders", "123,456", "3MiB",
+			"544  ", "544 + at most 1,200  ", "544 + unknown  ", "poison,no-link\n"}},
+		"show": {Args: []string{"show", "a/b", "--owner", "bob"},
+			Want: []string{"200,000 = acknowledged 76,000 + dropped 544 + backlog 123,456", "max-messages: 544",
+				"blocked         message 7 has failed 9 times\n", "no subscriber is attached\n"}},
+		"why": {Args: []string{"why", "billing"}, Want: []string{"billing: no subscriber is attached; and more\n"}},
+		"passed by": {Args: []string{"show", "passed"},
+			Want: []string{"at most 1,200 messages, at nodes that were partitioned when it was created; 200 not yet reported"}},
+		"unknown": {Args: []string{"show", "open"},
+			Want: []string{"at most 1,200 messages", "; an unknown number at 1 node (crashed or still partitioned)"}},
+		"set": {Args: []string{"set", "billing", "--max-messages", "5", "--yes"}, Want: []string{"billing on orders"}},
+		"set drops": {Args: []string{"set", "billing", "--owner", "bob", "--max-messages", "5"}, Code: exit.Usage,
+			Want: []string{"drops 123,458 messages", "pass --yes"}},
+		"set ends": {Args: []string{"set", "billing", "--expires-after", "30d"}, Code: exit.Usage, Want: []string{"removes billing", "pass --yes"}},
+		"dry run": {Args: []string{"set", "billing", "--owner", "bob", "--max-messages", "5", "--dry-run"},
+			Want: []string{"max-messages 200,000", "new limits      max-messages 5,",
+				"would drop      123,451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
+		"would end": {Args: []string{"set", "billing", "--expires-after", "30d", "--dry-run"},
+			Want: []string{"which has had no subscriber for 30d"}},
+		"resume": {Args: []string{"resume", "billing", "--owner", "bob"}, Want: []string{"billing: not paused"}},
+		"create": {Args: []string{"create", "billing", "orders", "--max-bytes", "1GiB"}, Want: []string{"billing on orders", "warning: max-bytes is none"}},
+		"rm": {Args: []string{"rm", "billing", "--owner", "bob"},
+			Want: []string{"removed billing on orders; its backlog was 123,456 messages"}},
+		"missing": {Args: []string{"show", "nobody"}, Code: exit.Failed, Want: []string{"no subscription of that name"}},
+	} {
+		t.Run(name, func(t *testing.T) { test.Check(t, posthouse, "subscription", "--api", url) })
+	}
+	if len(*requests) != 16 {
+		t.Errorf("got requests %v, want 16", *requests)
+	}
+	code, out, _ := posthouse.Run("subscription", "ls", "--output", "json", "--api", url)
+	var all []admin.Subscription
+	if code != 0 || json.Unmarshal([]byte(out), &all) != nil || len(all) != 3 || all[0].ID != 7 ||
+		*all[2].PartitionLoss != *open.PartitionLoss {
+		t.Errorf("json: %d %s", code, out)
+	}
+}
+
+// restorable returns the dry run of removing s, if it can be undeleted.
+func restorable(s admin.Subscription) admin.Subscription {
+	s.DeletedUntil = new(time.Now())
+	return s
+}

@@ -1,0 +1,70 @@
+package command
+
+import (
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// AtLeast returns a usage error if a flag's value is below minimum.
+func AtLeast[T int | int32 | time.Duration](flag string, value, minimum T) error {
+	switch {
+	case value >= minimum:
+		return nil
+	case minimum == 0:
+		return exit.Usagef("--%s: must not be negative, got %v", flag, value)
+	}
+	return exit.Usagef("--%s: must be at least %v, got %v", flag, minimum, value)
+}
+
+// Duration is a duration flag that also accepts days, as in 7d.
+type Duration time.Duration
+
+func (d *Duration) Type() string { return "duration" }
+
+func (d *Duration) String() string {
+	if *d == 0 {
+		return "0" // so that the help shows no default
+	}
+	return time.Duration(*d).String()
+}
+
+func (d *Duration) Set(text string) error {
+	v, err := model.ParseDuration(text)
+	*d = Duration(v)
+	return err
+}
+
+// Replacement returns the values of a list flag without empty ones, or nil if the flag is absent.
+func Replacement(cmd *cobra.Command, flag string, values []string) *[]string {
+	if !cmd.Flags().Changed(flag) {
+		return nil
+	}
+	return new(slices.DeleteFunc(append([]string{}, values...), func(v string) bool { return v == "" }))
+}
+
+func ParseValidity(s string) (time.Duration, error) {
+	d, err := model.ParseDuration(s)
+	if err != nil {
+		return 0, exit.Usagef("--valid: %w", err)
+	}
+	if d <= 0 {
+		return 0, exit.Usagef("--valid: %q must be positive, for example 365d", s)
+	}
+	return d, nil
+}
+
+// validName matches the names of contexts, clusters and nodes.
+var validName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?$`)
+
+func CheckName(what, name string) error {
+	if !validName.MatchString(name) {
+		return exit.Usagef("%s: %q is not a valid name; use up to 64 letters and digits, with . _ - between them", what, name)
+	}
+	return nil
+}

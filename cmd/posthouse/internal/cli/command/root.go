@@ -1,0 +1,159 @@
+package command
+
+import (
+	"context"
+	"io"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+)
+
+// Family returns the top-level commands of one package. They keep env, and may read it only once they run.
+type Family func(env *Env) []*cobra.Command
+
+// Assemble gives root the global flags and the commands of the families, and returns it. Add any other subcommands first.
+func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
+	env := &Env{}
+	root.SilenceUsage = true
+	root.SilenceErrors = true // Main prints them
+	root.RunE = onlyHelp
+	flags := root.PersistentFlags()
+	env.Server.Add(flags)
+	flags.StringVarP(&env.Out.Format, "output", "o", "text", "output format: text or json")
+	env.Timeout = 30 * time.Second
+	flags.Var((*Duration)(&env.Timeout), "timeout", "how long to wait for a response")
+	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+		env.Out.Stdout = cmd.OutOrStdout()
+		return env.checkCommandLine(cmd)
+	}
+	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		return exit.Usagef("%w; `%s --help` lists the flags", err, cmd.CommandPath())
+	})
+	for _, commands := range families {
+		root.AddCommand(commands(env)...)
+	}
+	explainArgErrors(root)
+	return root
+}
+
+// checkCommandLine makes the checks that apply to every command, and normalizes --output.
+func (env *Env) checkCommandLine(cmd *cobra.Command) error {
+	for _, arg := range append(cmd.Flags().Args(), flagValues(cmd, "owner", "selector", "as")...) {
+		if !utf8.ValidString(arg) && cmd.Name() != "pub" { // a body may be binary
+			return exit.Usagef("%q is not valid UTF-8", arg)
+		}
+	}
+	// An empty value is usually an unset shell variable. Treating it as an absent flag would widen the command.
+	for _, name := range []string{"api", "as", "context", "durable", "idle", "overflow", "owner", "password-file",
+		"subscription", "to", "token-file", "until", "url", "user"} {
+		if f := cmd.Flags().Lookup(name); f != nil && f.Changed && f.Value.String() == "" {
+			return exit.Usagef("--%s: the value is empty; give one, or omit the flag", name)
+		}
+	}
+	if err := env.Server.Check(); err != nil {
+		return err
+	}
+	if env.Out.Format == "table" {
+		env.Out.Format = "text"
+	}
+	if env.Out.Format != "text" && env.Out.Format != "json" && (env.Out.Format != "yaml" || cmd.Annotations[AcceptsYAML] == "") {
+		return exit.Usagef("--output: %q is neither text nor json", env.Out.Format)
+	}
+	return nil
+}
+
+// AcceptsYAML is the annotation of commands that also accept --output yaml.
+const AcceptsYAML = "yaml"
+
+// explainArgErrors adds the usage line to the argument count errors of cmd and its subcommands.
+func explainArgErrors(cmd *cobra.Command) {
+	if check := cmd.Args; check != nil {
+		cmd.Args = func(cmd *cobra.Command, args []string) error {
+			if err := check(cmd, args); err != nil {
+				return exit.Usagef("%w; usage: %s", err, cmd.UseLine())
+			}
+			return nil
+		}
+	}
+	for _, sub := range cmd.Commands() {
+		explainArgErrors(sub)
+	}
+}
+
+// flagValues returns the values of those named flags that cmd has.
+func flagValues(cmd *cobra.Command, names ...string) (values []string) {
+	for _, name := range names {
+		if f := cmd.Flags().Lookup(name); f != nil {
+			values = append(values, f.Value.String())
+		}
+	}
+	return values
+}
+
+// Group makes cmd a command that only groups subcommands, and returns it.
+func Group(cmd *cobra.Command, subcommands ...*cobra.Command) *cobra.Command {
+	cmd.RunE = onlyHelp
+	cmd.AddCommand(subcommands...)
+	return cmd
+}
+
+// onlyHelp prints the help, or reports an unknown subcommand.
+func onlyHelp(cmd *cobra.Command, args []string) error {
+	if len(args) == 0 {
+		return cmd.Help()
+	}
+	cmd.SuggestionsMinimumDistance = 2 // edit distance
+	err := exit.Usagef("unknown command %q for %q; `%s --help` lists them", args[0], cmd.CommandPath(), cmd.CommandPath())
+	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
+		err = exit.Usagef("unknown command %q for %q; did you mean %s?", args[0], cmd.CommandPath(), near[0])
+	}
+	return err
+}
+
+// Main runs root with args, prints any error to stderr and returns the exit code.
+func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Writer) int {
+	args, err := takeHiddenGlobalFlags(root, args)
+	if err == nil {
+		root.SetArgs(args)
+		err = root.ExecuteContext(ctx)
+	}
+	return exit.Report(stderr, err)
+}
+
+// takeHiddenGlobalFlags sets the global flags that precede the command's name although the command has a flag of the same name,
+// and returns the other arguments. Cobra ignores the position of a flag, so `posthouse --url NODE broker add --url BROKER`
+// would make the node one of the broker's URLs.
+func takeHiddenGlobalFlags(root *cobra.Command, args []string) (rest []string, err error) {
+	cmd, _, err := root.Find(args)
+	if err != nil {
+		return args, nil // Execute reports it
+	}
+	rest = make([]string, 0, len(args)) // cobra reads os.Args instead of nil
+	for words := strings.Count(cmd.CommandPath(), " "); words > 0 && len(args) > 0; {
+		name, value, hasValue := strings.Cut(args[0], "=")
+		global := root.PersistentFlags().Lookup(strings.TrimPrefix(name, "--"))
+		if shorthand := strings.TrimPrefix(name, "-"); len(name) == 2 && len(shorthand) == 1 {
+			global = root.PersistentFlags().ShorthandLookup(shorthand)
+		}
+		length := 1
+		switch {
+		case !strings.HasPrefix(name, "-"):
+			words--
+			global = nil
+		case global != nil && global.NoOptDefVal == "" && !hasValue && len(args) > 1:
+			value = args[1]
+			length = 2
+		}
+		if global == nil || cmd.LocalNonPersistentFlags().Lookup(global.Name) == nil {
+			rest = append(rest, args[:length]...)
+		} else if err := root.PersistentFlags().Set(global.Name, value); err != nil || value == "" {
+			return nil, exit.Usagef("%s: %q is not a valid value; `posthouse --help` lists the flags", name, value)
+		}
+		args = args[length:]
+	}
+	return append(rest, args...), nil
+}

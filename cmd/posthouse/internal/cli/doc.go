@@ -1,0 +1,48 @@
+// Package cli assembles the root command of posthouse. Its commands talk to nodes as any client does, over AMQP and the
+// admin API. The commands that start nodes, serve and demo, are defined elsewhere and passed to [New].
+//
+// # Packages
+//
+// Each directory under cmd is a family of commands, which exports only the function Commands:
+//
+//	access        whoami, user, role, token, router, cert
+//	backup        backup
+//	broker        broker
+//	cluster       cluster
+//	contexts      context
+//	messaging     pub, sub
+//	monitor       connection, link, network, trace, top
+//	policy        policy
+//	subscription  subscription, queue, dead-letters
+//
+// No family imports another. They share these packages, each of which may import only those after it:
+//
+//	message   decodes a message and prepares it for printing
+//	backlog   the flags and texts for a subscription's limits, position and state
+//	offline   working on a stopped node's data or on a backup file
+//	command   the global flags, Env, confirmation, and running the root
+//	target    contexts, choosing a node, connecting and logging in
+//	output    text, tables and JSON
+//	terminal  prompts, progress and the full screen
+//	exit      exit codes and the printing of errors
+//
+// test/imports checks both rules.
+//
+// # Adding a family
+//
+// Create a package under cmd, add its Commands to families in root.go, and run `make docs`:
+//
+//	func Commands(env *command.Env) []*cobra.Command {
+//		return env.UseAdminAPI(&cobra.Command{
+//			Use:     "members",
+//			Short:   "List the members",
+//			Example: "  posthouse members",
+//			RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) (admin.Cluster, error) {
+//				return env.Admin.ClusterDetails(ctx)
+//			}, printMembers),
+//		})
+//	}
+//
+// The command then has contexts, logins, failover, --timeout and --output json. If it destroys something, give it a
+// command.Confirmation. Its tests run command lines against a fake admin API; see package clitest.
+package cli

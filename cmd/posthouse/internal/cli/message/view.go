@@ -1,0 +1,94 @@
+package message
+
+import (
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+)
+
+// View is one line of sub --output json.
+type View struct {
+	Address       string                    `json:"address,omitempty"`  // where it was published; only for a pattern
+	Sequence      uint64                    `json:"sequence,omitempty"` // only for a stored message, like Time
+	Time          time.Time                 `json:"time,omitzero"`
+	Body          string                    `json:"body"`
+	BodyEncoding  string                    `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
+	Subject       string                    `json:"subject,omitempty"`
+	MessageID     any                       `json:"messageId,omitempty"`
+	Properties    map[string]any            `json:"properties,omitempty"`
+	DeliveryCount uint32                    `json:"deliveryCount,omitempty"`
+	Redelivered   bool                      `json:"redelivered,omitempty"`
+	Gap           *amqpclient.GapAnnotation `json:"gap,omitempty"`
+}
+
+func NewView(m *goamqp.Message) View {
+	view := View{Body: BodyText(m), Properties: m.ApplicationProperties}
+	if m.Properties != nil {
+		view.MessageID = m.Properties.MessageID
+		if m.Properties.Subject != nil {
+			view.Subject = *m.Properties.Subject
+		}
+	}
+	view.Address, _ = m.Annotations[amqpclient.AnnotationAddress].(string)
+	view.Sequence, _ = m.Annotations[amqpclient.AnnotationSequence].(uint64)
+	if stored, ok := m.Annotations[amqpclient.AnnotationTime].(time.Time); ok {
+		view.Time = stored.UTC()
+	}
+	if m.Header != nil {
+		view.DeliveryCount, view.Redelivered = m.Header.DeliveryCount, !m.Header.FirstAcquirer
+	}
+	if gap, ok := amqpclient.GapOf(m); ok {
+		view.Gap = &gap
+	}
+	return view
+}
+
+// ForJSON converts the values that JSON cannot represent. It modifies Properties in place.
+func (view View) ForJSON() View {
+	if !utf8.ValidString(view.Body) { // JSON would replace the invalid bytes
+		view.Body = base64.StdEncoding.EncodeToString([]byte(view.Body))
+		view.BodyEncoding = "base64"
+	}
+	for key, value := range view.Properties {
+		view.Properties[key] = jsonValue(value)
+	}
+	return view
+}
+
+// jsonValue returns v, or its text if JSON cannot represent it: NaN, a year above 9999, or a map with other keys than strings.
+func jsonValue(v any) any {
+	if _, err := json.Marshal(v); err != nil {
+		return fmt.Sprint(v)
+	}
+	return v
+}
+
+// BodyText returns a message's body for printing: the bytes of data sections and of binary or string values, and JSON
+// for maps, lists and sequences.
+func BodyText(m *goamqp.Message) string {
+	value := m.Value
+	if m.Sequence != nil {
+		value = slices.Concat(m.Sequence...)
+	}
+	switch v := value.(type) {
+	case nil:
+		return string(slices.Concat(m.Data...))
+	case []byte:
+		return string(v)
+	case []any, map[string]any:
+		var text strings.Builder
+		if output.JSONLine(&text, v) == nil {
+			return strings.TrimSuffix(text.String(), "\n")
+		}
+	}
+	return fmt.Sprint(value)
+}

@@ -1,0 +1,44 @@
+package offline
+
+import (
+	"fmt"
+	"log/slog"
+	"os"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
+)
+
+// Node is the node whose data directory a command works on, instead of connecting to it.
+type Node struct {
+	Config *config.Config
+	Log    *slog.Logger        // prints errors to standard error
+	Fatal  func(string, error) // ends the process after a disk failure
+}
+
+// UseNodeConfig gives cmd the configuration flags of serve, and makes run its action.
+func UseNodeConfig(cmd *cobra.Command, run func(cmd *cobra.Command, args []string, n Node) error) {
+	config.AddFlags(cmd.Flags())
+	for _, s := range config.Settings() {
+		cmd.Flags().Lookup(s.Key).Hidden = s.Key != "data" && s.Key != "node"
+	}
+	file := cmd.Flags().String("config", os.Getenv("POSTHOUSE_CONFIG"),
+		"the node's YAML configuration `FILE`; the other flags and variables of serve apply too [$POSTHOUSE_CONFIG]")
+	cmd.Annotations = map[string]string{command.Offline: "true"}
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		cfg, err := config.Load(*file, os.Environ(), cmd.Flags())
+		if err != nil {
+			return exit.With(exit.Config, err)
+		}
+		log := slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), &slog.HandlerOptions{Level: slog.LevelError}))
+		node.FitMemory(cfg, log)
+		return run(cmd, args, Node{Config: cfg, Log: log, Fatal: func(msg string, err error) {
+			fmt.Fprintf(cmd.ErrOrStderr(), "posthouse: %s: %v\n", msg, node.WithRemedy(err))
+			os.Exit(exit.Fatal)
+		}})
+	}
+}

@@ -1,0 +1,62 @@
+package output
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"strings"
+	"unicode/utf16"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+)
+
+// Printer prints a command's result in the format that --output selects.
+type Printer struct {
+	Format string // "text" or "json"; "yaml" only for a command that accepts it
+	Stdout io.Writer
+}
+
+// Print prints v as JSON or with printText, as --output selects. printText need not check for write errors.
+// Control characters in its output are escaped, because most results contain text that a client chose.
+func Print[T any](p Printer, v T, printText func(io.Writer, T)) error {
+	if p.Format == "json" {
+		return JSON(p.Stdout, v)
+	}
+	var text strings.Builder
+	printText(&text, v)
+	_, err := io.WriteString(p.Stdout, human.EscapeLines(text.String()))
+	return err
+}
+
+// Printf prints v as JSON or a formatted message, as --output selects.
+func (p Printer) Printf(v any, format string, args ...any) error {
+	return Print(p, v, func(w io.Writer, _ any) { fmt.Fprintf(w, format, args...) })
+}
+
+// JSON writes v as indented JSON with a newline.
+func JSON(w io.Writer, v any) error { return writeJSON(w, v, "  ") }
+
+// writeJSON writes v as JSON. It also escapes the control characters that JSON allows but a terminal interprets.
+func writeJSON(w io.Writer, v any, indent string) error {
+	var encoded, escaped strings.Builder
+	e := json.NewEncoder(&encoded)
+	e.SetIndent("", indent)
+	e.SetEscapeHTML(false)
+	if err := e.Encode(v); err != nil {
+		return err
+	}
+	for _, r := range encoded.String() {
+		if !human.ControlsTerminal(r) {
+			escaped.WriteRune(r)
+			continue
+		}
+		for _, unit := range utf16.AppendRune(nil, r) {
+			fmt.Fprintf(&escaped, `\u%04x`, unit)
+		}
+	}
+	_, err := io.WriteString(w, escaped.String())
+	return err
+}
+
+// JSONLine writes v as one line of JSON.
+func JSONLine(w io.Writer, v any) error { return writeJSON(w, v, "") }

@@ -1,0 +1,40 @@
+package output
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Now is the clock that ago reads. Tests replace it.
+var Now = time.Now
+
+// Ago formats the time since t. A time in the future, from a node whose clock is ahead, gives 0s.
+func Ago(t time.Time) string { return human.Age(max(Now().Sub(t), 0).Truncate(time.Second)) }
+
+func Size(n int64) string {
+	if n < 0 {
+		return "any"
+	}
+	return config.FormatSize(n)
+}
+
+func OrNone(s string) string { return cmp.Or(s, "none") }
+
+func UpDown(up bool) string {
+	if up {
+		return "up"
+	}
+	return "down"
+}
+
+// FreeDisk formats a member's free disk space, or returns "" if it is unknown.
+func FreeDisk(n admin.Member) string {
+	if n.FreeDisk <= 0 {
+		return ""
+	}
+	return config.FormatSize(n.FreeDisk)
+}

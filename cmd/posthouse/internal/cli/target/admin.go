@@ -1,0 +1,88 @@
+package target
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// CheckUserFilter refuses a password that was probably meant for the user in a command's own --user flag, which hides
+// the global one.
+func (f *Flags) CheckUserFilter(cmd *cobra.Command) error {
+	env := fromEnvironment()
+	switch filter := cmd.LocalNonPersistentFlags().Lookup("user"); {
+	case filter == nil || !filter.Changed || env.User != "" || f.User != "":
+	case f.PasswordFile != "":
+		return exit.Usagef("in `%s`, --user is a filter; name the user of --password-file with $POSTHOUSE_USER", cmd.CommandPath())
+	case env.Password != "" && env.Token == "" && f.tokenFile == "" && !strings.Contains(f.API+env.API, "@"):
+		return exit.Usagef("in `%s`, --user is a filter; name the user of $POSTHOUSE_PASSWORD with $POSTHOUSE_USER", cmd.CommandPath())
+	}
+	return nil
+}
+
+// OpenAdmin returns a client of the admin API whose requests take at most timeout. If t has several nodes, it probes
+// them and sets t.URL to the one that the client uses.
+func (t *Target) OpenAdmin(ctx context.Context, timeout time.Duration) *admin.Client {
+	transport := http.DefaultTransport.(*http.Transport).Clone()
+	transport.TLSClientConfig = t.tlsConfig
+	client := &admin.Client{URL: t.URL.String(), User: t.User, Password: t.Password, Token: t.Token, Timeout: timeout,
+		HTTPClient: &http.Client{
+			Transport: advisingTransport{transport, t},
+			// A redirect could take the credentials from https:// to http://.
+			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		}}
+	if len(t.nodes) > 1 {
+		// If no node responds, the command's own request reports why.
+		t.URL = cmp.Or(chooseNode(ctx, *client, t.nodes), t.URL)
+		client.URL = t.URL.String()
+	}
+	return client
+}
+
+// ExplainAPI rewrites or annotates the errors with which the admin API refuses a caller, and timeouts.
+func (t *Target) ExplainAPI(err error) error {
+	switch {
+	case errors.Is(err, admin.ErrUnauthenticated) && t.User == "" && t.Token == "":
+		return fmt.Errorf("%s: %s", t.URL, t.loginMissing())
+	case errors.Is(err, admin.ErrUnauthenticated):
+		return fmt.Errorf("%s: %s", t.URL, t.loginRefused())
+	case errors.Is(err, admin.ErrForbidden) && (t.User != "" || t.Token != ""):
+		return fmt.Errorf("%w (`posthouse whoami` shows your roles; an administrator changes them with `posthouse user set`)", err)
+	case errors.Is(err, context.DeadlineExceeded):
+		return fmt.Errorf("%s did not respond within --timeout; most commands need a quorum of the nodes to be running "+
+			"and able to reach each other (see `posthouse cluster status`)", t.URL)
+	}
+	return err
+}
+
+// advisingTransport adds advice to connection errors.
+type advisingTransport struct {
+	next   http.RoundTripper
+	target *Target
+}
+
+func (a advisingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	resp, err := a.next.RoundTrip(r)
+	if err != nil {
+		return nil, a.target.explainConnect(err)
+	}
+	// A TLS port of net/http responds to plain HTTP with this status, in HTTP/1.0.
+	if resp.StatusCode == http.StatusBadRequest && !resp.ProtoAtLeast(1, 1) {
+		defer resp.Body.Close()
+		if body, _ := io.ReadAll(io.LimitReader(resp.Body, 256)); strings.Contains(string(body), "HTTPS server") {
+			return nil, errors.New("this port requires TLS; begin --api with https://")
+		}
+		return nil, errors.New(resp.Status)
+	}
+	return resp, nil
+}

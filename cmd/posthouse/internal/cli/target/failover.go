@@ -1,0 +1,172 @@
+package target
+
+// A target can have several nodes. A command chooses one before it sends its first request, and stays with it. So a request is
+// never repeated at another node, where a purge or a publish could take effect a second time. Only the commands that watch the
+// cluster, which change nothing, move on when their node fails.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"sync/atomic"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const (
+	// nodeTimeout is how long a node may take to respond while there are others to try.
+	nodeTimeout = 3 * time.Second
+	// probeStagger is the head start of each node over the next. A host that is down may not even refuse the connection.
+	probeStagger = 200 * time.Millisecond
+)
+
+// chooseNode returns a node that is ready, preferably an early one. Without one it returns the first that responds, which can
+// still explain the outage, or else nil. The readiness check needs the login of client.
+func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url.URL {
+	ctx, cancel := context.WithTimeout(ctx, nodeTimeout+time.Duration(len(nodes))*probeStagger)
+	defer cancel()
+	type result struct {
+		index int
+		err   error
+	}
+	results := make(chan result, len(nodes))
+	for i, node := range nodes {
+		go func() {
+			select {
+			case <-time.After(time.Duration(i) * probeStagger):
+			case <-ctx.Done():
+			}
+			probe := client
+			probe.URL = node.String()
+			results <- result{i, probe.Ready(ctx)}
+		}()
+	}
+	responding := len(nodes)
+	for range nodes {
+		r := <-results
+		// A user who may not check readiness would learn no more from the other nodes.
+		if r.err == nil || errors.Is(r.err, admin.ErrForbidden) {
+			return nodes[r.index]
+		}
+		if isError[*admin.Error](r.err) {
+			responding = min(responding, r.index)
+		}
+	}
+	if responding == len(nodes) {
+		return nil
+	}
+	return nodes[responding]
+}
+
+// Roam makes client, which is from t.OpenAdmin, choose another node after a request has got no response. Only a command
+// that changes nothing may call it.
+func (t *Target) Roam(client *admin.Client) {
+	if len(t.nodes) < 2 {
+		return
+	}
+	transport := &roamingTransport{direct: *client, nodes: t.nodes}
+	transport.current.Store(t.URL)
+	roaming := *client.HTTPClient
+	roaming.Transport = transport
+	client.HTTPClient = &roaming
+}
+
+// roamingTransport sends each request to the current node. The caller polls, so a request that fails is not repeated.
+type roamingTransport struct {
+	direct  admin.Client
+	nodes   []*url.URL
+	current atomic.Pointer[url.URL] // nil if the last request has failed
+}
+
+func (t *roamingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	node := t.current.Load()
+	if node == nil {
+		if node = chooseNode(r.Context(), t.direct, t.nodes); node == nil {
+			node = t.nodes[0] // for its error
+		}
+		t.current.Store(node)
+	}
+	r = r.Clone(r.Context())
+	r.URL.Host = node.Host
+	r.Host = node.Host
+	response, err := t.direct.HTTPClient.Transport.RoundTrip(r)
+	if err != nil || response.StatusCode == http.StatusServiceUnavailable {
+		t.current.CompareAndSwap(node, nil)
+	}
+	return response, err
+}
+
+// Dial connects over AMQP to the first of the target's nodes that takes clients and has a quorum, and logs in. If none
+// has a quorum it uses the first that takes clients, because direct messages need none.
+func (t *Target) Dial(ctx context.Context, o DialOptions) (*goamqp.Conn, error) {
+	if len(t.nodes) < 2 {
+		return t.dialNode(ctx, o)
+	}
+	var failures []error
+	var partitioned *goamqp.Conn
+	for i, node := range t.nodes {
+		single := *t
+		single.URL = node
+		single.nodes = nil // each error is about one node
+		timeout := nodeTimeout
+		if isLastResort := i == len(t.nodes)-1 && partitioned == nil; isLastResort {
+			timeout = o.Timeout // it gets the rest of --timeout, which bounds ctx
+		}
+		conn, hasQuorum, err := single.tryNode(ctx, o, timeout)
+		switch {
+		case err != nil:
+			failures = append(failures, err)
+		case hasQuorum:
+			if partitioned != nil {
+				partitioned.Close()
+			}
+			return conn, nil
+		case partitioned == nil:
+			partitioned = conn
+		default:
+			conn.Close()
+		}
+		if ctx.Err() != nil {
+			break
+		}
+	}
+	if partitioned != nil {
+		return partitioned, nil
+	}
+	return nil, errors.Join(failures...)
+}
+
+// tryNode is dialNode within a timeout. It also fails at a drained node, which closes a connection right after opening
+// it.
+func (t *Target) tryNode(ctx context.Context, o DialOptions, timeout time.Duration) (conn *goamqp.Conn, hasQuorum bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if conn, err = t.dialNode(ctx, o); err != nil {
+		return nil, false, err
+	}
+	if hasQuorum, err = probeQuorum(ctx, conn); err != nil {
+		conn.Close()
+		return nil, false, fmt.Errorf("connect to %s: %w", t.URL, err)
+	}
+	return conn, hasQuorum, nil
+}
+
+// probeQuorum reports whether a node can reach a quorum. One that cannot refuses receivers on the address $quorum.
+func probeQuorum(ctx context.Context, conn *goamqp.Conn) (bool, error) {
+	session, err := conn.NewSession(ctx, nil)
+	if err != nil {
+		return false, err
+	}
+	// Any other refusal, such as for lack of a permission, says nothing about the node. Close reports a failed
+	// connection.
+	_, err = session.NewReceiver(ctx, "$quorum", &goamqp.ReceiverOptions{Credit: -1})
+	refusal, refused := errors.AsType[*goamqp.Error](err)
+	isPartitioned := refused && refusal.Info["reason"] == model.ReasonNoQuorum.String()
+	return !isPartitioned, session.Close(ctx)
+}

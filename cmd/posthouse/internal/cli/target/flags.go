@@ -1,0 +1,272 @@
+package target
+
+// A command finds its node and its login in three sources: the flags, the environment and a context. The first source
+// wins. A context that is named with --context is a flag too, so it comes before the environment.
+//
+// The sources are not merged field by field, because that would combine settings that do not belong together:
+//
+//   - The first source that names a server decides, even if it names only the other protocol's address. Otherwise
+//     `--url staging` would run an admin command on the context's production cluster.
+//   - The first source that names a login decides, and a context's password is used only for the context's user.
+//   - A context's login goes only to the context's own addresses, or over TLS to a node that the context's CA vouches for.
+
+import (
+	"bytes"
+	"cmp"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+)
+
+// Protocol describes one of the two ways in which commands reach a node.
+type Protocol struct {
+	flag, variable string
+	plain, secure  string // URL schemes
+	defaultURL     string
+	mismatch       string // the error if the user has selected a node for the other protocol only
+}
+
+var (
+	AMQP = &Protocol{"--url", "$POSTHOUSE_URL", "amqp", "amqps", "amqp://127.0.0.1:5672",
+		"this command uses AMQP, not the admin API: --api and $POSTHOUSE_API do not apply; pass --url amqp[s]://HOST:PORT"}
+	AdminAPI = &Protocol{"--api", "$POSTHOUSE_API", "http", "https", "http://127.0.0.1:8672",
+		"this command uses the admin API, not AMQP: --url and $POSTHOUSE_URL do not apply; pass --api http[s]://HOST:8672"}
+)
+
+// parse parses a node's address, which may lack the scheme. Its errors do not quote the address, which may hold a password.
+func (p *Protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
+	if !strings.Contains(address, "://") {
+		scheme := p.plain
+		if tlsByDefault {
+			scheme = p.secure
+		}
+		address = scheme + "://" + address
+	}
+	u, err := url.Parse(strings.TrimRight(address, "/"))
+	if err != nil || u.Hostname() == "" || (u.Scheme != p.plain && u.Scheme != p.secure) ||
+		strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") { // an unescaped password has ended the host early
+		return nil, exit.Usagef("%s or %s: invalid URL; write %s://HOST:PORT or %s://HOST:PORT", p.flag, p.variable, p.plain, p.secure)
+	}
+	return u, nil
+}
+
+// parseList is parse for a list of addresses with commas between them. Only the first may have a user and a password, and
+// all must have its scheme.
+func (p *Protocol) parseList(addresses string, tlsByDefault bool) (urls []*url.URL, err error) {
+	loginEnd := strings.LastIndex(addresses, "@") + 1 // a password may contain commas
+	parts := strings.Split(addresses[loginEnd:], ",")
+	parts[0] = addresses[:loginEnd] + parts[0]
+	for _, address := range parts {
+		u, err := p.parse(strings.TrimSpace(address), tlsByDefault)
+		if err != nil {
+			return nil, err
+		}
+		if len(urls) > 0 && u.Scheme != urls[0].Scheme {
+			return nil, exit.Usagef("%s or %s: all nodes must have the same scheme, %s:// or %s://", p.flag, p.variable, p.plain, p.secure)
+		}
+		tlsByDefault = u.Scheme == p.secure
+		urls = append(urls, u)
+	}
+	return urls, nil
+}
+
+// joinURLs is the inverse of parseList.
+func joinURLs(urls []*url.URL) string {
+	texts := make([]string, len(urls))
+	for i, u := range urls {
+		texts[i] = u.String()
+	}
+	return strings.Join(texts, ",")
+}
+
+// Settings holds the connection settings of one source. It is also the format of a context in the contexts file.
+type Settings struct {
+	URL            string `yaml:"url,omitempty" json:"url,omitempty"`
+	API            string `yaml:"api,omitempty" json:"api,omitempty"`
+	CA             string `yaml:"tls-ca,omitempty" json:"tlsCA,omitempty"`
+	Cert           string `yaml:"tls-cert,omitempty" json:"tlsCert,omitempty"`
+	Key            string `yaml:"tls-key,omitempty" json:"tlsKey,omitempty"`
+	User           string `yaml:"user,omitempty" json:"user,omitempty"`
+	Password       Secret `yaml:"password,omitempty" json:"-"`
+	Token          Secret `yaml:"token,omitempty" json:"-"`
+	AllowPlaintext bool   `yaml:"allow-plaintext,omitempty" json:"allowPlaintext,omitempty"`
+
+	context string // the context's name; empty for the flags and the environment
+}
+
+func (s *Settings) address(p *Protocol) string {
+	if p == AMQP {
+		return s.URL
+	}
+	return s.API
+}
+
+// Flags holds the global flags that select a node and a login.
+type Flags struct {
+	Settings
+	contextName, PasswordFile, tokenFile string
+}
+
+// Add declares the flags. Their defaults do not come from the environment, because the help would print them.
+func (f *Flags) Add(set *pflag.FlagSet) {
+	set.StringVar(&f.contextName, "context", "", "saved connection settings to use instead of the current context [$POSTHOUSE_CONTEXT]")
+	set.StringVar(&f.URL, "url", "", "nodes for pub and sub, comma-separated (default "+AMQP.defaultURL+") [$POSTHOUSE_URL]")
+	set.StringVar(&f.API, "api", "", "admin APIs for other commands, likewise (default "+AdminAPI.defaultURL+") [$POSTHOUSE_API]")
+	set.StringVar(&f.CA, "tls-ca", "", "PEM file of the CAs to trust instead of the system's [$POSTHOUSE_TLS_CA]")
+	set.StringVar(&f.Cert, "tls-cert", "", "PEM file of a client certificate, with which pub and sub log in [$POSTHOUSE_TLS_CERT]")
+	set.StringVar(&f.Key, "tls-key", "", "PEM file of the client certificate's key [$POSTHOUSE_TLS_KEY]")
+	set.StringVar(&f.User, "user", "", "user to log in as [$POSTHOUSE_USER]")
+	set.StringVar(&f.PasswordFile, "password-file", "", "file that holds the user's password [the password: $POSTHOUSE_PASSWORD]")
+	set.StringVar(&f.tokenFile, "token-file", "", "file that holds a token for the admin API [the token: $POSTHOUSE_TOKEN]")
+	set.BoolVar(&f.AllowPlaintext, "allow-plaintext", false,
+		"send a password or token over http:// to another machine [$POSTHOUSE_ALLOW_PLAINTEXT=true]")
+}
+
+// Check refuses a password on the command line.
+func (f *Flags) Check() error {
+	for _, p := range []*Protocol{AMQP, AdminAPI} {
+		address := f.address(p)
+		if _, rest, ok := strings.Cut(address, "://"); ok {
+			address = rest
+		}
+		if at := strings.LastIndex(address, "@"); at >= 0 && strings.Contains(address[:at], ":") {
+			return exit.Usagef("%s: a password on the command line shows in the process list; pass --user with --password-file "+
+				"or $POSTHOUSE_PASSWORD, or put the URL in %s", p.flag, p.variable)
+		}
+	}
+	return nil
+}
+
+// Read returns the settings of the flags, with the contents of the secret files.
+func (f *Flags) Read() (*Settings, error) {
+	s := f.Settings
+	var passwordErr, tokenErr error
+	s.Password, passwordErr = readSecretFile("--password-file", f.PasswordFile)
+	s.Token, tokenErr = readSecretFile("--token-file", f.tokenFile)
+	return &s, cmp.Or(passwordErr, tokenErr)
+}
+
+func fromEnvironment() *Settings {
+	get := func(name string) string { return os.Getenv("POSTHOUSE_" + name) }
+	return &Settings{URL: get("URL"), API: get("API"), CA: get("TLS_CA"), Cert: get("TLS_CERT"), Key: get("TLS_KEY"), User: get("USER"),
+		Password: Secret(get("PASSWORD")), Token: Secret(get("TOKEN")), AllowPlaintext: get("ALLOW_PLAINTEXT") == "true"}
+}
+
+// SelectedContext returns the name of the context in effect, or "".
+func (f *Flags) SelectedContext(file *ContextsFile) string {
+	return cmp.Or(f.contextName, os.Getenv("POSTHOUSE_CONTEXT"), file.Current)
+}
+
+// sources returns the sources in order of precedence, and the context among them, which is empty if there is none.
+func (f *Flags) sources() (all []*Settings, saved *Settings, err error) {
+	flags, err := f.Read()
+	if err != nil {
+		return nil, nil, err
+	}
+	file, err := LoadContexts()
+	if err != nil {
+		return nil, nil, err
+	}
+	saved = &Settings{}
+	if name := f.SelectedContext(file); name != "" {
+		if *saved, err = file.Get(name); err != nil {
+			return nil, nil, err
+		}
+	}
+	if f.contextName != "" {
+		return []*Settings{flags, saved, fromEnvironment()}, saved, nil
+	}
+	return []*Settings{flags, fromEnvironment(), saved}, saved, nil
+}
+
+// first returns the first source that matches, or empty settings.
+func first(sources []*Settings, match func(*Settings) bool) *Settings {
+	if i := slices.IndexFunc(sources, match); i >= 0 {
+		return sources[i]
+	}
+	return &Settings{}
+}
+
+// Resolve selects the node and the login for a protocol. The target may have a user without a password.
+func (f *Flags) Resolve(p *Protocol) (*Target, error) {
+	sources, saved, err := f.sources()
+	if err != nil {
+		return nil, err
+	}
+	server := first(sources, func(s *Settings) bool { return s.URL != "" || s.API != "" })
+	if server.address(p) == "" && server.context != "" {
+		return nil, exit.Usagef("the context %s has no address for this command; pass %s", server.context, p.flag)
+	} else if server.address(p) == "" && server.URL+server.API != "" {
+		return nil, exit.Usagef("%s", p.mismatch)
+	}
+	ca := first(sources, func(s *Settings) bool { return s.CA != "" }).CA
+	urls, err := p.parseList(cmp.Or(server.address(p), p.defaultURL), ca != "")
+	if err != nil {
+		return nil, err
+	}
+	u := urls[0]
+	if u.User != nil {
+		server.User = u.User.Username()
+		if password, ok := u.User.Password(); ok {
+			server.Password = Secret(password)
+		}
+		u.User = nil
+	}
+	t := &Target{protocol: p, URL: u, nodes: urls, TLS: u.Scheme == p.secure, Context: server.context}
+	switch {
+	case t.TLS:
+		t.CA = ca
+	case f.Cert != "":
+		return nil, exit.Usagef("--tls-cert has no effect without TLS: begin %s with %s://", p.flag, p.secure)
+	case f.CA != "":
+		return nil, exit.Usagef("--tls-ca has no effect without TLS: begin %s with %s://", p.flag, p.secure)
+	}
+	isForeign := func(u *url.URL) bool { return !slices.Contains(strings.Split(saved.address(p), ","), u.String()) }
+	if server != saved && slices.ContainsFunc(urls, isForeign) {
+		if !sameContents(t.CA, saved.CA) {
+			t.withheld, *saved = saved.context, Settings{}
+		}
+		saved.AllowPlaintext = false
+	}
+	t.AllowPlaintext = first(sources, func(s *Settings) bool { return s.AllowPlaintext }).AllowPlaintext
+	return t, t.selectLogin(sources)
+}
+
+var ErrNoUser = exit.Usagef("a password is given, but no user; pass --user or set $POSTHOUSE_USER")
+
+// selectLogin sets the target's credentials from the sources, of which the first is the flags.
+func (t *Target) selectLogin(sources []*Settings) error {
+	overAMQP := t.protocol == AMQP
+	hasCert := func(s *Settings) bool { return s.Cert != "" || s.Key != "" }
+	login := first(sources, func(s *Settings) bool {
+		return s.User != "" || (overAMQP && hasCert(s)) || (!overAMQP && s.Token != "")
+	})
+	password := first(sources, func(s *Settings) bool { return s.Password != "" && (s.context == "" || s.User == login.User) })
+	switch flags := sources[0]; {
+	case overAMQP && flags.Token != "":
+		return exit.Usagef("--token-file: tokens are for the admin API; pub and sub log in with --user or --tls-cert")
+	case overAMQP && hasCert(login) && !t.TLS && login.User == "":
+		return exit.Usagef("a client certificate has no effect without TLS: begin --url with amqps://")
+	case overAMQP && hasCert(login) && t.TLS:
+		t.Cert, t.Key = cmp.Or(flags.Cert, login.Cert), first(sources, func(s *Settings) bool { return s.Key != "" }).Key
+	case !overAMQP && login.Token != "":
+		t.Token, t.SecretContext = string(login.Token), login.context
+	case login.User != "":
+		t.User, t.Password, t.SecretContext = login.User, string(password.Password), password.context
+	case password.Password != "":
+		return ErrNoUser
+	}
+	return nil
+}
+
+// sameContents reports whether two files exist and are equal.
+func sameContents(a, b string) bool {
+	x, errA := os.ReadFile(a)
+	y, errB := os.ReadFile(b)
+	return errA == nil && errB == nil && bytes.Equal(x, y)
+}

@@ -1,0 +1,148 @@
+package target
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"os"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+)
+
+// Target is the node that a command connects to, and its login there. At most one of user, token and cert is set.
+type Target struct {
+	protocol       *Protocol
+	nodes          []*url.URL // the candidates, in order; without a user or password, so that they can be printed
+	URL            *url.URL   // the one in use; see failover.go
+	TLS            bool
+	CA, Cert, Key  string      // PEM files
+	tlsConfig      *tls.Config // set by SelectTarget
+	User, Password string
+	Token          string
+	AllowPlaintext bool
+
+	// Names of contexts, each empty if it does not apply.
+	Context       string // url came from it
+	SecretContext string // password or token came from it
+	withheld      string // it is selected, but its login is not sent to url
+}
+
+// Select returns a target that is ready to connect: unlike resolve, it loads the TLS files and may prompt for a
+// password. It refuses to expose a login to the admin API without --allow-plaintext.
+func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
+	t, err := f.Resolve(p)
+	if err != nil {
+		return nil, err
+	}
+	if t.tlsConfig, err = loadTLS(t.CA, t.Cert, t.Key); err != nil {
+		return nil, err
+	}
+	if p == AdminAPI && t.exposed() && (t.User != "" || t.Token != "") && !t.AllowPlaintext {
+		return nil, exit.Usagef("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext",
+			joinURLs(t.nodes))
+	}
+	if t.User != "" && t.Password == "" {
+		if terminal.File(cmd.InOrStdin()) == nil {
+			return nil, exit.Usagef("no password for user %q; pass --password-file or set $POSTHOUSE_PASSWORD", t.User)
+		}
+		if t.Password, err = terminal.PromptSecret(cmd, fmt.Sprintf("Password of %s at %s", t.User, t.URL.Host)); err != nil {
+			return nil, err
+		}
+	}
+	return t, nil
+}
+
+// exposed reports whether other machines could read the connection, whichever node it goes to.
+func (t *Target) exposed() bool {
+	isRemote := func(u *url.URL) bool { return !IsLoopback(u.Hostname()) }
+	return !t.TLS && (isRemote(t.URL) || slices.ContainsFunc(t.nodes, isRemote))
+}
+
+func IsLoopback(host string) bool { return config.IsLoopback(net.JoinHostPort(host, "0")) }
+
+// loadTLS returns a client's TLS configuration. Each of the PEM files is optional.
+func loadTLS(ca, cert, key string) (*tls.Config, error) {
+	c := &tls.Config{MinVersion: tls.VersionTLS12}
+	if ca != "" {
+		pem, err := os.ReadFile(ca)
+		if err != nil {
+			return nil, exit.Usagef("--tls-ca: %w", err)
+		}
+		c.RootCAs = x509.NewCertPool()
+		if !c.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, exit.Usagef("--tls-ca: %s contains no PEM certificate", ca)
+		}
+	}
+	if (cert == "") != (key == "") {
+		return nil, exit.Usagef("--tls-cert and --tls-key must be used together")
+	}
+	if cert != "" {
+		pair, err := tls.LoadX509KeyPair(cert, key)
+		if err != nil {
+			return nil, exit.Usagef("--tls-cert: %w", err)
+		}
+		c.Certificates = []tls.Certificate{pair}
+	}
+	return c, nil
+}
+
+// loginMissing returns the message for a node that has refused an anonymous client.
+func (t *Target) loginMissing() string {
+	how := "pass --user, or select a context that has a login (`posthouse context --help`)"
+	if t.withheld != "" {
+		how = fmt.Sprintf("pass --user. The login of the context %s is sent only to its own address, "+
+			"or over TLS to nodes that its CA has signed", t.withheld)
+	}
+	return "the node requires a login; " + how
+}
+
+// loginRefused returns the message for a node that has refused the password or token.
+func (t *Target) loginRefused() string {
+	text := fmt.Sprintf("login as %q failed: the user name or password is wrong", t.User)
+	if t.Token != "" {
+		text = "login failed: the token is wrong, expired or revoked"
+	}
+	if t.SecretContext != "" {
+		text += fmt.Sprintf(" (it comes from the context %s)", t.SecretContext)
+	}
+	return text
+}
+
+// explainConnect adds advice to a TCP or TLS error.
+func (t *Target) explainConnect(err error) error {
+	p := t.protocol
+	opErr, _ := errors.AsType[*net.OpError](err)
+	var advice string
+	switch {
+	case isError[x509.UnknownAuthorityError](err) && t.CA != "":
+		advice = t.CA + " did not sign the node's certificate; --tls-ca names another CA"
+	case isError[x509.UnknownAuthorityError](err):
+		advice = "--tls-ca names the CA that signed the node's certificate"
+	case isError[x509.HostnameError](err):
+		advice = "use a name in the certificate, or add this one with `posthouse cert issue --host`"
+	case isError[tls.RecordHeaderError](err):
+		advice = fmt.Sprintf("if this port has no TLS, begin %s with %s://", p.flag, p.plain)
+	case opErr != nil && opErr.Op == "dial" && len(t.nodes) > 1:
+		advice = fmt.Sprintf("is any of %s running? %s selects other nodes", joinURLs(t.nodes), p.flag)
+	case opErr != nil && opErr.Op == "dial" && t.Context != "":
+		advice = fmt.Sprintf("is it running? It comes from the context %s; %s selects another node", t.Context, p.flag)
+	case opErr != nil && opErr.Op == "dial":
+		advice = fmt.Sprintf("is it running? %s or %s selects another node", p.flag, p.variable)
+	default:
+		return err
+	}
+	return fmt.Errorf("%w (%s)", err, advice)
+}
+
+func isError[E error](err error) bool {
+	_, ok := errors.AsType[E](err)
+	return ok
+}
