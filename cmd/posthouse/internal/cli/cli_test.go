@@ -1,10 +1,6 @@
 package cli
 
 import (
-	"encoding/json"
-	"io"
-	"net/http"
-	"slices"
 	"strings"
 	"testing"
 
@@ -12,7 +8,6 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
-	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // posthouse has every family, and a serve and a demo that do nothing.
@@ -91,20 +86,5 @@ func TestLocalCommandsDoNotReadContexts(t *testing.T) {
 	for _, line := range []string{"serve", "demo", "version", "cert init", "cert issue --user bob",
 		"cluster init --nodes a=h --no-context"} {
 		posthouse.Step(t, line, 0)
-	}
-}
-
-// `broker add` has a --url of its own. One before the command's name is still the global flag.
-func TestGlobalFlagIsNotTakenForACommandsOwn(t *testing.T) {
-	var got admin.CreateBrokerRequest
-	api := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
-		json.NewDecoder(r.Body).Decode(&got)
-		io.WriteString(w, "{}")
-	})
-	for _, global := range []string{"--url amqp://site", "--url=amqp://site", "-o json --url amqp://site"} {
-		args := strings.Fields(global + " --api " + api + " broker add hub --url amqp://hub")
-		if code, _, stderr := posthouse.Run(args...); code != 0 || !slices.Equal(*got.URLs, []string{"amqp://hub"}) {
-			t.Errorf("%s: exit %d, URLs %v: %s", global, code, got.URLs, stderr)
-		}
 	}
 }

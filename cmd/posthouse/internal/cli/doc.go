@@ -13,7 +13,7 @@
 //	messaging     pub, sub
 //	monitor       connection, link, network, trace, top
 //	policy        policy
-//	subscription  subscription, queue, dead-letters
+//	subscription  subscription, queue, dlq
 //
 // No family imports another. They share these packages, each of which may import only those after it:
 //

@@ -1,3 +1,5 @@
+// Package backlog has the flags and texts for the limits, position and state of a subscription or queue, so that
+// subscription, sub, policy and top use the same words.
 package backlog
 
 import (

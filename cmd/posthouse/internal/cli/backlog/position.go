@@ -8,12 +8,14 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 )
 
+// SelectorUsage is the help of --selector.
 const SelectorUsage = "only messages that match this JMS selector `EXPRESSION`, such as \"type = 'vm' AND region <> 'eu'\""
 
 // PositionUsage lists the forms of a position.
 const PositionUsage = "earliest, latest, a sequence number, a time (2030-01-31 08:00, or RFC 3339), or a duration ago (-2h)"
 
-// ParsePosition converts the value of a flag to a model.Start. It also accepts a local time, and a duration without a sign.
+// ParsePosition converts the value of a flag to a model.Start. It also accepts a local time, and a duration without a
+// sign.
 func ParsePosition(flag, text string) (string, error) {
 	for _, layout := range []string{time.DateTime, "2006-01-02 15:04", time.DateOnly} {
 		if at, err := time.ParseInLocation(layout, text, time.Local); err == nil {

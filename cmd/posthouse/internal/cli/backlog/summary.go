@@ -27,8 +27,10 @@ func ReasonsText(list []admin.BlockedReason) string {
 	return strings.Join(names, ",")
 }
 
+// IsAtRisk reports whether s will reach a limit at the current rates.
 func IsAtRisk(s *admin.Subscription) bool { return s.Forecast != nil && s.Forecast.Limit != "" }
 
+// LimitIn returns the time until s reaches a limit. s must be at risk.
 func LimitIn(s *admin.Subscription) time.Duration {
 	d, _ := time.ParseDuration(s.Forecast.LimitIn)
 	return d

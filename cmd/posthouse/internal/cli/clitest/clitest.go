@@ -1,3 +1,10 @@
+// Package clitest runs command lines in the test's process, and fakes the admin API and a terminal.
+//
+// A family's tests begin with:
+//
+//	var posthouse = clitest.Of(Commands)
+//
+//	func TestMain(m *testing.M) { clitest.Main(m) }
 package clitest
 
 import (
@@ -125,6 +132,7 @@ func FakeNode(t *testing.T, readiness int, serve http.HandlerFunc) string {
 	return s.URL
 }
 
+// RespondWith returns a handler that responds to every request with v as JSON.
 func RespondWith(v any) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) { json.NewEncoder(w).Encode(v) }
 }
@@ -142,6 +150,7 @@ func WantOrder(t *testing.T, text string, words ...string) {
 	}
 }
 
+// WantMode fails unless the file has the given permissions.
 func WantMode(t *testing.T, path string, want os.FileMode) {
 	t.Helper()
 	if info, err := os.Stat(path); err != nil {
@@ -164,6 +173,7 @@ func InTempDir(t *testing.T, files map[string]string) {
 	}
 }
 
+// SavedContext reads a context from the contexts file.
 func SavedContext(t *testing.T, name string) target.Settings {
 	t.Helper()
 	file, err := target.LoadContexts()

@@ -23,7 +23,7 @@ import (
 //   - Otherwise the command lists its losses, if it has any, and asks on the terminal. Without a terminal it fails.
 type Confirmation struct {
 	cmd         *cobra.Command
-	Yes, DryRun bool
+	Yes, DryRun bool // the values of --yes and --dry-run
 }
 
 // Preview is what a command would do.
@@ -42,7 +42,8 @@ func NewConfirmation(cmd *cobra.Command) *Confirmation {
 	return c
 }
 
-// Proceed reports whether the command may make its change. If not, the command must return err, which is nil after a dry run.
+// Proceed reports whether the command may make its change. If not, the command must return err, which is nil after a
+// dry run.
 func (c *Confirmation) Proceed(getPreview func() (Preview, error)) (ok bool, err error) {
 	if c.Yes && !c.DryRun {
 		return true, nil
@@ -83,7 +84,8 @@ func ListLosses(losses []string) string {
 	return text.String()
 }
 
-// PreviewOf returns the preview of a command whose dry run has nothing to show but its losses. result is the JSON output.
+// PreviewOf returns the preview of a command whose dry run has nothing to show but its losses. result is the JSON
+// output.
 func (env *Env) PreviewOf(result any, losses ...string) Preview {
 	return Preview{losses, func() error {
 		return output.Print(env.Out, result, func(w io.Writer, _ any) {
@@ -109,7 +111,8 @@ func (env *Env) PreviewLosses(losses ...string) Preview {
 	return env.PreviewOf(dryRunResult{DryRun: true, Losses: append([]string{}, losses...)}, losses...)
 }
 
-// NewRemove completes cmd as a command that calls remove after confirmation. loss and done are formats for its argument.
+// NewRemove completes cmd as a command that calls remove after confirmation. loss and done are formats for its
+// argument.
 func NewRemove(env *Env, cmd *cobra.Command, loss, done string, remove func(context.Context, string) (any, error)) *cobra.Command {
 	confirm := NewConfirmation(cmd)
 	cmd.Aliases, cmd.Args = []string{"remove", "delete"}, cobra.ExactArgs(1)

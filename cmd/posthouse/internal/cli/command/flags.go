@@ -25,8 +25,10 @@ func AtLeast[T int | int32 | time.Duration](flag string, value, minimum T) error
 // Duration is a duration flag that also accepts days, as in 7d.
 type Duration time.Duration
 
+// Type implements pflag.Value.
 func (d *Duration) Type() string { return "duration" }
 
+// String implements pflag.Value.
 func (d *Duration) String() string {
 	if *d == 0 {
 		return "0" // so that the help shows no default
@@ -34,6 +36,7 @@ func (d *Duration) String() string {
 	return time.Duration(*d).String()
 }
 
+// Set implements pflag.Value.
 func (d *Duration) Set(text string) error {
 	v, err := model.ParseDuration(text)
 	*d = Duration(v)
@@ -48,6 +51,7 @@ func Replacement(cmd *cobra.Command, flag string, values []string) *[]string {
 	return new(slices.DeleteFunc(append([]string{}, values...), func(v string) bool { return v == "" }))
 }
 
+// ParseValidity parses the value of --valid, a positive duration such as 365d. Its errors are usage errors.
 func ParseValidity(s string) (time.Duration, error) {
 	d, err := model.ParseDuration(s)
 	if err != nil {
@@ -62,6 +66,7 @@ func ParseValidity(s string) (time.Duration, error) {
 // validName matches the names of contexts, clusters and nodes.
 var validName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?$`)
 
+// CheckName returns a usage error, which begins with what, unless name is valid for a context, a cluster or a node.
 func CheckName(what, name string) error {
 	if !validName.MatchString(name) {
 		return exit.Usagef("%s: %q is not a valid name; use up to 64 letters and digits, with . _ - between them", what, name)

@@ -1,3 +1,7 @@
+// Package command is what every family of commands is built on: the global flags and the [Env] that holds them,
+// common flag types, and the [Confirmation] of destructive commands. [Assemble] builds a root, and [Main] runs it.
+//
+// A root runs one command, once, because its flags and its Env keep their values.
 package command
 
 import (
@@ -15,7 +19,8 @@ import (
 // Family returns the top-level commands of one package. They keep env, and may read it only once they run.
 type Family func(env *Env) []*cobra.Command
 
-// Assemble gives root the global flags and the commands of the families, and returns it. Add any other subcommands first.
+// Assemble gives root the global flags and the commands of the families, and returns it. Add any other subcommands
+// first.
 func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
 	env := &Env{}
 	root.SilenceUsage = true

@@ -1,3 +1,5 @@
+// Package exit defines the exit codes of posthouse, and turns the error of a command into a message and a code.
+// Commands return errors; they neither print them nor end the process.
 package exit
 
 import "fmt"
@@ -12,7 +14,7 @@ const (
 	Config = 78 // serve: the configuration is invalid; EX_CONFIG in sysexits.h
 )
 
-// codedError is an error with an exit code. report does not print it if its text is empty.
+// codedError is an error with an exit code. Report does not print it if its text is empty.
 type codedError struct {
 	code int
 	err  error

@@ -26,6 +26,7 @@ type rawConn struct {
 	unread bytes.Buffer // the rest of the current frame
 }
 
+// NewRawConn wraps nc so that go-amqp receives each message undecoded. Join its data sections, and pass them to Decode.
 func NewRawConn(nc net.Conn) net.Conn {
 	return &rawConn{Conn: nc, in: bufio.NewReader(nc)}
 }

@@ -1,3 +1,6 @@
+// Package message decodes AMQP messages and prepares them for printing, for sub and subscription export.
+//
+// A publisher chooses a message's content, so no message may make decoding panic or printing fail.
 package message
 
 import (
@@ -15,7 +18,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 )
 
-// View is one line of sub --output json.
+// View is a message as it is printed: one line of sub --output json.
 type View struct {
 	Address       string                    `json:"address,omitempty"`  // where it was published; only for a pattern
 	Sequence      uint64                    `json:"sequence,omitempty"` // only for a stored message, like Time
@@ -30,6 +33,7 @@ type View struct {
 	Gap           *amqpclient.GapAnnotation `json:"gap,omitempty"`
 }
 
+// NewView returns the view of m, with which it shares Properties.
 func NewView(m *goamqp.Message) View {
 	view := View{Body: BodyText(m), Properties: m.ApplicationProperties}
 	if m.Properties != nil {

@@ -1,3 +1,6 @@
+// Package offline supports the commands that work on a stopped node's data directory or on a backup file.
+//
+// It is separate from package command because it imports the whole node, which most families do not need.
 package offline
 
 import (

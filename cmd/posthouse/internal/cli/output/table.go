@@ -13,12 +13,14 @@ import (
 // Table writes aligned columns under a heading.
 type Table struct{ w *tabwriter.Writer }
 
+// NewTable starts a table whose first row is heading. Call Flush after the last row.
 func NewTable(out io.Writer, heading ...any) *Table {
 	t := &Table{tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)}
 	t.Row(heading...)
 	return t
 }
 
+// Row adds a row. It formats each cell as fmt.Sprint does and escapes it, and prints an empty cell as "-".
 func (t *Table) Row(cells ...any) {
 	texts := make([]string, len(cells))
 	for i, c := range cells {
@@ -27,4 +29,5 @@ func (t *Table) Row(cells ...any) {
 	fmt.Fprintln(t.w, strings.Join(texts, "\t"))
 }
 
+// Flush aligns the rows and writes them.
 func (t *Table) Flush() { t.w.Flush() }

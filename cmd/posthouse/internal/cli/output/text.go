@@ -9,12 +9,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Now is the clock that ago reads. Tests replace it.
+// Now is the clock that Ago reads. Tests replace it.
 var Now = time.Now
 
 // Ago formats the time since t. A time in the future, from a node whose clock is ahead, gives 0s.
 func Ago(t time.Time) string { return human.Age(max(Now().Sub(t), 0).Truncate(time.Second)) }
 
+// Size formats a number of bytes. A negative number is an absent cap, and gives "any".
 func Size(n int64) string {
 	if n < 0 {
 		return "any"
@@ -22,8 +23,10 @@ func Size(n int64) string {
 	return config.FormatSize(n)
 }
 
+// OrNone returns s, or "none" if s is empty.
 func OrNone(s string) string { return cmp.Or(s, "none") }
 
+// UpDown returns "up" or "down".
 func UpDown(up bool) string {
 	if up {
 		return "up"

@@ -72,7 +72,8 @@ func openAMQP(ctx context.Context, nc net.Conn, t *Target, containerID string) (
 	return goamqp.NewConn(ctx, loggedIn, o)
 }
 
-// explainAMQP rewrites or annotates an error of dial. go-amqp's handshake errors have no types, so it matches their text.
+// explainAMQP rewrites or annotates an error of dialNode. go-amqp's handshake errors have no types, so it matches their
+// text.
 func explainAMQP(t *Target, err error) error {
 	has := func(text string) bool { return strings.Contains(err.Error(), text) }
 	switch {

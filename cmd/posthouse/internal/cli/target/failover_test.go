@@ -25,7 +25,8 @@ func TestCommandChoosesAReadyNode(t *testing.T) {
 	for name, test := range map[string]clitest.Invocation{
 		"one is ready":  {Args: []string{deadNode + "," + unready + "," + ready}, Want: []string{"from the ready node"}},
 		"none is ready": {Args: []string{deadNode + "," + unready}, Want: []string{"from the unready node"}},
-		"all are down":  {Args: []string{deadNode + ",127.0.0.1:2"}, Code: exit.Failed, Want: []string{deadNode + ",http://127.0.0.1:2 running?"}},
+		"all are down": {Args: []string{deadNode + ",127.0.0.1:2"}, Code: exit.Failed,
+			Want: []string{deadNode + ",http://127.0.0.1:2 running?"}},
 		"mixed schemes": {Args: []string{deadNode + ",https://b"}, Code: exit.Usage, Want: []string{"the same scheme"}},
 	} {
 		t.Run(name, func(t *testing.T) { test.Check(t, posthouse, "subscription", "why", "billing", "--api") })
@@ -63,5 +64,6 @@ func TestPubTriesEveryNode(t *testing.T) {
 
 func TestLoginIsNotExposedToAnyNodeOfAList(t *testing.T) {
 	t.Setenv("POSTHOUSE_TOKEN", "secret")
-	clitest.Invocation{Args: []string{"whoami", "--api", deadNode + ",http://192.0.2.1"}, Code: exit.Usage, Want: []string{"would expose"}}.Check(t, posthouse)
+	clitest.Invocation{Args: []string{"whoami", "--api", deadNode + ",http://192.0.2.1"}, Code: exit.Usage,
+		Want: []string{"would expose"}}.Check(t, posthouse)
 }

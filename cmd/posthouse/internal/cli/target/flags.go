@@ -31,6 +31,7 @@ type Protocol struct {
 	mismatch       string // the error if the user has selected a node for the other protocol only
 }
 
+// The protocols. pub and sub use AMQP, and all other commands the admin API.
 var (
 	AMQP = &Protocol{"--url", "$POSTHOUSE_URL", "amqp", "amqps", "amqp://127.0.0.1:5672",
 		"this command uses AMQP, not the admin API: --api and $POSTHOUSE_API do not apply; pass --url amqp[s]://HOST:PORT"}
@@ -109,7 +110,8 @@ func (s *Settings) address(p *Protocol) string {
 // Flags holds the global flags that select a node and a login.
 type Flags struct {
 	Settings
-	contextName, PasswordFile, tokenFile string
+	PasswordFile           string // --password-file
+	contextName, tokenFile string
 }
 
 // Add declares the flags. Their defaults do not come from the environment, because the help would print them.
@@ -237,6 +239,7 @@ func (f *Flags) Resolve(p *Protocol) (*Target, error) {
 	return t, t.selectLogin(sources)
 }
 
+// ErrNoUser is the error of Resolve and Select if a source has a password, but none names its user.
 var ErrNoUser = exit.Usagef("a password is given, but no user; pass --user or set $POSTHOUSE_USER")
 
 // selectLogin sets the target's credentials from the sources, of which the first is the flags.

@@ -20,7 +20,8 @@ import (
 )
 
 func TestResolve(t *testing.T) {
-	clitest.InTempDir(t, map[string]string{"ca.crt": "CA", "copy.crt": "CA", "other.crt": "other CA", "file": "from-file\r\n", "contexts.yaml": `
+	clitest.InTempDir(t, map[string]string{"ca.crt": "CA", "copy.crt": "CA", "other.crt": "other CA",
+		"file": "from-file\r\n", "contexts.yaml": `
 current: prod
 contexts:
   prod: {url: "amqps://a:5671", api: "https://a:8672", tls-ca: ca.crt, user: admin, password: saved}

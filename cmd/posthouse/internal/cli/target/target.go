@@ -1,3 +1,11 @@
+// Package target decides which node a command talks to and with which login, and connects to it.
+//
+// [Flags] combines the flags, the environment and the saved contexts into a [Target], which opens the admin API or an
+// AMQP connection. These rules hold throughout:
+//
+//   - No error or printed URL contains a password or a token.
+//   - A context's login goes only to the context's own nodes; see flags.go.
+//   - A request that may change something is never repeated at another node; see failover.go.
 package target
 
 import (
@@ -17,25 +25,25 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
-// Target is the node that a command connects to, and its login there. At most one of user, token and cert is set.
+// Target is the node that a command connects to, and its login there. At most one of User, Token and Cert is set.
 type Target struct {
 	protocol       *Protocol
 	nodes          []*url.URL // the candidates, in order; without a user or password, so that they can be printed
 	URL            *url.URL   // the one in use; see failover.go
 	TLS            bool
 	CA, Cert, Key  string      // PEM files
-	tlsConfig      *tls.Config // set by SelectTarget
+	tlsConfig      *tls.Config // set by Select
 	User, Password string
 	Token          string
 	AllowPlaintext bool
 
 	// Names of contexts, each empty if it does not apply.
-	Context       string // url came from it
-	SecretContext string // password or token came from it
-	withheld      string // it is selected, but its login is not sent to url
+	Context       string // URL came from it
+	SecretContext string // Password or Token came from it
+	withheld      string // it is selected, but its login is not sent to URL
 }
 
-// Select returns a target that is ready to connect: unlike resolve, it loads the TLS files and may prompt for a
+// Select returns a target that is ready to connect: unlike Resolve, it loads the TLS files and may prompt for a
 // password. It refuses to expose a login to the admin API without --allow-plaintext.
 func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	t, err := f.Resolve(p)
@@ -66,6 +74,7 @@ func (t *Target) exposed() bool {
 	return !t.TLS && (isRemote(t.URL) || slices.ContainsFunc(t.nodes, isRemote))
 }
 
+// IsLoopback reports whether host, a name or an IP address without a port, is a loopback address.
 func IsLoopback(host string) bool { return config.IsLoopback(net.JoinHostPort(host, "0")) }
 
 // loadTLS returns a client's TLS configuration. Each of the PEM files is optional.

@@ -1,3 +1,7 @@
+// Package terminal interacts with the user: prompts, standard input, progress and full-screen views.
+//
+// An interrupt ends every wait for input, and a function that changes the terminal's mode restores it before it
+// returns.
 package terminal
 
 import (
@@ -33,8 +37,8 @@ func File(stream any) *os.File {
 // Screen is a full-screen view on a terminal.
 type Screen struct{ out *os.File }
 
-// WithScreen takes over the command's output, which must be a terminal, calls show, and restores the terminal. The context
-// of show is canceled when the user presses q or Ctrl-C.
+// WithScreen takes over the command's output, which must be a terminal, calls show, and restores the terminal. The
+// context of show is canceled when the user presses q or Ctrl-C.
 func WithScreen(cmd *cobra.Command, show func(context.Context, Screen) error) error {
 	ctx, quit := context.WithCancel(cmd.Context())
 	defer quit()
@@ -65,6 +69,7 @@ func readKeys(in io.Reader, quit func()) {
 	}
 }
 
+// Size returns the columns and rows of the terminal, or the standard size if it reports none.
 func (s Screen) Size() (width, height int) {
 	width, height, err := term.GetSize(int(s.out.Fd()))
 	if err != nil || width <= 0 || height <= 0 {

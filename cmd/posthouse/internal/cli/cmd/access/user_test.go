@@ -15,7 +15,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// authAPI is a clitest.FakeAPI for users, roles, tokens and router grants. It returns its URL and the last request with its body.
+// authAPI fakes the admin API for users, roles, tokens and router grants. It returns its URL and the last request with
+// its body.
 func authAPI(t *testing.T, loginRequired bool) (string, func() string) {
 	user := admin.User{Name: "bob", Roles: []string{"orders", "monitor"}, HasPassword: true, Tokens: 2}
 	role := admin.Role{Name: "orders", Send: []string{"a,b", "c/#"}}
@@ -105,7 +106,8 @@ func TestPasswdUpdatesTheContext(t *testing.T) {
 	api, _ := authAPI(t, true)
 	for user, want := range map[string]target.Secret{"bob": "new-password", "alice": "old-password"} {
 		posthouse.Step(t, "context add "+user+" --user "+user+" --password-file old --api "+api, 0)
-		code, _, stderr := posthouse.RunWithInput(strings.NewReader("new-password"), "user", "passwd", "bob", "--password-stdin", "--context", user)
+		code, _, stderr := posthouse.RunWithInput(strings.NewReader("new-password"),
+			"user", "passwd", "bob", "--password-stdin", "--context", user)
 		if got := clitest.SavedContext(t, user).Password; code != 0 || got != want {
 			t.Errorf("the context of %s has %q, want %q: %s", user, got, want, stderr)
 		}

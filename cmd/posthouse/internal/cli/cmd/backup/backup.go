@@ -1,3 +1,4 @@
+// Package backup has the commands that create, verify and restore backups. Only create connects to a node.
 package backup
 
 import (

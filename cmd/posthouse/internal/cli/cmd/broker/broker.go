@@ -1,3 +1,4 @@
+// Package broker has the commands that manage external brokers, and the rules that relay messages to and from them.
 package broker
 
 import (

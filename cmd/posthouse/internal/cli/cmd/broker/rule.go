@@ -197,7 +197,8 @@ the original cluster's messages from the broker. Like "add", the command asks if
 }
 
 // updateRules sends request for each of the named rules, and stops at the first error.
-func updateRules(ctx context.Context, env *command.Env, names []string, request admin.UpdateBrokerRuleRequest) ([]admin.BrokerRuleChange, error) {
+func updateRules(ctx context.Context, env *command.Env, names []string,
+	request admin.UpdateBrokerRuleRequest) ([]admin.BrokerRuleChange, error) {
 	var changes []admin.BrokerRuleChange
 	for i, name := range names {
 		request.Name = name

@@ -211,7 +211,8 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 	if err := checkNewDisk(view, name); err != nil {
 		return err
 	}
-	result := changeResult{DryRun: r.confirm.DryRun, MemberChange: admin.MemberChange{Version: view.Version, ToleratedBefore: view.FailuresTolerated}}
+	result := changeResult{DryRun: r.confirm.DryRun,
+		MemberChange: admin.MemberChange{Version: view.Version, ToleratedBefore: view.FailuresTolerated}}
 	for _, m := range view.Nodes {
 		result.Nodes = append(result.Nodes, admin.Peer{Name: m.Name, Raft: m.Raft, Router: m.Router})
 	}

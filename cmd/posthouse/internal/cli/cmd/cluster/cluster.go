@@ -1,3 +1,7 @@
+// Package cluster has the commands that set up, inspect, change and recover a cluster.
+//
+// init writes files, and recover works on a stopped node. Each command in members.go describes a memberChange, which a
+// changeRun previews, commits and follows with a clusterWatcher.
 package cluster
 
 import (

@@ -173,7 +173,8 @@ func (i *clusterInit) run() (files clusterFiles, err error) {
 		urls = append(urls, m.URL)
 		apis = append(apis, m.API)
 	}
-	s := target.Settings{URL: strings.Join(urls, ","), API: strings.Join(apis, ","), CA: files.CA, User: firstAdmin, Password: target.Secret(password)}
+	s := target.Settings{URL: strings.Join(urls, ","), API: strings.Join(apis, ","), CA: files.CA,
+		User: firstAdmin, Password: target.Secret(password)}
 	if err := s.Normalize(); err != nil {
 		return files, err
 	}

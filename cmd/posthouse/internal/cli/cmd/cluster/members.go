@@ -169,7 +169,8 @@ func parsePeer(text string) (admin.Peer, error) {
 		}
 	}
 	host = strings.ToLower(host)
-	return admin.Peer{Name: name, Raft: net.JoinHostPort(host, ports[0]), Router: net.JoinHostPort(host, ports[1])}, command.CheckName(text, name)
+	peer := admin.Peer{Name: name, Raft: net.JoinHostPort(host, ports[0]), Router: net.JoinHostPort(host, ports[1])}
+	return peer, command.CheckName(text, name)
 }
 
 // memberChange is the change that a command line asks for.

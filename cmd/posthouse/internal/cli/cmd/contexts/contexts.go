@@ -1,3 +1,4 @@
+// Package contexts has the commands that edit and show the saved contexts. Package target owns their file.
 package contexts
 
 import (

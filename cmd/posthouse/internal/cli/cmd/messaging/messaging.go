@@ -1,3 +1,4 @@
+// Package messaging has pub and sub, the commands that connect over AMQP.
 package messaging
 
 import (

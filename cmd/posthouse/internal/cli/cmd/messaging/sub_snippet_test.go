@@ -75,6 +75,7 @@ func TestSnippetsEscape(t *testing.T) {
 		"python": `container.container_id = "a\"b c&d"`,
 		"go":     `ContainerID: "a\"b c&d"`,
 	} {
-		clitest.Invocation{Want: []string{want}}.Check(t, posthouse, "sub", "orders", "--durable", `a"b c&d`, "--url", "amqp://[::1]", "--print", language)
+		clitest.Invocation{Want: []string{want}}.Check(t, posthouse,
+			"sub", "orders", "--durable", `a"b c&d`, "--url", "amqp://[::1]", "--print", language)
 	}
 }

@@ -47,18 +47,7 @@ func TestG15SubPrintsAnyMessage(t *testing.T) {
 	}
 }
 
-func TestBodiesArePrintedAsText(t *testing.T) {
-	for want, m := range map[string]*goamqp.Message{
-		`[{"a":1}]`: {Value: []byte(`[{"a":1}]`)},
-		"text":      {Value: "text"},
-		"one two":   {Data: [][]byte{[]byte("one "), []byte("two")}},
-		`{"a":"<"}`: {Value: map[string]any{"a": "<"}},
-		`[1,"b"]`:   {Sequence: [][]any{{1}, {"b"}}},
-	} {
-		if got := message.BodyText(m); got != want {
-			t.Errorf("got %q, want %q", got, want)
-		}
-	}
+func TestBinaryBodyIsBase64InJSON(t *testing.T) {
 	var out strings.Builder
 	s := newPrintingSub("json")
 	if err := s.printMessage(goamqp.NewMessage([]byte{0xff}), &out, &out); err != nil ||

@@ -143,7 +143,8 @@ func printConnection(w io.Writer, c connectionDetails) {
 	t.Row("  TLS", output.OrNone(c.TLS))
 	t.Row("  SASL", output.OrNone(c.SASL))
 	t.Row("  since", fmt.Sprintf("%s (%s)", c.Since.Local().Format(time.DateTime), output.Ago(c.Since)))
-	t.Row("  idle timeout", fmt.Sprintf("%s for the client, %s for the node", output.OrNone(c.IdleTimeout), output.OrNone(c.ClientIdleTimeout)))
+	t.Row("  idle timeout", fmt.Sprintf("%s for the client, %s for the node",
+		output.OrNone(c.IdleTimeout), output.OrNone(c.ClientIdleTimeout)))
 	t.Row("  in", trafficText(&c.In))
 	t.Row("  out", trafficText(&c.Out))
 	t.Row("  write queue", fmt.Sprintf("%s deliveries, %s", human.Count(c.Queued), config.FormatSize(c.QueuedBytes)))

@@ -4,8 +4,9 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/messaging"
 )
 
-var posthouse = clitest.Of(Commands)
+var posthouse = clitest.Of(Commands, messaging.Commands)
 
 func TestMain(m *testing.M) { clitest.Main(m) }

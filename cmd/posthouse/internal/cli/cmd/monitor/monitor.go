@@ -1,3 +1,5 @@
+// Package monitor has the commands that show what the routers are doing: their connections, links, paths and traffic.
+// Nodes report counters, so these commands compute each rate from two samples.
 package monitor
 
 import (

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -57,11 +56,5 @@ func TestAPIWithoutAScheme(t *testing.T) {
 		if code, out, stderr := posthouse.Run("network", "status", "--api", address); code != 0 || !strings.Contains(out, "network orders") {
 			t.Errorf("--api %s: exit %d, %s", address, code, stderr)
 		}
-	}
-}
-
-func TestMissingArgumentsAreNamed(t *testing.T) {
-	if code, _, stderr := posthouse.Run("network", "paths"); code != exit.Usage || !strings.Contains(stderr, "posthouse network paths ADDRESS") {
-		t.Errorf("exit %d, %s", code, stderr)
 	}
 }

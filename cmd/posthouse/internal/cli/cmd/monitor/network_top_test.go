@@ -79,7 +79,8 @@ func TestNetworkTopJSON(t *testing.T) {
 		}
 	}
 	for _, args := range [][]string{{"--interval", "0s"}, {"--count", "-1"}} {
-		if code, _, stderr := posthouse.Run(append([]string{"network", "top"}, args...)...); code != exit.Usage || !strings.Contains(stderr, args[0]) {
+		code, _, stderr := posthouse.Run(append([]string{"network", "top"}, args...)...)
+		if code != exit.Usage || !strings.Contains(stderr, args[0]) {
 			t.Errorf("exit %d: %s", code, stderr)
 		}
 	}

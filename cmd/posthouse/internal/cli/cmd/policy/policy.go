@@ -1,3 +1,4 @@
+// Package policy has the commands that show, compare, apply and explain the policy.
 package policy
 
 import (
@@ -278,7 +279,9 @@ func newPolicyUsers(env *command.Env) *cobra.Command {
 "posthouse user show" lists all resources of one user.`,
 		Example: "  posthouse policy users\n  posthouse policy users --output json | jq '.[] | select(.subscriptions > 0)'",
 		Args:    cobra.NoArgs,
-		RunE:    command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.Usage, error) { return env.Admin.Usage(ctx) }, printUsers),
+		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.Usage, error) {
+			return env.Admin.Usage(ctx)
+		}, printUsers),
 	}
 }
 

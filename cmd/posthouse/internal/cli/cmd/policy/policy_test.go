@@ -91,8 +91,9 @@ func TestPolicyUsers(t *testing.T) {
 	url, _ := clitest.FakeAPI(t, map[string]any{"GET " + admin.PathUsage: []admin.Usage{{Name: "bob", Subscriptions: 1234,
 		MaxBytes: 3 << 30, Caps: admin.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: -1}}})
 	for name, test := range map[string]clitest.Invocation{
-		"table": {Args: []string{"users"}, Want: []string{"USER  SUBSCRIPTIONS  CAP    MAX-BYTES  CAP\nbob   1,234          2,000  3GiB       4GiB\neve   1              any    any        any\n"}},
-		"JSON":  {Args: []string{"users", "-o", "json"}, Want: []string{`"maxSubscriptions": 2000`}},
+		"table": {Args: []string{"users"},
+			Want: []string{"USER  SUBSCRIPTIONS  CAP    MAX-BYTES  CAP\nbob   1,234          2,000  3GiB       4GiB\neve   1              any    any        any\n"}},
+		"JSON": {Args: []string{"users", "-o", "json"}, Want: []string{`"maxSubscriptions": 2000`}},
 	} {
 		t.Run(name, func(t *testing.T) { test.Check(t, posthouse, "policy", "--api", url) })
 	}

@@ -1,3 +1,5 @@
+// Package subscription has the commands for durable subscriptions, queues and dead letters. They are one family because
+// the admin API treats a queue, including one of dead letters, as a subscription whose owner is admin.QueueOwner.
 package subscription
 
 import (
@@ -23,7 +25,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns subscription, queue and dead-letters.
+// Commands returns subscription, queue and dlq.
 func Commands(env *command.Env) []*cobra.Command {
 	return env.UseAdminAPI(newSubscription(env), newQueue(env), newDeadLetters(env))
 }
@@ -102,7 +104,8 @@ func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
 }
 
 func printSubscriptions(w io.Writer, all []admin.Subscription) {
-	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
+	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "STATE",
+		"BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
 	for _, s := range all {
 		t.Row(s.Name, s.Owner, s.Address, s.State, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages),
 			config.FormatSize(int64(s.Bytes)), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(&s),
@@ -236,7 +239,8 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	t.Row("  shard", s.Shard)
 	t.Row("  attached", backlog.AttachmentText(&s))
 	if len(s.ActiveNodes) > 0 || s.Standby > 0 {
-		t.Row("  active", fmt.Sprintf("%d at %s; %d on standby", s.Consumers-s.Standby, output.OrNone(strings.Join(s.ActiveNodes, ", ")), s.Standby))
+		t.Row("  active", fmt.Sprintf("%d at %s; %d on standby",
+			s.Consumers-s.Standby, output.OrNone(strings.Join(s.ActiveNodes, ", ")), s.Standby))
 	}
 	if s.DetachedSince != nil {
 		t.Row("  idle since", timeText(s.DetachedSince))
