@@ -5,6 +5,8 @@ import (
 	"runtime"
 
 	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
 // Version is set at link time (-X) for releases.
@@ -14,7 +16,12 @@ func versionLine() string {
 	return fmt.Sprintf("posthouse %s (%s, %s/%s)", Version, runtime.Version(), runtime.GOOS, runtime.GOARCH)
 }
 
-func newVersion(c *common) *cobra.Command {
+// versionCommands returns the version command.
+func versionCommands(env *command.Env) []*cobra.Command {
+	return []*cobra.Command{newVersion(env)}
+}
+
+func newVersion(env *command.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:     "version",
 		Short:   "Print the version",
@@ -22,7 +29,7 @@ func newVersion(c *common) *cobra.Command {
 		Example: "  posthouse version\n  posthouse version --output json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			info := map[string]string{"version": Version, "go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH}
-			return c.printf(info, "%s\n", versionLine())
+			return env.Out.Printf(info, "%s\n", versionLine())
 		},
 	}
 }
