@@ -10,6 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -123,7 +124,7 @@ func TestUnreadableConfigurationIsRefused(t *testing.T) {
 			t.Errorf("%T was admitted", command)
 			continue
 		}
-		if a := await(t, "the response", responses); !errors.Is(a.Error, errConfiguration) {
+		if a := fixture.Await(t, "the response", responses); !errors.Is(a.Error, errConfiguration) {
 			t.Errorf("%T: %v", command, a.Error)
 		}
 	}

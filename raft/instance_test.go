@@ -6,8 +6,9 @@ import (
 	"testing"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
 // A log and a state that do not belong together are refused before Raft sees them. What a crash, an installed snapshot
@@ -42,7 +43,7 @@ func TestCheckConsistency(t *testing.T) {
 			refused: "the state is at index 9"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			store := openStore(t)
+			store := fixture.OpenStore(t)
 			log := store.Log(1)
 			for i := tc.first; i != none && i <= tc.last; i++ {
 				if err := log.Append([]storage.Entry{{Index: i, Term: 1}}); err != nil {
@@ -50,7 +51,7 @@ func TestCheckConsistency(t *testing.T) {
 				}
 			}
 			// Use another group's record, because storage never lets a state fall behind its own.
-			recorded, state := stateOf(t, store, 2), stateOf(t, store, 1)
+			recorded, state := fixture.StateOf(t, store, 2), fixture.StateOf(t, store, 1)
 			if tc.record != none {
 				r := makeRecord(&hraft.SnapshotMeta{Index: tc.record, Term: 1})
 				if err := recorded.PutSnapshotRecord(t.Context(), r); err != nil {
@@ -92,7 +93,7 @@ func TestCheckConsistency(t *testing.T) {
 // hashicorp/raft compares "not found" errors with == for the log, and by text for the stable store. With any other
 // error it fails to start, or never sends a snapshot.
 func TestNotFoundErrorsMatchRaft(t *testing.T) {
-	store := openStore(t)
+	store := fixture.OpenStore(t)
 	log := store.Log(1)
 	logs := &logStore{log: log, op: &operation{}}
 	stable := &stableStore{log: log, op: &operation{}}
@@ -141,26 +142,3 @@ func TestNotFoundErrorsMatchRaft(t *testing.T) {
 }
 
 func second[T any](_ T, err error) error { return err }
-
-func openStore(t *testing.T) *storage.Store {
-	t.Helper()
-	store, err := storage.Open(t.Context(), storagetest.Config(t, storagetest.New(), "data"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := store.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	return store
-}
-
-func stateOf(t *testing.T, store *storage.Store, group uint32) *storage.State {
-	t.Helper()
-	state, err := store.State(group)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return state
-}

@@ -6,12 +6,14 @@ import (
 	"testing"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/storage"
 )
 
 // A log error is fatal, unless the storage was closed.
 func TestLogErrorsAreFatal(t *testing.T) {
-	store := openStore(t)
+	store := fixture.OpenStore(t)
 	var fatal error
 	logs := &logStore{log: store.Log(1), op: &operation{}, fatal: func(_ string, err error) {
 		fatal = err
@@ -27,7 +29,7 @@ func TestLogErrorsAreFatal(t *testing.T) {
 		_ = logs.StoreLog(&hraft.Log{Index: 3, Term: 1})
 		returned = true
 	}()
-	await(t, "the append", done)
+	fixture.Await(t, "the append", done)
 	if returned || !errors.Is(fatal, storage.ErrGap) {
 		t.Errorf("returned: %v, fatal error: %v", returned, fatal)
 	}

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/raft/rafttest"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -47,7 +48,7 @@ func TestMuxSilentConnection(t *testing.T) {
 		if _, err := readHandshakeResponse(c); err != nil {
 			t.Fatal(err)
 		}
-		served := await(t, "the connection", accepted)
+		served := fixture.Await(t, "the connection", accepted)
 		if took := time.Since(start); took != 0 {
 			t.Errorf("it took %v while a silent connection is open", took)
 		}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -180,7 +181,7 @@ func TestHasDeparted(t *testing.T) {
 
 // A node takes only newer Rosters of its own formation, and forgets the directories of removed nodes.
 func TestAdoptRoster(t *testing.T) {
-	n, err := newNode(Config{Store: openStore(t)}.withDefaults())
+	n, err := newNode(Config{Store: fixture.OpenStore(t)}.withDefaults())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -63,6 +63,9 @@ var allowedImports = map[string][]string{
 	"storage": {},
 	"raft":    {"storage"},
 
+	// The parts of raft, from the bottom up. None of them imports raft.
+	"raft/internal/fixture": {"storage"},
+
 	"waypoint/internal/pb": {"storage"},
 
 	"router/model": {"router/amqp"},
