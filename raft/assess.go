@@ -14,6 +14,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -106,8 +107,8 @@ func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, res
 				defer c.Close()
 				responses[i], err = n.exchange(c, &status{Self: n.self, Probe: true})
 			}
-			if err == nil && nodeOf(responses[i].Self) != p.Name {
-				responses[i], err = nil, fmt.Errorf("found node %s at its address", nodeOf(responses[i].Self))
+			if err == nil && identity.NodeOf(responses[i].Self) != p.Name {
+				responses[i], err = nil, fmt.Errorf("found node %s at its address", identity.NodeOf(responses[i].Self))
 			}
 			members[i] = MemberAssessment{Name: p.Name, Err: err}
 		})
@@ -118,7 +119,7 @@ func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, res
 
 func assessReplica(n *Node, id uint32) (ReplicaAssessment, error) {
 	log := n.cfg.Store.Log(id)
-	r := ReplicaAssessment{Group: id, replica: serverID(n.self, log.Generation())}
+	r := ReplicaAssessment{Group: id, replica: identity.ServerID(n.self, log.Generation())}
 	state, err := n.cfg.Store.State(id)
 	if err != nil {
 		return r, err
@@ -127,7 +128,7 @@ func assessReplica(n *Node, id uint32) (ReplicaAssessment, error) {
 	r.Damage = replicaDamage(id, log, state)
 	for directory, observed := range n.record().Observed {
 		if commit := observed[id].Commit; commit > r.Committed {
-			r.Committed, r.CommittedBy = commit, nodeOf(directory)
+			r.Committed, r.CommittedBy = commit, identity.NodeOf(directory)
 		}
 	}
 	if r.LastWrite, err = lastWrite(log, state); err != nil {
@@ -190,7 +191,7 @@ func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
 	var same []*status
 	var withData, leaders, removedBy, original []string
 	for _, s := range responses {
-		name := nodeOf(s.Self)
+		name := identity.NodeOf(s.Self)
 		m := &a.Members[slices.IndexFunc(a.Members, func(m MemberAssessment) bool { return m.Name == name })]
 		switch theirs := s.Membership; {
 		case !theirs.member() || s.Excluded:

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // Group time (see package clustertime for the model).
@@ -266,7 +267,7 @@ func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool)
 // peerClock estimates a live member's wall clock, in Unix milliseconds, from its last status.
 func (n *Node) peerClock(m Member) (int64, bool) {
 	p := n.peers.get(m.Node)
-	if p.last == nil || p.last.Self != directoryOf(m.Replica) {
+	if p.last == nil || p.last.Self != identity.DirectoryOf(m.Replica) {
 		return 0, false
 	}
 	// Assume that the peer read its clock halfway through the round trip.

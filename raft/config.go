@@ -7,11 +7,11 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -146,7 +146,7 @@ func (c Config) Validate() error {
 	check(c.Fatal == nil, "Fatal is required")
 	seen := map[string]bool{}
 	for _, p := range c.Peers {
-		check(!validName(p.Name), "Peers: invalid node name %q; use letters, digits, '-', '_' and '.'", p.Name)
+		check(!identity.ValidName(p.Name), "Peers: invalid node name %q; use letters, digits, '-', '_' and '.'", p.Name)
 		check(seen[p.Name], "Peers: duplicate name %q", p.Name)
 		check(p.Address == "", "Peers: %q has no address", p.Name)
 		seen[p.Name] = true
@@ -159,11 +159,4 @@ func (c Config) Validate() error {
 	check(c.TrailingMax < c.TrailingMin, "TrailingMax %d is below TrailingMin %d", c.TrailingMax, c.TrailingMin)
 	check(c.HangLimit < c.StallLimit, "HangLimit %v is below StallLimit %v", c.HangLimit, c.StallLimit)
 	return errors.Join(errs...)
-}
-
-// validName reports whether s is a valid node name. In particular it cannot contain the "/" of a server ID.
-func validName(s string) bool {
-	return s != "" && len(s) <= 128 && strings.IndexFunc(s, func(r rune) bool {
-		return !((r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || r == '-' || r == '_' || r == '.')
-	}) < 0
 }

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -29,7 +30,7 @@ const maxStatusSize = 1 << 20
 // status is the message that a node sends about itself on a control stream.
 type status struct {
 	Self        string // "name/directory ID"
-	Incarnation incarnation
+	Incarnation identity.Incarnation
 	Names       []string // the configured nodes
 	Membership  membership
 	Clock       int64 // Unix milliseconds
@@ -235,7 +236,7 @@ func (n *Node) serveControl(c net.Conn, from string) {
 // respond returns the response to a status request.
 func (n *Node) respond(request *status) *status {
 	s := n.status()
-	from := nodeOf(request.Self)
+	from := identity.NodeOf(request.Self)
 	self, _ := Roster{Nodes: n.cfg.Peers}.Node(n.Name())
 	s.Address, s.Router = self.Address, self.Router
 	roster := n.record().Roster
@@ -269,10 +270,10 @@ func (n *Node) respond(request *status) *status {
 
 // pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
 func (n *Node) pollIfChanged(s *status) {
-	last := n.peers.get(nodeOf(s.Self)).last
+	last := n.peers.get(identity.NodeOf(s.Self)).last
 	if last == nil || last.Self != s.Self || last.Membership.State != s.Membership.State ||
 		last.RosterVersion != s.RosterVersion || (len(last.Stalls) == 0 && len(s.Stalls) > 0) {
-		n.peers.pollNow(nodeOf(s.Self))
+		n.peers.pollNow(identity.NodeOf(s.Self))
 	}
 }
 
@@ -295,8 +296,8 @@ func (n *Node) status() *status {
 
 // handleStatus validates and records a peer's response to a request sent at requested.
 func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
-	if nodeOf(s.Self) != p.name {
-		return fmt.Errorf("found node %s at the address of %s", nodeOf(s.Self), p.name)
+	if identity.NodeOf(s.Self) != p.name {
+		return fmt.Errorf("found node %s at the address of %s", identity.NodeOf(s.Self), p.name)
 	}
 	if err := (lineage{n}).meet(s); err != nil {
 		return err
@@ -448,7 +449,7 @@ func (n *Node) handshake(c net.Conn, p preamble) error {
 		if err != nil {
 			return err
 		}
-		if err := n.verifyIncarnation(directoryOf(p.To), o, nil); err != nil {
+		if err := n.verifyIncarnation(identity.DirectoryOf(p.To), o, nil); err != nil {
 			return err
 		}
 	}
@@ -468,11 +469,11 @@ func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
 		}
 		return func(c net.Conn) { n.serveControl(c, p.From) }, handshakeResponse{Text: n.incarnation.String()}
 	}
-	from := n.peers.member(nodeOf(p.From))
+	from := n.peers.member(identity.NodeOf(p.From))
 	if from == nil {
-		return nil, handshakeResponse{statusRefused, fmt.Sprintf("%q is not in this node's member list", nodeOf(p.From))}
+		return nil, handshakeResponse{statusRefused, fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From))}
 	}
-	if err := n.verifyIncarnation(directoryOf(p.From), p.Incarnation, nil); err != nil {
+	if err := n.verifyIncarnation(identity.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
 		return nil, handshakeResponse{statusRefused, err.Error()}
 	}
 	if m := n.record().Membership; !m.member() || p.Formation != m.Formation {

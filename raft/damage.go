@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -74,7 +75,7 @@ func (g *Group) canReseed() bool {
 			leader = gs
 		}
 		// Voters is empty unless the peer's Raft is running, so a damaged peer that passes this test is a witness.
-		if len(gs.Voters) > 0 && (!gs.Damaged || nodeOf(s.Self) > g.node.Name()) {
+		if len(gs.Voters) > 0 && (!gs.Damaged || identity.NodeOf(s.Self) > g.node.Name()) {
 			running = append(running, gs.Replica)
 		}
 	}
@@ -106,7 +107,7 @@ func (g *Group) reseed(event string) {
 		return
 	}
 	g.setLastSnapshot(0, 0) // open reads the record again if the state was kept
-	id := serverID(g.node.self, g.log.Generation())
+	id := identity.ServerID(g.node.self, g.log.Generation())
 	g.mu.Lock()
 	g.replica = id
 	g.damaged = nil

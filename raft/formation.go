@@ -8,6 +8,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // A cluster forms once, by itself, from empty directories that start in any order:
@@ -93,7 +95,7 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 	}
 	initial := []string{self}
 	for _, name := range names {
-		if name == nodeOf(self) {
+		if name == identity.NodeOf(self) {
 			continue
 		}
 		p, ok := peers[name]
@@ -169,22 +171,4 @@ func (m membership) join(self string, peers map[string]peerMembership) (next mem
 func formationID(cluster string, initial []string) string {
 	h := sha256.Sum256([]byte(cluster + "\x00" + strings.Join(initial, "\x00")))
 	return hex.EncodeToString(h[:16])
-}
-
-// nodeOf returns the node name in a "name/directory ID" or a server ID.
-func nodeOf(self string) string {
-	name, _, _ := strings.Cut(self, "/")
-	return name
-}
-
-// serverID returns the Raft ID of a replica: its node, its directory and the generation of the group's log. A new
-// directory or a discarded log gets a new ID, so that it never votes as its predecessor.
-func serverID(self string, generation uint32) string { return fmt.Sprintf("%s.%d", self, generation) }
-
-// directoryOf returns the "name/directory ID" in a server ID.
-func directoryOf(server string) string {
-	if i := strings.LastIndexByte(server, '.'); i >= 0 {
-		return server[:i]
-	}
-	return server
 }

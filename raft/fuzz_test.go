@@ -11,6 +11,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -184,7 +185,7 @@ func FuzzStatus(f *testing.F) {
 	for _, m := range []membership{{}, {State: statePromised, Initial: initial},
 		{State: stateFormed, Initial: initial, Formation: "f"}, {State: stateJoined, Formation: "g"}} {
 		var b bytes.Buffer
-		if err := writeMessage(&b, &status{Self: "b/2", Incarnation: incarnation{3, "x"}, Names: names, Membership: m, Clock: 5,
+		if err := writeMessage(&b, &status{Self: "b/2", Incarnation: identity.Incarnation{Number: 3, Nonce: "x"}, Names: names, Membership: m, Clock: 5,
 			Groups: []groupStatus{{ID: 1, Replica: "b/2.0", Members: initial}}}); err != nil {
 			f.Fatal(err)
 		}

@@ -17,6 +17,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -87,7 +88,7 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		reopening:    make(chan string, 1),
 		epochEnded:   make(chan struct{}, 1),
 		transferring: make(chan struct{}, 1),
-		replica:      serverID(n.self, log.Generation()),
+		replica:      identity.ServerID(n.self, log.Generation()),
 		watchers:     map[*watcher]struct{}{},
 		applyTime:    n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
 	}
@@ -273,7 +274,7 @@ func (g *Group) Members() []Member {
 	self := g.Replica()
 	ms := make([]Member, len(servers))
 	for i, s := range servers {
-		ms[i] = Member{Replica: string(s.ID), Node: nodeOf(string(s.ID)), Voter: s.Suffrage == hraft.Voter, Self: string(s.ID) == self}
+		ms[i] = Member{Replica: string(s.ID), Node: identity.NodeOf(string(s.ID)), Voter: s.Suffrage == hraft.Voter, Self: string(s.ID) == self}
 	}
 	return ms
 }
@@ -289,7 +290,7 @@ func (g *Group) CommittedVoters() (nodes []string) {
 	}
 	for _, id := range newest.Members {
 		if !slices.Contains(newest.Nonvoters, id) {
-			nodes = append(nodes, nodeOf(id))
+			nodes = append(nodes, identity.NodeOf(id))
 		}
 	}
 	slices.Sort(nodes)
@@ -385,13 +386,13 @@ func (g *Group) Survey() []Report {
 		if !slices.Contains(own.Voters, own.Replica) && len(gs.Voters) > 0 && gs.Last > last {
 			members, last = nil, gs.Last
 			for _, id := range gs.Voters {
-				members = append(members, Member{Replica: id, Node: nodeOf(id), Voter: true, Self: id == own.Replica})
+				members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Voter: true, Self: id == own.Replica})
 			}
 		}
 	}
 	for _, id := range replicas {
 		if !slices.ContainsFunc(members, func(m Member) bool { return m.Replica == id }) {
-			members = append(members, Member{Replica: id, Node: nodeOf(id), Self: id == own.Replica})
+			members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Self: id == own.Replica})
 		}
 	}
 	slices.SortStableFunc(members, func(a, b Member) int { return cmp.Compare(a.Node, b.Node) })

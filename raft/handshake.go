@@ -7,6 +7,8 @@ import (
 	"io"
 	"strconv"
 	"strings"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // Every connection starts with a handshake, so that one listener can serve all groups and no byte reaches the wrong
@@ -41,7 +43,7 @@ type preamble struct {
 	Cluster     string
 	Formation   string // see membership.Formation
 	From, To    string // server IDs; on control streams "name/directory ID" and the node name
-	Incarnation incarnation
+	Incarnation identity.Incarnation
 }
 
 var errPreamble = errors.New("invalid Raft handshake")
@@ -146,20 +148,11 @@ func readHandshakeResponse(r io.Reader) (string, error) {
 	return string(text), nil
 }
 
-// incarnation identifies one run of a process on a data directory. Number is incremented and synced at each open, and
-// Nonce is random.
-type incarnation struct {
-	Number uint64
-	Nonce  string
-}
-
-func (o incarnation) String() string { return strconv.FormatUint(o.Number, 10) + "/" + o.Nonce }
-
-func parseIncarnation(s string) (incarnation, error) {
+func parseIncarnation(s string) (identity.Incarnation, error) {
 	number, nonce, ok := strings.Cut(s, "/")
 	e, err := strconv.ParseUint(number, 10, 64)
 	if !ok || err != nil {
-		return incarnation{}, fmt.Errorf("%w: incarnation %q", errPreamble, s)
+		return identity.Incarnation{}, fmt.Errorf("%w: incarnation %q", errPreamble, s)
 	}
-	return incarnation{e, nonce}, nil
+	return identity.Incarnation{Number: e, Nonce: nonce}, nil
 }

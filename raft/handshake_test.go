@@ -7,11 +7,12 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 var testPreamble = preamble{
-	Kind: kindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0", Incarnation: incarnation{3, "boot"},
+	Kind: kindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0", Incarnation: identity.Incarnation{Number: 3, Nonce: "boot"},
 }
 
 func TestPreamble(t *testing.T) {

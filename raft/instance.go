@@ -9,6 +9,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -158,7 +159,7 @@ func (g *Group) bootstrap() error {
 	}
 	var c hraft.Configuration
 	for _, self := range m.Initial {
-		id := serverID(self, 0)
+		id := identity.ServerID(self, 0)
 		c.Servers = append(c.Servers, hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)})
 	}
 	if err := g.log.SetTerm(max(g.log.Term(), 1)); err != nil {

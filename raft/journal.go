@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -24,7 +25,7 @@ type nodeRecord struct {
 	// Excluded is the reason why this directory may never serve again, or ""; see Node.Excluded.
 	Excluded string `json:",omitempty"`
 	// Seen is the latest incarnation of each peer directory; see rollback.go.
-	Seen map[string]incarnation `json:",omitempty"`
+	Seen map[string]identity.Incarnation `json:",omitempty"`
 	// Observed holds the observations of each peer directory at the time contact was lost; see rollback.go.
 	Observed map[string]observations `json:",omitempty"`
 	// Member holds, by group, the latest committed configuration that included this replica. A directory that comes

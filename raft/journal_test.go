@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
@@ -27,7 +28,7 @@ func TestDamagedJournalNamesThePathAndTheRemedy(t *testing.T) {
 	withJournal(func(log *storage.Log) {
 		j, err := openJournal(log)
 		if err == nil {
-			err = j.update(func(r *nodeRecord) { r.Seen = map[string]incarnation{"b/1": {Number: 7}} })
+			err = j.update(func(r *nodeRecord) { r.Seen = map[string]identity.Incarnation{"b/1": {Number: 7}} })
 		}
 		if err != nil {
 			t.Fatal(err)

@@ -11,6 +11,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -84,8 +85,8 @@ func (w *leadershipWatch) poll() {
 		g.counts.elected.Add(1)
 	}
 	_, leader := r.LeaderWithID()
-	w.measureGap(nodeOf(string(leader)))
-	epoch := g.announce(term, nodeOf(string(leader)))
+	w.measureGap(identity.NodeOf(string(leader)))
+	epoch := g.announce(term, identity.NodeOf(string(leader)))
 	needsEpoch := leads && epoch == 0
 	if needsEpoch && !w.preparing && !w.backingOff && !g.fenced.Load() {
 		w.preparing = true

@@ -10,6 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -61,19 +62,19 @@ type survivor struct {
 
 // removedIn reports whether the survivor's node was removed in r, even if its name has been added again.
 func (s survivor) removedIn(r Roster) bool {
-	if p, ok := r.Node(nodeOf(s.Directory)); ok {
+	if p, ok := r.Node(identity.NodeOf(s.Directory)); ok {
 		// The name is listed. A higher Since means that it was removed and then added again.
 		return p.Since > s.Since
 	}
 	// A Roster from before the survivor was added may record the removal of an earlier node with that name.
-	return r.Version > s.Since && slices.Contains(r.Removed, nodeOf(s.Directory))
+	return r.Version > s.Since && slices.Contains(r.Removed, identity.NodeOf(s.Directory))
 }
 
 // replacedIn reports whether the configuration at index is newer than the survivor's, and has another directory in its place.
 func (s survivor) replacedIn(c hraft.Configuration, index uint64) bool {
 	return index > s.Config && slices.ContainsFunc(c.Servers, func(server hraft.Server) bool {
-		directory := directoryOf(string(server.ID))
-		return directory != s.Directory && nodeOf(directory) == nodeOf(s.Directory)
+		directory := identity.DirectoryOf(string(server.ID))
+		return directory != s.Directory && identity.NodeOf(directory) == identity.NodeOf(s.Directory)
 	})
 }
 
@@ -165,7 +166,7 @@ func (l lineage) meet(s *status) error {
 	case s.Serving && s.Disowns:
 		// This node's formation is the one that was recovered from a former member, and the original has a leader.
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
-			"and the original cluster is still serving (reported by node %s); %s", nodeOf(s.Self), fenceRemedy))
+			"and the original cluster is still serving (reported by node %s); %s", identity.NodeOf(s.Self), fenceRemedy))
 	case s.Serving && own.Pending && own.succeeds(theirs):
 		// The original cluster has a leader, so it did not need the recovery.
 		l.abandon(s)
@@ -220,7 +221,7 @@ func (l lineage) abandon(s *status) {
 	if n.record().Membership.Pending {
 		n.exclude(fmt.Sprintf("this data directory was recovered, but the original cluster still has a quorum and is serving "+
 			"(reported by node %s), so the recovery is abandoned; to rejoin, move the directory away and start the node with an "+
-			"empty one; to discard the original cluster instead, stop its members and repeat the recovery", nodeOf(s.Self)))
+			"empty one; to discard the original cluster instead, stop its members and repeat the recovery", identity.NodeOf(s.Self)))
 	}
 }
 
@@ -245,7 +246,7 @@ func (l lineage) contacted(request *status) {
 	}
 	// If the sender claims to supersede this node, a response from its address settles that without delay.
 	if !request.Excluded && n.excluded.Err() == nil && request.Membership.supersedes(n.record().Membership, false) {
-		n.peers.pollNow(nodeOf(request.Self))
+		n.peers.pollNow(identity.NodeOf(request.Self))
 	}
 }
 
@@ -268,7 +269,7 @@ func fenceReason(own membership, s *status) string {
 	default:
 		event = "another cluster has taken the place of the one that this data directory belongs to"
 	}
-	return fmt.Sprintf("%s (reported by node %s); %s", event, nodeOf(s.Self), fenceRemedy)
+	return fmt.Sprintf("%s (reported by node %s); %s", event, identity.NodeOf(s.Self), fenceRemedy)
 }
 
 const fenceRemedy = "the directory is unchanged, and may hold messages that the cluster lacks; " +

@@ -10,6 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -178,7 +179,7 @@ func (inst *instance) manageMembers() {
 		v := g.view(l.Term, minIndex, g.node.peers.statuses())
 		c, ok := v.nextChange()
 		// Removing a replica that seems to be live could cost the quorum, so decide that step again.
-		if ok && c.kind == removeServer && v.candidates[nodeOf(c.server)].server == c.server {
+		if ok && c.kind == removeServer && v.candidates[identity.NodeOf(c.server)].server == c.server {
 			// The voters that remain must be up now, and a node still counts as live for a moment after it has failed.
 			c, ok = g.view(l.Term, minIndex, g.node.peers.refresh(inst.ctx)).nextChange()
 		}
@@ -240,7 +241,7 @@ func (g *Group) view(term, minIndex uint64, peers []*status) groupView {
 			c.copying = c.copying || r.Last < max(other.promotionIndex.Load(), 1)
 			c.joining = c.joining || !slices.Contains(r.Members, r.Replica) || slices.Contains(r.Nonvoters, r.Replica)
 		}
-		v.candidates[nodeOf(s.Self)] = c
+		v.candidates[identity.NodeOf(s.Self)] = c
 	}
 	return v
 }
@@ -252,7 +253,7 @@ func (g *Group) memberAt() uint64 {
 	switch t := rec.Member[g.id]; {
 	case t.Replica == self:
 		at = t.Index
-	case rec.Membership.founder(g.node.self) && self == serverID(g.node.self, 0):
+	case rec.Membership.founder(g.node.self) && self == identity.ServerID(g.node.self, 0):
 		// A founder's first replica is in the configuration that bootstrap writes at index 1.
 		at = 1
 	}
@@ -266,7 +267,7 @@ func (g *Group) memberAt() uint64 {
 // node's name. This node must then stop altogether, because its router would compete with the member's for the name.
 func (g *Group) superseded(at uint64) bool {
 	successor := func(replica string) bool {
-		return nodeOf(replica) == g.node.Name() && directoryOf(replica) != g.node.self
+		return identity.NodeOf(replica) == g.node.Name() && identity.DirectoryOf(replica) != g.node.self
 	}
 	for _, gs := range g.peerReplicas() {
 		if gs.Config > at && slices.ContainsFunc(gs.Members, successor) {
@@ -302,7 +303,7 @@ func (n *Node) checkMember(g *Group) {
 	}
 	for s, gs := range g.peerReplicas() {
 		if gs.Config > max(at, removedAt) && !slices.Contains(gs.Members, self) {
-			removedAt, reporter = gs.Config, nodeOf(s.Self)
+			removedAt, reporter = gs.Config, identity.NodeOf(s.Self)
 		}
 	}
 	if removedAt == 0 || g.Replica() != self { // the leader removes the previous generation after a reseed

@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // testRoster parses members such as "a b- c~ x!", where - is leaving, ~ is drained and ! is removed.
@@ -23,7 +25,7 @@ func TestNextChange(t *testing.T) {
 	states := map[string]func(*candidate){
 		"behind":   func(c *candidate) { c.last = 400 },
 		"empty":    func(c *candidate) { c.last, c.running = 0, false },
-		"new":      func(c *candidate) { c.server = nodeOf(c.server) + "/2.0" },
+		"new":      func(c *candidate) { c.server = identity.NodeOf(c.server) + "/2.0" },
 		"removed":  func(c *candidate) { c.memberAt = 7 },
 		"ahead":    func(c *candidate) { c.memberAt = 60 },
 		"witness":  func(c *candidate) { c.intact = false },
@@ -89,7 +91,7 @@ func TestNextChange(t *testing.T) {
 		}
 		got := ""
 		if c, ok := v.nextChange(); ok {
-			got = string(c.kind) + " " + nodeOf(c.server)
+			got = string(c.kind) + " " + identity.NodeOf(c.server)
 		}
 		if got != tc.want {
 			t.Errorf("%s: got %q, want %q", tc.name, got, tc.want)

@@ -15,6 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -23,7 +24,7 @@ import (
 type Node struct {
 	cfg         Config
 	self        string // name/directory id
-	incarnation incarnation
+	incarnation identity.Incarnation
 	names       []string // all configured nodes including this one, sorted
 	logger      *slog.Logger
 	logLimiter  logLimiter // for messages that all groups would log at once
@@ -87,7 +88,7 @@ func newNode(cfg Config) (*Node, error) {
 	n := &Node{
 		cfg:         cfg,
 		self:        id.Node + "/" + id.Replica,
-		incarnation: incarnation{Number: id.Epoch, Nonce: rand.Text()},
+		incarnation: identity.Incarnation{Number: id.Epoch, Nonce: rand.Text()},
 		logger:      cfg.Logger,
 		control:     newStreams(),
 		formed:      make(chan struct{}),
@@ -141,7 +142,7 @@ func (n *Node) start() {
 // routeAndAdmit is route, with calls of Config.VerifyName before and of Config.Admit before the connection is served.
 func (n *Node) routeAndAdmit(c net.Conn, p preamble) (func(net.Conn), handshakeResponse) {
 	if n.cfg.VerifyName != nil {
-		if err := n.cfg.VerifyName(c, nodeOf(p.From)); err != nil {
+		if err := n.cfg.VerifyName(c, identity.NodeOf(p.From)); err != nil {
 			// A stranger that is refused here never reaches respond, so its poll has to be noticed now.
 			if errors.Is(err, ErrUnlisted) && p.Kind == kindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name() {
 				return nil, handshakeResponse{statusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error())}
@@ -150,7 +151,7 @@ func (n *Node) routeAndAdmit(c net.Conn, p preamble) (func(net.Conn), handshakeR
 		}
 	}
 	handler, a := n.route(p)
-	if handler == nil || n.cfg.Admit == nil || n.peers.member(nodeOf(p.From)) == nil {
+	if handler == nil || n.cfg.Admit == nil || n.peers.member(identity.NodeOf(p.From)) == nil {
 		return handler, a
 	}
 	return func(c net.Conn) {
@@ -195,7 +196,7 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 }
 
 // Name returns this node's name.
-func (n *Node) Name() string { return nodeOf(n.self) }
+func (n *Node) Name() string { return identity.NodeOf(n.self) }
 
 // Formed returns a channel that is closed once this node has formed or joined a cluster.
 func (n *Node) Formed() <-chan struct{} { return n.formed }

@@ -13,6 +13,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -281,7 +282,7 @@ func (r *recovery) skipAhead(ctx context.Context) error {
 // seal empties a group's log, and records a snapshot at index with this replica as the only voter. The order matters:
 // reconcileLog deletes a log that ends before the record, together with its payloads.
 func (r *recovery) seal(ctx context.Context, g *Group, index uint64) error {
-	id := serverID(r.node.self, g.log.Generation())
+	id := identity.ServerID(r.node.self, g.log.Generation())
 	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}
 	record := makeRecord(&hraft.SnapshotMeta{Index: index, Term: r.term, ConfigurationIndex: index,
 		Configuration: hraft.Configuration{Servers: []hraft.Server{voter}}})

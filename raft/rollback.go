@@ -3,6 +3,8 @@ package raft
 import (
 	"errors"
 	"maps"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // A data directory can be rolled back, for example by reverting a virtual machine. Its replicas then forget entries
@@ -43,7 +45,7 @@ var (
 // verifyIncarnation persists a directory's incarnation, or returns errRolledBack. reported is the directory's status,
 // or nil on a group's stream. A new incarnation of an observed directory must first be verified by its status; until
 // then the result is errUnverified.
-func (n *Node) verifyIncarnation(directory string, o incarnation, reported *status) error {
+func (n *Node) verifyIncarnation(directory string, o identity.Incarnation, reported *status) error {
 	seen, ok := n.record().Seen[directory]
 	switch {
 	case ok && seen == o:
@@ -54,7 +56,7 @@ func (n *Node) verifyIncarnation(directory string, o incarnation, reported *stat
 	}
 	// The incarnation is new. That is a restart, unless the replicas have less than this node has observed.
 	if err := n.observationsOf(directory).check(reported); err != nil {
-		n.peers.pollNow(nodeOf(directory))
+		n.peers.pollNow(identity.NodeOf(directory))
 		return err
 	}
 	valid := true // false if a later incarnation was recorded concurrently

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -258,10 +259,10 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 		return err
 	}
 	// Rollback detection forgets the directories of the nodes that this Roster removes.
-	gone := func(directory string) bool { return !r.retains(rec.Roster, nodeOf(directory)) }
+	gone := func(directory string) bool { return !r.retains(rec.Roster, identity.NodeOf(directory)) }
 	err := n.updateRecord(func(rec *nodeRecord) {
 		rec.Roster = r
-		maps.DeleteFunc(rec.Seen, func(directory string, _ incarnation) bool { return gone(directory) })
+		maps.DeleteFunc(rec.Seen, func(directory string, _ identity.Incarnation) bool { return gone(directory) })
 		maps.DeleteFunc(rec.Observed, func(directory string, _ observations) bool { return gone(directory) })
 	})
 	if err != nil {
@@ -401,7 +402,7 @@ func hasDeparted(name string, r Roster, nodes []*status) bool {
 	for _, id := range r.Groups {
 		s, gs := groupLeader(id, nodes)
 		if s == nil || s.RosterVersion != r.Version ||
-			slices.ContainsFunc(gs.Members, func(replica string) bool { return nodeOf(replica) == name }) {
+			slices.ContainsFunc(gs.Members, func(replica string) bool { return identity.NodeOf(replica) == name }) {
 			return false
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -101,7 +102,7 @@ func checkNames(c RosterChange) error {
 	names := slices.Concat(Roster{Nodes: c.Add}.names(), Roster{Nodes: c.Move}.names(), c.Remove)
 	for _, names := range [][]string{names, slices.Concat(c.Drain, c.Resume)} {
 		for i, name := range names {
-			if !validName(name) {
+			if !identity.ValidName(name) {
 				return refuse("invalid node name %q; use letters, digits, '-', '_' and '.'", name)
 			}
 			if slices.Contains(names[:i], name) {
@@ -133,7 +134,7 @@ func (s *status) groupIDs() []uint32 {
 // live returns the status of a member or an added node, or nil if it has not responded.
 func (k *changeCheck) live(name string) *status {
 	for _, s := range slices.Concat(k.nodes, k.added) {
-		if nodeOf(s.Self) == name {
+		if identity.NodeOf(s.Self) == name {
 			return s
 		}
 	}
@@ -362,14 +363,14 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	}
 	// A voter runs only if its node has responded, still has that very replica, and has Raft open.
 	running := slices.DeleteFunc(slices.Clone(leader.Voters), func(id string) bool {
-		s := k.live(nodeOf(id))
+		s := k.live(identity.NodeOf(id))
 		return s == nil || s.group(group) == nil || s.group(group).Replica != id || len(s.group(group).Voters) == 0
 	})
 	// Sort the nodes that stay. problems describes the unfit ones that vote, and absent the unfit ones that do not.
 	var problems, absent []string
 	healthy := 0
 	for _, p := range k.staying() {
-		votes := slices.ContainsFunc(leader.Voters, func(id string) bool { return nodeOf(id) == p.Name })
+		votes := slices.ContainsFunc(leader.Voters, func(id string) bool { return identity.NodeOf(id) == p.Name })
 		switch problem := replicaProblem(k.live(p.Name), group, leader.Voters); {
 		case problem == "":
 			healthy++
@@ -383,7 +384,7 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	case len(running) <= len(leader.Voters)/2:
 		return fmt.Sprintf("%s has no quorum, with %d of %d voters running; start the nodes that are down", name, len(running),
 			len(leader.Voters))
-	case !slices.ContainsFunc(running, func(id string) bool { return k.next.departing(nodeOf(id)) }):
+	case !slices.ContainsFunc(running, func(id string) bool { return k.next.departing(identity.NodeOf(id)) }):
 		return "" // the quorum does not depend on the nodes that leave
 	case healthy <= len(problems):
 		// The healthy nodes would not be a majority of the voters that remain.

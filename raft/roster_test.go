@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
+	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -193,7 +194,7 @@ func TestAdoptRoster(t *testing.T) {
 	err = n.updateRecord(func(r *nodeRecord) {
 		r.Membership, r.Roster = membership{State: stateFormed, Formation: "f"}, roster(2, x, y, z)
 		for _, directory := range []string{"x/1", "y/1", "z/1"} {
-			r.Seen[directory], r.Observed[directory] = incarnation{}, observations{}
+			r.Seen[directory], r.Observed[directory] = identity.Incarnation{}, observations{}
 		}
 	})
 	y.Since = 4 // removed and added again

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // A member whose directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a
@@ -43,12 +45,12 @@ type strangerWatch struct {
 // notice records the caller if it is a stranger. It then returns the explanation for the caller, and otherwise "".
 func (w *strangerWatch) notice(from, formation string) string {
 	n := w.node
-	name := nodeOf(from)
+	name := identity.NodeOf(from)
 	rec := n.record()
 	own := rec.Membership
 	removed := slices.Contains(rec.Roster.Removed, name)
 	switch {
-	case formation == "" || !validName(name) || name == n.Name() || n.peers.member(name) != nil:
+	case formation == "" || !identity.ValidName(name) || name == n.Name() || n.peers.member(name) != nil:
 		// The caller is not a stranger: it belongs to no cluster, has no usable name of its own, or is a listed member.
 		return ""
 	case formation == own.Formation:

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
 )
 
 // transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method
@@ -240,7 +242,7 @@ func (g *Group) dial(ctx context.Context, k streamKind, from, to string) (net.Co
 	if err := g.streams.err(); err != nil {
 		return nil, err
 	}
-	c, err := g.node.dial(ctx, nodeOf(to), preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
+	c, err := g.node.dial(ctx, identity.NodeOf(to), preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
 		From: from, To: to})
 	if err != nil {
 		return nil, err

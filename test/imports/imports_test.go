@@ -65,6 +65,7 @@ var allowedImports = map[string][]string{
 
 	// The parts of raft, from the bottom up. None of them imports raft.
 	"raft/internal/fixture": {"storage"},
+	"raft/internal/rafterr": {},
 
 	"waypoint/internal/pb": {"storage"},
 

@@ -1,0 +1,47 @@
+// Package identity defines the names by which nodes refer to each other. Each name extends the one before:
+//
+//	node       a          chosen by the operator; a later machine may use it again
+//	directory  a/3f9c     the node and the random ID of its data directory
+//	server ID  a/3f9c.0   the directory and the generation of one group's log; it names a replica, and is never reused
+package identity
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+)
+
+// NodeOf returns the node name in a "name/directory ID" or a server ID.
+func NodeOf(self string) string {
+	name, _, _ := strings.Cut(self, "/")
+	return name
+}
+
+// ServerID returns the Raft ID of a replica: its node, its directory and the generation of the group's log. A new
+// directory or a discarded log gets a new ID, so that it never votes as its predecessor.
+func ServerID(self string, generation uint32) string { return fmt.Sprintf("%s.%d", self, generation) }
+
+// DirectoryOf returns the "name/directory ID" in a server ID.
+func DirectoryOf(server string) string {
+	if i := strings.LastIndexByte(server, '.'); i >= 0 {
+		return server[:i]
+	}
+	return server
+}
+
+// ValidName reports whether s is a valid node name. In particular it cannot contain the "/" of a server ID.
+func ValidName(s string) bool {
+	return s != "" && len(s) <= 128 && strings.IndexFunc(s, func(r rune) bool {
+		return !((r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || r == '-' || r == '_' || r == '.')
+	}) < 0
+}
+
+// Incarnation identifies one run of a process on a data directory. Number is incremented and synced at each open, and
+// Nonce is random.
+type Incarnation struct {
+	Number uint64
+	Nonce  string
+}
+
+// String returns "number/nonce", which is also the form in a handshake.
+func (o Incarnation) String() string { return strconv.FormatUint(o.Number, 10) + "/" + o.Nonce }
