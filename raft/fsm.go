@@ -13,6 +13,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -24,7 +25,7 @@ type fsm struct {
 	state *storage.State
 	sm    StateMachine
 	batch *storage.Batch
-	op    *operation
+	op    *watchdog.Operation
 	fatal func(msg string, err error) // does not return
 
 	roster atomic.Pointer[rosterEntry] // the latest one applied, or nil
@@ -130,8 +131,8 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 		return applyResult{} // the state is ahead of Raft after a restart or a snapshot transfer
 	}
 	start := time.Now()
-	f.op.begin()
-	defer f.op.end() // Applied is timed too
+	f.op.Begin()
+	defer f.op.End() // Applied is timed too
 	r, pos := f.run(l, pos)
 	err := f.batch.Commit(l.Index)
 	f.group.applyTime.Observe(time.Since(start).Seconds())

@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -45,17 +46,17 @@ type Group struct {
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
 
-	logOp, applyOp operation
-	handoverOp     operation     // a stalled leader is handing over
-	caughtUp       atomic.Bool   // see CaughtUp
-	promotionIndex atomic.Uint64 // the latest result of instance.caughtUpIndex
-	snapshotting   atomic.Bool   // Raft may be recording a snapshot
-	suspended      atomic.Bool   // the watchdog has disconnected the streams
-	fenced         atomic.Bool   // Raft's view of the log is wrong; no voting until the instance is reopened
-	reopening      chan string   // capacity 1; carries the reason to end the instance
-	epochEnded     chan struct{} // capacity 1; signals the end of a leadership epoch
-	transferring   chan struct{} // capacity 1; full during a leadership transfer
-	leaderGap      atomic.Int64  // see LeaderGap
+	logOp, applyOp watchdog.Operation
+	handoverOp     watchdog.Operation // a stalled leader is handing over
+	caughtUp       atomic.Bool        // see CaughtUp
+	promotionIndex atomic.Uint64      // the latest result of instance.caughtUpIndex
+	snapshotting   atomic.Bool        // Raft may be recording a snapshot
+	suspended      atomic.Bool        // the watchdog has disconnected the streams
+	fenced         atomic.Bool        // Raft's view of the log is wrong; no voting until the instance is reopened
+	reopening      chan string        // capacity 1; carries the reason to end the instance
+	epochEnded     chan struct{}      // capacity 1; signals the end of a leadership epoch
+	transferring   chan struct{}      // capacity 1; full during a leadership transfer
+	leaderGap      atomic.Int64       // see LeaderGap
 	snapshotAt     atomic.Pointer[snapshotPoint]
 	counts         groupCounters
 	applyTime      prometheus.Observer
@@ -95,7 +96,7 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	g.snapshots = &snapshotStore{state: state, ctx: g.ctx, onRecord: g.setLastSnapshot}
 	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.applyOp, fatal: n.fatal}
-	g.fsm.batch.OnProgress(g.applyOp.advance)
+	g.fsm.batch.OnProgress(g.applyOp.Advance)
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}
 	g.sender = &snapshotSender{group: g, transfers: map[string]*transfer{}}

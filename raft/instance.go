@@ -86,14 +86,14 @@ func (g *Group) open() (*instance, error) {
 	if err := g.checkConsistency(); err != nil {
 		return nil, err
 	}
-	g.logOp.begin()
+	g.logOp.Begin()
 	err := g.bootstrap()
 	if err == nil {
 		// A replica with an unwritable log must not become a candidate. It would keep winning elections and failing on
 		// its first entry (hashicorp/raft#614).
 		err = g.log.Probe()
 	}
-	g.logOp.end()
+	g.logOp.End()
 	if err != nil {
 		return nil, err
 	}

@@ -8,6 +8,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -95,8 +96,8 @@ func TestCheckConsistency(t *testing.T) {
 func TestNotFoundErrorsMatchRaft(t *testing.T) {
 	store := fixture.OpenStore(t)
 	log := store.Log(1)
-	logs := &logStore{log: log, op: &operation{}}
-	stable := &stableStore{log: log, op: &operation{}}
+	logs := &logStore{log: log, op: &watchdog.Operation{}}
+	stable := &stableStore{log: log, op: &watchdog.Operation{}}
 	absent := func(index uint64) {
 		t.Helper()
 		if err := logs.GetLog(index, &hraft.Log{}); err != hraft.ErrLogNotFound { // compare as Raft does

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -17,7 +19,7 @@ import (
 // truncates the log instead.
 type logStore struct {
 	log *storage.Log
-	op  *operation
+	op  *watchdog.Operation
 	// firstNeeded returns the first index that a truncation after a snapshot must keep. It may be nil.
 	firstNeeded func() uint64
 	// fatal does not return. Every log error is fatal, because Raft would otherwise retry.
@@ -60,9 +62,9 @@ func (s *logStore) StoreLogs(logs []*hraft.Log) error {
 		entries[i] = storage.Entry{Index: l.Index, Term: l.Term, Type: uint8(l.Type), Data: l.Data, Extensions: l.Extensions,
 			AppendedAt: l.AppendedAt}
 	}
-	s.op.begin()
+	s.op.Begin()
 	err := s.log.Append(entries)
-	s.op.end()
+	s.op.End()
 	s.check("append to the log", err)
 	return err
 }
@@ -98,9 +100,9 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 		return err
 	case high >= last:
 		// A suffix that conflicts with the leader's log.
-		s.op.begin()
+		s.op.Begin()
 		err := s.log.TruncateFrom(low)
-		s.op.end()
+		s.op.End()
 		s.check("truncate the end of the log", err)
 		return err
 	}

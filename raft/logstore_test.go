@@ -8,6 +8,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -15,7 +16,7 @@ import (
 func TestLogErrorsAreFatal(t *testing.T) {
 	store := fixture.OpenStore(t)
 	var fatal error
-	logs := &logStore{log: store.Log(1), op: &operation{}, fatal: func(_ string, err error) {
+	logs := &logStore{log: store.Log(1), op: &watchdog.Operation{}, fatal: func(_ string, err error) {
 		fatal = err
 		runtime.Goexit() // fatal must not return
 	}}

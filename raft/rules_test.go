@@ -95,65 +95,6 @@ func TestElapsedClockIgnoresOtherPositions(t *testing.T) {
 	})
 }
 
-func TestAssess(t *testing.T) {
-	testenv.Synctest(t, func(t *testing.T) {
-		var idle, busy operation
-		ops := []*operation{&idle, &busy}
-		want := func(j health) {
-			t.Helper()
-			if got := assess(ops, time.Second, 10*time.Second); got != j {
-				t.Errorf("got health %d, want %d", got, j)
-			}
-		}
-		time.Sleep(time.Hour)
-		want(healthOK)
-		busy.begin()
-		time.Sleep(time.Second)
-		want(healthOK)
-		time.Sleep(time.Millisecond)
-		want(healthStalled)
-		busy.excuse(time.Second) // excused time still counts as a stall
-		time.Sleep(9500 * time.Millisecond)
-		want(healthStalled)
-		time.Sleep(time.Second)
-		want(healthHung)
-		busy.end()
-		want(healthOK)
-		busy.excuse(time.Hour) // no effect while idle
-		busy.begin()
-		for range 10 { // slow, but advancing
-			time.Sleep(9 * time.Second)
-			want(healthStalled)
-			busy.advance()
-		}
-		time.Sleep(11 * time.Second)
-		want(healthHung)
-		busy.begin()
-		time.Sleep(11 * time.Second)
-		want(healthHung)
-	})
-}
-
-// After the process was paused its disk writes look old, but the disk is not at fault.
-func TestExcusedTime(t *testing.T) {
-	const stall = time.Second
-	for _, tc := range []struct {
-		name    string
-		passed  time.Duration
-		waiting bool
-		want    time.Duration
-	}{
-		{"normal tick", 100 * time.Millisecond, false, 0},
-		{"late tick on a busy machine", 900 * time.Millisecond, false, 0},
-		{"no space", 100 * time.Millisecond, true, 100 * time.Millisecond},
-		{"process was paused", time.Minute, false, time.Minute},
-	} {
-		if got := excusedTime(tc.passed, stall, tc.waiting); got != tc.want {
-			t.Errorf("%s: %v, want %v", tc.name, got, tc.want)
-		}
-	}
-}
-
 // Under steady load, the required index lags the commit index by the allowed time.
 func TestCommitHistory(t *testing.T) {
 	p := commitHistory{lag: 600 * time.Millisecond}

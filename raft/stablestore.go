@@ -5,6 +5,8 @@ import (
 	"fmt"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -15,7 +17,7 @@ import (
 // as one record.
 type stableStore struct {
 	log      *storage.Log
-	op       *operation
+	op       *watchdog.Operation
 	voteTerm uint64 // owned by Raft's main goroutine
 }
 
@@ -33,8 +35,8 @@ var errStableNotFound = errors.New("not found")
 func (s *stableStore) SetUint64(key []byte, val uint64) error {
 	switch string(key) {
 	case keyTerm:
-		s.op.begin()
-		defer s.op.end()
+		s.op.Begin()
+		defer s.op.End()
 		return s.log.SetTerm(val)
 	case keyVoteTerm:
 		s.voteTerm = val
@@ -47,8 +49,8 @@ func (s *stableStore) Set(key, val []byte) error {
 	if string(key) != keyVoteCandidate {
 		return fmt.Errorf("unknown stable store key %q", key)
 	}
-	s.op.begin()
-	defer s.op.end()
+	s.op.Begin()
+	defer s.op.End()
 	return s.log.SetVote(s.voteTerm, string(val))
 }
 

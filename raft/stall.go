@@ -217,8 +217,8 @@ func (inst *instance) replaceStalledLeader(stalls stallReports, voters, candidat
 	// is not enough: if this replica rejoined before that election was decided, it could win it.
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.StallLimit+10*g.cfg.HeartbeatTimeout)
 	defer cancel()
-	g.handoverOp.begin()
-	defer g.handoverOp.end()
+	g.handoverOp.Begin()
+	defer g.handoverOp.End()
 	if err := g.TransferLeadership(ctx, to); err != nil {
 		g.node.peers.await(ctx, func() bool { return g.peerLeads(term + 1) })
 	}

@@ -64,8 +64,9 @@ var allowedImports = map[string][]string{
 	"raft":    {"storage"},
 
 	// The parts of raft, from the bottom up. None of them imports raft.
-	"raft/internal/fixture": {"storage"},
-	"raft/internal/rafterr": {},
+	"raft/internal/fixture":  {"storage"},
+	"raft/internal/rafterr":  {},
+	"raft/internal/watchdog": {},
 
 	"waypoint/internal/pb": {"storage"},
 

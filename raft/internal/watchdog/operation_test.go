@@ -1,0 +1,67 @@
+package watchdog
+
+import (
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+func TestAssess(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		var idle, busy Operation
+		ops := []*Operation{&idle, &busy}
+		want := func(j Health) {
+			t.Helper()
+			if got := Assess(ops, time.Second, 10*time.Second); got != j {
+				t.Errorf("got health %d, want %d", got, j)
+			}
+		}
+		time.Sleep(time.Hour)
+		want(OK)
+		busy.Begin()
+		time.Sleep(time.Second)
+		want(OK)
+		time.Sleep(time.Millisecond)
+		want(Stalled)
+		busy.Excuse(time.Second) // excused time still counts as a stall
+		time.Sleep(9500 * time.Millisecond)
+		want(Stalled)
+		time.Sleep(time.Second)
+		want(Hung)
+		busy.End()
+		want(OK)
+		busy.Excuse(time.Hour) // no effect while idle
+		busy.Begin()
+		for range 10 { // slow, but advancing
+			time.Sleep(9 * time.Second)
+			want(Stalled)
+			busy.Advance()
+		}
+		time.Sleep(11 * time.Second)
+		want(Hung)
+		busy.Begin()
+		time.Sleep(11 * time.Second)
+		want(Hung)
+	})
+}
+
+// After the process was paused its disk writes look old, but the disk is not at fault.
+func TestExcusedTime(t *testing.T) {
+	const stall = time.Second
+	for _, tc := range []struct {
+		name    string
+		passed  time.Duration
+		waiting bool
+		want    time.Duration
+	}{
+		{"normal tick", 100 * time.Millisecond, false, 0},
+		{"late tick on a busy machine", 900 * time.Millisecond, false, 0},
+		{"no space", 100 * time.Millisecond, true, 100 * time.Millisecond},
+		{"process was paused", time.Minute, false, time.Minute},
+	} {
+		if got := ExcusedTime(tc.passed, stall, tc.waiting); got != tc.want {
+			t.Errorf("%s: %v, want %v", tc.name, got, tc.want)
+		}
+	}
+}
