@@ -10,6 +10,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/logging"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -141,7 +142,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.ShutdownOnRemove = true
 	c.NoSnapshotRestoreOnStart = true
 	c.NoLegacyTelemetry = true
-	c.Logger = newLibLogger(g.logger)
+	c.Logger = logging.ForLibrary(g.logger)
 	return c
 }
 

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/logging"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -27,7 +28,7 @@ type Node struct {
 	incarnation identity.Incarnation
 	names       []string // all configured nodes including this one, sorted
 	logger      *slog.Logger
-	logLimiter  logLimiter // for messages that all groups would log at once
+	logLimiter  logging.Limiter // for messages that all groups would log at once
 	metrics     *metrics
 	ctx         context.Context
 	cancel      context.CancelFunc

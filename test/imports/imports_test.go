@@ -67,6 +67,7 @@ var allowedImports = map[string][]string{
 	"raft/internal/fixture":  {"storage"},
 	"raft/internal/rafterr":  {},
 	"raft/internal/watchdog": {},
+	"raft/internal/logging":  {"storage", "raft/internal/rafterr"},
 
 	"waypoint/internal/pb": {"storage"},
 

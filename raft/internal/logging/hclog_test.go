@@ -1,4 +1,4 @@
-package raft
+package logging
 
 import (
 	"errors"
@@ -6,14 +6,16 @@ import (
 	"log/slog"
 	"strings"
 	"testing"
+
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
 )
 
 func TestLibLoggerWarnsOnlyOfFaults(t *testing.T) {
 	var log strings.Builder
-	l := newLibLogger(slog.New(slog.NewTextHandler(&log, nil)))
+	l := ForLibrary(slog.New(slog.NewTextHandler(&log, nil)))
 	l.Warn("heartbeat timeout reached, starting election")
 	l.Error("failed to heartbeat to", "error", errors.New("EOF"))
-	l.Error("failed to install snapshot", "error", fmt.Errorf("send snapshot: %w", ErrNotLeader))
+	l.Error("failed to install snapshot", "error", fmt.Errorf("send snapshot: %w", rafterr.ErrNotLeader))
 	for range 2 {
 		l.Error("failed to install snapshot", "error", errors.New("checksum mismatch"))
 	}

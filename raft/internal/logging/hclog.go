@@ -1,4 +1,4 @@
-package raft
+package logging
 
 import (
 	"context"
@@ -6,18 +6,14 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
 )
-
-// logRepeatInterval is the minimum time between two equal messages that pass a logLimiter. The Raft library logs every
-// failed RPC to a dead peer.
-const logRepeatInterval = 10 * time.Second
 
 // libraryFaults maps the Raft library's messages about faults that nothing else reports to warnings of our own. Failures
 // to write or read the log are not listed, because they end the process with their own message.
@@ -39,17 +35,18 @@ type libLogger struct {
 	hclog.Logger // discards Trace and Debug, and supplies the methods that the library does not use
 	out          *slog.Logger
 	args         []any
-	limiter      *logLimiter
+	limiter      *Limiter
 }
 
-func newLibLogger(out *slog.Logger) hclog.Logger {
-	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &logLimiter{}}
+// ForLibrary returns the logger for one instance of the Raft library.
+func ForLibrary(out *slog.Logger) hclog.Logger {
+	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &Limiter{}}
 }
 
 // isInterruption reports whether a log argument is an error that a shutdown or a change of leader causes.
 func isInterruption(arg any) bool {
 	err, _ := arg.(error)
-	return errors.Is(err, ErrNotLeader) || errors.Is(err, ErrClosed) || errors.Is(err, storage.ErrClosed) ||
+	return errors.Is(err, rafterr.ErrNotLeader) || errors.Is(err, rafterr.ErrClosed) || errors.Is(err, storage.ErrClosed) ||
 		errors.Is(err, hraft.ErrRaftShutdown) || errors.Is(err, context.Canceled)
 }
 
@@ -62,7 +59,7 @@ func (l *libLogger) emit(msg string, args []any) {
 	if !l.out.Enabled(ctx, level) {
 		return
 	}
-	suppressed, ok := l.limiter.allow(msg, time.Now())
+	suppressed, ok := l.limiter.Allow(msg, time.Now())
 	if !ok {
 		return
 	}
@@ -91,34 +88,4 @@ func (l *libLogger) With(args ...any) hclog.Logger {
 	c := *l
 	c.args = slices.Concat(l.args, args)
 	return &c
-}
-
-// logLimiter tracks when each message was last logged. There are only a few dozen messages. The zero value is
-// ready to use.
-type logLimiter struct {
-	mu sync.Mutex
-	at map[string]*logHistory
-}
-
-type logHistory struct {
-	last       time.Time
-	suppressed int
-}
-
-func (s *logLimiter) allow(msg string, now time.Time) (suppressed int, ok bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.at == nil {
-		s.at = map[string]*logHistory{}
-	}
-	e := s.at[msg]
-	if e == nil {
-		e = &logHistory{}
-		s.at[msg] = e
-	} else if now.Sub(e.last) < logRepeatInterval {
-		e.suppressed++
-		return 0, false
-	}
-	suppressed, e.suppressed, e.last = e.suppressed, 0, now
-	return suppressed, true
 }

@@ -1,0 +1,2 @@
+// Package logging adapts slog to hashicorp/raft, and limits how often a message is repeated.
+package logging
