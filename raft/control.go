@@ -2,17 +2,15 @@ package raft
 
 import (
 	"context"
-	"encoding/binary"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"iter"
 	"net"
 	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -24,8 +22,6 @@ import (
 //
 // A node that is not a member gets a brief response, from which it learns that it has not been added yet or was removed.
 // Its request is otherwise ignored.
-
-const maxStatusSize = 1 << 20
 
 // status is the message that a node sends about itself on a control stream.
 type status struct {
@@ -186,7 +182,7 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.RPCTimeout)
 	defer cancel()
-	p := preamble{Kind: kindControl, From: n.self, To: to.Name}
+	p := stream.Preamble{Kind: stream.KindControl, From: n.self, To: to.Name}
 	if n.excluded.Err() == nil {
 		// An excluded node names no formation, so that the handshake does not make it a stranger.
 		p.Formation = n.record().Membership.Formation
@@ -199,11 +195,11 @@ func (n *Node) exchange(c net.Conn, request *status) (*status, error) {
 	if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 		return nil, err
 	}
-	if err := writeMessage(c, request); err != nil {
+	if err := stream.WriteMessage(c, request); err != nil {
 		return nil, fmt.Errorf("send status: %w", err)
 	}
 	var s status
-	if err := readMessage(c, &s); err != nil {
+	if err := stream.ReadMessage(c, &s); err != nil {
 		return nil, fmt.Errorf("receive status: %w", err)
 	}
 	return &s, nil
@@ -211,7 +207,7 @@ func (n *Node) exchange(c net.Conn, request *status) (*status, error) {
 
 // serveControl responds to status requests from the directory named in the connection's preamble.
 func (n *Node) serveControl(c net.Conn, from string) {
-	st, err := n.control.add(c, true)
+	st, err := n.control.Add(c, true)
 	if err != nil {
 		return
 	}
@@ -221,13 +217,13 @@ func (n *Node) serveControl(c net.Conn, from string) {
 			return
 		}
 		var request status
-		if err := readMessage(st, &request); err != nil {
+		if err := stream.ReadMessage(st, &request); err != nil {
 			return
 		}
 		if request.Self != from { // the status would be recorded under the wrong directory
 			return
 		}
-		if err := writeMessage(st, n.respond(&request)); err != nil {
+		if err := stream.WriteMessage(st, n.respond(&request)); err != nil {
 			return
 		}
 	}
@@ -317,7 +313,7 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 		n.stopRolledBack()
 	}
 	if s.Refused != "" {
-		return &refusal{handshakeResponse{statusRefused, s.Refused}}
+		return &stream.Refusal{Response: stream.Response{Status: stream.StatusRefused, Text: s.Refused}}
 	}
 	switch err := n.verifyIncarnation(s.Self, s.Incarnation, s); {
 	case errors.Is(err, errUnverified): // not all of the peer's groups are open yet
@@ -346,7 +342,7 @@ func (n *Node) handlePeerError(p *peer, err error) {
 		return
 	}
 	n.persistObservations(p)
-	r, refused := errors.AsType[*refusal](err)
+	r, refused := errors.AsType[*stream.Refusal](err)
 	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, errRolledBack)
 	n.peers.recordError(p, err, refused || unfit)
 	if !p.member || (refused && r.Text == errUnverified.Error()) { // normal while this node opens its groups
@@ -403,7 +399,7 @@ func (n *Node) livePeers() map[string]peerMembership {
 }
 
 // dial connects to a member and completes the handshake.
-func (n *Node) dial(ctx context.Context, name string, p preamble) (net.Conn, error) {
+func (n *Node) dial(ctx context.Context, name string, p stream.Preamble) (net.Conn, error) {
 	to := n.peers.member(name)
 	if to == nil {
 		return nil, fmt.Errorf("dial %s: not a member of the cluster", name)
@@ -411,7 +407,7 @@ func (n *Node) dial(ctx context.Context, name string, p preamble) (net.Conn, err
 	return n.dialAddress(ctx, Peer{Name: name, Address: to.address}, p)
 }
 
-func (n *Node) dialAddress(ctx context.Context, to Peer, p preamble) (net.Conn, error) {
+func (n *Node) dialAddress(ctx context.Context, to Peer, p stream.Preamble) (net.Conn, error) {
 	name := to.Name
 	c, err := n.cfg.Dial(ctx, to)
 	if err != nil {
@@ -433,19 +429,16 @@ func (n *Node) dialAddress(ctx context.Context, to Peer, p preamble) (net.Conn, 
 }
 
 // handshake sends the preamble, reads the response and checks the peer's incarnation.
-func (n *Node) handshake(c net.Conn, p preamble) error {
+func (n *Node) handshake(c net.Conn, p stream.Preamble) error {
 	if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 		return err
 	}
-	if _, err := c.Write(p.append(nil)); err != nil {
-		return err
-	}
-	text, err := readHandshakeResponse(c)
+	text, err := stream.Handshake(c, p)
 	if err != nil {
 		return err
 	}
-	if p.Kind != kindControl { // on a control stream the status carries the incarnation
-		o, err := parseIncarnation(text)
+	if p.Kind != stream.KindControl { // on a control stream the status carries the incarnation
+		o, err := stream.ParseIncarnation(text)
 		if err != nil {
 			return err
 		}
@@ -457,63 +450,39 @@ func (n *Node) handshake(c net.Conn, p preamble) error {
 }
 
 // route returns the handler for an accepted connection, or nil and a refusal.
-func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
+func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	if p.Cluster != n.cfg.Store.Identity().Cluster {
-		return nil, handshakeResponse{statusWrongCluster, fmt.Sprintf("this node belongs to cluster %q", n.cfg.Store.Identity().Cluster)}
+		return nil, stream.Response{Status: stream.StatusWrongCluster, Text: fmt.Sprintf("this node belongs to cluster %q", n.cfg.Store.Identity().Cluster)}
 	}
 	// Nodes that are not members yet, or that belong to another formation, need a status too. So only the streams of a
 	// group must pass the checks further down.
-	if p.Kind == kindControl {
+	if p.Kind == stream.KindControl {
 		if p.To != n.Name() {
-			return nil, handshakeResponse{statusRefused, fmt.Sprintf("this node is %q", n.Name())}
+			return nil, stream.Response{Status: stream.StatusRefused, Text: fmt.Sprintf("this node is %q", n.Name())}
 		}
-		return func(c net.Conn) { n.serveControl(c, p.From) }, handshakeResponse{Text: n.incarnation.String()}
+		return func(c net.Conn) { n.serveControl(c, p.From) }, stream.Response{Text: n.incarnation.String()}
 	}
 	from := n.peers.member(identity.NodeOf(p.From))
 	if from == nil {
-		return nil, handshakeResponse{statusRefused, fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From))}
+		return nil, stream.Response{Status: stream.StatusRefused, Text: fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From))}
 	}
 	if err := n.verifyIncarnation(identity.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
-		return nil, handshakeResponse{statusRefused, err.Error()}
+		return nil, stream.Response{Status: stream.StatusRefused, Text: err.Error()}
 	}
 	if m := n.record().Membership; !m.member() || p.Formation != m.Formation {
-		return nil, handshakeResponse{statusWrongCluster,
-			"this node has not joined a cluster, or belongs to another cluster with the same name"}
+		return nil, stream.Response{Status: stream.StatusWrongCluster,
+			Text: "this node has not joined a cluster, or belongs to another cluster with the same name"}
 	}
 	g := n.group(p.Group)
 	if g == nil {
-		return nil, handshakeResponse{statusNoGroup, fmt.Sprintf("group %d is not open on this node", p.Group)}
+		return nil, stream.Response{Status: stream.StatusNoGroup, Text: fmt.Sprintf("group %d is not open on this node", p.Group)}
 	}
 	handler, response := g.route(p)
 	if handler == nil {
 		return nil, response
 	}
 	return func(c net.Conn) {
-		defer context.AfterFunc(from.ctx, func() { abortConn(c) })() // a removed node loses its connections
+		defer context.AfterFunc(from.ctx, func() { stream.Abort(c) })() // a removed node loses its connections
 		handler(c)
 	}, response
-}
-
-func writeMessage(w io.Writer, v any) error {
-	j, err := json.Marshal(v)
-	if err == nil {
-		_, err = w.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(j))), j...))
-	}
-	return err
-}
-
-func readMessage(r io.Reader, v any) error {
-	var head [4]byte
-	if _, err := io.ReadFull(r, head[:]); err != nil {
-		return err
-	}
-	size := binary.BigEndian.Uint32(head[:])
-	if size > maxStatusSize {
-		return fmt.Errorf("status message of %d bytes is too large", size)
-	}
-	b := make([]byte, size)
-	if _, err := io.ReadFull(r, b); err != nil {
-		return err
-	}
-	return json.Unmarshal(b, v)
 }

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -153,7 +154,7 @@ func (c *groupCut) connect(ctx context.Context) (err error) {
 	default:
 		ctx, cancel := context.WithTimeout(ctx, g.cfg.RPCTimeout)
 		defer cancel()
-		c.conn, err = g.dial(ctx, kindCut, inst.id, string(leader))
+		c.conn, err = g.dial(ctx, stream.KindCut, inst.id, string(leader))
 	}
 	return err
 }
@@ -178,8 +179,8 @@ func (c *groupCut) call(ctx context.Context) (r holdResponse, err error) {
 	if err := c.conn.SetDeadline(time.Now().Add(maxHold + c.group.cfg.RPCTimeout)); err != nil {
 		return r, err
 	}
-	if err = writeMessage(c.conn, struct{}{}); err == nil {
-		err = readMessage(c.conn, &r)
+	if err = stream.WriteMessage(c.conn, struct{}{}); err == nil {
+		err = stream.ReadMessage(c.conn, &r)
 	}
 	switch {
 	case err != nil:
@@ -262,20 +263,20 @@ func (p *cutPoints) check() {
 // serveHold serves the leader's side of one attempt, and closes conn.
 func (p *cutPoints) serveHold(conn net.Conn) {
 	g := p.group
-	stream, err := g.streams.add(conn, true)
+	st, err := g.streams.Add(conn, true)
 	if err != nil {
 		return
 	}
-	defer stream.Close()
+	defer st.Close()
 	awaitRequest := func() bool {
-		return stream.SetDeadline(time.Now().Add(maxHold+g.cfg.RPCTimeout)) == nil && readMessage(stream, &struct{}{}) == nil
+		return st.SetDeadline(time.Now().Add(maxHold+g.cfg.RPCTimeout)) == nil && stream.ReadMessage(st, &struct{}{}) == nil
 	}
 	respond := func(pos position, err error) bool {
 		r := holdResponse{Term: pos.term, N: pos.n}
 		if err != nil {
 			r.Error = err.Error()
 		}
-		return writeMessage(stream, r) == nil && err == nil
+		return stream.WriteMessage(st, r) == nil && err == nil
 	}
 	if !awaitRequest() {
 		return

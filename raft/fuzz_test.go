@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -185,7 +186,7 @@ func FuzzStatus(f *testing.F) {
 	for _, m := range []membership{{}, {State: statePromised, Initial: initial},
 		{State: stateFormed, Initial: initial, Formation: "f"}, {State: stateJoined, Formation: "g"}} {
 		var b bytes.Buffer
-		if err := writeMessage(&b, &status{Self: "b/2", Incarnation: identity.Incarnation{Number: 3, Nonce: "x"}, Names: names, Membership: m, Clock: 5,
+		if err := stream.WriteMessage(&b, &status{Self: "b/2", Incarnation: identity.Incarnation{Number: 3, Nonce: "x"}, Names: names, Membership: m, Clock: 5,
 			Groups: []groupStatus{{ID: 1, Replica: "b/2.0", Members: initial}}}); err != nil {
 			f.Fatal(err)
 		}
@@ -196,12 +197,12 @@ func FuzzStatus(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		testenv.LimitCost(t, len(b))
 		var s status
-		if err := readMessage(bytes.NewReader(b), &s); err != nil {
+		if err := stream.ReadMessage(bytes.NewReader(b), &s); err != nil {
 			return
 		}
 		var out bytes.Buffer
 		var again status
-		if err := errors.Join(writeMessage(&out, &s), readMessage(&out, &again)); err != nil {
+		if err := errors.Join(stream.WriteMessage(&out, &s), stream.ReadMessage(&out, &again)); err != nil {
 			t.Fatal(err)
 		}
 		if s.group(1) != nil && !reflect.DeepEqual(s.group(1).Replica, again.group(1).Replica) {

@@ -18,10 +18,13 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
+
+var errDisconnected = errors.New("the replica is disconnected")
 
 // Group is this node's replica of one Raft group. It is safe for concurrent use.
 //
@@ -35,7 +38,7 @@ type Group struct {
 	state     *storage.State
 	fsm       *fsm
 	snapshots *snapshotStore
-	streams   *streams
+	streams   *stream.Set
 	proposer  *proposer
 	clock     *groupClock
 	sender    *snapshotSender
@@ -85,7 +88,7 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g := &Group{
 		node: n, cfg: &n.cfg, id: id, log: log, state: state,
 		logger:       n.logger.With("group", id),
-		streams:      newStreams(),
+		streams:      stream.NewSet(),
 		reopening:    make(chan string, 1),
 		epochEnded:   make(chan struct{}, 1),
 		transferring: make(chan struct{}, 1),
@@ -182,7 +185,7 @@ func (g *Group) fail(err error) {
 		g.err = err
 	}
 	g.mu.Unlock()
-	g.streams.disconnect(err)
+	g.streams.Disconnect(err)
 	g.logger.Error("replica stopped", "error", err)
 	trySend(g.reopening, "the replica failed") // ends the instance; run then sees the error
 }
@@ -197,7 +200,7 @@ func (g *Group) remove(reason string) {
 // reopen replaces the Raft instance. The replica does not vote until that is done.
 func (g *Group) reopen(reason string) {
 	g.fenced.Store(true)
-	g.streams.disconnect(fmt.Errorf("%w: %s", errDisconnected, reason))
+	g.streams.Disconnect(fmt.Errorf("%w: %s", errDisconnected, reason))
 	trySend(g.reopening, reason)
 }
 
@@ -206,8 +209,8 @@ func (g *Group) close() {
 	g.proposer.close()
 	g.cancel()
 	g.wg.Wait()
-	g.streams.disconnect(ErrClosed)
-	g.streams.wait()
+	g.streams.Disconnect(ErrClosed)
+	g.streams.Wait()
 	g.sender.close()
 	g.receiver.close()
 	g.fsm.batch.Close()
@@ -444,28 +447,28 @@ func (n *Node) fillReport(group uint32, r *Report) {
 }
 
 // route returns the handler for a connection to this group, or nil and a refusal.
-func (g *Group) route(p preamble) (func(net.Conn), handshakeResponse) {
+func (g *Group) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	if err := g.Err(); err != nil {
-		return nil, handshakeResponse{statusNoGroup, err.Error()}
+		return nil, stream.Response{Status: stream.StatusNoGroup, Text: err.Error()}
 	}
 	if me := g.Replica(); p.To != me {
-		return nil, handshakeResponse{statusWrongReplica, fmt.Sprintf("this replica is %s, not %s", me, p.To)}
+		return nil, stream.Response{Status: stream.StatusWrongReplica, Text: fmt.Sprintf("this replica is %s, not %s", me, p.To)}
 	}
-	if err := g.streams.err(); err != nil {
-		return nil, handshakeResponse{statusDisconnected, err.Error()}
+	if err := g.streams.Err(); err != nil {
+		return nil, stream.Response{Status: stream.StatusDisconnected, Text: err.Error()}
 	}
-	ok := handshakeResponse{Text: g.node.incarnation.String()}
+	ok := stream.Response{Text: g.node.incarnation.String()}
 	switch p.Kind {
-	case kindRaft:
+	case stream.KindRaft:
 		inst := g.instance()
 		if inst == nil {
-			return nil, handshakeResponse{statusNoGroup, fmt.Sprintf("group %d is not running on this node yet", g.id)}
+			return nil, stream.Response{Status: stream.StatusNoGroup, Text: fmt.Sprintf("group %d is not running on this node yet", g.id)}
 		}
 		return inst.trans.serve, ok
-	case kindTransfer:
+	case stream.KindTransfer:
 		return g.receiver.serve, ok
-	case kindCut:
+	case stream.KindCut:
 		return g.cuts.serveHold, ok
 	}
-	return nil, handshakeResponse{statusRefused, fmt.Sprintf("unsupported stream kind %d", p.Kind)}
+	return nil, stream.Response{Status: stream.StatusRefused, Text: fmt.Sprintf("unsupported stream kind %d", p.Kind)}
 }

@@ -117,7 +117,7 @@ func (g *Group) open() (*instance, error) {
 	g.mu.Unlock()
 	// If the group has failed while Raft started, its streams must stay disconnected.
 	if !stopped {
-		g.streams.resume()
+		g.streams.Resume()
 	}
 	inst.wg.Go(inst.watchLeadership)
 	inst.wg.Go(func() { tick.Every(inst.ctx, reportInterval, inst.manageMembers) })
@@ -203,10 +203,10 @@ func (inst *instance) close() {
 	}
 	_ = g.proposer.drain(ctx)
 	inst.cancel()
-	g.streams.disconnect(fmt.Errorf("%w: the replica is closed", errDisconnected))
+	g.streams.Disconnect(fmt.Errorf("%w: the replica is closed", errDisconnected))
 	_ = inst.raft.Shutdown().Error() // waits for Raft's goroutines and closes the transport
 	inst.wg.Wait()
-	g.streams.wait()
+	g.streams.Wait()
 	// Raft has stopped, so it will not complete the proposals that are still in flight.
 	g.proposer.abandon()
 	g.mu.Lock()

@@ -17,6 +17,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/logging"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -38,8 +39,8 @@ type Node struct {
 	roster      *rosterStore
 	strangers   *strangerWatch
 	wg          sync.WaitGroup // control, watchdog
-	mux         *mux           // nil without a listener
-	control     *streams       // accepted control connections
+	mux         *stream.Mux    // nil without a listener
+	control     *stream.Set    // accepted control connections
 	formed      chan struct{}
 	wake        chan struct{} // capacity 1; wakes maintainMembership
 
@@ -91,7 +92,7 @@ func newNode(cfg Config) (*Node, error) {
 		self:        id.Node + "/" + id.Replica,
 		incarnation: identity.Incarnation{Number: id.Epoch, Nonce: rand.Text()},
 		logger:      cfg.Logger,
-		control:     newStreams(),
+		control:     stream.NewSet(),
 		formed:      make(chan struct{}),
 		wake:        make(chan struct{}, 1),
 		journal:     j,
@@ -133,7 +134,7 @@ func (n *Node) open() (err error) {
 func (n *Node) start() {
 	n.roster.publish()
 	if n.cfg.Listener != nil {
-		n.mux = newMux(n.cfg.Listener, n.cfg.RPCTimeout, n.logger, n.routeAndAdmit)
+		n.mux = stream.NewMux(n.cfg.Listener, n.cfg.RPCTimeout, n.logger, n.routeAndAdmit)
 	}
 	n.wg.Go(n.maintainMembership)
 	n.wg.Go(n.watchdog)
@@ -141,14 +142,14 @@ func (n *Node) start() {
 }
 
 // routeAndAdmit is route, with calls of Config.VerifyName before and of Config.Admit before the connection is served.
-func (n *Node) routeAndAdmit(c net.Conn, p preamble) (func(net.Conn), handshakeResponse) {
+func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, identity.NodeOf(p.From)); err != nil {
 			// A stranger that is refused here never reaches respond, so its poll has to be noticed now.
-			if errors.Is(err, ErrUnlisted) && p.Kind == kindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name() {
-				return nil, handshakeResponse{statusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error())}
+			if errors.Is(err, ErrUnlisted) && p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name() {
+				return nil, stream.Response{Status: stream.StatusRefused, Text: cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error())}
 			}
-			return nil, handshakeResponse{statusRefused, err.Error()}
+			return nil, stream.Response{Status: stream.StatusRefused, Text: err.Error()}
 		}
 	}
 	handler, a := n.route(p)
@@ -302,13 +303,13 @@ func (n *Node) stop(ctx context.Context) {
 	}
 	wg.Wait()
 	n.cancel()
-	n.control.disconnect(ErrClosed)
+	n.control.Disconnect(ErrClosed)
 	if n.mux != nil {
-		n.mux.close()
+		n.mux.Close()
 	} else if n.cfg.Listener != nil {
 		_ = n.cfg.Listener.Close()
 	}
-	n.control.wait()
+	n.control.Wait()
 	n.wg.Wait()
 	n.peers.wg.Wait()
 	n.metrics.close()

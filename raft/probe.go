@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
 // OccupiedPeers returns the names of the peers that respond and whose data directory belongs to a cluster or was restored
@@ -27,7 +29,7 @@ func OccupiedPeers(ctx context.Context, cluster, self string, peers []Peer, dial
 			}
 			defer c.Close()
 			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
-			s, err := probe(c, preamble{Kind: kindControl, Cluster: cluster, From: self + "/probe", To: p.Name})
+			s, err := probe(c, stream.Preamble{Kind: stream.KindControl, Cluster: cluster, From: self + "/probe", To: p.Name})
 			if err == nil && !s.Excluded && (s.Membership.member() || s.Membership.State == stateRestored) {
 				names[i] = p.Name
 			}
@@ -40,16 +42,13 @@ func OccupiedPeers(ctx context.Context, cluster, self string, peers []Peer, dial
 const probeTimeout = 5 * time.Second
 
 // probe opens a control stream on c, and returns the peer's status.
-func probe(c net.Conn, p preamble) (s status, err error) {
-	if _, err := c.Write(p.append(nil)); err != nil {
+func probe(c net.Conn, p stream.Preamble) (s status, err error) {
+	if _, err := stream.Handshake(c, p); err != nil {
 		return s, err
 	}
-	if _, err := readHandshakeResponse(c); err != nil {
+	if err := stream.WriteMessage(c, &status{Self: p.From, Probe: true}); err != nil {
 		return s, err
 	}
-	if err := writeMessage(c, &status{Self: p.From, Probe: true}); err != nil {
-		return s, err
-	}
-	err = readMessage(c, &s)
+	err = stream.ReadMessage(c, &s)
 	return s, err
 }

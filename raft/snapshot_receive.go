@@ -39,7 +39,7 @@ func (in *snapshotReceiver) progress() Transfer {
 
 // serve receives a snapshot on c. It closes any older connection, whose sender has timed out or lost leadership.
 func (in *snapshotReceiver) serve(c net.Conn) {
-	st, err := in.group.streams.add(c, true)
+	st, err := in.group.streams.Add(c, true)
 	if err != nil {
 		return
 	}

@@ -10,6 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -188,7 +189,7 @@ func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraf
 	g := o.group
 	ctx, cancel := context.WithTimeout(inst.ctx, g.cfg.RPCTimeout)
 	defer cancel()
-	c, err := g.dial(ctx, kindTransfer, inst.id, to)
+	c, err := g.dial(ctx, stream.KindTransfer, inst.id, to)
 	if err != nil {
 		return err
 	}

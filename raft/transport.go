@@ -14,6 +14,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
 // transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method
@@ -79,7 +80,7 @@ func (t *transport) Consumer() <-chan hraft.RPC { return t.rpcs }
 
 // serve passes the admitted RPCs of an accepted connection to Raft's main goroutine, until the connection ends.
 func (t *transport) serve(accepted net.Conn) {
-	st, err := t.inst.group.streams.add(accepted, true)
+	st, err := t.inst.group.streams.Add(accepted, true)
 	if err != nil {
 		return
 	}
@@ -143,7 +144,7 @@ func (t *transport) connect(to hraft.ServerAddress) (*rpcConn, error) {
 	t.mu.Unlock()
 	ctx, cancel := context.WithTimeout(t.inst.ctx, t.inst.group.cfg.RPCTimeout)
 	defer cancel()
-	c, err := t.inst.group.dial(ctx, kindRaft, t.inst.id, string(to))
+	c, err := t.inst.group.dial(ctx, stream.KindRaft, t.inst.id, string(to))
 	if err != nil {
 		return nil, err
 	}
@@ -238,16 +239,16 @@ func (t *transport) Close() error {
 }
 
 // dial opens a stream to another replica of this group.
-func (g *Group) dial(ctx context.Context, k streamKind, from, to string) (net.Conn, error) {
-	if err := g.streams.err(); err != nil {
+func (g *Group) dial(ctx context.Context, k stream.Kind, from, to string) (net.Conn, error) {
+	if err := g.streams.Err(); err != nil {
 		return nil, err
 	}
-	c, err := g.node.dial(ctx, identity.NodeOf(to), preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
+	c, err := g.node.dial(ctx, identity.NodeOf(to), stream.Preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
 		From: from, To: to})
 	if err != nil {
 		return nil, err
 	}
-	st, err := g.streams.add(c, false)
+	st, err := g.streams.Add(c, false)
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w", to, err)
 	}

@@ -1,15 +1,12 @@
 package raft
 
 import (
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage/tick"
 )
-
-var errStalled = errors.New("the group's disk or state machine has stalled")
 
 // watchdog times the groups' log writes and Apply calls. After StallLimit it disconnects the replica, so that the
 // others elect a leader. After HangLimit it ends the process. Time spent waiting for disk space or while the process
@@ -56,13 +53,13 @@ func (g *Group) suspend() {
 	}
 	g.counts.suspensions.Add(1)
 	g.logger.Warn("a log write, Apply or handover is too slow; disconnecting the replica", "limit", g.cfg.StallLimit)
-	g.streams.suspend()
+	g.streams.Suspend()
 }
 
 // unsuspend undoes suspend. A disconnection for any other reason stays in effect.
 func (g *Group) unsuspend() {
 	if g.suspended.Swap(false) {
 		g.logger.Info("the stall has ended; reconnecting the replica")
-		g.streams.unsuspend()
+		g.streams.Unsuspend()
 	}
 }

@@ -68,6 +68,7 @@ var allowedImports = map[string][]string{
 	"raft/internal/rafterr":  {},
 	"raft/internal/watchdog": {},
 	"raft/internal/logging":  {"storage", "raft/internal/rafterr"},
+	"raft/internal/stream":   {"raft/internal/identity"},
 
 	"waypoint/internal/pb": {"storage"},
 

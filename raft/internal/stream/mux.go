@@ -1,4 +1,4 @@
-package raft
+package stream
 
 import (
 	"context"
@@ -9,30 +9,32 @@ import (
 	"time"
 )
 
-// mux shares one listener among all groups and stream types. Each connection's TLS handshake and preamble are read on
+// Mux shares one listener among all groups and stream types. Each connection's TLS handshake and preamble are read on
 // its own goroutine, so a silent client delays no other.
-type mux struct {
+type Mux struct {
 	ln      net.Listener
 	timeout time.Duration
 	logger  *slog.Logger
 	// route returns the handler for a preamble, and the response to send. The handler runs on the connection's
 	// goroutine and owns the connection. A nil handler refuses it.
-	route func(c net.Conn, p preamble) (handler func(net.Conn), a handshakeResponse)
+	route func(c net.Conn, p Preamble) (handler func(net.Conn), a Response)
 
-	ctx    context.Context // canceled by close
+	ctx    context.Context // canceled by Close
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 }
 
-func newMux(ln net.Listener, timeout time.Duration, logger *slog.Logger,
-	route func(net.Conn, preamble) (func(net.Conn), handshakeResponse)) *mux {
-	m := &mux{ln: ln, timeout: timeout, logger: logger, route: route}
+// NewMux starts to accept connections, and takes ownership of ln. timeout bounds each handshake. route is called
+// concurrently. It returns the response to send, and the handler that then owns the connection, or nil to refuse it.
+func NewMux(ln net.Listener, timeout time.Duration, logger *slog.Logger,
+	route func(net.Conn, Preamble) (func(net.Conn), Response)) *Mux {
+	m := &Mux{ln: ln, timeout: timeout, logger: logger, route: route}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.wg.Go(m.accept)
 	return m
 }
 
-func (m *mux) accept() {
+func (m *Mux) accept() {
 	backoff := 5 * time.Millisecond
 	for {
 		c, err := m.ln.Accept()
@@ -51,7 +53,7 @@ func (m *mux) accept() {
 	}
 }
 
-func (m *mux) serve(c net.Conn) {
+func (m *Mux) serve(c net.Conn) {
 	stop := context.AfterFunc(m.ctx, func() { _ = c.Close() })
 	handler, err := m.handshake(c)
 	if !stop() && err == nil {
@@ -66,7 +68,7 @@ func (m *mux) serve(c net.Conn) {
 	handler(c)
 }
 
-func (m *mux) handshake(c net.Conn) (func(net.Conn), error) {
+func (m *Mux) handshake(c net.Conn) (func(net.Conn), error) {
 	if err := c.SetDeadline(time.Now().Add(m.timeout)); err != nil {
 		return nil, err
 	}
@@ -79,14 +81,14 @@ func (m *mux) handshake(c net.Conn) (func(net.Conn), error) {
 		return nil, err
 	}
 	if handler == nil {
-		return nil, &refusal{a}
+		return nil, &Refusal{a}
 	}
 	return handler, c.SetDeadline(time.Time{})
 }
 
-// close stops accepting, closes connections that are still in the handshake, and waits for all goroutines. The handlers
+// Close stops accepting, closes connections that are still in the handshake, and waits for all goroutines. The handlers
 // of routed connections must have been stopped first.
-func (m *mux) close() {
+func (m *Mux) Close() {
 	m.cancel()
 	_ = m.ln.Close()
 	m.wg.Wait()

@@ -1,4 +1,4 @@
-package raft
+package stream
 
 import (
 	"bytes"
@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-var testPreamble = preamble{
-	Kind: kindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0", Incarnation: identity.Incarnation{Number: 3, Nonce: "boot"},
+var testPreamble = Preamble{
+	Kind: KindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0", Incarnation: identity.Incarnation{Number: 3, Nonce: "boot"},
 }
 
 func TestPreamble(t *testing.T) {
@@ -45,12 +45,12 @@ func TestPreamble(t *testing.T) {
 }
 
 func TestHandshakeResponse(t *testing.T) {
-	if text, err := readHandshakeResponse(bytes.NewReader(handshakeResponse{Text: "3/boot"}.append(nil))); err != nil || text != "3/boot" {
+	if text, err := readResponse(bytes.NewReader(Response{Text: "3/boot"}.append(nil))); err != nil || text != "3/boot" {
 		t.Errorf("OK is read as %q, %v", text, err)
 	}
-	var r *refusal
-	_, err := readHandshakeResponse(bytes.NewReader(handshakeResponse{statusDisconnected, "why"}.append(nil)))
-	if !errors.As(err, &r) || r.Status != statusDisconnected || r.Text != "why" {
+	var r *Refusal
+	_, err := readResponse(bytes.NewReader(Response{StatusDisconnected, "why"}.append(nil)))
+	if !errors.As(err, &r) || r.Status != StatusDisconnected || r.Text != "why" {
 		t.Errorf("a refusal is read as %v", err)
 	}
 }
@@ -66,6 +66,6 @@ func FuzzPreamble(f *testing.F) {
 				t.Fatalf("%+v is read again as %+v, %v", p, again, err)
 			}
 		}
-		_, _ = readHandshakeResponse(bytes.NewReader(b))
+		_, _ = readResponse(bytes.NewReader(b))
 	})
 }

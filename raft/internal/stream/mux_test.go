@@ -1,4 +1,4 @@
-package raft
+package stream
 
 import (
 	"context"
@@ -13,13 +13,13 @@ import (
 )
 
 // muxOn returns a mux that sends accepted connections to a channel.
-func muxOn(network *rafttest.Network) (*mux, chan net.Conn) {
+func muxOn(network *rafttest.Network) (*Mux, chan net.Conn) {
 	accepted := make(chan net.Conn, 1)
-	m := newMux(network.Listen("here"), time.Second, slog.New(slog.DiscardHandler), func(_ net.Conn, p preamble) (func(net.Conn), handshakeResponse) {
+	m := NewMux(network.Listen("here"), time.Second, slog.New(slog.DiscardHandler), func(_ net.Conn, p Preamble) (func(net.Conn), Response) {
 		if p.Group != testPreamble.Group {
-			return nil, handshakeResponse{statusNoGroup, "no such group"}
+			return nil, Response{StatusNoGroup, "no such group"}
 		}
-		return func(c net.Conn) { accepted <- c }, handshakeResponse{Text: "1/x"}
+		return func(c net.Conn) { accepted <- c }, Response{Text: "1/x"}
 	})
 	return m, accepted
 }
@@ -38,14 +38,14 @@ func TestMuxSilentConnection(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, accepted := muxOn(network)
-		defer m.close()
+		defer m.Close()
 		silent := dialMux(t, network)
 		c := dialMux(t, network)
 		start := time.Now()
 		if _, err := c.Write(testPreamble.append(nil)); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := readHandshakeResponse(c); err != nil {
+		if _, err := readResponse(c); err != nil {
 			t.Fatal(err)
 		}
 		served := fixture.Await(t, "the connection", accepted)
@@ -74,13 +74,13 @@ func TestMuxRefuses(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, accepted := muxOn(network)
-		defer m.close()
+		defer m.Close()
 		p := testPreamble
 		p.Group++
 		c := dialMux(t, network)
 		defer c.Close()
 		_, _ = c.Write(p.append(nil))
-		if _, err := readHandshakeResponse(c); err == nil || len(accepted) > 0 {
+		if _, err := readResponse(c); err == nil || len(accepted) > 0 {
 			t.Errorf("a connection to an unknown group was accepted: %v", err)
 		}
 	})
@@ -94,7 +94,7 @@ func TestMuxClose(t *testing.T) {
 		c := dialMux(t, network)
 		defer c.Close()
 		start := time.Now()
-		m.close()
+		m.Close()
 		if took := time.Since(start); took != 0 {
 			t.Errorf("close took %v", took)
 		}

@@ -1,4 +1,4 @@
-package raft
+package stream
 
 import (
 	"encoding/binary"
@@ -20,7 +20,7 @@ import (
 //
 // Numbers are big endian. The "to" field names the exact replica, because hashicorp/raft does not check which one an
 // RPC reaches: an emptied directory at the old address would otherwise acknowledge and vote as its predecessor. The
-// incarnations detect rollbacks; see rollback.go.
+// incarnations detect rollbacks; see raft/rollback.go.
 
 const (
 	preambleMagic   = "PHRF"
@@ -28,27 +28,30 @@ const (
 	maxPreambleSize = 2048
 )
 
-type streamKind uint8
+// Kind says which protocol follows the handshake.
+type Kind uint8
 
+// The kinds of stream. Their values are part of the wire format.
 const (
-	kindRaft     streamKind = 1 // hashicorp/raft's RPCs for one group
-	kindControl  streamKind = 2 // status exchange between nodes
-	kindTransfer streamKind = 3 // snapshot transfer
-	kindCut      streamKind = 8 // holds a leader for a consistent cut
+	KindRaft     Kind = 1 // hashicorp/raft's RPCs for one group
+	KindControl  Kind = 2 // status exchange between nodes
+	KindTransfer Kind = 3 // snapshot transfer
+	KindCut      Kind = 8 // holds a leader for a consistent cut
 )
 
-type preamble struct {
-	Kind        streamKind
+// Preamble is the first message of the dialer. It says who calls whom, and for what.
+type Preamble struct {
+	Kind        Kind
 	Group       uint32
 	Cluster     string
-	Formation   string // see membership.Formation
+	Formation   string // see membership.Membership
 	From, To    string // server IDs; on control streams "name/directory ID" and the node name
 	Incarnation identity.Incarnation
 }
 
 var errPreamble = errors.New("invalid Raft handshake")
 
-func (p preamble) append(b []byte) []byte {
+func (p Preamble) append(b []byte) []byte {
 	b = append(b, preambleMagic...)
 	b = append(b, preambleVersion, byte(p.Kind))
 	b = binary.BigEndian.AppendUint32(b, p.Group)
@@ -63,62 +66,65 @@ func (p preamble) append(b []byte) []byte {
 }
 
 // readPreamble reads exactly one preamble from r.
-func readPreamble(r io.Reader) (preamble, error) {
+func readPreamble(r io.Reader) (Preamble, error) {
 	var head [12]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
-		return preamble{}, fmt.Errorf("read preamble: %w", err)
+		return Preamble{}, fmt.Errorf("read preamble: %w", err)
 	}
 	if string(head[:4]) != preambleMagic {
-		return preamble{}, errPreamble
+		return Preamble{}, errPreamble
 	}
 	if head[4] != preambleVersion {
-		return preamble{}, fmt.Errorf("%w: version %d, but this node supports %d", errPreamble, head[4], preambleVersion)
+		return Preamble{}, fmt.Errorf("%w: version %d, but this node supports %d", errPreamble, head[4], preambleVersion)
 	}
-	p := preamble{Kind: streamKind(head[5]), Group: binary.BigEndian.Uint32(head[6:])}
+	p := Preamble{Kind: Kind(head[5]), Group: binary.BigEndian.Uint32(head[6:])}
 	n := int(binary.BigEndian.Uint16(head[10:]))
 	if n > maxPreambleSize {
-		return preamble{}, fmt.Errorf("%w: %d bytes", errPreamble, n)
+		return Preamble{}, fmt.Errorf("%w: %d bytes", errPreamble, n)
 	}
 	rest := make([]byte, n)
 	if _, err := io.ReadFull(r, rest); err != nil {
-		return preamble{}, fmt.Errorf("read preamble: %w", err)
+		return Preamble{}, fmt.Errorf("read preamble: %w", err)
 	}
 	var incarnationText string
 	for _, s := range []*string{&p.Cluster, &p.Formation, &p.From, &p.To, &incarnationText} {
 		if len(rest) < 2 || len(rest)-2 < int(binary.BigEndian.Uint16(rest)) {
-			return preamble{}, fmt.Errorf("%w: truncated", errPreamble)
+			return Preamble{}, fmt.Errorf("%w: truncated", errPreamble)
 		}
 		end := 2 + int(binary.BigEndian.Uint16(rest))
 		*s, rest = string(rest[2:end]), rest[end:]
 	}
 	var err error
-	p.Incarnation, err = parseIncarnation(incarnationText)
+	p.Incarnation, err = ParseIncarnation(incarnationText)
 	return p, err
 }
 
-// handshakeStatus is the accepting side's decision on a preamble.
-type handshakeStatus uint8
+// Status is the accepting side's decision on a preamble.
+type Status uint8
 
+// The decisions. Their values are part of the wire format.
 const (
-	statusOK           handshakeStatus = 0
-	statusWrongCluster handshakeStatus = 1 // a different cluster or formation
-	statusNoGroup      handshakeStatus = 2 // the group is not open
-	statusWrongReplica handshakeStatus = 3 // a different replica is at this address
-	statusDisconnected handshakeStatus = 4 // the replica is stalled or being reopened
-	statusRefused      handshakeStatus = 5 // any other reason; see the text
+	StatusOK           Status = 0
+	StatusWrongCluster Status = 1 // a different cluster or formation
+	StatusNoGroup      Status = 2 // the group is not open
+	StatusWrongReplica Status = 3 // a different replica is at this address
+	StatusDisconnected Status = 4 // the replica is stalled or being reopened
+	StatusRefused      Status = 5 // any other reason; see the text
 )
 
-type handshakeResponse struct {
-	Status handshakeStatus
+// Response answers a Preamble. Text is the responder's incarnation, or the reason for a refusal.
+// It is cut to 512 bytes.
+type Response struct {
+	Status Status
 	Text   string
 }
 
-// refusal is the dialer's error for a response other than OK.
-type refusal struct{ handshakeResponse }
+// Refusal is the dialer's error for a response other than OK.
+type Refusal struct{ Response }
 
-func (r *refusal) Error() string { return "refused by peer: " + r.Text }
+func (r *Refusal) Error() string { return "refused by peer: " + r.Text }
 
-func (a handshakeResponse) append(b []byte) []byte {
+func (a Response) append(b []byte) []byte {
 	text := a.Text
 	if len(text) > 512 {
 		text = text[:512]
@@ -128,8 +134,8 @@ func (a handshakeResponse) append(b []byte) []byte {
 	return append(b, text...)
 }
 
-// readHandshakeResponse reads exactly one response and returns its text. A status other than OK is a *refusal.
-func readHandshakeResponse(r io.Reader) (string, error) {
+// readResponse reads exactly one response and returns its text. A status other than OK is a *refusal.
+func readResponse(r io.Reader) (string, error) {
 	var head [3]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return "", fmt.Errorf("read handshake response: %w", err)
@@ -142,17 +148,27 @@ func readHandshakeResponse(r io.Reader) (string, error) {
 	if _, err := io.ReadFull(r, text); err != nil {
 		return "", fmt.Errorf("read handshake response: %w", err)
 	}
-	if head[0] != byte(statusOK) {
-		return "", &refusal{handshakeResponse{handshakeStatus(head[0]), string(text)}}
+	if head[0] != byte(StatusOK) {
+		return "", &Refusal{Response{Status(head[0]), string(text)}}
 	}
 	return string(text), nil
 }
 
-func parseIncarnation(s string) (identity.Incarnation, error) {
+// ParseIncarnation is the inverse of identity.Incarnation.String.
+func ParseIncarnation(s string) (identity.Incarnation, error) {
 	number, nonce, ok := strings.Cut(s, "/")
 	e, err := strconv.ParseUint(number, 10, 64)
 	if !ok || err != nil {
 		return identity.Incarnation{}, fmt.Errorf("%w: incarnation %q", errPreamble, s)
 	}
 	return identity.Incarnation{Number: e, Nonce: nonce}, nil
+}
+
+// Handshake performs the dialer's side of the handshake, and returns the text of the response. If the peer refuses the
+// connection, the error is a *Refusal. The caller sets any deadline.
+func Handshake(c io.ReadWriter, p Preamble) (text string, err error) {
+	if _, err := c.Write(p.append(nil)); err != nil {
+		return "", err
+	}
+	return readResponse(c)
 }

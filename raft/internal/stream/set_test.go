@@ -1,4 +1,4 @@
-package raft
+package stream
 
 import (
 	"errors"
@@ -9,11 +9,11 @@ import (
 // Suspension and disconnection are independent: ending one does not end the other.
 func TestStreamsSuspendAndDisconnect(t *testing.T) {
 	other := errors.New("removed")
-	s := newStreams()
+	s := NewSet()
 	tryAdd := func() error {
 		a, b := net.Pipe()
 		defer b.Close()
-		st, err := s.add(a, false)
+		st, err := s.Add(a, false)
 		if err == nil {
 			_ = st.Close()
 		}
@@ -24,15 +24,15 @@ func TestStreamsSuspendAndDisconnect(t *testing.T) {
 		want error
 	}{
 		{func() {}, nil},
-		{s.suspend, errStalled},
-		{func() { s.disconnect(other) }, other},
-		{s.unsuspend, other},
-		{s.suspend, other},
-		{s.resume, errStalled},
-		{s.unsuspend, nil},
+		{s.Suspend, errStalled},
+		{func() { s.Disconnect(other) }, other},
+		{s.Unsuspend, other},
+		{s.Suspend, other},
+		{s.Resume, errStalled},
+		{s.Unsuspend, nil},
 	} {
 		step.do()
-		if err := tryAdd(); err != step.want || s.err() != step.want {
+		if err := tryAdd(); err != step.want || s.Err() != step.want {
 			t.Errorf("%v, want %v", err, step.want)
 		}
 	}
@@ -40,12 +40,12 @@ func TestStreamsSuspendAndDisconnect(t *testing.T) {
 
 // Suspending closes the connection for the peer too.
 func TestStreamsSuspendClosesConnections(t *testing.T) {
-	s := newStreams()
+	s := NewSet()
 	a, b := net.Pipe()
-	if _, err := s.add(a, false); err != nil {
+	if _, err := s.Add(a, false); err != nil {
 		t.Fatal(err)
 	}
-	s.suspend()
+	s.Suspend()
 	if _, err := b.Read(make([]byte, 1)); err == nil {
 		t.Error("read from a suspended stream succeeded")
 	}
