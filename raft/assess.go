@@ -15,6 +15,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -177,7 +178,7 @@ func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Config
 	for index := log.Last(); index >= first && err == nil; index-- {
 		var e storage.Entry
 		if e, err = log.Entry(index); err == nil && e.Type == uint8(hraft.LogConfiguration) {
-			c, err = decodeConfiguration(e.Data)
+			c, err = raftstore.DecodeConfiguration(e.Data)
 			return c, index, err
 		}
 	}

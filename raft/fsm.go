@@ -13,6 +13,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -198,7 +199,7 @@ func (f *fsm) setTimeline(data []byte) error {
 }
 
 func (f *fsm) applyConfiguration(l *hraft.Log) {
-	c, err := decodeConfiguration(l.Data)
+	c, err := raftstore.DecodeConfiguration(l.Data)
 	if err != nil {
 		f.fatal("cannot apply a log entry", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 	}
@@ -248,7 +249,7 @@ func (f *fsm) Restore(io.ReadCloser) error {
 	if err := g.install(meta); err != nil {
 		return fmt.Errorf("restore group %d: %w", g.id, err)
 	}
-	past, err := reconcileLog(g.log, meta.Index, meta.Term)
+	past, err := raftstore.ReconcileLog(g.log, meta.Index, meta.Term)
 	if err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/logging"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -45,7 +46,7 @@ func (g *Group) checkConsistency() error {
 	if len(metas) > 0 {
 		m := metas[0]
 		index = m.Index
-		if _, err := reconcileLog(g.log, m.Index, m.Term); err != nil {
+		if _, err := raftstore.ReconcileLog(g.log, m.Index, m.Term); err != nil {
 			return err
 		}
 		g.fsm.setConfig(configuration{m.ConfigurationIndex, m.Configuration.Servers})
@@ -101,10 +102,10 @@ func (g *Group) open() (*instance, error) {
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
 	inst.trans = newTransport(inst)
-	logs := &logStore{log: g.log, op: &g.logOp, firstNeeded: g.sender.firstNeeded, fatal: g.node.fatal}
+	logs := raftstore.NewLog(g.log, &g.logOp, g.sender.firstNeeded, g.node.fatal)
 	inst.logs = pacedLog{logs, inst.trans.pacer}
 	g.fenced.Store(false)
-	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, &stableStore{log: g.log, op: &g.logOp}, g.snapshots, inst.trans)
+	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, raftstore.NewStable(g.log, &g.logOp), g.snapshots, inst.trans)
 	if err != nil {
 		inst.cancel()
 		_ = inst.trans.Close()

@@ -14,6 +14,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -241,7 +242,7 @@ func (r *recovery) load(g *Group) error {
 	case err != nil:
 		return err
 	default:
-		if _, err := reconcileLog(g.log, record.Index, record.Term); err != nil {
+		if _, err := raftstore.ReconcileLog(g.log, record.Index, record.Term); err != nil {
 			return err
 		}
 	}
@@ -251,7 +252,7 @@ func (r *recovery) load(g *Group) error {
 // applyStored applies the entry at index of the group's log.
 func applyStored(g *Group, index uint64) (any, error) {
 	var l hraft.Log
-	if err := (&logStore{log: g.log}).GetLog(index, &l); err != nil {
+	if err := raftstore.ReadEntry(g.log, index, &l); err != nil {
 		return nil, fmt.Errorf("group %d, entry %d: %w", g.id, index, err)
 	}
 	result := g.fsm.applyOne(&l)
@@ -280,7 +281,7 @@ func (r *recovery) skipAhead(ctx context.Context) error {
 }
 
 // seal empties a group's log, and records a snapshot at index with this replica as the only voter. The order matters:
-// reconcileLog deletes a log that ends before the record, together with its payloads.
+// raftstore.ReconcileLog deletes a log that ends before the record, together with its payloads.
 func (r *recovery) seal(ctx context.Context, g *Group, index uint64) error {
 	id := identity.ServerID(r.node.self, g.log.Generation())
 	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}

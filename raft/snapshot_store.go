@@ -12,6 +12,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -150,7 +151,7 @@ func parseRecord(r storage.SnapshotRecord) (*hraft.SnapshotMeta, error) {
 		return nil, fmt.Errorf("%w: the snapshot record at %d has version %d and %d bytes; this binary supports version %d",
 			ErrInconsistent, r.Index, r.Version, len(r.Configuration), recordVersion)
 	}
-	c, err := decodeConfiguration(r.Configuration[8:])
+	c, err := raftstore.DecodeConfiguration(r.Configuration[8:])
 	if err != nil {
 		return nil, fmt.Errorf("%w: snapshot record at %d: %w", ErrInconsistent, r.Index, err)
 	}

@@ -4,6 +4,8 @@ import (
 	"fmt"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
 )
 
 // snapshotPoint is the index and term of the durable snapshot record.
@@ -42,7 +44,7 @@ func (t *transport) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotReque
 		rpc.Respond(nil, errSnapshotBody)
 		return false
 	}
-	if _, err := decodeConfiguration(req.Configuration); err != nil {
+	if _, err := raftstore.DecodeConfiguration(req.Configuration); err != nil {
 		rpc.Respond(nil, err)
 		return false
 	}
@@ -69,7 +71,7 @@ func validateAppend(req *hraft.AppendEntriesRequest) error {
 		if e.Type != hraft.LogConfiguration {
 			continue
 		}
-		if _, err := decodeConfiguration(e.Data); err != nil {
+		if _, err := raftstore.DecodeConfiguration(e.Data); err != nil {
 			return fmt.Errorf("entry %d: %w", e.Index, err)
 		}
 	}

@@ -124,12 +124,12 @@ func (p *idlePacer) notifyLocked() {
 // pacedLog reports log writes to the pacer. A delayed append blocks the goroutine that will replicate the new entries,
 // so it makes its round trip while the leader syncs them.
 type pacedLog struct {
-	*logStore
+	hraft.LogStore
 	pacer *idlePacer
 }
 
 func (l pacedLog) StoreLogs(logs []*hraft.Log) error {
 	l.pacer.add(&l.pacer.urgent, 1)
 	defer l.pacer.add(&l.pacer.urgent, -1)
-	return l.logStore.StoreLogs(logs)
+	return l.LogStore.StoreLogs(logs)
 }

@@ -1,4 +1,4 @@
-package raft
+package raftstore
 
 import (
 	"errors"
@@ -10,18 +10,23 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// stableStore adapts a group's term and vote to hashicorp/raft.
+// Stable adapts a group's term and vote to hashicorp/raft.
 //
 // Raft writes a vote as two keys. A crash between them would pair the new term with an older candidate, whose next
 // request would be granted without a log check (hashicorp/raft#661). So the first key is buffered, and both are synced
 // as one record.
-type stableStore struct {
+type Stable struct {
 	log      *storage.Log
 	op       *watchdog.Operation
 	voteTerm uint64 // owned by Raft's main goroutine
 }
 
-var _ hraft.StableStore = (*stableStore)(nil)
+var _ hraft.StableStore = (*Stable)(nil)
+
+// NewStable returns the adapter for the term and vote of log. op times the writes.
+func NewStable(log *storage.Log, op *watchdog.Operation) *Stable {
+	return &Stable{log: log, op: op}
+}
 
 const (
 	keyTerm          = "CurrentTerm"
@@ -32,7 +37,8 @@ const (
 // errStableNotFound must have exactly this text, which hashicorp/raft compares at startup.
 var errStableNotFound = errors.New("not found")
 
-func (s *stableStore) SetUint64(key []byte, val uint64) error {
+// SetUint64 syncs the current term, or buffers the term of a vote.
+func (s *Stable) SetUint64(key []byte, val uint64) error {
 	switch string(key) {
 	case keyTerm:
 		s.op.Begin()
@@ -45,7 +51,8 @@ func (s *stableStore) SetUint64(key []byte, val uint64) error {
 	return fmt.Errorf("unknown stable store key %q", key)
 }
 
-func (s *stableStore) Set(key, val []byte) error {
+// Set syncs the candidate of a vote, together with the buffered term.
+func (s *Stable) Set(key, val []byte) error {
 	if string(key) != keyVoteCandidate {
 		return fmt.Errorf("unknown stable store key %q", key)
 	}
@@ -54,7 +61,8 @@ func (s *stableStore) Set(key, val []byte) error {
 	return s.log.SetVote(s.voteTerm, string(val))
 }
 
-func (s *stableStore) GetUint64(key []byte) (uint64, error) {
+// GetUint64 returns the current term, or the term of the last vote.
+func (s *Stable) GetUint64(key []byte) (uint64, error) {
 	switch string(key) {
 	case keyTerm:
 		if t := s.log.Term(); t != 0 {
@@ -68,7 +76,8 @@ func (s *stableStore) GetUint64(key []byte) (uint64, error) {
 	return 0, errStableNotFound
 }
 
-func (s *stableStore) Get(key []byte) ([]byte, error) {
+// Get returns the candidate of the last vote.
+func (s *Stable) Get(key []byte) ([]byte, error) {
 	if string(key) == keyVoteCandidate {
 		if _, c, ok := s.log.Vote(); ok {
 			return []byte(c), nil

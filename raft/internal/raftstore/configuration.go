@@ -1,4 +1,4 @@
-package raft
+package raftstore
 
 import (
 	"encoding/binary"
@@ -8,18 +8,19 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-var errConfiguration = errors.New("invalid Raft configuration")
+// ErrConfiguration is wrapped by every error of DecodeConfiguration.
+var ErrConfiguration = errors.New("invalid Raft configuration")
 
-// decodeConfiguration wraps hashicorp/raft's decoder, which panics on malformed input and allocates whatever length a
+// DecodeConfiguration wraps hashicorp/raft's decoder, which panics on malformed input and allocates whatever length a
 // MessagePack extension declares.
-func decodeConfiguration(b []byte) (c hraft.Configuration, err error) {
+func DecodeConfiguration(b []byte) (c hraft.Configuration, err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			err = fmt.Errorf("%w: %v", errConfiguration, p)
+			err = fmt.Errorf("%w: %v", ErrConfiguration, p)
 		}
 	}()
 	if !validMsgpack(b) {
-		return c, fmt.Errorf("%w: %d bytes are not a single well-formed MessagePack value", errConfiguration, len(b))
+		return c, fmt.Errorf("%w: %d bytes are not a single well-formed MessagePack value", ErrConfiguration, len(b))
 	}
 	return hraft.DecodeConfiguration(b), nil
 }

@@ -1,4 +1,4 @@
-package raft
+package raftstore
 
 import (
 	"errors"
@@ -11,13 +11,13 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// logStore adapts a group's log to hashicorp/raft. It must return exactly hraft.ErrLogNotFound, which Raft compares
+// Log adapts a group's log to hashicorp/raft. It must return exactly hraft.ErrLogNotFound, which Raft compares
 // with ==. With a wrapped error Raft would never send a snapshot, and the follower would starve.
 //
-// The log is monotonic, but logStore does not implement MonotonicLogStore. Raft would then drop the whole log after
-// installing a snapshot, including later entries, but keep its cached last index (hashicorp/raft#697). reconcileLog
+// The log is monotonic, but Log does not implement MonotonicLogStore. Raft would then drop the whole log after
+// installing a snapshot, including later entries, but keep its cached last index (hashicorp/raft#697). ReconcileLog
 // truncates the log instead.
-type logStore struct {
+type Log struct {
 	log *storage.Log
 	op  *watchdog.Operation
 	// firstNeeded returns the first index that a truncation after a snapshot must keep. It may be nil.
@@ -26,16 +26,29 @@ type logStore struct {
 	fatal func(msg string, err error)
 }
 
-var _ hraft.LogStore = (*logStore)(nil)
+var _ hraft.LogStore = (*Log)(nil)
 
-func (s *logStore) FirstIndex() (uint64, error) { return s.log.First(), nil }
-func (s *logStore) LastIndex() (uint64, error)  { return s.log.Last(), nil }
+// NewLog returns the adapter for log. op times the appends and the truncations of a suffix. firstNeeded, if not nil,
+// returns the first index that a truncation after a snapshot must keep. fatal must not return.
+func NewLog(log *storage.Log, op *watchdog.Operation, firstNeeded func() uint64, fatal func(msg string, err error)) *Log {
+	return &Log{log: log, op: op, firstNeeded: firstNeeded, fatal: fatal}
+}
+
+// FirstIndex returns the first index of the log, or 0 if it is empty.
+func (s *Log) FirstIndex() (uint64, error) { return s.log.First(), nil }
+
+// LastIndex returns the last index of the log, or 0 if it is empty.
+func (s *Log) LastIndex() (uint64, error) { return s.log.Last(), nil }
 
 // storageExitDelay gives package storage time to end the process with its own, better error message.
 const storageExitDelay = 5 * time.Second
 
-func (s *logStore) GetLog(index uint64, out *hraft.Log) error {
-	e, err := s.log.Entry(index)
+// GetLog implements hraft.LogStore; see ReadEntry.
+func (s *Log) GetLog(index uint64, out *hraft.Log) error { return ReadEntry(s.log, index, out) }
+
+// ReadEntry reads the entry at index into out. It returns exactly hraft.ErrLogNotFound if the log has no such entry.
+func ReadEntry(log *storage.Log, index uint64, out *hraft.Log) error {
+	e, err := log.Entry(index)
 	if errors.Is(err, storage.ErrNotFound) {
 		return hraft.ErrLogNotFound
 	}
@@ -51,9 +64,11 @@ func (s *logStore) GetLog(index uint64, out *hraft.Log) error {
 	return nil
 }
 
-func (s *logStore) StoreLog(l *hraft.Log) error { return s.StoreLogs([]*hraft.Log{l}) }
+// StoreLog appends one entry; see StoreLogs.
+func (s *Log) StoreLog(l *hraft.Log) error { return s.StoreLogs([]*hraft.Log{l}) }
 
-func (s *logStore) StoreLogs(logs []*hraft.Log) error {
+// StoreLogs appends entries, and returns when they are synced. Any error but storage.ErrClosed is fatal.
+func (s *Log) StoreLogs(logs []*hraft.Log) error {
 	if len(logs) == 0 {
 		return nil
 	}
@@ -70,7 +85,7 @@ func (s *logStore) StoreLogs(logs []*hraft.Log) error {
 }
 
 // check ends the process if err is neither nil nor storage.ErrClosed.
-func (s *logStore) check(operation string, err error) {
+func (s *Log) check(operation string, err error) {
 	if err == nil || errors.Is(err, storage.ErrClosed) {
 		return
 	}
@@ -82,7 +97,7 @@ func (s *logStore) check(operation string, err error) {
 
 // DeleteRange removes the entries from low to high. Raft only removes a prefix after a snapshot, or a conflicting suffix;
 // any other range is an error.
-func (s *logStore) DeleteRange(low, high uint64) error {
+func (s *Log) DeleteRange(low, high uint64) error {
 	first, last := s.log.First(), s.log.Last()
 	switch {
 	case last == 0 || high < first || low > last:
@@ -109,20 +124,20 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 	return fmt.Errorf("cannot delete entries %d to %d from the middle of the log (%d to %d)", low, high, first, last)
 }
 
-// reconcileLog discards the log unless it continues the snapshot at (index, term). hashicorp/raft would keep a
+// ReconcileLog discards the log unless it continues the snapshot at (index, term). hashicorp/raft would keep a
 // conflicting suffix forever (hashicorp/raft#697). It runs after a snapshot is installed, and at every open in case of
 // a crash in between. It reports whether the log extended past the snapshot, in which case Raft's cached last index may
 // be wrong.
 //
 // The snapshot must already be durable, because this may discard acknowledged entries.
-func reconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
+func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 	first, last := log.First(), log.Last()
 	past = last > index
 	switch {
 	case last == 0:
 		return false, nil
 	case first > index:
-		// The log starts after the snapshot, so it was appended to this snapshot or a newer one. checkConsistency
+		// The log starts after the snapshot, so it was appended to this snapshot or a newer one. The caller
 		// rejects a gap.
 		return past, nil
 	case last >= index:

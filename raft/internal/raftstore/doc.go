@@ -1,0 +1,9 @@
+// Package raftstore adapts a storage.Log to the LogStore and StableStore of hashicorp/raft, and decodes the library's
+// configurations safely.
+//
+//   - A failed write to the log ends the process, so nothing is acknowledged after it.
+//   - A vote and its term are synced as one record.
+//   - "Not found" is returned exactly as the library compares it.
+//
+// The library's third store, for snapshots, is snapshot.Store.
+package raftstore
