@@ -7,6 +7,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -125,7 +127,7 @@ func (b *balancer) check() {
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
-	} else if g.lastHandover().within(handoverInterval) || !roster.shouldLead(self) {
+	} else if g.lastHandover().Within(stall.HandoverInterval) || !roster.shouldLead(self) {
 		// Leave a group alone after a handover. And a drained node is eligible only if all candidates are drained, so
 		// there is no point in moving.
 		return
@@ -158,25 +160,25 @@ func (b *balancer) check() {
 // survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, intact,
 // caught up and with free disk space. It also updates since, which leaves out followers that have more stalls or lost members
 // than this leader or that stalled recently, and this leader if its disk is full and another voter is fit.
-func (b *balancer) survey(inst *instance, stalls stallReports) (voters, fit []string) {
+func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []string) {
 	minIndex := inst.caughtUpIndex()
 	lost := b.group.reach().Lost
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
 	for _, r := range reports {
 		voters = append(voters, r.Node)
 	}
-	own := stalls.score(b.group.node.Name(), voters, Stall.suspected)
+	own := stalls.Score(b.group.node.Name(), voters, stall.Suspected)
 	last := b.group.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
 		eligible := r.Self || (r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull)
-		if !eligible || stalls.stranded(r.Node, voters) {
+		if !eligible || stalls.Stranded(r.Node, voters) {
 			continue
 		}
 		fit = append(fit, r.Node)
 		ack, answers := inst.recentAck(r.Replica)
-		worse := stalls.score(r.Node, voters, Stall.suspected) > own || (answers && ack.reach.Lost > lost)
-		penalized := b.urgent == 0 && last.penalizes(r.Node)
+		worse := stalls.Score(r.Node, voters, stall.Suspected) > own || (answers && ack.reach.Lost > lost)
+		penalized := b.urgent == 0 && last.Penalizes(r.Node)
 		if r.Self || (!worse && !penalized) {
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())
 		}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
@@ -78,7 +79,7 @@ type groupStatus struct {
 	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
 	Opened *durableState `json:",omitempty"`
 	// Handover is the latest handover by a stalled leader that the replica knows of.
-	Handover handover `json:",omitzero"`
+	Handover stall.Handover `json:",omitzero"`
 }
 
 func (s *status) group(id uint32) *groupStatus {

@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
@@ -74,7 +75,7 @@ type Group struct {
 	err        error // why the replica is not running
 	damaged    error // why the replica must be reseeded; see damage.go
 
-	handover   handover
+	handover   stall.Handover
 	handoverAt time.Time
 }
 

@@ -12,6 +12,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -319,7 +320,7 @@ func (g *Group) handOver(ctx context.Context) {
 	roster := g.node.roster.current()
 	stalls, voters := g.stallReports(), roster.names()
 	slices.SortStableFunc(eligible, func(a, b Report) int {
-		return cmp.Compare(stalls.score(a.Node, voters, Stall.suspected), stalls.score(b.Node, voters, Stall.suspected))
+		return cmp.Compare(stalls.Score(a.Node, voters, stall.Suspected), stalls.Score(b.Node, voters, stall.Suspected))
 	})
 	for _, shouldLead := range []bool{true, false} {
 		for _, r := range eligible {

@@ -70,6 +70,7 @@ var allowedImports = map[string][]string{
 	"raft/internal/logging":   {"storage", "raft/internal/rafterr"},
 	"raft/internal/stream":    {"raft/internal/identity"},
 	"raft/internal/raftstore": {"storage", "raft/internal/watchdog"},
+	"raft/internal/stall":     {},
 
 	"waypoint/internal/pb": {"storage"},
 

@@ -1,4 +1,4 @@
-package raft
+package stall
 
 import (
 	"strings"
@@ -8,10 +8,10 @@ import (
 
 // parseStalls reads pairs such as "ab", meaning that a reports a stall at b. A trailing "?" marks a stall that has
 // reached only suspectTimeout.
-func parseStalls(pairs string) stallReports {
-	r := stallReports{}
+func parseStalls(pairs string) Reports {
+	r := Reports{}
 	for _, p := range strings.Fields(pairs) {
-		s := Stall{Node: p[1:2], For: StallTimeout, NoRoute: true}
+		s := Stall{Node: p[1:2], For: Timeout, NoRoute: true}
 		if strings.HasSuffix(p, "?") {
 			s.For = suspectTimeout
 		}
@@ -35,7 +35,7 @@ func TestStranded(t *testing.T) {
 	} {
 		voters, got := strings.Split(tc.voters, ""), ""
 		for _, v := range voters {
-			if parseStalls(tc.noRoute).stranded(v, voters) {
+			if parseStalls(tc.noRoute).Stranded(v, voters) {
 				got += v
 			}
 		}
@@ -61,7 +61,7 @@ func TestReplacements(t *testing.T) {
 		{"the leader's loop, and c is dead", "aa ba", "ab", "b"},
 		{"the leader's loop, and b's", "aa ba ca bb", "abc", "c"},
 	} {
-		best := parseStalls(tc.stalls).replacements("a", []string{"a", "b", "c"}, strings.Split(tc.candidates, ""))
+		best := parseStalls(tc.stalls).Replacements("a", []string{"a", "b", "c"}, strings.Split(tc.candidates, ""))
 		if got := strings.Join(best, ""); got != tc.want {
 			t.Errorf("%s: leader a may be replaced by %q, want %q", tc.name, got, tc.want)
 		}
@@ -69,13 +69,13 @@ func TestReplacements(t *testing.T) {
 }
 
 func TestPenaltyDoublesForTheSameNode(t *testing.T) {
-	var h handover
+	var h Handover
 	for i, want := range []time.Duration{1, 2, 4, 8, 16, 32, 60, 60} {
-		if h = h.next("a", uint64(i)); h.Penalty != want*time.Minute {
+		if h = h.Next("a", uint64(i)); h.Penalty != want*time.Minute {
 			t.Errorf("penalty %d is %v, want %v", i, h.Penalty, want*time.Minute)
 		}
 	}
-	if h = h.next("b", 9); h.Penalty != minPenalty {
+	if h = h.Next("b", 9); h.Penalty != minPenalty {
 		t.Errorf("another node's penalty is %v, want %v", h.Penalty, minPenalty)
 	}
 }

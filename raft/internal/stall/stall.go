@@ -1,0 +1,81 @@
+package stall
+
+import (
+	"slices"
+	"time"
+)
+
+const (
+	// Timeout is how long work may make no progress before its leader counts as stalled.
+	Timeout = 5 * time.Second
+	// suspectTimeout is the lower threshold that applies to a prospective leader. The stalls caused by one fault
+	// begin at slightly different times, and the first to reach Timeout must not decide alone.
+	suspectTimeout = Timeout / 2
+)
+
+// Stall describes work that the reporting node sent to Node and that is making no progress.
+type Stall struct {
+	Node    string // may be the reporting node
+	Group   uint32
+	For     time.Duration // time without progress
+	NoRoute bool          `json:",omitempty"` // nothing can be sent to Node at all
+	// Recovered marks a stall that has just ended. The stalls caused by one fault also end at different times, and
+	// the last one must not decide alone.
+	Recovered bool `json:",omitempty"`
+}
+
+// Stalled reports whether s has lasted for long enough to count against a leader.
+func Stalled(s Stall) bool { return s.For >= Timeout }
+
+// Suspected reports whether s has lasted for long enough to count against a prospective leader.
+func Suspected(s Stall) bool { return s.For >= suspectTimeout }
+
+func recent(s Stall) bool  { return Suspected(s) || s.Recovered }
+func noRoute(s Stall) bool { return s.NoRoute }
+
+// Reports holds the stalls of one group, by reporting node.
+type Reports map[string][]Stall
+
+// has reports whether node from has a matching stall at node to.
+func (r Reports) has(from, to string, match func(Stall) bool) bool {
+	return slices.ContainsFunc(r[from], func(s Stall) bool { return s.Node == to && match(s) })
+}
+
+// Partners returns the voters that have a matching stall with node, in either direction.
+func (r Reports) Partners(node string, voters []string, match func(Stall) bool) []string {
+	return slices.DeleteFunc(slices.Clone(voters), func(v string) bool {
+		return !r.has(v, node, match) && !r.has(node, v, match)
+	})
+}
+
+// Score returns the number of voters that have a matching stall with node.
+func (r Reports) Score(node string, voters []string, match func(Stall) bool) int {
+	return len(r.Partners(node, voters, match))
+}
+
+// Stranded reports whether node has no route to a quorum. That is certain, so there is no need to wait for a timeout.
+func (r Reports) Stranded(node string, voters []string) bool {
+	return len(voters)-r.Score(node, voters, noRoute) <= len(voters)/2
+}
+
+// Replacements returns the best successors of a stalled leader among candidates. It returns none if the leader is not
+// stalled, or if no candidate would do better.
+func (r Reports) Replacements(leader string, voters, candidates []string) (best []string) {
+	own := r.Score(leader, voters, Stalled)
+	// The leader is a suspect if a voter's work is stuck at it, or if it has stalls with a majority of the voters.
+	reported := slices.ContainsFunc(voters, func(v string) bool { return r.has(v, leader, Stalled) })
+	if !reported && own <= len(voters)/2 {
+		return nil // the leader merely waits for a faulty follower
+	}
+	// A successor needs a strictly lower score. Its recent stalls count too; see suspectTimeout and Stall.Recovered.
+	lowest := own - 1
+	for _, c := range candidates {
+		switch score := r.Score(c, voters, recent); {
+		case score < lowest:
+			lowest, best = score, []string{c}
+		case score == lowest:
+			best = append(best, c)
+		}
+	}
+	return best
+}
