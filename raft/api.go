@@ -2,6 +2,7 @@ package raft
 
 import (
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -50,12 +51,7 @@ type Leadership struct {
 }
 
 // Member is a replica in the group's latest configuration.
-type Member struct {
-	Replica string // server ID: node name, directory ID and log generation; never reused
-	Node    string
-	Voter   bool
-	Self    bool
-}
+type Member = membership.Member
 
 // Report is the latest status that this node has received from a member.
 type Report struct {
@@ -78,9 +74,8 @@ type Report struct {
 	Problem  string // see Status.Problem
 }
 
-// Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none. Size is
-// an estimate, and at least Received.
-type Transfer struct{ Received, Size int64 }
+// Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none.
+type Transfer = membership.Transfer
 
 // canTakeOver reports whether leadership may be transferred to the member.
 func (r Report) canTakeOver() bool { return !r.Self && r.Voter && r.Live && !r.Damaged }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -69,11 +70,11 @@ func Assess(ctx context.Context, cfg Config) (Assessment, error) {
 	}
 	defer n.cancel()
 	rec := n.record()
-	if !rec.Membership.member() || !hasData(cfg.Store) {
+	if !rec.Membership.Member() || !hasData(cfg.Store) {
 		return Assessment{}, ErrNoData
 	}
 	a := Assessment{Interrupted: rec.Recovering, Excluded: rec.Excluded}
-	var responses []*status
+	var responses []*membership.NodeStatus
 	a.Members, responses = probeMembers(ctx, n)
 	ids := slices.DeleteFunc(cfg.Store.Groups(), func(id uint32) bool { return id >= firstReserved })
 	for _, s := range responses {
@@ -95,18 +96,18 @@ func Assess(ctx context.Context, cfg Config) (Assessment, error) {
 
 // probeMembers returns all other members, and the responses of those that are reachable. It includes the nodes that only
 // Config.Peers lists, because they may have been added while this node was down.
-func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, responses []*status) {
-	roster := n.record().Roster.withAddresses(n.cfg.Peers)
-	peers := slices.Concat(roster.Nodes, roster.contacts(n.cfg.Peers))
+func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, responses []*membership.NodeStatus) {
+	roster := membership.WithAddresses(n.record().Roster, n.cfg.Peers)
+	peers := slices.Concat(roster.Nodes, membership.Contacts(roster, n.cfg.Peers))
 	peers = slices.DeleteFunc(peers, func(p Peer) bool { return p.Name == n.Name() })
-	members, responses = make([]MemberAssessment, len(peers)), make([]*status, len(peers))
+	members, responses = make([]MemberAssessment, len(peers)), make([]*membership.NodeStatus, len(peers))
 	var wg sync.WaitGroup
 	for i, p := range peers {
 		wg.Go(func() {
 			c, err := n.dialControl(ctx, p)
 			if err == nil {
 				defer c.Close()
-				responses[i], err = n.exchange(c, &status{Self: n.self, Probe: true})
+				responses[i], err = n.exchange(c, &membership.NodeStatus{Self: n.self, Probe: true})
 			}
 			if err == nil && identity.NodeOf(responses[i].Self) != p.Name {
 				responses[i], err = nil, fmt.Errorf("found node %s at its address", identity.NodeOf(responses[i].Self))
@@ -115,7 +116,7 @@ func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, res
 		})
 	}
 	wg.Wait()
-	return members, slices.DeleteFunc(responses, func(s *status) bool { return s == nil })
+	return members, slices.DeleteFunc(responses, func(s *membership.NodeStatus) bool { return s == nil })
 }
 
 func assessReplica(n *Node, id uint32) (ReplicaAssessment, error) {
@@ -186,21 +187,21 @@ func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Config
 }
 
 // compare adds what the members' responses show.
-func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
+func (a *Assessment) compare(self string, rec nodeRecord, responses []*membership.NodeStatus) {
 	own := rec.Membership
 	listed, _ := rec.Roster.Node(self)
-	var same []*status
+	var same []*membership.NodeStatus
 	var withData, leaders, removedBy, original []string
 	for _, s := range responses {
 		name := identity.NodeOf(s.Self)
 		m := &a.Members[slices.IndexFunc(a.Members, func(m MemberAssessment) bool { return m.Name == name })]
 		switch theirs := s.Membership; {
-		case !theirs.member() || s.Excluded:
+		case !theirs.Member() || s.Excluded:
 			continue
 		case theirs.Formation != own.Formation:
 			m.Foreign = true
 			switch {
-			case own.succeeds(theirs):
+			case own.Succeeds(theirs):
 				// This directory was recovered from the member's formation, which matters only if that still has a
 				// leader.
 				if s.Serving {
@@ -216,7 +217,7 @@ func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
 					"instead, stop all other members, move their data directories away, and repeat this command", name)
 			}
 			continue
-		case s.Roster != nil && (survivor{Directory: self, Since: listed.Since}).removedIn(*s.Roster):
+		case s.Roster != nil && (membership.Survivor{Directory: self, Since: listed.Since}).RemovedIn(*s.Roster):
 			m.Removed = true
 			removedBy = append(removedBy, name)
 			continue
@@ -263,14 +264,14 @@ func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
 
 // hasQuorum reports whether the intact replicas of the members that have responded are a quorum, together with this one
 // if usable is set. The replica with the longest log defines the voters.
-func (r ReplicaAssessment) hasQuorum(usable bool, responses []*status) bool {
+func (r ReplicaAssessment) hasQuorum(usable bool, responses []*membership.NodeStatus) bool {
 	var intact, voters []string
 	var last uint64
 	if usable && r.Damage == nil {
 		intact, voters, last = []string{r.replica}, r.voters, r.LastIndex
 	}
 	for _, s := range responses {
-		if gs := cmp.Or(s.group(r.Group), &groupStatus{}); len(gs.Voters) > 0 && !gs.Damaged {
+		if gs := cmp.Or(s.Group(r.Group), &membership.GroupStatus{}); len(gs.Voters) > 0 && !gs.Damaged {
 			intact = append(intact, gs.Replica)
 			if gs.Last > last {
 				voters, last = gs.Voters, gs.Last

@@ -8,6 +8,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -55,10 +56,10 @@ func preferredLeader(group uint32, groups []uint32, voters []string, eligible ma
 
 // preferUndrained returns the nodes that are neither drained nor leaving, or all of them if there is no such node.
 func preferUndrained(r Roster, nodes []string) []string {
-	if !slices.ContainsFunc(nodes, r.shouldLead) {
+	if !slices.ContainsFunc(nodes, func(node string) bool { return membership.ShouldLead(r, node) }) {
 		return nodes
 	}
-	return slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !r.shouldLead(node) })
+	return slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !membership.ShouldLead(r, node) })
 }
 
 // PreferredLeader returns the node that the balancer moves the leadership to, or "" if no voter is eligible. It ignores
@@ -127,7 +128,7 @@ func (b *balancer) check() {
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
-	} else if g.lastHandover().Within(stall.HandoverInterval) || !roster.shouldLead(self) {
+	} else if g.lastHandover().Within(stall.HandoverInterval) || !membership.ShouldLead(roster, self) {
 		// Leave a group alone after a handover. And a drained node is eligible only if all candidates are drained, so
 		// there is no point in moving.
 		return

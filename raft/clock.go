@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // Group time (see package clustertime for the model).
@@ -35,12 +36,6 @@ const (
 	maxClockRoundTrip = clustertime.Tolerance * time.Millisecond / 2
 )
 
-// elapsedReport is a replica's estimate of elapsed time and the position that the estimate is based on.
-type elapsedReport struct {
-	Term, N uint64
-	Time    int64
-}
-
 // elapsedClock is a replica's estimate of the group's elapsed time, in milliseconds.
 type elapsedClock struct {
 	mu      sync.Mutex
@@ -59,10 +54,10 @@ func (c *elapsedClock) setLocked(t int64) { c.base, c.since, c.floor = t, time.N
 
 func (c *elapsedClock) now() int64 { return c.report().Time }
 
-func (c *elapsedClock) report() elapsedReport {
+func (c *elapsedClock) report() membership.ElapsedReport {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return elapsedReport{c.pos.term, c.pos.n, c.nowLocked()}
+	return membership.ElapsedReport{Term: c.pos.term, N: c.pos.n, Time: c.nowLocked()}
 }
 
 // applied rebases the estimate on a command. The estimate may fall: a replica that ran on while the quorum was down
@@ -77,7 +72,7 @@ func (c *elapsedClock) applied(pos position) {
 }
 
 // adopt takes over another replica's estimate if it is higher and based on the same command.
-func (c *elapsedClock) adopt(r elapsedReport) {
+func (c *elapsedClock) adopt(r membership.ElapsedReport) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.leading && r.Term == c.pos.term && r.N == c.pos.n && r.Time > c.nowLocked() {
@@ -276,7 +271,7 @@ func (n *Node) peerClock(m Member) (int64, bool) {
 }
 
 // adoptElapsed offers the estimates in a peer's status to this node's replicas.
-func (n *Node) adoptElapsed(s *status) {
+func (n *Node) adoptElapsed(s *membership.NodeStatus) {
 	if s.Membership.Formation != n.record().Membership.Formation {
 		return
 	}

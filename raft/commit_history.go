@@ -26,7 +26,7 @@ func newCommitHistory(cfg *Config) commitHistory {
 	return commitHistory{lag: max(cfg.HeartbeatTimeout, 3*reportInterval)}
 }
 
-// minIndex samples the current commit index, and returns the index that a caught-up replica must have. Until the
+// MinIndex samples the current commit index, and returns the index that a caught-up replica must have. Until the
 // history is long enough, that is commit itself.
 func (p *commitHistory) minIndex(now time.Time, commit uint64) uint64 {
 	p.mu.Lock()
@@ -82,7 +82,7 @@ func (g *Group) CaughtUp() bool {
 
 // isKnownVoter reports whether this replica is a voter in the committed configuration, and in the latest one of every
 // live voter. A promotion can commit without one of the voters, which until it has the entry neither asks for this
-// replica's vote nor grants its own. The replica's predecessor has been removed before; see nextChange.
+// replica's vote nor grants its own. The replica's predecessor has been removed before; see NextStep.
 func (g *Group) isKnownVoter() bool {
 	self := g.Replica()
 	_, _, committed := g.fsm.current()

@@ -10,9 +10,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
-	"github.com/posthouse/posthouse/raft/internal/stall"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stream"
-	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -23,82 +22,6 @@ import (
 //
 // A node that is not a member gets a brief response, from which it learns that it has not been added yet or was removed.
 // Its request is otherwise ignored.
-
-// status is the message that a node sends about itself on a control stream.
-type status struct {
-	Self        string // "name/directory ID"
-	Incarnation identity.Incarnation
-	Names       []string // the configured nodes
-	Membership  membership
-	Clock       int64 // Unix milliseconds
-	Free        int64
-	Total       int64 // size of the volume
-	Level       storage.SpaceLevel
-	Features    uint32 // the highest feature level that the node supports
-	MaxFeatures uint32 `json:",omitempty"` // see Config.MaxFeatureLevel
-	Groups      []groupStatus
-	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
-	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
-	Excluded    bool    `json:",omitempty"` // see Node.Excluded
-	Serving     bool    `json:",omitempty"` // one of the node's groups has a leader
-	Disowns     bool    `json:",omitempty"` // in a response: see lineage.disowns
-	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
-
-	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
-
-	RosterVersion uint64
-	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or a newer one
-	GroupIDs      []uint32 `json:",omitempty"` // in a brief response, instead of Groups
-}
-
-// groupStatus describes one replica in a status.
-type groupStatus struct {
-	ID      uint32
-	Replica string
-	Term    uint64
-	Leader  bool
-	Last    uint64
-	Commit  uint64
-	Applied uint64
-	Elapsed elapsedReport
-	// Config is the index of the latest configuration that the replica has applied, Members its server IDs, and
-	// Nonvoters those among them that do not vote.
-	Config    uint64
-	Members   []string
-	Nonvoters []string `json:",omitempty"`
-	// Voters holds the voters of the replica's latest configuration, committed or not. It is empty unless Raft is running.
-	Voters   []string `json:",omitempty"`
-	CaughtUp bool     `json:",omitempty"` // see Group.CaughtUp
-	Damaged  bool     `json:",omitempty"` // see Status.Damaged
-	Problem  string   `json:",omitempty"` // see Status.Problem
-	// Size is the disk space of a leader's replica, in bytes. It is set only while a member's disk is full.
-	Size     int64    `json:",omitempty"`
-	Transfer Transfer `json:",omitzero"`
-	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
-	MemberAt uint64
-	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
-	Opened *durableState `json:",omitempty"`
-	// Handover is the latest handover by a stalled leader that the replica knows of.
-	Handover stall.Handover `json:",omitzero"`
-}
-
-func (s *status) group(id uint32) *groupStatus {
-	for i := range s.Groups {
-		if s.Groups[i].ID == id {
-			return &s.Groups[i]
-		}
-	}
-	return nil
-}
-
-// idleSince reports whether the node is healthy and its replicas have not changed since the status before, which may
-// be nil.
-func (s *status) idleSince(before *status) bool {
-	return before != nil && s.Membership.member() && len(s.Stalls) == 0 && s.Level == before.Level &&
-		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b groupStatus) bool {
-		return a.Term == b.Term && a.Leader == b.Leader && a.Last == b.Last && a.Applied == b.Applied
-	})
-}
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
 func (c *Config) idleReportInterval() time.Duration {
@@ -155,7 +78,7 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 	}
 	defer c.Close()
 	defer context.AfterFunc(p.ctx, func() { _ = c.Close() })()
-	var lastRequest, lastResponse *status
+	var lastRequest, lastResponse *membership.NodeStatus
 	for {
 		requested, request := time.Now(), n.status()
 		s, err := n.exchange(c, request)
@@ -167,7 +90,7 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 			return err
 		}
 		interval := reportInterval
-		if request.idleSince(lastRequest) && s.idleSince(lastResponse) {
+		if request.IdleSince(lastRequest) && s.IdleSince(lastResponse) {
 			interval = n.cfg.idleReportInterval()
 		}
 		lastRequest, lastResponse = request, s
@@ -192,14 +115,14 @@ func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 }
 
 // exchange sends a request on a control stream, and returns the response.
-func (n *Node) exchange(c net.Conn, request *status) (*status, error) {
+func (n *Node) exchange(c net.Conn, request *membership.NodeStatus) (*membership.NodeStatus, error) {
 	if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 		return nil, err
 	}
 	if err := stream.WriteMessage(c, request); err != nil {
 		return nil, fmt.Errorf("send status: %w", err)
 	}
-	var s status
+	var s membership.NodeStatus
 	if err := stream.ReadMessage(c, &s); err != nil {
 		return nil, fmt.Errorf("receive status: %w", err)
 	}
@@ -217,7 +140,7 @@ func (n *Node) serveControl(c net.Conn, from string) {
 		if err := st.SetDeadline(time.Now().Add(n.cfg.RPCTimeout + 10*reportInterval)); err != nil {
 			return
 		}
-		var request status
+		var request membership.NodeStatus
 		if err := stream.ReadMessage(st, &request); err != nil {
 			return
 		}
@@ -231,7 +154,7 @@ func (n *Node) serveControl(c net.Conn, from string) {
 }
 
 // respond returns the response to a status request.
-func (n *Node) respond(request *status) *status {
+func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	s := n.status()
 	from := identity.NodeOf(request.Self)
 	self, _ := Roster{Nodes: n.cfg.Peers}.Node(n.Name())
@@ -249,7 +172,7 @@ func (n *Node) respond(request *status) *status {
 		}
 		s.Groups, s.Stalls = nil, nil
 		s.GroupIDs = n.groupIDs()
-		if request.Membership.member() && !request.Excluded {
+		if request.Membership.Member() && !request.Excluded {
 			s.Refused = n.strangers.notice(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
@@ -257,7 +180,7 @@ func (n *Node) respond(request *status) *status {
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
-	} else if own := s.Membership; own.member() && request.Membership.member() && request.Membership.Formation != own.Formation {
+	} else if own := s.Membership; own.Member() && request.Membership.Member() && request.Membership.Formation != own.Formation {
 		lineage{n}.contacted(request)
 	} else {
 		n.pollIfChanged(request)
@@ -266,7 +189,7 @@ func (n *Node) respond(request *status) *status {
 }
 
 // pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
-func (n *Node) pollIfChanged(s *status) {
+func (n *Node) pollIfChanged(s *membership.NodeStatus) {
 	last := n.peers.get(identity.NodeOf(s.Self)).last
 	if last == nil || last.Self != s.Self || last.Membership.State != s.Membership.State ||
 		last.RosterVersion != s.RosterVersion || (len(last.Stalls) == 0 && len(s.Stalls) > 0) {
@@ -274,9 +197,9 @@ func (n *Node) pollIfChanged(s *status) {
 	}
 }
 
-func (n *Node) status() *status {
+func (n *Node) status() *membership.NodeStatus {
 	sp := n.space()
-	s := &status{
+	s := &membership.NodeStatus{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
 		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(),
 		Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
@@ -286,13 +209,13 @@ func (n *Node) status() *status {
 		s.Groups = append(s.Groups, g.report())
 		s.Serving = s.Serving || g.Leadership().LeaderNode != ""
 	}
-	s.RosterVersion = n.record().Roster.Version // read after the terms; see groupView.confirmed
+	s.RosterVersion = n.record().Roster.Version // read after the terms; see membership.GroupView.confirmed
 	s.Clock = n.cfg.Clock().UnixMilli()
 	return s
 }
 
 // handleStatus validates and records a peer's response to a request sent at requested.
-func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
+func (n *Node) handleStatus(p *peer, s *membership.NodeStatus, requested time.Time) error {
 	if identity.NodeOf(s.Self) != p.name {
 		return fmt.Errorf("found node %s at the address of %s", identity.NodeOf(s.Self), p.name)
 	}
@@ -310,14 +233,14 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 		// The peer is only a contact, or has left the set, perhaps through the Roster that was just adopted.
 		return nil
 	}
-	if s.Refused == errRolledBack.Error() {
+	if s.Refused == membership.ErrRolledBack.Error() {
 		n.stopRolledBack()
 	}
 	if s.Refused != "" {
 		return &stream.Refusal{Response: stream.Response{Status: stream.StatusRefused, Text: s.Refused}}
 	}
 	switch err := n.verifyIncarnation(s.Self, s.Incarnation, s); {
-	case errors.Is(err, errUnverified): // not all of the peer's groups are open yet
+	case errors.Is(err, membership.ErrUnverified): // not all of the peer's groups are open yet
 		return nil
 	case err != nil:
 		return err
@@ -344,9 +267,9 @@ func (n *Node) handlePeerError(p *peer, err error) {
 	}
 	n.persistObservations(p)
 	r, refused := errors.AsType[*stream.Refusal](err)
-	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, errRolledBack)
+	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, membership.ErrRolledBack)
 	n.peers.recordError(p, err, refused || unfit)
-	if !p.member || (refused && r.Text == errUnverified.Error()) { // normal while this node opens its groups
+	if !p.member || (refused && r.Text == membership.ErrUnverified.Error()) { // normal while this node opens its groups
 		return
 	}
 	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first of a series of refusals.
@@ -369,21 +292,21 @@ func (n *Node) handlePeerError(p *peer, err error) {
 // stopRolledBack stops all replicas after a peer has reported that this data directory was rolled back. They must not
 // vote.
 func (n *Node) stopRolledBack() {
-	n.setProblem(errRolledBack.Error())
+	n.setProblem(membership.ErrRolledBack.Error())
 	n.mu.Lock()
 	n.rolledBack = true
 	n.mu.Unlock()
 	for _, g := range n.allGroups() {
-		g.remove(errRolledBack.Error())
+		g.remove(membership.ErrRolledBack.Error())
 	}
 }
 
 // peerReplicas yields the status of each live peer that has this group open, and the status of its replica.
-func (g *Group) peerReplicas() iter.Seq2[*status, *groupStatus] {
-	return func(yield func(*status, *groupStatus) bool) {
+func (g *Group) peerReplicas() iter.Seq2[*membership.NodeStatus, *membership.GroupStatus] {
+	return func(yield func(*membership.NodeStatus, *membership.GroupStatus) bool) {
 		formation := g.node.record().Membership.Formation
 		for _, p := range g.node.peers.live() {
-			if gs := p.last.group(g.id); gs != nil && (formation == "" || p.last.Membership.Formation == formation) &&
+			if gs := p.last.Group(g.id); gs != nil && (formation == "" || p.last.Membership.Formation == formation) &&
 				!yield(p.last, gs) {
 				return
 			}
@@ -391,10 +314,10 @@ func (g *Group) peerReplicas() iter.Seq2[*status, *groupStatus] {
 	}
 }
 
-func (n *Node) livePeers() map[string]peerMembership {
-	as := map[string]peerMembership{}
+func (n *Node) livePeers() map[string]membership.PeerView {
+	as := map[string]membership.PeerView{}
 	for _, p := range n.peers.live() {
-		as[p.name] = peerMembership{Self: p.last.Self, Names: p.last.Names, Membership: p.last.Membership}
+		as[p.name] = membership.PeerView{Self: p.last.Self, Names: p.last.Names, Membership: p.last.Membership}
 	}
 	return as
 }
@@ -470,7 +393,7 @@ func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	if err := n.verifyIncarnation(identity.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
 		return nil, stream.Response{Status: stream.StatusRefused, Text: err.Error()}
 	}
-	if m := n.record().Membership; !m.member() || p.Formation != m.Formation {
+	if m := n.record().Membership; !m.Member() || p.Formation != m.Formation {
 		return nil, stream.Response{Status: stream.StatusWrongCluster,
 			Text: "this node has not joined a cluster, or belongs to another cluster with the same name"}
 	}

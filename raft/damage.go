@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -68,7 +69,7 @@ func (g *Group) repair(damage error) {
 // canReseed reports whether a peer leads, and has a quorum of running voters without this replica. Witnesses are
 // reseeded in the order of their names, so this replica counts only on those that will wait for it.
 func (g *Group) canReseed() bool {
-	var leader *groupStatus
+	var leader *membership.GroupStatus
 	var running []string
 	for s, gs := range g.peerReplicas() {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {

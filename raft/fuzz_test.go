@@ -4,16 +4,13 @@ import (
 	"bytes"
 	"errors"
 	"net"
-	"reflect"
 	"testing"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
-	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
@@ -144,47 +141,3 @@ func (fakeConn) RemoteAddr() net.Addr             { return &net.TCPAddr{} }
 func (fakeConn) SetDeadline(time.Time) error      { return nil }
 func (fakeConn) SetReadDeadline(time.Time) error  { return nil }
 func (fakeConn) SetWriteDeadline(time.Time) error { return nil }
-
-// A status survives a round trip. Whatever it contains, a member stays in its cluster, and a node forms only the
-// cluster that it promised.
-func FuzzStatus(f *testing.F) {
-	names := []string{"a", "b"}
-	initial := []string{"a/1", "b/2"}
-	for _, m := range []membership{{}, {State: statePromised, Initial: initial},
-		{State: stateFormed, Initial: initial, Formation: "f"}, {State: stateJoined, Formation: "g"}} {
-		var b bytes.Buffer
-		if err := stream.WriteMessage(&b, &status{Self: "b/2", Incarnation: identity.Incarnation{Number: 3, Nonce: "x"}, Names: names, Membership: m, Clock: 5,
-			Groups: []groupStatus{{ID: 1, Replica: "b/2.0", Members: initial}}}); err != nil {
-			f.Fatal(err)
-		}
-		f.Add(b.Bytes())
-	}
-	f.Add([]byte{0, 0, 0, 4, 'n', 'u', 'l', 'l'})
-	f.Add([]byte{0xff, 0xff, 0xff, 0xff})
-	f.Fuzz(func(t *testing.T, b []byte) {
-		testenv.LimitCost(t, len(b))
-		var s status
-		if err := stream.ReadMessage(bytes.NewReader(b), &s); err != nil {
-			return
-		}
-		var out bytes.Buffer
-		var again status
-		if err := errors.Join(stream.WriteMessage(&out, &s), stream.ReadMessage(&out, &again)); err != nil {
-			t.Fatal(err)
-		}
-		if s.group(1) != nil && !reflect.DeepEqual(s.group(1).Replica, again.group(1).Replica) {
-			t.Fatalf("%+v is read again as %+v", s, again)
-		}
-		peers := map[string]peerMembership{"b": {Self: s.Self, Names: s.Names, Membership: s.Membership}}
-		for _, m := range []membership{{}, {State: statePromised, Initial: initial},
-			{State: stateFormed, Initial: initial, Formation: "f"}} {
-			next, err := m.advance("c", "a/1", names, peers)
-			switch {
-			case m.member() && (next.Formation != m.Formation || err != nil):
-				t.Fatalf("a member becomes %+v, %v", next, err)
-			case err == nil && next.State == stateFormed && !m.member() && !reflect.DeepEqual(next.Initial, m.Initial):
-				t.Fatalf("promised %+v, formed %+v", m, next)
-			}
-		}
-	})
-}

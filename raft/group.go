@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/raft/internal/watchdog"
@@ -65,7 +66,7 @@ type Group struct {
 	counts         groupCounters
 	applyTime      prometheus.Observer
 
-	opened *durableState // nil if the replica was too damaged to vote
+	opened *membership.DurableState // nil if the replica was too damaged to vote
 
 	mu         sync.Mutex
 	inst       *instance
@@ -122,7 +123,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
-		g.opened = &durableState{Term: g.log.Term(), Last: max(g.log.Last(), g.lastSnapshot().index)}
+		g.opened = &membership.DurableState{Term: g.log.Term(), Last: max(g.log.Last(), g.lastSnapshot().index)}
 	}
 	if err := g.fsm.load(); err != nil {
 		return nil, err
@@ -349,9 +350,9 @@ func (g *Group) Status() Status {
 }
 
 // report returns the status that this replica sends to other nodes.
-func (g *Group) report() groupStatus {
+func (g *Group) report() membership.GroupStatus {
 	s := g.Status()
-	r := groupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
+	r := membership.GroupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
 		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.CaughtUp()}
 	if g.instance() != nil {
 		for _, m := range g.Members() {
@@ -435,7 +436,7 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	if p.last == nil {
 		return
 	}
-	gs := p.last.group(group)
+	gs := p.last.Group(group)
 	if gs == nil || gs.Replica != r.Replica {
 		return
 	}

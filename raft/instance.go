@@ -153,7 +153,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 func (g *Group) bootstrap() error {
 	m := g.node.record().Membership
 	// Only a founder's first replica bootstraps, and only while it is empty. A reseeded one rejoins as a new member.
-	if !m.founder(g.node.self) || g.log.Generation() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
+	if !m.Founder(g.node.self) || g.log.Generation() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
 		return nil
 	}
 	if metas, err := g.snapshots.List(); err != nil || len(metas) > 0 {

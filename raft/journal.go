@@ -7,6 +7,7 @@ import (
 	"maps"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -19,7 +20,7 @@ const (
 // nodeRecord is the node's durable membership state. The journal's last entry holds the current record.
 type nodeRecord struct {
 	Version    int
-	Membership membership
+	Membership membership.Membership
 	// Roster is the newest Roster of Membership.Formation that this node knows.
 	Roster Roster `json:",omitzero"`
 	// Excluded is the reason why this directory may never serve again, or ""; see Node.Excluded.
@@ -27,7 +28,7 @@ type nodeRecord struct {
 	// Seen is the latest incarnation of each peer directory; see rollback.go.
 	Seen map[string]identity.Incarnation `json:",omitempty"`
 	// Observed holds the observations of each peer directory at the time contact was lost; see rollback.go.
-	Observed map[string]observations `json:",omitempty"`
+	Observed map[string]membership.Observations `json:",omitempty"`
 	// Member holds, by group, the latest committed configuration that included this replica. A directory that comes
 	// back after its removal needs it to detect that, since Raft does not contact it.
 	Member map[uint32]memberRecord `json:",omitempty"`
@@ -39,7 +40,7 @@ type nodeRecord struct {
 	// Recovering is set from the first write of a recovery or a restore until the last one; see recover.go.
 	Recovering bool `json:",omitempty"`
 	// Survivor describes this directory as it was before the recovery. It is set together with Recovering.
-	Survivor survivor `json:",omitzero"`
+	Survivor membership.Survivor `json:",omitzero"`
 }
 
 const journalVersion = 1

@@ -12,6 +12,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -318,13 +319,13 @@ func (g *Group) handOver(ctx context.Context) {
 	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	roster := g.node.roster.current()
-	stalls, voters := g.stallReports(), roster.names()
+	stalls, voters := g.stallReports(), membership.Names(roster)
 	slices.SortStableFunc(eligible, func(a, b Report) int {
 		return cmp.Compare(stalls.Score(a.Node, voters, stall.Suspected), stalls.Score(b.Node, voters, stall.Suspected))
 	})
 	for _, shouldLead := range []bool{true, false} {
 		for _, r := range eligible {
-			if roster.shouldLead(r.Node) == shouldLead && g.TransferLeadership(ctx, r.Node) == nil {
+			if membership.ShouldLead(roster, r.Node) == shouldLead && g.TransferLeadership(ctx, r.Node) == nil {
 				return
 			}
 		}

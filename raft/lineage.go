@@ -1,7 +1,6 @@
 package raft
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,30 +10,9 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
-
-// Recovery and restore create new formations at the addresses of old ones, whose members may return. Replicas of two
-// formations never exchange entries or votes (handshake.go). That is not enough, because both could accept messages. So
-// when two formations meet, one supersedes the other:
-//
-//   - A recovered formation supersedes its predecessors.
-//   - Two formations are rivals if they have a common predecessor, or if a recovery or a restore has given both a member
-//     with the same name and address. A recovered node that no other has joined yields to a rival that others have joined.
-//     Otherwise the later one wins. A formation that started from empty directories never wins against a recovered one.
-//
-// Two rules protect a working cluster from a mistaken recovery:
-//
-//   - A recovered node is pending until it has polled its peers and listened for strangers, and all nodes ignore it. If a
-//     predecessor still has a leader, the recovered node yields instead. Since it reports the end of this state only after
-//     it has synced it, the two never yield to each other.
-//   - A node disowns a formation that was recovered from a directory that it knows to be removed or replaced. It never
-//     yields to that formation, whose members yield to it instead while it has a leader.
-//
-// A superseded directory is fenced: it is excluded for good, and retains its files. If it has no data, it follows the
-// winner instead.
-//
-// Only a response from a peer's address can supersede a node, or a request on an authenticated connection.
 
 // Formation identifies one life of a cluster: from its first start, a recovery or a restore, until the next.
 type Formation struct {
@@ -53,78 +31,8 @@ func (n *Node) Formation() Formation {
 	return Formation{ID: m.Formation, Generation: m.Generation, Predecessors: m.Predecessors}
 }
 
-// survivor describes the directory that a formation was recovered from.
-type survivor struct {
-	Directory string // "name/directory ID"
-	Since     uint64 `json:",omitempty"` // see Peer.Since
-	Config    uint64 `json:",omitempty"` // the index of the latest configuration that it had of rosterGroup
-}
-
-// removedIn reports whether the survivor's node was removed in r, even if its name has been added again.
-func (s survivor) removedIn(r Roster) bool {
-	if p, ok := r.Node(identity.NodeOf(s.Directory)); ok {
-		// The name is listed. A higher Since means that it was removed and then added again.
-		return p.Since > s.Since
-	}
-	// A Roster from before the survivor was added may record the removal of an earlier node with that name.
-	return r.Version > s.Since && slices.Contains(r.Removed, identity.NodeOf(s.Directory))
-}
-
-// replacedIn reports whether the configuration at index is newer than the survivor's, and has another directory in its place.
-func (s survivor) replacedIn(c hraft.Configuration, index uint64) bool {
-	return index > s.Config && slices.ContainsFunc(c.Servers, func(server hraft.Server) bool {
-		directory := identity.DirectoryOf(string(server.ID))
-		return directory != s.Directory && identity.NodeOf(directory) == identity.NodeOf(s.Directory)
-	})
-}
-
-// fork returns the recovery by which m has left the history of other: the formation that was recovered, and the directory.
-func (m membership) fork(other membership) (formation string, s survivor, ok bool) {
-	if m.Formation == other.Formation || other.succeeds(m) {
-		// other is m or descends from it, so m has not left its history.
-		return "", survivor{}, false
-	}
-	// The histories part at the newest formation that both contain.
-	for i, id := range slices.Backward(m.Predecessors) {
-		if i < len(m.Survivors) && (id == other.Formation || slices.Contains(other.Predecessors, id)) {
-			return id, m.Survivors[i], true
-		}
-	}
-	return "", survivor{}, false
-}
-
-func (m membership) succeeds(old membership) bool {
-	return slices.Contains(m.Predecessors, old.Formation)
-}
-
-func (m membership) sharesPredecessor(other membership) bool {
-	return slices.ContainsFunc(m.Predecessors, func(id string) bool { return slices.Contains(other.Predecessors, id) })
-}
-
-// supersedes reports whether a member of another formation must yield to m. claimed means that m's Roster has the name
-// and address of that member. Two formations never supersede each other.
-func (m membership) supersedes(other membership, claimed bool) bool {
-	switch {
-	case m.Pending:
-		// m may be a mistaken recovery, so it fences no node until it is confirmed.
-		return false
-	case m.succeeds(other):
-		return true
-	case other.succeeds(m):
-		return false
-	case !m.sharesPredecessor(other) && (!claimed || m.Generation == other.Generation):
-		// Formations without a common history are rivals only if m claims the member's name and address, and a recovery
-		// or a restore has made one of them later. Two that formed from empty directories both have generation 0.
-		return false
-	case m.NoPeerJoined != other.NoPeerJoined && m.Generation > 0 && other.Generation > 0:
-		// Both rivals were recovered or restored. The one that other nodes have joined wins, even if it is the earlier.
-		return other.NoPeerJoined
-	}
-	// The later rival wins. The ID breaks a tie, so that both sides reach the same result.
-	return cmp.Or(cmp.Compare(m.Generation, other.Generation), cmp.Compare(m.Formation, other.Formation)) > 0
-}
-
-// lineage applies these rules to the statuses that a node receives.
+// lineage applies the rules for formations that meet to the statuses that a node receives. They are explained in
+// internal/membership/lineage.go.
 type lineage struct{ node *Node }
 
 var errOtherFormation = errors.New("its data directory belongs to another cluster with the same name, or to this " +
@@ -136,21 +44,21 @@ var (
 )
 
 // meet handles the status of a peer. It returns an error if the status must not count for anything else.
-func (l lineage) meet(s *status) error {
+func (l lineage) meet(s *membership.NodeStatus) error {
 	n := l.node
 	own := n.record().Membership
 	theirs := s.Membership
 	switch {
-	case !theirs.member():
+	case !theirs.Member():
 		// The peer has no formation that could conflict, and forming a cluster needs its status.
 		return nil
 	case theirs.Pending && !s.Excluded:
 		// The peer's recovery may still be abandoned, so this node must neither join it nor yield to it.
 		return errPending
-	case !own.member() && s.Excluded:
+	case !own.Member() && s.Excluded:
 		// This node must not join a formation on the word of an excluded directory.
 		return errOtherFormation
-	case !own.member():
+	case !own.Member():
 		// Node.form decides whether this node joins the peer's formation.
 		return nil
 	case theirs.Formation == own.Formation && own.NoPeerJoined:
@@ -167,7 +75,7 @@ func (l lineage) meet(s *status) error {
 		// This node's formation is the one that was recovered from a former member, and the original has a leader.
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
 			"and the original cluster is still serving (reported by node %s); %s", identity.NodeOf(s.Self), fenceRemedy))
-	case s.Serving && own.Pending && own.succeeds(theirs):
+	case s.Serving && own.Pending && own.Succeeds(theirs):
 		// The original cluster has a leader, so it did not need the recovery.
 		l.abandon(s)
 	case s.Serving && own.Pending && theirs.Generation == 0 && l.claimed(s):
@@ -177,12 +85,12 @@ func (l lineage) meet(s *status) error {
 			"this node waits; to keep its data, stop them, move their data directories away and start them again; " +
 			"to keep theirs, move this data directory away")
 		return errNewCluster
-	case !theirs.supersedes(own, l.claimed(s)):
+	case !theirs.Supersedes(own, l.claimed(s)):
 		// This node stays. If the peer has to yield, it finds that out from this node's status.
 	case hasData(n.cfg.Store):
 		// This node is superseded. It may hold messages that the winner lacks, so it stops and retains its files.
 		n.exclude(fenceReason(own, s))
-	case s.Roster != nil && s.Roster.staying(n.Name()):
+	case s.Roster != nil && membership.Staying(*s.Roster, n.Name()):
 		// This node is superseded, has nothing to lose, and is a member of the winner.
 		return l.follow(own, s)
 	case s.Roster != nil:
@@ -193,19 +101,19 @@ func (l lineage) meet(s *status) error {
 }
 
 // disowns reports whether another formation was recovered from a directory that this node knows to be removed or replaced.
-func (l lineage) disowns(theirs membership) bool {
+func (l lineage) disowns(theirs membership.Membership) bool {
 	rec := l.node.record()
-	formation, s, ok := theirs.fork(rec.Membership)
+	formation, s, ok := theirs.Fork(rec.Membership)
 	// Configuration indexes are comparable only within one formation, so only the recovered one can show a replacement.
-	return ok && (s.removedIn(rec.Roster) || (formation == rec.Membership.Formation && s.replacedIn(rosterConfiguration(l.node.cfg.Store))))
+	return ok && (s.RemovedIn(rec.Roster) || (formation == rec.Membership.Formation && s.ReplacedIn(rosterConfiguration(l.node.cfg.Store))))
 }
 
-// rosterConfiguration returns the latest configuration of rosterGroup and its index, or zero values if it cannot be read.
+// rosterConfiguration returns the latest configuration of membership.RosterGroup and its index, or zero values if it cannot be read.
 // It does not need the group to be open.
 func rosterConfiguration(store *storage.Store) (hraft.Configuration, uint64) {
-	if slices.Contains(store.Groups(), rosterGroup) {
-		if state, err := store.State(rosterGroup); err == nil {
-			if c, index, err := latestConfiguration(store.Log(rosterGroup), state); err == nil {
+	if slices.Contains(store.Groups(), membership.RosterGroup) {
+		if state, err := store.State(membership.RosterGroup); err == nil {
+			if c, index, err := latestConfiguration(store.Log(membership.RosterGroup), state); err == nil {
 				return c, index
 			}
 		}
@@ -214,7 +122,7 @@ func rosterConfiguration(store *storage.Store) (hraft.Configuration, uint64) {
 }
 
 // abandon excludes a recovered directory in favor of the predecessor in s, unless confirm was first.
-func (l lineage) abandon(s *status) {
+func (l lineage) abandon(s *membership.NodeStatus) {
 	n := l.node
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
@@ -239,19 +147,19 @@ func (l lineage) confirm() error {
 
 // contacted handles a request from a member of another formation. Anyone can send one unless the connection is
 // authenticated, so it otherwise only makes this node poll the sender's address.
-func (l lineage) contacted(request *status) {
+func (l lineage) contacted(request *membership.NodeStatus) {
 	n := l.node
 	if n.cfg.Authenticated {
 		_ = l.meet(request) // this node may be unable to reach the sender
 	}
 	// If the sender claims to supersede this node, a response from its address settles that without delay.
-	if !request.Excluded && n.excluded.Err() == nil && request.Membership.supersedes(n.record().Membership, false) {
+	if !request.Excluded && n.excluded.Err() == nil && request.Membership.Supersedes(n.record().Membership, false) {
 		n.peers.pollNow(identity.NodeOf(request.Self))
 	}
 }
 
 // claimed reports whether the Roster in a status has a member with this node's name and address.
-func (l lineage) claimed(s *status) bool {
+func (l lineage) claimed(s *membership.NodeStatus) bool {
 	if s.Roster == nil {
 		return false
 	}
@@ -260,11 +168,11 @@ func (l lineage) claimed(s *status) bool {
 	return ok && listed.Address == self.Address
 }
 
-func fenceReason(own membership, s *status) string {
+func fenceReason(own membership.Membership, s *membership.NodeStatus) string {
 	event := "the cluster was recovered without this data directory"
 	switch theirs := s.Membership; {
-	case theirs.succeeds(own):
-	case theirs.sharesPredecessor(own):
+	case theirs.Succeeds(own):
+	case theirs.SharesPredecessor(own):
 		event = "the cluster was recovered from more than one data directory, and another one has prevailed"
 	default:
 		event = "another cluster has taken the place of the one that this data directory belongs to"
@@ -288,14 +196,14 @@ func hasData(store *storage.Store) bool {
 
 // follow moves a directory without data from the formation old to that of s. Entries of the old formation that arrive
 // meanwhile are harmless: the new leaders' logs start far beyond them, so snapshots replace them.
-func (l lineage) follow(old membership, s *status) error {
+func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) error {
 	n := l.node
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
 	if n.record().Membership.Formation != old.Formation || n.excluded.Err() != nil {
 		return errOtherFormation // the next poll decides again
 	}
-	if err := n.updateRecord(func(r *nodeRecord) { r.Membership, r.Roster = s.Membership.joined(), *s.Roster }); err != nil {
+	if err := n.updateRecord(func(r *nodeRecord) { r.Membership, r.Roster = s.Membership.Joined(), *s.Roster }); err != nil {
 		return err
 	}
 	for _, g := range n.allGroups() {

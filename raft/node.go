@@ -17,6 +17,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/logging"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
@@ -52,7 +53,7 @@ type Node struct {
 
 	mu         sync.Mutex
 	rec        nodeRecord // the journal's last synced record
-	observed   map[string]observations
+	observed   map[string]membership.Observations
 	groups     map[uint32]*Group
 	problem    string  // why this node cannot join the cluster, as last logged
 	unlisted   bool    // see JoinStatus.Unlisted
@@ -106,7 +107,7 @@ func newNode(cfg Config) (*Node, error) {
 	n.peers = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll)
 	n.roster = newRosterStore(n)
 	n.strangers = &strangerWatch{node: n, opened: time.Now()}
-	n.names = seedRoster(id.Node, cfg.Peers).names()
+	n.names = membership.Names(membership.SeedRoster(id.Node, cfg.Peers))
 	return n, nil
 }
 
@@ -116,9 +117,9 @@ func (n *Node) open() (err error) {
 	}
 	if r := n.rec.Roster; len(r.Nodes) > 1 && n.cfg.Listener == nil && n.rec.Excluded == "" {
 		return fmt.Errorf("the data directory belongs to a cluster with the members %s, but %w; "+
-			"list the members in cluster.nodes", strings.Join(r.names(), ", "), ErrNoAddress)
+			"list the members in cluster.nodes", strings.Join(membership.Names(r), ", "), ErrNoAddress)
 	}
-	if n.rec.Membership.member() {
+	if n.rec.Membership.Member() {
 		close(n.formed)
 	}
 	if n.rec.Excluded != "" {
@@ -213,7 +214,7 @@ type JoinStatus struct {
 
 // JoinStatus returns the zero value once Formed is closed. It does not block.
 func (n *Node) JoinStatus() (s JoinStatus) {
-	if n.record().Membership.member() {
+	if n.record().Membership.Member() {
 		return s
 	}
 	n.mu.Lock()
@@ -363,11 +364,11 @@ func (n *Node) form() error {
 	// Each round syncs one step. A single node needs no peer, and takes all steps in one call.
 	for {
 		m := n.record().Membership
-		if m.member() || len(n.groupIDs()) == 0 {
+		if m.Member() || len(n.groupIDs()) == 0 {
 			return nil
 		}
-		next, err := m.advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
-		if err == nil && m.State == stateEmpty && next.State == statePromised {
+		next, err := m.Advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
+		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
 			// A promise cannot be withdrawn, so check for an existing cluster before making it.
 			var ok bool
 			if ok, err = n.strangers.mayFound(); !ok {
@@ -395,7 +396,7 @@ func (n *Node) form() error {
 		}
 		n.logger.Info("cluster formation has advanced", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)
 		n.peers.pollAll() // the next step depends on the peers' states
-		if next.member() {
+		if next.Member() {
 			n.roster.publish()
 			close(n.formed)
 			return nil
@@ -405,8 +406,8 @@ func (n *Node) form() error {
 
 // firstRoster returns the Roster with which this node enters a formation state, or false if it must wait. A founder
 // starts with the configured nodes. Any other directory joins only if the newest Roster of its peers names it.
-func (n *Node) firstRoster(m membership) (Roster, bool) {
-	if !m.member() {
+func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
+	if !m.Member() {
 		return Roster{}, true
 	}
 	// Find the newest Roster of the formation, and the highest feature level that all nodes allow.
@@ -420,15 +421,15 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 			}
 		}
 	}
-	if restored := n.record().Roster; m.State == stateFormed && m.Generation > 0 {
+	if restored := n.record().Roster; m.State == membership.StateFormed && m.Generation > 0 {
 		// The restore has listed all members of the backup as removed. The configured nodes take their place, and may
 		// reuse their names.
-		restored.Nodes = seedRoster(n.Name(), n.cfg.Peers).Nodes
-		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), restored.staying)
+		restored.Nodes = membership.SeedRoster(n.Name(), n.cfg.Peers).Nodes
+		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), func(name string) bool { return membership.Staying(restored, name) })
 		return restored, true
 	}
-	if m.State == stateFormed {
-		r := seedRoster(n.Name(), n.cfg.Peers)
+	if m.State == membership.StateFormed {
+		r := membership.SeedRoster(n.Name(), n.cfg.Peers)
 		r.Version, r.FeatureLevel = 1, level
 		if newest.Version > 0 {
 			// Another founder has formed first, and has already chosen the level.
@@ -436,7 +437,7 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 		}
 		return r, true
 	}
-	listed := newest.staying(n.Name())
+	listed := membership.Staying(newest, n.Name())
 	n.mu.Lock()
 	logged := n.unlisted
 	n.unlisted = !listed

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // peerSet holds the other nodes that this node polls, and their latest responses. Those are the members of the Roster,
@@ -42,11 +44,11 @@ type peer struct {
 type peerState struct {
 	name, address string
 
-	last      *status   // the latest response, or nil
-	requested time.Time // when its request was sent
-	received  time.Time // when it arrived; without a response, when the peer was added
-	since     time.Time // start of unbroken contact with this incarnation
-	live      bool      // the response is recent; set only in copies
+	last      *membership.NodeStatus // the latest response, or nil
+	requested time.Time              // when its request was sent
+	received  time.Time              // when it arrived; without a response, when the peer was added
+	since     time.Time              // start of unbroken contact with this incarnation
+	live      bool                   // the response is recent; set only in copies
 
 	err      string // why the last poll has failed, or ""
 	refused  bool   // err is a refusal by either side, not a failure to connect
@@ -122,7 +124,7 @@ func (ps *peerSet) live() []peerState {
 }
 
 // statuses returns the latest responses of the live members.
-func (ps *peerSet) statuses() (all []*status) {
+func (ps *peerSet) statuses() (all []*membership.NodeStatus) {
 	for _, p := range ps.live() {
 		all = append(all, p.last)
 	}
@@ -136,7 +138,7 @@ func (ps *peerSet) copyState(p *peer) peerState {
 }
 
 // recordResponse stores a peer's response to a request sent at requested.
-func (ps *peerSet) recordResponse(p *peer, s *status, requested time.Time) {
+func (ps *peerSet) recordResponse(p *peer, s *membership.NodeStatus, requested time.Time) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
 	old, now := ps.copyState(p), time.Now()
@@ -208,7 +210,7 @@ func (ps *peerSet) pollAll() {
 
 // refresh polls all members, and returns the responses to requests that were sent after the call began. So a node that
 // has just failed is missing, although it still counts as live.
-func (ps *peerSet) refresh(ctx context.Context) (fresh []*status) {
+func (ps *peerSet) refresh(ctx context.Context) (fresh []*membership.NodeStatus) {
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, ps.liveTimeout)
 	defer cancel()

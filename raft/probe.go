@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
@@ -30,7 +31,7 @@ func OccupiedPeers(ctx context.Context, cluster, self string, peers []Peer, dial
 			defer c.Close()
 			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
 			s, err := probe(c, stream.Preamble{Kind: stream.KindControl, Cluster: cluster, From: self + "/probe", To: p.Name})
-			if err == nil && !s.Excluded && (s.Membership.member() || s.Membership.State == stateRestored) {
+			if err == nil && !s.Excluded && (s.Membership.Member() || s.Membership.State == membership.StateRestored) {
 				names[i] = p.Name
 			}
 		})
@@ -42,11 +43,11 @@ func OccupiedPeers(ctx context.Context, cluster, self string, peers []Peer, dial
 const probeTimeout = 5 * time.Second
 
 // probe opens a control stream on c, and returns the peer's status.
-func probe(c net.Conn, p stream.Preamble) (s status, err error) {
+func probe(c net.Conn, p stream.Preamble) (s membership.NodeStatus, err error) {
 	if _, err := stream.Handshake(c, p); err != nil {
 		return s, err
 	}
-	if err := stream.WriteMessage(c, &status{Self: p.From, Probe: true}); err != nil {
+	if err := stream.WriteMessage(c, &membership.NodeStatus{Self: p.From, Probe: true}); err != nil {
 		return s, err
 	}
 	err = stream.ReadMessage(c, &s)

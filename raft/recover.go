@@ -14,6 +14,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -163,9 +164,9 @@ func (r *recovery) close() {
 // check returns an error if the directory cannot be recovered. It writes nothing.
 func (r *recovery) check() error {
 	switch m := r.node.record().Membership; {
-	case r.cfg.Restored && m.member():
+	case r.cfg.Restored && m.Member():
 		return errors.New("cannot restore into a data directory that belongs to a cluster")
-	case !r.cfg.Restored && (!m.member() || !hasData(r.cfg.Store)):
+	case !r.cfg.Restored && (!m.Member() || !hasData(r.cfg.Store)):
 		return ErrNoData
 	}
 	for _, id := range r.cfg.Store.Groups() {
@@ -192,7 +193,7 @@ func (r *recovery) mark() error {
 	_, index := rosterConfiguration(n.cfg.Store)
 	return n.updateRecord(func(rec *nodeRecord) {
 		rec.Recovering = true
-		rec.Survivor = survivor{Directory: n.self, Since: self.Since, Config: index}
+		rec.Survivor = membership.Survivor{Directory: n.self, Since: self.Since, Config: index}
 	})
 }
 
@@ -328,11 +329,11 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 
 // finish replaces the journal's record with that of the new formation.
 func (r *recovery) finish() error {
-	m := membership{State: stateRestored, Initial: []string{r.node.self}, Formation: formationID(rand.Text(), nil), Generation: r.term}
+	m := membership.Membership{State: membership.StateRestored, Initial: []string{r.node.self}, Formation: membership.FormationID(rand.Text(), nil), Generation: r.term}
 	if old := r.node.record().Membership; !r.cfg.Restored {
 		// A recovered directory forms at once, as the successor of its old formation, but starts pending; see
 		// lineage.go.
-		m.State = stateFormed
+		m.State = membership.StateFormed
 		m.NoPeerJoined = true
 		m.Predecessors = append(slices.Clone(old.Predecessors), old.Formation)
 		m.Pending = true
@@ -351,7 +352,7 @@ func (r *recovery) roster() Roster {
 	if r.cfg.Restored {
 		roster := Roster{Version: r.term, FeatureLevel: r.cfg.FeatureLevel} // Node.firstRoster adds the members
 		if e := r.groups[0].fsm.roster.Load(); e != nil {
-			roster.Removed = slices.Sorted(slices.Values(append(e.Roster.names(), e.Roster.Removed...)))
+			roster.Removed = slices.Sorted(slices.Values(append(membership.Names(e.Roster), e.Roster.Removed...)))
 		}
 		return roster
 	}
@@ -380,7 +381,7 @@ func (r *recovery) roster() Roster {
 			roster.Nodes = append(roster.Nodes, p)
 		}
 	}
-	slices.SortFunc(roster.Nodes, comparePeers)
+	slices.SortFunc(roster.Nodes, membership.ComparePeers)
 	slices.Sort(roster.Removed)
 	return roster
 }

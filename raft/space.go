@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -24,7 +25,7 @@ import (
 // acknowledged.
 type spaceGuard struct {
 	group        *Group
-	reportedSize atomic.Int64 // see groupStatus.Size
+	reportedSize atomic.Int64 // see membership.GroupStatus.Size
 	discardFor   atomic.Int64 // the argument of a pending requestDiscard, or 0
 }
 
@@ -33,7 +34,7 @@ func (sg *spaceGuard) minFree() int64 { return sg.group.cfg.Store.FullSpace() / 
 
 // healthyPeers returns the status of the group's leader, and of the live peers that vote in its term and have disk
 // space, which may include the leader. The leader is nil if no live peer leads.
-func (sg *spaceGuard) healthyPeers() (leader *groupStatus, healthy []*groupStatus) {
+func (sg *spaceGuard) healthyPeers() (leader *membership.GroupStatus, healthy []*membership.GroupStatus) {
 	for s, gs := range sg.group.peerReplicas() {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
 			leader = gs
@@ -42,7 +43,7 @@ func (sg *spaceGuard) healthyPeers() (leader *groupStatus, healthy []*groupStatu
 			healthy = append(healthy, gs)
 		}
 	}
-	return leader, slices.DeleteFunc(healthy, func(gs *groupStatus) bool {
+	return leader, slices.DeleteFunc(healthy, func(gs *membership.GroupStatus) bool {
 		return leader == nil || gs.Term != leader.Term || !slices.Contains(leader.Members, gs.Replica)
 	})
 }
@@ -103,7 +104,7 @@ func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
 	g := sg.group
 	_, healthy := sg.healthyPeers()
 	applied, _, _ := g.fsm.current()
-	lags := func(gs *groupStatus) bool { return gs.Applied <= applied || gs.Last < g.log.Last() }
+	lags := func(gs *membership.GroupStatus) bool { return gs.Applied <= applied || gs.Last < g.log.Last() }
 	// Every other member must be a healthy voter that is ahead, and at least two such copies must remain.
 	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers.members()), 2) || slices.ContainsFunc(healthy, lags) {
 		return false

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // A member whose directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a
@@ -69,17 +70,17 @@ func (w *strangerWatch) notice(from, formation string) string {
 		// The recorded call keeps this node pending; see mayConfirm.
 		w.record(name)
 		return errPending.Error()
-	case own.Generation > 0 || own.State == stateRestored:
+	case own.Generation > 0 || own.State == membership.StateRestored:
 		// An operator recovered or restored this cluster on purpose, and members of the earlier one may still call.
 		return ""
-	case own.member() && !n.roster.singleMember():
+	case own.Member() && !n.roster.singleMember():
 		// Other members agreed to this cluster, so this node did not form it alone by mistake.
 		return ""
 	}
 	// This node has either not formed a cluster yet, which mayFound now keeps it from doing alone, or has formed one
 	// alone before the stranger's first call.
 	first := w.record(name)
-	if !own.member() {
+	if !own.Member() {
 		return "it has an empty data directory, and its cluster.nodes does not list the members; correct that and restart it"
 	}
 	if first {
@@ -145,7 +146,7 @@ func (w *strangerWatch) mayConfirm() bool {
 func (n *Node) SecondCluster() string {
 	name, called := n.strangers.latest()
 	own := n.record().Membership
-	if time.Since(called) > strangerExpiry || !own.member() || own.Generation > 0 || !n.roster.singleMember() {
+	if time.Since(called) > strangerExpiry || !own.Member() || own.Generation > 0 || !n.roster.singleMember() {
 		return ""
 	}
 	return fmt.Sprintf("node %s of another cluster with the same name expects a member at this address, but this node has formed "+

@@ -64,13 +64,14 @@ var allowedImports = map[string][]string{
 	"raft":    {"storage"},
 
 	// The parts of raft, from the bottom up. None of them imports raft.
-	"raft/internal/fixture":   {"storage"},
-	"raft/internal/rafterr":   {},
-	"raft/internal/watchdog":  {},
-	"raft/internal/logging":   {"storage", "raft/internal/rafterr"},
-	"raft/internal/stream":    {"raft/internal/identity"},
-	"raft/internal/raftstore": {"storage", "raft/internal/watchdog"},
-	"raft/internal/stall":     {},
+	"raft/internal/fixture":    {"storage"},
+	"raft/internal/rafterr":    {},
+	"raft/internal/watchdog":   {},
+	"raft/internal/logging":    {"storage", "raft/internal/rafterr"},
+	"raft/internal/stream":     {"raft/internal/identity"},
+	"raft/internal/raftstore":  {"storage", "raft/internal/watchdog"},
+	"raft/internal/stall":      {},
+	"raft/internal/membership": {"storage", "raft/internal/identity", "raft/internal/stall"},
 
 	"waypoint/internal/pb": {"storage"},
 

@@ -1,4 +1,4 @@
-package raft
+package membership
 
 import (
 	"crypto/sha256"
@@ -27,47 +27,50 @@ import (
 // An emptied directory is a new replica: it joins, and can never vote under the old ID. Two emptied nodes of three
 // cannot form a cluster while the third is down, since that would be a second cluster without the data.
 
-type formationState string
+// State is how far a directory has come in the steps above.
+type State string
 
+// The states. Their values are stored in the journal, and sent in statuses.
 const (
-	stateEmpty    formationState = ""
-	statePromised formationState = "promised"
-	stateFormed   formationState = "formed"
-	stateJoined   formationState = "joined"
-	stateRestored formationState = "restored" // filled from a backup; see recover.go
+	StateEmpty    State = ""
+	StatePromised State = "promised"
+	StateFormed   State = "formed"
+	StateJoined   State = "joined"
+	StateRestored State = "restored" // filled from a backup; see raft.Recover
 )
 
-// membership is a node's formation state. Directories are named "name/directory ID".
-type membership struct {
-	State     formationState `json:",omitempty"`
-	Initial   []string       `json:",omitempty"` // the promised or founding directories, sorted
-	Formation string         `json:",omitempty"` // unique ID of the formed cluster
+// Membership is a node's formation state. Directories are named "name/directory ID".
+type Membership struct {
+	State     State    `json:",omitempty"`
+	Initial   []string `json:",omitempty"` // the promised or founding directories, sorted
+	Formation string   `json:",omitempty"` // unique ID of the formed cluster
 
-	Generation   uint64     `json:",omitempty"` // see Formation
-	Predecessors []string   `json:",omitempty"` // see Formation
+	Generation   uint64     `json:",omitempty"` // see raft.Formation
+	Predecessors []string   `json:",omitempty"` // see raft.Formation
 	NoPeerJoined bool       `json:",omitempty"` // this directory was recovered, and has not met another member since
 	Pending      bool       `json:",omitempty"` // this directory was recovered, and no replica has started since
-	Survivors    []survivor `json:",omitempty"` // for each predecessor, the directory that it was recovered from
+	Survivors    []Survivor `json:",omitempty"` // for each predecessor, the directory that it was recovered from
 }
 
-func (m membership) member() bool { return m.State == stateFormed || m.State == stateJoined }
+// Member reports whether the directory has formed or joined a cluster.
+func (m Membership) Member() bool { return m.State == StateFormed || m.State == StateJoined }
 
-// joined returns the membership of a directory that joins m's formation.
-func (m membership) joined() membership {
-	m.State, m.NoPeerJoined = stateJoined, false
+// Joined returns the membership of a directory that joins m's formation.
+func (m Membership) Joined() Membership {
+	m.State, m.NoPeerJoined = StateJoined, false
 	return m
 }
 
-// founder reports whether directory self is one of those that formed the cluster.
-func (m membership) founder(self string) bool {
-	return m.State == stateFormed && slices.Contains(m.Initial, self)
+// Founder reports whether directory self is one of those that formed the cluster.
+func (m Membership) Founder(self string) bool {
+	return m.State == StateFormed && slices.Contains(m.Initial, self)
 }
 
-// peerMembership is the part of a live peer's status that formation uses.
-type peerMembership struct {
+// PeerView is the part of a live peer's status that formation uses.
+type PeerView struct {
 	Self       string   // name/directory id
 	Names      []string // the peer's configured nodes, sorted
-	Membership membership
+	Membership Membership
 }
 
 var (
@@ -78,15 +81,16 @@ var (
 	errTwoClusters  = errors.New("peers belong to different clusters with the same name")
 )
 
-// advance returns the next formation state given the live peers, or m if no step is possible. An error describes a
-// condition that the operator must fix.
-func (m membership) advance(cluster, self string, names []string, peers map[string]peerMembership) (membership, error) {
-	if m.member() {
+// Advance returns the next formation state given the live peers, or m if no step is possible. An error describes a
+// condition that the operator must fix. self is this directory, names holds the configured nodes including this one,
+// sorted, and peers is keyed by node name.
+func (m Membership) Advance(cluster, self string, names []string, peers map[string]PeerView) (Membership, error) {
+	if m.Member() {
 		return m, nil
 	}
 	// An existing cluster takes precedence over forming one. A restored directory must not join it, because it has data
 	// of its own.
-	if m.State == stateRestored {
+	if m.State == StateRestored {
 		if err := checkEmpty(peers); err != nil {
 			return m, err
 		}
@@ -109,34 +113,34 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 		initial = append(initial, p.Self)
 	}
 	slices.Sort(initial)
-	if m.State == stateRestored {
+	if m.State == StateRestored {
 		// The restore has made this directory the only founder, so it needs no promises. The peers join it.
-		m.State = stateFormed
+		m.State = StateFormed
 		return m, nil
 	}
-	if m.State == stateEmpty {
-		return membership{State: statePromised, Initial: initial}, nil
+	if m.State == StateEmpty {
+		return Membership{State: StatePromised, Initial: initial}, nil
 	}
 	if !slices.Equal(m.Initial, initial) {
 		// This node cannot promise the new list, because the old one may have formed on another node.
 		return m, fmt.Errorf("%w: promised %s, but found %s", errHalfFormed, strings.Join(m.Initial, ","), strings.Join(initial, ","))
 	}
 	for _, p := range peers {
-		if p.Membership.State != statePromised || !slices.Equal(p.Membership.Initial, m.Initial) {
+		if p.Membership.State != StatePromised || !slices.Equal(p.Membership.Initial, m.Initial) {
 			return m, nil
 		}
 	}
-	return membership{State: stateFormed, Initial: m.Initial, Formation: formationID(cluster, m.Initial)}, nil
+	return Membership{State: StateFormed, Initial: m.Initial, Formation: FormationID(cluster, m.Initial)}, nil
 }
 
 // checkEmpty returns an error if a peer of a restored directory has data of its own.
-func checkEmpty(peers map[string]peerMembership) error {
+func checkEmpty(peers map[string]PeerView) error {
 	for _, name := range slices.Sorted(maps.Keys(peers)) {
 		switch m := peers[name].Membership; {
-		case m.State == stateRestored:
+		case m.State == StateRestored:
 			return fmt.Errorf("a backup was restored on both this node and %s; keep it on one node, and start all others with "+
 				"empty data directories", name)
-		case m.member():
+		case m.Member():
 			return fmt.Errorf("this node was restored from a backup, but %s already belongs to a cluster; to use the backup, "+
 				"stop all other nodes, move their data directories away and start them again; to join that cluster instead, "+
 				"empty this node's data directory", name)
@@ -146,29 +150,30 @@ func checkEmpty(peers map[string]peerMembership) error {
 }
 
 // join returns the membership for joining a formed cluster, if a peer belongs to one.
-func (m membership) join(self string, peers map[string]peerMembership) (next membership, found bool, err error) {
+func (m Membership) join(self string, peers map[string]PeerView) (next Membership, found bool, err error) {
 	for _, p := range peers {
 		f := p.Membership
-		if !f.member() {
+		if !f.Member() {
 			continue
 		}
 		if found && f.Formation != next.Formation {
 			return m, true, errTwoClusters
 		}
 		found = true
-		next = f.joined()
+		next = f.Joined()
 		if slices.Contains(f.Initial, self) {
 			// A founder synced its promise before the cluster formed. A directory that lacks it has been rolled back.
-			if m.State != statePromised || !slices.Equal(m.Initial, f.Initial) {
+			if m.State != StatePromised || !slices.Equal(m.Initial, f.Initial) {
 				return m, true, errOldDirectory
 			}
-			next.State = stateFormed
+			next.State = StateFormed
 		}
 	}
 	return next, found, nil
 }
 
-func formationID(cluster string, initial []string) string {
+// FormationID derives a formation's ID from the cluster's name and the sorted directories of the founders.
+func FormationID(cluster string, initial []string) string {
 	h := sha256.Sum256([]byte(cluster + "\x00" + strings.Join(initial, "\x00")))
 	return hex.EncodeToString(h[:16])
 }

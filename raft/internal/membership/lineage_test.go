@@ -1,4 +1,4 @@
-package raft
+package membership
 
 import (
 	"testing"
@@ -7,15 +7,15 @@ import (
 )
 
 func TestSupersedes(t *testing.T) {
-	recovered := func(id string, generation uint64, predecessors ...string) membership {
-		return membership{Formation: id, Generation: generation, Predecessors: predecessors}
+	recovered := func(id string, generation uint64, predecessors ...string) Membership {
+		return Membership{Formation: id, Generation: generation, Predecessors: predecessors}
 	}
-	unjoined := func(m membership) membership { m.NoPeerJoined = true; return m }
-	pending := func(m membership) membership { m.NoPeerJoined, m.Pending = true, true; return m }
-	original, empty, restored := membership{Formation: "p"}, membership{Formation: "e"}, membership{Formation: "t", Generation: 7}
+	unjoined := func(m Membership) Membership { m.NoPeerJoined = true; return m }
+	pending := func(m Membership) Membership { m.NoPeerJoined, m.Pending = true, true; return m }
+	original, empty, restored := Membership{Formation: "p"}, Membership{Formation: "e"}, Membership{Formation: "t", Generation: 7}
 	first, second := recovered("r1", 5, "p"), recovered("r2", 9, "p")
 	for name, tc := range map[string]struct {
-		m, other      membership
+		m, other      Membership
 		claimed, want bool
 	}{
 		"successor":                    {unjoined(first), original, false, true},
@@ -30,17 +30,17 @@ func TestSupersedes(t *testing.T) {
 		"restored":                     {restored, original, true, true},
 		"both from empty directories":  {original, empty, true, false},
 	} {
-		if got := tc.m.supersedes(tc.other, tc.claimed); got != tc.want {
+		if got := tc.m.Supersedes(tc.other, tc.claimed); got != tc.want {
 			t.Errorf("%s: supersedes = %v", name, got)
 		}
 	}
-	all := []membership{original, empty, restored}
-	for _, m := range []membership{first, second, recovered("r3", 9, "p", "r1"), recovered("r4", 5, "e"), recovered("r5", 8, "t")} {
+	all := []Membership{original, empty, restored}
+	for _, m := range []Membership{first, second, recovered("r3", 9, "p", "r1"), recovered("r4", 5, "e"), recovered("r5", 8, "t")} {
 		all = append(all, m, unjoined(m), pending(m))
 	}
 	for _, a := range all {
 		for _, b := range all {
-			if a.Formation != b.Formation && a.supersedes(b, true) && b.supersedes(a, true) {
+			if a.Formation != b.Formation && a.Supersedes(b, true) && b.Supersedes(a, true) {
 				t.Errorf("%+v and %+v supersede each other", a, b)
 			}
 		}
@@ -48,7 +48,7 @@ func TestSupersedes(t *testing.T) {
 }
 
 func TestSurvivor(t *testing.T) {
-	s := survivor{Directory: "c/1", Since: 4, Config: 10}
+	s := Survivor{Directory: "c/1", Since: 4, Config: 10}
 	for name, tc := range map[string]struct {
 		r    Roster
 		want bool
@@ -60,24 +60,24 @@ func TestSurvivor(t *testing.T) {
 		"removed":                     {Roster{Version: 6, Removed: []string{"c"}}, true},
 		"added again":                 {Roster{Version: 7, Nodes: []Peer{{Name: "c", Since: 7}}}, true},
 	} {
-		if got := s.removedIn(tc.r); got != tc.want {
+		if got := s.RemovedIn(tc.r); got != tc.want {
 			t.Errorf("%s: removedIn = %v", name, got)
 		}
 	}
 	with := func(id hraft.ServerID) hraft.Configuration {
 		return hraft.Configuration{Servers: []hraft.Server{{ID: "a/1.0"}, {ID: id}}}
 	}
-	if !s.replacedIn(with("c/2.0"), 11) || s.replacedIn(with("c/2.0"), 9) || s.replacedIn(with("c/1.1"), 11) {
+	if !s.ReplacedIn(with("c/2.0"), 11) || s.ReplacedIn(with("c/2.0"), 9) || s.ReplacedIn(with("c/1.1"), 11) {
 		t.Error("only another directory in a newer configuration replaces the survivor")
 	}
 
-	twice := membership{Formation: "r2", Predecessors: []string{"p", "r1"}, Survivors: []survivor{{Directory: "a/1"}, {Directory: "b/1"}}}
-	for want, other := range map[string]membership{
+	twice := Membership{Formation: "r2", Predecessors: []string{"p", "r1"}, Survivors: []Survivor{{Directory: "a/1"}, {Directory: "b/1"}}}
+	for want, other := range map[string]Membership{
 		"a/1": {Formation: "p"},
 		"b/1": {Formation: "r1", Predecessors: []string{"p"}},
 		"":    {Formation: "r3", Predecessors: []string{"p", "r1", "r2"}},
 	} {
-		if _, s, _ := twice.fork(other); s.Directory != want {
+		if _, s, _ := twice.Fork(other); s.Directory != want {
 			t.Errorf("fork from %s = %q, want %q", other.Formation, s.Directory, want)
 		}
 	}

@@ -1,7 +1,7 @@
-package raft
+package membership
 
 import (
-	"context"
+	"errors"
 	"fmt"
 	"net"
 	"reflect"
@@ -12,45 +12,32 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
+// RosterChange is an atomic change to the Roster. Repeating a change that has taken effect is not an error.
+type RosterChange struct {
+	Add    []Peer   // new members, which must be running with empty data directories
+	Move   []Peer   // new addresses of existing members
+	Remove []string // members that leave; a live one leaves only after those in Add have become voters
+	Drain  []string // members that stop leading
+	Resume []string // drained members that may lead again
+
+	Rebalance    bool   // spreads the leaders without waiting for Config.BalanceStable
+	FeatureLevel uint32 // if not 0, raises the cluster's level
+	DryRun       bool   // only checks the change, and returns the Roster that would result
+}
+
+// ErrRefused is wrapped by the errors for a RosterChange that is invalid or unsafe. Their text is for the operator.
+var ErrRefused = errors.New("refused")
+
 // maxMembers is the size of the largest cluster, not counting nodes that are leaving. Every member replicates every
 // group, so further members only add work.
 const maxMembers = 7
 
-// ChangeRoster commits a change, and returns the new Roster. The groups then add and remove replicas in the background,
-// even if ctx ends or this node fails. It returns ErrNotLeader unless this node leads group 0. After an error other
-// than ErrRefused and ErrNotLeader the change may still be committed.
-func (n *Node) ChangeRoster(ctx context.Context, c RosterChange) (Roster, error) {
-	var next Roster
-	inUse, err := n.roster.update(ctx, func(r Roster) (_ Roster, err error) {
-		check := changeCheck{
-			nodes: sameFormation(append([]*status{n.status()}, n.peers.refresh(ctx)...)),
-			probe: func(p Peer) (*status, error) { return n.probe(ctx, p) },
-		}
-		if ctx.Err() != nil { // the peers would seem to be down
-			return r, fmt.Errorf("check the members: %w: %w", ErrTimeout, ctx.Err())
-		}
-		// This node listens at its configured address. A cluster that began without one learns it here.
-		self := slices.DeleteFunc(slices.Clone(n.cfg.Peers), func(p Peer) bool { return p.Name != n.Name() })
-		if next, err = check.apply(r.withAddresses(self), c); err != nil || c.DryRun {
-			return r, err
-		}
-		return next, nil
-	})
-	if err == nil && c.DryRun {
-		return next, nil
-	}
-	return inUse, err
-}
-
-// probe returns the status of the node at an address.
-func (n *Node) probe(ctx context.Context, p Peer) (*status, error) {
-	c, err := n.dialControl(ctx, p)
-	if err != nil {
-		return nil, err
-	}
-	defer c.Close()
-	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
-	return n.exchange(c, n.status())
+// Apply returns the Roster after a change, which is r itself if the change has no effect. If the change is invalid, or
+// unsafe in the cluster's present state, the error wraps ErrRefused. nodes holds the statuses of the members that have
+// just responded, the caller's first. probe requests the status of a node at a new address, and may block.
+func Apply(r Roster, c RosterChange, nodes []*NodeStatus, probe func(Peer) (*NodeStatus, error)) (Roster, error) {
+	k := changeCheck{nodes: nodes, probe: probe}
+	return k.apply(r, c)
 }
 
 func refuse(format string, args ...any) error {
@@ -59,12 +46,12 @@ func refuse(format string, args ...any) error {
 
 // changeCheck applies a RosterChange to a Roster, unless that is invalid or unsafe in the cluster's present state.
 type changeCheck struct {
-	nodes []*status // the members that have just responded, this node first
-	probe func(Peer) (*status, error)
+	nodes []*NodeStatus // the members that have just responded, this node first
+	probe func(Peer) (*NodeStatus, error)
 
 	next    Roster
-	removed []string  // the members that the change makes Leaving
-	added   []*status // the nodes that the change adds
+	removed []string      // the members that the change makes Leaving
+	added   []*NodeStatus // the nodes that the change adds
 }
 
 // apply returns the Roster after a change. That is r itself if the change has no effect.
@@ -99,7 +86,7 @@ func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
 
 // checkNames refuses a change that names a node twice, other than to drain and remove it.
 func checkNames(c RosterChange) error {
-	names := slices.Concat(Roster{Nodes: c.Add}.names(), Roster{Nodes: c.Move}.names(), c.Remove)
+	names := slices.Concat(Names(Roster{Nodes: c.Add}), Names(Roster{Nodes: c.Move}), c.Remove)
 	for _, names := range [][]string{names, slices.Concat(c.Drain, c.Resume)} {
 		for i, name := range names {
 			if !identity.ValidName(name) {
@@ -123,16 +110,8 @@ func (k *changeCheck) groups() []uint32 {
 	return slices.Compact(ids)
 }
 
-func (s *status) groupIDs() []uint32 {
-	ids := slices.Clone(s.GroupIDs)
-	for _, gs := range s.Groups {
-		ids = append(ids, gs.ID)
-	}
-	return ids
-}
-
 // live returns the status of a member or an added node, or nil if it has not responded.
-func (k *changeCheck) live(name string) *status {
+func (k *changeCheck) live(name string) *NodeStatus {
 	for _, s := range slices.Concat(k.nodes, k.added) {
 		if identity.NodeOf(s.Self) == name {
 			return s
@@ -146,7 +125,7 @@ func (k *changeCheck) member(name string) (*Peer, error) {
 	if i := slices.IndexFunc(k.next.Nodes, func(p Peer) bool { return p.Name == name }); i >= 0 {
 		return &k.next.Nodes[i], nil
 	}
-	return nil, refuse("%s is not a member; the members are %s", name, strings.Join(k.next.names(), ", "))
+	return nil, refuse("%s is not a member; the members are %s", name, strings.Join(Names(k.next), ", "))
 }
 
 func (k *changeCheck) staying() []Peer {
@@ -155,7 +134,7 @@ func (k *changeCheck) staying() []Peer {
 
 func (k *changeCheck) remove(c RosterChange) error {
 	for _, name := range c.Remove {
-		if k.next.departing(name) {
+		if Departing(k.next, name) {
 			continue
 		}
 		p, err := k.member(name)
@@ -181,7 +160,7 @@ func (k *changeCheck) move(c RosterChange) error {
 		if err != nil {
 			return err
 		}
-		if s.Membership.member() && s.Membership.Formation != k.nodes[0].Membership.Formation {
+		if s.Membership.Member() && s.Membership.Formation != k.nodes[0].Membership.Formation {
 			return refuseData(to)
 		}
 		if old := k.live(to.Name); old != nil && old.Self != s.Self {
@@ -220,14 +199,14 @@ func (k *changeCheck) add(c RosterChange) error {
 		if err != nil {
 			return err
 		}
-		if s.Membership.member() {
+		if s.Membership.Member() {
 			return refuseData(p)
 		}
 		// A name that is used again counts as Moved, because Config.Peers may still have the former member's addresses.
 		removed := slices.Contains(k.next.Removed, p.Name)
 		k.next.Removed = slices.DeleteFunc(k.next.Removed, func(name string) bool { return name == p.Name })
 		k.next.Nodes = append(k.next.Nodes, Peer{Name: p.Name, Address: p.Address, Router: p.Router, Since: k.next.Version, Moved: removed})
-		slices.SortFunc(k.next.Nodes, comparePeers)
+		slices.SortFunc(k.next.Nodes, ComparePeers)
 		k.added = append(k.added, s)
 	}
 	return nil
@@ -239,7 +218,7 @@ func refuseData(p Peer) error {
 }
 
 // contact returns the status of a node at a new address, if it could serve as a member there.
-func (k *changeCheck) contact(p Peer) (*status, error) {
+func (k *changeCheck) contact(p Peer) (*NodeStatus, error) {
 	if p.Address == "" {
 		return nil, refuse("%s has no address", p.Name)
 	}
@@ -254,7 +233,7 @@ func (k *changeCheck) contact(p Peer) (*status, error) {
 	if err != nil {
 		return nil, refuse("cannot reach %s at %s: %v; start it first, with this name and this cluster's ID", p.Name, p.Address, err)
 	}
-	if !s.Membership.member() && len(s.Names) == 1 {
+	if !s.Membership.Member() && len(s.Names) == 1 {
 		return nil, refuse("the cluster.nodes of %s lists only itself; add the members there, and restart it", p.Name)
 	}
 	// Hosts have several names, and a different Raft port means that the ports are forwarded.
@@ -346,14 +325,14 @@ func (k *changeCheck) checkRemovals() error {
 // removalProblem describes why a group cannot safely remove the leaving nodes, or returns "".
 func (k *changeCheck) removalProblem(group uint32) string {
 	name := fmt.Sprintf("shard %d", group)
-	if group == rosterGroup {
+	if group == RosterGroup {
 		name = "meta"
 	}
 	_, leader := groupLeader(group, k.nodes)
 	if leader == nil {
 		// Leaders move at any time, so take the voters from the longest log, if a quorum of them is running.
 		for _, s := range k.nodes {
-			if gs := s.group(group); gs != nil && len(gs.Voters) > 0 && (leader == nil || gs.Last > leader.Last) {
+			if gs := s.Group(group); gs != nil && len(gs.Voters) > 0 && (leader == nil || gs.Last > leader.Last) {
 				leader = gs
 			}
 		}
@@ -364,7 +343,7 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	// A voter runs only if its node has responded, still has that very replica, and has Raft open.
 	running := slices.DeleteFunc(slices.Clone(leader.Voters), func(id string) bool {
 		s := k.live(identity.NodeOf(id))
-		return s == nil || s.group(group) == nil || s.group(group).Replica != id || len(s.group(group).Voters) == 0
+		return s == nil || s.Group(group) == nil || s.Group(group).Replica != id || len(s.Group(group).Voters) == 0
 	})
 	// Sort the nodes that stay. problems describes the unfit ones that vote, and absent the unfit ones that do not.
 	var problems, absent []string
@@ -384,14 +363,14 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	case len(running) <= len(leader.Voters)/2:
 		return fmt.Sprintf("%s has no quorum, with %d of %d voters running; start the nodes that are down", name, len(running),
 			len(leader.Voters))
-	case !slices.ContainsFunc(running, func(id string) bool { return k.next.departing(identity.NodeOf(id)) }):
+	case !slices.ContainsFunc(running, func(id string) bool { return Departing(k.next, identity.NodeOf(id)) }):
 		return "" // the quorum does not depend on the nodes that leave
 	case healthy <= len(problems):
 		// The healthy nodes would not be a majority of the voters that remain.
 		return fmt.Sprintf("%s would lose its quorum, because %s; repair or remove those nodes first", name,
 			strings.Join(slices.Concat(problems, absent), " and "))
 	case len(absent) > 0:
-		// groupView.nextRemoval would wait for these nodes indefinitely, and a removal cannot be canceled.
+		// GroupView.nextRemoval would wait for these nodes indefinitely, and a removal cannot be canceled.
 		return fmt.Sprintf("a running voter leaves only after all other members vote, but %s; repair or remove those nodes first",
 			strings.Join(absent, " and "))
 	}
@@ -400,11 +379,11 @@ func (k *changeCheck) removalProblem(group uint32) string {
 
 // replicaProblem describes why a node cannot be relied on as a voter of a group, or returns "". s is nil if it is down.
 // A replica that is still joining counts, because leaving voters wait for it.
-func replicaProblem(s *status, group uint32, voters []string) string {
+func replicaProblem(s *NodeStatus, group uint32, voters []string) string {
 	if s == nil {
 		return "is down"
 	}
-	switch gs := s.group(group); {
+	switch gs := s.Group(group); {
 	case s.Level >= storage.SpaceFull:
 		return "has a full disk"
 	case gs == nil:
@@ -416,4 +395,33 @@ func replicaProblem(s *status, group uint32, voters []string) string {
 		return "has not caught up"
 	}
 	return ""
+}
+
+// hasDeparted reports whether the leader of every group knows r, and has committed a configuration without the node.
+func hasDeparted(name string, r Roster, nodes []*NodeStatus) bool {
+	for _, id := range r.Groups {
+		s, gs := groupLeader(id, nodes)
+		if s == nil || s.RosterVersion != r.Version ||
+			slices.ContainsFunc(gs.Members, func(replica string) bool { return identity.NodeOf(replica) == name }) {
+			return false
+		}
+	}
+	return true
+}
+
+// DropDeparted returns the Roster that completes the removal of each Leaving node that no group has as a member any
+// more. That is r itself if there is no such node. nodes holds the statuses of the live members.
+func DropDeparted(r Roster, nodes []*NodeStatus) Roster {
+	next := r.next()
+	for _, p := range r.Nodes {
+		if p.Leaving && hasDeparted(p.Name, r, nodes) {
+			next.Nodes = slices.DeleteFunc(next.Nodes, func(q Peer) bool { return q.Name == p.Name })
+			next.Removed = append(next.Removed, p.Name)
+		}
+	}
+	if len(next.Nodes) == len(r.Nodes) {
+		return r
+	}
+	slices.Sort(next.Removed)
+	return next
 }

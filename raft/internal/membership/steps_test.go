@@ -1,7 +1,6 @@
-package raft
+package membership
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
@@ -21,18 +20,18 @@ func testRoster(spec string) Roster {
 	return r
 }
 
-func TestNextChange(t *testing.T) {
-	states := map[string]func(*candidate){
-		"behind":   func(c *candidate) { c.last = 400 },
-		"empty":    func(c *candidate) { c.last, c.running = 0, false },
-		"new":      func(c *candidate) { c.server = identity.NodeOf(c.server) + "/2.0" },
-		"removed":  func(c *candidate) { c.memberAt = 7 },
-		"ahead":    func(c *candidate) { c.memberAt = 60 },
-		"witness":  func(c *candidate) { c.intact = false },
-		"damaged":  func(c *candidate) { c.intact, c.running = false, false },
-		"outdated": func(c *candidate) { c.current = false },
-		"copying":  func(c *candidate) { c.copying, c.joining = true, true },
-		"joining":  func(c *candidate) { c.joining = true },
+func TestNextStep(t *testing.T) {
+	states := map[string]func(*Candidate){
+		"behind":   func(c *Candidate) { c.Last = 400 },
+		"empty":    func(c *Candidate) { c.Last, c.Running = 0, false },
+		"new":      func(c *Candidate) { c.Server = identity.NodeOf(c.Server) + "/2.0" },
+		"removed":  func(c *Candidate) { c.MemberAt = 7 },
+		"ahead":    func(c *Candidate) { c.MemberAt = 60 },
+		"witness":  func(c *Candidate) { c.Intact = false },
+		"damaged":  func(c *Candidate) { c.Intact, c.Running = false, false },
+		"outdated": func(c *Candidate) { c.Current = false },
+		"copying":  func(c *Candidate) { c.Copying, c.Joining = true, true },
+		"joining":  func(c *Candidate) { c.Joining = true },
 	}
 	for _, tc := range []struct {
 		name, roster      string
@@ -77,55 +76,24 @@ func TestNextChange(t *testing.T) {
 		{"quorum has another roster", "a b c d!", "abc", "d", "a b:outdated c:outdated", ""},
 		{"minority has another roster", "a b c d!", "abc", "d", "a b c:outdated", "remove d"},
 	} {
-		v := groupView{roster: testRoster(tc.roster), config: 50, minIndex: 500, candidates: map[string]candidate{}}
+		v := GroupView{Roster: testRoster(tc.roster), Config: 50, MinIndex: 500, Candidates: map[string]Candidate{}}
 		for i, node := range strings.Split(tc.voters+tc.nonvoters, "") {
-			v.members = append(v.members, Member{Replica: node + "/1.0", Node: node, Voter: i < len(tc.voters), Self: node == "a"})
+			v.Members = append(v.Members, Member{Replica: node + "/1.0", Node: node, Voter: i < len(tc.voters), Self: node == "a"})
 		}
 		for _, s := range strings.Fields(tc.live) {
 			node, state, ok := strings.Cut(s, ":")
-			c := candidate{server: node + "/1.0", last: 500, running: true, intact: true, current: true}
+			c := Candidate{Server: node + "/1.0", Last: 500, Running: true, Intact: true, Current: true}
 			if ok {
 				states[state](&c)
 			}
-			v.candidates[node] = c
+			v.Candidates[node] = c
 		}
 		got := ""
-		if c, ok := v.nextChange(); ok {
-			got = string(c.kind) + " " + identity.NodeOf(c.server)
+		if c, ok := v.NextStep(); ok {
+			got = string(c.Kind) + " " + identity.NodeOf(c.Server)
 		}
 		if got != tc.want {
 			t.Errorf("%s: got %q, want %q", tc.name, got, tc.want)
-		}
-	}
-}
-
-// For any set of eligible voters, the leaders differ by at most one, and no group leaves an eligible first choice.
-func TestPreferredLeader(t *testing.T) {
-	voters := []string{"a", "b", "c", "d", "e"}
-	var groups []uint32
-	for len(groups) < 12 {
-		groups = append(groups, uint32(len(groups)))
-		for set := range 1 << len(voters) {
-			eligible, leads := map[string]bool{}, map[string]int{}
-			for i, v := range voters {
-				if set>>i&1 == 1 {
-					eligible[v] = true
-				}
-			}
-			for _, id := range groups {
-				got, ok := preferredLeader(id, groups, []string{"c", "e", "a", "d", "b"}, eligible)
-				if home := voters[id%5]; ok != (set != 0) || ok != eligible[got] || (eligible[home] && got != home) {
-					t.Fatalf("group %d of %d with %v: got %q, %v", id, len(groups), eligible, got, ok)
-				}
-				leads[got]++
-			}
-			var counts []int
-			for v := range eligible {
-				counts = append(counts, leads[v])
-			}
-			if set != 0 && slices.Max(counts)-slices.Min(counts) > 1 {
-				t.Fatalf("%d groups with %v: uneven leaders %v", len(groups), eligible, leads)
-			}
 		}
 	}
 }

@@ -1,0 +1,13 @@
+// Package membership holds the rules that decide who belongs to a cluster. They are functions of plain values, without
+// goroutines, locks, clock or disk. Package raft collects the values, and syncs and acts on the results.
+//
+//	status.go         NodeStatus: what a node says about itself, which is the input of all rules
+//	formation.go      how empty directories form a cluster exactly once, or join one
+//	roster.go         the member list
+//	roster_change.go  which changes to it are valid and safe
+//	steps.go          how a leader moves its group towards it, without losing the quorum
+//	lineage.go        which of two formations yields after a recovery or a restore
+//	rollback.go       whether a restarted directory is an older copy
+//
+// Names such as Config and Node in the comments are those of package raft.
+package membership

@@ -1,0 +1,78 @@
+package membership
+
+import (
+	"errors"
+	"maps"
+)
+
+// A data directory can be rolled back, for example by reverting a virtual machine. Its replicas then forget entries
+// that they acknowledged and votes that they cast, so committed entries may survive on only one disk. Peers tell a
+// rollback from a restart in two ways:
+//
+//   - Each open of a directory increments its incarnation number, and peers persist the highest that they have seen. A
+//     copy taken while the node was stopped comes back with a number that was already used.
+//   - Each replica reports its durable term and last index at the time it was opened. A copy taken while the node was
+//     running comes back with the next number, like a restart, but with a lower term or a shorter log than its peers
+//     have observed.
+//
+// A rollback goes unnoticed if it loses only commits that the replica had not yet learned of, or if the peers have lost
+// their observations. A node persists its observations of a peer when it loses contact with it.
+
+// DurableState is the state of a replica on disk.
+type DurableState struct {
+	Term uint64
+	Last uint64 // the last index of the log or of the snapshot
+}
+
+// Observation is the highest term and commit index that a replica has reported. Neither may ever decrease.
+type Observation struct {
+	Replica string
+	Term    uint64
+	Commit  uint64
+}
+
+// Observations holds the observations of one directory, by group.
+type Observations map[uint32]Observation
+
+var (
+	// ErrRolledBack means that a directory was rolled back. Nodes recognize it by its text in a refusal.
+	ErrRolledBack = errors.New("this data directory is an older copy, and has lost entries that it acknowledged: " +
+		"move it away and start with an empty directory")
+	// ErrUnverified means that a status does not show yet whether the directory was rolled back. Nodes recognize it by
+	// its text too.
+	ErrUnverified = errors.New("the restarted node has not reported all of its groups yet")
+)
+
+// Check compares the status of a new incarnation with the observations of its directory. It returns nil,
+// ErrRolledBack or ErrUnverified. reported is nil if there is no status yet.
+func (k Observations) Check(reported *NodeStatus) error {
+	if reported == nil && len(k) > 0 {
+		return ErrUnverified
+	}
+	for group, known := range k {
+		g := reported.Group(group)
+		switch {
+		case g == nil:
+			return ErrUnverified
+		case g.Replica != known.Replica || g.Opened == nil: // a new replica, or a damaged one
+		case g.Opened.Term < known.Term || g.Opened.Last < known.Commit:
+			// The log is compared with the commit index, because a leader may rightly truncate any later entries.
+			return ErrRolledBack
+		}
+	}
+	return nil
+}
+
+// With returns a copy of k that includes the terms and commit indexes in a status of the directory.
+func (k Observations) With(s *NodeStatus) Observations {
+	next := make(Observations, len(k))
+	maps.Copy(next, k)
+	for _, g := range s.Groups {
+		current := Observation{Replica: g.Replica, Term: g.Term, Commit: g.Commit}
+		if previous := next[g.ID]; previous.Replica == current.Replica {
+			current.Term, current.Commit = max(current.Term, previous.Term), max(current.Commit, previous.Commit)
+		}
+		next[g.ID] = current
+	}
+	return next
+}

@@ -1,0 +1,118 @@
+package membership
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+)
+
+// Roster and Peer are public as raft.Roster and raft.Peer. What only the parts of raft need is therefore a function, and
+// not a method.
+
+// Peer is a member of the cluster.
+type Peer struct {
+	Name    string // must match the name in the node's data directory
+	Address string `json:",omitempty"` // passed to Config.Dial; empty for a single node that does not listen
+	Router  string `json:",omitempty"` // address of the node's router, which this package only stores
+
+	Drained bool `json:",omitempty"` // the node votes, but leads only if no other voter can
+	Leaving bool `json:",omitempty"` // the groups are removing the node's replicas
+
+	// ChangeRoster sets these fields.
+	Since uint64 `json:",omitempty"` // the version that added the node; 0 for a founder
+	Moved bool   `json:",omitempty"` // the name had other addresses before, so those in Config.Peers are ignored
+}
+
+// Roster is the cluster's member list. Config.Peers seeds it, and only Node.ChangeRoster changes it afterwards. A Roster
+// is shared and must not be modified.
+type Roster struct {
+	Version      uint64   // increases with each change; 0 until the node has formed or joined a cluster
+	Nodes        []Peer   // sorted by name
+	Removed      []string `json:",omitempty"` // Names of former members, sorted
+	FeatureLevel uint32   `json:",omitempty"` // the level that all members support; it never decreases
+
+	Groups     []uint32 `json:",omitempty"` // the groups that must have removed a Leaving node before it is dropped
+	Rebalanced uint64   `json:",omitempty"` // the version of the latest RosterChange.Rebalance
+}
+
+// Node returns the member with the given name.
+func (r Roster) Node(name string) (Peer, bool) {
+	if i := slices.IndexFunc(r.Nodes, func(p Peer) bool { return p.Name == name }); i >= 0 {
+		return r.Nodes[i], true
+	}
+	return Peer{}, false
+}
+
+// Staying reports whether the node is a member that is not leaving.
+func Staying(r Roster, name string) bool {
+	p, ok := r.Node(name)
+	return ok && !p.Leaving
+}
+
+// Departing reports whether the node is leaving or was removed. A name that is neither staying nor departing may have
+// been added in a newer version.
+func Departing(r Roster, name string) bool {
+	p, _ := r.Node(name)
+	return p.Leaving || slices.Contains(r.Removed, name)
+}
+
+// ShouldLead reports whether the node may lead although other voters could.
+func ShouldLead(r Roster, name string) bool {
+	p, _ := r.Node(name)
+	return !p.Drained && !Departing(r, name)
+}
+
+// Retains reports whether the node is a member in r, and has not been removed since version old.
+func Retains(r Roster, old Roster, name string) bool {
+	before, _ := old.Node(name)
+	now, ok := r.Node(name)
+	return ok && now.Since == before.Since
+}
+
+// Names returns the names of the members, including those that are leaving.
+func Names(r Roster) (names []string) {
+	for _, p := range r.Nodes {
+		names = append(names, p.Name)
+	}
+	return names
+}
+
+// next returns a copy with the next version, which the caller may modify.
+func (r Roster) next() Roster {
+	r.Version++
+	r.Nodes, r.Removed, r.Groups = slices.Clone(r.Nodes), slices.Clone(r.Removed), slices.Clone(r.Groups)
+	return r
+}
+
+// ComparePeers orders peers by name, as in Roster.Nodes.
+func ComparePeers(a, b Peer) int { return strings.Compare(a.Name, b.Name) }
+
+// SeedRoster returns the Roster at version 0 of a node with the given configuration.
+func SeedRoster(self string, peers []Peer) Roster {
+	r := Roster{Nodes: slices.Clone(peers)}
+	if _, ok := r.Node(self); !ok {
+		r.Nodes = append(r.Nodes, Peer{Name: self})
+	}
+	slices.SortFunc(r.Nodes, ComparePeers)
+	return r
+}
+
+// WithAddresses returns r with the addresses of the configured nodes. They take precedence so that a whole cluster can
+// move to new addresses, where it would have no quorum to commit them.
+func WithAddresses(r Roster, configured []Peer) Roster {
+	r.Nodes = slices.Clone(r.Nodes)
+	for i, p := range r.Nodes {
+		if c, ok := (Roster{Nodes: configured}).Node(p.Name); ok && !p.Moved {
+			r.Nodes[i].Address, r.Nodes[i].Router = c.Address, cmp.Or(c.Router, p.Router)
+		}
+	}
+	return r
+}
+
+// Contacts returns the configured nodes that are neither members nor former members.
+func Contacts(r Roster, configured []Peer) []Peer {
+	return slices.DeleteFunc(slices.Clone(configured), func(p Peer) bool { return Staying(r, p.Name) || Departing(r, p.Name) })
+}
+
+// RosterGroup is the group whose log commits the Roster.
+const RosterGroup = 0

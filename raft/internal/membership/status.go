@@ -1,0 +1,129 @@
+package membership
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/stall"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// NodeStatus is the message that a node sends about itself on a control stream, as JSON. A received one is shared, and
+// must not be modified. Its comments refer to the methods of package raft that supply the values.
+type NodeStatus struct {
+	Self        string // "name/directory ID"
+	Incarnation identity.Incarnation
+	Names       []string // the configured nodes
+	Membership  Membership
+	Clock       int64 // Unix milliseconds
+	Free        int64
+	Total       int64 // size of the volume
+	Level       storage.SpaceLevel
+	Features    uint32 // the highest feature level that the node supports
+	MaxFeatures uint32 `json:",omitempty"` // see Config.MaxFeatureLevel
+	Groups      []GroupStatus
+	Stalls      []stall.Stall `json:",omitempty"` // see Node.ReportStalls
+	Refused     string        `json:",omitempty"` // in a response: why the requester is refused
+	Excluded    bool          `json:",omitempty"` // see Node.Excluded
+	Serving     bool          `json:",omitempty"` // one of the node's groups has a leader
+	Disowns     bool          `json:",omitempty"` // in a response: see lineage.disowns
+	Probe       bool          `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
+
+	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
+
+	RosterVersion uint64
+	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or a newer one
+	GroupIDs      []uint32 `json:",omitempty"` // in a brief response, instead of Groups
+}
+
+// GroupStatus describes one replica in a status.
+type GroupStatus struct {
+	ID      uint32
+	Replica string
+	Term    uint64
+	Leader  bool
+	Last    uint64
+	Commit  uint64
+	Applied uint64
+	Elapsed ElapsedReport
+	// Config is the index of the latest configuration that the replica has applied, Members its server IDs, and
+	// Nonvoters those among them that do not vote.
+	Config    uint64
+	Members   []string
+	Nonvoters []string `json:",omitempty"`
+	// Voters holds the voters of the replica's latest configuration, committed or not. It is empty unless Raft is running.
+	Voters   []string `json:",omitempty"`
+	CaughtUp bool     `json:",omitempty"` // see Group.CaughtUp
+	Damaged  bool     `json:",omitempty"` // see raft.Status.Damaged
+	Problem  string   `json:",omitempty"` // see raft.Status.Problem
+	// Size is the disk space of a leader's replica, in bytes. It is set only while a member's disk is full.
+	Size     int64    `json:",omitempty"`
+	Transfer Transfer `json:",omitzero"`
+	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
+	MemberAt uint64
+	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
+	Opened *DurableState `json:",omitempty"`
+	// Handover is the latest handover by a stalled leader that the replica knows of.
+	Handover stall.Handover `json:",omitzero"`
+}
+
+// Group returns the status of the replica of a group, or nil if the node has not reported one.
+func (s *NodeStatus) Group(id uint32) *GroupStatus {
+	for i := range s.Groups {
+		if s.Groups[i].ID == id {
+			return &s.Groups[i]
+		}
+	}
+	return nil
+}
+
+// IdleSince reports whether the node is healthy and its replicas have not changed since the status before, which may
+// be nil.
+func (s *NodeStatus) IdleSince(before *NodeStatus) bool {
+	return before != nil && s.Membership.Member() && len(s.Stalls) == 0 && s.Level == before.Level &&
+		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b GroupStatus) bool {
+		return a.Term == b.Term && a.Leader == b.Leader && a.Last == b.Last && a.Applied == b.Applied
+	})
+}
+
+func (s *NodeStatus) groupIDs() []uint32 {
+	ids := slices.Clone(s.GroupIDs)
+	for _, gs := range s.Groups {
+		ids = append(ids, gs.ID)
+	}
+	return ids
+}
+
+// Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none. Size is
+// an estimate, and at least Received.
+type Transfer struct{ Received, Size int64 }
+
+// ElapsedReport is a replica's estimate of elapsed time and the position that the estimate is based on.
+type ElapsedReport struct {
+	Term, N uint64
+	Time    int64
+}
+
+// SameFormation removes the nodes that do not belong to the formation of the first one.
+func SameFormation(nodes []*NodeStatus) []*NodeStatus {
+	formation := nodes[0].Membership.Formation
+	return slices.DeleteFunc(nodes, func(s *NodeStatus) bool { return s.Membership.Formation != formation })
+}
+
+// groupLeader returns the status of a group's leader and of its replica, or nil if none of nodes leads in the highest
+// term that they report.
+func groupLeader(group uint32, nodes []*NodeStatus) (node *NodeStatus, replica *GroupStatus) {
+	// A deposed leader may still report that it leads. The highest term among the running voters exposes it.
+	var term uint64
+	for _, s := range nodes {
+		if gs := s.Group(group); gs != nil && slices.Contains(gs.Voters, gs.Replica) {
+			term = max(term, gs.Term)
+		}
+	}
+	for _, s := range nodes {
+		if gs := s.Group(group); gs != nil && gs.Leader && gs.Term == term {
+			return s, gs
+		}
+	}
+	return nil, nil
+}
