@@ -15,6 +15,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
@@ -76,7 +77,7 @@ func Assess(ctx context.Context, cfg Config) (Assessment, error) {
 	a := Assessment{Interrupted: rec.Recovering, Excluded: rec.Excluded}
 	var responses []*membership.NodeStatus
 	a.Members, responses = probeMembers(ctx, n)
-	ids := slices.DeleteFunc(cfg.Store.Groups(), func(id uint32) bool { return id >= firstReserved })
+	ids := slices.DeleteFunc(cfg.Store.Groups(), func(id uint32) bool { return id >= journal.FirstReservedGroup })
 	for _, s := range responses {
 		for _, gs := range s.Groups {
 			ids = append(ids, gs.ID)
@@ -187,7 +188,7 @@ func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Config
 }
 
 // compare adds what the members' responses show.
-func (a *Assessment) compare(self string, rec nodeRecord, responses []*membership.NodeStatus) {
+func (a *Assessment) compare(self string, rec journal.Record, responses []*membership.NodeStatus) {
 	own := rec.Membership
 	listed, _ := rec.Roster.Node(self)
 	var same []*membership.NodeStatus

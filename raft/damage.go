@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -96,7 +97,7 @@ func (g *Group) reseed(event string) {
 	// A state that is kept will be ahead of the empty log, and checkConsistency accepts that only up to the recorded
 	// index. Record it before the log goes, in case of a crash in between.
 	applied := g.state.Applied()
-	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
+	err := g.node.updateRecord(func(r *journal.Record) { r.Reseeded[g.id] = applied })
 	if err == nil {
 		err = g.log.Reseed()
 	}

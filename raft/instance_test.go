@@ -8,6 +8,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -65,7 +66,7 @@ func TestCheckConsistency(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			n := &Node{rec: nodeRecord{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, roster: &rosterStore{}}
+			n := &Node{rec: journal.Record{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, roster: &rosterStore{}}
 			if tc.peers {
 				n.roster.view.Nodes = []Peer{{Name: "a"}, {Name: "b"}}
 			}

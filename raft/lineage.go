@@ -10,6 +10,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -63,7 +64,7 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 		return nil
 	case theirs.Formation == own.Formation && own.NoPeerJoined:
 		// The first peer has joined this recovered node, which now ranks higher against rivals; see supersedes.
-		return n.updateRecord(func(r *nodeRecord) { r.Membership.NoPeerJoined = false })
+		return n.updateRecord(func(r *journal.Record) { r.Membership.NoPeerJoined = false })
 	case theirs.Formation == own.Formation:
 		return nil
 	}
@@ -142,7 +143,7 @@ func (l lineage) confirm() error {
 		return nil
 	}
 	defer n.peers.pollAll()
-	return n.updateRecord(func(r *nodeRecord) { r.Membership.Pending = false })
+	return n.updateRecord(func(r *journal.Record) { r.Membership.Pending = false })
 }
 
 // contacted handles a request from a member of another formation. Anyone can send one unless the connection is
@@ -186,7 +187,7 @@ const fenceRemedy = "the directory is unchanged, and may hold messages that the 
 // hasData reports whether any group has entries or a state, or may have had some.
 func hasData(store *storage.Store) bool {
 	return slices.ContainsFunc(store.Groups(), func(id uint32) bool {
-		if id >= firstReserved {
+		if id >= journal.FirstReservedGroup {
 			return false
 		}
 		state, err := store.State(id)
@@ -203,7 +204,7 @@ func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) err
 	if n.record().Membership.Formation != old.Formation || n.excluded.Err() != nil {
 		return errOtherFormation // the next poll decides again
 	}
-	if err := n.updateRecord(func(r *nodeRecord) { r.Membership, r.Roster = s.Membership.Joined(), *s.Roster }); err != nil {
+	if err := n.updateRecord(func(r *journal.Record) { r.Membership, r.Roster = s.Membership.Joined(), *s.Roster }); err != nil {
 		return err
 	}
 	for _, g := range n.allGroups() {

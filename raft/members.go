@@ -10,6 +10,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -140,8 +141,8 @@ func (n *Node) checkMember(g *Group) {
 		return // already removed, not a member yet, or about to be reseeded
 	}
 	rec := n.record()
-	if now := (memberRecord{self, at}); rec.Member[g.id] != now {
-		if err := n.updateRecord(func(r *nodeRecord) { r.Member[g.id] = now }); err != nil {
+	if now := (journal.MemberRecord{Replica: self, Index: at}); rec.Member[g.id] != now {
+		if err := n.updateRecord(func(r *journal.Record) { r.Member[g.id] = now }); err != nil {
 			g.logger.Error("cannot persist the replica's membership", "error", err)
 			return
 		}
@@ -164,7 +165,7 @@ func (n *Node) checkMember(g *Group) {
 	if membership.Departing(rec.Roster, n.Name()) {
 		reason = fmt.Sprintf("node %s is leaving the cluster", n.Name())
 	}
-	if err := n.updateRecord(func(r *nodeRecord) { r.Removed[g.id] = reason }); err != nil {
+	if err := n.updateRecord(func(r *journal.Record) { r.Removed[g.id] = reason }); err != nil {
 		g.logger.Error("cannot persist the replica's removal", "error", err)
 		return
 	}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/logging"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stream"
@@ -49,10 +50,10 @@ type Node struct {
 
 	openMu    sync.Mutex // serializes Group and Close
 	journalMu sync.Mutex // serializes journal writes
-	journal   *journal
+	journal   *journal.Journal
 
 	mu         sync.Mutex
-	rec        nodeRecord // the journal's last synced record
+	rec        journal.Record // the journal's last synced record
 	observed   map[string]membership.Observations
 	groups     map[uint32]*Group
 	problem    string  // why this node cannot join the cluster, as last logged
@@ -84,7 +85,7 @@ func Open(cfg Config) (*Node, error) {
 // newNode returns a Node that has read its journal and has not started.
 func newNode(cfg Config) (*Node, error) {
 	id := cfg.Store.Identity()
-	j, err := openJournal(cfg.Store.Log(journalGroup))
+	j, err := journal.Open(cfg.Store.Log(journal.Group))
 	if err != nil {
 		return nil, err
 	}
@@ -97,8 +98,8 @@ func newNode(cfg Config) (*Node, error) {
 		formed:      make(chan struct{}),
 		wake:        make(chan struct{}, 1),
 		journal:     j,
-		rec:         j.rec.clone(),
-		observed:    cloneMap(j.rec.Observed),
+		rec:         j.Record(),
+		observed:    j.Record().Observed,
 		groups:      map[uint32]*Group{},
 		done:        make(chan struct{}),
 	}
@@ -166,8 +167,8 @@ func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), str
 // Group starts this node's replica of a group, after calling sm.Restore. The ID must be below 0xFFFFFF00 and not be
 // open already. The replica runs once the cluster has formed. All nodes must start the same groups.
 func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
-	if id >= firstReserved {
-		return nil, fmt.Errorf("open group %d: ids from %d on are reserved", id, uint32(firstReserved))
+	if id >= journal.FirstReservedGroup {
+		return nil, fmt.Errorf("open group %d: ids from %d on are reserved", id, uint32(journal.FirstReservedGroup))
 	}
 	n.openMu.Lock()
 	defer n.openMu.Unlock()
@@ -237,7 +238,7 @@ func (n *Node) exclude(reason string) {
 	if n.excluded.Err() != nil {
 		return
 	}
-	if err := n.updateRecord(func(r *nodeRecord) { r.Excluded = reason }); err != nil {
+	if err := n.updateRecord(func(r *journal.Record) { r.Excluded = reason }); err != nil {
 		n.logger.Error("cannot persist the node's exclusion from the cluster", "error", err)
 	}
 	n.setExcluded(fmt.Errorf("%w: %s", ErrRemoved, reason))
@@ -337,21 +338,21 @@ func (n *Node) group(id uint32) *Group {
 }
 
 // record returns the journal's current record, which must not be modified.
-func (n *Node) record() nodeRecord {
+func (n *Node) record() journal.Record {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.rec
 }
 
 // updateRecord changes the journal's record. The change is synced before it becomes visible.
-func (n *Node) updateRecord(change func(r *nodeRecord)) error {
+func (n *Node) updateRecord(change func(r *journal.Record)) error {
 	n.journalMu.Lock()
 	defer n.journalMu.Unlock()
-	if err := n.journal.update(change); err != nil {
+	if err := n.journal.Update(change); err != nil {
 		return err
 	}
 	n.mu.Lock()
-	n.rec = n.journal.rec.clone()
+	n.rec = n.journal.Record()
 	n.mu.Unlock()
 	return nil
 }
@@ -391,7 +392,7 @@ func (n *Node) form() error {
 		if err := n.requireFeatureLevel(roster); err != nil {
 			return err
 		}
-		if err := n.updateRecord(func(r *nodeRecord) { r.Membership, r.Roster = next, roster }); err != nil {
+		if err := n.updateRecord(func(r *journal.Record) { r.Membership, r.Roster = next, roster }); err != nil {
 			return err
 		}
 		n.logger.Info("cluster formation has advanced", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)

@@ -14,6 +14,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
@@ -170,7 +171,7 @@ func (r *recovery) check() error {
 		return ErrNoData
 	}
 	for _, id := range r.cfg.Store.Groups() {
-		if id < firstReserved && r.cfg.Machines[id] == nil {
+		if id < journal.FirstReservedGroup && r.cfg.Machines[id] == nil {
 			return fmt.Errorf("the data directory has group %d, for which there is no state machine", id)
 		}
 	}
@@ -191,7 +192,7 @@ func (r *recovery) mark() error {
 	}
 	self, _ := n.record().Roster.Node(n.Name())
 	_, index := rosterConfiguration(n.cfg.Store)
-	return n.updateRecord(func(rec *nodeRecord) {
+	return n.updateRecord(func(rec *journal.Record) {
 		rec.Recovering = true
 		rec.Survivor = membership.Survivor{Directory: n.self, Since: self.Since, Config: index}
 	})
@@ -339,11 +340,11 @@ func (r *recovery) finish() error {
 		m.Pending = true
 		m.Survivors = append(slices.Clone(old.Survivors), r.node.record().Survivor)
 	}
-	next := nodeRecord{Version: journalVersion, Membership: m, Roster: r.roster()}
+	next := journal.Record{Version: journal.Version, Membership: m, Roster: r.roster()}
 	if err := r.cfg.Store.RequireFeatureLevel(next.Roster.FeatureLevel); err != nil {
 		return err
 	}
-	return r.node.updateRecord(func(rec *nodeRecord) { *rec = next })
+	return r.node.updateRecord(func(rec *journal.Record) { *rec = next })
 }
 
 // roster returns the first Roster of the new formation. Its version is above any that the old formation has reached.

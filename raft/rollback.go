@@ -4,6 +4,7 @@ import (
 	"maps"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
@@ -27,7 +28,7 @@ func (n *Node) verifyIncarnation(directory string, o identity.Incarnation, repor
 		return err
 	}
 	valid := true // false if a later incarnation was recorded concurrently
-	err := n.updateRecord(func(r *nodeRecord) {
+	err := n.updateRecord(func(r *journal.Record) {
 		if seen, ok := r.Seen[directory]; ok && o.Number <= seen.Number {
 			valid = seen == o
 			return
@@ -74,7 +75,7 @@ func (n *Node) persistObservations(p *peer) {
 	if same || n.ctx.Err() != nil {
 		return
 	}
-	if err := n.updateRecord(func(r *nodeRecord) { r.Observed[directory] = k }); err != nil {
+	if err := n.updateRecord(func(r *journal.Record) { r.Observed[directory] = k }); err != nil {
 		n.logger.Warn("cannot persist the last known state of a peer", "peer", p.name, "error", err)
 	}
 }

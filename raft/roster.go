@@ -11,6 +11,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -186,7 +187,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	}
 	// Rollback detection forgets the directories of the nodes that this Roster removes.
 	gone := func(directory string) bool { return !membership.Retains(r, rec.Roster, identity.NodeOf(directory)) }
-	err := n.updateRecord(func(rec *nodeRecord) {
+	err := n.updateRecord(func(rec *journal.Record) {
 		rec.Roster = r
 		maps.DeleteFunc(rec.Seen, func(directory string, _ identity.Incarnation) bool { return gone(directory) })
 		maps.DeleteFunc(rec.Observed, func(directory string, _ membership.Observations) bool { return gone(directory) })

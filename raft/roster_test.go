@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
@@ -20,7 +21,7 @@ func TestAdoptRoster(t *testing.T) {
 		return Roster{Version: version, Nodes: append(others, Peer{Name: n.Name()})}
 	}
 	x, y, z := Peer{Name: "x"}, Peer{Name: "y"}, Peer{Name: "z"}
-	err = n.updateRecord(func(r *nodeRecord) {
+	err = n.updateRecord(func(r *journal.Record) {
 		r.Membership, r.Roster = membership.Membership{State: membership.StateFormed, Formation: "f"}, roster(2, x, y, z)
 		for _, directory := range []string{"x/1", "y/1", "z/1"} {
 			r.Seen[directory], r.Observed[directory] = identity.Incarnation{}, membership.Observations{}

@@ -72,6 +72,7 @@ var allowedImports = map[string][]string{
 	"raft/internal/raftstore":  {"storage", "raft/internal/watchdog"},
 	"raft/internal/stall":      {},
 	"raft/internal/membership": {"storage", "raft/internal/identity", "raft/internal/stall"},
+	"raft/internal/journal":    {"storage", "raft/internal/rafterr", "raft/internal/identity", "raft/internal/membership"},
 
 	"waypoint/internal/pb": {"storage"},
 

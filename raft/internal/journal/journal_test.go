@@ -1,4 +1,4 @@
-package raft
+package journal
 
 import (
 	"context"
@@ -20,15 +20,15 @@ func TestDamagedJournalNamesThePathAndTheRemedy(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		f(s.Log(journalGroup))
+		f(s.Log(Group))
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	withJournal(func(log *storage.Log) {
-		j, err := openJournal(log)
+		j, err := Open(log)
 		if err == nil {
-			err = j.update(func(r *nodeRecord) { r.Seen = map[string]identity.Incarnation{"b/1": {Number: 7}} })
+			err = j.Update(func(r *Record) { r.Seen = map[string]identity.Incarnation{"b/1": {Number: 7}} })
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -36,7 +36,7 @@ func TestDamagedJournalNamesThePathAndTheRemedy(t *testing.T) {
 	})
 	fs.Delete(t, "data/log")
 	withJournal(func(log *storage.Log) {
-		_, err := openJournal(log)
+		_, err := Open(log)
 		if !errors.Is(err, storage.ErrCorrupt) {
 			t.Fatalf("opening a deleted journal: got %v, want ErrCorrupt", err)
 		}

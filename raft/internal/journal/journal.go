@@ -1,4 +1,4 @@
-package raft
+package journal
 
 import (
 	"encoding/json"
@@ -8,57 +8,62 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
 )
 
-// journalGroup is the log that holds the node's journal. Groups opened with Node.Group have IDs below firstReserved.
+// Group is the log that holds the node's journal. Groups opened with raft.Node.Group have IDs below FirstReservedGroup.
 const (
-	journalGroup  = 0xFFFFFFFF
-	firstReserved = 0xFFFFFF00
+	Group              = 0xFFFFFFFF
+	FirstReservedGroup = 0xFFFFFF00
 )
 
-// nodeRecord is the node's durable membership state. The journal's last entry holds the current record.
-type nodeRecord struct {
+// Record is the node's durable membership state. The journal's last entry holds the current record.
+type Record struct {
 	Version    int
 	Membership membership.Membership
 	// Roster is the newest Roster of Membership.Formation that this node knows.
-	Roster Roster `json:",omitzero"`
-	// Excluded is the reason why this directory may never serve again, or ""; see Node.Excluded.
+	Roster membership.Roster `json:",omitzero"`
+	// Excluded is the reason why this directory may never serve again, or ""; see raft.Node.Excluded.
 	Excluded string `json:",omitempty"`
-	// Seen is the latest incarnation of each peer directory; see rollback.go.
+	// Seen is the latest incarnation of each peer directory; see membership/rollback.go.
 	Seen map[string]identity.Incarnation `json:",omitempty"`
-	// Observed holds the observations of each peer directory at the time contact was lost; see rollback.go.
+	// Observed holds the observations of each peer directory at the time contact was lost; see membership/rollback.go.
 	Observed map[string]membership.Observations `json:",omitempty"`
 	// Member holds, by group, the latest committed configuration that included this replica. A directory that comes
 	// back after its removal needs it to detect that, since Raft does not contact it.
-	Member map[uint32]memberRecord `json:",omitempty"`
+	Member map[uint32]MemberRecord `json:",omitempty"`
 	// Removed holds the groups that have removed this replica, with a message for the operator.
 	Removed map[uint32]string `json:",omitempty"`
 	// Reseeded holds the applied index of each group at the time its damaged log was discarded. Up to that index the
 	// state may be ahead of the log.
 	Reseeded map[uint32]uint64 `json:",omitempty"`
-	// Recovering is set from the first write of a recovery or a restore until the last one; see recover.go.
+	// Recovering is set from the first write of a recovery or a restore until the last one; see raft.Recover.
 	Recovering bool `json:",omitempty"`
 	// Survivor describes this directory as it was before the recovery. It is set together with Recovering.
 	Survivor membership.Survivor `json:",omitzero"`
 }
 
-const journalVersion = 1
+// Version is the only Record.Version that this binary reads and writes.
+const Version = 1
 
-// memberRecord is the index of the latest configuration known to include a replica.
-type memberRecord struct {
+// MemberRecord is the index of the latest configuration known to include a replica.
+type MemberRecord struct {
 	Replica string
 	Index   uint64
 }
 
-// journal stores the nodeRecord as entries of a reserved log, because the state database does not sync its writes.
-type journal struct {
+// Journal stores the Record as entries of a reserved log, because the state database does not sync its writes.
+// It is not safe for concurrent use.
+type Journal struct {
 	log *storage.Log
-	rec nodeRecord
+	rec Record
 }
 
-func openJournal(log *storage.Log) (*journal, error) {
-	j := &journal{log: log, rec: nodeRecord{Version: journalVersion}}
+// Open reads the record from the log of Group. An empty log gives an empty record. The error is a
+// *storage.CorruptError if the log is damaged, and wraps rafterr.ErrInconsistent if the record cannot be decoded.
+func Open(log *storage.Log) (*Journal, error) {
+	j := &Journal{log: log, rec: Record{Version: Version}}
 	if err := log.Damage(); err != nil {
 		return nil, damagedJournal(err)
 	}
@@ -71,11 +76,11 @@ func openJournal(log *storage.Log) (*journal, error) {
 		return nil, fmt.Errorf("read journal: %w", err)
 	}
 	if err := json.Unmarshal(e.Data, &j.rec); err != nil {
-		return nil, fmt.Errorf("%w: journal: %w", ErrInconsistent, err)
+		return nil, fmt.Errorf("%w: journal: %w", rafterr.ErrInconsistent, err)
 	}
-	if j.rec.Version != journalVersion {
-		return nil, fmt.Errorf("%w: the journal has version %d, but this binary supports %d", ErrInconsistent, j.rec.Version,
-			journalVersion)
+	if j.rec.Version != Version {
+		return nil, fmt.Errorf("%w: the journal has version %d, but this binary supports %d", rafterr.ErrInconsistent, j.rec.Version,
+			Version)
 	}
 	return j, nil
 }
@@ -95,8 +100,12 @@ func damagedJournal(err error) error {
 	}
 }
 
-// update changes the record and syncs it. It is not safe for concurrent use.
-func (j *journal) update(change func(r *nodeRecord)) error {
+// Record returns a copy of the current record, whose maps are not nil.
+func (j *Journal) Record() Record { return j.rec.clone() }
+
+// Update calls change with a copy of the record, whose maps are not nil, and syncs the result. The record is unchanged if
+// that write fails.
+func (j *Journal) Update(change func(r *Record)) error {
 	next := j.rec.clone()
 	change(&next)
 	b, err := json.Marshal(next)
@@ -114,7 +123,7 @@ func (j *journal) update(change func(r *nodeRecord)) error {
 	return nil
 }
 
-func (r nodeRecord) clone() nodeRecord {
+func (r Record) clone() Record {
 	c := r
 	c.Membership.Initial = append([]string(nil), r.Membership.Initial...)
 	c.Seen = cloneMap(r.Seen)
