@@ -261,13 +261,13 @@ func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool)
 
 // peerClock estimates a live member's wall clock, in Unix milliseconds, from its last status.
 func (n *Node) peerClock(m Member) (int64, bool) {
-	p := n.peers.get(m.Node)
-	if p.last == nil || p.last.Self != identity.DirectoryOf(m.Replica) {
+	p := n.peers.Get(m.Node)
+	if p.Last == nil || p.Last.Self != identity.DirectoryOf(m.Replica) {
 		return 0, false
 	}
 	// Assume that the peer read its clock halfway through the round trip.
-	age, roundTrip := time.Since(p.received), p.received.Sub(p.requested)
-	return p.last.Clock + (age + roundTrip/2).Milliseconds(), p.live && roundTrip <= maxClockRoundTrip
+	age, roundTrip := time.Since(p.Received), p.Received.Sub(p.Requested)
+	return p.Last.Clock + (age + roundTrip/2).Milliseconds(), p.Live && roundTrip <= maxClockRoundTrip
 }
 
 // adoptElapsed offers the estimates in a peer's status to this node's replicas.
@@ -286,7 +286,7 @@ func (n *Node) adoptElapsed(s *membership.NodeStatus) {
 func (g *Group) awaitClocks(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, g.cfg.HeartbeatTimeout)
 	defer cancel()
-	g.node.peers.await(ctx, func() bool {
+	g.node.peers.Await(ctx, func() bool {
 		_, _, ok := g.quorumWall()
 		return ok
 	})

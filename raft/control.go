@@ -11,11 +11,12 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Every reportInterval each node exchanges status with each peer (see peerSet), on a control stream that it dials. While
+// Every reportInterval each node exchanges status with each peer (see peerset.Set), on a control stream that it dials. While
 // neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by JSON;
 // unknown fields are ignored. Only responses count, because they come from the peer's address, which two
 // directories with the same node name cannot share.
@@ -33,9 +34,9 @@ func (c *Config) liveTimeout() time.Duration { return max(5*reportInterval, 2*c.
 
 // Unreachable returns a sorted line for each member whose last poll has failed, with its name, its address and the error.
 func (n *Node) Unreachable() (lines []string) {
-	for _, p := range n.peers.members() {
-		if p.err != "" {
-			lines = append(lines, fmt.Sprintf("node %s (%s) is unreachable: %s", p.name, p.address, p.err))
+	for _, p := range n.peers.Members() {
+		if p.Err != "" {
+			lines = append(lines, fmt.Sprintf("node %s (%s) is unreachable: %s", p.Name, p.Address, p.Err))
 		}
 	}
 	return lines
@@ -44,40 +45,49 @@ func (n *Node) Unreachable() (lines []string) {
 // Refusals returns a sorted line for each member that responds but cannot take part, with the reason. An example is a
 // node that runs on an old copy of its data directory.
 func (n *Node) Refusals() (lines []string) {
-	for _, p := range n.peers.members() {
-		if p.refused {
-			lines = append(lines, fmt.Sprintf("node %s (%s) responds, but does not take part: %s", p.name, p.address, p.err))
+	for _, p := range n.peers.Members() {
+		if p.Refused {
+			lines = append(lines, fmt.Sprintf("node %s (%s) responds, but does not take part: %s", p.Name, p.Address, p.Err))
 		}
 	}
 	return lines
 }
 
+// poller is the state of the goroutine that polls one peer.
+type poller struct {
+	*peerset.Peer
+
+	// What the log says about the current outage.
+	loggedOutage, loggedRefusal bool
+}
+
 // poll exchanges status with a peer until it leaves the set or the node closes, and reconnects with backoff.
-func (n *Node) poll(p *peer) {
+func (n *Node) poll(target *peerset.Peer) {
+	p := &poller{Peer: target}
 	backoff := reportInterval
-	for p.ctx.Err() == nil {
+	for p.Ctx.Err() == nil {
 		err := n.pollOnce(p, func() { backoff = reportInterval })
-		if p.ctx.Err() != nil {
+		if p.Ctx.Err() != nil {
 			return
 		}
 		n.handlePeerError(p, err)
 		select {
-		case <-p.ctx.Done():
+		case <-p.Ctx.Done():
 			return
-		case <-p.wake:
+		case <-p.Wake:
 		case <-time.After(backoff):
 		}
 		backoff = min(2*backoff, time.Second)
 	}
 }
 
-func (n *Node) pollOnce(p *peer, onResponse func()) error {
-	c, err := n.dialControl(p.ctx, Peer{Name: p.name, Address: p.address})
+func (n *Node) pollOnce(p *poller, onResponse func()) error {
+	c, err := n.dialControl(p.Ctx, Peer{Name: p.Name, Address: p.Address})
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	defer context.AfterFunc(p.ctx, func() { _ = c.Close() })()
+	defer context.AfterFunc(p.Ctx, func() { _ = c.Close() })()
 	var lastRequest, lastResponse *membership.NodeStatus
 	for {
 		requested, request := time.Now(), n.status()
@@ -95,9 +105,9 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 		}
 		lastRequest, lastResponse = request, s
 		select {
-		case <-p.ctx.Done():
+		case <-p.Ctx.Done():
 			return nil
-		case <-p.wake:
+		case <-p.Wake:
 		case <-time.After(time.Until(tick.Next(requested, interval))):
 		}
 	}
@@ -165,7 +175,7 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 		s.Roster = &roster
 	}
 	s.Disowns = lineage{n}.disowns(request.Membership)
-	if n.peers.member(from) == nil {
+	if n.peers.Member(from) == nil {
 		// The requester is not a member, and gets the brief response. A removed node learns only of its own removal.
 		if s.Roster != nil && slices.Contains(roster.Removed, from) {
 			s.Roster = &Roster{Version: roster.Version, Removed: []string{from}}
@@ -190,10 +200,10 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 
 // pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
 func (n *Node) pollIfChanged(s *membership.NodeStatus) {
-	last := n.peers.get(identity.NodeOf(s.Self)).last
+	last := n.peers.Get(identity.NodeOf(s.Self)).Last
 	if last == nil || last.Self != s.Self || last.Membership.State != s.Membership.State ||
 		last.RosterVersion != s.RosterVersion || (len(last.Stalls) == 0 && len(s.Stalls) > 0) {
-		n.peers.pollNow(identity.NodeOf(s.Self))
+		n.peers.PollNow(identity.NodeOf(s.Self))
 	}
 }
 
@@ -215,9 +225,9 @@ func (n *Node) status() *membership.NodeStatus {
 }
 
 // handleStatus validates and records a peer's response to a request sent at requested.
-func (n *Node) handleStatus(p *peer, s *membership.NodeStatus, requested time.Time) error {
-	if identity.NodeOf(s.Self) != p.name {
-		return fmt.Errorf("found node %s at the address of %s", identity.NodeOf(s.Self), p.name)
+func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.Time) error {
+	if identity.NodeOf(s.Self) != p.Name {
+		return fmt.Errorf("found node %s at the address of %s", identity.NodeOf(s.Self), p.Name)
 	}
 	if err := (lineage{n}).meet(s); err != nil {
 		return err
@@ -229,7 +239,7 @@ func (n *Node) handleStatus(p *peer, s *membership.NodeStatus, requested time.Ti
 			return err
 		}
 	}
-	if !p.member || p.ctx.Err() != nil {
+	if !p.Member || p.Ctx.Err() != nil {
 		// The peer is only a contact, or has left the set, perhaps through the Roster that was just adopted.
 		return nil
 	}
@@ -253,23 +263,23 @@ func (n *Node) handleStatus(p *peer, s *membership.NodeStatus, requested time.Ti
 		}
 	}
 	n.adoptElapsed(s)
-	n.peers.recordResponse(p, s, requested)
+	n.peers.RecordResponse(p.Peer, s, requested)
 	if p.loggedOutage {
-		n.logger.Info("peer is reachable", "peer", p.name)
+		n.logger.Info("peer is reachable", "peer", p.Name)
 		p.loggedOutage, p.loggedRefusal = false, false
 	}
 	return nil
 }
 
-func (n *Node) handlePeerError(p *peer, err error) {
+func (n *Node) handlePeerError(p *poller, err error) {
 	if err == nil {
 		return
 	}
-	n.persistObservations(p)
+	n.persistObservations(p.Peer)
 	r, refused := errors.AsType[*stream.Refusal](err)
 	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, membership.ErrRolledBack)
-	n.peers.recordError(p, err, refused || unfit)
-	if !p.member || (refused && r.Text == membership.ErrUnverified.Error()) { // normal while this node opens its groups
+	n.peers.RecordError(p.Peer, err, refused || unfit)
+	if !p.Member || (refused && r.Text == membership.ErrUnverified.Error()) { // normal while this node opens its groups
 		return
 	}
 	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first of a series of refusals.
@@ -279,13 +289,13 @@ func (n *Node) handlePeerError(p *peer, err error) {
 	switch {
 	case !first:
 	case errors.Is(err, ErrNotAdded):
-		n.logger.Info("peer does not list this node as a member yet", "peer", p.name)
+		n.logger.Info("peer does not list this node as a member yet", "peer", p.Name)
 	case unfit:
-		n.logger.Warn("peer cannot be a member", "peer", p.name, "error", err)
+		n.logger.Warn("peer cannot be a member", "peer", p.Name, "error", err)
 	case refused:
-		n.logger.Warn("peer refused the connection", "peer", p.name, "error", err)
+		n.logger.Warn("peer refused the connection", "peer", p.Name, "error", err)
 	default:
-		n.logger.Info("peer is unreachable", "peer", p.name, "error", err)
+		n.logger.Info("peer is unreachable", "peer", p.Name, "error", err)
 	}
 }
 
@@ -305,9 +315,9 @@ func (n *Node) stopRolledBack() {
 func (g *Group) peerReplicas() iter.Seq2[*membership.NodeStatus, *membership.GroupStatus] {
 	return func(yield func(*membership.NodeStatus, *membership.GroupStatus) bool) {
 		formation := g.node.record().Membership.Formation
-		for _, p := range g.node.peers.live() {
-			if gs := p.last.Group(g.id); gs != nil && (formation == "" || p.last.Membership.Formation == formation) &&
-				!yield(p.last, gs) {
+		for _, p := range g.node.peers.Live() {
+			if gs := p.Last.Group(g.id); gs != nil && (formation == "" || p.Last.Membership.Formation == formation) &&
+				!yield(p.Last, gs) {
 				return
 			}
 		}
@@ -316,19 +326,19 @@ func (g *Group) peerReplicas() iter.Seq2[*membership.NodeStatus, *membership.Gro
 
 func (n *Node) livePeers() map[string]membership.PeerView {
 	as := map[string]membership.PeerView{}
-	for _, p := range n.peers.live() {
-		as[p.name] = membership.PeerView{Self: p.last.Self, Names: p.last.Names, Membership: p.last.Membership}
+	for _, p := range n.peers.Live() {
+		as[p.Name] = membership.PeerView{Self: p.Last.Self, Names: p.Last.Names, Membership: p.Last.Membership}
 	}
 	return as
 }
 
 // dial connects to a member and completes the handshake.
 func (n *Node) dial(ctx context.Context, name string, p stream.Preamble) (net.Conn, error) {
-	to := n.peers.member(name)
+	to := n.peers.Member(name)
 	if to == nil {
 		return nil, fmt.Errorf("dial %s: not a member of the cluster", name)
 	}
-	return n.dialAddress(ctx, Peer{Name: name, Address: to.address}, p)
+	return n.dialAddress(ctx, Peer{Name: name, Address: to.Address}, p)
 }
 
 func (n *Node) dialAddress(ctx context.Context, to Peer, p stream.Preamble) (net.Conn, error) {
@@ -386,7 +396,7 @@ func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 		}
 		return func(c net.Conn) { n.serveControl(c, p.From) }, stream.Response{Text: n.incarnation.String()}
 	}
-	from := n.peers.member(identity.NodeOf(p.From))
+	from := n.peers.Member(identity.NodeOf(p.From))
 	if from == nil {
 		return nil, stream.Response{Status: stream.StatusRefused, Text: fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From))}
 	}
@@ -406,7 +416,7 @@ func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 		return nil, response
 	}
 	return func(c net.Conn) {
-		defer context.AfterFunc(from.ctx, func() { stream.Abort(c) })() // a removed node loses its connections
+		defer context.AfterFunc(from.Ctx, func() { stream.Abort(c) })() // a removed node loses its connections
 		handler(c)
 	}, response
 }

@@ -52,7 +52,7 @@ func (g *Group) repair(damage error) {
 	ctx, cancel := context.WithCancel(g.ctx)
 	defer cancel()
 	g.wg.Go(func() {
-		g.node.peers.await(ctx, g.canReseed)
+		g.node.peers.Await(ctx, g.canReseed)
 		cancel()
 	})
 	if g.canWitness(damage) {

@@ -432,20 +432,20 @@ func (g *Group) reportsOf(members []Member) []Report {
 
 // fillReport fills in r from the latest status of the member's node.
 func (n *Node) fillReport(group uint32, r *Report) {
-	p := n.peers.get(r.Node)
-	if p.last == nil {
+	p := n.peers.Get(r.Node)
+	if p.Last == nil {
 		return
 	}
-	gs := p.last.Group(group)
+	gs := p.Last.Group(group)
 	if gs == nil || gs.Replica != r.Replica {
 		return
 	}
-	r.Live = p.live
-	r.DiskFree, r.DiskLevel = p.last.Free, p.last.Level
-	r.DiskTotal = p.last.Total
+	r.Live = p.Live
+	r.DiskFree, r.DiskLevel = p.Last.Free, p.Last.Level
+	r.DiskTotal = p.Last.Total
 	r.Applied, r.LastIndex, r.Transfer = gs.Applied, gs.Last, gs.Transfer
 	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem
-	r.FeatureLevel, r.MaxFeatureLevel = p.last.Features, p.last.MaxFeatures
+	r.FeatureLevel, r.MaxFeatureLevel = p.Last.Features, p.Last.MaxFeatures
 }
 
 // route returns the handler for a connection to this group, or nil and a refusal.

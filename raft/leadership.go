@@ -121,7 +121,7 @@ func (g *Group) LeaderGap() time.Duration { return time.Duration(g.leaderGap.Loa
 // applied, and a quorum's wall clocks are known. The wait for clocks is bounded. A witness hands over instead.
 func (w *leadershipWatch) prepare(term uint64) {
 	g, ctx := w.inst.group, w.inst.ctx
-	g.node.peers.pollAll()
+	g.node.peers.PollAll()
 	if g.isDamaged() {
 		g.handOver(ctx)
 		w.ready <- prepared{term, errWitness}

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -142,7 +143,7 @@ func (l lineage) confirm() error {
 	if !n.record().Membership.Pending || n.excluded.Err() != nil {
 		return nil
 	}
-	defer n.peers.pollAll()
+	defer n.peers.PollAll()
 	return n.updateRecord(func(r *journal.Record) { r.Membership.Pending = false })
 }
 
@@ -155,7 +156,7 @@ func (l lineage) contacted(request *membership.NodeStatus) {
 	}
 	// If the sender claims to supersede this node, a response from its address settles that without delay.
 	if !request.Excluded && n.excluded.Err() == nil && request.Membership.Supersedes(n.record().Membership, false) {
-		n.peers.pollNow(identity.NodeOf(request.Self))
+		n.peers.PollNow(identity.NodeOf(request.Self))
 	}
 }
 
@@ -214,7 +215,7 @@ func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) err
 	}
 	n.roster.publish()
 	n.logger.Info("this node has no data, and joins the recovered cluster", "formation", s.Membership.Formation)
-	n.peers.pollAll()
+	n.peers.PollAll()
 	return nil
 }
 
@@ -225,13 +226,13 @@ func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) err
 func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())
 	defer cancel()
-	l.node.peers.await(ctx, func() bool {
+	l.node.peers.Await(ctx, func() bool {
 		// A peer with neither a response nor an error has not been polled yet.
-		return g.peerLeads(0) || !slices.ContainsFunc(l.node.peers.members(), func(p peerState) bool { return p.last == nil && p.err == "" })
+		return g.peerLeads(0) || !slices.ContainsFunc(l.node.peers.Members(), func(p peerset.State) bool { return p.Last == nil && p.Err == "" })
 	})
-	newCluster := func(p peerState) bool { return p.err == errNewCluster.Error() }
+	newCluster := func(p peerset.State) bool { return p.Err == errNewCluster.Error() }
 	for n := l.node; g.ctx.Err() == nil && n.record().Membership.Pending && n.excluded.Err() == nil; {
-		if n.strangers.mayConfirm() && !slices.ContainsFunc(n.peers.members(), newCluster) {
+		if n.strangers.mayConfirm() && !slices.ContainsFunc(n.peers.Members(), newCluster) {
 			return l.confirm()
 		}
 		select {

@@ -27,12 +27,12 @@ func (inst *instance) manageMembers() {
 	minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
 	g.promotionIndex.Store(minIndex)
 	for l := g.Leadership(); l.Leader; {
-		v := g.view(l.Term, minIndex, g.node.peers.statuses())
+		v := g.view(l.Term, minIndex, g.node.peers.Statuses())
 		c, ok := v.NextStep()
 		// Removing a replica that seems to be live could cost the quorum, so decide that step again.
 		if ok && c.Kind == membership.RemoveServer && v.Candidates[identity.NodeOf(c.Server)].Server == c.Server {
 			// The voters that remain must be up now, and a node still counts as live for a moment after it has failed.
-			c, ok = g.view(l.Term, minIndex, g.node.peers.refresh(inst.ctx)).NextStep()
+			c, ok = g.view(l.Term, minIndex, g.node.peers.Refresh(inst.ctx)).NextStep()
 		}
 		if !ok || l != g.Leadership() {
 			// No step is possible, or the view belongs to a leadership that has ended.
@@ -48,7 +48,7 @@ func (inst *instance) manageMembers() {
 			}
 			return
 		}
-		g.node.peers.pollAll()
+		g.node.peers.PollAll()
 	}
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/logging"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
@@ -37,7 +38,7 @@ type Node struct {
 	cancel      context.CancelFunc
 	excluded    context.Context // see Excluded
 	setExcluded context.CancelCauseFunc
-	peers       *peerSet
+	peers       *peerset.Set
 	roster      *rosterStore
 	strangers   *strangerWatch
 	wg          sync.WaitGroup // control, watchdog
@@ -105,7 +106,7 @@ func newNode(cfg Config) (*Node, error) {
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.excluded, n.setExcluded = context.WithCancelCause(context.Background())
-	n.peers = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll)
+	n.peers = peerset.New(n.ctx, cfg.liveTimeout(), n.poll)
 	n.roster = newRosterStore(n)
 	n.strangers = &strangerWatch{node: n, opened: time.Now()}
 	n.names = membership.Names(membership.SeedRoster(id.Node, cfg.Peers))
@@ -155,7 +156,7 @@ func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), str
 		}
 	}
 	handler, a := n.route(p)
-	if handler == nil || n.cfg.Admit == nil || n.peers.member(identity.NodeOf(p.From)) == nil {
+	if handler == nil || n.cfg.Admit == nil || n.peers.Member(identity.NodeOf(p.From)) == nil {
 		return handler, a
 	}
 	return func(c net.Conn) {
@@ -223,11 +224,11 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 	s.Problem = n.problem
 	n.mu.Unlock()
 	s.Stranger, _ = n.strangers.latest()
-	peers := n.peers.members()
-	s.Unlisted = s.Unlisted || slices.ContainsFunc(peers, func(p peerState) bool { return p.notAdded })
+	peers := n.peers.Members()
+	s.Unlisted = s.Unlisted || slices.ContainsFunc(peers, func(p peerset.State) bool { return p.NotAdded })
 	for _, p := range peers {
-		if !p.live && !s.Unlisted {
-			s.WaitingFor = append(s.WaitingFor, p.name)
+		if !p.Live && !s.Unlisted {
+			s.WaitingFor = append(s.WaitingFor, p.Name)
 		}
 	}
 	return s
@@ -313,7 +314,7 @@ func (n *Node) stop(ctx context.Context) {
 	}
 	n.control.Wait()
 	n.wg.Wait()
-	n.peers.wg.Wait()
+	n.peers.Wait()
 	n.metrics.close()
 }
 
@@ -396,7 +397,7 @@ func (n *Node) form() error {
 			return err
 		}
 		n.logger.Info("cluster formation has advanced", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)
-		n.peers.pollAll() // the next step depends on the peers' states
+		n.peers.PollAll() // the next step depends on the peers' states
 		if next.Member() {
 			n.roster.publish()
 			close(n.formed)
@@ -414,8 +415,8 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 	// Find the newest Roster of the formation, and the highest feature level that all nodes allow.
 	var newest Roster
 	level := allowedLevel(n.cfg.Store.FeatureLevel(), n.cfg.MaxFeatureLevel)
-	for _, p := range n.peers.members() {
-		if s := p.last; s != nil {
+	for _, p := range n.peers.Members() {
+		if s := p.Last; s != nil {
 			level = min(level, allowedLevel(s.Features, s.MaxFeatures))
 			if s.Membership.Formation == m.Formation && s.Roster != nil && s.Roster.Version > newest.Version {
 				newest = *s.Roster
@@ -467,7 +468,7 @@ func (n *Node) setProblem(problem string) {
 func (n *Node) maintainMembership() {
 	for {
 		// Take the channel first, so that a status that arrives during the checks causes another round.
-		changed := n.peers.changed()
+		changed := n.peers.Changed()
 		if err := errors.Join(n.form(), n.roster.adoptCommitted()); err != nil {
 			n.logger.Error("cannot persist the cluster membership", "error", err)
 		}

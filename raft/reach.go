@@ -6,6 +6,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -37,20 +38,20 @@ type reach struct {
 	CanLead bool
 }
 
-// lost reports whether the member has not responded for StallTimeout.
-func (p peerState) lost() bool { return time.Since(p.received) >= StallTimeout }
+// isLost reports whether a member has not responded for StallTimeout.
+func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeout }
 
-// steady reports whether the member has responded throughout the last StallTimeout.
-func (p peerState) steady() bool { return p.live && time.Since(p.since) >= StallTimeout }
+// isSteady reports whether a member has responded throughout the last StallTimeout.
+func isSteady(p peerset.State) bool { return p.Live && time.Since(p.Since) >= StallTimeout }
 
 // reach returns this replica's reach. It does not block.
 func (g *Group) reach() reach {
 	r := reach{CanLead: g.CaughtUp() && g.node.space().Level < storage.SpaceFull}
-	for _, p := range g.node.peers.members() {
-		if p.lost() {
+	for _, p := range g.node.peers.Members() {
+		if isLost(p) {
 			r.Lost++
 		}
-		if !p.steady() {
+		if !isSteady(p) {
 			r.Unsteady++
 		}
 	}
@@ -77,7 +78,7 @@ func (inst *instance) betterConnected() (better, lost []string) {
 			continue // a dead member, or a partition, is a matter for elections
 		}
 		// When a partition heals, heartbeats may get through a few seconds before a status does.
-		if time.Since(ack.since) >= StallTimeout && g.node.peers.get(m.Node).lost() {
+		if time.Since(ack.since) >= StallTimeout && isLost(g.node.peers.Get(m.Node)) {
 			lost = append(lost, m.Node)
 		}
 		if m.Voter && ack.reach.CanLead && ack.reach.Unsteady < own.Lost {
@@ -93,7 +94,7 @@ func (inst *instance) betterConnected() (better, lost []string) {
 // lostQuorum returns the voters that this node has lost contact with if the others are no quorum, and otherwise nil.
 func (g *Group) lostQuorum(voters []string) []string {
 	lost := slices.DeleteFunc(slices.Clone(voters), func(node string) bool {
-		return g.node.peers.member(node) == nil || !g.node.peers.get(node).lost()
+		return g.node.peers.Member(node) == nil || !isLost(g.node.peers.Get(node))
 	})
 	if len(voters)-len(lost) > len(voters)/2 {
 		return nil

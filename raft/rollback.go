@@ -6,6 +6,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
 
 // A node detects that a peer runs on an older copy of its data directory. internal/membership/rollback.go explains how.
@@ -24,7 +25,7 @@ func (n *Node) verifyIncarnation(directory string, o identity.Incarnation, repor
 	}
 	// The incarnation is new. That is a restart, unless the replicas have less than this node has observed.
 	if err := n.observationsOf(directory).Check(reported); err != nil {
-		n.peers.pollNow(identity.NodeOf(directory))
+		n.peers.PollNow(identity.NodeOf(directory))
 		return err
 	}
 	valid := true // false if a later incarnation was recorded concurrently
@@ -62,8 +63,8 @@ func (n *Node) forgetObservations(removed func(directory string) bool) {
 }
 
 // persistObservations syncs the observations of an unreachable peer, which may be rolled back while this node restarts.
-func (n *Node) persistObservations(p *peer) {
-	last := n.peers.get(p.name).last
+func (n *Node) persistObservations(p *peerset.Peer) {
+	last := n.peers.Get(p.Name).Last
 	if last == nil {
 		return
 	}
@@ -76,6 +77,6 @@ func (n *Node) persistObservations(p *peer) {
 		return
 	}
 	if err := n.updateRecord(func(r *journal.Record) { r.Observed[directory] = k }); err != nil {
-		n.logger.Warn("cannot persist the last known state of a peer", "peer", p.name, "error", err)
+		n.logger.Warn("cannot persist the last known state of a peer", "peer", p.Name, "error", err)
 	}
 }

@@ -35,7 +35,7 @@ var ErrRefused = membership.ErrRefused
 func (n *Node) ChangeRoster(ctx context.Context, c RosterChange) (Roster, error) {
 	var next Roster
 	inUse, err := n.roster.update(ctx, func(r Roster) (_ Roster, err error) {
-		nodes := membership.SameFormation(append([]*membership.NodeStatus{n.status()}, n.peers.refresh(ctx)...))
+		nodes := membership.SameFormation(append([]*membership.NodeStatus{n.status()}, n.peers.Refresh(ctx)...))
 		probe := func(p Peer) (*membership.NodeStatus, error) { return n.probe(ctx, p) }
 		if ctx.Err() != nil { // the peers would seem to be down
 			return r, fmt.Errorf("check the members: %w: %w", ErrTimeout, ctx.Err())
@@ -160,7 +160,7 @@ func (rs *rosterStore) publish() {
 		n.logger.Warn("cluster.max-feature-level is below the cluster's level, which cannot be lowered; raise or remove the setting",
 			"configured", limit, "level", r.FeatureLevel)
 	}
-	n.peers.update(members, membership.Contacts(r, n.cfg.Peers))
+	n.peers.Update(members, membership.Contacts(r, n.cfg.Peers))
 	rs.view = r
 	close(rs.replaced)
 	rs.replaced = make(chan struct{})
@@ -198,7 +198,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	n.forgetObservations(gone)
 	rs.publish()
 	n.logger.Info("the member list has changed", "version", r.Version, "members", membership.Names(r))
-	n.peers.pollAll() // the request makes the peers poll this node
+	n.peers.PollAll() // the request makes the peers poll this node
 	return nil
 }
 
@@ -281,7 +281,7 @@ func (rs *rosterStore) dropDeparted() {
 		return
 	}
 	_, err := rs.update(n.ctx, func(r Roster) (Roster, error) {
-		return membership.DropDeparted(r, membership.SameFormation(append([]*membership.NodeStatus{n.status()}, n.peers.statuses()...))), nil
+		return membership.DropDeparted(r, membership.SameFormation(append([]*membership.NodeStatus{n.status()}, n.peers.Statuses()...))), nil
 	})
 	if err != nil && !errors.Is(err, ErrNotLeader) && n.ctx.Err() == nil {
 		n.logger.Warn("cannot complete the removal of a node", "error", err)

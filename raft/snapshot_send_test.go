@@ -6,6 +6,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
@@ -18,7 +20,7 @@ func TestTransferToRemovedReplica(t *testing.T) {
 	}
 	defer store.Close()
 	g := &Group{
-		node: &Node{peers: &peerSet{}}, cfg: &Config{Store: store, TransferIdle: time.Hour},
+		node: &Node{peers: &peerset.Set{}}, cfg: &Config{Store: store, TransferIdle: time.Hour},
 		logger: slog.New(slog.DiscardHandler), log: store.Log(1),
 		fsm: &fsm{config: configuration{index: 1, servers: []hraft.Server{{ID: "b/2.0"}}}},
 	}

@@ -106,7 +106,7 @@ func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
 	applied, _, _ := g.fsm.current()
 	lags := func(gs *membership.GroupStatus) bool { return gs.Applied <= applied || gs.Last < g.log.Last() }
 	// Every other member must be a healthy voter that is ahead, and at least two such copies must remain.
-	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers.members()), 2) || slices.ContainsFunc(healthy, lags) {
+	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers.Members()), 2) || slices.ContainsFunc(healthy, lags) {
 		return false
 	}
 	_, freed, err := g.state.DiskUsage()

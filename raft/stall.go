@@ -31,7 +31,7 @@ func (n *Node) ReportStalls(stalls []Stall) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if len(n.stalls) == 0 && len(stalls) > 0 {
-		n.peers.pollAll() // the request makes idle peers poll this node at once
+		n.peers.PollAll() // the request makes idle peers poll this node at once
 	}
 	n.stalls = stalls
 }
@@ -48,8 +48,8 @@ func (g *Group) stallReports() stall.Reports {
 	n := g.node
 	all := stall.Reports{n.Name(): n.ownStalls()}
 	uptime := map[string]time.Duration{n.Name(): 1<<63 - 1}
-	for _, p := range n.peers.live() {
-		all[p.name], uptime[p.name] = p.last.Stalls, time.Since(p.since)
+	for _, p := range n.peers.Live() {
+		all[p.Name], uptime[p.Name] = p.Last.Stalls, time.Since(p.Since)
 	}
 	reports := stall.Reports{}
 	for from, stalls := range all {
@@ -120,7 +120,7 @@ func (inst *instance) replaceStalledLeader(stalls stall.Reports, voters, candida
 	g.handoverOp.Begin()
 	defer g.handoverOp.End()
 	if err := g.TransferLeadership(ctx, to); err != nil {
-		g.node.peers.await(ctx, func() bool { return g.peerLeads(term + 1) })
+		g.node.peers.Await(ctx, func() bool { return g.peerLeads(term + 1) })
 	}
 	return true
 }

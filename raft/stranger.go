@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
 
 // A member whose directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a
@@ -28,7 +29,7 @@ var ErrUnlisted = errors.New("not in this node's member list")
 
 // ErrNotAdded is wrapped by an error from a connection of Config.Dial if the peer belongs to a cluster, and has refused this
 // node before the handshake because it is not a member.
-var ErrNotAdded = errors.New("the peer does not list this node as a member")
+var ErrNotAdded = peerset.ErrNotAdded
 
 // strangerExpiry is how long a node that has formed a cluster reports a stranger after its last call.
 const strangerExpiry = 10 * time.Second
@@ -51,7 +52,7 @@ func (w *strangerWatch) notice(from, formation string) string {
 	own := rec.Membership
 	removed := slices.Contains(rec.Roster.Removed, name)
 	switch {
-	case formation == "" || !identity.ValidName(name) || name == n.Name() || n.peers.member(name) != nil:
+	case formation == "" || !identity.ValidName(name) || name == n.Name() || n.peers.Member(name) != nil:
 		// The caller is not a stranger: it belongs to no cluster, has no usable name of its own, or is a listed member.
 		return ""
 	case formation == own.Formation:

@@ -73,6 +73,7 @@ var allowedImports = map[string][]string{
 	"raft/internal/stall":      {},
 	"raft/internal/membership": {"storage", "raft/internal/identity", "raft/internal/stall"},
 	"raft/internal/journal":    {"storage", "raft/internal/rafterr", "raft/internal/identity", "raft/internal/membership"},
+	"raft/internal/peerset":    {"raft/internal/membership"},
 
 	"waypoint/internal/pb": {"storage"},
 
