@@ -177,7 +177,7 @@ func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []s
 			continue
 		}
 		fit = append(fit, r.Node)
-		ack, answers := inst.recentAck(r.Replica)
+		ack, answers := inst.trans.RecentAck(r.Replica)
 		worse := stalls.Score(r.Node, voters, stall.Suspected) > own || (answers && ack.reach.Lost > lost)
 		penalized := b.urgent == 0 && last.Penalizes(r.Node)
 		if r.Self || (!worse && !penalized) {

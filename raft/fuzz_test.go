@@ -84,9 +84,9 @@ func TestUnreadableConfigurationIsRefused(t *testing.T) {
 		}
 	}
 	responses := make(chan hraft.RPCResponse, 1)
-	tr := &transport{inst: &instance{group: &Group{}}}
+	inst := &instance{group: &Group{}}
 	for _, command := range []any{entry(hraft.LogConfiguration, []byte{0xc1}), &hraft.InstallSnapshotRequest{Configuration: []byte{0xc1}}} {
-		if tr.admit(hraft.RPC{Command: command, RespChan: responses}) {
+		if inst.Admit(hraft.RPC{Command: command, RespChan: responses}) {
 			t.Errorf("%T was admitted", command)
 			continue
 		}

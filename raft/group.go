@@ -262,9 +262,8 @@ func (g *Group) VerifyLeader(ctx context.Context) error {
 	if inst == nil || inst.raft.State() != hraft.Leader {
 		return ErrNotLeader
 	}
-	pacer := inst.trans.pacer
-	pacer.add(&pacer.verifying, 1)
-	defer pacer.add(&pacer.verifying, -1)
+	inst.trans.BeginVerify()
+	defer inst.trans.EndVerify()
 	return inst.await(ctx, func() hraft.Future { return inst.raft.VerifyLeader() })
 }
 
@@ -446,6 +445,23 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.Applied, r.LastIndex, r.Transfer = gs.Applied, gs.Last, gs.Transfer
 	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem
 	r.FeatureLevel, r.MaxFeatureLevel = p.Last.Features, p.Last.MaxFeatures
+}
+
+// dial opens a stream to another replica of this group.
+func (g *Group) dial(ctx context.Context, k stream.Kind, from, to string) (net.Conn, error) {
+	if err := g.streams.Err(); err != nil {
+		return nil, err
+	}
+	c, err := g.node.dial(ctx, identity.NodeOf(to), stream.Preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
+		From: from, To: to})
+	if err != nil {
+		return nil, err
+	}
+	st, err := g.streams.Add(c, false)
+	if err != nil {
+		return nil, fmt.Errorf("dial %s: %w", to, err)
+	}
+	return st, nil
 }
 
 // route returns the handler for a connection to this group, or nil and a refusal.

@@ -101,9 +101,9 @@ func (g *Group) open() (*instance, error) {
 	}
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
-	inst.trans = newTransport(inst)
+	inst.trans = inst.newTransport()
 	logs := raftstore.NewLog(g.log, &g.logOp, g.sender.firstNeeded, g.node.fatal)
-	inst.logs = pacedLog{logs, inst.trans.pacer}
+	inst.logs = inst.trans.PaceLog(logs)
 	g.fenced.Store(false)
 	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, raftstore.NewStable(g.log, &g.logOp), g.snapshots, inst.trans)
 	if err != nil {

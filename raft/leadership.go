@@ -290,9 +290,8 @@ const transferRetryInterval = 10 * time.Millisecond
 // transfer asks Raft to move leadership to a replica. Raft reports that a transfer has failed before it accepts the
 // next one, so transfer retries until it does or ctx ends.
 func (inst *instance) transfer(ctx context.Context, replica string) error {
-	pacer := inst.trans.pacer
-	pacer.add(&pacer.urgent, 1)
-	defer pacer.add(&pacer.urgent, -1)
+	inst.trans.BeginTransfer()
+	defer inst.trans.EndTransfer()
 	for {
 		err := inst.await(ctx, func() hraft.Future {
 			return inst.raft.LeadershipTransferToServer(hraft.ServerID(replica), hraft.ServerAddress(replica))

@@ -4,8 +4,6 @@ import (
 	"slices"
 	"time"
 
-	hraft "github.com/hashicorp/raft"
-
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -27,17 +25,6 @@ import (
 // Stepping down without asking the followers would be simpler, but would cause elections that help no one: in the last
 // case, and whenever all nodes are too busy to exchange status.
 
-// reach describes a node's contact with the other members on the control streams.
-type reach struct {
-	// Lost counts the members that have not responded for StallTimeout.
-	Lost int
-	// Unsteady counts the members that have not responded throughout the last StallTimeout. A fault begins and ends at
-	// slightly different times on each stream, so a prospective leader is judged by this higher number.
-	Unsteady int
-	// CanLead means that the replica has caught up and has disk space.
-	CanLead bool
-}
-
 // isLost reports whether a member has not responded for StallTimeout.
 func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeout }
 
@@ -58,12 +45,6 @@ func (g *Group) reach() reach {
 	return r
 }
 
-// recentAck returns a follower's latest response to a heartbeat, and whether it is recent.
-func (inst *instance) recentAck(replica string) (heartbeatAck, bool) {
-	ack, _ := inst.trans.acks.last(hraft.ServerID(replica))
-	return ack, time.Since(ack.sent) <= inst.group.cfg.liveTimeout()
-}
-
 // betterConnected returns the voters that should replace this leader because it cannot exchange status with some
 // members. It also returns those members.
 func (inst *instance) betterConnected() (better, lost []string) {
@@ -73,7 +54,7 @@ func (inst *instance) betterConnected() (better, lost []string) {
 		return nil, nil
 	}
 	for _, m := range g.Members() {
-		ack, answers := inst.recentAck(m.Replica)
+		ack, answers := inst.trans.RecentAck(m.Replica)
 		if !answers {
 			continue // a dead member, or a partition, is a matter for elections
 		}

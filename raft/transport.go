@@ -3,19 +3,49 @@ package raft
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
+	"log/slog"
 	"net"
-	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
+
+// Replica is the local end of a Transport. It makes every decision that depends on the log, the state or the cluster.
+// Its methods are called concurrently.
+type Replica interface {
+	// Dial opens a stream to the replica with the given server ID. It fails if another replica is at that address.
+	Dial(ctx context.Context, to string) (net.Conn, error)
+	// Admit checks an incoming RPC, and may change it. It returns false if it has responded, so that Raft must not see it.
+	Admit(rpc hraft.RPC) bool
+	// PrepareAppend may add entries to an outgoing append. After an error the append is not sent.
+	PrepareAppend(args *hraft.AppendEntriesRequest) error
+	// CanCampaign returns an error if the replica must not request votes.
+	CanCampaign() error
+	// Leads reports whether the replica is the leader of follower id in term.
+	Leads(id hraft.ServerID, term uint64) bool
+	// Reach returns the value for a heartbeat response. It must not block.
+	Reach() reach
+	// SendSnapshot stages the state on a follower, and then returns the result of install, which sends the RPC.
+	SendSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error
+}
+
+// transportConfig configures a Transport. All fields are required.
+type transportConfig struct {
+	ID        string        // the local server ID
+	Streams   *stream.Set   // the group's connections, to which Serve adds the accepted ones
+	LastIndex func() uint64 // returns the last index of the log
+	Logger    *slog.Logger
+
+	HeartbeatTimeout  time.Duration // Raft's heartbeat and election timeout
+	HeartbeatInterval time.Duration // between two heartbeats to an idle follower
+	RPCTimeout        time.Duration // for a dial, and for a call
+	LiveTimeout       time.Duration // how long a heartbeat response counts as recent
+}
 
 // transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method
 // Raft disables pre-vote and only logs a warning.
@@ -23,10 +53,12 @@ import (
 // Raft addresses are server IDs, which the dialer resolves. Raft records a vote by the candidate's address, so votes
 // are also tied to server IDs.
 type transport struct {
-	inst  *instance
-	acks  *heartbeatAcks
-	pacer *idlePacer
-	rpcs  chan hraft.RPC
+	cfg     transportConfig
+	replica Replica
+	ctx     context.Context // ends dials and waits
+	acks    *heartbeatAcks
+	pacer   *idlePacer
+	rpcs    chan hraft.RPC
 
 	mu     sync.Mutex
 	idle   map[hraft.ServerAddress][]*rpcConn
@@ -39,31 +71,31 @@ var (
 	_ hraft.WithClose   = (*transport)(nil)
 )
 
-var (
-	errFenced       = errors.New("the replica is being reopened")
-	errDiskFull     = errors.New("the replica's disk is full")
-	errNotStaged    = errors.New("no matching snapshot is staged on this replica")
-	errSnapshotBody = errors.New("InstallSnapshot must not have a body")
-)
-
 // pooledStreams is the number of idle connections per follower: one for appends and one for heartbeats.
 const pooledStreams = 2
 
-func newTransport(inst *instance) *transport {
+// New returns the transport for one instance of Raft. Dials and delayed requests end with ctx.
+func New(ctx context.Context, replica Replica, cfg transportConfig) *transport {
 	return &transport{
-		inst:   inst,
-		acks:   &heartbeatAcks{latest: map[hraft.ServerID]heartbeatAck{}, changed: make(chan struct{})},
-		pacer:  newIdlePacer(inst.group.cfg.heartbeatInterval(), inst.group.log.Last),
-		rpcs:   make(chan hraft.RPC),
-		idle:   map[hraft.ServerAddress][]*rpcConn{},
-		closed: make(chan struct{}),
+		cfg:     cfg,
+		replica: replica,
+		ctx:     ctx,
+		acks:    &heartbeatAcks{latest: map[hraft.ServerID]heartbeatAck{}, changed: make(chan struct{})},
+		pacer:   newIdlePacer(cfg.HeartbeatInterval, cfg.LastIndex),
+		rpcs:    make(chan hraft.RPC),
+		idle:    map[hraft.ServerAddress][]*rpcConn{},
+		closed:  make(chan struct{}),
 	}
 }
 
-func (t *transport) LocalAddr() hraft.ServerAddress { return hraft.ServerAddress(t.inst.id) }
+// LocalAddr returns the local server ID.
+func (t *transport) LocalAddr() hraft.ServerAddress { return hraft.ServerAddress(t.cfg.ID) }
 
+// EncodePeer returns the address, which is the server ID.
 func (t *transport) EncodePeer(_ hraft.ServerID, a hraft.ServerAddress) []byte { return []byte(a) }
-func (t *transport) DecodePeer(b []byte) hraft.ServerAddress                   { return hraft.ServerAddress(b) }
+
+// DecodePeer is the inverse of EncodePeer.
+func (t *transport) DecodePeer(b []byte) hraft.ServerAddress { return hraft.ServerAddress(b) }
 
 // AppendEntriesPipeline refuses pipelining, which sends a lagging follower only one append per new entry or commit
 // timeout.
@@ -75,12 +107,12 @@ func (t *transport) AppendEntriesPipeline(hraft.ServerID, hraft.ServerAddress) (
 // is writing an entry, which then gets the new leader's term and makes the logs diverge (hashicorp/raft#695).
 func (t *transport) SetHeartbeatHandler(func(hraft.RPC)) {}
 
-// Consumer returns the RPCs that have passed admit.
+// Consumer returns the RPCs that have passed Replica.Admit.
 func (t *transport) Consumer() <-chan hraft.RPC { return t.rpcs }
 
 // serve passes the admitted RPCs of an accepted connection to Raft's main goroutine, until the connection ends.
 func (t *transport) serve(accepted net.Conn) {
-	st, err := t.inst.group.streams.Add(accepted, true)
+	st, err := t.cfg.Streams.Add(accepted, true)
 	if err != nil {
 		return
 	}
@@ -94,10 +126,10 @@ func (t *transport) serve(accepted net.Conn) {
 		}
 		var own reach
 		if req, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok && isHeartbeat(req) {
-			own = t.inst.group.reach()
+			own = t.replica.Reach()
 		}
-		// If admit refuses the RPC, it has already put the response into the channel.
-		if t.admit(rpc) {
+		// If Admit refuses the RPC, it has already put the response into the channel.
+		if t.replica.Admit(rpc) {
 			select {
 			case t.rpcs <- rpc:
 			case <-t.closed:
@@ -111,7 +143,7 @@ func (t *transport) serve(accepted net.Conn) {
 			return
 		}
 	}
-	t.inst.group.logger.Debug("Raft stream ended", "remote", st.RemoteAddr().String(), "error", err)
+	t.cfg.Logger.Debug("Raft stream ended", "remote", st.RemoteAddr().String(), "error", err)
 }
 
 // call sends a request on an idle or new connection, and waits at most RPCTimeout for the response.
@@ -120,7 +152,7 @@ func (t *transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcRespon
 	if err != nil {
 		return resp, err
 	}
-	if err = c.SetDeadline(time.Now().Add(t.inst.group.cfg.RPCTimeout)); err == nil {
+	if err = c.SetDeadline(time.Now().Add(t.cfg.RPCTimeout)); err == nil {
 		resp, err = c.call(req)
 	}
 	if err != nil || !t.release(to, c) {
@@ -142,9 +174,9 @@ func (t *transport) connect(to hraft.ServerAddress) (*rpcConn, error) {
 		return idle[len(idle)-1], nil
 	}
 	t.mu.Unlock()
-	ctx, cancel := context.WithTimeout(t.inst.ctx, t.inst.group.cfg.RPCTimeout)
+	ctx, cancel := context.WithTimeout(t.ctx, t.cfg.RPCTimeout)
 	defer cancel()
-	c, err := t.inst.group.dial(ctx, stream.KindRaft, t.inst.id, string(to))
+	c, err := t.replica.Dial(ctx, string(to))
 	if err != nil {
 		return nil, err
 	}
@@ -162,20 +194,7 @@ func (t *transport) release(to hraft.ServerAddress, c *rpcConn) bool {
 	return true
 }
 
-// canCampaign returns nil if this replica may request votes. A replica with a full disk could win, because votes need
-// no space, and would then block on its first entry. A witness needs a voter to hand over to.
-func (t *transport) canCampaign() error {
-	switch g := t.inst.group; {
-	case g.fenced.Load():
-		return errFenced
-	case g.node.space().Waiting:
-		return errDiskFull
-	case g.isDamaged() && !slices.ContainsFunc(g.Reports(), Report.canTakeOver):
-		return errWitness
-	}
-	return nil
-}
-
+// RequestVote sends a vote request, if the replica may campaign.
 func (t *transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestVoteRequest,
 	resp *hraft.RequestVoteResponse) error {
 	r, err := t.campaign(to, rpcRequest{Vote: args})
@@ -183,6 +202,7 @@ func (t *transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *
 	return err
 }
 
+// RequestPreVote sends a pre-vote request, if the replica may campaign.
 func (t *transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
 	resp *hraft.RequestPreVoteResponse) error {
 	r, err := t.campaign(to, rpcRequest{PreVote: args})
@@ -193,10 +213,10 @@ func (t *transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 // campaign sends a vote request, and retries once per pooled connection. The library tries only once per election, and
 // the pool may hold connections to a peer that has restarted since. A duplicate request is harmless.
 func (t *transport) campaign(to hraft.ServerAddress, req rpcRequest) (rpcResponse, error) {
-	if err := t.canCampaign(); err != nil {
+	if err := t.replica.CanCampaign(); err != nil {
 		return rpcResponse{}, err
 	}
-	deadline := time.Now().Add(t.inst.group.cfg.HeartbeatTimeout)
+	deadline := time.Now().Add(t.cfg.HeartbeatTimeout)
 	for tried := 0; ; tried++ {
 		if r, err := t.call(to, req); err == nil || tried == pooledStreams || time.Now().After(deadline) {
 			return r, err
@@ -204,6 +224,7 @@ func (t *transport) campaign(to hraft.ServerAddress, req rpcRequest) (rpcRespons
 	}
 }
 
+// TimeoutNow asks the target of a leadership transfer to start an election.
 func (t *transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.TimeoutNowRequest,
 	resp *hraft.TimeoutNowResponse) error {
 	r, err := t.call(to, rpcRequest{TimeoutNow: args})
@@ -215,7 +236,7 @@ func (t *transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *h
 // holds back an error until the follower responds again.
 func (t *transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
 	resp *hraft.InstallSnapshotResponse, _ io.Reader) error {
-	err := t.inst.group.sender.deliver(t.inst, string(id), args, func() error {
+	err := t.replica.SendSnapshot(string(id), args, func() error {
 		r, err := t.call(to, rpcRequest{Snapshot: args})
 		*resp = r.Snapshot
 		return err
@@ -226,7 +247,7 @@ func (t *transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, a
 	return err
 }
 
-// Close is called by Raft after its goroutines have ended, or by Group.open after a failed start. The group has
+// Close is called by Raft after its goroutines have ended, or by the owner after a failed start. The group has
 // disconnected its streams by then, which includes the idle connections.
 func (t *transport) Close() error {
 	t.mu.Lock()
@@ -236,21 +257,4 @@ func (t *transport) Close() error {
 		close(t.closed)
 	}
 	return nil
-}
-
-// dial opens a stream to another replica of this group.
-func (g *Group) dial(ctx context.Context, k stream.Kind, from, to string) (net.Conn, error) {
-	if err := g.streams.Err(); err != nil {
-		return nil, err
-	}
-	c, err := g.node.dial(ctx, identity.NodeOf(to), stream.Preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
-		From: from, To: to})
-	if err != nil {
-		return nil, err
-	}
-	st, err := g.streams.Add(c, false)
-	if err != nil {
-		return nil, fmt.Errorf("dial %s: %w", to, err)
-	}
-	return st, nil
 }

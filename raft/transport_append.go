@@ -4,16 +4,16 @@ import hraft "github.com/hashicorp/raft"
 
 // hashicorp/raft limits an append by entry count, but entries range from a few bytes to 1 MiB. With a count that is
 // safe for large entries, a lagging follower would get only four small ones per round trip and fsync, and might never
-// catch up. So the transport adds entries up to a byte limit.
+// catch up. So the replica adds entries up to a byte limit.
 const (
 	appendEntries    = 4       // the library's limit, regardless of size
 	appendBytes      = 1 << 20 // extend stops when an append has this many bytes
 	maxAppendEntries = 64      // bounds the Apply calls that a heartbeat can wait behind on a slow follower
 )
 
-// prepareAppend extends a full append, and returns ErrNotLeader if its term has ended. The log is read without a lock,
+// PrepareAppend extends a full append, and returns ErrNotLeader if its term has ended. The log is read without a lock,
 // so a new leader may have replaced its tail meanwhile, and a follower still in the old term would accept the mixture.
-func (inst *instance) prepareAppend(args *hraft.AppendEntriesRequest) error {
+func (inst *instance) PrepareAppend(args *hraft.AppendEntriesRequest) error {
 	if len(args.Entries) == 0 {
 		return nil
 	}

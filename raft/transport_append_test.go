@@ -31,7 +31,7 @@ func TestPrepareAppend(t *testing.T) {
 				log[i] = &hraft.Log{Index: uint64(i + 1), Term: 1, Data: data}
 			}
 			args := &hraft.AppendEntriesRequest{Term: c.term, Entries: log[:c.given:c.given]}
-			if err := instanceWith(t, term, log).prepareAppend(args); !errors.Is(err, c.err) || (err == nil && len(args.Entries) != c.want) {
+			if err := instanceWith(t, term, log).PrepareAppend(args); !errors.Is(err, c.err) || (err == nil && len(args.Entries) != c.want) {
 				t.Fatalf("%d entries, %v; want %d, %v", len(args.Entries), err, c.want, c.err)
 			}
 			for i, e := range args.Entries {

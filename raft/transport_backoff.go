@@ -5,6 +5,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
 )
 
 // heartbeatAcks records the last successful heartbeat to each follower.
@@ -45,21 +47,28 @@ func (a *heartbeatAcks) last(id hraft.ServerID) (ack heartbeatAck, changed <-cha
 	return a.latest[id], a.changed
 }
 
+// RecentAck returns the latest response to a heartbeat from the follower with the given server ID, and whether that
+// heartbeat was sent within Config.LiveTimeout.
+func (t *transport) RecentAck(replica string) (heartbeatAck, bool) {
+	ack, _ := t.acks.last(hraft.ServerID(replica))
+	return ack, time.Since(ack.sent) <= t.cfg.LiveTimeout
+}
+
 // isHeartbeat reports whether args is a heartbeat, in which the library leaves these fields zero.
 func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 	return len(args.Entries) == 0 && args.PrevLogEntry == 0 && args.LeaderCommitIndex == 0
 }
 
-// AppendEntries adds entries to the request (see prepareAppend) and sends it, after any delay by the pacer. If a
+// AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends it, after any delay by the pacer. If a
 // request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the
 // error.
 func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
 	resp *hraft.AppendEntriesResponse) error {
-	if err := t.inst.prepareAppend(args); err != nil {
+	if err := t.replica.PrepareAppend(args); err != nil {
 		return err
 	}
-	if t.pacer.wait(t.inst.ctx, id, args) && !t.inst.leads(id, args.Term) {
-		return ErrNotLeader // the request would postpone the next election
+	if t.pacer.wait(t.ctx, id, args) && !t.replica.Leads(id, args.Term) {
+		return rafterr.ErrNotLeader // the request would postpone the next election
 	}
 	sent := time.Now()
 	r, err := t.call(target, rpcRequest{Append: args})
@@ -68,7 +77,7 @@ func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 	switch {
 	case isHeartbeat(args):
 		if err == nil {
-			t.acks.record(id, sent, r.Reach, t.inst.group.cfg.liveTimeout())
+			t.acks.record(id, sent, r.Reach, t.cfg.LiveTimeout)
 		}
 	case err != nil:
 		args.Entries = nil
@@ -80,27 +89,18 @@ func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 // awaitFollower blocks until the follower acknowledges a new heartbeat, or this replica stops leading it in term.
 func (t *transport) awaitFollower(id hraft.ServerID, term uint64) {
 	failed := time.Now()
-	tick := time.NewTicker(max(t.inst.group.cfg.HeartbeatTimeout/6, 10*time.Millisecond))
+	tick := time.NewTicker(max(t.cfg.HeartbeatTimeout/6, 10*time.Millisecond))
 	defer tick.Stop()
-	for t.inst.leads(id, term) {
+	for t.replica.Leads(id, term) {
 		ack, changed := t.acks.last(id)
 		if ack.sent.After(failed) {
 			return
 		}
 		select {
-		case <-t.inst.ctx.Done():
+		case <-t.ctx.Done():
 			return
 		case <-changed:
 		case <-tick.C:
 		}
 	}
-}
-
-// leads reports whether this replica is the leader of replica id in term.
-func (inst *instance) leads(id hraft.ServerID, term uint64) bool {
-	r := inst.group.instance()
-	if r != inst || r.raft.State() != hraft.Leader || r.raft.CurrentTerm() != term {
-		return false
-	}
-	return configuration{servers: r.raft.GetConfiguration().Configuration().Servers}.has(string(id))
 }

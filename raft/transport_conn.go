@@ -47,6 +47,17 @@ type rpcResponse struct {
 	Reach      reach // only in response to a heartbeat
 }
 
+// reach describes a node's contact with the other members on the control streams. The transport only carries it.
+type reach struct {
+	// Lost counts the members that have not responded for stall.Timeout.
+	Lost int
+	// Unsteady counts the members that have not responded throughout the last stall.Timeout. A fault begins and ends at
+	// slightly different times on each stream, so a prospective leader is judged by this higher number.
+	Unsteady int
+	// CanLead means that the replica has caught up and has disk space.
+	CanLead bool
+}
+
 const (
 	rpcBufferBytes = 16 << 10 // one TLS record; larger reads and writes bypass the buffers
 	// maxEntryBytes bounds what a length on the wire can allocate. Commands are far smaller.

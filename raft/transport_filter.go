@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"errors"
 	"fmt"
 
 	hraft "github.com/hashicorp/raft"
@@ -8,12 +9,19 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 )
 
+var (
+	errFenced       = errors.New("the replica is being reopened")
+	errDiskFull     = errors.New("the replica's disk is full")
+	errNotStaged    = errors.New("no matching snapshot is staged on this replica")
+	errSnapshotBody = errors.New("InstallSnapshot must not have a body")
+)
+
 // snapshotPoint is the index and term of the durable snapshot record.
 type snapshotPoint struct{ index, term uint64 }
 
-// admit checks and adjusts an RPC before Raft's main goroutine sees it. It returns false if it has already responded.
-func (t *transport) admit(rpc hraft.RPC) bool {
-	g := t.inst.group
+// Admit checks and adjusts an RPC before Raft's main goroutine sees it. It returns false if it has already responded.
+func (inst *instance) Admit(rpc hraft.RPC) bool {
+	g := inst.group
 	if g.fenced.Load() {
 		rpc.Respond(nil, errFenced)
 		return false
@@ -33,13 +41,13 @@ func (t *transport) admit(rpc hraft.RPC) bool {
 		}
 		adaptAppend(req, g.log.First(), g.lastSnapshot())
 	case *hraft.InstallSnapshotRequest:
-		return t.admitSnapshot(rpc, req)
+		return inst.admitSnapshot(rpc, req)
 	}
 	return true
 }
 
-func (t *transport) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotRequest) bool {
-	g := t.inst.group
+func (inst *instance) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotRequest) bool {
+	g := inst.group
 	if req.Size != 0 {
 		rpc.Respond(nil, errSnapshotBody)
 		return false
@@ -48,7 +56,7 @@ func (t *transport) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotReque
 		rpc.Respond(nil, err)
 		return false
 	}
-	term := t.inst.raft.CurrentTerm()
+	term := inst.raft.CurrentTerm()
 	switch {
 	case req.Term < term: // from a deposed leader; Raft rejects it
 		return true

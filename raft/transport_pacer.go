@@ -98,7 +98,7 @@ func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, 
 	case isHeartbeat(args):
 		f.heartbeat = sent
 	case len(args.Entries) == 0:
-		// A follower commits only as far as the request proves its log; see adaptAppend.
+		// A follower commits only as far as the request proves its log; see raft/rpc_admit.go.
 		f.term, f.commit = args.Term, min(args.LeaderCommitIndex, args.PrevLogEntry)
 	}
 	p.followers[id] = f
@@ -120,6 +120,21 @@ func (p *idlePacer) notifyLocked() {
 		p.changed = nil
 	}
 }
+
+// BeginVerify sends heartbeats without delay until the matching EndVerify, because VerifyLeader waits for them.
+func (t *transport) BeginVerify() { t.pacer.add(&t.pacer.verifying, 1) }
+
+// EndVerify undoes one BeginVerify.
+func (t *transport) EndVerify() { t.pacer.add(&t.pacer.verifying, -1) }
+
+// BeginTransfer sends all requests without delay until the matching EndTransfer, for a leadership transfer.
+func (t *transport) BeginTransfer() { t.pacer.add(&t.pacer.urgent, 1) }
+
+// EndTransfer undoes one BeginTransfer.
+func (t *transport) EndTransfer() { t.pacer.add(&t.pacer.urgent, -1) }
+
+// PaceLog returns the log that Raft must write through, so that no request is delayed during a write.
+func (t *transport) PaceLog(log hraft.LogStore) hraft.LogStore { return pacedLog{log, t.pacer} }
 
 // pacedLog reports log writes to the pacer. A delayed append blocks the goroutine that will replicate the new entries,
 // so it makes its round trip while the leader syncs them.

@@ -1,0 +1,65 @@
+package raft
+
+import (
+	"context"
+	"net"
+	"slices"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/stream"
+)
+
+// An instance makes the decisions that its transport needs. rpc_admit.go has those for incoming requests, and
+// rpc_append.go those for outgoing appends.
+var _ Replica = (*instance)(nil)
+
+func (inst *instance) newTransport() *transport {
+	g := inst.group
+	return New(inst.ctx, inst, transportConfig{
+		ID:                inst.id,
+		Streams:           g.streams,
+		Logger:            g.logger,
+		LastIndex:         g.log.Last,
+		HeartbeatTimeout:  g.cfg.HeartbeatTimeout,
+		HeartbeatInterval: g.cfg.heartbeatInterval(),
+		RPCTimeout:        g.cfg.RPCTimeout,
+		LiveTimeout:       g.cfg.liveTimeout(),
+	})
+}
+
+// Dial opens a stream for Raft's RPCs to another replica.
+func (inst *instance) Dial(ctx context.Context, to string) (net.Conn, error) {
+	return inst.group.dial(ctx, stream.KindRaft, inst.id, to)
+}
+
+// CanCampaign returns nil if this replica may request votes. A replica with a full disk could win, because votes need
+// no space, and would then block on its first entry. A witness needs a voter to hand over to.
+func (inst *instance) CanCampaign() error {
+	switch g := inst.group; {
+	case g.fenced.Load():
+		return errFenced
+	case g.node.space().Waiting:
+		return errDiskFull
+	case g.isDamaged() && !slices.ContainsFunc(g.Reports(), Report.canTakeOver):
+		return errWitness
+	}
+	return nil
+}
+
+// Leads reports whether this replica is the leader of replica id in term.
+func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
+	r := inst.group.instance()
+	if r != inst || r.raft.State() != hraft.Leader || r.raft.CurrentTerm() != term {
+		return false
+	}
+	return configuration{servers: r.raft.GetConfiguration().Configuration().Servers}.has(string(id))
+}
+
+// Reach returns what this replica adds to its heartbeat responses; see reach.go.
+func (inst *instance) Reach() reach { return inst.group.reach() }
+
+// SendSnapshot transfers the state to a follower, and then calls install.
+func (inst *instance) SendSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error {
+	return inst.group.sender.deliver(inst, to, args, install)
+}
