@@ -178,7 +178,7 @@ func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []s
 		}
 		fit = append(fit, r.Node)
 		ack, answers := inst.trans.RecentAck(r.Replica)
-		worse := stalls.Score(r.Node, voters, stall.Suspected) > own || (answers && ack.reach.Lost > lost)
+		worse := stalls.Score(r.Node, voters, stall.Suspected) > own || (answers && ack.Reach.Lost > lost)
 		penalized := b.urgent == 0 && last.Penalizes(r.Node)
 		if r.Self || (!worse && !penalized) {
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())

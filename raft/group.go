@@ -482,7 +482,7 @@ func (g *Group) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 		if inst == nil {
 			return nil, stream.Response{Status: stream.StatusNoGroup, Text: fmt.Sprintf("group %d is not running on this node yet", g.id)}
 		}
-		return inst.trans.serve, ok
+		return inst.trans.Serve, ok
 	case stream.KindTransfer:
 		return g.receiver.serve, ok
 	case stream.KindCut:

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/logging"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/transport"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -22,7 +23,7 @@ type instance struct {
 	id      string // server id
 	raft    *hraft.Raft
 	logs    hraft.LogStore
-	trans   *transport
+	trans   *transport.Transport
 	commits commitHistory
 	ctx     context.Context
 	cancel  context.CancelFunc

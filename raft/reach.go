@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/peerset"
+	"github.com/posthouse/posthouse/raft/internal/transport"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -32,8 +33,8 @@ func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeou
 func isSteady(p peerset.State) bool { return p.Live && time.Since(p.Since) >= StallTimeout }
 
 // reach returns this replica's reach. It does not block.
-func (g *Group) reach() reach {
-	r := reach{CanLead: g.CaughtUp() && g.node.space().Level < storage.SpaceFull}
+func (g *Group) reach() transport.Reach {
+	r := transport.Reach{CanLead: g.CaughtUp() && g.node.space().Level < storage.SpaceFull}
 	for _, p := range g.node.peers.Members() {
 		if isLost(p) {
 			r.Lost++
@@ -59,10 +60,10 @@ func (inst *instance) betterConnected() (better, lost []string) {
 			continue // a dead member, or a partition, is a matter for elections
 		}
 		// When a partition heals, heartbeats may get through a few seconds before a status does.
-		if time.Since(ack.since) >= StallTimeout && isLost(g.node.peers.Get(m.Node)) {
+		if time.Since(ack.Since) >= StallTimeout && isLost(g.node.peers.Get(m.Node)) {
 			lost = append(lost, m.Node)
 		}
-		if m.Voter && ack.reach.CanLead && ack.reach.Unsteady < own.Lost {
+		if m.Voter && ack.Reach.CanLead && ack.Reach.Unsteady < own.Lost {
 			better = append(better, m.Node)
 		}
 	}

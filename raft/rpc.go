@@ -8,15 +8,16 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/stream"
+	"github.com/posthouse/posthouse/raft/internal/transport"
 )
 
 // An instance makes the decisions that its transport needs. rpc_admit.go has those for incoming requests, and
 // rpc_append.go those for outgoing appends.
-var _ Replica = (*instance)(nil)
+var _ transport.Replica = (*instance)(nil)
 
-func (inst *instance) newTransport() *transport {
+func (inst *instance) newTransport() *transport.Transport {
 	g := inst.group
-	return New(inst.ctx, inst, transportConfig{
+	return transport.New(inst.ctx, inst, transport.Config{
 		ID:                inst.id,
 		Streams:           g.streams,
 		Logger:            g.logger,
@@ -57,7 +58,7 @@ func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
 }
 
 // Reach returns what this replica adds to its heartbeat responses; see reach.go.
-func (inst *instance) Reach() reach { return inst.group.reach() }
+func (inst *instance) Reach() transport.Reach { return inst.group.reach() }
 
 // SendSnapshot transfers the state to a follower, and then calls install.
 func (inst *instance) SendSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error {

@@ -74,6 +74,7 @@ var allowedImports = map[string][]string{
 	"raft/internal/membership": {"storage", "raft/internal/identity", "raft/internal/stall"},
 	"raft/internal/journal":    {"storage", "raft/internal/rafterr", "raft/internal/identity", "raft/internal/membership"},
 	"raft/internal/peerset":    {"raft/internal/membership"},
+	"raft/internal/transport":  {"raft/internal/rafterr", "raft/internal/stream"},
 
 	"waypoint/internal/pb": {"storage"},
 

@@ -1,4 +1,4 @@
-package raft
+package transport
 
 import (
 	"context"
@@ -122,19 +122,19 @@ func (p *idlePacer) notifyLocked() {
 }
 
 // BeginVerify sends heartbeats without delay until the matching EndVerify, because VerifyLeader waits for them.
-func (t *transport) BeginVerify() { t.pacer.add(&t.pacer.verifying, 1) }
+func (t *Transport) BeginVerify() { t.pacer.add(&t.pacer.verifying, 1) }
 
 // EndVerify undoes one BeginVerify.
-func (t *transport) EndVerify() { t.pacer.add(&t.pacer.verifying, -1) }
+func (t *Transport) EndVerify() { t.pacer.add(&t.pacer.verifying, -1) }
 
 // BeginTransfer sends all requests without delay until the matching EndTransfer, for a leadership transfer.
-func (t *transport) BeginTransfer() { t.pacer.add(&t.pacer.urgent, 1) }
+func (t *Transport) BeginTransfer() { t.pacer.add(&t.pacer.urgent, 1) }
 
 // EndTransfer undoes one BeginTransfer.
-func (t *transport) EndTransfer() { t.pacer.add(&t.pacer.urgent, -1) }
+func (t *Transport) EndTransfer() { t.pacer.add(&t.pacer.urgent, -1) }
 
 // PaceLog returns the log that Raft must write through, so that no request is delayed during a write.
-func (t *transport) PaceLog(log hraft.LogStore) hraft.LogStore { return pacedLog{log, t.pacer} }
+func (t *Transport) PaceLog(log hraft.LogStore) hraft.LogStore { return pacedLog{log, t.pacer} }
 
 // pacedLog reports log writes to the pacer. A delayed append blocks the goroutine that will replicate the new entries,
 // so it makes its round trip while the leader syncs them.

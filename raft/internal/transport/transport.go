@@ -1,4 +1,4 @@
-package raft
+package transport
 
 import (
 	"context"
@@ -29,13 +29,13 @@ type Replica interface {
 	// Leads reports whether the replica is the leader of follower id in term.
 	Leads(id hraft.ServerID, term uint64) bool
 	// Reach returns the value for a heartbeat response. It must not block.
-	Reach() reach
+	Reach() Reach
 	// SendSnapshot stages the state on a follower, and then returns the result of install, which sends the RPC.
 	SendSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error
 }
 
-// transportConfig configures a Transport. All fields are required.
-type transportConfig struct {
+// Config configures a Transport. All fields are required.
+type Config struct {
 	ID        string        // the local server ID
 	Streams   *stream.Set   // the group's connections, to which Serve adds the accepted ones
 	LastIndex func() uint64 // returns the last index of the log
@@ -47,13 +47,13 @@ type transportConfig struct {
 	LiveTimeout       time.Duration // how long a heartbeat response counts as recent
 }
 
-// transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method
+// Transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method
 // Raft disables pre-vote and only logs a warning.
 //
 // Raft addresses are server IDs, which the dialer resolves. Raft records a vote by the candidate's address, so votes
 // are also tied to server IDs.
-type transport struct {
-	cfg     transportConfig
+type Transport struct {
+	cfg     Config
 	replica Replica
 	ctx     context.Context // ends dials and waits
 	acks    *heartbeatAcks
@@ -66,21 +66,21 @@ type transport struct {
 }
 
 var (
-	_ hraft.Transport   = (*transport)(nil)
-	_ hraft.WithPreVote = (*transport)(nil)
-	_ hraft.WithClose   = (*transport)(nil)
+	_ hraft.Transport   = (*Transport)(nil)
+	_ hraft.WithPreVote = (*Transport)(nil)
+	_ hraft.WithClose   = (*Transport)(nil)
 )
 
 // pooledStreams is the number of idle connections per follower: one for appends and one for heartbeats.
 const pooledStreams = 2
 
 // New returns the transport for one instance of Raft. Dials and delayed requests end with ctx.
-func New(ctx context.Context, replica Replica, cfg transportConfig) *transport {
-	return &transport{
+func New(ctx context.Context, replica Replica, cfg Config) *Transport {
+	return &Transport{
 		cfg:     cfg,
 		replica: replica,
 		ctx:     ctx,
-		acks:    &heartbeatAcks{latest: map[hraft.ServerID]heartbeatAck{}, changed: make(chan struct{})},
+		acks:    &heartbeatAcks{latest: map[hraft.ServerID]HeartbeatAck{}, changed: make(chan struct{})},
 		pacer:   newIdlePacer(cfg.HeartbeatInterval, cfg.LastIndex),
 		rpcs:    make(chan hraft.RPC),
 		idle:    map[hraft.ServerAddress][]*rpcConn{},
@@ -89,29 +89,29 @@ func New(ctx context.Context, replica Replica, cfg transportConfig) *transport {
 }
 
 // LocalAddr returns the local server ID.
-func (t *transport) LocalAddr() hraft.ServerAddress { return hraft.ServerAddress(t.cfg.ID) }
+func (t *Transport) LocalAddr() hraft.ServerAddress { return hraft.ServerAddress(t.cfg.ID) }
 
 // EncodePeer returns the address, which is the server ID.
-func (t *transport) EncodePeer(_ hraft.ServerID, a hraft.ServerAddress) []byte { return []byte(a) }
+func (t *Transport) EncodePeer(_ hraft.ServerID, a hraft.ServerAddress) []byte { return []byte(a) }
 
 // DecodePeer is the inverse of EncodePeer.
-func (t *transport) DecodePeer(b []byte) hraft.ServerAddress { return hraft.ServerAddress(b) }
+func (t *Transport) DecodePeer(b []byte) hraft.ServerAddress { return hraft.ServerAddress(b) }
 
 // AppendEntriesPipeline refuses pipelining, which sends a lagging follower only one append per new entry or commit
 // timeout.
-func (t *transport) AppendEntriesPipeline(hraft.ServerID, hraft.ServerAddress) (hraft.AppendPipeline, error) {
+func (t *Transport) AppendEntriesPipeline(hraft.ServerID, hraft.ServerAddress) (hraft.AppendPipeline, error) {
 	return nil, hraft.ErrPipelineReplicationNotSupported
 }
 
 // SetHeartbeatHandler disables the heartbeat fast path. On that path a heartbeat can change the term while the leader
 // is writing an entry, which then gets the new leader's term and makes the logs diverge (hashicorp/raft#695).
-func (t *transport) SetHeartbeatHandler(func(hraft.RPC)) {}
+func (t *Transport) SetHeartbeatHandler(func(hraft.RPC)) {}
 
 // Consumer returns the RPCs that have passed Replica.Admit.
-func (t *transport) Consumer() <-chan hraft.RPC { return t.rpcs }
+func (t *Transport) Consumer() <-chan hraft.RPC { return t.rpcs }
 
-// serve passes the admitted RPCs of an accepted connection to Raft's main goroutine, until the connection ends.
-func (t *transport) serve(accepted net.Conn) {
+// Serve passes the admitted RPCs of an accepted connection to Raft's main goroutine, until the connection ends.
+func (t *Transport) Serve(accepted net.Conn) {
 	st, err := t.cfg.Streams.Add(accepted, true)
 	if err != nil {
 		return
@@ -124,7 +124,7 @@ func (t *transport) serve(accepted net.Conn) {
 		if rpc.Command, err = c.readRequest(); err != nil {
 			break
 		}
-		var own reach
+		var own Reach
 		if req, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok && isHeartbeat(req) {
 			own = t.replica.Reach()
 		}
@@ -147,7 +147,7 @@ func (t *transport) serve(accepted net.Conn) {
 }
 
 // call sends a request on an idle or new connection, and waits at most RPCTimeout for the response.
-func (t *transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcResponse, err error) {
+func (t *Transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcResponse, err error) {
 	c, err := t.connect(to)
 	if err != nil {
 		return resp, err
@@ -166,7 +166,7 @@ func (t *transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcRespon
 
 // connect returns a connection to the replica with the given server ID. It fails if a different replica is at that
 // node's address.
-func (t *transport) connect(to hraft.ServerAddress) (*rpcConn, error) {
+func (t *Transport) connect(to hraft.ServerAddress) (*rpcConn, error) {
 	t.mu.Lock()
 	if idle := t.idle[to]; len(idle) > 0 {
 		defer t.mu.Unlock()
@@ -184,7 +184,7 @@ func (t *transport) connect(to hraft.ServerAddress) (*rpcConn, error) {
 }
 
 // release keeps a connection for the next call. It returns false if there are enough idle ones, or after Close.
-func (t *transport) release(to hraft.ServerAddress, c *rpcConn) bool {
+func (t *Transport) release(to hraft.ServerAddress, c *rpcConn) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.idle == nil || len(t.idle[to]) == pooledStreams {
@@ -195,7 +195,7 @@ func (t *transport) release(to hraft.ServerAddress, c *rpcConn) bool {
 }
 
 // RequestVote sends a vote request, if the replica may campaign.
-func (t *transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestVoteRequest,
+func (t *Transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestVoteRequest,
 	resp *hraft.RequestVoteResponse) error {
 	r, err := t.campaign(to, rpcRequest{Vote: args})
 	*resp = r.Vote
@@ -203,7 +203,7 @@ func (t *transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *
 }
 
 // RequestPreVote sends a pre-vote request, if the replica may campaign.
-func (t *transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
+func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
 	resp *hraft.RequestPreVoteResponse) error {
 	r, err := t.campaign(to, rpcRequest{PreVote: args})
 	*resp = r.PreVote
@@ -212,7 +212,7 @@ func (t *transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 
 // campaign sends a vote request, and retries once per pooled connection. The library tries only once per election, and
 // the pool may hold connections to a peer that has restarted since. A duplicate request is harmless.
-func (t *transport) campaign(to hraft.ServerAddress, req rpcRequest) (rpcResponse, error) {
+func (t *Transport) campaign(to hraft.ServerAddress, req rpcRequest) (rpcResponse, error) {
 	if err := t.replica.CanCampaign(); err != nil {
 		return rpcResponse{}, err
 	}
@@ -225,7 +225,7 @@ func (t *transport) campaign(to hraft.ServerAddress, req rpcRequest) (rpcRespons
 }
 
 // TimeoutNow asks the target of a leadership transfer to start an election.
-func (t *transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.TimeoutNowRequest,
+func (t *Transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.TimeoutNowRequest,
 	resp *hraft.TimeoutNowResponse) error {
 	r, err := t.call(to, rpcRequest{TimeoutNow: args})
 	*resp = r.TimeoutNow
@@ -234,7 +234,7 @@ func (t *transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *h
 
 // InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. Like AppendEntries, it
 // holds back an error until the follower responds again.
-func (t *transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
+func (t *Transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
 	resp *hraft.InstallSnapshotResponse, _ io.Reader) error {
 	err := t.replica.SendSnapshot(string(id), args, func() error {
 		r, err := t.call(to, rpcRequest{Snapshot: args})
@@ -249,7 +249,7 @@ func (t *transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, a
 
 // Close is called by Raft after its goroutines have ended, or by the owner after a failed start. The group has
 // disconnected its streams by then, which includes the idle connections.
-func (t *transport) Close() error {
+func (t *Transport) Close() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.idle != nil {

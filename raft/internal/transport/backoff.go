@@ -1,4 +1,4 @@
-package raft
+package transport
 
 import (
 	"sync"
@@ -17,31 +17,31 @@ import (
 // library's backoff short.
 type heartbeatAcks struct {
 	mu      sync.Mutex
-	latest  map[hraft.ServerID]heartbeatAck
+	latest  map[hraft.ServerID]HeartbeatAck
 	changed chan struct{} // closed and replaced at each acknowledgement
 }
 
-// heartbeatAck is a follower's response to a heartbeat.
-type heartbeatAck struct {
-	sent  time.Time // when the heartbeat was sent
-	since time.Time // when the first heartbeat of the current unbroken series was sent
-	reach reach
+// HeartbeatAck is a follower's response to a heartbeat.
+type HeartbeatAck struct {
+	Sent  time.Time // when the heartbeat was sent
+	Since time.Time // when the first heartbeat of the current unbroken series was sent
+	Reach Reach
 }
 
 // record stores an acknowledgement. One that follows the previous by more than maxGap starts a new series.
-func (a *heartbeatAcks) record(id hraft.ServerID, sent time.Time, r reach, maxGap time.Duration) {
+func (a *heartbeatAcks) record(id hraft.ServerID, sent time.Time, r Reach, maxGap time.Duration) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	ack := heartbeatAck{sent: sent, since: sent, reach: r}
-	if previous := a.latest[id]; sent.Sub(previous.sent) <= maxGap {
-		ack.since = previous.since
+	ack := HeartbeatAck{Sent: sent, Since: sent, Reach: r}
+	if previous := a.latest[id]; sent.Sub(previous.Sent) <= maxGap {
+		ack.Since = previous.Since
 	}
 	a.latest[id] = ack
 	close(a.changed)
 	a.changed = make(chan struct{})
 }
 
-func (a *heartbeatAcks) last(id hraft.ServerID) (ack heartbeatAck, changed <-chan struct{}) {
+func (a *heartbeatAcks) last(id hraft.ServerID) (ack HeartbeatAck, changed <-chan struct{}) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.latest[id], a.changed
@@ -49,9 +49,9 @@ func (a *heartbeatAcks) last(id hraft.ServerID) (ack heartbeatAck, changed <-cha
 
 // RecentAck returns the latest response to a heartbeat from the follower with the given server ID, and whether that
 // heartbeat was sent within Config.LiveTimeout.
-func (t *transport) RecentAck(replica string) (heartbeatAck, bool) {
+func (t *Transport) RecentAck(replica string) (HeartbeatAck, bool) {
 	ack, _ := t.acks.last(hraft.ServerID(replica))
-	return ack, time.Since(ack.sent) <= t.cfg.LiveTimeout
+	return ack, time.Since(ack.Sent) <= t.cfg.LiveTimeout
 }
 
 // isHeartbeat reports whether args is a heartbeat, in which the library leaves these fields zero.
@@ -62,7 +62,7 @@ func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 // AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends it, after any delay by the pacer. If a
 // request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the
 // error.
-func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
+func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
 	resp *hraft.AppendEntriesResponse) error {
 	if err := t.replica.PrepareAppend(args); err != nil {
 		return err
@@ -87,13 +87,13 @@ func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 }
 
 // awaitFollower blocks until the follower acknowledges a new heartbeat, or this replica stops leading it in term.
-func (t *transport) awaitFollower(id hraft.ServerID, term uint64) {
+func (t *Transport) awaitFollower(id hraft.ServerID, term uint64) {
 	failed := time.Now()
 	tick := time.NewTicker(max(t.cfg.HeartbeatTimeout/6, 10*time.Millisecond))
 	defer tick.Stop()
 	for t.replica.Leads(id, term) {
 		ack, changed := t.acks.last(id)
-		if ack.sent.After(failed) {
+		if ack.Sent.After(failed) {
 			return
 		}
 		select {

@@ -1,4 +1,4 @@
-package raft
+package transport
 
 import (
 	"bufio"
@@ -44,11 +44,11 @@ type rpcResponse struct {
 	PreVote    hraft.RequestPreVoteResponse
 	Snapshot   hraft.InstallSnapshotResponse
 	TimeoutNow hraft.TimeoutNowResponse
-	Reach      reach // only in response to a heartbeat
+	Reach      Reach // only in response to a heartbeat
 }
 
-// reach describes a node's contact with the other members on the control streams. The transport only carries it.
-type reach struct {
+// Reach describes a node's contact with the other members on the control streams. The transport only carries it.
+type Reach struct {
 	// Lost counts the members that have not responded for stall.Timeout.
 	Lost int
 	// Unsteady counts the members that have not responded throughout the last stall.Timeout. A fault begins and ends at
@@ -140,7 +140,7 @@ func (c *rpcConn) readEntryData(entries []*hraft.Log) error {
 	return nil
 }
 
-func (c *rpcConn) writeResponse(r hraft.RPCResponse, own reach) error {
+func (c *rpcConn) writeResponse(r hraft.RPCResponse, own Reach) error {
 	resp := rpcResponse{Reach: own}
 	switch v := r.Response.(type) {
 	case *hraft.AppendEntriesResponse:

@@ -1,4 +1,4 @@
-package raft
+package transport
 
 import (
 	"bytes"
@@ -52,7 +52,7 @@ func TestRPCRoundTrip(t *testing.T) {
 		received := make(chan any, 1)
 		go func() {
 			command, err := server.readRequest()
-			if err != nil || server.writeResponse(hraft.RPCResponse{Response: c.response, Error: c.err}, reach{}) != nil {
+			if err != nil || server.writeResponse(hraft.RPCResponse{Response: c.response, Error: c.err}, Reach{}) != nil {
 				_ = server.Close()
 			}
 			received <- command

@@ -1,4 +1,4 @@
-package raft
+package transport
 
 import (
 	"sync/atomic"
