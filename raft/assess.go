@@ -171,11 +171,11 @@ func lastWrite(log *storage.Log, state *storage.State) (time.Time, error) {
 // latestConfiguration returns the last configuration in the log, or else that of the snapshot record, if any,
 // and its index.
 func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, at uint64, err error) {
-	metas, err := (&snapshotStore{state: state}).List()
+	record, err := ReadRecord(state)
 	first := max(log.First(), 1)
-	if len(metas) > 0 {
-		c, at = metas[0].Configuration, metas[0].ConfigurationIndex
-		first = max(first, metas[0].Index+1)
+	if record != nil {
+		c, at = record.Configuration, record.ConfigurationIndex
+		first = max(first, record.Index+1)
 	}
 	for index := log.Last(); index >= first && err == nil; index-- {
 		var e storage.Entry

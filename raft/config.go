@@ -126,10 +126,6 @@ func (c Config) withDefaults() Config {
 // heartbeatInterval returns the time between two heartbeats to a follower.
 func (c *Config) heartbeatInterval() time.Duration { return c.HeartbeatTimeout / 3 }
 
-// transferExpiry returns how long either side of a snapshot transfer may be silent before the other releases its
-// resources.
-func (c *Config) transferExpiry() time.Duration { return 3 * c.TransferIdle }
-
 func setDefault[T comparable](v *T, d T) { *v = cmp.Or(*v, d) }
 
 // Validate returns an error that names every invalid field. Open calls it.

@@ -108,7 +108,7 @@ func (g *Group) reseed(event string) {
 		g.fail(fmt.Errorf("discard the log: %w", err))
 		return
 	}
-	g.setLastSnapshot(0, 0) // open reads the record again if the state was kept
+	g.snapshots.SetLast(0, 0) // open reads the record again if the state was kept
 	id := identity.ServerID(g.node.self, g.log.Generation())
 	g.mu.Lock()
 	g.replica = id

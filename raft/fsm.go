@@ -52,10 +52,7 @@ func (c configuration) hasVoter(id string) bool {
 	return slices.ContainsFunc(c.servers, func(s hraft.Server) bool { return string(s.ID) == id && s.Suffrage == hraft.Voter })
 }
 
-var (
-	_ hraft.BatchingFSM = (*fsm)(nil)
-	_ hraft.FSMSnapshot = (*fsmSnapshot)(nil)
-)
+var _ hraft.BatchingFSM = (*fsm)(nil)
 
 // applyResult is the response that Raft passes to the proposer.
 type applyResult struct {
@@ -225,16 +222,6 @@ func (f *fsm) current() (applied uint64, pos position, c configuration) {
 
 func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) { return &fsmSnapshot{}, nil }
 
-// fsmSnapshot has no content, because the state database is the snapshot. Persist makes the database durable,
-// concurrently with Apply.
-type fsmSnapshot struct{}
-
-func (*fsmSnapshot) Persist(sink hraft.SnapshotSink) error {
-	return sink.(*snapshotSink).persist()
-}
-
-func (*fsmSnapshot) Release() {}
-
 // Restore installs the staged snapshot after Raft has accepted an InstallSnapshot RPC. It replaces the state and the
 // snapshot record atomically, and truncates the log afterwards. In the other order a crash would lose acknowledged
 // entries.
@@ -244,9 +231,14 @@ func (f *fsm) Restore(io.ReadCloser) error {
 	if meta == nil {
 		return fmt.Errorf("restore group %d: no pending snapshot", g.id)
 	}
-	g.snapshots.recordMu.Lock()
-	defer g.snapshots.recordMu.Unlock()
-	if err := g.install(meta); err != nil {
+	return g.snapshots.WithRecordLocked(func() error { return f.install(meta) })
+}
+
+// install does the work of Restore.
+func (f *fsm) install(meta *hraft.SnapshotMeta) error {
+	g := f.group
+	g.sender.close() // transfers left from when this replica led
+	if err := g.receiver.install(meta); err != nil {
 		return fmt.Errorf("restore group %d: %w", g.id, err)
 	}
 	past, err := raftstore.ReconcileLog(g.log, meta.Index, meta.Term)

@@ -62,7 +62,6 @@ type Group struct {
 	epochEnded     chan struct{}      // capacity 1; signals the end of a leadership epoch
 	transferring   chan struct{}      // capacity 1; full during a leadership transfer
 	leaderGap      atomic.Int64       // see LeaderGap
-	snapshotAt     atomic.Pointer[snapshotPoint]
 	counts         groupCounters
 	applyTime      prometheus.Observer
 
@@ -99,13 +98,13 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		applyTime:    n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
 	}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
-	g.snapshots = &snapshotStore{state: state, ctx: g.ctx, onRecord: g.setLastSnapshot}
+	g.snapshots = NewStore(g.ctx, state)
 	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.applyOp, fatal: n.fatal}
 	g.fsm.batch.OnProgress(g.applyOp.Advance)
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}
-	g.sender = &snapshotSender{group: g, transfers: map[string]*transfer{}}
-	g.receiver = &snapshotReceiver{group: g, slot: make(chan struct{}, 1)}
+	g.sender = NewSender(g.snapshotConfig(), snapshotHost{g})
+	g.receiver = NewReceiver(g.ctx, g.snapshotConfig(), snapshotHost{g})
 	g.space = &spaceGuard{group: g}
 	g.cuts = &cutPoints{group: g}
 	return g, nil
@@ -123,7 +122,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
-		g.opened = &membership.DurableState{Term: g.log.Term(), Last: max(g.log.Last(), g.lastSnapshot().index)}
+		g.opened = &membership.DurableState{Term: g.log.Term(), Last: max(g.log.Last(), g.snapshots.Last().index)}
 	}
 	if err := g.fsm.load(); err != nil {
 		return nil, err
@@ -322,8 +321,8 @@ func (g *Group) Status() Status {
 	s.Applied, _, _ = g.fsm.current()
 	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()
 	s.Proposals, s.ProposalBytes = g.proposer.load()
-	s.SnapshotIndex = g.lastSnapshot().index
-	s.Installed = g.counts.installed.Load()
+	s.SnapshotIndex = g.snapshots.Last().index
+	s.Installed = g.counts.transfers.Installed.Load()
 	switch {
 	case errors.Is(err, ErrRemoved):
 		s.State = "removed"
@@ -369,7 +368,7 @@ func (g *Group) report() membership.GroupStatus {
 		}
 	}
 	r.Size = g.space.reportedSize.Load()
-	r.Transfer = g.receiver.progress()
+	r.Transfer.Received, r.Transfer.Size = g.receiver.progress()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()

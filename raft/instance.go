@@ -51,7 +51,7 @@ func (g *Group) checkConsistency() error {
 			return err
 		}
 		g.fsm.setConfig(configuration{m.ConfigurationIndex, m.Configuration.Servers})
-		g.setLastSnapshot(m.Index, m.Term)
+		g.snapshots.SetLast(m.Index, m.Term)
 	}
 	applied := g.state.Applied()
 	switch first, last := g.log.First(), g.log.Last(); {

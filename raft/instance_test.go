@@ -70,7 +70,7 @@ func TestCheckConsistency(t *testing.T) {
 			if tc.peers {
 				n.roster.view.Nodes = []Peer{{Name: "a"}, {Name: "b"}}
 			}
-			g := &Group{node: n, id: 1, log: log, state: state, snapshots: &snapshotStore{state: recorded}}
+			g := &Group{node: n, id: 1, log: log, state: state, snapshots: NewStore(t.Context(), recorded)}
 			g.fsm = &fsm{group: g, state: state}
 			err := g.checkConsistency()
 			switch {

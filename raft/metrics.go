@@ -10,17 +10,14 @@ import (
 
 // groupCounters holds a group's metric counters.
 type groupCounters struct {
-	snapshots       atomic.Int64
-	elected         atomic.Int64
-	epochs          atomic.Int64
-	overloaded      atomic.Int64
-	suspensions     atomic.Int64
-	handovers       atomic.Int64
-	transfers       atomic.Int64
-	transfersFailed atomic.Int64
-	transferBytes   atomic.Int64
-	installed       atomic.Int64
-	void            atomic.Int64
+	snapshots   atomic.Int64
+	elected     atomic.Int64
+	epochs      atomic.Int64
+	overloaded  atomic.Int64
+	suspensions atomic.Int64
+	handovers   atomic.Int64
+	void        atomic.Int64
+	transfers   Counters
 }
 
 // metrics reads the groups' state at scrape time. Only the Apply latency is recorded as it happens.
@@ -74,10 +71,10 @@ func (s groupSample) metrics(label string) (all []prometheus.Metric) {
 	counter("watchdog_suspensions_total", "Times that the watchdog disconnected this replica.", &c.suspensions)
 	counter("watchdog_handovers_total", "Times that this replica handed over because it was stalled as leader.", &c.handovers)
 	counter("snapshots_total", "Snapshot records written.", &c.snapshots)
-	counter("transfers_total", "Snapshot transfers started or resumed.", &c.transfers)
-	counter("transfers_failed_total", "Snapshot transfers that were interrupted.", &c.transfersFailed)
-	counter("transfer_bytes_total", "Snapshot bytes sent to other replicas.", &c.transferBytes)
-	counter("installed_total", "Snapshots installed from a leader.", &c.installed)
+	counter("transfers_total", "Snapshot transfers started or resumed.", &c.transfers.Attempts)
+	counter("transfers_failed_total", "Snapshot transfers that were interrupted.", &c.transfers.Failed)
+	counter("transfer_bytes_total", "Snapshot bytes sent to other replicas.", &c.transfers.BytesSent)
+	counter("installed_total", "Snapshots installed from a leader.", &c.transfers.Installed)
 	return all
 }
 

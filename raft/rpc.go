@@ -62,5 +62,16 @@ func (inst *instance) Reach() transport.Reach { return inst.group.reach() }
 
 // SendSnapshot transfers the state to a follower, and then calls install.
 func (inst *instance) SendSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error {
-	return inst.group.sender.deliver(inst, to, args, install)
+	g := inst.group
+	if g.isDamaged() {
+		return errWitness
+	}
+	return g.sender.deliver(inst.ctx, Request{
+		To:      to,
+		Term:    args.Term,
+		Index:   args.LastLogIndex,
+		Dial:    func(ctx context.Context) (net.Conn, error) { return g.dial(ctx, stream.KindTransfer, inst.id, to) },
+		InTerm:  func() bool { return inst.raft.State() == hraft.Leader && inst.raft.CurrentTerm() == args.Term },
+		Install: install,
+	})
 }

@@ -12,12 +12,8 @@ import (
 var (
 	errFenced       = errors.New("the replica is being reopened")
 	errDiskFull     = errors.New("the replica's disk is full")
-	errNotStaged    = errors.New("no matching snapshot is staged on this replica")
 	errSnapshotBody = errors.New("InstallSnapshot must not have a body")
 )
-
-// snapshotPoint is the index and term of the durable snapshot record.
-type snapshotPoint struct{ index, term uint64 }
 
 // Admit checks and adjusts an RPC before Raft's main goroutine sees it. It returns false if it has already responded.
 func (inst *instance) Admit(rpc hraft.RPC) bool {
@@ -39,7 +35,7 @@ func (inst *instance) Admit(rpc hraft.RPC) bool {
 			rpc.Respond(nil, errDiskFull)
 			return false
 		}
-		adaptAppend(req, g.log.First(), g.lastSnapshot())
+		adaptAppend(req, g.log.First(), g.snapshots.Last())
 	case *hraft.InstallSnapshotRequest:
 		return inst.admitSnapshot(rpc, req)
 	}
@@ -60,12 +56,12 @@ func (inst *instance) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotReq
 	switch {
 	case req.Term < term: // from a deposed leader; Raft rejects it
 		return true
-	case req.LastLogIndex <= g.lastSnapshot().index:
+	case req.LastLogIndex <= g.snapshots.Last().index:
 		// This replica has that snapshot or a newer one. Installing it would move Raft's indexes and configuration
 		// backwards.
 		rpc.Respond(&hraft.InstallSnapshotResponse{RPCHeader: hraft.RPCHeader{ProtocolVersion: 3}, Term: term, Success: true}, nil)
 		return false
-	case !g.canInstall(req.LastLogIndex):
+	case !g.receiver.canInstall(req.LastLogIndex):
 		rpc.Respond(nil, errNotStaged)
 		return false
 	}
@@ -115,13 +111,3 @@ func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshotPoi
 	req.Entries = req.Entries[covered:]
 	req.PrevLogEntry, req.PrevLogTerm = 0, 0 // nothing to compare
 }
-
-// lastSnapshot returns the position of the durable snapshot record, or zero if there is none.
-func (g *Group) lastSnapshot() snapshotPoint {
-	if m := g.snapshotAt.Load(); m != nil {
-		return *m
-	}
-	return snapshotPoint{}
-}
-
-func (g *Group) setLastSnapshot(index, term uint64) { g.snapshotAt.Store(&snapshotPoint{index, term}) }

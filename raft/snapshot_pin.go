@@ -43,9 +43,9 @@ const (
 )
 
 // pinUsage returns the bytes by which the log exceeds its usual size, and the room for them.
-func (g *Group) pinUsage() (used, room int64) {
-	store := g.cfg.Store
-	used = max(g.log.Bytes()-g.logLimits().usualBytes, 0)
+func (o *snapshotSender) pinUsage() (used, room int64) {
+	store := o.cfg.Disk
+	used = max(o.cfg.Log.Bytes()-o.leader.UsualLogBytes(), 0)
 	switch space := store.Space(); {
 	case space.Waiting:
 		return used, 0
@@ -53,7 +53,7 @@ func (g *Group) pinUsage() (used, room int64) {
 		return used, unknownVolumeRoom
 	default:
 		low, warn := store.WarnRange()
-		share := (warn - low) / int64(max(len(g.node.allGroups()), 1))
+		share := (warn - low) / int64(max(o.leader.GroupCount(), 1))
 		return used, pinRoom(space.Free+used, warn, store.FullSpace(), share)
 	}
 }
@@ -76,40 +76,36 @@ func pinAllowance(room, sent, size int64) int64 {
 
 // needsSlowerPublishers reports whether a copy would run out of room at the publishers' rate, although it is faster than
 // they are, and would not if they were held back. rate is that of the copy, in bytes per second.
-func (g *Group) needsSlowerPublishers(export *storage.Export, sent, size int64, rate float64) bool {
-	if sent <= g.log.BytesAfter(export.Header().Index) {
+func (o *snapshotSender) needsSlowerPublishers(export *storage.Export, sent, size int64, rate float64) bool {
+	if sent <= o.cfg.Log.BytesAfter(export.Header().Index) {
 		// The copy is no faster than the publishers, and a slow follower must not slow the cluster (G8).
 		return false
 	}
-	used, room := g.pinUsage()
+	used, room := o.pinUsage()
 	secondsLeft := float64(max(size-sent, 0)) / rate
 	canFit := float64(room-used) >= heldRate*secondsLeft
 	return canFit && used > pinAllowance(room, sent, size)
 }
 
-// ShortOfLogSpace reports whether the leader should delay the commands that can wait, so that a snapshot transfer ends
-// before its pinned log runs out of disk space. It does not block.
-func (g *Group) ShortOfLogSpace() bool {
-	until := g.sender.holdUntil.Load()
+// ShortOfLogSpace reports whether a copy needs the publishers to be held back. It does not block.
+func (o *snapshotSender) ShortOfLogSpace() bool {
+	until := o.holdUntil.Load()
 	return until != nil && time.Now().Before(*until)
 }
 
 // review records the followers' progress, and removes the transfers that have finished, expired or run out of room.
+// The owner calls it periodically.
 func (o *snapshotSender) review() {
-	g := o.group
-	free := g.cfg.Store.Space().Free
+	free := o.cfg.Disk.Space().Free
 	o.mu.Lock()
-	o.reclaim.observe(free, g.cfg.TransferIdle)
+	o.reclaim.observe(free, o.cfg.Idle)
 	o.mu.Unlock()
 	if o.idle() {
 		return
 	}
-	reports := map[string]Report{}
-	for _, r := range g.Reports() {
-		reports[r.Replica] = r
-	}
-	used, room := g.pinUsage()
-	leads := g.Leadership().Leader
+	reports := o.leader.Members()
+	used, room := o.pinUsage()
+	leads := o.leader.Leads()
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for to, s := range o.transfers {
@@ -121,15 +117,15 @@ func (o *snapshotSender) review() {
 			continue // it pins nothing
 		case !member:
 			// The follower was removed from the group.
-		case s.phase == phaseReplaying && g.withinTrailing(s.replayed):
+		case s.phase == phaseReplaying && o.leader.WithinTrailing(s.replayed):
 			// The follower has caught up.
-		case s.attempts == 0 && time.Since(s.lastActive) > g.cfg.transferExpiry():
+		case s.attempts == 0 && time.Since(s.lastActive) > o.cfg.expiry():
 			// The follower is down, or makes no progress.
 		case used > room:
-			g.logger.Warn("no disk space is left for the log that a new copy needs; restarting the transfer; "+
+			o.cfg.Logger.Warn("no disk space is left for the log that a new copy needs; restarting the transfer; "+
 				"add disk space to this node, publish less, or give that replica a faster disk or network",
 				"replica", to, "pinned_bytes", used, "sent_bytes", s.sent)
-			o.reclaim = reclaimWait{free: free, until: time.Now().Add(g.cfg.TransferIdle)}
+			o.reclaim = reclaimWait{free: free, until: time.Now().Add(o.cfg.Idle)}
 		default:
 			continue
 		}
@@ -160,7 +156,7 @@ func (o *snapshotSender) reclaiming() bool {
 }
 
 // observe records the progress in a follower's report. leads is whether this replica still leads.
-func (s *transfer) observe(r Report, leads bool) {
+func (s *transfer) observe(r Progress, leads bool) {
 	// Neither index suffices. The state is ahead of the log after a snapshot, and an old report may describe a log that
 	// the snapshot has discarded.
 	replayed := min(r.LastIndex, r.Applied)
@@ -190,7 +186,8 @@ func (o *snapshotSender) needsRecord() bool {
 	return false
 }
 
-// firstNeeded returns the first index that the log must keep for the followers that are replaying it.
+// firstNeeded returns the first index that the log must keep for the followers that are replaying it. Without
+// any, that is the highest uint64.
 func (o *snapshotSender) firstNeeded() uint64 {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -201,13 +198,4 @@ func (o *snapshotSender) firstNeeded() uint64 {
 		}
 	}
 	return first
-}
-
-// withinTrailing reports whether a follower whose log ends at index is safely within the log that truncation retains.
-func (g *Group) withinTrailing(index uint64) bool {
-	limits := g.logLimits()
-	if index+limits.trailingMin/2 >= g.log.Last() {
-		return true
-	}
-	return g.log.BytesAfter(index) <= limits.trailingBytes/2 && index+g.cfg.TrailingMax/2 >= g.log.Last()
 }

@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -10,14 +11,35 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
 )
 
+// errNotStaged means that neither the live nor the staged state covers a snapshot.
+var errNotStaged = errors.New("no matching snapshot is staged on this replica")
+
+// Follower is the replica that a Receiver receives for.
+type Follower interface {
+	// Applied returns the index of the live state.
+	Applied() uint64
+	// AcceptsTerm reports whether the replica runs, and knows of no term after the given one.
+	AcceptsTerm(term uint64) bool
+	// FallBehind is called when the replica turns out to need the offered state.
+	FallBehind()
+	// AdmitOffer returns an error that wraps storage.ErrNoSpace if an import of size bytes is not expected to fit. others is
+	// the size of the snapshots that the node's other groups are receiving.
+	AdmitOffer(im *storage.Import, size, others int64) error
+	// RequestDiscard is called when a snapshot of size bytes does not fit beside the live state.
+	RequestDiscard(size int64)
+}
+
 // snapshotReceiver receives snapshots from a leader. It stages a snapshot beside the live state, which it replaces only
-// when Raft has accepted the leader's InstallSnapshot RPC.
+// when Raft has accepted the leader's InstallSnapshot RPC. It is safe for concurrent use.
 type snapshotReceiver struct {
-	group *Group
-	clean bool // no files of an interrupted transfer are on disk; guarded by slot
+	cfg      transferConfig
+	follower Follower
+	ctx      context.Context // ends when the group closes
+	clean    bool            // no files of an interrupted transfer are on disk; guarded by slot
 
 	mu     sync.Mutex
 	stream net.Conn      // the connection of the current sender
@@ -28,18 +50,24 @@ type snapshotReceiver struct {
 	stagedAt time.Time // when the sender was last notified that the snapshot is staged
 	closed   bool
 
-	received, size atomic.Int64 // see progress
+	received, size atomic.Int64 // see Progress
 }
 
-// progress describes the running transfer. It does not block.
-func (in *snapshotReceiver) progress() Transfer {
-	received := in.received.Load()
-	return Transfer{Received: received, Size: max(in.size.Load(), received)}
+// NewReceiver returns an idle Receiver. Its waits for the disk end with ctx.
+func NewReceiver(ctx context.Context, cfg transferConfig, follower Follower) *snapshotReceiver {
+	return &snapshotReceiver{cfg: cfg, follower: follower, ctx: ctx, slot: make(chan struct{}, 1)}
+}
+
+// progress returns the bytes received in the running transfer, and its estimated size, which is never lower. Both are 0 if
+// there is no transfer. It does not block.
+func (in *snapshotReceiver) progress() (received, size int64) {
+	received = in.received.Load()
+	return received, max(in.size.Load(), received)
 }
 
 // serve receives a snapshot on c. It closes any older connection, whose sender has timed out or lost leadership.
 func (in *snapshotReceiver) serve(c net.Conn) {
-	st, err := in.group.streams.Add(c, true)
+	st, err := in.cfg.Streams.Add(c, true)
 	if err != nil {
 		return
 	}
@@ -52,11 +80,11 @@ func (in *snapshotReceiver) serve(c net.Conn) {
 	in.mu.Unlock()
 	in.slot <- struct{}{} // wait until the older stream has released its Import
 	defer func() { <-in.slot }()
-	t := &transferStream{conn: st, idle: in.group.cfg.TransferIdle}
+	t := &transferStream{conn: st, idle: in.cfg.Idle}
 	if err := in.receive(t); errors.Is(err, storage.ErrNoSpace) {
-		in.group.logger.Warn("cannot receive a snapshot until space is freed or the backlog shrinks", "error", err)
-	} else if err != nil && in.group.ctx.Err() == nil {
-		in.group.logger.Info("snapshot transfer interrupted", "error", err)
+		in.cfg.Logger.Warn("cannot receive a snapshot until space is freed or the backlog shrinks", "error", err)
+	} else if err != nil && in.ctx.Err() == nil {
+		in.cfg.Logger.Info("snapshot transfer interrupted", "error", err)
 	}
 	in.mu.Lock()
 	if in.stream == st {
@@ -66,7 +94,6 @@ func (in *snapshotReceiver) serve(c net.Conn) {
 }
 
 func (in *snapshotReceiver) receive(t *transferStream) error {
-	g := in.group
 	k, body, err := t.receive(maxControlSize)
 	if err != nil {
 		return err
@@ -78,36 +105,36 @@ func (in *snapshotReceiver) receive(t *transferStream) error {
 	if err == nil && o.Header.Index < o.Index {
 		err = fmt.Errorf("the offered state is at index %d, before its snapshot at %d", o.Header.Index, o.Index)
 	}
-	if inst := g.instance(); err == nil && (inst == nil || inst.raft.CurrentTerm() > o.Term) {
-		err = fmt.Errorf("%w: the sender's term %d has ended", ErrNotLeader, o.Term)
+	if err == nil && !in.follower.AcceptsTerm(o.Term) {
+		err = fmt.Errorf("%w: the sender's term %d has ended", rafterr.ErrNotLeader, o.Term)
 	}
 	if err != nil {
 		_ = t.send(messageRefused, []byte(err.Error()))
 		return err
 	}
-	if g.hasApplied(o.Index) || in.stagedFor(o.Header) {
+	if in.hasApplied(o.Index) || in.stagedFor(o.Header) {
 		// The live state covers the snapshot, or an earlier attempt has staged it. The leader can send InstallSnapshot.
 		return t.send(messageStaged, nil)
 	}
-	g.caughtUp.Store(false)
-	others := g.node.incoming.Add(o.Size) - o.Size
+	in.follower.FallBehind()
+	others := in.cfg.Incoming.Add(o.Size) - o.Size
 	err = in.stage(t, o, others)
-	g.node.incoming.Add(-o.Size)
+	in.cfg.Incoming.Add(-o.Size)
 	if errors.Is(err, storage.ErrNoSpace) {
 		_ = t.send(messageRefused, []byte(err.Error()))
 		if others == 0 { // otherwise there may be room when the other groups have replaced their replicas
-			g.space.requestDiscard(o.Size)
+			in.follower.RequestDiscard(o.Size)
 		}
 	}
 	return err
 }
 
 // stage requests the missing chunks and writes them to disk. If they do not fit, it removes them and returns an error
-// that wraps storage.ErrNoSpace. See admitOffer for others.
+// that wraps storage.ErrNoSpace. See Follower.AdmitOffer for others.
 func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err error) {
 	in.dropStaged()
 	in.clean = false
-	im, err := in.group.state.Import(o.Header)
+	im, err := in.cfg.State.Import(o.Header)
 	if err != nil {
 		_ = t.send(messageRefused, []byte(err.Error()))
 		return err
@@ -120,10 +147,10 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err
 			_ = im.Close() // keep the chunks for the next attempt
 		}
 	}()
-	if err := in.group.space.admitOffer(im, o.Size, others); err != nil {
+	if err := in.follower.AdmitOffer(im, o.Size, others); err != nil {
 		return err
 	}
-	in.group.logger.Info("receiving a snapshot from the leader", "index", o.Header.Index, "from_chunk", im.Next())
+	in.cfg.Logger.Info("receiving a snapshot from the leader", "index", o.Header.Index, "from_chunk", im.Next())
 	in.size.Store(o.Size)
 	in.received.Store(im.Staged())
 	defer in.size.Store(0)
@@ -160,7 +187,7 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err
 	}
 	in.mu.Unlock()
 	if !keep {
-		return ErrClosed
+		return rafterr.ErrClosed
 	}
 	return t.send(messageStaged, nil)
 }
@@ -175,6 +202,7 @@ func (in *snapshotReceiver) stagedFor(h storage.Header) bool {
 	return true
 }
 
+// dropStaged deletes the staged snapshot, if any.
 func (in *snapshotReceiver) dropStaged() {
 	in.mu.Lock()
 	im := in.staged
@@ -186,17 +214,17 @@ func (in *snapshotReceiver) dropStaged() {
 }
 
 // expire drops a staged snapshot that is unlikely to be installed: either the replica has caught up through another
-// leader's log, or the sender has been silent for longer than it waits itself (see snapshotSender.review). A staged
-// snapshot prevents local snapshots, so the log would otherwise grow forever.
+// leader's log, or the sender has been silent for longer than it waits itself (see Sender.Review). A staged
+// snapshot prevents local snapshots, so the log would otherwise grow forever. The owner calls Expire periodically.
 func (in *snapshotReceiver) expire() {
-	applied, _, _ := in.group.fsm.current()
+	applied := in.follower.Applied()
 	in.mu.Lock()
 	header := in.header
-	late := time.Since(in.stagedAt) > in.group.cfg.transferExpiry()
+	late := time.Since(in.stagedAt) > in.cfg.expiry()
 	obsolete := in.staged != nil && in.stream == nil && (applied >= header.Index || late)
 	in.mu.Unlock()
-	if obsolete && in.group.ctx.Err() == nil {
-		in.group.logger.Info("dropping a staged snapshot that was never installed", "index", header.Index, "applied", applied)
+	if obsolete && in.ctx.Err() == nil {
+		in.cfg.Logger.Info("dropping a staged snapshot that was never installed", "index", header.Index, "applied", applied)
 		in.dropStaged()
 	}
 	in.removeStaleChunks()
@@ -213,9 +241,9 @@ func (in *snapshotReceiver) removeStaleChunks() {
 	if in.clean {
 		return
 	}
-	left, err := in.group.state.RemoveObsoleteImport()
-	if err != nil && in.group.ctx.Err() == nil {
-		in.group.logger.Warn("cannot remove the files of an interrupted snapshot transfer", "error", err)
+	left, err := in.cfg.State.RemoveObsoleteImport()
+	if err != nil && in.ctx.Err() == nil {
+		in.cfg.Logger.Warn("cannot remove the files of an interrupted snapshot transfer", "error", err)
 	}
 	in.clean = !left
 }
@@ -251,55 +279,52 @@ func (in *snapshotReceiver) close() {
 }
 
 // hasApplied reports whether the live state covers index.
-func (g *Group) hasApplied(index uint64) bool {
-	applied, _, _ := g.fsm.current()
-	return applied >= index
-}
+func (in *snapshotReceiver) hasApplied(index uint64) bool { return in.follower.Applied() >= index }
 
 // canInstall reports whether the live or the staged state covers a snapshot at index.
-func (g *Group) canInstall(index uint64) bool {
-	if g.hasApplied(index) {
+func (in *snapshotReceiver) canInstall(index uint64) bool {
+	if in.hasApplied(index) {
 		return true
 	}
-	g.receiver.mu.Lock()
-	defer g.receiver.mu.Unlock()
-	return g.receiver.staged != nil && g.receiver.header.Index >= index
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	return in.staged != nil && in.header.Index >= index
 }
 
-// install durably replaces the live state with the staged one. It runs on the apply goroutine.
-func (g *Group) install(meta *hraft.SnapshotMeta) error {
+// install durably replaces the live state with the staged one. It must run on the apply goroutine, within
+// Store.WithRecordLocked. If the live state covers the snapshot already, it only advances the record.
+func (in *snapshotReceiver) install(meta *hraft.SnapshotMeta) error {
 	r := makeRecord(meta)
-	g.sender.close() // transfers left from when this replica led
-	if im := g.receiver.takeStaged(meta.Index); im != nil && !g.hasApplied(meta.Index) {
-		if err := im.Finish(g.ctx, r); err != nil {
+	if im := in.takeStaged(meta.Index); im != nil && !in.hasApplied(meta.Index) {
+		if err := im.Finish(in.ctx, r); err != nil {
 			_ = im.Close()
 			return err
 		}
 		if err := im.Close(); err != nil {
 			return err
 		}
-		g.counts.installed.Add(1)
-		g.logger.Info("installed a snapshot from the leader", "index", meta.Index)
-		g.setLastSnapshot(meta.Index, meta.Term)
+		in.cfg.Counters.Installed.Add(1)
+		in.cfg.Logger.Info("installed a snapshot from the leader", "index", meta.Index)
+		in.cfg.Record.SetLast(meta.Index, meta.Term)
 		return nil
 	} else if im != nil {
 		// The replica has reached the snapshot's index meanwhile, so the staged state is not needed.
 		_ = im.Abort()
 	}
-	if !g.hasApplied(meta.Index) {
+	if !in.hasApplied(meta.Index) {
 		return errNotStaged
 	}
 	// The state already covers the snapshot, because only the log was too short or the RPC is a duplicate.
-	old, err := g.state.SnapshotRecord()
+	old, err := in.cfg.State.SnapshotRecord()
 	if err != nil && !errors.Is(err, storage.ErrNotFound) {
 		return err
 	}
 	if err == nil && old.Index >= meta.Index {
 		return nil
 	}
-	if err := g.state.PutSnapshotRecord(g.ctx, r); err != nil {
+	if err := in.cfg.State.PutSnapshotRecord(in.ctx, r); err != nil {
 		return err
 	}
-	g.setLastSnapshot(meta.Index, meta.Term)
+	in.cfg.Record.SetLast(meta.Index, meta.Term)
 	return nil
 }

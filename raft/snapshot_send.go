@@ -4,25 +4,62 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	hraft "github.com/hashicorp/raft"
-
-	"github.com/posthouse/posthouse/raft/internal/stream"
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
 )
 
+// Leader is the replica that a Sender sends for. Its methods must not block, or call the Sender.
+type Leader interface {
+	// Leads reports whether the replica is the group's leader.
+	Leads() bool
+	// Members returns the progress of the group's members, by server ID.
+	Members() map[string]Progress
+	// UsualLogBytes returns the size beyond which the log counts as pinned.
+	UsualLogBytes() int64
+	// WithinTrailing reports whether a follower whose log ends at index needs no pin.
+	WithinTrailing(index uint64) bool
+	// GroupCount returns the number of groups that share the disk.
+	GroupCount() int
+}
+
+// Progress is what a member has last reported about its replica.
+type Progress struct {
+	Live      bool // the report is recent
+	LastIndex uint64
+	Applied   uint64
+}
+
+// Request is one attempt of Raft to send a snapshot to a follower.
+type Request struct {
+	To    string // the follower's server ID
+	Term  uint64 // the leader's term
+	Index uint64 // the index of the snapshot
+
+	Dial    func(context.Context) (net.Conn, error) // opens a transfer stream to the follower
+	InTerm  func() bool                             // reports whether the replica still leads in Term
+	Install func() error                            // sends the InstallSnapshot RPC
+}
+
 // snapshotSender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up; see
-// snapshot_pin.go.
+// pin.go. It is safe for concurrent use.
 type snapshotSender struct {
-	group     *Group
-	holdUntil atomic.Pointer[time.Time] // see Group.ShortOfLogSpace
+	cfg       transferConfig
+	leader    Leader
+	holdUntil atomic.Pointer[time.Time] // see ShortOfLogSpace
 
 	mu        sync.Mutex
 	transfers map[string]*transfer // by server ID
 	reclaim   reclaimWait
+}
+
+// NewSender returns a Sender without transfers.
+func NewSender(cfg transferConfig, leader Leader) *snapshotSender {
+	return &snapshotSender{cfg: cfg, leader: leader, transfers: map[string]*transfer{}}
 }
 
 // transfer is the snapshot transfer to one follower. snapshotSender.mu guards all fields except index and attempt. The
@@ -40,34 +77,31 @@ type transfer struct {
 	attempts   int
 }
 
-// deliver transfers the snapshot to the follower, and then calls install to send the InstallSnapshot RPC. It blocks
-// Raft's replication goroutine for that follower; heartbeats have their own.
-func (o *snapshotSender) deliver(inst *instance, to string, args *hraft.InstallSnapshotRequest, install func() error) error {
-	if o.group.isDamaged() {
-		return errWitness
-	}
+// deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine for
+// that follower; heartbeats have their own. After an error, another call for the same snapshot resumes the transfer.
+func (o *snapshotSender) deliver(ctx context.Context, req Request) error {
 	if o.reclaiming() {
 		return errReclaiming
 	}
-	s := o.begin(to, args.LastLogIndex)
+	s := o.begin(req.To, req.Index)
 	defer o.end(s)
 	select {
 	case s.attempt <- struct{}{}:
 		defer func() { <-s.attempt }()
-	case <-inst.ctx.Done():
-		return ErrClosed
+	case <-ctx.Done():
+		return rafterr.ErrClosed
 	}
-	o.group.counts.transfers.Add(1)
-	if err := o.send(inst, s, to, args); err != nil {
-		o.group.counts.transfersFailed.Add(1)
+	o.cfg.Counters.Attempts.Add(1)
+	if err := o.send(ctx, s, req); err != nil {
+		o.cfg.Counters.Failed.Add(1)
 		// A refused export must not pin the log or the backlog, and the next one may be small enough.
 		if errors.Is(err, storage.ErrExportGone) || errors.Is(err, errTransferRefused) {
-			o.remove(to, s)
+			o.remove(req.To, s)
 		}
-		return fmt.Errorf("send snapshot to %s: %w", to, err)
+		return fmt.Errorf("send snapshot to %s: %w", req.To, err)
 	}
 	o.enter(s, phaseInstalling)
-	if err := install(); err != nil {
+	if err := req.Install(); err != nil {
 		return err
 	}
 	o.enter(s, phaseReplaying)
@@ -125,7 +159,7 @@ func (o *snapshotSender) sending() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, s := range o.transfers {
-		if time.Since(s.lastActive) < o.group.cfg.TransferIdle {
+		if time.Since(s.lastActive) < o.cfg.Idle {
 			return true
 		}
 	}
@@ -138,7 +172,7 @@ func (o *snapshotSender) idle() bool {
 	return len(o.transfers) == 0
 }
 
-// close ends all transfers. Attempts in progress fail.
+// close ends all transfers. Attempts in progress fail. The Sender can be used again.
 func (o *snapshotSender) close() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -157,7 +191,7 @@ func (s *transfer) closeExport() {
 }
 
 // exportOf returns the transfer's export. It starts a new one if there is none or storage has invalidated it.
-func (o *snapshotSender) exportOf(inst *instance, s *transfer, to string) (*storage.Export, error) {
+func (o *snapshotSender) exportOf(ctx context.Context, s *transfer, to string) (*storage.Export, error) {
 	o.mu.Lock()
 	e := s.export
 	if !s.reached() {
@@ -167,7 +201,7 @@ func (o *snapshotSender) exportOf(inst *instance, s *transfer, to string) (*stor
 	if e != nil && e.Err() == nil {
 		return e, nil
 	}
-	e, err := o.group.state.Export(inst.ctx) // blocks for a flush
+	e, err := o.cfg.State.Export(ctx) // blocks for a flush
 	if err != nil {
 		return nil, err
 	}
@@ -185,36 +219,35 @@ func (o *snapshotSender) exportOf(inst *instance, s *transfer, to string) (*stor
 }
 
 // send serves the follower's chunk requests until it has staged the snapshot.
-func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraft.InstallSnapshotRequest) error {
-	g := o.group
-	ctx, cancel := context.WithTimeout(inst.ctx, g.cfg.RPCTimeout)
+func (o *snapshotSender) send(ctx context.Context, s *transfer, req Request) error {
+	dialCtx, cancel := context.WithTimeout(ctx, o.cfg.DialTimeout)
 	defer cancel()
-	c, err := g.dial(ctx, stream.KindTransfer, inst.id, to)
+	c, err := req.Dial(dialCtx)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	export, err := o.exportOf(inst, s, to)
+	export, err := o.exportOf(ctx, s, req.To)
 	if err != nil {
 		return err
 	}
-	t := &transferStream{conn: c, idle: g.cfg.TransferIdle}
-	size, _, err := g.state.DiskUsage() // covers the export, whose segments are not deleted
+	t := &transferStream{conn: c, idle: o.cfg.Idle}
+	size, _, err := o.cfg.State.DiskUsage() // covers the export, whose segments are not deleted
 	if err != nil {
 		return err
 	}
-	proposal := offer{Term: args.Term, Index: args.LastLogIndex, Size: size, Header: export.Header()}
+	proposal := offer{Term: req.Term, Index: req.Index, Size: size, Header: export.Header()}
 	if err := t.send(messageOffer, proposal.append(nil)); err != nil {
 		return err
 	}
-	return o.serveChunks(inst, s, t, export, proposal)
+	return o.serveChunks(ctx, s, t, export, proposal, req.InTerm)
 }
 
 // serveChunks answers the requests that follow an offer.
-func (o *snapshotSender) serveChunks(inst *instance, s *transfer, t *transferStream, export *storage.Export, offered offer) error {
-	g := o.group
-	pace := pacer{rate: g.cfg.TransferRate, start: time.Now()}
-	paced := g.log.Last() // the entries up to this one have raised the rate
+func (o *snapshotSender) serveChunks(ctx context.Context, s *transfer, t *transferStream, export *storage.Export, offered offer,
+	inTerm func() bool) error {
+	pace := pacer{rate: o.cfg.Rate, start: time.Now()}
+	paced := o.cfg.Log.Last() // the entries up to this one have raised the rate
 	began := time.Now()
 	var served int64 // bytes since then; an earlier attempt may have sent more
 	warned := false
@@ -232,10 +265,10 @@ func (o *snapshotSender) serveChunks(inst *instance, s *transfer, t *transferStr
 		default:
 			return fmt.Errorf("unexpected message of kind %d", k)
 		}
-		if inst.raft.State() != hraft.Leader || inst.raft.CurrentTerm() != offered.Term {
-			return ErrNotLeader // the next leader starts its own transfer
+		if !inTerm() {
+			return rafterr.ErrNotLeader // the next leader starts its own transfer
 		}
-		if g.lastSnapshot().index > offered.Header.Index {
+		if o.cfg.Record.Last().index > offered.Header.Index {
 			// A truncation had begun before this transfer pinned the log, so the follower could not continue from the export.
 			return storage.ErrExportGone
 		}
@@ -249,24 +282,24 @@ func (o *snapshotSender) serveChunks(inst *instance, s *transfer, t *transferStr
 		}
 		served += int64(len(chunk))
 		rate := float64(served) / max(time.Since(began), time.Millisecond).Seconds()
-		if g.needsSlowerPublishers(export, o.countChunk(s, want, len(chunk)), offered.Size, rate) {
+		if o.needsSlowerPublishers(export, o.countChunk(s, want, len(chunk)), offered.Size, rate) {
 			o.holdUntil.Store(new(time.Now().Add(holdTime)))
 			if !warned {
 				warned = true
-				g.logger.Warn("little disk space is left for the log that a new copy needs; slowing publishers until the copy ends")
+				o.cfg.Logger.Warn("little disk space is left for the log that a new copy needs; slowing publishers until the copy ends")
 			}
 		}
 		// The limit is on top of the publishers' rate. Otherwise it could make the copy slower than they are.
-		last := g.log.Last()
-		published := g.bytesBetween(paced, last)
+		last := o.cfg.Log.Last()
+		published := o.cfg.Log.BytesAfter(paced) - o.cfg.Log.BytesAfter(last)
 		paced = last
-		if err := pace.wait(inst.ctx, int64(len(chunk))-published); err != nil {
+		if err := pace.wait(ctx, int64(len(chunk))-published); err != nil {
 			return err
 		}
 		if err := t.send(messageChunk, chunk); err != nil {
 			return err
 		}
-		g.counts.transferBytes.Add(int64(len(chunk)))
+		o.cfg.Counters.BytesSent.Add(int64(len(chunk)))
 	}
 }
 

@@ -5,12 +5,18 @@ import (
 	"testing"
 	"time"
 
-	hraft "github.com/hashicorp/raft"
-
-	"github.com/posthouse/posthouse/raft/internal/peerset"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
+
+// deposedLeader is a Leader with the given members that no longer leads.
+type deposedLeader map[string]Progress
+
+func (l deposedLeader) Members() map[string]Progress { return l }
+func (deposedLeader) Leads() bool                    { return false }
+func (deposedLeader) UsualLogBytes() int64           { return 0 }
+func (deposedLeader) WithinTrailing(uint64) bool     { return false }
+func (deposedLeader) GroupCount() int                { return 1 }
 
 // The transfer to a removed replica is dropped, and a member that was never reached does not pin the log.
 func TestTransferToRemovedReplica(t *testing.T) {
@@ -19,12 +25,8 @@ func TestTransferToRemovedReplica(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer store.Close()
-	g := &Group{
-		node: &Node{peers: &peerset.Set{}}, cfg: &Config{Store: store, TransferIdle: time.Hour},
-		logger: slog.New(slog.DiscardHandler), log: store.Log(1),
-		fsm: &fsm{config: configuration{index: 1, servers: []hraft.Server{{ID: "b/2.0"}}}},
-	}
-	o := &snapshotSender{group: g, transfers: map[string]*transfer{}}
+	cfg := transferConfig{Disk: store, Log: store.Log(1), Logger: slog.New(slog.DiscardHandler), Idle: time.Hour}
+	o := NewSender(cfg, deposedLeader{"b/2.0": {}})
 	for _, tc := range []struct {
 		name, to         string
 		used, serving    bool
@@ -64,20 +66,19 @@ func TestClosedExportIsReplaced(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	o := &snapshotSender{group: &Group{state: state}, transfers: map[string]*transfer{}}
-	inst := &instance{ctx: t.Context()}
+	o := NewSender(transferConfig{State: state}, nil)
 	s := o.begin("b/1.0", 7)
-	first, err := o.exportOf(inst, s, "b/1.0")
+	first, err := o.exportOf(t.Context(), s, "b/1.0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if again, err := o.exportOf(inst, s, "b/1.0"); again != first || err != nil {
+	if again, err := o.exportOf(t.Context(), s, "b/1.0"); again != first || err != nil {
 		t.Errorf("got a new export while the first is valid: %v", err)
 	}
 	if err := first.Close(); err != nil { // as storage does
 		t.Fatal(err)
 	}
-	second, err := o.exportOf(inst, s, "b/1.0")
+	second, err := o.exportOf(t.Context(), s, "b/1.0")
 	if err != nil || second == first || second.Err() != nil {
 		t.Errorf("got the closed export: %v", err)
 	}
@@ -116,7 +117,7 @@ func TestInstallingFollowerIsActive(t *testing.T) {
 		{applied: 0},
 	} {
 		s := &transfer{index: 7, phase: phaseInstalling}
-		if s.observe(Report{Live: true, Applied: tc.applied}, tc.leads); s.reached() != tc.active {
+		if s.observe(Progress{Live: true, Applied: tc.applied}, tc.leads); s.reached() != tc.active {
 			t.Errorf("%+v: the follower counts as active: %t", tc, s.reached())
 		}
 	}

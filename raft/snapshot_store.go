@@ -9,9 +9,11 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"sync/atomic"
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -22,12 +24,12 @@ import (
 // claims more than the state holds.
 //
 // InstallSnapshot RPCs have no body either. The state is transferred beforehand on a separate stream (see
-// snapshot_send.go), so that Raft's main goroutine never reads from the network.
+// Sender), so that Raft's main goroutine never reads from the network.
 type snapshotStore struct {
 	state    *storage.State
-	ctx      context.Context          // ends disk waits when the group closes
-	onRecord func(index, term uint64) // called when a local record is durable
-	recordMu sync.Mutex               // serializes local snapshots with installed ones
+	ctx      context.Context // ends disk waits when the group closes
+	last     atomic.Pointer[snapshotPoint]
+	recordMu sync.Mutex // serializes local snapshots with installed ones
 	mu       sync.Mutex
 	pending  *hraft.SnapshotMeta // accepted from the leader and not restored yet
 }
@@ -45,22 +47,49 @@ var (
 	errNoBody     = errors.New("this snapshot has no body")
 )
 
+// NewStore returns the store for a group's state. Its waits for the disk end with ctx. Last is zero until SetLast.
+func NewStore(ctx context.Context, state *storage.State) *snapshotStore {
+	return &snapshotStore{state: state, ctx: ctx}
+}
+
+// snapshotPoint is the index and term of the durable snapshot record.
+type snapshotPoint struct{ index, term uint64 }
+
+// Last returns the position of the durable record, or zero if there is none. It does not block.
+func (s *snapshotStore) Last() snapshotPoint {
+	if p := s.last.Load(); p != nil {
+		return *p
+	}
+	return snapshotPoint{}
+}
+
+// SetLast sets the result of Last. The owner calls it when it has checked or discarded the record on disk. This package
+// calls it for each record that it writes.
+func (s *snapshotStore) SetLast(index, term uint64) { s.last.Store(&snapshotPoint{index, term}) }
+
 // List returns the durable record, if any. Its size is 0, so Raft sends no body with it.
 func (s *snapshotStore) List() ([]*hraft.SnapshotMeta, error) {
-	r, err := s.state.SnapshotRecord()
+	m, err := ReadRecord(s.state)
+	if m == nil {
+		return nil, err
+	}
+	return []*hraft.SnapshotMeta{m}, nil
+}
+
+// ReadRecord returns the durable record of a state, or nil if there is none. The error wraps rafterr.ErrInconsistent if
+// the record cannot be decoded.
+func ReadRecord(state *storage.State) (*hraft.SnapshotMeta, error) {
+	r, err := state.SnapshotRecord()
 	if errors.Is(err, storage.ErrNotFound) {
 		return nil, nil
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read snapshot record: %w", err)
 	}
-	m, err := parseRecord(r)
-	if err != nil {
-		return nil, err
-	}
-	return []*hraft.SnapshotMeta{m}, nil
+	return parseRecord(r)
 }
 
+// Open returns the pending snapshot or the durable record, with an empty body.
 func (s *snapshotStore) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, error) {
 	if id == pendingID {
 		s.mu.Lock()
@@ -77,7 +106,7 @@ func (s *snapshotStore) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, err
 	return l[0], io.NopCloser(bytes.NewReader(nil)), nil
 }
 
-// Create returns a sink for either a local snapshot, which fsmSnapshot.Persist writes, or one from the leader.
+// Create returns a sink for either a local snapshot, which Local persists, or one from the leader.
 func (s *snapshotStore) Create(version hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, ci uint64,
 	_ hraft.Transport) (hraft.SnapshotSink, error) {
 	return &snapshotSink{store: s, meta: hraft.SnapshotMeta{
@@ -85,7 +114,7 @@ func (s *snapshotStore) Create(version hraft.SnapshotVersion, index, term uint64
 	}}, nil
 }
 
-// takePending returns and clears the snapshot that was last accepted from the leader.
+// takePending returns and clears the snapshot that was last accepted from the leader, or returns nil.
 func (s *snapshotStore) takePending() *hraft.SnapshotMeta {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -93,6 +122,24 @@ func (s *snapshotStore) takePending() *hraft.SnapshotMeta {
 	s.pending = nil
 	return t
 }
+
+// WithRecordLocked returns the result of f, during which no local snapshot is recorded.
+func (s *snapshotStore) WithRecordLocked(f func() error) error {
+	s.recordMu.Lock()
+	defer s.recordMu.Unlock()
+	return f()
+}
+
+// fsmSnapshot is the result of hraft.FSM.Snapshot. It has no content, because the state database is the snapshot.
+type fsmSnapshot struct{}
+
+// Persist makes the database durable, concurrently with Apply, and writes the record. sink must come from a Store.
+func (*fsmSnapshot) Persist(sink hraft.SnapshotSink) error {
+	return sink.(*snapshotSink).persist()
+}
+
+// Release does nothing.
+func (*fsmSnapshot) Release() {}
 
 type snapshotSink struct {
 	store     *snapshotStore
@@ -121,14 +168,14 @@ func (k *snapshotSink) persist() error {
 		if err := k.store.state.PutSnapshotRecord(k.store.ctx, makeRecord(&k.meta)); err != nil {
 			return fmt.Errorf("write snapshot record: %w", err)
 		}
-		k.store.onRecord(k.meta.Index, k.meta.Term)
+		k.store.SetLast(k.meta.Index, k.meta.Term)
 	}
 	k.meta.ID = snapshotID
 	k.persisted = true
 	return nil
 }
 
-// Close finishes a local snapshot, or marks one from the leader as pending. Raft then calls fsm.Restore.
+// Close finishes a local snapshot, or marks one from the leader as pending. Raft then restores it.
 func (k *snapshotSink) Close() error {
 	if k.persisted {
 		return nil
@@ -139,7 +186,8 @@ func (k *snapshotSink) Close() error {
 	return nil
 }
 
-// makeRecord encodes the configuration as its index (u64) followed by hashicorp/raft's encoding.
+// makeRecord returns the record for m. It encodes the configuration as its index (u64) followed by hashicorp/raft's
+// encoding.
 func makeRecord(m *hraft.SnapshotMeta) storage.SnapshotRecord {
 	c := binary.BigEndian.AppendUint64(nil, m.ConfigurationIndex)
 	return storage.SnapshotRecord{Index: m.Index, Term: m.Term, Version: recordVersion,
@@ -149,11 +197,11 @@ func makeRecord(m *hraft.SnapshotMeta) storage.SnapshotRecord {
 func parseRecord(r storage.SnapshotRecord) (*hraft.SnapshotMeta, error) {
 	if r.Version != recordVersion || len(r.Configuration) < 8 {
 		return nil, fmt.Errorf("%w: the snapshot record at %d has version %d and %d bytes; this binary supports version %d",
-			ErrInconsistent, r.Index, r.Version, len(r.Configuration), recordVersion)
+			rafterr.ErrInconsistent, r.Index, r.Version, len(r.Configuration), recordVersion)
 	}
 	c, err := raftstore.DecodeConfiguration(r.Configuration[8:])
 	if err != nil {
-		return nil, fmt.Errorf("%w: snapshot record at %d: %w", ErrInconsistent, r.Index, err)
+		return nil, fmt.Errorf("%w: snapshot record at %d: %w", rafterr.ErrInconsistent, r.Index, err)
 	}
 	return &hraft.SnapshotMeta{
 		Version: 1, ID: snapshotID, Index: r.Index, Term: r.Term,

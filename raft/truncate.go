@@ -61,7 +61,7 @@ func (g *Group) wantsSnapshot() bool {
 	if g.receiver.busy() || g.sender.needsRecord() {
 		return false
 	}
-	record := g.lastSnapshot().index
+	record := g.snapshots.Last().index
 	applied, _, _ := g.fsm.current()
 	limits := g.logLimits()
 	switch bytes := g.bytesBetween(record, applied); {

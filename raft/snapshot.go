@@ -1,0 +1,67 @@
+package raft
+
+import "github.com/posthouse/posthouse/storage"
+
+func (g *Group) snapshotConfig() transferConfig {
+	return transferConfig{
+		Disk:        g.cfg.Store,
+		Log:         g.log,
+		State:       g.state,
+		Record:      g.snapshots,
+		Streams:     g.streams,
+		Logger:      g.logger,
+		Counters:    &g.counts.transfers,
+		Incoming:    &g.node.incoming,
+		Rate:        g.cfg.TransferRate,
+		Idle:        g.cfg.TransferIdle,
+		DialTimeout: g.cfg.RPCTimeout,
+	}
+}
+
+// ShortOfLogSpace reports whether the leader should delay the commands that can wait, so that a snapshot transfer ends
+// before its pinned log runs out of disk space. It does not block.
+func (g *Group) ShortOfLogSpace() bool { return g.sender.ShortOfLogSpace() }
+
+// snapshotHost answers the questions of a group's snapshot.Sender and snapshot.Receiver. It is a type of its own, so that
+// its methods are not part of the API of Group.
+type snapshotHost struct{ group *Group }
+
+func (h snapshotHost) Leads() bool          { return h.group.Leadership().Leader }
+func (h snapshotHost) UsualLogBytes() int64 { return h.group.logLimits().usualBytes }
+func (h snapshotHost) GroupCount() int      { return len(h.group.node.allGroups()) }
+
+func (h snapshotHost) Members() map[string]Progress {
+	members := map[string]Progress{}
+	for _, r := range h.group.Reports() {
+		members[r.Replica] = Progress{Live: r.Live, LastIndex: r.LastIndex, Applied: r.Applied}
+	}
+	return members
+}
+
+// WithinTrailing reports whether a follower whose log ends at index is safely within the log that truncation retains.
+func (h snapshotHost) WithinTrailing(index uint64) bool {
+	g := h.group
+	limits := g.logLimits()
+	if index+limits.trailingMin/2 >= g.log.Last() {
+		return true
+	}
+	return g.log.BytesAfter(index) <= limits.trailingBytes/2 && index+g.cfg.TrailingMax/2 >= g.log.Last()
+}
+
+func (h snapshotHost) Applied() uint64 {
+	applied, _, _ := h.group.fsm.current()
+	return applied
+}
+
+func (h snapshotHost) AcceptsTerm(term uint64) bool {
+	inst := h.group.instance()
+	return inst != nil && inst.raft.CurrentTerm() <= term
+}
+
+func (h snapshotHost) FallBehind() { h.group.caughtUp.Store(false) }
+
+func (h snapshotHost) AdmitOffer(im *storage.Import, size, others int64) error {
+	return h.group.space.admitOffer(im, size, others)
+}
+
+func (h snapshotHost) RequestDiscard(size int64) { h.group.space.requestDiscard(size) }
