@@ -18,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -171,7 +172,7 @@ func lastWrite(log *storage.Log, state *storage.State) (time.Time, error) {
 // latestConfiguration returns the last configuration in the log, or else that of the snapshot record, if any,
 // and its index.
 func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, at uint64, err error) {
-	record, err := ReadRecord(state)
+	record, err := snapshot.ReadRecord(state)
 	first := max(log.First(), 1)
 	if record != nil {
 		c, at = record.Configuration, record.ConfigurationIndex

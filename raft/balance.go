@@ -132,7 +132,7 @@ func (b *balancer) check() {
 		// Leave a group alone after a handover. And a drained node is eligible only if all candidates are drained, so
 		// there is no point in moving.
 		return
-	} else if g.sender.sending() {
+	} else if g.sender.Sending() {
 		return // the next leader would have to send the snapshot from the beginning
 	}
 	to, ok := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)

@@ -92,8 +92,8 @@ func (g *Group) canReseed() bool {
 // the group. No instance may be open.
 func (g *Group) reseed(event string) {
 	g.caughtUp.Store(false)
-	g.sender.close() // transfers left from when this replica led
-	g.receiver.dropStaged()
+	g.sender.Close() // transfers left from when this replica led
+	g.receiver.DropStaged()
 	// A state that is kept will be ahead of the empty log, and checkConsistency accepts that only up to the recorded
 	// index. Record it before the log goes, in case of a crash in between.
 	applied := g.state.Applied()

@@ -14,6 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -220,14 +221,14 @@ func (f *fsm) current() (applied uint64, pos position, c configuration) {
 	return f.applied, f.pos, f.config
 }
 
-func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) { return &fsmSnapshot{}, nil }
+func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) { return &snapshot.Local{}, nil }
 
 // Restore installs the staged snapshot after Raft has accepted an InstallSnapshot RPC. It replaces the state and the
 // snapshot record atomically, and truncates the log afterwards. In the other order a crash would lose acknowledged
 // entries.
 func (f *fsm) Restore(io.ReadCloser) error {
 	g := f.group
-	meta := g.snapshots.takePending()
+	meta := g.snapshots.TakePending()
 	if meta == nil {
 		return fmt.Errorf("restore group %d: no pending snapshot", g.id)
 	}
@@ -237,8 +238,8 @@ func (f *fsm) Restore(io.ReadCloser) error {
 // install does the work of Restore.
 func (f *fsm) install(meta *hraft.SnapshotMeta) error {
 	g := f.group
-	g.sender.close() // transfers left from when this replica led
-	if err := g.receiver.install(meta); err != nil {
+	g.sender.Close() // transfers left from when this replica led
+	if err := g.receiver.Install(meta); err != nil {
 		return fmt.Errorf("restore group %d: %w", g.id, err)
 	}
 	past, err := raftstore.ReconcileLog(g.log, meta.Index, meta.Term)

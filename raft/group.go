@@ -19,6 +19,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/raft/internal/watchdog"
@@ -39,12 +40,12 @@ type Group struct {
 	log       *storage.Log
 	state     *storage.State
 	fsm       *fsm
-	snapshots *snapshotStore
+	snapshots *snapshot.Store
 	streams   *stream.Set
 	proposer  *proposer
 	clock     *groupClock
-	sender    *snapshotSender
-	receiver  *snapshotReceiver
+	sender    *snapshot.Sender
+	receiver  *snapshot.Receiver
 	space     *spaceGuard
 	cuts      *cutPoints
 	ctx       context.Context
@@ -98,13 +99,13 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		applyTime:    n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
 	}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
-	g.snapshots = NewStore(g.ctx, state)
+	g.snapshots = snapshot.NewStore(g.ctx, state)
 	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.applyOp, fatal: n.fatal}
 	g.fsm.batch.OnProgress(g.applyOp.Advance)
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}
-	g.sender = NewSender(g.snapshotConfig(), snapshotHost{g})
-	g.receiver = NewReceiver(g.ctx, g.snapshotConfig(), snapshotHost{g})
+	g.sender = snapshot.NewSender(g.snapshotConfig(), snapshotHost{g})
+	g.receiver = snapshot.NewReceiver(g.ctx, g.snapshotConfig(), snapshotHost{g})
 	g.space = &spaceGuard{group: g}
 	g.cuts = &cutPoints{group: g}
 	return g, nil
@@ -122,7 +123,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
-		g.opened = &membership.DurableState{Term: g.log.Term(), Last: max(g.log.Last(), g.snapshots.Last().index)}
+		g.opened = &membership.DurableState{Term: g.log.Term(), Last: max(g.log.Last(), g.snapshots.Last().Index)}
 	}
 	if err := g.fsm.load(); err != nil {
 		return nil, err
@@ -212,8 +213,8 @@ func (g *Group) close() {
 	g.wg.Wait()
 	g.streams.Disconnect(ErrClosed)
 	g.streams.Wait()
-	g.sender.close()
-	g.receiver.close()
+	g.sender.Close()
+	g.receiver.Close()
 	g.fsm.batch.Close()
 	g.mu.Lock()
 	if g.err == nil {
@@ -321,7 +322,7 @@ func (g *Group) Status() Status {
 	s.Applied, _, _ = g.fsm.current()
 	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()
 	s.Proposals, s.ProposalBytes = g.proposer.load()
-	s.SnapshotIndex = g.snapshots.Last().index
+	s.SnapshotIndex = g.snapshots.Last().Index
 	s.Installed = g.counts.transfers.Installed.Load()
 	switch {
 	case errors.Is(err, ErrRemoved):
@@ -368,7 +369,7 @@ func (g *Group) report() membership.GroupStatus {
 		}
 	}
 	r.Size = g.space.reportedSize.Load()
-	r.Transfer.Received, r.Transfer.Size = g.receiver.progress()
+	r.Transfer.Received, r.Transfer.Size = g.receiver.Progress()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()
@@ -483,7 +484,7 @@ func (g *Group) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 		}
 		return inst.trans.Serve, ok
 	case stream.KindTransfer:
-		return g.receiver.serve, ok
+		return g.receiver.Serve, ok
 	case stream.KindCut:
 		return g.cuts.serveHold, ok
 	}

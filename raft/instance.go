@@ -103,7 +103,7 @@ func (g *Group) open() (*instance, error) {
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
 	inst.trans = inst.newTransport()
-	logs := raftstore.NewLog(g.log, &g.logOp, g.sender.firstNeeded, g.node.fatal)
+	logs := raftstore.NewLog(g.log, &g.logOp, g.sender.FirstNeeded, g.node.fatal)
 	inst.logs = inst.trans.PaceLog(logs)
 	g.fenced.Store(false)
 	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, raftstore.NewStable(g.log, &g.logOp), g.snapshots, inst.trans)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/internal/fixture"
 	"github.com/posthouse/posthouse/raft/internal/journal"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -54,7 +55,7 @@ func TestCheckConsistency(t *testing.T) {
 			// Use another group's record, because storage never lets a state fall behind its own.
 			recorded, state := fixture.StateOf(t, store, 2), fixture.StateOf(t, store, 1)
 			if tc.record != none {
-				r := makeRecord(&hraft.SnapshotMeta{Index: tc.record, Term: 1})
+				r := snapshot.MakeRecord(&hraft.SnapshotMeta{Index: tc.record, Term: 1})
 				if err := recorded.PutSnapshotRecord(t.Context(), r); err != nil {
 					t.Fatal(err)
 				}
@@ -70,7 +71,7 @@ func TestCheckConsistency(t *testing.T) {
 			if tc.peers {
 				n.roster.view.Nodes = []Peer{{Name: "a"}, {Name: "b"}}
 			}
-			g := &Group{node: n, id: 1, log: log, state: state, snapshots: NewStore(t.Context(), recorded)}
+			g := &Group{node: n, id: 1, log: log, state: state, snapshots: snapshot.NewStore(t.Context(), recorded)}
 			g.fsm = &fsm{group: g, state: state}
 			err := g.checkConsistency()
 			switch {

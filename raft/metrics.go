@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 )
 
 // groupCounters holds a group's metric counters.
@@ -17,7 +19,7 @@ type groupCounters struct {
 	suspensions atomic.Int64
 	handovers   atomic.Int64
 	void        atomic.Int64
-	transfers   Counters
+	transfers   snapshot.Counters
 }
 
 // metrics reads the groups' state at scrape time. Only the Apply latency is recorded as it happens.

@@ -17,6 +17,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -287,7 +288,7 @@ func (r *recovery) skipAhead(ctx context.Context) error {
 func (r *recovery) seal(ctx context.Context, g *Group, index uint64) error {
 	id := identity.ServerID(r.node.self, g.log.Generation())
 	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}
-	record := makeRecord(&hraft.SnapshotMeta{Index: index, Term: r.term, ConfigurationIndex: index,
+	record := snapshot.MakeRecord(&hraft.SnapshotMeta{Index: index, Term: r.term, ConfigurationIndex: index,
 		Configuration: hraft.Configuration{Servers: []hraft.Server{voter}}})
 	err := g.state.Flush(ctx)
 	if err == nil {

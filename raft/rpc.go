@@ -7,6 +7,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/raft/internal/transport"
 )
@@ -66,7 +67,7 @@ func (inst *instance) SendSnapshot(to string, args *hraft.InstallSnapshotRequest
 	if g.isDamaged() {
 		return errWitness
 	}
-	return g.sender.deliver(inst.ctx, Request{
+	return g.sender.Deliver(inst.ctx, snapshot.Request{
 		To:      to,
 		Term:    args.Term,
 		Index:   args.LastLogIndex,

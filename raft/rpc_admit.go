@@ -7,6 +7,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 )
 
 var (
@@ -56,13 +57,13 @@ func (inst *instance) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotReq
 	switch {
 	case req.Term < term: // from a deposed leader; Raft rejects it
 		return true
-	case req.LastLogIndex <= g.snapshots.Last().index:
+	case req.LastLogIndex <= g.snapshots.Last().Index:
 		// This replica has that snapshot or a newer one. Installing it would move Raft's indexes and configuration
 		// backwards.
 		rpc.Respond(&hraft.InstallSnapshotResponse{RPCHeader: hraft.RPCHeader{ProtocolVersion: 3}, Term: term, Success: true}, nil)
 		return false
-	case !g.receiver.canInstall(req.LastLogIndex):
-		rpc.Respond(nil, errNotStaged)
+	case !g.receiver.CanInstall(req.LastLogIndex):
+		rpc.Respond(nil, snapshot.ErrNotStaged)
 		return false
 	}
 	return true
@@ -92,19 +93,19 @@ func validateAppend(req *hraft.AppendEntriesRequest) error {
 // terms. A leader backs up that far after a few transient failures, and would then keep sending its own, possibly
 // older, snapshot. Everything in a snapshot is committed, so any leader of the same or a later term has it. adaptAppend
 // drops the covered entries and checks only the snapshot's term.
-func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshotPoint) {
+func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshot.Point) {
 	prev, n := req.PrevLogEntry, uint64(len(req.Entries))
 	req.LeaderCommitIndex = min(req.LeaderCommitIndex, prev+n)
 	if prev == 0 && n == 0 {
 		return // a heartbeat
 	}
-	if prev > snap.index || (first != 0 && first <= prev) {
+	if prev > snap.Index || (first != 0 && first <= prev) {
 		return // Raft can compare the previous entry
 	}
-	covered := min(snap.index-prev, n) // entries that the snapshot covers
+	covered := min(snap.Index-prev, n) // entries that the snapshot covers
 	// Only the term at the snapshot's index is known. That index may be an entry of the request, or prev.
-	entryConflicts := covered > 0 && prev+covered == snap.index && req.Entries[covered-1].Term != snap.term
-	prevConflicts := covered == 0 && prev == snap.index && req.PrevLogTerm != snap.term
+	entryConflicts := covered > 0 && prev+covered == snap.Index && req.Entries[covered-1].Term != snap.Term
+	prevConflicts := covered == 0 && prev == snap.Index && req.PrevLogTerm != snap.Term
 	if entryConflicts || prevConflicts {
 		return // conflicts with committed entries; let Raft reject it
 	}

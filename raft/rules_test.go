@@ -7,6 +7,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -116,7 +118,7 @@ func TestCommitHistory(t *testing.T) {
 
 // adaptAppend drops entries that the snapshot covers, and lowers the commit index to what the request proves.
 func TestAdaptAppend(t *testing.T) {
-	snap := snapshotPoint{index: 100, term: 3}
+	snap := snapshot.Point{Index: 100, Term: 3}
 	for _, tc := range []struct {
 		name                  string
 		prev, term            uint64

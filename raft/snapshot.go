@@ -1,9 +1,12 @@
 package raft
 
-import "github.com/posthouse/posthouse/storage"
+import (
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
+	"github.com/posthouse/posthouse/storage"
+)
 
-func (g *Group) snapshotConfig() transferConfig {
-	return transferConfig{
+func (g *Group) snapshotConfig() snapshot.Config {
+	return snapshot.Config{
 		Disk:        g.cfg.Store,
 		Log:         g.log,
 		State:       g.state,
@@ -30,10 +33,10 @@ func (h snapshotHost) Leads() bool          { return h.group.Leadership().Leader
 func (h snapshotHost) UsualLogBytes() int64 { return h.group.logLimits().usualBytes }
 func (h snapshotHost) GroupCount() int      { return len(h.group.node.allGroups()) }
 
-func (h snapshotHost) Members() map[string]Progress {
-	members := map[string]Progress{}
+func (h snapshotHost) Members() map[string]snapshot.Progress {
+	members := map[string]snapshot.Progress{}
 	for _, r := range h.group.Reports() {
-		members[r.Replica] = Progress{Live: r.Live, LastIndex: r.LastIndex, Applied: r.Applied}
+		members[r.Replica] = snapshot.Progress{Live: r.Live, LastIndex: r.LastIndex, Applied: r.Applied}
 	}
 	return members
 }

@@ -14,9 +14,9 @@ const truncateInterval = 500 * time.Millisecond
 // truncate bounds the log by bytes; Raft's own triggers count entries, which can be 1 MiB each. It makes Raft record a
 // snapshot, which flushes the state and truncates the log except for a trailing part for lagging followers.
 func (g *Group) truncate() {
-	g.receiver.expire()
+	g.receiver.Expire()
 	g.space.check()
-	g.sender.review()
+	g.sender.Review()
 	if inst := g.instance(); inst != nil && g.wantsSnapshot() {
 		g.snapshot(inst)
 	}
@@ -58,14 +58,14 @@ func (g *Group) logLimits() logLimits {
 // wantsSnapshot reports whether to record a snapshot now. It returns false while an outgoing transfer needs the current
 // record, or an incoming one is about to replace it.
 func (g *Group) wantsSnapshot() bool {
-	if g.receiver.busy() || g.sender.needsRecord() {
+	if g.receiver.Busy() || g.sender.NeedsRecord() {
 		return false
 	}
-	record := g.snapshots.Last().index
+	record := g.snapshots.Last().Index
 	applied, _, _ := g.fsm.current()
 	limits := g.logLimits()
 	switch bytes := g.bytesBetween(record, applied); {
-	case g.canShrink(limits, min(record, g.sender.firstNeeded())):
+	case g.canShrink(limits, min(record, g.sender.FirstNeeded())):
 		return true // a follower has replayed pinned entries, or the disk is full
 	case applied <= record:
 		return false

@@ -1,4 +1,4 @@
-package raft
+package snapshot
 
 import (
 	"log/slog"
@@ -9,12 +9,12 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// transferConfig is what the Sender and the Receiver of one group work with. All fields are required.
-type transferConfig struct {
+// Config is what the Sender and the Receiver of one group work with. All fields are required.
+type Config struct {
 	Disk     *storage.Store // only for its free space
 	Log      *storage.Log
 	State    *storage.State
-	Record   *snapshotStore
+	Record   *Store
 	Streams  *stream.Set // the group's connections, to which the Receiver adds the accepted ones
 	Logger   *slog.Logger
 	Counters *Counters
@@ -27,7 +27,7 @@ type transferConfig struct {
 }
 
 // expiry returns how long either side of a transfer may be silent before the other releases its resources.
-func (c *transferConfig) expiry() time.Duration { return 3 * c.Idle }
+func (c *Config) expiry() time.Duration { return 3 * c.Idle }
 
 // Counters counts the transfers of one group, for metrics.
 type Counters struct {

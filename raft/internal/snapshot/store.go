@@ -1,4 +1,4 @@
-package raft
+package snapshot
 
 import (
 	"bytes"
@@ -18,23 +18,23 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// snapshotStore implements hashicorp/raft's SnapshotStore without snapshot files. The state database is the snapshot,
+// Store implements hashicorp/raft's SnapshotStore without snapshot files. The state database is the snapshot,
 // and a record in it gives the index up to which the log may be truncated. With NoSnapshotRestoreOnStart Raft trusts
 // the listed index, so only a durable record is listed. The record is in the same database as the state, so it never
 // claims more than the state holds.
 //
 // InstallSnapshot RPCs have no body either. The state is transferred beforehand on a separate stream (see
 // Sender), so that Raft's main goroutine never reads from the network.
-type snapshotStore struct {
+type Store struct {
 	state    *storage.State
 	ctx      context.Context // ends disk waits when the group closes
-	last     atomic.Pointer[snapshotPoint]
+	last     atomic.Pointer[Point]
 	recordMu sync.Mutex // serializes local snapshots with installed ones
 	mu       sync.Mutex
 	pending  *hraft.SnapshotMeta // accepted from the leader and not restored yet
 }
 
-var _ hraft.SnapshotStore = (*snapshotStore)(nil)
+var _ hraft.SnapshotStore = (*Store)(nil)
 
 const (
 	recordVersion = 1
@@ -48,27 +48,27 @@ var (
 )
 
 // NewStore returns the store for a group's state. Its waits for the disk end with ctx. Last is zero until SetLast.
-func NewStore(ctx context.Context, state *storage.State) *snapshotStore {
-	return &snapshotStore{state: state, ctx: ctx}
+func NewStore(ctx context.Context, state *storage.State) *Store {
+	return &Store{state: state, ctx: ctx}
 }
 
-// snapshotPoint is the index and term of the durable snapshot record.
-type snapshotPoint struct{ index, term uint64 }
+// Point is the index and term of the durable snapshot record.
+type Point struct{ Index, Term uint64 }
 
 // Last returns the position of the durable record, or zero if there is none. It does not block.
-func (s *snapshotStore) Last() snapshotPoint {
+func (s *Store) Last() Point {
 	if p := s.last.Load(); p != nil {
 		return *p
 	}
-	return snapshotPoint{}
+	return Point{}
 }
 
 // SetLast sets the result of Last. The owner calls it when it has checked or discarded the record on disk. This package
 // calls it for each record that it writes.
-func (s *snapshotStore) SetLast(index, term uint64) { s.last.Store(&snapshotPoint{index, term}) }
+func (s *Store) SetLast(index, term uint64) { s.last.Store(&Point{index, term}) }
 
 // List returns the durable record, if any. Its size is 0, so Raft sends no body with it.
-func (s *snapshotStore) List() ([]*hraft.SnapshotMeta, error) {
+func (s *Store) List() ([]*hraft.SnapshotMeta, error) {
 	m, err := ReadRecord(s.state)
 	if m == nil {
 		return nil, err
@@ -90,7 +90,7 @@ func ReadRecord(state *storage.State) (*hraft.SnapshotMeta, error) {
 }
 
 // Open returns the pending snapshot or the durable record, with an empty body.
-func (s *snapshotStore) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, error) {
+func (s *Store) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, error) {
 	if id == pendingID {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -107,15 +107,15 @@ func (s *snapshotStore) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, err
 }
 
 // Create returns a sink for either a local snapshot, which Local persists, or one from the leader.
-func (s *snapshotStore) Create(version hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, ci uint64,
+func (s *Store) Create(version hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, ci uint64,
 	_ hraft.Transport) (hraft.SnapshotSink, error) {
 	return &snapshotSink{store: s, meta: hraft.SnapshotMeta{
 		Version: version, ID: pendingID, Index: index, Term: term, Configuration: c, ConfigurationIndex: ci,
 	}}, nil
 }
 
-// takePending returns and clears the snapshot that was last accepted from the leader, or returns nil.
-func (s *snapshotStore) takePending() *hraft.SnapshotMeta {
+// TakePending returns and clears the snapshot that was last accepted from the leader, or returns nil.
+func (s *Store) TakePending() *hraft.SnapshotMeta {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.pending
@@ -124,25 +124,25 @@ func (s *snapshotStore) takePending() *hraft.SnapshotMeta {
 }
 
 // WithRecordLocked returns the result of f, during which no local snapshot is recorded.
-func (s *snapshotStore) WithRecordLocked(f func() error) error {
+func (s *Store) WithRecordLocked(f func() error) error {
 	s.recordMu.Lock()
 	defer s.recordMu.Unlock()
 	return f()
 }
 
-// fsmSnapshot is the result of hraft.FSM.Snapshot. It has no content, because the state database is the snapshot.
-type fsmSnapshot struct{}
+// Local is the result of hraft.FSM.Snapshot. It has no content, because the state database is the snapshot.
+type Local struct{}
 
 // Persist makes the database durable, concurrently with Apply, and writes the record. sink must come from a Store.
-func (*fsmSnapshot) Persist(sink hraft.SnapshotSink) error {
+func (*Local) Persist(sink hraft.SnapshotSink) error {
 	return sink.(*snapshotSink).persist()
 }
 
 // Release does nothing.
-func (*fsmSnapshot) Release() {}
+func (*Local) Release() {}
 
 type snapshotSink struct {
-	store     *snapshotStore
+	store     *Store
 	meta      hraft.SnapshotMeta
 	persisted bool
 }
@@ -165,7 +165,7 @@ func (k *snapshotSink) persist() error {
 	case exists && old.Index == k.meta.Index:
 		// There is nothing to write, but Raft truncates the log only after a snapshot.
 	default:
-		if err := k.store.state.PutSnapshotRecord(k.store.ctx, makeRecord(&k.meta)); err != nil {
+		if err := k.store.state.PutSnapshotRecord(k.store.ctx, MakeRecord(&k.meta)); err != nil {
 			return fmt.Errorf("write snapshot record: %w", err)
 		}
 		k.store.SetLast(k.meta.Index, k.meta.Term)
@@ -186,9 +186,9 @@ func (k *snapshotSink) Close() error {
 	return nil
 }
 
-// makeRecord returns the record for m. It encodes the configuration as its index (u64) followed by hashicorp/raft's
+// MakeRecord returns the record for m. It encodes the configuration as its index (u64) followed by hashicorp/raft's
 // encoding.
-func makeRecord(m *hraft.SnapshotMeta) storage.SnapshotRecord {
+func MakeRecord(m *hraft.SnapshotMeta) storage.SnapshotRecord {
 	c := binary.BigEndian.AppendUint64(nil, m.ConfigurationIndex)
 	return storage.SnapshotRecord{Index: m.Index, Term: m.Term, Version: recordVersion,
 		Configuration: append(c, hraft.EncodeConfiguration(m.Configuration)...)}

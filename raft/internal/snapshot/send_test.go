@@ -1,4 +1,4 @@
-package raft
+package snapshot
 
 import (
 	"log/slog"
@@ -25,7 +25,7 @@ func TestTransferToRemovedReplica(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer store.Close()
-	cfg := transferConfig{Disk: store, Log: store.Log(1), Logger: slog.New(slog.DiscardHandler), Idle: time.Hour}
+	cfg := Config{Disk: store, Log: store.Log(1), Logger: slog.New(slog.DiscardHandler), Idle: time.Hour}
 	o := NewSender(cfg, deposedLeader{"b/2.0": {}})
 	for _, tc := range []struct {
 		name, to         string
@@ -45,8 +45,8 @@ func TestTransferToRemovedReplica(t *testing.T) {
 		if tc.used {
 			s.lastActive = time.Now()
 		}
-		o.review()
-		pinned := o.needsRecord()
+		o.Review()
+		pinned := o.NeedsRecord()
 		if retained := o.transfers[tc.to] == s; retained != tc.retained || pinned != tc.pinned {
 			t.Errorf("%s: transfer retained: %t, log pinned: %t", tc.name, retained, pinned)
 		}
@@ -66,7 +66,7 @@ func TestClosedExportIsReplaced(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	o := NewSender(transferConfig{State: state}, nil)
+	o := NewSender(Config{State: state}, nil)
 	s := o.begin("b/1.0", 7)
 	first, err := o.exportOf(t.Context(), s, "b/1.0")
 	if err != nil {
@@ -82,7 +82,7 @@ func TestClosedExportIsReplaced(t *testing.T) {
 	if err != nil || second == first || second.Err() != nil {
 		t.Errorf("got the closed export: %v", err)
 	}
-	o.close()
+	o.Close()
 	if second.Err() == nil {
 		t.Error("the export is still open after close")
 	}

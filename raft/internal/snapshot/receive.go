@@ -1,4 +1,4 @@
-package raft
+package snapshot
 
 import (
 	"context"
@@ -15,8 +15,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// errNotStaged means that neither the live nor the staged state covers a snapshot.
-var errNotStaged = errors.New("no matching snapshot is staged on this replica")
+// ErrNotStaged means that neither the live nor the staged state covers a snapshot.
+var ErrNotStaged = errors.New("no matching snapshot is staged on this replica")
 
 // Follower is the replica that a Receiver receives for.
 type Follower interface {
@@ -33,10 +33,10 @@ type Follower interface {
 	RequestDiscard(size int64)
 }
 
-// snapshotReceiver receives snapshots from a leader. It stages a snapshot beside the live state, which it replaces only
+// Receiver receives snapshots from a leader. It stages a snapshot beside the live state, which it replaces only
 // when Raft has accepted the leader's InstallSnapshot RPC. It is safe for concurrent use.
-type snapshotReceiver struct {
-	cfg      transferConfig
+type Receiver struct {
+	cfg      Config
 	follower Follower
 	ctx      context.Context // ends when the group closes
 	clean    bool            // no files of an interrupted transfer are on disk; guarded by slot
@@ -54,19 +54,19 @@ type snapshotReceiver struct {
 }
 
 // NewReceiver returns an idle Receiver. Its waits for the disk end with ctx.
-func NewReceiver(ctx context.Context, cfg transferConfig, follower Follower) *snapshotReceiver {
-	return &snapshotReceiver{cfg: cfg, follower: follower, ctx: ctx, slot: make(chan struct{}, 1)}
+func NewReceiver(ctx context.Context, cfg Config, follower Follower) *Receiver {
+	return &Receiver{cfg: cfg, follower: follower, ctx: ctx, slot: make(chan struct{}, 1)}
 }
 
-// progress returns the bytes received in the running transfer, and its estimated size, which is never lower. Both are 0 if
+// Progress returns the bytes received in the running transfer, and its estimated size, which is never lower. Both are 0 if
 // there is no transfer. It does not block.
-func (in *snapshotReceiver) progress() (received, size int64) {
+func (in *Receiver) Progress() (received, size int64) {
 	received = in.received.Load()
 	return received, max(in.size.Load(), received)
 }
 
-// serve receives a snapshot on c. It closes any older connection, whose sender has timed out or lost leadership.
-func (in *snapshotReceiver) serve(c net.Conn) {
+// Serve receives a snapshot on c. It closes any older connection, whose sender has timed out or lost leadership.
+func (in *Receiver) Serve(c net.Conn) {
 	st, err := in.cfg.Streams.Add(c, true)
 	if err != nil {
 		return
@@ -93,7 +93,7 @@ func (in *snapshotReceiver) serve(c net.Conn) {
 	in.mu.Unlock()
 }
 
-func (in *snapshotReceiver) receive(t *transferStream) error {
+func (in *Receiver) receive(t *transferStream) error {
 	k, body, err := t.receive(maxControlSize)
 	if err != nil {
 		return err
@@ -131,8 +131,8 @@ func (in *snapshotReceiver) receive(t *transferStream) error {
 
 // stage requests the missing chunks and writes them to disk. If they do not fit, it removes them and returns an error
 // that wraps storage.ErrNoSpace. See Follower.AdmitOffer for others.
-func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err error) {
-	in.dropStaged()
+func (in *Receiver) stage(t *transferStream, o offer, others int64) (err error) {
+	in.DropStaged()
 	in.clean = false
 	im, err := in.cfg.State.Import(o.Header)
 	if err != nil {
@@ -192,7 +192,7 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err
 	return t.send(messageStaged, nil)
 }
 
-func (in *snapshotReceiver) stagedFor(h storage.Header) bool {
+func (in *Receiver) stagedFor(h storage.Header) bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.staged == nil || in.header.ID != h.ID {
@@ -202,8 +202,8 @@ func (in *snapshotReceiver) stagedFor(h storage.Header) bool {
 	return true
 }
 
-// dropStaged deletes the staged snapshot, if any.
-func (in *snapshotReceiver) dropStaged() {
+// DropStaged deletes the staged snapshot, if any.
+func (in *Receiver) DropStaged() {
 	in.mu.Lock()
 	im := in.staged
 	in.staged = nil
@@ -213,10 +213,10 @@ func (in *snapshotReceiver) dropStaged() {
 	}
 }
 
-// expire drops a staged snapshot that is unlikely to be installed: either the replica has caught up through another
+// Expire drops a staged snapshot that is unlikely to be installed: either the replica has caught up through another
 // leader's log, or the sender has been silent for longer than it waits itself (see Sender.Review). A staged
 // snapshot prevents local snapshots, so the log would otherwise grow forever. The owner calls Expire periodically.
-func (in *snapshotReceiver) expire() {
+func (in *Receiver) Expire() {
 	applied := in.follower.Applied()
 	in.mu.Lock()
 	header := in.header
@@ -225,13 +225,13 @@ func (in *snapshotReceiver) expire() {
 	in.mu.Unlock()
 	if obsolete && in.ctx.Err() == nil {
 		in.cfg.Logger.Info("dropping a staged snapshot that was never installed", "index", header.Index, "applied", applied)
-		in.dropStaged()
+		in.DropStaged()
 	}
 	in.removeStaleChunks()
 }
 
 // removeStaleChunks removes obsolete files of an interrupted transfer, including one from before a restart.
-func (in *snapshotReceiver) removeStaleChunks() {
+func (in *Receiver) removeStaleChunks() {
 	select {
 	case in.slot <- struct{}{}:
 		defer func() { <-in.slot }()
@@ -249,7 +249,7 @@ func (in *snapshotReceiver) removeStaleChunks() {
 }
 
 // takeStaged transfers ownership of the staged snapshot to the caller if it covers index, and otherwise returns nil.
-func (in *snapshotReceiver) takeStaged(index uint64) *storage.Import {
+func (in *Receiver) takeStaged(index uint64) *storage.Import {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.staged == nil || in.header.Index < index {
@@ -260,15 +260,15 @@ func (in *snapshotReceiver) takeStaged(index uint64) *storage.Import {
 	return im
 }
 
-// busy reports whether a snapshot is being received or is staged.
-func (in *snapshotReceiver) busy() bool {
+// Busy reports whether a snapshot is being received or is staged.
+func (in *Receiver) Busy() bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.stream != nil || in.staged != nil
 }
 
-// close releases the staged snapshot and leaves its files on disk. The streams must have ended.
-func (in *snapshotReceiver) close() {
+// Close releases the staged snapshot and leaves its files on disk. The streams must have ended.
+func (in *Receiver) Close() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.closed = true
@@ -279,10 +279,10 @@ func (in *snapshotReceiver) close() {
 }
 
 // hasApplied reports whether the live state covers index.
-func (in *snapshotReceiver) hasApplied(index uint64) bool { return in.follower.Applied() >= index }
+func (in *Receiver) hasApplied(index uint64) bool { return in.follower.Applied() >= index }
 
-// canInstall reports whether the live or the staged state covers a snapshot at index.
-func (in *snapshotReceiver) canInstall(index uint64) bool {
+// CanInstall reports whether the live or the staged state covers a snapshot at index.
+func (in *Receiver) CanInstall(index uint64) bool {
 	if in.hasApplied(index) {
 		return true
 	}
@@ -291,10 +291,10 @@ func (in *snapshotReceiver) canInstall(index uint64) bool {
 	return in.staged != nil && in.header.Index >= index
 }
 
-// install durably replaces the live state with the staged one. It must run on the apply goroutine, within
+// Install durably replaces the live state with the staged one. It must run on the apply goroutine, within
 // Store.WithRecordLocked. If the live state covers the snapshot already, it only advances the record.
-func (in *snapshotReceiver) install(meta *hraft.SnapshotMeta) error {
-	r := makeRecord(meta)
+func (in *Receiver) Install(meta *hraft.SnapshotMeta) error {
+	r := MakeRecord(meta)
 	if im := in.takeStaged(meta.Index); im != nil && !in.hasApplied(meta.Index) {
 		if err := im.Finish(in.ctx, r); err != nil {
 			_ = im.Close()
@@ -312,7 +312,7 @@ func (in *snapshotReceiver) install(meta *hraft.SnapshotMeta) error {
 		_ = im.Abort()
 	}
 	if !in.hasApplied(meta.Index) {
-		return errNotStaged
+		return ErrNotStaged
 	}
 	// The state already covers the snapshot, because only the log was too short or the RPC is a duplicate.
 	old, err := in.cfg.State.SnapshotRecord()

@@ -1,4 +1,4 @@
-package raft
+package snapshot
 
 import (
 	"errors"
@@ -32,7 +32,7 @@ func FuzzConfiguration(f *testing.F) {
 			}
 			return
 		}
-		again, err := parseRecord(makeRecord(m))
+		again, err := parseRecord(MakeRecord(m))
 		if err != nil || len(again.Configuration.Servers) != len(m.Configuration.Servers) {
 			t.Fatalf("%+v is read again as %+v, %v", m, again, err)
 		}

@@ -1,4 +1,4 @@
-package raft
+package snapshot
 
 import (
 	"errors"
@@ -43,7 +43,7 @@ const (
 )
 
 // pinUsage returns the bytes by which the log exceeds its usual size, and the room for them.
-func (o *snapshotSender) pinUsage() (used, room int64) {
+func (o *Sender) pinUsage() (used, room int64) {
 	store := o.cfg.Disk
 	used = max(o.cfg.Log.Bytes()-o.leader.UsualLogBytes(), 0)
 	switch space := store.Space(); {
@@ -76,7 +76,7 @@ func pinAllowance(room, sent, size int64) int64 {
 
 // needsSlowerPublishers reports whether a copy would run out of room at the publishers' rate, although it is faster than
 // they are, and would not if they were held back. rate is that of the copy, in bytes per second.
-func (o *snapshotSender) needsSlowerPublishers(export *storage.Export, sent, size int64, rate float64) bool {
+func (o *Sender) needsSlowerPublishers(export *storage.Export, sent, size int64, rate float64) bool {
 	if sent <= o.cfg.Log.BytesAfter(export.Header().Index) {
 		// The copy is no faster than the publishers, and a slow follower must not slow the cluster (G8).
 		return false
@@ -88,14 +88,14 @@ func (o *snapshotSender) needsSlowerPublishers(export *storage.Export, sent, siz
 }
 
 // ShortOfLogSpace reports whether a copy needs the publishers to be held back. It does not block.
-func (o *snapshotSender) ShortOfLogSpace() bool {
+func (o *Sender) ShortOfLogSpace() bool {
 	until := o.holdUntil.Load()
 	return until != nil && time.Now().Before(*until)
 }
 
-// review records the followers' progress, and removes the transfers that have finished, expired or run out of room.
+// Review records the followers' progress, and removes the transfers that have finished, expired or run out of room.
 // The owner calls it periodically.
-func (o *snapshotSender) review() {
+func (o *Sender) Review() {
 	free := o.cfg.Disk.Space().Free
 	o.mu.Lock()
 	o.reclaim.observe(free, o.cfg.Idle)
@@ -149,7 +149,7 @@ func (w *reclaimWait) observe(free int64, quiet time.Duration) {
 	}
 }
 
-func (o *snapshotSender) reclaiming() bool {
+func (o *Sender) reclaiming() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return time.Now().Before(o.reclaim.until)
@@ -173,9 +173,9 @@ func (s *transfer) observe(r Progress, leads bool) {
 // reached reports whether the follower has ever responded.
 func (s *transfer) reached() bool { return !s.lastActive.IsZero() }
 
-// needsRecord reports whether a transfer depends on the current snapshot record. Raft would start another transfer if
+// NeedsRecord reports whether a transfer depends on the current snapshot record. Raft would start another transfer if
 // the record changed before the follower has appended an entry to the snapshot.
-func (o *snapshotSender) needsRecord() bool {
+func (o *Sender) NeedsRecord() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, s := range o.transfers {
@@ -186,9 +186,9 @@ func (o *snapshotSender) needsRecord() bool {
 	return false
 }
 
-// firstNeeded returns the first index that the log must keep for the followers that are replaying it. Without
+// FirstNeeded returns the first index that the log must keep for the followers that are replaying it. Without
 // any, that is the highest uint64.
-func (o *snapshotSender) firstNeeded() uint64 {
+func (o *Sender) FirstNeeded() uint64 {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	first := uint64(math.MaxUint64)

@@ -1,4 +1,4 @@
-package raft
+package snapshot
 
 import (
 	"context"
@@ -45,10 +45,10 @@ type Request struct {
 	Install func() error                            // sends the InstallSnapshot RPC
 }
 
-// snapshotSender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up; see
+// Sender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up; see
 // pin.go. It is safe for concurrent use.
-type snapshotSender struct {
-	cfg       transferConfig
+type Sender struct {
+	cfg       Config
 	leader    Leader
 	holdUntil atomic.Pointer[time.Time] // see ShortOfLogSpace
 
@@ -58,11 +58,11 @@ type snapshotSender struct {
 }
 
 // NewSender returns a Sender without transfers.
-func NewSender(cfg transferConfig, leader Leader) *snapshotSender {
-	return &snapshotSender{cfg: cfg, leader: leader, transfers: map[string]*transfer{}}
+func NewSender(cfg Config, leader Leader) *Sender {
+	return &Sender{cfg: cfg, leader: leader, transfers: map[string]*transfer{}}
 }
 
-// transfer is the snapshot transfer to one follower. snapshotSender.mu guards all fields except index and attempt. The
+// transfer is the snapshot transfer to one follower. Sender.mu guards all fields except index and attempt. The
 // export may be closed while a chunk is being read, which then fails.
 type transfer struct {
 	index   uint64        // the index of the snapshot
@@ -77,9 +77,9 @@ type transfer struct {
 	attempts   int
 }
 
-// deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine for
+// Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine for
 // that follower; heartbeats have their own. After an error, another call for the same snapshot resumes the transfer.
-func (o *snapshotSender) deliver(ctx context.Context, req Request) error {
+func (o *Sender) Deliver(ctx context.Context, req Request) error {
 	if o.reclaiming() {
 		return errReclaiming
 	}
@@ -109,7 +109,7 @@ func (o *snapshotSender) deliver(ctx context.Context, req Request) error {
 }
 
 // enter records that the follower has reached a phase after the copy.
-func (o *snapshotSender) enter(s *transfer, phase transferPhase) {
+func (o *Sender) enter(s *transfer, phase transferPhase) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	s.phase = phase
@@ -121,7 +121,7 @@ func (o *snapshotSender) enter(s *transfer, phase transferPhase) {
 }
 
 // begin returns the transfer to a follower, and starts a new one if the snapshot has changed.
-func (o *snapshotSender) begin(to string, index uint64) *transfer {
+func (o *Sender) begin(to string, index uint64) *transfer {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	s := o.transfers[to]
@@ -139,13 +139,13 @@ func (o *snapshotSender) begin(to string, index uint64) *transfer {
 	return s
 }
 
-func (o *snapshotSender) end(s *transfer) {
+func (o *Sender) end(s *transfer) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	s.attempts--
 }
 
-func (o *snapshotSender) remove(to string, s *transfer) {
+func (o *Sender) remove(to string, s *transfer) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.transfers[to] == s {
@@ -154,8 +154,8 @@ func (o *snapshotSender) remove(to string, s *transfer) {
 	s.closeExport()
 }
 
-// sending reports whether a follower is receiving a snapshot, or the log that was pinned for it.
-func (o *snapshotSender) sending() bool {
+// Sending reports whether a follower is receiving a snapshot, or the log that was pinned for it.
+func (o *Sender) Sending() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, s := range o.transfers {
@@ -166,14 +166,14 @@ func (o *snapshotSender) sending() bool {
 	return false
 }
 
-func (o *snapshotSender) idle() bool {
+func (o *Sender) idle() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return len(o.transfers) == 0
 }
 
-// close ends all transfers. Attempts in progress fail. The Sender can be used again.
-func (o *snapshotSender) close() {
+// Close ends all transfers. Attempts in progress fail. The Sender can be used again.
+func (o *Sender) Close() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for to, s := range o.transfers {
@@ -182,7 +182,7 @@ func (o *snapshotSender) close() {
 	}
 }
 
-// closeExport requires snapshotSender.mu.
+// closeExport requires Sender.mu.
 func (s *transfer) closeExport() {
 	if s.export != nil {
 		_ = s.export.Close()
@@ -191,7 +191,7 @@ func (s *transfer) closeExport() {
 }
 
 // exportOf returns the transfer's export. It starts a new one if there is none or storage has invalidated it.
-func (o *snapshotSender) exportOf(ctx context.Context, s *transfer, to string) (*storage.Export, error) {
+func (o *Sender) exportOf(ctx context.Context, s *transfer, to string) (*storage.Export, error) {
 	o.mu.Lock()
 	e := s.export
 	if !s.reached() {
@@ -219,7 +219,7 @@ func (o *snapshotSender) exportOf(ctx context.Context, s *transfer, to string) (
 }
 
 // send serves the follower's chunk requests until it has staged the snapshot.
-func (o *snapshotSender) send(ctx context.Context, s *transfer, req Request) error {
+func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
 	dialCtx, cancel := context.WithTimeout(ctx, o.cfg.DialTimeout)
 	defer cancel()
 	c, err := req.Dial(dialCtx)
@@ -244,7 +244,7 @@ func (o *snapshotSender) send(ctx context.Context, s *transfer, req Request) err
 }
 
 // serveChunks answers the requests that follow an offer.
-func (o *snapshotSender) serveChunks(ctx context.Context, s *transfer, t *transferStream, export *storage.Export, offered offer,
+func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream, export *storage.Export, offered offer,
 	inTerm func() bool) error {
 	pace := pacer{rate: o.cfg.Rate, start: time.Now()}
 	paced := o.cfg.Log.Last() // the entries up to this one have raised the rate
@@ -268,7 +268,7 @@ func (o *snapshotSender) serveChunks(ctx context.Context, s *transfer, t *transf
 		if !inTerm() {
 			return rafterr.ErrNotLeader // the next leader starts its own transfer
 		}
-		if o.cfg.Record.Last().index > offered.Header.Index {
+		if o.cfg.Record.Last().Index > offered.Header.Index {
 			// A truncation had begun before this transfer pinned the log, so the follower could not continue from the export.
 			return storage.ErrExportGone
 		}
@@ -305,7 +305,7 @@ func (o *snapshotSender) serveChunks(ctx context.Context, s *transfer, t *transf
 
 // countChunk records a request for chunk n, and returns the bytes of the export that were sent. A repeated request is not
 // progress, so a follower that keeps failing at one chunk does not keep the log pinned.
-func (o *snapshotSender) countChunk(s *transfer, n uint64, size int) (sent int64) {
+func (o *Sender) countChunk(s *transfer, n uint64, size int) (sent int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if n >= s.chunks {

@@ -1,4 +1,4 @@
-package raft
+package snapshot
 
 import (
 	"encoding/binary"
