@@ -16,9 +16,9 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Every reportInterval each node exchanges status with each peer (see peerset.Set), on a control stream that it dials. While
-// neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by JSON;
-// unknown fields are ignored. Only responses count, because they come from the peer's address, which two
+// Every reportInterval each node exchanges status with each peer (see peerset.Set), on a control stream that it dials.
+// While neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by
+// JSON; unknown fields are ignored. Only responses count, because they come from the peer's address, which two
 // directories with the same node name cannot share.
 //
 // A node that is not a member gets a brief response, from which it learns that it has not been added yet or was removed.
@@ -247,7 +247,7 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 		n.stopRolledBack()
 	}
 	if s.Refused != "" {
-		return &stream.Refusal{Response: stream.Response{Status: stream.StatusRefused, Text: s.Refused}}
+		return &stream.Refusal{Response: stream.Refuse(stream.StatusRefused, s.Refused)}
 	}
 	switch err := n.verifyIncarnation(s.Self, s.Incarnation, s); {
 	case errors.Is(err, membership.ErrUnverified): // not all of the peer's groups are open yet
@@ -385,31 +385,31 @@ func (n *Node) handshake(c net.Conn, p stream.Preamble) error {
 
 // route returns the handler for an accepted connection, or nil and a refusal.
 func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
-	if p.Cluster != n.cfg.Store.Identity().Cluster {
-		return nil, stream.Response{Status: stream.StatusWrongCluster, Text: fmt.Sprintf("this node belongs to cluster %q", n.cfg.Store.Identity().Cluster)}
+	if cluster := n.cfg.Store.Identity().Cluster; p.Cluster != cluster {
+		return nil, stream.Refuse(stream.StatusWrongCluster, fmt.Sprintf("this node belongs to cluster %q", cluster))
 	}
 	// Nodes that are not members yet, or that belong to another formation, need a status too. So only the streams of a
 	// group must pass the checks further down.
 	if p.Kind == stream.KindControl {
 		if p.To != n.Name() {
-			return nil, stream.Response{Status: stream.StatusRefused, Text: fmt.Sprintf("this node is %q", n.Name())}
+			return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("this node is %q", n.Name()))
 		}
 		return func(c net.Conn) { n.serveControl(c, p.From) }, stream.Response{Text: n.incarnation.String()}
 	}
 	from := n.peers.Member(identity.NodeOf(p.From))
 	if from == nil {
-		return nil, stream.Response{Status: stream.StatusRefused, Text: fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From))}
+		return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From)))
 	}
 	if err := n.verifyIncarnation(identity.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
-		return nil, stream.Response{Status: stream.StatusRefused, Text: err.Error()}
+		return nil, stream.Refuse(stream.StatusRefused, err.Error())
 	}
 	if m := n.record().Membership; !m.Member() || p.Formation != m.Formation {
-		return nil, stream.Response{Status: stream.StatusWrongCluster,
-			Text: "this node has not joined a cluster, or belongs to another cluster with the same name"}
+		return nil, stream.Refuse(stream.StatusWrongCluster,
+			"this node has not joined a cluster, or belongs to another cluster with the same name")
 	}
 	g := n.group(p.Group)
 	if g == nil {
-		return nil, stream.Response{Status: stream.StatusNoGroup, Text: fmt.Sprintf("group %d is not open on this node", p.Group)}
+		return nil, stream.Refuse(stream.StatusNoGroup, fmt.Sprintf("group %d is not open on this node", p.Group))
 	}
 	handler, response := g.route(p)
 	if handler == nil {

@@ -279,7 +279,8 @@ func (g *Group) Members() []Member {
 	self := g.Replica()
 	ms := make([]Member, len(servers))
 	for i, s := range servers {
-		ms[i] = Member{Replica: string(s.ID), Node: identity.NodeOf(string(s.ID)), Voter: s.Suffrage == hraft.Voter, Self: string(s.ID) == self}
+		id := string(s.ID)
+		ms[i] = Member{Replica: id, Node: identity.NodeOf(id), Voter: s.Suffrage == hraft.Voter, Self: id == self}
 	}
 	return ms
 }
@@ -467,20 +468,20 @@ func (g *Group) dial(ctx context.Context, k stream.Kind, from, to string) (net.C
 // route returns the handler for a connection to this group, or nil and a refusal.
 func (g *Group) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	if err := g.Err(); err != nil {
-		return nil, stream.Response{Status: stream.StatusNoGroup, Text: err.Error()}
+		return nil, stream.Refuse(stream.StatusNoGroup, err.Error())
 	}
 	if me := g.Replica(); p.To != me {
-		return nil, stream.Response{Status: stream.StatusWrongReplica, Text: fmt.Sprintf("this replica is %s, not %s", me, p.To)}
+		return nil, stream.Refuse(stream.StatusWrongReplica, fmt.Sprintf("this replica is %s, not %s", me, p.To))
 	}
 	if err := g.streams.Err(); err != nil {
-		return nil, stream.Response{Status: stream.StatusDisconnected, Text: err.Error()}
+		return nil, stream.Refuse(stream.StatusDisconnected, err.Error())
 	}
 	ok := stream.Response{Text: g.node.incarnation.String()}
 	switch p.Kind {
 	case stream.KindRaft:
 		inst := g.instance()
 		if inst == nil {
-			return nil, stream.Response{Status: stream.StatusNoGroup, Text: fmt.Sprintf("group %d is not running on this node yet", g.id)}
+			return nil, stream.Refuse(stream.StatusNoGroup, fmt.Sprintf("group %d is not running on this node yet", g.id))
 		}
 		return inst.trans.Serve, ok
 	case stream.KindTransfer:
@@ -488,5 +489,5 @@ func (g *Group) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	case stream.KindCut:
 		return g.cuts.serveHold, ok
 	}
-	return nil, stream.Response{Status: stream.StatusRefused, Text: fmt.Sprintf("unsupported stream kind %d", p.Kind)}
+	return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("unsupported stream kind %d", p.Kind))
 }

@@ -110,8 +110,8 @@ func (l lineage) disowns(theirs membership.Membership) bool {
 	return ok && (s.RemovedIn(rec.Roster) || (formation == rec.Membership.Formation && s.ReplacedIn(rosterConfiguration(l.node.cfg.Store))))
 }
 
-// rosterConfiguration returns the latest configuration of membership.RosterGroup and its index, or zero values if it cannot be read.
-// It does not need the group to be open.
+// rosterConfiguration returns the latest configuration of membership.RosterGroup and its index, or zero values if it
+// cannot be read. It does not need the group to be open.
 func rosterConfiguration(store *storage.Store) (hraft.Configuration, uint64) {
 	if slices.Contains(store.Groups(), membership.RosterGroup) {
 		if state, err := store.State(membership.RosterGroup); err == nil {
@@ -228,7 +228,8 @@ func (l lineage) awaitPeers(g *Group) error {
 	defer cancel()
 	l.node.peers.Await(ctx, func() bool {
 		// A peer with neither a response nor an error has not been polled yet.
-		return g.peerLeads(0) || !slices.ContainsFunc(l.node.peers.Members(), func(p peerset.State) bool { return p.Last == nil && p.Err == "" })
+		unpolled := func(p peerset.State) bool { return p.Last == nil && p.Err == "" }
+		return g.peerLeads(0) || !slices.ContainsFunc(l.node.peers.Members(), unpolled)
 	})
 	newCluster := func(p peerset.State) bool { return p.Err == errNewCluster.Error() }
 	for n := l.node; g.ctx.Err() == nil && n.record().Membership.Pending && n.excluded.Err() == nil; {

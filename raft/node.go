@@ -149,10 +149,11 @@ func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), str
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, identity.NodeOf(p.From)); err != nil {
 			// A stranger that is refused here never reaches respond, so its poll has to be noticed now.
-			if errors.Is(err, ErrUnlisted) && p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name() {
-				return nil, stream.Response{Status: stream.StatusRefused, Text: cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error())}
+			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
+			if errors.Is(err, ErrUnlisted) && pollsThisNode {
+				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error()))
 			}
-			return nil, stream.Response{Status: stream.StatusRefused, Text: err.Error()}
+			return nil, stream.Refuse(stream.StatusRefused, err.Error())
 		}
 	}
 	handler, a := n.route(p)
@@ -358,8 +359,8 @@ func (n *Node) updateRecord(change func(r *journal.Record)) error {
 	return nil
 }
 
-// form advances cluster formation as far as the live peers allow; see formation.go. It waits for the first group,
-// so that a process that fails before opening one does not found a cluster.
+// form advances cluster formation as far as the live peers allow; see membership.Membership.Advance. It waits for the
+// first group, so that a process that fails before opening one does not found a cluster.
 func (n *Node) form() error {
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
@@ -427,7 +428,8 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 		// The restore has listed all members of the backup as removed. The configured nodes take their place, and may
 		// reuse their names.
 		restored.Nodes = membership.SeedRoster(n.Name(), n.cfg.Peers).Nodes
-		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), func(name string) bool { return membership.Staying(restored, name) })
+		reused := func(name string) bool { return membership.Staying(restored, name) }
+		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), reused)
 		return restored, true
 	}
 	if m.State == membership.StateFormed {

@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The rules in stall.go need the control stream, but a fault can stop that too and still let heartbeats through. A wrong
-// MTU does: a heartbeat fits in a small packet, and a status does not. The leader then keeps its lease, receives no
-// publishes, and learns of no stall.
+// The rules of package stall need the control stream, but a fault can stop that too and still let heartbeats through. A
+// wrong MTU does: a heartbeat fits in a small packet, and a status does not. The leader then keeps its lease, receives
+// no publishes, and learns of no stall.
 //
 // So each follower adds its reach, which is a few bytes, to its heartbeat responses. A leader hands over if a member answers
 // its heartbeats but has sent no status for StallTimeout, and a follower reaches more members than the leader does.

@@ -331,10 +331,15 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 
 // finish replaces the journal's record with that of the new formation.
 func (r *recovery) finish() error {
-	m := membership.Membership{State: membership.StateRestored, Initial: []string{r.node.self}, Formation: membership.FormationID(rand.Text(), nil), Generation: r.term}
+	m := membership.Membership{
+		State:      membership.StateRestored,
+		Initial:    []string{r.node.self},
+		Formation:  membership.FormationID(rand.Text(), nil),
+		Generation: r.term,
+	}
 	if old := r.node.record().Membership; !r.cfg.Restored {
 		// A recovered directory forms at once, as the successor of its old formation, but starts pending; see
-		// lineage.go.
+		// internal/membership/lineage.go.
 		m.State = membership.StateFormed
 		m.NoPeerJoined = true
 		m.Predecessors = append(slices.Clone(old.Predecessors), old.Formation)

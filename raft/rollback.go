@@ -11,9 +11,9 @@ import (
 
 // A node detects that a peer runs on an older copy of its data directory. internal/membership/rollback.go explains how.
 
-// verifyIncarnation persists a directory's incarnation, or returns membership.ErrRolledBack. reported is the directory's status,
-// or nil on a group's stream. A new incarnation of an observed directory must first be verified by its status; until
-// then the result is membership.ErrUnverified.
+// verifyIncarnation persists a directory's incarnation, or returns membership.ErrRolledBack. reported is the
+// directory's status, or nil on a group's stream. A new incarnation of an observed directory must first be verified by
+// its status; until then the result is membership.ErrUnverified.
 func (n *Node) verifyIncarnation(directory string, o identity.Incarnation, reported *membership.NodeStatus) error {
 	seen, ok := n.record().Seen[directory]
 	switch {

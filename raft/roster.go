@@ -117,9 +117,9 @@ func (f *fsm) setRoster(data []byte) error {
 	return nil
 }
 
-// rosterStore holds this node's Roster. It learns newer versions from the replica of membership.RosterGroup and from the
-// responses of polled peers, and syncs each to the journal before the node uses or reports it. Only committed versions
-// exist, so the highest one wins.
+// rosterStore holds this node's Roster. It learns newer versions from the replica of membership.RosterGroup and from
+// the responses of polled peers, and syncs each to the journal before the node uses or reports it. Only committed
+// versions exist, so the highest one wins.
 type rosterStore struct {
 	node     *Node
 	writeMu  sync.Mutex    // serializes changes of the Roster in the journal
@@ -281,7 +281,8 @@ func (rs *rosterStore) dropDeparted() {
 		return
 	}
 	_, err := rs.update(n.ctx, func(r Roster) (Roster, error) {
-		return membership.DropDeparted(r, membership.SameFormation(append([]*membership.NodeStatus{n.status()}, n.peers.Statuses()...))), nil
+		nodes := membership.SameFormation(append([]*membership.NodeStatus{n.status()}, n.peers.Statuses()...))
+		return membership.DropDeparted(r, nodes), nil
 	})
 	if err != nil && !errors.Is(err, ErrNotLeader) && n.ctx.Err() == nil {
 		n.logger.Warn("cannot complete the removal of a node", "error", err)

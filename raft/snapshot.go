@@ -25,8 +25,8 @@ func (g *Group) snapshotConfig() snapshot.Config {
 // before its pinned log runs out of disk space. It does not block.
 func (g *Group) ShortOfLogSpace() bool { return g.sender.ShortOfLogSpace() }
 
-// snapshotHost answers the questions of a group's snapshot.Sender and snapshot.Receiver. It is a type of its own, so that
-// its methods are not part of the API of Group.
+// snapshotHost answers the questions of a group's snapshot.Sender and snapshot.Receiver. It is a type of its own, so
+// that its methods are not part of the API of Group.
 type snapshotHost struct{ group *Group }
 
 func (h snapshotHost) Leads() bool          { return h.group.Leadership().Leader }

@@ -14,7 +14,7 @@ import (
 // Each node measures how long the work that it sent has been waiting, and passes the result to ReportStalls. The
 // reports travel on the control stream, which shares nothing with the data path. reach.go handles a fault of that stream.
 
-// Stall describes work that the reporting node sent to Stall.Node and that is making no progress.
+// Stall describes work that the reporting node sent to a node, and that is making no progress.
 type Stall = stall.Stall
 
 // StallTimeout is how long work may make no progress before its leader counts as stalled.

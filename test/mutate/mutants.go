@@ -76,7 +76,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "outdated-node-is-promoted", guarantee: "G12",
-		edits: []edit{{"raft/members.go", ` && !(sole && c.copying)`, ``}},
+		edits: []edit{{"raft/internal/membership/steps.go", ` && !(sole && c.Copying)`, ``}},
 		pkg:   "./test/sim", test: "TestG12ReplacementFailsWhileCopying",
 		assertion: `want only a`,
 	},
@@ -113,7 +113,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "former-member-can-fence", guarantee: "G13",
-		edits: []edit{{"raft/lineage.go", `return ok && (s.removedIn`, `return false && ok && (s.removedIn`}},
+		edits: []edit{{"raft/lineage.go", `return ok && (s.RemovedIn`, `return false && ok && (s.RemovedIn`}},
 		pkg:   "./test/sim", test: "TestRecoveredFormerMemberCannotFence",
 		assertion: `a former member has fenced`,
 	},
@@ -282,7 +282,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "pinned-log-has-a-fixed-bound", guarantee: "G12",
-		edits: []edit{{"raft/snapshot_pin.go", `case used > room:`, `case used > min(room, g.cfg.Store.VolumeSize()/4):`}},
+		edits: []edit{{"raft/internal/snapshot/pin.go", `case used > room:`, `case used > min(room, o.cfg.Disk.VolumeSize()/4):`}},
 		pkg:   "./test/sim", test: "TestG12TransferPinsTheLogThatItNeeds",
 		assertion: `not within a minute: c has the snapshot`,
 	},
@@ -300,7 +300,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "outdated-replica-kept", guarantee: "G10",
-		edits: []edit{{"raft/snapshot_receive.go", `g.space.requestDiscard(o.Size)`, ``}},
+		edits: []edit{{"raft/internal/snapshot/receive.go", `in.follower.RequestDiscard(o.Size)`, ``}},
 		pkg:   "./test/sim", test: "TestG10SnapshotReplacesOutdatedReplica",
 		assertion: `not within a minute: all replicas are equal`,
 	},
@@ -324,13 +324,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "removal-costs-the-quorum", guarantee: "G12",
-		edits: []edit{{"raft/members.go", `return c.running && c.intact }`, `return true }`}},
+		edits: []edit{{"raft/internal/membership/steps.go", `return c.Running && c.Intact }`, `return true }`}},
 		pkg:   "./test/sim", test: "TestG12RemovalWaitsForTheQuorum",
 		assertion: `not within a minute: 5 more commands`,
 	},
 	{
 		name: "removed-directory-takes-its-name-back", guarantee: "G12",
-		edits: []edit{{"raft/roster.go", `return ok && now.Since == before.Since`, `return ok && now.Since >= before.Since`}},
+		edits: []edit{{"raft/internal/membership/roster.go", `return ok && now.Since == before.Since`, `return ok && now.Since >= before.Since`}},
 		pkg:   "./test/sim", test: "TestG12ReplaceDeadNode",
 		assertion: `not within a minute: c is excluded`,
 	},

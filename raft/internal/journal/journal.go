@@ -26,9 +26,9 @@ type Record struct {
 	Roster membership.Roster `json:",omitzero"`
 	// Excluded is the reason why this directory may never serve again, or ""; see raft.Node.Excluded.
 	Excluded string `json:",omitempty"`
-	// Seen is the latest incarnation of each peer directory; see membership/rollback.go.
+	// Seen is the latest incarnation of each peer directory; see package membership.
 	Seen map[string]identity.Incarnation `json:",omitempty"`
-	// Observed holds the observations of each peer directory at the time contact was lost; see membership/rollback.go.
+	// Observed holds the observations of each peer directory at the time contact was lost; see package membership.
 	Observed map[string]membership.Observations `json:",omitempty"`
 	// Member holds, by group, the latest committed configuration that included this replica. A directory that comes
 	// back after its removal needs it to detect that, since Raft does not contact it.
@@ -103,8 +103,8 @@ func damagedJournal(err error) error {
 // Record returns a copy of the current record, whose maps are not nil.
 func (j *Journal) Record() Record { return j.rec.clone() }
 
-// Update calls change with a copy of the record, whose maps are not nil, and syncs the result. The record is unchanged if
-// that write fails.
+// Update calls change with a copy of the record, whose maps are not nil, and syncs the result. The record is unchanged
+// if that write fails.
 func (j *Journal) Update(change func(r *Record)) error {
 	next := j.rec.clone()
 	change(&next)

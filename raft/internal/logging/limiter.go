@@ -21,7 +21,8 @@ type history struct {
 	suppressed int
 }
 
-// Allow reports whether msg may be logged at now. If so, it also returns how often it has refused msg since the last time.
+// Allow reports whether msg may be logged at now. If so, it also returns how often it has refused msg since the last
+// time.
 func (s *Limiter) Allow(msg string, now time.Time) (suppressed int, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -10,8 +10,8 @@ import (
 )
 
 // Recovery and restore create new formations at the addresses of old ones, whose members may return. Replicas of two
-// formations never exchange entries or votes (see package stream). That is not enough, because both could accept messages. So
-// when two formations meet, one supersedes the other:
+// formations never exchange entries or votes (see package stream). That is not enough, because both could accept
+// messages. So when two formations meet, one supersedes the other:
 //
 //   - A recovered formation supersedes its predecessors.
 //   - Two formations are rivals if they have a common predecessor, or if a recovery or a restore has given both a member
@@ -48,7 +48,8 @@ func (s Survivor) RemovedIn(r Roster) bool {
 	return r.Version > s.Since && slices.Contains(r.Removed, identity.NodeOf(s.Directory))
 }
 
-// ReplacedIn reports whether the configuration at index is newer than the survivor's, and has another directory in its place.
+// ReplacedIn reports whether the configuration at index is newer than the survivor's, and has another directory in its
+// place.
 func (s Survivor) ReplacedIn(c hraft.Configuration, index uint64) bool {
 	return index > s.Config && slices.ContainsFunc(c.Servers, func(server hraft.Server) bool {
 		directory := identity.DirectoryOf(string(server.ID))
@@ -56,7 +57,8 @@ func (s Survivor) ReplacedIn(c hraft.Configuration, index uint64) bool {
 	})
 }
 
-// Fork returns the recovery by which m has left the history of other: the formation that was recovered, and the directory.
+// Fork returns the recovery by which m has left the history of other: the formation that was recovered, and the
+// directory.
 func (m Membership) Fork(other Membership) (formation string, s Survivor, ok bool) {
 	if m.Formation == other.Formation || other.Succeeds(m) {
 		// other is m or descends from it, so m has not left its history.

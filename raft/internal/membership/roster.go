@@ -6,14 +6,14 @@ import (
 	"strings"
 )
 
-// Roster and Peer are public as raft.Roster and raft.Peer. What only the parts of raft need is therefore a function, and
-// not a method.
+// Roster and Peer are public as raft.Roster and raft.Peer. What only the parts of raft need is therefore a function,
+// and not a method.
 
 // Peer is a member of the cluster.
 type Peer struct {
 	Name    string // must match the name in the node's data directory
 	Address string `json:",omitempty"` // passed to Config.Dial; empty for a single node that does not listen
-	Router  string `json:",omitempty"` // address of the node's router, which this package only stores
+	Router  string `json:",omitempty"` // address of the node's router, which package raft only stores
 
 	Drained bool `json:",omitempty"` // the node votes, but leads only if no other voter can
 	Leaving bool `json:",omitempty"` // the groups are removing the node's replicas
@@ -28,7 +28,7 @@ type Peer struct {
 type Roster struct {
 	Version      uint64   // increases with each change; 0 until the node has formed or joined a cluster
 	Nodes        []Peer   // sorted by name
-	Removed      []string `json:",omitempty"` // Names of former members, sorted
+	Removed      []string `json:",omitempty"` // names of former members, sorted
 	FeatureLevel uint32   `json:",omitempty"` // the level that all members support; it never decreases
 
 	Groups     []uint32 `json:",omitempty"` // the groups that must have removed a Leaving node before it is dropped
@@ -63,7 +63,7 @@ func ShouldLead(r Roster, name string) bool {
 }
 
 // Retains reports whether the node is a member in r, and has not been removed since version old.
-func Retains(r Roster, old Roster, name string) bool {
+func Retains(r, old Roster, name string) bool {
 	before, _ := old.Node(name)
 	now, ok := r.Node(name)
 	return ok && now.Since == before.Since

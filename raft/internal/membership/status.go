@@ -9,7 +9,7 @@ import (
 )
 
 // NodeStatus is the message that a node sends about itself on a control stream, as JSON. A received one is shared, and
-// must not be modified. Its comments refer to the methods of package raft that supply the values.
+// must not be modified.
 type NodeStatus struct {
 	Self        string // "name/directory ID"
 	Incarnation identity.Incarnation
@@ -26,7 +26,7 @@ type NodeStatus struct {
 	Refused     string        `json:",omitempty"` // in a response: why the requester is refused
 	Excluded    bool          `json:",omitempty"` // see Node.Excluded
 	Serving     bool          `json:",omitempty"` // one of the node's groups has a leader
-	Disowns     bool          `json:",omitempty"` // in a response: see lineage.disowns
+	Disowns     bool          `json:",omitempty"` // in a response: the responder disowns the requester's formation; see lineage.go
 	Probe       bool          `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
 
 	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers

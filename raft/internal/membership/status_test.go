@@ -19,7 +19,8 @@ func FuzzStatus(f *testing.F) {
 	for _, m := range []Membership{{}, {State: StatePromised, Initial: initial},
 		{State: StateFormed, Initial: initial, Formation: "f"}, {State: StateJoined, Formation: "g"}} {
 		var b bytes.Buffer
-		if err := stream.WriteMessage(&b, &NodeStatus{Self: "b/2", Incarnation: identity.Incarnation{Number: 3, Nonce: "x"}, Names: names, Membership: m, Clock: 5,
+		if err := stream.WriteMessage(&b, &NodeStatus{Self: "b/2", Incarnation: identity.Incarnation{Number: 3, Nonce: "x"},
+			Names: names, Membership: m, Clock: 5,
 			Groups: []GroupStatus{{ID: 1, Replica: "b/2.0", Members: initial}}}); err != nil {
 			f.Fatal(err)
 		}

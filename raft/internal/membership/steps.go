@@ -36,7 +36,7 @@ type StepKind string
 const (
 	RemoveServer StepKind = "remove"
 	AddNonvoter  StepKind = "add non-voter"
-	addVoter     StepKind = "promote to voter"
+	AddVoter     StepKind = "promote to voter"
 	StepDown     StepKind = "hand over" // the leader is the next to be removed
 )
 
@@ -142,7 +142,7 @@ func (v GroupView) nextAddition() (Step, bool) {
 	if len(ready) == 0 || (sole && len(ready) == 1 && behind > 0) {
 		return Step{}, false
 	}
-	return Step{addVoter, ready[0]}, true
+	return Step{AddVoter, ready[0]}, true
 }
 
 // nextRemoval returns the next step that removes a running voter of a departing node. That waits until every node that

@@ -52,8 +52,8 @@ type State struct {
 	Live      bool                   // the response is recent; set only in copies
 
 	Err      string // why the last poll has failed, or ""
-	Refused  bool   // err is a refusal by either side, not a failure to connect
-	NotAdded bool   // err is ErrNotAdded
+	Refused  bool   // Err is a refusal by either side, not a failure to connect
+	NotAdded bool   // Err is ErrNotAdded
 	failed   time.Time
 }
 

@@ -18,7 +18,8 @@ type Config struct {
 	Streams  *stream.Set // the group's connections, to which the Receiver adds the accepted ones
 	Logger   *slog.Logger
 	Counters *Counters
-	// Incoming is shared by all groups of a node. It holds the estimated bytes of the snapshots that are being received.
+	// Incoming is shared by all groups of a node. It holds the estimated bytes of the snapshots that are being
+	// received.
 	Incoming *atomic.Int64
 
 	Rate        int64         // bytes per second by which a transfer outpaces the log; < 0 for no limit

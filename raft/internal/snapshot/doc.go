@@ -1,7 +1,7 @@
 // Package snapshot records a group's snapshots, and copies its state from the leader to a follower.
 //
-// There are no snapshot files. The state database is the snapshot, and a record in it gives the index (Store). A transfer
-// takes these steps:
+// There are no snapshot files. The state database is the snapshot, and a record in it gives the index (Store). A
+// transfer takes these steps:
 //
 //  1. The Sender pins the leader's log (pin.go), and offers an export of the state on a stream of its own (wire.go).
 //  2. The Receiver requests the chunks one by one, and stages them beside the live state.

@@ -26,8 +26,8 @@ type Follower interface {
 	AcceptsTerm(term uint64) bool
 	// FallBehind is called when the replica turns out to need the offered state.
 	FallBehind()
-	// AdmitOffer returns an error that wraps storage.ErrNoSpace if an import of size bytes is not expected to fit. others is
-	// the size of the snapshots that the node's other groups are receiving.
+	// AdmitOffer returns an error that wraps storage.ErrNoSpace if an import of size bytes is not expected to fit.
+	// others is the size of the snapshots that the node's other groups are receiving.
 	AdmitOffer(im *storage.Import, size, others int64) error
 	// RequestDiscard is called when a snapshot of size bytes does not fit beside the live state.
 	RequestDiscard(size int64)
@@ -58,8 +58,8 @@ func NewReceiver(ctx context.Context, cfg Config, follower Follower) *Receiver {
 	return &Receiver{cfg: cfg, follower: follower, ctx: ctx, slot: make(chan struct{}, 1)}
 }
 
-// Progress returns the bytes received in the running transfer, and its estimated size, which is never lower. Both are 0 if
-// there is no transfer. It does not block.
+// Progress returns the bytes received in the running transfer, and its estimated size, which is never lower. Both are 0
+// if there is no transfer. It does not block.
 func (in *Receiver) Progress() (received, size int64) {
 	received = in.received.Load()
 	return received, max(in.size.Load(), received)

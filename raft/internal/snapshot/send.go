@@ -77,8 +77,9 @@ type transfer struct {
 	attempts   int
 }
 
-// Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine for
-// that follower; heartbeats have their own. After an error, another call for the same snapshot resumes the transfer.
+// Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine
+// for that follower; heartbeats have their own. After an error, another call for the same snapshot resumes the
+// transfer.
 func (o *Sender) Deliver(ctx context.Context, req Request) error {
 	if o.reclaiming() {
 		return errReclaiming

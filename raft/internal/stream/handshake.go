@@ -119,6 +119,9 @@ type Response struct {
 	Text   string
 }
 
+// Refuse returns a Response that refuses a connection. status must not be StatusOK.
+func Refuse(status Status, reason string) Response { return Response{Status: status, Text: reason} }
+
 // Refusal is the dialer's error for a response other than OK.
 type Refusal struct{ Response }
 

@@ -12,7 +12,8 @@ import (
 )
 
 var testPreamble = Preamble{
-	Kind: KindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0", Incarnation: identity.Incarnation{Number: 3, Nonce: "boot"},
+	Kind: KindRaft, Group: 7, Cluster: "cluster", Formation: "0123", From: "a/1.0", To: "b/2.0",
+	Incarnation: identity.Incarnation{Number: 3, Nonce: "boot"},
 }
 
 func TestPreamble(t *testing.T) {

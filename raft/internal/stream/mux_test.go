@@ -15,13 +15,13 @@ import (
 // muxOn returns a mux that sends accepted connections to a channel.
 func muxOn(network *rafttest.Network) (*Mux, chan net.Conn) {
 	accepted := make(chan net.Conn, 1)
-	m := NewMux(network.Listen("here"), time.Second, slog.New(slog.DiscardHandler), func(_ net.Conn, p Preamble) (func(net.Conn), Response) {
+	route := func(_ net.Conn, p Preamble) (func(net.Conn), Response) {
 		if p.Group != testPreamble.Group {
 			return nil, Response{StatusNoGroup, "no such group"}
 		}
 		return func(c net.Conn) { accepted <- c }, Response{Text: "1/x"}
-	})
-	return m, accepted
+	}
+	return NewMux(network.Listen("here"), time.Second, slog.New(slog.DiscardHandler), route), accepted
 }
 
 func dialMux(t *testing.T, network *rafttest.Network) net.Conn {

@@ -59,8 +59,8 @@ func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 	return len(args.Entries) == 0 && args.PrevLogEntry == 0 && args.LeaderCommitIndex == 0
 }
 
-// AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends it, after any delay by the pacer. If a
-// request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the
+// AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends it, after any delay by the pacer. If
+// a request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the
 // error.
 func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
 	resp *hraft.AppendEntriesResponse) error {

@@ -20,7 +20,8 @@ import (
 type Replica interface {
 	// Dial opens a stream to the replica with the given server ID. It fails if another replica is at that address.
 	Dial(ctx context.Context, to string) (net.Conn, error)
-	// Admit checks an incoming RPC, and may change it. It returns false if it has responded, so that Raft must not see it.
+	// Admit checks an incoming RPC, and may change it. It returns false if it has responded, so that Raft must not see
+	// it.
 	Admit(rpc hraft.RPC) bool
 	// PrepareAppend may add entries to an outgoing append. After an error the append is not sent.
 	PrepareAppend(args *hraft.AppendEntriesRequest) error
