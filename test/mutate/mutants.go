@@ -330,7 +330,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "removed-directory-takes-its-name-back", guarantee: "G12",
-		edits: []edit{{"raft/internal/membership/roster.go", `return ok && now.Since == before.Since`, `return ok && now.Since >= before.Since`}},
+		edits: []edit{{"raft/internal/membership/roster.go", `now.Since == before.Since`, `now.Since >= before.Since`}},
 		pkg:   "./test/sim", test: "TestG12ReplaceDeadNode",
 		assertion: `not within a minute: c is excluded`,
 	},

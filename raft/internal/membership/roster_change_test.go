@@ -78,7 +78,8 @@ func TestRosterChange(t *testing.T) {
 		{name: "move", roster: "a b c", voters: "abc", live: "ab", change: RosterChange{Move: at("c", "x:1")}, want: "a b c"},
 		{name: "move a running node", roster: "a b", voters: "ab", live: "ab", change: RosterChange{Move: at("b", "x:1")}, refused: "stop it first"},
 		{name: "move to another cluster", roster: "a b c", voters: "abc", live: "ab", change: RosterChange{Move: at("c", "x:1")},
-			refused: "already has the data", fault: func(_, s *NodeStatus) { s.Membership = Membership{State: StateFormed, Formation: "g"} }},
+			refused: "already has the data",
+			fault:   func(_, s *NodeStatus) { s.Membership = Membership{State: StateFormed, Formation: "g"} }},
 
 		{name: "drain", roster: "a b~", voters: "ab", live: "ab", change: RosterChange{Drain: []string{"a"}, Resume: []string{"b"}}, want: "a~ b"},
 		{name: "drain the last", roster: "a b~ c-", voters: "ab", live: "ab", change: RosterChange{Drain: []string{"a"}}, refused: "no member to lead"},
