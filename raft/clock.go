@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // Group time (see package clustertime for the model).
@@ -34,12 +36,6 @@ const (
 	maxClockRoundTrip = clustertime.Tolerance * time.Millisecond / 2
 )
 
-// elapsedReport is a replica's estimate of elapsed time and the position that the estimate is based on.
-type elapsedReport struct {
-	Term, N uint64
-	Time    int64
-}
-
 // elapsedClock is a replica's estimate of the group's elapsed time, in milliseconds.
 type elapsedClock struct {
 	mu      sync.Mutex
@@ -58,10 +54,10 @@ func (c *elapsedClock) setLocked(t int64) { c.base, c.since, c.floor = t, time.N
 
 func (c *elapsedClock) now() int64 { return c.report().Time }
 
-func (c *elapsedClock) report() elapsedReport {
+func (c *elapsedClock) report() membership.ElapsedReport {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return elapsedReport{c.pos.term, c.pos.n, c.nowLocked()}
+	return membership.ElapsedReport{Term: c.pos.term, N: c.pos.n, Time: c.nowLocked()}
 }
 
 // applied rebases the estimate on a command. The estimate may fall: a replica that ran on while the quorum was down
@@ -76,7 +72,7 @@ func (c *elapsedClock) applied(pos position) {
 }
 
 // adopt takes over another replica's estimate if it is higher and based on the same command.
-func (c *elapsedClock) adopt(r elapsedReport) {
+func (c *elapsedClock) adopt(r membership.ElapsedReport) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.leading && r.Term == c.pos.term && r.N == c.pos.n && r.Time > c.nowLocked() {
@@ -265,17 +261,17 @@ func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool)
 
 // peerClock estimates a live member's wall clock, in Unix milliseconds, from its last status.
 func (n *Node) peerClock(m Member) (int64, bool) {
-	p := n.peers.get(m.Node)
-	if p.last == nil || p.last.Self != directoryOf(m.Replica) {
+	p := n.peers.Get(m.Node)
+	if p.Last == nil || p.Last.Self != identity.DirectoryOf(m.Replica) {
 		return 0, false
 	}
 	// Assume that the peer read its clock halfway through the round trip.
-	age, roundTrip := time.Since(p.received), p.received.Sub(p.requested)
-	return p.last.Clock + (age + roundTrip/2).Milliseconds(), p.live && roundTrip <= maxClockRoundTrip
+	age, roundTrip := time.Since(p.Received), p.Received.Sub(p.Requested)
+	return p.Last.Clock + (age + roundTrip/2).Milliseconds(), p.Live && roundTrip <= maxClockRoundTrip
 }
 
 // adoptElapsed offers the estimates in a peer's status to this node's replicas.
-func (n *Node) adoptElapsed(s *status) {
+func (n *Node) adoptElapsed(s *membership.NodeStatus) {
 	if s.Membership.Formation != n.record().Membership.Formation {
 		return
 	}
@@ -290,7 +286,7 @@ func (n *Node) adoptElapsed(s *status) {
 func (g *Group) awaitClocks(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, g.cfg.HeartbeatTimeout)
 	defer cancel()
-	g.node.peers.await(ctx, func() bool {
+	g.node.peers.Await(ctx, func() bool {
 		_, _, ok := g.quorumWall()
 		return ok
 	})
@@ -301,7 +297,7 @@ func (g *Group) awaitClocks(ctx context.Context) {
 func (g *Group) logJump(level slog.Level, msg string, jump int64, args ...any) {
 	if jump > 0 && millis(jump) < 10*time.Second {
 		level = slog.LevelDebug
-	} else if _, ok := g.node.logLimiter.allow(fmt.Sprint(msg, jump > 0), time.Now()); !ok {
+	} else if _, ok := g.node.logLimiter.Allow(fmt.Sprint(msg, jump > 0), time.Now()); !ok {
 		level = slog.LevelDebug
 	}
 	g.logger.Log(context.Background(), level, msg, append([]any{"jump", millis(jump)}, args...)...)

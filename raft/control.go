@@ -2,105 +2,27 @@ package raft
 
 import (
 	"context"
-	"encoding/binary"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"iter"
 	"net"
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Every reportInterval each node exchanges status with each peer (see peerSet), on a control stream that it dials. While
-// neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by JSON;
-// unknown fields are ignored. Only responses count, because they come from the peer's address, which two
+// Every reportInterval each node exchanges status with each peer (see peerset.Set), on a control stream that it dials.
+// While neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by
+// JSON; unknown fields are ignored. Only responses count, because they come from the peer's address, which two
 // directories with the same node name cannot share.
 //
 // A node that is not a member gets a brief response, from which it learns that it has not been added yet or was removed.
 // Its request is otherwise ignored.
-
-const maxStatusSize = 1 << 20
-
-// status is the message that a node sends about itself on a control stream.
-type status struct {
-	Self        string // "name/directory ID"
-	Incarnation incarnation
-	Names       []string // the configured nodes
-	Membership  membership
-	Clock       int64 // Unix milliseconds
-	Free        int64
-	Total       int64 // size of the volume
-	Level       storage.SpaceLevel
-	Features    uint32 // the highest feature level that the node supports
-	MaxFeatures uint32 `json:",omitempty"` // see Config.MaxFeatureLevel
-	Groups      []groupStatus
-	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
-	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
-	Excluded    bool    `json:",omitempty"` // see Node.Excluded
-	Serving     bool    `json:",omitempty"` // one of the node's groups has a leader
-	Disowns     bool    `json:",omitempty"` // in a response: see lineage.disowns
-	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
-
-	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
-
-	RosterVersion uint64
-	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or a newer one
-	GroupIDs      []uint32 `json:",omitempty"` // in a brief response, instead of Groups
-}
-
-// groupStatus describes one replica in a status.
-type groupStatus struct {
-	ID      uint32
-	Replica string
-	Term    uint64
-	Leader  bool
-	Last    uint64
-	Commit  uint64
-	Applied uint64
-	Elapsed elapsedReport
-	// Config is the index of the latest configuration that the replica has applied, Members its server IDs, and
-	// Nonvoters those among them that do not vote.
-	Config    uint64
-	Members   []string
-	Nonvoters []string `json:",omitempty"`
-	// Voters holds the voters of the replica's latest configuration, committed or not. It is empty unless Raft is running.
-	Voters   []string `json:",omitempty"`
-	CaughtUp bool     `json:",omitempty"` // see Group.CaughtUp
-	Damaged  bool     `json:",omitempty"` // see Status.Damaged
-	Problem  string   `json:",omitempty"` // see Status.Problem
-	// Size is the disk space of a leader's replica, in bytes. It is set only while a member's disk is full.
-	Size     int64    `json:",omitempty"`
-	Transfer Transfer `json:",omitzero"`
-	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
-	MemberAt uint64
-	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
-	Opened *durableState `json:",omitempty"`
-	// Handover is the latest handover by a stalled leader that the replica knows of.
-	Handover handover `json:",omitzero"`
-}
-
-func (s *status) group(id uint32) *groupStatus {
-	for i := range s.Groups {
-		if s.Groups[i].ID == id {
-			return &s.Groups[i]
-		}
-	}
-	return nil
-}
-
-// idleSince reports whether the node is healthy and its replicas have not changed since the status before, which may
-// be nil.
-func (s *status) idleSince(before *status) bool {
-	return before != nil && s.Membership.member() && len(s.Stalls) == 0 && s.Level == before.Level &&
-		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b groupStatus) bool {
-		return a.Term == b.Term && a.Leader == b.Leader && a.Last == b.Last && a.Applied == b.Applied
-	})
-}
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
 func (c *Config) idleReportInterval() time.Duration {
@@ -112,9 +34,9 @@ func (c *Config) liveTimeout() time.Duration { return max(5*reportInterval, 2*c.
 
 // Unreachable returns a sorted line for each member whose last poll has failed, with its name, its address and the error.
 func (n *Node) Unreachable() (lines []string) {
-	for _, p := range n.peers.members() {
-		if p.err != "" {
-			lines = append(lines, fmt.Sprintf("node %s (%s) is unreachable: %s", p.name, p.address, p.err))
+	for _, p := range n.peers.Members() {
+		if p.Err != "" {
+			lines = append(lines, fmt.Sprintf("node %s (%s) is unreachable: %s", p.Name, p.Address, p.Err))
 		}
 	}
 	return lines
@@ -123,41 +45,50 @@ func (n *Node) Unreachable() (lines []string) {
 // Refusals returns a sorted line for each member that responds but cannot take part, with the reason. An example is a
 // node that runs on an old copy of its data directory.
 func (n *Node) Refusals() (lines []string) {
-	for _, p := range n.peers.members() {
-		if p.refused {
-			lines = append(lines, fmt.Sprintf("node %s (%s) responds, but does not take part: %s", p.name, p.address, p.err))
+	for _, p := range n.peers.Members() {
+		if p.Refused {
+			lines = append(lines, fmt.Sprintf("node %s (%s) responds, but does not take part: %s", p.Name, p.Address, p.Err))
 		}
 	}
 	return lines
 }
 
+// poller is the state of the goroutine that polls one peer.
+type poller struct {
+	*peerset.Peer
+
+	// What the log says about the current outage.
+	loggedOutage, loggedRefusal bool
+}
+
 // poll exchanges status with a peer until it leaves the set or the node closes, and reconnects with backoff.
-func (n *Node) poll(p *peer) {
+func (n *Node) poll(target *peerset.Peer) {
+	p := &poller{Peer: target}
 	backoff := reportInterval
-	for p.ctx.Err() == nil {
+	for p.Ctx.Err() == nil {
 		err := n.pollOnce(p, func() { backoff = reportInterval })
-		if p.ctx.Err() != nil {
+		if p.Ctx.Err() != nil {
 			return
 		}
 		n.handlePeerError(p, err)
 		select {
-		case <-p.ctx.Done():
+		case <-p.Ctx.Done():
 			return
-		case <-p.wake:
+		case <-p.Wake:
 		case <-time.After(backoff):
 		}
 		backoff = min(2*backoff, time.Second)
 	}
 }
 
-func (n *Node) pollOnce(p *peer, onResponse func()) error {
-	c, err := n.dialControl(p.ctx, Peer{Name: p.name, Address: p.address})
+func (n *Node) pollOnce(p *poller, onResponse func()) error {
+	c, err := n.dialControl(p.Ctx, Peer{Name: p.Name, Address: p.Address})
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	defer context.AfterFunc(p.ctx, func() { _ = c.Close() })()
-	var lastRequest, lastResponse *status
+	defer context.AfterFunc(p.Ctx, func() { _ = c.Close() })()
+	var lastRequest, lastResponse *membership.NodeStatus
 	for {
 		requested, request := time.Now(), n.status()
 		s, err := n.exchange(c, request)
@@ -169,14 +100,14 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 			return err
 		}
 		interval := reportInterval
-		if request.idleSince(lastRequest) && s.idleSince(lastResponse) {
+		if request.IdleSince(lastRequest) && s.IdleSince(lastResponse) {
 			interval = n.cfg.idleReportInterval()
 		}
 		lastRequest, lastResponse = request, s
 		select {
-		case <-p.ctx.Done():
+		case <-p.Ctx.Done():
 			return nil
-		case <-p.wake:
+		case <-p.Wake:
 		case <-time.After(time.Until(tick.Next(requested, interval))):
 		}
 	}
@@ -185,7 +116,7 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.RPCTimeout)
 	defer cancel()
-	p := preamble{Kind: kindControl, From: n.self, To: to.Name}
+	p := stream.Preamble{Kind: stream.KindControl, From: n.self, To: to.Name}
 	if n.excluded.Err() == nil {
 		// An excluded node names no formation, so that the handshake does not make it a stranger.
 		p.Formation = n.record().Membership.Formation
@@ -194,15 +125,15 @@ func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 }
 
 // exchange sends a request on a control stream, and returns the response.
-func (n *Node) exchange(c net.Conn, request *status) (*status, error) {
+func (n *Node) exchange(c net.Conn, request *membership.NodeStatus) (*membership.NodeStatus, error) {
 	if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 		return nil, err
 	}
-	if err := writeMessage(c, request); err != nil {
+	if err := stream.WriteMessage(c, request); err != nil {
 		return nil, fmt.Errorf("send status: %w", err)
 	}
-	var s status
-	if err := readMessage(c, &s); err != nil {
+	var s membership.NodeStatus
+	if err := stream.ReadMessage(c, &s); err != nil {
 		return nil, fmt.Errorf("receive status: %w", err)
 	}
 	return &s, nil
@@ -210,7 +141,7 @@ func (n *Node) exchange(c net.Conn, request *status) (*status, error) {
 
 // serveControl responds to status requests from the directory named in the connection's preamble.
 func (n *Node) serveControl(c net.Conn, from string) {
-	st, err := n.control.add(c, true)
+	st, err := n.control.Add(c, true)
 	if err != nil {
 		return
 	}
@@ -219,23 +150,23 @@ func (n *Node) serveControl(c net.Conn, from string) {
 		if err := st.SetDeadline(time.Now().Add(n.cfg.RPCTimeout + 10*reportInterval)); err != nil {
 			return
 		}
-		var request status
-		if err := readMessage(st, &request); err != nil {
+		var request membership.NodeStatus
+		if err := stream.ReadMessage(st, &request); err != nil {
 			return
 		}
 		if request.Self != from { // the status would be recorded under the wrong directory
 			return
 		}
-		if err := writeMessage(st, n.respond(&request)); err != nil {
+		if err := stream.WriteMessage(st, n.respond(&request)); err != nil {
 			return
 		}
 	}
 }
 
 // respond returns the response to a status request.
-func (n *Node) respond(request *status) *status {
+func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	s := n.status()
-	from := nodeOf(request.Self)
+	from := identity.NodeOf(request.Self)
 	self, _ := Roster{Nodes: n.cfg.Peers}.Node(n.Name())
 	s.Address, s.Router = self.Address, self.Router
 	roster := n.record().Roster
@@ -244,14 +175,14 @@ func (n *Node) respond(request *status) *status {
 		s.Roster = &roster
 	}
 	s.Disowns = lineage{n}.disowns(request.Membership)
-	if n.peers.member(from) == nil {
+	if n.peers.Member(from) == nil {
 		// The requester is not a member, and gets the brief response. A removed node learns only of its own removal.
 		if s.Roster != nil && slices.Contains(roster.Removed, from) {
 			s.Roster = &Roster{Version: roster.Version, Removed: []string{from}}
 		}
 		s.Groups, s.Stalls = nil, nil
 		s.GroupIDs = n.groupIDs()
-		if request.Membership.member() && !request.Excluded {
+		if request.Membership.Member() && !request.Excluded {
 			s.Refused = n.strangers.notice(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
@@ -259,7 +190,7 @@ func (n *Node) respond(request *status) *status {
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
-	} else if own := s.Membership; own.member() && request.Membership.member() && request.Membership.Formation != own.Formation {
+	} else if own := s.Membership; own.Member() && request.Membership.Member() && request.Membership.Formation != own.Formation {
 		lineage{n}.contacted(request)
 	} else {
 		n.pollIfChanged(request)
@@ -268,17 +199,17 @@ func (n *Node) respond(request *status) *status {
 }
 
 // pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
-func (n *Node) pollIfChanged(s *status) {
-	last := n.peers.get(nodeOf(s.Self)).last
+func (n *Node) pollIfChanged(s *membership.NodeStatus) {
+	last := n.peers.Get(identity.NodeOf(s.Self)).Last
 	if last == nil || last.Self != s.Self || last.Membership.State != s.Membership.State ||
 		last.RosterVersion != s.RosterVersion || (len(last.Stalls) == 0 && len(s.Stalls) > 0) {
-		n.peers.pollNow(nodeOf(s.Self))
+		n.peers.PollNow(identity.NodeOf(s.Self))
 	}
 }
 
-func (n *Node) status() *status {
+func (n *Node) status() *membership.NodeStatus {
 	sp := n.space()
-	s := &status{
+	s := &membership.NodeStatus{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
 		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(),
 		Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
@@ -288,15 +219,15 @@ func (n *Node) status() *status {
 		s.Groups = append(s.Groups, g.report())
 		s.Serving = s.Serving || g.Leadership().LeaderNode != ""
 	}
-	s.RosterVersion = n.record().Roster.Version // read after the terms; see groupView.confirmed
+	s.RosterVersion = n.record().Roster.Version // read after the terms; see membership.GroupView.confirmed
 	s.Clock = n.cfg.Clock().UnixMilli()
 	return s
 }
 
 // handleStatus validates and records a peer's response to a request sent at requested.
-func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
-	if nodeOf(s.Self) != p.name {
-		return fmt.Errorf("found node %s at the address of %s", nodeOf(s.Self), p.name)
+func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.Time) error {
+	if identity.NodeOf(s.Self) != p.Name {
+		return fmt.Errorf("found node %s at the address of %s", identity.NodeOf(s.Self), p.Name)
 	}
 	if err := (lineage{n}).meet(s); err != nil {
 		return err
@@ -308,18 +239,18 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 			return err
 		}
 	}
-	if !p.member || p.ctx.Err() != nil {
+	if !p.Member || p.Ctx.Err() != nil {
 		// The peer is only a contact, or has left the set, perhaps through the Roster that was just adopted.
 		return nil
 	}
-	if s.Refused == errRolledBack.Error() {
+	if s.Refused == membership.ErrRolledBack.Error() {
 		n.stopRolledBack()
 	}
 	if s.Refused != "" {
-		return &refusal{handshakeResponse{statusRefused, s.Refused}}
+		return &stream.Refusal{Response: stream.Refuse(stream.StatusRefused, s.Refused)}
 	}
 	switch err := n.verifyIncarnation(s.Self, s.Incarnation, s); {
-	case errors.Is(err, errUnverified): // not all of the peer's groups are open yet
+	case errors.Is(err, membership.ErrUnverified): // not all of the peer's groups are open yet
 		return nil
 	case err != nil:
 		return err
@@ -332,23 +263,23 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 		}
 	}
 	n.adoptElapsed(s)
-	n.peers.recordResponse(p, s, requested)
+	n.peers.RecordResponse(p.Peer, s, requested)
 	if p.loggedOutage {
-		n.logger.Info("peer is reachable", "peer", p.name)
+		n.logger.Info("peer is reachable", "peer", p.Name)
 		p.loggedOutage, p.loggedRefusal = false, false
 	}
 	return nil
 }
 
-func (n *Node) handlePeerError(p *peer, err error) {
+func (n *Node) handlePeerError(p *poller, err error) {
 	if err == nil {
 		return
 	}
-	n.persistObservations(p)
-	r, refused := errors.AsType[*refusal](err)
-	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, errRolledBack)
-	n.peers.recordError(p, err, refused || unfit)
-	if !p.member || (refused && r.Text == errUnverified.Error()) { // normal while this node opens its groups
+	n.persistObservations(p.Peer)
+	r, refused := errors.AsType[*stream.Refusal](err)
+	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, membership.ErrRolledBack)
+	n.peers.RecordError(p.Peer, err, refused || unfit)
+	if !p.Member || (refused && r.Text == membership.ErrUnverified.Error()) { // normal while this node opens its groups
 		return
 	}
 	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first of a series of refusals.
@@ -358,59 +289,59 @@ func (n *Node) handlePeerError(p *peer, err error) {
 	switch {
 	case !first:
 	case errors.Is(err, ErrNotAdded):
-		n.logger.Info("peer does not list this node as a member yet", "peer", p.name)
+		n.logger.Info("peer does not list this node as a member yet", "peer", p.Name)
 	case unfit:
-		n.logger.Warn("peer cannot be a member", "peer", p.name, "error", err)
+		n.logger.Warn("peer cannot be a member", "peer", p.Name, "error", err)
 	case refused:
-		n.logger.Warn("peer refused the connection", "peer", p.name, "error", err)
+		n.logger.Warn("peer refused the connection", "peer", p.Name, "error", err)
 	default:
-		n.logger.Info("peer is unreachable", "peer", p.name, "error", err)
+		n.logger.Info("peer is unreachable", "peer", p.Name, "error", err)
 	}
 }
 
 // stopRolledBack stops all replicas after a peer has reported that this data directory was rolled back. They must not
 // vote.
 func (n *Node) stopRolledBack() {
-	n.setProblem(errRolledBack.Error())
+	n.setProblem(membership.ErrRolledBack.Error())
 	n.mu.Lock()
 	n.rolledBack = true
 	n.mu.Unlock()
 	for _, g := range n.allGroups() {
-		g.remove(errRolledBack.Error())
+		g.remove(membership.ErrRolledBack.Error())
 	}
 }
 
 // peerReplicas yields the status of each live peer that has this group open, and the status of its replica.
-func (g *Group) peerReplicas() iter.Seq2[*status, *groupStatus] {
-	return func(yield func(*status, *groupStatus) bool) {
+func (g *Group) peerReplicas() iter.Seq2[*membership.NodeStatus, *membership.GroupStatus] {
+	return func(yield func(*membership.NodeStatus, *membership.GroupStatus) bool) {
 		formation := g.node.record().Membership.Formation
-		for _, p := range g.node.peers.live() {
-			if gs := p.last.group(g.id); gs != nil && (formation == "" || p.last.Membership.Formation == formation) &&
-				!yield(p.last, gs) {
+		for _, p := range g.node.peers.Live() {
+			if gs := p.Last.Group(g.id); gs != nil && (formation == "" || p.Last.Membership.Formation == formation) &&
+				!yield(p.Last, gs) {
 				return
 			}
 		}
 	}
 }
 
-func (n *Node) livePeers() map[string]peerMembership {
-	as := map[string]peerMembership{}
-	for _, p := range n.peers.live() {
-		as[p.name] = peerMembership{Self: p.last.Self, Names: p.last.Names, Membership: p.last.Membership}
+func (n *Node) livePeers() map[string]membership.PeerView {
+	as := map[string]membership.PeerView{}
+	for _, p := range n.peers.Live() {
+		as[p.Name] = membership.PeerView{Self: p.Last.Self, Names: p.Last.Names, Membership: p.Last.Membership}
 	}
 	return as
 }
 
 // dial connects to a member and completes the handshake.
-func (n *Node) dial(ctx context.Context, name string, p preamble) (net.Conn, error) {
-	to := n.peers.member(name)
+func (n *Node) dial(ctx context.Context, name string, p stream.Preamble) (net.Conn, error) {
+	to := n.peers.Member(name)
 	if to == nil {
 		return nil, fmt.Errorf("dial %s: not a member of the cluster", name)
 	}
-	return n.dialAddress(ctx, Peer{Name: name, Address: to.address}, p)
+	return n.dialAddress(ctx, Peer{Name: name, Address: to.Address}, p)
 }
 
-func (n *Node) dialAddress(ctx context.Context, to Peer, p preamble) (net.Conn, error) {
+func (n *Node) dialAddress(ctx context.Context, to Peer, p stream.Preamble) (net.Conn, error) {
 	name := to.Name
 	c, err := n.cfg.Dial(ctx, to)
 	if err != nil {
@@ -432,23 +363,20 @@ func (n *Node) dialAddress(ctx context.Context, to Peer, p preamble) (net.Conn, 
 }
 
 // handshake sends the preamble, reads the response and checks the peer's incarnation.
-func (n *Node) handshake(c net.Conn, p preamble) error {
+func (n *Node) handshake(c net.Conn, p stream.Preamble) error {
 	if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 		return err
 	}
-	if _, err := c.Write(p.append(nil)); err != nil {
-		return err
-	}
-	text, err := readHandshakeResponse(c)
+	text, err := stream.Handshake(c, p)
 	if err != nil {
 		return err
 	}
-	if p.Kind != kindControl { // on a control stream the status carries the incarnation
-		o, err := parseIncarnation(text)
+	if p.Kind != stream.KindControl { // on a control stream the status carries the incarnation
+		o, err := stream.ParseIncarnation(text)
 		if err != nil {
 			return err
 		}
-		if err := n.verifyIncarnation(directoryOf(p.To), o, nil); err != nil {
+		if err := n.verifyIncarnation(identity.DirectoryOf(p.To), o, nil); err != nil {
 			return err
 		}
 	}
@@ -456,63 +384,39 @@ func (n *Node) handshake(c net.Conn, p preamble) error {
 }
 
 // route returns the handler for an accepted connection, or nil and a refusal.
-func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
-	if p.Cluster != n.cfg.Store.Identity().Cluster {
-		return nil, handshakeResponse{statusWrongCluster, fmt.Sprintf("this node belongs to cluster %q", n.cfg.Store.Identity().Cluster)}
+func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
+	if cluster := n.cfg.Store.Identity().Cluster; p.Cluster != cluster {
+		return nil, stream.Refuse(stream.StatusWrongCluster, fmt.Sprintf("this node belongs to cluster %q", cluster))
 	}
 	// Nodes that are not members yet, or that belong to another formation, need a status too. So only the streams of a
 	// group must pass the checks further down.
-	if p.Kind == kindControl {
+	if p.Kind == stream.KindControl {
 		if p.To != n.Name() {
-			return nil, handshakeResponse{statusRefused, fmt.Sprintf("this node is %q", n.Name())}
+			return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("this node is %q", n.Name()))
 		}
-		return func(c net.Conn) { n.serveControl(c, p.From) }, handshakeResponse{Text: n.incarnation.String()}
+		return func(c net.Conn) { n.serveControl(c, p.From) }, stream.Response{Text: n.incarnation.String()}
 	}
-	from := n.peers.member(nodeOf(p.From))
+	from := n.peers.Member(identity.NodeOf(p.From))
 	if from == nil {
-		return nil, handshakeResponse{statusRefused, fmt.Sprintf("%q is not in this node's member list", nodeOf(p.From))}
+		return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From)))
 	}
-	if err := n.verifyIncarnation(directoryOf(p.From), p.Incarnation, nil); err != nil {
-		return nil, handshakeResponse{statusRefused, err.Error()}
+	if err := n.verifyIncarnation(identity.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
+		return nil, stream.Refuse(stream.StatusRefused, err.Error())
 	}
-	if m := n.record().Membership; !m.member() || p.Formation != m.Formation {
-		return nil, handshakeResponse{statusWrongCluster,
-			"this node has not joined a cluster, or belongs to another cluster with the same name"}
+	if m := n.record().Membership; !m.Member() || p.Formation != m.Formation {
+		return nil, stream.Refuse(stream.StatusWrongCluster,
+			"this node has not joined a cluster, or belongs to another cluster with the same name")
 	}
 	g := n.group(p.Group)
 	if g == nil {
-		return nil, handshakeResponse{statusNoGroup, fmt.Sprintf("group %d is not open on this node", p.Group)}
+		return nil, stream.Refuse(stream.StatusNoGroup, fmt.Sprintf("group %d is not open on this node", p.Group))
 	}
 	handler, response := g.route(p)
 	if handler == nil {
 		return nil, response
 	}
 	return func(c net.Conn) {
-		defer context.AfterFunc(from.ctx, func() { abortConn(c) })() // a removed node loses its connections
+		defer context.AfterFunc(from.Ctx, func() { stream.Abort(c) })() // a removed node loses its connections
 		handler(c)
 	}, response
-}
-
-func writeMessage(w io.Writer, v any) error {
-	j, err := json.Marshal(v)
-	if err == nil {
-		_, err = w.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(j))), j...))
-	}
-	return err
-}
-
-func readMessage(r io.Reader, v any) error {
-	var head [4]byte
-	if _, err := io.ReadFull(r, head[:]); err != nil {
-		return err
-	}
-	size := binary.BigEndian.Uint32(head[:])
-	if size > maxStatusSize {
-		return fmt.Errorf("status message of %d bytes is too large", size)
-	}
-	b := make([]byte, size)
-	if _, err := io.ReadFull(r, b); err != nil {
-		return err
-	}
-	return json.Unmarshal(b, v)
 }

@@ -6,6 +6,9 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -49,7 +52,7 @@ func (g *Group) repair(damage error) {
 	ctx, cancel := context.WithCancel(g.ctx)
 	defer cancel()
 	g.wg.Go(func() {
-		g.node.peers.await(ctx, g.canReseed)
+		g.node.peers.Await(ctx, g.canReseed)
 		cancel()
 	})
 	if g.canWitness(damage) {
@@ -67,14 +70,14 @@ func (g *Group) repair(damage error) {
 // canReseed reports whether a peer leads, and has a quorum of running voters without this replica. Witnesses are
 // reseeded in the order of their names, so this replica counts only on those that will wait for it.
 func (g *Group) canReseed() bool {
-	var leader *groupStatus
+	var leader *membership.GroupStatus
 	var running []string
 	for s, gs := range g.peerReplicas() {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
 			leader = gs
 		}
 		// Voters is empty unless the peer's Raft is running, so a damaged peer that passes this test is a witness.
-		if len(gs.Voters) > 0 && (!gs.Damaged || nodeOf(s.Self) > g.node.Name()) {
+		if len(gs.Voters) > 0 && (!gs.Damaged || identity.NodeOf(s.Self) > g.node.Name()) {
 			running = append(running, gs.Replica)
 		}
 	}
@@ -89,12 +92,12 @@ func (g *Group) canReseed() bool {
 // the group. No instance may be open.
 func (g *Group) reseed(event string) {
 	g.caughtUp.Store(false)
-	g.sender.close() // transfers left from when this replica led
-	g.receiver.dropStaged()
+	g.sender.Close() // transfers left from when this replica led
+	g.receiver.DropStaged()
 	// A state that is kept will be ahead of the empty log, and checkConsistency accepts that only up to the recorded
 	// index. Record it before the log goes, in case of a crash in between.
 	applied := g.state.Applied()
-	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
+	err := g.node.updateRecord(func(r *journal.Record) { r.Reseeded[g.id] = applied })
 	if err == nil {
 		err = g.log.Reseed()
 	}
@@ -105,8 +108,8 @@ func (g *Group) reseed(event string) {
 		g.fail(fmt.Errorf("discard the log: %w", err))
 		return
 	}
-	g.setLastSnapshot(0, 0) // open reads the record again if the state was kept
-	id := serverID(g.node.self, g.log.Generation())
+	g.snapshots.SetLast(0, 0) // open reads the record again if the state was kept
+	id := identity.ServerID(g.node.self, g.log.Generation())
 	g.mu.Lock()
 	g.replica = id
 	g.damaged = nil

@@ -13,6 +13,9 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -24,7 +27,7 @@ type fsm struct {
 	state *storage.State
 	sm    StateMachine
 	batch *storage.Batch
-	op    *operation
+	op    *watchdog.Operation
 	fatal func(msg string, err error) // does not return
 
 	roster atomic.Pointer[rosterEntry] // the latest one applied, or nil
@@ -50,10 +53,7 @@ func (c configuration) hasVoter(id string) bool {
 	return slices.ContainsFunc(c.servers, func(s hraft.Server) bool { return string(s.ID) == id && s.Suffrage == hraft.Voter })
 }
 
-var (
-	_ hraft.BatchingFSM = (*fsm)(nil)
-	_ hraft.FSMSnapshot = (*fsmSnapshot)(nil)
-)
+var _ hraft.BatchingFSM = (*fsm)(nil)
 
 // applyResult is the response that Raft passes to the proposer.
 type applyResult struct {
@@ -130,8 +130,8 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 		return applyResult{} // the state is ahead of Raft after a restart or a snapshot transfer
 	}
 	start := time.Now()
-	f.op.begin()
-	defer f.op.end() // Applied is timed too
+	f.op.Begin()
+	defer f.op.End() // Applied is timed too
 	r, pos := f.run(l, pos)
 	err := f.batch.Commit(l.Index)
 	f.group.applyTime.Observe(time.Since(start).Seconds())
@@ -197,7 +197,7 @@ func (f *fsm) setTimeline(data []byte) error {
 }
 
 func (f *fsm) applyConfiguration(l *hraft.Log) {
-	c, err := decodeConfiguration(l.Data)
+	c, err := raftstore.DecodeConfiguration(l.Data)
 	if err != nil {
 		f.fatal("cannot apply a log entry", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 	}
@@ -221,33 +221,28 @@ func (f *fsm) current() (applied uint64, pos position, c configuration) {
 	return f.applied, f.pos, f.config
 }
 
-func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) { return &fsmSnapshot{}, nil }
-
-// fsmSnapshot has no content, because the state database is the snapshot. Persist makes the database durable,
-// concurrently with Apply.
-type fsmSnapshot struct{}
-
-func (*fsmSnapshot) Persist(sink hraft.SnapshotSink) error {
-	return sink.(*snapshotSink).persist()
-}
-
-func (*fsmSnapshot) Release() {}
+func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) { return &snapshot.Local{}, nil }
 
 // Restore installs the staged snapshot after Raft has accepted an InstallSnapshot RPC. It replaces the state and the
 // snapshot record atomically, and truncates the log afterwards. In the other order a crash would lose acknowledged
 // entries.
 func (f *fsm) Restore(io.ReadCloser) error {
 	g := f.group
-	meta := g.snapshots.takePending()
+	meta := g.snapshots.TakePending()
 	if meta == nil {
 		return fmt.Errorf("restore group %d: no pending snapshot", g.id)
 	}
-	g.snapshots.recordMu.Lock()
-	defer g.snapshots.recordMu.Unlock()
-	if err := g.install(meta); err != nil {
+	return g.snapshots.WithRecordLocked(func() error { return f.install(meta) })
+}
+
+// install does the work of Restore.
+func (f *fsm) install(meta *hraft.SnapshotMeta) error {
+	g := f.group
+	g.sender.Close() // transfers left from when this replica led
+	if err := g.receiver.Install(meta); err != nil {
 		return fmt.Errorf("restore group %d: %w", g.id, err)
 	}
-	past, err := reconcileLog(g.log, meta.Index, meta.Term)
+	past, err := raftstore.ReconcileLog(g.log, meta.Index, meta.Term)
 	if err != nil {
 		return err
 	}

@@ -17,9 +17,17 @@ import (
 	hraft "github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
+	"github.com/posthouse/posthouse/raft/internal/stall"
+	"github.com/posthouse/posthouse/raft/internal/stream"
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
+
+var errDisconnected = errors.New("the replica is disconnected")
 
 // Group is this node's replica of one Raft group. It is safe for concurrent use.
 //
@@ -32,34 +40,33 @@ type Group struct {
 	log       *storage.Log
 	state     *storage.State
 	fsm       *fsm
-	snapshots *snapshotStore
-	streams   *streams
+	snapshots *snapshot.Store
+	streams   *stream.Set
 	proposer  *proposer
 	clock     *groupClock
-	sender    *snapshotSender
-	receiver  *snapshotReceiver
+	sender    *snapshot.Sender
+	receiver  *snapshot.Receiver
 	space     *spaceGuard
 	cuts      *cutPoints
 	ctx       context.Context
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
 
-	logOp, applyOp operation
-	handoverOp     operation     // a stalled leader is handing over
-	caughtUp       atomic.Bool   // see CaughtUp
-	promotionIndex atomic.Uint64 // the latest result of instance.caughtUpIndex
-	snapshotting   atomic.Bool   // Raft may be recording a snapshot
-	suspended      atomic.Bool   // the watchdog has disconnected the streams
-	fenced         atomic.Bool   // Raft's view of the log is wrong; no voting until the instance is reopened
-	reopening      chan string   // capacity 1; carries the reason to end the instance
-	epochEnded     chan struct{} // capacity 1; signals the end of a leadership epoch
-	transferring   chan struct{} // capacity 1; full during a leadership transfer
-	leaderGap      atomic.Int64  // see LeaderGap
-	snapshotAt     atomic.Pointer[snapshotPoint]
+	logOp, applyOp watchdog.Operation
+	handoverOp     watchdog.Operation // a stalled leader is handing over
+	caughtUp       atomic.Bool        // see CaughtUp
+	promotionIndex atomic.Uint64      // the latest result of instance.caughtUpIndex
+	snapshotting   atomic.Bool        // Raft may be recording a snapshot
+	suspended      atomic.Bool        // the watchdog has disconnected the streams
+	fenced         atomic.Bool        // Raft's view of the log is wrong; no voting until the instance is reopened
+	reopening      chan string        // capacity 1; carries the reason to end the instance
+	epochEnded     chan struct{}      // capacity 1; signals the end of a leadership epoch
+	transferring   chan struct{}      // capacity 1; full during a leadership transfer
+	leaderGap      atomic.Int64       // see LeaderGap
 	counts         groupCounters
 	applyTime      prometheus.Observer
 
-	opened *durableState // nil if the replica was too damaged to vote
+	opened *membership.DurableState // nil if the replica was too damaged to vote
 
 	mu         sync.Mutex
 	inst       *instance
@@ -69,7 +76,7 @@ type Group struct {
 	err        error // why the replica is not running
 	damaged    error // why the replica must be reseeded; see damage.go
 
-	handover   handover
+	handover   stall.Handover
 	handoverAt time.Time
 }
 
@@ -83,22 +90,22 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g := &Group{
 		node: n, cfg: &n.cfg, id: id, log: log, state: state,
 		logger:       n.logger.With("group", id),
-		streams:      newStreams(),
+		streams:      stream.NewSet(),
 		reopening:    make(chan string, 1),
 		epochEnded:   make(chan struct{}, 1),
 		transferring: make(chan struct{}, 1),
-		replica:      serverID(n.self, log.Generation()),
+		replica:      identity.ServerID(n.self, log.Generation()),
 		watchers:     map[*watcher]struct{}{},
 		applyTime:    n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
 	}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
-	g.snapshots = &snapshotStore{state: state, ctx: g.ctx, onRecord: g.setLastSnapshot}
+	g.snapshots = snapshot.NewStore(g.ctx, state)
 	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.applyOp, fatal: n.fatal}
-	g.fsm.batch.OnProgress(g.applyOp.advance)
+	g.fsm.batch.OnProgress(g.applyOp.Advance)
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}
-	g.sender = &snapshotSender{group: g, transfers: map[string]*transfer{}}
-	g.receiver = &snapshotReceiver{group: g, slot: make(chan struct{}, 1)}
+	g.sender = snapshot.NewSender(g.snapshotConfig(), snapshotHost{g})
+	g.receiver = snapshot.NewReceiver(g.ctx, g.snapshotConfig(), snapshotHost{g})
 	g.space = &spaceGuard{group: g}
 	g.cuts = &cutPoints{group: g}
 	return g, nil
@@ -116,7 +123,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
-		g.opened = &durableState{Term: g.log.Term(), Last: max(g.log.Last(), g.lastSnapshot().index)}
+		g.opened = &membership.DurableState{Term: g.log.Term(), Last: max(g.log.Last(), g.snapshots.Last().Index)}
 	}
 	if err := g.fsm.load(); err != nil {
 		return nil, err
@@ -180,7 +187,7 @@ func (g *Group) fail(err error) {
 		g.err = err
 	}
 	g.mu.Unlock()
-	g.streams.disconnect(err)
+	g.streams.Disconnect(err)
 	g.logger.Error("replica stopped", "error", err)
 	trySend(g.reopening, "the replica failed") // ends the instance; run then sees the error
 }
@@ -195,7 +202,7 @@ func (g *Group) remove(reason string) {
 // reopen replaces the Raft instance. The replica does not vote until that is done.
 func (g *Group) reopen(reason string) {
 	g.fenced.Store(true)
-	g.streams.disconnect(fmt.Errorf("%w: %s", errDisconnected, reason))
+	g.streams.Disconnect(fmt.Errorf("%w: %s", errDisconnected, reason))
 	trySend(g.reopening, reason)
 }
 
@@ -204,10 +211,10 @@ func (g *Group) close() {
 	g.proposer.close()
 	g.cancel()
 	g.wg.Wait()
-	g.streams.disconnect(ErrClosed)
-	g.streams.wait()
-	g.sender.close()
-	g.receiver.close()
+	g.streams.Disconnect(ErrClosed)
+	g.streams.Wait()
+	g.sender.Close()
+	g.receiver.Close()
 	g.fsm.batch.Close()
 	g.mu.Lock()
 	if g.err == nil {
@@ -255,9 +262,8 @@ func (g *Group) VerifyLeader(ctx context.Context) error {
 	if inst == nil || inst.raft.State() != hraft.Leader {
 		return ErrNotLeader
 	}
-	pacer := inst.trans.pacer
-	pacer.add(&pacer.verifying, 1)
-	defer pacer.add(&pacer.verifying, -1)
+	inst.trans.BeginVerify()
+	defer inst.trans.EndVerify()
 	return inst.await(ctx, func() hraft.Future { return inst.raft.VerifyLeader() })
 }
 
@@ -273,7 +279,8 @@ func (g *Group) Members() []Member {
 	self := g.Replica()
 	ms := make([]Member, len(servers))
 	for i, s := range servers {
-		ms[i] = Member{Replica: string(s.ID), Node: nodeOf(string(s.ID)), Voter: s.Suffrage == hraft.Voter, Self: string(s.ID) == self}
+		id := string(s.ID)
+		ms[i] = Member{Replica: id, Node: identity.NodeOf(id), Voter: s.Suffrage == hraft.Voter, Self: id == self}
 	}
 	return ms
 }
@@ -289,7 +296,7 @@ func (g *Group) CommittedVoters() (nodes []string) {
 	}
 	for _, id := range newest.Members {
 		if !slices.Contains(newest.Nonvoters, id) {
-			nodes = append(nodes, nodeOf(id))
+			nodes = append(nodes, identity.NodeOf(id))
 		}
 	}
 	slices.Sort(nodes)
@@ -316,8 +323,8 @@ func (g *Group) Status() Status {
 	s.Applied, _, _ = g.fsm.current()
 	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()
 	s.Proposals, s.ProposalBytes = g.proposer.load()
-	s.SnapshotIndex = g.lastSnapshot().index
-	s.Installed = g.counts.installed.Load()
+	s.SnapshotIndex = g.snapshots.Last().Index
+	s.Installed = g.counts.transfers.Installed.Load()
 	switch {
 	case errors.Is(err, ErrRemoved):
 		s.State = "removed"
@@ -343,9 +350,9 @@ func (g *Group) Status() Status {
 }
 
 // report returns the status that this replica sends to other nodes.
-func (g *Group) report() groupStatus {
+func (g *Group) report() membership.GroupStatus {
 	s := g.Status()
-	r := groupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
+	r := membership.GroupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
 		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.CaughtUp()}
 	if g.instance() != nil {
 		for _, m := range g.Members() {
@@ -363,7 +370,7 @@ func (g *Group) report() groupStatus {
 		}
 	}
 	r.Size = g.space.reportedSize.Load()
-	r.Transfer = g.receiver.progress()
+	r.Transfer.Received, r.Transfer.Size = g.receiver.Progress()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()
@@ -385,13 +392,13 @@ func (g *Group) Survey() []Report {
 		if !slices.Contains(own.Voters, own.Replica) && len(gs.Voters) > 0 && gs.Last > last {
 			members, last = nil, gs.Last
 			for _, id := range gs.Voters {
-				members = append(members, Member{Replica: id, Node: nodeOf(id), Voter: true, Self: id == own.Replica})
+				members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Voter: true, Self: id == own.Replica})
 			}
 		}
 	}
 	for _, id := range replicas {
 		if !slices.ContainsFunc(members, func(m Member) bool { return m.Replica == id }) {
-			members = append(members, Member{Replica: id, Node: nodeOf(id), Self: id == own.Replica})
+			members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Self: id == own.Replica})
 		}
 	}
 	slices.SortStableFunc(members, func(a, b Member) int { return cmp.Compare(a.Node, b.Node) })
@@ -425,45 +432,62 @@ func (g *Group) reportsOf(members []Member) []Report {
 
 // fillReport fills in r from the latest status of the member's node.
 func (n *Node) fillReport(group uint32, r *Report) {
-	p := n.peers.get(r.Node)
-	if p.last == nil {
+	p := n.peers.Get(r.Node)
+	if p.Last == nil {
 		return
 	}
-	gs := p.last.group(group)
+	gs := p.Last.Group(group)
 	if gs == nil || gs.Replica != r.Replica {
 		return
 	}
-	r.Live = p.live
-	r.DiskFree, r.DiskLevel = p.last.Free, p.last.Level
-	r.DiskTotal = p.last.Total
+	r.Live = p.Live
+	r.DiskFree, r.DiskLevel = p.Last.Free, p.Last.Level
+	r.DiskTotal = p.Last.Total
 	r.Applied, r.LastIndex, r.Transfer = gs.Applied, gs.Last, gs.Transfer
 	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem
-	r.FeatureLevel, r.MaxFeatureLevel = p.last.Features, p.last.MaxFeatures
+	r.FeatureLevel, r.MaxFeatureLevel = p.Last.Features, p.Last.MaxFeatures
+}
+
+// dial opens a stream to another replica of this group.
+func (g *Group) dial(ctx context.Context, k stream.Kind, from, to string) (net.Conn, error) {
+	if err := g.streams.Err(); err != nil {
+		return nil, err
+	}
+	c, err := g.node.dial(ctx, identity.NodeOf(to), stream.Preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
+		From: from, To: to})
+	if err != nil {
+		return nil, err
+	}
+	st, err := g.streams.Add(c, false)
+	if err != nil {
+		return nil, fmt.Errorf("dial %s: %w", to, err)
+	}
+	return st, nil
 }
 
 // route returns the handler for a connection to this group, or nil and a refusal.
-func (g *Group) route(p preamble) (func(net.Conn), handshakeResponse) {
+func (g *Group) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	if err := g.Err(); err != nil {
-		return nil, handshakeResponse{statusNoGroup, err.Error()}
+		return nil, stream.Refuse(stream.StatusNoGroup, err.Error())
 	}
 	if me := g.Replica(); p.To != me {
-		return nil, handshakeResponse{statusWrongReplica, fmt.Sprintf("this replica is %s, not %s", me, p.To)}
+		return nil, stream.Refuse(stream.StatusWrongReplica, fmt.Sprintf("this replica is %s, not %s", me, p.To))
 	}
-	if err := g.streams.err(); err != nil {
-		return nil, handshakeResponse{statusDisconnected, err.Error()}
+	if err := g.streams.Err(); err != nil {
+		return nil, stream.Refuse(stream.StatusDisconnected, err.Error())
 	}
-	ok := handshakeResponse{Text: g.node.incarnation.String()}
+	ok := stream.Response{Text: g.node.incarnation.String()}
 	switch p.Kind {
-	case kindRaft:
+	case stream.KindRaft:
 		inst := g.instance()
 		if inst == nil {
-			return nil, handshakeResponse{statusNoGroup, fmt.Sprintf("group %d is not running on this node yet", g.id)}
+			return nil, stream.Refuse(stream.StatusNoGroup, fmt.Sprintf("group %d is not running on this node yet", g.id))
 		}
-		return inst.trans.serve, ok
-	case kindTransfer:
-		return g.receiver.serve, ok
-	case kindCut:
+		return inst.trans.Serve, ok
+	case stream.KindTransfer:
+		return g.receiver.Serve, ok
+	case stream.KindCut:
 		return g.cuts.serveHold, ok
 	}
-	return nil, handshakeResponse{statusRefused, fmt.Sprintf("unsupported stream kind %d", p.Kind)}
+	return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("unsupported stream kind %d", p.Kind))
 }

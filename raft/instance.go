@@ -9,6 +9,10 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/logging"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/transport"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -19,7 +23,7 @@ type instance struct {
 	id      string // server id
 	raft    *hraft.Raft
 	logs    hraft.LogStore
-	trans   *transport
+	trans   *transport.Transport
 	commits commitHistory
 	ctx     context.Context
 	cancel  context.CancelFunc
@@ -43,11 +47,11 @@ func (g *Group) checkConsistency() error {
 	if len(metas) > 0 {
 		m := metas[0]
 		index = m.Index
-		if _, err := reconcileLog(g.log, m.Index, m.Term); err != nil {
+		if _, err := raftstore.ReconcileLog(g.log, m.Index, m.Term); err != nil {
 			return err
 		}
 		g.fsm.setConfig(configuration{m.ConfigurationIndex, m.Configuration.Servers})
-		g.setLastSnapshot(m.Index, m.Term)
+		g.snapshots.SetLast(m.Index, m.Term)
 	}
 	applied := g.state.Applied()
 	switch first, last := g.log.First(), g.log.Last(); {
@@ -85,24 +89,24 @@ func (g *Group) open() (*instance, error) {
 	if err := g.checkConsistency(); err != nil {
 		return nil, err
 	}
-	g.logOp.begin()
+	g.logOp.Begin()
 	err := g.bootstrap()
 	if err == nil {
 		// A replica with an unwritable log must not become a candidate. It would keep winning elections and failing on
 		// its first entry (hashicorp/raft#614).
 		err = g.log.Probe()
 	}
-	g.logOp.end()
+	g.logOp.End()
 	if err != nil {
 		return nil, err
 	}
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
-	inst.trans = newTransport(inst)
-	logs := &logStore{log: g.log, op: &g.logOp, firstNeeded: g.sender.firstNeeded, fatal: g.node.fatal}
-	inst.logs = pacedLog{logs, inst.trans.pacer}
+	inst.trans = inst.newTransport()
+	logs := raftstore.NewLog(g.log, &g.logOp, g.sender.FirstNeeded, g.node.fatal)
+	inst.logs = inst.trans.PaceLog(logs)
 	g.fenced.Store(false)
-	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, &stableStore{log: g.log, op: &g.logOp}, g.snapshots, inst.trans)
+	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, raftstore.NewStable(g.log, &g.logOp), g.snapshots, inst.trans)
 	if err != nil {
 		inst.cancel()
 		_ = inst.trans.Close()
@@ -115,7 +119,7 @@ func (g *Group) open() (*instance, error) {
 	g.mu.Unlock()
 	// If the group has failed while Raft started, its streams must stay disconnected.
 	if !stopped {
-		g.streams.resume()
+		g.streams.Resume()
 	}
 	inst.wg.Go(inst.watchLeadership)
 	inst.wg.Go(func() { tick.Every(inst.ctx, reportInterval, inst.manageMembers) })
@@ -140,7 +144,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.ShutdownOnRemove = true
 	c.NoSnapshotRestoreOnStart = true
 	c.NoLegacyTelemetry = true
-	c.Logger = newLibLogger(g.logger)
+	c.Logger = logging.ForLibrary(g.logger)
 	return c
 }
 
@@ -150,7 +154,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 func (g *Group) bootstrap() error {
 	m := g.node.record().Membership
 	// Only a founder's first replica bootstraps, and only while it is empty. A reseeded one rejoins as a new member.
-	if !m.founder(g.node.self) || g.log.Generation() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
+	if !m.Founder(g.node.self) || g.log.Generation() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
 		return nil
 	}
 	if metas, err := g.snapshots.List(); err != nil || len(metas) > 0 {
@@ -158,7 +162,7 @@ func (g *Group) bootstrap() error {
 	}
 	var c hraft.Configuration
 	for _, self := range m.Initial {
-		id := serverID(self, 0)
+		id := identity.ServerID(self, 0)
 		c.Servers = append(c.Servers, hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)})
 	}
 	if err := g.log.SetTerm(max(g.log.Term(), 1)); err != nil {
@@ -201,10 +205,10 @@ func (inst *instance) close() {
 	}
 	_ = g.proposer.drain(ctx)
 	inst.cancel()
-	g.streams.disconnect(fmt.Errorf("%w: the replica is closed", errDisconnected))
+	g.streams.Disconnect(fmt.Errorf("%w: the replica is closed", errDisconnected))
 	_ = inst.raft.Shutdown().Error() // waits for Raft's goroutines and closes the transport
 	inst.wg.Wait()
-	g.streams.wait()
+	g.streams.Wait()
 	// Raft has stopped, so it will not complete the proposals that are still in flight.
 	g.proposer.abandon()
 	g.mu.Lock()

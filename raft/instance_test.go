@@ -6,8 +6,11 @@ import (
 	"testing"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/fixture"
+	"github.com/posthouse/posthouse/raft/internal/journal"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
 // A log and a state that do not belong together are refused before Raft sees them. What a crash, an installed snapshot
@@ -42,7 +45,7 @@ func TestCheckConsistency(t *testing.T) {
 			refused: "the state is at index 9"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			store := openStore(t)
+			store := fixture.OpenStore(t)
 			log := store.Log(1)
 			for i := tc.first; i != none && i <= tc.last; i++ {
 				if err := log.Append([]storage.Entry{{Index: i, Term: 1}}); err != nil {
@@ -50,9 +53,9 @@ func TestCheckConsistency(t *testing.T) {
 				}
 			}
 			// Use another group's record, because storage never lets a state fall behind its own.
-			recorded, state := stateOf(t, store, 2), stateOf(t, store, 1)
+			recorded, state := fixture.StateOf(t, store, 2), fixture.StateOf(t, store, 1)
 			if tc.record != none {
-				r := makeRecord(&hraft.SnapshotMeta{Index: tc.record, Term: 1})
+				r := snapshot.MakeRecord(&hraft.SnapshotMeta{Index: tc.record, Term: 1})
 				if err := recorded.PutSnapshotRecord(t.Context(), r); err != nil {
 					t.Fatal(err)
 				}
@@ -64,11 +67,11 @@ func TestCheckConsistency(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			n := &Node{rec: nodeRecord{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, roster: &rosterStore{}}
+			n := &Node{rec: journal.Record{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, roster: &rosterStore{}}
 			if tc.peers {
 				n.roster.view.Nodes = []Peer{{Name: "a"}, {Name: "b"}}
 			}
-			g := &Group{node: n, id: 1, log: log, state: state, snapshots: &snapshotStore{state: recorded}}
+			g := &Group{node: n, id: 1, log: log, state: state, snapshots: snapshot.NewStore(t.Context(), recorded)}
 			g.fsm = &fsm{group: g, state: state}
 			err := g.checkConsistency()
 			switch {
@@ -87,80 +90,4 @@ func TestCheckConsistency(t *testing.T) {
 			}
 		})
 	}
-}
-
-// hashicorp/raft compares "not found" errors with == for the log, and by text for the stable store. With any other
-// error it fails to start, or never sends a snapshot.
-func TestNotFoundErrorsMatchRaft(t *testing.T) {
-	store := openStore(t)
-	log := store.Log(1)
-	logs := &logStore{log: log, op: &operation{}}
-	stable := &stableStore{log: log, op: &operation{}}
-	absent := func(index uint64) {
-		t.Helper()
-		if err := logs.GetLog(index, &hraft.Log{}); err != hraft.ErrLogNotFound { // compare as Raft does
-			t.Errorf("entry %d: %v", index, err)
-		}
-	}
-	absent(1)
-	for what, err := range map[string]error{
-		"term":      second(stable.GetUint64([]byte(keyTerm))),
-		"vote term": second(stable.GetUint64([]byte(keyVoteTerm))),
-		"candidate": second(stable.Get([]byte(keyVoteCandidate))),
-		"no key":    second(stable.Get([]byte("no key"))),
-		"no number": second(stable.GetUint64([]byte("no number"))),
-	} {
-		if err == nil || err.Error() != "not found" {
-			t.Errorf("%s: %v", what, err)
-		}
-	}
-	for i := uint64(1); i <= 5; i++ {
-		if err := logs.StoreLog(&hraft.Log{Index: i, Term: 2}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if err := logs.DeleteRange(1, 2); err != nil {
-		t.Fatal(err)
-	}
-	for _, index := range []uint64{0, 1, 2, 6} {
-		absent(index)
-	}
-	if err := logs.GetLog(3, &hraft.Log{}); err != nil {
-		t.Error(err)
-	}
-	if err := errors.Join(stable.SetUint64([]byte(keyVoteTerm), 3), stable.Set([]byte(keyVoteCandidate), []byte("b")),
-		stable.SetUint64([]byte(keyTerm), 4)); err != nil {
-		t.Fatal(err)
-	}
-	term, err1 := stable.GetUint64([]byte(keyTerm))
-	voteTerm, err2 := stable.GetUint64([]byte(keyVoteTerm))
-	candidate, err3 := stable.Get([]byte(keyVoteCandidate))
-	if err := errors.Join(err1, err2, err3); err != nil || term != 4 || voteTerm != 3 || string(candidate) != "b" {
-		t.Errorf("term %d, vote for %q in term %d: %v", term, candidate, voteTerm, err)
-	}
-}
-
-func second[T any](_ T, err error) error { return err }
-
-func openStore(t *testing.T) *storage.Store {
-	t.Helper()
-	store, err := storage.Open(t.Context(), storagetest.Config(t, storagetest.New(), "data"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := store.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	return store
-}
-
-func stateOf(t *testing.T, store *storage.Store, group uint32) *storage.State {
-	t.Helper()
-	state, err := store.State(group)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return state
 }

@@ -11,6 +11,9 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
@@ -84,8 +87,8 @@ func (w *leadershipWatch) poll() {
 		g.counts.elected.Add(1)
 	}
 	_, leader := r.LeaderWithID()
-	w.measureGap(nodeOf(string(leader)))
-	epoch := g.announce(term, nodeOf(string(leader)))
+	w.measureGap(identity.NodeOf(string(leader)))
+	epoch := g.announce(term, identity.NodeOf(string(leader)))
 	needsEpoch := leads && epoch == 0
 	if needsEpoch && !w.preparing && !w.backingOff && !g.fenced.Load() {
 		w.preparing = true
@@ -118,7 +121,7 @@ func (g *Group) LeaderGap() time.Duration { return time.Duration(g.leaderGap.Loa
 // applied, and a quorum's wall clocks are known. The wait for clocks is bounded. A witness hands over instead.
 func (w *leadershipWatch) prepare(term uint64) {
 	g, ctx := w.inst.group, w.inst.ctx
-	g.node.peers.pollAll()
+	g.node.peers.PollAll()
 	if g.isDamaged() {
 		g.handOver(ctx)
 		w.ready <- prepared{term, errWitness}
@@ -287,9 +290,8 @@ const transferRetryInterval = 10 * time.Millisecond
 // transfer asks Raft to move leadership to a replica. Raft reports that a transfer has failed before it accepts the
 // next one, so transfer retries until it does or ctx ends.
 func (inst *instance) transfer(ctx context.Context, replica string) error {
-	pacer := inst.trans.pacer
-	pacer.add(&pacer.urgent, 1)
-	defer pacer.add(&pacer.urgent, -1)
+	inst.trans.BeginTransfer()
+	defer inst.trans.EndTransfer()
 	for {
 		err := inst.await(ctx, func() hraft.Future {
 			return inst.raft.LeadershipTransferToServer(hraft.ServerID(replica), hraft.ServerAddress(replica))
@@ -316,13 +318,13 @@ func (g *Group) handOver(ctx context.Context) {
 	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	roster := g.node.roster.current()
-	stalls, voters := g.stallReports(), roster.names()
+	stalls, voters := g.stallReports(), membership.Names(roster)
 	slices.SortStableFunc(eligible, func(a, b Report) int {
-		return cmp.Compare(stalls.score(a.Node, voters, Stall.suspected), stalls.score(b.Node, voters, Stall.suspected))
+		return cmp.Compare(stalls.Score(a.Node, voters, stall.Suspected), stalls.Score(b.Node, voters, stall.Suspected))
 	})
 	for _, shouldLead := range []bool{true, false} {
 		for _, r := range eligible {
-			if roster.shouldLead(r.Node) == shouldLead && g.TransferLeadership(ctx, r.Node) == nil {
+			if membership.ShouldLead(roster, r.Node) == shouldLead && g.TransferLeadership(ctx, r.Node) == nil {
 				return
 			}
 		}

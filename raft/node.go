@@ -15,6 +15,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
+	"github.com/posthouse/posthouse/raft/internal/logging"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 )
@@ -23,21 +29,21 @@ import (
 type Node struct {
 	cfg         Config
 	self        string // name/directory id
-	incarnation incarnation
+	incarnation identity.Incarnation
 	names       []string // all configured nodes including this one, sorted
 	logger      *slog.Logger
-	logLimiter  logLimiter // for messages that all groups would log at once
+	logLimiter  logging.Limiter // for messages that all groups would log at once
 	metrics     *metrics
 	ctx         context.Context
 	cancel      context.CancelFunc
 	excluded    context.Context // see Excluded
 	setExcluded context.CancelCauseFunc
-	peers       *peerSet
+	peers       *peerset.Set
 	roster      *rosterStore
 	strangers   *strangerWatch
 	wg          sync.WaitGroup // control, watchdog
-	mux         *mux           // nil without a listener
-	control     *streams       // accepted control connections
+	mux         *stream.Mux    // nil without a listener
+	control     *stream.Set    // accepted control connections
 	formed      chan struct{}
 	wake        chan struct{} // capacity 1; wakes maintainMembership
 
@@ -45,11 +51,11 @@ type Node struct {
 
 	openMu    sync.Mutex // serializes Group and Close
 	journalMu sync.Mutex // serializes journal writes
-	journal   *journal
+	journal   *journal.Journal
 
 	mu         sync.Mutex
-	rec        nodeRecord // the journal's last synced record
-	observed   map[string]observations
+	rec        journal.Record // the journal's last synced record
+	observed   map[string]membership.Observations
 	groups     map[uint32]*Group
 	problem    string  // why this node cannot join the cluster, as last logged
 	unlisted   bool    // see JoinStatus.Unlisted
@@ -80,30 +86,30 @@ func Open(cfg Config) (*Node, error) {
 // newNode returns a Node that has read its journal and has not started.
 func newNode(cfg Config) (*Node, error) {
 	id := cfg.Store.Identity()
-	j, err := openJournal(cfg.Store.Log(journalGroup))
+	j, err := journal.Open(cfg.Store.Log(journal.Group))
 	if err != nil {
 		return nil, err
 	}
 	n := &Node{
 		cfg:         cfg,
 		self:        id.Node + "/" + id.Replica,
-		incarnation: incarnation{Number: id.Epoch, Nonce: rand.Text()},
+		incarnation: identity.Incarnation{Number: id.Epoch, Nonce: rand.Text()},
 		logger:      cfg.Logger,
-		control:     newStreams(),
+		control:     stream.NewSet(),
 		formed:      make(chan struct{}),
 		wake:        make(chan struct{}, 1),
 		journal:     j,
-		rec:         j.rec.clone(),
-		observed:    cloneMap(j.rec.Observed),
+		rec:         j.Record(),
+		observed:    j.Record().Observed,
 		groups:      map[uint32]*Group{},
 		done:        make(chan struct{}),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.excluded, n.setExcluded = context.WithCancelCause(context.Background())
-	n.peers = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll)
+	n.peers = peerset.New(n.ctx, cfg.liveTimeout(), n.poll)
 	n.roster = newRosterStore(n)
 	n.strangers = &strangerWatch{node: n, opened: time.Now()}
-	n.names = seedRoster(id.Node, cfg.Peers).names()
+	n.names = membership.Names(membership.SeedRoster(id.Node, cfg.Peers))
 	return n, nil
 }
 
@@ -113,9 +119,9 @@ func (n *Node) open() (err error) {
 	}
 	if r := n.rec.Roster; len(r.Nodes) > 1 && n.cfg.Listener == nil && n.rec.Excluded == "" {
 		return fmt.Errorf("the data directory belongs to a cluster with the members %s, but %w; "+
-			"list the members in cluster.nodes", strings.Join(r.names(), ", "), ErrNoAddress)
+			"list the members in cluster.nodes", strings.Join(membership.Names(r), ", "), ErrNoAddress)
 	}
-	if n.rec.Membership.member() {
+	if n.rec.Membership.Member() {
 		close(n.formed)
 	}
 	if n.rec.Excluded != "" {
@@ -131,7 +137,7 @@ func (n *Node) open() (err error) {
 func (n *Node) start() {
 	n.roster.publish()
 	if n.cfg.Listener != nil {
-		n.mux = newMux(n.cfg.Listener, n.cfg.RPCTimeout, n.logger, n.routeAndAdmit)
+		n.mux = stream.NewMux(n.cfg.Listener, n.cfg.RPCTimeout, n.logger, n.routeAndAdmit)
 	}
 	n.wg.Go(n.maintainMembership)
 	n.wg.Go(n.watchdog)
@@ -139,18 +145,19 @@ func (n *Node) start() {
 }
 
 // routeAndAdmit is route, with calls of Config.VerifyName before and of Config.Admit before the connection is served.
-func (n *Node) routeAndAdmit(c net.Conn, p preamble) (func(net.Conn), handshakeResponse) {
+func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
-		if err := n.cfg.VerifyName(c, nodeOf(p.From)); err != nil {
+		if err := n.cfg.VerifyName(c, identity.NodeOf(p.From)); err != nil {
 			// A stranger that is refused here never reaches respond, so its poll has to be noticed now.
-			if errors.Is(err, ErrUnlisted) && p.Kind == kindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name() {
-				return nil, handshakeResponse{statusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error())}
+			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
+			if errors.Is(err, ErrUnlisted) && pollsThisNode {
+				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error()))
 			}
-			return nil, handshakeResponse{statusRefused, err.Error()}
+			return nil, stream.Refuse(stream.StatusRefused, err.Error())
 		}
 	}
 	handler, a := n.route(p)
-	if handler == nil || n.cfg.Admit == nil || n.peers.member(nodeOf(p.From)) == nil {
+	if handler == nil || n.cfg.Admit == nil || n.peers.Member(identity.NodeOf(p.From)) == nil {
 		return handler, a
 	}
 	return func(c net.Conn) {
@@ -162,8 +169,8 @@ func (n *Node) routeAndAdmit(c net.Conn, p preamble) (func(net.Conn), handshakeR
 // Group starts this node's replica of a group, after calling sm.Restore. The ID must be below 0xFFFFFF00 and not be
 // open already. The replica runs once the cluster has formed. All nodes must start the same groups.
 func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
-	if id >= firstReserved {
-		return nil, fmt.Errorf("open group %d: ids from %d on are reserved", id, uint32(firstReserved))
+	if id >= journal.FirstReservedGroup {
+		return nil, fmt.Errorf("open group %d: ids from %d on are reserved", id, uint32(journal.FirstReservedGroup))
 	}
 	n.openMu.Lock()
 	defer n.openMu.Unlock()
@@ -195,7 +202,7 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 }
 
 // Name returns this node's name.
-func (n *Node) Name() string { return nodeOf(n.self) }
+func (n *Node) Name() string { return identity.NodeOf(n.self) }
 
 // Formed returns a channel that is closed once this node has formed or joined a cluster.
 func (n *Node) Formed() <-chan struct{} { return n.formed }
@@ -210,7 +217,7 @@ type JoinStatus struct {
 
 // JoinStatus returns the zero value once Formed is closed. It does not block.
 func (n *Node) JoinStatus() (s JoinStatus) {
-	if n.record().Membership.member() {
+	if n.record().Membership.Member() {
 		return s
 	}
 	n.mu.Lock()
@@ -218,11 +225,11 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 	s.Problem = n.problem
 	n.mu.Unlock()
 	s.Stranger, _ = n.strangers.latest()
-	peers := n.peers.members()
-	s.Unlisted = s.Unlisted || slices.ContainsFunc(peers, func(p peerState) bool { return p.notAdded })
+	peers := n.peers.Members()
+	s.Unlisted = s.Unlisted || slices.ContainsFunc(peers, func(p peerset.State) bool { return p.NotAdded })
 	for _, p := range peers {
-		if !p.live && !s.Unlisted {
-			s.WaitingFor = append(s.WaitingFor, p.name)
+		if !p.Live && !s.Unlisted {
+			s.WaitingFor = append(s.WaitingFor, p.Name)
 		}
 	}
 	return s
@@ -233,7 +240,7 @@ func (n *Node) exclude(reason string) {
 	if n.excluded.Err() != nil {
 		return
 	}
-	if err := n.updateRecord(func(r *nodeRecord) { r.Excluded = reason }); err != nil {
+	if err := n.updateRecord(func(r *journal.Record) { r.Excluded = reason }); err != nil {
 		n.logger.Error("cannot persist the node's exclusion from the cluster", "error", err)
 	}
 	n.setExcluded(fmt.Errorf("%w: %s", ErrRemoved, reason))
@@ -300,15 +307,15 @@ func (n *Node) stop(ctx context.Context) {
 	}
 	wg.Wait()
 	n.cancel()
-	n.control.disconnect(ErrClosed)
+	n.control.Disconnect(ErrClosed)
 	if n.mux != nil {
-		n.mux.close()
+		n.mux.Close()
 	} else if n.cfg.Listener != nil {
 		_ = n.cfg.Listener.Close()
 	}
-	n.control.wait()
+	n.control.Wait()
 	n.wg.Wait()
-	n.peers.wg.Wait()
+	n.peers.Wait()
 	n.metrics.close()
 }
 
@@ -333,38 +340,38 @@ func (n *Node) group(id uint32) *Group {
 }
 
 // record returns the journal's current record, which must not be modified.
-func (n *Node) record() nodeRecord {
+func (n *Node) record() journal.Record {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.rec
 }
 
 // updateRecord changes the journal's record. The change is synced before it becomes visible.
-func (n *Node) updateRecord(change func(r *nodeRecord)) error {
+func (n *Node) updateRecord(change func(r *journal.Record)) error {
 	n.journalMu.Lock()
 	defer n.journalMu.Unlock()
-	if err := n.journal.update(change); err != nil {
+	if err := n.journal.Update(change); err != nil {
 		return err
 	}
 	n.mu.Lock()
-	n.rec = n.journal.rec.clone()
+	n.rec = n.journal.Record()
 	n.mu.Unlock()
 	return nil
 }
 
-// form advances cluster formation as far as the live peers allow; see formation.go. It waits for the first group,
-// so that a process that fails before opening one does not found a cluster.
+// form advances cluster formation as far as the live peers allow; see membership.Membership.Advance. It waits for the
+// first group, so that a process that fails before opening one does not found a cluster.
 func (n *Node) form() error {
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
 	// Each round syncs one step. A single node needs no peer, and takes all steps in one call.
 	for {
 		m := n.record().Membership
-		if m.member() || len(n.groupIDs()) == 0 {
+		if m.Member() || len(n.groupIDs()) == 0 {
 			return nil
 		}
-		next, err := m.advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
-		if err == nil && m.State == stateEmpty && next.State == statePromised {
+		next, err := m.Advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
+		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
 			// A promise cannot be withdrawn, so check for an existing cluster before making it.
 			var ok bool
 			if ok, err = n.strangers.mayFound(); !ok {
@@ -387,12 +394,12 @@ func (n *Node) form() error {
 		if err := n.requireFeatureLevel(roster); err != nil {
 			return err
 		}
-		if err := n.updateRecord(func(r *nodeRecord) { r.Membership, r.Roster = next, roster }); err != nil {
+		if err := n.updateRecord(func(r *journal.Record) { r.Membership, r.Roster = next, roster }); err != nil {
 			return err
 		}
 		n.logger.Info("cluster formation has advanced", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)
-		n.peers.pollAll() // the next step depends on the peers' states
-		if next.member() {
+		n.peers.PollAll() // the next step depends on the peers' states
+		if next.Member() {
 			n.roster.publish()
 			close(n.formed)
 			return nil
@@ -402,30 +409,31 @@ func (n *Node) form() error {
 
 // firstRoster returns the Roster with which this node enters a formation state, or false if it must wait. A founder
 // starts with the configured nodes. Any other directory joins only if the newest Roster of its peers names it.
-func (n *Node) firstRoster(m membership) (Roster, bool) {
-	if !m.member() {
+func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
+	if !m.Member() {
 		return Roster{}, true
 	}
 	// Find the newest Roster of the formation, and the highest feature level that all nodes allow.
 	var newest Roster
 	level := allowedLevel(n.cfg.Store.FeatureLevel(), n.cfg.MaxFeatureLevel)
-	for _, p := range n.peers.members() {
-		if s := p.last; s != nil {
+	for _, p := range n.peers.Members() {
+		if s := p.Last; s != nil {
 			level = min(level, allowedLevel(s.Features, s.MaxFeatures))
 			if s.Membership.Formation == m.Formation && s.Roster != nil && s.Roster.Version > newest.Version {
 				newest = *s.Roster
 			}
 		}
 	}
-	if restored := n.record().Roster; m.State == stateFormed && m.Generation > 0 {
+	if restored := n.record().Roster; m.State == membership.StateFormed && m.Generation > 0 {
 		// The restore has listed all members of the backup as removed. The configured nodes take their place, and may
 		// reuse their names.
-		restored.Nodes = seedRoster(n.Name(), n.cfg.Peers).Nodes
-		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), restored.staying)
+		restored.Nodes = membership.SeedRoster(n.Name(), n.cfg.Peers).Nodes
+		reused := func(name string) bool { return membership.Staying(restored, name) }
+		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), reused)
 		return restored, true
 	}
-	if m.State == stateFormed {
-		r := seedRoster(n.Name(), n.cfg.Peers)
+	if m.State == membership.StateFormed {
+		r := membership.SeedRoster(n.Name(), n.cfg.Peers)
 		r.Version, r.FeatureLevel = 1, level
 		if newest.Version > 0 {
 			// Another founder has formed first, and has already chosen the level.
@@ -433,7 +441,7 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 		}
 		return r, true
 	}
-	listed := newest.staying(n.Name())
+	listed := membership.Staying(newest, n.Name())
 	n.mu.Lock()
 	logged := n.unlisted
 	n.unlisted = !listed
@@ -462,7 +470,7 @@ func (n *Node) setProblem(problem string) {
 func (n *Node) maintainMembership() {
 	for {
 		// Take the channel first, so that a status that arrives during the checks causes another round.
-		changed := n.peers.changed()
+		changed := n.peers.Changed()
 		if err := errors.Join(n.form(), n.roster.adoptCommitted()); err != nil {
 			n.logger.Error("cannot persist the cluster membership", "error", err)
 		}

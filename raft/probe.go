@@ -6,6 +6,9 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
 // OccupiedPeers returns the names of the peers that respond and whose data directory belongs to a cluster or was restored
@@ -27,8 +30,8 @@ func OccupiedPeers(ctx context.Context, cluster, self string, peers []Peer, dial
 			}
 			defer c.Close()
 			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
-			s, err := probe(c, preamble{Kind: kindControl, Cluster: cluster, From: self + "/probe", To: p.Name})
-			if err == nil && !s.Excluded && (s.Membership.member() || s.Membership.State == stateRestored) {
+			s, err := probe(c, stream.Preamble{Kind: stream.KindControl, Cluster: cluster, From: self + "/probe", To: p.Name})
+			if err == nil && !s.Excluded && (s.Membership.Member() || s.Membership.State == membership.StateRestored) {
 				names[i] = p.Name
 			}
 		})
@@ -40,16 +43,13 @@ func OccupiedPeers(ctx context.Context, cluster, self string, peers []Peer, dial
 const probeTimeout = 5 * time.Second
 
 // probe opens a control stream on c, and returns the peer's status.
-func probe(c net.Conn, p preamble) (s status, err error) {
-	if _, err := c.Write(p.append(nil)); err != nil {
+func probe(c net.Conn, p stream.Preamble) (s membership.NodeStatus, err error) {
+	if _, err := stream.Handshake(c, p); err != nil {
 		return s, err
 	}
-	if _, err := readHandshakeResponse(c); err != nil {
+	if err := stream.WriteMessage(c, &membership.NodeStatus{Self: p.From, Probe: true}); err != nil {
 		return s, err
 	}
-	if err := writeMessage(c, &status{Self: p.From, Probe: true}); err != nil {
-		return s, err
-	}
-	err = readMessage(c, &s)
+	err = stream.ReadMessage(c, &s)
 	return s, err
 }

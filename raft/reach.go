@@ -4,14 +4,14 @@ import (
 	"slices"
 	"time"
 
-	hraft "github.com/hashicorp/raft"
-
+	"github.com/posthouse/posthouse/raft/internal/peerset"
+	"github.com/posthouse/posthouse/raft/internal/transport"
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The rules in stall.go need the control stream, but a fault can stop that too and still let heartbeats through. A wrong
-// MTU does: a heartbeat fits in a small packet, and a status does not. The leader then keeps its lease, receives no
-// publishes, and learns of no stall.
+// The rules of package stall need the control stream, but a fault can stop that too and still let heartbeats through. A
+// wrong MTU does: a heartbeat fits in a small packet, and a status does not. The leader then keeps its lease, receives
+// no publishes, and learns of no stall.
 //
 // So each follower adds its reach, which is a few bytes, to its heartbeat responses. A leader hands over if a member answers
 // its heartbeats but has sent no status for StallTimeout, and a follower reaches more members than the leader does.
@@ -26,41 +26,24 @@ import (
 // Stepping down without asking the followers would be simpler, but would cause elections that help no one: in the last
 // case, and whenever all nodes are too busy to exchange status.
 
-// reach describes a node's contact with the other members on the control streams.
-type reach struct {
-	// Lost counts the members that have not responded for StallTimeout.
-	Lost int
-	// Unsteady counts the members that have not responded throughout the last StallTimeout. A fault begins and ends at
-	// slightly different times on each stream, so a prospective leader is judged by this higher number.
-	Unsteady int
-	// CanLead means that the replica has caught up and has disk space.
-	CanLead bool
-}
+// isLost reports whether a member has not responded for StallTimeout.
+func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeout }
 
-// lost reports whether the member has not responded for StallTimeout.
-func (p peerState) lost() bool { return time.Since(p.received) >= StallTimeout }
-
-// steady reports whether the member has responded throughout the last StallTimeout.
-func (p peerState) steady() bool { return p.live && time.Since(p.since) >= StallTimeout }
+// isSteady reports whether a member has responded throughout the last StallTimeout.
+func isSteady(p peerset.State) bool { return p.Live && time.Since(p.Since) >= StallTimeout }
 
 // reach returns this replica's reach. It does not block.
-func (g *Group) reach() reach {
-	r := reach{CanLead: g.CaughtUp() && g.node.space().Level < storage.SpaceFull}
-	for _, p := range g.node.peers.members() {
-		if p.lost() {
+func (g *Group) reach() transport.Reach {
+	r := transport.Reach{CanLead: g.CaughtUp() && g.node.space().Level < storage.SpaceFull}
+	for _, p := range g.node.peers.Members() {
+		if isLost(p) {
 			r.Lost++
 		}
-		if !p.steady() {
+		if !isSteady(p) {
 			r.Unsteady++
 		}
 	}
 	return r
-}
-
-// recentAck returns a follower's latest response to a heartbeat, and whether it is recent.
-func (inst *instance) recentAck(replica string) (heartbeatAck, bool) {
-	ack, _ := inst.trans.acks.last(hraft.ServerID(replica))
-	return ack, time.Since(ack.sent) <= inst.group.cfg.liveTimeout()
 }
 
 // betterConnected returns the voters that should replace this leader because it cannot exchange status with some
@@ -72,15 +55,15 @@ func (inst *instance) betterConnected() (better, lost []string) {
 		return nil, nil
 	}
 	for _, m := range g.Members() {
-		ack, answers := inst.recentAck(m.Replica)
+		ack, answers := inst.trans.RecentAck(m.Replica)
 		if !answers {
 			continue // a dead member, or a partition, is a matter for elections
 		}
 		// When a partition heals, heartbeats may get through a few seconds before a status does.
-		if time.Since(ack.since) >= StallTimeout && g.node.peers.get(m.Node).lost() {
+		if time.Since(ack.Since) >= StallTimeout && isLost(g.node.peers.Get(m.Node)) {
 			lost = append(lost, m.Node)
 		}
-		if m.Voter && ack.reach.CanLead && ack.reach.Unsteady < own.Lost {
+		if m.Voter && ack.Reach.CanLead && ack.Reach.Unsteady < own.Lost {
 			better = append(better, m.Node)
 		}
 	}
@@ -93,7 +76,7 @@ func (inst *instance) betterConnected() (better, lost []string) {
 // lostQuorum returns the voters that this node has lost contact with if the others are no quorum, and otherwise nil.
 func (g *Group) lostQuorum(voters []string) []string {
 	lost := slices.DeleteFunc(slices.Clone(voters), func(node string) bool {
-		return g.node.peers.member(node) == nil || !g.node.peers.get(node).lost()
+		return g.node.peers.Member(node) == nil || !isLost(g.node.peers.Get(node))
 	})
 	if len(voters)-len(lost) > len(voters)/2 {
 		return nil

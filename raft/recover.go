@@ -13,6 +13,11 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/journal"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -161,13 +166,13 @@ func (r *recovery) close() {
 // check returns an error if the directory cannot be recovered. It writes nothing.
 func (r *recovery) check() error {
 	switch m := r.node.record().Membership; {
-	case r.cfg.Restored && m.member():
+	case r.cfg.Restored && m.Member():
 		return errors.New("cannot restore into a data directory that belongs to a cluster")
-	case !r.cfg.Restored && (!m.member() || !hasData(r.cfg.Store)):
+	case !r.cfg.Restored && (!m.Member() || !hasData(r.cfg.Store)):
 		return ErrNoData
 	}
 	for _, id := range r.cfg.Store.Groups() {
-		if id < firstReserved && r.cfg.Machines[id] == nil {
+		if id < journal.FirstReservedGroup && r.cfg.Machines[id] == nil {
 			return fmt.Errorf("the data directory has group %d, for which there is no state machine", id)
 		}
 	}
@@ -188,9 +193,9 @@ func (r *recovery) mark() error {
 	}
 	self, _ := n.record().Roster.Node(n.Name())
 	_, index := rosterConfiguration(n.cfg.Store)
-	return n.updateRecord(func(rec *nodeRecord) {
+	return n.updateRecord(func(rec *journal.Record) {
 		rec.Recovering = true
-		rec.Survivor = survivor{Directory: n.self, Since: self.Since, Config: index}
+		rec.Survivor = membership.Survivor{Directory: n.self, Since: self.Since, Config: index}
 	})
 }
 
@@ -240,7 +245,7 @@ func (r *recovery) load(g *Group) error {
 	case err != nil:
 		return err
 	default:
-		if _, err := reconcileLog(g.log, record.Index, record.Term); err != nil {
+		if _, err := raftstore.ReconcileLog(g.log, record.Index, record.Term); err != nil {
 			return err
 		}
 	}
@@ -250,7 +255,7 @@ func (r *recovery) load(g *Group) error {
 // applyStored applies the entry at index of the group's log.
 func applyStored(g *Group, index uint64) (any, error) {
 	var l hraft.Log
-	if err := (&logStore{log: g.log}).GetLog(index, &l); err != nil {
+	if err := raftstore.ReadEntry(g.log, index, &l); err != nil {
 		return nil, fmt.Errorf("group %d, entry %d: %w", g.id, index, err)
 	}
 	result := g.fsm.applyOne(&l)
@@ -279,11 +284,11 @@ func (r *recovery) skipAhead(ctx context.Context) error {
 }
 
 // seal empties a group's log, and records a snapshot at index with this replica as the only voter. The order matters:
-// reconcileLog deletes a log that ends before the record, together with its payloads.
+// raftstore.ReconcileLog deletes a log that ends before the record, together with its payloads.
 func (r *recovery) seal(ctx context.Context, g *Group, index uint64) error {
-	id := serverID(r.node.self, g.log.Generation())
+	id := identity.ServerID(r.node.self, g.log.Generation())
 	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}
-	record := makeRecord(&hraft.SnapshotMeta{Index: index, Term: r.term, ConfigurationIndex: index,
+	record := snapshot.MakeRecord(&hraft.SnapshotMeta{Index: index, Term: r.term, ConfigurationIndex: index,
 		Configuration: hraft.Configuration{Servers: []hraft.Server{voter}}})
 	err := g.state.Flush(ctx)
 	if err == nil {
@@ -326,21 +331,26 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 
 // finish replaces the journal's record with that of the new formation.
 func (r *recovery) finish() error {
-	m := membership{State: stateRestored, Initial: []string{r.node.self}, Formation: formationID(rand.Text(), nil), Generation: r.term}
+	m := membership.Membership{
+		State:      membership.StateRestored,
+		Initial:    []string{r.node.self},
+		Formation:  membership.FormationID(rand.Text(), nil),
+		Generation: r.term,
+	}
 	if old := r.node.record().Membership; !r.cfg.Restored {
 		// A recovered directory forms at once, as the successor of its old formation, but starts pending; see
-		// lineage.go.
-		m.State = stateFormed
+		// internal/membership/lineage.go.
+		m.State = membership.StateFormed
 		m.NoPeerJoined = true
 		m.Predecessors = append(slices.Clone(old.Predecessors), old.Formation)
 		m.Pending = true
 		m.Survivors = append(slices.Clone(old.Survivors), r.node.record().Survivor)
 	}
-	next := nodeRecord{Version: journalVersion, Membership: m, Roster: r.roster()}
+	next := journal.Record{Version: journal.Version, Membership: m, Roster: r.roster()}
 	if err := r.cfg.Store.RequireFeatureLevel(next.Roster.FeatureLevel); err != nil {
 		return err
 	}
-	return r.node.updateRecord(func(rec *nodeRecord) { *rec = next })
+	return r.node.updateRecord(func(rec *journal.Record) { *rec = next })
 }
 
 // roster returns the first Roster of the new formation. Its version is above any that the old formation has reached.
@@ -349,7 +359,7 @@ func (r *recovery) roster() Roster {
 	if r.cfg.Restored {
 		roster := Roster{Version: r.term, FeatureLevel: r.cfg.FeatureLevel} // Node.firstRoster adds the members
 		if e := r.groups[0].fsm.roster.Load(); e != nil {
-			roster.Removed = slices.Sorted(slices.Values(append(e.Roster.names(), e.Roster.Removed...)))
+			roster.Removed = slices.Sorted(slices.Values(append(membership.Names(e.Roster), e.Roster.Removed...)))
 		}
 		return roster
 	}
@@ -378,7 +388,7 @@ func (r *recovery) roster() Roster {
 			roster.Nodes = append(roster.Nodes, p)
 		}
 	}
-	slices.SortFunc(roster.Nodes, comparePeers)
+	slices.SortFunc(roster.Nodes, membership.ComparePeers)
 	slices.Sort(roster.Removed)
 	return roster
 }

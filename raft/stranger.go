@@ -6,6 +6,10 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
 
 // A member whose directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a
@@ -25,7 +29,7 @@ var ErrUnlisted = errors.New("not in this node's member list")
 
 // ErrNotAdded is wrapped by an error from a connection of Config.Dial if the peer belongs to a cluster, and has refused this
 // node before the handshake because it is not a member.
-var ErrNotAdded = errors.New("the peer does not list this node as a member")
+var ErrNotAdded = peerset.ErrNotAdded
 
 // strangerExpiry is how long a node that has formed a cluster reports a stranger after its last call.
 const strangerExpiry = 10 * time.Second
@@ -43,12 +47,12 @@ type strangerWatch struct {
 // notice records the caller if it is a stranger. It then returns the explanation for the caller, and otherwise "".
 func (w *strangerWatch) notice(from, formation string) string {
 	n := w.node
-	name := nodeOf(from)
+	name := identity.NodeOf(from)
 	rec := n.record()
 	own := rec.Membership
 	removed := slices.Contains(rec.Roster.Removed, name)
 	switch {
-	case formation == "" || !validName(name) || name == n.Name() || n.peers.member(name) != nil:
+	case formation == "" || !identity.ValidName(name) || name == n.Name() || n.peers.Member(name) != nil:
 		// The caller is not a stranger: it belongs to no cluster, has no usable name of its own, or is a listed member.
 		return ""
 	case formation == own.Formation:
@@ -67,17 +71,17 @@ func (w *strangerWatch) notice(from, formation string) string {
 		// The recorded call keeps this node pending; see mayConfirm.
 		w.record(name)
 		return errPending.Error()
-	case own.Generation > 0 || own.State == stateRestored:
+	case own.Generation > 0 || own.State == membership.StateRestored:
 		// An operator recovered or restored this cluster on purpose, and members of the earlier one may still call.
 		return ""
-	case own.member() && !n.roster.singleMember():
+	case own.Member() && !n.roster.singleMember():
 		// Other members agreed to this cluster, so this node did not form it alone by mistake.
 		return ""
 	}
 	// This node has either not formed a cluster yet, which mayFound now keeps it from doing alone, or has formed one
 	// alone before the stranger's first call.
 	first := w.record(name)
-	if !own.member() {
+	if !own.Member() {
 		return "it has an empty data directory, and its cluster.nodes does not list the members; correct that and restart it"
 	}
 	if first {
@@ -143,7 +147,7 @@ func (w *strangerWatch) mayConfirm() bool {
 func (n *Node) SecondCluster() string {
 	name, called := n.strangers.latest()
 	own := n.record().Membership
-	if time.Since(called) > strangerExpiry || !own.member() || own.Generation > 0 || !n.roster.singleMember() {
+	if time.Since(called) > strangerExpiry || !own.Member() || own.Generation > 0 || !n.roster.singleMember() {
 		return ""
 	}
 	return fmt.Sprintf("node %s of another cluster with the same name expects a member at this address, but this node has formed "+

@@ -70,6 +70,20 @@ var allowedImports = map[string][]string{
 	"storage": {},
 	"raft":    {"storage"},
 
+	// The parts of raft, from the bottom up. None of them imports raft.
+	"raft/internal/fixture":    {"storage"},
+	"raft/internal/rafterr":    {},
+	"raft/internal/watchdog":   {},
+	"raft/internal/logging":    {"storage", "raft/internal/rafterr"},
+	"raft/internal/stream":     {"raft/internal/identity"},
+	"raft/internal/raftstore":  {"storage", "raft/internal/watchdog"},
+	"raft/internal/stall":      {},
+	"raft/internal/membership": {"storage", "raft/internal/identity", "raft/internal/stall"},
+	"raft/internal/journal":    {"storage", "raft/internal/rafterr", "raft/internal/identity", "raft/internal/membership"},
+	"raft/internal/peerset":    {"raft/internal/membership"},
+	"raft/internal/transport":  {"raft/internal/rafterr", "raft/internal/stream"},
+	"raft/internal/snapshot":   {"storage", "raft/internal/rafterr", "raft/internal/raftstore", "raft/internal/stream"},
+
 	"waypoint/internal/pb": {"storage"},
 
 	"router/model": {"router/amqp"},

@@ -1,0 +1,142 @@
+package journal
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// Group is the log that holds the node's journal. Groups opened with raft.Node.Group have IDs below FirstReservedGroup.
+const (
+	Group              = 0xFFFFFFFF
+	FirstReservedGroup = 0xFFFFFF00
+)
+
+// Record is the node's durable membership state. The journal's last entry holds the current record.
+type Record struct {
+	Version    int
+	Membership membership.Membership
+	// Roster is the newest Roster of Membership.Formation that this node knows.
+	Roster membership.Roster `json:",omitzero"`
+	// Excluded is the reason why this directory may never serve again, or ""; see raft.Node.Excluded.
+	Excluded string `json:",omitempty"`
+	// Seen is the latest incarnation of each peer directory; see package membership.
+	Seen map[string]identity.Incarnation `json:",omitempty"`
+	// Observed holds the observations of each peer directory at the time contact was lost; see package membership.
+	Observed map[string]membership.Observations `json:",omitempty"`
+	// Member holds, by group, the latest committed configuration that included this replica. A directory that comes
+	// back after its removal needs it to detect that, since Raft does not contact it.
+	Member map[uint32]MemberRecord `json:",omitempty"`
+	// Removed holds the groups that have removed this replica, with a message for the operator.
+	Removed map[uint32]string `json:",omitempty"`
+	// Reseeded holds the applied index of each group at the time its damaged log was discarded. Up to that index the
+	// state may be ahead of the log.
+	Reseeded map[uint32]uint64 `json:",omitempty"`
+	// Recovering is set from the first write of a recovery or a restore until the last one; see raft.Recover.
+	Recovering bool `json:",omitempty"`
+	// Survivor describes this directory as it was before the recovery. It is set together with Recovering.
+	Survivor membership.Survivor `json:",omitzero"`
+}
+
+// Version is the only Record.Version that this binary reads and writes.
+const Version = 1
+
+// MemberRecord is the index of the latest configuration known to include a replica.
+type MemberRecord struct {
+	Replica string
+	Index   uint64
+}
+
+// Journal stores the Record as entries of a reserved log, because the state database does not sync its writes.
+// It is not safe for concurrent use.
+type Journal struct {
+	log *storage.Log
+	rec Record
+}
+
+// Open reads the record from the log of Group. An empty log gives an empty record. The error is a
+// *storage.CorruptError if the log is damaged, and wraps rafterr.ErrInconsistent if the record cannot be decoded.
+func Open(log *storage.Log) (*Journal, error) {
+	j := &Journal{log: log, rec: Record{Version: Version}}
+	if err := log.Damage(); err != nil {
+		return nil, damagedJournal(err)
+	}
+	last := log.Last()
+	if last == 0 {
+		return j, nil
+	}
+	e, err := log.Entry(last)
+	if err != nil {
+		return nil, fmt.Errorf("read journal: %w", err)
+	}
+	if err := json.Unmarshal(e.Data, &j.rec); err != nil {
+		return nil, fmt.Errorf("%w: journal: %w", rafterr.ErrInconsistent, err)
+	}
+	if j.rec.Version != Version {
+		return nil, fmt.Errorf("%w: the journal has version %d, but this binary supports %d", rafterr.ErrInconsistent, j.rec.Version,
+			Version)
+	}
+	return j, nil
+}
+
+// damagedJournal adds a remedy to the error of a truncated journal. Peers cannot restore the promises and observations
+// that it held.
+func damagedJournal(err error) error {
+	var d *storage.DamagedError
+	if !errors.As(err, &d) {
+		return err
+	}
+	return &storage.CorruptError{
+		Path: d.Path,
+		Err:  fmt.Errorf("membership journal: %w", d.Err),
+		Remedy: "move the whole data directory away and start again; the node rejoins as a new replica " +
+			"and copies the data from its peers (" + storage.RemedySingleNode + ")",
+	}
+}
+
+// Record returns a copy of the current record, whose maps are not nil.
+func (j *Journal) Record() Record { return j.rec.clone() }
+
+// Update calls change with a copy of the record, whose maps are not nil, and syncs the result. The record is unchanged
+// if that write fails.
+func (j *Journal) Update(change func(r *Record)) error {
+	next := j.rec.clone()
+	change(&next)
+	b, err := json.Marshal(next)
+	if err != nil {
+		return fmt.Errorf("encode journal: %w", err)
+	}
+	index := j.log.Last() + 1
+	if err := j.log.Append([]storage.Entry{{Index: index, Term: 1, Data: b}}); err != nil {
+		return fmt.Errorf("write journal: %w", err)
+	}
+	j.rec = next
+	if err := j.log.DeleteBefore(index); err != nil {
+		return fmt.Errorf("truncate journal: %w", err)
+	}
+	return nil
+}
+
+func (r Record) clone() Record {
+	c := r
+	c.Membership.Initial = append([]string(nil), r.Membership.Initial...)
+	c.Seen = cloneMap(r.Seen)
+	c.Member = cloneMap(r.Member)
+	c.Removed = cloneMap(r.Removed)
+	c.Reseeded = cloneMap(r.Reseeded)
+	c.Observed = cloneMap(r.Observed) // the values are immutable
+	return c
+}
+
+// cloneMap is maps.Clone, except that the result is never nil.
+func cloneMap[M ~map[K]V, K comparable, V any](m M) M {
+	c := make(M, len(m))
+	maps.Copy(c, m)
+	return c
+}

@@ -1,0 +1,179 @@
+package membership
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
+)
+
+// A cluster forms once, by itself, from empty directories that start in any order:
+//
+//	empty           -> promised  all configured peers are live, have the same peer list, and have never been in a
+//	                             cluster; this node promises the list of directories that it sees
+//	promised        -> formed    all peers have promised the same list, or one has formed with it
+//	empty, promised -> joined    a peer belongs to a formed cluster that does not include this directory
+//	restored        -> formed    all configured peers are live, have the same peer list, and are empty or promised
+//
+// Each step is synced before it is reported, and a promise is never withdrawn. So two different lists that share a
+// directory cannot both form. Once formed, each founder writes the list as its first Raft configuration. A replica that
+// joined starts empty and waits for the leaders to add it.
+//
+// An emptied directory is a new replica: it joins, and can never vote under the old ID. Two emptied nodes of three
+// cannot form a cluster while the third is down, since that would be a second cluster without the data.
+
+// State is how far a directory has come in the steps above.
+type State string
+
+// The states. Their values are stored in the journal, and sent in statuses.
+const (
+	StateEmpty    State = ""
+	StatePromised State = "promised"
+	StateFormed   State = "formed"
+	StateJoined   State = "joined"
+	StateRestored State = "restored" // filled from a backup; see raft.Recover
+)
+
+// Membership is a node's formation state. Directories are named "name/directory ID".
+type Membership struct {
+	State     State    `json:",omitempty"`
+	Initial   []string `json:",omitempty"` // the promised or founding directories, sorted
+	Formation string   `json:",omitempty"` // unique ID of the formed cluster
+
+	Generation   uint64     `json:",omitempty"` // see raft.Formation
+	Predecessors []string   `json:",omitempty"` // see raft.Formation
+	NoPeerJoined bool       `json:",omitempty"` // this directory was recovered, and has not met another member since
+	Pending      bool       `json:",omitempty"` // this directory was recovered, and no replica has started since
+	Survivors    []Survivor `json:",omitempty"` // for each predecessor, the directory that it was recovered from
+}
+
+// Member reports whether the directory has formed or joined a cluster.
+func (m Membership) Member() bool { return m.State == StateFormed || m.State == StateJoined }
+
+// Joined returns the membership of a directory that joins m's formation.
+func (m Membership) Joined() Membership {
+	m.State, m.NoPeerJoined = StateJoined, false
+	return m
+}
+
+// Founder reports whether directory self is one of those that formed the cluster.
+func (m Membership) Founder(self string) bool {
+	return m.State == StateFormed && slices.Contains(m.Initial, self)
+}
+
+// PeerView is the part of a live peer's status that formation uses.
+type PeerView struct {
+	Self       string   // name/directory id
+	Names      []string // the peer's configured nodes, sorted
+	Membership Membership
+}
+
+var (
+	errPeerListMismatch = errors.New("nodes have different peer lists")
+	errHalfFormed       = errors.New("a data directory was replaced while the cluster was forming; " +
+		"empty all data directories and start again")
+	errOldDirectory = errors.New("this data directory is an older copy; move it away and start with an empty one")
+	errTwoClusters  = errors.New("peers belong to different clusters with the same name")
+)
+
+// Advance returns the next formation state given the live peers, or m if no step is possible. An error describes a
+// condition that the operator must fix. self is this directory, names holds the configured nodes including this one,
+// sorted, and peers is keyed by node name.
+func (m Membership) Advance(cluster, self string, names []string, peers map[string]PeerView) (Membership, error) {
+	if m.Member() {
+		return m, nil
+	}
+	// An existing cluster takes precedence over forming one. A restored directory must not join it, because it has data
+	// of its own.
+	if m.State == StateRestored {
+		if err := checkEmpty(peers); err != nil {
+			return m, err
+		}
+	} else if next, found, err := m.join(self, peers); found || err != nil {
+		return next, err
+	}
+	initial := []string{self}
+	for _, name := range names {
+		if name == identity.NodeOf(self) {
+			continue
+		}
+		p, ok := peers[name]
+		if !ok {
+			return m, nil // wait for all peers
+		}
+		if !slices.Equal(p.Names, names) {
+			return m, fmt.Errorf("%w: %s has %s, this node has %s", errPeerListMismatch, name, strings.Join(p.Names, ","),
+				strings.Join(names, ","))
+		}
+		initial = append(initial, p.Self)
+	}
+	slices.Sort(initial)
+	if m.State == StateRestored {
+		// The restore has made this directory the only founder, so it needs no promises. The peers join it.
+		m.State = StateFormed
+		return m, nil
+	}
+	if m.State == StateEmpty {
+		return Membership{State: StatePromised, Initial: initial}, nil
+	}
+	if !slices.Equal(m.Initial, initial) {
+		// This node cannot promise the new list, because the old one may have formed on another node.
+		return m, fmt.Errorf("%w: promised %s, but found %s", errHalfFormed, strings.Join(m.Initial, ","), strings.Join(initial, ","))
+	}
+	for _, p := range peers {
+		if p.Membership.State != StatePromised || !slices.Equal(p.Membership.Initial, m.Initial) {
+			return m, nil
+		}
+	}
+	return Membership{State: StateFormed, Initial: m.Initial, Formation: FormationID(cluster, m.Initial)}, nil
+}
+
+// checkEmpty returns an error if a peer of a restored directory has data of its own.
+func checkEmpty(peers map[string]PeerView) error {
+	for _, name := range slices.Sorted(maps.Keys(peers)) {
+		switch m := peers[name].Membership; {
+		case m.State == StateRestored:
+			return fmt.Errorf("a backup was restored on both this node and %s; keep it on one node, and start all others with "+
+				"empty data directories", name)
+		case m.Member():
+			return fmt.Errorf("this node was restored from a backup, but %s already belongs to a cluster; to use the backup, "+
+				"stop all other nodes, move their data directories away and start them again; to join that cluster instead, "+
+				"empty this node's data directory", name)
+		}
+	}
+	return nil
+}
+
+// join returns the membership for joining a formed cluster, if a peer belongs to one.
+func (m Membership) join(self string, peers map[string]PeerView) (next Membership, found bool, err error) {
+	for _, p := range peers {
+		f := p.Membership
+		if !f.Member() {
+			continue
+		}
+		if found && f.Formation != next.Formation {
+			return m, true, errTwoClusters
+		}
+		found = true
+		next = f.Joined()
+		if slices.Contains(f.Initial, self) {
+			// A founder synced its promise before the cluster formed. A directory that lacks it has been rolled back.
+			if m.State != StatePromised || !slices.Equal(m.Initial, f.Initial) {
+				return m, true, errOldDirectory
+			}
+			next.State = StateFormed
+		}
+	}
+	return next, found, nil
+}
+
+// FormationID derives a formation's ID from the cluster's name and the sorted directories of the founders.
+func FormationID(cluster string, initial []string) string {
+	h := sha256.Sum256([]byte(cluster + "\x00" + strings.Join(initial, "\x00")))
+	return hex.EncodeToString(h[:16])
+}

@@ -1,0 +1,158 @@
+package raftstore
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// Log adapts a group's log to hashicorp/raft. It must return exactly hraft.ErrLogNotFound, which Raft compares
+// with ==. With a wrapped error Raft would never send a snapshot, and the follower would starve.
+//
+// The log is monotonic, but Log does not implement MonotonicLogStore. Raft would then drop the whole log after
+// installing a snapshot, including later entries, but keep its cached last index (hashicorp/raft#697). ReconcileLog
+// truncates the log instead.
+type Log struct {
+	log *storage.Log
+	op  *watchdog.Operation
+	// firstNeeded returns the first index that a truncation after a snapshot must keep. It may be nil.
+	firstNeeded func() uint64
+	// fatal does not return. Every log error is fatal, because Raft would otherwise retry.
+	fatal func(msg string, err error)
+}
+
+var _ hraft.LogStore = (*Log)(nil)
+
+// NewLog returns the adapter for log. op times the appends and the truncations of a suffix. firstNeeded, if not nil,
+// returns the first index that a truncation after a snapshot must keep. fatal must not return.
+func NewLog(log *storage.Log, op *watchdog.Operation, firstNeeded func() uint64, fatal func(msg string, err error)) *Log {
+	return &Log{log: log, op: op, firstNeeded: firstNeeded, fatal: fatal}
+}
+
+// FirstIndex returns the first index of the log, or 0 if it is empty.
+func (s *Log) FirstIndex() (uint64, error) { return s.log.First(), nil }
+
+// LastIndex returns the last index of the log, or 0 if it is empty.
+func (s *Log) LastIndex() (uint64, error) { return s.log.Last(), nil }
+
+// storageExitDelay gives package storage time to end the process with its own, better error message.
+const storageExitDelay = 5 * time.Second
+
+// GetLog implements hraft.LogStore; see ReadEntry.
+func (s *Log) GetLog(index uint64, out *hraft.Log) error { return ReadEntry(s.log, index, out) }
+
+// ReadEntry reads the entry at index into out. It returns exactly hraft.ErrLogNotFound if the log has no such entry.
+func ReadEntry(log *storage.Log, index uint64, out *hraft.Log) error {
+	e, err := log.Entry(index)
+	if errors.Is(err, storage.ErrNotFound) {
+		return hraft.ErrLogNotFound
+	}
+	if err != nil {
+		if !errors.Is(err, storage.ErrClosed) {
+			// Raft panics on this error, which would preempt storage's message.
+			time.Sleep(storageExitDelay)
+		}
+		return fmt.Errorf("read entry %d: %w", index, err)
+	}
+	*out = hraft.Log{Index: e.Index, Term: e.Term, Type: hraft.LogType(e.Type), Data: e.Data, Extensions: e.Extensions,
+		AppendedAt: e.AppendedAt}
+	return nil
+}
+
+// StoreLog appends one entry; see StoreLogs.
+func (s *Log) StoreLog(l *hraft.Log) error { return s.StoreLogs([]*hraft.Log{l}) }
+
+// StoreLogs appends entries, and returns when they are synced. Any error but storage.ErrClosed is fatal.
+func (s *Log) StoreLogs(logs []*hraft.Log) error {
+	if len(logs) == 0 {
+		return nil
+	}
+	entries := make([]storage.Entry, len(logs))
+	for i, l := range logs {
+		entries[i] = storage.Entry{Index: l.Index, Term: l.Term, Type: uint8(l.Type), Data: l.Data, Extensions: l.Extensions,
+			AppendedAt: l.AppendedAt}
+	}
+	s.op.Begin()
+	err := s.log.Append(entries)
+	s.op.End()
+	s.check("append to the log", err)
+	return err
+}
+
+// check ends the process if err is neither nil nor storage.ErrClosed.
+func (s *Log) check(operation string, err error) {
+	if err == nil || errors.Is(err, storage.ErrClosed) {
+		return
+	}
+	if !errors.Is(err, storage.ErrGap) { // ErrGap is a caller's bug, which storage does not treat as fatal
+		time.Sleep(storageExitDelay)
+	}
+	s.fatal(operation, err)
+}
+
+// DeleteRange removes the entries from low to high. Raft only removes a prefix after a snapshot, or a conflicting suffix;
+// any other range is an error.
+func (s *Log) DeleteRange(low, high uint64) error {
+	first, last := s.log.First(), s.log.Last()
+	switch {
+	case last == 0 || high < first || low > last:
+		return nil
+	case low <= first:
+		// A prefix, or the whole log. A prefix stops short of the entries that a follower is replaying after a snapshot
+		// transfer.
+		end := high + 1
+		// Raft always retains the last entry after a snapshot. A range that includes it is a conflict, and must go entirely.
+		if high < last && s.firstNeeded != nil {
+			end = min(end, s.firstNeeded())
+		}
+		err := s.log.TruncateBefore(end)
+		s.check("truncate the start of the log", err)
+		return err
+	case high >= last:
+		// A suffix that conflicts with the leader's log.
+		s.op.Begin()
+		err := s.log.TruncateFrom(low)
+		s.op.End()
+		s.check("truncate the end of the log", err)
+		return err
+	}
+	return fmt.Errorf("cannot delete entries %d to %d from the middle of the log (%d to %d)", low, high, first, last)
+}
+
+// ReconcileLog discards the log unless it continues the snapshot at (index, term). hashicorp/raft would keep a
+// conflicting suffix forever (hashicorp/raft#697). It runs after a snapshot is installed, and at every open in case of
+// a crash in between. It reports whether the log extended past the snapshot, in which case Raft's cached last index may
+// be wrong.
+//
+// The snapshot must already be durable, because this may discard acknowledged entries.
+func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
+	first, last := log.First(), log.Last()
+	past = last > index
+	switch {
+	case last == 0:
+		return false, nil
+	case first > index:
+		// The log starts after the snapshot, so it was appended to this snapshot or a newer one. The caller
+		// rejects a gap.
+		return past, nil
+	case last >= index:
+		// The log contains the snapshot's index. If the terms match there, so do all earlier entries.
+		e, err := log.Entry(index)
+		if err != nil {
+			return past, fmt.Errorf("compare the log with the snapshot at %d: %w", index, err)
+		}
+		if e.Term == term {
+			return past, nil
+		}
+	}
+	// The log ends before the snapshot, or has another term at its index.
+	if err := log.TruncateFrom(first); err != nil {
+		return past, fmt.Errorf("discard the log that conflicts with the snapshot at %d: %w", index, err)
+	}
+	return past, nil
+}

@@ -1,0 +1,87 @@
+package raftstore
+
+import (
+	"errors"
+	"fmt"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/watchdog"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// Stable adapts a group's term and vote to hashicorp/raft.
+//
+// Raft writes a vote as two keys. A crash between them would pair the new term with an older candidate, whose next
+// request would be granted without a log check (hashicorp/raft#661). So the first key is buffered, and both are synced
+// as one record.
+type Stable struct {
+	log      *storage.Log
+	op       *watchdog.Operation
+	voteTerm uint64 // owned by Raft's main goroutine
+}
+
+var _ hraft.StableStore = (*Stable)(nil)
+
+// NewStable returns the adapter for the term and vote of log. op times the writes.
+func NewStable(log *storage.Log, op *watchdog.Operation) *Stable {
+	return &Stable{log: log, op: op}
+}
+
+const (
+	keyTerm          = "CurrentTerm"
+	keyVoteTerm      = "LastVoteTerm"
+	keyVoteCandidate = "LastVoteCand"
+)
+
+// errStableNotFound must have exactly this text, which hashicorp/raft compares at startup.
+var errStableNotFound = errors.New("not found")
+
+// SetUint64 syncs the current term, or buffers the term of a vote.
+func (s *Stable) SetUint64(key []byte, val uint64) error {
+	switch string(key) {
+	case keyTerm:
+		s.op.Begin()
+		defer s.op.End()
+		return s.log.SetTerm(val)
+	case keyVoteTerm:
+		s.voteTerm = val
+		return nil
+	}
+	return fmt.Errorf("unknown stable store key %q", key)
+}
+
+// Set syncs the candidate of a vote, together with the buffered term.
+func (s *Stable) Set(key, val []byte) error {
+	if string(key) != keyVoteCandidate {
+		return fmt.Errorf("unknown stable store key %q", key)
+	}
+	s.op.Begin()
+	defer s.op.End()
+	return s.log.SetVote(s.voteTerm, string(val))
+}
+
+// GetUint64 returns the current term, or the term of the last vote.
+func (s *Stable) GetUint64(key []byte) (uint64, error) {
+	switch string(key) {
+	case keyTerm:
+		if t := s.log.Term(); t != 0 {
+			return t, nil
+		}
+	case keyVoteTerm:
+		if t, _, ok := s.log.Vote(); ok {
+			return t, nil
+		}
+	}
+	return 0, errStableNotFound
+}
+
+// Get returns the candidate of the last vote.
+func (s *Stable) Get(key []byte) ([]byte, error) {
+	if string(key) == keyVoteCandidate {
+		if _, c, ok := s.log.Vote(); ok {
+			return []byte(c), nil
+		}
+	}
+	return nil, errStableNotFound
+}

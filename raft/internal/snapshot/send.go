@@ -1,0 +1,353 @@
+package snapshot
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// Leader is the replica that a Sender sends for. Its methods must not block, or call the Sender.
+type Leader interface {
+	// Leads reports whether the replica is the group's leader.
+	Leads() bool
+	// Members returns the progress of the group's members, by server ID.
+	Members() map[string]Progress
+	// UsualLogBytes returns the size beyond which the log counts as pinned.
+	UsualLogBytes() int64
+	// WithinTrailing reports whether a follower whose log ends at index needs no pin.
+	WithinTrailing(index uint64) bool
+	// GroupCount returns the number of groups that share the disk.
+	GroupCount() int
+}
+
+// Progress is what a member has last reported about its replica.
+type Progress struct {
+	Live      bool // the report is recent
+	LastIndex uint64
+	Applied   uint64
+}
+
+// Request is one attempt of Raft to send a snapshot to a follower.
+type Request struct {
+	To    string // the follower's server ID
+	Term  uint64 // the leader's term
+	Index uint64 // the index of the snapshot
+
+	Dial    func(context.Context) (net.Conn, error) // opens a transfer stream to the follower
+	InTerm  func() bool                             // reports whether the replica still leads in Term
+	Install func() error                            // sends the InstallSnapshot RPC
+}
+
+// Sender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up; see
+// pin.go. It is safe for concurrent use.
+type Sender struct {
+	cfg       Config
+	leader    Leader
+	holdUntil atomic.Pointer[time.Time] // see ShortOfLogSpace
+
+	mu        sync.Mutex
+	transfers map[string]*transfer // by server ID
+	reclaim   reclaimWait
+}
+
+// NewSender returns a Sender without transfers.
+func NewSender(cfg Config, leader Leader) *Sender {
+	return &Sender{cfg: cfg, leader: leader, transfers: map[string]*transfer{}}
+}
+
+// transfer is the snapshot transfer to one follower. Sender.mu guards all fields except index and attempt. The
+// export may be closed while a chunk is being read, which then fails.
+type transfer struct {
+	index   uint64        // the index of the snapshot
+	attempt chan struct{} // capacity 1; full during an attempt, since an older term's may still be running
+
+	phase      transferPhase
+	export     *storage.Export
+	chunks     uint64    // how many different chunks of the export were requested
+	sent       int64     // their size
+	recounted  bool      // chunks and sent were reset because the follower started over
+	replayed   uint64    // where the follower's log ends; 0 before phaseReplaying
+	lastActive time.Time // the follower's last progress; zero if it was never reached, which pins nothing
+	attempts   int
+}
+
+// Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine
+// for that follower; heartbeats have their own. After an error, another call for the same snapshot resumes the
+// transfer.
+func (o *Sender) Deliver(ctx context.Context, req Request) error {
+	if o.reclaiming() {
+		return errReclaiming
+	}
+	s := o.begin(req.To, req.Index)
+	defer o.end(s)
+	select {
+	case s.attempt <- struct{}{}:
+		defer func() { <-s.attempt }()
+	case <-ctx.Done():
+		return rafterr.ErrClosed
+	}
+	o.cfg.Counters.Attempts.Add(1)
+	if err := o.send(ctx, s, req); err != nil {
+		o.cfg.Counters.Failed.Add(1)
+		// A refused export must not pin the log or the backlog, and the next one may be small enough.
+		if errors.Is(err, storage.ErrExportGone) || errors.Is(err, errTransferRefused) {
+			o.remove(req.To, s)
+		}
+		return fmt.Errorf("send snapshot to %s: %w", req.To, err)
+	}
+	o.enter(s, phaseInstalling)
+	if err := req.Install(); err != nil {
+		return err
+	}
+	o.enter(s, phaseReplaying)
+	return nil
+}
+
+// enter records that the follower has reached a phase after the copy.
+func (o *Sender) enter(s *transfer, phase transferPhase) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	s.phase = phase
+	s.lastActive = time.Now()
+	if phase == phaseReplaying {
+		s.replayed = s.index
+		s.closeExport()
+	}
+}
+
+// begin returns the transfer to a follower, and starts a new one if the snapshot has changed.
+func (o *Sender) begin(to string, index uint64) *transfer {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	s := o.transfers[to]
+	if s == nil || s.index != index {
+		// A retry for the same snapshot keeps its transfer and export, so that the follower can resume.
+		if s != nil {
+			s.closeExport()
+		}
+		s = &transfer{index: index, attempt: make(chan struct{}, 1)}
+		o.transfers[to] = s
+	}
+	s.phase = phaseCopying
+	s.replayed = 0
+	s.attempts++
+	return s
+}
+
+func (o *Sender) end(s *transfer) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	s.attempts--
+}
+
+func (o *Sender) remove(to string, s *transfer) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.transfers[to] == s {
+		delete(o.transfers, to)
+	}
+	s.closeExport()
+}
+
+// Sending reports whether a follower is receiving a snapshot, or the log that was pinned for it.
+func (o *Sender) Sending() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for _, s := range o.transfers {
+		if time.Since(s.lastActive) < o.cfg.Idle {
+			return true
+		}
+	}
+	return false
+}
+
+func (o *Sender) idle() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return len(o.transfers) == 0
+}
+
+// Close ends all transfers. Attempts in progress fail. The Sender can be used again.
+func (o *Sender) Close() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for to, s := range o.transfers {
+		s.closeExport()
+		delete(o.transfers, to)
+	}
+}
+
+// closeExport requires Sender.mu.
+func (s *transfer) closeExport() {
+	if s.export != nil {
+		_ = s.export.Close()
+		s.export = nil
+	}
+}
+
+// exportOf returns the transfer's export. It starts a new one if there is none or storage has invalidated it.
+func (o *Sender) exportOf(ctx context.Context, s *transfer, to string) (*storage.Export, error) {
+	o.mu.Lock()
+	e := s.export
+	if !s.reached() {
+		s.lastActive = time.Now() // pins the log before the export starts
+	}
+	o.mu.Unlock()
+	if e != nil && e.Err() == nil {
+		return e, nil
+	}
+	e, err := o.cfg.State.Export(ctx) // blocks for a flush
+	if err != nil {
+		return nil, err
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.transfers[to] != s {
+		// The transfer was removed or replaced during the flush, so nothing would close this export.
+		_ = e.Close()
+		return nil, storage.ErrExportGone
+	}
+	s.export = e
+	s.chunks = 0
+	s.sent = 0
+	s.recounted = false
+	return e, nil
+}
+
+// send serves the follower's chunk requests until it has staged the snapshot.
+func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
+	dialCtx, cancel := context.WithTimeout(ctx, o.cfg.DialTimeout)
+	defer cancel()
+	c, err := req.Dial(dialCtx)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	export, err := o.exportOf(ctx, s, req.To)
+	if err != nil {
+		return err
+	}
+	t := &transferStream{conn: c, idle: o.cfg.Idle}
+	size, _, err := o.cfg.State.DiskUsage() // covers the export, whose segments are not deleted
+	if err != nil {
+		return err
+	}
+	proposal := offer{Term: req.Term, Index: req.Index, Size: size, Header: export.Header()}
+	if err := t.send(messageOffer, proposal.append(nil)); err != nil {
+		return err
+	}
+	return o.serveChunks(ctx, s, t, export, proposal, req.InTerm)
+}
+
+// serveChunks answers the requests that follow an offer.
+func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream, export *storage.Export, offered offer,
+	inTerm func() bool) error {
+	pace := pacer{rate: o.cfg.Rate, start: time.Now()}
+	paced := o.cfg.Log.Last() // the entries up to this one have raised the rate
+	began := time.Now()
+	var served int64 // bytes since then; an earlier attempt may have sent more
+	warned := false
+	for {
+		k, body, err := t.receive(maxControlSize)
+		if err != nil {
+			return err
+		}
+		switch k {
+		case messageStaged:
+			return nil
+		case messageRefused:
+			return fmt.Errorf("%w: %s", errTransferRefused, body)
+		case messageWant:
+		default:
+			return fmt.Errorf("unexpected message of kind %d", k)
+		}
+		if !inTerm() {
+			return rafterr.ErrNotLeader // the next leader starts its own transfer
+		}
+		if o.cfg.Record.Last().Index > offered.Header.Index {
+			// A truncation had begun before this transfer pinned the log, so the follower could not continue from the export.
+			return storage.ErrExportGone
+		}
+		want, err := parseWant(body)
+		if err != nil {
+			return err
+		}
+		chunk, _, err := export.Chunk(want)
+		if err != nil {
+			return err
+		}
+		served += int64(len(chunk))
+		rate := float64(served) / max(time.Since(began), time.Millisecond).Seconds()
+		if o.needsSlowerPublishers(export, o.countChunk(s, want, len(chunk)), offered.Size, rate) {
+			o.holdUntil.Store(new(time.Now().Add(holdTime)))
+			if !warned {
+				warned = true
+				o.cfg.Logger.Warn("little disk space is left for the log that a new copy needs; slowing publishers until the copy ends")
+			}
+		}
+		// The limit is on top of the publishers' rate. Otherwise it could make the copy slower than they are.
+		last := o.cfg.Log.Last()
+		published := o.cfg.Log.BytesAfter(paced) - o.cfg.Log.BytesAfter(last)
+		paced = last
+		if err := pace.wait(ctx, int64(len(chunk))-published); err != nil {
+			return err
+		}
+		if err := t.send(messageChunk, chunk); err != nil {
+			return err
+		}
+		o.cfg.Counters.BytesSent.Add(int64(len(chunk)))
+	}
+}
+
+// countChunk records a request for chunk n, and returns the bytes of the export that were sent. A repeated request is not
+// progress, so a follower that keeps failing at one chunk does not keep the log pinned.
+func (o *Sender) countChunk(s *transfer, n uint64, size int) (sent int64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if startsOver := n == 0 && s.chunks > 1; startsOver && !s.recounted {
+		// A follower that has restarted needs every chunk again, so those requests are progress. That holds only once
+		// per export, because a follower that keeps restarting would otherwise keep the log pinned.
+		s.recounted = true
+		s.chunks = 0
+		s.sent = 0
+	}
+	if n >= s.chunks {
+		s.chunks = n + 1
+		s.sent += int64(size)
+		s.lastActive = time.Now()
+	}
+	return s.sent
+}
+
+// pacer limits the rate of a stream.
+type pacer struct {
+	rate  int64 // bytes per second; < 0 for no limit
+	start time.Time
+	sent  int64
+}
+
+// wait blocks until the earlier bytes are within the rate, and then counts n more. n may be negative.
+func (p *pacer) wait(ctx context.Context, n int64) error {
+	if p.rate < 0 {
+		return ctx.Err()
+	}
+	sendAt := p.start.Add(time.Duration(float64(p.sent) / float64(p.rate) * float64(time.Second)))
+	p.sent += n
+	d := time.Until(sendAt)
+	if d <= 0 {
+		return ctx.Err()
+	}
+	select {
+	case <-time.After(d):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}

@@ -1,0 +1,143 @@
+package snapshot
+
+import (
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/storagetest"
+)
+
+// deposedLeader is a Leader with the given members that no longer leads.
+type deposedLeader map[string]Progress
+
+func (l deposedLeader) Members() map[string]Progress { return l }
+func (deposedLeader) Leads() bool                    { return false }
+func (deposedLeader) UsualLogBytes() int64           { return 0 }
+func (deposedLeader) WithinTrailing(uint64) bool     { return false }
+func (deposedLeader) GroupCount() int                { return 1 }
+
+// The transfer to a removed replica is dropped, and a member that was never reached does not pin the log.
+func TestTransferToRemovedReplica(t *testing.T) {
+	store, err := storage.Open(t.Context(), storagetest.Config(t, storagetest.New(), "data"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer store.Close()
+	cfg := Config{Disk: store, Log: store.Log(1), Logger: slog.New(slog.DiscardHandler), Idle: time.Hour}
+	o := NewSender(cfg, deposedLeader{"b/2.0": {}})
+	for _, tc := range []struct {
+		name, to         string
+		used, serving    bool
+		retained, pinned bool
+	}{
+		{name: "member, not reached", to: "b/2.0", retained: true},
+		{name: "member, reached", to: "b/2.0", used: true, retained: true, pinned: true},
+		{name: "removed, not reached", to: "b/1.0"},
+		{name: "removed, attempt in progress", to: "b/1.0", serving: true, retained: true},
+		{name: "removed, reached", to: "b/1.0", used: true},
+	} {
+		s := o.begin(tc.to, 7)
+		if !tc.serving {
+			o.end(s)
+		}
+		if tc.used {
+			s.lastActive = time.Now()
+		}
+		o.Review()
+		pinned := o.NeedsRecord()
+		if retained := o.transfers[tc.to] == s; retained != tc.retained || pinned != tc.pinned {
+			t.Errorf("%s: transfer retained: %t, log pinned: %t", tc.name, retained, pinned)
+		}
+		clear(o.transfers)
+	}
+}
+
+// An export that storage has invalidated is replaced. A follower that requests none of its chunks would otherwise never
+// be offered a new one.
+func TestClosedExportIsReplaced(t *testing.T) {
+	store, err := storage.Open(t.Context(), storagetest.Config(t, storagetest.New(), "data"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer store.Close()
+	state, err := store.State(1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	o := NewSender(Config{State: state}, nil)
+	s := o.begin("b/1.0", 7)
+	first, err := o.exportOf(t.Context(), s, "b/1.0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if again, err := o.exportOf(t.Context(), s, "b/1.0"); again != first || err != nil {
+		t.Errorf("got a new export while the first is valid: %v", err)
+	}
+	if err := first.Close(); err != nil { // as storage does
+		t.Fatal(err)
+	}
+	second, err := o.exportOf(t.Context(), s, "b/1.0")
+	if err != nil || second == first || second.Err() != nil {
+		t.Errorf("got the closed export: %v", err)
+	}
+	o.Close()
+	if second.Err() == nil {
+		t.Error("the export is still open after close")
+	}
+}
+
+func TestPinRoom(t *testing.T) {
+	const warn, full, share = 2000, 200, 250
+	for _, tc := range []struct {
+		name       string
+		free, want int64
+	}{
+		{"ample space stays above warn", 10_000, 6000},
+		{"just above warn", 2010, share},
+		{"below warn", 1500, share},
+		{"nearly full", 400, 100},
+		{"full", 100, 0},
+	} {
+		if got := pinRoom(tc.free, warn, full, share); got != tc.want {
+			t.Errorf("%s: got %d, want %d", tc.name, got, tc.want)
+		}
+	}
+}
+
+// A follower that is installing a snapshot keeps the log pinned only until it has the state, and only at the leader.
+func TestInstallingFollowerIsActive(t *testing.T) {
+	for _, tc := range []struct {
+		applied       uint64
+		leads, active bool
+	}{
+		{applied: 0, leads: true, active: true},
+		{applied: 7, leads: true},
+		{applied: 0},
+	} {
+		s := &transfer{index: 7, phase: phaseInstalling}
+		if s.observe(Progress{Live: true, Applied: tc.applied}, tc.leads); s.reached() != tc.active {
+			t.Errorf("%+v: the follower counts as active: %t", tc, s.reached())
+		}
+	}
+}
+
+// The chunks that a restarted follower requests again are progress. Those of one that keeps restarting are not, so it
+// does not keep the log pinned.
+func TestRepeatedChunksAreProgressOnlyAfterFirstRestart(t *testing.T) {
+	var sender snapshotSender
+	var s transfer
+	for i, step := range []struct {
+		chunk    uint64
+		wantSent int64
+	}{
+		{0, 1}, {0, 1}, {1, 2}, {2, 3}, {2, 3}, // a damaged chunk is requested twice
+		{0, 1}, {1, 2}, // the first restart
+		{0, 2}, {1, 2}, {2, 3}, // the second
+	} {
+		if sent := sender.countChunk(&s, step.chunk, 1); sent != step.wantSent {
+			t.Fatalf("request %d, for chunk %d: %d bytes count as sent, want %d", i, step.chunk, sent, step.wantSent)
+		}
+	}
+}

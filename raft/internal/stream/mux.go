@@ -1,0 +1,95 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"sync"
+	"time"
+)
+
+// Mux shares one listener among all groups and stream types. Each connection's TLS handshake and preamble are read on
+// its own goroutine, so a silent client delays no other.
+type Mux struct {
+	ln      net.Listener
+	timeout time.Duration
+	logger  *slog.Logger
+	// route returns the handler for a preamble, and the response to send. The handler runs on the connection's
+	// goroutine and owns the connection. A nil handler refuses it.
+	route func(c net.Conn, p Preamble) (handler func(net.Conn), a Response)
+
+	ctx    context.Context // canceled by Close
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+}
+
+// NewMux starts to accept connections, and takes ownership of ln. timeout bounds each handshake. route is called
+// concurrently. It returns the response to send, and the handler that then owns the connection, or nil to refuse it.
+func NewMux(ln net.Listener, timeout time.Duration, logger *slog.Logger,
+	route func(net.Conn, Preamble) (func(net.Conn), Response)) *Mux {
+	m := &Mux{ln: ln, timeout: timeout, logger: logger, route: route}
+	m.ctx, m.cancel = context.WithCancel(context.Background())
+	m.wg.Go(m.accept)
+	return m
+}
+
+func (m *Mux) accept() {
+	backoff := 5 * time.Millisecond
+	for {
+		c, err := m.ln.Accept()
+		if err != nil {
+			if m.ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
+				return
+			}
+			// Most likely out of file descriptors, which is temporary.
+			m.logger.Warn("accept failed", "error", err)
+			time.Sleep(backoff)
+			backoff = min(2*backoff, time.Second)
+			continue
+		}
+		backoff = 5 * time.Millisecond
+		m.wg.Go(func() { m.serve(c) })
+	}
+}
+
+func (m *Mux) serve(c net.Conn) {
+	stop := context.AfterFunc(m.ctx, func() { _ = c.Close() })
+	handler, err := m.handshake(c)
+	if !stop() && err == nil {
+		// The mux was closed during the handshake, and is closing the connection.
+		err = net.ErrClosed
+	}
+	if err != nil {
+		m.logger.Debug("connection refused", "remote", c.RemoteAddr().String(), "error", err)
+		_ = c.Close()
+		return
+	}
+	handler(c)
+}
+
+func (m *Mux) handshake(c net.Conn) (func(net.Conn), error) {
+	if err := c.SetDeadline(time.Now().Add(m.timeout)); err != nil {
+		return nil, err
+	}
+	p, err := readPreamble(c)
+	if err != nil {
+		return nil, err
+	}
+	handler, a := m.route(c, p)
+	if _, err := c.Write(a.append(nil)); err != nil {
+		return nil, err
+	}
+	if handler == nil {
+		return nil, &Refusal{a}
+	}
+	return handler, c.SetDeadline(time.Time{})
+}
+
+// Close stops accepting, closes connections that are still in the handshake, and waits for all goroutines. The handlers
+// of routed connections must have been stopped first.
+func (m *Mux) Close() {
+	m.cancel()
+	_ = m.ln.Close()
+	m.wg.Wait()
+}

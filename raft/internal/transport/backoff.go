@@ -1,0 +1,106 @@
+package transport
+
+import (
+	"sync"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/rafterr"
+)
+
+// heartbeatAcks records the last successful heartbeat to each follower.
+//
+// hashicorp/raft backs off for up to 10 s after a failed append, so a follower that comes back would get no entries for
+// that long, and a leader failure in that time would take longer to recover from. Heartbeats back off for at most half
+// a heartbeat timeout. The transport therefore holds back an append's error until a heartbeat succeeds, which keeps the
+// library's backoff short.
+type heartbeatAcks struct {
+	mu      sync.Mutex
+	latest  map[hraft.ServerID]HeartbeatAck
+	changed chan struct{} // closed and replaced at each acknowledgement
+}
+
+// HeartbeatAck is a follower's response to a heartbeat.
+type HeartbeatAck struct {
+	Sent  time.Time // when the heartbeat was sent
+	Since time.Time // when the first heartbeat of the current unbroken series was sent
+	Reach Reach
+}
+
+// record stores an acknowledgement. One that follows the previous by more than maxGap starts a new series.
+func (a *heartbeatAcks) record(id hraft.ServerID, sent time.Time, r Reach, maxGap time.Duration) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	ack := HeartbeatAck{Sent: sent, Since: sent, Reach: r}
+	if previous := a.latest[id]; sent.Sub(previous.Sent) <= maxGap {
+		ack.Since = previous.Since
+	}
+	a.latest[id] = ack
+	close(a.changed)
+	a.changed = make(chan struct{})
+}
+
+func (a *heartbeatAcks) last(id hraft.ServerID) (ack HeartbeatAck, changed <-chan struct{}) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.latest[id], a.changed
+}
+
+// RecentAck returns the latest response to a heartbeat from the follower with the given server ID, and whether that
+// heartbeat was sent within Config.LiveTimeout.
+func (t *Transport) RecentAck(replica string) (HeartbeatAck, bool) {
+	ack, _ := t.acks.last(hraft.ServerID(replica))
+	return ack, time.Since(ack.Sent) <= t.cfg.LiveTimeout
+}
+
+// isHeartbeat reports whether args is a heartbeat, in which the library leaves these fields zero.
+func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
+	return len(args.Entries) == 0 && args.PrevLogEntry == 0 && args.LeaderCommitIndex == 0
+}
+
+// AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends it, after any delay by the pacer. If
+// a request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the
+// error.
+func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
+	resp *hraft.AppendEntriesResponse) error {
+	if err := t.replica.PrepareAppend(args); err != nil {
+		return err
+	}
+	if t.pacer.wait(t.ctx, id, args) && !t.replica.Leads(id, args.Term) {
+		return rafterr.ErrNotLeader // the request would postpone the next election
+	}
+	sent := time.Now()
+	r, err := t.call(target, rpcRequest{Append: args})
+	*resp = r.Append
+	t.pacer.record(id, args, sent, err == nil && resp.Success)
+	switch {
+	case isHeartbeat(args):
+		if err == nil {
+			t.acks.record(id, sent, r.Reach, t.cfg.LiveTimeout)
+		}
+	case err != nil:
+		args.Entries = nil
+		t.awaitFollower(id, args.Term)
+	}
+	return err
+}
+
+// awaitFollower blocks until the follower acknowledges a new heartbeat, or this replica stops leading it in term.
+func (t *Transport) awaitFollower(id hraft.ServerID, term uint64) {
+	failed := time.Now()
+	tick := time.NewTicker(max(t.cfg.HeartbeatTimeout/6, 10*time.Millisecond))
+	defer tick.Stop()
+	for t.replica.Leads(id, term) {
+		ack, changed := t.acks.last(id)
+		if ack.Sent.After(failed) {
+			return
+		}
+		select {
+		case <-t.ctx.Done():
+			return
+		case <-changed:
+		case <-tick.C:
+		}
+	}
+}

@@ -1,0 +1,261 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"strings"
+	"sync"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/stream"
+)
+
+// Replica is the local end of a Transport. It makes every decision that depends on the log, the state or the cluster.
+// Its methods are called concurrently.
+type Replica interface {
+	// Dial opens a stream to the replica with the given server ID. It fails if another replica is at that address.
+	Dial(ctx context.Context, to string) (net.Conn, error)
+	// Admit checks an incoming RPC, and may change it. It returns false if it has responded, so that Raft must not see
+	// it.
+	Admit(rpc hraft.RPC) bool
+	// PrepareAppend may add entries to an outgoing append. After an error the append is not sent.
+	PrepareAppend(args *hraft.AppendEntriesRequest) error
+	// CanCampaign returns an error if the replica must not request votes.
+	CanCampaign() error
+	// Leads reports whether the replica is the leader of follower id in term.
+	Leads(id hraft.ServerID, term uint64) bool
+	// Reach returns the value for a heartbeat response. It must not block.
+	Reach() Reach
+	// SendSnapshot stages the state on a follower, and then returns the result of install, which sends the RPC.
+	SendSnapshot(to string, args *hraft.InstallSnapshotRequest, install func() error) error
+}
+
+// Config configures a Transport. All fields are required.
+type Config struct {
+	ID        string        // the local server ID
+	Streams   *stream.Set   // the group's connections, to which Serve adds the accepted ones
+	LastIndex func() uint64 // returns the last index of the log
+	Logger    *slog.Logger
+
+	HeartbeatTimeout  time.Duration // Raft's heartbeat and election timeout
+	HeartbeatInterval time.Duration // between two heartbeats to an idle follower
+	RPCTimeout        time.Duration // for a dial, and for a call
+	LiveTimeout       time.Duration // how long a heartbeat response counts as recent
+}
+
+// Transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method
+// Raft disables pre-vote and only logs a warning.
+//
+// Raft addresses are server IDs, which the dialer resolves. Raft records a vote by the candidate's address, so votes
+// are also tied to server IDs.
+type Transport struct {
+	cfg     Config
+	replica Replica
+	ctx     context.Context // ends dials and waits
+	acks    *heartbeatAcks
+	pacer   *idlePacer
+	rpcs    chan hraft.RPC
+
+	mu     sync.Mutex
+	idle   map[hraft.ServerAddress][]*rpcConn
+	closed chan struct{} // closed by Close, with mu held
+}
+
+var (
+	_ hraft.Transport   = (*Transport)(nil)
+	_ hraft.WithPreVote = (*Transport)(nil)
+	_ hraft.WithClose   = (*Transport)(nil)
+)
+
+// pooledStreams is the number of idle connections per follower: one for appends and one for heartbeats.
+const pooledStreams = 2
+
+// New returns the transport for one instance of Raft. Dials and delayed requests end with ctx.
+func New(ctx context.Context, replica Replica, cfg Config) *Transport {
+	return &Transport{
+		cfg:     cfg,
+		replica: replica,
+		ctx:     ctx,
+		acks:    &heartbeatAcks{latest: map[hraft.ServerID]HeartbeatAck{}, changed: make(chan struct{})},
+		pacer:   newIdlePacer(cfg.HeartbeatInterval, cfg.LastIndex),
+		rpcs:    make(chan hraft.RPC),
+		idle:    map[hraft.ServerAddress][]*rpcConn{},
+		closed:  make(chan struct{}),
+	}
+}
+
+// LocalAddr returns the local server ID.
+func (t *Transport) LocalAddr() hraft.ServerAddress { return hraft.ServerAddress(t.cfg.ID) }
+
+// EncodePeer returns the address, which is the server ID.
+func (t *Transport) EncodePeer(_ hraft.ServerID, a hraft.ServerAddress) []byte { return []byte(a) }
+
+// DecodePeer is the inverse of EncodePeer.
+func (t *Transport) DecodePeer(b []byte) hraft.ServerAddress { return hraft.ServerAddress(b) }
+
+// AppendEntriesPipeline refuses pipelining, which sends a lagging follower only one append per new entry or commit
+// timeout.
+func (t *Transport) AppendEntriesPipeline(hraft.ServerID, hraft.ServerAddress) (hraft.AppendPipeline, error) {
+	return nil, hraft.ErrPipelineReplicationNotSupported
+}
+
+// SetHeartbeatHandler disables the heartbeat fast path. On that path a heartbeat can change the term while the leader
+// is writing an entry, which then gets the new leader's term and makes the logs diverge (hashicorp/raft#695).
+func (t *Transport) SetHeartbeatHandler(func(hraft.RPC)) {}
+
+// Consumer returns the RPCs that have passed Replica.Admit.
+func (t *Transport) Consumer() <-chan hraft.RPC { return t.rpcs }
+
+// Serve passes the admitted RPCs of an accepted connection to Raft's main goroutine, until the connection ends.
+func (t *Transport) Serve(accepted net.Conn) {
+	st, err := t.cfg.Streams.Add(accepted, true)
+	if err != nil {
+		return
+	}
+	defer st.Close()
+	c := newRPCConn(st)
+	responses := make(chan hraft.RPCResponse, 1)
+	for err == nil {
+		rpc := hraft.RPC{Reader: strings.NewReader(""), RespChan: responses}
+		if rpc.Command, err = c.readRequest(); err != nil {
+			break
+		}
+		var own Reach
+		if req, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok && isHeartbeat(req) {
+			own = t.replica.Reach()
+		}
+		// If Admit refuses the RPC, it has already put the response into the channel.
+		if t.replica.Admit(rpc) {
+			select {
+			case t.rpcs <- rpc:
+			case <-t.closed:
+				return
+			}
+		}
+		select {
+		case r := <-responses:
+			err = c.writeResponse(r, own)
+		case <-t.closed:
+			return
+		}
+	}
+	t.cfg.Logger.Debug("Raft stream ended", "remote", st.RemoteAddr().String(), "error", err)
+}
+
+// call sends a request on an idle or new connection, and waits at most RPCTimeout for the response.
+func (t *Transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcResponse, err error) {
+	c, err := t.connect(to)
+	if err != nil {
+		return resp, err
+	}
+	if err = c.SetDeadline(time.Now().Add(t.cfg.RPCTimeout)); err == nil {
+		resp, err = c.call(req)
+	}
+	if err != nil || !t.release(to, c) {
+		_ = c.Close()
+	}
+	if err == nil && resp.Error != "" {
+		err = errors.New(resp.Error)
+	}
+	return resp, err
+}
+
+// connect returns a connection to the replica with the given server ID. It fails if a different replica is at that
+// node's address.
+func (t *Transport) connect(to hraft.ServerAddress) (*rpcConn, error) {
+	t.mu.Lock()
+	if idle := t.idle[to]; len(idle) > 0 {
+		defer t.mu.Unlock()
+		t.idle[to] = idle[:len(idle)-1]
+		return idle[len(idle)-1], nil
+	}
+	t.mu.Unlock()
+	ctx, cancel := context.WithTimeout(t.ctx, t.cfg.RPCTimeout)
+	defer cancel()
+	c, err := t.replica.Dial(ctx, string(to))
+	if err != nil {
+		return nil, err
+	}
+	return newRPCConn(c), nil
+}
+
+// release keeps a connection for the next call. It returns false if there are enough idle ones, or after Close.
+func (t *Transport) release(to hraft.ServerAddress, c *rpcConn) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.idle == nil || len(t.idle[to]) == pooledStreams {
+		return false
+	}
+	t.idle[to] = append(t.idle[to], c)
+	return true
+}
+
+// RequestVote sends a vote request, if the replica may campaign.
+func (t *Transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestVoteRequest,
+	resp *hraft.RequestVoteResponse) error {
+	r, err := t.campaign(to, rpcRequest{Vote: args})
+	*resp = r.Vote
+	return err
+}
+
+// RequestPreVote sends a pre-vote request, if the replica may campaign.
+func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
+	resp *hraft.RequestPreVoteResponse) error {
+	r, err := t.campaign(to, rpcRequest{PreVote: args})
+	*resp = r.PreVote
+	return err
+}
+
+// campaign sends a vote request, and retries once per pooled connection. The library tries only once per election, and
+// the pool may hold connections to a peer that has restarted since. A duplicate request is harmless.
+func (t *Transport) campaign(to hraft.ServerAddress, req rpcRequest) (rpcResponse, error) {
+	if err := t.replica.CanCampaign(); err != nil {
+		return rpcResponse{}, err
+	}
+	deadline := time.Now().Add(t.cfg.HeartbeatTimeout)
+	for tried := 0; ; tried++ {
+		if r, err := t.call(to, req); err == nil || tried == pooledStreams || time.Now().After(deadline) {
+			return r, err
+		}
+	}
+}
+
+// TimeoutNow asks the target of a leadership transfer to start an election.
+func (t *Transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.TimeoutNowRequest,
+	resp *hraft.TimeoutNowResponse) error {
+	r, err := t.call(to, rpcRequest{TimeoutNow: args})
+	*resp = r.TimeoutNow
+	return err
+}
+
+// InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. Like AppendEntries, it
+// holds back an error until the follower responds again.
+func (t *Transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
+	resp *hraft.InstallSnapshotResponse, _ io.Reader) error {
+	err := t.replica.SendSnapshot(string(id), args, func() error {
+		r, err := t.call(to, rpcRequest{Snapshot: args})
+		*resp = r.Snapshot
+		return err
+	})
+	if err != nil {
+		t.awaitFollower(id, args.Term)
+	}
+	return err
+}
+
+// Close is called by Raft after its goroutines have ended, or by the owner after a failed start. The group has
+// disconnected its streams by then, which includes the idle connections.
+func (t *Transport) Close() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.idle != nil {
+		t.idle = nil
+		close(t.closed)
+	}
+	return nil
+}
