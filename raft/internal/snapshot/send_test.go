@@ -126,7 +126,7 @@ func TestInstallingFollowerIsActive(t *testing.T) {
 // The chunks that a restarted follower requests again are progress. Those of one that keeps restarting are not, so it
 // does not keep the log pinned.
 func TestRepeatedChunksAreProgressOnlyAfterFirstRestart(t *testing.T) {
-	var sender snapshotSender
+	var sender Sender
 	var s transfer
 	for i, step := range []struct {
 		chunk    uint64
