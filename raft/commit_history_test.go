@@ -6,7 +6,7 @@ import (
 )
 
 // Under steady load, the required index lags the commit index by the allowed time.
-func TestCommitHistory(t *testing.T) {
+func TestRequiredIndexLagsTheCommitIndexByTheAllowedTime(t *testing.T) {
 	p := commitHistory{lag: 600 * time.Millisecond}
 	start := time.Now()
 	for ms := 0; ms < 5000; ms += 50 {

@@ -34,7 +34,7 @@ func TestPositionAccepts(t *testing.T) {
 	}
 }
 
-func TestEnvelopeBytes(t *testing.T) {
+func TestEnvelopeAndPositionParseOnlyFromValidBytes(t *testing.T) {
 	e := envelope{1, 2, -3, entryRoster}
 	b := e.append(nil)
 	if got, err := parseEnvelope(b); err != nil || got != e {

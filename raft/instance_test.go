@@ -15,7 +15,7 @@ import (
 
 // A log and a state that do not belong together are refused before Raft sees them. What a crash, an installed snapshot
 // or a discarded log can leave behind is accepted.
-func TestCheckConsistency(t *testing.T) {
+func TestLogAndStateThatDoNotBelongTogetherAreRefused(t *testing.T) {
 	const none = 0
 	for _, tc := range []struct {
 		name        string

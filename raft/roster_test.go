@@ -11,7 +11,7 @@ import (
 )
 
 // A node takes only newer Rosters of its own formation, and forgets the directories of removed nodes.
-func TestAdoptRoster(t *testing.T) {
+func TestNodeAdoptsOnlyNewerRostersOfItsOwnFormation(t *testing.T) {
 	n, err := newNode(Config{Store: fixture.OpenStore(t)}.withDefaults())
 	if err != nil {
 		t.Fatal(err)

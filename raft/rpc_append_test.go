@@ -8,7 +8,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-func TestPrepareAppend(t *testing.T) {
+func TestAppendIsExtendedWithinLimitsUnlessItsTermHasEnded(t *testing.T) {
 	const term = 7
 	for _, c := range []struct {
 		name        string

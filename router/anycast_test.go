@@ -62,7 +62,7 @@ func (w *jobWorker) count() int {
 }
 
 // Each message reaches exactly one consumer, from any publisher on any node. Scarce credit causes no drops.
-func TestAnycast(t *testing.T) {
+func TestAnycastDeliversEachMessageToExactlyOneConsumer(t *testing.T) {
 	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
 		t.Run(name, func(t *testing.T) {
 			routers := start(t, withJobs(d), withJobs(d), withJobs(d))
@@ -150,7 +150,7 @@ func TestAnycast(t *testing.T) {
 }
 
 // With the closest distribution, remote consumers get messages only if the publisher's node has no consumer.
-func TestClosest(t *testing.T) {
+func TestClosestPrefersALocalConsumer(t *testing.T) {
 	routers := start(t, withJobs(store.Closest), withJobs(store.Closest))
 	near := receiver(t, routers[0], "jobs", 100)
 	waitForCredit(t, routers[0], "jobs")
@@ -173,7 +173,7 @@ func TestClosest(t *testing.T) {
 }
 
 // A consumer that does not settle its messages gets fewer than one that settles each at once.
-func TestBalanced(t *testing.T) {
+func TestBalancedGivesASlowConsumerFewerJobs(t *testing.T) {
 	const jobs = 100
 	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
 	slow, fast := receiver(t, routers[0], "jobs", jobs), receiver(t, routers[1], "jobs", jobs)
@@ -210,7 +210,7 @@ func waitForCredit(t *testing.T, r *Router, address string) {
 }
 
 // Without consumers, publishers have no credit. Messages still waiting when the last consumer detaches are released.
-func TestAnycastWithoutConsumers(t *testing.T) {
+func TestAnycastWithoutConsumersWithholdsCreditAndReleasesJobs(t *testing.T) {
 	routers := start(t, withJobs(store.Closest), withJobs(store.Closest))
 	s := sender(t, routers[0], "jobs", nil)
 	short, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
@@ -270,7 +270,7 @@ func TestAnycastWithoutConsumers(t *testing.T) {
 }
 
 // The publisher gets the consumer's outcome unchanged, from any node.
-func TestAnycastOutcomes(t *testing.T) {
+func TestAnycastPublisherGetsTheConsumersOutcomeUnchanged(t *testing.T) {
 	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
 	s := sender(t, routers[0], "jobs", nil)
 	for _, r := range routers {
@@ -323,7 +323,7 @@ func TestAttachReportsDistributionMode(t *testing.T) {
 
 // A delivery that is lost or settled without a state gets the default outcome from the attach response (AMQP 1.0
 // §3.5.3).
-func TestDefaultOutcome(t *testing.T) {
+func TestDeliveryWithoutAnOutcomeGetsTheDefaultOutcome(t *testing.T) {
 	policy := func(c *Config) {
 		c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Closest}, endToEnd: true}
 	}
@@ -375,7 +375,7 @@ func TestAnycastRefusesDurableSubscriptions(t *testing.T) {
 }
 
 // A policy change applies to addresses that are in use.
-func TestPolicyChanges(t *testing.T) {
+func TestPolicyChangeAppliesToAddressesInUse(t *testing.T) {
 	st := &fakeStore{distribution: map[string]store.Distribution{}}
 	r := start(t, withStore(st))[0]
 	all := []*jobWorker{startWorker(t, receiver(t, r, "jobs", 10), 0), startWorker(t, receiver(t, r, "jobs", 10), 0)}
@@ -396,7 +396,7 @@ func TestPolicyChanges(t *testing.T) {
 }
 
 // While an address changes from multicast to anycast, each message reaches either all consumers or exactly one.
-func TestPolicyChangeFromMulticastToAnycast(t *testing.T) {
+func TestChangeFromMulticastToAnycastDuplicatesNoJob(t *testing.T) {
 	stores := []*fakeStore{{}, {}, {}}
 	routers := start(t, withStore(stores[0]), withStore(stores[1]), withStore(stores[2]))
 	var workers []*jobWorker

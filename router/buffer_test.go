@@ -33,7 +33,7 @@ func liveHeap() int64 {
 
 // Subscribers share a payload, but each has its own buffer. Together the buffers stay within the memory bound, and
 // cost neither the publisher nor the subscriber that keeps up.
-func TestG07ManyStalledSubscribers(t *testing.T) {
+func TestG07StalledSubscribersStayWithinTheMemoryBound(t *testing.T) {
 	const memory, stalled, total = 4 << 20, 200, 500
 	for name, prefetch := range map[string]int{"idle": 0, "active": 1} {
 		t.Run(name, func(t *testing.T) {

@@ -127,7 +127,7 @@ func TestClientIDIsUnique(t *testing.T) {
 	wantServed(first)
 }
 
-func TestClientIDCloseExisting(t *testing.T) {
+func TestCloseExistingDisplacesTheHolderOfAClientID(t *testing.T) {
 	mostlyWaits(t)
 	routers := start(t, plain, plain)
 	old := connectJMS(t, routers[0], "", "app")
@@ -150,7 +150,7 @@ func TestClientIDCloseExisting(t *testing.T) {
 }
 
 // A client that fails over across a partition is admitted, and its earlier connection is closed when the partition heals.
-func TestClientIDAcrossPartition(t *testing.T) {
+func TestNewerConnectionKeepsItsClientIDWhenAPartitionHeals(t *testing.T) {
 	mostlyWaits(t)
 	routers, c := network(t, 2, [][2]int{{0, 1}}, plain)
 	old := connectJMS(t, routers[1], "", "app")

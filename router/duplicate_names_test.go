@@ -12,7 +12,7 @@ import (
 )
 
 // If a second node uses an existing name, the first keeps working and the second logs the cause.
-func TestDuplicateNodeName(t *testing.T) {
+func TestDuplicateNodeLogsTheConflictAndTheFirstKeepsWorking(t *testing.T) {
 	mostlyWaits(t)
 	routers := build(t, plain, plain)
 	a, b := routers[0], routers[1]

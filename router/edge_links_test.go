@@ -161,7 +161,7 @@ func TestEdgeWithNodeNameIsRefused(t *testing.T) {
 }
 
 // Two live edges with one name do not keep replacing each other. The newer one stays and the older one logs the cause.
-func TestDuplicateEdgeName(t *testing.T) {
+func TestNewerOfTwoEdgesWithOneNameStaysConnected(t *testing.T) {
 	a := start(t, plain)[0]
 	var log logBuffer
 	build := func(start uint64) *Router {
@@ -184,7 +184,7 @@ func TestDuplicateEdgeName(t *testing.T) {
 }
 
 // Edges with one name but different parents both stay connected, and every router logs the duplicate.
-func TestDuplicateEdgeNameOnTwoParents(t *testing.T) {
+func TestDuplicateEdgeNameOnTwoParentsIsDetectedAndLogged(t *testing.T) {
 	var logs [3]logBuffer
 	logger := func(i int) *slog.Logger { return slog.New(slog.NewTextHandler(&logs[i], nil)) }
 	routers := start(t, func(c *Config) { c.Logger = logger(0) }, func(c *Config) { c.Logger = logger(1) })

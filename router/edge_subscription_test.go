@@ -309,7 +309,7 @@ func TestEdgeLinkWaitsForPendingUnsubscribe(t *testing.T) {
 }
 
 // An edge settles deliveries for a consumer in receiver settle mode second.
-func TestEdgeSettleModeSecond(t *testing.T) {
+func TestEdgeSettlesForAConsumerInModeSecond(t *testing.T) {
 	routers, e, _, _ := startSubscriptionTest(t)
 	r, err := session(t, e).NewReceiver(background(t),
 		"jobs", &goamqp.ReceiverOptions{SettlementMode: goamqp.ReceiverSettleModeSecond.Ptr()})

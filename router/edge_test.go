@@ -126,7 +126,7 @@ func newCutter() *cutter {
 }
 
 // Clients of edges and interior routers all receive each other's messages exactly once.
-func TestMulticastAcrossEdges(t *testing.T) {
+func TestMulticastReachesEverySubscriberAcrossEdges(t *testing.T) {
 	routers := start(t, plain, plain)
 	a, b := routers[0], routers[1]
 	e, f := startEdge(t, "e", nil, a), startEdge(t, "f", nil, b)
@@ -353,7 +353,7 @@ func TestEdgeStopsWaitingForLostParent(t *testing.T) {
 }
 
 // Request and reply work across edges: each job reaches one consumer, whose outcome reaches the publisher.
-func TestRequestReplyAcrossEdges(t *testing.T) {
+func TestRequestsOutcomesAndRepliesCrossEdges(t *testing.T) {
 	policy := func() *fakeStore {
 		return &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
 	}
@@ -395,7 +395,7 @@ func TestRequestReplyAcrossEdges(t *testing.T) {
 }
 
 // A durable subscription belongs to the client, not the edge, and is attached again on a new parent.
-func TestDurableSubscriberOnEdge(t *testing.T) {
+func TestEdgeResumesItsClientsSubscriptionOnANewParent(t *testing.T) {
 	type joined struct {
 		request  store.SubscribeRequest
 		consumer store.Consumer
@@ -484,7 +484,7 @@ func edgeUnsettled(e *Router) (n int) {
 }
 
 // Large messages stream through edges in both directions.
-func TestLargeMessagesThroughEdges(t *testing.T) {
+func TestLargeMessagesPassThroughEdges(t *testing.T) {
 	st := &fakeStore{}
 	routers := start(t, withStore(st), plain)
 	e, f := startEdge(t, "e", nil, routers[0]), startEdge(t, "f", nil, routers[1])
@@ -509,7 +509,7 @@ func TestLargeMessagesThroughEdges(t *testing.T) {
 
 // A disconnected edge delivers between its own clients, holds messages for addresses known to be stored, and rejects by
 // policy. After reconnecting it reports the messages that bypassed the store.
-func TestDisconnectedEdge(t *testing.T) {
+func TestDisconnectedEdgeDeliversHoldsOrRejectsByAddress(t *testing.T) {
 	mostlyWaits(t)
 	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{},
 		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
@@ -570,7 +570,7 @@ func (s *selectiveStore) Admit(address string) store.Admission {
 }
 
 // Two hundred edges use one connection each at their parent.
-func TestManyEdges(t *testing.T) {
+func TestManyEdgesAreServedOverOneConnectionEach(t *testing.T) {
 	a := start(t, plain)[0]
 	const n = 200
 	edges, receivers := make([]*Router, n), make([]*goamqp.Receiver, n)

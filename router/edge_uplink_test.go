@@ -432,7 +432,7 @@ func TestEdgeReconnectsWhenSessionEnds(t *testing.T) {
 }
 
 // A parent without memory for links refuses each attach and keeps the connection. Attaches succeed once memory is free.
-func TestParentWithoutMemoryForLinks(t *testing.T) {
+func TestParentWithoutMemoryRefusesLinksButKeepsTheEdge(t *testing.T) {
 	a := start(t, func(c *Config) { c.ConnectionMemory = 8 << 20 })[0]
 	e := startEdge(t, "e", nil, a)
 	connID := e.uplink.Testing().ConnID()

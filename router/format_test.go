@@ -7,7 +7,7 @@ import (
 )
 
 // A message with a non-standard format reaches local and remote receivers unchanged.
-func TestOtherFormats(t *testing.T) {
+func TestOtherFormatsArriveUnchangedButCannotUseTheRelay(t *testing.T) {
 	routers := start(t, plain, plain)
 	near, far := receiver(t, routers[0], "news", 10), receiver(t, routers[1], "news", 10)
 	reaches(t, routers[0], "news", 2)

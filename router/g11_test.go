@@ -16,7 +16,7 @@ import (
 // A malformed message is rejected with amqp:decode-error, is not delivered, and leaves the link open. Messages from
 // clients
 // are checked in full, and messages from peers up to the end of their annotations.
-func TestG11MalformedMessages(t *testing.T) {
+func TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen(t *testing.T) {
 	section := func(code byte, value ...byte) []byte { return append([]byte{0x00, 0x53, code}, value...) }
 	join := func(parts ...[]byte) (b []byte) {
 		for _, p := range parts {

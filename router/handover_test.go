@@ -18,7 +18,7 @@ import (
 )
 
 // If the old connection breaks during a handover, waypoint messages still use the new one.
-func TestConnectionBreaksDuringHandover(t *testing.T) {
+func TestNewConnectionIsUsedIfTheOldOneBreaksDuringHandover(t *testing.T) {
 	routers := build(t, plain, plain)
 	heard := make(chan string, 1)
 	routers[0].Network().Receive(func(string, []byte) {})

@@ -102,7 +102,7 @@ func wantStallReason(t testing.TB, r *Router, address, reason string) {
 }
 
 // The status of a subscriber without credit shows its backlog and stall time, until it grants credit.
-func TestStalledSubscriberStatus(t *testing.T) {
+func TestStatusShowsASubscribersStallUntilItGrantsCredit(t *testing.T) {
 	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute} })[0]
 	s, err := session(t, r).NewReceiver(background(t), "slow", &goamqp.ReceiverOptions{Credit: -1})
 	if err != nil {
@@ -148,7 +148,7 @@ func TestStalledSubscriberStatus(t *testing.T) {
 }
 
 // The status of a stalled publisher gives the reason.
-func TestStalledPublisherStatus(t *testing.T) {
+func TestStatusSaysWhyAPublisherIsStalled(t *testing.T) {
 	kept := store.Admission{Kind: store.Durable}
 	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
 	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 2 })[0]
@@ -179,7 +179,7 @@ func TestStalledPublisherStatus(t *testing.T) {
 
 // On an anycast address, a publisher stalls until a consumer attaches, and a consumer's status counts the whole
 // backlog.
-func TestStalledAnycastStatus(t *testing.T) {
+func TestStatusSaysWhyAnycastLinksAreStalled(t *testing.T) {
 	r := start(t, withJobs(store.Balanced))[0]
 	p := sender(t, r, "jobs", nil)
 	wantStallReason(t, r, "jobs", "the anycast address has no consumers")
@@ -197,7 +197,7 @@ func TestStalledAnycastStatus(t *testing.T) {
 }
 
 // The status of a durable link shows its subscription and backlog, and is pending until the store answers.
-func TestDurableLinkStatus(t *testing.T) {
+func TestDurableLinkStatusShowsSubscriptionBacklogAndStall(t *testing.T) {
 	var consumer store.Consumer
 	begun := make(chan struct{})
 	st := &fakeStore{subscribe: func(_ store.SubscribeRequest, c store.Consumer) store.Subscription {

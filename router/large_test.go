@@ -117,7 +117,7 @@ func TestLargeMessagesAreStored(t *testing.T) {
 }
 
 // If a publisher aborts or disconnects during a large message, the store sees the abort and later messages proceed.
-func TestAbortedLargeStoredMessage(t *testing.T) {
+func TestStoreSeesTheAbortOfALargeMessage(t *testing.T) {
 	st, kept := readingStore()
 	r := start(t, withStore(st))[0]
 	for _, leave := range []bool{false, true} {
@@ -266,7 +266,7 @@ func largeDelivery(seq uint64, message []byte) (store.Delivery, *fakeTail) {
 }
 
 // A large stored message streams to the client with an updated header, and the client's outcome reaches the store.
-func TestLargeDelivery(t *testing.T) {
+func TestLargeStoredMessageIsStreamedAndItsOutcomeReturns(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
@@ -313,7 +313,7 @@ func durableFlow(drain bool) *amqp.Flow {
 }
 
 // A drain during a large delivery completes after the whole message has been sent.
-func TestDrainDuringLargeDelivery(t *testing.T) {
+func TestDrainCompletesAfterTheLargeDeliveryInProgress(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
@@ -342,7 +342,7 @@ func TestDrainDuringLargeDelivery(t *testing.T) {
 }
 
 // The store gets an outcome however a large delivery ends.
-func TestLargeDeliveryOutcomes(t *testing.T) {
+func TestStoreGetsAnOutcomeHoweverALargeDeliveryEnds(t *testing.T) {
 	for _, x := range []struct {
 		name string
 		mode amqp.SenderSettleMode
@@ -383,7 +383,7 @@ func TestLargeDeliveryOutcomes(t *testing.T) {
 }
 
 // A large message with a non-standard format is stored and delivered unchanged.
-func TestLargeMessageWithOtherFormat(t *testing.T) {
+func TestLargeMessageInAnotherFormatIsStoredUnchanged(t *testing.T) {
 	st, kept := readingStore()
 	r := start(t, withStore(st))[0]
 	for _, size := range []int{forward.MaxInline + 1, 4 << 20} {

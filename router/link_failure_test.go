@@ -197,7 +197,7 @@ func TestTunnelSurvivesSilentDirectConnection(t *testing.T) {
 
 // After a peer vanishes, messages for its subscribers are released for a grace period, because the subscribers may be
 // reconnecting or the peer may be partitioned. After that the address counts as having no subscribers.
-func TestLostPeerGracePeriod(t *testing.T) {
+func TestMessagesForALostPeerAreReleasedForAGracePeriod(t *testing.T) {
 	routers, cuts := network(t, 2, line(2), plain)
 	a := routers[0]
 	receiver(t, routers[1], "news", 10)
@@ -219,7 +219,7 @@ func TestLostPeerGracePeriod(t *testing.T) {
 }
 
 // Traffic tunneled through a third node is counted against that node.
-func TestTunneledTrafficCounts(t *testing.T) {
+func TestTunneledTrafficIsCountedAgainstTheTransitNode(t *testing.T) {
 	var x cable
 	routers := start(t, x.from, plain, plain)
 	a := routers[0]

@@ -28,7 +28,7 @@ func wantFailoverList(t *testing.T, r *Router, want ...string) {
 }
 
 // A router connects to a new member, follows it to another address, and forgets one that is no longer listed.
-func TestSetPeers(t *testing.T) {
+func TestSetPeersAddsMovesAndForgetsMembers(t *testing.T) {
 	alone := func(c *Config) { advertised(c); c.Peers = nil }
 	moved := func(c *Config) {
 		c.Node, c.Peers, c.ClientAddresses = "b", nil, map[string]string{SchemeAMQP: "moved:5672"}
@@ -81,7 +81,7 @@ func TestG13RemovedMemberIsDisconnected(t *testing.T) {
 }
 
 // A drained router moves its clients and edges away, refuses new ones, and leaves the failover lists, until it resumes.
-func TestG12DrainAndResume(t *testing.T) {
+func TestG12DrainedRouterSendsClientsAwayUntilItResumes(t *testing.T) {
 	routers := start(t, advertised, advertised)
 	a, b := routers[0], routers[1]
 	edge, client := startEdge(t, "edge", nil, a, b), dial(t, a, "client")

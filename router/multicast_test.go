@@ -30,7 +30,7 @@ func copiesSent(t *testing.T, atLeast int, routers ...*Router) (copies int) {
 }
 
 // In a chain of four nodes, every subscriber gets each message and every link carries it once.
-func TestG05OneCopyPerLink(t *testing.T) {
+func TestG05EachLinkCarriesAMessageOnce(t *testing.T) {
 	routers, _ := network(t, 4, line(4), plain)
 	var receivers []*goamqp.Receiver
 	for _, r := range routers {
@@ -245,7 +245,7 @@ func TestG05RedundantPathsNeverDuplicate(t *testing.T) {
 }
 
 // A node that connects learns all of a peer's subscriptions, however many there are.
-func TestManyRemoteSubscriptions(t *testing.T) {
+func TestConnectingNodeLearnsAllOfAPeersManySubscriptions(t *testing.T) {
 	routers := build(t, plain, plain)
 	const addresses = 50_000
 	for i := range addresses {

@@ -99,7 +99,7 @@ func network(t *testing.T, n int, links [][2]int, change func(*Config)) ([]*Rout
 }
 
 // Multicast, anycast, temporary addresses and large messages all work across a chain of four nodes.
-func TestMultihopDelivery(t *testing.T) {
+func TestMessagesOfEveryKindCrossAChainOfNodes(t *testing.T) {
 	routers, _ := network(t, 4, line(4), func(c *Config) {
 		c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
 	})
@@ -304,7 +304,7 @@ func TestPeerReconnectsWhileBeingForgotten(t *testing.T) {
 }
 
 // Across a network, closest picks the nearest consumer. Balanced spreads jobs over consumers, not over nodes.
-func TestMultihopAnycast(t *testing.T) {
+func TestAnycastFollowsDistanceAndConsumerCountAcrossHops(t *testing.T) {
 	routers, _ := network(t, 3, line(3), func(c *Config) {
 		c.Store = &fakeStore{distribution: map[string]store.Distribution{"near": store.Closest, "even": store.Balanced}}
 		c.nearTimeout = testTimeout

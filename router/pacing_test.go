@@ -238,7 +238,7 @@ func TestG07PacedBytesAreBounded(t *testing.T) {
 }
 
 // A responder with one anonymous link serves a client while another client's temporary queue is stalled.
-func TestG09StalledTemporaryQueue(t *testing.T) {
+func TestG09StalledTemporaryQueueBlocksNoOtherReplies(t *testing.T) {
 	n := startSmall(t, noPolicy, plain)
 	const total = smallBuffer * tempQueueFactor
 	for _, p := range placements {

@@ -207,7 +207,7 @@ func TestUncommittedOutcomeEndsLinkInModeSecond(t *testing.T) {
 	}
 }
 
-func TestG09AnycastOnDisconnectedEdge(t *testing.T) {
+func TestG09AnycastKeepsWorkingOnADisconnectedEdge(t *testing.T) {
 	mostlyWaits(t)
 	a := start(t, withStore(&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced, "rpc": store.Closest}}))[0]
 	c := newCutter()

@@ -135,7 +135,7 @@ func sendAsync(s *goamqp.Sender, body string, settled bool) (err error) {
 }
 
 // When a shorter route appears, the messages on the old route arrive first, and none is lost.
-func TestG03OrderAcrossShorterRoute(t *testing.T) {
+func TestG03OrderIsKeptWhenAShorterRouteAppears(t *testing.T) {
 	a, d, join, slow := twoRoutes(t)
 	r := receiver(t, d, "news", 10_000)
 	reaches(t, a, "news", 1)

@@ -10,7 +10,7 @@ import (
 
 // A peer that has switched to another connection may still attach a link on the old one, e.g. for a large message. The
 // attach is accepted immediately.
-func TestAttachOnSupersededPeerConnection(t *testing.T) {
+func TestAttachOnSupersededPeerConnectionIsAccepted(t *testing.T) {
 	a := start(t, plain)[0]
 	a.peers.Testing().Add("z")
 	conn, err := goamqp.Dial(background(t), "amqp://"+a.cfg.Nodes.Addr().String(),

@@ -132,7 +132,7 @@ func TestG10FlowReportsPressure(t *testing.T) {
 }
 
 // A publisher that attaches under full pressure gets one credit, so that the rejection tells it the reason.
-func TestG10AttachUnderPressure(t *testing.T) {
+func TestG10AttachUnderFullPressureGetsOneCredit(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "disk")},
 		pressure: store.Pressure{Level: store.PressureFull, Reason: "disk"}}
 	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 128 })[0]
@@ -152,7 +152,7 @@ func TestG10AttachUnderPressure(t *testing.T) {
 
 // As payloads fill the memory, publishers are first warned and then lose credit, but nothing is rejected.
 // Everything recovers when the memory is released.
-func TestG07MemoryPressureLevels(t *testing.T) {
+func TestG07MemoryPressureRisesAndFallsWithoutRejections(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Durable},
 		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	r := start(t, func(c *Config) { c.Store, c.Memory, c.LinkCredit = st, 1<<20, 128 })[0]

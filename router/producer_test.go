@@ -107,7 +107,7 @@ func sendAll(t *testing.T, s *goamqp.Sender, ids ...any) {
 }
 
 // A message has the same key on every link, and different messages have different keys.
-func TestProducerKeys(t *testing.T) {
+func TestKeyDependsOnlyOnUserProducerAndMessageID(t *testing.T) {
 	st := newDedupStore(t)
 	r := startWithLogin(t, st)
 	ids := []any{uint64(1), uint64(1000), "1", []byte("1"), "", goamqp.UUID{15: 1}, strings.Repeat("long", 1000)}
@@ -148,7 +148,7 @@ func TestProducerKeys(t *testing.T) {
 }
 
 // Relayed and large messages get the same key as ordinary ones.
-func TestKeysOfRelaysAndLargeMessages(t *testing.T) {
+func TestRelayedAndLargeMessagesGetTheSameKeyAsOthers(t *testing.T) {
 	st := newDedupStore(t)
 	r := startWithLogin(t, st)
 	relay, direct := senderAs(t, r, "", "c", "", producerOptions("p")), senderAs(t, r, "", "c", "a", producerOptions("p"))
@@ -201,7 +201,7 @@ func TestInvalidProducerIsRefused(t *testing.T) {
 }
 
 // Publishes to a queue are deduplicated like those to a durable subscription.
-func TestProducerKeysOnQueue(t *testing.T) {
+func TestProducersMessageToAQueueGetsAKey(t *testing.T) {
 	st := newDedupStore(t)
 	st.distribution = map[string]store.Distribution{"jobs": store.Queue}
 	sendAll(t, senderAs(t, startWithLogin(t, st), "anna", "c", "jobs", producerOptions("p")), "1")

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-func TestQuorumWatch(t *testing.T) {
+func TestQuorumWatchEndsAndIsRefusedWithoutAQuorum(t *testing.T) {
 	store := &fakeStore{}
 	r := start(t, func(c *Config) { c.Store = store })[0]
 	ctx, client := background(t), session(t, r)

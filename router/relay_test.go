@@ -17,7 +17,7 @@ func to(address, body string) *goamqp.Message {
 }
 
 // An anonymous link routes each message by its "to" property, in order, to local and remote receivers.
-func TestRelay(t *testing.T) {
+func TestRelayRoutesEachMessageByItsAddressInOrder(t *testing.T) {
 	routers := start(t, plain, plain)
 	const addresses, each = 3, 100
 	for i := range addresses {
@@ -58,7 +58,7 @@ func TestRelay(t *testing.T) {
 
 // A relayed message with an invalid address is rejected with the error that an attach would get. If it is presettled,
 // the link is detached instead.
-func TestRelayRefuses(t *testing.T) {
+func TestRelayRefusesInvalidAddresses(t *testing.T) {
 	r := start(t, plain)[0]
 	acceptAll(t, receiver(t, r, "news", 10))
 	for name, test := range map[string]struct {

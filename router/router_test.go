@@ -302,7 +302,7 @@ func TestMulticastReachesEverySubscriberOnceAtEveryNode(t *testing.T) {
 	}
 }
 
-func TestEndToEndOutcomes(t *testing.T) {
+func TestEndToEndPublisherGetsTheSubscribersOutcome(t *testing.T) {
 	for _, placement := range []struct {
 		name string
 		at   int // the subscriber's router
@@ -352,7 +352,7 @@ func TestEndToEndOutcomes(t *testing.T) {
 }
 
 // A publish without subscribers gets the outcome that the policy sets, and counts as unrouted.
-func TestUnroutedOutcomes(t *testing.T) {
+func TestUnroutedPublishGetsTheOutcomeThatThePolicySets(t *testing.T) {
 	r := start(t, withStore(&fakeStore{release: map[string]bool{"b": true}}))[0]
 	if state := send(t, sender(t, r, "a", nil), "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("default policy: got %T, want accepted", state)
@@ -458,7 +458,7 @@ func TestDetachReleasesQueuedCopies(t *testing.T) {
 	}
 }
 
-func TestPresettled(t *testing.T) {
+func TestPresettledMessagesReachEverySubscriberInOrder(t *testing.T) {
 	const n = 3000 // more than the link's credit
 	largeWindow := func(c *Config) { c.SubscriberWindow = Window{Copies: n, Bytes: 1 << 20, Timeout: time.Minute} }
 	routers := start(t, largeWindow, largeWindow)

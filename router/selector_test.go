@@ -13,7 +13,7 @@ import (
 
 // Each subscriber, on any node, gets the messages that match its selector. A message that matches none counts as
 // unrouted.
-func TestSelectors(t *testing.T) {
+func TestSubscribersGetOnlyMessagesThatMatchTheirSelector(t *testing.T) {
 	routers := start(t, plain, plain)
 	const address = "paint"
 	selecting := func(r *Router, text string) *goamqp.Receiver {

@@ -38,7 +38,7 @@ func failoverList(t *testing.T, r *Router) []string {
 }
 
 // The failover list has the other connected nodes that advertise the client's scheme and are not stopping.
-func TestFailoverList(t *testing.T) {
+func TestFailoverListNamesOtherLiveNodesWithTheClientsScheme(t *testing.T) {
 	at := func(advertise map[string]string) func(*Config) {
 		return func(c *Config) { c.ClientAddresses, c.Version = advertise, "1.2.3" }
 	}
@@ -85,7 +85,7 @@ func TestFailoverListFollowsTheNodes(t *testing.T) {
 }
 
 // FailoverList is safe to call while peers are being removed.
-func TestFailoverListDuringPeerRemoval(t *testing.T) {
+func TestFailoverListIsSafeToReadDuringPeerRemoval(t *testing.T) {
 	r := start(t, plain)[0]
 	done := make(chan struct{})
 	go func() {

@@ -371,7 +371,7 @@ func payload(body string) []byte {
 }
 
 // first-acquirer defaults to false, so the router must add a header to a first delivery that has none.
-func TestFirstAcquirer(t *testing.T) {
+func TestOnlyTheFirstDeliveryIsMarkedFirstAcquirer(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
@@ -449,7 +449,7 @@ func TestDeliveryWaitsForCredit(t *testing.T) {
 	}
 }
 
-func TestDurableLink(t *testing.T) {
+func TestDurableLinkCarriesCreditDeliveriesGapsAndOutcomes(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
@@ -574,7 +574,7 @@ func TestDurableCloseWaitsForStore(t *testing.T) {
 	}
 }
 
-func TestDurableLinkStolen(t *testing.T) {
+func TestStolenDurableLinkEndsWithTheStoresError(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
@@ -589,7 +589,7 @@ func TestDurableLinkStolen(t *testing.T) {
 	}
 }
 
-func TestDurableLinkDrain(t *testing.T) {
+func TestDurableLinkDrainIsPassedToTheStore(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, -1)

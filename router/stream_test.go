@@ -184,7 +184,7 @@ func TestLargeMessagesAreStreamed(t *testing.T) {
 }
 
 // If a publisher aborts or disconnects, all copies are aborted, and it gets no outcome.
-func TestAbortedLargeMessages(t *testing.T) {
+func TestAbortOfALargeMessageAbortsAllItsCopies(t *testing.T) {
 	routers := start(t, plain, plain)
 	near, far := dialRaw(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialRaw(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
 	reaches(t, routers[0], "films", 2)
@@ -226,7 +226,7 @@ func TestAbortedLargeMessages(t *testing.T) {
 }
 
 // A large message that cannot be decoded is rejected.
-func TestMalformedLargeMessage(t *testing.T) {
+func TestMalformedLargeMessageIsRejected(t *testing.T) {
 	r := start(t, plain)[0]
 	pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
 	pub.awaitCredit()
@@ -240,7 +240,7 @@ func TestMalformedLargeMessage(t *testing.T) {
 }
 
 // A withheld large message is routed when it is admitted, even if it is incomplete.
-func TestWithheldLargeMessages(t *testing.T) {
+func TestWithheldLargeMessageIsRoutedOnceAdmitted(t *testing.T) {
 	for _, then := range []store.AdmissionKind{store.Direct, store.Durable} {
 		st, publishes := readingStore()
 		st.admission = store.Admission{Kind: store.Wait}
@@ -282,7 +282,7 @@ func TestWithheldLargeMessages(t *testing.T) {
 
 // A receiver that stops reading loses the message, which continues to the others. It delays no further message while it
 // is stalled.
-func TestStalledReceiverOfLargeMessages(t *testing.T) {
+func TestStalledReceiverDelaysOnlyTheFirstLargeMessage(t *testing.T) {
 	testenv.SoakOnly(t)
 	const timeout = 5 * time.Second
 	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout} })[0]
@@ -389,7 +389,7 @@ func TestLargeMessagesWaitForCredit(t *testing.T) {
 }
 
 // Streaming also works for other message formats, anycast, relays and presettled messages.
-func TestLargeMessagesOfAllKinds(t *testing.T) {
+func TestLargeMessagesArriveInOtherFormatsByAnycastAndByRelay(t *testing.T) {
 	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
 	body := string(large(2 << 20))
 	t.Run("another format", func(t *testing.T) {
@@ -491,7 +491,7 @@ func TestConcurrentLargeMessagesDoNotDeadlock(t *testing.T) {
 }
 
 // A subscriber that stops reading its socket blocks its connection's writer. The publisher must go on all the same.
-func TestG09FrozenSubscriberOfLargeMessages(t *testing.T) {
+func TestG09FrozenSubscriberDoesNotBlockALargePublish(t *testing.T) {
 	testenv.SoakOnly(t)
 	r := start(t, func(c *Config) {
 		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}

@@ -65,7 +65,7 @@ func TestOnlyItsConnectionReceivesFromTemporaryDestination(t *testing.T) {
 	}
 }
 
-func TestTemporaryDestinationLifetime(t *testing.T) {
+func TestTemporaryDestinationLastsUntilClosedOrDisconnected(t *testing.T) {
 	r := start(t, func(c *Config) { c.MaxLinks = 5 })[0]
 	exists := r.fwd.Temporaries.Exists
 	w := connectJMS(t, r, "", "app")

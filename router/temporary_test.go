@@ -25,7 +25,7 @@ func temporaryReceiver(t *testing.T, s *goamqp.Session) *goamqp.Receiver {
 }
 
 // Every node routes to a temporary address by its name alone. No interest is advertised for it.
-func TestTemporaryAddress(t *testing.T) {
+func TestTemporaryAddressIsRoutedByItsNameAlone(t *testing.T) {
 	routers := start(t, endToEnd, endToEnd, endToEnd)
 	rcv := temporaryReceiver(t, session(t, routers[0]))
 	name := rcv.Address()
@@ -98,7 +98,7 @@ func isDeleted(err error) bool {
 
 // The lifetime policies (3.5.10 to 3.5.13) count links on all nodes. Those that depend on messages behave as if there
 // were none.
-func TestLifetimePolicies(t *testing.T) {
+func TestLifetimePoliciesCountLinksOnAllNodes(t *testing.T) {
 	routers := start(t, plain, plain, plain)
 	for policy, stays := range map[uint64]bool{
 		amqp.CodeDeleteOnClose: false, amqp.CodeDeleteOnNoMessages: false, amqp.CodeDeleteOnNoLinks: true,
@@ -141,7 +141,7 @@ func TestLifetimePolicies(t *testing.T) {
 }
 
 // The lifetime policies also hold across edges, including edges that fail over.
-func TestLifetimePoliciesAcrossEdges(t *testing.T) {
+func TestLifetimePoliciesHoldAcrossEdges(t *testing.T) {
 	mostlyWaits(t)
 	const e, f = 3, 4 // edges; e connects to a or b, and f to b or c
 	for name, at := range map[string]struct{ creator, subscriber, publisher int }{
@@ -337,7 +337,7 @@ func awaitLinkingNodes(t *testing.T, r *Router, name string, nodes int) {
 
 // The links of a node that disconnects briefly keep an address alive. After the timeout the address is deleted, and the
 // node's links end when it reconnects.
-func TestTemporaryAddressLinkedFromDisconnectedNode(t *testing.T) {
+func TestDisconnectedNodeKeepsATemporaryAddressUntilTheTimeout(t *testing.T) {
 	routers := start(t, plain, plain)
 	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
 	creator := dialRawSource(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
@@ -381,7 +381,7 @@ func TestTemporaryAddressLinkedFromDisconnectedNode(t *testing.T) {
 func errOf[T any](_ T, err error) error { return err }
 
 // A sender may create a temporary address, as JMS does, and receivers on any node may attach to it.
-func TestTemporaryTarget(t *testing.T) {
+func TestSenderCreatesATemporaryAddressThatAnyNodeCanUse(t *testing.T) {
 	routers := start(t, plain, plain)
 	for _, last := range []bool{false, true} {
 		props := &goamqp.SenderOptions{DynamicAddress: true}
@@ -406,7 +406,7 @@ func TestTemporaryTarget(t *testing.T) {
 }
 
 // A temporary address cannot have a durable subscription, whether it exists or is requested by the same attach.
-func TestTemporaryRefusals(t *testing.T) {
+func TestTemporaryAddressRefusesDurableSubscriptions(t *testing.T) {
 	r := start(t, plain)[0]
 	var e *goamqp.Error
 	durable := goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState}

@@ -14,7 +14,7 @@ import (
 )
 
 // The attach response omits the terminus features that direct links do not support (2.6.3).
-func TestDirectTerminus(t *testing.T) {
+func TestDirectTerminusKeepsOnlySupportedFeatures(t *testing.T) {
 	source := amqp.Source{Address: "news", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireLinkDetach,
 		Timeout: 60, DistributionMode: "move",
 		DynamicNodeProperties: map[amqp.Symbol]any{"lifetime-policy": 1}, Filter: amqp.FilterSet{{}},

@@ -468,7 +468,7 @@ func TestTransactionRedeliversToTopicSubscriber(t *testing.T) {
 }
 
 // JMS request/reply: a reply to a temporary queue is sent and received in transactions.
-func TestTransactionOnTemporaryQueue(t *testing.T) {
+func TestTemporaryQueueSupportsCommitAndRollback(t *testing.T) {
 	f := newTxnFixture(t, plain)
 	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Dynamic: true}}, 10)
 	f.ok(err)
@@ -486,7 +486,7 @@ func TestTransactionOnTemporaryQueue(t *testing.T) {
 }
 
 // The publisher to a balanced address gets its consumer's outcome when that commits.
-func TestTransactionOnBalancedAddress(t *testing.T) {
+func TestBalancedMessageIsAcceptedOnlyIfItsConsumerCommits(t *testing.T) {
 	f := newTxnFixture(t, plain)
 	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Address: "balanced"}}, 10)
 	f.ok(err)

@@ -86,7 +86,7 @@ func TestG07UnsettledCopiesPinNoPayload(t *testing.T) {
 }
 
 // A connection that receives its own publishes does not deadlock.
-func TestG07LoopbackOnOneConnection(t *testing.T) {
+func TestG07LoopbackOnOneConnectionDoesNotDeadlock(t *testing.T) {
 	r := start(t, func(c *Config) { c.Memory = 4 << 20 })[0]
 	s := session(t, r)
 	rcv, err := s.NewReceiver(background(t), "loop", &goamqp.ReceiverOptions{Credit: 500})

@@ -51,7 +51,7 @@ func overWebSocket(t *testing.T, url string, o *goamqp.ConnOptions) (*goamqp.Con
 }
 
 // A WebSocket client exchanges small and large messages with a TCP client.
-func TestWebSocketClient(t *testing.T) {
+func TestWebSocketClientExchangesMessagesWithATCPClient(t *testing.T) {
 	url, change := withWebSockets(t)
 	r := start(t, change)[0]
 	conn, err := overWebSocket(t, url, &goamqp.ConnOptions{SASLType: goamqp.SASLTypeAnonymous()})
@@ -140,7 +140,7 @@ func TestShutdownClosesWebSockets(t *testing.T) {
 }
 
 // AMQP's own TLS negotiation is not allowed over WebSockets (WSB 5).
-func TestNoTLSHeaderInWebSockets(t *testing.T) {
+func TestTLSHeaderIsRefusedOverWebSockets(t *testing.T) {
 	url, change := withWebSockets(t)
 	start(t, change)
 	ws := dialWebSocket(t, url)

@@ -83,7 +83,7 @@ func TestG05OverlappingPatternsAddNoCopies(t *testing.T) {
 	}
 }
 
-func TestWildcardSubscribers(t *testing.T) {
+func TestWildcardSubscribersGetMatchingMessagesWithTheirAddress(t *testing.T) {
 	mostlyWaits(t)
 	n := startSmall(t, noPolicy, plain)
 	for _, p := range placements {
@@ -134,7 +134,7 @@ func TestWildcardSubscribers(t *testing.T) {
 }
 
 // A wildcard subscriber gets a message in another format unchanged, and one without a body with its address.
-func TestWildcardSubscriberOfUnusualMessages(t *testing.T) {
+func TestWildcardCopyGetsItsAddressOnlyInTheStandardFormat(t *testing.T) {
 	r := start(t, plain)[0]
 	sub, pub := dialRaw(t, r, amqp.RoleReceiver, "a.*", 1<<20), dialRaw(t, r, amqp.RoleSender, "a.b", 1<<20)
 	eventually(t, "the subscriber is attached", func() bool { return r.fwd.Table.HasWildcardConsumers("a.b") })
@@ -218,7 +218,7 @@ func (s tapStore) AdmitQueue(r store.QueueRequest) store.Admission {
 
 // Wildcard subscribers get a copy of a queue's message, and never slow the queue down. A receiver of the address itself
 // that has not joined the queue yet gets none.
-func TestWildcardSubscribersOfAQueue(t *testing.T) {
+func TestWildcardSubscribersGetQueueCopiesWithoutSlowingTheQueue(t *testing.T) {
 	mostlyWaits(t)
 	withQueue := func(c *Config) { neverIdle(c); c.LinkCredit, c.Store = smallCredit, tapStore{storeAll()} }
 	routers := start(t, withQueue, withQueue)

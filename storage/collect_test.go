@@ -242,7 +242,7 @@ func TestSparseSegmentsAreMoved(t *testing.T) {
 }
 
 // A crash brings back unflushed deletions and undoes an unflushed move. Every reference still has its payload.
-func TestPowerLossDuringCollection(t *testing.T) {
+func TestPowerLossDuringCollectionLosesNoPayload(t *testing.T) {
 	for _, point := range []string{"collect.moved", "flush.before", "collect.flushed", "list.before", "list.synced"} {
 		for seed := range testenv.Seeds(2) {
 			testenv.Synctest(t, func(t *testing.T) {
@@ -271,7 +271,7 @@ func TestPowerLossDuringCollection(t *testing.T) {
 }
 
 // The disk is full when the backlog is deleted. The collector frees the segments all the same.
-func TestCollectionOnAFullDisk(t *testing.T) {
+func TestCollectionOnAFullDiskNeedsOnlyALittleSpace(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		q := openQueues(t, storagetest.New())
 		defer q.close()

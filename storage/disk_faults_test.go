@@ -109,7 +109,7 @@ func (d *child) do(command string) {
 	}
 }
 
-func TestFaultSocket(t *testing.T) {
+func TestFaultSocketInjectsFaultsIntoARunningProcess(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	d := start(t, dir)
 
@@ -154,7 +154,7 @@ func TestFaultSocket(t *testing.T) {
 }
 
 // Faults can be active from the first disk operation.
-func TestStartupFaults(t *testing.T) {
+func TestFaultsCanBeActiveFromTheFirstDiskOperation(t *testing.T) {
 	d := run(t, filepath.Join(t.TempDir(), "data"), "fail class=small err=EIO times=1")
 	if got := d.line("open"); !strings.Contains(got, "input/output error") {
 		t.Fatal(got)

@@ -11,7 +11,7 @@ import (
 )
 
 // A dry run reads the directory, finds damage that Open does not look for, and writes nothing.
-func TestDryRun(t *testing.T) {
+func TestDryRunFindsDamageAndWritesNothing(t *testing.T) {
 	q := openQueues(t, storagetest.New())
 	q.publish(200, "a")
 	q.truncate()

@@ -367,7 +367,7 @@ func TestImportStartsOverIfItsDirectoryIsRemoved(t *testing.T) {
 	}
 }
 
-func TestExportOfEmptyState(t *testing.T) {
+func TestImportOfAnEmptyExportClearsTheState(t *testing.T) {
 	s := open(t, storagetest.Config(t, storagetest.New(), "data"))
 	defer func() { must(t, s.Close()) }()
 	e, err := stateOf(t, s, 3).Export(t.Context())

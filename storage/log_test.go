@@ -62,7 +62,7 @@ func checkLog(t *testing.T, l *Log, want []Entry) {
 }
 
 // Each case is checked three times: with the entry cache, without it, and after reopening.
-func TestLogSteps(t *testing.T) {
+func TestAppendsAndTruncationsLeaveTheExpectedEntries(t *testing.T) {
 	type step func(t *testing.T, l *Log)
 	app := func(first, last, term uint64) step {
 		return func(t *testing.T, l *Log) { must(t, l.Append(run(first, last, term))) }
@@ -149,7 +149,7 @@ func TestAppendRejectsInvalidEntries(t *testing.T) {
 	}
 }
 
-func TestEntryRoundTrip(t *testing.T) {
+func TestEntryKeepsItsFieldsAcrossAReopen(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
 	at := time.Now()
@@ -177,7 +177,7 @@ func TestEntryRoundTrip(t *testing.T) {
 	must(t, s.Close())
 }
 
-func TestVoteAndTerm(t *testing.T) {
+func TestVoteAndTermPersistAndNeverGoBack(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
 	l := s.Log(1)

@@ -9,7 +9,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-func TestMetricsRegistration(t *testing.T) {
+func TestMetricsAreRegisteredOnceAndRemovedOnClose(t *testing.T) {
 	reg := prometheus.NewPedanticRegistry()
 	fs := storagetest.New()
 	fs.SetFree(100 << 20)

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-func TestInterruptedRestore(t *testing.T) {
+func TestInterruptedRestoreBlocksOpenUntilItIsRepeated(t *testing.T) {
 	fs := storagetest.New()
 	open := func(restore bool, node string) (*storage.Store, error) {
 		cfg := storagetest.Config(t, fs, "data")

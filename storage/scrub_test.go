@@ -97,7 +97,7 @@ func TestScrubFindsMissingTable(t *testing.T) {
 }
 
 // Continuous scrubbing during writes, flushes and compactions reports no damage, and stops at Close.
-func TestScrubDuringCompactions(t *testing.T) {
+func TestScrubDuringCompactionsReportsNoDamage(t *testing.T) {
 	fs := storagetest.New()
 	cfg, fatal, _ := scrubConfig(t, fs)
 	cfg.ScrubInterval = time.Microsecond

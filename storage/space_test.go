@@ -8,7 +8,7 @@ import (
 )
 
 // Leaving a level takes an eighth more than its threshold, so that it does not flap.
-func TestSpaceLevels(t *testing.T) {
+func TestSpaceLevelsHaveHysteresis(t *testing.T) {
 	sp := newSpaceMonitor(vfs.NewMem(), Config{WarnSpace: 1600, LowSpace: 800, FullSpace: 80, Logger: slog.New(slog.DiscardHandler)})
 	const unknown = -1
 	level := SpaceOK

@@ -60,7 +60,7 @@ func TestGroupsHaveSeparateKeys(t *testing.T) {
 	}
 }
 
-func TestIterMoves(t *testing.T) {
+func TestIteratorSeeksAndStepsWithinItsBounds(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)

@@ -69,7 +69,7 @@ func run(first, last, term uint64) []Entry {
 	return all
 }
 
-func TestReopen(t *testing.T) {
+func TestReopenedStoreKeepsItsIdentityLogAndState(t *testing.T) {
 	for name, fs := range map[string]vfs.FS{"disk": vfs.Default, "memory": vfs.NewCrashableMem()} {
 		t.Run(name, func(t *testing.T) {
 			cfg := testConfig(fs, filepath.Join(t.TempDir(), "a", "b"))

@@ -60,7 +60,7 @@ func chunksOf(t *testing.T, e *Export) [][]byte {
 	}
 }
 
-func TestExportImportRoundTrip(t *testing.T) {
+func TestImportReplacesTheStateWithTheExportAtomically(t *testing.T) {
 	fs := vfs.NewCrashableMem()
 	from := openTest(t, testConfig(fs, "from"))
 	defer func() { must(t, from.Close()) }()
@@ -155,7 +155,7 @@ func TestExportImportRoundTrip(t *testing.T) {
 }
 
 // A chunk is valid only after its original predecessors.
-func TestChunkChain(t *testing.T) {
+func TestChunkIsValidOnlyIfItContinuesItsPredecessors(t *testing.T) {
 	h := Header{Version: layoutVersion, ID: [16]byte{1}}
 	var start exportPosition
 	first := newChunk(h, start)

@@ -9,7 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-func TestVotesRoundTrip(t *testing.T) {
+func TestVotesSurviveARoundTripAndTruncationIsDetected(t *testing.T) {
 	want := map[uint32]hardState{
 		0:         {generation: 1, term: 2, voteTerm: 3, voted: true, candidate: "n1/abc.1"},
 		7:         {term: 4},

@@ -6,7 +6,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-func TestWatermarksRoundTrip(t *testing.T) {
+func TestWatermarksSurviveARoundTripAndTruncationIsDetected(t *testing.T) {
 	want := watermarkSet{
 		groups: map[uint32]watermark{
 			0:         {generation: 1, index: 2, term: 3, current: 4, applied: 5},
@@ -25,7 +25,7 @@ func TestWatermarksRoundTrip(t *testing.T) {
 	}
 }
 
-func TestWatermarkOrder(t *testing.T) {
+func TestWatermarkComparesTermBeforeIndex(t *testing.T) {
 	m := watermark{index: 10, term: 5}
 	for _, c := range []struct {
 		index, term uint64

@@ -42,7 +42,7 @@ func describeTestCluster(leader, members string) (c admin.Cluster) {
 }
 
 // Operators stop the next node on the strength of these numbers.
-func TestG12ClusterHealth(t *testing.T) {
+func TestG12HealthReportsToleratedFailuresAndProblems(t *testing.T) {
 	for _, tc := range []struct {
 		leader, members string
 		tolerated       int
@@ -119,7 +119,7 @@ func TestDebouncer(t *testing.T) {
 	}
 }
 
-func TestQuorumWatch(t *testing.T) {
+func TestLastingQuorumLossIsLoggedAtIntervalsUntilItEnds(t *testing.T) {
 	var log bytes.Buffer
 	q := quorumWatch{log: slog.New(slog.NewTextHandler(&log, nil)), delay: quorumLogDelay}
 	for i, step := range []struct {

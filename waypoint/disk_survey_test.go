@@ -81,7 +81,7 @@ func TestG15NoBacklogIsChosenWhileSpaceReturns(t *testing.T) {
 	}
 }
 
-func TestG15MajorityUserOfTheDisk(t *testing.T) {
+func TestG15MajorityUserNeedsMoreThanHalfOfTheBytes(t *testing.T) {
 	topics := []shard.TopicSize{{Payer: "alice", Needed: 40}, {Payer: "bob", Needed: 20}, {Payer: "bob", Needed: 20}}
 	if got := majorityUser(topics); got != "" {
 		t.Errorf("%q has the majority with exactly half", got)

@@ -13,7 +13,7 @@ import (
 )
 
 // Every message of the protocol is tried as a request from a member, an interior router, an edge and a stranger.
-func TestG13RequestsOfRestrictedRouters(t *testing.T) {
+func TestG13RestrictedRoutersMayRequestOnlyWhatIsGranted(t *testing.T) {
 	state, guard := auth.NewState(), auth.NewGuard(auth.Config{Node: "a", Members: []string{"a", "b"}})
 	state.Roles["all"] = &auth.Role{Receive: []string{"#"}}
 	state.Users["alice"], state.Users["bob"] = &auth.User{Roles: []string{"all"}}, &auth.User{Roles: []string{"all"}}

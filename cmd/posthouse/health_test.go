@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func TestHealth(t *testing.T) {
+func TestHealthCommandProbesTheConfiguredListener(t *testing.T) {
 	// serve starts a server and returns its port.
 	serve := func(handler http.HandlerFunc) string {
 		server := httptest.NewServer(handler)

@@ -15,9 +15,9 @@ import (
 
 var manDir = flag.String("man", "", "write the man pages to this directory")
 
-// TestManPages generates a man page for every command; deploy/packages/build runs it with -man. The generator is a test
+// TestManPagesAreGeneratedFromTheHelp generates a man page for every command; deploy/packages/build runs it with -man. The generator is a test
 // so that its dependencies stay out of the binary.
-func TestManPages(t *testing.T) {
+func TestManPagesAreGeneratedFromTheHelp(t *testing.T) {
 	dir := cmp.Or(*manDir, t.TempDir())
 	root := newRoot(t.Context(), nil)
 	root.DisableAutoGenTag = true

@@ -20,7 +20,7 @@ func runMain(t *testing.T, args ...string) (int, string) {
 }
 
 // The systemd unit relies on this code.
-func TestInvalidConfigurationExitCode(t *testing.T) {
+func TestInvalidConfigurationExitsWithCode78(t *testing.T) {
 	if code, out := runMain(t, "serve", "--memory", "much"); code != 78 {
 		t.Errorf("exit code %d, want 78: %s", code, out)
 	}

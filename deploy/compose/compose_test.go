@@ -124,7 +124,7 @@ func (s *stack) app(node int) *goamqp.Conn {
 }
 
 // One command starts a secure cluster, which survives the loss of a container.
-func TestUp(t *testing.T) {
+func TestUpStartsASecureClusterThatSurvivesANodeLoss(t *testing.T) {
 	s := newStack(t)
 	s.env = append(s.env, "POSTHOUSE_API=http://127.0.0.1:1") // the script must not use the caller's cluster
 	instructions := s.must("deploy/compose/up")
@@ -158,7 +158,7 @@ func TestUp(t *testing.T) {
 }
 
 // A second run starts a stopped node and changes nothing else.
-func TestUpAgain(t *testing.T) {
+func TestSecondUpOnlyStartsStoppedNodes(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := newStack(t)
 	state := func() string {
@@ -176,7 +176,7 @@ func TestUpAgain(t *testing.T) {
 }
 
 // An upgrade replaces one node at a time, and keeps a changed password.
-func TestUpgrade(t *testing.T) {
+func TestUpgradeReplacesOneNodeAtATime(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := newStack(t)
 	s.must("deploy/compose/up")

@@ -74,7 +74,7 @@ func selects(t *testing.T, selector *metav1.LabelSelector, set map[string]string
 
 // Each variant passes `helm lint --strict`, decodes strictly, and meets the Pod Security Standard "restricted". Its
 // selectors match its pods.
-func TestVariants(t *testing.T) {
+func TestEveryVariantRendersValidRestrictedManifests(t *testing.T) {
 	evaluator := must(policy.NewEvaluator(policy.DefaultChecks(), nil))(t)
 	for name, values := range variants {
 		t.Run(name, func(t *testing.T) {
@@ -119,7 +119,7 @@ func containerPort(t *testing.T, c corev1.Container, name string) int32 {
 	return c.Ports[i].ContainerPort
 }
 
-func TestInvalidValues(t *testing.T) {
+func TestInvalidValuesAreRefused(t *testing.T) {
 	for values, want := range map[string]string{
 		`replicas: 9`:                                     "/replicas",
 		`replicas: 4`:                                     "/replicas",
@@ -147,7 +147,7 @@ func TestInvalidValues(t *testing.T) {
 	}
 }
 
-func TestLongestReleaseName(t *testing.T) {
+func TestLongestReleaseNameYieldsValidObjectNames(t *testing.T) {
 	o := must(tryRender(t, "a."+strings.Repeat("b", 51), withCertManager, nil))(t)
 	for _, object := range all[metav1.Object](o) {
 		equal(t, "problems of the name "+object.GetName(), validation.IsDNS1035Label(object.GetName()), nil)
@@ -156,7 +156,7 @@ func TestLongestReleaseName(t *testing.T) {
 	equal(t, "problems of the revision label", validation.IsValidLabelValue(all[*appsv1.StatefulSet](o)[0].Name+"-0123456789"), nil)
 }
 
-func TestStatefulSet(t *testing.T) {
+func TestStatefulSetHasSafeDefaults(t *testing.T) {
 	o := render(t, ``)
 	sts := statefulSet(t, o)
 	pod, c := sts.Spec.Template, sts.Spec.Template.Spec.Containers[0]
@@ -183,7 +183,7 @@ func TestStatefulSet(t *testing.T) {
 }
 
 // Changing replicas changes the seeds and the certificate, but restarts no pod.
-func TestReplicas(t *testing.T) {
+func TestChangingReplicasRestartsNoPod(t *testing.T) {
 	three := render(t, ``)
 	for _, n := range []int{1, 5} {
 		o := render(t, fmt.Sprint("replicas: ", n), three...)
@@ -195,7 +195,7 @@ func TestReplicas(t *testing.T) {
 	}
 }
 
-func TestMaintenance(t *testing.T) {
+func TestMaintenanceReplacesTheNodesWithAnOfflinePod(t *testing.T) {
 	equal(t, "pods by default", len(all[*corev1.Pod](render(t, ``))), 0)
 	equal(t, "claims without newVolume", len(all[*corev1.PersistentVolumeClaim](render(t, `maintenance: {pod: posthouse-1}`))), 0)
 
@@ -223,7 +223,7 @@ func TestLoadBalancerExposesOnlyAMQP(t *testing.T) {
 	equal(t, "exposed ports", exposed, []int32{5671})
 }
 
-func TestSettings(t *testing.T) {
+func TestSettingsReachTheConfigFileAndRestartThePods(t *testing.T) {
 	o := render(t, `config: {amqp: {drain: 9s, tls: {cert: /my.crt}}, limits: {max-subscriptions: 1000000}}`)
 	file := get[*corev1.ConfigMap](t, o, "posthouse").Data["posthouse.yaml"]
 	for _, want := range []string{"cert: /my.crt", "drain: 9s", "listen: 0.0.0.0:5671", "max-subscriptions: 1000000"} {
@@ -237,7 +237,7 @@ func TestSettings(t *testing.T) {
 	}
 }
 
-func TestPodAdditions(t *testing.T) {
+func TestExtraVariablesAndVolumesReachThePod(t *testing.T) {
 	o := render(t, withExtras)
 	c := statefulSet(t, o).Spec.Template.Spec.Containers[0]
 	equal(t, "last variable", c.Env[len(c.Env)-1], corev1.EnvVar{Name: "GOMAXPROCS", Value: "2"})
@@ -245,7 +245,7 @@ func TestPodAdditions(t *testing.T) {
 	equal(t, "mounted Secrets", mountedSecrets(t, o), []string{"posthouse-tls", "posthouse-admin/password", "public-tls"})
 }
 
-func TestNetworkPolicy(t *testing.T) {
+func TestNetworkPolicyAdmitsOnlyTheListedPeers(t *testing.T) {
 	const nodes = "pods app.kubernetes.io/instance=posthouse,app.kubernetes.io/name=posthouse"
 	for values, want := range map[string]map[int]string{
 		``:          {5671: "pods <none>", 8672: "pods <none>", 7100: nodes, 7101: nodes},
@@ -275,7 +275,7 @@ func TestNetworkPolicy(t *testing.T) {
 }
 
 // Prometheus scrapes each pod once, through the headless Service, which includes pods that are not ready.
-func TestServiceMonitor(t *testing.T) {
+func TestServiceMonitorScrapesEachPodOnce(t *testing.T) {
 	equal(t, "monitors by default", len(all[*monitoring.ServiceMonitor](render(t, ``))), 0)
 	o := render(t, withMonitor)
 	m := get[*monitoring.ServiceMonitor](t, o, "posthouse")
@@ -356,7 +356,7 @@ func mountedSecrets(t *testing.T, o objects) (names []string) {
 }
 
 // With these values the chart generates nothing, so tools that cannot look up Secrets, such as Argo CD, can render it.
-func TestExistingSecrets(t *testing.T) {
+func TestExistingSecretsReplaceGeneratedOnes(t *testing.T) {
 	for values, want := range map[string]string{withTLSSecret: "my-tls", withCertManager: "posthouse-tls"} {
 		o := render(t, values+"\n"+withAdminSecret)
 		equal(t, "number of Secrets", len(all[*corev1.Secret](o)), 0)
@@ -364,7 +364,7 @@ func TestExistingSecrets(t *testing.T) {
 	}
 }
 
-func TestCertManager(t *testing.T) {
+func TestCertManagerUsesASelfSignedCAOrTheGivenIssuer(t *testing.T) {
 	o := render(t, withCertManager)
 	leaf := get[*certmanager.Certificate](t, o, "posthouse").Spec
 	equal(t, "Secret", leaf.SecretName, mountedSecrets(t, o)[0])

@@ -111,7 +111,7 @@ func TestDeadlinesDoNotOverflow(t *testing.T) {
 }
 
 // With more jumps than a timeline keeps, ages may be too low but never too high, and Cutoff agrees with Age.
-func TestManyJumps(t *testing.T) {
+func TestAgesAreNeverTooHighAfterManyJumps(t *testing.T) {
 	rng := testenv.Rand(1)
 	var steps []int64
 	for i := range 6 * maxJumps {

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestG15Claims(t *testing.T) {
+func TestG15ClaimIsGrantedOnlyWithinCapShareAndBound(t *testing.T) {
 	for _, test := range []struct {
 		name  string
 		claim Claim

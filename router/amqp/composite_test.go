@@ -150,7 +150,7 @@ func split(t *testing.T, b []byte) (code uint64, fields [][]byte) {
 	return code, fields
 }
 
-func TestEveryFieldOfEveryComposite(t *testing.T) {
+func TestEveryFieldOfEveryCompositeIsDecodedAndChecked(t *testing.T) {
 	for _, c := range composites {
 		t.Run(c.typ, func(t *testing.T) {
 			names := strings.Fields(c.fields)
@@ -212,7 +212,7 @@ func wantFieldError(t *testing.T, err error, typ, field string, condition Symbol
 	}
 }
 
-func TestSymbolicDescriptors(t *testing.T) {
+func TestSymbolicAndLongDescriptorsDecodeLikeShortOnes(t *testing.T) {
 	names := map[string]string{
 		"header": "amqp:header:list", "properties": "amqp:properties:list", "error": "amqp:error:list",
 	}
@@ -238,7 +238,7 @@ func TestSymbolicDescriptors(t *testing.T) {
 	}
 }
 
-func TestMultipleSymbols(t *testing.T) {
+func TestMultipleFieldTakesASymbolOrAnArrayOrListOfSymbols(t *testing.T) {
 	for _, c := range []struct {
 		name, field string
 		want        []Symbol
@@ -275,7 +275,7 @@ func TestMultipleSymbols(t *testing.T) {
 	}
 }
 
-func TestFieldsOutOfRange(t *testing.T) {
+func TestFieldsOutOfRangeAreInvalid(t *testing.T) {
 	tag33 := append([]byte{0xa0, 33}, make([]byte, 33)...)
 	for _, c := range []struct {
 		typ, field string
@@ -315,7 +315,7 @@ func compound(code byte, count int, items []byte) []byte {
 	return append([]byte{code, byte(len(items) + 1), byte(count)}, items...)
 }
 
-func TestDuplicateKeys(t *testing.T) {
+func TestDuplicateMapKeysAreDecodeErrors(t *testing.T) {
 	for _, c := range []struct {
 		typ, field string
 		index      int
@@ -338,7 +338,7 @@ func TestDuplicateKeys(t *testing.T) {
 }
 
 // 3.5.8, 1.3: null filters are dropped, and filters are identified by descriptor, not by name.
-func TestFilters(t *testing.T) {
+func TestNullFiltersAreDroppedAndOthersAreFoundByDescriptor(t *testing.T) {
 	set := "c1 1a 06" + "a3 01 61 40" + "a3 01 62 00 80 0000468c00000004 a1 01 78" + "a3 01 63 53 07"
 	a, err := inAttach(5)(compositeOf(CodeSource, [][]byte{{0x40}, {0x40}, {0x40}, {0x40}, {0x40}, {0x40}, {0x40}, unhex(t, set)}))
 	if err != nil {
@@ -365,7 +365,7 @@ func TestFilters(t *testing.T) {
 }
 
 // States decode from every list encoding.
-func TestStateEncodings(t *testing.T) {
+func TestStatesDecodeFromEveryListEncoding(t *testing.T) {
 	for in, want := range map[string]DeliveryState{
 		"00 53 24 45":                   Accepted{},
 		"00 53 24 c0 01 00":             Accepted{},
@@ -401,7 +401,7 @@ func TestIsOutcome(t *testing.T) {
 	}
 }
 
-func TestUnknownPerformative(t *testing.T) {
+func TestUnknownOrMalformedPerformativeIsAnError(t *testing.T) {
 	for _, in := range []string{"00 53 19 45", "00 a3 01 78 45", "00 53 28 45", "00 40 45"} {
 		_, _, err := DecodePerformative(unhex(t, in))
 		wantFieldError(t, err, "performative", "", ErrCondDecodeError, "unknown descriptor")
@@ -420,7 +420,7 @@ func TestUnknownPerformative(t *testing.T) {
 	}
 }
 
-func TestDecodeErrorText(t *testing.T) {
+func TestErrorTextNamesTheConditionFieldAndReason(t *testing.T) {
 	e := &DecodeError{Condition: ErrCondInvalidField, Type: "begin", Field: "handle-max", Reason: "mandatory field is missing"}
 	if s := e.Error(); s != "amqp: begin.handle-max: mandatory field is missing (amqp:invalid-field)" {
 		t.Error(s)

@@ -2,7 +2,7 @@ package amqp
 
 import "testing"
 
-func TestRepeatedDelayAnnotation(t *testing.T) {
+func TestRepeatedDelayAnnotationIsAnError(t *testing.T) {
 	for _, key := range []Symbol{AnnotationDeliveryTime, AnnotationDeliveryDelay} {
 		entry := MapEntry{Key: key, Value: int64(1)}
 		m := Message{MessageAnnotations: Map{entry, entry}, Value: "x"}

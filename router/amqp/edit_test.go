@@ -111,7 +111,7 @@ func TestEditPreservesUnchangedSections(t *testing.T) {
 	}
 }
 
-func TestEditOfLongMaps(t *testing.T) {
+func TestEditRemovesAndAddsManyEntriesOfALongMap(t *testing.T) {
 	old := make(Map, 200)
 	var changes []Change
 	want := make(Map, 0, 300)
@@ -134,7 +134,7 @@ func TestEditOfLongMaps(t *testing.T) {
 	}
 }
 
-func TestEditErrors(t *testing.T) {
+func TestEditOfMalformedAnnotationsFailsAndAppendsNothing(t *testing.T) {
 	for name, c := range map[string]struct{ in, typ, reason string }{
 		"delivery annotations are broken": {"00 53 71 c1 02 01 40", "delivery-annotations", "odd number"},
 		"message annotations are broken":  {"00 53 72 c1 04 02 a1 01 57", "message-annotations", "truncated"},

@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// TestFootprint compares the estimate with measured heap usage, for the shapes that inflate most when decoded.
-func TestFootprint(t *testing.T) {
+// TestFootprintIsCloseToMeasuredHeapUsage compares the estimate with measured heap usage, for the shapes that inflate most when decoded.
+func TestFootprintIsCloseToMeasuredHeapUsage(t *testing.T) {
 	list := func(code ...byte) []byte { // 30,000 copies of one item
 		b, at := beginCompound(nil, fcList8)
 		for range 30_000 {

@@ -33,7 +33,7 @@ func TestNextFrame(t *testing.T) {
 }
 
 // An incomplete frame yields neither a frame nor an error.
-func TestIncompleteFrame(t *testing.T) {
+func TestIncompleteFrameYieldsNeitherAFrameNorAnError(t *testing.T) {
 	whole := AppendFrame(nil, 1, &Close{Error: &Error{Condition: ErrCondStolen}})
 	for n := range whole {
 		_, rest, ok, err := NextFrame(whole[:n], 512)
@@ -47,7 +47,7 @@ func TestIncompleteFrame(t *testing.T) {
 	}
 }
 
-func TestMalformedFrames(t *testing.T) {
+func TestMalformedFramesAreFramingErrors(t *testing.T) {
 	for _, c := range []struct{ name, bytes, reason string }{
 		{"size below the header", "00000007", "smaller than the frame header"},
 		{"size zero", "00000000 02", "smaller than the frame header"},
@@ -70,7 +70,7 @@ func TestMalformedFrames(t *testing.T) {
 }
 
 // The payload can be written separately, after the performative.
-func TestTransferFrame(t *testing.T) {
+func TestTransferPayloadCanBeWrittenSeparately(t *testing.T) {
 	transfer := &Transfer{Handle: 1, DeliveryID: Some(uint32(2)), DeliveryTag: []byte("t"), MessageFormat: Some(uint32(0))}
 	front := AppendTransferFrame([]byte("before"), 3, transfer, len("payload"))
 	f, rest, ok, err := NextFrame(append(front[len("before"):], "payload"...), 512)
@@ -99,7 +99,7 @@ func TestTransferIsNeverLongerWithoutMore(t *testing.T) {
 	}
 }
 
-func TestSASLFrames(t *testing.T) {
+func TestSASLFramesRoundTripAndMalformedOnesAreErrors(t *testing.T) {
 	for _, x := range []SASLBody{
 		&SASLMechanisms{Mechanisms: []Symbol{"ANONYMOUS"}},
 		&SASLMechanisms{Mechanisms: []Symbol{"EXTERNAL", "PLAIN"}},
@@ -133,7 +133,7 @@ func TestSASLFrames(t *testing.T) {
 	}
 }
 
-func TestProtocolHeaders(t *testing.T) {
+func TestProtocolHeadersRoundTripAndMalformedOnesAreErrors(t *testing.T) {
 	for h, want := range map[ProtocolHeader]string{
 		HeaderAMQP: "AMQP\x00\x01\x00\x00", HeaderTLS: "AMQP\x02\x01\x00\x00", HeaderSASL: "AMQP\x03\x01\x00\x00",
 		{ID: 0, Major: 0, Minor: 9, Revision: 1}: "AMQP\x00\x00\x09\x01",

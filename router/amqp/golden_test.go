@@ -67,8 +67,8 @@ type message struct {
 	Message *Message // nil if more transfers follow
 }
 
-// TestGolden decodes the recorded frames, compares them with the expected values, and round-trips them.
-func TestGolden(t *testing.T) {
+// TestRecordedFramesDecodeAsExpectedAndRoundTrip decodes the recorded frames, compares them with the expected values, and round-trips them.
+func TestRecordedFramesDecodeAsExpectedAndRoundTrip(t *testing.T) {
 	for file, want := range goldenWant {
 		t.Run(file, func(t *testing.T) {
 			got := readGolden(t, file)

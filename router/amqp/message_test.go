@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestMessageRoundTrip(t *testing.T) {
+func TestMessagesSurviveARoundTrip(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		m    Message
@@ -36,7 +36,7 @@ func TestMessageRoundTrip(t *testing.T) {
 	}
 }
 
-func TestMessageWithoutBody(t *testing.T) {
+func TestBodyIsOptionalInDecodingButAlwaysEncoded(t *testing.T) {
 	if m, err := DecodeMessage(nil); err != nil || !reflect.DeepEqual(m, &Message{}) {
 		t.Errorf("%+v, %v", m, err)
 	}
@@ -48,7 +48,7 @@ func TestMessageWithoutBody(t *testing.T) {
 	}
 }
 
-func TestDecodeMessageErrors(t *testing.T) {
+func TestDecodeMessageErrorsNameTheSectionAndReason(t *testing.T) {
 	for _, c := range []struct{ in, typ, field, reason string }{
 		{"00 53 70 c0 02 01 43", "header", "durable", "expected boolean"},
 		{"00 53 71 c1 02 01 40", "delivery-annotations", "", "odd number"},

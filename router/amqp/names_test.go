@@ -31,7 +31,7 @@ func TestCodeOf(t *testing.T) {
 	}
 }
 
-func TestNames(t *testing.T) {
+func TestRolesFieldsSectionsAndHeadersPrintTheirNames(t *testing.T) {
 	for got, want := range map[string]string{
 		RoleSender.String():                "sender",
 		RoleReceiver.String():              "receiver",
@@ -60,7 +60,7 @@ func TestOptional(t *testing.T) {
 	}
 }
 
-func TestErrorfAndMissingCondition(t *testing.T) {
+func TestErrorfFormatsAndAMissingConditionEncodesAsInternalError(t *testing.T) {
 	e := Errorf(ErrCondNotFound, "no node %q", "a")
 	if e.Error() != `amqp:not-found: no node "a"` {
 		t.Error(e)
@@ -73,7 +73,7 @@ func TestErrorfAndMissingCondition(t *testing.T) {
 }
 
 // A zero MaxFrameSize encodes as absent.
-func TestOpenWithoutMaxFrameSize(t *testing.T) {
+func TestZeroMaxFrameSizeEncodesAsAbsent(t *testing.T) {
 	var o Open
 	if _, err := o.Decode((&Open{ContainerID: "c"}).Append(nil)); err != nil || o.MaxFrameSize != DefaultMaxFrameSize || o.ChannelMax != 0 {
 		t.Errorf("%+v, %v", o, err)
@@ -81,7 +81,7 @@ func TestOpenWithoutMaxFrameSize(t *testing.T) {
 }
 
 // The typed Append functions agree with AppendValue.
-func TestAppenders(t *testing.T) {
+func TestTypedAppendFunctionsAgreeWithAppendValue(t *testing.T) {
 	for _, c := range []struct {
 		got  []byte
 		want any

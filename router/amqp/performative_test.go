@@ -94,7 +94,7 @@ var performatives = []struct {
 	{"close full", &Close{Error: &Error{Condition: ErrCondConnectionForced}}},
 }
 
-func TestPerformativeRoundTrip(t *testing.T) {
+func TestPerformativesSurviveARoundTrip(t *testing.T) {
 	for _, c := range performatives {
 		t.Run(c.name, func(t *testing.T) {
 			body := append(c.p.Append(nil), "payload"...)

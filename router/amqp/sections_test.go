@@ -181,7 +181,7 @@ func scan(t testing.TB, payload []byte) *Sections {
 	return s
 }
 
-func TestLookups(t *testing.T) {
+func TestLookupsReturnTheValuesOfEachSection(t *testing.T) {
 	s := scan(t, join(secHeader, secDelivery, secMessage, secProperties, secApp, secData, secFooter))
 	h, err := s.Header()
 	if want := (Header{true, 7, Some(uint32(1000)), true, 2}); err != nil || h != want {
@@ -232,7 +232,7 @@ func TestLookups(t *testing.T) {
 	}
 }
 
-func TestLookupsWithoutSections(t *testing.T) {
+func TestLookupsInAbsentSectionsReturnDefaults(t *testing.T) {
 	s := scan(t, secValue)
 	if h, err := s.Header(); err != nil || h != DefaultHeader() {
 		t.Errorf("header %+v, %v", h, err)
@@ -263,7 +263,7 @@ func TestLookupsWithoutSections(t *testing.T) {
 	}
 }
 
-func TestLookupErrors(t *testing.T) {
+func TestLookupErrorsNameTheSectionAndReason(t *testing.T) {
 	s := scan(t, unhex(t, "00 53 70 c0 02 01 a1"+"00 53 72 c1 02 01 40"+"00 53 73 c0 05 03 40 40 52 07"+"00 53 74 c1 04 02 a1 01 57"))
 	_, err := s.Header()
 	wantFieldError(t, err, "header", "durable", ErrCondInvalidField, "expected boolean, found string")

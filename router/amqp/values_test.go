@@ -146,7 +146,7 @@ func TestAppendTheShortestEncoding(t *testing.T) {
 }
 
 // Values that need 32-bit encodings, and arrays whose items need different widths.
-func TestLongEncodings(t *testing.T) {
+func TestEncodingIsWideEnoughForLongValuesAndArrayItems(t *testing.T) {
 	long := strings.Repeat("x", 256)
 	many := make([]any, 256)
 	for i := range many {
@@ -185,7 +185,7 @@ func TestLongEncodings(t *testing.T) {
 }
 
 // These Go types can be encoded, but decode as another type.
-func TestConvenienceTypes(t *testing.T) {
+func TestConvenienceTypesDecodeAsTheirAMQPEquivalents(t *testing.T) {
 	for _, c := range []struct{ in, out any }{
 		{7, int64(7)},
 		{map[Symbol]any{"b": 1, "a": "x"}, Map{{Symbol("a"), "x"}, {Symbol("b"), int64(1)}}},
@@ -211,7 +211,7 @@ func TestConvenienceTypes(t *testing.T) {
 	}
 }
 
-func TestMalformedValues(t *testing.T) {
+func TestMalformedValuesAreDecodeErrors(t *testing.T) {
 	for _, c := range []struct{ name, bytes, reason string }{
 		{"nothing", "", "truncated"},
 		{"unknown format code", "57 00", "unknown format code 0x57"},
@@ -314,7 +314,7 @@ func roundTripError(v any) (err error) {
 	return err
 }
 
-func TestUnencodableValues(t *testing.T) {
+func TestUnencodableValuesFailTheRoundTripCheck(t *testing.T) {
 	for _, v := range []any{nil, 1, "a", Map{{"a", 1}}, []any{[]any{}}, Array{Items: []any{"a", "b"}}} {
 		if err := roundTripError(v); err != nil {
 			t.Errorf("%#v: %v", v, err)

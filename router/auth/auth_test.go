@@ -23,7 +23,7 @@ func guardWith(t *testing.T, cfg Config, edit func(*State)) *Guard {
 	return g
 }
 
-func TestUserVariable(t *testing.T) {
+func TestUserVariableMatchesOnlyTheUsersOwnAddresses(t *testing.T) {
 	g := guardWith(t, Config{Required: true}, func(s *State) {
 		s.Roles["own"] = &Role{Send: []string{"inbox/${user}/#", "dotted.${user}.#", "dev-${user}"}}
 		s.Users["a"], s.Users["a.b"] = &User{Roles: []string{"own"}}, &User{Roles: []string{"own"}}
@@ -50,7 +50,7 @@ func TestUserVariable(t *testing.T) {
 	}
 }
 
-func TestGrants(t *testing.T) {
+func TestMostSpecificGrantDecidesARoutersUsers(t *testing.T) {
 	g := guardWith(t, Config{Node: "a", Members: []string{"a"}}, func(s *State) {
 		s.Routers["edge-*"] = &Grant{Users: []string{"*"}, Addresses: []string{"#"}}
 		s.Routers["edge-lab*"] = &Grant{Users: []string{"lab-*"}}

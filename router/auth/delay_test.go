@@ -69,7 +69,7 @@ func TestG15FailuresLockNoOneOut(t *testing.T) {
 }
 
 // A right guess that finds the waiting list full is not revealed, even if its exchange began before the first failure.
-func TestParallelGuesses(t *testing.T) {
+func TestRightGuessIsNotRevealedWhenTheWaitingListIsFull(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		g := guardWith(t, Config{}, func(s *State) { s.Users["bob"] = &User{} })
 		right := g.Login(ViaAMQP, failingHost)

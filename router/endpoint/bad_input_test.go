@@ -20,12 +20,12 @@ const (
 	scopeConnection
 )
 
-// TestG11BadInput checks the error condition and scope for each protocol violation, and that links and sessions outside
+// TestG11ProtocolViolationEndsOnlyItsScope checks the error condition and scope for each protocol violation, and that links and sessions outside
 // the scope still work.
 //
 // Each case starts with session 0, which has link 0 (the peer sends, credit 2, max-message-size 100), link 1 (the peer
 // receives) and link 2 (the peer sends, mode settled), and session 1, which has link 0 (the peer receives).
-func TestG11BadInput(t *testing.T) {
+func TestG11ProtocolViolationEndsOnlyItsScope(t *testing.T) {
 	raw := func(channel uint16, body ...byte) []byte {
 		b := amqp.BeginFrame(nil, amqp.FrameAMQP, channel)
 		return amqp.EndFrame(append(b, body...), 0, 0)
@@ -310,8 +310,8 @@ func (peer *testPeer) skipWhile(skip func(p amqp.Performative) bool) {
 	}
 }
 
-// TestG11BadOpening checks protocol violations up to and including the open.
-func TestG11BadOpening(t *testing.T) {
+// TestG11BadOpeningGetsAnOpenAndACloseWithTheError checks protocol violations up to and including the open.
+func TestG11BadOpeningGetsAnOpenAndACloseWithTheError(t *testing.T) {
 	header := amqp.HeaderAMQP.Append(nil)
 	opened := func(o *amqp.Open) []byte { return append(header[:8:8], frameBytes(0, o, nil)...) }
 	onChannel3 := append(header[:8:8], frameBytes(3, &amqp.Open{ContainerID: "x"}, nil)...)
@@ -344,9 +344,9 @@ func TestG11BadOpening(t *testing.T) {
 	}
 }
 
-// TestG11BadHeader checks that the server responds to an unsupported header with a supported one, and closes the socket
+// TestG11UnsupportedHeaderGetsASupportedOneAndAClosedSocket checks that the server responds to an unsupported header with a supported one, and closes the socket
 // (2.2).
-func TestG11BadHeader(t *testing.T) {
+func TestG11UnsupportedHeaderGetsASupportedOneAndAClosedSocket(t *testing.T) {
 	sasl := &Authentication{Anonymous: true}
 	for _, c := range []struct {
 		name string

@@ -256,7 +256,7 @@ func TestPeerThatDoesNotReadIsDropped(t *testing.T) {
 	})
 }
 
-func TestCloseOfAPeerThatDoesNotRead(t *testing.T) {
+func TestCloseTimesOutIfThePeerDoesNotRead(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{WriteTimeout: time.Hour, CloseTimeout: 2 * time.Second, IdleTimeout: -1}, false, h, func(peer *testPeer) {
 		s := peer.sender()

@@ -94,7 +94,7 @@ func (h *meteredHandler) Attached(l Link) {
 
 func (h *meteredHandler) Delivered(r *Receiver, _ *Delivery) { r.Grant(1, nil) }
 
-func TestG15PublishRate(t *testing.T) {
+func TestG15PublishRateIsCappedAndSharedAmongLinks(t *testing.T) {
 	const limit, seconds = 40, 10
 	for name, c := range map[string]struct {
 		busy, idle uint32

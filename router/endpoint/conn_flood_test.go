@@ -40,7 +40,7 @@ func TestFloodLimiter(t *testing.T) {
 }
 
 // A peer that sends only unproductive frames is throttled and eventually disconnected.
-func TestFloods(t *testing.T) {
+func TestFloodsOfFramesEndTheConnection(t *testing.T) {
 	frame := func(channel uint16, p amqp.Performative) []byte {
 		return amqp.AppendFrame(nil, channel, p)
 	}

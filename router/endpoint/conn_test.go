@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-func TestOpenBeginAttachDetachEndClose(t *testing.T) {
+func TestServerAnswersEachStepFromOpenToClose(t *testing.T) {
 	h := &recorder{credit: 10}
 	runScript(t, Config{ContainerID: "us", IdleTimeout: time.Minute, Properties: map[amqp.Symbol]any{"product": "posthouse"}},
 		false, h, func(peer *testPeer) {
@@ -94,7 +94,7 @@ func TestClientOpensBeginsAndAttaches(t *testing.T) {
 	})
 }
 
-func TestPipelinedOpen(t *testing.T) {
+func TestServerHandlesFramesPipelinedFromOpenToClose(t *testing.T) {
 	h := &recorder{credit: 10}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		// 2.4.2: the client pipelines everything without waiting for the server.
@@ -135,7 +135,7 @@ func TestShutdownIsForced(t *testing.T) {
 	})
 }
 
-func TestCloseTimeout(t *testing.T) {
+func TestUnansweredCloseEndsTheConnectionAfterTheTimeout(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{CloseTimeout: 3 * time.Second}, false, h, func(peer *testPeer) {
 		peer.hello(nil)
@@ -149,7 +149,7 @@ func TestCloseTimeout(t *testing.T) {
 	})
 }
 
-func TestSimultaneousClose(t *testing.T) {
+func TestSimultaneousCloseSendsTheLocalErrorAndEnds(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.hello(nil)
@@ -163,7 +163,7 @@ func TestSimultaneousClose(t *testing.T) {
 	})
 }
 
-func TestRefusedInOpened(t *testing.T) {
+func TestRefusalInOpenedIsAnnouncedInTheOpenFrame(t *testing.T) {
 	h := &recorder{}
 	h.onOpened = func(c *Conn, o *amqp.Open) {
 		c.Close(amqp.Errorf(amqp.ErrCondInvalidField, "container-id"))
@@ -179,7 +179,7 @@ func TestRefusedInOpened(t *testing.T) {
 	})
 }
 
-func TestHeartbeatsAtHalfThePeersTimeout(t *testing.T) {
+func TestHeartbeatsAreSentAtHalfThePeersTimeout(t *testing.T) {
 	for _, isClient := range []bool{false, true} {
 		h := &recorder{}
 		runScript(t, Config{IdleTimeout: -1}, isClient, h, func(peer *testPeer) {
@@ -248,7 +248,7 @@ func TestSlowHandlerDoesNotExpireIdleTimeout(t *testing.T) {
 	})
 }
 
-func TestHandshakeTimeout(t *testing.T) {
+func TestUnfinishedHandshakeTimesOut(t *testing.T) {
 	for name, input := range map[string][]byte{
 		"nothing":     nil,
 		"half header": []byte("AMQ"),
@@ -275,7 +275,7 @@ func TestHandshakeTimeout(t *testing.T) {
 	}
 }
 
-func TestDroppedSocket(t *testing.T) {
+func TestDroppedSocketEndsLinksSessionsAndConnection(t *testing.T) {
 	h := &recorder{credit: 5}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.helloSession()
@@ -291,7 +291,7 @@ func TestDroppedSocket(t *testing.T) {
 	})
 }
 
-func TestAbort(t *testing.T) {
+func TestAbortClosesTheSocketWithoutACloseFrame(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.hello(nil)

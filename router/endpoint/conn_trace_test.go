@@ -32,7 +32,7 @@ func traced(t *testing.T, f *TracedFrame) string {
 }
 
 // A trace captures frames in both directions, the size and first bytes of payloads, and the end of the connection.
-func TestTrace(t *testing.T) {
+func TestTraceCapturesFramesInBothDirectionsUntilTheEnd(t *testing.T) {
 	h := &recorder{credit: 10}
 	runScript(t, testConfig(), false, h, func(peer *testPeer) {
 		peer.helloSession()
@@ -91,7 +91,7 @@ func TestTrace(t *testing.T) {
 }
 
 // A trace that is not read drops and counts frames, and does not stall the connection.
-func TestTraceOverflow(t *testing.T) {
+func TestTracesAreBoundedAndCountTheFramesTheyMiss(t *testing.T) {
 	h := &recorder{credit: 10}
 	runScript(t, testConfig(), false, h, func(peer *testPeer) {
 		peer.helloSession()
@@ -139,7 +139,7 @@ func TestTraceOverflow(t *testing.T) {
 }
 
 // The trace finds frame boundaries however payloads are split between buf and pieces.
-func TestTraceOfPayloadsInPieces(t *testing.T) {
+func TestTraceFindsFramesHoweverPayloadsAreSplit(t *testing.T) {
 	trace := &Trace{payload: 12, ready: make(chan struct{}, 1)}
 	w := &writer{}
 	frame := func(parts ...string) { // upper-case parts become pieces

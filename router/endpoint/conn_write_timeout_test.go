@@ -90,7 +90,7 @@ func TestSlowReaderIsDroppedWhileBudgetIsExhausted(t *testing.T) {
 }
 
 // Progress is measured as a rate, so a peer cannot pin memory by reading an occasional byte.
-func TestWriteProgressRate(t *testing.T) {
+func TestWriteProgressIsMeasuredAsARate(t *testing.T) {
 	start := time.Unix(1000, 0)
 	var p writeProgress
 	for i, step := range []struct {

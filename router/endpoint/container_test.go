@@ -167,7 +167,7 @@ func TestFIFO(t *testing.T) {
 	}
 }
 
-func TestFreeListTrim(t *testing.T) {
+func TestFreeListTrimDropsUnusedEntries(t *testing.T) {
 	var f freeList[int]
 	for i := range 10 {
 		if f.put(&i, 8) != (i < 8) {
@@ -204,7 +204,7 @@ type testOwner struct{ released int }
 
 func (l *testOwner) Release() { l.released++ }
 
-func TestMessages(t *testing.T) {
+func TestMessageHoldsItsMemoryUntilTheLastRelease(t *testing.T) {
 	b := NewBudget(1000)
 	m := NewMessage(make([]byte, 10, 20), b)
 	if b.Used() != 20 {

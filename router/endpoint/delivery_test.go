@@ -139,7 +139,7 @@ func TestNonTerminalStateIsNotFinal(t *testing.T) {
 	})
 }
 
-func TestMultiFrameIn(t *testing.T) {
+func TestIncomingFramesAreJoinedUnlessTheDeliveryIsAborted(t *testing.T) {
 	h := &recorder{credit: 100}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.receiver()
@@ -183,7 +183,7 @@ func TestMultiFrameIn(t *testing.T) {
 	})
 }
 
-func TestEmptyAndResumedDeliveries(t *testing.T) {
+func TestEmptyDeliveriesArriveAndResumedOnesAreIgnored(t *testing.T) {
 	h := &recorder{credit: 100}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.receiver()
@@ -253,7 +253,7 @@ func TestCreditOfDiscardedDeliveriesIsRestored(t *testing.T) {
 	}
 }
 
-func TestLargeMessagesIn(t *testing.T) {
+func TestLargeIncomingMessagesArriveIntactAndAreCharged(t *testing.T) {
 	for _, size := range []int{minSliceSize - 1, minSliceSize, 60000, 300000, 3 << 20} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			h := &recorder{credit: 100, hold: true}
@@ -309,7 +309,7 @@ func (peer *testPeer) fragments() (payload []byte, frames int) {
 	}
 }
 
-func TestMultiFrameOut(t *testing.T) {
+func TestOutgoingMessagesAreSplitToFitThePeersFrames(t *testing.T) {
 	for _, maxFrame := range []uint32{512, 1000, 20000, amqp.DefaultMaxFrameSize} {
 		t.Run(fmt.Sprint(maxFrame), func(t *testing.T) {
 			h := &recorder{}
@@ -449,7 +449,7 @@ func TestLinksAreInterleaved(t *testing.T) {
 	})
 }
 
-func TestCancel(t *testing.T) {
+func TestCancelDropsAQueuedDeliveryAndAbortsAStartedOne(t *testing.T) {
 	h := &recorder{}
 	b := NewBudget(1 << 30)
 	runScript(t, Config{Budget: b}, false, h, func(peer *testPeer) {
@@ -595,7 +595,7 @@ func TestSettlementsGoOutBeforeTheDetach(t *testing.T) {
 	})
 }
 
-func TestSenderSettleModes(t *testing.T) {
+func TestOnlyMixedModeLetsTheSenderChooseToPresettle(t *testing.T) {
 	for mode, want := range map[amqp.SenderSettleMode][2]bool{
 		amqp.SenderSettled:   {true, true},
 		amqp.SenderUnsettled: {false, false},
@@ -622,7 +622,7 @@ func TestSenderSettleModes(t *testing.T) {
 	}
 }
 
-func TestTagsAndMaxMessageSize(t *testing.T) {
+func TestSendEnforcesTagLengthAndMaxMessageSize(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.helloSession()

@@ -62,7 +62,7 @@ func (peer *testPeer) wantTransfer(id uint32, payload string) {
 	}
 }
 
-func TestSendWithinCredit(t *testing.T) {
+func TestSendSucceedsOnlyWithinCredit(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{}, func(peer *testPeer) {
 		s := peer.sender()
 		if _, err := s.Send(&Outgoing{Prefix: []byte("x")}, nil); err != ErrNoCredit {
@@ -89,7 +89,7 @@ func TestSendWithinCredit(t *testing.T) {
 	})
 }
 
-func TestCreditWithDeliveriesInFlight(t *testing.T) {
+func TestCreditExcludesDeliveriesInFlight(t *testing.T) {
 	runScript(t, Config{SendQueue: 1 << 32}, false, &recorder{}, func(peer *testPeer) {
 		s := peer.sender()
 		peer.write(0, credits(0, 0, 5))
@@ -138,7 +138,7 @@ func TestRevokedCreditKeepsDeliveriesQueued(t *testing.T) {
 	})
 }
 
-func TestSenderDrain(t *testing.T) {
+func TestDrainedSenderSendsItsQueueAndReturnsTheRemainingCredit(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{}, func(peer *testPeer) {
 		s := peer.sender()
 		f := credits(0, 0, 10)
@@ -172,7 +172,7 @@ func TestSenderDrain(t *testing.T) {
 	})
 }
 
-func TestEcho(t *testing.T) {
+func TestEchoRequestsAreAnsweredAndCoalesced(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{credit: 4}, func(peer *testPeer) {
 		peer.helloSession()
 		peer.attachAs(amqp.RoleReceiver, 0, "out")
@@ -343,7 +343,7 @@ func TestGrantBatchesFlows(t *testing.T) {
 }
 
 // Withhold never revokes announced credit; it only reduces later grants.
-func TestWithhold(t *testing.T) {
+func TestWithholdReducesOnlyLaterGrants(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{credit: 4}, func(peer *testPeer) {
 		r := peer.receiver()
 		r.Withhold(3)
@@ -370,7 +370,7 @@ func TestWithhold(t *testing.T) {
 	})
 }
 
-func TestReceiverDrain(t *testing.T) {
+func TestReceiverDrainEndsWhenTheSenderReturnsItsCredit(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{credit: 10}, func(peer *testPeer) {
 		r := peer.receiver()
 		if !r.Drain(nil) {
@@ -394,7 +394,7 @@ func TestReceiverDrain(t *testing.T) {
 	})
 }
 
-func TestFlowPropertiesAndAvailable(t *testing.T) {
+func TestFlowCarriesTheLatestPropertiesAndAvailableCount(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{credit: 1}, func(peer *testPeer) {
 		s := peer.sender()
 		s.SetAvailable(42, false, nil)
@@ -417,7 +417,7 @@ func TestFlowPropertiesAndAvailable(t *testing.T) {
 }
 
 // Flow properties set before the attach completes are sent whether or not there is credit.
-func TestFlowPropertiesBeforeAttachResponse(t *testing.T) {
+func TestEarlyFlowPropertiesAreSentAfterTheAttachResponse(t *testing.T) {
 	properties := map[amqp.Symbol]any{"why": "disk"}
 	for _, credit := range []uint32{0, 3} {
 		h := &recorder{}

@@ -137,7 +137,7 @@ func sendsAndReceives(t *testing.T, s *goamqp.Session, second, settled bool) {
 	}
 }
 
-func TestGoAMQPOutcomes(t *testing.T) {
+func TestGoAMQPSenderGetsEachOutcomeOfTheReceiver(t *testing.T) {
 	eachRole(t, testConfig(), func(t *testing.T, b *broker, s *goamqp.Session) {
 		snd, rcv := newGoSender(t, s, nil), newGoReceiver(t, s, &goamqp.ReceiverOptions{Credit: 5})
 		for name, response := range map[string]func(m *goamqp.Message) error{
@@ -176,7 +176,7 @@ func TestGoAMQPOutcomes(t *testing.T) {
 	})
 }
 
-func TestGoAMQPLargeMessages(t *testing.T) {
+func TestGoAMQPExchangesLargeMessagesIntact(t *testing.T) {
 	cfg := testConfig()
 	cfg.Budget = NewBudget(1 << 30)
 	eachRole(t, cfg, func(t *testing.T, b *broker, s *goamqp.Session) {
@@ -205,7 +205,7 @@ func TestGoAMQPLargeMessages(t *testing.T) {
 	})
 }
 
-func TestGoAMQPSmallestFrames(t *testing.T) {
+func TestGoAMQPExchangesAMessageInTheSmallestFrames(t *testing.T) {
 	b := newBroker()
 	cfg := testConfig()
 	cfg.MaxFrameSize = 512
@@ -305,7 +305,7 @@ func TestGoAMQPIsDetached(t *testing.T) {
 	})
 }
 
-func TestGoAMQPSendsTooMuch(t *testing.T) {
+func TestGoAMQPLearnsAndObeysMaxMessageSize(t *testing.T) {
 	cfg := testConfig()
 	cfg.MaxMessageSize = 1000
 	eachRole(t, cfg, func(t *testing.T, b *broker, s *goamqp.Session) {
@@ -321,7 +321,7 @@ func TestGoAMQPSendsTooMuch(t *testing.T) {
 	})
 }
 
-func TestGoAMQPFlowProperties(t *testing.T) {
+func TestGoAMQPReceivesFlowProperties(t *testing.T) {
 	eachRole(t, testConfig(), func(t *testing.T, b *broker, s *goamqp.Session) {
 		got := make(chan map[string]any, 1)
 		newGoReceiver(t, s, &goamqp.ReceiverOptions{OnLinkStateProperties: func(p map[string]any) { got <- p }})
@@ -364,8 +364,8 @@ func TestGoAMQPAuthenticates(t *testing.T) {
 	}
 }
 
-// TestGoAMQPManyClients runs many clients that attach to and detach from one queue concurrently.
-func TestGoAMQPManyClients(t *testing.T) {
+// TestConcurrentGoAMQPClientsReceiveEachMessageOnce runs many clients that attach to and detach from one queue concurrently.
+func TestConcurrentGoAMQPClientsReceiveEachMessageOnce(t *testing.T) {
 	b := newBroker()
 	cfg := testConfig()
 	cfg.Budget = NewBudget(64 << 20)

@@ -11,7 +11,7 @@ import (
 )
 
 // Conn.Links reports each link's counters and when it ran out of credit.
-func TestLinkInfo(t *testing.T) {
+func TestLinksReportTheirCountersAndWhenCreditRanOut(t *testing.T) {
 	h := &recorder{}
 	var sender *Sender
 	h.onAttached = func(l Link) {
@@ -93,7 +93,7 @@ type connBroker struct {
 func (s *connBroker) Opened(c *Conn, remote *amqp.Open) { s.conn <- c }
 
 // Conn.Links returns many links in pages.
-func TestLinkInfoPagination(t *testing.T) {
+func TestManyLinksAreListedInPages(t *testing.T) {
 	seen := &connBroker{broker: newBroker(), conn: make(chan *Conn, 1)}
 	s := dialGo(t, serve(t, testConfig(), func() Handler { return seen }), nil)
 	const links = maxLinksPerPage + 10

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-func TestRefuse(t *testing.T) {
+func TestRefuseSendsANullTerminusAndADetachWithTheError(t *testing.T) {
 	for _, role := range []amqp.Role{amqp.RoleSender, amqp.RoleReceiver} {
 		h := &recorder{}
 		var refused Link
@@ -45,7 +45,7 @@ func TestRefuse(t *testing.T) {
 	}
 }
 
-func TestPeerRefusesLink(t *testing.T) {
+func TestPeersRefusalIsReportedAsADetachWithItsError(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.helloSession()
@@ -82,7 +82,7 @@ func TestDetachResponseEchoesClosed(t *testing.T) {
 
 // The name of a link that the peer has detached can be reused at once. The pending detach response is sent before the
 // new attach.
-func TestAttachAgainWhenDetached(t *testing.T) {
+func TestNameOfADetachedLinkCanBeReusedAtOnce(t *testing.T) {
 	h := &recorder{}
 	in := amqp.Attach{Name: "in", Source: &amqp.Source{Address: "x"}, Target: &amqp.Target{}}
 	h.onDetached = func(l Link, d Detached) {
@@ -109,7 +109,7 @@ func TestAttachAgainWhenDetached(t *testing.T) {
 	})
 }
 
-func TestHeldDetach(t *testing.T) {
+func TestHeldDetachDelaysTheResponseButFreesHandleAndName(t *testing.T) {
 	h := &recorder{}
 	h.onDetached = func(l Link, d Detached) { l.HoldDetach() }
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
@@ -140,7 +140,7 @@ func TestHeldDetach(t *testing.T) {
 }
 
 // go-amqp may send a flow after its detach, when a final settlement frees credit.
-func TestFlowAfterDetach(t *testing.T) {
+func TestFlowAfterDetachIsIgnored(t *testing.T) {
 	h := &recorder{onDetached: func(l Link, _ Detached) { l.HoldDetach() }}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		s := peer.sender()
@@ -165,7 +165,7 @@ func TestFlowAfterDetach(t *testing.T) {
 	})
 }
 
-func TestDetachesCross(t *testing.T) {
+func TestCrossingDetachesEndTheLinkOnce(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		s := peer.sender()
@@ -180,7 +180,7 @@ func TestDetachesCross(t *testing.T) {
 	})
 }
 
-func TestEndsCross(t *testing.T) {
+func TestCrossingEndsEndTheSessionOnce(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.sender()
@@ -196,7 +196,7 @@ func TestEndsCross(t *testing.T) {
 	})
 }
 
-func TestPeerDetachesPendingLink(t *testing.T) {
+func TestPendingLinkThatThePeerDetachesCannotBeAccepted(t *testing.T) {
 	h := &recorder{}
 	var l Link
 	h.onAttached = func(x Link) { l = x }
@@ -216,7 +216,7 @@ func TestPeerDetachesPendingLink(t *testing.T) {
 	})
 }
 
-func TestLocalDetachBeforeAttachResponse(t *testing.T) {
+func TestLinkCanBeDetachedBeforeTheAttachResponse(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.helloSession()
@@ -251,7 +251,7 @@ func TestIncompleteUnsettledMapForbidsNewDeliveries(t *testing.T) {
 	})
 }
 
-func TestMaxAttachBytes(t *testing.T) {
+func TestLinksAndSessionsBeyondMaxAttachBytesAreRefused(t *testing.T) {
 	runScript(t, Config{MaxAttachBytes: 10_000}, false, &recorder{}, func(peer *testPeer) {
 		peer.helloSession()
 		a := attach(amqp.RoleReceiver, 0, "l")
@@ -389,7 +389,7 @@ func TestG07FramesOfAllConnectionsAreBounded(t *testing.T) {
 	})
 }
 
-func TestG07OversizedOpen(t *testing.T) {
+func TestG07OversizedOpenClosesTheConnection(t *testing.T) {
 	for name, o := range map[string]*amqp.Open{
 		"large in memory":   {ContainerID: "them", ChannelMax: 1, Properties: inflating(3000)},
 		"large on the wire": {ContainerID: strings.Repeat("x", 65_000), Hostname: strings.Repeat("y", 1000), ChannelMax: 1},
@@ -403,7 +403,7 @@ func TestG07OversizedOpen(t *testing.T) {
 	}
 }
 
-func TestResumeOfFailedLink(t *testing.T) {
+func TestFailedLinkCanBeAttachedAgainWithAnUnsettledMap(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		s := peer.sender()
@@ -512,7 +512,7 @@ func TestOversizedAttachIsTrimmed(t *testing.T) {
 	}
 }
 
-func TestAttachThatDoesNotFit(t *testing.T) {
+func TestAttachResponseThatDoesNotFitRefusesTheLink(t *testing.T) {
 	for _, role := range []amqp.Role{amqp.RoleSender, amqp.RoleReceiver} {
 		h := &recorder{}
 		h.onAttached = func(l Link) {
@@ -549,7 +549,7 @@ func TestAttachThatDoesNotFit(t *testing.T) {
 }
 
 // If the name does not fit in the peer's frames, not even a refusal can be sent.
-func TestNameThatDoesNotFit(t *testing.T) {
+func TestLinkNameThatDoesNotFitEndsTheSession(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{}, func(peer *testPeer) {
 		peer.openMinFrames()
 		peer.write(0, attach(amqp.RoleReceiver, 0, strings.Repeat("l", 600)))
@@ -562,7 +562,7 @@ func TestNameThatDoesNotFit(t *testing.T) {
 }
 
 // A local link whose attach does not fit fails without sending anything.
-func TestLocalAttachThatDoesNotFit(t *testing.T) {
+func TestLocalAttachThatDoesNotFitFailsWithoutBeingSent(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.openMinFrames()
@@ -618,7 +618,7 @@ func TestLongErrorsAreShortened(t *testing.T) {
 	})
 }
 
-func TestManySessions(t *testing.T) {
+func TestNewSessionReusesTheLowestFreeChannel(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{ChannelMax: 3}, false, h, func(peer *testPeer) {
 		peer.hello(&amqp.Open{ContainerID: "them", ChannelMax: 3})
@@ -662,7 +662,7 @@ func TestDispositionsReachAllLinksOfASession(t *testing.T) {
 	})
 }
 
-func TestPeerLimitsArriveAfterLocalUse(t *testing.T) {
+func TestPeersLimitsEndEarlierSessionsAndLinksBeyondThem(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, true, h, func(peer *testPeer) {
 		peer.wantHeader(amqp.HeaderAMQP)
@@ -712,7 +712,7 @@ func TestPeerLimitsArriveAfterLocalUse(t *testing.T) {
 	})
 }
 
-func TestBaseHandler(t *testing.T) {
+func TestBaseHandlerRefusesLinksReleasesMessagesAndDrains(t *testing.T) {
 	// A handler that only accepts links gets BaseHandler's behavior for everything else.
 	runScriptHandler(t, &acceptingHandler{}, func(peer *testPeer) {
 		peer.helloSession()

@@ -36,8 +36,8 @@ func verify(b []byte) (n uint32, err error) {
 	return binary.BigEndian.Uint32(b), nil
 }
 
-// TestClientServerEcho sends messages from a client to a server and back, across a range of frame and message sizes.
-func TestClientServerEcho(t *testing.T) {
+// TestMessagesAreEchoedIntactAtAnyFrameSize sends messages from a client to a server and back, across a range of frame and message sizes.
+func TestMessagesAreEchoedIntactAtAnyFrameSize(t *testing.T) {
 	for _, maxFrame := range []uint32{512, 4096, 64 << 10, 1 << 20} {
 		for _, mode := range []amqp.ReceiverSettleMode{amqp.ReceiverFirst, amqp.ReceiverSecond} {
 			t.Run(fmt.Sprintf("frames of %d, mode %d", maxFrame, mode), func(t *testing.T) {
@@ -374,8 +374,8 @@ func (h *chaos) act(rng *rand.Rand, budget *Budget) bool {
 	return false
 }
 
-// TestChaos calls random methods from several goroutines on both ends, and then ends the connection.
-func TestChaos(t *testing.T) {
+// TestRandomConcurrentCallsLoseNoOutcomeAndLeakNothing calls random methods from several goroutines on both ends, and then ends the connection.
+func TestRandomConcurrentCallsLoseNoOutcomeAndLeakNothing(t *testing.T) {
 	for round := range 5 {
 		budget := NewBudget(16 << 20)
 		cfg := Config{ContainerID: "x", Budget: budget, MaxFrameSize: 2048, SessionWindow: 20}

@@ -23,7 +23,7 @@ func needProton(t *testing.T) {
 	}
 }
 
-func TestProtonClient(t *testing.T) {
+func TestProtonClientInteroperatesWithOurServer(t *testing.T) {
 	needProton(t)
 	for _, name := range []string{"roundtrip", "outcomes", "large", "presettled", "drain", "refused", "heartbeat", "flood", "plain"} {
 		t.Run(name, func(t *testing.T) {
@@ -131,7 +131,7 @@ func (x *protonTester) check() {
 	}
 }
 
-func TestProtonServer(t *testing.T) {
+func TestOurClientExchangesMessagesWithAProtonServer(t *testing.T) {
 	needProton(t)
 	for _, cred := range []*Credentials{nil, {}} {
 		cmd := exec.CommandContext(testContext(t), protonPython, "testdata/proton_server.py")

@@ -47,7 +47,7 @@ func check(mechanism, user, password string) (string, error) {
 	return "", errors.New("wrong")
 }
 
-func TestSASLServer(t *testing.T) {
+func TestSASLServerAcceptsOnlyValidLoginsByOfferedMechanisms(t *testing.T) {
 	plain := func(s string) amqp.SASLBody {
 		return &amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte(strings.ReplaceAll(s, "|", "\x00"))}
 	}
@@ -100,7 +100,7 @@ func TestSASLServer(t *testing.T) {
 	}
 }
 
-func TestSASLMechanismsOffered(t *testing.T) {
+func TestSASLServerOffersTheConfiguredMechanisms(t *testing.T) {
 	for _, c := range []struct {
 		auth Authentication
 		want []amqp.Symbol
@@ -122,7 +122,7 @@ func TestSASLMechanismsOffered(t *testing.T) {
 	}
 }
 
-func TestSASLPlainWithoutInitialResponse(t *testing.T) {
+func TestSASLPlainWithoutInitialResponseGetsAChallenge(t *testing.T) {
 	runScript(t, Config{Authenticate: &Authentication{Check: check}}, false, &recorder{}, func(peer *testPeer) {
 		// The client pipelines its header and sasl-init, without an initial response.
 		b := amqp.HeaderSASL.Append(nil)
@@ -141,7 +141,7 @@ func TestSASLPlainWithoutInitialResponse(t *testing.T) {
 	})
 }
 
-func TestSASLGarbage(t *testing.T) {
+func TestGarbageDuringSASLFailsTheHandshake(t *testing.T) {
 	for name, input := range map[string][]byte{
 		"AMQP frame":      frameBytes(0, &amqp.Open{ContainerID: "x"}, nil),
 		"empty frame":     {0, 0, 0, 8, 2, 1, 0, 0},
@@ -165,7 +165,7 @@ func TestSASLGarbage(t *testing.T) {
 	}
 }
 
-func TestSASLClient(t *testing.T) {
+func TestSASLClientLogsInOrReportsWhyItCannot(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		cred   Credentials

@@ -3,7 +3,7 @@ package endpoint
 import "testing"
 
 // Higher priorities go first, but lower ones are not starved.
-func TestReadyQueuePriorities(t *testing.T) {
+func TestReadyQueueFavorsHighPrioritiesAndStarvesNone(t *testing.T) {
 	var r readyQueue
 	senders := []*Sender{{priority: PriorityLow}, {priority: PriorityLow}, {priority: PriorityNormal}, {priority: PriorityHigh}}
 	for _, s := range senders {

@@ -104,7 +104,7 @@ func TestG07WindowWithoutReadingQueuesLittle(t *testing.T) {
 }
 
 // An application that hit the queue limit gets one Credit call when there is capacity again.
-func TestQueueCapacityNotification(t *testing.T) {
+func TestBlockedSenderIsNotifiedOnceWhenTheQueueHasRoom(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{SendQueue: 100}, false, h, func(peer *testPeer) {
 		s := peer.blockedSender(1000)
@@ -131,7 +131,7 @@ func TestQueueCapacityNotification(t *testing.T) {
 
 // An application that sends only what Credit reported, as a store does, eventually uses all link credit without further
 // flows.
-func TestQueueCapacityNotificationWithoutFailedSend(t *testing.T) {
+func TestQueueCapacityIsReportedWithoutAFailedSend(t *testing.T) {
 	for _, burst := range []int{1, 7, 1000} {
 		h := &recorder{}
 		var mu sync.Mutex // the count must not change between a Send and its accounting
@@ -209,7 +209,7 @@ func TestDrainWaitsForQueueCapacity(t *testing.T) {
 }
 
 // A reader that is paused for memory still dispatches the Credit event.
-func TestQueueCapacityNotificationWhileReaderIsPaused(t *testing.T) {
+func TestQueueCapacityIsReportedWhileTheReaderIsPaused(t *testing.T) {
 	b, free := exhausted()
 	defer free()
 	h := &recorder{credit: 10}

@@ -10,7 +10,7 @@ import (
 
 // Revoke settles written deliveries (2.6.12), immediately or in response to the peer's outcome, and cancels unwritten
 // ones.
-func TestRevoke(t *testing.T) {
+func TestRevokeSettlesWrittenDeliveriesAndCancelsTheRest(t *testing.T) {
 	h := &recorder{}
 	failed := amqp.Modified{DeliveryFailed: true}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
@@ -59,7 +59,7 @@ func TestRevoke(t *testing.T) {
 }
 
 // Revoke skips a delivery whose outcome has already arrived, even if it still waits for Settle.
-func TestRevokeAfterOutcome(t *testing.T) {
+func TestRevokeSkipsADeliveryThatHasItsOutcome(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.hello(&amqp.Open{ContainerID: "them", MaxFrameSize: 1024, ChannelMax: 1})

@@ -148,7 +148,7 @@ func TestFeedWaitsForItsReceiver(t *testing.T) {
 	})
 }
 
-func TestFeedEnds(t *testing.T) {
+func TestInterruptedFeedEndsOnceAndReleasesItsBytes(t *testing.T) {
 	for _, x := range []struct {
 		name string
 		end  func(peer *testPeer, f *Feed, w *testSource, out *Sender, ref SendRef)
@@ -194,7 +194,7 @@ func TestFeedEnds(t *testing.T) {
 }
 
 // Closing an unsent Feed does not call its end function, and leaves the caller's reference to the first bytes intact.
-func TestFeedThatIsNotSent(t *testing.T) {
+func TestClosingAnUnsentFeedDoesNotCallItsEndFunction(t *testing.T) {
 	streaming(t, Config{}, 512, 1000, func(peer *testPeer, _ *Receiver, out *Sender) {
 		w := &testSource{}
 		m := NewMessage([]byte("abc"), nil)

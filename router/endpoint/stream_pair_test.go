@@ -152,9 +152,9 @@ func (c *consumer) Delivered(r *Receiver, d *Delivery) {
 	}
 }
 
-// TestStreamsConcurrent fans out messages of all sizes while some peers disconnect, and checks that received messages
+// TestConcurrentStreamsArriveIntactAndLeakNoMemory fans out messages of all sizes while some peers disconnect, and checks that received messages
 // are intact and that no memory leaks.
-func TestStreamsConcurrent(t *testing.T) {
+func TestConcurrentStreamsArriveIntactAndLeakNoMemory(t *testing.T) {
 	for round := range 3 {
 		budget := NewBudget(64 << 20)
 		shared := &hub{mu: &sync.Mutex{}, outs: map[*Sender]bool{}}

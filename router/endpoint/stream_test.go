@@ -172,7 +172,7 @@ func frameSplits(n int) map[string][]int {
 	return all
 }
 
-func TestStreamFrameSizes(t *testing.T) {
+func TestStreamArrivesIntactAtAnyFrameSize(t *testing.T) {
 	for _, size := range []int{11, 399, 5000, 60_000, 600_000} {
 		payload := make([]byte, size)
 		for i := range payload {
@@ -250,7 +250,7 @@ var aborts = map[string]func(peer *testPeer){
 }
 
 // A receiver gets an aborted transfer only if it has already received part of the message.
-func TestAbortedStreams(t *testing.T) {
+func TestAbortReachesOnlyReceiversThatGotPartOfTheStream(t *testing.T) {
 	for name, abort := range aborts {
 		for frames := 1; frames <= 4; frames++ { // frames received before the abort
 			for window := range uint32(4) { // the receiver's session window
@@ -339,7 +339,7 @@ func TestAbortedStreams(t *testing.T) {
 }
 
 // The handler replenishes the credit of an aborted Stream, as for a complete one.
-func TestCreditOfAbortedStreams(t *testing.T) {
+func TestCreditOfAbortedStreamsIsRestored(t *testing.T) {
 	streaming(t, Config{StreamThreshold: 1}, 512, 1000, func(peer *testPeer, in *Receiver, out *Sender) {
 		for i := range uint32(30) {
 			peer.write(0, firstTransfer(i), []byte("abc")...)
@@ -600,7 +600,7 @@ func TestPausedReaderTimesOut(t *testing.T) {
 }
 
 // Cancelling a stalled delivery lifts the backpressure.
-func TestCancelStalledTap(t *testing.T) {
+func TestCancelingAStalledTapLiftsTheBackpressure(t *testing.T) {
 	for _, started := range []bool{false, true} {
 		streaming(t, Config{StreamThreshold: 5, MaxStreamLag: 10}, 512, map[bool]uint32{false: 0, true: 1}[started],
 			func(peer *testPeer, in *Receiver, out *Sender) {
@@ -728,7 +728,7 @@ func TestStreamsAreSettledEarly(t *testing.T) {
 }
 
 // A Stream that outgrows one receiver's max-message-size is aborted only for that receiver.
-func TestStreamBecomesTooLargeForAReader(t *testing.T) {
+func TestStreamIsAbortedOnlyForReceiversWhoseLimitItExceeds(t *testing.T) {
 	var h *recorder
 	h = relay(func() []*Sender { return h.snd })
 	b := NewBudget(1 << 30)
@@ -785,7 +785,7 @@ func TestStreamBecomesTooLargeForAReader(t *testing.T) {
 }
 
 // An oversized message fails as soon as it crosses the limit.
-func TestStreamAboveMaxMessageSize(t *testing.T) {
+func TestStreamFailsAsSoonAsItExceedsMaxMessageSize(t *testing.T) {
 	streaming(t, Config{StreamThreshold: 5, MaxMessageSize: 20}, 512, 100, func(peer *testPeer, in *Receiver, out *Sender) {
 		peer.write(0, firstTransfer(0), []byte("0123456789")...)
 		next[*amqp.Transfer](peer)
@@ -812,7 +812,7 @@ func TestStreamAboveMaxMessageSize(t *testing.T) {
 }
 
 // An unsent Tap retains the bytes from its position, where further Taps can start.
-func TestTaps(t *testing.T) {
+func TestUnsentTapRetainsTheBytesFromItsPosition(t *testing.T) {
 	streaming(t, Config{StreamThreshold: 5, MaxStreamLag: 1000}, 512, 100, func(peer *testPeer, in *Receiver, out *Sender) {
 		var retained, gone *Tap
 		var st *Stream
@@ -947,7 +947,7 @@ func TestStreamIsEvicted(t *testing.T) {
 	})
 }
 
-func TestStreamThreshold(t *testing.T) {
+func TestOnlyIncompleteDeliveriesAboveTheThresholdAreStreamed(t *testing.T) {
 	streaming(t, Config{StreamThreshold: 1000}, 512, 1000, func(peer *testPeer, in *Receiver, out *Sender) {
 		streams := 0
 		peer.h.onDelivered = func(_ *Receiver, d *Delivery) {

@@ -61,8 +61,8 @@ func scramUsers(t *testing.T) func(mechanism, user string) (SCRAMKeys, error) {
 	}
 }
 
-// TestTLSAfterHeader uses a client that pipelines its TLS handshake behind the AMQP TLS header.
-func TestTLSAfterHeader(t *testing.T) {
+// TestTLSHandshakeCanBePipelinedAfterTheHeader uses a client that pipelines its TLS handshake behind the AMQP TLS header.
+func TestTLSHandshakeCanBePipelinedAfterTheHeader(t *testing.T) {
 	ours := selfSigned(t, "server")
 	cfg := testConfig()
 	cfg.TLS = &tls.Config{Certificates: []tls.Certificate{ours}}
@@ -105,8 +105,8 @@ func (s *skipHeader) Read(b []byte) (int, error) {
 	return s.Conn.Read(b)
 }
 
-// TestClientServerAuthentication authenticates this package's client against its server.
-func TestClientServerAuthentication(t *testing.T) {
+// TestClientLogsInToServerByTheStrongestAllowedMechanism authenticates this package's client against its server.
+func TestClientLogsInToServerByTheStrongestAllowedMechanism(t *testing.T) {
 	ours, known := selfSigned(t, "server"), selfSigned(t, "bob")
 	external := func(c *x509.Certificate) (string, error) { return c.Subject.CommonName, nil }
 	for name, x := range map[string]struct {
@@ -167,8 +167,8 @@ func TestClientServerAuthentication(t *testing.T) {
 	}
 }
 
-// TestExternal checks which certificates and authorization identities EXTERNAL accepts.
-func TestExternal(t *testing.T) {
+// TestExternalAcceptsOnlyATrustedUserAsItself checks which certificates and authorization identities EXTERNAL accepts.
+func TestExternalAcceptsOnlyATrustedUserAsItself(t *testing.T) {
 	ours, known, unknown := selfSigned(t, "server"), selfSigned(t, "bob"), selfSigned(t, "eve")
 	cfg := testConfig()
 	cfg.Authenticate = &Authentication{External: func(c *x509.Certificate) (string, error) {

@@ -49,7 +49,7 @@ func fullPolicy() *Policy {
 	return p
 }
 
-func TestPolicyEncoding(t *testing.T) {
+func TestPolicySurvivesEncodingAndLookupsDoNotAllocate(t *testing.T) {
 	for _, want := range []*Policy{{}, fullPolicy()} {
 		got, err := DecodePolicy(append(want.Encode(), 0xf8, 0x7f, 1)) // with an unknown field
 		if want.Prepare(); err != nil || !reflect.DeepEqual(got, want) {
@@ -76,7 +76,7 @@ func TestDecodePolicyValidates(t *testing.T) {
 	}
 }
 
-func TestLimitsEncoding(t *testing.T) {
+func TestLimitsKeepTheirStoredEncoding(t *testing.T) {
 	want := fullPolicy().Default.Defaults
 	if got, err := DecodeLimits(want.Encode()); err != nil || got != want {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
@@ -105,7 +105,7 @@ func FuzzDecodePolicy(f *testing.F) {
 	})
 }
 
-func TestLimitsJSON(t *testing.T) {
+func TestOnlyValidLimitsRoundTripThroughJSON(t *testing.T) {
 	l := Limits{MaxMessages: 5, MaxBytes: Unlimited, MaxAgeMS: 2 * dayMS, AckTimeoutMS: Unlimited, Overflow: OverflowReject}
 	const want = `{"maxMessages":5,"maxBytes":-1,"maxAge":"2d","ackTimeout":"none","overflow":"reject"}`
 	if got, err := json.Marshal(l); err != nil || string(got) != want {

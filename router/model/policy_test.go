@@ -323,7 +323,7 @@ func TestSystemAddressesMatchNoRule(t *testing.T) {
 }
 
 // A dead-letter address must be a queue, and has no dead-letter address itself.
-func TestDeadLetterAddresses(t *testing.T) {
+func TestDeadLetterAddressFollowsTheRulesAndMustBeAQueue(t *testing.T) {
 	p := &Policy{Default: Rule{DeadLetterAddress: "graves"}, Rules: []Rule{
 		{Pattern: "orders/#", DeadLetterExpired: true}, {Pattern: "logs/#", DeadLetterAddress: NoDeadLetterAddress}, {Pattern: "bills", DeadLetterAddress: "crypt"}, {Pattern: "graves", Type: Queue},
 	}}

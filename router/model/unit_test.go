@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestDurationsAndSizes(t *testing.T) {
+func TestDurationsAndSizesParseOnlyInValidForms(t *testing.T) {
 	for text, want := range map[string]time.Duration{"7d": 168 * time.Hour, "1d12h": 36 * time.Hour, "250ms": 250 * time.Millisecond, "0s": 0, "0d": 0} {
 		if got, err := ParseDuration(text); err != nil || got != want {
 			t.Errorf("ParseDuration(%q) = %v, %v", text, got, err)

@@ -152,7 +152,7 @@ func TestPingsAreAnsweredAfterAWriteDeadline(t *testing.T) {
 }
 
 // A deadline bounds the write to a peer that does not read.
-func TestWriteDeadline(t *testing.T) {
+func TestWriteToAPeerThatDoesNotReadEndsAtTheDeadline(t *testing.T) {
 	_, nc := connect(t)
 	nc.SetWriteDeadline(time.Now().Add(100 * time.Millisecond))
 	start := time.Now()
@@ -221,7 +221,7 @@ func TestTextIsRefused(t *testing.T) {
 }
 
 // Either end may start the close handshake, and a silent peer does not block it.
-func TestCloseHandshake(t *testing.T) {
+func TestEitherEndCanCloseAndASilentPeerDoesNotBlockIt(t *testing.T) {
 	t.Run("ours", func(t *testing.T) {
 		ws, nc := connect(t)
 		nc.Close()
@@ -297,7 +297,7 @@ func handshake(t *testing.T, address, headers string) net.Conn {
 }
 
 // An unacceptable request gets an HTTP error that names the problem and the remedy.
-func TestRefusals(t *testing.T) {
+func TestBadRequestGetsAnHTTPErrorThatNamesTheProblem(t *testing.T) {
 	_, s := server(t)
 	header := func(lines ...string) http.Header {
 		h := http.Header{}
@@ -343,7 +343,7 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-func TestClosedListener(t *testing.T) {
+func TestClosedListenerRefusesConnections(t *testing.T) {
 	l, s := server(t)
 	l.Close()
 	l.Close()
@@ -357,7 +357,7 @@ func TestClosedListener(t *testing.T) {
 }
 
 // A client that has not been accepted gets a close frame when the listener closes.
-func TestClosedBeforeAccept(t *testing.T) {
+func TestUnacceptedClientGetsACloseFrameWhenTheListenerCloses(t *testing.T) {
 	l, s := server(t)
 	ws, _, err := websocket.Dial(testContext(t), s.URL, &websocket.DialOptions{Subprotocols: []string{Subprotocol}})
 	if err != nil {
@@ -370,7 +370,7 @@ func TestClosedBeforeAccept(t *testing.T) {
 	}
 }
 
-func TestSecureConnection(t *testing.T) {
+func TestSecureConnectionExposesItsTLSState(t *testing.T) {
 	l := New(&net.TCPAddr{}, nil)
 	s := httptest.NewTLSServer(l)
 	defer func() {

@@ -117,7 +117,7 @@ func (o *outage) verify() {
 	o.End()
 }
 
-func TestG01RestartWhilePartitioned(t *testing.T) {
+func TestG01NodeRestartedInAPartitionRejectsStoredMessages(t *testing.T) {
 	forEachVictim(t, func(o *outage) {
 		o.partition()
 		o.victim.Kill()
@@ -136,7 +136,7 @@ func TestG01RestartWhilePartitioned(t *testing.T) {
 }
 
 // No policy names an auto-created queue, so only the victim's own record keeps it from treating the address as a topic.
-func TestG01AutoCreatedQueueAfterRestartWhilePartitioned(t *testing.T) {
+func TestG01PartitionedNodeRemembersAutoCreatedQueues(t *testing.T) {
 	forEachVictim(t, func(o *outage) {
 		o.Consume(o.jobs, o.Cluster.Nodes[1], o.queue) // drain the declared queue, which this test does not use
 		o.queue = o.Name("auto")
@@ -176,7 +176,7 @@ func (o *outage) session(ctx context.Context, n *cluster.Node) *goamqp.Session {
 	return session
 }
 
-func TestG01EmptyDiskWhilePartitioned(t *testing.T) {
+func TestG01EmptiedNodeInAPartitionRejectsStoredMessages(t *testing.T) {
 	forEachVictim(t, func(o *outage) {
 		o.partition()
 		o.victim.Kill()
@@ -189,7 +189,7 @@ func TestG01EmptyDiskWhilePartitioned(t *testing.T) {
 	})
 }
 
-func TestG01OneNodeUpLongBeforeTheOthers(t *testing.T) {
+func TestG01NodeThatStartsAloneRejectsStoredMessages(t *testing.T) {
 	forEachVictim(t, func(o *outage) {
 		all := slices.Concat(o.Cluster.Nodes, o.Cluster.Routers)
 		for _, n := range all {
@@ -207,7 +207,7 @@ func TestG01OneNodeUpLongBeforeTheOthers(t *testing.T) {
 }
 
 // The victim is killed at random moments under load, during and between partitions.
-func TestG01CrashLoop(t *testing.T) {
+func TestG01CrashLoopLosesNoAcceptedMessage(t *testing.T) {
 	forEachVictim(t, func(o *outage) {
 		rng := testenv.Rand(1)
 		publishers := o.publish("loop", actor.Load{Window: 20, Every: 5 * time.Millisecond, MayBreak: true, MayBeRefused: true})
@@ -272,7 +272,7 @@ func TestG02QueueConsumerIsNotifiedOfAPartitionGap(t *testing.T) {
 
 // The victim stops cleanly, so meta does not list it as partitioned. It restarts without a quorum, accepts messages that
 // bypass a new subscription, and is killed before it can report them.
-func TestG02CrashBeforeTheLossIsReported(t *testing.T) {
+func TestG02PartitionLossIsReportedDespiteACrash(t *testing.T) {
 	forEachVictim(t, func(o *outage) {
 		if err := o.victim.Terminate(); err != nil {
 			o.T.Fatal(err)

@@ -70,7 +70,7 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 
 // The leader reads a damaged payload while it copies the shard to a replaced node, and exits. After its restart it votes
 // for the only intact replica, which then copies the shard to both.
-func TestG10DamageDuringReplacement(t *testing.T) {
+func TestG10DamageDuringAReplacementIsRepaired(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	c := s.Cluster

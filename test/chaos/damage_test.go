@@ -190,7 +190,7 @@ func (b *backlogged) wipe(n *cluster.Node, before string) {
 // A file of a stopped node is damaged. The node refuses to start and gives a remedy, recovers from its peers, or
 // recreates the file. A node that refuses is wiped and rejoins as a new replica. No accepted message is lost, and
 // clients at other nodes see no error.
-func TestG10DamagedFiles(t *testing.T) {
+func TestG10NodeWithADamagedFileHealsOrRefusesToStart(t *testing.T) {
 	testenv.SoakOnly(t)
 	for i, class := range classes {
 		for j, damage := range damages {
@@ -349,7 +349,7 @@ func damageLines(log string) string {
 }
 
 // An empty data directory under an old name joins as a new replica, and can then complete a quorum.
-func TestG10EmptyDirectory(t *testing.T) {
+func TestG10EmptyDirectoryJoinsAsANewReplica(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	victim := s.Cluster.Leader(0, actor.Timeout)

@@ -11,7 +11,7 @@ import (
 
 // One fsync of a node's log fails. The process exits with the cause, and rejoins normally after a restart. Clients at
 // other nodes see no error.
-func TestG10FsyncError(t *testing.T) {
+func TestG10FsyncErrorEndsTheProcessAndLosesNothing(t *testing.T) {
 	testenv.SoakOnly(t)
 	for i, role := range []string{"leader", "follower"} {
 		t.Run(role, func(t *testing.T) {

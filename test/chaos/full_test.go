@@ -23,7 +23,7 @@ const (
 
 // A follower's disk fills up gradually, and publishers to stored addresses are warned. They get less credit when a
 // second disk is low, but nothing is refused. Credit returns with the space.
-func TestG10DiskLow(t *testing.T) {
+func TestG10LowDisksReduceCreditButRefuseNothing(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	orders := s.Name("orders")
@@ -91,7 +91,7 @@ func diskOf(at, of *cluster.Node) string {
 
 // One follower's disk is nearly full, and publishing continues. When the other's is too, stored publishes are rejected
 // with the reason, direct traffic continues, and the backlog can be consumed. Service returns with the space.
-func TestG10DiskNearlyFull(t *testing.T) {
+func TestG10TwoNearlyFullDisksRejectStoredPublishes(t *testing.T) {
 	s := begin(t)
 	orders, prices := s.Name("orders"), s.Name("prices")
 	nodes := s.Cluster.Nodes
@@ -195,7 +195,7 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 
 // The leader's log is full. Another node takes over, and publishing and consuming continue. The node catches up when
 // there is space, without a restart.
-func TestG10OneLogFull(t *testing.T) {
+func TestG10LeaderWithAFullLogIsDeposedAndCatchesUp(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	orders := s.Name("orders")
@@ -232,7 +232,7 @@ func TestG10OneLogFull(t *testing.T) {
 
 // A node starts on a disk that has only its reserve left, or no space at all. It logs that and waits, and rejoins
 // without a restart when there is space.
-func TestG10FullAtStart(t *testing.T) {
+func TestG10NodeStartedOnAFullDiskWaitsForSpace(t *testing.T) {
 	testenv.SoakOnly(t)
 	for _, x := range []struct{ name, full, space string }{
 		{"reserve left", "free 0", "free off"},

@@ -12,7 +12,7 @@ import (
 // The leader's fsyncs hang. If that lasts, another node takes over, and clients see no error while their own node is
 // alive. A disk that recovers within ten seconds is used again. Otherwise the process exits, and catches up after a
 // restart.
-func TestG10LeaderDiskHangs(t *testing.T) {
+func TestG10TrafficContinuesWhenTheLeadersDiskHangs(t *testing.T) {
 	testenv.SoakOnly(t)
 	for _, hang := range []time.Duration{time.Second, 5 * time.Second, time.Minute} {
 		t.Run(hang.String(), func(t *testing.T) {
@@ -67,7 +67,7 @@ func TestG10LeaderDiskHangs(t *testing.T) {
 
 // A follower's fsyncs hang, and clients notice nothing. A disk that recovers within ten seconds is used again.
 // Otherwise the process exits, and catches up after a restart.
-func TestG10FollowerDiskHangs(t *testing.T) {
+func TestG10TrafficContinuesWhenAFollowersDiskHangs(t *testing.T) {
 	testenv.SoakOnly(t)
 	for _, hang := range []time.Duration{time.Second, 5 * time.Second, time.Minute} {
 		t.Run(hang.String(), func(t *testing.T) {

@@ -46,7 +46,7 @@ func index(c *cluster.Cluster, n *cluster.Node) int {
 
 // A node cannot send, or cannot receive, although its connections stay open; or two nodes lose each other but both
 // reach the third. Clients at the other nodes see no error, and the stalled bytes do no harm when they arrive late.
-func TestG10OneWayPartitions(t *testing.T) {
+func TestG10OtherNodesServeThroughPartialPartitions(t *testing.T) {
 	testenv.SoakOnly(t)
 	type fault func(c *cluster.Cluster, w wire, victim int, others [2]int)
 	muted := func(c *cluster.Cluster, w wire, victim int, others [2]int) {

@@ -229,7 +229,7 @@ func TestTransactionsMoveMessagesUnderFaults(t *testing.T) {
 }
 
 // Transactions of the maximum size and length commit at every node, so also through the network between nodes.
-func TestLargestTransactions(t *testing.T) {
+func TestLargestTransactionsCommitAtEveryNode(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	queues := queuesInTwoShards(s)

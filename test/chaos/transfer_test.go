@@ -18,7 +18,7 @@ import (
 
 // An empty node stops receiving data in the middle of a snapshot transfer. The groups continue without it. It logs the
 // interruption, is killed, and repeats the transfer when the network has healed.
-func TestG10StalledSnapshotTransfer(t *testing.T) {
+func TestG10StalledSnapshotTransferIsRepeated(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	c := s.Cluster

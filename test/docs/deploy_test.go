@@ -26,9 +26,9 @@ var standIns = map[string]string{
 	"systemctl": `test "$*" = 'enable --now posthouse'; touch ../enabled`,
 }
 
-// TestDeployGuide follows the production guide with three real nodes, by the rules of TestExamples. It changes only the
+// TestDeployGuideWorksOnThreeRealNodes follows the production guide with three real nodes, by the rules of TestExamplesRunAndPrintWhatThePagesShow. It changes only the
 // hosts, which become loopback addresses, and the ports.
-func TestDeployGuide(t *testing.T) {
+func TestDeployGuideWorksOnThreeRealNodes(t *testing.T) {
 	t.Parallel()
 	bin, work, hostsDir := t.TempDir(), t.TempDir(), t.TempDir()
 	must(t, os.Symlink(cluster.Binary(t), filepath.Join(bin, "posthouse")))

@@ -38,20 +38,20 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// TestExamples runs the examples of each page in order, in a new directory:
+// TestExamplesRunAndPrintWhatThePagesShow runs the examples of each page in order, in a new directory:
 //
 //   - A yaml block that starts with a comment such as "# policy.yaml" is written to that file.
 //   - In a console block, a line that starts with "$ " is a command for sh, and must succeed. Every other line must
 //     appear in that command's output, where "..." matches anything.
 //   - A command that ends with "&" starts a node. A page that has none gets a node with default settings.
 //   - An sh block is not run, and must follow a comment "<!-- not run: reason -->".
-func TestExamples(t *testing.T) {
+func TestExamplesRunAndPrintWhatThePagesShow(t *testing.T) {
 	bin, scripts := t.TempDir(), t.TempDir()
 	if err := os.Symlink(cluster.Binary(t), filepath.Join(bin, "posthouse")); err != nil {
 		t.Fatal(err)
 	}
 	for path, text := range pages(t) {
-		if script := toScript(t, path, text); script != "" && path != deployGuide { // see TestDeployGuide
+		if script := toScript(t, path, text); script != "" && path != deployGuide { // see TestDeployGuideWorksOnThreeRealNodes
 			name := strings.ReplaceAll(strings.TrimPrefix(path, "deploy/docs/"), "/", "-") + ".txt"
 			if err := os.WriteFile(filepath.Join(scripts, name), []byte(script), 0o600); err != nil {
 				t.Fatal(err)

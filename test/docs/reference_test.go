@@ -95,7 +95,7 @@ func TestNamesMatchTheCode(t *testing.T) {
 }
 
 // Every relative link leads to an existing file and heading, and the index links to every page.
-func TestLinks(t *testing.T) {
+func TestLinksResolveAndTheIndexListsEveryPage(t *testing.T) {
 	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]+))?\)`)
 	all, indexed := markdown(t, "."), map[string]bool{"README.md": true, "deploy/docs/README.md": true}
 	for file, text := range all {

@@ -198,7 +198,7 @@ var libraryUsers = map[string][]string{
 	"github.com/goccy/go-yaml":       {"cmd"},
 }
 
-func TestImports(t *testing.T) {
+func TestComponentsImportOnlyWhatIsAllowed(t *testing.T) {
 	files := 0
 	walk(t, func(file string, imports []string) {
 		files++
@@ -274,7 +274,7 @@ func TestAndInsideOrHasBrackets(t *testing.T) {
 	}
 }
 
-func TestTopLevelDirectories(t *testing.T) {
+func TestOnlyKnownTopLevelDirectoriesExist(t *testing.T) {
 	allowed := []string{"cmd", "deploy", "raft", "router", "storage", "test", "waypoint", "posthouse-data"}
 	entries, err := os.ReadDir(testenv.Root())
 	if err != nil {

@@ -18,9 +18,9 @@ func (p *peer) awaitRefusal(link string) event {
 	return p.awaitLink("error", link)
 }
 
-// TestLookup checks that an attach without a source finds the subscription with that link name, reports its source, and
+// TestAttachWithoutASourceFindsTheSubscription checks that an attach without a source finds the subscription with that link name, reports its source, and
 // can close it. JMS clients unsubscribe this way.
-func TestLookup(t *testing.T) {
+func TestAttachWithoutASourceFindsTheSubscription(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("lookup"), unique("lookup.topic")
@@ -54,8 +54,8 @@ func TestLookup(t *testing.T) {
 	}, "cpp", "go-amqp") // these always send a source
 }
 
-// TestLogin checks SASL PLAIN, SASL ANONYMOUS and no SASL, and that a subscription belongs to the user who created it.
-func TestLogin(t *testing.T) {
+// TestClientsLogInAndOwnTheirSubscriptions checks SASL PLAIN, SASL ANONYMOUS and no SASL, and that a subscription belongs to the user who created it.
+func TestClientsLogInAndOwnTheirSubscriptions(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("login"), unique("login.topic")
@@ -93,8 +93,8 @@ func TestLogin(t *testing.T) {
 	})
 }
 
-// TestWrongPassword checks that a wrong password fails with amqp:unauthorized-access.
-func TestWrongPassword(t *testing.T) {
+// TestWrongPasswordIsRefused checks that a wrong password fails with amqp:unauthorized-access.
+func TestWrongPasswordIsRefused(t *testing.T) {
 	a, _, _ := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		p := l.start(t, unique("intruder"))
@@ -106,9 +106,9 @@ func TestWrongPassword(t *testing.T) {
 	})
 }
 
-// TestLimits checks that limits given as link properties are enforced and echoed, and that the resulting drops are
+// TestLimitsInLinkPropertiesAreEchoedAndEnforced checks that limits given as link properties are enforced and echoed, and that the resulting drops are
 // reported.
-func TestLimits(t *testing.T) {
+func TestLimitsInLinkPropertiesAreEchoedAndEnforced(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("limits"), unique("limits.topic")

@@ -57,10 +57,10 @@ var goKinds = func() map[string]func() *goamqp.Message {
 	return kinds
 }()
 
-// TestBodies checks that every kind of message a library can encode arrives unchanged at other nodes, both directly and
+// TestEveryKindOfMessageArrivesUnchanged checks that every kind of message a library can encode arrives unchanged at other nodes, both directly and
 // through a durable subscription. The sending library must decode an equal message, and a raw receiver must see the
 // same bytes in each section.
-func TestBodies(t *testing.T) {
+func TestEveryKindOfMessageArrivesUnchanged(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("bodies"), unique("bodies.topic")

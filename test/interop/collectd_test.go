@@ -24,10 +24,10 @@ import (
 
 const collectd = "/usr/sbin/collectd"
 
-// TestCollectd runs collectd's amqp1 plugin on three hosts, with the configuration in the OpenStack guide. All hosts use
+// TestCollectdMetricsAreStoredAndResumeAfterBreaks runs collectd's amqp1 plugin on three hosts, with the configuration in the OpenStack guide. All hosts use
 // the same container-id and link name, and two of them the same node, so none may steal another's link. Their metrics must
 // be stored before there is a consumer, and must resume after the connections break.
-func TestCollectd(t *testing.T) {
+func TestCollectdMetricsAreStoredAndResumeAfterBreaks(t *testing.T) {
 	if _, err := os.Stat(collectd); err != nil {
 		t.Skipf("collectd is not installed (Debian: collectd-core): %v", err)
 	}

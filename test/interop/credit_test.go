@@ -18,9 +18,9 @@ func (p *peer) drain(link string) {
 	}
 }
 
-// TestDrain checks that a drain delivers the available messages up to the credit and consumes the remaining credit
+// TestDrainDeliversWhatIsAvailableAndUsesUpCredit checks that a drain delivers the available messages up to the credit and consumes the remaining credit
 // (section 2.6.7).
-func TestDrain(t *testing.T) {
+func TestDrainDeliversWhatIsAvailableAndUsesUpCredit(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		t.Run("durable", func(t *testing.T) {
@@ -87,8 +87,8 @@ func TestDrain(t *testing.T) {
 	})
 }
 
-// TestPresettled checks that presettled messages all arrive, in order, when the cluster is healthy.
-func TestPresettled(t *testing.T) {
+// TestPresettledMessagesArriveInOrder checks that presettled messages all arrive, in order, when the cluster is healthy.
+func TestPresettledMessagesArriveInOrder(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	send := func(p *peer, link string, from, last int) {
 		for i := from; i <= last; i++ {
@@ -146,8 +146,8 @@ func TestPresettled(t *testing.T) {
 	})
 }
 
-// TestLarge sends 10 MiB messages directly from each library to each library, across two nodes.
-func TestLarge(t *testing.T) {
+// TestLargeDirectMessagesReachEveryLibrary sends 10 MiB messages directly from each library to each library, across two nodes.
+func TestLargeDirectMessagesReachEveryLibrary(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	const size = 10 << 20
 	address := unique("large.topic")
@@ -183,9 +183,9 @@ func TestLarge(t *testing.T) {
 	}
 }
 
-// TestLargeDurable checks that messages at, just above and far above the size of one log entry are stored and delivered
+// TestLargeMessagesAreStoredAndDeliveredInOrder checks that messages at, just above and far above the size of one log entry are stored and delivered
 // in order.
-func TestLargeDurable(t *testing.T) {
+func TestLargeMessagesAreStoredAndDeliveredInOrder(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		const entry = 1 << 20

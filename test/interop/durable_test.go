@@ -62,9 +62,9 @@ func allAcked(n uint64) func(admin.Subscription) bool {
 	return func(s admin.Subscription) bool { return s.Messages == 0 && s.Acknowledged == n && s.Enqueued == n }
 }
 
-// TestDurable checks that a standard durable subscription survives a detach, resumes at another node without loss or
+// TestDurableSubscriptionSurvivesDetachButNotClose checks that a standard durable subscription survives a detach, resumes at another node without loss or
 // duplicates, and is deleted when its link is closed.
-func TestDurable(t *testing.T) {
+func TestDurableSubscriptionSurvivesDetachButNotClose(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("durable"), unique("durable.topic")
@@ -110,9 +110,9 @@ func TestDurable(t *testing.T) {
 	})
 }
 
-// TestSelector checks that a durable subscription stores only the messages that match its selector, also while
+// TestSelectorStoresOnlyMatchingMessages checks that a durable subscription stores only the messages that match its selector, also while
 // detached, and that attaching with a different selector replaces the subscription.
-func TestSelector(t *testing.T) {
+func TestSelectorStoresOnlyMatchingMessages(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("selector"), unique("selector.topic")
@@ -155,9 +155,9 @@ func TestSelector(t *testing.T) {
 	})
 }
 
-// TestDurableAcrossLibraries checks that container ID and link name identify a subscription regardless of the client
+// TestAnyLibraryResumesTheSameSubscription checks that container ID and link name identify a subscription regardless of the client
 // library.
-func TestDurableAcrossLibraries(t *testing.T) {
+func TestAnyLibraryResumesTheSameSubscription(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	nodes := []*cluster.Node{a, b, c}
 	container, address := unique("across"), unique("across.topic")
@@ -185,9 +185,9 @@ func TestDurableAcrossLibraries(t *testing.T) {
 	publisher.finish()
 }
 
-// TestLinkStealing checks that a second attach takes over a subscription immediately. The first client gets
+// TestSecondAttachStealsTheSubscription checks that a second attach takes over a subscription immediately. The first client gets
 // amqp:link:stolen, and its detach in response does not delete the subscription.
-func TestLinkStealing(t *testing.T) {
+func TestSecondAttachStealsTheSubscription(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("takeover"), unique("takeover.topic")

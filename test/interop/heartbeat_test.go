@@ -87,9 +87,9 @@ type idleClient struct {
 	heartbeat string // the connect argument that requests heartbeats, or ""
 }
 
-// TestHeartbeats checks that an idle connection outlives the idle timeouts of both sides. Each library must send
+// TestHeartbeatsKeepIdleConnectionsOpen checks that an idle connection outlives the idle timeouts of both sides. Each library must send
 // heartbeats by default, and the node must send them when the client asks.
-func TestHeartbeats(t *testing.T) {
+func TestHeartbeatsKeepIdleConnectionsOpen(t *testing.T) {
 	a, _, _ := sharedNodes(t)
 	var idle []idleClient // all clients wait concurrently
 	for _, l := range installedLibraries(t) {

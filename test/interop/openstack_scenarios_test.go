@@ -59,8 +59,8 @@ func testScenarios(t *testing.T, env driverEnv) {
 	runScenarios(t, env, "posthouse://", c.Nodes[0].AMQP)
 }
 
-// TestOpenStackOnRabbitMQAndPosthouse shows that the scenarios describe RabbitMQ, and that Posthouse behaves the same.
-func TestOpenStackOnRabbitMQAndPosthouse(t *testing.T) {
+// TestOpenStackBehavesTheSameOnRabbitMQAndPosthouse shows that the scenarios describe RabbitMQ, and that Posthouse behaves the same.
+func TestOpenStackBehavesTheSameOnRabbitMQAndPosthouse(t *testing.T) {
 	testenv.SoakOnly(t)
 	if err := checkOslo(); err != nil {
 		t.Skip(err)

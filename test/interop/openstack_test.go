@@ -66,8 +66,8 @@ func TestOpenStackDriver(t *testing.T) {
 	run("migration", "threading", "stored", testMigration)
 }
 
-// TestOpenStackDriverUnits runs the driver's unit tests, which need no cluster.
-func TestOpenStackDriverUnits(t *testing.T) {
+// TestOpenStackDriverPassesItsUnitTests runs the driver's unit tests, which need no cluster.
+func TestOpenStackDriverPassesItsUnitTests(t *testing.T) {
 	if err := checkOslo(); err != nil {
 		t.Skip(err)
 	}

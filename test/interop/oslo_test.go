@@ -29,9 +29,9 @@ func osloURL(n *cluster.Node, addressing string) string {
 	return "amqp://" + n.AMQP + "//?addressing_mode=" + addressing
 }
 
-// TestOsloMessaging runs oslo.messaging with two servers and a client in both addressing modes. A call or cast must
+// TestOsloMessagesReachTheirRecipientsExactlyOnce runs oslo.messaging with two servers and a client in both addressing modes. A call or cast must
 // reach one server, a fanout both, and a notification one listener, each exactly once.
-func TestOsloMessaging(t *testing.T) {
+func TestOsloMessagesReachTheirRecipientsExactlyOnce(t *testing.T) {
 	if err := checkOslo(); err != nil {
 		t.Skip(err)
 	}
@@ -72,8 +72,8 @@ func upstreamOf(t *testing.T, edge *cluster.Node) string {
 	return n.Upstream
 }
 
-// TestOsloMessagingLeaderFailure checks that killing a shard leader does not affect oslo.messaging RPC.
-func TestOsloMessagingLeaderFailure(t *testing.T) {
+// TestOsloRPCSurvivesALeaderFailure checks that killing a shard leader does not affect oslo.messaging RPC.
+func TestOsloRPCSurvivesALeaderFailure(t *testing.T) {
 	if err := checkOslo(); err != nil {
 		t.Skip(err)
 	}

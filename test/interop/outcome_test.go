@@ -17,8 +17,8 @@ func (p *peer) wantRedelivered(link string, i int, count uint32) {
 	}
 }
 
-// TestOutcomes checks the effect of each outcome (section 3.4) on the message and on the header of its next delivery.
-func TestOutcomes(t *testing.T) {
+// TestOutcomeDecidesWhetherAMessageIsRedelivered checks the effect of each outcome (section 3.4) on the message and on the header of its next delivery.
+func TestOutcomeDecidesWhetherAMessageIsRedelivered(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("outcomes"), unique("outcomes.topic")
@@ -70,9 +70,9 @@ func TestOutcomes(t *testing.T) {
 	})
 }
 
-// TestUndeliverableHere checks that a message marked undeliverable-here is redelivered to the next link but not to the
+// TestUndeliverableHereSkipsOnlyThatLink checks that a message marked undeliverable-here is redelivered to the next link but not to the
 // same one.
-func TestUndeliverableHere(t *testing.T) {
+func TestUndeliverableHereSkipsOnlyThatLink(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("undeliverable"), unique("undeliverable.topic")

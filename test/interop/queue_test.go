@@ -8,9 +8,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// TestQueue checks that non-durable receivers share a queue, including the messages stored before they attached. A
+// TestReceiversShareTheMessagesOfAQueue checks that non-durable receivers share a queue, including the messages stored before they attached. A
 // message that one returns goes to another, marked as redelivered.
-func TestQueue(t *testing.T) {
+func TestReceiversShareTheMessagesOfAQueue(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	forEachLibrary(t, func(t *testing.T, l library) {
 		queue, undeliverable, failed := unique("queue.jobs"), "undeliverable", uint32(1)

@@ -8,9 +8,9 @@ import (
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
-// TestRing connects each library to a different router in a ring of four, one of which stores messages. Each must
+// TestLibrariesExchangeMessagesAcrossARing connects each library to a different router in a ring of four, one of which stores messages. Each must
 // receive the settled and unsettled messages of every other, and request/reply must work across the ring.
-func TestRing(t *testing.T) {
+func TestLibrariesExchangeMessagesAcrossARing(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1,
 		Routers: []cluster.Router{{Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}})

@@ -34,9 +34,9 @@ func (p rpcClient) run(t *testing.T, ctx context.Context, args ...string) *exec.
 	return exec.CommandContext(ctx, command[0], command[1:]...)
 }
 
-// TestRequestsAndReplies runs the usual request/reply pattern of Proton and go-amqp across nodes. Each caller has a
+// TestRepliesReachTheirCallersAcrossNodes runs the usual request/reply pattern of Proton and go-amqp across nodes. Each caller has a
 // dynamic reply address, and the server replies to all of them on one anonymous link.
-func TestRequestsAndReplies(t *testing.T) {
+func TestRepliesReachTheirCallersAcrossNodes(t *testing.T) {
 	a, b, c := sharedNodes(t)
 	requestsAndReplies(t, a, a, b, c)
 }

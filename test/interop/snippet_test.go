@@ -79,9 +79,9 @@ func (p *program) kill() {
 	}
 }
 
-// TestSnippets runs the programs that `posthouse sub --print` generates. Each must subscribe durably with the requested
+// TestSnippetsSubscribeDurablyAndResume runs the programs that `posthouse sub --print` generates. Each must subscribe durably with the requested
 // limits and selector, acknowledge messages, and resume after being killed.
-func TestSnippets(t *testing.T) {
+func TestSnippetsSubscribeDurablyAndResume(t *testing.T) {
 	a, b, _ := sharedNodes(t)
 	for _, l := range []struct {
 		language, file string
@@ -196,16 +196,16 @@ func TestPythonReconnects(t *testing.T) {
 	program.wantLine("order 1")
 }
 
-// TestReadmePython runs the Python example in the README.
-func TestReadmePython(t *testing.T) {
+// TestPythonExampleSubscribesDurablyAndResumes runs the Python example in the README.
+func TestPythonExampleSubscribesDurablyAndResumes(t *testing.T) {
 	needPython(t)
 	runReadmeExample(t, "python", "readme.py", func(source string) string { return source },
 		func(_ *testing.T, path string) []string { return []string{python, "-u", path} },
 		func(body string) string { return "b'" + body + "'" })
 }
 
-// TestReadmeGo runs the Go example in the README, after adding the package boilerplate and a print statement.
-func TestReadmeGo(t *testing.T) {
+// TestGoExampleSubscribesDurablyAndResumes runs the Go example in the README, after adding the package boilerplate and a print statement.
+func TestGoExampleSubscribesDurablyAndResumes(t *testing.T) {
 	runReadmeExample(t, "go", "main.go", func(source string) string {
 		const accept = "receiver.AcceptMessage(ctx, m)"
 		if !strings.Contains(source, accept) {

@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-// TestTransactions moves messages between two queues with Python Proton, through rollbacks and a commit that fails. The last
+// TestProtonTransactionsMoveMessagesOnlyOnCommit moves messages between two queues with Python Proton, through rollbacks and a commit that fails. The last
 // transaction closes its receiver before it commits.
-func TestTransactions(t *testing.T) {
+func TestProtonTransactionsMoveMessagesOnlyOnCommit(t *testing.T) {
 	needPython(t)
 	a, b, _ := sharedNodes(t)
 	from, to := unique("queue.requests"), unique("queue.replies")

@@ -21,13 +21,13 @@ var mutants = []mutant{
 	{
 		name: "lost-wake-up", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `c.searches.setCaughtUp(x, false, &c.consumers)`, ``}},
-		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistories",
+		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",
 		assertion: `but does not get`,
 	},
 	{
 		name: "lost-recheck", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `x.search.in(e.list).reconsider(e.key())`, ``}},
-		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistories",
+		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",
 		assertion: `but does not get`,
 	},
 	{
@@ -57,13 +57,13 @@ var mutants = []mutant{
 	{
 		name: "bridge-echoes-a-topic", guarantee: "G5",
 		edits: []edit{{"router/internal/bridge/trace.go", `(has(copied) || has(cameIn))`, `has(copied)`}},
-		pkg:   "./test/e2e/broker", test: "TestG05TopicBothWays",
+		pkg:   "./test/e2e/broker", test: "TestG05TopicBridgedBothWaysDeliversEachMessageOnce",
 		assertion: `messages sent to the broker`,
 	},
 	{
 		name: "routers-get-broker-passwords", guarantee: "G13",
 		edits: []edit{{"router/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
-		pkg:   "./test/e2e/broker", test: "TestG13BrokerCredentials",
+		pkg:   "./test/e2e/broker", test: "TestG13BridgeLogsInAndKeepsItsSecretsOnMembers",
 		assertion: `node relay has the password`,
 	},
 	{
@@ -81,7 +81,7 @@ var mutants = []mutant{
 	{
 		name: "outdated-node-is-promoted", guarantee: "G12",
 		edits: []edit{{"raft/internal/membership/steps.go", ` && !(sole && c.Copying)`, ``}},
-		pkg:   "./test/sim", test: "TestG12ReplacementFailsWhileCopying",
+		pkg:   "./test/sim", test: "TestG12SingleNodeStaysTheOnlyVoterDuringTheCopy",
 		assertion: `want only a`,
 	},
 	{
@@ -100,7 +100,7 @@ var mutants = []mutant{
 	{
 		name: "status-counts-dead-voters", guarantee: "G12",
 		edits: []edit{{"waypoint/cluster.go", `if r.Live && r.CaughtUp && replica`, `if r.CaughtUp && replica`}},
-		pkg:   "./waypoint", test: "TestG12ClusterHealth",
+		pkg:   "./waypoint", test: "TestG12HealthReportsToleratedFailuresAndProblems",
 		assertion: `a b c:down: tolerates 1 failures, want 0`,
 	},
 	{
@@ -112,7 +112,7 @@ var mutants = []mutant{
 	{
 		name: "recovery-skips-the-log", guarantee: "G1",
 		edits: []edit{{"raft/recover.go", `index <= g.log.Last(); index++`, `index == 0; index++`}},
-		pkg:   "./test/sim", test: "TestRecoverPowerLoss",
+		pkg:   "./test/sim", test: "TestRecoveryInterruptedByPowerLossCanBeRepeated",
 		assertion: `lost|missing`,
 	},
 	{
@@ -124,7 +124,7 @@ var mutants = []mutant{
 	{
 		name: "console-form-without-token", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/console/session.go", `[]byte(r.CSRF)) != 1 {`, `[]byte(r.CSRF)) > 1 {`}},
-		pkg:   "./test/e2e/auth", test: "TestG13ConsoleActions",
+		pkg:   "./test/e2e/auth", test: "TestG13ConsolePermitsOnlyWhatTheAPIPermits",
 		assertion: `want 403 and "nothing was changed"`,
 	},
 	{
@@ -157,13 +157,13 @@ var mutants = []mutant{
 	{
 		name: "unselected-message-skipped-by-all", guarantee: "G1",
 		edits: []edit{{"waypoint/internal/dispatch/step.go", `	x.search.ready.ruleOutThrough(e)`, `	c.discard(e)`}},
-		pkg:   "./waypoint/internal/leader", test: "TestG01QueueSelectors",
+		pkg:   "./waypoint/internal/leader", test: "TestG01QueueConsumersGetExactlyWhatTheySelect",
 		assertion: `blue got \[`,
 	},
 	{
 		name: "own-message-stored-despite-no-local", guarantee: "G6",
 		edits: []edit{{"waypoint/internal/leader/ingest/selector.go", `MatchFrom(p.item.Client, &message)`, `Selects(&message)`}},
-		pkg:   "./test/e2e/durable", test: "TestG06NoLocalSubscription",
+		pkg:   "./test/e2e/durable", test: "TestG06NoLocalSubscriptionSkipsItsClientsMessages",
 		assertion: `resource-limit-exceeded`,
 	},
 	{
@@ -190,7 +190,7 @@ var mutants = []mutant{
 		name: "log-without-fsync", guarantee: "G1",
 		edits: []edit{{"storage/log.go", `	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")`, `	disk.Point(l.s.cfg.FS, "append.synced")`}},
-		pkg: "./test/sim", test: "TestG01PowerLossOfAllNodes",
+		pkg: "./test/sim", test: "TestG01PowerLossOfAllNodesLosesNoAcceptedMessage",
 		assertion: `is damaged: .*: it was synced up to entry \d+ of term \d+, but now ends at`,
 	},
 	{
@@ -207,14 +207,14 @@ var mutants = []mutant{
 	}
 `, ``}, {"storage/state_record.go", `		OnlyReadGuaranteedDurable: true,
 `, ``}},
-		pkg: "./test/sim", test: "TestG01PowerLossOfAllNodes",
+		pkg: "./test/sim", test: "TestG01PowerLossOfAllNodesLosesNoAcceptedMessage",
 		assertion: `state is damaged: state of group \d+: it was flushed up to index`,
 	},
 	{
 		name: "segment-deleted-before-the-flush", guarantee: "G1",
 		edits: []edit{{"storage/collect.go", `if hasObsolete && s.flushState(s.ctx) == nil {`, `if hasObsolete {
 		defer s.flushState(s.ctx)`}},
-		pkg: "./storage", test: "TestPowerLossDuringCollection",
+		pkg: "./storage", test: "TestPowerLossDuringCollectionLosesNoPayload",
 		assertion: `payload at byte \d+ of entry \d+: invalid record`,
 	},
 	{
@@ -245,13 +245,13 @@ var mutants = []mutant{
 		name: "pattern-beyond-the-grant", guarantee: "G13",
 		edits: []edit{{"router/internal/edgeserver/conn.go", `case ec.check(auth.Receive, name) != nil:`,
 			`case name[len(name)-1] != '*' && ec.check(auth.Receive, name) != nil:`}},
-		pkg: "./test/e2e/auth", test: "TestG13CompromisedEdge",
+		pkg: "./test/e2e/auth", test: "TestG13CompromisedEdgeCannotExceedItsGrant",
 		assertion: `pattern matched an address that is not granted|pattern beyond the router's grant`,
 	},
 	{
 		name: "addresses-forgotten-at-restart", guarantee: "G1",
 		edits: []edit{{"waypoint/internal/storeclient/persist.go", `t.setBase(s.Addresses)`, `t.setBase(nil)`}},
-		pkg:   "./waypoint/internal/storeclient", test: "TestG01RestartWithoutQuorum",
+		pkg:   "./waypoint/internal/storeclient", test: "TestG01RestartWithoutQuorumUsesThePersistedTable",
 		assertion: `orders: admitted without a quorum`,
 	},
 	{
@@ -311,7 +311,7 @@ var mutants = []mutant{
 	{
 		name: "damaged-payload-loses-the-vote", guarantee: "G8",
 		edits: []edit{{"raft/damage.go", `return ok && d.PayloadsOnly`, `return !ok && d.PayloadsOnly`}},
-		pkg:   "./test/sim", test: "TestG08DamagedPayloadDuringReplacement",
+		pkg:   "./test/sim", test: "TestG08DamagedLeaderIsKeptUntilTheReplacementVotes",
 		assertion: `not within a minute: a is reseeded`,
 	},
 	{
@@ -335,7 +335,7 @@ var mutants = []mutant{
 	{
 		name: "removed-directory-takes-its-name-back", guarantee: "G12",
 		edits: []edit{{"raft/internal/membership/roster.go", `now.Since == before.Since`, `now.Since >= before.Since`}},
-		pkg:   "./test/sim", test: "TestG12ReplaceDeadNode",
+		pkg:   "./test/sim", test: "TestG12DeadNodeIsReplacedAndStaysExcluded",
 		assertion: `not within a minute: c is excluded`,
 	},
 	{
@@ -373,7 +373,7 @@ var mutants = []mutant{
 	case p.Number != s.last+1:`, `	case p.Number > s.last+1:`},
 			{"waypoint/internal/shard/apply_streams.go", `s.last = p.Number`, `s.last = max(s.last, p.Number)`},
 		},
-		pkg: "./waypoint/internal/leader", test: "TestG04StreamAcrossLeaderChange",
+		pkg: "./waypoint/internal/leader", test: "TestG04StreamStoresOnceInOrderAcrossALeaderChange",
 		assertion: `r1 received\s+ack through 4\s+want\s+ack through 3`,
 	},
 	{
@@ -426,7 +426,7 @@ var mutants = []mutant{
 	{
 		name: "path-switched-without-flush", guarantee: "G3",
 		edits: []edit{{"router/internal/forward/path.go", `case c.path == "" || c.path == path:`, `case path != "":`}},
-		pkg:   "./router", test: "TestG03OrderAcrossShorterRoute",
+		pkg:   "./router", test: "TestG03OrderIsKeptWhenAShorterRouteAppears",
 		assertion: `out of order, want`,
 	},
 	{
@@ -476,7 +476,7 @@ var mutants = []mutant{
 		name: "buffer-slots-not-charged", guarantee: "G7",
 		edits: []edit{{"router/internal/forward/buffer.go",
 			`ChargeSlots(int64(slots-cap(q.waiting)) *`, `ChargeSlots(0 *`}},
-		pkg: "./router", test: "TestG07ManyStalledSubscribers",
+		pkg: "./router", test: "TestG07StalledSubscribersStayWithinTheMemoryBound",
 		assertion: `the heap grew by \d+ bytes`,
 	},
 	{
@@ -494,7 +494,7 @@ var mutants = []mutant{
 	{
 		name: "message-not-validated", guarantee: "G11",
 		edits: []edit{{"router/internal/forward/publisher.go", `} else if !checkedByEdge {`, `} else if checkedByEdge {`}},
-		pkg:   "./router", test: "TestG11MalformedMessages",
+		pkg:   "./router", test: "TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen",
 		assertion: `truncated body: got {Error:<nil>}`,
 	},
 	{
@@ -531,7 +531,7 @@ var mutants = []mutant{
 		name: "relay-is-not-authorized", guarantee: "G13",
 		edits: []edit{{"router/internal/forward/relay.go", `CheckSend(permissions, address); err != nil`,
 			`CheckSend(permissions, address); false`}},
-		pkg: "./test/e2e/auth", test: "TestG13EveryAMQPOperation",
+		pkg: "./test/e2e/auth", test: "TestG13EveryAMQPOperationChecksPermissions",
 		assertion: `relay as site-stranger\d+: got <nil>, want amqp:unauthorized-access`,
 	},
 	{
@@ -549,13 +549,13 @@ var mutants = []mutant{
 	{
 		name: "outcomes-survive-a-seek", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `if x.Delivered != 0 {`, `if false {`}},
-		pkg:   "./waypoint/internal/leader", test: "TestG04SeekWithDeliveriesInFlight",
+		pkg:   "./waypoint/internal/leader", test: "TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes",
 		assertion: `want messages 2 to 5 in both`,
 	},
 	{
 		name: "dead-letter-key-ignores-seeks", guarantee: "G1",
 		edits: []edit{{"waypoint/internal/leader/move/job.go", `j.Cursor.Sub, j.Seeks, m.Seq`, `j.Cursor.Sub, m.Seq`}},
-		pkg:   "./waypoint/internal/leader", test: "TestDeadLetterAgainAfterASeek",
+		pkg:   "./waypoint/internal/leader", test: "TestMessageCanBecomeADeadLetterAgainAfterASeek",
 		assertion: `dead letters:`,
 	},
 	{
@@ -586,7 +586,7 @@ var mutants = []mutant{
 	{
 		name: "recovered-backlog-looks-new", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/recover.go", `c.highWaterMark = max(c.highWaterMark, c.topic.head.Seq)`, ``}},
-		pkg:   "./test/sim", test: "TestG04RecoveryOfSkewedGroups",
+		pkg:   "./test/sim", test: "TestG04RecoveryOfSkewedGroupsKeepsStoredMessages",
 		assertion: `delivery \d+ of \d+: .*Redelivered:false`,
 	},
 	{
@@ -598,13 +598,13 @@ var mutants = []mutant{
 	{
 		name: "monitors-can-operate", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/httpapi/auth.go", `c.permissions.Level >= level`, `c.permissions.Level+1 >= level`}},
-		pkg:   "./test/e2e/auth", test: "TestG13EveryAPIOperation",
+		pkg:   "./test/e2e/auth", test: "TestG13EveryAPIOperationChecksTheCallersRole",
 		assertion: `DELETE /v1/subscriptions/\{name\} as a monitor: status 404`,
 	},
 	{
 		name: "routers-are-administrators", guarantee: "G13",
 		edits: []edit{{"waypoint/grants.go", `ok && query.Op == QueryPing`, `!ok || query.Op == QueryPing`}},
-		pkg:   "./test/e2e/auth", test: "TestG13CompromisedEdge",
+		pkg:   "./test/e2e/auth", test: "TestG13CompromisedEdgeCannotExceedItsGrant",
 		assertion: `delete a subscription: got <nil>, want a denial`,
 	},
 	{
@@ -652,7 +652,7 @@ var mutants = []mutant{
 	{
 		name: "any-router-can-lead-meta", guarantee: "G13",
 		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
-		pkg:   "./test/e2e/auth", test: "TestG13CompromisedRouter",
+		pkg:   "./test/e2e/auth", test: "TestG13CompromisedRouterCannotExceedItsGrant",
 		assertion: `no response from the leader: \$waypoint/meta`,
 	},
 }

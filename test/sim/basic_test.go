@@ -63,7 +63,7 @@ func survivingPercent(rng *rand.Rand) int {
 	return rng.IntN(101)
 }
 
-func TestElectsProposesRestarts(t *testing.T) {
+func TestGroupKeepsCommittingWhileEachNodeRestarts(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
 		l := c.StartLoad(1, "l", 200)
@@ -81,7 +81,7 @@ func TestElectsProposesRestarts(t *testing.T) {
 }
 
 // A single node forms a cluster at once.
-func TestClusterOfOne(t *testing.T) {
+func TestSingleNodeFormsAClusterAndSurvivesACrash(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Nodes: []string{"a"}, Tune: shortLog})
 		l := c.StartLoad(1, "l", 500)
@@ -96,7 +96,7 @@ func TestClusterOfOne(t *testing.T) {
 }
 
 // Several groups share the listener and the log.
-func TestManyGroups(t *testing.T) {
+func TestGroupsThatShareALogSurviveACrash(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		groups := []uint32{0, 1, 2}
 		c := Start(t, Options{Groups: groups, Tune: shortLog, Think: 30 * time.Millisecond})

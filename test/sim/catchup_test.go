@@ -66,7 +66,7 @@ func TestSnapshotStartsOverAtOnceAfterCrash(t *testing.T) {
 
 // A new replica is partitioned, in one or both directions, during its snapshot transfer, and may crash meanwhile. It
 // catches up afterwards.
-func TestPartitionDuringSnapshotTransfer(t *testing.T) {
+func TestReplicaCatchesUpAfterAPartitionedSnapshotTransfer(t *testing.T) {
 	testenv.SoakOnly(t)
 	rounds(t, 2, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{Groups: []uint32{1, 2}, Think: 20 * time.Millisecond, Tune: func(node string, rc *raft.Config) {

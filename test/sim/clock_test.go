@@ -26,7 +26,7 @@ func (c *Cluster) skew(group uint32) time.Duration {
 func shortElections(_ string, rc *raft.Config) { rc.HeartbeatTimeout = 150 * time.Millisecond }
 
 // One wrong clock, on the leader or a follower, neither moves nor stops the group's time.
-func TestOneWrongClock(t *testing.T) {
+func TestOneWrongClockDoesNotAffectTheGroupsTime(t *testing.T) {
 	for name, wrong := range map[string]func(k *rafttest.Clock, by time.Duration){
 		"ahead":   func(k *rafttest.Clock, by time.Duration) { k.Set(by) },
 		"behind":  func(k *rafttest.Clock, by time.Duration) { k.Set(-by) },
@@ -81,7 +81,7 @@ func TestOneWrongClock(t *testing.T) {
 }
 
 // After an outage of any length the first command has the right wall-clock time.
-func TestClockAfterOutage(t *testing.T) {
+func TestFirstCommandAfterAnOutageHasTheRightTime(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Think: 200 * time.Millisecond})
 		l := c.StartLoad(1, "l", 50)

@@ -223,7 +223,7 @@ func TestSnapshotClosesCut(t *testing.T) {
 }
 
 // A snapshot raises the state's index past entries that the state machine never sees.
-func TestCutOfIdleGroupAfterSnapshot(t *testing.T) {
+func TestCutOfAnIdleGroupSucceedsAfterASnapshot(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Tune: shortLog})
 		leader := c.Node(c.Leader(1))

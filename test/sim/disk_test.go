@@ -430,7 +430,7 @@ func TestDamagedLogWaitsForALeader(t *testing.T) {
 }
 
 // A single node with a damaged log reports an error and leaves the log alone.
-func TestDamagedLogOnSingleNode(t *testing.T) {
+func TestSingleNodeReportsAndKeepsADamagedLog(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Nodes: []string{"a"}, Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
@@ -631,7 +631,7 @@ func TestLeadershipTransfersAreSerialized(t *testing.T) {
 
 // A transfer to a follower that is behind queues a request for an append. If the follower catches up first, that append
 // is empty, and the idle pacer must not delay it. The library picks the order at random, so the test has many rounds.
-func TestTransferToFollowerThatIsBehind(t *testing.T) {
+func TestLeadershipTransfersToAFollowerThatIsBehind(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
 		l := c.StartLoad(1, "l", 200)
@@ -657,7 +657,7 @@ func TestTransferToFollowerThatIsBehind(t *testing.T) {
 }
 
 // After a transfer to an unreachable follower has timed out, a closing leader tries the other follower at once.
-func TestTransferAfterFailedTransfer(t *testing.T) {
+func TestLeadershipTransferSucceedsAfterAFailedOne(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
 		l := c.StartLoad(1, "l", 200)
@@ -681,7 +681,7 @@ func TestTransferAfterFailedTransfer(t *testing.T) {
 }
 
 // VerifyLeader fails without a quorum.
-func TestVerifyLeader(t *testing.T) {
+func TestVerifyLeaderSucceedsOnlyOnALeaderWithAQuorum(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{})
 		leader := c.Leader(1)

@@ -47,7 +47,7 @@ func (c *Cluster) awaitReplaced(name string) {
 }
 
 // The cluster forms exactly once, even if nodes start in any order and crash meanwhile.
-func TestCrashWhileForming(t *testing.T) {
+func TestClusterFormsOnceDespiteCrashes(t *testing.T) {
 	points := []string{
 		"create.state", "create.votes", "create.complete", "append.before", "append.synced", "term.before", "term.synced",
 	}

@@ -11,7 +11,7 @@ import (
 
 // The remedies in damage errors work. Without its state directory a node is reseeded. Without its log directory, which
 // holds its membership, it refuses to start and names the whole data directory.
-func TestDirectoriesMovedAway(t *testing.T) {
+func TestNodeRejoinsWithoutItsStateButNotWithoutItsLog(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 2000)
@@ -40,7 +40,7 @@ func TestDirectoriesMovedAway(t *testing.T) {
 }
 
 // A single node without its state refuses to start, and gives a remedy that works.
-func TestSingleNodeStateMovedAway(t *testing.T) {
+func TestSingleNodeWithoutItsStateRefusesToStart(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Nodes: []string{"a"}, Tune: shortLog})
 		l := c.StartLoad(1, "l", 2000)

@@ -46,7 +46,7 @@ func TestPartitionsHealUnderLoad(t *testing.T) {
 }
 
 // Leadership moves every second under load. Some commands are refused, but none is lost, duplicated or unknown.
-func TestLeadershipMovesEverySecond(t *testing.T) {
+func TestFrequentLeadershipTransfersLoseNoCommand(t *testing.T) {
 	rounds(t, 10, func(t *testing.T, rng *rand.Rand) {
 		const times = 10
 		c := Start(t, Options{Tune: shortLog, Think: time.Duration(5+rng.IntN(50)) * time.Millisecond})
@@ -84,7 +84,7 @@ func TestLeadershipMovesEverySecond(t *testing.T) {
 
 // A partitioned leader first learns of its successor from a heartbeat, while commands keep arriving. None of them may
 // be appended in the successor's term (hashicorp/raft#695).
-func TestHeartbeatsRaceWithAppends(t *testing.T) {
+func TestDeposedLeaderAppendsNothingInItsSuccessorsTerm(t *testing.T) {
 	var ran, overlaps atomic.Int64
 	t.Cleanup(func() {
 		if ran.Load() >= 10 && overlaps.Load() == 0 {
@@ -176,7 +176,7 @@ func TestPartitionedFollowerDoesNotDeposeLeader(t *testing.T) {
 }
 
 // A new leader is elected within three seconds.
-func TestG08LeaderLost(t *testing.T) {
+func TestG08LostLeaderIsReplacedWithinThreeSeconds(t *testing.T) {
 	rounds(t, 5, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{})
 		l := c.StartLoad(1, "l", 100)

@@ -29,7 +29,7 @@ var (
 
 // A simultaneous power loss on all nodes loses no accepted message or subscription. It happens at random times, and
 // during appends, snapshots, truncations and snapshot installations.
-func TestG01PowerLossOfAllNodes(t *testing.T) {
+func TestG01PowerLossOfAllNodesLosesNoAcceptedMessage(t *testing.T) {
 	hit := newPointsHit(t)
 	seeds(t, lossRounds, func(t *testing.T, seed uint64) {
 		rng := random(seed)
@@ -63,7 +63,7 @@ func TestG01PowerLossOfAllNodes(t *testing.T) {
 
 // The same with Machine, whose state reveals reordered or repeated commands. It runs one round by default, because a
 // round takes a minute under the race detector.
-func TestG01PowerLossOfAllReplicas(t *testing.T) {
+func TestG01PowerLossOfAllReplicasKeepsCommandsInOrder(t *testing.T) {
 	hit := newPointsHit(t)
 	groups := []uint32{0, 1, 2, 3}
 	seeds(t, 1, func(t *testing.T, seed uint64) {
@@ -228,14 +228,14 @@ func (h *pointsHit) record(point string, hit bool) {
 }
 
 // A node recovers from a crash at each of storage's crash points.
-func TestCrashAtEachPoint(t *testing.T) {
+func TestNodeRecoversFromACrashAtEachPoint(t *testing.T) {
 	for _, point := range storagetest.Points {
 		kind, _, _ := strings.Cut(point, ".")
 		var reach func(t *testing.T, c *Cluster, l *Load, point string, rng *rand.Rand) (string, <-chan *storagetest.FS)
 		o := Options{Tune: shortLog}
 		switch kind {
 		case "create", "reseed":
-			continue // see TestCrashWhileForming and TestDamagedLogIsReseeded
+			continue // see TestClusterFormsOnceDespiteCrashes and TestDamagedLogIsReseeded
 		case "append", "commit", "flush", "record", "segment", "list", "collect":
 			reach = whileRunning
 		case "import":
@@ -305,7 +305,7 @@ func whileConflicting(t *testing.T, c *Cluster, l *Load, point string, rng *rand
 }
 
 // One node loses power while another is partitioned. The third continues with whichever returns first.
-func TestPowerLossDuringPartition(t *testing.T) {
+func TestGroupSurvivesAPowerLossDuringAPartition(t *testing.T) {
 	rounds(t, 3, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)

@@ -70,7 +70,7 @@ func (c *Cluster) replaceAll(names ...string) {
 
 // The leader's disk has every accepted command, also after a power loss, and so has the cluster that is recovered from
 // it. A second recovery starts from a node that joined after the first.
-func TestRecoverTwice(t *testing.T) {
+func TestTwoRecoveriesInARowLoseNoCommand(t *testing.T) {
 	rounds(t, 1, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{Groups: []uint32{0, 1}, Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
@@ -138,7 +138,7 @@ func (c *Cluster) awaitFenced(name, reason string) {
 
 // A power loss at any point of a recovery leaves a directory that is unchanged or refuses to start, and the next
 // recovery loses nothing.
-func TestRecoverPowerLoss(t *testing.T) {
+func TestRecoveryInterruptedByPowerLossCanBeRepeated(t *testing.T) {
 	points := []string{"append.before", "append.synced", "commit.done", "flush.done", "truncate.marked", "segment.sealed",
 		"list.synced", "term.synced", "record.committed", "record.durable"}
 	rounds(t, 1, func(t *testing.T, rng *rand.Rand) {
@@ -239,7 +239,7 @@ func TestRecoverFencesOldMembers(t *testing.T) {
 }
 
 // Of two recovered survivors exactly one remains: the later one, unless other nodes have joined the earlier one.
-func TestRecoverOnTwoSurvivors(t *testing.T) {
+func TestOnlyOneOfTwoRecoveredSurvivorsRemains(t *testing.T) {
 	for winner, loser := range map[string]string{"a": "b", "b": "a"} {
 		t.Run(winner, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
@@ -390,7 +390,7 @@ func (c *Cluster) assess(name, objection string) raft.Assessment {
 }
 
 // Assess objects while the cluster can do without a recovery, and changes nothing on the nodes that it contacts.
-func TestAssess(t *testing.T) {
+func TestAssessObjectsToAnUnnecessaryRecovery(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startLoaded(t, Options{})
 		c.Down("c")
@@ -411,7 +411,7 @@ func TestAssess(t *testing.T) {
 }
 
 // A damaged group is recovered only on request, and the other groups keep their commands.
-func TestRecoverDamaged(t *testing.T) {
+func TestDamagedGroupIsRecoveredOnlyOnRequest(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startLoaded(t, Options{})
 		c.downAll()
@@ -434,7 +434,7 @@ func TestRecoverDamaged(t *testing.T) {
 
 // One group loses its quorum, because a node is replaced while another has a damaged copy. The other group goes on, so the
 // nodes must be stopped before the intact one is recovered.
-func TestRecoverOneLeaderlessGroup(t *testing.T) {
+func TestRecoveringOneLeaderlessGroupNeedsAllNodesStopped(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startLoaded(t, Options{})
 		c.downAll()

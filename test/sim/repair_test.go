@@ -374,7 +374,7 @@ func (w *skewWorkload) checkService() {
 }
 
 // Each group returns to a different step of a random workload, or is empty.
-func TestG04RecoveryOfSkewedGroups(t *testing.T) {
+func TestG04RecoveryOfSkewedGroupsKeepsStoredMessages(t *testing.T) {
 	seeds(t, testenv.Size(1, 30), func(t *testing.T, seed uint64) {
 		c := Start(t, Options{Nodes: []string{"a"}, Waypoint: true, Log: slog.LevelError})
 		w := &skewWorkload{Cluster: c, rng: random(seed), endedAt: map[uint64]int{}}
@@ -500,7 +500,7 @@ func TestG01RouterOutlivesRestore(t *testing.T) {
 }
 
 // A backup's age counts against max-age like downtime, and the report warns of it. It does not count against expires-after.
-func TestRestoreOfOldBackup(t *testing.T) {
+func TestBackupAgeCountsForMaxAgeButNotExpiresAfter(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Nodes: []string{"a"}, Waypoint: true, Log: slog.LevelError, Tune: func(_ string, rc *raft.Config) {

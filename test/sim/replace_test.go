@@ -88,7 +88,7 @@ func startWithRetiredPayloads(t *testing.T) (*Cluster, *Load) {
 
 // The leader finds a damaged payload while c is being replaced, so the only intact voter needs its vote. If the damaged
 // replica has the longer log, it must even lead for a moment.
-func TestG08DamagedPayloadDuringReplacement(t *testing.T) {
+func TestG08DamagedLeaderIsKeptUntilTheReplacementVotes(t *testing.T) {
 	for _, moment := range []string{"before the removal", "during the transfer", "with the longer log"} {
 		t.Run(moment, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
@@ -148,7 +148,7 @@ func TestG10DamagedPayloadKeepsTheQuorum(t *testing.T) {
 }
 
 // Two replicas with damaged payloads are reseeded one after the other.
-func TestG10TwoDamagedPayloads(t *testing.T) {
+func TestG10TwoReplicasWithDamagedPayloadsAreReseeded(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c, l := startWithRetiredPayloads(t)
 		c.crashOnPayload("a")

@@ -14,7 +14,7 @@ import (
 
 // Random membership changes run under load, among crashes, power losses and partitions. Once the faults end, the cluster
 // converges on its member list and has every accepted command.
-func TestG12RandomMembershipChanges(t *testing.T) {
+func TestG12RandomMembershipChangesConvergeWithoutLoss(t *testing.T) {
 	testenv.SoakOnly(t)
 	rounds(t, 5, func(t *testing.T, rng *rand.Rand) {
 		c, loads := startRoster(t, pick(rng, []string{"a", "abc", "abcde"}))

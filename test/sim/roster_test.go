@@ -141,7 +141,7 @@ func (c *Cluster) finish(loads []*Load) {
 	}
 }
 
-func TestG12GrowAndShrink(t *testing.T) {
+func TestG12ClusterGrowsAndShrinksUnderLoad(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c, loads := startRoster(t, "a")
 		c.upEmpty("bc")
@@ -167,7 +167,7 @@ func TestG12GrowAndShrink(t *testing.T) {
 }
 
 // A dead node is replaced. Its directory then returns, and is excluded for good, also once its name is in use again.
-func TestG12ReplaceDeadNode(t *testing.T) {
+func TestG12DeadNodeIsReplacedAndStaysExcluded(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c, loads := startRoster(t, "abc")
 		c.Crash("c", 0, 1)
@@ -274,7 +274,7 @@ func TestSingleNodeAdoptsItsAddress(t *testing.T) {
 	})
 }
 
-func TestDrainAndRebalance(t *testing.T) {
+func TestDrainAndRebalanceMoveLeaders(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		groups := []uint32{0, 1, 2, 3}
 		c := Start(t, Options{Groups: groups, Tune: func(_ string, rc *raft.Config) { rc.NoBalance, rc.BalanceStable = false, time.Hour }})
@@ -309,7 +309,7 @@ func TestDrainAndRebalance(t *testing.T) {
 }
 
 // Changes that are sent at the same time all take effect.
-func TestConcurrentRosterChanges(t *testing.T) {
+func TestConcurrentRosterChangesAllTakeEffect(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Nodes: letters("a"), Groups: rosterGroups})
 		c.awaitMembers("a")
@@ -343,7 +343,7 @@ func (h stepLog) Handle(_ context.Context, r slog.Record) error {
 }
 
 // The leader is replaced. At each step either the node that takes it crashes, or all nodes lose power.
-func TestG12CrashAtEachStepOfAReplacement(t *testing.T) {
+func TestG12ReplacementFinishesDespiteACrashAtAnyStep(t *testing.T) {
 	const steps = 12 // three nodes adopt each of two versions, and two groups add, promote and remove
 	for step := 0; step < steps; step += testenv.Size(5, 1) {
 		t.Run(fmt.Sprint("step=", step), func(t *testing.T) {
@@ -437,7 +437,7 @@ func TestG12SingleNodeOutlivesItsReplacement(t *testing.T) {
 }
 
 // A single node stays the only voter of every group until its replacement has copied all of them.
-func TestG12ReplacementFailsWhileCopying(t *testing.T) {
+func TestG12SingleNodeStaysTheOnlyVoterDuringTheCopy(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c, loads := startRoster(t, "a")
 		awaitMore(loads, 300) // so that b needs snapshots

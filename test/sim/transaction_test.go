@@ -316,7 +316,7 @@ func (c *tokenCluster) check() {
 
 // Transactions move tokens while nodes crash, all lose power, and either network is partitioned. Each fault
 // strikes during a commit.
-func TestTransactionsUnderFaults(t *testing.T) {
+func TestTransactionsStayAtomicUnderFaults(t *testing.T) {
 	seeds(t, testenv.Size(1, 20), func(t *testing.T, seed uint64) {
 		rng := random(seed)
 		c := startTokenCluster(t, 24)
@@ -392,7 +392,7 @@ func TestTransactionsSurviveLeaderCrashes(t *testing.T) {
 }
 
 // Each of two parts is larger than a packet, and one of them is prepared first.
-func TestLargeTransaction(t *testing.T) {
+func TestTransactionLargerThanAPacketCommits(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
 		c := startTokenCluster(t, 5)

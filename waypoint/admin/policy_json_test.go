@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestPolicyJSON(t *testing.T) {
+func TestPolicyJSONSurvivesARoundTripAndIsParsedStrictly(t *testing.T) {
 	const text = `{"version":"v","default":{"max-messages":5},` +
 		`"policies":[{"pattern":"7","max-age":"1d","allow-reject":true,"dead-letter-address":"007"}],` +
 		`"default-user":{"max-subscriptions":2},"users":[{"name":"true","max-bytes":"1MiB"}]}`

@@ -77,7 +77,7 @@ func verify(data []byte) (Summary, error) {
 	return r.ReadAll(func(Chunk) error { return nil })
 }
 
-func TestRoundTrip(t *testing.T) {
+func TestBackupVerifiesAndImportsWhatWasWritten(t *testing.T) {
 	keys := []byte{0, 5, 1}
 	data := slices.Concat(sample(t, keys...)...)
 	s, err := verify(data)
@@ -141,7 +141,7 @@ func TestRearrangedRecordsAreDetected(t *testing.T) {
 	check("mixed backups", slices.Concat(original[:2], sample(t, 0, 0, 0)[2:4], original[4:]))
 }
 
-func TestRefusals(t *testing.T) {
+func TestEncryptedNewerAndAbortedBackupsAreRefused(t *testing.T) {
 	var aborted bytes.Buffer
 	must(0, must(NewWriter(&aborted, testHeader)).Abort(errors.New("disk is full")))
 	for _, c := range []struct {

@@ -48,7 +48,7 @@ func load(t *testing.T, f Files) *Set {
 }
 
 // A node's certificate is valid for the node's name and hosts. A user's is a client certificate without hosts.
-func TestIssue(t *testing.T) {
+func TestIssuedCertificatesAreValidOnlyForTheirNames(t *testing.T) {
 	dir := newCADir(t)
 	roots := load(t, files(dir, "a")).current.Load().ca
 	for name, x := range map[string]struct {
@@ -84,7 +84,7 @@ func TestIssue(t *testing.T) {
 	}
 }
 
-func TestIssueErrors(t *testing.T) {
+func TestIssueRefusesBadRequestsAndCapsValidity(t *testing.T) {
 	dir := newCADir(t)
 	for want, r := range map[string]Request{
 		"either a node or a user": {Validity: time.Hour},
@@ -140,7 +140,7 @@ func TestMissingKeyIsNotReplaced(t *testing.T) {
 	}
 }
 
-func TestLoadErrors(t *testing.T) {
+func TestLoadExplainsUnusableCertificateFiles(t *testing.T) {
 	dir, other := newCADir(t), newCADir(t)
 	expired := filepath.Join(dir, "old")
 	if _, err := Issue(dir, Request{User: "old", Validity: time.Nanosecond}); err != nil {
@@ -166,7 +166,7 @@ func TestLoadErrors(t *testing.T) {
 }
 
 // A changed file is reloaded, and an invalid one is ignored.
-func TestWatch(t *testing.T) {
+func TestWatchReloadsOnlyValidCertificates(t *testing.T) {
 	dir := newCADir(t)
 	f := files(dir, "a")
 	s := load(t, f)
@@ -198,7 +198,7 @@ func TestWatch(t *testing.T) {
 }
 
 // A client gets the certificate that matches the requested name, also after a reload. Other clients get the main one.
-func TestCertificateByServerName(t *testing.T) {
+func TestServerNameSelectsTheCertificate(t *testing.T) {
 	dir := newCADir(t)
 	issue := func(overwrite bool) {
 		t.Helper()
@@ -252,7 +252,7 @@ func TestUser(t *testing.T) {
 	}
 }
 
-func TestRenew(t *testing.T) {
+func TestRenewKeepsTheNamesAndReplacesTheKey(t *testing.T) {
 	dir, other := newCADir(t), newCADir(t)
 	for _, name := range []string{"a", "bob"} {
 		leaf := func() *x509.Certificate { return load(t, files(dir, name)).current.Load().certs[0].Leaf }

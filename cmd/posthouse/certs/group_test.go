@@ -84,7 +84,7 @@ func TestReloadRefusesWhatOtherNodesWould(t *testing.T) {
 	g.expect("requested reload", time.Now(), 0, 1)
 }
 
-func TestReplaceCA(t *testing.T) {
+func TestCACanBeReplacedWithoutARestart(t *testing.T) {
 	dir, next := newCADir(t), newCADir(t)
 	f := files(dir, "a")
 	g := newTestGroup(t, f)
@@ -104,7 +104,7 @@ func TestReplaceCA(t *testing.T) {
 }
 
 // A node whose certificate has never passed the check can still renew it.
-func TestReloadAfterFailedCheck(t *testing.T) {
+func TestCertificateThatFailedTheCheckCanBeRenewed(t *testing.T) {
 	dir := newCADir(t)
 	f := files(dir, "a")
 	f.CA = filepath.Join(newCADir(t), "ca.crt")

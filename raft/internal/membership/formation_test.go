@@ -21,7 +21,7 @@ func (n *formNode) announce(names []string) {
 	n.announced = append(n.announced, PeerView{Self: n.self, Names: names, Membership: n.m})
 }
 
-func TestFormation(t *testing.T) {
+func TestClusterFormsOnlyWhenEveryFounderHasPromised(t *testing.T) {
 	names := []string{"a", "b", "c"}
 	at := func(self string, m Membership) PeerView {
 		return PeerView{Self: self, Names: names, Membership: m}

@@ -26,7 +26,7 @@ func testStatuses(voters, live string) (nodes []*NodeStatus) {
 	return nodes
 }
 
-func TestRosterChange(t *testing.T) {
+func TestRosterChangeIsAppliedOnlyIfValidAndSafe(t *testing.T) {
 	at := func(name, address string) []Peer { return []Peer{{Name: name, Address: address}} }
 	add := func(name string) RosterChange { return RosterChange{Add: at(name, name+":1")} }
 	remove := func(names ...string) RosterChange { return RosterChange{Remove: names} }

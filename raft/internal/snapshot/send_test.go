@@ -19,7 +19,7 @@ func (deposedLeader) WithinTrailing(uint64) bool     { return false }
 func (deposedLeader) GroupCount() int                { return 1 }
 
 // The transfer to a removed replica is dropped, and a member that was never reached does not pin the log.
-func TestTransferToRemovedReplica(t *testing.T) {
+func TestRemovedOrUnreachedReplicaDoesNotPinTheLog(t *testing.T) {
 	store, err := storage.Open(t.Context(), storagetest.Config(t, storagetest.New(), "data"))
 	if err != nil {
 		t.Fatal(err)

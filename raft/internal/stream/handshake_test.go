@@ -16,7 +16,7 @@ var testPreamble = Preamble{
 	Incarnation: identity.Incarnation{Number: 3, Nonce: "boot"},
 }
 
-func TestPreamble(t *testing.T) {
+func TestPreambleIsReadExactlyAndRejectedIfMalformed(t *testing.T) {
 	b := testPreamble.append(nil)
 	r := bytes.NewReader(append(b, "behind"...))
 	got, err := readPreamble(r)
@@ -45,7 +45,7 @@ func TestPreamble(t *testing.T) {
 	}
 }
 
-func TestHandshakeResponse(t *testing.T) {
+func TestHandshakeResponseCarriesItsStatusAndText(t *testing.T) {
 	if text, err := readResponse(bytes.NewReader(Response{Text: "3/boot"}.append(nil))); err != nil || text != "3/boot" {
 		t.Errorf("OK is read as %q, %v", text, err)
 	}

@@ -34,7 +34,7 @@ func dialMux(t *testing.T, network *rafttest.Network) net.Conn {
 }
 
 // A silent connection delays no other, and is closed at the handshake timeout.
-func TestMuxSilentConnection(t *testing.T) {
+func TestSilentConnectionDelaysNoOtherAndTimesOut(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, accepted := muxOn(network)
@@ -70,7 +70,7 @@ func TestMuxSilentConnection(t *testing.T) {
 	})
 }
 
-func TestMuxRefuses(t *testing.T) {
+func TestMuxRefusesAnUnknownGroup(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, accepted := muxOn(network)
@@ -87,7 +87,7 @@ func TestMuxRefuses(t *testing.T) {
 }
 
 // close ends pending handshakes without waiting for their timeout.
-func TestMuxClose(t *testing.T) {
+func TestMuxCloseEndsPendingHandshakesAtOnce(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		network := rafttest.NewNetwork()
 		m, _ := muxOn(network)

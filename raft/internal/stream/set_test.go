@@ -7,7 +7,7 @@ import (
 )
 
 // Suspension and disconnection are independent: ending one does not end the other.
-func TestStreamsSuspendAndDisconnect(t *testing.T) {
+func TestSuspensionAndDisconnectionAreIndependent(t *testing.T) {
 	other := errors.New("removed")
 	s := NewSet()
 	tryAdd := func() error {

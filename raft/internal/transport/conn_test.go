@@ -12,7 +12,7 @@ import (
 )
 
 // Every request and response arrives unchanged, and none has values left over from the previous one.
-func TestRPCRoundTrip(t *testing.T) {
+func TestRequestsAndResponsesArriveUnchanged(t *testing.T) {
 	a, b := net.Pipe()
 	defer a.Close()
 	client, server := newRPCConn(a), newRPCConn(b)

@@ -12,7 +12,7 @@ import (
 
 // Each request is made 70 ms after a follower has acknowledged a heartbeat and commit index 7. The event follows 10 ms
 // later.
-func TestIdlePacer(t *testing.T) {
+func TestPacerDelaysOnlyIdleRequestsUntilThereIsWork(t *testing.T) {
 	const ms = time.Millisecond
 	type request = hraft.AppendEntriesRequest
 	heartbeat, repeat := &request{Term: 2}, &request{Term: 2, PrevLogEntry: 7, LeaderCommitIndex: 7}

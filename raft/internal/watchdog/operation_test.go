@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-func TestAssess(t *testing.T) {
+func TestOperationWithoutProgressIsStalledAndThenHung(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		var idle, busy Operation
 		ops := []*Operation{&idle, &busy}

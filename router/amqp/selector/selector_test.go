@@ -51,9 +51,9 @@ func sample() *amqp.Message {
 	}
 }
 
-// TestSelects follows JMS 2.0, 3.8.1.1 to 3.8.1.3, and the AMQP JMS mapping. Each case is t (true), f (false) or u
+// TestSelectorsEvaluateAsJMSSpecifies follows JMS 2.0, 3.8.1.1 to 3.8.1.3, and the AMQP JMS mapping. Each case is t (true), f (false) or u
 // (unknown, where neither the selector nor its negation matches).
-func TestSelects(t *testing.T) {
+func TestSelectorsEvaluateAsJMSSpecifies(t *testing.T) {
 	m := scan(t, sample())
 	for _, c := range strings.Split(strings.TrimSpace(selected), "\n") {
 		want, text, ok := strings.Cut(strings.TrimSpace(c), " ")
@@ -257,7 +257,7 @@ func TestEmptySelectsEverything(t *testing.T) {
 }
 
 // Field values of a message without header and properties.
-func TestDefaults(t *testing.T) {
+func TestAbsentFieldsHaveTheirJMSDefaults(t *testing.T) {
 	for _, text := range []string{
 		"JMSPriority = 4", "JMSDeliveryMode = 'NON_PERSISTENT'", "NOT JMSRedelivered",
 		"JMSExpiration = 0", "JMSMessageID IS NULL", "JMSCorrelationID IS NULL",
@@ -269,7 +269,7 @@ func TestDefaults(t *testing.T) {
 	}
 }
 
-func TestIDs(t *testing.T) {
+func TestMessageAndCorrelationIDsFollowTheJMSMapping(t *testing.T) {
 	id := amqp.UUID{0x12, 15: 0xab}
 	for _, c := range []struct {
 		id                          any
@@ -295,7 +295,7 @@ func TestIDs(t *testing.T) {
 }
 
 // An error gives the position, the expectation and a remedy.
-func TestErrors(t *testing.T) {
+func TestParseErrorsSayWhatIsWrongAndWhere(t *testing.T) {
 	for text, want := range map[string]string{
 		"a = ":                                "character 5: expected a name or a value, found the end",
 		"a 'x'":                               "character 3: expected an operator or the end, found the string 'x'",

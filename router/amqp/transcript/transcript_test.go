@@ -118,7 +118,7 @@ func TestLongValuesAreTruncated(t *testing.T) {
 }
 
 // A Stream finds the frames however the input is split.
-func TestStream(t *testing.T) {
+func TestStreamFindsFramesHoweverTheInputIsSplit(t *testing.T) {
 	var b []byte
 	b = amqp.HeaderSASL.Append(b)
 	b = amqp.AppendSASLFrame(b, &amqp.SASLInit{Mechanism: "ANONYMOUS"})

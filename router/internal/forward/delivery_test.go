@@ -21,7 +21,7 @@ func unscanned(encoded []byte) *Delivery {
 }
 
 // A message with a non-standard format is wrapped for the store and for peers, and unwraps to the original bytes.
-func TestWrappedFormats(t *testing.T) {
+func TestWrappedFormatsUnwrapToTheOriginalBytes(t *testing.T) {
 	to := amqp.Set(annotationTo, "news")
 	for _, text := range []string{"", "x", "\x00\x53\x71\xd1 no message at all", string(make([]byte, 70_000))} {
 		d := &Delivery{content: content.New(endpoint.NewMessage([]byte(text), nil), 0x4d594601, false)}

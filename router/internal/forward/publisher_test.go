@@ -58,7 +58,7 @@ func TestWindowShare(t *testing.T) {
 }
 
 // In settle mode second a delivery holds its credit until the publisher settles it. In mode first it does not.
-func TestModeSecondUnsettled(t *testing.T) {
+func TestOnlyModeSecondHoldsCreditUntilThePublisherSettles(t *testing.T) {
 	for name, x := range map[string]struct{ second, early, free bool }{
 		"second": {true, false, false}, "second, settled early": {true, true, true},
 		"first": {false, false, true}, "first, settled early": {false, true, true},

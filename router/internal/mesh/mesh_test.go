@@ -19,7 +19,7 @@ var (
 func name(i int) string { return fmt.Sprintf("r%03d", i) }
 
 // In a random network with link changes and restarts, the routers converge quickly, and none gets a message twice.
-func TestG05RandomNetworks(t *testing.T) {
+func TestG05RandomNetworksConvergeAndDeliverNoDuplicates(t *testing.T) {
 	defer func(was int) { maxUpdateBytes = was }(maxUpdateBytes)
 	for i, loss := range []float64{0, 0.1, 0, 0.1} {
 		t.Run(fmt.Sprintf("loss %v", loss), func(t *testing.T) {
@@ -137,7 +137,7 @@ func (w *world) change() {
 }
 
 // A router whose clock was set back restarts with a lower incarnation than the others remember.
-func TestRestartWithLowerIncarnation(t *testing.T) {
+func TestRoutersConvergeAfterARestartWithALowerIncarnation(t *testing.T) {
 	w := newWorld(t, 1)
 	for _, name := range []string{"a", "b", "c"} {
 		w.start(name)
@@ -166,7 +166,7 @@ func TestRestartWithLowerIncarnation(t *testing.T) {
 }
 
 // Two routers with the same name report the conflict instead of raising their incarnations forever.
-func TestDuplicateRouterName(t *testing.T) {
+func TestRoutersWithOneNameReportTheConflict(t *testing.T) {
 	var both [2]*Mesh
 	now := time.Unix(1e9, 0)
 	for i := range both {
@@ -197,7 +197,7 @@ func TestDuplicateRouterName(t *testing.T) {
 
 // One end replaces a connection that the other end still believes to be up. They converge without waiting for the next
 // periodic Hello.
-func TestOneEndResetsLink(t *testing.T) {
+func TestRoutersConvergeAfterOneEndResetsTheLink(t *testing.T) {
 	now := time.Unix(1e9, 0)
 	a, errA := New(Config{Router: "a", Incarnation: 1}, now)
 	b, errB := New(Config{Router: "b", Incarnation: 1}, now)
@@ -240,7 +240,7 @@ func TestOneEndResetsLink(t *testing.T) {
 }
 
 // A large interest set is sent in bounded updates, and the receiver ends up with the same set from any starting point.
-func TestManyAddresses(t *testing.T) {
+func TestLargeInterestSetIsCopiedInBoundedUpdates(t *testing.T) {
 	rnd := testenv.Rand(1)
 	var source, late interestSet
 	receive := func(w *interestSet, all []InterestUpdate) {

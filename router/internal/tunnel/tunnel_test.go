@@ -145,7 +145,7 @@ func (w *world) echo(from, to, what string) string {
 }
 
 // Streams carry large amounts of data in both directions, directly and through transit routers.
-func TestStreamsAcrossHops(t *testing.T) {
+func TestStreamsCarryDataBothWaysAcrossHops(t *testing.T) {
 	w := newWorld(t, "a", "b", "c", "d")
 	w.join("a", "b")
 	w.join("c", "b")
@@ -182,7 +182,7 @@ func TestConnectsWhenNeeded(t *testing.T) {
 }
 
 // Dial fails at once without a route, also if a transit router finds that out, and never loops.
-func TestNoRoute(t *testing.T) {
+func TestDialFailsWithoutARouteAndNeverLoops(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	w.join("a", "b")
 	w.join("b", "c")
@@ -199,7 +199,7 @@ func TestNoRoute(t *testing.T) {
 }
 
 // A broken tunnel ends its streams, and no others.
-func TestBrokenTunnel(t *testing.T) {
+func TestBrokenTunnelEndsOnlyItsOwnStreams(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	w.join("a", "b")
 	disconnect := w.join("b", "c")
@@ -274,7 +274,7 @@ func TestInvalidGreetingIsRefused(t *testing.T) {
 }
 
 // Dialing the client port gives an error that says so.
-func TestDialClientPort(t *testing.T) {
+func TestDialingTheClientPortGivesAnErrorThatSaysSo(t *testing.T) {
 	w := newWorld(t, "a")
 	near, far := w.pipe()
 	defer far.Close()
@@ -287,7 +287,7 @@ func TestDialClientPort(t *testing.T) {
 }
 
 // A stream above the limit is refused with advice, and existing streams keep working.
-func TestTooManyStreams(t *testing.T) {
+func TestStreamAboveTheLimitIsRefusedAndOthersKeepWorking(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	w.join("a", "b")
 	w.join("b", "c")
@@ -322,7 +322,7 @@ func TestTooManyStreams(t *testing.T) {
 }
 
 // Unread data stays within the memory limit, and is released when the streams close.
-func TestG07UnreadStreams(t *testing.T) {
+func TestG07UnreadStreamsStayWithinTheMemoryLimit(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	a := w.all["a"]
 	var used atomic.Int64
@@ -361,7 +361,7 @@ func TestG07UnreadStreams(t *testing.T) {
 }
 
 // Idle streams have no buffers at a transit router.
-func TestIdleStreamMemory(t *testing.T) {
+func TestIdleStreamsUseLittleMemory(t *testing.T) {
 	w := newWorld(t, "a", "b", "c")
 	for _, c := range w.all {
 		c.cfg.MaxStreams = 5000
@@ -460,7 +460,7 @@ func (w *world) mute(name, neighbor string) *tunnel {
 }
 
 // Dial times out if the neighbor never responds, even though its tunnel is up.
-func TestDialTimeout(t *testing.T) {
+func TestDialTimesOutIfTheNeighborNeverResponds(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	w.mute("b", "a")
 	w.until(func() bool { return w.all["a"].Cost("b") > 0 })
@@ -471,7 +471,7 @@ func TestDialTimeout(t *testing.T) {
 }
 
 // A hung neighbor is detected, even though its kernel acknowledges data.
-func TestHungNeighbor(t *testing.T) {
+func TestHungNeighborIsDetectedThoughItsKernelAcknowledges(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	a, b := w.all["a"], w.all["b"]
 	var sent atomic.Uint64
@@ -546,7 +546,7 @@ func TestManyStreamsBreakAtOnce(t *testing.T) {
 }
 
 // A stream stays usable after a read deadline has passed.
-func TestDeadlines(t *testing.T) {
+func TestStreamStaysUsableAfterAReadDeadline(t *testing.T) {
 	w := newWorld(t, "a", "b")
 	w.join("a", "b")
 	nc, err := w.all["a"].Dial(w.ctx, "b")

@@ -47,7 +47,7 @@ func TestFaultMatchesClassAndCount(t *testing.T) {
 	remove()
 }
 
-func TestFreeSpaceLimit(t *testing.T) {
+func TestWritesBeyondTheFreeSpaceFailWithENOSPC(t *testing.T) {
 	fs := New(vfs.NewMem())
 	f := create(t, fs, "a")
 	if n, err := f.Write(make([]byte, 100)); n != 100 || err != nil {

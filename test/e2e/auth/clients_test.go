@@ -118,7 +118,7 @@ func readFull(c net.Conn, b []byte) (n int, err error) {
 }
 
 // A client can start TLS on the plain port with the TLS protocol header (5.2.1), but not inside TLS.
-func TestTLSHeader(t *testing.T) {
+func TestTLSHeaderStartsTLSOnlyOnAPlainConnection(t *testing.T) {
 	n := sharedCluster.For(t).Nodes[1]
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -183,7 +183,7 @@ func roundTrip(t *testing.T, ctx context.Context, conn *goamqp.Conn, address str
 }
 
 // A node's certificate is valid for its own names only.
-func TestHostNames(t *testing.T) {
+func TestNodeCertificateIsValidOnlyForItsOwnNames(t *testing.T) {
 	n := sharedCluster.For(t).Nodes[2]
 	for name, good := range map[string]bool{"127.0.0.1": true, "c.example.com": true, "c": true, "a": false, "example.com": false} {
 		cfg := roots(t)
@@ -199,7 +199,7 @@ func TestHostNames(t *testing.T) {
 }
 
 // The CLI logs in with a password or a certificate, and explains what is wrong with either.
-func TestCommandLine(t *testing.T) {
+func TestCLILogsInWithAPasswordOrACertificate(t *testing.T) {
 	n := sharedCluster.For(t).Nodes[0]
 	ca := filepath.Join(dir, "ca.crt")
 	carol := user(t, "carol")

@@ -75,7 +75,7 @@ func (v *visitor) want(status int, text string) *visitor {
 
 const loginForm = "Use an API token"
 
-func TestG13ConsoleLogin(t *testing.T) {
+func TestG13ConsoleNeedsAValidSession(t *testing.T) {
 	t.Parallel()
 	c := sharedCluster.For(t)
 	n, api := c.Nodes[2], c.Nodes[2].API()
@@ -112,7 +112,7 @@ func TestG13ConsoleLogin(t *testing.T) {
 }
 
 // The console permits what the API permits, and only to forms from its own pages.
-func TestG13ConsoleActions(t *testing.T) {
+func TestG13ConsolePermitsOnlyWhatTheAPIPermits(t *testing.T) {
 	t.Parallel()
 	c := sharedCluster.For(t)
 	n, api, address := c.Nodes[2], c.Nodes[2].API(), unique("console")

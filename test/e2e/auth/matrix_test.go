@@ -146,7 +146,7 @@ func request(t *testing.T, c *http.Client, base, route, user string) (status int
 }
 
 // Every HTTP route is tried on every HTTP listener as every principal.
-func TestG13EveryAPIOperation(t *testing.T) {
+func TestG13EveryAPIOperationChecksTheCallersRole(t *testing.T) {
 	c := sharedCluster.For(t)
 	member, users := c.Nodes[1], principals(t, c)
 
@@ -246,7 +246,7 @@ func createQueue(c client, address string) error {
 }
 
 // Every AMQP operation is tried on every client listener as every principal, and as a user who has just the permissions.
-func TestG13EveryAMQPOperation(t *testing.T) {
+func TestG13EveryAMQPOperationChecksPermissions(t *testing.T) {
 	c := sharedCluster.For(t)
 	member, users := c.Nodes[1], principals(t, c)
 	rightUser := addUser(t, c, "site-user", everything("site/#"))

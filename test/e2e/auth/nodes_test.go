@@ -153,7 +153,7 @@ func serial(t *testing.T, n *cluster.Node) *big.Int {
 }
 
 // A node with an expired certificate refuses to start and reports the reason.
-func TestExpiredCertificate(t *testing.T) {
+func TestNodeWithAnExpiredCertificateRefusesToStart(t *testing.T) {
 	n := sharedCluster.For(t).Nodes[0]
 	old := t.TempDir()
 	initCA(old)

@@ -71,7 +71,7 @@ func TestG13SpellingIsParsedBeforeAuthorization(t *testing.T) {
 }
 
 // A message in a transaction needs the same permissions as any other, and a denial fails the whole transaction.
-func TestG13Transactions(t *testing.T) {
+func TestG13DeniedSendRollsBackItsTransaction(t *testing.T) {
 	t.Parallel()
 	c := sharedCluster.For(t)
 	n, queue := c.Nodes[0], unique("site/queue")
@@ -101,7 +101,7 @@ func TestG13Transactions(t *testing.T) {
 	}
 }
 
-func TestG13UserVariableAndTemporaryAddresses(t *testing.T) {
+func TestG13PerUserAndTemporaryAddressesArePrivate(t *testing.T) {
 	atEachKindOfNode(t, func(t *testing.T, c *cluster.Cluster, n *cluster.Node) {
 		one, two := addUser(t, c, "site-user", everything("site/${user}/#")), addUser(t, c, "site-user", everything("site/${user}/#"))
 		idle := addUser(t, c, "site-monitor", admin.CreateRoleRequest{}, "monitor")
@@ -237,7 +237,7 @@ func TestG13RevocationEndsLinksAndConnections(t *testing.T) {
 	})
 }
 
-func TestG13Tokens(t *testing.T) {
+func TestG13TokenActsAsItsUserOnlyWhileValid(t *testing.T) {
 	c := sharedCluster.For(t)
 	ctx, api, user := deadline(t), c.Nodes[0].API(), addUser(t, c, "monitor", admin.CreateRoleRequest{}, "monitor")
 	try := func(secret string) error {
@@ -393,7 +393,7 @@ func TestG13UnsafeConfigurationsAreRefused(t *testing.T) {
 }
 
 // The procedure in the guide: a member without a login, reachable only on loopback, can replace any password.
-func TestLostAdministratorPassword(t *testing.T) {
+func TestLostAdministratorPasswordCanBeReplaced(t *testing.T) {
 	c := sharedCluster.For(t)
 	n, user := c.Nodes[2], addUser(t, c, "forgetful", admin.CreateRoleRequest{}, "administrator")
 	t.Run("without a login", func(t *testing.T) {

@@ -110,9 +110,9 @@ func (noRouters) Brokers(context.Context) (admin.BrokerList, error) { return adm
 func (noRouters) Subscriber(context.Context, *admin.Subscription) *admin.ClientInfo { return nil }
 func (noRouters) CachedPolicy() (*model.Policy, *time.Time, error)                  { return nil, nil, nil }
 
-func TestG13CompromisedEdge(t *testing.T) { testCompromised(t, true) }
+func TestG13CompromisedEdgeCannotExceedItsGrant(t *testing.T) { testCompromised(t, true) }
 
-func TestG13CompromisedRouter(t *testing.T) { testCompromised(t, false) }
+func TestG13CompromisedRouterCannotExceedItsGrant(t *testing.T) { testCompromised(t, false) }
 
 // A compromised router can act as its own users on its own addresses, and no further.
 func testCompromised(t *testing.T, edge bool) {

@@ -11,7 +11,7 @@ import (
 
 // Microsoft's uAMQP, an independent stack that requires TLS, publishes and subscribes, both directly and durably, and
 // exchanges outcomes.
-func TestUAMQP(t *testing.T) {
+func TestUAMQPPublishesAndSubscribesOverTLS(t *testing.T) {
 	testenv.SoakOnly(t)
 	if out, err := exec.Command(python, "-c", "import uamqp").CombinedOutput(); err != nil {
 		t.Skipf("%s cannot import uamqp (Debian: python3-uamqp): %v %s", python, err, out)

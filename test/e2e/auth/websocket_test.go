@@ -103,7 +103,7 @@ func TestWebSocketLogsIn(t *testing.T) {
 }
 
 // The listener presents the node's certificate, and refuses other subprotocols and text messages with a reason.
-func TestWebSocketListener(t *testing.T) {
+func TestWebSocketListenerAcceptsOnlyBinaryAMQPOverTLS(t *testing.T) {
 	n := sharedCluster.For(t).Nodes[1]
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
@@ -136,7 +136,7 @@ func TestWebSocketListener(t *testing.T) {
 }
 
 // The failover list gives the other nodes' addresses for the transport that the client uses.
-func TestFailoverListByTransport(t *testing.T) {
+func TestFailoverListMatchesTheClientsTransport(t *testing.T) {
 	s := begin(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
@@ -168,7 +168,7 @@ func TestFailoverListByTransport(t *testing.T) {
 
 // Proton has no WebSocket transport, so its engine is driven over Python's websocket-client. This client contains no Go
 // code.
-func TestProtonOverWebSocket(t *testing.T) {
+func TestProtonExchangesMessagesOverWebSocket(t *testing.T) {
 	if out, err := exec.Command(python, "-c", "import proton, websocket").CombinedOutput(); err != nil {
 		t.Skipf("%s cannot import proton and websocket (Debian: python3-qpid-proton, python3-websocket): %v %s", python, err, out)
 	}

@@ -27,7 +27,7 @@ func (l *lab) addFake(name string, options ...func(*fake)) *fake {
 }
 
 // Publishers and consumers at every kind of node meet only through the broker.
-func TestWaypoint(t *testing.T) {
+func TestWaypointRoutesEveryMessageThroughTheBroker(t *testing.T) {
 	l := begin(t)
 	nodes := append(slices.Clone(l.Nodes[:3]), l.Named("edge"))
 	early := []*goamqp.Receiver{l.receiver(nodes[1], "jobs%", 10), l.receiver(nodes[3], "jobs%", 10)}
@@ -259,7 +259,7 @@ func TestG01UnacceptableMessageStaysAtTheBroker(t *testing.T) {
 }
 
 // A commit could not wait for the broker's outcome, so a transaction cannot send to a direct rule.
-func TestTransactions(t *testing.T) {
+func TestTransactionsCanConsumeFromABrokerButNotSend(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%")
 	l.run("broker rule add r% --broker b% --mode waypoint --address tx%")
@@ -344,7 +344,7 @@ func TestBrokersShareAnAddress(t *testing.T) {
 	x.finish()
 }
 
-func TestSeveralURLs(t *testing.T) {
+func TestBridgeFailsOverToTheNextURL(t *testing.T) {
 	l := begin(t)
 	one, two := newFake(t), newFake(t)
 	l.run(fmt.Sprintf("broker add b%% --url amqp://%s --url %s --url %s", cluster.Address(t), one.url(), two.url()),
@@ -356,7 +356,7 @@ func TestSeveralURLs(t *testing.T) {
 }
 
 // With a topic bridged both ways, each side gets every message once.
-func TestG05TopicBothWays(t *testing.T) {
+func TestG05TopicBridgedBothWaysDeliversEachMessageOnce(t *testing.T) {
 	l := begin(t)
 	f := l.addFake("b%", func(f *fake) { f.bindings = map[string][]string{"exchange": {"for-posthouse"}} })
 	l.run("subscription create feed% topic.both%.#", "subscription create reader% topic.both%.x",
@@ -410,7 +410,7 @@ func TestHiddenLoopStops(t *testing.T) {
 	}
 }
 
-func TestInvalidRules(t *testing.T) {
+func TestInvalidRulesAreRefusedWithAReason(t *testing.T) {
 	l := begin(t)
 	l.addFake("b%")
 	l.run("subscription create beside% lossy.% --overflow drop-newest", "subscription create s% stored%.#",

@@ -19,7 +19,7 @@ import (
 )
 
 // Proton's example broker keeps its queues in memory and ignores outcomes, so this test has no faults.
-func TestProtonExampleBroker(t *testing.T) {
+func TestRulesWorkWithProtonsExampleBroker(t *testing.T) {
 	t.Parallel()
 	l, address := newLab(t, cluster.Start(t, cluster.Options{Nodes: 1, Config: policy})), cluster.Address(t)
 	cluster.StartExternal(t, address, nil, "/usr/bin/python3", "/usr/share/proton/examples/python/broker.py", "-a", address)
@@ -88,7 +88,7 @@ func (r *rabbit) session(l *lab) *goamqp.Session {
 	return must(conn.NewSession(l.ctx, nil))(l.t)
 }
 
-func TestG01RabbitMQ(t *testing.T) {
+func TestG01BridgeToRabbitMQLosesNoMessage(t *testing.T) {
 	testenv.SoakOnly(t)
 	c, r := cluster.Start(t, cluster.Options{Config: policy}), startRabbit(t)
 	c.WaitBalanced(timeout)

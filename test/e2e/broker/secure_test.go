@@ -41,7 +41,7 @@ func newCA(t *testing.T) (dir string, broker certs.Issued) {
 
 // The bridge verifies the broker and logs in. Its secrets stay on the members, and a waypoint works through routers that
 // are granted only its address.
-func TestG13BrokerCredentials(t *testing.T) {
+func TestG13BridgeLogsInAndKeepsItsSecretsOnMembers(t *testing.T) {
 	t.Parallel()
 	clusterCA, _ := newCA(t)
 	grant := func(r cluster.Router) cluster.Router {

@@ -109,9 +109,9 @@ func decodeMessages(t *testing.T, out string) (all []printedMessage) {
 	return all
 }
 
-// TestDurableSubscription follows a subscription through its life cycle: create it by subscribing, publish, consume
+// TestCLIManagesASubscriptionThroughItsLifeCycle follows a subscription through its life cycle: create it by subscribing, publish, consume
 // part at another node, lower its limit, receive the gap, and unsubscribe.
-func TestDurableSubscription(t *testing.T) {
+func TestCLIManagesASubscriptionThroughItsLifeCycle(t *testing.T) {
 	t.Parallel()
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
@@ -178,9 +178,9 @@ func TestDurableSubscription(t *testing.T) {
 	wantFailure(t, b, cluster.ExitFailed, []string{name}, "subscription", "show", name)
 }
 
-// TestCreateAndRemove checks that `sub --durable` resumes a subscription made by `subscription create`, and that
+// TestCreatedSubscriptionCanBeResumedAndRemoved checks that `sub --durable` resumes a subscription made by `subscription create`, and that
 // `subscription rm` deletes it with its backlog.
-func TestCreateAndRemove(t *testing.T) {
+func TestCreatedSubscriptionCanBeResumedAndRemoved(t *testing.T) {
 	t.Parallel()
 	nodes := shared.For(t).Nodes
 	a, b := nodes[0], nodes[1]
@@ -198,8 +198,8 @@ func TestCreateAndRemove(t *testing.T) {
 	wantFailure(t, a, cluster.ExitFailed, []string{name}, "subscription", "rm", name)
 }
 
-// TestExitCodes checks the exit code and error message for a rejected message, a usage error and an unreachable node.
-func TestExitCodes(t *testing.T) {
+// TestEachKindOfFailureHasItsExitCode checks the exit code and error message for a rejected message, a usage error and an unreachable node.
+func TestEachKindOfFailureHasItsExitCode(t *testing.T) {
 	t.Parallel()
 	a := shared.For(t).Nodes[0]
 	name, address := unique("strict"), unique("strict/orders")
@@ -218,9 +218,9 @@ func TestExitCodes(t *testing.T) {
 	wantFailure(t, a, cluster.ExitFailed, []string{unreachable}, "cluster", "status", "--api", "http://"+unreachable)
 }
 
-// TestClusterStatus checks that `cluster status` and `top` show all nodes and groups from any node, and fail if a group
+// TestStatusAndTopShowTheClusterAndFailWithoutAQuorum checks that `cluster status` and `top` show all nodes and groups from any node, and fail if a group
 // has no leader.
-func TestClusterStatus(t *testing.T) {
+func TestStatusAndTopShowTheClusterAndFailWithoutAQuorum(t *testing.T) {
 	c := shared.For(t)
 	for _, n := range c.Nodes {
 		wantContains(t, run(t, n, "cluster", "status", "--wait", timeout.String()), "seen from node "+n.Name, "NODE",
@@ -261,9 +261,9 @@ func TestClusterStatus(t *testing.T) {
 // inNamespace is the environment variable that is set when the test binary runs in its own network namespace.
 const inNamespace = "POSTHOUSE_TEST_IN_NAMESPACE"
 
-// TestServeWithoutFlags checks that `posthouse serve` works without flags, on the ports and directory that the README
+// TestServeWorksWithoutFlags checks that `posthouse serve` works without flags, on the ports and directory that the README
 // names. The ports are fixed, so the test runs in its own network namespace.
-func TestServeWithoutFlags(t *testing.T) {
+func TestServeWorksWithoutFlags(t *testing.T) {
 	t.Parallel()
 	if os.Getenv(inNamespace) != "" {
 		serveWithoutFlags(t)
@@ -273,7 +273,7 @@ func TestServeWithoutFlags(t *testing.T) {
 		t.Skipf("cannot create a network namespace (needs iproute2, and root or user namespaces): %v: %s", err, out)
 	}
 	cmd := exec.Command("unshare", "--map-root-user", "--net", "sh", "-ec", `ip link set lo up; exec "$@"`,
-		"sh", os.Args[0], "-test.run=^TestServeWithoutFlags$", "-test.count=1")
+		"sh", os.Args[0], "-test.run=^TestServeWorksWithoutFlags$", "-test.count=1")
 	cmd.Env = append(os.Environ(), inNamespace+"=1", "POSTHOUSE_TEST_BINARY="+cluster.Binary(t))
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
@@ -373,7 +373,7 @@ func TestSubCountTakesOnlyWhatItPrints(t *testing.T) {
 }
 
 // Every name that a client can give a subscription can also be managed.
-func TestNamesThatArePathSyntax(t *testing.T) {
+func TestNamesThatArePathSyntaxAreManageableOrRefused(t *testing.T) {
 	t.Parallel()
 	a, address := shared.For(t).Nodes[0], unique("odd")
 	for _, name := range []string{".", ".."} {
@@ -385,7 +385,7 @@ func TestNamesThatArePathSyntax(t *testing.T) {
 }
 
 // Flags that would have no effect are reported.
-func TestIneffectiveFlags(t *testing.T) {
+func TestIneffectiveFlagsAreReported(t *testing.T) {
 	t.Parallel()
 	a, name, address := shared.For(t).Nodes[0], unique("capped"), unique("orders")
 	wantFailure(t, a, cluster.ExitUsage, []string{"--durable", "empty"}, "sub", address, "--durable", "", "--idle", "1ms")

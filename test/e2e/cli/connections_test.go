@@ -53,9 +53,9 @@ func listLinks(t *testing.T, n *cluster.Node, address string) (all []admin.Link)
 	return all
 }
 
-// TestConnectionsOfAllNodes inspects, from node c, a publisher at node a and two subscribers at node b, one of which is
+// TestAnyNodeListsTracesAndClosesConnections inspects, from node c, a publisher at node a and two subscribers at node b, one of which is
 // durable and stalled for lack of credit. It then traces and closes the subscribers' connection.
-func TestConnectionsOfAllNodes(t *testing.T) {
+func TestAnyNodeListsTracesAndClosesConnections(t *testing.T) {
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
@@ -141,9 +141,9 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 	}
 }
 
-// TestConnectionsWithNodeDown checks that `connection ls` reports an unreachable node and still lists the connections
+// TestConnectionsAreListedWhileANodeIsDown checks that `connection ls` reports an unreachable node and still lists the connections
 // of the others.
-func TestConnectionsWithNodeDown(t *testing.T) {
+func TestConnectionsAreListedWhileANodeIsDown(t *testing.T) {
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)

@@ -11,9 +11,9 @@ import (
 	"github.com/posthouse/posthouse/test/harness/cluster"
 )
 
-// TestPubInterruptedWhileReadingStdin checks that Ctrl-C stops `tail -f | posthouse pub --lines`, which then reports
+// TestInterruptStopsPubWhileItReadsStdin checks that Ctrl-C stops `tail -f | posthouse pub --lines`, which then reports
 // what it has published.
-func TestPubInterruptedWhileReadingStdin(t *testing.T) {
+func TestInterruptStopsPubWhileItReadsStdin(t *testing.T) {
 	t.Parallel()
 	n := shared.For(t).Nodes[0]
 	address, name := unique("cli.lines"), unique("lines")

@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// TestLogins runs the commands that log in, and those that manage logins, against a node from `cluster init`.
-func TestLogins(t *testing.T) {
+// TestCommandsLogInOrExplainWhyTheyCannot runs the commands that log in, and those that manage logins, against a node from `cluster init`.
+func TestCommandsLogInOrExplainWhyTheyCannot(t *testing.T) {
 	t.Parallel()
 	dir, host := t.TempDir(), cluster.LoopbackHost()
 	address := func(port int) string { return fmt.Sprintf("%s:%d", host, port+cluster.PortOffset) }

@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// TestPolicy gets, edits, diffs, dry-runs, applies and explains a policy, using different nodes.
-func TestPolicy(t *testing.T) {
+// TestCLIDiffsAppliesAndExplainsAPolicy gets, edits, diffs, dry-runs, applies and explains a policy, using different nodes.
+func TestCLIDiffsAppliesAndExplainsAPolicy(t *testing.T) {
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	name, address := unique("ruled"), unique("ruled-orders")
@@ -67,8 +67,8 @@ func TestPolicy(t *testing.T) {
 	wantFailure(t, a, 2, []string{"yaml"}, "policy", "ls", "-o", "yaml")
 }
 
-// TestConfigCheck checks that `config check` validates a configuration file.
-func TestConfigCheck(t *testing.T) {
+// TestConfigCheckAcceptsOnlyValidFiles checks that `config check` validates a configuration file.
+func TestConfigCheckAcceptsOnlyValidFiles(t *testing.T) {
 	n := shared.For(t).Nodes[0]
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	for text, want := range map[string]string{

@@ -30,7 +30,7 @@ func issueCertificate(t *testing.T, dir, node string) {
 	}
 }
 
-func TestHangupAndFailedStarts(t *testing.T) {
+func TestNodeSurvivesSIGHUPAndExplainsFailedStarts(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	path := func(name string) string { return filepath.Join(dir, name) }

@@ -31,7 +31,7 @@ policies:
 const injection = `'"></title></textarea></pre><img class=injected src=x onerror=alert(1)><script class=injected>alert(2)</script>`
 
 // Hostile text in a message, an address, a client's name and a dead letter's error is shown as text on every page.
-func TestScriptInjection(t *testing.T) {
+func TestInjectedMarkupIsShownAsTextAndNeverRuns(t *testing.T) {
 	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: policy}).Nodes[0]
 	ctx, queue := t.Context(), "jobs."+injection
 	session := connect(t, n, &goamqp.ConnOptions{ContainerID: injection, Properties: map[string]any{"product": injection}})
@@ -97,7 +97,7 @@ func TestScriptInjection(t *testing.T) {
 }
 
 // A page of another site cannot submit a form, even with the right token.
-func TestCrossSiteForm(t *testing.T) {
+func TestAnotherSiteCannotSubmitAForm(t *testing.T) {
 	n := cluster.Start(t, cluster.Options{Nodes: 1}).Nodes[0]
 	subscribe(t, n, "billing", "orders")
 	publish(t, n, "orders", 3)
@@ -116,7 +116,7 @@ func TestCrossSiteForm(t *testing.T) {
 	b.takeProblems() // the requests to the attacker
 }
 
-func TestOperateASubscription(t *testing.T) {
+func TestOperatorCanLimitPausePurgeAndSeek(t *testing.T) {
 	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: policy}).Nodes[0]
 	b := open(t, n)
 	b.visit("")
@@ -172,7 +172,7 @@ func TestOperateASubscription(t *testing.T) {
 }
 
 // A confirmation does no more than it has shown, whatever happens while the operator reads it.
-func TestStaleConfirmations(t *testing.T) {
+func TestConfirmationDoesNoMoreThanItShowed(t *testing.T) {
 	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: policy}).Nodes[0]
 	subscribe(t, n, "billing", "orders")
 	publish(t, n, "orders", 5)
@@ -220,7 +220,7 @@ func TestStaleConfirmations(t *testing.T) {
 	wantBacklog(t, n, "billing", 5)
 }
 
-func TestRequeueAndStalledLinks(t *testing.T) {
+func TestOperatorCanRequeueAndCloseAStalledConnection(t *testing.T) {
 	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: policy}).Nodes[0]
 	b, ctx := open(t, n), t.Context()
 	b.visit("publish")
@@ -272,7 +272,7 @@ func TestRequeueAndStalledLinks(t *testing.T) {
 	}
 }
 
-func TestLoginUsersAndPolicy(t *testing.T) {
+func TestAdministratorEditsUsersAndPolicyButMonitorCannot(t *testing.T) {
 	ca := t.TempDir()
 	must(certs.InitCA(ca, "test", time.Hour))(t)
 	n := cluster.Start(t, cluster.Options{Nodes: 1, CA: ca}).Nodes[0]
@@ -356,7 +356,7 @@ func TestFaultsAreShown(t *testing.T) {
 	b.until(`() => document.getElementById('offline').hidden`)
 }
 
-func TestKeyboardThemesAndNarrowScreen(t *testing.T) {
+func TestPagesSupportKeyboardThemesAndNarrowScreens(t *testing.T) {
 	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: policy}).Nodes[0]
 	long := strings.Repeat("notifications", 15)
 	for _, name := range []string{"audit", "billing", long} {
@@ -402,7 +402,7 @@ func TestKeyboardThemesAndNarrowScreen(t *testing.T) {
 }
 
 // The list stays usable with 100,000 subscriptions. The test logs its timings, and does not bound them.
-func TestManySubscriptions(t *testing.T) {
+func TestListStaysUsableWithManySubscriptions(t *testing.T) {
 	const count = 100_000
 	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: "memory: 4GiB"}).Nodes[0]
 	api := n.API()

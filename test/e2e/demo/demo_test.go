@@ -138,9 +138,9 @@ func (d *demo) wantCleanedUp() {
 	}
 }
 
-// TestCtrlC checks that an interrupt at any stage stops all processes, removes all files, and yields a nonzero exit
+// TestInterruptStopsTheDemoAndCleansUp checks that an interrupt at any stage stops all processes, removes all files, and yields a nonzero exit
 // code.
-func TestCtrlC(t *testing.T) {
+func TestInterruptStopsTheDemoAndCleansUp(t *testing.T) {
 	for _, at := range []struct {
 		text string
 		args []string
@@ -164,10 +164,10 @@ func TestCtrlC(t *testing.T) {
 	}
 }
 
-// TestKeep checks that the cluster keeps running with --keep, that traffic flows, and that the printed commands,
+// TestKeepLeavesAWorkingClusterRunning checks that the cluster keeps running with --keep, that traffic flows, and that the printed commands,
 // including the one that stops everything, work from any directory. They must also work after `go run` has removed
 // the binary.
-func TestKeep(t *testing.T) {
+func TestKeepLeavesAWorkingClusterRunning(t *testing.T) {
 	testenv.SoakOnly(t)
 	built := filepath.Join(t.TempDir(), "go-build4711", "b001", "exe")
 	binary := filepath.Join(built, "posthouse")

@@ -92,12 +92,12 @@ func checkBrowsing(t *testing.T, s *actor.Scenario, nodes ...*cluster.Node) {
 	}
 }
 
-func TestBrowse(t *testing.T) {
+func TestBrowsingAtAnyNodeConsumesNothing(t *testing.T) {
 	s := begin(t)
 	checkBrowsing(t, s, s.Cluster.Nodes...)
 }
 
-func TestQueueCommands(t *testing.T) {
+func TestCLIShowsPurgesAndRemovesAQueue(t *testing.T) {
 	s := begin(t)
 	n, jobs := s.Cluster.Nodes[0], s.Name("queued.managed")
 	run := func(want string, args ...string) {
@@ -126,7 +126,7 @@ func TestQueueCommands(t *testing.T) {
 
 // After a leader kill, a browser resumes at its position, and a delayed message is neither early nor flagged as a
 // redelivery. A browser at an edge cannot resume at another interior router, so its link ends with an error.
-func TestBrowseAndDelayAcrossALeaderKill(t *testing.T) {
+func TestBrowsingAndDelaysSurviveALeaderKill(t *testing.T) {
 	testenv.SoakOnly(t)
 	options := sharedCluster.Options
 	options.Routers = []cluster.Router{{Name: "router", To: []string{"a", "b", "c"}}, {Name: "edge", To: []string{"router"}, Edge: true}}

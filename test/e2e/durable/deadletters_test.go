@@ -16,7 +16,7 @@ import (
 
 // Rejected messages move to the dead-letter queue exactly once, even if either shard's leader is killed. Any client can
 // consume them and see their origin. A requeued message goes only to its original subscription.
-func TestDeadLetters(t *testing.T) {
+func TestDeadLettersAreMovedAndRequeuedExactlyOnce(t *testing.T) {
 	const dlq, all, rejected = "dlq", 40, 20
 	ctx := context.Background()
 	s := beginIsolated(t)
@@ -139,7 +139,7 @@ func TestDeadLetters(t *testing.T) {
 
 // While the dead-letter queue is full, messages stay in the backlog and "subscription why" explains that. They move as
 // soon as there is space, also under a new leader.
-func TestDeadLettersFull(t *testing.T) {
+func TestMessagesWaitWhileTheDeadLetterQueueIsFull(t *testing.T) {
 	testenv.SoakOnly(t)
 	const dlq = "small-dlq"
 	s := beginIsolated(t)

@@ -56,7 +56,7 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 
 // A subscriber that requests more than a policy cap gets the cap in the attach response. An operator gets an error.
 // Both hold under a new leader.
-func TestG06Caps(t *testing.T) {
+func TestG06CapsLowerClientLimitsAndRefuseOperatorLimits(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "capped." + s.Name("orders")

@@ -16,7 +16,7 @@ import (
 // Five times max-messages are published while the subscriber is detached and the leader is killed. Exactly the newest
 // are retained. The drops are counted, and reported with the first delivery. Another subscription on the topic loses
 // nothing.
-func TestG06DropOldestByMessages(t *testing.T) {
+func TestG06DropOldestKeepsTheNewestWithinMaxMessages(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -51,7 +51,7 @@ func TestG06DropOldestByMessages(t *testing.T) {
 }
 
 // The same for max-bytes, with mixed message sizes.
-func TestG06DropOldestByBytes(t *testing.T) {
+func TestG06DropOldestKeepsTheNewestWithinMaxBytes(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
@@ -86,7 +86,7 @@ func TestG06DropOldestByBytes(t *testing.T) {
 
 // In-flight messages are dropped last, and with their own cause, since they may have been processed. Their late
 // outcomes change nothing.
-func TestG06DropOldestInFlightLast(t *testing.T) {
+func TestG06InFlightMessagesAreDroppedLast(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -112,7 +112,7 @@ func TestG06DropOldestInFlightLast(t *testing.T) {
 }
 
 // max-age drops messages and frees disk space without any publisher or consumer, also under a new leader.
-func TestG06MaxAgeOnIdleSubscription(t *testing.T) {
+func TestG06MaxAgeEmptiesAnIdleSubscription(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes

@@ -16,7 +16,7 @@ import (
 // At the limit of a subscription with overflow=reject, publishes at all nodes are rejected with the subscription's
 // name, and reach no subscriber. They are accepted again once the backlog is down to 90%. All of this survives a leader
 // change.
-func TestG06Reject(t *testing.T) {
+func TestG06FullSubscriptionRejectsPublishesUntilItHasRoom(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "strict." + s.Name("orders")

@@ -21,7 +21,7 @@ var memoryMiB = flag.Int64("memory", 512, "memory limit of each node, in MiB")
 
 // A large volume goes to subscribers that give no credit, do not read or never settle, and to a direct receiver that
 // does not read. Every node stays within its memory limit.
-func TestG07BoundedMemory(t *testing.T) {
+func TestG07MemoryStaysBoundedWithStalledSubscribers(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	nodes := s.Cluster.Nodes

@@ -18,7 +18,7 @@ import (
 
 // Qpid JMS leaves a durable subscription with a non-closing detach, and unsubscribes by attaching with a null source
 // and closing. Each step may go to a different node.
-func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
+func TestJMSClientResumesAndUnsubscribesAtAnyNode(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -80,7 +80,7 @@ func TestLookupDoesNotRemove(t *testing.T) {
 }
 
 // A closing detach removes the subscription, unless it carries an error or the link has on-close=keep.
-func TestLinkEndAndSubscriptionLifetime(t *testing.T) {
+func TestOnlyACleanLinkCloseRemovesTheSubscription(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -125,7 +125,7 @@ func TestLinkEndAndSubscriptionLifetime(t *testing.T) {
 
 // With go-amqp's defaults, only the link property names the subscription. Closing the connection keeps the subscription
 // and its backlog, whether an operator or such a link created it.
-func TestSubscriptionByLinkProperty(t *testing.T) {
+func TestSubscriptionNamedByPropertyOutlivesItsConnection(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -178,7 +178,7 @@ func TestSubscriptionByLinkProperty(t *testing.T) {
 
 // A subscription expires when its timeout has passed after the event that its expiry policy names, and not after an
 // earlier event.
-func TestExpiry(t *testing.T) {
+func TestSubscriptionExpiresAfterTheEventItsPolicyNames(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -242,7 +242,7 @@ func TestExpiryFollowsItsOwnEvent(t *testing.T) {
 
 // A second link at any node steals the subscription. It first gets the old link's unsettled messages, in order and
 // flagged as redelivered.
-func TestLinkStealing(t *testing.T) {
+func TestSecondLinkStealsTheSubscriptionWithoutLoss(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes

@@ -27,7 +27,7 @@ func wantGapCause(t *testing.T, m *goamqp.Message, cause string, messages uint64
 
 // A message is dropped after three failures, and an unsettled one is redelivered after the ack timeout, across a leader
 // change. A late outcome changes nothing, and redeliveries come before new messages.
-func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
+func TestMaxDeliveriesDropsAndAckTimeoutRedelivers(t *testing.T) {
 	ctx := context.Background()
 	s := beginIsolated(t)
 	orders := s.Name("orders")
@@ -83,7 +83,7 @@ func TestMaxDeliveriesAndAckTimeout(t *testing.T) {
 // Two detached subscriptions overflow across a leader change, one with drop-newest and one with suspend. Both retain
 // exactly the first 100 messages and report one gap. The first resumes when it is consumed, and the second when the
 // operator resumes it.
-func TestG06DropNewestAndSuspend(t *testing.T) {
+func TestG06DropNewestAndSuspendKeepTheOldestMessages(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -130,7 +130,7 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 
 // A subscription is removed after expires-after without a link. One without the limit stays, and so does an attached
 // one, even if meta has no leader for longer than the limit.
-func TestExpiresAfter(t *testing.T) {
+func TestExpiresAfterRemovesOnlyDetachedSubscriptions(t *testing.T) {
 	s := beginIsolated(t)
 	leader := s.Cluster.Leader(0, actor.Timeout)
 	nodes := s.Cluster.Others(leader)
@@ -154,7 +154,7 @@ func TestExpiresAfter(t *testing.T) {
 
 // A user's subscriptions share that user's cap: the second gets the remainder, and the third is refused. Other users
 // are unaffected. This holds at every node and under a new leader.
-func TestUserCaps(t *testing.T) {
+func TestSubscriptionsOfAUserShareItsCap(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

@@ -17,7 +17,7 @@ import (
 
 // A no-local subscription never stores the messages of its client ID, wherever and whenever they are published, and its
 // limits do not apply to them. Without the filter it is another subscription.
-func TestG06NoLocalSubscription(t *testing.T) {
+func TestG06NoLocalSubscriptionSkipsItsClientsMessages(t *testing.T) {
 	var s *actor.Scenario
 	if testenv.Soak() {
 		s = beginIsolated(t)

@@ -25,7 +25,7 @@ func command(t *testing.T, n *cluster.Node, want string, args ...string) string 
 
 // An operator peeks at a backlog, skips one message and purges the rest, across a leader change. Every dropped message
 // is counted and reported.
-func TestPeekSkipPurge(t *testing.T) {
+func TestOperatorPeeksSkipsAndPurgesAcrossALeaderChange(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -68,7 +68,7 @@ func TestPeekSkipPurge(t *testing.T) {
 
 // A paused subscriber keeps its link and gets nothing, across a leader change, while another subscription is
 // unaffected. After resume it gets the whole backlog.
-func TestPause(t *testing.T) {
+func TestPausedSubscriberGetsNothingUntilResumed(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -102,7 +102,7 @@ func TestPause(t *testing.T) {
 
 // A client removes its subscription by closing its link. After undelete nothing is missing, including messages
 // published meanwhile, although the shard's leader was killed.
-func TestUndelete(t *testing.T) {
+func TestUndeleteRestoresEveryMessage(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
@@ -138,7 +138,7 @@ func TestUndelete(t *testing.T) {
 
 // A monitor at one node receives the events of leaders at other nodes: one when a limit is reached, and one from the
 // next leader when it is left.
-func TestEvents(t *testing.T) {
+func TestLimitEventsReachAnotherNodeAcrossALeaderChange(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

@@ -14,7 +14,7 @@ import (
 
 // Outcomes follow AMQP section 3.4. Released and modified messages are redelivered before new ones, with the right
 // header. Accepted and rejected ones are not, and a rejected one counts as dropped.
-func TestOutcomes(t *testing.T) {
+func TestOutcomeDecidesWhetherAMessageIsRedelivered(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
 	type redelivery struct {
@@ -118,7 +118,7 @@ func TestDeliveryCountPersists(t *testing.T) {
 }
 
 // With undeliverable-here, a message skips this link but goes to the next.
-func TestUndeliverableHere(t *testing.T) {
+func TestUndeliverableHereSkipsOnlyThatLink(t *testing.T) {
 	t.Parallel()
 	s := beginBalanced(t)
 	nodes := s.Cluster.Nodes
@@ -147,7 +147,7 @@ func TestUndeliverableHere(t *testing.T) {
 }
 
 // A drain gets the available messages within its credit, and then a response.
-func TestDrain(t *testing.T) {
+func TestDrainDeliversWhatIsAvailableAndUsesUpCredit(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -184,7 +184,7 @@ func TestDrain(t *testing.T) {
 }
 
 // go-amqp's drain also revokes its credit, so it may or may not get messages. The drain completes, and nothing is lost.
-func TestDrainWithGoAMQP(t *testing.T) {
+func TestDrainWithGoAMQPCompletesAndLosesNothing(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes
@@ -211,7 +211,7 @@ func TestDrainWithGoAMQP(t *testing.T) {
 }
 
 // Pre-settled deliveries are acknowledged when they are sent.
-func TestPresettledSubscriber(t *testing.T) {
+func TestPresettledDeliveriesAreAcknowledgedWhenSent(t *testing.T) {
 	t.Parallel()
 	s := beginBalanced(t)
 	nodes := s.Cluster.Nodes
@@ -230,7 +230,7 @@ func TestPresettledSubscriber(t *testing.T) {
 
 // The source's default outcome is what a lost connection means for what was not settled. Without one the delivery-count rises.
 // The oldest delivery has failed, unless the default outcome removes it.
-func TestDefaultOutcome(t *testing.T) {
+func TestDefaultOutcomeAppliesWhenTheConnectionIsLost(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes

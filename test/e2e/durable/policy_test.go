@@ -18,7 +18,7 @@ import (
 
 // Meta's leader is killed while a policy is applied. The policy still takes effect at every node, including the
 // restarted one, and on an existing subscription.
-func TestPolicyApplyAcrossMetaFailover(t *testing.T) {
+func TestPolicyTakesEffectDespiteAMetaFailover(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes

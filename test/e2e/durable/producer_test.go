@@ -13,7 +13,7 @@ import (
 
 // A producer is identified by its user and name, or by its container-id if the policy says so. A resent message, even a
 // large one, is stored once. Message-ids of different types or from different producers are distinct.
-func TestProducers(t *testing.T) {
+func TestMessagesAreDeduplicatedPerProducer(t *testing.T) {
 	testenv.SoakOnly(t)
 	t.Parallel()
 	s := begin(t)

@@ -61,7 +61,7 @@ func commandFails(t *testing.T, n *cluster.Node, want string, args ...string) {
 
 // Messages that were published without any subscriber can be replayed in every way. The soak adds an edge and a leader
 // kill.
-func TestReplay(t *testing.T) {
+func TestRetainedMessagesCanBeReplayed(t *testing.T) {
 	var s *actor.Scenario
 	if testenv.Soak() {
 		t.Parallel()

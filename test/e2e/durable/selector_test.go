@@ -17,7 +17,7 @@ import (
 
 // A subscription with a selector stores only matching messages, across a leader change, and its limits count only
 // those. A reattach by name keeps the selector. "subscription why" reports a selector that matches nothing.
-func TestSelector(t *testing.T) {
+func TestSelectorStoresOnlyMatchingMessages(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Timeout)
 	defer cancel()
 	s := beginIsolated(t)
@@ -112,7 +112,7 @@ func TestSelector(t *testing.T) {
 }
 
 // A large message in a foreign format arrives unchanged at subscriptions with and without a selector.
-func TestSelectorWithForeignFormat(t *testing.T) {
+func TestForeignFormatPassesASelectorUnchanged(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Timeout)

@@ -59,7 +59,7 @@ func wantSubscription(s *actor.Scenario, n *cluster.Node, name string, ok func(a
 	}, func() string { return fmt.Sprintf("unexpected subscription %+v", got) })
 }
 
-func TestSharedDurableAsJMSDoes(t *testing.T) {
+func TestJMSConsumersShareADurableSubscription(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	testSharedDurable(t, s, s.Cluster.Nodes[0], s.Cluster.Nodes[1])
@@ -109,7 +109,7 @@ func testSharedDurable(t *testing.T, s *actor.Scenario, nodeA, nodeB *cluster.No
 
 // With a client ID, the subscription belongs to the container. A volatile one has a name of its own, and is gone when the
 // detach of its last link is answered.
-func TestSharedVolatileAsJMSDoes(t *testing.T) {
+func TestSharedVolatileSubscriptionEndsWithItsLastLink(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	testSharedVolatile(t, s, s.Cluster.Nodes[0])
@@ -149,7 +149,7 @@ func testSharedVolatile(t *testing.T, s *actor.Scenario, n *cluster.Node) {
 }
 
 // Replicas that can only close their links keep the subscription. It expires after the last one has left.
-func TestSharedByLinkProperty(t *testing.T) {
+func TestSubscriptionSharedByPropertySurvivesLinkCloses(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes, orders, name := s.Cluster.Nodes, s.Name("orders"), s.Name("workers")
@@ -171,7 +171,7 @@ func TestSharedByLinkProperty(t *testing.T) {
 	wantGone(s, name)
 }
 
-func TestSharedWildcard(t *testing.T) {
+func TestConsumersShareAWildcardSubscription(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes, prefix := s.Cluster.Nodes, s.Name("events")
@@ -209,7 +209,7 @@ func TestUnsubscribeIsRefusedWhileInUse(t *testing.T) {
 	l.take("shop/0")
 }
 
-func TestSingleActiveConsumer(t *testing.T) {
+func TestStandbyTakesOverFromTheSingleActiveConsumer(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	testSingleActive(t, s, s.Name("orders"), s.Cluster.Nodes[0], s.Cluster.Nodes[1], func() {})
@@ -266,7 +266,7 @@ func testGroups(t *testing.T, s *actor.Scenario, orders string, nodes []*cluster
 	}
 }
 
-func TestSharedThroughAnEdgeAndFailures(t *testing.T) {
+func TestSharedSubscriptionsWorkAtAnEdgeAndAcrossFailures(t *testing.T) {
 	testenv.SoakOnly(t)
 	options := sharedCluster.Options
 	options.Routers = []cluster.Router{{Name: "edge", To: []string{"a"}, Edge: true}}

@@ -15,7 +15,7 @@ import (
 
 // An expired message is dropped when it is the oldest, or when dispatch reaches it, and is reported as a gap. A
 // delivered message has its remaining TTL. The leader is killed before anything expires.
-func TestTimeToLive(t *testing.T) {
+func TestExpiredMessagesAreDroppedAndReportedAsGaps(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes

@@ -8,7 +8,7 @@ import (
 )
 
 // Any node can explain why a subscriber gets no messages, even without a quorum.
-func TestWhy(t *testing.T) {
+func TestAnyNodeExplainsWhyASubscriberGetsNothing(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

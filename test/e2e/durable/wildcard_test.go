@@ -73,7 +73,7 @@ func (c *wildcardClient) next(r *amqpclient.Subscriber, address string) *goamqp.
 }
 
 // A durable pattern stores each new address from its first message, in one order, also across a leader kill.
-func TestG02WildcardSubscription(t *testing.T) {
+func TestG02WildcardStoresNewAddressesFromTheFirstMessage(t *testing.T) {
 	var s *actor.Scenario
 	if testenv.Soak() {
 		s = beginIsolated(t)
@@ -119,7 +119,7 @@ func TestG02WildcardSubscription(t *testing.T) {
 }
 
 // A message that a wildcard subscriber rejects goes where the policy of its own address says, and is requeued from there.
-func TestWildcardDeadLetters(t *testing.T) {
+func TestWildcardDeadLettersFollowThePolicyOfTheirAddress(t *testing.T) {
 	s := begin(t)
 	node, name := s.Cluster.Nodes[0], s.Name("all")
 	c := dialWildcardClient(t, node)

@@ -12,7 +12,7 @@ import (
 
 // All nodes are repeatedly killed at once, under load at each node. Every accepted message is delivered, and no
 // committed acknowledgement is lost.
-func TestG01AllKilled(t *testing.T) {
+func TestG01KillingAllNodesLosesNoAcceptedMessage(t *testing.T) {
 	s := begin(t, cluster.Options{})
 	nodes := s.Cluster.Nodes
 	busy, quiet := s.Name("busy"), s.Name("quiet")

@@ -10,7 +10,7 @@ import (
 
 // A publisher on each node sends to one subscription. The subscriber moves from node to node and leaves unsettled
 // deliveries behind each time. The ledger checks that each publisher's messages arrive in order, redeliveries first.
-func TestG03OrderAcrossReattach(t *testing.T) {
+func TestG03OrderIsKeptWhenASubscriberReattaches(t *testing.T) {
 	s := begin(t, cluster.Options{})
 	nodes, orders := s.Cluster.Nodes, s.Name("orders")
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits, Hold: 50})

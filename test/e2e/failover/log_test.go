@@ -13,7 +13,7 @@ import (
 
 // A failover and the node's return take a few lines of the log, however many shards there are. The Raft library's lines
 // appear only at the debug level.
-func TestFailoverLog(t *testing.T) {
+func TestFailoverIsLoggedInAFewLines(t *testing.T) {
 	testenv.SoakOnly(t)
 	const (
 		healthy  = `level=INFO msg="cluster is healthy.* failures-tolerated=1`

@@ -40,18 +40,18 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-func TestG15HostileUser(t *testing.T) {
+func TestG15HostileUserCannotDenyServiceToAnother(t *testing.T) {
 	run(t, 1, attacksNamed(t, "nested-arrays+durable-selectors+unfinished-messages")...)
 }
 
-func TestG15EachAttack(t *testing.T) {
+func TestG15NoSingleAttackDeniesServiceToAnotherUser(t *testing.T) {
 	testenv.SoakOnly(t)
 	for _, attack := range attacks {
 		t.Run(attack.name, func(t *testing.T) { run(t, 3, attack) })
 	}
 }
 
-func TestG15PairsOfAttacks(t *testing.T) {
+func TestG15PairsOfAttacksDoNotDenyServiceToAnotherUser(t *testing.T) {
 	testenv.SoakOnly(t)
 	names := strings.Split(*pairs, ",")
 	if *pairs == "" {

@@ -90,7 +90,7 @@ func awaitBackupMetric(s *actor.Scenario, n *cluster.Node, name string, minimum 
 	}, func() string { return fmt.Sprintf("posthouse_backup_%s is below %v", name, minimum) })
 }
 
-func TestG01BackupAndRestore(t *testing.T) {
+func TestG01RestoredBackupHasEveryAcceptedMessage(t *testing.T) {
 	s := begin(t, cluster.Options{ShortTimeouts: true, Routers: []cluster.Router{{Name: "edge", To: []string{"a"}, Edge: true}}})
 	a, run := s.Cluster.Nodes[0], mustRun(t)
 	subscription := actor.Subscription{Name: "billing", Address: "orders", Second: true}
@@ -225,7 +225,7 @@ policies:
 `
 
 // While the backup is being sent, a leader is killed, and the messages in it are consumed and their space is reclaimed.
-func TestG01BackupUnderLoad(t *testing.T) {
+func TestG01BackupUnderLoadRestoresCompletely(t *testing.T) {
 	testenv.SoakOnly(t)
 	alice := actor.User{Name: "alice", Password: "correct-horse"}
 	s := begin(t, cluster.Options{Config: backupPolicy, Users: map[string]string{alice.Name: alice.Password},
@@ -319,7 +319,7 @@ func TestG01BackupUnderLoad(t *testing.T) {
 	}
 }
 
-func TestBackupFailures(t *testing.T) {
+func TestFailedBackupsAndRestoresCanBeRepeated(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, cluster.Options{Config: backupPolicy, Routers: []cluster.Router{{Name: "hub", To: []string{"a"}}}})
 	c, run, dir := s.Cluster, mustRun(t), t.TempDir()
@@ -395,7 +395,7 @@ func TestBackupFailures(t *testing.T) {
 	}
 }
 
-func TestG01RestoreBesideTheOldCluster(t *testing.T) {
+func TestG01RestoredNodeDoesNotServeBesideTheOldCluster(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, cluster.Options{})
 	a, b, c := s.Cluster.Nodes[0], s.Cluster.Nodes[1], s.Cluster.Nodes[2]

@@ -149,7 +149,7 @@ func (o *operator) wantStopped(nodes ...*cluster.Node) {
 }
 
 // A node is added and removed under load. The removal is requested at the node itself.
-func TestG12AddAndRemove(t *testing.T) {
+func TestG12NodeIsAddedAndRemovedUnderLoad(t *testing.T) {
 	o := startOperator(t, cluster.Options{Nodes: 1, Growable: true})
 	a, b := o.Cluster.Nodes[0], o.startNode("b")
 	o.contains(o.run(a, "add", b.Spec()), "added b", "warning: 2 members", b.RaftAddress())
@@ -163,7 +163,7 @@ func TestG12AddAndRemove(t *testing.T) {
 }
 
 // The cluster grows from one node to five and shrinks again, under load. Each size tolerates the failures that it reports.
-func TestG12GrowAndShrink(t *testing.T) {
+func TestG12ClusterGrowsAndShrinksUnderLoad(t *testing.T) {
 	testenv.SoakOnly(t)
 	o := startOperator(t, cluster.Options{Nodes: 1, Growable: true})
 	a, b, c := o.Cluster.Nodes[0], o.startNode("b"), o.startNode("c")
@@ -218,7 +218,7 @@ func TestG12GrowAndShrink(t *testing.T) {
 }
 
 // A dead node, a live node, a disk and an address are replaced under load.
-func TestG12Replace(t *testing.T) {
+func TestG12NodesDisksAndAddressesAreReplacedUnderLoad(t *testing.T) {
 	testenv.SoakOnly(t)
 	o := startOperator(t, cluster.Options{Routers: []cluster.Router{{Name: "edge", To: []string{"a"}, Edge: true}}})
 	a, b, c := o.Cluster.Nodes[0], o.Cluster.Nodes[1], o.Cluster.Nodes[2]
@@ -250,7 +250,7 @@ func TestG12Replace(t *testing.T) {
 }
 
 // A drained node loses its leaders and clients, stays drained across a restart, and gets leaders back when it resumes.
-func TestG12DrainAndResume(t *testing.T) {
+func TestG12DrainedNodeLeadsNothingUntilItResumes(t *testing.T) {
 	testenv.SoakOnly(t)
 	o := startOperator(t, cluster.Options{})
 	a, b := o.Cluster.Nodes[0], o.Cluster.Nodes[1]
@@ -313,7 +313,7 @@ func TestUnsafeChangesAreRefused(t *testing.T) {
 }
 
 // Editing cluster.nodes changes no membership, and status shows the real voters.
-func TestEditedNodeList(t *testing.T) {
+func TestEditingTheNodeListChangesNoMembership(t *testing.T) {
 	testenv.SoakOnly(t)
 	o := &operator{Scenario: begin(t, cluster.Options{})}
 	old := o.Cluster.Nodes
@@ -384,7 +384,7 @@ func TestInterruptedChangeContinues(t *testing.T) {
 }
 
 // With TLS and logins, a first start names the missing node, and a member can be replaced through its own API.
-func TestSecureFirstStartAndReplace(t *testing.T) {
+func TestSecureClusterNamesAMissingNodeAndReplacesAMember(t *testing.T) {
 	testenv.SoakOnly(t)
 	ca := t.TempDir()
 	if _, err := certs.InitCA(ca, "test", 24*time.Hour); err != nil {
@@ -415,7 +415,7 @@ func TestSecureFirstStartAndReplace(t *testing.T) {
 }
 
 // A single node is replaced through its own API. The command waits, and ends at the new node.
-func TestReplaceSingleNode(t *testing.T) {
+func TestSingleNodeIsReplacedThroughItsOwnAPI(t *testing.T) {
 	testenv.SoakOnly(t)
 	o := &operator{Scenario: begin(t, cluster.Options{Nodes: 1, Growable: true})}
 	a, b := o.Cluster.Nodes[0], o.startNode("b")
@@ -425,7 +425,7 @@ func TestReplaceSingleNode(t *testing.T) {
 }
 
 // The first node of a grown cluster is emptied, and still lists only itself. With TLS it knows no member's certificate.
-func TestSecureEmptiedFounder(t *testing.T) {
+func TestEmptiedFounderWithTLSNeedsTheMemberListToRejoin(t *testing.T) {
 	testenv.SoakOnly(t)
 	ca := t.TempDir()
 	if _, err := certs.InitCA(ca, "test", 24*time.Hour); err != nil {

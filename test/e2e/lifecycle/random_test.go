@@ -18,14 +18,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-var randomSeeds = flag.Int("seeds", 1, "number of seeds for TestG12RandomChangesAndFaults")
+var randomSeeds = flag.Int("seeds", 1, "number of seeds for TestG12RandomChangesAndFaultsLoseNoAcceptedMessage")
 
 // Each round runs a membership change or a backup under load, while nodes are killed, paused and partitioned. Then the
 // faults end, and the cluster must become healthy with exactly the expected voters. At the end no accepted message may
 // be missing, in the cluster or in a new one that is restored from a backup.
 //
 // The seed fixes the order of the changes, and the kind, time and target role of each fault.
-func TestG12RandomChangesAndFaults(t *testing.T) {
+func TestG12RandomChangesAndFaultsLoseNoAcceptedMessage(t *testing.T) {
 	testenv.SoakOnly(t)
 	for seed := range testenv.Seeds(*randomSeeds) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 )
 
 // These tests follow the recipes of the guides recover.md, backup.md and membership.md, on clusters with TLS and logins.
-// TestLostAdministratorPassword in test/e2e/auth follows the one in users.md.
+// TestLostAdministratorPasswordCanBeReplaced in test/e2e/auth follows the one in users.md.
 
 var alice = actor.User{Name: "alice", Password: "alice-secret"}
 
@@ -94,7 +94,7 @@ func startEmpty(nodes ...*cluster.Node) {
 	}
 }
 
-func TestRecipeRecover(t *testing.T) {
+func TestRecipeRecoversTheClusterFromOneNode(t *testing.T) {
 	s := startSecured(t, 3)
 	a, b, c := s.Cluster.Nodes[0], s.Cluster.Nodes[1], s.Cluster.Nodes[2]
 	s.Cluster.KillAll()
@@ -106,7 +106,7 @@ func TestRecipeRecover(t *testing.T) {
 	mustRun(t)(b.Command("backup", "create", filepath.Join(t.TempDir(), "backup")))
 }
 
-func TestRecipeNodesHaveFormedAnEmptyCluster(t *testing.T) {
+func TestRecipeRecoversAfterNodesFormedAnEmptyCluster(t *testing.T) {
 	s := startSecured(t, 3)
 	a, b, c := s.Cluster.Nodes[0], s.Cluster.Nodes[1], s.Cluster.Nodes[2]
 	s.Cluster.KillAll()
@@ -122,7 +122,7 @@ func TestRecipeNodesHaveFormedAnEmptyCluster(t *testing.T) {
 	s.wantBacklog(b)
 }
 
-func TestRecipeSingleNodeWithDamagedShard(t *testing.T) {
+func TestRecipeRecoversASingleNodeWithADamagedShard(t *testing.T) {
 	s := startSecured(t, 1)
 	n := s.Cluster.Nodes[0]
 	damaged := s.MustShow(n, "billing").Shard%3 + 1 // any other shard
@@ -137,7 +137,7 @@ func TestRecipeSingleNodeWithDamagedShard(t *testing.T) {
 	s.wantBacklog(n)
 }
 
-func TestRecipeReplaceADisk(t *testing.T) {
+func TestRecipeReplacesADiskAndKeepsTheBacklog(t *testing.T) {
 	s := startSecured(t, 3)
 	a, c := s.Cluster.Nodes[0], s.Cluster.Nodes[2]
 	c.Kill()
@@ -146,7 +146,7 @@ func TestRecipeReplaceADisk(t *testing.T) {
 	s.wantBacklog(c)
 }
 
-func TestRecipeRestore(t *testing.T) {
+func TestRecipeRestoresTheBacklogFromABackup(t *testing.T) {
 	s := startSecured(t, 3)
 	a, b, c := s.Cluster.Nodes[0], s.Cluster.Nodes[1], s.Cluster.Nodes[2]
 	run, path := mustRun(t), filepath.Join(t.TempDir(), "backup")
@@ -172,7 +172,7 @@ func TestRecipeRestore(t *testing.T) {
 }
 
 // The backlogs belong to a user. Some cannot be attached to by name, and some of their messages cannot be delivered now.
-func TestRecipeMessagesFromFencedDirectory(t *testing.T) {
+func TestRecipeExportsMessagesFromAFencedDirectory(t *testing.T) {
 	s := startSecured(t, 3)
 	a, b, c := s.Cluster.Nodes[0], s.Cluster.Nodes[1], s.Cluster.Nodes[2]
 	run := mustRun(t)

@@ -88,7 +88,7 @@ func moveDirectory(t *testing.T, from, to string) {
 
 // Two of three volumes are lost under load. The third becomes the cluster, with every message that it had, and the two
 // old directories cannot come back.
-func TestRecoverFromOneVolume(t *testing.T) {
+func TestRecoveryFromOneVolumeKeepsAllItsMessages(t *testing.T) {
 	o := &operator{Scenario: begin(t, cluster.Options{})}
 	a, b, c := o.Cluster.Nodes[0], o.Cluster.Nodes[1], o.Cluster.Nodes[2]
 	addresses := o.AddressPerShard("orders", 3)
@@ -177,7 +177,7 @@ func TestRecoverFromOneVolume(t *testing.T) {
 
 // A single node with a damaged shard is recovered only on request. As root, the command leaves files that the directory's
 // owner can use.
-func TestRecoverDamagedNode(t *testing.T) {
+func TestDamagedNodeIsRecoveredOnlyOnRequest(t *testing.T) {
 	testenv.SoakOnly(t)
 	o := &operator{Scenario: begin(t, cluster.Options{Nodes: 1})}
 	n, addresses := o.Cluster.Nodes[0], o.AddressPerShard("orders", 3)
@@ -224,7 +224,7 @@ func TestRecoverDamagedNode(t *testing.T) {
 }
 
 // With TLS the command reaches the other members, and the recovered node fences an old member.
-func TestRecoverSecureCluster(t *testing.T) {
+func TestRecoveryWithTLSReachesAndFencesOldMembers(t *testing.T) {
 	testenv.SoakOnly(t)
 	ca := t.TempDir()
 	if _, err := certs.InitCA(ca, "test", 24*time.Hour); err != nil {

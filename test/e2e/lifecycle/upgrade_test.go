@@ -123,7 +123,7 @@ func (u *upgrade) end() {
 }
 
 // An upgrade can be rolled back until the feature level rises. Afterwards the older build is refused without harm.
-func TestG12RollingUpgrade(t *testing.T) {
+func TestG12UpgradeCanBeRolledBackUntilTheLevelRises(t *testing.T) {
 	u := beginUpgrade(t)
 	a, b, c := u.Cluster.Nodes[0], u.Cluster.Nodes[1], u.Cluster.Nodes[2]
 

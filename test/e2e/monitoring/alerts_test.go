@@ -33,7 +33,7 @@ const plentyOfSpace = "free 1000000000000"
 
 // A real Prometheus scrapes three members, a router and an edge. No alert fires while they are healthy, each fault
 // raises its alert, and every query of the dashboards has data.
-func TestAlertsAndDashboards(t *testing.T) {
+func TestFaultsRaiseTheirAlertsAndDashboardsHaveData(t *testing.T) {
 	testenv.SoakOnly(t)
 	require(t, "prometheus")
 	c := startCluster(t)

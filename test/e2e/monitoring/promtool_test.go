@@ -50,7 +50,7 @@ func run(t *testing.T, n *cluster.Node, args ...string) {
 	}
 }
 
-func TestRules(t *testing.T) {
+func TestRulesPassPromtoolChecksAndTests(t *testing.T) {
 	require(t, "promtool")
 	t.Parallel()
 	promtool(t, "", "check", "config", configFile)

@@ -11,7 +11,7 @@ import (
 
 // Publishers and durable subscribers use edges while their interior routers and a shard's leader fail. The edges fail
 // over, and each accepted message is stored once and arrives in order.
-func TestClientsAtEdges(t *testing.T) {
+func TestClientsAtEdgesLoseNothingWhenRoutersFail(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, cluster.Options{Routers: []cluster.Router{
 		{Name: "r", To: []string{"a", "b"}},

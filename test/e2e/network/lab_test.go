@@ -89,7 +89,7 @@ func (l *lab) end() {
 }
 
 // Direct and durable traffic crosses a line of five hosts.
-func TestLineOfFive(t *testing.T) {
+func TestTrafficCrossesALineOfFiveHosts(t *testing.T) {
 	l := inLab(t, cluster.LabNode{Name: "a"}, cluster.LabNode{Name: "b", To: []string{"a", "c"}}, cluster.LabNode{Name: "c", Waypoint: true}, cluster.LabNode{Name: "d", To: []string{"c", "e"}}, cluster.LabNode{Name: "e"})
 	l.startTraffic()
 	orders := l.Name("orders")
@@ -106,7 +106,7 @@ func ring() []cluster.LabNode {
 
 // A ring under load silently loses each cable in turn, and then one direction of a cable. Traffic takes the other path
 // without duplicates.
-func TestRingLosesEachCable(t *testing.T) {
+func TestRingRoutesAroundEachLostCable(t *testing.T) {
 	l := inLab(t, ring()...)
 	l.startTraffic()
 	for _, c := range l.Cables() {
@@ -126,7 +126,7 @@ func TestRingLosesEachCable(t *testing.T) {
 
 // A ring splits into halves, each of which keeps working. After they rejoin, traffic flows everywhere without
 // duplicates.
-func TestPartitionHeals(t *testing.T) {
+func TestSplitRingWorksInHalvesAndRejoins(t *testing.T) {
 	l := inLab(t, ring()...)
 	l.startTraffic()
 	l.Disconnect("b", "c")
@@ -150,7 +150,7 @@ func TestPartitionHeals(t *testing.T) {
 }
 
 // Two hosts lose one direction of their cable. Neither accepts a message whose only subscriber is at the other.
-func TestOneDirectionIsLost(t *testing.T) {
+func TestOneWayCableAcceptsNoUndeliverableMessage(t *testing.T) {
 	l := inLab(t, cluster.LabNode{Name: "a", Waypoint: true}, cluster.LabNode{Name: "b", To: []string{"a"}})
 	a, b := l.Named("a"), l.Named("b")
 	for i, x := range [][2]*cluster.Node{{a, b}, {b, a}} {
@@ -179,7 +179,7 @@ func TestOneDirectionIsLost(t *testing.T) {
 }
 
 // A killed node is replaced by an empty one with the same name.
-func TestNodeIsReplaced(t *testing.T) {
+func TestTrafficResumesAfterANodeIsReplaced(t *testing.T) {
 	l := inLab(t, ring()...)
 	l.startTraffic("c")
 	c := l.Named("c")
@@ -201,7 +201,7 @@ func TestNodeIsReplaced(t *testing.T) {
 }
 
 // With a latency of 30 to 70 ms and packet loss on every cable, messages arrive once and in order.
-func TestHighLatency(t *testing.T) {
+func TestMessagesArriveOnceAndInOrderDespiteHighLatency(t *testing.T) {
 	nodes := ring()
 	for i := range nodes {
 		nodes[i].Proxied = true
@@ -227,7 +227,7 @@ func TestHighLatency(t *testing.T) {
 }
 
 // Traffic flows with 2% packet loss on every cable.
-func TestLossyCables(t *testing.T) {
+func TestTrafficFlowsOverLossyCables(t *testing.T) {
 	l := inLab(t, ring()...)
 	for _, c := range l.Cables() {
 		l.Lose(c[0], c[1], 2)

@@ -13,7 +13,7 @@ import (
 )
 
 // "network top" at an edge shows the traffic of all nodes, links and addresses.
-func TestNetworkTop(t *testing.T) {
+func TestNetworkTopAtAnEdgeShowsAllTraffic(t *testing.T) {
 	s := begin(t, cluster.Options{Nodes: 1, Routers: []cluster.Router{{Name: "near", To: []string{"a"}}, {Name: "far", To: []string{"near"}}, {Name: "edge", To: []string{"near"}, Edge: true}}})
 	far, news := s.Cluster.Named("far"), s.Name("news")
 	r := s.Receive("screen", s.Cluster.Nodes[0], news, 0)
@@ -58,7 +58,7 @@ func TestNetworkTop(t *testing.T) {
 }
 
 // Any node shows the topology and the current path of an address, before and after a link fails.
-func TestNetworkStatusAndPaths(t *testing.T) {
+func TestAnyNodeShowsTheTopologyAndCurrentPaths(t *testing.T) {
 	s := begin(t, cluster.Options{Routers: []cluster.Router{{Name: "near", To: []string{"a", "b"}}, {Name: "far", To: []string{"near"}}, {Name: "van", To: []string{"far"}, Edge: true}}})
 	far, van := s.Cluster.Named("far"), s.Cluster.Named("van")
 	orders, news := s.Name("orders"), s.Name("news")

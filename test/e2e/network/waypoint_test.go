@@ -11,7 +11,7 @@ import (
 
 // Clients are two hops from the waypoint cluster while a leader is killed and connectors fail. Each accepted message
 // arrives once and in order.
-func TestWaypointAcrossHops(t *testing.T) {
+func TestStoredMessagesCrossHopsOnceDespiteFailures(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, cluster.Options{Routers: []cluster.Router{{Name: "near", To: []string{"a", "b"}}, {Name: "far", To: []string{"near"}}, {Name: "other", To: []string{"c", "near"}}}})
 	c := s.Cluster

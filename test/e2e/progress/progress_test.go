@@ -60,7 +60,7 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-func TestG14MixedWorkUnderKills(t *testing.T) {
+func TestG14MixedWorkFinishesDespiteKills(t *testing.T) {
 	testenv.SoakOnly(t)
 	c := cluster.Start(t, cluster.Options{Config: config, Routers: []cluster.Router{
 		{Name: "interior", To: []string{"a", "b", "c"}},

@@ -16,7 +16,7 @@ import (
 
 // On a balanced address each message goes to one consumer, at any node. Killing a node loses only that node's
 // deliveries.
-func TestBalancedAddress(t *testing.T) {
+func TestBalancedAddressGivesEachMessageToOneConsumer(t *testing.T) {
 	s := beginParallel(t)
 	address := s.Name("jobs")
 	nodes := s.Cluster.Nodes

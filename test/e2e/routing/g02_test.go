@@ -100,7 +100,7 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 
 // With "isolated: refuse", a partitioned node rejects publishes to the address, so a new subscription misses nothing.
 // Other addresses and other nodes are unaffected, even if the partitioned node led meta.
-func TestG02IsolatedRefuse(t *testing.T) {
+func TestG02PartitionedNodeRejectsPublishesIfThePolicySaysSo(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := beginParallel(t)
 	partitioned := s.Cluster.Leader(0, actor.Timeout)

@@ -11,7 +11,7 @@ import (
 
 // The connections between routers break repeatedly under durable load on all shards. Nothing is lost, duplicated or
 // reordered, and no client sees an error.
-func TestG04ConnectionsBreak(t *testing.T) {
+func TestG04BrokenRouterConnectionsAreInvisibleToClients(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	var publishers []*actor.Publisher

@@ -13,7 +13,7 @@ var rounds = flag.Int("rounds", 6, "number of times that connections between nod
 
 // Connections between nodes break and heal under direct load. Each receiver gets each message at most once and in
 // order, and afterwards every node reaches every other.
-func TestG05OneCopy(t *testing.T) {
+func TestG05DirectMessagesArriveAtMostOnceAndInOrder(t *testing.T) {
 	s := begin(t)
 	address := s.Name("prices")
 	var receivers []*actor.Receiver

@@ -127,7 +127,7 @@ const maxStateGrowth = 64 << 20
 
 // The shard's leader dies in the middle of a large publish, and again in the middle of its delivery. The message
 // arrives once and intact.
-func TestG04LeaderDiesDuringLargeMessage(t *testing.T) {
+func TestG04LargeMessageSurvivesTheLeadersDeath(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	f, name := largeMessage{storedSize()}, s.Name("films")

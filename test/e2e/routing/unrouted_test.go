@@ -9,7 +9,7 @@ import (
 
 // A message without subscribers is released or accepted according to the cluster's policy, even at a node whose own
 // file has no policies. It is accepted once a subscriber attaches.
-func TestUnroutedPolicy(t *testing.T) {
+func TestUnroutedMessagesFollowTheClustersPolicy(t *testing.T) {
 	s := beginParallel(t)
 	released, accepted := s.Name("strict"), s.Name("orders")
 	unconfigured := s.Cluster.Nodes[2]

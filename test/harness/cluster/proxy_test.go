@@ -66,7 +66,7 @@ func dial(t *testing.T, address string) net.Conn {
 	return c
 }
 
-func TestProxyDisconnectAndHeal(t *testing.T) {
+func TestDisconnectedProxyPassesNothingUntilHealed(t *testing.T) {
 	p := NewProxy(t, echo(t))
 	c := dial(t, p.Address())
 	if err := roundTrip(c, "one", 5*time.Second); err != nil {

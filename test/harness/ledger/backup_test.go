@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestBackup(t *testing.T) {
+func TestRestoredLedgerExpectsWhatTheBackupMustHold(t *testing.T) {
 	for name, test := range map[string]struct {
 		restored []string
 		want     string // part of the only violation; empty for none

@@ -140,7 +140,7 @@ func TestVerify(t *testing.T) {
 	}
 }
 
-func TestOutstanding(t *testing.T) {
+func TestOutstandingCountsMissingAndPendingMessages(t *testing.T) {
 	l := New()
 	p := l.Publisher("p", "a")
 	send(p, Accepted) // before the subscription

@@ -7,7 +7,7 @@ import (
 )
 
 // With synctest.Test, this crashes under the race detector on a machine with two CPUs.
-func TestSynctestWithParallelTimers(t *testing.T) {
+func TestSynctestSurvivesParallelTimers(t *testing.T) {
 	Synctest(t, func(*testing.T) {
 		var wg sync.WaitGroup
 		for range 4 {

@@ -12,7 +12,7 @@ import (
 )
 
 // Unwrap restores the header and the bare message that Wrap was given.
-func TestWrapUnwrap(t *testing.T) {
+func TestUnwrapRestoresWhatWrapWasGiven(t *testing.T) {
 	for name, m := range map[string]amqp.Message{
 		"plain":     {Data: [][]byte{[]byte("body")}},
 		"annotated": {MessageAnnotations: amqp.Map{{Key: amqp.Symbol("x-opt-a"), Value: "b"}}, Data: [][]byte{[]byte("body")}},
@@ -102,7 +102,7 @@ func TestDeadLetterNeitherExpiresNorWaits(t *testing.T) {
 	}
 }
 
-func TestMalformedAnnotation(t *testing.T) {
+func TestMalformedAnnotationIsAnError(t *testing.T) {
 	for _, v := range []any{"text", amqp.Map{{Key: "shard", Value: "two"}}, amqp.Map{{Key: "time", Value: uint32(1)}}} {
 		m := amqp.Message{MessageAnnotations: amqp.Map{{Key: Annotation, Value: v}}, Data: [][]byte{nil}}
 		if origin, err := Read(m.Append(nil)); err == nil {

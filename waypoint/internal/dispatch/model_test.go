@@ -16,7 +16,7 @@ import (
 
 const modelMaxDelay = 800 // the longest redelivery delay, in milliseconds
 
-func TestG14RandomHistories(t *testing.T) {
+func TestG14RandomHistoriesKeepTheInvariantsAndDrain(t *testing.T) {
 	for seed := range uint64(testenv.Size(300, 20_000)) {
 		h := newHistory(t, seed)
 		for range 400 {

@@ -84,7 +84,7 @@ func TestG15ManySelectorsAreAskedInTurn(t *testing.T) {
 }
 
 // More entries become available behind a consumer's position than it remembers one by one.
-func TestG14ManyRechecks(t *testing.T) {
+func TestG14ConsumerMissesNothingWhenRechecksOverflow(t *testing.T) {
 	const count = 3 * maxRecheck
 	w := newWorld(t, false, model.Limits{MaxInFlight: count})
 	w.Mark = 1 << 40

@@ -50,7 +50,7 @@ func (h *eventLog) since(ts *testShard, wait time.Duration) string {
 }
 
 // Reaching a limit and falling below it are each reported once, across leader changes. Drops are reported as sums.
-func TestLimitEvents(t *testing.T) {
+func TestLimitChangesAreReportedOnceAndDropsAsSums(t *testing.T) {
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100})
@@ -93,7 +93,7 @@ func TestLimitEvents(t *testing.T) {
 
 // The max-age alarm is raised once, across leader changes, and clears after a tenth of max-age without a drop. It is
 // independent of the size of the backlog.
-func TestMaxAgeEvents(t *testing.T) {
+func TestMaxAgeAlarmIsRaisedOnceAndClearsWhenDropsEnd(t *testing.T) {
 	testenv.SoakOnly(t)
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
@@ -206,7 +206,7 @@ func TestEventRepeatsAfterFailover(t *testing.T) {
 }
 
 // A queue that drops its oldest messages, as a dead-letter queue does, warns once at 80%.
-func TestQueueNearItsLimit(t *testing.T) {
+func TestQueueThatDropsOldestWarnsOnceNearItsLimit(t *testing.T) {
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{MaxMessages: 100, Overflow: model.OverflowDropOldest}

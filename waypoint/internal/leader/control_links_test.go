@@ -18,7 +18,7 @@ func (ts *testShard) wantInUse(check *pb.LinkCheck, want bool) {
 
 // A subscription is in use until a new leader has heard from its routers. Once it is fenced, no leader admits a link that
 // was on its way.
-func TestCheckLinks(t *testing.T) {
+func TestLinkCheckWaitsForRoutersAndFencesLateLinks(t *testing.T) {
 	for _, shared := range []bool{false, true} {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: 1, Address: "news", Owner: "me", Shared: shared}}}, nil)

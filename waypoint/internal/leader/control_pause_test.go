@@ -30,7 +30,7 @@ func (ts *testShard) pause(sub uint64, until int64) {
 }
 
 // A paused link gets no messages and is notified. The pause survives a leader change.
-func TestPause(t *testing.T) {
+func TestPauseStopsDeliveriesAndSurvivesALeaderChange(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -63,7 +63,7 @@ func TestPause(t *testing.T) {
 }
 
 // A timed pause ends by itself, by the group's clock.
-func TestPauseUntil(t *testing.T) {
+func TestTimedPauseEndsByItself(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -81,7 +81,7 @@ func TestPauseUntil(t *testing.T) {
 }
 
 // The links of a paused shared subscription get no messages but complete their drains.
-func TestPauseShared(t *testing.T) {
+func TestPausedSharedLinksGetNoMessagesButCanDrain(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		p, a := ts.connect("p", 1), ts.connect("a", 1)
@@ -101,7 +101,7 @@ func TestPauseShared(t *testing.T) {
 }
 
 // A removed subscription ends its link, still commits that link's outcomes, and can be restored under another name.
-func TestRemoveAndRestore(t *testing.T) {
+func TestRemovedSubscriptionEndsItsLinkAndCanBeRestored(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{MaxMessages: 3, MaxInFlight: 3, Overflow: model.OverflowReject}
 		sub := ts.subscribe("news", limits)

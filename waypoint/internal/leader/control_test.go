@@ -41,7 +41,7 @@ func (ts *testShard) dropMessages(in *pb.DropMessagesRequest) *pb.DropMessagesRe
 }
 
 // A peek shows a backlog without consuming it.
-func TestPeek(t *testing.T) {
+func TestPeekShowsTheBacklogWithoutConsumingIt(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -80,7 +80,7 @@ func TestPeek(t *testing.T) {
 }
 
 // An operator can drop a single message in any state, and the subscriber gets a gap for it.
-func TestSkip(t *testing.T) {
+func TestSkipDropsOneMessageAndReportsAGap(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		ts.subscribe("other", model.Limits{})
@@ -119,7 +119,7 @@ func TestSkip(t *testing.T) {
 }
 
 // An operator can drop a message in the batch that commits its failure.
-func TestSkipPoison(t *testing.T) {
+func TestSkipDropsAMessageInTheBatchOfItsFailure(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -146,7 +146,7 @@ func TestSkipPoison(t *testing.T) {
 }
 
 // A purge drops the messages up to its seq and leaves later ones.
-func TestPurge(t *testing.T) {
+func TestPurgeDropsMessagesUpToItsSeqAndLeavesLaterOnes(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 12})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

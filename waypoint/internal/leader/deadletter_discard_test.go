@@ -11,7 +11,7 @@ import (
 
 // Lowering max-deliveries drops a message at once if the subscription has no link, and otherwise when it is returned or
 // dispatch reaches it.
-func TestMaxDeliveriesLowered(t *testing.T) {
+func TestLoweringMaxDeliveriesDropsExhaustedMessages(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		then func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver)

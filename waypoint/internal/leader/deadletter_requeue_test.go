@@ -61,7 +61,7 @@ func wantResponse(t *testing.T, response <-chan string, want string) {
 }
 
 // A requeue is answered even if its messages are purged while they are being moved.
-func TestRequeueRacesPurge(t *testing.T) {
+func TestRequeueIsAnsweredWhenItsMessagesArePurged(t *testing.T) {
 	for name, test := range map[string]struct {
 		purge func(ts *testShard, purge, arrive func())
 		want  string
@@ -176,7 +176,7 @@ func TestRequeueScanIsBounded(t *testing.T) {
 }
 
 // A message whose requeue fails before dispatch has reached it is delivered once, in its turn.
-func TestRequeueAheadOfDispatch(t *testing.T) {
+func TestFailedRequeueAheadOfDispatchIsDeliveredInTurn(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.to, o.fail = "", errors.New("gone") })
 		sub := ts.subscribe("dead", model.Limits{})
@@ -195,7 +195,7 @@ func TestRequeueAheadOfDispatch(t *testing.T) {
 }
 
 // A message whose requeue fails is not delivered until the high-water mark covers it.
-func TestRequeueAboveHighWaterMark(t *testing.T) {
+func TestFailedRequeueWaitsForTheHighWaterMark(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		const last = 3 * minMarkReserve
 		o.set(func(o *fakeMover) { o.to, o.fail = "", errors.New("gone") })

@@ -38,7 +38,7 @@ func TestSkipMovesToDeadLetters(t *testing.T) {
 }
 
 // If the dead letter cannot be stored, the operator is told why, and the message is not lost.
-func TestSkipWhenDeadLettersAreRefused(t *testing.T) {
+func TestSkipFailsAndKeepsTheMessageIfItsMoveIsRefused(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
 		sub := ts.subscribe("jobs", model.Limits{})
 		worker := ts.connect("r1", 1)
@@ -85,7 +85,7 @@ func TestMaxAgeMovesToDeadLetters(t *testing.T) {
 
 // The skip shares a batch with the message's failure, and is refused before that batch is applied. The consumer gets the
 // message again, and its new outcome must not be taken for the one in the batch.
-func TestFailedSkipDuringACommit(t *testing.T) {
+func TestFailedSkipDuringACommitLosesNoLaterOutcome(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
 		mover.set(func(m *fakeMover) { m.fail = errors.New("dead is full") })
 		sub := ts.subscribe("jobs", model.Limits{})
@@ -109,7 +109,7 @@ func TestFailedSkipDuringACommit(t *testing.T) {
 
 // The leader dies after it has stored the dead letter of an old message and sent a later one. The next leader completes the
 // move, and does not send the old message.
-func TestG03MaxAgeMoveAcrossAFailover(t *testing.T) {
+func TestG03NextLeaderCompletesAMaxAgeMoveWithoutDelivery(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, mover *fakeMover) {
 		mover.set(func(m *fakeMover) {
 			m.expired = true

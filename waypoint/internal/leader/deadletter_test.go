@@ -192,7 +192,7 @@ func TestDeadLettersAreMovedOnce(t *testing.T) {
 
 // Expired messages become dead letters if the policy says so, a bounded number at a time. Later messages do not wait
 // for that.
-func TestExpiredDeadLetters(t *testing.T) {
+func TestExpiredMessagesBecomeDeadLettersAndDelayNoOthers(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		const n = 2*maxExpiring + 10
 		o.set(func(o *fakeMover) { o.expired, o.fail = true, errors.New("full") })
@@ -227,7 +227,7 @@ func TestExpiredDeadLetters(t *testing.T) {
 }
 
 // A requeue returns dead letters to their subscriptions and leaves those that cannot be moved.
-func TestRequeue(t *testing.T) {
+func TestRequeueReturnsTheDeadLettersThatCanBeMoved(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.to = "" }) // the dead-letter queue has no dead-letter address itself
 		sub := ts.subscribe("dead", model.Limits{})
@@ -278,7 +278,7 @@ func TestRequeue(t *testing.T) {
 }
 
 // A targeted message reaches only its subscription and causes no gap in the others, across leader changes.
-func TestTargetedMessage(t *testing.T) {
+func TestTargetedMessageReachesOnlyItsSubscription(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		one, live, idle, full := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}),
 			ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 2})

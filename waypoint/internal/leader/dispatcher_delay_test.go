@@ -85,7 +85,7 @@ func TestDelayedMessagesComeWhenDue(t *testing.T) {
 }
 
 // Far more delayed messages than max-in-flight, each followed by a settled one, hold nothing back.
-func TestManyDelayedMessages(t *testing.T) {
+func TestManyDelayedMessagesHoldNothingBack(t *testing.T) {
 	exclusiveAndShared(t, model.Limits{MaxInFlight: 50}, func(t *testing.T, ts *testShard, sub uint64) {
 		const n = 1500
 		a := ts.connect("a", 1)

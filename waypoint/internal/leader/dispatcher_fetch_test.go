@@ -40,7 +40,7 @@ func TestFetchReturnsChunks(t *testing.T) {
 }
 
 // A fetch reports "gone" for a deleted message and for a link that the session does not have.
-func TestFetchOfDroppedMessage(t *testing.T) {
+func TestFetchReportsGoneForADroppedMessageOrUnknownLink(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, MaxInFlight: 2})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

@@ -11,7 +11,7 @@ import (
 
 // After a leader change, a read for dispatch may begin before the outcomes of held deliveries are applied and end after
 // them. The acknowledged messages must not be redelivered.
-func TestG04ReadRacesAck(t *testing.T) {
+func TestG04MessagesAcknowledgedDuringAReadAreNotResent(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -52,7 +52,7 @@ func TestG04ReadRacesAck(t *testing.T) {
 
 // A new leader commits the outcomes of a link that it does not know, even those that arrive while it reads the messages
 // of earlier ones.
-func TestG04OutcomeRacesRead(t *testing.T) {
+func TestG04OutcomesThatArriveDuringAReadAreCommitted(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

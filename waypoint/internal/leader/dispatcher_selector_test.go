@@ -27,7 +27,7 @@ func (a *fakeClient) consumeAll(sub uint64) (all []uint64) {
 }
 
 // Each consumer gets exactly what it selects, in order, past many more than max-in-flight that it does not, under any leader.
-func TestG01QueueSelectors(t *testing.T) {
+func TestG01QueueConsumersGetExactlyWhatTheySelect(t *testing.T) {
 	for _, group := range []string{"", "g"} {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4, MaxDeliveries: 1})

@@ -110,7 +110,7 @@ func TestG14MaxInFlightIsPerConsumer(t *testing.T) {
 }
 
 // A detaching link's unsettled deliveries go to another link. Links come and go without commands.
-func TestSharedDetach(t *testing.T) {
+func TestSharedLinkHandsOverItsDeliveriesOnDetach(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a := ts.connect("a", 1)
@@ -159,7 +159,7 @@ func TestSharedDetach(t *testing.T) {
 }
 
 // After a lost session, a router retains its deliveries until it reattaches without them or is found dead.
-func TestSharedSessionLost(t *testing.T) {
+func TestRouterKeepsSharedDeliveriesUntilItReattaches(t *testing.T) {
 	g := &fakeMeta{}
 	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -198,7 +198,7 @@ func TestSharedSessionLost(t *testing.T) {
 
 // A new leader dispatches new messages at once. Older ones wait until every holder has reattached or meta reports it
 // dead.
-func TestG04SharedLeaderChange(t *testing.T) {
+func TestG04NewLeaderHoldsOldSharedMessagesForTheirRouters(t *testing.T) {
 	g := &fakeMeta{}
 	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -243,7 +243,7 @@ func TestG04SharedLeaderChange(t *testing.T) {
 }
 
 // A subscription that is idle for expires-after is reported to meta, and is deleted only if it is still idle then.
-func TestSharedIdle(t *testing.T) {
+func TestIdleSubscriptionIsReportedAndEndsOnlyIfStillIdle(t *testing.T) {
 	g := &fakeMeta{}
 	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{ExpiresAfterMS: 60_000}
@@ -342,7 +342,7 @@ func TestG02PublishWithoutLeaseNeedsASubscription(t *testing.T) {
 }
 
 // A router that has not reattached is reported as the stall, even if an operator's drops have left gaps in the backlog.
-func TestStallAwaitingRouter(t *testing.T) {
+func TestRouterThatHasNotReattachedIsReportedAsTheStall(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 1})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)

@@ -74,7 +74,7 @@ func TestAcksMergeIntoRanges(t *testing.T) {
 	})
 }
 
-func TestMaxInFlightAndTheFloor(t *testing.T) {
+func TestMaxInFlightBoundsDeliveriesAndRangesAboveTheFloor(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -180,7 +180,7 @@ func TestG14RefusedMessagesStopNothing(t *testing.T) {
 	})
 }
 
-func TestWindow(t *testing.T) {
+func TestDeliveryWindowBoundsBytesAndIsSharedFairly(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		one, two := ts.subscribe("a", model.Limits{}), ts.subscribe("b", model.Limits{})
 		p := ts.connect("r1", 1)
@@ -272,7 +272,7 @@ func TestOutcomesOfPreviousGenerationCount(t *testing.T) {
 
 // A link reattaches to the same leader in a new session. Nothing is sent twice, and what was lost in transit is not
 // flagged.
-func TestReattachInNewSession(t *testing.T) {
+func TestReattachInANewSessionResendsOnlyWhatWasLost(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -364,7 +364,7 @@ func TestHighWaterMarkNeedsNoTimer(t *testing.T) {
 }
 
 // During a long replay with mixed outcomes, redeliveries precede new messages, and both are in order.
-func TestG03Order(t *testing.T) {
+func TestG03RedeliveriesPrecedeNewMessagesInOrder(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 20_000 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 200})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -446,7 +446,7 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 }
 
 // A long replay does not delay a consumer that keeps up.
-func TestFairness(t *testing.T) {
+func TestLongReplayDoesNotDelayALiveConsumer(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 1 << 20 }, func(t *testing.T, ts *testShard) {
 		replay := ts.subscribe("old", model.Limits{MaxInFlight: 100_000})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -504,7 +504,7 @@ func TestReadsAreBounded(t *testing.T) {
 }
 
 // A link gets its status when it attaches, and then after significant changes, at most once a second.
-func TestStatusUpdates(t *testing.T) {
+func TestLinkGetsSignificantStatusChangesOncePerSecond(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

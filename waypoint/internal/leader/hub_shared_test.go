@@ -18,7 +18,7 @@ import (
 // The links of two routers compete over real sessions on a lossy network, while links come and go, the leadership moves
 // and a router restarts. Every message is acknowledged, none is with two links at once, and every redelivery is
 // flagged.
-func TestG04SharedOverFlakyNetwork(t *testing.T) {
+func TestG04SharedLinksSettleEveryMessageOnAFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			g := &fakeMeta{}

@@ -19,7 +19,7 @@ import (
 
 // A publisher and a consumer use real sessions on a lossy network while the leadership moves between two nodes. Every
 // message is stored once and in order, and every redelivery is flagged.
-func TestG04ExclusiveOverFlakyNetwork(t *testing.T) {
+func TestG04MessagesAreStoredOnceInOrderOnAFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) { runFlakySessions(t, ts, seed) })

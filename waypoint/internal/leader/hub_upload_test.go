@@ -14,7 +14,7 @@ import (
 )
 
 // Concurrent uploads and fetches of large messages on a lossy network deliver every message intact.
-func TestG04LargeMessagesOverFlakyNetwork(t *testing.T) {
+func TestG04LargeMessagesArriveIntactOnAFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) { runFlakyUploads(t, ts, seed) })

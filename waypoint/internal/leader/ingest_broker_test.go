@@ -126,7 +126,7 @@ func (ts *testShard) markRemoved(sub uint64) {
 	ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{removal}}, nil)
 }
 
-func TestG01WhatMakesABrokerRuleTakeAMessage(t *testing.T) {
+func TestG01BrokerRuleTakesUnwantedMessagesOnlyToDiscard(t *testing.T) {
 	for name, tc := range map[string]struct {
 		history, other    bool // beside a removed subscription; the other one's selector declines the message
 		discard, receiver bool

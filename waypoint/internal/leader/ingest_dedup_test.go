@@ -73,7 +73,7 @@ func TestUnmatchedMessageIsNotRemembered(t *testing.T) {
 }
 
 // A publisher loses its acknowledgement in a leader change and publishes again through another router.
-func TestG04DedupAcrossLeaderChange(t *testing.T) {
+func TestG04DuplicateIsDetectedAcrossALeaderChange(t *testing.T) {
 	for name, proposalResult := range map[string]struct {
 		err  error
 		kept bool

@@ -20,7 +20,7 @@ func colored(color string, size int) string {
 }
 
 // Each subscription stores exactly what its selector matches, across leader changes.
-func TestSelectors(t *testing.T) {
+func TestSubscriptionStoresExactlyWhatItsSelectorMatches(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		red, redToo := ts.subscribeSelector("news", "color = 'red'", model.Limits{}),
 			ts.subscribeSelector("news", "color = 'red'", model.Limits{})
@@ -68,7 +68,7 @@ func TestSelectors(t *testing.T) {
 }
 
 // A full subscription refuses only the messages that its selector matches, and all routers are notified.
-func TestSelectedRefusals(t *testing.T) {
+func TestFullSubscriptionRefusesOnlyWhatItSelects(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		red := ts.subscribeSelector("news", "color = 'red'", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
 		ts.subscribe("news", model.Limits{})
@@ -92,7 +92,7 @@ func TestSelectedRefusals(t *testing.T) {
 }
 
 // A duplicate is recognized as long as any topic that stored it exists.
-func TestG04DedupWithSelectors(t *testing.T) {
+func TestG04DuplicateIsDetectedWhileAnyOfItsTopicsExists(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		all, red := ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{})
 		a := ts.connect("r1", 1)

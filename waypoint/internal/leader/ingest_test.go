@@ -19,7 +19,7 @@ import (
 )
 
 // A publish is acknowledged as stored, or as unmatched if the address has no subscription.
-func TestPublish(t *testing.T) {
+func TestPublishIsAcknowledgedAsStoredOrUnmatched(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		a := ts.connect("r1", 1)
 		a.want("welcome stream 1 last 0")
@@ -60,7 +60,7 @@ func TestG01NoAckBeforeApply(t *testing.T) {
 }
 
 // Publishes that arrive while a command is in flight form one batch.
-func TestOneCommandInFlight(t *testing.T) {
+func TestPublishesBehindACommandInFlightFormOneBatch(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
 		a := ts.connect("r1", 1)
@@ -97,7 +97,7 @@ func TestStreamGapResetsSession(t *testing.T) {
 
 // The leader fails at each stage of a publish, and the router resends what was not acknowledged. Nothing is duplicated,
 // lost or reordered.
-func TestG04StreamAcrossLeaderChange(t *testing.T) {
+func TestG04StreamStoresOnceInOrderAcrossALeaderChange(t *testing.T) {
 	for name, proposalResult := range map[string]struct {
 		err     error
 		applied bool
@@ -175,7 +175,7 @@ func TestRefusalsAreRemembered(t *testing.T) {
 }
 
 // Canceling a publish that is stored already has no effect.
-func TestCancelOfStoredPublish(t *testing.T) {
+func TestCancelOfAStoredPublishHasNoEffect(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		a := ts.connect("r1", 1)
@@ -244,7 +244,7 @@ func TestStreamSurvivesClockStep(t *testing.T) {
 	})
 }
 
-func TestHello(t *testing.T) {
+func TestHelloIsCheckedForIncarnationTermAndStream(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		first := ts.connect("r1", 5)
 		older := &fakeClient{ts: ts, name: "r1", incarnation: 4}
@@ -377,7 +377,7 @@ func TestRequestsFailWithEpoch(t *testing.T) {
 }
 
 // A malformed request gets a permanent error.
-func TestMalformedRequests(t *testing.T) {
+func TestMalformedRequestsAreRefused(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		for _, req := range []proto.Message{&pb.OpenRequest{}, &pb.DryRunDropRequest{}} {
 			if err := ts.tryRequest(req, nil); !errors.As(err, new(*rpc.Error)) {

@@ -39,7 +39,7 @@ func (a *fakeClient) publishHead(upload, tailSize uint64, head string) {
 }
 
 // A large message is uploaded in parts and then published. It is delivered as its head, and its tail is fetched.
-func TestLargeMessage(t *testing.T) {
+func TestLargeMessageIsUploadedAndFetchedInParts(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

@@ -59,7 +59,7 @@ func TestG15CostlyPublisherWaitsItsTurn(t *testing.T) {
 	})
 }
 
-func TestG15WideTransaction(t *testing.T) {
+func TestG15WideTransactionIsRefusedUnlessAlreadyPrepared(t *testing.T) {
 	withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
 		messages := slices.Repeat([]string{colored("red", 1), colored("blue", 1)}, 1000)
 		blue := x.subscribeSelector("out", "color = 'blue'", model.Limits{})

@@ -15,7 +15,7 @@ import (
 )
 
 // A dry run of limits reports what setting them drops, and changes nothing.
-func TestDryRunLimits(t *testing.T) {
+func TestDryRunOfLimitsReportsDropsAndChangesNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		causes := ""
 		dryRun := func(sub uint64, l model.Limits) uint64 {
@@ -83,7 +83,7 @@ func TestDryRunLimits(t *testing.T) {
 }
 
 // A dry run of an operator's drop reports what the drop removes, and changes nothing.
-func TestDryRunDrop(t *testing.T) {
+func TestDryRunOfADropReportsItsSizeAndChangesNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

@@ -13,7 +13,7 @@ import (
 )
 
 // A forecast has the backlog's rates and its next limit. Each leader measures anew, without commands.
-func TestForecast(t *testing.T) {
+func TestForecastReportsRatesAndTheNextLimit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		time.Sleep(10 * time.Second) // until after the first sample
@@ -79,7 +79,7 @@ func TestForecast(t *testing.T) {
 }
 
 // A subscriber that keeps up but never settles one message is forecast to reach max-age.
-func TestForecastOfStuckMessage(t *testing.T) {
+func TestStuckMessageIsForecastToReachMaxAge(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 3_600_000})

@@ -26,7 +26,7 @@ func showStalls(list []*pb.Stall) string {
 }
 
 // Each stall appears and disappears in the stats and in the metrics.
-func TestStalls(t *testing.T) {
+func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3, MaxMessages: 10, Overflow: model.OverflowReject})
@@ -102,7 +102,7 @@ func TestStalls(t *testing.T) {
 }
 
 // A router's delivery window is closed.
-func TestStallSlowReader(t *testing.T) {
+func TestClosedWindowIsReportedAsASlowReader(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connectWithoutWindow("r2")
@@ -123,7 +123,7 @@ func TestStallSlowReader(t *testing.T) {
 }
 
 // The stalls of a shared subscription.
-func TestStallsShared(t *testing.T) {
+func TestSharedSubscriptionReportsWhyItIsStalled(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 100})
 		p, a, b := ts.connect("p", 1), ts.connect("a", 1), ts.connect("b", 1)
@@ -149,7 +149,7 @@ func TestStallsShared(t *testing.T) {
 }
 
 // Failing moves are the first stall, and do not block dispatch.
-func TestStallDeadLetters(t *testing.T) {
+func TestFailingMovesAreTheFirstStallAndBlockNoDispatch(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
 		sub := ts.subscribe("jobs", model.Limits{MaxInFlight: 1})
@@ -170,7 +170,7 @@ func TestStallDeadLetters(t *testing.T) {
 }
 
 // Messages that wait for a particular consumer are reported as such, although another consumer has credit.
-func TestStallReserved(t *testing.T) {
+func TestMessagesThatWaitForOneConsumerAreReportedAsAStall(t *testing.T) {
 	selectors := func(sub uint64, a, b *fakeClient) {
 		a.attachSelecting(sub, "red", 10)
 		b.attachSelecting(sub, "blue", 0)
@@ -204,7 +204,7 @@ func TestStallReserved(t *testing.T) {
 }
 
 // A consumer that has not acknowledged a message does not hide the delayed ones, and its router is named.
-func TestStallUnackedAndDelayed(t *testing.T) {
+func TestUnacknowledgedStallDoesNotHideDelayedMessages(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a := ts.connect("a", 1)

@@ -20,7 +20,7 @@ func withTTL(ttl time.Duration) string {
 
 // Without publishers or consumers, expired messages are dropped from the oldest on, up to the first that has not
 // expired.
-func TestTTLWithoutTraffic(t *testing.T) {
+func TestExpiredMessagesAreDroppedFromTheFrontWhileIdle(t *testing.T) {
 	for _, cacheBytes := range []int64{16 << 20, 1} { // with and without the cache
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 			sub, same := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
@@ -70,7 +70,7 @@ func TestTTLWithoutTraffic(t *testing.T) {
 }
 
 // More messages expire than one scan examines.
-func TestManyExpireAtOnce(t *testing.T) {
+func TestExpiryDropsMoreMessagesThanOneScanExamines(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 1 }, func(t *testing.T, ts *testShard) {
 		sub, attached := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

@@ -11,7 +11,7 @@ import (
 )
 
 // Searches for random targets in a topic with sparse seqs, in the cache and on disk, compared with a linear scan.
-func TestFinderAgainstScan(t *testing.T) {
+func TestFinderAgreesWithALinearScan(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 100 * message.Overhead }, func(t *testing.T, ts *testShard) {
 		rnd := testenv.Rand(6)
 		ts.subscribe("news", model.Limits{})

@@ -13,7 +13,7 @@ import (
 
 // With drop-newest, a full subscription skips new messages until it falls to the low mark, across leader changes, and
 // reports them as one gap.
-func TestG06DropNewest(t *testing.T) {
+func TestG06DropNewestSkipsMessagesUntilTheLowMark(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub, other := ts.subscribe("news", model.Limits{MaxMessages: 20, MaxInFlight: 100, Overflow: model.OverflowDropNewest}),
 			ts.subscribe("news", model.Limits{})
@@ -69,7 +69,7 @@ func TestG06DropNewest(t *testing.T) {
 }
 
 // With suspend, a full subscription skips new messages until it is resumed, and does not pin them on disk.
-func TestG06Suspend(t *testing.T) {
+func TestG06SuspendSkipsMessagesUntilResumed(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 5, MaxInFlight: 100, Overflow: model.OverflowSuspend})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -113,7 +113,7 @@ func TestG06Suspend(t *testing.T) {
 
 // A suspended subscription resumes when its overflow changes, and drops its newest messages when its limits are
 // lowered.
-func TestOverflowChanges(t *testing.T) {
+func TestSuspendedSubscriptionFollowsNewOverflowAndLimits(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		limits model.Limits

@@ -50,7 +50,7 @@ func TestTargetedIgnoresOtherLimits(t *testing.T) {
 }
 
 // A message for a full subscription that would skip it is refused, so that it stays at its source.
-func TestTargetedToFullSubscription(t *testing.T) {
+func TestTargetedMessageToAFullSubscriptionIsRefused(t *testing.T) {
 	for _, overflow := range []model.Overflow{model.OverflowDropNewest, model.OverflowSuspend} {
 		t.Run(fmt.Sprint(overflow), func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) {
@@ -73,7 +73,7 @@ func TestTargetedToFullSubscription(t *testing.T) {
 }
 
 // A message for a removed subscription is refused, even while the subscription can be restored.
-func TestTargetedToRemovedSubscription(t *testing.T) {
+func TestTargetedMessageToARemovedSubscriptionIsRefused(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("jobs", model.Limits{})
 		ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{{Sub: sub, Removed: true, Version: 1}}}, nil)

@@ -45,7 +45,7 @@ func (ts *testShard) dropCauses(sub uint64) string {
 	return strings.Join(out, " ")
 }
 
-func TestG06MaxAge(t *testing.T) {
+func TestG06MaxAgeDropsMessagesOnTimeWithoutTraffic(t *testing.T) {
 	for _, cacheBytes := range []int64{16 << 20, 1} {
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
@@ -78,7 +78,7 @@ func TestG06MaxAge(t *testing.T) {
 }
 
 // A topic refuses until the backlog has fallen to 90% of the limit.
-func TestRejectLowMark(t *testing.T) {
+func TestFullTopicRefusesUntilTheLowMark(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -175,7 +175,7 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 }
 
 // Messages that are dropped while a reattaching link is being reconciled count as possibly processed.
-func TestDropWhileLinkLoads(t *testing.T) {
+func TestDropsDuringAReattachCountAsInFlight(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -241,7 +241,7 @@ var seeds = flag.Int("seeds", 4, "number of seeds for each randomized test")
 
 // Random publishes, outcomes, and changes of limits and leaders. After each step every backlog must obey its limits and
 // its overflow.
-func TestG06LimitsRandomized(t *testing.T) {
+func TestG06BacklogsObeyTheirLimitsInRandomRuns(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			cacheBytes := int64(16 << 20)

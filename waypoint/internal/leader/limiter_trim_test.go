@@ -28,7 +28,7 @@ func (ts *testShard) topicOf(address string) shard.Topic {
 }
 
 // Acknowledged messages are trimmed in large ranges under load, and completely when the topic is idle.
-func TestTrimAtTheFloor(t *testing.T) {
+func TestTrimsAreLargeUnderLoadAndCompleteWhenIdle(t *testing.T) {
 	withShard(t, func(c *Config) { c.TrimBytes = 1 << 20 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 100_000})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -62,7 +62,7 @@ func TestTrimAtTheFloor(t *testing.T) {
 }
 
 // One unacknowledged message at the front does not pin the messages behind it.
-func TestTrimInterior(t *testing.T) {
+func TestUnacknowledgedMessageDoesNotPinLaterOnes(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		stuck, other := ts.subscribe("news", model.Limits{MaxInFlight: 5000}), ts.subscribe("news", model.Limits{MaxInFlight: 5000})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -160,7 +160,7 @@ func TestG14StoredBytesFollowTheBacklog(t *testing.T) {
 }
 
 // What a full subscription skips is deleted once the history has passed it, although nothing is ever settled.
-func TestTrimSkippedBesideHistory(t *testing.T) {
+func TestSkippedMessagesAreTrimmedOnceTheHistoryPasses(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.retain("#", model.Limits{MaxMessages: 100})
 		ts.subscribe("news", model.Limits{MaxMessages: 10, Overflow: model.OverflowDropNewest})
@@ -180,7 +180,7 @@ func TestTrimSkippedBesideHistory(t *testing.T) {
 }
 
 // Messages that max-age drops are trimmed without any publisher or consumer.
-func TestTrimDropped(t *testing.T) {
+func TestMessagesDroppedByMaxAgeAreTrimmedWhileIdle(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxAgeMS: 60_000})
 		p := ts.connect("r1", 1)
@@ -216,7 +216,7 @@ func (g *fakeMeta) CallLeader(_ context.Context, _ uint32, req proto.Message) (p
 }
 
 // Stats need a quorum to confirm the leader, and omit unknown subscriptions.
-func TestStats(t *testing.T) {
+func TestStatsDescribeKnownSubscriptionsAndNeedAQuorum(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 50, MaxInFlight: 4})
 		ts.subscribe("other", model.Limits{})

@@ -44,7 +44,7 @@ func metric(t *testing.T, from prometheus.Gatherer, name, value string) float64 
 	return sum
 }
 
-func TestMetrics(t *testing.T) {
+func TestMetricsFollowTheLeaderAndAreUnregisteredOnClose(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 5, MaxInFlight: 5})
@@ -96,7 +96,7 @@ func TestMetrics(t *testing.T) {
 
 // The subscription that reaches max-age first gets a series, even among many whose messages only seem older until they
 // are read.
-func TestTimeToLimitByAge(t *testing.T) {
+func TestSubscriptionThatReachesMaxAgeFirstHasASeries(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{MaxMessages: 1000, MaxAgeMS: 3_600_000}
@@ -170,7 +170,7 @@ func TestOldAndLosingSubscriptionsHaveSeries(t *testing.T) {
 }
 
 // The age follows the oldest message as the subscriber acknowledges.
-func TestOldestMessageAge(t *testing.T) {
+func TestAgeMetricFollowsTheOldestMessage(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
@@ -198,7 +198,7 @@ func wantMetric(t *testing.T, from prometheus.Gatherer, name, value string, want
 }
 
 // Validate names every invalid field.
-func TestConfig(t *testing.T) {
+func TestInvalidConfigIsRefusedWithEveryProblemNamed(t *testing.T) {
 	err := Config{Shard: 0, CommandBytes: -1, StreamIdleTimeout: -1}.Validate()
 	want := "Shard 0 is the meta group\nMachine is required\nRaft is required\nServe is required\n" +
 		"a size is negative\na duration is negative"

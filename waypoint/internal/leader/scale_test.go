@@ -13,7 +13,7 @@ import (
 
 // 10,000 subscriptions with different limits share a topic, and a hundred reach each kind of limit. Their backlogs and
 // drops are exact, and the others cost nothing.
-func TestG06TenThousandSubscriptions(t *testing.T) {
+func TestG06LimitsAreExactAmongTenThousandSubscriptions(t *testing.T) {
 	const (
 		all, each = 10_000, 100
 		size      = 100

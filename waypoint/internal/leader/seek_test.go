@@ -59,7 +59,7 @@ func (ts *testShard) seekFails(sub uint64, to, want string) {
 
 // A seek replays acknowledged messages and those in flight, and outcomes from before it count for nothing, under any
 // leader.
-func TestG04SeekWithDeliveriesInFlight(t *testing.T) {
+func TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes(t *testing.T) {
 	for _, failover := range []bool{false, true} {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			ts.retain("news", model.Limits{})
@@ -317,7 +317,7 @@ func (ts *testShard) replaceHistories(pattern string, limits model.Limits, old .
 }
 
 // After news.eu is widened to news.#, the history is complete for news.eu, but not for the other addresses.
-func TestStartBeforeARuleWasWidened(t *testing.T) {
+func TestWidenedHistoryIsCompleteOnlyForItsOldAddresses(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		narrow := ts.retain("news.eu", model.Limits{})
 		p := ts.connect("r1", 1)
@@ -415,7 +415,7 @@ func TestSeekIsNeverClamped(t *testing.T) {
 	})
 }
 
-func TestSeekOnAQueue(t *testing.T) {
+func TestSeekOnAQueueRedeliversAndIgnoresOldOutcomes(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.retain("jobs", model.Limits{})
 		ts.subs++
@@ -481,7 +481,7 @@ func TestReplayYieldsToLiveMessages(t *testing.T) {
 
 // A seek waits for a dead letter that is being moved. The message that it brings back can be moved again, once, under any
 // leader.
-func TestDeadLetterAgainAfterASeek(t *testing.T) {
+func TestMessageCanBecomeADeadLetterAgainAfterASeek(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		ts.retain("jobs", model.Limits{})
 		sub := ts.subscribe("jobs", model.Limits{})
@@ -512,7 +512,7 @@ func TestDeadLetterAgainAfterASeek(t *testing.T) {
 	})
 }
 
-func TestRequeueAgainAfterASeek(t *testing.T) {
+func TestMessageCanBeRequeuedAgainAfterASeek(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		ts.retain("dead", model.Limits{})
 		sub := ts.subscribe("dead", model.Limits{})

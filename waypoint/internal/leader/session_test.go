@@ -117,7 +117,7 @@ func TestLongListsAreSplit(t *testing.T) {
 }
 
 // The delivery lists of AttachPrefix messages are joined with those of the Attach.
-func TestAttachPrefix(t *testing.T) {
+func TestAttachPrefixesAreJoinedAndOutcomeAcksAreSplit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const n = 10_000
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: n})

@@ -376,7 +376,7 @@ func TestMalformedTransactionResetsTheSession(t *testing.T) {
 }
 
 // A transaction that exceeds the limit by itself is refused with a different reason than one that finds the backlog full.
-func TestTransactionLargerThanTheLimit(t *testing.T) {
+func TestTransactionLargerThanTheLimitIsRefusedForItsSize(t *testing.T) {
 	withTransactions(t, model.Limits{}, model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}, func(t *testing.T, x *txnTest) {
 		x.a.commit(part(nil, "1", "2", "3", "4"), model.ReasonTransactionSize)
 		x.prepare(part(nil, "1", "2", "3", "4"), model.ReasonTransactionSize)

@@ -12,7 +12,7 @@ import (
 
 // Concurrent creations, half of them by links, fill a user's share exactly. A request for a subscription that is
 // being created succeeds even at the limit.
-func TestMaxSubscriptionsUnderConcurrentCreation(t *testing.T) {
+func TestConcurrentCreationsFillTheSubscriptionCapExactly(t *testing.T) {
 	const limit = 9 // the tenth is reserved for other users
 	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = 10 }, func(t *testing.T, c *cluster) {
 		var wg sync.WaitGroup

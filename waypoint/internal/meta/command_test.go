@@ -75,7 +75,7 @@ const (
 	unknownField    = 99
 )
 
-func TestCommandRoundTrip(t *testing.T) {
+func TestCommandSurvivesARoundTrip(t *testing.T) {
 	ops := allOps(1)
 	got, _, err := decodeCommand(mustEncode(t, ops...))
 	if err != nil || !slices.EqualFunc(got, ops, proto.Equal) {

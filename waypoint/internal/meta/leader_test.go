@@ -321,7 +321,7 @@ func TestNamesAreScopedToTheirOwner(t *testing.T) {
 	})
 }
 
-func TestLookup(t *testing.T) {
+func TestLookupFindsASubscriptionWithoutChangingIt(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
 		_, err := callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: in.Identity})
@@ -395,7 +395,7 @@ func TestShardRefusalUndoesCreation(t *testing.T) {
 	})
 }
 
-func TestLimitsOfLinksAndOperators(t *testing.T) {
+func TestOperatorLimitsOverrideLinkLimitsWithinTheCaps(t *testing.T) {
 	seed := func(c *Config) {
 		c.Seed.Policy.Rules = []model.Rule{{Pattern: "a", Caps: model.Limits{MaxMessages: 1000}}}
 	}
@@ -516,7 +516,7 @@ func TestCreationFinishesWithoutItsRequester(t *testing.T) {
 	})
 }
 
-func TestTenThousandSubscriptions(t *testing.T) {
+func TestTenThousandSubscriptionsAreCreatedInBatches(t *testing.T) {
 	inCluster(t, 3, nil, func(t *testing.T, c *cluster) {
 		c.mu.Lock()
 		before := c.index
@@ -619,7 +619,7 @@ func TestDetachedSubscriptionsExpire(t *testing.T) {
 
 // Any leader removes a subscription that has had no link for its expires-after. A limit that is set later also counts
 // the time before it was set.
-func TestExpiresAfterAcrossLeaderChange(t *testing.T) {
+func TestNewLeaderRemovesASubscriptionAfterExpiresAfter(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
 		in.Limits = model.Limits{ExpiresAfterMS: 60_000}.Encode()
@@ -729,7 +729,7 @@ func TestSetPolicyWaitsForRouters(t *testing.T) {
 	})
 }
 
-func TestAdminCreateAndList(t *testing.T) {
+func TestOperatorCanCreateAndListSubscriptions(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		out := c.open(attachRequest("l", "a", c.routers[0]))
 		created, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "bert", Name: "n", Address: "b"})
@@ -767,7 +767,7 @@ func TestAdminCreateAndList(t *testing.T) {
 }
 
 // A router that shuts down cleanly delays no activation, and a superseded incarnation causes no loss.
-func TestRouterRestart(t *testing.T) {
+func TestRouterRestartLosesNothingAndDelaysOnlyIfUnclean(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		restart := func(boot uint64) {
 			c.fabric.Crash("r1")

@@ -135,7 +135,7 @@ func (l *testLog) restored() *Machine {
 	return m
 }
 
-func TestSubscriptionSteps(t *testing.T) {
+func TestSubscriptionStepsAreOrderedAndIdempotent(t *testing.T) {
 	l := newLog(t)
 	before := l.m.Epoch()
 	id := l.want(creation("orders", "a"), codeOK).id
@@ -260,7 +260,7 @@ func TestReplacementTakesEffectOnActivation(t *testing.T) {
 	l.want(gone, codeNotFound)
 }
 
-func TestGenerations(t *testing.T) {
+func TestAttachRaisesTheGenerationAndFencesOlderLinks(t *testing.T) {
 	l := newLog(t)
 	id := l.active("orders", "a")
 	one, two := routerID{"r1", 1}, routerID{"r2", 7}
@@ -284,7 +284,7 @@ func TestGenerations(t *testing.T) {
 	}
 }
 
-func TestExpiry(t *testing.T) {
+func TestSubscriptionExpiresAsItsTerminusSays(t *testing.T) {
 	for _, c := range []struct {
 		policy string
 		event  detachEvent
@@ -338,7 +338,7 @@ func TestExpiry(t *testing.T) {
 }
 
 // expires-after applies whatever the terminus says and however the link ended.
-func TestExpiresAfter(t *testing.T) {
+func TestExpiresAfterAppliesUnlessTheTerminusExpiresFirst(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		terminus *pb.Terminus
@@ -461,7 +461,7 @@ func TestRegistrationRevivesLinks(t *testing.T) {
 
 // A link may attach before its router is registered, or while it is lost. If the router never registers, the link must
 // not keep the subscription alive.
-func TestLinkOnUnregisteredRouter(t *testing.T) {
+func TestLinkOnAnUnregisteredRouterDoesNotPreventExpiry(t *testing.T) {
 	l := newLog(t)
 	id, router := l.active("orders", "a"), routerID{"r", 1}
 	ends := func() bool { return len(l.m.expired(l.time+1000, nil)) == 1 }
@@ -480,7 +480,7 @@ func TestLinkOnUnregisteredRouter(t *testing.T) {
 	}
 }
 
-func TestLossReports(t *testing.T) {
+func TestLossReportsAddUpOncePerAffectedSubscription(t *testing.T) {
 	l := newLog(t)
 	router, other := routerID{"r", 1}, routerID{"s", 1}
 	l.applyAll(registerOp(router), registerOp(other))
@@ -539,7 +539,7 @@ func TestLossReports(t *testing.T) {
 }
 
 // Meta does not know edges or routers that started during a partition. Their reports reach subscriptions by address.
-func TestG02ReportOfUnknownRouter(t *testing.T) {
+func TestG02UnknownRoutersLossReachesSubscriptionsByAddress(t *testing.T) {
 	l := newLog(t)
 	known := l.active("known", "a")
 	epoch := l.m.Epoch()
@@ -614,7 +614,7 @@ func TestLimitsAreSentUntilTheShardHasThem(t *testing.T) {
 	}
 }
 
-func TestSeedAndPolicy(t *testing.T) {
+func TestSeedAppliesOnceAndOnlyANewPolicyStartsAnEpoch(t *testing.T) {
 	l := newLog(t)
 	if !l.m.isSeeded() {
 		t.Error("the machine is not seeded")
@@ -640,7 +640,7 @@ func TestSeedAndPolicy(t *testing.T) {
 	l.want(&pb.MetaSetPolicy{Policy: (&model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()}, codeNotFound)
 }
 
-func TestRestore(t *testing.T) {
+func TestRestoreRebuildsTheStateAndRefusesUnknownKeys(t *testing.T) {
 	l := newLog(t)
 	l.want(registerOp(routerID{"r", 1}), codeOK)
 	l.want(expireLeaseOp(routerID{"r", 1}), codeOK)
@@ -657,7 +657,7 @@ func TestRestore(t *testing.T) {
 }
 
 // A router is dead unless its clients may still settle deliveries.
-func TestDeadRouters(t *testing.T) {
+func TestRouterIsDeadUnlessItsClientsMayStillSettle(t *testing.T) {
 	l := newLog(t)
 	for _, router := range []routerID{{"live", 1}, {"partitioned", 1}, {"again", 1}, {"again", 2}, {"stopped", 1}} {
 		l.apply(registerOp(router))

@@ -21,7 +21,7 @@ func capped(limit uint64) model.Policy {
 }
 
 // A policy change with a base version is a compare-and-set. Retrying a change that succeeded is not a conflict.
-func TestPolicyCompareAndSet(t *testing.T) {
+func TestPolicyChangeIsRefusedIfStaleOrAmbiguous(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		first, err := c.meta.Policy(c.ctx)
 		if err != nil || first.Version == "" {

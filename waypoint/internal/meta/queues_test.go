@@ -174,7 +174,7 @@ func TestPolicyRetiresQueues(t *testing.T) {
 }
 
 // If the policy stops declaring a queue during its creation, the queue is removed, because it could not be consumed.
-func TestPolicyChangesDuringQueueCreation(t *testing.T) {
+func TestQueueIsRemovedIfThePolicyDropsItDuringCreation(t *testing.T) {
 	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
 		down := func(is bool) {
 			c.shards.mu.Lock()
@@ -210,7 +210,7 @@ func TestQueueCountIsBounded(t *testing.T) {
 }
 
 // A declared queue expires after a day, unless the policy or an operator sets expires-after.
-func TestQueueExpiry(t *testing.T) {
+func TestDeclaredQueueExpiresAfterADayUnlessOverridden(t *testing.T) {
 	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
 		id := c.openQueue("notify.a").Sub
 		awaitExpiry := func(what string, want uint64) {
@@ -238,7 +238,7 @@ func (c *cluster) autoCreate(address string) (*pb.OpenQueueResponse, error) {
 	return callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: address, AutoCreate: true})
 }
 
-func TestAutoCreationRules(t *testing.T) {
+func TestQueueIsAutoCreatedOnlyWhereAllowedAndThenPersists(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		c.setPolicy(model.Policy{Rules: []model.Rule{
 			{Pattern: "news", Distribution: model.Multicast}, {Pattern: "locked", AutoCreateQueues: "false"}}})

@@ -24,7 +24,7 @@ func (c *cluster) capUsers(u model.UserPolicy) {
 
 // Links and operators create, change and remove a user's subscriptions concurrently. The caps hold after every entry,
 // and no reservation leaks.
-func TestUserCapsUnderConcurrentRequests(t *testing.T) {
+func TestUserCapsHoldUnderConcurrentRequests(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		c.capUsers(model.UserPolicy{Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxSubscriptions: 20, MaxBytes: 100 * mib}}}})
 		c.mu.Lock()

@@ -11,7 +11,7 @@ import (
 )
 
 // A non-durable reader has room for its history, leaves its owner quota, and never rejects a publish.
-func TestG09LimitsOfAReader(t *testing.T) {
+func TestG09ReaderGetsRoomWithinItsQuotaAndDropsOldest(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		rule := model.Rule{Pattern: "a.#", RetainBytes: 20 * mib, Defaults: model.Limits{MaxBytes: 10 * mib, Overflow: model.OverflowReject}}
 		policy := model.Policy{Rules: []model.Rule{rule}}
@@ -33,7 +33,7 @@ func TestG09LimitsOfAReader(t *testing.T) {
 	})
 }
 
-func TestG02RefusedCreations(t *testing.T) {
+func TestG02OpenRefusesToCreateLostOrForbiddenSubscriptions(t *testing.T) {
 	durable, shared := &pb.Identity{Owner: "anna", Name: "n"}, &pb.Identity{Owner: "anna", Name: "n", Shared: true, Volatile: true}
 	reader := &pb.Identity{Owner: "anna", Name: model.ReaderPrefix + "x", Volatile: true}
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {

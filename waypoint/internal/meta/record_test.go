@@ -27,7 +27,7 @@ func restoreOne(key, value []byte) (*Machine, error) {
 	return m, m.Restore()
 }
 
-func TestSubscriptionRecordRoundTrip(t *testing.T) {
+func TestSubscriptionRecordKeepsEveryField(t *testing.T) {
 	s := &Subscription{
 		ID: 1, Identity: testIdentity, Address: "a", Selector: "x = 1", Start: "-2h", Terminus: testTerminus,
 		OperatorLimits: model.Limits{MaxMessages: 1}, ClientLimits: model.Limits{MaxBytes: 2}, Limits: testLimits,

@@ -15,7 +15,7 @@ import (
 )
 
 // A deleted subscription releases its name at once, but keeps its interest until it is purged.
-func TestDeletionSteps(t *testing.T) {
+func TestDeletionFreesTheNameButKeepsInterestUntilPurged(t *testing.T) {
 	l := newLog(t)
 	id := l.active("s", "a")
 	l.want(&pb.MetaAttach{Id: id, Router: "r", Incarnation: 1}, codeOK)
@@ -79,7 +79,7 @@ func (c *cluster) awaitCursor(id uint64, want func(cursor) bool) {
 	})
 }
 
-func TestUndelete(t *testing.T) {
+func TestUndeleteRestoresASubscriptionWithinItsWindow(t *testing.T) {
 	inClusterWithUndelete(t, nil, func(t *testing.T, c *cluster) {
 		first := c.open(attachRequest("l", "a", c.routers[0]))
 		if err := send(c.sim, c.client, &pb.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen}); err != nil {
@@ -181,7 +181,7 @@ func TestUndeleteWindowClosesEarly(t *testing.T) {
 }
 
 // Each creation, removal and restoration emits one event.
-func TestSubscriptionEvents(t *testing.T) {
+func TestCreationRemovalAndRestorationEachEmitOneEvent(t *testing.T) {
 	var mu sync.Mutex
 	var events []string
 	inCluster(t, 1, func(c *Config) {

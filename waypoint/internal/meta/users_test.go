@@ -12,7 +12,7 @@ import (
 )
 
 // UsageOf and the metrics report the same usage.
-func TestUserUsage(t *testing.T) {
+func TestUsageOfAndTheMetricsReportTheSameUsage(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		policy := model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 4},
 			Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxBytes: 10 * mib}}, {Name: "idle"}, {Name: "free", UserCaps: model.UserCaps{MaxSubscriptions: model.Unlimited}}}}}

@@ -35,7 +35,7 @@ func TestDiagnosisWarnsAboutWildcards(t *testing.T) {
 }
 
 // The rule that sets namespace-depth is reported even if a more specific rule supplies the other fields.
-func TestExplainNamespace(t *testing.T) {
+func TestExplainNamesTheRuleThatSetsTheNamespace(t *testing.T) {
 	p := &model.Policy{Rules: []model.Rule{
 		{Pattern: "a.#", NamespaceDepth: 2}, {Pattern: "a.b.#"}, {Pattern: "x.#", NamespaceDepth: 3},
 	}}
@@ -51,7 +51,7 @@ func TestExplainNamespace(t *testing.T) {
 }
 
 // An idle queue expires after a day by default, while a subscription on the same address never does.
-func TestExplainQueueLimits(t *testing.T) {
+func TestExplainShowsSeparateLimitsForAQueue(t *testing.T) {
 	p := &model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue, Defaults: model.Limits{MaxMessages: 7}}}}
 	p.Prepare()
 	e := explain(p, "jobs")
@@ -86,7 +86,7 @@ func TestOperatorsCannotUseOtherBrokersSpellings(t *testing.T) {
 	}
 }
 
-func TestRulesKeepingPartOfAHistory(t *testing.T) {
+func TestOnlyNewRulesWithEnoughRoomKeepPartOfAHistory(t *testing.T) {
 	limits := model.Limits{MaxAgeMS: 60_000, MaxBytes: 1000}
 	history := &pb.SubscriptionInfo{Address: "news.#", Limits: limits.Encode(), Stats: &pb.CursorStats{Bytes: 500}}
 	before := map[string]model.Limits{"news.#": limits, "news.existing": limits}

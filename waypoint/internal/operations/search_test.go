@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-func TestRiskOrder(t *testing.T) {
+func TestRiskOrderPutsTheMostUrgentSubscriptionsFirst(t *testing.T) {
 	want := []summary{
 		{ID: 1, Used: 1, Limit: "max-messages"},
 		{ID: 2, Used: .1, Limit: "max-bytes", LimitSeconds: 60},
@@ -28,7 +28,7 @@ func TestRiskOrder(t *testing.T) {
 	}
 }
 
-func TestSubscriptionIndex(t *testing.T) {
+func TestOnlyALargeIndexIsCachedAndRefreshed(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		var x subscriptionIndex
 		var scans, size atomic.Int64

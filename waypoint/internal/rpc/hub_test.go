@@ -182,7 +182,7 @@ func TestSessionCarriesMessages(t *testing.T) {
 	})
 }
 
-func TestSessionOnOneNode(t *testing.T) {
+func TestSessionWithinOneNodeOpensAndStaysOpen(t *testing.T) {
 	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 1}}, client{&recorder{}}
 		w.hub("a").Serve(rpc.MetaGroup, 1, sv)
@@ -337,7 +337,7 @@ func TestPacketLossEndsSession(t *testing.T) {
 	}
 }
 
-func TestSessionTimeout(t *testing.T) {
+func TestSilentSessionTimesOutAndReopens(t *testing.T) {
 	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		sv, cl := server{&recorder{term: 3}}, client{&recorder{}}
 		w.hub("b").Serve(shard, 3, sv)
@@ -395,7 +395,7 @@ func TestLargeAndManyMessagesArriveInOrder(t *testing.T) {
 	})
 }
 
-func TestCallLeader(t *testing.T) {
+func TestCallFollowsRedirectsAndRetriesUntilAnswered(t *testing.T) {
 	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		a, b, c := w.hub("a"), w.hub("b"), w.hub("c")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -429,7 +429,7 @@ func TestCallLeader(t *testing.T) {
 	})
 }
 
-func TestCallErrors(t *testing.T) {
+func TestFailedCallReturnsTheErrorOfItsCause(t *testing.T) {
 	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		a, b := w.hub("a"), w.hub("b")
 		for _, test := range []struct {

@@ -112,7 +112,7 @@ func checkPacket(t *testing.T, packet []byte, want ...Message) {
 	}
 }
 
-func TestRoundTrip(t *testing.T) {
+func TestEveryMessageSurvivesARoundTrip(t *testing.T) {
 	checkPacket(t, encode(t, samples()...), samples()...)
 
 	// A sample with a zero field would hide a field that the codec omits.
@@ -169,7 +169,7 @@ func TestUnknownFieldsAreSkipped(t *testing.T) {
 	}
 }
 
-func TestMalformedPackets(t *testing.T) {
+func TestMalformedAndNewerPacketsAreRejected(t *testing.T) {
 	valid := encode(t, &Deliver{Address: "a"})
 	change := func(offset int, v byte) []byte {
 		b := bytes.Clone(valid)

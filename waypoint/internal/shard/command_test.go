@@ -144,7 +144,7 @@ func equalCommands(a, b *Command) bool {
 	return true
 }
 
-func TestCommandRoundTrip(t *testing.T) {
+func TestCommandSurvivesARoundTrip(t *testing.T) {
 	full := fullCommand()
 	data := full.Encode([]byte("before"))[len("before"):]
 	var got Command
@@ -295,8 +295,8 @@ func FuzzCommand(f *testing.F) {
 	})
 }
 
-// TestCommandFormat pins the encoding. Changing it needs a new feature level, and a decoder for these bytes.
-func TestCommandFormat(t *testing.T) {
+// TestCommandEncodingMatchesTheGoldenFile pins the encoding. Changing it needs a new feature level, and a decoder for these bytes.
+func TestCommandEncodingMatchesTheGoldenFile(t *testing.T) {
 	full := fullCommand()
 	full.Publish = full.Publish[17:]
 	checkGolden(t, "command.golden", hex.Dump(full.Encode(nil)))

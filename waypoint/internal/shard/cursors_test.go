@@ -70,7 +70,7 @@ func TestOutOfOrderAcksMerge(t *testing.T) {
 	}
 }
 
-func TestAckAndDropOverlap(t *testing.T) {
+func TestOverlappingAcksAndDropsCountEachMessageOnce(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
@@ -193,7 +193,7 @@ func TestAttachRequiresHigherGeneration(t *testing.T) {
 	r.checkRestore()
 }
 
-func TestDeliveryState(t *testing.T) {
+func TestDeliveryStateFollowsFailuresSeeksAndAcks(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	r.createCursor(1, "a", model.Limits{})
 	message := r.publish(r.openStream(), "a", 1)[0]
@@ -356,7 +356,7 @@ func TestDeliveryCountsOfForeignSeqsAreDeleted(t *testing.T) {
 	r.checkRestore()
 }
 
-func TestCreateAndDeleteCursor(t *testing.T) {
+func TestCursorIsCreatedOnceAndDeletedWithoutATrace(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	empty := r.dump()
 	stream := r.openStream()
@@ -429,7 +429,7 @@ func TestRecreatedTopicStartsEmpty(t *testing.T) {
 	}
 }
 
-func TestOldest(t *testing.T) {
+func TestOldestReturnsTheFirstUnsettledMessage(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})

@@ -147,7 +147,7 @@ func (r *replica) deleteObsolete(now, limit int64) int {
 	return len(list)
 }
 
-func TestDedupWindowByTime(t *testing.T) {
+func TestDedupForgetsIDsOlderThanTheWindow(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
@@ -177,7 +177,7 @@ func TestDedupWindowByTime(t *testing.T) {
 	}
 }
 
-func TestDedupWindowByCount(t *testing.T) {
+func TestDedupKeepsOnlyTheLatestIDsOfEachProducer(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})

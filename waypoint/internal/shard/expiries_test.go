@@ -62,7 +62,7 @@ func TestExpiryIsStored(t *testing.T) {
 }
 
 // The test plays the leader's part in checking for expired messages.
-func TestExpiryChecks(t *testing.T) {
+func TestExpiryIsCheckedOnlyWhenABacklogMayExpire(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})

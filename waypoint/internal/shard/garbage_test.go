@@ -116,7 +116,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 }
 
 // Readers run concurrently with Apply. This is most useful with -race.
-func TestConcurrentReads(t *testing.T) {
+func TestReadsStayConsistentDuringApply(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	for sub := uint64(1); sub <= 5; sub++ {

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestKeyOrder(t *testing.T) {
+func TestKeysSortNumericallyAndParseBack(t *testing.T) {
 	values := []uint64{0, 1, 255, 256, math.MaxUint64 - 1, math.MaxUint64}
 	for _, kind := range keyKinds {
 		var keys [][]byte

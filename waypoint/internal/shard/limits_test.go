@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-func TestOverflowing(t *testing.T) {
+func TestOverflowingListsTheCursorsAboveTheirLimits(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{MaxMessages: 3})
@@ -55,7 +55,7 @@ func TestOverflowing(t *testing.T) {
 	check(head(), 3)
 }
 
-func TestHeapAgainstSorting(t *testing.T) {
+func TestCursorHeapAgreesWithALinearScan(t *testing.T) {
 	rng := testenv.Rand(2)
 	h := cursorHeap{order: byBytes}
 	var in []*cursor
@@ -139,7 +139,7 @@ func (r *replica) deadline(want int64) {
 	}
 }
 
-func TestAges(t *testing.T) {
+func TestMaxAgeDeadlineFollowsTheOldestMessageAndTheLimit(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	if _, ok := r.Expiries.Next(); ok {
@@ -258,7 +258,7 @@ func TestProjectionMatchesApply(t *testing.T) {
 }
 
 // A command can evict the messages that its own publishes push over a limit, including those publishes.
-func TestEvictInTheSameCommand(t *testing.T) {
+func TestCommandCanEvictItsOwnPublishes(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{MaxMessages: 2})

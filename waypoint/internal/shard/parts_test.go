@@ -88,7 +88,7 @@ func TestUploadAcceptsOnlyNextPart(t *testing.T) {
 	}
 }
 
-func TestLargeMessageRoundTrip(t *testing.T) {
+func TestLargeMessageIsCountedWholeAndReadFromAnyOffset(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file has the share of retention and seeks in the model and in the generator of TestRandomHistories.
+// This file has the share of retention and seeks in the model and in the generator of TestReplicasAgreeWithTheModelInRandomHistories.
 
 func (m *reference) topicByID(id uint64) *modelTopic {
 	for _, t := range m.topics {

@@ -18,9 +18,9 @@ import (
 
 var rounds = flag.Int("rounds", 8, "random histories to try")
 
-// TestRandomHistories applies random commands to two replicas and the model, which must agree after each one. At random
+// TestReplicasAgreeWithTheModelInRandomHistories applies random commands to two replicas and the model, which must agree after each one. At random
 // points a replica is restarted, or replaced by a snapshot of the other.
-func TestRandomHistories(t *testing.T) {
+func TestReplicasAgreeWithTheModelInRandomHistories(t *testing.T) {
 	s := openStore(t)
 	group := uint32(0)
 	for n := range testenv.Seeds(*rounds) {

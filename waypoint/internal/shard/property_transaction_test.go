@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file adds transactions to the model, the generator and the comparison of TestRandomHistories.
+// This file adds transactions to the model, the generator and the comparison of TestReplicasAgreeWithTheModelInRandomHistories.
 
 type modelTransactions struct {
 	prepared  []modelPrepared

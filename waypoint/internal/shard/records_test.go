@@ -51,7 +51,7 @@ func emptyRecord(r handRecord) handRecord {
 	return reflect.New(reflect.TypeOf(r).Elem()).Interface().(handRecord)
 }
 
-func TestRecordRoundTrip(t *testing.T) {
+func TestRecordsSurviveARoundTrip(t *testing.T) {
 	for _, r := range handRecords() {
 		got := emptyRecord(r)
 		if err := got.decode(r.append([]byte("before"))[len("before"):]); err != nil || !reflect.DeepEqual(got, r) {
@@ -206,8 +206,8 @@ func FuzzRestore(f *testing.F) {
 	})
 }
 
-// TestRecordFormat pins the encoding. Changing it needs a new feature level, and a decoder for these bytes.
-func TestRecordFormat(t *testing.T) {
+// TestRecordEncodingMatchesTheGoldenFile pins the encoding. Changing it needs a new feature level, and a decoder for these bytes.
+func TestRecordEncodingMatchesTheGoldenFile(t *testing.T) {
 	var b strings.Builder
 	for _, r := range handRecords() {
 		fmt.Fprintf(&b, "%T %x\n", r, r.append(nil))

@@ -50,7 +50,7 @@ func TestStreamAcceptsOnlyNextNumber(t *testing.T) {
 	}
 }
 
-func TestRepeatsInsideOneCommand(t *testing.T) {
+func TestRepeatedAndEarlyPublishesInOneCommandAreIgnored(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
@@ -111,7 +111,7 @@ func TestRefusalsStayUntilAcknowledged(t *testing.T) {
 	}
 }
 
-func TestOneStreamPerIncarnation(t *testing.T) {
+func TestEachIncarnationHasOneStream(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	streams := r.mustApply(Command{OpenStream: []*OpenStream{{Router: "r", Incarnation: 1}, {Router: "r", Incarnation: 2},
 		{Router: "s", Incarnation: 1}, {Router: "r", Incarnation: 1}}}).Streams

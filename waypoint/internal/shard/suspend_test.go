@@ -9,7 +9,7 @@ import (
 
 // Messages after a suspension can be trimmed and cost no cursor write. They become one range of the gap when the cursor
 // resumes.
-func TestSuspendAndResume(t *testing.T) {
+func TestSuspensionPinsNothingAndBecomesOneGapRange(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{MaxMessages: 3, Overflow: model.OverflowSuspend})

@@ -48,7 +48,7 @@ func seqs(ranges ...Range) []uint64 {
 	return list
 }
 
-func TestTrimAtTheFront(t *testing.T) {
+func TestTrimAtTheFrontDeletesOnlyWhatNoCursorNeeds(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
@@ -146,7 +146,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	}
 }
 
-func TestHoleAtHead(t *testing.T) {
+func TestHoleAtTheHeadKeepsTheTotals(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})

@@ -54,7 +54,7 @@ func TestAckTimeoutRunsForTheOldestDelivery(t *testing.T) {
 }
 
 // If the consumer settles others, only the oldest delivery fails, even across a leader change.
-func TestAckTimeoutOfOneMessage(t *testing.T) {
+func TestAckTimeoutFailsOnlyTheOldestIfOthersAreSettled(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		s, c := startTimedLink(t, w)
 		got := c.deliveries()
@@ -75,7 +75,7 @@ func TestAckTimeoutOfOneMessage(t *testing.T) {
 }
 
 // A consumer that settles nothing has one delivery at a time, also under a new leader, until it settles one in time.
-func TestProbation(t *testing.T) {
+func TestProbationAllowsOneDeliveryUntilOneIsSettledInTime(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		s, c := startTimedLink(t, w)
 		advance(10 * time.Second)
@@ -141,7 +141,7 @@ func TestLateOutcomeRestartsTheAckTimeout(t *testing.T) {
 	})
 }
 
-func TestAckTimeoutChanges(t *testing.T) {
+func TestChangedAckTimeoutAppliesToAnAttachedLink(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		s, c := w.subscribe(request())
@@ -165,7 +165,7 @@ func TestAckTimeoutChanges(t *testing.T) {
 }
 
 // A large delivery is not overdue while its tail is being read.
-func TestAckTimeoutOfALargeDelivery(t *testing.T) {
+func TestLargeDeliveryIsNotOverdueWhileItIsRead(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.shard.limits = model.Limits{AckTimeoutMS: 10_000}
 		w.startLeaders()

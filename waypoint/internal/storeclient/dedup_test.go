@@ -35,7 +35,7 @@ func TestDedupKeysReachEveryLeader(t *testing.T) {
 	})
 }
 
-func TestDeduplication(t *testing.T) {
+func TestDeduplicationFollowsThePolicyWithinTheCap(t *testing.T) {
 	policy := model.Policy{Rules: []model.Rule{{Pattern: "jobs/#", Deduplicate: model.DeduplicateContainer, DedupWindowMS: 5,
 		DedupMessages: 2000}}}
 	run(t, Config{Policy: policy, MaxDedupMessages: 1000}, func(t *testing.T, w *harness) {

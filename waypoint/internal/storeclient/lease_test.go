@@ -60,7 +60,7 @@ func TestPublishesWaitForFirstLease(t *testing.T) {
 }
 
 // G9: a router that restarts without a cluster is isolated after a time, and direct traffic flows.
-func TestG09StartWithoutACluster(t *testing.T) {
+func TestG09RouterRestartedWithoutAClusterRoutesDirectly(t *testing.T) {
 	cfg := Config{Dir: t.TempDir()}
 	run(t, cfg, func(t *testing.T, w *harness) { w.waitLeased() })
 	run(t, cfg, func(t *testing.T, w *harness) {
@@ -177,7 +177,7 @@ func TestLateRenewalWakesPublishers(t *testing.T) {
 	})
 }
 
-func TestPartition(t *testing.T) {
+func TestPartitionedRouterFollowsItsTableAndReportsTheLoss(t *testing.T) {
 	cfg := Config{MaxLossAddresses: 2}
 	run(t, cfg, func(t *testing.T, w *harness) {
 		w.meta.durable["a"] = true
@@ -316,7 +316,7 @@ func TestLeaseSurvivesALeaderChange(t *testing.T) {
 }
 
 // An update that does not apply to the table is refused, and the next session gets a full one.
-func TestInvalidTableUpdate(t *testing.T) {
+func TestInvalidTableUpdateIsRefusedAndAFullOneRequested(t *testing.T) {
 	for name, bad := range map[string]*pb.LeaseUpdate{
 		"wrong base epoch": {Epoch: 9, Since: 7, Add: []string{"x"}},
 		"old":              {Epoch: 0, Full: true, Add: []string{"x"}},
@@ -353,8 +353,8 @@ func TestInvalidTableUpdate(t *testing.T) {
 	}
 }
 
-// TestTable compares the layered table with a plain map.
-func TestTable(t *testing.T) {
+// TestLayeredTableAgreesWithAPlainMap compares the layered table with a plain map.
+func TestLayeredTableAgreesWithAPlainMap(t *testing.T) {
 	rng := testenv.Rand(3)
 	now := &addressTable{}
 	model := map[string]interest{}
@@ -417,7 +417,7 @@ func TestAdmitDoesNotAllocate(t *testing.T) {
 	})
 }
 
-func TestBootClock(t *testing.T) {
+func TestBootClockIsPositiveAndDoesNotGoBack(t *testing.T) {
 	c := BootClock()
 	a := c()
 	if b := c(); a <= 0 || b < a {
@@ -426,7 +426,7 @@ func TestBootClock(t *testing.T) {
 }
 
 // The combined clock notices sleep immediately, and ignores steps of the wall clock.
-func TestSleepClock(t *testing.T) {
+func TestSleepClockNoticesSleepAndIgnoresWallClockSteps(t *testing.T) {
 	var mono, wall, boot time.Duration
 	reads := 0
 	run := func(d time.Duration) { mono, wall, boot = mono+d, wall+d, boot+d }

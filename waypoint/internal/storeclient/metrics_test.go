@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-func TestMetrics(t *testing.T) {
+func TestMetricsFollowTheClientAndAreUnregisteredOnClose(t *testing.T) {
 	registry := prometheus.NewPedanticRegistry()
 	run(t, Config{Registerer: registry}, func(t *testing.T, w *harness) {
 		w.meta.durable["a"] = true

@@ -47,7 +47,7 @@ func crashImage(t *testing.T, dir string) string {
 }
 
 // The router crashes at the moment when it acknowledges an epoch, and restarts without a quorum.
-func TestG01RestartWithoutQuorum(t *testing.T) {
+func TestG01RestartWithoutQuorumUsesThePersistedTable(t *testing.T) {
 	dir, image := t.TempDir(), ""
 	run(t, Config{Dir: dir}, func(t *testing.T, w *harness) {
 		w.meta.policy = model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue}}}
@@ -76,7 +76,7 @@ func TestG01RestartWithoutQuorum(t *testing.T) {
 	})
 }
 
-func TestG01NothingPersisted(t *testing.T) {
+func TestG01RouterWithoutAValidTableRejectsUntilLeased(t *testing.T) {
 	for name, damage := range map[string]func(path string) error{
 		"missing": os.Remove,
 		"empty":   func(path string) error { return os.Truncate(path, 0) },
@@ -105,7 +105,7 @@ func TestG01NothingPersisted(t *testing.T) {
 }
 
 // A router that cannot write its table deletes the old one and keeps its lease.
-func TestG10TableCannotBeWritten(t *testing.T) {
+func TestG10FailedTableWriteDeletesTheOldTableAndIsRetried(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, tableFile)
 	exists := func() bool { _, err := os.Stat(path); return err == nil }
@@ -189,7 +189,7 @@ func TestG02EdgeStateSurvivesCrash(t *testing.T) {
 }
 
 // A publish without a subscriber is not rejected while meta may only be changing its leader.
-func TestG04PartitionGracePeriod(t *testing.T) {
+func TestG04UnmatchedPublishIsNotRejectedInTheGracePeriod(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.waitLeased()
 		w.meta.depose()

@@ -7,7 +7,7 @@ import (
 )
 
 // An outcome that is never committed is a stall, although deliveries flow. A delivery that the client keeps is not.
-func TestWaitingForOutcomes(t *testing.T) {
+func TestUncommittedOutcomeCountsAsWaitingForTheLeader(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders().noOutcomeAcks = true
 		s, c := w.subscribe(request())

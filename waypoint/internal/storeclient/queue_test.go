@@ -123,7 +123,7 @@ func TestG07QueueRequestsAreBounded(t *testing.T) {
 
 // Without a lease, a publish to a declared queue goes to the shard, which may be reachable, and is never direct. The
 // shard rejects it if the queue does not exist.
-func TestG09QueuePublishWhilePartitioned(t *testing.T) {
+func TestG09QueuePublishGoesToTheShardWhilePartitioned(t *testing.T) {
 	withQueuePolicy(t, func(t *testing.T, w *harness) {
 		l := w.startLeaders()
 		w.meta.depose()
@@ -149,7 +149,7 @@ func TestG09QueuePublishWhilePartitioned(t *testing.T) {
 
 // Receivers on a queue share its subscription. Meta gets one request for all of them and no detach reports, and a
 // deleted queue is created again.
-func TestQueueReceivers(t *testing.T) {
+func TestQueueReceiversShareOneSubscriptionUntilItIsDeleted(t *testing.T) {
 	withQueuePolicy(t, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		receive := func() (*subscription, *consumer) {

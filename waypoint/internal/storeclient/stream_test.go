@@ -156,7 +156,7 @@ func TestG04StreamIsExactlyOnceInOrder(t *testing.T) {
 	}
 }
 
-func TestPublishResults(t *testing.T) {
+func TestPublishIsReportedAsStoredRejectedOrUnmatched(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		l := w.shard.lead("b", 1)
 		l.publish = func(_ uint64, item *rpc.PublishItem) publishAction {
@@ -184,7 +184,7 @@ func TestPublishResults(t *testing.T) {
 }
 
 // Without a leader, an unsent publish is rejected after a timeout. A sent one is not, because it may be stored.
-func TestG09RejectWithoutLeader(t *testing.T) {
+func TestG09UnsentPublishIsRejectedAfterTheLeaderTimeout(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		w.publish(r, "a")
@@ -246,7 +246,7 @@ func TestTimedOutPublishIsCanceled(t *testing.T) {
 	})
 }
 
-func TestExpiredStream(t *testing.T) {
+func TestExpiredStreamIsReplacedAndSentPublishesAreUnknown(t *testing.T) {
 	for _, explicit := range []bool{true, false} {
 		t.Run(fmt.Sprintf("explicit=%v", explicit), func(t *testing.T) {
 			run(t, Config{}, func(t *testing.T, w *harness) {
@@ -365,7 +365,7 @@ func TestStreamIsBoundedWithoutAdmit(t *testing.T) {
 	})
 }
 
-func TestRefusingTopics(t *testing.T) {
+func TestTopicRefusalsLastUntilClearedOrTheSessionEnds(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.meta.durable["a"] = true
 		w.meta.lead("b", 1)
@@ -428,7 +428,7 @@ func TestCloseAnswersEverything(t *testing.T) {
 	})
 }
 
-func TestDrainWaits(t *testing.T) {
+func TestDrainWaitsForUnansweredPublishes(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		r := newReceipts()
 		w.publish(r, "a")
@@ -467,8 +467,8 @@ func TestResendIsWholeAndInOrder(t *testing.T) {
 	})
 }
 
-// TestStreamQueue compares the queue's index arithmetic with a plain slice.
-func TestStreamQueue(t *testing.T) {
+// TestStreamQueueAgreesWithAPlainSlice compares the queue's index arithmetic with a plain slice.
+func TestStreamQueueAgreesWithAPlainSlice(t *testing.T) {
 	rng := testenv.Rand(7)
 	now := time.Now()
 	l := publishStream{shard: 1, id: 9}

@@ -48,7 +48,7 @@ func accept(s *subscription, list ...store.Delivery) {
 	}
 }
 
-func TestSubscribe(t *testing.T) {
+func TestSubscribeAttachesAndDeliversWithinCredit(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.shard.limits = model.Limits{MaxMessages: 1000, MaxAgeMS: model.Unlimited}
 		w.startLeaders()
@@ -88,7 +88,7 @@ func TestSubscribe(t *testing.T) {
 	})
 }
 
-func TestSubscribeRefused(t *testing.T) {
+func TestRefusedSubscribeReportsTheReason(t *testing.T) {
 	for _, test := range []struct {
 		name  string
 		props map[amqp.Symbol]any
@@ -126,7 +126,7 @@ func contains(s, part string) bool {
 	return false
 }
 
-func TestSubscribeWithoutACluster(t *testing.T) {
+func TestSubscribeWithoutAClusterTimesOut(t *testing.T) {
 	run(t, Config{OpenTimeout: 10 * time.Second}, func(t *testing.T, w *harness) {
 		_, c := w.subscribe(request())
 		want(t, c.take(), "refused amqp:internal-error")
@@ -346,7 +346,7 @@ func TestLargeReattachIsSplit(t *testing.T) {
 	})
 }
 
-func TestOutcomes(t *testing.T) {
+func TestOnlyValidOutcomesReachTheShard(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		req := request()
@@ -390,7 +390,7 @@ func TestOutcomes(t *testing.T) {
 	})
 }
 
-func TestDrain(t *testing.T) {
+func TestDrainDeliversWhatIsAvailableAndUsesUpTheCredit(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		s, c := w.subscribe(request())
@@ -414,7 +414,7 @@ func TestDrain(t *testing.T) {
 	})
 }
 
-func TestDrainAcrossALeaderMove(t *testing.T) {
+func TestDrainCompletesAfterALeaderMove(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		s, c := w.subscribe(request())
@@ -451,7 +451,7 @@ func TestDuplicateDeliveryCostsNoCredit(t *testing.T) {
 	})
 }
 
-func TestCreditTakenBack(t *testing.T) {
+func TestDeliveriesInTransitWaitWhenCreditIsTakenBack(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		s, c := w.subscribe(request())
@@ -585,7 +585,7 @@ func TestG07SlowLinkIsNotEnded(t *testing.T) {
 	})
 }
 
-func TestDetach(t *testing.T) {
+func TestDetachRemovesTheSubscriptionOnlyOnANormalClose(t *testing.T) {
 	keep := map[amqp.Symbol]any{PropertyOnClose: "keep"}
 	for _, test := range []struct {
 		name    string
@@ -705,7 +705,7 @@ func TestOutcomesOutliveTheLink(t *testing.T) {
 }
 
 // If a client reattaches before its outcomes are committed, the old link's outcomes are sent first.
-func TestReattachAfterOutcomes(t *testing.T) {
+func TestOutcomesOfTheOldLinkPrecedeAReattach(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		s, c := w.subscribe(request())
@@ -729,7 +729,7 @@ func TestReattachAfterOutcomes(t *testing.T) {
 	})
 }
 
-func TestStolen(t *testing.T) {
+func TestStolenLinkEndsAndCannotRemoveTheSubscription(t *testing.T) {
 	for _, notice := range []bool{false, true} {
 		t.Run(fmt.Sprintf("notice=%v", notice), func(t *testing.T) {
 			run(t, Config{}, func(t *testing.T, w *harness) {
@@ -792,7 +792,7 @@ func TestFailedDeleteReportsDetach(t *testing.T) {
 	}
 }
 
-func TestRemovedByOperator(t *testing.T) {
+func TestLinkEndsWhenAnOperatorRemovesItsSubscription(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		l := w.startLeaders()
 		_, c := w.subscribe(request())
@@ -805,7 +805,7 @@ func TestRemovedByOperator(t *testing.T) {
 	})
 }
 
-func TestAttachRefusedByShard(t *testing.T) {
+func TestRefusalByTheShardReachesTheConsumer(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		w.shard.cursor(100).gen = 5
@@ -814,7 +814,7 @@ func TestAttachRefusedByShard(t *testing.T) {
 	})
 }
 
-func TestLookup(t *testing.T) {
+func TestLookupAttachesOnlyToAnExistingPermittedSubscription(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		req := request()
@@ -845,7 +845,7 @@ func TestLookup(t *testing.T) {
 	})
 }
 
-func TestDetachWhileOpening(t *testing.T) {
+func TestDetachWhileOpeningNeverAttachesAndRemovesIfClosed(t *testing.T) {
 	for _, closed := range []bool{false, true} {
 		t.Run(fmt.Sprintf("closed=%v", closed), func(t *testing.T) {
 			run(t, Config{}, func(t *testing.T, w *harness) {

@@ -38,7 +38,7 @@ func TestG02PatternsMakeAddressesDurable(t *testing.T) {
 }
 
 // A router refuses the addresses of a full pattern itself, so that live subscribers get no copy of a rejected message.
-func TestRefusingPatterns(t *testing.T) {
+func TestRouterRefusesTheAddressesOfAFullPattern(t *testing.T) {
 	full := &amqp.Error{}
 	all, _ := selector.Parse("TRUE")
 	s := new(shard)

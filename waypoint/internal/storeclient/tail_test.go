@@ -38,7 +38,7 @@ func readTail(d store.Delivery, limit int) ([]byte, error) {
 }
 
 // A tail is fetched slightly ahead of the reader, and continues at the same offset after a leader change.
-func TestLargeDelivery(t *testing.T) {
+func TestTailIsFetchedAheadOfTheReaderAcrossLeaderChanges(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		s, c := w.subscribe(request())
@@ -90,7 +90,7 @@ func TestLargeDelivery(t *testing.T) {
 }
 
 // However a large delivery ends early, its memory is released and a waiting reader is woken.
-func TestLargeDeliveryEnds(t *testing.T) {
+func TestLargeDeliveryThatEndsEarlyReleasesItsMemory(t *testing.T) {
 	for name, end := range map[string]func(w *harness, s *subscription, d store.Delivery){
 		"dropped": func(w *harness, _ *subscription, _ store.Delivery) {
 			w.shard.mu.Lock()

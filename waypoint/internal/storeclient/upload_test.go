@@ -107,7 +107,7 @@ func (w *harness) wantNoUploads() {
 }
 
 // A large message is uploaded as it arrives, and enters the stream when it is complete.
-func TestLargePublish(t *testing.T) {
+func TestLargePublishIsUploadedEarlyAndOrderedWhenComplete(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		r := newReceipts()
@@ -245,7 +245,7 @@ func TestLargePublishIsAborted(t *testing.T) {
 
 // Without a leader a large publish is rejected like any other. A partly uploaded one gets the longer timeout of a sent
 // publish.
-func TestLargePublishWithoutALeader(t *testing.T) {
+func TestLargePublishWithoutALeaderIsRejectedAfterATimeout(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.meta.lead("b", 1)
 		r := newReceipts()
@@ -277,7 +277,7 @@ func TestLargePublishWithoutALeader(t *testing.T) {
 }
 
 // When the stream expires, an upload that is entirely in memory restarts, and any other is rejected.
-func TestLargePublishInExpiredStream(t *testing.T) {
+func TestUploadInAnExpiredStreamRestartsOnlyIfStillInMemory(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		l := w.startLeaders()
 		l.parts = func(m *rpc.UploadPart) publishAction {

@@ -76,7 +76,7 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 	}
 }
 
-func TestVersionFlag(t *testing.T) {
+func TestVersionFlagPrintsTheVersion(t *testing.T) {
 	clitest.Invocation{Want: []string{versionLine() + "\n"}}.Check(t, posthouse, "--version")
 }
 

@@ -54,7 +54,7 @@ policies:
 insecure: true
 `
 
-func TestDefaults(t *testing.T) {
+func TestDefaultsDescribeASingleNodeOnLoopback(t *testing.T) {
 	c, err := load(t, "", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -70,7 +70,7 @@ func TestDefaults(t *testing.T) {
 	}
 }
 
-func TestThreeNodeFile(t *testing.T) {
+func TestFileConfiguresAThreeNodeCluster(t *testing.T) {
 	c, err := load(t, three, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -85,7 +85,7 @@ func TestThreeNodeFile(t *testing.T) {
 }
 
 // Flags override the environment, which overrides the file.
-func TestSourcePrecedence(t *testing.T) {
+func TestFlagsOverrideVariablesWhichOverrideTheFile(t *testing.T) {
 	c, err := load(t, three+"\nlog: {level: warn, format: json}\namqp:\n  idle-timeout: 5s\n",
 		[]string{"POSTHOUSE_LOG_LEVEL=error", "POSTHOUSE_AMQP_IDLE_TIMEOUT=7s", "PATH=/bin"}, "--amqp.idle-timeout", "9s")
 	if err != nil {
@@ -97,7 +97,7 @@ func TestSourcePrecedence(t *testing.T) {
 }
 
 // Connection and link caps can be set from every source.
-func TestCaps(t *testing.T) {
+func TestCapsCanBeSetFromEverySource(t *testing.T) {
 	c, err := load(t, "amqp: {max-connections: 11}\n", []string{"POSTHOUSE_AMQP_MAX_NODE_LINKS=12"}, "--limits.max-subscriptions=13")
 	if err != nil || c.AMQP.MaxConnections != 11 || c.AMQP.MaxNodeLinks != 12 || c.Subscriptions.MaxSubscriptions != 13 {
 		t.Errorf("%v: %+v %+v", err, c.AMQP, c.Subscriptions)
@@ -108,7 +108,7 @@ func TestCaps(t *testing.T) {
 }
 
 // An SNI certificate needs its key and a default certificate.
-func TestSNICertificates(t *testing.T) {
+func TestSNICertificateNeedsAKeyAndADefaultCertificate(t *testing.T) {
 	c, err := load(t, "amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt, key: b.key}, {cert: /c.crt, key: c.key}]}\n", nil)
 	if err != nil || len(c.AMQP.TLS.SNI) != 2 ||
 		c.AMQP.TLS.SNI[1] != (certs.Pair{Cert: "/c.crt", Key: filepath.Join(filepath.Dir(c.AMQP.TLS.Key), "c.key")}) ||
@@ -125,7 +125,7 @@ func TestSNICertificates(t *testing.T) {
 	}
 }
 
-func TestListsFromEnvironmentAndFlags(t *testing.T) {
+func TestListsCanBeSetByVariablesAndFlags(t *testing.T) {
 	nodes := "name=a,raft=h:1,router=h:2;name=b,raft=h:3,router=h:4"
 	c, err := load(t, "", []string{"POSTHOUSE_INSECURE=true", "POSTHOUSE_NODE=a", "POSTHOUSE_CLUSTER_NODES=" + nodes})
 	if err != nil || len(c.Cluster.Nodes) != 2 {
@@ -138,7 +138,7 @@ func TestListsFromEnvironmentAndFlags(t *testing.T) {
 	}
 }
 
-func TestSettingErrors(t *testing.T) {
+func TestInvalidSettingsAreLocatedAndExplained(t *testing.T) {
 	for name, test := range map[string]struct {
 		text    string
 		environ []string
@@ -240,7 +240,7 @@ func TestFormatSize(t *testing.T) {
 }
 
 // A node is a cluster member, an interior router or an edge. Any mixture is refused with a remedy.
-func TestNetworkSettings(t *testing.T) {
+func TestNetworkSettingsMustDescribeOneKindOfNode(t *testing.T) {
 	load := func(text string) (*Config, error) {
 		path := filepath.Join(t.TempDir(), "posthouse.yaml")
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
@@ -284,7 +284,7 @@ func TestNetworkSettings(t *testing.T) {
 	}
 }
 
-func TestTimeScale(t *testing.T) {
+func TestTimeScaleAcceptsOnlyValuesInItsRange(t *testing.T) {
 	if c, err := load(t, "", []string{TimeScaleEnv + "=2"}); err != nil || c.TimeScale != 2 {
 		t.Errorf("got %+v, %v; want a time scale of 2", c, err)
 	}

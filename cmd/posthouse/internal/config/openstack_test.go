@@ -12,7 +12,7 @@ import (
 
 // The addresses are those that oslo.messaging makes (amqp1_driver/addressing.py) with its defaults, with and without a
 // virtual host, and those of deploy/openstack (addresses.py).
-func TestOpenStack(t *testing.T) {
+func TestOpenStackPolicyCoversTheDriversAddresses(t *testing.T) {
 	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/policy/openstack.yaml"))
 	if err != nil {
 		t.Fatal(err)

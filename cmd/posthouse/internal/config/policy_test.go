@@ -34,7 +34,7 @@ users:
     max-bytes: 1GiB
 `
 
-func TestPolicyRoundTrip(t *testing.T) {
+func TestPolicySurvivesYAMLAndJSONRoundTrips(t *testing.T) {
 	p, err := ReadPolicy("policy.yaml", []byte(somePolicy))
 	if err != nil {
 		t.Fatal(err)
@@ -65,7 +65,7 @@ func TestPolicyRoundTrip(t *testing.T) {
 	}
 }
 
-func TestPolicyErrors(t *testing.T) {
+func TestInvalidPoliciesAreLocatedAndExplained(t *testing.T) {
 	for name, test := range map[string]struct{ text, want string }{
 		"unknown section": {"polices: []\n", "policy.yaml:1:1: polices: unknown setting; did you mean policies?"},
 		"old list key":    {"addresses: []\n", "addresses: unknown setting"},

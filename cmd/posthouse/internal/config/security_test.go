@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/auth"
 )
 
-func TestG13SafeDefaults(t *testing.T) {
+func TestG13NodeBeyondLoopbackNeedsTLSAndALogin(t *testing.T) {
 	const (
 		admin   = " --auth.admin-password-file=p"
 		amqpTLS = " --amqp.tls.cert=c --amqp.tls.key=k"
@@ -62,7 +62,7 @@ func TestG13SafeDefaults(t *testing.T) {
 	}
 }
 
-func TestFirstAdministrator(t *testing.T) {
+func TestAdminSecretMustBeAValidPasswordOrVerifier(t *testing.T) {
 	verifier, err := auth.NewVerifier("open sesame")
 	if err != nil {
 		t.Fatal(err)

@@ -112,7 +112,7 @@ func TestRateChartStacksNodes(t *testing.T) {
 	}
 }
 
-func TestBurstExceedsTheScale(t *testing.T) {
+func TestBurstIsNotedInsteadOfStretchingTheScale(t *testing.T) {
 	c := rateChart("", []admin.NodeRates{{In: []float32{9000, 40, 40, 40, 40, 40, 40}}}, func(n *admin.NodeRates) []float32 { return n.In })
 	if c.top > 100 || !strings.Contains(c.Note, "9,000/s") {
 		t.Errorf("the scale ends at %v, with the note %q", c.top, c.Note)

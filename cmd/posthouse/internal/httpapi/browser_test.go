@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
-func TestBrowserGuard(t *testing.T) {
+func TestBrowserGuardRefusesForeignOriginsAndHosts(t *testing.T) {
 	cfg := &config.Config{}
 	cfg.Admin.Hosts = []string{"Posthouse.example.com"}
 	guard := newBrowserGuard(cfg, func() []string { return []string{"d.example.com:7100"} })

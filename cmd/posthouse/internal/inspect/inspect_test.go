@@ -10,7 +10,7 @@ import (
 )
 
 // A node rejects malformed and unknown queries, bounds those that run at once, and serves none after Close.
-func TestRemoteQueries(t *testing.T) {
+func TestRemoteQueriesAreValidatedAndBounded(t *testing.T) {
 	s := newService(Config{Node: &config.Config{Node: "a"}})
 	s.handlers["block"] = func(ctx context.Context, _ []byte) ([]byte, error) {
 		<-ctx.Done()

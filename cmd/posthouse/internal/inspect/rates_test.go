@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func TestRateHistory(t *testing.T) {
+func TestRateHistoryFillsPausesAndKeepsOneHour(t *testing.T) {
 	var h rateHistory
 	now := time.Now()
 	add := func(elapsed time.Duration, in, toNeighbor uint64) admin.NodeRates {

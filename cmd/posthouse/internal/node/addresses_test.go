@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func TestG01AddressesOfOtherBrokers(t *testing.T) {
+func TestG01AddressesOfOtherBrokersAreMappedOrRefused(t *testing.T) {
 	t.Parallel()
 	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
 		"queues": func(t *testing.T, _ *testNode, c amqpClient, p string) {

@@ -34,7 +34,7 @@ type fakeListener struct {
 func (l *fakeListener) Addr() net.Addr { return &l.address }
 
 // Loopback addresses are advertised only if all nodes share a machine, or amqp.advertise names one.
-func TestAdvertisedAddresses(t *testing.T) {
+func TestOnlyReachableAddressesAreAdvertised(t *testing.T) {
 	local := []config.Node{{Name: "a", Router: "127.0.0.1:1"}, {Name: "b", Router: "localhost:2"}}
 	distributed := []config.Node{{Name: "a", Router: "10.0.0.1:1"}, {Name: "b", Router: "127.0.0.1:1"}}
 	for name, x := range map[string]struct {

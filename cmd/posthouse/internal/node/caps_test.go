@@ -13,7 +13,7 @@ import (
 )
 
 // A node enforces the configured caps on connections, links and subscriptions, and each refusal names the setting.
-func TestG07ConfiguredCaps(t *testing.T) {
+func TestG07ConfiguredCapsAreEnforcedAndNamed(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--amqp.max-connections", "1", "--amqp.max-node-links", "2", "--limits.max-subscriptions", "1")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)

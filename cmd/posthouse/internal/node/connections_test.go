@@ -34,7 +34,7 @@ func (r *testNode) dial(ctx context.Context, container string) *goamqp.Session {
 }
 
 // The API pages through connections and links, shows and closes a connection, and explains invalid requests.
-func TestConnectionOperations(t *testing.T) {
+func TestAPIListsAndClosesConnections(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -147,7 +147,7 @@ func (l *traceReader) next() (f admin.Frame) {
 }
 
 // A trace shows the frames in both directions from its start, and ends when the connection closes.
-func TestTraceConnection(t *testing.T) {
+func TestTraceShowsFramesUntilTheConnectionCloses(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)

@@ -152,7 +152,7 @@ func (lab *deadLetterLab) ofSize(shape messageShape, size int) *goamqp.Message {
 }
 
 // A dead letter is larger than the message that was accepted, so it must not be held to the publisher's limits.
-func TestDeadLettersAtTheInlineLimit(t *testing.T) {
+func TestDeadLettersMayExceedTheInlineLimit(t *testing.T) {
 	t.Parallel()
 	lab := newDeadLetterLab(t, "", "")
 	for name, m := range map[string]*goamqp.Message{
@@ -164,7 +164,7 @@ func TestDeadLettersAtTheInlineLimit(t *testing.T) {
 	}
 }
 
-func TestDeadLettersAtEverySizeBoundary(t *testing.T) {
+func TestDeadLettersStayIntactAtEverySizeBoundary(t *testing.T) {
 	testenv.SoakOnly(t)
 	const maxMessageSize = 5 * mebibyte
 	lab := newDeadLetterLab(t, "", "", "--amqp.max-message-size", "5MiB")
@@ -219,7 +219,7 @@ func TestDeadLettersDoNotOutgrowTheStore(t *testing.T) {
 }
 
 // A message that fills its queue's max-bytes fits again when it is requeued.
-func TestRequeueAtMaxBytes(t *testing.T) {
+func TestRequeuedMessageStillFitsMaxBytes(t *testing.T) {
 	t.Parallel()
 	lab := newDeadLetterLab(t, "", "")
 	m := lab.ofSize(largeBody, 10_000)
@@ -229,7 +229,7 @@ func TestRequeueAtMaxBytes(t *testing.T) {
 }
 
 // A dead-letter queue that could never hold a message does not take it only to drop it.
-func TestDeadLetterLargerThanItsQueue(t *testing.T) {
+func TestDeadLetterLargerThanItsQueueIsNotMoved(t *testing.T) {
 	t.Parallel()
 	size := testenv.Size(10_000, mebibyte+1)
 	lab := newDeadLetterLab(t, "", fmt.Sprint(",default-max-bytes=", size))

@@ -15,7 +15,7 @@ import (
 )
 
 // A large message is moved to the dead-letter queue in parts, and is intact after it is requeued.
-func TestLargeDeadLetters(t *testing.T) {
+func TestLargeDeadLetterIsRequeuedIntact(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead", "--policies", "pattern=dead,type=queue")
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
@@ -77,7 +77,7 @@ func TestLargeDeadLetters(t *testing.T) {
 }
 
 // A dead letter whose subscription is gone stays in its queue, and the error says what to do.
-func TestRequeueToDeletedSubscription(t *testing.T) {
+func TestRequeueToADeletedSubscriptionFails(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead,dead-letter-expired=true", "--policies", "pattern=dead,type=queue")
 	mustCall := func(method, path, body string, out any) {

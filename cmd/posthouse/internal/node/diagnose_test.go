@@ -16,7 +16,7 @@ import (
 )
 
 // Before the cluster has formed, every subscription request names the missing nodes.
-func TestRequestsWithoutQuorum(t *testing.T) {
+func TestRequestsBeforeFormationNameTheMissingNodes(t *testing.T) {
 	var addresses [6]any
 	for i := range addresses {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -49,7 +49,7 @@ func TestRequestsWithoutQuorum(t *testing.T) {
 
 // The diagnosis of a queue that the policy has turned into a topic says so, and not only that no subscriber is
 // attached.
-func TestDiagnoseOrphanedQueue(t *testing.T) {
+func TestDiagnosisReportsAnOrphanedQueue(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=jobs,type=queue")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)

@@ -12,7 +12,7 @@ import (
 
 // An edge whose interior router is partitioned is partitioned too. It is not ready, reports why and since when, and
 // explains its cached policy.
-func TestEdgeOfPartitionedRouter(t *testing.T) {
+func TestEdgeOfAPartitionedRouterIsPartitionedToo(t *testing.T) {
 	testenv.SoakOnly(t)
 	plant := startUnready(t, "--node", "plant", "--waypoint=false", "--listeners", "address=127.0.0.1:0")
 	van := startUnready(t, "--node", "van", "--waypoint=false", "--connectors",

@@ -15,7 +15,7 @@ import (
 )
 
 // Durable and non-durable subscribers receive subscription events, and clients cannot publish them.
-func TestEvents(t *testing.T) {
+func TestClientsReceiveEventsButCannotPublishThem(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)

@@ -33,7 +33,7 @@ func TestGCPercent(t *testing.T) {
 var garbageSink []byte
 
 // The heap goal rises to the headroom while the process allocates, and falls when it stops.
-func TestTuneGC(t *testing.T) {
+func TestHeapGoalFollowsTheAllocationRate(t *testing.T) {
 	before := debug.SetGCPercent(100)
 	defer debug.SetGCPercent(before)
 	t.Setenv("GOGC", "")

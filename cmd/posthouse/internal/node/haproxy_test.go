@@ -63,7 +63,7 @@ listen posthouse
 }
 
 // Behind HAProxy, every kind of client listener sees the client's own address.
-func TestHAProxy(t *testing.T) {
+func TestListenersSeeTheClientAddressBehindHAProxy(t *testing.T) {
 	dir := t.TempDir()
 	if _, err := certs.InitCA(dir, "test", time.Hour); err != nil {
 		t.Fatal(err)

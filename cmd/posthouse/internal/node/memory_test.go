@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-func TestLimitMemory(t *testing.T) {
+func TestLimitMemoryLeavesHeadroomAndKeepsAnExistingLimit(t *testing.T) {
 	before := debug.SetMemoryLimit(math.MaxInt64)
 	defer debug.SetMemoryLimit(before)
 	LimitMemory(800 << 20)

@@ -131,7 +131,7 @@ func (r *testNode) call(method, path, body string, out any) int {
 	return resp.StatusCode
 }
 
-func TestSubscriptionLifecycle(t *testing.T) {
+func TestAPICreatesChangesAndRemovesASubscription(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--limits.max.max-messages", "5000")
 	var s admin.Subscription
@@ -207,7 +207,7 @@ func TestSubscriptionLifecycle(t *testing.T) {
 }
 
 // The diagnosis follows a subscription through its states, and the subscription itself lists the same reason.
-func TestDiagnose(t *testing.T) {
+func TestDiagnosisFollowsTheStateOfTheSubscription(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxInFlight": 2}}`,
@@ -281,7 +281,7 @@ func TestDiagnose(t *testing.T) {
 	wantReason("with one delivery in flight", "unacknowledged", "everything is delivered, with 1 message unacknowledged")
 }
 
-func TestBadRequests(t *testing.T) {
+func TestBadRequestsAreRefusedWithAReason(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--limits.max.max-messages", "5000")
 	for range 2 { // creation is idempotent
@@ -362,7 +362,7 @@ func TestBadRequests(t *testing.T) {
 	}
 }
 
-func TestNodeAndClusterStatus(t *testing.T) {
+func TestSingleNodeReportsThatItIsReadyAndLeads(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--node", "solo")
 	var node admin.Node
@@ -387,7 +387,7 @@ func TestInvalidInitialPolicyIsRefused(t *testing.T) {
 	}
 }
 
-func TestPortInUse(t *testing.T) {
+func TestPortInUseIsReportedWithItsSetting(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	cfg := load(t, "--data", t.TempDir(), "--amqp.listen", n.clientListener.Addr().String(), "--admin.listen", "127.0.0.1:0")
@@ -398,7 +398,7 @@ func TestPortInUse(t *testing.T) {
 }
 
 // The configured rules become the initial policy, and inherit unset limits from the limits section.
-func TestInitialPolicy(t *testing.T) {
+func TestConfiguredRulesBecomeTheInitialPolicy(t *testing.T) {
 	cfg := load(t, "--policies", "pattern=#,max-messages=10", "--policies", "pattern=orders/#,max-messages=20",
 		"--policies",
 		"pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7",

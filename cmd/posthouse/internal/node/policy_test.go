@@ -15,7 +15,7 @@ import (
 
 // A policy can be read, dry-run, replaced conditionally on its version, and explained. Existing subscriptions follow
 // it.
-func TestPolicyOperations(t *testing.T) {
+func TestAPIPreviewsAppliesAndExplainsAPolicy(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=orders/#,max-messages=5000")
 	for _, name := range []string{"billing", "audit"} {
@@ -105,7 +105,7 @@ func TestPolicyOperations(t *testing.T) {
 	}
 }
 
-func TestBadPolicyRequests(t *testing.T) {
+func TestBadPolicyRequestsAreRefusedWithAReason(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	for name, test := range map[string]struct{ method, path, body, want string }{
@@ -127,7 +127,7 @@ func TestBadPolicyRequests(t *testing.T) {
 }
 
 // The API and the metrics show how much of its caps each user takes.
-func TestUserUsage(t *testing.T) {
+func TestAPIAndMetricsShowTheUsageOfUserCaps(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	if code := n.call("PUT", admin.PathPolicy,

@@ -131,7 +131,7 @@ func atInteriorAndEdge(t *testing.T, tests map[string]func(t *testing.T, interio
 	}
 }
 
-func TestG01AutoCreatedQueues(t *testing.T) {
+func TestG01QueueIsAutoCreatedUnlessTheAddressConflicts(t *testing.T) {
 	t.Parallel()
 	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
 		"send then receive": func(t *testing.T, _ *testNode, c amqpClient, p string) {

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func TestPublishAndSearch(t *testing.T) {
+func TestAPIPublishesMessagesAndSearchesBacklogs(t *testing.T) {
 	t.Parallel()
 	c, ctx := start(t).client(), t.Context()
 	for _, req := range []admin.CreateSubscriptionRequest{

@@ -176,7 +176,7 @@ func TestG07OpenFileLimitCapsClients(t *testing.T) {
 }
 
 // A full pool of routers refuses the newcomer; a full pool of cluster members drops its oldest connection.
-func TestG07FullPools(t *testing.T) {
+func TestG07FullPoolRefusesRoutersButEvictsOldRaftSockets(t *testing.T) {
 	s := newSocketPools(descriptorBudget{routers: 1, raft: 1, peerHandshakes: 4}, slog.New(slog.DiscardHandler))
 	tcp, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

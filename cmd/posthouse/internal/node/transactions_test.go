@@ -11,7 +11,7 @@ import (
 )
 
 // A transaction stores its large messages intact and in order, in several shards, and direct subscribers get them too.
-func TestG01TransactionWithLargeMessages(t *testing.T) {
+func TestG01TransactionDeliversLargeMessagesIntact(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	c := connect(t, n)

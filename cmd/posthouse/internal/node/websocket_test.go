@@ -16,7 +16,7 @@ import (
 
 // The admin listener accepts WebSockets on /amqp and /. The dedicated listener accepts them on any path, and serves
 // nothing else.
-func TestWebSocketPaths(t *testing.T) {
+func TestWebSocketsAreAcceptedOnEachListenersPaths(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--amqp.websocket.listen", "127.0.0.1:0")
 	adminAddr, dedicated := n.adminListener.Addr().String(), n.webListener.Addr().String()
@@ -62,7 +62,7 @@ func TestWebSocketPaths(t *testing.T) {
 }
 
 // Only the configured origins, and the listener's own, may open a WebSocket.
-func TestWebSocketOrigins(t *testing.T) {
+func TestOnlyAllowedOriginsMayOpenAWebSocket(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--amqp.websocket.origins", "https://app.example.com, *.example.org")
 	for origin, status := range map[string]int{"https://app.example.com": 101, "http://x.example.org": 101,

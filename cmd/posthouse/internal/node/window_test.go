@@ -12,7 +12,7 @@ import (
 )
 
 // An amqpclient.Publisher with a window of one sends the next message only after the previous one is settled.
-func TestPublisherWindow(t *testing.T) {
+func TestPublisherWaitsWhileItsWindowIsFull(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=news,settlement=end-to-end")
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)

@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-func TestParseExpiry(t *testing.T) {
+func TestParseHeadReadsTheExpiryAndIgnoresInvalidTimes(t *testing.T) {
 	header := func(ttl uint32) *amqp.Header { return &amqp.Header{TTL: amqp.Some(ttl)} }
 	until := func(ms int64) *amqp.Properties { return &amqp.Properties{AbsoluteExpiryTime: amqp.Some(ms)} }
 	for _, x := range []struct {

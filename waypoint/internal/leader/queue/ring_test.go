@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-func TestRingAgainstSlice(t *testing.T) {
+func TestRingBehavesLikeASlice(t *testing.T) {
 	rnd := testenv.Rand(2)
 	var q Ring[int]
 	var want []int

@@ -12,7 +12,7 @@ import (
 )
 
 // PLAIN is a last resort, and is never used where the network could read it.
-func TestAMQPLogin(t *testing.T) {
+func TestAMQPLoginExplainsFailuresAndProtectsPasswords(t *testing.T) {
 	plain := func(_, user, _ string) (string, error) { return user, nil }
 	scram := func(mechanism, user string) (endpoint.SCRAMKeys, error) {
 		return endpoint.DeriveSCRAMKeys(mechanism, user, "right", []byte("salt"), 4096)

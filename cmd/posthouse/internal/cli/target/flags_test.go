@@ -124,7 +124,7 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 	}
 }
 
-func TestAdminLogin(t *testing.T) {
+func TestAdminLoginSucceedsOrExplainsTheFailure(t *testing.T) {
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		user, password, _ := r.BasicAuth()
 		refuse := func(e *admin.Error) {
@@ -178,7 +178,7 @@ func TestURLVariableDoesNotSelectTheAdminAPI(t *testing.T) {
 	clitest.Invocation{Code: exit.Usage, Want: []string{"pass --api"}}.Check(t, posthouse, "subscription", "ls", "--url", "amqp://staging")
 }
 
-func TestUnreachableNode(t *testing.T) {
+func TestUnreachableNodeIsReported(t *testing.T) {
 	code, _, stderr := posthouse.Run("subscription", "ls", "--api", "http://127.0.0.1:1")
 	if code != exit.Failed || !strings.Contains(stderr, "is it running?") {
 		t.Errorf("exit %d: %s", code, stderr)
@@ -195,7 +195,7 @@ func TestTimeoutIsExplained(t *testing.T) {
 	posthouse.Step(t, "user ls --timeout 10ms --api "+s.URL, exit.Failed, "did not respond within --timeout", "quorum")
 }
 
-func TestUserFilterWithPasswordVariable(t *testing.T) {
+func TestUserFilterIsNotTakenForTheLogin(t *testing.T) {
 	t.Setenv("POSTHOUSE_PASSWORD", "hunter22")
 	posthouse.Step(t, "link ls --user mon2", exit.Usage, "--user is a filter")
 

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
-func TestPasswordPrompts(t *testing.T) {
+func TestPasswordPromptsHideInputAndRestoreEcho(t *testing.T) {
 	api, lastRequest := authAPI(t, true)
 	for name, test := range map[string]struct {
 		repeated string // empty to interrupt

@@ -47,7 +47,7 @@ func authAPI(t *testing.T, loginRequired bool) (string, func() string) {
 	return s.URL, func() string { return last.Swap("").(string) }
 }
 
-func TestAuthCommands(t *testing.T) {
+func TestAuthCommandsSendRequestsAndPrintResults(t *testing.T) {
 	api, lastRequest := authAPI(t, true)
 	for _, test := range []struct{ line, request, output string }{
 		{"user add bob --role orders,monitor --password-stdin",

@@ -28,7 +28,7 @@ func clusterOf(replicas ...admin.Replica) admin.Cluster {
 
 func voter(name string) admin.Replica { return admin.Replica{Node: name, Voter: true, Live: true} }
 
-func TestClusterStatus(t *testing.T) {
+func TestClusterStatusShowsReplicasAndFailsIfDegraded(t *testing.T) {
 	c := clusterOf(
 		admin.Replica{Node: "a", Voter: true, Live: true, Lag: 3},
 		admin.Replica{Node: "b", Voter: true, Live: true, Damaged: true, Problem: "is damaged: checksum mismatch"},

@@ -25,7 +25,7 @@ func readLine(t *testing.T, path string) string {
 	return strings.TrimSpace(string(b))
 }
 
-func TestClusterInitFiles(t *testing.T) {
+func TestClusterInitWritesSecretsAndOverwritesNothing(t *testing.T) {
 	clitest.InTempDir(t, nil)
 	out := posthouse.Step(t, "cluster init --dir d --name prod --nodes a=10.0.0.1,b=b.example.com,c=fd00::3 --host mq.example.com", 0,
 		"d/admin.password", "amqps://[fd00::3]:5671", "systemctl enable")
@@ -65,7 +65,7 @@ func TestClusterInitFiles(t *testing.T) {
 	}
 }
 
-func TestClusterInitConfiguration(t *testing.T) {
+func TestClusterInitDerivesAddressesFromTheNodeList(t *testing.T) {
 	// Each value lists node c's data directory, AMQP, advertised, AMQPS, admin, metrics and Raft addresses.
 	for flags, want := range map[string]string{
 		"--nodes a=h1,b=h2,c=h3":             "/var/lib/posthouse 127.0.0.1:5672 h3:5672 0.0.0.0:5671 0.0.0.0:8672 0.0.0.0:9672 0.0.0.0:7100",
@@ -125,7 +125,7 @@ func TestClusterInitWarnsOfSharedHost(t *testing.T) {
 	}
 }
 
-func TestClusterInitAdd(t *testing.T) {
+func TestClusterInitAddsNodesToAnExistingDirectory(t *testing.T) {
 	clitest.InTempDir(t, nil)
 	posthouse.Step(t, "cluster init --dir d --add b=h2", exit.Failed, "d holds no NODE/posthouse.yaml")
 	posthouse.Step(t, "cluster init --dir d --name prod --port-offset 100 --nodes a=h1", 0)

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 )
 
-func TestContextCommands(t *testing.T) {
+func TestContextsCanBeAddedSelectedAndRemoved(t *testing.T) {
 	clitest.InTempDir(t, map[string]string{"password": "hunter22\n"})
 	posthouse.Step(t, "cert init --dir .", 0)
 	posthouse.Step(t, "context show", exit.Failed, "no current context")
@@ -46,7 +46,7 @@ func TestContextsKeepAnyPassword(t *testing.T) {
 	}
 }
 
-func TestContextSet(t *testing.T) {
+func TestContextSetChangesOnlyTheGivenSettings(t *testing.T) {
 	clitest.InTempDir(t, map[string]string{"old": "old-password", "new": "new-password"})
 	posthouse.Step(t, "context add x --url amqp://a:1 --api http://a:2 --user bob --password-file old", 0)
 	posthouse.Step(t, "context set x --api http://b:2", 0)

@@ -60,7 +60,7 @@ func TestMessageIDsAreDeterministic(t *testing.T) {
 
 // Losing the link while resending loses no message. The second connection takes 3 of 100 messages, and the third takes
 // all.
-func TestLinkLostWhileResending(t *testing.T) {
+func TestLinkLossWhileResendingLosesNoMessage(t *testing.T) {
 	url, got := scriptedNode(t, connScript{credit: 100}, connScript{credit: 3}, connScript{credit: 1000, accepts: true})
 	code, out, stderr := posthouse.Run("pub", "orders", "x", "--count", "120", "--producer", "p", "--url", url)
 	if ids := got(); code != 0 || len(ids) != 120 || !strings.Contains(out, "120 accepted, 0 refused, 0 unknown") {
@@ -78,7 +78,7 @@ func TestMessageWithoutCreditIsSentLater(t *testing.T) {
 }
 
 // An interrupted command advises a plain rerun within the deduplication window, and --from beyond it.
-func TestRerunAdvice(t *testing.T) {
+func TestInterruptedPubExplainsHowToRerun(t *testing.T) {
 	for _, s := range []struct {
 		takes  uint32
 		advice string

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 )
 
-func TestSnippets(t *testing.T) {
+func TestSnippetsContainTheSettingsButNoPassword(t *testing.T) {
 	t.Setenv("POSTHOUSE_URL", "amqp://bob:hunter22@10.0.0.1:5673")
 	for _, language := range []string{"go", "jms", "python", "rhea"} {
 		t.Run(language, func(t *testing.T) {

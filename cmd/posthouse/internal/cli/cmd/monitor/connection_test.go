@@ -78,7 +78,7 @@ func TestConnectionCommands(t *testing.T) {
 }
 
 // A trace prints frames until --count, --duration or the end of the connection, and fails if the node reports an error.
-func TestTraceCommand(t *testing.T) {
+func TestTracePrintsFramesUntilItEndsOrFails(t *testing.T) {
 	at := time.Now()
 	line := func(f admin.Frame) string {
 		b, _ := json.Marshal(f)

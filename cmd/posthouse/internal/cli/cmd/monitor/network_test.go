@@ -44,7 +44,7 @@ func TestPathsShowLeaderlessShard(t *testing.T) {
 }
 
 // --api accepts a bare HOST:PORT, as it appears in a node's log and configuration.
-func TestAPIWithoutAScheme(t *testing.T) {
+func TestAPIFlagAcceptsAnAddressWithoutAScheme(t *testing.T) {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != admin.PathNetwork {
 			t.Errorf("unexpected request for %s", r.URL.Path)

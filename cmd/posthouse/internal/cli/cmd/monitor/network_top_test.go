@@ -41,7 +41,7 @@ func trafficAPI(t *testing.T) string {
 	return s.URL
 }
 
-func TestNetworkTop(t *testing.T) {
+func TestNetworkTopShowsRatesOfNodesAndAddresses(t *testing.T) {
 	code, out, stderr := posthouse.Run("network", "top", "--count", "2", "--interval", "1ms", "--api", trafficAPI(t))
 	if code != exit.Failed || !strings.Contains(stderr, "node d is unreachable") {
 		t.Errorf("exit %d: %s", code, stderr)
@@ -59,7 +59,7 @@ func TestNetworkTop(t *testing.T) {
 	}
 }
 
-func TestNetworkTopJSON(t *testing.T) {
+func TestNetworkTopPrintsOneJSONDocumentPerInterval(t *testing.T) {
 	_, out, stderr := posthouse.Run("network", "top", "--count", "3", "--interval", "1ms", "--output", "json", "--api", trafficAPI(t))
 	lines := strings.Split(strings.TrimSpace(out), "\n")
 	if len(lines) != 3 {

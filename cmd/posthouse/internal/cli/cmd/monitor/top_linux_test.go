@@ -19,7 +19,7 @@ const (
 )
 
 // top redraws within the terminal's height, and restores the terminal on exit.
-func TestTopOnATerminal(t *testing.T) {
+func TestTopFitsTheTerminalAndRestoresIt(t *testing.T) {
 	for _, key := range []string{"q", "\x03"} {
 		x := clitest.NewTerminal(t, 100, 24)
 		before, err := unix.IoctlGetTermios(int(x.Program.Fd()), unix.TCGETS)
@@ -56,7 +56,7 @@ func TestTopOnATerminal(t *testing.T) {
 	}
 }
 
-func TestNetworkTopOnATerminal(t *testing.T) {
+func TestNetworkTopQuitsOnQAndRestoresTheScreen(t *testing.T) {
 	x := clitest.NewTerminal(t, 80, 24)
 	root := posthouse()
 	root.SetIn(x.Program)

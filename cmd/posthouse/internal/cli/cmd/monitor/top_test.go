@@ -52,7 +52,7 @@ func topAPI(t *testing.T, without string) string {
 	return url
 }
 
-func TestTopOnce(t *testing.T) {
+func TestTopOnceFitsTheClusterOnOneScreen(t *testing.T) {
 	code, out, stderr := posthouse.Run("top", "--once", "--api", topAPI(t, ""))
 	if code != 0 {
 		t.Fatalf("exit %d: %s", code, stderr)
@@ -75,7 +75,7 @@ func TestTopOnce(t *testing.T) {
 }
 
 // A part that is unavailable does not hide the others.
-func TestTopWithoutAPart(t *testing.T) {
+func TestTopShowsTheOtherPartsIfOneIsUnavailable(t *testing.T) {
 	for missing, want := range map[string][]string{
 		"GET /v1/subscriptions": {"subscriptions: no subscription of that name", "post-2", "SUBSCRIPTION", "post-2/19"},
 		"GET /v1/cluster":       {"cluster: ", "billing-59", "post-2/19"},
@@ -89,7 +89,7 @@ func TestTopWithoutAPart(t *testing.T) {
 	}
 }
 
-func TestTopJSON(t *testing.T) {
+func TestTopOncePrintsEveryPartAsJSON(t *testing.T) {
 	code, out, stderr := posthouse.Run("top", "--once", "--output", "json", "--api", topAPI(t, ""))
 	var all struct {
 		Cluster       admin.Cluster

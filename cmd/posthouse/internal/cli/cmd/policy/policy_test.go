@@ -87,7 +87,7 @@ func TestOrphanedQueuesAreShown(t *testing.T) {
 	}
 }
 
-func TestPolicyUsers(t *testing.T) {
+func TestPolicyUsersShowsUsageBesideCaps(t *testing.T) {
 	url, _ := clitest.FakeAPI(t, map[string]any{"GET " + admin.PathUsage: []admin.Usage{{Name: "bob", Subscriptions: 1234,
 		MaxBytes: 3 << 30, Caps: admin.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: -1}}})
 	for name, test := range map[string]clitest.Invocation{

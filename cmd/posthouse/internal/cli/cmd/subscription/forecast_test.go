@@ -9,7 +9,7 @@ import (
 )
 
 // --risk and --idle filter the subscriptions and list the most urgent first.
-func TestRiskAndIdleness(t *testing.T) {
+func TestRiskAndIdleFiltersListTheMostUrgentFirst(t *testing.T) {
 	now := time.Now()
 	ago := func(d time.Duration) *time.Time {
 		at := now.Add(-d)
