@@ -2,7 +2,7 @@
 version: "2"
 
 run:
-  build-tags: [external]
+  build-tags: [e2e, external]
 
 linters:
   default: standard # errcheck, govet, ineffassign, staticcheck and unused
@@ -27,6 +27,7 @@ linters:
         - (*github.com/schollz/progressbar/v3.ProgressBar).Clear
         - (*github.com/schollz/progressbar/v3.ProgressBar).Finish
         - (net/http.ResponseWriter).Write
+        - golang.org/x/term.Restore
     lll:
       line-length: 150
     misspell:
@@ -37,7 +38,7 @@ linters:
     presets: [std-error-handling]
     rules:
       # Tests provoke failures on purpose, and check their effects. They also contain misspelled input and long tables.
-      - path: (_test\.go$|^test/)
+      - path: (_test\.go$|^test/|/clitest/)
         linters: [errcheck, lll, misspell]
 
 formatters:

@@ -2,7 +2,7 @@
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 DIST ?= dist
 
-.PHONY: build help packages test check soak demo fuzz bench bench-compare bench-scale docs
+.PHONY: build help packages test test-e2e lint check soak demo fuzz bench bench-compare bench-scale docs
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
 help: ## list these targets
@@ -11,6 +11,10 @@ packages: ## deb and rpm for amd64 and arm64, in ./dist
 	bash deploy/packages/build $(VERSION) $(DIST)
 test: ## the short tests
 	go test ./...
+test-e2e: ## the short tests, and the end-to-end tests that need only Go
+	go test -tags e2e ./...
+lint: ## golangci-lint and the other static checks
+	bash .ci/run lint
 check: ## the CI gate
 	bash .ci/run
 soak: ## the slow tests, about 120 minutes
@@ -26,7 +30,7 @@ bench-compare: ## Posthouse beside NATS and RabbitMQ, about 20 minutes; draws co
 bench-scale: ## rates and memory as backlog, subscriptions and message size grow; takes ARGS too
 	go -C test/compare run . scale $(ARGS)
 docs: ## regenerate the reference pages in deploy/docs
-	POSTHOUSE_TEST_UPDATE=1 go test -count=1 -run 'Reference$$' ./cmd/... ./test/docs
+	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./cmd/... ./test/docs
 
 .PHONY: image up
 image: ## the container image, posthouse:local

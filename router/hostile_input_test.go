@@ -16,7 +16,7 @@ func TestG15SectionsCannotBeForged(t *testing.T) {
 		return amqp.AppendValue(nil, amqp.Described{Descriptor: code, Value: v})
 	}
 	annotations := func(code uint64, key any) []byte { return section(code, amqp.Map{{Key: key, Value: true}}) }
-	gap := amqp.Symbol(annotationGap)
+	gap := annotationGap
 	userID := section(amqp.CodeProperties, []any{nil, []byte("admin")})
 	r := start(t, plain)[0]
 	subscriber := receiver(t, r, "a", 100)

@@ -20,8 +20,8 @@ func (s *Store) newIter(r pebble.Reader, group uint32, lower, upper []byte) *Ite
 	return &Iter{s: s, it: it, buf: stateKey(group, stateUser, nil)}
 }
 
-// First, Last, SeekGE, SeekLT and Next move the iterator and report whether it is at a key. They return false at the
-// end or on an error, which Close returns.
+// First moves the iterator to the first key, and reports whether there is one. Like Last, SeekGE, SeekLT and Next, it also
+// returns false on an error, which Close returns.
 func (it *Iter) First() bool            { return it.it.First() }
 func (it *Iter) Last() bool             { return it.it.Last() }
 func (it *Iter) SeekGE(key []byte) bool { return it.it.SeekGE(it.prefixed(key)) }

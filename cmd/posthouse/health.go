@@ -111,7 +111,7 @@ func probe(ctx context.Context, address, source, path string) error {
 		return nil
 	}
 	var failure admin.Error
-	json.NewDecoder(io.LimitReader(response.Body, 64<<10)).Decode(&failure) // any other body leaves failure empty
+	_ = json.NewDecoder(io.LimitReader(response.Body, 64<<10)).Decode(&failure) // any other body leaves failure empty
 	if failure.Condition == admin.ConditionNotReady {
 		return errors.New(failure.Message)
 	}

@@ -22,8 +22,8 @@ type Frame struct {
 }
 
 // FrameSize returns the size in bytes of the frame at the start of b, or 0 if b is too short to tell. It returns a
-// framing error if the header is malformed or the size exceeds max.
-func FrameSize(b []byte, max uint32) (size int, err error) {
+// framing error if the header is malformed or the size exceeds maxSize.
+func FrameSize(b []byte, maxSize uint32) (size int, err error) {
 	if len(b) < 4 {
 		return 0, nil
 	}
@@ -31,8 +31,8 @@ func FrameSize(b []byte, max uint32) (size int, err error) {
 	switch {
 	case n < FrameHeaderSize:
 		return 0, framingError("frame size %d is smaller than the frame header", n)
-	case n > max:
-		return 0, framingError("frame size %d exceeds the maximum of %d", n, max)
+	case n > maxSize:
+		return 0, framingError("frame size %d exceeds the maximum of %d", n, maxSize)
 	case len(b) >= FrameHeaderSize && b[4] < 2:
 		return 0, framingError("data offset %d points into the frame header", b[4])
 	case len(b) >= FrameHeaderSize && uint32(b[4])*4 > n:
@@ -42,10 +42,10 @@ func FrameSize(b []byte, max uint32) (size int, err error) {
 }
 
 // NextFrame splits the first frame off b and returns it with the remaining bytes. ok is false if b does not yet hold a
-// complete frame. It returns a framing error as soon as the header is seen to be malformed or the size exceeds max. The
-// caller must check the frame type.
-func NextFrame(b []byte, max uint32) (f Frame, rest []byte, ok bool, err error) {
-	size, err := FrameSize(b, max)
+// complete frame. It returns a framing error as soon as the header is seen to be malformed or the size exceeds maxSize.
+// The caller must check the frame type.
+func NextFrame(b []byte, maxSize uint32) (f Frame, rest []byte, ok bool, err error) {
+	size, err := FrameSize(b, maxSize)
 	if err != nil || size == 0 || size > len(b) {
 		return Frame{}, b, false, err
 	}

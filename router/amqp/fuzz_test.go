@@ -135,12 +135,12 @@ func FuzzFrames(f *testing.F) {
 	f.Add(AppendSASLFrame(nil, &SASLOutcome{}), uint16(512))
 	f.Add([]byte("AMQP\x00\x01\x00\x00"), uint16(65535))
 	f.Add([]byte{0, 0, 0, 12, 3, 0, 0, 0, 1, 2, 3, 4}, uint16(12))
-	f.Fuzz(func(t *testing.T, in []byte, max uint16) {
+	f.Fuzz(func(t *testing.T, in []byte, maxSize uint16) {
 		testenv.LimitCost(t, len(in))
 		_, _ = ParseProtocolHeader(in)
 		for rest := in; ; {
-			size, sizeErr := FrameSize(rest, uint32(max))
-			frame, next, ok, err := NextFrame(rest, uint32(max))
+			size, sizeErr := FrameSize(rest, uint32(maxSize))
+			frame, next, ok, err := NextFrame(rest, uint32(maxSize))
 			if (err == nil) != (sizeErr == nil) {
 				t.Fatalf("NextFrame returned %v, but FrameSize %v", err, sizeErr)
 			}

@@ -33,7 +33,7 @@ func (m *MapReader) Next() bool {
 
 // Remaining returns the number of entries that Next has not read yet, and their encoded size in bytes.
 func (m *MapReader) Remaining() (entries, size int) {
-	return int(m.entries.remaining / 2), len(m.entries.b)
+	return m.entries.remaining / 2, len(m.entries.b)
 }
 
 // Key returns the current key, as a slice of the payload.

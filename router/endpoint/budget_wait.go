@@ -202,8 +202,8 @@ func (w *waiter) wakeIfDue(now time.Time) bool {
 	return true
 }
 
-// SetBacklogged(true) reports that the link's messages queue up in the application, until a matching
-// SetBacklogged(false). Calls nest. While the Budget is crowded, the connection then stops reading at the link's next
+// SetBacklogged reports that the link's messages queue up in the application, from a call with true until a matching one
+// with false. Calls nest. While the Budget is crowded, the connection then stops reading at the link's next
 // message. The backlog must not depend on further frames of the connection.
 func (r *Receiver) SetBacklogged(on bool) {
 	if on {

@@ -284,7 +284,7 @@ func FuzzConnection(f *testing.F) {
 			b[i] = []byte{6, 7, 8, 9, 10, 6, 7, 8, 3, 11}[rng.IntN(10)]
 		}
 		b[100+int(i)] = []byte{14, 15, 0}[i%3]
-		f.Add(byte(5+8*i), b)
+		f.Add(5+8*i, b)
 	}
 	f.Fuzz(func(t *testing.T, mode byte, data []byte) {
 		testenv.LimitCost(t, len(data))

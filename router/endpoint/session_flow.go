@@ -66,8 +66,8 @@ func (c *Conn) UnlimitWindows() {
 	c.cfg.SessionWindow, c.cfg.WindowBytes = unlimitedWindow, 0
 }
 
-// Throttle(true) stops renewing the session's incoming window until a matching Throttle(false). Calls nest. The peer may
-// still use the window that it has.
+// Throttle stops renewing the session's incoming window, from a call with true until a matching one with false. Calls nest.
+// The peer may still use the window that it has.
 func (s *Session) Throttle(on bool) {
 	if on {
 		s.lagging.Add(1)

@@ -54,7 +54,7 @@ func (c Cause) IsLimit() bool {
 	return false
 }
 
-// MaxGapRanges bounds Gap.Ranges. Beyond it, neighbouring ranges are merged.
+// MaxGapRanges bounds Gap.Ranges. Beyond it, neighboring ranges are merged.
 const MaxGapRanges = 16
 
 // Gap summarizes dropped messages: all that a subscriber has not acknowledged, or the part that one delivery reports.

@@ -423,7 +423,7 @@ func TestOrigins(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r := httptest.NewRequest("GET", "/", nil)
+		r := httptest.NewRequest(http.MethodGet, "/", nil)
 		r.Host = x.host
 		if x.origin != "" {
 			r.Header.Set("Origin", x.origin)

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package chaos injects disk, network and file faults into real clusters, and verifies the guarantees. The nodes are
 // built with the tag posthouse_faults, which lets a test control their disks.
 package chaos

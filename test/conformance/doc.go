@@ -2,8 +2,8 @@
 // invalid. Each test is named after the section that it covers. The server can be Posthouse or any other
 // implementation:
 //
-//	go test ./test/conformance    # starts a Posthouse node
-//	go test ./test/conformance -target host:port -address /queue/conformance -user guest -password guest
+//	go test -tags e2e ./test/conformance    # starts a Posthouse node
+//	go test -tags e2e ./test/conformance -target host:port -address /queue/conformance -user guest -password guest
 //
 // With -target, addresses start with the -address prefix, and tests of features that the target lacks are skipped.
 // Where the specification leaves the error condition or its scope open, a foreign target may choose any. With -ours,

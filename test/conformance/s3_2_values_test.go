@@ -1,3 +1,5 @@
+//go:build e2e
+
 package conformance
 
 // values returns every type in every encoding (1.2), plus compound and unknown described values.

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package docs checks the documentation: it runs the shell examples, follows the links, and compares the reference
 // with the code.
 package docs

@@ -4,6 +4,7 @@ package interop
 
 import (
 	"bytes"
+	"context"
 	"testing"
 	"time"
 
@@ -19,7 +20,9 @@ type rawReceiver struct{ payloads chan []byte }
 // receiveRaw connects to n and attaches a rawReceiver.
 func receiveRaw(t *testing.T, n *cluster.Node, container, link string, source amqp.Source) *rawReceiver {
 	t.Helper()
-	c, err := endpointtest.Dial(t.Context(), n.AMQP, endpoint.Config{ContainerID: container})
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
+	defer cancel()
+	c, err := endpointtest.Dial(ctx, n.AMQP, endpoint.Config{ContainerID: container})
 	if err != nil {
 		t.Fatal(err)
 	}

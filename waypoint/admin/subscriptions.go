@@ -61,7 +61,7 @@ type Subscription struct {
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"Dropped messages by cause."`
 	Seeks        uint64            `json:"seeks,omitempty" doc:"Number of seeks. Each restarts the counters above."`
 	Unreported   uint64            `json:"unreported" doc:"Dropped messages not yet reported to the subscriber."`
-	UnknownGap   string            `json:"unknownGap,omitempty" doc:"Cause of an unacknowledged gap of unknown size: recovered, restored, or the limit of a history."`
+	UnknownGap   string            `json:"unknownGap,omitempty" doc:"Cause of an unacknowledged gap of unknown size: recovered, restored, or the limit of a history."` //nolint:lll // a tag cannot be wrapped
 
 	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"Why no messages flow, most important first."`
 	Overflowing    *OverflowState  `json:"overflowing,omitempty" doc:"Present while a limit keeps new messages out."`

@@ -39,7 +39,8 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 			return nc, true, err
 		},
 		Accept: func(ctx context.Context, nc net.Conn, from string) {
-			endpoint.Accept(ps.cfg.Secure(nc, from, false), ps.tunneledConfig(), &inbound{peers: ps, expected: ps.findOrAdd(from)}).Run(ctx)
+			conn := endpoint.Accept(ps.cfg.Secure(nc, from, false), ps.tunneledConfig(), &inbound{peers: ps, expected: ps.findOrAdd(from)})
+			_ = conn.Run(ctx) // the side that dials reports errors
 		},
 		OnChange: func(neighbor string, _ bool) { ps.findOrAdd(neighbor).redial() },
 		Memory:   cfg.Budget.Limit() / 8,
@@ -112,7 +113,8 @@ func (ps *Peers) Accept(ctx context.Context, nc net.Conn, cost uint32) {
 		ps.cfg.ServeEdge(ctx, nc)
 	default:
 		// A plain connection has no preface, so the bytes that were read belong to AMQP.
-		endpoint.Accept(endpoint.WithPrefix(nc, first), ps.local.PeerConfig(), &inbound{peers: ps}).Run(ctx)
+		conn := endpoint.Accept(endpoint.WithPrefix(nc, first), ps.local.PeerConfig(), &inbound{peers: ps})
+		_ = conn.Run(ctx) // the side that dials reports errors
 	}
 }
 

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package auth tests TLS, authentication and authorization on a real cluster with an edge and two further routers.
 package auth
 

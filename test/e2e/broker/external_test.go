@@ -1,4 +1,4 @@
-//go:build external
+//go:build e2e && external
 
 package broker
 

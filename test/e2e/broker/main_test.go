@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package broker tests the bridges to external brokers on real clusters. Most tests use a broker of their own, whose outcomes
 // they control. Those with the build tag external use Proton's example broker and RabbitMQ.
 package broker

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package cli tests the posthouse command as a user or script runs it, with real processes and a real cluster.
 package cli
 

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package demo tests how `posthouse demo` exits and what it leaves behind. A complete run without flags is a separate
 // CI step.
 package demo

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package durable tests durable subscriptions and queues on real clusters: limits, outcomes, identity, memory and disk
 // use.
 package durable

@@ -1,6 +1,9 @@
+//go:build e2e
+
 package durable
 
 import (
+	"context"
 	"net"
 	"testing"
 
@@ -34,7 +37,9 @@ func dialRaw(t *testing.T, n *cluster.Node, container string) *raw {
 		t.Fatal(err)
 	}
 	socket := newStallConn(nc)
-	c, err := endpointtest.New(t.Context(), socket, endpoint.Config{ContainerID: container, SASL: &endpoint.Credentials{}})
+	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
+	defer cancel()
+	c, err := endpointtest.New(ctx, socket, endpoint.Config{ContainerID: container, SASL: &endpoint.Credentials{}})
 	if err != nil {
 		t.Fatal(err)
 	}

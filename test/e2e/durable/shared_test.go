@@ -1,3 +1,5 @@
+//go:build e2e
+
 package durable
 
 import (
@@ -119,7 +121,8 @@ func testSharedVolatile(t *testing.T, s *actor.Scenario, n *cluster.Node) {
 	member := s.Cluster.Nodes[1]
 	news, container := s.Name("strict.news"), s.Name("client")
 	c := dialRaw(t, n, container)
-	c.attach(jmsShared("feed", news, true, false), 0).wantAttached()
+	durable := c.attach(jmsShared("feed", news, true, false), 0)
+	durable.wantAttached()
 	attach := jmsShared("feed|volatile1", news, false, false)
 	attach.Properties = map[amqp.Symbol]any{amqpclient.PropOverflow: "reject", amqpclient.PropMaxMessages: uint64(1)}
 	first := c.attach(attach, 0)
@@ -146,6 +149,9 @@ func testSharedVolatile(t *testing.T, s *actor.Scenario, n *cluster.Node) {
 		t.Errorf("the subscription can be undeleted: %v", err)
 	}
 	wantCounts(t, s.MustShow(member, container+"/feed"), 3, 0, 0, 3, nil)
+	if err := durable.Err(); err != nil {
+		t.Errorf("the link of the durable subscription has ended: %v", err)
+	}
 }
 
 // Replicas that can only close their links keep the subscription. It expires after the last one has left.

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package isolation
 
 import (
@@ -161,7 +163,7 @@ func (b *bystander) onNewConnection(use func(context.Context, *amqp.Session) err
 }
 
 func (b *bystander) scrape(ctx context.Context) error {
-	request, err := http.NewRequestWithContext(ctx, "GET", "http://"+b.near.Metrics+"/metrics", nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+b.near.Metrics+"/metrics", nil)
 	if err != nil {
 		return err
 	}

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package isolation tests guarantee G15 on real clusters. A hostile user pushes one or more bounds, beside a
 // well-behaved user who shares its nodes and its shard. The second user must keep her service, every node must stay within
 // its memory, and the cluster must restart. No user has caps, so only the defaults protect her.

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package lifecycle grows, shrinks, backs up, recovers and upgrades real clusters.
 package lifecycle
 

@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package monitoring tests the alert rules in deploy/prometheus and the dashboards in deploy/grafana. The tests that
 // need Prometheus have the build tag "external".
 package monitoring

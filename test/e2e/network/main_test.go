@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package network tests multi-hop networks of routers and edges.
 package network
 

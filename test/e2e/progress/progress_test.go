@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package progress tests that dispatch keeps going (G14) when its features are combined and nodes are killed.
 //
 //	publishers -> work.jobs    queue: good jobs among blockers -> workers, two of them transacted -> results

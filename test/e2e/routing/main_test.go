@@ -1,3 +1,5 @@
+//go:build e2e
+
 // Package routing tests forwarding between the nodes of a real cluster, while their connections break.
 package routing
 

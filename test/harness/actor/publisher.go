@@ -197,7 +197,7 @@ func (p *Publisher) count(o ledger.Outcome, err error) {
 	}
 }
 
-// Accepted, Refused and Sent return message counts.
+// Accepted returns a number of messages, as do Refused and Sent.
 func (p *Publisher) Accepted() int { return p.counted(ledger.Accepted) }
 func (p *Publisher) Refused() int  { return p.counted(ledger.Refused) }
 func (p *Publisher) Sent() int {

@@ -22,14 +22,14 @@ func (ts *testShard) subscribeAs(user, name string) (sub uint64) {
 }
 
 // acceptAll accepts the deliveries of the links with generation 1, until no more arrive.
-func (c *fakeClient) acceptAll() {
-	for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
+func (a *fakeClient) acceptAll() {
+	for list := a.deliveries(); len(list) > 0; list = a.deliveries() {
 		bySub := map[uint64][]rpc.Deliver{}
 		for _, d := range list {
 			bySub[d.Sub] = append(bySub[d.Sub], d)
 		}
 		for sub, deliveries := range bySub {
-			c.accept(sub, 1, deliveries...)
+			a.accept(sub, 1, deliveries...)
 		}
 	}
 }

@@ -157,7 +157,7 @@ func TestG01BrokerRuleTakesUnwantedMessagesOnlyToDiscard(t *testing.T) {
 				DiscardUnmatched: tc.discard, HasReceiver: tc.receiver})
 			answer := router.receive()
 			taken := strings.HasSuffix(answer, "ack through 1")
-			if taken != (tc.want == "") || !strings.Contains(answer, tc.want) || uint64(ts.backlog(removed)) != tc.copies {
+			if taken != (tc.want == "") || !strings.Contains(answer, tc.want) || ts.backlog(removed) != tc.copies {
 				t.Errorf("%s: got %s and %d copies, want %q and %d", name, answer, ts.backlog(removed), tc.want, tc.copies)
 			}
 		})

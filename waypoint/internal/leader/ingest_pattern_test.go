@@ -10,13 +10,13 @@ import (
 )
 
 // publishTo sends one batch with a message to each address. key may be nil.
-func (c *fakeClient) publishTo(key *model.DedupKey, addresses ...string) {
+func (a *fakeClient) publishTo(key *model.DedupKey, addresses ...string) {
 	m := &rpc.PublishBatch{}
 	for _, address := range addresses {
-		c.n++
-		m.Items = append(m.Items, rpc.PublishItem{StreamSeq: c.n, Address: address, Payload: []byte(colored("red", 1)), Key: key})
+		a.n++
+		m.Items = append(m.Items, rpc.PublishItem{StreamSeq: a.n, Address: address, Payload: []byte(colored("red", 1)), Key: key})
 	}
-	c.send(m)
+	a.send(m)
 }
 
 // A pattern has one order over all of its addresses, and a message has the same seq in every subscription.

@@ -40,14 +40,14 @@ func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 			ts.wait()
 			for _, reason := range rpc.StallReasons {
 				found := 0.
-				if strings.Contains(want, string(reason)+" ") {
+				if strings.Contains(want, reason+" ") {
 					found = 1
 				}
-				if got := metric(t, registry, "stalled_subscriptions", string(reason)); got != found {
+				if got := metric(t, registry, "stalled_subscriptions", reason); got != found {
 					t.Fatalf("with stalls [%s], the metric is %v for %s", want, got, reason)
 				}
 				if found == 1 {
-					metric(t, registry, "subscription_stalled", string(reason))
+					metric(t, registry, "subscription_stalled", reason)
 				}
 			}
 		}

@@ -81,11 +81,11 @@ func (s *sim) close() {
 	s.fabric.Close()
 }
 
-// within returns a random duration below max.
-func (s *sim) within(max time.Duration) time.Duration {
+// within returns a random duration below limit.
+func (s *sim) within(limit time.Duration) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return time.Duration(s.rnd.Int64N(int64(max)))
+	return time.Duration(s.rnd.Int64N(int64(limit)))
 }
 
 func (s *sim) chance(oneIn int) bool {

@@ -148,13 +148,13 @@ func (c *cursor) check() error {
 	return nil
 }
 
-func (l *publishStream) check(last counters) error {
-	if l.id > last.stream {
+func (s *publishStream) check(last counters) error {
+	if s.id > last.stream {
 		return fmt.Errorf("ID exceeds the shard's counter")
 	}
-	for i, r := range l.refused {
-		if r.Number > l.last || (i > 0 && l.refused[i-1].Number >= r.Number) {
-			return fmt.Errorf("refusal %d is out of order or exceeds the last number %d", r.Number, l.last)
+	for i, r := range s.refused {
+		if r.Number > s.last || (i > 0 && s.refused[i-1].Number >= r.Number) {
+			return fmt.Errorf("refusal %d is out of order or exceeds the last number %d", r.Number, s.last)
 		}
 	}
 	return nil

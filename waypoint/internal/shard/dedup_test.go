@@ -277,7 +277,7 @@ func TestDedupPagesGrow(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	r.createCursor(1, "a", model.Limits{})
 	window, key := DedupWindow{Millis: 600_000, Messages: 100_000}, DedupKey{Producer: digest("p")}
-	for n := range uint64(window.Messages) {
+	for n := range window.Messages {
 		binary.BigEndian.PutUint64(key.ID[:], n)
 		_, page := r.Dedup.Find(r.topicID("a"), &key, window, r.now, nil)
 		if page == 0 {

@@ -114,6 +114,6 @@ func FormatEntry(e model.Entry) string {
 	var b strings.Builder
 	encoder := json.NewEncoder(&b) // a JSON string is also a YAML string
 	encoder.SetEscapeHTML(false)
-	encoder.Encode(e.Text)
+	_ = encoder.Encode(e.Text) // a string always encodes
 	return e.Field + ": " + strings.TrimSpace(b.String())
 }

@@ -269,7 +269,7 @@ func (r *request) render(status int, name string) {
 
 	r.w.Header().Set("Content-Type", "text/html; charset=utf-8")
 	r.w.WriteHeader(status)
-	b.WriteTo(r.w)
+	_, _ = b.WriteTo(r.w) // fails only if the client has gone
 }
 
 // concurrently runs the functions and waits for all, so that a page waits for an unreachable node only once.

@@ -176,7 +176,7 @@ func (n *child) start(self string, keep bool) error {
 		err := n.cmd.Start()
 		started <- err
 		if err == nil {
-			n.cmd.Wait()
+			_ = n.cmd.Wait()
 		}
 		close(n.done)
 	}()
@@ -267,7 +267,7 @@ func (c *cluster) leader(ctx context.Context, shard uint32) (*child, error) {
 
 // kill sends SIGKILL and waits for the process to exit.
 func (n *child) kill() {
-	n.cmd.Process.Kill()
+	_ = n.cmd.Process.Kill() // fails only if it has exited
 	<-n.done
 }
 

@@ -30,7 +30,7 @@ func writeError(w http.ResponseWriter, err error) {
 	e := toAPIError(err)
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(e.GetStatus())
-	json.NewEncoder(w).Encode(e)
+	_ = json.NewEncoder(w).Encode(e) // fails only if the client has gone
 }
 
 // init replaces the functions through which huma creates its errors. The replacements turn an invalid parameter into status 400

@@ -132,7 +132,7 @@ func NewMetrics(scrapes http.Handler, in *inspect.Service) http.Handler {
 				return
 			}
 			w.Header().Set("Content-Type", "application/json")
-			json.NewEncoder(w).Encode(health)
+			_ = json.NewEncoder(w).Encode(health) // fails only if the client has gone
 		})
 	}
 	check(admin.PathHealth, func(*http.Request) (admin.Health, error) { return admin.Health{Status: "ok"}, nil })

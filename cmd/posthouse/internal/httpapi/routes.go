@@ -302,7 +302,7 @@ func (s *server) streamFrames(ctx huma.Context, batches iter.Seq[[]admin.Frame])
 			return
 		}
 		for _, f := range frames {
-			encoder.Encode(f)
+			_ = encoder.Encode(f) // Flush reports a client that has gone
 		}
 		if controller.Flush() != nil {
 			return

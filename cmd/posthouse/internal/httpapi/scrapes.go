@@ -76,7 +76,7 @@ func (s *scrapes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Encoding", "gzip")
 		w.Write(page.gzipped)
 	} else if text, err := gzip.NewReader(bytes.NewReader(page.gzipped)); err == nil {
-		io.Copy(w, text)
+		_, _ = io.Copy(w, text) // fails only if the client has gone
 	}
 }
 

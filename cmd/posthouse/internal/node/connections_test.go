@@ -160,10 +160,10 @@ func TestTraceShowsFramesUntilTheConnectionCloses(t *testing.T) {
 	var page admin.Connections
 	n.call("GET", admin.PathConnections, "", &page)
 	id := page.Connections[0].ID
-	req, _ := http.NewRequestWithContext(ctx, "GET",
+	req, _ := http.NewRequestWithContext(ctx, http.MethodGet,
 		"http://"+n.adminListener.Addr().String()+admin.PathConnections+"/"+id+"/trace?payload=8", nil)
 	resp, err := http.DefaultClient.Do(req)
-	if err != nil || resp.StatusCode != 200 {
+	if err != nil || resp.StatusCode != http.StatusOK {
 		t.Fatal(err, resp.Status)
 	}
 	defer resp.Body.Close()

@@ -6,6 +6,7 @@ package terminal
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"os"
 	"strings"
@@ -51,7 +52,7 @@ func WithScreen(cmd *cobra.Command, show func(context.Context, Screen) error) er
 		go readKeys(in, quit) // runs until the process exits or the terminal closes
 	}
 	out := File(cmd.OutOrStdout())
-	defer io.WriteString(out, leaveScreen)
+	defer fmt.Fprint(out, leaveScreen)
 	if _, err := io.WriteString(out, enterScreen); err != nil {
 		return err
 	}

@@ -106,7 +106,7 @@ func entriesText(entries []model.Entry) string {
 // policyFileFlag declares the required --filename flag.
 func policyFileFlag(cmd *cobra.Command) *string {
 	file := cmd.Flags().StringP("filename", "f", "", "policy file, YAML or JSON; - reads standard input")
-	cmd.MarkFlagRequired("filename")
+	_ = cmd.MarkFlagRequired("filename") // fails only for an unknown flag
 	return file
 }
 

@@ -21,12 +21,12 @@ func writeDifference(w io.Writer, list []admin.PolicyDifference) {
 		switch {
 		case d.Pattern != "":
 			if i == 0 || list[i-1].Pattern == "" {
-				io.WriteString(w, " policies:\n")
+				fmt.Fprint(w, " policies:\n")
 			}
 			begin = "  - " + config.FormatEntry(model.Entry{Field: "pattern", Text: d.Pattern})
 		case d.User != "":
 			if i == 0 || list[i-1].User == "" {
-				io.WriteString(w, " users:\n")
+				fmt.Fprint(w, " users:\n")
 			}
 			begin = "  - " + config.FormatEntry(model.Entry{Field: "name", Text: d.User})
 		case d.UserRule:

@@ -32,7 +32,7 @@ that is older than that is refused, and so is one that would put the backlog ove
 		Args: cobra.ExactArgs(1),
 	}
 	cmd.Flags().StringVar(&to, "to", "", backlog.PositionUsage)
-	cmd.MarkFlagRequired("to")
+	_ = cmd.MarkFlagRequired("to") // fails only for an unknown flag
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
 		request := admin.SeekRequest{SubscriptionRef: sel.ref(args[0]), DryRun: true}
