@@ -24,13 +24,19 @@ type script struct {
 	streams   []string      // the router and incarnation that has each publish stream, by its ID minus 1
 	consumers map[string]*scriptConsumer
 
-	published []string // the payloads, by their numbers in the publisher's stream minus 1
-	answered  uint64   // the last of those numbers that is acknowledged
-	stored    []string // the payloads, by seq minus 1
+	published []scriptMessage // by their numbers in the publisher's stream minus 1
+	answered  uint64          // the last of those numbers that is acknowledged
+	stored    []scriptMessage // by seq minus 1
 
-	showAcks, showStatuses bool
-	moved, commands        int // how many have been printed
-	output                 []string
+	showAcks        bool
+	moved, commands int // how many have been printed
+	output          []string
+}
+
+// scriptMessage is what every delivery of a message is checked against.
+type scriptMessage struct {
+	payload string
+	hasTTL  bool
 }
 
 // scriptConsumer is a link.
@@ -54,10 +60,7 @@ var scriptOutcomes = map[string]rpc.OutcomeItem{
 
 var scriptCommands = map[string]func(*script, *command){
 	"variants": func(_ *script, c *command) { c.words() }, // runScripts has read them
-	"show": func(s *script, c *command) {
-		s.showAcks = c.flag("acks")
-		s.showStatuses = c.flag("statuses")
-	},
+	"show":     func(s *script, c *command) { s.showAcks = c.flag("acks") },
 
 	"subscribe":           (*script).subscribe,
 	"set-limits":          func(s *script, c *command) { s.ts.setLimits(s.sub(c), c.limits()) },
@@ -212,7 +215,7 @@ func (s *script) publish(c *command) {
 			item.TargetSub = s.subNamed(c, target)
 		}
 		publishes.Items = append(publishes.Items, item)
-		s.published = append(s.published, string(item.Payload))
+		s.published = append(s.published, scriptMessage{payload: string(item.Payload), hasTTL: at(ttls, i) != ""})
 	}
 	router.send(publishes)
 }

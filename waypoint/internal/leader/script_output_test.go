@@ -51,8 +51,12 @@ func (s *script) printRouter(router *fakeClient) {
 			s.printMessage(router, m)
 			continue
 		}
-		if want := s.stored[d.Seq-1]; string(d.Payload) != want {
-			s.ts.t.Errorf("message %d has the payload %q, want %q", d.Seq, d.Payload, want)
+		want := s.stored[d.Seq-1]
+		if string(d.Payload) != want.payload {
+			s.ts.t.Errorf("message %d has the payload %q, want %q", d.Seq, d.Payload, want.payload)
+		}
+		if hasAge := d.AgeMS != 0; hasAge != want.hasTTL {
+			s.ts.t.Errorf("message %d has the age %d ms, want an age exactly if it has a TTL (%t)", d.Seq, d.AgeMS, want.hasTTL)
 		}
 		consumer := s.consumerOf(router.name, d.Sub, d.Gen)
 		s.consumers[consumer].got[d.Seq] = *d
@@ -90,10 +94,8 @@ func (s *script) printMessage(from *fakeClient, m rpc.Message) {
 	case *pb.Attached:
 		s.printf("%s is attached, backlog %d%s", s.consumerOf(router, m.Sub, m.Gen), m.Status.Messages, showRole(m.Status))
 	case *pb.StatusUpdate:
-		if s.showStatuses {
-			s.printf("%s has the status backlog %d, gap %d%s",
-				s.consumerOf(router, m.Sub, m.Gen), m.Status.Messages, m.Status.GapMessages, showRole(m.Status))
-		}
+		s.printf("%s has the status backlog %d, gap %d%s",
+			s.consumerOf(router, m.Sub, m.Gen), m.Status.Messages, m.Status.GapMessages, showRole(m.Status))
 	case *rpc.OutcomeAck:
 		var list []uint64
 		for _, item := range m.Items {

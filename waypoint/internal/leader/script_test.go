@@ -19,12 +19,13 @@ import (
 
 // The scripts in testdata tell stories about one shard. A block has one command per line, and after "----" what the routers
 // receive and the queries print. The leader runs until it is idle after each command. Messages are named by their seqs, from
-// 1 on, and a list of them is written as seq=(1-3,7). The runner checks the payload of every delivery.
+// 1 on, and a list of them is written as seq=(1-3,7). The runner checks the payload of every delivery, and that
+// it has an age exactly if the message has a TTL.
 //
 // Commands that set a story up:
 //
 //	variants NAME...      runs it once for each name, with the same output; see variantNames
-//	show [acks] [statuses]  also prints the acknowledgements of stored publishes, or the status updates of links
+//	show [acks]           also prints the acknowledgements of stored publishes
 //
 // Meta and operators, where sub defaults to the first subscription and LIMIT is as in a policy file:
 //
