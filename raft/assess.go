@@ -232,7 +232,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 				m.Newer = append(m.Newer, gs.ID)
 			}
 			if gs.Commit > r.Committed {
-				r.Committed, r.CommittedBy = gs.Commit, name
+				r.Committed = gs.Commit
+				r.CommittedBy = name
 			}
 			if gs.Leader && !slices.Contains(leaders, name) {
 				leaders = append(leaders, name)

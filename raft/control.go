@@ -168,7 +168,8 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	s := n.status()
 	from := identity.NodeOf(request.Self)
 	self, _ := Roster{Nodes: n.cfg.Peers}.Node(n.Name())
-	s.Address, s.Router = self.Address, self.Router
+	s.Address = self.Address
+	s.Router = self.Router
 	roster := n.record().Roster
 	// Versions of different formations are not comparable, and lineage.meet needs the Roster of the other one.
 	if request.RosterVersion < roster.Version || request.Membership.Formation != s.Membership.Formation {
@@ -180,7 +181,8 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 		if s.Roster != nil && slices.Contains(roster.Removed, from) {
 			s.Roster = &Roster{Version: roster.Version, Removed: []string{from}}
 		}
-		s.Groups, s.Stalls = nil, nil
+		s.Groups = nil
+		s.Stalls = nil
 		s.GroupIDs = n.groupIDs()
 		if request.Membership.Member() && !request.Excluded {
 			s.Refused = n.strangers.notice(request.Self, request.Membership.Formation)
@@ -266,7 +268,8 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 	n.peers.RecordResponse(p.Peer, s, requested)
 	if p.loggedOutage {
 		n.logger.Info("peer is reachable", "peer", p.Name)
-		p.loggedOutage, p.loggedRefusal = false, false
+		p.loggedOutage = false
+		p.loggedRefusal = false
 	}
 	return nil
 }

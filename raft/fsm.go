@@ -140,7 +140,8 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 		err = fmt.Errorf("commit entry %d: %w", l.Index, err)
 		f.failed = err
 	} else {
-		f.applied, f.pos = l.Index, pos
+		f.applied = l.Index
+		f.pos = pos
 	}
 	f.mu.Unlock()
 	if err != nil {

@@ -405,7 +405,9 @@ func (g *Group) Survey() []Report {
 	reports := g.reportsOf(members)
 	for i, r := range reports {
 		if r.Self {
-			reports[i].CaughtUp, reports[i].Problem, reports[i].Transfer = own.CaughtUp, own.Problem, own.Transfer
+			reports[i].CaughtUp = own.CaughtUp
+			reports[i].Problem = own.Problem
+			reports[i].Transfer = own.Transfer
 		}
 	}
 	return reports
@@ -417,11 +419,14 @@ func (g *Group) reportsOf(members []Member) []Report {
 		r := Report{Member: m}
 		if m.Self {
 			sp := g.node.space()
-			r.Live, r.DiskFree, r.DiskLevel = true, sp.Free, sp.Level
+			r.Live = true
+			r.DiskFree = sp.Free
+			r.DiskLevel = sp.Level
 			r.DiskTotal = sp.Total
 			r.Applied, _, _ = g.fsm.current()
 			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
-			r.FeatureLevel, r.MaxFeatureLevel = g.cfg.Store.FeatureLevel(), g.cfg.MaxFeatureLevel
+			r.FeatureLevel = g.cfg.Store.FeatureLevel()
+			r.MaxFeatureLevel = g.cfg.MaxFeatureLevel
 		} else {
 			g.node.fillReport(g.id, &r)
 		}
@@ -441,11 +446,17 @@ func (n *Node) fillReport(group uint32, r *Report) {
 		return
 	}
 	r.Live = p.Live
-	r.DiskFree, r.DiskLevel = p.Last.Free, p.Last.Level
+	r.DiskFree = p.Last.Free
+	r.DiskLevel = p.Last.Level
 	r.DiskTotal = p.Last.Total
-	r.Applied, r.LastIndex, r.Transfer = gs.Applied, gs.Last, gs.Transfer
-	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem
-	r.FeatureLevel, r.MaxFeatureLevel = p.Last.Features, p.Last.MaxFeatures
+	r.Applied = gs.Applied
+	r.LastIndex = gs.Last
+	r.Transfer = gs.Transfer
+	r.CaughtUp = gs.CaughtUp
+	r.Damaged = gs.Damaged
+	r.Problem = gs.Problem
+	r.FeatureLevel = p.Last.Features
+	r.MaxFeatureLevel = p.Last.MaxFeatures
 }
 
 // dial opens a stream to another replica of this group.

@@ -434,7 +434,8 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 	}
 	if m.State == membership.StateFormed {
 		r := membership.SeedRoster(n.Name(), n.cfg.Peers)
-		r.Version, r.FeatureLevel = 1, level
+		r.Version = 1
+		r.FeatureLevel = level
 		if newest.Version > 0 {
 			// Another founder has formed first, and has already chosen the level.
 			r.FeatureLevel = newest.FeatureLevel

@@ -140,7 +140,9 @@ func (p *proposer) settle(x *proposal, result any, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if !x.settled {
-		x.settled, x.result, x.err = true, result, err
+		x.settled = true
+		x.result = result
+		x.err = err
 		p.changed.Broadcast()
 	}
 }
@@ -198,7 +200,8 @@ func (p *proposer) endEpoch(epoch uint64, err error) {
 	// The submitted commands may still commit, so only Raft can settle those.
 	for _, x := range p.queue[p.sent:] {
 		if !x.settled {
-			x.settled, x.err = true, err
+			x.settled = true
+			x.err = err
 		}
 	}
 	p.changed.Broadcast()

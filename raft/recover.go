@@ -319,7 +319,8 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 	// first command also moves elapsed time past that of the last one.
 	e := envelope{term: r.term, n: 1, time: cmp.Or(pos.clock, now.UnixMilli()) + 1}
 	if pos.term == r.term {
-		e.n, e.time = pos.n+1, pos.clock
+		e.n = pos.n + 1
+		e.time = pos.clock
 	}
 	index := g.state.Applied() + 1
 	if err := g.log.Append([]storage.Entry{{Index: index, Term: r.term, Type: uint8(hraft.LogCommand), Data: command,
@@ -372,7 +373,8 @@ func (r *recovery) roster() Roster {
 	// This node is the only voter, so it must stay and lead, whatever the old Roster says.
 	self, _ := old.Node(n.Name())
 	self.Name = n.Name()
-	self.Leaving, self.Drained = false, false
+	self.Leaving = false
+	self.Drained = false
 	if c, ok := (Roster{Nodes: r.cfg.Peers}).Node(self.Name); ok && (c.Address != self.Address || c.Router != self.Router) {
 		self.Address, self.Router, self.Moved = c.Address, c.Router, true // the volume is on another machine now
 	}

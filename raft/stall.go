@@ -81,7 +81,8 @@ func (g *Group) recordHandover(h stall.Handover) {
 	// Copies of one record differ a little in their time, because Age omits the transit. Within a term, only a much
 	// later time means a new attempt.
 	if h.Term > g.handover.Term || (h.Term == g.handover.Term && at.Sub(g.handoverAt) > stall.HandoverInterval/2) {
-		g.handover, g.handoverAt = h, at
+		g.handover = h
+		g.handoverAt = at
 	}
 }
 

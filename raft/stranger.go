@@ -97,7 +97,8 @@ func (w *strangerWatch) record(name string) (first bool) {
 	defer w.mu.Unlock()
 	first = time.Since(w.called) > strangerExpiry
 	if name == w.name || time.Since(w.called) > strangerExpiry/2 { // several callers must not flood the log in turn
-		w.name, w.called = name, time.Now()
+		w.name = name
+		w.called = time.Now()
 	}
 	return first
 }

@@ -49,7 +49,8 @@ func (g *Group) logLimits() logLimits {
 				needed = max(needed, g.bytesBetween(r.LastIndex, g.log.Last()))
 			}
 		}
-		l.snapshotBytes, l.trailingBytes = l.snapshotBytes/8, min(l.trailingBytes, needed)
+		l.snapshotBytes /= 8
+		l.trailingBytes = min(l.trailingBytes, needed)
 	}
 	l.trailingMin = min(g.cfg.TrailingMin, uint64(max(l.trailingBytes/maxEntryBytes, 2)))
 	return l

@@ -339,7 +339,9 @@ func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector
 		return nil, nil, err
 	}
 	s.Filter = selector.ResponseFilters(s.Filter, text)
-	s.Durable, s.Timeout, s.DynamicNodeProperties = amqp.DurabilityNone, 0, nil
+	s.Durable = amqp.DurabilityNone
+	s.Timeout = 0
+	s.DynamicNodeProperties = nil
 	if !wire.IsOutcome(s.DefaultOutcome) {
 		s.DefaultOutcome = nil // no other state can be passed on to a publisher
 	}
@@ -354,7 +356,9 @@ var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.Ou
 // directTarget returns the target in force for a publisher. It is never durable.
 func directTarget(requested *amqp.Target) *amqp.Target {
 	t := *requested
-	t.Durable, t.Timeout, t.DynamicNodeProperties = amqp.DurabilityNone, 0, nil
+	t.Durable = amqp.DurabilityNone
+	t.Timeout = 0
+	t.DynamicNodeProperties = nil
 	t.ExpiryPolicy = linkExpiry(t.ExpiryPolicy)
 	return &t
 }

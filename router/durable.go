@@ -91,7 +91,8 @@ func (d *durableLink) subscribe() {
 func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if d.direct != nil { // the link was accepted while its address was a topic
 		d.mu.Lock()
-		d.attached, d.name = !d.ended, info.Name
+		d.attached = !d.ended
+		d.name = info.Name
 		d.mu.Unlock()
 		d.credit()
 		return
@@ -139,7 +140,9 @@ func (d *durableLink) Ended(err *amqp.Error) {
 func (d *durableLink) end() {
 	d.mu.Lock()
 	waiting := d.waiting
-	d.sub, d.ended, d.waiting = nil, true, nil
+	d.sub = nil
+	d.ended = true
+	d.waiting = nil
 	d.mu.Unlock()
 	for i := range waiting {
 		waiting[i].Discard()
@@ -389,7 +392,9 @@ func (d *durableLink) detached(how endpoint.Detached) {
 		// which would raise its delivery-count twice.
 		sub.Credit(d.delivered, 0, false)
 	}
-	d.sub, d.ended, d.waiting = nil, true, nil
+	d.sub = nil
+	d.ended = true
+	d.waiting = nil
 	d.mu.Unlock()
 	if sub == nil {
 		return
@@ -515,7 +520,9 @@ func (d *durableLink) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error
 	tail := m.Tail
 	feed := endpoint.NewFeed(out.Message, out.Tail, tail, func(bool) { tail.Close() })
 	tail.OnReadable(feed.Fill)
-	out.Tap, out.Message, out.Tail = feed.Tap, nil, nil
+	out.Tap = feed.Tap
+	out.Message = nil
+	out.Tail = nil
 	_, err := d.link.Send(out, nil)
 	if err != nil {
 		feed.Close()

@@ -94,7 +94,9 @@ func describe(x *connectionEntry, l *endpoint.LinkInfo) LinkInfo {
 	switch data := l.Data.(type) {
 	case *forward.Publisher:
 		s := data.Status(l)
-		i.Waiting, i.Withheld, i.Stalled = s.Waiting, s.Withheld, Stall{s.StalledSince, s.StallReason}
+		i.Waiting = s.Waiting
+		i.Withheld = s.Withheld
+		i.Stalled = Stall{s.StalledSince, s.StallReason}
 	case *consumer:
 		data.describe(&i)
 	case *durableLink:
@@ -108,7 +110,8 @@ func describe(x *connectionEntry, l *endpoint.LinkInfo) LinkInfo {
 
 func (c *consumer) describe(i *LinkInfo) {
 	s := c.Status()
-	i.Waiting, i.Dropped = s.Waiting, s.Dropped
+	i.Waiting = s.Waiting
+	i.Dropped = s.Dropped
 	since, stuck := s.StalledSince, s.TooManyUnsettled
 	if x := anycast.At(c.entry); x != nil {
 		n, first := x.Backlog()
@@ -145,7 +148,9 @@ func stallReason(i *LinkInfo, stuck bool) string {
 func (d *durableLink) describe(i *LinkInfo) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	i.Subscription, i.Waiting, i.Backlog = d.name, len(d.waiting), d.backlog
+	i.Subscription = d.name
+	i.Waiting = len(d.waiting)
+	i.Backlog = d.backlog
 	if out := uint64(i.Unsettled + i.Queued); !i.NoCreditSince.IsZero() && (i.Waiting > 0 || d.backlog > out) {
 		i.Stalled = Stall{latest(i.NoCreditSince, d.backlogSince), stallReason(i, false)}
 	}

@@ -55,7 +55,8 @@ func (r *Router) Traffic(maxAddresses int) Traffic {
 			x.countAddresses(addresses)
 		}
 	}
-	t.In, t.Out = sum.in, sum.out
+	t.In = sum.in
+	t.Out = sum.out
 	for _, a := range addresses {
 		t.Addresses = append(t.Addresses, *a)
 	}

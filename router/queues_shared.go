@@ -37,7 +37,8 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	} else {
 		source.DistributionMode = amqp.DistributionMove
 	}
-	d.queue, d.direct = true, direct
+	d.queue = true
+	d.direct = direct
 	h.claimName(l)
 	d.request.Queue = true
 	d.request.Source = source

@@ -35,13 +35,16 @@ func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
 		return a
 	}
 	changed, source := *a, *a.Source
-	changed.Source, changed.Properties = &source, map[amqp.Symbol]any{}
+	changed.Source = &source
+	changed.Properties = map[amqp.Symbol]any{}
 	maps.Copy(changed.Properties, a.Properties)
 	changed.Properties[propStart] = start
 	if isDurable(a) || isShared(a) || slices.Contains(source.Capabilities, capabilityQueue) {
 		return &changed
 	}
-	source.Durable, source.ExpiryPolicy, source.Timeout = amqp.DurabilityNone, amqp.ExpireLinkDetach, 0
+	source.Durable = amqp.DurabilityNone
+	source.ExpiryPolicy = amqp.ExpireLinkDetach
+	source.Timeout = 0
 	changed.Properties[wire.PropSubscription] = model.ReaderPrefix + strings.ToLower(rand.Text())
 	for _, limit := range []amqp.Symbol{"posthouse:max-messages", "posthouse:max-age"} {
 		if _, set := a.Properties[limit]; !set {

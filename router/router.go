@@ -101,7 +101,8 @@ func New(cfg Config) (*Router, error) {
 				return r.cfg.DialNode(ctx, Peer{Address: address})
 			},
 		})
-		h.Upstream, h.Uplink = r.uplink, r.uplink
+		h.Upstream = r.uplink
+		h.Uplink = r.uplink
 		r.SetStore(r.uplink, r.uplink.Drain)
 	}
 	r.fwd.Connect(h)
@@ -113,7 +114,8 @@ func New(cfg Config) (*Router, error) {
 // Run. drain may be nil. Run calls it at shutdown, after the last client has gone and while the other nodes are still
 // reachable, and it should return when the store has flushed its outstanding work.
 func (r *Router) SetStore(s store.Store, drain func()) {
-	r.store, r.drainStore = s, drain
+	r.store = s
+	r.drainStore = drain
 	r.fwd.SetStore(s)
 	r.edges.SetStore(s)
 	r.transactions.SetStore(s)

@@ -35,7 +35,8 @@ func (o *ownedTemporaries) create(l endpoint.Link, address string, requested map
 		return "", nil, o.router.overLimit(refusedLinks, err)
 	}
 	if o.creators == nil {
-		o.creators, o.attached = map[string]linkName{}, map[endpoint.Link]string{}
+		o.creators = map[string]linkName{}
+		o.attached = map[endpoint.Link]string{}
 	}
 	o.creators[name], o.attached[l] = nameOf(l), name
 	return name, properties, nil

@@ -47,10 +47,16 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 			return req, err
 		}
 		source := *a.Source
-		a.Source, address, capabilities, dynamic = &source, &source.Address, &source.Capabilities, source.Dynamic
+		a.Source = &source
+		address = &source.Address
+		capabilities = &source.Capabilities
+		dynamic = source.Dynamic
 	case !receives && a.Target != nil:
 		target := *a.Target
-		a.Target, address, capabilities, dynamic = &target, &target.Address, &target.Capabilities, target.Dynamic
+		a.Target = &target
+		address = &target.Address
+		capabilities = &target.Capabilities
+		dynamic = target.Dynamic
 	default:
 		return req, nil
 	}

@@ -74,7 +74,8 @@ func (b *Batch) setReference(suffix, key []byte, p Pointer, value []byte) {
 	if p.Index != b.index || !bytes.Equal(suffix, b.suffix) {
 		// The reference belongs to another summary. References are set consecutively, so the current one is complete.
 		b.writeSummary()
-		b.index, b.suffix = p.Index, suffix
+		b.index = p.Index
+		b.suffix = suffix
 	}
 	b.summary.addReference(key, p)
 	pointer := p.Append(make([]byte, 0, maxPointerLen))

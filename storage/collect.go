@@ -278,7 +278,9 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 	st := c.st
 	b := st.s.stateDB.NewBatch()
 	summaries, payloads := keyDeleter{s: st.s, b: b}, keyDeleter{s: st.s, b: b}
-	e.live, e.liveSize, e.deleted = 0, 0, 0
+	e.live = 0
+	e.liveSize = 0
+	e.deleted = 0
 	for first, seen := e.first, 0; first <= e.last; {
 		w := st.readCurrentWindow(first, e.last)
 		c.sweep(&w, &summaries, &payloads)
@@ -302,7 +304,8 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 		c.move(e)
 		c.markObsolete(e.segment)
 		c.moved += e.liveSize
-		e.segment, e.size = 0, 0
+		e.segment = 0
+		e.size = 0
 	}
 	return e.live > 0
 }

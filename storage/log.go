@@ -180,10 +180,12 @@ func (l *Log) Append(entries []Entry) error {
 		g.offsets = append(g.offsets, uint32(end))
 		g.last = e.Index
 		g.size = end
-		l.last, l.lastTerm = e.Index, e.Term
+		l.last = e.Index
+		l.lastTerm = e.Term
 		l.recent.add(e)
 	}
-	l.watermarkLimit.index, l.watermarkLimit.term = l.last, l.lastTerm
+	l.watermarkLimit.index = l.last
+	l.watermarkLimit.term = l.lastTerm
 	l.s.dirty.Store(true)
 	l.s.metrics.append.Observe(time.Since(start).Seconds())
 	return nil
@@ -321,7 +323,9 @@ func (l *Log) SetVote(term uint64, candidate string) error {
 		if h.voted && term < h.voteTerm {
 			return fmt.Errorf("%w: vote in term %d after %d", ErrTermBackwards, term, h.voteTerm)
 		}
-		h.voteTerm, h.candidate, h.voted = term, candidate, true
+		h.voteTerm = term
+		h.candidate = candidate
+		h.voted = true
 		h.term = max(h.term, term)
 		return nil
 	})

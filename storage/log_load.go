@@ -56,10 +56,12 @@ func (l *Log) load(files map[string]bool) error {
 	l.hard = l.s.votes.groups[l.group]
 	damage := &DamagedError{Group: l.group}
 	if path, err := l.loadSegments(files); isDamage(err) {
-		damage.Path, damage.Err = path, err
+		damage.Path = path
+		damage.Err = err
 		// The log now appears empty. It keeps the counter, because segment numbers are never reused.
 		l.list = segmentList{created: l.list.created}
-		l.last, l.lastTerm = 0, 0
+		l.last = 0
+		l.lastTerm = 0
 	} else if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
@@ -142,7 +144,8 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 	}
 	if l.list.first == 0 || l.list.first > l.last {
 		// The log is empty. It was truncated completely, or the first append to it did not complete.
-		l.last, l.lastTerm = 0, 0
+		l.last = 0
+		l.lastTerm = 0
 		l.list.setFirst(0)
 	}
 	return "", nil

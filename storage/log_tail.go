@@ -52,7 +52,8 @@ func (l *Log) raiseToTail(m watermark) watermark {
 	// The list has every segment before its first append, so a higher number means that the list was lost.
 	listLost := t.segment > l.list.created
 	if stillUnsealed || listLost {
-		m.index, m.term = t.index, t.term
+		m.index = t.index
+		m.term = t.term
 	}
 	return m
 }

@@ -116,7 +116,8 @@ func (l *Log) close() error {
 // lowerWatermark durably lowers the log's watermark to the given entry.
 func (l *Log) lowerWatermark(index, term uint64) {
 	l.mu.Lock()
-	l.watermarkLimit.index, l.watermarkLimit.term = index, term
+	l.watermarkLimit.index = index
+	l.watermarkLimit.term = term
 	l.mu.Unlock()
 	l.s.fail("cannot write watermarks", l.s.updateWatermarks())
 	disk.Point(l.s.cfg.FS, "truncate.marked")
@@ -181,7 +182,8 @@ func (l *Log) startGeneration(generation uint64) error {
 	l.s.fail("cannot write log", l.closeWriter())
 	l.mu.Lock()
 	l.list = segmentList{created: l.list.created}
-	l.last, l.lastTerm = 0, 0
+	l.last = 0
+	l.lastTerm = 0
 	l.recent = recentEntries{limit: l.recent.limit}
 	l.watermarkLimit = watermark{generation: generation}
 	l.mu.Unlock()
@@ -200,6 +202,7 @@ func (l *Log) startGeneration(generation uint64) error {
 	disk.Point(l.s.cfg.FS, "reseed.done")
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.damage, l.payloadDamage = nil, nil
+	l.damage = nil
+	l.payloadDamage = nil
 	return nil
 }

@@ -178,7 +178,9 @@ func (r *payloadReader) close() {
 	if r.file != nil {
 		r.st.s.fail("cannot read log", r.file.Close())
 	}
-	r.segment, r.file, r.table = segment{}, nil, nil
+	r.segment = segment{}
+	r.file = nil
+	r.table = nil
 }
 
 // readSegment reads the first payload, and those that follow it closely, with one system call.
@@ -246,7 +248,8 @@ func (r *payloadReader) position(p Pointer) (int64, error) {
 		if err := readAt(r.file, table, g.table+offsetLen*int64(p.Index-g.first)); err != nil {
 			return 0, err
 		}
-		r.table, r.tableFrom = table, p.Index
+		r.table = table
+		r.tableFrom = p.Index
 	}
 	return int64(binary.BigEndian.Uint32(r.table[offsetLen*(p.Index-r.tableFrom):])) + within, nil
 }

@@ -46,7 +46,8 @@ type summary struct {
 
 func (s *summary) addRun(series []byte, first, last uint64) {
 	if r := s.runs[string(series)]; r != nil {
-		r.first, r.last = min(r.first, first), max(r.last, last)
+		r.first = min(r.first, first)
+		r.last = max(r.last, last)
 		return
 	}
 	if s.runs == nil {

@@ -205,7 +205,8 @@ func (g *segment) recover(f io.ReaderAt, size int64) (lastTerm uint64, err error
 	err = scanSegment(f, size, g.first, math.MaxUint64, func(e *Entry, flags byte, end uint32) {
 		offsets = append(offsets, end)
 		if flags&recordEndsAppend != 0 {
-			g.last, lastTerm = e.Index, e.Term
+			g.last = e.Index
+			lastTerm = e.Term
 		}
 	})
 	// Drop the records of an incomplete Append. One offset per valid entry remains, and one for the end.

@@ -36,7 +36,8 @@ type shardAssignment struct {
 func (s *shardAssignment) update(self, leader string, now time.Time) {
 	switch {
 	case leader != "":
-		s.runs, s.leaderlessSince = leader == self, time.Time{}
+		s.runs = leader == self
+		s.leaderlessSince = time.Time{}
 	case s.leaderlessSince.IsZero():
 		s.leaderlessSince = now
 	case now.Sub(s.leaderlessSince) >= leaderlessTakeover:

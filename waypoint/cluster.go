@@ -55,7 +55,8 @@ func (w *Waypoint) removalProblem() string {
 }
 
 func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
-	c.Version, c.Removed = roster.Version, roster.Removed
+	c.Version = roster.Version
+	c.Removed = roster.Removed
 	describeFeatureLevel(c, roster, groups)
 	for i, g := range groups {
 		view := groupView(g)
@@ -149,9 +150,11 @@ func groupView(g Group) admin.Group {
 		lag := last - min(last, r.LastIndex)
 		replica := admin.Replica{Node: r.Node, Voter: r.Voter, Live: r.Live, Applied: r.Applied, Lag: lag}
 		if r.Live {
-			replica.CatchingUp, replica.Damaged = !r.CaughtUp && r.Problem == "", r.Damaged
+			replica.CatchingUp = !r.CaughtUp && r.Problem == ""
+			replica.Damaged = r.Damaged
 			replica.Problem = replicaProblem(r.Damaged, r.Problem)
-			replica.CopiedBytes, replica.TotalBytes = r.Transfer.Received, r.Transfer.Size
+			replica.CopiedBytes = r.Transfer.Received
+			replica.TotalBytes = r.Transfer.Size
 		} else {
 			replica.Replaced = slices.ContainsFunc(g.Reports, func(o raft.Report) bool { return o.Node == r.Node && o.Live })
 		}

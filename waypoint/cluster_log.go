@@ -140,7 +140,8 @@ type debouncer struct {
 // due takes a sample, and reports whether to log it.
 func (d *debouncer) due(state string) bool {
 	if d.stable += sampleInterval; state != d.last {
-		d.last, d.stable = state, 0
+		d.last = state
+		d.stable = 0
 	}
 	if state == d.logged {
 		d.pending = 0
@@ -149,6 +150,7 @@ func (d *debouncer) due(state string) bool {
 	if d.pending += sampleInterval; d.stable < logSettleTime && d.pending < logMaxDelay {
 		return false
 	}
-	d.logged, d.pending = state, 0
+	d.logged = state
+	d.pending = 0
 	return true
 }

@@ -100,7 +100,8 @@ func memberReport(node string, groups []Group) (report raft.Report, ready bool) 
 // describeFeatureLevel adds the cluster's feature level to c.
 func describeFeatureLevel(c *admin.Cluster, roster raft.Roster, groups []Group) {
 	plan := planFeatureLevel(roster, groups)
-	c.FeatureLevel, c.FeatureLevelBlockers = plan.current, plan.blockers
+	c.FeatureLevel = plan.current
+	c.FeatureLevelBlockers = plan.blockers
 	if plan.target > plan.current {
 		c.Warnings = append(c.Warnings, fmt.Sprintf("the feature level is about to rise from %d to %d, which rules out a rollback; "+
 			"to prevent that, restart a member with cluster.max-feature-level %[1]d now", plan.current, plan.target))
@@ -127,7 +128,9 @@ func (s *featureSettler) observe(plan featurePlan, now time.Time) (started, sett
 	case plan.target == plan.current:
 		s.target = 0
 	case plan.target != s.target:
-		s.target, s.since, started = plan.target, now, true
+		s.target = plan.target
+		s.since = now
+		started = true
 	default:
 		settled = now.Sub(s.since) >= s.delay
 	}

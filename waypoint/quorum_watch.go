@@ -32,7 +32,8 @@ func (q *quorumWatch) sample(problem string) {
 		if q.nextLog > 0 {
 			q.log.Info("every group has a quorum now", "after", q.lostFor)
 		}
-		q.lostFor, q.nextLog = 0, 0
+		q.lostFor = 0
+		q.nextLog = 0
 		return
 	}
 	if q.lostFor += sampleInterval; q.lostFor >= max(q.delay, q.nextLog) {

@@ -39,7 +39,8 @@ func Recover(ctx context.Context, cfg RecoveryConfig) (RecoveryReport, error) {
 		return RecoveryReport{}, err
 	}
 	r := &recovery{cfg: cfg, offlineState: state}
-	cfg.Machines, cfg.Repair = map[uint32]raft.StateMachine{MetaGroup: state.meta}, r.repair
+	cfg.Machines = map[uint32]raft.StateMachine{MetaGroup: state.meta}
+	cfg.Repair = r.repair
 	for _, s := range state.shards {
 		cfg.Machines[s.id] = s
 	}
@@ -208,7 +209,8 @@ func (r *recovery) updateCursors(s *offlineShard, update *pb.UpdateCursorsReques
 				c.Rename = append(c.Rename, &shard.Rename{Sub: x.Sub, Name: []byte(x.Name)})
 			}
 			if status := cur.Status; status.Removed != x.Removed {
-				status.Removed, status.Version = x.Removed, x.Version
+				status.Removed = x.Removed
+				status.Version = x.Version
 				c.SetStatus = append(c.SetStatus, shard.SetStatus{Sub: x.Sub, Status: status})
 			}
 		}

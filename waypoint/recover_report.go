@@ -60,7 +60,8 @@ func (o *offlineState) summarize() Summary {
 			if c.Retains() || c.Status.Removed {
 				continue
 			}
-			sum.Messages, sum.Bytes = sum.Messages+c.Backlog.Messages, sum.Bytes+c.Backlog.Bytes
+			sum.Messages += c.Backlog.Messages
+			sum.Bytes += c.Backlog.Bytes
 			sum.Backlogs = append(sum.Backlogs, Backlog{
 				ID: c.Sub, Name: c.Name, Owner: c.Owner, Address: c.Address, Queue: c.Owner == model.QueueOwner,
 				Messages: c.Backlog.Messages, Bytes: c.Backlog.Bytes,

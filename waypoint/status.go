@@ -24,7 +24,8 @@ type Status struct {
 func (w *Waypoint) Status() (s Status) {
 	if w.client != nil {
 		c := w.client.Status()
-		s.Partitioned, s.Stale = c.Partitioned, c.PartitionedFor
+		s.Partitioned = c.Partitioned
+		s.Stale = c.PartitionedFor
 		if c.Mode != "leased" {
 			s.NotReady = append(s.NotReady, fmt.Sprintf("no lease from meta's leader (%s, for %v)", c.Mode, s.Stale.Truncate(time.Second)))
 		}

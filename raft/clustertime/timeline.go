@@ -209,12 +209,14 @@ func (t *Timeline) confirm(j Jump) {
 		t.SetBack -= j.Size
 	case j.After+t.Offset < unsetClock:
 		// The clocks were set for the first time, which says nothing about how much time has passed.
-		passed, t.SetBack = 0, 0
+		passed = 0
+		t.SetBack = 0
 	case j.Size >= t.SetBack/2:
 		// Clocks that were set back have probably been corrected, which is not time passing. A much smaller jump is
 		// more likely downtime.
 		undone := min(j.Size, t.SetBack)
-		passed, t.SetBack = j.Size-undone, t.SetBack-undone
+		passed = j.Size - undone
+		t.SetBack -= undone
 	}
 	t.Offset += j.Size
 	if passed <= 0 {

@@ -26,7 +26,8 @@ func (c *Clock) Now() time.Time {
 func (c *Clock) Set(d time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.offset, c.stoppedAt = d, time.Time{}
+	c.offset = d
+	c.stoppedAt = time.Time{}
 }
 
 // Stop stops the clock.

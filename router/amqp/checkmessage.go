@@ -32,7 +32,8 @@ func (r *reader) checkSections() {
 	size := len(r.b)
 	next := SectionHeader
 	for len(r.b) > 0 {
-		r.typ, r.field = "message", ""
+		r.typ = "message"
+		r.field = ""
 		x, body := r.sectionKind()
 		if x < next && !s.repeats(body) {
 			r.outOfOrder()
@@ -79,7 +80,8 @@ func (r *reader) enter(items []byte) (rest []byte) {
 		return nil
 	}
 	r.entered++
-	rest, r.b = r.b, items
+	rest = r.b
+	r.b = items
 	return rest
 }
 

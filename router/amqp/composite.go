@@ -19,9 +19,11 @@ func (r *reader) composite(typ string, code uint64) fields {
 // fields starts reading a composite whose descriptor has been consumed.
 func (r *reader) fields(typ string) fields {
 	outer, field := r.typ, r.field
-	r.typ, r.field = typ, ""
+	r.typ = typ
+	r.field = ""
 	items, n := r.list()
-	r.typ, r.field = outer, field
+	r.typ = outer
+	r.field = field
 	return fields{reader: reader{b: items, err: r.err, typ: typ, zeroWidth: r.zeroWidth}, remaining: n}
 }
 

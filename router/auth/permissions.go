@@ -61,7 +61,8 @@ func (s *State) permissions(name string) *Permissions {
 	if user == nil {
 		return p
 	}
-	p.Roles, p.Level = user.Roles, LoggedIn
+	p.Roles = user.Roles
+	p.Level = LoggedIn
 	for _, roleName := range user.Roles {
 		level, _ := BuiltInRole(roleName)
 		p.Level = max(p.Level, level)

@@ -212,7 +212,9 @@ func (c *Conn) finish() error {
 	c.stopLocked()
 	c.loseSessionsLocked(nil)
 	c.refundAllLocked()
-	c.byRemoteChannel, c.byLocalChannel, c.links = nil, nil, 0
+	c.byRemoteChannel = nil
+	c.byLocalChannel = nil
+	c.links = 0
 	c.endTracesLocked()
 	c.flushRecordChargeLocked()
 	c.takeEventsLocked()
@@ -257,7 +259,9 @@ func (c *Conn) closeLocked(err *amqp.Error) {
 	if c.needClose || c.closeSent || c.dead {
 		return
 	}
-	c.needClose, c.closeErr, c.localErr = true, err, err
+	c.needClose = true
+	c.closeErr = err
+	c.localErr = err
 	c.discarding = true
 	c.refused = c.openDeferred
 	c.openDeferred = false // an open must precede the close
@@ -357,7 +361,9 @@ func (c *Conn) Stats() Stats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.stats
-	st.Queued, st.QueuedBytes, st.Links = c.queued, c.queuedBytes, c.links
+	st.Queued = c.queued
+	st.QueuedBytes = c.queuedBytes
+	st.Links = c.links
 	for _, s := range c.byLocalChannel {
 		if s != nil {
 			st.Sessions++

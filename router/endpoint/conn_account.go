@@ -131,7 +131,11 @@ func (s *Session) unchargeLocked() {
 		}
 	}
 	// A pinned link must not keep the others in memory.
-	s.byHandle, s.byRemote, s.remoteDetached, s.byName, s.blocked = nil, nil, nil, nil, nil
+	s.byHandle = nil
+	s.byRemote = nil
+	s.remoteDetached = nil
+	s.byName = nil
+	s.blocked = nil
 	s.dirtyLinks = fifo[*link]{}
 }
 

@@ -59,7 +59,8 @@ func (c *Conn) startTLS() error {
 	}
 	rd := &c.rd
 	buffered := append([]byte(nil), rd.chunk.b[rd.r:rd.w]...) // the peer may have pipelined its ClientHello
-	rd.r, rd.w = 0, 0
+	rd.r = 0
+	rd.w = 0
 	t := tls.Server(WithPrefix(c.socket, buffered), c.cfg.TLS)
 	if err := t.Handshake(); err != nil {
 		return fmt.Errorf("%w: TLS: %w", ErrHandshake, err)

@@ -237,7 +237,8 @@ func (rd *reader) fill() bool {
 // must wait for memory, which cannot happen before the open.
 func (rd *reader) prepareBuffer() bool {
 	if rd.discardInput {
-		rd.r, rd.w = 0, 0
+		rd.r = 0
+		rd.w = 0
 	}
 	size := len(rd.chunk.b)
 	buffered := rd.w - rd.r
@@ -264,10 +265,12 @@ func (rd *reader) prepareBuffer() bool {
 		rd.chunk = newChunk(size)
 		copy(rd.chunk.b, old.b[rd.r:rd.w])
 		old.release()
-		rd.r, rd.w = 0, buffered
+		rd.r = 0
+		rd.w = buffered
 	case rd.r > 0 && !rd.chunk.shared() && (buffered == 0 || len(rd.chunk.b)-rd.w < buffered+smallChunk):
 		copy(rd.chunk.b, rd.chunk.b[rd.r:rd.w])
-		rd.r, rd.w = 0, buffered
+		rd.r = 0
+		rd.w = buffered
 	}
 	return true
 }
@@ -283,7 +286,8 @@ func (rd *reader) trim(all bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.events) == 0 && cap(c.events)+cap(rd.handling) > 8*rd.maxEvents+32 {
-		c.events, rd.handling = nil, nil
+		c.events = nil
+		rd.handling = nil
 	}
 	rd.maxEvents = 0
 	c.freeIn.trim(all)
@@ -323,7 +327,8 @@ func (rd *reader) armDeadline() {
 	if c.needClose || c.closeSent || len(c.events) > 0 {
 		return // closeLocked or interruptReaderLocked has set the deadline
 	}
-	rd.deadlineSet, rd.readDeadline = true, until
+	rd.deadlineSet = true
+	rd.readDeadline = until
 	_ = c.nc.SetReadDeadline(until)
 }
 

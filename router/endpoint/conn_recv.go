@@ -123,7 +123,8 @@ func (c *Conn) receiveOpenLocked(f amqp.Frame) {
 	c.remote = o
 	c.rd.opened = true
 	// Cap outgoing frames even if the peer accepts more, because a large frame delays all other links.
-	c.maxFrameSize, c.maxAttachSize = min(o.MaxFrameSize, maxOutFrameSize), min(o.MaxFrameSize, maxOutAttachSize)
+	c.maxFrameSize = min(o.MaxFrameSize, maxOutFrameSize)
+	c.maxAttachSize = min(o.MaxFrameSize, maxOutAttachSize)
 	c.channelMax = min(o.ChannelMax, c.cfg.ChannelMax)
 	c.heartbeatInterval = idle / 2
 	c.events = append(c.events, event{kind: evOpened, extra: &eventExtra{open: o}})
@@ -197,7 +198,9 @@ func (c *Conn) receiveCloseLocked(f amqp.Frame) {
 		}
 	}
 	c.loseSessionsLocked(nil)
-	c.needClose, c.discarding, c.openDeferred = true, true, false
+	c.needClose = true
+	c.discarding = true
+	c.openDeferred = false
 	c.closeWait = closeWaitHandler
 	c.closeDeadline = time.Now().Add(c.cfg.CloseTimeout)
 	_ = c.nc.SetDeadline(c.closeDeadline)

@@ -165,7 +165,8 @@ func (w *writer) sessionLocked(s *Session) bool {
 		w.linkLocked(l)
 	}
 	if s.needEnd {
-		s.needEnd, s.endSent = false, true
+		s.needEnd = false
+		s.endSent = true
 		e := &amqp.End{Error: s.endErr}
 		for !w.frameLocked(s.localChannel, e) {
 			e.Error = shortenError(e.Error)
@@ -253,7 +254,8 @@ func (w *writer) linkLocked(l *link) {
 		w.linkFlowLocked(l)
 	}
 	if l.needDetach {
-		l.needDetach, l.detachSent = false, true
+		l.needDetach = false
+		l.detachSent = true
 		w.detach = amqp.Detach{Handle: l.handle, Closed: l.detachClosed, Error: l.detachErr}
 		for !w.frameLocked(s.localChannel, &w.detach) {
 			w.detach.Error = shortenError(w.detach.Error)
@@ -298,7 +300,8 @@ func (w *writer) linkFlowLocked(l *link) {
 		}
 		f.Available = amqp.Some(r.available)
 		f.Drain = r.draining
-		f.Properties, r.properties = r.properties, nil
+		f.Properties = r.properties
+		r.properties = nil
 	} else {
 		snd := l.snd
 		f.DeliveryCount = amqp.Some(snd.count)
@@ -306,7 +309,8 @@ func (w *writer) linkFlowLocked(l *link) {
 		f.Available = amqp.Some(max(snd.available, uint32(snd.queue.len())))
 		f.Drain = snd.draining || snd.drainReply
 		f.Properties = snd.properties
-		snd.drainReply, snd.properties = false, nil
+		snd.drainReply = false
+		snd.properties = nil
 	}
 	if !w.frameLocked(s.localChannel, f) {
 		f.Properties = nil
@@ -324,6 +328,8 @@ func (s *Sender) finishDrainLocked() {
 	s.noteNoCreditLocked(s.credit > 0)
 	s.count += s.credit
 	s.credit = 0
-	s.drained, s.draining = false, false
-	s.drainReply, s.needFlow = true, true
+	s.drained = false
+	s.draining = false
+	s.drainReply = true
+	s.needFlow = true
 }

@@ -183,7 +183,8 @@ func (t *Trace) add(f TracedFrame, body []byte, extra [][]byte) {
 		t.missed++
 		return
 	}
-	f.Missed, t.missed = t.missed, 0
+	f.Missed = t.missed
+	t.missed = 0
 	f.Body = slices.Clone(body)
 	if t.payload > 0 && f.Payload > 0 {
 		f.Head = slices.Clone(payload[:min(len(payload), t.payload)])

@@ -191,7 +191,9 @@ func (w *writer) flush() error {
 		w.pieces[i].message.Release()
 	}
 	clear(w.pieces)
-	w.buf, w.pieces, w.pieceBytes = w.buf[:0], w.pieces[:0], 0
+	w.buf = w.buf[:0]
+	w.pieces = w.pieces[:0]
+	w.pieceBytes = 0
 	w.lastWrite = time.Now()
 	return err
 }

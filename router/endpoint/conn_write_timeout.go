@@ -137,12 +137,15 @@ func (c *Conn) checkWriteProgress() {
 // sufficient reports whether the peer has sustained minWriteRate during this write since it last did.
 func (p *writeProgress) sufficient(write, bytes uint64, now time.Time) bool {
 	if write != p.write {
-		p.write, p.lastBytes, p.lastTime = write, bytes, now
+		p.write = write
+		p.lastBytes = bytes
+		p.lastTime = now
 		return false
 	}
 	if float64(bytes-p.lastBytes) < minWriteRate*now.Sub(p.lastTime).Seconds() {
 		return false
 	}
-	p.lastBytes, p.lastTime = bytes, now
+	p.lastBytes = bytes
+	p.lastTime = now
 	return true
 }

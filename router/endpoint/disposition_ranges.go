@@ -31,7 +31,8 @@ func (r *dispositionRanges) pop() {
 	r.list[r.head] = deliveryRange{}
 	r.head++
 	if r.head == len(r.list) {
-		r.list, r.head = r.list[:0], 0
+		r.list = r.list[:0]
+		r.head = 0
 		if cap(r.list) > 1024 {
 			r.list = nil
 		}

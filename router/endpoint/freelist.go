@@ -48,7 +48,8 @@ func (f *freeList[T]) put(v *T, limit int) bool {
 // trim drops the objects that went unused since the last trim, or all of them.
 func (f *freeList[T]) trim(all bool) {
 	if all {
-		f.items, f.minLen = nil, 0
+		f.items = nil
+		f.minLen = 0
 	}
 	n := len(f.items) - f.minLen
 	if f.minLen > 0 {

@@ -31,7 +31,8 @@ func (t *idTable[T]) page(no uint32) *idPage[T] {
 	}
 	p := t.pages[no]
 	if p != nil {
-		t.last, t.lastNo = p, no
+		t.last = p
+		t.lastNo = no
 	}
 	return p
 }
@@ -42,7 +43,8 @@ func (t *idTable[T]) put(id uint32, v *T) {
 	p := t.page(no)
 	if p == nil {
 		if n := len(t.spare); n > 0 {
-			p, t.spare = t.spare[n-1], t.spare[:n-1]
+			p = t.spare[n-1]
+			t.spare = t.spare[:n-1]
 		} else {
 			p = new(idPage[T])
 		}
@@ -51,7 +53,8 @@ func (t *idTable[T]) put(id uint32, v *T) {
 		}
 		t.pages[no] = p
 		t.maxPages = max(t.maxPages, len(t.pages))
-		t.last, t.lastNo = p, no
+		t.last = p
+		t.lastNo = no
 	}
 	s := &p.slot[id%idPageSize]
 	if *s == nil {

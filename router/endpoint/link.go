@@ -153,7 +153,9 @@ func (l *link) acceptLocked(response amqp.Attach) bool {
 		return false
 	}
 	l.clearPendingLocked()
-	response.Name, response.Handle, response.Role = l.name, l.handle, l.role
+	response.Name = l.name
+	response.Handle = l.handle
+	response.Role = l.role
 	l.setLocalLocked(response)
 	l.needAttach = true
 	l.markDirtyLocked()
@@ -229,7 +231,9 @@ func (l *link) detachLocked(closed bool, err *amqp.Error) bool {
 		l.setLocalLocked(refusal)
 		l.needAttach = true
 	}
-	l.needDetach, l.detachClosed, l.detachErr = true, closed, err
+	l.needDetach = true
+	l.detachClosed = closed
+	l.detachErr = err
 	l.failed = err != nil
 	l.dropLocked()
 	l.markDirtyLocked()
@@ -278,7 +282,10 @@ func (l *link) failLocked(err *amqp.Error) {
 // abandonLocked ends a locally initiated link whose attach has not been sent and cannot be.
 func (l *link) abandonLocked(err *amqp.Error) {
 	l.notifyDetachedLocked(Detached{Err: err, Lost: true})
-	l.needAttach, l.needDetach, l.detachSent, l.detachRcvd = false, false, true, true
+	l.needAttach = false
+	l.needDetach = false
+	l.detachSent = true
+	l.detachRcvd = true
 	l.releaseLocked()
 }
 

@@ -51,8 +51,10 @@ func (s *Session) newLinkLocked(role amqp.Role, a amqp.Attach, data any) (*link,
 	if l == nil {
 		return nil, ErrLimit
 	}
-	l.initiated, l.data = true, data
-	a.Handle, a.Role = l.handle, role
+	l.initiated = true
+	l.data = data
+	a.Handle = l.handle
+	a.Role = role
 	l.setLocalLocked(a)
 	l.needAttach = true
 	l.markDirtyLocked()
@@ -178,7 +180,9 @@ func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	}
 	l.held = held
 	c.refusedLinks++
-	l.refused, l.pending, l.notified = true, true, true
+	l.refused = true
+	l.pending = true
+	l.notified = true
 	s.bindLocked(l, &amqp.Attach{Name: a.Name, Handle: a.Handle, Role: a.Role, SndSettleMode: a.SndSettleMode,
 		RcvSettleMode: a.RcvSettleMode}, size)
 	l.failLocked(err)
@@ -191,7 +195,8 @@ func (s *Session) bindLocked(l *link, a *amqp.Attach, size int64) {
 		s.remoteDetached = append(s.remoteDetached, make([]bool, n-len(s.remoteDetached))...)
 	}
 	s.byRemote[a.Handle], s.remoteDetached[a.Handle] = l, false
-	l.remote, l.size = a, size
+	l.remote = a
+	l.size = size
 	s.conn.attachBytes += size
 	if l.rcv != nil {
 		l.rcv.initCountLocked(a.InitialDeliveryCount.Or(0))
@@ -223,7 +228,8 @@ func (s *Session) receiveDetachLocked(d *amqp.Detach) {
 		return
 	}
 	s.byRemote[d.Handle], s.remoteDetached[d.Handle] = nil, true
-	l.detachRcvd, l.peerClosed = true, d.Closed
+	l.detachRcvd = true
+	l.peerClosed = d.Closed
 	l.notifyDetachedLocked(Detached{Closed: d.Closed, Err: d.Error, Response: l.needDetach || l.detachSent})
 	l.releaseLocked()
 }

@@ -31,7 +31,11 @@ func (w *writer) attachLocked(l *link) bool {
 		s.conn.interruptReaderLocked()
 		return false
 	}
-	a.Source, a.Target, a.Coordinator, a.OtherSource, a.OtherTarget = nil, nil, nil, nil, nil
+	a.Source = nil
+	a.Target = nil
+	a.Coordinator = nil
+	a.OtherSource = nil
+	a.OtherTarget = nil
 	if !w.frameLocked(s.localChannel, &a) {
 		s.endLocked(err)
 		return false
@@ -49,12 +53,14 @@ var attachTrimSteps = []func(a *amqp.Attach){
 	func(a *amqp.Attach) {
 		if a.Source != nil {
 			source := *a.Source // copy: the original belongs to the Handler or the peer's attach
-			source.Capabilities, source.DynamicNodeProperties = nil, nil
+			source.Capabilities = nil
+			source.DynamicNodeProperties = nil
 			a.Source = &source
 		}
 		if a.Target != nil {
 			target := *a.Target
-			target.Capabilities, target.DynamicNodeProperties = nil, nil
+			target.Capabilities = nil
+			target.DynamicNodeProperties = nil
 			a.Target = &target
 		}
 	},

@@ -87,7 +87,10 @@ func (l *link) infoLocked() LinkInfo {
 			l.session.remoteWindow, s.unsettled.n, s.queue.len(), s.credit == 0
 	} else {
 		r := l.rcv
-		i.Credit, i.Window, i.Unsettled, i.Available = serialDistance(r.count, r.limit), l.session.window, r.unsettled.n, r.available
+		i.Credit = serialDistance(r.count, r.limit)
+		i.Window = l.session.window
+		i.Unsettled = r.unsettled.n
+		i.Available = r.available
 		noCredit = i.Credit == 0
 	}
 	if noCredit {

@@ -20,7 +20,8 @@ type listElem[T any] interface {
 
 func (l *list[T, P]) pushBack(e *T) {
 	k := P(e).node()
-	k.prev, k.next = l.last, nil
+	k.prev = l.last
+	k.next = nil
 	l.n++
 	if l.last == nil {
 		l.first = e
@@ -42,6 +43,7 @@ func (l *list[T, P]) remove(e *T) {
 	} else {
 		P(k.next).node().prev = k.prev
 	}
-	k.prev, k.next = nil, nil
+	k.prev = nil
+	k.next = nil
 	l.n--
 }

@@ -38,7 +38,8 @@ func NewMessage(payload []byte, budget *Budget) *Message {
 // of owner, is not charged to any Budget, and must not change until owner.Release is called.
 func NewBorrowedMessage(payload []byte, owner Releaser) *Message {
 	m := borrowedMessages.Get().(*Message)
-	m.data, m.owner = payload, owner
+	m.data = payload
+	m.owner = owner
 	m.refs.Store(1)
 	return m
 }
@@ -71,7 +72,9 @@ func (m *Message) releaseN(n int32) {
 		m.chunk.releaseForMessage(m.budget)
 		m.chunk = nil
 	}
-	m.data, m.budget, m.charge = nil, nil, 0
+	m.data = nil
+	m.budget = nil
+	m.charge = 0
 	if m.owner != nil {
 		m.owner.Release()
 		m.owner = nil

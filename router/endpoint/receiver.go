@@ -276,7 +276,8 @@ func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
 		r.cur.counted = r.cur.counted || r.cur.open
 		r.count = f.DeliveryCount.Value
 		if serialLess(r.limit, r.count) {
-			r.limit, r.announced = r.count, r.count
+			r.limit = r.count
+			r.announced = r.count
 		}
 		if serialLess(r.maxAnnounced, r.count) {
 			r.maxAnnounced = r.count // or the sender could gain credit by advancing the count until it wraps
@@ -309,7 +310,9 @@ func (r *Receiver) senderStateLocked(d *inDelivery, state amqp.DeliveryState, se
 			r.cur.state = boundedState(state)
 		}
 		if settled {
-			r.cur.settled, r.cur.disposed, r.cur.in = true, true, nil
+			r.cur.settled = true
+			r.cur.disposed = true
+			r.cur.in = nil
 			r.untrackLocked(d)
 		}
 		return
@@ -319,7 +322,9 @@ func (r *Receiver) senderStateLocked(d *inDelivery, state amqp.DeliveryState, se
 	}
 	if settled {
 		if r.cur.in == d {
-			r.cur.settled, r.cur.disposed, r.cur.in = true, true, nil
+			r.cur.settled = true
+			r.cur.disposed = true
+			r.cur.in = nil
 		}
 		r.untrackLocked(d)
 	}
@@ -333,7 +338,8 @@ func (r *Receiver) trackLocked(id uint32) *inDelivery {
 	if d == nil {
 		d = &inDelivery{conn: c, gen: 1}
 	}
-	d.receiver, d.id = r, id
+	d.receiver = r
+	d.id = id
 	r.session.inUnsettled.put(id, d)
 	r.unsettled.pushBack(d)
 	return d
@@ -346,7 +352,10 @@ func (r *Receiver) untrackLocked(d *inDelivery) {
 	r.session.inUnsettled.remove(d.id)
 	r.unsettled.remove(d)
 	d.gen++
-	d.receiver, d.second, d.hasOutcome, d.refused = nil, false, false, false
+	d.receiver = nil
+	d.second = false
+	d.hasOutcome = false
+	d.refused = false
 	c.freeIn.put(d, maxFreeRecords)
 }
 

@@ -134,7 +134,8 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 		s.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "delivery-id %d does not follow %d", id, s.lastID))
 		return false
 	}
-	s.received, s.lastID = true, id
+	s.received = true
+	s.lastID = id
 
 	cur := &r.cur
 	cur.open, cur.id, cur.format, cur.state = true, id, t.MessageFormat.Or(0), boundedState(t.State)
@@ -254,7 +255,8 @@ func (r *Receiver) completeLocked(t *amqp.Transfer) {
 		e.in, e.gen, e.second = cur.in, cur.in.gen, cur.in.second
 	}
 	c.events = append(c.events, e)
-	cur.message, cur.in = nil, nil
+	cur.message = nil
+	cur.in = nil
 	r.resetPartialLocked()
 }
 
@@ -275,7 +277,8 @@ func (r *Receiver) refuseLocked() {
 	s.inDispositions.add(d.id, !d.second, outcome)
 	s.markDirtyLocked()
 	if d.second {
-		d.hasOutcome, d.refused = true, true
+		d.hasOutcome = true
+		d.refused = true
 	} else {
 		r.untrackLocked(d)
 	}

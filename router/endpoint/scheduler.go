@@ -17,7 +17,8 @@ func (q *fifo[T]) push(v T) {
 	if q.head > len(q.items)/2 && len(q.items) == cap(q.items) {
 		n := copy(q.items, q.items[q.head:])
 		clear(q.items[n:])
-		q.items, q.head = q.items[:n], 0
+		q.items = q.items[:n]
+		q.head = 0
 	}
 	q.items = append(q.items, v)
 }
@@ -30,7 +31,8 @@ func (q *fifo[T]) pop() T {
 	q.items[q.head] = zero
 	q.head++
 	if q.head == len(q.items) {
-		q.items, q.head = q.items[:0], 0
+		q.items = q.items[:0]
+		q.head = 0
 		if cap(q.items) > 2048 {
 			q.items = nil
 		}

@@ -215,7 +215,11 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 		}
 		size = len(o.Prefix) // the Stream accounts for the Tap's bytes
 	}
-	d.sender, d.format, d.cookie, d.holdSettle, d.state = s, o.Format, o.Cookie, o.HoldSettle, o.State
+	d.sender = s
+	d.format = o.Format
+	d.cookie = o.Cookie
+	d.holdSettle = o.HoldSettle
+	d.state = o.State
 	d.cookieRecords = uint16(o.CookieSize / recordSize)
 	c.chargeRecordsLocked(int(d.cookieRecords))
 	d.settled = s.presettleLocked(o.Settled)

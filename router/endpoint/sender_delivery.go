@@ -88,7 +88,8 @@ func (d *outDelivery) releasePrefixLocked() {
 	if m == nil {
 		return
 	}
-	d.prefixMessage, d.prefix = nil, nil
+	d.prefixMessage = nil
+	d.prefix = nil
 	if cap(m.buf) == 1<<minClass && c.freePrefixes.put(m, maxFreePrefixes) {
 		c.cfg.Budget.Release(m.charge)
 		return
@@ -111,7 +112,8 @@ func (s *Sender) receiveStateLocked(d *outDelivery, state amqp.DeliveryState, se
 		s.settleLocked(d, trimState(state, maxEchoFootprint))
 	default:
 		d.hasOutcome = d.hasOutcome || amqp.IsOutcome(state)
-		e.out, e.gen = d, d.gen
+		e.out = d
+		e.gen = d.gen
 	}
 	c.events = append(c.events, e)
 }
@@ -187,7 +189,9 @@ func (s *Sender) dropPayloadLocked(d *outDelivery) {
 		d.closeTapLocked()
 	}
 	d.releasePrefixLocked()
-	d.message, d.tail, d.sent = nil, nil, 0
+	d.message = nil
+	d.tail = nil
+	d.sent = 0
 }
 
 // newOutLocked allocates a delivery record and charges it to the Budget.
@@ -211,8 +215,14 @@ func (c *Conn) releaseOutLocked(d *outDelivery) {
 // freeLocked recycles a delivery record, which makes references to it stale.
 func (s *Sender) freeLocked(d *outDelivery) {
 	d.gen++
-	d.sender, d.message, d.tap, d.tail, d.state, d.cookie = nil, nil, nil, nil, nil, nil
-	d.presettled, d.tracked = false, false
+	d.sender = nil
+	d.message = nil
+	d.tap = nil
+	d.tail = nil
+	d.state = nil
+	d.cookie = nil
+	d.presettled = false
+	d.tracked = false
 	d.hasState = false
 	d.started, d.finished, d.settled, d.holdSettle, d.hasOutcome, d.revoked, d.aborted = false,
 		false, false, false, false, false, false

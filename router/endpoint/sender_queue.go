@@ -61,7 +61,8 @@ func (s *Sender) creditLocked() uint32 {
 	if s.capacity.reported {
 		s.capacity.remaining = min(s.capacity.remaining, free)
 	} else {
-		s.capacity.reported, s.capacity.remaining = true, free
+		s.capacity.reported = true
+		s.capacity.remaining = free
 	}
 	return uint32(free)
 }

@@ -43,7 +43,8 @@ func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, mode Rev
 				s.settleLocked(d, state)
 				continue
 			}
-			d.revoked, d.state = true, state
+			d.revoked = true
+			d.state = state
 		}
 		if d.revoked {
 			deferred++

@@ -93,7 +93,8 @@ func (s *Session) endLocked(err *amqp.Error) {
 	if s.needEnd || s.endSent || s.conn.closingLocked() {
 		return
 	}
-	s.needEnd, s.endErr = true, err
+	s.needEnd = true
+	s.endErr = err
 	for _, l := range s.byHandle {
 		if l != nil {
 			l.dropLocked()
@@ -139,7 +140,8 @@ func (s *Session) liveLocked() bool {
 
 // receiveBeginLocked applies the peer's begin.
 func (s *Session) receiveBeginLocked(channel uint16, b *amqp.Begin) {
-	s.remoteChannel, s.remote = channel, b
+	s.remoteChannel = channel
+	s.remote = b
 	s.nextIncoming = b.NextOutgoingID
 	// Transfers sent before the peer's begin count against its window.
 	s.remoteWindow = remainingWindow(0, b.IncomingWindow, s.nextOutgoing)
@@ -275,7 +277,10 @@ func (s *Session) releaseLocked() {
 // abandonLocked ends a locally initiated session whose begin has not been sent and cannot be.
 func (s *Session) abandonLocked(err *amqp.Error) {
 	s.notifyEndedLocked(err)
-	s.needBegin, s.needEnd, s.endSent, s.endRcvd = false, false, true, true
+	s.needBegin = false
+	s.needEnd = false
+	s.endSent = true
+	s.endRcvd = true
 	s.releaseLocked()
 }
 
@@ -286,7 +291,8 @@ func (s *Session) receiveFlowLocked(f *amqp.Flow) {
 	if s.nextOutgoing == s.nextOutgoingAtFlow && s.transfers == s.transfersAtFlow {
 		s.conn.rd.unproductiveFrames++
 	}
-	s.nextOutgoingAtFlow, s.transfersAtFlow = s.nextOutgoing, s.transfers
+	s.nextOutgoingAtFlow = s.nextOutgoing
+	s.transfersAtFlow = s.transfers
 	s.unblockLocked()
 	if !f.Handle.Set {
 		if f.Echo {

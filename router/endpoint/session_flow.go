@@ -63,7 +63,8 @@ const unlimitedWindow = math.MaxInt32
 func (c *Conn) UnlimitWindows() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.cfg.SessionWindow, c.cfg.WindowBytes = unlimitedWindow, 0
+	c.cfg.SessionWindow = unlimitedWindow
+	c.cfg.WindowBytes = 0
 }
 
 // Throttle stops renewing the session's incoming window, from a call with true until a matching one with false. Calls nest.
@@ -118,7 +119,8 @@ func (s *Session) targetWindowLocked() uint32 {
 	if n := s.transfers - s.sampleStart; n > 0 {
 		if avg := s.sampleBytes / n; avg > s.avgPayload || n >= minSampleFrames {
 			s.avgPayload = max(avg, (s.avgPayload+avg)/2, 1)
-			s.sampleStart, s.sampleBytes = s.transfers, 0
+			s.sampleStart = s.transfers
+			s.sampleBytes = 0
 		}
 	}
 	frames := max(uint64(cfg.WindowBytes)/s.avgPayload, minWindow)

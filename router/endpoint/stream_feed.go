@@ -43,7 +43,10 @@ const feedReadAhead = 256 << 10
 func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Feed {
 	f := &Feed{tail: tail, end: end}
 	st := &f.stream
-	st.source, st.pressure, st.maxLag, st.overrunMargin = f, &f.pressure, feedReadAhead, 1<<62
+	st.source = f
+	st.pressure = &f.pressure
+	st.maxLag = feedReadAhead
+	st.overrunMargin = 1 << 62
 	st.segments.push(segment{m: m.Retain(), b: b})
 	st.size = int64(len(b))
 	f.Tap = st.Tap(0, -1) // a negative limit blocks reading until the writer reaches the delivery

@@ -144,7 +144,8 @@ func (r *Receiver) completeStreamLocked() {
 	c, st := r.session.conn, r.cur.stream
 	st.complete()
 	c.events = append(c.events, event{kind: evStream, link: &r.link, final: true, extra: &eventExtra{stream: st}})
-	r.cur.stream, r.cur.in = nil, nil
+	r.cur.stream = nil
+	r.cur.in = nil
 }
 
 // abortStreamLocked aborts the current Stream, if any. Any goroutine may call it.

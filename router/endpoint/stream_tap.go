@@ -64,7 +64,8 @@ func (t *Tap) bind(d *outDelivery) (ok, unblocked bool) {
 	if st.state == streamAborted || t.closed || t.conn != nil {
 		return false, false
 	}
-	t.conn, t.out = d.conn, d
+	t.conn = d.conn
+	t.out = d
 	if st.receiver != nil {
 		t.maxLag = st.maxLag
 	}
@@ -160,7 +161,8 @@ func (t *Tap) close() (unblocked bool) {
 	if t.closed {
 		return false
 	}
-	t.closed, t.out = true, nil
+	t.closed = true
+	t.out = nil
 	st.segmentAt(t.segment-st.first).taps--
 	last := len(st.taps) - 1
 	st.taps[t.index] = st.taps[last]

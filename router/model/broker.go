@@ -257,7 +257,8 @@ func (p *Policy) applyBrokerRules() {
 			p.brokered[r.Address] = r.Mode
 		}
 		if rule := *p.For(r.Address); !rule.Distribution.Anycast() {
-			rule.Type, rule.Distribution = "", Balanced
+			rule.Type = ""
+			rule.Distribution = Balanced
 			p.tree.Set(r.Address, &rule)
 		}
 	}

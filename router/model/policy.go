@@ -156,7 +156,8 @@ func (d Distribution) Anycast() bool { return d == Closest || d == Balanced }
 // Prepare resolves inheritance and builds the indexes that make lookups fast. Call it before sharing the policy.
 func (p *Policy) Prepare() {
 	rules := slices.Clone(p.Rules)
-	p.deadLetterAddresses, p.deadLetterRules = map[string]struct{}{p.Default.DeadLetterAddress: {}}, nil
+	p.deadLetterAddresses = map[string]struct{}{p.Default.DeadLetterAddress: {}}
+	p.deadLetterRules = nil
 	for i := range rules {
 		r := &rules[i]
 		for j := range fields {

@@ -156,6 +156,7 @@ type SubscriptionState struct {
 
 // Consumer is the router's side of a subscriber link. The store calls its methods one at a time and in order, and never
 // from within a Subscription method. They must not block. One call may still arrive after Subscription.Detach.
+// At an edge, Drained and Unconfirmed may overlap with other calls.
 type Consumer interface {
 	// Attached is the first call if the attach succeeds.
 	Attached(SubscriptionInfo)

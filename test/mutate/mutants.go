@@ -50,7 +50,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "broker-rejection-drops-a-stored-message", guarantee: "G1",
-		edits: []edit{{"router/internal/bridge/outcome.go", `d.outcome, d.pause = amqp.Modified{DeliveryFailed: true}, true`, ``}},
+		edits: []edit{{"router/internal/bridge/outcome.go", "d.outcome = amqp.Modified{DeliveryFailed: true}\n\t\td.pause = true", ``}},
 		pkg:   "./test/e2e/broker", test: "TestG01BrokerRejectionDropsNothing",
 		assertion: `messages at the broker`,
 	},
@@ -523,7 +523,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "unsubscribe-races-with-attach", guarantee: "G02",
-		edits: []edit{{"waypoint/internal/meta/links.go", `o.Gen, o.Unused = s.Gen, true`, `o.Gen = 0`}},
+		edits: []edit{{"waypoint/internal/meta/links.go", "o.Gen = s.Gen\n\t\to.Unused = true", `o.Gen = 0`}},
 		pkg:   "./waypoint/internal/meta", test: "TestG02AttachWinsAgainstRemovalAsUnused",
 		assertion: `resource-locked`,
 	},

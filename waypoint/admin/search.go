@@ -71,7 +71,8 @@ func (s *Subscription) Summary() SubscriptionSummary {
 		out.In, out.Out, out.Limit, out.LimitSeconds = f.In.Messages, f.Out.Messages, f.Limit, seconds(f.LimitIn)
 	}
 	if limit, share := s.nearestLimit(); share >= 1 { // the forecast ignores a full backlog that does not grow
-		out.Limit, out.LimitSeconds = limit.String(), 0
+		out.Limit = limit.String()
+		out.LimitSeconds = 0
 	}
 	if len(s.BlockedReasons) > 0 {
 		out.Blocked = s.BlockedReasons[0].Reason

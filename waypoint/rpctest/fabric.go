@@ -85,7 +85,11 @@ func (f *Fabric) Block(a, b string, group uint32) {
 // Heal ends all partitions, blocks and packet loss between two nodes.
 func (f *Fabric) Heal(a, b string) {
 	f.change(true, both(a, b), func(p *path) {
-		p.partitioned, p.blackholed, p.blocked, p.dropNext, p.maxSize = false, false, nil, 0, 0
+		p.partitioned = false
+		p.blackholed = false
+		p.blocked = nil
+		p.dropNext = 0
+		p.maxSize = 0
 		p.cond.Signal()
 	})
 }

@@ -37,7 +37,9 @@ func InitCA(dir, cluster string, validity time.Duration) (Issued, error) {
 	if err != nil {
 		return Issued{}, err
 	}
-	tmpl.IsCA, tmpl.BasicConstraintsValid, tmpl.MaxPathLenZero = true, true, true
+	tmpl.IsCA = true
+	tmpl.BasicConstraintsValid = true
+	tmpl.MaxPathLenZero = true
 	tmpl.KeyUsage = x509.KeyUsageCertSign | x509.KeyUsageCRLSign
 	issued, err := write(pairIn(dir, CAName), tmpl, nil, false)
 	if errors.Is(err, fs.ErrExist) {
@@ -139,8 +141,12 @@ func Renew(dir string, p Pair, validity time.Duration, otherCA bool) (Issued, er
 	if err != nil {
 		return Issued{}, err
 	}
-	tmpl.KeyUsage, tmpl.ExtKeyUsage = x509.KeyUsageDigitalSignature, old.ExtKeyUsage
-	tmpl.DNSNames, tmpl.IPAddresses, tmpl.URIs, tmpl.EmailAddresses = old.DNSNames, old.IPAddresses, old.URIs, old.EmailAddresses
+	tmpl.KeyUsage = x509.KeyUsageDigitalSignature
+	tmpl.ExtKeyUsage = old.ExtKeyUsage
+	tmpl.DNSNames = old.DNSNames
+	tmpl.IPAddresses = old.IPAddresses
+	tmpl.URIs = old.URIs
+	tmpl.EmailAddresses = old.EmailAddresses
 	return write(p, tmpl, ca, true)
 }
 

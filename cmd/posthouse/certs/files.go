@@ -187,7 +187,8 @@ func (s *Set) Server() *tls.Config {
 	return s.server(func(l *loaded) *tls.Config {
 		c := &tls.Config{}
 		if l.ca != nil {
-			c.ClientCAs, c.ClientAuth = l.ca, tls.VerifyClientCertIfGiven
+			c.ClientCAs = l.ca
+			c.ClientAuth = tls.VerifyClientCertIfGiven
 		}
 		return c
 	})
@@ -199,7 +200,8 @@ func (s *Set) server(build func(*loaded) *tls.Config) *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		l := s.current.Load()
 		c := build(l)
-		c.MinVersion, c.Certificates = tls.VersionTLS12, l.certs
+		c.MinVersion = tls.VersionTLS12
+		c.Certificates = l.certs
 		return c, nil
 	}}
 }

@@ -53,7 +53,8 @@ func (g *Group) Reload() { g.poll(time.Now(), true) }
 func (g *Group) poll(now time.Time, requested bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.previous, g.found = g.found, map[string]bool{}
+	g.previous = g.found
+	g.found = map[string]bool{}
 	var changed, failed bool
 	var refused string // the node's certificate file, if it cannot be loaded; clients would most likely refuse it too
 	for _, s := range g.sets {

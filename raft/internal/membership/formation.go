@@ -57,7 +57,8 @@ func (m Membership) Member() bool { return m.State == StateFormed || m.State == 
 
 // Joined returns the membership of a directory that joins m's formation.
 func (m Membership) Joined() Membership {
-	m.State, m.NoPeerJoined = StateJoined, false
+	m.State = StateJoined
+	m.NoPeerJoined = false
 	return m
 }
 

@@ -70,7 +70,8 @@ func (k Observations) With(s *NodeStatus) Observations {
 	for _, g := range s.Groups {
 		current := Observation{Replica: g.Replica, Term: g.Term, Commit: g.Commit}
 		if previous := next[g.ID]; previous.Replica == current.Replica {
-			current.Term, current.Commit = max(current.Term, previous.Term), max(current.Commit, previous.Commit)
+			current.Term = max(current.Term, previous.Term)
+			current.Commit = max(current.Commit, previous.Commit)
 		}
 		next[g.ID] = current
 	}

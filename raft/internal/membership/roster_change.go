@@ -167,7 +167,9 @@ func (k *changeCheck) move(c RosterChange) error {
 			return refuse("%s is still running at %s with another data directory; stop it first, or give the new node "+
 				"another name", to.Name, p.Address)
 		}
-		p.Address, p.Router, p.Moved = to.Address, to.Router, true
+		p.Address = to.Address
+		p.Router = to.Router
+		p.Moved = true
 	}
 	return nil
 }

@@ -158,7 +158,8 @@ func (ps *Set) RecordResponse(p *Peer, s *membership.NodeStatus, requested time.
 		p.state.Since = now
 	}
 	p.state.Last = s
-	p.state.Requested, p.state.Received = requested, now
+	p.state.Requested = requested
+	p.state.Received = now
 	p.state.Err = ""
 	p.state.Refused = false
 	p.state.NotAdded = false

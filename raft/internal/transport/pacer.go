@@ -99,7 +99,8 @@ func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, 
 		f.heartbeat = sent
 	case len(args.Entries) == 0:
 		// A follower commits only as far as the request proves its log; see raft/rpc_admit.go.
-		f.term, f.commit = args.Term, min(args.LeaderCommitIndex, args.PrevLogEntry)
+		f.term = args.Term
+		f.commit = min(args.LeaderCommitIndex, args.PrevLogEntry)
 	}
 	p.followers[id] = f
 }

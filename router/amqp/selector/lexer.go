@@ -90,7 +90,8 @@ func (l *lexer) word(rest string) token {
 	}
 	l.next += len(t.value)
 	if upper := strings.ToUpper(t.value); keywords[upper] {
-		t.kind, t.value = tokenOperator, upper
+		t.kind = tokenOperator
+		t.value = upper
 	}
 	return t
 }

@@ -107,10 +107,12 @@ func (q *backlog) pop() {
 	q.first().charge.End()
 	q.list[q.head] = waitingMessage{}
 	if q.head++; q.head == len(q.list) {
-		q.list, q.head = q.list[:0], 0
+		q.list = q.list[:0]
+		q.head = 0
 	} else if q.head > 256 && q.head > len(q.list)/2 {
 		// Most of the slice is dead space. Compacting only then keeps the cost per pop constant.
-		q.list, q.head = append(q.list[:0], q.list[q.head:]...), 0
+		q.list = append(q.list[:0], q.list[q.head:]...)
+		q.head = 0
 	}
 }
 

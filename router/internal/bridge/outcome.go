@@ -40,7 +40,8 @@ func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 	case rejected && !full:
 		// The store would drop a rejected message, but RabbitMQ also rejects when a queue is full. A failed delivery leaves
 		// the decision to max-deliveries.
-		d.outcome, d.pause = amqp.Modified{DeliveryFailed: true}, true
+		d.outcome = amqp.Modified{DeliveryFailed: true}
+		d.pause = true
 	default:
 		// The broker is full or has returned the message. That is no fault of the message, so it counts no failure.
 		d.outcome = amqp.Released{}

@@ -53,8 +53,12 @@ func (m *Message) Share() Message {
 func (m *Message) Clear() *endpoint.Message {
 	buffer := m.buffer
 	m.buffer = nil
-	m.head, m.bare, m.body = nil, nil, nil
-	m.remoteHead, m.addressedHead, m.sections = nil, nil, nil
+	m.head = nil
+	m.bare = nil
+	m.body = nil
+	m.remoteHead = nil
+	m.addressedHead = nil
+	m.sections = nil
 	return buffer
 }
 
@@ -113,7 +117,8 @@ func (m *Message) Unwrap(s *amqp.Sections, streamed bool) error {
 	if wrapped {
 		m.format = format
 		m.head = nil
-		m.bare, m.body = inner, inner
+		m.bare = inner
+		m.body = inner
 	}
 	return err
 }

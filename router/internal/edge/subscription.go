@@ -162,7 +162,8 @@ func (sub *subscription) Credit(seen uint64, n uint32, drain bool) {
 
 func (sub *subscription) creditLocked() {
 	if sub.attached && sub.link == nil && sub.drain { // nothing can arrive without a link
-		sub.allowed, sub.drain = sub.delivered, false
+		sub.allowed = sub.delivered
+		sub.drain = false
 		go sub.consumer.Drained()
 	}
 	if sub.link == nil || !sub.attached {
@@ -196,7 +197,8 @@ func (sub *subscription) drained() {
 		sub.mu.Unlock()
 		return // the credit was withdrawn, not used up; the drain continues when it is restored
 	}
-	sub.allowed, sub.drain = sub.delivered, false
+	sub.allowed = sub.delivered
+	sub.drain = false
 	sub.mu.Unlock()
 	sub.consumer.Drained()
 }

@@ -176,7 +176,8 @@ func (sub *subscription) detached(d endpoint.Detached) {
 		sub.end(d)
 	}
 	sub.mu.Lock()
-	sub.link, sub.conn = nil, nil
+	sub.link = nil
+	sub.conn = nil
 	sub.creditLocked()
 	clear(sub.refs)
 	var answered, revoked []store.Handle

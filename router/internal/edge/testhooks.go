@@ -101,7 +101,10 @@ func (sub *subscription) TestingState() SubscriptionState {
 	s := SubscriptionState{Ending: sub.isEnding(), AwaitsPrevious: sub.awaitsPrevious()}
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	s.Request, s.Open, s.AttachSent, s.Draining = sub.request, len(sub.open), sub.conn != nil, sub.drain
+	s.Request = sub.request
+	s.Open = len(sub.open)
+	s.AttachSent = sub.conn != nil
+	s.Draining = sub.drain
 	return s
 }
 
@@ -111,7 +114,8 @@ func (sub *subscription) TestingLocked(f func(link *endpoint.Receiver, grant fun
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	f(sub.link, func(allowed uint64, drain bool) {
-		sub.allowed, sub.drain = allowed, drain
+		sub.allowed = allowed
+		sub.drain = drain
 		sub.creditLocked()
 	})
 }

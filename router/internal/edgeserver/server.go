@@ -301,7 +301,8 @@ func (srv *Server) checkDuplicates(now time.Time) {
 		ec.mu.Lock()
 		switch {
 		case nodes == nil:
-			ec.duplicateSince, ec.duplicateAt = time.Time{}, ""
+			ec.duplicateSince = time.Time{}
+			ec.duplicateAt = ""
 		case ec.duplicateSince.IsZero():
 			// A failover looks the same until the old connection times out, so the report waits.
 			ec.duplicateSince = now

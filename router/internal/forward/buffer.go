@@ -65,7 +65,8 @@ func (q *SendQueue) pushLocked(w waitingCopy) {
 			// Enough slots at the front are free to be worth moving the copies down instead of growing the array.
 			copy(q.waiting, q.waiting[q.head:])
 			clear(q.waiting[n:])
-			q.waiting, q.head = q.waiting[:n], 0
+			q.waiting = q.waiting[:n]
+			q.head = 0
 		} else {
 			q.resizeLocked(n + n/2 + 2)
 		}
@@ -79,7 +80,8 @@ func (q *SendQueue) pushLocked(w waitingCopy) {
 // resizeLocked moves the copies to a new array with the given number of slots.
 func (q *SendQueue) resizeLocked(slots int) {
 	q.memory().ChargeSlots(int64(slots-cap(q.waiting)) * int64(unsafe.Sizeof(waitingCopy{})))
-	q.waiting, q.head = append(make([]waitingCopy, 0, slots), q.waiting[q.head:]...), 0
+	q.waiting = append(make([]waitingCopy, 0, slots), q.waiting[q.head:]...)
+	q.head = 0
 }
 
 // shrinkLocked frees the unused slots if they are the majority.
@@ -95,7 +97,8 @@ func (q *buffer) pop() waitingCopy {
 	q.waiting[q.head] = waitingCopy{}
 	q.head++
 	if q.head == len(q.waiting) {
-		q.waiting, q.head = q.waiting[:0], 0
+		q.waiting = q.waiting[:0]
+		q.head = 0
 	}
 	return w
 }
@@ -191,7 +194,8 @@ func (q *SendQueue) unpaceLocked(w *waitingCopy, b *endpoint.Batch) {
 func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 	limit := q.window
 	if q.tempQueue == nil {
-		limit.Copies, limit.Bytes = limit.Copies/2, limit.Bytes/2
+		limit.Copies /= 2
+		limit.Bytes /= 2
 	}
 	if q.paced.copies == 0 || q.counted.copies >= limit.Copies {
 		return
@@ -250,7 +254,8 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 		q.drop(w.d, cause, b)
 	}
 	clear(q.waiting[len(remaining):])
-	q.waiting, q.head = remaining, 0
+	q.waiting = remaining
+	q.head = 0
 	// A sweep visits every copy. Raising the thresholds in proportion keeps its cost per enqueued copy constant.
 	q.sweepAt = usage{q.paced.copies + len(remaining)/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.window.Bytes/8}
 }

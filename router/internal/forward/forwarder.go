@@ -143,9 +143,12 @@ func New(cfg Config) *Forwarder {
 
 // Connect attaches the components that were built on top of f.
 func (f *Forwarder) Connect(h Hooks) {
-	f.peers, f.uplink = h.Peers, h.Uplink
-	f.Temporaries.upstream, f.Temporaries.edges = h.Upstream, h.Edges
-	f.Table.peers, f.Table.upstream = h.Peers, h.Upstream
+	f.peers = h.Peers
+	f.uplink = h.Uplink
+	f.Temporaries.upstream = h.Upstream
+	f.Temporaries.edges = h.Edges
+	f.Table.peers = h.Peers
+	f.Table.upstream = h.Upstream
 	f.Table.wildcards.matchable = f.HasType
 	f.Table.newBalancer = func(a *Address) Balancer {
 		if d := f.store.Distribution(a.Name); d.Anycast() {

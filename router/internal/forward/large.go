@@ -56,7 +56,8 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	r.p.fwd.exemptStored(d)
 	d.mu.Unlock()
 	publish := r.storePublish(d, head)
-	publish.Tail, publish.Receipt = tail, largeReceipt{r, d}
+	publish.Tail = tail
+	publish.Receipt = largeReceipt{r, d}
 	r.distribute(d, b)
 	r.p.fwd.store.Publish(publish)
 }

@@ -68,7 +68,8 @@ func stateOf(v outcomeKind, err *amqp.Error) amqp.DeliveryState {
 // merge adds the result of one part. Among results of the same kind, the first one counts.
 func (o *outcome) merge(v outcomeKind, err *amqp.Error) {
 	if v > o.best {
-		o.best, o.err = v, err
+		o.best = v
+		o.err = err
 	}
 }
 
@@ -80,7 +81,8 @@ func (o *outcome) mergeStored(result store.Result) {
 		o.merge(accepted, nil)
 	case store.Rejected:
 		// The store's rejection overrides any copy that was accepted, because the message is not stored.
-		o.best, o.err = rejected, result.Err
+		o.best = rejected
+		o.err = result.Err
 		o.decided = true
 	case store.Unmatched:
 		// The store has kept nothing, so the direct copies decide the outcome.

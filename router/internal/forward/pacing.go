@@ -132,7 +132,8 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	}
 	p.on.Store(false)
 	if p.charged {
-		p.charged, p.deferred = false, false
+		p.charged = false
+		p.deferred = false
 		p.pacer.refund(p.size, b)
 	}
 	return true

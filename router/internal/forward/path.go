@@ -81,7 +81,8 @@ func (t *Table) advanceEpochLocked() (switches []*pathSwitch) {
 			case path == "": // remember the last path, which must be flushed before another is used
 			case c.path == "" || c.path == path:
 				// No copy is on another path, so there is nothing to flush.
-				c.queue, c.path = link, path
+				c.queue = link
+				c.path = path
 			default:
 				// New copies could overtake those on the old path. The marker carries the old epoch, like the copies
 				// before it.
@@ -151,7 +152,8 @@ func (sw *pathSwitch) begin() {
 func (sw *pathSwitch) checkProgress() {
 	reports, acked := sw.reports.Load(), sw.old.bytesAcked()
 	progressed := reports != sw.lastReports || Progressed(sw.lastAcked, acked)
-	sw.lastReports, sw.lastAcked = reports, acked
+	sw.lastReports = reports
+	sw.lastAcked = acked
 	switch {
 	case sw.finished.Load():
 		// The switch ended while the timer was firing.
@@ -284,7 +286,8 @@ type pathEpoch struct {
 func parseEpoch(word string) (s pathEpoch) {
 	origin, rest, _ := strings.Cut(word, "/")
 	incarnation, number, _ := strings.Cut(rest, "/")
-	s.origin, s.incarnation = origin, incarnation
+	s.origin = origin
+	s.incarnation = incarnation
 	s.number, _ = strconv.ParseUint(number, 36, 64)
 	return s
 }

@@ -117,7 +117,8 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 		}
 	}
 	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
-		p.awaiting, p.settledEarly = map[endpoint.DeliveryRef]bool{}, map[endpoint.DeliveryRef]struct{}{}
+		p.awaiting = map[endpoint.DeliveryRef]bool{}
+		p.settledEarly = map[endpoint.DeliveryRef]struct{}{}
 	}
 	return p
 }
@@ -432,20 +433,26 @@ func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
 	}
 	switch {
 	case s.Waiting > 0:
-		s.StalledSince, s.StallReason = first, "messages are waiting for admission by the store"
+		s.StalledSince = first
+		s.StallReason = "messages are waiting for admission by the store"
 	case p.pressure.Reason == noConsumers:
-		s.StalledSince, s.StallReason = p.pressureSince, "the anycast address has no consumers"
+		s.StalledSince = p.pressureSince
+		s.StallReason = "the anycast address has no consumers"
 	case p.pressure.Level == store.PressureFull && p.memory.IsFull():
 		s.StalledSince = p.pressureSince
 		s.StallReason = "memory is full: credit is withheld"
 	case p.pressure.Level == store.PressureFull:
-		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is full: durable publishes are rejected"
+		s.StalledSince = p.pressureSince
+		s.StallReason = p.pressure.Reason + " is full: durable publishes are rejected"
 	case p.pressure.Level == store.PressureLow:
-		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is low: credit is reduced"
+		s.StalledSince = p.pressureSince
+		s.StallReason = p.pressure.Reason + " is low: credit is reduced"
 	case link.Credit == 0 && p.pacer.paced() > 0:
-		s.StalledSince, s.StallReason = link.NoCreditSince, "no credit: its messages wait for the fastest subscriber"
+		s.StalledSince = link.NoCreditSince
+		s.StallReason = "no credit: its messages wait for the fastest subscriber"
 	case link.Credit == 0:
-		s.StalledSince, s.StallReason = link.NoCreditSince, "no credit: its messages wait for their outcomes"
+		s.StalledSince = link.NoCreditSince
+		s.StallReason = "no credit: its messages wait for their outcomes"
 	}
 	return s
 }

@@ -77,7 +77,8 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 	d.envelope.user = e.user
 	if d.routing.expects == store.ExistingQueueType {
 		// The edge's client may not create the queue; see route.publishType.
-		d.routing.expects, d.envelope.noCreate = store.QueueType, true
+		d.routing.expects = store.QueueType
+		d.envelope.noCreate = true
 	}
 	if !d.routing.toQueue() {
 		d.routing.exclude = e.conn.Queue() // the edge has already served its own clients

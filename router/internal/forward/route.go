@@ -155,7 +155,8 @@ func (r *route) refreshPolicy() {
 	r.policyVersion = version
 	r.dedup = st.Deduplication(r.address.Name)
 	priority, all := st.Priority(r.address.Name)
-	r.priority, r.perMessagePriority = priority, !all
+	r.priority = priority
+	r.perMessagePriority = !all
 	r.typed = r.p.fwd.HasType(r.address.Name)
 	r.endToEnd = r.p.bridge || st.EndToEnd(r.address.Name)
 }

@@ -50,7 +50,8 @@ func (w *interestSet) set(values map[string]uint64) (all []InterestUpdate) {
 // apply applies an update that starts at or before w.seq, and calls fn for each changed value.
 func (w *interestSet) apply(change *InterestUpdate, fn func(address string, value uint64)) {
 	if w.live == nil {
-		w.live, w.changed = map[string]uint64{}, map[string]uint64{}
+		w.live = map[string]uint64{}
+		w.changed = map[string]uint64{}
 	}
 	set := func(address string, value uint64) {
 		if w.live[address] == value {

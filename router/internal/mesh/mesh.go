@@ -171,7 +171,8 @@ func (m *Mesh) Tick(now time.Time) {
 // Take returns the messages to send, in order, and the changes since the last call.
 func (m *Mesh) Take() ([]Send, Changes) {
 	for _, change := range m.own.interest.set(m.pending) {
-		change.Router, change.Incarnation = m.cfg.Router, m.own.state.Version.Incarnation
+		change.Router = m.cfg.Router
+		change.Incarnation = m.own.state.Version.Incarnation
 		m.flood(0, &Message{Interest: []InterestUpdate{change}})
 	}
 	clear(m.pending)
@@ -250,7 +251,8 @@ func (m *Mesh) sendWithheld(l Link) {
 		}
 		if has.InterestSeq < r.interest.seq {
 			for _, change := range r.interest.since(has.InterestSeq) {
-				change.Router, change.Incarnation = name, r.state.Version.Incarnation
+				change.Router = name
+				change.Incarnation = r.state.Version.Incarnation
 				updates = append(updates, change)
 			}
 		}
@@ -332,7 +334,8 @@ func (m *Mesh) handleOwnState(from Link, v Version, now time.Time) {
 		own.Version = Version{Incarnation: v.Incarnation + 1, Seq: 1}
 		again := &Message{States: []State{*own}, Interest: m.own.interest.since(0)}
 		for i := range again.Interest {
-			again.Interest[i].Router, again.Interest[i].Incarnation = own.Router, own.Version.Incarnation
+			again.Interest[i].Router = own.Router
+			again.Interest[i].Incarnation = own.Version.Incarnation
 		}
 		m.flood(0, again)
 	case v.Compare(own.Version) > 0:

@@ -16,7 +16,8 @@ func (fs *FS) SetFree(bytes int64) { fs.setFree(bytes, 0) }
 func (fs *FS) setFree(bytes, maxBytes int64) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
-	fs.capacity.free, fs.capacity.max = bytes, maxBytes
+	fs.capacity.free = bytes
+	fs.capacity.max = maxBytes
 	fs.capacity.total = max(fs.capacity.total, bytes, 1)
 }
 

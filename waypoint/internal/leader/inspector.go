@@ -194,7 +194,8 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	_, missing := in.limiter.DropRequested(b, &cur, req)
 	change := b.Change(req.Sub)
 	response := &pb.DryRunDropResponse{Gone: missing}
-	response.Messages, response.Bytes = change.Settled.Messages, change.Settled.Bytes
+	response.Messages = change.Settled.Messages
+	response.Bytes = change.Settled.Bytes
 	for e := range in.dispatcher.find(req.Sub).out {
 		if e.Consumer() != nil && change.Drops(e.Seq) {
 			response.InFlight++

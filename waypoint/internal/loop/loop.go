@@ -214,7 +214,8 @@ func (l *Loop) endEpoch(reason string) {
 		return
 	}
 	// From here on, requests fail with NotLeaderError and functions posted to e are dropped.
-	l.epoch, l.state = nil, nil
+	l.epoch = nil
+	l.state = nil
 	l.proposal.Stop()
 	e.ended = true
 	e.cancel()

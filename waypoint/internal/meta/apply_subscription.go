@@ -158,7 +158,8 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 		s.LinkRouter = routerOf(o)
 		if r := a.routers[s.LinkRouter]; r == nil || r.LostIndex != 0 {
 			// This router has no lease that could expire. Its link counts as attached only once it registers.
-			s.DetachedAt, s.DetachEvent = a.time, routerLost
+			s.DetachedAt = a.time
+			s.DetachEvent = routerLost
 		}
 	})
 	// update has changed a copy, so s still describes the previous link.
@@ -183,7 +184,8 @@ func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 			// expires-after counts from the end of the link, even if its session or connection ends later.
 			s.FirstDetachedAt = s.unlinkedSince()
 		}
-		s.DetachedAt, s.DetachEvent = a.time, event
+		s.DetachedAt = a.time
+		s.DetachEvent = event
 	})
 	return outcome{}
 }

@@ -302,7 +302,8 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 		Limits: withoutReject(o.in.Identity, limits).Encode(), CreatedBy: createdByLink, Start: o.in.Start,
 	}
 	if old != nil {
-		c.Replaces, c.ReplacesGen = old.ID, old.Gen
+		c.Replaces = old.ID
+		c.ReplacesGen = old.Gen
 	}
 	if !ls.admission.admit(q, c, false, func() { ls.continueOpen(q, o) }) {
 		return
@@ -412,7 +413,8 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 		}
 		// A lookup, or one of several links, may remove the subscription only if it is unused. The generation makes the
 		// removal fail if a link attaches after the shard's check; see linkChecker.
-		o.Gen, o.Unused = s.Gen, true
+		o.Gen = s.Gen
+		o.Unused = true
 		ls.checker.ifUnused(q, s, true, errInUse(s), func() { ls.lifecycle.commitRemoval(q, s, o) })
 	}
 }

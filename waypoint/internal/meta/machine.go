@@ -97,7 +97,8 @@ func (m *Machine) clear() {
 	m.policy = new(model.Policy)
 	m.encodedPolicy = nil
 	m.slots = Slots{}
-	m.auth, m.encodedAuth = auth.NewState(), nil
+	m.auth = auth.NewState()
+	m.encodedAuth = nil
 	m.subs = map[uint64]*Subscription{}
 	m.names = map[nameKey]uint64{}
 	m.replacements = map[nameKey]uint64{}

@@ -159,7 +159,10 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	if err := amqp.CheckPlainAddress(rule.Address); err != nil {
 		return rule, invalidf("address: %v", err)
 	}
-	rule.Address, rule.Selector, rule.Shared, rule.Queue = amqp.CanonicalAddress(rule.Address), "", false, false
+	rule.Address = amqp.CanonicalAddress(rule.Address)
+	rule.Selector = ""
+	rule.Shared = false
+	rule.Queue = false
 	state, err := readAuth(ctx, a.cfg.Leaders)
 	if err != nil {
 		return rule, err
@@ -378,7 +381,10 @@ func (a *Admin) resolveFeed(ctx context.Context, rule *model.BrokerRule) error {
 	case rule.Address != "" && rule.Address != s.Address:
 		return invalidf("address: %q is not the address of subscription %q, which is %q; leave it out", rule.Address, s.Name, s.Address)
 	}
-	rule.Address, rule.Owner, rule.Selector, rule.Shared = s.Address, s.Owner, s.Selector, view.Shared
+	rule.Address = s.Address
+	rule.Owner = s.Owner
+	rule.Selector = s.Selector
+	rule.Shared = view.Shared
 	return nil
 }
 

@@ -80,7 +80,9 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 		if rule := to.For(s.Address); s.Queue && !s.QueueDisabled && !rule.IsQueue() && !(s.AutoCreated && rule.AllowsQueue()) {
 			q := admin.OrphanedQueue{Address: s.Address, Error: s.StatsError}
 			if s.Stats != nil {
-				q.Messages, q.Bytes, q.Consumers = s.Stats.Messages, s.Stats.Bytes, s.Stats.Links
+				q.Messages = s.Stats.Messages
+				q.Bytes = s.Stats.Bytes
+				q.Consumers = s.Stats.Links
 			}
 			change.OrphanedQueues = append(change.OrphanedQueues, q)
 		}
@@ -305,14 +307,17 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			continue
 		}
 		if r.NamespaceDepth != 0 {
-			depth, e.NamespaceRule = r.NamespaceDepth, r.Pattern
+			depth = r.NamespaceDepth
+			e.NamespaceRule = r.Pattern
 		}
 		if _, ok := r.Retention(); ok && (retaining.Pattern == "" || model.Match(retaining.Pattern, r.Pattern)) {
 			retaining = r
 		}
 	}
 	// These apply even if their rule is shadowed.
-	written.NamespaceDepth, written.RetainAgeMS, written.RetainBytes = depth, retaining.RetainAgeMS, retaining.RetainBytes
+	written.NamespaceDepth = depth
+	written.RetainAgeMS = retaining.RetainAgeMS
+	written.RetainBytes = retaining.RetainBytes
 	builtin := model.BuiltinRule()
 	if effective.IsQueue() {
 		builtin = p.BuiltinQueueRule(address)
@@ -320,13 +325,16 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	for _, f := range model.Fields()[1:] {
 		field := admin.ExplainedField{Name: f.Name, Value: f.Get(&written), Source: "rule"}
 		if field.Value == "" && !f.RuleOnly {
-			field.Value, field.Source = f.Get(&p.Default), "default"
+			field.Value = f.Get(&p.Default)
+			field.Source = "default"
 		}
 		if field.Value == "" {
-			field.Value, field.Source = cmp.Or(f.Get(&builtin), f.Unset), "built in"
+			field.Value = cmp.Or(f.Get(&builtin), f.Unset)
+			field.Source = "built in"
 		}
 		if p.Brokered(address) != "" && (f.Name == "type" || f.Name == "distribution") && field.Value != string(model.Closest) {
-			field.Value, field.Source = cmp.Or(f.Get(effective), f.Unset), "broker rule"
+			field.Value = cmp.Or(f.Get(effective), f.Unset)
+			field.Source = "broker rule"
 		}
 		if f.Name == "retain-bytes" && retaining.Pattern != "" && retaining.RetainBytes == 0 {
 			field.Value = model.Bytes.Format(model.DefaultRetainBytes)

@@ -64,7 +64,9 @@ func (a *Admin) Retentions(ctx context.Context) (_ []admin.Retention, err error)
 			RetainBytes: limits.MaxBytes, Messages: stats.GetMessages(), Bytes: stats.GetBytes(), Error: s.StatsError,
 		}
 		if r := &list[i]; r.Messages > 0 {
-			r.OldestAge, r.FirstSeq, r.LastSeq = (time.Duration(stats.OldestMs) * time.Millisecond).String(), stats.Floor+1, stats.Head
+			r.OldestAge = (time.Duration(stats.OldestMs) * time.Millisecond).String()
+			r.FirstSeq = stats.Floor + 1
+			r.LastSeq = stats.Head
 		}
 	}
 	return list, err
@@ -88,7 +90,8 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 		case limits != rpc.Limits(s.Limits) && mayDrop(s, limits):
 			var counted [1]admin.LimitsChange
 			a.countDrops(ctx, s.Shard, []dropQuery{{0, s.Id, limits}}, counted[:])
-			c.Drops, c.Error = counted[0].Drops, counted[0].Error
+			c.Drops = counted[0].Drops
+			c.Error = counted[0].Error
 		}
 		if c.Drops > 0 || c.Error != "" {
 			changes = append(changes, c)

@@ -50,7 +50,8 @@ func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (result adm
 	if req.Reverse {
 		slices.Reverse(matches)
 	}
-	result.Matches, matches = len(matches), matches[min(req.Offset, uint64(len(matches))):]
+	result.Matches = len(matches)
+	matches = matches[min(req.Offset, uint64(len(matches))):]
 	for _, s := range matches[:min(cmp.Or(req.Limit, 50), uint64(len(matches)))] {
 		result.Rows = append(result.Rows, *s)
 	}
@@ -155,14 +156,17 @@ func (x *subscriptionIndex) refresh(s *indexSnapshot, scan func(context.Context)
 	if x.release != nil {
 		x.release.Stop()
 	}
-	x.running, x.latest, x.release = nil, nil, nil
+	x.running = nil
+	x.latest = nil
+	x.release = nil
 	if s.err == nil && len(s.rows) > largeIndex {
 		x.latest = s
 		x.release = time.AfterFunc(indexLifetime, func() {
 			x.mu.Lock()
 			defer x.mu.Unlock()
 			if x.latest == s {
-				x.latest, x.release = nil, nil
+				x.latest = nil
+				x.release = nil
 			}
 		})
 	}

@@ -217,7 +217,8 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	}
 	// The subscription is not among the deleted ones if it cannot be undeleted.
 	if deleted, err := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: byID(s.ID), AnyOwner: true, Deleted: true}); err == nil {
-		s.Deleted, s.DeletedUntil = deleted.Deleted, deleted.DeletedUntil
+		s.Deleted = deleted.Deleted
+		s.DeletedUntil = deleted.DeletedUntil
 	}
 	return s, nil
 }
@@ -304,16 +305,28 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	if x == nil {
 		return s
 	}
-	s.Messages, s.Bytes, s.InFlight, s.PinnedBytes, s.Head = x.Messages, x.Bytes, x.InFlight, x.Pinned, x.Head
-	s.Enqueued, s.Acknowledged, s.Dropped, s.Causes, s.Unreported = x.Stored, x.Acked, x.Dropped, x.Causes, x.Unreported
-	s.Seeks, s.UnknownGap = x.Seeks, x.UnknownGap
+	s.Messages = x.Messages
+	s.Bytes = x.Bytes
+	s.InFlight = x.InFlight
+	s.PinnedBytes = x.Pinned
+	s.Head = x.Head
+	s.Enqueued = x.Stored
+	s.Acknowledged = x.Acked
+	s.Dropped = x.Dropped
+	s.Causes = x.Causes
+	s.Unreported = x.Unreported
+	s.Seeks = x.Seeks
+	s.UnknownGap = x.UnknownGap
 	s.DiskLimit = x.DiskLimit
 	s.Warning = model.VolumeWarning("max-bytes", s.Limits.MaxBytes, x.Volume)
 	if x.Messages > 0 {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}
 	if i.Queue || i.Shared {
-		s.Queue, s.Consumers, s.ActiveNodes, s.Standby = i.Queue, x.Links, x.ActiveRouters, x.Standby
+		s.Queue = i.Queue
+		s.Consumers = x.Links
+		s.ActiveNodes = x.ActiveRouters
+		s.Standby = x.Standby
 	}
 	if x.SuspendCause != "" {
 		s.Overflowing = &admin.OverflowState{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Dropped: x.Skipped}

@@ -154,7 +154,8 @@ func (ac *applyContext) end() {
 		r.LastRecovery = last.recovery
 		ac.setProto(r, keyHeader)
 	}
-	ac.batch, ac.result = nil, nil
+	ac.batch = nil
+	ac.result = nil
 }
 
 func (ac *applyContext) set(value []byte, kind keyKind, numbers ...uint64) {

@@ -79,7 +79,8 @@ func (t *topic) clamp(r Range) (Range, bool) {
 		return empty, true
 	}
 	if r.From <= t.trimmed.Seq {
-		r.From, r.Before = t.trimmed.Seq+1, t.trimmed.Totals
+		r.From = t.trimmed.Seq + 1
+		r.Before = t.trimmed.Totals
 	}
 	return r, r.begin().follows(t.trimmed) && r.end().follows(r.begin())
 }
@@ -126,7 +127,8 @@ func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 	if r.From <= c.floor.Seq {
 		part := r
 		if part.Through > c.floor.Seq {
-			part.Through, part.After = c.floor.Seq, c.floor.Totals
+			part.Through = c.floor.Seq
+			part.After = c.floor.Totals
 		}
 		if !c.floor.follows(part.begin()) || !r.end().follows(part.end()) {
 			return buf, false
@@ -136,10 +138,12 @@ func (c *cursor) appendSettled(r Range, buf []Range) ([]Range, bool) {
 	for e, ok := c.ranges.next(r.From); ok && e.From <= r.Through; e, ok = c.ranges.atOrAfter(e.From + 1) {
 		part := e
 		if part.From < r.From {
-			part.From, part.Before = r.From, r.Before
+			part.From = r.From
+			part.Before = r.Before
 		}
 		if part.Through > r.Through {
-			part.Through, part.After = r.Through, r.After
+			part.Through = r.Through
+			part.After = r.After
 		}
 		// The intersection must be consistent with both ranges.
 		if !part.begin().follows(r.begin()) || !part.begin().follows(e.begin()) ||

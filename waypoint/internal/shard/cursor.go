@@ -102,7 +102,8 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 		return buf, true
 	}
 	if r.From <= c.floor.Seq {
-		r.From, r.Before = c.floor.Seq+1, c.floor.Totals
+		r.From = c.floor.Seq + 1
+		r.Before = c.floor.Totals
 	}
 	if !r.begin().follows(c.floor) {
 		return buf, false

@@ -213,7 +213,8 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 		p.Payload, p.PayloadOffset = d.payload()
 	case len(d.refusals) > 0:
 		// A refused publish has no payload. Its refusal is the next one in the header.
-		p.Refusal, d.refusals = d.refusals[0], d.refusals[1:]
+		p.Refusal = d.refusals[0]
+		d.refusals = d.refusals[1:]
 	default:
 		d.Fail(errors.New("refused publish has no refusal"))
 	}

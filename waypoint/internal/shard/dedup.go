@@ -106,7 +106,8 @@ func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time in
 	}
 	page.last = time
 	if n := Ordinal(id); n > page.highest {
-		page.highest, page.highestAt = n, seq
+		page.highest = n
+		page.highestAt = seq
 	}
 	// The page may have the ID already, and it then does not grow.
 	before := len(page.seqs)

@@ -46,7 +46,8 @@ func (g *gap) add(entry, topic uint64, r Range, cause model.Cause) {
 	g.totals[cause] += t.Messages
 	p := &g.pieces[len(g.pieces)-1]
 	p.Version = g.version
-	p.Through, p.After = r.Through, r.After.Messages
+	p.Through = r.Through
+	p.After = r.After.Messages
 	p.Messages += t.Messages
 	p.Bytes += t.Bytes
 	p.Causes[cause] += t.Messages
@@ -80,7 +81,8 @@ func (g *gap) mergeSmallest() {
 	}
 	a, b := &g.pieces[best], &g.pieces[best+1]
 	a.Version = b.Version
-	a.From, a.Through = min(a.From, b.From), max(a.Through, b.Through)
+	a.From = min(a.From, b.From)
+	a.Through = max(a.Through, b.Through)
 	a.After = max(a.After, b.After)
 	a.Messages += b.Messages
 	a.Bytes += b.Bytes
@@ -123,7 +125,8 @@ func (g *gap) describe(unknown unknownGap) model.Gap {
 		return t
 	}
 	// After starts at the last version, and is lowered to just before the oldest unacknowledged one.
-	t.After, t.Version = g.version, g.version
+	t.After = g.version
+	t.Version = g.version
 	if unknown.cause != 0 {
 		t.After = unknown.version - 1
 	}

@@ -54,10 +54,12 @@ func between(begin, end Position) Range {
 // intersect returns the common part of two ranges that overlap.
 func (r Range) intersect(other Range) Range {
 	if other.From > r.From {
-		r.From, r.Before = other.From, other.Before
+		r.From = other.From
+		r.Before = other.Before
 	}
 	if other.Through < r.Through {
-		r.Through, r.After = other.Through, other.After
+		r.Through = other.Through
+		r.After = other.After
 	}
 	return r
 }
@@ -68,7 +70,8 @@ func (r Range) Totals() Totals { return r.After.Sub(r.Before) }
 // AppendRange appends x to ranges, merging it with the last range if no message lies between them.
 func AppendRange(ranges []Range, x Range) []Range {
 	if n := len(ranges); n > 0 && ranges[n-1].After == x.Before {
-		ranges[n-1].Through, ranges[n-1].After = x.Through, x.After
+		ranges[n-1].Through = x.Through
+		ranges[n-1].After = x.After
 		return ranges
 	}
 	return append(ranges, x)

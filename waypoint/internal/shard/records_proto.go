@@ -62,7 +62,8 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 	}
 	r.Interruptions = c.interruptions.proto()
 	r.Seeks, r.LastSeekId, r.LastSeekHead, r.Rewinds = c.seeks.count, c.seeks.lastID, c.seeks.lastHead, c.seeks.rewinds.proto()
-	r.Truncated, r.TruncatedAge = c.truncation.Time, c.truncation.Age
+	r.Truncated = c.truncation.Time
+	r.TruncatedAge = c.truncation.Age
 	r.TruncatedBy = uint32(c.truncation.Cause)
 	for _, x := range c.inherited {
 		r.Inherited = append(r.Inherited, &pb.ShardCursorRecord_Coverage{
@@ -70,7 +71,9 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 		})
 	}
 	r.LastSeekAdjusted = c.seeks.adjusted
-	r.Definition, r.UnknownGapVersion, r.UnknownGapCause = []byte(c.definition), c.unknownGap.version, uint32(c.unknownGap.cause)
+	r.Definition = []byte(c.definition)
+	r.UnknownGapVersion = c.unknownGap.version
+	r.UnknownGapCause = uint32(c.unknownGap.cause)
 	return r
 }
 
@@ -112,7 +115,8 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 		}
 		c.inherited = append(c.inherited, part)
 	}
-	c.definition, c.unknownGap.version = string(r.Definition), r.UnknownGapVersion
+	c.definition = string(r.Definition)
+	c.unknownGap.version = r.UnknownGapVersion
 	c.payer = payerOf(c.owner, c.definition)
 	c.unknownGap.cause, err = parseCause(uint64(r.UnknownGapCause))
 	return c, err

@@ -73,7 +73,8 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 		if !r.end().follows(e.end()) {
 			return buf[:start], false
 		}
-		r.From, r.Before = e.Through+1, e.After
+		r.From = e.Through + 1
+		r.Before = e.After
 	}
 	return appendPiece(buf, r), true
 }

@@ -42,7 +42,8 @@ func (c *cursor) clip(r *Range) bool {
 	// A range that ends with the last received message is extended to the suspension. The floor of an empty backlog
 	// must be exactly there.
 	if r.Through > end.Seq || r.After == end.Totals {
-		r.Through, r.After = end.Seq, end.Totals
+		r.Through = end.Seq
+		r.After = end.Totals
 	}
 	return r.After != r.Before
 }
@@ -53,7 +54,8 @@ func (c *cursor) afterSuspension(r Range) Range {
 		return Range{}
 	}
 	if r.From <= c.suspension.at.Seq {
-		r.From, r.Before = c.suspension.at.Seq+1, c.suspension.at.Totals
+		r.From = c.suspension.at.Seq + 1
+		r.Before = c.suspension.at.Totals
 	}
 	return r
 }

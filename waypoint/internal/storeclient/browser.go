@@ -109,7 +109,8 @@ func (b *browser) open() error {
 	if call.err != nil {
 		return call.err
 	}
-	b.shard, b.sub = call.response.Shard, call.response.Sub
+	b.shard = call.response.Shard
+	b.sub = call.response.Sub
 	b.consumer.Attached(store.SubscriptionInfo{Name: call.response.Name, Source: *b.req.Source})
 	return nil
 }
@@ -223,7 +224,8 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	defer b.memory.release(browseReserve)
 	ctx, cancel := context.WithTimeout(b.ctx, c.cfg.OpenTimeout)
 	defer cancel()
-	req.Sub, req.Address = b.sub, b.req.Source.Address
+	req.Sub = b.sub
+	req.Address = b.req.Source.Address
 	response, err := rpc.Call[*pb.BrowseResponse](ctx, c.cfg.Hub, b.shard, req)
 	refused, ok := errors.AsType[*rpc.Error](err)
 	switch {
@@ -308,7 +310,8 @@ func (b *browser) completeDrain(flows uint64) {
 	b.mu.Lock()
 	current := b.flows == flows
 	if current {
-		b.limit, b.drain = b.delivered, false
+		b.limit = b.delivered
+		b.drain = false
 	}
 	b.mu.Unlock()
 	if current {
@@ -319,7 +322,8 @@ func (b *browser) completeDrain(flows uint64) {
 // Credit implements store.Subscription.
 func (b *browser) Credit(seen uint64, n uint32, drain bool) {
 	b.mu.Lock()
-	b.limit, b.drain = seen+uint64(n), drain
+	b.limit = seen + uint64(n)
+	b.drain = drain
 	b.flows++
 	b.mu.Unlock()
 	b.wake()
@@ -439,7 +443,8 @@ func (t *browsedTail) OnReadable(f func()) {
 func (t *browsedTail) Close() {
 	t.browser.mu.Lock()
 	unread := len(t.chunk)
-	t.chunk, t.closed = nil, true
+	t.chunk = nil
+	t.closed = true
 	t.browser.mu.Unlock()
 	t.browser.free(int64(unread))
 }

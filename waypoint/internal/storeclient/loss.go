@@ -136,7 +136,8 @@ func (t *lossTracker) end() {
 // to pass.
 func (p *lossPeriod) snapshot(incomplete bool) *pb.ReportLossRequest {
 	r := proto.CloneOf(p.report)
-	r.Until, r.Incomplete = time.Now().UnixMilli(), incomplete
+	r.Until = time.Now().UnixMilli()
+	r.Incomplete = incomplete
 	for _, address := range slices.Sorted(maps.Keys(p.counts)) {
 		n := p.counts[address].messages
 		if incomplete {
@@ -196,8 +197,10 @@ func (t *lossTracker) enqueueLocked(r *pb.ReportLossRequest) {
 // merge returns one report that covers a and the later b.
 func merge(a, b *pb.ReportLossRequest) *pb.ReportLossRequest {
 	out := proto.CloneOf(b)
-	out.From, out.Epoch = a.From, min(a.Epoch, b.Epoch)
-	out.Other, out.Incomplete = a.Other+b.Other, a.Incomplete || b.Incomplete
+	out.From = a.From
+	out.Epoch = min(a.Epoch, b.Epoch)
+	out.Other = a.Other + b.Other
+	out.Incomplete = a.Incomplete || b.Incomplete
 	counts := map[string]uint64{}
 	for _, c := range slices.Concat(a.Counts, b.Counts) {
 		counts[c.Address] += c.Messages

@@ -100,7 +100,8 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 		st.Gap.Shard = s.shard.id
 	}
 	if d.tail != nil {
-		st.Tail, st.TailSize = d.tail, d.tail.size
+		st.Tail = d.tail
+		st.TailSize = d.tail.size
 	}
 	d.msg = nil // the consumer owns the payload now
 	return st

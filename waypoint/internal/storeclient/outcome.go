@@ -44,7 +44,8 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 		s.gaps.unseen(d)
 		s.settle(d, amqp.Modified{UndeliverableHere: true})
 		d.outcome.Flags |= rpc.FlagOversized
-		d.outcome.Size, d.outcome.Limit = size, limit
+		d.outcome.Size = size
+		d.outcome.Limit = limit
 		s.shard.markDirty(s)
 	}
 }

@@ -93,7 +93,8 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	for _, d := range s.unacked {
 		u := &pb.UnackedDelivery{Seq: d.seq, Attempts: d.attempts, Bucket: uint32(d.bucket)}
 		if d.gap != nil {
-			u.GapAfter, u.GapVersion = d.gap.span.After, d.gap.span.Through
+			u.GapAfter = d.gap.span.After
+			u.GapVersion = d.gap.span.Through
 		}
 		unacked = append(unacked, u)
 		if d.outcome != nil {
@@ -127,7 +128,9 @@ func (s *subscription) sendOutcomes(session *rpc.Session) {
 		n := min(len(unsent), maxOutcomeItems)
 		// All links of the shard reuse this message, since only the shard's goroutine sends.
 		m := &s.shard.outcome
-		m.Sub, m.Gen, m.Items = s.link.sub, s.link.gen, m.Items[:0]
+		m.Sub = s.link.sub
+		m.Gen = s.link.gen
+		m.Items = m.Items[:0]
 		for _, d := range unsent[:n] {
 			m.Items = append(m.Items, *d.outcome)
 		}

@@ -235,7 +235,8 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 
 func (s *shard) takeMarked() (dirty, ready []*subscription) {
 	dirty, ready = s.dirty, s.ready
-	s.dirty, s.ready = nil, nil
+	s.dirty = nil
+	s.ready = nil
 	for _, sub := range dirty {
 		sub.isDirty = false
 	}

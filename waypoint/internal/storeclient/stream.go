@@ -134,7 +134,8 @@ func (ps *publishStream) append(e entry) {
 		// Reclaim the removed entries once they are the majority, so that the copying costs constant time per entry.
 		n := copy(ps.queue, ps.queue[ps.head:])
 		clear(ps.queue[n:])
-		ps.queue, ps.head = ps.queue[:n], 0
+		ps.queue = ps.queue[:n]
+		ps.head = 0
 	}
 	ps.queue = append(ps.queue, e)
 	ps.bytes += e.bytes()
@@ -158,7 +159,8 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 	ps.canceled = max(ps.canceled-1, 0)
 	ps.sent = max(ps.sent-1, 0)
 	if ps.head == len(ps.queue) {
-		ps.queue, ps.head = ps.queue[:0], 0
+		ps.queue = ps.queue[:0]
+		ps.head = 0
 	}
 }
 

@@ -29,7 +29,8 @@ func FlagUsages() string {
 			fmt.Fprintf(&b, "\n\n%s:", group)
 		}
 		if s.Key == "insecure" {
-			s.Type, s.Default = "", ""
+			s.Type = ""
+			s.Default = ""
 		}
 		fmt.Fprintf(&b, "\n  %-44s %s", "--"+s.Key+" "+s.Type, s.Usage)
 		switch {

@@ -28,7 +28,9 @@ func (r *request) Filtered() bool { return r.filter() != admin.ListConnectionsRe
 // stalledFilter returns the filter for all stalled entries, whatever the page.
 func (r *request) stalledFilter() admin.ListConnectionsRequest {
 	f := r.filter()
-	f.Stalled, f.After, f.Limit = true, "", maxStalled
+	f.Stalled = true
+	f.After = ""
+	f.Limit = maxStalled
 	return f
 }
 

@@ -48,7 +48,8 @@ func loadMessages(r *request) (any, error) {
 	peeked, err := r.api.Peek(r.ctx, admin.PeekRequest{SubscriptionRef: refOf(&s), At: at, Count: peekCount})
 	p := messagesPage{Subscription: &s, Next: peeked.Next}
 	for _, m := range peeked.Messages {
-		p.Messages, p.HasDeadLetters = append(p.Messages, splitMessage(m)), p.HasDeadLetters || m.DeadLetter != nil
+		p.Messages = append(p.Messages, splitMessage(m))
+		p.HasDeadLetters = p.HasDeadLetters || m.DeadLetter != nil
 	}
 	return p, err
 }
@@ -193,7 +194,9 @@ func requeue(r *request, s *admin.Subscription) (string, error) {
 		} else if err != nil {
 			problems = append(problems, "stopped: "+err.Error())
 		}
-		total.Requeued, total.Busy, failed = total.Requeued+batch.Requeued, total.Busy+batch.Busy, failed+uint64(len(batch.Failed))
+		total.Requeued += batch.Requeued
+		total.Busy += batch.Busy
+		failed += uint64(len(batch.Failed))
 		if total.Failed == nil {
 			total.Failed = batch.Failed
 		}

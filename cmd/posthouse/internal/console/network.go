@@ -152,7 +152,8 @@ func (t *topology) arrange() {
 	n := len(t.Routers)
 	for i, v := range t.Routers {
 		sin, cos := math.Sincos(2 * math.Pi * float64(i) / float64(n))
-		v.X, v.Y = sin*connectorLength, -cos*connectorLength
+		v.X = sin * connectorLength
+		v.Y = -cos * connectorLength
 	}
 	for range min(400, 5_000_000/max(n*n, 1)+1) {
 		// All routers move at once, which preserves symmetry, and halfway, which prevents oscillation.
@@ -170,7 +171,8 @@ func (t *topology) arrange() {
 		}
 		for i, v := range t.Routers {
 			if p := next[i]; p.weight > 0 {
-				v.X, v.Y = (v.X+p.x/p.weight)/2, (v.Y+p.y/p.weight)/2
+				v.X = (v.X + p.x/p.weight) / 2
+				v.Y = (v.Y + p.y/p.weight) / 2
 			}
 		}
 	}
@@ -182,7 +184,8 @@ func (t *topology) arrange() {
 	t.Width = int(right - left + 2*marginX)
 	t.ViewBox = fmt.Sprintf("%.0f %.0f %d %.0f", left-marginX, top-marginY, t.Width, bottom-top+2*marginY)
 	for _, l := range t.Links {
-		l.X, l.Y = (l.A.X+l.B.X)/2, (l.A.Y+l.B.Y)/2
+		l.X = (l.A.X + l.B.X) / 2
+		l.Y = (l.A.Y + l.B.Y) / 2
 		l.Width = math.Round(max(math.Log10(1+l.AToB.Bytes+l.BToA.Bytes)-1.5, 1))
 		if l.Cost > 0 {
 			t.Between++

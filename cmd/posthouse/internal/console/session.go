@@ -130,7 +130,8 @@ func (c *console) withLogin(p *page, serve func(*request)) http.HandlerFunc {
 		if s := c.sessions.find(hr, time.Now()); s != nil {
 			login, r.User, r.CSRF, r.CanLogOut = s.login, s.login.Actor().User, s.csrf, true
 		} else if !c.Guard.Required() {
-			login, r.User = c.Guard.Login(auth.ViaAdmin, hr.RemoteAddr), auth.Anonymous
+			login = c.Guard.Login(auth.ViaAdmin, hr.RemoteAddr)
+			r.User = auth.Anonymous
 		} else {
 			unsent := ""
 			if hr.Method == http.MethodPost && p.actions != nil {

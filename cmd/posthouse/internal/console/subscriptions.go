@@ -311,7 +311,8 @@ func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
 	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
 		if d := p.Drops[cause]; d.Messages > 0 {
 			c.Effects = append(c.Effects, "Drops "+amount(d.Messages, d.Bytes)+" at once, because of "+cause+".")
-			c.Destructive, c.Drops = true, c.Drops+d.Messages
+			c.Destructive = true
+			c.Drops += d.Messages
 		}
 	}
 	if p.Expires {

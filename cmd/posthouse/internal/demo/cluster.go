@@ -164,7 +164,8 @@ func (n *child) start(self string, keep bool) error {
 	}
 	defer log.Close()
 	n.cmd = exec.Command(self, "serve", "--config", n.config)
-	n.cmd.Stdout, n.cmd.Stderr = log, log
+	n.cmd.Stdout = log
+	n.cmd.Stderr = log
 	n.cmd.Env = withoutPosthouseVars(os.Environ())
 	n.cmd.SysProcAttr = processAttributes(keep)
 	started := make(chan error)

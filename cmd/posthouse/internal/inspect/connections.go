@@ -81,7 +81,8 @@ func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListCo
 		if !ok || i < 0 {
 			return nil, "", nil, admin.Errorf(admin.ErrInvalid, "after: %q is not the next value of a page", req.After)
 		}
-		nodes, q.From = nodes[i:], from
+		nodes = nodes[i:]
+		q.From = from
 	}
 	items = []T{}
 	for _, node := range nodes {

@@ -45,7 +45,10 @@ func (h *rateHistory) add(t router.Traffic, now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	last, elapsed, first := h.last, now.Sub(h.at), h.at.IsZero()
-	h.last, h.at, h.rates.Connections, h.rates.To = t, now, t.Connections, map[string]admin.Rate{}
+	h.last = t
+	h.at = now
+	h.rates.Connections = t.Connections
+	h.rates.To = map[string]admin.Rate{}
 	if first || elapsed <= 0 {
 		return
 	}
@@ -58,7 +61,8 @@ func (h *rateHistory) add(t router.Traffic, now time.Time) {
 		h.rates.Out = append(h.rates.Out, float32(rate(last.Out.Messages, t.Out.Messages)))
 	}
 	excess := max(len(h.rates.In)-maxRates, 0)
-	h.rates.In, h.rates.Out = h.rates.In[excess:], h.rates.Out[excess:]
+	h.rates.In = h.rates.In[excess:]
+	h.rates.Out = h.rates.Out[excess:]
 	for name, flow := range t.To {
 		h.rates.To[name] = admin.Rate{Messages: rate(last.To[name].Messages, flow.Messages), Bytes: rate(last.To[name].Bytes, flow.Bytes)}
 	}

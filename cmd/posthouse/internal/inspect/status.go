@@ -25,7 +25,8 @@ func (s *Service) Node() admin.Node {
 	n.ConfigMismatch, n.MemoryUsed, n.MemoryLimit = s.cfg.Mismatch(), memoryUsed(), cfg.Memory
 	if s.cfg.Disk != nil {
 		space := s.cfg.Disk.Space()
-		n.DiskFree, n.DiskTotal = space.Free, space.Total
+		n.DiskFree = space.Free
+		n.DiskTotal = space.Total
 	}
 	if s.cfg.Stopping.Load() {
 		n.Reasons = append(n.Reasons, "the node is stopping")

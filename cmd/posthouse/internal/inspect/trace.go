@@ -51,9 +51,9 @@ func (s *Service) TraceConnection(ctx context.Context, req admin.TraceRequest) (
 		return nil, err
 	}
 	return func(yield func([]admin.Frame) bool) {
-	defer func() {
-		_, _ = call[none](context.WithoutCancel(ctx), s, req.Node, opStopTrace, id) // if this fails, the trace expires
-	}()
+		defer func() {
+			_, _ = call[none](context.WithoutCancel(ctx), s, req.Node, opStopTrace, id) // if this fails, the trace expires
+		}()
 		for {
 			batch, err := call[traceBatch](ctx, s, req.Node, opPollTrace, id)
 			last := admin.Frame{Time: time.Now().UTC(), Dropped: batch.Dropped}

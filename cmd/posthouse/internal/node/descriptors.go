@@ -82,7 +82,9 @@ func divideDescriptors(cfg *config.Config, limit, nodes int) (descriptorBudget, 
 	if others > 0 {
 		// Headroom for the half-open connections that a partition leaves, so that they rarely evict a live one.
 		spare := min(rest/32, 1024)
-		b.raft, b.members, rest = b.raft+spare, b.members+spare, rest-2*spare
+		b.raft += spare
+		b.members += spare
+		rest -= 2 * spare
 	}
 	forRouters := func(l config.Listener) bool { return l.Role != config.RoleNormal }
 	if others > 0 || slices.ContainsFunc(cfg.Listeners, forRouters) {

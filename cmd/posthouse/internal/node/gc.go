@@ -58,7 +58,8 @@ func (c *gcTuner) afterGC() {
 	metrics.Read(samples)
 	now, allocated := time.Now(), samples[0].Value.Uint64()
 	rate := float64(allocated-c.allocated) / max(now.Sub(c.last), time.Millisecond).Seconds()
-	c.last, c.allocated = now, allocated
+	c.last = now
+	c.allocated = allocated
 	var live uint64 // GOGC is a percentage of the heap and the roots
 	for _, s := range samples[1:] {
 		live += s.Value.Uint64()

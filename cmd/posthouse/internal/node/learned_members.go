@@ -102,7 +102,8 @@ func (l *learnedMembers) save() error {
 		err = replaceFile(l.path, text)
 	}
 	if err == nil {
-		l.saved, l.misled = m, misled
+		l.saved = m
+		l.misled = misled
 		l.log.Info("stored the cluster's member list", "members", m.Names, "removed", m.Removed)
 	}
 	return err

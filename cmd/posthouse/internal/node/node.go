@@ -202,7 +202,10 @@ func (n *Node) newHTTPServer(h http.Handler) *http.Server {
 func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fatal func(string, error)) (err error) {
 	cfg := n.cfg
 	sc := storageConfig(cfg, n.log, fatal)
-	sc.Registerer, sc.OpenFiles, sc.ScrubInterval, sc.ScrubRate = registry, n.descriptors.store, cfg.Disk.Scrub, cfg.Disk.ScrubRate
+	sc.Registerer = registry
+	sc.OpenFiles = n.descriptors.store
+	sc.ScrubInterval = cfg.Disk.Scrub
+	sc.ScrubRate = cfg.Disk.ScrubRate
 	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
@@ -233,7 +236,9 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		Memory: routerMemory(cfg.Memory), ConnectionMemory: connectionMemory(cfg.Memory), TimeScale: cfg.TimeScale,
 		Logger: n.log.With("part", "router"), Registerer: registry,
 	}
-	rc.Guard, rc.PlainWithoutTLS, rc.SecureTunnel = n.guard, cfg.AMQP.PlainWithoutTLS, n.secureTunnel
+	rc.Guard = n.guard
+	rc.PlainWithoutTLS = cfg.AMQP.PlainWithoutTLS
+	rc.SecureTunnel = n.secureTunnel
 	if cfg.AMQP.TLS.CA != "" {
 		rc.CertificateUser = n.certificateUser
 	}

@@ -89,7 +89,8 @@ func (r *resolver) refresh(host string) hostEntry {
 		r.hosts[host] = e
 	}
 	if e.done == nil && r.ctx.Err() == nil {
-		e.done, e.started = make(chan struct{}), time.Now()
+		e.done = make(chan struct{})
+		e.started = time.Now()
 		r.lookups.Go(func() { r.update(host, e) })
 	}
 	return *e

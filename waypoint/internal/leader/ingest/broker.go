@@ -34,8 +34,8 @@ const roomRetryDelay = 200 * time.Millisecond
 
 func (p *publish) isFromBroker() bool { return p.stream != nil && p.item.User == model.BridgeUser }
 
-// followsWaitingMessage reports whether admitFromBroker has deferred an earlier message of the same rule in this batch.
-func (p *publish) followsWaitingMessage() bool {
+// followsDeferredBrokerMessage reports whether admitFromBroker has deferred an earlier message of the same rule in this batch.
+func (p *publish) followsDeferredBrokerMessage() bool {
 	return p.isFromBroker() && p.stream.turns.IsDeferring(p.item.Publisher())
 }
 

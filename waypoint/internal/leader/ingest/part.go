@@ -341,10 +341,14 @@ func (p *projections) oversized(publishes []publish) *pb.Refusal {
 			r := &pb.Refusal{Condition: cond.Limit, Subscription: q.cur.Name, Reason: uint32(model.ReasonTransactionSize)}
 			switch over := capacity.Excess(q.cur.Limits, size); {
 			case over.Messages > 0:
-				r.LimitName, r.Limit, r.Used = "max-messages", q.cur.Limits.MaxMessages, size.Messages
+				r.LimitName = "max-messages"
+				r.Limit = q.cur.Limits.MaxMessages
+				r.Used = size.Messages
 				return r
 			case over.Bytes > 0:
-				r.LimitName, r.Limit, r.Used = "max-bytes", q.cur.Limits.MaxBytes, size.Bytes
+				r.LimitName = "max-bytes"
+				r.Limit = q.cur.Limits.MaxBytes
+				r.Used = size.Bytes
 				return r
 			}
 		}

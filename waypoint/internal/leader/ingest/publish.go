@@ -359,7 +359,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		op.Payload = nil
 		return op
 	}
-	if p.deferred || p.followsWaitingMessage() {
+	if p.deferred || p.followsDeferredBrokerMessage() {
 		// The router sends the publish again later. It must not overtake a deferred one of its publisher (G3).
 		p.refuse(&op, work.DeferredRefusal(in.rests.Remaining(item)))
 		return op

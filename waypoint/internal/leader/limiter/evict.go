@@ -97,11 +97,13 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 		doubtful := x
 		if x.Through > e.inDoubt {
 			if m, ok := e.finder.First(x, message.Target{SeqAbove: e.inDoubt}); ok {
-				doubtful.Through, doubtful.After = m.Seq-1, m.Before
+				doubtful.Through = m.Seq - 1
+				doubtful.After = m.Before
 			}
 		}
 		e.drop(model.CauseInFlight, doubtful)
-		x.From, x.Before = doubtful.Through+1, doubtful.After
+		x.From = doubtful.Through + 1
+		x.Before = doubtful.After
 	}
 	e.drop(cause, x)
 }
@@ -143,7 +145,8 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 			if !ok {
 				return dropped
 			}
-			x.Through, x.After = m.Seq, m.After
+			x.Through = m.Seq
+			x.After = m.After
 		}
 		dropped = dropped.Add(x.Totals())
 		e.dropFront(cause, x)
@@ -182,13 +185,15 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 			if !ok {
 				return dropped
 			}
-			x.From, x.Before = m.Seq, m.Before
+			x.From = m.Seq
+			x.Before = m.Before
 		}
 		if x.Before == last.Before {
 			// x is the whole range.
 			e.free.list = free[:len(free)-1]
 		} else {
-			last.Through, last.After = x.From-1, x.Before
+			last.Through = x.From - 1
+			last.After = x.Before
 		}
 		dropped = dropped.Add(x.Totals())
 		if x.From <= e.inDoubt {
@@ -222,7 +227,8 @@ func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 	for e.free.front() != nil {
 		x := *e.free.front()
 		if hasLimit && x.Through >= limit.Seq {
-			x.Through, x.After = limit.Seq-1, limit.Before
+			x.Through = limit.Seq - 1
+			x.After = limit.Before
 		}
 		isPastLimit := x.After.Messages <= x.Before.Messages // nothing of the range precedes limit
 		if isPastLimit || !take(x) {

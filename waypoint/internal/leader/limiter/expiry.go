@@ -142,7 +142,8 @@ func (r *Limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 			return now + time.Second.Milliseconds()
 		case prefix.Last.Seq != 0:
 			// Only the start of x has expired. If no case applies, all of x has.
-			x.Through, x.After = prefix.Last.Seq, prefix.Last.After
+			x.Through = prefix.Last.Seq
+			x.After = prefix.Last.After
 		case prefix.Next != 0:
 			return prefix.Next // the prefix is empty
 		}

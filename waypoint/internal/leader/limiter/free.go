@@ -63,7 +63,8 @@ func (f *freeRanges) extend() bool {
 		free := shard.Range{From: f.at.Seq + 1, Through: f.end.Seq, Before: f.at.Totals, After: f.end.Totals}
 		f.at = f.end
 		if x, ok := f.nextObstacle(free.From - 1); ok && x.From <= free.Through {
-			free.Through, free.After = x.From-1, x.Before
+			free.Through = x.From - 1
+			free.After = x.Before
 			f.at = shard.Position{Seq: x.Through, Totals: x.After}
 		}
 		if free.After.Messages > free.Before.Messages {

@@ -109,7 +109,8 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 		case m.To == "":
 			// The message returns to the subscription that dropped it. The address's other subscriptions have had their
 			// copies.
-			out.Address, out.TargetSub = origin.Address, origin.ID
+			out.Address = origin.Address
+			out.TargetSub = origin.ID
 		case errors.Is(err, deadletter.ErrNotDeadLetter):
 			// The operator has named the destination, so a message without an origin can move unchanged.
 			head, body, err = nil, stored.Payload, nil

@@ -48,7 +48,8 @@ func NewView(m *goamqp.Message) View {
 		view.Time = stored.UTC()
 	}
 	if m.Header != nil {
-		view.DeliveryCount, view.Redelivered = m.Header.DeliveryCount, !m.Header.FirstAcquirer
+		view.DeliveryCount = m.Header.DeliveryCount
+		view.Redelivered = !m.Header.FirstAcquirer
 	}
 	if gap, ok := amqpclient.GapOf(m); ok {
 		view.Gap = &gap

@@ -258,9 +258,12 @@ func (t *Target) selectLogin(sources []*Settings) error {
 	case overAMQP && hasCert(login) && t.TLS:
 		t.Cert, t.Key = cmp.Or(flags.Cert, login.Cert), first(sources, func(s *Settings) bool { return s.Key != "" }).Key
 	case !overAMQP && login.Token != "":
-		t.Token, t.SecretContext = string(login.Token), login.context
+		t.Token = string(login.Token)
+		t.SecretContext = login.context
 	case login.User != "":
-		t.User, t.Password, t.SecretContext = login.User, string(password.Password), password.context
+		t.User = login.User
+		t.Password = string(password.Password)
+		t.SecretContext = password.context
 	case password.Password != "":
 		return ErrNoUser
 	}

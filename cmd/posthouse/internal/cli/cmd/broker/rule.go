@@ -21,7 +21,9 @@ import (
 
 func newBrokerRule(env *command.Env) *cobra.Command {
 	list := newBrokerList(env)
-	list.Short, list.Long, list.Example = `The same as "posthouse broker ls"`, "", "  posthouse broker rule ls"
+	list.Short = `The same as "posthouse broker ls"`
+	list.Long = ""
+	list.Example = "  posthouse broker rule ls"
 	return command.Group(&cobra.Command{
 		Use:     "rule",
 		Aliases: []string{"rules"},

@@ -179,7 +179,8 @@ func (i *clusterInit) run() (files clusterFiles, err error) {
 		return files, err
 	}
 	contexts.Put(i.name, s)
-	contexts.Current, files.Context = i.name, i.name
+	contexts.Current = i.name
+	files.Context = i.name
 	return files, contexts.Save()
 }
 
@@ -254,7 +255,8 @@ func (i *clusterInit) writeNodes(files *clusterFiles, t clusterTemplate, members
 		); err != nil {
 			return err
 		}
-		files.Nodes, files.Expires = append(files.Nodes, m), issued.Expires
+		files.Nodes = append(files.Nodes, m)
+		files.Expires = issued.Expires
 	}
 	return nil
 }

@@ -98,7 +98,8 @@ func newClusterReplace(env *command.Env) *cobra.Command {
 		if len(args) == 1 || args[0] == p.Name {
 			change.Move = []admin.Peer{p}
 		} else {
-			change.Add, change.Remove = []admin.Peer{p}, args[:1]
+			change.Add = []admin.Peer{p}
+			change.Remove = args[:1]
 		}
 		return change, err
 	})
@@ -128,7 +129,8 @@ func newClusterResume(env *command.Env) *cobra.Command {
 		Example: "  posthouse cluster resume b",
 		Args:    cobra.ExactArgs(1),
 	}, func(args []string) (change memberChange, err error) {
-		change.Resume, change.Rebalance = args, true
+		change.Resume = args
+		change.Rebalance = true
 		return change, nil
 	})
 }

@@ -156,7 +156,8 @@ func (r *recoveryResult) warn(format string, args ...any) {
 func (r *recoveryResult) addGroup(a raft.ReplicaAssessment) recoveryGroup {
 	g := recoveryGroup{Name: groupName(a.Group), State: "intact", LastIndex: a.LastIndex, LastWrite: a.LastWrite.UTC()}
 	if a.Committed > a.LastIndex {
-		g.Missing, g.MissingOn = a.Committed-a.LastIndex, a.CommittedBy
+		g.Missing = a.Committed - a.LastIndex
+		g.MissingOn = a.CommittedBy
 	}
 	switch {
 	case a.Damage != nil && a.Group == waypoint.MetaGroup:

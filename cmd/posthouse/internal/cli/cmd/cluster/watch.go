@@ -200,7 +200,8 @@ func (w *clusterWatcher) show(lines []string) {
 			}
 		}
 	}
-	w.shown, w.shownAt = lines, time.Now()
+	w.shown = lines
+	w.shownAt = time.Now()
 }
 
 // clear erases the progress report from a terminal.
@@ -208,5 +209,6 @@ func (w *clusterWatcher) clear() {
 	if len(w.shown) > 0 && terminal.File(w.out) != nil {
 		terminal.EraseLines(w.out, len(w.shown))
 	}
-	w.shown, w.shownAt = nil, time.Time{}
+	w.shown = nil
+	w.shownAt = time.Time{}
 }

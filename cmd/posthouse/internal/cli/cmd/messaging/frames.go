@@ -41,7 +41,8 @@ func (f *frameTracer) start(out io.Writer, output string) error {
 	if f.mode != "" && f.mode != "frames" {
 		return exit.Usagef("--trace: unknown value %q; the only value is frames", f.mode)
 	}
-	f.out, f.json = out, output == "json"
+	f.out = out
+	f.json = output == "json"
 	return nil
 }
 

@@ -176,5 +176,6 @@ func (r *pubResult) add(more *pubResult) {
 	r.Accepted += more.Accepted
 	r.Refused += more.Refused
 	r.Seconds += more.Seconds
-	r.Unknown, r.Unsent = more.Unknown, more.Unsent
+	r.Unknown = more.Unknown
+	r.Unsent = more.Unsent
 }

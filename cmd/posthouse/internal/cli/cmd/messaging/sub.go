@@ -136,7 +136,8 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	}
 	defer conn.Close()
 	subscription := amqpclient.Subscription{Address: address, Durable: s.durable, Limits: linkLimits(s.limits), Credit: s.credit}
-	subscription.Shared, subscription.Remove = s.shared, s.unsubscribe
+	subscription.Shared = s.shared
+	subscription.Remove = s.unsubscribe
 	subscription.Start = s.since
 	if s.count > 0 {
 		subscription.Credit = -1 // receive grants it

@@ -59,7 +59,8 @@ func newRates(before, now *admin.NetworkTraffic, at time.Time) *networkRates {
 		if old := previousSample(before, x); old != nil {
 			seconds := x.At.Sub(old.At).Seconds()
 			in, out := flowRateOf(old.In, x.In, seconds), flowRateOf(old.Out, x.Out, seconds)
-			n.In, n.Out = &in, &out
+			n.In = &in
+			n.Out = &out
 			for _, to := range slices.Sorted(maps.Keys(x.To)) {
 				if had, there := old.To[to]; there {
 					r.Between = append(r.Between, betweenRates{x.Node, to, flowRateOf(had, x.To[to], seconds)})

@@ -133,7 +133,8 @@ func (t *top) pollLinks(ctx context.Context) error {
 			found.rows[i] = l.withRate(before, at.Sub(t.linksAt).Seconds())
 		}
 	}
-	t.links, t.linksAt = found.rows, at
+	t.links = found.rows
+	t.linksAt = at
 	slices.SortStableFunc(t.links, func(a, b ratedLink) int { return compareLinks(&a, &b) })
 	return missingNodes(found.missing)
 }
