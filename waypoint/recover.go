@@ -135,7 +135,7 @@ func (r *recovery) repair(apply func(group uint32, command []byte) (any, error))
 			cursors[s.id] = append(cursors[s.id], meta.Cursor{
 				Sub: c.Sub, Owner: c.Owner, Name: c.Name, Address: c.Address, Selector: c.Selector, Definition: c.Definition,
 				Limits: c.Limits, Messages: c.Backlog.Messages, Bytes: c.Backlog.Bytes, Seeks: c.Seeks,
-				Shared: c.Shared, History: c.Retains(), Removed: c.Status.Removed,
+				Shared: c.Shared, History: c.IsHistory(), Removed: c.Status.Removed,
 			})
 		}
 	}

@@ -57,7 +57,7 @@ func (o *offlineState) summarize() Summary {
 	sum.Users, sum.Subscriptions, sum.Queues = o.meta.Census()
 	for _, s := range o.shards {
 		for _, c := range s.Cursors() {
-			if c.Retains() || c.Status.Removed {
+			if c.IsHistory() || c.Status.Removed {
 				continue
 			}
 			sum.Messages += c.Backlog.Messages

@@ -150,8 +150,8 @@ func FuzzFrames(f *testing.F) {
 				}
 				return
 			}
-			if size > int(max) || len(rest)-len(next) != size || len(frame.Body) > size-FrameHeaderSize {
-				t.Fatalf("frame of %d bytes with a body of %d; maximum %d, consumed %d", size, len(frame.Body), max, len(rest)-len(next))
+			if size > int(maxSize) || len(rest)-len(next) != size || len(frame.Body) > size-FrameHeaderSize {
+				t.Fatalf("frame of %d bytes with a body of %d; maximum %d, consumed %d", size, len(frame.Body), maxSize, len(rest)-len(next))
 			}
 			rest = next
 		}

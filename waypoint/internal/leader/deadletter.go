@@ -282,7 +282,7 @@ func (d *deadLetters) dispose(b *batch.Batch, cur *shard.Cursor, cause model.Cau
 
 // MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
 func (d *deadLetters) MovesExpired(cur *shard.Cursor) bool {
-	return !cur.Retains() && movesDrops(d.cfg, cur.Name, cur.Address, model.CauseExpired)
+	return !cur.IsHistory() && movesDrops(d.cfg, cur.Name, cur.Address, model.CauseExpired)
 }
 
 // TooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.

@@ -123,7 +123,7 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 	if ref.Id != 0 {
 		s := as.machine.sub(ref.Id)
 		switch {
-		case s == nil || s.retains():
+		case s == nil || s.isHistory():
 			// The subscription that holds a history for replay is hidden, so it is reported as missing too.
 			return nil, errNotFound(fmt.Sprintf("with ID %d", ref.Id))
 		case !hasName(s, ref):
@@ -277,7 +277,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 		}
 		page := as.machine.pageWhere(in.After, limit, func(s *Subscription) bool {
 			owned := in.AnyOwner || s.Identity.Owner == in.Owner || (in.WithQueues && s.payer() == in.Owner)
-			return owned && (s.State == Deleted) == in.Deleted && s.retains() == in.Retentions
+			return owned && (s.State == Deleted) == in.Deleted && s.isHistory() == in.Retentions
 		})
 		if len(page) == limit {
 			out.Next = page[limit-1].ID

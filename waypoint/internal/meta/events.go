@@ -33,7 +33,7 @@ func (er *eventReporter) opApplied(o op, out outcome) {
 
 func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	s := er.machine.sub(id)
-	if s == nil || s.retains() || s.State != Active {
+	if s == nil || s.isHistory() || s.State != Active {
 		return // it has ended since, or is a history, which clients do not see
 	}
 	if active, reported := er.reported[id]; reported && active {
@@ -51,7 +51,7 @@ func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 
 func (er *eventReporter) reportRemoved(id uint64) {
 	s := er.machine.sub(id)
-	if s == nil || s.retains() || !s.State.ended() {
+	if s == nil || s.isHistory() || !s.State.ended() {
 		return
 	}
 	if s.ActivatedIndex == 0 {

@@ -50,7 +50,7 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
 	stranded := slices.DeleteFunc(as.machine.listSubscriptions(0, math.MaxInt), func(s *Subscription) bool {
-		if s.State == Removing || s.Identity.Queue || s.retains() {
+		if s.State == Removing || s.Identity.Queue || s.isHistory() {
 			return true
 		}
 		becomesAnycast := policy.For(s.Address).Distribution.Anycast() && !current.For(s.Address).Distribution.Anycast()

@@ -146,7 +146,7 @@ func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 // allowedLimits returns the limits that a subscription should have under the current policy and its owner's caps.
 func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 	policy, _ := ql.machine.Policy()
-	if s.retains() {
+	if s.isHistory() {
 		return retentionLimits(policy, s)
 	}
 	limits, _ := resolveFor(policy, s.Address, s.requested(), s.limitsKind())

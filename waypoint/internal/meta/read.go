@@ -307,7 +307,7 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 		}
 		mayHaveName := key.name == ref.Name || (key.name == "" && strings.HasSuffix(ref.Name, key.link))
 		if mayHaveName {
-			if s := m.subs[id]; s.Name() == ref.Name && !s.retains() {
+			if s := m.subs[id]; s.Name() == ref.Name && !s.isHistory() {
 				list = append(list, s)
 			}
 		}
@@ -325,7 +325,7 @@ func (m *Machine) hasSubscribers(address string) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for id := range m.byAddress[address] {
-		if s := m.subs[id]; s.State == Active && !s.retains() {
+		if s := m.subs[id]; s.State == Active && !s.isHistory() {
 			return true
 		}
 	}

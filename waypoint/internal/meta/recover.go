@@ -263,7 +263,7 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 	for _, id := range r.machine.ids() {
 		s := r.machine.sub(id)
 		c := r.cursors[id]
-		if r.Consistent || c == nil || s.State == Removing || s.retains() {
+		if r.Consistent || c == nil || s.State == Removing || s.isHistory() {
 			// Meta's view is not older, or there is no backlog to keep, or the policy alone sets the limits of a
 			// history.
 			continue
@@ -379,7 +379,7 @@ func (m *Machine) Census() (users, subscriptions, queues int) {
 	defer m.mu.RUnlock()
 	for _, s := range m.subs {
 		switch {
-		case s.State.ended() || s.retains():
+		case s.State.ended() || s.isHistory():
 		case s.Identity.Queue:
 			queues++
 		default:

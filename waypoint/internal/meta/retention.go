@@ -28,12 +28,12 @@ type retainer struct {
 	waiting []parked            // until nothing is pending
 }
 
-func (s *Subscription) retains() bool { return s.Identity.Owner == model.RetentionOwner }
+func (s *Subscription) isHistory() bool { return s.Identity.Owner == model.RetentionOwner }
 
 // isRunning reports whether the subscription stores new messages within its limits. A history does while it inherits, which
 // can take long.
 func (s *Subscription) isRunning() bool {
-	return s.State == Active || (s.State == Creating && s.HasInterest && s.retains())
+	return s.State == Active || (s.State == Creating && s.HasInterest && s.isHistory())
 }
 
 // reconcile proposes the creations and removals that the policy requires, and returns the subscriptions that exist.
@@ -149,7 +149,7 @@ func retentionLimits(policy *model.Policy, s *Subscription) model.Limits {
 }
 
 // retentions returns the subscriptions that hold histories, in any state. It scans all subscriptions.
-func (m *Machine) retentions() []*Subscription { return m.subsWhere((*Subscription).retains) }
+func (m *Machine) retentions() []*Subscription { return m.subsWhere((*Subscription).isHistory) }
 
 // checkStart validates the start position of a new subscription, and returns its canonical form, which is empty for
 // "latest".
@@ -182,7 +182,7 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	t.busy = true
 	shard := lc.machine.Shard(s.Address)
 	retryDelay := seekRetryDelay
-	if s.retains() {
+	if s.isHistory() {
 		retryDelay = historySeekRetryDelay
 	}
 	lc.loop.Go(func() {
@@ -192,7 +192,7 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 		request := &pb.SeekRequest{Sub: s.ID, Id: s.ID, To: s.Start, Adjust: s.CreatedBy == createdByLink}
 		_, err := rpc.Call[*pb.SeekResponse](ctx, lc.cfg.Shards, shard, request)
 		refusal, refused := errors.AsType[*rpc.Error](err)
-		refused = refused && !s.retains() // removing a history would lose the messages that only it has
+		refused = refused && !s.isHistory() // removing a history would lose the messages that only it has
 		if err != nil && !refused {
 			// The seek will be repeated. The task stays busy during the pause, so no other advance repeats it sooner.
 			select {
@@ -206,7 +206,7 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 			case refused:
 				lc.refuseStart(t, s, refusal)
 			case err != nil:
-				if s.retains() && err.Error() != t.seekFailure {
+				if s.isHistory() && err.Error() != t.seekFailure {
 					t.seekFailure = err.Error()
 					lc.log.Warn("a new retention rule has not taken over the older messages yet; retrying",
 						"pattern", s.Address, "error", err)

@@ -26,7 +26,7 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	c.payer = payerOf(c.owner, c.definition)
 	m.cursors[x.Sub] = c
 	topic.addCursor(c)
-	if c.retains() {
+	if c.isHistory() {
 		m.retainers = append(m.retainers, c)
 		c.truncation.Time = m.time
 	}
@@ -243,7 +243,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 			c.recordLoss(ac.m.time)
 		}
 	}
-	if c.floor != floor && c.retains() {
+	if c.floor != floor && c.isHistory() {
 		// A history has no gap. It records why it no longer reaches as far back.
 		c.recordTruncation(cause, ac.m.time)
 	}

@@ -120,7 +120,7 @@ func (c *cursor) count(r Range, cause model.Cause, index uint64) {
 	} else {
 		c.dropped[cause] = c.dropped[cause].Add(t)
 		// A history has no subscriber that would acknowledge a gap.
-		if cause.Reported() && !c.retains() {
+		if cause.Reported() && !c.isHistory() {
 			c.gap.add(index, c.topic.id, r, cause)
 			c.dirty |= dirtyGap
 		}

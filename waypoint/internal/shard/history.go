@@ -40,10 +40,10 @@ type HistorySource struct {
 	Floor   uint64
 }
 
-// Retains reports whether the cursor holds a history instead of serving a subscriber.
-func (c *Cursor) Retains() bool { return c.Owner == model.RetentionOwner }
+// IsHistory reports whether the cursor holds a history instead of serving a subscriber.
+func (c *Cursor) IsHistory() bool { return c.Owner == model.RetentionOwner }
 
-func (c *cursor) retains() bool { return c.owner == model.RetentionOwner }
+func (c *cursor) isHistory() bool { return c.owner == model.RetentionOwner }
 
 // History returns the retained messages of a view, or false if no history covers it.
 func (m *Machine) History(view View) (h History, ok bool) {
@@ -118,12 +118,12 @@ func (c *cursor) precedes(other *cursor) bool {
 	return c.sub < other.sub // so that all replicas choose the same one
 }
 
-// Retains reports whether a subscription holds a history. Unlike Cursor, it is cheap enough to call per batch.
+// IsHistory reports whether a subscription holds a history. Unlike Cursor, it is cheap enough to call per batch.
 func (m *Machine) Retains(sub uint64) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	c := m.cursors[sub]
-	return c != nil && c.retains()
+	return c != nil && c.isHistory()
 }
 
 // retained returns an upper bound on the messages that may ever be prepended to a new topic. Any history counts, because

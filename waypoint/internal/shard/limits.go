@@ -54,7 +54,7 @@ func (m *Machine) AgeLimit(topic uint64) (longest AgeLimit) {
 		return longest
 	}
 	for _, c := range t.cursors {
-		if c.retains() || c.status.Removed {
+		if c.isHistory() || c.status.Removed {
 			continue
 		}
 		limit := AgeLimit{Sub: c.sub, Millis: cmp.Or(c.limits.MaxAge().Milliseconds(), math.MaxInt64), Queue: c.isQueue()}

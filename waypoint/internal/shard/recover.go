@@ -47,7 +47,7 @@ func (ac *applyContext) recover(x *Recover) {
 
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
 		c := m.cursors[sub]
-		if c.retains() {
+		if c.isHistory() {
 			// A history has no subscriber, and therefore no gap and no deliveries.
 			continue
 		}

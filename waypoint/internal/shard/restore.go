@@ -85,7 +85,7 @@ func (r *restorer) run() error {
 	for _, c := range r.cursors {
 		c.topic.addCursor(c)
 		m.Expiries.restart(c, 0)
-		if c.retains() {
+		if c.isHistory() {
 			m.retainers = append(m.retainers, c)
 		}
 	}

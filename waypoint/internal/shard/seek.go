@@ -76,7 +76,7 @@ func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
 // skipped returns the ranges of the backlog that precede to, or false if the cursor cannot seek there.
 func (c *cursor) skipped(to Position) ([]Range, bool) {
 	t := c.topic
-	if c.retains() && to.Totals.Messages > c.floor.Totals.Messages {
+	if c.isHistory() && to.Totals.Messages > c.floor.Totals.Messages {
 		return nil, false // a history only inherits, and has no gap for what it would skip
 	}
 	// Every message after the target enters the backlog, so the topic must still store all of them.
@@ -112,7 +112,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		return
 	}
 	ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
-	if c.retains() {
+	if c.isHistory() {
 		ac.m.inheritCoverage(c)
 	}
 	c.gap.rewind(x.To.Seq)
@@ -144,7 +144,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	c.seeks.lastID = x.ID
 	c.seeks.lastHead = c.topic.head.Seq
 	c.seeks.adjusted = x.Adjusted
-	if x.GapCause != 0 && !c.retains() {
+	if x.GapCause != 0 && !c.isHistory() {
 		// The history has dropped some of the requested messages, and their number is unknown.
 		c.gap.version++
 		c.unknownGap = unknownGap{c.gap.version, x.GapCause}

@@ -53,7 +53,7 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 		}
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
 			switch cur, ok := in.cfg.Machine.Cursor(sub); {
-			case !ok || cur.Retains() || model.IsReaderName(cur.Name):
+			case !ok || cur.IsHistory() || model.IsReaderName(cur.Name):
 				// Neither a history nor its reader is a reason to take the message.
 			case cur.Status.Removed:
 				removed = cur.Name

@@ -110,7 +110,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			heads[t.ID] = t
 		}
 		for _, cur := range b.machine.Cursors() {
-			if cur.Retains() {
+			if cur.IsHistory() {
 				retained = retained.Add(cur.Backlog)
 				continue
 			}

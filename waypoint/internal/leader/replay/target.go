@@ -84,11 +84,11 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 	switch last := t.machine.LastSeq(); {
 	case start.Earliest && !t.retained:
 		return 0, rpc.Errorf(cond.Precondition, "cannot start at earliest: %s", t.remedy())
-	case t.history.Growing && !t.cursor.Retains() && start != model.Start{}:
+	case t.history.Growing && !t.cursor.IsHistory() && start != model.Start{}:
 		// The start of the history is not final yet. Only a seek to latest, and the history's own seek, can do without
 		// it.
 		return 0, &rpc.UnavailableError{Text: "a new retention rule is still taking over older messages; repeat the request"}
-	case t.cursor.Retains() && (t.history.Blocked || t.earliest() > t.history.Floor):
+	case t.cursor.IsHistory() && (t.history.Blocked || t.earliest() > t.history.Floor):
 		// The histories that it inherits from are removed after this seek, so it must wait until it can take everything.
 		return 0, &rpc.UnavailableError{Text: "a subscription to the same pattern has settled some of the messages out of order"}
 	case start.Earliest:
@@ -229,7 +229,7 @@ func (t *Target) NeedsBackfill(after uint64) bool { return after < t.topic.Trimm
 // CheckBackfill returns an error if further backfill would be wasted. The new backlog includes all that the topic has so
 // far, which may be too much already. A history is exempt, as in Plan.
 func (t *Target) CheckBackfill() error {
-	if t.cursor.Retains() {
+	if t.cursor.IsHistory() {
 		return nil
 	}
 	return t.checkSize(t.topic.Head.Totals.Sub(t.topic.Trimmed.Totals), "at least ")
@@ -265,7 +265,7 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	if response.Replayed.Messages == 0 {
 		return to, response, nil // the backlog does not grow
 	}
-	if cur.Retains() {
+	if cur.IsHistory() {
 		return to, response, nil // the limiter drops what a history inherits beyond its limits
 	}
 	return to, response, cmp.Or(t.checkSize(backlog, ""), t.checkAge(first.Time))
