@@ -199,6 +199,7 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 		m := &a.Members[slices.IndexFunc(a.Members, func(m MemberAssessment) bool { return m.Name == name })]
 		switch theirs := s.Membership; {
 		case !theirs.Member() || s.Excluded:
+			// The node has joined no cluster, or its directory may never serve again. Its data does not count.
 			continue
 		case theirs.Formation != own.Formation:
 			m.Foreign = true

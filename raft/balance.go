@@ -124,6 +124,7 @@ func (b *balancer) check() {
 		eligible[node] = true // including nodes that are not stable yet, to avoid a detour through a third node
 	}
 	stable := g.cfg.BalanceStable
+	// survey leaves this leader out of since if it is stranded, or if its disk is full and another voter is fit.
 	_, serves := b.since[self]
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
@@ -173,12 +174,14 @@ func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []s
 	since := map[string]time.Time{}
 	for _, r := range reports {
 		eligible := r.Self || (r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull)
+		// A stranded node has no router connection to a quorum of the voters.
 		if !eligible || stalls.Stranded(r.Node, voters) {
 			continue
 		}
 		fit = append(fit, r.Node)
 		ack, answers := inst.trans.RecentAck(r.Replica)
 		worse := stalls.Score(r.Node, voters, stall.Suspected) > own || (answers && ack.Reach.Lost > lost)
+		// The penalty applies to the node that last handed this group over because it had stalled as the leader.
 		penalized := b.urgent == 0 && last.Penalizes(r.Node)
 		if r.Self || (!worse && !penalized) {
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())

@@ -54,8 +54,8 @@ func (inst *instance) caughtUpIndex() uint64 {
 
 // CaughtUp reports whether this replica can stand in for any other, so that a rolling restart or replacement may proceed
 // to the next node (G12). That requires an intact, running replica that has been a voter (see isKnownVoter) at its
-// leader's commit index since it was opened or last fell behind. A replica falls behind when it refuses entries, is
-// offered a snapshot, or is reseeded. A lag that the leader's log can close does not count.
+// leader's commit index since it was opened or last fell behind. A replica falls behind when it refuses entries for
+// lack of disk space, needs a snapshot, or is reseeded. A lag that the leader's log can close does not count.
 func (g *Group) CaughtUp() bool {
 	if g.Err() != nil || g.isDamaged() {
 		return false

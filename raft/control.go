@@ -19,10 +19,11 @@ import (
 // Every reportInterval each node exchanges status with each peer (see peerset.Set), on a control stream that it dials.
 // While neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by
 // JSON; unknown fields are ignored. Only responses count, because they come from the peer's address, which two
-// directories with the same node name cannot share.
+// directories with the same node name cannot share. An authenticated request from another formation is an exception;
+// see lineage.contacted.
 //
 // A node that is not a member gets a brief response, from which it learns that it has not been added yet or was removed.
-// Its request is otherwise ignored.
+// Its request is otherwise only checked for a stranger; see stranger.go.
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
 func (c *Config) idleReportInterval() time.Duration {
@@ -81,6 +82,7 @@ func (n *Node) poll(target *peerset.Peer) {
 	}
 }
 
+// pollOnce dials the peer once, and exchanges status on that connection until an error occurs or p.Ctx ends.
 func (n *Node) pollOnce(p *poller, onResponse func()) error {
 	c, err := n.dialControl(p.Ctx, Peer{Name: p.Name, Address: p.Address})
 	if err != nil {
@@ -185,6 +187,8 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 		s.Stalls = nil
 		s.GroupIDs = n.groupIDs()
 		if request.Membership.Member() && !request.Excluded {
+			// The requester belongs to a cluster, but this node does not list it. If that proves this directory to be
+			// an old copy, notice stops all replicas.
 			s.Refused = n.strangers.notice(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
@@ -193,6 +197,7 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
 	} else if own := s.Membership; own.Member() && request.Membership.Member() && request.Membership.Formation != own.Formation {
+		// The requester is listed, but belongs to another formation. An authenticated request can exclude this node.
 		lineage{n}.contacted(request)
 	} else {
 		n.pollIfChanged(request)
@@ -231,6 +236,7 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 	if identity.NodeOf(s.Self) != p.Name {
 		return fmt.Errorf("found node %s at the address of %s", identity.NodeOf(s.Self), p.Name)
 	}
+	// If the peer belongs to another formation, meet may exclude this node or move it to that formation.
 	if err := (lineage{n}).meet(s); err != nil {
 		return err
 	}
@@ -242,7 +248,8 @@ func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.
 		}
 	}
 	if !p.Member || p.Ctx.Err() != nil {
-		// The peer is only a contact, or has left the set, perhaps through the Roster that was just adopted.
+		// The peer is only a contact, which Config.Peers names and the Roster does not. Or it has left the set, perhaps
+		// through the Roster that was just adopted.
 		return nil
 	}
 	if s.Refused == membership.ErrRolledBack.Error() {
@@ -280,6 +287,7 @@ func (n *Node) handlePeerError(p *poller, err error) {
 	}
 	n.persistObservations(p.Peer)
 	r, refused := errors.AsType[*stream.Refusal](err)
+	// refused means that the peer has rejected this node. unfit means that this node rejects the peer's directory.
 	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, membership.ErrRolledBack)
 	n.peers.RecordError(p.Peer, err, refused || unfit)
 	if !p.Member || (refused && r.Text == membership.ErrUnverified.Error()) { // normal while this node opens its groups
@@ -403,6 +411,7 @@ func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	if from == nil {
 		return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("%q is not in this node's member list", identity.NodeOf(p.From)))
 	}
+	// A peer that has restarted is refused until its status has shown that its directory was not rolled back.
 	if err := n.verifyIncarnation(identity.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
 		return nil, stream.Refuse(stream.StatusRefused, err.Error())
 	}

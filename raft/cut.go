@@ -72,7 +72,8 @@ func (n *Node) Cut(ctx context.Context) (map[uint32]*storage.Export, error) {
 	}
 }
 
-// tryCut makes one attempt.
+// tryCut makes one attempt. Of the steps at the top of this file, connect is 1, hold is 2 and 3, release is 4, and
+// await is 5.
 func tryCut(ctx context.Context, groups []*Group) (map[uint32]*storage.Export, error) {
 	cuts := make([]*groupCut, len(groups))
 	for i, g := range groups {
@@ -295,6 +296,7 @@ func (p *cutPoints) serveHold(conn net.Conn) {
 		respond(position{}, errHoldExpired)
 		return
 	}
+	// The second request is the release, which the exporter sends after it has armed the replicas of all groups.
 	if _, pos, _ := g.fsm.current(); !respond(pos, nil) || !awaitRequest() {
 		return
 	}

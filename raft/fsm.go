@@ -154,7 +154,7 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 
 // run writes the effects of an entry to the batch, and returns the new position.
 func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
-	f.batch.Close()
+	f.batch.Close() // discards any uncommitted writes; the batch stays usable
 	if l.Type != hraft.LogCommand {
 		return applyResult{}, pos
 	}
@@ -181,7 +181,7 @@ func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 			f.fatal("cannot apply a member list", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 		}
 		f.batch.Set(rosterKey, l.Data)
-	default:
+	default: // entryCommand; parseEnvelope rejects unknown kinds
 		v = f.sm.Apply(f.batch, Entry{Index: l.Index, Term: l.Term, Time: pos.clock, Timeline: f.group.Timeline(), Data: l.Data})
 	}
 	f.batch.Set(positionKey, pos.append(nil))

@@ -325,6 +325,7 @@ func (g *Group) Status() Status {
 	s.Proposals, s.ProposalBytes = g.proposer.load()
 	s.SnapshotIndex = g.snapshots.Last().Index
 	s.Installed = g.counts.transfers.Installed.Load()
+	// If no case applies, the state stays "waiting": Raft has not started yet, or is being reopened.
 	switch {
 	case errors.Is(err, ErrRemoved):
 		s.State = "removed"

@@ -35,9 +35,9 @@ type instance struct {
 	idle    chan struct{} // closed once closing is set and waiting is 0
 }
 
-// checkConsistency verifies that the log, state and snapshot record agree before Raft sees them; with
-// NoSnapshotRestoreOnStart it checks nothing itself. It also completes the log truncation after a crash during a
-// snapshot installation.
+// checkConsistency verifies that the log, state and snapshot record agree before Raft sees them. With
+// NoSnapshotRestoreOnStart, Raft checks nothing itself. checkConsistency also loads the record's position and
+// configuration, and discards a log that does not continue the record, as after a crash during a snapshot installation.
 func (g *Group) checkConsistency() error {
 	metas, err := g.snapshots.List()
 	if err != nil {

@@ -90,6 +90,7 @@ func (w *leadershipWatch) poll() {
 	w.measureGap(identity.NodeOf(string(leader)))
 	epoch := g.announce(term, identity.NodeOf(string(leader)))
 	needsEpoch := leads && epoch == 0
+	// A fenced replica has a wrong view of its log, and waits for its Raft instance to be reopened.
 	if needsEpoch && !w.preparing && !w.backingOff && !g.fenced.Load() {
 		w.preparing = true
 		w.wg.Go(func() { w.prepare(term) })

@@ -64,7 +64,7 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 		// Node.form decides whether this node joins the peer's formation.
 		return nil
 	case theirs.Formation == own.Formation && own.NoPeerJoined:
-		// The first peer has joined this recovered node, which now ranks higher against rivals; see supersedes.
+		// The first peer has joined this recovered node, which now ranks higher against rivals; see Supersedes.
 		return n.updateRecord(func(r *journal.Record) { r.Membership.NoPeerJoined = false })
 	case theirs.Formation == own.Formation:
 		return nil
@@ -99,6 +99,7 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 		// This node is superseded, and the winner has no place for it.
 		n.exclude(fenceReason(own, s))
 	}
+	// A request carries no Roster, so a superseded node without data decides only when it gets a response.
 	return errOtherFormation
 }
 
@@ -221,8 +222,8 @@ func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) err
 
 // awaitPeers delays the start of a replica until each peer has been polled, so that two old members that return
 // together are fenced before they elect a leader. It waits at most liveTimeout, and not at all if the group has a leader.
-// A pending node also listens for strangers, and waits for as long as one calls, or a peer serves in a cluster that has
-// formed from empty directories.
+// A pending node also listens for strangers (see stranger.go). It waits for as long as one from a predecessor calls, or
+// a peer serves in a cluster that has formed from empty directories. It then confirms its recovery.
 func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())
 	defer cancel()

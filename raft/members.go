@@ -81,6 +81,7 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 		if gs == nil || s.Membership.Formation != rec.Membership.Formation {
 			continue
 		}
+		// A replica reports Voters only while its Raft instance is running.
 		c := membership.Candidate{
 			Server: gs.Replica, Last: gs.Last, MemberAt: gs.MemberAt, Running: len(gs.Voters) > 0,
 			Intact:  gs.Problem == "" && s.Level < storage.SpaceFull,
@@ -138,7 +139,7 @@ func (n *Node) checkMember(g *Group) {
 		return
 	}
 	if g.Err() != nil || at == 0 || g.isDamaged() {
-		return // already removed, not a member yet, or about to be reseeded
+		return // already stopped, not a member yet, or about to be reseeded
 	}
 	rec := n.record()
 	if now := (journal.MemberRecord{Replica: self, Index: at}); rec.Member[g.id] != now {

@@ -145,10 +145,11 @@ func (n *Node) start() {
 }
 
 // routeAndAdmit is route, with calls of Config.VerifyName before and of Config.Admit before the connection is served.
+// Admit is called only for the connections of members.
 func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, identity.NodeOf(p.From)); err != nil {
-			// A stranger that is refused here never reaches respond, so its poll has to be noticed now.
+			// A stranger (see stranger.go) that is refused here never reaches respond, so notice its poll now.
 			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
 			if errors.Is(err, ErrUnlisted) && pollsThisNode {
 				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error()))
@@ -372,7 +373,8 @@ func (n *Node) form() error {
 		}
 		next, err := m.Advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
 		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
-			// A promise cannot be withdrawn, so check for an existing cluster before making it.
+			// A promise cannot be withdrawn, so check for an existing cluster before making it. This delays or stops
+			// only a node that has a listener and no configured peers.
 			var ok bool
 			if ok, err = n.strangers.mayFound(); !ok {
 				next = m
@@ -425,6 +427,7 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 		}
 	}
 	if restored := n.record().Roster; m.State == membership.StateFormed && m.Generation > 0 {
+		// This directory was restored. A recovered one is already a member, and never gets here.
 		// The restore has listed all members of the backup as removed. The configured nodes take their place, and may
 		// reuse their names.
 		restored.Nodes = membership.SeedRoster(n.Name(), n.cfg.Peers).Nodes

@@ -63,11 +63,13 @@ func (inst *instance) betterConnected() (better, lost []string) {
 		if time.Since(ack.Since) >= StallTimeout && isLost(g.node.peers.Get(m.Node)) {
 			lost = append(lost, m.Node)
 		}
+		// A follower is judged by Unsteady, which also counts members that have only just failed or returned.
 		if m.Voter && ack.Reach.CanLead && ack.Reach.Unsteady < own.Lost {
 			better = append(better, m.Node)
 		}
 	}
 	if len(lost) == 0 {
+		// No lost member has steadily answered heartbeats, so the fault is not specific to the control stream.
 		return nil, nil
 	}
 	return better, lost

@@ -360,6 +360,7 @@ func (r *recovery) roster() Roster {
 	if r.cfg.Restored {
 		roster := Roster{Version: r.term, FeatureLevel: r.cfg.FeatureLevel} // Node.firstRoster adds the members
 		if e := r.groups[0].fsm.roster.Load(); e != nil {
+			// The backup's members belong to the original cluster, so they all count as removed.
 			roster.Removed = slices.Sorted(slices.Values(append(membership.Names(e.Roster), e.Roster.Removed...)))
 		}
 		return roster

@@ -24,6 +24,7 @@ func (n *Node) verifyIncarnation(directory string, o identity.Incarnation, repor
 		return membership.ErrRolledBack
 	}
 	// The incarnation is new. That is a restart, unless the replicas have less than this node has observed.
+	// The observations are the terms and commit indexes that the directory has reported to this node.
 	if err := n.observationsOf(directory).Check(reported); err != nil {
 		n.peers.PollNow(identity.NodeOf(directory))
 		return err

@@ -93,6 +93,8 @@ func validateAppend(req *hraft.AppendEntriesRequest) error {
 // terms. A leader backs up that far after a few transient failures, and would then keep sending its own, possibly
 // older, snapshot. Everything in a snapshot is committed, so any leader of the same or a later term has it. adaptAppend
 // drops the covered entries and checks only the snapshot's term.
+//
+// first is the first index of this replica's log, or 0 if the log is empty. snap is its latest snapshot.
 func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshot.Point) {
 	prev, n := req.PrevLogEntry, uint64(len(req.Entries))
 	req.LeaderCommitIndex = min(req.LeaderCommitIndex, prev+n)

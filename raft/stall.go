@@ -140,6 +140,7 @@ func (g *Group) Stalled() string {
 			return fmt.Sprintf("work at node %s has made no progress for %v", s.Node, s.For.Truncate(time.Second))
 		}
 	}
+	// A handover is recorded before the transfer, so a failed attempt counts too.
 	if h := g.lastHandover(); h.From == self && h.Within(handoverNotice) {
 		return fmt.Sprintf("this node made no progress as leader and handed over %v ago", h.Age.Truncate(time.Second))
 	}
@@ -152,9 +153,11 @@ func (g *Group) Stalled() string {
 			}
 		}
 	}
+	// lost is empty while the voters that this node is still in contact with form a quorum.
 	if lost := g.lostQuorum(voters); leader != "" && len(lost) > 0 {
 		return fmt.Sprintf("heartbeats arrive, but no status from %v; check that the network passes large packets (MTU)", lost)
 	}
+	// Replacements is empty unless the leader is stalled and a live voter would do better.
 	if leader == self && len(stalls.Replacements(self, voters, live)) > 0 {
 		return fmt.Sprintf("this node leads and makes no progress with %v", stalls.Partners(self, voters, stall.Stalled))
 	}

@@ -44,7 +44,9 @@ type strangerWatch struct {
 	called time.Time
 }
 
-// notice records the caller if it is a stranger. It then returns the explanation for the caller, and otherwise "".
+// notice handles a call from a possible stranger. If the call reveals a problem with this node, notice returns the
+// explanation for the caller, and otherwise "". It then also records the call or, if this directory is an old copy,
+// stops all replicas.
 func (w *strangerWatch) notice(from, formation string) string {
 	n := w.node
 	name := identity.NodeOf(from)

@@ -81,6 +81,7 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 	states := s.openStates()
 	limits, copied := make([]uint64, len(states)), make([]keyRun, len(states))
 	for i, st := range states {
+		// Both are read before the snapshot: the last entry to check, and the entries that have gained references.
 		limits[i] = st.retiredThrough()
 		copied[i] = st.takeCopied()
 	}

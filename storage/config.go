@@ -131,7 +131,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate returns an error that names every invalid field. Open calls it.
+// Validate applies the defaults to a copy of c, and returns an error that lists the failed checks. Open calls it.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var errs []error

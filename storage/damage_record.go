@@ -48,7 +48,8 @@ func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
 	return intactFrom, "", nil
 }
 
-// recordDamage writes a damageRecord. It bypasses the guard, which would wait for disk space.
+// recordDamage writes a damageRecord if the damage is in the state database or in a log. It bypasses the guard, which
+// would wait for disk space.
 func (s *Store) recordDamage(c *CorruptError) {
 	dir, file := s.fs.PathDir(c.Path), s.fs.PathBase(c.Path)
 	name := disk.Damaged

@@ -203,8 +203,8 @@ func (im *Import) checkpoint(complete bool) error {
 }
 
 // Finish atomically and durably replaces the group's keys, applied index, snapshot record and Restored marker. r.Index
-// must not exceed the export's index. It blocks for disk I/O, and closes the Import on success. If the staged files are
-// damaged, it removes them and the import must restart.
+// must not exceed the export's index. It blocks for disk I/O, and closes the Import on success. If the staged files
+// cannot be ingested, for example because they are damaged, it removes them and the import must restart.
 //
 // No commit may run concurrently, and the group's Iters must be closed. Finish closes its Exports.
 func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
@@ -272,6 +272,8 @@ var errStaged = errors.New("staged files are damaged")
 
 // replace replaces all of the group's data with tables, in one manifest update. From then on no payload up to
 // restored.Index is read from a segment.
+//
+// It returns ctx's cause or errStaged, and the old state is then still in place. Other failures terminate the process.
 func (st *State) replace(ctx context.Context, tables []string, restored Restored) error {
 	applied := restored.Index
 	defer st.endExports()()

@@ -132,8 +132,8 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		return path, err
 	}
 	if l.list.first != 0 {
-		// The damaged segment was retired by a truncation that the list may not show yet. Repeat the truncation, so
-		// that the segment is not read as part of the log.
+		// intactFrom is 0 unless a damage record names a retired segment. The list may not show the truncation that
+		// retired it. Repeat the truncation, so that the segment is not read as part of the log.
 		l.list.first = max(l.list.first, intactFrom)
 	}
 	for _, g := range l.list.segments {
@@ -152,7 +152,8 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 }
 
 // loadSegment verifies a listed segment, sets its offsets unless it is retired, and updates l.lastTerm. For an unsealed
-// segment it also finds the last entry.
+// segment it also finds the last entry. Of a retired segment, whose entries have all left the log, it checks only the
+// size.
 func (l *Log) loadSegment(g *segment) error {
 	path := l.segmentPath(g.number)
 	info, err := l.s.fs.Stat(path)

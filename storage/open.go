@@ -13,7 +13,7 @@ import (
 )
 
 // Open opens a data directory, and initializes it if it is empty. It verifies every Raft log, so it can take a
-// while. That time does not depend on the number of stored payloads.
+// while. It does not read the segments that have left the log, which hold the backlog.
 //
 // On a full disk it logs that and waits for space until ctx is done. The directory then stays locked until space
 // appears or the process exits. Open returns a *CorruptError for damaged files, ErrLocked for a directory in use, and
@@ -104,9 +104,11 @@ func (s *Store) open() error {
 	if err := s.lockDirectory(); err != nil {
 		return err
 	}
+	// With Config.Restore this empties the directory. Without it, an unfinished restore is an error.
 	if err := s.prepareRestore(); err != nil {
 		return err
 	}
+	// The directory is locked, so the space monitor may now manage the reserve file.
 	s.space.own()
 	if err := s.loadIdentity(); err != nil {
 		return err

@@ -99,6 +99,8 @@ func (l *Log) scrub(p *scrubPacer, damaged func(*CorruptError)) error {
 	return nil
 }
 
+// scrubDatabase verifies the tables of the state database. A damaged or missing table that is still in use terminates
+// the process.
 func (s *Store) scrubDatabase(p *scrubPacer) error {
 	tables, err := backingTables(s.stateDB)
 	if err != nil {
@@ -118,7 +120,7 @@ func (s *Store) scrubDatabase(p *scrubPacer) error {
 			return fmt.Errorf("%s: %w", path, err)
 		}
 		if now, err := backingTables(s.stateDB); err != nil || !now[table] {
-			continue // a compaction has replaced the table
+			continue // a compaction has replaced the table, or that cannot be ruled out
 		}
 		s.corrupt(&CorruptError{Path: path, Remedy: remedyState, Err: err})
 	}

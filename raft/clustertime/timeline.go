@@ -185,6 +185,7 @@ func (t *Timeline) Confirm(seenBy int64) *Timeline {
 	if t == nil {
 		return t
 	}
+	// A reversal that has lasted takes effect by being dropped, which lifts its limit on absolute expiry.
 	reversed := t.Reversal != nil && t.Reversal.Seen <= seenBy
 	if !reversed && (len(t.Pending) == 0 || t.Pending[0].Seen > seenBy) {
 		return t

@@ -160,6 +160,7 @@ func (k *changeCheck) move(c RosterChange) error {
 		if err != nil {
 			return err
 		}
+		// The node at the new address may have this cluster's data, or an empty directory that replaces the old one.
 		if s.Membership.Member() && s.Membership.Formation != k.nodes[0].Membership.Formation {
 			return refuseData(to)
 		}
@@ -193,6 +194,7 @@ func (k *changeCheck) add(c RosterChange) error {
 		case len(k.staying()) >= maxMembers:
 			return refuse("a cluster can have at most %d members; remove one before adding %s", maxMembers, p.Name)
 		}
+		// This checks the existing members. A single node that does not listen has no address.
 		if i := slices.IndexFunc(k.next.Nodes, func(p Peer) bool { return p.Address == "" }); i >= 0 {
 			return refuse("%s has no address that other nodes could reach; restart it with a cluster.nodes that lists "+
 				"only itself, and try again", k.next.Nodes[i].Name)
@@ -238,12 +240,14 @@ func (k *changeCheck) contact(p Peer) (*NodeStatus, error) {
 	if !s.Membership.Member() && len(s.Names) == 1 {
 		return nil, refuse("the cluster.nodes of %s lists only itself; add the members there, and restart it", p.Name)
 	}
-	// Hosts have several names, and a different Raft port means that the ports are forwarded.
+	// s has the addresses in the node's own configuration. Compare only the ports, because a host can have several
+	// names. A different Raft port means that the ports are forwarded, so the router port may differ too.
 	if port(s.Address) == port(p.Address) && s.Router != "" && port(s.Router) != port(p.Router) {
 		return nil, refuse("the router of %s is at %s according to its cluster.nodes, not at %s; correct the router port", p.Name,
 			s.Router, p.Router)
 	}
 	if own, its := k.groups(), s.groupIDs(); !slices.Equal(own, its) {
+		// One group is the meta group, and the others are the shards.
 		return nil, refuse("%s has %d shards, but the cluster has %d; set its cluster.shards to %[3]d, or try again if it is "+
 			"still starting", p.Name, max(len(its)-1, 0), len(own)-1)
 	}

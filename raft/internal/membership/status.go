@@ -77,8 +77,8 @@ func (s *NodeStatus) Group(id uint32) *GroupStatus {
 	return nil
 }
 
-// IdleSince reports whether the node is healthy and its replicas have not changed since the status before, which may
-// be nil.
+// IdleSince reports whether the node is a member without stalls, and its disk level, Roster version and replicas'
+// progress have not changed since the status before, which may be nil. A damaged replica or a full disk can be idle.
 func (s *NodeStatus) IdleSince(before *NodeStatus) bool {
 	return before != nil && s.Membership.Member() && len(s.Stalls) == 0 && s.Level == before.Level &&
 		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b GroupStatus) bool {

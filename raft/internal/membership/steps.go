@@ -112,7 +112,7 @@ func (v GroupView) nextAddition() (Step, bool) {
 	var ready []string
 	behind := 0
 	// Two voters stop if either fails. So a sole voter waits until it can promote two replicas in a row, and until their
-	// nodes have copied all groups.
+	// nodes have copied all groups. It promotes a single replica if no other live, intact one is catching up.
 	sole := len(v.Members) > 0 && !slices.ContainsFunc(v.Members, func(m Member) bool { return m.Voter && !m.Self })
 	for _, node := range slices.Sorted(maps.Keys(v.Candidates)) {
 		c := v.Candidates[node]

@@ -37,11 +37,11 @@ func validMsgpack(b []byte) bool {
 		ok := true
 		switch {
 		case kind <= 0x7f, kind >= 0xe0, kind == 0xc0, kind == 0xc2, kind == 0xc3: // fixint, nil, false, true
-		case kind <= 0x8f:
+		case kind <= 0x8f: // fixmap
 			values = 2 * uint64(kind&0x0f)
-		case kind <= 0x9f:
+		case kind <= 0x9f: // fixarray
 			values = uint64(kind & 0x0f)
-		case kind <= 0xbf:
+		case kind <= 0xbf: // fixstr
 			size = uint64(kind & 0x1f)
 		case kind >= 0xc4 && kind <= 0xc6: // bin
 			size, b, ok = readLength(b, 1<<(kind-0xc4))
@@ -49,7 +49,7 @@ func validMsgpack(b []byte) bool {
 			size = 4 << (kind - 0xca)
 		case kind >= 0xcc && kind <= 0xcf: // uint
 			size = 1 << (kind - 0xcc)
-		case kind >= 0xd0 && kind <= 0xd3:
+		case kind >= 0xd0 && kind <= 0xd3: // int
 			size = 1 << (kind - 0xd0)
 		case kind >= 0xd9 && kind <= 0xdb: // str
 			size, b, ok = readLength(b, 1<<(kind-0xd9))
@@ -58,7 +58,7 @@ func validMsgpack(b []byte) bool {
 		case kind == 0xde, kind == 0xdf: // map
 			values, b, ok = readLength(b, 2<<(kind-0xde))
 			values *= 2
-		default:
+		default: // an extension, or the unused 0xc1
 			return false
 		}
 		if !ok || size > uint64(len(b)) {

@@ -122,6 +122,7 @@ func (in *Receiver) receive(t *transferStream) error {
 	in.cfg.Incoming.Add(-o.Size)
 	if errors.Is(err, storage.ErrNoSpace) {
 		_ = t.send(messageRefused, []byte(err.Error()))
+		// The follower may make room by discarding its live state and log, if the group can do without them.
 		if others == 0 { // otherwise there may be room when the other groups have replaced their replicas
 			in.follower.RequestDiscard(o.Size)
 		}

@@ -50,7 +50,8 @@ func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.App
 	}
 	for start := time.Now(); ; delayed = true {
 		due, changed := p.due(id, args, start)
-		// A write that last misses has begun after the call of due, and closes changed.
+		// An append is delayed only if its commit index is the end of the log, so that no entry waits behind it.
+		// A write that p.last does not show yet is either in progress, which due has seen, or will close changed.
 		if !due.After(time.Now()) || (!isHeartbeat(args) && args.LeaderCommitIndex != p.last()) {
 			return delayed
 		}

@@ -222,7 +222,8 @@ func (bl *balancer) scoreLocked(q *forward.SendQueue, at forward.Location) int {
 	return max(at.Cost-1, 0) + bl.unsettled[q]/at.Consumers
 }
 
-// trySendLocked sends d on q if q can take it now.
+// trySendLocked sends d on q if q can take it now. A local consumer that cannot leaves the ready set. For another
+// router the copy is a loan that may come back, and a lack of credit may send a credit request; see remote.go.
 func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) bool {
 	targets := bl.address.Targets()
 	switch {
@@ -231,7 +232,8 @@ func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *
 		bl.ready.remove(q)
 		return false
 	case q.Remote() && !slices.Contains(targets.Peers(), q):
-		// The router is leaving, and has asked for more only by an outcome or an earlier grant.
+		// That router is no longer a target, for example because it is leaving or has lost its consumers. A late
+		// outcome or grant from it can still lead here.
 		return false
 	case q.Remote() && (!bl.mayLendLocked(q) || d.EncodeForPeer(bl.address) != nil):
 		return false

@@ -88,9 +88,9 @@ func (b *bridge) run(ctx context.Context) {
 	})
 }
 
-// connectAndRelay relays messages over one pair of connections. It returns nil if ctx is done, or if it has disconnected
-// to revoke its credit at the broker. A flow would suffice for that, but the broker would keep the bridge as its
-// active consumer, and the parked messages would stay unsettled.
+// connectAndRelay relays messages over one pair of connections. It returns nil if ctx ends the relaying, or if it has
+// disconnected to revoke its credit at the broker because the last receiver has left. A flow would suffice for that,
+// but the broker would keep the bridge as its active consumer, and the parked messages would stay unsettled.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	if f := b.checkQueueExists(ctx, url); f != nil {
 		return f

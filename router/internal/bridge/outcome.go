@@ -25,6 +25,7 @@ func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 	if spec.Direction == model.BrokerIn {
 		return decideIn(state)
 	}
+	// The target is the broker. The source is a queue or durable subscription if Rule.Stored, and else a publisher.
 	d := decision{outcome: state, problem: "the broker " + describe(state)}
 	rejection, rejected := state.(amqp.Rejected)
 	full := rejection.Error != nil && rejection.Error.Condition == amqp.ErrCondResourceLimitExceeded

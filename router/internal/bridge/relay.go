@@ -119,8 +119,8 @@ func (r *relay) attached(l endpoint.Link) {
 	}
 }
 
-// poll lets messages flow once they have a receiver, and updates the state. It returns false if the last receiver has left,
-// so that the relay must stop. Both links must be attached.
+// poll lets messages flow once they have a receiver, and updates the state. It returns false if the last receiver has
+// left while the relay has credit or messages, so that the relay must stop. Both links must be attached.
 func (r *relay) poll() bool {
 	wanted := r.spec.Direction == model.BrokerOut || r.cfg.Router.HasReceiver(r.spec)
 	r.mu.Lock()
@@ -286,6 +286,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || r.spec.Direction == model.BrokerOut)
 	// The messages of an in rule may wait indefinitely for room in a backlog, so they must leave memory for others (G15).
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
+		// Allow one unsettled message, apart from the parked ones.
 		capacity = min(capacity, 1+r.parked-r.unsettled)
 	}
 	// The source's credit must fit both the window and the target's credit that the queue does not need.
@@ -331,6 +332,7 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 	case err != nil:
 		r.settleLocked(m, amqp.Released{}, b)
 	case r.spec.Direction == model.BrokerOut || m.out.Tap != nil || r.isShortOfMemory():
+		// A message from the broker keeps its bytes for a resend, unless it is streamed or memory is short.
 		m.release() // only a message from the broker is ever sent again
 	}
 	return true
@@ -375,6 +377,7 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 		r.stats.recordError(causeRefused, d.problem)
 	}
 	if d.pause && r.spec.Direction == model.BrokerOut && r.spec.Rule.Direct() {
+		// Publishers feed this rule directly, and its address is anycast.
 		r.window = 1 // so that other brokers get the messages
 	}
 	// Refusals during a pause do not prolong it: they are for messages that were already in flight.

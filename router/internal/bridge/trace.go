@@ -110,7 +110,8 @@ func (t trace) next(entries []string, hash string) ([]string, loop) {
 	kind := moved
 	switch in := t.spec.Direction == model.BrokerIn; {
 	case in && rule.Mode == model.BrokerWaypoint:
-		// The message has arrived, and its consumer may publish it to the same address again.
+		// A waypoint rule routes its address through the broker, so this return is expected. The entry is removed,
+		// because the consumer may publish the message to the same address again.
 		return slices.DeleteFunc(entries, func(e string) bool { return e == moved+hash }), notLooped
 	case in && has(copied), rule.Subscription != "" && (has(copied) || has(cameIn)):
 		// The topic's subscribers have had the message that comes back, or the broker has had the one that would go

@@ -156,7 +156,7 @@ func (m *Message) Charge(head []byte) {
 }
 
 // ScanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be
-// able to read and edit them. The bare message is validated once, at the publisher's router, by amqp.CheckMessage.
+// able to read and edit them. amqp.CheckMessage validates the bare message where it enters the network.
 func ScanHead(s *amqp.Sections, payload []byte) error {
 	complete, err := s.ScanHead(payload)
 	if err == nil && !complete {

@@ -20,12 +20,14 @@ const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 // address, and the gap. A message in another format cannot be edited, and is all tail.
 func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
 	if m.Encoded {
+		// The payload is ready to send, as at an edge, whose interior router has made the edits.
 		return b, m.Payload, m.Format, nil
 	}
 	var s amqp.Sections
 	if _, err := s.ScanHead(m.Payload); err != nil {
 		return b, nil, 0, err
 	}
+	// A message in another format is stored inside an AMQP message. The client gets only the inner bytes.
 	if format, inner, wrapped, err := wire.Unwrap(&s, m.Tail != nil); wrapped || err != nil {
 		return b, inner, format, err
 	}

@@ -116,13 +116,16 @@ func (u *Uplink) Admit(address string) store.Admission {
 			// yet.
 			return store.Admission{Kind: store.Durable, Partitioned: true, Err: errInteriorPartitioned, Timeout: partitionedTimeout}
 		}
+		// No rejection is known. Either the status is current, or no local client gets a copy.
 		return store.Admission{Kind: store.Durable}
 	}
-	// The edge has no connection, or is about to switch to another one.
+	// The edge has no connection, or is about to switch to another one. It counts as disconnected only after
+	// disconnectTimeout without a connection.
 	disconnected := u.partition.disconnected.Load()
 	rejects := u.rejectsIsolated(address)
 	switch needsInterior := u.needsInterior(address); {
 	case u.anycast.serves(address):
+		// The edge is disconnected, and the address is an anycast address with a local consumer.
 		// Publish passes the message to a local consumer.
 		return store.Admission{Kind: store.Durable}
 	case needsInterior && u.partition.expired.Load():

@@ -99,7 +99,8 @@ func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	l.wake()
 }
 
-// attachLocally answers the client's attach if that is still due. It returns false if the link has ended.
+// attachLocally answers the client's attach if that is still due. It returns false if the link has ended, or still
+// has a link to an interior router.
 func (sub *subscription) attachLocally() bool {
 	sub.mu.Lock()
 	live := sub.ending == nil && !sub.closed && sub.conn == nil

@@ -104,6 +104,7 @@ func (uc *uplinkConn) Attached(l endpoint.Link) {
 	}
 	switch x := l.Data().(type) {
 	case string:
+		// This is a control link or a packet link. Opened has set its name as its data.
 		if s, ok := l.(*endpoint.Sender); ok {
 			uc.mu.Lock()
 			if x == wire.LinkEdge {
@@ -191,6 +192,7 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	if msg.Network != nil {
 		u.cfg.OnChange()
 	}
+	// Linked says whether other routers have links to a temporary address of this edge.
 	for name, linked := range msg.Linked {
 		u.fwd.Temporaries.SetRemoteLinked(uc.key(), name, linked)
 	}

@@ -255,6 +255,8 @@ func (up *uplinkPublisher) attach() {
 	up.attachLocked(time.Now())
 }
 
+// attachLocked attaches a link if the publisher needs one: for messages, for the address's status, or because it is
+// pinned.
 func (up *uplinkPublisher) attachLocked(now time.Time) {
 	a := up.uplink.conn.Load()
 	if a == nil || up.conn == a {
@@ -461,6 +463,7 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 		// After a lost connection, the messages stay queued for the next one. A closed publisher has no messages.
 		return
 	}
+	// A pinned publisher keeps a link to another router's temporary address, even without messages.
 	up.pinned = up.pinned && !isAddressGone(d.Err)
 	up.invalidateStatus() // without a link, status changes are not reported
 	// Another router's temporary address turns out to be gone only after the attach, and a new link would end the same way.
@@ -521,8 +524,8 @@ func (up *uplinkPublisher) idleLimit(usual time.Duration, shared bool) time.Dura
 	return usual
 }
 
-// tick applies the timeouts, and closes the publisher if it has been idle. blocked says that publishes are waiting for
-// the address's status.
+// tick applies the timeouts, and closes the publisher if it has been idle. blocked says that publishes to the address
+// are waiting for admission, for example for its status.
 func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle time.Duration) (closed bool) {
 	up.mu.Lock()
 	defer up.mu.Unlock()
@@ -577,7 +580,8 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected bool) {
 	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, unseen) }), unseen.Result)
 }
 
-// Abandon passes on to the interior router that the publisher of d has settled it.
+// Abandon passes on to the interior router that the publisher of d has settled it. It has no effect on a message that
+// is sent as a largePublish. The result store.Unmatched ends the uplink's part of d without adding an outcome.
 func (u *Uplink) Abandon(address, user string, d *forward.Delivery, how forward.Abandonment) {
 	u.mu.Lock()
 	// The secondary publisher takes precedence, as in publisherFor.

@@ -169,7 +169,9 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 	case linked:
 		// The link may still get credit.
 	case unseen.now || late:
-		// If the message cannot be counted yet, a later tick tries again.
+		// There is no link. unseen is the result for a message that no interior router has received.
+		// If local clients may be its only receivers, it is first counted as a gap for durable subscriptions.
+		// If it cannot be counted yet, a later tick tries again.
 		if !unseen.count || u.CountPartitioned(lp.Address) {
 			lp.end(&unseen.Result)
 		}

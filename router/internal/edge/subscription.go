@@ -64,6 +64,7 @@ func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Sub
 // attach implements uplinkUser.
 func (sub *subscription) attach() {
 	if sub.awaitsPrevious() {
+		// An earlier local link on this subscription must end first, to keep the detach and the attach in order.
 		return
 	}
 	u := sub.uplink
@@ -142,6 +143,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		}
 		sub.consumer.Attached(info)
 	}
+	// After a new attach, a link on a queue or a shared subscription passes its current state to the client.
 	if backlog, ok := response.Properties[propBacklog].(uint64); ok && !first && sub.request.Competes() {
 		sub.consumer.State(store.SubscriptionState{Backlog: backlog, Properties: response.Properties}) // it may now stand by
 	}

@@ -190,12 +190,14 @@ func (sub *subscription) detached(d endpoint.Detached) {
 		}
 	}
 	clear(sub.open)
+	// A link that the client has ended attaches again only to pass on a close that may delete the subscription.
 	reattach := d.Lost && (sub.ending == nil || !sub.nothingToReportLocked()) // attach again at the next interior router
 	closed := sub.closed
 	sub.mu.Unlock()
 	if !closed && len(answered) > 0 {
 		sub.consumer.Unconfirmed(answered)
 	}
+	// Overdue takes the deliveries back from the client, whose link stays attached.
 	if !closed && reattach && len(revoked) > 0 {
 		sub.consumer.Overdue(revoked) // otherwise two consumers would process them
 	}
@@ -240,11 +242,13 @@ func (sub *subscription) end(d endpoint.Detached) {
 		// The successor may be waiting for this link. It attaches last, after the end has been reported.
 		defer next.attach()
 	}
+	// The client's session or connection has ended too. ParentEnded has left that report until after the detach.
 	if parentEnded != 0 && !d.Lost {
 		u.sendEnded(id, parentEnded)
 	}
 	err := d.Err
 	switch {
+	// done is set if Detach was called: the client has ended its link, or another local link has stolen it.
 	case done != nil && isAddressGone(err):
 		done(nil) // it was deleted, but the response was lost
 	case done != nil:

@@ -292,6 +292,7 @@ func (u *Uplink) Drain() {
 	for end := time.Now().Add(5 * time.Second); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
 		publishers, subs, large := u.snapshot()
 		u.mu.Lock()
+		// endedUpdates holds the unsent reports that a subscriber's session or connection has ended.
 		busy := len(subs) > 0 || len(large) > 0 || len(u.endedUpdates) > 0
 		u.mu.Unlock()
 		busy = busy || u.fwd.BlockedRoutes() > 0 // presettled messages outlive their publishers

@@ -143,6 +143,7 @@ func (ec *Conn) attachStandard(l endpoint.Link) {
 	case *endpoint.Sender:
 		switch name {
 		case wire.LinkEdge:
+			// The edge attaches this link last, so it completes the handshake.
 			l.SetData(name)
 			if l.Accept(l.AttachResponse()) {
 				ec.activate(l)
@@ -271,7 +272,8 @@ func (ec *Conn) Closed(c *endpoint.Conn, err error) {
 	ec.Handler.Closed(c, err)
 }
 
-// Delivered handles control messages and packets, and passes publishes to the client handler.
+// Delivered handles control messages and packets, and passes publishes to the client handler. It drops the control
+// messages and packets of an edge that has not attached all its standard links.
 func (ec *Conn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	var err error
 	switch r.Data() {
@@ -364,6 +366,7 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 		}
 		if state := ec.server.local.Guard.State(); ec.authDirty && state != nil {
 			if !ec.server.local.Guard.Trusts(ec.name) {
+				// An edge that is subject to a grant gets only the users that the grant allows, and their roles.
 				state = state.Restrict(ec.name)
 			}
 			c.Auth = state.Encode()

@@ -99,6 +99,7 @@ func (p *Publisher) abandon(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 		return
 	}
 	how := abandonmentOf(state)
+	// A client that settles an older message has timed out, which cancels it. There are two exceptions.
 	// A streamed message may be settled by its last transfer, long after it began. An edge has classified it already.
 	if d.stream == nil && p.edge == nil && !d.envelope.isRecent(p.fwd.ticks.Load()) {
 		how = Canceled

@@ -18,6 +18,8 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 	if admission.MissingQueue {
 		admission = f.store.AdmitQueue(store.QueueRequest{Address: address})
 	}
+	// An event is not held for admission. Without a quorum, it must first be counted as a gap for the durable
+	// subscriptions that may exist.
 	if admission.Kind == store.Wait || (admission.Kind == store.Direct && admission.Partitioned && !f.store.CountPartitioned(address)) {
 		return false, nil
 	}

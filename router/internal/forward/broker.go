@@ -19,6 +19,7 @@ func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKi
 	}
 	switch {
 	case v == rejected && r.p.bridge && !final:
+		// A rejection by the store or this router is final, so this one is a subscriber's.
 		return markBySubscriber(state), v
 	case v == rejected:
 		// The rejection already has its own error.
@@ -26,6 +27,7 @@ func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKi
 		// Some clients, such as go-amqp, report released and modified as success.
 		return amqp.Rejected{Error: errNoBroker(r.address.Name, v == modified)}, rejected
 	case v == noReceiver && r.p.bridge && (filtered || unmatched):
+		// A subscriber's selector did not match (filtered), or no stored subscription's did (unmatched).
 		// The bridge holds a rejected message and retries. A released one would circle, and use up the broker's
 		// delivery limit.
 		return amqp.Rejected{Error: errUnselected}, rejected

@@ -149,7 +149,8 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 	case q.tempQueue != nil && q.counted.copies < q.window.Copies/2 && q.counted.bytes+w.size <= q.window.Bytes/2:
 		// A responder serves many temporary queues, so one of them paces it only when its buffer is half full.
 	case active && !q.observer:
-		// The publisher's credit waits for this subscriber, unless pacing has ended already.
+		// The publisher's credit waits for this subscriber, unless pacing has ended already. It does not wait for
+		// an observer, which is a subscriber whose pattern begins with a wildcard.
 		w.paced = d.addWaiter()
 	}
 	if !w.paced {
@@ -212,7 +213,8 @@ func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 }
 
 // sweepLocked moves copies that are no longer paced into the window, and drops those that do not fit or have expired.
-// Accepted copies expire only if their subscriber is idle, its address is a topic, and the node needs the memory.
+// Timed copies can expire, which includes streamed ones. Other copies expire only if their subscriber is idle, its
+// address has no temporary queue, and memory is short.
 func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	active := q.activeLocked()
 	reclaim := !active && q.tempQueue == nil && (q.memory().Crowded() || q.memory().SlotsExhausted(false))

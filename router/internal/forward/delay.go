@@ -33,7 +33,8 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 		return refuse("its broker rule makes the publisher wait for the broker's outcome")
 	case early && (r.address.Balancer() != nil || (f.uplink != nil && f.uplink.IsAnycast(name))):
 		return refuse("its policy (distribution) gives each message to a live consumer")
-	case d.envelope.resent: // it gets no copies
+	case d.envelope.resent:
+		// An edge has sent the message before, so subscribers may have it. route.send makes no copies.
 	case f.uplink != nil && admission.Kind == store.Durable:
 		// This edge passes the message to its interior router, which sends a copy back when it is due.
 		d.routing.plan = copyNever

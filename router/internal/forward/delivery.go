@@ -251,8 +251,8 @@ func (d *Delivery) outcomeReadyLocked() bool {
 		// The sender wants no result. It only needs its credit back.
 		return true
 	case d.outcome.storing || d.pacing.deferred:
-		// The store's result overrides those of the copies (G1). A deferred outcome holds back a publisher that has too
-		// many paced bytes (see pacer).
+		// The store's result can override those of the copies (G1). A deferred outcome holds back a publisher that has
+		// too many paced bytes (see pacer).
 		return false
 	case d.outcome.pending == 0 || d.outcome.decided:
 		// No remaining part can change the outcome.

@@ -22,6 +22,7 @@ func (d *Delivery) dropSourceLocked() {
 		s.in = nil
 	}
 	finished := d.outcome.reported && d.outcome.routed && !d.outcome.storing && !d.pacing.on.Load()
+	// This applies to the message of a client or an edge. A copy that came through an Inbound keeps its origin.
 	if finished && d.source.publisher() != nil {
 		d.source.origin = noOrigin{}
 		d.pacing.pacer = nil

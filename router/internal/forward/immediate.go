@@ -71,7 +71,8 @@ func (r *route) admitsImmediately(read uint64) bool {
 		return false
 	}
 	if read != 0 && read == r.directRead {
-		// The message was published before that admission, so a subscription created since then has no claim to it (G2).
+		// An earlier message from the same read of the connection was admitted as direct. This one was published before
+		// that admission, so a subscription created since then has no claim to it (G2).
 		return true
 	}
 	if a := r.admitAddress(); a.Kind != store.Direct || a.Partitioned {
@@ -134,6 +135,7 @@ func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *end
 
 // sendSettled sends a presettled message to a client, if the client takes it settled, unfiltered and now.
 func (q *SendQueue) sendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
+	// excluded is set for a no-local subscriber, which filters by the publisher's connection.
 	if q.mode == amqp.SenderUnsettled || q.selector != nil || q.excluded != 0 || !q.memory().MayHold(m) {
 		return false
 	}

@@ -136,6 +136,7 @@ func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 			return
 		}
 	}
+	// queue is nil unless the address has a temporary queue. If that takes the message, it serves the clients.
 	if queued := queue.offer(d, b); !queued {
 		local.offerToClients(d, to, b)
 	}
@@ -150,8 +151,8 @@ func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 	}
 }
 
-// settle implements origin. If there was no receiver it settles without a state, which no consumer's outcome can be
-// mistaken for.
+// settle implements origin. If there was no receiver it settles without a state, or with notSelected if a selector did
+// not match. That keeps "no receiver" apart from a consumer's outcome.
 func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 	if d.envelope.marker {
 		in.fwd.markers.remove(d)
@@ -172,7 +173,7 @@ func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoi
 	}
 	if v == noReceiver {
 		var state amqp.DeliveryState
-		if d.outcome.filtered { // no longer written at this point
+		if d.outcome.filtered { // read without d.mu, because it is no longer written
 			state = notSelected
 		}
 		in.link.Settle(d.source.ref, state, b)

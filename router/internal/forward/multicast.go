@@ -301,6 +301,7 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 	}
 	to := &a.to
 	if d.routing.toQueue() {
+		// Of a queue's message, only wildcard subscribers (forQueue) get copies.
 		// Receivers of the address that have not joined the queue yet would process the message twice.
 		if targets = targets.forQueue; targets == nil {
 			return nil
@@ -321,6 +322,7 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 		targets.offerToClients(d, to, b)
 	}
 	for _, q := range targets.routers {
+		// exclude is the edge that sent the message, which has served its own clients.
 		if q != d.routing.exclude {
 			q.offerLastHop(d, to, b)
 		}

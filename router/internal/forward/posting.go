@@ -107,7 +107,8 @@ func (t *Posting) charge(n int64) {
 	t.memory.Posted.Add(n)
 }
 
-// check returns an error if the transaction cannot take a message that has just begun to arrive.
+// check returns an error if the transaction cannot take a message that has just begun to arrive. An error fails
+// the whole transaction, and discards its earlier messages.
 func (t *Posting) check(d *Delivery) *amqp.Error {
 	size := d.receivedSize()
 	total := t.fwd.cfg.Memory / usermem.PostingDivisor
@@ -295,6 +296,7 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 				"%q is not accepting messages; try again later", r.address.Name))
 		}
 		if a.Kind == store.Durable && !t.reserve() {
+			// The user's other commits fill its window.
 			return true, errStoreBusy
 		}
 		switch a = r.checkAdmitted(d, a); {

@@ -37,6 +37,7 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-t.C:
+			// Poll signals pressureChanged if the level changes, so this case updates no credit itself.
 			f.memory.Poll()
 			// A burst changes the level many times a second, so a fall is logged only after a while.
 			level := f.memory.Level()
@@ -88,6 +89,7 @@ func (p *Publisher) updateCreditLocked() {
 		}
 	}
 	// Each period of full pressure allows one new message.
+	// noteRejection sets rejectedOnce when a message is rejected in that period.
 	p.rejectedOnce = p.rejectedOnce && pressure.Level == store.PressureFull
 	switch {
 	case pressure.Level == store.PressureLow:

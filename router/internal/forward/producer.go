@@ -29,6 +29,7 @@ const (
 func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]byte, *amqp.Error) {
 	v, named := l.Remote().Properties[PropProducer]
 	if !named {
+		// If the policy deduplicates all messages, the container-id identifies the producer of a link that names none.
 		if target.Address != "" && hasNoContainerID(l.Conn()) && f.store.Deduplication(target.Address).All {
 			return nil, errNoContainer(target.Address)
 		}

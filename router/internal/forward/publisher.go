@@ -237,6 +237,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 		return
 	}
 	if p.relay != nil {
+		// The link is anonymous, so the message carries its address.
 		p.relayMessage(d, &s, b)
 		return
 	}
@@ -269,6 +270,7 @@ func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 	if err := content.ScanHead(&s, in.Message.Bytes()); err != nil {
 		return errMalformed(err)
 	}
+	// The router cannot remove reserved annotations from a message in another format, so it rejects the message.
 	return wire.CheckOpaque(&s)
 }
 

@@ -80,6 +80,7 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 		d.routing.expects = store.QueueType
 		d.envelope.noCreate = true
 	}
+	// An edge makes no copies of a queue's message, so its wildcard subscribers need one from here (route.distribute).
 	if !d.routing.toQueue() {
 		d.routing.exclude = e.conn.Queue() // the edge has already served its own clients
 	}
@@ -103,6 +104,7 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 			d.envelope.key.ID[0] = 1 // not a sequence number: large messages are unordered and never resent
 		}
 	}
+	// The edge has wrapped the message if its format is not the standard one (wire.FormatAMQP).
 	return d.content.Unwrap(s, e.large)
 }
 
@@ -121,7 +123,8 @@ func (e *edgePublisher) outcomeFor(d *Delivery, v outcomeKind, state amqp.Delive
 		// No subscriber has taken the message, so the edge continues to pace it for its own subscribers.
 		return wire.StateBuffered
 	case v == rejected && !final:
-		// A rejection by the store or this router is final, so this one is a subscriber's.
+		// A rejection by the store, or before any copy is made, is final. This one concerns only the direct copies: a
+		// subscriber has rejected its copy or cannot take its size, or route.settle has applied noQuorum.
 		return markBySubscriber(state)
 	}
 	return state

@@ -33,6 +33,7 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		return
 	}
 	address := target.Name
+	// The spelling of the address decides first, then the message's JMS annotation, and then the link.
 	d.routing.expects = cmp.Or(target.Type, messageType(s, p.expects))
 	if permissions := p.access.permissions; !permissions.Unlimited() {
 		if err := CheckSend(permissions, address); err != nil {
@@ -62,15 +63,16 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 }
 
 // reportRoutingError ends a link if a message was rejected because of its address, and its outcome is not enough.
-// Temporary conditions, such as a full queue or a lost quorum, leave the link attached.
+// Temporary conditions, such as a full queue or a lost quorum, leave the link attached. It is not called for an edge.
 func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 	_, err := outcomeKindOf(state)
 	if err == nil {
 		return
 	}
 	if p.relay == nil {
-		// The address was checked when the link attached, but its queue may have been removed since. A link that stayed
-		// would publish to a topic later. A bridge may stay, because only a store or a subscriber accepts its messages.
+		// The link has a fixed target. That was checked at the attach, but its queue may have been removed since.
+		// A link that stayed would publish to a topic later.
+		// A bridge may stay, because only a store or a subscriber accepts its messages.
 		endsLink := d.source.settled || (err.Info["reason"] == reasonRemoved && !p.bridge)
 		if err.Condition == amqp.ErrCondResourceDeleted && endsLink {
 			p.link.Detach(true, err)

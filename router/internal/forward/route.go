@@ -69,6 +69,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	d.envelope.priority = r.priorityOf(s)
 	d.routing.onEnqueue = !r.endToEnd
+	// posting is set for a message in a transaction. Brokered is set if publishers must wait for an external broker.
 	if d.source.posting != nil && r.p.fwd.store.Brokered(r.address.Name) != "" {
 		d.abort(rejected, errBrokerTransaction(r.address.Name), b)
 		return
@@ -164,6 +165,7 @@ func (r *route) refreshPolicy() {
 // admit decides what to do with a message. p.mu is held.
 func (r *route) admit(d *Delivery) store.Admission {
 	a := r.expect(d)
+	// Partitioned means that the store cannot reach the leader that it needs. Err is also set for a timed wait.
 	r.outage = a.Err != nil || a.Partitioned
 	switch {
 	case a.Partitioned && a.Kind == store.Direct:
@@ -379,7 +381,8 @@ func (r *route) publishType(d *Delivery) store.AddressType {
 	return d.routing.expects
 }
 
-// distribute gives the message to the direct subscribers.
+// distribute gives the message to the direct subscribers, or to the balancer of an anycast address. The copies of a
+// message with a delay may be made later or not at all (planCopies). A message that an edge has resent gets none.
 func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 	if d.routing.plan == copyLater {
 		r.p.fwd.delayed.add(d, r.address.Name, r.p.memory)
@@ -425,6 +428,7 @@ func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.
 		}
 	}
 	if v != accepted {
+		// This changes the outcome only for a bridge, or for an address that an external broker serves.
 		state, v = r.brokerOutcome(d, state, v)
 	}
 	r.p.sendOutcome(d, state, v, r.releaseSlot(), b)

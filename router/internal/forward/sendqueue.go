@@ -139,6 +139,7 @@ func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch
 func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	link := q.queueFor(d)
 	if link == nil {
+		// The message is streamed, and no stream link to the other router is available.
 		q.undeliverable(d, b)
 		return
 	}
@@ -303,6 +304,7 @@ func (q *SendQueue) setCookieLocked(out *endpoint.Outgoing, d *Delivery) {
 	if q.Remote() {
 		return
 	}
+	// The outcome matters to a publisher that waits for it, to a temporary queue, and to a client with transactions.
 	outcomeMatters := !d.routing.onEnqueue || d.queued != nil || q.redelivery != nil
 	// A client that has settled nothing for even longer is not the fastest subscriber.
 	prefetches := q.sinceOutcome >= maxPrefetch && q.sinceOutcome < 4*maxPrefetch
@@ -499,6 +501,7 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		// The copy is queued there, but no subscriber has taken it. Pacing continues for the other copies.
 		d.done(accepted, nil, b)
 	default:
+		// This is an end-to-end copy for any receiver, or an on-enqueue copy for another router.
 		v, err := outcomeKindOf(state)
 		if d.routing.onEnqueue && v == accepted {
 			// A subscriber at the other router has taken the message.

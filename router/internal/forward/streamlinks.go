@@ -77,7 +77,8 @@ func (l *StreamLinks) SetPrimary(to *SendQueue) {
 	l.mu.Unlock()
 }
 
-// pick returns an idle queue, a new one, or else the party's least busy one. It returns nil if there is no connection.
+// pick returns the queue for a party's next streamed message: an idle one, a new one, or else a busy one. It returns
+// nil if there is no connection, or if there is no link and none can be opened.
 func (l *StreamLinks) pick(party streamParty) *SendQueue {
 	l.mu.Lock()
 	defer l.mu.Unlock()

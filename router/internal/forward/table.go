@@ -189,6 +189,7 @@ func (t *Table) routeLocked(a *Address) {
 	}
 	// An anycast or temporary address has a queue for each router. Any other reaches them through its audience's tree.
 	if a.usesPeerLinks() {
+		// The owner of a temporary address announces no interest. This adds nothing for an anycast or a local address.
 		link(a.tempOwner)
 		others := a.remote.all()
 		if a.Balancer() != nil {
@@ -291,7 +292,7 @@ func (t *Table) RemoveConsumer(name string, q *SendQueue) {
 }
 
 // SetRemoteInterest records the approximate number of consumers of an address at another router. 0 removes its
-// interest.
+// interest. The value is 1 unless the address is anycast, and may then be interestLeaving (anycastInterest).
 func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	interested := consumers > 0
 	t.mu.Lock()
@@ -448,6 +449,7 @@ func (t *Table) redistribute() {
 	t.mu.Unlock()
 	for _, c := range changes {
 		if c.before == nil {
+			// The address was not anycast, so there is no balancer to close.
 			continue
 		}
 		// The publishers' credit depended on the old balancer's consumers.

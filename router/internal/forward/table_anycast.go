@@ -47,7 +47,7 @@ func (t *Table) anycastRoutersLocked(a *Address) (routers []string, localYields 
 	for _, node := range a.remote.all() {
 		switch {
 		case t.queueLocked(node) == nil || !t.guard.Grant(node).AllowsAddress(a.Name):
-			// Its consumers cannot take the place of those that leave.
+			// The router has no queue, or no grant for the address. It must not count as one that stays.
 		case a.remoteConsumers[node] == interestLeaving:
 			leaving = append(leaving, node)
 		default:

@@ -180,6 +180,7 @@ func (t *Temporaries) Delete(name string) {
 // deleteLocked deletes an address if force is set, or if it has no links left and no connection owns it. It returns the
 // links that must be detached.
 func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[endpoint.Link]struct{} {
+	// noLinks needs no check: a delete-on-close address counts its creator as a link until Detach forces the deletion.
 	hasLinks := len(x.links)+len(x.nodes) > 0
 	ownedByConnection := x.creator != nil && naming.IsExclusive(name)
 	if !force && (hasLinks || ownedByConnection) {
@@ -213,6 +214,8 @@ func (t *Temporaries) SetRemoteLinked(node, name string, linked bool) {
 	detachDeleted(name, orphans)
 }
 
+// setRemoteLinkedLocked implements SetRemoteLinked, and returns the links that must be detached. node is this router
+// itself for local links to the address of an attached edge (notifyLinkedLocked).
 func (t *Temporaries) setRemoteLinkedLocked(node, name string, linked bool) (orphans map[endpoint.Link]struct{}) {
 	x := t.all[name]
 	switch edge := naming.TemporaryOwner(name); {

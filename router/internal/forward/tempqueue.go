@@ -184,7 +184,8 @@ func (q *tempQueue) findLocked(seq uint64) (index int, found bool) {
 	return slices.BinarySearchFunc(q.parked, seq, func(x *Delivery, seq uint64) int { return cmp.Compare(x.queued.seq, seq) })
 }
 
-// handOver offers the result of nextParked to the consumers. It returns false if choose has stopped early.
+// handOver offers the result of nextParked to the consumers. The message stays parked if no local consumer selects it
+// and no other router gets or already has a copy. handOver returns false if choose has stopped early.
 func (q *tempQueue) handOver(d *Delivery, background bool, b *endpoint.Batch) bool {
 	defer d.Release()
 	consumer, decided := q.choose(d, background)

@@ -79,6 +79,7 @@ func parseActiveMQ(spelling string) (ClientAddress, *amqp.Error) {
 		// An ordinary queue of Artemis has the name of its address.
 		return ClientAddress{Name: address, Type: store.QueueType}, nil
 	}
+	// Any other queue of Artemis is a subscription on a topic.
 	return ClientAddress{Name: address, Type: store.TopicType, Subscription: queue}, nil
 }
 

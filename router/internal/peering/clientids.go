@@ -178,6 +178,7 @@ func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 		clear(p.clientIDs)
 	}
 	for id, theirs := range m.ClientIDs {
+		// A time of 0 releases the claim.
 		if theirs <= 0 || !grant.AllowsUser(id.user()) {
 			delete(p.clientIDs, id)
 			continue

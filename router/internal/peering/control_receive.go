@@ -18,8 +18,8 @@ import (
 //   - The links of a connection are accepted only after the earlier connections have drained or fallen silent, which
 //     keeps messages in order (G3).
 
-// handleControl applies a control message. It ignores the message and returns false if a newer connection has already
-// sent the router's state.
+// handleControl applies a control message. It ignores the message and returns false unless from is the source, or
+// becomes the source with this message. If the peer has been removed, a full message also aborts the connection.
 func (p *peer) handleControl(from *inbound, c *control) bool {
 	p.mu.Lock()
 	// A connection becomes the source with its first, full message, unless a newer connection is the source already.

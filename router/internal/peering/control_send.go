@@ -123,6 +123,7 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		c.CreditGrants = wire.Chunk(p.creditGrants)
 		c.Mesh = meshBatch(p.meshMessages)
 		_, err := p.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true}, b)
+		// A message that exceeds the other router's size limit is logged and counts as sent.
 		if !p.peers.local.SentOrDropped(p.control, err) {
 			// Nothing has been removed yet, so the next flush sends these updates.
 			break
@@ -143,6 +144,7 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 	p.packets.Flush(p.peers.local, b)
 }
 
+// hasUpdatesLocked reports whether a control message is due. A member list is immutable, so its pointer shows a change.
 func (p *peer) hasUpdatesLocked() bool {
 	return !p.sentFull || p.servesDirty || p.addressesDirty || len(p.linkedUpdates) > 0 ||
 		len(p.deletedUpdates) > 0 || len(p.creditRequests) > 0 || len(p.creditGrants) > 0 || len(p.meshMessages) > 0 ||

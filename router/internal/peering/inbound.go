@@ -35,7 +35,8 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	case in.expected == nil && !in.peers.local.Guard.Trusts(n.name):
 		err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q is not a member, and must connect through a tunnel", n.name)
 	case in.expected == nil:
-		// A member has dialed the listener directly.
+		// A trusted router has dialed the listener directly. If routers do not prove their names, all are trusted.
+		// Admit checks the certificate and the limit on file descriptors.
 		err = in.peers.Admit(c.NetConn(), n.name)
 	case in.expected != n:
 		// The open frame must name the router that the tunnel comes from.

@@ -196,8 +196,8 @@ func (ps *Peers) forgetLocked(name string) {
 	}
 }
 
-// forgetUnknown removes the peers that connected once but never appeared in the topology, and the former members that have
-// gone.
+// forgetUnknown removes the peers that are older than mesh.ForgetAfter and not in the topology, and the former members
+// that are unreachable. A peer that has a configured address or a connection stays (forget).
 func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
 	for name, n := range ps.all() {
 		removed := ps.local.Guard.Removed(name)

@@ -182,6 +182,8 @@ func (r *routing) applyOutput() {
 	}
 	for _, x := range changes.Interest {
 		if edge, ok := strings.CutPrefix(x.Address, edgePrefix); ok {
+			// This is a claim to an edge, or its withdrawal. Either can change the edge's parent, so the links to the
+			// edge's temporary addresses are reported again.
 			r.peers.fwd.Table.SetParent(edge, x.Router, x.Value)
 			r.peers.fwd.Temporaries.EdgeAttached(edge)
 			continue

@@ -172,6 +172,7 @@ func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full 
 	}
 	if q.To == c.cfg.Router {
 		if write(in, &reply{}) == nil {
+			// q.From is only the dialer's claim. This package does not verify it.
 			c.cfg.Accept(ctx, in, q.From)
 		}
 		return

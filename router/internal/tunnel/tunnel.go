@@ -200,6 +200,7 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 	}
 	own := greeting{Router: c.cfg.Router, Network: c.cfg.Network, Version: version, Cost: cost, Incarnation: c.cfg.Incarnation}
 	if dialed {
+		// The listener at the other end reads the preface before it calls Serve.
 		if _, err := io.WriteString(nc, Preface); err != nil {
 			return other, err
 		}

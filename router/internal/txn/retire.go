@@ -97,6 +97,7 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	if !transactional {
 		return false
 	}
+	// Revoked means that the router has ended the delivery already, because its ack-timeout has passed.
 	r := &retirement{Delivery: d, index: d.key(o), cookie: o.Cookie, ref: o.Ref, settled: o.Final, overdue: o.Revoked,
 		txn: c.open[string(state.TxnID)]}
 	switch {
@@ -218,7 +219,7 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 }
 
 // undo rolls back the outcome (4.4.4.2). A settled delivery gets the default outcome, as a failed attempt if failed is
-// set. An unsettled one stays with the client, which undo reports.
+// set. An unsettled one stays with the client, which undo reports, unless it is overdue or has a fallback.
 func (r *retirement) undo(failed bool) (acquired bool) {
 	outcome := r.fallback
 	switch byDefault := r.defaultOutcome(); {

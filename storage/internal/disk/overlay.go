@@ -50,7 +50,8 @@ func (o *overlay) add(name string) error {
 	}
 	children, err := o.base.List(name)
 	for _, child := range children {
-		// A running process deletes files, and holds the lock. The root of a volume has a directory for fsck.
+		// A file may vanish if another process is using the directory. That is reported later, when the lock fails.
+		// lost+found belongs to fsck, and may be unreadable.
 		if err := o.add(path.Join(name, child)); err != nil && !errors.Is(err, fs.ErrNotExist) && child != "lost+found" {
 			return err
 		}

@@ -81,8 +81,8 @@ func (t *bucketTable) isOwed(x *Consumer) bool {
 	return true
 }
 
-// rebalance gives x an even share of the buckets that have an owner, and reports whether it moved any. It is called when x
-// first has credit, so a consumer that never takes a message stalls no group.
+// rebalance gives x an even share of the buckets that have an owner, and reports whether it moved any. It is called
+// only when x has credit, so a consumer that never takes a message stalls no group.
 func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool) {
 	owned := map[*Consumer]int{}
 	total := 0

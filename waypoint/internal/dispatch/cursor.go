@@ -149,6 +149,7 @@ func (c *Cursor) regroup(ordered bool) {
 	for e := range c.Out {
 		e.group = nil
 		e.isSuspect = false
+		// A Withheld entry is about to be dropped or dead-lettered, and holds no group.
 		if e.State != Withheld {
 			members = append(members, e)
 		}

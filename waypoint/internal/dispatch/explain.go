@@ -104,7 +104,7 @@ func (s *consumerSet) hasRefusalsFromAll(e *Entry) bool {
 	return e.hasRefusals() && !slices.ContainsFunc(s.active, hasNotRefused)
 }
 
-// classify adds an available or parked entry to its tally.
+// classify adds an available or parked entry to its tally. isRuledOut means that no active consumer will take it.
 func (c *Cursor) classify(x *Explanation, e *Entry, isRuledOut bool) {
 	isRuledOut = isRuledOut || c.consumers.hasRefusalsFromAll(e)
 	switch {
@@ -116,6 +116,7 @@ func (c *Cursor) classify(x *Explanation, e *Entry, isRuledOut bool) {
 	case isRuledOut && e.hasRefusals():
 		x.Refused.add(e)
 	case e.group != nil:
+		// A parked entry has left its group, so it does not count here.
 		x.Grouped.add(e)
 	case isRuledOut:
 		x.Unselected.add(e)

@@ -163,6 +163,7 @@ func (c *Cursor) refile() (moved bool) {
 		} else if e := c.index.first(listBackoff); e != nil && e.rank <= c.now {
 			c.offer(e)
 		} else if c.unparking && c.index.counts[listParked] > 0 {
+			// All active consumers had refused these entries, but another one has become active since.
 			c.file(c.index.first(listParked))
 		} else {
 			c.unparking = false

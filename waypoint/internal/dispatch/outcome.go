@@ -46,7 +46,7 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 			x.search.tookRetry = true
 		}
 		if o.Refused {
-			e.refuse(x) // another consumer may take it at once
+			e.refuse(x) // another consumer may take it without a new redelivery delay
 		} else {
 			isAwaited = c.backOff(x, e, o)
 		}
@@ -87,6 +87,7 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	case !o.needsCommit() && x.justFailed:
 		// After a rollback, Qpid JMS releases all that it has prefetched. That is not the fault of these messages.
 	default:
+		// A release, or a modified outcome that does not count. The first freeReturns of these are not strikes.
 		e.countReturn(x)
 		strikes = e.excessReturns()
 	}

@@ -176,7 +176,8 @@ const (
 	maxStepVisits = 4096
 )
 
-// searchList looks for the first entry of l that x may take. It returns false if there is none.
+// searchList looks for the first entry of l that x may take. It returns false if there is none. Otherwise Step must
+// return the action, which need not be a Send: the search may be unfinished, or have other work to do first.
 func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 	p := x.search.in(l)
 	for range maxStepEntries {
@@ -188,6 +189,7 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 		v := c.mayTake(x, e, false)
 		askedSelector := v == verdictUnknown
 		if v == verdictTake || v == verdictUnknown {
+			// prepare may also lock or withhold e, stall x, or queue a read of the payload.
 			if a, ok := c.prepare(x, e); !ok {
 				return a, true
 			}

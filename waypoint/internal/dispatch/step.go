@@ -31,7 +31,7 @@ func (c *Cursor) Step() Action {
 		return c.wait(WaitCommit)
 	}
 	if c.index.available() == 0 && len(c.searches.started) > 0 {
-		// Nothing is left of what they have ruled out, so announce need not tell them any more.
+		// The entries that these consumers have ruled out are gone, so announce need not visit the consumers any more.
 		c.searches.restart(&c.consumers)
 	}
 
@@ -72,6 +72,7 @@ func (c *Cursor) search(x *Consumer) Action {
 func (c *Cursor) scan(x *Consumer) Action {
 	if c.groups.ordered && (c.groups.whole.waiting > 0 || !c.reconciled) {
 		// Nothing may pass the message that waits, so reading ahead would only fill the memory.
+		// Until all routers have reported, an earlier message may also be with one of them.
 		return c.idle(WaitGroup)
 	}
 	m, atEnd := c.backlog.After(c.scanPosition())
@@ -146,6 +147,7 @@ func (c *Cursor) scanKnown(m *Message, e *Entry) Action {
 
 // admit sends or files the new entry of a message that the scan for x has just passed.
 func (c *Cursor) admit(x *Consumer, e *Entry) Action {
+	// A message is not sent if a transaction has locked it, or if it has to be dropped or dead-lettered.
 	if a, intercepted := c.intercept(e); intercepted {
 		return a
 	}
@@ -156,6 +158,7 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	}
 
 	// Filing the message would bring it to the same consumer. Going straight there saves the work in the index.
+	// A message of a group goes to the owner of its bucket, if that consumer can take a message now.
 	taker := x
 	if owner := c.ownerOf(e); owner != nil && owner.heapIndex > 0 && c.backlog.HasWindow(owner) {
 		taker = owner

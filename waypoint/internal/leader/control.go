@@ -215,6 +215,7 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool { return cur.Shared && cur.Backlog.Messages == 0 && len(cur.Holders) == 0 })
 	deleteIf(req.EndEmpty, func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 })
 	for _, update := range req.Limits {
+		// collectSettings also adds a rename, or a change of the removed flag, to the batch.
 		b.Cmd.SetLimits = append(b.Cmd.SetLimits, shard.SetLimits{Sub: update.Sub, Limits: c.collectSettings(b, update)})
 	}
 	c.limiter.Resume(req.Resume)

@@ -70,6 +70,7 @@ func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool)
 		return true
 	case c.exclusiveLink() != nil:
 		l := c.exclusiveLink()
+		// An implicit link has already ended at its router. It exists only for its last outcomes or its detach.
 		return !l.implicit && l.state != linkDetaching
 	}
 	// This leader has no link, but the holder may have had one before. It may yet reattach if its router has no

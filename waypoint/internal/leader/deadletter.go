@@ -224,7 +224,8 @@ func (d *deadLetters) collectDead(b *batch.Batch) {
 		case movesDrops(d.cfg, c.name, c.topic.view.Address, cause):
 			d.begin(c, e, cause)
 		default:
-			// The message has no dead-letter address. order keeps the command independent of the map's iteration order.
+			// The message has no dead-letter address, or the subscription is a non-durable reader of a history.
+			// order keeps the command independent of the map's iteration order.
 			if drops[key] == nil {
 				order = append(order, key)
 			}

@@ -57,6 +57,7 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Me
 		return
 	}
 	cur, _ := d.machine.Cursor(sub)
+	// A router that has not reattached may hold messages up to inDoubt, which an earlier leader delivered.
 	inDoubt := d.dispatcher.inDoubtThrough(&cur)
 	for i := range messages {
 		m := &messages[i]

@@ -263,8 +263,8 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	}
 	d.charge(c)
 	if c.evicting || c.fenced || c.interruptThrough != 0 {
-		// A command is about to change which messages may be sent, or their counts. The cursor is woken once it is
-		// applied.
+		// A command is about to evict messages, seek, or remove a holder and interrupt its deliveries. That
+		// changes which messages may be sent, or their counts. The cursor is woken once the command is applied.
 		c.waitsFor = dispatch.WaitCommit
 		return sent, false
 	}

@@ -249,6 +249,7 @@ func (t *holderTracker) tick() {
 			case h.members > 0 || h.loading > 0 || !h.joined:
 				// The holder is in use, or is still joining.
 			case !h.reconciled || t.epoch.Now().Sub(h.unusedSince) < holderLinger:
+				// An unreconciled holder stays regardless of the time, because it may have unreported deliveries.
 				lingering = true
 			default:
 				t.leave(c, h)

@@ -149,10 +149,12 @@ func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 		case e != nil && c.core.IsRefusedByAll(e):
 			m.State = rpc.MessageParked
 		case e != nil && e.State == dispatch.Withheld:
+			// This includes a message that is about to be dropped instead of moved.
 			m.State = rpc.MessageMoving
 		case e != nil && e.RetryAt > in.cfg.Raft.Now():
 			m.State = rpc.MessageDelayed
 		case m.Seq <= inDoubt:
+			// An earlier leader may have delivered it to a router that has not reattached.
 			m.State = rpc.MessageInDoubt
 		default:
 			m.State = rpc.MessageWaiting

@@ -59,6 +59,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		case e.State == dispatch.Settling:
 			// It is repeated in a new session. The first copy will be acknowledged.
 		default:
+			// The router sets FlagOverdue when a delivery of the link has exceeded its ack-timeout.
 			overdue = overdue || o.Flags&rpc.FlagOverdue != 0
 			if mustCommit := q.settle(c, e, o); !mustCommit {
 				ack.Items = append(ack.Items, id)
@@ -102,6 +103,7 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 		}
 		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Rejected})
 	}
+	// The outcome is released or modified, so the message comes back from its consumer.
 	q.dispatcher.returned(c, e)
 	if o.Flags&rpc.FlagOversized != 0 {
 		// The router has returned the message before the client saw it, so there is no attempt to commit.

@@ -96,6 +96,7 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 		job.reply(replay.Result(&cur, new(pb.SeekResponse)), nil) // a retry
 		return nil
 	case cur.Seeks != job.Seeks:
+		// The request carries the number of seeks that its caller saw, as a compare-and-set.
 		return rpc.Errorf(cond.Precondition, "another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
 	}
 	target := replay.NewTarget(s.machine, s.cfg.Raft, s.log, &cur, job.Adjust)
@@ -104,6 +105,7 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 		return err
 	}
 	if target.NeedsBackfill(after) {
+		// The position is in the retained history, but before the first message of the cursor's own topic.
 		return s.awaitBackfill(job, target, after)
 	}
 	to, response, err := target.Plan(job.start, after)

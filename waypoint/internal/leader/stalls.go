@@ -60,6 +60,7 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 	}
 	for _, m := range c.members {
 		if m.link == nil || m.link.implicit {
+			// An implicit link ended before its session began, so it is not a consumer.
 			continue
 		}
 		s.Links++
@@ -95,7 +96,8 @@ type diagnosis struct {
 }
 
 // stalls explains why the messages of a backlog are not being sent, the most specific reason first. It returns none for a
-// cursor that is sending or is blocked only briefly. c may be nil. awaitingRouter is holderTracker.isAwaiting.
+// cursor that is sending or is blocked only briefly. c may be nil. awaitingRouter means that a router may
+// hold deliveries of the shared cursor, and has not reported them since a leader change or the loss of its session.
 func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*pb.Stall {
 	if c == nil || backlog == 0 {
 		return nil
@@ -113,6 +115,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 	case c.isAttaching() || timing.PauseEnd(d.cfg.Raft, c.status) != 0:
 		// The cursor is not expected to send, so its lack of credit is no stall.
 	case x.Obstacle == dispatch.Stalled:
+		// A consumer has credit and room, but its router has no memory for more deliveries.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
 	case awaitingRouter && (!c.core.IsReconciled() || (waitsForOrder && x.Obstacle != dispatch.NoObstacle)):
 		// The absent router may hold old messages, or the groups that the present consumers wait for.

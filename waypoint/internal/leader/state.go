@@ -183,7 +183,8 @@ func (s *leaderState) Step() time.Duration {
 	}
 	if !s.epoch.Proposing() {
 		if s.dispatcher.evicted {
-			// The next batch may stop the same cursors again, so a subscription that stays at its limit would get nothing.
+			// The last batch stopped some cursors while it dropped messages from their backlogs. Serve them now.
+			// The next batch may stop them again, so a subscription that stays at its limit would get nothing.
 			s.dispatcher.evicted = false
 			s.dispatcher.run()
 		}

@@ -99,6 +99,7 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
 	case current.Identity.Shared != c.Identity.Shared || current.Identity.Volatile:
+		// A volatile subscription ends with its last link, so it cannot stand in for the requested one.
 		q.fail(errSharing(current))
 	case current.Address != c.Address:
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q",
@@ -224,8 +225,8 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 	}
 }
 
-// remove removes a subscription. Unless in.Now is set, it can be restored afterwards, and a queue must be empty. With
-// in.Now it also purges a subscription that is already deleted.
+// remove removes a subscription. Unless in.Now is set, a queue must be empty, and an active durable subscription can
+// be restored afterwards; see softDelete. With in.Now it also purges a subscription that is already deleted.
 func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil && in.Now {
@@ -238,6 +239,7 @@ func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 	case in.Now && s.State == Deleted:
 		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
 	case in.Now && s.Identity.Queue:
+		// The backlog is lost. A tombstone makes routers reject publishes to the address for the undelete window.
 		as.lifecycle.commitRemoval(q, s, as.lifecycle.queueRemoval(s, removedByOperator))
 	case in.Now:
 		as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
@@ -276,6 +278,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 			limit = maxPage
 		}
 		page := as.machine.pageWhere(in.After, limit, func(s *Subscription) bool {
+			// Operator owns all queues, so a user's queues are those that are charged to the user.
 			owned := in.AnyOwner || s.Identity.Owner == in.Owner || (in.WithQueues && s.payer() == in.Owner)
 			return owned && (s.State == Deleted) == in.Deleted && s.retains() == in.Retentions
 		})
@@ -396,7 +399,8 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 		q.fail(err)
 		return
 	}
-	// The cluster's bounds count the record already.
+	// Only the user's caps are checked, because the cluster's bounds count a deleted record already. The old max-bytes
+	// must fit in full.
 	restored := &Subscription{Identity: s.Identity, Limits: s.Limits}
 	if _, ok := as.admission.admitToCaps(q, restored, true, func() { as.undelete(q, in) }); !ok {
 		return

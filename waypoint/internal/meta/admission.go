@@ -66,6 +66,7 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 // admitToCaps is the part of admit that applies the policy's caps. It returns the max-bytes that s may have.
 func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry func()) (granted uint64, ok bool) {
 	policy, _ := ad.machine.Policy()
+	// The payer is the owner, or for a queue the user whose client caused it, if one is recorded.
 	user := s.payer()
 	caps := policy.CapsFor(user)
 	held := ad.quotas.held(user)
@@ -170,6 +171,7 @@ func (ad *admission) makeRoom(q *request, s *Subscription, refusal *account.Refu
 // givesWay reports whether an ended subscription may be purged to make room for s.
 func givesWay(ended, s *Subscription, refusal *account.Refusal) bool {
 	claim := refusal.Claim
+	// IsUser exempts anonymous clients and the system, which need not leave a share for others.
 	holdsMajority := claim.Held+claim.Amount > claim.Bound/2
 	if ended.payer() != s.payer() && holdsMajority && account.IsUser(s.payer()) {
 		return false // the user that has filled the cluster must not end the undelete windows of others
@@ -178,13 +180,14 @@ func givesWay(ended, s *Subscription, refusal *account.Refusal) bool {
 	case resourceQueues:
 		return false // ended queues are not counted
 	case resourceViews, resourceWeight:
-		// These bounds apply per address, so only a counted view on the same addresses frees anything.
+		// These bounds apply per address, and count only subscriptions with a selector or a pattern.
 		overlaps := model.Match(ended.Address, s.Address) || model.Match(s.Address, ended.Address)
 		return overlaps && ended.view().filtered()
 	case resourceShapes:
 		// Each user has this bound to itself, and only patterns count against it.
 		return ended.payer() == s.payer() && model.IsPattern(ended.Address)
 	}
+	// The bounds on subscriptions and on memory remain. Every ended subscription counts against both.
 	return true
 }
 

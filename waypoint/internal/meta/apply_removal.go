@@ -43,6 +43,7 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 		return outcome{code: codeStale, gen: s.Gen}
 	}
 	if s.Identity.Queue {
+		// For a queue, UndeleteMs is how long routers reject publishes to its address. With 0 it leaves no tombstone.
 		a.addTombstone(s, o.UndeleteMs)
 	}
 	a.softDelete(o.Id, o.Reason, o.UndeleteMs)

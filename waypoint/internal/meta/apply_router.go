@@ -87,7 +87,8 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		total += c.Messages
 		counts[c.Address] += c.Messages
 	}
-	// A final report turns this router's unknown losses into upper bounds.
+	// A final report turns this router's unknown losses into upper bounds. An incomplete one comes from a router that
+	// crashed during the partition, so its counts are too low.
 	final := !o.Incomplete
 	if o.Period != 0 {
 		// A numbered report comes from a registered router, whose record detects repetitions. Period 0 comes from an
@@ -204,12 +205,12 @@ func addLoss(losses []routerLoss, router routerID, messages uint64, final, reope
 	}
 	losses[i].AtMost += messages
 	losses[i].Known = (losses[i].Known || final) && !reopen
-	// Merging keeps the sum. The merged entry has no router and comes first. An unknown loss is never merged, because
-	// its router's report must still find it.
+	// Merging keeps the sum. The merged entry has no router and comes first. This loop skips unknown losses,
+	// because their routers' reports must still find them.
 	for len(losses) > maxLosses {
 		oldest := slices.IndexFunc(losses, func(l routerLoss) bool { return l.Known && l.routerID != routerID{} })
 		if oldest < 0 {
-			return losses // the rest are still partitioned, so the cluster's size bounds them
+			return losses // only unknown losses are left to merge, so the list stays above maxLosses
 		}
 		sum := losses[oldest].AtMost
 		losses = slices.Delete(losses, oldest, oldest+1)

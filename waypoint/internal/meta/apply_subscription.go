@@ -153,7 +153,7 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 			s.Terminus = o.Terminus
 		}
 		if s.Identity.Shared {
-			return // see linkChecker
+			return // only the shard knows the links of a shared subscription; see linkChecker
 		}
 		s.LinkRouter = routerOf(o)
 		if r := a.routers[s.LinkRouter]; r == nil || r.LostIndex != 0 {
@@ -171,6 +171,7 @@ func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 	event := detachEvent(o.Event)
 	switch {
 	case s == nil || s.State == Removing || s.Identity.Shared:
+		// A shared subscription may have other links. setInUse records when the last one has left.
 		return outcome{code: codeNotFound}
 	case o.Gen != s.Gen:
 		// The report is about an earlier link, and must not start the expiry under the current one.

@@ -67,6 +67,7 @@ type pendingOpen struct {
 	awaited        uint64 // the subscription that the request last waited for
 }
 
+// checkSubscription validates the fields of a subscription or queue. It does not consult the policy or the state.
 func checkSubscription(identity *pb.Identity, address, selectorText string, terminus *pb.Terminus) error {
 	switch {
 	case identity.GetName() == "" && identity.GetLinkName() == "":
@@ -74,6 +75,7 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 	case identity.GetName() == "/": // the admin API could not address it
 		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
 	case isReader(identity) != (model.IsReaderName(identity.Name) && !identity.Queue):
+		// A reader is the subscription of one non-durable link with a start position.
 		// Readers, and only readers, have the prefix. Queues have a separate set of names, so theirs may have it too.
 		return rpc.Errorf(amqp.ErrCondInvalidField, "names that begin with %q are reserved for non-durable readers; choose another name",
 			model.ReaderPrefix)
@@ -157,6 +159,7 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current.Identity.Shared != o.in.Identity.Shared, current.Identity.Volatile != o.in.Identity.Volatile:
 		q.fail(errSharing(current))
 	case current.Address != o.in.Address, current.Selector != o.in.Selector && !o.in.KeepSelector:
+		// KeepSelector is set for a link that names its subscription and has no filter. It accepts any selector.
 		if hasExplicitName(current.Identity) || hasExplicitName(o.in.Identity) {
 			// Only the JMS rule replaces a subscription. Here the name may be another application's.
 			q.fail(errRedefined(current, o.in))
@@ -258,6 +261,7 @@ func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 
 // checkCreation returns an error unless a link may create the subscription that it has not found.
 func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
+	// A reader is the subscription of one non-durable link with a start position.
 	reader := isReader(in.Identity)
 	unstorable := policy.CheckStoredPattern(in.Address)
 	// A link that reattaches after an edge's failover expects its old position. A new subscription would hide the loss.
@@ -269,6 +273,7 @@ func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
 		return rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed or expired while the link's edge router was "+
 			"disconnected; attach again to create a new one", displayName(in.Identity))
 	case in.NoCreate && reader:
+		// NoCreate means that the user, or the grant of its router, lacks the create permission on the address.
 		return rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
 			"user %q may not read %q from a start position: that requires the create permission there", in.Identity.Owner, in.Address)
 	case in.NoCreate:
@@ -290,6 +295,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	}
 	requested := rpc.Limits(o.in.Limits)
 	if isReader(o.in.Identity) && requested.MaxBytes == 0 {
+		// A reader's backlog starts with retained messages, so its default max-bytes allows for the history too.
 		requested.MaxBytes = ls.quotas.readerBytes(o.in.Identity.Owner, o.in.Address)
 	}
 	limits, _ := policy.Resolve(o.in.Address, requested)

@@ -90,7 +90,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
 		return
 	}
-	// Apply checks this too. Pending creations count because they are applied before the policy.
+	// An address that has a subscription must keep its shard. Apply checks this too. Pending creations count because
+	// they are applied before the policy.
 	if moved := as.machine.movedBy(policy, as.quotas.pendingAddresses()); len(moved) > 0 {
 		q.fail(errMoved(moved))
 		return

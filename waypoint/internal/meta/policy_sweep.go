@@ -34,6 +34,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	n := 0
 	for ; n < min(sweepBatch, len(ps.pending)) && ps.proposer.backlog() < maxSweepBacklog; n++ {
 		if s := ps.machine.sub(ps.pending[n]); s != nil && s.State == Active && ps.quotas.allowedLimits(s) != s.Limits {
+			// advance commits the allowed limits, and then sends them to the shard.
 			ps.changed++
 			ps.lifecycle.advance(s.ID)
 		}

@@ -157,13 +157,14 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	case s != nil:
 		// The policy no longer declares the old queue, but would let the client auto-create a new one.
 		if !qs.lifecycle.isOrphan(s.ID) {
-			return nil // the old queue is about to be removed
+			return nil // open waits until the old queue is removed, or is found in use and becomes an orphan
 		}
 		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
 	case qs.machine.hasSubscribers(in.Address):
 		// A client must not change the type of an address that other subscribers use as a topic.
 		reason = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy"
 	default:
+		// The policy leaves the type open and the address has no queue, so the client may auto-create one.
 		return nil
 	}
 	return rpc.Errorf(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)

@@ -296,7 +296,7 @@ func (m *Machine) Named(ref *pb.SubscriptionRef) *Subscription {
 }
 
 // findByName returns the subscriptions that are displayed with the reference's name and have its owner, in order. It
-// scans all subscriptions.
+// omits Deleted and Removing subscriptions, pending replacements and histories. It scans all names.
 func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

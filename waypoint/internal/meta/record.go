@@ -62,6 +62,7 @@ func encodeRecord(record pb.Versioned) []byte {
 
 // loadRecord validates a stored record and adds it to the state, but not to the indexes.
 func (m *Machine) loadRecord(key, value []byte) error {
+	// wantKey is the key that the record must be stored under. For a kind with only one record, it is the prefix alone.
 	wantKey := key[:1]
 	var err error
 	switch key[0] {

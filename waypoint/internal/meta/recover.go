@@ -203,6 +203,7 @@ func (r *recoverer) adoptCursors() error {
 		default:
 			r.cursors[c.Sub] = c.Cursor
 			r.report(RecordRebuilt, c.Cursor, "rebuilt from shard %d, with the settings that it was created with", c.shard)
+			// The ID in the outcome of an adoption is the subscription that had the name, or 0.
 			if old := r.machine.sub(out.id); old != nil {
 				r.reportRecord(NameLost, old, "deleted, because a newer subscription has its name")
 			}
@@ -269,7 +270,8 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 			continue
 		}
 		if s.State == Creating && c.Seeks > 0 {
-			// The shard would refuse to seek to the start once more, and that would undo the creation.
+			// The cursor has already moved to its start. If it has moved again since, the shard would refuse the
+			// repeated seek, and that would undo the creation.
 			ops = append(ops, &pb.MetaAddInterest{Id: id, ShardLimitsVersion: s.LimitsVersion},
 				&pb.MetaActivate{Id: id, UndeleteMs: recoveryUndeleteWindow.Milliseconds()})
 		}

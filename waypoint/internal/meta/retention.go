@@ -172,8 +172,8 @@ const (
 )
 
 // seekToStart moves the cursor of a new subscription to its start position, and then calls done. If the shard refuses,
-// it removes the subscription, unless that is a history. The request names the cursor's first generation, so a late
-// copy of it has no effect.
+// it removes the subscription, unless that is a history. The request applies only to a cursor that has had no
+// seek, so a late copy of it has no effect.
 func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	if s.Start == "" {
 		done()

@@ -35,6 +35,7 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 			return err
 		}
 		hadAdministrator := s.HasAdministrator()
+		// Meta accepts only the next version. The first edit also creates the cluster's random key.
 		if s.Version++; s.Key == nil {
 			s.Key = []byte(rand.Text())
 		}
@@ -50,6 +51,7 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 				"remove some, or use client certificates instead of passwords", len(encoded), auth.MaxStateBytes)
 		}
 		_, err = leaders.CallLeader(ctx, rpc.MetaGroup, &pb.SetAuthRequest{State: encoded})
+		// A conflict from meta means that another edit has taken this version. Any other result ends the loop.
 		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
 			return err
 		}
@@ -165,6 +167,7 @@ func (a *Admin) UpdateUser(ctx context.Context, req admin.UpdateUserRequest) (ad
 	return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) { return updateUser(s, req.Name, req.Password, req.Roles) })
 }
 
+// updateUser changes a user in s. A nil password or roles keeps the current value. An empty password removes it.
 func updateUser(s *auth.State, name string, password *string, roles *[]string) (_ admin.User, err error) {
 	u := s.Users[name]
 	if u == nil {

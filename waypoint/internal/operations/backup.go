@@ -156,6 +156,7 @@ func (b *Backup) sendGroup(ctx context.Context, w *backup.Writer, limiter *rate.
 			return errors.New("the node's disk became full, and the backup kept it from freeing space")
 		}
 		for _, e := range b.exports {
+			// The exports of the later groups would otherwise be closed for being idle.
 			e.KeepAlive()
 		}
 		var chunk []byte

@@ -160,6 +160,7 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 		return rule, invalidf("address: %v", err)
 	}
 	rule.Address = amqp.CanonicalAddress(rule.Address)
+	// The cluster sets these three fields, so the values in the request are ignored.
 	rule.Selector = ""
 	rule.Shared = false
 	rule.Queue = false
@@ -181,6 +182,8 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	if err := rule.Check(); err != nil {
 		return rule, invalidf("%v", err)
 	}
+	// An in rule, or one that a subscription feeds, is not direct and leaves the distribution unchanged.
+	// An anycast address already gives each message to one consumer.
 	if !rule.Direct() || p.For(rule.Address).Distribution.Anycast() {
 		return rule, nil
 	}
@@ -372,6 +375,7 @@ func (a *Admin) resolveFeed(ctx context.Context, rule *model.BrokerRule) error {
 	}
 	s := page.Subscriptions[0]
 	view := subscriptionView(s)
+	// excluded is nonzero for a no-local subscription, which omits the messages that its own client publishes.
 	excluded, _ := selector.CutExcluded(s.Selector)
 	switch {
 	case s.Queue:

@@ -145,6 +145,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	case rpc.StallEmpty:
 		return "there is nothing to deliver"
 	case rpc.StallNoMatch:
+		// The subscription has never had a message. Count is how many its selector has rejected recently.
 		if s.Count > 0 {
 			return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s", count, i.Address, i.Selector)
 		}
@@ -170,8 +171,10 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		case s.Detail == rpc.DetailHandover:
 			return fmt.Sprintf("the active consumer waits for its predecessor, which has %s unacknowledged%s", count, oldest)
 		case s.Detail == rpc.DetailPartial:
+			// The rest of the backlog cannot be sent yet, for example because it is delayed or parked.
 			return fmt.Sprintf("everything that can be sent now is delivered, with %s unacknowledged%s", count, oldest)
 		case s.Limit == 0:
+			// The leader sets Limit only when max-in-flight is the obstacle.
 			return fmt.Sprintf("everything is delivered, with %s unacknowledged%s", count, oldest)
 		}
 		return fmt.Sprintf("max-in-flight is reached, with %s unacknowledged%s", count, oldest)

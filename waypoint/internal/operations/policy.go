@@ -77,6 +77,8 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 		if s.State == meta.Removing.String() {
 			continue
 		}
+		// Report the queues that the new policy takes out of service. QueueDisabled marks those that are out already.
+		// An auto-created queue needs no declaration, only a rule that allows a queue.
 		if rule := to.For(s.Address); s.Queue && !s.QueueDisabled && !rule.IsQueue() && !(s.AutoCreated && rule.AllowsQueue()) {
 			q := admin.OrphanedQueue{Address: s.Address, Error: s.StatsError}
 			if s.Stats != nil {
@@ -175,6 +177,7 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 			continue
 		}
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
+		// A subscription that expires loses its whole backlog. For the others, only the shard can count the drops.
 		if c.Expires = wouldExpire(s, limits); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
@@ -291,6 +294,7 @@ func (a *Admin) Explain(ctx context.Context, req admin.ExplainRequest) (e admin.
 	return e, nil
 }
 
+// explain reports the settings that apply to an address, and where each value comes from.
 func explain(p *model.Policy, address string) admin.Explanation {
 	effective := p.For(address)
 	e := admin.Explanation{Address: address, Rule: effective.Pattern, Namespace: p.Namespace(address)}
@@ -310,6 +314,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			depth = r.NamespaceDepth
 			e.NamespaceRule = r.Pattern
 		}
+		// Of the matching rules that keep a history, report the most specific one.
 		if _, ok := r.Retention(); ok && (retaining.Pattern == "" || model.Match(retaining.Pattern, r.Pattern)) {
 			retaining = r
 		}
@@ -322,6 +327,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	if effective.IsQueue() {
 		builtin = p.BuiltinQueueRule(address)
 	}
+	// The first field is the pattern, which is not a setting.
 	for _, f := range model.Fields()[1:] {
 		field := admin.ExplainedField{Name: f.Name, Value: f.Get(&written), Source: "rule"}
 		if field.Value == "" && !f.RuleOnly {
@@ -332,6 +338,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			field.Value = cmp.Or(f.Get(&builtin), f.Unset)
 			field.Source = "built in"
 		}
+		// A direct broker rule makes its address balanced, unless the policy makes it closest.
 		if p.Brokered(address) != "" && (f.Name == "type" || f.Name == "distribution") && field.Value != string(model.Closest) {
 			field.Value = cmp.Or(f.Get(effective), f.Unset)
 			field.Source = "broker rule"

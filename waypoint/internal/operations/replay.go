@@ -112,6 +112,7 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 		// A wider rule divides its bytes among the histories that it inherits.
 		limits := rules[pattern]
 		var inherited uint64
+		// all lists the existing histories, so a rule is new if none of them has its pattern.
 		isNew := true
 		for _, other := range all {
 			isNew = isNew && other.Address != pattern
@@ -125,6 +126,7 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 		if inherited > limits.MaxBytes {
 			limits.MaxBytes = max(uint64(float64(limits.MaxBytes)*float64(s.Stats.GetBytes())/float64(inherited)), 1)
 		}
+		// A later rule replaces the choice only if it is at least as generous in both size and age.
 		if !kept || (limits.MaxBytes >= longest.MaxBytes && limits.MaxAgeMS >= longest.MaxAgeMS) {
 			longest = limits
 			kept = true

@@ -14,7 +14,7 @@ import (
 
 type summary = admin.SubscriptionSummary
 
-// Search returns a page of the subscriptions that match.
+// Search returns a page of the subscriptions that match. Total and Backlog cover all subscriptions, matching or not.
 func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (result admin.SearchResult, err error) {
 	defer a.translate(ctx, &err)
 	compare := searchOrders[cmp.Or(req.Sort, "risk")]

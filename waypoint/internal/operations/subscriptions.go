@@ -118,6 +118,7 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	if req.Owner == admin.QueueOwner {
 		return nil, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)
 	}
+	// Only a selector needs the receive permission: the size of the backlog would reveal what the messages contain.
 	if err := caller.Check(auth.Receive, address); err != nil && req.Selector != "" {
 		return nil, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}
@@ -202,6 +203,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	case err != nil:
 		return s, err
 	case !req.Now && s.Owner == meta.Operator && (s.Messages > 0 || s.Error != ""):
+		// meta.Operator owns the queues. With s.Error, the backlog is unknown and may not be empty.
 		return s, admin.Errorf(admin.ErrConflict,
 			"%q is a queue, which cannot be undeleted: its backlog (%s) would be lost; pass --now (API: now=true) to delete it anyway",
 			s.Name, countMessages(s.Messages))

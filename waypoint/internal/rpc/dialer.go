@@ -182,7 +182,7 @@ func (d *Dialer) receive(s *Session, messages []Message) {
 			s.endSilently(ErrNoLeader)
 			return
 		case *pb.StreamExpired:
-			// This message may precede Welcome. The client receives it although the session is not open yet.
+			// The leader sends this instead of Welcome. The client receives it although the session never opens.
 		case *pb.Welcome:
 			if !d.acceptWelcome(s, m) {
 				return

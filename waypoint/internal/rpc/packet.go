@@ -72,7 +72,7 @@ func appendHeader(b []byte, h header) []byte {
 func setSeq(packet []byte, seq uint64) { binary.LittleEndian.PutUint64(packet[headerSize-8:], seq) }
 
 // parsePacket decodes a packet. An error wraps ErrMalformed or pb.ErrNewer, and comes with the header if that was
-// readable, so that the caller can end the session or fail the call.
+// readable, so that the caller can end the session or fail the call. A valid packet may have no messages.
 func parsePacket(b []byte) (header, []Message, error) {
 	if len(b) < headerSize || len(b) > MaxPacketBytes {
 		return header{}, nil, fmt.Errorf("%w: size %d", ErrMalformed, len(b))

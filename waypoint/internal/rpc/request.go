@@ -48,7 +48,8 @@ func Limits(encoded []byte) model.Limits {
 	return limits
 }
 
-// checkLimits decodes every bytes field in m, at any depth, whose name ends in "limits", and returns the first error.
+// checkLimits decodes every singular bytes field in m whose name ends in "limits", and returns the first error. It
+// descends into nested messages and lists of messages, but not into maps.
 func checkLimits(m protoreflect.Message) (err error) {
 	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {

@@ -71,6 +71,7 @@ func (t *topic) check(last counters) error {
 		}
 	}
 	for _, c := range t.cursors {
+		// A suspended cursor without a backlog does not hold back trimming.
 		if c.floor.Seq < t.trimmed.Seq && !c.needsNothing() {
 			return fmt.Errorf("trimmed position %v is past the floor %v of subscription %d", t.trimmed, c.floor, c.sub)
 		}
@@ -99,6 +100,7 @@ func (s *spans) check(begin, end Position) error {
 }
 
 func (c *cursor) check() error {
+	// For a suspended cursor, this is the position of the suspension instead of the topic's head.
 	head := c.end()
 	settled := c.acked
 	if !c.topic.head.follows(head) || (c.suspension.cause != 0 && c.lostSince == 0) {

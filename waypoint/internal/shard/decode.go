@@ -242,6 +242,7 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 	}
 	if flags&publishFilteredTopics != 0 {
 		start := len(d.filteredTopics)
+		// An entry has three varints, so it takes at least 3 bytes.
 		for range d.Count(3) {
 			d.filteredTopics = append(d.filteredTopics, FilteredTopic{Topic: d.Uint(), Page: d.window()})
 		}

@@ -166,6 +166,7 @@ func (d *DedupIndex) Find(topic uint64, k *DedupKey, window DedupWindow, now int
 		if _, gone := slices.BinarySearch(deleting, page.number); gone {
 			continue
 		}
+		// A message at or before firstStart precedes all of the topic's current subscriptions, so it does not count.
 		if page.contains(k.ID, t.firstStart) && !page.expired(now) {
 			return true, 0
 		}
@@ -265,9 +266,9 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted 
 	return list, evicted
 }
 
-// evictPages calls evict for pages that add up to at least the given number of bytes. It takes the oldest pages of the
-// largest producers: first down to minRetainedIDs each, then down to one page each. Only then does it evict producers
-// entirely, least recently active first.
+// evictPages calls evict until it has freed the given number of bytes or no page is left. It takes the oldest pages of
+// the largest producers: first down to minRetainedIDs each, then down to one page each. Only then does it evict
+// producers entirely, least recently active first. left has the pages of each producer, and is modified.
 func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 	drop := func(i int) {
 		bytes -= left[i][0].bytes()

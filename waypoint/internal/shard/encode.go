@@ -48,6 +48,7 @@ func (c *Command) EncodeAt(b []byte, level uint32) []byte {
 	return b
 }
 
+// header returns the protobuf part of the encoding. For the operations that follow it in binary form, it has counts.
 func (c *Command) header(level uint32) *pb.ShardCommand {
 	h := &pb.ShardCommand{
 		MinVersion: level,

@@ -74,6 +74,7 @@ func (m *Machine) longestHistory(view View) (longest *cursor) {
 
 // addInheritance adds to the history of a view what a new history that covers it has yet to inherit from narrower ones.
 func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
+	// Unless newer is the view's own history, only h.Growing can change.
 	isOwn := newer.topic.view == view
 	var older []HistorySource
 	for _, c := range m.retainers {

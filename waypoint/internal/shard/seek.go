@@ -113,6 +113,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	}
 	ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
 	if c.retains() {
+		// A history seeks in order to inherit older messages from related histories; see history.go.
 		ac.m.inheritCoverage(c)
 	}
 	c.gap.rewind(x.To.Seq)

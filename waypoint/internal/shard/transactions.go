@@ -231,6 +231,7 @@ func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
 			return out
 		}
 	}
+	// The publish had no subscription to store it for, or storeFromPart found no topic or an incomplete tail.
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
@@ -299,12 +300,14 @@ func (ac *applyContext) endTransaction(x *EndTransaction) {
 			}
 		}
 	case pb.ShardEndTransaction_FENCE:
+		// The decider refuses to commit this transaction and the earlier ones of its stream. Recorded decisions remain.
 		// A stream that does not exist needs no fence, because stream IDs are never reused.
 		if s := ac.m.streams[id.Stream]; s != nil && s.owner.router == id.Router && t.decisions[id] == nil {
 			s.fence = max(s.fence, id.Number)
 			ac.touchStream(s)
 		}
 	case pb.ShardEndTransaction_FORGET:
+		// All participants have applied the decision, so the decider no longer needs it.
 		if t.decisions[id] != nil {
 			delete(t.decisions, id)
 			ac.delete(keyDecision, id.Stream, id.Number)

@@ -98,6 +98,7 @@ func (b *browser) open() error {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, err)
 		}
 	}
+	// true ignores a cached success, which may name a queue that has since been removed.
 	call := b.client.openQueue(store.QueueRequest{Address: b.req.Source.Address, User: b.req.Owner}, true)
 	select {
 	case <-call.done:
@@ -124,6 +125,7 @@ func (b *browser) step() error {
 		drain = b.drain
 		flows = b.flows
 		drainIsDone := credit == 0 && drain
+		// b.bytes is 0 once the consumer has released the payloads of the previous page.
 		canFetch := credit > 0 && b.bytes == 0 && b.unsettled < maxBrowseUnsettled
 		return drainIsDone || canFetch
 	})
@@ -146,6 +148,7 @@ func (b *browser) step() error {
 		b.pause = 0
 	}
 	for _, m := range page.Messages {
+		// A message that the selector excludes counts as delivered. false means that the credit has run out.
 		if delivered, err := b.deliver(m); err != nil || !delivered {
 			// The next page starts with this message, unless an error ends the link.
 			b.next = m.Seq

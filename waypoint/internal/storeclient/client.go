@@ -148,7 +148,9 @@ func (c *Client) Admit(address string) store.Admission {
 	if in == noInterest && t.matchesPattern(address) {
 		in = subscriptionInterest
 	}
+	// The policy declares a queue here, but the table does not list it: it was not created yet, or was removed.
 	needsQueue := in != queueInterest && t.declaresQueue(address)
+	// A table from the configuration lists no addresses, so any may be durable. One from disk does list them.
 	mayBeDurable := t.origin == fromConfig || in != noInterest || needsQueue
 	if t.origin != fromMeta && mayBeDurable {
 		// The address is or may be durable, and meta has not sent the shard map yet.

@@ -41,7 +41,8 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	deletes := s.deletesOnDetach()
 	switch {
 	case s.withdrawOpen != nil && s.withdrawOpen():
-		// Meta has not heard of the link. Keeping its request would let a client pile them up without holding links.
+		// The open request was still queued behind this user's other requests, and is now withdrawn. Keeping it would
+		// let a client pile up requests without holding links.
 		s.phase = finished
 		s.mu.Unlock()
 		var err *amqp.Error
@@ -70,8 +71,8 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 			s.finish(nil)
 		}
 	default:
-		// The subscription stays. Waiting for the commit keeps the client's next link from getting settled messages
-		// again.
+		// The subscription stays, unless thenRemoveShared removes it afterward. Waiting for the commit keeps the
+		// client's next link from getting settled messages again.
 		s.settleAll(detaching)
 		s.mu.Unlock()
 		s.reportDetach(e.Event)

@@ -83,6 +83,7 @@ func (g *linkGaps) report(d *delivery, sub, ackedTotal uint64) *store.GapReport 
 	}
 	g.reported.Add(r.Mark)
 	g.unknownCause = cmp.Or(r.UnknownCause, g.unknownCause)
+	// r.Unknown is the number of partitioned routers that have not reported their loss yet.
 	g.unknownRouters = max(g.unknownRouters, r.Unknown)
 	d.gap.reported = &r.Mark
 	return r

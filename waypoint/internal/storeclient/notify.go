@@ -52,6 +52,7 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.Deliver(stored)
 	case len(o.readable) > 0:
+		// The tail of a large delivery has more bytes, or has ended.
 		more := o.readable[0]
 		o.readable = o.readable[1:]
 		s.mu.Unlock()
@@ -62,11 +63,13 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.Settled(handles)
 	case len(o.unconfirmed) > 0:
+		// The consumer has settled these, but the leader ignored the outcomes or had sent the messages again.
 		handles := o.unconfirmed
 		o.unconfirmed = nil
 		s.mu.Unlock()
 		s.consumer.Unconfirmed(handles)
 	case len(o.overdue) > 0:
+		// The ack-timeout takes these deliveries back; see ack_timeout.go.
 		handles := o.overdue
 		o.overdue = nil
 		s.mu.Unlock()

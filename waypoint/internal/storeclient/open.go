@@ -95,6 +95,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		// The shard applies no-local as a selector that excludes this client's own messages.
 		expression, hasSelector = selector.Exclude(selector.HashClient(s.req.Owner, s.req.ContainerID), expression), true
 	}
+	// A link that names its subscription by property and has no selector keeps the existing selector (KeepSelector).
 	req := &pb.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: !hasSelector && s.options.name != "",
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,
@@ -104,8 +105,8 @@ func (s *subscription) openLink(ctx context.Context) error {
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {
-		// The link would replace a subscription of the same name. That removes it, so first check that the link may
-		// receive from its address (G13), and then repeat the request with that permission.
+		// The link would replace a subscription of the same name on another address. That removes it, so first check
+		// that the user may receive from that old address (G13), and then repeat the request with that permission.
 		req.MayReplace, _ = refusal.Info[rpc.InfoReplaces].(string)
 		if err = s.checkAddress(req.MayReplace); err == nil {
 			r, err = queryMeta[*pb.OpenResponse](ctx, s.client, req)
@@ -117,6 +118,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
 	}
+	// s.shard is already set only for a shared subscription that is opened again by reopenLocked.
 	if s.shard != nil && s.shard.id != r.Shards[0] { // see openQueueLink
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}

@@ -129,6 +129,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	}
 	o.Flags |= timeoutFlags(d, &o)
 	if o.State != rpc.Accepted {
+		// Only an accepted delivery acknowledges partition loss, so a later one must carry it.
 		s.gaps.returned(d)
 	}
 	if len(o.Encoded) > smallOutcome && d.delivered {
@@ -143,7 +144,8 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	d.outcome = &d.outcomeBuf
 	s.unsent = append(s.unsent, d)
 	s.ackTimeout.advance()
-	// A client can settle a message of which it has read only the start. The router then still holds the payload.
+	// Free the payload if the consumer never got it, or the link is ending. Otherwise delivery.Release frees it: a
+	// client can settle a message of which it has read only the start, and the router then still holds the payload.
 	if !d.delivered || s.phase >= deleting {
 		s.free(d.size.Swap(0))
 	}

@@ -71,6 +71,7 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 				err = fmt.Errorf("is empty")
 			}
 		case PropertyShared:
+			// This only validates the value. The router has already set SubscribeRequest.Shared from it.
 			if text, _ := textOf(value); value != true && value != false && text != "true" && text != "false" {
 				err = fmt.Errorf("must be true or false")
 			} else if props[PropertySubscription] == nil {
@@ -89,6 +90,7 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 				err = fmt.Errorf("%q: must be keep or remove", s)
 			}
 		default:
+			// Any other key with the prefix must name a limit. parseLimit refuses an unknown one.
 			err = parseLimit(&a.limits, key, value)
 		}
 		if err != nil {

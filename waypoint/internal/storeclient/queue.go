@@ -76,6 +76,7 @@ func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 		}
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}
+	// The claim fails at the bound, and earlier for a user who has most of the pending calls.
 	pending := account.Claim{
 		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
 	}
@@ -253,6 +254,7 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 			"use `posthouse subscription seek`, or read its history without the source capability queue")
 	}
 	request := store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}
+	// A cached response may name a removed queue. The shard then ends the link, and reopenLocked starts over.
 	call := s.client.openQueue(request, false)
 	current := s.client.lease.table.Load().shardOf(request.Address)
 	if call.completed() && call.err == nil && call.response.Shard != current.id {

@@ -103,7 +103,8 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *pb.SelectorStatus:
 		s.handleSelectorStatus(m)
 	case *rpc.Deliver:
-		// The user is charged first, so that a step that extends the window also sees whether the user is withheld.
+		// handleDeliver charges the user's memory before the window counts the delivery. A step that extends the window
+		// then also sees whether the user has lost its credit for lack of memory; see deliveryMemory.
 		size := len(m.Payload) + len(m.Annotations)
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
 		// The leader has counted the delivery against the window, even if its link is gone.

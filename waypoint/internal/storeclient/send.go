@@ -38,6 +38,7 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		s.attachTo(session)
 	}
 	if s.ackTimeout.probation && s.isRestrained() && s.allowed > s.used {
+		// After an ack-timeout the link may hold one delivery at a time, so withdraw the leader's unused credit.
 		// This must precede the outcomes, or the leader would send the same messages straight back.
 		s.allowed = s.used
 		s.draining = false
@@ -103,6 +104,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	}
 	slices.SortFunc(unacked, func(a, b *pb.UnackedDelivery) int { return cmp.Compare(a.Seq, b.Seq) })
 	slices.SortFunc(s.unsent, func(a, b *delivery) int { return cmp.Compare(a.seq, b.seq) })
+	// These are the messages that the consumer declared undeliverable here. The leader must not send them again.
 	parked := s.parkedPositions()
 	// Entries that do not fit into the Attach are sent ahead of it.
 	for len(unacked) > rpc.MaxUnackedPerMessage || len(parked) > rpc.MaxUnackedPerMessage {
@@ -110,6 +112,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 		session.Send(&pb.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: unacked[:h], Parked: parked[:p]})
 		unacked, parked = unacked[h:], parked[p:]
 	}
+	// A bucket is a hash of a group-id. The claims keep each message group with this link under a new leader.
 	var buckets []*pb.BucketClaim
 	for bucket, seq := range s.buckets {
 		buckets = append(buckets, &pb.BucketClaim{Bucket: uint32(bucket), Seq: seq})

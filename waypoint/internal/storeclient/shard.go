@@ -349,6 +349,7 @@ func (s *shard) enqueue(p *store.Publish, noLease bool) {
 	// A caller that uses Admit waits at the bounds. Twice the bounds is the limit for one that does not.
 	streamHasRoom := s.stream.len() < 2*cfg.StreamMessages && s.stream.bytes < 2*cfg.StreamBytes
 	uploadsHaveRoom := u == nil || s.uploadHeadBytes < cfg.StreamBytes
+	// Admitted bypasses both limits. It is set for a publish that has passed Admit, and for a transaction's part.
 	fits := p.Admitted || (streamHasRoom && uploadsHaveRoom)
 	closed := s.closed
 	if fits && !closed {

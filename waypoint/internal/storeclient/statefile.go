@@ -141,7 +141,8 @@ func (f *stateFile) write(v any) error {
 	return f.syncDir()
 }
 
-// remove deletes the file durably, which also works on a full disk. It may only be called from fileUpdate.done.
+// remove deletes the file durably, which also works on a full disk. It must run on the file's goroutine, as
+// fileUpdate.done does.
 func (f *stateFile) remove() error {
 	if err := os.Remove(f.path); errors.Is(err, fs.ErrNotExist) {
 		return nil

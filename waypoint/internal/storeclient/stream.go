@@ -166,7 +166,7 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 
 // handleWelcome reconciles the stream with a new leader. Entries up to the leader's last number are completed, and
 // later ones will be resent. An unmatched publish whose result was lost completes as committed, because the shard does
-// not record which publishes were unmatched.
+// not record which publishes were unmatched. The exception is a broker rule's publish with hasReceiver.
 //
 // After an error the session must be closed, and the next one opens a new stream.
 func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
@@ -199,7 +199,8 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 	for ps.numbered > 0 && ps.first() <= w.LastSeq {
 		refusal := refused[ps.first()]
 		if refusal == nil && ps.at(0).hasReceiver {
-			// Perhaps only a history has this message, so the broker must keep it unless a receiver accepts it.
+			// The message is from an external broker, and the lost result may have been Unmatched. Perhaps only a
+			// history has it, so that broker must keep it unless a non-durable receiver accepts it.
 			ps.pop(store.Result{Kind: store.Unmatched}, 0)
 			continue
 		}

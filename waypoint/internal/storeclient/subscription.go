@@ -173,6 +173,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.unacked[m.Seq] = d
 	s.countRecords()
 	s.parked.remove(m.Seq)
+	// On probation, which follows an ack-timeout, the link may hold only one delivery.
 	exceedsProbation := s.ackTimeout.probation && len(s.unacked) > 1 // it was in transit when the credit was withdrawn
 	if s.phase >= deleting || exceedsProbation {
 		// The consumer must not get the message, but the leader needs an outcome to take it back.
@@ -391,6 +392,7 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 	defer s.mu.Unlock()
 	report := &s.pending.settled
 	if ack.Ignored {
+		// The leader no longer had these deliveries for this link, so the messages may be delivered again.
 		report = &s.pending.unconfirmed
 	}
 	*report = slices.Grow(*report, len(ack.Items))
@@ -406,6 +408,7 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 			// The record ends here, but a new leader must still learn not to send the message to this link.
 			s.parked.add(d.seq)
 		}
+		// If d carried partition loss and was accepted, this acknowledges the loss to meta.
 		s.ackLoss(d)
 		// The consumer learns only of the deliveries that it has got.
 		if s.phase == attached && d.delivered {

@@ -141,7 +141,7 @@ func (s *subscription) fetchTails(session *rpc.Session) {
 		switch {
 		case n == 0 || (!f.readerWaiting && f.read == 0): // nothing to fetch, or the consumer has not started reading
 		case s.client.memory.mustWait(s.memory.full):
-			// wakeStarved marks the link again when there is memory.
+			// The node or this user is out of delivery memory. wakeStarved marks the link again when there is some.
 			s.shard.awaitMemory(s)
 		default:
 			f.requested = f.received + n

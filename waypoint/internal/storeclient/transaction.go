@@ -116,6 +116,7 @@ func (t *transaction) uploadTails() *amqp.Error {
 	for range t.large {
 		select {
 		case r := <-results:
+			// For an upload, Committed means only that the shard has stored the whole tail.
 			if r.Kind != store.Committed {
 				return r.Err
 			}
@@ -191,6 +192,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
 			return refusalError(o.Handle.Shard, lost)
 		}
+		// x accepts the delivery unless it is marked as rejected here.
 		if rejected, ok := o.State.(amqp.Rejected); ok {
 			x.Rejected = true
 			if rejected.Error != nil && rejectionBytes < maxRejectionBytes {

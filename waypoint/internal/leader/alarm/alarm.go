@@ -186,6 +186,7 @@ func (a *Alarms) Tick() {
 	a.forgetDrainedQueues()
 	for _, id := range slices.Sorted(maps.Keys(a.grown)) {
 		if t, ok := a.cfg.Machine.Topic(id); ok {
+			// This warning applies only to a drop-oldest queue.
 			if budget > 0 && a.warnNearLimit(&t) {
 				budget--
 			}
@@ -200,7 +201,7 @@ func (a *Alarms) Tick() {
 		budget = a.reportCleared(la, budget)
 	}
 	if timing.Due(&a.nextDropReport, now, dropReportInterval) {
-		a.reportDropped()
+		a.reportDropped() // has its own budget of maxEvents
 	}
 	a.cfg.Metrics.Full.Set(float64(len(a.size.raised)))
 }

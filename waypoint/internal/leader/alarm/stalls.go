@@ -70,7 +70,7 @@ func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
 		if h := c.Hold; h.Waiting > 0 && timing.Age(a.cfg.Raft, h.Since) >= holdAlarmAfter.Milliseconds() {
 			raise(stallAlarm{c.Sub, h.Seq}, func(cur *shard.Cursor) { a.reportHold(cur, h) })
 		}
-		// The reason changes whenever the consumers run out of credit, but the shortage lasts.
+		// WaitsForMemory turns false whenever the consumers run out of credit, although the shortage lasts.
 		_, wasShort := a.raised[stallAlarm{sub: c.Sub}]
 		if c.WaitsForMemory || (wasShort && !c.MayGrow) {
 			raise(stallAlarm{sub: c.Sub}, func(cur *shard.Cursor) { a.reportMemory(cur, c) })

@@ -82,6 +82,7 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, top
 	case fit == len(part.items):
 		// The whole part is within work.MaxTransaction.
 	case part.prepared != nil:
+		// New views have made the part too wide, but its transaction has committed and cannot be refused.
 		in.matchAsPrepared(part, topics)
 	default:
 		part.refusal = tooWideRefusal(fit, len(part.items))

@@ -189,6 +189,7 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, topics batchTopics) (
 	hasQuantum := func() bool { return taken < senderQuantum && stream.turns.HasQuantum() }
 	for len(stream.queue) > 0 && !stream.Closed && hasQuantum() && !in.batchFull(b) {
 		item := &stream.queue[0][0]
+		// Topics with a disk limit share a rate. Once it is used up, their publishes and all transaction parts wait.
 		if waits = in.waitsForChurn(item, topics); waits {
 			break
 		}
@@ -196,6 +197,8 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, topics batchTopics) (
 		isNext := item.StreamSeq == stream.next
 		deferred := isNext && stream.turns.Defers(item, stream.lastQueued(), in.rests.Remaining(item) > 0)
 		isPart := isNext && item.Transaction && !item.Canceled && !deferred
+		// A part waits while the links of its outcomes are attaching. partIsReady also decodes it into stream.part,
+		// and resets the session if it is malformed.
 		if waits = isPart && !in.partIsReady(stream, item); waits {
 			break
 		}
@@ -403,6 +406,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	case op.Upload != 0 && p.stream != nil:
 		// Its first part was admitted, but selectors could not be evaluated then. A transaction's messages get the full check
 		// below, because their first parts were admitted without counting each other.
+		// The slice leaves out the unfiltered topic, which comes first if it is present.
 		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredTopics):], targetSub)
 	case nodeRefusal != nil:
 		refusal = nodeRefusal
@@ -628,6 +632,7 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			if stored {
 				in.cacheStored(p, op, result, res.Time, &payloads)
 			}
+			// A message from an external broker can be stored and still unmatched, as when only a history has it.
 			if p.isUnmatched(stored) {
 				// An exception without a refusal leaves the outcome to the router's non-durable receivers.
 				ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
@@ -635,6 +640,7 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 		case shard.StatusDuplicate, shard.StatusTransaction: // acknowledged as stored
 		case shard.StatusRefused:
 			refusal := &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
+			// The operation has none if the router canceled the publish, or if the state machine refused it.
 			if op.Refusal != nil {
 				refusal = op.Refusal
 			}

@@ -98,7 +98,7 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 }
 
 // nextLimit returns the limit that a backlog reaches first and the time until then, or 0 if it is not approaching any.
-// stuck means that the oldest message stays while others are acknowledged.
+// stuck means that the oldest message has stayed for the whole rate window, even if others were acknowledged.
 func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
 	if cur.SuspendCause != 0 {
 		return cur.SuspendCause, 0

@@ -111,6 +111,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 		}
 		for _, cur := range b.machine.Cursors() {
 			if cur.Retains() {
+				// The cursor holds a history and has no subscriber, so it does not count as a backlog.
 				retained = retained.Add(cur.Backlog)
 				continue
 			}

@@ -216,6 +216,7 @@ func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {
 	case s == shard.StatusRefused:
 		m.refused.Inc()
 	default:
+		// The state machine ignored the publish: its number was used or skips ahead, or its stream does not exist.
 		m.repeated.Inc()
 	}
 }

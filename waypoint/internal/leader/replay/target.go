@@ -89,6 +89,7 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 		// it.
 		return 0, &rpc.UnavailableError{Text: "a new retention rule is still taking over older messages; repeat the request"}
 	case t.cursor.Retains() && (t.history.Blocked || t.earliest() > t.history.Floor):
+		// This is a history's own seek, and a hole in its topic keeps it from inheriting some older messages.
 		// The histories that it inherits from are removed after this seek, so it must wait until it can take everything.
 		return 0, &rpc.UnavailableError{Text: "a subscription to the same pattern has settled some of the messages out of order"}
 	case start.Earliest:
@@ -241,6 +242,7 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	cur := t.cursor
 	to, err = t.machine.PositionAt(t.topic.ID, after)
 	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Topic: t.topic.ID, Applied: t.topic.Head.Seq}
+	// Every message reaches the empty target, so this finds the first message of the new backlog.
 	first, found := f.First(shard.Range{From: to.Seq + 1, Through: f.Applied}, message.Target{})
 	if err != nil || f.Failed {
 		return to, nil, &rpc.UnavailableError{Text: "cannot read the stored messages"}

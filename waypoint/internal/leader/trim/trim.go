@@ -132,6 +132,7 @@ func (t *Trimmer) startSweep(id uint64, state *trimState) {
 		delete(t.watched, id)
 		return
 	}
+	// The sweep ends at the head, or earlier where the messages that are retained for replay (the history) begin.
 	through := topic.Head.Seq
 	state.history = 0
 	if history, ok := t.cfg.Machine.History(topic.View); ok && history.Floor < through {
