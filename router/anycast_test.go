@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -393,6 +394,29 @@ func TestPolicyChangeAppliesToAddressesInUse(t *testing.T) {
 		publishAll(t, s, 10, 1)
 		eventually(t, fmt.Sprint(x.want, " copies"), func() bool { return total() == x.want })
 	}
+}
+
+// A publisher that attached while the address was a topic must notice the first consumer of the balanced address.
+func TestPublisherGetsCreditAfterItsTopicBecomesBalanced(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st := &fakeStore{}
+		r := start(t, func(c *Config) {
+			c.Store = st
+			c.LinkCredit = 10
+		})[0]
+		s := sender(t, r, "jobs", nil)
+		st.mu.Lock()
+		st.distribution = map[string]store.Distribution{"jobs": store.Balanced}
+		st.mu.Unlock()
+		st.policyChanged()
+		r.fwd.PressureChanged() // withholds the credit, because there is no consumer
+		synctest.Wait()
+
+		worker := startWorker(t, receiver(t, r, "jobs", 10), 0)
+		reaches(t, r, "jobs", 1)
+		publishAll(t, s, 30, 1)
+		eventually(t, "the worker has all jobs", func() bool { return worker.count() == 30 })
+	})
 }
 
 // While an address changes from multicast to anycast, each message reaches either all consumers or exactly one.

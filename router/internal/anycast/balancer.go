@@ -378,16 +378,14 @@ func (bl *balancer) Watch(p *forward.Publisher, on bool) {
 }
 
 // Close implements forward.Balancer.
-func (bl *balancer) Close() (publishers []*forward.Publisher) {
+func (bl *balancer) Close() {
 	bl.mu.Lock()
 	bl.closed = true
-	publishers = slices.Collect(maps.Keys(bl.publishers))
 	clear(bl.publishers)
 	clear(bl.reservations)
 	bl.mu.Unlock()
 	bl.releaseWaiting()
 	bl.completeDrains()
-	return publishers
 }
 
 // IsLent reports whether d's copy is at another node that may send it back.

@@ -23,8 +23,11 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 	if admission.Kind == store.Wait || (admission.Kind == store.Direct && admission.Partitioned && !f.store.CountPartitioned(address)) {
 		return false, nil
 	}
-	if admission.Kind == store.Reject || f.Budget.Exhausted() {
+	if admission.Kind == store.Reject {
 		return false, fmt.Errorf("announce to %q: rejected: %v", address, admission.Err)
+	}
+	if f.Budget.Exhausted() {
+		return false, fmt.Errorf("announce to %q: rejected: the node is out of memory", address)
 	}
 	a := f.Table.acquire(address)
 	defer f.Table.release(a)

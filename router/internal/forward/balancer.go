@@ -36,8 +36,8 @@ type Balancer interface {
 	ConsumersChanged()
 	// Watch adds or removes a publisher whose credit depends on whether the address has consumers.
 	Watch(p *Publisher, on bool)
-	// Close releases the waiting messages because the distribution has changed. It returns the watched publishers.
-	Close() []*Publisher
+	// Close releases the waiting messages because the distribution has changed.
+	Close()
 }
 
 // Balancer returns the balancer of an anycast address, or nil.

@@ -170,7 +170,17 @@ func (f *Forwarder) PressureChanged() { f.pressureChanged.Notify() }
 // PolicyChanged applies the store's new policies to the addresses in use.
 func (f *Forwarder) PolicyChanged() {
 	f.policies.Add(1)
-	f.Table.redistribute()
+	if !f.Table.redistribute() {
+		return
+	}
+	// A publisher's credit depends on the consumers of its address's balancer, which may be new or gone.
+	for _, p := range f.publishers.List() {
+		p.watch(true)
+		if !f.publishers.Contains(p) {
+			p.watch(false) // it has closed meanwhile, perhaps before the line above
+		}
+		p.UpdateCredit()
+	}
 }
 
 // Run retries waiting publishes, sends delayed messages and watches memory until ctx is done.

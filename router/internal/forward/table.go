@@ -425,10 +425,9 @@ func (t *Table) Find(name string) *Address {
 	return t.addresses[name]
 }
 
-// redistribute replaces the balancers of the addresses whose distribution has changed.
-func (t *Table) redistribute() {
-	type change struct{ before, after Balancer }
-	var changes []change
+// redistribute replaces the balancers of the addresses whose distribution has changed, and reports whether there are any.
+func (t *Table) redistribute() (changed bool) {
+	var replaced []Balancer
 	t.mu.Lock()
 	t.wildcards.invalidate() // an edge has no balancers, but its patterns must not match anycast addresses either
 	for _, a := range t.addresses {
@@ -444,22 +443,16 @@ func (t *Table) redistribute() {
 		a.setBalancer(after)
 		t.routeLocked(a)
 		t.announceLocked(a)
-		changes = append(changes, change{before, after})
+		changed = true
+		if before != nil {
+			replaced = append(replaced, before)
+		}
 	}
 	t.mu.Unlock()
-	for _, c := range changes {
-		if c.before == nil {
-			// The address was not anycast, so there is no balancer to close.
-			continue
-		}
-		// The publishers' credit depended on the old balancer's consumers.
-		for _, p := range c.before.Close() {
-			if c.after != nil {
-				c.after.Watch(p, true)
-			}
-			p.UpdateCredit()
-		}
+	for _, x := range replaced {
+		x.Close()
 	}
+	return changed
 }
 
 // IsTemporary reports whether a is a temporary address of any router.

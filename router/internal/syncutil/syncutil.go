@@ -39,6 +39,14 @@ func (s *Set[T]) RemoveIf(x T, idle func(T) bool) {
 	}
 }
 
+// Contains reports whether x is a member.
+func (s *Set[T]) Contains(x T) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, ok := s.all[x]
+	return ok
+}
+
 // List returns a snapshot of the members, in no particular order.
 func (s *Set[T]) List() []T {
 	s.mu.Lock()

@@ -3,6 +3,7 @@ package operations
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"strings"
@@ -191,9 +192,10 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	defer a.translate(ctx, &err)
 	ref := metaRef(req.SubscriptionRef)
 	s, err := a.find(ctx, ref)
+	a.translate(ctx, &err)
 	if err == nil {
 		err = a.checkFeedsNoRule(ctx, &s)
-	} else if req.Now {
+	} else if req.Now && errors.Is(err, admin.ErrNotFound) {
 		// A permanent delete also applies to a subscription that is already deleted.
 		if deleted, e := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Stats: true, AnyOwner: true, Deleted: true}); e == nil {
 			s, err = deleted, nil

@@ -268,3 +268,30 @@ func TestIDMustMatchName(t *testing.T) {
 		}
 	}
 }
+
+// A permanent delete of an ambiguous name must not pick the deleted subscription of that name instead.
+func TestPermanentDeleteOfAnAmbiguousNameDeletesNothing(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	const billing = admin.PathSubscriptions + "/billing"
+	create := func(owner string) {
+		t.Helper()
+		body := fmt.Sprintf(`{"name": "billing", "address": "orders", "owner": %q}`, owner)
+		if code := n.call("POST", admin.PathSubscriptions, body, nil); code >= 300 {
+			t.Fatalf("create a subscription for %s: status %d", owner, code)
+		}
+	}
+	create("alice")
+	if code := n.call("DELETE", billing, "", nil); code != 200 {
+		t.Fatalf("delete alice's subscription: status %d", code)
+	}
+	create("bob")
+	create("carol")
+
+	if code := n.call("DELETE", billing+"?now=true", "", nil); code != 409 {
+		t.Errorf("a permanent delete without an owner: status %d, want 409", code)
+	}
+	if code := n.call("POST", billing+"/undelete?owner=alice", "", nil); code != 200 {
+		t.Errorf("undelete alice's subscription: status %d", code)
+	}
+}
