@@ -17,8 +17,8 @@ import (
 // order. The groups of an unavailable voter go to the nodes that lead the fewest, so the counts differ by at most one.
 //
 // Only the leader acts, and only after the preferred replica has been live, caught up and below its disk limit for
-// BalanceStable. A stalled or stranded leader (see stall.go) hands over without that wait, and such a node is never
-// chosen. The same holds for a leader with a full disk. A drained or leaving node hands over at once too, and is
+// BalanceStable. A stalled or stranded leader (see package stall) hands over without that wait, and such a node is
+// never chosen. The same holds for a leader with a full disk. A drained or leaving node hands over at once too, and is
 // chosen only if no other voter can lead. RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks.
 // A leader that is sending a snapshot waits until the follower has caught up, unless it has to hand over.
 
@@ -169,6 +169,7 @@ func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []s
 	for _, r := range reports {
 		voters = append(voters, r.Node)
 	}
+	// A node's score is the number of voters that have a stall with it, so lower is better.
 	own := stalls.Score(b.group.node.Name(), voters, stall.Suspected)
 	last := b.group.lastHandover()
 	since := map[string]time.Time{}

@@ -55,7 +55,8 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 		// The peer has no formation that could conflict, and forming a cluster needs its status.
 		return nil
 	case theirs.Pending && !s.Excluded:
-		// The peer's recovery may still be abandoned, so this node must neither join it nor yield to it.
+		// The peer's recovery may still be abandoned, so this node must neither join it nor yield to it. An
+		// abandoned recovery stays pending, but is also excluded, and the later cases handle that.
 		return errPending
 	case !own.Member() && s.Excluded:
 		// This node must not join a formation on the word of an excluded directory.
@@ -74,7 +75,8 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 	case s.Excluded || l.disowns(theirs):
 		// Neither an excluded directory nor a recovery of a former member may fence this node.
 	case s.Serving && s.Disowns:
-		// This node's formation is the one that was recovered from a former member, and the original has a leader.
+		// Disowns is the peer's result of disowns for this node: this node's formation was recovered from a member that
+		// the original cluster had removed or replaced. And the original has a leader.
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
 			"and the original cluster is still serving (reported by node %s); %s", identity.NodeOf(s.Self), fenceRemedy))
 	case s.Serving && own.Pending && own.Succeeds(theirs):

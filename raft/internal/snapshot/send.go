@@ -246,7 +246,9 @@ func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
 	return o.serveChunks(ctx, s, t, export, proposal, req.InTerm)
 }
 
-// serveChunks answers the requests that follow an offer.
+// serveChunks answers the requests that follow an offer. The follower asks for one chunk at a time, until it has staged
+// or refused the snapshot. serveChunks paces the chunks, and slows the publishers if the pinned log would otherwise run
+// out of room before the copy ends.
 func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream, export *storage.Export, offered offer,
 	inTerm func() bool) error {
 	pace := pacer{rate: o.cfg.Rate, start: time.Now()}

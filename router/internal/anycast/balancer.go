@@ -179,7 +179,7 @@ func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.
 }
 
 // trySitesLocked is one attempt of sendLocked. It returns the site that took the message, if any. again reports that a
-// candidate has left the ready set.
+// candidate has left the ready set. A site is this router or a peer.
 func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoint.Batch) (taker *site, again bool) {
 	// Each pass tries the candidates with one score, and finds the next higher score on the way.
 	for score := 0; ; {
@@ -205,7 +205,8 @@ func (bl *balancer) trySitesLocked(sites []site, d *forward.Delivery, b *endpoin
 			}
 		}
 		if nextScore < 0 || awaiting {
-			// No candidate is left, or the message waits for the nearer router instead of going farther.
+			// No candidate is left, or the message waits for the nearer router instead of going farther. Only a closest
+			// address waits, and only until that router has left a credit request unanswered for nearTimeout.
 			return nil, false
 		}
 		score = nextScore

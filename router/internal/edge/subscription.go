@@ -162,6 +162,8 @@ func (sub *subscription) Credit(seen uint64, n uint32, drain bool) {
 	sub.creditLocked()
 }
 
+// creditLocked passes the client's credit and drain request on to the link to the interior router. It calls Drained in
+// a goroutine, because store.Consumer forbids calls from within a Subscription method such as Credit.
 func (sub *subscription) creditLocked() {
 	if sub.attached && sub.link == nil && sub.drain { // nothing can arrive without a link
 		sub.allowed = sub.delivered
@@ -188,7 +190,8 @@ func (sub *subscription) creditLocked() {
 		// Deliveries that have arrived use up the credit. The client must get them before the drain completes.
 		sub.drainPending = true
 	default:
-		go sub.consumer.Drained() // the link has no credit to drain
+		// The link has no credit to drain: the credit is used up, the edge is about to move, or the link has ended.
+		go sub.consumer.Drained()
 	}
 }
 

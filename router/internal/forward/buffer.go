@@ -213,8 +213,8 @@ func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 }
 
 // sweepLocked moves copies that are no longer paced into the window, and drops those that do not fit or have expired.
-// Timed copies can expire, which includes streamed ones. Other copies expire only if their subscriber is idle, its
-// address has no temporary queue, and memory is short.
+// Timed copies can expire, and the copy of a streamed message is timed even if it is already accepted. Other copies
+// expire only if their subscriber is idle, its address has no temporary queue, and memory is short.
 func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	active := q.activeLocked()
 	reclaim := !active && q.tempQueue == nil && (q.memory().Crowded() || q.memory().SlotsExhausted(false))

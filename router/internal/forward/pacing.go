@@ -31,7 +31,7 @@ import (
 //	sender:   settles the copy  a subscriber elsewhere took it
 //
 // An edge's publisher link is paced by the interior router like any other. The edge marks the messages that its own
-// subscribers have taken (wire.TagTaken), and the interior router settles with accepted or wire.StateBuffered.
+// subscribers have taken (wire.PublishTag.Taken), and the interior router settles with accepted or wire.StateBuffered.
 //
 // The obvious alternative, to return credit while a buffer has room, keeps the fastest subscriber's buffer full. A second
 // subscriber that is only slightly behind would then lose messages at once.

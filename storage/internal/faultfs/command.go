@@ -20,7 +20,9 @@ import (
 //	max-free 1000000                            like free, but removing files never raises the free bytes above it
 //	crash at=append.synced [skip=N]             kill the process at a crash point
 //	clock 1h | clock -3s | clock 0s             offset the wall clock
-//	release | clear | hits
+//	release                                     end the hangs that have no "for"
+//	clear                                       remove all faults and release; the free bytes stay as they are
+//	hits                                        return the number of operations that faults have affected
 //
 // class is a comma-separated list. Omitting class or op matches all. The response is one line: "ok", a number, or
 // "error: ...".

@@ -132,7 +132,8 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 	})
 }
 
-// addMessageStates fills in where each peeked message is.
+// addMessageStates fills in where each peeked message is. The subscription may have no open cursor in this epoch. Then
+// c is nil, and so is every e.
 func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 	c := in.dispatcher.find(sub)
 	cur, _ := in.machine.Cursor(sub)
@@ -149,7 +150,7 @@ func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 		case e != nil && c.core.IsRefusedByAll(e):
 			m.State = rpc.MessageParked
 		case e != nil && e.State == dispatch.Withheld:
-			// This includes a message that is about to be dropped instead of moved.
+			// The message is about to be dropped, dead-lettered or requeued.
 			m.State = rpc.MessageMoving
 		case e != nil && e.RetryAt > in.cfg.Raft.Now():
 			m.State = rpc.MessageDelayed

@@ -78,7 +78,8 @@ func (a *applyContext) forgetRouter(router routerID) outcome {
 //     started during the partition;
 //   - if some publishes were counted without their address, those on every address that the router did not know.
 //
-// A report cannot say whether a publish preceded a subscription, so a loss is an upper bound.
+// A report cannot say whether a publish preceded a subscription, so a loss is an upper bound. A router that crashed
+// during the partition has no such bound, so its report leaves an unknown loss, even where there was none before.
 func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 	router := routerOf(o)
 	total := o.Other
@@ -117,7 +118,8 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		missed[id] = o.Other
 	}
 	if o.Other > 0 {
-		// These publishes have no address. They can have bypassed any interest that is newer than the router's epoch.
+		// These publishes have no address. They can have bypassed any interest that is newer than o.Epoch, the newest
+		// epoch that the router knew during the partition.
 		for address, interest := range a.interests {
 			if interest.Since > o.Epoch {
 				for id := range a.byAddress[address] {

@@ -27,7 +27,7 @@ const (
 	maxWeight = 1_000_000 // the sum of their selectors' weights
 
 	// maxSharedViews replaces maxViews for users with a login. Their views count toward the transactions of other users,
-	// which must still have room for 100 messages; see maxTransactionWork in package leader.
+	// which must still have room for 100 messages; see MaxTransaction in package leader/work.
 	maxSharedViews = 600
 )
 

@@ -54,6 +54,8 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	if err != nil {
 		return change, err
 	}
+	// The current broker rules replace those of the request. That fails only if a queue that feeds one of them would
+	// stop being a queue.
 	if err := keepBrokerRules(&current.Policy, &req.Policy.Policy); err != nil {
 		return change, err
 	}

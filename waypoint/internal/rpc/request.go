@@ -36,7 +36,7 @@ const (
 	MessageInFlight = "in-flight" // delivered, or about to be
 	MessageDelayed  = "delayed"   // waiting for its delivery delay or its redelivery delay
 	MessageParked   = "parked"    // undeliverable to the current link, and waiting for another
-	MessageMoving   = "moving"    // being dead-lettered or requeued
+	MessageMoving   = "moving"    // about to be dropped, dead-lettered or requeued
 	MessageLocked   = "locked"    // a transaction that is being committed settles it
 	MessageInDoubt  = "in-doubt"  // after a leader change, the consumer's node has not reported whether it has the message
 )

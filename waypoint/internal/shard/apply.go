@@ -41,7 +41,8 @@ func (ac *applyContext) begin(m *Machine, b batch, result *Result) {
 	ac.lastBefore = m.last
 }
 
-// run applies the operations of c in the order of its fields.
+// run applies the operations of c in the order of its fields. The order matters, because each operation sees the
+// effects of the earlier ones and the leader relies on that. For example, Evict can drop what Publish has just stored.
 func (ac *applyContext) run(c *Command) {
 	for i := range c.OpenStream {
 		ac.openStream(i, c.OpenStream[i])

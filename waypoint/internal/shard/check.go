@@ -16,6 +16,8 @@ func (m *Machine) Check() error {
 	return m.check()
 }
 
+// check implements Check. It also counts the references to large messages' parts from topics, uploads and prepared
+// transactions, and finally compares those counts with partRefs.
 func (m *Machine) check() error {
 	ids := map[uint64]int{} // references to each parts ID
 	for _, t := range m.topics {

@@ -3,7 +3,8 @@ package shard
 import "github.com/posthouse/posthouse/router/model"
 
 // cursor is a subscription's position in a topic. Messages up to the floor and in ranges are settled, meaning
-// acknowledged or dropped. The other messages up to the topic's head are the backlog.
+// acknowledged or dropped. The other messages up to end() are the backlog. That is the topic's head or, for a suspended
+// cursor, the position at which it was suspended.
 type cursor struct {
 	sub        uint64
 	topic      *topic

@@ -26,7 +26,7 @@ func (s *spans) contains(seq uint64) bool {
 }
 
 // subtract appends to buf, in order, the non-empty parts of r that are not in s. If r's totals are inconsistent with s,
-// it returns buf unchanged and false.
+// it returns buf unchanged and false. p.follows(q) tests that: p is at or after q, and their totals fit their seqs.
 func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	if !r.end().follows(r.begin()) {
 		return buf, false

@@ -375,6 +375,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	}
 	targetSub, refusal := in.resolveTarget(b, p)
 	if refusal == nil && rpc.IsMoved(item.User) {
+		// A moved message is a dead letter or a requeued message.
 		refusal = in.checkMovedSize(p, targetSub)
 	}
 	op.FilteredTopics = p.filteredTopics()
@@ -428,7 +429,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		op.FilteredTopics = nil
 		p.into = nil
 		if !duplicate {
-			// A refused or unmatched message is not remembered, so its producer can send it again.
+			// A refused or unmatched message is not remembered, so its producer can send it again. A duplicate keeps
+			// its key, with which Apply verifies that the original was stored.
 			op.Key = nil
 		}
 		return op

@@ -19,8 +19,12 @@ import (
 // MaxRequeueScan bounds the messages that one request examines, since few of millions may match.
 const MaxRequeueScan = 10_000
 
-// FindRequeueable returns the messages that match a request, without payloads, and those among them that the operator may
-// not move. next is the seq at which the next request should continue, or 0 if the scan is complete.
+// FindRequeueable scans the dead-letter queue req.Sub. If req.Subscription is set, only the dead letters from the
+// subscription of that name match. With req.CheckOrigins, the operator may move only those whose original address
+// matches a pattern in req.Origins.
+//
+// Each match is either in messages, without its payload, or in denied if the operator may not move it. next is the seq
+// at which the next request should continue, or 0 if the scan is complete.
 func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
 	messages []message.Message, denied []*pb.RequeueFailure, next uint64, err error) {
 	limit := int(min(max(req.Count, 1), rpc.MaxPeekMessages))
