@@ -172,6 +172,7 @@ func (r *recovery) check() error {
 		return ErrNoData
 	}
 	for _, id := range r.cfg.Store.Groups() {
+		// A reserved group, such as the node's journal, has no state machine.
 		if id < journal.FirstReservedGroup && r.cfg.Machines[id] == nil {
 			return fmt.Errorf("the data directory has group %d, for which there is no state machine", id)
 		}

@@ -126,8 +126,8 @@ func (r *Router) SetEdgeState(s EdgeState) error { return r.uplink.SetState(s) }
 
 // Announce publishes an encoded message to an address that begins with "$events.". The message goes to the current
 // receivers at all routers, and to the store if the address has a durable subscription. Announce returns false and sends
-// nothing while the store cannot tell whether it has one. It takes ownership of payload and does not block. Calls must not
-// be concurrent.
+// nothing while the store makes publishes wait. A partitioned router may send the message without storing it, and count
+// it as a gap. Announce takes ownership of payload and does not block. Calls must not be concurrent.
 func (r *Router) Announce(address string, payload []byte) (sent bool, err error) {
 	return r.fwd.Announce(address, payload)
 }

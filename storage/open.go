@@ -144,6 +144,7 @@ func (s *Store) open() error {
 	if c := s.openErr.Load(); c != nil {
 		return c
 	}
+	// The first round of watermarkLoop must mirror the votes, and record what opening has changed.
 	s.dirty.Store(true)
 	s.wg.Go(s.watermarkLoop)
 	s.wg.Go(func() { s.every(min(s.cfg.SpaceInterval, s.cfg.ExportIdle), s.expireExports) })

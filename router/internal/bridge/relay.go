@@ -285,6 +285,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are in flight, so a broker must first use it up.
 	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || r.spec.Direction == model.BrokerOut)
 	// The messages of an in rule may wait indefinitely for room in a backlog, so they must leave memory for others (G15).
+	// This tests Mode, not Direction: the messages of a waypoint rule wait only for consumers.
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
 		// Allow one unsettled message, apart from the parked ones.
 		capacity = min(capacity, 1+r.parked-r.unsettled)

@@ -41,6 +41,7 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 		return false, fmt.Errorf("announce to %q: %w", address, err)
 	}
 	if admission.Kind == store.Durable {
+		// This does not wait. Live subscribers get their copies before the store has the event.
 		d.awaitStoreLocked() // no other goroutine has d yet
 	}
 	d.distribute(f, a, nil)

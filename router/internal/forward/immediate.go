@@ -128,6 +128,7 @@ func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *end
 		sent++
 	}
 	if work > freeAllowance {
+		// Here the meter only decides when to flush b, so it does no harm that work includes members that got no copy.
 		g.user.meter.record(work, false, b)
 	}
 	return sent

@@ -169,6 +169,7 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	}
 	// If only the high-water mark is in the way, the search finds the message again, and waits for the mark.
 	c.putBack(e)
+	// Without a group, taker is x and the refusal is its own. In a group, a skip may only mean another consumer's turn.
 	if v == verdictSkip && e.group == nil {
 		return c.passUnselected(x, e)
 	}

@@ -155,6 +155,7 @@ func (s *settlements) Release(list []*shard.Settlement, committed bool) {
 		}
 		s.machine.Expiries.FrontMoved(sub) // expiry checks have skipped the locked messages
 		if c != nil && committed {
+			// Rejected messages lose their entries too, but stay in the backlog, where deadLetters.scan finds them.
 			s.dispatcher.removeRanges(c, ranges, s.deadLetters.moveDropped)
 			s.outcomes.schedule(c) // its gap may be acknowledged now
 		}

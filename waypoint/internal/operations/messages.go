@@ -205,7 +205,7 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 		return result, admin.Errorf(admin.ErrForbidden, "%v", denial)
 	}
 	// Without To, each message returns to its origin, which is recorded in its payload. So the shard checks the send
-	// permission per message, against Origins. Administrators are exempt from that check.
+	// permission per message, against Origins. Administrators skip that check, because they may send anywhere.
 	requeue := &pb.RequeueRequest{
 		Sub: s.ID, From: req.At, Through: req.Through,
 		Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,

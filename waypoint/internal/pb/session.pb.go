@@ -428,13 +428,15 @@ type Refusal struct {
 	Subscription string `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	// reason is a model.Reason.
 	Reason uint32 `protobuf:"varint,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// limit and used are the limit that was reached and its current usage, in messages or bytes.
+	// limit and used are the limit that was reached and its current usage, in messages or bytes. With ReasonDelay
+	// they are the max-age and the message's delay, in milliseconds.
 	Limit        uint64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	Used         uint64 `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
 	RetryAfterMs uint32 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	// nodes lists the nodes whose disks are full, separated by commas.
 	Nodes string `protobuf:"bytes,7,opt,name=nodes,proto3" json:"nodes,omitempty"`
-	// limit_name is the limit that a transaction exceeds: max-messages or max-bytes.
+	// limit_name is the limit that a transaction exceeds: max-messages or max-bytes. With ReasonDisk it is empty,
+	// rpc.LimitDiskShare or rpc.LimitUploadSpace.
 	LimitName     string `protobuf:"bytes,8,opt,name=limit_name,json=limitName,proto3" json:"limit_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

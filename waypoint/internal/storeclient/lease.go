@@ -24,7 +24,8 @@ const (
 	leased
 	// waking means that the lease expired while the process was suspended, and resumeGrace has not passed.
 	waking
-	// partitioned means that there is no lease, and any grace period has passed.
+	// partitioned means that there is no lease, and startupGrace or resumeGrace no longer applies. Publishes may still
+	// wait until lease.graceEnd.
 	partitioned
 )
 
