@@ -119,7 +119,7 @@ func (c *cursor) precedes(other *cursor) bool {
 	return c.sub < other.sub // so that all replicas choose the same one
 }
 
-// IsHistory reports whether a subscription holds a history. Unlike Cursor, it is cheap enough to call per batch.
+// Retains reports whether a subscription holds a history. Unlike Cursor, it is cheap enough to call per batch.
 func (m *Machine) Retains(sub uint64) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
