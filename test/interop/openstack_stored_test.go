@@ -213,6 +213,7 @@ func testDrainDuringCall(t *testing.T, env driverEnv) {
 	if _, err := stays.Command("cluster", "drain", drained.Name, "--no-wait", "--yes"); err != nil {
 		t.Fatal(err)
 	}
+	s.waitTrue(fmt.Sprintf("transport(%q)._driver._client().connection.node_is_draining", client.url))
 	casts := s.begin("repeat('enough', lambda n: cast(%q, n) or time.sleep(0.1))", client.url)
 	s.waitLog("the node is draining")
 	s.waitProgress(10, "ran ")

@@ -51,6 +51,7 @@ func TestOpenStackDriver(t *testing.T) {
 		run("planned restart", executor, "stored", testPlannedRestart)
 		run("drain during a backlog", executor, "stored", testDrainDuringBacklog)
 		run("drain during a call", executor, "stored", testDrainDuringCall)
+		run("drain during a call", executor, "direct", testDrainDuringCall)
 		run("rolling restart", executor, "stored", testDriverRollingRestart)
 		run("rolling restart", executor, "direct", testDriverRollingRestart)
 	}

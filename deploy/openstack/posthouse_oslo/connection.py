@@ -37,6 +37,7 @@ REQUEUE, REJECT = proton.Delivery.MODIFIED, proton.Delivery.REJECTED
 _SWEEP_INTERVAL = 0.25  # between checks of deadlines
 _TTL_PRECISION = 0.05
 _RESEND_DELAY = 0.5
+_CALL_TRANSIT = 1  # after which a direct call is taken to have reached its server
 _REATTACH_DELAY = 2
 _MIN_RECONNECT_DELAY, _MAX_RECONNECT_DELAY = 0.1, 5
 _SENDER_IDLE_TIME = 30  # a server has a link per recent caller, so unused links must end
@@ -92,6 +93,13 @@ class Outgoing:
             self._message.ttl = ttl(self.deadline - now)
             self.data = self._message.encode()
             self._encoded = now
+
+    def survives_a_move(self, now):
+        """Reports whether the message, which is in flight, can do without its outcome from the current node."""
+        if self.repeatable:
+            return self.failures < self.retry
+        # A direct call has no outcome until its reply. The reply follows the caller, once a server has the call.
+        return bool(self._message.reply_to) and now - self.first_sent >= _CALL_TRANSIT
 
     def could_duplicate(self, now):
         """Reports whether this is a request of which the cluster may have stored, and then forgotten, an earlier copy."""
@@ -166,7 +174,7 @@ class Connection:
         self._lock = threading.Lock()  # orders _post with the end of the thread
         self._ended = False
         self._drained = threading.Event()
-        self.leaves_draining_node = False  # see _may_leave_early
+        self.leaves_draining_node = False  # see _is_leaving
         self.on_node_draining = lambda: None  # the I/O thread calls it after it has set node_is_draining
 
         # The I/O thread owns the rest.
@@ -326,7 +334,7 @@ class Connection:
                 raise wire.Disconnected(f"no response within {self._options.connect_timeout} s")
             if self._quorum.better_host():
                 raise wire.Disconnected("the node cannot reach a quorum, and another one can")
-            if self._may_leave_early() and self._has_messages_to_send():
+            if self._is_leaving() and self._has_messages_to_send() and self._can_move(now):
                 raise wire.Disconnected("the node is draining")
             if now >= sweep_at:
                 self._sweep()
@@ -339,16 +347,17 @@ class Connection:
         if self._established:
             self._close_wire()
 
-    def _may_leave_early(self):
-        """Reports whether the connection can move to another node before a draining one closes it.
+    def _is_leaving(self):
+        """Reports whether new messages wait for another node, to which the connection moves before this one closes it.
 
-        Such a node stops taking messages, but keeps the connection until all calls have their replies. A handler that sends
-        meanwhile would wait, and could outlast the drain.
+        A draining node stops taking messages, but keeps the connection until all calls have their replies. A handler that
+        sends meanwhile would wait, and could outlast the drain.
         """
-        if not (self.node_is_draining and self.leaves_draining_node and len(self._hosts) > 1):
-            return False
-        in_flight = (outgoing for sender in self._senders.values() for outgoing in sender.in_flight.values())
-        return all(outgoing.repeatable and outgoing.failures < outgoing.retry for outgoing in in_flight)
+        return self.node_is_draining and self.leaves_draining_node and len(self._hosts) > 1
+
+    def _can_move(self, now):
+        """Reports whether ending the connection would fail no message."""
+        return all(outgoing.survives_a_move(now) for sender in self._senders.values() for outgoing in sender.in_flight.values())
 
     def _has_messages_to_send(self):
         return any(sender.waiting or sender.in_flight for sender in self._senders.values())
@@ -560,7 +569,7 @@ class Connection:
     def _transmit(self, sender):
         if not self._established or not sender.waiting or time.monotonic() < sender.paused_until:
             return
-        if self._may_leave_early():
+        if self._is_leaving():
             return  # the next node gets the messages
         if not sender.link:
             session = self._wire.session
