@@ -129,7 +129,9 @@ func TestG01BackupKeepsTransactionsWhole(t *testing.T) {
 // A consumer rejects each message of a queue, which moves it to a dead-letter queue in another shard.
 func TestG01BackupKeepsDeadLetters(t *testing.T) {
 	seeds(t, testenv.Size(1, 10), func(t *testing.T, seed uint64) {
-		const messages = 400
+		const rejectedPerBackup = 100
+		count := testenv.Size(2, 4)
+		messages := 2 * count * rejectedPerBackup // so that both queues have some in every backup
 		source, dead := topics[0], topics[1]
 		c := &tokenCluster{Cluster: Start(t, Options{Waypoint: true, TuneWaypoint: func(_ string, wc *waypoint.Config) {
 			wc.Policy.Rules = []model.Rule{{Pattern: source, Type: model.Queue, DeadLetterAddress: dead}, {Pattern: dead, Type: model.Queue}}
@@ -148,11 +150,10 @@ func TestG01BackupKeepsDeadLetters(t *testing.T) {
 		}
 		l := attachQueue(w, source, 1)
 		var rejecting sync.WaitGroup
-		count := testenv.Size(2, 4)
 		backups := c.backUpUnderFaults(seed, count, func() {
 			rejecting.Wait()
 			rejecting.Go(func() {
-				for range messages / 4 {
+				for range rejectedPerBackup {
 					for _, d := range l.receive(1, time.Minute) {
 						l.sub.Outcome(d.Handle, amqp.Rejected{})
 					}
@@ -172,7 +173,7 @@ func TestG01BackupKeepsDeadLetters(t *testing.T) {
 				}
 				counts = append(counts, s.Messages)
 			}
-			if counts[0]+counts[1] != messages || slices.Contains(counts, 0) {
+			if counts[0]+counts[1] != uint64(messages) || slices.Contains(counts, 0) {
 				t.Errorf("the restored queue and its dead-letter queue have %v messages, want %d in all and some in each", counts, messages)
 			}
 		}

@@ -357,6 +357,7 @@ func TestG07LargeMessageUsesLittleMemory(t *testing.T) {
 		p.publishHead(1, size, "head")
 		c.receive()
 		for at := uint64(0); at < size; at += rpc.MaxFetchBytes {
+			c.receive() // the fake client would otherwise keep every chunk
 			c.tail = nil
 			c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: at, Bytes: rpc.MaxFetchBytes})
 			if !bytes.Equal(c.tail, partAt(at, rpc.MaxFetchBytes)) {
