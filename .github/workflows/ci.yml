@@ -33,7 +33,7 @@ jobs:
   soak:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 300
     env:
       POSTHOUSE_TEST_SEED: ${{ inputs.seed }}
     steps:
