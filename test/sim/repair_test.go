@@ -375,33 +375,41 @@ func (w *skewWorkload) checkService() {
 
 // Each group returns to a different step of a random workload, or is empty.
 func TestG04RecoveryOfSkewedGroupsKeepsStoredMessages(t *testing.T) {
-	seeds(t, testenv.Size(1, 30), func(t *testing.T, seed uint64) {
-		c := Start(t, Options{Nodes: []string{"a"}, Waypoint: true, Log: slog.LevelError})
-		w := &skewWorkload{Cluster: c, rng: random(seed), endedAt: map[uint64]int{}}
-		w.steps = append(w.steps, make([]groupImage, len(waypointGroups)))
-		_, err := c.operator().SetPolicy(t.Context(), w.randomPolicy())
-		c.must(err)
-		for range 40 {
-			w.step()
+	seeds(t, testenv.Size(1, 30), testRecoveryOfSkewedGroups)
+}
+
+// With this seed, the recovery finds two histories of one pattern, and deletes the older one. It must not hold up the next
+// change of the policy.
+func TestPolicyChangesAfterARecoveryHasDeletedAHistory(t *testing.T) {
+	bubble(t, func(t *testing.T) { testRecoveryOfSkewedGroups(t, 71860316) })
+}
+
+func testRecoveryOfSkewedGroups(t *testing.T, seed uint64) {
+	c := Start(t, Options{Nodes: []string{"a"}, Waypoint: true, Log: slog.LevelError})
+	w := &skewWorkload{Cluster: c, rng: random(seed), endedAt: map[uint64]int{}}
+	w.steps = append(w.steps, make([]groupImage, len(waypointGroups)))
+	_, err := c.operator().SetPolicy(t.Context(), w.randomPolicy())
+	c.must(err)
+	for range 40 {
+		w.step()
+	}
+	last := len(w.steps) - 1
+	skews := [][]int{{0, last, last, last}, {last, 0, 0, 0}, {last / 3, last, last, last}}
+	for range testenv.Size(2, 6) {
+		skews = append(skews, []int{w.rng.IntN(last + 1), w.rng.IntN(last + 1), w.rng.IntN(last + 1), w.rng.IntN(last + 1)})
+	}
+	for _, skew := range skews {
+		var images []groupImage
+		for group, step := range skew {
+			images = append(images, w.steps[step][group])
 		}
-		last := len(w.steps) - 1
-		skews := [][]int{{0, last, last, last}, {last, 0, 0, 0}, {last / 3, last, last, last}}
-		for range testenv.Size(2, 6) {
-			skews = append(skews, []int{w.rng.IntN(last + 1), w.rng.IntN(last + 1), w.rng.IntN(last + 1), w.rng.IntN(last + 1)})
-		}
-		for _, skew := range skews {
-			var images []groupImage
-			for group, step := range skew {
-				images = append(images, w.steps[step][group])
-			}
-			c.Down("a")
-			before, report := c.rebuild(images, false)
-			t.Logf("steps %v:\n%s", skew, strings.Join(report.Lines(), "\n"))
-			time.Sleep(3 * time.Second) // for the policy's limits to be applied
-			w.checkBacklogs(before, report, skew[0])
-			w.checkService()
-		}
-	})
+		c.Down("a")
+		before, report := c.rebuild(images, false)
+		t.Logf("steps %v:\n%s", skew, strings.Join(report.Lines(), "\n"))
+		time.Sleep(3 * time.Second) // for the policy's limits to be applied
+		w.checkBacklogs(before, report, skew[0])
+		w.checkService()
+	}
 }
 
 // A router that is not a member outlives a recovery, and then two restores of the same backup. It has links, deliveries,

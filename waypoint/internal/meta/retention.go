@@ -44,7 +44,7 @@ func (r *retainer) reconcile() []*Subscription {
 	missing := maps.Clone(wanted)
 	inheriting := maps.Clone(wanted) // the rules whose history is not active yet
 	for _, s := range existing {
-		if s.State != Removing {
+		if s.State != Removing && s.State != Deleted {
 			delete(missing, s.Address)
 		}
 		if s.State == Active {
@@ -129,6 +129,10 @@ func (r *retainer) whenInForce(q *request, done func()) {
 	}
 	policy, _ := r.machine.Policy()
 	for _, s := range existing {
+		if s.State == Deleted {
+			// A recovery has found a newer history of the same pattern. This one takes no step until it is purged.
+			continue
+		}
 		// Wait for a history that is still starting or being removed, or whose shard lacks the policy's limits.
 		if !s.isRunning() || s.ShardLimitsVersion != s.LimitsVersion || s.Limits != retentionLimits(policy, s) {
 			r.lifecycle.await(s.ID, q, retry)
