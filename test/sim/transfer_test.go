@@ -308,6 +308,11 @@ func TestRestartRemovesStagedSnapshot(t *testing.T) {
 // startSlowTransfer returns when c has received a part of a snapshot from a. The channel receives the chunk at which
 // each later attempt starts. b retains its whole log.
 func startSlowTransfer(t *testing.T) (*Cluster, <-chan uint64) {
+	return startTransfer(t, 80, 512<<10)
+}
+
+// startTransfer is like startSlowTransfer, for a snapshot of so many commands of 64 KiB and a rate in bytes per second.
+func startTransfer(t *testing.T, commands int, rate int64) (*Cluster, <-chan uint64) {
 	starts := make(chan uint64, 100)
 	recordStart := func(_ []string, a slog.Attr) slog.Attr {
 		if a.Key == "from_chunk" {
@@ -317,7 +322,7 @@ func startSlowTransfer(t *testing.T) (*Cluster, <-chan uint64) {
 	}
 	c := Start(t, Options{Tune: func(node string, rc *raft.Config) {
 		shortLog(node, rc)
-		rc.TransferRate = 512 << 10
+		rc.TransferRate = rate
 		switch node {
 		case "b":
 			retainWholeLog(rc)
@@ -328,15 +333,23 @@ func startSlowTransfer(t *testing.T) (*Cluster, <-chan uint64) {
 	c.lead("a")
 	c.Crash("c", 0, 1)
 	l := c.StartLoad(1, "l", 64<<10)
-	l.AwaitMore(80)
+	l.AwaitMore(commands)
 	l.Stop()
 	c.Await("a has truncated its log", func() bool { return c.Node("a").Group(1).Status().FirstIndex > 20 })
 	c.Up("c")
 	await(t, "the transfer starts", starts)
-	c.Await("c has two chunks", func() bool {
-		return slices.ContainsFunc(c.Node("c").Group(1).Survey(), func(r raft.Report) bool { return r.Transfer.Received >= 2<<20 })
-	})
+	c.awaitChunks(2)
 	return c, starts
+}
+
+// awaitChunks waits until c has received n chunks of 1 MiB. Each chunk has its own deadline.
+func (c *Cluster) awaitChunks(n int64) {
+	c.T.Helper()
+	for i := int64(1); i <= n; i++ {
+		c.Await(fmt.Sprintf("c has %d chunks", i), func() bool {
+			return slices.ContainsFunc(c.Node("c").Group(1).Survey(), func(r raft.Report) bool { return r.Transfer.Received >= i<<20 })
+		})
+	}
 }
 
 // finishTransfer checks that c installs a snapshot, keeps no staged files, and agrees with the others.
@@ -368,6 +381,30 @@ func TestTransferStartsOverAfterRestart(t *testing.T) {
 		c.Up("c")
 		if chunk := await(t, "the next attempt", starts); chunk != 0 {
 			t.Errorf("the transfer starts at chunk %d, want 0", chunk)
+		}
+		c.finishTransfer()
+	})
+}
+
+// The third copy repeats chunks for longer than a transfer may be idle. It must still resume after a partition.
+func TestTransferResumesAfterTwoRestarts(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, starts := startTransfer(t, 230, 256<<10)
+		for range 2 {
+			c.awaitChunks(12)
+			c.Down("c")
+			c.Up("c")
+		}
+		c.awaitChunks(10)
+		for len(starts) > 0 {
+			<-starts
+		}
+		c.Net.Partition("c", "a", "b")
+		c.Net.Reset("c")
+		time.Sleep(time.Second)
+		c.heal()
+		if chunk := await(t, "the next attempt", starts); chunk < 10 {
+			t.Errorf("the transfer resumes at chunk %d, want at least 10", chunk)
 		}
 		c.finishTransfer()
 	})

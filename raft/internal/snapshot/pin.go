@@ -136,8 +136,8 @@ func (o *Sender) Review() {
 
 var errReclaiming = errors.New("the disk space of the previous attempt is still being freed")
 
-// reclaimWait delays new transfers after one has run out of room, until the free space has stopped rising. Storage deletes
-// no segment during an export, so a transfer that started at once would keep the space of the last one.
+// reclaimWait delays new transfers after one was abandoned, until the free space has stopped rising. Storage deletes no
+// segment during an export, so a transfer that started at once would keep the space of the last one.
 type reclaimWait struct {
 	free  int64 // the most free bytes seen
 	until time.Time
@@ -147,6 +147,14 @@ func (w *reclaimWait) observe(free int64, quiet time.Duration) {
 	if free > w.free && time.Now().Before(w.until) {
 		*w = reclaimWait{free: free, until: time.Now().Add(quiet)}
 	}
+}
+
+// awaitReclaim starts a reclaimWait. It does not block.
+func (o *Sender) awaitReclaim() {
+	free := o.cfg.Disk.Space().Free
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.reclaim = reclaimWait{free: free, until: time.Now().Add(o.cfg.Idle)}
 }
 
 func (o *Sender) reclaiming() bool {

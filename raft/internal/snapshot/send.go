@@ -96,9 +96,14 @@ func (o *Sender) Deliver(ctx context.Context, req Request) error {
 	o.cfg.Counters.Attempts.Add(1)
 	if err := o.send(ctx, s, req); err != nil {
 		o.cfg.Counters.Failed.Add(1)
-		// A refused export must not pin the log or the backlog, and the next one may be small enough.
-		if errors.Is(err, storage.ErrExportGone) || errors.Is(err, errTransferRefused) {
+		switch {
+		case errors.Is(err, storage.ErrExportGone), errors.Is(err, errTransferRefused):
+			// A refused export must not pin the log or the backlog, and the next one may be small enough.
 			o.remove(req.To, s)
+		case errors.Is(err, errStartedOverTwice):
+			// Raft retries at once, which would pin the same log again before it is truncated.
+			o.remove(req.To, s)
+			o.awaitReclaim()
 		}
 		return fmt.Errorf("send snapshot to %s: %w", req.To, err)
 	}
@@ -285,9 +290,13 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 		if err != nil {
 			return err
 		}
+		sent, err := o.countChunk(s, want, len(chunk))
+		if err != nil {
+			return err
+		}
 		served += int64(len(chunk))
 		rate := float64(served) / max(time.Since(began), time.Millisecond).Seconds()
-		if o.needsSlowerPublishers(export, o.countChunk(s, want, len(chunk)), offered.Size, rate) {
+		if o.needsSlowerPublishers(export, sent, offered.Size, rate) {
 			o.holdUntil.Store(new(time.Now().Add(holdTime)))
 			if !warned {
 				warned = true
@@ -308,14 +317,20 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 	}
 }
 
+var errStartedOverTwice = errors.New("the follower has started the copy over twice; a newer snapshot follows")
+
 // countChunk records a request for chunk n, and returns the bytes of the export that were sent. A repeated request is not
 // progress, so a follower that keeps failing at one chunk does not keep the log pinned.
-func (o *Sender) countChunk(s *transfer, n uint64, size int) (sent int64) {
+func (o *Sender) countChunk(s *transfer, n uint64, size int) (sent int64, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if startsOver := n == 0 && s.chunks > 1; startsOver && !s.recounted {
-		// A follower that has restarted needs every chunk again, so those requests are progress. That holds only once
-		// per export, because a follower that keeps restarting would otherwise keep the log pinned.
+	if startsOver := n == 0 && s.chunks > 1; startsOver {
+		if s.recounted {
+			// A follower that keeps restarting must not keep the log pinned. It has no chunk now, so ending the
+			// transfer costs it no progress.
+			return 0, errStartedOverTwice
+		}
+		// A follower that has restarted needs every chunk again, so those requests are progress.
 		s.recounted = true
 		s.chunks = 0
 		s.sent = 0
@@ -325,7 +340,7 @@ func (o *Sender) countChunk(s *transfer, n uint64, size int) (sent int64) {
 		s.sent += int64(size)
 		s.lastActive = time.Now()
 	}
-	return s.sent
+	return s.sent, nil
 }
 
 // pacer limits the rate of a stream.

@@ -1,6 +1,7 @@
 package snapshot
 
 import (
+	"errors"
 	"log/slog"
 	"testing"
 	"time"
@@ -123,8 +124,8 @@ func TestInstallingFollowerIsActive(t *testing.T) {
 	}
 }
 
-// The chunks that a restarted follower requests again are progress. Those of one that keeps restarting are not, so it
-// does not keep the log pinned.
+// The chunks that a restarted follower requests again are progress. A second restart ends the transfer, so that a
+// follower that keeps restarting does not keep the log pinned.
 func TestRepeatedChunksAreProgressOnlyAfterFirstRestart(t *testing.T) {
 	var sender Sender
 	var s transfer
@@ -134,10 +135,12 @@ func TestRepeatedChunksAreProgressOnlyAfterFirstRestart(t *testing.T) {
 	}{
 		{0, 1}, {0, 1}, {1, 2}, {2, 3}, {2, 3}, // a damaged chunk is requested twice
 		{0, 1}, {1, 2}, // the first restart
-		{0, 2}, {1, 2}, {2, 3}, // the second
 	} {
-		if sent := sender.countChunk(&s, step.chunk, 1); sent != step.wantSent {
-			t.Fatalf("request %d, for chunk %d: %d bytes count as sent, want %d", i, step.chunk, sent, step.wantSent)
+		if sent, err := sender.countChunk(&s, step.chunk, 1); err != nil || sent != step.wantSent {
+			t.Fatalf("request %d, for chunk %d: got %d bytes and %v, want %d bytes", i, step.chunk, sent, err, step.wantSent)
 		}
+	}
+	if _, err := sender.countChunk(&s, 0, 1); !errors.Is(err, errStartedOverTwice) {
+		t.Errorf("the second restart: got %v, want %v", err, errStartedOverTwice)
 	}
 }

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// holdAlarmAfter is for how long a failing message may hold its group before operators are told.
+	// holdAlarmAfter is how long a failing message may hold its group before an alarm is raised.
 	holdAlarmAfter = time.Minute
 	// stallAlarmInterval is how often the cursors are checked.
 	stallAlarmInterval = 5 * time.Second
