@@ -305,7 +305,8 @@ func (in *Receiver) Install(meta *hraft.SnapshotMeta) error {
 			return err
 		}
 		in.cfg.Counters.Installed.Add(1)
-		in.cfg.Logger.Info("installed a snapshot from the leader", "index", meta.Index)
+		// The copied state is newer than Raft's record of the snapshot. "receiving a snapshot" also names the state's index.
+		in.cfg.Logger.Info("installed a snapshot from the leader", "index", in.cfg.State.Applied())
 		in.cfg.Record.SetLast(meta.Index, meta.Term)
 		return nil
 	} else if im != nil {
