@@ -250,7 +250,10 @@ func (w *writer) linkLocked(l *link) {
 	if l.snd != nil {
 		l.snd.finishDrainLocked()
 	}
-	if l.needFlow && l.remote != nil && l.usableLocked() {
+	// Peers disagree on whether a delivery counts at its first frame or its last, so no delivery-count is right between
+	// the two. Proton takes ours for a drain, and never grants credit again. transferLocked appends the flow instead.
+	withinDelivery := l.snd != nil && l.snd.withinDeliveryLocked()
+	if l.needFlow && l.remote != nil && l.usableLocked() && !withinDelivery {
 		w.linkFlowLocked(l)
 	}
 	if l.needDetach {
@@ -319,9 +322,15 @@ func (w *writer) linkFlowLocked(l *link) {
 	f.Properties = nil
 }
 
+// withinDeliveryLocked reports whether some frames of a delivery are written, but not its last.
+func (s *Sender) withinDeliveryLocked() bool {
+	return s.queue.len() > 0 && s.queue.front().started
+}
+
 // finishDrainLocked returns the unused credit once Drained has been called and no queued delivery can be sent.
 func (s *Sender) finishDrainLocked() {
-	if !s.drained || (s.queue.len() > 0 && (s.credit > 0 || s.queue.front().started)) {
+	canSend := s.queue.len() > 0 && s.credit > 0
+	if !s.drained || canSend || s.withinDeliveryLocked() {
 		return
 	}
 	// 2.6.7: advance the delivery-count and send a flow.

@@ -36,6 +36,10 @@ func (w *writer) transferLocked(snd *Sender) {
 	snd.countFrameLocked()
 	if last {
 		w.finishLocked(snd, d)
+		if snd.needFlow {
+			// The flow has waited for this frame; see linkLocked. The next delivery may start within this write.
+			w.linkFlowLocked(&snd.link)
+		}
 	}
 	snd.notifyCapacityLocked()
 	snd.scheduleLocked()

@@ -511,3 +511,35 @@ func TestFloodWithoutReadingIsBounded(t *testing.T) {
 		}
 	})
 }
+
+// Proton counts a delivery at its first frame. It takes a flow that does not count it yet for a drain, and stalls.
+func TestFlowWaitsForTheEndOfADelivery(t *testing.T) {
+	runScript(t, Config{SendQueue: 1 << 32}, false, &recorder{}, func(peer *testPeer) {
+		s := peer.sender()
+		grant := credits(0, 0, 5)
+		grant.IncomingWindow = 1
+		peer.write(0, grant)
+		twoFrames := string(make([]byte, defaultMaxFrameSize+1000))
+		peer.send(s, twoFrames, true)
+		peer.send(s, twoFrames, true)
+		if first := next[*amqp.Transfer](peer); !first.More {
+			t.Fatalf("got %s, want the first frame of two", show(first))
+		}
+
+		s.SetFlowProperties(map[amqp.Symbol]any{"backlog": uint64(7)}, nil)
+		peer.wantIdle()
+
+		peer.window(1, 100)
+		if last := next[*amqp.Transfer](peer); last.More {
+			t.Fatalf("got %s, want the last frame", show(last))
+		}
+		// The flow does not wait for the second delivery too.
+		flow := next[*amqp.Flow](peer)
+		if flow.DeliveryCount != some(1) || flow.LinkCredit != some(4) || flow.Properties["backlog"] != uint64(7) {
+			t.Errorf("got %s, want delivery-count 1, link-credit 4 and the property", show(flow))
+		}
+		if _, frames := peer.fragments(); frames != 2 {
+			t.Errorf("the second delivery has %d frames, want 2", frames)
+		}
+	})
+}

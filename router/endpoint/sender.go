@@ -105,9 +105,9 @@ func (s *Sender) SetAvailable(n uint32, sendFlow bool, b *Batch) {
 	}
 }
 
-// SetFlowProperties sends the peer a flow with the given properties (2.7.4). If it is called again before the flow is
-// written, only the last properties are sent. They are omitted if they exceed the peer's frame size. The caller must
-// not modify the map afterwards.
+// SetFlowProperties sends the peer a flow with the given properties (2.7.4), after any delivery that is partly written.
+// If it is called again before the flow is written, only the last properties are sent. They are omitted if they exceed
+// the peer's frame size. The caller must not modify the map afterwards.
 func (s *Sender) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -140,7 +140,7 @@ func (s *Sender) Outstanding() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := s.queue.len() + s.unsettled.n
-	if s.queue.len() > 0 && s.queue.front().started && !s.queue.front().settled {
+	if s.withinDeliveryLocked() && !s.queue.front().settled {
 		n-- // counted in both
 	}
 	return n
