@@ -523,7 +523,7 @@ func TestFlowWaitsForTheEndOfADelivery(t *testing.T) {
 		peer.send(s, twoFrames, true)
 		peer.send(s, twoFrames, true)
 		if first := next[*amqp.Transfer](peer); !first.More {
-			t.Fatalf("got %s, want the first frame of two", show(first))
+			peer.t.Fatalf("got %s, want the first frame of two", show(first))
 		}
 
 		s.SetFlowProperties(map[amqp.Symbol]any{"backlog": uint64(7)}, nil)
@@ -531,7 +531,7 @@ func TestFlowWaitsForTheEndOfADelivery(t *testing.T) {
 
 		peer.window(1, 100)
 		if last := next[*amqp.Transfer](peer); last.More {
-			t.Fatalf("got %s, want the last frame", show(last))
+			peer.t.Fatalf("got %s, want the last frame", show(last))
 		}
 		// The flow does not wait for the second delivery too.
 		flow := next[*amqp.Flow](peer)
@@ -542,4 +542,31 @@ func TestFlowWaitsForTheEndOfADelivery(t *testing.T) {
 			t.Errorf("the second delivery has %d frames, want 2", frames)
 		}
 	})
+}
+
+// Receivers count a delivery at its first frame (Proton) or at its last (go-amqp). Either way, it takes one credit.
+func TestFlowDuringADeliveryKeepsTheCredit(t *testing.T) {
+	for name, flow := range map[string]*amqp.Flow{
+		"counted at the first frame": credits(0, 1, 2),
+		"counted at the last frame":  credits(0, 0, 3),
+	} {
+		t.Run(name, func(t *testing.T) {
+			runScript(t, Config{SendQueue: 1 << 32}, false, &recorder{}, func(peer *testPeer) {
+				s := peer.sender()
+				grant := credits(0, 0, 3)
+				grant.IncomingWindow = 1
+				peer.write(0, grant)
+				peer.send(s, string(make([]byte, defaultMaxFrameSize+1000)), true)
+				if first := next[*amqp.Transfer](peer); !first.More {
+					peer.t.Fatalf("got %s, want the first frame of two", show(first))
+				}
+
+				peer.write(0, flow) // also opens the session window
+				next[*amqp.Transfer](peer)
+				if n := s.Credit(); n != 2 {
+					peer.t.Errorf("after one of three deliveries, the credit is %d, want 2", n)
+				}
+			})
+		})
+	}
 }

@@ -1,6 +1,7 @@
 package endpoint
 
 import (
+	"math"
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -317,8 +318,15 @@ func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 	if f.LinkCredit.Set {
 		// 2.6.7: credit is relative to the receiver's delivery-count, which is the initial count, 0, if it has not seen
 		// the attach. Compute in 64 bits because some peers grant the full 32-bit range.
-		inFlight, oldCredit := serialDistance(f.DeliveryCount.Or(0), s.count), s.credit
-		s.credit = uint32(max(0, int64(f.LinkCredit.Value)-int64(inFlight)))
+		peerCount := f.DeliveryCount.Or(0)
+		credit := int64(f.LinkCredit.Value) - int64(serialDistance(peerCount, s.count))
+		if s.withinDeliveryLocked() && peerCount == s.count+1 {
+			// Proton counts a delivery at its first frame, so its link-credit excludes the one that is partly written. We
+			// take that credit at the last frame, and must not take it twice.
+			credit++
+		}
+		oldCredit := s.credit
+		s.credit = uint32(min(max(credit, 0), math.MaxUint32))
 		s.noteNoCreditLocked(oldCredit > 0 && s.credit == 0)
 	}
 	if f.Properties != nil {
