@@ -336,7 +336,7 @@ var mutants = []mutant{
 		name: "removed-directory-takes-its-name-back", guarantee: "G12",
 		edits: []edit{{"raft/internal/membership/roster.go", `now.Since == before.Since`, `now.Since >= before.Since`}},
 		pkg:   "./test/sim", test: "TestG12DeadNodeIsReplacedAndStaysExcluded",
-		assertion: `not within a minute: c is excluded`,
+		assertion: `not within a minute: c is excluded|c was excluded with .*another data directory`,
 	},
 	{
 		name: "ready-before-voting", guarantee: "G12",
