@@ -3,6 +3,7 @@
 package routing
 
 import (
+	"context"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -86,6 +87,9 @@ func storeLarge(s *actor.Scenario, messages map[string]largeMessage, rate int64)
 	}
 	disk := nodes[1].DiskUsage("state")
 	var sent, received sync.WaitGroup
+	// The node reads the first 16 MiB of each message ahead, which TestG07LargeMessagesStream allows for. Here each message
+	// starts when the previous one is past that point, so that the bound on memory can stay below half a message.
+	const pastReadAhead = 24 << 20
 	for x, f := range messages {
 		w, err := attachWire(nodes[0], amqp.RoleSender, s.Name(x), 0)
 		if err != nil {
@@ -96,8 +100,14 @@ func storeLarge(s *actor.Scenario, messages map[string]largeMessage, rate int64)
 		if x == "aborted" {
 			end, want = f.size/10*9, nil
 		}
+		streaming, markStreaming := context.WithCancel(s.T.Context())
 		sent.Go(func() {
-			if state, err := w.publish(f, -1, end, nil); err != nil || state != want {
+			defer markStreaming() // also after a failure, or a message that is shorter
+			state, err := w.publish(f, pastReadAhead, end, func() error {
+				markStreaming()
+				return nil
+			})
+			if err != nil || state != want {
 				s.T.Errorf("%s: got outcome %v, %v", s.Name(x), state, err)
 				return
 			}
@@ -108,6 +118,7 @@ func storeLarge(s *actor.Scenario, messages map[string]largeMessage, rate int64)
 				consumeLarge(s, &received, nodes[1], s.Name(x), f, rate)
 			}
 		})
+		<-streaming.Done()
 	}
 	sent.Wait()
 	s.Step("all are sent; the state of node %s has grown by %d MiB", nodes[1].Name, (nodes[1].DiskUsage("state")-disk)>>20)
