@@ -437,7 +437,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "drain-closes-all-at-once", guarantee: "G12",
-		edits: []edit{{"router/drain.go", `time.Duration(turns)*gap`, `time.Duration(turns)*0`}},
+		edits: []edit{{"router/drain.go", `time.Duration(turns)*gap`, `time.Duration(turns)*gap*0`}},
 		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
 		assertion: `21 clients were closed after`,
 	},
