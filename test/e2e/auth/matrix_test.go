@@ -171,7 +171,8 @@ func TestG13EveryAPIOperationChecksTheCallersRole(t *testing.T) {
 	routes := maps.Clone(apiOperations)
 	maps.Copy(routes, otherRoutes)
 	withCertificate := &http.Client{Transport: &http.Transport{TLSClientConfig: edgeTLS(t)}}
-	for route, least := range routes {
+	for _, route := range slices.Sorted(maps.Keys(routes)) { // sorted, so that a failure always reports the same routes
+		least := routes[route]
 		for who, user := range users {
 			https := member.API().HTTPClient
 			if who == edgeCertificate {
