@@ -4,13 +4,17 @@ import (
 	"context"
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
 // Deleted data leaves the disk even without further writes, and live data stays.
 func TestDeletedRangesLeaveTheDisk(t *testing.T) {
-	s := openTest(t, testConfig(vfs.NewMem(), "d"))
+	cfg := testConfig(vfs.NewMem(), "d")
+	// A snapshot of the collector keeps deleted keys. reclaimLoop waits until it is closed, but this test compacts at once.
+	cfg.CollectInterval = time.Hour
+	s := openTest(t, cfg)
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)
 	b := st.NewBatch()
