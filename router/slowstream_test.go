@@ -116,6 +116,33 @@ func TestG15SlowPublisherHoldsUpNoOtherUser(t *testing.T) {
 	wantFrom(t, ownSubscriber, "", "small")
 }
 
+// A complete large message of mallory's waits on the link behind her slow one. Only the slow one is aborted.
+func TestG15SlowStreamIsAbortedInFrontOfACompleteOne(t *testing.T) {
+	const readAhead = 4 << 20
+	r := start(t, func(c *Config) {
+		neverIdle(c)
+		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
+		c.StreamReadAhead = readAhead
+		c.Guard = guardWithUsers(t, "alice", "mallory")
+		c.PlainWithoutTLS = true
+	})[0]
+	subscriber, err := loggedInSession(t, r, "alice").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: 10})
+	if err != nil {
+		t.Fatal(err)
+	}
+	reaches(t, r, "films", 1)
+	queue := r.fwd.Table.Find("films").Targets().Queues[0]
+	finish := sendSlowly(t, r, "films", strings.Repeat("x", 2*readAhead))
+	eventually(t, "the slow message is on its way", func() bool { return queue.Pending() > 0 })
+	photo := strings.Repeat("x", readAhead/2)
+	send(t, senderIn(t, loggedInSession(t, r, "mallory"), "films"), photo)
+	send(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "small")
+
+	wantFrom(t, subscriber, "", photo)
+	wantFrom(t, subscriber, "", "small")
+	finish()
+}
+
 // Mallory's unfinished messages fill the interior router's memory, which stops the edge's connection until they are refused.
 func TestG15UnfinishedMessagesDoNotStopAnEdge(t *testing.T) {
 	testenv.SoakOnly(t)

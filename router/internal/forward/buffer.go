@@ -1,7 +1,6 @@
 package forward
 
 import (
-	"cmp"
 	"time"
 	"unsafe"
 
@@ -132,11 +131,20 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 		// Some of these copies may no longer be paced, and must then count against the window.
 		q.sweepLocked(time.Now(), b)
 	}
-	// A copy expires if it holds up its publisher, which waits for its outcome or for it to read the stream.
-	timed := !q.acceptsOnEnqueue(d) || d.stream != nil
-	w := waitingCopy{d: d, head: head, size: int64(d.content.Size()), since: time.Now(), timed: timed}
 	active, memory := q.activeLocked(), q.memory()
+	// A copy expires if it holds up its publisher, which waits for its outcome or for it to read the stream.
+	w := waitingCopy{d: d, head: head, size: int64(d.content.Size()), since: time.Now(), timed: !q.acceptsOnEnqueue(d)}
+	idleStream := d.stream != nil && !active && q.acceptsOnEnqueue(d)
+	holdsStream := idleStream && q.mayHoldStream(d)
+	if holdsStream {
+		w.size = d.stream.in.Size()
+	} else if d.stream != nil {
+		w.timed = true
+	}
 	switch {
+	case idleStream && !holdsStream && !q.movingLocked(w.since):
+		// The subscriber has taken nothing for a whole timeout. Each unfinished stream would cost its publisher another.
+		return dropTime
 	case memory.Exhausted(), !w.timed && !active && memory.Crowded():
 		// An idle subscriber stops buffering accepted copies early, which leaves the memory to the active ones.
 		return dropMemory
@@ -160,17 +168,22 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 		}
 	}
 	q.pushLocked(w)
+	if holdsStream {
+		q.holdStreamLocked(d)
+	}
 	q.stallLocked()
 	return ""
+}
+
+// movingLocked reports whether copies have waited for less than Window.Timeout without any being sent.
+func (q *SendQueue) movingLocked(now time.Time) bool {
+	return q.stalled.IsZero() || now.Sub(q.stalled) < q.window.Timeout
 }
 
 // releaseLocked releases a copy that has left the buffer.
 func (q *SendQueue) releaseLocked(w waitingCopy, b *endpoint.Batch) {
 	q.memory().Unhold(w.d.content.Buffer())
-	if release := q.heldStreams[w.d]; release != nil {
-		delete(q.heldStreams, w.d)
-		release()
-	}
+	q.unholdStreamLocked(w.d)
 	w.d.Release()
 	if w.paced && !q.Remote() {
 		w.d.removeWaiter(b)
@@ -213,7 +226,7 @@ func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 }
 
 // sweepLocked moves copies that are no longer paced into the window, and drops those that do not fit or have expired.
-// Timed copies can expire, and the copy of a streamed message is timed even if it is already accepted. Other copies
+// Timed copies can expire, and the copy of a streamed message is timed until the subscriber holds it. Other copies
 // expire only if their subscriber is idle, its address has no temporary queue, and memory is short.
 func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	active := q.activeLocked()
@@ -221,7 +234,7 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	if q.paced.copies == 0 && q.timed == 0 && !reclaim {
 		return
 	}
-	moving := q.stalled.IsZero() || now.Sub(q.stalled) < q.window.Timeout
+	moving := q.movingLocked(now)
 	remaining := q.waiting[:0]
 	for _, w := range q.waiting[q.head:] {
 		cause := ""
@@ -235,12 +248,10 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 				q.unpaceLocked(&w, b)
 			}
 		}
-		if w.timed && q.tempQueue != nil && q.acceptsOnEnqueue(w.d) && w.d.streamComplete() {
-			// A temporary queue's large message no longer holds up its publisher. It stays if its full size fits.
-			q.count(&w, -1)
-			w.timed, w.size = false, w.d.stream.in.Size()
-			cause = cmp.Or(cause, q.refusalLocked(w.size, active), q.holdStreamLocked(w.d))
-			q.count(&w, 1)
+		// Publishers of large messages wait for an active subscriber, unless it consumes from a temporary queue.
+		publisherWaits := active && q.tempQueue == nil
+		if w.timed && !publisherWaits && q.mayHoldStream(w.d) {
+			cause = q.holdWaitingStreamLocked(&w, active)
 		}
 		mayExpire := w.timed || reclaim
 		waitsItsTurn := w.paced && moving // credit bounds the copy, and the receiver is still taking earlier ones
@@ -260,16 +271,4 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	q.head = 0
 	// A sweep visits every copy. Raising the thresholds in proportion keeps its cost per enqueued copy constant.
 	q.sweepAt = usage{q.paced.copies + len(remaining)/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.window.Bytes/8}
-}
-
-// holdStreamLocked charges a complete large message to the subscriber. It returns the cause if the copy must be dropped.
-func (q *SendQueue) holdStreamLocked(d *Delivery) (cause string) {
-	if q.heldStreams == nil {
-		q.heldStreams = map[*Delivery]func(){}
-	}
-	q.heldStreams[d] = q.memory().HoldStream(d.stream.in)
-	if q.memory().Exhausted() {
-		return dropMemory
-	}
-	return ""
 }

@@ -107,6 +107,8 @@ func (d *Delivery) Release() {
 	if d.refs.release() {
 		freed = d.content.Clear()
 		d.dropSourceLocked()
+	} else if d.stream != nil {
+		d.resumePublisherLocked()
 	}
 	d.mu.Unlock()
 	if freed != nil {

@@ -61,7 +61,7 @@ type Publisher struct {
 
 	open  openDeliveries
 	pacer pacer
-	kept  atomic.Int32 // messages in open transactions and anycast backlogs
+	kept  atomic.Int32 // messages in open transactions and anycast backlogs, and streamed ones whose bytes are needed
 }
 
 // PublisherOptions describes the link of a new publisher.
@@ -203,6 +203,8 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 	defer p.open.add(d)
 	if d.stream != nil {
 		p.fwd.incoming.add(d)
+		p.kept.Add(1)
+		d.stream.publisher = p
 	}
 	if posting != nil && posting.check(d) != nil {
 		d.abort(rejected, posting.err, b)

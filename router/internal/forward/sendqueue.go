@@ -207,6 +207,10 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		q.drop(d, dropSlowPublisher, b)
 		return true
 	}
+	if d.stream != nil && q.sendsHeldStreamLocked() {
+		// The link's queue has no bound for streams that do not pace their publishers, so this one uses the buffer.
+		return false
+	}
 	settled := q.presettles(d)
 	// Messages that the client has given back go first (G3). A settled copy does not add to the unsettled ones.
 	if q.paused || !q.redelivery.flush(b) || (!settled && q.tooManyUnsettledLocked()) {
@@ -271,7 +275,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		q.sentBehindLocked(d)
 		if out.Tap != nil {
 			// The link is still writing this copy, and expire cancels it if it stalls.
-			q.startedLocked(streamCopy{d: d, tap: out.Tap, ref: ref, unsettled: !settled, user: d.envelope.userID()})
+			q.startedLocked(streamCopy{d: d, in: d.stream.in, tap: out.Tap, ref: ref, unsettled: !settled, user: d.envelope.userID()})
 			q.fwd.backlogged.Add(q)
 		}
 		if settled {
@@ -370,6 +374,7 @@ func (q *SendQueue) stallLocked() {
 // expire drops the copies that have waited too long, and reports whether any copies remain.
 func (q *SendQueue) expire(now time.Time) bool {
 	q.mu.Lock()
+	q.holdSentStreamsLocked()
 	q.sweepLocked(now, nil)
 	q.shrinkLocked()
 	buffered := q.len() > 0
@@ -397,6 +402,7 @@ func (q *SendQueue) Close(b *endpoint.Batch) {
 		q.undeliverable(w.d, b)
 		q.releaseLocked(w, b)
 	}
+	q.unholdSentStreamsLocked()
 	q.shrinkLocked()
 }
 

@@ -80,7 +80,7 @@ func (q *SendQueue) cancelSlowLocked(now time.Time) (slow []streamCopy) {
 	q.streams.slow.bar(current.user, now, now.Add(q.window.Timeout))
 	// The last copy goes first, or the link would start on it when the current one is canceled.
 	for _, c := range slices.Backward(q.streams.all) {
-		unfinished := c.user == current.user && !c.d.stream.in.Complete()
+		unfinished := c.user == current.user && !c.in.Complete()
 		if unfinished && q.cancelCopyLocked(c) {
 			slow = append(slow, c)
 		}

@@ -23,10 +23,12 @@ const (
 
 // stream is the additional state of a delivery that is forwarded while it arrives.
 type stream struct {
-	in       *endpoint.Stream
-	party    streamParty   // set before it is distributed
-	retained *endpoint.Tap // pins the bytes for copies that wait; may be nil
-	arriving bool          // not yet complete, aborted, or refused to another router; guarded by Delivery.mu
+	in         *endpoint.Stream
+	party      streamParty   // set before it is distributed
+	publisher  *Publisher    // stays charged while the bytes are needed, because in refers to its link; nil for a router's copy
+	retained   *endpoint.Tap // pins the bytes for copies that wait; may be nil
+	heldCopies int           // references of copies that their subscribers pay for (idlestream.go); guarded by Delivery.mu
+	arriving   bool          // not yet complete, aborted, or refused to another router; guarded by Delivery.mu
 }
 
 // startStream adds the arriving stream as a pending part of d.
@@ -54,26 +56,25 @@ func (o *streamOrder) end(d *Delivery) {
 	}
 }
 
-// bufferUpTo lets n bytes of the message arrive while its copies wait for credit. Only the distributor may call it.
+// bufferUpTo lets n bytes of the message arrive while its copies wait for credit. The caller must hold a reference.
 func (s *stream) bufferUpTo(n int64) {
-	if tap := s.in.Tap(0, max(n, StreamBuffer)); tap != nil {
-		s.release()
-		s.retained = tap
+	if s.retained != nil {
+		s.retained.SetMaxLag(max(n, StreamBuffer))
 	}
-}
-
-// streamComplete reports whether d is a streamed message of which nothing more will come.
-func (d *Delivery) streamComplete() bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.stream != nil && !d.stream.arriving
 }
 
 // release unpins the bytes. s may be nil.
 func (s *stream) release() {
-	if s != nil && s.retained != nil {
+	if s == nil {
+		return
+	}
+	if s.retained != nil {
 		s.retained.Close()
 		s.retained = nil
+	}
+	if s.publisher != nil {
+		s.publisher.kept.Add(-1)
+		s.publisher = nil
 	}
 }
 
@@ -127,12 +128,14 @@ func (p *Publisher) returnCredit(d *Delivery, refund bool, b *endpoint.Batch) {
 
 // streamCopy is a copy of a streamed message that is being sent.
 type streamCopy struct {
-	d            *Delivery
+	d            *Delivery // the copy holds no reference to it, so d.stream.in may be nil
+	in           *endpoint.Stream
 	tap          *endpoint.Tap
 	ref          endpoint.SendRef
 	unsettled    bool
 	user         userID
-	blocksOthers bool // the link has taken a later message of another user
+	blocksOthers bool   // the link has taken a later message of another user
+	unhold       func() // ends the subscriber's charge; nil while the copy paces its publisher (idlestream.go)
 }
 
 // streamCopies tracks the streamed copies of a send queue, whose lock guards it.
@@ -142,6 +145,8 @@ type streamCopies struct {
 	since   time.Time // when frames last changed, or there was nothing to send
 	stalled bool      // a copy has been dropped since then
 	slow    slowStreams
+
+	framesAtTick uint64 // Sender.FramesWritten at the last tick that found a copy to send
 }
 
 // tap returns a reader for the part of the stream that follows a copy's rewritten head, or nil if the bytes are gone. rest
@@ -177,6 +182,8 @@ func (q *SendQueue) pruneStreamsLocked() (lag bool) {
 		if !c.tap.Done() {
 			left = append(left, c)
 			lag = lag || c.tap.Lag() > 0
+		} else if c.unhold != nil {
+			c.unhold()
 		}
 	}
 	clear(q.streams.all[len(left):])

@@ -1,0 +1,134 @@
+package router
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// withReadAhead sets the default sizes for large messages. No copy times out, so a publisher that waits for one fails
+// the test.
+func withReadAhead(c *Config) {
+	c.StreamReadAhead = 16 << 20
+	c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * testTimeout}
+}
+
+// sixMiB returns a body that exceeds forward.StreamBuffer. Two of them fit into a subscriber's buffer.
+func sixMiB(letter string) string { return strings.Repeat(letter, 6<<20) }
+
+// sendSixMiB publishes one message for each letter, and waits until it is accepted.
+func sendSixMiB(t *testing.T, s *goamqp.Sender, letters ...string) {
+	t.Helper()
+	for _, letter := range letters {
+		if state := send(t, s, sixMiB(letter)); !is[*goamqp.StateAccepted](state) {
+			t.Fatalf("message %s: got %T, want accepted", letter, state)
+		}
+	}
+}
+
+// receiveSixMiB gives credit for one message at a time, and expects one for each letter.
+func receiveSixMiB(t *testing.T, rcv *goamqp.Receiver, letters ...string) {
+	t.Helper()
+	for _, letter := range letters {
+		if err := rcv.IssueCredit(1); err != nil {
+			t.Fatal(err)
+		}
+		if got := text(receive(t, rcv)); got != sixMiB(letter) {
+			t.Fatalf("received %d bytes of %.1q, want message %s", len(got), got, letter)
+		}
+	}
+}
+
+// A subscriber without credit buffers the large messages that fit into its window, and loses the others.
+func TestG09IdleSubscriberDoesNotBlockLargeMessages(t *testing.T) {
+	routers := start(t, withReadAhead, withReadAhead)
+	for address, at := range map[string]*Router{"local": routers[0], "remote": routers[1]} {
+		t.Run(address, func(t *testing.T) {
+			idle := receiver(t, at, address, -1)
+			reaches(t, routers[0], address, 1)
+			sendSixMiB(t, sender(t, routers[0], address, nil), "a", "b", "c", "d")
+			if n := metric(t, at, "dropped_total", "window"); n != 2 {
+				t.Errorf("%v copies were dropped, want 2", n)
+			}
+			receiveSixMiB(t, idle, "a", "b")
+		})
+	}
+	awaitIdle(t, routers...)
+}
+
+func TestG09BufferedLargeMessagesAreChargedToTheIdleSubscriber(t *testing.T) {
+	r := start(t, func(c *Config) {
+		withReadAhead(c)
+		c.Guard = guardWithUsers(t, "alice", "mallory")
+		c.PlainWithoutTLS = true
+	})[0]
+	if _, err := loggedInSession(t, r, "mallory").NewReceiver(background(t), "films", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+		t.Fatal(err)
+	}
+	reaches(t, r, "films", 1)
+	sendSixMiB(t, senderIn(t, loggedInSession(t, r, "alice"), "films"), "a", "b", "c")
+	eventually(t, "mallory pays for two messages, and alice for none", func() bool {
+		return r.fwd.Budget.For("mallory").Held() >= 12<<20 && r.fwd.Budget.For("alice").Held() < 1<<20
+	})
+}
+
+// A subscriber with credit stops reading in the middle of a message. It keeps that message, and buffers two more.
+func TestG09SubscriberThatStopsReadingDoesNotBlockLargeMessages(t *testing.T) {
+	r := start(t, func(c *Config) {
+		withReadAhead(c)
+		c.activeTicks = 1
+	})[0]
+	dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames
+	reaches(t, r, "films", 1)
+	sendSixMiB(t, sender(t, r, "films", nil), "a", "b", "c", "d", "e")
+	if n := metric(t, r, "dropped_total", "window"); n < 1 {
+		t.Errorf("%v copies were dropped, want those that exceed the buffer", n)
+	}
+}
+
+// A message that is forwarded while it arrives does not wait for a subscriber that has taken nothing for a whole
+// timeout.
+func TestG09LongIdleSubscriberDoesNotDelayAnUnfinishedMessage(t *testing.T) {
+	const timeout = time.Second
+	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout} })[0]
+	receiver(t, r, "films", -1)
+	reaches(t, r, "films", 1)
+	send(t, sender(t, r, "films", nil), "small")
+	queue := r.fwd.Table.Find("films").Targets().Queues[0]
+	eventually(t, "the small message has waited for the timeout", func() bool { return time.Since(queue.Status().StalledSince) > timeout })
+
+	pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+	pub.awaitCredit()
+	pub.sendAllBut(large(2<<20), 100_000)
+	eventually(t, "the copy is dropped or buffered", func() bool { return queue.Status().Dropped == 1 || queue.Status().Waiting == 2 })
+	if status := queue.Status(); status.Waiting != 1 {
+		t.Errorf("%d copies wait, want only the small one", status.Waiting)
+	}
+	pub.write(&amqp.Transfer{Aborted: true})
+}
+
+// An active subscriber paces the publisher, so it loses nothing of a burst that exceeds its buffer.
+func TestActiveSubscriberGetsEveryLargeMessageBesideAnIdleOne(t *testing.T) {
+	r := start(t, func(c *Config) {
+		withReadAhead(c)
+		neverIdle(c)
+	})[0]
+	receiver(t, r, "films", -1) // it has never taken a message, so it is idle
+	active := receiver(t, r, "films", -1)
+	reaches(t, r, "films", 2)
+	s := sender(t, r, "films", nil)
+	sendSixMiB(t, s, "a")
+	receiveSixMiB(t, active, "a")
+
+	sendSixMiB(t, s, "b")
+	if session := r.fwd.Testing().Publishers()[0].Link.Session(); !session.Backpressured() {
+		t.Error("the publisher does not wait for the active subscriber")
+	}
+	receiveSixMiB(t, active, "b")
+	sendSixMiB(t, s, "c")
+	receiveSixMiB(t, active, "c")
+}
