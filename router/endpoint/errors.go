@@ -32,6 +32,8 @@ var (
 	ErrHandshake = errors.New("endpoint: handshake failed")
 	// ErrAuthentication means that SASL authentication failed.
 	ErrAuthentication = errors.New("endpoint: authentication failed")
+	// ErrNoMechanism accompanies ErrAuthentication if the server offers no SASL mechanism that fits the credentials.
+	ErrNoMechanism = errors.New("peer does not offer")
 	// ErrDropped means that the socket closed or failed without a close frame.
 	ErrDropped = errors.New("endpoint: connection dropped")
 )

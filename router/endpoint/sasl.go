@@ -247,7 +247,7 @@ func requireMechanism(offered []amqp.Symbol, m amqp.Symbol) error {
 	if slices.Contains(offered, m) {
 		return nil
 	}
-	return fmt.Errorf("%w: peer does not offer %s", ErrAuthentication, m)
+	return fmt.Errorf("%w: %w %s", ErrAuthentication, ErrNoMechanism, m)
 }
 
 // singleStep returns a mechanism that sends one response and accepts no challenge.

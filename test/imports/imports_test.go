@@ -92,6 +92,9 @@ var allowedImports = map[string][]string{
 
 	"waypoint/admin": {"router/model"},
 
+	// Applications import it, so it must not bring in Pebble or Raft.
+	"waypoint/client": {"router/amqp", "router/endpoint"},
+
 	"waypoint/backup": {"raft", "storage"},
 
 	"waypoint/rpctest": {"waypoint/internal/rpc"},
@@ -191,7 +194,7 @@ var libraryUsers = map[string][]string{
 	"github.com/xdg-go/scram":        {"router/endpoint", "router/auth"},
 	"github.com/coder/websocket":     {"router/websocket"},
 	"github.com/libp2p/go-yamux":     {"router/internal/tunnel"},
-	"github.com/Azure/go-amqp":       {"cmd", "test"},
+	"github.com/Azure/go-amqp":       {"cmd", "test", "waypoint/client"},
 	"github.com/danielgtaylor/huma":  {"cmd/posthouse/internal/httpapi"},
 	"github.com/pires/go-proxyproto": {"cmd/posthouse/internal/node"},
 	"github.com/spf13/cobra":         {"cmd"},

@@ -1,0 +1,113 @@
+//go:build e2e
+
+package client
+
+import (
+	"crypto/tls"
+	"errors"
+	"net"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/waypoint/client"
+)
+
+// wantError fails the test unless err contains text, and is temporary or permanent as given.
+func wantError(t *testing.T, err error, isTemporary bool, text string) {
+	t.Helper()
+	if err == nil || client.IsTemporary(err) != isTemporary || !strings.Contains(err.Error(), text) {
+		t.Errorf("got %v (temporary: %t), want an error with %q (temporary: %t)", err, client.IsTemporary(err), text, isTemporary)
+	}
+}
+
+const (
+	temporary = true
+	permanent = false
+)
+
+func TestConnectTellsPermanentErrorsFromTemporaryOnes(t *testing.T) {
+	f := begin(t)
+	down := "amqps://" + cluster.Address(t)
+	connectWith := func(urls string, change func(*client.Options)) error {
+		o := f.options()
+		change(o)
+		c, err := client.Connect(f.ctx, urls, o)
+		if err == nil {
+			c.Close()
+		}
+		return err
+	}
+
+	wantError(t, connectWith(down, func(*client.Options) {}), temporary, "connection refused")
+	wantError(t, connectWith(f.url(), func(o *client.Options) { o.CAFile = "" }), permanent, "ca.crt")
+
+	err := connectWith(down+","+f.url(), func(o *client.Options) { o.Password = "wrong" })
+	if wantError(t, err, permanent, `"alice"`); !errors.Is(err, client.ErrLoginRefused) {
+		t.Errorf("a wrong password: got %v", err)
+	}
+	err = connectWith(f.url(), func(o *client.Options) { *o = client.Options{CAFile: o.CAFile} })
+	if wantError(t, err, permanent, "set a user"); !errors.Is(err, client.ErrLoginRequired) {
+		t.Errorf("no login: got %v", err)
+	}
+}
+
+func TestConnectPassesANodeThatIsDownAndOneThatIsSilent(t *testing.T) {
+	f := begin(t)
+	silent := must(net.Listen("tcp", "127.0.0.1:0"))(t)
+	defer silent.Close()
+	c := connect(t, "amqps://"+cluster.Address(t)+", amqps://"+silent.Addr().String()+", "+f.url(), f.options())
+	if c.URL() != f.url() {
+		t.Errorf("connected to %s, want %s", c.URL(), f.url())
+	}
+}
+
+func TestCertificateLogsIn(t *testing.T) {
+	f := begin(t)
+	issued := must(certs.Issue(caDir, certs.Request{User: "alice", Validity: time.Hour, Overwrite: true}))(t)
+	certificate := must(tls.LoadX509KeyPair(issued.Cert, issued.Key))(t)
+	c := connect(t, f.url(), &client.Options{CAFile: f.options().CAFile, TLS: &tls.Config{Certificates: []tls.Certificate{certificate}}})
+	check(t, c.Publish(f.ctx, "certified", numbered(1)))
+}
+
+func TestClientStopsWhenItsUserIsRemoved(t *testing.T) {
+	f := begin(t)
+	create := f.node.Cmd("user", "add", "leaver", "--role", cluster.EveryAddress, "--password-stdin")
+	create.Stdin = strings.NewReader(password)
+	if out, err := create.CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	o := f.options()
+	o.User = "leaver"
+	c := connect(t, f.url(), o)
+	consumer := f.subscribe(c, client.Subscription{Address: "leaver"})
+
+	f.disconnect(c)
+	f.admin("user", "rm", "leaver", "--yes")
+	f.proxy.Heal()
+
+	_, err := consumer.Receive(f.ctx)
+	wantError(t, err, permanent, "the login was refused")
+	wantError(t, c.Publish(f.ctx, "leaver", numbered(1)), permanent, "the login was refused")
+}
+
+func TestOperationsTimeOutWithTheReasonAndWorkAgainAfterTheOutage(t *testing.T) {
+	f := begin(t)
+	o := f.options()
+	c := connect(t, f.url(), o)
+	f.disconnect(c)
+
+	err := c.Publish(brief(t), "outage", numbered(1))
+	if wantError(t, err, temporary, f.proxy.Address()); errors.Is(err, client.ErrOutcomeUnknown) {
+		t.Errorf("a message that was never sent is in doubt: %v", err)
+	}
+	_, err = c.Subscribe(brief(t), client.Subscription{Address: "outage"})
+	wantError(t, err, temporary, f.proxy.Address())
+
+	f.proxy.Heal()
+	consumer := f.subscribe(c, client.Subscription{Address: "outage"})
+	check(t, c.Publish(f.ctx, "outage", numbered(2)))
+	f.receive(consumer, "2")
+}

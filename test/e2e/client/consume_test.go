@@ -1,0 +1,227 @@
+//go:build e2e
+
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
+	"github.com/posthouse/posthouse/waypoint/client"
+)
+
+func TestCloseKeepsTheSubscriptionAndUnsubscribeDeletesIt(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	s := client.Subscription{Address: "kept", Durable: "kept"}
+	consumer := f.subscribe(c, s)
+	f.publish(c, "kept", 1, 2)
+	check(t, f.receive(consumer, "1").Ack())
+	check(t, c.Close())
+
+	c = f.connect()
+	consumer = f.subscribe(c, s)
+	if d := f.receive(consumer, "2"); d.Attempt != 1 {
+		t.Errorf("a message that was only prefetched comes as attempt %d", d.Attempt)
+	}
+	check(t, consumer.Unsubscribe(f.ctx))
+	if _, err := consumer.Receive(f.ctx); !errors.Is(err, client.ErrClosed) {
+		t.Errorf("Receive after Unsubscribe: got %v", err)
+	}
+
+	consumer = f.subscribe(c, s)
+	f.publish(c, "kept", 3, 3)
+	f.receive(consumer, "3")
+}
+
+func TestUnsubscribeReportsThatOthersShareTheSubscription(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	s := client.Subscription{Address: "shared", Durable: "shared", Shared: true}
+	first := f.subscribe(c, s)
+	second := f.subscribe(c, s)
+	wantError(t, first.Unsubscribe(f.ctx), permanent, "in use")
+	f.publish(c, "shared", 1, 1)
+	f.receive(second, "1")
+	check(t, second.Unsubscribe(f.ctx))
+}
+
+func TestConsumerDoesNotFightForASubscriptionThatWasTakenOverOrRemoved(t *testing.T) {
+	f := begin(t)
+	s := client.Subscription{Address: "contested", Durable: "contested"}
+	first := f.subscribe(f.connect(), s)
+	second := f.subscribe(f.connect(), s)
+	_, err := first.Receive(f.ctx)
+	wantError(t, err, permanent, "amqp:link:stolen")
+	wantError(t, first.Unsubscribe(f.ctx), permanent, "amqp:link:stolen")
+
+	f.admin("subscription", "rm", "contested", "--yes")
+	_, err = second.Receive(f.ctx)
+	wantError(t, err, permanent, "amqp:resource-deleted")
+}
+
+func TestEveryLimitReachesTheCluster(t *testing.T) {
+	f := begin(t)
+	limits := client.Limits{
+		MaxMessages: 1001, MaxBytes: 2 << 20, Overflow: client.DropNewest, MaxAge: 3 * time.Hour,
+		MaxDeliveries: 4, RedeliveryDelay: 5 * time.Second, MaxRedeliveryDelay: 6 * time.Minute, AckTimeout: client.Unlimited,
+		MaxInFlight: 8, MaxActiveConsumers: 9, ExpiresAfter: 10 * time.Hour,
+	}
+	consumer := f.subscribe(f.connect(), client.Subscription{Address: "limited", Durable: "limited", Shared: true, Limits: limits})
+	if got := consumer.Limits(); got != limits {
+		t.Errorf("the effective limits are %+v, want %+v", got, limits)
+	}
+}
+
+func TestG06GapsAddUpAcrossAReconnect(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	direct := connect(t, "amqps://"+f.node.AMQPS, f.options())
+	consumer := f.subscribe(c, client.Subscription{Address: "gaps", Durable: "gaps", Limits: client.Limits{MaxMessages: 10}, Prefetch: 1})
+	f.publish(direct, "gaps", 1, 50)
+	if gap := f.receive(consumer, "41").Gap; gap == nil || gap.String() != "40 messages lost (max-messages)" {
+		t.Fatalf("the first gap is %+v", gap)
+	}
+
+	// The gap is not acknowledged, so the next link repeats it.
+	f.reconnect(c)
+	if d := f.receive(consumer, "41"); d.Gap != nil || !d.Redelivered {
+		t.Errorf("after a reconnect: gap %v, redelivered %t", d.Gap, d.Redelivered)
+	}
+	f.disconnect(c)
+	await(t, "the node has taken the delivery back", func() bool {
+		return strings.Contains(f.admin("subscription", "show", "gaps", "--output", "json"), `"inFlight": 0`)
+	})
+	f.publish(direct, "gaps", 51, 65)
+	f.proxy.Heal()
+	if gap := f.receive(consumer, "56").Gap; gap == nil || gap.Messages != 15 || gap.Total != 55 || gap.Causes[client.CauseMaxMessages] != 15 {
+		t.Errorf("after further drops, the gap is %+v", gap)
+	}
+}
+
+func TestSubscriberWithoutANameLearnsThatItWasDisconnected(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	consumer := f.subscribe(c, client.Subscription{Address: "live"})
+	f.reconnect(c)
+	// A message is lost if it is published before the consumer has attached again.
+	var d *client.Delivery
+	await(t, "a message arrives", func() bool {
+		check(t, c.Publish(f.ctx, "live", numbered(1)))
+		d, _ = consumer.Receive(brief(t))
+		return d != nil
+	})
+	if d.Gap == nil || d.Gap.UnknownCause != client.CauseDisconnected {
+		t.Errorf("the gap is %+v", d.Gap)
+	}
+}
+
+func TestPrefetchedMessagesOfALostLinkAreDeliveredOnce(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	consumer := f.subscribe(c, client.Subscription{Address: "prefetched", Durable: "prefetched"})
+	f.publish(c, "prefetched", 1, 20)
+	d := f.receive(consumer, "1")
+	f.publish(c, "prefetched", 21, 21) // a round trip, during which the others arrive
+	f.reconnect(c)
+	if err := d.Ack(); !errors.Is(err, client.ErrDeliveryLost) {
+		t.Errorf("Ack after a reconnect: got %v", err)
+	}
+	for i := 1; i <= 21; i++ {
+		check(t, f.receive(consumer, fmt.Sprint(i)).Ack())
+	}
+}
+
+func TestReplayResumesAfterAReconnect(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	f.publish(c, "retained.a", 1, 5)
+	for _, start := range []client.Position{client.Earliest(), client.Ago(time.Minute), client.AtTime(time.Now().Add(-time.Minute))} {
+		consumer := f.subscribe(c, client.Subscription{Address: "retained.a", Start: start})
+		check(t, f.receive(consumer, "1").Ack())
+		check(t, f.receive(consumer, "2").Ack())
+		f.reconnect(c)
+		check(t, f.receive(consumer, "3").Ack())
+		check(t, consumer.Close())
+	}
+}
+
+func TestHandlerAcknowledgesRetriesAndRejects(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	for _, job := range []string{"malformed", "good", "failing"} {
+		check(t, c.Publish(f.ctx, "failing.jobs", client.Message{Body: []byte(job)}))
+	}
+	var calls []string
+	check(t, c.Consume(f.ctx, client.Subscription{Address: "failing.jobs", Queue: true, StopAfter: 4}, func(d *client.Delivery) error {
+		calls = append(calls, fmt.Sprintf("%s %d", d.Body, d.Attempt))
+		switch string(d.Body) {
+		case "malformed":
+			return d.Reject("not JSON")
+		case "failing":
+			return errors.New("the database is down")
+		}
+		return nil
+	}))
+	if got, want := strings.Join(calls, ", "), "malformed 1, good 1, failing 1, failing 2"; got != want {
+		t.Errorf("the handler got %s, want %s", got, want)
+	}
+
+	dead := f.subscribe(c, client.Subscription{Address: "dead", Queue: true})
+	if letter := f.receive(dead, "malformed").DeadLetter; letter.Reason != "rejected" || !strings.Contains(letter.Error, "not JSON") {
+		t.Errorf("the first dead letter is %+v", letter)
+	}
+	if letter := f.receive(dead, "failing").DeadLetter; letter.Reason != "max-deliveries" || letter.Address != "failing.jobs" || letter.Deliveries != 2 {
+		t.Errorf("the second dead letter is %+v", letter)
+	}
+}
+
+func TestCanceledConsumeFinishesItsMessageAndFailsNoOther(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	s := client.Subscription{Address: "canceled", Durable: "canceled", Limits: client.Limits{MaxDeliveries: 1}}
+	check(t, f.subscribe(c, s).Close())
+	f.publish(c, "canceled", 1, 50)
+	ctx, cancel := context.WithCancel(f.ctx)
+	check(t, c.Consume(ctx, s, func(*client.Delivery) error {
+		cancel()
+		return nil
+	}))
+	if d := f.receive(f.subscribe(c, s), "2"); d.Gap != nil {
+		t.Errorf("closing has cost %v", d.Gap)
+	}
+}
+
+// rawSender returns a sender for what go-amqp cannot send.
+func (f *fixture) rawSender(address string) *endpointtest.Sender {
+	f.Helper()
+	c := must(endpointtest.Dial(f.ctx, f.node.AMQP, endpoint.Config{SASL: &endpoint.Credentials{User: "alice", Password: password}}))(f.T)
+	f.Cleanup(func() { c.Close() })
+	return must(c.Sender(f.ctx, address))(f.T)
+}
+
+func TestMessageThatGoAMQPCannotDecodeIsDelivered(t *testing.T) {
+	f := begin(t)
+	consumer := f.subscribe(f.connect(), client.Subscription{Address: "odd", Queue: true})
+	sender := f.rawSender("odd")
+	listAsKey := amqp.Map{{Key: []any{"key"}, Value: "value"}}
+	for _, m := range []amqp.Message{
+		{MessageAnnotations: amqp.Map{{Key: amqp.Symbol("x-opt-odd"), Value: listAsKey}}, Value: "body"},
+		{Value: listAsKey},
+		{Value: amqp.Map{{Key: "order", Value: int64(7)}}},
+	} {
+		must(sender.Transfer(f.ctx, endpoint.Outgoing{Prefix: m.Append(nil)}))(t)
+	}
+	for _, body := range []string{"body", ""} {
+		if d := f.receive(consumer, body); d.DecodeError == nil || d.Sequence == 0 || d.Ack() != nil {
+			t.Errorf("%q: error %v, sequence %d", body, d.DecodeError, d.Sequence)
+		}
+	}
+	f.receive(consumer, `{"order":7}`)
+}

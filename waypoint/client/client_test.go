@@ -1,0 +1,207 @@
+package client
+
+// The tests against real nodes are in test/e2e/client.
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"log/slog"
+	"net"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+func TestBadInputIsNamedAndNoPasswordIsShown(t *testing.T) {
+	connect := func(urls string, o Options) error {
+		_, err := Connect(t.Context(), urls, &o)
+		return err
+	}
+	subscribe := func(s Subscription) error { return s.validate() }
+	for want, err := range map[string]error{
+		"no URL":                   connect(" ", Options{}),
+		`"a:5672" must have`:       connect("a:5672", Options{}),
+		`"amqp://a/vhost" has a`:   connect("amqp://a/vhost", Options{}),
+		"percent-encode":           connect("amqp://alice:secret,secret@a", Options{}),
+		"begin the URL with amqps": connect("amqp://a", Options{TLS: new(tls.Config)}),
+		"Options.User":             connect("amqp://a", Options{Password: "secret"}),
+		"Options.IdleTimeout is 5": connect("amqp://a", Options{IdleTimeout: 5}),
+		"no PEM certificate":       connect("amqps://a", Options{CAFile: "doc.go"}),
+		"Subscription.Address":     subscribe(Subscription{}),
+		"Subscription.Shared":      subscribe(Subscription{Address: "a", Shared: true}),
+		"Subscription.Limits":      subscribe(Subscription{Address: "a", Limits: Limits{MaxMessages: 1}}),
+		"limits of a queue":        subscribe(Subscription{Address: "a", Queue: true, Limits: Limits{MaxMessages: 1}}),
+		"Limits.MaxAge is 3.6µs":   subscribe(Subscription{Address: "a", Durable: "d", Limits: Limits{MaxAge: 3600}}),
+	} {
+		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "secret") || IsTemporary(err) {
+			t.Errorf("got %v, want a permanent error with %q", err, want)
+		}
+	}
+}
+
+// The client repeats these names, so that its types need no documentation from the server's.
+func TestClientKnowsEveryLimitOfTheServer(t *testing.T) {
+	known := map[string]bool{}
+	for _, f := range new(Limits).fields() {
+		known[f.property] = true
+	}
+	for _, f := range model.LimitFields() {
+		if !known[f.Name] {
+			t.Errorf("Limits has no field for %s", f.Name)
+		}
+	}
+}
+
+func TestGapDescribesItsCauses(t *testing.T) {
+	for want, g := range map[string]Gap{
+		"1 message lost (max-age)":                      {Messages: 1, Causes: map[Cause]uint64{CauseMaxAge: 1}},
+		"42 messages lost (2 expired, 40 max-age)":      {Messages: 42, Causes: map[Cause]uint64{CauseMaxAge: 40, CauseExpired: 2}},
+		"an unknown number of messages lost (restored)": {UnknownCause: CauseRestored},
+	} {
+		if got := g.String(); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
+func TestOnlyARepeatedGapIsReduced(t *testing.T) {
+	report := func(messages, total uint64) *Delivery {
+		d := &Delivery{Sequence: 1}
+		annotation := amqp.Map{{Key: "messages", Value: messages}, {Key: "total", Value: total}}
+		d.Raw, _ = Decode((&amqp.Message{MessageAnnotations: amqp.Map{{Key: amqp.Symbol(annotationGap), Value: annotation}}}).Append(nil))
+		return d
+	}
+	for _, test := range []struct {
+		name                  string
+		isShared              bool
+		messages, total, want uint64
+	}{
+		{name: "partly repeated", messages: 55, total: 55, want: 15},
+		{name: "new", messages: 15, total: 55, want: 15},
+		{name: "counters restarted", messages: 7, total: 7, want: 7},
+		{name: "another consumer's", isShared: true, messages: 5, total: 40, want: 5},
+	} {
+		f := gapFilter{isShared: test.isShared}
+		f.filter(report(40, 40))
+		f.linkChanged()
+		if g := f.filter(report(test.messages, test.total)); g == nil || g.Messages != test.want {
+			t.Errorf("%s: got %+v, want %d messages", test.name, g, test.want)
+		}
+	}
+}
+
+// go-amqp's writer is then blocked, and go-amqp waits for it before it closes the connection.
+func TestSilentPeerReleasesABlockedWriter(t *testing.T) {
+	local, remote := net.Pipe()
+	defer remote.Close()
+	s := newSocket(local, 10*time.Millisecond, func(error) { local.Close() })
+	written := make(chan error)
+	go func() {
+		var err error
+		for err == nil {
+			_, err = s.Write(make([]byte, maxUnwritten))
+		}
+		written <- err
+	}()
+	if _, err := s.Read(make([]byte, 1)); err == nil || !strings.Contains(err.Error(), "silent") {
+		t.Errorf("Read: got %v", err)
+	}
+	<-written
+}
+
+// serveScript plays a node that answers each request of one client, and calls onCredit for each flow that grants credit.
+func serveScript(nc net.Conn, onCredit func(channel uint16, flow *amqp.Flow) []byte) {
+	defer nc.Close()
+	var in []byte
+	buf := make([]byte, maxFrameSize)
+	for {
+		n, err := nc.Read(buf)
+		if err != nil {
+			return
+		}
+		in = append(in, buf[:n]...)
+		for len(in) >= amqp.FrameHeaderSize {
+			if header := in[:amqp.FrameHeaderSize]; string(header[:4]) == "AMQP" {
+				nc.Write(header)
+				if isSASL := header[4] == 3; isSASL {
+					nc.Write(amqp.AppendSASLFrame(nil, &amqp.SASLMechanisms{Mechanisms: []amqp.Symbol{"ANONYMOUS"}}))
+				}
+				in = in[len(header):]
+				continue
+			}
+			frame, rest, ok, _ := amqp.NextFrame(in, maxFrameSize)
+			if !ok {
+				break
+			}
+			in = rest
+			nc.Write(answer(frame, onCredit))
+		}
+	}
+}
+
+func answer(frame amqp.Frame, onCredit func(channel uint16, flow *amqp.Flow) []byte) []byte {
+	if frame.Type != amqp.FrameAMQP {
+		return amqp.AppendSASLFrame(nil, &amqp.SASLOutcome{Code: amqp.SASLOK})
+	}
+	performative, _, _ := amqp.DecodePerformative(frame.Body)
+	switch p := performative.(type) {
+	case *amqp.Begin:
+		p.RemoteChannel = amqp.Some(frame.Channel)
+	case *amqp.Attach:
+		p.Role = amqp.RoleSender
+		p.InitialDeliveryCount = amqp.Some[uint32](0)
+	case *amqp.Flow:
+		return onCredit(frame.Channel, p)
+	case *amqp.Disposition, nil:
+		return nil
+	}
+	return amqp.AppendFrame(nil, frame.Channel, performative)
+}
+
+// A node aborts a large message whose publisher is lost. With a prefetch of 1, the credit for it is all that the link has.
+func TestAbortedDeliveryCostsNoCredit(t *testing.T) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	var sent uint32
+	onCredit := func(channel uint16, flow *amqp.Flow) (frames []byte) {
+		if flow.DeliveryCount.Value+flow.LinkCredit.Value <= sent {
+			return nil
+		}
+		payload := (&amqp.Message{Value: "whole"}).Append(nil)
+		isFirst := sent == 0
+		transfer := amqp.Transfer{DeliveryID: amqp.Some(sent), DeliveryTag: []byte{byte(sent)}, MessageFormat: amqp.Some[uint32](0), More: isFirst}
+		frames = append(amqp.AppendTransferFrame(nil, channel, &transfer, len(payload)), payload...)
+		if isFirst {
+			frames = amqp.AppendFrame(frames, channel, &amqp.Transfer{Aborted: true})
+		}
+		sent++
+		return frames
+	}
+	go func() {
+		if nc, err := listener.Accept(); err == nil {
+			serveScript(nc, onCredit)
+		}
+	}()
+
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	c, err := Connect(ctx, "amqp://"+listener.Addr().String(), &Options{IdleTimeout: time.Minute, Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var bodies []string
+	err = c.Consume(ctx, Subscription{Address: "large", Prefetch: 1, StopAfter: 1}, func(d *Delivery) error {
+		bodies = append(bodies, string(d.Body))
+		return nil
+	})
+	if err := errors.Join(err, c.Close()); err != nil || len(bodies) != 1 || bodies[0] != "whole" {
+		t.Errorf("received %q, with the error %v", bodies, err)
+	}
+}

@@ -1,0 +1,351 @@
+package client
+
+// A Consumer has two sides. One goroutine, keepAttached, replaces the link whenever it ends. The caller of Receive reads one
+// link to its end, and then takes the newest. Only Receive grants credit, so a consumer that is not being read fetches no
+// more than its prefetch.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// Consumer receives the messages of a subscription or a queue. It is safe for concurrent use.
+type Consumer struct {
+	client       *Client
+	subscription Subscription
+	startNotice  string
+
+	// ctx ends when the consumer is closed or has failed permanently. Its cause is the error of Receive.
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+	stopped chan struct{} // closed when keepAttached has returned
+	close   func() error
+
+	newest atomic.Pointer[link] // it may have ended
+	// attached signals that newest has changed.
+	attached chan struct{}
+	// lastSequence is that of the latest delivery. A replay resumes after it.
+	lastSequence atomic.Uint64
+
+	// turn is held by the goroutine that is in Receive or Close. It guards the fields below.
+	turn      chan struct{}
+	reading   *link // the link that Receive reads
+	fetching  int   // the credit of reading, plus its prefetched messages
+	delivered int
+	gaps      gapFilter
+}
+
+// Subscribe attaches a consumer. When it returns, a durable subscription or queue exists, and stores every later message.
+//
+// Subscribe waits through a failover or a loss of the quorum, until ctx ends or, if that has no deadline, for
+// [Options.Timeout]. After that, ctx has no effect on the consumer.
+func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, error) {
+	if err := s.validate(); err != nil {
+		return nil, err
+	}
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	consumer := &Consumer{
+		client: c, subscription: s, stopped: make(chan struct{}), attached: make(chan struct{}, 1), turn: make(chan struct{}, 1),
+	}
+	l, err := c.attach(ctx, isOutage, consumer.open)
+	if err != nil {
+		return nil, fmt.Errorf("subscribe to %s: %w", s.Address, err)
+	}
+	consumer.startNotice = startNotice(l.receiver.Properties())
+	consumer.ctx, consumer.cancel = context.WithCancelCause(c.ctx)
+	consumer.close = sync.OnceValue(consumer.leave)
+	consumer.newest.Store(l)
+	consumer.reading = l
+	consumer.gaps.isShared = s.hasOtherConsumers()
+	go consumer.keepAttached(l)
+	if err := c.adopt(consumer); err != nil {
+		consumer.Close()
+		return nil, err
+	}
+	return consumer, nil
+}
+
+func (c *Consumer) open(l *link) error {
+	s := c.subscription
+	// A replay leaves nothing behind at the cluster, so the client remembers the position.
+	if last := c.lastSequence.Load(); s.isReplay() && last > 0 {
+		s.Start = AtSequence(last + 1)
+	}
+	return l.openReceiver(s.Address, s.receiverOptions())
+}
+
+func startNotice(properties map[string]any) string {
+	if reason, ok := properties[propStartIgnored]; ok {
+		return fmt.Sprint("the start position has no effect: ", reason)
+	}
+	notice, _ := properties[propStartAdjusted].(string)
+	return notice
+}
+
+// Limits returns the limits that were in effect when the consumer last attached. They are zero if nothing is stored for it.
+func (c *Consumer) Limits() Limits { return limitsOf(c.newest.Load().receiver.Properties()) }
+
+// StartNotice says why the consumer did not begin at [Subscription.Start]: the subscription existed already, or the history
+// begins later. It is empty if the consumer did.
+func (c *Consumer) StartNotice() string { return c.startNotice }
+
+// keepAttached replaces l whenever it ends, until c.ctx ends. It ends c.ctx after a permanent error.
+func (c *Consumer) keepAttached(l *link) {
+	defer close(c.stopped)
+	for {
+		select {
+		case <-c.ctx.Done():
+			return
+		case <-l.ctx.Done():
+		}
+		l.discard()
+		err := context.Cause(l.ctx)
+		if c.canResumeAfter(err) {
+			if l.conn.isOpen() {
+				c.client.options.Logger.Warn("posthouse: the node ended a consumer's link; attaching again",
+					"address", c.subscription.Address, "error", err)
+			}
+			// A link that the node ends again and again must not become a busy loop.
+			new(backoff).sleep(c.ctx, l.conn.ctx.Done())
+			l, err = c.client.attach(c.ctx, IsTemporary, c.open)
+		}
+		if err != nil {
+			c.cancel(err)
+			return
+		}
+		c.newest.Store(l)
+		select {
+		case c.attached <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// canResumeAfter reports whether to attach again after err has ended the link. After a takeover or a removal, that would undo
+// what another consumer or the operator has asked for.
+func (c *Consumer) canResumeAfter(err error) bool {
+	e, ok := errors.AsType[*Error](err)
+	wasRemoved := ok && amqp.Symbol(e.Condition) == amqp.ErrCondResourceDeleted
+	// A replay's hidden subscription is removed when an edge loses its interior router.
+	return IsTemporary(err) || (wasRemoved && c.subscription.isReplay())
+}
+
+// Receive waits for the next delivery, which the caller must settle. It waits through failovers and outages.
+//
+// It returns ctx's error if that ends first, and the consumer stays usable. Any other error is permanent: for example, the
+// consumer is closed, another has taken over, or the subscription was removed.
+func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
+	select {
+	case c.turn <- struct{}{}:
+		defer func() { <-c.turn }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	for {
+		switch {
+		case c.ctx.Err() != nil:
+			return nil, fmt.Errorf("receive from %s: %w", c.subscription.Address, context.Cause(c.ctx))
+		case ctx.Err() != nil:
+			return nil, ctx.Err()
+		case c.subscription.StopAfter > 0 && c.delivered >= c.subscription.StopAfter:
+			return nil, ErrStopped
+		}
+		if d := c.admit(c.fetch(ctx)); d != nil {
+			return d, nil
+		}
+	}
+}
+
+// fetch returns the next message of c.reading, as frameReader has disguised it. It returns nil if it was interrupted, or has
+// moved to another link.
+func (c *Consumer) fetch(ctx context.Context) *goamqp.Message {
+	l := c.reading
+	c.grantCredit()
+	m := l.receiver.Prefetched()
+	if m == nil {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		defer context.AfterFunc(c.ctx, cancel)()
+		var err error
+		if m, err = l.receiver.Receive(ctx, nil); err != nil {
+			if ctx.Err() == nil {
+				l.end(convertError(err))
+				c.awaitNextLink(ctx)
+			}
+			return nil
+		}
+	}
+	c.fetching--
+	return m
+}
+
+// grantCredit tops up the link's credit once half of it is used. That takes one flow frame for many messages.
+func (c *Consumer) grantCredit() {
+	wanted := c.subscription.prefetch()
+	if c.subscription.StopAfter > 0 {
+		wanted = min(wanted, c.subscription.StopAfter-c.delivered)
+	}
+	if c.fetching <= wanted/2 {
+		_ = c.reading.receiver.IssueCredit(uint32(wanted - c.fetching)) // fails only during a drain, which Close alone starts
+		c.fetching = wanted
+	}
+}
+
+// awaitNextLink replaces c.reading, which has ended, unless ctx ends first.
+func (c *Consumer) awaitNextLink(ctx context.Context) {
+	for c.newest.Load() == c.reading {
+		select {
+		case <-c.attached:
+		case <-ctx.Done():
+			return
+		}
+	}
+	c.reading = c.newest.Load()
+	c.fetching = 0
+	c.gaps.linkChanged()
+}
+
+// admit returns the delivery of a message from fetch, or nil if there is none that the application should start on.
+func (c *Consumer) admit(disguised *goamqp.Message) *Delivery {
+	if disguised == nil {
+		return nil
+	}
+	d := newDelivery(c.client, c.reading, disguised, c.subscription.Address)
+	if d == nil {
+		return nil
+	}
+	// A direct message exists nowhere else, so it is delivered in any case.
+	if isStored := d.Sequence > 0; isStored {
+		switch {
+		case !c.reading.isOpen():
+			// It was prefetched and cannot be acknowledged. The cluster delivers it again, perhaps to another consumer.
+			return nil
+		case c.reading.conn.draining.Load():
+			// The node would cut off a job that is still running at the end of its drain, and the job would run twice.
+			_ = d.Release() // if that fails, the link has ended, which releases it too
+			return nil
+		}
+		c.lastSequence.Store(max(d.Sequence, c.lastSequence.Load()))
+	}
+	d.Gap = c.gaps.filter(d)
+	c.delivered++
+	return d
+}
+
+// Consume subscribes, and calls handler for each delivery, one at a time. If handler returns nil, the delivery is acknowledged.
+// If it returns an error, that is logged and the delivery is retried. A handler can also settle the delivery itself, for
+// example with [Delivery.Reject].
+//
+// When ctx ends or [Subscription.StopAfter] is reached, Consume lets the handler finish, closes the consumer, and returns the
+// result of [Consumer.Close]. Otherwise it returns only if it cannot subscribe, or after a permanent error.
+func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Delivery) error) error {
+	// Consume is meant to run for ever, so it waits out an outage at its start like any later one.
+	consumer, err := c.Subscribe(ctx, s)
+	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
+		c.options.Logger.Warn("posthouse: cannot subscribe yet; still trying", "error", err)
+		consumer, err = c.Subscribe(ctx, s)
+	}
+	if err != nil {
+		return err
+	}
+	defer consumer.Close()
+	for {
+		d, err := consumer.Receive(ctx)
+		if errors.Is(err, ErrStopped) || (err != nil && ctx.Err() != nil) {
+			return consumer.Close()
+		}
+		if err != nil {
+			return err
+		}
+		c.handle(d, handler)
+	}
+}
+
+// handle runs a handler and settles its delivery. Errors of settling need no action: either the handler has settled the delivery
+// itself, or the link has ended and the message comes again.
+func (c *Client) handle(d *Delivery, handler func(*Delivery) error) {
+	defer d.Retry() //nolint:errcheck // also if the handler panics, so that the message counts toward max-deliveries
+	switch err := handler(d); {
+	case err == nil:
+		_ = d.Ack()
+	case !d.settled.Load():
+		c.options.Logger.Warn("posthouse: the handler failed; the message will be retried",
+			"address", d.Address, "id", d.ID, "attempt", d.Attempt, "error", err)
+	}
+}
+
+// closeTimeout is how long Close waits for the node. It leaves time within the 30 seconds that supervisors commonly allow.
+const closeTimeout = 10 * time.Second
+
+// Close detaches the consumer. A durable subscription or queue stays, and keeps storing messages.
+//
+// Close returns the prefetched messages, and waits up to 10 seconds until the consumer's acknowledgements are stored. After
+// an error, acknowledged messages may be delivered again. Deliveries that are not settled yet are delivered again in any case.
+func (c *Consumer) Close() error { return c.close() }
+
+func (c *Consumer) leave() error {
+	defer c.client.forget(c)
+	c.cancel(fmt.Errorf("the consumer is %w", ErrClosed))
+	<-c.stopped
+	c.turn <- struct{}{}
+	defer func() { <-c.turn }()
+	l := c.newest.Load()
+	if !l.isOpen() {
+		l.discard()
+		return nil // the node has taken everything back, or will
+	}
+	ctx, cancel := context.WithTimeoutCause(context.Background(), closeTimeout, timeoutError(closeTimeout))
+	defer cancel()
+	// Leaving with an unsettled message would count as a failed delivery of it. So the credit is withdrawn, which stops
+	// the flow of messages, and those that have arrived are released.
+	if l == c.reading && c.fetching > 0 && l.receiver.DrainCredit(ctx, nil) == nil {
+		for m := l.receiver.Prefetched(); m != nil; m = l.receiver.Prefetched() {
+			_ = l.receiver.ReleaseMessage(context.Background(), m) // a failure also fails closeReceiver
+		}
+	}
+	if err := l.closeReceiver(ctx); err != nil {
+		return fmt.Errorf("close the consumer of %s: %w", c.subscription.Address, err)
+	}
+	return nil
+}
+
+// Unsubscribe closes the consumer, and deletes its durable subscription with the backlog. For ten minutes, an operator can
+// undo that with `posthouse subscription undelete`.
+//
+// It fails for a shared subscription that has other consumers, and for a queue, which only an operator can remove.
+func (c *Consumer) Unsubscribe(ctx context.Context) error {
+	s := c.subscription
+	if s.Queue {
+		return fmt.Errorf("%s is a queue; close the consumer, or remove the queue with `posthouse queue rm`", s.Address)
+	}
+	if s.Durable == "" {
+		return c.Close()
+	}
+	// A consumer that has failed has no claim on the subscription any more. Another may have taken it over.
+	if cause := context.Cause(c.ctx); cause != nil && !errors.Is(cause, ErrClosed) {
+		return fmt.Errorf("unsubscribe %s: %w", s.Durable, cause)
+	}
+	_ = c.Close() // its outcomes do not matter if the backlog is deleted
+	ctx, cancel := c.client.withTimeout(ctx)
+	defer cancel()
+	// What closing does is fixed when a link attaches, so this takes another link. The consumer's own links never delete.
+	o := s.receiverOptions()
+	o.Properties[propOnClose] = "remove"
+	l, err := c.client.attach(ctx, isOutage, func(l *link) error { return l.openReceiver(s.Address, o) })
+	if err == nil {
+		err = l.closeReceiver(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("unsubscribe %s: %w", s.Durable, err)
+	}
+	return nil
+}

@@ -1,0 +1,145 @@
+package client
+
+import (
+	"context"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+)
+
+// Delivery is a received message. Settle it once, with Ack, Retry, Release or Reject, from any goroutine.
+//
+// Those methods do not wait for the cluster. If a node fails just then, the message is delivered again.
+type Delivery struct {
+	Message
+
+	// Address is where the message was published. It differs from the subscription's address if that is a pattern.
+	Address string
+	// Sequence rises with each stored message of the address, but not by one. It is 0 for a direct message.
+	Sequence uint64
+	// Time is when the cluster stored the message. It is zero for a direct message.
+	Time time.Time
+	// Redelivered is set if a consumer may have seen this stored message before.
+	Redelivered bool
+	// Attempt is 1 at the first delivery. It rises when a delivery is retried, times out or is interrupted, also by a failover.
+	Attempt int
+
+	// Gap reports messages that were lost before this one. It is nil if there are none.
+	Gap *Gap
+	// DeadLetter says why the message was moved to a dead-letter queue. It is nil for other messages.
+	DeadLetter *DeadLetter
+
+	// Raw is the whole message in go-amqp's form, and Encoded is its bytes.
+	Raw     *goamqp.Message
+	Encoded []byte
+	// DecodeError is set if go-amqp cannot represent a part of the message. The other fields then lack that part.
+	DecodeError error
+
+	client    *Client
+	link      *link
+	disguised *goamqp.Message // what go-amqp has received, and needs for settling
+	settled   atomic.Bool
+}
+
+// DeadLetter describes a message in a dead-letter queue.
+type DeadLetter struct {
+	// Reason is "rejected", "max-deliveries", "expired", "max-age" or "operator".
+	Reason string
+	// Error is the error with which a consumer rejected the message, if any.
+	Error string
+	// Address and Subscription say where the message came from.
+	Address      string
+	Subscription string
+	// Deliveries is how often it was delivered there.
+	Deliveries int
+}
+
+// Message annotations that a node adds.
+const (
+	annotationAddress    = "x-opt-posthouse-address"
+	annotationSequence   = "x-opt-posthouse-sequence"
+	annotationTime       = "x-opt-posthouse-time"
+	annotationGap        = "x-opt-posthouse-gap"
+	annotationDeadLetter = "x-opt-posthouse-dead-letter"
+)
+
+// newDelivery decodes a message that was received on l from the given address. It returns nil if the delivery was aborted.
+func newDelivery(c *Client, l *link, disguised *goamqp.Message, address string) *Delivery {
+	encoded, ok := encodedMessage(disguised)
+	if !ok {
+		return nil
+	}
+	d := &Delivery{Address: address, Attempt: 1, Encoded: encoded, client: c, link: l, disguised: disguised}
+	d.Raw, d.DecodeError = Decode(encoded)
+	d.Message = fromAMQP(d.Raw)
+	annotations := d.Raw.Annotations
+	if published, ok := annotations[annotationAddress].(string); ok {
+		d.Address = published
+	}
+	d.Sequence = unsigned(annotations[annotationSequence])
+	d.Time, _ = annotations[annotationTime].(time.Time)
+	// The header of a direct message is the publisher's, and says nothing about deliveries.
+	if header := d.Raw.Header; header != nil && d.Sequence > 0 {
+		d.Redelivered = !header.FirstAcquirer
+		d.Attempt += int(header.DeliveryCount)
+	}
+	d.DeadLetter = deadLetterOf(annotations)
+	return d
+}
+
+func deadLetterOf(annotations goamqp.Annotations) *DeadLetter {
+	fields, ok := annotations[annotationDeadLetter].(map[string]any)
+	if !ok {
+		return nil
+	}
+	d := &DeadLetter{Deliveries: int(unsigned(fields["deliveries"]))}
+	d.Reason, _ = fields["reason"].(string)
+	d.Error, _ = fields["error"].(string)
+	d.Address, _ = fields["address"].(string)
+	d.Subscription, _ = fields["subscription"].(string)
+	return d
+}
+
+// Ack acknowledges the message, which removes it from the backlog. It also acknowledges the delivery's gap.
+func (d *Delivery) Ack() error { return d.settle(d.link.receiver.AcceptMessage) }
+
+// Retry reports that processing has failed. A stored message is delivered again after [Limits.RedeliveryDelay], and the
+// failure counts toward [Limits.MaxDeliveries].
+func (d *Delivery) Retry() error {
+	return d.settle(func(ctx context.Context, m *goamqp.Message) error {
+		return d.link.receiver.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true})
+	})
+}
+
+// Release returns the message unprocessed. A stored message is delivered again, and no failure is counted.
+func (d *Delivery) Release() error { return d.settle(d.link.receiver.ReleaseMessage) }
+
+// Reject reports that the message can never be processed. It moves to the dead-letter queue with the reason, if the policy
+// names one for the address. Otherwise it is dropped.
+func (d *Delivery) Reject(reason string) error {
+	const maxReason = 2 << 10 // the node stores an outcome of up to 4 KiB, and go-amqp fails on one that exceeds a frame
+	if len(reason) > maxReason {
+		reason = reason[:maxReason]
+	}
+	// go-amqp closes the connection if it cannot encode a string.
+	rejection := &goamqp.Error{Condition: conditionRejected, Description: strings.ToValidUTF8(reason, "?")}
+	return d.settle(func(ctx context.Context, m *goamqp.Message) error {
+		return d.link.receiver.RejectMessage(ctx, m, rejection)
+	})
+}
+
+// conditionRejected is the error condition of a message that the application has rejected.
+const conditionRejected = "posthouse:rejected"
+
+// settle sends an outcome. It fails with ErrSettled or ErrDeliveryLost.
+func (d *Delivery) settle(send func(context.Context, *goamqp.Message) error) error {
+	if d.settled.Swap(true) {
+		return ErrSettled
+	}
+	if !d.link.isOpen() || send(context.Background(), d.disguised) != nil {
+		return ErrDeliveryLost
+	}
+	return nil
+}

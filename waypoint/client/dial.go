@@ -1,0 +1,227 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+const (
+	// dialTimeout bounds the connection to one node, including the login, which a busy node delays by up to 9 seconds.
+	dialTimeout = 15 * time.Second
+	// headStart is how long a node may take before the next one is tried as well. A frozen node does not even refuse.
+	headStart = time.Second
+)
+
+// dialResult is the result of an attempt to connect to one node.
+type dialResult struct {
+	index int         // of the node
+	conn  *connection // nil if the attempt has failed
+	err   error       // with a connection: why the node is not healthy, or nil
+}
+
+// dialAny connects to the first of the nodes that is healthy. If there is none, it connects to one that lacks only a quorum,
+// because direct messages need none. It tries each node once. The result's err says whether its node is healthy, or has the
+// errors of all nodes if there is no connection.
+func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	results := make(chan dialResult)
+	failures := make([]error, len(nodes))
+	var fallback dialResult
+	started := 0
+	for finished := 0; finished < len(nodes); {
+		if started < len(nodes) {
+			go dialAndReport(ctx, nodes[started], started, o, results)
+			started++
+		}
+		// Each node gets its head start. After the last one's, silent nodes are worth waiting for only if no node has given
+		// an answer to go by.
+		var impatience <-chan time.Time
+		hasAnswer := fallback.conn != nil || slices.ContainsFunc(failures, isLoginError)
+		if started < len(nodes) || hasAnswer {
+			impatience = time.After(headStart)
+		}
+		select {
+		case <-impatience:
+			if started == len(nodes) {
+				finished = len(nodes)
+			}
+		case <-ctx.Done():
+			finished = len(nodes)
+		case r := <-results:
+			finished++
+			switch {
+			case r.conn == nil:
+				failures[r.index] = r.err
+			case r.err == nil:
+				fallback.discard()
+				return r
+			case fallback.conn == nil:
+				fallback = r
+			default:
+				r.discard()
+			}
+		}
+	}
+	if fallback.conn != nil {
+		return fallback
+	}
+	return dialResult{err: summarize(ctx, nodes, failures)}
+}
+
+// dialAndReport connects to a node and sends the result. If ctx has ended, the result is no longer wanted.
+func dialAndReport(ctx context.Context, n *node, index int, o *Options, results chan<- dialResult) {
+	r := dialResult{index: index}
+	r.conn, r.err = dial(ctx, n, o)
+	select {
+	case results <- r:
+	case <-ctx.Done():
+		r.discard()
+	}
+}
+
+func (r dialResult) discard() {
+	if r.conn != nil {
+		go r.conn.close(ErrClosed)
+	}
+}
+
+// summarize joins the failures of all nodes. A nil failure is that of a node that has not answered. The result is permanent
+// if any failure is: a node that is merely down says nothing about a wrong password.
+func summarize(ctx context.Context, nodes []*node, failures []error) error {
+	isPermanent := false
+	for i, err := range failures {
+		if err == nil {
+			err = errNoAnswer
+			if ctx.Err() != nil {
+				err = waitError(ctx, errNoAnswer)
+			}
+		}
+		isPermanent = isPermanent || !IsTemporary(err)
+		failures[i] = fmt.Errorf("connect to %s: %w", nodes[i].url, err)
+	}
+	return &classified{error: errors.Join(failures...), temporary: !isPermanent}
+}
+
+var errNoAnswer = temporary(errors.New("the node has not answered"))
+
+func isLoginError(err error) bool {
+	return errors.Is(err, ErrLoginRefused) || errors.Is(err, ErrLoginRequired)
+}
+
+// dial connects to one node and logs in. If the node lacks a quorum, it returns both the connection and an error.
+func dial(ctx context.Context, n *node, o *Options) (*connection, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, dialTimeout, timeoutError(dialTimeout))
+	defer cancel()
+	tcp, err := new(net.Dialer).DialContext(ctx, "tcp", n.address)
+	if err != nil {
+		return nil, temporary(err)
+	}
+	c := newConnection(n, tcp)
+	stop := context.AfterFunc(ctx, func() { c.abort(context.Cause(ctx)) })
+	if err = c.open(o); err == nil {
+		err = c.checkHealth(ctx)
+	}
+	if !stop() {
+		return nil, waitError(ctx, errNoAnswer)
+	}
+	refusal, isRefusal := errors.AsType[*Error](err)
+	if err == nil || (isRefusal && refusal.lacksQuorum() && c.isOpen()) {
+		return c, err
+	}
+	c.abort(err)
+	if lost, ok := errors.AsType[*connectionLostError](err); ok {
+		// A node refuses a connection by opening and closing it. Its error says whether that is temporary.
+		if isRefusal {
+			return nil, refusal
+		}
+		return nil, temporary(lost.cause)
+	}
+	return nil, err
+}
+
+// open runs the TLS handshake, the login and the exchange of open frames. It returns when they end or c is aborted.
+func (c *connection) open(o *Options) error {
+	n := c.node
+	nc := c.tcp
+	credentials := endpoint.Credentials{User: n.user, Password: n.password, NoPlain: n.isExposed()}
+	if n.useTLS {
+		config := cmp.Or(o.TLS.Clone(), new(tls.Config))
+		config.ServerName = cmp.Or(config.ServerName, n.host)
+		credentials.External = len(config.Certificates) > 0 || config.GetClientCertificate != nil
+		secured := tls.Client(nc, config)
+		if err := secured.Handshake(); err != nil {
+			return explainTLS(err)
+		}
+		nc = secured
+	}
+	if o.WrapConn != nil {
+		nc = o.WrapConn(nc)
+	}
+	// go-amqp has no SCRAM, so the login happens before it takes over.
+	nc, err := endpoint.Login(nc, n.host, credentials)
+	if err != nil {
+		return explainLogin(err, n, credentials)
+	}
+	nc = newFrameReader(newSocket(nc, o.IdleTimeout, c.abort), c)
+	c.amqp, err = goamqp.NewConn(context.Background(), nc, &goamqp.ConnOptions{
+		ContainerID:  o.Name,
+		HostName:     n.host,
+		IdleTimeout:  o.IdleTimeout, // makes the node send heartbeats
+		MaxFrameSize: maxFrameSize,
+	})
+	if err != nil {
+		return temporary(err)
+	}
+	return nil
+}
+
+// explainTLS classifies an error of the TLS handshake, and adds the remedy.
+func explainTLS(err error) error {
+	switch {
+	case isError[*tls.CertificateVerificationError](err):
+		return permanent(fmt.Errorf("%w; trust the cluster's ca.crt, and use a host name that is in the node's certificate", err))
+	case isError[tls.RecordHeaderError](err):
+		return permanent(fmt.Errorf("%w; if this port has no TLS, begin the URL with amqp://", err))
+	}
+	return temporary(err)
+}
+
+// explainLogin classifies an error of endpoint.Login, and adds the remedy.
+func explainLogin(err error, n *node, k endpoint.Credentials) error {
+	noMechanism := errors.Is(err, endpoint.ErrNoMechanism)
+	wasDisconnected := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || strings.HasSuffix(err.Error(), "EOF")
+	switch {
+	case errors.Is(err, endpoint.ErrTemporary):
+		return temporary(errors.New("the node refuses logins for now: it does not know its users yet, or there were too many failed logins"))
+	case noMechanism && k.User == "" && k.External:
+		return fmt.Errorf("%w: the node does not accept the certificate; it must be signed by the node's amqp.tls.client-ca", ErrLoginRefused)
+	case noMechanism && k.User == "":
+		return fmt.Errorf("%w; set a user and a password", ErrLoginRequired)
+	case noMechanism && k.NoPlain:
+		return fmt.Errorf("%w: the node does not offer SCRAM, and the password is not sent without TLS; "+
+			"begin the URL with amqps://, or connect without a user if the node has none", ErrLoginRefused)
+	case noMechanism:
+		return fmt.Errorf("%w: the node accepts no passwords, probably because it has no users; connect without a user", ErrLoginRefused)
+	case errors.Is(err, endpoint.ErrAuthentication) && k.User == "":
+		return fmt.Errorf("%w: the certificate's common name must be a user", ErrLoginRefused)
+	case errors.Is(err, endpoint.ErrAuthentication):
+		return fmt.Errorf("%w: the user %q does not exist, or has another password", ErrLoginRefused, k.User)
+	case wasDisconnected && !n.useTLS:
+		return temporary(fmt.Errorf("%w; if this is a TLS port, begin the URL with amqps://", err))
+	}
+	return temporary(err)
+}

@@ -1,0 +1,197 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// Permanent errors. Test for them with errors.Is.
+var (
+	// ErrClosed means that the client, publisher or consumer was closed.
+	ErrClosed = errors.New("closed")
+	// ErrLoginRequired means that the node needs a login, and the options have none.
+	ErrLoginRequired = errors.New("the node requires a login")
+	// ErrLoginRefused means that the node did not accept the user, password or certificate.
+	ErrLoginRefused = errors.New("the login was refused")
+	// ErrSettled means that a delivery was acknowledged, retried, released or rejected before.
+	ErrSettled = errors.New("the delivery is already settled")
+	// ErrStopped means that a consumer has received the number of messages in [Subscription.StopAfter].
+	ErrStopped = errors.New("the consumer has received all the messages that it asked for")
+)
+
+// Temporary errors. Test for them with errors.Is.
+var (
+	// ErrNoConsumer means that a message was released: its address stores nothing, and no consumer took it.
+	ErrNoConsumer = temporary(errors.New("no consumer took the message"))
+	// ErrDeliveryLost means that a delivery could not be settled, because its link has ended. A stored message is
+	// delivered again.
+	ErrDeliveryLost = temporary(errors.New("the delivery's link has ended, so a stored message will be delivered again"))
+)
+
+// ErrOutcomeUnknown accompanies the error of a message that may have been stored or delivered all the same. To publish it
+// again without a duplicate, give it the same [Message.ID] both times.
+var ErrOutcomeUnknown = errors.New("the message may have been stored or delivered")
+
+// IsTemporary reports whether the operation that returned err may succeed later, without a change to the program or to
+// the cluster's configuration. Examples are an outage, a timeout and a full queue. A refused login, a missing permission,
+// an invalid selector and a subscription that another consumer has taken over are permanent.
+func IsTemporary(err error) bool {
+	// The outermost classification wins, so that a summary can overrule the errors in it.
+	if e, ok := errors.AsType[classifier](err); ok {
+		return e.isTemporary()
+	}
+	return errors.Is(err, context.DeadlineExceeded)
+}
+
+type classifier interface {
+	error
+	isTemporary() bool
+}
+
+// classified is an error that is known to be temporary, or known to be permanent.
+type classified struct {
+	error
+	temporary bool
+}
+
+func temporary(err error) error { return &classified{error: err, temporary: true} }
+func permanent(err error) error { return &classified{error: err} }
+
+func (e *classified) Unwrap() error     { return e.error }
+func (e *classified) isTemporary() bool { return e.temporary }
+
+// Error is an error that a node has sent (AMQP 2.8.14): it has rejected a message, or refused or ended a link or a
+// connection.
+type Error struct {
+	// Condition is the AMQP error condition, such as "amqp:unauthorized-access".
+	Condition string
+	// Description says what went wrong, for people.
+	Description string
+	// Reason says why a message was rejected, such as "limit", "disk" or "size". It can be empty.
+	Reason string
+	// RetryAfter is how long to wait before another attempt, or 0 if the node gave no advice.
+	RetryAfter time.Duration
+	// Info has further details, such as the "subscription" that is full. It can be nil.
+	Info map[string]any
+}
+
+// Error returns the description and the condition.
+func (e *Error) Error() string {
+	if e.Description == "" {
+		return e.Condition
+	}
+	return fmt.Sprintf("%s (%s)", e.Description, e.Condition)
+}
+
+func (e *Error) isTemporary() bool {
+	switch amqp.Symbol(e.Condition) {
+	case amqp.ErrCondConnectionForced, amqp.ErrCondDetachForced, amqp.ErrCondInternalError:
+		return true
+	case amqp.ErrCondResourceLimitExceeded:
+		// Such a message alone exceeds a limit, so it does not fit even into an empty backlog.
+		neverFits := e.Reason == "size" || e.Reason == "delay"
+		return !neverFits
+	}
+	return e.RetryAfter > 0
+}
+
+// lacksQuorum reports whether the node has refused only because it is cut off from the cluster. Another node, or the same
+// one after an election, would not.
+func (e *Error) lacksQuorum() bool {
+	return e.Reason == "no-quorum" || e.Reason == "isolated"
+}
+
+func newError(condition, description string, info map[string]any) *Error {
+	e := &Error{Condition: condition, Description: description, Info: info}
+	e.Reason, _ = info["reason"].(string)
+	e.RetryAfter = time.Duration(unsigned(info["retry-after-ms"])) * time.Millisecond
+	return e
+}
+
+// frameError converts the error in a frame.
+func frameError(e *amqp.Error) *Error {
+	info := make(map[string]any, len(e.Info))
+	for key, value := range e.Info {
+		info[string(key)] = value
+	}
+	return newError(string(e.Condition), e.Description, info)
+}
+
+// convertError converts an error of go-amqp. It returns other errors unchanged.
+func convertError(err error) error {
+	if e, ok := errors.AsType[*goamqp.Error](err); ok {
+		return newError(string(e.Condition), e.Description, e.Info)
+	}
+	if endsLink(err) {
+		return temporary(err)
+	}
+	return err
+}
+
+// endsLink reports whether an error of go-amqp means that its link is no longer usable.
+func endsLink(err error) bool {
+	return isError[*goamqp.LinkError](err) || isError[*goamqp.SessionError](err) || isError[*goamqp.ConnError](err)
+}
+
+// isOutage reports whether a link failed because of a node or the network, and not because of what it asked for. Reaching
+// a quota is temporary too, but it is not an outage: waiting for it to pass is the application's decision.
+func isOutage(err error) bool {
+	if e, ok := errors.AsType[*Error](err); ok && amqp.Symbol(e.Condition) == amqp.ErrCondResourceLimitExceeded {
+		return e.lacksQuorum() || isError[*connectionLostError](err)
+	}
+	return IsTemporary(err)
+}
+
+// connectionLostError says why a connection has ended. It is temporary whatever the cause, because the client tries to connect
+// again. If that is refused, the refusal becomes the error.
+type connectionLostError struct {
+	node  string
+	cause error
+}
+
+func (e *connectionLostError) Error() string {
+	return fmt.Sprintf("lost the connection to %s: %v", e.node, e.cause)
+}
+
+func (e *connectionLostError) Unwrap() error     { return e.cause }
+func (e *connectionLostError) isTemporary() bool { return true }
+
+// waitError returns the error for a wait that ctx has ended. obstacle says what the operation waited for, and can be nil.
+func waitError(ctx context.Context, obstacle error) error {
+	cause := context.Cause(ctx)
+	if obstacle == nil {
+		return cause
+	}
+	return &classified{error: fmt.Errorf("%w: %w", cause, obstacle), temporary: IsTemporary(cause)}
+}
+
+// timeoutError is the error of an operation that has exceeded Options.Timeout. It matches context.DeadlineExceeded.
+type timeoutError time.Duration
+
+func (e timeoutError) Error() string        { return fmt.Sprintf("timed out after %v", time.Duration(e)) }
+func (e timeoutError) Is(target error) bool { return target == context.DeadlineExceeded }
+func (e timeoutError) isTemporary() bool    { return true }
+
+func isError[E error](err error) bool {
+	_, ok := errors.AsType[E](err)
+	return ok
+}
+
+// unsigned returns the value of an AMQP integer, or 0 if v is something else.
+func unsigned(v any) uint64 {
+	switch v := v.(type) {
+	case uint64:
+		return v
+	case uint32:
+		return uint64(v)
+	case int64:
+		return uint64(max(v, 0))
+	}
+	return 0
+}

@@ -1,0 +1,158 @@
+package client
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/binary"
+	"io"
+	"net"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// maxFrameSize is the size of the largest frame that the client receives, in bytes.
+const maxFrameSize = 64 << 10
+
+// frameReader sees each frame before go-amqp does, to make up for three things that go-amqp lacks:
+//
+//   - go-amqp closes the link, or panics, on some valid messages, such as one with a list as a map key. Any publisher could
+//     thus crash a consumer, again at each redelivery. So frameReader disguises each message as binary data, which
+//     [encodedMessage] recovers.
+//   - go-amqp does not count an aborted delivery (2.6.14), so each one would cost the link one credit for ever. frameReader
+//     completes the delivery with a marker instead.
+//   - go-amqp reports the end of a link only after the prefetched messages, and drops the error in the response to its own
+//     detach. frameReader reports each end at once, with its error.
+type frameReader struct {
+	net.Conn
+	in      *bufio.Reader
+	handler frameHandler
+
+	links  map[uint16]string // the name of the link on each of the node's channels; a session has only one
+	frame  []byte            // the current frame as it was received
+	output []byte            // the current frame as it was rewritten
+	unread []byte            // the end of frame or output
+}
+
+// frameHandler learns of the frames that end a link or the connection. err is nil if the frame has no error.
+type frameHandler interface {
+	linkEnded(name string, err *amqp.Error)
+	nodeClosed(err *amqp.Error)
+}
+
+func newFrameReader(nc net.Conn, handler frameHandler) *frameReader {
+	return &frameReader{Conn: nc, in: bufio.NewReaderSize(nc, maxFrameSize), handler: handler, links: map[uint16]string{}}
+}
+
+func (r *frameReader) Read(b []byte) (int, error) {
+	if len(r.unread) == 0 {
+		if err := r.readFrame(); err != nil {
+			return 0, err
+		}
+	}
+	n := copy(b, r.unread)
+	r.unread = r.unread[n:]
+	return n, nil
+}
+
+// readFrame reads a frame or a protocol header into r.unread.
+func (r *frameReader) readFrame() error {
+	header, err := r.in.Peek(amqp.FrameHeaderSize)
+	if err != nil {
+		return err
+	}
+	isProtocolHeader := bytes.HasPrefix(header, []byte("AMQP"))
+	size := amqp.FrameHeaderSize
+	if !isProtocolHeader {
+		if size, err = amqp.FrameSize(header, maxFrameSize); err != nil {
+			return err
+		}
+	}
+	if cap(r.frame) < size {
+		r.frame = make([]byte, size)
+	}
+	r.frame = r.frame[:size]
+	if _, err := io.ReadFull(r.in, r.frame); err != nil {
+		return err
+	}
+	r.unread = r.frame
+	if isProtocolHeader {
+		return nil
+	}
+	frame, _, _, err := amqp.NextFrame(r.frame, maxFrameSize)
+	if isHeartbeat := len(frame.Body) == 0; err != nil || isHeartbeat {
+		return err
+	}
+	return r.inspect(frame)
+}
+
+func (r *frameReader) inspect(frame amqp.Frame) error {
+	switch code, _ := amqp.PerformativeCode(frame.Body); code {
+	case amqp.CodeTransfer:
+		return r.disguise(frame)
+	case amqp.CodeFlow, amqp.CodeDisposition:
+		return nil // frequent, and of no interest
+	}
+	performative, _, err := amqp.DecodePerformative(frame.Body)
+	switch p := performative.(type) {
+	case *amqp.Attach:
+		r.links[frame.Channel] = p.Name
+	case *amqp.Detach:
+		r.endLink(frame.Channel, p.Error)
+	case *amqp.End:
+		r.endLink(frame.Channel, p.Error)
+	case *amqp.Close:
+		r.handler.nodeClosed(p.Error)
+	}
+	return err
+}
+
+func (r *frameReader) endLink(channel uint16, err *amqp.Error) {
+	if name, ok := r.links[channel]; ok {
+		delete(r.links, channel)
+		r.handler.linkEnded(name, err)
+	}
+}
+
+// disguise rewrites a transfer frame so that its payload is one data section.
+func (r *frameReader) disguise(frame amqp.Frame) error {
+	var transfer amqp.Transfer
+	payload, err := transfer.Decode(frame.Body)
+	if err != nil {
+		return err
+	}
+	if transfer.Aborted {
+		transfer.Aborted = false
+		transfer.More = false
+		transfer.Settled = amqp.Some(true)
+		r.output = amqp.AppendTransferFrame(r.output[:0], frame.Channel, &transfer, 0)
+		r.output = amqp.AppendValue(r.output, amqp.Described{Descriptor: amqp.CodeValue, Value: abortedMarker})
+	} else {
+		r.output = append(r.output[:0], r.frame[:len(r.frame)-len(payload)]...)
+		r.output = amqp.AppendValue(r.output, amqp.Described{Descriptor: amqp.CodeData, Value: payload})
+	}
+	binary.BigEndian.PutUint32(r.output, uint32(len(r.output)))
+	r.unread = r.output
+	return nil
+}
+
+// abortedMarker is the value section that frameReader adds to an aborted delivery.
+const abortedMarker = "aborted"
+
+// encodedMessage returns the bytes of a message that go-amqp has received through a frameReader. ok is false if the
+// delivery was aborted; it then needs no outcome.
+func encodedMessage(disguised *goamqp.Message) (encoded []byte, ok bool) {
+	if disguised.Value == abortedMarker {
+		return nil, false
+	}
+	return joinSections(disguised.Data), true
+}
+
+// joinSections returns the bytes of a message's data sections. The result may share memory with them.
+func joinSections(sections [][]byte) []byte {
+	if len(sections) == 1 {
+		return sections[0]
+	}
+	return bytes.Join(sections, nil)
+}

@@ -1,0 +1,153 @@
+package client
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	goamqp "github.com/Azure/go-amqp"
+)
+
+// Gap reports messages that a subscriber will not get, most often because its backlog was at a limit.
+//
+// Gaps add up: the distinct messages that a consumer receives, plus the sum of Messages, equal what was accepted. A gap can be
+// reported a second time to another [Consumer], or in a queue or shared subscription, if its delivery was not acknowledged.
+type Gap struct {
+	// Messages is the number of lost messages. For CausePartitioned and CauseLimitInFlight it is an upper bound.
+	Messages uint64 `json:"messages"`
+	// Total is the subscription's running total, including Messages.
+	Total uint64 `json:"total"`
+	// Causes divides Messages by cause. Just after a failover, it can also count messages of an earlier gap.
+	Causes map[Cause]uint64 `json:"causes"`
+
+	// PartitionedUnknown is the number of partitioned nodes at which further messages may have bypassed the subscription.
+	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
+	// UnknownCause, if not empty, is why an unknown number of further messages may be missing. Messages can then be 0.
+	UnknownCause Cause `json:"unknownCause,omitempty"`
+}
+
+// Cause is why messages were lost. Later versions of Posthouse may add causes.
+type Cause string
+
+// The causes of a gap.
+const (
+	CauseMaxMessages   Cause = "max-messages"
+	CauseMaxBytes      Cause = "max-bytes"
+	CauseMaxAge        Cause = "max-age"
+	CauseMaxDeliveries Cause = "max-deliveries"
+	CauseExpired       Cause = "expired"         // the message's own TTL has ended
+	CauseDisk          Cause = "disk"            // the backlog was among the largest while the disks were short
+	CauseLimitInFlight Cause = "limit-in-flight" // it exceeded a limit after it was delivered, so it may have been processed
+	CauseSuspended     Cause = "suspended"       // it was published while the subscription was suspended
+	CauseOperator      Cause = "operator"        // it was skipped or purged
+	CauseSeek          Cause = "seek"            // a seek moved the subscription past it
+	CauseRequeued      Cause = "requeued"        // it was a dead letter, and went back to its subscription
+	CausePartitioned   Cause = "partitioned"     // it was published at a partitioned node that did not know the subscription
+	CauseRecovered     Cause = "recovered"       // the cluster was recovered from one node
+	CauseRestored      Cause = "restored"        // the cluster was restored from a backup
+	CauseDisconnected  Cause = "disconnected"    // it was published while a consumer without a durable subscription reconnected
+)
+
+// String describes the gap, as in "42 messages lost (40 max-age, 2 expired)".
+func (g Gap) String() string {
+	var parts []string
+	if g.Messages > 0 {
+		noun := "messages"
+		if g.Messages == 1 {
+			noun = "message"
+		}
+		parts = append(parts, fmt.Sprintf("%d %s lost (%s)", g.Messages, noun, g.Reasons()))
+	}
+	if g.PartitionedUnknown > 0 {
+		parts = append(parts, fmt.Sprintf("an unknown number of messages lost (%s)", CausePartitioned))
+	}
+	if g.UnknownCause != "" {
+		parts = append(parts, fmt.Sprintf("an unknown number of messages lost (%s)", g.UnknownCause))
+	}
+	return strings.Join(parts, ", and ")
+}
+
+// Reasons lists the causes: "40 max-age, 2 expired", or "max-age" if there is only one.
+func (g Gap) Reasons() string {
+	var reasons []string
+	for _, cause := range slices.Sorted(maps.Keys(g.Causes)) {
+		if len(g.Causes) == 1 {
+			return string(cause)
+		}
+		reasons = append(reasons, fmt.Sprintf("%d %s", g.Causes[cause], cause))
+	}
+	return strings.Join(reasons, ", ")
+}
+
+// GapOf returns the gap that a node has reported in a message, or nil. It is for programs that use go-amqp directly.
+func GapOf(m *goamqp.Message) *Gap {
+	fields, ok := m.Annotations[annotationGap].(map[string]any)
+	if !ok {
+		return nil
+	}
+	unknownCause, _ := fields["unknown-cause"].(string)
+	g := &Gap{
+		Messages:           unsigned(fields["messages"]),
+		Total:              unsigned(fields["total"]),
+		Causes:             map[Cause]uint64{},
+		PartitionedUnknown: unsigned(fields["partitioned-unknown"]),
+		UnknownCause:       Cause(unknownCause),
+	}
+	causes, _ := fields["causes"].(map[string]any)
+	for cause, n := range causes {
+		g.Causes[Cause(cause)] = unsigned(n)
+	}
+	return g
+}
+
+// gapFilter makes a consumer's gaps add up across its links. The application does not see a failover, so it could not tell
+// that a new link repeats the drops whose acknowledgement was lost.
+type gapFilter struct {
+	// isShared turns off the removal of repeats. Below the total that this consumer has seen, there can be drops that were
+	// reported only to another consumer, which has crashed.
+	isShared bool
+
+	total         uint64 // of the latest gap
+	mayRepeat     bool   // the current link is not the first, and has not reported a gap
+	wasUnattached bool   // the current link is not the first, and has not delivered a message
+}
+
+func (f *gapFilter) linkChanged() {
+	f.mayRepeat = !f.isShared
+	f.wasUnattached = true
+}
+
+// filter returns the gap to report with d, or nil.
+func (f *gapFilter) filter(d *Delivery) *Gap {
+	missedDirectMessages := f.wasUnattached && d.Sequence == 0
+	f.wasUnattached = false
+	g := GapOf(d.Raw)
+	if g == nil {
+		if missedDirectMessages {
+			return &Gap{UnknownCause: CauseDisconnected}
+		}
+		return nil
+	}
+	// A total that has gone down belongs to counters that have restarted, for example after a seek.
+	if f.mayRepeat && g.Total >= f.total {
+		g.keepLast(g.Total - f.total)
+	}
+	f.mayRepeat = false
+	f.total = g.Total
+	if g.Messages == 0 && g.PartitionedUnknown == 0 && g.UnknownCause == "" {
+		return nil
+	}
+	return g
+}
+
+// keepLast reduces the gap to at most n messages. With several causes, it cannot know which of them the others had.
+func (g *Gap) keepLast(n uint64) {
+	g.Messages = min(g.Messages, n)
+	for cause, count := range g.Causes {
+		g.Causes[cause] = min(count, n)
+	}
+	if n == 0 {
+		clear(g.Causes)
+	}
+}

@@ -1,0 +1,237 @@
+package client
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/rand"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+	"sync/atomic"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// Message is the content of a message. All fields are optional.
+type Message struct {
+	// Body is sent as one data section. In a received message it holds the data sections, or a string or binary value. Other
+	// AMQP values, such as a Python dict, are converted to JSON.
+	Body []byte
+	// Properties are the application properties, which selectors can test. The values are strings, booleans, numbers, times
+	// or byte slices.
+	Properties map[string]any
+
+	// ID identifies the message. The default is unique. Within the deduplication window, an address stores only the first
+	// message with a given ID and [Options.Name], and accepts later ones without storing them. So set an ID only to make a
+	// repeated publish harmless, and never give one to different messages.
+	ID string
+	// Subject summarizes the message, for the application.
+	Subject string
+	// ContentType is the MIME type of Body, such as "application/json".
+	ContentType string
+	// Group names a message group. A queue or shared subscription gives a group's messages to one consumer, in order.
+	Group string
+	// ReplyTo is the address for replies, and CorrelationID ties a reply to its request. [Client.Request] and
+	// [Delivery.Reply] set them.
+	ReplyTo       string
+	CorrelationID string
+
+	// TTL is how long a stored message may wait before it expires, from 1 ms to 49 days. 0 means no expiry.
+	TTL time.Duration
+	// Delay is how long the message waits before it can be delivered. It is not set in a received message.
+	Delay time.Duration
+
+	// Base, if set, supplies the parts of an AMQP message that have no field here, such as its priority or annotations. The
+	// fields above override it. Its contents must not change until the publish has its outcome.
+	Base *goamqp.Message
+}
+
+const (
+	annotationDelay = "x-opt-delivery-delay"
+	defaultPriority = 4 // AMQP 3.2.1; go-amqp would send 0
+	maxTTL          = math.MaxUint32 * time.Millisecond
+)
+
+// toAMQP returns the message in go-amqp's form. It copies the body and the map of properties, so that the caller can reuse them
+// while the message waits for its outcome.
+func (m *Message) toAMQP(ids *messageIDs) (*goamqp.Message, error) {
+	switch {
+	case m.TTL != 0 && (m.TTL < time.Millisecond || m.TTL > maxTTL):
+		return nil, fmt.Errorf("Message.TTL is %v; use 1ms to 49 days, or 0 for no expiry", m.TTL)
+	case m.Delay != 0 && m.Delay < time.Millisecond:
+		return nil, fmt.Errorf("Message.Delay is %v; use at least 1ms, or 0 for no delay", m.Delay)
+	}
+	// One allocation holds all the parts.
+	parts := &struct {
+		message    goamqp.Message
+		header     goamqp.MessageHeader
+		properties goamqp.MessageProperties
+	}{header: goamqp.MessageHeader{Durable: true, Priority: defaultPriority}}
+	out := &parts.message
+	if m.Base != nil {
+		*out = *m.Base
+		out.DeliveryTag = nil // that of a received message could collide with the link's own
+		parts.header = *cmp.Or(m.Base.Header, &parts.header)
+		parts.properties = *cmp.Or(m.Base.Properties, &parts.properties)
+	}
+	out.Header = &parts.header
+	out.Properties = &parts.properties
+
+	if baseHasBody := out.Data != nil || out.Value != nil || out.Sequence != nil; m.Body != nil || !baseHasBody {
+		out.Data = [][]byte{append([]byte{}, m.Body...)}
+		out.Value = nil
+		out.Sequence = nil
+	}
+	if len(m.Properties) > 0 {
+		out.ApplicationProperties = maps.Clone(m.Properties)
+	}
+	out.Header.TTL = cmp.Or(m.TTL, out.Header.TTL)
+	if m.Delay != 0 {
+		annotations := goamqp.Annotations{}
+		maps.Copy(annotations, out.Annotations)
+		annotations[annotationDelay] = m.Delay.Milliseconds()
+		out.Annotations = annotations
+	}
+	m.setProperties(out.Properties, ids)
+	return out, nil
+}
+
+func (m *Message) setProperties(p *goamqp.MessageProperties, ids *messageIDs) {
+	set := func(field **string, value string) {
+		if value != "" {
+			*field = new(value)
+		}
+	}
+	set(&p.Subject, m.Subject)
+	set(&p.ContentType, m.ContentType)
+	set(&p.GroupID, m.Group)
+	set(&p.ReplyTo, m.ReplyTo)
+	if m.CorrelationID != "" {
+		p.CorrelationID = m.CorrelationID
+	}
+	switch {
+	case m.ID != "":
+		p.MessageID = m.ID
+	case p.MessageID == nil:
+		p.MessageID = ids.next()
+	}
+}
+
+// fromAMQP returns the content of a received message, with which it shares memory.
+func fromAMQP(raw *goamqp.Message) Message {
+	m := Message{Body: bodyOf(raw), Properties: raw.ApplicationProperties}
+	if raw.Header != nil {
+		m.TTL = raw.Header.TTL
+	}
+	if p := raw.Properties; p != nil {
+		m.ID = idText(p.MessageID)
+		m.CorrelationID = idText(p.CorrelationID)
+		m.Subject = textOf(p.Subject)
+		m.ContentType = textOf(p.ContentType)
+		m.Group = textOf(p.GroupID)
+		m.ReplyTo = textOf(p.ReplyTo)
+	}
+	return m
+}
+
+func textOf(s *string) string {
+	if s == nil {
+		return ""
+	}
+	return *s
+}
+
+// idText returns a message-id or correlation-id (3.2.4) as text.
+func idText(id any) string {
+	switch id := id.(type) {
+	case nil:
+		return ""
+	case string:
+		return id
+	case []byte:
+		return fmt.Sprintf("%x", id)
+	}
+	return fmt.Sprint(id)
+}
+
+func bodyOf(raw *goamqp.Message) []byte {
+	value := raw.Value
+	if raw.Sequence != nil {
+		value = slices.Concat(raw.Sequence...)
+	}
+	switch v := value.(type) {
+	case nil:
+		return joinSections(raw.Data)
+	case []byte:
+		return v
+	case string:
+		return []byte(v)
+	}
+	if text, err := json.Marshal(value); err == nil {
+		return text
+	}
+	return fmt.Append(nil, value) // for example, a map with other keys than strings
+}
+
+// Decode decodes a message (AMQP 3.2), such as [Delivery.Encoded]. Unlike go-amqp, it never panics.
+//
+// go-amqp cannot represent some valid messages, such as one with a list as a map key. Decode then returns the reason, and a
+// message with those parts that it can decode, and with Posthouse's annotations. The message is never nil.
+func Decode(encoded []byte) (*goamqp.Message, error) {
+	m, err := unmarshal(encoded)
+	if err == nil {
+		return m, nil
+	}
+	var sections amqp.Sections
+	if sections.Scan(encoded) != nil {
+		_, _ = sections.ScanHead(encoded) // after a further error there are no sections
+	}
+	// A publisher's annotations may be what go-amqp fails on, so the node's are taken apart from them.
+	var head amqp.Message
+	for entries := sections.Map(amqp.SectionMessageAnnotations); entries.Next(); {
+		if key, _ := entries.Key().Text(); bytes.HasPrefix(key, []byte(amqp.ReservedPrefix)) {
+			value, _ := entries.Value().Value()
+			head.MessageAnnotations = append(head.MessageAnnotations, amqp.MapEntry{Key: amqp.Symbol(key), Value: value})
+		}
+	}
+	annotated, _ := unmarshal(head.Append(nil))
+	var decodable []byte
+	for _, section := range []amqp.Section{amqp.SectionHeader, amqp.SectionProperties, amqp.SectionApplicationProperties, amqp.SectionBody} {
+		if _, err := unmarshal(sections.Bytes(section)); err == nil {
+			decodable = append(decodable, sections.Bytes(section)...)
+		}
+	}
+	m, _ = unmarshal(decodable)
+	m.Annotations = annotated.Annotations
+	return m, err
+}
+
+// unmarshal decodes a message with go-amqp. The message is never nil.
+func unmarshal(encoded []byte) (m *goamqp.Message, err error) {
+	defer func() {
+		if reason := recover(); reason != nil {
+			err = fmt.Errorf("%v", reason)
+		}
+	}()
+	m = new(goamqp.Message)
+	return m, m.UnmarshalBinary(encoded)
+}
+
+// messageIDs makes IDs that are unique among all clients.
+type messageIDs struct {
+	prefix string
+	last   atomic.Uint64
+}
+
+func (ids *messageIDs) init() {
+	const randomChars = 16 // 80 bits; each stored message carries them
+	ids.prefix = rand.Text()[:randomChars] + "-"
+}
+
+func (ids *messageIDs) next() string { return ids.prefix + strconv.FormatUint(ids.last.Add(1), 10) }

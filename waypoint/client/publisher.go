@@ -1,0 +1,322 @@
+package client
+
+// A Publisher hands each message to its outbox, which holds it until it has a result. One goroutine takes the messages from
+// there in order, and sends them on the current link. When the link ends, that goroutine attaches another and starts again
+// with the oldest message. The link names a producer and each message has an ID, so the cluster stores a resent message
+// only once.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+)
+
+// PublisherOptions configures a [Publisher].
+type PublisherOptions struct {
+	// Queue says that the address is a queue, and creates it if it does not exist. Without it, an address that is not a queue
+	// yet is a topic, which keeps messages only for its subscriptions.
+	Queue bool
+	// Window is the most messages that can be without an outcome. The default is 1,000. Their bodies are also limited to
+	// 64 MiB in all, or to one message.
+	Window int
+}
+
+// Publisher sends messages to one address, in order. It is safe for concurrent use.
+type Publisher struct {
+	client  *Client
+	address string // empty for an anonymous link, whose messages name their addresses
+	isQueue bool
+	outbox  *outbox
+
+	// ctx ends when the publisher or its client stops.
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+	close  func() error
+
+	// anycast is set once the node has said that it cannot deduplicate the address.
+	anycast     atomic.Bool
+	dedupWindow atomic.Pointer[DedupWindow]
+}
+
+// Publish sends a message to an address, and waits for its outcome. See [Publisher.Publish] for what the result means.
+//
+// An address is a topic unless it is a queue already, or the policy says otherwise. To create a queue on first use, write
+// "/queues/jobs" or use [PublisherOptions.Queue].
+func (c *Client) Publish(ctx context.Context, address string, m Message) error {
+	out, err := c.addressed(address, m)
+	if err == nil {
+		err = c.relay.publish(ctx, out)
+	}
+	return publishError(address, err)
+}
+
+// addressed returns m for an anonymous link.
+func (c *Client) addressed(address string, m Message) (*goamqp.Message, error) {
+	if address == "" {
+		return nil, errNoAddress
+	}
+	out, err := m.toAMQP(&c.ids)
+	if err != nil {
+		return nil, err
+	}
+	out.Properties.To = &address
+	return out, nil
+}
+
+var errNoAddress = errors.New("the address is empty; name a topic or a queue")
+
+func publishError(address string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("publish to %s: %w", address, err)
+}
+
+// NewPublisher returns a publisher for an address. It fails if the user may not publish there. options can be nil.
+func (c *Client) NewPublisher(ctx context.Context, address string, options *PublisherOptions) (*Publisher, error) {
+	var o PublisherOptions
+	if options != nil {
+		o = *options
+	}
+	switch {
+	case address == "":
+		return nil, errNoAddress
+	case o.Window < 0:
+		return nil, fmt.Errorf("PublisherOptions.Window is %d; use a positive number, or 0 for the default", o.Window)
+	}
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	p := newPublisher(c, address, o)
+	l, err := p.attach(ctx, isOutage)
+	if err != nil {
+		p.cancel(err)
+		return nil, publishError(address, err)
+	}
+	go p.run(l)
+	if err := c.adopt(p); err != nil {
+		p.Close()
+		return nil, err
+	}
+	return p, nil
+}
+
+// newPublisher returns a publisher that sends nothing until its method run is started.
+func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
+	p := &Publisher{client: c, address: address, isQueue: o.Queue}
+	p.outbox = newOutbox(address, o.Window, c.options.Timeout, c.outage)
+	p.ctx, p.cancel = context.WithCancelCause(c.ctx)
+	p.close = sync.OnceValue(p.flushAndStop)
+	return p
+}
+
+// Publish sends a message and waits for its outcome. nil means accepted: each queue and durable subscription of the address
+// has the message on a quorum of disks. A topic with neither passes it to its current subscribers, if it has any.
+//
+// Publish waits through a failover or a loss of the quorum, until ctx ends or, if that has no deadline, for
+// [Options.Timeout]. It does not wait for a full queue or disk: that is a temporary [*Error].
+//
+// After an error the message was not stored, unless the error matches [ErrOutcomeUnknown].
+func (p *Publisher) Publish(ctx context.Context, m Message) error {
+	out, err := m.toAMQP(&p.client.ids)
+	if err == nil {
+		err = p.publish(ctx, out)
+	}
+	return publishError(p.address, err)
+}
+
+func (p *Publisher) publish(ctx context.Context, m *goamqp.Message) error {
+	ctx, cancel := p.client.withTimeout(ctx)
+	defer cancel()
+	r, err := p.outbox.add(ctx, m, false)
+	if err != nil {
+		return err
+	}
+	select {
+	case <-r.done:
+	case <-ctx.Done():
+		p.outbox.abandon(r, context.Cause(ctx))
+		<-r.done
+	}
+	return r.err
+}
+
+// PublishAsync sends a message without waiting for its outcome, which is much faster than [Publisher.Publish]. Get the
+// outcome from the receipt, or call [Publisher.Flush] after many messages. The caller may reuse m's body at once.
+//
+// PublishAsync blocks while the window is full, until ctx ends. If it returns an error, the message was not sent. If no
+// message of the publisher gets an outcome for [Options.Timeout], all that are waiting fail.
+func (p *Publisher) PublishAsync(ctx context.Context, m Message) (*Receipt, error) {
+	out, err := m.toAMQP(&p.client.ids)
+	if err != nil {
+		return nil, publishError(p.address, err)
+	}
+	r, err := p.outbox.add(ctx, out, true)
+	return r, publishError(p.address, err)
+}
+
+// Flush waits until the messages that were published before it have their outcomes. It returns nil if every message of
+// PublishAsync since the last Flush was accepted. Otherwise it returns the number of failures, and wraps the first.
+func (p *Publisher) Flush(ctx context.Context) error {
+	return publishError(p.address, p.outbox.flush(ctx))
+}
+
+// Close refuses further messages, and then does what [Publisher.Flush] does.
+func (p *Publisher) Close() error { return p.close() }
+
+func (p *Publisher) flushAndStop() error {
+	closed := fmt.Errorf("the publisher is %w", ErrClosed)
+	p.outbox.refuse(closed)
+	// Each message is bounded by its caller's context or by Options.Timeout.
+	err := p.Flush(context.Background())
+	p.cancel(closed)
+	p.client.forget(p)
+	return err
+}
+
+// DedupWindow bounds how long the cluster remembers a message's ID: by time, and by the number of the producer's later
+// messages to the same address.
+type DedupWindow struct {
+	Time     time.Duration
+	Messages uint64
+}
+
+// DedupWindow returns the window that the node has announced. It is zero if the address stores nothing.
+func (p *Publisher) DedupWindow() DedupWindow { return *p.dedupWindow.Load() }
+
+// Link properties of a sender.
+const (
+	propProducer         = "posthouse:producer"
+	propProducerWindow   = "posthouse:producer-window" // in milliseconds
+	propProducerMessages = "posthouse:producer-messages"
+)
+
+// attach attaches a sender. It tries again after each error for which retry returns true.
+func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, error) {
+	l, err := p.client.attach(ctx, func(err error) bool {
+		// A balanced, closest or temporary address stores nothing, so it refuses a producer name.
+		if e, ok := errors.AsType[*Error](err); ok && e.Info["property"] == propProducer && !p.anycast.Swap(true) {
+			return true
+		}
+		p.outbox.setObstacle(err)
+		return retry(err)
+	}, p.open)
+	if err != nil {
+		return nil, err
+	}
+	properties := l.sender.Properties()
+	p.dedupWindow.Store(&DedupWindow{Time: duration(properties[propProducerWindow]), Messages: unsigned(properties[propProducerMessages])})
+	return l, nil
+}
+
+func (p *Publisher) open(l *link) error {
+	o := goamqp.SenderOptions{SettlementMode: new(goamqp.SenderSettleModeUnsettled)}
+	if !p.anycast.Load() {
+		o.Properties = map[string]any{propProducer: p.client.options.Name}
+	}
+	if p.isQueue {
+		o.TargetCapabilities = []string{capabilityQueue}
+	}
+	return l.openSender(p.address, o)
+}
+
+// run sends messages until p.ctx ends, beginning on l, which can be nil. It attaches a link only when there is a message for it.
+// So a publisher whose queue was removed works again once the queue is back.
+func (p *Publisher) run(l *link) {
+	for p.ctx.Err() == nil {
+		var err error
+		if l != nil {
+			err = p.sendOn(l)
+			// A link that the node ends again and again must not become a busy loop.
+			new(backoff).sleep(p.ctx, l.conn.ctx.Done())
+			l = nil
+		} else if p.outbox.awaitMessage(p.ctx) {
+			l, err = p.attach(p.ctx, IsTemporary)
+		}
+		if err != nil && !IsTemporary(err) && p.ctx.Err() == nil {
+			p.outbox.failAll(err)
+		}
+	}
+	if l != nil {
+		l.discard()
+	}
+	p.outbox.refuse(context.Cause(p.ctx))
+	p.outbox.failAll(context.Cause(p.ctx))
+}
+
+// lateOutcomeWait is how long outcomes are awaited after their link has ended. They may still be queued inside go-amqp.
+const lateOutcomeWait = time.Second
+
+// sendOn sends messages on l until it ends, and returns the reason. The messages without an outcome stay in the outbox.
+func (p *Publisher) sendOn(l *link) error {
+	stop := context.AfterFunc(p.ctx, func() { l.end(context.Cause(p.ctx)) })
+	defer stop()
+	outcomesCtx, stopOutcomes := context.WithCancel(context.Background())
+	defer stopOutcomes()
+	var outcomes sync.WaitGroup
+	for {
+		r, m := p.outbox.beginSend(l)
+		if r == nil {
+			break
+		}
+		receipt, err := l.sender.SendWithReceipt(l.ctx, m, nil)
+		switch {
+		case err == nil:
+			p.outbox.endSend(r, true)
+			// Outcomes can come in any order, for example from the consumers of a balanced address.
+			outcomes.Go(func() {
+				if state, err := receipt.Wait(outcomesCtx); err == nil {
+					p.handleOutcome(r, state)
+				}
+			})
+		case endsLink(err) || !l.isOpen():
+			l.end(convertError(err))
+			// go-amqp reports an interrupted wait for credit like this. It has then not sent the message's last frame.
+			e, ok := err.(*goamqp.Error)
+			wasHeldBack := ok && e.Condition == goamqp.ErrCondTransferLimitExceeded
+			p.outbox.endSend(r, !wasHeldBack)
+		default:
+			// The message is too large or cannot be encoded, and the link is unharmed.
+			p.outbox.endSend(r, false)
+			p.outbox.finish(r, convertError(err))
+		}
+	}
+	l.discard()
+	timer := time.AfterFunc(lateOutcomeWait, stopOutcomes)
+	defer timer.Stop()
+	outcomes.Wait()
+	p.outbox.linkEnded(context.Cause(l.ctx))
+	return context.Cause(l.ctx)
+}
+
+// errModified is the error of a message whose direct consumer has failed it or was lost. That consumer may have seen it.
+var errModified = temporary(fmt.Errorf("the consumer did not finish the message; %w", ErrOutcomeUnknown))
+
+// handleOutcome completes a message with the outcome that the node has sent (AMQP 3.4), or has it sent again.
+func (p *Publisher) handleOutcome(r *Receipt, state goamqp.DeliveryState) {
+	switch s := state.(type) {
+	case *goamqp.StateAccepted:
+		p.outbox.settle(r, nil)
+	case *goamqp.StateReleased:
+		p.outbox.settle(r, ErrNoConsumer)
+	case *goamqp.StateRejected:
+		e := &Error{Condition: "rejected", Description: "the consumer gave no reason"}
+		if s.Error != nil {
+			e = newError(string(s.Error.Condition), s.Error.Description, s.Error.Info)
+		}
+		switch {
+		case e.lacksQuorum():
+			p.outbox.resendLater(r, e)
+		case e.Info["outcome-unknown"] != nil:
+			p.outbox.settle(r, fmt.Errorf("%w; %w", e, ErrOutcomeUnknown))
+		default:
+			p.outbox.settle(r, e)
+		}
+	default:
+		p.outbox.settle(r, errModified)
+	}
+}

@@ -1,0 +1,181 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+
+	goamqp "github.com/Azure/go-amqp"
+)
+
+// Request sends a message and waits for its reply, until ctx ends or, if that has no deadline, for [Options.Timeout]. The
+// reply needs no settling. Request sets m's ID, CorrelationID and ReplyTo, which must be empty.
+//
+// If the policy makes the address balanced, each request goes to one responder, and fails with [ErrNoConsumer] if there is
+// none. On a queue it waits for a responder. On a topic every subscriber gets it, and the first reply counts.
+//
+// The reply address ends with the connection. So a failover fails the requests that are waiting, with a temporary error that
+// matches [ErrOutcomeUnknown]. Repeat them if they are safe to run twice.
+func (c *Client) Request(ctx context.Context, address string, m Message) (*Delivery, error) {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	reply, err := c.request(ctx, address, m)
+	if err != nil {
+		return nil, fmt.Errorf("request to %s: %w", address, err)
+	}
+	return reply, nil
+}
+
+func (c *Client) request(ctx context.Context, address string, m Message) (*Delivery, error) {
+	if m.ID != "" || m.CorrelationID != "" || m.ReplyTo != "" {
+		return nil, errors.New("the message has an ID, CorrelationID or ReplyTo; leave them empty, because Request sets them")
+	}
+	l, err := c.replies.attach(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// Some responders copy the message-id into the reply's correlation-id, and others copy the correlation-id.
+	m.ID = c.ids.next()
+	m.CorrelationID = m.ID
+	m.ReplyTo = l.receiver.Address()
+	out, err := c.addressed(address, m)
+	if err != nil {
+		return nil, err
+	}
+	replies := c.replies.expect(m.ID)
+	defer c.replies.forget(m.ID)
+	r, err := c.calls.outbox.add(ctx, out, false)
+	if err != nil {
+		return nil, err
+	}
+	// A balanced address accepts a request only when its responder does, which can be before or after the reply.
+	outcome := r.done
+	for {
+		select {
+		case reply := <-replies:
+			c.calls.outbox.settle(r, nil) // it must not be sent again
+			return reply, nil
+		case <-outcome:
+			if r.err != nil {
+				return nil, r.err
+			}
+			outcome = nil
+			continue
+		case <-l.ctx.Done():
+			err = context.Cause(l.ctx)
+		case <-ctx.Done():
+			err = context.Cause(ctx)
+		}
+		c.calls.outbox.abandon(r, err)
+		if <-r.done; r.err != nil {
+			return nil, r.err
+		}
+		return nil, fmt.Errorf("%w: no responder has replied; %w", err, ErrOutcomeUnknown)
+	}
+}
+
+// Reply sends m to the delivery's ReplyTo address, and waits until it is accepted. It does not settle the delivery.
+//
+// If the requester has left, the error is [ErrNoConsumer] or an [*Error]. Acknowledge the request all the same, because a
+// retry would fail in the same way.
+func (d *Delivery) Reply(ctx context.Context, m Message) error {
+	if d.ReplyTo == "" {
+		return errors.New("cannot reply: the message has no reply-to address, so it is not a request")
+	}
+	out, err := d.client.addressed(d.ReplyTo, m)
+	if err == nil {
+		// These are copied as they are, because the requester may compare their AMQP types too.
+		if out.Properties.CorrelationID == nil {
+			out.Properties.CorrelationID = d.Raw.Properties.CorrelationID
+		}
+		if out.Properties.CorrelationID == nil {
+			out.Properties.CorrelationID = d.Raw.Properties.MessageID
+		}
+		err = d.client.calls.publish(ctx, out)
+	}
+	if err != nil {
+		return fmt.Errorf("reply: %w", err)
+	}
+	return nil
+}
+
+// replyCredit is the credit of the link for replies. It is read at once, so this bounds only what is in transit.
+const replyCredit = 1000
+
+// replyRouter receives the replies to all of a client's requests at one temporary address, and passes each to its request.
+type replyRouter struct {
+	client *Client
+
+	attaching chan struct{} // held by the goroutine that uses link
+	link      *link         // nil before the first request
+
+	mu      sync.Mutex
+	waiting map[string]chan<- *Delivery // by correlation ID
+}
+
+func (r *replyRouter) init(c *Client) {
+	r.client = c
+	r.attaching = make(chan struct{}, 1)
+	r.waiting = map[string]chan<- *Delivery{}
+}
+
+// attach returns the link for replies, and attaches one if there is none.
+func (r *replyRouter) attach(ctx context.Context) (*link, error) {
+	select {
+	case r.attaching <- struct{}{}:
+		defer func() { <-r.attaching }()
+	case <-ctx.Done():
+		return nil, waitError(ctx, r.client.outage())
+	}
+	if r.link != nil && r.link.isOpen() {
+		return r.link, nil
+	}
+	l, err := r.client.attach(ctx, isOutage, func(l *link) error {
+		return l.openReceiver("", goamqp.ReceiverOptions{DynamicAddress: true, Credit: replyCredit})
+	})
+	if err != nil {
+		return nil, err
+	}
+	r.link = l
+	go r.route(l)
+	return l, nil
+}
+
+// route passes on the replies from l until it ends. It drops those whose request has been answered or has timed out.
+func (r *replyRouter) route(l *link) {
+	defer l.discard()
+	for {
+		disguised, err := l.receiver.Receive(context.Background(), nil)
+		if err != nil {
+			l.end(convertError(err))
+			return
+		}
+		reply := newDelivery(r.client, l, disguised, l.receiver.Address())
+		if reply == nil {
+			continue
+		}
+		_ = reply.Ack() // a failure ends the next Receive
+		r.mu.Lock()
+		if request, ok := r.waiting[reply.CorrelationID]; ok {
+			delete(r.waiting, reply.CorrelationID)
+			request <- reply
+		}
+		r.mu.Unlock()
+	}
+}
+
+// expect returns a channel for the first reply with the given correlation ID. The caller must call forget.
+func (r *replyRouter) expect(id string) <-chan *Delivery {
+	replies := make(chan *Delivery, 1)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.waiting[id] = replies
+	return replies
+}
+
+func (r *replyRouter) forget(id string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.waiting, id)
+}

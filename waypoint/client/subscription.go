@@ -1,0 +1,259 @@
+package client
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"math"
+	"strconv"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+)
+
+// Subscription says which messages a consumer receives. There are three kinds:
+//
+//	Subscription{Address: "orders", Durable: "billing"} // every message, also those published while it is away
+//	Subscription{Address: "jobs", Queue: true}          // a share of a queue's messages
+//	Subscription{Address: "orders"}                     // the messages published while it is connected
+type Subscription struct {
+	// Address is a topic, a queue, or a pattern in which * matches one word and a final # any number, such as "orders.*".
+	Address string
+	// Durable names a durable subscription, which is created if it does not exist. Each user has its own names. If the name
+	// exists with another address or selector, subscribing fails and the subscription is unchanged.
+	Durable string
+	// Shared lets several consumers use the durable subscription at once, and gives each message to one of them. Without it, a
+	// second consumer takes over, and the first fails with a permanent error.
+	Shared bool
+	// Queue says that Address is a queue, and creates it if it does not exist.
+	Queue bool
+
+	// Selector passes only the messages whose properties match, such as "region = 'eu' AND total > 100". If it is empty, an
+	// existing durable subscription keeps its selector.
+	Selector string
+	// Limits bounds a durable subscription. The operator's settings take precedence, and the policy can lower the limits;
+	// [Consumer.Limits] has the effective ones. A queue's limits are set only by the operator and the policy.
+	Limits Limits
+	// Start is where a new subscription begins. A position in the past needs a policy that retains the address's messages.
+	Start Position
+
+	// Prefetch is the most messages that are fetched ahead of Receive. The default is 100, or 10 for a queue or a shared
+	// subscription. With 1, a consumer holds only the message that it is working on. Use that for slow jobs, and if a
+	// retried message must not be overtaken.
+	Prefetch int
+	// StopAfter, if positive, is the number of deliveries after which the consumer stops. It fetches no more than that.
+	StopAfter int
+}
+
+const (
+	defaultPrefetch = 100
+	// defaultSharedPrefetch is lower, because messages that wait at a busy consumer are withheld from idle ones.
+	defaultSharedPrefetch = 10
+)
+
+// Link properties and capabilities of a receiver.
+const (
+	propPrefix        = "posthouse:"
+	propSubscription  = propPrefix + "subscription"
+	propShared        = propPrefix + "shared"
+	propOnClose       = propPrefix + "on-close"
+	propOverflow      = propPrefix + "overflow"
+	propStart         = propPrefix + "start"
+	propStartIgnored  = propPrefix + "start-ignored"
+	propStartAdjusted = propPrefix + "start-adjusted"
+
+	capabilityQueue = "queue"
+)
+
+func (s *Subscription) validate() error {
+	switch {
+	case s.Address == "":
+		return errors.New("Subscription.Address is empty; name a topic, a queue or a pattern")
+	case s.Shared && s.Durable == "":
+		return errors.New("Subscription.Shared needs a name in Subscription.Durable; the consumers of a queue always share it")
+	case s.Queue && s.Durable != "":
+		return errors.New("Subscription.Queue and Subscription.Durable are both set; a queue is durable without a name")
+	case s.Queue && s.Limits != Limits{}:
+		return errors.New("a consumer cannot set the limits of a queue; use `posthouse subscription set` or the policy")
+	case s.Limits != Limits{} && s.Durable == "" && !s.isReplay():
+		return errors.New("Subscription.Limits needs a name in Subscription.Durable; without one, nothing is stored")
+	case s.Prefetch < 0 || s.Prefetch > math.MaxInt32:
+		return fmt.Errorf("Subscription.Prefetch is %d; use a positive number, or 0 for the default", s.Prefetch)
+	case s.StopAfter < 0:
+		return fmt.Errorf("Subscription.StopAfter is %d; use a positive number, or 0 to continue", s.StopAfter)
+	}
+	return s.Limits.validate()
+}
+
+// isReplay reports whether s reads retained messages without a durable subscription.
+func (s *Subscription) isReplay() bool { return s.Durable == "" && s.Start != Position{} }
+
+// hasOtherConsumers reports whether consumers can take turns at s's messages.
+func (s *Subscription) hasOtherConsumers() bool { return s.Queue || s.Shared }
+
+func (s *Subscription) prefetch() int {
+	if s.hasOtherConsumers() {
+		return cmp.Or(s.Prefetch, defaultSharedPrefetch)
+	}
+	return cmp.Or(s.Prefetch, defaultPrefetch)
+}
+
+// receiverOptions returns the options of a link that grants no credit by itself, and whose closing keeps the subscription.
+func (s *Subscription) receiverOptions() goamqp.ReceiverOptions {
+	o := goamqp.ReceiverOptions{Credit: -1, Properties: s.Limits.linkProperties()}
+	if s.Durable != "" {
+		o.SourceDurability = goamqp.DurabilityUnsettledState
+		o.SourceExpiryPolicy = goamqp.ExpiryPolicyNever
+		o.Properties[propSubscription] = s.Durable
+		o.Properties[propOnClose] = "keep"
+	}
+	if s.Shared {
+		o.Properties[propShared] = true
+	}
+	if s.Queue {
+		o.SourceCapabilities = []string{capabilityQueue}
+	}
+	if s.Selector != "" {
+		o.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter(s.Selector)}
+	}
+	if s.Start != (Position{}) {
+		o.Properties[propStart] = s.Start.text
+	}
+	return o
+}
+
+// Position is a place in the history of an address. The zero value is the next message to be published.
+type Position struct{ text string }
+
+// Earliest returns the position of the oldest retained message.
+func Earliest() Position { return Position{"earliest"} }
+
+// AtTime returns the position of the first message that was stored at or after t.
+func AtTime(t time.Time) Position { return Position{t.UTC().Format(time.RFC3339Nano)} }
+
+// Ago returns the position of the first message that was stored within the last d, by the cluster's clock.
+func Ago(d time.Duration) Position { return Position{fmt.Sprintf("-%dms", d.Milliseconds())} }
+
+// AtSequence returns the position of the first message whose [Delivery.Sequence] is at least sequence.
+func AtSequence(sequence uint64) Position { return Position{strconv.FormatUint(sequence, 10)} }
+
+// String returns the position in the form of the link property posthouse:start.
+func (p Position) String() string { return cmp.Or(p.text, "latest") }
+
+// Unlimited turns off a limit, if the policy allows that. It fits every numeric field of [Limits].
+const Unlimited = -1
+
+// Limits bounds a durable subscription. A zero field leaves the limit to the policy, whose built-in default is given below.
+// Durations have a resolution of one millisecond.
+type Limits struct {
+	// MaxMessages and MaxBytes bound the backlog: 100,000 messages and 1 GiB.
+	MaxMessages int64
+	MaxBytes    int64
+	// Overflow says what happens at MaxMessages or MaxBytes: DropOldest.
+	Overflow Overflow
+	// MaxAge is the age at which a message is dropped: 7 days.
+	MaxAge time.Duration
+
+	// MaxDeliveries is the number of failed deliveries after which a message is dropped or becomes a dead letter: unlimited.
+	MaxDeliveries int64
+	// RedeliveryDelay is the wait after a failed delivery: 10 ms. It doubles with each failure, up to MaxRedeliveryDelay: 5 s.
+	RedeliveryDelay    time.Duration
+	MaxRedeliveryDelay time.Duration
+	// AckTimeout is the time to settle a delivery, after which it counts as failed: unlimited.
+	AckTimeout time.Duration
+
+	// MaxInFlight bounds the unsettled deliveries of one consumer: 1,000.
+	MaxInFlight int64
+	// MaxActiveConsumers is the number of consumers of a shared subscription that get messages, while the others stand by:
+	// unlimited.
+	MaxActiveConsumers int64
+	// ExpiresAfter is the time without a consumer after which the subscription is deleted: unlimited.
+	ExpiresAfter time.Duration
+}
+
+// Overflow is what a full backlog does with a new message. Dropped messages are reported as a [Gap].
+type Overflow string
+
+// The overflow modes.
+const (
+	DropOldest Overflow = "drop-oldest"
+	DropNewest Overflow = "drop-newest" // until the backlog is down to 90% of the limit
+	Suspend    Overflow = "suspend"     // drop new messages until an operator resumes the subscription
+	Reject     Overflow = "reject"      // reject publishers; the policy must allow this
+)
+
+// limitField ties a numeric field of Limits to its link property.
+type limitField struct {
+	field    string
+	property string
+	value    *int64
+	unit     int64 // the value that 1 in the property stands for
+}
+
+func (l *Limits) fields() []limitField {
+	const ms = int64(time.Millisecond)
+	return []limitField{
+		{"MaxMessages", "max-messages", &l.MaxMessages, 1},
+		{"MaxBytes", "max-bytes", &l.MaxBytes, 1},
+		{"MaxAge", "max-age", (*int64)(&l.MaxAge), ms},
+		{"MaxDeliveries", "max-deliveries", &l.MaxDeliveries, 1},
+		{"RedeliveryDelay", "redelivery-delay", (*int64)(&l.RedeliveryDelay), ms},
+		{"MaxRedeliveryDelay", "max-redelivery-delay", (*int64)(&l.MaxRedeliveryDelay), ms},
+		{"AckTimeout", "ack-timeout", (*int64)(&l.AckTimeout), ms},
+		{"MaxInFlight", "max-in-flight", &l.MaxInFlight, 1},
+		{"MaxActiveConsumers", "max-active-consumers", &l.MaxActiveConsumers, 1},
+		{"ExpiresAfter", "expires-after", (*int64)(&l.ExpiresAfter), ms},
+	}
+}
+
+func (l *Limits) validate() error {
+	for _, f := range l.fields() {
+		switch n := *f.value; {
+		case n < Unlimited:
+			return fmt.Errorf("Limits.%s is negative; use a positive value, 0 for the default, or client.Unlimited", f.field)
+		case n > 0 && n < f.unit:
+			// A plain number such as 3600 compiles, and means nanoseconds.
+			return fmt.Errorf("Limits.%s is %v, which is under 1ms; write a duration such as 12 * time.Hour", f.field, time.Duration(n))
+		}
+	}
+	return nil
+}
+
+// linkProperties returns a link property for each limit that is set.
+func (l *Limits) linkProperties() map[string]any {
+	properties := map[string]any{}
+	for _, f := range l.fields() {
+		switch {
+		case *f.value == Unlimited:
+			properties[propPrefix+f.property] = "none"
+		case *f.value > 0:
+			properties[propPrefix+f.property] = *f.value / f.unit
+		}
+	}
+	if l.Overflow != "" {
+		properties[propOverflow] = string(l.Overflow)
+	}
+	return properties
+}
+
+// limitsOf returns the limits in the properties of an attach response. They are zero for a link that stores nothing.
+func limitsOf(properties map[string]any) Limits {
+	var l Limits
+	overflow, isStored := properties[propOverflow].(string)
+	if !isStored {
+		return l
+	}
+	l.Overflow = Overflow(overflow)
+	for _, f := range l.fields() {
+		*f.value = Unlimited
+		if n := unsigned(properties[propPrefix+f.property]); n > 0 && n <= uint64(math.MaxInt64/f.unit) {
+			*f.value = int64(n) * f.unit
+		}
+	}
+	return l
+}
+
+// duration converts an AMQP integer of milliseconds.
+func duration(ms any) time.Duration {
+	return time.Duration(min(unsigned(ms), uint64(math.MaxInt64/time.Millisecond))) * time.Millisecond
+}
