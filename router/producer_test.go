@@ -299,3 +299,40 @@ func guardWithUsers(t *testing.T, users ...string) *auth.Guard {
 	}
 	return guard
 }
+
+// A producer resends from a rejected message on, so the later ones must not be stored first. One that leaves for any other
+// reason may not want outcomes at all.
+func TestG03ProducerThatLeavesAfterALossOfQuorumWithdrawsItsWaitingMessages(t *testing.T) {
+	for reason, wantWithdrawn := range map[string]bool{"no-quorum": true, "limit": false} {
+		st, publishes := readingStore()
+		r := start(t, withStore(st))[0]
+		ctx := background(t)
+		sender := senderAs(t, r, "", "c", "a", producerOptions("p"))
+		first, err := sender.SendWithReceipt(ctx, withID(uint64(1)), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := sender.SendWithReceipt(ctx, withID(uint64(2)), nil); err != nil {
+			t.Fatal(err)
+		}
+		rejected := <-publishes
+		waiting := <-publishes
+		rejected.Receipt.Done(store.Result{Kind: store.Rejected, Err: &amqp.Error{Info: map[amqp.Symbol]any{"reason": reason}}})
+		if _, err := first.Wait(ctx); err != nil {
+			t.Fatal(err)
+		}
+		if err := sender.Close(ctx); err != nil {
+			t.Fatal(err)
+		}
+		isWithdrawn := func() bool {
+			select {
+			case <-waiting.Cancel:
+				return true
+			default:
+				return false
+			}
+		}
+		eventually(t, "the second message is withdrawn only after no-quorum", func() bool { return isWithdrawn() == wantWithdrawn })
+		waiting.Receipt.Done(store.Result{Kind: store.Committed})
+	}
+}

@@ -107,6 +107,14 @@ func (e *Error) lacksQuorum() bool {
 	return e.Reason == "no-quorum" || e.Reason == "isolated"
 }
 
+// retryAfter returns the pause that a node has advised in err, or 0.
+func retryAfter(err error) time.Duration {
+	if e, ok := errors.AsType[*Error](err); ok {
+		return e.RetryAfter
+	}
+	return 0
+}
+
 func newError(condition, description string, info map[string]any) *Error {
 	e := &Error{Condition: condition, Description: description, Info: info}
 	e.Reason, _ = info["reason"].(string)

@@ -170,11 +170,6 @@ func (o *outbox) beginSend(l *link) (*Receipt, *goamqp.Message) {
 func (o *outbox) take(l *link) (*Receipt, *goamqp.Message) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	// Later messages to the same address must not overtake rejected ones. On an anonymous link each caller waits for its
-	// own message, so there is no order to keep, and other addresses should not wait.
-	if o.resendTimer != nil && o.address != "" {
-		return nil, nil
-	}
 	for o.next != nil {
 		r := o.next.Value.(*Receipt)
 		o.next = o.next.Next()
@@ -211,7 +206,7 @@ func (o *outbox) linkEnded(cause error) {
 	o.obstacle = cause
 }
 
-// resendLater has a message sent again after a pause, because the node has rejected it for lack of a quorum.
+// resendLater has a message sent again, on the next link or after a pause, because the node has rejected it for lack of a quorum.
 func (o *outbox) resendLater(r *Receipt, rejection *Error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -232,7 +232,8 @@ func (p *Publisher) run(l *link) {
 		if l != nil {
 			err = p.sendOn(l)
 			// A link that the node ends again and again must not become a busy loop.
-			new(backoff).sleep(p.ctx, l.conn.ctx.Done())
+			pause := backoff{last: retryAfter(err)}
+			pause.sleep(p.ctx, l.conn.ctx.Done())
 			l = nil
 		} else if p.outbox.awaitMessage(p.ctx) {
 			l, err = p.attach(p.ctx, IsTemporary)
@@ -270,7 +271,7 @@ func (p *Publisher) sendOn(l *link) error {
 			// Outcomes can come in any order, for example from the consumers of a balanced address.
 			outcomes.Go(func() {
 				if state, err := receipt.Wait(outcomesCtx); err == nil {
-					p.handleOutcome(r, state)
+					p.handleOutcome(l, r, state)
 				}
 			})
 		case endsLink(err) || !l.isOpen():
@@ -297,7 +298,7 @@ func (p *Publisher) sendOn(l *link) error {
 var errModified = temporary(fmt.Errorf("the consumer did not finish the message; %w", ErrOutcomeUnknown))
 
 // handleOutcome completes a message with the outcome that the node has sent (AMQP 3.4), or has it sent again.
-func (p *Publisher) handleOutcome(r *Receipt, state goamqp.DeliveryState) {
+func (p *Publisher) handleOutcome(l *link, r *Receipt, state goamqp.DeliveryState) {
 	switch s := state.(type) {
 	case *goamqp.StateAccepted:
 		p.outbox.settle(r, nil)
@@ -311,6 +312,11 @@ func (p *Publisher) handleOutcome(r *Receipt, state goamqp.DeliveryState) {
 		switch {
 		case e.lacksQuorum():
 			p.outbox.resendLater(r, e)
+			// The node still holds later messages, which would overtake this one if the quorum returned now. It withdraws
+			// them when the link ends. An anonymous link has no order to keep, because each caller waits for its own message.
+			if p.address != "" {
+				l.end(e)
+			}
 		case e.Info["outcome-unknown"] != nil:
 			p.outbox.settle(r, fmt.Errorf("%w; %w", e, ErrOutcomeUnknown))
 		default:

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -199,6 +200,9 @@ func (d *Delivery) storeDone(result store.Result) {
 	}
 	d.mu.Lock()
 	d.outcome.mergeStored(result)
+	if r, ok := d.source.origin.(*route); ok && lacksQuorum(result) {
+		r.p.lackedQuorum.Store(true)
+	}
 	if result.Kind == store.Unknown {
 		// Any outcome might be wrong, so a publisher that waits for one loses its link instead. If the publisher has
 		// settled, the delivery ends normally and returns its credit. The calls are deferred because they must run
@@ -311,4 +315,9 @@ func (d *Delivery) ensureRemoteHead(to, path *amqp.Change) error {
 		return nil
 	}
 	return d.encodeRemoteHead(nil, to, path)
+}
+
+// lacksQuorum reports whether the store has rejected a message because it cannot reach a quorum.
+func lacksQuorum(result store.Result) bool {
+	return result.Kind == store.Rejected && result.Err != nil && result.Err.Info["reason"] == model.ReasonNoQuorum.String()
 }

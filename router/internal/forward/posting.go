@@ -233,6 +233,7 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	publishes := make([]store.Publish, len(c.stored))
 	for i, m := range c.stored {
 		publishes[i] = m.storePublish()
+		publishes[i].Cancel = nil // a commit stores all of its messages or none, whatever becomes of their links
 	}
 	return publishes, nil
 }

@@ -33,7 +33,11 @@ type Publisher struct {
 	memory  *usermem.User
 	expects store.AddressType // from the target's capabilities
 	bridge  bool              // see PublisherOptions.Bridge
-	gone    chan struct{}     // closed with the link; nil unless it is a bridge's
+
+	// withdrawn is closed when the link is gone, if its messages that wait in the store must not be stored any more. It is nil
+	// unless the link is a bridge's or names a producer. See withdrawsWaitingMessages.
+	withdrawn    chan struct{}
+	lackedQuorum atomic.Bool // the store has rejected one of the link's messages for lack of a quorum
 
 	discardsUnmatched bool // see PublisherOptions.DiscardUnmatched
 	access            publisherAccess
@@ -95,7 +99,9 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	link.Pin() // until depart
 	if opts.Bridge {
 		p.discardsUnmatched = opts.DiscardUnmatched
-		p.gone = make(chan struct{})
+	}
+	if opts.Bridge || opts.Producer != nil {
+		p.withdrawn = make(chan struct{})
 	}
 	p.access.actor = opts.Actor
 	p.calls = opts.Calls
@@ -134,8 +140,8 @@ func (p *Publisher) Start() {
 func (p *Publisher) Close(how endpoint.Detached) {
 	f := p.fwd
 	f.publishers.Remove(p)
-	if p.bridge {
-		close(p.gone)
+	if p.withdrawsWaitingMessages() {
+		close(p.withdrawn)
 	}
 	if p.relay != nil {
 		f.relays.Remove(p)
@@ -154,6 +160,15 @@ func (p *Publisher) Close(how endpoint.Detached) {
 	}
 	p.discardBlocked(how.Orderly, p.link.Conn().Batch())
 	p.depart()
+}
+
+// withdrawsWaitingMessages reports whether the messages that wait in the store are withdrawn when the link ends.
+//
+// A bridge's messages may wait for room indefinitely, and the broker delivers them again. A producer that leaves after a
+// rejection for lack of a quorum sends everything again from the rejected message on. If the later ones still waited here, they
+// would overtake it when the quorum returns (G3). Other publishers may leave without waiting for their outcomes.
+func (p *Publisher) withdrawsWaitingMessages() bool {
+	return p.bridge || (p.producer != nil && p.lackedQuorum.Load())
 }
 
 // Settled handles a delivery that the client has settled. It runs on the connection's reader goroutine.

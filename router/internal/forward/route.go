@@ -362,10 +362,12 @@ func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
 		Address: r.address.Name, Type: r.publishType(d), Payload: payload, Admitted: true,
 		Key: d.envelope.key, Client: d.envelope.client, User: d.envelope.user,
 	}
+	// A client does not send a presettled message again.
+	if r.p.bridge || !d.source.settled {
+		publish.Cancel = r.p.withdrawn
+	}
 	if r.p.bridge {
-		// The message may wait for room indefinitely. Once the link is gone the broker delivers it again, so this copy must go.
 		publish.User = store.BridgeUser
-		publish.Cancel = r.p.gone
 		publish.DiscardUnmatched = r.p.discardsUnmatched
 		publish.HasReceiver = r.address.hasSubscriber(d)
 	}

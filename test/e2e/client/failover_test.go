@@ -61,7 +61,7 @@ func startTraffic(t *testing.T, c *client.Client, address string) *traffic {
 	var consumers sync.WaitGroup
 	t.Cleanup(consumers.Wait)
 	for _, s := range []client.Subscription{{Address: address, Queue: true}, {Address: address, Durable: address}} {
-		r := &record{t: t, name: fmt.Sprintf("%+v", s), ordered: !s.Queue, sequence: map[int]uint64{}}
+		r := &record{t: t, name: fmt.Sprintf("the consumer with Queue=%t", s.Queue), ordered: !s.Queue, sequence: map[int]uint64{}}
 		tr.records = append(tr.records, r)
 		check(t, must(c.Subscribe(t.Context(), s))(t).Close())
 		consumers.Go(func() {
