@@ -17,7 +17,7 @@ lint: ## golangci-lint and the other static checks
 	bash .ci/run lint
 check: ## the CI gate
 	bash .ci/run
-soak: ## the slow tests, about 3 hours
+soak: ## the slow tests, about 4 hours
 	bash .ci/run soak
 demo: ## three nodes, a killed leader, nothing lost
 	go run ./cmd/posthouse demo

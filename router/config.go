@@ -138,8 +138,7 @@ func (c Config) Validate() error {
 		return errors.New("router: Config.Peers requires Cluster and Nodes")
 	case len(c.Connectors) > 0 && c.Cluster == "":
 		return errors.New("router: Config.Connectors requires Cluster")
-	case c.Edge != nil && (c.Cluster == "" || len(c.Edge.Uplinks) == 0 || c.Edge.DecodePolicies == nil ||
-		len(c.Peers)+len(c.Connectors) > 0 || c.Store != nil):
+	case c.Edge != nil && !c.fitsAnEdge():
 		return errors.New("router: an edge requires Cluster, Edge.Uplinks and Edge.DecodePolicies, " +
 			"and cannot have Peers, Connectors or Store")
 	case slices.ContainsFunc(c.Connectors, func(x Connector) bool { return x.Address == "" || x.Cost == 0 }):
@@ -219,3 +218,10 @@ type (
 	// NodeInfo describes an interior router.
 	NodeInfo = peering.NodeInfo
 )
+
+// fitsAnEdge reports whether c, whose Edge is set, has all that an edge needs and nothing of an interior router.
+func (c *Config) fitsAnEdge() bool {
+	isComplete := c.Cluster != "" && len(c.Edge.Uplinks) > 0 && c.Edge.DecodePolicies != nil
+	hasInteriorParts := len(c.Peers)+len(c.Connectors) > 0 || c.Store != nil
+	return isComplete && !hasInteriorParts
+}

@@ -76,8 +76,14 @@ func (g *Guard) TrustsAll() bool { return g.cfg.Members == nil }
 
 // Trusts reports whether a router is exempt from grants. The result changes with the member list.
 func (g *Guard) Trusts(router string) bool {
-	return g.TrustsAll() || (!g.Removed(router) && (slices.Contains(g.Members().Names, router) ||
-		slices.ContainsFunc(g.cfg.Members, func(p string) bool { return matchName(p, router) })))
+	switch {
+	case g.TrustsAll():
+		return true
+	case g.Removed(router):
+		return false // even if the configuration still names it
+	}
+	matches := func(pattern string) bool { return matchName(pattern, router) }
+	return slices.Contains(g.Members().Names, router) || slices.ContainsFunc(g.cfg.Members, matches)
 }
 
 // Removed reports whether another router has the name of a former member. No grant applies to such a router.

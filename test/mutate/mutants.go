@@ -609,7 +609,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "removed-member-stays-trusted", guarantee: "G13",
-		edits: []edit{{"router/auth/members.go", `!g.Removed(router) && (slices`, `(slices`}},
+		edits: []edit{{"router/auth/members.go", `case g.Removed(router):`, `case false:`}},
 		pkg:   "./router/auth", test: "TestG13TrustFollowsTheMembers",
 		assertion: `wrong trust`,
 	},

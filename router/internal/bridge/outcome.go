@@ -89,8 +89,12 @@ const reasonLoop = "loop"
 
 // isPermanent reports whether a router's rejection is about the message itself, so that a retry cannot succeed.
 func isPermanent(err *amqp.Error) bool {
-	return err != nil && (err.Condition == amqp.ErrCondDecodeError || err.Condition == amqp.ErrCondInvalidField ||
-		err.Condition == amqp.ErrCondMessageSizeExceeded || err.Info["reason"] == "size" || err.Info["reason"] == reasonLoop)
+	if err == nil {
+		return false
+	}
+	isMalformed := err.Condition == amqp.ErrCondDecodeError || err.Condition == amqp.ErrCondInvalidField
+	isTooLarge := err.Condition == amqp.ErrCondMessageSizeExceeded || err.Info["reason"] == "size"
+	return isMalformed || isTooLarge || err.Info["reason"] == reasonLoop
 }
 
 func describe(state amqp.DeliveryState) string {
