@@ -10,9 +10,13 @@ import (
 	"io/fs"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
+	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -28,9 +32,11 @@ const (
 )
 
 var (
-	codeBlock = regexp.MustCompile("(?ms)^(<!-- not run[^\n]*\n)?```(\\w*)\n(.*?)^```$")
+	codeBlock = regexp.MustCompile("(?ms)^(<!-- [^\n]*\n)?```(\\w*)\n(.*?)^```$")
 	loopback  = regexp.MustCompile(`127\.0\.0\.1:\d+`)
 	fileName  = regexp.MustCompile(`^# (\S+\.yaml)\n`)
+
+	killCommand = regexp.MustCompile(`^kill -(KILL|STOP|CONT) %(\d)$`)
 )
 
 func TestMain(m *testing.M) {
@@ -46,80 +52,151 @@ func TestMain(m *testing.M) {
 //   - In a console block, a line that starts with "$ " is a command for sh, and must succeed. Every other line must
 //     appear in that command's output, where "..." matches anything.
 //   - A command that ends with "&" starts a node. A page that has none gets a node with default settings.
+//   - "kill -SIGNAL %N" signals the Nth node that the page has started.
+//   - After the comment "<!-- eventually -->", a command is repeated until its output has the lines.
 //   - An sh block is not run, and must follow a comment "<!-- not run: reason -->".
+//
+// A page can also have programs, which programs_test.go describes. This test runs those in Go.
 func TestExamplesRunAndPrintWhatThePagesShow(t *testing.T) {
-	bin, scripts := t.TempDir(), t.TempDir()
-	if err := os.Symlink(cluster.Binary(t), filepath.Join(bin, "posthouse")); err != nil {
-		t.Fatal(err)
-	}
+	var examples []*example
 	for path, text := range pages(t) {
-		if script := toScript(t, path, text); script != "" && path != deployGuide { // see TestDeployGuideWorksOnThreeRealNodes
-			name := strings.ReplaceAll(strings.TrimPrefix(path, "deploy/docs/"), "/", "-") + ".txt"
-			if err := os.WriteFile(filepath.Join(scripts, name), []byte(script), 0o600); err != nil {
-				t.Fatal(err)
-			}
+		if path != deployGuide { // see TestDeployGuideWorksOnThreeRealNodes
+			examples = append(examples, newExample(t, path, text, inGo))
+		}
+	}
+	runExamples(t, examples)
+}
+
+// runExamples builds the examples' Go code, and then runs the examples in parallel.
+func runExamples(t *testing.T, examples []*example) {
+	bin, scripts := t.TempDir(), t.TempDir()
+	must(t, os.Symlink(cluster.Binary(t), filepath.Join(bin, "posthouse")))
+	buildGo(t, bin, examples)
+	for _, e := range examples {
+		if script := e.script(); script != "" {
+			must(t, os.WriteFile(filepath.Join(scripts, e.name+".txt"), []byte(script), 0o600))
 		}
 	}
 	testscript.Run(t, testscript.Params{
-		Dir:  scripts,
-		Cmds: map[string]func(*testscript.TestScript, bool, []string){"ready": awaitReady},
+		Dir: scripts,
+		Cmds: map[string]func(*testscript.TestScript, bool, []string){
+			"ready": awaitReady, "signal": signalNode, "eventually": repeatUntilPrinted, "terminal": useTerminal,
+		},
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", bin+string(filepath.ListSeparator)+env.Getenv("PATH"))
 			env.Setenv("POSTHOUSE_CONTEXTS", filepath.Join(env.WorkDir, "contexts.yaml"))
+			env.Values[terminalsKey{}] = terminals{}
 			return os.Symlink(filepath.Join(testenv.Root(), "deploy"), filepath.Join(env.WorkDir, "deploy"))
 		},
 	})
 }
 
-// toScript converts a page's examples to a testscript, or returns "" if it has no commands. It replaces every loopback
-// address with a free one, so that pages can run in parallel.
-func toScript(t *testing.T, path, text string) string {
-	var lines []string
-	var files string
+// example is one run of a page's commands.
+type example struct {
+	t        *testing.T
+	name     string
+	language language
+	free     map[string]string // the replacement of each loopback address
+	steps    []step
+	files    string            // in the txtar format
+	goCode   map[string]string // by the directory of its package
+}
+
+// step is a command and the output that the page shows for it.
+type step struct {
+	comment string // of the block, without its delimiters
+	command string // empty if the block continues the output of a terminal
+	output  []string
+}
+
+// newExample reads a page. l chooses among its programs.
+func newExample(t *testing.T, path, text string, l language) *example {
+	name := strings.ReplaceAll(strings.TrimPrefix(path, "deploy/docs/"), "/", "-") + l.suffix
+	e := &example{t: t, name: name, language: l, free: map[string]string{}, goCode: map[string]string{}}
 	for _, m := range codeBlock.FindAllStringSubmatch(text, -1) {
-		notRun, language, body := m[1] != "", m[2], m[3]
+		comment := strings.TrimSuffix(strings.TrimPrefix(m[1], "<!-- "), " -->\n")
+		language, body := m[2], m[3]
 		switch name := fileName.FindStringSubmatch(body); {
 		case language == "console":
-			lines = append(lines, strings.Split(strings.TrimSpace(body), "\n")...)
+			e.steps = append(e.steps, parseSteps(comment, body)...)
 		case language == "yaml" && name != nil:
-			files += fmt.Sprintf("-- %s --\n%s", name[1], body)
-		case language == "sh" && !notRun:
+			e.files += fmt.Sprintf("-- %s --\n%s", name[1], body)
+		case language == "sh" && !strings.HasPrefix(comment, "not run"):
 			t.Errorf("%s: make this a console block, or say why it is not run:\n%s", path, body)
 		}
 	}
-	if len(lines) == 0 {
+	e.addPrograms(path, text)
+	return e
+}
+
+// parseSteps splits a console block at its commands.
+func parseSteps(comment, block string) []step {
+	var steps []step
+	for line := range strings.SplitSeq(strings.TrimSpace(block), "\n") {
+		if command, ok := strings.CutPrefix(line, "$ "); ok {
+			steps = append(steps, step{comment: comment, command: command})
+			continue
+		}
+		if len(steps) == 0 {
+			steps = append(steps, step{comment: comment})
+		}
+		last := &steps[len(steps)-1]
+		last.output = append(last.output, line)
+	}
+	return steps
+}
+
+func (s step) startsNode() bool { return strings.HasSuffix(s.command, " &") }
+
+// script returns the example as a testscript, or "" if it has no commands.
+func (e *example) script() string {
+	steps := e.steps
+	if len(steps) == 0 {
 		return ""
 	}
-	if !strings.Contains(strings.Join(lines, "\n")+"\n", " &\n") {
-		lines = append([]string{"$ posthouse serve &"}, lines...)
+	if !slices.ContainsFunc(steps, step.startsNode) {
+		steps = append([]step{{command: "posthouse serve &"}}, steps...)
 	}
 
 	var b strings.Builder
 	fmt.Fprintf(&b, "env POSTHOUSE_API=http://%s POSTHOUSE_URL=amqp://%s\n", defaultAdmin, defaultAMQP)
 	var starting []string
-	for _, line := range lines {
-		command, isCommand := strings.CutPrefix(line, "$ ")
-		switch node, isNode := strings.CutSuffix(command, " &"); {
-		case !isCommand:
-			fmt.Fprintf(&b, "stdout %s\n", quote(outputPattern(line)))
-		case isNode:
-			node, admin := withListeners(node, files)
+	for _, s := range steps {
+		if s.startsNode() {
+			node, admin := withListeners(strings.TrimSuffix(s.command, " &"), e.files)
 			fmt.Fprintf(&b, "exec sh -c %s &\n", quote("exec "+node))
 			starting = append(starting, admin)
+			continue
+		}
+		if len(starting) > 0 {
+			fmt.Fprintf(&b, "ready %s\n", strings.Join(starting, " "))
+			starting = nil
+		}
+		switch kill := killCommand.FindStringSubmatch(s.command); {
+		case kill != nil:
+			fmt.Fprintf(&b, "signal %s %s\n", kill[1], kill[2])
+		case s.usesProgram():
+			b.WriteString(e.programScript(s))
+		case s.comment == "eventually":
+			fmt.Fprintf(&b, "eventually %s %s\n", quote(s.command), quoteAll(s.output))
 		default:
-			if len(starting) > 0 {
-				fmt.Fprintf(&b, "ready %s\n", strings.Join(starting, " "))
-				starting = nil
+			fmt.Fprintf(&b, "exec sh -c %s\n", quote(s.command+" 2>&1"))
+			for _, line := range s.output {
+				fmt.Fprintf(&b, "stdout %s\n", quote(outputPattern(line)))
 			}
-			fmt.Fprintf(&b, "exec sh -c %s\n", quote(command+" 2>&1"))
 		}
 	}
-	free := map[string]string{}
-	return loopback.ReplaceAllStringFunc(b.String()+files, func(address string) string {
-		if free[address] == "" {
-			free[address] = cluster.Address(t)
+	return e.withFreeAddresses(b.String() + e.files)
+}
+
+// withFreeAddresses replaces the loopback addresses in text, in the same way throughout the example, so that examples can
+// run in parallel.
+func (e *example) withFreeAddresses(text string) string {
+	return loopback.ReplaceAllStringFunc(text, func(address string) string {
+		if e.free[address] == "" {
+			e.free[address] = cluster.Address(e.t)
 		}
-		return free[address]
+		return e.free[address]
 	})
 }
 
@@ -151,6 +228,68 @@ func outputPattern(line string) string {
 }
 
 func quote(s string) string { return "'" + strings.ReplaceAll(s, "'", "''") + "'" }
+
+func quoteAll(lines []string) string {
+	var quoted []string
+	for _, line := range lines {
+		quoted = append(quoted, quote(line))
+	}
+	return strings.Join(quoted, " ")
+}
+
+// signalNode is the script command "signal NAME N". It counts the nodes from 1, as a shell counts its jobs.
+func signalNode(ts *testscript.TestScript, _ bool, args []string) {
+	signals := map[string]syscall.Signal{"KILL": syscall.SIGKILL, "STOP": syscall.SIGSTOP, "CONT": syscall.SIGCONT}
+	n, err := strconv.Atoi(args[1])
+	ts.Check(err)
+	ts.Check(ts.BackgroundCmds()[n-1].Process.Signal(signals[args[0]]))
+}
+
+// repeatUntilPrinted is the script command "eventually COMMAND LINE...".
+func repeatUntilPrinted(ts *testscript.TestScript, _ bool, args []string) {
+	await(ts, func() error {
+		output, err := shell(ts, args[0]).CombinedOutput()
+		if err != nil {
+			return fmt.Errorf("%w:\n%s", err, output)
+		}
+		for _, line := range args[1:] {
+			if !regexp.MustCompile("(?m)" + outputPattern(line)).Match(output) {
+				return fmt.Errorf("%q is missing in\n%s", line, output)
+			}
+		}
+		return nil
+	})
+}
+
+// shell returns a command that runs in the script's directory, and uses the script's nodes.
+func shell(ts *testscript.TestScript, command string) *exec.Cmd {
+	cmd := exec.Command("sh", "-c", "exec "+command)
+	cmd.Dir = ts.MkAbs(".")
+	cmd.Env = []string{"PYTHONUNBUFFERED=1"} // as at a terminal
+	for _, name := range []string{"PATH", "POSTHOUSE_API", "POSTHOUSE_URL", "POSTHOUSE_CONTEXTS"} {
+		cmd.Env = append(cmd.Env, name+"="+ts.Getenv(name))
+	}
+	return cmd
+}
+
+// await fails the script unless check returns nil within a minute.
+func await(ts *testscript.TestScript, check func() error) {
+	deadline := time.Now().Add(time.Minute)
+	for err := check(); err != nil; err = check() {
+		if time.Now().After(deadline) {
+			fail(ts, err)
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
+}
+
+// fail ends the script. testscript then waits for the nodes to exit, which a frozen one would never do.
+func fail(ts *testscript.TestScript, err error) {
+	for _, node := range ts.BackgroundCmds() {
+		_ = node.Process.Signal(syscall.SIGCONT) // fails if the page has killed it
+	}
+	ts.Fatalf("%v", err)
+}
 
 // awaitReady is the script command that waits for the nodes with the given admin addresses.
 func awaitReady(ts *testscript.TestScript, _ bool, addresses []string) {
