@@ -268,10 +268,10 @@ func (term *terminal) expect(lines []string) {
 		if line == "..." {
 			term.shown += `(.*\n)*`
 		} else {
-			term.shown += strings.Trim(outputPattern(line), "^$") + `\n`
+			term.shown += outputPattern(line) + `\n`
 		}
 	}
-	term.awaitOutput(0, `\A`+term.shown, lines)
+	term.awaitOutput(0, `(?m)\A`+term.shown, lines)
 }
 
 // expectFromNow waits until the program has printed further lines like the given ones, among any others.
@@ -335,10 +335,13 @@ func (term *terminal) awaitExit() {
 	if !state.Success() && !wasInterrupted {
 		fail(term.ts, term.errorf("has ended with %v", state))
 	}
-	if !regexp.MustCompile(`\A` + term.shown + `\z`).MatchString(term.stdout.String()) {
+	if !regexp.MustCompile(`(?m)\A` + term.shown + `\z`).MatchString(term.stdout.String()) {
 		fail(term.ts, term.errorf("has printed more than the page shows"))
 	}
-	term.ts.Logf("%v", term.errorf("has ended"))
+	// Python reports some exceptions without failing.
+	if strings.Contains(term.stderr.String(), "Traceback") {
+		fail(term.ts, term.errorf("has printed a traceback"))
+	}
 }
 
 func (term *terminal) hasExited() bool {

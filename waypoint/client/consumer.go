@@ -247,6 +247,8 @@ func (c *Consumer) admit(disguised *goamqp.Message) *Delivery {
 //
 // When ctx ends or [Subscription.StopAfter] is reached, Consume lets the handler finish, closes the consumer, and returns the
 // result of [Consumer.Close]. Otherwise it returns only if it cannot subscribe, or after a permanent error.
+//
+// A handler that publishes or replies should use [context.WithoutCancel] of ctx, so that it can finish after ctx has ended.
 func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Delivery) error) error {
 	// Consume is meant to run for ever, so it waits out an outage at its start like any later one.
 	consumer, err := c.Subscribe(ctx, s)

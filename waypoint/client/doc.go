@@ -15,6 +15,8 @@
 // [Client.NewPublisher] pipelines publishes, [Client.Subscribe] receives without a callback, and [Client.Request] waits for
 // a reply.
 //
+// deploy/docs/clients/go.md is a guide to the package, and deploy/docs/tutorials has complete programs.
+//
 // # Failover
 //
 // A client has one connection. It leaves a node that closes it, that is silent for 5 seconds, or that has lost its quorum

@@ -49,7 +49,7 @@ const (
 	CauseDisconnected  Cause = "disconnected"    // it was published while a consumer without a durable subscription reconnected
 )
 
-// String describes the gap, as in "42 messages lost (40 max-age, 2 expired)".
+// String describes the gap, as in "42 messages lost (2 expired, 40 max-age)".
 func (g Gap) String() string {
 	var parts []string
 	if g.Messages > 0 {
@@ -68,7 +68,7 @@ func (g Gap) String() string {
 	return strings.Join(parts, ", and ")
 }
 
-// Reasons lists the causes: "40 max-age, 2 expired", or "max-age" if there is only one.
+// Reasons lists the causes: "2 expired, 40 max-age", or "max-age" if there is only one.
 func (g Gap) Reasons() string {
 	var reasons []string
 	for _, cause := range slices.Sorted(maps.Keys(g.Causes)) {

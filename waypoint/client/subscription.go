@@ -25,7 +25,8 @@ type Subscription struct {
 	// Shared lets several consumers use the durable subscription at once, and gives each message to one of them. Without it, a
 	// second consumer takes over, and the first fails with a permanent error.
 	Shared bool
-	// Queue says that Address is a queue, and creates it if it does not exist.
+	// Queue says that Address is a queue, and creates it if it does not exist. Until then the address is a topic, which does not
+	// keep messages. So declare the queue in the policy, or also set [PublisherOptions.Queue].
 	Queue bool
 
 	// Selector passes only the messages whose properties match, such as "region = 'eu' AND total > 100". If it is empty, an
