@@ -22,9 +22,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/ledger"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -263,7 +263,7 @@ func checkImageDefaults(t *testing.T, image string) {
 func checkContainerIsKilled(t *testing.T, s *stack) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
-	sub, err := amqpclient.Subscribe(ctx, s.app(0), amqpclient.Subscription{Address: "orders", Durable: "billing"})
+	sub, err := plainamqp.Subscribe(ctx, s.app(0), plainamqp.Subscription{Address: "orders", Durable: "billing"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -272,7 +272,7 @@ func checkContainerIsKilled(t *testing.T, s *stack) {
 	}
 	l := ledger.New()
 	pending := l.Subscriber("billing", "orders")
-	publisher, err := amqpclient.NewPublisher(ctx, s.app(1), "orders", 100)
+	publisher, err := plainamqp.NewPublisher(ctx, s.app(1), "orders", 100)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -286,15 +286,15 @@ func checkContainerIsKilled(t *testing.T, s *stack) {
 		m := goamqp.NewMessage([]byte("order"))
 		m.Header = &goamqp.MessageHeader{Durable: true}
 		m.Properties = &goamqp.MessageProperties{MessageID: id}
-		err := publisher.Publish(ctx, m, func(o amqpclient.Outcome, _ error) {
-			page.Settle(n, map[amqpclient.Outcome]ledger.Outcome{amqpclient.Accepted: ledger.Accepted, amqpclient.Refused: ledger.Refused, amqpclient.Unknown: ledger.Unknown}[o])
+		err := publisher.Publish(ctx, m, func(o plainamqp.Outcome, _ error) {
+			page.Settle(n, map[plainamqp.Outcome]ledger.Outcome{plainamqp.Accepted: ledger.Accepted, plainamqp.Refused: ledger.Refused, plainamqp.Unknown: ledger.Unknown}[o])
 		})
 		if err != nil {
 			t.Fatalf("publish %d: %v", i, err)
 		}
 	}
 	publisher.Flush()
-	if sub, err = amqpclient.Subscribe(ctx, s.app(0), amqpclient.Subscription{Address: "orders", Durable: "billing"}); err != nil {
+	if sub, err = plainamqp.Subscribe(ctx, s.app(0), plainamqp.Subscription{Address: "orders", Durable: "billing"}); err != nil {
 		t.Fatal(err)
 	}
 	for range messages {

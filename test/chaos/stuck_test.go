@@ -7,9 +7,9 @@ import (
 	"maps"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -23,7 +23,7 @@ func TestUnackedDeliveriesPinOnlyThemselves(t *testing.T) {
 	const inFlight = 200 // the second subscriber leaves a few slots free to make progress
 	stuck := []int{1, inFlight - 20}
 	limits := maps.Clone(highLimits)
-	limits[amqpclient.PropMaxInFlight] = uint64(inFlight)
+	limits[plainamqp.PropMaxInFlight] = uint64(inFlight)
 	v := &volume{Scenario: s, nodes: nodes}
 	for i, n := range stuck {
 		reader := s.Subscribe(fmt.Sprint("reader", i), nodes[i], actor.Subscription{

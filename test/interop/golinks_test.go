@@ -12,7 +12,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 func (g *goClient) receiver(args map[string]string) error {
@@ -77,8 +77,11 @@ func (g *goClient) receive(link string, r *goamqp.Receiver, manual bool) {
 		if h := m.Header; h != nil {
 			e.Count, e.First = h.DeliveryCount, h.FirstAcquirer
 		}
-		if reported, ok := amqpclient.GapOf(m); ok {
-			e.Gap = &gap{Messages: reported.Messages, Causes: reported.Causes}
+		if reported := client.GapOf(m); reported != nil {
+			e.Gap = &gap{Messages: reported.Messages, Causes: map[string]uint64{}}
+			for cause, n := range reported.Causes {
+				e.Gap.Causes[string(cause)] = n
+			}
 		}
 		if kind := goKind(m); kind != "" {
 			e.Kind, e.Intact = kind, sameBody(m, kind)

@@ -125,6 +125,7 @@ type link struct {
 	session  *goamqp.Session
 	sender   *goamqp.Sender
 	receiver *goamqp.Receiver
+	attached time.Time
 
 	// ctx ends when the node ends the link, the connection ends, or end is called. The first cause counts.
 	ctx context.Context
@@ -153,6 +154,7 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 	select {
 	case err := <-result:
 		if err == nil {
+			l.attached = time.Now()
 			return l, nil
 		}
 		l.discard()

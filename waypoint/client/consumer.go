@@ -98,6 +98,15 @@ func (c *Consumer) Limits() Limits { return limitsOf(c.newest.Load().receiver.Pr
 // begins later. It is empty if the consumer did.
 func (c *Consumer) StartNotice() string { return c.startNotice }
 
+// AttachedSince returns when the consumer last attached, or the zero time while it is not attached. It tells an address without
+// messages from an outage, during which [Consumer.Receive] waits just the same.
+func (c *Consumer) AttachedSince() time.Time {
+	if l := c.newest.Load(); l.isOpen() {
+		return l.attached
+	}
+	return time.Time{}
+}
+
 // keepAttached replaces l whenever it ends, until c.ctx ends. It ends c.ctx after a permanent error.
 func (c *Consumer) keepAttached(l *link) {
 	defer close(c.stopped)

@@ -168,13 +168,20 @@ func (p *Publisher) Flush(ctx context.Context) error {
 // Close refuses further messages, and then does what [Publisher.Flush] does.
 func (p *Publisher) Close() error { return p.close() }
 
+// Abort stops the publisher without waiting. Messages that have no outcome yet fail with [ErrClosed], and also with
+// [ErrOutcomeUnknown] if they were sent.
+func (p *Publisher) Abort() {
+	p.cancel(errPublisherClosed)
+	p.client.forget(p)
+}
+
+var errPublisherClosed = fmt.Errorf("the publisher is %w", ErrClosed)
+
 func (p *Publisher) flushAndStop() error {
-	closed := fmt.Errorf("the publisher is %w", ErrClosed)
-	p.outbox.refuse(closed)
+	p.outbox.refuse(errPublisherClosed)
 	// Each message is bounded by its caller's context or by Options.Timeout.
 	err := p.Flush(context.Background())
-	p.cancel(closed)
-	p.client.forget(p)
+	p.Abort()
 	return err
 }
 

@@ -129,6 +129,10 @@ type Position struct{ text string }
 // Earliest returns the position of the oldest retained message.
 func Earliest() Position { return Position{"earliest"} }
 
+// Latest returns the position of the next message to be published. Unlike with the zero value, a consumer without a durable
+// subscription then reads retained messages, so it can have limits and resumes after a failover.
+func Latest() Position { return Position{"latest"} }
+
 // AtTime returns the position of the first message that was stored at or after t.
 func AtTime(t time.Time) Position { return Position{t.UTC().Format(time.RFC3339Nano)} }
 

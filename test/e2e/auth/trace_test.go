@@ -42,27 +42,36 @@ func TestConnectionsAreListedWithTheirUsers(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	bob := user(t, "bob")
-	done := make(chan error, 1)
-	go func() {
-		_, err := nodes[0].Command("sub", "listed", "--count", "1", "--url", "amqps://"+nodes[0].AMQPS, "--tls-ca",
-			filepath.Join(dir, "ca.crt"), "--tls-cert", bob.Cert, "--tls-key", bob.Key)
-		done <- err
-	}()
+	sub := nodes[0].Cmd("sub", "listed", "--url", "amqps://"+nodes[0].AMQPS, "--tls-ca", filepath.Join(dir, "ca.crt"),
+		"--tls-cert", bob.Cert, "--tls-key", bob.Key)
+	var stderr strings.Builder
+	sub.Stderr = &stderr
+	if err := sub.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer sub.Process.Kill()
 	var all []admin.Connection
 	var err error
-	s.Eventually(func() bool {
+	listsOne := func() bool {
 		var out string
 		out, err = nodes[1].Command("connection", "ls", "--node", nodes[0].Name, "--address", "listed", "--user", "bob",
 			"--rate", "0", "--output", "json")
 		return err == nil && json.Unmarshal([]byte(out), &all) == nil && len(all) == 1
-	}, func() string { return fmt.Sprint("bob's connection is not listed at the other node: ", err) })
+	}
+	s.Eventually(listsOne, func() string { return fmt.Sprint("bob's connection is not listed at the other node: ", err) })
 	if c := all[0]; c.User != "bob" || c.Node != nodes[0].Name || c.TLS != "TLS 1.3" || c.SASL != "EXTERNAL" {
 		t.Errorf("%+v", c)
 	}
 	if _, err := nodes[2].Command("connection", "close", all[0].ID); err != nil {
 		t.Error(err)
 	}
-	if err := <-done; err == nil || !strings.Contains(err.Error(), "closed by an operator") {
-		t.Errorf("the client got %v, want it closed by an operator", err)
+	// sub reconnects, and says why.
+	closed := all[0].ID
+	s.Eventually(func() bool { return listsOne() && all[0].ID != closed }, func() string { return fmt.Sprint("sub has not reconnected: ", err) })
+	if err := sub.Process.Signal(os.Interrupt); err != nil {
+		t.Fatal(err)
+	}
+	if err := sub.Wait(); err != nil || !strings.Contains(stderr.String(), "closed by an operator") {
+		t.Errorf("sub ended with %v and printed %q; want it to report that an operator closed its connection", err, &stderr)
 	}
 }

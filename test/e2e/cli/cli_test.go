@@ -213,7 +213,7 @@ func TestEachKindOfFailureHasItsExitCode(t *testing.T) {
 	wantFailure(t, a, cluster.ExitUsage, []string{"--bogus", "--help"}, "sub", address, "--bogus")
 	wantFailure(t, a, cluster.ExitUsage, []string{"--max-age", "yesterday"}, "sub", address, "--durable", name, "--max-age", "yesterday")
 	wantFailure(t, a, cluster.ExitUsage, []string{"--durable"}, "sub", address, "--unsubscribe")
-	wantFailure(t, a, cluster.ExitFailed, []string{"posthouse: attach to $waypoint/1: amqp:not-found: "}, "sub", "$waypoint/1")
+	wantFailure(t, a, cluster.ExitFailed, []string{"posthouse: subscribe to $waypoint/1: ", "(amqp:not-found)"}, "sub", "$waypoint/1")
 	unreachable := cluster.Address(t)
 	wantFailure(t, a, cluster.ExitFailed, []string{"connect to amqp://" + unreachable}, "pub", address,
 		"x", "--url", "amqp://"+unreachable, "--timeout", "5s")

@@ -5,9 +5,9 @@ package durable
 import (
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 )
 
 // Closing a link keeps a subscription that the link names by property, or that an operator has created.
@@ -40,10 +40,10 @@ func TestClosingIsNotUnsubscribing(t *testing.T) {
 			Source: &amqp.Source{Address: name, ExpiryPolicy: amqp.ExpireNever, Capabilities: test.capabilities},
 		}
 		if test.capabilities == nil {
-			a.Properties[amqpclient.PropSubscription] = name
+			a.Properties[plainamqp.PropSubscription] = name
 		}
 		if test.onClose != "" {
-			a.Properties[amqpclient.PropOnClose] = test.onClose
+			a.Properties[plainamqp.PropOnClose] = test.onClose
 		}
 		l := dialRaw(t, node, name).attach(a, 0)
 		l.wantAttached()

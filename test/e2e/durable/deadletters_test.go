@@ -10,8 +10,8 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -147,7 +147,7 @@ func TestMessagesWaitWhileTheDeadLetterQueueIsFull(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("blocked.orders")
-	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropMaxDeliveries: 1}})
+	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{plainamqp.PropMaxDeliveries: 1}})
 	billing.Record.MayMiss()
 	billing.Leave()
 	leader := s.LeaderOf(billing.Name())

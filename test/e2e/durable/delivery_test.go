@@ -6,10 +6,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -19,7 +19,7 @@ func attachLimited(t *testing.T, n *cluster.Node, name, address string, maxSize 
 	l := dialRaw(t, n, name).attach(amqp.Attach{
 		Name: name, Target: &amqp.Target{}, MaxMessageSize: maxSize,
 		Source:     &amqp.Source{Address: address, ExpiryPolicy: amqp.ExpireNever, DefaultOutcome: amqp.Modified{DeliveryFailed: true}},
-		Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name, amqpclient.PropMaxDeliveries: uint32(2)},
+		Properties: map[amqp.Symbol]any{plainamqp.PropSubscription: name, plainamqp.PropMaxDeliveries: uint32(2)},
 	}, 10)
 	l.wantAttached()
 	return l

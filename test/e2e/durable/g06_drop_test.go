@@ -7,10 +7,10 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -22,9 +22,9 @@ func TestG06DropOldestKeepsTheNewestWithinMaxMessages(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{amqpclient.PropMaxMessages: 1000}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{plainamqp.PropMaxMessages: 1000}})
 	unlimited := s.Subscribe("patient", nodes[1], actor.Subscription{Address: orders, Limits: highLimits})
-	if got := limited.Properties()[amqpclient.PropMaxMessages]; got != uint64(1000) {
+	if got := limited.Properties()[plainamqp.PropMaxMessages]; got != uint64(1000) {
 		t.Errorf("the attach response has max-messages %v", got)
 	}
 	limited.Leave()
@@ -59,7 +59,7 @@ func TestG06DropOldestKeepsTheNewestWithinMaxBytes(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	const limit = 500_000
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{amqpclient.PropMaxBytes: limit}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{plainamqp.PropMaxBytes: limit}})
 	limited.Leave()
 	within := func(show admin.Subscription) error {
 		if show.Bytes > limit {
@@ -94,7 +94,7 @@ func TestG06InFlightMessagesAreDroppedLast(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := s.Subscribe("limited", nodes[0], actor.Subscription{
-		Address: orders, MayDrop: true, Hold: 50, Credit: 50, Limits: map[string]any{amqpclient.PropMaxMessages: 100, amqpclient.PropMaxInFlight: 50},
+		Address: orders, MayDrop: true, Hold: 50, Credit: 50, Limits: map[string]any{plainamqp.PropMaxMessages: 100, plainamqp.PropMaxInFlight: 50},
 	})
 	first := s.Publish("first", nodes[1], orders, actor.Load{Count: 50})
 	first.Wait()
@@ -119,7 +119,7 @@ func TestG06MaxAgeEmptiesAnIdleSubscription(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{amqpclient.PropMaxAge: 3000}})
+	limited := s.Subscribe("limited", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{plainamqp.PropMaxAge: 3000}})
 	unlimited := s.Subscribe("patient", nodes[0], actor.Subscription{Address: s.Name("other"), Limits: highLimits})
 	limited.Leave()
 	unlimited.Leave()

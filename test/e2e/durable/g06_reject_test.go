@@ -9,9 +9,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -23,10 +23,10 @@ func TestG06FullSubscriptionRejectsPublishesUntilItHasRoom(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := "strict." + s.Name("orders")
 	strict := s.Subscribe("strict", nodes[0], actor.Subscription{
-		Address: orders, Limits: map[string]any{amqpclient.PropMaxMessages: 1000, amqpclient.PropOverflow: "reject"}, Credit: 20,
+		Address: orders, Limits: map[string]any{plainamqp.PropMaxMessages: 1000, plainamqp.PropOverflow: "reject"}, Credit: 20,
 	})
 	unlimited := s.Subscribe("patient", nodes[1], actor.Subscription{Address: orders, Limits: highLimits})
-	if got := strict.Properties()[amqpclient.PropOverflow]; got != "reject" {
+	if got := strict.Properties()[plainamqp.PropOverflow]; got != "reject" {
 		t.Errorf("the attach response has overflow %v", got)
 	}
 	strict.Leave()

@@ -10,11 +10,11 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -75,7 +75,7 @@ func TestLookupDoesNotRemove(t *testing.T) {
 	s := begin(t)
 	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), model.Limits{}).Name
 	c := dialRaw(t, s.Cluster.Nodes[1], s.Name("client"))
-	l := c.attach(amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name}}, 0)
+	l := c.attach(amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{plainamqp.PropSubscription: name}}, 0)
 	l.wantAttached()
 	l.detach(false, nil)
 	s.MustShow(s.Cluster.Nodes[2], name)
@@ -106,7 +106,7 @@ func TestOnlyACleanLinkCloseRemovesTheSubscription(t *testing.T) {
 			c := dialRaw(t, nodes[0], container)
 			a := amqp.Attach{Name: "billing", Source: &amqp.Source{Address: orders, Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{}}
 			if test.on != "" {
-				a.Properties = map[amqp.Symbol]any{amqpclient.PropOnClose: test.on}
+				a.Properties = map[amqp.Symbol]any{plainamqp.PropOnClose: test.on}
 			}
 			l := c.attach(a, 10)
 			l.wantAttached()
@@ -145,7 +145,7 @@ func TestSubscriptionNamedByPropertyOutlivesItsConnection(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, err := session.NewReceiver(ctx, orders, &goamqp.ReceiverOptions{Credit: -1, Properties: map[string]any{amqpclient.PropSubscription: name}})
+		r, err := session.NewReceiver(ctx, orders, &goamqp.ReceiverOptions{Credit: -1, Properties: map[string]any{plainamqp.PropSubscription: name}})
 		if err != nil {
 			t.Fatalf("attach to %s: %v", name, err)
 		}
@@ -272,7 +272,7 @@ func wantAttachError(t *testing.T, n *cluster.Node, u actor.User, name, address 
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), actor.Timeout)
 	defer cancel()
-	_, err = amqpclient.Subscribe(ctx, conn, amqpclient.Subscription{Address: address, Durable: name})
+	_, err = plainamqp.Subscribe(ctx, conn, plainamqp.Subscription{Address: address, Durable: name})
 	var e *goamqp.Error
 	var l *goamqp.LinkError
 	if errors.As(err, &l) {

@@ -12,18 +12,19 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // wantGapCause checks that a delivery reports a gap with the given cause and size.
 func wantGapCause(t *testing.T, m *goamqp.Message, cause string, messages uint64) {
 	t.Helper()
-	if g, ok := amqpclient.GapOf(m); !ok || g.Messages != messages || g.Causes[cause] != messages {
-		t.Errorf("%v has gap %+v (%v), want %d %s", m.Properties.MessageID, g, ok, messages, cause)
+	if g := client.GapOf(m); g == nil || g.Messages != messages || g.Causes[client.Cause(cause)] != messages {
+		t.Errorf("%v has gap %+v, want %d %s", m.Properties.MessageID, g, messages, cause)
 	}
 }
 
@@ -33,8 +34,8 @@ func TestMaxDeliveriesDropsAndAckTimeoutRedelivers(t *testing.T) {
 	ctx := context.Background()
 	s := beginIsolated(t)
 	orders := s.Name("orders")
-	sub := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropMaxDeliveries: 3, amqpclient.PropAckTimeout: 2500}})
-	if p := sub.Properties(); p[amqpclient.PropMaxDeliveries] != uint64(3) || p[amqpclient.PropAckTimeout] != uint64(2500) {
+	sub := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{plainamqp.PropMaxDeliveries: 3, plainamqp.PropAckTimeout: 2500}})
+	if p := sub.Properties(); p[plainamqp.PropMaxDeliveries] != uint64(3) || p[plainamqp.PropAckTimeout] != uint64(2500) {
 		t.Errorf("attached with %v", p)
 	}
 	sub.Record.MayRepeat()
@@ -90,7 +91,7 @@ func TestG06DropNewestAndSuspendKeepTheOldestMessages(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
 	limited := func(overflow string) *actor.Subscriber {
-		return s.Subscribe(overflow, nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{amqpclient.PropMaxMessages: 100, amqpclient.PropOverflow: overflow}})
+		return s.Subscribe(overflow, nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{plainamqp.PropMaxMessages: 100, plainamqp.PropOverflow: overflow}})
 	}
 	newest, suspended := limited("drop-newest"), limited("suspend")
 	newest.Leave()
@@ -137,9 +138,9 @@ func TestExpiresAfterRemovesOnlyDetachedSubscriptions(t *testing.T) {
 	leader := s.Cluster.Leader(0, actor.Timeout)
 	nodes := s.Cluster.Others(leader)
 	orders := s.Name("orders")
-	expiring := s.Subscribe("goes", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
+	expiring := s.Subscribe("goes", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{plainamqp.PropExpiresAfter: 500}})
 	stays := s.Subscribe("stays", nodes[1], actor.Subscription{Address: orders})
-	attached := s.Subscribe("there", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{amqpclient.PropExpiresAfter: 500}})
+	attached := s.Subscribe("there", nodes[0], actor.Subscription{Address: orders, Limits: map[string]any{plainamqp.PropExpiresAfter: 500}})
 	stays.Leave()
 	expiring.Leave()
 	s.Step("node %s, which leads meta, is killed", leader.Name)
@@ -182,8 +183,8 @@ func TestSubscriptionsOfAUserShareItsCap(t *testing.T) {
 	carol, bob := actor.User{Name: "carol", Password: "secret-c"}, actor.User{Name: "bob", Password: "secret-b"}
 	subscribe := func(name string, u actor.User, n *cluster.Node, want uint64) *actor.Subscriber {
 		t.Helper()
-		sub := s.Subscribe(name, n, actor.Subscription{Address: orders, User: u, Limits: map[string]any{amqpclient.PropMaxBytes: 6 << 20}})
-		if got := sub.Properties()[amqpclient.PropMaxBytes]; got != want {
+		sub := s.Subscribe(name, n, actor.Subscription{Address: orders, User: u, Limits: map[string]any{plainamqp.PropMaxBytes: 6 << 20}})
+		if got := sub.Properties()[plainamqp.PropMaxBytes]; got != want {
 			t.Errorf("%s has max-bytes %v, want %d", name, got, want)
 		}
 		return sub

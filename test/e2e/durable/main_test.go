@@ -9,9 +9,9 @@ import (
 	"os"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 )
 
 // config has one policy for each feature that the tests select by address prefix.
@@ -68,4 +68,4 @@ func beginIsolated(t *testing.T) *actor.Scenario {
 }
 
 // highLimits are high enough for any backlog in these tests.
-var highLimits = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}
+var highLimits = map[string]any{plainamqp.PropMaxMessages: uint64(5_000_000), plainamqp.PropMaxBytes: uint64(4 << 30)}

@@ -10,10 +10,10 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -48,7 +48,7 @@ func TestG06NoLocalSubscriptionSkipsItsClientsMessages(t *testing.T) {
 	subscribe := func(session *goamqp.Session, filters ...goamqp.LinkFilter) (*goamqp.Receiver, error) {
 		return session.NewReceiver(ctx, address, &goamqp.ReceiverOptions{
 			Name: "sub", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState, Filters: filters,
-			Properties: map[string]any{amqpclient.PropMaxMessages: 2, amqpclient.PropOverflow: "reject"},
+			Properties: map[string]any{plainamqp.PropMaxMessages: 2, plainamqp.PropOverflow: "reject"},
 		})
 	}
 	noLocal, red := goamqp.NewLinkFilter("no-local", amqp.FilterNoLocalCode, "NoLocalFilter{}"), goamqp.NewSelectorFilter("color = 'red'")

@@ -7,12 +7,12 @@ import (
 	"net"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 )
 
 // raw is a client for what go-amqp cannot send: null sources, non-closing detaches and default outcomes. Any error
@@ -75,7 +75,7 @@ func (r *raw) named(name, address string, credit uint32) *rawLink {
 	a := amqp.Attach{Name: "link " + name, Source: &amqp.Source{Address: address}, Target: &amqp.Target{}}
 	if name != "" {
 		a.Source.Durable, a.Source.ExpiryPolicy = amqp.DurabilityUnsettledState, amqp.ExpireNever
-		a.Properties = map[amqp.Symbol]any{amqpclient.PropSubscription: name}
+		a.Properties = map[amqp.Symbol]any{plainamqp.PropSubscription: name}
 	}
 	return r.attach(a, credit)
 }

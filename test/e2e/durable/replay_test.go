@@ -13,9 +13,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -88,13 +88,13 @@ func TestRetainedMessagesCanBeReplayed(t *testing.T) {
 	}
 
 	// A new view of the history, from a non-durable link.
-	history, err := c.receiver(address, &goamqp.ReceiverOptions{Credit: 10, Properties: map[string]any{amqpclient.PropStart: "earliest"}})
+	history, err := c.receiver(address, &goamqp.ReceiverOptions{Credit: 10, Properties: map[string]any{plainamqp.PropStart: "earliest"}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	read := c.expect(history, values...)
 	seq, stored := read[2].Annotations["x-opt-posthouse-sequence"], read[0].Annotations["x-opt-posthouse-time"]
-	byTime, err := c.receiver(address, &goamqp.ReceiverOptions{Properties: map[string]any{amqpclient.PropStart: stored}})
+	byTime, err := c.receiver(address, &goamqp.ReceiverOptions{Properties: map[string]any{plainamqp.PropStart: stored}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -110,8 +110,8 @@ func TestRetainedMessagesCanBeReplayed(t *testing.T) {
 	command(t, node, fmt.Sprintf(`"sequence":%d,"time":"2`, seq), "sub", address, "--since", fmt.Sprint(seq), "--count", "1", "-o", "json")
 	commandFails(t, node, "cannot read from a start position", "sub", "#", "--since", "earliest")
 	commandFails(t, node, "is not in the past", "subscription", "seek", name, "--to", "+2h", "--yes")
-	early, err := c.receiver(address, &goamqp.ReceiverOptions{Properties: map[string]any{amqpclient.PropStart: "-1h"}})
-	if err != nil || early.Properties()[amqpclient.PropStartAdjusted] == nil {
+	early, err := c.receiver(address, &goamqp.ReceiverOptions{Properties: map[string]any{plainamqp.PropStart: "-1h"}})
+	if err != nil || early.Properties()[plainamqp.PropStartAdjusted] == nil {
 		t.Fatalf("a start before the history was not reported as adjusted: %v", err)
 	}
 	c.expect(early, "one")
@@ -123,9 +123,9 @@ func TestRetainedMessagesCanBeReplayed(t *testing.T) {
 	// A seek under a consumer that waits for the settlement of its outcomes, and has one delivery unsettled.
 	r, err := c.receiver(address+".*", &goamqp.ReceiverOptions{
 		Credit: 10, SettlementMode: goamqp.ReceiverSettleModeSecond.Ptr(),
-		Properties: map[string]any{amqpclient.PropSubscription: name, amqpclient.PropStart: "earliest"},
+		Properties: map[string]any{plainamqp.PropSubscription: name, plainamqp.PropStart: "earliest"},
 	})
-	if err != nil || r.Properties()[amqpclient.PropStartIgnored] == nil {
+	if err != nil || r.Properties()[plainamqp.PropStartIgnored] == nil {
 		t.Fatalf("the start position of an existing subscription was not reported as ignored: %v", err)
 	}
 	old := c.expect(r, values...)

@@ -11,9 +11,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -25,14 +25,14 @@ func TestSelectorStoresOnlyMatchingMessages(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	address := s.Name("strict.paint")
-	subscribe := func(n *cluster.Node, name string, sub amqpclient.Subscription) (*amqpclient.Subscriber, func()) {
+	subscribe := func(n *cluster.Node, name string, sub plainamqp.Subscription) (*plainamqp.Subscriber, func()) {
 		t.Helper()
 		conn, err := actor.Dial(n, "", actor.User{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		sub.Address, sub.Durable = address, name
-		r, err := amqpclient.Subscribe(ctx, conn, sub)
+		r, err := plainamqp.Subscribe(ctx, conn, sub)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -40,12 +40,12 @@ func TestSelectorStoresOnlyMatchingMessages(t *testing.T) {
 	}
 	selects := func(colour string) *string { text := fmt.Sprintf("colour = '%s'", colour); return &text }
 	red, blue := s.Name("red"), s.Name("blue")
-	r, leave := subscribe(nodes[0], red, amqpclient.Subscription{Selector: selects("red")})
+	r, leave := subscribe(nodes[0], red, plainamqp.Subscription{Selector: selects("red")})
 	if v := r.LinkSourceFilterValue("apache.org:selector-filter:string"); v != *selects("red") {
 		t.Errorf("the attach response has the selector %v", v)
 	}
 	leave()
-	_, leave = subscribe(nodes[0], blue, amqpclient.Subscription{Selector: selects("blue"), Limits: map[string]any{amqpclient.PropMaxMessages: 20, amqpclient.PropOverflow: "reject"}})
+	_, leave = subscribe(nodes[0], blue, plainamqp.Subscription{Selector: selects("blue"), Limits: map[string]any{plainamqp.PropMaxMessages: 20, plainamqp.PropOverflow: "reject"}})
 	leave()
 	green := s.Name("green")
 	command(t, nodes[1], *selects("green"), "subscription", "create", green, address, "--selector", *selects("green"))
@@ -88,7 +88,7 @@ func TestSelectorStoresOnlyMatchingMessages(t *testing.T) {
 	if got := s.MustShow(others[1], blue); got.Messages != 20 || got.Selector != *selects("blue") {
 		t.Errorf("blue holds %d messages by the selector %q", got.Messages, got.Selector)
 	}
-	r, leave = subscribe(others[1], red, amqpclient.Subscription{})
+	r, leave = subscribe(others[1], red, plainamqp.Subscription{})
 	defer leave()
 	for i := range n {
 		m, err := r.Receive(ctx, nil)
@@ -126,10 +126,10 @@ func TestForeignFormatPassesASelectorUnchanged(t *testing.T) {
 	defer conn.Close()
 	address := s.Name("foreign")
 	text := "colour IS NULL"
-	subs := map[string]amqpclient.Subscription{s.Name("all"): {}, s.Name("some"): {Selector: &text}}
+	subs := map[string]plainamqp.Subscription{s.Name("all"): {}, s.Name("some"): {Selector: &text}}
 	for name, sub := range subs {
 		sub.Address, sub.Durable = address, name
-		r, err := amqpclient.Subscribe(ctx, conn, sub)
+		r, err := plainamqp.Subscribe(ctx, conn, sub)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -149,7 +149,7 @@ func TestForeignFormatPassesASelectorUnchanged(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name := range subs {
-		r, err := amqpclient.Subscribe(ctx, conn, amqpclient.Subscription{Address: address, Durable: name})
+		r, err := plainamqp.Subscribe(ctx, conn, plainamqp.Subscription{Address: address, Durable: name})
 		if err != nil {
 			t.Fatal(err)
 		}

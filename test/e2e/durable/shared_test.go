@@ -9,11 +9,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -43,7 +43,7 @@ func (r *raw) lookupGlobal(name string) *rawLink {
 // sharedByProperty attaches to a shared subscription as a client does that is not JMS.
 func (r *raw) sharedByProperty(name, address string, credit uint32, more map[amqp.Symbol]any) (*rawLink, *amqp.Attach) {
 	r.t.Helper()
-	properties := map[amqp.Symbol]any{amqpclient.PropSubscription: name, amqpclient.PropShared: true}
+	properties := map[amqp.Symbol]any{plainamqp.PropSubscription: name, plainamqp.PropShared: true}
 	for key, value := range more {
 		properties[key] = value
 	}
@@ -124,7 +124,7 @@ func testSharedVolatile(t *testing.T, s *actor.Scenario, n *cluster.Node) {
 	durable := c.attach(jmsShared("feed", news, true, false), 0)
 	durable.wantAttached()
 	attach := jmsShared("feed|volatile1", news, false, false)
-	attach.Properties = map[amqp.Symbol]any{amqpclient.PropOverflow: "reject", amqpclient.PropMaxMessages: uint64(1)}
+	attach.Properties = map[amqp.Symbol]any{plainamqp.PropOverflow: "reject", plainamqp.PropMaxMessages: uint64(1)}
 	first := c.attach(attach, 0)
 	if source := first.wantAttached().Source; source.Durable != 0 || source.ExpiryPolicy != amqp.ExpireLinkDetach {
 		t.Errorf("attached with source %+v", source)
@@ -161,18 +161,18 @@ func TestSubscriptionSharedByPropertySurvivesLinkCloses(t *testing.T) {
 	nodes, orders, name := s.Cluster.Nodes, s.Name("orders"), s.Name("workers")
 	a, b := dialRaw(t, nodes[0], "replica"), dialRaw(t, nodes[1], "replica")
 	first, _ := a.sharedByProperty(name, orders, 0, nil)
-	second, _ := b.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{amqpclient.PropOnClose: "remove"})
+	second, _ := b.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{plainamqp.PropOnClose: "remove"})
 	second.Link.Detach(true, nil)
 	if d := second.wantDetached(); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
 		t.Errorf("removing a subscription in use: got %v", d.Err)
 	}
 	_, err := nodes[2].Command("sub", orders, "--durable", name, "--shared", "--unsubscribe", "--idle", "1ms")
-	if err == nil || !strings.Contains(err.Error(), "unsubscribe: amqp:resource-locked") {
+	if err == nil || !strings.Contains(err.Error(), "unsubscribe "+name+": ") || !strings.Contains(err.Error(), "(amqp:resource-locked)") {
 		t.Errorf("sub --unsubscribe of a subscription in use: got %v", err)
 	}
 	first.detach(true, nil)
 	s.MustShow(nodes[2], name)
-	last, _ := a.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{amqpclient.PropExpiresAfter: "1ms"})
+	last, _ := a.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{plainamqp.PropExpiresAfter: "1ms"})
 	last.detach(true, nil)
 	wantGone(s, name)
 }
@@ -223,11 +223,11 @@ func TestStandbyTakesOverFromTheSingleActiveConsumer(t *testing.T) {
 
 // testSingleActive calls disturb while the first consumer is active and has a message.
 func testSingleActive(t *testing.T, s *actor.Scenario, orders string, nodeA, nodeB *cluster.Node, disturb func()) {
-	name, single := s.Name("ledger"), map[amqp.Symbol]any{amqpclient.PropMaxActiveConsumers: 1}
+	name, single := s.Name("ledger"), map[amqp.Symbol]any{plainamqp.PropMaxActiveConsumers: 1}
 	a, b := dialRaw(t, nodeA, "a"), dialRaw(t, nodeB, "b")
 	first, active := a.sharedByProperty(name, orders, 1, single)
 	second, standby := b.sharedByProperty(name, orders, 10, single)
-	if active.Properties[amqpclient.PropActive] != true || standby.Properties[amqpclient.PropActive] != false {
+	if active.Properties[plainamqp.PropActive] != true || standby.Properties[plainamqp.PropActive] != false {
 		t.Fatalf("attached with %v and %v", active.Properties, standby.Properties)
 	}
 	s.Publish("shop", nodeA, orders, actor.Load{Count: 3}).Wait()
@@ -241,7 +241,7 @@ func testSingleActive(t *testing.T, s *actor.Scenario, orders string, nodeA, nod
 	})
 	a.Abort()
 	second.take("shop/1", "shop/2")
-	s.Eventually(func() bool { return second.FlowProperty(amqpclient.PropActive) == true },
+	s.Eventually(func() bool { return second.FlowProperty(plainamqp.PropActive) == true },
 		func() string { return "the standby was not told that it is active" })
 }
 

@@ -10,9 +10,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // An expired message is dropped when it is the oldest, or when dispatch reaches it, and is reported as a gap. A
@@ -78,7 +78,7 @@ func TestExpiredMessagesAreDroppedAndReportedAsGaps(t *testing.T) {
 // wantGap checks that a delivery reports the given number of newly expired messages, and their running total.
 func wantGap(t *testing.T, m *goamqp.Message, expired, total uint64) {
 	t.Helper()
-	if g, ok := amqpclient.GapOf(m); !ok || g.Messages != expired || g.Causes["expired"] != expired || g.Total != total {
-		t.Errorf("got gap %+v (%v), want %d expired of %d", g, ok, expired, total)
+	if g := client.GapOf(m); g == nil || g.Messages != expired || g.Causes["expired"] != expired || g.Total != total {
+		t.Errorf("got gap %+v, want %d expired of %d", g, expired, total)
 	}
 }

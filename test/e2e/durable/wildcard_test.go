@@ -11,9 +11,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -52,9 +52,9 @@ func (c *wildcardClient) publish(address string, value any) {
 	}
 }
 
-func (c *wildcardClient) subscribe(name, pattern string) *amqpclient.Subscriber {
+func (c *wildcardClient) subscribe(name, pattern string) *plainamqp.Subscriber {
 	c.t.Helper()
-	r, err := amqpclient.Subscribe(c.ctx, c.conn, amqpclient.Subscription{Address: pattern, Durable: name})
+	r, err := plainamqp.Subscribe(c.ctx, c.conn, plainamqp.Subscription{Address: pattern, Durable: name})
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -62,7 +62,7 @@ func (c *wildcardClient) subscribe(name, pattern string) *amqpclient.Subscriber 
 }
 
 // next returns the next message, which must have been published to address.
-func (c *wildcardClient) next(r *amqpclient.Subscriber, address string) *goamqp.Message {
+func (c *wildcardClient) next(r *plainamqp.Subscriber, address string) *goamqp.Message {
 	c.t.Helper()
 	m, err := r.Receive(c.ctx, nil)
 	if err != nil {

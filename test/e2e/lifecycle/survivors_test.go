@@ -13,10 +13,11 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // survivor is a client of a router that is not a member. It keeps one connection, and uses an address and a durable
@@ -26,7 +27,7 @@ type survivor struct {
 	name   string
 	conn   *goamqp.Conn
 	sender *goamqp.Sender
-	link   *amqpclient.Subscriber
+	link   *plainamqp.Subscriber
 }
 
 func connectSurvivor(t *testing.T, n *cluster.Node) *survivor {
@@ -60,7 +61,7 @@ func (v *survivor) must(err error) {
 
 func (v *survivor) attach() {
 	var err error
-	v.link, err = amqpclient.Subscribe(v.context(), v.conn, amqpclient.Subscription{Address: v.name, Durable: v.name})
+	v.link, err = plainamqp.Subscribe(v.context(), v.conn, plainamqp.Subscription{Address: v.name, Durable: v.name})
 	v.must(err)
 }
 
@@ -117,14 +118,14 @@ func checkSurvivors(t *testing.T, cause string, save, rollBack func(s *actor.Sce
 
 	for i, v := range clients {
 		m := v.receive("saved")
-		if gap, _ := amqpclient.GapOf(m); gap.UnknownCause != cause || m.Header.FirstAcquirer || m.Header.DeliveryCount == 0 {
+		if gap := client.GapOf(m); gap == nil || string(gap.UnknownCause) != cause || m.Header.FirstAcquirer || m.Header.DeliveryCount == 0 {
 			t.Errorf("%s: got the gap %+v and the header %+v", v.name, gap, m.Header)
 		}
 		v.must(v.link.AcceptMessage(v.context(), m))
 		v.send("new")
 		m = v.receive("new")
-		lost, next := held[i][1].Annotations[amqpclient.AnnotationSequence], m.Annotations[amqpclient.AnnotationSequence]
-		if _, gap := amqpclient.GapOf(m); gap || next.(uint64) <= lost.(uint64) {
+		lost, next := held[i][1].Annotations[plainamqp.AnnotationSequence], m.Annotations[plainamqp.AnnotationSequence]
+		if client.GapOf(m) != nil || next.(uint64) <= lost.(uint64) {
 			t.Errorf("%s: the new message has the annotations %v, and the lost one had the sequence %v", v.name, m.Annotations, lost)
 		}
 		v.must(v.link.AcceptMessage(v.context(), m))

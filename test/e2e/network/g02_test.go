@@ -7,10 +7,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // missed returns a subscription's partition loss from the API.
@@ -66,7 +66,7 @@ func TestG02PartitionedRouterReportsLoss(t *testing.T) {
 	gaps := billing.Gaps()
 	var bound uint64
 	for _, g := range gaps {
-		bound = max(bound, g.Causes[amqpclient.CausePartitioned])
+		bound = max(bound, g.Causes[client.CausePartitioned])
 	}
 	if len(gaps) == 0 || gaps[0].PartitionedUnknown != 1 || gaps[0].Messages != 0 || bound != reported.AtMost {
 		t.Errorf("got gaps %+v, want an unknown loss and then %d", gaps, reported.AtMost)

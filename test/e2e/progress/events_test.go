@@ -9,12 +9,12 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/ledger"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -60,7 +60,7 @@ func subscription(name string) amqp.Attach {
 	return amqp.Attach{
 		Name:       name,
 		Source:     &amqp.Source{Address: eventsTopic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
-		Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name},
+		Properties: map[amqp.Symbol]any{plainamqp.PropSubscription: name},
 	}
 }
 
@@ -149,7 +149,7 @@ func (l *lossy) consume(stopping context.Context, c *endpointtest.Client) error 
 		defer l.mu.Unlock()
 		l.received[idOf(m)] = true
 		l.meter.add()
-		if gap, ok := m.MessageAnnotations.Get(amqpclient.AnnotationGap); ok {
+		if gap, ok := m.MessageAnnotations.Get(plainamqp.AnnotationGap); ok {
 			l.onGap(gap.(amqp.Map), firstReport)
 			firstReport = false
 		}

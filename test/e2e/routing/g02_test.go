@@ -8,11 +8,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // A subscription is created while a node is partitioned. The messages that this node accepts without storing them are
@@ -59,7 +60,7 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 	if peak := uint64(after - before + window); reported.AtMost < 200 || reported.AtMost > peak {
 		t.Errorf("the reported bound is %d, want between 200 and %d", reported.AtMost, peak)
 	}
-	s.Eventually(func() bool { return billing.State()[amqpclient.PropGapPartitioned] == reported.AtMost }, func() string {
+	s.Eventually(func() bool { return billing.State()[plainamqp.PropGapPartitioned] == reported.AtMost }, func() string {
 		return fmt.Sprintf("the flow properties are %v, want a loss of %d", billing.State(), reported.AtMost)
 	})
 	screen.Leave()
@@ -168,17 +169,17 @@ func wantPartitionLoss(t *testing.T, s *actor.Scenario, b *actor.Subscriber, whe
 
 func wantLossProperties(t *testing.T, source string, properties map[string]any, atMost, unknown uint64) {
 	t.Helper()
-	if properties[amqpclient.PropGapPartitioned] != atMost || properties[amqpclient.PropGapPartitionedUnknown] != unknown {
+	if properties[plainamqp.PropGapPartitioned] != atMost || properties[plainamqp.PropGapPartitionedUnknown] != unknown {
 		t.Errorf("%s has %v, want at most %d messages and %d pending nodes", source, properties, atMost, unknown)
 	}
 }
 
 // wantGaps checks that deliveries first reported an unknown loss, and then its bound.
-func wantGaps(t *testing.T, gaps []amqpclient.GapAnnotation, atMost uint64) {
+func wantGaps(t *testing.T, gaps []client.Gap, atMost uint64) {
 	t.Helper()
 	var reported uint64
 	for _, g := range gaps {
-		reported = max(reported, g.Causes[amqpclient.CausePartitioned])
+		reported = max(reported, g.Causes[client.CausePartitioned])
 	}
 	if len(gaps) == 0 || gaps[0].PartitionedUnknown != 1 || gaps[0].Messages != 0 || reported != atMost {
 		t.Errorf("got gaps %+v, want an unknown loss and then %d", gaps, atMost)

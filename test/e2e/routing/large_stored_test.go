@@ -8,12 +8,12 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -29,7 +29,7 @@ func storedSize() int64 {
 func fromSubscription(name string) func(*amqp.Attach) {
 	return func(a *amqp.Attach) {
 		a.Source.Durable, a.Source.ExpiryPolicy = amqp.DurabilityUnsettledState, amqp.ExpireNever
-		a.Properties = map[amqp.Symbol]any{amqpclient.PropSubscription: name}
+		a.Properties = map[amqp.Symbol]any{plainamqp.PropSubscription: name}
 	}
 }
 

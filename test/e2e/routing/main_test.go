@@ -8,9 +8,9 @@ import (
 	"os"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/actor"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 )
 
 // options describes three nodes that reach each other through proxies. GOGC is fixed, so that the tests of memory
@@ -23,7 +23,7 @@ policies:
 `}
 
 // highLimits are high enough for any backlog in these tests.
-var highLimits = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), amqpclient.PropMaxBytes: uint64(4 << 30)}
+var highLimits = map[string]any{plainamqp.PropMaxMessages: uint64(5_000_000), plainamqp.PropMaxBytes: uint64(4 << 30)}
 
 func TestMain(m *testing.M) {
 	cluster.SetParallelism(3)

@@ -10,9 +10,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/ledger"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -84,7 +84,7 @@ func (p *Producer) sendUntilBroken(ctx context.Context, proxy *cluster.Proxy, re
 		return err
 	}
 	defer conn.Close()
-	link, err := amqpclient.NewProducer(dialing, conn, p.address, p.name, p.window)
+	link, err := plainamqp.NewProducer(dialing, conn, p.address, p.name, p.window)
 	if err != nil {
 		return err
 	}
@@ -93,8 +93,8 @@ func (p *Producer) sendUntilBroken(ctx context.Context, proxy *cluster.Proxy, re
 	send := func(m produced) error {
 		sending, cancel := requestContext()
 		defer cancel()
-		err := link.Publish(sending, m.message, func(o amqpclient.Outcome, err error) {
-			if o == amqpclient.Unknown {
+		err := link.Publish(sending, m.message, func(o plainamqp.Outcome, err error) {
+			if o == plainamqp.Unknown {
 				mu.Lock()
 				left = append(left, m)
 				mu.Unlock()

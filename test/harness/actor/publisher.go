@@ -9,9 +9,9 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/ledger"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 )
 
 // Load configures a publisher. The zero value sends as fast as possible until Stop.
@@ -109,13 +109,13 @@ func (p *Publisher) runLink(ctx context.Context) error {
 
 // sender is a link that publishes.
 type sender interface {
-	Publish(ctx context.Context, m *goamqp.Message, onOutcome func(amqpclient.Outcome, error)) error
+	Publish(ctx context.Context, m *goamqp.Message, onOutcome func(plainamqp.Outcome, error)) error
 	Close(ctx context.Context) error
 }
 
 func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sender, error) {
 	if !p.load.Settled {
-		return amqpclient.NewPublisher(ctx, conn, p.address, p.load.Window)
+		return plainamqp.NewPublisher(ctx, conn, p.address, p.load.Window)
 	}
 	session, err := conn.NewSession(ctx, nil)
 	if err != nil {
@@ -128,10 +128,10 @@ func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sender, erro
 // settled is a sender of pre-settled messages.
 type settled struct{ *goamqp.Sender }
 
-func (s settled) Publish(ctx context.Context, m *goamqp.Message, onOutcome func(amqpclient.Outcome, error)) error {
+func (s settled) Publish(ctx context.Context, m *goamqp.Message, onOutcome func(plainamqp.Outcome, error)) error {
 	err := s.Send(ctx, m, nil)
 	if err == nil {
-		onOutcome(amqpclient.Unknown, nil)
+		onOutcome(plainamqp.Unknown, nil)
 	}
 	return err
 }
@@ -144,7 +144,7 @@ func (p *Publisher) send(ctx context.Context, link sender, record *ledger.Publis
 		p.mu.Unlock()
 		m := message(id, p.load.Size, true)
 		m.Header.TTL = p.load.TTL
-		err := link.Publish(ctx, m, func(o amqpclient.Outcome, err error) { p.settle(record, n, o, err) })
+		err := link.Publish(ctx, m, func(o plainamqp.Outcome, err error) { p.settle(record, n, o, err) })
 		if err != nil {
 			record.Settle(n, ledger.Unknown) // it may have been sent just as ctx ended
 			p.count(ledger.Unknown, nil)
@@ -163,9 +163,9 @@ func (p *Publisher) send(ctx context.Context, link sender, record *ledger.Publis
 	return nil
 }
 
-var ledgerOutcomes = map[amqpclient.Outcome]ledger.Outcome{amqpclient.Accepted: ledger.Accepted, amqpclient.Refused: ledger.Refused, amqpclient.Unknown: ledger.Unknown}
+var ledgerOutcomes = map[plainamqp.Outcome]ledger.Outcome{plainamqp.Accepted: ledger.Accepted, plainamqp.Refused: ledger.Refused, plainamqp.Unknown: ledger.Unknown}
 
-func (p *Publisher) settle(record *ledger.Publisher, n int, o amqpclient.Outcome, err error) {
+func (p *Publisher) settle(record *ledger.Publisher, n int, o plainamqp.Outcome, err error) {
 	outcome := ledgerOutcomes[o]
 	var amqpErr *goamqp.Error
 	if p.load.MayBeReleased && outcome == ledger.Refused && !errors.As(err, &amqpErr) {

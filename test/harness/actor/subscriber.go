@@ -10,9 +10,10 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/test/harness/ledger"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // Subscription configures a durable subscriber.
@@ -50,9 +51,9 @@ type Subscriber struct {
 	links int
 	hold  int
 	stuck func(n int) bool
-	gaps  []amqpclient.GapAnnotation // from delivery annotations
-	state map[string]any             // the latest flow properties
-	left  bool                       // Leave or Unsubscribe was called
+	gaps  []client.Gap   // from delivery annotations
+	state map[string]any // the latest flow properties
+	left  bool           // Leave or Unsubscribe was called
 }
 
 // Subscribe attaches to a durable subscription, which must be new or empty. It must get every message that is sent from
@@ -251,7 +252,7 @@ func (b *Subscriber) State() map[string]any {
 }
 
 // Gaps returns the gaps that deliveries have reported, in order.
-func (b *Subscriber) Gaps() []amqpclient.GapAnnotation {
+func (b *Subscriber) Gaps() []client.Gap {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return slices.Clone(b.gaps)
@@ -340,7 +341,7 @@ func (l *link) open(options ...func(*goamqp.ReceiverOptions)) (err error) {
 		return err
 	}
 	o := &goamqp.ReceiverOptions{Name: s.Name, Credit: s.Credit, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-		Properties: map[string]any{amqpclient.PropSubscription: s.Name, amqpclient.PropOnClose: "remove"}, OnLinkStateProperties: l.onFlow}
+		Properties: map[string]any{plainamqp.PropSubscription: s.Name, plainamqp.PropOnClose: "remove"}, OnLinkStateProperties: l.onFlow}
 	if s.Queue {
 		o = &goamqp.ReceiverOptions{Credit: s.Credit}
 	}
@@ -372,8 +373,8 @@ func (b *Subscriber) recordLoss(properties map[string]any) {
 	b.mu.Lock()
 	record := b.Record
 	b.mu.Unlock()
-	total, ok := properties[amqpclient.PropGapTotal].(uint64)
-	partitionLoss, _ := properties[amqpclient.PropGapPartitioned].(uint64)
+	total, ok := properties[plainamqp.PropGapTotal].(uint64)
+	partitionLoss, _ := properties[plainamqp.PropGapPartitioned].(uint64)
 	if ok && record != nil {
 		record.SetGapTotal(int(total - partitionLoss))
 		record.SetPartitionLoss(int(partitionLoss))
@@ -438,9 +439,9 @@ func (l *link) onMessage(m *goamqp.Message) {
 	if m.Header != nil {
 		d.Count, d.Redelivered = m.Header.DeliveryCount, !m.Header.FirstAcquirer
 	}
-	if g, ok := amqpclient.GapOf(m); ok {
+	if g := client.GapOf(m); g != nil {
 		b.mu.Lock()
-		b.gaps = append(b.gaps, g)
+		b.gaps = append(b.gaps, *g)
 		b.mu.Unlock()
 	}
 	n := b.Record.Len()

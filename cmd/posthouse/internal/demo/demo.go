@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -26,11 +27,12 @@ type demo struct {
 	messages    int
 	keepRunning bool
 
-	cluster       *cluster
-	ledger        *ledger
-	limitedResult limitedResult
-	killed        *child
-	started       time.Time
+	cluster         *cluster
+	ledger          *ledger
+	limitedResult   limitedResult
+	killed          *child
+	movedPublishers atomic.Int32 // those that have lost their node before their last outcome
+	started         time.Time
 }
 
 // New returns the demo command.
@@ -41,8 +43,9 @@ func New() *cobra.Command {
 		Use:   "demo",
 		Short: "Kill a leader of a three-node cluster and lose no message",
 		Long: `Start three nodes as child processes on 127.0.0.1 and publish to a durable subscription whose subscriber is
-disconnected. Half-way through, kill -9 the leader of its shard. Then subscribe at another node and verify that every
-accepted message arrives exactly once and in order. Finally, show a backlog limit at work.
+disconnected. Half-way through, kill -9 the leader of its shard. The publisher at that node moves to another and resends.
+Then subscribe at another node and verify that every accepted message arrives exactly once and in order.
+Finally, show a backlog limit at work.
 
 The demo cleans up after itself. It exits with 0 if nothing was lost or duplicated.
 

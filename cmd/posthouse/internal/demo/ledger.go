@@ -1,10 +1,11 @@
 package demo
 
 import (
+	"errors"
 	"fmt"
 	"sync"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // ledger records the outcome of every publish and every delivery, so that the demo can check its claims. It is safe for
@@ -12,35 +13,36 @@ import (
 type ledger struct {
 	mu       sync.Mutex
 	messages map[string]*record // by message ID
-	lastSeq  map[string]int     // by publisher link: the highest sequence number delivered
+	lastSeq  map[string]int     // by publisher: the highest sequence number delivered
 
 	duplicated int // deliveries of a message that was already delivered
-	reordered  int // deliveries that came after a later message of the same link
+	reordered  int // deliveries that came after a later message of the same publisher
 	unexpected int // deliveries of a message that was never sent
 }
 
 type record struct {
-	link      string
+	publisher string
 	seq       int
-	outcome   amqpclient.Outcome
+	err       error // the result of the publish
 	delivered bool
 }
 
 func newLedger() *ledger { return &ledger{messages: map[string]*record{}, lastSeq: map[string]int{}} }
 
-// send records a message whose outcome is not known yet, and returns its ID. seq must increase on each link.
-func (l *ledger) send(link string, seq int) string {
+// send records a message whose outcome is not known yet, and returns its ID. seq must increase for each publisher.
+func (l *ledger) send(publisher string, seq int) string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	id := fmt.Sprintf("%s/%d", link, seq)
-	l.messages[id] = &record{link: link, seq: seq, outcome: amqpclient.Unknown}
+	id := fmt.Sprintf("%s/%d", publisher, seq)
+	l.messages[id] = &record{publisher: publisher, seq: seq, err: client.ErrOutcomeUnknown}
 	return id
 }
 
-func (l *ledger) settle(id string, outcome amqpclient.Outcome) {
+// settle records the result of a publish. Unless err matches client.ErrOutcomeUnknown, a failed message must never arrive.
+func (l *ledger) settle(id string, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.messages[id].outcome = outcome
+	l.messages[id].err = err
 }
 
 func (l *ledger) deliver(id string) {
@@ -51,11 +53,12 @@ func (l *ledger) deliver(id string) {
 		l.unexpected++
 	case m.delivered:
 		l.duplicated++
-	case m.seq < l.lastSeq[m.link]:
+	case m.seq < l.lastSeq[m.publisher]:
 		m.delivered = true
 		l.reordered++
 	default:
-		m.delivered, l.lastSeq[m.link] = true, m.seq
+		m.delivered = true
+		l.lastSeq[m.publisher] = m.seq
 	}
 }
 
@@ -80,11 +83,11 @@ func (l *ledger) totals() totals {
 			delivered = 1
 		}
 		t.delivered += delivered
-		switch m.outcome {
-		case amqpclient.Accepted:
+		switch {
+		case m.err == nil:
 			t.accepted++
 			t.lost += 1 - delivered
-		case amqpclient.Refused:
+		case !errors.Is(m.err, client.ErrOutcomeUnknown):
 			t.rejected++
 			t.unexpected += delivered
 		default:

@@ -1,10 +1,11 @@
 package demo
 
 import (
+	"errors"
 	"strings"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 func TestLedgerFindsBrokenGuarantees(t *testing.T) {
@@ -20,7 +21,7 @@ func TestLedgerFindsBrokenGuarantees(t *testing.T) {
 		"unexpected": {"a/0 a/1 a/2 b/0", totals{delivered: 3, unexpected: 2}},
 	} {
 		l := newLedger()
-		for seq, outcome := range []amqpclient.Outcome{amqpclient.Accepted, amqpclient.Accepted, amqpclient.Refused, amqpclient.Unknown} {
+		for seq, outcome := range []error{nil, nil, errors.New("rejected"), client.ErrOutcomeUnknown} {
 			l.settle(l.send("a", seq), outcome)
 		}
 		for _, id := range strings.Fields(test.delivered) {

@@ -2,18 +2,19 @@ package demo
 
 import (
 	"context"
-	"fmt"
+	"log/slog"
 	"os"
 	"slices"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
-	goamqp "github.com/Azure/go-amqp"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // bodySizes are the message sizes, used in rotation.
@@ -33,14 +34,17 @@ func (d *demo) publish(ctx context.Context) error {
 	start := time.Now()
 	bar := terminal.Progress(os.Stderr, d.messages, "  publishing")
 	var settled atomic.Int64
+	progress := func() {
+		settled.Add(1)
+		bar.Add(1)
+	}
 	publishers, publishing := errgroup.WithContext(ctx)
 	for i, n := range d.cluster.nodes {
 		share := d.messages / len(d.cluster.nodes)
 		if i == 0 {
 			share += d.messages % len(d.cluster.nodes)
 		}
-		p := &publisher{demo: d, name: n.name, node: n, remaining: share, progress: func() { settled.Add(1); bar.Add(1) }}
-		publishers.Go(func() error { return p.run(publishing) })
+		publishers.Go(func() error { return d.publishShare(publishing, n, share, progress) })
 	}
 	for half := int64(d.messages / 2); settled.Load() < half; {
 		select {
@@ -70,77 +74,50 @@ func (d *demo) publish(ctx context.Context) error {
 	return nil
 }
 
-// publisher sends its share of the messages, reconnecting as needed.
-type publisher struct {
-	demo      *demo
-	name      string
-	node      *child
-	remaining int
-	links     int
-	progress  func()
-}
-
-func (p *publisher) run(ctx context.Context) error {
-	for p.remaining > 0 {
-		if err := ctx.Err(); err != nil {
+// publishShare publishes messages at node n, and records their outcomes in the ledger. If n dies, the client moves to another
+// node and resends. The ledger checks that this neither duplicates nor reorders the publisher's messages.
+func (d *demo) publishShare(ctx context.Context, n *child, messages int, progress func()) error {
+	addresses := []string{n.amqp}
+	for _, other := range d.cluster.nodes {
+		if other != n {
+			addresses = append(addresses, other.amqp)
+		}
+	}
+	c, err := connect(ctx, "", addresses...)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	const window = 500
+	publisher, err := c.NewPublisher(ctx, address, &client.PublisherOptions{Window: window})
+	if err != nil {
+		return err
+	}
+	defer publisher.Abort() // after an interrupt, Close would wait for outcomes
+	firstNode := c.URL()
+	var outcomes sync.WaitGroup
+	for seq := range messages {
+		id := d.ledger.send(n.name, seq)
+		receipt, err := publisher.PublishAsync(ctx, client.Message{ID: id, Body: make([]byte, bodySizes[seq%len(bodySizes)])})
+		if err != nil {
 			return err
 		}
-		if err := p.publishOnLink(ctx); err != nil {
-			// The node is gone. Continue at a running one.
-			alive := p.demo.cluster.alive()
-			if len(alive) == 0 {
-				return fmt.Errorf("publisher %s: no node is running: %w", p.name, err)
-			}
-			p.node = alive[p.links%len(alive)]
-			select {
-			case <-ctx.Done():
-			case <-time.After(50 * time.Millisecond):
-			}
-		}
+		outcomes.Go(func() {
+			d.ledger.settle(id, receipt.Wait(ctx))
+			progress()
+		})
 	}
-	return nil
+	outcomes.Wait()
+	if c.URL() != firstNode {
+		d.movedPublishers.Add(1)
+	}
+	return ctx.Err()
 }
 
-// publishOnLink publishes on a new link until the share is sent or the link fails. The ledger checks order per link,
-// because that is what Posthouse guarantees.
-func (p *publisher) publishOnLink(ctx context.Context) error {
-	dialCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
-	defer cancel()
-	conn, err := goamqp.Dial(dialCtx, "amqp://"+p.node.amqp, nil)
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	link, err := amqpclient.NewPublisher(dialCtx, conn, address, 500)
-	if err != nil {
-		return err
-	}
-	p.links++
-	name := fmt.Sprintf("%s%d", p.name, p.links)
-	for seq := 0; p.remaining > 0 && err == nil; seq++ {
-		id := p.demo.ledger.send(name, seq)
-		m := goamqp.NewMessage(make([]byte, bodySizes[seq%len(bodySizes)]))
-		m.Header = &goamqp.MessageHeader{Durable: true, Priority: 4}
-		m.Properties = &goamqp.MessageProperties{MessageID: id}
-		sendCtx, cancel := context.WithTimeout(ctx, 20*time.Second)
-		err = link.Publish(sendCtx, m, func(o amqpclient.Outcome, _ error) {
-			p.demo.ledger.settle(id, o)
-			p.progress()
-		})
-		cancel()
-		p.remaining--
-		if err != nil {
-			p.progress()
-		}
-	}
-	link.Flush()
-	if err == nil {
-		err = link.Close(dialCtx)
-		if p.remaining == 0 {
-			return nil
-		}
-	}
-	return err
+// connect returns a client of the nodes with the given AMQP addresses, which prefers the first. name can be empty.
+func connect(ctx context.Context, name string, addresses ...string) (*client.Client, error) {
+	urls := "amqp://" + strings.Join(addresses, ",amqp://")
+	return client.Connect(ctx, urls, &client.Options{Name: name, Logger: slog.New(slog.DiscardHandler)})
 }
 
 // shard returns the shard that stores the subscription's messages.

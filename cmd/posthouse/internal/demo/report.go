@@ -14,11 +14,10 @@ func (d *demo) report(context.Context) error {
 	d.printf("")
 	w := tabwriter.NewWriter(d.out, 0, 0, 2, ' ', 0)
 	row := func(name string, value any, note string) { fmt.Fprintf(w, "%s\t%v\t%s\n", name, value, note) }
-	row("published", t.sent, "by three publishers")
+	row("published", t.sent, fmt.Sprintf("by three publishers; %d moved to another node and resent", d.movedPublishers.Load()))
 	row("accepted", t.accepted, "stored on a quorum")
 	row("rejected", t.rejected, "")
-	row("unknown", t.unknown,
-		fmt.Sprintf("their publisher's node (%s) was killed; %d of them were stored", d.killed.name, t.unknownDelivered))
+	row("unknown", t.unknown, fmt.Sprintf("without an outcome even after resending; %d of them were stored", t.unknownDelivered))
 	row("delivered", t.delivered, "to "+subscription+", in the order sent")
 	row("lost", t.lost, "accepted but not delivered")
 	row("duplicated", t.duplicated, "")

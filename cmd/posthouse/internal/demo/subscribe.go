@@ -6,54 +6,29 @@ import (
 	"fmt"
 	"time"
 
-	goamqp "github.com/Azure/go-amqp"
-
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // subscribe creates the two durable subscriptions by attaching a link to each, and disconnects.
 func (d *demo) subscribe(ctx context.Context) error {
 	d.printf("Creating two durable subscriptions to %s at node %s, then disconnecting:", address, d.cluster.nodes[0].name)
-	for _, s := range []amqpclient.Subscription{
-		{Address: address, Durable: subscription, Limits: map[string]any{
-			amqpclient.PropMaxMessages: int64(2 * d.messages), amqpclient.PropMaxBytes: maxBytesFor(d.messages),
-		}},
-		{Address: address, Durable: limited, Limits: map[string]any{
-			amqpclient.PropMaxMessages: int64(limitedMaxMessages), amqpclient.PropOverflow: "drop-oldest",
-		}},
+	c, err := connect(ctx, "", d.cluster.nodes[0].amqp)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	for _, s := range []client.Subscription{
+		{Address: address, Durable: subscription, Limits: client.Limits{MaxMessages: int64(2 * d.messages), MaxBytes: maxBytesFor(d.messages)}},
+		{Address: address, Durable: limited, Limits: client.Limits{MaxMessages: limitedMaxMessages, Overflow: client.DropOldest}},
 	} {
-		sub, detach, err := attach(ctx, d.cluster.nodes[0], s)
+		consumer, err := c.Subscribe(ctx, s)
 		if err != nil {
 			return err
 		}
-		p := sub.Properties()
-		d.printf("  %-10s max-messages %v, max-bytes %v, overflow %v",
-			s.Durable, p[amqpclient.PropMaxMessages], p[amqpclient.PropMaxBytes], p[amqpclient.PropOverflow])
-		if err := detach(); err != nil {
-			return err
-		}
+		l := consumer.Limits()
+		d.printf("  %-10s max-messages %v, max-bytes %v, overflow %v", s.Durable, l.MaxMessages, l.MaxBytes, l.Overflow)
 	}
-	return nil
-}
-
-// attach attaches to a subscription at a node. detach disconnects without deleting the subscription.
-func attach(ctx context.Context, n *child, s amqpclient.Subscription) (_ *amqpclient.Subscriber, detach func() error, err error) {
-	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
-	defer cancel()
-	conn, err := goamqp.Dial(ctx, "amqp://"+n.amqp, nil)
-	if err != nil {
-		return nil, nil, err
-	}
-	sub, err := amqpclient.Subscribe(ctx, conn, s)
-	if err != nil {
-		conn.Close()
-		return nil, nil, err
-	}
-	return sub, func() error {
-		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-		defer cancel()
-		return errors.Join(sub.Leave(ctx), conn.Close())
-	}, nil
+	return c.Close()
 }
 
 // otherNode returns a running node other than the one where the subscriptions were created.
@@ -67,18 +42,13 @@ func (d *demo) replay(ctx context.Context) error {
 	n := d.otherNode()
 	d.printf("Subscribing again as %s, at node %s, to receive the backlog in order", subscription, n.name)
 	start := time.Now()
-	sub, detach, err := attach(ctx, n, amqpclient.Subscription{Address: address, Durable: subscription, Credit: 1000})
-	if err != nil {
-		return err
-	}
 	count := 0
 	complete := func() bool { return d.ledger.totals().lost == 0 }
-	err = drain(ctx, sub, complete, func(m *goamqp.Message) {
-		id, _ := m.Properties.MessageID.(string)
-		d.ledger.deliver(id)
+	err := drain(ctx, n, subscription, complete, func(m *client.Delivery) {
+		d.ledger.deliver(m.ID)
 		count++
 	})
-	if err := errors.Join(err, detach()); err != nil {
+	if err != nil {
 		return err
 	}
 	elapsed := time.Since(start) - idleTime
@@ -94,29 +64,38 @@ const (
 	missingTimeout = 20 * time.Second
 )
 
-// drain receives and accepts messages until the link is idle. complete reports whether all expected messages have
-// arrived.
-func drain(ctx context.Context, sub *amqpclient.Subscriber, complete func() bool, each func(*goamqp.Message)) error {
+// drain attaches to a durable subscription at n, and acknowledges its messages until it is idle. complete reports whether all
+// expected messages have arrived.
+func drain(ctx context.Context, n *child, name string, complete func() bool, each func(*client.Delivery)) error {
+	c, err := connect(ctx, "", n.amqp)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	consumer, err := c.Subscribe(ctx, client.Subscription{Address: address, Durable: name, Prefetch: 1000})
+	if err != nil {
+		return err
+	}
 	last := time.Now()
 	for {
 		receiveCtx, cancel := context.WithTimeout(ctx, idleTime)
-		m, err := sub.Receive(receiveCtx, nil)
+		m, err := consumer.Receive(receiveCtx)
 		cancel()
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
 		case errors.Is(err, context.DeadlineExceeded):
 			if complete() || time.Since(last) >= missingTimeout {
-				return nil
+				return consumer.Close()
 			}
 			continue
 		case err != nil:
-			return fmt.Errorf("receive: %w", err)
+			return err
 		}
 		last = time.Now()
 		each(m)
-		if err := sub.AcceptMessage(ctx, m); err != nil {
-			return fmt.Errorf("accept: %w", err)
+		if err := m.Ack(); err != nil {
+			return fmt.Errorf("acknowledge: %w", err)
 		}
 	}
 }
@@ -133,17 +112,12 @@ func (d *demo) showLimit(ctx context.Context) error {
 	d.printf("Subscribing again as %s, whose limit is %d messages: the oldest were dropped, and it gets a gap report",
 		limited,
 		limitedMaxMessages)
-	sub, detach, err := attach(ctx, n, amqpclient.Subscription{Address: address, Durable: limited, Credit: 1000})
-	if err != nil {
-		return err
-	}
 	complete := func() bool { return d.limitedResult.received >= limitedMaxMessages }
-	err = drain(ctx, sub, complete, func(m *goamqp.Message) {
+	return drain(ctx, n, limited, complete, func(m *client.Delivery) {
 		d.limitedResult.received++
-		if gap, ok := amqpclient.GapOf(m); ok {
-			d.printf("  the first message reports %d dropped messages: %s", gap.Messages, gap.Reasons())
-			d.limitedResult.dropped += gap.Messages
+		if m.Gap != nil {
+			d.printf("  the first message reports %d dropped messages: %s", m.Gap.Messages, m.Gap.Reasons())
+			d.limitedResult.dropped += m.Gap.Messages
 		}
 	})
-	return errors.Join(err, detach())
 }

@@ -12,7 +12,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // trafficPolicy declares the queues of the background traffic. Every backlog has a small limit and drops its oldest
@@ -28,8 +28,8 @@ type trafficClient struct {
 	containerID string
 	node        int // index of the preferred node
 	role        interface {
-		// run uses the connection until it fails or ctx ends.
-		run(ctx context.Context, conn *goamqp.Conn) error
+		// run uses the client until it fails or ctx ends.
+		run(ctx context.Context, c *client.Client) error
 	}
 }
 
@@ -100,15 +100,15 @@ func listens(address string) bool {
 	return err == nil
 }
 
-// run plays the client's role until it is complete or ctx ends. After a failure it continues at the next node.
-func (c trafficClient) run(ctx context.Context, nodes []string) {
-	for node := c.node; ; node++ {
-		dialCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
-		conn, err := goamqp.Dial(dialCtx, "amqp://"+nodes[node%len(nodes)], &goamqp.ConnOptions{ContainerID: c.containerID})
-		cancel()
+// run plays the client's role until it is complete or ctx ends. It starts again after an error that a failover does not cure,
+// such as the removal of its subscription.
+func (t trafficClient) run(ctx context.Context, nodes []string) {
+	first := t.node % len(nodes)
+	for {
+		c, err := connect(ctx, t.containerID, slices.Concat(nodes[first:], nodes[:first])...)
 		if err == nil {
-			err = c.role.run(ctx, conn)
-			conn.Close()
+			err = t.role.run(ctx, c)
+			c.Close()
 		}
 		if err == nil || !sleep(ctx, time.Second) {
 			return
@@ -125,21 +125,24 @@ type source struct {
 	direct  bool // the messages are not durable
 }
 
-func (s source) run(ctx context.Context, conn *goamqp.Conn) error {
-	link, err := amqpclient.NewPublisher(ctx, conn, s.address, 100)
+func (s source) run(ctx context.Context, c *client.Client) error {
+	publisher, err := c.NewPublisher(ctx, s.address, nil)
 	if err != nil {
 		return err
 	}
-	defer link.Close(ctx)
+	defer publisher.Abort() // the outcomes do not matter
 	for n := 100_000 + rand.IntN(800_000); ; n++ {
 		now := time.Now()
-		m := goamqp.NewMessage([]byte(s.body(n)))
-		m.Header = &goamqp.MessageHeader{Durable: !s.direct, Priority: 4}
-		m.Properties = &goamqp.MessageProperties{
-			MessageID: fmt.Sprintf("%016x", rand.Uint64()), ContentType: new("application/json"), CreationTime: &now,
+		m := client.Message{
+			Body:        []byte(s.body(n)),
+			ContentType: "application/json",
+			Properties:  map[string]any{"tenant": pick("acme", "globex", "initech"), "schema": int32(2)},
+			Base: &goamqp.Message{
+				Header:     &goamqp.MessageHeader{Durable: !s.direct, Priority: 4},
+				Properties: &goamqp.MessageProperties{CreationTime: &now},
+			},
 		}
-		m.ApplicationProperties = map[string]any{"tenant": pick("acme", "globex", "initech"), "schema": int32(2)}
-		if err := link.Publish(ctx, m, func(amqpclient.Outcome, error) {}); err != nil {
+		if _, err := publisher.PublishAsync(ctx, m); err != nil {
 			return err
 		}
 		rate := s.rate * (1 + 0.5*math.Sin(2*math.Pi*float64(now.UnixNano()%int64(s.period))/float64(s.period)))
@@ -167,35 +170,27 @@ const (
 	catchUpTime = 10 * time.Second
 )
 
-func (c consumer) run(ctx context.Context, conn *goamqp.Conn) error {
-	s := amqpclient.Subscription{Address: c.address, Durable: c.durable, Credit: 20}
-	if c.maxMessages > 0 {
-		s.Limits = map[string]any{amqpclient.PropMaxMessages: c.maxMessages}
-	}
-	if c.noCredit {
-		s.Credit = -1
-	}
-	sub, err := amqpclient.Subscribe(ctx, conn, s)
-	if err != nil || c.abandon {
+func (c consumer) run(ctx context.Context, conn *client.Client) error {
+	s := client.Subscription{Address: c.address, Durable: c.durable, Limits: client.Limits{MaxMessages: c.maxMessages}, Prefetch: 20}
+	if c.abandon || c.noCredit {
+		_, err := conn.Subscribe(ctx, s)
+		if err == nil && c.noCredit {
+			<-ctx.Done() // a consumer grants credit only when it is read
+		}
 		return err
 	}
-	for n, start := 1, time.Now(); ; n++ {
-		m, err := sub.Receive(ctx, nil)
-		if err != nil {
-			return err
-		}
+	start := time.Now()
+	received := 0
+	return conn.Consume(ctx, s, func(d *client.Delivery) error {
+		received++
 		if c.work > 0 && time.Since(start)%(slowTime+catchUpTime) < slowTime {
 			sleep(ctx, c.work)
 		}
-		if c.rejectEvery > 0 && n%c.rejectEvery == 0 {
-			err = sub.RejectMessage(ctx, m, &goamqp.Error{Condition: goamqp.ErrCondDecodeError, Description: "unsupported image format"})
-		} else {
-			err = sub.AcceptMessage(ctx, m)
+		if c.rejectEvery > 0 && received%c.rejectEvery == 0 {
+			return d.Reject("unsupported image format")
 		}
-		if err != nil {
-			return err
-		}
-	}
+		return nil
+	})
 }
 
 // sleep waits for d. It returns false if ctx ends first.

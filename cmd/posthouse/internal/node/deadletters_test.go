@@ -10,7 +10,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -35,7 +35,7 @@ func TestLargeDeadLetterIsRequeuedIntact(t *testing.T) {
 	orders, err := session.NewReceiver(ctx, "orders",
 		&goamqp.ReceiverOptions{Name: "any",
 			SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-			Properties:         map[string]any{amqpclient.PropSubscription: "billing"}})
+			Properties:         map[string]any{plainamqp.PropSubscription: "billing"}})
 	if err != nil {
 		t.Fatal(err)
 	}

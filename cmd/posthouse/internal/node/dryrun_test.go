@@ -10,7 +10,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -91,7 +91,7 @@ func TestDryRunCountsFailedMessages(t *testing.T) {
 	session := n.dial(ctx, "")
 	receiver, err := session.NewReceiver(ctx, "orders",
 		&goamqp.ReceiverOptions{Credit: -1, Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-			Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
+			Properties: map[string]any{plainamqp.PropSubscription: "billing"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -140,7 +140,7 @@ func TestDryRunReportsOrphanedQueues(t *testing.T) {
 		t.Fatal(err)
 	}
 	receiver, err := session.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{
-		Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{amqpclient.PropSubscription: "billing"},
+		Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{plainamqp.PropSubscription: "billing"},
 		SettlementMode: goamqp.ReceiverSettleModeSecond.Ptr(), // RejectMessage returns when the outcome is committed
 	})
 	if err != nil {

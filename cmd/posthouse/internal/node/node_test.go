@@ -20,9 +20,9 @@ import (
 	"github.com/spf13/pflag"
 	"go.uber.org/goleak"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -150,13 +150,13 @@ func TestAPICreatesChangesAndRemovesASubscription(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	p, err := amqpclient.NewPublisher(ctx, conn, "orders", 100)
+	p, err := plainamqp.NewPublisher(ctx, conn, "orders", 100)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for range 600 {
-		if err := p.Publish(ctx, goamqp.NewMessage([]byte("order")), func(o amqpclient.Outcome, err error) {
-			if o != amqpclient.Accepted {
+		if err := p.Publish(ctx, goamqp.NewMessage([]byte("order")), func(o plainamqp.Outcome, err error) {
+			if o != plainamqp.Accepted {
 				t.Errorf("%v: %v", o, err)
 			}
 		}); err != nil {
@@ -240,7 +240,7 @@ func TestDiagnosisFollowsTheStateOfTheSubscription(t *testing.T) {
 	receiver, err := session.NewReceiver(ctx, "orders",
 		&goamqp.ReceiverOptions{Credit: -1,
 			Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-			Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
+			Properties: map[string]any{plainamqp.PropSubscription: "billing"}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -8,10 +8,10 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/test/harness/plainamqp"
 )
 
-// An amqpclient.Publisher with a window of one sends the next message only after the previous one is settled.
+// A plainamqp.Publisher with a window of one sends the next message only after the previous one is settled.
 func TestPublisherWaitsWhileItsWindowIsFull(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--policies", "pattern=news,settlement=end-to-end")
@@ -30,12 +30,12 @@ func TestPublisherWaitsWhileItsWindowIsFull(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p, err := amqpclient.NewPublisher(ctx, conn, "news", 1)
+	p, err := plainamqp.NewPublisher(ctx, conn, "news", 1)
 	if err != nil {
 		t.Fatal(err)
 	}
 	publish := func(ctx context.Context) error {
-		return p.Publish(ctx, goamqp.NewMessage([]byte("x")), func(amqpclient.Outcome, error) {})
+		return p.Publish(ctx, goamqp.NewMessage([]byte("x")), func(plainamqp.Outcome, error) {})
 	}
 	if err := publish(ctx); err != nil {
 		t.Fatal(err)

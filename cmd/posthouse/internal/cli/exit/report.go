@@ -7,8 +7,6 @@ import (
 	"io"
 	"strings"
 
-	goamqp "github.com/Azure/go-amqp"
-
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
@@ -23,7 +21,7 @@ func Report(stderr io.Writer, err error) int {
 	} else if !errors.Is(err, context.Canceled) && isUsage(err) {
 		code = Usage
 	}
-	if text := Text(err); text != "" {
+	if text := err.Error(); text != "" {
 		fmt.Fprintln(stderr, "posthouse:", human.EscapeLines(text))
 	}
 	return code
@@ -37,18 +35,4 @@ func isUsage(err error) bool {
 		}
 	}
 	return false
-}
-
-// Text returns err's text, with any AMQP error in it as "condition: description" instead of go-amqp's struct dump.
-func Text(err error) string {
-	text := err.Error()
-	amqpErr, _ := errors.AsType[*goamqp.Error](err)
-	if amqpErr == nil {
-		return text
-	}
-	plain := string(amqpErr.Condition)
-	if amqpErr.Description != "" {
-		plain += ": " + amqpErr.Description
-	}
-	return strings.ReplaceAll(text, amqpErr.Error(), plain)
 }

@@ -14,45 +14,42 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // View is a message as it is printed: one line of sub --output json.
 type View struct {
-	Address       string                    `json:"address,omitempty"`  // where it was published; only for a pattern
-	Sequence      uint64                    `json:"sequence,omitempty"` // only for a stored message, like Time
-	Time          time.Time                 `json:"time,omitzero"`
-	Body          string                    `json:"body"`
-	BodyEncoding  string                    `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
-	Subject       string                    `json:"subject,omitempty"`
-	MessageID     any                       `json:"messageId,omitempty"`
-	Properties    map[string]any            `json:"properties,omitempty"`
-	DeliveryCount uint32                    `json:"deliveryCount,omitempty"`
-	Redelivered   bool                      `json:"redelivered,omitempty"`
-	Gap           *amqpclient.GapAnnotation `json:"gap,omitempty"`
+	Address       string         `json:"address,omitempty"`  // where it was published; only for a pattern
+	Sequence      uint64         `json:"sequence,omitempty"` // only for a stored message, like Time
+	Time          time.Time      `json:"time,omitzero"`
+	Body          string         `json:"body"`
+	BodyEncoding  string         `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
+	Subject       string         `json:"subject,omitempty"`
+	MessageID     any            `json:"messageId,omitempty"`
+	Properties    map[string]any `json:"properties,omitempty"`
+	DeliveryCount uint32         `json:"deliveryCount,omitempty"`
+	Redelivered   bool           `json:"redelivered,omitempty"`
+	Gap           *client.Gap    `json:"gap,omitempty"`
 }
 
 // NewView returns the view of m, with which it shares Properties.
 func NewView(m *goamqp.Message) View {
-	view := View{Body: BodyText(m), Properties: m.ApplicationProperties}
+	view := View{Body: BodyText(m), Properties: m.ApplicationProperties, Gap: client.GapOf(m)}
 	if m.Properties != nil {
 		view.MessageID = m.Properties.MessageID
 		if m.Properties.Subject != nil {
 			view.Subject = *m.Properties.Subject
 		}
 	}
-	view.Address, _ = m.Annotations[amqpclient.AnnotationAddress].(string)
-	view.Sequence, _ = m.Annotations[amqpclient.AnnotationSequence].(uint64)
-	if stored, ok := m.Annotations[amqpclient.AnnotationTime].(time.Time); ok {
+	view.Address, _ = m.Annotations["x-opt-posthouse-address"].(string)
+	view.Sequence, _ = m.Annotations["x-opt-posthouse-sequence"].(uint64)
+	if stored, ok := m.Annotations["x-opt-posthouse-time"].(time.Time); ok {
 		view.Time = stored.UTC()
 	}
 	if m.Header != nil {
 		view.DeliveryCount = m.Header.DeliveryCount
 		view.Redelivered = !m.Header.FirstAcquirer
-	}
-	if gap, ok := amqpclient.GapOf(m); ok {
-		view.Gap = &gap
 	}
 	return view
 }

@@ -1,21 +1,17 @@
 package target
 
-// A target can have several nodes. A command chooses one before it sends its first request, and stays with it. So a request is
-// never repeated at another node, where a purge or a publish could take effect a second time. Only the commands that watch the
-// cluster, which change nothing, move on when their node fails.
+// A target can have several nodes. An admin command chooses one before it sends its first request, and stays with it. So a
+// request is never repeated at another node, where a purge could take effect a second time. Only the commands that watch the
+// cluster, which change nothing, move on when their node fails. For pub and sub, waypoint/client chooses the nodes.
 
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net/http"
 	"net/url"
 	"sync/atomic"
 	"time"
 
-	goamqp "github.com/Azure/go-amqp"
-
-	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -100,73 +96,4 @@ func (t *roamingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		t.current.CompareAndSwap(node, nil)
 	}
 	return response, err
-}
-
-// Dial connects over AMQP to the first of the target's nodes that takes clients and has a quorum, and logs in. If none
-// has a quorum it uses the first that takes clients, because direct messages need none.
-func (t *Target) Dial(ctx context.Context, o DialOptions) (*goamqp.Conn, error) {
-	if len(t.nodes) < 2 {
-		return t.dialNode(ctx, o)
-	}
-	var failures []error
-	var partitioned *goamqp.Conn
-	for i, node := range t.nodes {
-		single := *t
-		single.URL = node
-		single.nodes = nil // each error is about one node
-		timeout := nodeTimeout
-		if isLastResort := i == len(t.nodes)-1 && partitioned == nil; isLastResort {
-			timeout = o.Timeout // it gets the rest of --timeout, which bounds ctx
-		}
-		conn, hasQuorum, err := single.tryNode(ctx, o, timeout)
-		switch {
-		case err != nil:
-			failures = append(failures, err)
-		case hasQuorum:
-			if partitioned != nil {
-				partitioned.Close()
-			}
-			return conn, nil
-		case partitioned == nil:
-			partitioned = conn
-		default:
-			conn.Close()
-		}
-		if ctx.Err() != nil {
-			break
-		}
-	}
-	if partitioned != nil {
-		return partitioned, nil
-	}
-	return nil, errors.Join(failures...)
-}
-
-// tryNode is dialNode within a timeout. It also fails at a drained node, which closes a connection right after opening
-// it.
-func (t *Target) tryNode(ctx context.Context, o DialOptions, timeout time.Duration) (conn *goamqp.Conn, hasQuorum bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	if conn, err = t.dialNode(ctx, o); err != nil {
-		return nil, false, err
-	}
-	if hasQuorum, err = probeQuorum(ctx, conn); err != nil {
-		conn.Close()
-		return nil, false, fmt.Errorf("connect to %s: %w", t.URL, err)
-	}
-	return conn, hasQuorum, nil
-}
-
-// probeQuorum reports whether a node can reach a quorum. One that cannot refuses receivers on the address $quorum.
-func probeQuorum(ctx context.Context, conn *goamqp.Conn) (bool, error) {
-	session, err := conn.NewSession(ctx, nil)
-	if err != nil {
-		return false, err
-	}
-	// Any other refusal, such as for lack of a permission, says nothing about the node. Close reports a failed
-	// connection.
-	_, err = session.NewReceiver(ctx, "$quorum", &goamqp.ReceiverOptions{Credit: -1})
-	refusal, refused := errors.AsType[*goamqp.Error](err)
-	isPartitioned := refused && refusal.Info["reason"] == model.ReasonNoQuorum.String()
-	return !isPartitioned, session.Close(ctx)
 }

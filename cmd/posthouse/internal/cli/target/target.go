@@ -5,7 +5,7 @@
 //
 //   - No error or printed URL contains a password or a token.
 //   - A context's login goes only to the context's own nodes; see flags.go.
-//   - A request that may change something is never repeated at another node; see failover.go.
+//   - An admin request that may change something is never repeated at another node; see failover.go.
 package target
 
 import (
@@ -55,7 +55,7 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	}
 	if p == AdminAPI && t.exposed() && (t.User != "" || t.Token != "") && !t.AllowPlaintext {
 		return nil, exit.Usagef("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext",
-			joinURLs(t.nodes))
+			t.URLs())
 	}
 	if t.User != "" && t.Password == "" {
 		if terminal.File(cmd.InOrStdin()) == nil {
@@ -128,7 +128,6 @@ func (t *Target) loginRefused() string {
 // explainConnect adds advice to a TCP or TLS error.
 func (t *Target) explainConnect(err error) error {
 	p := t.protocol
-	opErr, _ := errors.AsType[*net.OpError](err)
 	var advice string
 	switch {
 	case isError[x509.UnknownAuthorityError](err) && t.CA != "":
@@ -139,16 +138,21 @@ func (t *Target) explainConnect(err error) error {
 		advice = "use a name in the certificate, or add this one with `posthouse cert issue --host`"
 	case isError[tls.RecordHeaderError](err):
 		advice = fmt.Sprintf("if this port has no TLS, begin %s with %s://", p.flag, p.plain)
-	case opErr != nil && opErr.Op == "dial" && len(t.nodes) > 1:
-		advice = fmt.Sprintf("is any of %s running? %s selects other nodes", joinURLs(t.nodes), p.flag)
-	case opErr != nil && opErr.Op == "dial" && t.Context != "":
+	case isDialError(err) && len(t.nodes) > 1:
+		advice = fmt.Sprintf("is any of %s running? %s selects other nodes", t.URLs(), p.flag)
+	case isDialError(err) && t.Context != "":
 		advice = fmt.Sprintf("is it running? It comes from the context %s; %s selects another node", t.Context, p.flag)
-	case opErr != nil && opErr.Op == "dial":
+	case isDialError(err):
 		advice = fmt.Sprintf("is it running? %s or %s selects another node", p.flag, p.variable)
 	default:
 		return err
 	}
 	return fmt.Errorf("%w (%s)", err, advice)
+}
+
+func isDialError(err error) bool {
+	opErr, ok := errors.AsType[*net.OpError](err)
+	return ok && opErr.Op == "dial"
 }
 
 func isError[E error](err error) bool {

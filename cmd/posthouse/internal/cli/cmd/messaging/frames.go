@@ -2,14 +2,11 @@ package messaging
 
 import (
 	"encoding/json"
-	"fmt"
 	"io"
 	"net"
 	"sync"
-	"sync/atomic"
 	"time"
 
-	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
@@ -18,17 +15,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// frameTracer implements --trace frames: it prints the frames of the command's own connection.
+// frameTracer implements --trace frames: it prints the frames of the command's own connections.
 type frameTracer struct {
 	mode string
 	json bool
 	mu   sync.Mutex
 	out  io.Writer
-
-	// keepDetachError makes the tracer record the error in the node's latest detach frame, even without --trace. go-amqp
-	// discards the error in the response to its own detach.
-	keepDetachError bool
-	detachError     atomic.Pointer[goamqp.Error]
 }
 
 func (f *frameTracer) addFlags(set *pflag.FlagSet) {
@@ -52,9 +44,9 @@ type tracedConn struct {
 	in, out transcript.Stream
 }
 
-// wrap returns nc, traced if the flag or keepDetachError is set.
+// wrap returns nc, traced if the flag is set.
 func (f *frameTracer) wrap(nc net.Conn) net.Conn {
-	if f.mode == "" && !f.keepDetachError {
+	if f.mode == "" {
 		return nc
 	}
 	return &tracedConn{nc, transcript.Stream{OnFrame: f.printer("node")}, transcript.Stream{OnFrame: f.printer("client")}}
@@ -74,12 +66,6 @@ func (w *tracedConn) Write(b []byte) (int, error) {
 // printer returns a function that prints the frames sent by one side.
 func (f *frameTracer) printer(from string) func(channel uint16, size int, frame transcript.Frame) {
 	return func(channel uint16, size int, frame transcript.Frame) {
-		if from == "node" && frame.Name == "detach" {
-			f.detachError.Store(frameError(&frame))
-		}
-		if f.mode == "" {
-			return
-		}
 		line := admin.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: frame.Name,
 			Text: frame.String(), Payload: len(frame.Payload)}
 		f.mu.Lock()
@@ -93,24 +79,4 @@ func (f *frameTracer) printer(from string) func(channel uint16, size int, frame 
 		}
 		_ = output.JSONLine(f.out, line)
 	}
-}
-
-// frameError returns the error field of a frame, or nil.
-func frameError(frame *transcript.Frame) *goamqp.Error {
-	fields, ok := fieldValue(frame.Fields, "error").(transcript.Object)
-	if !ok {
-		return nil
-	}
-	description, _ := fieldValue(fields, "description").(string)
-	return &goamqp.Error{Condition: goamqp.ErrCond(fmt.Sprint(fieldValue(fields, "condition"))), Description: description}
-}
-
-// fieldValue returns the value of an object's member, or nil.
-func fieldValue(o transcript.Object, name string) any {
-	for _, m := range o.Members {
-		if m.Name == name {
-			return m.Value
-		}
-	}
-	return nil
 }

@@ -1,16 +1,21 @@
-// Package messaging has pub and sub, the commands that connect over AMQP.
+// Package messaging has pub and sub, the commands that connect over AMQP. waypoint/client takes them through failovers.
 package messaging
 
 import (
 	"context"
-	"net"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"strings"
+	"sync"
 
-	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/message"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // Commands returns pub and sub.
@@ -18,23 +23,64 @@ func Commands(env *command.Env) []*cobra.Command {
 	return []*cobra.Command{newPub(env), newSub(env)}
 }
 
-// client is what pub and sub have in common: an AMQP connection whose frames can be traced.
-type client struct {
+// connector is what pub and sub have in common: it connects, and reports frames and failovers on standard error.
+type connector struct {
 	*command.Env
-	frames      frameTracer
-	rawMessages bool // dial receives messages undecoded; see message.NewRawConn
+	frames frameTracer
+	stderr io.Writer // set by connect; safe for concurrent use
 }
 
-// dial connects to the selected target and logs in.
-func (c *client) dial(ctx context.Context, containerID string) (*goamqp.Conn, error) {
-	return c.Target.Dial(ctx, target.DialOptions{ContainerID: containerID, Timeout: c.Timeout, Wrap: c.wrap})
-}
-
-// wrap traces below the raw connection, so that the trace shows the frames as the node sent them.
-func (c *client) wrap(nc net.Conn) net.Conn {
-	nc = c.frames.wrap(nc)
-	if c.rawMessages {
-		return message.NewRawConn(nc)
+// connect connects to the selected nodes. name is the container-id and the producer name, or empty for a random one.
+func (c *connector) connect(cmd *cobra.Command, name string) (*client.Client, error) {
+	c.stderr = &lockedWriter{w: cmd.ErrOrStderr()}
+	if err := c.frames.start(c.stderr, c.Out.Format); err != nil {
+		return nil, err
 	}
-	return nc
+	if err := c.SelectTarget(cmd, target.AMQP); err != nil {
+		return nil, err
+	}
+	options := client.Options{Name: name, Timeout: c.Timeout, Logger: slog.New(noticeHandler{c.stderr}), WrapConn: c.frames.wrap}
+	return c.Target.Connect(cmd.Context(), options)
+}
+
+// explainAttach adds advice to the error of an attach that has timed out.
+func explainAttach(err error) error {
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("%w; `posthouse cluster status` shows whether there is a quorum", err)
+	}
+	return err
+}
+
+// noticeHandler prints each record of the client's log as a plain line, such as "note: connected (amqp://b:5672)".
+type noticeHandler struct{ out io.Writer }
+
+func (h noticeHandler) Enabled(_ context.Context, level slog.Level) bool {
+	return level >= slog.LevelInfo
+}
+func (h noticeHandler) WithAttrs([]slog.Attr) slog.Handler { return h }
+func (h noticeHandler) WithGroup(string) slog.Handler      { return h }
+
+func (h noticeHandler) Handle(_ context.Context, r slog.Record) error {
+	kind := "note"
+	if r.Level >= slog.LevelWarn {
+		kind = "warning"
+	}
+	var details []string
+	for attr := range r.Attrs {
+		details = append(details, strings.ReplaceAll(attr.Value.String(), "\n", "; "))
+	}
+	_, err := fmt.Fprintf(h.out, "%s: %s (%s)\n", kind, strings.TrimPrefix(r.Message, "posthouse: "), human.Escape(strings.Join(details, ": ")))
+	return err
+}
+
+// lockedWriter lets the client's goroutines share a writer with the command.
+type lockedWriter struct {
+	mu sync.Mutex
+	w  io.Writer
+}
+
+func (l *lockedWriter) Write(b []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.w.Write(b)
 }

@@ -2,6 +2,7 @@ package messaging
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"maps"
@@ -10,14 +11,12 @@ import (
 	"testing"
 	"time"
 
-	goamqp "github.com/Azure/go-amqp"
-
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 // A rerun produces the same message IDs, and different content produces different ones.
@@ -37,7 +36,7 @@ func TestMessageIDsAreDeterministic(t *testing.T) {
 			if err != nil {
 				return all
 			}
-			all = append(all, m.Properties.MessageID)
+			all = append(all, m.ID)
 		}
 	}
 	first := ids(&pub{}, "a\na\nb\n")
@@ -62,7 +61,7 @@ func TestMessageIDsAreDeterministic(t *testing.T) {
 // all.
 func TestLinkLossWhileResendingLosesNoMessage(t *testing.T) {
 	url, got := scriptedNode(t, connScript{credit: 100}, connScript{credit: 3}, connScript{credit: 1000, accepts: true})
-	code, out, stderr := posthouse.Run("pub", "orders", "x", "--count", "120", "--producer", "p", "--url", url)
+	code, out, stderr := posthouse.Run("pub", "orders", "x", "--count", "120", "--url", url)
 	if ids := got(); code != 0 || len(ids) != 120 || !strings.Contains(out, "120 accepted, 0 refused, 0 unknown") {
 		t.Errorf("exit %d, %d messages were accepted: %s%s", code, len(ids), out, stderr)
 	}
@@ -70,8 +69,8 @@ func TestLinkLossWhileResendingLosesNoMessage(t *testing.T) {
 
 // A message that got no credit is sent after the resent ones.
 func TestMessageWithoutCreditIsSentLater(t *testing.T) {
-	url, got := scriptedNode(t, connScript{credit: 5, abortDelay: 1500 * time.Millisecond}, connScript{credit: 1000, accepts: true})
-	code, out, stderr := posthouse.Run("pub", "orders", "x", "--count", "20", "--producer", "p", "--timeout", "1s", "--url", url)
+	url, got := scriptedNode(t, connScript{credit: 5, abortDelay: 100 * time.Millisecond}, connScript{credit: 1000, accepts: true})
+	code, out, stderr := posthouse.Run("pub", "orders", "x", "--count", "20", "--url", url)
 	if ids := got(); code != 0 || len(ids) != 20 {
 		t.Errorf("exit %d, %d messages were accepted: %s%s", code, len(ids), out, stderr)
 	}
@@ -85,7 +84,8 @@ func TestInterruptedPubExplainsHowToRerun(t *testing.T) {
 		warned bool
 	}{{40, "rerun the same command within 9m", false}, {55, "rerun with --from 56;", true}} {
 		url, got := scriptedNode(t, connScript{credit: s.takes, accepts: true})
-		code, _, stderr := posthouse.Run("pub", "orders", "x", "--count", "60", "--producer", "p", "--timeout", "1s", "--url", url)
+		code, _, stderr := posthouse.Run("pub", "orders", "x", "--count", "60", "--producer", "p", "--window", "5", "--timeout", "1s",
+			"--url", url)
 		if code != exit.Unsent || !strings.Contains(stderr, s.advice) ||
 			strings.Contains(stderr, "left the deduplication window") != s.warned {
 			t.Errorf("exit %d after %d of 60 messages, want %q: %s", code, s.takes, s.advice, stderr)
@@ -123,22 +123,30 @@ func TestPubAndSubPreferANodeWithAQuorum(t *testing.T) {
 
 func TestInterruptedPubDoesNotClaimATimeout(t *testing.T) {
 	url, _ := scriptedNode(t, connScript{})
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	conn, err := goamqp.Dial(ctx, url, nil)
+	c, err := client.Connect(t.Context(), url, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer conn.Close()
-	publisher, err := amqpclient.NewPublisher(ctx, conn, "orders", 1)
+	defer c.Close()
+	publisher, err := c.NewPublisher(t.Context(), "orders", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+	ctx, cancel := context.WithCancel(t.Context())
 	time.AfterFunc(100*time.Millisecond, cancel)
-	p := &pub{client: client{Env: &command.Env{Timeout: time.Minute}}}
-	r, err := p.publish(ctx, publisher, &queue{peeked: goamqp.NewMessage(nil)}, terminal.Progress(io.Discard, 1, ""))
-	if err != nil || strings.Contains(r.Error, "no credit for") {
+	p := pipeline{publisher: publisher, window: 1, bar: terminal.Progress(io.Discard, 1, "")}
+	r, err := p.run(ctx, func() (client.Message, error) { return client.Message{}, nil })
+	if err != nil || !strings.HasPrefix(r.Error, "interrupted") || r.Unsent == 0 || r.Accepted+r.Refused+r.Unknown != 0 {
 		t.Errorf("got %+v, %v", r, err)
+	}
+}
+
+func TestPubTellsUnknownOutcomesFromUnsentMessages(t *testing.T) {
+	url, _ := scriptedNode(t, connScript{credit: 5})
+	code, out, stderr := posthouse.Run("pub", "orders", "x", "--count", "8", "--timeout", "500ms", "--url", url, "-o", "json")
+	var r pubResult
+	if err := json.Unmarshal([]byte(out), &r); err != nil || code != exit.Unsent || r.Unknown != 5 || r.Unsent != 3 {
+		t.Errorf("exit %d: %s%s", code, out, stderr)
 	}
 }
 
@@ -148,6 +156,8 @@ type connScript struct {
 	accepts     bool   // if false, settle nothing and abort when the credit is used up
 	abortDelay  time.Duration
 	partitioned bool // refuse receivers, as a node without a quorum does on $quorum
+
+	dropsSubscriber bool // abort when a receiver grants credit
 }
 
 // scriptedNode serves one connection per script. accepted stops the node and returns the IDs of the accepted messages.
@@ -194,6 +204,14 @@ func (m *scriptedLink) Attached(l endpoint.Link) {
 	answer := r.AttachResponse()
 	answer.Properties = map[amqp.Symbol]any{"posthouse:producer-window": uint64(600_000), "posthouse:producer-messages": uint64(50)}
 	r.Accept(answer, m.credit)
+}
+
+func (m *scriptedLink) Credit(s *endpoint.Sender) {
+	if m.dropsSubscriber {
+		s.Conn().Abort()
+		return
+	}
+	m.BaseHandler.Credit(s)
 }
 
 func (m *scriptedLink) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {

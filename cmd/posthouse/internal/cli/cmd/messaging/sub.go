@@ -7,13 +7,10 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"slices"
 	"time"
 
-	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/cobra"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/backlog"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
@@ -23,10 +20,11 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 type sub struct {
-	client
+	connector
 	durable     string
 	shared      bool
 	containerID string
@@ -41,7 +39,7 @@ type sub struct {
 }
 
 func newSub(env *command.Env) *cobra.Command {
-	s := &sub{client: client{Env: env}}
+	s := &sub{connector: connector{Env: env}}
 	cmd := &cobra.Command{
 		Use:   "sub ADDRESS",
 		Short: "Subscribe and print messages",
@@ -57,7 +55,11 @@ With --shared several commands attach to NAME at once, and each message goes to 
 while another consumer is attached.
 
 With --since the command first prints the messages that a policy has retained (retain-age, retain-bytes), and then the new
-ones. It leaves nothing behind, unless --durable is given too; --since then applies only if NAME is new.`,
+ones. It leaves nothing behind, unless --durable is given too; --since then applies only if NAME is new.
+
+If its node fails, the command moves to another node of --url. It can then print a message again, if the acknowledgement
+was lost. --idle counts only while the command is attached. It waits out an outage of any length, except that with --idle
+it fails after --timeout.`,
 		Example: `  posthouse sub orders
   posthouse sub orders --durable billing --max-messages 100000 --max-age 3d
   posthouse sub orders --durable billing --count 10 --output json
@@ -93,7 +95,7 @@ ones. It leaves nothing behind, unless --durable is given too; --since then appl
 			}
 		}
 		if s.since != "" && s.snippet != "" {
-			return exit.Usagef("--print does not support --since; add the link property %s to the program", amqpclient.PropStart)
+			return exit.Usagef("--print does not support --since; add the link property posthouse:start to the program")
 		}
 		if s.durable == "" && s.since == "" && s.limits != (model.Limits{}) {
 			return exit.Usagef("limits require --durable NAME")
@@ -101,13 +103,13 @@ ones. It leaves nothing behind, unless --durable is given too; --since then appl
 		if s.shared && (s.durable == "" || s.snippet != "") {
 			return exit.Usagef("--shared requires --durable NAME, and does not work with --print")
 		}
+		if cmd.Flags().Changed("selector") && s.selector == "" {
+			return exit.Usagef("--selector: the value is empty; give one, or omit the flag")
+		}
 		if s.unsubscribe && s.durable == "" {
 			return exit.Usagef("--unsubscribe requires --durable NAME")
 		}
 		if err := cmp.Or(command.AtLeast("count", s.count, 0), command.AtLeast("credit", s.credit, 1)); err != nil {
-			return err
-		}
-		if err := s.frames.start(cmd.ErrOrStderr(), s.Out.Format); err != nil {
 			return err
 		}
 		if s.snippet != "" {
@@ -117,112 +119,114 @@ ones. It leaves nothing behind, unless --durable is given too; --since then appl
 			}
 			return printSnippet(cmd.OutOrStdout(), s.snippet, t, args[0], s.durable, s.selector, s.limits)
 		}
-		if err := s.SelectTarget(cmd, target.AMQP); err != nil {
-			return err
-		}
 		return s.run(cmd, args[0])
 	}
 	return cmd
 }
 
 func (s *sub) run(cmd *cobra.Command, address string) error {
-	ctx, cancel := context.WithTimeout(cmd.Context(), s.Timeout)
-	defer cancel()
-	s.frames.keepDetachError = s.unsubscribe
-	s.rawMessages = true
-	conn, err := s.dial(ctx, s.containerID)
+	ctx := cmd.Context()
+	c, err := s.connect(cmd, s.containerID)
 	if err != nil {
 		return err
 	}
-	defer conn.Close()
-	subscription := amqpclient.Subscription{Address: address, Durable: s.durable, Limits: linkLimits(s.limits), Credit: s.credit}
-	subscription.Shared = s.shared
-	subscription.Remove = s.unsubscribe
-	subscription.Start = s.since
-	if s.count > 0 {
-		subscription.Credit = -1 // receive grants it
+	defer c.Close()
+	consumer, err := c.Subscribe(ctx, client.Subscription{
+		Address: address, Durable: s.durable, Shared: s.shared, Selector: s.selector,
+		Limits: clientLimits(s.limits), Start: startPosition(s.since), Prefetch: int(s.credit), StopAfter: s.count,
+	})
+	if err != nil {
+		return explainAttach(err)
 	}
-	if cmd.Flags().Changed("selector") {
-		subscription.Selector = &s.selector
+	backlog.WarnIgnoredLimits(s.stderr, s.limits, modelLimits(consumer.Limits()), "an operator or the policy overrides it")
+	if notice := consumer.StartNotice(); notice != "" {
+		fmt.Fprintf(s.stderr, "warning: --since: %s\n", notice)
 	}
-	subscriber, err := amqpclient.Subscribe(ctx, conn, subscription)
-	if errors.Is(err, context.DeadlineExceeded) {
-		return fmt.Errorf("attach to %s: no response within %v; `posthouse cluster status` shows whether there is a quorum", address, s.Timeout)
-	} else if err != nil {
-		return err
-	}
-	if s.limits != (model.Limits{}) {
-		backlog.WarnIgnoredLimits(cmd.ErrOrStderr(), s.limits, grantedLimits(subscriber.Properties()), "an operator or the policy overrides it")
-	}
-	if reason, ignored := subscriber.Properties()[amqpclient.PropStartIgnored]; ignored {
-		fmt.Fprintf(cmd.ErrOrStderr(), "warning: --since has no effect: %v\n", reason)
-	}
-	if reason, adjusted := subscriber.Properties()[amqpclient.PropStartAdjusted]; adjusted {
-		fmt.Fprintf(cmd.ErrOrStderr(), "note: %v\n", reason)
-	}
-	received, err := s.receive(cmd.Context(), subscriber, cmd.OutOrStdout(), cmd.ErrOrStderr())
-	leaveCtx, cancelLeave := context.WithTimeout(context.WithoutCancel(cmd.Context()), s.Timeout)
-	defer cancelLeave()
-	leave := subscriber.Leave
-	if s.unsubscribe || (s.since != "" && s.durable == "") {
-		leave = subscriber.Unsubscribe
-	}
-	if leaveErr := leave(leaveCtx); err == nil && leaveErr != nil {
-		err = fmt.Errorf("detach: %w", leaveErr)
-	}
-	if refusal := s.frames.detachError.Load(); err == nil && s.unsubscribe && refusal != nil {
-		err = fmt.Errorf("unsubscribe: %w", refusal)
+	received, err := s.printAll(ctx, consumer, cmd.OutOrStdout())
+	if s.unsubscribe {
+		err = cmp.Or(err, consumer.Unsubscribe(context.WithoutCancel(ctx)))
+	} else {
+		err = cmp.Or(err, consumer.Close())
 	}
 	if s.Out.Format == "text" {
-		fmt.Fprintln(cmd.ErrOrStderr(), human.Plural(received, "message"))
+		fmt.Fprintln(s.stderr, human.Plural(received, "message"))
 	}
 	return err
 }
 
-func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, out, stderr io.Writer) (int, error) {
-	received, granted := 0, 0
-	for ; s.count == 0 || received < s.count; received++ {
-		// With --count, never prefetch a message that will not be printed: leaving with it counts as a failed delivery.
-		if more := min(s.count, received+int(s.credit)) - granted; more > 0 {
-			if err := subscriber.IssueCredit(uint32(more)); err != nil {
-				return received, fmt.Errorf("grant credit: %w", err)
-			}
-			granted += more
-		}
-		receiveCtx, cancel := ctx, context.CancelFunc(func() {})
-		if s.idle > 0 {
-			receiveCtx, cancel = context.WithTimeout(ctx, s.idle)
-		}
-		m, err := subscriber.Receive(receiveCtx, nil)
-		cancel()
-		if err != nil {
-			if ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded) {
-				return received, nil // interrupted, or --idle has passed
-			}
-			if errors.Is(err, io.EOF) {
-				err = errors.New("the node closed the connection")
-			}
-			return received, fmt.Errorf("receive: %w", err)
-		}
-		decoded, err := message.Decode(slices.Concat(m.Data...))
-		if err != nil {
-			fmt.Fprintf(stderr, "warning: only part of the next message can be shown: %.200s\n", human.Escape(err.Error()))
-		}
-		if err := s.printMessage(decoded, out, stderr); err != nil {
-			return received, err
-		}
-		acceptCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.Timeout)
-		err = subscriber.AcceptMessage(acceptCtx, m)
-		cancel()
-		if err != nil {
-			return received, fmt.Errorf("acknowledge: %w", err)
-		}
+// startPosition converts a result of backlog.ParsePosition, or "" for none.
+func startPosition(text string) client.Position {
+	switch start, _ := model.ParseStart(text); {
+	case text == "latest":
+		return client.Latest()
+	case start.Earliest:
+		return client.Earliest()
+	case start.Seq != 0:
+		return client.AtSequence(start.Seq)
+	case start.Ago != 0:
+		return client.Ago(start.Ago)
+	case !start.Time.IsZero():
+		return client.AtTime(start.Time)
 	}
-	return received, nil
+	return client.Position{}
 }
 
-func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
-	view := message.NewView(m)
+// printAll prints and acknowledges messages until an interrupt, --count or --idle. It returns their number.
+func (s *sub) printAll(ctx context.Context, consumer *client.Consumer, out io.Writer) (int, error) {
+	for received := 0; ; received++ {
+		d, err := s.receive(ctx, consumer)
+		if err != nil {
+			if ctx.Err() != nil || errors.Is(err, client.ErrStopped) || errors.Is(err, errIdle) {
+				return received, nil
+			}
+			return received, err
+		}
+		m := d.Raw
+		if d.DecodeError != nil {
+			fmt.Fprintf(s.stderr, "warning: only part of the next message can be shown: %.200s\n", human.Escape(d.DecodeError.Error()))
+			m, _ = message.Decode(d.Encoded)
+		}
+		view := message.NewView(m)
+		view.Gap = d.Gap // unlike the annotation, it allows for failovers
+		if err := s.printMessage(view, out, s.stderr); err != nil {
+			return received, err
+		}
+		_ = d.Ack() // it fails only if the link has ended, which the client reports
+	}
+}
+
+var errIdle = errors.New("--idle has passed")
+
+// receive returns the next delivery. It returns errIdle if there was none while one link was attached for all of --idle.
+func (s *sub) receive(ctx context.Context, consumer *client.Consumer) (*client.Delivery, error) {
+	if s.idle <= 0 {
+		return consumer.Receive(ctx)
+	}
+	const checkInterval = 100 * time.Millisecond
+	start := time.Now()
+	lastAttached := start
+	for {
+		waitCtx, cancel := context.WithTimeout(ctx, min(s.idle, checkInterval))
+		d, err := consumer.Receive(waitCtx)
+		cancel()
+		if !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
+			return d, err
+		}
+		attached := consumer.AttachedSince()
+		switch {
+		case attached.IsZero() && time.Since(lastAttached) >= s.Timeout:
+			return nil, fmt.Errorf("not attached for %v (--timeout), so messages may be waiting; see `posthouse cluster status`", s.Timeout)
+		case attached.IsZero():
+			// Silence during an outage says nothing about the backlog.
+		case min(time.Since(start), time.Since(attached)) >= s.idle:
+			return nil, errIdle
+		default:
+			lastAttached = time.Now()
+		}
+	}
+}
+
+func (s *sub) printMessage(view message.View, out, stderr io.Writer) error {
 	if s.Out.Format == "json" {
 		return output.JSONLine(out, view.ForJSON())
 	}
@@ -241,11 +245,11 @@ func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 
 // printGap reports the messages lost before a delivery. The loss at partitioned nodes is an upper bound, and may still
 // be unknown.
-func printGap(w io.Writer, g *amqpclient.GapAnnotation) {
-	partitioned := g.Causes[amqpclient.CausePartitioned]
+func printGap(w io.Writer, g *client.Gap) {
+	partitioned := g.Causes[client.CausePartitioned]
 	if known := g.Messages - min(g.Messages, partitioned); known > 0 {
-		limits := amqpclient.GapAnnotation{Causes: maps.Clone(g.Causes)}
-		delete(limits.Causes, amqpclient.CausePartitioned)
+		limits := client.Gap{Causes: maps.Clone(g.Causes)}
+		delete(limits.Causes, client.CausePartitioned)
 		fmt.Fprintf(w, "-- %s dropped before this one: %s\n", human.Plural(known, "message"), limits.Reasons())
 	}
 	if partitioned > 0 {
@@ -256,7 +260,11 @@ func printGap(w io.Writer, g *amqpclient.GapAnnotation) {
 		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s (crashed or still partitioned)\n",
 			human.Plural(g.PartitionedUnknown, "node"))
 	}
-	if g.UnknownCause != "" {
-		fmt.Fprintf(w, "-- %s\n", backlog.UnknownGapText(human.Escape(g.UnknownCause)))
+	switch g.UnknownCause {
+	case "":
+	case client.CauseDisconnected:
+		fmt.Fprintln(w, "-- messages that were published while reconnecting are missing; --durable NAME would keep them")
+	default:
+		fmt.Fprintf(w, "-- %s\n", backlog.UnknownGapText(human.Escape(string(g.UnknownCause))))
 	}
 }

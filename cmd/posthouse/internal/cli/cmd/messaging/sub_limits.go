@@ -1,11 +1,15 @@
 package messaging
 
 import (
+	"fmt"
+	"math"
+	"reflect"
 	"slices"
 	"strings"
+	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 type property struct {
@@ -13,17 +17,6 @@ type property struct {
 	Number int64
 	Text   string // replaces Number if not empty
 	Flag   string // the same limit as a command-line flag
-}
-
-// linkLimits returns the link properties that request the limits.
-func linkLimits(l model.Limits) map[string]any {
-	properties := map[string]any{}
-	for _, p := range limitProperties(l) {
-		if properties[p.Key] = p.Number; p.Text != "" {
-			properties[p.Key] = p.Text
-		}
-	}
-	return properties
 }
 
 // limitProperties returns a link property for each limit that is set, sorted by key.
@@ -41,18 +34,74 @@ func limitProperties(l model.Limits) (list []property) {
 		list = append(list, p)
 	}
 	if name := l.Overflow.String(); name != "" {
-		list = append(list, property{Key: amqpclient.PropOverflow, Text: name, Flag: "--overflow " + name})
+		list = append(list, property{Key: "posthouse:overflow", Text: name, Flag: "--overflow " + name})
 	}
 	slices.SortFunc(list, func(a, b property) int { return strings.Compare(a.Key, b.Key) })
 	return list
 }
 
-// grantedLimits returns the limits in the properties of an attach response.
-func grantedLimits(properties map[string]any) (l model.Limits) {
-	for _, f := range model.LimitFields() {
-		*f.At(&l), _ = properties["posthouse:"+f.Name].(uint64)
+// clientField returns the name of f's field in client.Limits, and the field's value for 1 in model.Limits.
+func clientField(f model.LimitField) (name string, unit int64) {
+	name = strings.ToUpper(f.Name[:1]) + f.JSONName()[1:]
+	if f.Unit == model.Millis {
+		return name, int64(time.Millisecond)
 	}
-	overflow, _ := properties[amqpclient.PropOverflow].(string)
-	l.Overflow, _ = model.ParseOverflow(overflow)
-	return l
+	return name, 1
+}
+
+// clientLimits converts limits to the client's type.
+func clientLimits(l model.Limits) client.Limits {
+	converted := client.Limits{Overflow: client.Overflow(l.Overflow.String())}
+	for _, f := range model.LimitFields() {
+		name, unit := clientField(f)
+		value := int64(client.Unlimited)
+		if n := *f.At(&l); n != model.Unlimited {
+			value = int64(min(n, uint64(math.MaxInt64/unit))) * unit
+		}
+		reflect.ValueOf(&converted).Elem().FieldByName(name).SetInt(value)
+	}
+	return converted
+}
+
+// modelLimits is the inverse of clientLimits.
+func modelLimits(l client.Limits) (converted model.Limits) {
+	converted.Overflow, _ = model.ParseOverflow(string(l.Overflow))
+	for _, f := range model.LimitFields() {
+		name, unit := clientField(f)
+		*f.At(&converted) = model.Unlimited
+		if n := reflect.ValueOf(l).FieldByName(name).Int(); n != client.Unlimited {
+			*f.At(&converted) = uint64(n / unit)
+		}
+	}
+	return converted
+}
+
+// goLimits returns the Go source of each limit that is set, such as "MaxAge = 36 * time.Hour".
+func goLimits(l model.Limits) (assignments []string) {
+	for _, f := range model.LimitFields() {
+		name, _ := clientField(f)
+		switch n := *f.At(&l); {
+		case n == 0:
+		case n == model.Unlimited:
+			assignments = append(assignments, name+" = client.Unlimited")
+		case f.Unit == model.Millis:
+			assignments = append(assignments, name+" = "+goDuration(time.Duration(n)*time.Millisecond))
+		default:
+			assignments = append(assignments, fmt.Sprintf("%s = %d", name, n))
+		}
+	}
+	if mode := l.Overflow.String(); mode != "" {
+		assignments = append(assignments, fmt.Sprintf("Overflow = %q", mode))
+	}
+	return assignments
+}
+
+func goDuration(d time.Duration) string {
+	switch {
+	case d%time.Hour == 0:
+		return fmt.Sprintf("%d * time.Hour", d/time.Hour)
+	case d%time.Second == 0:
+		return fmt.Sprintf("%d * time.Second", d/time.Second)
+	}
+	return fmt.Sprintf("%d * time.Millisecond", d/time.Millisecond)
 }

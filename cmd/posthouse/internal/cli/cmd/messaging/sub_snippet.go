@@ -30,7 +30,13 @@ type snippet struct {
 	CA, Cert, Key           string // PEM files; empty if not given
 	Address, Name, Selector string
 	Properties              []property // limits as link properties
+
+	URLs     string   // all nodes, comma-separated
+	GoLimits []string // assignments to the fields of client.Limits
 }
+
+// GoNeedsTime reports whether the Go program uses package time.
+func (s snippet) GoNeedsTime() bool { return strings.Contains(strings.Join(s.GoLimits, " "), "time.") }
 
 func printSnippet(w io.Writer, language string, node *target.Target, address, name, selector string, limits model.Limits) error {
 	if !slices.Contains(languages, language) {
@@ -43,6 +49,8 @@ func printSnippet(w io.Writer, language string, node *target.Target, address, na
 		TLS: node.TLS, CA: node.CA, Cert: node.Cert, Key: node.Key, Address: address, Name: name, Selector: selector}
 	s.HostPort = net.JoinHostPort(s.Host, s.Port)
 	s.Properties = limitProperties(limits)
+	s.URLs = node.URLs()
+	s.GoLimits = goLimits(limits)
 	file := language + ".tmpl"
 	t, err := template.New(file).Funcs(template.FuncMap{"quote": strconv.Quote, "escape": escapeQuery}).ParseFS(snippets, "snippets/"+file)
 	if err != nil {

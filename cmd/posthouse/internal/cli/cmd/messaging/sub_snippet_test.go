@@ -1,8 +1,7 @@
 package messaging
 
 import (
-	"go/parser"
-	"go/token"
+	"go/format"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -22,15 +21,19 @@ func TestSnippetsContainTheSettingsButNoPassword(t *testing.T) {
 				t.Fatal(stderr, out)
 			}
 			maxAge := "86400000"
-			if language == "jms" {
+			switch language {
+			case "jms":
 				maxAge = "--max-age 1d"
+			case "go":
+				maxAge = "MaxAge = 24 * time.Hour"
 			}
 			for _, want := range []string{`"orders"`, `"billing"`, "500", maxAge, "10.0.0.1", `"bob"`, "POSTHOUSE_PASSWORD"} {
 				if !strings.Contains(out, want) {
 					t.Errorf("output lacks %s:\n%s", want, out)
 				}
 			}
-			if language != "jms" && !strings.Contains(out, "posthouse:subscription") { // JMS cannot set link properties
+			setsLinkProperties := language != "jms" && language != "go" // JMS cannot, and the Go client does it itself
+			if setsLinkProperties && !strings.Contains(out, "posthouse:subscription") {
 				t.Errorf("the snippet does not set the subscription name:\n%s", out)
 			}
 			path := filepath.Join(t.TempDir(), "snippet")
@@ -39,8 +42,8 @@ func TestSnippetsContainTheSettingsButNoPassword(t *testing.T) {
 			}
 			switch language {
 			case "go":
-				if _, err := parser.ParseFile(token.NewFileSet(), "snippet.go", out, 0); err != nil {
-					t.Errorf("does not parse: %v", err)
+				if formatted, err := format.Source([]byte(out)); err != nil || string(formatted) != out {
+					t.Errorf("does not parse, or is not formatted: %v\n%s", err, out)
 				}
 			case "python":
 				if _, err := exec.LookPath("python3"); err != nil {
@@ -57,7 +60,7 @@ func TestSnippetsContainTheSettingsButNoPassword(t *testing.T) {
 
 func TestSnippetsUseTLS(t *testing.T) {
 	for language, want := range map[string][]string{
-		"go":     {`"amqps://node"`, `os.ReadFile("ca.crt")`, `LoadX509KeyPair("me.crt", "me.key")`},
+		"go":     {`"amqps://node"`, `CAFile: "ca.crt"`, `LoadX509KeyPair("me.crt", "me.key")`},
 		"jms":    {`"amqps://node:5671?`, "trustStoreLocation", "keyStoreLocation"},
 		"python": {`"amqps://node", ssl_domain=tls`, `set_trusted_ca_db("ca.crt")`, "VERIFY_PEER_NAME"},
 		"rhea":   {"port: 5671", "transport: 'tls'", `readFileSync("ca.crt")`},
@@ -73,7 +76,7 @@ func TestSnippetsEscape(t *testing.T) {
 		"jms":    `new JmsConnectionFactory("amqp://[::1]:5672?jms.clientID=a%22b%20c%26d")`,
 		"rhea":   `container.id = "a\"b c&d";`,
 		"python": `container.container_id = "a\"b c&d"`,
-		"go":     `ContainerID: "a\"b c&d"`,
+		"go":     `Durable: "a\"b c&d"`,
 	} {
 		clitest.Invocation{Want: []string{want}}.Check(t, posthouse,
 			"sub", "orders", "--durable", `a"b c&d`, "--url", "amqp://[::1]", "--print", language)

@@ -9,11 +9,13 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/message"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/client"
 )
 
 const terminalEscapes = "\x1b[2J\u009b\u202e\x7f\r\U000e0001"
@@ -36,7 +38,7 @@ func TestG15SubPrintsAnyMessage(t *testing.T) {
 			}
 			m, _ := message.Decode(sent.Append(nil))
 			var out strings.Builder
-			if err := newPrintingSub("json").printMessage(m, &out, io.Discard); err != nil {
+			if err := newPrintingSub("json").printMessage(message.NewView(m), &out, io.Discard); err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
 			var got message.View
@@ -50,27 +52,27 @@ func TestG15SubPrintsAnyMessage(t *testing.T) {
 func TestBinaryBodyIsBase64InJSON(t *testing.T) {
 	var out strings.Builder
 	s := newPrintingSub("json")
-	if err := s.printMessage(goamqp.NewMessage([]byte{0xff}), &out, &out); err != nil ||
+	if err := s.printMessage(message.NewView(goamqp.NewMessage([]byte{0xff})), &out, &out); err != nil ||
 		out.String() != `{"body":"/w==","bodyEncoding":"base64"}`+"\n" {
 		t.Errorf("binary body: %s, %v", &out, err)
 	}
 }
 
 func TestAddressOfAWildcardDeliveryIsPrinted(t *testing.T) {
-	m := &goamqp.Message{Value: "hello", Annotations: goamqp.Annotations{amqpclient.AnnotationAddress: "orders.eu"}}
+	m := &goamqp.Message{Value: "hello", Annotations: goamqp.Annotations{"x-opt-posthouse-address": "orders.eu"}}
 	for output, want := range map[string]string{"text": "orders.eu\thello\n", "json": `{"address":"orders.eu","body":"hello"}` + "\n"} {
 		var out strings.Builder
-		if err := newPrintingSub(output).printMessage(m, &out, &out); err != nil || out.String() != want {
+		if err := newPrintingSub(output).printMessage(message.NewView(m), &out, &out); err != nil || out.String() != want {
 			t.Errorf("got %q, %v, want %q", &out, err, want)
 		}
 	}
 }
 
 func TestGapsArePrinted(t *testing.T) {
-	for want, g := range map[string]amqpclient.GapAnnotation{
-		"-- 1,500 messages dropped before this one: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
+	for want, g := range map[string]client.Gap{
+		"-- 1,500 messages dropped before this one: max-age\n": {Messages: 1500, Causes: map[client.Cause]uint64{"max-age": 1500}},
 		"-- 2 messages dropped before this one: max-age\n-- at most 3 messages bypassed the subscription at nodes that were partitioned when it was created\n": {
-			Messages: 5, Causes: map[string]uint64{"max-age": 2, "partitioned": 3}},
+			Messages: 5, Causes: map[client.Cause]uint64{"max-age": 2, "partitioned": 3}},
 		"-- an unknown number of messages bypassed the subscription at 1 node (crashed or still partitioned)\n": {PartitionedUnknown: 1},
 	} {
 		var b strings.Builder
@@ -80,7 +82,35 @@ func TestGapsArePrinted(t *testing.T) {
 	}
 }
 
+func TestIdleSubFailsIfItWasDisconnected(t *testing.T) {
+	url, _ := scriptedNode(t, connScript{dropsSubscriber: true})
+	code, _, stderr := posthouse.Run("sub", "orders", "--idle", "300ms", "--timeout", "600ms", "--url", url)
+	if code != exit.Failed || !strings.Contains(stderr, "not attached for 600ms") {
+		t.Errorf("exit %d: %s", code, stderr)
+	}
+}
+
+func TestIdleSubSucceedsOnceItHasReconnected(t *testing.T) {
+	url, _ := scriptedNode(t, connScript{dropsSubscriber: true}, connScript{})
+	code, _, stderr := posthouse.Run("sub", "orders", "--idle", "300ms", "--url", url)
+	if code != 0 || !strings.Contains(stderr, "note: connected ("+url+")\n") {
+		t.Errorf("exit %d: %s", code, stderr)
+	}
+}
+
+func TestEveryLimitSurvivesTheConversionToTheClient(t *testing.T) {
+	for _, f := range model.LimitFields() {
+		for _, value := range []uint64{0, 1500, model.Unlimited} {
+			want := model.Limits{}
+			*f.At(&want) = value
+			if got := modelLimits(clientLimits(want)); got != want {
+				t.Errorf("%s: got %+v, want %+v", f.Name, got, want)
+			}
+		}
+	}
+}
+
 // newPrintingSub returns a sub that can only print messages, in the given format.
 func newPrintingSub(format string) *sub {
-	return &sub{client: client{Env: &command.Env{Out: output.Printer{Format: format}}}}
+	return &sub{connector: connector{Env: &command.Env{Out: output.Printer{Format: format}}}}
 }

@@ -1,11 +1,9 @@
-package amqpclient
+package plainamqp
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
-	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 )
@@ -71,22 +69,6 @@ func newPublisher(ctx context.Context, conn *goamqp.Conn, address string, window
 	}
 	go p.awaitOutcomes()
 	return p, nil
-}
-
-// DedupWindow bounds how long the node remembers a producer's message: by time, and by the number of later messages to
-// the same address.
-type DedupWindow struct {
-	Time     time.Duration
-	Messages uint64
-}
-
-// DedupWindow returns the window that the node announced. It is zero if the node does not deduplicate the link's
-// messages.
-func (p *Publisher) DedupWindow() DedupWindow {
-	properties := p.sender.Properties()
-	ms, _ := properties["posthouse:producer-window"].(uint64)
-	messages, _ := properties["posthouse:producer-messages"].(uint64)
-	return DedupWindow{time.Duration(min(ms, uint64(math.MaxInt64/time.Millisecond))) * time.Millisecond, messages}
 }
 
 // Publish sends a message without waiting for its outcome. It blocks while the window is full or the link has no

@@ -1,12 +1,10 @@
-package amqpclient
+package plainamqp
 
 import (
 	"cmp"
 	"context"
 	"fmt"
 	"maps"
-	"slices"
-	"strings"
 
 	goamqp "github.com/Azure/go-amqp"
 )
@@ -37,11 +35,9 @@ const (
 	PropStart         = "posthouse:start"
 	PropStartIgnored  = "posthouse:start-ignored"  // in the attach response, with the reason
 	PropStartAdjusted = "posthouse:start-adjusted" // likewise
-	AnnotationGap     = "x-opt-posthouse-gap"
 
-	AnnotationAddress  = "x-opt-posthouse-address"  // on deliveries to a pattern: where the message was published
+	AnnotationGap      = "x-opt-posthouse-gap"
 	AnnotationSequence = "x-opt-posthouse-sequence" // on stored deliveries
-	AnnotationTime     = "x-opt-posthouse-time"     // on stored deliveries: when the message was stored
 
 	PropMaxDeliveries = "posthouse:max-deliveries"
 	PropAckTimeout    = "posthouse:ack-timeout"   // milliseconds
@@ -56,9 +52,6 @@ const (
 	// PropMaxActiveConsumers requests standby consumers. PropActive, in the attach response and in flows, is false for those.
 	PropMaxActiveConsumers = "posthouse:max-active-consumers"
 	PropActive             = "posthouse:active"
-
-	// CausePartitioned is the cause of a gap whose count is an upper bound.
-	CausePartitioned = "partitioned"
 )
 
 // Subscriber is one receiving link on its own session.
@@ -113,59 +106,4 @@ func (s *Subscriber) Leave(ctx context.Context) error { return s.session.Close(c
 // Unsubscribe closes the link. That deletes a durable subscription only if it was attached with Subscription.Remove.
 func (s *Subscriber) Unsubscribe(ctx context.Context) error {
 	return cmp.Or(s.Receiver.Close(ctx), s.session.Close(ctx))
-}
-
-// GapAnnotation describes the messages that were dropped since the last report on the link. The count for
-// CausePartitioned is an upper bound.
-type GapAnnotation struct {
-	Messages uint64 `json:"messages"`
-	// the running total of the subscription, including Messages
-	Total  uint64            `json:"total"`
-	Causes map[string]uint64 `json:"causes"`
-	// partitioned nodes that have not reported their loss yet
-	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
-	// why an unknown number of further messages may be missing: "recovered" or "restored"
-	UnknownCause string `json:"unknownCause,omitempty"`
-}
-
-// GapOf returns a message's gap annotation, if it has one.
-func GapOf(m *goamqp.Message) (GapAnnotation, bool) {
-	annotation, ok := m.Annotations[AnnotationGap].(map[string]any)
-	if !ok {
-		return GapAnnotation{}, false
-	}
-	g := GapAnnotation{
-		Messages: number(annotation["messages"]), Total: number(annotation["total"]), Causes: map[string]uint64{},
-		PartitionedUnknown: number(annotation["partitioned-unknown"]),
-	}
-	g.UnknownCause, _ = annotation["unknown-cause"].(string)
-	causes, _ := annotation["causes"].(map[string]any)
-	for cause, n := range causes {
-		g.Causes[cause] = number(n)
-	}
-	return g, true
-}
-
-// Reasons formats the causes for display: "40 max-age, 2 rejected", or "max-age" if there is only one.
-func (g GapAnnotation) Reasons() string {
-	causes := slices.Sorted(maps.Keys(g.Causes))
-	if len(causes) == 1 {
-		return causes[0]
-	}
-	for i, c := range causes {
-		causes[i] = fmt.Sprintf("%d %s", g.Causes[c], c)
-	}
-	return strings.Join(causes, ", ")
-}
-
-func number(v any) uint64 {
-	switch v := v.(type) {
-	case uint64:
-		return v
-	case uint32:
-		return uint64(v)
-	case int64:
-		return uint64(v)
-	}
-	return 0
 }

@@ -1,0 +1,125 @@
+package messaging
+
+import (
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"github.com/schollz/progressbar/v3"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/client"
+)
+
+// pubResult is the summary that pub prints.
+type pubResult struct {
+	Accepted int64   `json:"accepted"`
+	Refused  int64   `json:"refused"`
+	Unknown  int64   `json:"unknown"`
+	Unsent   int64   `json:"unsent,omitempty"` // read from the input, but not sent; the input may have more
+	Seconds  float64 `json:"seconds"`
+	Error    string  `json:"error,omitempty"` // the error of the first message that was not accepted
+
+	acceptedPrefix int // the number of messages before that one
+}
+
+// pipeline publishes messages without waiting for each, and counts their outcomes in order.
+type pipeline struct {
+	publisher *client.Publisher
+	window    int
+	bar       *progressbar.ProgressBar
+
+	pending []*client.Receipt // not counted yet, oldest first
+	result  pubResult
+	stopped bool // a message has failed in a way that the following ones would too
+}
+
+// interruptGrace is how long pub waits for outstanding outcomes after an interrupt.
+const interruptGrace = 2 * time.Second
+
+// run publishes the messages of next until they end or ctx does, and waits for the outcomes. An error is that of next.
+func (p *pipeline) run(ctx context.Context, next func() (client.Message, error)) (*pubResult, error) {
+	defer p.bar.Finish()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(interruptGrace, p.publisher.Abort) })()
+	start := time.Now()
+	for !p.stopped {
+		m, err := next()
+		if errors.Is(err, io.EOF) || ctx.Err() != nil {
+			break
+		}
+		if err != nil {
+			return nil, err
+		}
+		p.publish(ctx, m)
+	}
+	p.collect(0)
+	p.result.Seconds = time.Since(start).Seconds()
+	return &p.result, nil
+}
+
+func (p *pipeline) publish(ctx context.Context, m client.Message) {
+	// PublishAsync would wait for room too, but would then send m even if the room came from messages that have timed out.
+	p.collect(p.window - 1)
+	if p.stopped {
+		p.result.Unsent++
+		return
+	}
+	receipt, err := p.publisher.PublishAsync(ctx, m)
+	if err != nil {
+		p.collect(0)
+		p.count(err)
+		return
+	}
+	p.pending = append(p.pending, receipt)
+}
+
+// collect counts the outcomes that have arrived, and waits until at most limit messages are pending.
+func (p *pipeline) collect(limit int) {
+	for len(p.pending) > 0 {
+		oldest := p.pending[0]
+		select {
+		case <-oldest.Done():
+		default:
+			if len(p.pending) <= limit {
+				return
+			}
+		}
+		p.pending = p.pending[1:]
+		p.count(oldest.Wait(context.Background())) // --timeout and Abort bound the wait
+	}
+}
+
+// count counts the result of a message.
+func (p *pipeline) count(err error) {
+	p.bar.Add(1)
+	r := &p.result
+	if err == nil {
+		r.Accepted++
+		return
+	}
+	nodeErr, _ := errors.AsType[*client.Error](err)
+	isForbidden := nodeErr != nil && amqp.Symbol(nodeErr.Condition) == amqp.ErrCondUnauthorizedAccess
+	isLoggedOut := errors.Is(err, client.ErrLoginRefused) || errors.Is(err, client.ErrLoginRequired)
+	isInterrupted := errors.Is(err, client.ErrClosed) || errors.Is(err, context.Canceled)
+	wasAbandoned := isLoggedOut || isInterrupted || errors.Is(err, context.DeadlineExceeded)
+	switch {
+	case errors.Is(err, client.ErrOutcomeUnknown):
+		r.Unknown++
+	case wasAbandoned:
+		r.Unsent++
+	default:
+		r.Refused++
+	}
+	if r.Error == "" {
+		r.acceptedPrefix = int(r.Accepted)
+		r.Error = err.Error()
+		if isInterrupted {
+			r.Error = "interrupted while waiting for credit or an outcome"
+		}
+	}
+	if wasAbandoned || isForbidden {
+		p.stopped = true
+		p.publisher.Abort()
+	}
+}
