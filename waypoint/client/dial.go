@@ -217,7 +217,7 @@ func explainLogin(err error, n *node, k endpoint.Credentials) error {
 	case noMechanism:
 		return fmt.Errorf("%w: the node accepts no passwords, probably because it has no users; connect without a user", ErrLoginRefused)
 	case errors.Is(err, endpoint.ErrAuthentication) && k.User == "":
-		return fmt.Errorf("%w: the certificate's common name must be a user", ErrLoginRefused)
+		return fmt.Errorf("%w: the node does not accept the certificate; its common name must be a user", ErrLoginRefused)
 	case errors.Is(err, endpoint.ErrAuthentication):
 		return fmt.Errorf("%w: the user %q does not exist, or has another password", ErrLoginRefused, k.User)
 	case wasDisconnected && !n.useTLS:
