@@ -67,7 +67,8 @@ func TestConnectionsAreListedWithTheirUsers(t *testing.T) {
 	}
 	// sub reconnects, and says why.
 	closed := all[0].ID
-	s.Eventually(func() bool { return listsOne() && all[0].ID != closed }, func() string { return fmt.Sprint("sub has not reconnected: ", err) })
+	s.Eventually(func() bool { return listsOne() && all[0].ID != closed },
+		func() string { return fmt.Sprint("sub has not reconnected: ", err) })
 	if err := sub.Process.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)
 	}

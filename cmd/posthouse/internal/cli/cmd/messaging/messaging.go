@@ -69,7 +69,8 @@ func (h noticeHandler) Handle(_ context.Context, r slog.Record) error {
 	for attr := range r.Attrs {
 		details = append(details, strings.ReplaceAll(attr.Value.String(), "\n", "; "))
 	}
-	_, err := fmt.Fprintf(h.out, "%s: %s (%s)\n", kind, strings.TrimPrefix(r.Message, "posthouse: "), human.Escape(strings.Join(details, ": ")))
+	text := strings.TrimPrefix(r.Message, "posthouse: ")
+	_, err := fmt.Fprintf(h.out, "%s: %s (%s)\n", kind, text, human.Escape(strings.Join(details, ": ")))
 	return err
 }
 

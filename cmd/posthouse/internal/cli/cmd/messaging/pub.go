@@ -121,7 +121,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if p.producer != "" {
 		p.dedup = dedupTracker{window: publisher.DedupWindow(), stderr: p.stderr}
 		if p.dedup.window == (client.DedupWindow{}) {
-			fmt.Fprintf(p.stderr, "warning: --producer has no effect, because %s stores no messages\n", args[0])
+			fmt.Fprintf(p.stderr, "warning: --producer has no effect, because %s is not deduplicated\n", args[0])
 		}
 	}
 	pipe := pipeline{publisher: publisher, window: p.window, bar: terminal.Progress(cmd.ErrOrStderr(), total, "publishing")}

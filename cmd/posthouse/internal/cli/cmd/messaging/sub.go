@@ -187,7 +187,8 @@ func (s *sub) printAll(ctx context.Context, consumer *client.Consumer, out io.Wr
 			m, _ = message.Decode(d.Encoded)
 		}
 		view := message.NewView(m)
-		view.Gap = d.Gap // unlike the annotation, it allows for failovers
+		view.Gap = d.Gap                 // unlike the annotation, it allows for failovers
+		view.Redelivered = d.Redelivered // the header of a direct message is the publisher's
 		if err := s.printMessage(view, out, s.stderr); err != nil {
 			return received, err
 		}
