@@ -21,6 +21,7 @@ import (
 type Consumer struct {
 	client       *Client
 	subscription Subscription
+	created      time.Time
 	startNotice  string
 
 	// ctx ends when the consumer is closed or has failed permanently. Its cause is the error of Receive.
@@ -54,7 +55,8 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	consumer := &Consumer{
-		client: c, subscription: s, stopped: make(chan struct{}), attached: make(chan struct{}, 1), turn: make(chan struct{}, 1),
+		client: c, subscription: s, created: time.Now(),
+		stopped: make(chan struct{}), attached: make(chan struct{}, 1), turn: make(chan struct{}, 1),
 	}
 	l, err := c.attach(ctx, isOutage, consumer.open)
 	if err != nil {
@@ -77,8 +79,12 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 func (c *Consumer) open(l *link) error {
 	s := c.subscription
 	// A replay leaves nothing behind at the cluster, so the client remembers the position.
-	if last := c.lastSequence.Load(); s.isReplay() && last > 0 {
+	switch last := c.lastSequence.Load(); {
+	case !s.isReplay():
+	case last > 0:
 		s.Start = AtSequence(last + 1)
+	case s.Start.isRelative && c.newest.Load() != nil:
+		s.Start = Ago(s.Start.ago + time.Since(c.created)) // the same point in time as for the first link
 	}
 	return l.openReceiver(s.Address, s.receiverOptions())
 }
@@ -265,6 +271,9 @@ func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Deli
 		c.options.Logger.Warn("posthouse: cannot subscribe yet; still trying", "error", err)
 		consumer, err = c.Subscribe(ctx, s)
 	}
+	if errors.Is(err, context.Canceled) {
+		return nil // a request to stop is no error, however early it comes
+	}
 	if err != nil {
 		return err
 	}
@@ -305,6 +314,7 @@ func (c *Consumer) Close() error { return c.close() }
 
 func (c *Consumer) leave() error {
 	defer c.client.forget(c)
+	hasFailed := c.ctx.Err() != nil
 	c.cancel(fmt.Errorf("the consumer is %w", ErrClosed))
 	<-c.stopped
 	c.turn <- struct{}{}
@@ -312,7 +322,11 @@ func (c *Consumer) leave() error {
 	l := c.newest.Load()
 	if !l.isOpen() {
 		l.discard()
-		return nil // the node has taken everything back, or will
+		// Receive reports a failure, so it needs no repeating. During an outage, the last acknowledgements are in doubt.
+		if hasFailed || c.delivered == 0 {
+			return nil
+		}
+		return fmt.Errorf("close the consumer of %s: %w", c.subscription.Address, context.Cause(l.ctx))
 	}
 	ctx, cancel := context.WithTimeoutCause(context.Background(), closeTimeout, timeoutError(closeTimeout))
 	defer cancel()

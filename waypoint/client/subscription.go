@@ -124,23 +124,31 @@ func (s *Subscription) receiverOptions() goamqp.ReceiverOptions {
 }
 
 // Position is a place in the history of an address. The zero value is the next message to be published.
-type Position struct{ text string }
+type Position struct {
+	text string // as in the link property
+
+	// If isRelative is set, the position is ago before the time at which the link attaches.
+	isRelative bool
+	ago        time.Duration
+}
 
 // Earliest returns the position of the oldest retained message.
-func Earliest() Position { return Position{"earliest"} }
+func Earliest() Position { return Position{text: "earliest"} }
 
 // Latest returns the position of the next message to be published. Unlike with the zero value, a consumer without a durable
 // subscription then reads retained messages, so it can have limits and resumes after a failover.
-func Latest() Position { return Position{"latest"} }
+func Latest() Position { return Position{text: "latest", isRelative: true} }
 
 // AtTime returns the position of the first message that was stored at or after t.
-func AtTime(t time.Time) Position { return Position{t.UTC().Format(time.RFC3339Nano)} }
+func AtTime(t time.Time) Position { return Position{text: t.UTC().Format(time.RFC3339Nano)} }
 
 // Ago returns the position of the first message that was stored within the last d, by the cluster's clock.
-func Ago(d time.Duration) Position { return Position{fmt.Sprintf("-%dms", d.Milliseconds())} }
+func Ago(d time.Duration) Position {
+	return Position{text: fmt.Sprintf("-%dms", d.Milliseconds()), isRelative: true, ago: d}
+}
 
 // AtSequence returns the position of the first message whose [Delivery.Sequence] is at least sequence.
-func AtSequence(sequence uint64) Position { return Position{strconv.FormatUint(sequence, 10)} }
+func AtSequence(sequence uint64) Position { return Position{text: strconv.FormatUint(sequence, 10)} }
 
 // String returns the position in the form of the link property posthouse:start.
 func (p Position) String() string { return cmp.Or(p.text, "latest") }
@@ -181,10 +189,10 @@ type Overflow string
 
 // The overflow modes.
 const (
-	DropOldest Overflow = "drop-oldest"
-	DropNewest Overflow = "drop-newest" // until the backlog is down to 90% of the limit
-	Suspend    Overflow = "suspend"     // drop new messages until an operator resumes the subscription
-	Reject     Overflow = "reject"      // reject publishers; the policy must allow this
+	DropOldest       Overflow = "drop-oldest"
+	DropNewest       Overflow = "drop-newest" // until the backlog is down to 90% of the limit
+	Suspend          Overflow = "suspend"     // drop new messages until an operator resumes the subscription
+	RejectPublishers Overflow = "reject"      // the policy must allow this
 )
 
 // limitField ties a numeric field of Limits to its link property.

@@ -152,6 +152,27 @@ func TestReplayResumesAfterAReconnect(t *testing.T) {
 	}
 }
 
+func TestReplayThatHasReceivedNothingKeepsItsStart(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	consumer := f.subscribe(c, client.Subscription{Address: "retained.b", Start: client.Latest()})
+	time.Sleep(time.Second) // the start is kept only to within the time that an attach takes
+	f.disconnect(c)
+	f.publish(connect(t, "amqps://"+f.node.AMQPS, f.options()), "retained.b", 1, 1)
+	f.proxy.Heal()
+	f.receive(consumer, "1")
+}
+
+func TestCloseDuringAnOutageReportsThatAcknowledgementsAreInDoubt(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	consumer := f.subscribe(c, client.Subscription{Address: "doubted", Durable: "doubted"})
+	f.publish(c, "doubted", 1, 1)
+	check(t, f.receive(consumer, "1").Ack())
+	f.disconnect(c)
+	wantError(t, consumer.Close(), temporary, "lost the connection")
+}
+
 func TestHandlerAcknowledgesRetriesAndRejects(t *testing.T) {
 	f := begin(t)
 	c := f.connect()
