@@ -123,12 +123,32 @@ func (s *stack) app(node int) *goamqp.Conn {
 	return conn
 }
 
+// writeManifest writes a manifest with a user, whose password is in a file beside it, and a subscription.
+func (s *stack) writeManifest(path string, maxMessages int) {
+	manifest := fmt.Sprintf(`users: [{name: audit, roles: [monitor], password: {file: audit.password}}]
+subscriptions: [{name: trail, owner: audit, address: events, max-messages: %d}]`, maxMessages)
+	s.must("sh", "-ec", `echo "$1" > "$0"; echo audit-password > "$(dirname "$0")/audit.password"`, path, manifest)
+}
+
+// checkManifest checks that the file of writeManifest has been applied.
+func (s *stack) checkManifest(maxMessages uint64) {
+	s.t.Helper()
+	client := &http.Client{Transport: &http.Transport{TLSClientConfig: s.tls(), DisableKeepAlives: true}}
+	api := admin.Client{URL: s.api[1], HTTPClient: client, User: "audit", Password: "audit-password", Timeout: 20 * time.Second}
+	got, err := api.Subscription(s.t.Context(), admin.SubscriptionRef{Name: "trail"})
+	if err != nil || got.Limits.MaxMessages != maxMessages {
+		s.t.Errorf("the manifest's subscription has max-messages %d, want %d: %v", got.Limits.MaxMessages, maxMessages, err)
+	}
+}
+
 // One command starts a secure cluster, which survives the loss of a container.
 func TestUpStartsASecureClusterThatSurvivesANodeLoss(t *testing.T) {
 	s := newStack(t)
 	s.env = append(s.env, "POSTHOUSE_API=http://127.0.0.1:1") // the script must not use the caller's cluster
+	s.writeManifest("deploy/compose/manifest.yaml", 500)
 	instructions := s.must("deploy/compose/up")
 	s.env = s.env[:len(s.env)-1]
+	s.checkManifest(500)
 	var image sync.WaitGroup // this check mostly waits for Docker, so it runs alongside the others
 	defer image.Wait()
 	image.Go(func() { t.Run("image", func(t *testing.T) { checkImageDefaults(t, s.project) }) })
@@ -157,7 +177,7 @@ func TestUpStartsASecureClusterThatSurvivesANodeLoss(t *testing.T) {
 	}, func() string { return "node c after its restart: " + reason })
 }
 
-// A second run starts a stopped node and changes nothing else.
+// A second run starts a stopped node and applies a changed manifest. It changes nothing else.
 func TestSecondUpOnlyStartsStoppedNodes(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := newStack(t)
@@ -165,10 +185,14 @@ func TestSecondUpOnlyStartsStoppedNodes(t *testing.T) {
 		return s.read("ca/ca.crt") + s.read("admin.password") + s.read("app.password") +
 			s.must("docker", "inspect", "--format", "{{.Id}} {{.State.StartedAt}}", s.container("a"), s.container("b"))
 	}
+	s.env = append(s.env, "MANIFEST=mine.yaml")
+	s.writeManifest("mine.yaml", 500)
 	s.must("deploy/compose/up")
 	before := state()
 	s.must("docker", "kill", s.container("c"))
+	s.writeManifest("mine.yaml", 600)
 	s.must("deploy/compose/up")
+	s.checkManifest(600)
 	if state() != before {
 		t.Error("the second run replaced a secret or restarted a running node")
 	}

@@ -51,6 +51,7 @@ var variants = map[string]string{
 	"admin Secret":      withAdminSecret,
 	"extra names":       withExtraNames,
 	"pod additions":     withExtras,
+	"manifest":          withManifest,
 	"ServiceMonitor":    withMonitor,
 	"no NetworkPolicy":  `{networkPolicy: {enabled: false}, serviceMonitor: {enabled: true}}`,
 	"load balancer":     `service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}`,

@@ -38,10 +38,23 @@ const (
 	maxPasswordBytes  = 1024
 )
 
-// NewVerifier returns a verifier of password with a random salt. Its errors never contain the password.
-func NewVerifier(password string) (*Verifier, error) {
+// CheckPassword returns an error unless password can be a user's. The error never contains the password.
+func CheckPassword(password string) error {
 	if utf8.RuneCountInString(password) < minPasswordLength || len(password) > maxPasswordBytes {
-		return nil, fmt.Errorf("a password must have at least %d characters and at most %d bytes", minPasswordLength, maxPasswordBytes)
+		return fmt.Errorf("a password must have at least %d characters and at most %d bytes", minPasswordLength, maxPasswordBytes)
+	}
+	if _, err := scram.SHA256.NewClient("user", password, ""); err != nil {
+		return errPasswordCharacter
+	}
+	return nil
+}
+
+var errPasswordCharacter = errors.New("the password contains a character that SASL does not allow, such as a control character")
+
+// NewVerifier returns a verifier of password with a random salt. Its errors are those of CheckPassword.
+func NewVerifier(password string) (*Verifier, error) {
+	if err := CheckPassword(password); err != nil {
+		return nil, err
 	}
 	v := &Verifier{iterations: iterations}
 	rand.Read(v.data[:saltSize])
@@ -49,7 +62,7 @@ func NewVerifier(password string) (*Verifier, error) {
 	for _, hash := range []scram.HashGeneratorFcn{scram.SHA256, scram.SHA512} {
 		c, err := v.derive(hash, password)
 		if err != nil {
-			return nil, errors.New("the password contains a character that SASL does not allow, such as a control character")
+			return nil, errPasswordCharacter
 		}
 		keys = append(append(keys, c.StoredKey...), c.ServerKey...)
 	}

@@ -82,6 +82,66 @@ components:
         - messages
         - bytes
       type: object
+    ApplyRequest:
+      additionalProperties: false
+      properties:
+        manifest:
+          $ref: "#/components/schemas/Manifest"
+          description: The wanted state.
+        plan:
+          description: The plan of a dry run. If the changes would now be others, the request is a conflict.
+          type: string
+        prune:
+          description: Also delete the objects that its sections do not list.
+          type: boolean
+      required:
+        - manifest
+      type: object
+    ApplyResult:
+      properties:
+        brokerRules:
+          description: The rules that start, change, or get another backlog to fill.
+          items:
+            $ref: "#/components/schemas/BrokerRuleChange"
+          type:
+            - array
+            - "null"
+        changes:
+          description: One for each object that is listed or pruned.
+          items:
+            $ref: "#/components/schemas/Change"
+          type:
+            - array
+            - "null"
+        dryRun:
+          description: Nothing was changed.
+          type: boolean
+        effect:
+          $ref: "#/components/schemas/PolicyChange"
+          description: The joint effect of the new policy and the new limits.
+        error:
+          description: Why the manifest was not applied, or only in part.
+          type: string
+        plan:
+          description: Identifies the list of changes.
+          type: string
+        problems:
+          description: What is wrong with the manifest. If there is any, nothing was changed.
+          items:
+            $ref: "#/components/schemas/Problem"
+          type:
+            - array
+            - "null"
+        warnings:
+          description: What is allowed, but may not be intended.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+      required:
+        - changes
+      type: object
     BacklogAtRisk:
       properties:
         name:
@@ -473,6 +533,53 @@ components:
           description: Cap on subscriptions. Absent if unlimited.
           format: int64
           type: integer
+      type: object
+    Change:
+      properties:
+        action:
+          description: What happens to it.
+          enum:
+            - created
+            - changed
+            - unchanged
+            - deleted
+          type: string
+        fields:
+          description: The fields that differ. Secrets are not shown.
+          items:
+            $ref: "#/components/schemas/FieldChange"
+          type:
+            - array
+            - "null"
+        kind:
+          description: The kind of object.
+          enum:
+            - policy
+            - caps
+            - role
+            - user
+            - router
+            - broker
+            - subscription
+            - queue
+            - broker-rule
+          type: string
+        loss:
+          description: What the change destroys, apart from the result's effect.
+          type: string
+        name:
+          description: Its name, pattern or address.
+          type: string
+        owner:
+          description: A subscription's owner.
+          type: string
+        pending:
+          description: The request failed before this change was confirmed.
+          type: boolean
+      required:
+        - kind
+        - name
+        - action
       type: object
     ChangeMembersRequest:
       additionalProperties: false
@@ -1636,6 +1743,135 @@ components:
       required:
         - links
       type: object
+    Manifest:
+      properties:
+        brokerRules:
+          description: Their rules.
+          items:
+            $ref: "#/components/schemas/BrokerRule"
+          type:
+            - array
+            - "null"
+        brokers:
+          description: The external brokers.
+          items:
+            $ref: "#/components/schemas/ManifestBroker"
+          type:
+            - array
+            - "null"
+        policy:
+          additionalProperties: {}
+          description: "As in get-policy: default, policies, default-user, and the users' caps."
+          type: object
+        queues:
+          description: Queues, with the operator's limits.
+          items:
+            $ref: "#/components/schemas/ManifestQueue"
+          type:
+            - array
+            - "null"
+        roles:
+          description: The roles that are not built in.
+          items:
+            $ref: "#/components/schemas/CreateRoleRequest"
+          type:
+            - array
+            - "null"
+        routers:
+          description: The router grants.
+          items:
+            $ref: "#/components/schemas/RouterGrant"
+          type:
+            - array
+            - "null"
+        sections:
+          description: The sections that it describes, named as in a manifest file. The others are left alone.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        subscriptions:
+          description: Durable subscriptions, with the operator's limits.
+          items:
+            $ref: "#/components/schemas/CreateSubscriptionRequest"
+          type:
+            - array
+            - "null"
+        users:
+          description: The users. If there is none, no user is pruned.
+          items:
+            $ref: "#/components/schemas/ManifestUser"
+          type:
+            - array
+            - "null"
+      required:
+        - sections
+        - policy
+      type: object
+    ManifestBroker:
+      properties:
+        ca:
+          $ref: "#/components/schemas/Secret"
+          description: PEM certificates that verify the broker.
+        certificate:
+          $ref: "#/components/schemas/Secret"
+          description: A PEM client certificate.
+        hostname:
+          description: The hostname in the open frame.
+          type: string
+        key:
+          $ref: "#/components/schemas/Secret"
+          description: The certificate's PEM private key.
+        name:
+          description: The broker's name.
+          type: string
+        password:
+          $ref: "#/components/schemas/Secret"
+          description: That user's password.
+        urls:
+          description: amqp:// or amqps:// URLs of the broker's nodes.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        user:
+          description: The user that logs in.
+          type: string
+      required:
+        - name
+        - urls
+      type: object
+    ManifestQueue:
+      properties:
+        address:
+          description: The queue's address.
+          type: string
+        limits:
+          $ref: "#/components/schemas/Limits"
+          description: Limits that override the policy's defaults.
+      required:
+        - address
+      type: object
+    ManifestUser:
+      properties:
+        name:
+          description: User name.
+          type: string
+        password:
+          $ref: "#/components/schemas/Secret"
+          description: Absent if the user logs in only with a client certificate or a token.
+        roles:
+          description: The user's roles.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+      required:
+        - name
+      type: object
     Member:
       properties:
         connected:
@@ -2519,6 +2755,23 @@ components:
           description: User name.
           type: string
       type: object
+    Problem:
+      properties:
+        index:
+          description: The position in the section's list, from 0; or -1 for the whole section.
+          format: int64
+          type: integer
+        message:
+          description: What is wrong. It begins with the field, if it concerns one.
+          type: string
+        section:
+          description: The section that has the problem.
+          type: string
+      required:
+        - section
+        - index
+        - message
+      type: object
     PublishRequest:
       additionalProperties: false
       properties:
@@ -2879,6 +3132,15 @@ components:
         - backlog
         - matches
         - rows
+      type: object
+    Secret:
+      properties:
+        keep:
+          description: Keep the cluster's secret, which must exist.
+          type: boolean
+        value:
+          description: The secret. No response contains it.
+          type: string
       type: object
     SeekRequest:
       additionalProperties: false
@@ -4611,6 +4873,108 @@ paths:
       tags:
         - links
       x-role: monitor
+  /v1/manifest:
+    get:
+      operationId: get-manifest
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Manifest"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Get everything that operators have configured, without secrets
+      tags:
+        - manifest
+      x-role: administrator
+    post:
+      description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first change. Use `dry-run` to see which messages would be dropped."
+      operationId: apply-manifest
+      parameters:
+        - description: Report the changes and their effect, and change nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Report the changes and their effect, and change nothing.
+            type: boolean
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/ApplyRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/ApplyResult"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Change the cluster to match a manifest
+      tags:
+        - manifest
+      x-role: administrator
   /v1/messages:
     post:
       description: The node sends the message over an AMQP connection of the calling user, who needs the send permission on the address. Success means the outcome `accepted`. A topic without subscribers accepts and discards a message.
@@ -7292,7 +7656,7 @@ paths:
         - users
       x-role: any
     patch:
-      description: Connections that logged in with the old password are closed, and links that the new roles do not permit are detached.
+      description: Connections that logged in with the old password are closed, and links that the new roles do not permit are detached. Setting the same password closes nothing.
       operationId: update-user
       parameters:
         - description: Its name.

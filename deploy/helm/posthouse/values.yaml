@@ -44,6 +44,15 @@ tls:
 # metrics.listen are refused.
 config: {}
 
+# Users, subscriptions, the policy and more, for `posthouse apply`. A Job applies them after each install and upgrade.
+# See deploy/docs/guides/gitops.md.
+manifest:
+  content: ""  # the file's text; pass it with --set-file manifest.content=manifest.yaml
+  # Names of Secrets. The file reads their key KEY as {file: secrets/KEY} or {env: KEY}.
+  secrets: []
+  prune: false        # also delete what the file's sections do not list
+  allowLosses: false  # pass --yes. Otherwise the Job fails, and changes nothing, where the command would ask.
+
 # Additions to the pod, in the format of Kubernetes. For example, mount a Secret and name its files in config.amqp.tls.
 extraEnv: []
 extraVolumes: []

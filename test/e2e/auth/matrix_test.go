@@ -78,6 +78,8 @@ var apiOperations = map[string]int{
 	"DELETE /v1/connections/{node}/{number}":         operator,
 
 	"PUT /v1/policy":                            administrator,
+	"GET /v1/manifest":                          administrator,
+	"POST /v1/manifest":                         administrator,
 	"POST /v1/cluster/members":                  administrator,
 	"GET /v1/connections/{node}/{number}/trace": administrator,
 	"POST /v1/backup":                           administrator,

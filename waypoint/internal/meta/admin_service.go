@@ -31,6 +31,17 @@ type adminService struct {
 // create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
 // selector.
 func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
+	policy, _ := as.machine.Policy()
+	c, err := newCreation(policy, in)
+	if err != nil {
+		q.fail(err)
+		return
+	}
+	as.continueCreate(q, c, 0)
+}
+
+// newCreation validates an operator's request for a subscription, and returns the operation that creates it.
+func newCreation(policy *model.Policy, in *pb.CreateSubscriptionRequest) (*pb.MetaCreate, error) {
 	i := &pb.Identity{Owner: in.Owner, Name: in.Name, Shared: in.Shared}
 	terminus := in.Terminus
 	if terminus.GetDurable() == 0 && terminus.GetExpiryPolicy() == "" {
@@ -38,33 +49,26 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 		terminus = neverExpiring(terminus)
 	}
 	if in.Name == "" {
-		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name"))
-		return
+		return nil, rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
 	}
 	if err := selector.CheckNoExclusion(in.Selector); err != nil {
-		q.fail(rpc.Errorf(err.Condition, "%s", err.Description))
-		return
+		return nil, rpc.Errorf(err.Condition, "%s", err.Description)
 	}
 	if err := checkSubscription(i, in.Address, in.Selector, terminus); err != nil {
-		q.fail(err)
-		return
+		return nil, err
 	}
 	start, err := checkStart(in.Start)
 	if err != nil {
-		q.fail(err)
-		return
+		return nil, err
 	}
-	policy, _ := as.machine.Policy()
 	limits, adjusted := policy.Resolve(in.Address, rpc.Limits(in.Limits))
 	if len(adjusted) > 0 {
-		q.fail(errOverCap(adjusted))
-		return
+		return nil, errOverCap(adjusted)
 	}
-	c := &pb.MetaCreate{
+	return &pb.MetaCreate{
 		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits,
 		Limits: limits.Encode(), CreatedBy: createdByOperator, Start: start,
-	}
-	as.continueCreate(q, c, 0)
+	}, nil
 }
 
 // continueCreate takes the next step of a create request. awaited is the subscription that the request last waited for.
@@ -352,6 +356,7 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 		Queue: s.Identity.Queue, QueueDisabled: s.isRetiring() && !as.machine.allowsQueue(s),
 		DeletedAt: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
 		Shared: s.Identity.Shared, Volatile: s.Identity.Volatile, Creator: s.Creator,
+		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(),
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
 		i.Router = s.LinkRouter.Router

@@ -78,11 +78,8 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	}
 	granted = held.grant(caps, inherited, s.Limits.MaxBytes)
 	reduced := granted < s.Limits.MaxBytes
-	tooSmall := reduced && (strict || granted < minGrantBytes)
-	refusal := firstRefusal(user,
-		account.Claim{Resource: resourceQueues, Amount: s.usage().queues, Held: held.queues, Cap: caps.MaxQueues},
-		account.Claim{Resource: resourceSubscriptions, Amount: 1, Held: held.subs, Cap: caps.MaxSubscriptions},
-	)
+	tooSmall := isTooSmall(granted, s.Limits.MaxBytes, strict)
+	refusal := refusalByCaps(s, held, caps)
 	fits := refusal == nil && !reduced
 	switch {
 	case !fits && !ad.quotas.isExact():
@@ -96,6 +93,20 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 		return granted, true
 	}
 	return 0, false
+}
+
+// isTooSmall reports whether a new subscription must be refused, because its user's caps grant too little of the
+// max-bytes that it wants.
+func isTooSmall(granted, wanted uint64, strict bool) bool {
+	return granted < wanted && (strict || granted < minGrantBytes)
+}
+
+// refusalByCaps returns nil if the caps of a user who holds held allow one more subscription or queue, s.
+func refusalByCaps(s *Subscription, held usage, caps model.UserCaps) *account.Refusal {
+	return firstRefusal(s.payer(),
+		account.Claim{Resource: resourceQueues, Amount: s.usage().queues, Held: held.queues, Cap: caps.MaxQueues},
+		account.Claim{Resource: resourceSubscriptions, Amount: 1, Held: held.subs, Cap: caps.MaxSubscriptions},
+	)
 }
 
 // checkBounds returns nil if the cluster has room for the new subscription s, and its user may take that room.

@@ -142,18 +142,13 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressC
 func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rpc.Error {
 	policy, _ := qs.machine.Policy()
 	rule := policy.For(in.Address)
-	var reason string
+	reason := whyNoAutoCreation(rule, in.Address)
 	switch {
 	case rule.IsQueue() || (s != nil && s.queueAllowedBy(policy)):
 		return nil
 	case !in.AutoCreate:
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
-	case strings.HasPrefix(in.Address, "$"):
-		reason = "addresses that begin with $ are topics of the routers; use it as a topic"
-	case !rule.AllowsQueue():
-		reason = fmt.Sprintf("its policy sets distribution: %s; use it as a topic, or change the policy", rule.Distribution)
-	case !rule.MayAutoCreate():
-		reason = "its policy has auto-create-queues: false; declare the queue in the policy with type: queue"
+	case reason != "":
 	case s != nil:
 		// The policy no longer declares the old queue, but would let the client auto-create a new one.
 		if !qs.lifecycle.isOrphan(s.ID) {
@@ -162,12 +157,31 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
 	case qs.machine.hasSubscribers(in.Address):
 		// A client must not change the type of an address that other subscribers use as a topic.
-		reason = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy"
+		reason = reasonHasSubscribers
 	default:
 		// The policy leaves the type open and the address has no queue, so the client may auto-create one.
 		return nil
 	}
-	return rpc.Errorf(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
+	return errNotQueue(in.Address, reason)
+}
+
+const reasonHasSubscribers = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy"
+
+func errNotQueue(address, reason string) *rpc.Error {
+	return rpc.Errorf(amqp.ErrCondNotAllowed, "%q is not a queue: %s", address, reason)
+}
+
+// whyNoAutoCreation returns why an address or its rule forbids auto-creating a queue, or "".
+func whyNoAutoCreation(rule *model.Rule, address string) string {
+	switch {
+	case strings.HasPrefix(address, "$"):
+		return "addresses that begin with $ are topics of the routers; use it as a topic"
+	case !rule.AllowsQueue():
+		return fmt.Sprintf("its policy sets distribution: %s; use it as a topic, or change the policy", rule.Distribution)
+	case !rule.MayAutoCreate():
+		return "its policy has auto-create-queues: false; declare the queue in the policy with type: queue"
+	}
+	return ""
 }
 
 // newQueue returns the operation that creates the queue at an address, for a client of user.

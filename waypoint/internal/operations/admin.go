@@ -27,6 +27,8 @@ type Admin struct {
 	nodes NodeView
 	log   *slog.Logger
 	index subscriptionIndex
+	// applying holds a token while Apply runs. Comparing passwords takes a processor, so manifests take turns.
+	applying chan struct{}
 }
 
 // Config is what the operations use of their node. The node owns all of it, and closes it.
@@ -73,7 +75,7 @@ type NodeView interface {
 
 // New returns the admin operations of a node. They need not be closed.
 func New(cfg Config, nodes NodeView) *Admin {
-	return &Admin{cfg: cfg, nodes: nodes, log: cfg.Logger}
+	return &Admin{cfg: cfg, nodes: nodes, log: cfg.Logger, applying: make(chan struct{}, 1)}
 }
 
 // translate replaces *err with an *admin.Error. Each operation defers it. If no leader responded, the message names the

@@ -70,7 +70,7 @@ func TestOperatorsCannotUseOtherBrokersSpellings(t *testing.T) {
 		errs := map[string]error{}
 		_, errs["create"] = a.CreateSubscription(t.Context(), nil, admin.CreateSubscriptionRequest{Name: "billing", Address: address})
 		_, errs["requeue"] = a.Requeue(t.Context(), nil, admin.RequeueRequest{To: address})
-		_, errs["broker rule"] = a.completeBrokerRule(t.Context(), new(model.Policy), model.BrokerRule{Address: address})
+		_, errs["broker rule"] = completeBrokerRule(new(model.Policy), nil, nil, model.BrokerRule{Address: address})
 		for operation, err := range errs {
 			if !errors.Is(err, admin.ErrInvalid) || !strings.Contains(err.Error(), `write "orders"`) {
 				t.Errorf("%s with %s: got %v, want a refusal that names the plain address", operation, address, err)

@@ -43,12 +43,8 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 			return err
 		}
 		encoded := s.Encode()
-		switch {
-		case hadAdministrator && !s.HasAdministrator():
-			return admin.Errorf(admin.ErrConflict, "this is the last administrator with a password; add another one first")
-		case len(encoded) > auth.MaxStateBytes:
-			return admin.Errorf(admin.ErrLimitExceeded, "users, roles and grants would take %d bytes, but at most %d are allowed; "+
-				"remove some, or use client certificates instead of passwords", len(encoded), auth.MaxStateBytes)
+		if err := checkEdited(s, hadAdministrator, len(encoded)); err != nil {
+			return err
 		}
 		_, err = leaders.CallLeader(ctx, rpc.MetaGroup, &pb.SetAuthRequest{State: encoded})
 		// A conflict from meta means that another edit has taken this version. Any other result ends the loop.
@@ -56,6 +52,18 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 			return err
 		}
 	}
+}
+
+// checkEdited returns why an edited state, whose encoding has the given size, cannot be committed.
+func checkEdited(s *auth.State, hadAdministrator bool, size int) error {
+	switch {
+	case hadAdministrator && !s.HasAdministrator():
+		return admin.Errorf(admin.ErrConflict, "this is the last administrator with a password; add another one first")
+	case size > auth.MaxStateBytes:
+		return admin.Errorf(admin.ErrLimitExceeded, "users, roles and grants would take %d bytes, but at most %d are allowed; "+
+			"remove some, or use client certificates instead of passwords", size, auth.MaxStateBytes)
+	}
+	return nil
 }
 
 // CreateFirstAdmin makes the named user an administrator unless the cluster has one. It waits for the cluster until ctx
@@ -173,9 +181,13 @@ func updateUser(s *auth.State, name string, password *string, roles *[]string) (
 	if u == nil {
 		return admin.User{}, errMissing("user", name)
 	}
-	if password != nil && *password == "" {
+	switch {
+	case password == nil:
+	case *password == "":
 		u.Password = nil
-	} else if password != nil {
+	case hasPassword(u, *password):
+		// A new verifier has a new salt, which would end the logins that used the old one.
+	default:
 		if u.Password, err = auth.NewVerifier(*password); err != nil {
 			return admin.User{}, invalidf("password: %v", err)
 		}
@@ -188,6 +200,10 @@ func updateUser(s *auth.State, name string, password *string, roles *[]string) (
 		}
 	}
 	return userView(name, u), nil
+}
+
+func hasPassword(u *auth.User, password string) bool {
+	return u.Password != nil && u.Password.Matches(password)
 }
 
 // DeleteUser removes a user.
@@ -259,14 +275,18 @@ func updateRole(s *auth.State, name string, change admin.UpdateRoleRequest) (adm
 func (a *Admin) DeleteRole(ctx context.Context, ref admin.NameRef) (admin.Role, error) {
 	return changeAuth(ctx, a, func(s *auth.State) (admin.Role, error) {
 		view, err := updateRole(s, ref.Name, admin.UpdateRoleRequest{})
-		for name, u := range s.Users {
-			if err == nil && slices.Contains(u.Roles, ref.Name) {
-				err = admin.Errorf(admin.ErrConflict, "user %q has the role %q; remove it with `posthouse user set` first", name, ref.Name)
-			}
-		}
 		delete(s.Roles, ref.Name)
-		return view, err
+		return view, cmp.Or(err, checkRoleUnused(s, ref.Name))
 	})
+}
+
+func checkRoleUnused(s *auth.State, role string) error {
+	for name, u := range s.Users {
+		if slices.Contains(u.Roles, role) {
+			return admin.Errorf(admin.ErrConflict, "user %q has the role %q; remove it with `posthouse user set` first", name, role)
+		}
+	}
+	return nil
 }
 
 func tokenView(user string, t *auth.Token) admin.Token {
@@ -349,20 +369,28 @@ func (a *Admin) RouterGrants(ctx context.Context) ([]admin.RouterGrant, error) {
 
 // CreateRouterGrant adds a router grant.
 func (a *Admin) CreateRouterGrant(ctx context.Context, req admin.RouterGrant) (admin.RouterGrant, error) {
-	if a.cfg.Guard.TrustsAll() {
-		return admin.RouterGrant{}, admin.Errorf(admin.ErrConflict,
-			"a grant would limit nothing, because this node trusts every router that connects; set cluster.tls on all nodes first")
+	if err := a.checkNewGrant(req.Name); err != nil {
+		return admin.RouterGrant{}, err
 	}
 	return changeAuth(ctx, a, func(s *auth.State) (admin.RouterGrant, error) {
 		if s.Routers[req.Name] != nil {
 			return admin.RouterGrant{}, errTaken("router", req.Name)
 		}
-		if a.cfg.Guard.Trusts(req.Name) {
-			return admin.RouterGrant{}, invalidf("name: %s is a cluster member, which no grant limits", req.Name)
-		}
 		s.Routers[req.Name] = &auth.Grant{Interior: req.Interior}
 		return updateGrant(s, req.Name, &req.Users, &req.Addresses)
 	})
+}
+
+// checkNewGrant refuses a grant that would have no effect.
+func (a *Admin) checkNewGrant(name string) error {
+	switch {
+	case a.cfg.Guard.TrustsAll():
+		return admin.Errorf(admin.ErrConflict,
+			"a grant would limit nothing, because this node trusts every router that connects; set cluster.tls on all nodes first")
+	case a.cfg.Guard.Trusts(name):
+		return invalidf("name: %s is a cluster member, which no grant limits", name)
+	}
+	return nil
 }
 
 // UpdateRouterGrant changes a router grant.

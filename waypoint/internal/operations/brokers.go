@@ -9,7 +9,6 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -41,6 +40,8 @@ func KnownBrokers(guard *auth.Guard, rules BrokerRules) admin.BrokerList {
 	return list
 }
 
+func newBroker() *model.Broker { return &model.Broker{ID: rand.Text()[:16]} }
+
 // CreateBroker adds a broker.
 func (a *Admin) CreateBroker(ctx context.Context, req admin.CreateBrokerRequest) (admin.Broker, error) {
 	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) {
@@ -49,7 +50,7 @@ func (a *Admin) CreateBroker(ctx context.Context, req admin.CreateBrokerRequest)
 		} else if s.Brokers == nil {
 			s.Brokers = map[string]*model.Broker{}
 		}
-		s.Brokers[req.Name] = &model.Broker{ID: rand.Text()[:16]}
+		s.Brokers[req.Name] = newBroker()
 		return updateBroker(s, req.Name, req.BrokerSettings)
 	})
 }
@@ -119,12 +120,20 @@ func editBrokerRules[T any](ctx context.Context, a *Admin, dryRun bool, edit fun
 func (a *Admin) CreateBrokerRule(ctx context.Context, req admin.CreateBrokerRuleRequest) (admin.BrokerRuleChange, error) {
 	return editBrokerRules(ctx, a, req.DryRun, func(p *model.Policy) (change admin.BrokerRuleChange, err error) {
 		change.DryRun = req.DryRun
-		if change.BrokerRule, err = a.completeBrokerRule(ctx, p, req.BrokerRule); err != nil {
+		state, err := readAuth(ctx, a.cfg.Leaders)
+		if err != nil {
+			return change, err
+		}
+		subs, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
+		if err != nil {
+			return change, err
+		}
+		if change.BrokerRule, err = completeBrokerRule(p, state, subs, req.BrokerRule); err != nil {
 			return change, err
 		}
 		p.BrokerRules = append(p.BrokerRules, change.BrokerRule)
-		err = a.addRisks(ctx, p, &change)
-		return change, err
+		addRisks(p, subs, &change)
+		return change, nil
 	})
 }
 
@@ -140,7 +149,11 @@ func (a *Admin) UpdateBrokerRule(ctx context.Context, req admin.UpdateBrokerRule
 		}
 		p.BrokerRules[i].Disabled = *req.Disabled
 		change = admin.BrokerRuleChange{BrokerRule: p.BrokerRules[i], DryRun: req.DryRun}
-		err = a.addRisks(ctx, p, &change)
+		if !takesMessages(&change.BrokerRule) {
+			return change, nil // it has no risks, so stopping a rule does not wait for the list
+		}
+		subs, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
+		addRisks(p, subs, &change)
 		return change, err
 	})
 }
@@ -154,8 +167,9 @@ func findBrokerRule(p *model.Policy, name string) (int, error) {
 	return i, nil
 }
 
-// completeBrokerRule fills in a new rule's defaults and its source, and checks it against the cluster's state.
-func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule model.BrokerRule) (model.BrokerRule, error) {
+// completeBrokerRule fills in a new rule's defaults and its source, and checks it against the brokers in state and
+// against the subscriptions.
+func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.SubscriptionInfo, rule model.BrokerRule) (model.BrokerRule, error) {
 	if err := amqp.CheckPlainAddress(rule.Address); err != nil {
 		return rule, invalidf("address: %v", err)
 	}
@@ -164,14 +178,11 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	rule.Selector = ""
 	rule.Shared = false
 	rule.Queue = false
-	state, err := readAuth(ctx, a.cfg.Leaders)
-	if err != nil {
-		return rule, err
-	} else if state.Brokers[rule.Broker] == nil {
+	if state.Brokers[rule.Broker] == nil {
 		return rule, invalidf("%v", errMissing("broker", rule.Broker))
 	}
 	if rule.Subscription != "" && rule.Mode == model.BrokerOut {
-		if err := a.resolveFeed(ctx, &rule); err != nil {
+		if err := resolveFeed(subs, &rule); err != nil {
 			return rule, err
 		}
 	}
@@ -191,18 +202,18 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	// The rule makes its address balanced, unless a queue feeds it. No queue or subscription may lose its messages by that.
 	queue := p.For(rule.Address).IsQueue()
 	var subscriber *pb.SubscriptionInfo
-	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
+	for _, s := range subs {
 		if s.State == meta.Removing.String() || !model.Subscribes(s.Address, rule.Address) {
-			return
+			continue
 		}
 		if s.Queue {
 			queue = true
 		} else {
 			subscriber = s
 		}
-	})
+	}
+	var err error
 	switch {
-	case err != nil:
 	case queue && rule.Mode == model.BrokerOut:
 		rule.Queue = true
 	case queue:
@@ -228,18 +239,18 @@ type backlog struct {
 func takesMessages(rule *model.BrokerRule) bool { return rule.Mode == model.BrokerIn && !rule.Disabled }
 
 // backlogsOf lists the backlogs that a rule fills.
-func (a *Admin) backlogsOf(ctx context.Context, p *model.Policy, rule *model.BrokerRule) (all []backlog, err error) {
+func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.BrokerRule) (all []backlog) {
 	hasQueue := false
-	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
+	for _, s := range subs {
 		if s.State != meta.Removing.String() && rule.Fills(s.Address) && !model.IsReaderName(s.Name) {
 			hasQueue = hasQueue || s.Queue
 			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced()})
 		}
-	})
+	}
 	if !hasQueue && p.For(rule.Address).IsQueue() { // the rule's first message creates it
 		all = append(all, backlog{name: rule.Address, owner: model.QueueOwner, limits: meta.ResolveQueue(p, rule.Address).Enforced()})
 	}
-	return all, err
+	return all
 }
 
 // backlogsAtRisk selects those of a rule's backlogs that it can make drop messages. A rule waits while all of them are
@@ -258,21 +269,20 @@ func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
 }
 
 // addRisks fills in how the rule of a change can lose messages, and whether it finds only a history.
-func (a *Admin) addRisks(ctx context.Context, p *model.Policy, change *admin.BrokerRuleChange) error {
+func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.BrokerRuleChange) {
 	if !takesMessages(&change.BrokerRule) {
-		return nil
+		return
 	}
-	all, err := a.backlogsOf(ctx, p, &change.BrokerRule)
+	all := backlogsOf(p, subs, &change.BrokerRule)
 	change.MayDrop = backlogsAtRisk(all)
 	if len(all) > 0 || change.DiscardUnmatched {
-		return err
+		return
 	}
 	for i := range p.Rules {
 		if _, retains := p.Rules[i].Retention(); retains && change.Fills(p.Rules[i].Pattern) {
 			change.OnlyHistory = p.Rules[i].Pattern
 		}
 	}
-	return err
 }
 
 // rulesEndangeredBy lists the rules that could make a backlog drop messages after one is added at an address or a
@@ -283,10 +293,11 @@ func (a *Admin) rulesEndangeredBy(ctx context.Context, p *model.Policy, address 
 		if !takesMessages(&rule) || !rule.Fills(address) {
 			continue
 		}
-		all, err := a.backlogsOf(ctx, p, &rule)
+		subs, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
 		if err != nil {
 			return nil, err
 		}
+		all := backlogsOf(p, subs, &rule)
 		exists := slices.ContainsFunc(all, func(b backlog) bool { return b.name == added.name && b.owner == added.owner })
 		if atRisk := backlogsAtRisk(append(all, added)); !exists && len(atRisk) > 0 {
 			changes = append(changes, admin.BrokerRuleChange{BrokerRule: rule, DryRun: true, MayDrop: atRisk})
@@ -335,11 +346,6 @@ func (a *Admin) explainBrokers(ctx context.Context, s *admin.Subscription) {
 	a.brokerProblems(ctx, func(rule *model.BrokerRule) bool { return holdsUp(rule, s) }).explain(s)
 }
 
-func isNotFound(err error) bool {
-	refusal, ok := errors.AsType[*rpc.Error](err)
-	return (ok && refusal.Condition == admin.ErrNotFound.Condition) || errors.Is(err, admin.ErrNotFound)
-}
-
 // checkFeedsNoRule returns an error if a queue or a subscription feeds a broker rule, which would create it again.
 func (a *Admin) checkFeedsNoRule(ctx context.Context, s *admin.Subscription) error {
 	policy, err := a.Policy(ctx)
@@ -365,22 +371,23 @@ func keepBrokerRules(current, next *model.Policy) error {
 }
 
 // resolveFeed copies what a bridge needs for attaching from the rule's subscription.
-func (a *Admin) resolveFeed(ctx context.Context, rule *model.BrokerRule) error {
-	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a,
-		&pb.ListSubscriptionsRequest{Ref: metaRef(admin.SubscriptionRef{Name: rule.Subscription, Owner: rule.Owner}), AnyOwner: true})
-	if isNotFound(err) || (err == nil && len(page.Subscriptions) == 0) {
+func resolveFeed(subs []*pb.SubscriptionInfo, rule *model.BrokerRule) error {
+	named := slices.DeleteFunc(slices.Clone(subs), func(s *pb.SubscriptionInfo) bool {
+		otherOwner := rule.Owner != "" && s.Owner != rule.Owner
+		return s.Name != rule.Subscription || otherOwner || s.State == meta.Removing.String()
+	})
+	if len(named) == 0 {
 		return invalidf("subscription %.200q not found; add it with `posthouse subscription create` first", rule.Subscription)
-	} else if err != nil {
-		return err
 	}
-	s := page.Subscriptions[0]
-	view := subscriptionView(s)
-	// excluded is nonzero for a no-local subscription, which omits the messages that its own client publishes.
-	excluded, _ := selector.CutExcluded(s.Selector)
+	if len(named) > 1 {
+		return admin.Errorf(admin.ErrConflict, "subscription: %d subscriptions are named %q; select one with its owner (--owner)",
+			len(named), rule.Subscription)
+	}
+	s := named[0]
 	switch {
 	case s.Queue:
 		return invalidf("subscription: %q is a queue; name it as the rule's address instead", s.Name)
-	case s.ContainerId != "" || s.LinkName != "" || view.NonDurable || excluded != 0:
+	case belongsToOneClient(s):
 		return invalidf("subscription: %q belongs to one client; add another with `posthouse subscription create`", s.Name)
 	case rule.Address != "" && rule.Address != s.Address:
 		return invalidf("address: %q is not the address of subscription %q, which is %q; leave it out", rule.Address, s.Name, s.Address)
@@ -388,7 +395,7 @@ func (a *Admin) resolveFeed(ctx context.Context, rule *model.BrokerRule) error {
 	rule.Address = s.Address
 	rule.Owner = s.Owner
 	rule.Selector = s.Selector
-	rule.Shared = view.Shared
+	rule.Shared = s.Shared
 	return nil
 }
 

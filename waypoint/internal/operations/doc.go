@@ -12,5 +12,5 @@
 //   - The caller has checked the operator's role. An operation that also depends on an address takes the caller's
 //     permissions, and checks them itself.
 //
-// The only state is the index that Search caches, and the node's [Backups].
+// The only state is the index that Search caches, the turn of Apply, and the node's [Backups].
 package operations

@@ -68,9 +68,25 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	if err != nil {
 		return change, err
 	}
-	from, to := &current.Policy, &req.Policy.Policy
+	change, err = a.policyEffect(ctx, &current, &req.Policy.Policy, all)
+	if change.DryRun = req.DryRun; err != nil || req.DryRun {
+		return change, err
+	}
+	set.DryRun = false
+	resp, err := callMeta[*pb.PolicyResponse](ctx, a, set)
+	if err != nil {
+		return change, err
+	}
+	change.Version = resp.Version
+	return change, nil
+}
+
+// policyEffect reports what the prepared policy to would do to the subscriptions in all, which must have statistics.
+func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument, to *model.Policy,
+	all []*pb.SubscriptionInfo) (change admin.PolicyChange, err error) {
+	from := &current.Policy
 	change = admin.PolicyChange{
-		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to),
+		Version: current.Version, Differences: admin.Differences(from, to),
 		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to), Warnings: volumeWarnings(to, a.volume()),
 		Discarding: beginToDiscard(from, to),
 	}
@@ -94,23 +110,14 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 			change.DeadLetters = append(change.DeadLetters, c)
 		}
 	}
-	if change.Retention, err = a.retentionChanges(ctx, from, to); err != nil || req.DryRun {
-		return change, err
-	}
-	set.DryRun = false
-	resp, err := callMeta[*pb.PolicyResponse](ctx, a, set)
-	if err != nil {
-		return change, err
-	}
-	change.Version = resp.Version
-	return change, nil
+	change.Retention, err = a.retentionChanges(ctx, from, to)
+	return change, err
 }
 
 // beginToDiscard returns the patterns whose messages without a receiver are accepted and discarded under the next
 // policy, but not under the current one. "#" stands for the default. Queues are reported one by one, as
 // admin.OrphanedQueue.
 func beginToDiscard(current, next *model.Policy) []string {
-	keepsUnrouted := func(r *model.Rule) bool { return r.Distribution.Anycast() || r.Unrouted == model.UnroutedRelease }
 	patterns := []string{"#"}
 	for _, rule := range slices.Concat(current.Rules, next.Rules) {
 		patterns = append(patterns, rule.Pattern)
@@ -120,6 +127,11 @@ func beginToDiscard(current, next *model.Policy) []string {
 		after := next.For(pattern)
 		return !keepsUnrouted(current.For(pattern)) || keepsUnrouted(after) || after.IsQueue()
 	})
+}
+
+// keepsUnrouted reports whether the publisher to a topic keeps a message that has no receiver.
+func keepsUnrouted(r *model.Rule) bool {
+	return r.Distribution.Anycast() || r.Unrouted == model.UnroutedRelease
 }
 
 // volume returns Member.Volume, or 0 on a node without replicas.

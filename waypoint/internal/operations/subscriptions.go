@@ -75,7 +75,7 @@ func (a *Admin) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef) (
 func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.CreateSubscriptionRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	create, err := a.checkCreation(caller, req)
+	create, err := a.checkCreation(caller, req, a.userExists)
 	if err != nil {
 		return s, err
 	}
@@ -86,7 +86,7 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.CreateSubscriptionRequest) (preview admin.SubscriptionPreview, err error) {
 	defer a.translate(ctx, &err)
-	create, err := a.checkCreation(caller, req)
+	create, err := a.checkCreation(caller, req, a.userExists)
 	if err != nil {
 		return preview, err
 	}
@@ -101,7 +101,8 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 }
 
 // checkCreation validates a request for a new subscription, and converts it for meta.
-func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscriptionRequest) (*pb.CreateSubscriptionRequest, error) {
+func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscriptionRequest,
+	userExists func(name string) bool) (*pb.CreateSubscriptionRequest, error) {
 	address := amqp.CanonicalAddress(req.Address)
 	if req.Name == "" || req.Address == "" {
 		return nil, invalidf("name and address are required")
@@ -127,7 +128,7 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.cfg.Guard
 	if guard.Required() && req.Owner == "" {
 		return nil, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
-	} else if guard.Required() && owner != auth.Anonymous && guard.User(owner).Level == 0 {
+	} else if guard.Required() && owner != auth.Anonymous && !userExists(owner) {
 		return nil, invalidf("owner: %v", errMissing("user", owner))
 	}
 	return &pb.CreateSubscriptionRequest{

@@ -1727,9 +1727,12 @@ type SubscriptionInfo struct {
 	Shared   bool `protobuf:"varint,31,opt,name=shared,proto3" json:"shared,omitempty"`
 	Volatile bool `protobuf:"varint,32,opt,name=volatile,proto3" json:"volatile,omitempty"`
 	// creator is as in MetaCreate.
-	Creator       string `protobuf:"bytes,33,opt,name=creator,proto3" json:"creator,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Creator string `protobuf:"bytes,33,opt,name=creator,proto3" json:"creator,omitempty"`
+	// operator_limits and client_limits are the two parts of requested_limits. The operator's take precedence.
+	OperatorLimits []byte `protobuf:"bytes,34,opt,name=operator_limits,json=operatorLimits,proto3" json:"operator_limits,omitempty"`
+	ClientLimits   []byte `protobuf:"bytes,35,opt,name=client_limits,json=clientLimits,proto3" json:"client_limits,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SubscriptionInfo) Reset() {
@@ -1991,6 +1994,20 @@ func (x *SubscriptionInfo) GetCreator() string {
 		return x.Creator
 	}
 	return ""
+}
+
+func (x *SubscriptionInfo) GetOperatorLimits() []byte {
+	if x != nil {
+		return x.OperatorLimits
+	}
+	return nil
+}
+
+func (x *SubscriptionInfo) GetClientLimits() []byte {
+	if x != nil {
+		return x.ClientLimits
+	}
+	return nil
 }
 
 // GetAccountRequest requests what a user holds in the whole cluster.
@@ -2553,7 +2570,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\xab\b\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\xf9\b\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2596,7 +2613,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\tnamespace\x18\x1e \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06shared\x18\x1f \x01(\bR\x06shared\x12\x1a\n" +
 	"\bvolatile\x18  \x01(\bR\bvolatile\x12\x18\n" +
-	"\acreator\x18! \x01(\tR\acreator\"'\n" +
+	"\acreator\x18! \x01(\tR\acreator\x12'\n" +
+	"\x0foperator_limits\x18\" \x01(\fR\x0eoperatorLimits\x12#\n" +
+	"\rclient_limits\x18# \x01(\fR\fclientLimits\"'\n" +
 	"\x11GetAccountRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\"A\n" +
 	"\x0fAccountResponse\x12.\n" +

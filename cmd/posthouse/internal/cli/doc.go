@@ -10,6 +10,7 @@
 //	broker        broker
 //	cluster       cluster
 //	contexts      context
+//	gitops        export, diff, apply, schema
 //	messaging     pub, sub
 //	monitor       connection, link, network, trace, top
 //	policy        policy

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/broker"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/cluster"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/contexts"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/gitops"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/messaging"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/monitor"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/cmd/policy"
@@ -22,6 +23,7 @@ var families = []command.Family{
 	broker.Commands,
 	cluster.Commands,
 	contexts.Commands,
+	gitops.Commands,
 	messaging.Commands,
 	monitor.Commands,
 	policy.Commands,

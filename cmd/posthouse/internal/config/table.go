@@ -134,6 +134,18 @@ func (t *table) suggest(unknown string, maxDistance int, name func(*Setting) str
 	return remedy
 }
 
+// Nearest returns the name that a misspelled one most likely means, or "" if none is similar.
+func Nearest(unknown string, names []string) (nearest string) {
+	maxDistance := len(unknown)/3 + 1
+	for _, name := range names {
+		if d := editDistance(unknown, name); d <= maxDistance {
+			nearest = name
+			maxDistance = d - 1
+		}
+	}
+	return nearest
+}
+
 // isSection reports whether other keys are nested under key.
 func (t *table) isSection(key string) bool {
 	return slices.ContainsFunc(t.settings, func(s *setting) bool { return strings.HasPrefix(s.Key, key+".") })

@@ -11,19 +11,22 @@ import (
 	"github.com/goccy/go-yaml/parser"
 )
 
-// position is a location in a file.
-type position struct {
-	file         string
-	line, column int
+// Position is a location in a file.
+type Position struct {
+	File   string `json:"file"`
+	Line   int    `json:"line"`   // from 1
+	Column int    `json:"column"` // from 1
 }
 
-func (a position) String() string { return fmt.Sprintf("%s:%d:%d", a.file, a.line, a.column) }
+// String returns FILE:LINE:COLUMN.
+func (a Position) String() string { return fmt.Sprintf("%s:%d:%d", a.File, a.Line, a.Column) }
 
-func (a position) errorf(format string, args ...any) error {
+func (a Position) errorf(format string, args ...any) error {
 	return fmt.Errorf("%s: %w", a, fmt.Errorf(format, args...))
 }
 
-func positionOf(file string, n ast.Node) position {
+// PositionOf returns where a node begins.
+func PositionOf(file string, n ast.Node) Position {
 	if m, ok := n.(*ast.MappingNode); ok && !m.IsFlowStyle && len(m.Values) > 0 {
 		n = m.Values[0]
 	}
@@ -31,46 +34,64 @@ func positionOf(file string, n ast.Node) position {
 		n = pair.Key // the pair's own token is the colon
 	}
 	p := n.GetToken().Position
-	return position{file, p.Line, p.Column}
+	return Position{file, p.Line, p.Column}
 }
 
-// readYAML applies a file. It walks the syntax tree instead of unmarshaling, so that errors can name the line and key.
-func (t *table) readYAML(file string, data []byte) error {
+// ParseYAML returns the syntax tree of a file that has one document, or nil if it is empty. An error starts with file
+// and the position.
+func ParseYAML(file string, data []byte) (ast.Node, error) {
 	tree, err := parser.ParseBytes(data, 0)
 	if err != nil {
 		if syntax, ok := errors.AsType[*yaml.SyntaxError](err); ok {
 			p := syntax.GetToken().Position
-			return position{file, p.Line, p.Column}.errorf("%s", syntax.GetMessage())
+			return nil, Position{file, p.Line, p.Column}.errorf("%s", syntax.GetMessage())
 		}
-		return fmt.Errorf("%s: %w", file, err)
+		return nil, fmt.Errorf("%s: %w", file, err)
 	}
 	if len(tree.Docs) > 1 {
-		pos := position{file, 1, 1}
+		pos := Position{file, 1, 1}
 		if second := tree.Docs[1].Body; second != nil {
-			pos = positionOf(file, second)
+			pos = PositionOf(file, second)
 		}
-		return pos.errorf("the file has %d YAML documents; put all settings above the ---", len(tree.Docs))
+		return nil, pos.errorf("the file has %d YAML documents; put all settings above the ---", len(tree.Docs))
 	}
-	if len(tree.Docs) == 0 || tree.Docs[0].Body == nil {
-		return nil
+	if len(tree.Docs) == 0 {
+		return nil, nil
 	}
-	return t.readSection(file, "", tree.Docs[0].Body)
+	return tree.Docs[0].Body, nil
+}
+
+// readYAML applies a file. It walks the syntax tree instead of unmarshaling, so that errors can name the line and key.
+func (t *table) readYAML(file string, data []byte) error {
+	body, err := ParseYAML(file, data)
+	if body == nil {
+		return err
+	}
+	return t.readSection(file, "", body)
+}
+
+// Pairs returns the key-value pairs of a node, or false if it is not a mapping. A null is an empty mapping.
+func Pairs(n ast.Node) ([]*ast.MappingValueNode, bool) {
+	switch n := n.(type) {
+	case *ast.MappingNode:
+		return n.Values, true
+	case *ast.MappingValueNode:
+		return []*ast.MappingValueNode{n}, true
+	case *ast.NullNode:
+		return nil, true
+	}
+	return nil, false
 }
 
 // entries returns the key-value pairs of a mapping.
 func entries(file, key string, n ast.Node) ([]*ast.MappingValueNode, error) {
-	switch n := n.(type) {
-	case *ast.MappingNode:
-		return n.Values, nil
-	case *ast.MappingValueNode:
-		return []*ast.MappingValueNode{n}, nil
-	case *ast.NullNode:
-		return nil, nil
+	if pairs, ok := Pairs(n); ok {
+		return pairs, nil
 	}
 	if key == "" {
-		return nil, positionOf(file, n).errorf("expected a mapping of settings, such as `node: a`")
+		return nil, PositionOf(file, n).errorf("expected a mapping of settings, such as `node: a`")
 	}
-	return nil, positionOf(file, n).errorf("%s: is a section of settings, not a value", key)
+	return nil, PositionOf(file, n).errorf("%s: is a section of settings, not a value", key)
 }
 
 func (t *table) readSection(file, prefix string, n ast.Node) error {
@@ -80,7 +101,7 @@ func (t *table) readSection(file, prefix string, n ast.Node) error {
 	}
 	for _, pair := range pairs {
 		key := prefix + pair.Key.GetToken().Value
-		pos := positionOf(file, pair.Key)
+		pos := PositionOf(file, pair.Key)
 		switch s := t.byKey[key]; {
 		case s == nil && t.isSection(key):
 			if err := t.readSection(file, key+".", pair.Value); err != nil {
@@ -94,15 +115,15 @@ func (t *table) readSection(file, prefix string, n ast.Node) error {
 			}
 			s.source = pos.String()
 		default:
-			value, ok := scalar(pair.Value)
+			value, ok := Scalar(pair.Value)
 			if !ok {
 				return pos.errorf("%s: takes one value, not a %s; if it accepts several, separate them with commas",
 					key, strings.ToLower(pair.Value.Type().String()))
 			}
 			if err := s.set(value); err != nil {
-				return positionOf(file, pair.Value).errorf("%s: %w", key, err)
+				return PositionOf(file, pair.Value).errorf("%s: %w", key, err)
 			}
-			s.source = positionOf(file, pair.Value).String()
+			s.source = PositionOf(file, pair.Value).String()
 		}
 	}
 	return nil
@@ -116,13 +137,13 @@ func (s *setting) readList(file string, n ast.Node) error {
 	}
 	list, ok := n.(*ast.SequenceNode)
 	if !ok {
-		return positionOf(file, n).errorf("%s: is a list; begin each entry with a dash, as in `- {%s: ...}`", s.Key, s.Fields[0])
+		return PositionOf(file, n).errorf("%s: is a list; begin each entry with a dash, as in `- {%s: ...}`", s.Key, s.Fields[0])
 	}
 	for _, item := range list.Values {
 		if err := s.readRecord(file, item); err != nil {
 			return err
 		}
-		s.itemSources = append(s.itemSources, positionOf(file, item).String())
+		s.itemSources = append(s.itemSources, PositionOf(file, item).String())
 	}
 	return nil
 }
@@ -132,20 +153,20 @@ func (s *setting) readRecord(file string, item ast.Node) error {
 	if err != nil {
 		return err
 	}
-	record, positions := map[string]string{}, map[string]position{}
+	record, positions := map[string]string{}, map[string]Position{}
 	for _, pair := range pairs {
 		field := pair.Key.GetToken().Value
 		if !slices.Contains(s.Fields, field) {
-			return positionOf(file, pair.Key).errorf("%s: unknown field %q; the fields are %s", s.Key, field, strings.Join(s.Fields, ", "))
+			return PositionOf(file, pair.Key).errorf("%s: unknown field %q; the fields are %s", s.Key, field, strings.Join(s.Fields, ", "))
 		}
-		value, ok := scalar(pair.Value)
+		value, ok := Scalar(pair.Value)
 		if !ok {
-			return positionOf(file, pair.Value).errorf("%s: %s: takes one value", s.Key, field)
+			return PositionOf(file, pair.Value).errorf("%s: %s: takes one value", s.Key, field)
 		}
-		record[field], positions[field] = value, positionOf(file, pair.Value)
+		record[field], positions[field] = value, PositionOf(file, pair.Value)
 	}
 	if err := s.add(record); err != nil {
-		pos := positionOf(file, item)
+		pos := PositionOf(file, item)
 		if invalid, ok := errors.AsType[*fieldError](err); ok {
 			pos = positions[invalid.field]
 		}
@@ -154,8 +175,8 @@ func (s *setting) readRecord(file string, item ast.Node) error {
 	return nil
 }
 
-// scalar returns the text of a scalar node.
-func scalar(n ast.Node) (string, bool) {
+// Scalar returns the text of a node, or false if it is not a scalar. A null is empty.
+func Scalar(n ast.Node) (string, bool) {
 	switch n := n.(type) {
 	case *ast.StringNode:
 		return n.Value, true

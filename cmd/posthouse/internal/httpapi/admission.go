@@ -34,7 +34,8 @@ func newAdmission(cfg Config) *admission {
 
 // serve passes a user's request to next when it has a slot.
 func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, next http.HandlerFunc) {
-	// The body comes first, so that an unfinished request holds no slot. Only a policy or a form may be longer.
+	// The body comes first, so that an unfinished request holds no slot. Only a policy, a manifest or a form
+	// may be longer.
 	start, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
 	if err != nil {
 		writeError(w, admin.Errorf(admin.ErrInvalid, "read the request body: %v", err))

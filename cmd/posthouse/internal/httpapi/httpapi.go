@@ -168,6 +168,7 @@ func newServer(cfg Config) *server {
 type operation struct {
 	id, summary, description string
 	errors                   []int // statuses besides 400, 401 and 403, which every operation can return
+	maxBody                  int64 // in bytes; 0 means the constant maxBody
 
 	// These override the schemas that follow from the handler's types.
 	request, response map[string]*huma.MediaType
@@ -203,7 +204,7 @@ func route[Request, Response any](api *server, pattern string, level auth.Level,
 		}
 		// A DELETE has no body fields, so this rejects a body such as {"dryRun": true}. PUT handlers read their own body.
 		if method != http.MethodGet && method != http.MethodPut {
-			err = decodeBody(ctx, req, fields)
+			err = decodeBody(ctx, req, fields, cmp.Or(op.maxBody, maxBody))
 		}
 		if err == nil {
 			out.Body, err = handle(ctx, *req)
@@ -293,8 +294,8 @@ func readBody(ctx context.Context, limit int64) ([]byte, error) {
 }
 
 // decodeBody decodes an optional JSON body into req, whose top-level JSON names are fields.
-func decodeBody(ctx context.Context, req any, fields []string) error {
-	body, err := readBody(ctx, maxBody)
+func decodeBody(ctx context.Context, req any, fields []string, limit int64) error {
+	body, err := readBody(ctx, limit)
 	if err != nil {
 		return err
 	}

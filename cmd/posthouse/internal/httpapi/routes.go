@@ -28,6 +28,7 @@ func addRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	addUserRoutes(api, a)
 	addGrantRoutes(api, a)
 	addBrokerRoutes(api, a, in)
+	addManifestRoutes(api, a)
 	addBackupRoutes(api, a, in)
 }
 

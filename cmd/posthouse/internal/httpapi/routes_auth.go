@@ -39,7 +39,7 @@ func addUserRoutes(api *server, a *waypoint.Admin) {
 	route(api, "PATCH "+admin.PathUser, auth.Administrator, operation{
 		id: "update-user", summary: "Change a user's password or roles", errors: []int{404, 409, 503},
 		description: "Connections that logged in with the old password are closed, and links that the new roles do not " +
-			"permit are detached.",
+			"permit are detached. Setting the same password closes nothing.",
 	}, a.UpdateUser)
 
 	route(api, "DELETE "+admin.PathUser, auth.Administrator, operation{

@@ -180,3 +180,12 @@ func OfBrokerRule(change admin.BrokerRuleChange) (losses []string) {
 	}
 	return losses
 }
+
+// OfUnmatched describes the messages that a rule with discard-unmatched takes from its broker for no one.
+func OfUnmatched(change admin.BrokerRuleChange) []string {
+	if !change.DiscardUnmatched {
+		return nil
+	}
+	return []string{fmt.Sprintf("lets the rule %s discard the broker's messages that no queue or durable subscription of %s "+
+		"gets; a history keeps them only within its limits", change.Name, change.Address)}
+}

@@ -9,6 +9,12 @@ app.kubernetes.io/name: posthouse
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
+{{/* The labels of the pod that applies the manifest. They differ from the nodes', so that no Service selects it. */}}
+{{- define "posthouse.applySelector" -}}
+app.kubernetes.io/name: posthouse-apply
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
 {{- define "posthouse.labels" -}}
 {{ include "posthouse.selector" . }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}

@@ -221,7 +221,8 @@ func newUserPasswd(env *command.Env) *cobra.Command {
 		Use:   "passwd NAME",
 		Short: "Change or remove a user's password",
 		Long: `Change or remove a user's password, and close the connections that logged in with the old one. If this command logs in
-as that user with a password from a context, it updates the context too. The user's API tokens stay valid.`,
+as that user with a password from a context, it updates the context too. The user's API tokens stay valid.
+Setting the same password again closes no connection.`,
 		Example: "  posthouse user passwd alice\n  posthouse user passwd billing --password-stdin < billing.password",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -92,12 +92,7 @@ To share the load among several brokers, add a rule for each. The command waits 
 
 // ruleLosses describes how a rule can lose messages.
 func ruleLosses(change admin.BrokerRuleChange) []string {
-	losses := loss.OfBrokerRule(change)
-	if change.DiscardUnmatched {
-		losses = append(losses, fmt.Sprintf("lets the rule %s discard the broker's messages that no queue or durable subscription of %s "+
-			"gets; a history keeps them only within its limits", change.Name, change.Address))
-	}
-	return losses
+	return append(loss.OfBrokerRule(change), loss.OfUnmatched(change)...)
 }
 
 // warnOfLosses repeats the losses of a change that was made, because --yes skips the preview. It also says if the

@@ -1,0 +1,39 @@
+package httpapi
+
+import (
+	"context"
+	"reflect"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func addManifestRoutes(api *server, a *waypoint.Admin) {
+	schemas := api.OpenAPI().Components.Schemas
+	// A policy has a JSON form of its own, which its Go type does not show.
+	schemas.RegisterTypeAlias(reflect.TypeFor[admin.PolicyDocument](), reflect.TypeFor[map[string]any]())
+	// These two have the same body, and would get the same name.
+	schemas.RegisterTypeAlias(reflect.TypeFor[admin.CreateSubscriptionRequest](), reflect.TypeFor[createSubscriptionRequest]())
+
+	route(api, "GET "+admin.PathManifest, auth.Administrator, operation{
+		id: "get-manifest", summary: "Get everything that operators have configured, without secrets", errors: []int{503},
+	}, withoutRequest(a.Manifest))
+
+	route(api, "POST "+admin.PathManifest, auth.Administrator, operation{
+		id: "apply-manifest", summary: "Change the cluster to match a manifest", errors: []int{409, 429, 503}, maxBody: maxPolicyBody,
+		description: "The body has up to 8 MiB. The whole manifest is validated before anything changes, and repeating the " +
+			"request is safe. Check `error` in the response: it reports an invalid manifest, and a failure after the first " +
+			"change. Use `dry-run` to see which messages would be dropped.",
+	}, func(ctx context.Context, req admin.ApplyRequest) (admin.ApplyResult, error) {
+		caller := callerOf(ctx)
+		result, err := a.Apply(ctx, caller.permissions, req)
+		// The audit log omits the request's manifest, because it has secrets.
+		for _, c := range result.Changes {
+			if !req.DryRun && c.Action != admin.ActionUnchanged {
+				api.guard.Audit(caller.actor, "manifest change", "change", redactedJSON(c))
+			}
+		}
+		return result, err
+	})
+}

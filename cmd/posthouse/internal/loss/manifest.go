@@ -1,0 +1,18 @@
+package loss
+
+import "github.com/posthouse/posthouse/waypoint/admin"
+
+// OfManifest describes everything that applying a manifest drops or destroys.
+func OfManifest(result *admin.ApplyResult) []string {
+	losses := OfPolicy(&result.Effect)
+	for _, rule := range result.BrokerRules {
+		losses = append(losses, OfBrokerRule(rule)...)
+		losses = append(losses, OfUnmatched(rule)...)
+	}
+	for _, change := range result.Changes {
+		if change.Loss != "" {
+			losses = append(losses, change.Loss)
+		}
+	}
+	return losses
+}

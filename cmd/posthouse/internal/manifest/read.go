@@ -1,0 +1,224 @@
+package manifest
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/goccy/go-yaml/ast"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// File is a manifest file that has been read.
+type File struct {
+	// Manifest has the values of the secrets. If the file is not Valid, it lacks the invalid fields. It must then not be
+	// applied, but a dry run can find further problems.
+	Manifest admin.Manifest
+
+	name     string
+	sections map[string]*entry
+	entries  map[string][]*entry // by section, in the order of the manifest's lists
+	problems []Problem
+}
+
+// Problem is an error at a position in a file.
+type Problem struct {
+	config.Position
+	Message string `json:"message"`
+}
+
+// String returns FILE:LINE:COLUMN: MESSAGE.
+func (p Problem) String() string { return p.Position.String() + ": " + p.Message }
+
+// entry is a section, or an item of a section's list.
+type entry struct {
+	label    string // begins each of its problems
+	name     string // the value of its first field
+	position config.Position
+	fields   map[string]config.Position // of the values
+	unset    map[string]string          // for each optional secret that has no value, its variable or file
+	invalid  bool
+}
+
+// reader holds the state of Read.
+type reader struct {
+	file *File
+	dir  string
+}
+
+// Read parses a manifest file, and reads its secrets from the environment and from files, which are relative to dir.
+// name begins each position. Read returns an error only if data is not one YAML mapping; see File.Valid.
+func Read(name string, data []byte, dir string) (*File, error) {
+	if !utf8.Valid(data) {
+		return nil, fmt.Errorf("%s: the file is not valid UTF-8; save it in that encoding", name)
+	}
+	body, err := config.ParseYAML(name, data)
+	if err != nil {
+		return nil, err
+	}
+	pairs, _ := config.Pairs(body)
+	if len(pairs) == 0 {
+		return nil, fmt.Errorf("%s:1:1: the file has no sections; `posthouse export` prints a file to start from", name)
+	}
+	r := &reader{file: &File{name: name, sections: map[string]*entry{}, entries: map[string][]*entry{}}, dir: dir}
+	for _, pair := range pairs {
+		key := pair.Key.GetToken().Value
+		e := r.newEntry(key, pair.Key, "")
+		i := slices.IndexFunc(sections, func(s section) bool { return s.name == key })
+		if i < 0 {
+			r.fail(e, e.position, errUnknown("section", key, admin.Sections()))
+			continue
+		}
+		sections[i].read(r, e, pair.Value)
+		r.file.sections[key] = e
+		if key != versionKey {
+			r.file.Manifest.Sections = append(r.file.Manifest.Sections, key)
+		}
+	}
+	return r.file, nil
+}
+
+func (r *reader) positionOf(n ast.Node) config.Position { return config.PositionOf(r.file.name, n) }
+
+// newEntry returns the entry for a node. If the node has the field nameField, its value joins the label.
+func (r *reader) newEntry(label string, n ast.Node, nameField string) *entry {
+	e := &entry{label: label, position: r.positionOf(n), fields: map[string]config.Position{}, unset: map[string]string{}}
+	pairs, _ := config.Pairs(n)
+	for _, pair := range pairs {
+		if text, _ := config.Scalar(pair.Value); text != "" && pair.Key.GetToken().Value == nameField {
+			e.name = text
+			e.label = fmt.Sprintf("%s %.200q", label, text)
+		}
+	}
+	return e
+}
+
+func (r *reader) fail(e *entry, position config.Position, err error) {
+	e.invalid = true
+	r.file.problems = append(r.file.problems, Problem{position, e.label + ": " + err.Error()})
+}
+
+// readFields reads a mapping into to, and records every problem.
+func readFields[T any](r *reader, e *entry, n ast.Node, fields []field[T], to *T) {
+	var names []string
+	for _, f := range fields {
+		names = append(names, f.name)
+	}
+	pairs, ok := config.Pairs(n)
+	if !ok {
+		r.fail(e, r.positionOf(n), cmp.Or(checkPlain(n), fmt.Errorf("takes fields; write them as in {%s: ...}", names[0])))
+		return
+	}
+	for _, pair := range pairs {
+		key := pair.Key.GetToken().Value
+		i := slices.Index(names, key)
+		if i < 0 {
+			r.fail(e, r.positionOf(pair.Key), errUnknown("field", key, names))
+			continue
+		}
+		e.fields[key] = r.positionOf(pair.Value)
+		if err := cmp.Or(checkPlain(pair.Value), fields[i].read(r, e, pair.Value, to)); err != nil {
+			r.fail(e, e.fields[key], fmt.Errorf("%s: %w", key, err))
+		}
+	}
+	for _, f := range fields {
+		if _, isPresent := e.fields[f.name]; f.required && !isPresent {
+			r.fail(e, e.position, fmt.Errorf("%s is missing; add it", f.name))
+		}
+	}
+}
+
+func errUnknown(what, name string, known []string) error {
+	if nearest := config.Nearest(name, known); nearest != "" {
+		return fmt.Errorf("unknown %s %.200q; did you mean %s?", what, name, nearest)
+	}
+	return fmt.Errorf("unknown %s %.200q; use one of %s", what, name, strings.Join(known, ", "))
+}
+
+// checkPlain refuses the features of YAML that would give one value several positions.
+func checkPlain(n ast.Node) error {
+	switch n.(type) {
+	case *ast.AnchorNode, *ast.AliasNode, *ast.TagNode:
+		return errors.New("YAML anchors, aliases and tags are not supported; write the value out, in quotes if it begins with &, * or !")
+	}
+	return nil
+}
+
+// scalarText returns the text of a node that must be one value.
+func scalarText(n ast.Node) (string, error) {
+	text, ok := config.Scalar(n)
+	switch {
+	case !ok:
+		return "", cmp.Or(checkPlain(n), fmt.Errorf("takes one value, not a %s", strings.ToLower(n.Type().String())))
+	case text == "":
+		return "", errors.New("has no value; give one, in quotes if it begins with #, or remove the field")
+	}
+	return text, nil
+}
+
+// Valid reports whether Read has found no problem.
+func (f *File) Valid() bool { return len(f.problems) == 0 }
+
+// Explain returns the problems that Read has found together with those that the cluster has found in f.Manifest, in the
+// order of their positions.
+func (f *File) Explain(found []admin.Problem) []Problem {
+	problems := slices.Clone(f.problems)
+	for _, problem := range found {
+		e := f.entryOf(problem)
+		if e.invalid {
+			continue // the cluster has seen only a part of the entry
+		}
+		// The cluster's rules name themselves, and the entry's label would repeat that.
+		message := strings.TrimPrefix(problem.Message, fmt.Sprintf("policy of %q: ", e.name))
+		message = strings.TrimPrefix(message, e.label+": ")
+		position := e.position
+		if name := e.fieldOf(message); name != "" {
+			position = e.fields[name]
+			if source := e.unset[name]; source != "" {
+				message += " (" + source + ")"
+			}
+		}
+		problems = append(problems, Problem{position, e.label + ": " + message})
+	}
+	slices.SortStableFunc(problems, func(a, b Problem) int {
+		return cmp.Or(cmp.Compare(a.Position.Line, b.Position.Line), cmp.Compare(a.Position.Column, b.Position.Column))
+	})
+	return problems
+}
+
+// entryOf returns the entry that has a problem.
+func (f *File) entryOf(problem admin.Problem) *entry {
+	entries := f.entries[problem.Section]
+	if problem.Index >= 0 && problem.Index < len(entries) {
+		return entries[problem.Index]
+	}
+	// The cluster checks the policy and the broker rules as a whole, and begins its message with the rule at fault.
+	for _, e := range entries {
+		if strings.HasPrefix(problem.Message, "policy of "+strconv.Quote(e.name)) || strings.HasPrefix(problem.Message, e.label) {
+			return e
+		}
+	}
+	if e := f.sections[admin.SectionDefault]; e != nil && strings.HasPrefix(problem.Message, "default policy") {
+		return e
+	}
+	return cmp.Or(f.sections[problem.Section], &entry{label: problem.Section, position: config.Position{File: f.name, Line: 1, Column: 1}})
+}
+
+// fieldOf returns the field with which a message of the cluster begins, or "". The cluster may spell it in camel case, or
+// put "invalid" before it.
+func (e *entry) fieldOf(message string) string {
+	word, _, _ := strings.Cut(strings.TrimPrefix(message, "invalid "), " ")
+	word = strings.TrimSuffix(word, ":")
+	for name := range e.fields {
+		if name == word || strings.EqualFold(strings.ReplaceAll(name, "-", ""), word) {
+			return name
+		}
+	}
+	return ""
+}

@@ -1,0 +1,121 @@
+package manifest
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/goccy/go-yaml/ast"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// keep is the value of a secret that stays as the cluster has it.
+const keep = "keep"
+
+// maxSecretBytes allows for a bundle of CA certificates.
+const maxSecretBytes = 1 << 20
+
+// source says where a secret comes from.
+type source struct {
+	file, env string
+	optional  bool
+}
+
+var sourceFields = []field[source]{
+	text("file", "The file that holds the secret, relative to the manifest.", func(s *source) *string { return &s.file }),
+	text("env", "The environment variable that holds the secret.", func(s *source) *string { return &s.env }),
+	flag("optional", "If the file or the variable is missing, keep the cluster's secret.", func(s *source) *bool { return &s.optional }),
+}
+
+// secret describes a field whose value is outside the file. clean prepares the value. No error contains it.
+func secret[T any](name, doc string, clean func(string) (string, error), at func(*T) *admin.Secret) field[T] {
+	return field[T]{
+		name: name, doc: doc + " Write {file: PATH}, {env: NAME} or keep.",
+		schema: object{"anyOf": []object{{"enum": []string{keep}}, objectSchema(sourceFields)}},
+		read: func(r *reader, e *entry, value ast.Node, to *T) error {
+			// An invalid secret is also kept, so that a dry run does not report the consequences of removing it.
+			at(to).Keep = true
+			if text, _ := config.Scalar(value); text == keep {
+				return nil
+			}
+			if pairs, _ := config.Pairs(value); len(pairs) == 0 {
+				return errors.New("a secret does not belong in this file; write {file: PATH}, {env: NAME} or keep")
+			}
+			var from source
+			inner := r.newEntry(e.label+": "+name, value, "")
+			if readFields(r, inner, value, sourceFields, &from); inner.invalid {
+				e.invalid = true
+				return nil
+			}
+			text, err := from.read(r.dir)
+			if missing, ok := errors.AsType[missingError](err); ok && from.optional {
+				e.unset[name] = string(missing)
+				return nil
+			}
+			if err == nil {
+				text, err = clean(text)
+			}
+			if err == nil {
+				*at(to) = admin.Secret{Value: text}
+			}
+			return err
+		},
+		write: func(w *writer, from *T) string {
+			if *at(from) == (admin.Secret{}) {
+				return ""
+			}
+			return fmt.Sprintf("{env: %s, optional: true}", w.variable(name))
+		},
+	}
+}
+
+// missingError says which file or variable does not exist.
+type missingError string
+
+func (e missingError) Error() string { return string(e) + "; supply it, or write keep" }
+
+// read returns the secret, which is not empty.
+func (s source) read(dir string) (string, error) {
+	if (s.file == "") == (s.env == "") {
+		return "", errors.New("give either file or env")
+	}
+	if s.env != "" {
+		if value := os.Getenv(s.env); value != "" {
+			return value, nil
+		}
+		return "", missingError("$" + s.env + " is not set")
+	}
+	path := s.file
+	if !filepath.IsAbs(path) {
+		path = filepath.Join(dir, path)
+	}
+	f, err := os.Open(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return "", missingError("the file " + path + " does not exist")
+	} else if err != nil {
+		return "", err
+	}
+	defer f.Close()
+	data, err := io.ReadAll(io.LimitReader(f, maxSecretBytes+1))
+	if err == nil && (len(data) == 0 || len(data) > maxSecretBytes) {
+		err = fmt.Errorf("the file %s is empty or larger than %s; put only the secret in it", path, config.FormatSize(maxSecretBytes))
+	}
+	return string(data), err
+}
+
+// oneLine removes the line ending of a password.
+func oneLine(text string) (string, error) {
+	line := strings.TrimRight(text, "\r\n")
+	if line == "" || strings.Contains(line, "\n") {
+		return "", errors.New("the secret must be one line that is not empty")
+	}
+	return line, nil
+}
+
+func verbatim(text string) (string, error) { return text, nil }

@@ -1,0 +1,149 @@
+package manifest
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+
+	"github.com/goccy/go-yaml/ast"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// section describes one top-level key.
+type section struct {
+	name   string
+	schema object
+	read   func(r *reader, e *entry, value ast.Node)
+	write  func(w *writer, m *admin.Manifest)
+}
+
+// versionKey is the one top-level key that is not a section of the manifest.
+const versionKey = "version"
+
+func versionSection() section {
+	return section{
+		name:   versionKey,
+		schema: object{"type": "string", "description": "Change the policy only if this version is in force; see posthouse policy get."},
+		read: func(r *reader, e *entry, value ast.Node) {
+			var err error
+			if r.file.Manifest.Policy.Version, err = scalarText(value); err != nil {
+				r.fail(e, r.positionOf(value), err)
+			}
+		},
+		write: func(*writer, *admin.Manifest) {},
+	}
+}
+
+// mapping describes a section that is one object.
+func mapping[T any](name, doc string, fields []field[T], at func(*admin.Manifest) *T) section {
+	schema := objectSchema(fields)
+	schema["description"] = doc
+	return section{
+		name: name, schema: schema,
+		read: func(r *reader, e *entry, value ast.Node) { readFields(r, e, value, fields, at(&r.file.Manifest)) },
+		write: func(w *writer, m *admin.Manifest) {
+			w.section(name, "{}", fieldLines(w, fields, at(m)))
+		},
+	}
+}
+
+// list describes a section whose entries are those of one list in the manifest. kind names an entry in errors.
+func list[T any](name, kind, doc string, fields []field[T], at func(*admin.Manifest) *[]T) section {
+	add := func(r *reader, v T, _ *entry) bool {
+		entries := at(&r.file.Manifest)
+		*entries = append(*entries, v)
+		return true
+	}
+	return listOf(name, kind, doc, fields, add, func(m *admin.Manifest) []T { return *at(m) })
+}
+
+// listOf describes a section of entries. add stores one, and reports whether it is in the list that admin.Problem.Index
+// refers to.
+func listOf[T any](name, kind, doc string, fields []field[T], add func(*reader, T, *entry) bool, all func(*admin.Manifest) []T) section {
+	read := func(r *reader, whole *entry, value ast.Node) {
+		if value.Type() == ast.NullType {
+			return // an empty list, as in a policy file
+		}
+		items, ok := value.(*ast.SequenceNode)
+		if !ok {
+			r.fail(whole, whole.position, errors.New("takes a list; begin each entry with a dash, or write [] for none"))
+			return
+		}
+		first := map[[2]string]*entry{}
+		for _, item := range items.Values {
+			var v T
+			e := r.newEntry(kind, item, fields[0].name)
+			readFields(r, e, item, fields, &v)
+			key := [2]string{e.name, ""}
+			if s, ok := any(v).(subscription); ok {
+				key[1] = s.Owner // each user has its own names
+			}
+			switch {
+			case fields[0].write(new(writer), &v) == "":
+				// It has no valid name, which readFields has reported.
+			case first[key] != nil:
+				r.fail(e, e.position, fmt.Errorf("is also on line %d; put all its fields in one entry", first[key].position.Line))
+			default:
+				first[key] = e
+				if add(r, v, e) {
+					r.file.entries[name] = append(r.file.entries[name], e)
+				}
+			}
+		}
+	}
+	write := func(w *writer, m *admin.Manifest) {
+		var lines []string
+		for _, v := range all(m) {
+			w.owner = kind + " " + fields[0].write(w, &v)
+			indent := "- "
+			for _, line := range fieldLines(w, fields, &v) {
+				lines = append(lines, indent+line)
+				indent = "  "
+			}
+		}
+		w.section(name, "[]", lines)
+	}
+	return section{name, object{"type": "array", "description": doc, "items": objectSchema(fields)}, read, write}
+}
+
+// object is a JSON object in the schema.
+type object = map[string]any
+
+func objectSchema[T any](fields []field[T]) object {
+	properties := object{}
+	var required []string
+	for _, f := range fields {
+		property := maps.Clone(f.schema)
+		if f.doc != "" {
+			property["description"] = f.doc
+		}
+		properties[f.name] = property
+		if f.required {
+			required = append(required, f.name)
+		}
+	}
+	schema := object{"type": "object", "additionalProperties": false, "properties": properties}
+	if required != nil {
+		schema["required"] = required
+	}
+	return schema
+}
+
+// Schema returns the JSON Schema (draft 7) of a manifest file, with a final newline.
+func Schema() []byte {
+	properties := object{}
+	for _, s := range sections {
+		properties[s.name] = s.schema
+	}
+	encoded, _ := json.MarshalIndent(object{ // it has only strings, numbers and booleans
+		"$schema":              "http://json-schema.org/draft-07/schema#",
+		"title":                "Posthouse manifest",
+		"description":          "The file of posthouse apply. A section that is absent is left alone.",
+		"type":                 "object",
+		"additionalProperties": false,
+		"properties":           properties,
+	}, "", "  ")
+	return append(encoded, '\n')
+}

@@ -1,0 +1,139 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// PathManifest is the path of the cluster's manifest.
+const PathManifest = "/v1/manifest"
+
+// The sections of a manifest. Their names are the top-level keys of a manifest file.
+const (
+	SectionDefault       = "default"
+	SectionPolicies      = "policies"
+	SectionDefaultUser   = "default-user"
+	SectionRoles         = "roles"
+	SectionUsers         = "users"
+	SectionRouters       = "routers"
+	SectionSubscriptions = "subscriptions"
+	SectionQueues        = "queues"
+	SectionBrokers       = "brokers"
+	SectionBrokerRules   = "broker-rules"
+)
+
+// Sections returns the names of all sections.
+func Sections() []string {
+	return []string{
+		SectionDefault, SectionPolicies, SectionDefaultUser, SectionRoles, SectionUsers, SectionRouters,
+		SectionSubscriptions, SectionQueues, SectionBrokers, SectionBrokerRules,
+	}
+}
+
+// Manifest describes what operators configure in a cluster. Each object in it is complete: a field that it omits is
+// unset.
+type Manifest struct {
+	Sections []string `json:"sections" doc:"The sections that it describes, named as in a manifest file. The others are left alone."`
+
+	Policy        PolicyDocument              `json:"policy" doc:"As in get-policy: default, policies, default-user, and the users' caps."`
+	Roles         []CreateRoleRequest         `json:"roles,omitempty" doc:"The roles that are not built in."`
+	Users         []ManifestUser              `json:"users,omitempty" doc:"The users. If there is none, no user is pruned."`
+	Routers       []RouterGrant               `json:"routers,omitempty" doc:"The router grants."`
+	Subscriptions []CreateSubscriptionRequest `json:"subscriptions,omitempty" doc:"Durable subscriptions, with the operator's limits."`
+	Queues        []ManifestQueue             `json:"queues,omitempty" doc:"Queues, with the operator's limits."`
+	Brokers       []ManifestBroker            `json:"brokers,omitempty" doc:"The external brokers."`
+	BrokerRules   []model.BrokerRule          `json:"brokerRules,omitempty" doc:"Their rules."`
+}
+
+// Secret is a password or a PEM text in a manifest. The zero value means that there is none.
+type Secret struct {
+	Value string `json:"value,omitempty" doc:"The secret. No response contains it."`
+	Keep  bool   `json:"keep,omitempty" doc:"Keep the cluster's secret, which must exist."`
+}
+
+// ManifestUser is a user in a manifest. Its caps are part of the policy.
+type ManifestUser struct {
+	Name     string   `json:"name" doc:"User name."`
+	Roles    []string `json:"roles,omitempty" doc:"The user's roles."`
+	Password Secret   `json:"password,omitzero" doc:"Absent if the user logs in only with a client certificate or a token."`
+}
+
+// ManifestQueue is a queue in a manifest.
+type ManifestQueue struct {
+	Address string       `json:"address" doc:"The queue's address."`
+	Limits  model.Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
+}
+
+// ManifestBroker is an external broker in a manifest.
+type ManifestBroker struct {
+	Name        string   `json:"name" doc:"The broker's name."`
+	URLs        []string `json:"urls" doc:"amqp:// or amqps:// URLs of the broker's nodes."`
+	Hostname    string   `json:"hostname,omitempty" doc:"The hostname in the open frame."`
+	User        string   `json:"user,omitempty" doc:"The user that logs in."`
+	Password    Secret   `json:"password,omitzero" doc:"That user's password."`
+	CA          Secret   `json:"ca,omitzero" doc:"PEM certificates that verify the broker."`
+	Certificate Secret   `json:"certificate,omitzero" doc:"A PEM client certificate."`
+	Key         Secret   `json:"key,omitzero" doc:"The certificate's PEM private key."`
+}
+
+// Manifest returns the cluster's manifest, in which every secret is Keep. Applying it changes nothing.
+func (c *Client) Manifest(ctx context.Context) (Manifest, error) {
+	return call[Manifest](ctx, c, http.MethodGet, PathManifest, nil)
+}
+
+// ApplyRequest is the request of Client.Apply.
+type ApplyRequest struct {
+	Manifest Manifest `json:"manifest" secret:"true" doc:"The wanted state."`
+	Prune    bool     `json:"prune,omitempty" doc:"Also delete the objects that its sections do not list."`
+	Plan     string   `json:"plan,omitempty" doc:"The plan of a dry run. If the changes would now be others, the request is a conflict."`
+	DryRun   bool     `json:"-" query:"dry-run" doc:"Report the changes and their effect, and change nothing."`
+}
+
+// Apply validates a whole manifest, and then changes the cluster to match it. It does not ask before it drops messages;
+// a dry run reports those. Repeating a request is safe.
+//
+// An invalid manifest, and a failure after the first change, are reported in the result's Error with the details.
+func (c *Client) Apply(ctx context.Context, req ApplyRequest) (ApplyResult, error) {
+	return call[ApplyResult](ctx, c, http.MethodPost, PathManifest, req)
+}
+
+// ApplyResult is what applying a manifest has done, or would do.
+type ApplyResult struct {
+	DryRun   bool      `json:"dryRun,omitempty" doc:"Nothing was changed."`
+	Error    string    `json:"error,omitempty" doc:"Why the manifest was not applied, or only in part."`
+	Problems []Problem `json:"problems,omitempty" doc:"What is wrong with the manifest. If there is any, nothing was changed."`
+	Plan     string    `json:"plan,omitempty" doc:"Identifies the list of changes."`
+	Changes  []Change  `json:"changes" doc:"One for each object that is listed or pruned."`
+	Warnings []string  `json:"warnings,omitempty" doc:"What is allowed, but may not be intended."`
+
+	Effect      PolicyChange       `json:"effect,omitzero" doc:"The joint effect of the new policy and the new limits."`
+	BrokerRules []BrokerRuleChange `json:"brokerRules,omitempty" doc:"The rules that start, change, or get another backlog to fill."`
+}
+
+// Problem is a reason why a manifest cannot be applied.
+type Problem struct {
+	Section string `json:"section" doc:"The section that has the problem."`
+	Index   int    `json:"index" doc:"The position in the section's list, from 0; or -1 for the whole section."`
+	Message string `json:"message" doc:"What is wrong. It begins with the field, if it concerns one."`
+}
+
+// The values of Change.Action.
+const (
+	ActionCreated   = "created"
+	ActionChanged   = "changed"
+	ActionUnchanged = "unchanged"
+	ActionDeleted   = "deleted"
+)
+
+// Change is what a manifest does to one object.
+type Change struct {
+	Kind    string        `json:"kind" enum:"policy,caps,role,user,router,broker,subscription,queue,broker-rule" doc:"The kind of object."`
+	Name    string        `json:"name" doc:"Its name, pattern or address."`
+	Owner   string        `json:"owner,omitempty" doc:"A subscription's owner."`
+	Action  string        `json:"action" enum:"created,changed,unchanged,deleted" doc:"What happens to it."`
+	Fields  []FieldChange `json:"fields,omitempty" doc:"The fields that differ. Secrets are not shown."`
+	Loss    string        `json:"loss,omitempty" doc:"What the change destroys, apart from the result's effect."`
+	Pending bool          `json:"pending,omitempty" doc:"The request failed before this change was confirmed."`
+}

@@ -1,0 +1,106 @@
+package meta
+
+import (
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Draft predicts meta's answers to a series of operators' requests under a policy that may not be in force yet. It
+// applies the policy and the users' caps. It does not know the cluster's bounds, which only meta's leader has.
+//
+// Its errors are *rpc.Error. It is not safe for concurrent use.
+type Draft struct {
+	policy *model.Policy
+	used   map[string]usage        // by payer
+	limits map[uint64]model.Limits // of the existing subscriptions, by ID
+	topics map[string]bool         // the addresses that have durable subscriptions
+}
+
+// NewDraft returns a draft in which the prepared policy is in force, and has adjusted the limits of all subscriptions.
+func NewDraft(policy *model.Policy, all []*pb.SubscriptionInfo) *Draft {
+	d := &Draft{policy: policy, used: map[string]usage{}, limits: map[uint64]model.Limits{}, topics: map[string]bool{}}
+	for i, limits := range PreviewLimits(policy, all) {
+		if s := all[i]; !ended(s) {
+			d.limits[s.Id] = limits
+			d.used[payerOf(s)] = d.used[payerOf(s)].plus(liveUsage(s.Queue, limits.MaxBytes))
+			d.topics[s.Address] = d.topics[s.Address] || !s.Queue
+		}
+	}
+	return d
+}
+
+// CreatedByOperator reports whether an operator, and not a client, has created a subscription.
+func CreatedByOperator(s *pb.SubscriptionInfo) bool { return s.CreatedBy == createdByOperator }
+
+// Limits returns the limits that an existing subscription has in the draft.
+func (d *Draft) Limits(s *pb.SubscriptionInfo) model.Limits { return d.limits[s.Id] }
+
+// Resolve returns the limits of an existing subscription with other operator's limits, before its user's caps apply.
+func (d *Draft) Resolve(s *pb.SubscriptionInfo, operator model.Limits) model.Limits {
+	kind := limitsKind{queue: s.Queue, autoCreated: s.AutoCreated}
+	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), kind)
+	return limits
+}
+
+// SetLimits replaces the operator's limits of an existing subscription.
+func (d *Draft) SetLimits(s *pb.SubscriptionInfo, operator model.Limits) error {
+	user := payerOf(s)
+	held := d.used[user]
+	caps := d.policy.CapsFor(user)
+	limits := d.Resolve(s, operator)
+	granted := held.grant(caps, d.limits[s.Id].MaxBytes, limits.MaxBytes)
+	if granted < limits.MaxBytes && operator.MaxBytes != 0 {
+		return errUserBytes(user, caps, granted)
+	}
+	limits.MaxBytes = granted
+	held.shrink(d.limits[s.Id].MaxBytes)
+	held.grow(granted)
+	d.used[user] = held
+	d.limits[s.Id] = limits
+	return nil
+}
+
+// Create adds a subscription whose name is free, and returns its limits.
+func (d *Draft) Create(in *pb.CreateSubscriptionRequest) (model.Limits, error) {
+	c, err := newCreation(d.policy, in)
+	if err != nil {
+		return model.Limits{}, err
+	}
+	if err := checkStorable(d.policy, c.Address); err != nil {
+		return model.Limits{}, err
+	}
+	s := newSubscription(c)
+	held := d.used[s.payer()]
+	caps := d.policy.CapsFor(s.payer())
+	if refusal := refusalByCaps(s, held, caps); refusal != nil {
+		return model.Limits{}, errRefused(refusal)
+	}
+	granted := held.grant(caps, 0, s.Limits.MaxBytes)
+	if isTooSmall(granted, s.Limits.MaxBytes, s.OperatorLimits.MaxBytes != 0) {
+		return model.Limits{}, errUserBytes(s.payer(), caps, granted)
+	}
+	s.Limits.MaxBytes = granted
+	d.used[s.payer()] = held.plus(s.usage())
+	return s.Limits, nil
+}
+
+// CheckQueue returns why an address cannot have a queue. existing is its queue, or nil if it needs a new one.
+func (d *Draft) CheckQueue(address string, existing *pb.SubscriptionInfo) error {
+	if err := checkSubscription(queueIdentity(address), address, "", nil); err != nil {
+		return err
+	}
+	rule := d.policy.For(address)
+	reason := whyNoAutoCreation(rule, address)
+	switch {
+	case rule.IsQueue() || (existing.GetAutoCreated() && rule.AllowsQueue()):
+		return nil
+	case existing != nil:
+		return errNotQueue(address, "the policy does not declare it any more; give it a rule with type: queue, or remove this entry")
+	case reason != "":
+		return errNotQueue(address, reason)
+	case d.topics[address]:
+		return errNotQueue(address, reasonHasSubscribers)
+	}
+	return nil
+}

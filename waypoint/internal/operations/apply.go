@@ -1,0 +1,353 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Applying a manifest has two parts.
+//
+// Planning reads the cluster's state once, and edits a copy of it with the functions that serve single requests. So each
+// object is checked against the state in which it will be applied, such as a subscription against the manifest's own
+// policy and users. Planning changes nothing, and collects all problems.
+//
+// Running commits the plan's steps, stage by stage. It stops at the first failure. Every stage leaves a state from which
+// the same manifest can be planned again, so nothing needs to be undone or remembered.
+//
+// A client could send the single requests itself. But it could not compare secrets, nor check a request against a state
+// that does not exist yet, and it would have to change roles and their users one at a time.
+
+// stage orders the steps of a plan. The steps of one stage are independent, and run concurrently.
+type stage int
+
+const (
+	// stageAccess creates and changes roles, users, grants and brokers in one commit. So a user whose permission moves
+	// from one role to another never lacks it.
+	stageAccess stage = iota
+	// stageHold keeps the limits that the new policy would lower until the manifest's limits raise them again.
+	stageHold
+	stagePolicy
+	// stageRelease creates queues, before a subscription makes their address a topic. It also sets the limits that take
+	// no more of a user's max-bytes, and may free some.
+	stageRelease
+	// stageClaim sets and creates with an explicit max-bytes, which is granted in full or refused.
+	stageClaim
+	// stageRemainder sets and creates the rest, which accept what their user's max-bytes leaves.
+	stageRemainder
+	// stageBrokerRules replaces the rules in one commit, once their backlogs exist. An address whose rule was missing for
+	// a moment would discard messages.
+	stageBrokerRules
+	// stagePrune deletes subscriptions after their successors have begun to store messages.
+	stagePrune
+	stagePruneAccess
+	numStages
+)
+
+// concurrentSteps bounds the steps that run at once.
+const concurrentSteps = 16
+
+// step is one request to the cluster, with the changes that it completes.
+type step struct {
+	run     func(context.Context) error
+	changes []*admin.Change
+}
+
+// plan is the work of one Apply request.
+type plan struct {
+	a        *Admin
+	caller   *auth.Permissions
+	req      *admin.ApplyRequest
+	manifest *admin.Manifest
+
+	current admin.PolicyDocument // the policy in force
+
+	// The copy of the state, which planning edits.
+	access *auth.State
+	policy *model.Policy // with the current broker rules
+	subs   []*pb.SubscriptionInfo
+
+	added   []*pb.SubscriptionInfo // the subscriptions and queues that the plan creates
+	changes []*admin.Change
+	stages  [numStages][]step
+	result  admin.ApplyResult // without Changes
+}
+
+// Apply validates a manifest and, unless the request is a dry run, changes the cluster to match it. The caller must be
+// an administrator, because the result tells whether a password is a user's.
+func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.ApplyRequest) (_ admin.ApplyResult, err error) {
+	defer a.translate(ctx, &err)
+	select {
+	case a.applying <- struct{}{}:
+		defer func() { <-a.applying }()
+	case <-ctx.Done():
+		return admin.ApplyResult{}, admin.Errorf(admin.ErrLimitExceeded, "this node is busy with other manifests; try again")
+	}
+	p := &plan{a: a, caller: caller, req: &req, manifest: &req.Manifest}
+	if err := p.build(ctx); err != nil {
+		return admin.ApplyResult{}, err
+	}
+	if problems := p.result.Problems; len(problems) > 0 {
+		const invalid = "the manifest is invalid; nothing was changed"
+		return admin.ApplyResult{DryRun: req.DryRun, Error: invalid, Problems: problems, Changes: []admin.Change{}}, nil
+	}
+	result := p.result
+	result.DryRun = req.DryRun
+	result.Plan = p.fingerprint()
+	if req.Plan != "" && req.Plan != result.Plan {
+		return admin.ApplyResult{}, admin.Errorf(admin.ErrConflict,
+			"the cluster has changed since the preview; nothing was changed, so apply again")
+	}
+	if !req.DryRun {
+		if err := p.run(ctx); err != nil {
+			a.translate(ctx, &err)
+			result.Error = err.Error()
+			if ctx.Err() != nil {
+				// The leaders may be well, and the changes too many.
+				result.Error = "the time for one request has ended: " + result.Error
+			}
+		}
+	}
+	result.Changes = make([]admin.Change, len(p.changes))
+	for i, c := range p.changes {
+		result.Changes[i] = *c
+	}
+	return result, nil
+}
+
+// build reads the cluster's state, and plans each section. It returns an error only if it cannot finish.
+func (p *plan) build(ctx context.Context) (err error) {
+	if err := checkSections(p.manifest); err != nil {
+		return err
+	}
+	reading, cancel := p.a.readContext(ctx)
+	defer cancel()
+	if p.access, err = readAuth(reading, p.a.cfg.Leaders); err != nil {
+		return err
+	}
+	if p.current, err = p.a.Policy(ctx); err != nil {
+		return err
+	}
+	if p.subs, err = p.a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true}); err != nil {
+		return err
+	}
+	if err := p.planAccess(ctx); err != nil {
+		return err
+	}
+	if err := p.planPolicy(ctx); err != nil {
+		return err
+	}
+	p.planBacklogs()
+	rules := p.planBrokerRules()
+	p.pruneBacklogs(rules)
+	p.pruneAccess(rules)
+	if len(p.result.Problems) > 0 {
+		return nil
+	}
+	return p.addEffect(ctx, rules)
+}
+
+// checkSections refuses a manifest that has objects in a section which it does not name.
+func checkSections(m *admin.Manifest) error {
+	for _, name := range m.Sections {
+		if !slices.Contains(admin.Sections(), name) {
+			return invalidf("sections: %.200q is not one of %s", name, strings.Join(admin.Sections(), ", "))
+		}
+	}
+	for name, objects := range map[string]int{
+		admin.SectionDefault:       len(m.Policy.Default.Entries()),
+		admin.SectionPolicies:      len(m.Policy.Rules),
+		admin.SectionDefaultUser:   len(m.Policy.DefaultUser.Entries()),
+		admin.SectionRoles:         len(m.Roles),
+		admin.SectionUsers:         len(m.Users) + len(m.Policy.Users),
+		admin.SectionRouters:       len(m.Routers),
+		admin.SectionSubscriptions: len(m.Subscriptions),
+		admin.SectionQueues:        len(m.Queues),
+		admin.SectionBrokers:       len(m.Brokers),
+		admin.SectionBrokerRules:   len(m.BrokerRules),
+	} {
+		if objects > 0 && !slices.Contains(m.Sections, name) {
+			return invalidf("sections: the manifest has %s, but does not name that section; add it", name)
+		}
+	}
+	return nil
+}
+
+// addEffect reports what the plan does to stored messages. rules are the broker rules that it leaves.
+func (p *plan) addEffect(ctx context.Context, rules []model.BrokerRule) (err error) {
+	if p.result.Effect, err = p.a.policyEffect(ctx, &p.current, p.policy, p.subs); err != nil {
+		return err
+	}
+	p.result.Effect.DryRun = p.req.DryRun
+	p.result.Effect.UnknownUsers = slices.DeleteFunc(p.result.Effect.UnknownUsers, p.userExists)
+	subs := slices.Concat(p.subs, p.added)
+	for _, rule := range rules {
+		getsBacklog := slices.ContainsFunc(p.added, func(s *pb.SubscriptionInfo) bool { return rule.Fills(s.Address) })
+		if takesMessages(&rule) && (getsBacklog || !slices.Contains(p.current.BrokerRules, rule)) {
+			change := admin.BrokerRuleChange{BrokerRule: rule, DryRun: p.req.DryRun}
+			addRisks(p.policy, subs, &change)
+			p.result.BrokerRules = append(p.result.BrokerRules, change)
+		}
+	}
+	return nil
+}
+
+// run commits the steps. After a failure, the changes that it has not completed are Pending.
+func (p *plan) run(ctx context.Context) error {
+	for _, c := range p.changes {
+		c.Pending = c.Action != admin.ActionUnchanged
+	}
+	for _, steps := range p.stages {
+		group, failed := errgroup.WithContext(ctx)
+		group.SetLimit(concurrentSteps)
+		for _, s := range steps {
+			group.Go(func() error {
+				// A step that has started runs to its end, so that its outcome is known.
+				if err := failed.Err(); err != nil {
+					return err
+				}
+				if err := s.run(ctx); err != nil {
+					return err
+				}
+				for _, c := range s.changes {
+					c.Pending = false
+				}
+				return nil
+			})
+		}
+		if err := group.Wait(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// fingerprint identifies the changes. It leaves out their losses, whose numbers change with the traffic.
+func (p *plan) fingerprint() string {
+	hash := sha256.New()
+	for _, c := range p.changes {
+		fmt.Fprintf(hash, "%q %q %q %q %q\n", c.Kind, c.Name, c.Owner, c.Action, c.Fields)
+	}
+	return hex.EncodeToString(hash.Sum(nil)[:8])
+}
+
+func (p *plan) has(section string) bool { return slices.Contains(p.manifest.Sections, section) }
+
+func (p *plan) prunes(section string) bool { return p.req.Prune && p.has(section) }
+
+func (p *plan) warnf(format string, args ...any) {
+	p.result.Warnings = append(p.result.Warnings, fmt.Sprintf(format, args...))
+}
+
+// place is an entry of a manifest's section, or the whole section.
+type place struct {
+	section string
+	index   int
+}
+
+func wholeSection(section string) place { return place{section, -1} }
+
+// check records err as a problem, and reports whether err is nil.
+func (p *plan) check(at place, err error) bool {
+	if err == nil {
+		return true
+	}
+	message := err.Error()
+	if refusal, ok := errors.AsType[*rpc.Error](err); ok {
+		message = cmp.Or(refusal.Description, message)
+	}
+	p.result.Problems = append(p.result.Problems, admin.Problem{Section: at.section, Index: at.index, Message: message})
+	return false
+}
+
+// nameSet holds the names that a section lists.
+type nameSet map[string]bool
+
+// add returns an error if the name is in the set already.
+func (s nameSet) add(name string) error {
+	if s[name] {
+		return errListedTwice(name)
+	}
+	s[name] = true
+	return nil
+}
+
+func errListedTwice(name string) error {
+	return fmt.Errorf("%.200q is listed twice; put all its fields in one entry", name)
+}
+
+// record adds the change of an object from one list of fields to another. from is nil for a new object, and to for a
+// deleted one.
+func (p *plan) record(kind, name string, from, to []model.Entry) *admin.Change {
+	c := &admin.Change{Kind: kind, Name: name, Action: admin.ActionUnchanged, Fields: diffEntries(from, to)}
+	switch {
+	case from == nil:
+		c.Action = admin.ActionCreated
+	case to == nil:
+		c.Action = admin.ActionDeleted
+	case len(c.Fields) > 0:
+		c.Action = admin.ActionChanged
+	}
+	p.changes = append(p.changes, c)
+	return c
+}
+
+// schedule adds a step that makes the changes, unless none of them changes anything.
+func (p *plan) schedule(s stage, changes []*admin.Change, run func(context.Context) error) {
+	if slices.ContainsFunc(changes, func(c *admin.Change) bool { return c.Action != admin.ActionUnchanged }) {
+		p.stages[s] = append(p.stages[s], step{run, slices.Clone(changes)})
+	}
+}
+
+// diffEntries lists the fields whose texts differ. A missing entry equals an empty one.
+func diffEntries(from, to []model.Entry) (changes []admin.FieldChange) {
+	find := func(field string) *admin.FieldChange {
+		i := slices.IndexFunc(changes, func(c admin.FieldChange) bool { return c.Name == field })
+		if i < 0 {
+			i = len(changes)
+			changes = append(changes, admin.FieldChange{Name: field})
+		}
+		return &changes[i]
+	}
+	for _, e := range to {
+		find(e.Field).To = e.Text
+	}
+	for _, e := range from {
+		find(e.Field).From = e.Text
+	}
+	return slices.DeleteFunc(changes, func(c admin.FieldChange) bool { return c.From == c.To })
+}
+
+func textEntry(field, text string) model.Entry { return model.Entry{Field: field, Text: text} }
+
+func listEntry(field string, values []string) model.Entry {
+	if len(values) == 0 {
+		return textEntry(field, "")
+	}
+	quoted := make([]string, len(values))
+	for i, v := range values {
+		quoted[i] = strconv.Quote(v)
+	}
+	return textEntry(field, "["+strings.Join(quoted, ", ")+"]")
+}
+
+func boolEntry(field string, value bool) model.Entry {
+	if !value {
+		return textEntry(field, "")
+	}
+	return textEntry(field, "true")
+}

@@ -1,0 +1,356 @@
+package operations
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// planAccess plans the roles, users, router grants and brokers, which meta stores as one document.
+func (p *plan) planAccess(ctx context.Context) error {
+	first := len(p.changes)
+	hadAdministrator := p.access.HasAdministrator()
+	p.planRoles()
+	if err := p.planUsers(ctx); err != nil {
+		return err
+	}
+	p.planRouters()
+	p.planBrokers()
+	encoded := p.access.Encode()
+	p.checkAccess(hadAdministrator, len(encoded))
+	p.schedule(stageAccess, p.changes[first:], func(ctx context.Context) error {
+		planned, err := auth.Decode(encoded) // p.access has been pruned since
+		if err != nil {
+			return err
+		}
+		return editAuth(ctx, p.a.cfg.Leaders, func(s *auth.State) error {
+			if s.Version != planned.Version+1 {
+				return admin.Errorf(admin.ErrConflict, "another request has changed the users, roles, tokens, grants or brokers meanwhile")
+			}
+			s.Roles = planned.Roles
+			s.Users = planned.Users
+			s.Routers = planned.Routers
+			s.Brokers = planned.Brokers
+			return nil
+		})
+	})
+	return nil
+}
+
+// checkAccess makes the checks of editAuth.
+func (p *plan) checkAccess(hadAdministrator bool, size int) {
+	if err := checkEdited(p.access, hadAdministrator, size); err != nil {
+		if errors.Is(err, admin.ErrConflict) {
+			err = errors.New("no administrator with a password would remain; list one")
+		}
+		p.check(wholeSection(admin.SectionUsers), err)
+	}
+}
+
+func (p *plan) userExists(name string) bool { return p.access.Users[name] != nil }
+
+func roleEntries(r *auth.Role) []model.Entry {
+	if r == nil {
+		return nil
+	}
+	return []model.Entry{
+		listEntry("send", r.Send), listEntry("receive", r.Receive), listEntry("create", r.Create), listEntry("create-queue", r.CreateQueue),
+	}
+}
+
+func (p *plan) planRoles() {
+	listed := nameSet{}
+	for i, role := range p.manifest.Roles {
+		at := place{admin.SectionRoles, i}
+		if !p.check(at, listed.add(role.Name)) {
+			continue
+		}
+		before := roleEntries(p.access.Roles[role.Name])
+		p.access.Roles[role.Name] = &auth.Role{}
+		_, err := updateRole(p.access, role.Name, admin.UpdateRoleRequest{
+			Send: &role.Send, Receive: &role.Receive, Create: &role.Create, CreateQueue: &role.CreateQueue,
+		})
+		p.check(at, err)
+		p.record("role", role.Name, before, roleEntries(p.access.Roles[role.Name]))
+	}
+}
+
+// secretEntry describes a secret without revealing it.
+func secretEntry(field string, exists, isNew bool) model.Entry {
+	switch {
+	case !exists:
+		return textEntry(field, "")
+	case isNew:
+		return textEntry(field, "(new secret)")
+	}
+	return textEntry(field, "(secret)")
+}
+
+func errNothingToKeep(field string) error {
+	return fmt.Errorf("%s: no value is given, and the cluster has none to keep; supply it, or remove the field", field)
+}
+
+func userEntries(u *auth.User, hasNewPassword bool) []model.Entry {
+	if u == nil {
+		return nil
+	}
+	return []model.Entry{listEntry("roles", u.Roles), secretEntry("password", u.Password != nil, hasNewPassword)}
+}
+
+// planUsers compares at most one password for each user that the cluster has, and stops when ctx is done.
+func (p *plan) planUsers(ctx context.Context) error {
+	listed := nameSet{}
+	for i, wanted := range p.manifest.Users {
+		if ctx.Err() != nil {
+			return admin.Errorf(admin.ErrLimitExceeded, "the time for a request ended after the passwords of %d of %d users; "+
+				"divide the users among several manifests", i, len(p.manifest.Users))
+		}
+		at := place{admin.SectionUsers, i}
+		if !p.check(at, listed.add(wanted.Name)) {
+			continue
+		}
+		before := userEntries(p.access.Users[wanted.Name], false)
+		if before == nil {
+			if err := auth.CheckUserName(wanted.Name); err != nil {
+				p.check(at, fmt.Errorf("name: %w", err))
+			}
+			p.access.Users[wanted.Name] = auth.NewUser()
+		}
+		u := p.access.Users[wanted.Name]
+		oldPassword := u.Password
+		p.check(at, p.setPassword(u, wanted.Password))
+		_, err := updateUser(p.access, wanted.Name, nil, &wanted.Roles)
+		p.check(at, err)
+
+		c := p.record("user", wanted.Name, before, userEntries(u, u.Password != oldPassword))
+		losesPassword := oldPassword != nil && u.Password == nil
+		if losesPassword {
+			c.Loss = fmt.Sprintf("removes the password of the user %s, and closes the connections that used it", wanted.Name)
+		}
+		if wanted.Name != p.caller.User {
+			continue
+		}
+		// The caller must be able to repeat the request, and to undo it.
+		if !slices.Contains(u.Roles, auth.Administrator.String()) {
+			p.check(at, fmt.Errorf("roles: you are %q, and would lose the role administrator; keep it, or apply as another user", wanted.Name))
+		}
+		if losesPassword {
+			p.check(at, fmt.Errorf("password: you are %q, and would lose your password; write password: keep", wanted.Name))
+		} else if u.Password != oldPassword {
+			p.warnf("the password of %s, who applies this manifest, changes; update the contexts and secrets that hold it", wanted.Name)
+		}
+	}
+	return nil
+}
+
+// setPassword gives a user another verifier only if the password differs.
+func (p *plan) setPassword(u *auth.User, password admin.Secret) (err error) {
+	switch {
+	case password.Keep && u.Password == nil:
+		return errNothingToKeep("password")
+	case password.Keep:
+	case password.Value == "":
+		u.Password = nil
+	case hasPassword(u, password.Value):
+	default:
+		// A dry run needs only to know that there is a new verifier, and deriving one takes milliseconds.
+		verifier := new(auth.Verifier)
+		if err := auth.CheckPassword(password.Value); err != nil {
+			return fmt.Errorf("password: %w", err)
+		}
+		if !p.req.DryRun {
+			verifier, err = auth.NewVerifier(password.Value)
+		}
+		u.Password = verifier
+	}
+	return err
+}
+
+func grantEntries(g *auth.Grant) []model.Entry {
+	if g == nil {
+		return nil
+	}
+	return []model.Entry{boolEntry("interior", g.Interior), listEntry("users", g.Users), listEntry("addresses", g.Addresses)}
+}
+
+func (p *plan) planRouters() {
+	listed := nameSet{}
+	for i, grant := range p.manifest.Routers {
+		at := place{admin.SectionRouters, i}
+		if !p.check(at, listed.add(grant.Name)) {
+			continue
+		}
+		before := grantEntries(p.access.Routers[grant.Name])
+		if before == nil {
+			p.check(at, p.a.checkNewGrant(grant.Name))
+		}
+		p.access.Routers[grant.Name] = &auth.Grant{Interior: grant.Interior}
+		_, err := updateGrant(p.access, grant.Name, &grant.Users, &grant.Addresses)
+		p.check(at, err)
+		p.record("router", grant.Name, before, grantEntries(p.access.Routers[grant.Name]))
+	}
+}
+
+// brokerEntries describes b. The secrets that differ from those of old are marked as new.
+func brokerEntries(b, old *model.Broker) []model.Entry {
+	secret := func(field, value, oldValue string) model.Entry {
+		return secretEntry(field, value != "", value != oldValue)
+	}
+	return []model.Entry{
+		listEntry("urls", b.URLs), textEntry("hostname", b.Hostname), textEntry("user", b.User),
+		secret("password", b.Password, old.Password), secret("ca", b.CA, old.CA),
+		secret("cert", b.Certificate, old.Certificate), secret("key", b.Key, old.Key),
+	}
+}
+
+func (p *plan) planBrokers() {
+	if p.access.Brokers == nil {
+		p.access.Brokers = map[string]*model.Broker{}
+	}
+	listed := nameSet{}
+	for i, wanted := range p.manifest.Brokers {
+		at := place{admin.SectionBrokers, i}
+		if !p.check(at, listed.add(wanted.Name)) {
+			continue
+		}
+		var before []model.Entry
+		old := p.access.Brokers[wanted.Name]
+		if old == nil {
+			old = newBroker()
+		} else {
+			before = brokerEntries(old, old)
+		}
+		hasSecrets := true
+		secret := func(field string, s admin.Secret, current string) *string {
+			if !s.Keep {
+				return &s.Value
+			}
+			if current == "" {
+				hasSecrets = p.check(at, errNothingToKeep(field))
+			}
+			return &current
+		}
+		p.access.Brokers[wanted.Name] = new(*old)
+		_, err := updateBroker(p.access, wanted.Name, admin.BrokerSettings{
+			URLs: &wanted.URLs, Hostname: &wanted.Hostname, User: &wanted.User,
+			Password:    secret("password", wanted.Password, old.Password),
+			CA:          secret("ca", wanted.CA, old.CA),
+			Certificate: secret("cert", wanted.Certificate, old.Certificate),
+			Key:         secret("key", wanted.Key, old.Key),
+		})
+		if hasSecrets { // otherwise err may only repeat that one is missing
+			p.check(at, err)
+		}
+		p.record("broker", wanted.Name, before, brokerEntries(p.access.Brokers[wanted.Name], old))
+	}
+}
+
+// unlisted returns the sorted names in table that no entry of list has.
+func unlisted[Object, Entry any](table map[string]Object, list []Entry, name func(Entry) string) []string {
+	rest := maps.Clone(table)
+	for _, entry := range list {
+		delete(rest, name(entry))
+	}
+	return slices.Sorted(maps.Keys(rest))
+}
+
+// pruneAccess deletes the unlisted users, roles, grants and brokers. rules are the broker rules that the plan leaves.
+func (p *plan) pruneAccess(rules []model.BrokerRule) {
+	first := len(p.changes)
+	hadAdministrator := p.access.HasAdministrator()
+	// A policy file also has the section users, but only for their caps.
+	if p.prunes(admin.SectionUsers) && len(p.manifest.Users) > 0 {
+		p.pruneUsers(rules)
+	}
+	if p.prunes(admin.SectionRoles) {
+		p.pruneRoles()
+	}
+	if p.prunes(admin.SectionRouters) {
+		for _, name := range unlisted(p.access.Routers, p.manifest.Routers, func(g admin.RouterGrant) string { return g.Name }) {
+			c := p.record("router", name, grantEntries(p.access.Routers[name]), nil)
+			c.Loss = fmt.Sprintf("deletes the router grant %s, and disconnects the routers that no other grant admits", name)
+		}
+	}
+	if p.prunes(admin.SectionBrokers) {
+		p.pruneBrokers(rules)
+	}
+	p.checkAccess(hadAdministrator, 0)
+	deletions := p.changes[first:]
+	p.schedule(stagePruneAccess, deletions, func(ctx context.Context) error {
+		return editAuth(ctx, p.a.cfg.Leaders, func(s *auth.State) error { return deleteAccess(s, deletions) })
+	})
+}
+
+// deleteAccess makes the deletions in s. Users must come before roles.
+func deleteAccess(s *auth.State, deletions []*admin.Change) error {
+	for _, c := range deletions {
+		switch c.Kind {
+		case "user":
+			delete(s.Users, c.Name)
+		case "role":
+			if err := checkRoleUnused(s, c.Name); err != nil {
+				return err
+			}
+			delete(s.Roles, c.Name)
+		case "router":
+			delete(s.Routers, c.Name)
+		case "broker":
+			delete(s.Brokers, c.Name)
+		}
+	}
+	return nil
+}
+
+func (p *plan) pruneUsers(rules []model.BrokerRule) {
+	for _, name := range unlisted(p.access.Users, p.manifest.Users, func(u admin.ManifestUser) string { return u.Name }) {
+		if slices.ContainsFunc(p.manifest.Policy.Users, func(u model.UserRule) bool { return u.Name == name }) {
+			continue // the manifest lists it for its caps
+		}
+		if name == p.caller.User {
+			p.warnf("the user %s is not listed, but is kept because it applies this manifest", name)
+			continue
+		}
+		for i, s := range p.manifest.Subscriptions {
+			if s.Owner == name {
+				p.check(place{admin.SectionSubscriptions, i}, fmt.Errorf("owner: the user %q would be pruned; list it under users", name))
+			}
+		}
+		if i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Owner == name }); i >= 0 {
+			p.check(wholeSection(admin.SectionUsers),
+				fmt.Errorf("the user %q would be pruned, but its subscription feeds the broker rule %q; list it", name, rules[i].Name))
+		}
+		c := p.record("user", name, userEntries(p.access.Users[name], false), nil)
+		c.Loss = fmt.Sprintf("deletes the user %s with its tokens, and closes its connections", name)
+		delete(p.access.Users, name)
+	}
+}
+
+func (p *plan) pruneRoles() {
+	for _, name := range unlisted(p.access.Roles, p.manifest.Roles, func(r admin.CreateRoleRequest) string { return r.Name }) {
+		hasRole := func(u admin.ManifestUser) bool { return slices.Contains(u.Roles, name) }
+		if i := slices.IndexFunc(p.manifest.Users, hasRole); i >= 0 {
+			p.check(place{admin.SectionUsers, i}, fmt.Errorf("roles: the role %q would be pruned; list it under roles", name))
+		} else {
+			p.check(wholeSection(admin.SectionRoles), checkRoleUnused(p.access, name))
+		}
+		p.record("role", name, roleEntries(p.access.Roles[name]), nil)
+	}
+}
+
+func (p *plan) pruneBrokers(rules []model.BrokerRule) {
+	for _, name := range unlisted(p.access.Brokers, p.manifest.Brokers, func(b admin.ManifestBroker) string { return b.Name }) {
+		if i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Broker == name }); i >= 0 {
+			p.check(wholeSection(admin.SectionBrokers),
+				fmt.Errorf("the broker %q would be pruned, but the rule %q uses it; list the broker, or prune the rule", name, rules[i].Name))
+		}
+		broker := p.access.Brokers[name]
+		c := p.record("broker", name, brokerEntries(broker, broker), nil)
+		c.Loss = fmt.Sprintf("deletes the broker %s with its credentials", name)
+	}
+}

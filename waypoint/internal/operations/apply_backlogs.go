@@ -1,0 +1,320 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// backlogKey identifies a subscription or a queue.
+type backlogKey struct{ owner, name string }
+
+func keyOf(s *pb.SubscriptionInfo) backlogKey { return backlogKey{s.Owner, s.Name} }
+
+func subscriptionKey(s *admin.CreateSubscriptionRequest) backlogKey {
+	return backlogKey{cmp.Or(s.Owner, auth.Anonymous), s.Name}
+}
+
+func queueKey(q *admin.ManifestQueue) backlogKey {
+	return backlogKey{model.QueueOwner, amqp.CanonicalAddress(q.Address)}
+}
+
+// belongsToOneClient reports whether a subscription is bound to a client's ID or to its links, so that an operator could
+// not create it.
+func belongsToOneClient(s *pb.SubscriptionInfo) bool {
+	// excluded is nonzero for a no-local subscription, which omits the messages that its own client publishes.
+	excluded, _ := selector.CutExcluded(s.Selector)
+	return s.ContainerId != "" || s.LinkName != "" || s.Volatile || excluded != 0
+}
+
+// isConfigured reports whether a subscription or a queue is part of the cluster's manifest: an operator has created it,
+// or has set its limits.
+func isConfigured(s *pb.SubscriptionInfo) bool {
+	if s.State == meta.Removing.String() || s.QueueDisabled || belongsToOneClient(s) {
+		return false
+	}
+	return meta.CreatedByOperator(s) || rpc.Limits(s.OperatorLimits) != model.Limits{}
+}
+
+// limitEntries returns the limits as fields. The result is not nil.
+func limitEntries(l model.Limits) []model.Entry {
+	var entries []model.Entry
+	for _, f := range model.LimitFields() {
+		entries = append(entries, textEntry(f.Name, f.Get(&l)))
+	}
+	return append(entries, textEntry("overflow", l.Overflow.String()))
+}
+
+func subscriptionEntries(address, selector string, shared bool, limits model.Limits) []model.Entry {
+	return append([]model.Entry{textEntry("address", address), textEntry("selector", selector), boolEntry("shared", shared)},
+		limitEntries(limits)...)
+}
+
+// backlogPlan plans the subscriptions and queues.
+type backlogPlan struct {
+	*plan
+	draft      *meta.Draft
+	keepsRules bool // the policy stays as it is
+	existing   map[backlogKey]*pb.SubscriptionInfo
+	listed     map[backlogKey]bool
+	// claims holds the requests to the draft, by stage. They use up the users' caps, so they are made in that order.
+	claims [numStages][]func()
+}
+
+// planBacklogs creates subscriptions and queues, and sets their limits. It updates the requested limits in p.subs.
+func (p *plan) planBacklogs() {
+	b := &backlogPlan{
+		plan: p, draft: meta.NewDraft(p.policy, p.subs), keepsRules: !p.changesPolicy(),
+		existing: map[backlogKey]*pb.SubscriptionInfo{}, listed: map[backlogKey]bool{},
+	}
+	for _, s := range p.subs {
+		if s.State != meta.Removing.String() {
+			b.existing[keyOf(s)] = s
+		}
+	}
+	for i := range p.manifest.Queues {
+		b.planQueue(place{admin.SectionQueues, i}, &p.manifest.Queues[i])
+	}
+	for i := range p.manifest.Subscriptions {
+		b.planSubscription(place{admin.SectionSubscriptions, i}, &p.manifest.Subscriptions[i])
+	}
+	// Pruning never deletes a queue, or what a client has created. It only takes the operator's limits off them.
+	for _, s := range p.subs {
+		section := admin.SectionSubscriptions
+		if s.Queue {
+			section = admin.SectionQueues
+		}
+		if p.prunes(section) && !b.listed[keyOf(s)] && isConfigured(s) && !meta.CreatedByOperator(s) {
+			c := b.setLimits(wholeSection(section), s, model.Limits{})
+			c.Loss = fmt.Sprintf("removes the limits that an operator has set on %s", s.Name)
+		}
+	}
+	for _, claim := range slices.Concat(b.claims[:]...) {
+		claim()
+	}
+}
+
+// list notes that the manifest has a backlog, and reports whether this is its first entry.
+func (b *backlogPlan) list(at place, key backlogKey) bool {
+	if b.listed[key] {
+		return b.check(at, errListedTwice(key.name))
+	}
+	b.listed[key] = true
+	return true
+}
+
+// checkCaps reports whether the policy allows a backlog's limits. existing is nil for a new backlog.
+func (b *backlogPlan) checkCaps(at place, existing *pb.SubscriptionInfo, limits model.Limits, refused []model.Adjustment) bool {
+	// A cap may have been lowered after the limits were set. An export of that state must still apply.
+	isInForce := existing != nil && b.keepsRules && limits == rpc.Limits(existing.OperatorLimits)
+	for _, adjustment := range refused {
+		if isInForce {
+			b.warnf("%s: %s", existing.Name, adjustment)
+		} else {
+			b.check(at, fmt.Errorf("%s; change the limit or the policy", adjustment))
+		}
+	}
+	return isInForce || len(refused) == 0
+}
+
+func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptionRequest) {
+	key := subscriptionKey(wanted)
+	if !b.list(at, key) {
+		return
+	}
+	s := b.existing[key]
+	// A subscription outlives its user, so only a new one needs the user.
+	create, err := b.a.checkCreation(b.caller, *wanted, func(name string) bool { return s != nil || b.userExists(name) })
+	isValid := b.check(at, err)
+	_, refused := b.policy.Resolve(amqp.CanonicalAddress(wanted.Address), wanted.Limits)
+	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
+		if s == nil {
+			// The plan will not run. This keeps a broker rule that the subscription feeds from reporting it as missing.
+			b.added = append(b.added, &pb.SubscriptionInfo{Name: key.name, Owner: key.owner, Address: amqp.CanonicalAddress(wanted.Address)})
+		}
+		return
+	}
+	if s == nil {
+		b.createSubscription(at, create)
+		return
+	}
+	if belongsToOneClient(s) {
+		b.check(at, fmt.Errorf("name: %q belongs to one client, or is not durable; choose another name", s.Name))
+		return
+	}
+	for _, field := range diffEntries(
+		subscriptionEntries(s.Address, s.Selector, s.Shared, model.Limits{}),
+		subscriptionEntries(create.Address, create.Selector, create.Shared, model.Limits{}),
+	) {
+		b.check(at, fmt.Errorf("%s: cannot change from %q to %q without losing the backlog of %q; give the subscription a new name, "+
+			"or remove it first with `posthouse subscription rm`", field.Name, field.From, field.To, s.Name))
+	}
+	b.setLimits(at, s, wanted.Limits)
+}
+
+// claimingStage returns the stage of a request that takes more of its user's max-bytes.
+func claimingStage(operator model.Limits) stage {
+	if operator.MaxBytes != 0 {
+		return stageClaim
+	}
+	return stageRemainder
+}
+
+func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscriptionRequest) {
+	operator := rpc.Limits(create.Limits)
+	added := &pb.SubscriptionInfo{
+		Name: create.Name, Owner: create.Owner, Address: create.Address, Selector: create.Selector, Shared: create.Shared,
+	}
+	b.added = append(b.added, added)
+	when := claimingStage(operator)
+	b.claims[when] = append(b.claims[when], func() {
+		limits, err := b.draft.Create(create)
+		b.check(at, err)
+		added.Limits = limits.Encode()
+	})
+	c := b.recordBacklog(added, nil, subscriptionEntries(create.Address, create.Selector, create.Shared, operator))
+	b.schedule(when, []*admin.Change{c}, func(ctx context.Context) error {
+		_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, create)
+		return naming(added, err)
+	})
+}
+
+func (p *plan) recordBacklog(s *pb.SubscriptionInfo, from, to []model.Entry) *admin.Change {
+	if s.Queue {
+		return p.record("queue", s.Name, from, to)
+	}
+	c := p.record("subscription", s.Name, from, to)
+	c.Owner = s.Owner
+	return c
+}
+
+// naming adds the name of a backlog to meta's refusal of a step.
+func naming(s *pb.SubscriptionInfo, err error) error {
+	if refusal, ok := errors.AsType[*rpc.Error](err); ok {
+		return rpc.Errorf(refusal.Condition, "%s: %s", s.Name, refusal.Description)
+	}
+	return err
+}
+
+// setLimits replaces the operator's limits of an existing backlog.
+func (b *backlogPlan) setLimits(at place, s *pb.SubscriptionInfo, operator model.Limits) *admin.Change {
+	before := rpc.Limits(s.OperatorLimits)
+	c := b.recordBacklog(s, limitEntries(before), limitEntries(operator))
+	if c.Action == admin.ActionUnchanged {
+		return c
+	}
+	request := func(limits model.Limits, replace bool) func(context.Context) error {
+		return func(ctx context.Context) error {
+			_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, &pb.SetLimitsRequest{Ref: byID(s.Id), Limits: limits.Encode(), Replace: replace})
+			return naming(s, err)
+		}
+	}
+	interim := b.draft.Limits(s)
+	final := b.draft.Resolve(s, operator)
+	if held := limitsToHold(rpc.Limits(s.Limits), interim, final); held != (model.Limits{}) {
+		b.stages[stageHold] = append(b.stages[stageHold], step{run: request(held, false)})
+	}
+	when := stageRelease
+	if final.MaxBytes > interim.MaxBytes {
+		when = claimingStage(operator)
+	}
+	b.claims[when] = append(b.claims[when], func() { b.check(at, b.draft.SetLimits(s, operator)) })
+	b.schedule(when, []*admin.Change{c}, request(operator, true))
+	s.RequestedLimits = operator.Or(rpc.Limits(s.ClientLimits)).Encode()
+	return c
+}
+
+// limitsToHold returns those of the current limits that must be fixed before the policy changes. interim are the limits
+// under the new policy, and final those after the manifest's limits are set too. Setting these first is no alternative,
+// because the old policy may cap them, or have lower defaults.
+func limitsToHold(current, interim, final model.Limits) (held model.Limits) {
+	for _, f := range model.LimitFields() {
+		if *f.At(&interim) < min(*f.At(&current), *f.At(&final)) {
+			*f.At(&held) = *f.At(&current)
+		}
+	}
+	if interim.Overflow != current.Overflow && interim.Overflow != final.Overflow {
+		held.Overflow = current.Overflow
+	}
+	return held
+}
+
+func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
+	key := queueKey(wanted)
+	address := key.name
+	if !b.list(at, key) {
+		return
+	}
+	s := b.existing[key]
+	isValid := b.check(at, cmp.Or(amqp.CheckPlainAddress(wanted.Address), b.draft.CheckQueue(address, s)))
+	_, refused := b.policy.ResolveQueue(address, wanted.Limits)
+	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
+		return
+	}
+	// By default an unused queue is removed after a day, and its limits with it.
+	var lasting model.Limits
+	if defaults, _ := b.policy.ResolveQueue(address, model.Limits{}); defaults.ExpiresAfterMS == model.Unlimited {
+		lasting.ExpiresAfterMS = model.Unlimited
+	}
+	operator := wanted.Limits.Or(lasting)
+	if s != nil {
+		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits {
+			operator = before // as in an export
+		}
+		b.setLimits(at, s, operator)
+		return
+	}
+	limits, _ := b.policy.ResolveQueue(address, operator)
+	added := &pb.SubscriptionInfo{Name: address, Owner: model.QueueOwner, Address: address, Queue: true, Limits: limits.Encode()}
+	b.added = append(b.added, added)
+	c := b.recordBacklog(added, nil, limitEntries(operator))
+	b.schedule(stageRelease, []*admin.Change{c}, func(ctx context.Context) error {
+		queue, err := callMeta[*pb.OpenQueueResponse](ctx, b.a, &pb.OpenQueueRequest{Address: address, AutoCreate: true})
+		if err == nil {
+			_, err = callMeta[*pb.SubscriptionInfo](ctx, b.a, &pb.SetLimitsRequest{Ref: byID(queue.Sub), Limits: operator.Encode(), Replace: true})
+		}
+		return naming(added, err)
+	})
+}
+
+// pruneBacklogs deletes the unlisted subscriptions that an operator has created. rules are the broker rules that the
+// plan leaves.
+func (p *plan) pruneBacklogs(rules []model.BrokerRule) {
+	if !p.prunes(admin.SectionSubscriptions) {
+		return
+	}
+	listed := map[backlogKey]bool{}
+	for i := range p.manifest.Subscriptions {
+		listed[subscriptionKey(&p.manifest.Subscriptions[i])] = true
+	}
+	for _, s := range p.subs {
+		if listed[keyOf(s)] || !isConfigured(s) || !meta.CreatedByOperator(s) {
+			continue
+		}
+		if i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.IsFedBy(s.Owner, s.Name) }); i >= 0 {
+			p.check(wholeSection(admin.SectionSubscriptions),
+				fmt.Errorf("%q would be pruned, but feeds the broker rule %q; list it, or prune the rule", s.Name, rules[i].Name))
+		}
+		messages := "an unknown number of messages"
+		if s.Stats != nil {
+			messages = countMessages(s.Stats.Messages)
+		}
+		c := p.recordBacklog(s, subscriptionEntries(s.Address, s.Selector, s.Shared, rpc.Limits(s.OperatorLimits)), nil)
+		c.Loss = fmt.Sprintf("deletes the subscription %s with %s", s.Name, messages)
+		p.schedule(stagePrune, []*admin.Change{c}, func(ctx context.Context) error {
+			_, err := p.a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id)})
+			return naming(s, err)
+		})
+	}
+}

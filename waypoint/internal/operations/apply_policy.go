@@ -1,0 +1,238 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// maxConflicts bounds the conflicts between patterns that a plan reports.
+const maxConflicts = 20
+
+// planPolicy replaces the parts of the policy that the manifest has, and has meta check the result.
+func (p *plan) planPolicy(ctx context.Context) error {
+	first := len(p.changes)
+	wanted := &p.manifest.Policy
+	current := &p.current.Policy
+	p.policy = new(*current)
+	if p.has(admin.SectionDefault) {
+		p.policy.Default = wanted.Default
+		p.record("policy", admin.SectionDefault, ruleEntries(&current.Default), ruleEntries(&wanted.Default))
+	}
+	if p.has(admin.SectionPolicies) {
+		p.planAddressRules()
+	}
+	if p.has(admin.SectionDefaultUser) {
+		p.policy.DefaultUser = wanted.DefaultUser
+		p.record("policy", admin.SectionDefaultUser, capsEntries(&current.DefaultUser), capsEntries(&wanted.DefaultUser))
+	}
+	if p.has(admin.SectionUsers) {
+		p.planCaps()
+	}
+	whole := wholeSection(admin.SectionPolicies)
+	keepsFeeds := p.check(whole, keepBrokerRules(current, p.policy))
+	if !p.changesPolicy() || !p.checkAddressRules() || !keepsFeeds {
+		return nil
+	}
+	encoded := p.policy.Encode()
+	base := cmp.Or(wanted.Version, p.current.Version)
+	_, err := callMeta[*pb.PolicyResponse](ctx, p.a, &pb.SetPolicyRequest{Policy: encoded, Base: base, DryRun: true})
+	if _, refused := errors.AsType[*rpc.Error](err); err != nil && !refused {
+		return err
+	}
+	p.check(whole, err)
+	p.schedule(stagePolicy, p.changes[first:], func(ctx context.Context) error {
+		_, err := callMeta[*pb.PolicyResponse](ctx, p.a, &pb.SetPolicyRequest{Policy: encoded, Base: base})
+		return err
+	})
+	return nil
+}
+
+func (p *plan) changesPolicy() bool { return len(model.Diff(&p.current.Policy, p.policy)) > 0 }
+
+// ruleEntries returns a rule's fields without its pattern. The result is not nil.
+func ruleEntries(r *model.Rule) []model.Entry {
+	return slices.DeleteFunc(append([]model.Entry{}, r.Entries()...), func(e model.Entry) bool { return e.Field == "pattern" })
+}
+
+// capsEntries returns the caps that are set. The result is not nil.
+func capsEntries(c *model.UserCaps) []model.Entry { return append([]model.Entry{}, c.Entries()...) }
+
+// planAddressRules replaces all address rules, also without pruning. They depend on each other, so they are one object.
+func (p *plan) planAddressRules() {
+	before := map[string][]model.Entry{}
+	for _, rule := range p.current.Rules {
+		before[rule.Pattern] = ruleEntries(&rule)
+	}
+	p.policy.Rules = p.manifest.Policy.Rules
+	listed := nameSet{}
+	for i, rule := range p.policy.Rules {
+		p.check(place{admin.SectionPolicies, i}, listed.add(rule.Pattern))
+		p.record("policy", rule.Pattern, before[rule.Pattern], ruleEntries(&rule))
+	}
+	for _, rule := range p.current.Rules {
+		if !listed[rule.Pattern] {
+			p.record("policy", rule.Pattern, before[rule.Pattern], nil)
+		}
+	}
+}
+
+// checkAddressRules finds the problems of single rules and of pairs. Meta would report only the first.
+func (p *plan) checkAddressRules() (ok bool) {
+	for i, rule := range p.manifest.Policy.Rules {
+		p.check(place{admin.SectionPolicies, i}, (&model.Policy{Rules: []model.Rule{rule}}).Validate())
+	}
+	for _, conflict := range p.policy.Conflicts(maxConflicts) {
+		i := slices.IndexFunc(p.manifest.Policy.Rules, func(r model.Rule) bool { return r.Pattern == conflict.Patterns[1] })
+		p.check(place{admin.SectionPolicies, i}, errors.New(conflict.String()))
+	}
+	return !slices.ContainsFunc(p.result.Problems, func(problem admin.Problem) bool { return problem.Section == admin.SectionPolicies })
+}
+
+// planCaps sets the caps of the listed users. Those of the others stay, unless they are pruned.
+func (p *plan) planCaps() {
+	before := map[string][]model.Entry{}
+	for _, user := range p.current.Users {
+		before[user.Name] = capsEntries(&user.UserCaps)
+	}
+	p.policy.Users = slices.Clone(p.manifest.Policy.Users)
+	withCaps := nameSet{}
+	for _, user := range p.policy.Users {
+		p.check(wholeSection(admin.SectionUsers), withCaps.add(user.Name))
+		p.record("caps", user.Name, before[user.Name], capsEntries(&user.UserCaps))
+	}
+	for _, user := range p.current.Users {
+		isListed := slices.ContainsFunc(p.manifest.Users, func(u admin.ManifestUser) bool { return u.Name == user.Name })
+		switch {
+		case withCaps[user.Name]:
+		case isListed && user.UserCaps == (model.UserCaps{}):
+			// A file cannot tell an entry without caps from none, and they have the same effect.
+			p.policy.Users = append(p.policy.Users, user)
+		case isListed || p.req.Prune:
+			p.record("caps", user.Name, before[user.Name], nil)
+		default:
+			p.policy.Users = append(p.policy.Users, user)
+		}
+	}
+}
+
+func brokerRuleEntries(r *model.BrokerRule) []model.Entry {
+	return []model.Entry{
+		textEntry("broker", r.Broker), textEntry("mode", string(r.Mode)), textEntry("address", r.Address),
+		textEntry("subscription", r.Subscription), textEntry("owner", r.Owner),
+		textEntry("broker-address", r.BrokerAddress), textEntry("broker-capability", r.BrokerCapability),
+		textEntry("prefetch", strconv.Itoa(int(r.Prefetch))),
+		boolEntry("discard-unmatched", r.DiscardUnmatched), boolEntry("disabled", r.Disabled),
+	}
+}
+
+// describesRule reports whether wanted, with its defaults, is the existing rule. It ignores Disabled.
+func describesRule(wanted, existing model.BrokerRule) bool {
+	wanted.Address = amqp.CanonicalAddress(wanted.Address)
+	if wanted.Subscription != "" {
+		wanted.Address = cmp.Or(wanted.Address, existing.Address)
+		wanted.Owner = cmp.Or(wanted.Owner, existing.Owner)
+	}
+	wanted.BrokerAddress = cmp.Or(wanted.BrokerAddress, wanted.Address)
+	wanted.Prefetch = cmp.Or(wanted.Prefetch, model.DefaultBrokerPrefetch)
+	wanted.Disabled = existing.Disabled
+	return slices.Equal(brokerRuleEntries(&wanted), brokerRuleEntries(&existing))
+}
+
+// planBrokerRules returns the rules that the cluster has after the plan.
+func (p *plan) planBrokerRules() []model.BrokerRule {
+	first := len(p.changes)
+	current := p.current.BrokerRules
+	if len(p.manifest.BrokerRules) > model.MaxBrokerRules {
+		p.check(wholeSection(admin.SectionBrokerRules), fmt.Errorf("at most %d broker rules are allowed", model.MaxBrokerRules))
+		return current
+	}
+	// A listed rule is checked against the address rules alone. Otherwise the rule that it replaces, which may have made
+	// the address balanced, would hide a conflict.
+	addressRules := *p.policy
+	addressRules.BrokerRules = nil
+	addressRules.Prepare()
+	subs := slices.Concat(p.subs, p.added)
+
+	var rules []model.BrokerRule
+	listed := nameSet{}
+	for i, wanted := range p.manifest.BrokerRules {
+		at := place{admin.SectionBrokerRules, i}
+		if !p.check(at, listed.add(wanted.Name)) {
+			continue
+		}
+		var rule, old model.BrokerRule
+		var before []model.Entry
+		if j, err := findBrokerRule(p.policy, wanted.Name); err == nil {
+			old = current[j]
+			before = brokerRuleEntries(&old)
+		}
+		if before != nil && describesRule(wanted, old) {
+			rule = old
+			rule.Disabled = wanted.Disabled
+		} else {
+			var err error
+			if rule, err = completeBrokerRule(&addressRules, p.access, subs, wanted); !p.check(at, err) {
+				continue
+			}
+		}
+		rules = append(rules, rule)
+		c := p.record("broker-rule", rule.Name, before, brokerRuleEntries(&rule))
+		if old.Disabled && !rule.Disabled {
+			// A restore disables the rules, so that a trial copy does not take the original cluster's messages.
+			c.Loss = fmt.Sprintf("enables the disabled broker rule %s; a restored copy of a cluster must not do that", rule.Name)
+		}
+	}
+	for _, rule := range current {
+		switch {
+		case listed[rule.Name]:
+		case p.prunes(admin.SectionBrokerRules):
+			c := p.record("broker-rule", rule.Name, brokerRuleEntries(&rule), nil)
+			c.Loss = fmt.Sprintf("deletes the broker rule %s", rule.Name)
+		default:
+			rules = append(rules, rule)
+		}
+	}
+	p.scheduleBrokerRules(rules, p.changes[first:])
+	return rules
+}
+
+// scheduleBrokerRules checks the rules against each other, and adds the step that puts them in force.
+func (p *plan) scheduleBrokerRules(rules []model.BrokerRule, changes []*admin.Change) {
+	next := *p.policy
+	next.BrokerRules = rules
+	next.Prepare()
+	if len(changes) > 0 && meta.CheckPolicy(p.policy) == nil { // otherwise planPolicy has reported it
+		p.check(wholeSection(admin.SectionBrokerRules), meta.CheckPolicy(&next))
+	}
+	for _, c := range changes {
+		i, err := findBrokerRule(p.policy, c.Name)
+		if err != nil {
+			continue // a new rule
+		}
+		old := &p.policy.BrokerRules[i]
+		if after := next.For(old.Address); old.Direct() && !keepsUnrouted(after) && !after.IsQueue() {
+			c.Loss = fmt.Sprintf("takes the broker rule %s off %s, which then discards messages that have no subscriber", old.Name, old.Address)
+		}
+	}
+	p.schedule(stageBrokerRules, changes, func(ctx context.Context) error {
+		_, err := editBrokerRules(ctx, p.a, false, func(policy *model.Policy) (struct{}, error) {
+			if !slices.Equal(policy.BrokerRules, p.current.BrokerRules) {
+				return struct{}{}, admin.Errorf(admin.ErrConflict, "another request has changed the broker rules meanwhile")
+			}
+			policy.BrokerRules = rules
+			return struct{}{}, nil
+		})
+		return err
+	})
+}

@@ -1,0 +1,94 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Manifest returns what operators have configured, sorted by name and without secrets.
+func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
+	defer a.translate(ctx, &err)
+	ctx, cancel := a.readContext(ctx)
+	defer cancel()
+	access, err := readAuth(ctx, a.cfg.Leaders)
+	if err != nil {
+		return m, err
+	}
+	m.Sections = admin.Sections()
+	exportAccess(&m, access)
+
+	if m.Policy, err = a.Policy(ctx); err != nil {
+		return m, err
+	}
+	m.Policy.Version = "" // it would tie the manifest to this cluster, and to this moment
+	for _, rule := range m.Policy.BrokerRules {
+		rule.Address = spelling(rule.Address)
+		m.BrokerRules = append(m.BrokerRules, rule)
+	}
+
+	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
+		switch limits := rpc.Limits(s.OperatorLimits); {
+		case !isConfigured(s):
+		case s.Queue:
+			m.Queues = append(m.Queues, admin.ManifestQueue{Address: spelling(s.Address), Limits: limits})
+		default:
+			m.Subscriptions = append(m.Subscriptions, admin.CreateSubscriptionRequest{
+				Name: s.Name, Owner: s.Owner, Address: spelling(s.Address), Selector: s.Selector, Shared: s.Shared, Limits: limits,
+			})
+		}
+	})
+	slices.SortFunc(m.Queues, func(a, b admin.ManifestQueue) int { return cmp.Compare(a.Address, b.Address) })
+	slices.SortFunc(m.Subscriptions, func(a, b admin.CreateSubscriptionRequest) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Owner, b.Owner))
+	})
+	return m, err
+}
+
+func exportAccess(m *admin.Manifest, s *auth.State) {
+	for _, name := range slices.Sorted(maps.Keys(s.Roles)) {
+		r := s.Roles[name]
+		m.Roles = append(m.Roles, admin.CreateRoleRequest{
+			Name: name, Send: spellings(r.Send), Receive: spellings(r.Receive), Create: spellings(r.Create), CreateQueue: spellings(r.CreateQueue),
+		})
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.Users)) {
+		u := s.Users[name]
+		m.Users = append(m.Users, admin.ManifestUser{Name: name, Roles: u.Roles, Password: admin.Secret{Keep: u.Password != nil}})
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.Routers)) {
+		grant := grantView(name, s.Routers[name])
+		grant.Addresses = spellings(grant.Addresses)
+		m.Routers = append(m.Routers, grant)
+	}
+	kept := func(secret string) admin.Secret { return admin.Secret{Keep: secret != ""} }
+	for _, name := range slices.Sorted(maps.Keys(s.Brokers)) {
+		b := s.Brokers[name]
+		m.Brokers = append(m.Brokers, admin.ManifestBroker{
+			Name: name, URLs: b.URLs, Hostname: b.Hostname, User: b.User,
+			Password: kept(b.Password), CA: kept(b.CA), Certificate: kept(b.Certificate), Key: kept(b.Key),
+		})
+	}
+}
+
+// spelling returns how an operator writes a stored address. One leading slash is stripped from what operators write.
+func spelling(address string) string {
+	if strings.HasPrefix(address, "/") {
+		return "/" + address
+	}
+	return address
+}
+
+func spellings(addresses []string) (written []string) {
+	for _, address := range addresses {
+		written = append(written, spelling(address))
+	}
+	return written
+}
