@@ -17,6 +17,9 @@ import (
 // is safe for concurrent use.
 type Admin = operations.Admin
 
+// OwnerView is the part of Admin that needs no role: it reads one user's subscriptions and queues. Admin.OwnedBy returns it.
+type OwnerView = operations.OwnerView
+
 // NodeView gives Admin the information that only the routers have.
 type NodeView = operations.NodeView
 

@@ -163,7 +163,7 @@ var allowedImports = map[string][]string{
 	// The console reaches the cluster only through the admin API, which checks and audits each request.
 	"cmd/posthouse/internal/console": {
 		"waypoint/admin", "router/auth", "router/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
-		"cmd/posthouse/internal/loss",
+		"cmd/posthouse/internal/loss", "cmd/posthouse/internal/stored",
 	},
 
 	"test/harness/ledger": {},

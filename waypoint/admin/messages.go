@@ -32,9 +32,12 @@ type PeekRequest struct {
 	SubscriptionRef
 	At    uint64 `json:"-" query:"at" doc:"Position to start at. Default: the oldest message."`
 	Count uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default: 10. A page holds at most 100."`
+
+	Selector string `json:"-" query:"selector" doc:"Return only the messages that match this JMS selector."`
 }
 
-// Peek returns a page of a backlog without consuming it.
+// Peek returns a page of a backlog without consuming it. With a selector, one call searches about 16 MiB of the backlog.
+// A page can then be empty without being the last, so continue until Next is 0.
 func (c *Client) Peek(ctx context.Context, req PeekRequest) (Messages, error) {
 	return call[Messages](ctx, c, http.MethodGet, PathSubscription+"/messages", req)
 }
@@ -43,6 +46,14 @@ func (c *Client) Peek(ctx context.Context, req PeekRequest) (Messages, error) {
 type Messages struct {
 	Messages []Message `json:"messages" doc:"Oldest first."`
 	Next     uint64    `json:"next,omitempty" doc:"The value of at for the next page. Absent on the last page."`
+	Searched uint64    `json:"searched,omitempty" doc:"With a selector, the number of messages that were searched for this page."`
+}
+
+// Append extends m by the page that follows it.
+func (m *Messages) Append(page Messages) {
+	m.Messages = append(m.Messages, page.Messages...)
+	m.Searched += page.Searched
+	m.Next = page.Next
 }
 
 // Message is a message in a backlog.
@@ -66,6 +77,7 @@ type ExportRequest struct {
 	SubscriptionRef
 	At     uint64 `json:"-" query:"at" doc:"Position to start at. Default: the oldest message."`
 	Offset uint64 `json:"-" query:"offset" doc:"Bytes to skip of the message at that position."`
+	Count  uint64 `json:"-" query:"count" minimum:"1" doc:"Maximum number of messages. Default and upper bound: 100."`
 }
 
 // Export returns a page of a backlog's encoded messages without consuming them.

@@ -139,7 +139,8 @@ type ListSubscriptionsRequest struct {
 	Deleted bool `json:"-" query:"deleted" doc:"List the deleted subscriptions that can still be undeleted, instead."`
 }
 
-// Subscriptions lists all durable subscriptions and queues.
+// Subscriptions lists all durable subscriptions and queues. A user without the role monitor gets its own subscriptions,
+// and the queues that it may receive from.
 func (c *Client) Subscriptions(ctx context.Context, req ListSubscriptionsRequest) ([]Subscription, error) {
 	return call[[]Subscription](ctx, c, http.MethodGet, PathSubscriptions, req)
 }
@@ -288,6 +289,16 @@ type BlockedReason struct {
 	Seq    uint64     `json:"seq,omitempty" doc:"Position of the message concerned."`
 	Since  *time.Time `json:"since,omitempty" doc:"Since when the reason applies."`
 	Until  *time.Time `json:"until,omitempty" doc:"End of a pause. Absent if it lasts until resumed."`
+
+	Command string `json:"command,omitempty" doc:"The command for the remedy that the text ends with."`
+}
+
+// String returns the reason in words, with the command for its remedy.
+func (r BlockedReason) String() string {
+	if r.Command == "" {
+		return r.Text
+	}
+	return r.Text + " (`" + r.Command + "`)"
 }
 
 // ClientInfo identifies the client that is attached to a subscription.

@@ -181,6 +181,9 @@ components:
       type: object
     BlockedReason:
       properties:
+        command:
+          description: The command for the remedy that the text ends with.
+          type: string
         reason:
           description: A name such as paused or no-credit. The why operation lists them all.
           type: string
@@ -2050,6 +2053,11 @@ components:
             - "null"
         next:
           description: The value of at for the next page. Absent on the last page.
+          format: int64
+          minimum: 0
+          type: integer
+        searched:
+          description: With a selector, the number of messages that were searched for this page.
           format: int64
           minimum: 0
           type: integer
@@ -5968,7 +5976,7 @@ paths:
       x-role: administrator
   /v1/search/subscriptions:
     get:
-      description: With many subscriptions, the node responds from a snapshot that it refreshes in the background; see `time`.
+      description: With many subscriptions, the node responds from a snapshot that it refreshes in the background; see `time`. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: search-subscriptions
       parameters:
         - description: Words that must each occur in the name, address, owner or blocked reason. Case is ignored.
@@ -6070,6 +6078,7 @@ paths:
       x-role: monitor
   /v1/subscriptions:
     get:
+      description: A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: list-subscriptions
       parameters:
         - description: List the deleted subscriptions that can still be undeleted, instead.
@@ -6274,6 +6283,7 @@ paths:
         - subscriptions
       x-role: operator
     get:
+      description: A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: get-subscription
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -6431,7 +6441,7 @@ paths:
       x-role: operator
   /v1/subscriptions/{name}/export:
     get:
-      description: It also needs the receive permission on the address. A large message spans several pages.
+      description: It also needs the receive permission on the address. A large message spans several pages. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: export-messages
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -6474,6 +6484,15 @@ paths:
             description: Bytes to skip of the message at that position.
             format: int64
             minimum: 0
+            type: integer
+        - description: "Maximum number of messages. Default and upper bound: 100."
+          explode: false
+          in: query
+          name: count
+          schema:
+            description: "Maximum number of messages. Default and upper bound: 100."
+            format: int64
+            minimum: 1
             type: integer
       responses:
         "200":
@@ -6518,7 +6537,7 @@ paths:
       x-role: operator
   /v1/subscriptions/{name}/history:
     get:
-      description: The shard's leader takes a sample every 10 seconds, and starts over after a leader change. With more than 200 subscriptions, it samples those that were recently requested here, and the largest backlogs.
+      description: The shard's leader takes a sample every 10 seconds, and starts over after a leader change. With more than 200 subscriptions, it samples those that were recently requested here, and the largest backlogs. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: get-backlog-history
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -6675,7 +6694,7 @@ paths:
         - subscriptions
       x-role: operator
     get:
-      description: It also needs the receive permission on the address. Long values are truncated. The section "Message states" of the overview lists the values of `state`.
+      description: It also needs the receive permission on the address. Long values are truncated. The section "Message states" of the overview lists the values of `state`. With `selector`, a page can be empty without being the last. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: peek-messages
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -6719,6 +6738,13 @@ paths:
             format: int64
             minimum: 1
             type: integer
+        - description: Return only the messages that match this JMS selector.
+          explode: false
+          in: query
+          name: selector
+          schema:
+            description: Return only the messages that match this JMS selector.
+            type: string
       responses:
         "200":
           content:
@@ -7230,7 +7256,7 @@ paths:
       x-role: operator
   /v1/subscriptions/{name}/why:
     get:
-      description: Works without a quorum. The section "Blocked reasons" of the overview lists the reasons.
+      description: Works without a quorum. The section "Blocked reasons" of the overview lists the reasons. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: diagnose-subscription
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.

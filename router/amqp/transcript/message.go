@@ -70,6 +70,27 @@ func Message(payload []byte, maxBody int) Object {
 	return o
 }
 
+// WholeSection converts an encoded section other than the body, and truncates none of its values.
+func WholeSection(section amqp.Section, encoded []byte) (Object, error) {
+	decoded, _, err := amqp.DecodeValue(encoded)
+	described, _ := decoded.(amqp.Described)
+	p := formatter{whole: true}
+	switch content := described.Value.(type) {
+	case []any:
+		c := sections[amqp.CodeHeader+uint64(section)]
+		return p.composite(c, content, c.name), nil
+	case amqp.Map:
+		return p.entries(content).(Object), nil
+	}
+	return Object{}, err
+}
+
+// WholeValue converts a decoded AMQP value into one that package json can encode, and does not truncate it.
+func WholeValue(v any) any {
+	p := formatter{whole: true}
+	return p.value(v, "")
+}
+
 // stripBodyHeader returns the contents of a truncated data section or long string value. It returns other input unchanged.
 func stripBodyHeader(b []byte) []byte {
 	if text, is := bytes.CutPrefix(b, []byte{0, 0x53, byte(amqp.CodeValue), 0xb1}); is && len(text) > 4 {

@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
+	"math"
 	"strconv"
 	"strings"
 	"time"
@@ -42,7 +43,16 @@ const (
 // formatter converts decoded AMQP values into displayable ones.
 type formatter struct {
 	secret bool // a SASL frame: hide all but publicSASLFields
+	whole  bool // truncate no string, binary, list or map
 	depth  int  // the nesting level of the current value
+}
+
+// limit returns one of the limits above, unless values are shown whole.
+func (p *formatter) limit(n int) int {
+	if p.whole {
+		return math.MaxInt
+	}
+	return n
 }
 
 // publicSASLFields are the SASL fields that hold no secrets.
@@ -63,7 +73,7 @@ func (p *formatter) composite(c composite, fields []any, parent string) Object {
 		o.Kind = c.name
 	}
 	for i, v := range fields {
-		if i == maxItems {
+		if i == p.limit(maxItems) {
 			o.Members = append(o.Members, Member{"(more)", len(fields) - i})
 			break
 		}
@@ -88,11 +98,14 @@ func (p *formatter) composite(c composite, fields []any, parent string) Object {
 }
 
 func (p *formatter) value(v any, parent string) any {
-	if p.depth == maxDepth {
+	if p.depth == p.limit(maxDepth) {
 		return word("(nested)")
 	}
 	p.depth++
 	defer func() { p.depth-- }()
+	if p.whole && isJSONScalar(v) {
+		return v
+	}
 	switch v := v.(type) {
 	case nil:
 		return word("null")
@@ -101,7 +114,7 @@ func (p *formatter) value(v any, parent string) any {
 	case float32, float64:
 		return word(fmt.Sprint(v)) // JSON cannot represent infinity or NaN
 	case string:
-		return truncate(v)
+		return truncateTo(v, p.limit(maxStringBytes))
 	case amqp.Symbol:
 		return symbol(v)
 	case amqp.Char:
@@ -133,6 +146,16 @@ func (p *formatter) value(v any, parent string) any {
 	return word(fmt.Sprintf("(%T)", v))
 }
 
+// isJSONScalar reports whether v is a null, a symbol or a floating-point number that JSON can represent as it is.
+func isJSONScalar(v any) bool {
+	switch v.(type) {
+	case nil, amqp.Symbol, float32, float64:
+		_, err := json.Marshal(v)
+		return err == nil
+	}
+	return false
+}
+
 func (p *formatter) described(d amqp.Described, parent string) any {
 	if c, known := find(d.Descriptor); known {
 		if fields, ok := d.Value.([]any); ok {
@@ -155,7 +178,7 @@ func descriptor(d any) any {
 func (p *formatter) items(items []any) any {
 	out := list{}
 	for i, v := range items {
-		if i == maxItems {
+		if i == p.limit(maxItems) {
 			out = append(out, word(fmt.Sprintf("(%d-more)", len(items)-i)))
 			break
 		}
@@ -167,7 +190,7 @@ func (p *formatter) items(items []any) any {
 func (p *formatter) entries(m amqp.Map) any {
 	o := Object{}
 	for i, e := range m {
-		if i == maxItems {
+		if i == p.limit(maxItems) {
 			o.Members = append(o.Members, Member{"(more)", len(m) - i})
 			break
 		}
@@ -179,7 +202,7 @@ func (p *formatter) entries(m amqp.Map) any {
 func (p *formatter) key(k any) string {
 	switch k := k.(type) {
 	case string:
-		return truncate(k)
+		return truncateTo(k, p.limit(maxStringBytes))
 	case amqp.Symbol:
 		return truncate(string(k))
 	}
@@ -187,7 +210,7 @@ func (p *formatter) key(k any) string {
 }
 
 func (p *formatter) bytes(b []byte) any {
-	if len(b) > maxBinaryBytes {
+	if len(b) > p.limit(maxBinaryBytes) {
 		return word(fmt.Sprintf("0x%s...(%d-bytes)", hex.EncodeToString(b[:maxBinaryBytes]), len(b)))
 	}
 	return word("0x" + hex.EncodeToString(b))

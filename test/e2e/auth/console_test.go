@@ -84,11 +84,11 @@ func TestG13ConsoleNeedsAValidSession(t *testing.T) {
 	user := addUser(t, c, "site-monitor", admin.CreateRoleRequest{}, "monitor")
 
 	v := visit(t, n)
+	v.get("download").want(http.StatusOK, loginForm)
 	for _, path := range strings.Fields("subscriptions subscription messages dead-letters connections links network policy users publish") {
 		v.get(path).want(http.StatusOK, loginForm).post(path).want(http.StatusOK, loginForm)
 	}
 	v.post("login", "user", user, "password", "wrong").want(http.StatusForbidden, "wrong password")
-	v.post("login", "user", "alice", "password", password).want(http.StatusForbidden, "requires the role monitor")
 	v.logIn(user)
 	if policy := v.response.Header.Get("Content-Security-Policy"); !strings.HasPrefix(policy, "default-src 'none'; script-src 'self';") {
 		t.Errorf("the content security policy is %q", policy)

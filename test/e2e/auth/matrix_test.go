@@ -37,15 +37,17 @@ var principalNames = [...]string{"nobody", "an edge", "the wrong user", "a monit
 var apiOperations = map[string]int{
 	"GET /v1/whoami": wrongUser,
 
+	// Any user may list and read its own subscriptions; see TestG13ApplicationSeesOnlyItsOwnSubscriptions.
+	"GET /v1/subscriptions":        wrongUser,
+	"GET /v1/search/subscriptions": wrongUser,
+
 	"GET /healthz":                         monitor,
 	"GET /readyz":                          monitor,
 	"GET /v1/node":                         monitor,
 	"GET /v1/cluster":                      monitor,
-	"GET /v1/subscriptions":                monitor,
 	"GET /v1/subscriptions/{name}":         monitor,
 	"GET /v1/subscriptions/{name}/why":     monitor,
 	"GET /v1/subscriptions/{name}/history": monitor,
-	"GET /v1/search/subscriptions":         monitor,
 	"GET /v1/network/rates":                monitor,
 	"GET /v1/dead-letters":                 monitor,
 	"GET /v1/policy":                       monitor,

@@ -26,7 +26,7 @@ func (ts *testShard) peek(sub, from uint64, count int) string {
 		}
 		list = append(list, s)
 	}
-	if out.More {
+	if out.Next != 0 {
 		list = append(list, "...")
 	}
 	return strings.Join(list, " ")

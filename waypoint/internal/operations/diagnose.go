@@ -72,7 +72,7 @@ func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 	var texts []string
 	for _, r := range s.BlockedReasons {
-		texts = append(texts, r.Text)
+		texts = append(texts, r.String())
 	}
 	switch {
 	case s.State != "active":
@@ -93,9 +93,10 @@ func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 // blockedReasons lists the reasons that meta and the shard's leader report for a subscription.
 func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	if i.QueueDisabled {
-		list = append(list, admin.BlockedReason{Reason: rpc.StallNotQueue, Text: fmt.Sprintf(
-			"%q is no longer a queue: make it one again (`posthouse policy`), or delete its backlog (`posthouse subscription rm --now`)",
-			i.Address)})
+		list = append(list, admin.BlockedReason{
+			Reason: rpc.StallNotQueue, Command: "posthouse subscription rm --now",
+			Text: fmt.Sprintf("%q is no longer a queue: make it one again in the policy, or delete its backlog", i.Address),
+		})
 	}
 	if i.Stats == nil {
 		if i.ShardUnreachable {
@@ -106,6 +107,7 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	}
 	for _, s := range i.Stats.Stalls {
 		r := admin.BlockedReason{Reason: s.Reason, Text: stallText(i, s), Seq: s.Seq, Since: optionalTime(s.Since)}
+		r.Command = stallCommand(s)
 		if s.Until != rpc.UntilResumed {
 			r.Until = optionalTime(s.Until)
 		}
@@ -117,6 +119,21 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 			rpc.Limits(i.Limits).Enforced().Overflow, limit)})
 	}
 	return list
+}
+
+// stallCommand returns the command for the remedy that stallText ends with, or "".
+func stallCommand(s *pb.Stall) string {
+	switch s.Reason {
+	case rpc.StallPoison, rpc.StallHeld, rpc.StallTooLarge:
+		return "posthouse subscription skip"
+	case rpc.StallSuspended:
+		return "posthouse subscription resume"
+	case rpc.StallPaused:
+		if s.Until == rpc.UntilResumed {
+			return "posthouse subscription resume"
+		}
+	}
+	return ""
 }
 
 // stallText describes a stall to an operator, with the remedy if there is one.
@@ -135,13 +152,13 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	switch s.Reason {
 	case rpc.StallPaused:
 		if s.Until == rpc.UntilResumed {
-			return "paused by an operator until `posthouse subscription resume`"
+			return "paused by an operator until it is resumed"
 		}
 		return "paused by an operator until " + time.UnixMilli(s.Until).UTC().Format(time.RFC3339)
 	case rpc.StallSuspended:
-		return fmt.Sprintf("suspended by its limit %s ago, %s dropped since; run `posthouse subscription resume`", elapsed(s.Since), count)
+		return fmt.Sprintf("suspended by its limit %s ago, %s dropped since: make room, and resume it", elapsed(s.Since), count)
 	case rpc.StallPoison:
-		return fmt.Sprintf("message %d has failed %d times (`posthouse subscription skip` removes it)", s.Seq, s.Count)
+		return fmt.Sprintf("message %d has failed %d times: fix the consumer, or skip the message", s.Seq, s.Count)
 	case rpc.StallEmpty:
 		return "there is nothing to deliver"
 	case rpc.StallNoMatch:
@@ -191,7 +208,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return reservedText(s)
 	case rpc.StallTooLarge:
 		return fmt.Sprintf("message %d has %d bytes, but the receiver's max-message-size is %d (%s too large in all): "+
-			"attach a receiver with a higher limit, or drop the message with `posthouse subscription skip`",
+			"attach a receiver with a higher limit, or skip the message",
 			s.Seq, s.Size, s.Limit, count)
 	case rpc.StallBackoff:
 		return fmt.Sprintf("%s to be retried, of which the next (%d) is due in %s (redelivery-delay)", count, s.Seq, remaining(s.Until))
@@ -231,7 +248,7 @@ func heldText(s *pb.Stall) string {
 		where = fmt.Sprintf("in its message group and %d other groups", s.Limit-1)
 	}
 	return fmt.Sprintf("message %d has been failing for %s, with %s held back %s: fix the consumer, "+
-		"remove the message with `posthouse subscription skip`, or set max-deliveries", s.Seq, elapsed(s.Since), countMessages(s.Count), where)
+		"set max-deliveries, or skip the message", s.Seq, elapsed(s.Since), countMessages(s.Count), where)
 }
 
 func standbyText(s *pb.Stall) string {

@@ -7,8 +7,10 @@ import (
 	"encoding/json"
 	"errors"
 	"time"
+	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/amqp/transcript"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/loglimit"
@@ -26,12 +28,15 @@ const peekBodyBytes, peekLineBytes = 4096, 256
 // Peek returns a page of a backlog. The caller needs the receive permission on its address.
 func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.PeekRequest) (page admin.Messages, err error) {
 	defer a.translate(ctx, &err)
-	peek := &pb.PeekRequest{From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages))}
+	if err := checkSelector(req.Selector); err != nil {
+		return page, err
+	}
+	peek := &pb.PeekRequest{From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages)), Selector: req.Selector}
 	resp, err := a.readBacklog(ctx, caller, req.SubscriptionRef, peek)
 	if err != nil {
 		return page, err
 	}
-	page.Messages = []admin.Message{}
+	page = admin.Messages{Messages: []admin.Message{}, Next: resp.Next, Searched: resp.Searched}
 	for _, m := range resp.Messages {
 		encoded, err := json.Marshal(transcript.Message(m.Payload, peekBodyBytes))
 		if err != nil {
@@ -42,22 +47,34 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 			State: m.State, Since: optionalTime(m.Since), Failures: m.Failed, Address: m.Address,
 			Message: encoded, Text: transcript.Message(m.Payload, peekLineBytes).String(), DeadLetter: deadLetterView(m.Payload),
 		})
-		if resp.More {
-			page.Next = m.Seq + 1
-		}
 	}
 	return page, nil
+}
+
+// checkSelector returns an error unless text is empty, or a selector that a user may write.
+func checkSelector(text string) error {
+	if !utf8.ValidString(text) {
+		return invalidf("selector: %.200q is not valid UTF-8", text)
+	}
+	if err := selector.CheckNoExclusion(text); err != nil {
+		return invalidf("%s", err.Description)
+	}
+	if _, err := selector.Parse(text); err != nil {
+		return invalidf("%v", err)
+	}
+	return nil
 }
 
 // Export returns a page of a backlog's encoded messages. The caller needs the receive permission on its address.
 func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.ExportRequest) (page admin.ExportPage, err error) {
 	defer a.translate(ctx, &err)
-	peek := &pb.PeekRequest{From: req.At, Count: rpc.MaxPeekMessages, Whole: true, Offset: req.Offset}
+	count := min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)
+	peek := &pb.PeekRequest{From: req.At, Count: uint32(count), Whole: true, Offset: req.Offset}
 	resp, err := a.readBacklog(ctx, caller, req.SubscriptionRef, peek)
 	if err != nil {
 		return page, err
 	}
-	page.Parts = []admin.MessagePart{}
+	page = admin.ExportPage{Parts: []admin.MessagePart{}, Next: resp.Next}
 	for _, m := range resp.Messages {
 		part := admin.MessagePart{
 			Seq: m.Seq, Address: m.Address, Stored: time.UnixMilli(m.Time).UTC(), Size: m.Size,
@@ -70,8 +87,6 @@ func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.
 		if end := part.Offset + uint64(len(m.Payload)); end < m.Size {
 			page.Next = m.Seq
 			page.NextOffset = end
-		} else if resp.More {
-			page.Next = m.Seq + 1
 		}
 	}
 	return page, nil

@@ -15,7 +15,13 @@ import (
 type summary = admin.SubscriptionSummary
 
 // Search returns a page of the subscriptions that match. Total and Backlog cover all subscriptions, matching or not.
-func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (result admin.SearchResult, err error) {
+func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (admin.SearchResult, error) {
+	return a.search(ctx, req, func(_, _ string) bool { return true })
+}
+
+// search is like Search in a cluster that has only the visible subscriptions.
+func (a *Admin) search(ctx context.Context, req admin.SearchRequest,
+	visible func(owner, address string) bool) (result admin.SearchResult, err error) {
 	defer a.translate(ctx, &err)
 	compare := searchOrders[cmp.Or(req.Sort, "risk")]
 	if compare == nil {
@@ -35,11 +41,15 @@ func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (result adm
 	if err != nil {
 		return result, err
 	}
-	result = admin.SearchResult{Time: snapshot.began.UTC(), Total: len(snapshot.rows), Rows: []summary{}}
+	result = admin.SearchResult{Time: snapshot.began.UTC(), Rows: []summary{}}
 	words := strings.Fields(strings.ToLower(req.Text))
 	var matches []*summary
 	for i := range snapshot.rows {
 		s := &snapshot.rows[i]
+		if !visible(s.Owner, s.Address) {
+			continue
+		}
+		result.Total++
 		result.Backlog.Messages += s.Messages
 		result.Backlog.Bytes += s.Bytes
 		if (req.Type == "" || s.Queue == (req.Type == "queue")) && containsAll(s, words) {

@@ -1806,8 +1806,11 @@ type PeekRequest struct {
 	Count uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
 	// whole asks for payloads that are not truncated. The page then ends after about rpc.WholePeekBytes, possibly within a
 	// message. offset is how many bytes to skip of the message at from.
-	Whole         bool   `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
-	Offset        uint64 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
+	Whole  bool   `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
+	Offset uint64 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
+	// selector, if not empty, asks only for the messages that match. A page may then be empty without being the last.
+	// It cannot be combined with whole.
+	Selector      string `protobuf:"bytes,6,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1877,12 +1880,21 @@ func (x *PeekRequest) GetOffset() uint64 {
 	return 0
 }
 
+func (x *PeekRequest) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
+}
+
 // PeekResponse responds to PeekRequest.
 type PeekResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Messages []*PeekedMessage       `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
-	// more means that further messages follow.
-	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	// next is where the next page starts, or 0 if no further message follows.
+	Next uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
+	// searched is the number of messages that the selector was applied to.
+	Searched      uint64 `protobuf:"varint,3,opt,name=searched,proto3" json:"searched,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1924,11 +1936,18 @@ func (x *PeekResponse) GetMessages() []*PeekedMessage {
 	return nil
 }
 
-func (x *PeekResponse) GetMore() bool {
+func (x *PeekResponse) GetNext() uint64 {
 	if x != nil {
-		return x.More
+		return x.Next
 	}
-	return false
+	return 0
+}
+
+func (x *PeekResponse) GetSearched() uint64 {
+	if x != nil {
+		return x.Searched
+	}
+	return 0
 }
 
 // PeekedMessage is a message in a backlog.
@@ -2918,16 +2937,18 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\battempts\x18\x04 \x01(\rR\battempts\x12 \n" +
 	"\vannotations\x18\x05 \x01(\fR\vannotations\x12\x18\n" +
 	"\apayload\x18\x06 \x01(\fR\apayload\x12\x1b\n" +
-	"\ttail_size\x18\a \x01(\x04R\btailSize\"w\n" +
+	"\ttail_size\x18\a \x01(\x04R\btailSize\"\x93\x01\n" +
 	"\vPeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x14\n" +
 	"\x05count\x18\x03 \x01(\rR\x05count\x12\x14\n" +
 	"\x05whole\x18\x04 \x01(\bR\x05whole\x12\x16\n" +
-	"\x06offset\x18\x05 \x01(\x04R\x06offset\"X\n" +
+	"\x06offset\x18\x05 \x01(\x04R\x06offset\x12\x1a\n" +
+	"\bselector\x18\x06 \x01(\tR\bselector\"t\n" +
 	"\fPeekResponse\x124\n" +
 	"\bmessages\x18\x01 \x03(\v2\x18.posthouse.PeekedMessageR\bmessages\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\xdb\x01\n" +
+	"\x04next\x18\x02 \x01(\x04R\x04next\x12\x1a\n" +
+	"\bsearched\x18\x03 \x01(\x04R\bsearched\"\xdb\x01\n" +
 	"\rPeekedMessage\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x18\n" +

@@ -38,6 +38,7 @@ type confirmation struct {
 	// Drops is the number of messages that the action drops, if Fields cannot bound it.
 	Drops    uint64
 	Repeated bool // the user has confirmed an earlier preview, with far fewer drops
+	Unneeded bool // the action is harmless this time, and runs at once
 }
 
 // change is a setting with its old and new value.
@@ -63,7 +64,7 @@ func (r *request) act() {
 		// The dry run is repeated for the confirmed form. A busy backlog drops a few more messages by then, so only a large
 		// increase needs another confirmation.
 		shown, _ := parseNumber("drops", r.Form("drops"))
-		if confirmed := r.Form("confirm") == "yes"; !confirmed || c.Drops > 2*shown {
+		if confirmed := r.Form("confirm") == "yes" || c.Unneeded; !confirmed || c.Drops > 2*shown {
 			c.Repeated = confirmed
 			r.ask(c)
 			return

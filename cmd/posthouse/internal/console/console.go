@@ -63,6 +63,9 @@ var pages = []page{
 	{path: "subscriptions", section: "Subscriptions", live: true, load: loadSubscriptions},
 	{path: "subscription", section: "Subscriptions", live: true, load: loadSubscription, actions: subscriptionActions},
 	{path: "messages", section: "Subscriptions", load: loadMessages, actions: messageActions},
+	{path: "message", section: "Subscriptions", load: loadMessage},
+	{path: "new-subscription", section: "Subscriptions", load: loadNewSubscription, actions: creationActions},
+	{path: "deleted", section: "Subscriptions", live: true, load: loadDeleted, actions: deletedActions},
 	{path: "dead-letters", section: "Dead letters", live: true, load: loadDeadLetters},
 	{path: "connections", section: "Connections", live: true, load: loadConnections},
 	{path: "connection", section: "Connections", live: true, load: loadConnection, actions: connectionActions},
@@ -101,6 +104,7 @@ func New(cfg Config) http.Handler {
 		return nil, admin.Errorf(admin.ErrNotFound, "the console has no page at this address")
 	}}
 	mux.HandleFunc("GET "+admin.PathConsole, c.withLogin(missing, (*request).show))
+	mux.HandleFunc("GET "+admin.PathConsole+downloadPage.path, c.withLogin(downloadPage, download))
 	mux.HandleFunc("GET "+loginPath, c.showLogin)
 	mux.HandleFunc("POST "+loginPath, c.logIn)
 	mux.HandleFunc("POST "+admin.PathConsole+"logout", c.withLogin(missing, c.logOut))
@@ -146,6 +150,9 @@ type request struct {
 
 // Section returns the page's entry in the navigation.
 func (r *request) Section() string { return r.page.section }
+
+// Monitor reports whether the user has the role monitor. Any other user sees only its own subscriptions and queues.
+func (r *request) Monitor() bool { return r.level >= auth.Monitor }
 
 // Operator reports whether the user has the role operator. Templates use it to hide forms; the API enforces it.
 func (r *request) Operator() bool { return r.level >= auth.Operator }
@@ -228,6 +235,10 @@ func (r *request) checkQuorum() error {
 
 // show loads and renders the page. If loading fails, it renders the error, and retries by itself if that may help.
 func (r *request) show() {
+	if r.page.section == "Overview" && !r.Monitor() {
+		http.Redirect(r.w, r.http, pageURL("subscriptions"), http.StatusSeeOther)
+		return
+	}
 	r.Title = r.page.section
 	name := r.page.path + ".html"
 	if r.page.path == "" {

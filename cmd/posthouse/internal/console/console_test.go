@@ -157,9 +157,9 @@ func TestRoutersDoNotOverlap(t *testing.T) {
 
 func TestSplitMessage(t *testing.T) {
 	for encoded, want := range map[string]string{
-		`{"properties": {"subject": "hi"}, "application-properties": {"n": 1}, "body": "{\"a\":1}"}`: "{\n  \"a\": 1\n}\n" +
+		`{"properties": {"subject": "hi"}, "application-properties": {"n": 1}, "body": "{\"a\":1}"}`: "{\n  \"a\": 1\n}" +
 			"[{properties subject hi} {application-properties n 1}]",
-		`{"body": "one\r\ntwo\u202e"}`: "one\ntwo\\u202e\n[]",
+		`{"body": "one\r\ntwo\u202e"}`: "one\ntwo\\u202e[]",
 		`{}`:                           "[]",
 	} {
 		if m := splitMessage(admin.Message{Message: json.RawMessage(encoded)}); fmt.Sprint(m.Body, m.Fields) != want {

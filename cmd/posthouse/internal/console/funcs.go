@@ -20,6 +20,7 @@ var templateFuncs = template.FuncMap{
 	"url":      pageURL,
 	"text":     human.Escape,
 	"sentence": sentence,
+	"spans":    spans,
 	"join":     strings.Join,
 	"list":     func(items ...any) []any { return items },
 	"count":    func(n any) string { return human.Count(int64(number(n))) },
@@ -76,6 +77,24 @@ func parseDuration(text string) time.Duration {
 // such as "max-age:", in lower case.
 func sentence(v any) string {
 	return strings.TrimSuffix(capitalize(human.Escape(fmt.Sprint(v))), ".") + "."
+}
+
+// span is a part of a sentence.
+type span struct {
+	Text string
+	Code bool
+}
+
+// spans splits a text at pairs of backticks, in which the API quotes commands and settings.
+func spans(text string) (all []span) {
+	parts := strings.Split(text, "`")
+	if unpaired := len(parts)%2 == 0; unpaired {
+		return []span{{Text: text}}
+	}
+	for i, part := range parts {
+		all = append(all, span{Text: part, Code: i%2 == 1})
+	}
+	return all
 }
 
 // capitalize capitalizes the first word of text, unless it looks like a name.

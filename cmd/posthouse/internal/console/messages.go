@@ -1,9 +1,9 @@
 package console
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"net/url"
@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/stored"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -21,6 +22,8 @@ type messagesPage struct {
 	Subscription   *admin.Subscription
 	Messages       []message
 	Next           uint64
+	Searched       uint64 // the messages that a selector was applied to
+	SelectorError  error
 	HasDeadLetters bool
 }
 
@@ -28,12 +31,14 @@ type messagesPage struct {
 type message struct {
 	admin.Message
 	Body   string
-	Fields []field
+	Fields []stored.Field
 }
 
-type field struct{ Section, Name, Value string }
-
-const peekCount = 20
+const (
+	peekCount = 20
+	// searchTime bounds how long one page keeps searching, so that the browser gets a response.
+	searchTime = 5 * time.Second
+)
 
 func loadMessages(r *request) (any, error) {
 	at, err := parseNumber("at", r.Query("at"))
@@ -45,13 +50,33 @@ func loadMessages(r *request) (any, error) {
 		return nil, err
 	}
 	r.Title = "Messages of " + s.Name
-	peeked, err := r.api.Peek(r.ctx, admin.PeekRequest{SubscriptionRef: refOf(&s), At: at, Count: peekCount})
-	p := messagesPage{Subscription: &s, Next: peeked.Next}
-	for _, m := range peeked.Messages {
+	found, err := peek(r, admin.PeekRequest{SubscriptionRef: refOf(&s), At: at, Selector: r.Query("selector")})
+	p := messagesPage{Subscription: &s, Next: found.Next, Searched: found.Searched}
+	if errors.Is(err, admin.ErrInvalid) {
+		// The page keeps the search form, so that the user can correct the selector.
+		p.SelectorError = err
+		return p, nil
+	}
+	for _, m := range found.Messages {
 		p.Messages = append(p.Messages, splitMessage(m))
 		p.HasDeadLetters = p.HasDeadLetters || m.DeadLetter != nil
 	}
 	return p, err
+}
+
+// peek joins the API's pages until it has enough messages, the backlog ends, or searchTime has passed.
+func peek(r *request, req admin.PeekRequest) (found admin.Messages, err error) {
+	for start := time.Now(); ; req.At = found.Next {
+		req.Count = uint64(peekCount - len(found.Messages))
+		page, err := r.api.Peek(r.ctx, req)
+		if err != nil {
+			return found, err
+		}
+		found.Append(page)
+		if found.Next == 0 || len(found.Messages) == peekCount || time.Since(start) > searchTime {
+			return found, nil
+		}
+	}
 }
 
 var sectionOrder = []string{"properties", "application-properties", "header", "message-annotations", "delivery-annotations", "footer"}
@@ -71,30 +96,16 @@ func splitMessage(m admin.Message) message {
 		_ = json.Unmarshal(sections[section], &fields) // the section may be absent
 		for _, name := range slices.Sorted(maps.Keys(fields)) {
 			if m.DeadLetter == nil || section != "message-annotations" || name != deadLetterAnnotation {
-				out.Fields = append(out.Fields, field{section, name, plainText(fields[name])})
+				out.Fields = append(out.Fields, stored.Field{Section: section, Name: name, Value: stored.PlainText(fields[name])})
 			}
 		}
 	}
-	body := plainText(sections["body"])
+	body := stored.PlainText(sections["body"])
 	if name := sections["truncated"]; name != nil {
-		body = "(not shown: the section " + plainText(name) + " before it is too large)"
+		body = "(not shown: the section " + stored.PlainText(name) + " before it is too large)"
 	}
-	// Indentation makes deeply nested JSON grow with the square of its size.
-	if indented := new(bytes.Buffer); json.Indent(indented, []byte(body), "", "  ") == nil && indented.Len() < 8*len(body) {
-		body = indented.String()
-	}
-	for line := range strings.Lines(strings.ReplaceAll(body, "\t", "    ")) {
-		out.Body += human.Escape(strings.TrimRight(line, "\r\n")) + "\n"
-	}
+	out.Body = stored.Format([]byte(body))
 	return out
-}
-
-// plainText returns the content of a JSON string, and any other value as it is.
-func plainText(value json.RawMessage) (text string) {
-	if json.Unmarshal(value, &text) != nil {
-		return string(value)
-	}
-	return text
 }
 
 var messageActions = map[string]action{
@@ -106,28 +117,36 @@ func errNotInBacklog(seq uint64) error {
 	return admin.Errorf(admin.ErrNotFound, "message %d is no longer in the backlog", seq)
 }
 
-// trySkip drops the message that the form names, or only checks that it could.
-func trySkip(r *request, s *admin.Subscription, dryRun bool) (seq uint64, err error) {
+// trySkip skips the message that the form names, or only checks that it could. movedTo is its dead-letter address, if any.
+func trySkip(r *request, s *admin.Subscription, dryRun bool) (seq uint64, movedTo string, err error) {
 	if seq, err = r.position("seq"); err != nil {
-		return 0, err
+		return 0, "", err
 	}
 	result, err := r.api.Skip(r.ctx, admin.SkipRequest{SubscriptionRef: refOf(s), Seq: seq, DryRun: dryRun})
 	if result.NotFound {
 		err = errNotInBacklog(seq)
 	}
-	return seq, err
+	return seq, result.DeadLetterAddress, err
 }
 
 func previewSkip(r *request, s *admin.Subscription) (*confirmation, error) {
-	seq, err := trySkip(r, s, true)
-	return &confirmation{
+	seq, movedTo, err := trySkip(r, s, true)
+	c := &confirmation{
 		Question: fmt.Sprintf("Drop message %d of %s?", seq, s.Name), Button: "Drop 1 message", Destructive: true,
 		Effects: []string{"Notifies the subscriber of a gap with the cause operator."},
-	}, err
+	}
+	if movedTo != "" {
+		c.Question = fmt.Sprintf("Move message %d of %s to %s?", seq, s.Name, movedTo)
+		c.Button = "Move 1 message"
+	}
+	return c, err
 }
 
 func skip(r *request, s *admin.Subscription) (string, error) {
-	seq, err := trySkip(r, s, false)
+	seq, movedTo, err := trySkip(r, s, false)
+	if movedTo != "" {
+		return fmt.Sprintf("Moved message %d to %s.", seq, movedTo), err
+	}
 	return fmt.Sprintf("Dropped message %d.", seq), err
 }
 

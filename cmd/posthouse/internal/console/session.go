@@ -158,7 +158,10 @@ func (r *request) run(serve func(*request)) {
 		}
 		r.Error = r.readForm(limit)
 	}
-	if r.Cluster, r.ClusterError = r.api.Cluster(r.ctx); r.Error != nil {
+	if r.Monitor() {
+		r.Cluster, r.ClusterError = r.api.Cluster(r.ctx)
+	}
+	if r.Error != nil {
 		r.show()
 	} else {
 		serve(r)
@@ -192,7 +195,7 @@ func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
 	r := c.newRequest(w, hr, loginPage)
 	login := c.Guard.LoginContext(hr.Context(), auth.ViaAdmin, hr.RemoteAddr)
 	if r.Error = r.readForm(maxLoginForm); r.Error == nil {
-		r.Error = c.checkCredentials(r, login)
+		r.Error = checkCredentials(r, login)
 	}
 	if r.Error != nil {
 		r.Title = "Log in"
@@ -205,24 +208,21 @@ func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
 	http.Redirect(w, hr, localURL(r.Query("next")), http.StatusSeeOther)
 }
 
-func (c *console) checkCredentials(r *request, login *auth.Login) (err error) {
+func checkCredentials(r *request, login *auth.Login) (err error) {
 	if token := strings.TrimSpace(r.Form("token")); token != "" {
 		err = login.Finish(login.Token(token))
 	} else {
 		err = login.Finish(login.Password(r.Form("user"), r.Form("password")))
 	}
-	switch user := login.Actor().User; {
+	switch {
 	case errors.Is(err, auth.ErrBusy):
 		return admin.Errorf(admin.ErrLimitExceeded, "%v", err)
 	case errors.Is(err, auth.ErrNoState):
 		return admin.Errorf(admin.ErrUnavailable, "%v", err)
 	case err != nil:
 		return admin.Errorf(admin.ErrForbidden, "%v", err)
-	case c.Guard.User(user).Level < auth.Monitor:
-		err = admin.Errorf(admin.ErrForbidden, "user %q may not use the console: it requires the role %s", user, auth.Monitor)
-		c.Guard.Denied(login.Actor(), err)
 	}
-	return err
+	return nil
 }
 
 // localURL returns next if it is the URL of one of the console's pages, and otherwise that of the overview.

@@ -101,6 +101,8 @@ type subscriptionPage struct {
 	Drops        []dropCause
 	LimitRows    []limitRow
 	OverflowList []string
+	Findings     []finding
+	MayPeek      bool
 	Resumable    bool // it is paused or suspended
 }
 
@@ -110,6 +112,13 @@ type dropCause struct {
 }
 
 type limitRow struct{ Name, Usage, Value string }
+
+func limitRows(limits model.Limits) (rows []limitRow) {
+	for _, f := range model.LimitFields() {
+		rows = append(rows, limitRow{f.Name, f.Usage, human.Limit(f.Unit, *f.At(&limits))})
+	}
+	return rows
+}
 
 // maxConsumers bounds the consumers on a subscription's page.
 const maxConsumers = 20
@@ -130,7 +139,7 @@ func loadSubscription(r *request) (any, error) {
 			p.Chart = backlogChart(&s, samples)
 		}
 	}, func() {
-		if p.Summary.Consumers > 0 {
+		if p.Summary.Consumers > 0 && r.Monitor() {
 			p.Links, p.LinksError = consumers(r, &s)
 		}
 	})
@@ -138,9 +147,9 @@ func loadSubscription(r *request) (any, error) {
 		p.Drops = append(p.Drops, dropCause{cause, s.Causes[cause]})
 	}
 	slices.SortStableFunc(p.Drops, func(a, b dropCause) int { return cmp.Compare(b.Messages, a.Messages) })
-	for _, f := range model.LimitFields() {
-		p.LimitRows = append(p.LimitRows, limitRow{f.Name, f.Usage, human.Limit(f.Unit, *f.At(&s.Limits))})
-	}
+	p.LimitRows = limitRows(s.Limits)
+	p.Findings = r.findings(&s)
+	p.MayPeek = r.level >= r.peekLevel(&s)
 	p.Resumable = slices.ContainsFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
 		return b.Reason == "paused" || b.Reason == "suspended"
 	})
@@ -193,6 +202,8 @@ var subscriptionActions = map[string]action{
 	"seek":   onSubscription(previewSeek, seek),
 	"purge":  onSubscription(previewPurge, purge),
 	"limits": onSubscription(previewLimits, setLimits),
+	"skip":   onSubscription(previewSkip, skip),
+	"delete": deleteAction(),
 }
 
 func amount(messages, bytes uint64) string {
@@ -269,20 +280,28 @@ func purge(r *request, s *admin.Subscription) (string, error) {
 	return "Dropped " + human.Plural(result.Messages, "message") + ".", err
 }
 
-// limitsRequest reads the form. An empty field leaves its limit as it is.
-func limitsRequest(r *request, s *admin.Subscription) (req admin.SetLimitsRequest, err error) {
-	req.SubscriptionRef, req.Reset = refOf(s), r.Form("reset") != ""
+// formLimits returns the limits in the form. An empty field leaves its limit unset.
+func (r *request) formLimits() (limits model.Limits, err error) {
 	for _, f := range model.LimitFields() {
 		if text := strings.TrimSpace(r.Form(f.Name)); text != "" {
-			if err := f.Set(&req.Limits, text); err != nil {
-				return req, admin.Errorf(admin.ErrInvalid, "%s: %v", f.Name, err)
+			if err := f.Set(&limits, text); err != nil {
+				return limits, admin.Errorf(admin.ErrInvalid, "%s: %v", f.Name, err)
 			}
 		}
 	}
 	if text := r.Form("overflow"); text != "" {
-		if req.Limits.Overflow, err = model.ParseOverflow(text); err != nil {
-			return req, admin.Errorf(admin.ErrInvalid, "overflow: %v", err)
+		if limits.Overflow, err = model.ParseOverflow(text); err != nil {
+			return limits, admin.Errorf(admin.ErrInvalid, "overflow: %v", err)
 		}
+	}
+	return limits, nil
+}
+
+// limitsRequest reads the form that changes limits.
+func limitsRequest(r *request, s *admin.Subscription) (req admin.SetLimitsRequest, err error) {
+	req = admin.SetLimitsRequest{SubscriptionRef: refOf(s), Reset: r.Form("reset") != ""}
+	if req.Limits, err = r.formLimits(); err != nil {
+		return req, err
 	}
 	if req.Limits == (model.Limits{}) && !req.Reset {
 		return req, admin.Errorf(admin.ErrInvalid, "nothing to change: enter a new value for at least one limit")

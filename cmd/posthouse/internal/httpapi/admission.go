@@ -15,6 +15,9 @@ import (
 const (
 	maxRequests        = 64
 	maxRequestsPerUser = 16
+	// maxRequestsPerOwner applies to a user without the role monitor. Such a user is not trusted, but can still search its
+	// backlogs, and leave large responses unread.
+	maxRequestsPerOwner = 2
 	// writeTimeout is how long a caller that holds a slot may take to read one write of the response.
 	writeTimeout = time.Minute
 )
@@ -23,13 +26,28 @@ const (
 // most half of the slots. The connection of a running request is safe from eviction. That of a waiting request is not,
 // which bounds the waiting list.
 type admission struct {
-	slots   account.Slots
-	protect func(context.Context) (end func())
+	slots      account.Slots
+	ownerSlots account.Slots // a user without the role monitor takes one of these first
+	levelOf    func(user string) auth.Level
+	protect    func(context.Context) (end func())
 }
 
 func newAdmission(cfg Config) *admission {
 	count := min(cfg.ProtectedRequests, maxRequests)
-	return &admission{slots: account.Slots{Count: count, PerName: min(count/2, maxRequestsPerUser)}, protect: cfg.Protect}
+	return &admission{
+		slots:      account.Slots{Count: count, PerName: min(count/2, maxRequestsPerUser)},
+		ownerSlots: account.Slots{Count: count / 2, PerName: maxRequestsPerOwner},
+		levelOf:    func(user string) auth.Level { return cfg.Guard.User(user).Level },
+		protect:    cfg.Protect,
+	}
+}
+
+// slotsOf returns the semaphores that a user's request must pass, in order.
+func (a *admission) slotsOf(user string) []*account.Slots {
+	if a.levelOf(user) < auth.Monitor {
+		return []*account.Slots{&a.ownerSlots, &a.slots}
+	}
+	return []*account.Slots{&a.slots}
 }
 
 // serve passes a user's request to next when it has a slot.
@@ -49,16 +67,18 @@ func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, n
 		name = auth.Source(r.RemoteAddr).String()
 	}
 	waiting, cancel := context.WithTimeout(r.Context(), requestTimeout)
-	release, err := a.slots.Acquire(waiting, name)
-	cancel()
-	if err != nil {
-		w.Header().Set("Retry-After", "2")
-		writeError(w, admin.Errorf(admin.ErrLimitExceeded,
-			"the request has waited %v for its turn: this node runs %d at once, and %d for user %q; end other requests or traces",
-			requestTimeout, a.slots.Count, a.slots.PerName, user))
-		return
+	defer cancel()
+	for _, slots := range a.slotsOf(user) {
+		release, err := slots.Acquire(waiting, name)
+		if err != nil {
+			w.Header().Set("Retry-After", "2")
+			writeError(w, admin.Errorf(admin.ErrLimitExceeded,
+				"the request has waited %v for its turn: this node runs %d at once, and %d for user %q; end other requests or traces",
+				requestTimeout, slots.Count, slots.PerName, user))
+			return
+		}
+		defer release()
 	}
-	defer release()
 	endProtection := a.protect(r.Context())
 	defer endProtection()
 	timed := timedWriter{w}

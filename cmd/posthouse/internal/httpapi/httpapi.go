@@ -67,6 +67,7 @@ type server struct {
 	huma.API
 	mux     *http.ServeMux
 	guard   *auth.Guard
+	admin   *waypoint.Admin
 	inspect *inspect.Service
 }
 
@@ -157,7 +158,7 @@ func NewWebSocket(cfg *config.Config, members func() []string, upgrade http.Hand
 
 // newServer returns a server with the operations of the OpenAPI document.
 func newServer(cfg Config) *server {
-	s := &server{mux: http.NewServeMux(), guard: cfg.Guard, inspect: cfg.Inspect}
+	s := &server{mux: http.NewServeMux(), guard: cfg.Guard, admin: cfg.Admin, inspect: cfg.Inspect}
 	s.API = humago.New(s.mux, huma.Config{OpenAPI: newDocument(), Formats: huma.DefaultFormats})
 	addRoutes(s, cfg.Admin, cfg.Inspect)
 	finishDocument(s.OpenAPI())
@@ -169,6 +170,7 @@ type operation struct {
 	id, summary, description string
 	errors                   []int // statuses besides 400, 401 and 403, which every operation can return
 	maxBody                  int64 // in bytes; 0 means the constant maxBody
+	openToOwners             bool  // the handler also gets callers below the level; see ownerRoute
 
 	// These override the schemas that follow from the handler's types.
 	request, response map[string]*huma.MediaType
@@ -183,13 +185,17 @@ func route[Request, Response any](api *server, pattern string, level auth.Level,
 	method, path, _ := strings.Cut(pattern, " ")
 	requestType := reflect.TypeFor[Request]()
 	fields := tagNames(requestType, "json")
+	required := level
+	if op.openToOwners {
+		required = auth.LoggedIn
+	}
 	var registered *huma.Operation
 	api.OpenAPI().OnAddOperation = []huma.AddOpFunc{func(_ *huma.OpenAPI, o *huma.Operation) { registered = o }}
 	huma.Register(api.API, huma.Operation{
 		Method: method, Path: path, OperationID: op.id, Summary: op.summary, Description: op.description,
 		Middlewares: huma.Middlewares{func(ctx huma.Context, next func(huma.Context)) {
 			r, w := humago.Unwrap(ctx)
-			if err := cmp.Or(api.authorize(r.Context(), level), checkQuery(r, requestType)); err != nil {
+			if err := cmp.Or(api.authorize(r.Context(), required), checkQuery(r, requestType)); err != nil {
 				writeError(w, err)
 				return
 			}

@@ -12,28 +12,42 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestG15OneUserLeavesRequestSlots(t *testing.T) {
+	t.Run("a monitor", func(t *testing.T) { testRequestFlood(t, auth.Monitor, maxRequestsPerUser) })
+	t.Run("an application", func(t *testing.T) { testRequestFlood(t, auth.LoggedIn, maxRequestsPerOwner) })
+}
+
+func testRequestFlood(t *testing.T, level auth.Level, wantRunning int64) {
 	testenv.Synctest(t, func(t *testing.T) {
 		a := newAdmission(Config{ProtectedRequests: maxRequests, Protect: func(context.Context) func() { return func() {} }})
+		a.levelOf = func(string) auth.Level { return level }
 		request := func(user string, work func()) int {
 			w := httptest.NewRecorder()
 			a.serve(w, httptest.NewRequest(http.MethodGet, "/", nil), user, func(http.ResponseWriter, *http.Request) { work() })
 			return w.Code
 		}
 		var flood sync.WaitGroup
-		var served atomic.Int64
+		var started, served atomic.Int64
 		finish := make(chan struct{})
+		hold := func() {
+			started.Add(1)
+			<-finish
+		}
 		for range 2 * maxRequests {
 			flood.Go(func() {
-				if request("mallory", func() { <-finish }) == http.StatusOK {
+				if request("mallory", hold) == http.StatusOK {
 					served.Add(1)
 				}
 			})
 		}
 		synctest.Wait()
+		if started.Load() != wantRunning {
+			t.Errorf("%d of mallory's requests run at once, want %d", started.Load(), wantRunning)
+		}
 		if status := request("alice", func() {}); status != http.StatusOK {
 			t.Errorf("alice's request: status %d", status)
 		}

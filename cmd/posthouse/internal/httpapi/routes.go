@@ -99,20 +99,20 @@ type createSubscriptionRequest struct {
 }
 
 func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
-	route(api, "GET "+admin.PathSubscriptions, auth.Monitor, operation{
+	ownerRoute(api, "GET "+admin.PathSubscriptions, auth.Monitor, operation{
 		id: "list-subscriptions", summary: "List durable subscriptions and queues", errors: []int{503},
-	}, a.Subscriptions)
+	}, a.Subscriptions, waypoint.OwnerView.Subscriptions)
 
-	route(api, "GET "+admin.PathSearch, auth.Monitor, operation{
+	ownerRoute(api, "GET "+admin.PathSearch, auth.Monitor, operation{
 		id: "search-subscriptions", summary: "Search and sort subscriptions and queues, one page at a time", errors: []int{503},
 		description: "With many subscriptions, the node responds from a snapshot that it refreshes in the background; see `time`.",
-	}, a.Search)
+	}, a.Search, waypoint.OwnerView.Search)
 
-	route(api, "GET "+admin.PathSubscription+"/history", auth.Monitor, operation{
+	ownerRoute(api, "GET "+admin.PathSubscription+"/history", auth.Monitor, operation{
 		id: "get-backlog-history", summary: "Get the size of a backlog during the last hour", errors: []int{404, 503},
 		description: "The shard's leader takes a sample every 10 seconds, and starts over after a leader change. With more than " +
 			"200 subscriptions, it samples those that were recently requested here, and the largest backlogs.",
-	}, a.BacklogHistory)
+	}, a.BacklogHistory, waypoint.OwnerView.BacklogHistory)
 
 	route(api, "POST "+admin.PathSubscriptions, auth.Operator, operation{
 		id: "create-subscription", summary: "Create a durable subscription", errors: []int{409, 429, 503},
@@ -128,9 +128,9 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		return a.CreateSubscription(ctx, caller, req.CreateSubscriptionRequest)
 	}))
 
-	route(api, "GET "+admin.PathSubscription, auth.Monitor, operation{
+	ownerRoute(api, "GET "+admin.PathSubscription, auth.Monitor, operation{
 		id: "get-subscription", summary: "Get a subscription or queue", errors: []int{404, 503},
-	}, a.Subscription)
+	}, a.Subscription, waypoint.OwnerView.Subscription)
 
 	route(api, "PATCH "+admin.PathSubscription, auth.Operator, operation{
 		id: "set-limits", summary: "Change a subscription's limits", errors: []int{404, 409, 503},
@@ -172,10 +172,10 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 			"the cause `seek`. A position that is older than what is retained, or a backlog above the limits, is refused.",
 	}, a.Seek)
 
-	route(api, "GET "+admin.PathSubscription+"/why", auth.Monitor, operation{
+	ownerRoute(api, "GET "+admin.PathSubscription+"/why", auth.Monitor, operation{
 		id: "diagnose-subscription", summary: "Explain why no messages flow", errors: []int{404, 503},
 		description: "Works without a quorum. The section \"Blocked reasons\" of the overview lists the reasons.",
-	}, a.Diagnose)
+	}, a.Diagnose, waypoint.OwnerView.Diagnose)
 }
 
 func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
@@ -187,16 +187,17 @@ func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 		return in.Publish(ctx, callerOf(ctx).login, req)
 	})
 
-	route(api, "GET "+admin.PathSubscription+"/messages", auth.Operator, operation{
+	ownerRoute(api, "GET "+admin.PathSubscription+"/messages", auth.Operator, operation{
 		id: "peek-messages", summary: "Read a backlog without consuming it", errors: []int{404, 503},
 		description: "It also needs the receive permission on the address. Long values are truncated. The section " +
-			"\"Message states\" of the overview lists the values of `state`.",
-	}, withCaller(a.Peek))
+			"\"Message states\" of the overview lists the values of `state`. With `selector`, a page can be empty without " +
+			"being the last.",
+	}, withCaller(a.Peek), waypoint.OwnerView.Peek)
 
-	route(api, "GET "+admin.PathSubscription+"/export", auth.Operator, operation{
+	ownerRoute(api, "GET "+admin.PathSubscription+"/export", auth.Operator, operation{
 		id: "export-messages", summary: "Read a backlog's whole messages without consuming them", errors: []int{404, 503},
 		description: "It also needs the receive permission on the address. A large message spans several pages.",
-	}, withCaller(a.Export))
+	}, withCaller(a.Export), waypoint.OwnerView.Export)
 
 	route(api, "DELETE "+admin.PathSubscription+"/messages/{seq}", auth.Operator, operation{
 		id: "skip-message", summary: "Drop one message", errors: []int{404, 503},

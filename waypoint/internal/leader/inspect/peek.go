@@ -14,17 +14,20 @@ import (
 
 // Peek reads the messages for a peek. It runs off the loop.
 func (r *Reader) Peek(topic uint64, req *pb.PeekRequest) (*pb.PeekResponse, error) {
+	if req.Selector != "" {
+		return r.search(topic, req)
+	}
 	response := new(pb.PeekResponse)
-	timeline := r.clock.Timeline()
 	var readErr error
 	room := uint64(rpc.WholePeekBytes)
-	atEnd, err := message.ScanBacklog(r.machine, req.Sub, req.From, func(m *shard.Message) bool {
-		if len(response.Messages) == int(min(max(req.Count, 1), rpc.MaxPeekMessages)) || room == 0 {
+	_, err := message.ScanBacklog(r.machine, req.Sub, req.From, func(m *shard.Message) bool {
+		if len(response.Messages) == pageSize(req) || room == 0 {
+			response.Next = m.Seq
 			return false
 		}
 		var err error
 		m.Payload, err = message.ReadPayload(r.machine, m)
-		payload := m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]
+		payload := startOf(m)
 		if err == nil && req.Whole {
 			var offset uint64
 			if m.Seq == req.From {
@@ -42,19 +45,30 @@ func (r *Reader) Peek(topic uint64, req *pb.PeekRequest) (*pb.PeekResponse, erro
 		if err != nil {
 			return false
 		}
-		stored := timeline.Wall(m.Time)
-		response.Messages = append(response.Messages, &pb.PeekedMessage{
-			Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: r.machine.Failures(req.Sub, m.Seq),
-			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
-			Payload: slices.Clone(payload), Address: m.Address,
-		})
-		if m.Delay.Due(m.Time, timeline) > r.clock.Now() {
-			response.Messages[len(response.Messages)-1].State = rpc.MessageDelayed
-		}
+		response.Messages = append(response.Messages, r.peeked(req.Sub, m, payload))
 		return true
 	})
-	response.More = !atEnd
 	return response, errors.Join(err, readErr)
+}
+
+func pageSize(req *pb.PeekRequest) int { return int(min(max(req.Count, 1), rpc.MaxPeekMessages)) }
+
+// startOf returns the part of a payload that a peek shows.
+func startOf(m *shard.Message) []byte { return m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)] }
+
+// peeked describes a message of a subscription. It copies shown, the part of the payload to return.
+func (r *Reader) peeked(sub uint64, m *shard.Message, shown []byte) *pb.PeekedMessage {
+	timeline := r.clock.Timeline()
+	stored := timeline.Wall(m.Time)
+	peeked := &pb.PeekedMessage{
+		Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: r.machine.Failures(sub, m.Seq),
+		Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
+		Payload: slices.Clone(shown), Address: m.Address,
+	}
+	if m.Delay.Due(m.Time, timeline) > r.clock.Now() {
+		peeked.State = rpc.MessageDelayed
+	}
+	return peeked
 }
 
 // readRange reads up to limit bytes of a message from an offset on, across its payload and its tail.

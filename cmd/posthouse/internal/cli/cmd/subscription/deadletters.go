@@ -107,24 +107,24 @@ func deadLetterLossText(s admin.Subscription) string {
 }
 
 func newDeadLettersShow(env *command.Env) *cobra.Command {
-	at, count := uint64(0), 0
+	p := &peek{env: env, noun: "dead letters", heading: deadLetterHeading}
 	cmd := &cobra.Command{
 		Use:     "show [ADDRESS]",
 		Short:   "Show dead letters with their origin and reason",
 		Example: "  posthouse dlq show\n  posthouse dlq show failed.orders --at 4711 --count 1 --output json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := command.AtLeast("count", count, 1); err != nil {
+			if err := command.AtLeast("count", p.count, 1); err != nil {
 				return err
 			}
 			address, err := deadLetterAddress(env, cmd, args, true, func(string) any { return []admin.Message{} })
 			if address == "" {
 				return err
 			}
-			return peek(cmd.Context(), env, subscriptionRef(address, admin.QueueOwner), at, count, "dead letters", deadLetterHeading)
+			return p.run(cmd, subscriptionRef(address, admin.QueueOwner))
 		},
 	}
-	peekFlags(cmd, &at, &count)
+	p.addFlags(cmd)
 	return cmd
 }
 

@@ -1,89 +1,25 @@
 package subscription
 
 import (
-	"context"
 	"fmt"
-	"io"
 	"strconv"
-	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func newSubscriptionPeek(env *command.Env, sel *selection) *cobra.Command {
-	at, count := uint64(0), 0
-	cmd := &cobra.Command{
-		Use:   "peek NAME",
-		Short: "Show messages in a backlog without consuming them",
-		Long: `Show the oldest messages in a backlog, or those from a given position. Each has its position, storage time, size, state,
-failed deliveries and content. Long content is truncated. Deliveries are not affected.`,
-		Example: "  posthouse subscription peek billing\n  posthouse subscription peek billing --at 4711 --count 1 --output json",
-		Args:    cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := command.AtLeast("count", count, 1); err != nil {
-				return err
-			}
-			return peek(cmd.Context(), env, sel.ref(args[0]), at, count, "messages", messageHeading)
-		},
+// parseSeq parses the position of a message.
+func parseSeq(arg string) (uint64, error) {
+	seq, err := strconv.ParseUint(arg, 10, 64)
+	if err != nil || seq == 0 {
+		return 0, exit.Usagef("invalid position %q: must be a positive integer", arg)
 	}
-	peekFlags(cmd, &at, &count)
-	return cmd
-}
-
-func peekFlags(cmd *cobra.Command, at *uint64, count *int) {
-	cmd.Flags().Uint64Var(at, "at", 0, "position to start at (default: the oldest message)")
-	cmd.Flags().IntVar(count, "count", 10, "maximum number of messages")
-}
-
-// peek prints up to count messages of a backlog, starting at position at. In text, each has a heading and its content,
-// and noun names the messages.
-func peek(ctx context.Context, env *command.Env, ref admin.SubscriptionRef, at uint64, count int, noun string,
-	heading func(admin.Message) string) error {
-	all := []admin.Message{}
-	for len(all) < count {
-		page, err := env.Admin.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref, At: at, Count: uint64(count - len(all))})
-		if err != nil {
-			return err
-		}
-		all = append(all, page.Messages...)
-		if at = page.Next; at == 0 {
-			break
-		}
-	}
-	return output.Print(env.Out, all, func(w io.Writer, all []admin.Message) {
-		if len(all) == 0 {
-			fmt.Fprintf(w, "no %s found in %s\n", noun, human.Escape(ref.Name))
-		}
-		for _, m := range all {
-			fmt.Fprintf(w, "%s\n    %s\n", heading(m), human.Escape(m.Text))
-		}
-	})
-}
-
-func messageHeading(m admin.Message) string {
-	line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)),
-		strings.ReplaceAll(m.State, "-", " "))
-	if m.Since != nil {
-		line += " for " + output.Ago(*m.Since)
-	}
-	if m.Address != "" {
-		line += "  to " + human.Escape(m.Address)
-	}
-	if m.Failures > 0 {
-		line += "  failed " + human.Plural(m.Failures, "time")
-	}
-	if m.Expires != nil {
-		line += "  expires " + m.Expires.Local().Format(time.DateTime)
-	}
-	return line
+	return seq, nil
 }
 
 func newSubscriptionSkip(env *command.Env, sel *selection) *cobra.Command {
@@ -98,9 +34,9 @@ it, the message is moved there. Otherwise it is dropped. The subscriber is notif
 	}
 	confirm := command.NewConfirmation(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		seq, err := strconv.ParseUint(args[1], 10, 64)
-		if err != nil || seq == 0 {
-			return exit.Usagef("invalid position %q: must be a positive integer", args[1])
+		seq, err := parseSeq(args[1])
+		if err != nil {
+			return err
 		}
 		skip := func(dryRun bool) (admin.DropResult, error) {
 			r, err := env.Admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, DryRun: dryRun})

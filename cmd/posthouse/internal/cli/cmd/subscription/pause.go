@@ -72,7 +72,7 @@ func printPauseState(w io.Writer, s admin.Subscription) {
 	text := "not paused"
 	for _, w := range s.BlockedReasons {
 		if w.Reason == "paused" {
-			text = w.Text
+			text = w.String()
 		}
 	}
 	fmt.Fprintf(w, "%s: %s\n", human.Escape(s.Name), human.Escape(text))

@@ -44,6 +44,7 @@ func newSubscription(env *command.Env) *cobra.Command {
 		newSubscriptionShow(env, sel), newSubscriptionWhy(env, sel), newSubscriptionSet(env, sel), newSubscriptionRemove(env, sel),
 		newSubscriptionPeek(env, sel), newSubscriptionSkip(env, sel), newSubscriptionPurge(env, sel), newSubscriptionPause(env, sel),
 		newSubscriptionResume(env, sel), newSubscriptionUndelete(env, sel), newSubscriptionSeek(env, sel), newSubscriptionExport(env, sel),
+		newSubscriptionMessage(env, sel),
 	}
 	for _, cmd := range existing {
 		cmd.Flags().Uint64Var(&sel.id, "id", 0, "subscription ID, if several have this name")
@@ -67,6 +68,8 @@ func newSubscriptionList(env *command.Env, sel *selection) *cobra.Command {
 		Use:     "ls",
 		Aliases: []string{"list"},
 		Short:   "List durable subscriptions and queues with their backlogs and limits",
+		Long: `List durable subscriptions and queues with their backlogs and limits. A user without the role monitor sees its own
+subscriptions, and the queues that it may receive from.`,
 		Example: `  posthouse subscription ls
   posthouse subscription ls --owner alice
   posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'
@@ -257,7 +260,7 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	t.Row("  oldest", s.OldestAge)
 	t.Row("  in flight", human.Count(s.InFlight))
 	for i, w := range s.BlockedReasons {
-		t.Row([2]string{"  blocked", ""}[min(i, 1)], w.Text)
+		t.Row([2]string{"  blocked", ""}[min(i, 1)], w.String())
 	}
 	t.Row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", human.Count(s.Enqueued),
 		human.Count(s.Acknowledged), human.Count(s.Dropped), human.Count(s.Messages)))

@@ -1,0 +1,75 @@
+package console
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// finding is one reason why a subscription is blocked, with the buttons that help.
+type finding struct {
+	admin.BlockedReason
+	Remedies []remedy
+}
+
+// remedy is a button. It either opens URL, or submits Action on the subscription's page.
+type remedy struct {
+	Label  string
+	URL    string
+	Action string
+	level  auth.Level // the least that may use it
+}
+
+// findings returns the blocked reasons of s, with the remedies that the user may use.
+func (r *request) findings(s *admin.Subscription) (all []finding) {
+	for _, reason := range s.BlockedReasons {
+		permitted := slices.DeleteFunc(r.remedies(s, reason), func(m remedy) bool { return r.level < m.level })
+		all = append(all, finding{reason, permitted})
+	}
+	return all
+}
+
+// peekLevel returns the least level with which the user may read the messages of s.
+func (r *request) peekLevel(s *admin.Subscription) auth.Level {
+	// Without the role monitor, a user sees only backlogs that it may read.
+	if s.Owner == r.User || !r.Monitor() {
+		return auth.LoggedIn
+	}
+	return auth.Operator
+}
+
+func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []remedy {
+	action := func(label, name string) remedy { return remedy{Label: label, Action: name, level: auth.Operator} }
+	open := func(label, url string) remedy { return remedy{Label: label, URL: url, level: auth.Monitor} }
+	resume := action("Resume", "resume")
+	skip := action(fmt.Sprintf("Skip message %d…", reason.Seq), "skip")
+	limits := remedy{Label: "Change the limits", URL: "#limits", level: auth.Operator}
+	clients := open("Show the clients", pageURL("connections", "address", s.Address))
+	var view []remedy
+	if reason.Seq != 0 {
+		url := pageURL("message", "name", s.Name, "id", s.ID, "seq", reason.Seq)
+		view = []remedy{{Label: fmt.Sprint("View message ", reason.Seq), URL: url, level: r.peekLevel(s)}}
+	}
+	switch reason.Reason {
+	case "paused":
+		return []remedy{resume}
+	case "suspended":
+		return []remedy{resume, limits}
+	case "poison", "held", "backoff":
+		limits.Label = "Set max-deliveries"
+		return append(view, skip, limits)
+	case "too-large", "unselected":
+		return append(view, skip)
+	case "rejecting", "disk":
+		return []remedy{limits, action("Purge…", "purge")}
+	case "no-credit", "unacknowledged", "reserved", "slow-reader", "parked":
+		return append(view, clients)
+	case "not-a-queue":
+		return []remedy{open("Open the policy", pageURL("policy")), action("Delete…", "delete")}
+	case "dead-letters":
+		return []remedy{open("Show the dead-letter queues", pageURL("dead-letters"))}
+	}
+	return view
+}

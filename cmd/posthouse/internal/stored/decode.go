@@ -1,0 +1,124 @@
+package stored
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/transcript"
+)
+
+// NoLimit is a limit that no message reaches.
+const NoLimit = math.MaxInt32
+
+// ErrTooLarge means that a body exceeds the caller's limit.
+var ErrTooLarge = errors.New("the body is too large to decode")
+
+// Field is a value in a section other than the body. Its texts come from the publisher, and are not escaped.
+type Field struct {
+	Section string `json:"section"` // as in AMQP 3.2, such as application-properties
+	Name    string `json:"name"`
+	Value   string `json:"value"` // a string as it is, and any other value as JSON
+}
+
+// Decode copies the body of an encoded message to w, and returns the other sections' fields. After an error, it returns
+// the fields so far.
+//
+// Bytes and strings are copied unchanged, whatever their size. Any other body, such as a map, is written as JSON, or
+// fails with ErrTooLarge if it has more than limit bytes. Another section of that size is replaced by a note.
+func Decode(w io.Writer, encoded io.Reader, limit int64) (fields []Field, err error) {
+	in := bufio.NewReader(encoded)
+	for {
+		first, err := in.Peek(amqp.MaxSectionStart)
+		if err != nil && err != io.EOF {
+			return fields, err
+		}
+		if len(first) == 0 {
+			return fields, nil
+		}
+		start, err := amqp.ScanSectionStart(first)
+		var more []Field
+		switch {
+		case err != nil:
+		case start.Section != amqp.SectionBody:
+			more, err = readFields(in, start, limit)
+		case start.Structured:
+			more, err = copyStructured(w, in, limit)
+		default:
+			_, _ = in.Discard(start.Prefix) // these bytes are buffered
+			_, err = io.CopyN(w, in, start.Content)
+		}
+		fields = append(fields, more...)
+		if err != nil {
+			return fields, err
+		}
+	}
+}
+
+// readFields reads a section other than the body.
+func readFields(in io.Reader, start amqp.SectionStart, limit int64) ([]Field, error) {
+	size := int64(start.Prefix) + start.Content
+	if size > limit {
+		_, err := io.CopyN(io.Discard, in, size)
+		return []Field{{start.Section.String(), "(not shown)", fmt.Sprintf("the section has %d bytes", size)}}, err
+	}
+	encoded, err := io.ReadAll(io.LimitReader(in, size))
+	if err != nil {
+		return nil, err
+	}
+	return fieldsOf(start.Section, encoded)
+}
+
+func fieldsOf(section amqp.Section, encoded []byte) (fields []Field, err error) {
+	decoded, err := transcript.WholeSection(section, encoded)
+	if err != nil {
+		return nil, err
+	}
+	for _, member := range decoded.Members {
+		value, err := json.Marshal(member.Value)
+		if err != nil {
+			return nil, err
+		}
+		fields = append(fields, Field{section.String(), member.Name, PlainText(value)})
+	}
+	return fields, nil
+}
+
+// PlainText returns the content of a JSON string, and any other JSON value as it is.
+func PlainText(value json.RawMessage) string {
+	var text *string
+	if json.Unmarshal(value, &text) != nil || text == nil {
+		return string(value)
+	}
+	return *text
+}
+
+// copyStructured reads the rest of a message, writes its body as JSON, and returns the fields of its footer.
+func copyStructured(w io.Writer, in io.Reader, limit int64) ([]Field, error) {
+	rest, err := io.ReadAll(io.LimitReader(in, limit+1))
+	if err != nil {
+		return nil, err
+	}
+	if int64(len(rest)) > limit {
+		return nil, ErrTooLarge
+	}
+	m, err := amqp.DecodeMessage(rest)
+	if err != nil {
+		return nil, err
+	}
+	body := m.Value
+	if m.Sequences != nil {
+		body = slices.Concat(m.Sequences...)
+	}
+	if err := json.NewEncoder(w).Encode(transcript.WholeValue(body)); err != nil || m.Footer == nil {
+		return nil, err
+	}
+	var sections amqp.Sections
+	_ = sections.Scan(rest) // DecodeMessage has done the same
+	return fieldsOf(amqp.SectionFooter, sections.Bytes(amqp.SectionFooter))
+}

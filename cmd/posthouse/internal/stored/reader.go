@@ -1,0 +1,73 @@
+// Package stored reads one whole message of a backlog through the admin API. The command line and the web console share it.
+//
+// A message can be larger than a node's memory, so it is read as a stream. Whatever must be decoded in memory is bounded
+// by a limit that the caller chooses.
+package stored
+
+import (
+	"context"
+	"encoding/base64"
+	"io"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// Info describes a stored message.
+type Info struct {
+	Seq     uint64    `json:"seq"`
+	Address string    `json:"address,omitempty"` // where it was published, if the subscription has a wildcard
+	Stored  time.Time `json:"stored"`
+	Size    uint64    `json:"size"` // of the encoded message, in bytes
+}
+
+// Reader reads the AMQP encoding of a message. It does not affect the message's delivery.
+type Reader struct {
+	Info
+	ctx      context.Context
+	api      *admin.Client
+	ref      admin.SubscriptionRef
+	fetched  uint64 // bytes
+	buffered []byte // fetched, and not yet read
+}
+
+// Open starts to read the message at a position. Open and Read fail with admin.ErrNotFound if the message is not, or no
+// longer, in the backlog. ctx also applies to Read.
+func Open(ctx context.Context, api *admin.Client, ref admin.SubscriptionRef, seq uint64) (*Reader, error) {
+	r := &Reader{Info: Info{Seq: seq}, ctx: ctx, api: api, ref: ref}
+	if err := r.fetch(); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+func (r *Reader) fetch() error {
+	page, err := r.api.Export(r.ctx, admin.ExportRequest{SubscriptionRef: r.ref, At: r.Seq, Offset: r.fetched, Count: 1})
+	if err != nil {
+		return err
+	}
+	if len(page.Parts) == 0 || page.Parts[0].Seq != r.Seq {
+		return admin.Errorf(admin.ErrNotFound, "message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
+			r.Seq, r.ref.Name)
+	}
+	part := page.Parts[0]
+	r.Info = Info{Seq: part.Seq, Address: part.Address, Stored: part.Stored, Size: part.Size}
+	r.buffered, err = base64.StdEncoding.DecodeString(part.Data)
+	r.fetched += uint64(len(r.buffered))
+	return err
+}
+
+// Read implements io.Reader.
+func (r *Reader) Read(b []byte) (int, error) {
+	if len(r.buffered) == 0 {
+		if r.fetched >= r.Size {
+			return 0, io.EOF
+		}
+		if err := r.fetch(); err != nil {
+			return 0, err
+		}
+	}
+	n := copy(b, r.buffered)
+	r.buffered = r.buffered[n:]
+	return n, nil
+}

@@ -1,0 +1,98 @@
+package stored
+
+import (
+	"bytes"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"io"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+)
+
+// View is a decoded message.
+type View struct {
+	Fields    []Field
+	Body      []byte // as Decode writes it
+	Truncated bool   // Body is only the start, or empty, and a footer is missing
+}
+
+// ReadView decodes a message, and keeps at most limit bytes of its body. After an error, it returns the view so far.
+func ReadView(encoded io.Reader, limit int64) (View, error) {
+	body := limitedBuffer{limit: int(limit)}
+	fields, err := Decode(&body, encoded, limit)
+	if errors.Is(err, ErrTooLarge) {
+		return View{Fields: fields, Body: withoutSplitRune(body.data), Truncated: true}, nil
+	}
+	return View{Fields: fields, Body: body.data}, err
+}
+
+// limitedBuffer keeps the first limit bytes that are written to it, and then fails with ErrTooLarge.
+type limitedBuffer struct {
+	data  []byte
+	limit int
+}
+
+func (b *limitedBuffer) Write(p []byte) (int, error) {
+	n := min(len(p), b.limit-len(b.data))
+	b.data = append(b.data, p[:n]...)
+	if n < len(p) {
+		return n, ErrTooLarge
+	}
+	return n, nil
+}
+
+// withoutSplitRune removes an incomplete character from the end of b, which would make a text look binary.
+func withoutSplitRune(b []byte) []byte {
+	for i := max(len(b)-utf8.UTFMax, 0); i < len(b); i++ {
+		if !utf8.FullRune(b[i:]) {
+			return b[:i]
+		}
+	}
+	return b
+}
+
+// Format lays out a body for people: JSON indented, other text as it is, and anything else as a hex dump. The result has
+// no control characters but newlines and tabs.
+func Format(body []byte) string {
+	if !IsText(body) {
+		return hex.Dump(body)
+	}
+	var indented bytes.Buffer
+	if indentsCheaply(body) && json.Indent(&indented, body, "", "  ") == nil {
+		body = indented.Bytes()
+	}
+	return human.EscapeLines(strings.ReplaceAll(string(body), "\r\n", "\n"))
+}
+
+// IsText reports whether a body is UTF-8 without control characters other than white space.
+func IsText(body []byte) bool {
+	return utf8.Valid(body) && !bytes.ContainsFunc(body, func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) })
+}
+
+// indentsCheaply reports whether body is JSON that stays small when it is indented. Deeply nested JSON grows with the
+// square of its size.
+func indentsCheaply(body []byte) bool {
+	const maxGrowth = 8
+	room := maxGrowth * len(body)
+	depth := 0
+	tokens := json.NewDecoder(bytes.NewReader(body))
+	tokens.UseNumber()
+	for room >= 0 {
+		token, err := tokens.Token()
+		if err != nil {
+			return err == io.EOF
+		}
+		switch token {
+		case json.Delim('{'), json.Delim('['):
+			depth++
+		case json.Delim('}'), json.Delim(']'):
+			depth--
+		}
+		room -= 2 * depth // each token may start a line
+	}
+	return false
+}

@@ -1,0 +1,142 @@
+package operations
+
+import (
+	"context"
+	"errors"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// OwnerView is the part of Admin that needs no role. It reads a user's own subscriptions, and the queues that the user
+// may receive from. Any other subscription gets the same refusal whether or not it exists.
+type OwnerView struct {
+	admin *Admin
+	user  *auth.Permissions
+}
+
+// OwnedBy returns the view of a user.
+func (a *Admin) OwnedBy(user *auth.Permissions) OwnerView { return OwnerView{a, user} }
+
+// visible reports whether a subscription or queue belongs to the view.
+func (v OwnerView) visible(owner, address string) bool {
+	if owner == admin.QueueOwner {
+		return v.user.Check(auth.Receive, address) == nil
+	}
+	return owner == v.user.User
+}
+
+// owners returns the owners of the visible subscriptions. The user comes first, and so wins if a queue has the same name.
+func (v OwnerView) owners() []string { return []string{v.user.User, admin.QueueOwner} }
+
+// resolve returns a reference that selects one visible subscription, and can never select another.
+func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admin.SubscriptionRef, error) {
+	ctx, cancel := v.admin.readContext(ctx)
+	defer cancel()
+	for _, owner := range v.owners() {
+		if ref.Owner != "" && ref.Owner != owner {
+			continue
+		}
+		s, err := v.admin.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Id: ref.ID, Name: ref.Name, Owner: owner}})
+		v.admin.translate(ctx, &err)
+		// With an ID, a conflict would reveal the name of another user's subscription.
+		ambiguous := ref.ID == 0 && errors.Is(err, admin.ErrConflict)
+		switch {
+		case err == nil && v.visible(s.Owner, s.Address):
+			return admin.SubscriptionRef{Name: s.Name, Owner: s.Owner, ID: s.ID}, nil
+		case ambiguous, errors.Is(err, admin.ErrUnavailable):
+			return ref, err
+		}
+	}
+	return ref, admin.Errorf(admin.ErrForbidden, "user %q has no subscription %.200q, and no such queue to receive from", v.user.User, ref.Name)
+}
+
+// Subscriptions lists the visible subscriptions, or the deleted ones.
+func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRequest) (_ []admin.Subscription, err error) {
+	defer v.admin.translate(ctx, &err)
+	ctx, cancel := v.admin.readContext(ctx)
+	defer cancel()
+	list := []admin.Subscription{}
+	problems := v.admin.brokerProblems(ctx, usesBacklog)
+	for _, owner := range v.owners() {
+		err := v.admin.listEach(ctx, &pb.ListSubscriptionsRequest{Owner: owner, Stats: true, Deleted: req.Deleted}, func(i *pb.SubscriptionInfo) {
+			if v.visible(i.Owner, i.Address) {
+				s := subscriptionView(i)
+				problems.explain(&s)
+				list = append(list, v.redact(s))
+			}
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return list, nil
+}
+
+// redact removes what a subscription reveals about brokers and other users.
+func (v OwnerView) redact(s admin.Subscription) admin.Subscription {
+	if s.Creator != v.user.User {
+		s.Creator = ""
+	}
+	for i, r := range s.BlockedReasons {
+		if r.Reason == admin.ReasonBroker {
+			s.BlockedReasons[i] = admin.BlockedReason{Reason: r.Reason, Text: "a broker rule does not move messages: ask an operator"}
+		}
+	}
+	return s
+}
+
+// Search searches the visible subscriptions.
+func (v OwnerView) Search(ctx context.Context, req admin.SearchRequest) (admin.SearchResult, error) {
+	return v.admin.search(ctx, req, v.visible)
+}
+
+// Subscription returns one visible subscription.
+func (v OwnerView) Subscription(ctx context.Context, ref admin.SubscriptionRef) (s admin.Subscription, err error) {
+	if ref, err = v.resolve(ctx, ref); err != nil {
+		return s, err
+	}
+	s, err = v.admin.Subscription(ctx, ref)
+	return v.redact(s), err
+}
+
+// Diagnose explains why no messages flow. It names the client only if that belongs to the user.
+func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (admin.Diagnosis, error) {
+	s, err := v.Subscription(ctx, ref)
+	if err != nil {
+		return admin.Diagnosis{}, err
+	}
+	d := admin.Diagnosis{Name: s.Name, Reasons: s.BlockedReasons}
+	if s.AttachedNode != "" {
+		if client := v.admin.nodes.Subscriber(ctx, &s); client != nil && client.User == v.user.User {
+			d.Client = client
+		}
+	}
+	d.Text = diagnosisText(&s, d.Client)
+	return d, nil
+}
+
+// BacklogHistory returns the recent sizes of a visible backlog.
+func (v OwnerView) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef) (_ []admin.BacklogSample, err error) {
+	if ref, err = v.resolve(ctx, ref); err != nil {
+		return nil, err
+	}
+	return v.admin.BacklogHistory(ctx, ref)
+}
+
+// Peek returns a page of a visible backlog. The user needs the receive permission on its address.
+func (v OwnerView) Peek(ctx context.Context, req admin.PeekRequest) (page admin.Messages, err error) {
+	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
+		return page, err
+	}
+	return v.admin.Peek(ctx, v.user, req)
+}
+
+// Export is like Peek for encoded messages.
+func (v OwnerView) Export(ctx context.Context, req admin.ExportRequest) (page admin.ExportPage, err error) {
+	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
+		return page, err
+	}
+	return v.admin.Export(ctx, v.user, req)
+}
