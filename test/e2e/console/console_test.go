@@ -72,6 +72,9 @@ func TestInjectedMarkupIsShownAsTextAndNeverRuns(t *testing.T) {
 	b.visit("subscription?name=" + quoted)
 	b.click("Purge")
 	wantText()
+	b.visit("messages?name=" + quoted)
+	b.click("Whole message")
+	wantText()
 
 	// A live update brings new text.
 	b.visit("subscriptions")

@@ -1,0 +1,66 @@
+package console
+
+import (
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/test/harness/cluster"
+)
+
+func TestOperatorCanCreateDeleteAndRestoreASubscription(t *testing.T) {
+	n := cluster.Start(t, cluster.Options{Nodes: 1, Env: map[string]string{"POSTHOUSE_LIMITS_UNDELETE": "10m"}}).Nodes[0]
+	b := open(t, n)
+	b.visit("subscriptions")
+	b.click("New subscription")
+	b.fill("[name=name]", injection)
+	b.fill("[name=address]", "orders")
+	b.fill("[name=max-messages]", "3")
+	b.see("h1", "New subscription")
+	b.click("^Create$")
+	publish(t, n, "orders", 3)
+	b.see("#list", "100%")
+
+	b.click("injected")
+	b.click("Delete…")
+	b.see("#effects", "You can restore it with its backlog for ")
+	b.click("^Delete$")
+	b.click("Recently deleted")
+	b.see("#list", injection)
+	b.click("Restore")
+	wantBacklog(t, n, injection, 3)
+}
+
+func TestOperatorCanFindReadAndSkipAFailingMessage(t *testing.T) {
+	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: policy}).Nodes[0]
+	ctx := t.Context()
+	session := connect(t, n, nil)
+	sender := must(session.NewSender(ctx, "jobs.a", nil))(t)
+	for _, customer := range []string{"acme", "globex"} {
+		check(t, sender.Send(ctx, &goamqp.Message{
+			Data:                  [][]byte{[]byte(`{"customer":"` + customer + `","items":[1,2]}`)},
+			Properties:            &goamqp.MessageProperties{GroupID: new("invoices")},
+			ApplicationProperties: map[string]any{"customer": customer},
+		}, nil))
+	}
+	must(n.Command("subscription", "set", "jobs.a", "--redelivery-delay", "1h"))(t)
+	receiver := must(session.NewReceiver(ctx, "jobs.a", &goamqp.ReceiverOptions{Credit: 1}))(t)
+	check(t, receiver.ModifyMessage(ctx, must(receiver.Receive(ctx, nil))(t), &goamqp.ModifyMessageOptions{DeliveryFailed: true}))
+
+	b := open(t, n)
+	b.visit("messages?name=jobs.a")
+	b.fill("[name=selector]", "customer = 'globex'")
+	b.click("Search")
+	b.see("#searched", "Searched 2 messages, and found 1")
+
+	b.visit("subscription?name=jobs.a")
+	b.see("#why", "Skip message")
+	b.click("View message")
+	b.see("#body", `"customer": "acme"`)
+	b.click("^jobs.a$")
+	b.click("Skip message")
+	b.click("Move 1 message")
+	if next := must(receiver.Receive(ctx, nil))(t); next.ApplicationProperties["customer"] != "globex" {
+		t.Errorf("after the skip, the consumer got %v", next.ApplicationProperties)
+	}
+}
