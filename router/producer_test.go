@@ -6,6 +6,7 @@ import (
 	"net"
 	"strings"
 	"testing"
+	"time"
 
 	goamqp "github.com/Azure/go-amqp"
 
@@ -335,4 +336,57 @@ func TestG03ProducerThatLeavesAfterALossOfQuorumWithdrawsItsWaitingMessages(t *t
 		eventually(t, "the second message is withdrawn only after no-quorum", func() bool { return isWithdrawn() == wantWithdrawn })
 		waiting.Receipt.Done(store.Result{Kind: store.Committed})
 	}
+}
+
+// Without a quorum, messages can also wait in the router. Those sent just before the producer leaves look like the messages of
+// a pipelining client, which outlive their link.
+func TestG03MessagesThatWaitForAdmissionDoNotOvertakeOneThatTheProducerResends(t *testing.T) {
+	for _, reason := range []string{"no-quorum", "isolated"} {
+		t.Run(reason, func(t *testing.T) {
+			st, publishes := readingStore()
+			st.admission = store.Admission{Kind: store.Reject, Err: &amqp.Error{Info: map[amqp.Symbol]any{"reason": reason}}}
+			r := start(t, withStore(st))[0]
+			ctx := background(t)
+			sender := senderAs(t, r, "", "c", "a", producerOptions("p"))
+			if err := sender.Send(ctx, withID(uint64(1)), nil); err == nil {
+				t.Fatal("the first message was accepted")
+			}
+			st.admit(store.Admission{Kind: store.Wait})
+			if _, err := sender.SendWithReceipt(ctx, withID(uint64(2)), nil); err != nil {
+				t.Fatal(err)
+			}
+			if err := sender.Close(ctx); err != nil {
+				t.Fatal(err)
+			}
+			eventually(t, "the second message is discarded", func() bool {
+				st.admit(store.Admission{Kind: store.Wait}) // makes the router look at its waiting routes
+				return r.fwd.BlockedRoutes() == 0
+			})
+			if len(publishes) > 0 {
+				t.Error("the second message has reached the store")
+			}
+		})
+	}
+}
+
+// The producer leaves for another node, for example. Only its second message is recent enough to outlive the link.
+func TestG03RecentMessageOfAProducerDoesNotOvertakeADiscardedOne(t *testing.T) {
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
+	r := start(t, withStore(st))[0]
+	ctx := background(t)
+	sender := senderAs(t, r, "", "c", "a", producerOptions("p"))
+	if _, err := sender.SendWithReceipt(ctx, withID(uint64(1)), nil); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "the first message waits", func() bool { return r.fwd.BlockedRoutes() == 1 })
+	for range forward.ActiveTicks {
+		r.fwd.Tick(time.Now())
+	}
+	if _, err := sender.SendWithReceipt(ctx, withID(uint64(2)), nil); err != nil {
+		t.Fatal(err)
+	}
+	if err := sender.Close(ctx); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "both messages are discarded", func() bool { return r.fwd.BlockedRoutes() == 0 })
 }

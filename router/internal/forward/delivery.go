@@ -9,7 +9,6 @@ import (
 	"github.com/posthouse/posthouse/router/internal/calls"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
-	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -200,8 +199,8 @@ func (d *Delivery) storeDone(result store.Result) {
 	}
 	d.mu.Lock()
 	d.outcome.mergeStored(result)
-	if r, ok := d.source.origin.(*route); ok && lacksQuorum(result) {
-		r.p.lackedQuorum.Store(true)
+	if r, ok := d.source.origin.(*route); ok && result.Kind == store.Rejected {
+		r.p.noteLackOfQuorum(result.Err)
 	}
 	if result.Kind == store.Unknown {
 		// Any outcome might be wrong, so a publisher that waits for one loses its link instead. If the publisher has
@@ -315,9 +314,4 @@ func (d *Delivery) ensureRemoteHead(to, path *amqp.Change) error {
 		return nil
 	}
 	return d.encodeRemoteHead(nil, to, path)
-}
-
-// lacksQuorum reports whether the store has rejected a message because it cannot reach a quorum.
-func lacksQuorum(result store.Result) bool {
-	return result.Kind == store.Rejected && result.Err != nil && result.Err.Info["reason"] == model.ReasonNoQuorum.String()
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -37,7 +38,7 @@ type Publisher struct {
 	// withdrawn is closed when the link is gone, if its messages that wait in the store must not be stored any more. It is nil
 	// unless the link is a bridge's or names a producer. See withdrawsWaitingMessages.
 	withdrawn    chan struct{}
-	lackedQuorum atomic.Bool // the store has rejected one of the link's messages for lack of a quorum
+	lackedQuorum atomic.Bool // one of the link's messages was rejected for lack of a quorum
 
 	discardsUnmatched bool // see PublisherOptions.DiscardUnmatched
 	access            publisherAccess
@@ -169,6 +170,16 @@ func (p *Publisher) Close(how endpoint.Detached) {
 // would overtake it when the quorum returns (G3). Other publishers may leave without waiting for their outcomes.
 func (p *Publisher) withdrawsWaitingMessages() bool {
 	return p.bridge || (p.producer != nil && p.lackedQuorum.Load())
+}
+
+// noteLackOfQuorum records a rejection if its reason is that this router cannot reach a quorum. err can be nil.
+func (p *Publisher) noteLackOfQuorum(err *amqp.Error) {
+	if err == nil {
+		return
+	}
+	if reason := err.Info["reason"]; reason == model.ReasonNoQuorum.String() || reason == model.ReasonPartitioned.String() {
+		p.lackedQuorum.Store(true)
+	}
 }
 
 // Settled handles a delivery that the client has settled. It runs on the connection's reader goroutine.
@@ -387,12 +398,15 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	p.closed = true
 	for r := range p.routesLocked {
 		var remaining []*Delivery
+		// A producer resends from its first message that was not stored. Later ones must not overtake that (G3).
+		resends := p.producer != nil && p.lackedQuorum.Load()
 		for _, d := range r.blocked {
 			pipelined := orderly && p.edge == nil && d.stream == nil && d.envelope.isRecent(p.fwd.ticks.Load())
-			if d.source.settled || pipelined {
+			if d.source.settled || (pipelined && !resends) {
 				remaining = append(remaining, d)
 			} else {
 				discarded = append(discarded, d)
+				resends = p.producer != nil
 			}
 		}
 		r.blocked = remaining

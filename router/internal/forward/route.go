@@ -332,6 +332,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	admission = r.checkAdmitted(d, admission)
 	switch {
 	case admission.Kind == store.Reject:
+		p.noteLackOfQuorum(admission.Err)
 		p.noteRejection() // before the outcome returns its credit
 		d.abort(rejected, admission.Err, b)
 	case admission.Kind != store.Durable && d.envelope.resent:
