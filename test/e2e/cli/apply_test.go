@@ -327,6 +327,11 @@ func TestApplyDropsMessagesOnlyAfterAsking(t *testing.T) {
 	s.wantBacklog("adopted", 0, 77)
 	s.wantBacklog("jobs", 1, 100_000)
 	s.run("subscription undelete billing", "", 0)
+
+	// Without the operator's limits the queue would expire, and its address would then discard messages.
+	s.run("apply -f -", "queues: [{address: jobs}]", 0, "queue jobs changed")
+	s.run("export", "", 0, "address: jobs\n    expires-after: none")
+	s.run("diff -f -", "queues: [{address: jobs}]", 0)
 }
 
 func TestApplySaysWhatRemainsAfterAFailure(t *testing.T) {
@@ -350,6 +355,22 @@ func TestApplySaysWhatRemainsAfterAFailure(t *testing.T) {
 	request.DryRun = false
 	if _, err := s.node.API().Apply(t.Context(), request); err == nil || !strings.Contains(err.Error(), "changed since the preview") {
 		t.Errorf("an outdated plan: %v", err)
+	}
+
+	// Nor does it cover a backlog that has outgrown its new limit while the question was open.
+	lowered := admin.CreateSubscriptionRequest{Name: "c", Address: "x"}
+	lowered.Limits.MaxMessages = 1
+	request = admin.ApplyRequest{DryRun: true}
+	request.Manifest.Sections = []string{admin.SectionSubscriptions}
+	request.Manifest.Subscriptions = []admin.CreateSubscriptionRequest{lowered}
+	if preview, err = s.node.API().Apply(t.Context(), request); err != nil {
+		t.Fatal(err)
+	}
+	s.run("pub x order --count 5", "", 0)
+	request.Plan = preview.Plan
+	request.DryRun = false
+	if _, err := s.node.API().Apply(t.Context(), request); err == nil || !strings.Contains(err.Error(), "changed since the preview") {
+		t.Errorf("a plan that has begun to drop messages: %v", err)
 	}
 
 	_, example, _ := strings.Cut(s.run("apply --help", "", 0), "administrator.\n\n")

@@ -236,11 +236,30 @@ func (p *plan) run(ctx context.Context) error {
 	return nil
 }
 
-// fingerprint identifies the changes. It leaves out their losses, whose numbers change with the traffic.
+// fingerprint identifies the changes, and what loses messages by them. It leaves out how many, which changes with the traffic.
 func (p *plan) fingerprint() string {
 	hash := sha256.New()
 	for _, c := range p.changes {
 		fmt.Fprintf(hash, "%q %q %q %q %q\n", c.Kind, c.Name, c.Owner, c.Action, c.Fields)
+	}
+	effect := &p.result.Effect
+	for _, s := range effect.Subscriptions {
+		if mayLose := s.Drops > 0 || s.Expires || s.Error != ""; mayLose {
+			fmt.Fprintf(hash, "backlog %q %q %t\n", s.Name, s.Owner, s.Expires)
+		}
+	}
+	for _, h := range effect.Retention {
+		if mayLose := h.Drops > 0 || h.Error != ""; mayLose {
+			fmt.Fprintf(hash, "history %q\n", h.Pattern)
+		}
+	}
+	for _, q := range effect.OrphanedQueues {
+		fmt.Fprintf(hash, "queue %q\n", q.Address)
+	}
+	for _, d := range effect.DeadLetters {
+		if d.To == "" {
+			fmt.Fprintf(hash, "dead letters %q %q\n", d.Name, d.Owner)
+		}
 	}
 	return hex.EncodeToString(hash.Sum(nil)[:8])
 }

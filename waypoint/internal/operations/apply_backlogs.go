@@ -269,8 +269,9 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	}
 	operator := wanted.Limits.Or(lasting)
 	if s != nil {
-		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits {
-			operator = before // as in an export
+		// An export must apply without a change. It lists only the queues that have an operator's limits.
+		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits && isConfigured(s) {
+			operator = before
 		}
 		b.setLimits(at, s, operator)
 		return
