@@ -24,10 +24,11 @@ type Client struct {
 	close      func() error
 
 	ids messageIDs
-	// relay sends the messages of Publish, and calls sends requests and replies. They are separate so that stored messages
-	// that wait for a quorum cannot hold up calls, which need none.
+	// relay sends the messages of Publish, calls those of Request, and answers those of Reply. They are separate so that stored
+	// messages that wait for a quorum cannot hold up calls, which need none, and requests cannot hold up the replies they wait for.
 	relay   *Publisher
 	calls   *Publisher
+	answers *Publisher
 	replies replyRouter
 
 	mu        sync.Mutex
@@ -69,8 +70,11 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 	c.replies.init(c)
 	c.relay = newPublisher(c, "", PublisherOptions{})
 	c.calls = newPublisher(c, "", PublisherOptions{})
+	c.calls.outbox.sendsOnce = true
+	c.answers = newPublisher(c, "", PublisherOptions{})
 	go c.relay.run(nil)
 	go c.calls.run(nil)
+	go c.answers.run(nil)
 	go c.supervise(first.conn, first.err)
 	return c, nil
 }
@@ -92,7 +96,7 @@ func (c *Client) Close() error { return c.close() }
 func (c *Client) closeAll() error {
 	c.mu.Lock()
 	c.closing = true
-	closers := slices.AppendSeq([]io.Closer{c.relay, c.calls}, maps.Keys(c.closers))
+	closers := slices.AppendSeq([]io.Closer{c.relay, c.calls, c.answers}, maps.Keys(c.closers))
 	c.mu.Unlock()
 	errs := make([]error, len(closers))
 	var wg sync.WaitGroup

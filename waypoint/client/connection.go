@@ -4,10 +4,12 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"net"
 	"sync"
 	"sync/atomic"
 	"time"
+	"unicode/utf8"
 
 	goamqp "github.com/Azure/go-amqp"
 
@@ -169,6 +171,21 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 		}()
 		return nil, waitError(ctx, errors.New(c.node.url+" has not answered; it may lack a quorum"))
 	}
+}
+
+// maxTextBytes keeps an attach within a frame. The node's bounds for addresses, names and selectors are lower.
+const maxTextBytes = 8 << 10
+
+// checkText refuses a text that cannot be sent in an attach. go-amqp would close the connection for it, with all other links.
+// That would look like an outage, so the client would try again and again.
+func checkText(field, text string) error {
+	switch {
+	case len(text) > maxTextBytes:
+		return fmt.Errorf("%s has %d bytes, which no node accepts; shorten it", field, len(text))
+	case !utf8.ValidString(text):
+		return fmt.Errorf("%s is %q; use valid UTF-8", field, text)
+	}
+	return nil
 }
 
 func (l *link) openReceiver(address string, o goamqp.ReceiverOptions) (err error) {

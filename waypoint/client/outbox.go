@@ -65,6 +65,9 @@ type outbox struct {
 	address string
 	timeout time.Duration
 	outage  func() error // why the client has no connection, or nil
+	// sendsOnce makes a message fail instead of being sent again when it may have reached the node. It is for requests, which
+	// nothing deduplicates on their way to a direct responder.
+	sendsOnce bool
 
 	// window bounds both messages and bytes: a message weighs its size, but at least minWeight.
 	window    *semaphore.Weighted
@@ -201,6 +204,9 @@ func (o *outbox) linkEnded(cause error) {
 	for _, r := range o.snapshotLocked() {
 		r.inDoubt = r.inDoubt || r.inFlight
 		r.inFlight = false
+		if r.inDoubt && o.sendsOnce {
+			o.finishLocked(r, cause)
+		}
 	}
 	o.next = o.pending.Front()
 	o.obstacle = cause

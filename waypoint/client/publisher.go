@@ -89,6 +89,9 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 	case o.Window < 0:
 		return nil, fmt.Errorf("PublisherOptions.Window is %d; use a positive number, or 0 for the default", o.Window)
 	}
+	if err := checkText("the address", address); err != nil {
+		return nil, err
+	}
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	p := newPublisher(c, address, o)
@@ -263,6 +266,8 @@ const lateOutcomeWait = time.Second
 func (p *Publisher) sendOn(l *link) error {
 	stop := context.AfterFunc(p.ctx, func() { l.end(context.Cause(p.ctx)) })
 	defer stop()
+	// A send that waits for the session's window ignores its context. Only the end of the session interrupts it.
+	context.AfterFunc(l.ctx, l.discard)
 	outcomesCtx, stopOutcomes := context.WithCancel(context.Background())
 	defer stopOutcomes()
 	var outcomes sync.WaitGroup
@@ -293,7 +298,6 @@ func (p *Publisher) sendOn(l *link) error {
 			p.outbox.finish(r, convertError(err))
 		}
 	}
-	l.discard()
 	timer := time.AfterFunc(lateOutcomeWait, stopOutcomes)
 	defer timer.Stop()
 	outcomes.Wait()

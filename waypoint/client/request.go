@@ -16,7 +16,7 @@ import (
 // none. On a queue it waits for a responder. On a topic every subscriber gets it, and the first reply counts.
 //
 // The reply address ends with the connection. So a failover fails the requests that are waiting, with a temporary error that
-// matches [ErrOutcomeUnknown]. Repeat them if they are safe to run twice.
+// matches [ErrOutcomeUnknown]. Repeat them if they are safe to run twice; the client never does.
 func (c *Client) Request(ctx context.Context, address string, m Message) (*Delivery, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
@@ -92,7 +92,7 @@ func (d *Delivery) Reply(ctx context.Context, m Message) error {
 		if out.Properties.CorrelationID == nil {
 			out.Properties.CorrelationID = d.Raw.Properties.MessageID
 		}
-		err = d.client.calls.publish(ctx, out)
+		err = d.client.answers.publish(ctx, out)
 	}
 	if err != nil {
 		return fmt.Errorf("reply: %w", err)

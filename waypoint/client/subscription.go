@@ -83,7 +83,13 @@ func (s *Subscription) validate() error {
 	case s.StopAfter < 0:
 		return fmt.Errorf("Subscription.StopAfter is %d; use a positive number, or 0 to continue", s.StopAfter)
 	}
-	return s.Limits.validate()
+	return cmp.Or(
+		checkText("Subscription.Address", s.Address),
+		checkText("Subscription.Durable", s.Durable),
+		checkText("Subscription.Selector", s.Selector),
+		checkText("Limits.Overflow", string(s.Limits.Overflow)),
+		s.Limits.validate(),
+	)
 }
 
 // isReplay reports whether s reads retained messages without a durable subscription.

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"reflect"
 	"strings"
 	"testing"
@@ -168,4 +169,66 @@ func TestFailoverFailsAWaitingRequestButNotTheNext(t *testing.T) {
 	go request(2)
 	check(t, f.receive(responder, "2").Reply(f.ctx, numbered(2)))
 	check(t, <-results)
+}
+
+// linkCredit is the number of messages that a link can have without an outcome, at the node and in the client.
+const linkCredit = 1000
+
+// startRequests starts n requests of c, and receives them with c too. It returns the last one, and a channel for the results.
+// They go to several addresses, because the node refunds the credit of an address that has a quarter of it for long.
+func (f *fixture) startRequests(ctx context.Context, c *client.Client, prefix string, n int) (last *client.Delivery, results chan error) {
+	const perAddress = linkCredit / 5
+	results = make(chan error, n)
+	for left := n; left > 0; left -= perAddress {
+		address := fmt.Sprint(prefix, left)
+		responder := f.subscribe(c, client.Subscription{Address: address, Prefetch: linkCredit})
+		for range min(left, perAddress) {
+			go func() {
+				_, err := c.Request(ctx, address, numbered(0))
+				results <- err
+			}()
+		}
+		for range min(left, perAddress) {
+			last = f.receive(responder, "0")
+		}
+	}
+	return last, results
+}
+
+func TestWaitingRequestsDoNotHoldUpReplies(t *testing.T) {
+	f := begin(t)
+	ctx, cancel := context.WithCancel(f.ctx)
+	defer cancel()
+	last, results := f.startRequests(ctx, f.connect(), "rpc.busy", linkCredit)
+	check(t, last.Reply(f.ctx, numbered(1)))
+	check(t, <-results)
+}
+
+func TestRequestIsNotRepeatedWhenAnotherTimesOutWithoutCredit(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	// A canceled request keeps its credit until its responder settles it.
+	ctx, cancel := context.WithCancel(f.ctx)
+	_, canceled := f.startRequests(ctx, c, "rpc.stuck", linkCredit-1)
+	cancel()
+	for range linkCredit - 1 {
+		<-canceled
+	}
+	responder := f.subscribe(c, client.Subscription{Address: "rpc.slow"})
+	running := make(chan error, 1)
+	go func() {
+		_, err := c.Request(f.ctx, "rpc.slow", numbered(1))
+		running <- err
+	}()
+	f.receive(responder, "1")
+
+	// The client can withdraw this request only by ending the link.
+	_, err := c.Request(brief(t), "rpc.slow", numbered(2))
+	wantError(t, err, temporary, "takes no messages")
+
+	go c.Request(f.ctx, "rpc.slow", numbered(3))
+	f.receive(responder, "3")
+	if err := <-running; !errors.Is(err, client.ErrOutcomeUnknown) || !client.IsTemporary(err) {
+		t.Errorf("the running request got %v, want an unknown outcome", err)
+	}
 }
