@@ -85,12 +85,26 @@ func TestOnlyARepeatedGapIsReduced(t *testing.T) {
 		{name: "counters restarted", messages: 7, total: 7, want: 7},
 		{name: "another consumer's", isShared: true, messages: 5, total: 40, want: 5},
 	} {
-		f := gapFilter{isShared: test.isShared}
+		f := gapFilter{keepsAll: test.isShared}
 		f.filter(report(40, 40))
 		f.linkChanged()
 		if g := f.filter(report(test.messages, test.total)); g == nil || g.Messages != test.want {
 			t.Errorf("%s: got %+v, want %d messages", test.name, g, test.want)
 		}
+	}
+}
+
+func TestDroppedMessageDoesNotHoldThePositionOfAReplay(t *testing.T) {
+	r := newReplayCursor()
+	r.track(&Delivery{Sequence: 10})
+	r.settle(10, returned)
+	r.track(&Delivery{Sequence: 20})
+	if got := r.position(); got != 10 {
+		t.Errorf("the position is %d, want that of the retried message", got)
+	}
+	r.track(&Delivery{Sequence: 30, Gap: &Gap{Messages: 2}})
+	if got := r.position(); got != 20 {
+		t.Errorf("after a gap the position is %d, want that of the message that the application still has", got)
 	}
 }
 
@@ -151,7 +165,15 @@ func answer(frame amqp.Frame, onCredit func(channel uint16, flow *amqp.Flow) []b
 	switch p := performative.(type) {
 	case *amqp.Begin:
 		p.RemoteChannel = amqp.Some(frame.Channel)
+		p.IncomingWindow = 0
 	case *amqp.Attach:
+		if p.Role == amqp.RoleSender {
+			// The sender gets credit, but the session's window stays closed.
+			p.Role = amqp.RoleReceiver
+			zero := amqp.Some[uint32](0)
+			credit := amqp.Flow{NextIncomingID: zero, Handle: amqp.Some(p.Handle), DeliveryCount: zero, LinkCredit: amqp.Some[uint32](1)}
+			return amqp.AppendFrame(amqp.AppendFrame(nil, frame.Channel, p), frame.Channel, &credit)
+		}
 		p.Role = amqp.RoleSender
 		p.InitialDeliveryCount = amqp.Some[uint32](0)
 	case *amqp.Flow:
@@ -162,13 +184,53 @@ func answer(frame amqp.Frame, onCredit func(channel uint16, flow *amqp.Flow) []b
 	return amqp.AppendFrame(nil, frame.Channel, performative)
 }
 
-// A node aborts a large message whose publisher is lost. With a prefetch of 1, the credit for it is all that the link has.
-func TestAbortedDeliveryCostsNoCredit(t *testing.T) {
+// connectToScript returns a client of serveScript.
+func connectToScript(t *testing.T, onCredit func(channel uint16, flow *amqp.Flow) []byte) *Client {
+	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer listener.Close()
+	go func() {
+		if nc, err := listener.Accept(); err == nil {
+			serveScript(nc, onCredit)
+		}
+	}()
+	c, err := Connect(t.Context(), "amqp://"+listener.Addr().String(), &Options{IdleTimeout: time.Minute, Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+// A node closes the session's window while a large message waits for a slow receiver or for the store.
+func TestAbortFailsAMessageThatWaitsForTheSessionWindow(t *testing.T) {
+	c := connectToScript(t, func(uint16, *amqp.Flow) []byte { return nil })
+	defer c.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), defaultTimeout/2)
+	defer cancel()
+	p, err := c.NewPublisher(ctx, "large", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	receipt, err := p.PublishAsync(ctx, Message{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	brief, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
+	defer cancel()
+	if err := receipt.Wait(brief); !errors.Is(err, context.DeadlineExceeded) {
+		t.Fatalf("the message does not wait: %v", err)
+	}
+	p.Abort()
+	if err := receipt.Wait(ctx); !errors.Is(err, ErrClosed) {
+		t.Errorf("got %v, want ErrClosed", err)
+	}
+}
+
+// A node aborts a large message whose publisher is lost. With a prefetch of 1, the credit for it is all that the link has.
+func TestAbortedDeliveryCostsNoCredit(t *testing.T) {
 	var sent uint32
 	onCredit := func(channel uint16, flow *amqp.Flow) (frames []byte) {
 		if flow.DeliveryCount.Value+flow.LinkCredit.Value <= sent {
@@ -184,20 +246,11 @@ func TestAbortedDeliveryCostsNoCredit(t *testing.T) {
 		sent++
 		return frames
 	}
-	go func() {
-		if nc, err := listener.Accept(); err == nil {
-			serveScript(nc, onCredit)
-		}
-	}()
-
+	c := connectToScript(t, onCredit)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
-	c, err := Connect(ctx, "amqp://"+listener.Addr().String(), &Options{IdleTimeout: time.Minute, Logger: slog.New(slog.DiscardHandler)})
-	if err != nil {
-		t.Fatal(err)
-	}
 	var bodies []string
-	err = c.Consume(ctx, Subscription{Address: "large", Prefetch: 1, StopAfter: 1}, func(d *Delivery) error {
+	err := c.Consume(ctx, Subscription{Address: "large", Prefetch: 1, StopAfter: 1}, func(d *Delivery) error {
 		bodies = append(bodies, string(d.Body))
 		return nil
 	})

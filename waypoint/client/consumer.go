@@ -5,6 +5,7 @@ package client
 // more than its prefetch.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,8 +34,10 @@ type Consumer struct {
 	newest atomic.Pointer[link] // it may have ended
 	// attached signals that newest has changed.
 	attached chan struct{}
-	// lastSequence is that of the latest delivery. A replay resumes after it.
-	lastSequence atomic.Uint64
+	// replay is nil unless the subscription is a replay.
+	replay *replayCursor
+	// recreated is set from when a new link has had to create the durable subscription, until a gap has reported that.
+	recreated atomic.Bool
 
 	// turn is held by the goroutine that is in Receive or Close. It guards the fields below.
 	turn      chan struct{}
@@ -58,6 +61,9 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 		client: c, subscription: s, created: time.Now(),
 		stopped: make(chan struct{}), attached: make(chan struct{}, 1), turn: make(chan struct{}, 1),
 	}
+	if s.isReplay() {
+		consumer.replay = newReplayCursor()
+	}
 	l, err := c.attach(ctx, isOutage, consumer.open)
 	if err != nil {
 		return nil, fmt.Errorf("subscribe to %s: %w", s.Address, err)
@@ -67,7 +73,7 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 	consumer.close = sync.OnceValue(consumer.leave)
 	consumer.newest.Store(l)
 	consumer.reading = l
-	consumer.gaps.isShared = s.hasOtherConsumers()
+	consumer.gaps.keepsAll = s.hasOtherConsumers() || s.isReplay()
 	go consumer.keepAttached(l)
 	if err := c.adopt(consumer); err != nil {
 		consumer.Close()
@@ -78,12 +84,15 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 
 func (c *Consumer) open(l *link) error {
 	s := c.subscription
-	// A replay leaves nothing behind at the cluster, so the client remembers the position.
-	switch last := c.lastSequence.Load(); {
-	case !s.isReplay():
-	case last > 0:
-		s.Start = AtSequence(last + 1)
-	case s.Start.isRelative && c.newest.Load() != nil:
+	switch isFirstLink := c.newest.Load() == nil; {
+	case isFirstLink:
+	case s.Durable != "":
+		// The node says whether a link has created its subscription only in answer to a position.
+		s.Start = cmp.Or(s.Start, Latest())
+	case c.replay == nil:
+	case c.replay.position() > 0:
+		s.Start = AtSequence(c.replay.position())
+	case s.Start.isRelative:
 		s.Start = Ago(s.Start.ago + time.Since(c.created)) // the same point in time as for the first link
 	}
 	return l.openReceiver(s.Address, s.receiverOptions())
@@ -136,6 +145,11 @@ func (c *Consumer) keepAttached(l *link) {
 		if err != nil {
 			c.cancel(err)
 			return
+		}
+		if _, hasCreated := l.receiver.Properties()[propStart]; hasCreated && c.subscription.Durable != "" {
+			c.client.options.Logger.Warn("posthouse: a subscription was removed or has expired during the outage; it was created again",
+				"subscription", c.subscription.Durable)
+			c.recreated.Store(true)
 		}
 		c.newest.Store(l)
 		select {
@@ -227,6 +241,9 @@ func (c *Consumer) awaitNextLink(ctx context.Context) {
 	c.reading = c.newest.Load()
 	c.fetching = 0
 	c.gaps.linkChanged()
+	if c.replay != nil {
+		c.replay.linkChanged()
+	}
 }
 
 // admit returns the delivery of a message from fetch, or nil if there is none that the application should start on.
@@ -239,7 +256,8 @@ func (c *Consumer) admit(disguised *goamqp.Message) *Delivery {
 		return nil
 	}
 	// A direct message exists nowhere else, so it is delivered in any case.
-	if isStored := d.Sequence > 0; isStored {
+	isStored := d.Sequence > 0
+	if isStored {
 		switch {
 		case !c.reading.isOpen():
 			// It was prefetched and cannot be acknowledged. The cluster delivers it again, perhaps to another consumer.
@@ -249,9 +267,15 @@ func (c *Consumer) admit(disguised *goamqp.Message) *Delivery {
 			_ = d.Release() // if that fails, the link has ended, which releases it too
 			return nil
 		}
-		c.lastSequence.Store(max(d.Sequence, c.lastSequence.Load()))
 	}
-	d.Gap = c.gaps.filter(d)
+	if c.recreated.Swap(false) {
+		d.Gap = c.gaps.restart(d)
+	} else {
+		d.Gap = c.gaps.filter(d)
+	}
+	if isStored && c.replay != nil {
+		c.replay.track(d)
+	}
 	c.delivered++
 	return d
 }

@@ -40,6 +40,7 @@ type Delivery struct {
 	client    *Client
 	link      *link
 	disguised *goamqp.Message // what go-amqp has received, and needs for settling
+	replay    *replayCursor   // nil unless the consumer is a replay
 	settled   atomic.Bool
 }
 
@@ -103,18 +104,18 @@ func deadLetterOf(annotations goamqp.Annotations) *DeadLetter {
 }
 
 // Ack acknowledges the message, which removes it from the backlog. It also acknowledges the delivery's gap.
-func (d *Delivery) Ack() error { return d.settle(d.link.receiver.AcceptMessage) }
+func (d *Delivery) Ack() error { return d.settle(finished, d.link.receiver.AcceptMessage) }
 
 // Retry reports that processing has failed. A stored message is delivered again after [Limits.RedeliveryDelay], and the
 // failure counts toward [Limits.MaxDeliveries].
 func (d *Delivery) Retry() error {
-	return d.settle(func(ctx context.Context, m *goamqp.Message) error {
+	return d.settle(returned, func(ctx context.Context, m *goamqp.Message) error {
 		return d.link.receiver.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true})
 	})
 }
 
 // Release returns the message unprocessed. A stored message is delivered again, and no failure is counted.
-func (d *Delivery) Release() error { return d.settle(d.link.receiver.ReleaseMessage) }
+func (d *Delivery) Release() error { return d.settle(returned, d.link.receiver.ReleaseMessage) }
 
 // Reject reports that the message can never be processed. It moves to the dead-letter queue with the reason, if the policy
 // names one for the address. Otherwise it is dropped.
@@ -125,7 +126,7 @@ func (d *Delivery) Reject(reason string) error {
 	}
 	// go-amqp closes the connection if it cannot encode a string.
 	rejection := &goamqp.Error{Condition: conditionRejected, Description: strings.ToValidUTF8(reason, "?")}
-	return d.settle(func(ctx context.Context, m *goamqp.Message) error {
+	return d.settle(finished, func(ctx context.Context, m *goamqp.Message) error {
 		return d.link.receiver.RejectMessage(ctx, m, rejection)
 	})
 }
@@ -133,13 +134,24 @@ func (d *Delivery) Reject(reason string) error {
 // conditionRejected is the error condition of a message that the application has rejected.
 const conditionRejected = "posthouse:rejected"
 
+// fate is what an outcome does to a stored message.
+type fate int
+
+const (
+	finished fate = iota // it leaves the backlog
+	returned             // it is delivered again
+)
+
 // settle sends an outcome. It fails with ErrSettled or ErrDeliveryLost.
-func (d *Delivery) settle(send func(context.Context, *goamqp.Message) error) error {
+func (d *Delivery) settle(f fate, send func(context.Context, *goamqp.Message) error) error {
 	if d.settled.Swap(true) {
 		return ErrSettled
 	}
 	if !d.link.isOpen() || send(context.Background(), d.disguised) != nil {
 		return ErrDeliveryLost
+	}
+	if d.replay != nil {
+		d.replay.settle(d.Sequence, f)
 	}
 	return nil
 }

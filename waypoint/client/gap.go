@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -47,6 +48,7 @@ const (
 	CauseRecovered     Cause = "recovered"       // the cluster was recovered from one node
 	CauseRestored      Cause = "restored"        // the cluster was restored from a backup
 	CauseDisconnected  Cause = "disconnected"    // it was published while a consumer without a durable subscription reconnected
+	CauseRemoved       Cause = "removed"         // the durable subscription was removed, or expired, while its consumer reconnected
 )
 
 // String describes the gap, as in "42 messages lost (2 expired, 40 max-age)".
@@ -104,9 +106,9 @@ func GapOf(m *goamqp.Message) *Gap {
 // gapFilter makes a consumer's gaps add up across its links. The application does not see a failover, so it could not tell
 // that a new link repeats the drops whose acknowledgement was lost.
 type gapFilter struct {
-	// isShared turns off the removal of repeats. Below the total that this consumer has seen, there can be drops that were
-	// reported only to another consumer, which has crashed.
-	isShared bool
+	// keepsAll turns off the removal of repeats. Below the total that this consumer has seen, there can be drops that were
+	// reported only to another consumer, which has crashed. And each link of a replay has a total of its own.
+	keepsAll bool
 
 	total         uint64 // of the latest gap
 	mayRepeat     bool   // the current link is not the first, and has not reported a gap
@@ -114,7 +116,7 @@ type gapFilter struct {
 }
 
 func (f *gapFilter) linkChanged() {
-	f.mayRepeat = !f.isShared
+	f.mayRepeat = !f.keepsAll
 	f.wasUnattached = true
 }
 
@@ -138,6 +140,14 @@ func (f *gapFilter) filter(d *Delivery) *Gap {
 	if g.Messages == 0 && g.PartitionedUnknown == 0 && g.UnknownCause == "" {
 		return nil
 	}
+	return g
+}
+
+// restart is filter for the first delivery of a subscription that was created again. The old backlog is lost, with its counters.
+func (f *gapFilter) restart(d *Delivery) *Gap {
+	f.total = 0
+	g := cmp.Or(f.filter(d), new(Gap))
+	g.UnknownCause = CauseRemoved
 	return g
 }
 

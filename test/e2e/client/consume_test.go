@@ -246,3 +246,66 @@ func TestMessageThatGoAMQPCannotDecodeIsDelivered(t *testing.T) {
 	}
 	f.receive(consumer, `{"order":7}`)
 }
+
+func TestG04ReplayRepeatsWhatWasNotAcknowledged(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	f.publish(c, "retained.c", 1, 4)
+	slowRetries := client.Limits{RedeliveryDelay: time.Hour, MaxRedeliveryDelay: time.Hour}
+	consumer := f.subscribe(c, client.Subscription{Address: "retained.c", Start: client.Earliest(), Limits: slowRetries})
+	check(t, f.receive(consumer, "1").Ack())
+	check(t, f.receive(consumer, "2").Retry())
+
+	f.reconnect(c)
+	retried := f.receive(consumer, "2")
+	check(t, retried.Ack())
+	unsettled := f.receive(consumer, "3")
+
+	f.reconnect(c)
+	repeated := f.receive(consumer, "3")
+	if !retried.Redelivered || unsettled.Redelivered || !repeated.Redelivered {
+		t.Errorf("Redelivered is %t, %t and %t, want true, false and true", retried.Redelivered, unsettled.Redelivered, repeated.Redelivered)
+	}
+}
+
+func TestG06ConsumerLearnsThatItsSubscriptionWasRemovedDuringAnOutage(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	consumer := f.subscribe(c, client.Subscription{Address: "vanished", Durable: "vanished", Shared: true})
+	f.reconnect(c)
+	f.publish(c, "vanished", 1, 2)
+	if gap := f.receive(consumer, "1").Gap; gap != nil {
+		t.Errorf("the subscription has stayed, but the gap is %v", gap)
+	}
+
+	f.disconnect(c)
+	f.admin("subscription", "rm", "vanished", "--yes")
+	f.proxy.Heal()
+	await(t, "the consumer has attached again", func() bool { return !consumer.AttachedSince().IsZero() })
+	f.publish(c, "vanished", 3, 4)
+	if gap := f.receive(consumer, "3").Gap; gap == nil || gap.UnknownCause != client.CauseRemoved {
+		t.Errorf("the gap is %+v", gap)
+	}
+	if gap := f.receive(consumer, "4").Gap; gap != nil {
+		t.Errorf("the gap is repeated: %v", gap)
+	}
+}
+
+// go-amqp closes the connection if it cannot encode an attach frame.
+func TestTextThatCannotBeSentFailsAlone(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	for _, text := range []string{"\xff", strings.Repeat("x", 100_000)} {
+		_, err := c.NewPublisher(brief(t), text, nil)
+		wantError(t, err, permanent, "the address")
+		for field, s := range map[string]client.Subscription{
+			"Subscription.Address":  {Address: text},
+			"Subscription.Durable":  {Address: "text", Durable: text},
+			"Subscription.Selector": {Address: "text", Selector: text},
+			"Limits.Overflow":       {Address: "text", Durable: "text", Limits: client.Limits{Overflow: client.Overflow(text)}},
+		} {
+			_, err := c.Subscribe(brief(t), s)
+			wantError(t, err, permanent, field)
+		}
+	}
+}

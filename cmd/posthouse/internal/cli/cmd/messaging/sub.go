@@ -265,6 +265,8 @@ func printGap(w io.Writer, g *client.Gap) {
 	case "":
 	case client.CauseDisconnected:
 		fmt.Fprintln(w, "-- messages that were published while reconnecting are missing; --durable NAME would keep them")
+	case client.CauseRemoved:
+		fmt.Fprintln(w, "-- the subscription was removed or expired while reconnecting, so its backlog is missing")
 	default:
 		fmt.Fprintf(w, "-- %s\n", backlog.UnknownGapText(human.Escape(string(g.UnknownCause))))
 	}
