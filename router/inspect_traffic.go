@@ -85,9 +85,7 @@ func (e *connectionEntry) countAddresses(all map[string]*AddressTraffic) {
 			case wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkStream: // an edge's internal links
 				continue
 			}
-			if node := naming.TemporaryOwner(name); node != "" {
-				name = naming.TemporaryPrefix + node
-			}
+			name = naming.Listed(name)
 			a := all[name]
 			if a == nil {
 				a = &AddressTraffic{Address: name}

@@ -39,10 +39,11 @@ var allowedImports = map[string][]string{
 	"router/internal/forward": {
 		"router/auth", "router/model",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
-		"router/internal/calls", "router/internal/naming", "router/internal/usermem", "router/internal/content",
+		"router/internal/calls", "router/internal/naming", "router/internal/usermem", "router/internal/content", "router/internal/unrouted",
 	},
-	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
-	"router/internal/txn":     {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
+	"router/internal/unrouted": {},
+	"router/internal/anycast":  {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
+	"router/internal/txn":      {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
 	"router/internal/bridge": {
 		"router/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil",
 	},

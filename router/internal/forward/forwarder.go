@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/unrouted"
 	"github.com/posthouse/posthouse/router/internal/usermem"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -93,8 +94,10 @@ type Forwarder struct {
 	Table       *Table
 	Temporaries *Temporaries
 	// Budget accounts for the payloads of all connections.
-	Budget  *endpoint.Budget
-	metrics *metrics
+	Budget *endpoint.Budget
+	// Unrouted remembers where the messages without a receiver were sent.
+	Unrouted *unrouted.Log
+	metrics  *metrics
 
 	cfg    Config
 	store  store.Store
@@ -127,6 +130,7 @@ func New(cfg Config) *Forwarder {
 		Table:       newTable(cfg.Node, cfg.Guard, cfg.Memory),
 		Temporaries: &Temporaries{node: cfg.Node, all: map[string]*temporary{}, remote: map[string]map[endpoint.Link]struct{}{}},
 		Budget:      endpoint.NewBudget(cfg.Memory),
+		Unrouted:    &unrouted.Log{},
 		cfg:         cfg,
 		incoming:    incomingStreams{all: map[*Delivery]progress{}},
 
@@ -222,6 +226,7 @@ func (f *Forwarder) Tick(now time.Time) {
 		p.refundStuck(now)
 	}
 	f.Temporaries.expire(now)
+	f.Unrouted.Expire(now)
 	f.sweepDeparted()
 }
 

@@ -183,7 +183,7 @@ func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 	r.p.kept.Add(1)
 	d.retainBuffered(t.memory.Budget)
 	d.Release() // the distributor's reference, which Distribute uses, is now the buffered one
-	d.source.origin = committedOrigin{r.p}
+	d.source.origin = committedOrigin{r}
 	d.source.posting = nil
 	d.source.settled = true
 	d.routing.onEnqueue = true
@@ -306,6 +306,7 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 		case a.Kind == store.Durable:
 			d.chargeStoring(r.p)
 			t.fwd.exemptStored(d)
+			d.routing.storedByCommit = true
 			c.stored = append(c.stored, m)
 		case m.wouldBeReleased():
 			// The publisher already has the outcome accepted, so only a failed commit can report this.
@@ -362,10 +363,14 @@ func (t *Posting) Distribute(b *endpoint.Batch) {
 
 // committedOrigin is the origin of a committed message. Its publisher has its outcome already, but lends it a credit
 // until it is distributed, because only credit bounds the messages that wait for the consumers of an anycast address.
-type committedOrigin struct{ p *Publisher }
+type committedOrigin struct{ route *route }
 
-func (o committedOrigin) settle(_ *Delivery, _ outcomeKind, _ *amqp.Error, b *endpoint.Batch) {
-	o.p.link.Grant(1, b)
+func (o committedOrigin) settle(d *Delivery, v outcomeKind, _ *amqp.Error, b *endpoint.Batch) {
+	// v covers only the direct copies.
+	if v == noReceiver && !d.routing.storedByCommit {
+		o.route.countUnrouted()
+	}
+	o.route.p.link.Grant(1, b)
 }
 
 func (committedOrigin) outcomeUnknown(bool) {}

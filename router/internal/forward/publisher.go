@@ -45,6 +45,7 @@ type Publisher struct {
 	calls             *calls.Counter      // of the link's connection; may be nil
 	conn              uint64              // see PublisherOptions.Conn
 	client            selector.ClientHash // an edge sends its own with each message
+	containerID       string              // of the link's connection, which would have to be locked to read it
 
 	producer  *[16]byte // from the link property (producer.go); may be nil
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
@@ -106,7 +107,8 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	}
 	p.access.actor = opts.Actor
 	p.calls = opts.Calls
-	p.client = selector.HashClient(Owner(link.Conn()), link.Conn().Remote().ContainerID)
+	p.containerID = link.Conn().Remote().ContainerID
+	p.client = selector.HashClient(Owner(link.Conn()), p.containerID)
 	if opts.Edge != nil {
 		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
 	} else {

@@ -2,6 +2,8 @@ package forward
 
 import (
 	"cmp"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -105,6 +107,14 @@ func (p *Publisher) routeTo(address string) (r *route, created, taken bool) {
 		p.relay[r.address.Name] = r
 	}
 	return r, created, r.share.take(p.quarter(), time.Now())
+}
+
+// RelayedAddresses returns the addresses to which an anonymous link still has a route: those that it has used since it last
+// dropped its idle routes.
+func (p *Publisher) RelayedAddresses() []string {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Collect(maps.Keys(p.relay))
 }
 
 // payForRouteLocked reports whether the link may keep one more idle route.

@@ -7,7 +7,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -424,7 +426,7 @@ func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.
 		return
 	}
 	if v == noReceiver {
-		r.p.fwd.metrics.unrouted.Inc()
+		r.countUnrouted()
 		// The policy (unrouted) does not apply to temporary and anycast addresses.
 		if r.address.tempOwner == "" && r.address.Balancer() == nil && r.p.fwd.store.Unrouted(r.address.Name) == store.UnroutedAccept {
 			state = amqp.Accepted{}
@@ -435,6 +437,13 @@ func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.
 		state, v = r.brokerOutcome(d, state, v)
 	}
 	r.p.sendOutcome(d, state, v, r.releaseSlot(), b)
+}
+
+// countUnrouted records a message of a client that had no receiver.
+func (r *route) countUnrouted() {
+	r.p.fwd.metrics.unrouted.Inc()
+	address, _ := model.CutWaypointOutput(r.address.Name)
+	r.p.fwd.Unrouted.Add(Owner(r.p.link.Conn()), naming.Listed(address), r.p.containerID, time.Now())
 }
 
 // releaseSlot accounts for a finished message, and reports whether its credit is still to be returned.

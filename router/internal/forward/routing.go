@@ -19,6 +19,8 @@ type routing struct {
 	plan      copyPlan          // set on admission if the message has a delay
 	onEnqueue bool              // receivers' outcomes do not count (pacing.go)
 	atUplink  bool              // the message counts against uplinkWindow
+
+	storedByCommit bool // its transaction gives the message to the store
 }
 
 // copyPlan says when a message's non-durable subscribers get their copies.

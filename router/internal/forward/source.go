@@ -24,7 +24,7 @@ func (s *source) publisher() *Publisher {
 	case *route:
 		return from.p
 	case committedOrigin:
-		return from.p
+		return from.route.p
 	}
 	return nil
 }

@@ -1,0 +1,79 @@
+package router
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/unrouted"
+)
+
+// ListedAddress returns the name under which an address appears in listings. All temporary addresses of a node share one.
+func ListedAddress(address string) string { return naming.Listed(address) }
+
+// AddressUse says that a client's link publishes or subscribes to an address.
+type AddressUse struct {
+	Address string // a result of ListedAddress; a subscriber's may be a pattern
+
+	conn *connectionEntry
+	link *endpoint.LinkInfo
+}
+
+// Publisher reports whether the client is the sender.
+func (u AddressUse) Publisher() bool { return u.link.Role == amqp.RoleReceiver }
+
+// Link returns a snapshot of the link.
+func (u AddressUse) Link() LinkInfo { return describe(u.conn, u.link) }
+
+// AddressUses iterates over the addresses of this node's client links. An anonymous link appears once for each address to
+// which it has recently published. The links of edge routers are left out, because each edge reports its own clients.
+func (r *Router) AddressUses(yield func(AddressUse) bool) {
+	for _, x := range r.connections.from(0) {
+		if x.client.edge != nil {
+			continue
+		}
+		for from, more := (endpoint.LinkPosition{}), true; more; {
+			var links []endpoint.LinkInfo
+			links, from, more = x.conn.Links(from)
+			for i := range links {
+				for _, address := range x.client.listedAddresses(&links[i]) {
+					if !yield(AddressUse{Address: address, conn: x, link: &links[i]}) {
+						return
+					}
+				}
+			}
+		}
+	}
+}
+
+// listedAddresses returns the different addresses that a link uses.
+func (h *clientConn) listedAddresses(l *endpoint.LinkInfo) []string {
+	if address := h.addressOf(l); address != "" {
+		return []string{naming.Listed(address)}
+	}
+	publisher, ok := l.Data.(*forward.Publisher)
+	if !ok {
+		return nil // a transaction's coordinator, or a link that is still attaching
+	}
+	addresses := publisher.RelayedAddresses()
+	for i, address := range addresses {
+		addresses[i] = naming.Listed(address)
+	}
+	slices.Sort(addresses)
+	return slices.Compact(addresses)
+}
+
+// UnroutedEntry counts the messages of one user to one address that had no receiver.
+type UnroutedEntry = unrouted.Entry
+
+// Unrouted returns what this node remembers of its clients' messages that had no receiver, in no particular order.
+func (r *Router) Unrouted() []UnroutedEntry { return r.fwd.Unrouted.Entries() }
+
+// ReachesPatterns reports whether wildcard subscribers can get the messages of a listed address. They get none of a
+// temporary, balanced or closest one.
+func (r *Router) ReachesPatterns(address string) bool {
+	return !strings.HasPrefix(address, naming.TemporaryPrefix) && r.fwd.HasType(address)
+}
