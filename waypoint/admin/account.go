@@ -30,3 +30,53 @@ type ResourceUsage struct {
 	Cap      int64  `json:"cap,omitempty" doc:"The most that this user may hold. Absent if unlimited."`
 	Bound    int64  `json:"bound,omitempty" doc:"The most that all users may hold together. Absent if unlimited."`
 }
+
+// Limit returns the lower of the cap and the shared bound, or 0 if there is neither.
+func (u ResourceUsage) Limit() int64 {
+	if u.Cap == 0 || u.Bound == 0 {
+		return max(u.Cap, u.Bound)
+	}
+	return min(u.Cap, u.Bound)
+}
+
+// Fraction returns how much of Limit the user holds, or 0 if there is no limit.
+func (u ResourceUsage) Fraction() float64 {
+	switch {
+	case u.Limit() == 0:
+		return 0
+	case u.Used < 0:
+		return 1 // an unlimited reservation leaves no room
+	}
+	return float64(u.Used) / float64(u.Limit())
+}
+
+// PathAccounts is the path of Client.Accounts.
+const PathAccounts = "/v1/accounts"
+
+// Accounts summarizes each user that has connected to a running node, owns a subscription or queue, or has caps of its own.
+// It needs no quorum; see Omissions.
+func (c *Client) Accounts(ctx context.Context) (AccountList, error) {
+	return call[AccountList](ctx, c, http.MethodGet, PathAccounts, nil)
+}
+
+// AccountList is the response of Client.Accounts.
+type AccountList struct {
+	Accounts []AccountSummary `json:"accounts" doc:"The user that is nearest to a cap or a shared bound comes first."`
+	Omissions
+}
+
+// AccountSummary holds the main values of an Account.
+type AccountSummary struct {
+	Name          string        `json:"name" doc:"User name."`
+	Connections   uint64        `json:"connections" doc:"Its connections at all nodes."`
+	Links         uint64        `json:"links" doc:"Its links at all nodes."`
+	Subscriptions uint64        `json:"subscriptions" doc:"Its durable subscriptions and created queues."`
+	Fullest       ResourceUsage `json:"fullest,omitzero" doc:"The resource nearest to its limit, except for those of single shards."`
+}
+
+// Consider makes u the fullest resource if it is nearer to its limit than the current one.
+func (a *AccountSummary) Consider(u ResourceUsage) {
+	if u.Fraction() > a.Fullest.Fraction() {
+		a.Fullest = u
+	}
+}

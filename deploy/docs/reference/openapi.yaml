@@ -36,6 +36,203 @@ components:
         - name
         - usage
       type: object
+    AccountList:
+      properties:
+        accounts:
+          description: The user that is nearest to a cap or a shared bound comes first.
+          items:
+            $ref: "#/components/schemas/AccountSummary"
+          type:
+            - array
+            - "null"
+        clusterError:
+          description: Why the durable subscriptions and queues are missing.
+          type: string
+        truncated:
+          description: There were too many entries, and some are missing.
+          type: boolean
+        unreachable:
+          description: Nodes whose clients are missing.
+          items:
+            $ref: "#/components/schemas/Unreachable"
+          type:
+            - array
+            - "null"
+      required:
+        - accounts
+      type: object
+    AccountSummary:
+      properties:
+        connections:
+          description: Its connections at all nodes.
+          format: int64
+          minimum: 0
+          type: integer
+        fullest:
+          $ref: "#/components/schemas/ResourceUsage"
+          description: The resource nearest to its limit, except for those of single shards.
+        links:
+          description: Its links at all nodes.
+          format: int64
+          minimum: 0
+          type: integer
+        name:
+          description: User name.
+          type: string
+        subscriptions:
+          description: Its durable subscriptions and created queues.
+          format: int64
+          minimum: 0
+          type: integer
+      required:
+        - name
+        - connections
+        - links
+        - subscriptions
+      type: object
+    Address:
+      properties:
+        address:
+          description: An address or a pattern. _temp/NODE stands for all temporary addresses of a node.
+          type: string
+        backlogs:
+          description: The queue and the durable subscriptions.
+          items:
+            $ref: "#/components/schemas/SubscriptionSummary"
+          type:
+            - array
+            - "null"
+        clusterError:
+          description: Why the durable subscriptions and queues are missing.
+          type: string
+        lastUnrouted:
+          description: When the last of them was published.
+          format: date-time
+          type: string
+        publisherLinks:
+          description: An anonymous link's counters cover all its addresses.
+          items:
+            $ref: "#/components/schemas/Link"
+          type:
+            - array
+            - "null"
+        publishers:
+          description: Publishing links, including anonymous ones that have recently used the address.
+          format: int64
+          type: integer
+        queue:
+          description: The address has a queue.
+          type: boolean
+        subscriberLinks:
+          description: A pattern's counters cover all its addresses.
+          items:
+            $ref: "#/components/schemas/Link"
+          type:
+            - array
+            - "null"
+        subscribers:
+          description: Receiving links, including those with a matching pattern.
+          format: int64
+          type: integer
+        subscriptions:
+          description: Its queue and durable subscriptions, including those with a matching pattern.
+          format: int64
+          type: integer
+        truncated:
+          description: There were too many entries, and some are missing.
+          type: boolean
+        unreachable:
+          description: Nodes whose clients are missing.
+          items:
+            $ref: "#/components/schemas/Unreachable"
+          type:
+            - array
+            - "null"
+        unrouted:
+          description: Messages that had no receiver, as far as the nodes remember.
+          format: int64
+          minimum: 0
+          type: integer
+        unroutedFrom:
+          description: Who published the messages that had no receiver.
+          items:
+            $ref: "#/components/schemas/UnroutedSource"
+          type:
+            - array
+            - "null"
+      required:
+        - address
+        - publishers
+        - subscribers
+        - subscriptions
+        - unrouted
+      type: object
+    AddressList:
+      properties:
+        clusterError:
+          description: Why the durable subscriptions and queues are missing.
+          type: string
+        matches:
+          description: Number of matches on all pages.
+          format: int64
+          type: integer
+        rows:
+          description: The matches on this page.
+          items:
+            $ref: "#/components/schemas/AddressSummary"
+          type:
+            - array
+            - "null"
+        truncated:
+          description: There were too many entries, and some are missing.
+          type: boolean
+        unreachable:
+          description: Nodes whose clients are missing.
+          items:
+            $ref: "#/components/schemas/Unreachable"
+          type:
+            - array
+            - "null"
+      required:
+        - matches
+        - rows
+      type: object
+    AddressSummary:
+      properties:
+        address:
+          description: An address or a pattern. _temp/NODE stands for all temporary addresses of a node.
+          type: string
+        lastUnrouted:
+          description: When the last of them was published.
+          format: date-time
+          type: string
+        publishers:
+          description: Publishing links, including anonymous ones that have recently used the address.
+          format: int64
+          type: integer
+        queue:
+          description: The address has a queue.
+          type: boolean
+        subscribers:
+          description: Receiving links, including those with a matching pattern.
+          format: int64
+          type: integer
+        subscriptions:
+          description: Its queue and durable subscriptions, including those with a matching pattern.
+          format: int64
+          type: integer
+        unrouted:
+          description: Messages that had no receiver, as far as the nodes remember.
+          format: int64
+          minimum: 0
+          type: integer
+      required:
+        - address
+        - publishers
+        - subscribers
+        - subscriptions
+        - unrouted
+      type: object
     AddressTraffic:
       properties:
         address:
@@ -3608,6 +3805,38 @@ components:
         - node
         - error
       type: object
+    UnroutedSource:
+      properties:
+        containerId:
+          description: The AMQP container ID of the last one, up to 96 bytes.
+          type: string
+        first:
+          description: When the first was published.
+          format: date-time
+          type: string
+        last:
+          description: When the last was published.
+          format: date-time
+          type: string
+        messages:
+          description: Number of messages.
+          format: int64
+          minimum: 0
+          type: integer
+        node:
+          description: The node that the publishers were connected to.
+          type: string
+        user:
+          description: Their user.
+          type: string
+      required:
+        - node
+        - user
+        - containerId
+        - messages
+        - first
+        - last
+      type: object
     UpdateBrokerRequest:
       additionalProperties: false
       properties:
@@ -3914,6 +4143,148 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Check that the node is ready
+      x-role: monitor
+  /v1/accounts:
+    get:
+      description: It lists the users that have connected to a running node, own a subscription or queue, or have caps of their own. get-account has the details.
+      operationId: list-accounts
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/AccountList"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+      summary: List how near each user is to a cap or a shared bound
+      tags:
+        - accounts
+      x-role: monitor
+  /v1/address:
+    get:
+      description: Each list has at most 100 entries, but the counts cover all. An unused address has counts of zero.
+      operationId: get-address
+      parameters:
+        - description: An address or a pattern.
+          explode: false
+          in: query
+          name: address
+          required: true
+          schema:
+            description: An address or a pattern.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Address"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+      summary: Get the publishers, receivers and unrouted messages of an address
+      tags:
+        - address
+      x-role: monitor
+  /v1/addresses:
+    get:
+      description: Addresses whose messages still reach no one come first. A node remembers about 100 unrouted addresses for each user, until a day after the last message. If the list is `truncated`, a narrower search finds the rest.
+      operationId: list-addresses
+      parameters:
+        - description: Words that must each occur in the address. Case is ignored.
+          explode: false
+          in: query
+          name: q
+          schema:
+            description: Words that must each occur in the address. Case is ignored.
+            type: string
+        - description: List only the addresses with messages that had no receiver.
+          explode: false
+          in: query
+          name: unrouted
+          schema:
+            description: List only the addresses with messages that had no receiver.
+            type: boolean
+        - description: Number of matches to skip.
+          explode: false
+          in: query
+          name: offset
+          schema:
+            description: Number of matches to skip.
+            format: int64
+            minimum: 0
+            type: integer
+        - description: "Page size. Default: 50."
+          explode: false
+          in: query
+          name: limit
+          schema:
+            description: "Page size. Default: 50."
+            format: int64
+            maximum: 500
+            minimum: 1
+            type: integer
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/AddressList"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+      summary: Search the addresses that are in use, or whose messages had no receiver
+      tags:
+        - addresses
       x-role: monitor
   /v1/backup:
     post:

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -110,4 +112,35 @@ func (a *Admin) unknownUsers(policy *model.Policy) (names []string) {
 		}
 	}
 	return names
+}
+
+// maxAccountCalls bounds the calls to meta that one call of Accounts has in flight.
+const maxAccountCalls = 8
+
+// Accounts summarizes the users that Usage lists. It leaves out the resources of single nodes and shards.
+func (a *Admin) Accounts(ctx context.Context) (_ []admin.AccountSummary, err error) {
+	defer a.translate(ctx, &err)
+	ctx, cancel := a.readContext(ctx)
+	defer cancel()
+	users, err := a.Usage(ctx)
+	if err != nil {
+		return nil, err
+	}
+	accounts := make([]admin.AccountSummary, len(users))
+	var calls errgroup.Group
+	calls.SetLimit(maxAccountCalls)
+	for i, user := range users {
+		accounts[i] = admin.AccountSummary{Name: user.Name, Subscriptions: user.Subscriptions}
+		calls.Go(func() error {
+			resp, err := callMeta[*pb.AccountResponse](ctx, a, &pb.GetAccountRequest{User: user.Name})
+			for _, u := range resp.GetUsage() {
+				accounts[i].Consider(usageView(u))
+			}
+			return err
+		})
+	}
+	if err := calls.Wait(); err != nil {
+		return nil, err
+	}
+	return accounts, nil
 }

@@ -27,17 +27,7 @@ func (a *Admin) search(ctx context.Context, req admin.SearchRequest,
 	if compare == nil {
 		return result, invalidf("sort: unknown order %q", req.Sort)
 	}
-	snapshot, err := a.index.get(ctx, func(ctx context.Context) (rows []summary, err error) {
-		ctx, cancel := a.readContext(ctx)
-		defer cancel()
-		problems := a.brokerProblems(ctx, usesBacklog)
-		err = a.listEach(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true}, func(i *pb.SubscriptionInfo) {
-			s := subscriptionView(i)
-			problems.explain(&s)
-			rows = append(rows, s.Summary())
-		})
-		return rows, err
-	})
+	snapshot, err := a.index.get(ctx, a.scanSummaries)
 	if err != nil {
 		return result, err
 	}
@@ -66,6 +56,28 @@ func (a *Admin) search(ctx context.Context, req admin.SearchRequest,
 		result.Rows = append(result.Rows, *s)
 	}
 	return result, nil
+}
+
+// Summaries returns all subscriptions and queues, from the snapshot that Search uses. The caller must not modify them.
+func (a *Admin) Summaries(ctx context.Context) (_ []admin.SubscriptionSummary, err error) {
+	defer a.translate(ctx, &err)
+	snapshot, err := a.index.get(ctx, a.scanSummaries)
+	if err != nil {
+		return nil, err
+	}
+	return snapshot.rows, nil
+}
+
+func (a *Admin) scanSummaries(ctx context.Context) (rows []summary, err error) {
+	ctx, cancel := a.readContext(ctx)
+	defer cancel()
+	problems := a.brokerProblems(ctx, usesBacklog)
+	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true}, func(i *pb.SubscriptionInfo) {
+		s := subscriptionView(i)
+		problems.explain(&s)
+		rows = append(rows, s.Summary())
+	})
+	return rows, err
 }
 
 // containsAll reports whether each lower-case word occurs in one of the texts of s.

@@ -25,6 +25,7 @@ func addRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	addPolicyRoutes(api, a)
 	addConnectionRoutes(api, in)
 	addNetworkRoutes(api, in)
+	addUsageRoutes(api, a, in)
 	addUserRoutes(api, a)
 	addGrantRoutes(api, a)
 	addBrokerRoutes(api, a, in)

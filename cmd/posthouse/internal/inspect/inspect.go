@@ -92,6 +92,10 @@ const (
 	opLocalBridges  = "local-bridges"
 	opLocalUsage    = "local-usage"
 
+	opLocalAccounts  = "local-accounts"
+	opLocalAddresses = "local-addresses"
+	opLocalAddress   = "local-address"
+
 	// An edge router does not know the topology, and sends these to its interior router.
 	opNetwork    = "network"
 	opPaths      = "paths"
@@ -135,6 +139,10 @@ func newService(cfg Config) *Service {
 		opLocalBridges:  handlerOf(s.localBridges),
 		opLocalUsage:    handlerOf(s.localUsage),
 		opRates:         handlerOf(s.networkRates),
+
+		opLocalAccounts:  handlerOf(s.localAccounts),
+		opLocalAddresses: handlerOf(s.localAddresses),
+		opLocalAddress:   handlerOf(s.localAddress),
 	}
 	return s
 }

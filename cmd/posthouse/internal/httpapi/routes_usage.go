@@ -1,0 +1,36 @@
+package httpapi
+
+import (
+	"context"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// addUsageRoutes adds the operations that show who uses the addresses and the shared resources.
+func addUsageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
+	route(api, "GET "+admin.PathAddresses, auth.Monitor, operation{
+		id: "list-addresses", summary: "Search the addresses that are in use, or whose messages had no receiver",
+		description: "Addresses whose messages still reach no one come first. A node remembers about 100 unrouted addresses " +
+			"for each user, until a day after the last message. If the list is `truncated`, a narrower search finds the rest.",
+	}, func(ctx context.Context, req admin.ListAddressesRequest) (admin.AddressList, error) {
+		return in.Addresses(ctx, a, req), nil
+	})
+
+	route(api, "GET "+admin.PathAddress, auth.Monitor, operation{
+		id: "get-address", summary: "Get the publishers, receivers and unrouted messages of an address",
+		description: "Each list has at most 100 entries, but the counts cover all. An unused address has counts of zero.",
+	}, func(ctx context.Context, ref admin.AddressRef) (admin.Address, error) {
+		return in.Address(ctx, a, ref)
+	})
+
+	route(api, "GET "+admin.PathAccounts, auth.Monitor, operation{
+		id: "list-accounts", summary: "List how near each user is to a cap or a shared bound",
+		description: "It lists the users that have connected to a running node, own a subscription or queue, or have caps " +
+			"of their own. get-account has the details.",
+	}, func(ctx context.Context, _ struct{}) (admin.AccountList, error) {
+		return in.Accounts(ctx, a), nil
+	})
+}

@@ -1,0 +1,96 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// Paths of addresses. The address is a query parameter, because it may contain slashes.
+const (
+	PathAddresses = "/v1/addresses"
+	PathAddress   = "/v1/address"
+)
+
+// ListAddressesRequest is the request of Client.Addresses.
+type ListAddressesRequest struct {
+	Text     string `json:"-" query:"q" doc:"Words that must each occur in the address. Case is ignored."`
+	Unrouted bool   `json:"-" query:"unrouted" doc:"List only the addresses with messages that had no receiver."`
+	Offset   uint64 `json:"-" query:"offset" doc:"Number of matches to skip."`
+	Limit    uint64 `json:"-" query:"limit" minimum:"1" maximum:"500" doc:"Page size. Default: 50."`
+}
+
+// Addresses returns a page of the addresses and patterns that have a link, a subscription, a queue or unrouted messages.
+// Those whose messages still reach no one come first. It needs no quorum; see Omissions.
+func (c *Client) Addresses(ctx context.Context, req ListAddressesRequest) (AddressList, error) {
+	return call[AddressList](ctx, c, http.MethodGet, PathAddresses, req)
+}
+
+// Omissions says what is missing from a response that combines the data of all nodes and of the cluster.
+type Omissions struct {
+	Unreachable  []Unreachable `json:"unreachable,omitempty" doc:"Nodes whose clients are missing."`
+	ClusterError string        `json:"clusterError,omitempty" doc:"Why the durable subscriptions and queues are missing."`
+	Truncated    bool          `json:"truncated,omitempty" doc:"There were too many entries, and some are missing."`
+}
+
+// Complete reports whether nothing is missing.
+func (o Omissions) Complete() bool {
+	return len(o.Unreachable) == 0 && o.ClusterError == "" && !o.Truncated
+}
+
+// AddressList is a page of addresses.
+type AddressList struct {
+	Matches int              `json:"matches" doc:"Number of matches on all pages."`
+	Rows    []AddressSummary `json:"rows" doc:"The matches on this page."`
+	Omissions
+}
+
+// AddressSummary counts the users of an address at all nodes.
+type AddressSummary struct {
+	Address       string    `json:"address" doc:"An address or a pattern. _temp/NODE stands for all temporary addresses of a node."`
+	Queue         bool      `json:"queue,omitempty" doc:"The address has a queue."`
+	Publishers    int       `json:"publishers" doc:"Publishing links, including anonymous ones that have recently used the address."`
+	Subscribers   int       `json:"subscribers" doc:"Receiving links, including those with a matching pattern."`
+	Subscriptions int       `json:"subscriptions" doc:"Its queue and durable subscriptions, including those with a matching pattern."`
+	Unrouted      uint64    `json:"unrouted" doc:"Messages that had no receiver, as far as the nodes remember."`
+	LastUnrouted  time.Time `json:"lastUnrouted,omitzero" doc:"When the last of them was published."`
+}
+
+// ReachesNoOne reports whether messages have gone unrouted, and the address still has no receiver.
+func (a AddressSummary) ReachesNoOne() bool {
+	return a.Unrouted > 0 && a.Subscribers == 0 && a.Subscriptions == 0
+}
+
+// AddressRef is the request of Client.Address.
+type AddressRef struct {
+	Address string `json:"-" query:"address" required:"true" doc:"An address or a pattern."`
+}
+
+// Address returns who uses an address. Addresses need not be created, so one that no one uses is not an error.
+// It needs no quorum; see Omissions.
+func (c *Client) Address(ctx context.Context, ref AddressRef) (Address, error) {
+	return call[Address](ctx, c, http.MethodGet, PathAddress, ref)
+}
+
+// MaxAddressRows bounds each list of an Address. Its counts are not bounded.
+const MaxAddressRows = 100
+
+// Address lists the users of an address at all nodes.
+type Address struct {
+	AddressSummary
+	PublisherLinks  []Link                `json:"publisherLinks,omitempty" doc:"An anonymous link's counters cover all its addresses."`
+	SubscriberLinks []Link                `json:"subscriberLinks,omitempty" doc:"A pattern's counters cover all its addresses."`
+	Backlogs        []SubscriptionSummary `json:"backlogs,omitempty" doc:"The queue and the durable subscriptions."`
+	UnroutedFrom    []UnroutedSource      `json:"unroutedFrom,omitempty" doc:"Who published the messages that had no receiver."`
+	Omissions
+}
+
+// UnroutedSource counts the messages of one user at one node that had no receiver.
+type UnroutedSource struct {
+	Node        string    `json:"node" doc:"The node that the publishers were connected to."`
+	User        string    `json:"user" doc:"Their user."`
+	ContainerID string    `json:"containerId" doc:"The AMQP container ID of the last one, up to 96 bytes."`
+	Messages    uint64    `json:"messages" doc:"Number of messages."`
+	First       time.Time `json:"first" doc:"When the first was published."`
+	Last        time.Time `json:"last" doc:"When the last was published."`
+}
