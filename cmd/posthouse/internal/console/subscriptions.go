@@ -20,9 +20,8 @@ const pageSize = 50
 // subscriptionList is the data of subscriptions.html.
 type subscriptionList struct {
 	admin.SearchResult
-	First, Last    uint64 // positions of the rows among the matches, from 1
-	Previous, Next string // URLs; empty at the ends
-	Stale          bool   // the values are from a snapshot that is no longer new
+	Pager pager
+	Stale bool // the values are from a snapshot that is no longer new
 }
 
 func loadSubscriptions(r *request) (any, error) {
@@ -35,13 +34,7 @@ func loadSubscriptions(r *request) (any, error) {
 		Offset: offset, Limit: pageSize,
 	})
 	list := subscriptionList{
-		SearchResult: result, First: offset + 1, Last: offset + uint64(len(result.Rows)), Stale: time.Since(result.Time) > 5*time.Second,
-	}
-	if offset > 0 {
-		list.Previous = r.With("offset", max(min(offset, uint64(result.Matches)), pageSize)-pageSize)
-	}
-	if list.Last < uint64(result.Matches) {
-		list.Next = r.With("offset", list.Last)
+		SearchResult: result, Pager: r.pager(offset, len(result.Rows), result.Matches), Stale: time.Since(result.Time) > 5*time.Second,
 	}
 	return list, err
 }

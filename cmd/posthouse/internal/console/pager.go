@@ -1,0 +1,20 @@
+package console
+
+// pager places a page in a list that the parameter offset moves through.
+type pager struct {
+	First, Last    uint64 // positions of the rows among the matches, from 1
+	Matches        int
+	Previous, Next string // URLs; empty at the ends
+}
+
+func (r *request) pager(offset uint64, rows, matches int) pager {
+	p := pager{First: offset + 1, Last: offset + uint64(rows), Matches: matches}
+	if offset > 0 {
+		// The list may have shrunk, so that it ends before offset.
+		p.Previous = r.With("offset", max(min(offset, uint64(matches)), pageSize)-pageSize)
+	}
+	if p.Last < uint64(matches) {
+		p.Next = r.With("offset", p.Last)
+	}
+	return p
+}
