@@ -15,6 +15,9 @@ import (
 type Delivery struct {
 	Message
 
+	// ID is the ID that the publisher gave the message. Message.ID is empty, so that publishing Message again makes a new
+	// message. With the old ID, the cluster could take it for a duplicate and discard it.
+	ID string
 	// Address is where the message was published. It differs from the subscription's address if that is a pattern.
 	Address string
 	// Sequence rises with each stored message of the address, but not by one. It is 0 for a direct message.
@@ -75,6 +78,9 @@ func newDelivery(c *Client, l *link, disguised *goamqp.Message, address string) 
 	d := &Delivery{Address: address, Attempt: 1, Encoded: encoded, client: c, link: l, disguised: disguised}
 	d.Raw, d.DecodeError = Decode(encoded)
 	d.Message = fromAMQP(d.Raw)
+	if p := d.Raw.Properties; p != nil {
+		d.ID = idText(p.MessageID)
+	}
 	annotations := d.Raw.Annotations
 	if published, ok := annotations[annotationAddress].(string); ok {
 		d.Address = published

@@ -48,7 +48,7 @@ type Message struct {
 	Delay time.Duration
 
 	// Base, if set, supplies the parts of an AMQP message that have no field here, such as its priority or annotations. The
-	// fields above override it. Its contents must not change until the publish has its outcome.
+	// fields above override it. Its contents must not change until the publish has its outcome. Its message-id acts like ID.
 	Base *goamqp.Message
 }
 
@@ -130,7 +130,6 @@ func fromAMQP(raw *goamqp.Message) Message {
 		m.TTL = raw.Header.TTL
 	}
 	if p := raw.Properties; p != nil {
-		m.ID = idText(p.MessageID)
 		m.CorrelationID = idText(p.CorrelationID)
 		m.Subject = textOf(p.Subject)
 		m.ContentType = textOf(p.ContentType)

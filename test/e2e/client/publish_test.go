@@ -29,6 +29,7 @@ func TestMessageArrivesWithAllItsFields(t *testing.T) {
 	d := f.receive(consumer, string(sent.Body))
 	d.Body = nil
 	sent.Body = nil
+	d.Message.ID = d.ID
 	if !reflect.DeepEqual(d.Message, sent) {
 		t.Errorf("received %+v, want %+v", d.Message, sent)
 	}
@@ -47,6 +48,16 @@ func TestRepeatedIDIsStoredOnceAcrossClientsWithOneName(t *testing.T) {
 	}
 	f.receive(consumer, "first")
 	f.receive(consumer, "last")
+}
+
+func TestRepublishedMessageIsNotTakenForADuplicate(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	consumer := f.subscribe(c, client.Subscription{Address: "republished", Queue: true})
+	check(t, c.Publish(f.ctx, "republished", numbered(1)))
+	check(t, c.Publish(f.ctx, "republished", f.receive(consumer, "1").Message))
+	check(t, c.Publish(f.ctx, "republished", numbered(2)))
+	f.receive(consumer, "1")
 }
 
 func TestCallerMayReuseTheBodyOfAMessageThatWaitsForAConnection(t *testing.T) {
