@@ -545,7 +545,7 @@ func TestFlowWaitsForTheEndOfADelivery(t *testing.T) {
 }
 
 // Receivers count a delivery at its first frame (Proton) or at its last (go-amqp). Either way, it takes one credit.
-func TestFlowDuringADeliveryKeepsTheCredit(t *testing.T) {
+func TestG14FlowDuringADeliveryKeepsTheCredit(t *testing.T) {
 	for name, flow := range map[string]*amqp.Flow{
 		"counted at the first frame": credits(0, 1, 2),
 		"counted at the last frame":  credits(0, 0, 3),

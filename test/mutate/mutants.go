@@ -25,6 +25,18 @@ var mutants = []mutant{
 		assertion: `but does not get`,
 	},
 	{
+		name: "split-delivery-costs-two-credits", guarantee: "G14",
+		edits: []edit{{"router/endpoint/sender.go", `if s.withinDeliveryLocked() && peerCount == s.count+1 {`, `if false {`}},
+		pkg:   "./router/endpoint", test: "TestG14FlowDuringADeliveryKeepsTheCredit",
+		assertion: `the credit is 1, want 2`,
+	},
+	{
+		name: "application-sees-every-queue", guarantee: "G13",
+		edits: []edit{{"waypoint/internal/operations/owner.go", `return v.user.Check(auth.Receive, address) == nil`, `return true`}},
+		pkg:   "./test/e2e/auth", test: "TestG13ApplicationSeesOnlyItsOwnSubscriptions",
+		assertion: `want the user's subscription and queue`,
+	},
+	{
 		name: "lost-recheck", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `x.search.in(e.list).reconsider(e.key())`, ``}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",

@@ -68,13 +68,13 @@ func (r *BrokerRuleStatus) Problem() string {
 	subject := fmt.Sprintf("the rule %q of broker %q", r.Name, r.Broker)
 	if r.Disabled {
 		// Its bridges may still be stopping.
-		return fmt.Sprintf("%s is disabled (`posthouse broker rule enable %s` starts it)", subject, r.Name)
+		return subject + " is disabled"
 	}
 	for _, b := range r.Bridges {
 		switch {
 		case b.State == "active" || b.State == "no-consumers":
 		case b.LastError == "":
-			return fmt.Sprintf("%s is %s (see `posthouse broker ls`)", subject, b.State)
+			return fmt.Sprintf("%s is %s", subject, b.State)
 		default:
 			return fmt.Sprintf("%s is %s (last error: %s)", subject, b.State, b.LastError)
 		}

@@ -290,7 +290,7 @@ type BlockedReason struct {
 	Since  *time.Time `json:"since,omitempty" doc:"Since when the reason applies."`
 	Until  *time.Time `json:"until,omitempty" doc:"End of a pause. Absent if it lasts until resumed."`
 
-	Command string `json:"command,omitempty" doc:"The command for the remedy that the text ends with."`
+	Command string `json:"command,omitempty" doc:"A command that helps."`
 }
 
 // String returns the reason in words, with the command for its remedy.

@@ -64,3 +64,20 @@ func TestOperatorCanFindReadAndSkipAFailingMessage(t *testing.T) {
 		t.Errorf("after the skip, the consumer got %v", next.ApplicationProperties)
 	}
 }
+
+func TestAdministratorCanEnableTheRuleThatHoldsUpASubscription(t *testing.T) {
+	n := cluster.Start(t, cluster.Options{Nodes: 1}).Nodes[0]
+	subscribe(t, n, "audit", "orders")
+	must(n.Command("broker", "add", "old", "--url", "amqp://127.0.0.1:1"))(t)
+	must(n.Command("broker", "rule", "add", "copy", "--broker", "old", "--mode", "out", "--subscription", "audit"))(t)
+	must(n.Command("broker", "rule", "disable", "copy"))(t)
+
+	b := open(t, n)
+	b.visit("subscription?name=audit")
+	b.see("#why", "is disabled")
+	b.click("Show the broker rules")
+	b.click("Enable copy")
+	b.click("^Enable$")
+	b.see("[role=status]", "Enabled the rule copy")
+	b.until(`() => !document.querySelector('main').innerText.includes('disabled')`)
+}

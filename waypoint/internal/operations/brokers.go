@@ -336,7 +336,11 @@ func holdsUp(rule *model.BrokerRule, s *admin.Subscription) bool {
 func (problems brokerProblems) explain(s *admin.Subscription) {
 	for i := range problems {
 		if rule := &problems[i]; s.Error == "" && s.Deleted == nil && holdsUp(&rule.BrokerRule, s) {
-			s.BlockedReasons = slices.Insert(s.BlockedReasons, 0, admin.BlockedReason{Reason: admin.ReasonBroker, Text: rule.Problem()})
+			reason := admin.BlockedReason{Reason: admin.ReasonBroker, Text: rule.Problem(), Command: "posthouse broker ls"}
+			if rule.Disabled {
+				reason.Command = "posthouse broker rule enable " + rule.Name
+			}
+			s.BlockedReasons = slices.Insert(s.BlockedReasons, 0, reason)
 		}
 	}
 }

@@ -1,6 +1,9 @@
 package console
 
-import "github.com/posthouse/posthouse/waypoint/admin"
+import (
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
 
 // brokerList is the data of brokers.html.
 type brokerList struct {
@@ -44,4 +47,28 @@ func loadBrokers(r *request) (any, error) {
 		list.RulesOf[rule.Broker] = append(list.RulesOf[rule.Broker], rule)
 	}
 	return list, err
+}
+
+var brokerActions = map[string]action{"enable": {preview: previewEnable, run: enable}}
+
+// tryEnable enables the rule that the form names, or only reports the effect.
+func tryEnable(r *request, dryRun bool) (admin.BrokerRuleChange, error) {
+	rule := admin.NameRef{Name: r.Form("rule")}
+	return r.api.UpdateBrokerRule(r.ctx, admin.UpdateBrokerRuleRequest{NameRef: rule, Disabled: new(false), DryRun: dryRun})
+}
+
+func previewEnable(r *request) (*confirmation, error) {
+	change, err := tryEnable(r, true)
+	effects := []string{
+		"starts to move messages between this cluster and the broker " + change.Broker,
+		"on a trial copy of a cluster, this takes or repeats the original cluster's messages",
+	}
+	effects = append(effects, loss.OfBrokerRule(change)...)
+	effects = append(effects, loss.OfUnmatched(change)...)
+	return &confirmation{Question: "Enable the rule " + change.Name + "?", Button: "Enable", Destructive: true, Effects: sentences(effects)}, err
+}
+
+func enable(r *request) (string, error) {
+	change, err := tryEnable(r, false)
+	return "Enabled the rule " + change.Name + ".", err
 }

@@ -73,7 +73,7 @@ var pages = []page{
 	{path: "network", section: "Network", live: true, load: loadNetwork},
 	{path: "addresses", section: "Addresses", live: true, load: loadAddresses},
 	{path: "address", section: "Addresses", live: true, load: loadAddress},
-	{path: "brokers", section: "Brokers", live: true, load: loadBrokers},
+	{path: "brokers", section: "Brokers", live: true, load: loadBrokers, actions: brokerActions},
 	{path: "usage", section: "Usage", load: loadUsage},
 	{path: "account", section: "Usage", load: loadAccount},
 	{path: "policy", section: "Policy", load: loadPolicy, actions: policyActions},

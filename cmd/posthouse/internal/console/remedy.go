@@ -24,9 +24,11 @@ type remedy struct {
 
 // findings returns the blocked reasons of s, with the remedies that the user may use.
 func (r *request) findings(s *admin.Subscription) (all []finding) {
+	var offered []remedy // several reasons often concern the same message
 	for _, reason := range s.BlockedReasons {
-		permitted := slices.DeleteFunc(r.remedies(s, reason), func(m remedy) bool { return r.level < m.level })
-		all = append(all, finding{reason, permitted})
+		remedies := slices.DeleteFunc(r.remedies(s, reason), func(m remedy) bool { return r.level < m.level || slices.Contains(offered, m) })
+		offered = append(offered, remedies...)
+		all = append(all, finding{reason, remedies})
 	}
 	return all
 }
@@ -68,6 +70,10 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 		return append(view, clients)
 	case "not-a-queue":
 		return []remedy{open("Open the policy", pageURL("policy")), action("Delete…", "delete")}
+	case "no-match":
+		return []remedy{open("Show the addresses in use", pageURL("addresses"))}
+	case admin.ReasonBroker:
+		return []remedy{open("Show the broker rules", pageURL("brokers"))}
 	case "dead-letters":
 		return []remedy{open("Show the dead-letter queues", pageURL("dead-letters"))}
 	}

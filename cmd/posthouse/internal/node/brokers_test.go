@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"html"
 	"log/slog"
 	"net/http"
 	"strings"
@@ -38,7 +39,8 @@ func TestCopyOfAClusterHasItsBrokerRulesDisabled(t *testing.T) {
 			}
 		}
 		var overview bytes.Buffer
-		if n.call(http.MethodGet, admin.PathConsole, "", &overview); !strings.Contains(overview.String(), "rule enable spare") {
+		n.call(http.MethodGet, admin.PathConsole, "", &overview)
+		if !strings.Contains(html.UnescapeString(overview.String()), `"spare" of broker "old" is disabled`) {
 			t.Errorf("the console's overview does not name the disabled rule:\n%s", &overview)
 		}
 		stream, err := n.client().Backup(ctx)
