@@ -2,7 +2,7 @@
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 DIST ?= dist
 
-.PHONY: build help packages test test-e2e lint check soak demo fuzz bench bench-compare bench-scale docs
+.PHONY: build help packages test test-e2e lint check soak demo fuzz bench bench-compare bench-scale docs site
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
 help: ## list these targets
@@ -31,6 +31,8 @@ bench-scale: ## rates and memory as backlog, subscriptions and message size grow
 	go -C test/compare run . scale $(ARGS)
 docs: ## regenerate the reference pages in deploy/docs
 	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./cmd/... ./test/docs
+site: ## the documentation site, in ./dist/site; needs mkdocs and mkdocs-material
+	mkdocs build --site-dir $(DIST)/site
 
 .PHONY: image up
 image: ## the container image, posthouse:local
