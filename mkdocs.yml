@@ -28,8 +28,8 @@ extra_css:
 
 plugins:
   - search:
-      # Also split names such as amqp.idle-timeout and posthouse:producer, so that a part finds the whole.
-      separator: '[\s\-.:_/=]+'
+      # Split a name such as amqp.idle-timeout at the dot but not at the hyphen, so that "idle-timeout" finds just that.
+      separator: '[\s.:/=]+'
 
 markdown_extensions:
   - pymdownx.highlight
