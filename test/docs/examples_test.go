@@ -60,7 +60,9 @@ func TestMain(m *testing.M) {
 func TestExamplesRunAndPrintWhatThePagesShow(t *testing.T) {
 	var examples []*example
 	for path, text := range pages(t) {
-		if path != deployGuide { // see TestDeployGuideWorksOnThreeRealNodes
+		// See TestDeployGuideWorksOnThreeRealNodes and TestExamplesRunInPython.
+		hasOwnTest := path == deployGuide || onlyPython.MatchString(path)
+		if !hasOwnTest {
 			examples = append(examples, newExample(t, path, text, inGo))
 		}
 	}

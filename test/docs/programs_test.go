@@ -7,6 +7,7 @@ package docs
 //   - A go or python block is a program if the sentence before it ends with its file name: "Save this as `publish/main.go`:".
 //     A command of the page must run it.
 //   - A command gives the Go program first, and the Python program in a comment: "go run ./publish  # or: python3 publish.py".
+//     The pages in onlyPython have just "python3 publish.py".
 //   - A program's standard output must be exactly what the page shows. A line "..." stands for any number of lines.
 //   - After the comment "<!-- terminal: NAME -->", a program keeps running. Later blocks with the same comment continue its
 //     output, until the line "^C" interrupts it.
@@ -43,10 +44,12 @@ const (
 )
 
 var (
-	programBlock = regexp.MustCompile("(?ms)`([\\w/]+\\.(?:go|py))`:\n\n```(?:go|python)\n(.*?)^```$")
-	goCommand    = regexp.MustCompile(`^go run \./(\S+)(.*?)(?: +# or: python3 (\S+)(.*))?$`)
-	hasFragments = regexp.MustCompile(`^deploy/docs/(clients/go|tutorials/)`)
-	number       = regexp.MustCompile(`\d+`)
+	programBlock  = regexp.MustCompile("(?ms)`([\\w/]+\\.(?:go|py))`:\n\n```(?:go|python)\n(.*?)^```$")
+	goCommand     = regexp.MustCompile(`^go run \./(\S+)(.*?)(?: +# or: python3 (\S+)(.*))?$`)
+	pythonCommand = regexp.MustCompile(`^python3 (\w+\.py.*)$`)
+	onlyPython    = regexp.MustCompile(`^deploy/docs/clients/(python|uamqp)\.md$`)
+	hasFragments  = regexp.MustCompile(`^deploy/docs/(clients/go|tutorials/)`)
+	number        = regexp.MustCompile(`\d+`)
 )
 
 // language chooses between the Go and the Python version of each program.
@@ -78,7 +81,7 @@ func (e *example) addPrograms(page, text string) {
 	for _, m := range programBlock.FindAllStringSubmatch(text, -1) {
 		file, source := m[1], m[2]
 		program, isPython := strings.CutSuffix(file, ".py")
-		command := "# or: python3 " + file
+		command := "python3 " + file
 		if !isPython {
 			program = path.Dir(file)
 			command = "go run ./" + program
@@ -166,7 +169,7 @@ func buildGo(t *testing.T, bin string, examples []*example) {
 }
 
 func (s step) usesProgram() bool {
-	return goCommand.MatchString(s.command) || strings.HasPrefix(s.comment, "terminal: ")
+	return goCommand.MatchString(s.command) || pythonCommand.MatchString(s.command) || strings.HasPrefix(s.comment, "terminal: ")
 }
 
 // programScript returns the script commands for a step that starts a program, or continues its output.
@@ -181,6 +184,8 @@ func (e *example) programScript(s step) string {
 		add("start", quote(python+" "+m[3]+m[4]))
 	case m != nil:
 		add("start", quote(e.binary(m[1])+m[2]))
+	case pythonCommand.MatchString(s.command):
+		add("start", quote(pythonCommand.ReplaceAllString(s.command, python+" $1")))
 	case s.command != "":
 		e.t.Errorf("%s: a terminal can only run the page's programs, not %q", e.name, s.command)
 	}

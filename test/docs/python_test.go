@@ -4,18 +4,21 @@ package docs
 
 import (
 	"os/exec"
+	"strings"
 	"testing"
 )
 
-// TestTutorialsRunInPython follows each tutorial with its Python programs. It also follows the first one with one program in
-// each language, in both directions.
-func TestTutorialsRunInPython(t *testing.T) {
-	if err := exec.Command(python, "-c", "import proton").Run(); err != nil {
-		t.Skipf("Qpid Proton is not installed (Debian: python3-qpid-proton): %v", err)
+// TestExamplesRunInPython follows each tutorial and client page with its Python programs. It also follows the first
+// tutorial with one program in each language, in both directions.
+func TestExamplesRunInPython(t *testing.T) {
+	if err := exec.Command(python, "-c", "import proton, uamqp").Run(); err != nil {
+		t.Skipf("Qpid Proton or uAMQP is not installed (Debian: python3-qpid-proton, python3-uamqp): %v", err)
 	}
 	var examples []*example
-	for path, text := range markdown(t, "deploy/docs/tutorials") {
-		examples = append(examples, newExample(t, path, text, language{"-python", func(string) bool { return true }}))
+	for path, text := range pages(t) {
+		if strings.HasPrefix(path, "deploy/docs/tutorials/") || onlyPython.MatchString(path) {
+			examples = append(examples, newExample(t, path, text, language{"-python", func(string) bool { return true }}))
+		}
 	}
 	const first = "deploy/docs/tutorials/first-message.md"
 	for _, inPython := range []string{"publish", "subscribe"} {
