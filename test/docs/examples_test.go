@@ -114,6 +114,9 @@ type step struct {
 // newExample reads a page. l chooses among its programs.
 func newExample(t *testing.T, path, text string, l language) *example {
 	name := strings.ReplaceAll(strings.TrimPrefix(path, "deploy/docs/"), "/", "-") + l.suffix
+	if path == "deploy/docs/README.md" {
+		name = "home" + l.suffix // otherwise its script would replace that of the project's README
+	}
 	e := &example{t: t, name: name, language: l, free: map[string]string{}, goCode: map[string]string{}}
 	for _, m := range codeBlock.FindAllStringSubmatch(text, -1) {
 		comment := strings.TrimSuffix(strings.TrimPrefix(m[1], "<!-- "), " -->\n")
