@@ -9,6 +9,17 @@ import (
 // It is not idempotent: call it exactly once, where a client or an operator supplies the address.
 func CanonicalAddress(address string) string { return strings.TrimPrefix(address, "/") }
 
+// CutURL returns the path of an address such as amqps://host/orders, with its leading slash. Clients for Azure, such as
+// uAMQP, send every address in that form. Any other address is returned as it is.
+func CutURL(address string) (path string, isURL bool) {
+	if !strings.HasPrefix(address, "amqp://") && !strings.HasPrefix(address, "amqps://") {
+		return address, false
+	}
+	_, afterScheme, _ := strings.Cut(address, "://")
+	_, path, _ = strings.Cut(afterScheme, "/")
+	return "/" + path, true
+}
+
 // foreignPrefixes begin the addresses of RabbitMQ, ActiveMQ and Artemis that name a queue or a topic.
 var foreignPrefixes = [...]string{"/queues/", "/queue/", "/amq/queue/", "/topic/", "queue://", "topic://", "/queue://", "/topic://"}
 
@@ -17,6 +28,9 @@ var foreignPrefixes = [...]string{"/queues/", "/queue/", "/amq/queue/", "/topic/
 //
 // It allows "::", because RabbitMQ's clients can create a queue with that in its name, which operators must be able to manage.
 func CheckPlainAddress(address string) error {
+	if path, isURL := CutURL(address); isURL {
+		return fmt.Errorf("%.200q is a URL, which only clients may use; write %.200q", address, CanonicalAddress(path))
+	}
 	for _, prefix := range foreignPrefixes {
 		if name, ok := strings.CutPrefix(address, prefix); ok {
 			return fmt.Errorf("%.200q is another broker's spelling, which only clients may use; write %.200q", address, name)

@@ -38,6 +38,7 @@ var rabbitPrefixes = [...]struct {
 // ParseAddress returns the meaning of a source address, a target address or the to field of a relayed message. It does not
 // allocate for a plain address.
 func ParseAddress(spelling string) (ClientAddress, *amqp.Error) {
+	spelling, _ = amqp.CutURL(spelling)
 	if hint := unsupportedAddress(spelling); hint != "" {
 		return ClientAddress{}, amqp.Errorf(amqp.ErrCondNotFound, "address %.200q is not supported: %s", spelling, hint)
 	}

@@ -25,6 +25,8 @@ func TestParseAddress(t *testing.T) {
 		"/queue/q":                queue("q"),
 		"/amq/queue/q":            queue("q"),
 		"/topic/a.%23":            topic("a.#"),
+		"amqps://host:5671/a/b":   {Name: "a/b"},
+		"amqp://host/queues/q":    queue("q"),
 		"queue://q":               queue("q"),
 		"/queue://q":              queue("q"),
 		"topic://a%20b":           topic("a%20b"),
@@ -46,7 +48,7 @@ func TestParseAddress(t *testing.T) {
 		"/queues/100%": "%25", "/queues/%ff": "UTF-8", "topic://a.>": "write #", "/queue": "/queues/NAME",
 		"/exchanges/amq.topic/k": "durable subscription", "/exchange/e": "no exchanges",
 		"/management": "admin API", "$management": "admin API", "$cbs": "SASL",
-		"/queues/amq.rabbitmq.reply-to": "dynamic", "temp-queue://x": "dynamic",
+		"/queues/amq.rabbitmq.reply-to": "dynamic", "temp-queue://x": "dynamic", "amqps://host": "no name",
 	} {
 		if _, err := ParseAddress(spelling); err == nil || !strings.Contains(err.Description, hint) {
 			t.Errorf("%q: got %v, want an error with %q", spelling, err, hint)

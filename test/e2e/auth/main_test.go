@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 	initCA(dir)
 	const config = `
 policies:
-  - {pattern: "amqps://127.0.0.1/uamqp.direct", settlement: end-to-end}
+  - {pattern: uamqp.direct, settlement: end-to-end}
   - {pattern: "dlq/#", type: queue}
   - {pattern: "failing/#", dead-letter-address: dlq/all}
 `
