@@ -135,5 +135,6 @@ type Change struct {
 	Action  string        `json:"action" enum:"created,changed,unchanged,deleted" doc:"What happens to it."`
 	Fields  []FieldChange `json:"fields,omitempty" doc:"The fields that differ. Secrets are not shown."`
 	Loss    string        `json:"loss,omitempty" doc:"What the change destroys, apart from the result's effect."`
+	Drops   uint64        `json:"drops,omitempty" doc:"The number of messages in a subscription that is deleted."`
 	Pending bool          `json:"pending,omitempty" doc:"The request failed before this change was confirmed."`
 }

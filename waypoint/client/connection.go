@@ -166,7 +166,7 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 		return nil, convertError(err)
 	case <-ctx.Done():
 		go func() {
-			<-result
+			<-result //nolint:errcheck // the link is discarded whether or not it has attached
 			l.discard()
 		}()
 		return nil, waitError(ctx, errors.New(c.node.url+" has not answered; it may lack a quorum"))

@@ -229,10 +229,10 @@ func (l *Limits) validate() error {
 	for _, f := range l.fields() {
 		switch n := *f.value; {
 		case n < Unlimited:
-			return fmt.Errorf("Limits.%s is negative; use a positive value, 0 for the default, or client.Unlimited", f.field)
+			return fmt.Errorf("the field Limits.%s is negative; use a positive value, 0 for the default, or client.Unlimited", f.field)
 		case n > 0 && n < f.unit:
 			// A plain number such as 3600 compiles, and means nanoseconds.
-			return fmt.Errorf("Limits.%s is %v, which is under 1ms; write a duration such as 12 * time.Hour", f.field, time.Duration(n))
+			return fmt.Errorf("the field Limits.%s is %v, which is under 1ms; write a duration such as 12 * time.Hour", f.field, time.Duration(n))
 		}
 	}
 	return nil

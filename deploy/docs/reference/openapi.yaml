@@ -379,7 +379,7 @@ components:
     BlockedReason:
       properties:
         command:
-          description: The command for the remedy that the text ends with.
+          description: A command that helps.
           type: string
         reason:
           description: A name such as paused or no-credit. The why operation lists them all.
@@ -744,6 +744,11 @@ components:
             - unchanged
             - deleted
           type: string
+        drops:
+          description: The number of messages in a subscription that is deleted.
+          format: int64
+          minimum: 0
+          type: integer
         fields:
           description: The fields that differ. Secrets are not shown.
           items:
@@ -2798,6 +2803,13 @@ components:
         dryRun:
           description: Nothing was changed.
           type: boolean
+        mayPurge:
+          description: Deleted subscriptions with a backlog, whose owners get lower caps.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         orphanedQueues:
           description: Addresses that stop being queues.
           items:

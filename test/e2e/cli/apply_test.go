@@ -379,3 +379,22 @@ func TestApplySaysWhatRemainsAfterAFailure(t *testing.T) {
 	s.run("diff -f -", example, 1, "+ subscription invoices")
 	s.run("diff -f - --api http://127.0.0.1:1", example, 2)
 }
+
+func TestApplyCopesWithSubscriptionsThatOthersHaveDeletedOrTaken(t *testing.T) {
+	t.Parallel()
+	s, _ := newSite(t, cluster.Options{Env: map[string]string{"POSTHOUSE_LIMITS_UNDELETE": "10m"}})
+	const billing = "subscriptions: [{name: billing, address: orders, max-messages: 10}]\n"
+	s.run("apply -f -", billing, 0)
+	s.run("pub orders order --count 3", "", 0)
+	s.run("subscription rm billing", "", 0)
+	s.refuses("apply -f -", "default-user: {max-subscriptions: 1}", 2, "may purge the deleted subscription billing")
+	s.run("apply -f -", billing, 0, "restored with its backlog")
+	s.wantBacklog("billing", 3, 10)
+
+	// A client that takes a listed name keeps no role from changing. Its predecessor is not pruned.
+	s.run("sub other --durable successor --idle 10ms", "", 0)
+	const successor = "{roles: [{name: r}], subscriptions: [{name: successor, address: orders}]}"
+	s.run("diff -f -", successor, 1, "can be applied only in part")
+	s.run("apply -f - --prune --yes", successor, 1, "role r created\n", "has created another subscription")
+	s.wantBacklog("billing", 3, 10)
+}

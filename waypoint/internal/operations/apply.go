@@ -49,6 +49,9 @@ const (
 	stageClaim
 	// stageRemainder sets and creates the rest, which accept what their user's max-bytes leaves.
 	stageRemainder
+	// stageConflict fails if a client has taken the name of a listed subscription. Refusing the whole manifest would let
+	// that client block every change, even the loss of its own roles. The later stages rely on the listed subscriptions.
+	stageConflict
 	// stageBrokerRules replaces the rules in one commit, once their backlogs exist. An address whose rule was missing for
 	// a moment would discard messages.
 	stageBrokerRules
@@ -74,7 +77,8 @@ type plan struct {
 	req      *admin.ApplyRequest
 	manifest *admin.Manifest
 
-	current admin.PolicyDocument // the policy in force
+	current admin.PolicyDocument   // the policy in force
+	deleted []*pb.SubscriptionInfo // the subscriptions that can be restored, oldest first
 
 	// The copy of the state, which planning edits.
 	access *auth.State
@@ -143,6 +147,9 @@ func (p *plan) build(ctx context.Context) (err error) {
 		return err
 	}
 	if p.subs, err = p.a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true}); err != nil {
+		return err
+	}
+	if p.deleted, err = p.a.listAll(ctx, &pb.ListSubscriptionsRequest{Deleted: true, Stats: true, AnyOwner: true}); err != nil {
 		return err
 	}
 	if err := p.planAccess(ctx); err != nil {
@@ -253,6 +260,7 @@ func (p *plan) fingerprint() string {
 			fmt.Fprintf(hash, "history %q\n", h.Pattern)
 		}
 	}
+	fmt.Fprintf(hash, "deleted %q\n", effect.MayPurge)
 	for _, q := range effect.OrphanedQueues {
 		fmt.Fprintf(hash, "queue %q\n", q.Address)
 	}

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/auth"
@@ -67,6 +69,7 @@ type backlogPlan struct {
 	draft      *meta.Draft
 	keepsRules bool // the policy stays as it is
 	existing   map[backlogKey]*pb.SubscriptionInfo
+	restorable map[backlogKey]*pb.SubscriptionInfo // the newest deleted subscription of each name
 	listed     map[backlogKey]bool
 	// claims holds the requests to the draft, by stage. They use up the users' caps, so they are made in that order.
 	claims [numStages][]func()
@@ -77,6 +80,10 @@ func (p *plan) planBacklogs() {
 	b := &backlogPlan{
 		plan: p, draft: meta.NewDraft(p.policy, p.subs), keepsRules: !p.changesPolicy(),
 		existing: map[backlogKey]*pb.SubscriptionInfo{}, listed: map[backlogKey]bool{},
+		restorable: map[backlogKey]*pb.SubscriptionInfo{},
+	}
+	for _, s := range p.deleted {
+		b.restorable[keyOf(s)] = s
 	}
 	for _, s := range p.subs {
 		if s.State != meta.Removing.String() {
@@ -149,18 +156,37 @@ func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptio
 		b.createSubscription(at, create)
 		return
 	}
+	switch conflicts := conflictsOf(s, create); {
+	case len(conflicts) == 0:
+		b.setLimits(at, s, wanted.Limits)
+	case meta.CreatedByOperator(s):
+		for _, conflict := range conflicts {
+			b.check(at, conflict)
+		}
+	default:
+		// The manifest is not at fault; see stageConflict.
+		failure := admin.Errorf(admin.ErrConflict, "a client of %s has created another subscription %q: %v", s.Owner, s.Name, conflicts[0])
+		if b.req.DryRun {
+			b.warnf("the file can be applied only in part: %v", failure)
+		}
+		c := b.recordBacklog(s, nil, subscriptionEntries(create.Address, create.Selector, create.Shared, wanted.Limits))
+		b.schedule(stageConflict, []*admin.Change{c}, func(context.Context) error { return failure })
+	}
+}
+
+// conflictsOf returns the reasons why s cannot become the wanted subscription by a change of its limits.
+func conflictsOf(s *pb.SubscriptionInfo, wanted *pb.CreateSubscriptionRequest) (conflicts []error) {
 	if belongsToOneClient(s) {
-		b.check(at, fmt.Errorf("name: %q belongs to one client, or is not durable; choose another name", s.Name))
-		return
+		return []error{fmt.Errorf("name: %q belongs to one client, or is not durable; choose another name", s.Name)}
 	}
 	for _, field := range diffEntries(
 		subscriptionEntries(s.Address, s.Selector, s.Shared, model.Limits{}),
-		subscriptionEntries(create.Address, create.Selector, create.Shared, model.Limits{}),
+		subscriptionEntries(wanted.Address, wanted.Selector, wanted.Shared, model.Limits{}),
 	) {
-		b.check(at, fmt.Errorf("%s: cannot change from %q to %q without losing the backlog of %q; give the subscription a new name, "+
-			"or remove it first with `posthouse subscription rm`", field.Name, field.From, field.To, s.Name))
+		conflicts = append(conflicts, fmt.Errorf("%s: cannot change from %q to %q without losing the backlog of %q; "+
+			"give the subscription a new name, or remove it first with `posthouse subscription rm`", field.Name, field.From, field.To, s.Name))
 	}
-	b.setLimits(at, s, wanted.Limits)
+	return conflicts
 }
 
 // claimingStage returns the stage of a request that takes more of its user's max-bytes.
@@ -184,8 +210,19 @@ func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscription
 		added.Limits = limits.Encode()
 	})
 	c := b.recordBacklog(added, nil, subscriptionEntries(create.Address, create.Selector, create.Shared, operator))
+	var request proto.Message = create
+	switch old := b.restorable[keyOf(added)]; {
+	case old == nil:
+	case len(conflictsOf(old, create)) == 0 && rpc.Limits(old.OperatorLimits) == operator:
+		// Applying the file again is the natural way to undo a deletion. A new subscription would strand the backlog.
+		request = &pb.UndeleteRequest{Ref: byID(old.Id)}
+		b.warnf("%s was deleted, and is restored with its backlog; for an empty one, use `posthouse subscription purge`", old.Name)
+	case mayHaveBacklog(old):
+		b.warnf("%s starts without the backlog of the deleted subscription with that name; "+
+			"`posthouse subscription undelete --as NAME` can restore that for a short time", old.Name)
+	}
 	b.schedule(when, []*admin.Change{c}, func(ctx context.Context) error {
-		_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, create)
+		_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, request)
 		return naming(added, err)
 	})
 }
@@ -313,6 +350,7 @@ func (p *plan) pruneBacklogs(rules []model.BrokerRule) {
 		}
 		c := p.recordBacklog(s, subscriptionEntries(s.Address, s.Selector, s.Shared, rpc.Limits(s.OperatorLimits)), nil)
 		c.Loss = fmt.Sprintf("deletes the subscription %s with %s", s.Name, messages)
+		c.Drops = s.Stats.GetMessages()
 		p.schedule(stagePrune, []*admin.Change{c}, func(ctx context.Context) error {
 			_, err := p.a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id)})
 			return naming(s, err)

@@ -110,9 +110,29 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 			change.DeadLetters = append(change.DeadLetters, c)
 		}
 	}
+	if change.MayPurge, err = a.purgeable(ctx, from, to); err != nil {
+		return change, err
+	}
 	change.Retention, err = a.retentionChanges(ctx, from, to)
 	return change, err
 }
+
+// purgeable names the deleted subscriptions that have a backlog, and whose owners get lower caps. Meta purges those that
+// exceed the caps.
+func (a *Admin) purgeable(ctx context.Context, from, to *model.Policy) (names []string, err error) {
+	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{Deleted: true, Stats: true, AnyOwner: true}, func(s *pb.SubscriptionInfo) {
+		before := from.CapsFor(s.Owner)
+		after := to.CapsFor(s.Owner)
+		isLower := after.MaxSubscriptions < before.MaxSubscriptions || after.MaxBytes < before.MaxBytes
+		if isLower && mayHaveBacklog(s) {
+			names = append(names, s.Name)
+		}
+	})
+	return names, err
+}
+
+// mayHaveBacklog reports whether s has messages, or its shard has not responded.
+func mayHaveBacklog(s *pb.SubscriptionInfo) bool { return s.Stats == nil || s.Stats.Messages > 0 }
 
 // beginToDiscard returns the patterns whose messages without a receiver are accepted and discarded under the next
 // policy, but not under the current one. "#" stands for the default. Queues are reported one by one, as

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -61,10 +62,9 @@ func (r *request) act() {
 			r.show()
 			return
 		}
-		// The dry run is repeated for the confirmed form. A busy backlog drops a few more messages by then, so only a large
-		// increase needs another confirmation.
+		// The dry run is repeated for the confirmed form, because the backlog may have grown.
 		shown, _ := parseNumber("drops", r.Form("drops"))
-		if confirmed := r.Form("confirm") == "yes" || c.Unneeded; !confirmed || c.Drops > 2*shown {
+		if confirmed := r.Form("confirm") == "yes" || c.Unneeded; !confirmed || loss.ExceedsConfirmed(c.Drops, shown) {
 			c.Repeated = confirmed
 			r.ask(c)
 			return

@@ -98,9 +98,7 @@ func previewPolicy(r *request) (*confirmation, error) {
 		}
 	}
 	c.Effects = []string{"Changes the limits of " + human.Plural(len(p.Subscriptions), "subscription") + "."}
-	for _, s := range p.Subscriptions {
-		c.Drops += s.Drops
-	}
+	c.Drops = loss.PolicyDrops(&p)
 	losses := sentences(loss.OfPolicy(&p))
 	if c.Destructive = len(losses) > 0; !c.Destructive {
 		losses = []string{"Drops no messages from the current backlogs."}

@@ -58,7 +58,7 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 	case "paused":
 		return []remedy{resume}
 	case "suspended":
-		return []remedy{resume, limits}
+		return []remedy{limits, resume}
 	case "poison", "held", "backoff":
 		limits.Label = "Set max-deliveries"
 		return append(view, skip, limits)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -189,7 +190,10 @@ var subscriptionActions = map[string]action{
 		return "Delivery is paused. New messages are still stored.", err
 	}),
 	"resume": onSubscription(nil, func(r *request, s *admin.Subscription) (string, error) {
-		_, err := r.api.Resume(r.ctx, refOf(s))
+		resumed, err := r.api.Resume(r.ctx, refOf(s))
+		if warning := loss.OfResuming(&resumed); warning != "" {
+			return "", admin.Errorf(admin.ErrConflict, "resumed, but %s", warning)
+		}
 		return "Delivery has resumed.", err
 	}),
 	"seek":   onSubscription(previewSeek, seek),

@@ -19,6 +19,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
+// ExceedsConfirmed reports whether an operation that would now drop some messages needs another confirmation. A busy
+// backlog always drops a few more than its preview has shown, so only a large increase counts.
+func ExceedsConfirmed(drops, confirmed uint64) bool { return drops > 2*confirmed }
+
+// PolicyDrops returns the number of messages that a new policy drops from backlogs.
+func PolicyDrops(p *admin.PolicyChange) (drops uint64) {
+	for _, s := range p.Subscriptions {
+		drops += s.Drops
+	}
+	return drops
+}
+
+// OfPurging describes the deleted subscriptions that lower caps may purge. OfPolicy includes them.
+func OfPurging(names []string) (losses []string) {
+	for _, name := range names {
+		losses = append(losses, fmt.Sprintf("may purge the deleted subscription %s, whose backlog can still be restored", name))
+	}
+	return losses
+}
+
 // OfPolicy describes how a new policy drops, discards or strands messages.
 func OfPolicy(p *admin.PolicyChange) (losses []string) {
 	add := func(format string, args ...any) { losses = append(losses, fmt.Sprintf(format, args...)) }
@@ -33,6 +53,7 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 	}
 	losses = append(losses, OfDiscarding(p.Discarding)...)
 	losses = append(losses, OfRetention(p.Retention)...)
+	losses = append(losses, OfPurging(p.MayPurge)...)
 	for _, s := range p.Subscriptions {
 		switch {
 		case s.Error != "":
@@ -188,4 +209,14 @@ func OfUnmatched(change admin.BrokerRuleChange) []string {
 	}
 	return []string{fmt.Sprintf("lets the rule %s discard the broker's messages that no queue or durable subscription of %s "+
 		"gets; a history keeps them only within its limits", change.Name, change.Address)}
+}
+
+// OfResuming warns that a subscription is about to be suspended again. It returns "" if there is room.
+func OfResuming(s *admin.Subscription) string {
+	// max-bytes is reached when the next message does not fit, so a full backlog can be a little below it.
+	const nearlyFull = 0.95
+	if s.Limits.Overflow != model.OverflowSuspend || s.Used() < nearlyFull {
+		return ""
+	}
+	return "the backlog is still at its limit, so new messages will suspend it again and be dropped; consume it, or raise its limits"
 }

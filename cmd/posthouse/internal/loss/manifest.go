@@ -16,3 +16,12 @@ func OfManifest(result *admin.ApplyResult) []string {
 	}
 	return losses
 }
+
+// ManifestDrops returns the number of messages that applying a manifest drops from backlogs, or deletes with them.
+func ManifestDrops(result *admin.ApplyResult) uint64 {
+	drops := PolicyDrops(&result.Effect)
+	for _, change := range result.Changes {
+		drops += change.Drops
+	}
+	return drops
+}

@@ -157,7 +157,7 @@ m.yaml:17:5: subscription "s": is also on line 12; put all its fields in one ent
 m.yaml:18:15: subscription "s": overflow: "drop" is not one of drop-oldest, reject, drop-newest, suspend
 m.yaml:19:46: subscription "fine": max-bytes 1TiB is not allowed
 m.yaml:20:1: queues: takes a list; begin each entry with a dash, or write [] for none
-m.yaml:22:21: role "r": send: YAML anchors, aliases and tags are not supported; write the value out, in quotes if it begins with &, * or !
+m.yaml:22:21: role "r": send: YAML anchors, aliases and tags are not supported; write the value out, and quote a leading &, * or ! character
 m.yaml:24:39: policy "a": dead-letter-address: "b" is not a queue`
 	if got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)

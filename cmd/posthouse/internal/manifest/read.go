@@ -145,7 +145,7 @@ func errUnknown(what, name string, known []string) error {
 func checkPlain(n ast.Node) error {
 	switch n.(type) {
 	case *ast.AnchorNode, *ast.AliasNode, *ast.TagNode:
-		return errors.New("YAML anchors, aliases and tags are not supported; write the value out, in quotes if it begins with &, * or !")
+		return errors.New("YAML anchors, aliases and tags are not supported; write the value out, and quote a leading &, * or ! character")
 	}
 	return nil
 }

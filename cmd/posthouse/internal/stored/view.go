@@ -68,9 +68,9 @@ func Format(body []byte) string {
 	return human.EscapeLines(strings.ReplaceAll(string(body), "\r\n", "\n"))
 }
 
-// IsText reports whether a body is UTF-8 without control characters other than white space.
+// IsText reports whether a body is UTF-8 without ASCII control characters other than white space.
 func IsText(body []byte) bool {
-	return utf8.Valid(body) && !bytes.ContainsFunc(body, func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) })
+	return utf8.Valid(body) && !bytes.ContainsFunc(body, func(r rune) bool { return r < ' ' && !unicode.IsSpace(r) })
 }
 
 // indentsCheaply reports whether body is JSON that stays small when it is indented. Deeply nested JSON grows with the

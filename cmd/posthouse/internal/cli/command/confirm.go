@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 )
 
 // Confirmation guards a command that destroys something. All such commands behave alike:
@@ -21,6 +22,7 @@ import (
 //   - --dry-run prints the preview, and changes nothing.
 //   - --yes proceeds without a preview.
 //   - Otherwise the command lists its losses, if it has any, and asks on the terminal. Without a terminal it fails.
+//   - If it would drop far more messages by the time of the answer, it asks again.
 type Confirmation struct {
 	cmd         *cobra.Command
 	Yes, DryRun bool // the values of --yes and --dry-run
@@ -32,6 +34,11 @@ type Preview struct {
 	Losses []string
 	// Print prints the result of --dry-run.
 	Print func() error
+
+	// Drops is the number of messages that the losses name. Recount, if set, returns that number as it is now. A command
+	// needs them if its request cannot bound what it drops.
+	Drops   uint64
+	Recount func() (uint64, error)
 }
 
 // NewConfirmation adds --yes and --dry-run to cmd.
@@ -60,6 +67,16 @@ func (c *Confirmation) Proceed(getPreview func() (Preview, error)) (ok bool, err
 		return false, exit.Usagef("this command%s\nnothing was changed: not a terminal; pass --yes to confirm", ListLosses(p.Losses))
 	case !terminal.PromptYesNo(terminal.Stdin(c.cmd), c.cmd.ErrOrStderr(), "This command"+ListLosses(p.Losses)+"\nContinue?"):
 		return false, errors.New("nothing was changed")
+	case p.Recount == nil:
+		return true, nil
+	}
+	drops, err := p.Recount()
+	if err != nil {
+		return false, err
+	}
+	if loss.ExceedsConfirmed(drops, p.Drops) {
+		fmt.Fprintln(c.cmd.ErrOrStderr(), "A backlog has grown since the question.")
+		return c.Proceed(getPreview)
 	}
 	return true, nil
 }
@@ -87,7 +104,7 @@ func ListLosses(losses []string) string {
 // PreviewOf returns the preview of a command whose dry run has nothing to show but its losses. result is the JSON
 // output.
 func (env *Env) PreviewOf(result any, losses ...string) Preview {
-	return Preview{losses, func() error {
+	return Preview{Losses: losses, Print: func() error {
 		return output.Print(env.Out, result, func(w io.Writer, _ any) {
 			for _, loss := range losses {
 				fmt.Fprintf(w, "this command %s\n", human.Escape(loss))

@@ -154,8 +154,15 @@ created, the user who applies the file, or the last administrator.
 		var previewed admin.ApplyResult
 		if ok, err := confirm.Proceed(func() (_ command.Preview, err error) {
 			previewed, err = in.send(cmd.Context(), admin.ApplyRequest{DryRun: true})
-			printPreview := func() error { return report(env, cmd, &previewed, printChanges) }
-			return command.Preview{Losses: loss.OfManifest(&previewed), Print: printPreview}, err
+			return command.Preview{
+				Losses: loss.OfManifest(&previewed),
+				Print:  func() error { return report(env, cmd, &previewed, printChanges) },
+				Drops:  loss.ManifestDrops(&previewed),
+				Recount: func() (uint64, error) {
+					now, err := in.send(cmd.Context(), admin.ApplyRequest{DryRun: true})
+					return loss.ManifestDrops(&now), err
+				},
+			}, err
 		}); !ok {
 			return err
 		}

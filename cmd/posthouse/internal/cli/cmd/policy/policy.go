@@ -197,7 +197,15 @@ Lowering a cap does not affect existing subscriptions.`,
 			if len(losses) > 0 {
 				wanted.Version = change.Version // the confirmation does not cover a change that comes after the preview
 			}
-			return command.Preview{Losses: losses, Print: func() error { return reportPolicyChange(env, cmd, &change) }}, err
+			return command.Preview{
+				Losses: losses,
+				Print:  func() error { return reportPolicyChange(env, cmd, &change) },
+				Drops:  loss.PolicyDrops(&change),
+				Recount: func() (uint64, error) {
+					now, err := env.Admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: *wanted, DryRun: true})
+					return loss.PolicyDrops(&now), err
+				},
+			}, err
 		}); !ok {
 			return err
 		}

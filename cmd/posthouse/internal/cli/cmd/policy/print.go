@@ -64,7 +64,7 @@ func printPolicyChange(w io.Writer, change *admin.PolicyChange) {
 	printLimitsChanges(w, change)
 	printOrphanedQueues(w, change)
 	printPendingDeadLetters(w, change)
-	for _, text := range slices.Concat(loss.OfDiscarding(change.Discarding), loss.OfRetention(change.Retention)) {
+	for _, text := range slices.Concat(loss.OfDiscarding(change.Discarding), loss.OfRetention(change.Retention), loss.OfPurging(change.MayPurge)) {
 		fmt.Fprintln(w, "this change", human.Escape(text))
 	}
 	text := "policy applied, version %s\n"

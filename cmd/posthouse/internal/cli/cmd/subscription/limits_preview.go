@@ -14,13 +14,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// limitsLosses describes how a change of limits drops messages or removes the subscription.
-func limitsLosses(p admin.LimitsPreview) []string {
-	var dropped admin.Amount
+// totalDrops adds up the drops of all causes.
+func totalDrops(p admin.LimitsPreview) (dropped admin.Amount) {
 	for _, amount := range p.Drops {
 		dropped.Messages += amount.Messages
 		dropped.Bytes += amount.Bytes
 	}
+	return dropped
+}
+
+// limitsLosses describes how a change of limits drops messages or removes the subscription.
+func limitsLosses(p admin.LimitsPreview) []string {
+	dropped := totalDrops(p)
 	switch {
 	case p.Expires:
 		return []string{fmt.Sprintf("removes %s, which has had no subscriber for %s", p.Name, model.FormatDuration(p.After.ExpiresAfter()))}

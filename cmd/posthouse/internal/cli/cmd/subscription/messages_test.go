@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/clitest"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -18,6 +19,7 @@ func TestSubscriptionOperations(t *testing.T) {
 		Message: json.RawMessage(`{"body":"x"}`), Text: `body="x"`},
 		{Seq: 9, Stored: stored, Size: 10, State: "waiting", Text: "body=5\x1b", Message: json.RawMessage("{}")}}
 	s := admin.Subscription{Name: "billing", Messages: 1234, Bytes: 3 << 20, InFlight: 5, Head: 99}
+	full := admin.Subscription{Messages: 5, Limits: model.Limits{MaxMessages: 5, Overflow: model.OverflowSuspend}}
 	paused := s
 	paused.BlockedReasons = []admin.BlockedReason{{Reason: "paused", Text: "paused by an operator"}, {Reason: "no-link", Text: "nobody"}}
 	until := time.Date(2026, 2, 3, 4, 15, 6, 0, time.Local)
@@ -38,6 +40,7 @@ func TestSubscriptionOperations(t *testing.T) {
 		"GET /v1/subscriptions/billing/export?at=7&count=1&offset=6":     admin.ExportPage{Parts: []admin.MessagePart{rest}},
 		"GET /v1/subscriptions/billing/messages?count=1&selector=x":      admin.Messages{Next: 8, Searched: 5},
 		"GET /v1/subscriptions/billing/messages?at=8&count=1&selector=x": admin.Messages{Messages: messages[1:], Next: 10, Searched: 2},
+		"POST /v1/subscriptions/full/resume":                             full,
 		"GET /v1/subscriptions/empty/messages?count=10":                  admin.Messages{},
 		"DELETE /v1/subscriptions/billing/messages/7":                    admin.DropResult{Name: "billing", Messages: 1},
 		"DELETE /v1/subscriptions/billing/messages/8":                    admin.DropResult{Name: "billing", NotFound: true},
@@ -82,6 +85,7 @@ func TestSubscriptionOperations(t *testing.T) {
 		"pause a while":   {Args: []string{"pause", "billing", "--until", "30m"}, Want: []string{"billing: paused by an operator\n"}},
 		"pause how":       {Args: []string{"pause", "billing", "--until", "soon"}, Code: exit.Usage, Want: []string{`"soon" is neither a time`}},
 		"resume":          {Args: []string{"resume", "billing"}, Want: []string{"billing: not paused\n"}},
+		"resume full":     {Args: []string{"resume", "full"}, Want: []string{"still at its limit"}},
 		"ls deleted": {Args: []string{"ls", "--deleted"},
 			Want: []string{"billing  77", "2026-02-03 04:05:06  2026-02-03 04:15:06  unsubscribed\n"}},
 		"undelete":     {Args: []string{"undelete", "billing"}, Want: []string{"restored billing on orders with 5 messages\n"}},

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -76,4 +77,7 @@ func printPauseState(w io.Writer, s admin.Subscription) {
 		}
 	}
 	fmt.Fprintf(w, "%s: %s\n", human.Escape(s.Name), human.Escape(text))
+	if warning := loss.OfResuming(&s); warning != "" {
+		fmt.Fprintln(w, "warning:", warning)
+	}
 }

@@ -105,8 +105,10 @@ it as a topic at once, set type: topic in the policy.`,
 			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
 			request.ID = s.ID // the confirmation is for this queue, even if another takes its address
 			return command.Preview{
-				Losses: []string{"removes " + describe(&s)},
-				Print:  func() error { return env.Out.Printf(s, "would remove %s\n", describe(&s)) },
+				Losses:  []string{"removes " + describe(&s)},
+				Print:   func() error { return env.Out.Printf(s, "would remove %s\n", describe(&s)) },
+				Drops:   s.Messages,
+				Recount: recountDeletion(cmd.Context(), env, request),
 			}, err
 		}); !ok {
 			return err

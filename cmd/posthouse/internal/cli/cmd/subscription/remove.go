@@ -1,6 +1,7 @@
 package subscription
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"time"
@@ -41,6 +42,8 @@ backlog requires --now. The command asks before it removes anything that cannot 
 			if now || s.DeletedUntil == nil {
 				p.Losses = []string{"permanently removes " + what}
 				request.ID = s.ID // the confirmation is for this subscription, even if another takes its name
+				p.Drops = s.Messages
+				p.Recount = recountDeletion(cmd.Context(), env, request)
 			}
 			return p, err
 		}); !ok {
@@ -58,6 +61,14 @@ backlog requires --now. The command asks before it removes anything that cannot 
 		return env.Out.Printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, human.Plural(s.Messages, "message"), undo)
 	}
 	return cmd
+}
+
+// recountDeletion returns the command.Preview.Recount of a dry run.
+func recountDeletion(ctx context.Context, env *command.Env, dryRun admin.DeleteSubscriptionRequest) func() (uint64, error) {
+	return func() (uint64, error) {
+		s, err := env.Admin.DeleteSubscription(ctx, dryRun)
+		return s.Messages, err
+	}
 }
 
 // backlogText describes the size of a backlog. One whose shard does not respond must not look empty.

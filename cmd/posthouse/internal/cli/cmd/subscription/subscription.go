@@ -206,7 +206,15 @@ Limits set here override those that the subscriber requests, until --reset clear
 		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			p, err := env.Admin.PreviewLimits(cmd.Context(), change)
-			return command.Preview{Losses: limitsLosses(p), Print: func() error { return output.Print(env.Out, p, printLimitsPreview) }}, err
+			return command.Preview{
+				Losses: limitsLosses(p),
+				Print:  func() error { return output.Print(env.Out, p, printLimitsPreview) },
+				Drops:  totalDrops(p).Messages,
+				Recount: func() (uint64, error) {
+					now, err := env.Admin.PreviewLimits(cmd.Context(), change)
+					return totalDrops(now).Messages, err
+				},
+			}, err
 		}); !ok {
 			return err
 		}
