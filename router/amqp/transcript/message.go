@@ -1,7 +1,7 @@
 package transcript
 
 import (
-	"bytes"
+	"fmt"
 	"unicode"
 	"unicode/utf8"
 
@@ -21,14 +21,19 @@ var sections = map[uint64]composite{
 
 // Message converts a message payload into an Object with one member per section. payload may be truncated; if
 // it ends within another section than the body, the last member is "truncated", with the name of that section. Only the
-// start of the body is shown: up to maxBody bytes if it is printable text, and otherwise a few bytes in hexadecimal. The
-// result does not alias payload.
+// start of the body is shown: up to maxBody bytes if it is printable text, and otherwise a few bytes in hexadecimal. If the
+// body has several sections, the member "more" follows the first. The result does not alias payload.
 func Message(payload []byte, maxBody int) Object {
 	var p formatter
 	o := Object{}
+	seen := map[string]int{}
 	add := func(name string, v any) {
-		if len(o.Members) == 0 || o.Members[len(o.Members)-1].Name != name { // show only the first body section
+		seen[name]++
+		switch {
+		case seen[name] == 1:
 			o.Members = append(o.Members, Member{name, v})
+		case seen[name] == 2 && name == "body":
+			o.Members = append(o.Members, Member{"more", word("...(further-body-sections)")})
 		}
 	}
 	rest := payload
@@ -40,7 +45,7 @@ func Message(payload []byte, maxBody int) Object {
 			return o
 		}
 		if err != nil || !described {
-			add("body", p.body(stripBodyHeader(rest), maxBody))
+			add("body", partialBody(rest, maxBody))
 			return o
 		}
 		code, _ := d.Descriptor.(uint64)
@@ -59,7 +64,7 @@ func Message(payload []byte, maxBody int) Object {
 				add("body", p.entries(value))
 			}
 		case []byte:
-			add("body", p.body(value, maxBody))
+			add("body", formatBody(value, int64(len(value)), maxBody))
 		case string:
 			add("body", truncateTo(value, maxBody))
 		default:
@@ -91,31 +96,37 @@ func WholeValue(v any) any {
 	return p.value(v, "")
 }
 
-// stripBodyHeader returns the contents of a truncated data section or long string value. It returns other input unchanged.
-func stripBodyHeader(b []byte) []byte {
-	if text, is := bytes.CutPrefix(b, []byte{0, 0x53, byte(amqp.CodeValue), 0xb1}); is && len(text) > 4 {
-		return text[4:]
-	}
-	content, is := bytes.CutPrefix(b, []byte{0, 0x53, byte(amqp.CodeData)})
+// partialBody formats the end of a payload that does not decode, usually because it is only the start of a body section.
+func partialBody(b []byte, maxBytes int) any {
+	start, err := amqp.ScanSectionStart(b)
 	switch {
-	case is && len(content) > 2 && content[0] == 0xa0:
-		return content[2:]
-	case is && len(content) > 5 && content[0] == 0xb0:
-		return content[5:]
+	case err != nil || start.Section != amqp.SectionBody:
+		return formatBody(b, int64(len(b)), maxBytes)
+	case start.Structured:
+		return word(fmt.Sprintf("%#x...(not-decoded)", b[:min(len(b), maxBinaryBytes)]))
 	}
-	return b
+	content := b[start.Prefix:]
+	return formatBody(content[:min(int64(len(content)), start.Content)], start.Content, maxBytes)
 }
 
-// body formats b as text if it is printable, and otherwise in hexadecimal.
-func (p *formatter) body(b []byte, maxBytes int) any {
-	start := b[:min(len(b), maxBytes)]
-	for i := 0; i < len(start); {
-		r, n := utf8.DecodeRune(start[i:])
-		split := len(start) < len(b) && i > len(start)-utf8.UTFMax // truncation may have split a character
-		if (r == utf8.RuneError && n <= 1 && !split) || (unicode.IsControl(r) && !unicode.IsSpace(r)) {
-			return p.bytes(b)
+// formatBody formats b, the start of a body of size bytes, as text if it is printable, and otherwise in hexadecimal.
+func formatBody(b []byte, size int64, maxBytes int) any {
+	shown := b[:min(len(b), maxBytes)]
+	truncated := int64(len(shown)) < size
+	end := 0
+	for end < len(shown) {
+		if truncated && !utf8.FullRune(shown[end:]) {
+			break // the truncation has split a character
 		}
-		i += n
+		r, n := utf8.DecodeRune(shown[end:])
+		invalid := r == utf8.RuneError && n == 1
+		if invalid || (unicode.IsControl(r) && !unicode.IsSpace(r)) {
+			return formatBinary(b, size, maxBinaryBytes)
+		}
+		end += n
 	}
-	return truncateTo(string(b), maxBytes)
+	if truncated {
+		return fmt.Sprintf("%s...(%d bytes)", shown[:end], size)
+	}
+	return string(shown)
 }

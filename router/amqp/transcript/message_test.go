@@ -23,16 +23,20 @@ func TestMessage(t *testing.T) {
 		"whole": {whole,
 			`{"header":{"durable":true,"ttl":5000},"message-annotations":{"x-opt-a":7},"properties":{"message-id":"m1","subject":"s"},"application-properties":{"shop":"b\u001b"},"body":"order 4711"}`},
 		"truncated": {whole[:len(whole)-6],
-			`{"header":{"durable":true,"ttl":5000},"message-annotations":{"x-opt-a":7},"properties":{"message-id":"m1","subject":"s"},"application-properties":{"shop":"b\u001b"},"body":"orde"}`},
+			`{"header":{"durable":true,"ttl":5000},"message-annotations":{"x-opt-a":7},"properties":{"message-id":"m1","subject":"s"},"application-properties":{"shop":"b\u001b"},"body":"orde...(10 bytes)"}`},
 		"truncated header": {whole[:6], `{"truncated":"header"}`},
 		"joined emoji":     {(&amqp.Message{Data: [][]byte{[]byte("👨\u200d👩")}}).Append(nil), "{\"body\":\"👨\u200d👩\"}"},
 		"binary":           {(&amqp.Message{Data: [][]byte{{0, 1, 255}}}).Append(nil), `{"body":"0x0001ff"}`},
 		"long":             {(&amqp.Message{Data: [][]byte{[]byte("x" + long)}}).Append(nil), `{"body":"x` + long[:254] + `...(801 bytes)"}`},
 		"value":            {(&amqp.Message{Value: int64(5)}).Append(nil), `{"body":5}`},
 		"map":              {(&amqp.Message{Value: amqp.Map{{Key: "a", Value: true}}}).Append(nil), `{"body":{"a":true}}`},
-		"sequence":         {(&amqp.Message{Sequences: [][]any{{int64(1), "b"}, {"c"}}}).Append(nil), `{"body":[1,"b"]}`},
+		"sequence":         {(&amqp.Message{Sequences: [][]any{{int64(1), "b"}, {"c"}}}).Append(nil), `{"body":[1,"b"],"more":"...(further-body-sections)"}`},
 		"garbage":          {[]byte{0xff, 1}, `{"body":"0xff01"}`},
 		"nothing":          {nil, `{}`},
+		"truncated binary": {(&amqp.Message{Data: [][]byte{make([]byte, 1000)}}).Append(nil)[:10], `{"body":"0x0000...(1000-bytes)"}`},
+		"split character":  {(&amqp.Message{Value: long}).Append(nil)[:11], `{"body":"ä...(800 bytes)"}`},
+		"truncated list":   {(&amqp.Message{Value: []any{long}}).Append(nil)[:4], `{"body":"0x005377d0...(not-decoded)"}`},
+		"several sections": {(&amqp.Message{Data: [][]byte{{'a'}, {'b'}, {'c'}}}).Append(nil), `{"body":"a","more":"...(further-body-sections)"}`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if got, err := json.Marshal(Message(test.payload, maxStringBytes)); err != nil || string(got) != test.want {

@@ -210,10 +210,16 @@ func (p *formatter) key(k any) string {
 }
 
 func (p *formatter) bytes(b []byte) any {
-	if len(b) > p.limit(maxBinaryBytes) {
-		return word(fmt.Sprintf("0x%s...(%d-bytes)", hex.EncodeToString(b[:maxBinaryBytes]), len(b)))
+	return formatBinary(b, int64(len(b)), p.limit(maxBinaryBytes))
+}
+
+// formatBinary formats up to maxBytes of b, the start of a value of size bytes, in hexadecimal.
+func formatBinary(b []byte, size int64, maxBytes int) word {
+	shown := b[:min(len(b), maxBytes)]
+	if int64(len(shown)) < size {
+		return word(fmt.Sprintf("0x%x...(%d-bytes)", shown, size))
 	}
-	return word("0x" + hex.EncodeToString(b))
+	return word("0x" + hex.EncodeToString(shown))
 }
 
 func truncate(s string) string { return truncateTo(s, maxStringBytes) }

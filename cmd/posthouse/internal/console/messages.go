@@ -105,6 +105,9 @@ func splitMessage(m admin.Message) message {
 		body = "(not shown: the section " + stored.PlainText(name) + " before it is too large)"
 	}
 	out.Body = stored.Format([]byte(body))
+	if sections["more"] != nil {
+		out.Body += "\n(the body has further sections)"
+	}
 	return out
 }
 
