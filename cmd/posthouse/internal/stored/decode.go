@@ -33,6 +33,7 @@ type Field struct {
 // fails with ErrTooLarge if it has more than limit bytes. Another section of that size is replaced by a note.
 func Decode(w io.Writer, encoded io.Reader, limit int64) (fields []Field, err error) {
 	in := bufio.NewReader(encoded)
+	earliest := amqp.SectionHeader // of the sections that may still follow
 	for {
 		first, err := in.Peek(amqp.MaxSectionStart)
 		if err != nil && err != io.EOF {
@@ -45,6 +46,9 @@ func Decode(w io.Writer, encoded io.Reader, limit int64) (fields []Field, err er
 		var more []Field
 		switch {
 		case err != nil:
+		case start.Section < earliest:
+			// A router validates only the start of a large message. Repeated sections would add fields without a bound.
+			err = fmt.Errorf("the message is malformed: its %s section is repeated or out of order", start.Section)
 		case start.Section != amqp.SectionBody:
 			more, err = readFields(in, start, limit)
 		case start.Structured:
@@ -56,6 +60,10 @@ func Decode(w io.Writer, encoded io.Reader, limit int64) (fields []Field, err er
 		fields = append(fields, more...)
 		if err != nil {
 			return fields, err
+		}
+		earliest = start.Section
+		if start.Section != amqp.SectionBody {
+			earliest++ // only the body can have several sections
 		}
 	}
 }

@@ -92,3 +92,15 @@ func TestFormat(t *testing.T) {
 		}
 	}
 }
+
+func TestRepeatedSectionsAddNoFields(t *testing.T) {
+	footer := amqp.AppendValue(nil, amqp.Described{Descriptor: uint64(amqp.CodeFooter), Value: amqp.Map{{Key: amqp.Symbol("x"), Value: true}}})
+	for name, encoded := range map[string][]byte{
+		"footers":            append(data("a"), bytes.Repeat(footer, 1000)...),
+		"bodies and footers": bytes.Repeat(append(data(""), footer...), 1000),
+	} {
+		if view, err := ReadView(bytes.NewReader(encoded), 100); err == nil || len(view.Fields) != 1 {
+			t.Errorf("%s: got %d fields and %v; want 1 field and an error", name, len(view.Fields), err)
+		}
+	}
+}
