@@ -14,6 +14,9 @@ import (
 
 type summary = admin.SubscriptionSummary
 
+// maxSearchWords bounds the work of a search, which any user may start. Each word is compared with each subscription.
+const maxSearchWords = 16
+
 // Search returns a page of the subscriptions that match. Total and Backlog cover all subscriptions, matching or not.
 func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (admin.SearchResult, error) {
 	return a.search(ctx, req, func(_, _ string) bool { return true })
@@ -27,12 +30,15 @@ func (a *Admin) search(ctx context.Context, req admin.SearchRequest,
 	if compare == nil {
 		return result, invalidf("sort: unknown order %q", req.Sort)
 	}
+	words := strings.Fields(strings.ToLower(req.Text))
+	if len(words) > maxSearchWords {
+		return result, invalidf("q: the search has %d words; use at most %d", len(words), maxSearchWords)
+	}
 	snapshot, err := a.index.get(ctx, a.scanSummaries)
 	if err != nil {
 		return result, err
 	}
 	result = admin.SearchResult{Time: snapshot.began.UTC(), Rows: []summary{}}
-	words := strings.Fields(strings.ToLower(req.Text))
 	var matches []*summary
 	for i := range snapshot.rows {
 		s := &snapshot.rows[i]

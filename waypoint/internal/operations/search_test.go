@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestRiskOrderPutsTheMostUrgentSubscriptionsFirst(t *testing.T) {
@@ -69,4 +71,17 @@ func TestOnlyALargeIndexIsCachedAndRefreshed(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		expect("the failure is not hidden", time.Second, 6, errScan)
 	})
+}
+
+func TestSearchRefusesTooManyWords(t *testing.T) {
+	var a Admin
+	a.index.latest = &indexSnapshot{rows: []summary{{Name: "billing"}}}
+	a.index.running = a.index.latest // so that no scan starts
+	text := strings.Repeat("bill ", maxSearchWords)
+	if result, err := a.Search(t.Context(), admin.SearchRequest{Text: text}); err != nil || result.Matches != 1 {
+		t.Errorf("at the bound: got %d matches, %v; want 1", result.Matches, err)
+	}
+	if _, err := a.Search(t.Context(), admin.SearchRequest{Text: text + "bill"}); !errors.Is(err, admin.ErrInvalid) {
+		t.Errorf("above the bound: got %v, want a refusal", err)
+	}
 }
