@@ -6,36 +6,51 @@ import (
 	"encoding/json"
 	"slices"
 	"sync"
-
-	"golang.org/x/sync/errgroup"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// maxNodeQueries bounds the nodes that one operation queries at once. A network can have thousands of edges.
-const maxNodeQueries = 16
+const (
+	// maxNodeQueries bounds the nodes that one operation queries at once. A network can have thousands of edges.
+	maxNodeQueries = 16
+	// slowQuery is how long a query counts against maxNodeQueries. Otherwise a few dozen frozen edges would use up the
+	// operation's time, and the nodes after them would be reported as unreachable. queryTimeout limits the slow ones to 128.
+	slowQuery = queryTimeout / 8
+)
 
 // callAll sends a query to all nodes, including edges. It passes the responses to merge, one at a time and in any order.
 func callAll[Response any](ctx context.Context, s *Service, op string, req any, merge func(Response)) (unreachable []admin.Unreachable) {
 	var mu sync.Mutex
-	var queries errgroup.Group
-	queries.SetLimit(maxNodeQueries)
-	for _, node := range s.allNodes() {
-		queries.Go(func() error {
-			response, err := call[Response](ctx, s, node, op, req)
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil {
-				unreachable = append(unreachable, admin.Unreachable{Node: node, Error: err.Error()})
-			} else {
-				merge(response)
-			}
-			return nil
-		})
-	}
-	_ = queries.Wait() // the errors are in unreachable
+	queryEach(s.allNodes(), func(node string) {
+		response, err := call[Response](ctx, s, node, op, req)
+		mu.Lock()
+		defer mu.Unlock()
+		if err != nil {
+			unreachable = append(unreachable, admin.Unreachable{Node: node, Error: err.Error()})
+		} else {
+			merge(response)
+		}
+	})
 	slices.SortFunc(unreachable, func(a, b admin.Unreachable) int { return cmp.Compare(a.Node, b.Node) })
 	return unreachable
+}
+
+// queryEach calls query for each node concurrently, and returns when all calls have.
+func queryEach(nodes []string, query func(node string)) {
+	slots := make(chan struct{}, maxNodeQueries)
+	var queries sync.WaitGroup
+	for _, node := range nodes {
+		slots <- struct{}{}
+		queries.Go(func() {
+			release := sync.OnceFunc(func() { <-slots })
+			slow := time.AfterFunc(slowQuery, release)
+			query(node)
+			slow.Stop()
+			release()
+		})
+	}
+	queries.Wait()
 }
 
 // readCluster starts to read stored state, so that a node that hangs delays an operation only once. wait returns the rows, or
