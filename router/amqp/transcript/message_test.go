@@ -2,6 +2,8 @@ package transcript
 
 import (
 	"encoding/json"
+	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
@@ -43,5 +45,32 @@ func TestMessage(t *testing.T) {
 				t.Errorf("got  %s %v\nwant %s", got, err, test.want)
 			}
 		})
+	}
+}
+
+func TestManySmallValuesAreCutOff(t *testing.T) {
+	var tree any = amqp.Described{Descriptor: uint64(0)}
+	for range 3 {
+		tree = slices.Repeat([]any{tree}, 17)
+	}
+	payload := (&amqp.Message{Value: amqp.Map{{Key: "tree", Value: tree}, {Key: "last", Value: true}}}).Append(nil)
+	got := Message(payload, maxStringBytes).String()
+	if len(got) > 2*len(payload) || !strings.HasSuffix(got, "-more)] last=true}") {
+		t.Errorf("%d bytes became %d, which end with %q", len(payload), len(got), got[max(len(got)-40, 0):])
+	}
+}
+
+func TestNestingDoesNotMultiplyTheCostOfJSON(t *testing.T) {
+	const size = 256 << 10
+	var nested any = strings.Repeat("x", size)
+	for range amqp.MaxDepth {
+		nested = amqp.Map{{Key: "a", Value: nested}}
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	_, err := json.Marshal(WholeValue(nested))
+	runtime.ReadMemStats(&after)
+	if copies := (after.TotalAlloc - before.TotalAlloc) / size; err != nil || copies >= amqp.MaxDepth {
+		t.Errorf("got %d copies of the value, %v; want fewer than it has levels", copies, err)
 	}
 }

@@ -1,7 +1,6 @@
 package transcript
 
 import (
-	"bytes"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
@@ -37,7 +36,8 @@ const (
 	maxStringBytes = 256
 	maxBinaryBytes = 32
 	maxItems       = 32
-	maxDepth       = 8 // each level copies the text of the levels inside it
+	maxDepth       = 8    // each level copies the text of the levels inside it
+	maxValues      = 1024 // in one frame or message; the text of a value can be 20 times as long as its encoding
 )
 
 // formatter converts decoded AMQP values into displayable ones.
@@ -45,6 +45,7 @@ type formatter struct {
 	secret bool // a SASL frame: hide all but publicSASLFields
 	whole  bool // truncate no string, binary, list or map
 	depth  int  // the nesting level of the current value
+	values int  // converted so far
 }
 
 // limit returns one of the limits above, unless values are shown whole.
@@ -53,6 +54,13 @@ func (p *formatter) limit(n int) int {
 		return math.MaxInt
 	}
 	return n
+}
+
+// omitsFrom reports whether the current list or map is cut off before its item i.
+func (p *formatter) omitsFrom(i int) bool {
+	// The outermost fields stay, so that one large value does not hide the others.
+	exhausted := p.depth > 0 && p.values >= p.limit(maxValues)
+	return exhausted || i == p.limit(maxItems)
 }
 
 // publicSASLFields are the SASL fields that hold no secrets.
@@ -73,7 +81,7 @@ func (p *formatter) composite(c composite, fields []any, parent string) Object {
 		o.Kind = c.name
 	}
 	for i, v := range fields {
-		if i == p.limit(maxItems) {
+		if p.omitsFrom(i) {
 			o.Members = append(o.Members, Member{"(more)", len(fields) - i})
 			break
 		}
@@ -101,6 +109,7 @@ func (p *formatter) value(v any, parent string) any {
 	if p.depth == p.limit(maxDepth) {
 		return word("(nested)")
 	}
+	p.values++
 	p.depth++
 	defer func() { p.depth-- }()
 	if p.whole && isJSONScalar(v) {
@@ -178,7 +187,7 @@ func descriptor(d any) any {
 func (p *formatter) items(items []any) any {
 	out := list{}
 	for i, v := range items {
-		if i == p.limit(maxItems) {
+		if p.omitsFrom(i) {
 			out = append(out, word(fmt.Sprintf("(%d-more)", len(items)-i)))
 			break
 		}
@@ -190,7 +199,7 @@ func (p *formatter) items(items []any) any {
 func (p *formatter) entries(m amqp.Map) any {
 	o := Object{}
 	for i, e := range m {
-		if i == p.limit(maxItems) {
+		if p.omitsFrom(i) {
 			o.Members = append(o.Members, Member{"(more)", len(m) - i})
 			break
 		}
@@ -285,29 +294,50 @@ func text(v any) string {
 }
 
 // MarshalJSON encodes o as a JSON object, preserving the order of its members.
-func (o Object) MarshalJSON() ([]byte, error) {
+func (o Object) MarshalJSON() ([]byte, error) { return o.appendJSON(nil) }
+
+// appendJSON encodes all levels of v into one buffer. With json.Marshal, each level would copy those inside it.
+func appendJSON(b []byte, v any) ([]byte, error) {
+	switch v := v.(type) {
+	case Object:
+		return v.appendJSON(b)
+	case list:
+		return v.appendJSON(b)
+	}
+	encoded, err := json.Marshal(v)
+	return append(b, encoded...), err
+}
+
+func (o Object) appendJSON(b []byte) (_ []byte, err error) {
 	members := o.Members
 	if o.Kind != "" {
 		members = append([]Member{{"type", o.Kind}}, members...)
 	}
-	var b bytes.Buffer
-	b.WriteByte('{')
+	b = append(b, '{')
 	for i, m := range members {
 		if i > 0 {
-			b.WriteByte(',')
+			b = append(b, ',')
 		}
-		name, err := json.Marshal(m.Name)
-		if err != nil {
+		if b, err = appendJSON(b, m.Name); err != nil {
 			return nil, err
 		}
-		value, err := json.Marshal(m.Value)
-		if err != nil {
+		b = append(b, ':')
+		if b, err = appendJSON(b, m.Value); err != nil {
 			return nil, err
 		}
-		b.Write(name)
-		b.WriteByte(':')
-		b.Write(value)
 	}
-	b.WriteByte('}')
-	return b.Bytes(), nil
+	return append(b, '}'), nil
+}
+
+func (l list) appendJSON(b []byte) (_ []byte, err error) {
+	b = append(b, '[')
+	for i, item := range l {
+		if i > 0 {
+			b = append(b, ',')
+		}
+		if b, err = appendJSON(b, item); err != nil {
+			return nil, err
+		}
+	}
+	return append(b, ']'), nil
 }
