@@ -8,7 +8,7 @@ import (
 
 // SearchRequest is the request of Client.Search.
 type SearchRequest struct {
-	Text    string `json:"-" query:"q" doc:"Words that must each occur in the name, address, owner or blocked reason. Case is ignored."`
+	Text    string `json:"-" query:"q" doc:"Up to 16 words that must each occur in the name, address, owner or blocked reason, in any case."`
 	Type    string `json:"-" query:"type" enum:"queue,subscription" doc:"List only this type."`
 	Sort    string `json:"-" query:"sort" enum:"risk,name,address,messages,bytes,used,age,in,out,dropped,consumers" doc:"Default: risk."`
 	Reverse bool   `json:"-" query:"reverse" doc:"Reverse the order, which is ascending for text and descending for numbers."`

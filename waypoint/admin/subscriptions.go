@@ -136,13 +136,28 @@ type PartitionLoss struct {
 
 // ListSubscriptionsRequest is the request of Client.Subscriptions.
 type ListSubscriptionsRequest struct {
-	Deleted bool `json:"-" query:"deleted" doc:"List the deleted subscriptions that can still be undeleted, instead."`
+	Deleted bool   `json:"-" query:"deleted" doc:"List the deleted subscriptions that can still be undeleted, instead."`
+	After   uint64 `json:"-" query:"after" doc:"List only those with a higher ID."`
 }
+
+// OwnerPageSize is the most subscriptions in one response to a user without the role monitor.
+const OwnerPageSize = 500
 
 // Subscriptions lists all durable subscriptions and queues. A user without the role monitor gets its own subscriptions,
 // and the queues that it may receive from.
 func (c *Client) Subscriptions(ctx context.Context, req ListSubscriptionsRequest) ([]Subscription, error) {
-	return call[[]Subscription](ctx, c, http.MethodGet, PathSubscriptions, req)
+	all := []Subscription{}
+	for {
+		page, err := call[[]Subscription](ctx, c, http.MethodGet, PathSubscriptions, req)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, page...)
+		if len(page) != OwnerPageSize {
+			return all, nil
+		}
+		req.After = page[len(page)-1].ID
+	}
 }
 
 // Subscription returns one subscription or queue.

@@ -3,12 +3,14 @@
 package auth
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/test/harness/cluster"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -36,7 +38,7 @@ func TestG13ApplicationSeesOnlyItsOwnSubscriptions(t *testing.T) {
 
 	api := apiAs(n, user)
 	list := must(api.Subscriptions(ctx, admin.ListSubscriptionsRequest{}))(t)
-	if len(list) != 2 || list[0].ID != own.ID || list[1].Name != queue {
+	if len(list) != 2 || list[0].Name != queue || list[1].ID != own.ID {
 		t.Errorf("the list is %+v, want the user's subscription and queue", list)
 	}
 	if found := must(api.Search(ctx, admin.SearchRequest{}))(t); found.Total > 2 || len(found.Rows) > 2 || found.Backlog.Messages > 1 {
@@ -81,5 +83,26 @@ func TestG13ApplicationSeesOnlyItsOwnSubscriptions(t *testing.T) {
 	unreadable := admin.SubscriptionRef{Name: create(unique("unreadable"), unique("elsewhere"), user).Name}
 	if _, err := api.Peek(ctx, admin.PeekRequest{SubscriptionRef: unreadable}); !errors.Is(err, admin.ErrForbidden) {
 		t.Errorf("peek without the permission to receive: got %v, want a denial", err)
+	}
+}
+
+func TestG07ApplicationGetsItsSubscriptionsInPages(t *testing.T) {
+	t.Parallel()
+	n := cluster.Start(t, cluster.Options{Nodes: 1, CA: dir, Users: map[string]string{"alice": password}}).Nodes[0]
+	ctx := deadline(t)
+	manifest := admin.Manifest{Sections: []string{admin.SectionSubscriptions}}
+	for i := range admin.OwnerPageSize + 1 {
+		manifest.Subscriptions = append(manifest.Subscriptions, admin.CreateSubscriptionRequest{Name: fmt.Sprint(i), Address: "a", Owner: "alice"})
+	}
+	if result := must(n.API().Apply(ctx, admin.ApplyRequest{Manifest: manifest}))(t); result.Error != "" {
+		t.Fatal(result.Error, result.Problems)
+	}
+	_, body := request(t, n.API().HTTPClient, "https://"+n.Admin, "GET /v1/subscriptions", "alice")
+	var page []admin.Subscription
+	if err := json.Unmarshal([]byte(body), &page); err != nil || len(page) != admin.OwnerPageSize {
+		t.Errorf("one response has %d subscriptions: %v", len(page), err)
+	}
+	if all := must(apiAs(n, "alice").Subscriptions(ctx, admin.ListSubscriptionsRequest{}))(t); len(all) != len(manifest.Subscriptions) {
+		t.Errorf("the client lists %d of %d subscriptions", len(all), len(manifest.Subscriptions))
 	}
 }

@@ -1,8 +1,10 @@
 package operations
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"slices"
 
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -52,26 +54,48 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 	return ref, admin.Errorf(admin.ErrForbidden, "user %q has no subscription %.200q, and no such queue to receive from", v.user.User, ref.Name)
 }
 
-// Subscriptions lists the visible subscriptions, or the deleted ones.
+// Subscriptions lists a page of the visible subscriptions, or of the deleted ones, in the order of their IDs. A whole list
+// would let any user take a node's memory.
 func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRequest) (_ []admin.Subscription, err error) {
 	defer v.admin.translate(ctx, &err)
 	ctx, cancel := v.admin.readContext(ctx)
 	defer cancel()
-	list := []admin.Subscription{}
-	problems := v.admin.brokerProblems(ctx, usesBacklog)
+	var infos []*pb.SubscriptionInfo
 	for _, owner := range v.owners() {
-		err := v.admin.listEach(ctx, &pb.ListSubscriptionsRequest{Owner: owner, Stats: true, Deleted: req.Deleted}, func(i *pb.SubscriptionInfo) {
-			if v.visible(i.Owner, i.Address) {
-				s := subscriptionView(i)
-				problems.explain(&s)
-				list = append(list, v.redact(s))
-			}
-		})
+		first, err := v.firstVisible(ctx, &pb.ListSubscriptionsRequest{Owner: owner, Stats: true, Deleted: req.Deleted, After: req.After})
 		if err != nil {
 			return nil, err
 		}
+		infos = append(infos, first...)
 	}
-	return list, nil
+	slices.SortFunc(infos, func(a, b *pb.SubscriptionInfo) int { return cmp.Compare(a.Id, b.Id) })
+	page := []admin.Subscription{}
+	problems := v.admin.brokerProblems(ctx, usesBacklog)
+	for _, info := range infos[:min(len(infos), admin.OwnerPageSize)] {
+		s := subscriptionView(info)
+		problems.explain(&s)
+		page = append(page, v.redact(s))
+	}
+	return page, nil
+}
+
+// firstVisible lists visible subscriptions until it has enough for a page. It modifies req.
+func (v OwnerView) firstVisible(ctx context.Context, req *pb.ListSubscriptionsRequest) (infos []*pb.SubscriptionInfo, err error) {
+	for {
+		page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, v.admin, req)
+		if err != nil {
+			return nil, err
+		}
+		for _, info := range page.Subscriptions {
+			if v.visible(info.Owner, info.Address) {
+				infos = append(infos, info)
+			}
+		}
+		if page.Next == 0 || len(infos) >= admin.OwnerPageSize {
+			return infos, nil
+		}
+		req.After = page.Next
+	}
 }
 
 // redact removes what a subscription reveals about brokers and other users.

@@ -25,7 +25,7 @@ func (a *Admin) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRe
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
 	defer cancel()
-	infos, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true, Deleted: req.Deleted})
+	infos, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true, Deleted: req.Deleted, After: req.After})
 	all := make([]admin.Subscription, len(infos))
 	problems := a.brokerProblems(ctx, usesBacklog)
 	for i := range infos {

@@ -49,10 +49,14 @@ type change struct{ Name, From, To string }
 // the page again with the user's input.
 func (r *request) act() {
 	a, ok := r.page.actions[r.Form("action")]
-	if !ok {
+	switch {
+	case !ok:
 		r.Error = admin.Errorf(admin.ErrInvalid, "this page has no action %.40q", r.Form("action"))
+	case !r.Monitor():
+		// The API would refuse the change, but only after a preview that can be costly.
+		r.Error = admin.Errorf(admin.ErrForbidden, "user %q may not change anything here: that requires the role operator", r.User)
 	}
-	if !ok || r.Form("confirm") == "no" {
+	if r.Error != nil || r.Form("confirm") == "no" {
 		r.show()
 		return
 	}

@@ -128,6 +128,10 @@ type deletedPage struct {
 
 func loadDeleted(r *request) (any, error) {
 	r.Title = "Recently deleted"
+	if !r.Monitor() {
+		// The node reads the whole list in order to sort it, which an untrusted user must not cause.
+		return nil, admin.Errorf(admin.ErrForbidden, "this page requires the role monitor; use `posthouse subscription ls --deleted`")
+	}
 	if err := r.checkQuorum(); err != nil {
 		return nil, err
 	}

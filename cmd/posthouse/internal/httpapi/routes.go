@@ -102,6 +102,7 @@ type createSubscriptionRequest struct {
 func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 	ownerRoute(api, "GET "+admin.PathSubscriptions, auth.Monitor, operation{
 		id: "list-subscriptions", summary: "List durable subscriptions and queues", errors: []int{503},
+		description: "The list is in the order of the IDs. Without the role it ends after 500 entries; continue with `after`.",
 	}, a.Subscriptions, waypoint.OwnerView.Subscriptions)
 
 	ownerRoute(api, "GET "+admin.PathSearch, auth.Monitor, operation{
