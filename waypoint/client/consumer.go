@@ -370,7 +370,8 @@ func (c *Consumer) leave() error {
 // Unsubscribe closes the consumer, and deletes its durable subscription with the backlog. For ten minutes, an operator can
 // undo that with `posthouse subscription undelete`.
 //
-// It fails for a shared subscription that has other consumers, and for a queue, which only an operator can remove.
+// It fails after Close, for a shared subscription that has other consumers, and for a queue, which
+// only an operator can remove.
 func (c *Consumer) Unsubscribe(ctx context.Context) error {
 	s := c.subscription
 	if s.Queue {
@@ -379,8 +380,8 @@ func (c *Consumer) Unsubscribe(ctx context.Context) error {
 	if s.Durable == "" {
 		return c.Close()
 	}
-	// A consumer that has failed has no claim on the subscription any more. Another may have taken it over.
-	if cause := context.Cause(c.ctx); cause != nil && !errors.Is(cause, ErrClosed) {
+	// A consumer that has closed or failed has no claim on the subscription any more. Another may have taken it over.
+	if cause := context.Cause(c.ctx); cause != nil {
 		return fmt.Errorf("unsubscribe %s: %w", s.Durable, cause)
 	}
 	_ = c.Close() // its outcomes do not matter if the backlog is deleted

@@ -89,6 +89,9 @@ type outbox struct {
 
 	failures     int // of asynchronous messages, since the last flush
 	firstFailure error
+	// hole is set when asynchronous messages have timed out, until add or flush has reported that. Otherwise a loop that
+	// publishes in order would continue behind them without noticing.
+	hole error
 }
 
 func newOutbox(address string, window int, timeout time.Duration, outage func() error) *outbox {
@@ -114,9 +117,14 @@ func (o *outbox) add(ctx context.Context, m *goamqp.Message, isAsync bool) (*Rec
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.refusal != nil {
+	refusal := o.refusal
+	if isAsync {
+		refusal = cmp.Or(refusal, o.hole)
+		o.hole = nil
+	}
+	if refusal != nil {
 		o.window.Release(r.weight)
-		return nil, o.refusal
+		return nil, refusal
 	}
 	if o.pending.Len() == 0 {
 		o.progress = time.Now()
@@ -337,6 +345,7 @@ func (o *outbox) checkProgress() {
 		for _, r := range o.snapshotLocked() {
 			if r.isAsync {
 				o.abandonLocked(r, timeoutError(o.timeout))
+				o.hole = fmt.Errorf("not sent, because earlier messages have failed: %w", timeoutError(o.timeout))
 			}
 		}
 		o.progress = time.Now()
@@ -357,10 +366,11 @@ func (o *outbox) flush(ctx context.Context) error {
 	defer o.mu.Unlock()
 	err := o.firstFailure
 	if o.failures > 1 {
-		err = fmt.Errorf("%d messages were not accepted; the first: %w", o.failures, err)
+		err = fmt.Errorf("%d messages have failed; the first: %w", o.failures, err)
 	}
 	o.failures = 0
 	o.firstFailure = nil
+	o.hole = nil
 	return err
 }
 

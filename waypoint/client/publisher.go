@@ -152,7 +152,8 @@ func (p *Publisher) publish(ctx context.Context, m *goamqp.Message) error {
 // outcome from the receipt, or call [Publisher.Flush] after many messages. The caller may reuse m's body at once.
 //
 // PublishAsync blocks while the window is full, until ctx ends. If it returns an error, the message was not sent. If no
-// message of the publisher gets an outcome for [Options.Timeout], all that are waiting fail.
+// message of the publisher gets an outcome for [Options.Timeout], all that are waiting fail. So does the next PublishAsync,
+// unless Flush has reported the failure first, so that the caller can resend them in order.
 func (p *Publisher) PublishAsync(ctx context.Context, m Message) (*Receipt, error) {
 	out, err := m.toAMQP(&p.client.ids)
 	if err != nil {

@@ -6362,12 +6362,12 @@ paths:
       description: With many subscriptions, the node responds from a snapshot that it refreshes in the background; see `time`. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: search-subscriptions
       parameters:
-        - description: Words that must each occur in the name, address, owner or blocked reason. Case is ignored.
+        - description: Up to 16 words that must each occur in the name, address, owner or blocked reason, in any case.
           explode: false
           in: query
           name: q
           schema:
-            description: Words that must each occur in the name, address, owner or blocked reason. Case is ignored.
+            description: Up to 16 words that must each occur in the name, address, owner or blocked reason, in any case.
             type: string
         - description: List only this type.
           explode: false
@@ -6461,7 +6461,7 @@ paths:
       x-role: monitor
   /v1/subscriptions:
     get:
-      description: A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
+      description: The list is in the order of the IDs. Without the role it ends after 500 entries; continue with `after`. A user without the role may do this for its own subscriptions, and for the queues that it may receive from.
       operationId: list-subscriptions
       parameters:
         - description: List the deleted subscriptions that can still be undeleted, instead.
@@ -6471,6 +6471,15 @@ paths:
           schema:
             description: List the deleted subscriptions that can still be undeleted, instead.
             type: boolean
+        - description: List only those with a higher ID.
+          explode: false
+          in: query
+          name: after
+          schema:
+            description: List only those with a higher ID.
+            format: int64
+            minimum: 0
+            type: integer
       responses:
         "200":
           content:

@@ -40,6 +40,18 @@ func TestCloseKeepsTheSubscriptionAndUnsubscribeDeletesIt(t *testing.T) {
 	f.receive(consumer, "3")
 }
 
+func TestClosedConsumerCannotDeleteItsSuccessorsSubscription(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	s := client.Subscription{Address: "succeeded", Durable: "succeeded"}
+	closed := f.subscribe(c, s)
+	check(t, closed.Close())
+	successor := f.subscribe(f.connect(), s)
+	f.publish(c, "succeeded", 1, 1)
+	wantError(t, closed.Unsubscribe(f.ctx), permanent, "closed")
+	f.receive(successor, "1")
+}
+
 func TestUnsubscribeReportsThatOthersShareTheSubscription(t *testing.T) {
 	f := begin(t)
 	c := f.connect()

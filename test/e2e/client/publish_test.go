@@ -88,7 +88,7 @@ func TestFullQueueIsATemporaryErrorThatFlushReports(t *testing.T) {
 	for range 3 {
 		must(p.PublishAsync(f.ctx, numbered(4)))(t)
 	}
-	wantError(t, p.Flush(f.ctx), temporary, "3 messages were not accepted")
+	wantError(t, p.Flush(f.ctx), temporary, "3 messages have failed")
 	check(t, p.Close())
 	if err := p.Publish(f.ctx, numbered(5)); !errors.Is(err, client.ErrClosed) {
 		t.Errorf("after Close: got %v", err)
@@ -120,12 +120,13 @@ func TestMessageWithoutCreditTimesOutAndIsNeverSent(t *testing.T) {
 	if !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("got %v, want a timeout", err)
 	}
+	_, err = p.PublishAsync(f.ctx, numbered(9))
+	wantError(t, err, temporary, "earlier messages have failed")
 
 	consumer := f.subscribe(c, client.Subscription{Address: "rpc.unserved"})
-	result := make(chan error)
-	go func() { result <- p.Publish(f.ctx, numbered(2)) }()
+	receipt := must(p.PublishAsync(f.ctx, numbered(2)))(t)
 	check(t, f.receive(consumer, "2").Ack())
-	check(t, <-result)
+	check(t, receipt.Wait(f.ctx))
 }
 
 func TestEachRequestGetsItsOwnReply(t *testing.T) {

@@ -19,6 +19,7 @@ import (
 var templateFuncs = template.FuncMap{
 	"url":      pageURL,
 	"text":     human.Escape,
+	"name":     human.Name,
 	"sentence": sentence,
 	"spans":    spans,
 	"join":     strings.Join,

@@ -142,7 +142,7 @@ func (s source) run(ctx context.Context, c *client.Client) error {
 				Properties: &goamqp.MessageProperties{CreationTime: &now},
 			},
 		}
-		if _, err := publisher.PublishAsync(ctx, m); err != nil {
+		if _, err := publisher.PublishAsync(ctx, m); err != nil && !client.IsTemporary(err) {
 			return err
 		}
 		rate := s.rate * (1 + 0.5*math.Sin(2*math.Pi*float64(now.UnixNano()%int64(s.period))/float64(s.period)))

@@ -74,6 +74,14 @@ func Escape(s string) string {
 	return quoted[1 : len(quoted)-1]
 }
 
+// Name is like Escape, but quotes a name that begins or ends with a space, which would look like another name.
+func Name(s string) string {
+	if strings.TrimSpace(s) != s {
+		return strconv.Quote(s)
+	}
+	return Escape(s)
+}
+
 // EscapeLines is like Escape for text that is already laid out. It keeps newlines, tabs, quotes and backslashes, and
 // replaces invalid UTF-8.
 func EscapeLines(s string) string {

@@ -62,7 +62,7 @@ func printAddresses(w io.Writer, list admin.AddressList, offset uint64) {
 		if a.Unrouted > 0 {
 			last = output.Ago(a.LastUnrouted) + " ago"
 		}
-		t.Row(a.Address, human.Count(a.Publishers), human.Count(a.Subscribers), human.Count(a.Subscriptions), human.Count(a.Unrouted), last)
+		t.Row(human.Name(a.Address), human.Count(a.Publishers), human.Count(a.Subscribers), human.Count(a.Subscriptions), human.Count(a.Unrouted), last)
 	}
 	t.Flush()
 	if next := offset + uint64(len(list.Rows)); next < uint64(list.Matches) {
@@ -95,7 +95,7 @@ If a node is unreachable or the cluster has no quorum, the command shows the res
 }
 
 func printAddress(w io.Writer, a admin.Address) {
-	fmt.Fprintf(w, "%s: %s, %s, %s, %s\n", human.Escape(a.Address), human.Plural(a.Publishers, "publisher"),
+	fmt.Fprintf(w, "%s: %s, %s, %s, %s\n", human.Name(a.Address), human.Plural(a.Publishers, "publisher"),
 		human.Plural(a.Subscribers, "subscriber"), human.Plural(a.Subscriptions, "backlog"), human.Plural(a.Unrouted, "unrouted message"))
 	if len(a.UnroutedFrom) > 0 {
 		fmt.Fprintln(w)
