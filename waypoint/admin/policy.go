@@ -39,7 +39,7 @@ type PolicyChange struct {
 	Discarding     []string           `json:"discarding,omitempty" doc:"Patterns that begin to discard messages without a receiver."`
 	DeadLetters    []DeadLetterChange `json:"deadLetters,omitempty" doc:"Pending dead letters whose destination changes."`
 	Retention      []RetentionChange  `json:"retention,omitempty" doc:"Retained messages that are deleted."`
-	MayPurge       []string           `json:"mayPurge,omitempty" doc:"Deleted subscriptions with a backlog, whose owners get lower caps."`
+	MayPurge       []string           `json:"mayPurge,omitempty" doc:"Deleted subscriptions with a backlog, for which their owners' caps leave no room."`
 	UnknownUsers   []string           `json:"unknownUsers,omitempty" doc:"Names that have caps in the policy, but are not users."`
 	Warnings       []string           `json:"warnings,omitempty" doc:"The limits in the policy that exceed the disk volume."`
 }

@@ -2804,7 +2804,7 @@ components:
           description: Nothing was changed.
           type: boolean
         mayPurge:
-          description: Deleted subscriptions with a backlog, whose owners get lower caps.
+          description: Deleted subscriptions with a backlog, for which their owners' caps leave no room.
           items:
             type: string
           type:

@@ -225,9 +225,10 @@ func TestG13RevocationEndsLinksAndConnections(t *testing.T) {
 		receive(t, keeps)
 		must(api.Subscription(ctx, admin.SubscriptionRef{Name: "lost", Owner: user}))(t) // revocation deletes nothing
 
-		must(api.UpdateUser(ctx, admin.UpdateUserRequest{NameRef: ref, Password: new(password)}))(t)
+		must(api.UpdateUser(ctx, admin.UpdateUserRequest{NameRef: ref, Password: new("another one")}))(t)
 		wantUnauthorized(t, "a connection after a change of password", errorOf(keeps.Receive(ctx, nil)))
 
+		must(api.UpdateUser(ctx, admin.UpdateUserRequest{NameRef: ref, Password: new(password)}))(t)
 		idle := connect(t, n, user)
 		must(api.DeleteUser(ctx, ref))(t)
 		select {

@@ -387,9 +387,12 @@ func TestApplyCopesWithSubscriptionsThatOthersHaveDeletedOrTaken(t *testing.T) {
 	s.run("apply -f -", billing, 0)
 	s.run("pub orders order --count 3", "", 0)
 	s.run("subscription rm billing", "", 0)
-	s.refuses("apply -f -", "default-user: {max-subscriptions: 1}", 2, "may purge the deleted subscription billing")
+	s.run("apply -f -", "default-user: {max-subscriptions: 1}", 0)
+	s.refuses("apply -f -", "subscriptions: [{name: other, address: orders}]", 2, "may purge the deleted subscription billing")
+	s.refuses("apply -f -", billing+"default: {default-max-age: 1ms}", 2, "drops 3 messages of billing")
 	s.run("apply -f -", billing, 0, "restored with its backlog")
 	s.wantBacklog("billing", 3, 10)
+	s.run("apply -f -", "default-user: {max-subscriptions: 2}", 0)
 
 	// A client that takes a listed name keeps no role from changing. Its predecessor is not pruned.
 	s.run("sub other --durable successor --idle 10ms", "", 0)
@@ -397,4 +400,7 @@ func TestApplyCopesWithSubscriptionsThatOthersHaveDeletedOrTaken(t *testing.T) {
 	s.run("diff -f -", successor, 1, "can be applied only in part")
 	s.run("apply -f - --prune --yes", successor, 1, "role r created\n", "has created another subscription")
 	s.wantBacklog("billing", 3, 10)
+
+	// Nor does a client that uses up its user's cap.
+	s.run("apply -f -", "{roles: [{name: q}], subscriptions: [{name: third, address: orders}]}", 1, "role q created\n", "max-subscriptions")
 }

@@ -1,6 +1,8 @@
 package meta
 
 import (
+	"maps"
+
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -103,4 +105,19 @@ func (d *Draft) CheckQueue(address string, existing *pb.SubscriptionInfo) error 
 		return errNotQueue(address, reasonHasSubscribers)
 	}
 	return nil
+}
+
+// OverCaps returns those of the deleted subscriptions whose users have no room to restore them all. Meta then purges
+// some or all of them; see quotaLedger.overQuota.
+func (d *Draft) OverCaps(deleted []*pb.SubscriptionInfo) (over []*pb.SubscriptionInfo) {
+	total := maps.Clone(d.used)
+	for _, s := range deleted {
+		total[payerOf(s)] = total[payerOf(s)].plus(liveUsage(false, rpc.Limits(s.Limits).MaxBytes))
+	}
+	for _, s := range deleted {
+		if held := total[payerOf(s)]; held.exceeds(d.policy.CapsFor(payerOf(s))) {
+			over = append(over, s)
+		}
+	}
+	return over
 }

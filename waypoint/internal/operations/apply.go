@@ -85,10 +85,11 @@ type plan struct {
 	policy *model.Policy // with the current broker rules
 	subs   []*pb.SubscriptionInfo
 
-	added   []*pb.SubscriptionInfo // the subscriptions and queues that the plan creates
-	changes []*admin.Change
-	stages  [numStages][]step
-	result  admin.ApplyResult // without Changes
+	added    []*pb.SubscriptionInfo // the subscriptions and queues that the plan creates
+	mayPurge []string               // the deleted subscriptions for which it leaves no room
+	changes  []*admin.Change
+	stages   [numStages][]step
+	result   admin.ApplyResult // without Changes
 }
 
 // Apply validates a manifest and, unless the request is a dry run, changes the cluster to match it. The caller must be
@@ -149,7 +150,7 @@ func (p *plan) build(ctx context.Context) (err error) {
 	if p.subs, err = p.a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true}); err != nil {
 		return err
 	}
-	if p.deleted, err = p.a.listAll(ctx, &pb.ListSubscriptionsRequest{Deleted: true, Stats: true, AnyOwner: true}); err != nil {
+	if p.deleted, err = p.a.listDeleted(ctx); err != nil {
 		return err
 	}
 	if err := p.planAccess(ctx); err != nil {
@@ -196,9 +197,10 @@ func checkSections(m *admin.Manifest) error {
 
 // addEffect reports what the plan does to stored messages. rules are the broker rules that it leaves.
 func (p *plan) addEffect(ctx context.Context, rules []model.BrokerRule) (err error) {
-	if p.result.Effect, err = p.a.policyEffect(ctx, &p.current, p.policy, p.subs); err != nil {
+	if p.result.Effect, err = p.a.policyEffect(ctx, &p.current, p.policy, p.subs, p.deleted); err != nil {
 		return err
 	}
+	p.result.Effect.MayPurge = p.mayPurge
 	p.result.Effect.DryRun = p.req.DryRun
 	p.result.Effect.UnknownUsers = slices.DeleteFunc(p.result.Effect.UnknownUsers, p.userExists)
 	subs := slices.Concat(p.subs, p.added)

@@ -70,6 +70,7 @@ type backlogPlan struct {
 	keepsRules bool // the policy stays as it is
 	existing   map[backlogKey]*pb.SubscriptionInfo
 	restorable map[backlogKey]*pb.SubscriptionInfo // the newest deleted subscription of each name
+	restored   map[uint64]bool                     // by ID
 	listed     map[backlogKey]bool
 	// claims holds the requests to the draft, by stage. They use up the users' caps, so they are made in that order.
 	claims [numStages][]func()
@@ -80,7 +81,7 @@ func (p *plan) planBacklogs() {
 	b := &backlogPlan{
 		plan: p, draft: meta.NewDraft(p.policy, p.subs), keepsRules: !p.changesPolicy(),
 		existing: map[backlogKey]*pb.SubscriptionInfo{}, listed: map[backlogKey]bool{},
-		restorable: map[backlogKey]*pb.SubscriptionInfo{},
+		restorable: map[backlogKey]*pb.SubscriptionInfo{}, restored: map[uint64]bool{},
 	}
 	for _, s := range p.deleted {
 		b.restorable[keyOf(s)] = s
@@ -109,6 +110,24 @@ func (p *plan) planBacklogs() {
 	}
 	for _, claim := range slices.Concat(b.claims[:]...) {
 		claim()
+	}
+	staysDeleted := slices.DeleteFunc(slices.Clone(p.deleted), func(s *pb.SubscriptionInfo) bool { return b.restored[s.Id] })
+	p.mayPurge = purgeable(b.draft, staysDeleted)
+}
+
+// checkClaim records the draft's refusal of a request that counts against a user's caps. If the user's own clients have
+// used them up, only the request's step fails; stageConflict gives the reason.
+func (b *backlogPlan) checkClaim(at place, user string, err error) {
+	refusal, _ := errors.AsType[*rpc.Error](err)
+	isOverCap := refusal != nil && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLimitExceeded
+	heldByClient := func(s *pb.SubscriptionInfo) bool {
+		return cmp.Or(s.Creator, s.Owner) == user && !meta.CreatedByOperator(s)
+	}
+	switch {
+	case !isOverCap || !slices.ContainsFunc(b.subs, heldByClient):
+		b.check(at, err)
+	case b.req.DryRun:
+		b.warnf("the file can be applied only in part: %s", refusal.Description)
 	}
 }
 
@@ -206,7 +225,7 @@ func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscription
 	when := claimingStage(operator)
 	b.claims[when] = append(b.claims[when], func() {
 		limits, err := b.draft.Create(create)
-		b.check(at, err)
+		b.checkClaim(at, create.Owner, err)
 		added.Limits = limits.Encode()
 	})
 	c := b.recordBacklog(added, nil, subscriptionEntries(create.Address, create.Selector, create.Shared, operator))
@@ -216,10 +235,11 @@ func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscription
 	case len(conflictsOf(old, create)) == 0 && rpc.Limits(old.OperatorLimits) == operator:
 		// Applying the file again is the natural way to undo a deletion. A new subscription would strand the backlog.
 		request = &pb.UndeleteRequest{Ref: byID(old.Id)}
+		b.restored[old.Id] = true
 		b.warnf("%s was deleted, and is restored with its backlog; for an empty one, use `posthouse subscription purge`", old.Name)
 	case mayHaveBacklog(old):
-		b.warnf("%s starts without the backlog of the deleted subscription with that name; "+
-			"`posthouse subscription undelete --as NAME` can restore that for a short time", old.Name)
+		b.warnf("%s starts without the backlog of the deleted subscription with that name, whose settings differ; "+
+			"see `posthouse subscription ls --deleted`", old.Name)
 	}
 	b.schedule(when, []*admin.Change{c}, func(ctx context.Context) error {
 		_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, request)
@@ -266,7 +286,7 @@ func (b *backlogPlan) setLimits(at place, s *pb.SubscriptionInfo, operator model
 	if final.MaxBytes > interim.MaxBytes {
 		when = claimingStage(operator)
 	}
-	b.claims[when] = append(b.claims[when], func() { b.check(at, b.draft.SetLimits(s, operator)) })
+	b.claims[when] = append(b.claims[when], func() { b.checkClaim(at, cmp.Or(s.Creator, s.Owner), b.draft.SetLimits(s, operator)) })
 	b.schedule(when, []*admin.Change{c}, request(operator, true))
 	s.RequestedLimits = operator.Or(rpc.Limits(s.ClientLimits)).Encode()
 	return c

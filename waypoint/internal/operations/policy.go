@@ -68,7 +68,12 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	if err != nil {
 		return change, err
 	}
-	change, err = a.policyEffect(ctx, &current, &req.Policy.Policy, all)
+	deleted, err := a.listDeleted(ctx)
+	if err != nil {
+		return change, err
+	}
+	change, err = a.policyEffect(ctx, &current, &req.Policy.Policy, all, deleted)
+	change.MayPurge = purgeable(meta.NewDraft(&req.Policy.Policy, all), deleted)
 	if change.DryRun = req.DryRun; err != nil || req.DryRun {
 		return change, err
 	}
@@ -81,9 +86,10 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	return change, nil
 }
 
-// policyEffect reports what the prepared policy to would do to the subscriptions in all, which must have statistics.
+// policyEffect reports what the prepared policy to would do to the subscriptions, which must have statistics.
+// It leaves out MayPurge.
 func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument, to *model.Policy,
-	all []*pb.SubscriptionInfo) (change admin.PolicyChange, err error) {
+	all, deleted []*pb.SubscriptionInfo) (change admin.PolicyChange, err error) {
 	from := &current.Policy
 	change = admin.PolicyChange{
 		Version: current.Version, Differences: admin.Differences(from, to),
@@ -110,25 +116,29 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 			change.DeadLetters = append(change.DeadLetters, c)
 		}
 	}
-	if change.MayPurge, err = a.purgeable(ctx, from, to); err != nil {
-		return change, err
+	// A deleted subscription gets the new limits when it is restored. That is worth reporting only if it loses messages.
+	for _, c := range a.limitsChanges(ctx, to, deleted) {
+		if c.Drops > 0 || c.Error != "" {
+			change.Subscriptions = append(change.Subscriptions, c)
+		}
 	}
 	change.Retention, err = a.retentionChanges(ctx, from, to)
 	return change, err
 }
 
-// purgeable names the deleted subscriptions that have a backlog, and whose owners get lower caps. Meta purges those that
-// exceed the caps.
-func (a *Admin) purgeable(ctx context.Context, from, to *model.Policy) (names []string, err error) {
-	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{Deleted: true, Stats: true, AnyOwner: true}, func(s *pb.SubscriptionInfo) {
-		before := from.CapsFor(s.Owner)
-		after := to.CapsFor(s.Owner)
-		isLower := after.MaxSubscriptions < before.MaxSubscriptions || after.MaxBytes < before.MaxBytes
-		if isLower && mayHaveBacklog(s) {
+// listDeleted returns the subscriptions that can be restored, oldest first.
+func (a *Admin) listDeleted(ctx context.Context) ([]*pb.SubscriptionInfo, error) {
+	return a.listAll(ctx, &pb.ListSubscriptionsRequest{Deleted: true, Stats: true, AnyOwner: true})
+}
+
+// purgeable names the deleted subscriptions whose backlogs may be purged if the draft takes effect.
+func purgeable(draft *meta.Draft, deleted []*pb.SubscriptionInfo) (names []string) {
+	for _, s := range draft.OverCaps(deleted) {
+		if mayHaveBacklog(s) {
 			names = append(names, s.Name)
 		}
-	})
-	return names, err
+	}
+	return names
 }
 
 // mayHaveBacklog reports whether s has messages, or its shard has not responded.

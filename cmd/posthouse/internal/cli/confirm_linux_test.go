@@ -19,7 +19,7 @@ func TestCommandsAskAgainIfABacklogHasGrownDuringTheQuestion(t *testing.T) {
 	}
 	for line, preview := range map[string]func(backlog uint64) any{
 		"apply -f file.yaml":        func(n uint64) any { return admin.ApplyResult{Effect: effect(n)} },
-		"policy apply -f file.yaml": func(n uint64) any { return effect(n) },
+		"policy apply -f file.yaml": func(n uint64) any { return admin.PolicyChange{Retention: []admin.RetentionChange{{Drops: n}}} },
 		"queue rm jobs":             func(n uint64) any { return admin.Subscription{Messages: n} },
 		"subscription rm a --now":   func(n uint64) any { return admin.Subscription{Messages: n} },
 		"subscription set a --max-messages 1": func(n uint64) any {

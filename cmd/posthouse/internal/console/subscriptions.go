@@ -332,7 +332,6 @@ func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
 		}
 	}
 	if p.Expires {
-		c.Drops = s.Messages
 		c.Effects = append(c.Effects, "Removes the subscription: it has been idle for longer than expires-after.")
 	} else if !c.Destructive {
 		c.Effects = append(c.Effects, "Drops no messages from the current backlog.")

@@ -23,15 +23,18 @@ import (
 // backlog always drops a few more than its preview has shown, so only a large increase counts.
 func ExceedsConfirmed(drops, confirmed uint64) bool { return drops > 2*confirmed }
 
-// PolicyDrops returns the number of messages that a new policy drops from backlogs.
+// PolicyDrops returns the number of messages that a new policy drops from backlogs and histories.
 func PolicyDrops(p *admin.PolicyChange) (drops uint64) {
 	for _, s := range p.Subscriptions {
 		drops += s.Drops
 	}
+	for _, h := range p.Retention {
+		drops += h.Drops
+	}
 	return drops
 }
 
-// OfPurging describes the deleted subscriptions that lower caps may purge. OfPolicy includes them.
+// OfPurging describes the deleted subscriptions that their users' caps may purge. OfPolicy includes them.
 func OfPurging(names []string) (losses []string) {
 	for _, name := range names {
 		losses = append(losses, fmt.Sprintf("may purge the deleted subscription %s, whose backlog can still be restored", name))

@@ -28,7 +28,8 @@ func limitsLosses(p admin.LimitsPreview) []string {
 	dropped := totalDrops(p)
 	switch {
 	case p.Expires:
-		return []string{fmt.Sprintf("removes %s, which has had no subscriber for %s", p.Name, model.FormatDuration(p.After.ExpiresAfter()))}
+		return []string{fmt.Sprintf("removes %s, which has had no subscriber for %s, with %s",
+			p.Name, model.FormatDuration(p.After.ExpiresAfter()), human.Plural(dropped.Messages, "message"))}
 	case dropped.Messages > 0:
 		size := config.FormatSize(int64(dropped.Bytes))
 		return []string{fmt.Sprintf("drops %s (%s) of %s", human.Plural(dropped.Messages, "message"), size, p.Name)}
