@@ -196,43 +196,32 @@ func TestPythonReconnects(t *testing.T) {
 	program.wantLine("order 1")
 }
 
-// TestPythonExampleSubscribesDurablyAndResumes runs the Python example in the README.
 func TestPythonExampleSubscribesDurablyAndResumes(t *testing.T) {
 	needPython(t)
-	runReadmeExample(t, "python", "readme.py", func(source string) string { return source },
-		func(_ *testing.T, path string) []string { return []string{python, "-u", path} },
-		func(body string) string { return "b'" + body + "'" })
+	runDocumentedSubscriber(t, "python.md", "python", "subscribe.py", func(_ *testing.T, path string) []string { return []string{python, "-u", path} })
 }
 
-// TestGoExampleSubscribesDurablyAndResumes runs the Go example in the README, after adding the package boilerplate and a print statement.
 func TestGoExampleSubscribesDurablyAndResumes(t *testing.T) {
-	runReadmeExample(t, "go", "main.go", func(source string) string {
-		const accept = "receiver.AcceptMessage(ctx, m)"
-		if !strings.Contains(source, accept) {
-			t.Fatal("example does not call AcceptMessage")
-		}
-		return "package main\n\nimport (\n\"context\"\n\"fmt\"\n\"log\"\n\namqp \"github.com/Azure/go-amqp\"\n)\n\nfunc main() {\nctx := context.Background()\n" +
-			strings.Replace(source, accept, accept+"; fmt.Println(string(m.GetData()))", 1) + "}\n"
-	}, buildSnippet, func(body string) string { return body })
+	runDocumentedSubscriber(t, "go-amqp.md", "go", "main.go", buildSnippet)
 }
 
-// runReadmeExample runs the README's example in the given language with a unique name and address.
-func runReadmeExample(t *testing.T, language, file string, complete func(source string) string,
-	command func(t *testing.T, path string) []string, line func(body string) string) {
+// runDocumentedSubscriber runs the subscriber on a client's page with a unique name and address.
+func runDocumentedSubscriber(t *testing.T, page, language, file string, command func(t *testing.T, path string) []string) {
 	t.Helper()
-	a, b, _ := sharedNodes(t)
-	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/docs/clients", language+".md"))
+	a, b, c := sharedNodes(t)
+	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/docs/clients", page))
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, source, found := strings.Cut(string(text), "```"+language+"\n")
+	_, section, _ := strings.Cut(string(text), "\n## Subscribe")
+	_, source, found := strings.Cut(section, "```"+language+"\n")
 	source, _, ended := strings.Cut(source, "```")
 	if !found || !ended {
-		t.Fatalf("README has no %s example", language)
+		t.Fatalf("%s has no subscriber in %s", page, language)
 	}
 	name, address := unique("billing"), unique("orders")
-	source = strings.NewReplacer("127.0.0.1:5672", a.AMQP, `"orders"`, strconv.Quote(address),
-		`"billing"`, strconv.Quote(name)).Replace(complete(source))
+	source = strings.NewReplacer("127.0.0.1:5672", a.AMQP, "127.0.0.1:5673", b.AMQP, "127.0.0.1:5674", c.AMQP,
+		`"orders"`, strconv.Quote(address), `"billing"`, strconv.Quote(name)).Replace(source)
 	path := filepath.Join(t.TempDir(), file)
 	if err := os.WriteFile(path, []byte(source), 0o600); err != nil {
 		t.Fatal(err)
@@ -242,7 +231,7 @@ func runReadmeExample(t *testing.T, language, file string, complete func(source 
 	if s := waitAttached(t, a, name); s.Address != address {
 		t.Errorf("subscription = %+v", s)
 	}
-	checkResumes(t, a, b, program, run, name, address, line)
+	checkResumes(t, a, b, program, run, name, address, func(body string) string { return "received: " + body })
 }
 
 func owner(url string) string {
