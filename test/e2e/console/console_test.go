@@ -156,7 +156,7 @@ func TestOperatorCanLimitPausePurgeAndSeek(t *testing.T) {
 
 	b.click("Peek")
 	b.see(".message", "Message 16")
-	b.click("Drop")
+	b.click("Skip")
 	b.click("Drop 1 message")
 	wantBacklog(t, n, "billing", 24)
 
