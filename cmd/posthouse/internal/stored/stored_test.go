@@ -94,7 +94,7 @@ func TestFormat(t *testing.T) {
 }
 
 func TestRepeatedSectionsAddNoFields(t *testing.T) {
-	footer := amqp.AppendValue(nil, amqp.Described{Descriptor: uint64(amqp.CodeFooter), Value: amqp.Map{{Key: amqp.Symbol("x"), Value: true}}})
+	footer := amqp.AppendValue(nil, amqp.Described{Descriptor: amqp.CodeFooter, Value: amqp.Map{{Key: amqp.Symbol("x"), Value: true}}})
 	for name, encoded := range map[string][]byte{
 		"footers":            append(data("a"), bytes.Repeat(footer, 1000)...),
 		"bodies and footers": bytes.Repeat(append(data(""), footer...), 1000),
