@@ -176,12 +176,14 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 		Name: before.Name, Before: before.Limits, After: rpc.Limits(after.Limits).Bounds(),
 		Expires: wouldExpire(after, rpc.Limits(after.Limits)), Drops: map[string]admin.Amount{},
 	}
-	if p.Expires {
-		p.Drops["expires-after"] = admin.Amount{Messages: before.Messages, Bytes: before.Bytes}
-		return p, nil
-	}
+	remaining := admin.Amount{Messages: before.Messages, Bytes: before.Bytes}
 	for cause, amount := range resp.Results[0].Causes {
 		p.Drops[cause] = admin.Amount{Messages: amount.Messages, Bytes: amount.Bytes}
+		remaining.Messages -= min(remaining.Messages, amount.Messages)
+		remaining.Bytes -= min(remaining.Bytes, amount.Bytes)
+	}
+	if p.Expires {
+		p.Drops["expires-after"] = remaining
 	}
 	return p, nil
 }

@@ -175,7 +175,8 @@ func TestAPICreatesChangesAndRemovesASubscription(t *testing.T) {
 	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous&dry-run=true",
 		`{"limits": {"maxMessages": 50, "expiresAfter": "1ms"}}`, &preview); code != 200 ||
 		preview.Before.MaxMessages != 500 || preview.After.MaxMessages != 50 || preview.After.MaxAge() != 48*time.Hour ||
-		!preview.Expires || preview.Drops["max-messages"].Messages != 450 || preview.Drops["max-messages"].Bytes == 0 {
+		!preview.Expires || preview.Drops["max-messages"].Messages != 450 || preview.Drops["max-messages"].Bytes == 0 ||
+		preview.Drops["expires-after"].Messages != 50 {
 		t.Errorf("dry run: %d %+v", code, preview)
 	}
 	// A lower limit takes effect at once.
