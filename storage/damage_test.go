@@ -402,7 +402,9 @@ func TestReseedIsFinishedAfterACrash(t *testing.T) {
 	for _, point := range []string{"reseed.marked", "reseed.discarded", "list.before", "list.synced", "vote.written", "reseed.done"} {
 		t.Run(point, func(t *testing.T) {
 			fs := storagetest.New()
-			s := open(t, storagetest.Config(t, fs, "data"))
+			cfg := storagetest.Config(t, fs, "data")
+			cfg.WatermarkInterval = time.Hour // the background copy of the vote would reach vote.written before Reseed does
+			s := open(t, cfg)
 			must(t, s.Log(1).SetVote(5, "n1"))
 			must(t, s.Log(1).Append([]storage.Entry{{Index: 1, Term: 5}}))
 			crashed := fs.CrashAt(point, 0, 0, 0)
