@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -23,6 +24,7 @@ type instance struct {
 	id      string // server id
 	raft    *hraft.Raft
 	logs    hraft.LogStore
+	writes  *raftstore.Writes
 	trans   *transport.Transport
 	commits commitHistory
 	ctx     context.Context
@@ -102,11 +104,12 @@ func (g *Group) open() (*instance, error) {
 	}
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
+	inst.writes = raftstore.NewWrites(&g.logOp, inst.leadsOtherVoters)
 	inst.trans = inst.newTransport()
-	logs := raftstore.NewLog(g.log, &g.logOp, g.sender.FirstNeeded, g.node.fatal)
+	logs := raftstore.NewLog(g.log, inst.writes, g.sender.FirstNeeded, g.node.fatal)
 	inst.logs = inst.trans.PaceLog(logs)
 	g.fenced.Store(false)
-	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, raftstore.NewStable(g.log, &g.logOp), g.snapshots, inst.trans)
+	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, raftstore.NewStable(g.log, inst.writes), g.snapshots, inst.trans)
 	if err != nil {
 		inst.cancel()
 		_ = inst.trans.Close()
@@ -175,6 +178,16 @@ func (g *Group) bootstrap() error {
 	return nil
 }
 
+// leadsOtherVoters reports whether this replica is a leader that cannot commit alone.
+func (inst *instance) leadsOtherVoters() bool {
+	// Raft's goroutines start before open has set inst.raft.
+	if inst.group.instance() != inst || inst.raft.State() != hraft.Leader {
+		return false
+	}
+	isOtherVoter := func(s hraft.Server) bool { return s.Suffrage == hraft.Voter && string(s.ID) != inst.id }
+	return slices.ContainsFunc(inst.raft.GetConfiguration().Configuration().Servers, isOtherVoter)
+}
+
 // peerLeads reports whether a live peer is the group's leader, in minTerm or later.
 func (g *Group) peerLeads(minTerm uint64) bool {
 	for _, gs := range g.peerReplicas() {
@@ -207,6 +220,7 @@ func (inst *instance) close() {
 	inst.cancel()
 	g.streams.Disconnect(fmt.Errorf("%w: the replica is closed", errDisconnected))
 	_ = inst.raft.Shutdown().Error() // waits for Raft's goroutines and closes the transport
+	inst.writes.Wait()
 	inst.wg.Wait()
 	g.streams.Wait()
 	// Raft has stopped, so it will not complete the proposals that are still in flight.

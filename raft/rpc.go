@@ -23,6 +23,7 @@ func (inst *instance) newTransport() *transport.Transport {
 		Streams:           g.streams,
 		Logger:            g.logger,
 		LastIndex:         g.log.Last,
+		AwaitSynced:       inst.writes.AwaitSynced,
 		HeartbeatTimeout:  g.cfg.HeartbeatTimeout,
 		HeartbeatInterval: g.cfg.heartbeatInterval(),
 		RPCTimeout:        g.cfg.RPCTimeout,

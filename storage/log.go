@@ -29,7 +29,7 @@ type Entry struct {
 //
 // Three orderings make a crash safe:
 //   - A segment is in the durable segment list before an entry is written to it.
-//   - An entry is synced before readers can see it, and before a watermark covers it.
+//   - An entry is synced before a watermark covers it. Only StartAppend lets readers see it earlier.
 //   - A truncation of the tail lowers the watermark, then writes the list, and only then deletes files.
 type Log struct {
 	s     *Store
@@ -163,32 +163,32 @@ func (l *Log) Append(entries []Entry) error {
 		return err
 	}
 	start := time.Now()
-	if l.writer == nil || l.writer.size >= l.s.cfg.SegmentBytes {
-		// There is no writer after a restart or a truncation of the tail. The old file may end with invalid records, so
-		// it is never appended to again.
-		l.startSegment(entries[0].Index)
-	}
-	end := l.writer.size
-	l.writeRecords(entries)
-
-	// The entries are synced, so readers and the watermark may now see them.
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	g := l.list.unsealed()
-	for _, e := range entries {
-		end += int64(entrySize(&e))
-		g.offsets = append(g.offsets, uint32(end))
-		g.last = e.Index
-		g.size = end
-		l.last = e.Index
-		l.lastTerm = e.Term
-		l.recent.add(e)
-	}
-	l.watermarkLimit.index = l.last
-	l.watermarkLimit.term = l.lastTerm
-	l.s.dirty.Store(true)
-	l.s.metrics.append.Observe(time.Since(start).Seconds())
+	offset := l.writeRecords(entries)
+	l.syncRecords(entries)
+	l.expose(entries, offset)
+	l.finishAppend(start)
 	return nil
+}
+
+// StartAppend is like Append, but returns as soon as readers can see the entries, of which there must be at least one.
+// A crash can still lose them. The caller must call finish once, on any goroutine, which returns when they are synced.
+// Other writers of entries, and Store.Close, wait until then.
+func (l *Log) StartAppend(entries []Entry) (finish func(), err error) {
+	done, err := l.writable()
+	if err != nil {
+		return nil, err
+	}
+	if err := l.checkAppend(entries); err != nil {
+		done()
+		return nil, err
+	}
+	start := time.Now()
+	l.expose(entries, l.writeRecords(entries))
+	return func() {
+		defer done()
+		l.syncRecords(entries)
+		l.finishAppend(start)
+	}, nil
 }
 
 func (l *Log) checkAppend(entries []Entry) error {
@@ -207,15 +207,51 @@ func (l *Log) checkAppend(entries []Entry) error {
 	return nil
 }
 
-func (l *Log) writeRecords(entries []Entry) {
+// writeRecords writes entries to the last segment, and returns the offset of the first.
+func (l *Log) writeRecords(entries []Entry) (offset int64) {
+	if l.writer == nil || l.writer.size >= l.s.cfg.SegmentBytes {
+		// There is no writer after a restart or a truncation of the tail. The old file may end with invalid records, so
+		// it is never appended to again.
+		l.startSegment(entries[0].Index)
+	}
 	disk.Point(l.s.cfg.FS, "append.before")
-	before := l.writer.size
+	offset = l.writer.size
 	l.s.fail("cannot write log", l.writer.writeRecords(entries))
-	l.s.metrics.logBytes.Add(float64(l.writer.size - before))
+	l.s.metrics.logBytes.Add(float64(l.writer.size - offset))
+	return offset
+}
+
+func (l *Log) syncRecords(entries []Entry) {
 	disk.Point(l.s.cfg.FS, "append.written")
 	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")
 	l.s.fail("cannot write log", l.writer.markSynced(&entries[len(entries)-1]))
+}
+
+// expose lets readers see the entries that were written at an offset of the last segment.
+func (l *Log) expose(entries []Entry, offset int64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	g := l.list.unsealed()
+	for _, e := range entries {
+		offset += int64(entrySize(&e))
+		g.offsets = append(g.offsets, uint32(offset))
+		g.last = e.Index
+		g.size = offset
+		l.last = e.Index
+		l.lastTerm = e.Term
+		l.recent.add(e)
+	}
+}
+
+// finishAppend lets the watermark cover the whole log, which must be synced.
+func (l *Log) finishAppend(start time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.watermarkLimit.index = l.last
+	l.watermarkLimit.term = l.lastTerm
+	l.s.dirty.Store(true)
+	l.s.metrics.append.Observe(time.Since(start).Seconds())
 }
 
 // Probe writes and syncs without adding an entry, to prove that the log is writable. It does nothing to an empty log.

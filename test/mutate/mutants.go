@@ -199,6 +199,42 @@ var mutants = []mutant{
 		assertion: `got amqp:transaction:rollback.*want amqp:link:detach-forced`,
 	},
 	{
+		name: "leader-sync-not-awaited-by-commit", guarantee: "G1",
+		edits: []edit{{"raft/internal/transport/backoff.go", `t.cfg.AwaitSynced(args.Entries[len(args.Entries)-1].Index)`, ``}},
+		pkg:   "./test/sim", test: "TestG01CommitWaitsForTheLeadersSync",
+		assertion: `only one disk has synced it`,
+	},
+	{
+		name: "leader-sync-deferred-by-a-sole-voter", guarantee: "G1",
+		edits: []edit{{"raft/instance.go", ` && string(s.ID) != inst.id`, ``}},
+		pkg:   "./test/sim", test: "TestG01SoleVoterCommitsOnlyAfterItsSync",
+		assertion: `no disk has synced it`,
+	},
+	{
+		name: "leader-sync-deferred-by-a-follower", guarantee: "G1",
+		edits: []edit{{"raft/instance.go", ` || inst.raft.State() != hraft.Leader`, ``}},
+		pkg:   "./test/sim", test: "TestG01FollowerAcknowledgesOnlyAfterItsSync",
+		assertion: `before any follower had synced it`,
+	},
+	{
+		name: "leader-sync-not-awaited-by-a-new-term", guarantee: "G1",
+		edits: []edit{{"raft/internal/raftstore/writes.go", "\tw.Wait()\n", ``}},
+		pkg:   "./test/sim", test: "TestG01DeposedLeaderFollowsOnlyAfterItsSync",
+		assertion: `with an entry that is not synced`,
+	},
+	{
+		name: "leader-sync-behind-the-watermark", guarantee: "G1",
+		edits: []edit{{"storage/log.go", `l.expose(entries, l.writeRecords(entries))`, `l.expose(entries, l.writeRecords(entries)); l.finishAppend(start)`}},
+		pkg:   "./test/sim", test: "TestG01LeaderThatLosesAnUnsyncedEntryIsNotDamaged",
+		assertion: `before it was synced`,
+	},
+	{
+		name: "leader-sync-not-timed", guarantee: "G8",
+		edits: []edit{{"raft/internal/raftstore/writes.go", "\t\tsync()\n\t\tw.end()", "w.end()\nsync()"}},
+		pkg:   "./test/sim", test: "TestG08LeaderWithAHangingSyncIsReplaced",
+		assertion: `other leader`,
+	},
+	{
 		name: "log-without-fsync", guarantee: "G1",
 		edits: []edit{{"storage/log.go", `	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")`, `	disk.Point(l.s.cfg.FS, "append.synced")`}},

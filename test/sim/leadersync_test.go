@@ -159,3 +159,16 @@ func timeProposal(t *testing.T, leader *Node) time.Duration {
 	}
 	return time.Since(start)
 }
+
+func TestCommitTakesTheTimeOfOneSync(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, leader := startSettled(t, Options{})
+		const delay = 50 * time.Millisecond
+		for _, name := range c.Names() {
+			slowSyncs(c.Node(name), delay)
+		}
+		if took := timeProposal(t, c.Node(leader)); took >= 2*delay {
+			t.Errorf("a commit took %v with syncs of %v", took, delay)
+		}
+	})
+}

@@ -3,11 +3,11 @@ package raftstore
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -18,8 +18,8 @@ import (
 // installing a snapshot, including later entries, but keep its cached last index (hashicorp/raft#697). ReconcileLog
 // truncates the log instead.
 type Log struct {
-	log *storage.Log
-	op  *watchdog.Operation
+	log    *storage.Log
+	writes *Writes
 	// firstNeeded returns the first index that a truncation after a snapshot must keep. It may be nil.
 	firstNeeded func() uint64
 	// fatal does not return. Every log error is fatal, because Raft would otherwise retry.
@@ -28,10 +28,10 @@ type Log struct {
 
 var _ hraft.LogStore = (*Log)(nil)
 
-// NewLog returns the adapter for log. op times the appends and the truncations of a suffix. firstNeeded, if not nil,
-// returns the first index that a truncation after a snapshot must keep. fatal must not return.
-func NewLog(log *storage.Log, op *watchdog.Operation, firstNeeded func() uint64, fatal func(msg string, err error)) *Log {
-	return &Log{log: log, op: op, firstNeeded: firstNeeded, fatal: fatal}
+// NewLog returns the adapter for log. firstNeeded, if not nil, returns the first index that a truncation after a
+// snapshot must keep. fatal must not return.
+func NewLog(log *storage.Log, writes *Writes, firstNeeded func() uint64, fatal func(msg string, err error)) *Log {
+	return &Log{log: log, writes: writes, firstNeeded: firstNeeded, fatal: fatal}
 }
 
 // FirstIndex returns the first index of the log, or 0 if it is empty.
@@ -67,7 +67,8 @@ func ReadEntry(log *storage.Log, index uint64, out *hraft.Log) error {
 // StoreLog appends one entry; see StoreLogs.
 func (s *Log) StoreLog(l *hraft.Log) error { return s.StoreLogs([]*hraft.Log{l}) }
 
-// StoreLogs appends entries, and returns when they are synced. Any error but storage.ErrClosed is fatal.
+// StoreLogs appends entries, and returns when they are synced; writes.go has the exception for a leader.
+// Any error but storage.ErrClosed is fatal.
 func (s *Log) StoreLogs(logs []*hraft.Log) error {
 	if len(logs) == 0 {
 		return nil
@@ -77,11 +78,26 @@ func (s *Log) StoreLogs(logs []*hraft.Log) error {
 		entries[i] = storage.Entry{Index: l.Index, Term: l.Term, Type: uint8(l.Type), Data: l.Data, Extensions: l.Extensions,
 			AppendedAt: l.AppendedAt}
 	}
-	s.op.Begin()
-	err := s.log.Append(entries)
-	s.op.End()
+	err := s.append(entries)
 	s.check("append to the log", err)
 	return err
+}
+
+func (s *Log) append(entries []storage.Entry) error {
+	s.writes.begin()
+	// Only commands are deferred. A new configuration takes effect at once, and may leave this replica as the only voter.
+	isNoCommand := func(e storage.Entry) bool { return e.Type != uint8(hraft.LogCommand) }
+	if slices.ContainsFunc(entries, isNoCommand) || !s.writes.mayDefer() {
+		defer s.writes.end()
+		return s.log.Append(entries)
+	}
+	sync, err := s.log.StartAppend(entries)
+	if err != nil {
+		s.writes.end()
+		return err
+	}
+	s.writes.endAfter(entries[0].Index, sync)
+	return nil
 }
 
 // check ends the process if err is neither nil nor storage.ErrClosed.
@@ -115,9 +131,9 @@ func (s *Log) DeleteRange(low, high uint64) error {
 		return err
 	case high >= last:
 		// A suffix that conflicts with the leader's log.
-		s.op.Begin()
+		s.writes.begin()
 		err := s.log.TruncateFrom(low)
-		s.op.End()
+		s.writes.end()
 		s.check("truncate the end of the log", err)
 		return err
 	}

@@ -16,7 +16,7 @@ import (
 func TestLogErrorsAreFatal(t *testing.T) {
 	store := fixture.OpenStore(t)
 	var fatal error
-	logs := &Log{log: store.Log(1), op: &watchdog.Operation{}, fatal: func(_ string, err error) {
+	logs := &Log{log: store.Log(1), writes: followerWrites(), fatal: func(_ string, err error) {
 		fatal = err
 		runtime.Goexit() // fatal must not return
 	}}
@@ -48,8 +48,8 @@ func TestLogErrorsAreFatal(t *testing.T) {
 func TestNotFoundErrorsMatchRaft(t *testing.T) {
 	store := fixture.OpenStore(t)
 	log := store.Log(1)
-	logs := &Log{log: log, op: &watchdog.Operation{}}
-	stable := &Stable{log: log, op: &watchdog.Operation{}}
+	logs := &Log{log: log, writes: followerWrites()}
+	stable := &Stable{log: log, writes: followerWrites()}
 	absent := func(index uint64) {
 		t.Helper()
 		if err := logs.GetLog(index, &hraft.Log{}); err != hraft.ErrLogNotFound { // compare as Raft does
@@ -95,3 +95,7 @@ func TestNotFoundErrorsMatchRaft(t *testing.T) {
 }
 
 func second[T any](_ T, err error) error { return err }
+
+func followerWrites() *Writes {
+	return NewWrites(new(watchdog.Operation), func() bool { return false })
+}

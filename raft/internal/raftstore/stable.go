@@ -6,7 +6,6 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/raft/internal/watchdog"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -17,15 +16,15 @@ import (
 // as one record.
 type Stable struct {
 	log      *storage.Log
-	op       *watchdog.Operation
+	writes   *Writes
 	voteTerm uint64 // owned by Raft's main goroutine
 }
 
 var _ hraft.StableStore = (*Stable)(nil)
 
-// NewStable returns the adapter for the term and vote of log. op times the writes.
-func NewStable(log *storage.Log, op *watchdog.Operation) *Stable {
-	return &Stable{log: log, op: op}
+// NewStable returns the adapter for the term and vote of log. It must share writes with the log's adapter.
+func NewStable(log *storage.Log, writes *Writes) *Stable {
+	return &Stable{log: log, writes: writes}
 }
 
 const (
@@ -41,8 +40,8 @@ var errStableNotFound = errors.New("not found")
 func (s *Stable) SetUint64(key []byte, val uint64) error {
 	switch string(key) {
 	case keyTerm:
-		s.op.Begin()
-		defer s.op.End()
+		s.writes.begin()
+		defer s.writes.end()
 		return s.log.SetTerm(val)
 	case keyVoteTerm:
 		s.voteTerm = val
@@ -56,8 +55,8 @@ func (s *Stable) Set(key, val []byte) error {
 	if string(key) != keyVoteCandidate {
 		return fmt.Errorf("unknown stable store key %q", key)
 	}
-	s.op.Begin()
-	defer s.op.End()
+	s.writes.begin()
+	defer s.writes.end()
 	return s.log.SetVote(s.voteTerm, string(val))
 }
 

@@ -82,6 +82,9 @@ func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 	case err != nil:
 		args.Entries = nil
 		t.awaitFollower(id, args.Term)
+	case resp.Success && len(args.Entries) > 0:
+		// Raft has already counted the leader's copy, so this response can commit the entries; see raftstore/writes.go.
+		t.cfg.AwaitSynced(args.Entries[len(args.Entries)-1].Index)
 	}
 	return err
 }

@@ -139,7 +139,7 @@ func (t *Transport) EndTransfer() { t.pacer.add(&t.pacer.urgent, -1) }
 func (t *Transport) PaceLog(log hraft.LogStore) hraft.LogStore { return pacedLog{log, t.pacer} }
 
 // pacedLog reports log writes to the pacer. A delayed append blocks the goroutine that will replicate the new entries,
-// so it makes its round trip while the leader syncs them.
+// so it makes its round trip while the leader writes them.
 type pacedLog struct {
 	hraft.LogStore
 	pacer *idlePacer

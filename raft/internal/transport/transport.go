@@ -37,10 +37,11 @@ type Replica interface {
 
 // Config configures a Transport. All fields are required.
 type Config struct {
-	ID        string        // the local server ID
-	Streams   *stream.Set   // the group's connections, to which Serve adds the accepted ones
-	LastIndex func() uint64 // returns the last index of the log
-	Logger    *slog.Logger
+	ID          string             // the local server ID
+	Streams     *stream.Set        // the group's connections, to which Serve adds the accepted ones
+	LastIndex   func() uint64      // returns the last index of the log
+	AwaitSynced func(index uint64) // waits until the log is synced up to index
+	Logger      *slog.Logger
 
 	HeartbeatTimeout  time.Duration // Raft's heartbeat and election timeout
 	HeartbeatInterval time.Duration // between two heartbeats to an idle follower
