@@ -31,6 +31,8 @@ type instance struct {
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
 
+	configMu sync.Mutex // held by reconfigure
+
 	mu      sync.Mutex
 	waiting int // Raft futures that await is waiting for
 	closing bool
@@ -149,6 +151,15 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.NoLegacyTelemetry = true
 	c.Logger = logging.ForLibrary(g.logger)
 	return c
+}
+
+// reconfigure changes some of Raft's settings, without undoing a concurrent change of others.
+func (inst *instance) reconfigure(change func(*hraft.ReloadableConfig)) error {
+	inst.configMu.Lock()
+	defer inst.configMu.Unlock()
+	c := inst.raft.ReloadableConfig()
+	change(&c)
+	return inst.raft.ReloadConfig(c)
 }
 
 // bootstrap writes the initial configuration to a founder's empty log. Every founder writes the same entry.

@@ -34,6 +34,7 @@ func (inst *instance) watchLeadership() {
 	w := leadershipWatch{inst: inst, ready: make(chan prepared, 1)}
 	for {
 		w.poll()
+		wait := min(inst.checkLeaderContact(w.changedAt), tick.Until(g.cfg.heartbeatInterval()))
 		select {
 		case <-inst.ctx.Done():
 			g.proposer.endEpoch(0, ErrNotLeader)
@@ -45,7 +46,7 @@ func (inst *instance) watchLeadership() {
 		case <-inst.raft.LeaderCh():
 		case <-leaderChanges:
 		case <-g.epochEnded:
-		case <-time.After(tick.Until(g.cfg.heartbeatInterval())):
+		case <-time.After(wait):
 			w.backingOff = false
 		}
 	}
@@ -60,8 +61,9 @@ type leadershipWatch struct {
 	ready      chan prepared
 	wg         sync.WaitGroup
 
-	leader string    // the leader's node at the previous poll, or ""
-	lostAt time.Time // the last contact with the previous leader; zero if there was none
+	leader    string    // the leader's node at the previous poll, or ""
+	changedAt time.Time // when leader last changed
+	lostAt    time.Time // the last contact with the previous leader; zero if there was none
 }
 
 type prepared struct {
@@ -102,6 +104,7 @@ func (w *leadershipWatch) measureGap(leader string) {
 	if leader == w.leader {
 		return
 	}
+	w.changedAt = time.Now()
 	g := w.inst.group
 	if w.leader != "" {
 		w.lostAt = time.Now()

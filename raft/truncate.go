@@ -91,9 +91,8 @@ func (g *Group) bytesBetween(a, b uint64) int64 { return g.log.BytesAfter(a) - g
 
 // snapshot records a snapshot and truncates the log. It blocks while the state is flushed.
 func (g *Group) snapshot(inst *instance) {
-	rc := inst.raft.ReloadableConfig()
-	rc.TrailingLogs = g.trailing()
-	if err := inst.raft.ReloadConfig(rc); err != nil {
+	trailing := g.trailing()
+	if err := inst.reconfigure(func(c *hraft.ReloadableConfig) { c.TrailingLogs = trailing }); err != nil {
 		g.logger.Error("cannot set the number of trailing entries", "error", err)
 		return
 	}

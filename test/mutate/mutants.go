@@ -235,6 +235,18 @@ var mutants = []mutant{
 		assertion: `other leader`,
 	},
 	{
+		name: "election-starts-late", guarantee: "G8",
+		edits: []edit{{"raft/leadership.go", `inst.checkLeaderContact(w.changedAt)`, `time.Hour`}},
+		pkg:   "./test/sim", test: "TestG08SilentLeaderIsReplacedWithinASecond",
+		assertion: `no leader for`,
+	},
+	{
+		name: "election-does-not-wait-for-a-rival", guarantee: "G8",
+		edits: []edit{{"raft/internal/transport/prevote.go", `t.sleep(t.rivalsTime())`, ``}},
+		pkg:   "./test/sim", test: "TestG08SlowVotesDoNotSplitAnElection",
+		assertion: `the election took \d+ terms`,
+	},
+	{
 		name: "log-without-fsync", guarantee: "G1",
 		edits: []edit{{"storage/log.go", `	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")`, `	disk.Point(l.s.cfg.FS, "append.synced")`}},

@@ -8,6 +8,7 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -27,6 +28,8 @@ type Replica interface {
 	PrepareAppend(args *hraft.AppendEntriesRequest) error
 	// CanCampaign returns an error if the replica must not request votes.
 	CanCampaign() error
+	// Turn returns the replica's place among the voters, from 0, and whether it still asks for pre-votes for a term.
+	Turn(term uint64) (place int, campaigning bool)
 	// Leads reports whether the replica is the leader of follower id in term.
 	Leads(id hraft.ServerID, term uint64) bool
 	// Reach returns the value for a heartbeat response. It must not block.
@@ -61,6 +64,8 @@ type Transport struct {
 	acks    *heartbeatAcks
 	pacer   *idlePacer
 	rpcs    chan hraft.RPC
+
+	preVoted atomic.Pointer[time.Time] // when this replica last granted a pre-vote, or nil
 
 	mu     sync.Mutex
 	idle   map[hraft.ServerAddress][]*rpcConn
@@ -140,6 +145,7 @@ func (t *Transport) Serve(accepted net.Conn) {
 		}
 		select {
 		case r := <-responses:
+			t.notePreVote(r)
 			err = c.writeResponse(r, own)
 		case <-t.closed:
 			return
@@ -201,14 +207,6 @@ func (t *Transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *
 	resp *hraft.RequestVoteResponse) error {
 	r, err := t.campaign(to, rpcRequest{Vote: args})
 	*resp = r.Vote
-	return err
-}
-
-// RequestPreVote sends a pre-vote request, if the replica may campaign.
-func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
-	resp *hraft.RequestPreVoteResponse) error {
-	r, err := t.campaign(to, rpcRequest{PreVote: args})
-	*resp = r.PreVote
 	return err
 }
 

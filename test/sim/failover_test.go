@@ -1,0 +1,54 @@
+package sim
+
+import (
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/storagetest"
+)
+
+// These tests also pin the behaviour of hashicorp/raft that raft/election.go relies on. Their times are simulated.
+
+func TestG08SilentLeaderIsReplacedWithinASecond(t *testing.T) {
+	rounds(t, 20, func(t *testing.T, rng *rand.Rand) {
+		c := Start(t, Options{})
+		c.Net.DelayAll(time.Millisecond)
+		c.StartLoad(1, "l", 100).AwaitMore(5)
+		for range 3 {
+			if took := c.failOverOnce(rng); took > time.Second {
+				t.Errorf("no leader for %v", took)
+			}
+		}
+	})
+}
+
+func TestG08SlowVotesDoNotSplitAnElection(t *testing.T) {
+	rounds(t, 20, func(t *testing.T, rng *rand.Rand) {
+		// Simulated time stands still while a vote waits for the lock of a delayed watermark, so none is written.
+		c, _ := startSettled(t, Options{Store: func(_ string, c *storage.Config) { c.WatermarkInterval = time.Hour }})
+		c.Net.DelayAll(time.Millisecond)
+		for _, name := range c.Names() {
+			c.Node(name).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Sync, Delay: 80 * time.Millisecond})
+		}
+		for range 3 {
+			c.failOverOnce(rng)
+		}
+	})
+}
+
+// failOverOnce partitions the leader until it has a successor, and returns how long that took. It must take one term.
+func (c *Cluster) failOverOnce(rng *rand.Rand) time.Duration {
+	time.Sleep(3 * time.Second) // the previous leader catches up
+	sleepRandom(rng, time.Second)
+	leader := c.Leader(1)
+	before := c.Node(leader).Group(1).Status().Term
+	c.Net.Partition(leader, c.Names()...)
+	took := c.awaitSuccessor(leader)
+	if after := c.Node(c.another(leader)).Group(1).Status().Term; after != before+1 {
+		c.T.Errorf("the election took %d terms", after-before)
+	}
+	c.Net.Heal(leader, c.Names()...)
+	return took
+}
