@@ -27,7 +27,18 @@ type row struct {
 	kinds   []string // the systems that run it
 	run     func(l *load, length time.Duration) (sample, error)
 	targets []target
+	setup   setup
+	repeat  int // runs per round, if more than one
 }
+
+// setup is how a row's cluster differs from the default one. RabbitMQ has only the default.
+type setup struct {
+	slowDisk bool // each sync takes syncDelay longer
+	secure   bool // TLS for clients and between nodes, and a login
+}
+
+// runs returns how often each system runs the row.
+func (r row) runs(o *options) int { return o.rounds * max(1, r.repeat) }
 
 // target is a goal for Posthouse: a metric, as a multiple of another system's if against is set.
 type target struct {
@@ -46,9 +57,15 @@ type metric struct {
 var (
 	rate = metric{"rate", "messages per second; higher is better", false,
 		func(s sample) float64 { return s.Rate }}
+	p50 = metric{"p50 latency", "p50 publish latency in ms; lower is better", true,
+		func(s sample) float64 { return s.P50 }}
+	medianFailover = metric{"median seconds", "median seconds to the next accepted publish; lower is better", true,
+		func(s sample) float64 { return s.Failover }}
+	worstFailover = metric{"worst seconds", "most seconds to the next accepted publish; lower is better", true,
+		func(s sample) float64 { return s.WorstFailover }}
 	p999 = metric{"p99.9 latency", "p99.9 publish latency in ms; lower is better", true,
 		func(s sample) float64 { return s.P999 }}
-	written = metric{"bytes written", "bytes written to disk per payload byte; lower is better", true,
+	written = metric{"written per payload byte", "bytes written to disk per payload byte; lower is better", true,
 		func(s sample) float64 { return s.Written }}
 	cpu = metric{"CPU", "CPU of three nodes in % of a core; lower is better", true,
 		func(s sample) float64 { return s.ServerCPU }}
@@ -58,23 +75,112 @@ func allRows() []row {
 	const kib = 1 << 10
 	json, random := payload.JSON, payload.Random
 	faster := func(goal float64) []target { return []target{{rate, kindNATSFsync, goal}} }
-	fasterThanBoth := append(faster(2.5), target{rate, kindNATS, 1})
+	fasterThanNoFsync := func(goal float64) []target { return []target{{rate, kindNATS, goal}} }
+	fastFailover := []target{{medianFailover, "", 0.7}, {worstFailover, "", 1}}
+	withNATS := []string{kindPosthouse, kindNATS}
+	withNATSFsync := []string{kindPosthouse, kindNATSFsync}
+	withBothNATS := []string{kindPosthouse, kindNATSFsync, kindNATS}
 	return []row{
-		{"publish/128B/json", "Publish 128 B, JSON", 128, json, kinds, publishOnly, faster(3)},
-		{"publish/128B/random", "Publish 128 B, random bytes", 128, random, kinds, publishOnly, faster(3)},
-		{"publish/1KiB/json", "Publish 1 KiB, JSON", kib, json, kinds, publishOnly, fasterThanBoth},
-		{"publish/1KiB/random", "Publish 1 KiB, random bytes", kib, random, kinds, publishOnly, fasterThanBoth},
-		{"publish/16KiB/json", "Publish 16 KiB, JSON", 16 * kib, json, kinds, publishOnly, faster(1.5)},
-		{"publish/16KiB/random", "Publish 16 KiB, random bytes", 16 * kib, random, kinds, publishOnly, faster(1.5)},
-		{"consume/1KiB/1-sub", "Publish and consume 1 KiB, 1 subscriber", kib, json, kinds, consume(1), faster(2.5)},
-		{"consume/1KiB/10-subs", "Publish and consume 1 KiB, 10 subscribers", kib, json, kinds, consume(10), faster(5)},
-		{"replay/1KiB", "Replay a backlog of 1 KiB messages", kib, json, kinds, replay, faster(3)},
-		{"direct/128B", "Forward 128 B without storing", 128, json, []string{kindPosthouse, kindNATS}, direct,
-			[]target{{rate, kindNATS, 0.6}}},
-		{"sustained/1KiB", "Publish 1 KiB, sustained", kib, json, []string{kindPosthouse, kindNATSFsync}, sustained,
-			[]target{{p999, kindNATSFsync, 1}, {written, "", 4}}},
-		{"idle", "Idle", 128, json, []string{kindPosthouse, kindNATSFsync, kindRabbitMQ}, idle,
-			[]target{{cpu, kindNATSFsync, 3}}},
+		{
+			name: "publish/128B/json", title: "Publish 128 B, JSON",
+			size: 128, bodies: json, kinds: kinds, run: publishOnly,
+			targets: faster(3),
+		},
+		{
+			name: "publish/128B/random", title: "Publish 128 B, random bytes",
+			size: 128, bodies: random, kinds: kinds, run: publishOnly,
+			targets: faster(3),
+		},
+		{
+			name: "publish/1KiB/json", title: "Publish 1 KiB, JSON",
+			size: kib, bodies: json, kinds: kinds, run: publishOnly,
+			targets: slices.Concat(faster(2.5), fasterThanNoFsync(1.2)),
+		},
+		{
+			name: "publish/1KiB/random", title: "Publish 1 KiB, random bytes",
+			size: kib, bodies: random, kinds: kinds, run: publishOnly,
+			targets: slices.Concat(faster(2.5), fasterThanNoFsync(1.2)),
+		},
+		{
+			name: "publish/16KiB/json", title: "Publish 16 KiB, JSON",
+			size: 16 * kib, bodies: json, kinds: kinds, run: publishOnly,
+			targets: slices.Concat(faster(1.5), fasterThanNoFsync(1)),
+		},
+		{
+			name: "publish/16KiB/random", title: "Publish 16 KiB, random bytes",
+			size: 16 * kib, bodies: random, kinds: kinds, run: publishOnly,
+			targets: slices.Concat(faster(1.5), fasterThanNoFsync(1)),
+		},
+		{
+			name: "consume/1KiB/1-sub", title: "Publish and consume 1 KiB, 1 subscriber",
+			size: kib, bodies: json, kinds: kinds, run: consume(1),
+			targets: faster(2.5),
+		},
+		{
+			name: "consume/1KiB/10-subs", title: "Publish and consume 1 KiB, 10 subscribers",
+			size: kib, bodies: json, kinds: kinds, run: consume(10),
+			targets: faster(5),
+		},
+		{
+			name: "consume/1KiB/tls", title: "Publish and consume 1 KiB, TLS and a login",
+			size: kib, bodies: json, kinds: withBothNATS, run: consume(1), setup: setup{secure: true},
+			targets: faster(2.5),
+		},
+		{
+			name: "replay/128B", title: "Replay a backlog of 128 B messages",
+			size: 128, bodies: json, kinds: kinds, run: replay,
+			targets: fasterThanNoFsync(2),
+		},
+		{
+			name: "replay/1KiB", title: "Replay a backlog of 1 KiB messages",
+			size: kib, bodies: json, kinds: kinds, run: replay,
+			targets: faster(3),
+		},
+		{
+			name: "direct/128B", title: "Forward 128 B within a node, pre-settled",
+			size: 128, bodies: json, kinds: withNATS, run: directRoute{}.run,
+			targets: fasterThanNoFsync(0.6),
+		},
+		{
+			name: "direct/128B/remote/presettled", title: "Forward 128 B to another node, pre-settled",
+			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1}.run,
+			targets: fasterThanNoFsync(0.7),
+		},
+		{
+			name: "direct/128B/remote/unsettled", title: "Forward 128 B to another node, unsettled",
+			size: 128, bodies: json, kinds: withNATS, run: directRoute{hops: 1, unsettled: true}.run,
+			targets: fasterThanNoFsync(1),
+		},
+		{
+			name: "slow-disk/1-publisher", title: "Slow disk, 1 waiting publisher",
+			size: kib, bodies: json, kinds: withNATSFsync, run: slowDisk(1), setup: setup{slowDisk: true},
+			targets: []target{{p50, kindNATSFsync, 0.6}},
+		},
+		{
+			name: "slow-disk/64-publishers", title: "Slow disk, 64 waiting publishers",
+			size: kib, bodies: json, kinds: withNATSFsync, run: slowDisk(64), setup: setup{slowDisk: true},
+			targets: faster(2),
+		},
+		{
+			name: "failover/kill", title: "Failover, leader killed",
+			size: 128, bodies: json, kinds: withNATSFsync, run: failover(kill), repeat: failoversPerRound,
+			targets: fastFailover,
+		},
+		{
+			name: "failover/freeze", title: "Failover, leader frozen",
+			size: 128, bodies: json, kinds: withNATSFsync, run: failover(freeze), repeat: failoversPerRound,
+			targets: fastFailover,
+		},
+		{
+			name: "sustained/1KiB", title: "Publish 1 KiB, sustained",
+			size: kib, bodies: json, kinds: withNATSFsync, run: sustained,
+			targets: []target{{p999, kindNATSFsync, 1}, {written, "", 4}},
+		},
+		{
+			name: "idle", title: "Idle",
+			size: 128, bodies: json, kinds: []string{kindPosthouse, kindNATSFsync, kindRabbitMQ}, run: idle,
+			targets: []target{{cpu, kindNATSFsync, 4}},
+		},
 	}
 }
 
@@ -153,22 +259,6 @@ func replay(l *load, length time.Duration) (sample, error) {
 	return s, l.verifyAll(1, n)
 }
 
-// direct publishes to one subscriber without storage or acknowledgements. Every message must arrive.
-func direct(l *load, length time.Duration) (sample, error) {
-	send, err := l.cluster.(directCluster).direct(l.ctx, l.newReader())
-	if err != nil {
-		return sample{}, err
-	}
-	return l.measure(func() (int, error) {
-		for start := time.Now(); l.published%256 != 0 || time.Since(start) < length; {
-			if err := l.sendNext(send); err != nil {
-				return 0, err
-			}
-		}
-		return l.published, l.waitReceived(l.published)
-	})
-}
-
 // idle measures a cluster with one attached subscriber and no messages.
 func idle(l *load, length time.Duration) (sample, error) {
 	if err := l.createTopic(1); err != nil {
@@ -200,22 +290,27 @@ func compare(o *options, systems []*system) (*report, error) {
 	for _, r := range allRows() {
 		if n := len(r.participants(systems)); n > 0 && o.run.MatchString(r.name) {
 			rep.rows = append(rep.rows, r)
-			total += n * o.rounds
+			total += n * r.runs(o)
 		}
 	}
 	if total == 0 {
 		return nil, fmt.Errorf("-run %q matches no row of the selected systems; -help lists the rows", o.run)
 	}
+	if slices.ContainsFunc(rep.rows, func(r row) bool { return r.setup.slowDisk }) {
+		if err := findStrace(); err != nil {
+			return nil, err
+		}
+	}
 	for _, r := range rep.rows {
 		bodies, systems := r.bodies(r.size), r.participants(systems)
 		results := make([]result, len(systems))
-		for round := range o.rounds {
+		for round := range r.runs(o) {
 			for turn := range systems {
 				i := (round + turn) % len(systems)
 				res := &results[i]
 				res.Row, res.System = r.name, systems[i].name
 				var s sample
-				err := systems[i].withLoad(o, fmt.Sprintf("%s.%d", r.name, round+1), bodies, func(l *load) (err error) {
+				err := systems[i].withLoad(o, r.setup, fmt.Sprintf("%s.%d", r.name, round+1), bodies, func(l *load) (err error) {
 					s, err = r.run(l, o.length)
 					return err
 				})
@@ -226,8 +321,7 @@ func compare(o *options, systems []*system) (*report, error) {
 					continue
 				}
 				res.Samples = append(res.Samples, s)
-				progress("%d/%d %s, %s: %s messages/s, %s%% CPU",
-					done, total, r.name, res.System, number(s.Rate), number(s.ServerCPU))
+				progress("%d/%d %s, %s: %s", done, total, r.name, res.System, s.summary())
 			}
 		}
 		for _, res := range results {

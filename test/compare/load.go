@@ -34,19 +34,48 @@ type cluster interface {
 	verify(subscription, published, acknowledged int) error
 }
 
-// directCluster is a cluster that can also forward messages without storing or acknowledging them.
-type directCluster interface {
-	// direct connects a subscriber and a publisher to the same node.
-	direct(ctx context.Context, r *reader) (sendFunc, error)
-}
-
 // sendFunc sends a message without waiting for its outcome. The body is never modified.
 type sendFunc func(body []byte) error
+
+// connectFunc connects a publisher, as cluster.publisher does.
+type connectFunc func(ctx context.Context, confirm func(error)) (sendFunc, error)
+
+// publishFunc sends a message and waits until it is accepted.
+type publishFunc func(body []byte) error
+
+// waitingPublisher connects a publisher that has one message in flight.
+func waitingPublisher(ctx context.Context, connect connectFunc) (publishFunc, error) {
+	outcomes := make(chan error, 1)
+	send, err := connect(ctx, func(err error) {
+		select {
+		case outcomes <- err:
+		default:
+			// The loss of the connection can follow an outcome that was not read yet. The next send then fails.
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	return func(body []byte) error {
+		if err := send(body); err != nil {
+			return err
+		}
+		select {
+		case err := <-outcomes:
+			return err
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-time.After(timeout):
+			return fmt.Errorf("a message was not confirmed within %v", timeout)
+		}
+	}, nil
+}
 
 // reader counts one subscriber's messages and checks their content and order.
 type reader struct {
 	bodies [][]byte
 	count  atomic.Int64
+	probed atomic.Bool // a probeBody has arrived
 	fail   func(error)
 }
 
@@ -54,6 +83,10 @@ type reader struct {
 func (r *reader) receive(message []byte) {
 	n := r.count.Load()
 	if !bytes.HasSuffix(message, r.bodies[n%int64(len(r.bodies))]) {
+		if bytes.HasSuffix(message, probeBody) {
+			r.probed.Store(true)
+			return
+		}
 		r.fail(fmt.Errorf("delivery %d is a duplicate, out of order or damaged", n))
 	}
 	r.count.Add(1)
@@ -82,12 +115,17 @@ func (l *load) newReader() *reader {
 // publish publishes until it has sent limit messages or the time has passed, and waits until all are confirmed. It
 // returns their number.
 func (l *load) publish(limit int, length time.Duration) (int, error) {
+	return l.publishWith(l.publisher, limit, length)
+}
+
+// publishWith is like publish, with the publisher that connect returns.
+func (l *load) publishWith(connect connectFunc, limit int, length time.Duration) (int, error) {
 	var confirmed atomic.Int64
 	slots := make(chan struct{}, l.window)
 	sentAt := make([]atomic.Int64, l.window) // a ring; all three systems confirm in order
 	start := time.Now()
 	l.latencies = nil
-	send, err := l.publisher(l.ctx, func(err error) {
+	send, err := connect(l.ctx, func(err error) {
 		if err != nil {
 			l.fail(fmt.Errorf("publish: %w", err))
 			return
@@ -129,9 +167,11 @@ func put(ctx context.Context, slots chan<- struct{}) error {
 	}
 }
 
+func (l *load) nextBody() []byte { return l.bodies[l.published%len(l.bodies)] }
+
 // sendNext sends the next body, unless the subscribers have to catch up first.
 func (l *load) sendNext(send sendFunc) error {
-	if err := send(l.bodies[l.published%len(l.bodies)]); err != nil {
+	if err := send(l.nextBody()); err != nil {
 		return err
 	}
 	if l.published++; l.published%256 == 0 {
@@ -186,6 +226,18 @@ type sample struct {
 	RSS       float64 `json:"peakRSSMiB"` // of the largest node
 	Written   float64 `json:"bytesWrittenPerPayloadByte"`
 	Read      float64 `json:"bytesReadPerPayloadByte"`
+
+	// A failover row sets these fields, and no others.
+	Failover      float64 `json:"failoverSeconds,omitempty"`
+	WorstFailover float64 `json:"worstFailoverSeconds,omitempty"`
+}
+
+// summary describes the sample in a line of progress.
+func (s sample) summary() string {
+	if s.Failover > 0 {
+		return number(s.Failover) + " s"
+	}
+	return fmt.Sprintf("%s messages/s, %s%% CPU", number(s.Rate), number(s.ServerCPU))
 }
 
 // measure measures work, which returns the number of messages that it has handled.
@@ -238,11 +290,11 @@ func (l *load) measure(work func() (int, error)) (s sample, err error) {
 	return s, err
 }
 
-// medians returns the median of each field.
+// medians returns the median of each field, except that WorstFailover is the maximum.
 func medians(samples []sample) (m sample) {
 	fields := func(s *sample) []*float64 {
 		return []*float64{
-			&s.Rate, &s.P50, &s.P99, &s.P999, &s.ServerCPU, &s.ClientCPU, &s.Cost, &s.RSS, &s.Written, &s.Read,
+			&s.Rate, &s.P50, &s.P99, &s.P999, &s.ServerCPU, &s.ClientCPU, &s.Cost, &s.RSS, &s.Written, &s.Read, &s.Failover,
 		}
 	}
 	for i, field := range fields(&m) {
@@ -252,6 +304,9 @@ func medians(samples []sample) (m sample) {
 		}
 		slices.Sort(values)
 		*field = (values[(len(values)-1)/2] + values[len(values)/2]) / 2
+	}
+	for _, s := range samples {
+		m.WorstFailover = max(m.WorstFailover, s.WorstFailover)
 	}
 	return m
 }

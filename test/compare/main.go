@@ -59,7 +59,7 @@ func parseFlags() (*options, error) {
 			o.binaries = append(o.binaries, strings.Split(list, ",")...)
 			return nil
 		})
-	flag.IntVar(&o.rounds, "rounds", 3, "runs per row and system; scale runs once")
+	flag.IntVar(&o.rounds, "rounds", 3, "runs per row and system; failover rows run 3 times as often, and scale runs once")
 	flag.DurationVar(&o.length, "time", 3*time.Second, "the length of a run; the sustained row takes 15 times as long")
 	flag.IntVar(&o.window, "window", 1000, "unconfirmed messages of the publisher")
 	flag.Float64Var(&o.fraction, "fraction", 1, "scale: multiplies the backlogs and the numbers of subscriptions")
@@ -71,7 +71,7 @@ func parseFlags() (*options, error) {
 	flag.Usage = func() {
 		fmt.Fprintln(os.Stderr, help+"\nrows:")
 		for _, r := range allRows() {
-			fmt.Fprintf(os.Stderr, "  %-22s %s\n", r.name, strings.Join(r.kinds, ", "))
+			fmt.Fprintf(os.Stderr, "  %-30s %s\n", r.name, strings.Join(r.kinds, ", "))
 		}
 		fmt.Fprintln(os.Stderr, "\nrows of scale: backlog, subscriptions, size, restart, members, operations\n\nflags:")
 		flag.PrintDefaults()

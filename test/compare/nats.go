@@ -27,8 +27,20 @@ const natsConfig = `
 server_name: %s
 listen: %q
 jetstream { store_dir: %q, %s }
-cluster { name: compare, listen: %q, routes: ["nats://%s", "nats://%s"] }
+cluster { name: compare, listen: %q, routes: ["nats://%s", "nats://%s"], %s }
+%s
 `
+
+// accessConfig returns a node's settings for TLS and the login: those for other nodes, and those for clients.
+func (n *natsCluster) accessConfig(node int) (routes, clients string) {
+	c := n.credentials
+	if c == nil {
+		return "", ""
+	}
+	tls := fmt.Sprintf("tls { cert_file: %q, key_file: %q, ca_file: %q }", c.nodes[node].Cert, c.nodes[node].Key, c.caFile)
+	login := fmt.Sprintf("authorization { user: %q, password: %q }", loginUser, c.password)
+	return tls, tls + "\n" + login
+}
 
 // start starts the nodes. With fsync they sync each write before they confirm it, and otherwise every two minutes.
 func (n *natsCluster) start(binary string, fsync bool) error {
@@ -39,8 +51,9 @@ func (n *natsCluster) start(binary string, fsync bool) error {
 	}
 	for i, name := range nodeNames {
 		file := filepath.Join(n.dir, name+".conf")
+		routeAccess, clientAccess := n.accessConfig(i)
 		config := fmt.Sprintf(natsConfig, name, loopback(n.ports[i]), filepath.Join(n.dir, name), sync,
-			loopback(routes[i]), loopback(routes[(i+1)%3]), loopback(routes[(i+2)%3]))
+			loopback(routes[i]), loopback(routes[(i+1)%3]), loopback(routes[(i+2)%3]), routeAccess, clientAccess)
 		if err := os.WriteFile(file, []byte(config), 0o600); err != nil {
 			return err
 		}
@@ -49,17 +62,35 @@ func (n *natsCluster) start(binary string, fsync bool) error {
 		}
 	}
 	return n.await(timeout, func() error {
-		_, err := n.connect()
-		return err
+		for node := range n.nodes {
+			conn, err := n.dial(node)
+			if err != nil {
+				return err
+			}
+			conn.Close()
+		}
+		return nil
 	})
 }
 
+// dial uses TLS and logs in if the cluster has credentials.
+func (n *natsCluster) dial(node int) (*nats.Conn, error) {
+	options := []nats.Option{nats.NoReconnect()}
+	if c := n.credentials; c != nil {
+		options = append(options, nats.Secure(c.client), nats.UserInfo(loginUser, c.password))
+	}
+	conn, err := nats.Connect(loopback(n.ports[node]), options...)
+	if err == nil {
+		n.closers = append(n.closers, conn.Close)
+	}
+	return conn, err
+}
+
 func (n *natsCluster) connect(options ...jetstream.JetStreamOpt) (jetstream.JetStream, error) {
-	conn, err := nats.Connect(loopback(n.ports[n.follower]), nats.NoReconnect())
+	conn, err := n.dial(n.follower)
 	if err != nil {
 		return nil, err
 	}
-	n.closers = append(n.closers, conn.Close)
 	return jetstream.New(conn, options...)
 }
 
@@ -175,19 +206,73 @@ func (n *natsCluster) subscribe(subscription int, r *reader) error {
 	return err
 }
 
-// direct uses core NATS.
-func (n *natsCluster) direct(_ context.Context, r *reader) (sendFunc, error) {
-	subscriber, err := n.connect()
+func (n *natsCluster) leader() (int, error) {
+	leader, _, err := n.streamState()
+	return leader, err
+}
+
+// The failover publisher's waits are short, so that they add little to the measured time.
+const (
+	natsAttemptTimeout = 100 * time.Millisecond
+	natsRetryPause     = 10 * time.Millisecond
+)
+
+// failoverPublisher retries, because NATS drops or refuses a message while the stream has no working leader.
+func (n *natsCluster) failoverPublisher(ctx context.Context) (publishFunc, error) {
+	js, err := n.connect()
 	if err != nil {
 		return nil, err
 	}
-	if _, err := subscriber.Conn().Subscribe(topic, func(m *nats.Msg) { r.receive(m.Data) }); err != nil {
-		return nil, err
+	sent := 0
+	return func(body []byte) error {
+		sent++
+		id := jetstream.WithMsgID(fmt.Sprint(sent)) // an attempt that timed out may have been stored
+		for start := time.Now(); ; time.Sleep(natsRetryPause) {
+			attempt, cancel := context.WithTimeout(ctx, natsAttemptTimeout)
+			_, err := js.Publish(attempt, topic, body, id, jetstream.WithRetryAttempts(0))
+			cancel()
+			if err == nil || time.Since(start) > timeout {
+				return err
+			}
+		}
+	}, nil
+}
+
+// subscribeDirect uses core NATS, which has no acknowledgements. An empty reply takes their place.
+func (n *natsCluster) subscribeDirect(route directRoute, r *reader) error {
+	conn, err := n.dial((n.follower + route.hops) % 3)
+	if err != nil {
+		return err
 	}
-	publisher, err := n.connect()
+	_, err = conn.Subscribe(topic, func(m *nats.Msg) {
+		if m.Reply != "" {
+			if err := m.Respond(nil); err != nil {
+				r.fail(err)
+			}
+		}
+		r.receive(m.Data)
+	})
+	return err
+}
+
+func (n *natsCluster) presettledPublisher(context.Context, func(error)) (sendFunc, error) {
+	conn, err := n.dial(n.follower)
+	return func(body []byte) error { return conn.Publish(topic, body) }, err
+}
+
+// unsettledPublisher sends requests that share one reply subject, which is the cheapest form for NATS.
+func (n *natsCluster) unsettledPublisher(_ context.Context, confirm func(error)) (sendFunc, error) {
+	const replies = "bench.replies"
+	conn, err := n.dial(n.follower)
 	if err != nil {
 		return nil, err
 	}
-	conn := publisher.Conn()
-	return func(body []byte) error { return conn.Publish(topic, body) }, subscriber.Conn().Flush()
+	_, err = conn.Subscribe(replies, func(m *nats.Msg) {
+		if status := m.Header.Get("Status"); status != "" {
+			confirm(fmt.Errorf("the server replied with status %s instead of the subscriber", status))
+			return
+		}
+		confirm(nil)
+	})
+	return func(body []byte) error { return conn.PublishRequest(topic, replies, body) }, err
 }

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -53,9 +54,13 @@ func (p *posthouse) start(binary string, o *options) error {
 		p.api[i] = &admin.Client{URL: "http://" + loopback(api[i]), Timeout: timeout, HTTPClient: httpClient}
 		own := []string{
 			"--node=" + name, "--data=" + filepath.Join(p.dir, name),
-			"--amqp.listen=" + loopback(p.amqp[i]), "--admin.listen=" + loopback(api[i]),
+			"--admin.listen=" + loopback(api[i]),
 		}
-		if err := p.add(nil, slices.Concat(common, own, o.serveFlags)...); err != nil {
+		if p.credentials != nil {
+			p.api[i].User = loginUser
+			p.api[i].Password = p.credentials.password
+		}
+		if err := p.add(nil, slices.Concat(common, own, p.accessFlags(i), o.serveFlags)...); err != nil {
 			return err
 		}
 	}
@@ -73,6 +78,22 @@ func (p *posthouse) start(binary string, o *options) error {
 	return p.start(binary, o)
 }
 
+// accessFlags returns a node's flags for its AMQP listener, TLS and the login.
+func (p *posthouse) accessFlags(node int) []string {
+	address := loopback(p.amqp[node])
+	c := p.credentials
+	if c == nil {
+		return []string{"--amqp.listen=" + address}
+	}
+	own := c.nodes[node]
+	return []string{
+		"--amqp.listen=" + loopback(0), // unused, but it cannot be turned off
+		"--amqp.tls.listen=" + address, "--amqp.tls.cert=" + own.Cert, "--amqp.tls.key=" + own.Key,
+		"--cluster.tls.cert=" + own.Cert, "--cluster.tls.key=" + own.Key, "--cluster.tls.ca=" + c.caFile,
+		"--auth.required=true", "--auth.admin-user=" + loginUser, "--auth.admin-password-file=" + c.passwordFile,
+	}
+}
+
 // chooseTopic looks for an address whose shard already has its preferred leader. The other shards change leaders after
 // ten seconds, which would disturb a measurement.
 func (p *posthouse) chooseTopic() (found bool, err error) {
@@ -80,7 +101,7 @@ func (p *posthouse) chooseTopic() (found bool, err error) {
 	for i := range 10 {
 		p.topic = fmt.Sprintf("bench%d.events", i)
 		probe := admin.SubscriptionRef{Name: fmt.Sprint("probe-", i)}
-		s, err := p.api[0].CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: probe.Name, Address: p.topic})
+		s, err := p.api[0].CreateSubscription(ctx, p.subscriptionRequest(probe.Name))
 		if err == nil {
 			_, err = p.api[0].DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: probe})
 		}
@@ -125,6 +146,11 @@ func (p *posthouse) awaitBalance() error {
 
 func subscriptionName(i int) string { return fmt.Sprint("sub-", i) }
 
+// subscriptionRequest describes a subscription to the topic. With a login, it belongs to the clients' user.
+func (p *posthouse) subscriptionRequest(name string) admin.CreateSubscriptionRequest {
+	return admin.CreateSubscriptionRequest{Name: name, Address: p.topic, Owner: p.api[0].User}
+}
+
 // createTopic may be called again to add subscriptions.
 func (p *posthouse) createTopic(subscriptions int) error {
 	var wg sync.WaitGroup
@@ -132,7 +158,7 @@ func (p *posthouse) createTopic(subscriptions int) error {
 	for w := range creators {
 		wg.Go(func() {
 			for i := p.subscriptions + w; i < subscriptions && errs[w] == nil; i += creators {
-				request := admin.CreateSubscriptionRequest{Name: subscriptionName(i), Address: p.topic}
+				request := p.subscriptionRequest(subscriptionName(i))
 				_, errs[w] = p.api[0].CreateSubscription(context.Background(), request)
 			}
 		})
@@ -158,8 +184,15 @@ func (p *posthouse) publisher(ctx context.Context, confirm func(error)) (sendFun
 	return p.sender(ctx, amqp.SenderUnsettled, confirm)
 }
 
+func (p *posthouse) leader() (int, error) { return int(p.shard % 3), p.balanced(p.shard) }
+
+// failoverPublisher does not retry, because the publisher's node does.
+func (p *posthouse) failoverPublisher(ctx context.Context) (publishFunc, error) {
+	return waitingPublisher(ctx, p.publisher)
+}
+
 func (p *posthouse) sender(ctx context.Context, mode amqp.SenderSettleMode, confirm func(error)) (sendFunc, error) {
-	c, err := p.connect(1, confirm)
+	c, err := p.connect(p.follower, 1, confirm)
 	if err != nil {
 		return nil, err
 	}
@@ -179,7 +212,7 @@ func (p *posthouse) sender(ctx context.Context, mode amqp.SenderSettleMode, conf
 	var prefix []byte // the encoding up to the body; all bodies have the same size
 	return func(body []byte) error {
 		if prefix == nil {
-			header := &amqp.Header{Durable: mode == amqp.SenderUnsettled, Priority: 4}
+			header := &amqp.Header{Durable: p.subscriptions > 0, Priority: 4}
 			m := amqp.Message{Header: header, Data: [][]byte{body}}
 			prefix = m.Append(nil)
 			prefix = prefix[:len(prefix)-len(body)]
@@ -200,7 +233,7 @@ func (p *posthouse) subscribe(subscription int, r *reader) error {
 // attach attaches a link for each reader to consecutive subscriptions, on one connection and without credit.
 func (p *posthouse) attach(first int, readers []*reader) ([]*receiverLink, error) {
 	source := &amqp.Source{Address: p.topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
-	return p.receivers(readers, func(i int) amqp.Attach {
+	return p.receivers(p.follower, readers, func(i int) amqp.Attach {
 		name := subscriptionName(first + i)
 		return amqp.Attach{
 			Name:       name,
@@ -211,23 +244,34 @@ func (p *posthouse) attach(first int, readers []*reader) ([]*receiverLink, error
 	})
 }
 
-func (p *posthouse) direct(ctx context.Context, r *reader) (sendFunc, error) {
-	links, err := p.receivers([]*reader{r}, func(int) amqp.Attach {
+func (p *posthouse) subscribeDirect(route directRoute, r *reader) error {
+	mode := amqp.SenderSettled
+	if route.unsettled {
+		mode = amqp.SenderUnsettled
+	}
+	links, err := p.receivers((p.follower+route.hops)%3, []*reader{r}, func(int) amqp.Attach {
 		return amqp.Attach{
-			Name: "subscriber", SndSettleMode: amqp.SenderSettled,
+			Name: "subscriber", SndSettleMode: mode,
 			Source: &amqp.Source{Address: p.topic}, Target: &amqp.Target{},
 		}
 	})
-	if err != nil {
-		return nil, err
+	if err == nil {
+		links[0].request(noLimit)
 	}
-	links[0].request(noLimit)
-	return p.sender(ctx, amqp.SenderSettled, r.fail)
+	return err
+}
+
+func (p *posthouse) presettledPublisher(ctx context.Context, fail func(error)) (sendFunc, error) {
+	return p.sender(ctx, amqp.SenderSettled, fail)
+}
+
+func (p *posthouse) unsettledPublisher(ctx context.Context, confirm func(error)) (sendFunc, error) {
+	return p.sender(ctx, amqp.SenderUnsettled, confirm)
 }
 
 // receivers opens a connection with a link for each reader, without credit, and waits until the node has attached all.
-func (p *posthouse) receivers(readers []*reader, attach func(i int) amqp.Attach) ([]*receiverLink, error) {
-	c, err := p.connect(len(readers), readers[0].fail)
+func (p *posthouse) receivers(node int, readers []*reader, attach func(i int) amqp.Attach) ([]*receiverLink, error) {
+	c, err := p.connect(node, len(readers), readers[0].fail)
 	if err != nil {
 		return nil, err
 	}
@@ -248,9 +292,9 @@ func (p *posthouse) receivers(readers []*reader, attach func(i int) amqp.Attach)
 }
 
 // connect opens a connection with room for the given number of links. It calls fail if it loses one of them.
-func (p *posthouse) connect(links int, fail func(error)) (*endpointtest.Client, error) {
+func (p *posthouse) connect(node, links int, fail func(error)) (*endpointtest.Client, error) {
 	p.connections++
-	c, err := endpointtest.Dial(context.Background(), loopback(p.amqp[p.follower]), endpoint.Config{
+	c, err := p.dial(loopback(p.amqp[node]), endpoint.Config{
 		ContainerID: fmt.Sprint("compare-", p.connections), SessionWindow: 1 << 16,
 		HandleMax: uint32(links), MaxLinks: links,
 	})
@@ -261,6 +305,19 @@ func (p *posthouse) connect(links int, fail func(error)) (*endpointtest.Client, 
 	c.OnLinkLost = func(err error) { fail(fmt.Errorf("the link was detached: %w", err)) }
 	p.closers = append(p.closers, c.Close)
 	return c, nil
+}
+
+// dial uses TLS and logs in if the cluster has credentials.
+func (p *posthouse) dial(address string, config endpoint.Config) (*endpointtest.Client, error) {
+	if p.credentials == nil {
+		return endpointtest.Dial(context.Background(), address, config)
+	}
+	socket, err := tls.Dial("tcp", address, p.credentials.client)
+	if err != nil {
+		return nil, err
+	}
+	config.SASL = &endpoint.Credentials{User: loginUser, Password: p.credentials.password}
+	return endpointtest.New(context.Background(), socket, config)
 }
 
 // receiverLink is a subscriber's link.
@@ -297,7 +354,7 @@ func (p *posthouse) profile(prefix string, length time.Duration, fail func(error
 			url := fmt.Sprintf("%s%s%s?seconds=%.0f",
 				p.api[(p.follower+i)%3].URL, admin.PathProfiles, path, math.Ceil(length.Seconds()))
 			wg.Go(func() {
-				if err := download(url, fmt.Sprintf("%s.%s.%s.pprof", prefix, role, kind)); err != nil {
+				if err := p.download(url, fmt.Sprintf("%s.%s.%s.pprof", prefix, role, kind)); err != nil {
 					fail(fmt.Errorf("-profile: %s: %w", url, err))
 				}
 			})
@@ -306,8 +363,15 @@ func (p *posthouse) profile(prefix string, length time.Duration, fail func(error
 	return wg.Wait
 }
 
-func download(url, file string) error {
-	response, err := httpClient.Get(url)
+func (p *posthouse) download(url, file string) error {
+	request, err := http.NewRequest(http.MethodGet, url, nil)
+	if err != nil {
+		return err
+	}
+	if p.credentials != nil {
+		request.SetBasicAuth(loginUser, p.credentials.password)
+	}
+	response, err := httpClient.Do(request)
 	if err != nil {
 		return err
 	}

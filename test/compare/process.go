@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -74,12 +75,31 @@ type servers struct {
 	dir     string
 	nodes   []*process
 	closers []func() // close the clients' connections
+
+	wrapper     []string     // precedes each node's command
+	credentials *credentials // nil without TLS and a login
+}
+
+// newServers prepares a cluster in a new directory inside parent.
+func newServers(parent string, setup setup) (s servers, err error) {
+	if s.dir, err = os.MkdirTemp(parent, "cluster"); err != nil {
+		return s, err
+	}
+	if setup.slowDisk {
+		s.wrapper = slowDiskCommand
+	}
+	if setup.secure {
+		// The files are outside s.dir, which posthouse.start empties when it starts again.
+		s.credentials, err = newCredentials(s.dir + "-credentials")
+	}
+	return s, err
 }
 
 func (s *servers) base() *servers { return s }
 
 // add starts a node.
 func (s *servers) add(env []string, args ...string) error {
+	args = slices.Concat(s.wrapper, args)
 	p := &process{args: args, env: env, log: filepath.Join(s.dir, fmt.Sprintf("node%d.log", len(s.nodes)))}
 	if err := p.start(); err != nil {
 		return err

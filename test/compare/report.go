@@ -88,8 +88,15 @@ func (r *report) print(out io.Writer) {
 	}
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(w, "\nrow\tsystem\tmsg/s\trange\tp50 ms\tp99 ms\tp99.9 ms\tCPU %\tclient %\tus/msg\tRSS MiB\twritten")
-	for i, res := range r.Results {
-		if i == 0 || res.Row != r.Results[i-1].Row {
+	var failovers []result
+	lastRow := ""
+	for _, res := range r.Results {
+		if res.Median.Failover > 0 {
+			failovers = append(failovers, res)
+			continue
+		}
+		if res.Row != lastRow {
+			lastRow = res.Row
 			fmt.Fprint(w, res.Row)
 		}
 		if res.Error != "" {
@@ -111,15 +118,27 @@ func (r *report) print(out io.Writer) {
 		fmt.Fprintln(w)
 	}
 	fmt.Fprint(w, legend)
+	printFailovers(w, failovers)
 	if len(r.Ratios) > 0 {
-		fmt.Fprintln(w, "\nrow\tmetric\tsystem\tagainst\tratio\ttarget\t")
+		fmt.Fprintln(w, "\nrow\tmetric\tsystem\tagainst\tratio or value\ttarget\t")
 	}
 	for _, x := range r.Ratios {
 		verdict := map[bool]string{true: "met", false: "MISSED"}[x.Met]
 		fmt.Fprintf(w, "%s\t%s\t%s\t%s\t%.2f\t%s\t%s\n",
-			x.Row, x.Metric, x.System, cmp.Or(x.Against, "the payload"), x.Value, x.Target, verdict)
+			x.Row, x.Metric, x.System, cmp.Or(x.Against, "-"), x.Value, x.Target, verdict)
 	}
 	w.Flush()
+}
+
+// printFailovers prints the results of the failover rows, which share no column with the other rows.
+func printFailovers(w io.Writer, results []result) {
+	if len(results) > 0 {
+		fmt.Fprintln(w, "\nrow\tsystem\tfailovers\tmedian s\tworst s")
+	}
+	for _, res := range results {
+		fmt.Fprintf(w, "%s\t%s\t%d\t%s\t%s\n",
+			res.Row, res.System, len(res.Samples), number(res.Median.Failover), number(res.Median.WorstFailover))
+	}
 }
 
 // number formats a measurement with about three significant digits, and zero as a dash.

@@ -86,35 +86,35 @@ func output(args ...string) (string, error) {
 	return strings.TrimSpace(string(out)), err
 }
 
-// start starts a cluster in dir. The caller must stop it, even after an error.
-func (s *system) start(o *options, dir string) (cluster, error) {
+// start starts a cluster. The caller must stop it, even after an error.
+func (s *system) start(o *options, base servers) (cluster, error) {
 	switch s.kind {
 	case kindPosthouse:
-		p := &posthouse{servers: servers{dir: dir}}
+		p := &posthouse{servers: base}
 		return p, p.start(s.binary, o)
 	case kindRabbitMQ:
 		progress("starting RabbitMQ")
-		s.rabbit = &rabbit{servers: servers{dir: dir}, window: o.window}
+		s.rabbit = &rabbit{servers: base, window: o.window}
 		return s.rabbit, s.rabbit.start()
 	default:
-		n := &natsCluster{servers: servers{dir: dir}, window: o.window}
+		n := &natsCluster{servers: base, window: o.window}
 		return n, n.start(s.binary, s.kind == kindNATSFsync)
 	}
 }
 
 // withLoad calls f with an empty cluster. name identifies the measurement in the names of profiles.
-func (s *system) withLoad(o *options, name string, bodies [][]byte, f func(*load) error) (err error) {
+func (s *system) withLoad(o *options, setup setup, name string, bodies [][]byte, f func(*load) error) (err error) {
 	l := &load{bodies: bodies, window: o.window}
 	l.ctx, l.fail = context.WithCancelCause(context.Background())
 	defer l.fail(nil)
 	if s.rabbit != nil {
 		l.cluster = s.rabbit
 	} else {
-		var dir string
-		if dir, err = os.MkdirTemp(o.dir, s.kind); err != nil {
+		var base servers
+		if base, err = newServers(o.dir, setup); err != nil {
 			return err
 		}
-		l.cluster, err = s.start(o, dir)
+		l.cluster, err = s.start(o, base)
 	}
 	if p, ok := l.cluster.(*posthouse); ok && o.profile != "" {
 		prefix := filepath.Join(o.profile, strings.ReplaceAll(s.name+"."+name, "/", "-"))
