@@ -13,6 +13,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // checkLeaderContact makes a follower start an election if its leader has been silent for the heartbeat timeout.
@@ -39,19 +41,22 @@ func (inst *instance) checkLeaderContact(learned time.Time) time.Duration {
 	return timeout
 }
 
-// Turn returns this replica's place among the voters, from 0, and whether it still asks for pre-votes for a term.
-func (inst *instance) Turn(term uint64) (place int, campaigning bool) {
+// Campaigns reports whether this replica still asks for pre-votes for a term.
+func (inst *instance) Campaigns(term uint64) bool {
+	return inst.group.instance() == inst && inst.raft.State() == hraft.Candidate && inst.raft.CurrentTerm() < term
+}
+
+// Place returns a voter's position, from 0, in the order in which the voters campaign.
+func (inst *instance) Place(id string) int {
 	g := inst.group
-	if g.instance() != inst {
-		return 0, false
-	}
 	voters := slices.DeleteFunc(g.Members(), func(m Member) bool { return !m.Voter })
-	own := slices.IndexFunc(voters, func(m Member) bool { return m.Self })
-	if own < 0 {
-		return 0, false
+	index := slices.IndexFunc(voters, func(m Member) bool { return m.Replica == id })
+	// A witness or a drained node would only have to hand over again.
+	isUnfit := id == inst.id && (g.isDamaged() || !membership.ShouldLead(g.node.roster.current(), g.node.Name()))
+	if index < 0 || isUnfit {
+		return len(voters)
 	}
-	// Each group starts with another voter, so that one node does not win all elections.
+	// The order differs by group, so that no node is first in all of them.
 	first := int(g.id % uint32(len(voters)))
-	place = (own - first + len(voters)) % len(voters)
-	return place, inst.raft.State() == hraft.Candidate && inst.raft.CurrentTerm() < term
+	return (index - first + len(voters)) % len(voters)
 }

@@ -218,7 +218,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "leader-sync-not-awaited-by-a-new-term", guarantee: "G1",
-		edits: []edit{{"raft/internal/raftstore/writes.go", "\tw.Wait()\n", ``}},
+		edits: []edit{{"raft/internal/raftstore/stable.go", "case keyTerm:\n\t\ts.writes.begin()", `case keyTerm:`}},
 		pkg:   "./test/sim", test: "TestG01DeposedLeaderFollowsOnlyAfterItsSync",
 		assertion: `with an entry that is not synced`,
 	},
@@ -242,9 +242,15 @@ var mutants = []mutant{
 	},
 	{
 		name: "election-does-not-wait-for-a-rival", guarantee: "G8",
-		edits: []edit{{"raft/internal/transport/prevote.go", `t.sleep(t.rivalsTime())`, ``}},
+		edits: []edit{{"raft/internal/transport/prevote.go", `if r == nil || `, `if true || `}},
 		pkg:   "./test/sim", test: "TestG08SlowVotesDoNotSplitAnElection",
 		assertion: `the election took \d+ terms`,
+	},
+	{
+		name: "leader-sync-makes-a-response-stale", guarantee: "G2",
+		edits: []edit{{"raft/internal/transport/backoff.go", `; isStale {`, `; isStale && false {`}},
+		pkg:   "./test/sim", test: "TestG02ResponseThatWasHeldBackDoesNotVerifyALeader",
+		assertion: `verified by a response from before`,
 	},
 	{
 		name: "log-without-fsync", guarantee: "G1",

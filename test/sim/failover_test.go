@@ -27,11 +27,24 @@ func TestG08SilentLeaderIsReplacedWithinASecond(t *testing.T) {
 func TestG08SlowVotesDoNotSplitAnElection(t *testing.T) {
 	rounds(t, 20, func(t *testing.T, rng *rand.Rand) {
 		// Simulated time stands still while a vote waits for the lock of a delayed watermark, so none is written.
-		c, _ := startSettled(t, Options{Store: func(_ string, c *storage.Config) { c.WatermarkInterval = time.Hour }})
+		c, _ := startSettled(t, Options{
+			Nodes: []string{"a", "b", "c", "d", "e"},
+			Store: func(_ string, c *storage.Config) { c.WatermarkInterval = time.Hour },
+		})
 		c.Net.DelayAll(time.Millisecond)
 		for _, name := range c.Names() {
 			c.Node(name).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Sync, Delay: 80 * time.Millisecond})
 		}
+		for range 3 {
+			c.failOverOnce(rng)
+		}
+	})
+}
+
+func TestG08SlowNetworkDoesNotSplitAnElection(t *testing.T) {
+	rounds(t, 20, func(t *testing.T, rng *rand.Rand) {
+		c, _ := startSettled(t, Options{})
+		c.Net.DelayAll(70 * time.Millisecond) // more than a turn
 		for range 3 {
 			c.failOverOnce(rng)
 		}

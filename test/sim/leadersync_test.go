@@ -119,6 +119,19 @@ func TestG01LeaderThatLosesAnUnsyncedEntryIsNotDamaged(t *testing.T) {
 	})
 }
 
+func TestG02ResponseThatWasHeldBackDoesNotVerifyALeader(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, leader := startSettled(t, Options{})
+		_, release := proposeWithHangingSync(t, c.Node(leader))
+		c.Net.Partition(leader, c.Names()...)
+		time.Sleep(10 * time.Millisecond) // simulated; responses to heartbeats arrive
+		time.AfterFunc(50*time.Millisecond, release)
+		if c.Node(leader).Group(1).VerifyLeader(t.Context()) == nil {
+			t.Error("a partitioned leader was verified by a response from before the partition")
+		}
+	})
+}
+
 func TestG08LeaderWithAHangingSyncIsReplaced(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c, leader := startSettled(t, Options{})

@@ -71,7 +71,7 @@ func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 		return rafterr.ErrNotLeader // the request would postpone the next election
 	}
 	sent := time.Now()
-	r, err := t.call(target, rpcRequest{Append: args})
+	r, err := t.replicate(target, args)
 	*resp = r.Append
 	t.pacer.record(id, args, sent, err == nil && resp.Success)
 	switch {
@@ -82,11 +82,25 @@ func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 	case err != nil:
 		args.Entries = nil
 		t.awaitFollower(id, args.Term)
-	case resp.Success && len(args.Entries) > 0:
-		// Raft has already counted the leader's copy, so this response can commit the entries; see raftstore/writes.go.
-		t.cfg.AwaitSynced(args.Entries[len(args.Entries)-1].Index)
 	}
 	return err
+}
+
+// replicate sends an append, and holds back a success until the leader has synced the entries too. Raft has already
+// counted the leader's copy, so the response can commit them; see raftstore/writes.go.
+func (t *Transport) replicate(target hraft.ServerAddress, args *hraft.AppendEntriesRequest) (rpcResponse, error) {
+	r, err := t.call(target, rpcRequest{Append: args})
+	if err != nil || !r.Append.Success || len(args.Entries) == 0 {
+		return r, err
+	}
+	received := time.Now()
+	t.cfg.AwaitSynced(args.Entries[len(args.Entries)-1].Index)
+	// Raft also takes the response as proof that it still leads. A follower elects no other leader for a heartbeat
+	// timeout, so a short hold is harmless. After a long one the follower is asked again, and stores nothing twice.
+	if isStale := time.Since(received) > t.cfg.HeartbeatTimeout/10; isStale {
+		return t.call(target, rpcRequest{Append: args})
+	}
+	return r, nil
 }
 
 // awaitFollower blocks until the follower acknowledges a new heartbeat, or this replica stops leading it in term.

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	turnsPerTimeout = 10 // a turn is 60 ms by default, which must exceed the time for a request to arrive
+	turnsPerTimeout = 10 // a turn is 60 ms by default
 	preVoteAttempts = 3
 )
 
@@ -20,41 +20,57 @@ const (
 func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
 	resp *hraft.RequestPreVoteResponse) error {
 	turn := t.cfg.HeartbeatTimeout / turnsPerTimeout
-	place, _ := t.replica.Turn(args.Term)
+	place := t.replica.Place(t.cfg.ID)
+	ownTurn := time.Duration(place) * turn
+	// After this, Raft may have begun another round, and then ignores the response.
+	roundEnds := time.Now().Add(t.cfg.HeartbeatTimeout)
+
 	// Even the first waits a little, since the others' last contact with the leader may have been slightly later.
-	delay := turn/6 + time.Duration(place)*turn
-	for range preVoteAttempts {
-		t.sleep(delay)
-		t.sleep(t.rivalsTime())
-		if _, campaigning := t.replica.Turn(args.Term); !campaigning {
-			return nil // resp is a refusal
-		}
+	t.sleep(turn/6 + ownTurn)
+	if wait := t.rivalsTime(place); wait > 0 {
+		t.sleep(wait + ownTurn) // if the rival fails, those that have waited for it take turns again
+	}
+	for attempt := 1; t.replica.Campaigns(args.Term); attempt++ {
 		r, err := t.campaign(to, rpcRequest{PreVote: args})
 		*resp = r.PreVote
-		if err != nil || resp.Granted || resp.Term > args.Term {
+		if resp.Granted {
+			// On a slow network, this request may have crossed that of a rival.
+			t.sleep(min(t.rivalsTime(place), time.Until(roundEnds)))
 			return err
 		}
 		// Half a turn more keeps the repetition away from the start of another voter's turn.
-		delay = 2*turn + turn/2
+		pause := 2*turn + turn/2
+		mayRepeat := attempt < preVoteAttempts && time.Until(roundEnds) > pause
+		if err != nil || resp.Term > args.Term || !mayRepeat {
+			return err
+		}
+		t.sleep(pause)
 	}
-	return nil
+	return nil // resp is a refusal
 }
 
-// notePreVote records a response of this replica, if it grants a pre-vote.
-func (t *Transport) notePreVote(r hraft.RPCResponse) {
-	if preVote, ok := r.Response.(*hraft.RequestPreVoteResponse); ok && preVote.Granted {
-		t.preVoted.Store(new(time.Now()))
+// rival is another candidate that has this replica's pre-vote.
+type rival struct {
+	id      string
+	granted time.Time
+}
+
+// noteRival records a response of this replica, if it grants a pre-vote.
+func (t *Transport) noteRival(rpc hraft.RPC, r hraft.RPCResponse) {
+	request, _ := rpc.Command.(*hraft.RequestPreVoteRequest)
+	if response, ok := r.Response.(*hraft.RequestPreVoteResponse); ok && response.Granted {
+		t.rival.Store(&rival{id: string(request.ID), granted: time.Now()})
 	}
 }
 
-// rivalsTime returns how much longer to wait for a candidate that has this replica's pre-vote. That candidate syncs its
-// term and its vote before it asks for votes, which takes more than a turn on a slow disk.
-func (t *Transport) rivalsTime() time.Duration {
-	granted := t.preVoted.Load()
-	if granted == nil {
+// rivalsTime returns how much longer to wait for a rival whose turn comes before place. The rival syncs its term and its
+// vote before it asks for votes, which takes more than a turn on a slow disk.
+func (t *Transport) rivalsTime(place int) time.Duration {
+	r := t.rival.Load()
+	if r == nil || t.replica.Place(r.id) >= place {
 		return 0
 	}
-	return t.cfg.HeartbeatTimeout/2 - time.Since(*granted)
+	return t.cfg.HeartbeatTimeout/2 - time.Since(r.granted)
 }
 
 func (t *Transport) sleep(d time.Duration) {

@@ -28,8 +28,10 @@ type Replica interface {
 	PrepareAppend(args *hraft.AppendEntriesRequest) error
 	// CanCampaign returns an error if the replica must not request votes.
 	CanCampaign() error
-	// Turn returns the replica's place among the voters, from 0, and whether it still asks for pre-votes for a term.
-	Turn(term uint64) (place int, campaigning bool)
+	// Campaigns reports whether the replica still asks for pre-votes for a term.
+	Campaigns(term uint64) bool
+	// Place returns the position, from 0, of the voter with the given server ID in the order in which they campaign.
+	Place(id string) int
 	// Leads reports whether the replica is the leader of follower id in term.
 	Leads(id hraft.ServerID, term uint64) bool
 	// Reach returns the value for a heartbeat response. It must not block.
@@ -65,7 +67,7 @@ type Transport struct {
 	pacer   *idlePacer
 	rpcs    chan hraft.RPC
 
-	preVoted atomic.Pointer[time.Time] // when this replica last granted a pre-vote, or nil
+	rival atomic.Pointer[rival] // the last candidate that this replica has granted a pre-vote, or nil
 
 	mu     sync.Mutex
 	idle   map[hraft.ServerAddress][]*rpcConn
@@ -145,7 +147,7 @@ func (t *Transport) Serve(accepted net.Conn) {
 		}
 		select {
 		case r := <-responses:
-			t.notePreVote(r)
+			t.noteRival(rpc, r)
 			err = c.writeResponse(r, own)
 		case <-t.closed:
 			return
