@@ -79,6 +79,7 @@ func (rd *reader) limitFlood() {
 	if wait <= 0 {
 		return
 	}
+	c.batch.Flush() // the connections in it must not wait for this one
 	select {
 	case <-time.After(wait):
 		rd.lastFrame = time.Now() // time spent paused does not count as idle

@@ -121,10 +121,15 @@ func (rd *reader) awaitAttachResponse() {
 // maxEventsPerLock ends a batch of frames early, because each disposition can queue an event for every unsettled delivery.
 const maxEventsPerLock = 4096
 
+// maxBatchDelay is how long the reader defers waking writers while it has more frames. Each wake-up costs a write here, and a read
+// at the next hop.
+const maxBatchDelay = 250 * time.Microsecond
+
 // processFrames processes all complete buffered frames and dispatches their events. It returns false if the reader
 // should stop.
 func (rd *reader) processFrames() bool {
 	c := rd.c
+	flushed := time.Now()
 	for {
 		c.mu.Lock()
 		n := 0
@@ -151,7 +156,10 @@ func (rd *reader) processFrames() bool {
 		if n > 0 {
 			rd.lastFrame = time.Now() // after the Handler calls, during which the peer's frames wait unread
 		}
-		c.batch.Flush()
+		if done || !full || rd.lastFrame.Sub(flushed) >= maxBatchDelay {
+			c.batch.Flush()
+			flushed = rd.lastFrame
+		}
 		if done {
 			return false
 		}

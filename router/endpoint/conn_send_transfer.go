@@ -24,13 +24,7 @@ func (w *writer) transferLocked(snd *Sender) {
 	}
 	first := !d.started
 	if first {
-		d.started = true
-		d.id = s.nextID
-		s.nextID++
-		if !d.settled {
-			s.outUnsettled.put(d.id, d)
-			snd.unsettled.pushBack(d)
-		}
+		snd.startLocked(d)
 	}
 	last := w.appendTransferLocked(snd, d, first)
 	snd.countFrameLocked()

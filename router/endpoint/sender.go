@@ -172,8 +172,8 @@ func (s *Sender) presettleLocked(requested bool) bool {
 }
 
 // Send queues a delivery and returns a reference to it. It retains o.Message, takes ownership of o.Tap and copies the
-// other byte slices, so the caller may reuse o. A small pre-settled delivery may count as written at once, in which
-// case the reference is zero.
+// other byte slices, so the caller may reuse o. A small delivery may count as written at once. If it is also
+// pre-settled, the reference is zero.
 //
 // The error is [ErrNoCredit], [ErrClosed], [ErrTooLarge], [ErrAborted] or [ErrInvalidTag]. After an error nothing is
 // queued, the caller still owns o.Tap, and no Outcome follows.
@@ -199,9 +199,9 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 		return SendRef{}, ErrTooLarge
 	}
 	if s.canEncodeLocked(o, size) {
-		s.encodeLocked(o, size)
+		ref := s.encodeLocked(o, size)
 		c.signalWriterLocked(b)
-		return SendRef{}, nil
+		return ref, nil
 	}
 	d := c.newOutLocked()
 	if o.Tap != nil {
@@ -216,16 +216,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 		}
 		size = len(o.Prefix) // the Stream accounts for the Tap's bytes
 	}
-	d.sender = s
-	d.format = o.Format
-	d.cookie = o.Cookie
-	d.holdSettle = o.HoldSettle
-	d.state = o.State
-	d.cookieRecords = uint16(o.CookieSize / recordSize)
-	c.chargeRecordsLocked(int(d.cookieRecords))
-	d.settled = s.presettleLocked(o.Settled)
-	d.presettled = d.settled
-	d.tracked = o.Track && d.settled
+	s.adoptLocked(d, o)
 	d.takePayloadLocked(o)
 	if o.Tag != nil {
 		d.tagLen = copy(d.tag[:], o.Tag)

@@ -34,6 +34,31 @@ type outDelivery struct {
 	tagLen        int
 }
 
+// adoptLocked fills in a new record from o, except for its payload and tag.
+func (s *Sender) adoptLocked(d *outDelivery, o *Outgoing) {
+	d.sender = s
+	d.format = o.Format
+	d.cookie = o.Cookie
+	d.holdSettle = o.HoldSettle
+	d.state = o.State
+	d.cookieRecords = uint16(o.CookieSize / recordSize)
+	d.conn.chargeRecordsLocked(int(d.cookieRecords))
+	d.settled = s.presettleLocked(o.Settled)
+	d.presettled = d.settled
+	d.tracked = o.Track && d.settled
+}
+
+// startLocked gives a delivery its delivery-id, before its first frame is encoded.
+func (s *Sender) startLocked(d *outDelivery) {
+	d.started = true
+	d.id = s.session.nextID
+	s.session.nextID++
+	if !d.settled {
+		s.session.outUnsettled.put(d.id, d)
+		s.unsettled.pushBack(d)
+	}
+}
+
 // remaining returns the number of unwritten bytes in prefix and tail.
 func (d *outDelivery) remaining() int { return len(d.prefix) + len(d.tail) - d.sent }
 

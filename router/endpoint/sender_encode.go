@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Send normally queues a record, from which the writer later encodes frames. For a small pre-settled delivery that
+// Send normally queues a record, from which the writer later encodes frames. For a small delivery that
 // handover between two cores costs more than the encoding. So if the writer would send such a delivery next anyway,
 // Send encodes its frame into Conn.encoded, and the delivery counts as written from then on. The writer starts each
 // write with those frames, which keeps the order in which the frames were encoded.
@@ -19,24 +19,44 @@ const (
 )
 
 // canEncodeLocked reports whether o, which has credit and size bytes of payload, may bypass the queue. It must not
-// overtake any frame. Internal connections always queue, so that urgent frames wait for one write at most and
-// Handler.Dropped counts all that a lost link has not written.
+// overtake any frame.
 func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	c := s.session.conn
+	if o.Tap != nil || o.State != nil || c.frugalWriter {
+		return false
+	}
+	settled := s.presettleLocked(o.Settled)
+	if settled && (o.Track || c.cfg.Internal) {
+		// Track and Handler.Dropped report whether a pre-settled delivery has left the queue.
+		return false
+	}
+	if !settled && !c.parked {
+		// The writer may be blocked. Urgent frames must then be able to overtake the delivery, and Outcome.Sent must stay false.
+		return false
+	}
 	frame := size + maxTransferOverhead
-	return s.presettleLocked(o.Settled) && !o.Track && o.Tap == nil && o.State == nil && !c.cfg.Internal &&
-		size <= maxEncodedPayload && frame <= int(c.maxFrameSize) && !c.frugalWriter &&
-		s.attachSent && !s.drained && s.queue.len() == 0 && s.session.remoteWindow > 0 && !c.hasQueuedFramesLocked() &&
-		(c.encoded == nil || len(c.encoded.data)+frame <= maxWriteBuffered)
+	small := size <= maxEncodedPayload && frame <= int(c.maxFrameSize)
+	fits := c.encoded == nil || len(c.encoded.data)+frame <= maxWriteBuffered
+	sendable := s.attachSent && !s.drained && s.session.remoteWindow > 0
+	isNext := s.queue.len() == 0 && !c.hasQueuedFramesLocked()
+	return small && fits && sendable && isNext
 }
 
-// encodeLocked appends o's only frame to Conn.encoded, and accounts for it as the writer would.
-func (s *Sender) encodeLocked(o *Outgoing, size int) {
+// encodeLocked appends o's only frame to Conn.encoded, and accounts for it as the writer would. The reference is zero for a
+// pre-settled delivery, which needs no record.
+func (s *Sender) encodeLocked(o *Outgoing, size int) (ref SendRef) {
 	session, c := s.session, s.session.conn
 	var tag [4]byte
-	t := amqp.Transfer{
-		Handle: s.handle, DeliveryID: amqp.Some(session.nextID), DeliveryTag: o.Tag,
-		MessageFormat: amqp.Some(o.Format), Settled: amqp.Some(true),
+	t := amqp.Transfer{Handle: s.handle, DeliveryID: amqp.Some(session.nextID), DeliveryTag: o.Tag, MessageFormat: amqp.Some(o.Format)}
+	if s.presettleLocked(o.Settled) {
+		t.Settled = amqp.Some(true)
+		session.nextID++
+	} else {
+		d := c.newOutLocked()
+		s.adoptLocked(d, o)
+		s.startLocked(d)
+		d.finished = true
+		ref = SendRef{d, d.gen}
 	}
 	if o.Tag == nil {
 		t.DeliveryTag = s.appendNextTagLocked(tag[:0])
@@ -48,11 +68,11 @@ func (s *Sender) encodeLocked(o *Outgoing, size int) {
 	}
 	frames := amqp.AppendTransferFrame(c.encoded.data, session.localChannel, &t, size)
 	c.encoded.data = append(append(frames, o.Prefix...), o.Tail...)
-	session.nextID++
 	s.countFrameLocked()
 	s.countDeliveryLocked()
 	s.capacity.consume()
 	s.notifyCapacityLocked()
+	return ref
 }
 
 // appendNextTagLocked appends a new delivery-tag of four bytes to b.
