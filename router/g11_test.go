@@ -58,20 +58,11 @@ func TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen(t *testing.T) {
 		"unknown section after the body": join(data, section(0x79, 0x40)),
 	}
 	good := join(header, delivery, annotations, data)
-	to := func(payload []byte) []byte { // adds the annotations that a peer would
-		var s amqp.Sections
-		if complete, err := s.ScanHead(payload); err != nil || !complete {
-			return payload
-		}
-		edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set("x-opt-posthouse-to", "a"),
-			amqp.Set("x-opt-posthouse-path", "b/x/1")}}
-		head, err := edit.AppendHead(nil, &s)
-		if err != nil {
-			return payload
-		}
-		return append(head, s.Tail()...)
+	labeled := func(payload []byte) endpoint.Outgoing {
+		label := wire.Label{Address: "a", Path: "b/x/1"}
+		return endpoint.Outgoing{Prefix: label.Append(nil), Tail: payload, Format: wire.FormatLabeled}
 	}
-	unchanged := func(payload []byte) []byte { return payload }
+	unchanged := func(payload []byte) endpoint.Outgoing { return endpoint.Outgoing{Tail: payload} }
 	client := func(t *testing.T, r *Router) *endpointtest.Sender {
 		return rawSender(t, dialClient(t, r), "a", amqp.SenderUnsettled)
 	}
@@ -85,12 +76,12 @@ func TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen(t *testing.T) {
 		name   string
 		store  *fakeStore
 		sender func(t *testing.T, r *Router) *endpointtest.Sender
-		made   func([]byte) []byte
+		made   func([]byte) endpoint.Outgoing
 	}{
 		{"direct", &fakeStore{}, client, unchanged},
 		{"captured", &fakeStore{admission: store.Admission{Kind: store.Durable},
 			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, unchanged},
-		{"from a peer", &fakeStore{}, node, to},
+		{"from a peer", &fakeStore{}, node, labeled},
 	} {
 		t.Run(where.name, func(t *testing.T) {
 			routers := start(t, withStore(where.store), plain)
@@ -111,17 +102,24 @@ func TestG11MalformedMessagesAreRejectedAndTheLinkStaysOpen(t *testing.T) {
 					}
 				}()
 			}
+			transfer := func(payload []byte) amqp.DeliveryState {
+				state, err := s.Transfer(t.Context(), where.made(payload))
+				if err != nil {
+					t.Fatal(err)
+				}
+				return state
+			}
 			all := maps.Clone(bad)
 			if where.name != "from a peer" {
 				maps.Copy(all, bare)
 			}
 			for name, payload := range all {
-				rejected, ok := outcomeOf(t, s, where.made(payload)).(amqp.Rejected)
+				rejected, ok := transfer(payload).(amqp.Rejected)
 				if !ok || rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
 					t.Errorf("%s: got %+v, want amqp:decode-error", name, rejected)
 				}
 			}
-			if state := outcomeOf(t, s, where.made(good)); state != (amqp.Accepted{}) {
+			if state := transfer(good); state != (amqp.Accepted{}) {
 				t.Errorf("valid message: got %+v, want accepted", state)
 			}
 			if n := where.store.len(); where.store.admission.Kind == store.Durable && n != 1 {

@@ -351,3 +351,21 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 		})
 	}
 }
+
+// A presettled message returns its credit before the other router has answered. That does not mean that it has no receiver.
+func TestPresettledMessageForAnotherRouterIsNotUnrouted(t *testing.T) {
+	n := startSmall(t, noPolicy, plain)
+	for _, p := range placements {
+		rcv := n.subscribe(t, p[1], p, smallBuffer)
+		s := sender(t, n[p[0]], p, &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()})
+		for i := range smallBuffer {
+			if err := s.Send(background(t), goamqp.NewMessage([]byte(strconv.Itoa(i))), nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		consume(t, rcv, 0, smallBuffer)
+		if got := metric(t, n[p[0]], "unrouted_total"); got != 0 {
+			t.Fatalf("from %c to %c, %v messages count as unrouted", p[0], p[1], got)
+		}
+	}
+}

@@ -56,7 +56,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "slow-publisher-holds-up-others", guarantee: "G15",
-		edits: []edit{{"router/internal/forward/inbound.go", `d.envelope.remoteUser = userID(user)`, `_ = user`}},
+		edits: []edit{{"router/internal/forward/inbound.go", `d.envelope.remoteUser = userID(label.User)`, ``}},
 		pkg:   "./router", test: "TestG15SlowPublisherHoldsUpNoOtherUser",
 		assertion: `an unfinished message timed out`, // only that lets the small message pass
 	},

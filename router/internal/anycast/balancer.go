@@ -236,7 +236,7 @@ func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *
 		// That router is no longer a target, for example because it is leaving or has lost its consumers. A late
 		// outcome or grant from it can still lead here.
 		return false
-	case q.Remote() && (!bl.mayLendLocked(q) || d.EncodeForPeer(bl.address) != nil):
+	case q.Remote() && !bl.mayLendLocked(q):
 		return false
 	}
 	bl.unsettled[q]++ // before sending, since the outcome may arrive at once

@@ -6,7 +6,12 @@ import (
 )
 
 // ForClient returns the message as a client gets it. head is nil unless the message had to be changed.
-func (m *Message) ForClient() (head, tail []byte) { return m.head, m.bare }
+func (m *Message) ForClient() (head, tail []byte) {
+	if m.head == nil {
+		return nil, m.encoded
+	}
+	return m.head, m.body
+}
 
 // MarkRedelivered changes the header that ForClient returns: the message is no longer first-acquired, and its
 // delivery-count is failures more than it was published with. It returns the new head without charging it, or nil if
@@ -16,7 +21,7 @@ func (m *Message) MarkRedelivered(failures uint32) []byte {
 		return nil
 	}
 	var s amqp.Sections
-	if ScanHead(&s, m.buffer.Bytes()) != nil {
+	if ScanHead(&s, m.encoded) != nil {
 		return nil // unreachable: Scan has validated the message
 	}
 	header, err := s.Header()
@@ -31,81 +36,47 @@ func (m *Message) MarkRedelivered(failures uint32) []byte {
 		return nil
 	}
 	m.head = head
-	m.bare = m.body
 	return head
 }
 
-// HeadWithAddress returns the bytes that precede Body for a wildcard subscriber: the header and annotations, with the
-// address that is the value of to. It returns nil for a message in another format, which cannot be edited. The first call
-// writes to m. With a nil to it only returns the result of that call.
-func (m *Message) HeadWithAddress(to *amqp.Change) []byte {
-	if m.addressedHead != nil || to == nil || m.format != wire.FormatAMQP {
-		return m.addressedHead
+// AddAddress encodes the head for ForWildcard, unless it has done so before, and returns its size. The first call writes to m.
+func (m *Message) AddAddress(address string) (size int) {
+	if m.addressedHead != nil || m.format != wire.FormatAMQP {
+		return len(m.addressedHead)
 	}
 	var s amqp.Sections
-	if ScanHead(&s, m.buffer.Bytes()) != nil {
-		return nil // unreachable: Scan has validated the message
+	if ScanHead(&s, m.encoded) != nil {
+		return 0 // unreachable: Scan has validated the message
 	}
-	address := amqp.Change{Key: wire.AnnotationAddress, Value: to.Value}
-	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: append(wire.RemoveReserved(&s), address)}
-	room := make([]byte, 0, len(m.buffer.Bytes())-len(m.body)+len(address.Key)+len(address.Value)+16)
+	annotation := amqp.Change{Key: wire.AnnotationAddress, Value: amqp.AppendString(make([]byte, 0, 128), address)}
+	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: append(wire.RemoveReserved(&s), annotation)}
+	room := make([]byte, 0, len(m.encoded)-len(m.body)+len(annotation.Key)+len(annotation.Value)+16)
 	if head, err := edit.AppendHead(room, &s); err == nil {
 		m.Charge(head)
 		m.addressedHead = head
 	}
-	return m.addressedHead
+	return len(m.addressedHead)
 }
 
-// EncodeHead returns the bytes that precede Body on a link to another router, with the given delivery annotations. s is the
-// result of Scan, or nil to scan again.
-func (m *Message) EncodeHead(s *amqp.Sections, annotations ...amqp.Change) ([]byte, error) {
-	if m.format != wire.FormatAMQP {
-		size := len(m.body)
-		if m.streamed {
-			size = 0 // see wire.Unwrap
-		}
-		return wire.AppendWrapper(nil, m.format, size, annotations...), nil
+// ForWildcard is like ForClient, with the address that AddAddress has added. A message in another format cannot be edited, and
+// has no address.
+func (m *Message) ForWildcard() (head, tail []byte) {
+	if m.addressedHead == nil {
+		return m.ForClient()
 	}
-	if s == nil {
-		s = &amqp.Sections{}
-		if err := ScanHead(s, m.buffer.Bytes()); err != nil {
-			return nil, err
-		}
-	}
-	edit := amqp.Edit{DropDeliveryAnnotations: true, DeliveryAnnotations: annotations}
-	if m.head != nil { // StripAnnotations has changed them
-		edit.MessageAnnotations = wire.RemoveReserved(s)
-	}
-	head, err := edit.AppendHead(nil, s)
-	m.Charge(head)
-	return head, err
+	return m.addressedHead, m.body
 }
-
-// SetRemoteHead caches a result of EncodeHead, so that all copies with the same path annotation can share it. path may be
-// nil. A nil head empties the cache. It writes to m.
-func (m *Message) SetRemoteHead(head []byte, path *amqp.Change) {
-	m.remoteHead = head
-	m.remotePath = path
-}
-
-// HasRemoteHead reports whether a head is cached for path, which is compared by identity.
-func (m *Message) HasRemoteHead(path *amqp.Change) bool {
-	return m.remoteHead != nil && m.remotePath == path
-}
-
-// RemoteHead returns the head that SetRemoteHead has cached.
-func (m *Message) RemoteHead() []byte { return m.remoteHead }
 
 // ForStore returns the message in one piece, as the store gets it. It copies only a message that was changed or is wrapped.
 func (m *Message) ForStore() []byte {
 	switch {
 	case m.format != wire.FormatAMQP:
-		return append(wire.AppendWrapper(nil, m.format, len(m.bare)), m.bare...)
+		return append(wire.AppendWrapper(nil, m.format, len(m.encoded)), m.encoded...)
 	case m.head == nil:
-		return m.bare
+		return m.encoded
 	}
 	// The capacity limit keeps append from writing into the array of head, which the copies share.
-	return append(m.head[:len(m.head):len(m.head)], m.bare...)
+	return append(m.head[:len(m.head):len(m.head)], m.body...)
 }
 
 // minStoreHead is the minimum size in bytes of the head that SplitForStore returns, unless the message is shorter.
@@ -116,8 +87,9 @@ const minStoreHead = 64 << 10
 func (m *Message) SplitForStore() (head []byte, from int) {
 	all := m.buffer.Bytes()
 	if m.format != wire.FormatAMQP {
-		from = min(minStoreHead, len(all))
-		return append(wire.AppendWrapper(nil, m.format, 0), all[:from]...), from // see wire.Unwrap
+		start := len(all) - len(m.encoded) // after the wrapper, if the message comes from an edge
+		from = min(start+minStoreHead, len(all))
+		return append(wire.AppendWrapper(nil, m.format, 0), all[start:from]...), from // see wire.Unwrap
 	}
 	var s amqp.Sections
 	_, _ = s.ScanHead(all) // Scan has validated it
@@ -127,6 +99,7 @@ func (m *Message) SplitForStore() (head []byte, from int) {
 	const descriptor = 16 // enough of the body to show where it begins
 	from = min(max(from+descriptor, minStoreHead), len(all))
 	// If StripAnnotations has rewritten the header and annotations, m.head replaces those bytes of the buffer.
-	skipped := len(all) - len(m.bare)
+	_, tail := m.ForClient()
+	skipped := len(all) - len(tail)
 	return append(m.head[:len(m.head):len(m.head)], all[skipped:from]...), from
 }

@@ -4,12 +4,12 @@
 // of its own, followed by bytes that all receivers share:
 //
 //	client               ForClient: the message as published, without delivery annotations and reserved annotations
-//	wildcard subscriber  HeadWithAddress, then Body
-//	another router       RemoteHead or EncodeHead, then Body
+//	wildcard subscriber  ForWildcard: the same, with its address
+//	another router       ForClient, after a wire.Label
 //	the store            ForStore, or SplitForStore if the message is large
 //	durable subscriber   StoredHead, from the store's copy
 //
-// A message in another format than wire.FormatAMQP cannot be edited. It is all body, and routers and the store get it
+// A message in another format than wire.FormatAMQP cannot be edited. It is all body, and the store gets it
 // inside a standard message (see wire.AppendWrapper).
 package content
 
@@ -28,25 +28,31 @@ type Message struct {
 	format   uint32
 	streamed bool // buffer holds only the first part
 
-	head []byte // the rewritten header and annotations; nil if buffer needs no change
-	bare []byte // all of buffer if head is nil, and otherwise body
-	body []byte // the part of buffer after the annotations
+	encoded []byte // the part of buffer that is the message, without another router's label or wrapper
+	head    []byte // the rewritten header and annotations; nil if the message needs no change
+	body    []byte // the part of encoded after the annotations
 
 	// Caches.
-	remoteHead    []byte
-	remotePath    *amqp.Change // with which remoteHead was encoded
 	addressedHead []byte
 	sections      *amqp.Sections
 }
 
 // New returns a message that takes over the caller's reference to buffer. Scan or KeepUnchanged must be called next.
 func New(buffer *endpoint.Message, format uint32, streamed bool) Message {
-	return Message{buffer: buffer, format: format, streamed: streamed}
+	return Message{buffer: buffer, format: format, streamed: streamed, encoded: buffer.Bytes()}
+}
+
+// RemoveLabel decodes the label of a copy from another router into label, and leaves the message that follows it. It must be
+// called before Scan. It writes to m.
+func (m *Message) RemoveLabel(label *wire.Label) (err error) {
+	m.encoded, err = label.Decode(m.encoded)
+	m.format = label.Format
+	return err
 }
 
 // Share returns a message with the same bytes, a reference of its own to the buffer, and empty caches.
 func (m *Message) Share() Message {
-	return Message{buffer: m.buffer.Retain(), format: m.format, streamed: m.streamed, head: m.head, bare: m.bare, body: m.body}
+	return Message{buffer: m.buffer.Retain(), format: m.format, streamed: m.streamed, encoded: m.encoded, head: m.head, body: m.body}
 }
 
 // Clear drops everything that refers to the bytes, and returns the buffer, which the caller must release. It writes to m.
@@ -54,9 +60,8 @@ func (m *Message) Clear() *endpoint.Message {
 	buffer := m.buffer
 	m.buffer = nil
 	m.head = nil
-	m.bare = nil
+	m.encoded = nil
 	m.body = nil
-	m.remoteHead = nil
 	m.addressedHead = nil
 	m.sections = nil
 	return buffer
@@ -68,8 +73,8 @@ func (m *Message) Buffer() *endpoint.Message { return m.buffer }
 // Format returns the message format that clients get (2.8.11).
 func (m *Message) Format() uint32 { return m.format }
 
-// Body returns the bytes after the annotations: the bare message and the footer.
-func (m *Message) Body() []byte { return m.body }
+// Encoded returns the message as its sender wrote it.
+func (m *Message) Encoded() []byte { return m.encoded }
 
 // Scan validates the sections before the body into s, which it leaves empty for a message in another format.
 // StripAnnotations must be called next. It writes to m.
@@ -78,10 +83,9 @@ func (m *Message) Scan(s *amqp.Sections) error {
 		m.KeepUnchanged()
 		return nil
 	}
-	if err := ScanHead(s, m.buffer.Bytes()); err != nil {
+	if err := ScanHead(s, m.encoded); err != nil {
 		return err
 	}
-	m.bare = m.buffer.Bytes()
 	m.body = s.Tail()
 	return nil
 }
@@ -102,22 +106,21 @@ func (m *Message) StripAnnotations(s *amqp.Sections) error {
 	if err == nil {
 		m.Charge(head)
 		m.head = head
-		m.bare = m.body
 	}
 	return err
 }
 
 // KeepUnchanged replaces Scan for a message that gets no new head. All of it counts as the body. It writes to m.
-func (m *Message) KeepUnchanged() { m.bare, m.body = m.buffer.Bytes(), m.buffer.Bytes() }
+func (m *Message) KeepUnchanged() { m.body = m.encoded }
 
-// Unwrap replaces a wrapper from another router by the message inside it, and leaves any other message alone. s is the
+// Unwrap replaces a wrapper from an edge by the message inside it, and leaves any other message alone. s is the
 // result of Scan, and streamed is as in wire.Unwrap. It writes to m.
 func (m *Message) Unwrap(s *amqp.Sections, streamed bool) error {
 	format, inner, wrapped, err := wire.Unwrap(s, streamed)
 	if wrapped {
 		m.format = format
 		m.head = nil
-		m.bare = inner
+		m.encoded = inner
 		m.body = inner
 	}
 	return err
@@ -129,7 +132,7 @@ func (m *Message) Sections() *amqp.Sections {
 	if m.sections == nil {
 		m.sections = new(amqp.Sections)
 		if m.format == wire.FormatAMQP {
-			_, _ = m.sections.ScanHead(m.buffer.Bytes()) // Scan has validated it
+			_, _ = m.sections.ScanHead(m.encoded) // Scan has validated it
 		}
 	}
 	return m.sections
@@ -138,9 +141,10 @@ func (m *Message) Sections() *amqp.Sections {
 // Size returns the length of ForStore.
 func (m *Message) Size() int {
 	if m.format != wire.FormatAMQP {
-		return len(wire.AppendWrapper(nil, m.format, 0)) + len(m.bare)
+		return len(wire.AppendWrapper(nil, m.format, 0)) + len(m.encoded)
 	}
-	return len(m.head) + len(m.bare)
+	head, tail := m.ForClient()
+	return len(head) + len(tail)
 }
 
 // Footprint returns the bytes of memory that the result of Share keeps in use.

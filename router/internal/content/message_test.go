@@ -74,13 +74,14 @@ func TestSplitMessageJoinsToTheWholeOne(t *testing.T) {
 
 func TestWildcardSubscribersShareOneHead(t *testing.T) {
 	m := scanned(t, annotated("x"), wire.FormatAMQP, nil)
-	to := amqp.Set("to", "orders.eu")
-	head := m.HeadWithAddress(&to)
+	m.AddAddress("orders.eu")
+	head, tail := m.ForWildcard()
 	want := amqp.MapEntry{Key: wire.AnnotationAddress, Value: "orders.eu"}
-	if got := decode(t, head, m.Body()).MessageAnnotations; len(got) != 2 || !slices.Contains(got, want) {
+	if got := decode(t, head, tail).MessageAnnotations; len(got) != 2 || !slices.Contains(got, want) {
 		t.Errorf("the annotations are %v", got)
 	}
-	if again := m.HeadWithAddress(nil); &again[0] != &head[0] {
+	m.AddAddress("orders.eu")
+	if again, _ := m.ForWildcard(); &again[0] != &head[0] {
 		t.Error("the head was encoded again")
 	}
 }
@@ -100,18 +101,13 @@ func TestRedeliveryChangesOnlyItsOwnShare(t *testing.T) {
 	}
 }
 
-func TestOtherFormatIsWrappedForRoutersAndNeverEdited(t *testing.T) {
+func TestOtherFormatIsWrappedOnceAndNeverEdited(t *testing.T) {
 	const format = 7
 	m := scanned(t, []byte("opaque"), format, nil)
-	to := amqp.Set("to", "orders")
-	if m.HeadWithAddress(&to) != nil || m.MarkRedelivered(1) != nil {
+	if m.AddAddress("orders") != 0 || m.MarkRedelivered(1) != nil {
 		t.Error("the message was edited")
 	}
-	head, err := m.EncodeHead(nil, to)
-	if err != nil {
-		t.Fatal(err)
-	}
-	next := New(endpoint.NewMessage(slices.Concat(head, m.Body()), nil), wire.FormatAMQP, false)
+	next := New(endpoint.NewMessage(m.ForStore(), nil), wire.FormatAMQP, false)
 	var s amqp.Sections
 	if err := errors.Join(next.Scan(&s), next.Unwrap(&s, false)); err != nil {
 		t.Fatal(err)
@@ -119,15 +115,17 @@ func TestOtherFormatIsWrappedForRoutersAndNeverEdited(t *testing.T) {
 	if head, tail := next.ForClient(); head != nil || string(tail) != "opaque" || next.Format() != format {
 		t.Errorf("a client of the next router gets %q and %q in the format %d", head, tail, next.Format())
 	}
+	// An edge has wrapped the message already.
+	if head, _ := next.SplitForStore(); string(head) != string(wire.AppendWrapper(nil, format, 0))+"opaque" {
+		t.Errorf("the store gets %q", head)
+	}
 }
 
 func TestG07LargeHeadIsChargedUntilTheLastShareIsReleased(t *testing.T) {
 	const annotationSize = 4096
 	budget := endpoint.NewBudget(1 << 20)
 	m := scanned(t, (&amqp.Message{Value: "x"}).Append(nil), wire.FormatAMQP, budget)
-	if _, err := m.EncodeHead(nil, amqp.Set("path", strings.Repeat("x", annotationSize))); err != nil {
-		t.Fatal(err)
-	}
+	m.AddAddress(strings.Repeat("x", annotationSize))
 	shared := m.Share()
 	m.Clear().Release()
 	if budget.Used() < annotationSize {

@@ -52,9 +52,12 @@ type openDeliveries struct {
 
 // add indexes d, unless it was removed already. The two can happen in either order, since any goroutine may settle d.
 func (o *openDeliveries) add(d *Delivery) {
+	if d.source.settled {
+		return
+	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if d.source.settled || d.unindexed {
+	if d.unindexed {
 		return
 	}
 	if o.all == nil {
@@ -73,7 +76,11 @@ func (o *openDeliveries) remove(d *Delivery) {
 func (o *openDeliveries) find(ref endpoint.DeliveryRef) *Delivery {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return o.all[ref]
+	d := o.all[ref]
+	if d != nil {
+		d.hold()
+	}
+	return d
 }
 
 func (o *openDeliveries) isEmpty() bool {

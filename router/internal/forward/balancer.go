@@ -59,9 +59,6 @@ func (d *Delivery) Assign(x Balancer) {
 	d.AddPending()
 }
 
-// EncodeForPeer prepares d for sending to another router's consumers of a.
-func (d *Delivery) EncodeForPeer(a *Address) error { return d.ensureRemoteHead(&a.to, nil) }
-
 // Undeliverable ends an assigned delivery that no consumer took. Its outcome is released.
 func (d *Delivery) Undeliverable(b *endpoint.Batch) {
 	d.done(released, nil, b)
@@ -92,7 +89,7 @@ func (q *SendQueue) TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled boo
 		return false, false
 	}
 	before := q.unsettled
-	sent = q.sendLocked(d, nil, b)
+	sent = q.sendLocked(d, noPath, b)
 	return sent, q.unsettled > before
 }
 

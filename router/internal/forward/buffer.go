@@ -28,7 +28,7 @@ type usage struct {
 
 type waitingCopy struct {
 	d     *Delivery
-	head  []byte // see SendQueue.offer
+	path  string // see SendQueue.offer
 	size  int64
 	since time.Time
 	paced bool // in a client's queue, the copy is one of the delivery's waiters
@@ -126,14 +126,14 @@ func (q *SendQueue) refusalLocked(size int64, active bool) (cause string) {
 }
 
 // enqueueLocked buffers a copy. It returns the cause if the copy must be dropped instead.
-func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (cause string) {
+func (q *SendQueue) enqueueLocked(d *Delivery, path string, b *endpoint.Batch) (cause string) {
 	if q.paced.copies > q.sweepAt.copies || q.paced.bytes > q.sweepAt.bytes {
 		// Some of these copies may no longer be paced, and must then count against the window.
 		q.sweepLocked(time.Now(), b)
 	}
 	active, memory := q.activeLocked(), q.memory()
 	// A copy expires if it holds up its publisher, which waits for its outcome or for it to read the stream.
-	w := waitingCopy{d: d, head: head, size: int64(d.content.Size()), since: time.Now(), timed: !q.acceptsOnEnqueue(d)}
+	w := waitingCopy{d: d, path: path, size: int64(d.content.Size()), since: time.Now(), timed: !q.acceptsOnEnqueue(d)}
 	idleStream := d.stream != nil && !active && q.acceptsOnEnqueue(d)
 	holdsStream := idleStream && q.mayHoldStream(d)
 	if holdsStream {

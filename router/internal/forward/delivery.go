@@ -21,7 +21,7 @@ import (
 // A delivery has two counters. outcome.pending counts the parts that have not finished, and refs counts those that still
 // need the content. The content is freed first, so a subscriber that never settles pins only this struct.
 //
-// The fields are values, so that a message costs one allocation. The type of each states its own rule for access.
+// The fields are values, so that a message costs one allocation at most. The type of each states its own rule for access.
 type Delivery struct {
 	// The distributor writes these, and the copies read them.
 	source   source
@@ -38,6 +38,8 @@ type Delivery struct {
 	pacing  pacing
 	copies  sentCopies
 
+	holders holders // reuse.go
+
 	// These belong to the places where a delivery waits or is indexed, and are guarded by their locks.
 	blockedAt time.Time   // when it began to wait for admission; Publisher.mu
 	queued    *queuedCopy // set if it is in a temporary queue; see tempQueue
@@ -49,13 +51,12 @@ type Delivery struct {
 // newDelivery returns a delivery with one pending part and one reference, which the caller ends with Distributed or
 // abort.
 func newDelivery(from origin, in *endpoint.Delivery, format uint32) *Delivery {
-	d := &Delivery{
-		source:   source{origin: from, ref: in.Ref, settled: in.Settled, settleSecond: in.SettleSecond},
-		envelope: envelope{presettled: in.Settled},
-		content:  content.New(in.Message.Retain(), format, in.Stream != nil),
-		refs:     references{count: 1},
-		outcome:  outcome{pending: 1},
-	}
+	d := unusedDeliveries.Get().(*Delivery)
+	d.source = source{origin: from, ref: in.Ref, settled: in.Settled, settleSecond: in.SettleSecond}
+	d.envelope.presettled = in.Settled
+	d.content = content.New(in.Message.Retain(), format, in.Stream != nil)
+	d.refs.count = 1
+	d.outcome.pending = 1
 	if in.Stream != nil {
 		d.startStream(in.Stream)
 	}
@@ -80,6 +81,7 @@ func newFinishedDelivery() *Delivery {
 
 // Retain adds a reference to the bytes. The caller must already hold one.
 func (d *Delivery) Retain() {
+	d.hold()
 	d.mu.Lock()
 	d.refs.count++
 	d.mu.Unlock()
@@ -87,6 +89,7 @@ func (d *Delivery) Retain() {
 
 // retainBuffered is Retain for a copy that waits in a buffer. The first such copy charges bufferedOverhead to budget.
 func (d *Delivery) retainBuffered(budget *endpoint.Budget) {
+	d.hold()
 	d.mu.Lock()
 	d.refs.count++
 	d.refs.chargeBuffered(budget)
@@ -106,6 +109,7 @@ func (d *Delivery) Release() {
 	var freed *endpoint.Message
 	if d.refs.release() {
 		freed = d.content.Clear()
+		d.routing.address = "" // nothing pays for it any more
 		d.dropSourceLocked()
 	} else if d.stream != nil {
 		d.resumePublisherLocked()
@@ -228,12 +232,15 @@ func (d *Delivery) advance(b *endpoint.Batch) {
 	unpaced := d.pacing.advance(&d.outcome, b)
 	report := !d.outcome.reported && d.outcomeReadyLocked()
 	d.outcome.reported = d.outcome.reported || report
+	if d.outcome.reported {
+		d.pacing.withholdCredit()
+	}
 	// A router whose paced copy was answered with received still needs a final state when pacing ends (Inbound.settle).
 	var in *Inbound
 	if unpaced && d.outcome.reported && d.pacing.pacer == nil {
 		in, _ = d.source.origin.(*Inbound)
 	}
-	best, err := d.outcome.best, d.outcome.err
+	best, err := d.outcome.kind(), d.outcome.err
 	// dropSourceLocked may replace d.source.origin.
 	from := d.source.origin
 	d.dropSourceLocked()
@@ -293,25 +300,11 @@ func (d *Delivery) scan(s *amqp.Sections) error {
 	return nil
 }
 
-// encodeRemoteHead caches the head for other routers, with the address annotation to and the optional path
-// annotation. s may be nil.
-func (d *Delivery) encodeRemoteHead(s *amqp.Sections, to, path *amqp.Change) error {
-	annotations := append(make([]amqp.Change, 0, 3), *to)
-	if path != nil {
-		annotations = append(annotations, *path)
+// appendLabel appends the label of a copy for another router. The caller must hold a reference.
+func (d *Delivery) appendLabel(b []byte, path string) []byte {
+	label := wire.Label{
+		Address: d.routing.address, Path: path, User: uint64(d.envelope.userID()), Format: d.content.Format(),
+		ToQueue: d.routing.toQueue(), OnEnqueue: d.routing.onEnqueue, Presettled: d.envelope.presettled,
 	}
-	if user := d.envelope.userID(); user != noUser {
-		annotations = append(annotations, amqp.Change{Key: annotationUser, Value: amqp.AppendUlong(nil, uint64(user))})
-	}
-	head, err := d.content.EncodeHead(s, annotations...)
-	d.content.SetRemoteHead(head, path)
-	return err
-}
-
-// ensureRemoteHead calls encodeRemoteHead unless the head is already encoded for path.
-func (d *Delivery) ensureRemoteHead(to, path *amqp.Change) error {
-	if d.content.HasRemoteHead(path) {
-		return nil
-	}
-	return d.encodeRemoteHead(nil, to, path)
+	return label.Append(b)
 }

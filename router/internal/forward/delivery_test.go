@@ -2,6 +2,7 @@ package forward
 
 import (
 	"bytes"
+	"slices"
 	"testing"
 	"time"
 	"unsafe"
@@ -20,18 +21,23 @@ func unscanned(encoded []byte) *Delivery {
 	return &Delivery{content: content.New(endpoint.NewMessage(encoded, nil), wire.FormatAMQP, false)}
 }
 
-// A message with a non-standard format is wrapped for the store and for peers, and unwraps to the original bytes.
+// sentToPeer returns the delivery that the next router gets for a copy of d.
+func sentToPeer(d *Delivery, path string) *Delivery {
+	var out endpoint.Outgoing
+	q := &SendQueue{Node: "peer"}
+	q.setPayloadLocked(&out, d, path)
+	return &Delivery{content: content.New(endpoint.NewMessage(slices.Concat(out.Prefix, out.Tail), nil), out.Format, false)}
+}
+
+// A message with a non-standard format comes back unchanged from the store, and reaches peers unchanged.
 func TestWrappedFormatsUnwrapToTheOriginalBytes(t *testing.T) {
-	to := amqp.Set(annotationTo, "news")
 	for _, text := range []string{"", "x", "\x00\x53\x71\xd1 no message at all", string(make([]byte, 70_000))} {
 		d := &Delivery{content: content.New(endpoint.NewMessage([]byte(text), nil), 0x4d594601, false)}
 		var s amqp.Sections
 		if err := d.scan(&s); err != nil {
 			t.Fatal(err)
 		}
-		if err := d.encodeRemoteHead(&s, &to, nil); err != nil {
-			t.Fatal(err)
-		}
+		d.routing.address = "news"
 		if d.content.Size() != len(d.content.ForStore()) {
 			t.Errorf("payload has %d bytes, size() = %d", len(d.content.ForStore()), d.content.Size())
 		}
@@ -40,11 +46,11 @@ func TestWrappedFormatsUnwrapToTheOriginalBytes(t *testing.T) {
 		if err != nil || len(head) > 0 || string(tail) != text || format != d.content.Format() {
 			t.Errorf("StoredHead = %q, %q, format %#x, %v", head, tail, format, err)
 		}
-		in := unscanned(bytes.Join([][]byte{d.content.RemoteHead(), d.content.Body()}, nil))
-		arrived, _, err := in.parseInbound(false)
-		name, _ := arrived.Value.Text()
+		in := sentToPeer(d, noPath)
+		err = in.parseInbound(&wire.Label{})
+		name := in.routing.address
 		head, tail = in.content.ForClient()
-		if err != nil || string(name) != "news" || in.content.Format() != d.content.Format() || string(tail) != text || len(head) > 0 {
+		if err != nil || name != "news" || in.content.Format() != d.content.Format() || string(tail) != text || len(head) > 0 {
 			t.Errorf("peer parsed address %q, head %q, body %q, format %#x, %v", name, head, tail, in.content.Format(), err)
 		}
 	}
@@ -64,19 +70,22 @@ func FuzzHead(f *testing.F) {
 	f.Add((&amqp.Message{Value: "x"}).Append(nil))
 	f.Add([]byte{0, 0x53, 0x70, 0xc0, 1, 0})
 	f.Add([]byte{})
-	to := amqp.Set(annotationTo, "orders")
 	f.Fuzz(func(t *testing.T, payload []byte) {
 		testenv.LimitCost(t, len(payload))
 		d := unscanned(bytes.Clone(payload))
 		var head amqp.Sections
-		if d.scan(&head) != nil || d.encodeRemoteHead(&head, &to, nil) != nil {
+		if d.scan(&head) != nil {
 			return
+		}
+		atPeer := sentToPeer(d, noPath)
+		if err := atPeer.parseInbound(&wire.Label{}); err != nil {
+			t.Fatalf("a peer refuses an accepted message: %v", err)
 		}
 		var in, payloadSections, sent, stored amqp.Sections
 		for _, x := range []struct {
 			s *amqp.Sections
 			b []byte
-		}{{&in, payload}, {&payloadSections, d.content.ForStore()}, {&sent, append(d.content.RemoteHead(), d.content.Body()...)}} {
+		}{{&in, payload}, {&payloadSections, d.content.ForStore()}, {&sent, atPeer.content.Encoded()}} {
 			if err := content.ScanHead(x.s, x.b); err != nil {
 				t.Fatalf("scan an accepted message: %v", err)
 			}
@@ -98,55 +107,38 @@ func FuzzHead(f *testing.F) {
 
 // FuzzInbound checks that any copy accepted from a peer is forwarded unchanged, to the same address.
 func FuzzInbound(f *testing.F) {
+	add := func(label wire.Label, message []byte) { f.Add(append(label.Append(nil), message...)) }
 	for _, costly := range testenv.CostlyMessages() {
-		f.Add(costly)
+		add(wire.Label{Address: "orders"}, costly)
 	}
-	message := func(annotations ...amqp.Change) []byte {
-		d := unscanned((&amqp.Message{Data: [][]byte{[]byte("body")}}).Append(nil))
-		var s amqp.Sections
-		if err := d.scan(&s); err != nil {
-			f.Fatal(err)
-		}
-		head, err := d.content.EncodeHead(&s, annotations...)
-		if err != nil {
-			f.Fatal(err)
-		}
-		return append(head, d.content.Body()...)
-	}
-	f.Add(message(amqp.Set(annotationTo, "orders")))
-	f.Add(message(amqp.Set(annotationTo, "orders"), amqp.Set(annotationPath, "c/x/1 a b / /d x / / /")))
-	f.Add(append(wire.AppendWrapper(nil, 7, 4, amqp.Set(annotationTo, "orders"), amqp.Set(annotationPath, "a  /9999999999999 / b")),
-		"body"...))
+	message := (&amqp.Message{Data: [][]byte{[]byte("body")}}).Append(nil)
+	add(wire.Label{Address: "orders"}, message)
+	add(wire.Label{Address: "orders", Path: "c/x/1 a b / /d x / / /", User: 7, ToQueue: true, OnEnqueue: true, Presettled: true}, message)
+	add(wire.Label{Address: "orders", Path: "a  /9999999999999 / b", Format: 7}, []byte("body"))
 	t := newTestForwarder("a", fakeNetwork{}).Table
 	for _, name := range []string{"b", "d"} {
 		t.SetPeerQueue(name, &SendQueue{Node: name})
 	}
 	f.Fuzz(func(tt *testing.T, payload []byte) {
 		testenv.LimitCost(tt, len(payload))
-		d := unscanned(bytes.Clone(payload))
-		to, path, err := d.parseInbound(false)
-		if err != nil {
+		d := &Delivery{content: content.New(endpoint.NewMessage(bytes.Clone(payload), nil), wire.FormatLabeled, false)}
+		var label wire.Label
+		if d.parseInbound(&label) != nil {
 			return
 		}
-		for _, w := range t.transit(string(path)).hops {
-			head, err := d.content.EncodeHead(nil, to, *w.path)
-			if err != nil {
-				tt.Fatalf("encode an accepted copy: %v", err)
-			}
-			next := unscanned(append(head, d.content.Body()...))
-			again, then, err := next.parseInbound(false)
-			if err != nil {
+		for _, w := range t.transit(label.Path).hops {
+			next := sentToPeer(d, w.path)
+			var got wire.Label
+			if err := next.parseInbound(&got); err != nil {
 				tt.Fatalf("parse the forwarded copy: %v", err)
 			}
-			label, _ := w.path.Value.Text()
-			was, _ := to.Value.Text()
-			is, _ := again.Value.Text()
-			_, sent := d.content.ForClient()
-			_, forwarded := next.content.ForClient()
-			sameContent := next.content.Format() == d.content.Format() && bytes.Equal(forwarded, sent)
-			if !bytes.Equal(was, is) || !bytes.Equal(then, label) || !sameContent {
-				tt.Fatalf("%q (format %d, address %q) was forwarded as %q (format %d, address %q)",
-					sent, d.content.Format(), was, forwarded, next.content.Format(), is)
+			want := label
+			want.Path = w.path
+			want.Presettled = label.Presettled && label.OnEnqueue // otherwise the transfer says so
+			sent := slices.Concat(d.content.ForClient())
+			forwarded := slices.Concat(next.content.ForClient())
+			if got != want || !bytes.Equal(forwarded, sent) {
+				tt.Fatalf("%q with %+v was forwarded as %q with %+v", sent, want, forwarded, got)
 			}
 		}
 	})

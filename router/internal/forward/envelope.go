@@ -36,9 +36,6 @@ type envelope struct {
 	marker     bool // a flush marker, not a message (path.go)
 }
 
-// annotationUser is the delivery annotation that holds the userID of a copy between routers. It is omitted for noUser.
-const annotationUser amqp.Symbol = "x-opt-posthouse-user"
-
 // userID tells the publishers' users apart. It is a hash, so that copies between routers do not reveal user names.
 type userID uint64
 

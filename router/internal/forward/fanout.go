@@ -5,7 +5,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
@@ -67,8 +66,7 @@ func (g *subscriberGroup) touch(until int64) {
 }
 
 // offerWithin offers d to clients until it has done the allowed work. It returns the clients that are left.
-func offerWithin(clients []*SendQueue, allowed time.Duration, d *Delivery, to *amqp.Change,
-	b *endpoint.Batch) (left []*SendQueue, work time.Duration) {
+func offerWithin(clients []*SendQueue, allowed time.Duration, d *Delivery, b *endpoint.Batch) (left []*SendQueue, work time.Duration) {
 	filter := messageFilter{d: d}
 	defer filter.release()
 	for i, q := range clients {
@@ -81,7 +79,7 @@ func offerWithin(clients []*SendQueue, allowed time.Duration, d *Delivery, to *a
 		work += selectorWork
 		if selected {
 			work += copyWork
-			q.offerLastHop(d, to, b)
+			q.offerLastHop(d, b)
 		} else {
 			d.markFiltered()
 		}
@@ -96,7 +94,7 @@ type fanoutPass struct {
 }
 
 // offerToClients gives a copy to the local subscribers of the address and of the patterns that match it.
-func (t *Targets) offerToClients(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+func (t *Targets) offerToClients(d *Delivery, b *endpoint.Batch) {
 	pass := fanoutPass{d: d}
 	// Only reader goroutines pass a batch. The one that retries blocked messages does not, and is shared.
 	if r, ok := d.source.origin.(*route); ok && r.p.edge == nil && b != nil {
@@ -104,14 +102,14 @@ func (t *Targets) offerToClients(d *Delivery, to *amqp.Change, b *endpoint.Batch
 	}
 	if len(t.patterns) == 0 {
 		for _, g := range t.groups {
-			pass.offer(g, g.list(), 0, to, b)
+			pass.offer(g, g.list(), 0, b)
 		}
 		return
 	}
 	// With patterns a user can have many groups, which share one allowance.
 	spent := map[*subscribingUser]time.Duration{}
 	for g := range t.allGroups {
-		spent[g.user] += pass.offer(g, g.list(), spent[g.user], to, b)
+		spent[g.user] += pass.offer(g, g.list(), spent[g.user], b)
 	}
 }
 
@@ -132,8 +130,7 @@ func (t *Targets) allGroups(yield func(*subscriberGroup) bool) {
 }
 
 // offer serves members of a group whose user has already cost spent for this message, and returns the further work.
-func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent time.Duration, to *amqp.Change,
-	b *endpoint.Batch) time.Duration {
+func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent time.Duration, b *endpoint.Batch) time.Duration {
 	worker := &g.user.worker
 	allowed := g.user.allowance(pass.publisher) - spent
 	tooCostly := time.Duration(g.lastWork.Load()) > allowed
@@ -142,7 +139,7 @@ func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent ti
 		// earlier one.
 		allowed = 0
 	}
-	left, work := offerWithin(members, allowed, pass.d, to, b)
+	left, work := offerWithin(members, allowed, pass.d, b)
 	if work >= guestAllowance {
 		// Remember the cost, so that a distributor with a smaller allowance passes the next message on without trying.
 		g.lastWork.Store(int64(work))
@@ -151,7 +148,7 @@ func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent ti
 		g.user.meter.record(work, pass.publisher == nil, b)
 	}
 	if len(left) > 0 {
-		worker.add(g, left, work, pass.d, to, b)
+		worker.add(g, left, work, pass.d, b)
 	}
 	return work
 }

@@ -56,7 +56,7 @@ func (w *fanoutWorker) holds(g *subscriberGroup, conn uint64) bool {
 }
 
 // add takes over the members that d's distributor has left after doing some work. Only the distributor may call it.
-func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Duration, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Duration, d *Delivery, b *endpoint.Batch) {
 	job := &fanoutJob{
 		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,
 		size: int64(d.content.Size()) + jobOverhead, added: w.fwd.ticks.Load(), work: work,
@@ -64,7 +64,7 @@ func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Dura
 	// Fill the delivery's caches, so that workers only read them.
 	d.content.Sections()
 	if g.wildcard {
-		job.size += int64(len(d.content.HeadWithAddress(to)))
+		job.size += int64(d.content.AddAddress(d.routing.address))
 	}
 	job.budget = left[0].memory().Budget
 	d.retainBuffered(job.budget)
@@ -149,7 +149,7 @@ func (w *fanoutWorker) run() {
 			continue
 		}
 		job := jobs[0]
-		left, work := offerWithin(job.group.between(job.first, job.last), workSlice, job.d, nil, &batch)
+		left, work := offerWithin(job.group.between(job.first, job.last), workSlice, job.d, &batch)
 		job.work += work
 		meter.record(work, false, &batch)
 		if len(left) > 0 {

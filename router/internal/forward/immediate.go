@@ -108,9 +108,9 @@ func (r *route) offerTaken(in *endpoint.Delivery, part calls.Part, left []*SendQ
 	d.envelope.callPart = part
 	d.envelope.user = r.p.access.permissions.User
 	pass := fanoutPass{d: d, publisher: r.p}
-	pass.offer(groups[0], left, 0, &r.address.to, b)
+	pass.offer(groups[0], left, 0, b)
 	for _, g := range groups[1:] {
-		pass.offer(g, g.list(), 0, &r.address.to, b)
+		pass.offer(g, g.list(), 0, b)
 	}
 	d.Distributed(b)
 }

@@ -1,8 +1,8 @@
 package forward
 
 import (
-	"bytes"
 	"cmp"
+	"fmt"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
@@ -20,9 +20,10 @@ type Inbound struct {
 	open     openDeliveries
 	denials  denialLog
 
-	// The last lookup in the transit cache, since consecutive copies mostly have the same path. Owned by the
+	// The last label and the last lookup in the transit cache, since consecutive copies mostly have the same ones. Owned by the
 	// connection's reader goroutine.
-	lastPath    []byte
+	label       wire.Label
+	lastPath    string
 	lastCache   *transitCache
 	lastTransit *transit
 }
@@ -30,39 +31,33 @@ type Inbound struct {
 // Delivered gives a copy to the local consumers and forwards it along its path. It runs on the connection's reader
 // goroutine.
 func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
-	d := newDelivery(in, m, wire.FormatAMQP)
+	d := newDelivery(in, m, m.Format)
 	d.envelope.priority = in.priority
-	if m.Format != wire.FormatAMQP {
-		// Between routers the format says how the copy is settled (formatOnEnqueue). The bytes are always an AMQP
-		// message.
-		d.routing.onEnqueue = true
-		d.envelope.presettled = m.Format == formatOnEnqueueSettled
-	}
-	defer in.open.add(d)
-	to, path, err := d.parseInbound(in.streams)
-	if err != nil {
+	defer d.endRead(&in.open)
+	if err := d.parseInbound(&in.label); err != nil {
 		d.rejectMalformed(err, b)
 		return
 	}
-	if name, _ := to.Value.Text(); d.stream != nil {
-		d.stream.party = partyOf(d.envelope.remoteUser, string(name))
+	name := in.label.Address
+	path := in.label.Path
+	if d.stream != nil {
+		d.stream.party = partyOf(d.envelope.remoteUser, name)
 	}
-	if err := in.authorize(d, &to); err != nil {
+	if err := in.authorize(d); err != nil {
 		d.abort(rejected, in.denials.deny(in.fwd, auth.Actor{Via: auth.ViaRouter, Router: in.from}, err), b)
 		return
 	}
 	transit := localTransit
-	if path != nil {
+	if path != noPath {
 		transit = in.transit(path)
 	}
 	var local *Targets
 	var queue *tempQueue
 	if transit.local {
-		name, _ := to.Value.Text()
 		// An interior router sends a copy without a path only to an anycast or temporary address. At an edge every copy
 		// counts as multicast.
-		multicast := path != nil || in.from == ""
-		if a := in.fwd.Table.Find(string(name)); a != nil && !a.pattern {
+		multicast := path != noPath || in.from == ""
+		if a := in.fwd.Table.Find(name); a != nil && !a.pattern {
 			switch x := a.Balancer(); {
 			case multicast || a.tempOwner != "":
 				// The copy goes to the address's targets below.
@@ -77,22 +72,22 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 			}
 			local = a.Targets()
 			queue = a.queue.Load()
-			if to.Key == annotationToQueue {
+			if d.routing.toQueue() {
 				// Only wildcard subscribers get the copy of a queue's message.
 				local = local.forQueue
 				queue = nil
 			}
-		} else if q := in.fwd.Table.edgeQueueFor(string(name)); q != nil {
+		} else if q := in.fwd.Table.edgeQueueFor(name); q != nil {
 			// The address is a temporary one of an attached edge, which needs no entry in the table.
 			edge := []*SendQueue{q}
 			local = &Targets{Queues: edge, routers: edge}
 		} else if multicast {
 			// The address is not in the table, but a local subscriber's pattern may match it.
-			local = in.fwd.Table.matchLocal(string(name))
+			local = in.fwd.Table.matchLocal(name)
 		}
 	}
 	// A copy without an address is a flush marker. Its origin needs progress reports while it waits here.
-	if name, _ := to.Value.Text(); len(name) == 0 && len(transit.hops) > 0 {
+	if name == "" && len(transit.hops) > 0 {
 		d.envelope.marker = true
 		in.fwd.markers.add(d, transit.hops)
 	}
@@ -101,28 +96,28 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 		d.pace(nil)
 	}
 	in.fwd.streaming.begin(d)
-	in.deliverLocally(d, transit, cmp.Or(local, noTargets), queue, &to, b)
-	d.sendToHops(transit.hops, &to, b)
+	in.deliverLocally(d, transit, cmp.Or(local, noTargets), queue, b)
+	d.sendToHops(transit.hops, b)
 	in.fwd.streaming.end(d)
 	d.countLost(in.fwd, dropNoPath, transit.unreachable, b)
 	d.Distributed(b)
+	d.holders.passedThrough = true
 }
 
 var noTargets = &Targets{}
 
-func (in *Inbound) transit(path []byte) *transit {
-	if known := in.fwd.Table.transits.Load(); in.lastCache != known || !bytes.Equal(path, in.lastPath) {
-		in.lastPath = append(in.lastPath[:0], path...)
+func (in *Inbound) transit(path string) *transit {
+	if known := in.fwd.Table.transits.Load(); in.lastCache != known || path != in.lastPath {
+		in.lastPath = path
 		in.lastCache = known
-		in.lastTransit = in.fwd.Table.transit(string(path))
+		in.lastTransit = in.fwd.Table.transit(path)
 	}
 	return in.lastTransit
 }
 
 // deliverLocally gives a copy to the local clients and attached edges, unless a later copy has overtaken it. Large
 // messages arrive on several links and are not ordered.
-func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
-	queue *tempQueue, to *amqp.Change, b *endpoint.Batch) {
+func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets, queue *tempQueue, b *endpoint.Batch) {
 	if transit.local && transit.guards != nil && !in.streams {
 		guard := &transit.guards[priorityIndex(d.envelope.priority)]
 		guard.mu.Lock()
@@ -138,16 +133,16 @@ func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 	}
 	// queue is nil unless the address has a temporary queue. If that takes the message, it serves the clients.
 	if queued := queue.offer(d, b); !queued {
-		local.offerToClients(d, to, b)
+		local.offerToClients(d, b)
 	}
 	for _, q := range local.routers {
 		// Other interior routers get their copies from the origin, and would get a duplicate from here (G5).
 		if q.Edge {
-			q.offerLastHop(d, to, b)
+			q.offerLastHop(d, b)
 		}
 	}
 	if len(local.patterns) > 0 {
-		local.offerToWildcardEdges(d, to, b)
+		local.offerToWildcardEdges(d, b)
 	}
 }
 
@@ -201,37 +196,24 @@ func (in *Inbound) SenderSettled(ref endpoint.DeliveryRef, state amqp.DeliverySt
 	}
 }
 
-// parseInbound scans a copy from another router, and returns its address annotation and its path, which may be nil.
-func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, path []byte, err error) {
+// parseInbound decodes the label of a copy from another router into label, applies it to d, and scans the message.
+func (d *Delivery) parseInbound(label *wire.Label) error {
+	if format := d.content.Format(); format != wire.FormatLabeled {
+		return fmt.Errorf("a copy between routers has the message-format %#x instead of %#x", format, wire.FormatLabeled)
+	}
+	if err := d.content.RemoveLabel(label); err != nil {
+		return err
+	}
+	d.routing.address = label.Address
+	d.routing.admitted(label.ToQueue)
+	d.envelope.remoteUser = userID(label.User)
+	if label.OnEnqueue {
+		// Such a copy is settled for pacing, so only the label tells how it was published.
+		d.routing.onEnqueue = true
+		d.envelope.presettled = label.Presettled
+	}
 	var s amqp.Sections
-	if err := d.scan(&s); err != nil {
-		return to, nil, err
-	}
-	to.Key = annotationTo
-	foreign := false
-	for annotations := s.Map(amqp.SectionDeliveryAnnotations); annotations.Next(); {
-		switch key, _ := annotations.Key().Text(); amqp.Symbol(key) {
-		case annotationTo:
-			to.Value = annotations.Value()
-		case annotationToQueue:
-			to = amqp.Change{Key: annotationToQueue, Value: annotations.Value()}
-		case annotationPath:
-			path, _ = annotations.Value().Text()
-		case annotationUser:
-			user, _ := annotations.Value().Uint64()
-			d.envelope.remoteUser = userID(user)
-		case wire.AnnotationFormat:
-			foreign = true
-		}
-	}
-	if _, ok := to.Value.Text(); !ok {
-		return to, nil, amqp.Errorf(amqp.ErrCondInvalidField, "annotation %s is missing", annotationTo)
-	}
-	if !foreign {
-		return to, path, nil
-	}
-	// The copy wraps a message in another format, which clients must get as it was published.
-	return to, path, d.content.Unwrap(&s, streamed)
+	return d.scan(&s)
 }
 
 // NewInbound returns the state of a link on which the router named from sends copies of one priority. from is empty if

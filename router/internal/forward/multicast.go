@@ -1,35 +1,31 @@
 package forward
 
 import (
-	"bytes"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
 // Multicast between routers is source-routed. The origin computes a tree that reaches all interested routers, and sends
-// one copy to each neighbor in it, annotated with that neighbor's subtree. The neighbor delivers the copy locally if it
+// one copy to each neighbor in it, labeled with that neighbor's subtree. The neighbor delivers the copy locally if it
 // is a recipient, and forwards it as the subtree says.
 //
 // Each router appears in exactly one subtree, so it never gets a duplicate, even while routers disagree about the
 // topology (G5). A copy that cannot follow its path is dropped. A transit router never reroutes it, because that could
 // reorder messages.
 
-// annotationPath is the delivery annotation that holds a copy's path epoch (see pathEpoch), followed by its subtree
-// (see appendPath). The subtree is omitted if the copy is only for the neighbor.
-const annotationPath amqp.Symbol = "x-opt-posthouse-path"
+// The path in a copy's label is its epoch (see pathEpoch), followed by its subtree (see appendPath). The subtree is omitted if the
+// copy is only for the neighbor. Copies that are not multicast between interior routers have noPath.
+const noPath = ""
 
 // hop is one copy of a message to a neighbor.
 type hop struct {
 	queue *SendQueue // to the neighbor
-	path  *amqp.Change
-	// last is set if the neighbor does not forward the copy. All such hops share one path annotation.
-	last bool
+	path  string
 	// restricted is set if the neighbor gets only the addresses that are granted to it.
 	restricted bool
 }
@@ -46,7 +42,6 @@ type audience struct {
 type fanout struct {
 	hops        []hop
 	held        []*pathSwitch // routers whose copies wait for a path switch
-	lastHopPath *amqp.Change  // the path annotation of last hops; nil if there are none
 	unreachable int           // routers without a path
 }
 
@@ -135,13 +130,8 @@ func (t *Table) routeAudienceLocked(x *audience) {
 func (t *Table) fanoutLocked(ready []string, held []*pathSwitch) *fanout {
 	to := &fanout{held: held}
 	next, unreachable := t.treeLocked(ready)
-	to.hops, to.unreachable = t.hopsLocked(t.epochAnnotation, next)
+	to.hops, to.unreachable = t.hopsLocked(t.epochText, next)
 	to.unreachable += unreachable
-	for _, w := range to.hops {
-		if w.last {
-			to.lastHopPath = w.path
-		}
-	}
 	return to
 }
 
@@ -161,7 +151,7 @@ func (t *Table) treeLocked(nodes []string) (next []mesh.Branch, unreachable int)
 
 // hopsLocked returns the hops to the roots of tree, and the number of recipients behind roots that have no send queue.
 // In that case the topology is about to change.
-func (t *Table) hopsLocked(epoch *amqp.Change, tree []mesh.Branch) (hops []hop, lost int) {
+func (t *Table) hopsLocked(epoch string, tree []mesh.Branch) (hops []hop, lost int) {
 	for i := range tree {
 		b := &tree[i]
 		link := t.queues[b.Router]
@@ -169,10 +159,10 @@ func (t *Table) hopsLocked(epoch *amqp.Change, tree []mesh.Branch) (hops []hop, 
 		case link == nil:
 			lost += recipients(b)
 		case b.Recipient && len(b.Next) == 0:
-			// The neighbor is the only recipient, so the epoch alone is its annotation.
-			hops = append(hops, hop{link, epoch, true, !t.guard.Trusts(b.Router)})
+			// The neighbor is the only recipient, so the epoch alone is its path.
+			hops = append(hops, hop{link, epoch, !t.guard.Trusts(b.Router)})
 		default:
-			hops = append(hops, hop{link, pathAnnotation(epoch, b), false, !t.guard.Trusts(b.Router)})
+			hops = append(hops, hop{link, string(appendPath([]byte(epoch), b)), !t.guard.Trusts(b.Router)})
 		}
 	}
 	return hops, lost
@@ -186,13 +176,6 @@ func recipients(b *mesh.Branch) (n int) {
 		n += recipients(&b.Next[i])
 	}
 	return n
-}
-
-// pathAnnotation returns the annotation of a copy that the neighbor must forward along b.
-func pathAnnotation(epoch *amqp.Change, b *mesh.Branch) *amqp.Change {
-	epochText, _ := epoch.Value.Text()
-	path := amqp.Set(annotationPath, string(appendPath(bytes.Clone(epochText), b)))
-	return &path
 }
 
 // appendPath appends a subtree in preorder: the router's name, prefixed with a slash if it only forwards the copy, then
@@ -210,7 +193,7 @@ func appendPath(text []byte, b *mesh.Branch) []byte {
 	return append(text, " /"...)
 }
 
-// transit is a parsed path annotation: what this router does with the copies that carry it.
+// transit is a parsed path: what this router does with the copies that carry it.
 type transit struct {
 	epoch       pathEpoch
 	guards      *[NumPriorities]OrderGuard // of the origin; nil if order is not checked
@@ -219,19 +202,19 @@ type transit struct {
 	unreachable int // recipients without a path from here
 }
 
-// localTransit applies to copies without a path annotation.
+// localTransit applies to copies without a path.
 var localTransit = &transit{local: true}
 
-// transitCache caches parsed path annotations until the topology changes.
+// transitCache caches parsed paths until the topology changes.
 type transitCache struct {
-	all  sync.Map // annotation text -> *transit
+	all  sync.Map // path -> *transit
 	size atomic.Int64
 }
 
-// maxTransitCacheBytes bounds the cache. Well-behaved routers use one annotation per origin and audience.
+// maxTransitCacheBytes bounds the cache. Well-behaved routers use one path per origin and audience.
 const maxTransitCacheBytes = 4 << 20
 
-// transit returns the parsed form of a path annotation.
+// transit returns the parsed form of a path.
 func (t *Table) transit(path string) *transit {
 	// The cache is loaded first. If the topology changes meanwhile, the stale result goes into the discarded cache.
 	known := t.transits.Load()
@@ -245,15 +228,14 @@ func (t *Table) transit(path string) *transit {
 		// The words are the epoch, this router, and its children. Without a subtree the copy is only for this router.
 		// In a subtree, the name of a router that only forwards has a slash and does not compare equal.
 		r.local = len(words) == 1 || words[1] == t.node
-		epoch := amqp.Set(annotationPath, words[0])
 		next, _ := parsePath(words[min(2, len(words)):], 0)
 		t.mu.Lock()
-		r.hops, r.unreachable = t.hopsLocked(&epoch, next)
+		r.hops, r.unreachable = t.hopsLocked(words[0], next)
 		t.mu.Unlock()
 	}
 	known.all.Store(path, r)
 	if known.size.Add(int64(len(path))+100) > maxTransitCacheBytes {
-		// Another router chooses the annotations, so the cache starts over instead of growing without bound.
+		// Another router chooses the paths, so the cache starts over instead of growing without bound.
 		t.transits.CompareAndSwap(known, &transitCache{})
 	}
 	return r
@@ -283,6 +265,7 @@ func (d *Delivery) distribute(f *Forwarder, a *Address, b *endpoint.Batch) {
 	x := d.multicast(f, a, b)
 	f.streaming.end(d)
 	if x != nil {
+		d.hold()
 		x.Offer(d, b)
 	} else {
 		d.Distributed(b)
@@ -299,15 +282,13 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 		// The paths may have changed before the lock was taken.
 		targets = a.Targets()
 	}
-	to := &a.to
+	d.routing.address = a.Name
 	if d.routing.toQueue() {
 		// Of a queue's message, only wildcard subscribers (forQueue) get copies.
 		// Receivers of the address that have not joined the queue yet would process the message twice.
 		if targets = targets.forQueue; targets == nil {
 			return nil
 		}
-		to = &amqp.Change{Key: annotationToQueue, Value: a.to.Value}
-		d.content.SetRemoteHead(nil, nil) // it may have been encoded with annotationTo
 	}
 	if targets.balancer != nil {
 		// An anycast message gets its consumer's outcome, so it is neither accepted on enqueue nor paced.
@@ -319,21 +300,21 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 	}
 	others := targets.audience.fanout(d.envelope.priority)
 	if queued := a.queue.Load().offer(d, b); !queued {
-		targets.offerToClients(d, to, b)
+		targets.offerToClients(d, b)
 	}
 	for _, q := range targets.routers {
 		// exclude is the edge that sent the message, which has served its own clients.
 		if q != d.routing.exclude {
-			q.offerLastHop(d, to, b)
+			q.offerLastHop(d, b)
 		}
 	}
 	if len(targets.patterns) > 0 {
-		targets.offerToWildcardEdges(d, to, b)
+		targets.offerToWildcardEdges(d, b)
 	}
-	d.sendToHops(others.hops, to, b)
+	d.sendToHops(others.hops, b)
 	// The copies for a router whose path is changing wait until the old path has drained (path.go).
 	for _, x := range others.held {
-		x.hold(f, d, to, b)
+		x.hold(f, d, b)
 	}
 	d.countLost(f, dropNoPath, others.unreachable, b)
 	return nil
@@ -352,23 +333,13 @@ func (d *Delivery) countLost(f *Forwarder, cause string, copies int, b *endpoint
 }
 
 // sendToHops gives a copy to each hop.
-func (d *Delivery) sendToHops(hops []hop, to *amqp.Change, b *endpoint.Batch) {
+func (d *Delivery) sendToHops(hops []hop, b *endpoint.Batch) {
 	for _, w := range hops {
-		if f := w.queue.fwd; w.restricted && !f.mayForward(w.queue.Node, to) {
+		if f := w.queue.fwd; w.restricted && !f.mayForward(w.queue.Node, d.routing.address) {
 			d.countLost(f, dropGrant, 1, b)
 			continue
 		}
-		var head []byte
-		var err error
-		if w.last {
-			// All last hops share one encoding, which a nil head selects.
-			err = d.ensureRemoteHead(to, w.path)
-		} else {
-			head, err = d.content.EncodeHead(nil, *to, *w.path)
-		}
-		if err == nil {
-			d.AddPending()
-			w.queue.offer(d, head, b)
-		}
+		d.AddPending()
+		w.queue.offer(d, w.path, b)
 	}
 }

@@ -73,6 +73,16 @@ func (o *outcome) merge(v outcomeKind, err *amqp.Error) {
 	}
 }
 
+// kind returns the outcome to report now.
+func (o *outcome) kind() outcomeKind {
+	copiesOnTheirWay := o.routed && !o.decided && o.pending > 0
+	if o.best == noReceiver && copiesOnTheirWay {
+		// The sender does not wait for their results. The message has receivers, and must not count as unrouted.
+		return accepted
+	}
+	return o.best
+}
+
 // mergeStored adds the store's result. The caller deals with store.Unknown, which is no outcome.
 func (o *outcome) mergeStored(result store.Result) {
 	o.storing = false

@@ -48,15 +48,9 @@ type pacing struct {
 	pacer    *pacer // of the publisher; nil for a copy from another node
 	size     int64
 	charged  bool // pacer counts the message
+	withheld bool // its outcome has not returned its credit
 	deferred bool // the publisher is answered when pacing ends
 }
-
-// Message formats of direct copies between routers (3.2.16). The bytes are always an AMQP message. A copy with
-// wire.FormatAMQP is settled end to end.
-const (
-	formatOnEnqueue        = 0x50480100
-	formatOnEnqueueSettled = 0x50480200 // the publisher sent it settled
-)
 
 // pace starts pacing. The distributor calls it before it makes copies. Streamed messages have their own flow control.
 func (d *Delivery) pace(p *pacer) {
@@ -95,7 +89,10 @@ func (d *Delivery) removeWaiter(b *endpoint.Batch) {
 
 // markTaken ends pacing because a subscriber has taken the message. It locks the queues to other routers, so the only
 // queue lock that the caller may hold is a client's.
-func (d *Delivery) markTaken(b *endpoint.Batch) {
+func (d *Delivery) markTaken(b *endpoint.Batch) { d.markTakenAt(nil, b) }
+
+// markTakenAt is markTaken for a subscriber behind the queue taker, whose copy is settled already. taker may be nil.
+func (d *Delivery) markTakenAt(taker *SendQueue, b *endpoint.Batch) {
 	if !d.pacing.on.Load() {
 		return
 	}
@@ -107,7 +104,7 @@ func (d *Delivery) markTaken(b *endpoint.Batch) {
 	// Settling the copies at other routers ends their pacing there. A forgotten copy gets no Outcome, so its part ends
 	// here.
 	for _, c := range copies {
-		if c.queue.forget(c.ref, nil, b) {
+		if c.queue != taker && c.queue.forget(c.ref, nil, b) {
 			d.done(accepted, nil, b)
 		}
 	}
@@ -134,12 +131,25 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	if p.charged {
 		p.charged = false
 		p.deferred = false
-		p.pacer.refund(p.size, b)
+		p.pacer.refund(p.size)
+	}
+	if p.withheld {
+		p.withheld = false
+		p.pacer.link.Grant(1, b)
 	}
 	return true
 }
 
-// pacer withholds a publisher's credit for its paced messages.
+// withholdCredit cancels the credit that the outcome of a paced message returns. Until its outcome a message holds its credit
+// anyway, so withholding it any earlier would halve the publisher's window.
+func (p *pacing) withholdCredit() {
+	if p.charged && !p.withheld {
+		p.withheld = true
+		p.pacer.link.Withhold(1)
+	}
+}
+
+// pacer counts a publisher's paced messages.
 //
 // Credit counts messages and cannot be taken back, so two more steps bound the bytes. Beyond limit, messages are
 // answered only when their pacing ends, which stops a publisher that waits for outcomes. Beyond four times the limit the
@@ -155,9 +165,8 @@ type pacer struct {
 	throttled bool
 }
 
-// charge withholds credit for a message and reports whether the byte limit is exceeded.
+// charge counts a message and reports whether the byte limit is exceeded.
 func (p *pacer) charge(size int64) (exceeded bool) {
-	p.link.Withhold(1)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.messages++
@@ -170,8 +179,7 @@ func (p *pacer) charge(size int64) (exceeded bool) {
 }
 
 // refund undoes charge.
-func (p *pacer) refund(size int64, b *endpoint.Batch) {
-	p.link.Grant(1, b)
+func (p *pacer) refund(size int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.messages--

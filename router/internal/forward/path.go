@@ -63,10 +63,9 @@ func (t *Table) currentPathLocked(node string) (*SendQueue, string) {
 // meanwhile. It returns the new path switches, which the caller must begin after unlocking mu: begin takes the locks of
 // send queues, which come before mu in the lock order.
 func (t *Table) advanceEpochLocked() (switches []*pathSwitch) {
-	before := t.epochAnnotation
+	before := t.epochText
 	t.epoch++
-	epoch := amqp.Set(annotationPath, t.node+"/"+t.incarnation+"/"+strconv.FormatUint(t.epoch, 36))
-	t.epochAnnotation = &epoch
+	t.epochText = t.node + "/" + t.incarnation + "/" + strconv.FormatUint(t.epoch, 36)
 	for node, all := range t.paths {
 		link, path := t.currentPathLocked(node)
 		// An unreachable router keeps its state while peering knows it, or a switch holds copies for it.
@@ -103,7 +102,7 @@ type pathSwitch struct {
 	priority endpoint.Priority
 	old      *SendQueue
 	oldPath  string
-	epoch    *amqp.Change // the epoch of the copies on the old path
+	epoch    string // the epoch of the copies on the old path
 	timeout  time.Duration
 	timer    *time.Timer // set by begin
 	finished atomic.Bool
@@ -113,38 +112,24 @@ type pathSwitch struct {
 	lastAcked   uint64
 
 	mu    sync.Mutex
-	held  []heldCopy
+	held  []*Delivery
 	bytes int64
 	fwd   *Forwarder // set with the first held copy
 }
 
-type heldCopy struct {
-	d  *Delivery
-	to *amqp.Change
-}
-
 // begin sends the flush marker down the old path. Table.pathMu must be held, and Table.mu must not.
 func (sw *pathSwitch) begin() {
-	epoch, _ := sw.epoch.Value.Text()
 	empty := amqp.Message{Data: [][]byte{nil}}
 	d := newOwnDelivery(sw, empty.Append(nil), nil)
 	d.envelope.marker = true
 	d.envelope.priority = sw.priority
-	var s amqp.Sections
-	err := d.scan(&s)
-	var head []byte
-	if err == nil {
-		head, err = d.content.EncodeHead(&s, amqp.Set(annotationTo, ""), amqp.Set(annotationPath, string(epoch)+sw.oldPath))
-	}
-	if err != nil {
-		panic("forward: encode flush marker: " + err.Error())
-	}
+	d.content.KeepUnchanged()
 	sw.lastAcked = sw.old.bytesAcked()
 	// checkProgress uses sw.timer, so the timer must not fire before it is assigned.
 	sw.timer = time.AfterFunc(time.Hour, sw.checkProgress)
 	sw.timer.Reset(sw.timeout)
 	d.AddPending()
-	sw.old.offer(d, head, nil)
+	sw.old.offer(d, sw.epoch+sw.oldPath, nil)
 	d.Distributed(nil)
 }
 
@@ -191,7 +176,7 @@ func (sw *pathSwitch) aborted(*Delivery, *endpoint.Batch) {
 func (sw *pathSwitch) end() { sw.table.peers.Defer(func() { sw.table.finishSwitch(sw) }) }
 
 // hold buffers a copy until the switch finishes, or drops it if Config.NodeWindow or memory is exhausted.
-func (sw *pathSwitch) hold(f *Forwarder, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+func (sw *pathSwitch) hold(f *Forwarder, d *Delivery, b *endpoint.Batch) {
 	size, window := int64(d.content.Size()), f.cfg.NodeWindow
 	sw.mu.Lock()
 	cause := ""
@@ -203,7 +188,7 @@ func (sw *pathSwitch) hold(f *Forwarder, d *Delivery, to *amqp.Change, b *endpoi
 	default:
 		d.AddPending()
 		d.Retain()
-		sw.held = append(sw.held, heldCopy{d, to})
+		sw.held = append(sw.held, d)
 		sw.fwd = f
 		sw.bytes += size
 	}
@@ -233,24 +218,22 @@ func (t *Table) finishSwitch(x *pathSwitch) {
 		t.routeAudienceLocked(a)
 	}
 	next, _ := t.treeLocked([]string{c.node})
-	hops, _ := t.hopsLocked(t.epochAnnotation, next)
+	hops, _ := t.hopsLocked(t.epochText, next)
 	t.mu.Unlock()
-	for _, h := range x.held {
-		x.release(h, hops)
+	for _, d := range x.held {
+		x.release(d, hops)
 	}
 }
 
 // release sends a held copy, or drops it if there is no path.
-func (sw *pathSwitch) release(h heldCopy, hops []hop) {
-	defer h.d.Release()
+func (sw *pathSwitch) release(d *Delivery, hops []hop) {
+	defer d.Release()
 	if len(hops) == 1 {
-		if head, err := h.d.content.EncodeHead(nil, *h.to, *hops[0].path); err == nil {
-			hops[0].queue.offer(h.d, head, nil)
-			return
-		}
+		hops[0].queue.offer(d, hops[0].path, nil)
+		return
 	}
 	sw.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
-	h.d.done(released, nil, nil)
+	d.done(released, nil, nil)
 }
 
 // dropHeld drops all held copies at shutdown.
@@ -270,8 +253,8 @@ func (t *Table) dropHeld() {
 	for _, x := range switches {
 		x.finished.Store(true)
 		x.timer.Stop()
-		for _, h := range x.held {
-			x.release(h, nil)
+		for _, d := range x.held {
+			x.release(d, nil)
 		}
 		x.held = nil
 	}

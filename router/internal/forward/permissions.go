@@ -71,34 +71,28 @@ func checkUserID(p *auth.Permissions, d *Delivery, s *amqp.Sections) error {
 		return nil
 	}
 	if s == nil || d.content.Format() != wire.FormatAMQP {
-		payload := d.content.Body()
-		if d.content.Format() == wire.FormatAMQP {
-			payload = d.content.Buffer().Bytes()
-		}
-		return p.CheckMessage(payload)
+		return p.CheckMessage(d.content.Encoded())
 	}
 	return p.CheckUserID(s)
 }
 
 // authorize checks a copy from a router that is limited by a grant.
-func (in *Inbound) authorize(d *Delivery, to *amqp.Change) error {
+func (in *Inbound) authorize(d *Delivery) error {
 	guard := in.fwd.cfg.Guard
 	if in.from == "" || guard.Trusts(in.from) {
 		return nil
 	}
-	address, _ := to.Value.Text()
-	if len(address) == 0 {
+	if d.routing.address == "" {
 		return nil // a flush marker, which no client receives
 	}
 	p := guard.Router(in.from)
-	if err := CheckSend(p, string(address)); err != nil {
+	if err := CheckSend(p, d.routing.address); err != nil {
 		return err
 	}
 	return checkUserID(p, d, nil)
 }
 
 // mayForward reports whether a neighbor may get a multicast copy, as a recipient or in transit.
-func (f *Forwarder) mayForward(neighbor string, to *amqp.Change) bool {
-	address, _ := to.Value.Text()
-	return len(address) == 0 || f.cfg.Guard.Grant(neighbor).AllowsAddress(string(address))
+func (f *Forwarder) mayForward(neighbor, address string) bool {
+	return address == "" || f.cfg.Guard.Grant(neighbor).AllowsAddress(address)
 }

@@ -228,7 +228,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 	if p.relay != nil && in.Settled {
 		d.envelope.tag = bytes.Clone(in.Tag)
 	}
-	defer p.open.add(d)
+	defer d.endRead(&p.open)
 	if d.stream != nil {
 		p.fwd.incoming.add(d)
 		p.kept.Add(1)

@@ -81,14 +81,6 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		d.source.posting.add(r, d, b)
 		return
 	}
-	targets := r.address.Targets()
-	// Encode the head for other routers while the scanned sections are at hand. Later it would take a second scan.
-	if path := targets.audience.fanout(endpoint.PriorityNormal).lastHopPath; targets.hasRemote() || path != nil {
-		if err := d.encodeRemoteHead(s, &r.address.to, path); err != nil {
-			d.rejectMalformed(err, b)
-			return
-		}
-	}
 	p := r.p
 	var admission store.Admission
 	p.mu.Lock()
@@ -131,6 +123,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	p.mu.Unlock()
 	r.send(d, admission, b)
+	d.holders.passedThrough = admission.Kind == store.Direct
 }
 
 // noRoomToWaitLocked reports whether a message that would have to wait is rejected instead.

@@ -11,6 +11,7 @@ import (
 // A publisher can settle its message earlier than that. The last change of onEnqueue, in Delivery.multicast, is therefore
 // made under Delivery.mu.
 type routing struct {
+	address  string      // of the copies; only while holding a reference
 	balancer Balancer    // set for an anycast message
 	exclude  *SendQueue  // the queue of the edge that sent the message, which gets no copy
 	noQuorum *amqp.Error // rejects the message if no subscriber gets it

@@ -64,6 +64,7 @@ type SendQueue struct {
 	unsettled int       // copies sent and without an outcome
 	stalled   time.Time // since when copies have waited without any being sent; zero otherwise
 	streams   streamCopies
+	prefix    []byte // reused for the label of each copy to another router
 
 	redelivery *redelivery // nil unless the client uses transactions
 
@@ -116,27 +117,21 @@ func (q *SendQueue) Exclude(conn uint64) { q.excluded = conn }
 
 // offerLastHop offers a copy that is not forwarded further: it is for a client, or for the consumers of the receiving
 // router. The caller has applied a client's filters.
-func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
-	var head []byte
-	if q.Remote() {
-		if d.ensureRemoteHead(to, nil) != nil {
-			return // unreachable: scan has validated the message
-		}
-		head = d.content.RemoteHead() // it may be re-encoded for other hops while this copy waits
-	} else if q.wildcard {
-		head = d.content.HeadWithAddress(to)
+func (q *SendQueue) offerLastHop(d *Delivery, b *endpoint.Batch) {
+	if q.wildcard {
+		d.content.AddAddress(d.routing.address)
 	}
 	if q.acceptsOnEnqueue(d) {
 		d.enqueued()
 	} else {
 		d.AddPending()
 	}
-	q.offer(d, head, b)
+	q.offer(d, noPath, b)
 }
 
-// offer sends, buffers or drops a copy, and never blocks. The caller must have accounted for the copy in d. head
-// precedes the body; nil means the cached RemoteHead for another router, and the message as published for a client.
-func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
+// offer sends, buffers or drops a copy, and never blocks. The caller must have accounted for the copy in d. path is the
+// wire.Label.Path of a multicast copy for an interior router, and otherwise noPath.
+func (q *SendQueue) offer(d *Delivery, path string, b *endpoint.Batch) {
 	link := q.queueFor(d)
 	if link == nil {
 		// The message is streamed, and no stream link to the other router is available.
@@ -148,7 +143,7 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	if successor := q.successor; successor != nil {
 		// The caller found q in targets from before HandOver.
 		q.mu.Unlock()
-		successor.offer(d, head, b)
+		successor.offer(d, path, b)
 		return
 	}
 	if d.stream != nil && q.streamsStalledLocked() {
@@ -164,11 +159,11 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	}
 	// A copy may skip the buffer only if it overtakes no other, and the receiver's user has memory for it.
 	first := q.len() == 0
-	if first && q.memory().MayHold(d.content.Buffer()) && q.sendLocked(d, head, b) {
+	if first && q.memory().MayHold(d.content.Buffer()) && q.sendLocked(d, path, b) {
 		q.mu.Unlock()
 		return
 	}
-	cause := q.enqueueLocked(d, head, b)
+	cause := q.enqueueLocked(d, path, b)
 	q.mu.Unlock()
 	if cause != "" {
 		q.drop(d, cause, b)
@@ -196,7 +191,7 @@ func (q *SendQueue) presettles(d *Delivery) bool {
 
 // sendLocked sends a copy. It returns false if the copy must wait, and true if the copy was sent or has ended unsent. A
 // copy that is sent unsettled finishes in Outcome.
-func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool {
+func (q *SendQueue) sendLocked(d *Delivery, path string, b *endpoint.Batch) bool {
 	if !d.routing.onEnqueue && d.outcome.abandoned.Load() == Canceled {
 		// The sender has canceled the message. A copy that was accepted on enqueue would be independent of the sender.
 		d.done(released, nil, b)
@@ -216,25 +211,12 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 	if q.paused || !q.redelivery.flush(b) || (!settled && q.tooManyUnsettledLocked()) {
 		return false
 	}
-	out := endpoint.Outgoing{Message: d.content.Buffer(), Settled: settled, Format: d.content.Format()}
-	out.Prefix, out.Tail = d.content.ForClient()
-	if q.Remote() {
-		if head == nil {
-			head = d.content.RemoteHead()
-		}
-		out.Prefix, out.Tail, out.Format = head, d.content.Body(), wire.FormatAMQP
-		if d.routing.onEnqueue {
-			// The format tells the other router to accept the copy on enqueue too.
-			out.Format = formatOnEnqueue
-			if d.envelope.presettled {
-				out.Format = formatOnEnqueueSettled
-			}
-		}
-	} else if head != nil {
-		// A wildcard subscriber gets a head that names the address.
-		out.Prefix, out.Tail = head, d.content.Body()
-	}
+	out := endpoint.Outgoing{Settled: settled}
+	q.setPayloadLocked(&out, d, path)
 	q.setCookieLocked(&out, d)
+	if !settled && out.Cookie == d {
+		d.hold() // until Outcome
+	}
 	if d.stream != nil {
 		if out.Tap = d.tap(out.Tail); out.Tap == nil {
 			// The bytes of the stream are gone, so the copy can never be sent.
@@ -294,6 +276,30 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 	return true
 }
 
+// maxKeptPrefix is the largest SendQueue.prefix in bytes. Nothing is charged for it.
+const maxKeptPrefix = 1024
+
+// setPayloadLocked gives a copy the bytes of d, in the form for this receiver. They are valid until the next call.
+func (q *SendQueue) setPayloadLocked(out *endpoint.Outgoing, d *Delivery, path string) {
+	out.Message = d.content.Buffer()
+	out.Format = d.content.Format()
+	switch {
+	case q.Remote():
+		head, tail := d.content.ForClient()
+		prefix := append(d.appendLabel(q.prefix[:0], path), head...)
+		if cap(prefix) <= maxKeptPrefix {
+			q.prefix = prefix
+		}
+		out.Format = wire.FormatLabeled
+		out.Prefix = prefix
+		out.Tail = tail
+	case q.wildcard:
+		out.Prefix, out.Tail = d.content.ForWildcard()
+	default:
+		out.Prefix, out.Tail = d.content.ForClient()
+	}
+}
+
 // forgottenDelivery is the cookie of the copies whose outcome does not concern their delivery.
 var forgottenDelivery = newFinishedDelivery()
 
@@ -351,7 +357,7 @@ func (q *SendQueue) Flush(b *endpoint.Batch) {
 	q.redelivery.flush(b)
 	for q.len() > 0 {
 		w := q.waiting[q.head]
-		if !q.sendLocked(w.d, w.head, b) {
+		if !q.sendLocked(w.d, w.path, b) {
 			q.stallLocked()
 			return
 		}
@@ -487,6 +493,9 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		}
 		return
 	}
+	if d != forgottenDelivery {
+		defer d.letGo()
+	}
 	// Another router settles without a state if none of its consumers took the copy. A lost copy is untaken only if it
 	// was never written, because otherwise a consumer may have it.
 	untaken := q.Remote() && out.State == nil && (!out.Lost || !out.Sent)
@@ -511,7 +520,7 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		v, err := outcomeKindOf(state)
 		if d.routing.onEnqueue && v == accepted {
 			// A subscriber at the other router has taken the message.
-			d.markTaken(b)
+			d.markTakenAt(q, b)
 		} else if d.routing.onEnqueue && out.Lost {
 			// The publisher may get accepted because of another copy, so only the metric shows this loss.
 			q.fwd.metrics.dropped.WithLabelValues(dropNoPath).Inc()
@@ -549,6 +558,12 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	case d.routing.balancer != nil:
 		d.routing.balancer.Finished(q.main(), d, b)
 	}
+}
+
+// Retire applies the outcome that a transaction has kept for the copy with the given cookie.
+func (q *SendQueue) Retire(cookie any, outcome amqp.DeliveryState) {
+	cookie.(*Delivery).hold() // the transaction may go on using the cookie as a key
+	q.Outcome(&endpoint.Outcome{Cookie: cookie, State: outcome, Final: true, Sent: true}, nil)
 }
 
 // notSelected is the state with which a router settles a copy that matched none of its clients' selectors. It counts as

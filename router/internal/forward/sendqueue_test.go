@@ -18,7 +18,7 @@ func TestClosedPeerQueueCountsDrops(t *testing.T) {
 		o.pushLocked(waitingCopy{d: d})
 		o.Close(nil)
 		d.AddPending()
-		o.offer(d, nil, nil)
+		o.offer(d, noPath, nil)
 		d.Distributed(nil)
 		if n := droppedCopies(t, f, dropNoPath); n != 2 {
 			t.Errorf("got %v dropped copies after closing the queue to %q, want 2", n, node)

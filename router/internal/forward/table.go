@@ -7,14 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/model"
 )
-
-// annotationTo is the delivery annotation that carries a message's address between routers.
-const annotationTo amqp.Symbol = "x-opt-posthouse-to"
 
 // Address is an entry of the Table. A publisher keeps a reference to it, so publishing needs no lookup and no table
 // lock.
@@ -23,7 +19,6 @@ type Address struct {
 	table       *Table
 	pattern     bool                      // Name has wildcards (wildcard.go)
 	tempOwner   string                    // the router that created it, if it is temporary
-	to          amqp.Change               // the encoded annotationTo
 	balancerPtr atomic.Pointer[Balancer]  // see Balancer
 	targets     atomic.Pointer[Targets]   // see Targets
 	queue       atomic.Pointer[tempQueue] // set while it is a temporary address of this node
@@ -107,12 +102,12 @@ type Table struct {
 
 	// pathMu is held for reading while copies are multicast to other routers, and for writing while paths change. It is
 	// taken before mu.
-	pathMu          sync.RWMutex
-	paths           map[string]*[NumPriorities]pathState // guarded by mu, as are epoch and epochAnnotation
-	incarnation     string                               // identifies this run of the router
-	epoch           uint64                               // counts topology changes
-	epochAnnotation *amqp.Change                         // the annotationPath of last hops; replaced, never modified
-	flushTimeout    time.Duration                        // FlushTimeout, except in tests
+	pathMu       sync.RWMutex
+	paths        map[string]*[NumPriorities]pathState // guarded by mu, as are epoch and epochText
+	incarnation  string                               // identifies this run of the router
+	epoch        uint64                               // counts topology changes
+	epochText    string                               // the current pathEpoch, which begins the path of each copy
+	flushTimeout time.Duration                        // FlushTimeout, except in tests
 }
 
 func newTable(node string, guard *auth.Guard, memory int64) *Table {
@@ -139,7 +134,7 @@ func (t *Table) acquire(name string) *Address {
 func (t *Table) acquireLocked(name string) *Address {
 	a := t.addresses[name]
 	if a == nil {
-		a = &Address{Name: name, table: t, tempOwner: naming.TemporaryOwner(name), to: amqp.Set(annotationTo, name)}
+		a = &Address{Name: name, table: t, tempOwner: naming.TemporaryOwner(name)}
 		a.pattern = a.tempOwner == "" && model.IsPattern(name)
 		if a.tempOwner == "" && !a.pattern {
 			a.setBalancer(t.newBalancer(a))

@@ -89,7 +89,7 @@ func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 		q.continueInBackgroundLocked()
 		return true
 	case consumer != nil:
-		consumer.offer(d, nil, b)
+		consumer.offer(d, noPath, b)
 	case !q.targets.hasRemote():
 		// No consumer takes the message now. If another router had consumers, the caller's copy would serve them.
 		q.park(d, false, false)
@@ -208,7 +208,7 @@ func (q *tempQueue) handOver(d *Delivery, background bool, b *endpoint.Batch) bo
 		// No local consumer selects the message, but another router has consumers now. Otherwise it would stay parked.
 		q.unpark(d)
 		for _, o := range q.targets.routers {
-			o.offerLastHop(d, &q.address.to, b)
+			o.offerLastHop(d, b)
 		}
 	}
 	return true
@@ -286,6 +286,7 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	c := newFinishedDelivery()
 	c.envelope.presettled = d.envelope.presettled
 	c.content = d.content.Share()
+	c.routing.address = d.routing.address
 	c.queued = &state
 	c.retainBuffered(q.budget)
 	if failed {
@@ -399,7 +400,7 @@ func (q *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
 	case q.closed:
 		// The consumer has left since it was chosen. undeliverable parks the message again.
 		q.undeliverable(d, b)
-	case q.len() > 0 || !q.sendLocked(d, nil, b):
+	case q.len() > 0 || !q.sendLocked(d, noPath, b):
 		// The message waits behind earlier ones, or for credit.
 		q.pushLocked(waitingCopy{d: d, size: int64(d.content.Size())})
 		q.stallLocked()

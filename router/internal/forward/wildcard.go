@@ -5,7 +5,6 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/model"
 )
@@ -20,9 +19,6 @@ import (
 // it finds its snapshot older than that. Updating the matching addresses at once would cost each attach a time proportional
 // to the number of addresses. Matching again takes Table.mu only if the result changes what the address holds, so a
 // client that keeps attaching and detaching does not hold up the publishers of other addresses.
-
-// annotationToQueue replaces annotationTo in the copy of a queue's message, which only wildcard subscribers may get.
-const annotationToQueue amqp.Symbol = "x-opt-posthouse-to-queue"
 
 // neverStale is the version of Targets that do not depend on patterns.
 const neverStale = math.MaxUint64
@@ -204,7 +200,7 @@ func (t *Table) HasWildcardConsumers(address string) bool { return t.matchLocal(
 
 // offerToWildcardEdges gives a copy to each edge that has a matching pattern. An edge gets one for all its patterns, and
 // none if it is among t.Queues.
-func (t *Targets) offerToWildcardEdges(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+func (t *Targets) offerToWildcardEdges(d *Delivery, b *endpoint.Batch) {
 	// An edge can appear twice only under two patterns, or under a pattern and the address itself.
 	overlap := len(t.patterns) > 1 || t.hasRemote()
 	served := map[*SendQueue]bool{}
@@ -220,7 +216,7 @@ func (t *Targets) offerToWildcardEdges(d *Delivery, to *amqp.Change, b *endpoint
 				served[q] = true
 			}
 			if q != d.routing.exclude {
-				q.offerLastHop(d, to, b)
+				q.offerLastHop(d, b)
 			}
 		}
 	}

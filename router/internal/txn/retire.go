@@ -260,7 +260,7 @@ func (r *retirement) settle(outcome amqp.DeliveryState) {
 func (r *retirement) report(outcome amqp.DeliveryState) {
 	switch {
 	case r.Queue != nil:
-		r.Queue.Outcome(&endpoint.Outcome{Cookie: r.cookie, State: outcome, Final: true, Sent: true}, nil)
+		r.Queue.Retire(r.cookie, outcome)
 	case r.Subscription != nil:
 		r.Subscription.Outcome(r.Handle, outcome)
 	}

@@ -8,17 +8,16 @@ import (
 )
 
 // FormatAMQP is the standard message-format (3.2.16). A message in any other format is opaque, so no annotations can be
-// added to it. Between routers and in the store it is therefore wrapped: it becomes the body of a standard message that
+// added to it. From an edge and in the store it is therefore wrapped: it becomes the body of a standard message that
 // has AnnotationFormat. Clients cannot forge a wrapper, because their delivery annotations are dropped (3.2.2).
 const FormatAMQP = 0
 
 // AnnotationFormat is the delivery annotation that holds the format of a wrapped message.
 const AnnotationFormat amqp.Symbol = "x-opt-posthouse-format"
 
-// AppendWrapper appends the bytes that precede a wrapped message of the given size, with additional delivery
-// annotations. size is 0 for a streamed message.
-func AppendWrapper(b []byte, format uint32, size int, more ...amqp.Change) []byte {
-	edit := amqp.Edit{DeliveryAnnotations: append(more, amqp.Set(AnnotationFormat, format))}
+// AppendWrapper appends the bytes that precede a wrapped message of the given size. size is 0 for a streamed message.
+func AppendWrapper(b []byte, format uint32, size int) []byte {
+	edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set(AnnotationFormat, format)}}
 	b, err := edit.AppendHead(b, &amqp.Sections{})
 	if err != nil {
 		panic("wire: encode wrapper: " + err.Error()) // unreachable: the router built the annotations

@@ -35,7 +35,7 @@ const (
 )
 
 // ProtocolVersion must be equal at both ends of a connection between routers.
-const ProtocolVersion = 8
+const ProtocolVersion = 9
 
 // InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
 // for slow clients wait in those clients' send queues and not on this link, so that no address blocks another.
