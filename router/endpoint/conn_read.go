@@ -123,7 +123,7 @@ const maxEventsPerLock = 4096
 
 // maxBatchDelay is how long the reader defers waking writers while it has more frames. Each wake-up costs a write here, and a read
 // at the next hop.
-const maxBatchDelay = 250 * time.Microsecond
+const maxBatchDelay = time.Millisecond
 
 // processFrames processes all complete buffered frames and dispatches their events. It returns false if the reader
 // should stop.
