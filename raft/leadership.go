@@ -317,8 +317,8 @@ func (g *Group) handOver(ctx context.Context) {
 	if inst == nil || inst.raft.State() != hraft.Leader || ctx.Err() != nil {
 		return
 	}
-	// Prefer followers that are not drained, then few stalls, and then the longest log, which holds every committed
-	// entry. Reports lag slightly, but Raft updates the target before it hands over.
+	// Prefer followers that respond, then those that are not drained, then few stalls, and then the longest log, which
+	// holds every committed entry. Reports lag slightly, but Raft updates the target before it hands over.
 	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	roster := g.node.roster.current()
@@ -326,11 +326,21 @@ func (g *Group) handOver(ctx context.Context) {
 	slices.SortStableFunc(eligible, func(a, b Report) int {
 		return cmp.Compare(stalls.Score(a.Node, voters, stall.Suspected), stalls.Score(b.Node, voters, stall.Suspected))
 	})
-	for _, shouldLead := range []bool{true, false} {
-		for _, r := range eligible {
-			if membership.ShouldLead(roster, r.Node) == shouldLead && g.TransferLeadership(ctx, r.Node) == nil {
-				return
-			}
+	var preferred, drained, silent []Report
+	for _, r := range eligible {
+		switch {
+		case !inst.trans.Responds(r.Replica):
+			// A failed node counts as live for longer than it takes to replace it as the leader. Trying it costs a timeout.
+			silent = append(silent, r)
+		case !membership.ShouldLead(roster, r.Node):
+			drained = append(drained, r)
+		default:
+			preferred = append(preferred, r)
+		}
+	}
+	for _, r := range slices.Concat(preferred, drained, silent) {
+		if g.TransferLeadership(ctx, r.Node) == nil {
+			return
 		}
 	}
 }

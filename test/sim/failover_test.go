@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // These tests also pin the behaviour of hashicorp/raft that raft/election.go relies on. Their times are simulated.
@@ -64,4 +65,41 @@ func (c *Cluster) failOverOnce(rng *rand.Rand) time.Duration {
 	}
 	c.Net.Heal(leader, c.Names()...)
 	return took
+}
+
+// Just after a failover, the former leader still counts as live, and its log is as long as any.
+func TestHandoverAfterAFailoverSkipsTheSilentLeader(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, leader := startSettled(t, Options{
+			Nodes: []string{"a", "b", "c", "d", "e"},
+			Store: func(_ string, c *storage.Config) { c.WatermarkInterval = time.Hour },
+		})
+		// Among equal followers, a handover tries the first member.
+		silent := c.Node(leader).Group(1).Members()[0].Node
+		if leader != silent {
+			if err := c.Node(leader).Group(1).TransferLeadership(t.Context(), silent); err != nil {
+				t.Fatal(err)
+			}
+		}
+		c.Net.DelayAll(time.Millisecond)
+		time.Sleep(3 * time.Second)
+		for _, name := range c.Names() {
+			slowSyncs(c.Node(name), 5*time.Millisecond) // the successor polls the followers before they have its first entry
+		}
+		// Fall silent just after the idle nodes have exchanged their status.
+		time.Sleep(tick.Until(600*time.Millisecond) + 10*time.Millisecond)
+		c.Net.Partition(silent, c.Names()...)
+		c.awaitSuccessor(silent)
+
+		successor := c.Leader(1)
+		if r := c.Node(successor).Group(1).Reports()[0]; r.Self || !r.Live {
+			t.Fatalf("the former leader is no candidate for the handover: %+v", r)
+		}
+		start := time.Now()
+		c.Down(successor)
+		c.Leader(1)
+		if took := time.Since(start); took > 500*time.Millisecond {
+			t.Errorf("the handover took %v; an attempt with a silent node times out after 600 ms", took)
+		}
+	})
 }

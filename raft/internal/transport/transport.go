@@ -69,9 +69,10 @@ type Transport struct {
 
 	rival atomic.Pointer[rival] // the last candidate that this replica has granted a pre-vote, or nil
 
-	mu     sync.Mutex
-	idle   map[hraft.ServerAddress][]*rpcConn
-	closed chan struct{} // closed by Close, with mu held
+	mu        sync.Mutex
+	idle      map[hraft.ServerAddress][]*rpcConn
+	responded map[hraft.ServerAddress]time.Time // when each replica last responded to a call
+	closed    chan struct{}                     // closed by Close, with mu held
 }
 
 var (
@@ -86,14 +87,15 @@ const pooledStreams = 2
 // New returns the transport for one instance of Raft. Dials and delayed requests end with ctx.
 func New(ctx context.Context, replica Replica, cfg Config) *Transport {
 	return &Transport{
-		cfg:     cfg,
-		replica: replica,
-		ctx:     ctx,
-		acks:    &heartbeatAcks{latest: map[hraft.ServerID]HeartbeatAck{}, changed: make(chan struct{})},
-		pacer:   newIdlePacer(cfg.HeartbeatInterval, cfg.LastIndex),
-		rpcs:    make(chan hraft.RPC),
-		idle:    map[hraft.ServerAddress][]*rpcConn{},
-		closed:  make(chan struct{}),
+		cfg:       cfg,
+		replica:   replica,
+		ctx:       ctx,
+		acks:      &heartbeatAcks{latest: map[hraft.ServerID]HeartbeatAck{}, changed: make(chan struct{})},
+		pacer:     newIdlePacer(cfg.HeartbeatInterval, cfg.LastIndex),
+		rpcs:      make(chan hraft.RPC),
+		idle:      map[hraft.ServerAddress][]*rpcConn{},
+		responded: map[hraft.ServerAddress]time.Time{},
+		closed:    make(chan struct{}),
 	}
 }
 
@@ -165,6 +167,9 @@ func (t *Transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcRespon
 	if err = c.SetDeadline(time.Now().Add(t.cfg.RPCTimeout)); err == nil {
 		resp, err = c.call(req)
 	}
+	if err == nil {
+		t.noteResponse(to)
+	}
 	if err != nil || !t.release(to, c) {
 		_ = c.Close()
 	}
@@ -172,6 +177,20 @@ func (t *Transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcRespon
 		err = errors.New(resp.Error)
 	}
 	return resp, err
+}
+
+func (t *Transport) noteResponse(from hraft.ServerAddress) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.responded[from] = time.Now()
+}
+
+// Responds reports whether the replica with the given server ID has responded to any RPC within the heartbeat timeout.
+// Unlike RecentAck it counts votes, so a new leader can use it before its first heartbeat.
+func (t *Transport) Responds(replica string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return time.Since(t.responded[hraft.ServerAddress(replica)]) < t.cfg.HeartbeatTimeout
 }
 
 // connect returns a connection to the replica with the given server ID. It fails if a different replica is at that
