@@ -16,18 +16,23 @@ import (
 // stall.go handles stalls higher up the data path, and falls back on the same disconnection.
 func (n *Node) watchdog() {
 	interval := max(min(n.cfg.StallLimit/10, 100*time.Millisecond), time.Millisecond)
+	// An operation that begins during this longer wait is seen well before it reaches StallLimit.
+	idleInterval := 4 * interval
 	last := time.Now()
-	tick.Every(n.ctx, interval, func() {
+	tick.Poll(n.ctx, interval, idleInterval, func() (idle bool) {
 		now := time.Now()
 		excused := watchdog.ExcusedTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
 		last = now
+		idle = true
 		for _, g := range n.allGroups() {
 			ops := []*watchdog.Operation{&g.logOp, &g.applyOp, &g.handoverOp}
 			for _, o := range ops {
 				o.Excuse(excused)
+				idle = idle && o.Idle()
 			}
 			n.handleHealth(g, watchdog.Assess(ops, n.cfg.StallLimit, n.cfg.HangLimit))
 		}
+		return idle
 	})
 }
 

@@ -26,6 +26,14 @@ func Until(interval time.Duration) time.Duration {
 
 // Every calls f at each multiple of interval until ctx is done. It skips the multiples that pass while f runs.
 func Every(ctx context.Context, interval time.Duration, f func()) {
+	Poll(ctx, interval, interval, func() bool {
+		f()
+		return false
+	})
+}
+
+// Poll is like Every, but after a call of f that reports idle, it waits for the next multiple of idleInterval instead.
+func Poll(ctx context.Context, interval, idleInterval time.Duration, f func() (idle bool)) {
 	timer := time.NewTimer(Until(interval))
 	defer timer.Stop()
 	for {
@@ -33,7 +41,10 @@ func Every(ctx context.Context, interval time.Duration, f func()) {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
-			f()
+		}
+		if idle := f(); idle {
+			timer.Reset(Until(idleInterval))
+		} else {
 			timer.Reset(Until(interval))
 		}
 	}

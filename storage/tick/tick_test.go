@@ -26,3 +26,20 @@ func TestEveryIsAligned(t *testing.T) {
 		}
 	})
 }
+
+func TestPollSlowsDownOnlyWhileIdle(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		start := time.Now() // midnight
+		ctx, cancel := context.WithTimeout(t.Context(), 1250*time.Millisecond)
+		defer cancel()
+		var got []int64
+		Poll(ctx, 100*time.Millisecond, 400*time.Millisecond, func() (idle bool) {
+			now := time.Since(start).Milliseconds()
+			got = append(got, now)
+			return now < 250 || now > 550
+		})
+		if want := []int64{100, 400, 500, 600, 800, 1200}; !slices.Equal(got, want) {
+			t.Errorf("called at %v ms, want %v", got, want)
+		}
+	})
+}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -699,6 +700,24 @@ func TestVerifyLeaderSucceedsOnlyOnALeaderWithAQuorum(t *testing.T) {
 		c.Net.Partition(leader, c.Names()...)
 		if err := g.VerifyLeader(context.Background()); err == nil {
 			t.Error("VerifyLeader succeeded on a partitioned leader")
+		}
+	})
+}
+
+// The watchdog checks an idle node less often, which must not delay it. The times are simulated.
+func TestG08WatchdogIsPunctualAfterIdleness(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, _ := startSettled(t, Options{})
+		for phase := 10 * time.Millisecond; phase < 400*time.Millisecond; phase += 100 * time.Millisecond {
+			time.Sleep(4*time.Second + tick.Until(2*time.Second) + phase)
+			leader := c.Node(c.Leader(1))
+			due := time.After(1100 * time.Millisecond) // the stall limit and one check
+			_, release := proposeWithHangingSync(t, leader)
+			<-due
+			if !leader.Group(1).Status().Suspended {
+				t.Errorf("phase %v: the watchdog has not suspended the replica", phase)
+			}
+			release()
 		}
 	})
 }

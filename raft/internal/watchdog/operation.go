@@ -27,6 +27,9 @@ func (o *Operation) Begin() {
 // End marks the operation as idle.
 func (o *Operation) End() { o.start.Store(0) }
 
+// Idle reports whether no call is being timed.
+func (o *Operation) Idle() bool { return o.start.Load() == 0 }
+
 // Advance records progress, after which the hang limit starts again.
 func (o *Operation) Advance() { o.excused.Store(sinceStart() - o.start.Load()) }
 
