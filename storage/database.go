@@ -70,6 +70,10 @@ func (s *Store) stateOptions() *pebble.Options {
 		o.DisableAutomaticCompactions = true
 		o.L0StopWritesThreshold = math.MaxInt32
 	}
+	// Pebble's default scheduler wakes every 100 ms to see whether the concurrency limit has risen. With a fixed limit,
+	// only the end of a compaction lets another one start. Despite its name, this is the same scheduler without that poll.
+	o.CompactionConcurrencyRange = func() (lower, upper int) { return 1, 1 }
+	o.Experimental.CompactionScheduler = pebble.NewConcurrencyLimitSchedulerWithNoPeriodicGrantingForTest()
 	o.Experimental.FileCacheShards = 2
 	// An import must be durable when the ingestion returns, not queued behind memtables that have no write-ahead log.
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
@@ -249,14 +253,14 @@ func (s *Store) listener() *pebble.EventListener {
 		FlushEnd: func(info pebble.FlushInfo) {
 			if info.Err == nil {
 				m.flushes.Inc()
-				s.dirty.Store(true)
+				s.markDirty()
 			}
 		},
 		WriteStallBegin: func(info pebble.WriteStallBeginInfo) {
 			m.stalls.Inc()
 			s.cfg.Logger.Debug("write stall", "reason", info.Reason)
 		},
-		ManifestCreated: func(pebble.ManifestCreateInfo) { s.dirty.Store(true) },
+		ManifestCreated: func(pebble.ManifestCreateInfo) { s.markDirty() },
 	}
 }
 

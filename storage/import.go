@@ -313,7 +313,7 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	st.restored.Store(&restored)
 	st.collector = collector{st: st} // its extents describe the old state
 	st.watermarkLimit.Store(^uint64(0))
-	st.s.dirty.Store(true)
+	st.s.markDirty()
 	return nil
 }
 

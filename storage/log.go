@@ -250,7 +250,7 @@ func (l *Log) finishAppend(start time.Time) {
 	defer l.mu.Unlock()
 	l.watermarkLimit.index = l.last
 	l.watermarkLimit.term = l.lastTerm
-	l.s.dirty.Store(true)
+	l.s.markDirty()
 	l.s.metrics.append.Observe(time.Since(start).Seconds())
 }
 
@@ -401,5 +401,5 @@ func (l *Log) storeHard(h hardState) {
 	l.mu.Lock()
 	l.hard = h
 	l.mu.Unlock()
-	l.s.dirty.Store(true)
+	l.s.markDirty()
 }

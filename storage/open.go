@@ -76,6 +76,7 @@ func newStore(cfg Config, volume int64) *Store {
 		volume:  volume,
 		metrics: newMetrics(),
 		failed:  make(chan struct{}),
+		dirty:   make(chan struct{}, 1),
 		slow:    make(chan vfs.DiskSlowInfo, 16),
 		logs:    make(map[uint32]*Log),
 		states:  make(map[uint32]*State),
@@ -145,7 +146,7 @@ func (s *Store) open() error {
 		return c
 	}
 	// The first round of watermarkLoop must mirror the votes, and record what opening has changed.
-	s.dirty.Store(true)
+	s.markDirty()
 	s.wg.Go(s.watermarkLoop)
 	s.wg.Go(func() { s.every(min(s.cfg.SpaceInterval, s.cfg.ExportIdle), s.expireExports) })
 	if !s.cfg.DryRun {

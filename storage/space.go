@@ -11,6 +11,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/posthouse/posthouse/storage/internal/disk"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // SpaceLevel classifies the free space on the disk.
@@ -119,14 +120,15 @@ func newSpaceMonitor(fs vfs.FS, cfg Config) *spaceMonitor {
 // start starts the goroutine that polls the disk and wakes waiting writers.
 func (sp *spaceMonitor) start() {
 	sp.wg.Go(func() {
-		tick := time.NewTicker(sp.cfg.SpaceInterval)
-		defer tick.Stop()
+		timer := time.NewTimer(tick.Until(sp.cfg.SpaceInterval))
+		defer timer.Stop()
 		for {
 			select {
 			case <-sp.stop:
 				return
 			case <-sp.pollNow:
-			case <-tick.C:
+			case <-timer.C:
+				timer.Reset(tick.Until(sp.cfg.SpaceInterval))
 				sp.wakeWaiters()
 			}
 			sp.poll()

@@ -41,7 +41,7 @@ type Store struct {
 	failure  atomic.Pointer[error]
 	failed   chan struct{}                // closed when failure is set
 	failOnce sync.Once                    // guards setting failure
-	dirty    atomic.Bool                  // the watermarks are out of date
+	dirty    chan struct{}                // tells watermarkLoop that the watermarks are out of date
 	openErr  atomic.Pointer[CorruptError] // first corruption found during Open
 	ctx      context.Context              // canceled to stop the background goroutines
 	cancel   context.CancelFunc

@@ -134,14 +134,33 @@ func (m *watermarkFile) close() error {
 // watermarkLoop updates the watermarks while data changes. To spare a slow disk, it pauses for at least ten times the
 // duration of the last update.
 func (s *Store) watermarkLoop() {
-	for took := time.Duration(0); s.sleep(max(tick.Until(s.cfg.WatermarkInterval), 10*took)); {
-		start := time.Now()
-		// The flag is cleared first, so a change during the update causes another one.
-		if s.dirty.Swap(false) {
-			s.fail("cannot write votes", s.votes.mirror())
-			s.fail("cannot write watermarks", s.updateWatermarks())
+	var restUntil time.Time
+	for {
+		select {
+		case <-s.ctx.Done():
+			return
+		case <-s.dirty:
 		}
-		took = time.Since(start)
+		if !s.sleep(max(tick.Until(s.cfg.WatermarkInterval), time.Until(restUntil))) {
+			return
+		}
+		// The update covers the changes during the sleep. A change during the update causes another one.
+		select {
+		case <-s.dirty:
+		default:
+		}
+		start := time.Now()
+		s.fail("cannot write votes", s.votes.mirror())
+		s.fail("cannot write watermarks", s.updateWatermarks())
+		restUntil = time.Now().Add(10 * time.Since(start))
+	}
+}
+
+// markDirty schedules an update of the watermarks. It does not block.
+func (s *Store) markDirty() {
+	select {
+	case s.dirty <- struct{}{}:
+	default:
 	}
 }
 
