@@ -104,7 +104,24 @@ func (l *lease) expiredFor() time.Duration {
 func (l *lease) currentMode() mode { return mode(l.mode.Load()) }
 
 // run ticks until the client is closed.
-func (l *lease) run() { tick.Every(l.client.ctx, tickInterval, l.tick) }
+func (l *lease) run() {
+	tick.Poll(l.client.ctx, tickInterval, 2*tickInterval, func() (idle bool) {
+		l.tick()
+		return l.canSkipTick()
+	})
+}
+
+// canSkipTick reports whether the next tick would have nothing to do.
+func (l *lease) canSkipTick() bool {
+	if l.currentMode() != leased || l.awake < resumeGrace {
+		// Grace periods are counted in ticks.
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	due := min(l.renewed+l.interval, time.Duration(l.expiry.Load()))
+	return due > l.lastTick+tickInterval
+}
 
 // tick detects suspension and expiry, and renews the lease when that is due.
 func (l *lease) tick() {

@@ -510,3 +510,20 @@ func TestG02NewLeaseDoesNotCoverOldTable(t *testing.T) {
 		t.Error("Publish chose the shard by the old table")
 	}
 }
+
+func TestSkippedTicksDelayNoRenewal(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.waitLeased()
+		advance(2 * resumeGrace)
+		l := w.client.lease
+		for range 100 {
+			advance(tickInterval / 2)
+			l.mu.Lock()
+			late := w.client.cfg.Clock() - l.renewed - l.interval // the interval is five ticks
+			l.mu.Unlock()
+			if late > 0 {
+				t.Fatalf("a renewal is %v late", late)
+			}
+		}
+	})
+}
