@@ -61,7 +61,7 @@ func (w *writer) appendFramesLocked() {
 	for !c.needClose && c.ready.len() > 0 && !w.full() {
 		w.transferLocked(c.ready.pop())
 	}
-	if len(w.buf) == 0 && (heartbeat || (c.heartbeatInterval > 0 && time.Since(w.lastWrite) >= c.heartbeatInterval)) {
+	if len(w.buf) == 0 && (heartbeat || (c.heartbeatInterval > 0 && time.Since(w.lastWrite) >= w.heartbeatAfter(c.heartbeatInterval))) {
 		w.buf = amqp.AppendHeartbeat(w.buf)
 		c.stats.FramesOut++
 	}

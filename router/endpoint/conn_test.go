@@ -205,6 +205,22 @@ func TestHeartbeatsAreSentAtHalfThePeersTimeout(t *testing.T) {
 	}
 }
 
+func TestHeartbeatsBetweenRoutersAreAligned(t *testing.T) {
+	runScript(t, Config{IdleTimeout: -1, Internal: true}, false, &recorder{}, func(peer *testPeer) {
+		start := time.Now() // midnight
+		time.Sleep(130 * time.Millisecond)
+		peer.hello(&amqp.Open{ContainerID: "them", IdleTimeOut: 1500})
+		for _, due := range []time.Duration{800 * time.Millisecond, 1400 * time.Millisecond, 2 * time.Second} {
+			time.Sleep(due - time.Since(start) - time.Millisecond)
+			peer.wantIdle()
+			time.Sleep(time.Millisecond)
+			if f := peer.next(); f.body != nil || time.Since(start) != due {
+				t.Fatalf("got %v after %v, want a heartbeat after %v", show(f.body), time.Since(start), due)
+			}
+		}
+	})
+}
+
 func TestSilentPeerIsClosed(t *testing.T) {
 	h := &recorder{}
 	runScript(t, Config{IdleTimeout: 10 * time.Second}, false, h, func(peer *testPeer) {

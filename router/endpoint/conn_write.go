@@ -114,6 +114,18 @@ func closedByPeer(err error) bool {
 	return errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET)
 }
 
+// heartbeatTick is the period of an idle node's other wake-ups; see storage/tick.
+const heartbeatTick = 200 * time.Millisecond
+
+// heartbeatAfter returns how long after the last write a heartbeat is due, which is at most interval.
+func (w *writer) heartbeatAfter(interval time.Duration) time.Duration {
+	if !w.c.cfg.Internal || interval < 2*heartbeatTick {
+		return interval
+	}
+	// Routers exchange heartbeats often, so send them a little early, when both nodes are awake anyway.
+	return w.lastWrite.Add(interval).Truncate(heartbeatTick).Sub(w.lastWrite)
+}
+
 // sleep blocks until the writer is woken or a heartbeat is due.
 func (w *writer) sleep(heartbeat *time.Timer) {
 	c := w.c
@@ -124,7 +136,7 @@ func (w *writer) sleep(heartbeat *time.Timer) {
 		<-c.wake
 		return
 	}
-	heartbeat.Reset(time.Until(w.lastWrite.Add(max(interval, w.heartbeatDelay))))
+	heartbeat.Reset(time.Until(w.lastWrite.Add(max(w.heartbeatAfter(interval), w.heartbeatDelay))))
 	select {
 	case <-c.wake:
 	case <-heartbeat.C:

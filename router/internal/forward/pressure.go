@@ -24,6 +24,10 @@ var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Desc
 // memoryPollInterval is how often the memory level is recomputed. The budget has no change notification.
 const memoryPollInterval = 100 * time.Millisecond
 
+// idleMemoryPollInterval applies while there is no pressure and the usage does not change. A burst may then be noticed one
+// poll later, which is safe because it is the budget that bounds the memory.
+const idleMemoryPollInterval = 2 * memoryPollInterval
+
 const pressureLogInterval = 30 * time.Second
 
 // watchPressure updates the credit of all publishers whenever memory or store pressure changes, until ctx is done.
@@ -32,6 +36,7 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 	defer t.Stop()
 	logged := store.PressureNone
 	var loggedAt time.Time
+	var lastUsed int64
 	for {
 		select {
 		case <-ctx.Done():
@@ -46,7 +51,13 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 				loggedAt = time.Now()
 				f.cfg.Logger.Warn("memory pressure changed", "to", level.String(), "used", f.Budget.Used(), "limit", f.Budget.Limit())
 			}
-			t.Reset(tick.Until(memoryPollInterval))
+			interval := memoryPollInterval
+			used := f.Budget.Used()
+			if isIdle := level == store.PressureNone && used == lastUsed; isIdle {
+				interval = idleMemoryPollInterval
+			}
+			lastUsed = used
+			t.Reset(tick.Until(interval))
 			continue
 		case <-f.pressureChanged:
 		}
