@@ -216,7 +216,8 @@ func TestWaitingCompactionsRunWithoutAPoll(t *testing.T) {
 			start := stateKey(group, statePayload, []byte("a"))
 			end := stateKey(group, statePayload, []byte("b"))
 			for range 10 {
-				if err := errors.Join(s.stateDB.Set(start, nil, pebble.NoSync), s.stateDB.Compact(t.Context(), start, end, false)); err != nil {
+				setErr := s.stateDB.Set(start, nil, pebble.NoSync)
+				if err := errors.Join(setErr, s.stateDB.Compact(t.Context(), start, end, false)); err != nil {
 					t.Error(err)
 				}
 			}
