@@ -70,10 +70,6 @@ func (s *Store) stateOptions() *pebble.Options {
 		o.DisableAutomaticCompactions = true
 		o.L0StopWritesThreshold = math.MaxInt32
 	}
-	// Pebble's default scheduler wakes every 100 ms to see whether the concurrency limit has risen. With a fixed limit,
-	// only the end of a compaction lets another one start. Despite its name, this is the same scheduler without that poll.
-	o.CompactionConcurrencyRange = func() (lower, upper int) { return 1, 1 }
-	o.Experimental.CompactionScheduler = pebble.NewConcurrencyLimitSchedulerWithNoPeriodicGrantingForTest()
 	o.Experimental.FileCacheShards = 2
 	// An import must be durable when the ingestion returns, not queued behind memtables that have no write-ahead log.
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }

@@ -7,14 +7,10 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"runtime/pprof"
-	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/posthouse/posthouse/storage/internal/disk"
 	"go.uber.org/goleak"
@@ -204,29 +200,4 @@ func TestBlockCacheHasRoomBesideTheMemtables(t *testing.T) {
 		before := scan()
 		return scan() == before
 	})
-}
-
-// This pins the behaviour of Pebble's scheduler that stateOptions relies on.
-func TestWaitingCompactionsRunWithoutAPoll(t *testing.T) {
-	s := openTest(t, testConfig(vfs.NewMem(), "data"))
-	defer s.Close()
-	var wg sync.WaitGroup
-	for group := range uint32(8) {
-		wg.Go(func() {
-			start := stateKey(group, statePayload, []byte("a"))
-			end := stateKey(group, statePayload, []byte("b"))
-			for range 10 {
-				setErr := s.stateDB.Set(start, nil, pebble.NoSync)
-				if err := errors.Join(setErr, s.stateDB.Compact(t.Context(), start, end, false)); err != nil {
-					t.Error(err)
-				}
-			}
-		})
-	}
-	wg.Wait()
-	var stacks strings.Builder
-	must(t, pprof.Lookup("goroutine").WriteTo(&stacks, 1))
-	if strings.Contains(stacks.String(), "periodicGranter") {
-		t.Error("Pebble polls for compactions")
-	}
 }
