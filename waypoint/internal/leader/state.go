@@ -51,6 +51,7 @@ type leaderState struct {
 	inspector    *inspector
 
 	batch       batch.Batch           // being built or in flight; reused
+	linger      batch.Linger          // delays the next batch
 	timeline    *clustertime.Timeline // as last passed to Machine.Reschedule
 	nextTick    time.Time
 	nextScan    time.Time
@@ -181,7 +182,8 @@ func (s *leaderState) Step() time.Duration {
 	if timing.Due(&s.nextTick, now, timing.TickInterval) {
 		s.tick()
 	}
-	if !s.epoch.Proposing() {
+	linger := s.linger.Remaining(now)
+	if !s.epoch.Proposing() && linger == 0 {
 		if s.dispatcher.evicted {
 			// The last batch stopped some cursors while it dropped messages from their backlogs. Serve them now.
 			// The next batch may stop them again, so a subscription that stays at its limit would get nothing.
@@ -200,6 +202,9 @@ func (s *leaderState) Step() time.Duration {
 	case s.epoch.Proposing():
 		// The result of the command wakes the loop. No expiry scan can run before then.
 		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
+	case linger > 0:
+		// All other work for a batch waits too. A command of its own would make the publishers miss a commit.
+		return min(linger, s.dispatcher.timers.untilNext())
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
 		return 0 // no incoming message would start the batch that these wait for
 	}
@@ -280,7 +285,12 @@ func (s *leaderState) propose() {
 	data := b.Cmd.EncodeAt(make([]byte, 0, b.Size+b.Size/8+512), s.cfg.FeatureLevel())
 	start, size := s.epoch.Now(), len(data)
 	s.epoch.Propose(data, func(result any) {
-		s.metrics.BatchApplied(s.epoch.Now().Sub(start), len(b.Cmd.Publish), size)
+		took := s.epoch.Now().Sub(start)
+		s.metrics.BatchApplied(took, len(b.Cmd.Publish), size)
+		// Waiting is useless unless the next batch has room for these publishers beside those that are queued.
+		if hasRoom := int64(size)+s.ingest.QueuedBytes() < int64(s.cfg.CommandBytes); hasRoom {
+			s.linger.Applied(s.epoch.Now(), took, s.ingest.ProposedItems())
+		}
 		s.proposalApplied(b, result)
 	})
 }
@@ -349,6 +359,7 @@ func (s *leaderState) receive(from *session, messages []rpc.Message) {
 		}
 		switch m := m.(type) {
 		case *rpc.PublishBatch:
+			s.linger.Arrived(len(m.Items))
 			s.ingest.QueuePublishes(from.stream, m.Items)
 		case *pb.TransactionFragment:
 			from.stream.AddFragment(m.Data)

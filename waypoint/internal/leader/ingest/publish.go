@@ -105,6 +105,16 @@ type batchTopics map[shard.View]*batchTopic
 // HasPublishes reports whether publishes or decided transactions wait for a batch.
 func (in *Ingest) HasPublishes() bool { return in.senders.Len()+in.transactions.committing.Len() > 0 }
 
+// ProposedItems returns how many items of publish streams the batch has. A transaction's part is one item.
+func (in *Ingest) ProposedItems() (n int) {
+	for i := range in.proposedPublishes {
+		if in.proposedPublishes[i].stream != nil {
+			n++
+		}
+	}
+	return n
+}
+
 // batchFull reports whether the batch takes no more publishes.
 func (in *Ingest) batchFull(b *batch.Batch) bool {
 	return b.Size >= in.cfg.CommandBytes || in.work >= work.MaxBatch
