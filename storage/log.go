@@ -47,6 +47,7 @@ type Log struct {
 	last, lastTerm uint64    // 0 if the log is empty
 	watermarkLimit watermark // upper bound for the watermark file
 	recent         recentEntries
+	unwritten      []Entry   // the end of the log, from StartAppend until the last segment has it
 	hard           hardState // written with vmu held instead of wmu
 	damage         error     // written with wmu and vmu held
 	payloadDamage  error     // like damage, but the entries, term and vote are intact
@@ -78,10 +79,7 @@ func (l *Log) bounds() (first, last uint64) {
 // Entry returns the entry at index i, or ErrNotFound. The caller may retain its bytes but must not modify them, because
 // the cache may share them.
 func (l *Log) Entry(i uint64) (Entry, error) {
-	l.mu.RLock()
-	e, ok := l.recent.get(i)
-	l.mu.RUnlock()
-	if ok {
+	if e, ok := l.inMemory(i); ok {
 		return e, nil
 	}
 	leave, err := l.s.enter()
@@ -90,6 +88,15 @@ func (l *Log) Entry(i uint64) (Entry, error) {
 	}
 	defer leave()
 	return l.read(i)
+}
+
+func (l *Log) inMemory(i uint64) (Entry, bool) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	if e, ok := entryAt(l.unwritten, i); ok {
+		return e, true
+	}
+	return l.recent.get(i)
 }
 
 // read reads an entry from its segment. Any error but ErrNotFound is fatal.
@@ -163,6 +170,7 @@ func (l *Log) Append(entries []Entry) error {
 		return err
 	}
 	start := time.Now()
+	l.prepareSegment(entries[0].Index)
 	offset := l.writeRecords(entries)
 	l.syncRecords(entries)
 	l.expose(entries, offset)
@@ -171,8 +179,8 @@ func (l *Log) Append(entries []Entry) error {
 }
 
 // StartAppend is like Append, but returns as soon as readers can see the entries, of which there must be at least one.
-// A crash can still lose them. The caller must call finish once, on any goroutine, which returns when they are synced.
-// Other writers of entries, and Store.Close, wait until then.
+// They are only in memory. The caller must call finish once, on any goroutine, which writes and syncs them. Until it
+// returns, the slice must not change, and other writers of entries and Store.Close wait.
 func (l *Log) StartAppend(entries []Entry) (finish func(), err error) {
 	done, err := l.writable()
 	if err != nil {
@@ -183,9 +191,11 @@ func (l *Log) StartAppend(entries []Entry) (finish func(), err error) {
 		return nil, err
 	}
 	start := time.Now()
-	l.expose(entries, l.writeRecords(entries))
+	l.prepareSegment(entries[0].Index)
+	l.exposeUnwritten(entries)
 	return func() {
 		defer done()
+		l.expose(entries, l.writeRecords(entries))
 		l.syncRecords(entries)
 		l.finishAppend(start)
 	}, nil
@@ -207,13 +217,17 @@ func (l *Log) checkAppend(entries []Entry) error {
 	return nil
 }
 
-// writeRecords writes entries to the last segment, and returns the offset of the first.
-func (l *Log) writeRecords(entries []Entry) (offset int64) {
+// prepareSegment ensures that the last segment can take the entries from index first on.
+func (l *Log) prepareSegment(first uint64) {
 	if l.writer == nil || l.writer.size >= l.s.cfg.SegmentBytes {
 		// There is no writer after a restart or a truncation of the tail. The old file may end with invalid records, so
 		// it is never appended to again.
-		l.startSegment(entries[0].Index)
+		l.startSegment(first)
 	}
+}
+
+// writeRecords writes entries to the last segment, and returns the offset of the first.
+func (l *Log) writeRecords(entries []Entry) (offset int64) {
 	disk.Point(l.s.cfg.FS, "append.before")
 	offset = l.writer.size
 	l.s.fail("cannot write log", l.writer.writeRecords(entries))
@@ -228,10 +242,22 @@ func (l *Log) syncRecords(entries []Entry) {
 	l.s.fail("cannot write log", l.writer.markSynced(&entries[len(entries)-1]))
 }
 
+// exposeUnwritten lets readers see entries before they are written. The segment does not list them yet, because a scrub
+// would take their absence from the file for damage.
+func (l *Log) exposeUnwritten(entries []Entry) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	last := &entries[len(entries)-1]
+	l.unwritten = entries
+	l.last = last.Index
+	l.lastTerm = last.Term
+}
+
 // expose lets readers see the entries that were written at an offset of the last segment.
 func (l *Log) expose(entries []Entry, offset int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	l.unwritten = nil
 	g := l.list.unsealed()
 	for _, e := range entries {
 		offset += int64(entrySize(&e))

@@ -8,12 +8,14 @@ type recentEntries struct {
 	skip    int
 }
 
-func (c *recentEntries) get(i uint64) (Entry, bool) {
-	cached := c.entries[c.skip:]
-	if len(cached) == 0 || i < cached[0].Index || i > cached[len(cached)-1].Index {
+func (c *recentEntries) get(i uint64) (Entry, bool) { return entryAt(c.entries[c.skip:], i) }
+
+// entryAt returns the entry with index i, if it is among the contiguous entries.
+func entryAt(entries []Entry, i uint64) (Entry, bool) {
+	if len(entries) == 0 || i < entries[0].Index || i > entries[len(entries)-1].Index {
 		return Entry{}, false
 	}
-	return cached[i-cached[0].Index], true
+	return entries[i-entries[0].Index], true
 }
 
 // add takes ownership of e's bytes, appends it, and evicts the oldest entries as needed.

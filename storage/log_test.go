@@ -281,3 +281,33 @@ func TestGroupsAppendConcurrently(t *testing.T) {
 		}
 	}
 }
+
+// The cache is too small for any entry, so readers cannot rely on it.
+func TestStartedAppendIsReadableBeforeItIsWritten(t *testing.T) {
+	cfg := testConfig(vfs.NewMem(), "d")
+	cfg.EntryCache = 1
+	s := openTest(t, cfg)
+	l := s.Log(7)
+	for _, entries := range [][]Entry{run(1, 2, 1), run(3, 4, 1)} {
+		onDisk := l.Bytes()
+		finish, err := l.StartAppend(entries)
+		must(t, err)
+		if l.Bytes() != onDisk {
+			t.Errorf("StartAppend has written %d bytes", l.Bytes()-onDisk)
+		}
+		if last := entries[1].Index; l.First() != 1 || l.Last() != last {
+			t.Errorf("log %d..%d, want 1..%d", l.First(), l.Last(), last)
+		}
+		for _, want := range entries {
+			if e, err := l.Entry(want.Index); err != nil || !bytes.Equal(e.Data, want.Data) {
+				t.Errorf("entry %d: %q, %v, want %q", want.Index, e.Data, err, want.Data)
+			}
+		}
+		if _, err := s.scrub(); err != nil {
+			t.Errorf("scrub: %v", err)
+		}
+		finish()
+	}
+	must(t, l.TruncateFrom(4))
+	checkLog(t, l, run(1, 3, 1))
+}

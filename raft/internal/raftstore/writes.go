@@ -3,7 +3,7 @@ package raftstore
 // A leader syncs a command while its followers do, so that a commit takes the time of one sync instead of two.
 //
 // hashicorp/raft counts the leader's copy as soon as StoreLogs returns, and only then replicates. So StoreLogs returns
-// before the sync, and three rules keep the library's count true:
+// before the write and the sync, and three rules keep the library's count true:
 //
 //  1. Only a leader that needs another voter for its quorum returns early. Any other replica's copy counts at once.
 //  2. The transport holds back a follower's success until the leader has synced the same entries. The commit index
