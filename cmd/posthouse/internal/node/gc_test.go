@@ -16,10 +16,10 @@ func TestGCPercent(t *testing.T) {
 	}{
 		{"idle", 1024, 8, 0, 8},
 		{"light load", 1024, 10, 20, 20},
-		{"busy", 1024, 10, 500, 118},
+		{"busy", 1024, 10, 500, 32},
 		{"busy with the least memory", 192, 10, 500, 14},
 		{"busy with much memory", 64 << 10, 16, 500, 256},
-		{"busy with a tiny heap", 1024, 4, 500, 118},
+		{"busy with a tiny heap", 1024, 4, 500, 32},
 		{"busy with a large heap", 1024, 300, 500, 300},
 		{"idle with a large heap", 1024, 300, 0, 75},
 	} {
@@ -37,7 +37,7 @@ func TestHeapGoalFollowsTheAllocationRate(t *testing.T) {
 	before := debug.SetGCPercent(100)
 	defer debug.SetGCPercent(before)
 	t.Setenv("GOGC", "")
-	TuneGC(1 << 30)
+	TuneGC(4 << 30)
 	reaches := func(what string, step func(), ok func(garbage int64) bool) {
 		t.Helper()
 		s := []metrics.Sample{{Name: "/gc/gogc:percent"}, {Name: "/gc/heap/goal:bytes"}, {Name: "/gc/heap/live:bytes"}}
@@ -60,6 +60,6 @@ func TestHeapGoalFollowsTheAllocationRate(t *testing.T) {
 			garbageSink = make([]byte, 64<<10)
 		}
 	}
-	reaches("busy", allocate, func(garbage int64) bool { return garbage > 100<<20 && garbage <= 120<<20 })
+	reaches("busy", allocate, func(garbage int64) bool { return garbage > 110<<20 && garbage <= 130<<20 })
 	reaches("idle", func() {}, func(garbage int64) bool { return garbage <= 2*minGarbage })
 }

@@ -27,9 +27,14 @@ func connectionMemory(memory int64) int64 {
 	return max(memory/5, min((memory-2*idleMemory)/2, memory/20*9))
 }
 
-// gcHeadroom is the most garbage that a node with a small live heap accumulates between two collections. Beyond 256 MiB
-// the collector's share of the CPU is already negligible.
-func gcHeadroom(memory int64) int64 { return min((memory-idleMemory)/8, 256<<20) }
+// gcHeadroom is the most garbage that a node with a small live heap accumulates between two collections. More is not always
+// faster: it saves collections, but payloads are then copied into memory that is new or has left the CPU's caches. A node
+// with much memory usually has more cores, which allocate faster, so it gets more.
+func gcHeadroom(memory int64) int64 {
+	useful := min(max(memory/32, 32<<20), 256<<20)
+	affordable := (memory - idleMemory) / 8
+	return min(useful, affordable)
+}
 
 // memtableSize is the size of one memtable. The state database has up to four, and any traffic fills them all
 // eventually.
