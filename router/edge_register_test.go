@@ -15,19 +15,8 @@ import (
 // An edge that is not registered would be unlisted and outlive its grant, so it can neither receive nor publish.
 func TestG13UnregisteredEdgeCanDoNothing(t *testing.T) {
 	r := start(t, plain)[0]
-	nc, err := net.Dial("tcp", r.cfg.Nodes.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer nc.Close()
-	nc.Write([]byte(wire.EdgePreface))
-	local := &wire.Local{Node: "ghost", Cluster: "test", IdleTimeout: time.Minute, Budget: endpoint.NewBudget(1 << 24)}
 	ctx := background(t)
-	edge, err := endpointtest.New(ctx, nc, local.EdgeConfig())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer edge.Abort()
+	edge := dialAsEdge(t, r)
 
 	// The edge declares its interest, but never attaches the link that would register it.
 	direct := amqp.Attach{Name: wire.LinkDirect, Source: &amqp.Source{}, Target: &amqp.Target{}}
@@ -52,5 +41,35 @@ func TestG13UnregisteredEdgeCanDoNothing(t *testing.T) {
 	}
 	if r.fwd.Table.Find("news") != nil {
 		t.Error("the edge's interest was accepted")
+	}
+}
+
+func dialAsEdge(t *testing.T, r *Router) *endpointtest.Client {
+	t.Helper()
+	nc, err := net.Dial("tcp", r.cfg.Nodes.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { nc.Close() })
+	nc.Write([]byte(wire.EdgePreface))
+	local := &wire.Local{Node: "ghost", Cluster: "test", IdleTimeout: time.Minute, Budget: endpoint.NewBudget(1 << 24)}
+	edge, err := endpointtest.New(background(t), nc, local.EdgeConfig())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(edge.Abort)
+	return edge
+}
+
+// Otherwise an edge could send an outcome for a copy that the router has forgotten.
+func TestG15EdgeCannotChooseHowItsCopiesAreSettled(t *testing.T) {
+	edge := dialAsEdge(t, start(t, plain)[0])
+	direct := amqp.Attach{Name: wire.LinkDirect, SndSettleMode: amqp.SenderUnsettled, Source: &amqp.Source{}, Target: &amqp.Target{}}
+	link, err := edge.StartReceiver(direct, endpointtest.ReceiverOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if response, err := link.Attached(background(t)); err != nil || response.SndSettleMode != amqp.SenderMixed {
+		t.Errorf("the response is %+v, %v; want the settle mode mixed", response, err)
 	}
 }

@@ -93,7 +93,7 @@ type Outcome struct {
 	Final bool
 	// Lost reports that the link, session or connection ended, or the delivery's Tap failed, before an outcome arrived.
 	Lost bool
-	// Sent reports whether any part of the delivery was written. If not, the peer has never seen it.
+	// Sent reports whether any part of the delivery was written, or encoded for the next write. If not, the peer has never seen it.
 	Sent bool
 	// Partial reports that a lost delivery was only partly written.
 	Partial bool

@@ -30,7 +30,7 @@
 // from the current state, so flows collapse into one and settlements merge into ranges. A peer that sends without
 // reading therefore uses no memory beyond the limits in [Config]. [Sender.Send] queues no more than the peer's credit
 // allows, and only a bounded amount beyond the peer's session window. If nothing is queued, Send encodes a small
-// pre-settled delivery itself, into a buffer of at most 64 KiB per connection that is charged to the Budget.
+// delivery itself, into a buffer of at most 64 KiB per connection that is charged to the Budget.
 //
 // A payload is a reference-counted [Message]. It is shared by all links that send it and is charged to a [Budget].
 //

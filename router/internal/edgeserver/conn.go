@@ -163,7 +163,10 @@ func (ec *Conn) attachStandard(l endpoint.Link) {
 			}
 			ec.out = ec.server.fwd.NewEdgeQueue(l, ec.name, &ec.streams)
 			l.SetData(ec.out)
-			l.Accept(l.AttachResponse())
+			// The queue must know which copies get an outcome, so the edge has no say in the settle mode (2.7.3).
+			response := l.AttachResponse()
+			response.SndSettleMode = amqp.SenderMixed
+			l.Accept(response)
 			return
 		}
 	}

@@ -23,9 +23,9 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 		return false
 	}
 	targets := r.address.Targets()
-	// Other routers and wildcard subscribers need a rewritten head.
-	needsNewHead := targets.audience != nil || targets.hasRemote() || targets.forQueue != nil
-	if len(targets.Queues) == 0 || needsNewHead || targets.balancer != nil {
+	// Other routers need a label, and wildcard subscribers a rewritten head.
+	needsPrefix := targets.audience != nil || targets.hasRemote() || targets.forQueue != nil
+	if len(targets.Queues) == 0 || needsPrefix || targets.balancer != nil {
 		return false
 	}
 	var s amqp.Sections

@@ -101,10 +101,13 @@ func (d *Delivery) markTakenAt(taker *SendQueue, b *endpoint.Batch) {
 	copies := d.copies.list
 	d.copies.list = nil
 	d.advance(b)
+	if len(copies) == 1 && copies[0].queue == taker {
+		return // the usual case needs no further locks
+	}
 	// Settling the copies at other routers ends their pacing there. A forgotten copy gets no Outcome, so its part ends
 	// here.
 	for _, c := range copies {
-		if c.queue != taker && c.queue.forget(c.ref, nil, b) {
+		if c.queue.forget(c.ref, nil, b) {
 			d.done(accepted, nil, b)
 		}
 	}

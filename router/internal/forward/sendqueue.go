@@ -214,7 +214,7 @@ func (q *SendQueue) sendLocked(d *Delivery, path string, b *endpoint.Batch) bool
 	out := endpoint.Outgoing{Settled: settled}
 	q.setPayloadLocked(&out, d, path)
 	q.setCookieLocked(&out, d)
-	if !settled && out.Cookie == d {
+	if out.Cookie == d {
 		d.hold() // until Outcome
 	}
 	if d.stream != nil {
@@ -311,7 +311,7 @@ const maxLateTakers = 8
 // does not keep it in memory.
 func (q *SendQueue) setCookieLocked(out *endpoint.Outgoing, d *Delivery) {
 	out.Cookie = d
-	if q.Remote() {
+	if q.Remote() && !out.Settled {
 		return
 	}
 	// The outcome matters to a publisher that waits for it, to a temporary queue, and to a client with transactions.

@@ -33,8 +33,8 @@ func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wra
 	if v == nil || err != nil {
 		return 0, nil, false, err
 	}
+	const section = 8 // 0x00 0x53 0x75 0xb0, and the size
 	if streamed {
-		const section = 8 // 0x00 0x53 0x75 0xb0, and the size
 		if tail := s.Tail(); len(tail) >= section && tail[2] == byte(amqp.CodeData) && binary.BigEndian.Uint32(tail[4:]) == 0 {
 			content, wrapped = tail[section:], true
 		}
@@ -47,11 +47,13 @@ func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wra
 			content, wrapped = body.Binary()
 			break
 		}
+		// Callers check only the content, so nothing may follow it.
+		wrapped = wrapped && len(s.Tail()) == section+len(content)
 	}
 	f, _ := v.Uint64()
 	if f == FormatAMQP || f > math.MaxUint32 || !wrapped {
 		return 0, nil, false, amqp.Errorf(amqp.ErrCondInvalidField,
-			"invalid wrapped message: %s is %v, or the data section is missing", AnnotationFormat, f)
+			"invalid wrapped message: %s is %v, or the rest is not one data section", AnnotationFormat, f)
 	}
 	return uint32(f), content, true, nil
 }

@@ -58,6 +58,12 @@ func (l *Label) Append(b []byte) []byte {
 	return append(binary.AppendUvarint(b, uint64(len(l.Path))), l.Path...)
 }
 
+// Bounds in bytes, far above what a working router sends. Nothing is charged for the strings of a decoded label.
+const (
+	maxLabelAddress = 2 << 10
+	maxLabelPath    = 60 << 10
+)
+
 var errTruncatedLabel = amqp.Errorf(amqp.ErrCondDecodeError, "the label of a copy between routers is truncated")
 
 // Decode replaces l by the label at the start of payload, and returns the rest. l does not alias payload. Decode allocates only for
@@ -72,17 +78,20 @@ func (l *Label) Decode(payload []byte) (message []byte, err error) {
 	l.Presettled = flags&labelPresettled != 0
 	l.Format = binary.BigEndian.Uint32(payload[labelFormatAt:])
 	l.User = binary.BigEndian.Uint64(payload[labelUserAt:])
-	rest, err := decodeLabelString(&l.Address, payload[labelFixedSize:])
+	rest, err := decodeLabelString(&l.Address, payload[labelFixedSize:], maxLabelAddress)
 	if err != nil {
 		return nil, err
 	}
-	return decodeLabelString(&l.Path, rest)
+	return decodeLabelString(&l.Path, rest, maxLabelPath)
 }
 
-func decodeLabelString(s *string, b []byte) (rest []byte, err error) {
+func decodeLabelString(s *string, b []byte, limit uint64) (rest []byte, err error) {
 	length, n := binary.Uvarint(b)
 	if n <= 0 || length > uint64(len(b)-n) {
 		return nil, errTruncatedLabel
+	}
+	if length > limit {
+		return nil, amqp.Errorf(amqp.ErrCondDecodeError, "the address or path of a copy has %d bytes; the limit is %d", length, limit)
 	}
 	end := n + int(length)
 	if text := b[n:end]; *s != string(text) {

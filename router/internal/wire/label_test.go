@@ -3,6 +3,8 @@ package wire
 import (
 	"strings"
 	"testing"
+
+	"github.com/posthouse/posthouse/router/amqp"
 )
 
 func TestLabelDecodesToWhatWasEncoded(t *testing.T) {
@@ -22,5 +24,25 @@ func TestLabelDecodesToWhatWasEncoded(t *testing.T) {
 				t.Errorf("the first %d bytes of %+v decode without an error", size, want)
 			}
 		}
+	}
+}
+
+func TestG07OversizedLabelIsRefusedAndNotKept(t *testing.T) {
+	for _, sent := range []Label{{Address: strings.Repeat("x", maxLabelAddress+1)}, {Path: strings.Repeat("x", maxLabelPath+1)}} {
+		var got Label
+		if _, err := got.Decode(sent.Append(nil)); err == nil || got != (Label{}) {
+			t.Errorf("kept %d bytes, with the error %v", len(got.Address)+len(got.Path), err)
+		}
+	}
+}
+
+func TestG13NothingMayFollowAWrappedMessage(t *testing.T) {
+	unchecked := amqp.Message{Data: [][]byte{[]byte("unchecked")}}
+	var s amqp.Sections
+	if err := s.Scan(unchecked.Append(append(AppendWrapper(nil, 7, 1), 'x'))); err != nil {
+		t.Fatal(err)
+	}
+	if _, content, _, err := Unwrap(&s, false); err == nil {
+		t.Errorf("unwrapped %q", content)
 	}
 }

@@ -89,7 +89,7 @@ func (l *Local) EdgeConfig() endpoint.Config {
 	return cfg
 }
 
-// MaxMessageSize returns the largest message between routers, in bytes: a client's message plus the routers' annotations,
+// MaxMessageSize returns the largest message between routers, in bytes: a client's message plus a label or annotations,
 // and at least enough for any waypoint packet.
 func (l *Local) MaxMessageSize() uint64 {
 	return uint64(max(l.MaxClientMessage, 16<<20)) + 64<<10
