@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"bytes"
 	"encoding/binary"
 	"math"
 
@@ -33,8 +34,8 @@ func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wra
 	if v == nil || err != nil {
 		return 0, nil, false, err
 	}
-	const section = 8 // 0x00 0x53 0x75 0xb0, and the size
 	if streamed {
+		const section = 8 // 0x00 0x53 0x75 0xb0, and the size
 		if tail := s.Tail(); len(tail) >= section && tail[2] == byte(amqp.CodeData) && binary.BigEndian.Uint32(tail[4:]) == 0 {
 			content, wrapped = tail[section:], true
 		}
@@ -47,8 +48,8 @@ func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wra
 			content, wrapped = body.Binary()
 			break
 		}
-		// Callers check only the content, so nothing may follow it.
-		wrapped = wrapped && len(s.Tail()) == section+len(content)
+		// Callers check only the content, and then take it from the end of the message.
+		wrapped = wrapped && bytes.HasSuffix(s.Tail(), content)
 	}
 	f, _ := v.Uint64()
 	if f == FormatAMQP || f > math.MaxUint32 || !wrapped {
