@@ -5,7 +5,7 @@ import (
 	"sort"
 )
 
-// Bytes returns the size of the log's entries on disk. It does not block.
+// Bytes returns the size of the log's entries on disk, including those that are being written. It does not block.
 func (l *Log) Bytes() int64 { return l.BytesAfter(0) }
 
 // BytesAfter returns the size of the entries after index i. It does not block.
@@ -22,6 +22,11 @@ func (l *Log) bytesAfter(i uint64) (n int64) {
 	from := max(i+1, l.list.first)
 	for _, g := range l.list.segments[l.list.search(from):] {
 		n += g.bytesFrom(from)
+	}
+	for _, e := range l.unwritten {
+		if e.Index >= from {
+			n += int64(entrySize(&e))
+		}
 	}
 	return n
 }

@@ -289,11 +289,11 @@ func TestStartedAppendIsReadableBeforeItIsWritten(t *testing.T) {
 	s := openTest(t, cfg)
 	l := s.Log(7)
 	for _, entries := range [][]Entry{run(1, 2, 1), run(3, 4, 1)} {
-		onDisk := l.Bytes()
 		finish, err := l.StartAppend(entries)
 		must(t, err)
-		if l.Bytes() != onDisk {
-			t.Errorf("StartAppend has written %d bytes", l.Bytes()-onDisk)
+		size := l.Bytes()
+		if written := l.list.unsealed().bytesFrom(entries[0].Index); written != 0 {
+			t.Errorf("StartAppend has written %d bytes", written)
 		}
 		if last := entries[1].Index; l.First() != 1 || l.Last() != last {
 			t.Errorf("log %d..%d, want 1..%d", l.First(), l.Last(), last)
@@ -307,6 +307,9 @@ func TestStartedAppendIsReadableBeforeItIsWritten(t *testing.T) {
 			t.Errorf("scrub: %v", err)
 		}
 		finish()
+		if l.Bytes() != size {
+			t.Errorf("the log had %d bytes before the write, and has %d after it", size, l.Bytes())
+		}
 	}
 	must(t, l.TruncateFrom(4))
 	checkLog(t, l, run(1, 3, 1))
