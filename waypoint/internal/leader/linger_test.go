@@ -90,3 +90,22 @@ func TestLeaderWaitsEverMoreRarelyForPublishersThatDoNotReturn(t *testing.T) {
 		}
 	})
 }
+
+func TestBatchAfterAFastCommitIsNotDelayed(t *testing.T) {
+	withSlowCommits(t, nil, func(t *testing.T, ts *testShard, router *fakeClient) {
+		router.publish("news", "alice", "bob")
+		router.publish("news", "carol")
+		time.Sleep(time.Millisecond)
+		ts.raft.applyHeld(true)
+		ts.commitSlowly(1)
+	})
+}
+
+func TestBatchThatFillsWaitsNoLonger(t *testing.T) {
+	withSlowCommits(t, func(c *Config) { c.CommandBytes = 1000 }, func(t *testing.T, ts *testShard, router *fakeClient) {
+		router.publish("news", "alice", "bob")
+		ts.commitSlowly(2)
+		router.publishN("news", 1, 1000)
+		ts.commitSlowly(1)
+	})
+}

@@ -182,6 +182,9 @@ func (s *leaderState) Step() time.Duration {
 	if timing.Due(&s.nextTick, now, timing.TickInterval) {
 		s.tick()
 	}
+	if s.ingest.QueuedBytes() >= int64(s.cfg.CommandBytes) {
+		s.linger.Stop()
+	}
 	linger := s.linger.Remaining(now)
 	if !s.epoch.Proposing() && linger == 0 {
 		if s.dispatcher.evicted {

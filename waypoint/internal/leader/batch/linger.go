@@ -3,6 +3,8 @@ package batch
 import "time"
 
 const (
+	// An idle Go process sleeps for a millisecond at least. After a commit below minSlowCommit, that would cost more than it saves.
+	minSlowCommit = 2 * time.Millisecond
 	// A commit that takes longer than maxUsualCommit counts as a stall. What was queued behind it waits no further.
 	maxUsualCommit = 40 * time.Millisecond
 	// maxLingerBackoff is the most batches that go without a wait between two attempts.
@@ -32,7 +34,7 @@ type Linger struct {
 
 // Applied records that a batch, whose commit took the given time, has answered a number of publishes.
 func (l *Linger) Applied(now time.Time, took time.Duration, publishes int) {
-	if publishes == 0 || took > maxUsualCommit {
+	if publishes == 0 || took < minSlowCommit || took > maxUsualCommit {
 		return
 	}
 	if l.skip > 0 {
@@ -46,6 +48,9 @@ func (l *Linger) Applied(now time.Time, took time.Duration, publishes int) {
 
 // Arrived counts new publishes.
 func (l *Linger) Arrived(publishes int) { l.arrived += publishes }
+
+// Stop ends the wait, because the batch is full.
+func (l *Linger) Stop() { l.deadline = time.Time{} }
 
 // Remaining returns how much longer the next batch should wait. Once it has returned 0, the wait is over.
 func (l *Linger) Remaining(now time.Time) time.Duration {
