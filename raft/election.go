@@ -41,6 +41,43 @@ func (inst *instance) checkLeaderContact(learned time.Time) time.Duration {
 	return timeout
 }
 
+// maxElectionDoublings bounds the election timeout at four times the heartbeat timeout. That is enough for any disk that
+// can keep a leader, whose heartbeats wait behind the followers' syncs.
+const maxElectionDoublings = 2
+
+// electionBackoff doubles the election timeout with each term that has no leader, and resets it when one is known.
+//
+// An election takes four syncs in a row: the candidate's term and vote, and then a voter's. On slow disks, a candidate with
+// a fixed timeout would always give up before its votes arrive. Failed pre-votes start no term, so a partition does not
+// raise the timeout.
+type electionBackoff struct {
+	term      uint64 // at the last update
+	doublings int
+}
+
+// update sets the timeout of the replica's next election. The library keeps that of the current one.
+func (b *electionBackoff) update(inst *instance) {
+	before := b.doublings
+	term := inst.raft.CurrentTerm()
+	if leader, _ := inst.raft.LeaderWithID(); leader != "" {
+		b.doublings = 0
+	} else if term != b.term {
+		b.doublings = min(b.doublings+1, maxElectionDoublings)
+	}
+	b.term = term
+	if b.doublings == before {
+		return
+	}
+	g := inst.group
+	timeout := g.cfg.HeartbeatTimeout << b.doublings
+	if b.doublings == maxElectionDoublings {
+		g.logger.Info("an election had no winner; if this repeats, check the latency of the disks and the network", "timeout", timeout)
+	}
+	if err := inst.reconfigure(func(c *hraft.ReloadableConfig) { c.ElectionTimeout = timeout }); err != nil {
+		g.logger.Error("cannot change the election timeout", "error", err)
+	}
+}
+
 // Campaigns reports whether this replica still asks for pre-votes for a term.
 func (inst *instance) Campaigns(term uint64) bool {
 	return inst.group.instance() == inst && inst.raft.State() == hraft.Candidate && inst.raft.CurrentTerm() < term

@@ -32,8 +32,10 @@ func (inst *instance) watchLeadership() {
 	inst.raft.RegisterObserver(obs)
 	defer inst.raft.DeregisterObserver(obs)
 	w := leadershipWatch{inst: inst, ready: make(chan prepared, 1)}
+	backoff := electionBackoff{term: inst.raft.CurrentTerm()}
 	for {
 		w.poll()
+		backoff.update(inst)
 		wait := min(inst.checkLeaderContact(w.changedAt), tick.Until(g.cfg.heartbeatInterval()))
 		select {
 		case <-inst.ctx.Done():

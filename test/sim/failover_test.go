@@ -42,6 +42,19 @@ func TestG08SlowVotesDoNotSplitAnElection(t *testing.T) {
 	})
 }
 
+func TestG08ElectionSucceedsIfItsSyncsOutlastTheTimeout(t *testing.T) {
+	rounds(t, 20, func(t *testing.T, rng *rand.Rand) {
+		c, leader := startSettled(t, Options{Store: func(_ string, c *storage.Config) { c.WatermarkInterval = time.Hour }})
+		slowVotes := storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Sync, Delay: 450 * time.Millisecond}
+		for _, name := range c.Names() {
+			c.Node(name).FS.Inject(slowVotes)
+		}
+		sleepRandom(rng, time.Second)
+		c.Net.Partition(leader, c.Names()...)
+		c.awaitSuccessor(leader)
+	})
+}
+
 func TestG08SlowNetworkDoesNotSplitAnElection(t *testing.T) {
 	rounds(t, 20, func(t *testing.T, rng *rand.Rand) {
 		c, _ := startSettled(t, Options{})
