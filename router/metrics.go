@@ -28,7 +28,7 @@ func newClientMetrics(r prometheus.Registerer) *clientMetrics {
 	m := &clientMetrics{
 		connections:  auto.NewGauge(prometheus.GaugeOpts{Name: "connections", Help: "Open client connections."}),
 		durableLinks: auto.NewGauge(prometheus.GaugeOpts{Name: "durable_links", Help: "Client links attached to durable subscriptions."}),
-		published:    auto.NewCounter(opts{Name: "published_total", Help: "Messages published by clients of this router."}),
+		published:    auto.NewCounter(opts{Name: "published_total", Help: "Messages published by this router's clients and edges."}),
 		durable:      auto.NewCounter(opts{Name: "delivered_durable_total", Help: "Messages delivered to durable subscribers."}),
 		overdue: auto.NewCounter(opts{Name: "overdue_total",
 			Help: "Deliveries revoked from durable subscribers after the ack-timeout."}),

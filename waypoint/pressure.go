@@ -20,8 +20,8 @@ func (s *shardReplica) pressure() rpc.Pressure {
 }
 
 // diskPressure returns the pressure that the disks of a group's members put on its leader. Publishers are throttled or
-// rejected only if no quorum of live voters has more space, or the leader's own disk is full. Any other replica that is
-// short of space causes a warning, and falls behind if it must (G8).
+// rejected only if no quorum of live voters has more space. A leader whose own disk is full throttles them until it has handed
+// over. Any other replica that is short of space causes a warning, and falls behind if it must (G8).
 func diskPressure(reports []raft.Report) rpc.Pressure {
 	level, voters := rpc.LevelOK, 0
 	live := make([]rpc.Level, 0, 8) // of the voters
@@ -41,7 +41,7 @@ func diskPressure(reports []raft.Report) rpc.Pressure {
 		if l == rpc.LevelFull {
 			full = append(full, r.Node)
 			if r.Self {
-				level = l
+				level = rpc.LevelLow
 			}
 		}
 	}

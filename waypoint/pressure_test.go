@@ -26,7 +26,9 @@ func TestG08DiskPressureFollowsTheQuorum(t *testing.T) {
 		"low ok ok":         "warn",
 		"ok low full":       "low",
 		"ok full full":      "full b, c",
-		"full ok ok":        "full a",
+		"full ok ok":        "low", // until a has handed over
+		"full ok full":      "full a, c",
+		"full":              "full a",
 		"ok down full":      "full c",
 		"ok full non-voter": "full b",
 	} {
