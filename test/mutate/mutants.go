@@ -241,9 +241,15 @@ var mutants = []mutant{
 		assertion: `no leader for`,
 	},
 	{
+		name: "election-timeout-stays-fixed", guarantee: "G8",
+		edits: []edit{{"raft/election.go", `HeartbeatTimeout << b.doublings`, `HeartbeatTimeout`}},
+		pkg:   "./test/sim", test: "TestG08ElectionSucceedsIfItsSyncsOutlastTheTimeout",
+		assertion: `not within a minute: another leader`,
+	},
+	{
 		name: "election-does-not-wait-for-a-rival", guarantee: "G8",
-		edits: []edit{{"raft/internal/transport/prevote.go", `if r == nil || `, `if true || `}},
-		pkg:   "./test/sim", test: "TestG08SlowVotesDoNotSplitAnElection",
+		edits: []edit{{"raft/internal/transport/prevote.go", `t.cfg.HeartbeatTimeout/2 - time.Since(r.granted)`, `0`}},
+		pkg:   "./test/sim", test: "TestG08SlowNetworkDoesNotSplitAnElection",
 		assertion: `the election took \d+ terms`,
 	},
 	{
