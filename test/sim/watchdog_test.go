@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -295,8 +296,12 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 			t.Fatalf("%d messages were accepted and %d delivered, want 3 and 0", n, got)
 		}
 
-		for _, name := range c.Names() { // a leader would hand over if its disk were the only full one
+		// A leader hands over if it takes its disk for the only full one. So all nodes notice just after a check of the
+		// balancer, and have told each other by the next.
+		time.Sleep(tick.Until(time.Second) + 10*time.Millisecond)
+		for _, name := range c.Names() {
 			c.Node(name).FS.SetFree(512 << 10)
+			c.Node(name).Store().PollSpace()
 		}
 		c.Await("the disks are full", func() bool { return w.ClientStatus().Shards[0].Pressure.Level.String() == "full" })
 		remove := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: full.ID}, Now: true}
