@@ -156,7 +156,9 @@ func (rd *reader) processFrames() bool {
 		if n > 0 {
 			rd.lastFrame = time.Now() // after the Handler calls, during which the peer's frames wait unread
 		}
-		if done || !full || rd.lastFrame.Sub(flushed) >= maxBatchDelay {
+		moreFrames := full && !done
+		overdue := rd.lastFrame.Sub(flushed) >= maxBatchDelay
+		if !moreFrames || overdue {
 			c.batch.Flush()
 			flushed = rd.lastFrame
 		}

@@ -23,6 +23,7 @@ const (
 func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	c := s.session.conn
 	if o.Tap != nil || o.State != nil || c.frugalWriter {
+		// The size of a stream or a state is not known here, and a frugal writer has no memory for the buffer.
 		return false
 	}
 	settled := s.presettleLocked(o.Settled)

@@ -78,7 +78,7 @@ func (o *openDeliveries) find(ref endpoint.DeliveryRef) *Delivery {
 	defer o.mu.Unlock()
 	d := o.all[ref]
 	if d != nil {
-		d.hold()
+		d.pin() // another goroutine may finish it while the caller uses it
 	}
 	return d
 }

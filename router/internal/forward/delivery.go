@@ -38,7 +38,7 @@ type Delivery struct {
 	pacing  pacing
 	copies  sentCopies
 
-	holders holders // reuse.go
+	pins pins // reuse.go
 
 	// These belong to the places where a delivery waits or is indexed, and are guarded by their locks.
 	blockedAt time.Time   // when it began to wait for admission; Publisher.mu
@@ -81,7 +81,7 @@ func newFinishedDelivery() *Delivery {
 
 // Retain adds a reference to the bytes. The caller must already hold one.
 func (d *Delivery) Retain() {
-	d.hold()
+	d.pin()
 	d.mu.Lock()
 	d.refs.count++
 	d.mu.Unlock()
@@ -89,7 +89,7 @@ func (d *Delivery) Retain() {
 
 // retainBuffered is Retain for a copy that waits in a buffer. The first such copy charges bufferedOverhead to budget.
 func (d *Delivery) retainBuffered(budget *endpoint.Budget) {
-	d.hold()
+	d.pin()
 	d.mu.Lock()
 	d.refs.count++
 	d.refs.chargeBuffered(budget)
@@ -109,7 +109,7 @@ func (d *Delivery) Release() {
 	var freed *endpoint.Message
 	if d.refs.release() {
 		freed = d.content.Clear()
-		d.routing.address = "" // nothing pays for it any more
+		d.routing.address = "" // the string is not charged, so it must not outlive the content
 		d.dropSourceLocked()
 	} else if d.stream != nil {
 		d.resumePublisherLocked()

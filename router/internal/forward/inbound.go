@@ -101,7 +101,7 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	in.fwd.streaming.end(d)
 	d.countLost(in.fwd, dropNoPath, transit.unreachable, b)
 	d.Distributed(b)
-	d.holders.passedThrough = true
+	d.pins.passedThrough = true
 }
 
 var noTargets = &Targets{}
@@ -208,7 +208,7 @@ func (d *Delivery) parseInbound(label *wire.Label) error {
 	d.routing.admitted(label.ToQueue)
 	d.envelope.remoteUser = userID(label.User)
 	if label.OnEnqueue {
-		// Such a copy is settled for pacing, so only the label tells how it was published.
+		// Pacing decides the settled flag of such a copy, so only the label tells how the publisher sent it.
 		d.routing.onEnqueue = true
 		d.envelope.presettled = label.Presettled
 	}

@@ -265,7 +265,7 @@ func (d *Delivery) distribute(f *Forwarder, a *Address, b *endpoint.Batch) {
 	x := d.multicast(f, a, b)
 	f.streaming.end(d)
 	if x != nil {
-		d.hold()
+		d.pin() // the balancer may keep it
 		x.Offer(d, b)
 	} else {
 		d.Distributed(b)

@@ -75,8 +75,8 @@ func (o *outcome) merge(v outcomeKind, err *amqp.Error) {
 
 // kind returns the outcome to report now.
 func (o *outcome) kind() outcomeKind {
-	copiesOnTheirWay := o.routed && !o.decided && o.pending > 0
-	if o.best == noReceiver && copiesOnTheirWay {
+	copiesInFlight := o.routed && !o.decided && o.pending > 0
+	if o.best == noReceiver && copiesInFlight {
 		// The sender does not wait for their results. The message has receivers, and must not count as unrouted.
 		return accepted
 	}

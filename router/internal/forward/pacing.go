@@ -101,8 +101,8 @@ func (d *Delivery) markTakenAt(taker *SendQueue, b *endpoint.Batch) {
 	copies := d.copies.list
 	d.copies.list = nil
 	d.advance(b)
-	if len(copies) == 1 && copies[0].queue == taker {
-		return // the usual case needs no further locks
+	if allSettled := len(copies) == 1 && copies[0].queue == taker; allSettled {
+		return // this is the usual case, and forget would take two locks for nothing
 	}
 	// Settling the copies at other routers ends their pacing there. A forgotten copy gets no Outcome, so its part ends
 	// here.

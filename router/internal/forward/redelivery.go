@@ -111,7 +111,7 @@ func (r *redelivery) flush(b *endpoint.Batch) bool {
 	for r != nil && len(r.returned) > 0 {
 		c := r.returned[0]
 		d := newFinishedDelivery() // only a cookie, by which settled finds c
-		d.hold()                   // until Outcome
+		d.pin()                    // until Outcome
 		out := endpoint.Outgoing{Message: c.msg, Format: c.format, Cookie: d}
 		out.Prefix, out.Tail = c.redelivered()
 		if limit := r.queue.Link.MaxMessageSize(); limit != 0 && uint64(len(out.Prefix)+len(out.Tail)) > limit {

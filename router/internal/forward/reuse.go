@@ -10,32 +10,32 @@ import (
 // A Delivery is several times larger than a small message, so allocating one for each would be most of a busy router's garbage.
 // It is therefore reused, but only if its message has passed through without waiting anywhere:
 //
-//   - The goroutine that has read the message is its first holder. It lets go only if it has made the copies itself, and the store
-//     has no part in the message.
-//   - Each unsettled copy is a holder until its final outcome.
-//   - Whatever else keeps the delivery is a holder that never lets go: a second reference to the content, a balancer, a
-//     transaction, or a lookup in openDeliveries.
+//   - A new delivery is pinned by the goroutine that has read the message. That goroutine unpins it only if it has made the
+//     copies itself, and the message is not stored.
+//   - Each unsettled copy pins the delivery until its final outcome.
+//   - Any other use pins it permanently: a second reference to the content, a balancer, a transaction, or a lookup in
+//     openDeliveries.
 //
-// A holder that does not let go only leaves the delivery to the garbage collector. So no error path has to count.
+// A delivery that stays pinned is left to the garbage collector, so error paths need not unpin it.
 
 var unusedDeliveries = sync.Pool{New: func() any { return new(Delivery) }}
 
-// holders counts those who may still use a Delivery. The zero value has one holder, its creator.
-type holders struct {
-	others atomic.Int32
+// pins counts the users of a Delivery. The zero value has one pin, which belongs to the creator.
+type pins struct {
+	others atomic.Int32 // the number of pins minus 1
 	// passedThrough is set if the reader has made the copies itself. Only the reader uses it.
 	passedThrough bool
 }
 
-// hold keeps d from being reused until a matching letGo, if there is one. d must have a holder.
-func (d *Delivery) hold() { d.holders.others.Add(1) }
+// pin keeps d from being reused until a matching unpin, if there is one. d must be pinned already.
+func (d *Delivery) pin() { d.pins.others.Add(1) }
 
-// letGo ends the caller's use of d.
-func (d *Delivery) letGo() {
-	if d.holders.others.Add(-1) >= 0 {
+// unpin ends the caller's use of d.
+func (d *Delivery) unpin() {
+	if d.pins.others.Add(-1) >= 0 {
 		return
 	}
-	// No lock is needed, because the last holder is alone. While a delivery is indexed, its link's reader could still find it.
+	// No lock is needed after the last pin. While a delivery is indexed, its link's reader could still find it.
 	finished := d.refs.count == 0 && d.outcome.pending == 0 && d.outcome.reported
 	indexed := !d.source.settled && !d.unindexed
 	if finished && !indexed {
@@ -47,8 +47,9 @@ func (d *Delivery) letGo() {
 // endRead ends the reader's use of d, and indexes d for as long as its sender may settle it.
 func (d *Delivery) endRead(open *openDeliveries) {
 	open.add(d)
-	// Streams and flush markers are registered in places that do not count as holders.
-	if d.holders.passedThrough && d.stream == nil && !d.envelope.marker {
-		d.letGo()
+	// Streams and flush markers are registered in places that do not pin them.
+	registered := d.stream != nil || d.envelope.marker
+	if d.pins.passedThrough && !registered {
+		d.unpin()
 	}
 }

@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-func TestDeliveryIsReusedOnlyAfterItsLastHolder(t *testing.T) {
+func TestDeliveryIsReusedOnlyAfterItsLastUnpin(t *testing.T) {
 	var open openDeliveries
 	for _, test := range []struct {
 		name       string
@@ -14,15 +14,15 @@ func TestDeliveryIsReusedOnlyAfterItsLastHolder(t *testing.T) {
 		wantReused bool
 	}{
 		{"it passes through", func(*Delivery) {}, true},
-		{"a copy has its outcome", func(d *Delivery) { d.hold(); d.letGo() }, true},
-		{"a copy is unsettled", (*Delivery).hold, false},
+		{"a copy has its outcome", func(d *Delivery) { d.pin(); d.unpin() }, true},
+		{"a copy is unsettled", (*Delivery).pin, false},
 		{"a copy has waited", func(d *Delivery) { d.retainBuffered(nil); d.Release() }, false},
 		{"a path switch has held it", func(d *Delivery) { d.Retain(); d.Release() }, false},
 		{"its sender has settled it", func(d *Delivery) { open.add(d); open.find(d.source.ref) }, false},
-		{"it is stored", func(d *Delivery) { d.holders.passedThrough = false }, false},
+		{"it is stored", func(d *Delivery) { d.pins.passedThrough = false }, false},
 	} {
 		d := newDelivery(noOrigin{}, &endpoint.Delivery{Message: endpoint.NewMessage(nil, nil)}, 0)
-		d.holders.passedThrough = true
+		d.pins.passedThrough = true
 		test.meanwhile(d)
 		d.Distributed(nil)
 		open.remove(d)

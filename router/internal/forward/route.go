@@ -123,7 +123,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	p.mu.Unlock()
 	r.send(d, admission, b)
-	d.holders.passedThrough = admission.Kind == store.Direct
+	d.pins.passedThrough = admission.Kind == store.Direct
 }
 
 // noRoomToWaitLocked reports whether a message that would have to wait is rejected instead.

@@ -215,7 +215,7 @@ func (q *SendQueue) sendLocked(d *Delivery, path string, b *endpoint.Batch) bool
 	q.setPayloadLocked(&out, d, path)
 	q.setCookieLocked(&out, d)
 	if out.Cookie == d {
-		d.hold() // until Outcome
+		d.pin() // until Outcome
 	}
 	if d.stream != nil {
 		if out.Tap = d.tap(out.Tail); out.Tap == nil {
@@ -276,8 +276,8 @@ func (q *SendQueue) sendLocked(d *Delivery, path string, b *endpoint.Batch) bool
 	return true
 }
 
-// maxKeptPrefix is the largest SendQueue.prefix in bytes. Nothing is charged for it.
-const maxKeptPrefix = 1024
+// maxCachedPrefix is the largest SendQueue.prefix in bytes. Nothing is charged for it.
+const maxCachedPrefix = 1024
 
 // setPayloadLocked gives a copy the bytes of d, in the form for this receiver. They are valid until the next call.
 func (q *SendQueue) setPayloadLocked(out *endpoint.Outgoing, d *Delivery, path string) {
@@ -287,7 +287,7 @@ func (q *SendQueue) setPayloadLocked(out *endpoint.Outgoing, d *Delivery, path s
 	case q.Remote():
 		head, tail := d.content.ForClient()
 		prefix := append(d.appendLabel(q.prefix[:0], path), head...)
-		if cap(prefix) <= maxKeptPrefix {
+		if cap(prefix) <= maxCachedPrefix {
 			q.prefix = prefix
 		}
 		out.Format = wire.FormatLabeled
@@ -494,7 +494,7 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		return
 	}
 	if d != forgottenDelivery {
-		defer d.letGo()
+		defer d.unpin()
 	}
 	// Another router settles without a state if none of its consumers took the copy. A lost copy is untaken only if it
 	// was never written, because otherwise a consumer may have it.
@@ -562,7 +562,7 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 
 // Retire applies the outcome that a transaction has kept for the copy with the given cookie.
 func (q *SendQueue) Retire(cookie any, outcome amqp.DeliveryState) {
-	cookie.(*Delivery).hold() // the transaction may go on using the cookie as a key
+	cookie.(*Delivery).pin() // the transaction may go on using the cookie as a key
 	q.Outcome(&endpoint.Outcome{Cookie: cookie, State: outcome, Final: true, Sent: true}, nil)
 }
 

@@ -34,7 +34,8 @@ type Linger struct {
 
 // Applied records that a batch, whose commit took the given time, has answered a number of publishes.
 func (l *Linger) Applied(now time.Time, took time.Duration, publishes int) {
-	if publishes == 0 || took < minSlowCommit || took > maxUsualCommit {
+	worthWaiting := took >= minSlowCommit && took <= maxUsualCommit
+	if publishes == 0 || !worthWaiting {
 		return
 	}
 	if l.skip > 0 {
