@@ -33,6 +33,11 @@ type Config struct {
 	// member of an existing cluster has called. Afterwards the Roster decides who is a member, and Peers
 	// only gives addresses (see Node.Roster) and further nodes to ask for a newer Roster.
 	Peers []Peer
+	// Replicas is the number of members that store each group other than group 0: 3, 5, or 0 for all members. It applies
+	// to a new or restored cluster, and must be the same on all founders. Afterwards RosterChange.Replicas changes it.
+	Replicas int
+	// Zone names the nodes that may fail together with this one, or is "". The replicas of a group go to distinct zones.
+	Zone string
 
 	// Listener accepts connections from other nodes. It may be a TLS listener. Node.Close closes it.
 	Listener net.Listener
