@@ -72,6 +72,7 @@ type Report struct {
 	// For this node's own replica, only Group.Survey sets these.
 	CaughtUp bool   // see Group.CaughtUp
 	Problem  string // see Status.Problem
+	Size     int64  // disk space of the replica in bytes, or 0 if it is unknown
 }
 
 // Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none.
@@ -84,7 +85,7 @@ func (r Report) canTakeOver() bool { return !r.Self && r.Voter && r.Live && !r.D
 type Status struct {
 	Leadership
 	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (not voting until
-	// it is reseeded), "removed", "failed" or "closed".
+	// it is reseeded), "dormant" (see Group.Dormant), "removed", "failed" or "closed".
 	State         string
 	Replica       string
 	LastIndex     uint64

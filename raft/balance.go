@@ -9,12 +9,14 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/placement"
 	"github.com/posthouse/posthouse/raft/internal/stall"
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The balancer spreads leaders over the nodes. Each group prefers the voter at index (group ID mod voters), in name
-// order. The groups of an unavailable voter go to the nodes that lead the fewest, so the counts differ by at most one.
+// The balancer spreads leaders over the nodes. Each group has a home: its node in Roster.Leaders, or else
+// placement.DefaultLeader. The groups of an unavailable home go to the voters that lead the fewest. So if all groups have
+// the same voters, the counts differ by at most one.
 //
 // Only the leader acts, and only after the preferred replica has been live, caught up and below its disk limit for
 // BalanceStable. A stalled or stranded leader (see package stall) hands over without that wait, and such a node is
@@ -27,13 +29,12 @@ const rebalanceChecks = 10
 
 // preferredLeader returns the eligible voter that should lead a group, or false if there is none. groups holds the
 // sorted IDs of all groups. It sorts voters.
-func preferredLeader(group uint32, groups []uint32, voters []string, eligible map[string]bool) (string, bool) {
+func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, eligible map[string]bool) (string, bool) {
 	slices.Sort(voters)
-	others := slices.DeleteFunc(slices.Clone(voters), func(v string) bool { return !eligible[v] })
-	if len(others) == 0 {
+	if !slices.ContainsFunc(voters, func(v string) bool { return eligible[v] }) {
 		return "", false
 	}
-	home := func(id uint32) string { return voters[id%uint32(len(voters))] }
+	home := func(id uint32) string { return cmp.Or(r.Leaders[id], placement.DefaultLeader(id, voters)) }
 	if eligible[home(group)] {
 		return home(group), true
 	}
@@ -43,30 +44,45 @@ func preferredLeader(group uint32, groups []uint32, voters []string, eligible ma
 	for _, id := range groups {
 		leads[home(id)]++
 	}
-	idlest := func() string {
-		return slices.MinFunc(others, func(a, b string) int { return cmp.Compare(leads[a], leads[b]) })
+	// This leader knows only about its own voters, and assumes that the other nodes are available.
+	isUnavailable := func(node string) bool { return slices.Contains(voters, node) && !eligible[node] }
+	idlest := func(nodes []string) string {
+		nodes = slices.DeleteFunc(slices.Clone(nodes), isUnavailable)
+		return slices.MinFunc(nodes, func(a, b string) int { return cmp.Compare(leads[a], leads[b]) })
 	}
 	for _, id := range groups {
-		if id < group && !eligible[home(id)] {
-			leads[idlest()]++
+		nodes := voters
+		if membership.Placed(r, id) {
+			nodes = r.Placement[id]
+		}
+		canMove := slices.ContainsFunc(nodes, func(node string) bool { return !isUnavailable(node) })
+		if id < group && isUnavailable(home(id)) && canMove {
+			leads[idlest(nodes)]++
 		}
 	}
-	return idlest(), true
+	return idlest(voters), true
 }
 
-// preferUndrained returns the nodes that are neither drained nor leaving, or all of them if there is no such node.
-func preferUndrained(r Roster, nodes []string) []string {
-	if !slices.ContainsFunc(nodes, func(node string) bool { return membership.ShouldLead(r, node) }) {
+// preferUndrained returns the nodes that should lead the group (see membership.ShouldLead), or all of them if there is
+// no such node.
+func (g *Group) preferUndrained(nodes []string) []string {
+	r := g.node.roster.current()
+	preferred := slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !membership.ShouldLead(r, g.id, node) })
+	if len(preferred) == 0 {
 		return nodes
 	}
-	return slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !membership.ShouldLead(r, node) })
+	return preferred
 }
 
 // PreferredLeader returns the node that the balancer moves the leadership to, or "" if no voter is eligible. It ignores
 // stalls and their penalties. It does not block.
 func (g *Group) PreferredLeader() string {
 	var voters, fit []string
-	for _, r := range g.Reports() {
+	reports := g.Reports()
+	if g.Dormant() {
+		reports = g.Survey()
+	}
+	for _, r := range reports {
 		if !r.Voter {
 			continue
 		}
@@ -76,10 +92,10 @@ func (g *Group) PreferredLeader() string {
 		}
 	}
 	eligible := map[string]bool{}
-	for _, node := range preferUndrained(g.node.roster.current(), fit) {
+	for _, node := range g.preferUndrained(fit) {
 		eligible[node] = true
 	}
-	node, _ := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
+	node, _ := preferredLeader(g.node.roster.current(), g.id, g.node.groupIDs(), voters, eligible)
 	return node
 }
 
@@ -120,23 +136,26 @@ func (b *balancer) check() {
 		return
 	}
 	eligible := map[string]bool{}
-	for _, node := range preferUndrained(roster, slices.Collect(maps.Keys(b.since))) {
+	for _, node := range g.preferUndrained(slices.Collect(maps.Keys(b.since))) {
 		eligible[node] = true // including nodes that are not stable yet, to avoid a detour through a third node
 	}
 	stable := g.cfg.BalanceStable
 	// survey leaves this leader out of since if it is stranded, or if its disk is full and another voter is fit.
 	_, serves := b.since[self]
+	if home := roster.Leaders[g.id]; eligible[self] && home != "" && !slices.Contains(voters, home) {
+		return // the group's home has yet to get its replica, so any transfer would be a detour
+	}
 	if !eligible[self] || b.urgent > 0 {
 		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
 		stable = 0
-	} else if g.lastHandover().Within(stall.HandoverInterval) || !membership.ShouldLead(roster, self) {
+	} else if g.lastHandover().Within(stall.HandoverInterval) || !membership.ShouldLead(roster, g.id, self) {
 		// Leave a group alone after a handover. And a drained node is eligible only if all candidates are drained, so
 		// there is no point in moving.
 		return
 	} else if g.sender.Sending() {
 		return // the next leader would have to send the snapshot from the beginning
 	}
-	to, ok := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
+	to, ok := preferredLeader(roster, g.id, g.node.groupIDs(), voters, eligible)
 	if !ok || to == self || time.Since(b.since[to]) < stable || time.Since(b.tried) < stable {
 		return
 	}

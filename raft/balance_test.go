@@ -19,7 +19,7 @@ func TestPreferredLeader(t *testing.T) {
 				}
 			}
 			for _, id := range groups {
-				got, ok := preferredLeader(id, groups, []string{"c", "e", "a", "d", "b"}, eligible)
+				got, ok := preferredLeader(Roster{}, id, groups, []string{"c", "e", "a", "d", "b"}, eligible)
 				if home := voters[id%5]; ok != (set != 0) || ok != eligible[got] || (eligible[home] && got != home) {
 					t.Fatalf("group %d of %d with %v: got %q, %v", id, len(groups), eligible, got, ok)
 				}

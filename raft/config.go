@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -145,6 +146,7 @@ func (c Config) Validate() error {
 	check(c.Store == nil, "Store is required")
 	check(c.Listener == nil && len(c.Peers) > 0, "Listener is required")
 	check(c.Fatal == nil, "Fatal is required")
+	check(!membership.ValidReplicas(c.Replicas), "Replicas is %d; use 0, 3 or 5", c.Replicas)
 	seen := map[string]bool{}
 	for _, p := range c.Peers {
 		check(!identity.ValidName(p.Name), "Peers: invalid node name %q; use letters, digits, '-', '_' and '.'", p.Name)

@@ -220,8 +220,9 @@ func (n *Node) status() *membership.NodeStatus {
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
 		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(),
 		Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
-		Excluded: n.excluded.Err() != nil,
+		Excluded: n.excluded.Err() != nil, Zone: n.cfg.Zone, Replicas: n.cfg.Replicas,
 	}
+	s.LowSpace, _ = n.cfg.Store.WarnRange()
 	for _, g := range n.allGroups() {
 		s.Groups = append(s.Groups, g.report())
 		s.Serving = s.Serving || g.Leadership().LeaderNode != ""
@@ -322,13 +323,15 @@ func (n *Node) stopRolledBack() {
 	}
 }
 
-// peerReplicas yields the status of each live peer that has this group open, and the status of its replica.
+// peerReplicas yields the status of each live peer that has a replica of this group, and the status of that replica.
 func (g *Group) peerReplicas() iter.Seq2[*membership.NodeStatus, *membership.GroupStatus] {
 	return func(yield func(*membership.NodeStatus, *membership.GroupStatus) bool) {
 		formation := g.node.record().Membership.Formation
 		for _, p := range g.node.peers.Live() {
-			if gs := p.Last.Group(g.id); gs != nil && (formation == "" || p.Last.Membership.Formation == formation) &&
-				!yield(p.Last, gs) {
+			gs := p.Last.Group(g.id)
+			hasReplica := gs != nil && !gs.Dormant
+			sharesFormation := formation == "" || p.Last.Membership.Formation == formation
+			if hasReplica && sharesFormation && !yield(p.Last, gs) {
 				return
 			}
 		}

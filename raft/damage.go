@@ -91,6 +91,14 @@ func (g *Group) canReseed() bool {
 // reseed discards the log and a state that depends on it, gives the replica a new ID, and logs the event. An error fails
 // the group. No instance may be open.
 func (g *Group) reseed(event string) {
+	if g.startGeneration(g.log.Reseed) {
+		g.logger.Warn(event+"; the replica rejoins as a new member", "replica", g.Replica())
+	}
+}
+
+// startGeneration calls discard, which is Reseed or Discard of the log, and gives the replica a new ID. After an error it
+// fails the group and returns false. No instance may be open.
+func (g *Group) startGeneration(discard func() error) bool {
 	g.caughtUp.Store(false)
 	g.sender.Close() // transfers left from when this replica led
 	g.receiver.DropStaged()
@@ -99,14 +107,14 @@ func (g *Group) reseed(event string) {
 	applied := g.state.Applied()
 	err := g.node.updateRecord(func(r *journal.Record) { r.Reseeded[g.id] = applied })
 	if err == nil {
-		err = g.log.Reseed()
+		err = discard()
 	}
 	if err == nil && g.state.Applied() != applied {
-		err = g.fsm.load() // the state pointed into the log, and was discarded with it
+		err = g.fsm.load() // the state was discarded with the log
 	}
 	if err != nil {
 		g.fail(fmt.Errorf("discard the log: %w", err))
-		return
+		return false
 	}
 	g.snapshots.SetLast(0, 0) // open reads the record again if the state was kept
 	id := identity.ServerID(g.node.self, g.log.Generation())
@@ -114,7 +122,7 @@ func (g *Group) reseed(event string) {
 	g.replica = id
 	g.damaged = nil
 	g.mu.Unlock()
-	g.logger.Warn(event+"; the replica rejoins as a new member", "replica", id)
+	return true
 }
 
 // isDamaged reports whether this replica was damaged when it was opened, and has not been reseeded since.

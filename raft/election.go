@@ -89,7 +89,7 @@ func (inst *instance) Place(id string) int {
 	voters := slices.DeleteFunc(g.Members(), func(m Member) bool { return !m.Voter })
 	index := slices.IndexFunc(voters, func(m Member) bool { return m.Replica == id })
 	// A witness or a drained node would only have to hand over again.
-	isUnfit := id == inst.id && (g.isDamaged() || !membership.ShouldLead(g.node.roster.current(), g.node.Name()))
+	isUnfit := id == inst.id && (g.isDamaged() || !membership.ShouldLead(g.node.roster.current(), g.id, g.node.Name()))
 	if index < 0 || isUnfit {
 		return len(voters)
 	}

@@ -215,6 +215,13 @@ func (f *fsm) setConfig(c configuration) {
 	trySend(f.group.node.wake, struct{}{})
 }
 
+// forgetConfig drops the configuration of a replica that is being discarded.
+func (f *fsm) forgetConfig() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.config = configuration{}
+}
+
 // current returns the applied index, the position and the latest committed configuration.
 func (f *fsm) current() (applied uint64, pos position, c configuration) {
 	f.mu.Lock()

@@ -47,6 +47,7 @@ type Group struct {
 	sender    *snapshot.Sender
 	receiver  *snapshot.Receiver
 	space     *spaceGuard
+	dormancy  *dormancy
 	cuts      *cutPoints
 	ctx       context.Context
 	cancel    context.CancelFunc
@@ -106,6 +107,7 @@ func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.clock = &groupClock{group: g}
 	g.sender = snapshot.NewSender(g.snapshotConfig(), snapshotHost{g})
 	g.receiver = snapshot.NewReceiver(g.ctx, g.snapshotConfig(), snapshotHost{g})
+	g.dormancy = &dormancy{group: g}
 	g.space = &spaceGuard{group: g}
 	g.cuts = &cutPoints{group: g}
 	return g, nil
@@ -128,6 +130,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	if err := g.fsm.load(); err != nil {
 		return nil, err
 	}
+	g.dormancy.update(n.roster.current())
 	return g, nil
 }
 
@@ -162,9 +165,13 @@ func (g *Group) run() {
 	g.runInstances(g.ctx)
 }
 
-// runInstances keeps a Raft instance open until ctx ends or the replica fails.
+// runInstances keeps a Raft instance open, unless the replica is dormant, until ctx ends or the replica fails.
 func (g *Group) runInstances(ctx context.Context) {
-	for ctx.Err() == nil && g.Err() == nil {
+	for {
+		g.dormancy.wait(ctx)
+		if ctx.Err() != nil || g.Err() != nil {
+			return
+		}
 		inst, err := g.open()
 		if err != nil {
 			g.fail(err)
@@ -177,6 +184,7 @@ func (g *Group) runInstances(ctx context.Context) {
 		}
 		inst.close()
 		g.space.discardIfRequested()
+		g.dormancy.discardIfRequested()
 	}
 }
 
@@ -308,156 +316,6 @@ func (g *Group) Replica() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.replica
-}
-
-// Status returns the state of this replica. It does not block.
-func (g *Group) Status() Status {
-	g.mu.Lock()
-	s := Status{Leadership: g.leadership, Replica: g.replica, Suspended: g.suspended.Load(), State: "waiting"}
-	inst, err, damage := g.inst, g.err, g.damaged
-	g.mu.Unlock()
-	if problem := cmp.Or(err, damage); problem != nil {
-		s.Damaged = damage != nil
-		s.Problem = problem.Error()
-	}
-	s.Applied, _, _ = g.fsm.current()
-	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()
-	s.Proposals, s.ProposalBytes = g.proposer.load()
-	s.SnapshotIndex = g.snapshots.Last().Index
-	s.Installed = g.counts.transfers.Installed.Load()
-	// If no case applies, the state stays "waiting": Raft has not started yet, or is being reopened.
-	switch {
-	case errors.Is(err, ErrRemoved):
-		s.State = "removed"
-	case errors.Is(err, ErrClosed):
-		s.State = "closed"
-	case err != nil:
-		s.State = "failed"
-	case inst == nil && damage != nil:
-		s.State = "damaged"
-	case inst != nil:
-		switch inst.raft.State() {
-		case hraft.Leader:
-			s.State = "leader"
-		case hraft.Candidate:
-			s.State = "candidate"
-		default:
-			s.State = "follower"
-		}
-		s.Term, s.CommitIndex = inst.raft.CurrentTerm(), inst.raft.CommitIndex()
-		s.LastIndex = max(s.LastIndex, inst.raft.LastIndex())
-	}
-	return s
-}
-
-// report returns the status that this replica sends to other nodes.
-func (g *Group) report() membership.GroupStatus {
-	s := g.Status()
-	r := membership.GroupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
-		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.CaughtUp()}
-	if g.instance() != nil {
-		for _, m := range g.Members() {
-			if m.Voter {
-				r.Voters = append(r.Voters, m.Replica)
-			}
-		}
-	}
-	_, _, c := g.fsm.current()
-	r.Config = c.index
-	for _, m := range c.servers {
-		r.Members = append(r.Members, string(m.ID))
-		if m.Suffrage != hraft.Voter {
-			r.Nonvoters = append(r.Nonvoters, string(m.ID))
-		}
-	}
-	r.Size = g.space.reportedSize.Load()
-	r.Transfer.Received, r.Transfer.Size = g.receiver.Progress()
-	r.MemberAt = g.memberAt()
-	r.Opened = g.opened
-	r.Handover = g.lastHandover()
-	r.Elapsed = g.clock.elapsed.report()
-	return r
-}
-
-// Reports returns the latest report of each member, including this replica. It does not block.
-func (g *Group) Reports() []Report { return g.reportsOf(g.Members()) }
-
-// Survey is Reports for operators, sorted by node. It adds the live replicas that are not members, as non-voters. If
-// this replica is not a running voter, it takes the voters from the peer with the longest log. It does not block.
-func (g *Group) Survey() []Report {
-	own := g.report()
-	members, replicas := g.Members(), []string{own.Replica}
-	var last uint64
-	for _, gs := range g.peerReplicas() {
-		replicas = append(replicas, gs.Replica)
-		if !slices.Contains(own.Voters, own.Replica) && len(gs.Voters) > 0 && gs.Last > last {
-			members, last = nil, gs.Last
-			for _, id := range gs.Voters {
-				members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Voter: true, Self: id == own.Replica})
-			}
-		}
-	}
-	for _, id := range replicas {
-		if !slices.ContainsFunc(members, func(m Member) bool { return m.Replica == id }) {
-			members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Self: id == own.Replica})
-		}
-	}
-	slices.SortStableFunc(members, func(a, b Member) int { return cmp.Compare(a.Node, b.Node) })
-	reports := g.reportsOf(members)
-	for i, r := range reports {
-		if r.Self {
-			reports[i].CaughtUp = own.CaughtUp
-			reports[i].Problem = own.Problem
-			reports[i].Transfer = own.Transfer
-		}
-	}
-	return reports
-}
-
-func (g *Group) reportsOf(members []Member) []Report {
-	rs := make([]Report, 0, len(members))
-	for _, m := range members {
-		r := Report{Member: m}
-		if m.Self {
-			sp := g.node.space()
-			r.Live = true
-			r.DiskFree = sp.Free
-			r.DiskLevel = sp.Level
-			r.DiskTotal = sp.Total
-			r.Applied, _, _ = g.fsm.current()
-			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
-			r.FeatureLevel = g.cfg.Store.FeatureLevel()
-			r.MaxFeatureLevel = g.cfg.MaxFeatureLevel
-		} else {
-			g.node.fillReport(g.id, &r)
-		}
-		rs = append(rs, r)
-	}
-	return rs
-}
-
-// fillReport fills in r from the latest status of the member's node.
-func (n *Node) fillReport(group uint32, r *Report) {
-	p := n.peers.Get(r.Node)
-	if p.Last == nil {
-		return
-	}
-	gs := p.Last.Group(group)
-	if gs == nil || gs.Replica != r.Replica {
-		return
-	}
-	r.Live = p.Live
-	r.DiskFree = p.Last.Free
-	r.DiskLevel = p.Last.Level
-	r.DiskTotal = p.Last.Total
-	r.Applied = gs.Applied
-	r.LastIndex = gs.Last
-	r.Transfer = gs.Transfer
-	r.CaughtUp = gs.CaughtUp
-	r.Damaged = gs.Damaged
-	r.Problem = gs.Problem
-	r.FeatureLevel = p.Last.Features
-	r.MaxFeatureLevel = p.Last.MaxFeatures
 }
 
 // dial opens a stream to another replica of this group.

@@ -16,7 +16,7 @@ import (
 )
 
 // Each leader moves its group's configuration towards the Roster. This file collects what the leader knows, and takes
-// the steps that membership.GroupView chooses. It also stops a replica that was removed.
+// the steps that membership.GroupView chooses. It also ends a replica that was removed.
 
 // configTimeout bounds the wait for a configuration change, which may still commit later.
 const configTimeout = 10 * time.Second
@@ -73,25 +73,31 @@ func (inst *instance) applyChange(c membership.Step) error {
 func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) membership.GroupView {
 	rec := g.node.record()
 	_, _, config := g.fsm.current()
-	v := membership.GroupView{Roster: rec.Roster, Members: g.Members(), Config: config.index, MinIndex: minIndex}
+	v := membership.GroupView{Group: g.id, Roster: rec.Roster, Members: g.Members(), Config: config.index, MinIndex: minIndex}
+	// Moving replicas to new members is the remedy for full disks, so those must not prevent a move.
+	hasSpace := func(level storage.SpaceLevel) bool {
+		return level < storage.SpaceFull || membership.Placed(rec.Roster, g.id)
+	}
 	v.Candidates = map[string]membership.Candidate{g.node.Name(): {Server: g.Replica(), Last: g.log.Last(), Running: true,
-		Intact: g.node.space().Level < storage.SpaceFull, Current: true}}
+		Intact: hasSpace(g.node.space().Level), Current: true}}
 	for _, s := range peers {
 		gs := s.Group(g.id)
-		if gs == nil || s.Membership.Formation != rec.Membership.Formation {
+		if gs == nil || gs.Dormant || s.Membership.Formation != rec.Membership.Formation {
 			continue
 		}
 		// A replica reports Voters only while its Raft instance is running.
 		c := membership.Candidate{
 			Server: gs.Replica, Last: gs.Last, MemberAt: gs.MemberAt, Running: len(gs.Voters) > 0,
-			Intact:  gs.Problem == "" && s.Level < storage.SpaceFull,
+			Intact:  gs.Problem == "" && hasSpace(s.Level),
 			Current: gs.Term == term && s.RosterVersion == v.Roster.Version,
 		}
 		for _, other := range g.node.allGroups() {
 			// A group that the peer has not opened counts as empty, and so as both copying and joining.
 			r := cmp.Or(s.Group(other.id), &membership.GroupStatus{})
-			c.Copying = c.Copying || r.Last < max(other.promotionIndex.Load(), 1)
-			c.Joining = c.Joining || !slices.Contains(r.Members, r.Replica) || slices.Contains(r.Nonvoters, r.Replica)
+			isBehind := r.Last < max(other.promotionIndex.Load(), 1)
+			votes := slices.Contains(r.Members, r.Replica) && !slices.Contains(r.Nonvoters, r.Replica)
+			c.Copying = c.Copying || (isBehind && rec.Roster.Hosts(other.id, identity.NodeOf(s.Self)))
+			c.Joining = c.Joining || (!votes && !membership.Placed(rec.Roster, other.id))
 		}
 		v.Candidates[identity.NodeOf(s.Self)] = c
 	}
@@ -129,7 +135,7 @@ func (g *Group) superseded(at uint64) bool {
 	return false
 }
 
-// checkMember persists this replica's membership, and stops the replica if its own or a live peer's committed
+// checkMember persists this replica's membership, and ends the replica if its own or a live peer's committed
 // configuration has removed it. Raft does not notify a removed follower, which would request pre-votes forever.
 func (n *Node) checkMember(g *Group) {
 	self, at := g.Replica(), g.memberAt()
@@ -138,8 +144,14 @@ func (n *Node) checkMember(g *Group) {
 			"the other one is gone, move the data directory away and start with an empty one", n.Name()))
 		return
 	}
-	if g.Err() != nil || at == 0 || g.isDamaged() {
-		return // already stopped, not a member yet, or about to be reseeded
+	if g.Err() != nil || g.isDamaged() {
+		return // already stopped, or about to be reseeded
+	}
+	if at == 0 {
+		if g.dormancy.isAbandoned(self) {
+			g.dormancy.requestDiscard(self)
+		}
+		return
 	}
 	rec := n.record()
 	if now := (journal.MemberRecord{Replica: self, Index: at}); rec.Member[g.id] != now {
@@ -161,6 +173,10 @@ func (n *Node) checkMember(g *Group) {
 	if removedAt == 0 || g.Replica() != self { // the leader removes the previous generation after a reseed
 		return
 	}
+	if n.mayHaveMoved(g.id) {
+		g.dormancy.requestDiscard(self)
+		return
+	}
 	reason := fmt.Sprintf("replica %s was removed from group %d (configuration %d, reported by %s); "+
 		"to rejoin, move the data directory away and start with an empty one", self, g.id, removedAt, reporter)
 	if membership.Departing(rec.Roster, n.Name()) {
@@ -171,4 +187,17 @@ func (n *Node) checkMember(g *Group) {
 		return
 	}
 	g.remove(reason)
+}
+
+// mayHaveMoved reports whether a move can explain why a group has removed this node's replica. Otherwise the whole
+// directory is leaving or was replaced, and retains its files.
+func (n *Node) mayHaveMoved(group uint32) bool {
+	roster := n.roster.current()
+	if membership.Placed(roster, group) {
+		return true
+	}
+	// This node may not have the Roster with the move yet, or may have missed a move away and back while it was down.
+	first := n.group(membership.RosterGroup)
+	isMember := first != nil && first.Err() == nil && membership.Staying(roster, n.Name())
+	return group != membership.RosterGroup && isMember
 }

@@ -113,6 +113,9 @@ func (m *metrics) Describe(ch chan<- *prometheus.Desc) {
 func (m *metrics) Collect(ch chan<- prometheus.Metric) {
 	m.apply.Collect(ch)
 	for _, g := range m.node.allGroups() {
+		if g.Dormant() {
+			continue
+		}
 		label := strconv.FormatUint(uint64(g.id), 10)
 		s := groupSample{Status: g.Status(), counts: &g.counts, stopped: g.Err() != nil, stalled: g.Stalled() != "",
 			pendingJump: millis(g.Timeline().PendingSize())}

@@ -141,7 +141,7 @@ func (n *Node) start() {
 	}
 	n.wg.Go(n.maintainMembership)
 	n.wg.Go(n.watchdog)
-	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.dropDeparted) })
+	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.upkeep) })
 }
 
 // routeAndAdmit is route, with calls of Config.VerifyName before and of Config.Admit before the connection is served.
@@ -327,6 +327,11 @@ func (n *Node) allGroups() []*Group {
 	return slices.SortedFunc(maps.Values(n.groups), func(a, b *Group) int { return cmp.Compare(a.id, b.id) })
 }
 
+// storedGroups returns the number of groups that share this node's disk, and at least 1.
+func (n *Node) storedGroups() int {
+	return max(len(slices.DeleteFunc(n.allGroups(), (*Group).Dormant)), 1)
+}
+
 // groupIDs returns the IDs of the open groups, sorted.
 func (n *Node) groupIDs() []uint32 {
 	n.mu.Lock()
@@ -358,116 +363,6 @@ func (n *Node) updateRecord(change func(r *journal.Record)) error {
 	n.rec = n.journal.Record()
 	n.mu.Unlock()
 	return nil
-}
-
-// form advances cluster formation as far as the live peers allow; see membership.Membership.Advance. It waits for the
-// first group, so that a process that fails before opening one does not found a cluster.
-func (n *Node) form() error {
-	n.roster.writeMu.Lock()
-	defer n.roster.writeMu.Unlock()
-	// Each round syncs one step. A single node needs no peer, and takes all steps in one call.
-	for {
-		m := n.record().Membership
-		if m.Member() || len(n.groupIDs()) == 0 {
-			return nil
-		}
-		next, err := m.Advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
-		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
-			// A promise cannot be withdrawn, so check for an existing cluster before making it. This delays or stops
-			// only a node that has a listener and no configured peers.
-			var ok bool
-			if ok, err = n.strangers.mayFound(); !ok {
-				next = m
-			}
-		}
-		if err != nil {
-			// Only the operator can fix this. The node keeps running, and tries again after the next poll.
-			n.setProblem(err.Error())
-			return nil
-		}
-		n.setProblem("")
-		if next.State == m.State {
-			return nil
-		}
-		roster, ok := n.firstRoster(next)
-		if !ok {
-			return nil
-		}
-		if err := n.requireFeatureLevel(roster); err != nil {
-			return err
-		}
-		if err := n.updateRecord(func(r *journal.Record) { r.Membership, r.Roster = next, roster }); err != nil {
-			return err
-		}
-		n.logger.Info("cluster formation has advanced", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)
-		n.peers.PollAll() // the next step depends on the peers' states
-		if next.Member() {
-			n.roster.publish()
-			close(n.formed)
-			return nil
-		}
-	}
-}
-
-// firstRoster returns the Roster with which this node enters a formation state, or false if it must wait. A founder
-// starts with the configured nodes. Any other directory joins only if the newest Roster of its peers names it.
-func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
-	if !m.Member() {
-		return Roster{}, true
-	}
-	// Find the newest Roster of the formation, and the highest feature level that all nodes allow.
-	var newest Roster
-	level := allowedLevel(n.cfg.Store.FeatureLevel(), n.cfg.MaxFeatureLevel)
-	for _, p := range n.peers.Members() {
-		if s := p.Last; s != nil {
-			level = min(level, allowedLevel(s.Features, s.MaxFeatures))
-			if s.Membership.Formation == m.Formation && s.Roster != nil && s.Roster.Version > newest.Version {
-				newest = *s.Roster
-			}
-		}
-	}
-	if restored := n.record().Roster; m.State == membership.StateFormed && m.Generation > 0 {
-		// This directory was restored. A recovered one is already a member, and never gets here.
-		// The restore has listed all members of the backup as removed. The configured nodes take their place, and may
-		// reuse their names.
-		restored.Nodes = membership.SeedRoster(n.Name(), n.cfg.Peers).Nodes
-		reused := func(name string) bool { return membership.Staying(restored, name) }
-		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), reused)
-		return restored, true
-	}
-	if m.State == membership.StateFormed {
-		r := membership.SeedRoster(n.Name(), n.cfg.Peers)
-		r.Version = 1
-		r.FeatureLevel = level
-		if newest.Version > 0 {
-			// Another founder has formed first, and has already chosen the level.
-			r.FeatureLevel = newest.FeatureLevel
-		}
-		return r, true
-	}
-	listed := membership.Staying(newest, n.Name())
-	n.mu.Lock()
-	logged := n.unlisted
-	n.unlisted = !listed
-	n.mu.Unlock()
-	if !listed && !logged {
-		n.logger.Info("the cluster exists; this node waits to be added to it")
-	}
-	return newest, listed
-}
-
-// setProblem logs why this node cannot join the cluster, once per change. "" means that it can.
-func (n *Node) setProblem(problem string) {
-	n.mu.Lock()
-	// A rollback is final, so no later problem replaces its message.
-	changed := n.problem != problem && !n.rolledBack
-	if changed {
-		n.problem = problem
-	}
-	n.mu.Unlock()
-	if changed && problem != "" {
-		n.logger.Error("this node cannot join the cluster", "reason", problem)
-	}
 }
 
 // maintainMembership advances formation, adopts a committed Roster and checks for removal whenever a peer's status arrives.

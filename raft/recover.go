@@ -358,8 +358,9 @@ func (r *recovery) finish() error {
 // roster returns the first Roster of the new formation. Its version is above any that the old formation has reached.
 func (r *recovery) roster() Roster {
 	n := r.node
+	groups := slices.Sorted(maps.Keys(r.cfg.Machines))
 	if r.cfg.Restored {
-		roster := Roster{Version: r.term, FeatureLevel: r.cfg.FeatureLevel} // Node.firstRoster adds the members
+		roster := Roster{Version: r.term, FeatureLevel: r.cfg.FeatureLevel, Groups: groups} // Node.firstRoster adds the members
 		if e := r.groups[0].fsm.roster.Load(); e != nil {
 			// The backup's members belong to the original cluster, so they all count as removed.
 			roster.Removed = slices.Sorted(slices.Values(append(membership.Names(e.Roster), e.Roster.Removed...)))
@@ -380,7 +381,7 @@ func (r *recovery) roster() Roster {
 	if c, ok := (Roster{Nodes: r.cfg.Peers}).Node(self.Name); ok && (c.Address != self.Address || c.Router != self.Router) {
 		self.Address, self.Router, self.Moved = c.Address, c.Router, true // the volume is on another machine now
 	}
-	roster := Roster{Version: r.term, Nodes: []Peer{self}, FeatureLevel: old.FeatureLevel}
+	roster := Roster{Version: r.term, Nodes: []Peer{self}, FeatureLevel: old.FeatureLevel, Groups: groups, Replicas: old.Replicas}
 	roster.Removed = slices.DeleteFunc(slices.Clone(old.Removed), func(name string) bool { return name == self.Name })
 	for _, p := range old.Nodes {
 		switch {
@@ -394,5 +395,5 @@ func (r *recovery) roster() Roster {
 	}
 	slices.SortFunc(roster.Nodes, membership.ComparePeers)
 	slices.Sort(roster.Removed)
-	return roster
+	return membership.PlaceAtOnce(roster, nil)
 }

@@ -35,7 +35,7 @@ var ErrRefused = membership.ErrRefused
 func (n *Node) ChangeRoster(ctx context.Context, c RosterChange) (Roster, error) {
 	var next Roster
 	inUse, err := n.roster.update(ctx, func(r Roster) (_ Roster, err error) {
-		nodes := membership.SameFormation(append([]*membership.NodeStatus{n.status()}, n.peers.Refresh(ctx)...))
+		nodes := n.withOwnStatus(n.peers.Refresh(ctx))
 		probe := func(p Peer) (*membership.NodeStatus, error) { return n.probe(ctx, p) }
 		if ctx.Err() != nil { // the peers would seem to be down
 			return r, fmt.Errorf("check the members: %w: %w", ErrTimeout, ctx.Err())
@@ -82,15 +82,46 @@ func (n *Node) CommittedRoster() Roster { return n.record().Roster }
 // removed or the cluster was recovered without it. The cause wraps ErrRemoved, and names the remedy.
 func (n *Node) Excluded() context.Context { return n.excluded }
 
-// Irreplaceable reports whether this node votes in a group in which no member votes that stays and is not drained. A
-// Leaving node must then keep serving clients, because no other node can. It does not block.
+// Irreplaceable reports whether this node votes in a group that every member stores, in which no member votes that stays
+// and is not drained. A Leaving node must then keep serving clients, because no other node can. It does not block.
 func (n *Node) Irreplaceable() bool {
 	r := n.roster.current()
 	return slices.ContainsFunc(n.allGroups(), func(g *Group) bool {
-		voters := slices.DeleteFunc(slices.Clone(g.Members()), func(m Member) bool { return !m.Voter })
-		return slices.ContainsFunc(voters, func(m Member) bool { return m.Self }) &&
-			!slices.ContainsFunc(voters, func(m Member) bool { return !m.Self && membership.ShouldLead(r, m.Node) })
+		members := g.Members()
+		votes := slices.ContainsFunc(members, func(m Member) bool { return m.Voter && m.Self })
+		canReplace := func(m Member) bool { return m.Voter && !m.Self && membership.ShouldLead(r, g.id, m.Node) }
+		return !membership.Placed(r, g.id) && votes && !slices.ContainsFunc(members, canReplace)
 	})
+}
+
+// Move describes a replica that is moving, or is planned to move, from one member to another.
+type Move = membership.MoveStatus
+
+// Moves describes the moves in r, the started ones first, from the latest statuses of the members. It does not block.
+func (n *Node) Moves(r Roster) []Move {
+	if len(r.Moving)+len(r.Planned) == 0 {
+		return nil
+	}
+	return membership.DescribeMoves(r, n.withOwnStatus(n.peers.Statuses()))
+}
+
+// ConfiguredReplicas returns the Config.Replicas of this node and of each live member, by name. It does not block.
+func (n *Node) ConfiguredReplicas() map[string]int {
+	replicas := map[string]int{n.Name(): n.cfg.Replicas}
+	for _, s := range n.peers.Statuses() {
+		replicas[identity.NodeOf(s.Self)] = s.Replicas
+	}
+	return replicas
+}
+
+// withOwnStatus returns this node's status, followed by those of the peers that belong to its formation.
+func (n *Node) withOwnStatus(peers []*membership.NodeStatus) []*membership.NodeStatus {
+	return membership.SameFormation(append([]*membership.NodeStatus{n.status()}, peers...))
+}
+
+// zoneReports returns the statuses of the live peers, and one that gives only this node's zone.
+func (n *Node) zoneReports() []*membership.NodeStatus {
+	return append(n.peers.Statuses(), &membership.NodeStatus{Self: n.self, Zone: n.cfg.Zone})
 }
 
 // rosterKey is the state key of the latest rosterEntry.
@@ -197,9 +228,25 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	}
 	n.forgetObservations(gone)
 	rs.publish()
-	n.logger.Info("the member list has changed", "version", r.Version, "members", membership.Names(r))
+	rs.logChange(rec.Roster, r)
 	n.peers.PollAll() // the request makes the peers poll this node
 	return nil
+}
+
+func (rs *rosterStore) logChange(old, r Roster) {
+	logger := rs.node.logger
+	for _, m := range r.Moving {
+		if !slices.Contains(old.Moving, m) {
+			logger.Info("moving a replica", "group", m.Group, "from", m.From, "to", m.To, "planned", len(r.Planned))
+		}
+	}
+	if len(old.Moving) > 0 && len(r.Moving)+len(r.Planned) == 0 {
+		logger.Info("all replicas have moved")
+	}
+	onlyMovesChanged := slices.Equal(old.Nodes, r.Nodes) && !slices.Equal(old.Moving, r.Moving)
+	if !onlyMovesChanged {
+		logger.Info("the member list has changed", "version", r.Version, "members", membership.Names(r))
+	}
 }
 
 // adoptCommitted adopts the Roster that this node's replica of membership.RosterGroup has applied.
@@ -273,19 +320,20 @@ func (rs *rosterStore) propose(change func(Roster) (Roster, error), done func(an
 	return err == nil, err
 }
 
-// dropDeparted completes the removal of each Leaving node that no group has as a member any more, if this node leads
-// membership.RosterGroup. It is called every reportInterval.
-func (rs *rosterStore) dropDeparted() {
+// upkeep commits the result of membership.Upkeep, if this node leads membership.RosterGroup. It is called every
+// reportInterval.
+func (rs *rosterStore) upkeep() {
 	n := rs.node
-	if !slices.ContainsFunc(rs.current().Nodes, func(p Peer) bool { return p.Leaving }) {
+	g := n.group(membership.RosterGroup)
+	leads := g != nil && g.Leadership().Leader
+	if !leads || !membership.NeedsUpkeep(rs.current(), n.groupIDs(), n.zoneReports()) {
 		return
 	}
 	_, err := rs.update(n.ctx, func(r Roster) (Roster, error) {
-		nodes := membership.SameFormation(append([]*membership.NodeStatus{n.status()}, n.peers.Statuses()...))
-		return membership.DropDeparted(r, nodes), nil
+		return membership.Upkeep(r, n.withOwnStatus(n.peers.Statuses())), nil
 	})
 	if err != nil && !errors.Is(err, ErrNotLeader) && n.ctx.Err() == nil {
-		n.logger.Warn("cannot complete the removal of a node", "error", err)
+		n.logger.Warn("cannot update the member list", "error", err)
 	}
 }
 

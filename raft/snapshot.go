@@ -31,7 +31,7 @@ type snapshotHost struct{ group *Group }
 
 func (h snapshotHost) Leads() bool          { return h.group.Leadership().Leader }
 func (h snapshotHost) UsualLogBytes() int64 { return h.group.logLimits().usualBytes }
-func (h snapshotHost) GroupCount() int      { return len(h.group.node.allGroups()) }
+func (h snapshotHost) GroupCount() int      { return h.group.node.storedGroups() }
 
 func (h snapshotHost) Members() map[string]snapshot.Progress {
 	members := map[string]snapshot.Progress{}

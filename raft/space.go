@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/storage"
@@ -18,7 +19,7 @@ import (
 //     that delete the backlog.
 //  2. If the leader's replica would fit in place of its own, it discards its own and rejoins as a new member, like a
 //     damaged replica (see members.go). A snapshot therefore needs no room for a second copy.
-//  3. It discards only while every other node is a healthy voter that is ahead of it. Raft's safety does not depend on
+//  3. It discards only while every other node of the group is a healthy voter that is ahead of it. Raft's safety does not depend on
 //     this, because the new generation never votes as the old one. The rule keeps a copy that might still be needed.
 //
 // Keeping the replica's ID would spare the membership changes, but it would then vote without the entries that it has
@@ -27,7 +28,11 @@ type spaceGuard struct {
 	group        *Group
 	reportedSize atomic.Int64 // see membership.GroupStatus.Size
 	discardFor   atomic.Int64 // the argument of a pending requestDiscard, or 0
+	measured     time.Time    // when check last set reportedSize
 }
+
+// sizeInterval is how often a replica measures its size while no disk is full.
+const sizeInterval = 3 * time.Second
 
 // minFree returns the free bytes that a replica keeps while the group can do without it.
 func (sg *spaceGuard) minFree() int64 { return sg.group.cfg.Store.FullSpace() / 2 }
@@ -60,16 +65,17 @@ func (sg *spaceGuard) refusesEntries() bool {
 	return space.Total > 0 && space.Free < sg.minFree() && sg.peersHaveQuorum()
 }
 
-// check runs periodically. A leader measures its replica for followers with a full disk, and such a follower
-// checks whether that would fit in place of its own.
+// check runs periodically, and measures the replica. A follower with a full disk also checks whether the leader's replica
+// would fit in place of its own.
 func (sg *spaceGuard) check() {
 	g := sg.group
-	var size int64
 	isFull := func(r Report) bool { return r.Live && r.DiskLevel == storage.SpaceFull }
-	if g.Leadership().Leader && slices.ContainsFunc(g.Reports(), isFull) {
-		size, _, _ = g.state.DiskUsage() // 0 after an error, which means unknown
+	followerNeedsSize := g.Leadership().Leader && slices.ContainsFunc(g.Reports(), isFull)
+	if followerNeedsSize || time.Since(sg.measured) >= sizeInterval {
+		size, _, _ := g.state.DiskUsage() // 0 after an error, which means unknown
+		sg.reportedSize.Store(size)
+		sg.measured = time.Now()
 	}
-	sg.reportedSize.Store(size)
 	if sg.refusesEntries() {
 		if leader, _ := sg.healthyPeers(); leader != nil {
 			sg.requestDiscard(leader.Size)
@@ -105,8 +111,12 @@ func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
 	_, healthy := sg.healthyPeers()
 	applied, _, _ := g.fsm.current()
 	lags := func(gs *membership.GroupStatus) bool { return gs.Applied <= applied || gs.Last < g.log.Last() }
-	// Every other member must be a healthy voter that is ahead, and at least two such copies must remain.
-	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers.Members()), 2) || slices.ContainsFunc(healthy, lags) {
+	others := len(g.node.peers.Members())
+	if roster := g.node.roster.current(); membership.Placed(roster, g.id) {
+		others = len(roster.Placement[g.id]) - 1
+	}
+	// Every other node of the group must be a healthy voter that is ahead, and at least two such copies must remain.
+	if leaderSize <= 0 || len(healthy) < max(others, 2) || slices.ContainsFunc(healthy, lags) {
 		return false
 	}
 	_, freed, err := g.state.DiskUsage()

@@ -103,12 +103,12 @@ func (inst *instance) replaceStalledLeader(stalls stall.Reports, voters, candida
 		return false
 	}
 	eligible := map[string]bool{}
-	best = preferUndrained(g.node.roster.current(), best)
+	best = g.preferUndrained(best)
 	for _, node := range best {
 		// Avoid the node that stalled last time, unless it is the only choice.
 		eligible[node] = len(best) == 1 || !last.Penalizes(node)
 	}
-	to, _ := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
+	to, _ := preferredLeader(g.node.roster.current(), g.id, g.node.groupIDs(), voters, eligible)
 	g.logger.Warn("the leader is stalled; transferring leadership", "to", to, "stalled_with", stalledWith)
 	g.recordHandover(last.Next(self, term))
 	g.counts.handovers.Add(1)

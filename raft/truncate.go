@@ -35,7 +35,7 @@ type logLimits struct {
 func (g *Group) logLimits() logLimits {
 	const maxEntryBytes = 1 << 20
 	volume := g.cfg.Store.VolumeSize()
-	share := volume / 16 / int64(max(len(g.node.allGroups()), 1))
+	share := volume / 16 / int64(g.node.storedGroups())
 	l := logLimits{
 		snapshotBytes: min(g.cfg.SnapshotBytes, share),
 		trailingBytes: min(g.cfg.TrailingBytes, share),

@@ -77,7 +77,7 @@ func (l *Log) load(files map[string]bool) error {
 		// Reseed writes such a watermark first and the votes last, so a crash has interrupted it. Finish it. The
 		// segments are discarded, so damage in them does not matter.
 		l.watermarkLimit = watermark{generation: m.generation}
-		return l.startGeneration(m.generation)
+		return l.startGeneration(m.generation, false)
 	case damage.Err == nil:
 		// The files are readable, but a damaged end looks like a torn write. Only the watermarks tell them apart.
 		m = l.raiseToTail(m)

@@ -147,7 +147,13 @@ func (l *Log) Damage() error {
 // Reseed durably increments the generation and discards the segments, term, vote, watermark and damage. It also empties
 // the group's State if that refers to payloads, because the pointers would dangle. No commit may run concurrently, and
 // the group's Iters must be closed. Reseed closes its Exports.
-func (l *Log) Reseed() error {
+func (l *Log) Reseed() error { return l.nextGeneration(false) }
+
+// Discard is like Reseed, but always empties the State, so that only the generation remains of the group. If a crash
+// interrupts it, the result may be that of Reseed.
+func (l *Log) Discard() error { return l.nextGeneration(true) }
+
+func (l *Log) nextGeneration(emptyState bool) error {
 	leave, err := l.s.enter()
 	if err != nil {
 		return err
@@ -164,18 +170,18 @@ func (l *Log) Reseed() error {
 	l.mu.Unlock()
 	l.s.fail("cannot write watermarks", l.s.updateWatermarks())
 	disk.Point(l.s.cfg.FS, "reseed.marked")
-	return l.startGeneration(generation)
+	return l.startGeneration(generation, emptyState)
 }
 
-// startGeneration empties the state and the log, and resets the hard state. The hard state is written last, so Open
-// repeats this until it has completed.
-func (l *Log) startGeneration(generation uint64) error {
+// startGeneration empties the log and resets the hard state. It empties the State if that depends on the log, or if
+// emptyState is set. The hard state is written last, so Open repeats this until it has completed.
+func (l *Log) startGeneration(generation uint64, emptyState bool) error {
 	st, err := l.s.state(l.group)
 	if err != nil {
 		return err
 	}
 	// The state goes first, so that no durable reference outlives its segment.
-	if err := st.discardReferences(); err != nil {
+	if err := st.discard(emptyState); err != nil {
 		return err
 	}
 	disk.Point(l.s.cfg.FS, "reseed.discarded")

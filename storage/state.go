@@ -210,16 +210,16 @@ func (st *State) takeCopied() (entries keyRun) {
 	return entries
 }
 
-// discardReferences durably empties the state if it refers to payloads. Otherwise the state does not depend on the
-// segments, and is only flushed, so that no deleted reference comes back.
-func (st *State) discardReferences() error {
+// discard durably empties the state if always is set, or if it refers to payloads. Otherwise the state does not depend
+// on the segments, and is only flushed, so that no deleted reference comes back.
+func (st *State) discard(always bool) error {
 	defer st.endExports()()
 	st.collectMu.Lock()
 	defer st.collectMu.Unlock()
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.collector = collector{st: st}
-	if st.hasReferences() {
+	if always || st.hasReferences() {
 		// Lower the watermark first. Otherwise Open would take the emptied state for a damaged one.
 		st.watermarkLimit.Store(0)
 		st.s.fail("cannot write watermarks", st.s.updateWatermarks())

@@ -57,7 +57,8 @@ func NewBridgeAssigner(w *Waypoint) *BridgeAssigner {
 func (a *BridgeAssigner) Assigned() (bridges []model.Bridge) {
 	now, state := time.Now(), a.w.cfg.Guard.State()
 	for i, s := range a.w.shards {
-		a.shards[i].update(a.w.cfg.Network.Node(), s.group.Leadership().LeaderNode, now)
+		leader, _ := s.group.KnownLeader()
+		a.shards[i].update(a.w.cfg.Network.Node(), leader, now)
 	}
 	a.w.client.EachBrokerRule(func(rule *model.BrokerRule, shard uint32) {
 		if state == nil || rule.Disabled || int(shard) > len(a.shards) {

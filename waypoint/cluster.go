@@ -23,6 +23,10 @@ const quorumAdvice = "start the missing members with their data directories, or 
 func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
 	roster, _ := w.cfg.Raft.Roster()
 	describeCluster(c, roster, w.Groups())
+	c.Moves = moveViews(w.cfg.Raft.Moves(roster))
+	if roster.Version > 0 {
+		c.Warnings = append(c.Warnings, replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)
+	}
 	if problem := cmp.Or(w.JoinProblem(), w.removalProblem()); problem != "" {
 		c.Degraded, c.Problems = true, []string{problem} // it is the cause of all other problems
 	} else if c.Degraded {
@@ -57,6 +61,7 @@ func (w *Waypoint) removalProblem() string {
 func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 	c.Version = roster.Version
 	c.Removed = roster.Removed
+	c.Replicas = roster.Replicas
 	describeFeatureLevel(c, roster, groups)
 	for i, g := range groups {
 		view := groupView(g)
@@ -69,10 +74,13 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 		}
 	}
 	for _, p := range roster.Nodes {
-		m := admin.Member{Name: p.Name, Raft: p.Address, Router: p.Router, Drained: p.Drained}
+		m := admin.Member{Name: p.Name, Zone: p.Zone, Raft: p.Address, Router: p.Router, Drained: p.Drained}
 		for i, g := range groups {
 			if c.Groups[i].Leader == m.Name {
 				m.LeaderCount++
+			}
+			if g.ID != MetaGroup && slices.Contains(c.Groups[i].Voters, m.Name) {
+				m.ShardCount++
 			}
 			for _, r := range g.Reports {
 				if r.Node == m.Name {
@@ -84,7 +92,8 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 			}
 		}
 		var problems []string
-		m.State, problems = memberState(p, m.Live, c.Groups)
+		own := slices.DeleteFunc(slices.Clone(c.Groups), func(g admin.Group) bool { return !dependsOn(roster, g.ID, p.Name) })
+		m.State, problems = memberState(p, m.Live, own)
 		c.Nodes, c.Problems = append(c.Nodes, m), append(c.Problems, problems...)
 		if p.Drained && !p.Leaving {
 			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s is drained; `posthouse cluster resume %[1]s` returns it to service", p.Name))
@@ -94,12 +103,16 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 		c.Problems = append(c.Problems, quorumAdvice)
 	}
 	c.Degraded = len(c.Problems) > 0
-	if n := len(c.Nodes); n%2 == 0 && !c.Degraded {
+	c.Zones = zoneViews(roster, c.Groups)
+	c.Warnings = append(c.Warnings, zoneWarnings(roster)...)
+	addsCapacity := roster.Placement != nil
+	if n := len(c.Nodes); n%2 == 0 && !c.Degraded && !addsCapacity {
 		c.Warnings = append(c.Warnings, fmt.Sprintf("%d members tolerate no more failures than %d; add or remove one", n, n-1))
 	}
 }
 
-// memberState returns a member's state and, unless that is healthy, descriptions of what is wrong.
+// memberState returns a member's state and, unless that is healthy, descriptions of what is wrong. groups holds those that
+// depend on the member.
 func memberState(p raft.Peer, live bool, groups []admin.Group) (admin.MemberState, []string) {
 	var damage, joining, behind []string
 	for _, g := range groups {
@@ -143,6 +156,10 @@ func groupView(g Group) admin.Group {
 	for _, r := range g.Reports {
 		if r.Node == s.LeaderNode && r.Live {
 			last = max(last, r.LastIndex)
+			if g.Dormant {
+				out.Applied = r.Applied
+				out.Commit = r.Applied
+			}
 		}
 	}
 	healthy := 0
@@ -151,6 +168,7 @@ func groupView(g Group) admin.Group {
 		replica := admin.Replica{Node: r.Node, Voter: r.Voter, Live: r.Live, Applied: r.Applied, Lag: lag}
 		if r.Live {
 			replica.CatchingUp = !r.CaughtUp && r.Problem == ""
+			replica.Bytes = r.Size
 			replica.Damaged = r.Damaged
 			replica.Problem = replicaProblem(r.Damaged, r.Problem)
 			replica.CopiedBytes = r.Transfer.Received
@@ -231,7 +249,7 @@ func (w *Waypoint) QuorumProblem() string {
 		return problem
 	}
 	for _, g := range w.raftGroups() {
-		if g.Leadership().LeaderNode != "" {
+		if leader, _ := g.KnownLeader(); leader != "" {
 			continue
 		}
 		if view := groupView(describeGroup(g)); lacksQuorum(view) {
@@ -289,27 +307,32 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 	w.DescribeCluster(&before)
 	roster, err := w.cfg.Raft.ChangeRoster(ctx, raft.RosterChange{
 		Add: raftPeers(req.Add), Move: raftPeers(req.Move), Remove: req.Remove, Drain: req.Drain, Resume: req.Resume,
-		Rebalance: req.Rebalance, DryRun: req.DryRun,
+		Rebalance: req.Rebalance, Replicas: req.Replicas, DryRun: req.DryRun,
 	})
 	if errors.Is(err, raft.ErrRefused) {
 		return admin.MemberChange{}, admin.Errorf(admin.ErrConflict, "%v", err)
 	} else if err != nil {
 		return admin.MemberChange{}, admin.Errorf(admin.ErrUnavailable, "change the member list at node %s: %v", w.cfg.Raft.Name(), err)
 	}
-	change := admin.MemberChange{Version: roster.Version, ToleratedBefore: before.FailuresTolerated}
-	healthy := 0
-	for _, p := range roster.Nodes {
-		if p.Leaving {
-			continue
-		}
-		change.Nodes = append(change.Nodes, admin.Peer{Name: p.Name, Raft: p.Address, Router: p.Router})
-		m, _ := before.Member(p.Name)
-		moved := slices.ContainsFunc(req.Move, func(to admin.Peer) bool { return to.Name == p.Name })
-		if moved || (m.State != admin.MemberDown && m.State != admin.MemberDamaged) {
-			healthy++
+	change := admin.MemberChange{
+		Version: roster.Version, ToleratedBefore: before.FailuresTolerated, Replicas: roster.Replicas,
+		Moves: moveViews(w.cfg.Raft.Moves(roster)), Warnings: zoneWarnings(roster),
+	}
+	for i, m := range change.Moves {
+		if slices.ContainsFunc(req.Add, func(p admin.Peer) bool { return p.Name == m.To }) {
+			change.Moves[i].Blocked = "" // a new member has not been polled yet, and would seem to be down
 		}
 	}
-	change.ToleratedAfter = failuresTolerated(healthy, len(change.Nodes))
+	for _, p := range roster.Nodes {
+		if !p.Leaving {
+			change.Nodes = append(change.Nodes, admin.Peer{Name: p.Name, Raft: p.Address, Router: p.Router})
+		}
+	}
+	change.ToleratedAfter = toleratedAfterMoves(roster, func(p raft.Peer) bool {
+		m, _ := before.Member(p.Name)
+		hasNewAddress := slices.ContainsFunc(req.Move, func(to admin.Peer) bool { return to.Name == p.Name })
+		return hasNewAddress || (m.State != admin.MemberDown && m.State != admin.MemberDamaged)
+	})
 	return change, nil
 }
 

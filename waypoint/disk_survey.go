@@ -91,7 +91,7 @@ func (d *diskSurveyor) survey(reports []raft.Report, now time.Time) *leader.Disk
 	if space != spaceShort {
 		d.share.Store(nil)
 	}
-	isBehind := func(s *shardReplica) bool { return !s.group.CaughtUp() }
+	isBehind := func(s *shardReplica) bool { return !s.group.CaughtUp() && !s.group.Dormant() }
 	switch {
 	case space == spaceAmple:
 		return noShortage

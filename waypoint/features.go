@@ -53,7 +53,7 @@ func planFeatureLevel(roster raft.Roster, groups []Group) featurePlan {
 	lowest, highest := ^uint32(0), current
 	var blockers []string
 	for _, node := range roster.Nodes {
-		report, ready := memberReport(node.Name, groups)
+		report, ready := memberReport(roster, node.Name, groups)
 		highest = max(highest, report.FeatureLevel)
 		allowed := report.FeatureLevel
 		if report.MaxFeatureLevel != 0 {
@@ -82,8 +82,8 @@ func planFeatureLevel(roster raft.Roster, groups []Group) featurePlan {
 }
 
 // memberReport returns a report from the named node, which is zero unless the node is live. ready is true if the node has
-// an intact voter that has caught up in every group.
-func memberReport(node string, groups []Group) (report raft.Report, ready bool) {
+// an intact voter that has caught up in every group that depends on it.
+func memberReport(roster raft.Roster, node string, groups []Group) (report raft.Report, ready bool) {
 	ready = true
 	for _, g := range groups {
 		caughtUp := false
@@ -92,7 +92,9 @@ func memberReport(node string, groups []Group) (report raft.Report, ready bool) 
 				report, caughtUp = r, r.Voter && r.CaughtUp && !r.Damaged
 			}
 		}
-		ready = ready && caughtUp
+		if !caughtUp && dependsOn(roster, g.ID, node) {
+			ready = false
+		}
 	}
 	return report, ready
 }
@@ -107,7 +109,7 @@ func describeFeatureLevel(c *admin.Cluster, roster raft.Roster, groups []Group) 
 			"to prevent that, restart a member with cluster.max-feature-level %[1]d now", plan.current, plan.target))
 	}
 	for _, node := range roster.Nodes {
-		if r, _ := memberReport(node.Name, groups); r.MaxFeatureLevel != 0 && r.MaxFeatureLevel < plan.current {
+		if r, _ := memberReport(roster, node.Name, groups); r.MaxFeatureLevel != 0 && r.MaxFeatureLevel < plan.current {
 			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s has cluster.max-feature-level %d, which cannot lower the "+
 				"cluster's level %d; raise or remove the setting", node.Name, r.MaxFeatureLevel, plan.current))
 		}

@@ -46,7 +46,7 @@ var (
 	descTolerated = prometheus.NewDesc("posthouse_cluster_failures_tolerated",
 		"How many more members can fail before some group loses its quorum, as seen by this member.", nil, nil)
 	descDegraded = prometheus.NewDesc("posthouse_cluster_degraded",
-		"1 if a member is not a live, intact voter of every group, or a group has no leader.", nil, nil)
+		"1 if a member is not a live, intact voter of its groups, or a group has no leader.", nil, nil)
 	descMembers = prometheus.NewDesc("posthouse_cluster_members", "Nodes in the member list.", nil, nil)
 	descVoters  = prometheus.NewDesc("posthouse_cluster_voters",
 		"Voters in a group's Raft configuration, whether live or not.", []string{"group"}, nil)

@@ -3,6 +3,7 @@ package waypoint
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
@@ -30,7 +31,7 @@ func (w *Waypoint) Status() (s Status) {
 			s.NotReady = append(s.NotReady, fmt.Sprintf("no lease from meta's leader (%s, for %v)", c.Mode, s.Stale.Truncate(time.Second)))
 		}
 		for _, shard := range c.Shards {
-			if shard.Leader == "" {
+			if shard.Leader == "" && !w.isStoppedAlone(shard.Shard) {
 				s.NotReady = append(s.NotReady, fmt.Sprintf("the leader of shard %d is unreachable", shard.Shard))
 			}
 		}
@@ -44,7 +45,7 @@ func (w *Waypoint) Status() (s Status) {
 		}
 	}
 	for _, g := range w.raftGroups() {
-		if !g.CaughtUp() {
+		if !g.CaughtUp() && w.mustCatchUp(g) {
 			status := g.Status()
 			problem := cmp.Or(replicaProblem(status.Damaged, status.Problem), "has not caught up yet, or is not a voter yet")
 			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s %s", rpc.GroupName(g.ID()), problem))
@@ -63,6 +64,26 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(causes, s.NotReady...)
 	}
 	return s
+}
+
+// isStoppedAlone reports whether a shard that only some members store has no leader. No other node could serve it
+// either, so a load balancer that avoided this node would only stop the other shards too.
+func (w *Waypoint) isStoppedAlone(shard uint32) bool {
+	if int(shard) > len(w.shards) {
+		return false
+	}
+	roster, _ := w.cfg.Raft.Roster()
+	leader, _ := w.shards[shard-1].group.KnownLeader()
+	return roster.Placement[shard] != nil && leader == ""
+}
+
+// mustCatchUp reports whether this node is ready only once its replica of g has caught up.
+func (w *Waypoint) mustCatchUp(g *raft.Group) bool {
+	roster, _ := w.cfg.Raft.Roster()
+	// A replica that is moving away still counts towards the quorum.
+	votes := slices.ContainsFunc(g.Members(), func(m raft.Member) bool { return m.Self && m.Voter })
+	isMovingAway := votes && !roster.Hosts(g.ID(), w.cfg.Raft.Name())
+	return isMovingAway || dependsOn(roster, g.ID(), w.cfg.Raft.Name())
 }
 
 // replicaProblem completes the sentence "the replica ..." from the fields of a raft.Status. It returns "" if there is
@@ -94,8 +115,9 @@ func (w *Waypoint) raftGroups() []*raft.Group {
 
 // Group is the state of one of this node's replicas.
 type Group struct {
-	ID      uint32 // 0 is meta
-	Status  raft.Status
+	ID      uint32        // 0 is meta
+	Dormant bool          // see raft.Group.Dormant
+	Status  raft.Status   // with the leader and term of raft.Group.KnownLeader
 	Reports []raft.Report // see raft.Group.Survey
 
 	PreferredLeader string
@@ -110,7 +132,13 @@ func (w *Waypoint) Groups() (groups []Group) {
 }
 
 func describeGroup(g *raft.Group) Group {
-	return Group{ID: g.ID(), Status: g.Status(), Reports: g.Survey(), PreferredLeader: g.PreferredLeader()}
+	status := g.Status()
+	if status.LeaderNode == "" {
+		leader, term := g.KnownLeader()
+		status.LeaderNode = leader
+		status.Term = max(status.Term, term)
+	}
+	return Group{ID: g.ID(), Dormant: g.Dormant(), Status: status, Reports: g.Survey(), PreferredLeader: g.PreferredLeader()}
 }
 
 // MetaLeader returns the node that leads meta, if the network has a route to one.

@@ -53,8 +53,7 @@ type Config struct {
 	// Dir is the node's data directory, in which its router persists addresses and policies; default: none.
 	Dir string
 
-	// Shards is the number of shards, which must be that of an existing cluster. Every node with a store replicates all
-	// of them. The default is 3.
+	// Shards is the number of shards, which must be that of an existing cluster. The default is 3.
 	Shards uint32
 	Policy model.Policy // Policy is the policy of a new cluster. An existing cluster logs how its own differs.
 	// Guard receives the cluster's users, roles and grants, and limits the routers that are not members. The default

@@ -61,13 +61,13 @@ func (n *Node) position(group uint32) string {
 	return string(value)
 }
 
-// running reports whether the node is up and its replica has not stopped.
+// running reports whether the node is up and its replica has not stopped and is not dormant.
 func (n *Node) running(group uint32) bool {
 	if w := n.Waypoint(); w != nil {
-		return true // a stopped replica makes SettleWaypoints time out
+		return !w.Groups()[group].Dormant // a stopped replica makes SettleWaypoints time out
 	}
 	g := n.Group(group)
-	return g != nil && g.Err() == nil
+	return g != nil && g.Err() == nil && !g.Dormant()
 }
 
 // Check verifies every replica against the ledger, that it can read its live payloads, and that all have the same state

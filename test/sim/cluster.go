@@ -25,6 +25,9 @@ type Options struct {
 	Groups []uint32 // default: 1
 	// Waypoint runs a full waypoint on each node instead of Groups: meta, three shards and a waypoint client.
 	Waypoint bool
+	// Replicas and Zones set raft.Config.Replicas and each node's Zone. Placement needs group 0 in Groups.
+	Replicas int
+	Zones    map[string]string
 	// Tune adjusts a node's Raft configuration before it is opened.
 	Tune func(node string, c *raft.Config)
 	// TuneWaypoint adjusts its waypoint configuration.
@@ -176,6 +179,7 @@ func (c *Cluster) TryUp(name string) error {
 		Store: store, Peers: c.peers(), Listener: c.Net.Listen(name),
 		Dial:  c.dialer(name),
 		Clock: n.Clock.Now, Logger: logger, Fatal: fatal,
+		Replicas: c.opts.Replicas, Zone: c.opts.Zones[name],
 		NoBalance: true, BalanceStable: 2 * time.Second, BalanceInterval: 100 * time.Millisecond,
 	}
 	if c.opts.Tune != nil {
@@ -456,6 +460,9 @@ func (c *Cluster) describe() string {
 	var s string
 	for _, name := range c.Names() {
 		n := c.Node(name)
+		if r := n.Raft(); r != nil {
+			s += fmt.Sprintf("%s roster: %+v\n", name, r.CommittedRoster())
+		}
 		for _, id := range c.opts.Groups {
 			if g := n.Group(id); g != nil {
 				s += fmt.Sprintf("%s group %d: %+v err=%v\n", name, id, g.Status(), g.Err())

@@ -12,19 +12,19 @@ import (
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
-// Random membership changes run under load, among crashes, power losses and partitions. Once the faults end, the cluster
-// converges on its member list and has every accepted command.
+// Random membership changes and moves of replicas run under load, among crashes, power losses and partitions. Once the
+// faults end, the cluster converges on its member list and has every accepted command.
 func TestG12RandomMembershipChangesConvergeWithoutLoss(t *testing.T) {
 	testenv.SoakOnly(t)
 	rounds(t, 5, func(t *testing.T, rng *rand.Rand) {
-		c, loads := startRoster(t, pick(rng, []string{"a", "abc", "abcde"}))
+		c, loads := startWithLoads(t, placedOptions(pick(rng, []string{"a", "abc", "abcde"}), pick(rng, []int{0, 3, 3})))
 		w := &randomWalk{Cluster: c, rng: rng}
 		for _, name := range letters("abcdefgh") {
 			if c.Node(name) == nil {
 				c.Add(name)
 			}
 		}
-		actions := []func(){w.add, w.add, w.remove, w.remove, w.replace, w.replace, w.drain, w.loseDisk,
+		actions := []func(){w.add, w.add, w.remove, w.remove, w.replace, w.replace, w.drain, w.setReplicas, w.loseDisk,
 			w.crash, w.crash, w.powerLoss, w.partition, w.repair, w.repair, w.repair}
 		for range 60 {
 			pick(rng, actions)()
@@ -107,6 +107,12 @@ func (w *randomWalk) drain() {
 	w.send(pick(w.rng, []raft.RosterChange{{Drain: name}, {Resume: name, Rebalance: true}}))
 }
 
+func (w *randomWalk) setReplicas() {
+	if w.opts.Replicas != 0 { // some rounds test a cluster that never places its groups
+		w.send(raft.RosterChange{Replicas: new(pick(w.rng, []int{0, 3, 3, 5}))})
+	}
+}
+
 // loseDisk destroys a member's data. The node returns empty, or stays down until it is removed.
 func (w *randomWalk) loseDisk() {
 	members := w.members()
@@ -171,7 +177,8 @@ func (w *randomWalk) converge() {
 		w.Down(name)
 		w.Up(name)
 	}
-	w.change(raft.RosterChange{Rebalance: true}) // decides pending changes
+	// This decides pending changes. It is refused until the nodes that would receive replicas have responded.
+	w.Await("a last change", func() bool { return w.tryChange(raft.RosterChange{Rebalance: true}) == nil })
 	members := w.members()
 	w.awaitMembers(strings.Join(members, ""))
 	for _, name := range w.Names() {

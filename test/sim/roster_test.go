@@ -20,20 +20,25 @@ var rosterGroups = []uint32{0, 1}
 
 // startRoster returns a cluster that is ready, with a load on each group. Each letter of nodes is the name of a node.
 func startRoster(t *testing.T, nodes string, tune ...func(string, *raft.Config)) (*Cluster, []*Load) {
-	c := Start(t, Options{Nodes: letters(nodes), Groups: rosterGroups, Think: 50 * time.Millisecond,
-		Tune: func(node string, rc *raft.Config) {
-			shortLog(node, rc)
-			rc.NoBalance = false
-			for _, f := range tune {
-				f(node, rc)
-			}
-		}})
+	return startWithLoads(t, Options{Nodes: letters(nodes), Groups: rosterGroups, Think: 50 * time.Millisecond}, tune...)
+}
+
+// startWithLoads is like startRoster, for any options but Tune.
+func startWithLoads(t *testing.T, o Options, tune ...func(string, *raft.Config)) (*Cluster, []*Load) {
+	o.Tune = func(node string, rc *raft.Config) {
+		shortLog(node, rc)
+		rc.NoBalance = false
+		for _, f := range tune {
+			f(node, rc)
+		}
+	}
+	c := Start(t, o)
 	var loads []*Load
-	for _, id := range rosterGroups {
+	for _, id := range o.Groups {
 		loads = append(loads, c.StartLoad(id, "l", 300))
 	}
 	awaitMore(loads, 10)
-	c.awaitMembers(nodes)
+	c.awaitMembers(strings.Join(o.Nodes, ""))
 	return c, loads
 }
 
@@ -95,7 +100,8 @@ func (c *Cluster) change(change raft.RosterChange) {
 	}
 }
 
-// awaitMembers waits until the given nodes are the members and the only replicas, and those that are up have caught up.
+// awaitMembers waits until the given nodes are the members, and the groups have exactly the replicas that the Roster wants.
+// Those that are up have then caught up.
 func (c *Cluster) awaitMembers(nodes string) {
 	c.T.Helper()
 	c.Await("the members are "+nodes, func() bool {
@@ -111,10 +117,27 @@ func (n *Node) sees(nodes string) bool {
 	if !slices.EqualFunc(roster.Nodes, letters(nodes), func(p raft.Peer, name string) bool { return p.Name == name && !p.Leaving }) {
 		return false
 	}
-	return !slices.ContainsFunc(rosterGroups, func(id uint32) bool {
+	awaitsPlacement := roster.Replicas != 0 && len(nodes) > roster.Replicas && roster.Placement == nil
+	if awaitsPlacement || len(roster.Moving)+len(roster.Planned) > 0 {
+		return false
+	}
+	for id := uint32(0); n.Group(id) != nil; id++ {
 		g := n.Group(id)
-		return !g.CaughtUp() || len(g.Members()) != len(nodes) || strings.Join(g.CommittedVoters(), "") != nodes
-	})
+		hosts := slices.DeleteFunc(letters(nodes), func(name string) bool { return !roster.Hosts(id, name) })
+		isSettled := g.CaughtUp() && len(g.Members()) == len(hosts) && slices.Equal(g.CommittedVoters(), hosts)
+		if !roster.Hosts(id, n.Name) {
+			isSettled = g.Dormant() && n.isEmpty(id)
+		}
+		if !isSettled {
+			return false
+		}
+	}
+	return true
+}
+
+// isEmpty reports whether the node has neither a log nor a state of the group.
+func (n *Node) isEmpty(group uint32) bool {
+	return n.Store().Log(group).Last() == 0 && n.position(group) == "" && n.Machine(group).Count() == 0
 }
 
 func (c *Cluster) awaitExcluded(nodes string) {
@@ -135,7 +158,7 @@ func (c *Cluster) finish(loads []*Load) {
 	for _, l := range loads {
 		l.Stop()
 	}
-	for _, id := range rosterGroups {
+	for _, id := range c.opts.Groups {
 		c.Settle(id)
 		c.Check(id)
 	}

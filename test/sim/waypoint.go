@@ -256,6 +256,9 @@ func (c *Cluster) SettleWaypoints(subscribers ...*SubscriberLoad) {
 		last := map[uint32]uint64{}
 		for _, name := range c.Names() {
 			for _, g := range c.Node(name).Waypoint().Groups() {
+				if g.Dormant {
+					continue
+				}
 				if first, ok := last[g.ID]; (ok && first != g.Status.LastIndex) || g.Status.CommitIndex != g.Status.LastIndex {
 					return false
 				}

@@ -75,9 +75,13 @@ type Cluster struct {
 	Removed []string `json:"removed,omitempty" doc:"Names of former members."`
 	Groups  []Group  `json:"groups" doc:"The Raft groups: meta, then the shards."`
 
+	Replicas int           `json:"replicas" doc:"How many members store each shard. 0 means all of them."`
+	Moves    []ReplicaMove `json:"moves,omitempty" doc:"The replicas that have yet to move, those that are moving first."`
+	Zones    []Zone        `json:"zones,omitempty" doc:"The zones of the members, by name."`
+
 	FeatureLevel      uint32   `json:"featureLevel" doc:"The feature level at which the cluster runs."`
 	FailuresTolerated int      `json:"failuresTolerated" doc:"How many more members can fail before some group loses its quorum."`
-	Degraded          bool     `json:"degraded" doc:"A member is not a live, intact voter of every group, or a group has no leader."`
+	Degraded          bool     `json:"degraded" doc:"A member is not a live, intact voter of its groups, or a group has no leader."`
 	Problems          []string `json:"problems,omitempty" doc:"Why the cluster is degraded."`
 	Warnings          []string `json:"warnings,omitempty" doc:"What needs attention, but does not make the cluster degraded."`
 
@@ -106,12 +110,13 @@ const (
 	MemberVoter   MemberState = "voter"
 )
 
-// Healthy reports whether a member in this state is a live, intact and caught-up voter of every group, and will stay one.
+// Healthy reports whether a member in this state is a live, intact and caught-up voter of its groups, and will stay one.
 func (s MemberState) Healthy() bool { return s == MemberVoter || s == MemberDrained }
 
 // Member is a node that holds replicas.
 type Member struct {
 	Name        string      `json:"name" doc:"Node name."`
+	Zone        string      `json:"zone,omitempty" doc:"Its setting zone."`
 	State       MemberState `json:"state" doc:"The first that applies of leaving, down, damaged, joining, behind, drained and voter."`
 	Drained     bool        `json:"drained,omitempty" doc:"It has been drained, whatever its state."`
 	Raft        string      `json:"raft,omitempty" doc:"Address of its Raft port."`
@@ -121,6 +126,7 @@ type Member struct {
 	FreeDisk    int64       `json:"freeDisk" doc:"Free disk space in bytes."`
 	Disk        string      `json:"disk,omitempty" doc:"ok, warn (publishers are notified), low (throttled) or full (rejected)."`
 	LeaderCount int         `json:"leaderCount" doc:"Number of groups that it leads."`
+	ShardCount  int         `json:"shardCount" doc:"Number of shards in which it votes."`
 
 	FeatureLevel    uint32 `json:"featureLevel,omitempty" doc:"The highest feature level that it supports. Absent unless live."`
 	MaxFeatureLevel uint32 `json:"maxFeatureLevel,omitempty" doc:"Its cluster.max-feature-level, as last reported."`
@@ -133,8 +139,8 @@ type Group struct {
 	Name     string    `json:"name" doc:"meta, or shard N."`
 	Leader   string    `json:"leader,omitempty" doc:"The leader's node. Absent if none is known."`
 	Term     uint64    `json:"term" doc:"Raft term."`
-	Applied  uint64    `json:"applied" doc:"Applied index on the reporting member."`
-	Commit   uint64    `json:"commit" doc:"Commit index on the reporting member."`
+	Applied  uint64    `json:"applied" doc:"Applied index on the reporting member, or on the leader if it has no replica."`
+	Commit   uint64    `json:"commit" doc:"Commit index on the reporting member. Without a replica, the same as applied."`
 	LogBytes int64     `json:"logBytes" doc:"Size of the Raft log on the reporting member."`
 	Replicas []Replica `json:"replicas" doc:"The group's replicas, including those that have not joined it yet."`
 	Problem  string    `json:"problem,omitempty" doc:"Why the group has no leader. Absent if it has one."`
@@ -151,6 +157,7 @@ type Replica struct {
 	Live    bool   `json:"live" doc:"The replica has reported recently."`
 	Applied uint64 `json:"applied" doc:"Its applied index."`
 	Lag     uint64 `json:"lag" doc:"Number of log entries that it is behind the leader."`
+	Bytes   int64  `json:"bytes,omitempty" doc:"Disk space that it takes. Absent unless live."`
 
 	CatchingUp bool   `json:"catchingUp,omitempty" doc:"It has not caught up or become a voter yet, so its node is not ready."`
 	Replaced   bool   `json:"replaced,omitempty" doc:"Its node now has another replica, and this one has not been removed yet."`
@@ -159,4 +166,21 @@ type Replica struct {
 
 	CopiedBytes int64 `json:"copiedBytes,omitempty" doc:"Bytes of a snapshot that it has received so far."`
 	TotalBytes  int64 `json:"totalBytes,omitempty" doc:"Estimated size of the snapshot that it is receiving."`
+}
+
+// ReplicaMove takes one replica of a shard from one member to another.
+type ReplicaMove struct {
+	Shard   uint32 `json:"shard" doc:"Shard number."`
+	From    string `json:"from,omitempty" doc:"The member that gives up its replica. Absent if the shard gains one."`
+	To      string `json:"to,omitempty" doc:"The member that gets a replica. Absent if the shard loses one."`
+	Started bool   `json:"started" doc:"The move has started. The new replica in the shard's group shows its progress."`
+	Bytes   int64  `json:"bytes,omitempty" doc:"Estimated size of the replica."`
+	Blocked string `json:"blocked,omitempty" doc:"Why the move cannot proceed. Absent if it is proceeding or waits for its turn."`
+}
+
+// Zone is a set of members that may fail together.
+type Zone struct {
+	Name     string   `json:"name" doc:"The members' setting zone."`
+	Nodes    []string `json:"nodes" doc:"Names of the members."`
+	NeededBy []uint32 `json:"neededBy,omitempty" doc:"The groups that would have no quorum if the zone failed now. 0 is meta."`
 }

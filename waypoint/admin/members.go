@@ -20,7 +20,8 @@ type ChangeMembersRequest struct {
 	Remove    []string `json:"remove,omitempty" doc:"Members that leave. A live one leaves after the new members have become voters."`
 	Drain     []string `json:"drain,omitempty" doc:"Members that hand over their groups and disconnect their clients. They still vote."`
 	Resume    []string `json:"resume,omitempty" doc:"Drained members that return to service."`
-	Rebalance bool     `json:"rebalance,omitempty" doc:"Spread the leaders over the members now."`
+	Rebalance bool     `json:"rebalance,omitempty" doc:"Spread the replicas and the leaders over the members now."`
+	Replicas  *int     `json:"replicas,omitempty" doc:"How many members store each shard from now on: 3, 5, or 0 for all of them."`
 	DryRun    bool     `json:"-" query:"dry-run" doc:"Check the change, and change nothing."`
 }
 
@@ -35,6 +36,10 @@ type Peer struct {
 type MemberChange struct {
 	Version uint64 `json:"version" doc:"A view of the cluster with at least this version includes the change."`
 	Nodes   []Peer `json:"nodes" doc:"The members once the change has finished."`
+
+	Replicas int           `json:"replicas" doc:"How many members store each shard. 0 means all of them."`
+	Moves    []ReplicaMove `json:"moves,omitempty" doc:"The replicas that have to move, including those of earlier changes."`
+	Warnings []string      `json:"warnings,omitempty" doc:"Weaknesses of the placement once the change has finished."`
 
 	ToleratedBefore int `json:"failuresToleratedBefore" doc:"How many more failures the cluster tolerated before the change."`
 	ToleratedAfter  int `json:"failuresToleratedAfter" doc:"The same once the change has finished, if no member fails or returns."`

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+
+	"github.com/posthouse/posthouse/raft/internal/placement"
 )
 
 // Roster and Peer are public as raft.Roster and raft.Peer. What only the parts of raft need is therefore a function,
@@ -18,7 +20,8 @@ type Peer struct {
 	Drained bool `json:",omitempty"` // the node votes, but leads only if no other voter can
 	Leaving bool `json:",omitempty"` // the groups are removing the node's replicas
 
-	// ChangeRoster sets these fields.
+	// The leader of RosterGroup sets these fields.
+	Zone  string `json:",omitempty"` // the node's Config.Zone, as it has last reported it
 	Since uint64 `json:",omitempty"` // the version that added the node; 0 for a founder
 	Moved bool   `json:",omitempty"` // the name had other addresses before, so those in Config.Peers are ignored
 }
@@ -33,6 +36,37 @@ type Roster struct {
 
 	Groups     []uint32 `json:",omitempty"` // the groups that must have removed a Leaving node before it is dropped
 	Rebalanced uint64   `json:",omitempty"` // the version of the latest RosterChange.Rebalance
+
+	// Replicas is the number of members that store each group other than RosterGroup, or 0 for all members.
+	Replicas int `json:",omitempty"`
+	// Placement holds the nodes of those groups once the moves in Moving have finished. It is nil while every member
+	// stores every group.
+	Placement placement.Layout  `json:",omitempty"`
+	Moving    []placement.Move  `json:",omitempty"` // the moves that have started, at most one for each group
+	Planned   []placement.Move  `json:",omitempty"` // the moves that have not started, in order
+	Leaders   map[uint32]string `json:",omitempty"` // the node that should lead each group after all moves; nil without Placement
+}
+
+// Hosts reports whether the node should have a replica of the group.
+func (r Roster) Hosts(group uint32, name string) bool {
+	if Placed(r, group) {
+		return slices.Contains(r.Placement[group], name)
+	}
+	return Staying(r, name)
+}
+
+// Receives reports whether a replica of the group is moving to the node. The group does not depend on that replica yet.
+func (r Roster) Receives(group uint32, name string) bool {
+	return slices.ContainsFunc(r.Moving, func(m placement.Move) bool { return m.Group == group && m.To == name })
+}
+
+// Placed reports whether r chooses the nodes of the group. Otherwise every member stores it.
+func Placed(r Roster, group uint32) bool { return r.Placement[group] != nil }
+
+// Surplus reports whether the group should remove a replica on the node. It never should for a name that r does not know.
+func Surplus(r Roster, group uint32, name string) bool {
+	known := Staying(r, name) || Departing(r, name)
+	return known && !r.Hosts(group, name)
 }
 
 // Node returns the member with the given name.
@@ -56,10 +90,10 @@ func Departing(r Roster, name string) bool {
 	return p.Leaving || slices.Contains(r.Removed, name)
 }
 
-// ShouldLead reports whether the node may lead although other voters could.
-func ShouldLead(r Roster, name string) bool {
+// ShouldLead reports whether the node may lead the group although other voters could.
+func ShouldLead(r Roster, group uint32, name string) bool {
 	p, _ := r.Node(name)
-	return !p.Drained && !Departing(r, name)
+	return !p.Drained && !Departing(r, name) && !Surplus(r, group, name)
 }
 
 // Retains reports whether the node is a member in r, and has not been removed since version old.
@@ -77,11 +111,20 @@ func Names(r Roster) (names []string) {
 	return names
 }
 
-// next returns a copy with the next version, which the caller may modify.
+// next returns a copy with the next version. The caller may modify its slices, and must replace its maps.
 func (r Roster) next() Roster {
 	r.Version++
-	r.Nodes, r.Removed, r.Groups = slices.Clone(r.Nodes), slices.Clone(r.Removed), slices.Clone(r.Groups)
+	r.Nodes = slices.Clone(r.Nodes)
+	r.Removed = slices.Clone(r.Removed)
+	r.Groups = slices.Clone(r.Groups)
+	r.Moving = slices.Clone(r.Moving)
+	r.Planned = slices.Clone(r.Planned)
 	return r
+}
+
+// staying returns the members that are not leaving.
+func (r Roster) staying() []Peer {
+	return slices.DeleteFunc(slices.Clone(r.Nodes), func(p Peer) bool { return p.Leaving })
 }
 
 // ComparePeers orders peers by name, as in Roster.Nodes.

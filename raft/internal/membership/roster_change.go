@@ -20,7 +20,8 @@ type RosterChange struct {
 	Drain  []string // members that stop leading
 	Resume []string // drained members that may lead again
 
-	Rebalance    bool   // spreads the leaders without waiting for Config.BalanceStable
+	Replicas     *int   // if not nil, the new Roster.Replicas
+	Rebalance    bool   // spreads the replicas, and then the leaders without waiting for Config.BalanceStable
 	FeatureLevel uint32 // if not 0, raises the cluster's level
 	DryRun       bool   // only checks the change, and returns the Roster that would result
 }
@@ -28,8 +29,8 @@ type RosterChange struct {
 // ErrRefused is wrapped by the errors for a RosterChange that is invalid or unsafe. Their text is for the operator.
 var ErrRefused = errors.New("refused")
 
-// maxMembers is the size of the largest cluster, not counting nodes that are leaving. Every member replicates every
-// group, so further members only add work.
+// maxMembers is the size of the largest cluster, not counting nodes that are leaving. Every member votes in
+// RosterGroup, and polls every other member.
 const maxMembers = 7
 
 // Apply returns the Roster after a change, which is r itself if the change has no effect. If the change is invalid, or
@@ -67,6 +68,9 @@ func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
 		if err := step(c); err != nil {
 			return r, err
 		}
+	}
+	if err := k.plan(r, c); err != nil {
+		return r, err
 	}
 	if err := k.checkRemovals(); err != nil {
 		return r, err
@@ -112,12 +116,7 @@ func (k *changeCheck) groups() []uint32 {
 
 // live returns the status of a member or an added node, or nil if it has not responded.
 func (k *changeCheck) live(name string) *NodeStatus {
-	for _, s := range slices.Concat(k.nodes, k.added) {
-		if identity.NodeOf(s.Self) == name {
-			return s
-		}
-	}
-	return nil
+	return statusOf(name, slices.Concat(k.nodes, k.added))
 }
 
 // member returns the entry of a member in k.next.
@@ -126,10 +125,6 @@ func (k *changeCheck) member(name string) (*Peer, error) {
 		return &k.next.Nodes[i], nil
 	}
 	return nil, refuse("%s is not a member; the members are %s", name, strings.Join(Names(k.next), ", "))
-}
-
-func (k *changeCheck) staying() []Peer {
-	return slices.DeleteFunc(slices.Clone(k.next.Nodes), func(p Peer) bool { return p.Leaving })
 }
 
 func (k *changeCheck) remove(c RosterChange) error {
@@ -191,7 +186,7 @@ func (k *changeCheck) add(c RosterChange) error {
 				"`posthouse cluster replace %[1]s=HOST:RAFT-PORT:ROUTER-PORT`", p.Name, old.Router, p.Router)
 		case exists:
 			return refuse("duplicate name %s: a member at %s has it; choose another name, or replace that member", p.Name, old.Address)
-		case len(k.staying()) >= maxMembers:
+		case len(k.next.staying()) >= maxMembers:
 			return refuse("a cluster can have at most %d members; remove one before adding %s", maxMembers, p.Name)
 		}
 		// This checks the existing members. A single node that does not listen has no address.
@@ -209,7 +204,8 @@ func (k *changeCheck) add(c RosterChange) error {
 		// A name that is used again counts as Moved, because Config.Peers may still have the former member's addresses.
 		removed := slices.Contains(k.next.Removed, p.Name)
 		k.next.Removed = slices.DeleteFunc(k.next.Removed, func(name string) bool { return name == p.Name })
-		k.next.Nodes = append(k.next.Nodes, Peer{Name: p.Name, Address: p.Address, Router: p.Router, Since: k.next.Version, Moved: removed})
+		member := Peer{Name: p.Name, Address: p.Address, Router: p.Router, Zone: s.Zone, Since: k.next.Version, Moved: removed}
+		k.next.Nodes = append(k.next.Nodes, member)
 		slices.SortFunc(k.next.Nodes, ComparePeers)
 		k.added = append(k.added, s)
 	}
@@ -226,7 +222,7 @@ func (k *changeCheck) contact(p Peer) (*NodeStatus, error) {
 	if p.Address == "" {
 		return nil, refuse("%s has no address", p.Name)
 	}
-	for _, other := range k.staying() {
+	for _, other := range k.next.staying() {
 		for _, address := range []string{p.Address, p.Router} {
 			if other.Name != p.Name && address != "" && (address == other.Address || address == other.Router) {
 				return nil, refuse("duplicate address %s: member %s has it", address, other.Name)
@@ -280,7 +276,8 @@ func (k *changeCheck) drain(c RosterChange) error {
 // checkService refuses to drain or remove the last running member that serves clients.
 func (k *changeCheck) checkService(c RosterChange) error {
 	names := slices.Concat(c.Drain, k.removed)
-	if len(names) == 0 || slices.ContainsFunc(k.staying(), func(p Peer) bool { return !p.Drained && k.live(p.Name) != nil }) {
+	serves := func(p Peer) bool { return !p.Drained && k.live(p.Name) != nil }
+	if len(names) == 0 || slices.ContainsFunc(k.next.staying(), serves) {
 		return nil
 	}
 	return refuse("without %s there would be no member to lead and to serve clients, because all others are drained, down or "+
@@ -313,11 +310,11 @@ func (k *changeCheck) checkRemovals() error {
 	if len(removed) == 0 {
 		return nil
 	}
-	if len(k.staying()) == 0 && len(k.next.Nodes) > len(removed) {
+	if len(k.next.staying()) == 0 && len(k.next.Nodes) > len(removed) {
 		return refuse("cannot remove %s: a cluster needs at least one member, and the others are leaving; use "+
 			"`posthouse cluster replace %s OTHER=HOST`", strings.Join(removed, ", "), removed[0])
 	}
-	if len(k.staying()) == 0 {
+	if len(k.next.staying()) == 0 {
 		return refuse("cannot remove %s: a cluster needs at least one member", strings.Join(removed, ", "))
 	}
 	for _, id := range k.groups() {
@@ -334,28 +331,20 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	if group == RosterGroup {
 		name = "meta"
 	}
-	_, leader := groupLeader(group, k.nodes)
-	if leader == nil {
-		// Leaders move at any time, so take the voters from the longest log, if a quorum of them is running.
-		for _, s := range k.nodes {
-			if gs := s.Group(group); gs != nil && len(gs.Voters) > 0 && (leader == nil || gs.Last > leader.Last) {
-				leader = gs
-			}
-		}
-	}
+	leader := bestInformed(group, k.nodes)
 	if leader == nil {
 		return name + " is not running; try again when the cluster is ready"
 	}
-	// A voter runs only if its node has responded, still has that very replica, and has Raft open.
-	running := slices.DeleteFunc(slices.Clone(leader.Voters), func(id string) bool {
-		s := k.live(identity.NodeOf(id))
-		return s == nil || s.Group(group) == nil || s.Group(group).Replica != id || len(s.Group(group).Voters) == 0
-	})
-	// Sort the nodes that stay. problems describes the unfit ones that vote, and absent the unfit ones that do not.
+	running := runningVoters(leader, k.nodes)
+	// Sort the nodes that will have the group. problems describes the unfit ones that vote, and absent the other unfit ones.
 	var problems, absent []string
 	healthy := 0
-	for _, p := range k.staying() {
-		votes := slices.ContainsFunc(leader.Voters, func(id string) bool { return identity.NodeOf(id) == p.Name })
+	final := k.next.Final()
+	for _, p := range final.Nodes {
+		if !final.Hosts(group, p.Name) {
+			continue
+		}
+		votes := includesNode(leader.Voters, p.Name)
 		switch problem := replicaProblem(k.live(p.Name), group, leader.Voters); {
 		case problem == "":
 			healthy++
@@ -401,33 +390,4 @@ func replicaProblem(s *NodeStatus, group uint32, voters []string) string {
 		return "has not caught up"
 	}
 	return ""
-}
-
-// hasDeparted reports whether the leader of every group knows r, and has committed a configuration without the node.
-func hasDeparted(name string, r Roster, nodes []*NodeStatus) bool {
-	for _, id := range r.Groups {
-		s, gs := groupLeader(id, nodes)
-		if s == nil || s.RosterVersion != r.Version ||
-			slices.ContainsFunc(gs.Members, func(replica string) bool { return identity.NodeOf(replica) == name }) {
-			return false
-		}
-	}
-	return true
-}
-
-// DropDeparted returns the Roster that completes the removal of each Leaving node that no group has as a member any
-// more. That is r itself if there is no such node. nodes holds the statuses of the live members.
-func DropDeparted(r Roster, nodes []*NodeStatus) Roster {
-	next := r.next()
-	for _, p := range r.Nodes {
-		if p.Leaving && hasDeparted(p.Name, r, nodes) {
-			next.Nodes = slices.DeleteFunc(next.Nodes, func(q Peer) bool { return q.Name == p.Name })
-			next.Removed = append(next.Removed, p.Name)
-		}
-	}
-	if len(next.Nodes) == len(r.Nodes) {
-		return r
-	}
-	slices.Sort(next.Removed)
-	return next
 }

@@ -18,7 +18,10 @@ type NodeStatus struct {
 	Clock       int64 // Unix milliseconds
 	Free        int64
 	Total       int64 // size of the volume
+	LowSpace    int64 // the free bytes below which the node throttles publishers
 	Level       storage.SpaceLevel
+	Zone        string `json:",omitempty"` // see Config.Zone
+	Replicas    int    `json:",omitempty"` // see Config.Replicas
 	Features    uint32 // the highest feature level that the node supports
 	MaxFeatures uint32 `json:",omitempty"` // see Config.MaxFeatureLevel
 	Groups      []GroupStatus
@@ -40,6 +43,7 @@ type NodeStatus struct {
 type GroupStatus struct {
 	ID      uint32
 	Replica string
+	Dormant bool `json:",omitempty"` // see Group.Dormant; of the fields below, only Opened is then set
 	Term    uint64
 	Leader  bool
 	Last    uint64
@@ -56,7 +60,7 @@ type GroupStatus struct {
 	CaughtUp bool     `json:",omitempty"` // see Group.CaughtUp
 	Damaged  bool     `json:",omitempty"` // see raft.Status.Damaged
 	Problem  string   `json:",omitempty"` // see raft.Status.Problem
-	// Size is the disk space of a leader's replica, in bytes. It is set only while a member's disk is full.
+	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.
 	Size     int64    `json:",omitempty"`
 	Transfer Transfer `json:",omitzero"`
 	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
@@ -110,9 +114,9 @@ func SameFormation(nodes []*NodeStatus) []*NodeStatus {
 	return slices.DeleteFunc(nodes, func(s *NodeStatus) bool { return s.Membership.Formation != formation })
 }
 
-// groupLeader returns the status of a group's leader and of its replica, or nil if none of nodes leads in the highest
+// GroupLeader returns the status of a group's leader and of its replica, or nil if none of nodes leads in the highest
 // term that they report.
-func groupLeader(group uint32, nodes []*NodeStatus) (node *NodeStatus, replica *GroupStatus) {
+func GroupLeader(group uint32, nodes []*NodeStatus) (node *NodeStatus, replica *GroupStatus) {
 	// A deposed leader may still report that it leads. The highest term among the running voters exposes it.
 	var term uint64
 	for _, s := range nodes {
@@ -126,4 +130,41 @@ func groupLeader(group uint32, nodes []*NodeStatus) (node *NodeStatus, replica *
 		}
 	}
 	return nil, nil
+}
+
+// bestInformed returns the status of a group's leader. Leaders move at any time, so without one it returns the running
+// replica with the longest log. It returns nil if no replica is running.
+func bestInformed(group uint32, nodes []*NodeStatus) (best *GroupStatus) {
+	if _, leader := GroupLeader(group, nodes); leader != nil {
+		return leader
+	}
+	for _, s := range nodes {
+		gs := s.Group(group)
+		isRunning := gs != nil && len(gs.Voters) > 0
+		if isRunning && (best == nil || gs.Last > best.Last) {
+			best = gs
+		}
+	}
+	return best
+}
+
+// runningVoters returns those of a replica's voters whose node has responded, still has that very replica, and has Raft
+// open.
+func runningVoters(of *GroupStatus, nodes []*NodeStatus) (running []string) {
+	for _, s := range nodes {
+		if gs := s.Group(of.ID); gs != nil && len(gs.Voters) > 0 && slices.Contains(of.Voters, gs.Replica) {
+			running = append(running, gs.Replica)
+		}
+	}
+	return running
+}
+
+// statusOf returns the status of the named node, or nil.
+func statusOf(name string, nodes []*NodeStatus) *NodeStatus {
+	for _, s := range nodes {
+		if identity.NodeOf(s.Self) == name {
+			return s
+		}
+	}
+	return nil
 }

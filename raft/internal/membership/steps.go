@@ -3,10 +3,12 @@ package membership
 import (
 	"maps"
 	"slices"
+
+	"github.com/posthouse/posthouse/raft/internal/placement"
 )
 
 // Each leader moves its group's configuration towards the Roster, one step at a time: it adds a replica as a non-voter,
-// promotes it once it has caught up, and removes those of departing nodes.
+// promotes it once it has caught up, and removes those that the Roster no longer wants.
 //
 // A replica's identity is its data directory and log generation. When a member appears with a new identity, the leader
 // removes the old server and adds the new one. The new replica must not reuse the old ID, because it does not have the
@@ -46,14 +48,15 @@ type Candidate struct {
 	Last     uint64
 	MemberAt uint64 // see GroupStatus.MemberAt
 	Running  bool   // Raft is running, perhaps as a witness
-	Intact   bool   // the replica is not about to be discarded: it is not damaged, and its disk is not full
+	Intact   bool   // the replica is not about to be discarded, for damage or for disk space
 	Current  bool   // the node has reported the leader's term and Roster version
-	Copying  bool   // the node is too far behind for a promotion in some group
-	Joining  bool   // the node does not vote in some group
+	Copying  bool   // the node is too far behind for a promotion in some group that it hosts
+	Joining  bool   // the node does not vote in some group that every member stores
 }
 
 // GroupView is what a leader knows about its group.
 type GroupView struct {
+	Group      uint32
 	Roster     Roster
 	Members    []Member             // the latest configuration
 	Config     uint64               // the index of the committed configuration
@@ -61,21 +64,45 @@ type GroupView struct {
 	MinIndex   uint64               // the log index that a replica needs for promotion
 }
 
-// NextStep returns the next step towards one voter for each node that stays, or false if none is possible now.
+// NextStep returns the next step towards one voter for each node that hosts the group, or false if none is possible now.
 func (v GroupView) NextStep() (Step, bool) {
 	if !v.confirmed() {
 		return Step{}, false
 	}
-	// A departing replica that does not vote, or does not run, adds nothing to the quorum and can go at once.
 	for _, m := range v.Members {
-		if Departing(v.Roster, m.Node) && !(m.Voter && v.replica(m).Running) {
+		// A replica that does not vote, or does not run, adds nothing to the quorum and can go at once. But the voter of a
+		// member that stays is expected to run again.
+		isUseless := !m.Voter || (Departing(v.Roster, m.Node) && !v.replica(m).Running)
+		if v.surplus(m) && isUseless {
 			return Step{RemoveServer, m.Replica}, true
 		}
 	}
-	if c, ok := v.nextAddition(); ok {
-		return c, true
+	step, ok := v.nextAddition()
+	if !ok {
+		return v.nextRemoval()
 	}
-	return v.nextRemoval()
+	if leader, moves := v.movingLeader(); moves && step.Kind == AddVoter {
+		// Between the promotion and the removal, one zone may have half of the voters. Another leader can take the two
+		// steps without a pause.
+		return Step{StepDown, leader.Replica}, true
+	}
+	return step, true
+}
+
+func (v GroupView) surplus(m Member) bool { return Surplus(v.Roster, v.Group, m.Node) }
+
+// movingLeader returns the leader if its own replica is moving away, and another voter can take over.
+func (v GroupView) movingLeader() (Member, bool) {
+	canLead := func(m Member) bool {
+		return m.Voter && v.replica(m).Running && v.replica(m).Intact && ShouldLead(v.Roster, v.Group, m.Node)
+	}
+	for _, m := range v.Members {
+		isSource := func(move placement.Move) bool { return move.Group == v.Group && move.From == m.Node }
+		if m.Self && slices.ContainsFunc(v.Roster.Moving, isSource) {
+			return m, slices.ContainsFunc(v.Members, canLead)
+		}
+	}
+	return Member{}, false
 }
 
 // confirmed reports whether a quorum of the voters has the leader's Roster, and had no newer one when it entered the
@@ -107,7 +134,7 @@ func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 	return count > voters/2
 }
 
-// nextAddition returns the next step that makes a voter of the live replica of a node that stays.
+// nextAddition returns the next step that makes a voter of the live replica of a node that hosts the group.
 func (v GroupView) nextAddition() (Step, bool) {
 	var ready []string
 	behind := 0
@@ -118,8 +145,8 @@ func (v GroupView) nextAddition() (Step, bool) {
 		c := v.Candidates[node]
 		i := slices.IndexFunc(v.Members, func(m Member) bool { return m.Replica == c.Server })
 		wasRemoved := i < 0 && c.MemberAt != 0 && c.MemberAt < v.Config
-		if !Staying(v.Roster, node) || wasRemoved {
-			continue // a removed replica never rejoins under the same ID; its node stops it
+		if !v.Roster.Hosts(v.Group, node) || wasRemoved {
+			continue // a removed replica never rejoins under the same ID; its node stops or discards it
 		}
 		for _, m := range v.Members {
 			if m.Node == node && m.Replica != c.Server {
@@ -145,19 +172,22 @@ func (v GroupView) nextAddition() (Step, bool) {
 	return Step{AddVoter, ready[0]}, true
 }
 
-// nextRemoval returns the next step that removes a running voter of a departing node. That waits until every node that
-// stays has a voter, and a live one has voters in all groups. The leader goes last.
+// nextRemoval returns the next step that removes a surplus voter. That waits until every node that stays and hosts the
+// group has a voter. In a group that every member stores, a live one must vote in all such groups. The leader goes last.
 func (v GroupView) nextRemoval() (change Step, ok bool) {
-	for _, p := range v.Roster.Nodes {
+	for _, p := range v.Roster.staying() {
 		votes := slices.ContainsFunc(v.Members, func(m Member) bool { return m.Node == p.Name && m.Voter })
-		if !p.Leaving && (!votes || v.Candidates[p.Name].Joining) {
+		isJoining := !Placed(v.Roster, v.Group) && v.Candidates[p.Name].Joining
+		if v.Roster.Hosts(v.Group, p.Name) && (!votes || isJoining) {
 			return Step{}, false
 		}
 	}
 	for _, m := range v.Members {
 		switch {
-		case !Departing(v.Roster, m.Node), !v.hasQuorum(m.Replica, func(c Candidate) bool { return c.Running && c.Intact }):
+		case !v.surplus(m), !v.hasQuorum(m.Replica, func(c Candidate) bool { return c.Running && c.Intact }):
 			// The member stays, or the running and intact voters would be no quorum without it.
+		case v.Group == RosterGroup && v.Roster.hasMovesFrom(m.Node):
+			// The node's other replicas need this one until they have moved.
 		case m.Self:
 			// Keep looking: the leader hands over only if it can remove no other member.
 			change, ok = Step{StepDown, m.Replica}, true

@@ -114,8 +114,8 @@ func (s *Service) changeMembersLocally(ctx context.Context, c memberChange) (adm
 // checkChange checks the form of a request. The leader checks it against the member list.
 func checkChange(req admin.ChangeMembersRequest) error {
 	peers := slices.Concat(req.Add, req.Move)
-	if len(peers)+len(req.Remove)+len(req.Drain)+len(req.Resume) == 0 && !req.Rebalance {
-		return admin.Errorf(admin.ErrInvalid, "the change is empty; set add, move, remove, drain, resume or rebalance")
+	if len(peers)+len(req.Remove)+len(req.Drain)+len(req.Resume) == 0 && !req.Rebalance && req.Replicas == nil {
+		return admin.Errorf(admin.ErrInvalid, "the change is empty; set add, move, remove, drain, resume, rebalance or replicas")
 	}
 	for _, p := range peers {
 		if err := config.CheckName(p.Name); err != nil {

@@ -1,0 +1,112 @@
+package raft
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+)
+
+// dormancy stops and starts a replica as its group moves between the members. Every member has a Group for every group,
+// so that the layers above need not open and close theirs:
+//
+//	           the Roster places the group here
+//	dormant ------------------------------------> running
+//	        <------------------------------------
+//	           the group has committed a configuration without the replica, which is then discarded
+//
+// The Roster alone never ends a replica. It changes when a move starts, and the quorum needs the old replica until the
+// move has finished. Discarding raises the log generation, so a group that returns gets a replica with a new ID.
+//
+// Nothing is stored about this state. After a restart, a replica is dormant if it is empty and not wanted. Any other one
+// runs until it learns again that it was removed.
+type dormancy struct {
+	group   *Group
+	dormant atomic.Bool
+	removed atomic.Value // the ID of the latest replica that requestDiscard was called for
+}
+
+// Dormant reports whether only other members store the group. This node then has no data of it, and does not run Raft.
+func (g *Group) Dormant() bool { return g.dormancy.dormant.Load() }
+
+// KnownLeader returns the node that leads the group and its term, or "" if none is known. Unlike Leadership it also works
+// where the replica is dormant or joining. The answer then comes from the peers, and can be a second old. It does not block.
+func (g *Group) KnownLeader() (node string, term uint64) {
+	l := g.Leadership()
+	roster := g.node.roster.current()
+	self := g.node.Name()
+	hearsFromLeader := !g.dormancy.placedElsewhere(roster) && !roster.Receives(g.id, self)
+	if l.LeaderNode != "" || hearsFromLeader {
+		return l.LeaderNode, l.Term
+	}
+	if s, leader := membership.GroupLeader(g.id, g.node.peers.Statuses()); s != nil {
+		return identity.NodeOf(s.Self), leader.Term
+	}
+	return "", l.Term
+}
+
+// placedElsewhere reports whether r puts the group on other nodes than this one.
+func (d *dormancy) placedElsewhere(r Roster) bool {
+	g := d.group
+	return membership.Placed(r, g.id) && !r.Hosts(g.id, g.node.Name())
+}
+
+// update decides whether the replica is dormant under r, and returns that. No instance may be open.
+func (d *dormancy) update(r Roster) bool {
+	g := d.group
+	// A founder is a voter even before it has written anything.
+	isEmpty := g.log.Last() == 0 && g.state.Applied() == 0 && g.memberAt() == 0 && !g.isDamaged()
+	d.dormant.Store(isEmpty && d.placedElsewhere(r))
+	return d.dormant.Load()
+}
+
+// wait returns when the replica is not dormant, or when ctx ends. No instance may be open.
+func (d *dormancy) wait(ctx context.Context) {
+	for ctx.Err() == nil {
+		roster, replaced := d.group.node.Roster()
+		if !d.update(roster) {
+			return
+		}
+		select {
+		case <-ctx.Done():
+		case <-replaced:
+		}
+	}
+}
+
+// isAbandoned reports whether the group has no use for a replica that does not know of ever having been a member. Such a
+// replica is left over from a move that was undone, or from a discard that a crash has interrupted.
+func (d *dormancy) isAbandoned(replica string) bool {
+	g := d.group
+	roster := g.node.roster.current()
+	if g.Dormant() || !d.placedElsewhere(roster) {
+		return false
+	}
+	s, leader := membership.GroupLeader(g.id, g.node.peers.Statuses())
+	// A leader with an older Roster may yet add the replica. One with an older term may not know that it was added.
+	isCurrent := s != nil && s.RosterVersion == roster.Version && leader.Term >= g.log.Term()
+	return isCurrent && !slices.Contains(leader.Members, replica) && !slices.Contains(leader.Voters, replica)
+}
+
+// requestDiscard makes Group.run discard the replica with the given ID, which must not be in the committed configuration.
+func (d *dormancy) requestDiscard(replica string) {
+	if d.removed.Swap(replica) != replica {
+		d.group.reopen("the group has removed the replica")
+	}
+}
+
+// discardIfRequested completes requestDiscard. The Raft instance must be closed.
+func (d *dormancy) discardIfRequested() {
+	g := d.group
+	isRunning := g.ctx.Err() == nil && g.Err() == nil
+	if !isRunning || d.removed.Load() != g.Replica() {
+		return
+	}
+	d.dormant.Store(true) // the peers must not see a half-discarded replica
+	g.fsm.forgetConfig()
+	if g.startGeneration(g.log.Discard) {
+		g.logger.Info("discarded the replica, because other members store the group now")
+	}
+}

@@ -1,0 +1,192 @@
+package membership
+
+import (
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/placement"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// NeedsUpkeep reports whether Upkeep may change r. It is cheap, because an idle leader calls it several times a second.
+// groups holds the IDs of all groups. Of nodes it reads only Self and Zone.
+func NeedsUpkeep(r Roster, groups []uint32, nodes []*NodeStatus) bool {
+	hasMoves := len(r.Moving)+len(r.Planned) > 0
+	hasRemovals := len(r.staying()) < len(r.Nodes)
+	hasNewZones := !slices.Equal(r.Nodes, withZones(r.Nodes, nodes))
+	return hasMoves || hasRemovals || hasNewZones || r.lacksPlacement(groups)
+}
+
+// Upkeep returns the Roster that the leader of RosterGroup should commit without a request, or r itself if there is
+// none. nodes holds the statuses of the live members, the leader's first.
+func Upkeep(r Roster, nodes []*NodeStatus) Roster {
+	next := r.next()
+	next.Nodes = withZones(next.Nodes, nodes)
+	if groups := nodes[0].groupIDs(); r.lacksPlacement(groups) && allHaveOpened(groups, r, nodes) {
+		// The founders have bootstrapped every group with all of them as voters, which needs no agreement on zones.
+		// Placing the groups now only removes replicas.
+		next.Groups = groups
+		return PlaceAtOnce(next, nodes)
+	}
+	next.Moving = slices.DeleteFunc(next.Moving, func(m placement.Move) bool { return hasFinished(m, r, nodes) })
+	next.startMove(nodes)
+	for _, p := range r.Nodes {
+		if p.Leaving && hasDeparted(p.Name, r, nodes) {
+			next.Nodes = slices.DeleteFunc(next.Nodes, func(q Peer) bool { return q.Name == p.Name })
+			next.Removed = append(next.Removed, p.Name)
+		}
+	}
+	slices.Sort(next.Removed)
+	if next.placementIsRedundant() {
+		next.clearPlacement()
+	}
+	if reflect.DeepEqual(next, r.next()) {
+		return r
+	}
+	return next
+}
+
+// lacksPlacement reports whether one of the groups is still on all members although it should not be.
+func (r Roster) lacksPlacement(groups []uint32) bool {
+	return r.needsPlacement() && slices.ContainsFunc(groups, func(id uint32) bool { return id != RosterGroup && !Placed(r, id) })
+}
+
+// allHaveOpened reports whether every member is live, and has exactly the given groups.
+func allHaveOpened(groups []uint32, r Roster, nodes []*NodeStatus) bool {
+	for _, p := range r.Nodes {
+		if s := statusOf(p.Name, nodes); s == nil || !slices.Equal(s.groupIDs(), groups) {
+			return false
+		}
+	}
+	return true
+}
+
+// placementIsRedundant reports whether the Placement has come to put every group on every member.
+func (r Roster) placementIsRedundant() bool {
+	for nodes := range maps.Values(r.Placement) {
+		if len(nodes) < len(r.Nodes) {
+			return false
+		}
+	}
+	return len(r.Moving)+len(r.Planned) == 0
+}
+
+// hasFinished reports whether the group's leader knows r, and has committed the configuration that the move leads to.
+func hasFinished(m placement.Move, r Roster, nodes []*NodeStatus) bool {
+	s, leader := GroupLeader(m.Group, nodes)
+	if s == nil || s.RosterVersion != r.Version || includesNode(leader.Members, m.From) {
+		return false
+	}
+	if m.To == "" {
+		return true
+	}
+	if to := statusOf(m.To, nodes); to != nil && to.Group(m.Group) != nil && !to.Group(m.Group).CaughtUp {
+		// After the move, the node's readiness depends on this replica.
+		return false
+	}
+	return includesNode(leader.Members, m.To) && !includesNode(leader.Nonvoters, m.To)
+}
+
+// hasDeparted reports whether the leader of every group knows r, and has committed a configuration without the node.
+func hasDeparted(name string, r Roster, nodes []*NodeStatus) bool {
+	for _, id := range r.Groups {
+		s, leader := GroupLeader(id, nodes)
+		if s == nil || s.RosterVersion != r.Version || includesNode(leader.Members, name) {
+			return false
+		}
+	}
+	return !r.hasMovesFrom(name)
+}
+
+// startMove starts the first planned move that can proceed, unless another move is proceeding. A move that waits for
+// the operator holds up only the later moves of its own group.
+func (r *Roster) startMove(nodes []*NodeStatus) {
+	waiting := map[uint32]bool{}
+	for _, m := range r.Moving {
+		if obstacle(m, *r, nodes) == "" {
+			return
+		}
+		waiting[m.Group] = true
+	}
+	for i, m := range r.Planned {
+		if waiting[m.Group] || obstacle(m, *r, nodes) != "" {
+			waiting[m.Group] = true
+			continue
+		}
+		r.Placement = r.Placement.After(m)
+		r.Moving = append(r.Moving, m)
+		r.Planned = slices.Delete(r.Planned, i, i+1)
+		return
+	}
+}
+
+// obstacle describes why a move cannot proceed, or returns "".
+func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
+	leader := bestInformed(m.Group, nodes)
+	if leader == nil {
+		return "no replica of the shard is running"
+	}
+	running := runningVoters(leader, nodes)
+	if len(running) <= len(leader.Voters)/2 {
+		return "the shard has no quorum"
+	}
+	started := slices.Contains(r.Moving, m)
+	// Giving up a running replica without a new one is safe only while all that remain are running.
+	shrinks := !started && m.To == "" && includesNode(running, m.From)
+	for _, name := range append([]string{m.To}, r.Placement[m.Group]...) {
+		remains := name != m.From && Staying(r, name)
+		mustJoin := !includesNode(leader.Voters, name)
+		isNeeded := remains && (name == m.To || mustJoin || shrinks)
+		if !isNeeded {
+			continue
+		}
+		s := statusOf(name, nodes)
+		switch {
+		case s == nil || s.Group(m.Group) == nil:
+			return fmt.Sprintf("node %s is down; start it, or remove it", name)
+		case s.Group(m.Group).Problem != "":
+			return fmt.Sprintf("the replica on %s is damaged or has stopped", name)
+		case name == m.To && !hasRoom(s, leader, started):
+			return fmt.Sprintf("node %s has too little disk space for the shard; free some, or remove the node", name)
+		}
+	}
+	return ""
+}
+
+// hasRoom reports whether a node has the disk space to start or continue a copy of the leader's replica.
+func hasRoom(s *NodeStatus, leader *GroupStatus, started bool) bool {
+	if started {
+		// The node's free space already reflects an unknown part of the copy.
+		return s.Level < storage.SpaceFull
+	}
+	sizeIsUnknown := s.Total == 0
+	return sizeIsUnknown || s.Free-leader.Size >= s.LowSpace
+}
+
+// MoveStatus describes a move that has not finished.
+type MoveStatus struct {
+	placement.Move
+	Started  bool
+	Size     int64  // disk space of the leader's replica in bytes, or 0 if it is unknown
+	Obstacle string // why the move cannot proceed, with the remedy; or ""
+}
+
+// DescribeMoves returns the moves of r, the started ones first. nodes holds the statuses of the live members.
+func DescribeMoves(r Roster, nodes []*NodeStatus) (moves []MoveStatus) {
+	for i, m := range slices.Concat(r.Moving, r.Planned) {
+		status := MoveStatus{Move: m, Started: i < len(r.Moving), Obstacle: obstacle(m, r, nodes)}
+		if leader := bestInformed(m.Group, nodes); leader != nil {
+			status.Size = leader.Size
+		}
+		moves = append(moves, status)
+	}
+	return moves
+}
+
+// includesNode reports whether one of the replicas is on the named node.
+func includesNode(replicas []string, name string) bool {
+	return slices.ContainsFunc(replicas, func(id string) bool { return identity.NodeOf(id) == name })
+}

@@ -1,0 +1,71 @@
+package placement
+
+import (
+	"maps"
+	"slices"
+)
+
+// Move takes one replica of a group from one node to another.
+type Move struct {
+	Group uint32
+	From  string `json:",omitempty"` // "" if the group gains a replica
+	To    string `json:",omitempty"` // "" if the group loses a replica
+}
+
+// Reverse returns the move that undoes m.
+func (m Move) Reverse() Move { return Move{Group: m.Group, From: m.To, To: m.From} }
+
+// After returns the layout that results from the moves.
+func (l Layout) After(moves ...Move) Layout {
+	next := maps.Clone(l)
+	for _, m := range moves {
+		nodes := without(next[m.Group], m.From)
+		if m.To != "" {
+			nodes = append(nodes, m.To)
+		}
+		slices.Sort(nodes)
+		next[m.Group] = nodes
+	}
+	return next
+}
+
+// Moves returns the moves that turn current into target, ordered by group. nodes gives the zones.
+func Moves(current, target Layout, nodes []Node) (moves []Move) {
+	zones := map[string]string{}
+	for _, n := range nodes {
+		zones[n.Name] = n.Zone
+	}
+	for _, group := range target.groups() {
+		sources := without(current[group], target[group]...)
+		destinations := without(target[group], current[group]...)
+		add := func(from, to string) {
+			moves = append(moves, Move{Group: group, From: from, To: to})
+			sources = without(sources, from)
+			destinations = without(destinations, to)
+		}
+		// A replica stays in its zone if it can. Otherwise the group would have two replicas in one zone between two moves.
+		for _, to := range destinations {
+			sharesZone := func(from string) bool { return zones[to] != "" && zones[from] == zones[to] }
+			if i := slices.IndexFunc(sources, sharesZone); i >= 0 {
+				add(sources[i], to)
+			}
+		}
+		for len(sources) > 0 || len(destinations) > 0 {
+			add(first(sources), first(destinations))
+		}
+	}
+	return moves
+}
+
+// without returns a copy of names that lacks the unwanted ones.
+func without(names []string, unwanted ...string) []string {
+	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return slices.Contains(unwanted, name) })
+}
+
+// first returns the first name, or "" if there is none.
+func first(names []string) string {
+	if len(names) == 0 {
+		return ""
+	}
+	return names[0]
+}

@@ -1,0 +1,136 @@
+// Package placement decides which nodes store each Raft group, and which of them leads it. Its functions are pure: the
+// same arguments give the same result, and no argument is modified.
+package placement
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+)
+
+// Node is a member that can store replicas.
+type Node struct {
+	Name string
+	Zone string // "" if the node fails independently of all others
+}
+
+// failureDomain returns a key that is equal for nodes that may fail together.
+func (n Node) failureDomain() Node {
+	if n.Zone == "" {
+		return n
+	}
+	return Node{Zone: n.Zone}
+}
+
+// Layout holds the sorted names of the nodes that store each group, by group ID.
+type Layout map[uint32][]string
+
+// groups returns the sorted IDs of the groups.
+func (l Layout) groups() []uint32 { return slices.Sorted(maps.Keys(l)) }
+
+// The costs that Plan and Leaders minimize. Each exceeds any possible sum of the smaller ones, for up to 4,096 groups
+// on 15 nodes.
+const (
+	changeCost = 1       // of a replica that has to be copied, or of a leader other than the default
+	loadCost   = 1 << 16 // of a replica or a leader, for each one that its node already has
+	zoneCost   = 1 << 48 // of a replica, for each one that its group already has in the zone
+)
+
+// Plan returns the best layout that puts each group of current on the given number of nodes, or on all of them if there
+// are fewer. current may name other nodes too. The goals are, in this order:
+//
+//  1. The replicas of a group are spread over the zones as evenly as possible.
+//  2. The replicas of all groups are spread over the nodes as evenly as possible.
+//  3. As few replicas as possible are copied.
+//
+// A greedy choice for one group at a time would be shorter, but misses the last two goals: the emptiest node may
+// already have the group that needs a place. So Plan solves a minimum-cost flow, in which a unit is a replica:
+//
+//	group --> the group's share of a zone --> node --> sink
+func Plan(current Layout, nodes []Node, replicas int) Layout {
+	nodes = slices.SortedFunc(slices.Values(nodes), func(a, b Node) int { return cmp.Compare(a.Name, b.Name) })
+	a := newAssignment()
+	for _, group := range current.groups() {
+		source := a.addVertex()
+		shares := map[Node]vertex{}
+		for _, node := range nodes {
+			domain := node.failureDomain()
+			if _, ok := shares[domain]; !ok {
+				shares[domain] = a.addVertex()
+				a.addEdge(&edge{from: source, to: shares[domain], capacity: replicas, costIncrease: zoneCost})
+			}
+			a.offer(group, shares[domain], node.Name, slices.Contains(current[group], node.Name))
+		}
+		for range min(replicas, len(nodes)) {
+			a.send(source, a.sink)
+		}
+	}
+	return a.result()
+}
+
+// Leaders chooses one of its nodes for each group, so that the leaders are spread as evenly as possible. Where that
+// leaves a choice, a group gets its DefaultLeader. Every group must have a node.
+func Leaders(l Layout) map[uint32]string {
+	a := newAssignment()
+	for _, group := range l.groups() {
+		source := a.addVertex()
+		for _, node := range l[group] {
+			a.offer(group, source, node, node == DefaultLeader(group, l[group]))
+		}
+		a.send(source, a.sink)
+	}
+	leaders := map[uint32]string{}
+	for group, nodes := range a.result() {
+		leaders[group] = nodes[0]
+	}
+	return leaders
+}
+
+// DefaultLeader returns the leader of a group that spreads the leaders evenly if all groups have the same sorted nodes.
+func DefaultLeader(group uint32, nodes []string) string { return nodes[group%uint32(len(nodes))] }
+
+// assignment is a flow network in which groups choose nodes, and a node costs more each time that it is chosen.
+type assignment struct {
+	network
+	sink    vertex
+	nodes   map[string]vertex
+	choices []choice
+}
+
+// choice is an edge that carries a unit if the group has chosen the node.
+type choice struct {
+	group uint32
+	node  string
+	edge  *edge
+}
+
+func newAssignment() *assignment {
+	a := &assignment{nodes: map[string]vertex{}}
+	a.sink = a.addVertex()
+	return a
+}
+
+// offer lets a group choose a node once, through the vertex from. That costs changeCost unless it is preferred.
+func (a *assignment) offer(group uint32, from vertex, node string, preferred bool) {
+	if _, ok := a.nodes[node]; !ok {
+		a.nodes[node] = a.addVertex()
+		a.addEdge(&edge{from: a.nodes[node], to: a.sink, capacity: unlimited, costIncrease: loadCost})
+	}
+	e := &edge{from: from, to: a.nodes[node], capacity: 1}
+	if !preferred {
+		e.firstCost = changeCost
+	}
+	a.addEdge(e)
+	a.choices = append(a.choices, choice{group, node, e})
+}
+
+// result returns the chosen nodes, in the order in which they were offered.
+func (a *assignment) result() Layout {
+	l := Layout{}
+	for _, c := range a.choices {
+		if c.edge.flow > 0 {
+			l[c.group] = append(l[c.group], c.node)
+		}
+	}
+	return l
+}

@@ -1,0 +1,183 @@
+package raft
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+)
+
+// Status returns the state of this replica. It does not block.
+func (g *Group) Status() Status {
+	g.mu.Lock()
+	s := Status{Leadership: g.leadership, Replica: g.replica, Suspended: g.suspended.Load(), State: "waiting"}
+	inst, err, damage := g.inst, g.err, g.damaged
+	g.mu.Unlock()
+	if problem := cmp.Or(err, damage); problem != nil {
+		s.Damaged = damage != nil
+		s.Problem = problem.Error()
+	}
+	s.Applied, _, _ = g.fsm.current()
+	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()
+	s.Proposals, s.ProposalBytes = g.proposer.load()
+	s.SnapshotIndex = g.snapshots.Last().Index
+	s.Installed = g.counts.transfers.Installed.Load()
+	// If no case applies, the state stays "waiting": Raft has not started yet, or is being reopened.
+	switch {
+	case errors.Is(err, ErrRemoved):
+		s.State = "removed"
+	case errors.Is(err, ErrClosed):
+		s.State = "closed"
+	case err != nil:
+		s.State = "failed"
+	case g.Dormant():
+		s.State = "dormant"
+	case inst == nil && damage != nil:
+		s.State = "damaged"
+	case inst != nil:
+		switch inst.raft.State() {
+		case hraft.Leader:
+			s.State = "leader"
+		case hraft.Candidate:
+			s.State = "candidate"
+		default:
+			s.State = "follower"
+		}
+		s.Term, s.CommitIndex = inst.raft.CurrentTerm(), inst.raft.CommitIndex()
+		s.LastIndex = max(s.LastIndex, inst.raft.LastIndex())
+	}
+	return s
+}
+
+// report returns the status that this replica sends to other nodes.
+func (g *Group) report() membership.GroupStatus {
+	if g.Dormant() && g.Err() == nil {
+		// The peers need the ID to see that this directory was not rolled back.
+		return membership.GroupStatus{ID: g.id, Replica: g.Replica(), Dormant: true, Opened: g.opened}
+	}
+	s := g.Status()
+	r := membership.GroupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
+		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.CaughtUp()}
+	if g.instance() != nil {
+		for _, m := range g.Members() {
+			if m.Voter {
+				r.Voters = append(r.Voters, m.Replica)
+			}
+		}
+	}
+	_, _, c := g.fsm.current()
+	r.Config = c.index
+	for _, m := range c.servers {
+		r.Members = append(r.Members, string(m.ID))
+		if m.Suffrage != hraft.Voter {
+			r.Nonvoters = append(r.Nonvoters, string(m.ID))
+		}
+	}
+	r.Size = g.space.reportedSize.Load()
+	r.Transfer.Received, r.Transfer.Size = g.receiver.Progress()
+	r.MemberAt = g.memberAt()
+	r.Opened = g.opened
+	r.Handover = g.lastHandover()
+	r.Elapsed = g.clock.elapsed.report()
+	return r
+}
+
+// Reports returns the latest report of each member, including this replica. It does not block.
+func (g *Group) Reports() []Report { return g.reportsOf(g.Members()) }
+
+// Survey is Reports for operators, sorted by node. It adds the live replicas that are not members, as non-voters. If
+// this replica is not a running voter, it takes the voters from the peer with the longest log. If there is none,
+// the nodes that the group is placed on count as voters that are not live. It does not block.
+func (g *Group) Survey() []Report {
+	own := g.report()
+	members := g.Members()
+	var replicas []string
+	if !own.Dormant {
+		replicas = append(replicas, own.Replica)
+	}
+	var last uint64
+	for _, gs := range g.peerReplicas() {
+		replicas = append(replicas, gs.Replica)
+		if !slices.Contains(own.Voters, own.Replica) && len(gs.Voters) > 0 && gs.Last > last {
+			members, last = nil, gs.Last
+			for _, id := range gs.Voters {
+				members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Voter: true, Self: id == own.Replica})
+			}
+		}
+	}
+	roster := g.node.roster.current()
+	if len(members) == 0 {
+		for _, node := range roster.Placement[g.id] {
+			members = append(members, Member{Node: node, Voter: true})
+		}
+	}
+	for _, id := range replicas {
+		isMember := slices.ContainsFunc(members, func(m Member) bool { return m.Replica == id })
+		awaitsDiscard := membership.Placed(roster, g.id) && !roster.Hosts(g.id, identity.NodeOf(id))
+		if !isMember && !awaitsDiscard {
+			members = append(members, Member{Replica: id, Node: identity.NodeOf(id), Self: id == own.Replica})
+		}
+	}
+	slices.SortStableFunc(members, func(a, b Member) int { return cmp.Compare(a.Node, b.Node) })
+	reports := g.reportsOf(members)
+	for i, r := range reports {
+		if r.Self {
+			reports[i].CaughtUp = own.CaughtUp
+			reports[i].Problem = own.Problem
+			reports[i].Transfer = own.Transfer
+			reports[i].Size = own.Size
+		}
+	}
+	return reports
+}
+
+func (g *Group) reportsOf(members []Member) []Report {
+	rs := make([]Report, 0, len(members))
+	for _, m := range members {
+		r := Report{Member: m}
+		if m.Self {
+			sp := g.node.space()
+			r.Live = true
+			r.DiskFree = sp.Free
+			r.DiskLevel = sp.Level
+			r.DiskTotal = sp.Total
+			r.Applied, _, _ = g.fsm.current()
+			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
+			r.FeatureLevel = g.cfg.Store.FeatureLevel()
+			r.MaxFeatureLevel = g.cfg.MaxFeatureLevel
+		} else {
+			g.node.fillReport(g.id, &r)
+		}
+		rs = append(rs, r)
+	}
+	return rs
+}
+
+// fillReport fills in r from the latest status of the member's node.
+func (n *Node) fillReport(group uint32, r *Report) {
+	p := n.peers.Get(r.Node)
+	if p.Last == nil {
+		return
+	}
+	gs := p.Last.Group(group)
+	if gs == nil || gs.Replica != r.Replica {
+		return
+	}
+	r.Live = p.Live
+	r.DiskFree = p.Last.Free
+	r.DiskLevel = p.Last.Level
+	r.DiskTotal = p.Last.Total
+	r.Applied = gs.Applied
+	r.LastIndex = gs.Last
+	r.Transfer = gs.Transfer
+	r.Size = gs.Size
+	r.CaughtUp = gs.CaughtUp
+	r.Damaged = gs.Damaged
+	r.Problem = gs.Problem
+	r.FeatureLevel = p.Last.Features
+	r.MaxFeatureLevel = p.Last.MaxFeatures
+}

@@ -1,0 +1,182 @@
+package sim
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+)
+
+// placedOptions describes a cluster with two groups besides group 0, and with the zones adg, beh and cf.
+func placedOptions(nodes string, replicas int) Options {
+	zones := map[string]string{"a": "x", "d": "x", "g": "x", "b": "y", "e": "y", "h": "y", "c": "z", "f": "z"}
+	return Options{Nodes: letters(nodes), Groups: []uint32{0, 1, 2}, Replicas: replicas, Zones: zones, Think: 100 * time.Millisecond}
+}
+
+// latestRoster returns the Roster of the leader of group 0.
+func (c *Cluster) latestRoster() raft.Roster { return c.Node(c.Leader(0)).Raft().CommittedRoster() }
+
+// startSlowMove adds d to the cluster abc, and returns the group that has begun to move from a to d. The copy does not
+// finish, because d reaches only a.
+func (c *Cluster) startSlowMove() (group uint32) {
+	c.T.Helper()
+	c.Await("a leads group 0", func() bool { return c.currentLeader(0) == "a" })
+	c.upEmpty("d")
+	c.Net.Partition("d", "b", "c")
+	c.change(raft.RosterChange{Add: peersOf("d")})
+	c.Await("a move starts", func() bool { return len(c.latestRoster().Moving) == 1 })
+	return c.latestRoster().Moving[0].Group
+}
+
+func TestG12ReplicasMoveOneAtATimeAndReturn(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startWithLoads(t, placedOptions("abc", 0))
+		c.change(raft.RosterChange{Replicas: new(3)})
+		if r := c.latestRoster(); r.Placement != nil {
+			t.Fatalf("three members need no placement, but have %v", r.Placement)
+		}
+		c.upEmpty("def")
+		c.change(raft.RosterChange{Add: peersOf("def")})
+		c.Await("all replicas have moved", func() bool {
+			first := len(c.Node(c.Leader(1)).Group(1).Members())
+			second := len(c.Node(c.Leader(2)).Group(2).Members())
+			if min(first, second) < 3 || first+second > 7 {
+				t.Fatalf("the groups have %d and %d replicas; want three each, and one more for a move", first, second)
+			}
+			r := c.latestRoster()
+			return len(r.Moving)+len(r.Planned) == 0
+		})
+		c.awaitMembers("abcdef")
+		for _, name := range c.Names() {
+			if n := c.Node(name); n.Group(1).Dormant() == n.Group(2).Dormant() {
+				t.Errorf("%s does not store exactly one of the two groups: %v", name, c.latestRoster().Placement)
+			}
+		}
+
+		// The peers must accept a node that restarts without a group that it once had.
+		c.Crash("a", 0, 1)
+		c.Up("a")
+		c.awaitMembers("abcdef")
+
+		c.change(raft.RosterChange{Remove: letters("def")})
+		c.awaitMembers("abc")
+		c.awaitExcluded("def")
+		c.finish(loads)
+	})
+}
+
+func TestG08LossOfAZoneStopsNoGroup(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startWithLoads(t, placedOptions("abcdef", 3))
+		before := c.latestRoster().Version
+		for _, zone := range []string{"ad", "be", "cf"} {
+			c.PowerLoss(0, 1, letters(zone)...)
+			lost := time.Now()
+			awaitMore(loads, 2)
+			if gap := time.Since(lost); gap > 3*time.Second {
+				t.Errorf("without %s, the groups resumed after %v", zone, gap)
+			}
+			for _, name := range letters(zone) {
+				c.Up(name)
+			}
+			c.awaitMembers("abcdef")
+		}
+		if r := c.latestRoster(); r.Version != before {
+			t.Errorf("the failures have changed the Roster: %+v", r)
+		}
+		c.finish(loads)
+	})
+}
+
+func TestG12OldReplicaVotesUntilItsMoveHasFinished(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startWithLoads(t, placedOptions("abc", 3))
+		group := c.startSlowMove()
+		c.Crash("d", 0, 1)
+
+		// The Roster no longer wants the replica on a. It must survive a restart, and make the quorum when b fails.
+		c.Crash("a", 0, 1)
+		time.Sleep(2 * time.Second)
+		c.Up("a")
+		time.Sleep(2 * time.Second)
+		c.Crash("b", 0, 1)
+		loads[group].AwaitMore(3)
+
+		c.heal()
+		c.Up("b")
+		c.Up("d")
+		c.awaitMembers("abcd")
+		c.finish(loads)
+	})
+}
+
+func TestRemovingTheDestinationUndoesAMove(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startWithLoads(t, placedOptions("abc", 3))
+		group := c.startSlowMove()
+		replica := c.Node("a").Group(group).Replica()
+		c.Crash("d", 0, 1)
+		c.Await("the move says what it waits for", func() bool {
+			return strings.Contains(c.Node("a").Raft().Moves(c.latestRoster())[0].Obstacle, "node d is down")
+		})
+		c.change(raft.RosterChange{Remove: letters("d")})
+		c.awaitMembers("abc")
+		if now := c.Node("a").Group(group).Replica(); now != replica {
+			t.Errorf("a has replaced its replica %s with %s", replica, now)
+		}
+		c.finish(loads)
+	})
+}
+
+func TestG12PowerLossDuringADiscardLeavesNothingBehind(t *testing.T) {
+	testenv.SoakOnly(t)
+	for _, point := range []string{"reseed.marked", "reseed.discarded", "reseed.done"} {
+		t.Run(point, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				c, loads := startWithLoads(t, placedOptions("abc", 3))
+				crashed := c.CrashAt("a", point, 0, 0, 1)
+				c.upEmpty("d")
+				c.change(raft.RosterChange{Add: peersOf("d")})
+				c.CrashTo("a", await(t, "a discards a replica", crashed))
+				c.Up("a")
+				c.awaitMembers("abcd")
+
+				c.change(raft.RosterChange{Remove: letters("d")})
+				c.awaitMembers("abc")
+				c.awaitExcluded("d")
+				c.finish(loads)
+			})
+		})
+	}
+}
+
+func TestG12DeadZoneIsRemovedAsAWhole(t *testing.T) {
+	testenv.SoakOnly(t)
+	bubble(t, func(t *testing.T) {
+		c, loads := startWithLoads(t, placedOptions("abcdef", 3))
+		c.PowerLoss(0, 1, "c", "f")
+		err := c.decide(raft.RosterChange{Remove: letters("c")})
+		if !errors.Is(err, raft.ErrRefused) || !strings.Contains(err.Error(), "would move to f, which is down") {
+			t.Fatalf("removing only c: got %v, want a refusal that names f", err)
+		}
+		c.change(raft.RosterChange{Remove: letters("cf")})
+		c.awaitMembers("abde")
+		c.finish(loads)
+	})
+}
+
+func TestFoundersMustAgreeOnReplicas(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Tune: func(node string, rc *raft.Config) {
+			if node == "c" {
+				rc.Replicas = 3
+			}
+		}})
+		lacksProblem := func(name string) bool { return !strings.Contains(c.Node(name).Raft().JoinStatus().Problem, "cluster.replicas") }
+		c.Await("all nodes name the setting", func() bool { return !slices.ContainsFunc(c.Names(), lacksProblem) })
+	})
+}

@@ -1,0 +1,141 @@
+package waypoint
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// This file describes the placement of the shards for operators. Package raft decides it.
+
+// dependsOn reports whether a group counts on a healthy replica on the node. A replica that is still moving there is an
+// extra one, and says nothing about the node's health.
+func dependsOn(roster raft.Roster, group uint32, node string) bool {
+	if roster.Placement[group] == nil {
+		return true
+	}
+	return roster.Hosts(group, node) && !roster.Receives(group, node)
+}
+
+func moveViews(moves []raft.Move) (views []admin.ReplicaMove) {
+	for _, m := range moves {
+		views = append(views, admin.ReplicaMove{Shard: m.Group, From: m.From, To: m.To, Started: m.Started, Bytes: m.Size, Blocked: m.Obstacle})
+	}
+	return views
+}
+
+// nodesByZone returns the names of the members that stay, by zone. Those without a zone are under "".
+func nodesByZone(roster raft.Roster) map[string][]string {
+	zones := map[string][]string{}
+	for _, p := range roster.Nodes {
+		if !p.Leaving {
+			zones[p.Zone] = append(zones[p.Zone], p.Name)
+		}
+	}
+	return zones
+}
+
+// zoneViews returns the zones, each with the groups that could not do without it now.
+func zoneViews(roster raft.Roster, groups []admin.Group) (views []admin.Zone) {
+	zones := map[string][]string{}
+	for _, p := range roster.Nodes {
+		if p.Zone != "" {
+			zones[p.Zone] = append(zones[p.Zone], p.Name)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(zones)) {
+		zone := admin.Zone{Name: name, Nodes: zones[name]}
+		for _, g := range groups {
+			survivors := 0
+			for _, r := range g.Replicas {
+				isHealthyVoter := r.Voter && r.Live && !r.CatchingUp && r.Problem == ""
+				if isHealthyVoter && !slices.Contains(zone.Nodes, r.Node) {
+					survivors++
+				}
+			}
+			if survivors <= len(g.Voters)/2 {
+				zone.NeededBy = append(zone.NeededBy, g.ID)
+			}
+		}
+		views = append(views, zone)
+	}
+	return views
+}
+
+// zoneWarnings describes why the cluster would not survive the loss of a zone, even with all members healthy and all moves
+// finished. It returns nothing if no member has a zone.
+func zoneWarnings(roster raft.Roster) (warnings []string) {
+	zones := nodesByZone(roster)
+	if unzoned := zones[""]; unzoned != nil {
+		if len(zones) == 1 {
+			return nil
+		}
+		return []string{fmt.Sprintf("the setting zone is missing on %s; set it on all members, and run `posthouse cluster rebalance`",
+			strings.Join(unzoned, ", "))}
+	}
+	names := slices.Sorted(maps.Keys(zones))
+	if len(names) < 3 {
+		return []string{fmt.Sprintf("the members are in fewer than three zones (%s), so the loss of one zone can stop the cluster",
+			strings.Join(names, ", "))}
+	}
+	final := roster.Final()
+	for _, zone := range names {
+		if hasHalf(final, MetaGroup, zone) {
+			warnings = append(warnings, fmt.Sprintf("zone %s has at least half of the members, so its loss would stop the cluster; "+
+				"add a member in another zone", zone))
+			continue
+		}
+		shards := slices.DeleteFunc(slices.Sorted(maps.Keys(final.Placement)), func(id uint32) bool { return !hasHalf(final, id, zone) })
+		if len(shards) > 0 {
+			warnings = append(warnings, fmt.Sprintf("the loss of zone %s would stop %s; `posthouse cluster rebalance` spreads the "+
+				"replicas over the zones", zone, groupNames(shards)))
+		}
+	}
+	return warnings
+}
+
+// hasHalf reports whether at least half of the nodes that host a group are in the zone.
+func hasHalf(roster raft.Roster, group uint32, zone string) bool {
+	hosts, inZone := countHosts(roster, group, func(p raft.Peer) bool { return p.Zone == zone })
+	return 2*inZone >= hosts
+}
+
+// countHosts returns the number of nodes that host a group, and how many of them match.
+func countHosts(roster raft.Roster, group uint32, match func(raft.Peer) bool) (hosts, matching int) {
+	for _, p := range roster.Nodes {
+		if !roster.Hosts(group, p.Name) {
+			continue
+		}
+		hosts++
+		if match(p) {
+			matching++
+		}
+	}
+	return hosts, matching
+}
+
+// toleratedAfterMoves returns how many more members can fail once all moves and removals have finished.
+func toleratedAfterMoves(roster raft.Roster, isHealthy func(raft.Peer) bool) int {
+	final := roster.Final()
+	tolerated := len(final.Nodes)
+	for _, group := range append(slices.Collect(maps.Keys(final.Placement)), MetaGroup) {
+		voters, healthy := countHosts(final, group, isHealthy)
+		tolerated = min(tolerated, failuresTolerated(healthy, voters))
+	}
+	return tolerated
+}
+
+// replicasWarnings reports a setting cluster.replicas that has no effect. configured holds the settings by node.
+func replicasWarnings(roster raft.Roster, configured map[string]int) []string {
+	for _, p := range roster.Nodes {
+		if n := configured[p.Name]; n != 0 && n != roster.Replicas {
+			return []string{fmt.Sprintf("node %s has cluster.replicas %d, which applies only to a new cluster; run "+
+				"`posthouse cluster rebalance --replicas %[2]d` to apply it, or set it to the cluster's %d", p.Name, n, roster.Replicas)}
+		}
+	}
+	return nil
+}
