@@ -28,6 +28,11 @@ type Options struct {
 	AMQPS     bool              // add a TLS listener; it needs CA
 	Routers   []Router          // additional nodes without a waypoint
 
+	// Shards and Replicas are cluster.shards and cluster.replicas. Zero leaves the default.
+	Shards, Replicas int
+	// Zones are given to the members in turn, including those of NewNode. With three zones, a and d share the first.
+	Zones []string
+
 	// Users are added, by name with their passwords, and may use every address. Start then waits regardless of NoWait.
 	Users map[string]string
 	// CA, if set, is the directory of a CA. Every port then uses TLS, except Node.AMQP and Node.Metrics, and requires a

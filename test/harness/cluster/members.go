@@ -87,6 +87,17 @@ func (c *Cluster) newMember(name string) *Node {
 		n.WS = Address(t)
 		n.env = append(n.env, "POSTHOUSE_AMQP_WEBSOCKET_LISTEN="+n.WS)
 	}
+	if o.Shards > 0 {
+		n.env = append(n.env, fmt.Sprint("POSTHOUSE_CLUSTER_SHARDS=", o.Shards))
+	}
+	if o.Replicas > 0 {
+		n.env = append(n.env, fmt.Sprint("POSTHOUSE_CLUSTER_REPLICAS=", o.Replicas))
+	}
+	if len(o.Zones) > 0 {
+		created := len(c.Nodes) + len(c.retired)
+		n.Zone = o.Zones[created%len(o.Zones)]
+		n.env = append(n.env, "POSTHOUSE_ZONE="+n.Zone)
+	}
 	n.env = append(n.env, o.environment(name)...)
 	if o.CA != "" {
 		n.env = append(n.env, "POSTHOUSE_AUTH_ADMIN_PASSWORD="+AdminPassword)

@@ -24,6 +24,7 @@ import (
 // Node is a posthouse node: its configuration and data directory, and its current process.
 type Node struct {
 	Name    string
+	Zone    string // from Options.Zones
 	Dir     string // data directory
 	AMQP    string // client address
 	AMQPS   string // client TLS address, with Options.AMQPS

@@ -24,9 +24,16 @@ const MinMemory = 192 << 20
 // MaxDrain is the highest valid value of AMQP.Drain.
 const MaxDrain = time.Hour
 
+// DefaultShards and MaxShards are the default and the highest valid value of Cluster.Shards.
+const (
+	DefaultShards = 3
+	MaxShards     = 64
+)
+
 // Config is the configuration of one node. Sizes are in bytes. The table in settings.go documents each field.
 type Config struct {
 	Node     string
+	Zone     string // empty if the node has none
 	Data     string
 	Waypoint bool // false for a node that runs only a router
 
@@ -122,6 +129,8 @@ type Cluster struct {
 	Bind   string // host to listen on instead of the host in Nodes
 	Shards int
 	Nodes  []Node
+	// Replicas is the number of members that store each shard of a new cluster. Zero means all.
+	Replicas int
 	// MaxFeatureLevel keeps the cluster from raising its feature level above this one. Zero means no limit.
 	MaxFeatureLevel int
 	// Members are the names of the members, on a node that is not one. A final * matches any suffix.
@@ -214,8 +223,8 @@ func (c *Config) validate() *validationError {
 	if _, _, err := net.SplitHostPort(c.Cluster.Bind); err == nil {
 		return keys{"cluster.bind"}.errorf("%q has a port, but the ports come from cluster.nodes; write e.g. 0.0.0.0", c.Cluster.Bind)
 	}
-	if c.Cluster.Shards > 64 {
-		return keys{"cluster.shards"}.errorf("%d is not between 1 and 64; 3 suits most clusters", c.Cluster.Shards)
+	if c.Cluster.Shards > MaxShards {
+		return keys{"cluster.shards"}.errorf("%d is not between 1 and %d; 3 suits most clusters", c.Cluster.Shards, MaxShards)
 	}
 	if _, ok := c.Self(); len(c.Cluster.Nodes) > 0 && !ok {
 		return keys{"node", "cluster.nodes"}.errorf("%q is not in cluster.nodes (%s); set node to one of them", c.Node,

@@ -312,3 +312,37 @@ func TestFlagUsagesAreShortAndTyped(t *testing.T) {
 		}
 	}
 }
+
+func TestZoneAndReplicasCanBeSetFromEverySource(t *testing.T) {
+	const file = "zone: rack-1\ncluster: {replicas: 3}\n"
+	environ := []string{"POSTHOUSE_ZONE=eu_West.1a", "POSTHOUSE_CLUSTER_REPLICAS=5"}
+	for _, x := range []struct {
+		file           string
+		environ, flags []string
+		zone           string
+		replicas       int
+	}{
+		{},
+		{file: file, zone: "rack-1", replicas: 3},
+		{file: file, environ: environ, zone: "eu_West.1a", replicas: 5},
+		{file: file, environ: environ, flags: []string{"--zone=", "--cluster.replicas=0"}},
+	} {
+		c, err := load(t, x.file, x.environ, x.flags...)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if c.Zone != x.zone || c.Cluster.Replicas != x.replicas {
+			t.Errorf("%+v: got the zone %q and %d replicas", x, c.Zone, c.Cluster.Replicas)
+		}
+	}
+	for flag, want := range map[string]string{
+		"--cluster.replicas=1":              "use 3 or 5",
+		"--cluster.replicas=all":            "use 3 or 5",
+		"--zone=a/b":                        "not a valid zone",
+		"--zone=" + strings.Repeat("z", 64): "up to 63",
+	} {
+		if _, err := load(t, "", nil, flag); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got %v, want %q", flag, err, want)
+		}
+	}
+}

@@ -1,6 +1,8 @@
 package config
 
 import (
+	"strconv"
+
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/websocket"
 )
@@ -20,6 +22,9 @@ func newTable(c *Config) *table {
 func (t *table) nodeSettings(c *Config) {
 	t.group = "Node"
 	t.value("node", "posthouse", "node name, unique in the network", name(&c.Node))
+	t.value("zone", "", "rack or data center of this node", zone(&c.Zone)).
+		detail("Nodes that may fail together share a zone. With cluster.replicas, the replicas of a shard go to distinct zones.",
+			"Each member states only its own, and learns those of the others. The syntax is that of a Kubernetes label value.")
 	t.value("data", "./posthouse-data", "data directory", text("DIR", &c.Data))
 	t.value("waypoint", "true", "store messages; false runs only a router", boolean(&c.Waypoint)).
 		detail("A waypoint node replicates queues and durable subscriptions with the other members of cluster.nodes.",
@@ -115,8 +120,11 @@ func (t *table) clusterSettings(c *Config) {
 			"A new node lists the members and itself, and waits until it is added.")
 	t.value("cluster.bind", "", "host to listen on, if not that in cluster.nodes", text("HOST", &cl.Bind)).
 		detail("For example 0.0.0.0. The ports still come from cluster.nodes.")
-	t.value("cluster.shards", "3", "number of shards; fixed at the first start", positive(&cl.Shards)).
+	t.value("cluster.shards", strconv.Itoa(DefaultShards), "number of shards; fixed at the first start", positive(&cl.Shards)).
 		detail("It must be the same on all members. A node refuses to start if its data has another number.")
+	t.value("cluster.replicas", "0", "members that store each shard; 0 for all", replicas(&cl.Replicas)).
+		detail("It must be the same on all nodes of a new cluster, and is cluster state once that has formed.",
+			"Afterwards `posthouse cluster rebalance --replicas` changes it. Meta is always on every member.")
 	t.value("cluster.max-feature-level", "none", "keep the cluster at or below this feature level", positiveOrNone(&cl.MaxFeatureLevel)).
 		detail("Set it on any member before an upgrade, to be able to roll back afterwards. It cannot lower the level.")
 	t.list("listeners", []string{"address", "role", "cost"}, "extra listener", func() { c.Listeners = nil }, c.addListener).

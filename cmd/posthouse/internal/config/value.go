@@ -68,6 +68,41 @@ func name(to *string) value {
 	}}
 }
 
+// zoneRE is the syntax of a Kubernetes label value that is not empty.
+var zoneRE = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$`)
+
+// CheckZone returns an error unless s is valid as a node's zone. The empty string is valid, and means none.
+func CheckZone(s string) error {
+	if s != "" && !zoneRE.MatchString(s) {
+		return fmt.Errorf("%q is not a valid zone; use up to 63 letters and digits, with . _ - between them", s)
+	}
+	return nil
+}
+
+func zone(to *string) value {
+	return parsed("NAME", to, func(s string) (string, error) { return s, CheckZone(s) })
+}
+
+const replicasRemedy = "use 3 or 5, or 0 to store every shard on every member"
+
+// CheckReplicas returns an error unless n is valid as Cluster.Replicas.
+func CheckReplicas(n int) error {
+	if n != 0 && n != 3 && n != 5 {
+		return fmt.Errorf("a shard cannot have %d replicas; %s", n, replicasRemedy)
+	}
+	return nil
+}
+
+func replicas(to *int) value {
+	return parsed("0|3|5", to, func(s string) (int, error) {
+		n, err := strconv.Atoi(s)
+		if err != nil {
+			return 0, fmt.Errorf("%q is not a number; %s", s, replicasRemedy)
+		}
+		return n, CheckReplicas(n)
+	})
+}
+
 func hostPort(to *string) value {
 	return value{"HOST:PORT", func(s string) error {
 		if _, port, err := net.SplitHostPort(s); err != nil || port == "" {
