@@ -44,11 +44,15 @@ type clusterFiles struct {
 	User         string    `json:"user"`
 	PasswordFile string    `json:"passwordFile"`
 	Context      string    `json:"context,omitempty"`
+	shardPlan
+
+	zones []string // of all nodes, including those that existed before --add
 }
 
 // clusterInit holds the flags of cluster init.
 type clusterInit struct {
 	layout           layout
+	shards           shardFlags
 	dir, name, valid string
 	hosts, add       []string
 	noContext        bool
@@ -73,11 +77,16 @@ The nodes listen on 5671 (AMQP with TLS), 8672 (admin API), 9672 (metrics and he
 on 127.0.0.1:5672 (AMQP without TLS). Each further node on the same host adds 10 to these ports. Nodes with a loopback
 host listen only there, and store their data in DIR/NODE/data.
 
+The number of shards can never be changed. By default there are 3, and every member stores all of them. If the cluster may
+need more space than one disk has, pass --grow-to. Above 3 members it chooses 12 shards with 3 replicas each, so that further
+members add space. With --zones, the replicas of a shard go to distinct racks or data centers; use at least three.
+
 With --add, write the directories of further nodes into an existing DIR, with its CA. Their cluster.nodes lists every node
 that has a directory there, so first delete the directories of removed nodes. Repeat --host and --data if you used them.
 Then start the new nodes, and run "posthouse cluster add".`,
 		Example: `  posthouse cluster init --name prod --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3
   posthouse cluster init --nodes a=a.example.com,b=b.example.com,c=c.example.com --host mq.example.com
+  posthouse cluster init --nodes a=10.0.1.1,b=10.0.2.1,c=10.0.3.1 --zones a=rack-1,b=rack-2,c=rack-3 --grow-to 6
   posthouse cluster init --name trial --nodes a=127.0.0.1,b=127.0.0.1,c=127.0.0.1   # on this machine
   posthouse cluster init --add d=10.0.0.4,e=10.0.0.5                               # grow a cluster`,
 		Args:        cobra.NoArgs,
@@ -87,10 +96,14 @@ Then start the new nodes, and run "posthouse cluster add".`,
 				if f.Changed("nodes") || f.Changed("name") {
 					return exit.Usagef("--add takes the cluster's name and nodes from --dir; omit --name and --nodes")
 				}
+				if i.shards.given() {
+					return exit.Usagef("--add takes the shards and replicas from --dir; omit --grow-to, --replicas and --shards")
+				}
 				files, err := i.runAdd(f.Changed("port-offset"))
 				if err != nil {
 					return err
 				}
+				defer warnOfZones(cmd.ErrOrStderr(), files.zones, files.shardPlan)
 				return output.Print(env.Out, files, printAddedNodes)
 			}
 			files, err := i.run()
@@ -100,6 +113,7 @@ Then start the new nodes, and run "posthouse cluster add".`,
 			if files.Context != "" {
 				defer target.NoteOverrides(cmd.ErrOrStderr())
 			}
+			defer warnOfZones(cmd.ErrOrStderr(), files.zones, files.shardPlan)
 			defer warnOfSharedHost(cmd.ErrOrStderr(), files.Nodes)
 			return output.Print(env.Out, files, printClusterFiles)
 		},
@@ -107,6 +121,8 @@ Then start the new nodes, and run "posthouse cluster add".`,
 	f := cmd.Flags()
 	f.StringSliceVar(&i.layout.nodes, "nodes", nil, "the nodes, as `NAME=HOST,...`; clients and other nodes reach each at HOST")
 	f.StringSliceVar(&i.add, "add", nil, "further nodes of the cluster in --dir, as `NAME=HOST,...`")
+	f.StringSliceVar(&i.layout.zones, "zones", nil, "the rack or data center of each new node, as `NAME=ZONE,...`")
+	i.shards.declare(f)
 	f.StringVar(&i.dir, "dir", "posthouse-cluster", "directory to write, which must be new or empty except with --add")
 	f.StringVar(&i.name, "name", "posthouse", "name of the cluster and of the context")
 	f.StringArrayVar(&i.hosts, "host", nil, "further `HOST` in every node's certificate, such as a load balancer (repeatable)")
@@ -129,9 +145,10 @@ func warnOfSharedHost(stderr io.Writer, members []member) {
 
 // run checks all input before it writes, and removes its files if it fails.
 func (i *clusterInit) run() (files clusterFiles, err error) {
-	members, layoutErr := i.layout.members()
+	members, layoutErr := i.layout.place("--nodes", i.layout.nodes, nil)
+	plan, planErr := i.shards.plan(len(members))
 	validity, certErr := i.checkCertificateFlags()
-	if err := cmp.Or(layoutErr, certErr, command.CheckName("--name", i.name)); err != nil {
+	if err := cmp.Or(layoutErr, planErr, certErr, command.CheckName("--name", i.name)); err != nil {
 		return files, err
 	}
 	if i.dir == "" {
@@ -165,7 +182,7 @@ func (i *clusterInit) run() (files clusterFiles, err error) {
 		}
 	}()
 	password := rand.Text()
-	if files, err = i.write(members, password, validity); err != nil || i.noContext {
+	if files, err = i.write(members, plan, password, validity); err != nil || i.noContext {
 		return files, err
 	}
 	var urls, apis []string
@@ -203,14 +220,14 @@ func (i *clusterInit) removeFiles(members []member) {
 }
 
 // write creates the CA, the password file and the nodes' directories.
-func (i *clusterInit) write(members []member, password string, validity time.Duration) (clusterFiles, error) {
+func (i *clusterInit) write(members []member, plan shardPlan, password string, validity time.Duration) (clusterFiles, error) {
 	files := clusterFiles{Name: i.name, Dir: i.dir, User: firstAdmin, PasswordFile: filepath.Join(i.dir, passwordFileName)}
 	ca, err := certs.InitCA(filepath.Join(i.dir, caDir), i.name, caValidity)
 	if err != nil {
 		return files, err
 	}
 	files.CA = ca.Cert
-	t := clusterTemplate{id: i.name}
+	t := clusterTemplate{id: i.name, plan: plan}
 	if t.ca, err = os.ReadFile(ca.Cert); err != nil {
 		return files, err
 	}
@@ -220,7 +237,7 @@ func (i *clusterInit) write(members []member, password string, validity time.Dur
 	}
 	t.verifier = []byte(verifier.String() + "\n")
 	for _, m := range members {
-		t.nodes = append(t.nodes, m.node())
+		t.addNode(m.node(), m.Zone)
 	}
 	if err := i.writeNodes(&files, t, members, validity); err != nil {
 		return files, err
@@ -230,6 +247,8 @@ func (i *clusterInit) write(members []member, password string, validity time.Dur
 
 // writeNodes creates the directories of the members, and records them in files. If it fails, it removes them.
 func (i *clusterInit) writeNodes(files *clusterFiles, t clusterTemplate, members []member, validity time.Duration) (err error) {
+	files.shardPlan = t.plan
+	files.zones = t.zones
 	for _, m := range members {
 		m.Dir = filepath.Join(i.dir, m.Name)
 		if err := os.Mkdir(m.Dir, 0o755); err != nil {
@@ -264,6 +283,7 @@ func (i *clusterInit) writeNodes(files *clusterFiles, t clusterTemplate, members
 func printClusterFiles(w io.Writer, f clusterFiles) {
 	fmt.Fprintf(w, "wrote cluster %s to %s\n\n", f.Name, f.Dir)
 	printNodeTable(w, f.Nodes)
+	f.printShards(w)
 	fmt.Fprintf(w, "\nThe password of the user %s is in %s.\n", f.User, f.PasswordFile)
 	if f.Context != "" {
 		fmt.Fprintf(w, "The current context is now %s, which logs in as that user.\n", f.Context)

@@ -17,10 +17,16 @@ import (
 // clusterTemplate is what all node directories of one cluster have in common.
 type clusterTemplate struct {
 	id       string
-	shards   int // 0: the default
+	plan     shardPlan
 	nodes    []config.Node
-	ca       []byte // PEM
-	verifier []byte // of the first administrator's password
+	zones    []string // of nodes; "" for a node without one
+	ca       []byte   // PEM
+	verifier []byte   // of the first administrator's password
+}
+
+func (t *clusterTemplate) addNode(n config.Node, zone string) {
+	t.nodes = append(t.nodes, n)
+	t.zones = append(t.zones, zone)
 }
 
 // readTemplate reads the node directories that cluster init has written to dir.
@@ -39,7 +45,9 @@ func readTemplate(dir string) (t clusterTemplate, err error) {
 		if !ok {
 			return t, fmt.Errorf("%s has no cluster.nodes, so its node cannot have other members", file)
 		}
-		t.id, t.shards, t.nodes = cfg.Cluster.ID, cfg.Cluster.Shards, append(t.nodes, self)
+		t.id = cfg.Cluster.ID
+		t.plan = shardPlan{Shards: cfg.Cluster.Shards, Replicas: cfg.Cluster.Replicas}
+		t.addNode(self, cfg.Zone)
 		if t.verifier, err = os.ReadFile(filepath.Join(dir, e.Name(), verifierFileName)); err != nil {
 			return t, err
 		}
@@ -52,7 +60,7 @@ func readTemplate(dir string) (t clusterTemplate, err error) {
 }
 
 // existingMembers returns the names, hosts and port offsets of the template's nodes.
-func (t clusterTemplate) existingMembers() (all []member) {
+func (t *clusterTemplate) existingMembers() (all []member) {
 	for _, n := range t.nodes {
 		host, text, _ := net.SplitHostPort(n.Raft) // config.Load has checked it
 		port, _ := strconv.Atoi(text)
@@ -82,7 +90,7 @@ func (i *clusterInit) runAdd(hasOffset bool) (files clusterFiles, err error) {
 		return files, err
 	}
 	for _, m := range added {
-		t.nodes = append(t.nodes, m.node())
+		t.addNode(m.node(), m.Zone)
 	}
 	files = clusterFiles{Name: t.id, Dir: i.dir, CA: filepath.Join(i.dir, caDir, "ca.crt"), User: firstAdmin,
 		PasswordFile: filepath.Join(i.dir, passwordFileName)}

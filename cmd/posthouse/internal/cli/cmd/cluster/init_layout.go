@@ -30,9 +30,10 @@ const (
 
 const defaultDataDir = "/var/lib/posthouse"
 
-// layout holds the flags of cluster init that decide the nodes' addresses and data directories.
+// layout holds the flags of cluster init that decide the nodes' addresses, zones and data directories.
 type layout struct {
 	nodes      []string // NAME=HOST
+	zones      []string // NAME=ZONE
 	data       string
 	portOffset int
 }
@@ -41,6 +42,7 @@ type layout struct {
 type member struct {
 	Name string `json:"name"`
 	Host string `json:"host"`
+	Zone string `json:"zone,omitempty"`
 	Dir  string `json:"dir"`
 	URL  string `json:"url"`
 	API  string `json:"api"`
@@ -66,15 +68,6 @@ func (m *member) hostKey() string {
 // node returns the node's entry in cluster.nodes.
 func (m *member) node() config.Node {
 	return config.Node{Name: m.Name, Raft: m.address(m.Host, portRaft), Router: m.address(m.Host, portRouter)}
-}
-
-// members checks the flags and returns the nodes of a new cluster.
-func (l *layout) members() ([]member, error) {
-	all, err := l.place("--nodes", l.nodes, nil)
-	if err == nil && len(all)%2 == 0 {
-		return nil, exit.Usagef("--nodes: %d nodes tolerate no more failures than %d; list an odd number, usually 3", len(all), len(all)-1)
-	}
-	return all, err
 }
 
 // place returns the nodes in the value of a flag, with ports that neither they nor the existing nodes share.
@@ -105,7 +98,8 @@ func (l *layout) place(flag string, nodes []string, existing []member) ([]member
 			m.data = path.Join(m.data, m.Name)
 		}
 	}
-	return all[len(existing):], nil
+	added := all[len(existing):]
+	return added, assignZones(added, l.zones)
 }
 
 // parseMembers returns the existing nodes, followed by those in the value of a flag.
@@ -167,6 +161,9 @@ func nodeConfig(t clusterTemplate, m member) []byte {
 	add("# Node %s of the Posthouse cluster %s. Paths are relative to this file. `posthouse serve --help` lists all settings.",
 		m.Name, t.id)
 	add("node: %q", m.Name)
+	if m.Zone != "" {
+		add("zone: %q", m.Zone)
+	}
 	add("data: %q", m.data)
 	add("\nauth:")
 	add("  required: true")
@@ -188,8 +185,11 @@ func nodeConfig(t clusterTemplate, m member) []byte {
 	add("  listen: %q  # /metrics, /healthz and /readyz, without TLS or login", m.address(bind, portMetrics))
 	add("\ncluster:")
 	add("  id: %q", t.id)
-	if t.shards > 0 {
-		add("  shards: %d", t.shards)
+	if t.plan.Shards != config.DefaultShards {
+		add("  shards: %d  # cannot be changed after the first start", t.plan.Shards)
+	}
+	if t.plan.Replicas > 0 {
+		add("  replicas: %d  # of each shard; `posthouse cluster rebalance --replicas` changes it in a running cluster", t.plan.Replicas)
 	}
 	if !local {
 		add("  bind: %q", bind)

@@ -105,6 +105,19 @@ func TestClusterInitRefusesInvalidInput(t *testing.T) {
 		"--nodes a=0.0.0.0":                "not the DNS name or IP address",
 		"--nodes a=127.0.0.1,b=h2,c=h3":    "use loopback for all nodes or for none",
 		"--nodes a=h --host https://x":     "--host",
+		"--nodes a=h,b=i --grow-to 6":      "list an odd number",
+		"--nodes a=h,b=i,c=j,d=k":          "4 or 6 with --replicas 3",
+		"--nodes a=h,b=i,c=j --grow-to 2":  "--grow-to: 2 is not between 3",
+		"--nodes a=h --grow-to 8":          "7, the largest cluster",
+		"--nodes a=h --shards 0":           "--shards: 0 is not between",
+		"--nodes a=h --replicas 2":         "use 3 or 5",
+		"--nodes a=h,b=i,c=j --replicas 5": "need as many members",
+		"--nodes a=h --zones x":            "is not NAME=ZONE",
+		"--nodes a=h --zones b=x":          "not one of the new nodes",
+		"--nodes a=h --zones a=x,a=y":      `duplicate name "a"`,
+		"--nodes a=h --zones a=x/y":        "not a valid zone",
+		"--nodes a=h,b=i,c=j --zones a=x":  "node b has no zone",
+		"--add d=h --shards 12":            "omit --grow-to",
 		"--nodes a=h --name a/b":           "--name",
 		"--nodes a=h --port-offset 60000":  "beyond 65535",
 		"--nodes a=h --port-offset=-10000": "must not be negative",
@@ -158,4 +171,51 @@ func TestClusterInitAddsNodesToAnExistingDirectory(t *testing.T) {
 		t.Error("the failed command left a directory")
 	}
 	posthouse.Step(t, "cluster init --dir five --nodes a=h,b=i,c=j,d=k,e=l", 0, "amqps://l:5671")
+}
+
+// shardSettings describes the shards, the replicas and the zone in a node's configuration.
+func shardSettings(t *testing.T, dir string) string {
+	t.Helper()
+	c, err := config.Load(filepath.Join(dir, configFileName), nil, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return fmt.Sprintf("shards=%d replicas=%d zone=%s", c.Cluster.Shards, c.Cluster.Replicas, c.Zone)
+}
+
+func TestClusterInitChoosesAndExplainsTheShards(t *testing.T) {
+	for _, c := range []struct{ flags, settings, says string }{
+		{"", "shards=3 replicas=0", "start over with --grow-to"},
+		{"--grow-to 3", "shards=3 replicas=0", "which is the default"},
+		{"--grow-to 6", "shards=12 replicas=3", "With 6 members, each stores 50%"},
+		{"--grow-to 5 --replicas 0", "shards=3 replicas=0", "Every member stores every shard"},
+		{"--grow-to 7 --replicas 5 --shards 14", "shards=14 replicas=5", "as --shards says"},
+		{"--replicas 3", "shards=12 replicas=3", "divide evenly"},
+	} {
+		clitest.InTempDir(t, nil)
+		posthouse.Step(t, "cluster init --dir d --nodes a=h,b=i,c=j --zones a=x,b=y,c=z "+c.flags, 0, c.says, "cannot be changed")
+		posthouse.Step(t, "cluster init --dir d --add e=k --zones e=w", 0)
+		for dir, zone := range map[string]string{"d/b": "y", "d/e": "w"} {
+			if got, want := shardSettings(t, dir), c.settings+" zone="+zone; got != want {
+				t.Errorf("%q: %s has %s, want %s", c.flags, dir, got, want)
+			}
+		}
+	}
+}
+
+func TestClusterInitWarnsIfOneZoneCanStopTheCluster(t *testing.T) {
+	clitest.InTempDir(t, nil)
+	for _, c := range []struct{ flags, warning string }{
+		{"--dir plain --nodes a=h,b=i,c=j", ""},
+		{"--dir none --nodes a=h,b=i,c=j --grow-to 6", "no zone is set for 3 nodes"},
+		{"--dir two --nodes a=h,b=i,c=j --zones a=x,b=y,c=y", "only 2 zones"},
+		{"--dir d --nodes a=h,b=i,c=j,d=k --replicas 3 --zones a=x,b=y,c=z,d=x", "zone x has 2 of the 4 nodes"},
+		{"--dir d --add e=l --zones e=y", ""},
+		{"--dir d --add f=m", "no zone is set for 1 node"},
+	} {
+		code, _, stderr := posthouse.Run(strings.Fields("cluster init --no-context " + c.flags)...)
+		if code != 0 || (stderr == "") != (c.warning == "") || !strings.Contains(stderr, c.warning) {
+			t.Errorf("%s: got exit code %d and %q, want the warning %q", c.flags, code, stderr, c.warning)
+		}
+	}
 }
