@@ -24,6 +24,7 @@ type benchmark struct {
 var benchmarks = []benchmark{
 	{"idle", 1.1, "bytes written per message with 10,000 idle subscriptions, as a multiple of one subscription's", idleCost},
 	{"wildcard", 1.5, "time per publish with 10,000 patterns, as a multiple of the time with one", wildcardCost},
+	{"growth", 0.6, "what each of six members stores and writes per message, as a fraction of what each of three did", growth},
 	{"crowd", 1024, "a node's memory with 10,000 connections, in MiB", crowd},
 	{"isolation", 2, "p99 latency beside a misbehaving client, as a multiple of p99 alone; or the cost of a busy core", isolation},
 	{"replay", 2, "a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone", replayCost},
@@ -42,7 +43,7 @@ type options struct {
 // scale sets the size of the benchmarks.
 type scale struct {
 	length      time.Duration // of one measurement
-	history     int           // messages to replay
+	history     int           // messages to replay, or to store in each shard
 	waiting     int           // messages that wait in a queue, and good messages that pass them
 	many        int           // subscriptions or patterns in one namespace
 	connections int           // to one node

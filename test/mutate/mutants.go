@@ -140,6 +140,18 @@ var mutants = []mutant{
 		assertion: `want 403 and "nothing was changed"`,
 	},
 	{
+		name: "replica-ends-when-its-move-starts", guarantee: "G12",
+		edits: []edit{{"raft/dormancy.go", `Store(isEmpty && d.placed`, `Store((isEmpty || true) && d.placed`}},
+		pkg:   "./test/sim", test: "TestG12OldReplicaVotesUntilItsMoveHasFinished",
+		assertion: `more commands of load`,
+	},
+	{
+		name: "placement-ignores-zones", guarantee: "G8",
+		edits: []edit{{"raft/internal/placement/placement.go", `if n.Zone == "" {`, `if true {`}},
+		pkg:   "./test/sim", test: "TestG08LossOfAZoneStopsNoGroup",
+		assertion: `more commands of load`,
+	},
+	{
 		name: "strangers-can-fence", guarantee: "G13",
 		edits: []edit{{"raft/lineage.go", `if n.cfg.Authenticated {`, `if true {`}},
 		pkg:   "./test/sim", test: "TestOnlyAuthenticatedRequestsFence",

@@ -71,9 +71,11 @@ func TestG12ReplicasMoveOneAtATimeAndReturn(t *testing.T) {
 
 func TestG08LossOfAZoneStopsNoGroup(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c, loads := startWithLoads(t, placedOptions("abcdef", 3))
+		o := placedOptions("abcdef", 3)
+		o.Zones = map[string]string{"a": "x", "b": "x", "c": "y", "d": "y", "e": "z", "f": "z"}
+		c, loads := startWithLoads(t, o)
 		before := c.latestRoster().Version
-		for _, zone := range []string{"ad", "be", "cf"} {
+		for _, zone := range []string{"ab", "cd", "ef"} {
 			c.PowerLoss(0, 1, letters(zone)...)
 			lost := time.Now()
 			awaitMore(loads, 2)

@@ -3,6 +3,7 @@
 package lifecycle
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -26,14 +27,20 @@ var randomSeeds = flag.Int("seeds", 1, "number of seeds for TestG12RandomChanges
 // faults end, and the cluster must become healthy with exactly the expected voters. At the end no accepted message may
 // be missing, in the cluster or in a new one that is restored from a backup.
 //
-// The seed fixes the order of the changes, and the kind, time and target role of each fault.
+// The seed fixes the order of the changes, and the kind, time and target role of each fault. With an even seed, each
+// shard is on three of up to seven members, so that the changes move replicas. test/sim adds power loss to such changes.
 func TestG12RandomChangesAndFaultsLoseNoAcceptedMessage(t *testing.T) {
 	testenv.SoakOnly(t)
 	for seed := range testenv.Seeds(*randomSeeds) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 0))
-			s := begin(t, cluster.Options{Nodes: 1 + 2*rng.IntN(2), Growable: true, Proxies: true, Config: workloadConfig})
-			r := &randomRun{Scenario: s, rng: rng, nemesis: &nemesis{Scenario: s, rng: rng}}
+			r := &randomRun{rng: rng, placed: seed%2 == 0}
+			o := r.options(1 + 2*rng.IntN(2))
+			o.Growable = true
+			o.Proxies = true
+			s := begin(t, o)
+			r.Scenario = s
+			r.nemesis = &nemesis{Scenario: s, rng: rng}
 			t.Cleanup(r.saveLogs)
 			r.load = startWorkload(s)
 			r.runAll()
@@ -52,6 +59,7 @@ type randomRun struct {
 	rng     *rand.Rand
 	load    *workload
 	nemesis *nemesis
+	placed  bool // each shard has three replicas
 
 	added   int             // nodes with new names so far
 	former  []*cluster.Node // every node that has been removed or replaced
@@ -60,6 +68,23 @@ type randomRun struct {
 	backups []backupFile
 
 	backingUp bool // the next round includes a backup, which has no phases to wait for
+}
+
+// size returns the number of members that this run uses in place of n. Only more than three have replicas to move.
+func (r *randomRun) size(n int) int {
+	if r.placed {
+		return n + 2
+	}
+	return n
+}
+
+// options describes a cluster of r.size(nodes) members.
+func (r *randomRun) options(nodes int) cluster.Options {
+	o := cluster.Options{Nodes: r.size(nodes), Config: workloadConfig}
+	if r.placed {
+		o.Replicas = 3
+	}
+	return o
 }
 
 type backupFile struct {
@@ -100,10 +125,10 @@ var (
 // runAll runs every step once, in random order. It first grows or shrinks the cluster if a step needs that.
 func (r *randomRun) runAll() {
 	for _, i := range r.rng.Perm(len(steps)) {
-		for len(r.Cluster.Nodes) < steps[i].min {
+		for len(r.Cluster.Nodes) < r.size(steps[i].min) {
 			r.run(addOne)
 		}
-		for len(r.Cluster.Nodes) > steps[i].max {
+		for len(r.Cluster.Nodes) > r.size(steps[i].max) {
 			r.run(removeOne)
 		}
 		r.run(steps[i])
@@ -319,7 +344,8 @@ func (r *randomRun) status() (text string) {
 	return text
 }
 
-// awaitVoters waits until every node reports a healthy cluster in which each group's voters are exactly the nodes.
+// awaitVoters waits until every node reports a healthy cluster without moves. Each group's voters are then exactly the
+// nodes, or as many of them as the cluster has replicas.
 func awaitVoters(s *actor.Scenario) {
 	s.T.Helper()
 	want := namesOf(s.Cluster.Nodes)
@@ -328,12 +354,19 @@ func awaitVoters(s *actor.Scenario) {
 		if err := n.Get(admin.PathCluster, &view); err != nil {
 			return err
 		}
-		if view.Degraded || len(view.Nodes) != len(want) || len(view.Groups) == 0 || view.FailuresTolerated != (len(want)-1)/2 {
+		replicas := min(cmp.Or(view.Replicas, len(want)), len(want))
+		isComplete := len(view.Nodes) == len(want) && len(view.Groups) > 0 && len(view.Moves) == 0
+		if view.Degraded || !isComplete || view.FailuresTolerated != (replicas-1)/2 {
 			return fmt.Errorf("%+v", view)
 		}
 		for _, g := range view.Groups {
-			if !slices.Equal(slices.Sorted(slices.Values(g.Voters)), want) || len(g.Replicas) != len(want) {
-				return fmt.Errorf("want the voters %v: %+v", want, g)
+			count := replicas
+			if g.ID == 0 {
+				count = len(want)
+			}
+			voting := slices.DeleteFunc(slices.Clone(want), func(name string) bool { return !slices.Contains(g.Voters, name) })
+			if len(voting) != count || len(g.Replicas) != count {
+				return fmt.Errorf("want %d of %v as the voters: %+v", count, want, g)
 			}
 		}
 		return nil
@@ -347,9 +380,17 @@ func awaitVoters(s *actor.Scenario) {
 
 // checkCoverage fails a run in which too little has happened to prove anything.
 func (r *randomRun) checkCoverage(result *ledger.Result) {
-	snapshots := 0
-	for _, n := range slices.Concat(r.Cluster.Nodes, r.former) {
-		snapshots += strings.Count(n.Log(), "installed a snapshot from the leader")
+	logged := func(text string) (count int) {
+		for _, n := range slices.Concat(r.Cluster.Nodes, r.former) {
+			count += strings.Count(n.Log(), text)
+		}
+		return count
+	}
+	wantSnapshots := r.added
+	wantMoves := 0
+	if r.placed {
+		wantSnapshots = 1 // only one shard needs a snapshot, and not every new member gets it
+		wantMoves = r.added
 	}
 	for _, c := range []struct {
 		what      string
@@ -359,7 +400,8 @@ func (r *randomRun) checkCoverage(result *ledger.Result) {
 		{"publishes that a fault interrupted", result.Unknown, 1},
 		{"nodes added", r.added, 7},
 		{"nodes removed", len(r.former), 8},
-		{"snapshots installed", snapshots, r.added},
+		{"snapshots installed", logged("installed a snapshot from the leader"), wantSnapshots},
+		{"replicas discarded after a move", logged("discarded the replica, because other members"), wantMoves},
 		{"kills during a change", r.nemesis.kills, 3},
 		{"other faults during a change", r.nemesis.others, 5},
 		{"backups", len(r.backups), 2},
@@ -375,7 +417,7 @@ func (r *randomRun) checkCoverage(result *ledger.Result) {
 func (r *randomRun) restore() {
 	r.Cluster.KillAll()
 	for _, b := range r.backups {
-		c := cluster.Start(r.T, cluster.Options{Nodes: 1 + r.rng.IntN(3), Config: workloadConfig})
+		c := cluster.Start(r.T, r.options(1+r.rng.IntN(3)))
 		c.KillAll()
 		for _, n := range c.Nodes {
 			n.Wipe()
