@@ -34,7 +34,7 @@ var fields = slices.Concat(
 		enumField("auto-create-queues", 12, func(r *Rule) *string { return &r.AutoCreateQueues }, "true", "false"),
 		addressField("dead-letter-address", 13, func(r *Rule) *string { return &r.DeadLetterAddress }, parseDeadLetterAddress),
 		boolField("dead-letter-expired", 14, func(r *Rule) *bool { return &r.DeadLetterExpired }),
-		numberField("namespace-depth", 15, Count, false, func(r *Rule) *uint64 { return &r.NamespaceDepth }),
+		namespaceDepthField("namespace-depth", 15),
 		retentionField("retain-age", 40, Millis, func(r *Rule) *uint64 { return &r.RetainAgeMS }),
 		retentionField("retain-bytes", 41, Bytes, func(r *Rule) *uint64 { return &r.RetainBytes }),
 	},

@@ -2,19 +2,48 @@ package model
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
+	"math"
 	"strings"
+
+	"google.golang.org/protobuf/encoding/protowire"
 )
 
+// SingleNamespace is the Rule.NamespaceDepth that is written "namespace-depth: 0". It is not zero, because that means unset.
+const SingleNamespace uint64 = math.MaxUint64
+
+func namespaceDepthField(name string, number protowire.Number) Field {
+	f := numberField(name, number, Count, false, func(r *Rule) *uint64 { return &r.NamespaceDepth })
+	f.Get = func(r *Rule) string {
+		if r.NamespaceDepth == SingleNamespace {
+			return "0"
+		}
+		return Count.FormatLimit(r.NamespaceDepth)
+	}
+	f.Set = func(r *Rule, text string) error {
+		depth, err := Count.Parse(text)
+		if err == nil {
+			r.NamespaceDepth = cmp.Or(depth, SingleNamespace)
+		}
+		return err
+	}
+	return f
+}
+
 // Namespace returns the leading segments of an address that choose its shard: the first one, or as many as
-// namespace-depth says. A shorter address is its own namespace. Namespace does not allocate once the policy is
-// prepared.
+// namespace-depth says. A shorter address is its own namespace. With the depth 0 the namespace is "".
+// Namespace does not allocate once the policy is prepared.
 //
 // The depth depends only on the address's first segment and the separator after it, whichever rule supplies its
 // other fields. So all addresses that match a pattern share one namespace if Namespace(pattern) has no wildcard.
 func (p *Policy) Namespace(address string) string {
+	depth := p.namespaceDepth(address)
+	if depth == 0 {
+		return ""
+	}
 	tail := address
-	for range p.namespaceDepth(address) {
+	for range depth {
 		var sep byte
 		if _, sep, tail = cutSegment(tail); sep == 0 {
 			return address
@@ -33,13 +62,17 @@ func (p *Policy) CheckStoredPattern(pattern string) error {
 	if depth := p.namespaceDepth(pattern); depth > 1 {
 		start = fmt.Sprintf("its first %d segments (namespace-depth)", depth)
 	}
-	return fmt.Errorf("%q spans several namespaces, which are stored in different shards; write out %s", pattern, start)
+	return fmt.Errorf("%q spans several namespaces, which are stored in different shards; write out %s, "+
+		"or put all addresses in one shard with namespace-depth: 0 in the policy's default", pattern, start)
 }
 
-// namespaceDepth returns the number of segments in the namespace of an address. It is at least 1.
+// namespaceDepth returns the number of segments in the namespace of an address.
 func (p *Policy) namespaceDepth(address string) uint64 {
 	if strings.HasPrefix(address, "$") {
 		return 1
+	}
+	if p.Default.NamespaceDepth == SingleNamespace {
+		return 0
 	}
 	var depth uint64
 	if first, sep, _ := cutSegment(address); sep != 0 {
@@ -50,6 +83,21 @@ func (p *Policy) namespaceDepth(address string) uint64 {
 	return cmp.Or(depth, p.Default.NamespaceDepth, 1)
 }
 
+// checkSingleNamespace refuses a rule that would take its addresses out of the single namespace.
+// A durable subscription to "#" would not get their messages.
+func (p *Policy) checkSingleNamespace() error {
+	if p.Default.NamespaceDepth != SingleNamespace {
+		return nil
+	}
+	for i := range p.Rules {
+		if r := &p.Rules[i]; r.NamespaceDepth != 0 {
+			return fmt.Errorf("%s: namespace-depth: %d conflicts with the default's 0, which puts all addresses in one shard; "+
+				"remove one of the two", r.name(), r.NamespaceDepth)
+		}
+	}
+	return nil
+}
+
 // validateNamespaceDepth allows namespace-depth only in the default rule and in the rules that namespaceDepth consults.
 func (r *Rule) validateNamespaceDepth() error {
 	if r.NamespaceDepth == 0 || r.Pattern == "" {
@@ -57,6 +105,8 @@ func (r *Rule) validateNamespaceDepth() error {
 	}
 	first, sep, tail := cutSegment(r.Pattern)
 	switch {
+	case r.NamespaceDepth == SingleNamespace:
+		return errors.New("namespace-depth: 0 applies to all addresses; set it under default instead, with posthouse policy apply")
 	case strings.HasPrefix(first, "$"):
 		return fmt.Errorf("namespace-depth: %d cannot apply to addresses that begin with $; remove it",
 			r.NamespaceDepth)

@@ -87,3 +87,48 @@ func TestNamespaceDepthNeedsAFirstSegmentRule(t *testing.T) {
 		}
 	}
 }
+
+func TestDepthZeroPutsAllAddressesInOneNamespace(t *testing.T) {
+	written := Policy{Rules: []Rule{{Pattern: "#", RetainAgeMS: 1}, {Pattern: "a.#"}}}
+	if err := written.Check(); err == nil || !strings.Contains(err.Error(), "namespace-depth: 0") {
+		t.Errorf("without the setting: got %v, want an error that names it", err)
+	}
+	field := LookupField("namespace-depth")
+	if err := field.Set(&written.Default, "0"); err != nil {
+		t.Fatal(err)
+	}
+	p, err := DecodePolicy(written.Encode())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := field.Get(&p.Default); got != "0" || p.Check() != nil {
+		t.Fatalf("the decoded policy has the depth %q and the error %v", got, p.Check())
+	}
+	for address, want := range map[string]string{"a": "", "a.b": "", "b/c": "", "#": "", "*.error": "", "$events.#": "$events"} {
+		if got := p.Namespace(address); got != want || p.CheckStoredPattern(address) != nil {
+			t.Errorf("%q: got the namespace %q and the error %v, want %q", address, got, p.CheckStoredPattern(address), want)
+		}
+	}
+}
+
+func TestDepthZeroAllowsNoExceptions(t *testing.T) {
+	for want, p := range map[string]*Policy{
+		"set it under default":  {Rules: []Rule{{Pattern: "a.#", NamespaceDepth: SingleNamespace}}},
+		"remove one of the two": {Default: Rule{NamespaceDepth: SingleNamespace}, Rules: []Rule{{Pattern: "a.#", NamespaceDepth: 1}}},
+	} {
+		if err := p.Check(); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+}
+
+// A leader drops the rejected messages of a pattern that has no dead-letter address, whatever their own addresses are.
+func TestG06LeadingWildcardFindsTheDeadLetterAddressOfAnyRule(t *testing.T) {
+	p := &Policy{Rules: []Rule{{Pattern: "orders.#", DeadLetterAddress: "dlq"}, {Pattern: "dlq", Type: Queue}}}
+	p.Prepare()
+	for pattern, want := range map[string]string{"#": "dlq", "*.error": "dlq", "logs.#": ""} {
+		if got := p.DeadLetterAddressFor(pattern, false); got != want {
+			t.Errorf("%s: got the dead-letter address %q, want %q", pattern, got, want)
+		}
+	}
+}

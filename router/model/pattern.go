@@ -10,6 +10,9 @@ import (
 // separators divide an address into segments. They are not interchangeable: "a.b" does not match "a/b".
 const separators = "/."
 
+// TemporaryPrefix begins the names of the routers' temporary addresses, whose messages are never stored.
+const TemporaryPrefix = "_temp/"
+
 // maxPatternLen bounds a pattern, in bytes. A longer address cannot have a durable subscription.
 const maxPatternLen = 1024
 

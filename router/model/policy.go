@@ -43,6 +43,7 @@ type Rule struct {
 
 	// NamespaceDepth is the number of leading segments that form a namespace. Unlike other fields, it also governs the
 	// addresses that match a more specific rule, so use Policy.Namespace instead of reading it from Policy.For.
+	// The depth 0 is stored as SingleNamespace.
 	NamespaceDepth uint64
 
 	Defaults    Limits // for subscriptions that request none
@@ -227,7 +228,9 @@ func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
 	if to == "" && IsPattern(address) {
 		first, _, _ := cutSegment(address)
 		for _, rule := range p.deadLetterRules {
-			if word, _, _ := cutSegment(rule.Pattern); to == "" && (word == first || word == "*") {
+			word, _, _ := cutSegment(rule.Pattern)
+			mayOverlap := word == first || word == "*" || BeginsWithWildcard(address)
+			if to == "" && mayOverlap {
 				to = rule.deadLetterAddress(expired)
 			}
 		}
@@ -275,7 +278,7 @@ func (p *Policy) Check() error {
 	if conflicts := p.Conflicts(1); len(conflicts) > 0 {
 		return fmt.Errorf("policy: %v", conflicts[0])
 	}
-	return cmp.Or(p.checkBrokerRules(), p.checkDeadLetterAddresses(), p.checkRetention())
+	return cmp.Or(p.checkSingleNamespace(), p.checkBrokerRules(), p.checkDeadLetterAddresses(), p.checkRetention())
 }
 
 // checkDeadLetterAddresses requires every dead-letter address to be a queue.

@@ -441,6 +441,12 @@ var mutants = []mutant{
 		assertion: `by the old depth: got unmatched`,
 	},
 	{
+		name: "leading-wildcard-drops-dead-letters", guarantee: "G6",
+		edits: []edit{{"router/model/policy.go", ` || BeginsWithWildcard(address)`, ``}},
+		pkg:   "./router/model", test: "TestG06LeadingWildcardFindsTheDeadLetterAddressOfAnyRule",
+		assertion: `got the dead-letter address ""`,
+	},
+	{
 		name: "late-cursor-started", guarantee: "G2",
 		edits: []edit{{"waypoint/internal/leader/control.go", `number != expected || `, ``}},
 		pkg:   "./test/sim", test: "TestG02LateCursorDoesNotCapturePublishes",

@@ -112,7 +112,7 @@ type Explanation struct {
 	Shadowed []string         `json:"shadowed,omitempty" doc:"Less specific patterns that also match."`
 	Fields   []ExplainedField `json:"fields" doc:"Every setting, with its source."`
 
-	Namespace     string `json:"namespace" doc:"The leading segments of the address, which choose its shard."`
+	Namespace     string `json:"namespace" doc:"The leading segments of the address, which choose its shard. Empty with the depth 0."`
 	NamespaceRule string `json:"namespaceRule,omitempty" doc:"The rule that sets namespace-depth, if one does."`
 	Shard         uint32 `json:"shard,omitempty" doc:"The shard of the namespace. Absent if the node is partitioned."`
 

@@ -1405,7 +1405,7 @@ components:
           $ref: "#/components/schemas/Limits"
           description: Limits of a new subscription. Absent if the address allows none.
         namespace:
-          description: The leading segments of the address, which choose its shard.
+          description: The leading segments of the address, which choose its shard. Empty with the depth 0.
           type: string
         namespaceRule:
           description: The rule that sets namespace-depth, if one does.

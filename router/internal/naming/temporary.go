@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // TemporaryPrefix begins the name of a temporary address, which is created for a link with a dynamic terminus (3.5.3,
@@ -14,7 +15,7 @@ import (
 //
 // The name includes the router that owns the address, so every router can route a reply to it without waiting for an
 // announcement. Messages to temporary addresses are never stored.
-const TemporaryPrefix = "_temp/"
+const TemporaryPrefix = model.TemporaryPrefix
 
 // TemporaryOwner returns the router that created a temporary address, or "" if name is not a temporary address.
 func TemporaryOwner(name string) string {

@@ -27,9 +27,6 @@ const (
 	maxCapabilityBytes = 256 // in total; small, because a later attach replaces them without admission
 )
 
-// temporaryPrefix begins the names of the routers' temporary addresses, which are never stored.
-const temporaryPrefix = "_temp/"
-
 // open attaches a link. It finds or creates the subscription, waits until it is active and its shard has the requested
 // limits, and commits a new generation.
 func (ls *linkService) open(q *request, in *pb.OpenRequest) {
@@ -100,7 +97,7 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 		if _, err := model.ParsePattern(address); err != nil {
 			return rpc.Errorf(amqp.ErrCondInvalidField, "invalid pattern: %v", err)
 		}
-		if identity.Queue || strings.HasPrefix(address, temporaryPrefix) {
+		if identity.Queue || strings.HasPrefix(address, model.TemporaryPrefix) {
 			return rpc.Errorf(amqp.ErrCondNotAllowed, "%q: queues and temporary addresses cannot have wildcards; name one address", address)
 		}
 	}

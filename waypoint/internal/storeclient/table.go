@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -64,8 +65,8 @@ func (t *addressTable) matchesPattern(address string) (found bool) {
 			})
 		}
 	}
-	// An anycast address is never stored, even if a subscription's pattern matches it.
-	return found && !t.policy.For(address).Distribution.Anycast()
+	// Temporary and anycast addresses are never stored, even if a subscription's pattern matches them.
+	return found && !strings.HasPrefix(address, model.TemporaryPrefix) && !t.policy.For(address).Distribution.Anycast()
 }
 
 // setBase replaces all addresses.

@@ -98,3 +98,11 @@ func EscapeLines(s string) string {
 
 // ControlsTerminal reports whether r is an invisible character other than a space, newline or tab.
 func ControlsTerminal(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
+
+// Namespace is Escape for a namespace. It names the empty one, which all addresses share with namespace-depth: 0.
+func Namespace(namespace string) string {
+	if namespace == "" {
+		return "(root)"
+	}
+	return Escape(namespace)
+}

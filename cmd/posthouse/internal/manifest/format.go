@@ -192,6 +192,8 @@ func ruleFields(isDefault bool) (fields []field[model.Rule]) {
 		case f.Name == "pattern" || strings.HasSuffix(f.Name, "-address"):
 			row = scalar(f.Name, docs[f.Name], f.Set, func(r *model.Rule) string { return quote(f.Get(r)) })
 			row.required = f.Name == "pattern"
+		case f.Name == "namespace-depth":
+			row.schema = quantitySchema(0)
 		case f.Values != nil:
 			row = oneOf(row, f.Values...)
 		case f.Unset == "false":
@@ -261,8 +263,12 @@ func scalar[T any](name, doc string, set func(*T, string) error, get func(*T) st
 // quantity is scalar for a value that may be a plain number.
 func quantity[T any](name, doc string, set func(*T, string) error, get func(*T) string) field[T] {
 	f := scalar(name, doc, set, get)
-	f.schema = object{"anyOf": []object{{"type": "integer", "minimum": 1}, {"type": "string"}}}
+	f.schema = quantitySchema(1)
 	return f
+}
+
+func quantitySchema(minimum int) object {
+	return object{"anyOf": []object{{"type": "integer", "minimum": minimum}, {"type": "string"}}}
 }
 
 func text[T any](name, doc string, at func(*T) *string) field[T] {

@@ -162,7 +162,7 @@ type destination struct {
 func destinations(p admin.NetworkPaths) (all []destination) {
 	if p.Store != nil {
 		reason := fmt.Sprintf("leads shard %d, which stores the namespace %s",
-			p.Store.Shard, human.Escape(p.Store.Namespace))
+			p.Store.Shard, human.Namespace(p.Store.Namespace))
 		all = append(all, destination{p.Store.NetworkPath, reason})
 		all[0].Node = cmp.Or(all[0].Node, "(no leader)")
 	}

@@ -196,7 +196,7 @@ func printExplanation(w io.Writer, e admin.Explanation) {
 
 // namespaceText describes an address's namespace, and its shard if that is known.
 func namespaceText(e admin.Explanation) string {
-	text := "its namespace is " + human.Escape(e.Namespace)
+	text := "its namespace is " + human.Namespace(e.Namespace)
 	if e.NamespaceRule != "" {
 		text += fmt.Sprintf(" (by rule %q)", e.NamespaceRule)
 	}

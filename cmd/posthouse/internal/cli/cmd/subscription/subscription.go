@@ -246,7 +246,7 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	}
 	t.Row("  state", s.State)
 	t.Row("  created", s.Created.Local().Format(time.DateTime))
-	t.Row("  namespace", human.Escape(s.Namespace))
+	t.Row("  namespace", human.Namespace(s.Namespace))
 	t.Row("  shard", s.Shard)
 	t.Row("  attached", backlog.AttachmentText(&s))
 	if len(s.ActiveNodes) > 0 || s.Standby > 0 {
