@@ -43,9 +43,10 @@ var scheme = func() *runtime.Scheme {
 // objects is a rendered release, or the contents of a Kubernetes cluster.
 type objects []runtime.Object
 
-// GetClientFor implements engine.ClientProvider, so that the templates' lookup function finds the Secrets among o.
-func (o objects) GetClientFor(_, _ string) (dynamic.NamespaceableResourceInterface, bool, error) {
-	return fake.NewSimpleDynamicClient(scheme, o...).Resource(corev1.SchemeGroupVersion.WithResource("secrets")), true, nil
+// GetClientFor implements engine.ClientProvider, so that the templates' lookup function finds the core objects among o.
+func (o objects) GetClientFor(_, kind string) (dynamic.NamespaceableResourceInterface, bool, error) {
+	resource := corev1.SchemeGroupVersion.WithResource(strings.ToLower(kind) + "s")
+	return fake.NewSimpleDynamicClient(scheme, o...).Resource(resource), true, nil
 }
 
 // all returns the objects of type T.
@@ -98,9 +99,17 @@ func render(t *testing.T, values string, existing ...runtime.Object) objects {
 // tryRender returns Helm's errors. It fails the test if an object has an unknown or duplicate field, or a wrong type.
 func tryRender(t *testing.T, release, values string, existing objects) (objects, error) {
 	t.Helper()
+	return tryRenderOn(t, "v1.35.0-eks-1", release, values, existing)
+}
+
+// tryRenderOn is tryRender for a version of Kubernetes.
+func tryRenderOn(t *testing.T, version, release, values string, existing objects) (objects, error) {
+	t.Helper()
+	capabilities := common.DefaultCapabilities.Copy()
+	capabilities.KubeVersion = *must(common.ParseKubeVersion(version))(t)
 	chart := must(loader.Load(chartDir))(t)
 	options := common.ReleaseOptions{Name: release, Namespace: namespace, IsInstall: existing == nil, IsUpgrade: existing != nil}
-	top, err := util.ToRenderValues(chart, must(common.ReadValues([]byte(values)))(t), options, nil)
+	top, err := util.ToRenderValues(chart, must(common.ReadValues([]byte(values)))(t), options, capabilities)
 	if err != nil {
 		return nil, err
 	}

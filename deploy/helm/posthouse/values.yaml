@@ -1,8 +1,20 @@
 # See deploy/docs/guides/kubernetes.md.
 
-# The number of nodes: 1, 3, 5 or 7. After the first install this changes only the pods, not the cluster's members:
+# The number of nodes: 1, or 3 to 7. After the first install this changes only the pods, not the cluster's members:
 # run `posthouse cluster add` after raising it, and `posthouse cluster remove` BEFORE lowering it.
 replicas: 3
+
+cluster:
+  # The number of nodes that store each shard: 3, 5, or 0 for all. With 3, further nodes add space.
+  # After the first install, also run `posthouse cluster rebalance --replicas` to change it.
+  replicas: 0
+  # This CANNOT BE CHANGED after the first install. Use 12 if you may ever set cluster.replicas.
+  shards: 3
+
+# At least three values of the Kubernetes nodes' label topology.kubernetes.io/zone. The pods are spread evenly over them,
+# and the replicas of a shard go to distinct zones. This needs Kubernetes 1.35 or later, and a StorageClass with
+# volumeBindingMode: WaitForFirstConsumer.
+zones: []
 
 # For `posthouse cluster recover` and `posthouse backup restore`. Naming a pod, such as posthouse-0, STOPS ALL NODES and
 # starts the idle pod posthouse-0-offline with that pod's volume.
@@ -40,8 +52,8 @@ tls:
     duration: 2160h
 
 # More settings for posthouse.yaml, such as {log: {level: debug}}. See deploy/docs/reference/configuration.md.
-# They override the chart's own, except that node, data, cluster.nodes, cluster.bind, amqp.tls.listen, admin.listen and
-# metrics.listen are refused.
+# They override the chart's own, except that node, zone, data, cluster.nodes, cluster.bind, cluster.replicas,
+# cluster.shards, amqp.tls.listen, admin.listen and metrics.listen are refused.
 config: {}
 
 # Users, subscriptions, the policy and more, for `posthouse apply`. A Job applies them after each install and upgrade.

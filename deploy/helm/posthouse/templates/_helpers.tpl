@@ -66,10 +66,13 @@ share one certificate that names each of them. localhost is for kubectl port-for
 {{/* Fails if a section of .Values.config has a setting on which the pods, the Services or the volumes depend. */}}
 {{- define "posthouse.checkConfig" -}}
 {{- $fixed := list "node" "data" "cluster.nodes" "cluster.bind" "amqp.tls.listen" "admin.listen" "metrics.listen" -}}
+{{- $ownValues := dict "zone" "zones" "cluster.replicas" "cluster.replicas" "cluster.shards" "cluster.shards" -}}
 {{- range $name, $value := .section -}}
   {{- $key := print $.prefix $name -}}
   {{- if has $key $fixed -}}
     {{- fail (printf "config.%s: the chart's pods and Services depend on this setting; remove it" $key) -}}
+  {{- else if hasKey $ownValues $key -}}
+    {{- fail (printf "config.%s: set the chart's value %s instead" $key (get $ownValues $key)) -}}
   {{- else if kindIs "map" $value -}}
     {{- include "posthouse.checkConfig" (dict "prefix" (print $key ".") "section" $value) -}}
   {{- end -}}
@@ -106,5 +109,7 @@ metrics:
 cluster:
   id: {{ include "posthouse.name" . }}
   bind: 0.0.0.0
+  replicas: {{ .Values.cluster.replicas }}
+  shards: {{ .Values.cluster.shards }}
   tls: {cert: /run/posthouse/tls/tls.crt, key: /run/posthouse/tls/tls.key, ca: /run/posthouse/tls/ca.crt}
 {{- end }}

@@ -23,7 +23,24 @@ tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- $pods := dict "matchLabels" (include "posthouse.selector" . | fromYaml) | toJson }}
+{{- if .Values.zones }}
+# One StatefulSet spans all zones. With one for each zone, an upgrade would restart several replicas of a shard at once.
+topologySpreadConstraints:
+  - topologyKey: topology.kubernetes.io/zone
+    maxSkew: 1
+    whenUnsatisfiable: DoNotSchedule
+    # A zone whose nodes are all unreachable must not count as empty, or pods could not restart in the other zones.
+    nodeTaintsPolicy: Honor
+    labelSelector: {{ $pods }}
+{{- end }}
 affinity:
+  {{- with .Values.zones }}
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms:
+        - matchExpressions:
+            - {key: topology.kubernetes.io/zone, operator: In, values: {{ toJson . }}}
+  {{- end }}
   podAntiAffinity:
     {{- if eq .Values.antiAffinity "required" }}
     requiredDuringSchedulingIgnoredDuringExecution:
@@ -52,6 +69,12 @@ containers:
       - name: POSTHOUSE_NODE
         valueFrom:
           fieldRef: {fieldPath: metadata.name}
+      {{- if .Values.zones }}
+      # Kubernetes copies this label from the node when it schedules the pod.
+      - name: POSTHOUSE_ZONE
+        valueFrom:
+          fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+      {{- end }}
       {{- with .Values.extraEnv }}
       {{- toYaml . | nindent 6 }}
       {{- end }}

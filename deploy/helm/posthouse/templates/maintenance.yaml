@@ -10,7 +10,9 @@ kubectl exec. It lacks the nodes' labels, so no Service selects it.
 {{- fail (printf "maintenance.pod is %s, but must be one of %s" . (join ", " $pods)) }}
 {{- end }}
 {{- $claim := printf "data-%s" . }}
-{{- $spec := omit (include "posthouse.podSpec" $ | fromYaml) "affinity" }}
+{{- $spec := omit (include "posthouse.podSpec" $ | fromYaml) "topologySpreadConstraints" }}
+{{- /* The pod need not avoid the nodes, but a new volume must be in one of their zones. */}}
+{{- $_ := unset $spec.affinity "podAntiAffinity" }}
 {{- $container := omit (first $spec.containers) "ports" "startupProbe" "livenessProbe" "readinessProbe" }}
 {{- $_ := set $container "args" (list "pause") }}
 {{- range $container.env }}

@@ -6,7 +6,8 @@ metadata:
   labels:
     {{- include "posthouse.labels" . | nindent 4 }}
 spec:
-  # Five nodes could spare two, but then a failure during a drain would stop the cluster. A single node may be evicted.
+  # This does not grow with the cluster: if a shard has three replicas, two pods can be its quorum. Five replicas could
+  # spare two, but then a failure during a drain would stop the shard. A single node may be evicted.
   maxUnavailable: 1
   selector:
     matchLabels:

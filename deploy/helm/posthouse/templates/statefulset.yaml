@@ -1,3 +1,5 @@
+{{- include "posthouse.checkValues" . -}}
+{{- include "posthouse.checkUpgrade" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -23,8 +25,10 @@ spec:
       annotations:
         # A node reads its configuration only at startup. It reloads certificates by itself. The checksum leaves out
         # cluster.nodes, so that changing replicas starts no rolling update, which pods that are not members would block.
+        # It also leaves out cluster.replicas, which a running cluster does not read.
         {{- $config := include "posthouse.config" . | fromYaml }}
         {{- $_ := unset $config.cluster "nodes" }}
+        {{- $_ := unset $config.cluster "replicas" }}
         checksum/config: {{ toJson $config | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
