@@ -128,11 +128,16 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	case remote.Target == nil:
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the link has no target; set the address to publish to")
 	}
-	if err := h.checkProperties(remote.Attach, "a sender", forward.PropProducer); err != nil {
+	if err := h.checkProperties(remote.Attach, "a sender", forward.PropProducer,
+		wire.PropForwardSource, wire.PropForwardPattern, wire.PropForwardReturns); err != nil {
 		return err
 	}
 	target := directTarget(remote.Target)
 	producer, err := h.router.fwd.ProducerID(l, target)
+	if err != nil {
+		return err
+	}
+	rule, err := h.router.fwd.RuleLinkOf(l, target)
 	if err != nil {
 		return err
 	}
@@ -155,8 +160,10 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	if h.edge != nil {
 		opts.Edge = h.edge
+	} else {
+		opts.RuleLink = rule
 	}
-	if h.bridge != nil {
+	if h.bridge != nil && !h.bridge.Rule.Forward {
 		opts.Bridge, opts.Address = true, bridgeTarget(h.bridge)
 		opts.DiscardUnmatched = h.bridge.Rule.DiscardUnmatched
 	}

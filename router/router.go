@@ -310,6 +310,9 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	cfg := r.clientConfig()
 	cfg.Authenticate, cfg.TLS, cfg.Properties = r.authentication(login), r.cfg.ClientTLS, r.openProperties(scheme)
 	cfg.OfferedCapabilities = []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay}
+	if r.uplink == nil {
+		cfg.OfferedCapabilities = append(cfg.OfferedCapabilities, wire.CapabilityForward)
+	}
 	if local, ok := nc.(localConn); ok {
 		login, cfg.Authenticate, cfg.TLS = local.login, local.authentication(), nil
 	}

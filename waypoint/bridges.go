@@ -71,5 +71,8 @@ func (a *BridgeAssigner) Assigned() (bridges []model.Bridge) {
 			}
 		}
 	})
+	for i := range bridges {
+		bridges[i].Returns = a.w.client.Returns(bridges[i].Rule.Name)
+	}
 	return bridges
 }

@@ -19,11 +19,14 @@ const (
 	Receive                   // consume from a topic, a queue or an existing durable subscription
 	Create                    // create a durable subscription
 	CreateQueue               // auto-create a queue
+	Forward                   // forward the messages of other users from another cluster
 	numActions
 )
 
 // String returns the name of the Role's field, as in the CLI and the API.
-func (a Action) String() string { return [...]string{"send", "receive", "create", "create-queue"}[a] }
+func (a Action) String() string {
+	return [...]string{"send", "receive", "create", "create-queue", "forward"}[a]
+}
 
 // Permissions is what one principal may do at one node, under one version of the State. It is immutable.
 type Permissions struct {
@@ -47,7 +50,7 @@ type hop struct {
 
 var (
 	everywhere    = []string{"#"}
-	administrator = &Role{Send: everywhere, Receive: everywhere, Create: everywhere, CreateQueue: everywhere}
+	administrator = &Role{Send: everywhere, Receive: everywhere, Create: everywhere, CreateQueue: everywhere, Forward: everywhere}
 )
 
 // unrestricted returns the permissions of a principal that only the grants of its routers limit.
@@ -87,7 +90,7 @@ func (s *State) permissions(name string) *Permissions {
 // Check returns an error, which explains the remedy, unless the action on a canonical address is permitted.
 func (p *Permissions) Check(action Action, address string) error {
 	if !matchAny(p.patterns[action], address) {
-		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue"}[action]
+		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue", "forward for others to"}[action]
 		if model.IsPattern(address) {
 			return fmt.Errorf("user %q may not %s %.200q: none of its roles has the %s permission on every address that the "+
 				"pattern can match; use a narrower pattern", p.User, verb, address, action)
@@ -140,6 +143,23 @@ func (p *Permissions) CheckUserID(s *amqp.Sections) error {
 		}
 		return nil
 	}
+}
+
+// CheckForwarded returns an error unless the principal may bring a scanned message from another cluster to an address.
+// That needs the permission Send, and also Forward if the message's user-id is another user's.
+func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
+	if p.Unlimited() {
+		return nil
+	}
+	if err := p.Check(Send, address); err != nil {
+		return err
+	}
+	if !matchAny(p.patterns[Forward], address) && p.CheckUserID(s) != nil {
+		return p.Check(Forward, address)
+	}
+	// The grants of its routers still apply.
+	forwarder := Permissions{User: p.User, anyUser: true, via: p.via}
+	return forwarder.CheckUserID(s)
 }
 
 // CheckMessage is CheckUserID for an encoded message or its head. It checks as many sections as can be decoded.

@@ -58,6 +58,8 @@ type Role struct {
 	Receive     []string `json:"receive,omitempty"`
 	Create      []string `json:"create,omitempty"`
 	CreateQueue []string `json:"createQueue,omitempty"`
+	// Forward lets a forwarding rule keep the user-ids of its messages. It also needs Send.
+	Forward []string `json:"forward,omitempty"`
 }
 
 // UserVariable stands for the user's name in the patterns of a Role.
@@ -260,7 +262,7 @@ func (r *Role) Check(name string) error {
 
 // patterns returns the role's patterns by Action.
 func (r *Role) patterns() [numActions][]string {
-	return [...][]string{r.Send, r.Receive, r.Create, r.CreateQueue}
+	return [...][]string{r.Send, r.Receive, r.Create, r.CreateQueue, r.Forward}
 }
 
 // Check validates a grant and its name.

@@ -124,9 +124,10 @@ const (
 
 // Bounds and defaults of broker rules.
 const (
-	MaxBrokerRules        = 500
-	DefaultBrokerPrefetch = 100
-	MaxBrokerPrefetch     = 10_000
+	MaxBrokerRules         = 500
+	DefaultBrokerPrefetch  = 100
+	DefaultForwardPrefetch = 1000
+	MaxBrokerPrefetch      = 10_000
 )
 
 // BrokerRule connects an address with one at a Broker. Routers get it as part of the Policy.
@@ -137,11 +138,17 @@ type BrokerRule struct {
 	Address          string     `json:"address,omitempty" doc:"The address in Posthouse. With a subscription, that one's by default."`
 	BrokerAddress    string     `json:"brokerAddress,omitempty" doc:"The address at the broker. The default is address."`
 	BrokerCapability string     `json:"brokerCapability,omitempty" doc:"A terminus capability for the broker, such as queue or topic."`
-	Prefetch         uint32     `json:"prefetch,omitempty" doc:"Unsettled messages in each direction. The default is 100."`
+	Prefetch         uint32     `json:"prefetch,omitempty" doc:"Unsettled messages in each direction: 100 by default, or 1,000 with forward."`
 	Subscription     string     `json:"subscription,omitempty" doc:"With mode out: the durable subscription that feeds the rule."`
 	Owner            string     `json:"owner,omitempty" doc:"The subscription's owner. Needed only if the name is ambiguous."`
 	DiscardUnmatched bool       `json:"discardUnmatched,omitempty" doc:"With mode in: also take what no consumer would get."`
 	Disabled         bool       `json:"disabled,omitempty" doc:"The rule does not connect. Its address behaves as if the broker were down."`
+
+	// A forwarding rule connects two Posthouse clusters; see broker_forward.go.
+	Forward            bool   `json:"forward,omitempty" doc:"The broker is a Posthouse hub. Messages keep their addresses."`
+	Prefix             string `json:"prefix,omitempty" doc:"With forward: what precedes each address at the hub."`
+	BrokerSubscription string `json:"brokerSubscription,omitempty" doc:"With forward and mode in: the backlog's name at the hub."`
+	Limits             Limits `json:"limits,omitzero" doc:"With forward: the limits of the backlog that the rule creates."`
 
 	// The cluster sets the fields below when the rule is added.
 	Selector string `json:"selector,omitempty" readOnly:"true" doc:"The subscription's selector."`
@@ -162,6 +169,9 @@ func (r *BrokerRule) IsFedBy(owner, name string) bool {
 
 // Fills reports whether the rule brings messages from its broker to the subscriptions of an address or a pattern.
 func (r *BrokerRule) Fills(address string) bool {
+	if r.Forward {
+		return r.Mode == BrokerIn && Overlap(address, r.Address)
+	}
 	return r.Mode == BrokerIn && Subscribes(address, r.Address)
 }
 
@@ -184,7 +194,7 @@ func (r *BrokerRule) Check() error {
 		return errors.New("address is required")
 	case max(len(r.Address), len(r.BrokerAddress), len(r.BrokerCapability)) > maxPatternLen-len(waypointPrefix):
 		return fmt.Errorf("an address or capability is too long; at most %d bytes are allowed", maxPatternLen-len(waypointPrefix))
-	case r.Subscription == "" && IsPattern(r.Address):
+	case r.Subscription == "" && !r.Forward && IsPattern(r.Address):
 		return fmt.Errorf("address: %q is a pattern; name one address, or feed an out rule from a subscription to the pattern", r.Address)
 	case r.Subscription == "" && (strings.HasPrefix(r.Address, "$") || strings.HasPrefix(r.Address, "_temp/")):
 		return fmt.Errorf("address: %q is reserved or temporary; choose another", r.Address)
@@ -195,7 +205,7 @@ func (r *BrokerRule) Check() error {
 	case r.Prefetch < 1 || r.Prefetch > MaxBrokerPrefetch:
 		return fmt.Errorf("prefetch: %d is out of range; use 1 to %d", r.Prefetch, MaxBrokerPrefetch)
 	}
-	return checkBrokerName(r.Name)
+	return cmp.Or(checkBrokerName(r.Name), r.checkForward())
 }
 
 // conflict returns an error if the rule cannot be in force together with an earlier one.
@@ -206,6 +216,8 @@ func (r *BrokerRule) conflict(earlier *BrokerRule) error {
 		return errors.New("the name is taken; remove that rule first, or choose another name")
 	case r.Subscription != "" && r.Subscription == earlier.Subscription && r.Owner == earlier.Owner && !r.Shared:
 		return fmt.Errorf("subscription %q already feeds the rule %q; only a shared subscription can feed several", r.Subscription, earlier.Name)
+	case r.Forward && earlier.Forward:
+		return r.forwardConflict(earlier)
 	case r.Subscription != "" || earlier.Subscription != "":
 		return nil // a bridge never sends a topic's message back where it came from
 	case sameEnds && r.Mode == earlier.Mode:
@@ -248,6 +260,7 @@ func (p *Policy) checkBrokerRules() error {
 // applyBrokerRules overrides the type and distribution of the addresses that have a direct broker rule.
 func (p *Policy) applyBrokerRules() {
 	p.brokered = map[string]BrokerMode{}
+	p.findReturns()
 	for i := range p.BrokerRules {
 		r := &p.BrokerRules[i]
 		if !r.Direct() {
@@ -287,6 +300,8 @@ type Bridge struct {
 	Rule      BrokerRule
 	Direction BrokerMode // BrokerOut or BrokerIn
 	Broker    *Broker    // nil if the rule's broker does not exist
+	// Returns is, for a forwarding rule, the Origin.Returns of its messages.
+	Returns []string
 }
 
 // Directions returns the directions in which the rule moves messages.

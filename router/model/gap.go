@@ -23,6 +23,10 @@ const (
 	CauseRecovered // the cluster was recovered from one node, which may have lacked it; never counted
 	CauseRestored  // the cluster was restored from a backup that may predate it; never counted
 	CauseDisk      // the disks were short, and its backlog was among the largest
+	// CauseUpstream is a drop at a cluster that forwards to this one, and CauseFarUpstream at one that forwards to that.
+	// Their counts are upper bounds, and appear only in gaps.
+	CauseUpstream
+	CauseFarUpstream
 
 	// NumCauses is the length of an array indexed by Cause.
 	NumCauses = iota + 1
@@ -31,6 +35,7 @@ const (
 var causeNames = [NumCauses]string{
 	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned",
 	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other", "seek", "recovered", "restored", "disk",
+	"upstream", "far-upstream",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.

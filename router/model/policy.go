@@ -27,6 +27,7 @@ type Policy struct {
 	deadLetterAddresses map[string]struct{}
 	deadLetterRules     []*Rule // those with a dead-letter address
 	brokered            map[string]BrokerMode
+	returns             map[string][]string // see Returns
 }
 
 // Rule configures the addresses that match Pattern. Zero fields are unset. The table in fields.go describes each field.

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // SubscribeRequest describes a link that attaches to a durable subscription or a queue.
@@ -117,6 +118,8 @@ type Delivery struct {
 	StoredAt time.Time
 	// Gap, if set, reports dropped messages that no earlier delivery on this link has reported.
 	Gap *GapReport
+	// Stamp is set if the link belongs to a forwarding rule.
+	Stamp *model.Stamp
 	// Annotations, if set, is an encoded modified outcome with the message annotations from earlier attempts (AMQP 3.4.5).
 	Annotations []byte
 	// Encoded reports that Payload already reflects the fields above, and is sent as it is with message format Format.

@@ -30,6 +30,7 @@ var benchmarks = []benchmark{
 	{"replay", 2, "a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone", replayCost},
 	{"waiting", 0.5, "a lower bound: the rate past 90,000 waiting messages, as a fraction of the in-order rate", waitingCost},
 	{"client", 0.9, "a lower bound: the Go client's rates, as a fraction of plain go-amqp's", clientRate},
+	{"site", 5000, "a lower bound: messages per second that a forwarding rule moves over a round trip of 100 ms", siteRate},
 	{"failover", 3, "the median pause after a leader is killed, in seconds; any pause above 10 also fails", failover},
 }
 
@@ -82,7 +83,7 @@ func main() {
 // parseFlags returns the benchmarks to run, each with the bound that applies.
 func parseFlags() (selected []benchmark, o options, err error) {
 	isQuick := flag.Bool("quick", false, "run briefly and without bounds, only to check that each benchmark works")
-	flag.StringVar(&o.run, "run", "", "wildcard, isolation, waiting, client: run only the rows whose name contains this")
+	flag.StringVar(&o.run, "run", "", "wildcard, isolation, waiting, client, site: run only the rows whose name contains this")
 	length := flag.Duration("time", 0, "the length of one measurement (default 3s)")
 	rounds := flag.Int("rounds", 0, "failover: how many times a leader is killed (default 30)")
 	bound := flag.Float64("bound", -1, "replaces the benchmark's bound, unless negative; 0 disables it")

@@ -31,7 +31,7 @@ var allowedImports = map[string][]string{
 	"router":                   {},
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
-	"router/internal/wire":    {"router/auth", "router/amqp", "router/endpoint", "router/store"},
+	"router/internal/wire":    {"router/model", "router/auth", "router/amqp", "router/endpoint", "router/store"},
 	"router/internal/calls":   {"router/amqp"},
 	"router/internal/naming":  {"router/amqp", "router/model", "router/store"},
 	"router/internal/usermem": {"router/endpoint", "router/store"},
@@ -45,7 +45,7 @@ var allowedImports = map[string][]string{
 	"router/internal/anycast":  {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/txn":      {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
 	"router/internal/bridge": {
-		"router/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil",
+		"router/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil", "router/internal/content",
 	},
 	"router/internal/peering": {
 		"router/auth",
@@ -101,7 +101,7 @@ var allowedImports = map[string][]string{
 
 	"waypoint/rpctest": {"waypoint/internal/rpc"},
 
-	"waypoint/internal/codec": {},
+	"waypoint/internal/codec": {"router/model"},
 
 	"waypoint/internal/rpc": {"waypoint/internal/codec", "router/model", "waypoint/internal/pb", "router/amqp"},
 

@@ -73,6 +73,42 @@ var mutants = []mutant{
 		assertion: `messages sent to the broker`,
 	},
 	{
+		name: "site-message-is-stored-twice", guarantee: "G5",
+		edits: []edit{{"waypoint/internal/shard/sources.go", `found.HasMessage = s.has(o.Number)`, ``}},
+		pkg:   "./test/e2e/broker", test: "TestG05ForwardedMessagesAreStoredOnce",
+		assertion: `not once and in order`,
+	},
+	{
+		name: "site-message-passes-a-refused-one", guarantee: "G3",
+		edits: []edit{{"waypoint/internal/dispatch/forwarding.go", `after = g.pipeline.last`, ``}},
+		pkg:   "./test/e2e/broker", test: "TestG03ForwardedMessageDoesNotPassARefusedOne",
+		assertion: `not once and in order`,
+	},
+	{
+		name: "site-held-address-holds-up-the-others", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/leader/backlog.go", `maphash.String(addressSeed, m.Address)`, `0`}},
+		pkg:   "./test/e2e/broker", test: "TestG14RefusedAddressHoldsUpNoOther",
+		assertion: `the backlog of pump`,
+	},
+	{
+		name: "site-upstream-drops-are-not-reported", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/shard/sources.go", `ac.addUpstreamDrops(s, o)`, ``}},
+		pkg:   "./test/e2e/broker", test: "TestG06DropsReachTheOtherSideOnce",
+		assertion: `reported gaps`,
+	},
+	{
+		name: "site-message-returns", guarantee: "G5",
+		edits: []edit{{"router/internal/forward/publisher_rule.go", `d.content.KeepVia()`, ``}},
+		pkg:   "./test/e2e/broker", test: "TestG06DropsReachTheOtherSideOnce",
+		assertion: `not once and in order|the backlog of back`,
+	},
+	{
+		name: "site-forwards-for-any-user", guarantee: "G13",
+		edits: []edit{{"router/auth/permissions.go", `return p.Check(Forward, address)`, `return nil`}},
+		pkg:   "./test/e2e/broker", test: "TestG13HubAuthorizesEachForwardedMessage",
+		assertion: `the status of tele`,
+	},
+	{
 		name: "routers-get-broker-passwords", guarantee: "G13",
 		edits: []edit{{"router/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
 		pkg:   "./test/e2e/broker", test: "TestG13BridgeLogsInAndKeepsItsSecretsOnMembers",
@@ -595,7 +631,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "groups-overtake-a-failure", guarantee: "G03",
-		edits: []edit{{"waypoint/internal/dispatch/filing.go", `if g.undecided > 0 {`, `if false {`}},
+		edits: []edit{{"waypoint/internal/dispatch/filing.go", `if g.awaitsOutcomes() {`, `if false {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG03MessageGroupsKeepOrder",
 		assertion: `out of order with message`,
 	},

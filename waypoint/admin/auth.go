@@ -90,6 +90,7 @@ type Role struct {
 	Receive     []string `json:"receive,omitempty" doc:"Addresses that its users may receive from."`
 	Create      []string `json:"create,omitempty" doc:"Addresses on which its users may create durable subscriptions."`
 	CreateQueue []string `json:"createQueue,omitempty" doc:"Addresses at which its users may auto-create queues."`
+	Forward     []string `json:"forward,omitempty" doc:"Addresses to which its users may forward the messages of other users."`
 	BuiltIn     bool     `json:"builtIn,omitempty" doc:"It is monitor, operator or administrator, and cannot be changed."`
 }
 
@@ -105,6 +106,7 @@ type CreateRoleRequest struct {
 	Receive     []string `json:"receive,omitempty" doc:"Address patterns."`
 	Create      []string `json:"create,omitempty" doc:"Address patterns."`
 	CreateQueue []string `json:"createQueue,omitempty" doc:"Address patterns."`
+	Forward     []string `json:"forward,omitempty" doc:"Address patterns."`
 }
 
 // CreateRole adds a role. It fails with ErrConflict if the name is taken.
@@ -119,6 +121,7 @@ type UpdateRoleRequest struct {
 	Receive     *[]string `json:"receive,omitempty" doc:"Replaces the address patterns."`
 	Create      *[]string `json:"create,omitempty" doc:"Replaces the address patterns."`
 	CreateQueue *[]string `json:"createQueue,omitempty" doc:"Replaces the address patterns."`
+	Forward     *[]string `json:"forward,omitempty" doc:"Replaces the address patterns."`
 }
 
 // UpdateRole changes a role's permissions. Links that are no longer permitted are detached.

@@ -107,6 +107,9 @@ type Bridge struct {
 	Refused   uint64 `json:"refused" doc:"Other outcomes. A message that is retried counts each time."`
 	Looped    uint64 `json:"looped" doc:"Messages that were not forwarded, because they had passed the address before."`
 	Rate      Rate   `json:"rate" doc:"Accepted messages during the last seconds."`
+
+	HeldAddresses int                 `json:"heldAddresses,omitempty" doc:"Addresses whose forwarded messages are refused; up to 1,000."`
+	Held          []model.HeldAddress `json:"held,omitempty" doc:"The first 20 of those."`
 }
 
 // Brokers returns the brokers and their rules, with the state of each rule. It needs no quorum.

@@ -47,6 +47,8 @@ const (
 	CausePartitioned   Cause = "partitioned"     // it was published at a partitioned node that did not know the subscription
 	CauseRecovered     Cause = "recovered"       // the cluster was recovered from one node
 	CauseRestored      Cause = "restored"        // the cluster was restored from a backup
+	CauseUpstream      Cause = "upstream"        // a cluster that forwards to this one dropped it; the count is an upper bound
+	CauseFarUpstream   Cause = "far-upstream"    // the same, at a cluster that forwards to that one
 	CauseDisconnected  Cause = "disconnected"    // it was published while a consumer without a durable subscription reconnected
 	CauseRemoved       Cause = "removed"         // the durable subscription was removed, or expired, while its consumer reconnected
 )

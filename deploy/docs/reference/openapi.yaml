@@ -417,6 +417,17 @@ components:
             - out
             - in
           type: string
+        held:
+          description: The first 20 of those.
+          items:
+            $ref: "#/components/schemas/HeldAddress"
+          type:
+            - array
+            - "null"
+        heldAddresses:
+          description: Addresses whose forwarded messages are refused; up to 1,000.
+          format: int64
+          type: integer
         lastError:
           description: The last failure, which may be over.
           type: string
@@ -542,12 +553,21 @@ components:
         brokerCapability:
           description: A terminus capability for the broker, such as queue or topic.
           type: string
+        brokerSubscription:
+          description: "With forward and mode in: the backlog's name at the hub."
+          type: string
         disabled:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
         discardUnmatched:
           description: "With mode in: also take what no consumer would get."
           type: boolean
+        forward:
+          description: The broker is a Posthouse hub. Messages keep their addresses.
+          type: boolean
+        limits:
+          $ref: "#/components/schemas/Limits"
+          description: "With forward: the limits of the backlog that the rule creates."
         mode:
           description: Which way messages move.
           enum:
@@ -562,10 +582,13 @@ components:
           description: The subscription's owner. Needed only if the name is ambiguous.
           type: string
         prefetch:
-          description: Unsettled messages in each direction. The default is 100.
+          description: "Unsettled messages in each direction: 100 by default, or 1,000 with forward."
           format: int32
           minimum: 0
           type: integer
+        prefix:
+          description: "With forward: what precedes each address at the hub."
+          type: string
         queue:
           description: "With mode out: the address is a queue, which feeds the rule."
           readOnly: true
@@ -600,6 +623,9 @@ components:
         brokerCapability:
           description: A terminus capability for the broker, such as queue or topic.
           type: string
+        brokerSubscription:
+          description: "With forward and mode in: the backlog's name at the hub."
+          type: string
         disabled:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
@@ -609,6 +635,12 @@ components:
         dryRun:
           description: Nothing was changed.
           type: boolean
+        forward:
+          description: The broker is a Posthouse hub. Messages keep their addresses.
+          type: boolean
+        limits:
+          $ref: "#/components/schemas/Limits"
+          description: "With forward: the limits of the backlog that the rule creates."
         mayDrop:
           description: "With mode in: the backlogs that the rule can fill beyond their limits."
           items:
@@ -633,10 +665,13 @@ components:
           description: The subscription's owner. Needed only if the name is ambiguous.
           type: string
         prefetch:
-          description: Unsettled messages in each direction. The default is 100.
+          description: "Unsettled messages in each direction: 100 by default, or 1,000 with forward."
           format: int32
           minimum: 0
           type: integer
+        prefix:
+          description: "With forward: what precedes each address at the hub."
+          type: string
         queue:
           description: "With mode out: the address is a queue, which feeds the rule."
           readOnly: true
@@ -678,12 +713,21 @@ components:
         brokerCapability:
           description: A terminus capability for the broker, such as queue or topic.
           type: string
+        brokerSubscription:
+          description: "With forward and mode in: the backlog's name at the hub."
+          type: string
         disabled:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
         discardUnmatched:
           description: "With mode in: also take what no consumer would get."
           type: boolean
+        forward:
+          description: The broker is a Posthouse hub. Messages keep their addresses.
+          type: boolean
+        limits:
+          $ref: "#/components/schemas/Limits"
+          description: "With forward: the limits of the backlog that the rule creates."
         mode:
           description: Which way messages move.
           enum:
@@ -698,10 +742,13 @@ components:
           description: The subscription's owner. Needed only if the name is ambiguous.
           type: string
         prefetch:
-          description: Unsettled messages in each direction. The default is 100.
+          description: "Unsettled messages in each direction: 100 by default, or 1,000 with forward."
           format: int32
           minimum: 0
           type: integer
+        prefix:
+          description: "With forward: what precedes each address at the hub."
+          type: string
         queue:
           description: "With mode out: the address is a queue, which feeds the rule."
           readOnly: true
@@ -811,7 +858,7 @@ components:
             - array
             - "null"
         rebalance:
-          description: Spread the leaders over the members now.
+          description: Spread the replicas and the leaders over the members now.
           type: boolean
         remove:
           description: Members that leave. A live one leaves after the new members have become voters.
@@ -820,6 +867,10 @@ components:
           type:
             - array
             - "null"
+        replicas:
+          description: "How many members store each shard from now on: 3, 5, or 0 for all of them."
+          format: int64
+          type: integer
         resume:
           description: Drained members that return to service.
           items:
@@ -854,7 +905,7 @@ components:
     Cluster:
       properties:
         degraded:
-          description: A member is not a live, intact voter of every group, or a group has no leader.
+          description: A member is not a live, intact voter of its groups, or a group has no leader.
           type: boolean
         failuresTolerated:
           description: How many more members can fail before some group loses its quorum.
@@ -882,6 +933,13 @@ components:
         id:
           description: Cluster ID.
           type: string
+        moves:
+          description: The replicas that have yet to move, those that are moving first.
+          items:
+            $ref: "#/components/schemas/ReplicaMove"
+          type:
+            - array
+            - "null"
         node:
           description: The member whose view this is.
           type: string
@@ -906,6 +964,10 @@ components:
           type:
             - array
             - "null"
+        replicas:
+          description: How many members store each shard. 0 means all of them.
+          format: int64
+          type: integer
         version:
           description: Version of the member list. It is 0 until this node has formed or joined the cluster.
           format: int64
@@ -918,12 +980,20 @@ components:
           type:
             - array
             - "null"
+        zones:
+          description: The zones of the members, by name.
+          items:
+            $ref: "#/components/schemas/Zone"
+          type:
+            - array
+            - "null"
       required:
         - id
         - node
         - version
         - nodes
         - groups
+        - replicas
         - featureLevel
         - failuresTolerated
         - degraded
@@ -1069,12 +1139,21 @@ components:
         brokerCapability:
           description: A terminus capability for the broker, such as queue or topic.
           type: string
+        brokerSubscription:
+          description: "With forward and mode in: the backlog's name at the hub."
+          type: string
         disabled:
           description: The rule does not connect. Its address behaves as if the broker were down.
           type: boolean
         discardUnmatched:
           description: "With mode in: also take what no consumer would get."
           type: boolean
+        forward:
+          description: The broker is a Posthouse hub. Messages keep their addresses.
+          type: boolean
+        limits:
+          $ref: "#/components/schemas/Limits"
+          description: "With forward: the limits of the backlog that the rule creates."
         mode:
           description: Which way messages move.
           enum:
@@ -1089,10 +1168,13 @@ components:
           description: The subscription's owner. Needed only if the name is ambiguous.
           type: string
         prefetch:
-          description: Unsettled messages in each direction. The default is 100.
+          description: "Unsettled messages in each direction: 100 by default, or 1,000 with forward."
           format: int32
           minimum: 0
           type: integer
+        prefix:
+          description: "With forward: what precedes each address at the hub."
+          type: string
         queue:
           description: "With mode out: the address is a queue, which feeds the rule."
           readOnly: true
@@ -1124,6 +1206,13 @@ components:
             - array
             - "null"
         createQueue:
+          description: Address patterns.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        forward:
           description: Address patterns.
           items:
             type: string
@@ -1569,12 +1658,12 @@ components:
     Group:
       properties:
         applied:
-          description: Applied index on the reporting member.
+          description: Applied index on the reporting member, or on the leader if it has no replica.
           format: int64
           minimum: 0
           type: integer
         commit:
-          description: Commit index on the reporting member.
+          description: Commit index on the reporting member. Without a replica, the same as applied.
           format: int64
           minimum: 0
           type: integer
@@ -1640,6 +1729,23 @@ components:
           type: string
       required:
         - status
+      type: object
+    HeldAddress:
+      properties:
+        address:
+          description: The address at the side that refuses it.
+          type: string
+        reason:
+          description: The last refusal.
+          type: string
+        since:
+          description: When it was first refused.
+          format: date-time
+          type: string
+      required:
+        - address
+        - reason
+        - since
       type: object
     Identity:
       properties:
@@ -2118,12 +2224,19 @@ components:
         router:
           description: Address of its router port.
           type: string
+        shardCount:
+          description: Number of shards in which it votes.
+          format: int64
+          type: integer
         state:
           description: The first that applies of leaving, down, damaged, joining, behind, drained and voter.
           type: string
         status:
           $ref: "#/components/schemas/Node"
           description: Its own status. Present if details were requested and it has responded.
+        zone:
+          description: Its setting zone.
+          type: string
       required:
         - name
         - state
@@ -2131,6 +2244,7 @@ components:
         - live
         - freeDisk
         - leaderCount
+        - shardCount
       type: object
     MemberChange:
       properties:
@@ -2142,6 +2256,13 @@ components:
           description: How many more failures the cluster tolerated before the change.
           format: int64
           type: integer
+        moves:
+          description: The replicas that have to move, including those of earlier changes.
+          items:
+            $ref: "#/components/schemas/ReplicaMove"
+          type:
+            - array
+            - "null"
         nodes:
           description: The members once the change has finished.
           items:
@@ -2149,14 +2270,26 @@ components:
           type:
             - array
             - "null"
+        replicas:
+          description: How many members store each shard. 0 means all of them.
+          format: int64
+          type: integer
         version:
           description: A view of the cluster with at least this version includes the change.
           format: int64
           minimum: 0
           type: integer
+        warnings:
+          description: Weaknesses of the placement once the change has finished.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
       required:
         - version
         - nodes
+        - replicas
         - failuresToleratedBefore
         - failuresToleratedAfter
       type: object
@@ -3041,6 +3174,10 @@ components:
           format: int64
           minimum: 0
           type: integer
+        bytes:
+          description: Disk space that it takes. Absent unless live.
+          format: int64
+          type: integer
         catchingUp:
           description: It has not caught up or become a voter yet, so its node is not ready.
           type: boolean
@@ -3081,6 +3218,33 @@ components:
         - live
         - applied
         - lag
+      type: object
+    ReplicaMove:
+      properties:
+        blocked:
+          description: Why the move cannot proceed. Absent if it is proceeding or waits for its turn.
+          type: string
+        bytes:
+          description: Estimated size of the replica.
+          format: int64
+          type: integer
+        from:
+          description: The member that gives up its replica. Absent if the shard gains one.
+          type: string
+        shard:
+          description: Shard number.
+          format: int32
+          minimum: 0
+          type: integer
+        started:
+          description: The move has started. The new replica in the shard's group shows its progress.
+          type: boolean
+        to:
+          description: The member that gets a replica. Absent if the shard loses one.
+          type: string
+      required:
+        - shard
+        - started
       type: object
     RequeueFailure:
       properties:
@@ -3269,6 +3433,13 @@ components:
             - "null"
         createQueue:
           description: Addresses at which its users may auto-create queues.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        forward:
+          description: Addresses to which its users may forward the messages of other users.
           items:
             type: string
           type:
@@ -3900,6 +4071,11 @@ components:
           items:
             type: string
           type: array
+        forward:
+          description: Replaces the address patterns.
+          items:
+            type: string
+          type: array
         receive:
           description: Replaces the address patterns.
           items:
@@ -3984,6 +4160,31 @@ components:
         - roles
         - hasPassword
         - tokens
+      type: object
+    Zone:
+      properties:
+        name:
+          description: The members' setting zone.
+          type: string
+        neededBy:
+          description: The groups that would have no quorum if the zone failed now. 0 is meta.
+          items:
+            format: int32
+            minimum: 0
+            type: integer
+          type:
+            - array
+            - "null"
+        nodes:
+          description: Names of the members.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+      required:
+        - name
+        - nodes
       type: object
   securitySchemes:
     password:
@@ -4347,7 +4548,7 @@ paths:
       x-role: administrator
   /v1/broker-rules:
     post:
-      description: A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it. Use `dry-run` to see which backlogs an in rule can make drop messages.
+      description: A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it. A forwarding out rule that names no subscription creates one with its own name. Use `dry-run` to see which backlogs an in rule can make drop messages.
       operationId: create-broker-rule
       parameters:
         - description: Check the rule and report its effect, but add nothing.

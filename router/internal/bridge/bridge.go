@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"slices"
 	"strings"
@@ -29,6 +30,9 @@ const (
 	stopTimeout  = time.Second
 	closeTimeout = time.Second
 )
+
+// ownRouter is the peer of the connection to the bridge's own router.
+const ownRouter = "Posthouse"
 
 // bridge keeps one direction of a rule connected.
 type bridge struct {
@@ -92,6 +96,10 @@ func (b *bridge) run(ctx context.Context) {
 // disconnected to revoke its credit at the broker because the last receiver has left. A flow would suffice for that,
 // but the broker would keep the bridge as its active consumer, and the parked messages would stay unsettled.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
+	if b.spec.Rule.Forward && b.cfg.Router.Formation() == "" {
+		// The hub would take the messages for those of another site, and could store some twice.
+		return &failure{causeConnect, "this node is still starting"}
+	}
 	if f := b.checkQueueExists(ctx, url); f != nil {
 		return f
 	}
@@ -105,7 +113,7 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	defer conns.close()
 
 	// The broker comes first, because publishers get credit as soon as the bridge consumes at the router.
-	remote := conns.open(nc, cfg, url, r, b.brokerAttach(), b.spec.Direction == model.BrokerOut)
+	remote := conns.open(nc, cfg, url, r, b.brokerAttach(r.forwarder), b.spec.Direction == model.BrokerOut)
 	if f := remote.awaitAttach(ctx); f != nil {
 		return f
 	}
@@ -114,7 +122,7 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	cfg = b.config()
 	// The pipe is within this process, and needs no heartbeats.
 	cfg.IdleTimeout = -1
-	local := conns.open(nc, cfg, "Posthouse", r, b.routerAttach(), b.spec.Direction == model.BrokerIn)
+	local := conns.open(nc, cfg, ownRouter, r, b.routerAttach(r.forwarder), b.spec.Direction == model.BrokerIn)
 	if f := local.awaitAttach(ctx); f != nil {
 		return f
 	}
@@ -170,6 +178,12 @@ func (b *bridge) name() string {
 func (b *bridge) config() endpoint.Config {
 	cfg := b.cfg.Limits
 	cfg.ContainerID = b.name()
+	if b.spec.Rule.Forward {
+		// Without logins, the hub tells its sites apart by this.
+		cfg.ContainerID += "-" + b.spec.Broker.Tag()
+		// The target judges the size. A message that exceeded a limit here would end the link, again and again.
+		cfg.MaxMessageSize = math.MaxInt64
+	}
 	cfg.CloseTimeout = closeTimeout
 	cfg.Properties = map[amqp.Symbol]any{"product": "Posthouse bridge"}
 	return cfg
@@ -205,7 +219,10 @@ func (b *bridge) newAttach() amqp.Attach {
 }
 
 // brokerAttach returns the attach for the broker. The terminus is durable, or RabbitMQ 3 would declare a transient queue.
-func (b *bridge) brokerAttach() amqp.Attach {
+func (b *bridge) brokerAttach(f *forwarder) amqp.Attach {
+	if f != nil {
+		return f.attach(b.newAttach(), b.spec.Direction == model.BrokerOut)
+	}
 	a, rule := b.newAttach(), &b.spec.Rule
 	var capabilities []amqp.Symbol
 	if rule.BrokerCapability != "" {
@@ -220,7 +237,10 @@ func (b *bridge) brokerAttach() amqp.Attach {
 }
 
 // routerAttach returns the attach for the router.
-func (b *bridge) routerAttach() amqp.Attach {
+func (b *bridge) routerAttach(f *forwarder) amqp.Attach {
+	if f != nil {
+		return f.attach(b.newAttach(), b.spec.Direction == model.BrokerIn)
+	}
 	a, rule := b.newAttach(), &b.spec.Rule
 	if b.spec.Direction == model.BrokerIn {
 		a.Target.Address = rule.Address
@@ -235,11 +255,14 @@ func (b *bridge) routerAttach() amqp.Attach {
 			wire.PropSubscription: rule.Subscription, "posthouse:shared": rule.Shared,
 		}
 		if rule.Selector != "" {
-			filter := amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: rule.Selector}
-			a.Source.Filter = amqp.FilterSet{{Name: "selector", Described: filter}}
+			a.Source.Filter = selectorFilter(rule.Selector)
 		}
 	}
 	return a
+}
+
+func selectorFilter(selector string) amqp.FilterSet {
+	return amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
 }
 
 // connections are the two connections of a relay.
@@ -337,6 +360,12 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	if formation, ok := open.Properties[wire.PropFormation].(string); ok && formation == h.relay.cfg.Router.Formation() {
 		h.fail(errOwnCluster)
 		return
+	}
+	if f := h.relay.forwarder; f != nil && h.peer != ownRouter {
+		if err := f.hubOpened(open); err != nil {
+			h.fail(err)
+			return
+		}
 	}
 	h.opened = true
 	s, err := c.Begin()

@@ -17,4 +17,6 @@
 //
 // A rejection makes most sources discard the message, so a bridge passes one on only from a consumer or to a publisher;
 // see outcome.go. trace.go detects loops.
+//
+// If the broker is another Posthouse cluster, a forwarding rule gives stronger guarantees; see DESIGN.md.
 package bridge

@@ -33,6 +33,8 @@ type relay struct {
 	trace trace
 	url   string
 
+	forwarder *forwarder // nil unless the rule forwards
+
 	mu        sync.Mutex
 	source    *endpoint.Receiver // nil until attached, as is target
 	target    *endpoint.Sender
@@ -63,6 +65,10 @@ type message struct {
 	out    endpoint.Outgoing // holds a reference or a Tap until release
 	size   int64             // in bytes; final for a streamed message only once it has ended
 	queued int               // its share of relay.unsentBytes
+
+	// Only for a forwarding rule.
+	address  string // at the target
+	fullSize uint64 // at least the size that the target gets, even if the message is streamed
 }
 
 // deferredOutcome returns a message to the broker, which redelivers it at once if it has credit. So the outcome waits for
@@ -85,7 +91,18 @@ func (m *message) release() {
 }
 
 func newRelay(b *bridge, url string) *relay {
-	return &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{b.cfg.Router, &b.spec}, url: url, window: 1, lastProgress: time.Now()}
+	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{b.cfg.Router, &b.spec}, url: url, window: 1, lastProgress: time.Now()}
+	if b.spec.Rule.Forward {
+		r.forwarder = newForwarder(&b.spec, b.cfg.Router.Formation(), &b.stats.held)
+		r.window = int(b.spec.Rule.Prefetch)
+	}
+	return r
+}
+
+// hasForeignSource reports whether the source is a broker of an unknown kind. A Posthouse cluster keeps to its credit,
+// and takes messages back at no cost.
+func (r *relay) hasForeignSource() bool {
+	return r.spec.Direction == model.BrokerIn && r.forwarder == nil
 }
 
 // adjustWindowLocked adds up to n to a window that is in use, or shrinks it if messages wait for a consumer with credit.
@@ -96,7 +113,7 @@ func newRelay(b *bridge, url string) *relay {
 // would store the same ones again.
 func (r *relay) adjustWindowLocked(n int) {
 	waiting := 0
-	if r.spec.Direction == model.BrokerIn {
+	if r.hasForeignSource() {
 		waiting = r.cfg.Router.Waiting(r.spec)
 	}
 	switch {
@@ -122,7 +139,7 @@ func (r *relay) attached(l endpoint.Link) {
 // poll lets messages flow once they have a receiver, and updates the state. It returns false if the last receiver has
 // left while the relay has credit or messages, so that the relay must stop. Both links must be attached.
 func (r *relay) poll() bool {
-	wanted := r.spec.Direction == model.BrokerOut || r.cfg.Router.HasReceiver(r.spec)
+	wanted := !r.hasForeignSource() || r.cfg.Router.HasReceiver(r.spec)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.flowing = wanted
@@ -139,7 +156,7 @@ func (r *relay) poll() bool {
 	}
 	r.advanceLocked(nil)
 	// A consumer may take long over a message, so the direction in is stuck only when it can take no more.
-	waiting := r.unsettled > 0 && (r.spec.Direction == model.BrokerOut || r.credit == 0)
+	waiting := r.unsettled > 0 && (!r.hasForeignSource() || r.credit == 0)
 	if !waiting && r.paused == nil && r.target.Credit() > 0 {
 		r.lastProgress = time.Now()
 	}
@@ -151,7 +168,8 @@ func (r *relay) poll() bool {
 			"or its receivers accept nothing; see `posthouse subscription ls`", r.spec.Rule.Address))
 	}
 	refusedRepeatedly := r.paused != nil && r.pause > minPause
-	if r.parked > 0 || refusedRepeatedly || stalled {
+	holdsAddresses := r.stats.held.expire(time.Now()) > 0
+	if r.parked > 0 || holdsAddresses || refusedRepeatedly || stalled {
 		r.stats.setState(Blocked, r.url)
 	} else {
 		r.stats.setState(Active, r.url)
@@ -219,7 +237,11 @@ func (r *relay) close() {
 func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	payload := d.Message.Bytes()
 	head, tail, looped := []byte(nil), payload, notLooped
-	if d.Format == 0 {
+	m := &message{ref: d.Ref, size: int64(len(payload))}
+	var invalid *amqp.Error
+	if r.forwarder != nil {
+		head, tail, looped, invalid = r.forwarder.edit(m, payload, d.Format)
+	} else if d.Format == 0 {
 		// Only the standard message format has annotations for the trace.
 		head, tail, looped = r.trace.forward(payload)
 	}
@@ -228,7 +250,12 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	r.credit = max(r.credit-1, 0) // it may have been revoked
 	r.unsettled++
 	r.lastSeq++
-	m := &message{ref: d.Ref, seq: r.lastSeq, size: int64(len(payload))}
+	m.seq = r.lastSeq
+	if invalid != nil {
+		r.refusedLocked(m, amqp.Rejected{Error: invalid}, b)
+		r.advanceLocked(b)
+		return
+	}
 	if looped != notLooped {
 		r.loopedLocked(m, looped, b)
 		r.advanceLocked(b)
@@ -283,7 +310,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	}
 	capacity := int(r.target.Credit())
 	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are in flight, so a broker must first use it up.
-	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || r.spec.Direction == model.BrokerOut)
+	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || !r.hasForeignSource())
 	// The messages of an in rule may wait indefinitely for room in a backlog, so they must leave memory for others (G15).
 	// This tests Mode, not Direction: the messages of a waypoint rule wait only for consumers.
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
@@ -313,7 +340,10 @@ func (r *relay) isShortOfMemory() bool {
 func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 	m := r.queue[0]
 	err := endpoint.ErrNoCredit // a pause counts as a lack of credit
-	if r.paused == nil {
+	if limit := r.target.MaxMessageSize(); limit != 0 && m.fullSize > limit {
+		// Send cannot know that of a streamed message.
+		err = endpoint.ErrTooLarge
+	} else if r.paused == nil {
 		_, err = r.target.Send(&m.out, b)
 	}
 	// A relay that stops does not wait for the target. It releases the message below.
@@ -332,7 +362,7 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 			"the message exceeds the max-message-size of %d bytes", r.target.MaxMessageSize())}, b)
 	case err != nil:
 		r.settleLocked(m, amqp.Released{}, b)
-	case r.spec.Direction == model.BrokerOut || m.out.Tap != nil || r.isShortOfMemory():
+	case !r.hasForeignSource() || m.out.Tap != nil || r.isShortOfMemory():
 		// A message from the broker keeps its bytes for a resend, unless it is streamed or memory is short.
 		m.release() // only a message from the broker is ever sent again
 	}
@@ -346,6 +376,7 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	m := o.Cookie.(*message)
 	switch _, accepted := o.State.(amqp.Accepted); {
 	case accepted:
+		r.stats.held.remove(m.address)
 		r.pause = 0
 		r.lastProgress = time.Now()
 		r.adjustWindowLocked(1)
@@ -371,7 +402,12 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 
 // refusedLocked handles an outcome other than accepted.
 func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.Batch) {
-	d := decide(r.spec, state)
+	var d decision
+	if r.forwarder != nil {
+		d = r.forwarder.decide(m.address, state)
+	} else {
+		d = decide(r.spec, state)
+	}
 	r.lastRefusal = time.Now()
 	r.stats.update(func(s *Status) { s.Refused++ })
 	if d.problem != "" {
@@ -409,7 +445,7 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 	m.release()
 	switch state.(type) {
 	case amqp.Released, amqp.Modified:
-		if r.spec.Direction == model.BrokerIn {
+		if r.hasForeignSource() {
 			// The broker would redeliver the message at once; see deferredOutcome.
 			r.returns = append(r.returns, deferredOutcome{m.ref, state})
 			return

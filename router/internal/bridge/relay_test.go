@@ -86,8 +86,8 @@ func startRelay(t *testing.T, mode model.BrokerMode, budget *endpoint.Budget) (*
 		}
 	}
 	store := new(slowStore)
-	connect(endlessBroker{}, b.brokerAttach(), false)
-	connect(store, b.routerAttach(), true)
+	connect(endlessBroker{}, b.brokerAttach(nil), false)
+	connect(store, b.routerAttach(nil), true)
 	r.poll()
 	synctest.Wait()
 	return r, store

@@ -53,6 +53,9 @@ type Status struct {
 	Bytes     uint64 // of the accepted messages
 
 	MessageRate, ByteRate float64 // accepted per second, over the last rateWindow
+
+	HeldAddresses int                 // of a forwarding rule; at most maxHeld
+	Held          []model.HeldAddress // the first maxListed of them
 }
 
 const (
@@ -65,7 +68,8 @@ const (
 
 // stats keeps and logs the Status of a bridge. It is safe for concurrent use.
 type stats struct {
-	log *slog.Logger
+	log  *slog.Logger
+	held heldSet
 
 	mu      sync.Mutex
 	status  Status
@@ -79,7 +83,9 @@ type stats struct {
 func (s *stats) snapshot() Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.status
+	status := s.status
+	status.Held, status.HeldAddresses = s.held.list()
+	return status
 }
 
 // update changes the counters.
@@ -121,7 +127,7 @@ func (s *stats) recordError(cause Cause, text string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := time.Now()
-	text = strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "")
+	text = shorten(text)
 	s.status.LastError = text
 	s.status.LastErrorTime = now
 	s.status.LastCause = cause
@@ -136,6 +142,10 @@ func (s *stats) recordError(cause Cause, text string) {
 	}
 }
 
+func shorten(text string) string {
+	return strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "")
+}
+
 func newDesc(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("posthouse_broker_"+name, help, append([]string{"rule", "broker", "direction"}, labels...), nil)
 }
@@ -148,6 +158,7 @@ var (
 	messagesDesc  = newDesc("messages_total", "Messages by result: `accepted`, `refused` or `looped`.", "result")
 	bytesDesc     = newDesc("bytes_total", "Size of the accepted messages.")
 	unsettledDesc = newDesc("unsettled_messages", "Messages that a bridge has received and not yet settled.")
+	heldDesc      = newDesc("held_addresses", "Addresses whose messages a forwarding rule cannot deliver, counted up to 1,000.")
 )
 
 // collector is a prometheus.Collector for the running bridges.
@@ -155,7 +166,7 @@ type collector struct{ m *Manager }
 
 // Describe implements prometheus.Collector.
 func (collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{stateDesc, lastErrorDesc, messagesDesc, bytesDesc, unsettledDesc} {
+	for _, d := range []*prometheus.Desc{stateDesc, lastErrorDesc, messagesDesc, bytesDesc, unsettledDesc, heldDesc} {
 		ch <- d
 	}
 }
@@ -181,5 +192,6 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		emit(messagesDesc, prometheus.CounterValue, float64(s.Looped), "looped")
 		emit(bytesDesc, prometheus.CounterValue, float64(s.Bytes))
 		emit(unsettledDesc, prometheus.GaugeValue, float64(s.Unsettled))
+		emit(heldDesc, prometheus.GaugeValue, float64(s.HeldAddresses))
 	}
 }

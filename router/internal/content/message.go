@@ -14,6 +14,8 @@
 package content
 
 import (
+	"slices"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -27,6 +29,7 @@ type Message struct {
 	buffer   *endpoint.Message
 	format   uint32
 	streamed bool // buffer holds only the first part
+	keepsVia bool // see KeepVia
 
 	encoded []byte // the part of buffer that is the message, without another router's label or wrapper
 	head    []byte // the rewritten header and annotations; nil if the message needs no change
@@ -90,6 +93,9 @@ func (m *Message) Scan(s *amqp.Sections) error {
 	return nil
 }
 
+// KeepVia makes StripAnnotations leave wire.AnnotationVia in the message. It writes to m.
+func (m *Message) KeepVia() { m.keepsVia = true }
+
 // StripAnnotations removes the annotations that must not be passed on. s is the result of Scan. It fails if a reserved
 // annotation appears twice. It writes to m.
 func (m *Message) StripAnnotations(s *amqp.Sections) error {
@@ -98,6 +104,9 @@ func (m *Message) StripAnnotations(s *amqp.Sections) error {
 	}
 	// Delivery annotations are for the next node only (3.2.2), which is this one.
 	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: wire.RemoveReserved(s)}
+	if m.keepsVia {
+		edit.MessageAnnotations = slices.DeleteFunc(edit.MessageAnnotations, func(c amqp.Change) bool { return c.Key == wire.AnnotationVia })
+	}
 	if !s.Has(amqp.SectionDeliveryAnnotations) && edit.MessageAnnotations == nil {
 		// There is nothing to remove, so the message goes out as it came in.
 		return nil

@@ -60,6 +60,9 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	if m.Gap != nil {
 		edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(annotationGap, m.Gap.Annotation()))
 	}
+	if m.Stamp != nil {
+		edit.DeliveryAnnotations = []amqp.Change{amqp.Set(wire.AnnotationStamp, m.Stamp.Append(nil))}
+	}
 	head, err = edit.AppendHead(b, &s)
 	if err != nil && m.Annotations != nil {
 		// The subscriber modified an annotation that the publisher set twice. Deliver the annotations as published.

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/calls"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -24,6 +25,7 @@ type envelope struct {
 	client selector.ClientHash
 
 	key      *store.DedupKey // for deduplication; may be nil
+	origin   *model.Origin   // nil unless another cluster forwards the message
 	tag      []byte          // kept only for a presettled message on an anonymous link
 	arrived  int64           // Forwarder.ticks when a publisher sent it
 	delay    amqp.Delay      // from the message's annotations

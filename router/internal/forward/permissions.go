@@ -25,6 +25,9 @@ type publisherAccess struct {
 // SetPermissions sets the permissions for further messages. It must be called on the connection's reader goroutine.
 func (p *Publisher) SetPermissions(permissions *auth.Permissions) {
 	p.access.permissions = permissions
+	if p.rule != nil {
+		p.rule.setPermissions(permissions)
+	}
 	p.access.noCreate = p.route != nil && permissions.Check(auth.CreateQueue, p.route.address.Name) != nil
 }
 

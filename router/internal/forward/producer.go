@@ -90,6 +90,9 @@ func (r *route) assignKey(d *Delivery, s *amqp.Sections) *amqp.Error {
 	if p.edge != nil {
 		return nil // the edge has assigned it
 	}
+	if p.rule != nil {
+		return nil // its origin identifies it, whatever its message-id
+	}
 	if (p.producer == nil && !r.dedup.All) || !r.mayBeStored() {
 		return nil
 	}

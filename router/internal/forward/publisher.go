@@ -30,6 +30,7 @@ type Publisher struct {
 	relay      map[string]*route // set for an anonymous link; its entries are guarded by mu
 	paidRoutes int               // idle routes that relay may keep besides the first; guarded by mu
 	edge       *edgePublisher    // nil for a client's link
+	rule       *RuleLink         // nil unless the link is a forwarding rule's
 
 	memory  *usermem.User
 	expects store.AddressType // from the target's capabilities
@@ -80,6 +81,8 @@ type PublisherOptions struct {
 	Producer *[16]byte
 	// Edge is the connection of the edge router that the link belongs to; nil for a client's link.
 	Edge EdgeConn
+	// RuleLink is the result of Forwarder.RuleLinkOf.
+	RuleLink *RuleLink
 	// Bridge marks the link of a bridge from an external broker. Whatever the policy says, its messages are accepted only
 	// by the store or a subscriber, and a subscriber's rejection has wire.InfoBySubscriber.
 	Bridge bool
@@ -106,6 +109,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 		p.withdrawn = make(chan struct{})
 	}
 	p.access.actor = opts.Actor
+	p.rule = opts.RuleLink
 	p.calls = opts.Calls
 	p.containerID = link.Conn().Remote().ContainerID
 	p.client = selector.HashClient(Owner(link.Conn()), p.containerID)
@@ -245,6 +249,10 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 	}
 	if err := p.validate(in); err != nil {
 		d.abort(rejected, err, b)
+		return
+	}
+	if p.rule != nil {
+		p.relayForwarded(d, b)
 		return
 	}
 	var s amqp.Sections
@@ -441,53 +449,4 @@ func (p *Publisher) routesLocked(yield func(*route) bool) {
 			return
 		}
 	}
-}
-
-// PublisherStatus is a snapshot of a publisher.
-type PublisherStatus struct {
-	Waiting  int    // messages that wait for the store's admission
-	Withheld uint32 // credit that is withheld because of pressure
-	// StalledSince and StallReason say since when and why the publisher cannot send freely. Both are zero if it can.
-	StalledSince time.Time
-	StallReason  string
-}
-
-// Status returns a snapshot of the publisher. link is a snapshot of its link.
-func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	s.Withheld = p.withheld
-	var first time.Time
-	for r := range p.routesLocked {
-		if n := len(r.blocked); n > 0 {
-			s.Waiting += n
-			if first.IsZero() || r.since.Before(first) {
-				first = r.since
-			}
-		}
-	}
-	switch {
-	case s.Waiting > 0:
-		s.StalledSince = first
-		s.StallReason = "messages are waiting for admission by the store"
-	case p.pressure.Reason == noConsumers:
-		s.StalledSince = p.pressureSince
-		s.StallReason = "the anycast address has no consumers"
-	case p.pressure.Level == store.PressureFull && p.memory.IsFull():
-		s.StalledSince = p.pressureSince
-		s.StallReason = "memory is full: credit is withheld"
-	case p.pressure.Level == store.PressureFull:
-		s.StalledSince = p.pressureSince
-		s.StallReason = p.pressure.Reason + " is full: durable publishes are rejected"
-	case p.pressure.Level == store.PressureLow:
-		s.StalledSince = p.pressureSince
-		s.StallReason = p.pressure.Reason + " is low: credit is reduced"
-	case link.Credit == 0 && p.pacer.paced() > 0:
-		s.StalledSince = link.NoCreditSince
-		s.StallReason = "no credit: its messages wait for the fastest subscriber"
-	case link.Credit == 0:
-		s.StalledSince = link.NoCreditSince
-		s.StallReason = "no credit: its messages wait for their outcomes"
-	}
-	return s
 }

@@ -44,6 +44,11 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		}
 		d.envelope.noCreate = d.routing.toQueue() && permissions.Check(auth.CreateQueue, address) != nil
 	}
+	p.relayTo(address, d, s, b)
+}
+
+// relayTo routes a message to a canonical address that the link may send to.
+func (p *Publisher) relayTo(address string, d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	r, created, taken := p.routeTo(address)
 	if uplink := p.fwd.uplink; created && uplink != nil && !uplink.PublishesTo(r.address.Name, d.envelope.user) {
 		p.link.Conn().CountRequest() // the uplink will attach a link

@@ -1,6 +1,7 @@
 package forward
 
 import (
+	"cmp"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -163,6 +164,9 @@ func (r *route) admit(d *Delivery) store.Admission {
 	// Partitioned means that the store cannot reach the leader that it needs. Err is also set for a timed wait.
 	r.outage = a.Err != nil || a.Partitioned
 	switch {
+	case r.p.rule != nil && a.Kind == store.Direct:
+		// Nothing would store the message, so it must stay at the cluster that forwards it.
+		return store.Admission{Kind: store.Reject, Err: cmp.Or(a.Err, errNotStored)}
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(d, a)
 	case a.Partitioned && r.address.hasSubscriber(d):
@@ -356,7 +360,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
 	publish := store.Publish{
 		Address: r.address.Name, Type: r.publishType(d), Payload: payload, Admitted: true,
-		Key: d.envelope.key, Client: d.envelope.client, User: d.envelope.user,
+		Key: d.envelope.key, Origin: d.envelope.origin, Client: d.envelope.client, User: d.envelope.user,
 	}
 	// A client does not send a presettled message again.
 	if r.p.bridge || !d.source.settled {

@@ -128,9 +128,7 @@ func (c *Cursor) Set(conditions Conditions) {
 func (c *Cursor) SetLimits(limits model.Limits) {
 	c.limits = limits
 	c.consumers.window = int(min(limits.MaxInFlight, math.MaxInt32))
-	if ordered := c.exclusive || limits.MaxActiveConsumers == 1; ordered != c.groups.ordered {
-		c.regroup(ordered)
-	}
+	c.regroup(c.groups.byAddress)
 	for _, x := range c.consumers.all {
 		if limits.MaxActiveConsumers == 0 {
 			c.setStandby(x, false)
@@ -140,8 +138,12 @@ func (c *Cursor) SetLimits(limits model.Limits) {
 	c.elect()
 }
 
-// regroup changes whether all messages form one group.
-func (c *Cursor) regroup(ordered bool) {
+// regroup forms the groups anew if the limits or byAddress change which messages belong together.
+func (c *Cursor) regroup(byAddress bool) {
+	ordered := !byAddress && (c.exclusive || c.limits.MaxActiveConsumers == 1)
+	if ordered == c.groups.ordered && byAddress == c.groups.byAddress {
+		return
+	}
 	// Rescan takes the waiting messages out of their groups, and the scan files them into the new ones. Only the
 	// entries that are out have to be moved here.
 	c.Rescan()
@@ -154,7 +156,7 @@ func (c *Cursor) regroup(ordered bool) {
 			members = append(members, e)
 		}
 	}
-	c.groups = groupTable{ordered: ordered}
+	c.groups = groupTable{ordered: ordered, byAddress: byAddress}
 	for _, e := range members {
 		g := c.groups.join(e)
 		if g == nil {
@@ -289,13 +291,17 @@ func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
 
 // The approximate heap sizes of an entry with its slots in the table and the index, and of a group with its slot.
 const (
-	entryBytes = 232
+	entryBytes = 240
 	groupBytes = 160
 )
 
 // Bytes returns the approximate memory that the cursor's entries and groups use.
 func (c *Cursor) Bytes() int64 {
-	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*groupBytes
+	perGroup := int64(groupBytes)
+	if c.groups.byAddress {
+		perGroup += pipelineBytes
+	}
+	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*perGroup
 }
 
 // Shrink frees the memory that only entries which are gone have needed.

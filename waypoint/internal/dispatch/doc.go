@@ -14,6 +14,7 @@
 //   - belongs to no group that is with another consumer.
 //
 // An exclusive subscription, or one with a single active consumer, is ordered: all its messages form one group.
+// For a forwarding rule, each address is a group instead (forwarding.go).
 //
 // # The mechanism
 //

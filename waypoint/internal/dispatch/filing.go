@@ -23,7 +23,7 @@ func (c *Cursor) handTo(x *Consumer, e *Entry) {
 		return
 	}
 	g.sent(e, c.now)
-	if !c.groups.ordered {
+	if c.groups.byGroupID() {
 		c.buckets.sent(x, e.Group)
 	}
 	c.refresh(g)
@@ -141,7 +141,7 @@ func (c *Cursor) refresh(g *group) {
 		first = behind
 	}
 	// A message that is out may be about to return, and no later one may pass it (G3).
-	if g.undecided > 0 {
+	if g.awaitsOutcomes() {
 		first = nil
 	}
 	if g.head != nil && g.head != first {

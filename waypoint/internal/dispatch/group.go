@@ -13,7 +13,7 @@ type group struct {
 	members int    // the entries that point to it
 
 	waiting int    // its entries in listBehind, plus head
-	head    *Entry // the first of them, if it is its turn; nil while undecided is positive
+	head    *Entry // the first of them, if it is its turn; nil while it awaitsOutcomes
 
 	// holders have its entries that are Sent or Settling. There are several only if a router that was taken for dead is back,
 	// or the cursor has just become ordered.
@@ -30,6 +30,8 @@ type group struct {
 	failingSince int64
 
 	polls *[audiences]poll // nil until a consumer has had to leave a message to others
+
+	pipeline *pipeline // nil unless the cursor forwards
 }
 
 type groupHolder struct {
@@ -65,8 +67,11 @@ func (g *group) countHeld(x *Consumer, n int) {
 	}
 }
 
-// heldUntil returns the time before which a suspect holds e back, or 0. g may be nil.
+// heldUntil returns the time before which a suspect or a pipeline holds e back, or 0. g may be nil.
 func (g *group) heldUntil(e *Entry) int64 {
+	if g != nil && g.pipeline != nil {
+		return g.pipeline.retryAt
+	}
 	// A message that has failed itself may follow a suspect; see group.
 	if g == nil || g.suspects == 0 || e.strikes() > 0 {
 		return 0
@@ -74,14 +79,18 @@ func (g *group) heldUntil(e *Entry) int64 {
 	return g.holdUntil
 }
 
+// awaitsOutcomes reports whether the group sends nothing until more is known about its messages that are out.
+func (g *group) awaitsOutcomes() bool { return g.undecided > 0 || g.pipeline.isFull() }
+
 // isTurnOf reports whether e, which is in none of the lists, may go out now. g may be nil.
 func (g *group) isTurnOf(e *Entry, now int64) bool {
-	return g == nil || (g.waiting == 0 && g.undecided == 0 && g.heldUntil(e) <= now)
+	return g == nil || (g.waiting == 0 && !g.awaitsOutcomes() && g.heldUntil(e) <= now)
 }
 
 // sent records that e has gone to its consumer.
 func (g *group) sent(e *Entry, now int64) {
 	g.countHeld(e.consumer, 1)
+	g.pipeline.add(e)
 	if e.strikes() >= suspectStrikes {
 		e.isSuspect = true
 		g.suspects++
@@ -91,6 +100,7 @@ func (g *group) sent(e *Entry, now int64) {
 
 // answered records that e is no longer Sent.
 func (g *group) answered(e *Entry) {
+	g.pipeline.remove()
 	if e.isSuspect {
 		e.isSuspect = false
 		g.suspects--
@@ -124,16 +134,23 @@ type groupTable struct {
 	whole   group // not in byHash, so that an ordered cursor needs no lookup per message
 	byHash  map[uint64]*group
 	failing map[*group]struct{} // the groups that have a failing message
+
+	byAddress bool // each address is a group, and group-ids do not count; never set with ordered
 }
 
 // isGrouped reports whether a message has to keep its order.
-func (t *groupTable) isGrouped(m *Message) bool { return t.ordered || m.Group != 0 }
+func (t *groupTable) isGrouped(m *Message) bool { return !t.byGroupID() || m.Group != 0 }
+
+// byGroupID reports whether the group-ids define the groups. Only then are there buckets.
+func (t *groupTable) byGroupID() bool { return !t.ordered && !t.byAddress }
 
 // find returns the group of a message, or nil if it has none or the group has no members.
 func (t *groupTable) find(m *Message) *group {
 	switch {
 	case t.ordered:
 		return &t.whole
+	case t.byAddress:
+		return t.byHash[m.Address]
 	case m.Group == 0:
 		return nil
 	}
@@ -151,6 +168,10 @@ func (t *groupTable) join(e *Entry) *group {
 			t.byHash = map[uint64]*group{}
 		}
 		g = &group{hash: e.Group}
+		if t.byAddress {
+			g.hash = e.Address
+			g.pipeline = new(pipeline)
+		}
 		t.byHash[g.hash] = g
 	}
 	g.members++

@@ -47,9 +47,12 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		}
 		if o.Refused {
 			e.refuse(x) // another consumer may take it without a new redelivery delay
-		} else {
+		} else if !c.groups.byAddress {
 			isAwaited = c.backOff(x, e, o)
 		}
+	}
+	if c.groups.byAddress {
+		c.pace(e, o)
 	}
 	if !o.needsCommit() {
 		c.putBack(e)

@@ -38,7 +38,7 @@ func (c *Cursor) Out(yield func(*Entry) bool) {
 
 // Bucket returns the bucket that the consumer of e can claim after a leader change, or 0 if there is none.
 func (c *Cursor) Bucket(e *Entry) uint16 {
-	if e.Group == 0 || c.groups.ordered {
+	if e.Group == 0 || !c.groups.byGroupID() {
 		return 0
 	}
 	return bucketOf(e.Group)

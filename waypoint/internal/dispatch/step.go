@@ -38,7 +38,7 @@ func (c *Cursor) Step() Action {
 	x := c.consumers.next()
 	// Buckets move only after all routers have claimed theirs. A move changes who may take what, so the searches
 	// restart.
-	if c.reconciled && !c.groups.ordered && c.buckets.isOwed(x) && c.buckets.rebalance(x, c.consumers.all) {
+	if c.reconciled && c.groups.byGroupID() && c.buckets.isOwed(x) && c.buckets.rebalance(x, c.consumers.all) {
 		c.searches.restart(&c.consumers)
 		return Action{Kind: Continue}
 	}
@@ -70,7 +70,7 @@ func (c *Cursor) search(x *Consumer) Action {
 
 // scan takes the next message from the backlog, for x or for another consumer that may take it.
 func (c *Cursor) scan(x *Consumer) Action {
-	if c.groups.ordered && (c.groups.whole.waiting > 0 || !c.reconciled) {
+	if !c.groups.byGroupID() && (c.groups.whole.waiting > 0 || !c.reconciled) {
 		// Nothing may pass the message that waits, so reading ahead would only fill the memory.
 		// Until all routers have reported, an earlier message may also be with one of them.
 		return c.idle(WaitGroup)
@@ -249,8 +249,9 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	if e.returned != nil {
 		e.returned.oversize = Oversize{}
 	}
+	after := c.chain(e)
 	c.handTo(x, e)
-	return Action{Kind: Send, Consumer: x, Entry: e}
+	return Action{Kind: Send, Consumer: x, Entry: e, After: after}
 }
 
 // drainGrace is the longest redelivery delay, in milliseconds, that a drain waits for. A client that polls right after a

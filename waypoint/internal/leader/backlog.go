@@ -1,6 +1,8 @@
 package leader
 
 import (
+	"hash/maphash"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/model"
@@ -27,9 +29,15 @@ func (b *cursorBacklog) endStep() {
 	b.loaded = nil
 }
 
+// addressSeed hashes dispatch.Message.Address, which never leaves the process.
+var addressSeed = maphash.MakeSeed()
+
 // describe returns what the core has to know of a message.
 func (d *dispatcher) describe(m *message.Message) dispatch.Message {
 	described := dispatch.Message{Seq: m.Seq, Before: m.Before, After: m.After, Time: m.Time, Expiry: m.Expiry, Group: m.Group}
+	if m.Address != "" {
+		described.Address = maphash.String(addressSeed, m.Address)
+	}
 	if m.Delay != (shard.Delay{}) {
 		described.Due = m.Due(d.cfg.Raft.Timeline())
 	}

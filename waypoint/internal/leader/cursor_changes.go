@@ -171,6 +171,20 @@ func (d *dispatcher) backlogChanged(sub uint64, change *batch.Change, moveDroppe
 	}
 }
 
+// gapsGrew updates the cursors whose gaps have grown although their backlogs have lost nothing.
+func (d *dispatcher) gapsGrew(subs []uint64) {
+	for _, sub := range subs {
+		c := d.cursors[sub]
+		if c == nil {
+			continue
+		}
+		if cur, ok := d.machine.Cursor(sub); ok {
+			c.gaps.Update(&cur.Gap)
+			d.changed(c)
+		}
+	}
+}
+
 // removeRanges tells the core that messages have left the backlog. It sorts the ranges.
 func (d *dispatcher) removeRanges(c *cursor, ranges []shard.Range, moveDropped func(sub, seq uint64)) {
 	if len(ranges) > 0 {

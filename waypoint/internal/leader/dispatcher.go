@@ -274,7 +274,7 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	for sent.Messages < maxQuantumMessages && sent.Bytes < maxQuantumBytes && d.work < workLimit {
 		a := core.Step()
 		if a.Kind == dispatch.Send {
-			sent = sent.Add(d.deliver(c, memberOf(a.Consumer).link, a.Entry))
+			sent = sent.Add(d.deliver(c, memberOf(a.Consumer).link, a.Entry, a.After))
 		} else {
 			d.work += actionWork
 			d.act(c, &a)
@@ -344,8 +344,8 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 	}
 }
 
-// deliver sends a message, and returns what it takes of the session's window.
-func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals {
+// deliver sends a message, and returns what it takes of the session's window. after is dispatch.Action.After.
+func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry, after uint64) shard.Totals {
 	m := c.backlog.message(e.Seq)
 	c.maxSent = max(c.maxSent, m.Seq)
 	e.SentAt = d.epoch.Now().UnixMilli()
@@ -365,6 +365,12 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	if m.Expiry != (shard.Expiry{}) {
 		// The age is at least 1, because 0 stands for a message without an expiry.
 		out.AgeMS = uint64(max(timing.Age(d.cfg.Raft, m.Time), 1))
+	}
+	if c.core.IsForwarding() {
+		out.Stamp = new(d.machine.Stamp(c.sub))
+		out.Stamp.Number = e.Number()
+		out.Stamp.After = after
+		out.Stamp.Size = uint64(len(m.Payload)) + m.TailSize
 	}
 	if c.expiryChecked {
 		// The limiter has checked the oldest message that was not in flight. That may now be another one.

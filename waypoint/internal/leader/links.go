@@ -306,6 +306,9 @@ func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
 	if m == nil {
 		m = lm.dispatcher.join(c, l, h)
 	}
+	if !l.implicit {
+		lm.dispatcher.coreOf(c).SetForwarding(l.report.forwards)
+	}
 	m.link = l
 	l.member = m
 	l.cursor = c

@@ -19,12 +19,13 @@ type attachReport struct {
 	unacked map[uint64]*pb.UnackedDelivery // by seq
 	refused map[uint64]bool                // undeliverable to this link
 
-	active  bool // the link was not standing by
-	buckets []*pb.BucketClaim
+	forwards bool // see pb.Attach
+	active   bool // the link was not standing by
+	buckets  []*pb.BucketClaim
 }
 
 func newAttachReport(m *pb.Attach) attachReport {
-	r := attachReport{active: m.Active, buckets: m.Buckets}
+	r := attachReport{active: m.Active, forwards: m.Forwards, buckets: m.Buckets}
 	if len(m.Unacked)+len(m.Parked) == 0 {
 		return r
 	}

@@ -263,6 +263,7 @@ func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.outcomes.applied(s.deadLetters.begin)
 	s.limiter.Applied(b)
 	s.seeker.applied()
+	s.dispatcher.gapsGrew(res.UpstreamGaps)
 	s.ingest.Applied(b, res)
 	s.transactions.Applied()
 	s.links.applied(b, res)

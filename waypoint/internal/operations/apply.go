@@ -102,6 +102,9 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 	case <-ctx.Done():
 		return admin.ApplyResult{}, admin.Errorf(admin.ErrLimitExceeded, "this node is busy with other manifests; try again")
 	}
+	// Planning edits these lists; see splitFeed.
+	req.Manifest.BrokerRules = slices.Clone(req.Manifest.BrokerRules)
+	req.Manifest.Subscriptions = slices.Clone(req.Manifest.Subscriptions)
 	p := &plan{a: a, caller: caller, req: &req, manifest: &req.Manifest}
 	if err := p.build(ctx); err != nil {
 		return admin.ApplyResult{}, err

@@ -61,6 +61,7 @@ func roleEntries(r *auth.Role) []model.Entry {
 	}
 	return []model.Entry{
 		listEntry("send", r.Send), listEntry("receive", r.Receive), listEntry("create", r.Create), listEntry("create-queue", r.CreateQueue),
+		listEntry("forward", r.Forward),
 	}
 }
 
@@ -74,7 +75,7 @@ func (p *plan) planRoles() {
 		before := roleEntries(p.access.Roles[role.Name])
 		p.access.Roles[role.Name] = &auth.Role{}
 		_, err := updateRole(p.access, role.Name, admin.UpdateRoleRequest{
-			Send: &role.Send, Receive: &role.Receive, Create: &role.Create, CreateQueue: &role.CreateQueue,
+			Send: &role.Send, Receive: &role.Receive, Create: &role.Create, CreateQueue: &role.CreateQueue, Forward: &role.Forward,
 		})
 		p.check(at, err)
 		p.record("role", role.Name, before, roleEntries(p.access.Roles[role.Name]))

@@ -97,6 +97,12 @@ func (p *plan) planBacklogs() {
 	for i := range p.manifest.Subscriptions {
 		b.planSubscription(place{admin.SectionSubscriptions, i}, &p.manifest.Subscriptions[i])
 	}
+	for i := range p.manifest.BrokerRules {
+		if feed := splitFeed(&p.manifest.BrokerRules[i]); feed != nil {
+			b.planSubscription(place{admin.SectionBrokerRules, i}, feed)
+			p.manifest.Subscriptions = append(p.manifest.Subscriptions, *feed) // so that it is not pruned
+		}
+	}
 	// Pruning never deletes a queue, or what a client has created. It only takes the operator's limits off them.
 	for _, s := range p.subs {
 		section := admin.SectionSubscriptions

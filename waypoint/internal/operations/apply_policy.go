@@ -127,24 +127,24 @@ func (p *plan) planCaps() {
 }
 
 func brokerRuleEntries(r *model.BrokerRule) []model.Entry {
-	return []model.Entry{
+	return append([]model.Entry{
 		textEntry("broker", r.Broker), textEntry("mode", string(r.Mode)), textEntry("address", r.Address),
 		textEntry("subscription", r.Subscription), textEntry("owner", r.Owner),
 		textEntry("broker-address", r.BrokerAddress), textEntry("broker-capability", r.BrokerCapability),
 		textEntry("prefetch", strconv.Itoa(int(r.Prefetch))),
 		boolEntry("discard-unmatched", r.DiscardUnmatched), boolEntry("disabled", r.Disabled),
-	}
+		boolEntry("forward", r.Forward), textEntry("prefix", r.Prefix), textEntry("broker-subscription", r.BrokerSubscription),
+	}, limitEntries(r.Limits)...)
 }
 
 // describesRule reports whether wanted, with its defaults, is the existing rule. It ignores Disabled.
-func describesRule(wanted, existing model.BrokerRule) bool {
+func describesRule(wanted, existing model.BrokerRule, broker *model.Broker) bool {
 	wanted.Address = amqp.CanonicalAddress(wanted.Address)
 	if wanted.Subscription != "" {
 		wanted.Address = cmp.Or(wanted.Address, existing.Address)
 		wanted.Owner = cmp.Or(wanted.Owner, existing.Owner)
 	}
-	wanted.BrokerAddress = cmp.Or(wanted.BrokerAddress, wanted.Address)
-	wanted.Prefetch = cmp.Or(wanted.Prefetch, model.DefaultBrokerPrefetch)
+	wanted.SetDefaults(cmp.Or(broker, new(model.Broker)))
 	wanted.Disabled = existing.Disabled
 	return slices.Equal(brokerRuleEntries(&wanted), brokerRuleEntries(&existing))
 }
@@ -177,7 +177,7 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 			old = current[j]
 			before = brokerRuleEntries(&old)
 		}
-		if before != nil && describesRule(wanted, old) {
+		if before != nil && describesRule(wanted, old, p.access.Brokers[wanted.Broker]) {
 			rule = old
 			rule.Disabled = wanted.Disabled
 		} else {

@@ -215,7 +215,7 @@ func (a *Admin) DeleteUser(ctx context.Context, ref admin.NameRef) (admin.User, 
 }
 
 func roleView(name string, r *auth.Role) admin.Role {
-	return admin.Role{Name: name, Send: r.Send, Receive: r.Receive, Create: r.Create, CreateQueue: r.CreateQueue}
+	return admin.Role{Name: name, Send: r.Send, Receive: r.Receive, Create: r.Create, CreateQueue: r.CreateQueue, Forward: r.Forward}
 }
 
 // Roles lists the roles.
@@ -225,7 +225,7 @@ func (a *Admin) Roles(ctx context.Context) ([]admin.Role, error) {
 	return append([]admin.Role{
 		{Name: auth.Monitor.String(), BuiltIn: true},
 		{Name: auth.Operator.String(), BuiltIn: true},
-		{Name: auth.Administrator.String(), BuiltIn: true, Send: all, Receive: all, Create: all, CreateQueue: all},
+		{Name: auth.Administrator.String(), BuiltIn: true, Send: all, Receive: all, Create: all, CreateQueue: all, Forward: all},
 	}, custom...), err
 }
 
@@ -237,7 +237,7 @@ func (a *Admin) CreateRole(ctx context.Context, req admin.CreateRoleRequest) (ad
 		}
 		s.Roles[req.Name] = &auth.Role{}
 		return updateRole(s, req.Name, admin.UpdateRoleRequest{
-			Send: &req.Send, Receive: &req.Receive, Create: &req.Create, CreateQueue: &req.CreateQueue,
+			Send: &req.Send, Receive: &req.Receive, Create: &req.Create, CreateQueue: &req.CreateQueue, Forward: &req.Forward,
 		})
 	})
 }
@@ -261,6 +261,7 @@ func updateRole(s *auth.State, name string, change admin.UpdateRoleRequest) (adm
 		assignPatterns("receive", &r.Receive, change.Receive),
 		assignPatterns("create", &r.Create, change.Create),
 		assignPatterns("create-queue", &r.CreateQueue, change.CreateQueue),
+		assignPatterns("forward", &r.Forward, change.Forward),
 	)
 	if err != nil {
 		return admin.Role{}, err

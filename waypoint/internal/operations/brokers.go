@@ -116,8 +116,54 @@ func editBrokerRules[T any](ctx context.Context, a *Admin, dryRun bool, edit fun
 	}
 }
 
-// CreateBrokerRule adds a rule.
-func (a *Admin) CreateBrokerRule(ctx context.Context, req admin.CreateBrokerRuleRequest) (admin.BrokerRuleChange, error) {
+// CreateBrokerRule adds a rule, and the backlog of a forwarding rule that names no subscription.
+func (a *Admin) CreateBrokerRule(ctx context.Context, caller *auth.Permissions,
+	req admin.CreateBrokerRuleRequest) (admin.BrokerRuleChange, error) {
+	feed := splitFeed(&req.BrokerRule)
+	if feed != nil && !req.DryRun {
+		// A rule that is refused must not leave a subscription behind.
+		trial := admin.CreateBrokerRuleRequest{BrokerRule: req.BrokerRule, DryRun: true}
+		if change, err := a.addBrokerRule(ctx, trial, feed); err != nil {
+			return change, err
+		}
+		if _, err := a.CreateSubscription(ctx, caller, *feed); err != nil {
+			return admin.BrokerRuleChange{}, err
+		}
+	}
+	return a.addBrokerRule(ctx, req, feed)
+}
+
+// splitFeed returns the subscription that a forwarding rule asks to have created, or nil. It changes the rule to name
+// it.
+func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
+	if !rule.Forward || rule.Mode != model.BrokerOut || rule.Subscription != "" {
+		return nil
+	}
+	rule.Subscription = rule.Name
+	rule.Owner = cmp.Or(rule.Owner, model.BridgeUser)
+	feed := &admin.CreateSubscriptionRequest{Name: rule.Name, Owner: rule.Owner, Address: rule.Address, Limits: rule.Limits}
+	rule.Limits = model.Limits{}
+	return feed
+}
+
+// withFeed returns the subscriptions as they are once feed has been created. An earlier rule may have left it behind.
+func withFeed(subs []*pb.SubscriptionInfo, feed *admin.CreateSubscriptionRequest) ([]*pb.SubscriptionInfo, error) {
+	i := slices.IndexFunc(subs, func(s *pb.SubscriptionInfo) bool {
+		return keyOf(s) == subscriptionKey(feed) && s.State != meta.Removing.String()
+	})
+	if i < 0 {
+		return append(subs, &pb.SubscriptionInfo{Name: feed.Name, Owner: feed.Owner, Address: amqp.CanonicalAddress(feed.Address)}), nil
+	}
+	if existing := rpc.Limits(subs[i].OperatorLimits); feed.Limits.Or(existing) != existing {
+		return nil, admin.Errorf(admin.ErrConflict, "limits: the subscription %q exists with other limits; "+
+			"leave them out, and change them with `posthouse subscription set`", feed.Name)
+	}
+	return subs, nil
+}
+
+// addBrokerRule adds a rule. feed is the result of splitFeed, and need not exist in a dry run.
+func (a *Admin) addBrokerRule(ctx context.Context, req admin.CreateBrokerRuleRequest,
+	feed *admin.CreateSubscriptionRequest) (admin.BrokerRuleChange, error) {
 	return editBrokerRules(ctx, a, req.DryRun, func(p *model.Policy) (change admin.BrokerRuleChange, err error) {
 		change.DryRun = req.DryRun
 		state, err := readAuth(ctx, a.cfg.Leaders)
@@ -127,6 +173,11 @@ func (a *Admin) CreateBrokerRule(ctx context.Context, req admin.CreateBrokerRule
 		subs, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
 		if err != nil {
 			return change, err
+		}
+		if feed != nil && req.DryRun {
+			if subs, err = withFeed(subs, feed); err != nil {
+				return change, err
+			}
 		}
 		if change.BrokerRule, err = completeBrokerRule(p, state, subs, req.BrokerRule); err != nil {
 			return change, err
@@ -186,10 +237,7 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 			return rule, err
 		}
 	}
-	if !model.IsPattern(rule.Address) {
-		rule.BrokerAddress = cmp.Or(rule.BrokerAddress, rule.Address)
-	}
-	rule.Prefetch = cmp.Or(rule.Prefetch, model.DefaultBrokerPrefetch)
+	rule.SetDefaults(state.Brokers[rule.Broker])
 	if err := rule.Check(); err != nil {
 		return rule, invalidf("%v", err)
 	}
@@ -233,6 +281,7 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 type backlog struct {
 	name, owner string
 	limits      model.Limits // as enforced
+	address     string       // or its pattern
 }
 
 // takesMessages reports whether a rule moves a broker's backlog into Posthouse.
@@ -243,12 +292,16 @@ func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.Broker
 	hasQueue := false
 	for _, s := range subs {
 		if s.State != meta.Removing.String() && rule.Fills(s.Address) && !model.IsReaderName(s.Name) {
+			sendsBack := func(other model.BrokerRule) bool { return other.IsFedBy(s.Owner, s.Name) && other.Reverses(rule) }
+			if rule.Forward && slices.ContainsFunc(p.BrokerRules, sendsBack) {
+				continue // it skips the rule's messages
+			}
 			hasQueue = hasQueue || s.Queue
-			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced()})
+			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced(), s.Address})
 		}
 	}
-	if !hasQueue && p.For(rule.Address).IsQueue() { // the rule's first message creates it
-		all = append(all, backlog{name: rule.Address, owner: model.QueueOwner, limits: meta.ResolveQueue(p, rule.Address).Enforced()})
+	if !hasQueue && !model.IsPattern(rule.Address) && p.For(rule.Address).IsQueue() { // the rule's first message creates it
+		all = append(all, backlog{rule.Address, model.QueueOwner, meta.ResolveQueue(p, rule.Address).Enforced(), rule.Address})
 	}
 	return all
 }
@@ -256,12 +309,19 @@ func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.Broker
 // backlogsAtRisk selects those of a rule's backlogs that it can make drop messages. A rule waits while all of them are
 // full (leader/ingest/broker.go), so one that has a single backlog drops nothing.
 func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
-	if len(all) < 2 {
-		return nil
+	// Only the backlogs of a forwarding rule can have no address in common. A pattern is assumed to have one with another.
+	perAddress := map[string]int{}
+	var patterns []string
+	for _, b := range all {
+		if perAddress[b.address]++; perAddress[b.address] == 1 && model.IsPattern(b.address) {
+			patterns = append(patterns, b.address)
+		}
 	}
 	for _, b := range all {
 		hasSizeLimit := b.limits.MaxMessages != 0 || b.limits.MaxBytes != 0
-		if hasSizeLimit && b.limits.Overflow != model.OverflowReject {
+		matchedByPattern := func(pattern string) bool { return model.Overlap(pattern, b.address) }
+		hasRival := perAddress[b.address] > 1 || (len(all) > 1 && slices.ContainsFunc(patterns, matchedByPattern))
+		if hasRival && hasSizeLimit && b.limits.Overflow != model.OverflowReject {
 			atRisk = append(atRisk, admin.BacklogAtRisk{Name: b.name, Owner: b.owner, Overflow: b.limits.Overflow.String()})
 		}
 	}
@@ -289,6 +349,7 @@ func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.Broker
 // pattern.
 func (a *Admin) rulesEndangeredBy(ctx context.Context, p *model.Policy, address string, added backlog) ([]admin.BrokerRuleChange, error) {
 	changes := []admin.BrokerRuleChange{}
+	added.address = address
 	for _, rule := range p.BrokerRules {
 		if !takesMessages(&rule) || !rule.Fills(address) {
 			continue

@@ -57,6 +57,7 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 		r := s.Roles[name]
 		m.Roles = append(m.Roles, admin.CreateRoleRequest{
 			Name: name, Send: spellings(r.Send), Receive: spellings(r.Receive), Create: spellings(r.Create), CreateQueue: spellings(r.CreateQueue),
+			Forward: spellings(r.Forward),
 		})
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.Users)) {

@@ -128,7 +128,7 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.cfg.Guard
 	if guard.Required() && req.Owner == "" {
 		return nil, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
-	} else if guard.Required() && owner != auth.Anonymous && !userExists(owner) {
+	} else if guard.Required() && owner != auth.Anonymous && owner != model.BridgeUser && !userExists(owner) {
 		return nil, invalidf("owner: %v", errMissing("user", owner))
 	}
 	return &pb.CreateSubscriptionRequest{

@@ -1115,7 +1115,9 @@ type Attach struct {
 	// buckets lists the buckets of message groups that the link has received messages of.
 	Buckets []*BucketClaim `protobuf:"bytes,10,rep,name=buckets,proto3" json:"buckets,omitempty"`
 	// selector restricts the messages that a consumer of a queue gets.
-	Selector      string `protobuf:"bytes,11,opt,name=selector,proto3" json:"selector,omitempty"`
+	Selector string `protobuf:"bytes,11,opt,name=selector,proto3" json:"selector,omitempty"`
+	// forwards means that the link belongs to a forwarding rule. Its messages are ordered by address, and have a model.Stamp.
+	Forwards      bool `protobuf:"varint,12,opt,name=forwards,proto3" json:"forwards,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1218,6 +1220,13 @@ func (x *Attach) GetSelector() string {
 		return x.Selector
 	}
 	return ""
+}
+
+func (x *Attach) GetForwards() bool {
+	if x != nil {
+		return x.Forwards
+	}
+	return false
 }
 
 // BucketClaim is the latest message of a bucket that a link has received.
@@ -2474,7 +2483,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xa2\x02\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xbe\x02\n" +
 	"\x06Attach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2486,7 +2495,8 @@ const file_session_proto_rawDesc = "" +
 	"\x06active\x18\t \x01(\bR\x06active\x120\n" +
 	"\abuckets\x18\n" +
 	" \x03(\v2\x16.posthouse.BucketClaimR\abuckets\x12\x1a\n" +
-	"\bselector\x18\v \x01(\tR\bselector\"7\n" +
+	"\bselector\x18\v \x01(\tR\bselector\x12\x1a\n" +
+	"\bforwards\x18\f \x01(\bR\bforwards\"7\n" +
 	"\vBucketClaim\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\rR\x06bucket\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\"\x95\x01\n" +

@@ -67,6 +67,7 @@ type ShardCommand struct {
 	Prepend            []*ShardPrepend            `protobuf:"bytes,33,rep,name=prepend,proto3" json:"prepend,omitempty"`
 	Seek               []*ShardSeek               `protobuf:"bytes,34,rep,name=seek,proto3" json:"seek,omitempty"`
 	Recover            *ShardRecover              `protobuf:"bytes,35,opt,name=recover,proto3" json:"recover,omitempty"`
+	DeleteSource       []uint64                   `protobuf:"varint,36,rep,packed,name=delete_source,json=deleteSource,proto3" json:"delete_source,omitempty"`
 	MinVersion         uint32                     `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -343,6 +344,13 @@ func (x *ShardCommand) GetSeek() []*ShardSeek {
 func (x *ShardCommand) GetRecover() *ShardRecover {
 	if x != nil {
 		return x.Recover
+	}
+	return nil
+}
+
+func (x *ShardCommand) GetDeleteSource() []uint64 {
+	if x != nil {
+		return x.DeleteSource
 	}
 	return nil
 }
@@ -2998,7 +3006,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xe1\r\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\x86\x0e\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -3043,7 +3051,8 @@ const file_shard_proto_rawDesc = "" +
 	"\x0fend_transaction\x18  \x03(\v2\x1e.posthouse.ShardEndTransactionR\x0eendTransaction\x121\n" +
 	"\aprepend\x18! \x03(\v2\x17.posthouse.ShardPrependR\aprepend\x12(\n" +
 	"\x04seek\x18\" \x03(\v2\x14.posthouse.ShardSeekR\x04seek\x121\n" +
-	"\arecover\x18# \x01(\v2\x17.posthouse.ShardRecoverR\arecover\x12\x1f\n" +
+	"\arecover\x18# \x01(\v2\x17.posthouse.ShardRecoverR\arecover\x12#\n" +
+	"\rdelete_source\x18$ \x03(\x04R\fdeleteSource\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"S\n" +
 	"\rShardPosition\x12\x10\n" +

@@ -78,7 +78,7 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 	var user string
 	for i := range m.Items {
 		v := &m.Items[i]
-		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) // they follow the user
+		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) | flag(v.Origin != nil, 8) // they follow the user
 		// The user and the client are sent only when they change. The first flag byte has no bit left, so an item with
 		// a rare flag repeats the user to carry the second one.
 		namesUser := v.User != user || rareFlags != 0
@@ -88,6 +88,9 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 		if namesUser {
 			user = v.User
 			b = append(codec.AppendBytes(b, user), rareFlags)
+		}
+		if v.Origin != nil {
+			b = codec.AppendOrigin(b, v.Origin)
 		}
 		if v.Client != client {
 			client = v.Client
@@ -124,6 +127,9 @@ func (m *PublishBatch) decode(r *reader) {
 			v.Resumes = rareFlags&1 != 0
 			v.DiscardUnmatched = rareFlags&2 != 0
 			v.HasReceiver = rareFlags&4 != 0
+			if rareFlags&8 != 0 {
+				v.Origin = new(r.Origin())
+			}
 		}
 		v.User = user
 		if flags&64 != 0 {
@@ -180,12 +186,15 @@ func (m *Deliver) appendTo(b []byte) []byte {
 	b = appendUint(appendUint(appendUint(b, m.Sub), m.Gen), m.Seq)
 	b = appendUint(appendUint(b, uint64(m.Attempts)), uint64(m.Interrupted))
 	b = appendUint(b, uint64(m.Time))
-	b = append(b, flag(m.Redelivered, 1)|flag(m.Gap != nil, 2)|flag(m.Bucket != 0, 0x80))
+	b = append(b, flag(m.Redelivered, 1)|flag(m.Gap != nil, 2)|flag(m.Stamp != nil, 4)|flag(m.Bucket != 0, 0x80))
 	if m.Bucket != 0 {
 		b = appendUint(b, uint64(m.Bucket))
 	}
 	if m.Gap != nil {
 		b = appendGap(b, m.Gap)
+	}
+	if m.Stamp != nil {
+		b = codec.AppendStamp(b, m.Stamp)
 	}
 	b = codec.AppendBytes(codec.AppendBytes(b, m.Address), m.Payload)
 	b = appendUint(appendUint(b, m.AgeMS), m.TailSize)
@@ -206,6 +215,9 @@ func (m *Deliver) decode(r *reader) {
 	}
 	if flags&2 != 0 {
 		m.Gap = readGap(r)
+	}
+	if flags&4 != 0 {
+		m.Stamp = new(r.Stamp())
 	}
 	m.Address = r.string()
 	m.Payload = r.Bytes()

@@ -76,6 +76,8 @@ type PublishItem struct {
 	DiscardUnmatched, HasReceiver bool
 	// Key identifies the message for deduplication. It may be nil.
 	Key *model.DedupKey
+	// Origin is that of store.Publish.
+	Origin *model.Origin
 }
 
 // MovedFor precedes a user's name in PublishItem.User if a shard moves the message out of that user's subscription. The user
@@ -156,6 +158,8 @@ type Deliver struct {
 	AgeMS       uint64 // how long the message was stored, if it has a TTL; otherwise 0
 	Annotations []byte // an encoded modified outcome with the annotations of earlier outcomes
 	Bucket      uint16 // for a message with a group-id on a shared cursor, the hash of that from 1 to Buckets; otherwise 0
+
+	Stamp *model.Stamp // nil unless the link forwards; see pb.Attach
 }
 
 // Buckets is the number of buckets that the message groups of a shared cursor are hashed into.

@@ -40,6 +40,7 @@ func framedSamples() []Message {
 		&Deliver{
 			Sub: 1, Gen: 2, Seq: 3, Attempts: 4, Interrupted: 8, Redelivered: true, Time: 5, Gap: gap,
 			Address: "a", Payload: []byte("p"), AgeMS: 6, TailSize: 7, Annotations: []byte("n"), PayloadID: 9, Bucket: 10,
+			Stamp: &model.Stamp{Subscription: 1, Generation: 2, Number: 3, After: 4, Floor: 5, Size: 6, Drops: model.Drops{Own: 7}},
 		},
 		&TailChunk{Sub: 1, Gen: 2, Seq: 3, Offset: 4, Payload: []byte("p"), PayloadID: 5, Gone: true},
 		&Outcome{Sub: 1, Gen: 2, Items: []OutcomeItem{

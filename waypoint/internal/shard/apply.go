@@ -17,6 +17,7 @@ type applyContext struct {
 	cursors    []*cursor        // dirty
 	topics     []*topic         // dirty
 	streams    []*publishStream // dirty
+	sources    []*source        // dirty
 	spanPages  []spanPage       // dirty; a page may be listed more than once
 	stored     []storedMessage  // messages stored by this command, in seq order
 	targets    []target         // of the current publish
@@ -102,6 +103,7 @@ func (ac *applyContext) run(c *Command) {
 	// The last publishes may belong to a transaction's part, which must not extend into the next command.
 	ac.endPart()
 	each(c.EndTransaction, ac.endTransaction)
+	each(c.DeleteSource, ac.deleteSource)
 	for i := range c.Evict {
 		ac.evict(i, &c.Evict[i])
 	}
@@ -132,6 +134,8 @@ func (ac *applyContext) end() {
 	}
 	each(ac.topics, ac.writeTopic)
 	each(ac.streams, ac.writeStream)
+	each(ac.sources, ac.writeSource)
+	ac.sources = nil
 	ac.writeSpanPages()
 	// The next command reuses the slices. Their old elements must not keep deleted cursors, topics and streams alive.
 	clear(ac.cursors)

@@ -86,6 +86,9 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	store := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
 	if store && complete {
 		if out, stored := ac.store(p, parts); stored {
+			if p.Origin != nil {
+				ac.recordOrigin(p.Origin)
+			}
 			return out
 		}
 	}
@@ -96,12 +99,15 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	switch {
 	case p.Decision == DecisionRefuse:
 		return ac.refuse(s, p.Number, p.refusal())
-	case p.Decision == DecisionDuplicate && ac.m.isDuplicate(p.Address, p.Key):
+	case p.Decision == DecisionDuplicate && (ac.m.Sources.hasStored(p.Origin) || ac.m.isDuplicate(p.Address, p.Key)):
 		return PublishResult{Status: StatusDuplicate}
 	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, store && !complete:
 		// The router abandoned the publish, or the message that it duplicates is not stored, or its tail is incomplete.
 		// The publisher must not see any of these as accepted (G1).
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
+	case p.Origin != nil:
+		// This command has deleted the last subscription, so the message must stay at its source.
+		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonUnwanted)})
 	}
 	// The leader found no subscription, or the last one has been deleted since it decided.
 	return PublishResult{Status: StatusNoSubscribers}

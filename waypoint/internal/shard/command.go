@@ -41,7 +41,8 @@ type Command struct {
 	DeleteDedupPage    []uint64 // page numbers
 	Publish            []StreamPublish
 	EndTransaction     []*EndTransaction
-	Evict              []Drop // messages that this command's publishes push over a limit
+	DeleteSource       []uint64 // IDs in the SourceTable; one that this command has used stays
+	Evict              []Drop   // messages that this command's publishes push over a limit
 	SuspendCursor      []SuspendCursor
 	Part               []Part // after Publish, because a first part takes a seq that the leader does not project
 	SetStatus          []SetStatus
@@ -72,7 +73,7 @@ func (c *Command) Empty() bool {
 	return len(c.OpenStream)+len(c.DeleteStream)+len(c.CreateCursor)+len(c.Share)+len(c.DeleteCursor)+len(c.SetLimits)+
 		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+
 		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
-		len(c.Prepend)+len(c.Seek)+
+		len(c.Prepend)+len(c.Seek)+len(c.DeleteSource)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
 		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename)+len(c.EndTransaction) == 0 && c.MetaRequest == 0 &&
 		c.Recover == nil
@@ -213,6 +214,8 @@ type StreamPublish struct {
 
 	// Key identifies the message for deduplication, or is nil.
 	Key *DedupKey
+	// Origin is set for a message that another cluster forwards.
+	Origin *Origin
 
 	// FilteredTopics lists the other topics that store the message, in order of ID. See Machine.FilteredTopics.
 	FilteredTopics []FilteredTopic

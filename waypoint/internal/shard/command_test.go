@@ -58,6 +58,7 @@ func fullCommand() Command {
 		Trim:               []Trim{{Topic: 1, Range: ranges[0]}},
 		AbortUpload:        []UploadID{{Stream: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
 		DeleteDedupPage:    []uint64{1, math.MaxUint64},
+		DeleteSource:       []uint64{3},
 		Evict:              []Drop{{Sub: 9, Cause: model.CauseMaxMessages, Ranges: ranges[:1]}},
 		Part: []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")},
 			{Stream: math.MaxUint64, Upload: math.MaxUint64, Offset: math.MaxUint64}},

@@ -78,6 +78,7 @@ func (d *decoder) readHeader(c *Command) {
 	c.ResumeCursor = h.ResumeCursor
 	c.RaiseHighWaterMark = h.RaiseHighWaterMark
 	c.DeleteDedupPage = h.DeleteDedupPage
+	c.DeleteSource = h.DeleteSource
 	c.Rename = h.Rename
 	c.MetaRequest = h.MetaRequest
 	c.EndTransaction = h.EndTransaction
@@ -180,7 +181,8 @@ func (d *decoder) payload() (payload []byte, offset int) {
 func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Stream = d.Uint()
 	p.Number = d.Uint()
-	p.Decision = Decision(d.Byte())
+	decision := d.Byte()
+	p.Decision = Decision(decision &^ decisionHasOrigin)
 	flags := d.Byte()
 	index := d.Uint()
 	if p.Decision > DecisionTransaction {
@@ -201,6 +203,9 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Address = d.addresses[index]
 	if flags&^publishNewAddress != 0 {
 		d.optionalFields(p, flags)
+	}
+	if decision&decisionHasOrigin != 0 {
+		p.Origin = &Origin{Origin: d.Origin(), User: string(d.Bytes())}
 	}
 	if p.Decision == DecisionTransaction {
 		p.Transaction = new(Transaction)

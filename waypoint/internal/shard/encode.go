@@ -21,6 +21,9 @@ const (
 	publishGroup                      // Group
 )
 
+// decisionHasOrigin is the flag, in the byte of the decision, for StreamPublish.Origin.
+const decisionHasOrigin = 0x40
+
 // Encode is EncodeAt for the base level, which every cluster accepts.
 func (c *Command) Encode(b []byte) []byte { return c.EncodeAt(b, pb.BaseVersion) }
 
@@ -70,6 +73,7 @@ func (c *Command) header(level uint32) *pb.ShardCommand {
 	}
 	h.EndTransaction = c.EndTransaction
 	h.Recover = c.Recover
+	h.DeleteSource = c.DeleteSource
 	for _, x := range c.CreateCursor {
 		h.CreateCursor = append(h.CreateCursor, &pb.ShardCreateCursor{Sub: x.Sub, Address: []byte(x.Address),
 			Selector: []byte(x.Selector), Owner: []byte(x.Owner), Name: []byte(x.Name), Limits: x.Limits.Encode(),
@@ -174,6 +178,10 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 		if p.Group != 0 {
 			b[flags] |= publishGroup
 			b = binary.AppendUvarint(b, p.Group)
+		}
+		if p.Origin != nil {
+			b[flags-1] |= decisionHasOrigin
+			b = codec.AppendBytes(codec.AppendOrigin(b, &p.Origin.Origin), p.Origin.User)
 		}
 		if p.Decision == DecisionTransaction {
 			b = codec.AppendBytes(b, appendProto(nil, p.Transaction))

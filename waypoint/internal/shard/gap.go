@@ -29,6 +29,9 @@ type gapPiece struct {
 	Causes   [model.NumCauses]uint64 // messages by cause; they add up to Messages
 }
 
+// upstreamTopic is the Topic of a piece that includes another cluster's drops, which no seek brings back.
+const upstreamTopic = 0
+
 // previousVersion returns the version before the piece's first.
 func (p *gapPiece) previousVersion() uint64 { return p.Version - p.Messages }
 
@@ -81,6 +84,9 @@ func (g *gap) mergeSmallest() {
 	}
 	a, b := &g.pieces[best], &g.pieces[best+1]
 	a.Version = b.Version
+	if b.Topic == upstreamTopic {
+		a.Topic = upstreamTopic
+	}
 	a.From = min(a.From, b.From)
 	a.Through = max(a.Through, b.Through)
 	a.After = max(a.After, b.After)
@@ -112,7 +118,7 @@ func (g *gap) ack(version uint64) bool {
 // rewind removes the pieces that lie wholly after seq, because a seek has returned their messages to the backlog. A
 // piece that begins earlier stays whole, since it does not record how its messages are spread.
 func (g *gap) rewind(seq uint64) {
-	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq })
+	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq && p.Topic != upstreamTopic })
 }
 
 // describe returns what the subscriber has not acknowledged. Each range is labeled with its most frequent cause.

@@ -26,6 +26,8 @@ import "encoding/binary"
 //	i page seq        dedup entry   a message ID
 //	P parts           prepared      a transaction's part that waits for its decision
 //	D stream number   decision      a committed transaction with parts in other shards
+//	S source          source        a subscription of another cluster that forwards to this shard
+//	R source number   run           consecutive messages that are stored from it
 //
 // The letters are part of the storage format and must never be reused.
 type keyKind byte
@@ -52,6 +54,8 @@ const (
 	keyLoss        keyKind = 'e'
 	keyPrepared    keyKind = 'P'
 	keyDecision    keyKind = 'D'
+	keySource      keyKind = 'S'
+	keySourceRun   keyKind = 'R'
 )
 
 // numbers returns how many numbers a key of this kind has, or -1 for an unknown kind.
@@ -59,9 +63,10 @@ func (k keyKind) numbers() int {
 	switch k {
 	case keyHeader:
 		return 0
-	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared:
+	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared, keySource:
 		return 1
-	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry, keyDecision:
+	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry, keyDecision,
+		keySourceRun:
 		return 2
 	}
 	return -1

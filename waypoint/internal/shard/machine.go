@@ -37,6 +37,7 @@ type Machine struct {
 	// These components share the Machine's lock.
 	Expiries ExpiryTracker
 	Dedup    DedupIndex
+	Sources  SourceTable
 
 	Transactions TransactionTable
 
@@ -81,6 +82,7 @@ func New(config Config) *Machine {
 	m := &Machine{config: config}
 	m.Expiries.m = m
 	m.Dedup.m = m
+	m.Sources.m = m
 	m.Transactions.m = m
 	m.intern = m.internAddress
 	m.reset()
@@ -101,6 +103,7 @@ func (m *Machine) reset() {
 	m.Dedup.pages = make(map[uint64]*dedupPage)
 	m.Dedup.bytes = account.Tally{}
 	m.Transactions.reset()
+	m.Sources.reset()
 	m.trackedBytes.Store(0)
 	m.applyCtx = applyContext{}
 }

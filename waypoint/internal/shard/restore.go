@@ -61,6 +61,8 @@ func (r *restorer) run() error {
 		{keyDecision, m.Transactions.restoreDecision},
 		{keyDedupPage, r.dedupPage},
 		{keyDedupEntry, ownedBy(m.Dedup.pages, r.dedupEntry)},
+		{keySource, m.Sources.restore},
+		{keySourceRun, ownedBy(m.Sources.byID, m.Sources.restoreRun)},
 	} {
 		if err := scan(m.config.State, step.kind, step.load); err != nil {
 			return err

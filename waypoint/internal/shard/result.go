@@ -11,6 +11,9 @@ type Result struct {
 	Publish  []PublishResult // one for each publish
 	Trimmed  Totals          // deleted by Trim operations
 
+	// UpstreamGaps lists the subscriptions whose gaps have grown by drops at another cluster. It may repeat one.
+	UpstreamGaps []uint64
+
 	// Faults lists operations that were skipped as invalid, for example because their totals are inconsistent with the
 	// cursor. A fault indicates a bug in the leader. A stale operation is not a fault.
 	Faults []Fault

@@ -97,6 +97,13 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, Redelivered: m.Redelivered,
 		Annotations: m.Annotations, Time: m.Time, StoredAt: d.storedAt, Buffer: d,
 	}
+	if st.Stamp = m.Stamp; st.Stamp != nil {
+		// The shard does not know the partition loss.
+		st.Stamp.Drops.Own += s.gaps.loss.AtMost
+		st.Stamp.Drops.Unknown += s.gaps.loss.Unknown
+		// No application has seen the earlier attempts.
+		st.DeliveryCount = 0
+	}
 	st.Gap = s.gaps.report(d, s.link.sub, s.state.GapAcknowledged)
 	if st.Gap != nil {
 		st.Gap.Address = s.info.Source.Address

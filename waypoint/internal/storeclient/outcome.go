@@ -128,6 +128,10 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 		return false
 	}
 	o.Flags |= timeoutFlags(d, &o)
+	if s.options.forwards && o.Flags&rpc.FlagFailed != 0 {
+		// A bad uplink is no fault of the message, and must not take it to max-deliveries.
+		o.Flags |= rpc.FlagUncounted
+	}
 	if o.State != rpc.Accepted {
 		// Only an accepted delivery acknowledges partition loss, so a later one must carry it.
 		s.gaps.returned(d)

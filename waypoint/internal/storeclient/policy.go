@@ -59,6 +59,9 @@ func (c *Client) EachBrokerRule(visit func(rule *model.BrokerRule, shard uint32)
 	}
 }
 
+// Returns is model.Policy.Returns for the policy that this router has received.
+func (c *Client) Returns(rule string) []string { return c.policyView().Returns(rule) }
+
 // Deduplication implements store.Store. The window is at most what a shard can remember.
 func (c *Client) Deduplication(address string) store.Deduplication {
 	d := c.policyView().Deduplication(address)

@@ -20,6 +20,7 @@ const (
 	PropertyOverflow     = amqp.Symbol("posthouse:overflow")     // the name of a model.Overflow
 	PropertyOnClose      = amqp.Symbol("posthouse:on-close")     // "keep" or "remove"
 	PropertyStart        = amqp.Symbol("posthouse:start")        // where a new subscription starts; see startOf
+	PropertyForward      = amqp.Symbol("posthouse:forward")      // true for the link of a forwarding rule
 	// PropertyStartIgnored replaces PropertyStart in the attach response, with the reason.
 	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
 	// PropertyStartAdjusted says in the attach response why PropertyStart differs from the request.
@@ -53,6 +54,8 @@ type linkOptions struct {
 	name   string
 	start  string // a model.Start, or empty
 	limits model.Limits
+
+	forwards bool // see PropertyForward
 }
 
 // parseProperties parses the link properties with the prefix "posthouse:". An error is an *amqp.Error that names the
@@ -76,6 +79,11 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 				err = fmt.Errorf("must be true or false")
 			} else if props[PropertySubscription] == nil {
 				err = fmt.Errorf("requires %s, which names the subscription to share", PropertySubscription)
+			}
+		case PropertyForward:
+			a.forwards = true
+			if value != true || props[PropertySubscription] == nil || props[PropertyShared] != nil {
+				err = fmt.Errorf("must be true, and requires %s without %s", PropertySubscription, PropertyShared)
 			}
 		case PropertyOverflow:
 			var s string

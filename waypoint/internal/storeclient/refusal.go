@@ -40,6 +40,8 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Info[infoRetryAfter] = r.RetryAfterMs
 	}
 	switch {
+	case reason == model.ReasonLimit && r.Subscription != "" && r.Limit+r.Used == 0:
+		e.Description = fmt.Sprintf("subscription %s is full; consume from it, or raise its limits", r.Subscription)
 	case reason == model.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonTransactionSize && r.LimitName == "":
@@ -75,6 +77,12 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonUnwanted:
 		e.Description = "it stays at the broker, because there is no subscription or receiver, or no selector matches it, and a history " +
 			"does not count; add one that takes it, or use a rule with --discard-unmatched"
+	case reason == model.ReasonStale:
+		e.Description = "not stored: its subscription has forwarded later messages before, so the cluster's data may have been copied " +
+			"or rolled back; if this lasts, remove the broker and its rules, and add them again"
+	case reason == model.ReasonOriginsFull:
+		e.Description = "not stored: the memory for recognizing forwarded messages is full; " +
+			"let the addresses pass that forwarding rules hold back, or purge them"
 	case reason == model.ReasonUnauthorized:
 		e.Description = "not stored: the address or the message's user-id is not granted to this router; see `posthouse router ls`"
 	case reason == model.ReasonDeliveryLost:

@@ -123,7 +123,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated it
 	}
 	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Selector: expression, Credit: credit, Drain: s.draining,
-		Unacked: unacked, Parked: parked, Active: s.phase != joining && !s.state.Standby, Buckets: buckets})
+		Unacked: unacked, Parked: parked, Active: s.phase != joining && !s.state.Standby, Buckets: buckets, Forwards: s.options.forwards})
 }
 
 func (s *subscription) sendOutcomes(session *rpc.Session) {

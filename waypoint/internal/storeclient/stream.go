@@ -50,6 +50,7 @@ type entry struct {
 	upload    uint64        // ID of the upload that holds the tail of a large message, or 0
 	tailSize  uint64
 	key       *model.DedupKey
+	origin    *model.Origin
 	client    selector.ClientHash
 	user      string
 	lane      *lane  // that it came from, or nil
@@ -67,7 +68,7 @@ func newEntry(p *store.Publish, noLease bool) entry {
 	return entry{
 		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), user: p.User,
 		key: p.Key, client: p.Client, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
-		discardUnmatched: p.DiscardUnmatched, hasReceiver: p.HasReceiver,
+		discardUnmatched: p.DiscardUnmatched, hasReceiver: p.HasReceiver, origin: p.Origin,
 	}
 }
 
@@ -77,7 +78,7 @@ func (e *entry) item() rpc.PublishItem {
 	return rpc.PublishItem{
 		ToQueue: e.toQueue, NoLease: e.noLease, Transaction: isPart, Address: e.address, Payload: e.payload,
 		Upload: e.upload, TailSize: e.tailSize, Key: e.key, Client: e.client, TargetSub: e.targetSub, User: e.user, Resumes: e.resumes,
-		DiscardUnmatched: e.discardUnmatched, HasReceiver: e.hasReceiver,
+		DiscardUnmatched: e.discardUnmatched, HasReceiver: e.hasReceiver, Origin: e.origin,
 	}
 }
 

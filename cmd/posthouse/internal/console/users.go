@@ -53,7 +53,7 @@ func loadUsers(r *request) (_ any, err error) {
 		p.User = admin.User{Name: r.Form("name"), Roles: r.http.PostForm["roles"]}
 	case action == "add-role", action == "update-role":
 		p.Role = admin.Role{Name: r.Form("name"), Send: r.lines("send"), Receive: r.lines("receive"), Create: r.lines("create"),
-			CreateQueue: r.lines("create-queue")}
+			CreateQueue: r.lines("create-queue"), Forward: r.lines("forward")}
 	}
 	search := strings.ToLower(strings.TrimSpace(r.Query("q")))
 	p.Users = slices.DeleteFunc(p.Users, func(u admin.User) bool { return !strings.Contains(strings.ToLower(u.Name), search) })
@@ -71,7 +71,7 @@ func fingerprint(name string, lists ...[]string) string {
 }
 
 func roleFingerprint(x admin.Role) string {
-	return fingerprint(x.Name, x.Send, x.Receive, x.Create, x.CreateQueue)
+	return fingerprint(x.Name, x.Send, x.Receive, x.Create, x.CreateQueue, x.Forward)
 }
 
 // checkUnchanged returns errStaleForm unless one of the entries has the fingerprint in the form.
@@ -133,7 +133,7 @@ var userActions = map[string]action{
 	"add-role": {next: "users", run: func(r *request) (string, error) {
 		role, err := r.api.CreateRole(r.ctx, admin.CreateRoleRequest{
 			Name: strings.TrimSpace(r.Form("name")), Send: r.lines("send"), Receive: r.lines("receive"), Create: r.lines("create"),
-			CreateQueue: r.lines("create-queue"),
+			CreateQueue: r.lines("create-queue"), Forward: r.lines("forward"),
 		})
 		return "Added the role " + role.Name + ".", err
 	}},
@@ -143,7 +143,7 @@ var userActions = map[string]action{
 		}
 		role, err := r.api.UpdateRole(r.ctx, admin.UpdateRoleRequest{
 			NameRef: r.nameRef(), Send: new(r.lines("send")), Receive: new(r.lines("receive")), Create: new(r.lines("create")),
-			CreateQueue: new(r.lines("create-queue")),
+			CreateQueue: new(r.lines("create-queue")), Forward: new(r.lines("forward")),
 		})
 		return "Updated the role " + role.Name + ". Links that it no longer permits are detached.", err
 	}},

@@ -29,8 +29,9 @@ func addBrokerRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	route(api, "POST "+admin.PathBrokerRules, auth.Administrator, operation{
 		id: "create-broker-rule", summary: "Connect an address with an external broker", errors: []int{409, 503},
 		description: "A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it. " +
+			"A forwarding out rule that names no subscription creates one with its own name. " +
 			"Use `dry-run` to see which backlogs an in rule can make drop messages.",
-	}, a.CreateBrokerRule)
+	}, withCaller(a.CreateBrokerRule))
 
 	route(api, "PATCH "+admin.PathBrokerRule, auth.Administrator, operation{
 		id: "update-broker-rule", summary: "Disable or enable a broker rule", errors: []int{404, 503},

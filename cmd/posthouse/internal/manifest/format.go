@@ -62,6 +62,8 @@ var roleFields = []field[role]{
 		func(r *role) *[]string { return &r.Create }),
 	texts("create-queue", "Patterns of addresses at which its users may auto-create queues.",
 		func(r *role) *[]string { return &r.CreateQueue }),
+	texts("forward", "Patterns of addresses to which its users may forward the messages of other users from a site.",
+		func(r *role) *[]string { return &r.Forward }),
 }
 
 // user is an entry of the section users. Its Roles are nil if it sets only caps, as in a policy file.
@@ -148,7 +150,7 @@ var brokerFields = []field[broker]{
 	secret("key", "That certificate's PEM key.", verbatim, func(b *broker) *admin.Secret { return &b.Key }),
 }
 
-var brokerRuleFields = []field[model.BrokerRule]{
+var brokerRuleFields = append([]field[model.BrokerRule]{
 	required(text("name", "The rule's name.", func(r *model.BrokerRule) *string { return &r.Name })),
 	required(text("broker", "The broker's name.", func(r *model.BrokerRule) *string { return &r.Broker })),
 	required(oneOf(text("mode", "Which way messages move.", func(r *model.BrokerRule) *string { return (*string)(&r.Mode) }),
@@ -161,12 +163,17 @@ var brokerRuleFields = []field[model.BrokerRule]{
 		func(r *model.BrokerRule) *string { return &r.BrokerAddress }),
 	text("broker-capability", "A terminus capability for the broker, such as queue or topic.",
 		func(r *model.BrokerRule) *string { return &r.BrokerCapability }),
-	quantity("prefetch", "Messages that may wait for an outcome in each direction. The default is 100.", setPrefetch,
+	quantity("prefetch", "Messages that may wait for an outcome in each direction. The default is 100, or 1,000 with forward.", setPrefetch,
 		func(r *model.BrokerRule) string { return model.Count.FormatLimit(uint64(r.Prefetch)) }),
 	flag("discard-unmatched", "With mode in: also take what no consumer would get.",
 		func(r *model.BrokerRule) *bool { return &r.DiscardUnmatched }),
 	flag("disabled", "The rule does not connect.", func(r *model.BrokerRule) *bool { return &r.Disabled }),
-}
+	flag("forward", "The broker is a Posthouse hub. The address may be a pattern, and the limits below are those of the rule's backlog.",
+		func(r *model.BrokerRule) *bool { return &r.Forward }),
+	text("prefix", "With forward: what precedes each address at the hub.", func(r *model.BrokerRule) *string { return &r.Prefix }),
+	text("broker-subscription", "With forward and mode in: the name of the backlog at the hub. The default is unique.",
+		func(r *model.BrokerRule) *string { return &r.BrokerSubscription }),
+}, limitFields(func(r *model.BrokerRule) *model.Limits { return &r.Limits })...)
 
 func setPrefetch(r *model.BrokerRule, text string) error {
 	n, err := model.Count.Parse(text)

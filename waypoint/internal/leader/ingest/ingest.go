@@ -39,6 +39,7 @@ type Ingest struct {
 	settlements  Locks
 
 	churn         churnPacer
+	sources       batchSources
 	rests         work.Rests
 	wide          work.WideSlots
 	uploadLimiter *disk.UploadLimiter
@@ -59,6 +60,7 @@ type Ingest struct {
 	reported     int64                     // this leader's share of Config.Memory
 
 	nextStreamScan, nextPageScan time.Time
+	nextSourceScan               time.Time
 	lastStored                   time.Time // when a batch with publishes or parts was last applied
 
 	proposedOpens     []*Stream // parallel to the command's OpenStream
@@ -342,6 +344,7 @@ func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 // CollectCleanup adds the uploads and deduplication pages that are no longer needed to the batch.
 func (in *Ingest) CollectCleanup(b *batch.Batch) {
 	in.collectAborts(b)
+	in.collectIdleSources(b)
 	limit := in.cfg.DedupBytes
 	// Pages expire on a timer, but an index above its bound cannot wait for that.
 	if _, used := in.cfg.Machine.Dedup.Usage(); used > 0 && (in.pagesDue || in.cfg.Machine.Dedup.Exceeds(limit)) {
@@ -369,6 +372,7 @@ func (in *Ingest) Applied(b *batch.Batch, res *shard.Result) {
 	in.proposedTopics = queue.Emptied(in.proposedTopics)
 	in.work = 0
 	in.keys = 0
+	in.sources = batchSources{}
 	clear(in.endedUploads)
 }
 

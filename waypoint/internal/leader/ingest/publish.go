@@ -272,6 +272,7 @@ func (in *Ingest) takePublish(s *Stream, item *rpc.PublishItem, topics batchTopi
 	if !item.Canceled && !p.denied {
 		in.match(&p)
 		in.offer(&p)
+		in.offerDrops(&p)
 	}
 	in.proposedPublishes = append(in.proposedPublishes, p)
 }
@@ -390,6 +391,9 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	}
 	op.FilteredTopics = p.filteredTopics()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
+	if p.isForwarded() && refusal == nil {
+		duplicate, refusal = in.checkOrigin(p, &op)
+	}
 	switch {
 	case !p.decided && ((item.ToQueue && in.queueOn(p.topic) == 0) || (item.NoLease && !p.topic.hasSubscription())):
 		// The router relied on a queue that no longer exists. Or it has no lease, so its table may be stale, and only a
@@ -397,7 +401,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		refusal = removedRefusal()
 	case refusal != nil && len(p.into) == 0:
 		// The refusal stands. The next case would report a message whose target is gone as merely unmatched.
-	case len(p.into) == 0:
+	case len(p.into) == 0 && !duplicate:
 		op.Decision = shard.DecisionNoSubscribers
 	case duplicate:
 		op.Decision = shard.DecisionDuplicate // it is stored already, so limits and pressure do not apply
@@ -407,8 +411,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		// A later message of the producer is stored, so this one would be out of order.
 		refusal = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonOutOfOrder)}
 	case refusal != nil:
-		// The refusal from resolveTarget or checkMovedSize stands. It comes this late so that a repeated move is still
-		// recognized as a duplicate.
+		// The refusal from resolveTarget, checkMovedSize or checkOrigin stands. It comes this late so that a repeated move
+		// is still recognized as a duplicate.
 	case !p.complete:
 		in.cfg.Log.Error("a publish refers to an incomplete upload", "router", p.stream.Router, "address", op.Address, "upload", op.Upload)
 		refusal = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
@@ -428,7 +432,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		refusal = in.setHeadFields(&op, p)
 	}
 	// This also applies to a message without subscribers, which may have to stay at its broker.
-	if refusal == nil && p.isFromBroker() && op.Decision != shard.DecisionDuplicate {
+	if refusal == nil && (p.isFromBroker() || p.isForwarded()) && op.Decision != shard.DecisionDuplicate {
 		refusal = in.admitFromBroker(b, p, &op)
 	}
 	if refusal != nil {
@@ -442,8 +446,12 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 			// A refused or unmatched message is not remembered, so its producer can send it again. A duplicate keeps
 			// its key, with which Apply verifies that the original was stored.
 			op.Key = nil
+			op.Origin = nil
 		}
 		return op
+	}
+	if op.Origin != nil {
+		in.sources.add(op.Origin)
 	}
 	p.project(&op, targetSub, lastSeq)
 	return op

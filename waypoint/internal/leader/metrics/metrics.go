@@ -111,7 +111,8 @@ func New(cfg Config) *Metrics {
 	// Prometheus cannot see the first increase of a series that did not exist before.
 	for cause := model.CauseMaxMessages; cause < model.NumCauses; cause++ {
 		switch cause {
-		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored: // never counted here
+		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored,
+			model.CauseUpstream, model.CauseFarUpstream: // never counted here
 		default:
 			m.Dropped.WithLabelValues(cause.String())
 		}

@@ -55,5 +55,8 @@ func UnknownGapText(cause string) string {
 	if cause == model.CauseRecovered.String() || cause == model.CauseRestored.String() {
 		return missing + "the cluster was " + cause
 	}
+	if cause == model.CauseUpstream.String() {
+		return missing + "a cluster that forwards to this one was recovered, restored or partitioned"
+	}
 	return missing + "the retained history has dropped some since the start position (" + cause + ")"
 }

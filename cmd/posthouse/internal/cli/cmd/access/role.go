@@ -45,8 +45,9 @@ func roleFlags(cmd *cobra.Command, r *admin.CreateRoleRequest) {
 	f.StringArrayVar(&r.Receive, "receive", nil, "`PATTERN` of addresses to receive from (repeatable)")
 	f.StringArrayVar(&r.Create, "create", nil, "`PATTERN` of addresses on which to create durable subscriptions (repeatable)")
 	f.StringArrayVar(&r.CreateQueue, "create-queue", nil, "`PATTERN` of addresses at which to auto-create queues (repeatable)")
+	f.StringArrayVar(&r.Forward, "forward", nil, "`PATTERN` of addresses to which a site may forward for other users (repeatable)")
 	cmd.PostRun = func(cmd *cobra.Command, _ []string) {
-		warnOfPatterns(cmd.ErrOrStderr(), slices.Concat(r.Send, r.Receive, r.Create, r.CreateQueue))
+		warnOfPatterns(cmd.ErrOrStderr(), slices.Concat(r.Send, r.Receive, r.Create, r.CreateQueue, r.Forward))
 	}
 }
 
@@ -97,9 +98,9 @@ Links that are no longer permitted are detached.`,
 	cmd.RunE = command.RunAndPrint(env, func(ctx context.Context, args []string) (admin.Role, error) {
 		request := admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: args[0]}, Send: command.Replacement(cmd, "send", r.Send),
 			Receive: command.Replacement(cmd, "receive", r.Receive), Create: command.Replacement(cmd, "create", r.Create),
-			CreateQueue: command.Replacement(cmd, "create-queue", r.CreateQueue)}
-		if request.Send == nil && request.Receive == nil && request.Create == nil && request.CreateQueue == nil {
-			return admin.Role{}, exit.Usagef("nothing to change; pass --send, --receive, --create or --create-queue")
+			CreateQueue: command.Replacement(cmd, "create-queue", r.CreateQueue), Forward: command.Replacement(cmd, "forward", r.Forward)}
+		if request.Send == nil && request.Receive == nil && request.Create == nil && request.CreateQueue == nil && request.Forward == nil {
+			return admin.Role{}, exit.Usagef("nothing to change; pass --send, --receive, --create, --create-queue or --forward")
 		}
 		return env.Admin.UpdateRole(ctx, request)
 	}, printRole("changed"))
@@ -115,6 +116,7 @@ func printRole(verb string) func(io.Writer, admin.Role) {
 		t.Row("  receive", strings.Join(r.Receive, " "))
 		t.Row("  create", strings.Join(r.Create, " "))
 		t.Row("  create-queue", strings.Join(r.CreateQueue, " "))
+		t.Row("  forward", strings.Join(r.Forward, " "))
 		t.Flush()
 	}
 }
@@ -128,14 +130,14 @@ func newRoleList(env *command.Env) *cobra.Command {
 		Args:    cobra.NoArgs,
 		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.Role, error) { return env.Admin.Roles(ctx) },
 			func(w io.Writer, all []admin.Role) {
-				t := output.NewTable(w, "NAME", "TYPE", "SEND", "RECEIVE", "CREATE", "CREATE-QUEUE")
+				t := output.NewTable(w, "NAME", "TYPE", "SEND", "RECEIVE", "CREATE", "CREATE-QUEUE", "FORWARD")
 				for _, r := range all {
 					kind := "custom"
 					if r.BuiltIn {
 						kind = "built-in"
 					}
 					t.Row(r.Name, kind, strings.Join(r.Send, ","), strings.Join(r.Receive, ","), strings.Join(r.Create, ","),
-						strings.Join(r.CreateQueue, ","))
+						strings.Join(r.CreateQueue, ","), strings.Join(r.Forward, ","))
 				}
 				t.Flush()
 			}),

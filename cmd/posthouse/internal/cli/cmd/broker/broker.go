@@ -37,7 +37,7 @@ One member runs each rule, and another takes over if that member fails.`,
 		Example: `  posthouse broker add rabbit --url amqps://rabbit.example.com --broker-user posthouse
   posthouse broker rule add jobs --broker rabbit --mode waypoint --address jobs --broker-address /queue/jobs
   posthouse broker ls`,
-	}, newBrokerAdd(env), newBrokerList(env), newBrokerSet(env), newBrokerRule(env),
+	}, newBrokerAdd(env), newBrokerList(env), newBrokerSet(env), newBrokerRule(env), newBrokerForward(env),
 		command.NewRemove(env, &cobra.Command{
 			Use:     "rm NAME",
 			Short:   "Remove a broker that no rule uses",
@@ -236,6 +236,7 @@ func printBridges(w io.Writer, rules []admin.BrokerRuleStatus) {
 		}
 	}
 	t.Flush()
+	printHeld(w, rules)
 	if len(problems) > 0 {
 		fmt.Fprint(w, "\nLast errors:\n", strings.Join(problems, ""))
 	}

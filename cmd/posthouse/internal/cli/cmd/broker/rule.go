@@ -62,18 +62,7 @@ To share the load among several brokers, add a rule for each. The command waits 
 		if rule.Name = args[0]; rule.Broker == "" || rule.Mode == "" {
 			return exit.Usagef("pass --broker, and --mode with out, in or waypoint")
 		}
-		if ok, err := confirm.Proceed(func() (command.Preview, error) {
-			change, err := env.Admin.CreateBrokerRule(cmd.Context(), admin.CreateBrokerRuleRequest{BrokerRule: rule, DryRun: true})
-			return env.PreviewOf(change, ruleLosses(change)...), err
-		}); !ok {
-			return err
-		}
-		added, err := env.Admin.CreateBrokerRule(cmd.Context(), admin.CreateBrokerRuleRequest{BrokerRule: rule})
-		if err != nil {
-			return err
-		}
-		warnOfLosses(cmd, added)
-		return output.Print(env.Out, awaitBridges(cmd.Context(), env, added.BrokerRule)[0], printAddedRule)
+		return addRule(cmd, env, confirm, rule)
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&rule.Broker, "broker", "", "`NAME` of the broker")
@@ -88,6 +77,22 @@ To share the load among several brokers, add a rule for each. The command waits 
 	flags.BoolVar(&confirm.Yes, "allow-drops", false, "the same as --yes")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultBrokerPrefetch, "at most `N` messages wait for an outcome in each direction")
 	return cmd
+}
+
+// addRule adds a rule after any confirmation, and prints its state.
+func addRule(cmd *cobra.Command, env *command.Env, confirm *command.Confirmation, rule model.BrokerRule) error {
+	if ok, err := confirm.Proceed(func() (command.Preview, error) {
+		change, err := env.Admin.CreateBrokerRule(cmd.Context(), admin.CreateBrokerRuleRequest{BrokerRule: rule, DryRun: true})
+		return env.PreviewOf(change, ruleLosses(change)...), err
+	}); !ok {
+		return err
+	}
+	added, err := env.Admin.CreateBrokerRule(cmd.Context(), admin.CreateBrokerRuleRequest{BrokerRule: rule})
+	if err != nil {
+		return err
+	}
+	warnOfLosses(cmd, added)
+	return output.Print(env.Out, awaitBridges(cmd.Context(), env, added.BrokerRule)[0], printAddedRule)
 }
 
 // ruleLosses describes how a rule can lose messages.
@@ -227,6 +232,8 @@ func printAddedRule(w io.Writer, r admin.BrokerRuleStatus) {
 func ruleEnds(r model.BrokerRule, direction model.BrokerMode) (from, to string) {
 	local, remote := r.Address, r.Broker+":"+r.BrokerAddress
 	switch {
+	case r.BrokerSubscription != "":
+		return remote + " (subscription " + r.BrokerSubscription + ")", local
 	case direction == model.BrokerIn:
 		return remote, local
 	case r.Queue:
@@ -272,6 +279,10 @@ discards messages that have no subscriber. So stop the publishers first, or decl
 		}
 		if warning != "" {
 			return env.Out.Printf(removed, "removed broker rule %s; this %s\n", removed.Name, human.Escape(warning))
+		}
+		if removed.Forward {
+			return env.Out.Printf(removed, "removed broker rule %s; its backlog keeps filling until you run "+
+				"`posthouse subscription rm %s` at the sending side\n", removed.Name, human.Escape(removed.Backlog()))
 		}
 		return env.Out.Printf(removed, "removed broker rule %s\n", removed.Name)
 	}

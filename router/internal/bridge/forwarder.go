@@ -1,0 +1,189 @@
+package bridge
+
+import (
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/content"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// forwarder is the part of a relay that is particular to a forwarding rule; see DESIGN.md. No guarantee depends on its
+// state, which ends with the connections.
+type forwarder struct {
+	spec           *model.Bridge
+	held           *heldSet
+	source, target side // fixed once the hub's open frame has arrived
+
+	// echoes has the last message of each address, if that was skipped. It is owned by the source's reader goroutine.
+	echoes map[string]model.Stamp
+}
+
+// side is one of the two clusters.
+type side struct {
+	cluster string // its entry in wire.AnnotationVia
+	prefix  string // of its addresses
+	pattern string // with the prefix
+}
+
+func newForwarder(spec *model.Bridge, formation string, held *heldSet) *forwarder {
+	site := side{cluster: shortHash(formation), pattern: spec.Rule.Address}
+	hub := side{prefix: spec.Rule.Prefix, pattern: spec.Rule.BrokerAddress}
+	f := &forwarder{spec: spec, held: held, source: site, target: hub, echoes: map[string]model.Stamp{}}
+	if spec.Direction == model.BrokerIn {
+		f.source = hub
+		f.target = site
+	}
+	return f
+}
+
+func shortHash(s string) string {
+	digest := wire.DigestOf(s)
+	return hex.EncodeToString(digest[:8])
+}
+
+var errNoHub = errors.New("this is not a member or interior router of a running Posthouse cluster, so it cannot forward; " +
+	"correct the URL with `posthouse broker set`, or use `posthouse broker rule add` for another broker")
+
+// hubOpened checks the hub's open frame, and notes which cluster it is.
+func (f *forwarder) hubOpened(open *amqp.Open) error {
+	formation, _ := open.Properties[wire.PropFormation].(string)
+	if formation == "" || !slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
+		return errNoHub
+	}
+	if f.spec.Direction == model.BrokerIn {
+		f.source.cluster = shortHash(formation)
+	} else {
+		f.target.cluster = shortHash(formation)
+	}
+	return nil
+}
+
+// attach completes the attach of the link to the target, or of the link from the source.
+func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
+	rule := &f.spec.Rule
+	if toTarget {
+		a.Properties = map[amqp.Symbol]any{
+			// A broker's URL may come to name another hub, whose subscriptions have the same IDs.
+			wire.PropForwardSource:  f.spec.Broker.ID + " " + f.source.cluster,
+			wire.PropForwardPattern: f.target.pattern,
+			wire.PropForwardReturns: strings.Join(f.spec.Returns, "\n"),
+		}
+		return a
+	}
+	a.Source.Address = f.source.pattern
+	if f.spec.Direction == model.BrokerIn && strings.HasPrefix(a.Source.Address, "/") {
+		a.Source.Address = "/" + a.Source.Address // the hub strips one
+	}
+	if rule.Selector != "" {
+		a.Source.Filter = selectorFilter(rule.Selector)
+	}
+	a.Properties = map[amqp.Symbol]any{wire.PropSubscription: rule.Backlog(), wire.PropForward: true}
+	for _, limit := range model.LimitFields() {
+		if value := limit.Get(&rule.Limits); value != "" {
+			a.Properties[amqp.Symbol("posthouse:"+limit.Name)] = value
+		}
+	}
+	if rule.Limits.Overflow != 0 {
+		a.Properties["posthouse:overflow"] = rule.Limits.Overflow.String()
+	}
+	return a
+}
+
+// edit is trace.forward for a forwarding rule. It fills in m, and returns an error if the message cannot be sent.
+func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail []byte, _ loop, _ *amqp.Error) {
+	m.address = f.target.pattern // until the message tells more
+	var s amqp.Sections
+	if format != wire.FormatAMQP || content.ScanHead(&s, payload) != nil {
+		return nil, nil, notLooped, amqp.Errorf(amqp.ErrCondDecodeError, "the message is not in the standard format (message-format %#x)", format)
+	}
+	address := f.source.pattern
+	if model.IsPattern(address) {
+		address = annotationText(&s, wire.AnnotationAddress)
+	}
+	bare, hasPrefix := strings.CutPrefix(address, f.source.prefix)
+	stamp, err := wire.ReadStamp(&s)
+	// The bridge has all permissions at its own router, so it must not trust a hub with the address.
+	if err != nil || !hasPrefix || !model.Subscribes(f.spec.Rule.Address, bare) {
+		return nil, nil, notLooped, amqp.Errorf(amqp.ErrCondNotAllowed, "a message of %.200q has no stamp, or is outside the pattern", address)
+	}
+	m.address = f.target.prefix + bare
+
+	via := clustersLeft(&s, address)
+	isEcho := slices.Contains(via, f.target.cluster)
+	f.bypassEchoes(address, &stamp, isEcho)
+	if isEcho {
+		return nil, nil, echo, nil
+	}
+	if len(via) == 0 {
+		// Drops from further up travel with the messages from there, so they do not return to where they happened.
+		stamp.Drops.Upstream = 0
+	}
+	via = slices.Concat([]string{shortHash(m.address)}, via, []string{f.source.cluster})
+	edit := amqp.Edit{
+		DropDeliveryAnnotations: true,
+		DeliveryAnnotations:     []amqp.Change{amqp.Set(wire.AnnotationStamp, stamp.Append(nil)), amqp.Set(wire.AnnotationAddress, m.address)},
+		// The target would remove the reserved annotations anyway, and must not delay the message again.
+		MessageAnnotations: append(
+			slices.DeleteFunc(wire.RemoveReserved(&s), func(c amqp.Change) bool { return c.Key == wire.AnnotationVia }),
+			amqp.Remove(amqp.AnnotationDeliveryDelay), amqp.Remove(amqp.AnnotationDeliveryTime),
+			amqp.Set(wire.AnnotationVia, strings.Join(via, " "))),
+	}
+	if head, err = edit.AppendHead(nil, &s); err != nil {
+		return nil, nil, notLooped, amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
+	}
+	m.fullSize = stamp.Size + uint64(len(head))
+	return head, s.Tail(), notLooped, nil
+}
+
+// clustersLeft returns the clusters in a message's wire.AnnotationVia, which begins with a hash of the address that the
+// message was forwarded to. At any other address it is a dead letter, which is news to those clusters.
+func clustersLeft(s *amqp.Sections, address string) []string {
+	entries := strings.Fields(annotationText(s, wire.AnnotationVia))
+	if len(entries) == 0 || entries[0] != shortHash(address) {
+		return nil
+	}
+	return entries[1:]
+}
+
+// bypassEchoes keeps a message from waiting for an echo, which the target never gets. It waits for the echo's
+// predecessor instead.
+func (f *forwarder) bypassEchoes(address string, stamp *model.Stamp, isEcho bool) {
+	if last, ok := f.echoes[address]; ok && last.Number == stamp.After && last.Generation == stamp.Generation {
+		stamp.After = last.After
+	}
+	delete(f.echoes, address)
+	if !isEcho {
+		return
+	}
+	if len(f.echoes) >= model.MaxBrokerPrefetch {
+		clear(f.echoes) // at worst a message is refused and sent again
+	}
+	f.echoes[address] = *stamp
+}
+
+// decide returns the decision for an outcome other than accepted. The relay never pauses, because the source paces each
+// address by itself.
+func (f *forwarder) decide(address string, state amqp.DeliveryState) decision {
+	reason := "the other side " + describe(state)
+	if rejection, _ := state.(amqp.Rejected); rejection.Error != nil {
+		reason = rejection.Error.Description
+		switch code := rejection.Error.Info["reason"]; {
+		case isPermanent(rejection.Error):
+			return decision{outcome: state, problem: fmt.Sprintf("a message to %q cannot be forwarded, and is rejected: %s", address, reason)}
+		case code == model.ReasonOutOfOrder.String():
+			// The refusal of an earlier message has the cause.
+			return decision{outcome: amqp.Released{}}
+		case code == model.ReasonUnwanted.String():
+			reason = "no queue or durable subscription takes it; add one at the receiving side with `posthouse subscription create`"
+		}
+	}
+	f.held.add(address, reason, time.Now())
+	return decision{outcome: amqp.Released{}, problem: fmt.Sprintf("the messages to %q stay in the backlog: %s", address, reason)}
+}

@@ -1,0 +1,125 @@
+package forward
+
+import (
+	"cmp"
+	"errors"
+	"strconv"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/naming"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// RuleLink is the additional state of a publisher that is a forwarding rule, and brings messages from another cluster.
+// ../bridge/DESIGN.md describes the protocol. It is owned by the connection's reader goroutine.
+type RuleLink struct {
+	cluster   [16]byte // scoped to the link's user, so that no other user can make its messages look like duplicates
+	pattern   string
+	permitted []string // model.Origin.Patterns
+	returns   []string
+
+	// The subscription of the last message, and its model.Origin.Source.
+	subscription uint64
+	source       model.Digest
+}
+
+// maxReturnsBytes bounds wire.PropForwardReturns, which goes to the store with every message.
+const maxReturnsBytes = 2 << 10
+
+var errNotStored = &amqp.Error{
+	Condition: amqp.ErrCondNotFound, Description: "the address has no queue and no durable subscription",
+	Info: map[amqp.Symbol]any{"reason": model.ReasonUnwanted.String()},
+}
+
+// RuleLinkOf returns the state for the link of a forwarding rule, or nil if the link is another one.
+func (f *Forwarder) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*RuleLink, *amqp.Error) {
+	properties := l.Remote().Properties
+	if properties[wire.PropForwardSource] == nil && properties[wire.PropForwardPattern] == nil && properties[wire.PropForwardReturns] == nil {
+		return nil, nil
+	}
+	cluster, _ := properties[wire.PropForwardSource].(string)
+	pattern, _ := properties[wire.PropForwardPattern].(string)
+	returns, _ := properties[wire.PropForwardReturns].(string)
+	_, patternErr := model.ParsePattern(pattern)
+	switch {
+	case f.uplink != nil:
+		return nil, amqp.Errorf(amqp.ErrCondNotImplemented, "an edge router takes no forwarded messages; connect to a member of its cluster")
+	case cluster == "" || target.Address != "" || target.Dynamic:
+		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: must be a name, on an anonymous link", wire.PropForwardSource)
+	case patternErr != nil:
+		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %v", wire.PropForwardPattern, patternErr)
+	case len(returns) > maxReturnsBytes:
+		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has %d bytes, but at most %d are allowed; "+
+			"forward the pattern back with fewer rules", wire.PropForwardReturns, len(returns), maxReturnsBytes)
+	}
+	return &RuleLink{
+		cluster: *f.producerDigest(l.Conn(), "cluster", cluster), pattern: pattern,
+		returns: strings.FieldsFunc(returns, func(c rune) bool { return c == '\n' }),
+	}, nil
+}
+
+// setPermissions limits the reports of drops to the addresses that the user may send to (G13).
+func (l *RuleLink) setPermissions(permissions *auth.Permissions) {
+	if permissions.Check(auth.Send, l.pattern) == nil {
+		l.permitted = []string{l.pattern}
+		return
+	}
+	l.permitted = nil
+	for _, pattern := range permissions.Patterns(auth.Send) {
+		if model.Overlap(pattern, l.pattern) {
+			l.permitted = append(l.permitted, pattern)
+		}
+	}
+}
+
+// read scans a message into s, sets its origin, and returns its address.
+func (l *RuleLink) read(d *Delivery, s *amqp.Sections) (address string, _ error) {
+	if d.source.posting != nil {
+		return "", errors.New("a forwarded message cannot be part of a transaction")
+	}
+	d.content.KeepVia()
+	if err := d.scan(s); err != nil {
+		return "", err
+	}
+	stamp, err := wire.ReadStamp(s)
+	if err != nil {
+		return "", err
+	}
+	if stamp.Subscription != l.subscription || l.source == (model.Digest{}) {
+		l.subscription = stamp.Subscription
+		l.source = model.Digest(wire.DigestOf(string(l.cluster[:]), strconv.FormatUint(stamp.Subscription, 10)))
+	}
+	d.envelope.origin = &model.Origin{Stamp: stamp, Source: l.source, Returns: l.returns}
+	if stamp.Drops != (model.Drops{}) {
+		d.envelope.origin.Patterns = l.permitted
+	}
+	value, err := s.DeliveryAnnotation(wire.AnnotationAddress)
+	text, _ := value.Text()
+	return string(text), err
+}
+
+// relayForwarded checks and routes a validated message of a forwarding rule.
+func (p *Publisher) relayForwarded(d *Delivery, b *endpoint.Batch) {
+	var s amqp.Sections
+	address, err := p.rule.read(d, &s)
+	p.calls.Published(d.envelope.callPart)
+	if err != nil {
+		d.rejectMalformed(err, b)
+		return
+	}
+	if invalid := cmp.Or(naming.CheckPublishable(address), naming.CheckAddress(address)); invalid != nil {
+		// The rule's prefix may be at fault, so the condition must not be that of a malformed message.
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotAllowed, "%s", invalid.Description), b)
+		return
+	}
+	if err := p.access.permissions.CheckForwarded(address, &s); err != nil {
+		p.deny(d, err, b)
+		return
+	}
+	d.envelope.noCreate = true
+	p.relayTo(address, d, &s, b)
+}

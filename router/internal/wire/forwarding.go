@@ -1,0 +1,35 @@
+package wire
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// The protocol of forwarding rules, between two clusters; see ../bridge/DESIGN.md.
+const (
+	// CapabilityForward is offered in the open frame by a router that supports the links below.
+	CapabilityForward amqp.Symbol = "posthouse:forward"
+	// PropForward is true for a receiver whose deliveries must have AnnotationStamp.
+	PropForward amqp.Symbol = "posthouse:forward"
+
+	// PropForwardSource, a string, marks an anonymous sender whose messages have the delivery annotations AnnotationStamp
+	// and AnnotationAddress. It names the cluster that they come from.
+	PropForwardSource amqp.Symbol = "posthouse:forward-source"
+	// PropForwardPattern is the pattern of such a sender's addresses.
+	PropForwardPattern amqp.Symbol = "posthouse:forward-pattern"
+	// PropForwardReturns is its model.Origin.Returns, as one string with a name on each line.
+	PropForwardReturns amqp.Symbol = "posthouse:forward-returns"
+
+	// AnnotationStamp is the delivery annotation with an encoded model.Stamp.
+	AnnotationStamp amqp.Symbol = "x-opt-posthouse-stamp"
+	// AnnotationVia is the message annotation that lists the clusters that a forwarded message has left. It is the only
+	// reserved annotation that such a sender may set.
+	AnnotationVia amqp.Symbol = "x-opt-posthouse-via"
+)
+
+// ReadStamp returns the stamp of a scanned message, or an error if it has no valid one.
+func ReadStamp(s *amqp.Sections) (model.Stamp, error) {
+	value, _ := s.DeliveryAnnotation(AnnotationStamp)
+	encoded, _ := value.Binary()
+	return model.ParseStamp(encoded)
+}

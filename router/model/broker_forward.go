@@ -1,0 +1,116 @@
+package model
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+)
+
+// A forwarding rule is a BrokerRule between two Posthouse clusters: the site, which has the rule, and the hub, which is
+// its broker. A durable subscription at the sending side is its backlog. Its Address may be a pattern, and its
+// BrokerAddress is always Prefix followed by Address.
+
+// HeldAddress is an address whose messages stay in a forwarding rule's backlog, because the other side refuses them.
+type HeldAddress struct {
+	Address string    `json:"address" doc:"The address at the side that refuses it."`
+	Reason  string    `json:"reason" doc:"The last refusal."`
+	Since   time.Time `json:"since" doc:"When it was first refused."`
+}
+
+// Tag returns a short name for this cluster's entry for the broker. Unlike the ID, it is no secret.
+func (b *Broker) Tag() string {
+	sum := sha256.Sum256([]byte(b.ID))
+	return hex.EncodeToString(sum[:6])
+}
+
+// SetDefaults fills in the fields that the rule leaves open. Its Address must be final.
+func (r *BrokerRule) SetDefaults(broker *Broker) {
+	if r.Forward || !IsPattern(r.Address) {
+		r.BrokerAddress = cmp.Or(r.BrokerAddress, r.Prefix+r.Address)
+	}
+	if !r.Forward {
+		r.Prefetch = cmp.Or(r.Prefetch, DefaultBrokerPrefetch)
+		return
+	}
+	r.Prefetch = cmp.Or(r.Prefetch, DefaultForwardPrefetch)
+	if r.Mode == BrokerIn {
+		// Sites may share a login and a manifest, but each needs its own backlog.
+		r.BrokerSubscription = cmp.Or(r.BrokerSubscription, r.Name+"-"+broker.Tag())
+	}
+}
+
+// Backlog returns the name of the subscription that a forwarding rule takes its messages from.
+func (r *BrokerRule) Backlog() string { return cmp.Or(r.Subscription, r.BrokerSubscription) }
+
+// Reverses reports whether two forwarding rules move some address between the same clusters in opposite directions.
+func (r *BrokerRule) Reverses(other *BrokerRule) bool {
+	if !r.Forward || !other.Forward || r.Broker != other.Broker || r.Mode == other.Mode {
+		return false
+	}
+	return Overlap(r.Address, other.Address) || Overlap(r.BrokerAddress, other.BrokerAddress)
+}
+
+// Returns lists the backlogs of the rules that reverse the named one. The policy must be prepared.
+func (p *Policy) Returns(rule string) []string { return p.returns[rule] }
+
+func (p *Policy) findReturns() {
+	p.returns = map[string][]string{}
+	for i := range p.BrokerRules {
+		r := &p.BrokerRules[i]
+		for j := range p.BrokerRules {
+			if other := &p.BrokerRules[j]; r.Reverses(other) {
+				p.returns[r.Name] = append(p.returns[r.Name], other.Backlog())
+			}
+		}
+	}
+}
+
+func (r *BrokerRule) checkForward() error {
+	hasLimits := r.Limits != Limits{}
+	if !r.Forward {
+		if r.Prefix != "" || r.BrokerSubscription != "" || hasLimits {
+			return errors.New("prefix, brokerSubscription and limits: only a forwarding rule has them; set forward, or leave them out")
+		}
+		return nil
+	}
+	endsSegment := strings.HasSuffix(r.Prefix, ".") || strings.HasSuffix(r.Prefix, "/")
+	switch {
+	case r.Mode == BrokerWaypoint:
+		return errors.New("mode: a forwarding rule cannot be a waypoint; add one rule with out and one with in")
+	case r.Prefix != "" && (!endsSegment || strings.ContainsAny(r.Prefix, "*#$:") || r.Prefix[0] == '/'):
+		return fmt.Errorf("prefix: %.200q is invalid; use plain words that end with . or /, such as plant7/", r.Prefix)
+	case r.BrokerAddress != r.Prefix+r.Address:
+		return fmt.Errorf("brokerAddress: %q cannot be used, because forwarded messages keep their addresses; set a prefix", r.BrokerAddress)
+	case r.BrokerCapability != "" || r.DiscardUnmatched:
+		return errors.New("brokerCapability and discardUnmatched: a forwarding rule has neither; leave them out")
+	case r.Shared:
+		return fmt.Errorf("subscription: %q is shared, so it cannot keep the order; use one that is not", r.Subscription)
+	case r.Mode == BrokerOut && r.BrokerSubscription != "":
+		return fmt.Errorf("brokerSubscription: %.200q can feed only a rule with the mode in", r.BrokerSubscription)
+	case r.Mode == BrokerOut && hasLimits:
+		return fmt.Errorf("limits: the rule does not create the subscription %q; set them on that instead", r.Subscription)
+	}
+	if _, err := ParsePattern(r.BrokerAddress); err != nil {
+		return fmt.Errorf("address: %w", err)
+	}
+	return nil
+}
+
+// forwardConflict is conflict for two forwarding rules.
+func (r *BrokerRule) forwardConflict(earlier *BrokerRule) error {
+	if r.Broker != earlier.Broker || r.Mode != earlier.Mode {
+		return nil
+	}
+	if r.Mode == BrokerIn && r.BrokerSubscription == earlier.BrokerSubscription {
+		return fmt.Errorf("brokerSubscription: %q already feeds the rule %q; choose another name", r.BrokerSubscription, earlier.Name)
+	}
+	if r.Prefix == earlier.Prefix && r.Selector == earlier.Selector && Overlap(r.Address, earlier.Address) {
+		return fmt.Errorf("address: %q overlaps %q of the rule %q, so messages would arrive twice; use a narrower pattern",
+			r.Address, earlier.Address, earlier.Name)
+	}
+	return nil
+}

@@ -1,0 +1,366 @@
+//go:build e2e
+
+package broker
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/test/harness/actor"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// pair is a site and its hub. One of them is the source of the rule "tele", and the other its target.
+type pair struct {
+	site, hub      *lab
+	source, target *lab
+	direction      string
+	uplink         *cluster.Proxy
+}
+
+var oneNode = cluster.Options{Nodes: 1}
+
+func startPair(t *testing.T, direction string, site, hub cluster.Options) *pair {
+	t.Parallel()
+	p := &pair{site: newLab(t, cluster.Start(t, site)), hub: newLab(t, cluster.Start(t, hub)), direction: direction}
+	p.source = map[string]*lab{"out": p.site, "in": p.hub}[direction]
+	p.target = map[string]*lab{"out": p.hub, "in": p.site}[direction]
+	p.uplink = cluster.NewProxy(t, p.hub.via.AMQP)
+	p.site.run("broker add hub --url amqp://" + p.uplink.Address())
+	return p
+}
+
+func inBothDirections(t *testing.T, o cluster.Options, test func(*testing.T, *pair)) {
+	t.Parallel()
+	for _, direction := range []string{"out", "in"} {
+		t.Run(direction, func(t *testing.T) { test(t, startPair(t, direction, o, o)) })
+	}
+}
+
+// forward adds the rule "tele", whose backlog has the same name.
+func (p *pair) forward(flags string) {
+	ends := map[string]string{"out": "--to hub", "in": "--from hub --subscription tele"}[p.direction]
+	p.site.run("broker forward tele tele.# --yes " + ends + " " + flags)
+	p.await(inState("active"))
+}
+
+func (p *pair) await(ok func(admin.Bridge) bool) admin.Bridge {
+	return p.site.await("tele", p.direction, ok)
+}
+
+func holding(address, reason string) func(admin.Bridge) bool {
+	return func(b admin.Bridge) bool {
+		return b.State == "blocked" && b.HeldAddresses == 1 && b.Held[0].Address == address && strings.Contains(b.Held[0].Reason, reason)
+	}
+}
+
+// fill publishes each of ids to all addresses in turn.
+func (l *lab) fill(ids []string, addresses ...string) {
+	l.t.Helper()
+	s := l.sender(l.via, "")
+	var receipts []goamqp.SendReceipt
+	for _, id := range ids {
+		for _, address := range addresses {
+			m := message(id, 10)
+			m.Properties.To = &address
+			receipts = append(receipts, must(s.SendWithReceipt(l.ctx, m, nil))(l.t))
+		}
+	}
+	for _, receipt := range receipts {
+		if _, ok := must(receipt.Wait(l.ctx))(l.t).(*goamqp.StateAccepted); !ok {
+			l.t.Fatal("a publish was not accepted")
+		}
+	}
+}
+
+func (l *lab) awaitBacklog(name string, n int) {
+	l.t.Helper()
+	cluster.Eventually(l.t, timeout, func() bool {
+		s := l.subscription(name)
+		return s.Name == name && s.Error == "" && s.Messages == uint64(n)
+	}, func() string {
+		return fmt.Sprintf("the backlog of %s is %d, want %d", name, l.subscription(name).Messages, n)
+	})
+}
+
+func (l *lab) subscriber(session *goamqp.Session, name string) *goamqp.Receiver {
+	options := &goamqp.ReceiverOptions{Credit: 1000, Properties: map[string]any{"posthouse:subscription": name}}
+	return must(session.NewReceiver(l.ctx, l.subscription(name).Address, options))(l.t)
+}
+
+// take accepts n messages. It returns their message-ids by address, and the sum of their gaps by cause.
+func (l *lab) take(r *goamqp.Receiver, n int) (ids map[string][]string, gaps map[string]uint64) {
+	l.t.Helper()
+	ids = map[string][]string{}
+	gaps = map[string]uint64{}
+	for range n {
+		m := must(r.Receive(l.ctx, nil))(l.t)
+		address, _ := m.Annotations["x-opt-posthouse-address"].(string)
+		ids[address] = append(ids[address], idOf(m))
+		if gap, ok := m.Annotations["x-opt-posthouse-gap"].(map[string]any); ok {
+			for cause, count := range gap["causes"].(map[string]any) {
+				gaps[cause] += count.(uint64)
+			}
+		}
+		l.check(r.AcceptMessage(l.ctx, m))
+	}
+	return ids, gaps
+}
+
+// takeAll is take for the whole backlog of a subscription.
+func (l *lab) takeAll(name string) (ids map[string][]string, gaps map[string]uint64) {
+	l.t.Helper()
+	r := l.subscriber(l.session(l.via), name)
+	defer r.Close(l.ctx)
+	return l.take(r, int(l.subscription(name).Messages))
+}
+
+func (l *lab) onceInOrder(got, want []string) {
+	l.t.Helper()
+	if !slices.Equal(got, want) {
+		l.t.Errorf("not once and in order: got %d messages, want %d: %.300s", len(got), len(want), fmt.Sprint(got))
+	}
+}
+
+func (l *lab) wantGaps(got map[string]uint64, want string) {
+	l.t.Helper()
+	if fmt.Sprint(got) != "map["+want+"]" {
+		l.t.Errorf("reported gaps: got %v, want %s", got, want)
+	}
+}
+
+// The target stores the messages, their outcomes are lost, and both sides are killed. Equal message-ids, the target's
+// own deduplication and max-deliveries make no difference.
+func TestG05ForwardedMessagesAreStoredOnce(t *testing.T) {
+	options := cluster.Options{Nodes: 1, Config: "policies: [{pattern: tele.#, deduplicate: container}]"}
+	inBothDirections(t, options, func(t *testing.T, p *pair) {
+		p.target.run("subscription create all tele.#")
+		p.forward("--max-deliveries 1")
+		p.source.fill([]string{"first"}, "tele.probe") // shows that the credit has arrived
+		p.source.awaitBacklog("tele", 0)
+		want := ids("m", 20)
+		p.uplink.Silence(p.direction == "in", p.direction == "out")
+		p.source.fill(want[:5], "tele.pump", "tele.valve")
+		p.target.awaitBacklog("all", 11)
+		p.uplink.Disconnect()
+		p.await(inState("down"))
+		p.source.fill(want[5:], "tele.pump", "tele.valve")
+		p.source.awaitBacklog("tele", 40)
+		for _, l := range []*lab{p.site, p.hub} {
+			l.via.Kill()
+			l.via.Restart()
+		}
+		p.uplink.Heal()
+		p.source.awaitBacklog("tele", 0)
+		got, gaps := p.target.takeAll("all")
+		p.target.onceInOrder(got["tele.pump"], want)
+		p.target.onceInOrder(got["tele.valve"], want)
+		p.target.wantGaps(gaps, "")
+	})
+}
+
+func TestG14RefusedAddressHoldsUpNoOther(t *testing.T) {
+	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
+		p.target.run("subscription create pump tele.pump")
+		p.forward("")
+		want := ids("m", testenv.Size(1500, 45_000)) // more than the prefetch
+		p.source.fill(want, "tele.valve", "tele.pump")
+		p.target.awaitBacklog("pump", len(want))
+		p.source.awaitBacklog("tele", len(want))
+		p.await(holding("tele.valve", "no queue or durable subscription"))
+		if held, _ := p.site.via.Metric("posthouse_broker_held_addresses"); held != 1 {
+			t.Errorf("the metric has %v held addresses, want 1", held)
+		}
+
+		p.target.run("subscription create valve tele.valve")
+		p.source.awaitBacklog("tele", 0)
+		p.await(inState("active"))
+		got, _ := p.target.takeAll("valve")
+		p.target.onceInOrder(got[""], want)
+	})
+}
+
+// The hub has room for the small message, but not for the one before it.
+func TestG03ForwardedMessageDoesNotPassARefusedOne(t *testing.T) {
+	p := startPair(t, "out", oneNode, oneNode)
+	p.hub.run("subscription create pump tele.pump --max-bytes 100KiB")
+	p.forward("")
+	p.site.run("subscription pause tele")
+	s := p.site.sender(p.site.via, "tele.pump")
+	for _, m := range []*goamqp.Message{message("fits", 60<<10), message("waits", 60<<10), message("small", 1)} {
+		p.site.check(s.Send(p.site.ctx, m, nil))
+	}
+	p.site.run("subscription resume tele")
+	p.await(holding("tele.pump", "is full"))
+	got, _ := p.hub.take(p.hub.subscriber(p.hub.session(p.hub.via), "pump"), 3)
+	p.hub.onceInOrder(got[""], []string{"fits", "waits", "small"})
+}
+
+// One pattern is forwarded both ways. Neither the messages nor the reports of drops return to where they came from.
+func TestG06DropsReachTheOtherSideOnce(t *testing.T) {
+	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
+		p.source.run("subscription create all tele.#")
+		p.target.run("subscription create all tele.#", "subscription create other other")
+		p.forward("--max-messages 10")
+		opposite := map[string]string{"in": "--to hub", "out": "--from hub --subscription back"}[p.direction]
+		p.site.run("broker forward back tele.# --yes " + opposite)
+		p.target.awaitBacklog("back", 0)
+		live := p.target.subscriber(p.target.session(p.target.via), "all")
+		p.source.run("subscription pause tele")
+		want := ids("m", 100)
+		p.source.fill(want, "tele.pump")
+		p.source.run("subscription resume tele")
+		got, gaps := p.target.take(live, 10)
+		p.target.onceInOrder(got["tele.pump"], want[90:])
+		p.target.wantGaps(gaps, "upstream:90")
+
+		p.target.fill([]string{"reply"}, "tele.pump", "other")
+		p.target.awaitBacklog("back", 0)
+		p.source.fill([]string{"last"}, "tele.pump")
+		got, gaps = p.target.take(live, 2)
+		p.target.onceInOrder(got["tele.pump"], []string{"reply", "last"})
+		p.target.wantGaps(gaps, "")
+		got, gaps = p.source.takeAll("all")
+		p.source.onceInOrder(got["tele.pump"], append(want, "reply", "last"))
+		p.source.wantGaps(gaps, "")
+		_, gaps = p.target.takeAll("other")
+		p.target.wantGaps(gaps, "")
+
+		// The backlog of the opposite rule is no subscriber.
+		p.target.run("subscription rm all --yes")
+		p.source.fill([]string{"unwanted"}, "tele.pump")
+		p.await(holding("tele.pump", "no queue or durable subscription"))
+	})
+}
+
+func TestG13HubAuthorizesEachForwardedMessage(t *testing.T) {
+	ca, _ := newCA(t)
+	secure := cluster.Options{
+		Nodes: 1, CA: ca, Users: map[string]string{"alice": password}, Env: map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
+	}
+	p := startPair(t, "out", secure, secure)
+	asAlice := func(l *lab) *goamqp.Session {
+		conn := must(actor.Dial(l.via, "", actor.User{Name: "alice", Password: password}))(t)
+		t.Cleanup(func() { conn.Close() })
+		return must(conn.NewSession(l.ctx, nil))(t)
+	}
+	p.hub.run("role add site --send p7/tele.valve", "subscription create all p7/# --owner alice")
+	p.hub.runWithPassword("user add site --role site", password)
+	p.site.runWithPassword("broker set hub --broker-user site", password)
+	p.forward("--prefix p7/")
+	signed := message("signed", 1)
+	signed.Properties.UserID = []byte("alice")
+	p.site.check(must(asAlice(p.site).NewSender(p.site.ctx, "tele.pump", nil))(t).Send(p.site.ctx, signed, nil))
+	p.await(holding("p7/tele.pump", "send permission"))
+	p.hub.run("role set site --send p7/#")
+	p.await(holding("p7/tele.pump", "forward permission"))
+	p.hub.run("role set site --forward p7/#")
+	m := must(p.hub.subscriber(asAlice(p.hub), "all").Receive(p.hub.ctx, nil))(t)
+	if address := m.Annotations["x-opt-posthouse-address"]; string(m.Properties.UserID) != "alice" || address != "p7/tele.pump" {
+		t.Errorf("got a message from %q to %v, want one from alice to p7/tele.pump", m.Properties.UserID, address)
+	}
+}
+
+func TestForwardingRuleInAManifest(t *testing.T) {
+	p := startPair(t, "out", oneNode, oneNode)
+	file := filepath.Join(t.TempDir(), "site.yaml")
+	manifest := `
+subscriptions: []
+broker-rules:
+  - {name: tele, broker: hub, mode: out, forward: true, address: tele.#, max-messages: 500}
+  - {name: cmd, broker: hub, mode: in, forward: true, address: cmd, prefix: p7/, max-age: 1h, max-bytes: 1MiB, max-messages: 1000000}
+`
+	apply := func(text string) string {
+		p.site.check(os.WriteFile(file, []byte(text), 0o600))
+		return must(p.site.command("apply --prune --yes -o json -f " + file))(t)
+	}
+	apply(manifest)
+	for _, again := range []string{manifest, must(p.site.command("export"))(t)} {
+		if out := apply(again); strings.Count(out, `"action"`) != strings.Count(out, `"unchanged"`) {
+			t.Errorf("applying again made changes: %s", out)
+		}
+	}
+	if limit := p.site.subscription("tele").Limits.MaxMessages; limit != 500 {
+		t.Errorf("the backlog's max-messages is %d, want 500", limit)
+	}
+	p.site.await("cmd", "in", inState("active"))
+	p.site.run("subscription create local cmd")
+	p.hub.fill([]string{"open"}, "p7/cmd")
+	p.site.awaitBacklog("local", 1)
+
+	p.site.refused("broker forward twice tele.pump --to hub", "would arrive twice")
+	if p.site.subscription("twice").Name != "" {
+		t.Error("a refused rule has left its subscription behind")
+	}
+	p.site.run("broker set hub --url amqp://" + p.site.via.AMQP)
+	p.await(withError("own cluster"))
+	p.site.run("broker set hub --url " + newFake(t).url())
+	p.await(withError("cannot forward"))
+}
+
+func TestOnlyOversizedForwardedMessagesAreDeadLettered(t *testing.T) {
+	testenv.SoakOnly(t)
+	large := cluster.Options{Nodes: 1, Config: "policies: [{pattern: tele.#, dead-letter-address: dead}, {pattern: dead, type: queue}]"}
+	small := cluster.Options{Nodes: 1, Env: map[string]string{"POSTHOUSE_AMQP_MAX_MESSAGE_SIZE": "12MiB"}}
+	for direction, options := range map[string][2]cluster.Options{"out": {large, small}, "in": {small, large}} {
+		t.Run(direction, func(t *testing.T) {
+			p := startPair(t, direction, options[0], options[1])
+			p.forward("")
+			s := p.source.sender(p.source.via, "tele.camera")
+			for _, m := range []*goamqp.Message{message("large", 10<<20), message("oversized", 30<<20), message("small", 1)} {
+				p.source.check(s.Send(p.source.ctx, m, nil))
+			}
+			p.await(holding("tele.camera", "no queue"))
+			p.target.run("subscription create all tele.#")
+			p.source.awaitBacklog("tele", 0)
+			p.source.awaitBacklog("dead", 1)
+			p.source.publish(s, "last")
+			p.source.awaitBacklog("tele", 0)
+			got, gaps := p.target.takeAll("all")
+			p.target.onceInOrder(got["tele.camera"], []string{"large", "small", "last"})
+			p.target.wantGaps(gaps, "upstream:1")
+		})
+	}
+}
+
+// Both clusters have three members, one address is held back, and another finds its subscription full.
+func TestG05ForwardingSurvivesKillsAndCuts(t *testing.T) {
+	testenv.SoakOnly(t)
+	inBothDirections(t, cluster.Options{}, func(t *testing.T, p *pair) {
+		p.target.run("subscription create pump tele.pump", "subscription create fan tele.fan --max-messages 3000")
+		p.forward("")
+		p.uplink.Disconnect()
+		want := ids("m", 30_000)
+		p.source.fill(want, "tele.pump", "tele.valve", "tele.fan")
+		p.uplink.Heal()
+		p.uplink.Delay(50*time.Millisecond, 20*time.Millisecond)
+		for round := range 12 {
+			p.site.until("progress", func() bool { return p.target.subscription("pump").Messages > uint64(round)*2400 })
+			if round%2 == 0 {
+				p.uplink.Break()
+				continue
+			}
+			victim := slices.Concat(p.hub.Nodes, p.site.Nodes)[round/2]
+			victim.Kill()
+			victim.Restart()
+		}
+		p.site.WaitReady(timeout)
+		p.hub.WaitReady(timeout)
+		p.target.run("subscription create valve tele.valve", "subscription set fan --max-messages 100000")
+		p.source.awaitBacklog("tele", 0)
+		for _, name := range []string{"pump", "valve", "fan"} {
+			got, gaps := p.target.takeAll(name)
+			p.target.onceInOrder(got[""], want)
+			p.target.wantGaps(gaps, "")
+		}
+	})
+}

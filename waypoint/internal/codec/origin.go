@@ -1,0 +1,42 @@
+package codec
+
+import "github.com/posthouse/posthouse/router/model"
+
+// AppendStamp appends a stamp with its length.
+func AppendStamp(b []byte, s *model.Stamp) []byte {
+	var scratch [64]byte
+	return AppendBytes(b, s.Append(scratch[:0]))
+}
+
+// Stamp reads the result of AppendStamp.
+func (r *Reader) Stamp() model.Stamp {
+	s, err := model.ParseStamp(r.Bytes())
+	r.Require(err == nil)
+	return s
+}
+
+// AppendOrigin appends the origin of a forwarded message.
+func AppendOrigin(b []byte, o *model.Origin) []byte {
+	b = append(AppendStamp(b, &o.Stamp), o.Source[:]...)
+	return appendStrings(appendStrings(b, o.Patterns), o.Returns)
+}
+
+// Origin reads the result of AppendOrigin. The result does not alias the buffer.
+func (r *Reader) Origin() model.Origin {
+	return model.Origin{Stamp: r.Stamp(), Source: r.Digest(), Patterns: r.strings(), Returns: r.strings()}
+}
+
+func appendStrings(b []byte, list []string) []byte {
+	b = AppendUints(b, uint64(len(list)))
+	for _, s := range list {
+		b = AppendBytes(b, s)
+	}
+	return b
+}
+
+func (r *Reader) strings() (list []string) {
+	for range r.Count(1) {
+		list = append(list, string(r.Bytes()))
+	}
+	return list
+}

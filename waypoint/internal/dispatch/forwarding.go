@@ -1,0 +1,93 @@
+package dispatch
+
+// A forwarding rule passes the messages of an exclusive subscription to another cluster, which may refuse some
+// addresses for hours. So each address is a group, and one that is refused holds up no other.
+//
+// Many messages of an address are in flight at once, and none may overtake one that is refused. Each therefore names
+// the one that was sent before it, and the other cluster refuses it unless it has stored that one. After a refusal the
+// address waits for all its outcomes, pauses, and starts again from its oldest message, as in go-back-N.
+//
+// The rule's bridge could not keep this chain itself: it does not know whether a message that it has returned will come
+// again, or has been dropped.
+
+// pipeline is the state of one address of a cursor that forwards. Its methods accept nil.
+type pipeline struct {
+	inFlight int    // the entries that are Sent
+	last     uint64 // the number of the message that the next one must follow; 0 if none is in flight
+	window   int    // bounds inFlight after a refusal, and doubles with each round trip; 0 is no bound
+	pause    int64  // the length of the last pause; 0 if a message has been accepted since
+	retryAt  int64  // when that pause ends
+}
+
+// pipelineBytes is the heap size of a pipeline.
+const pipelineBytes = 48
+
+// The pause of a refused address doubles from firstPause to usualPause, in milliseconds. If there are many addresses or
+// the message is large, it grows further, so that the retries leave the uplink to the other addresses.
+const (
+	firstPause      = 100
+	usualPause      = 3200
+	longestPause    = 60_000
+	pausePerAddress = 10
+	bytesPerPause   = 100 // of the message, for each millisecond
+)
+
+// Number returns the model.Stamp.Number of a message.
+func (m *Message) Number() uint64 { return m.After.Messages }
+
+func (p *pipeline) isFull() bool { return p != nil && p.window > 0 && p.inFlight >= p.window }
+
+func (p *pipeline) add(e *Entry) {
+	if p != nil {
+		p.inFlight++
+		p.last = max(p.last, e.Number()) // the deliveries of an earlier leader are adopted in any order
+	}
+}
+
+func (p *pipeline) remove() {
+	if p == nil {
+		return
+	}
+	if p.inFlight--; p.inFlight == 0 {
+		p.last = 0
+	}
+}
+
+// SetForwarding says whether the consumer of an exclusive cursor is a forwarding rule. A shared cursor ignores it.
+func (c *Cursor) SetForwarding(on bool) { c.regroup(on && c.exclusive) }
+
+// IsForwarding reports whether SetForwarding is in effect.
+func (c *Cursor) IsForwarding() bool { return c.groups.byAddress }
+
+// chain makes e, which is about to be sent, the last message of its pipeline, and returns the number of the previous
+// one.
+func (c *Cursor) chain(e *Entry) (after uint64) {
+	if !c.groups.byAddress {
+		return 0
+	}
+	if g := c.groups.find(&e.Message); g != nil {
+		after = g.pipeline.last
+		g.pipeline.last = e.Number()
+	}
+	return after
+}
+
+// pace adjusts the pipeline of a Sent entry to its outcome.
+func (c *Cursor) pace(e *Entry, o Outcome) {
+	p := e.group.pipeline
+	switch {
+	case o.Result != Returned:
+		p.pause = 0
+		if p.window > 0 {
+			p.window++
+		}
+	case p.inFlight > 1:
+		// The messages behind it will be refused too.
+		p.window = 1
+	default:
+		p.window = 1
+		cost := int64(len(c.groups.byHash))*pausePerAddress + int64(e.Range().Totals().Bytes/bytesPerPause)
+		p.pause = min(max(2*p.pause, firstPause), max(usualPause, cost), longestPause)
+		p.retryAt = c.now + p.pause
+	}
+}

@@ -1,0 +1,106 @@
+package ingest
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// A message that another cluster forwards has a model.Origin. The leader compares it with what the shard has stored
+// from the same source (shard.SourceTable), and with the earlier messages of the batch.
+
+const (
+	// maxSourceBytes bounds a shard's SourceTable. Beyond it, messages that would enlarge the table stay at their sources.
+	maxSourceBytes = 32 << 20
+	// A source is forgotten only if the table is more than half full, and nothing has come from it for sourceIdleTime.
+	sourceIdleTime     = 90 * 24 * time.Hour
+	sourceScanInterval = time.Hour
+)
+
+// batchSources holds what a batch adds to the SourceTable.
+type batchSources struct {
+	stored map[forwardedID]bool
+	drops  map[model.Digest]model.Drops // the last that offerDrops has counted
+}
+
+type forwardedID struct {
+	source             model.Digest
+	generation, number uint64
+}
+
+func (s *batchSources) has(o *model.Origin, number uint64) bool {
+	return s.stored[forwardedID{o.Source, o.Generation, number}]
+}
+
+func (s *batchSources) add(o *shard.Origin) {
+	if s.stored == nil {
+		s.stored = map[forwardedID]bool{}
+	}
+	s.stored[forwardedID{o.Source, o.Generation, o.Number}] = true
+}
+
+func (p *publish) isForwarded() bool { return p.stream != nil && p.item.Origin != nil }
+
+// returnsThrough reports whether a subscription forwards to the cluster that p comes from.
+func (p *publish) returnsThrough(cur *shard.Cursor) bool {
+	return p.isForwarded() && slices.Contains(p.item.Origin.Returns, cur.Name)
+}
+
+// offerDrops counts the work of adding a publish's new drops to gaps, which may visit every subscription (G15).
+func (in *Ingest) offerDrops(p *publish) {
+	o := p.item.Origin
+	if o == nil || len(o.Patterns) == 0 {
+		return
+	}
+	// A router that is limited by a grant must not cause gaps outside it.
+	o.Patterns = slices.DeleteFunc(slices.Clone(o.Patterns), func(pattern string) bool { return !p.stream.MayPublish(pattern, nil) })
+	known := in.cfg.Machine.Sources.Find(o)
+	previous, inBatch := in.sources.drops[o.Source]
+	if !inBatch {
+		previous = known.Drops
+	}
+	if o.Drops == previous {
+		return
+	}
+	if in.sources.drops == nil {
+		in.sources.drops = map[model.Digest]model.Drops{}
+	}
+	in.sources.drops[o.Source] = o.Drops
+	in.work += work.Times(known.Cursors*len(o.Patterns), work.Record)
+}
+
+// checkOrigin sets the operation's origin, and reports whether a forwarded message is stored already or must be
+// refused.
+func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bool, _ *pb.Refusal) {
+	o := p.item.Origin
+	op.Origin = &shard.Origin{Origin: *o, User: p.payer}
+	known := in.cfg.Machine.Sources.Find(o)
+	var reason model.Reason
+	switch {
+	case known.IsStale:
+		reason = model.ReasonStale
+	case known.HasMessage || in.sources.has(o, o.Number):
+		return true, nil
+	case !known.HasPredecessor && !in.sources.has(o, o.After):
+		reason = model.ReasonOutOfOrder
+	case known.Grows && !in.sources.has(o, o.Number-1) && !in.cfg.Machine.Sources.HasRoom(p.payer, maxSourceBytes):
+		reason = model.ReasonOriginsFull
+	default:
+		return false, nil
+	}
+	return false, &pb.Refusal{Condition: cond.Limit, Reason: uint32(reason)}
+}
+
+// collectIdleSources makes room in the SourceTable.
+func (in *Ingest) collectIdleSources(b *batch.Batch) {
+	if now := in.cfg.Epoch.Now(); now.After(in.nextSourceScan) {
+		in.nextSourceScan = now.Add(sourceScanInterval)
+		b.Cmd.DeleteSource = in.cfg.Machine.Sources.Idle(in.cfg.Raft.Now()-sourceIdleTime.Milliseconds(), maxSourceBytes/2)
+	}
+}

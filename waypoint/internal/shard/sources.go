@@ -1,0 +1,236 @@
+package shard
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// SourceTable records exactly which messages the shard has stored from each source, which is a subscription of another
+// cluster that a rule forwards.
+//
+// A source numbers its messages without holes, and says up to which number it will send none again. So the table needs
+// only that floor and the runs of stored numbers above it. There is one run, unless the source holds an address back.
+//
+// The DedupIndex would not do. It forgets by age, by count and under pressure from other publishers, but a source may
+// repeat a message after an outage of any length.
+type SourceTable struct {
+	m        *Machine
+	byDigest map[model.Digest]*source
+	byID     map[uint64]*source
+	bytes    account.Tally // estimated memory use
+}
+
+// Estimated memory use of a source and of one run.
+const (
+	sourceBytes = 512
+	runBytes    = 48
+)
+
+// Origin is the origin of a forwarded message, with the user who is charged for its source.
+type Origin struct {
+	model.Origin
+	User string
+}
+
+type source struct {
+	id         uint64 // the seq of its first message
+	digest     model.Digest
+	user       string
+	generation uint64
+	floor      uint64
+	runs       seqMap[numberRun] // by their first number; no two touch, and each ends above floor
+	drops      model.Drops       // those that have been added to gaps
+	lastActive int64
+	dirty      bool // in applyContext.sources
+}
+
+// numberRun is an inclusive range of model.Stamp.Number.
+type numberRun struct{ first, last uint64 }
+
+// has reports whether a message is stored, or has left its source in another way.
+func (s *source) has(number uint64) bool {
+	run, _ := s.runs.atOrBefore(number)
+	return number <= max(s.floor, run.last)
+}
+
+func (t *SourceTable) reset() {
+	t.byDigest = map[model.Digest]*source{}
+	t.byID = map[uint64]*source{}
+	t.bytes = account.Tally{}
+}
+
+func (t *SourceTable) add(s *source) {
+	t.byDigest[s.digest] = s
+	t.byID[s.id] = s
+	t.bytes.Add(s.user, sourceBytes)
+}
+
+// SourceLookup is what a SourceTable knows about a forwarded message.
+type SourceLookup struct {
+	// IsStale means that the stamp is too old to judge by. Either the message comes late from a lost connection, or the
+	// source's disk was rolled back and it gives old numbers to new messages.
+	IsStale        bool
+	HasMessage     bool
+	HasPredecessor bool        // it need not wait for Stamp.After
+	Grows          bool        // storing it may enlarge the table
+	Drops          model.Drops // those of its source that have been added to gaps
+	Cursors        int         // how many gaps further drops can be added to, at most
+}
+
+// Find looks a forwarded message up.
+func (t *SourceTable) Find(o *model.Origin) SourceLookup {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	s := t.byDigest[o.Source]
+	found := SourceLookup{HasPredecessor: o.After <= o.Floor, Grows: s == nil, Cursors: len(t.m.cursors)}
+	if s == nil {
+		return found
+	}
+	found.Drops = s.drops
+	if o.Generation != s.generation {
+		found.IsStale = o.Generation < s.generation
+		return found
+	}
+	found.HasMessage = s.has(o.Number)
+	found.IsStale = found.HasMessage && o.Floor < s.floor
+	found.HasPredecessor = found.HasPredecessor || s.has(o.After)
+	// The source's oldest message always passes, so a full table slows a known source down but never stops it.
+	found.Grows = o.Number > o.Floor+1 && !s.has(o.Number-1)
+	return found
+}
+
+// hasStored reports whether a message is a duplicate. o may be nil.
+func (t *SourceTable) hasStored(o *Origin) bool {
+	if o == nil {
+		return false
+	}
+	s := t.byDigest[o.Source]
+	return s != nil && s.generation == o.Generation && s.has(o.Number)
+}
+
+// HasRoom reports whether a user may enlarge a table that is bounded by maxBytes.
+func (t *SourceTable) HasRoom(user string, maxBytes int64) bool {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	return t.bytes.Allows(user, sourceBytes, maxBytes)
+}
+
+// Idle returns the sorted IDs of the sources that have stored nothing since a time, unless the table is within
+// maxBytes.
+func (t *SourceTable) Idle(since, maxBytes int64) (ids []uint64) {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	if t.bytes.Total() <= maxBytes {
+		return nil
+	}
+	for id, s := range t.byID {
+		if s.lastActive < since {
+			ids = append(ids, id)
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}
+
+// recordOrigin records the forwarded message that has just been stored.
+func (ac *applyContext) recordOrigin(o *Origin) {
+	s := ac.m.Sources.byDigest[o.Source]
+	switch {
+	case s == nil:
+		s = &source{id: ac.m.last.seq, digest: o.Source, user: o.User, generation: o.Generation}
+		ac.m.Sources.add(s)
+	case o.Generation < s.generation:
+		return // an earlier message of this command has begun the next generation
+	case o.Generation > s.generation:
+		ac.deleteRunsThrough(s, model.MaxStampValue)
+		s.generation = o.Generation
+		s.floor = 0
+		// A seek or a recovery may have lowered the totals.
+		s.drops.Own = min(s.drops.Own, o.Drops.Own)
+		s.drops.Upstream = min(s.drops.Upstream, o.Drops.Upstream)
+	}
+	if !s.has(o.Number) {
+		ac.addNumber(s, o.Number)
+	}
+	if o.Floor > s.floor {
+		s.floor = o.Floor
+		ac.deleteRunsThrough(s, s.floor)
+	}
+	ac.addUpstreamDrops(s, o)
+	s.lastActive = ac.m.time
+	if !s.dirty {
+		s.dirty = true
+		ac.sources = append(ac.sources, s)
+	}
+}
+
+// addNumber adds a number that s does not have, and joins the runs next to it.
+func (ac *applyContext) addNumber(s *source, number uint64) {
+	run := numberRun{number, number}
+	if before, ok := s.runs.atOrBefore(number); ok && before.last+1 == number {
+		run.first = before.first
+	} else {
+		ac.m.Sources.bytes.Add(s.user, runBytes)
+	}
+	if after := s.runs.get(number + 1); after.last != 0 {
+		run.last = after.last
+		ac.deleteRun(s, after)
+	}
+	s.runs.set(run.first, run)
+	ac.value = codec.AppendUints(append(ac.value[:0], pb.BaseVersion), run.last)
+	ac.set(ac.value, keySourceRun, s.id, run.first)
+}
+
+func (ac *applyContext) deleteRun(s *source, run numberRun) {
+	s.runs.delete(run.first)
+	ac.m.Sources.bytes.Add(s.user, -runBytes)
+	ac.delete(keySourceRun, s.id, run.first)
+}
+
+// deleteRunsThrough deletes the runs that end at or before a number.
+func (ac *applyContext) deleteRunsThrough(s *source, number uint64) {
+	for run, ok := s.runs.atOrAfter(0); ok && run.last <= number; run, ok = s.runs.atOrAfter(0) {
+		ac.deleteRun(s, run)
+	}
+}
+
+func (ac *applyContext) deleteSource(id uint64) {
+	t := &ac.m.Sources
+	s := t.byID[id]
+	if s == nil || s.dirty {
+		return
+	}
+	delete(t.byID, id)
+	delete(t.byDigest, s.digest)
+	t.bytes.Add(s.user, -sourceBytes-int64(s.runs.len())*runBytes)
+	ac.delete(keySource, id)
+	ac.deleteAll(keySourceRun, id)
+}
+
+func (ac *applyContext) writeSource(s *source) {
+	s.dirty = false
+	b := append(append(ac.value[:0], pb.BaseVersion), s.digest[:]...)
+	b = codec.AppendBytes(b, s.user)
+	ac.value = codec.AppendUints(b, s.generation, s.floor, s.drops.Own, s.drops.Upstream, s.drops.Unknown, uint64(s.lastActive))
+	ac.set(ac.value, keySource, s.id)
+}
+
+func (t *SourceTable) restore(id, _ uint64, value []byte) error {
+	f := openRecord(value)
+	t.add(&source{
+		id: id, digest: f.Digest(), user: string(f.Bytes()), generation: f.Uint(), floor: f.Uint(),
+		drops: model.Drops{Own: f.Uint(), Upstream: f.Uint(), Unknown: f.Uint()}, lastActive: int64(f.Uint()),
+	})
+	return recordError(f.Finish())
+}
+
+func (t *SourceTable) restoreRun(s *source, first uint64, value []byte) error {
+	f := openRecord(value)
+	s.runs.set(first, numberRun{first, f.Uint()})
+	t.bytes.Add(s.user, runBytes)
+	return recordError(f.Finish())
+}
