@@ -63,6 +63,10 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
 		c.UnlimitWindows()
 	}
+	if slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
+		// A forwarding rule has a long round trip, and no other link that a paused reader could delay.
+		c.UnlimitWindows()
+	}
 	h.router.metrics.connections.Inc()
 	h.entry = h.router.connections.add(c, h)
 	h.reauthorize(c) // after add, so that no revocation is missed

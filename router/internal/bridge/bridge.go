@@ -183,6 +183,9 @@ func (b *bridge) config() endpoint.Config {
 		cfg.ContainerID += "-" + b.spec.Broker.Tag()
 		// The target judges the size. A message that exceeded a limit here would end the link, again and again.
 		cfg.MaxMessageSize = math.MaxInt64
+		// A client's session window would limit the rate over a long round trip, at either end.
+		cfg.WindowBytes = maxUnsentBytes
+		cfg.OfferedCapabilities = []amqp.Symbol{wire.CapabilityForward}
 	}
 	cfg.CloseTimeout = closeTimeout
 	cfg.Properties = map[amqp.Symbol]any{"product": "Posthouse bridge"}

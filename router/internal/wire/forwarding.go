@@ -7,7 +7,7 @@ import (
 
 // The protocol of forwarding rules, between two clusters; see ../bridge/DESIGN.md.
 const (
-	// CapabilityForward is offered in the open frame by a router that supports the links below.
+	// CapabilityForward is offered in the open frame by a router that supports the links below, and by a bridge.
 	CapabilityForward amqp.Symbol = "posthouse:forward"
 	// PropForward is true for a receiver whose deliveries must have AnnotationStamp.
 	PropForward amqp.Symbol = "posthouse:forward"
