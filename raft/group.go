@@ -357,7 +357,7 @@ func (g *Group) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	case stream.KindTransfer:
 		return g.receiver.Serve, ok
 	case stream.KindCut:
-		return g.cuts.serveHold, ok
+		return g.cuts.serve, ok
 	}
 	return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("unsupported stream kind %d", p.Kind))
 }

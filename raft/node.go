@@ -43,7 +43,7 @@ type Node struct {
 	strangers   *strangerWatch
 	wg          sync.WaitGroup // control, watchdog
 	mux         *stream.Mux    // nil without a listener
-	control     *stream.Set    // accepted control connections
+	control     *stream.Set    // accepted control connections, and the streams of cuts
 	formed      chan struct{}
 	wake        chan struct{} // capacity 1; wakes maintainMembership
 

@@ -70,3 +70,6 @@ func (w *Waypoint) Brokers() admin.BrokerList {
 
 // CheckPolicy returns the error with which the cluster would refuse p, whatever its subscriptions.
 func CheckPolicy(p *model.Policy) error { return meta.CheckPolicy(p) }
+
+// Summary implements raft.Summarizer, for the header of a backup.
+func (m shardMachine) Summary() []byte { return operations.SummarizeShard(m.Machine) }

@@ -36,7 +36,7 @@ func (c *Cluster) must(err error) {
 	}
 }
 
-func (c *Cluster) readImage(e *storage.Export) groupImage {
+func (c *Cluster) readImage(e exportReader) groupImage {
 	c.T.Helper()
 	image := groupImage{header: e.Header()}
 	for last := false; !last; {
@@ -596,4 +596,11 @@ func TestRestoreKeepsTransactionsAtomic(t *testing.T) {
 			}
 		}
 	})
+}
+
+// exportReader is what storage.Export and raft.Export have in common.
+type exportReader interface {
+	Header() storage.Header
+	Chunk(n uint64) (chunk []byte, last bool, err error)
+	Close() error
 }

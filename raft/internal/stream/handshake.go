@@ -36,7 +36,7 @@ const (
 	KindRaft     Kind = 1 // hashicorp/raft's RPCs for one group
 	KindControl  Kind = 2 // status exchange between nodes
 	KindTransfer Kind = 3 // snapshot transfer
-	KindCut      Kind = 8 // holds a leader for a consistent cut
+	KindCut      Kind = 8 // holds a leader for a consistent cut, and reads its export
 )
 
 // Preamble is the first message of the dialer. It says who calls whom, and for what.

@@ -3,22 +3,26 @@ package operations
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/time/rate"
 
+	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/backup"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 const (
@@ -27,6 +31,8 @@ const (
 	// backupRate is the most bytes per second that a backup reads, before compression. It equals that of a snapshot
 	// transfer.
 	backupRate = 64 << 20
+	// keepAliveInterval is how often a backup that makes progress renews the exports that it has not sent yet.
+	keepAliveInterval = time.Second
 )
 
 // Backups is a member's state across its backups. It runs one at a time, which bounds their memory to a few chunks.
@@ -56,12 +62,12 @@ type Backup struct {
 
 	member  *Member
 	log     *slog.Logger
-	exports map[uint32]*storage.Export
-	wasFull bool // the disk was full before the backup pinned anything
+	exports map[uint32]raft.Export // those that have not been sent completely
+	renewed time.Time              // see keepAliveInterval
 }
 
-// Backup takes a snapshot of this member's replicas that holds everything accepted before the call. version is recorded in
-// its header. It needs a quorum.
+// Backup takes a snapshot of all groups that holds everything accepted before the call. version is recorded in its
+// header. It needs a quorum in every group.
 func (a *Admin) Backup(ctx context.Context, version string) (*Backup, error) {
 	m := a.cfg.Member
 	if m == nil {
@@ -71,7 +77,7 @@ func (a *Admin) Backup(ctx context.Context, version string) (*Backup, error) {
 		return nil, admin.Errorf(admin.ErrLimitExceeded,
 			"node %s is already sending a backup; wait for it, or use another member", m.Raft.Name())
 	}
-	b := &Backup{member: m, log: a.log, wasFull: m.Store.Space().Level == storage.SpaceFull, Header: backup.Header{
+	b := &Backup{member: m, log: a.log, Header: backup.Header{
 		Cluster: m.Store.Identity().Cluster, Node: m.Raft.Name(), Created: storage.Now().UTC(), Version: version,
 		Shards: uint32(len(m.Shards)),
 	}}
@@ -85,8 +91,8 @@ func (a *Admin) Backup(ctx context.Context, version string) (*Backup, error) {
 		for group := range b.Header.Shards + 1 {
 			problem = cmp.Or(problem, a.leaderProblem(ctx, group))
 		}
-		err = admin.Errorf(admin.ErrUnavailable, "cannot start a backup: %s; it needs a quorum, and a member whose replicas "+
-			"are intact and up to date (see `posthouse cluster status`)", cmp.Or(problem, err.Error()))
+		err = admin.Errorf(admin.ErrUnavailable, "cannot start a backup: %s; it needs a quorum of meta and of every shard, "+
+			"and a member that reaches their leaders (see `posthouse cluster status`)", cmp.Or(problem, err.Error()))
 		b.end(err)
 		return nil, err
 	}
@@ -117,13 +123,33 @@ func (b *Backup) describe(guard *auth.Guard) {
 	if state := guard.State(); state != nil {
 		h.Users = len(state.Users)
 	}
-	for _, s := range b.member.Shards {
-		for _, t := range s.Topics() {
-			h.Subscriptions += t.Cursors
-			h.Messages += t.Stored.Messages
-			h.MessageBytes += t.Stored.Bytes
+	for _, e := range b.exports {
+		// Meta has no summary.
+		var s shardSummary
+		if json.Unmarshal(e.Summary(), &s) == nil {
+			h.Subscriptions += s.Subscriptions
+			h.Messages += s.Messages
+			h.MessageBytes += s.MessageBytes
 		}
 	}
+}
+
+// shardSummary is a shard's part of the counts in a backup's header. It travels between members, as JSON.
+type shardSummary struct {
+	Subscriptions          int
+	Messages, MessageBytes uint64
+}
+
+// SummarizeShard returns the raft.Summarizer's summary of a shard, which Admin.Backup reads.
+func SummarizeShard(m *shard.Machine) []byte {
+	var s shardSummary
+	for _, t := range m.Topics() {
+		s.Subscriptions += t.Cursors
+		s.Messages += t.Stored.Messages
+		s.MessageBytes += t.Stored.Bytes
+	}
+	summary, _ := json.Marshal(s) // numbers always encode
+	return summary
 }
 
 // Send writes the backup to out and releases the snapshot. It must be called exactly once, and the caller must bound how
@@ -152,20 +178,13 @@ func (b *Backup) sendGroup(ctx context.Context, w *backup.Writer, limiter *rate.
 		return err
 	}
 	for n, last := uint64(0), false; !last; n++ {
-		if !b.wasFull && b.member.Store.Space().Level == storage.SpaceFull {
-			return errors.New("the node's disk became full, and the backup kept it from freeing space")
-		}
-		for _, e := range b.exports {
-			// The exports of the later groups would otherwise be closed for being idle.
-			e.KeepAlive()
+		if err := b.keepAlive(); err != nil {
+			return err
 		}
 		var chunk []byte
 		var err error
-		if chunk, last, err = export.Chunk(n); errors.Is(err, storage.ErrExportGone) {
-			return fmt.Errorf("the snapshot of %s was released because the client paused, the disk is full or the replica "+
-				"was replaced; try again", rpc.GroupName(group))
-		} else if err != nil {
-			return fmt.Errorf("read %s: %w", rpc.GroupName(group), err)
+		if chunk, last, err = export.Chunk(n); err != nil {
+			return exportError(group, export, err)
 		}
 		if err := w.Chunk(chunk); err != nil {
 			return err
@@ -174,7 +193,36 @@ func (b *Backup) sendGroup(ctx context.Context, w *backup.Writer, limiter *rate.
 			return cmp.Or(context.Cause(ctx), err)
 		}
 	}
+	delete(b.exports, group)
 	return export.Close() // frees this group's space early
+}
+
+// keepAlive keeps the exports of the later groups from being closed for being idle. It runs only between chunks, so a
+// client that stops reading does not pin the members' disk space.
+func (b *Backup) keepAlive() error {
+	if time.Since(b.renewed) < keepAliveInterval {
+		return nil
+	}
+	errs := make([]error, b.Header.Shards+1)
+	var wg sync.WaitGroup
+	for group, e := range b.exports {
+		wg.Go(func() {
+			if err := e.KeepAlive(); err != nil {
+				errs[group] = exportError(group, e, err)
+			}
+		})
+	}
+	wg.Wait()
+	b.renewed = time.Now()
+	return cmp.Or(errs...)
+}
+
+func exportError(group uint32, e raft.Export, err error) error {
+	if errors.Is(err, storage.ErrExportGone) {
+		return fmt.Errorf("the snapshot of %s on node %s was released because the client paused, the disk is full or the replica "+
+			"was replaced; try again", rpc.GroupName(group), e.Node())
+	}
+	return fmt.Errorf("read %s from node %s: %w; try again", rpc.GroupName(group), e.Node(), err)
 }
 
 // end releases the snapshot and records the outcome.
