@@ -3,23 +3,18 @@ package raft
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
-	hraft "github.com/hashicorp/raft"
-
-	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/inventory"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
-	"github.com/posthouse/posthouse/raft/internal/raftstore"
-	"github.com/posthouse/posthouse/raft/internal/snapshot"
-	"github.com/posthouse/posthouse/storage"
 )
 
 // ErrNoData is returned by Assess and Recover for a data directory that has no replica to recover from.
@@ -29,17 +24,24 @@ var ErrNoData = errors.New("the data directory holds no data of a cluster")
 type Assessment struct {
 	Interrupted bool   // an earlier recovery has not finished
 	Excluded    string // why the directory may not serve, or ""; see Node.Excluded
-	Replicas    []ReplicaAssessment
-	Members     []MemberAssessment // the other members
+	Damaged     bool   // a replica in this directory is damaged, even if an import replaces it
+	// Merged means that the recovery depends on several directories: there are imports, or not every member stores
+	// every group.
+	Merged   bool
+	Outdated []string // the nodes that have run again since their groups were exported
+	Replicas []ReplicaAssessment
+	Members  []MemberAssessment // the other members
 	// Objection says why the cluster must not be recovered from this directory now, and what to do instead. It is ""
 	// if the members that respond give no such reason.
 	Objection string
 }
 
-// ReplicaAssessment describes one group in the data directory.
+// ReplicaAssessment describes the copy of one group that a recovery would use.
 type ReplicaAssessment struct {
 	Group     uint32
-	LastIndex uint64    // 0 if the replica is empty
+	Node      string    // whose replica it was; "" if there is no copy
+	Source    int       // 0 if the copy is in this directory, and otherwise the number of its import, from 1
+	LastIndex uint64    // 0 if there is no copy
 	LastWrite time.Time // when the leader wrote the entry at LastIndex; zero if unknown
 	// Committed is the highest index that another member is known to have committed, and CommittedBy that member.
 	// Entries beyond it may exist too.
@@ -47,38 +49,51 @@ type ReplicaAssessment struct {
 	CommittedBy string
 	Voter       bool  // false if the replica was still being copied from another node
 	Damage      error // what the replica has lost, or nil
+	Stale       bool  // the group had moved away from the replica
+	Confirmed   bool  // the copies of a majority of the voters show that this one has every committed entry
 
-	replica string
-	voters  []string
+	Holders []string // the members that stored the group
+	Unheard []string // those of them that may have a newer copy, which is not among the imports
+
+	own inventory.Copy // in this directory
 }
 
 // MemberAssessment describes the response of another member.
 type MemberAssessment struct {
-	Name    string
-	Err     error    // why there is no response, or nil
-	Foreign bool     // the member belongs to another formation
-	Removed bool     // it reports that this directory's node was removed, and nothing about its data
-	HasData bool     // it has entries of this formation
-	Newer   []uint32 // the groups in which it has more entries than this directory
+	Name     string
+	Err      error    // why there is no response, or nil
+	Exported bool     // one of the imports is from this member
+	Foreign  bool     // the member belongs to another formation
+	Removed  bool     // it reports that this directory's node was removed, and nothing about its data
+	HasData  bool     // it has entries of this formation
+	Newer    []uint32 // the groups in which it has more entries than this directory
 }
 
 // Assess reads a data directory that no Node is using, and requests the status of the other members, on which that has
-// no effect. It uses Store, Peers, Dial, RPCTimeout and Fatal of cfg. It omits the groups that the directory and the members
-// have no trace of.
-func Assess(ctx context.Context, cfg Config) (Assessment, error) {
+// no effect. It uses Store, Peers, Dial, RPCTimeout and Fatal of cfg. It describes the given groups, and all others of
+// which there is a trace. imports are the inventories of RecoveryConfig.Imports.
+func Assess(ctx context.Context, cfg Config, groups []uint32, imports []Inventory) (Assessment, error) {
 	n, err := newNode(cfg.withDefaults())
 	if err != nil {
 		return Assessment{}, err
 	}
 	defer n.cancel()
 	rec := n.record()
-	if !rec.Membership.Member() || !hasData(cfg.Store) {
-		return Assessment{}, ErrNoData
+	survivors, err := n.survivors(imports)
+	if err != nil {
+		return Assessment{}, err
 	}
-	a := Assessment{Interrupted: rec.Recovering, Excluded: rec.Excluded}
+	roster := survivors.Roster()
+	a := Assessment{Interrupted: rec.Recovering, Excluded: rec.Excluded, Outdated: survivors.Outdated(), Merged: len(imports) > 0}
 	var responses []*membership.NodeStatus
-	a.Members, responses = probeMembers(ctx, n)
-	ids := slices.DeleteFunc(cfg.Store.Groups(), func(id uint32) bool { return id >= journal.FirstReservedGroup })
+	a.Members, responses = probeMembers(ctx, n, roster)
+	for i, m := range a.Members {
+		a.Members[i].Exported = slices.ContainsFunc(imports, func(v Inventory) bool { return v.Node() == m.Name })
+	}
+	ids := slices.Clone(groups)
+	for _, v := range survivors {
+		ids = slices.AppendSeq(ids, maps.Keys(v.Copies))
+	}
 	for _, s := range responses {
 		for _, gs := range s.Groups {
 			ids = append(ids, gs.ID)
@@ -86,20 +101,45 @@ func Assess(ctx context.Context, cfg Config) (Assessment, error) {
 	}
 	slices.Sort(ids)
 	for _, id := range slices.Compact(ids) {
-		r, err := assessReplica(n, id)
-		if err != nil {
-			return Assessment{}, fmt.Errorf("group %d: %w", id, err)
-		}
+		r := assessReplica(survivors, id)
 		a.Replicas = append(a.Replicas, r)
+		a.Damaged = a.Damaged || r.own.Damage != ""
+		a.Merged = a.Merged || len(r.Holders) < len(roster.Nodes)
 	}
 	a.compare(n.Name(), rec, responses)
+	if a.Merged && a.Objection == "" {
+		a.Objection = mergeObjection(survivors, responses)
+	}
 	return a, context.Cause(ctx)
+}
+
+// mergeObjection returns why the survivors' copies must not be merged now, or "".
+func mergeObjection(survivors inventory.Survivors, responses []*membership.NodeStatus) string {
+	own := survivors[0]
+	listed, wasListed := own.Roster.Node(own.Node())
+	if wasListed && (membership.Survivor{Directory: own.Directory, Since: listed.Since}).RemovedIn(survivors.Roster()) {
+		// The members would disown the result; see internal/membership/lineage.go.
+		return fmt.Sprintf("node %s was removed from the cluster; export its shards, and recover a current member", own.Node())
+	}
+	// Even a member that leads nothing can complete a quorum later, and then accept messages that no export has.
+	var running []string
+	for _, s := range responses {
+		hasEntries := slices.ContainsFunc(s.Groups, func(gs membership.GroupStatus) bool { return max(gs.Last, gs.Applied) > 0 })
+		if hasEntries && s.Membership.Formation == own.Formation && !s.Excluded {
+			running = append(running, identity.NodeOf(s.Self))
+		}
+	}
+	if len(running) > 0 {
+		return fmt.Sprintf("members are still running with data: %s; stop them all, and only then export their shards",
+			strings.Join(running, ", "))
+	}
+	return ""
 }
 
 // probeMembers returns all other members, and the responses of those that are reachable. It includes the nodes that only
 // Config.Peers lists, because they may have been added while this node was down.
-func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, responses []*membership.NodeStatus) {
-	roster := membership.WithAddresses(n.record().Roster, n.cfg.Peers)
+func probeMembers(ctx context.Context, n *Node, roster Roster) (members []MemberAssessment, responses []*membership.NodeStatus) {
+	roster = membership.WithAddresses(roster, n.cfg.Peers)
 	peers := slices.Concat(roster.Nodes, membership.Contacts(roster, n.cfg.Peers))
 	peers = slices.DeleteFunc(peers, func(p Peer) bool { return p.Name == n.Name() })
 	members, responses = make([]MemberAssessment, len(peers)), make([]*membership.NodeStatus, len(peers))
@@ -121,71 +161,17 @@ func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, res
 	return members, slices.DeleteFunc(responses, func(s *membership.NodeStatus) bool { return s == nil })
 }
 
-func assessReplica(n *Node, id uint32) (ReplicaAssessment, error) {
-	log := n.cfg.Store.Log(id)
-	r := ReplicaAssessment{Group: id, replica: identity.ServerID(n.self, log.Generation())}
-	state, err := n.cfg.Store.State(id)
-	if err != nil {
-		return r, err
+func assessReplica(survivors inventory.Survivors, id uint32) ReplicaAssessment {
+	c := survivors.Choose(id)
+	r := ReplicaAssessment{
+		Group: id, Node: identity.NodeOf(c.Replica), Source: c.Source, LastIndex: c.Index, LastWrite: c.LastWrite,
+		Committed: c.Commit.Index, CommittedBy: c.Commit.Node, Voter: c.Complete, Confirmed: c.Confirmed, Stale: c.Stale,
+		Holders: c.Holders, Unheard: c.Unheard, own: survivors[0].Held(id),
 	}
-	r.LastIndex = max(log.Last(), state.Applied())
-	r.Damage = replicaDamage(id, log, state)
-	for directory, observed := range n.record().Observed {
-		if commit := observed[id].Commit; commit > r.Committed {
-			r.Committed, r.CommittedBy = commit, identity.NodeOf(directory)
-		}
+	if c.Damage != "" {
+		r.Damage = errors.New(c.Damage)
 	}
-	if r.LastWrite, err = lastWrite(log, state); err != nil {
-		return r, err
-	}
-	c, _, err := latestConfiguration(log, state)
-	for _, s := range c.Servers {
-		if s.Suffrage == hraft.Voter {
-			r.voters = append(r.voters, string(s.ID))
-		}
-	}
-	// An interrupted recovery may have emptied the log before it recorded the configuration.
-	r.Voter = slices.Contains(r.voters, r.replica) || n.record().Recovering
-	return r, err
-}
-
-// lastWrite returns the wall-clock time of the last entry or, if the log has none, of the last applied command.
-func lastWrite(log *storage.Log, state *storage.State) (time.Time, error) {
-	if e, err := log.Entry(log.Last()); err == nil && !e.AppendedAt.IsZero() {
-		return e.AppendedAt, nil
-	}
-	v, err := state.Get(positionKey)
-	if errors.Is(err, storage.ErrNotFound) {
-		return time.Time{}, nil
-	} else if err != nil {
-		return time.Time{}, err
-	}
-	pos, err := parsePosition(v)
-	if err != nil {
-		return time.Time{}, err
-	}
-	var timeline *clustertime.Timeline
-	err = (&fsm{state: state}).loadJSON(timelineKey, func(b []byte) error { return json.Unmarshal(b, &timeline) })
-	return time.UnixMilli(timeline.Wall(pos.clock)), err
-}
-
-// latestConfiguration returns the last configuration in the log, or else that of the snapshot record, if any,
-// and its index.
-func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, at uint64, err error) {
-	record, err := snapshot.ReadRecord(state)
-	first := max(log.First(), 1)
-	if record != nil {
-		c, at = record.Configuration, record.ConfigurationIndex
-		first = max(first, record.Index+1)
-	}
-	for index := log.Last(); index >= first && err == nil; index-- {
-		var e storage.Entry
-		if e, err = log.Entry(index); err == nil && e.Type == uint8(hraft.LogConfiguration) {
-			c, err = raftstore.DecodeConfiguration(e.Data)
-			return c, index, err
-		}
-	}
-	return c, at, err
+	return r
 }
 
 // compare adds what the members' responses show.
@@ -251,8 +237,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 		a.Objection = fmt.Sprintf("node %s was removed from the cluster, and current members are running (%s); this directory is "+
 			"out of date; if the cluster has lost its quorum, recover a current member", self, strings.Join(removedBy, ", "))
 	case len(original) > 0:
-		a.Objection = fmt.Sprintf("this directory was already recovered, but the original cluster has a quorum and is serving (%s); "+
-			"move this data directory away and start the node with an empty one", strings.Join(original, ", "))
+		a.Objection = fmt.Sprintf("this directory was already recovered, but the original cluster has a quorum and is serving (%s); %s",
+			strings.Join(original, ", "), abandonRemedy)
 	case a.Objection != "" || len(withData) == 0:
 		// Keep the objection about another formation. Or no responding member has data that a recovery could lose.
 	case !slices.ContainsFunc(a.Replicas, func(r ReplicaAssessment) bool { return !r.hasQuorum(usable, same) }):
@@ -271,8 +257,10 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 func (r ReplicaAssessment) hasQuorum(usable bool, responses []*membership.NodeStatus) bool {
 	var intact, voters []string
 	var last uint64
-	if usable && r.Damage == nil {
-		intact, voters, last = []string{r.replica}, r.voters, r.LastIndex
+	if usable && r.own.Usable() {
+		intact = []string{r.own.Replica}
+		voters = r.own.Voters
+		last = r.own.Index
 	}
 	for _, s := range responses {
 		if gs := cmp.Or(s.Group(r.Group), &membership.GroupStatus{}); len(gs.Voters) > 0 && !gs.Damaged {

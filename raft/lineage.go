@@ -80,7 +80,7 @@ func (l lineage) meet(s *membership.NodeStatus) error {
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
 			"and the original cluster is still serving (reported by node %s); %s", identity.NodeOf(s.Self), fenceRemedy))
 	case s.Serving && own.Pending && own.Succeeds(theirs):
-		// The original cluster has a leader, so it did not need the recovery.
+		// The original cluster has a leader, which may have accepted messages that this directory lacks.
 		l.abandon(s)
 	case s.Serving && own.Pending && theirs.Generation == 0 && l.claimed(s):
 		// Once confirmed, this node would fence a cluster that may have accepted messages. The operator must choose
@@ -131,12 +131,20 @@ func (l lineage) abandon(s *membership.NodeStatus) {
 	n := l.node
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
-	if n.record().Membership.Pending {
-		n.exclude(fmt.Sprintf("this data directory was recovered, but the original cluster still has a quorum and is serving "+
-			"(reported by node %s), so the recovery is abandoned; to rejoin, move the directory away and start the node with an "+
-			"empty one; to discard the original cluster instead, stop its members and repeat the recovery", identity.NodeOf(s.Self)))
+	if !n.record().Membership.Pending || n.excluded.Err() != nil {
+		return
 	}
+	if err := n.updateRecord(func(r *journal.Record) { noteRun(r, s) }); err != nil {
+		n.logger.Error("cannot persist that a member of the original cluster has run", "error", err)
+	}
+	n.exclude(fmt.Sprintf("this data directory was recovered, but the original cluster still has a quorum and is serving "+
+		"(reported by node %s), so the recovery is abandoned; %s", identity.NodeOf(s.Self), abandonRemedy))
 }
+
+// One group with a leader is enough to abandon a recovery, because it may have accepted messages. The directory can
+// still hold the only copy of another group.
+const abandonRemedy = "if `posthouse cluster status` there shows a leader for every group, move this directory away and start " +
+	"the node with an empty one; otherwise keep the directory, stop all members, and repeat the recovery with new exports of their shards"
 
 // confirm ends the pending state of a recovered directory, unless abandon was first.
 func (l lineage) confirm() error {
@@ -147,7 +155,10 @@ func (l lineage) confirm() error {
 		return nil
 	}
 	defer n.peers.PollAll()
-	return n.updateRecord(func(r *journal.Record) { r.Membership.Pending = false })
+	return n.updateRecord(func(r *journal.Record) {
+		r.Membership.Pending = false
+		r.Inventory = nil // the groups are about to get entries of the new formation
+	})
 }
 
 // contacted handles a request from a member of another formation. Anyone can send one unless the connection is

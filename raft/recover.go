@@ -14,6 +14,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/inventory"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/raftstore"
@@ -23,7 +24,7 @@ import (
 
 // Recover makes one data directory the only voter of a new formation. It runs offline, in these steps:
 //
-//  1. Mark the journal, so that Open refuses the directory.
+//  1. Mark the journal, so that Open refuses the directory. Import each group of which another member had a better copy.
 //  2. Apply each group's whole log. The tail may be uncommitted, but it may also hold accepted messages.
 //  3. Move each group to a term and an index that the old formation cannot have reached, with a snapshot record that
 //     names this replica as the only voter. The log is emptied first; its segments keep the live payloads.
@@ -31,7 +32,8 @@ import (
 //  5. Record a snapshot again, write the new formation, and remove the mark.
 //
 // Every step can be repeated from wherever a crash has left the directory, so there is nothing to resume: a second
-// attempt starts over, and moves the groups further.
+// attempt starts over, and moves the groups further. It compares copies by the inventory in the mark, because step 3
+// makes every group look newer than any other copy.
 
 // leap raises a term or an index above those of the old formation. The counter rises by less than one per tick on
 // average, so the number of ticks since leapEpoch is high enough. Unlike a number derived from the data, it also exceeds
@@ -72,9 +74,13 @@ type RecoveryConfig struct {
 	Source       Formation
 	FeatureLevel uint32
 
-	// DiscardDamaged allows the recovery of a directory with damaged groups. They lose their logs, and also their
-	// states if those refer to payloads. Otherwise Recover returns their damage.
-	DiscardDamaged bool
+	// Imports holds what was exported from the directories of other members of this formation. Recover uses the newest
+	// undamaged copy of each group, even if it is partial or stale; Assess reports that. A restore has no imports.
+	Imports []Import
+	// GiveUp names the groups that may be recovered without an undamaged copy. An absent one starts empty. A damaged one
+	// loses its log, and also its state if that refers to payloads. For any other such group, Recover returns
+	// ErrGroupMissing or the damage.
+	GiveUp []uint32
 
 	// Repair, if not nil, is called once all logs are applied. apply applies a command to a group's state machine, at
 	// an index that the old formation has never used, and returns the result of StateMachine.Apply. It retains the
@@ -103,6 +109,9 @@ func Recover(ctx context.Context, cfg RecoveryConfig) error {
 	if err := r.mark(); err != nil {
 		return err
 	}
+	if err := r.importGroups(ctx); err != nil {
+		return err
+	}
 	if err := r.applyLogs(ctx); err != nil {
 		return err
 	}
@@ -129,6 +138,8 @@ type recovery struct {
 	node   *Node
 	groups []*Group // sorted by ID
 	term   uint64   // the first term of the new formation
+
+	survivors inventory.Survivors // this directory and the imports; nil for a restore
 }
 
 func openRecovery(cfg RecoveryConfig) (*recovery, error) {
@@ -163,13 +174,30 @@ func (r *recovery) close() {
 	r.node.cancel()
 }
 
-// check returns an error if the directory cannot be recovered. It writes nothing.
-func (r *recovery) check() error {
-	switch m := r.node.record().Membership; {
-	case r.cfg.Restored && m.Member():
+// check sets r.survivors, or returns an error if the directory cannot be recovered. It writes nothing.
+func (r *recovery) check() (err error) {
+	if r.cfg.Restored {
+		return r.checkRestored()
+	}
+	var imports []Inventory
+	for _, source := range r.cfg.Imports {
+		imports = append(imports, source.Inventory)
+	}
+	if r.survivors, err = r.node.survivors(imports); err != nil {
+		return err
+	}
+	if err := r.checkMachines(r.survivors); err != nil {
+		return err
+	}
+	return r.checkCopies()
+}
+
+func (r *recovery) checkRestored() error {
+	if r.node.record().Membership.Member() {
 		return errors.New("cannot restore into a data directory that belongs to a cluster")
-	case !r.cfg.Restored && (!m.Member() || !hasData(r.cfg.Store)):
-		return ErrNoData
+	}
+	if len(r.cfg.Imports) > 0 {
+		return errors.New("RecoveryConfig.Imports must be empty for a restore")
 	}
 	for _, id := range r.cfg.Store.Groups() {
 		// A reserved group, such as the node's journal, has no state machine.
@@ -177,26 +205,30 @@ func (r *recovery) check() error {
 			return fmt.Errorf("the data directory has group %d, for which there is no state machine", id)
 		}
 	}
-	for _, g := range r.groups {
-		if err := replicaDamage(g.id, g.log, g.state); err != nil && !r.cfg.DiscardDamaged {
-			return err
-		}
-	}
 	return nil
 }
 
-// mark makes Open refuse the directory, unless an interrupted recovery has done that.
+// mark makes Open refuse the directory, and records what it holds.
 func (r *recovery) mark() error {
 	n := r.node
-	if n.record().Recovering {
-		// Keep the first attempt's Survivor, because that attempt may have replaced the configuration since.
-		return nil
-	}
 	self, _ := n.record().Roster.Node(n.Name())
 	_, index := rosterConfiguration(n.cfg.Store)
 	return n.updateRecord(func(rec *journal.Record) {
+		// Keep the first attempt's Survivor, because that attempt may have replaced the configuration since.
+		if !rec.Recovering {
+			rec.Survivor = membership.Survivor{Directory: n.self, Since: self.Since, Config: index}
+		}
 		rec.Recovering = true
-		rec.Survivor = membership.Survivor{Directory: n.self, Since: self.Since, Config: index}
+		if r.cfg.Restored {
+			return
+		}
+		own := r.survivors[0]
+		own.Roster = r.survivors.Roster()
+		rec.Inventory = &own
+		if own.Roster.Version > rec.Roster.Version {
+			// Another member knew of a later change, which may have raised the feature level of the imported groups.
+			rec.Roster = own.Roster
+		}
 	})
 }
 
@@ -348,7 +380,7 @@ func (r *recovery) finish() error {
 		m.Pending = true
 		m.Survivors = append(slices.Clone(old.Survivors), r.node.record().Survivor)
 	}
-	next := journal.Record{Version: journal.Version, Membership: m, Roster: r.roster()}
+	next := journal.Record{Version: journal.Version, Membership: m, Roster: r.roster(), Inventory: r.node.record().Inventory}
 	if err := r.cfg.Store.RequireFeatureLevel(next.Roster.FeatureLevel); err != nil {
 		return err
 	}

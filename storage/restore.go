@@ -33,9 +33,19 @@ func CheckRestore(cfg Config, size int64) error {
 	if err != nil || len(leftovers) > 0 {
 		return err // leftovers understate the free space; an Import fails before it fills the disk
 	}
-	usage, ok := cfg.volumeUsage()
-	if need := size + max(cfg.Reserve, 0) + cfg.FullSpace; ok && usage.AvailBytes < uint64(need) {
-		return fmt.Errorf("%w: the restore needs %d MiB in %s, but %d MiB are free", ErrNoSpace, need>>20+1, cfg.Dir, usage.AvailBytes>>20)
+	return cfg.checkSpace("restore", size+max(cfg.Reserve, 0))
+}
+
+// CheckImport returns ErrNoSpace if the disk of the existing directory cfg.Dir would be at SpaceFull with size more bytes.
+// It writes nothing.
+func CheckImport(cfg Config, size int64) error {
+	return cfg.fitVolume(cfg.volumeSize()).withDefaults().checkSpace("import", size)
+}
+
+func (c Config) checkSpace(operation string, size int64) error {
+	usage, ok := c.volumeUsage()
+	if need := size + c.FullSpace; ok && usage.AvailBytes < uint64(need) {
+		return fmt.Errorf("%w: the %s needs %d MiB in %s, but %d MiB are free", ErrNoSpace, operation, need>>20+1, c.Dir, usage.AvailBytes>>20)
 	}
 	return nil
 }

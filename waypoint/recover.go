@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/backup"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -39,11 +41,8 @@ func Recover(ctx context.Context, cfg RecoveryConfig) (RecoveryReport, error) {
 		return RecoveryReport{}, err
 	}
 	r := &recovery{cfg: cfg, offlineState: state}
-	cfg.Machines = map[uint32]raft.StateMachine{MetaGroup: state.meta}
+	cfg.Machines = state.machines()
 	cfg.Repair = r.repair
-	for _, s := range state.shards {
-		cfg.Machines[s.id] = s
-	}
 	if err := raft.Recover(ctx, cfg.RecoveryConfig); err != nil {
 		return RecoveryReport{}, err
 	}
@@ -51,10 +50,47 @@ func Recover(ctx context.Context, cfg RecoveryConfig) (RecoveryReport, error) {
 	return r.report, nil
 }
 
+// RecoveryGroups returns the IDs of the groups that Recover would recover, in ascending order: meta and all shards, whether
+// or not the directory has a copy. It writes nothing.
+func RecoveryGroups(cfg RecoveryConfig) ([]uint32, error) {
+	state, err := openOffline(cfg.Store, cmp.Or(cfg.Shards, 3), cfg.Logger, cfg.Fatal)
+	if err != nil {
+		return nil, err
+	}
+	return slices.Sorted(maps.Keys(state.machines())), nil
+}
+
+// PrepareExport calls raft.PrepareExport, and returns the header of the shard export without its Version. The caller
+// then writes each group in the header with backup.Writer.State. cfg.Store must be opened with storage.Config.DryRun.
+func PrepareExport(ctx context.Context, cfg RecoveryConfig) (backup.Header, error) {
+	state, err := openOffline(cfg.Store, cmp.Or(cfg.Shards, 3), cfg.Logger, cfg.Fatal)
+	if err != nil {
+		return backup.Header{}, err
+	}
+	cfg.Machines = state.machines()
+	inventory, groups, err := raft.PrepareExport(ctx, cfg.RecoveryConfig)
+	if err != nil {
+		return backup.Header{}, err
+	}
+	return backup.Header{
+		Cluster: inventory.Cluster, Node: inventory.Node(), Created: storage.Now().UTC(), FeatureLevel: inventory.Roster.FeatureLevel,
+		Shards: uint32(len(state.shards)), Formation: raft.Formation{ID: inventory.Formation},
+		Export: &backup.ShardExport{Groups: groups, Inventory: inventory},
+	}, nil
+}
+
 // offlineState holds the state machines of a data directory that no node is using.
 type offlineState struct {
 	meta   *meta.Machine
 	shards []*offlineShard // in order of ID, from 1
+}
+
+func (o *offlineState) machines() map[uint32]raft.StateMachine {
+	machines := map[uint32]raft.StateMachine{MetaGroup: o.meta}
+	for _, s := range o.shards {
+		machines[s.id] = s
+	}
+	return machines
 }
 
 // offlineShard is a shard's state machine, and the timeline of the last entry that it has applied.

@@ -372,7 +372,7 @@ func TestOnlyAuthenticatedRequestsFence(t *testing.T) {
 }
 
 // assess runs raft.Assess on a node that is down, and verifies its objection.
-func (c *Cluster) assess(name, objection string) raft.Assessment {
+func (c *Cluster) assess(name, objection string, exports ...shardExport) raft.Assessment {
 	t := c.T
 	t.Helper()
 	sc := storagetest.Config(t, c.Node(name).FS, "data")
@@ -382,7 +382,11 @@ func (c *Cluster) assess(name, objection string) raft.Assessment {
 		t.Fatal(err)
 	}
 	defer store.Close()
-	a, err := raft.Assess(context.Background(), raft.Config{Store: store, Peers: c.peers(), Dial: c.dialer(name)})
+	var inventories []raft.Inventory
+	for _, e := range exports {
+		inventories = append(inventories, e.inventory)
+	}
+	a, err := raft.Assess(context.Background(), raft.Config{Store: store, Peers: c.peers(), Dial: c.dialer(name)}, c.opts.Groups, inventories)
 	if err != nil || !strings.Contains(a.Objection, objection) || (objection == "" && a.Objection != "") {
 		t.Fatalf("%s: objection %q, error %v; want %q", name, a.Objection, err, objection)
 	}
@@ -421,7 +425,7 @@ func TestDamagedGroupIsRecoveredOnlyOnRequest(t *testing.T) {
 		if err := raft.Recover(context.Background(), cfg); !errors.Is(err, storage.ErrCorrupt) {
 			t.Fatalf("recovery of a damaged directory: %v", err)
 		}
-		cfg.DiscardDamaged = true
+		cfg.GiveUp = []uint32{0}
 		if err := errors.Join(raft.Recover(context.Background(), cfg), cfg.Store.Close()); err != nil {
 			t.Fatal(err)
 		}

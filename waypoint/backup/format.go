@@ -15,6 +15,8 @@
 //	trailer  SHA-256 of all bytes before the record
 //	abort    the reason why the writer stopped; it can replace any record
 //
+// A shard export has the same format. It holds only the groups of one stopped member, which Header.Export lists.
+//
 // The CRC locates damage, and stops the reader before it acts on a damaged header. The SHA-256 binds the records together.
 // Neither is keyed, so they do not detect deliberate changes.
 package backup
@@ -23,6 +25,8 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"iter"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
@@ -35,7 +39,8 @@ const (
 	Version = 1
 
 	recordHeadLen = 1 + 4
-	maxSmallBody  = 64 << 10 // of any record but a chunk
+	maxSmallBody  = 64 << 10 // of any record but the header and a chunk
+	maxHeader     = 1 << 20  // that of a shard export describes each group
 	maxChunk      = 64 << 20 // compressed or not; a chunk has about 1 MiB, or one value
 )
 
@@ -53,11 +58,12 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // Errors of a Reader; match them with errors.Is.
 var (
-	ErrNotBackup = errors.New("not a Posthouse backup")
-	ErrTruncated = errors.New("the backup is truncated")
-	ErrCorrupt   = errors.New("the backup is corrupt")
-	ErrNewer     = errors.New("the backup needs a newer version of Posthouse")
-	ErrAborted   = errors.New("the node aborted the backup")
+	ErrNotBackup   = errors.New("not a Posthouse backup")
+	ErrTruncated   = errors.New("the backup is truncated")
+	ErrCorrupt     = errors.New("the backup is corrupt")
+	ErrNewer       = errors.New("the backup needs a newer version of Posthouse")
+	ErrShardExport = errors.New("the file is not a backup, but holds the shards of one member, for `posthouse cluster recover --import`")
+	ErrAborted     = errors.New("the node aborted the backup")
 )
 
 // Header describes a backup. The counts are for people. They are taken just after Created, so under load they differ
@@ -76,6 +82,29 @@ type Header struct {
 	Subscriptions int    `json:"subscriptions"` // including queues and histories
 	Messages      uint64 `json:"messages"`      // a message counts once for each address or pattern and selector that stores it
 	MessageBytes  uint64 `json:"messageBytes"`
+
+	// Export is nil for a backup. A shard export has no counts, and cannot be restored.
+	Export *ShardExport `json:"shardExport,omitempty"`
+}
+
+// ShardExport describes the groups that were exported from a stopped member's directory, for a recovery elsewhere.
+type ShardExport struct {
+	Groups    []uint32       `json:"groups"` // in the order of the stream
+	Inventory raft.Inventory `json:"inventory"`
+}
+
+// groups yields the IDs of the groups in the stream.
+func (h Header) groups() iter.Seq[uint32] {
+	if h.Export != nil {
+		return slices.Values(h.Export.Groups)
+	}
+	return func(yield func(uint32) bool) {
+		for id := range uint64(h.Shards) + 1 {
+			if !yield(uint32(id)) {
+				return
+			}
+		}
+	}
 }
 
 // CheckFeatureLevel returns an error that wraps ErrNewer if this build cannot run the cluster in the backup.

@@ -3,6 +3,8 @@ package backup
 import (
 	"context"
 	"errors"
+	"fmt"
+	"slices"
 
 	"github.com/posthouse/posthouse/storage"
 )
@@ -11,10 +13,30 @@ import (
 // The states have no Raft configuration, so the caller must recover the store afterwards. After an error the store holds
 // a part of the backup.
 func (r *Reader) Import(ctx context.Context, store *storage.Store, progress func(bytes int)) error {
+	if r.Header.Export != nil {
+		return ErrShardExport
+	}
+	return r.importIf(ctx, store, func(uint32) bool { return true }, progress)
+}
+
+// ImportGroups is Import for some groups of a shard export. It replaces their states, each atomically.
+func (r *Reader) ImportGroups(ctx context.Context, store *storage.Store, groups []uint32, progress func(bytes int)) error {
+	for _, id := range groups {
+		if r.Header.Export == nil || !slices.Contains(r.Header.Export.Groups, id) {
+			return fmt.Errorf("the file is not a shard export with group %d", id)
+		}
+	}
+	return r.importIf(ctx, store, func(id uint32) bool { return slices.Contains(groups, id) }, progress)
+}
+
+func (r *Reader) importIf(ctx context.Context, store *storage.Store, wanted func(group uint32) bool, progress func(bytes int)) error {
 	var im *storage.Import // of the current group
 	_, err := r.ReadAll(func(c Chunk) error {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
+		}
+		if !wanted(c.Group) {
+			return nil
 		}
 		if im == nil {
 			state, err := store.State(c.Group)

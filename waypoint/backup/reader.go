@@ -41,7 +41,7 @@ func NewReader(r io.Reader) (*Reader, error) {
 	if v := binary.BigEndian.Uint32(b[len(magic):]); v != Version {
 		return nil, fmt.Errorf("%w, or is corrupt: its format is %d, but this version reads format %d", ErrNewer, v, Version)
 	}
-	if b, err = br.record(kindHeader, maxSmallBody); err != nil {
+	if b, err = br.record(kindHeader, maxHeader); err != nil {
 		return nil, err
 	}
 	if err := json.Unmarshal(b, &br.Header); err != nil {
@@ -67,8 +67,8 @@ func (r *Reader) ReadAll(fn func(Chunk) error) (Summary, error) {
 	defer decompressor.Close()
 	s := Summary{Header: r.Header}
 	var c Chunk
-	for group := range uint64(r.Header.Shards) + 1 {
-		c.Group = uint32(group)
+	for group := range r.Header.groups() {
+		c.Group = group
 		if c.Export, err = r.group(c.Group); err != nil {
 			return Summary{}, err
 		}

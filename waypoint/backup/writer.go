@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"context"
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/json"
@@ -53,6 +54,33 @@ func (w *Writer) Chunk(chunk []byte) error {
 		return fmt.Errorf("a chunk of %d bytes exceeds the limit of %d", len(chunk), maxChunk)
 	}
 	return w.record(kindChunk, b)
+}
+
+// State writes a group with all chunks of its current state, and calls progress with the size of each.
+func (w *Writer) State(ctx context.Context, store *storage.Store, id uint32, progress func(bytes int)) error {
+	state, err := store.State(id)
+	if err != nil {
+		return err
+	}
+	export, err := state.Export(ctx)
+	if err != nil {
+		return err
+	}
+	defer export.Close()
+	if err := w.Group(id, export.Header()); err != nil {
+		return err
+	}
+	for n := uint64(0); ctx.Err() == nil; n++ {
+		chunk, last, err := export.Chunk(n)
+		if err != nil {
+			return err
+		}
+		progress(len(chunk))
+		if err := w.Chunk(chunk); err != nil || last {
+			return err
+		}
+	}
+	return context.Cause(ctx)
 }
 
 // Finish writes the trailer, which makes the backup valid.

@@ -7,6 +7,7 @@ import (
 	"maps"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/inventory"
 	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/rafterr"
 	"github.com/posthouse/posthouse/storage"
@@ -42,6 +43,9 @@ type Record struct {
 	Recovering bool `json:",omitempty"`
 	// Survivor describes this directory as it was before the recovery. It is set together with Recovering.
 	Survivor membership.Survivor `json:",omitzero"`
+	// Inventory describes the replicas in terms of the old formation, whose indexes a recovery overwrites. It is set
+	// together with Recovering, and remains until the recovered node first serves. Replace it instead of modifying it.
+	Inventory *inventory.Inventory `json:",omitempty"`
 }
 
 // Version is the only Record.Version that this binary reads and writes.

@@ -134,7 +134,7 @@ func TestRecipeRecoversASingleNodeWithADamagedShard(t *testing.T) {
 	if err := os.Remove(filepath.Join(n.Dir, "log", fmt.Sprintf("%08d.list", damaged))); err != nil {
 		t.Fatal(err)
 	}
-	s.recoverFrom(n, "--yes", "--allow-incomplete")
+	s.recoverFrom(n, "--yes", "--give-up-shard", fmt.Sprint(damaged))
 	n.Start()
 	s.wantBacklog(n)
 }

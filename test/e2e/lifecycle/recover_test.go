@@ -208,7 +208,7 @@ func TestDamagedNodeIsRecoveredOnlyOnRequest(t *testing.T) {
 		}
 	}
 	o.recoveryRefused(n, 1, "shard 2 is damaged", "--yes")
-	o.contains(o.recoverFrom(n, "--yes", "--allow-incomplete"), "shard 2 would lose all its messages", "20 messages", "Start this node")
+	o.contains(o.recoverFrom(n, "--yes", "--give-up-shard", "2"), "shard 2 would lose all its messages", "20 messages", "Start this node")
 	for path := range fileVersions(t, n.Dir) {
 		if info, err := os.Stat(path); err != nil || int(info.Sys().(*syscall.Stat_t).Uid) != owner {
 			t.Errorf("%s does not belong to user %d (%v)", path, owner, err)

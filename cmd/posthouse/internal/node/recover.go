@@ -14,67 +14,110 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// Recovery recovers a cluster from the data directory of a node that is not running. Call Preview, then Run.
+// Recovery recovers a cluster from the data directory of a node that is not running. Call Preview, then Run. On
+// the other survivors, call Export.
 type Recovery struct {
-	Config *config.Config
-	Log    *slog.Logger
-	Fatal  func(string, error) // ends the process and must not return
-	// Verifying receives the bytes of the directory that have been checked, and Applying the log entries applied.
-	Verifying func(done, total int64)
-	Applying  func(done, total uint64)
+	Config  *config.Config
+	Log     *slog.Logger
+	Fatal   func(string, error) // ends the process and must not return
+	Imports []*ShardFile        // what was exported from the other survivors
+	// Progress receives the name of a step, and its bytes that are done; total is an estimate. Applying receives the log
+	// entries applied.
+	Progress func(step string, done, total int64)
+	Applying func(done, total uint64)
 }
 
 // RecoveryPreview is the outcome that a recovery would have.
 type RecoveryPreview struct {
 	raft.Assessment // with a replica for every group
-	Report          waypoint.RecoveryReport
+	// Report is nil if groups must be imported, because they may not fit into memory.
+	Report      *waypoint.RecoveryReport
+	ImportBytes int64 // the size of those groups, without compression
 
 	identity storage.Identity
 }
 
-// Preview verifies the directory, contacts the other members, and performs the recovery in memory. It changes nothing.
+// Preview verifies the directory and the imports, contacts the other members, and if possible performs the recovery in
+// memory. It changes nothing.
 func (r Recovery) Preview(ctx context.Context) (p RecoveryPreview, err error) {
 	dialer := &Node{cfg: r.Config, log: r.Log, resolver: newResolver(r.Log)}
 	defer dialer.resolver.close()
 	if err := dialer.loadNodeCerts(); err != nil {
 		return p, err
 	}
-	sc := storageConfig(r.Config, slog.New(slog.DiscardHandler), r.Fatal) // the preview reports the damage
-	sc.DryRun = true
-	if sc.Dir, err = filepath.Abs(sc.Dir); err != nil {
-		return p, err
-	}
-	store, err := openOffline(ctx, r.Config, sc)
+	store, err := r.openReadOnly(ctx)
 	if err != nil {
 		return p, err
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
 	p.identity = store.Identity()
-	if err := store.Verify(ctx, r.Verifying); err != nil {
-		return p, fmt.Errorf("verify %s: %w", r.Config.Data, err)
-	}
-	p.Assessment, err = raft.Assess(ctx, raft.Config{Store: store, Peers: Peers(r.Config), Dial: dialer.dialRaft, Fatal: r.Fatal})
-	if errors.Is(err, raft.ErrNoData) {
-		return p, fmt.Errorf("%s: %w; run this command on a node that has its data, with that node's --config, "+
-			"or use `posthouse backup restore`", r.Config.Data, err)
-	} else if err != nil {
+	if err := r.verify(ctx, store); err != nil {
 		return p, err
 	}
-	if p.Report, err = r.recover(ctx, store, true); err != nil {
-		return p, err
-	}
-	for id := range uint32(p.Report.Shards) + 1 {
-		if !slices.ContainsFunc(p.Replicas, func(a raft.ReplicaAssessment) bool { return a.Group == id }) {
-			p.Replicas = slices.Insert(p.Replicas, int(id), raft.ReplicaAssessment{Group: id})
+	var inventories []raft.Inventory
+	for _, f := range r.Imports {
+		if err := f.verify(ctx, r.Progress); err != nil {
+			return p, err
 		}
+		inventories = append(inventories, f.header.Export.Inventory)
 	}
-	return p, nil
+	cfg := r.config(store)
+	groups, err := waypoint.RecoveryGroups(cfg)
+	if err != nil {
+		return p, err
+	}
+	rc := raft.Config{Store: store, Peers: cfg.Peers, Dial: dialer.dialRaft, Fatal: r.Fatal}
+	if p.Assessment, err = raft.Assess(ctx, rc, groups, inventories); err != nil {
+		return p, r.explain(err)
+	}
+	if slices.ContainsFunc(p.Replicas, func(a raft.ReplicaAssessment) bool { return a.Source > 0 }) {
+		err = r.measureImports(store, &p)
+		return p, err
+	}
+	cfg.GiveUp = p.missing()
+	report, err := waypoint.Recover(ctx, cfg)
+	p.Report = &report
+	return p, err
 }
 
-// Run performs the recovery that p describes, and discards the damaged replicas that it lists.
+// measureImports sets p.ImportBytes, and adds an objection if they do not fit.
+func (r Recovery) measureImports(store *storage.Store, p *RecoveryPreview) error {
+	var freed int64 // by the copies that are replaced
+	for _, a := range p.Replicas {
+		if a.Source == 0 {
+			continue
+		}
+		p.ImportBytes += r.Imports[a.Source-1].sizes[a.Group]
+		state, err := store.State(a.Group)
+		if err != nil {
+			return err
+		}
+		_, size, err := state.DiskUsage()
+		if err != nil {
+			return err
+		}
+		freed += size
+	}
+	if err := storage.CheckImport(storageConfig(r.Config, r.Log, r.Fatal), max(p.ImportBytes-freed, 0)); err != nil && p.Objection == "" {
+		p.Objection = fmt.Sprintf("%v; %s", err, spaceRemedy)
+	}
+	return nil
+}
+
+// missing returns the groups that have no undamaged copy.
+func (p RecoveryPreview) missing() (groups []uint32) {
+	for _, a := range p.Replicas {
+		if a.LastIndex == 0 || a.Damage != nil {
+			groups = append(groups, a.Group)
+		}
+	}
+	return groups
+}
+
+// Run performs the recovery that p describes. It gives up the groups that p shows as absent or damaged, so the caller
+// must have the operator's consent to that.
 func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.RecoveryReport, err error) {
-	damaged := slices.ContainsFunc(p.Replicas, func(a raft.ReplicaAssessment) bool { return a.Damage != nil })
-	if damaged { // the preview has reported it
+	if p.Damaged { // the preview has reported it
 		r.Log = slog.New(slog.DiscardHandler)
 	}
 	store, err := OpenStore(ctx, r.Config, r.Log, r.Fatal)
@@ -85,25 +128,67 @@ func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.R
 	if id := store.Identity(); id.Replica != p.identity.Replica || id.Epoch != p.identity.Epoch {
 		return report, fmt.Errorf("%s has been used since it was checked; run the command again", r.Config.Data)
 	}
-	if damaged { // Open does not find all damage
-		if err := store.Verify(ctx, r.Verifying); err != nil {
-			return report, fmt.Errorf("verify %s: %w", r.Config.Data, err)
+	if p.Damaged { // Open does not find all damage
+		if err := r.verify(ctx, store); err != nil {
+			return report, err
 		}
 	}
 	// The node would start with its cached policy, in which the broker rules are still enabled.
 	if err := waypoint.DiscardCache(r.Config.Data); err != nil {
 		return report, err
 	}
-	if report, err = r.recover(ctx, store, damaged); err != nil {
+	cfg := r.config(store)
+	cfg.GiveUp = p.missing()
+	imported := r.counter("importing", p.ImportBytes)
+	for _, f := range r.Imports {
+		cfg.Imports = append(cfg.Imports, f.importInto(store, imported))
+	}
+	if report, err = waypoint.Recover(ctx, cfg); err != nil {
 		err = fmt.Errorf("the recovery has not finished: %w; run the command again before you start the node", WithRemedy(err))
 	}
 	return report, err
 }
 
-func (r Recovery) recover(ctx context.Context, store *storage.Store, discardDamaged bool) (waypoint.RecoveryReport, error) {
-	return waypoint.Recover(ctx, waypoint.RecoveryConfig{
-		RecoveryConfig: raft.RecoveryConfig{Store: store, Peers: Peers(r.Config), DiscardDamaged: discardDamaged,
+func (r Recovery) config(store *storage.Store) waypoint.RecoveryConfig {
+	return waypoint.RecoveryConfig{
+		RecoveryConfig: raft.RecoveryConfig{Store: store, Peers: Peers(r.Config),
 			Progress: r.Applying, Clock: storage.Now, Logger: r.Log, Fatal: r.Fatal},
 		Shards: uint32(r.Config.Cluster.Shards), Policy: initialPolicy(r.Config),
-	})
+	}
+}
+
+// openReadOnly opens the directory so that all changes stay in memory.
+func (r Recovery) openReadOnly(ctx context.Context) (*storage.Store, error) {
+	sc := storageConfig(r.Config, slog.New(slog.DiscardHandler), r.Fatal) // the command reports the damage
+	sc.DryRun = true
+	var err error
+	if sc.Dir, err = filepath.Abs(sc.Dir); err != nil {
+		return nil, err
+	}
+	return openOffline(ctx, r.Config, sc)
+}
+
+func (r Recovery) verify(ctx context.Context, store *storage.Store) error {
+	if err := store.Verify(ctx, func(done, total int64) { r.Progress("verifying", done, total) }); err != nil {
+		return fmt.Errorf("verify %s: %w", r.Config.Data, err)
+	}
+	return nil
+}
+
+// counter returns a function that adds to the progress of a step.
+func (r Recovery) counter(step string, total int64) func(bytes int) {
+	var done int64
+	return func(bytes int) {
+		done += int64(bytes)
+		r.Progress(step, done, total)
+	}
+}
+
+// explain adds the remedy to raft.ErrNoData.
+func (r Recovery) explain(err error) error {
+	if errors.Is(err, raft.ErrNoData) {
+		return fmt.Errorf("%s: %w; run this command on a node that has its data, with that node's --config, "+
+			"or use `posthouse backup restore`", r.Config.Data, err)
+	}
+	return err
 }

@@ -14,9 +14,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/backup"
 )
 
+// spaceRemedy explains a lack of space during a restore or a recovery.
+const spaceRemedy = "this node must hold all shards at first, even with cluster.replicas; free some space on the volume, or enlarge it"
+
 // CheckRestore returns an error if a backup with the given header and uncompressed size cannot be restored into the node's
 // data directory. It writes nothing.
 func CheckRestore(cfg *config.Config, h backup.Header, dataBytes int64) error {
+	if h.Export != nil {
+		return backup.ErrShardExport
+	}
 	if err := h.CheckFeatureLevel(); err != nil {
 		return err
 	}
@@ -28,7 +34,7 @@ func CheckRestore(cfg *config.Config, h backup.Header, dataBytes int64) error {
 	case errors.Is(err, storage.ErrNotEmpty):
 		return fmt.Errorf("%w; a restore never overwrites data: stop the node if it is running, and move the directory away", err)
 	case errors.Is(err, storage.ErrNoSpace):
-		return fmt.Errorf("%w; free some space on the volume, or enlarge it", err)
+		return fmt.Errorf("%w; %s", err, spaceRemedy)
 	case err != nil:
 		return dataError(cfg, err)
 	}

@@ -3,14 +3,10 @@ package backup
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
 	"os/signal"
-	"path/filepath"
-	"runtime"
 	"syscall"
 	"time"
 
@@ -48,7 +44,8 @@ func newBackupCreate(env *command.Env) *cobra.Command {
 		Short: "Write a backup of the running cluster",
 		Long: `Stream a backup from the member at --api to FILE, or to standard output if FILE is "-", and verify it on the way.
 It holds every message that was accepted before the command began and is still unacknowledged. The cluster keeps
-serving; it pauses briefly at the start. The command needs a quorum and the administrator role.
+serving; it pauses briefly at the start. The command needs the administrator role, and a quorum in every shard. Any
+member will do: it reads the shards that it does not store from their leaders.
 
 FILE appears only when the backup is complete and synced, and only its owner can read it. With "-", the summary goes to
 standard error, and only the exit code shows whether the output is complete. --timeout bounds each wait for data, not
@@ -81,7 +78,7 @@ FILE is a symbolic link, --force replaces its target. For a device or a named pi
 		}
 		switch path := args[0]; {
 		case path != "-":
-			err = writeFileAtomically(path, *force, receive)
+			err = offline.WriteFile(path, *force, receive)
 		case terminal.File(env.Out.Stdout) != nil:
 			err = exit.Usagef("standard output is a terminal; redirect it, or name a file")
 		default:
@@ -94,58 +91,6 @@ FILE is a symbolic link, --force replaces its target. For a device or a named pi
 		return output.Print(env.Out, s, printBackup)
 	}
 	return cmd
-}
-
-// writeFileAtomically creates a file with mode 0600 that appears at path only once write has succeeded and it is synced.
-// If path is a symbolic link, it replaces the link's target, which must exist.
-func writeFileAtomically(path string, replace bool, write func(io.Writer) error) error {
-	check := func() error {
-		switch info, err := os.Stat(path); {
-		case path == "":
-			return exit.Usagef("FILE is empty; name a file, or - for standard output")
-		case errors.Is(err, fs.ErrNotExist):
-			return nil
-		case err != nil:
-			return err
-		case !info.Mode().IsRegular():
-			return fmt.Errorf("%s is not a regular file; name a file, or - for standard output", path)
-		case !replace:
-			return fmt.Errorf("%s exists; pass --force to replace it", path)
-		}
-		return nil
-	}
-	if err := check(); err != nil {
-		return err
-	}
-	if _, err := os.Readlink(path); err == nil {
-		target, err := filepath.EvalSymlinks(path)
-		if err != nil {
-			return fmt.Errorf("follow the symbolic link %s: %w; name its target instead", path, err)
-		}
-		path = target
-	}
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*.partial")
-	if err != nil {
-		return fmt.Errorf("create %s: %w", path, err)
-	}
-	defer os.Remove(f.Name())
-	if err = write(f); err == nil {
-		err = f.Sync()
-	}
-	if err := errors.Join(err, f.Close()); err != nil {
-		return err
-	}
-	if err := check(); err != nil { // another command may have created it meanwhile
-		return err
-	}
-	if err := os.Rename(f.Name(), path); err != nil || runtime.GOOS == "windows" { // which cannot sync a directory
-		return err
-	}
-	dir, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }
 
 func newBackupVerify(env *command.Env) *cobra.Command {
@@ -195,6 +140,9 @@ func verifyBackup(cmd *cobra.Command, in io.Reader, label string) (backup.Summar
 	r, err := backup.NewReader(in)
 	if err != nil {
 		return backup.Summary{}, err
+	}
+	if r.Header.Export != nil {
+		return backup.Summary{}, backup.ErrShardExport
 	}
 	return verifyRest(cmd, r, label)
 }

@@ -39,6 +39,9 @@ running with data: a node that has only lost its disk needs no restore, just an 
 The new cluster can have any size, node names and cluster.id, but needs the backup's cluster.shards. It has the users,
 passwords, API tokens and policy of the backup. Its broker rules are disabled until "posthouse broker rule enable".
 
+This node's volume must hold the whole backup, at the uncompressed size that "posthouse backup verify" shows. That is
+also true with cluster.replicas: the node frees the space of a shard once that has moved to its members.
+
 The whole backup is verified before anything is written. A pipe is copied to a temporary file in $TMPDIR for that. After
 an interrupted restore the node does not start; run the command again.`,
 		Example: `  posthouse backup restore monday.backup --config node-a.yaml

@@ -32,7 +32,7 @@ func newCluster(env *command.Env) *cobra.Command {
   posthouse cluster status
   posthouse cluster replace c d=10.0.0.4`}
 	cluster.AddCommand(newMemberCommands(env)...)
-	return command.Group(cluster, newClusterInit(env), newClusterStatus(env), newClusterRecover(env))
+	return command.Group(cluster, newClusterInit(env), newClusterStatus(env), newClusterRecover(env), newClusterExportShards(env))
 }
 
 func newClusterStatus(env *command.Env) *cobra.Command {

@@ -16,15 +16,14 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
-	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint"
 )
 
 func newClusterRecover(env *command.Env) *cobra.Command {
-	var allowIncomplete, allowStale bool
+	var flags recoveryFlags
 	cmd := &cobra.Command{
 		Use:   "recover",
-		Short: "Make one surviving data directory a working cluster again",
+		Short: "Make a working cluster from the surviving data directories",
 		Long: `Make this node's data directory the only copy of the cluster, after the data of a quorum has been lost for good.
 Stop the node, and run the command on its machine with the configuration that serve uses.
 
@@ -32,25 +31,37 @@ This is a last resort. Messages that only the lost nodes had are gone, and the o
 never be used again. If those nodes are only down, start them instead.
 
 The command first verifies the directory, contacts the other members, and shows what may be lost. If several directories
-have survived, compare them with --dry-run, and recover exactly one. Then start the node, and start the other members
-with empty data directories. An interrupted recovery must be repeated before the node can start.`,
+have survived, stop all members, run "posthouse cluster export-shards" on the others, and pass their files with --import.
+The command uses the newest copy of each shard. With cluster.replicas that is required, because no member has every
+shard; this node's volume must have room for all of them.
+
+Recover exactly one node. Then start it, and start the other members with empty data directories. An interrupted
+recovery must be repeated before the node can start.`,
 		Example: `  posthouse cluster recover --config /etc/posthouse/posthouse.yaml --dry-run
-  posthouse cluster recover --config /etc/posthouse/posthouse.yaml`,
+  posthouse cluster recover --config /etc/posthouse/posthouse.yaml
+  posthouse cluster recover --config /etc/posthouse/posthouse.yaml --import b.shards --import c.shards --lost d,e`,
 		Args: cobra.NoArgs,
 	}
 	confirm := command.NewConfirmation(cmd)
 	cmd.Flags().Lookup("dry-run").Usage = "only show what the directory holds and what may be lost; fails if a recovery would be refused"
-	cmd.Flags().BoolVar(&allowIncomplete, "allow-incomplete", false,
-		"go on although a group is damaged, empty or partly copied here; a damaged shard loses all its messages")
-	cmd.Flags().BoolVar(&allowStale, "allow-stale", false, "go on although a running member has a newer copy, whose additional messages are lost")
+	flags.add(cmd)
 	offline.UseNodeConfig(cmd, func(cmd *cobra.Command, _ []string, n offline.Node) error {
 		progress := &recoveryProgress{w: cmd.ErrOrStderr()}
-		recovery := node.Recovery{Config: n.Config, Log: n.Log, Fatal: n.Fatal, Verifying: progress.verifying, Applying: progress.applying}
+		recovery := newRecovery(n, progress)
+		for _, path := range flags.imports {
+			f, err := node.OpenShardFile(path)
+			if err != nil {
+				return fmt.Errorf("--import: %w", err)
+			}
+			defer f.Close()
+			recovery.Imports = append(recovery.Imports, f)
+		}
 		found, err := recovery.Preview(cmd.Context())
 		if progress.finish(); err != nil {
 			return err
 		}
-		result := newRecoveryResult(n, found, allowIncomplete, allowStale)
+		result := newRecoveryResult(n, found, flags)
+		result.addCommands(cmd, flags)
 		if confirm.DryRun || result.Refused != "" {
 			if err := output.Print(env.Out, result, printRecoveryPreview); err != nil || result.Refused == "" {
 				return err
@@ -66,136 +77,42 @@ with empty data directories. An interrupted recovery must be repeated before the
 		if ok, err := confirm.Proceed(func() (command.Preview, error) { return env.PreviewLosses(loss), nil }); !ok {
 			return err
 		}
-		result.Contents, err = recovery.Run(cmd.Context(), found)
+		report, err := recovery.Run(cmd.Context(), found)
 		if progress.finish(); err != nil {
 			return err
 		}
 		result.Recovered = true
-		return output.Print(env.Out, result, printRecovered)
+		result.Contents = &report
+		return output.Print(env.Out, result, func(w io.Writer, r recoveryResult) {
+			if found.Report == nil {
+				// The preview could not show this.
+				printRecoveredContents(w, "has", report)
+				printNotes(w, report.Lines())
+			}
+			printRecovered(w, r)
+		})
 	})
 	return cmd
 }
 
-// recoveryResult is the output of cluster recover.
-type recoveryResult struct {
-	Cluster   string                  `json:"cluster"`
-	Node      string                  `json:"node"`
-	Data      string                  `json:"data"`
-	Groups    []recoveryGroup         `json:"groups"`
-	Members   []recoveryMember        `json:"members,omitempty"` // the other members
-	Contents  waypoint.RecoveryReport `json:"contents"`
-	Warnings  []string                `json:"warnings,omitempty"`
-	Refused   string                  `json:"refused,omitempty"` // why the command does not recover this directory
-	Recovered bool                    `json:"recovered"`
+// recoveryFlags holds the other survivors' files, and the losses that the operator accepts.
+type recoveryFlags struct {
+	imports, lost               []string
+	giveUp                      []int
+	allowIncomplete, allowStale bool
 }
 
-type recoveryGroup struct {
-	Name      string    `json:"name"`
-	State     string    `json:"state"` // intact, incomplete, empty or damaged
-	LastIndex uint64    `json:"lastIndex"`
-	LastWrite time.Time `json:"lastWrite,omitzero"`
-	// Missing is the number of later entries that MissingOn is known to have committed. There may be more.
-	Missing   uint64 `json:"knownMissing"`
-	MissingOn string `json:"knownMissingOn,omitempty"`
+func (f *recoveryFlags) add(cmd *cobra.Command) {
+	set := cmd.Flags()
+	set.StringArrayVar(&f.imports, "import", nil, "a `FILE` from \"cluster export-shards\" on another survivor; repeat it for each")
+	set.StringSliceVar(&f.lost, "lost", nil, "the `NODES` whose data is lost for good, so that there is no file to import from them")
+	set.IntSliceVar(&f.giveUp, "give-up-shard", nil, "the `NUMBERS` of shards without an undamaged copy, which lose all their messages")
+	set.BoolVar(&f.allowIncomplete, "allow-incomplete", false, "go on although a group has only a partial copy, or meta is damaged or missing")
+	set.BoolVar(&f.allowStale, "allow-stale", false, "go on although a newer copy has existed, whose additional messages are lost")
 }
 
-type recoveryMember struct {
-	Name  string `json:"name"`
-	State string `json:"state"` // unreachable, empty, has-data, running or other-cluster
-	Error string `json:"error,omitempty"`
-}
-
-func groupName(id uint32) string {
-	if id == waypoint.MetaGroup {
-		return "meta"
-	}
-	return fmt.Sprint("shard ", id)
-}
-
-func newRecoveryResult(n offline.Node, p node.RecoveryPreview, allowIncomplete, allowStale bool) recoveryResult {
-	r := recoveryResult{Cluster: n.Config.Cluster.ID, Node: n.Config.Node, Data: n.Config.Data, Contents: p.Report, Refused: p.Objection}
-	if p.Interrupted {
-		r.warn("an earlier recovery of this directory was interrupted, and may have changed the indexes and times above")
-	}
-	if p.Excluded != "" {
-		r.warn("this directory is out of date, so use it only if no current member has survived: %s", p.Excluded)
-	}
-	var incomplete []string
-	for _, a := range p.Replicas {
-		if g := r.addGroup(a); g.State != "intact" {
-			incomplete = append(incomplete, g.Name+" is "+g.State)
-		}
-	}
-	var newer, unreachable []string
-	for _, m := range p.Members {
-		if r.addMember(m); len(m.Newer) > 0 {
-			newer = append(newer, m.Name)
-		} else if m.Err != nil {
-			unreachable = append(unreachable, m.Name)
-		}
-	}
-	if len(unreachable) > 0 {
-		r.warn("NO RESPONSE FROM %s. A member that is only stopped, paused or partitioned still has its data, and may be accepting "+
-			"messages. Start or reconnect it instead. Recover only if the data of a quorum is lost for good.", strings.Join(unreachable, ", "))
-	}
-	if len(newer) > 0 && !allowStale {
-		r.Refused = cmp.Or(r.Refused, "there is a newer copy on "+strings.Join(newer, ", ")+"; recover there if you can, "+
-			"or pass --allow-stale to accept the loss")
-	}
-	if len(incomplete) > 0 && !allowIncomplete {
-		r.Refused = cmp.Or(r.Refused, strings.Join(incomplete, ", ")+" on this node; use another node or a backup if you can, "+
-			"or pass --allow-incomplete to accept the loss")
-	}
-	return r
-}
-
-func (r *recoveryResult) warn(format string, args ...any) {
-	r.Warnings = append(r.Warnings, fmt.Sprintf(format, args...))
-}
-
-func (r *recoveryResult) addGroup(a raft.ReplicaAssessment) recoveryGroup {
-	g := recoveryGroup{Name: groupName(a.Group), State: "intact", LastIndex: a.LastIndex, LastWrite: a.LastWrite.UTC()}
-	if a.Committed > a.LastIndex {
-		g.Missing = a.Committed - a.LastIndex
-		g.MissingOn = a.CommittedBy
-	}
-	switch {
-	case a.Damage != nil && a.Group == waypoint.MetaGroup:
-		g.State = "damaged"
-		r.warn("meta would lose the recent changes in its log: %v", a.Damage)
-	case a.Damage != nil:
-		g.State = "damaged"
-		r.warn("%s would lose all its messages: %v", g.Name, a.Damage)
-	case a.LastIndex == 0:
-		g.State = "empty"
-	case !a.Voter:
-		g.State = "incomplete"
-		r.warn("%s was still being copied to this node, or was being removed from it", g.Name)
-	}
-	r.Groups = append(r.Groups, g)
-	return g
-}
-
-func (r *recoveryResult) addMember(a raft.MemberAssessment) {
-	m := recoveryMember{Name: a.Name, State: "empty"}
-	switch {
-	case a.Err != nil:
-		m.State, m.Error = "unreachable", a.Err.Error()
-	case a.Foreign:
-		m.State = "other-cluster"
-	case a.Removed:
-		m.State = "running"
-	case a.HasData:
-		m.State = "has-data"
-	}
-	r.Members = append(r.Members, m)
-	var newer []string
-	for _, id := range a.Newer {
-		newer = append(newer, groupName(id))
-	}
-	if len(newer) > 0 {
-		r.warn("node %s has a newer copy of %s; stop it, and compare with --dry-run there", a.Name, strings.Join(newer, ", "))
-	}
+func newRecovery(n offline.Node, progress *recoveryProgress) node.Recovery {
+	return node.Recovery{Config: n.Config, Log: n.Log, Fatal: n.Fatal, Progress: progress.set, Applying: progress.applying}
 }
 
 // maxBacklogRows is the number of subscriptions and queues that the text output of cluster recover lists.
@@ -203,7 +120,7 @@ const maxBacklogRows = 10
 
 func printRecoveryPreview(w io.Writer, r recoveryResult) {
 	fmt.Fprintf(w, "Node %s of cluster %s, data in %s\n\n", r.Node, r.Cluster, r.Data)
-	t := output.NewTable(w, "GROUP", "STATE", "LAST INDEX", "LAST WRITE", "KNOWN TO BE MISSING")
+	t := output.NewTable(w, "GROUP", "STATE", "COPY OF", "STORED ON", "LAST INDEX", "LAST WRITE", "KNOWN TO BE MISSING")
 	for _, g := range r.Groups {
 		var written, missing string
 		if !g.LastWrite.IsZero() {
@@ -212,7 +129,7 @@ func printRecoveryPreview(w io.Writer, r recoveryResult) {
 		if g.Missing > 0 {
 			missing = fmt.Sprintf("%s more on %s", human.Count(g.Missing), g.MissingOn)
 		}
-		t.Row(g.Name, g.State, human.Count(g.LastIndex), written, missing)
+		t.Row(g.Name, g.State, g.Node, strings.Join(g.Holders, ","), human.Count(g.LastIndex), written, missing)
 	}
 	t.Flush()
 	if len(r.Members) > 0 {
@@ -223,31 +140,47 @@ func printRecoveryPreview(w io.Writer, r recoveryResult) {
 		}
 		t.Flush()
 	}
-	printRecoveredContents(w, r.Contents)
+	var lines []string
+	if r.Contents != nil {
+		printRecoveredContents(w, "would have", *r.Contents)
+		lines = r.Contents.Lines()
+	} else if r.ImportBytes > 0 {
+		fmt.Fprintf(w, "\nThe recovery would import %s. It lists the backlogs and the repairs afterwards.\n", output.Size(r.ImportBytes))
+	}
 	fmt.Fprint(w, `
 A recovery from this directory has these consequences:
-  - Messages that a shard accepted after its last write here are lost. Every subscriber is notified of a possible gap.
+  - Messages that a shard accepted after its last write above are lost. Every subscriber is notified of a possible gap.
   - Messages that were acknowledged after that time are delivered again.
   - Changes to subscriptions, queues, users, tokens and policies after the last write of meta are undone.
   - The other members' old data directories are fenced, and can never join the cluster again.
 `)
-	lines := r.Contents.Lines()
 	for _, warning := range r.Warnings {
 		lines = append(lines, "warning: "+warning)
 	}
+	printNotes(w, lines)
+	if r.Refused != "" {
+		fmt.Fprintf(w, "\nThe recovery is refused: %s.\n", human.Escape(r.Refused))
+	}
+	if len(r.Commands) > 0 {
+		fmt.Fprint(w, "\nStop all members. Export on each of these nodes that has its data, with its own configuration, and copy the\n"+
+			"files here. For a node whose data is lost for good, replace its --import with --lost NODE.\n")
+	}
+	for _, c := range r.Commands {
+		fmt.Fprintln(w, human.Escape(fmt.Sprintf("  on %s: %s", c.Node, c.Command)))
+	}
+}
+
+func printNotes(w io.Writer, lines []string) {
 	if len(lines) > 0 {
 		fmt.Fprintln(w)
 	}
 	for _, line := range lines {
 		fmt.Fprintln(w, human.Escape(line))
 	}
-	if r.Refused != "" {
-		fmt.Fprintf(w, "\nThe recovery is refused: %s.\n", r.Refused)
-	}
 }
 
-func printRecoveredContents(w io.Writer, s waypoint.RecoveryReport) {
-	fmt.Fprintf(w, "\nThe recovered cluster would have %s, %s, %s, and %s (%s) to deliver.\n", human.Plural(s.Users, "user"),
+func printRecoveredContents(w io.Writer, verb string, s waypoint.RecoveryReport) {
+	fmt.Fprintf(w, "\nThe recovered cluster %s %s, %s, %s, and %s (%s) to deliver.\n", verb, human.Plural(s.Users, "user"),
 		human.Plural(s.Subscriptions, "subscription"), human.Plural(s.Queues, "queue"), human.Plural(s.Messages, "message"),
 		output.Size(int64(s.Bytes)))
 	backlogs := slices.SortedStableFunc(slices.Values(s.Backlogs), func(a, b waypoint.Backlog) int {
@@ -286,13 +219,16 @@ func printRecovered(w io.Writer, r recoveryResult) {
 // recoveryProgress shows the step that a recovery is working on.
 type recoveryProgress struct {
 	w       io.Writer
-	bytes   *offline.Progress // nil unless the directory is being verified
+	step    string            // that bytes belongs to
+	bytes   *offline.Progress // nil unless a step counts bytes
 	printed time.Time         // the last line about log entries, or the first entry
 }
 
-func (p *recoveryProgress) verifying(done, total int64) {
-	if p.bytes == nil {
-		p.bytes = offline.NewProgress(p.w, "verifying", total)
+func (p *recoveryProgress) set(step string, done, total int64) {
+	if p.step != step {
+		p.finish()
+		p.step = step
+		p.bytes = offline.NewProgress(p.w, step, total)
 	}
 	p.bytes.Set(done)
 }

@@ -1,4 +1,4 @@
-package backup
+package offline
 
 import (
 	"io"
@@ -8,20 +8,20 @@ import (
 	"testing"
 )
 
-func TestBackupFileFollowsLinks(t *testing.T) {
+func TestWriteFileFollowsLinks(t *testing.T) {
 	dir := t.TempDir()
 	link, target := filepath.Join(dir, "link"), filepath.Join(dir, "target")
 	if err := os.Symlink("target", link); err != nil {
 		t.Fatal(err)
 	}
 	write := func(w io.Writer) error { _, err := io.WriteString(w, "new"); return err }
-	if err := writeFileAtomically(link, true, write); err == nil || !strings.Contains(err.Error(), "symbolic link") {
+	if err := WriteFile(link, true, write); err == nil || !strings.Contains(err.Error(), "symbolic link") {
 		t.Errorf("a link without a target: got %v", err)
 	}
 	if err := os.WriteFile(target, []byte("old"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := writeFileAtomically(link, true, write); err != nil {
+	if err := WriteFile(link, true, write); err != nil {
 		t.Fatal(err)
 	}
 	if got, _ := os.ReadFile(target); string(got) != "new" {
@@ -30,7 +30,7 @@ func TestBackupFileFollowsLinks(t *testing.T) {
 	if _, err := os.Readlink(link); err != nil {
 		t.Errorf("the link was replaced: %v", err)
 	}
-	if err := writeFileAtomically(os.DevNull, false, write); err == nil || !strings.Contains(err.Error(), "not a regular file") {
+	if err := WriteFile(os.DevNull, false, write); err == nil || !strings.Contains(err.Error(), "not a regular file") {
 		t.Errorf("a device: got %v", err)
 	}
 }

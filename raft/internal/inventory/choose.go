@@ -1,0 +1,143 @@
+package inventory
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+)
+
+// Survivors holds the inventories that a recovery can choose from. The first is the directory that is being recovered.
+type Survivors []Inventory
+
+// Choice is the best copy of a group, and what is known about it.
+type Choice struct {
+	Copy       // that of the first directory if none is usable
+	Source int // the index of its directory in Survivors
+
+	// Complete means that the copy is at least as new as one that had caught up with its leader.
+	Complete bool
+	// Confirmed means that the copy has every committed entry: a majority of its voters have nothing newer, so it could
+	// win an election.
+	Confirmed bool
+	// Stale means that the group has moved away from all the nodes that have a complete copy.
+	Stale bool
+
+	Holders []string // the members that stored the group, sorted
+	Unheard []string // the holders without an inventory, which may have a newer copy; empty if Confirmed
+	Commit  Commit   // the highest that is known
+}
+
+// Check returns an error unless all directories share the history of the first. Otherwise their indexes, and the IDs
+// in their states, are unrelated.
+func (s Survivors) Check() error {
+	own := s[0]
+	for _, v := range s[1:] {
+		if v.Cluster != own.Cluster {
+			return fmt.Errorf("the export of node %q belongs to cluster %q, not %q; leave it out", v.Node(), v.Cluster, own.Cluster)
+		}
+		if v.Formation != own.Formation {
+			return fmt.Errorf("the export of node %q has the formation %q, but this data directory has %q: they belong to different "+
+				"clusters with the same name, or a recovery or a restore lies between them; leave it out", v.Node(), v.Formation, own.Formation)
+		}
+	}
+	return nil
+}
+
+// Roster returns the newest Roster that a directory knows.
+func (s Survivors) Roster() membership.Roster {
+	newest := s[0].Roster
+	for _, v := range s[1:] {
+		if v.Roster.Version > newest.Version {
+			newest = v.Roster
+		}
+	}
+	return newest
+}
+
+// Outdated returns the nodes that are known to have run again after their latest inventory.
+func (s Survivors) Outdated() (nodes []string) {
+	for _, v := range s[1:] {
+		supersedes := func(other Inventory) bool { return other.Directory == v.Directory && other.NextRun > v.NextRun }
+		if s.ranAgain(v) && !slices.ContainsFunc(s, supersedes) {
+			nodes = append(nodes, v.Node())
+		}
+	}
+	return nodes
+}
+
+func (s Survivors) ranAgain(v Inventory) bool {
+	return slices.ContainsFunc(s, func(other Inventory) bool {
+		run, ok := other.Seen[v.Directory]
+		return ok && run >= v.NextRun
+	})
+}
+
+// Choose returns the newest usable copy of a group. The first directory wins a tie, which saves an import.
+func (s Survivors) Choose(group uint32) Choice {
+	c := Choice{Copy: s[0].Held(group)}
+	roster := s.Roster()
+	placed := holders(roster, group)
+	completeOnHolder := false
+	for i, v := range s {
+		held := v.Held(group)
+		better := !c.Usable() || held.Newer(c.Copy)
+		if held.Usable() && better {
+			c.Copy = held
+			c.Source = i
+		}
+		if v.Commits[group].Index > c.Commit.Index {
+			c.Commit = v.Commits[group]
+		}
+	}
+	for _, v := range s {
+		// A copy that an interrupted recovery has replaced still shows how far the group had come.
+		for _, other := range []Copy{v.Copies[group], v.Held(group)} {
+			if c.covers(other) && other.complete() {
+				c.Complete = true
+				completeOnHolder = completeOnHolder || slices.Contains(placed, identity.NodeOf(other.Replica))
+			}
+		}
+	}
+	c.Confirmed = s.confirm(group, c)
+	c.Stale = membership.Placed(roster, group) && c.Complete && !completeOnHolder
+	c.Holders = placed
+	for _, name := range c.Holders {
+		heard := slices.ContainsFunc(s, func(v Inventory) bool { return v.Node() == name })
+		if !heard && !c.Confirmed {
+			c.Unheard = append(c.Unheard, name)
+		}
+	}
+	return c
+}
+
+// covers reports whether the chosen copy has every committed entry that other has.
+func (c Choice) covers(other Copy) bool { return c.Usable() && other.Usable() && !other.Newer(c.Copy) }
+
+// confirm reports whether a majority of the chosen copy's voters would elect it.
+func (s Survivors) confirm(group uint32, c Choice) bool {
+	votes := map[string]bool{}
+	for _, v := range s {
+		// A node that has run again may have acknowledged more than its inventory shows.
+		if voter := v.Copies[group]; c.covers(voter) && slices.Contains(c.Voters, voter.Replica) && !s.ranAgain(v) {
+			votes[voter.Replica] = true
+		}
+	}
+	return len(votes) > len(c.Voters)/2
+}
+
+// holders returns the members that may have a current replica of the group, sorted.
+func holders(r membership.Roster, group uint32) (names []string) {
+	for _, p := range r.Nodes {
+		holds := !membership.Placed(r, group) || r.Hosts(group, p.Name)
+		for _, m := range r.Moving {
+			// The old replica votes until the move has finished.
+			holds = holds || (m.Group == group && m.From == p.Name)
+		}
+		if holds {
+			names = append(names, p.Name)
+		}
+	}
+	return names
+}

@@ -1,0 +1,191 @@
+package raft
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/raft/internal/identity"
+	"github.com/posthouse/posthouse/raft/internal/inventory"
+	"github.com/posthouse/posthouse/raft/internal/journal"
+	"github.com/posthouse/posthouse/raft/internal/raftstore"
+	"github.com/posthouse/posthouse/raft/internal/snapshot"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// Inventory describes the replicas in a stopped node's data directory, so that a recovery elsewhere can compare them with
+// its own. PrepareExport returns it. It can be stored as JSON.
+type Inventory = inventory.Inventory
+
+// survivors returns the inventory of this directory, followed by imports. The node must not have started.
+func (n *Node) survivors(imports []Inventory) (inventory.Survivors, error) {
+	own, err := n.inventory()
+	if err != nil {
+		return nil, err
+	}
+	s := append(inventory.Survivors{own}, imports...)
+	return s, s.Check()
+}
+
+func (n *Node) inventory() (Inventory, error) {
+	rec := n.record()
+	store := n.cfg.Store
+	if rec.Inventory != nil {
+		return withDamage(*rec.Inventory, store), nil
+	}
+	if !rec.Membership.Member() || !hasData(store) {
+		return Inventory{}, ErrNoData
+	}
+	v := Inventory{
+		Cluster: store.Identity().Cluster, Formation: rec.Membership.Formation, Directory: n.self, Roster: rec.Roster,
+		// A dry run does not store its incarnation number, so the next start has the same one.
+		NextRun: n.incarnation.Number,
+		Seen:    map[string]uint64{}, Copies: map[uint32]inventory.Copy{}, Commits: map[uint32]inventory.Commit{},
+	}
+	for directory, incarnation := range rec.Seen {
+		v.Seen[directory] = incarnation.Number
+	}
+	for directory, observations := range rec.Observed {
+		for id, o := range observations {
+			if o.Commit > v.Commits[id].Index {
+				v.Commits[id] = inventory.Commit{Index: o.Commit, Node: identity.NodeOf(directory)}
+			}
+		}
+	}
+	for _, id := range store.Groups() {
+		if id >= journal.FirstReservedGroup {
+			continue
+		}
+		var err error
+		if v.Copies[id], err = n.describeCopy(id); err != nil {
+			return Inventory{}, fmt.Errorf("group %d: %w", id, err)
+		}
+	}
+	return v, nil
+}
+
+// withDamage returns a recorded inventory with the damage that has appeared since.
+func withDamage(v Inventory, store *storage.Store) Inventory {
+	for _, id := range store.Groups() {
+		if damage := store.Log(id).Damage(); damage != nil {
+			c := v.Held(id)
+			c.Damage = damage.Error()
+			v.Replaced = withEntry(v.Replaced, id, c)
+		}
+	}
+	return v
+}
+
+// withEntry returns a copy of m, which may be nil, in which key has the given value.
+func withEntry[K comparable, V any](m map[K]V, key K, value V) map[K]V {
+	next := make(map[K]V, len(m)+1)
+	maps.Copy(next, m)
+	next[key] = value
+	return next
+}
+
+func (n *Node) describeCopy(id uint32) (inventory.Copy, error) {
+	log := n.cfg.Store.Log(id)
+	state, err := n.cfg.Store.State(id)
+	if err != nil {
+		return inventory.Copy{}, err
+	}
+	c, err := lastEntry(log, state)
+	if err != nil {
+		return c, err
+	}
+	if damage := replicaDamage(id, log, state); damage != nil {
+		c.Damage = damage.Error()
+	} else if c.Index == 0 {
+		return inventory.Copy{}, nil
+	}
+	c.Replica = identity.ServerID(n.self, log.Generation())
+	if c.LastWrite, err = lastWrite(log, state); err != nil {
+		return c, err
+	}
+	config, _, err := latestConfiguration(log, state)
+	for _, s := range config.Servers {
+		if s.Suffrage == hraft.Voter {
+			c.Voters = append(c.Voters, string(s.ID))
+		}
+	}
+	return c, err
+}
+
+// lastEntry returns a Copy with the term and index of a replica's last entry. After a snapshot transfer, the state can
+// be ahead of the snapshot record, and that ahead of the log.
+func lastEntry(log *storage.Log, state *storage.State) (inventory.Copy, error) {
+	pos, err := storedPosition(state)
+	if err != nil {
+		return inventory.Copy{}, err
+	}
+	last := inventory.Copy{Term: pos.term, Index: state.Applied()}
+	record, err := snapshot.ReadRecord(state)
+	if err != nil {
+		return last, err
+	}
+	if record != nil {
+		last.Term = max(last.Term, record.Term)
+	}
+	if log.Last() == 0 || log.Last() < last.Index {
+		return last, nil
+	}
+	e, err := log.Entry(log.Last())
+	if err != nil && log.Damage() == nil {
+		return last, err
+	}
+	// A longer log with an older term conflicts with an installed snapshot, and is discarded before it is used.
+	if e.Term >= last.Term {
+		last = inventory.Copy{Term: e.Term, Index: log.Last()}
+	}
+	return last, nil
+}
+
+// storedPosition returns the position of the last command in a state, or the zero value if there is none.
+func storedPosition(state *storage.State) (position, error) {
+	v, err := state.Get(positionKey)
+	if errors.Is(err, storage.ErrNotFound) {
+		return position{}, nil
+	} else if err != nil {
+		return position{}, err
+	}
+	return parsePosition(v)
+}
+
+// lastWrite returns the wall-clock time of the last entry or, if the log has none, of the last applied command.
+func lastWrite(log *storage.Log, state *storage.State) (time.Time, error) {
+	if e, err := log.Entry(log.Last()); err == nil && !e.AppendedAt.IsZero() {
+		return e.AppendedAt, nil
+	}
+	pos, err := storedPosition(state)
+	if err != nil || pos == (position{}) {
+		return time.Time{}, err
+	}
+	var timeline *clustertime.Timeline
+	err = (&fsm{state: state}).loadJSON(timelineKey, func(b []byte) error { return json.Unmarshal(b, &timeline) })
+	return time.UnixMilli(timeline.Wall(pos.clock)), err
+}
+
+// latestConfiguration returns the last configuration in the log, or else that of the snapshot record, if any,
+// and its index.
+func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, at uint64, err error) {
+	record, err := snapshot.ReadRecord(state)
+	first := max(log.First(), 1)
+	if record != nil {
+		c, at = record.Configuration, record.ConfigurationIndex
+		first = max(first, record.Index+1)
+	}
+	for index := log.Last(); index >= first && err == nil; index-- {
+		var e storage.Entry
+		if e, err = log.Entry(index); err == nil && e.Type == uint8(hraft.LogConfiguration) {
+			c, err = raftstore.DecodeConfiguration(e.Data)
+			return c, index, err
+		}
+	}
+	return c, at, err
+}

@@ -1,0 +1,138 @@
+package raft
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/raft/internal/inventory"
+	"github.com/posthouse/posthouse/raft/internal/journal"
+	"github.com/posthouse/posthouse/raft/internal/membership"
+)
+
+// ErrGroupMissing is returned by Recover if neither the directory nor an import has a copy of a group.
+var ErrGroupMissing = errors.New("there is no copy of a group")
+
+// Import offers Recover the groups that were exported from another member's directory.
+type Import struct {
+	Inventory Inventory // from PrepareExport
+	// Load replaces the states of the given groups in RecoveryConfig.Store with the exported ones, durably. Recover calls
+	// it at most once, with IDs in ascending order.
+	Load func(ctx context.Context, groups []uint32) error
+}
+
+// PrepareExport applies the whole log of each group that has an undamaged copy in a stopped node's directory. It returns
+// those groups in ascending order. The caller then exports their states, for an Import elsewhere.
+//
+// cfg.Store must be opened with storage.Config.DryRun, because the ends of the logs may be uncommitted. Of the other
+// fields it uses Machines, Progress, Logger and Fatal.
+func PrepareExport(ctx context.Context, cfg RecoveryConfig) (v Inventory, groups []uint32, err error) {
+	r, err := openRecovery(cfg)
+	if err != nil {
+		return v, nil, err
+	}
+	defer r.close()
+	if v, err = r.node.inventory(); err != nil {
+		return v, nil, err
+	}
+	if err := r.checkMachines(inventory.Survivors{v}); err != nil {
+		return v, nil, err
+	}
+	for _, g := range r.groups {
+		if v.Held(g.id).Usable() {
+			groups = append(groups, g.id)
+		}
+	}
+	return v, groups, r.applyLogs(ctx)
+}
+
+// checkMachines returns an error if a directory has a group that the recovery would leave out.
+func (r *recovery) checkMachines(survivors inventory.Survivors) error {
+	for _, v := range survivors {
+		for id := range v.Copies {
+			if r.cfg.Machines[id] == nil {
+				return fmt.Errorf("the data of node %s has group %d, for which there is no state machine", v.Node(), id)
+			}
+		}
+	}
+	return nil
+}
+
+// checkCopies returns an error if the recovery would lose a whole group without the caller's consent.
+func (r *recovery) checkCopies() error {
+	for _, g := range r.groups {
+		c := r.survivors.Choose(g.id)
+		damage := replicaDamage(g.id, g.log, g.state)
+		switch {
+		case c.Usable() || slices.Contains(r.cfg.GiveUp, g.id):
+		case damage != nil:
+			return damage
+		default:
+			// Taking the group for an empty one would fence the members that still have it.
+			return fmt.Errorf("%w: group %d was stored on %v", ErrGroupMissing, g.id, c.Holders)
+		}
+	}
+	return nil
+}
+
+// importGroups replaces each group of which an import has a better copy.
+func (r *recovery) importGroups(ctx context.Context) error {
+	for i, source := range r.cfg.Imports {
+		var ids []uint32
+		for _, g := range r.groups {
+			if r.survivors.Choose(g.id).Source == i+1 {
+				ids = append(ids, g.id)
+			}
+		}
+		if len(ids) == 0 {
+			continue
+		}
+		if err := r.importFrom(ctx, source, ids); err != nil {
+			return fmt.Errorf("import from node %s: %w", source.Inventory.Node(), err)
+		}
+	}
+	return nil
+}
+
+func (r *recovery) importFrom(ctx context.Context, source Import, ids []uint32) error {
+	if err := r.cfg.Store.RequireFeatureLevel(r.survivors.Roster().FeatureLevel); err != nil {
+		return err
+	}
+	// The groups count as absent until the import is durable. Otherwise a second attempt without this import would take
+	// an emptied group for the copy that it has replaced.
+	if err := r.recordCopies(ids, Inventory{}); err != nil {
+		return err
+	}
+	for _, id := range ids {
+		// The log may have entries beyond the imported state that were never committed.
+		if err := r.cfg.Store.Log(id).Reseed(); err != nil {
+			return err
+		}
+	}
+	if err := source.Load(ctx, ids); err != nil {
+		return err
+	}
+	return r.recordCopies(ids, source.Inventory)
+}
+
+// recordCopies records in the journal that the directory holds source's copies of the given groups.
+func (r *recovery) recordCopies(ids []uint32, source Inventory) error {
+	return r.node.updateRecord(func(rec *journal.Record) {
+		v := *rec.Inventory
+		for _, id := range ids {
+			v.Replaced = withEntry(v.Replaced, id, source.Held(id))
+		}
+		rec.Inventory = &v
+	})
+}
+
+// noteRun records that a member of the old formation has run after the recovery, so that a second recovery does not
+// trust that member's earlier export.
+func noteRun(rec *journal.Record, s *membership.NodeStatus) {
+	if rec.Inventory != nil {
+		v := *rec.Inventory
+		v.Seen = withEntry(v.Seen, s.Self, s.Incarnation.Number)
+		rec.Inventory = &v
+	}
+}
