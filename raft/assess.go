@@ -53,7 +53,7 @@ type ReplicaAssessment struct {
 	Confirmed   bool  // the copies of a majority of the voters show that this one has every committed entry
 
 	Holders []string // the members that stored the group
-	Unheard []string // those of them that may have a newer copy, which is not among the imports
+	Unheard []string // the members without an import that may have a better copy
 
 	own inventory.Copy // in this directory
 }

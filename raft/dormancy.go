@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/membership"
@@ -105,8 +106,25 @@ func (d *dormancy) discardIfRequested() {
 		return
 	}
 	d.dormant.Store(true) // the peers must not see a half-discarded replica
+	if !d.awaitExports() {
+		return // after the restart, the replica learns again that it was removed
+	}
 	g.fsm.forgetConfig()
 	if g.startGeneration(g.log.Discard) {
 		g.logger.Info("discarded the replica, because other members store the group now")
 	}
+}
+
+// awaitExports delays a discard while a backup reads the replica, and returns false if the group closes. It does not
+// delay a group that returns to this node, because that group may be short of a replica.
+func (d *dormancy) awaitExports() bool {
+	g := d.group
+	for g.cuts.inUse() && d.placedElsewhere(g.node.roster.current()) {
+		select {
+		case <-g.ctx.Done():
+			return false
+		case <-time.After(reportInterval):
+		}
+	}
+	return true
 }

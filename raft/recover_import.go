@@ -106,7 +106,7 @@ func (r *recovery) importFrom(ctx context.Context, source Import, ids []uint32) 
 	}
 	for _, id := range ids {
 		// The log may have entries beyond the imported state that were never committed.
-		if err := r.cfg.Store.Log(id).Reseed(); err != nil {
+		if err := r.cfg.Store.Log(id).Discard(); err != nil {
 			return err
 		}
 	}

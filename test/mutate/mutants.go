@@ -164,6 +164,42 @@ var mutants = []mutant{
 		assertion: `lost|missing`,
 	},
 	{
+		name: "merge-takes-absent-for-empty", guarantee: "G1",
+		edits: []edit{{"raft/recover_import.go", `case c.Usable() || slices`, `case damage == nil || slices`}},
+		pkg:   "./test/sim", test: "TestG01RecoveryTakesTheBestCopyOfEachGroup",
+		assertion: `taken for an empty one`,
+	},
+	{
+		name: "merge-prefers-its-own-copy", guarantee: "G1",
+		edits: []edit{{"raft/internal/inventory/choose.go", `better := !c.Usable() || held.Newer(c.Copy)`, `better := !c.Usable()`}},
+		pkg:   "./test/sim", test: "TestG01RecoveryNoticesMembersThatRanAfterTheirExport",
+		assertion: `lost|missing`,
+	},
+	{
+		name: "merge-ignores-terms", guarantee: "G1",
+		edits: []edit{{"raft/internal/inventory/inventory.go", `cmp.Compare(c.Term, other.Term), `, ``}},
+		pkg:   "./raft/internal/inventory", test: "TestChoose",
+		assertion: `longer log: chose`,
+	},
+	{
+		name: "merge-forgets-a-discard", guarantee: "G1",
+		edits: []edit{{"raft/recover_import.go", `r.recordCopies(ids, Inventory{})`, `r.recordCopies(nil, Inventory{})`}},
+		pkg:   "./test/sim", test: "TestG01InterruptedImportCanBeRepeated",
+		assertion: `a discarded group was taken`,
+	},
+	{
+		name: "merge-exports-without-the-log", guarantee: "G1",
+		edits: []edit{{"raft/recover_import.go", `return v, groups, r.applyLogs(ctx)`, `return v, groups, nil`}},
+		pkg:   "./test/sim", test: "TestG01RecoveryNoticesMembersThatRanAfterTheirExport",
+		assertion: `lost|missing`,
+	},
+	{
+		name: "move-ends-a-backup", guarantee: "G12",
+		edits: []edit{{"raft/dormancy.go", `for g.cuts.inUse() &&`, `for false &&`}},
+		pkg:   "./test/sim", test: "TestCutOutlastsMoves",
+		assertion: `a move has ended an export`,
+	},
+	{
 		name: "former-member-can-fence", guarantee: "G13",
 		edits: []edit{{"raft/lineage.go", `return ok && (s.RemovedIn`, `return false && ok && (s.RemovedIn`}},
 		pkg:   "./test/sim", test: "TestRecoveredFormerMemberCannotFence",

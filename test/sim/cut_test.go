@@ -35,8 +35,17 @@ var relayGroups = []uint32{1, 2, 3}
 
 // startRelay starts the cluster with group 1 led by a, 2 by b, and 3 by c.
 func startRelay(t *testing.T) *relayCluster {
+	c := newRelay(t, Options{Groups: relayGroups})
+	c.spreadLeaders()
+	c.done.Go(c.run)
+	c.more()
+	return c
+}
+
+// newRelay starts a cluster that commits no numbers yet.
+func newRelay(t *testing.T, o Options) *relayCluster {
 	c := &relayCluster{stop: make(chan struct{}), numbers: map[uint32]map[uint64]uint64{1: {}, 2: {}, 3: {}}}
-	c.Cluster = Start(t, Options{Groups: relayGroups, Machine: func(node string, group uint32, m *Machine) {
+	o.Machine = func(node string, group uint32, m *Machine) {
 		m.Hook = func(e raft.Entry) {
 			if node == "a" && c.lag.Swap(false) {
 				time.Sleep(500 * time.Millisecond)
@@ -45,11 +54,9 @@ func startRelay(t *testing.T) *relayCluster {
 			defer c.mu.Unlock()
 			c.numbers[group][e.Index] = binary.BigEndian.Uint64(e.Data)
 		}
-	}})
+	}
+	c.Cluster = Start(t, o)
 	c.loads = append(c.loads, c)
-	c.spreadLeaders()
-	c.done.Go(c.run)
-	c.more()
 	return c
 }
 
@@ -127,7 +134,9 @@ func (c *relayCluster) cut(name string) {
 				highest[i] = max(highest[i], n)
 			}
 		}
-		exports[group].Close()
+	}
+	for _, e := range exports {
+		e.Close()
 	}
 	if slices.Max(highest)-slices.Min(highest) != 2 || slices.Max(highest) < before {
 		c.T.Errorf("the cut is inconsistent: the groups end at %v, and %d was committed before it", highest, before)
@@ -163,6 +172,28 @@ func TestG01CutIsConsistent(t *testing.T) {
 			c.heal()
 			cutting.Wait()
 			c.spreadLeaders()
+			c.more()
+		}
+	})
+}
+
+// No member has all groups. In the soak, replicas and leaders also move.
+func TestG01CutOfPlacedGroupsIsConsistent(t *testing.T) {
+	rounds(t, testenv.Size(1, 3), func(t *testing.T, rng *rand.Rand) {
+		o := Options{Nodes: letters("abcde"), Groups: []uint32{0, 1, 2, 3}, Replicas: 3}
+		c := newRelay(t, o)
+		c.awaitMembers("abcde")
+		c.done.Go(c.run)
+		c.more()
+		if testenv.Soak() {
+			c.upEmpty("fg")
+			c.change(raft.RosterChange{Add: peersOf("fg")})
+		}
+		for i := range testenv.Size(10, 60) {
+			caller := o.Nodes[i%len(o.Nodes)]
+			c.Net.Delay(caller, c.Leader(pick(rng, relayGroups)), 30*time.Millisecond)
+			c.cut(caller)
+			c.heal()
 			c.more()
 		}
 	})

@@ -178,7 +178,9 @@ func TestFoundersMustAgreeOnReplicas(t *testing.T) {
 				rc.Replicas = 3
 			}
 		}})
-		lacksProblem := func(name string) bool { return !strings.Contains(c.Node(name).Raft().JoinStatus().Problem, "cluster.replicas") }
+		lacksProblem := func(name string) bool {
+			return !strings.Contains(c.Node(name).Raft().JoinStatus().Problem, "cluster.replicas")
+		}
 		c.Await("all nodes name the setting", func() bool { return !slices.ContainsFunc(c.Names(), lacksProblem) })
 	})
 }

@@ -18,11 +18,14 @@ import (
 )
 
 // recoveryConfig opens the store of a node that is down. The caller closes it.
-func (c *Cluster) recoveryConfig(name string) raft.RecoveryConfig {
+func (c *Cluster) recoveryConfig(name string, tune ...func(*storage.Config)) raft.RecoveryConfig {
 	c.T.Helper()
 	n := c.Node(name)
 	sc := storagetest.Config(c.T, n.FS, "data")
 	sc.Node, sc.SegmentBytes, sc.Logger = name, 8<<10, slog.New(slog.DiscardHandler)
+	for _, f := range tune {
+		f(&sc)
+	}
 	store, err := storage.Open(context.Background(), sc)
 	if err != nil {
 		c.T.Fatal(err)

@@ -25,7 +25,7 @@ type Choice struct {
 	Stale bool
 
 	Holders []string // the members that stored the group, sorted
-	Unheard []string // the holders without an inventory, which may have a newer copy; empty if Confirmed
+	Unheard []string // the members without an inventory that may have a better copy; empty if Confirmed
 	Commit  Commit   // the highest that is known
 }
 
@@ -101,15 +101,29 @@ func (s Survivors) Choose(group uint32) Choice {
 		}
 	}
 	c.Confirmed = s.confirm(group, c)
-	c.Stale = membership.Placed(roster, group) && c.Complete && !completeOnHolder
+	// Just after a formation or a recovery, a group's voters are not yet where the Roster wants them. They confirm it.
+	c.Stale = membership.Placed(roster, group) && c.Complete && !completeOnHolder && !c.Confirmed
 	c.Holders = placed
-	for _, name := range c.Holders {
+	for _, name := range membership.Names(roster) {
 		heard := slices.ContainsFunc(s, func(v Inventory) bool { return v.Node() == name })
-		if !heard && !c.Confirmed {
+		if !heard && c.mayBeBetterOn(name) {
 			c.Unheard = append(c.Unheard, name)
 		}
 	}
 	return c
+}
+
+// mayBeBetterOn reports whether a member may have a better copy than the chosen one.
+func (c Choice) mayBeBetterOn(name string) bool {
+	switch {
+	case c.Confirmed:
+		return false
+	case !c.Complete || c.Stale:
+		// Even a copy that a move has left behind could be better.
+		return true
+	}
+	votes := slices.ContainsFunc(c.Voters, func(id string) bool { return identity.NodeOf(id) == name })
+	return votes || slices.Contains(c.Holders, name)
 }
 
 // covers reports whether the chosen copy has every committed entry that other has.

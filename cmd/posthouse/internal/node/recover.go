@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"path/filepath"
 	"slices"
 
@@ -161,6 +162,7 @@ func (r Recovery) config(store *storage.Store) waypoint.RecoveryConfig {
 func (r Recovery) openReadOnly(ctx context.Context) (*storage.Store, error) {
 	sc := storageConfig(r.Config, slog.New(slog.DiscardHandler), r.Fatal) // the command reports the damage
 	sc.DryRun = true
+	sc.ExportIdle = math.MaxInt64 // an export pins nothing here, and may wait for a pipe
 	var err error
 	if sc.Dir, err = filepath.Abs(sc.Dir); err != nil {
 		return nil, err
