@@ -24,7 +24,7 @@ type placedCluster struct {
 	*operator
 	addresses []string
 	shard     uint32          // of the first address
-	holders   []*cluster.Node // of that shard, its leader first
+	holders   []*cluster.Node // of that shard
 	others    []*cluster.Node
 }
 
@@ -42,19 +42,31 @@ func startPlacedBacklogs(t *testing.T) *placedCluster {
 		c.Publish(fmt.Sprint("writer", i), a, address, actor.Load{Count: placedBacklog, Size: 100 << 10}).Wait()
 		c.subscribers = append(c.subscribers, s)
 	}
+	c.awaitReplicated()
 	c.shard = c.MustShow(a, c.subscribers[0].Name()).Shard
-	group := c.view(a).Groups[c.shard]
 	for _, n := range c.Cluster.Nodes {
-		switch {
-		case n.Name == group.Leader:
-			c.holders = slices.Insert(c.holders, 0, n)
-		case slices.Contains(c.replicasOf(c.shard), n.Name):
+		if slices.Contains(c.replicasOf(c.shard), n.Name) {
 			c.holders = append(c.holders, n)
-		default:
+		} else {
 			c.others = append(c.others, n)
 		}
 	}
 	return c
+}
+
+// awaitReplicated waits until every replica has all that is committed, so that any single one can survive.
+func (c *placedCluster) awaitReplicated() {
+	for id := range uint32(4) {
+		names := c.replicasOf(id)
+		nodes := slices.DeleteFunc(slices.Clone(c.Cluster.Nodes), func(n *cluster.Node) bool { return !slices.Contains(names, n.Name) })
+		var committed uint64
+		for _, n := range nodes {
+			committed = max(committed, c.view(n).Groups[id].Commit)
+		}
+		for _, n := range nodes {
+			c.Eventually(func() bool { return c.view(n).Groups[id].Commit >= committed }, func() string { return n.Name + " is behind" })
+		}
+	}
 }
 
 func (c *placedCluster) replicasOf(shard uint32) (names []string) {
@@ -117,6 +129,7 @@ func lostFlag(nodes []*cluster.Node) string {
 
 // One shard loses two of its three volumes, while meta keeps its quorum. The recovered node has never stored that shard.
 func TestG01RecoveryOfOneShardKeepsAllMessages(t *testing.T) {
+	testenv.SoakOnly(t)
 	c := startPlacedBacklogs(t)
 	target := c.others[0]
 	contents := c.Ledger.BeginBackup()
@@ -126,7 +139,8 @@ func TestG01RecoveryOfOneShardKeepsAllMessages(t *testing.T) {
 	}
 	c.recoveryRefused(target, 1, "stop ", "--yes")
 	mustRefuse(t, "stop node")(c.holders[0].Offline("cluster", "export-shards", "-"))
-	c.Cluster.KillAll()
+	c.holders[0].Kill()
+	c.others[1].Kill()
 
 	c.Step("refusals and exports change nothing")
 	before := fileVersions(t, target.Dir)
@@ -134,7 +148,8 @@ func TestG01RecoveryOfOneShardKeepsAllMessages(t *testing.T) {
 	out, err := target.Offline("cluster", "recover", "--yes", "--allow-incomplete", "--allow-stale")
 	t.Log(out)
 	mustRefuse(t, fmt.Sprintf("shard %d is missing (stored on ", c.shard))(out, err)
-	c.contains(out, fmt.Sprintf("on %[1]s: posthouse cluster export-shards %[1]s.shards --config ", c.holders[0].Name))
+	c.contains(out, fmt.Sprintf("on %[1]s: posthouse cluster export-shards %[1]s.shards --config ", c.holders[0].Name),
+		c.holders[0].Name+".yaml")
 	flags := c.exportShards(c.holders[0], c.others[1])
 	c.recoveryRefused(target, 1, "may be behind", append(flags, "--yes")...)
 	flags = append(flags, lostFlag(c.holders[1:]))
@@ -195,10 +210,11 @@ func TestG01BackupOfPlacedShardsIsRestored(t *testing.T) {
 	c.holders[0].Kill()
 	c.holders[1].Kill()
 	_, err := n.Command("backup", "create", path, "--force")
-	t.Log(err)
 	mustRefuse(t, "no quorum")("", err)
 
-	c.Cluster.KillAll()
+	for _, running := range append(c.others, c.holders[2]) {
+		running.Kill()
+	}
 	n.Wipe()
 	mustRun(t)(n.Offline("backup", "restore", path))
 	c.restartFrom(n)

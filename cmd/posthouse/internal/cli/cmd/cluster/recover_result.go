@@ -213,11 +213,14 @@ func (r *recoveryResult) addCommands(cmd *cobra.Command, flags recoveryFlags) {
 		}
 		return " --" + name + " " + shellWord(cmd.Flag(name).Value.String())
 	}
+	// The other nodes probably use the same path, except where it has the node's name, as in node-a.yaml or a/posthouse.yaml.
+	namedAfterNode := regexp.MustCompile(`([ /-])` + regexp.QuoteMeta(r.Node) + `([./])`)
 	files := slices.Clone(flags.imports)
 	for _, name := range r.unheard {
 		file := name + ".shards"
 		files = append(files, file)
-		r.Commands = append(r.Commands, recoveryCommand{Node: name, Command: "posthouse cluster export-shards " + file + option("config")})
+		config := namedAfterNode.ReplaceAllString(option("config"), "${1}"+name+"${2}")
+		r.Commands = append(r.Commands, recoveryCommand{Node: name, Command: "posthouse cluster export-shards " + file + config})
 	}
 	repeat := "posthouse cluster recover" + option("config") + option("data") + option("node")
 	for _, file := range files {
