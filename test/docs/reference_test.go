@@ -20,7 +20,7 @@ import (
 
 // TestCLIReference generates the CLI reference from the help of every command.
 func TestCLIReference(t *testing.T) {
-	subcommand := regexp.MustCompile(`(?m)^  (\w+) `)
+	subcommand := regexp.MustCompile(`(?m)^  ([\w-]+) `)
 	var b strings.Builder
 	b.WriteString("# Command line\n\nThis page is generated from `posthouse --help`. The flags of `posthouse` itself apply to every command.\n")
 	var describe func(args ...string)
