@@ -82,7 +82,9 @@ func (d *dormancy) wait(ctx context.Context) {
 func (d *dormancy) isAbandoned(replica string) bool {
 	g := d.group
 	roster := g.node.roster.current()
-	if g.Dormant() || !d.placedElsewhere(roster) {
+	// A replica without an instance may be about to become dormant. The request would then wait until the group moves
+	// here, and discard the new replica.
+	if g.instance() == nil || !d.placedElsewhere(roster) {
 		return false
 	}
 	s, leader := membership.GroupLeader(g.id, g.node.peers.Statuses())

@@ -128,7 +128,9 @@ func (k *changeCheck) plan(old Roster, c RosterChange) error {
 		}
 		k.next.Replicas = *c.Replicas
 	}
-	affectsPlacement := len(k.added) > 0 || len(k.removed) > 0 || c.Rebalance || k.next.Replicas != old.Replicas
+	// A member that returns from maintenance gets its leaders back. That must not start to copy data.
+	spreadsReplicas := c.Rebalance && len(c.Resume) == 0
+	affectsPlacement := len(k.added) > 0 || len(k.removed) > 0 || spreadsReplicas || k.next.Replicas != old.Replicas
 	usesPlacement := old.Placement != nil || k.next.needsPlacement()
 	// checkRemovals refuses a change that leaves no member.
 	if !affectsPlacement || !usesPlacement || len(k.next.staying()) == 0 {
