@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/identity"
 	"github.com/posthouse/posthouse/raft/internal/journal"
 	"github.com/posthouse/posthouse/raft/internal/membership"
+	"github.com/posthouse/posthouse/raft/internal/placement"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -22,6 +23,9 @@ type Peer = membership.Peer
 // Roster is the cluster's member list. Config.Peers seeds it, and only Node.ChangeRoster changes it afterwards. A Roster
 // is shared and must not be modified.
 type Roster = membership.Roster
+
+// RosterMove is an element of Roster.Moving or Roster.Planned.
+type RosterMove = placement.Move
 
 // RosterChange is an atomic change to the Roster. Repeating a change that has taken effect is not an error.
 type RosterChange = membership.RosterChange

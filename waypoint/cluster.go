@@ -8,6 +8,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -22,7 +23,8 @@ const quorumAdvice = "start the missing members with their data directories, or 
 // does not block.
 func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
 	roster, _ := w.cfg.Raft.Roster()
-	describeCluster(c, roster, w.Groups())
+	groups := w.Groups()
+	describeCluster(c, w.transitions.smooth(time.Now(), roster, groups), groups)
 	c.Moves = moveViews(w.cfg.Raft.Moves(roster))
 	if roster.Version > 0 {
 		c.Warnings = append(c.Warnings, replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)
@@ -65,6 +67,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 	describeFeatureLevel(c, roster, groups)
 	for i, g := range groups {
 		view := groupView(g)
+		view.Placement = roster.Placement[g.ID]
 		if i == 0 || view.FailuresTolerated < c.FailuresTolerated {
 			c.FailuresTolerated = view.FailuresTolerated
 		}
@@ -105,6 +108,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 	c.Degraded = len(c.Problems) > 0
 	c.Zones = zoneViews(roster, c.Groups)
 	c.Warnings = append(c.Warnings, zoneWarnings(roster)...)
+	c.Warnings = append(c.Warnings, surplusWarnings(roster, c.Groups)...)
 	addsCapacity := roster.Placement != nil
 	if n := len(c.Nodes); n%2 == 0 && !c.Degraded && !addsCapacity {
 		c.Warnings = append(c.Warnings, fmt.Sprintf("%d members tolerate no more failures than %d; add or remove one", n, n-1))

@@ -15,10 +15,8 @@ import (
 // dependsOn reports whether a group counts on a healthy replica on the node. A replica that is still moving there is an
 // extra one, and says nothing about the node's health.
 func dependsOn(roster raft.Roster, group uint32, node string) bool {
-	if roster.Placement[group] == nil {
-		return true
-	}
-	return roster.Hosts(group, node) && !roster.Receives(group, node)
+	isOnAllMembers := roster.Placement[group] == nil
+	return (isOnAllMembers || roster.Hosts(group, node)) && !roster.Receives(group, node)
 }
 
 func moveViews(moves []raft.Move) (views []admin.ReplicaMove) {
@@ -66,8 +64,8 @@ func zoneViews(roster raft.Roster, groups []admin.Group) (views []admin.Zone) {
 	return views
 }
 
-// zoneWarnings describes why the cluster would not survive the loss of a zone, even with all members healthy and all moves
-// finished. It returns nothing if no member has a zone.
+// zoneWarnings describes why the cluster would not survive the loss of a zone, even with all members healthy and all
+// moves finished. It returns nothing if no member has a zone.
 func zoneWarnings(roster raft.Roster) (warnings []string) {
 	zones := nodesByZone(roster)
 	if unzoned := zones[""]; unzoned != nil {
@@ -96,6 +94,22 @@ func zoneWarnings(roster raft.Roster) (warnings []string) {
 		}
 	}
 	return warnings
+}
+
+// surplusWarnings reports the shards that have more voters than their placement without a move. A new cluster starts
+// with every shard on every member, and then removes the surplus.
+func surplusWarnings(roster raft.Roster, groups []admin.Group) []string {
+	var shards []uint32
+	for _, g := range groups {
+		isMoving := slices.ContainsFunc(roster.Moving, func(m raft.RosterMove) bool { return m.Group == g.ID })
+		if g.Placement != nil && len(g.Voters) > len(g.Placement) && !isMoving {
+			shards = append(shards, g.ID)
+		}
+	}
+	if shards == nil {
+		return nil
+	}
+	return []string{"the cluster is still removing surplus replicas of " + groupNames(shards)}
 }
 
 // hasHalf reports whether at least half of the nodes that host a group are in the zone.

@@ -50,6 +50,13 @@ var (
 	descMembers = prometheus.NewDesc("posthouse_cluster_members", "Nodes in the member list.", nil, nil)
 	descVoters  = prometheus.NewDesc("posthouse_cluster_voters",
 		"Voters in a group's Raft configuration, whether live or not.", []string{"group"}, nil)
+	descHasLeader = prometheus.NewDesc("posthouse_cluster_has_leader",
+		"1 if this member knows a leader of the group. Every member reports every group, whether it stores it or not.", []string{"group"}, nil)
+	descShards = prometheus.NewDesc("posthouse_cluster_member_shards", "Shards in which this member votes.", nil, nil)
+	descMoves  = prometheus.NewDesc("posthouse_cluster_moves",
+		"Replicas that have yet to move, by state: planned, moving or blocked.", []string{"state"}, nil)
+	descZoneTolerated = prometheus.NewDesc("posthouse_cluster_zone_loss_tolerated",
+		"1 if every group would keep its quorum if the zone failed now.", []string{"member_zone"}, nil)
 )
 
 // clusterMetrics exports a member's view of the cluster, which it computes at scrape time.
@@ -57,7 +64,10 @@ type clusterMetrics struct{ w *Waypoint }
 
 // Describe implements prometheus.Collector.
 func (clusterMetrics) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{descTolerated, descDegraded, descMembers, descVoters} {
+	for _, d := range []*prometheus.Desc{
+		descTolerated, descDegraded, descMembers, descVoters,
+		descHasLeader, descShards, descMoves, descZoneTolerated,
+	} {
 		ch <- d
 	}
 }
@@ -74,5 +84,38 @@ func (m clusterMetrics) Collect(ch chan<- prometheus.Metric) {
 	gauge(descMembers, len(c.Nodes))
 	for _, g := range c.Groups {
 		gauge(descVoters, len(g.Voters), fmt.Sprint(g.ID))
+		gauge(descHasLeader, oneIf(g.Leader != ""), fmt.Sprint(g.ID))
 	}
+	self, _ := c.Member(m.w.cfg.Raft.Name())
+	gauge(descShards, self.ShardCount)
+	for state, n := range countMoves(c.Moves) {
+		gauge(descMoves, n, state)
+	}
+	for _, z := range c.Zones {
+		// The label is not named zone, because service discovery often gives that one to the target.
+		gauge(descZoneTolerated, oneIf(len(z.NeededBy) == 0), z.Name)
+	}
+}
+
+// countMoves returns the number of moves in each state, including the states that have none.
+func countMoves(moves []admin.ReplicaMove) map[string]int {
+	counts := map[string]int{"planned": 0, "moving": 0, "blocked": 0}
+	for _, m := range moves {
+		switch {
+		case m.Blocked != "":
+			counts["blocked"]++
+		case m.Started:
+			counts["moving"]++
+		default:
+			counts["planned"]++
+		}
+	}
+	return counts
+}
+
+func oneIf(condition bool) int {
+	if condition {
+		return 1
+	}
+	return 0
 }

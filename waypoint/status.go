@@ -31,7 +31,7 @@ func (w *Waypoint) Status() (s Status) {
 			s.NotReady = append(s.NotReady, fmt.Sprintf("no lease from meta's leader (%s, for %v)", c.Mode, s.Stale.Truncate(time.Second)))
 		}
 		for _, shard := range c.Shards {
-			if shard.Leader == "" && !w.isStoppedAlone(shard.Shard) {
+			if shard.Leader == "" && !w.isFollowingLeader(shard) && !w.isStoppedAlone(shard.Shard) {
 				s.NotReady = append(s.NotReady, fmt.Sprintf("the leader of shard %d is unreachable", shard.Shard))
 			}
 		}

@@ -133,6 +133,8 @@ type Waypoint struct {
 	stopSurvey     func() // likewise
 	stopFirstAdmin func() // nil without Config.FirstAdminPassword
 	closeOnce      sync.Once
+
+	transitions transitions
 }
 
 // metaReplica is this node's replica of meta.

@@ -96,6 +96,29 @@ func (c Cluster) Member(name string) (Member, bool) {
 	return Member{}, false
 }
 
+// Group returns the group with the given ID.
+func (c Cluster) Group(id uint32) (Group, bool) {
+	if i := slices.IndexFunc(c.Groups, func(g Group) bool { return g.ID == id }); i >= 0 {
+		return c.Groups[i], true
+	}
+	return Group{}, false
+}
+
+// HasPlacement reports whether the shards are placed on chosen members. Otherwise every member stores every shard.
+func (c Cluster) HasPlacement() bool {
+	return slices.ContainsFunc(c.Groups, func(g Group) bool { return g.Placement != nil })
+}
+
+// NeededZones returns the names of the zones whose loss would now leave some group without a quorum.
+func (c Cluster) NeededZones() (names []string) {
+	for _, z := range c.Zones {
+		if len(z.NeededBy) > 0 {
+			names = append(names, z.Name)
+		}
+	}
+	return names
+}
+
 // MemberState summarizes a member. The first of the constants that applies is its state.
 type MemberState string
 
@@ -148,6 +171,29 @@ type Group struct {
 	Voters            []string `json:"voters" doc:"The nodes that vote in the group's Raft configuration, whether live or not."`
 	FailuresTolerated int      `json:"failuresTolerated" doc:"Live, intact and caught-up voters beyond a quorum."`
 	PreferredLeader   string   `json:"preferredLeader,omitempty" doc:"The node that leads once the leaders are balanced."`
+
+	Placement []string `json:"placement,omitempty" doc:"The members that store it after the started moves. Absent if all members do."`
+}
+
+// PlacedOn reports whether the member should have a replica of the group.
+func (g Group) PlacedOn(member string) bool {
+	return g.Placement == nil || slices.Contains(g.Placement, member)
+}
+
+// Size returns the disk space of the group's largest live replica in bytes, or 0 if none is live.
+func (g Group) Size() (bytes int64) {
+	for _, r := range g.Replicas {
+		bytes = max(bytes, r.Bytes)
+	}
+	return bytes
+}
+
+// LiveReplica returns the member's replica, if that has reported recently.
+func (g Group) LiveReplica(member string) (Replica, bool) {
+	if i := slices.IndexFunc(g.Replicas, func(r Replica) bool { return r.Node == member && r.Live }); i >= 0 {
+		return g.Replicas[i], true
+	}
+	return Replica{}, false
 }
 
 // Replica is one node's copy of a group.

@@ -858,7 +858,7 @@ components:
             - array
             - "null"
         rebalance:
-          description: Spread the replicas and the leaders over the members now.
+          description: Spread the replicas and the leaders now. With resume, only the leaders.
           type: boolean
         remove:
           description: Members that leave. A live one leaves after the new members have become voters.
@@ -1686,6 +1686,13 @@ components:
         name:
           description: meta, or shard N.
           type: string
+        placement:
+          description: The members that store it after the started moves. Absent if all members do.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         preferredLeader:
           description: The node that leads once the leaders are balanced.
           type: string

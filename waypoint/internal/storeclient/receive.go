@@ -81,6 +81,7 @@ func (s *shard) Closed(session *rpc.Session, err error) {
 	if s.session == session {
 		s.session = nil
 		s.disconnectedAt = time.Now()
+		s.hadSession = true
 		s.disconnected.Store(true)
 	}
 	s.mu.Unlock()

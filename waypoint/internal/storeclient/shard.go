@@ -43,6 +43,7 @@ type shard struct {
 	session          *rpc.Session // nil while there is none
 	recovery         uint64       // from the latest Welcome
 	disconnectedAt   time.Time    // when the last session ended
+	hadSession       bool         // a session has ended; until then disconnectedAt is the start
 	stream           publishStream
 	links            map[uint64][]*subscription // by subscription ID; one link per generation
 	dirty            []*subscription            // links with messages for the leader

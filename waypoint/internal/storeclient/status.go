@@ -26,7 +26,8 @@ type Status struct {
 // ShardStatus is the state of the client's connection to one shard.
 type ShardStatus struct {
 	Shard      uint32
-	Leader     string // the connected leader's node, or ""
+	Leader     string    // the connected leader's node, or ""
+	LostAt     time.Time // when the last session ended; zero while connected, and before the first session
 	Stream     uint64
 	Unanswered int // publishes without a result
 	Bytes      int64
@@ -71,6 +72,8 @@ func (s *shard) status() ShardStatus {
 		Full: s.full.Load(), Links: len(s.linkList()), Pressure: s.pressure}
 	if s.session != nil {
 		st.Leader = s.session.Node()
+	} else if s.hadSession {
+		st.LostAt = s.disconnectedAt
 	}
 	return st
 }

@@ -1,0 +1,96 @@
+package waypoint
+
+import (
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/internal/storeclient"
+)
+
+// transitionTime is how long the peers' reports may take to agree again after a leader or a replica has moved.
+const transitionTime = 2 * time.Second
+
+// transitions keeps planned changes from looking like faults in a cluster that places its shards.
+//
+// A member knows a shard that it lacks only from its peers' reports, which are of different ages. After a handover it
+// may have heard that the old leader has stepped down, but not yet from the new one. And it may learn that a move has
+// finished before it hears that the new replica votes. So for transitionTime, the earlier state still applies.
+//
+// The zero value is ready for use, and is safe for concurrent use. The monitor's samples keep it current.
+type transitions struct {
+	mu       sync.Mutex
+	leaders  map[uint32]leaderSighting
+	arrivals map[arrival]time.Time // when the roster last had the move
+}
+
+type leaderSighting struct {
+	node string
+	at   time.Time
+}
+
+// arrival is a replica that moves to a node.
+type arrival struct {
+	group uint32
+	node  string
+}
+
+// smooth gives each group that is changing its leader the previous one. It returns a roster in which the moves that
+// have just finished are still moving.
+func (t *transitions) smooth(now time.Time, roster raft.Roster, groups []Group) raft.Roster {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.leaders == nil {
+		t.leaders = map[uint32]leaderSighting{}
+		t.arrivals = map[arrival]time.Time{}
+	}
+	roster = t.withRecentMoves(now, roster)
+	for i, g := range groups {
+		if g.Status.LeaderNode != "" {
+			t.leaders[g.ID] = leaderSighting{g.Status.LeaderNode, now}
+			continue
+		}
+		last := t.leaders[g.ID]
+		if !usesPlacement(roster) || now.Sub(last.at) >= transitionTime {
+			continue
+		}
+		// A dead leader and a lost quorum are faults, and are shown at once. Every member has a report in meta.
+		isLive := slices.ContainsFunc(groups[MetaGroup].Reports, func(r raft.Report) bool { return r.Node == last.node && r.Live })
+		if isLive && !lacksQuorum(groupView(g)) {
+			groups[i].Status.LeaderNode = last.node
+		}
+	}
+	return roster
+}
+
+// usesPlacement reports whether the cluster places its shards, or will once it has enough members.
+func usesPlacement(roster raft.Roster) bool { return roster.Placement != nil || roster.Replicas != 0 }
+
+// isFollowingLeader reports whether this member has only just lost its session with a shard's leader. Many moves
+// include a handover, which ends the sessions of all nodes at once. Publishes wait meanwhile, so the nodes stay ready.
+func (w *Waypoint) isFollowingLeader(shard storeclient.ShardStatus) bool {
+	if w.cfg.Raft == nil {
+		return false
+	}
+	roster, _ := w.cfg.Raft.Roster()
+	return usesPlacement(roster) && time.Since(shard.LostAt) < transitionTime
+}
+
+func (t *transitions) withRecentMoves(now time.Time, roster raft.Roster) raft.Roster {
+	// Planned moves count too, because a small replica can move between two samples.
+	unfinished := map[arrival]bool{}
+	for _, m := range slices.Concat(roster.Moving, roster.Planned) {
+		unfinished[arrival{m.Group, m.To}] = true
+		t.arrivals[arrival{m.Group, m.To}] = now
+	}
+	roster.Moving = slices.Clone(roster.Moving)
+	for a, seen := range t.arrivals {
+		if now.Sub(seen) >= transitionTime {
+			delete(t.arrivals, a)
+		} else if !unfinished[a] {
+			roster.Moving = append(roster.Moving, raft.RosterMove{Group: a.group, To: a.node})
+		}
+	}
+	return roster
+}
