@@ -152,6 +152,12 @@ var mutants = []mutant{
 		assertion: `a b c:down: tolerates 1 failures, want 0`,
 	},
 	{
+		name: "fewer-replicas-without-confirmation", guarantee: "G12",
+		edits: []edit{{"cmd/posthouse/internal/cli/cmd/cluster/effect.go", `if after < before {`, `if false {`}},
+		pkg:   "./cmd/posthouse/internal/cli/cmd/cluster", test: "TestG12FewerReplicasNeedConfirmation",
+		assertion: `four members: got ""`,
+	},
+	{
 		name: "new-disk-counts-its-own-vote", guarantee: "G12",
 		edits: []edit{{"cmd/posthouse/internal/cli/cmd/cluster/members.go", `r.Node != name && replicaState`, `replicaState`}},
 		pkg:   "./cmd/posthouse/internal/cli/cmd/cluster", test: "TestG12NewDiskNeedsAQuorumOfTheOthers",

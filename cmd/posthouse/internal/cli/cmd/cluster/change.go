@@ -83,23 +83,18 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	if result.MemberChange, err = r.watcher.client().ChangeMembers(ctx, req); err != nil {
 		return err
 	}
-	resizes := len(req.Add)+len(req.Remove) > 0
-	if n := len(result.Nodes); resizes && n%2 == 0 {
-		result.Warnings = append(result.Warnings, fmt.Sprintf("%d members tolerate no more failures than %d; use an odd number", n, n-1))
-	}
-	result.Warnings = append(result.Warnings, r.change.warnings(view)...)
+	effect := changeEffect{change: r.change, before: view, after: result.MemberChange}
+	result.Warnings = effect.warnings()
 	for _, warning := range result.Warnings {
 		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", warning)
 	}
-	effect := ""
-	if resizes || len(req.Move) > 0 {
-		effect = fmt.Sprintf("  members:             %s -> %s\n  failures tolerated:  %d -> %d\n", strings.Join(memberNames(view), ", "),
-			strings.Join(peerNames(result.Nodes), ", "), result.ToleratedBefore, result.ToleratedAfter)
+	r.change.hasMoves = len(effect.moves()) > 0
+	p := command.Preview{
+		Print:  func() error { return r.c.Out.Printf(result, "would %s\n%s", r.change.describe(false), effect.String()) },
+		Losses: effect.losses(),
 	}
-	p := command.Preview{Print: func() error { return r.c.Out.Printf(result, "would %s\n%s", r.change.describe(false), effect) }}
-	if r.needsConfirmation(view) && !r.confirm.DryRun {
+	if (len(p.Losses) > 0 || r.change.hasMoves) && !r.confirm.DryRun {
 		fmt.Fprintf(r.cmd.ErrOrStderr(), "This will %s.\n%s", r.change.describe(false), effect)
-		p.Losses = []string{"removes or moves a member"}
 	}
 	if ok, err := r.confirm.Proceed(func() (command.Preview, error) { return p, nil }); !ok {
 		return err
@@ -118,7 +113,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	if r.noWait {
 		return r.print(result, "started to "+r.change.describe(false)+"; `posthouse cluster status` shows the progress")
 	}
-	if view, err = r.await(ctx, result.Version); err != nil {
+	if view, err = r.await(ctx, result.MemberChange); err != nil {
 		return err
 	}
 	result.Finished = true
@@ -126,14 +121,6 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 		result.NextSteps = append(result.NextSteps, fmt.Sprintf("Use another member for --api, such as %s.", url))
 	}
 	return r.print(result, r.change.describe(true)+"; "+toleranceText(view))
-}
-
-// needsConfirmation reports whether the change removes or moves a member. A repeated command does not ask again.
-func (r *changeRun) needsConfirmation(view admin.Cluster) bool {
-	return slices.ContainsFunc(view.Nodes, func(m admin.Member) bool {
-		return (slices.Contains(r.change.Remove, m.Name) && m.State != admin.MemberLeaving) ||
-			slices.ContainsFunc(r.change.Move, func(p admin.Peer) bool { return p.Name == m.Name && p.Raft != m.Raft })
-	})
 }
 
 // addFirst adds the replacement of a single node, and waits until it is ready. The watcher then knows its admin API before
@@ -190,8 +177,15 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.Ch
 }
 
 // await watches the cluster until the change has finished, and returns the last view.
-func (r *changeRun) await(ctx context.Context, version uint64) (admin.Cluster, error) {
-	view, err := r.watcher.watch(ctx, r.wait, version, r.change.pending)
+func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin.Cluster, error) {
+	moves := moveProgress{planned: change.Moves, unheard: peerNames(r.change.Add)}
+	view, err := r.watcher.watch(ctx, r.wait, change.Version, func(view admin.Cluster) ([]string, error) {
+		lines, err := r.change.pending(view)
+		if r.change.placesShards() {
+			lines = append(moves.pending(view), lines...)
+		}
+		return lines, err
+	})
 	continues := "the cluster continues the work. To watch it, repeat the command or run `posthouse cluster status`"
 	if len(r.change.Remove) > 0 {
 		continues += "\n" + r.change.keepRunning()
@@ -212,7 +206,7 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 		return err
 	}
 	result := changeResult{DryRun: r.confirm.DryRun,
-		MemberChange: admin.MemberChange{Version: view.Version, ToleratedBefore: view.FailuresTolerated}}
+		MemberChange: admin.MemberChange{Version: view.Version, Replicas: view.Replicas, ToleratedBefore: view.FailuresTolerated}}
 	for _, m := range view.Nodes {
 		result.Nodes = append(result.Nodes, admin.Peer{Name: m.Name, Raft: m.Raft, Router: m.Router})
 	}
@@ -223,7 +217,7 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 	fmt.Fprint(r.cmd.ErrOrStderr(), newDiskSteps(name, result.Nodes))
 	if !r.confirm.DryRun && !r.noWait {
 		var err error
-		if view, err = r.await(ctx, view.Version); err != nil {
+		if view, err = r.await(ctx, result.MemberChange); err != nil {
 			return err
 		}
 		result.Finished = true
@@ -232,7 +226,7 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 	if !result.Finished {
 		return r.print(result, "after step 3, run `posthouse cluster replace "+name+"` to wait for the copy")
 	}
-	return r.print(result, name+" is a healthy voter with all data; "+toleranceText(view))
+	return r.print(result, name+" is a healthy voter with all its data; "+toleranceText(view))
 }
 
 func (r *changeRun) print(result changeResult, summary string) error {

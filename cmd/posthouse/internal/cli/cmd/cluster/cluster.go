@@ -42,9 +42,9 @@ func newClusterStatus(env *command.Env) *cobra.Command {
 		Short: "Show the members, the groups and how many failures the cluster tolerates",
 		Long: `Show the members and the Raft groups (meta and the shards), as seen by the node at --api. A member's state is one of:
 
-  voter    it has all data, and counts towards the quorum of every group
+  voter    it has the data of its groups, and counts towards their quorums
   drained  the same, but it takes no clients and avoids leading
-  joining  it is receiving the data, and does not vote in every group yet
+  joining  it is receiving the data, and does not vote in all of its groups yet
   behind   it votes, but has not caught up yet
   damaged  one of its replicas is damaged or has stopped
   down     it is not running, or is unreachable
@@ -52,7 +52,11 @@ func newClusterStatus(env *command.Env) *cobra.Command {
 
 The command exits with 1, and says why, if the cluster is degraded: a group has no leader, or a member is neither a
 voter nor drained, or is not ready. Do not stop another node then. A drained member, an even number of members and a
-cluster.nodes that differs from the member list are only warnings.`,
+cluster.nodes that differs from the member list are only warnings.
+
+If the shards are placed on some of the members, VOTERS shows where each one is, and a further table lists the replicas
+that have yet to move. A move does not make the cluster degraded. If the members have zones, the command also says whether
+the cluster can tolerate the loss of a whole zone.`,
 		Example: `  posthouse cluster status
   posthouse cluster status --wait 10m   # until the cluster is healthy, as between two restarts
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
@@ -94,30 +98,19 @@ func printCluster(w io.Writer, s admin.Cluster) {
 	if s.Version == 0 { // the node has not joined, and knows nothing about the members
 		return
 	}
-	t := output.NewTable(w, "NODE", "STATE", "ROUTER", "LEADS", "CLIENTS", "DISK", "FREE", "VERSION", "FEATURE LEVEL")
-	for _, n := range s.Nodes {
-		var level, clients, version string
-		if n.FeatureLevel > 0 {
-			level = fmt.Sprint(n.FeatureLevel)
-		}
-		if n.Status != nil {
-			clients, version = human.Count(n.Status.Clients), n.Status.Version
-		}
-		t.Row(n.Name, n.State, output.UpDown(n.Connected), n.LeaderCount, clients, n.Disk, output.FreeDisk(n), version, level)
-	}
-	t.Flush()
+	printMembers(w, s)
 	fmt.Fprintln(w)
-	t = output.NewTable(w, "GROUP", "LEADER", "VOTERS", "TERM", "APPLIED", "LOG", "REPLICAS (LAG)")
-	for _, g := range s.Groups {
-		t.Row(g.Name, g.Leader, strings.Join(g.Voters, ","), g.Term, g.Applied, config.FormatSize(g.LogBytes), replicasText(s, g))
-	}
-	t.Flush()
+	printGroups(w, s)
+	printMoves(w, s, s.Moves)
 	if s.Version > 0 {
 		fmt.Fprintf(w, "\nfeature level %d", s.FeatureLevel)
 		if len(s.FeatureLevelBlockers) > 0 {
 			fmt.Fprint(w, ", held back because ", human.Escape(strings.Join(s.FeatureLevelBlockers, "; ")))
 		}
 		fmt.Fprintln(w)
+		if s.Replicas > 0 && s.HasPlacement() {
+			fmt.Fprintf(w, "each shard is placed on %d of the %d members\n", copies(s.Replicas, len(s.Nodes)), len(s.Nodes))
+		}
 		fmt.Fprintln(w, toleranceText(s))
 	}
 	for _, warning := range s.Warnings {
@@ -125,12 +118,67 @@ func printCluster(w io.Writer, s admin.Cluster) {
 	}
 }
 
+func printMembers(w io.Writer, s admin.Cluster) {
+	header := []any{"NODE"}
+	if len(s.Zones) > 0 {
+		header = append(header, "ZONE")
+	}
+	header = append(header, "STATE", "ROUTER")
+	if s.HasPlacement() {
+		header = append(header, "SHARDS")
+	}
+	t := output.NewTable(w, append(header, "LEADS", "CLIENTS", "DISK", "FREE", "VERSION", "FEATURE LEVEL")...)
+	for _, n := range s.Nodes {
+		var level, clients, version string
+		if n.FeatureLevel > 0 {
+			level = fmt.Sprint(n.FeatureLevel)
+		}
+		if n.Status != nil {
+			clients = human.Count(n.Status.Clients)
+			version = n.Status.Version
+		}
+		row := []any{n.Name}
+		if len(s.Zones) > 0 {
+			row = append(row, n.Zone)
+		}
+		row = append(row, n.State, output.UpDown(n.Connected))
+		if s.HasPlacement() {
+			row = append(row, n.ShardCount)
+		}
+		t.Row(append(row, n.LeaderCount, clients, n.Disk, output.FreeDisk(n), version, level)...)
+	}
+	t.Flush()
+}
+
+func printGroups(w io.Writer, s admin.Cluster) {
+	sizeHeader := "LOG"
+	if s.HasPlacement() {
+		sizeHeader = "SIZE" // the member has no log of the shards that it lacks
+	}
+	t := output.NewTable(w, "GROUP", "LEADER", "VOTERS", "TERM", "APPLIED", sizeHeader, "REPLICAS (LAG)")
+	for _, g := range s.Groups {
+		size := g.LogBytes
+		if s.HasPlacement() {
+			size = g.Size()
+		}
+		t.Row(g.Name, g.Leader, strings.Join(g.Voters, ","), g.Term, g.Applied, config.FormatSize(size), replicasText(s, g))
+	}
+	t.Flush()
+}
+
 // toleranceText says how many failures a cluster tolerates.
 func toleranceText(s admin.Cluster) string {
 	if leaderless(s) {
 		return "the cluster is not serving all groups"
 	}
-	return "the cluster can tolerate " + human.Plural(s.FailuresTolerated, "more failure")
+	text := "the cluster can tolerate " + human.Plural(s.FailuresTolerated, "more failure")
+	switch needed := s.NeededZones(); {
+	case len(needed) > 0:
+		return text + "; it cannot tolerate the loss of zone " + human.Escape(strings.Join(needed, " or "))
+	case len(s.Zones) > 0:
+		return text + ", or the loss of any one zone"
+	}
+	return text
 }
 
 // replicaState returns what keeps a replica from being a full member, or "".

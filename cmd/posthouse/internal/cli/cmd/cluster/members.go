@@ -35,7 +35,11 @@ func newClusterAdd(env *command.Env) *cobra.Command {
 		Use:   "add NAME=HOST...",
 		Short: "Add members to the cluster",
 		Long: `Add nodes to the cluster. Start each one first, with an empty data directory and a cluster.nodes that lists the members
-and itself. It receives a copy of all data, and then votes. Three members tolerate one failure, and five tolerate two.
+and itself. It receives a copy of its shards, and then votes.
+
+By default every member stores every shard: three members tolerate one failure and five tolerate two, but more members
+add no capacity. After "posthouse cluster rebalance --replicas 3", new members take over replicas from the others
+instead. They then add capacity, and the cluster tolerates one failure.
 
 ` + addressHelp,
 		Example: `  posthouse cluster add d=10.0.0.4 e=10.0.0.5
@@ -59,7 +63,8 @@ func newClusterRemove(env *command.Env) *cobra.Command {
 		Aliases: []string{"rm"},
 		Short:   "Remove members from the cluster",
 		Long: `Remove members, whether they are running or not. A running member first hands over its groups and disconnects its
-clients. It then exits with 78, and keeps its files. It can return only with an empty data directory.
+clients. If the members that stay lack some of its shards, those replicas move to them, one at a time. It then exits
+with 78, and keeps the files of the replicas that have not moved. It can return only with an empty data directory.
 
 The command shows how many failures the cluster tolerates before and after, and asks for confirmation. It refuses a
 removal that would lose the quorum.`,
@@ -136,15 +141,32 @@ func newClusterResume(env *command.Env) *cobra.Command {
 }
 
 func newClusterRebalance(env *command.Env) *cobra.Command {
-	return changeCommand(env, &cobra.Command{
+	cmd := &cobra.Command{
 		Use:   "rebalance",
-		Short: "Spread the leaders over the members",
-		Long: `Move each group's leadership to its preferred member now. The cluster also does this by itself, once that member has
-been healthy for ten seconds. No data moves, because every member stores every group. Clients stay where they are.`,
-		Example: "  posthouse cluster rebalance",
-		Args:    cobra.NoArgs,
-	}, func([]string) (change memberChange, err error) {
+		Short: "Spread the replicas and the leaders over the members",
+		Long: `Spread the shards' replicas evenly over the members and their zones, and move each group's leadership to its preferred
+member. Replicas move one at a time, and an old one is deleted only after the new one votes. Clients stay where they are.
+
+--replicas sets how many members store each shard. With 3 the cluster tolerates one failure, however many members it has,
+and with 5 it tolerates two. With 0 every member stores every shard. The command asks for confirmation before it lowers
+the replicas or the failures tolerated.
+
+"add" and "remove" spread the replicas too, and the cluster spreads the leaders by itself after ten seconds. So you need
+this command only to change --replicas, or after you have changed a member's zone.`,
+		Example: `  posthouse cluster rebalance --replicas 3 --dry-run
+  posthouse cluster rebalance --replicas 3
+  posthouse cluster rebalance`,
+		Args: cobra.NoArgs,
+	}
+	replicas := cmd.Flags().Int("replicas", 0, "store each shard on this many members: 3, 5, or 0 for all (default: no change)")
+	return changeCommand(env, cmd, func([]string) (change memberChange, err error) {
 		change.Rebalance = true
+		if !slices.Contains([]int{0, 3, 5}, *replicas) {
+			return change, exit.Usagef("--replicas is %d; use 3 or 5, or 0 to store every shard on every member", *replicas)
+		}
+		if cmd.Flags().Changed("replicas") {
+			change.Replicas = replicas
+		}
 		return change, nil
 	})
 }
@@ -178,8 +200,14 @@ func parsePeer(text string) (admin.Peer, error) {
 // memberChange is the change that a command line asks for.
 type memberChange struct {
 	admin.ChangeMembersRequest
-	newDisk string // the member that gets an empty directory; the request is then empty
+	newDisk  string // the member that gets an empty directory; the request is then empty
+	hasMoves bool   // the dry run has found replicas to move
 }
+
+func (m memberChange) resizes() bool { return len(m.Add)+len(m.Remove) > 0 }
+
+// placesShards reports whether the change can move replicas. Other changes do not wait for the moves of an earlier one.
+func (m memberChange) placesShards() bool { return m.resizes() || (m.Rebalance && len(m.Resume) == 0) }
 
 // arriving returns the members that must be healthy voters when the change has finished.
 func (m memberChange) arriving() []string {
@@ -214,7 +242,13 @@ func (m memberChange) describe(done bool) string {
 	part("remove", "removed", m.Remove...)
 	part("drain", "drained", m.Drain...)
 	part("resume", "resumed", m.Resume...)
-	if len(parts) == 0 {
+	switch {
+	case len(parts) > 0:
+	case m.Replicas != nil:
+		part("place", "placed", "each shard on "+replicasName(*m.Replicas)+" members")
+	case m.hasMoves:
+		part("rebalance", "rebalanced", "the replicas and the leaders")
+	default:
 		part("rebalance", "rebalanced", "the leaders")
 	}
 	return strings.Join(parts, " and ")
@@ -269,6 +303,12 @@ func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
 		}
 		limitStays = limitStays || (member.MaxFeatureLevel != 0 && !removed && !leaving)
 	}
+	for _, g := range view.Groups {
+		isAffected := slices.ContainsFunc(m.Drain, g.PlacedOn)
+		if isAffected && !m.canHandOver(view, g) {
+			warnings = append(warnings, fmt.Sprintf("the other members that store %s are drained or down, so a drained one leads it", g.Name))
+		}
+	}
 	if len(limiting) > 0 && !limitStays {
 		warnings = append(warnings, fmt.Sprintf("no member other than %s has cluster.max-feature-level, so the feature level may "+
 			"rise, which rules out a rollback; set it on a member that stays first", strings.Join(limiting, ", ")))
@@ -282,6 +322,9 @@ func checkNewDisk(view admin.Cluster, name string) error {
 		return fmt.Errorf("%s is not a member; `posthouse cluster status` lists the members", name)
 	}
 	for _, g := range view.Groups {
+		if !g.PlacedOn(name) && !slices.Contains(g.Voters, name) {
+			continue
+		}
 		others := 0
 		for _, r := range g.Replicas {
 			if r.Node != name && replicaState(r) == "" {

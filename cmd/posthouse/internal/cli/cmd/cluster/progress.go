@@ -28,7 +28,7 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 			lines = append(lines, pendingRemoval(view, member))
 		case drain && !member.Drained:
 			return nil, fmt.Errorf("another command has resumed %s", member.Name)
-		case drain && member.LeaderCount > 0:
+		case drain && m.handoversLeft(view, member) > 0:
 			lines = append(lines, fmt.Sprintf("%s: still leads %s", member.Name, human.Plural(member.LeaderCount, "group")))
 		case resume && !member.Drained && member.Status != nil && member.Status.Drained:
 			lines = append(lines, member.Name+": does not accept clients yet")
@@ -36,7 +36,9 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	}
 	lines = append(lines, pendingClients(view, m.Drain)...)
 	for _, g := range view.Groups {
-		if m.Rebalance && g.Leader != "" && g.PreferredLeader != "" && g.Leader != g.PreferredLeader {
+		isMisplaced := g.Leader != "" && g.PreferredLeader != "" && g.Leader != g.PreferredLeader
+		// The preferred leaders are final only once the replicas have moved.
+		if m.Rebalance && isMisplaced && len(view.Moves) == 0 {
 			lines = append(lines, fmt.Sprintf("%s: moving the leader from %s to %s", g.Name, g.Leader, g.PreferredLeader))
 		}
 	}
@@ -46,16 +48,38 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	return lines, nil
 }
 
+// handoversLeft returns the number of groups that a drained member leads, and can hand over.
+func (m memberChange) handoversLeft(view admin.Cluster, member admin.Member) int {
+	left := member.LeaderCount
+	for _, g := range view.Groups {
+		if g.Leader == member.Name && !m.canHandOver(view, g) {
+			left--
+		}
+	}
+	return left
+}
+
+// canHandOver reports whether a group has a live voter that is not drained after the change. The cluster itself ensures
+// that for a group on all members.
+func (m memberChange) canHandOver(view admin.Cluster, g admin.Group) bool {
+	return g.Placement == nil || slices.ContainsFunc(g.Voters, func(name string) bool {
+		member, _ := view.Member(name)
+		return member.Live && !member.Drained && !slices.Contains(m.Drain, name)
+	})
+}
+
 // pendingArrival describes what keeps a member from being a healthy voter that is ready.
 func pendingArrival(view admin.Cluster, m admin.Member) (lines []string) {
 	if !m.Live {
 		return []string{fmt.Sprintf("%s: waiting for the node to respond at %s", m.Name, m.Raft)}
 	}
 	for _, g := range view.Groups {
-		i := slices.IndexFunc(g.Replicas, func(r admin.Replica) bool { return r.Node == m.Name && r.Live })
+		if !g.PlacedOn(m.Name) || isMovingTo(view, g.ID, m.Name) { // moveProgress describes the moves
+			continue
+		}
 		text := "starting"
-		if i >= 0 {
-			text = copyText(g.Replicas[i])
+		if r, ok := g.LiveReplica(m.Name); ok {
+			text = copyText(r)
 		}
 		if text != "" {
 			lines = append(lines, fmt.Sprintf("%s: %s: %s", m.Name, g.Name, text))

@@ -1,0 +1,121 @@
+package cluster
+
+import (
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// movesSummary returns the number of moves and the bytes that they copy.
+func movesSummary(moves []admin.ReplicaMove) string {
+	var bytes int64
+	for _, m := range moves {
+		if m.To != "" {
+			bytes += m.Bytes
+		}
+	}
+	if bytes == 0 {
+		return human.Plural(len(moves), "move")
+	}
+	return fmt.Sprintf("%s, about %s to copy", human.Plural(len(moves), "move"), config.FormatSize(bytes))
+}
+
+// printMoves prints a table of moves, unless there are none. Their progress comes from view.
+func printMoves(w io.Writer, view admin.Cluster, moves []admin.ReplicaMove) {
+	if len(moves) == 0 {
+		return
+	}
+	fmt.Fprintf(w, "\n%s:\n", movesSummary(moves))
+	t := output.NewTable(w, "SHARD", "FROM", "TO", "SIZE", "STATE")
+	for _, m := range moves {
+		t.Row(m.Shard, m.From, m.To, config.FormatSize(m.Bytes), moveState(view, m))
+	}
+	t.Flush()
+}
+
+func moveName(m admin.ReplicaMove) string {
+	switch {
+	case m.To == "":
+		return fmt.Sprintf("shard %d off %s", m.Shard, m.From)
+	case m.From == "":
+		return fmt.Sprintf("shard %d to %s", m.Shard, m.To)
+	}
+	return fmt.Sprintf("shard %d from %s to %s", m.Shard, m.From, m.To)
+}
+
+// moveState describes how far a move has come.
+func moveState(view admin.Cluster, m admin.ReplicaMove) string {
+	g, _ := view.Group(m.Shard)
+	replica, exists := g.LiveReplica(m.To)
+	switch {
+	case m.Blocked != "":
+		return "blocked: " + m.Blocked
+	case !m.Started:
+		return "planned"
+	case m.To != "" && !exists:
+		return "starting"
+	case m.To != "" && copyText(replica) != "":
+		return copyText(replica)
+	case slices.Contains(g.Voters, m.From):
+		return "removing the old replica"
+	}
+	return "finishing"
+}
+
+// moveProgress counts the moves that one command follows. The cluster knows only those that remain, so a repeated
+// command starts again at 1.
+type moveProgress struct {
+	planned []admin.ReplicaMove // as of the change
+	total   int                 // the most moves seen; another command may add some
+	unheard []string            // the added members that no view has shown as live yet
+}
+
+// pending returns the lines that describe the unfinished moves in a view.
+func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
+	if len(view.Moves) == 0 {
+		return p.unreported(view)
+	}
+	p.total = max(p.total, len(p.planned), len(view.Moves))
+	p.unheard = slices.DeleteFunc(p.unheard, func(name string) bool {
+		member, _ := view.Member(name)
+		return member.Live
+	})
+	finished := p.total - len(view.Moves)
+	shown := map[string]bool{} // a member that is down blocks many moves for the same reason
+	for i, m := range view.Moves {
+		if slices.Contains(p.unheard, m.To) {
+			m.Blocked = "" // a new member seems to be down until it is first polled; pendingArrival reports that wait
+		}
+		hasNewObstacle := m.Blocked != "" && !shown[m.Blocked]
+		if i == 0 || m.Started || hasNewObstacle {
+			shown[m.Blocked] = true
+			lines = append(lines, fmt.Sprintf("move %d of %d: %s: %s", finished+i+1, p.total, moveName(m), moveState(view, m)))
+		}
+	}
+	return lines
+}
+
+// unreported describes the finished moves that the groups in a view do not show yet. A member that lacks a shard hears
+// of its voters a moment later, and until then reports too few tolerated failures.
+func (p *moveProgress) unreported(view admin.Cluster) (lines []string) {
+	for _, m := range p.planned {
+		g, _ := view.Group(m.Shard)
+		replica, exists := g.LiveReplica(m.To)
+		isArriving := exists && replicaState(replica) == "catching up"
+		isDeparting := slices.Contains(g.Voters, m.From) && !g.PlacedOn(m.From)
+		if isArriving || isDeparting {
+			lines = append(lines, moveName(m)+": finishing")
+		}
+	}
+	return lines
+}
+
+// isMovingTo reports whether a replica of the group has yet to move to the member.
+func isMovingTo(view admin.Cluster, group uint32, member string) bool {
+	return slices.ContainsFunc(view.Moves, func(m admin.ReplicaMove) bool { return m.Shard == group && m.To == member })
+}
