@@ -21,6 +21,9 @@ type overview struct {
 	Search      admin.SearchResult
 	SearchError error
 
+	Placement []placementRow
+	Moves     []moveRow
+
 	BrokerProblems []string // one for each broker rule that does not move messages
 }
 
@@ -44,14 +47,9 @@ func loadOverview(r *request) (any, error) {
 			}
 		},
 	)
-	// The replicas of a member that has just stopped still seem live, but the member does not respond.
-	silent := 0
-	for _, m := range r.Cluster.Nodes {
-		if m.Status == nil {
-			silent++
-		}
-	}
-	r.Cluster.FailuresTolerated = min(r.Cluster.FailuresTolerated, max((len(r.Cluster.Nodes)-1)/2-silent, 0))
+	discountSilent(&r.Cluster)
+	o.Placement = placementRows(r.Cluster)
+	o.Moves = moveRows(r.Cluster)
 	for _, n := range o.Rates.Nodes {
 		o.In, o.Out, o.Connections = o.In+latest(n.In), o.Out+latest(n.Out), o.Connections+n.Connections
 	}

@@ -1,0 +1,86 @@
+package console
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// placementRow is one group in the overview's placement table.
+type placementRow struct {
+	admin.Group
+	Cells []placementCell // one for each member
+}
+
+// placementCell is a member's part in a group. It is zero if the member has none.
+type placementCell struct {
+	Text string
+	Tone string // a CSS class
+}
+
+// moveRow is a move with the progress of its copy. Total is 0 unless a snapshot is being copied.
+type moveRow struct {
+	admin.ReplicaMove
+	Copied, Total int64
+}
+
+// placementRows returns nothing if every member stores every shard.
+func placementRows(c admin.Cluster) (rows []placementRow) {
+	if !c.HasPlacement() {
+		return nil
+	}
+	for _, g := range c.Groups {
+		row := placementRow{Group: g}
+		for _, m := range c.Nodes {
+			row.Cells = append(row.Cells, cellOf(g, m.Name))
+		}
+		rows = append(rows, row)
+	}
+	return rows
+}
+
+func cellOf(g admin.Group, node string) placementCell {
+	r, live := g.LiveReplica(node)
+	votes := slices.Contains(g.Voters, node)
+	switch {
+	case !votes && !g.PlacedOn(node):
+		return placementCell{}
+	case r.Problem != "":
+		return placementCell{"damaged", "bad"}
+	case g.Leader == node:
+		return placementCell{"leader", "good"}
+	case !g.PlacedOn(node):
+		return placementCell{"leaving", "warn"}
+	case votes && !live:
+		return placementCell{"down", "bad"}
+	case !r.Voter:
+		return placementCell{"joining", "warn"}
+	case r.CatchingUp:
+		return placementCell{"behind", "warn"}
+	}
+	return placementCell{"voter", "quiet"}
+}
+
+func moveRows(c admin.Cluster) (rows []moveRow) {
+	for _, m := range c.Moves {
+		g, _ := c.Group(m.Shard)
+		r, _ := g.LiveReplica(m.To)
+		rows = append(rows, moveRow{m, r.CopiedBytes, r.TotalBytes})
+	}
+	return rows
+}
+
+// discountSilent lowers the failures tolerated by the voters whose members have not responded. The replicas of a member
+// that has just stopped still seem live.
+func discountSilent(c *admin.Cluster) {
+	for i, g := range c.Groups {
+		spare := (len(g.Voters) - 1) / 2
+		for _, name := range g.Voters {
+			if m, _ := c.Member(name); m.Status == nil {
+				spare--
+			}
+		}
+		c.Groups[i].FailuresTolerated = min(g.FailuresTolerated, max(spare, 0))
+		c.FailuresTolerated = min(c.FailuresTolerated, max(spare, 0))
+	}
+}
