@@ -16,11 +16,9 @@ groups:
           summary: "No member of {{ $labels.job }} can be scraped."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdown
 
-      # If a member sees a healthy cluster, Prometheus has only lost contact with the leader.
+      # Every member reports every group, so this also covers a shard whose members are all down.
       - alert: PosthouseNoQuorum
-        expr: |
-          count by (job) (max by (job, group) (posthouse_raft_leader) == 0)
-          unless on (job) posthouse_cluster_degraded == 0
+        expr: count by (job) (max by (job, group) (posthouse_cluster_has_leader) == 0)
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -42,6 +40,29 @@ groups:
         annotations:
           summary: "A member of {{ $labels.job }} is down, damaged or behind."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdegraded
+
+      # A cluster in a single zone is not meant to survive its loss.
+      - alert: PosthouseZoneLossNotTolerated
+        expr: |
+          max by (job, member_zone) (posthouse_cluster_zone_loss_tolerated) == 0
+          and on (job) count by (job, instance) (posthouse_cluster_zone_loss_tolerated) > 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} cannot tolerate the loss of zone {{ $labels.member_zone }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousezonelossnottolerated
+
+      # Meta's leader starts the moves. To a member that is partitioned, all of them seem blocked.
+      - alert: PosthouseMoveBlocked
+        expr: |
+          max by (job) (
+            posthouse_cluster_moves{state="blocked"} and on (job, instance) max_over_time(posthouse_raft_leader{group="0"}[2m]) == 1
+          ) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} replicas of {{ $labels.job }} cannot move."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousemoveblocked
 
       # A state and not a rate, because a rejected publisher gets no more credit.
       - alert: PosthousePublishesRejected

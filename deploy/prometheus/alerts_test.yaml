@@ -28,16 +28,15 @@ tests:
               summary: No member of posthouse-gone can be scraped.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdown
 
-  - name: the leader vanishes; another cluster has a leader, and a third one only cannot be scraped completely
+  - name: all members of two shards vanish, and a stores neither; in another cluster only one member is partitioned
     interval: 1m
     input_series:
-      - {series: 'posthouse_raft_leader{job="posthouse", instance="a", group="0"}', values: 0x10}
-      - {series: 'posthouse_raft_leader{job="posthouse", instance="a", group="1"}', values: 1x4 0x5}
-      - {series: 'posthouse_raft_leader{job="posthouse", instance="b", group="0"}', values: 1x4 stale}
-      - {series: 'posthouse_cluster_degraded{job="posthouse", instance="a"}', values: 1x10}
-      - {series: 'posthouse_raft_leader{job="posthouse-2", instance="a", group="0"}', values: 1x10}
-      - {series: 'posthouse_raft_leader{job="posthouse-3", instance="a", group="0"}', values: 0x10}
-      - {series: 'posthouse_cluster_degraded{job="posthouse-3", instance="a"}', values: 0x10}
+      - {series: 'posthouse_cluster_has_leader{job="posthouse", instance="a", group="0"}', values: 1x10}
+      - {series: 'posthouse_cluster_has_leader{job="posthouse", instance="a", group="1"}', values: 1x4 0x5}
+      - {series: 'posthouse_cluster_has_leader{job="posthouse", instance="a", group="2"}', values: 1x4 0x5}
+      - {series: 'posthouse_cluster_has_leader{job="posthouse", instance="b", group="1"}', values: 1x4 stale}
+      - {series: 'posthouse_cluster_has_leader{job="posthouse-2", instance="a", group="1"}', values: 0x10}
+      - {series: 'posthouse_cluster_has_leader{job="posthouse-2", instance="b", group="1"}', values: 1x10}
     alert_rule_test:
       - {alertname: PosthouseNoQuorum, eval_time: 5m, exp_alerts: []}
       - alertname: PosthouseNoQuorum
@@ -47,6 +46,42 @@ tests:
             exp_annotations:
               summary: 2 Raft groups of posthouse have no leader.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenoquorum
+
+  - name: one zone becomes indispensable; a partitioned member and a cluster in a single zone do not count
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_cluster_zone_loss_tolerated{job="posthouse", instance="a", member_zone="x"}', values: 1x4 0x40}
+      - {series: 'posthouse_cluster_zone_loss_tolerated{job="posthouse", instance="a", member_zone="w"}', values: 1x45}
+      - {series: 'posthouse_cluster_zone_loss_tolerated{job="posthouse", instance="b", member_zone="w"}', values: 0x45}
+      - {series: 'posthouse_cluster_zone_loss_tolerated{job="posthouse-2", instance="a", member_zone="x"}', values: 0x45}
+    alert_rule_test:
+      - {alertname: PosthouseZoneLossNotTolerated, eval_time: 34m, exp_alerts: []}
+      - alertname: PosthouseZoneLossNotTolerated
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, member_zone: x}
+            exp_annotations:
+              summary: posthouse cannot tolerate the loss of zone x.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousezonelossnottolerated
+
+  - name: moves stay blocked through an election; in another cluster they seem blocked only to a partitioned member
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_cluster_moves{job="posthouse", instance="a", state="blocked"}', values: 2x15}
+      - {series: 'posthouse_cluster_moves{job="posthouse", instance="b", state="blocked"}', values: 2x15}
+      - {series: 'posthouse_raft_leader{job="posthouse", instance="a", group="0"}', values: 1x4 0x10}
+      - {series: 'posthouse_raft_leader{job="posthouse", instance="b", group="0"}', values: 0x5 1x9}
+      - {series: 'posthouse_cluster_moves{job="posthouse-2", instance="a", state="blocked"}', values: 5x15}
+      - {series: 'posthouse_raft_leader{job="posthouse-2", instance="a", group="0"}', values: 0x15}
+    alert_rule_test:
+      - {alertname: PosthouseMoveBlocked, eval_time: 9m, exp_alerts: []}
+      - alertname: PosthouseMoveBlocked
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse}
+            exp_annotations:
+              summary: 2 replicas of posthouse cannot move.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousemoveblocked
 
   - name: a member of three fails; a single node never tolerates a failure
     interval: 1m
