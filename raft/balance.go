@@ -188,8 +188,9 @@ func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []s
 	for _, r := range reports {
 		voters = append(voters, r.Node)
 	}
-	// A node's score is the number of voters that have a stall with it, so lower is better.
-	own := stalls.Score(b.group.node.Name(), voters, stall.Suspected)
+	// A node's score is the number of senders that have a stall with it, so lower is better.
+	senders := b.group.senders(voters)
+	own := stalls.Score(b.group.node.Name(), senders, stall.Suspected)
 	last := b.group.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
@@ -200,7 +201,7 @@ func (b *balancer) survey(inst *instance, stalls stall.Reports) (voters, fit []s
 		}
 		fit = append(fit, r.Node)
 		ack, answers := inst.trans.RecentAck(r.Replica)
-		worse := stalls.Score(r.Node, voters, stall.Suspected) > own || (answers && ack.Reach.Lost > lost)
+		worse := stalls.Score(r.Node, senders, stall.Suspected) > own || (answers && ack.Reach.Lost > lost)
 		// The penalty applies to the node that last handed this group over because it had stalled as the leader.
 		penalized := b.urgent == 0 && last.Penalizes(r.Node)
 		if r.Self || (!worse && !penalized) {

@@ -3,8 +3,10 @@ package raft
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/raft/internal/membership"
 	"github.com/posthouse/posthouse/raft/internal/stall"
 )
 
@@ -63,6 +65,22 @@ func (g *Group) stallReports() stall.Reports {
 	return reports
 }
 
+// senders returns the nodes whose stalls count for or against a leader: the voters, and the live members that do not store
+// the group but send it their clients' work.
+func (g *Group) senders(voters []string) []string {
+	roster := g.node.roster.current()
+	if !membership.Placed(roster, g.id) {
+		return voters
+	}
+	senders := slices.Clone(voters)
+	for _, p := range g.node.peers.Live() {
+		if _, isMember := roster.Node(p.Name); isMember && !slices.Contains(voters, p.Name) {
+			senders = append(senders, p.Name)
+		}
+	}
+	return senders
+}
+
 func (g *Group) lastHandover() stall.Handover {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -96,8 +114,9 @@ func (inst *instance) replaceStalledLeader(stalls stall.Reports, voters, candida
 	// A fault of the control streams comes first, because it also hides the peers' stall reports.
 	best, stalledWith := inst.betterConnected()
 	if len(best) == 0 {
-		best = stalls.Replacements(self, voters, candidates)
-		stalledWith = stalls.Partners(self, voters, stall.Stalled)
+		senders := g.senders(voters)
+		best = stalls.Replacements(self, senders, candidates)
+		stalledWith = stalls.Partners(self, senders, stall.Stalled)
 	}
 	if len(best) == 0 || last.Within(stall.HandoverInterval) {
 		return false
@@ -158,8 +177,9 @@ func (g *Group) Stalled() string {
 		return fmt.Sprintf("heartbeats arrive, but no status from %v; check that the network passes large packets (MTU)", lost)
 	}
 	// Replacements is empty unless the leader is stalled and a live voter would do better.
-	if leader == self && len(stalls.Replacements(self, voters, live)) > 0 {
-		return fmt.Sprintf("this node leads and makes no progress with %v", stalls.Partners(self, voters, stall.Stalled))
+	senders := g.senders(voters)
+	if leader == self && len(stalls.Replacements(self, senders, live)) > 0 {
+		return fmt.Sprintf("this node leads and makes no progress with %v", stalls.Partners(self, senders, stall.Stalled))
 	}
 	return ""
 }

@@ -113,7 +113,8 @@ func (m *monitor) sampleGroups() (stalls []raft.Stall) {
 		if before < raft.StallTimeout && g.step >= raft.StallTimeout {
 			m.log.Warn("the leader's loop, a commit or a read is stuck on this node", "group", id, "for", g.step)
 		}
-		g.sampleWait(g.group.Leadership(), slices.Contains(waiting, id))
+		leader, term := g.group.KnownLeader() // a member without a replica has clients too
+		g.sampleWait(leader, term, slices.Contains(waiting, id))
 		for node, d := range g.waited {
 			stalls = append(stalls, raft.Stall{Node: node, Group: id, For: d})
 		}
@@ -122,18 +123,18 @@ func (m *monitor) sampleGroups() (stalls []raft.Stall) {
 }
 
 // sampleWait charges an interval of waiting to the current leader. Time without a leader is charged to no node.
-func (g *groupMonitor) sampleWait(lead raft.Leadership, waiting bool) {
+func (g *groupMonitor) sampleWait(leader string, term uint64, waiting bool) {
 	if !waiting || g.waited == nil {
 		g.waited = map[string]time.Duration{}
 	}
-	if lead.Term != g.term {
-		g.term = lead.Term
+	if term != g.term {
+		g.term = term
 		maps.DeleteFunc(g.waited, func(node string, d time.Duration) bool {
-			return d < raft.StallTimeout || node == lead.LeaderNode
+			return d < raft.StallTimeout || node == leader
 		})
 	}
-	if waiting && lead.LeaderNode != "" {
-		g.waited[lead.LeaderNode] += sampleInterval
+	if waiting && leader != "" {
+		g.waited[leader] += sampleInterval
 	}
 }
 

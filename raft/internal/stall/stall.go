@@ -41,16 +41,16 @@ func (r Reports) has(from, to string, match func(Stall) bool) bool {
 	return slices.ContainsFunc(r[from], func(s Stall) bool { return s.Node == to && match(s) })
 }
 
-// Partners returns the voters that have a matching stall with node, in either direction.
-func (r Reports) Partners(node string, voters []string, match func(Stall) bool) []string {
-	return slices.DeleteFunc(slices.Clone(voters), func(v string) bool {
+// Partners returns the senders that have a matching stall with node, in either direction.
+func (r Reports) Partners(node string, senders []string, match func(Stall) bool) []string {
+	return slices.DeleteFunc(slices.Clone(senders), func(v string) bool {
 		return !r.has(v, node, match) && !r.has(node, v, match)
 	})
 }
 
-// Score returns the number of voters that have a matching stall with node.
-func (r Reports) Score(node string, voters []string, match func(Stall) bool) int {
-	return len(r.Partners(node, voters, match))
+// Score returns the number of senders that have a matching stall with node.
+func (r Reports) Score(node string, senders []string, match func(Stall) bool) int {
+	return len(r.Partners(node, senders, match))
 }
 
 // Stranded reports whether node has no route to a quorum. That is certain, so there is no need to wait for a timeout.
@@ -60,17 +60,17 @@ func (r Reports) Stranded(node string, voters []string) bool {
 
 // Replacements returns the best successors of a stalled leader among candidates. It returns none if the leader is not
 // stalled, or if no candidate would do better.
-func (r Reports) Replacements(leader string, voters, candidates []string) (best []string) {
-	own := r.Score(leader, voters, Stalled)
-	// The leader is a suspect if a voter's work is stuck at it, or if it has stalls with a majority of the voters.
-	reported := slices.ContainsFunc(voters, func(v string) bool { return r.has(v, leader, Stalled) })
-	if !reported && own <= len(voters)/2 {
+func (r Reports) Replacements(leader string, senders, candidates []string) (best []string) {
+	own := r.Score(leader, senders, Stalled)
+	// The leader is a suspect if a sender's work is stuck at it, or if it has stalls with a majority of the senders.
+	reported := slices.ContainsFunc(senders, func(v string) bool { return r.has(v, leader, Stalled) })
+	if !reported && own <= len(senders)/2 {
 		return nil // the leader merely waits for a faulty follower
 	}
 	// A successor needs a strictly lower score. Its recent stalls count too; see suspectTimeout and Stall.Recovered.
 	lowest := own - 1
 	for _, c := range candidates {
-		switch score := r.Score(c, voters, recent); {
+		switch score := r.Score(c, senders, recent); {
 		case score < lowest:
 			lowest, best = score, []string{c}
 		case score == lowest:
