@@ -7,11 +7,15 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -22,57 +26,102 @@ const (
 	surveyTimePerTopic = 10 * time.Microsecond
 	// idleSurveyInterval is how often the backlogs are measured otherwise.
 	idleSurveyInterval = 5 * time.Second
+	// askTimeout bounds the wait for another member's comparison.
+	askTimeout = time.Second
 	// reclaimTime is how long the disks may take to return the space of deleted messages.
 	reclaimTime = 10 * time.Second
 )
 
-// diskSurveyor decides which backlogs stop growing while a quorum is short of disk (G15).
+// diskSurveyor decides which backlogs stop growing while a quorum of their shard's voters is short of disk (G15).
 //
-// All shards share the volume, so their backlogs must be compared with each other. Every member has a replica of every
-// shard, and so can do that for its own leaders without asking the other members. The result is a single size, and each
-// leader limits its backlogs that have reached it.
+// A member's replicas share its volume, so it compares their backlogs with each other. It leaves out the shards whose quorum
+// has space, because those are never limited. The result is a single size, and the leader of each short shard limits its
+// backlogs that have reached it.
+//
+// A leader uses the comparison of its own node, with one exception. If the shards are placed and its own disk has space, then
+// the short disks hold other shards than it does, and it asks one of those members.
 //
 // A limit can drop messages, so the surveyor gives no result when it is in doubt. The limits then stay as they are.
 type diskSurveyor struct {
-	latest  atomic.Pointer[leader.DiskSurvey]  // nil while in doubt
-	share   atomic.Pointer[leader.DiskShare]   // nil unless one user is about to fill the disks
-	uploads atomic.Pointer[leader.UploadSpace] // nil without uploads, or while the free space is unknown
+	latest atomic.Pointer[comparison] // nil while no shard of this node is short, or one of them is behind
 
 	// The other fields belong to run.
+	w         *Waypoint
 	low, warn int64 // disk.low and disk.warn
 	full      int64 // the free bytes below which publishes are refused
-	shards    []*shardReplica
 	measured  time.Time
 	topics    int // at that time
 	reclaim   reclaimWatch
 }
 
+// comparison is the result of comparing the backlogs on one member's volume. It is immutable.
+type comparison struct {
+	survey *leader.DiskSurvey // nil while space is about to return
+	share  *leader.DiskShare  // nil unless one user has most of the bytes
+}
+
+// diskLimits is what the surveyor tells the leader of one shard.
+type diskLimits struct {
+	survey  atomic.Pointer[leader.DiskSurvey]  // nil while in doubt
+	share   atomic.Pointer[leader.DiskShare]   // nil unless one user is about to fill the disks
+	uploads atomic.Pointer[leader.UploadSpace] // nil without uploads, or while the free space is unknown
+}
+
+// surveyedShard is a replica that takes part in a survey, with the disks of its shard.
+type surveyedShard struct {
+	*shardReplica
+	disks []raft.Report
+	space quorumSpace
+}
+
 // noShortage is the survey that lifts all disk limits.
 var noShortage = new(leader.DiskSurvey)
 
-// run surveys the disks of a group's members until ctx ends.
-func (d *diskSurveyor) run(ctx context.Context, store *storage.Store, group *raft.Group, shards []*shardReplica) {
-	d.low, d.warn = store.WarnRange()
-	d.full = store.FullSpace()
-	d.shards = shards
+// run surveys the disks of w's shards until ctx ends.
+func (d *diskSurveyor) run(ctx context.Context, w *Waypoint) {
+	d.w = w
+	d.low, d.warn = w.cfg.Store.WarnRange()
+	d.full = w.cfg.Store.FullSpace()
 	tick.Every(ctx, surveyInterval, func() {
-		reports := group.Reports()
-		d.latest.Store(d.survey(reports, time.Now()))
-		d.uploads.Store(d.uploadSpace(reports))
+		shards := d.selectShards()
+		d.latest.Store(d.compare(shards, time.Now()))
+		var uploaded uint64
+		for _, s := range shards {
+			_, bytes := s.machine.UploadUsage()
+			uploaded += bytes
+		}
+		asked := map[string]*comparison{}
+		for _, s := range shards {
+			s.disk.uploads.Store(d.uploadSpace(uploaded, s.disks))
+			d.limit(s, d.comparisonFor(ctx, s, asked))
+		}
 	})
 }
 
-// uploadSpace measures the unfinished large messages of all shards, and the space that is left for them.
-func (d *diskSurveyor) uploadSpace(reports []raft.Report) *leader.UploadSpace {
-	var used uint64
-	for _, s := range d.shards {
-		_, bytes := s.machine.UploadUsage()
-		used += bytes
+// selectShards returns the replicas that their shards count on. It clears the limits of the others, which are dormant,
+// still moving here, or about to be discarded.
+func (d *diskSurveyor) selectShards() (shards []surveyedShard) {
+	disksOf := d.w.disks()
+	for _, s := range d.w.shards {
+		// A new replica may lead before its move is recorded as finished.
+		if d.w.mustCatchUp(s.group) || s.group.Leadership().Leader {
+			disks := disksOf(s)
+			shards = append(shards, surveyedShard{s, disks, quorumSpaceOf(disks)})
+			continue
+		}
+		s.disk.survey.Store(nil)
+		s.disk.share.Store(nil)
+		s.disk.uploads.Store(nil)
 	}
+	return shards
+}
+
+// uploadSpace compares the bytes of unfinished large messages on this node with the space that is left on a shard's disks.
+func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.UploadSpace {
 	if used == 0 {
 		return nil
 	}
-	switch free := quorumFree(reports); {
+	switch free := quorumFree(disks); {
 	case free > d.low:
 		return &leader.UploadSpace{Used: used, Free: uint64(free - d.low)}
 	case free > d.full:
@@ -82,48 +131,145 @@ func (d *diskSurveyor) uploadSpace(reports []raft.Report) *leader.UploadSpace {
 	return nil // the free space is unknown, or the full disks refuse all uploads
 }
 
-func (d *diskSurveyor) survey(reports []raft.Report, now time.Time) *leader.DiskSurvey {
-	space := quorumSpaceOf(reports)
-	age := now.Sub(d.measured)
-	if space != spaceShort && age >= idleSurveyInterval {
-		d.measure(now) // for the reclaimWatch: meta may purge a removed backlog before this node sees the shortage
-	}
-	if space != spaceShort {
-		d.share.Store(nil)
-	}
-	isBehind := func(s *shardReplica) bool { return !s.group.CaughtUp() && !s.group.Dormant() }
+// limit passes a comparison, which may be nil, to a shard's leader if the shard is short.
+func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	switch {
-	case space == spaceAmple:
-		return noShortage
-	case space == spaceUnclear:
+	case s.space == spaceAmple:
+		s.disk.survey.Store(noShortage)
+		s.disk.share.Store(nil)
+	case s.space == spaceUnclear:
+		s.disk.survey.Store(nil)
+		s.disk.share.Store(nil)
+	case c == nil:
+		s.disk.survey.Store(nil)
+	case quorumFree(s.disks) < d.low+(d.warn-d.low)/2:
+		s.disk.survey.Store(c.survey)
+		s.disk.share.Store(c.share)
+	default:
+		s.disk.survey.Store(c.survey)
+		s.disk.share.Store(nil)
+	}
+}
+
+// comparisonFor returns the comparison that applies to a shard, or nil. asked caches the answers of other members.
+func (d *diskSurveyor) comparisonFor(ctx context.Context, s surveyedShard, asked map[string]*comparison) *comparison {
+	if s.space != spaceShort {
 		return nil
-	case slices.ContainsFunc(d.shards, isBehind):
+	}
+	if !d.w.isPlaced() || d.w.cfg.Store.Space().Level != storage.SpaceOK {
+		return d.latest.Load()
+	}
+	if !s.group.Leadership().Leader {
+		return nil
+	}
+	for _, r := range s.disks {
+		if isShortVoter := r.Voter && r.Live && r.DiskLevel != storage.SpaceOK; !isShortVoter {
+			continue
+		}
+		if _, ok := asked[r.Node]; !ok {
+			asked[r.Node] = d.ask(ctx, r.Node, s.group.ID())
+		}
+		if c := asked[r.Node]; c != nil {
+			return c
+		}
+	}
+	return nil
+}
+
+// ask returns another member's comparison, or nil if it has none or does not respond.
+func (d *diskSurveyor) ask(ctx context.Context, node string, group uint32) *comparison {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	result, err := d.w.hub.CallNode(ctx, node, group, &pb.DiskSurveyRequest{})
+	response, ok := result.(*pb.DiskSurveyResponse)
+	if err != nil || !ok {
+		return nil
+	}
+	c := new(comparison)
+	if !response.Reclaiming {
+		c.survey = &leader.DiskSurvey{Threshold: response.Threshold}
+	}
+	if response.User != "" {
+		c.share = &leader.DiskShare{User: response.User, BacklogBytes: response.BacklogBytes}
+	}
+	return c
+}
+
+// serveBefore returns a handler that answers the requests of ask, and passes all others to next.
+func (d *diskSurveyor) serveBefore(next rpc.Handler) rpc.Handler {
+	return func(from string, req proto.Message, reply func(proto.Message, error)) {
+		if _, ok := req.(*pb.DiskSurveyRequest); !ok {
+			next(from, req, reply)
+			return
+		}
+		c := d.latest.Load()
+		if c == nil {
+			reply(nil, nil)
+			return
+		}
+		response := &pb.DiskSurveyResponse{Reclaiming: c.survey == nil}
+		if c.survey != nil {
+			response.Threshold = c.survey.Threshold
+		}
+		if c.share != nil {
+			response.User = c.share.User
+			response.BacklogBytes = c.share.BacklogBytes
+		}
+		reply(response, nil)
+	}
+}
+
+// compare returns the next value of latest.
+func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *comparison {
+	isShort := func(s surveyedShard) bool { return s.space == spaceShort }
+	isBehind := func(s surveyedShard) bool { return isShort(s) && !s.group.CaughtUp() }
+	switch age := now.Sub(d.measured); {
+	case !slices.ContainsFunc(shards, isShort):
+		if age >= idleSurveyInterval {
+			d.measure(shards, now) // for the reclaimWatch: meta may purge a removed backlog before this node sees the shortage
+		}
+		return nil
+	case slices.ContainsFunc(shards, isBehind):
 		return nil // that replica may lack the largest backlog
 	case age < time.Duration(d.topics)*surveyTimePerTopic:
 		return d.latest.Load()
 	}
-	topics, reclaiming := d.measure(now)
-	threshold := largestBacklogs(topics, d.occupied(), quorumVolume(reports))
-	var share *leader.DiskShare
-	if threshold > 0 && quorumFree(reports) < d.low+(d.warn-d.low)/2 {
-		share = d.shareOf(majorityUser(topics)) // it drops nothing, so it need not wait for reclaimed space
+	topics, reclaiming := d.measure(shards, now)
+	var occupied, volume uint64
+	for _, s := range shards {
+		if s.isCompared() {
+			size, _, _ := s.state.DiskUsage() // it fails only if the store is closing or has failed
+			occupied += uint64(size)
+			volume = smallerVolume(volume, quorumVolume(s.disks))
+		}
 	}
-	d.share.Store(share)
-	if threshold > 0 && reclaiming {
-		return nil // the next largest backlogs must not pay for one that is gone
+	threshold := largestBacklogs(topics, occupied, volume)
+	if threshold == 0 {
+		return &comparison{survey: noShortage}
 	}
-	return &leader.DiskSurvey{Threshold: threshold}
+	// A share drops nothing, so it need not wait for reclaimed space.
+	c := &comparison{share: d.shareOf(majorityUser(topics), shards)}
+	if !reclaiming { // otherwise the next largest backlogs would pay for one that is gone
+		c.survey = &leader.DiskSurvey{Threshold: threshold}
+	}
+	return c
 }
+
+// isCompared reports whether the shard's backlogs are compared. Those of an unclear shard are, or else the restart of one of
+// its voters would make smaller backlogs the largest.
+func (s surveyedShard) isCompared() bool { return s.space != spaceAmple }
 
 // shareOf divides a thirty-second of the space between disk.warn and disk.low among a user's backlogs. It returns nil for a
 // name without a login. The parts shrink as the user adds backlogs, so that even 100,000 take under half of that space.
-func (d *diskSurveyor) shareOf(user string) *leader.DiskShare {
+func (d *diskSurveyor) shareOf(user string, shards []surveyedShard) *leader.DiskShare {
 	if !account.IsUser(user) {
 		return nil
 	}
 	backlogs := 0
-	for _, s := range d.shards {
-		backlogs += s.machine.CursorsOf(user)
+	for _, s := range shards {
+		if s.isCompared() {
+			backlogs += s.machine.CursorsOf(user)
+		}
 	}
 	return &leader.DiskShare{User: user, BacklogBytes: uint64(d.warn-d.low) / 32 / uint64(max(backlogs, 1))}
 }
@@ -142,41 +288,28 @@ func majorityUser(topics []shard.TopicSize) string {
 	return ""
 }
 
-// quorumFree returns the free bytes that a majority of the voters reach. A voter that is not live has none.
-func quorumFree(reports []raft.Report) int64 {
-	var free []int64
-	for _, r := range reports {
-		switch {
-		case r.Voter && r.Live:
-			free = append(free, r.DiskFree)
-		case r.Voter:
-			free = append(free, 0)
+// measure returns the topics to compare, and whether this node's disk is about to regain space.
+func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared []shard.TopicSize, reclaiming bool) {
+	var total shard.TopicSize
+	d.measured = now
+	d.topics = 0
+	for _, s := range shards {
+		topics := s.machine.TopicSizes()
+		d.topics += len(topics)
+		if s.isCompared() {
+			compared = append(compared, topics...)
+		}
+		isStopped := d.w.hub.Shards().Stopped(s.group.ID())
+		for _, t := range topics {
+			total.Needed += t.Needed
+			if isStopped {
+				total.Needed += t.Removed // nothing can purge it, so its space is not about to return
+			} else {
+				total.Removed += t.Removed
+			}
 		}
 	}
-	if len(free) == 0 {
-		return 0
-	}
-	slices.Sort(free)
-	return free[(len(free)-1)/2]
-}
-
-// measure returns the topics of all shards, and whether the disks are about to regain space.
-func (d *diskSurveyor) measure(now time.Time) (topics []shard.TopicSize, reclaiming bool) {
-	for _, s := range d.shards {
-		topics = append(topics, s.machine.TopicSizes()...)
-	}
-	d.measured = now
-	d.topics = len(topics)
-	return topics, d.reclaim.observe(topics, now)
-}
-
-// occupied returns the bytes that the shards take on this node's disk.
-func (d *diskSurveyor) occupied() (bytes uint64) {
-	for _, s := range d.shards {
-		size, _, _ := s.state.DiskUsage() // it fails only if the store is closing or has failed
-		bytes += uint64(size)
-	}
-	return bytes
+	return compared, d.reclaim.observe([]shard.TopicSize{total}, now)
 }
 
 // largestBacklogs returns the highest size such that the backlogs of at least that size hold three quarters of the stored
@@ -226,69 +359,4 @@ func (r *reclaimWatch) observe(topics []shard.TopicSize, now time.Time) (reclaim
 		r.fell = now
 	}
 	return needed < nearPeak
-}
-
-// quorumSpace says whether a quorum has disk space.
-type quorumSpace int
-
-const (
-	spaceUnclear quorumSpace = iota // it depends on members that are not live
-	spaceAmple
-	spaceShort
-)
-
-// quorumSpaceOf classifies the voters' disks. A disk is short from disk.warn on, which leaves the space down to disk.low
-// for the log, for dropped messages that are not deleted yet, and for the other backlogs.
-func quorumSpaceOf(reports []raft.Report) quorumSpace {
-	var voters, live, ample, aboveLow int
-	for _, r := range reports {
-		if !r.Voter {
-			continue
-		}
-		voters++
-		if !r.Live {
-			continue
-		}
-		live++
-		if r.DiskLevel == storage.SpaceOK {
-			ample++
-		}
-		if r.DiskLevel < storage.SpaceLow {
-			aboveLow++
-		}
-	}
-	switch quorum := voters/2 + 1; {
-	case ample >= quorum:
-		return spaceAmple
-	case live < quorum:
-		return spaceUnclear
-	case live-ample > voters-quorum:
-		// Every quorum has a short disk, whatever the absent members have.
-		return spaceShort
-	case aboveLow < quorum:
-		// An absent member may have space, but without it all publishers are throttled.
-		return spaceShort
-	}
-	return spaceUnclear
-}
-
-// quorumVolume returns the size in bytes that the volumes of a majority of the voters reach. It leaves out the voters
-// whose volume is unknown, and returns 0 if all are.
-func quorumVolume(reports []raft.Report) uint64 {
-	var sizes []int64
-	for _, r := range reports {
-		if r.Voter && r.DiskTotal > 0 {
-			sizes = append(sizes, r.DiskTotal)
-		}
-	}
-	if len(sizes) == 0 {
-		return 0
-	}
-	slices.Sort(sizes)
-	return uint64(sizes[(len(sizes)-1)/2])
-}
-
-// volume returns the quorumVolume of the cluster. Only a node with replicas may call it.
-func (w *Waypoint) volume() uint64 {
-	return quorumVolume(w.meta.group.Reports())
 }

@@ -33,8 +33,7 @@ func NewAdmin(w *Waypoint, nodes NodeView) *Admin { return operations.New(w.oper
 func (w *Waypoint) operationsConfig() operations.Config {
 	cfg := operations.Config{
 		Node:           w.cfg.Network.Node(),
-		Leaders:        w.hub,
-		Shards:         w.cfg.Shards,
+		Leaders:        w.hub.UnlessStopped(),
 		Guard:          w.cfg.Guard,
 		Logger:         w.cfg.Logger,
 		UndeleteWindow: w.cfg.UndeleteWindow,

@@ -31,7 +31,7 @@ func (w *Waypoint) Status() (s Status) {
 			s.NotReady = append(s.NotReady, fmt.Sprintf("no lease from meta's leader (%s, for %v)", c.Mode, s.Stale.Truncate(time.Second)))
 		}
 		for _, shard := range c.Shards {
-			if shard.Leader == "" && !w.isFollowingLeader(shard) && !w.isStoppedAlone(shard.Shard) {
+			if w.missesLeader(shard) {
 				s.NotReady = append(s.NotReady, fmt.Sprintf("the leader of shard %d is unreachable", shard.Shard))
 			}
 		}
@@ -47,6 +47,9 @@ func (w *Waypoint) Status() (s Status) {
 	for _, g := range w.raftGroups() {
 		if !g.CaughtUp() && w.mustCatchUp(g) {
 			status := g.Status()
+			if status.Problem == "" && w.hub.Shards().Stopped(g.ID()) {
+				continue // there is no leader to catch up with, and the node serves the other shards
+			}
 			problem := cmp.Or(replicaProblem(status.Damaged, status.Problem), "has not caught up yet, or is not a voter yet")
 			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s %s", rpc.GroupName(g.ID()), problem))
 		}
@@ -66,15 +69,21 @@ func (w *Waypoint) Status() (s Status) {
 	return s
 }
 
-// isStoppedAlone reports whether a shard that only some members store has no leader. No other node could serve it
-// either, so a load balancer that avoided this node would only stop the other shards too.
-func (w *Waypoint) isStoppedAlone(shard uint32) bool {
-	if int(shard) > len(w.shards) {
-		return false
+// missesLeader reports whether this node is not ready because it has no session with a shard's leader.
+func (w *Waypoint) missesLeader(shard storeclient.ShardStatus) bool {
+	watch := w.hub.Shards()
+	if !watch.Placed() {
+		return shard.Leader == ""
 	}
+	// While the shard is stopped or elects a leader, no other node can serve it either. A load balancer that avoided all
+	// of them would stop the other shards too.
+	return shard.Leaderless && watch.Steady(shard.Shard)
+}
+
+// isPlaced reports whether some shard is stored on only some of the members. Only a node with replicas may call it.
+func (w *Waypoint) isPlaced() bool {
 	roster, _ := w.cfg.Raft.Roster()
-	leader, _ := w.shards[shard-1].group.KnownLeader()
-	return roster.Placement[shard] != nil && leader == ""
+	return len(roster.Placement) > 0
 }
 
 // mustCatchUp reports whether this node is ready only once its replica of g has caught up.

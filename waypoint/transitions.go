@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/internal/storeclient"
 )
 
 // transitionTime is how long the peers' reports may take to agree again after a leader or a replica has moved.
@@ -66,16 +65,6 @@ func (t *transitions) smooth(now time.Time, roster raft.Roster, groups []Group) 
 
 // usesPlacement reports whether the cluster places its shards, or will once it has enough members.
 func usesPlacement(roster raft.Roster) bool { return roster.Placement != nil || roster.Replicas != 0 }
-
-// isFollowingLeader reports whether this member has only just lost its session with a shard's leader. Many moves
-// include a handover, which ends the sessions of all nodes at once. Publishes wait meanwhile, so the nodes stay ready.
-func (w *Waypoint) isFollowingLeader(shard storeclient.ShardStatus) bool {
-	if w.cfg.Raft == nil {
-		return false
-	}
-	roster, _ := w.cfg.Raft.Roster()
-	return usesPlacement(roster) && time.Since(shard.LostAt) < transitionTime
-}
 
 func (t *transitions) withRecentMoves(now time.Time, roster raft.Roster) raft.Roster {
 	// Planned moves count too, because a small replica can move between two samples.

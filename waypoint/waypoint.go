@@ -152,6 +152,7 @@ type shardReplica struct {
 	group   *raft.Group
 	leader  *leader.Leader
 	memory  *leader.Memory // shared by the node's shards
+	disk    diskLimits
 	unwatch func()
 }
 
@@ -182,7 +183,8 @@ func Open(cfg Config) (*Waypoint, error) {
 	}
 	w := &Waypoint{cfg: cfg, budget: divideMemory(cfg.Memory, cfg.Shards), clientReady: make(chan struct{})}
 	w.memory = leader.NewMemory(w.budget.publishes)
-	w.memory.Overshoot = 3 * rpc.MaxTransactionPartBytes // one from each member
+	// It does not grow with the members, because the node's memory does not (G7). Further parts are refused with a retry delay.
+	w.memory.Overshoot = 3 * rpc.MaxTransactionPartBytes
 	if err := w.open(); err != nil {
 		w.Close(context.Background())
 		return nil, err
@@ -245,7 +247,7 @@ func (w *Waypoint) open() (err error) {
 	close(w.clientReady)
 	if w.meta != nil {
 		w.stopMonitor = w.startMonitor()
-		w.stopSurvey = runUntilStopped(func(ctx context.Context) { w.disk.run(ctx, cfg.Store, w.meta.group, w.shards) })
+		w.stopSurvey = runUntilStopped(func(ctx context.Context) { w.disk.run(ctx, w) })
 		w.stopFeatures = runUntilStopped(w.raiseFeatureLevel)
 		if cfg.Registerer != nil {
 			if err := cfg.Registerer.Register(clusterMetrics{w}); err != nil {
@@ -276,7 +278,8 @@ func (w *Waypoint) openMeta() error {
 		Machine:          m.machine,
 		Group:            m.group,
 		Hub:              w.hub,
-		Shards:           w.hub,
+		Shards:           w.hub.UnlessStopped(),
+		Placed:           w.isPlaced,
 		FeatureLevel:     w.featureLevel,
 		Trusts:           w.cfg.Guard.Trusts,
 		Removed:          w.cfg.Guard.Removed,
@@ -284,7 +287,7 @@ func (w *Waypoint) openMeta() error {
 		MaxSubscriptions: w.cfg.MaxSubscriptions,
 		MaxMemory:        w.cfg.SubscriptionMemory,
 		UndeleteWindow:   w.cfg.UndeleteWindow,
-		DiskPressure:     func() bool { return diskPressure(m.group.Reports()).Level > rpc.LevelOK },
+		DiskPressure:     w.hasDiskPressure,
 		Events:           w.publishEvent,
 		TimeScale:        w.cfg.TimeScale,
 		TestHook:         w.testHook(rpc.MetaGroup),
@@ -352,11 +355,11 @@ func (w *Waypoint) openShard(id uint32) error {
 		Guard:          w.cfg.Guard,
 		Mover:          deadLetterPublisher{w},
 		Pressure:       s.pressure,
-		DiskSurvey:     w.disk.latest.Load,
-		DiskShare:      w.disk.share.Load,
-		UploadSpace:    w.disk.uploads.Load,
+		DiskSurvey:     s.disk.survey.Load,
+		DiskShare:      s.disk.share.Load,
+		UploadSpace:    s.disk.uploads.Load,
 		ShortOfLog:     s.group.ShortOfLogSpace,
-		Volume:         w.volume,
+		Volume:         func() uint64 { return quorumVolume(s.group.Reports()) },
 		Memory:         w.memory,
 		CacheBytes:     w.budget.cache,
 		DedupBytes:     w.budget.dedup,
@@ -370,7 +373,7 @@ func (w *Waypoint) openShard(id uint32) error {
 	if err != nil {
 		return err
 	}
-	w.hub.Handle(id, s.leader.Handle)
+	w.hub.Handle(id, w.disk.serveBefore(s.leader.Handle))
 	s.unwatch = s.group.Watch(s.leader.Lead)
 	w.shards = append(w.shards, s)
 	return nil

@@ -37,6 +37,11 @@ type admission struct {
 // admit reports whether c may be proposed now, and reduces its max-bytes to the user's free quota. If strict, it refuses
 // instead of reducing. If admit returns false, it has failed the request or will call retry later.
 func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func()) bool {
+	if refusal := ad.checkShard(c.Address); refusal != nil {
+		// The record would take quota, and could be neither activated nor removed.
+		q.fail(refusal)
+		return false
+	}
 	if ad.quotas.creating[nameKeyOf(c.Identity)] != nil {
 		// The request will find that subscription, and need no room of its own.
 		ad.turns.afterCommand(q, retry)
@@ -148,7 +153,9 @@ func errRefused(refusal *account.Refusal) *rpc.Error {
 // makeRoom purges one ended subscription that holds what s was refused, and calls retry when its record is gone. It
 // returns false if there is none.
 func (ad *admission) makeRoom(q *request, s *Subscription, refusal *account.Refusal, retry func()) bool {
-	candidates := slices.DeleteFunc(ad.machine.endedSubs(), func(ended *Subscription) bool { return !givesWay(ended, s, refusal) })
+	candidates := slices.DeleteFunc(ad.machine.endedSubs(), func(ended *Subscription) bool {
+		return !givesWay(ended, s, refusal) || ad.checkShard(ended.Address) != nil // a stopped shard cannot end a cursor
+	})
 	if len(candidates) == 0 {
 		return false
 	}

@@ -32,7 +32,7 @@ type Config struct {
 	Machine *Machine
 	Group   Group
 	Hub     *rpc.Hub
-	Shards  rpc.Caller // calls the shard leaders; normally Hub
+	Shards  rpc.Caller // calls the shard leaders; normally Hub.UnlessStopped
 
 	// Seed initializes a new cluster. In an existing cluster it is only compared with the state, and differences are
 	// logged as warnings.
@@ -40,6 +40,9 @@ type Config struct {
 
 	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block. Default: the base level.
 	FeatureLevel func() uint32
+
+	// Placed reports whether each shard is stored on only some of the members. It must not block. Default: false.
+	Placed func() bool
 
 	// Trusts reports whether a router may know all users. Others get only those of their grant. Default: all may.
 	Trusts func(router string) bool
@@ -65,9 +68,9 @@ type Config struct {
 
 	// UndeleteWindow is how long a removed subscription can be restored with its backlog. Zero disables undelete.
 	UndeleteWindow time.Duration
-	// DiskPressure, if set, reports whether the disks need the space that deleted subscriptions take. It must not
+	// DiskPressure, if set, reports whether a shard's disks need the space that deleted subscriptions take. It must not
 	// block.
-	DiskPressure func() bool
+	DiskPressure func(shard uint32) bool
 
 	// Events, if set, is called when a subscription is created, removed or restored. It must not block.
 	Events func(rpc.Event)
@@ -94,6 +97,9 @@ func (c Config) withDefaults() Config {
 	if c.Removed == nil {
 		c.Removed = func(string) bool { return false }
 	}
+	if c.Placed == nil {
+		c.Placed = func() bool { return false }
+	}
 	if c.Trusts == nil {
 		c.Trusts = func(string) bool { return true }
 	}
@@ -104,7 +110,7 @@ func (c Config) withDefaults() Config {
 		c.Events = func(rpc.Event) {}
 	}
 	if c.DiskPressure == nil {
-		c.DiskPressure = func() bool { return false }
+		c.DiskPressure = func(uint32) bool { return false }
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

@@ -119,7 +119,8 @@ func (c *controller) Step() (sleep time.Duration) {
 }
 
 func (c *controller) tick(now time.Time) {
-	if c.requests.failOverdue(now) {
+	stopped := c.lifecycle.failStoppedWaiters()
+	if overdue := c.requests.failOverdue(now); overdue || stopped {
 		c.lifecycle.dropFinishedWaiters()
 		c.turns.dropFinished()
 	}

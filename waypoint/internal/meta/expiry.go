@@ -123,22 +123,25 @@ func leaderGrace(s *Subscription) time.Duration {
 	return min(time.Duration(at-s.unlinkedSince())*time.Millisecond, maxLeaderGrace)
 }
 
-// purgeDeleted purges the deleted subscriptions whose undelete window has closed. It purges all of them under disk
-// pressure, and the oldest ones of a user who exceeds its caps.
+// purgeDeleted purges the deleted subscriptions whose undelete window has closed. It purges all those of a shard under
+// disk pressure, and the oldest ones of a user who exceeds its caps.
 func (ex *expirer) purgeDeleted() {
 	list := ex.machine.deletedSubs()
 	if len(list) == 0 {
 		return
 	}
 	now := ex.cfg.Group.Now()
-	diskPressure := ex.cfg.DiskPressure()
+	diskPressure := map[uint32]bool{}
+	for shard := range ex.checker.byShard(list) {
+		diskPressure[shard] = ex.cfg.DiskPressure(shard)
+	}
 	overQuota := ex.quotas.overQuota(list)
 	for _, s := range list {
 		earlyReason := ""
 		switch {
 		case s.Deletion.deadline(ex.cfg.Group.Timeline()) <= now:
 			// The window has closed, so the purge is not early and needs no reason.
-		case diskPressure:
+		case diskPressure[ex.machine.Shard(s.Address)]:
 			earlyReason = "undelete window closed early: the disks are nearly full"
 		case overQuota[s.ID]:
 			earlyReason = "undelete window closed early: the owner is over quota"

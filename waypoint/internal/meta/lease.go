@@ -248,7 +248,7 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 	}
 	// A large delta is sent in parts of at most rpc.MaxLeaseAddresses addresses.
 	for {
-		update := &pb.LeaseUpdate{Epoch: delta.epoch, Full: delta.full, Since: since}
+		update := &pb.LeaseUpdate{Epoch: delta.epoch, Full: delta.full, Since: since, Placed: lt.cfg.Placed()}
 		room := rpc.MaxLeaseAddresses
 		update.Add = takeAddresses(&delta.add, &room)
 		update.Queues = takeAddresses(&delta.queues, &room)

@@ -213,8 +213,12 @@ type parked struct {
 	retry func()
 }
 
-// park calls retry after the subscription's next step, unless the request is complete by then.
+// park calls retry after the subscription's next step, unless the request is complete by then. It fails the request
+// if the subscription's shard is stopped.
 func (lc *lifecycle) park(id uint64, q *request, retry func()) {
+	if lc.failIfStopped(id, q) {
+		return
+	}
 	lc.parked[id] = append(lc.parked[id], parked{q, retry})
 }
 
@@ -228,7 +232,7 @@ func (lc *lifecycle) unpark(id uint64) {
 	}
 }
 
-// dropFinishedWaiters forgets the parked requests that have timed out.
+// dropFinishedWaiters forgets the parked requests that have failed.
 func (lc *lifecycle) dropFinishedWaiters() {
 	for id, list := range lc.parked {
 		if list = slices.DeleteFunc(list, func(p parked) bool { return p.q.answered }); len(list) == 0 {

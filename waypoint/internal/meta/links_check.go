@@ -2,6 +2,7 @@ package meta
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -64,7 +65,9 @@ func (ck *linkChecker) ifUnused(q *request, s *Subscription, fence bool, refusal
 		return
 	}
 	ck.check(ck.machine.Shard(s.Address), []*Subscription{s}, fence, func(inUse map[uint64]bool, err error) {
-		switch {
+		switch stopped, isStopped := errors.AsType[*rpc.StoppedError](err); {
+		case isStopped:
+			q.fail(stopped.Refusal())
 		case err != nil:
 			q.fail(&rpc.UnavailableError{Text: "the subscription's shard does not respond: " + err.Error()})
 		case inUse[s.ID]:

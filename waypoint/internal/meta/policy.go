@@ -96,11 +96,19 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		q.fail(errMoved(moved))
 		return
 	}
+	policy.Prepare()
+	var unaffected map[uint64]bool
+	if isRetry := bytes.Equal(current, encoded); !isRetry { // the first attempt may have changed any history
+		var refusal *rpc.Error
+		if unaffected, refusal = as.retainer.checkStopped(policy); refusal != nil {
+			q.fail(refusal)
+			return
+		}
+	}
 	if in.DryRun {
 		as.getPolicy(q)
 		return
 	}
-	policy.Prepare()
 	as.lifecycle.retireUndeclaredQueues(policy)
 	as.proposer.add(&pb.MetaSetPolicy{Policy: encoded, BaseVersion: in.Base}, func(out outcome) {
 		if out.code == codeInUse {
@@ -117,7 +125,7 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		as.log.Info("policy changed", "version", version, "rules", len(policy.Rules))
 		as.sweep.restart()
 		as.lifecycle.retireUndeclaredQueues(policy) // queues created or returned to service meanwhile
-		as.retainer.whenInForce(q, func() {
+		as.retainer.whenInForce(q, unaffected, func() {
 			as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(&pb.PolicyResponse{Version: version, Policy: encoded}) })
 		})
 	})

@@ -120,8 +120,9 @@ func (r *retainer) tick() {
 }
 
 // whenInForce calls done once the shards retain exactly what the policy says, unless the request is complete by then.
-func (r *retainer) whenInForce(q *request, done func()) {
-	retry := func() { r.whenInForce(q, done) }
+// It does not wait for the histories whose IDs are in except.
+func (r *retainer) whenInForce(q *request, except map[uint64]bool, done func()) {
+	retry := func() { r.whenInForce(q, except, done) }
 	existing := r.reconcile()
 	if len(r.pending) > 0 {
 		r.waiting = append(r.waiting, parked{q, retry})
@@ -129,6 +130,9 @@ func (r *retainer) whenInForce(q *request, done func()) {
 	}
 	policy, _ := r.machine.Policy()
 	for _, s := range existing {
+		if except[s.ID] {
+			continue
+		}
 		if s.State == Deleted {
 			// A recovery has found a newer history of the same pattern. This one takes no step until it is purged.
 			continue

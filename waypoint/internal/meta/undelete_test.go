@@ -65,7 +65,7 @@ func inClusterWithUndelete(t *testing.T, diskPressure *atomic.Bool, test func(*t
 	inCluster(t, 1, func(c *Config) {
 		c.UndeleteWindow, c.MaxSubscriptions = 10*time.Minute, 3
 		if diskPressure != nil {
-			c.DiskPressure = diskPressure.Load
+			c.DiskPressure = func(uint32) bool { return diskPressure.Load() }
 		}
 	}, test)
 }

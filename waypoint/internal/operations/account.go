@@ -31,7 +31,12 @@ func (a *Admin) Account(ctx context.Context, ref admin.NameRef) (account admin.A
 	for _, u := range resp.Usage {
 		account.Usage = append(account.Usage, usageView(u))
 	}
-	a.addShardUsage(ctx, &account)
+	// A node without replicas need not have the cluster's setting cluster.shards.
+	_, slots, err := a.policyAndSlots(ctx)
+	if err != nil {
+		return account, err
+	}
+	a.addShardUsage(ctx, &account, slices.Max(slots[:]))
 	err = a.addStoredBytes(ctx, &account)
 	slices.Sort(account.UnreachableShards)
 	account.UnreachableShards = slices.Compact(account.UnreachableShards)
@@ -57,10 +62,10 @@ func usageView(u *pb.ResourceUsage) admin.ResourceUsage {
 const shardUsageTimeout = 2 * time.Second
 
 // addShardUsage adds the resources that each shard bounds by itself, for the shard in which the user holds the most.
-func (a *Admin) addShardUsage(ctx context.Context, account *admin.Account) {
+func (a *Admin) addShardUsage(ctx context.Context, account *admin.Account, shards uint32) {
 	ctx, cancel := context.WithTimeout(ctx, shardUsageTimeout)
 	defer cancel()
-	responses := make([]*pb.AccountResponse, a.cfg.Shards)
+	responses := make([]*pb.AccountResponse, shards)
 	var wg sync.WaitGroup
 	for i := range responses {
 		wg.Go(func() {

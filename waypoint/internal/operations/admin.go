@@ -35,7 +35,6 @@ type Admin struct {
 type Config struct {
 	Node    string     // this node's name
 	Leaders rpc.Caller // reaches the leaders of meta and of the shards, on any node
-	Shards  uint32     // the number of shards
 	Guard   *auth.Guard
 	Logger  *slog.Logger
 	// UndeleteWindow is this node's setting. It is only reported, because the value of meta's leader applies.
@@ -53,7 +52,7 @@ type Member struct {
 	Meta    *meta.Machine
 	Shards  []*shard.Machine
 	Backups *Backups // shared by all Admins of the node
-	// Volume returns the size in bytes that the volumes of a majority of the voters reach, or 0 if it is unknown.
+	// Volume returns the size in bytes that the volumes of a majority of each shard's voters reach, or 0 if unknown.
 	Volume func() uint64
 }
 
@@ -84,7 +83,16 @@ func (a *Admin) translate(ctx context.Context, err *error) {
 	if _, ok := errors.AsType[*admin.Error](*err); ok || *err == nil {
 		return
 	}
-	if refusal, ok := errors.AsType[*rpc.Error](*err); ok {
+	if stopped, ok := errors.AsType[*rpc.StoppedError](*err); ok {
+		*err = admin.Errorf(admin.ErrUnavailable, "%v", stopped)
+		return
+	}
+	refusal, isRefusal := errors.AsType[*rpc.Error](*err)
+	if isRefusal && refusal.IsStopped() {
+		*err = admin.Errorf(admin.ErrUnavailable, "%s", refusal.Description)
+		return
+	}
+	if isRefusal {
 		*err = &admin.Error{Condition: refusal.Condition, Message: cmp.Or(refusal.Description, refusal.Condition)}
 		return
 	}

@@ -100,7 +100,10 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	}
 	if i.Stats == nil {
 		if i.ShardUnreachable {
-			text := fmt.Sprintf("shard %d has no leader: %s", i.Shard, i.StatsError)
+			text := i.StatsError
+			if namesShard := strings.HasPrefix(text, rpc.GroupName(i.Shard)); !namesShard {
+				text = fmt.Sprintf("shard %d has no leader: %s", i.Shard, text)
+			}
 			list = append(list, admin.BlockedReason{Reason: rpc.StallNoQuorum, Text: text})
 		}
 		return list

@@ -2184,7 +2184,9 @@ type LeaseUpdate struct {
 	Policy []byte `protobuf:"bytes,10,opt,name=policy,proto3" json:"policy,omitempty"`
 	// slots maps each of the rpc.Slots address slots to a shard, or is empty if unchanged. The last message of a full
 	// update always has it.
-	Slots         []uint32 `protobuf:"varint,11,rep,packed,name=slots,proto3" json:"slots,omitempty"`
+	Slots []uint32 `protobuf:"varint,11,rep,packed,name=slots,proto3" json:"slots,omitempty"`
+	// placed means that each shard is stored on only some of the members, and so can lose its quorum alone.
+	Placed        bool `protobuf:"varint,13,opt,name=placed,proto3" json:"placed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2301,6 +2303,13 @@ func (x *LeaseUpdate) GetSlots() []uint32 {
 		return x.Slots
 	}
 	return nil
+}
+
+func (x *LeaseUpdate) GetPlaced() bool {
+	if x != nil {
+		return x.Placed
+	}
+	return false
 }
 
 // PartitionLossUpdate reports a subscription's partition loss to the router that has its link (meta to client). It is
@@ -2566,7 +2575,7 @@ const file_session_proto_rawDesc = "" +
 	"RenewLease\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vacked_epoch\x18\x02 \x01(\x04R\n" +
-	"ackedEpoch\"\xa2\x02\n" +
+	"ackedEpoch\"\xba\x02\n" +
 	"\vLeaseUpdate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1f\n" +
 	"\vduration_ms\x18\x02 \x01(\rR\n" +
@@ -2583,7 +2592,8 @@ const file_session_proto_rawDesc = "" +
 	"\x04more\x18\t \x01(\bR\x04more\x12\x16\n" +
 	"\x06policy\x18\n" +
 	" \x01(\fR\x06policy\x12\x14\n" +
-	"\x05slots\x18\v \x03(\rR\x05slots\"\x8e\x01\n" +
+	"\x05slots\x18\v \x03(\rR\x05slots\x12\x16\n" +
+	"\x06placed\x18\r \x01(\bR\x06placed\"\x8e\x01\n" +
 	"\x13PartitionLossUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12,\n" +
 	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +

@@ -2790,6 +2790,115 @@ func (x *RequeueFailure) GetDenied() bool {
 	return false
 }
 
+// DiskSurveyRequest asks a member, which need not lead, how the backlogs on its volume compare. The result is a
+// DiskSurveyResponse, or none if the member cannot tell.
+type DiskSurveyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiskSurveyRequest) Reset() {
+	*x = DiskSurveyRequest{}
+	mi := &file_shard_rpc_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiskSurveyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiskSurveyRequest) ProtoMessage() {}
+
+func (x *DiskSurveyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiskSurveyRequest.ProtoReflect.Descriptor instead.
+func (*DiskSurveyRequest) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{37}
+}
+
+type DiskSurveyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// threshold is the size in bytes from which a backlog must stop growing, or 0 if none must.
+	Threshold uint64 `protobuf:"varint,1,opt,name=threshold,proto3" json:"threshold,omitempty"`
+	// reclaiming means that space is about to return, and that threshold is not set.
+	Reclaiming bool `protobuf:"varint,2,opt,name=reclaiming,proto3" json:"reclaiming,omitempty"`
+	// user, if set, stores most of the bytes. Once the disks are nearly low, it may fill each backlog up to backlog_bytes.
+	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	BacklogBytes  uint64 `protobuf:"varint,4,opt,name=backlog_bytes,json=backlogBytes,proto3" json:"backlog_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiskSurveyResponse) Reset() {
+	*x = DiskSurveyResponse{}
+	mi := &file_shard_rpc_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiskSurveyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiskSurveyResponse) ProtoMessage() {}
+
+func (x *DiskSurveyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiskSurveyResponse.ProtoReflect.Descriptor instead.
+func (*DiskSurveyResponse) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *DiskSurveyResponse) GetThreshold() uint64 {
+	if x != nil {
+		return x.Threshold
+	}
+	return 0
+}
+
+func (x *DiskSurveyResponse) GetReclaiming() bool {
+	if x != nil {
+		return x.Reclaiming
+	}
+	return false
+}
+
+func (x *DiskSurveyResponse) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *DiskSurveyResponse) GetBacklogBytes() uint64 {
+	if x != nil {
+		return x.BacklogBytes
+	}
+	return 0
+}
+
 var File_shard_rpc_proto protoreflect.FileDescriptor
 
 const file_shard_rpc_proto_rawDesc = "" +
@@ -3010,7 +3119,15 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x0eRequeueFailure\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x16\n" +
-	"\x06denied\x18\x03 \x01(\bR\x06deniedB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
+	"\x06denied\x18\x03 \x01(\bR\x06denied\"\x13\n" +
+	"\x11DiskSurveyRequest\"\x8b\x01\n" +
+	"\x12DiskSurveyResponse\x12\x1c\n" +
+	"\tthreshold\x18\x01 \x01(\x04R\tthreshold\x12\x1e\n" +
+	"\n" +
+	"reclaiming\x18\x02 \x01(\bR\n" +
+	"reclaiming\x12\x12\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12#\n" +
+	"\rbacklog_bytes\x18\x04 \x01(\x04R\fbacklogBytesB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 
 var (
 	file_shard_rpc_proto_rawDescOnce sync.Once
@@ -3024,7 +3141,7 @@ func file_shard_rpc_proto_rawDescGZIP() []byte {
 	return file_shard_rpc_proto_rawDescData
 }
 
-var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_shard_rpc_proto_goTypes = []any{
 	(*UpdateCursorsRequest)(nil),   // 0: posthouse.UpdateCursorsRequest
 	(*StartCursor)(nil),            // 1: posthouse.StartCursor
@@ -3063,19 +3180,21 @@ var file_shard_rpc_proto_goTypes = []any{
 	(*RequeueRequest)(nil),         // 34: posthouse.RequeueRequest
 	(*RequeueResponse)(nil),        // 35: posthouse.RequeueResponse
 	(*RequeueFailure)(nil),         // 36: posthouse.RequeueFailure
-	nil,                            // 37: posthouse.CursorStats.CausesEntry
-	nil,                            // 38: posthouse.DryRunResult.CausesEntry
-	(*RequestError)(nil),           // 39: posthouse.RequestError
+	(*DiskSurveyRequest)(nil),      // 37: posthouse.DiskSurveyRequest
+	(*DiskSurveyResponse)(nil),     // 38: posthouse.DiskSurveyResponse
+	nil,                            // 39: posthouse.CursorStats.CausesEntry
+	nil,                            // 40: posthouse.DryRunResult.CausesEntry
+	(*RequestError)(nil),           // 41: posthouse.RequestError
 }
 var file_shard_rpc_proto_depIdxs = []int32{
 	1,  // 0: posthouse.UpdateCursorsRequest.start:type_name -> posthouse.StartCursor
 	2,  // 1: posthouse.UpdateCursorsRequest.limits:type_name -> posthouse.CursorLimits
 	4,  // 2: posthouse.UpdateCursorsResponse.refused:type_name -> posthouse.CursorRefusal
-	39, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
+	41, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
 	6,  // 4: posthouse.CheckLinksRequest.checks:type_name -> posthouse.LinkCheck
 	13, // 5: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
 	12, // 6: posthouse.BacklogHistoryResponse.samples:type_name -> posthouse.BacklogSample
-	37, // 7: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
+	39, // 7: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
 	15, // 8: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
 	14, // 9: posthouse.CursorStats.lost:type_name -> posthouse.Amount
 	16, // 10: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
@@ -3083,7 +3202,7 @@ var file_shard_rpc_proto_depIdxs = []int32{
 	17, // 12: posthouse.Forecast.out:type_name -> posthouse.Rate
 	2,  // 13: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
 	20, // 14: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
-	38, // 15: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
+	40, // 15: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
 	23, // 16: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
 	26, // 17: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
 	27, // 18: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
@@ -3111,7 +3230,7 @@ func file_shard_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_rpc_proto_rawDesc), len(file_shard_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   39,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -98,6 +98,10 @@ func (h *Hub) CallNode(ctx context.Context, node string, group uint32, req proto
 // CallLeader sends req to the leader of a group, and retries until it succeeds, fails with an *Error, or ctx ends.
 // Requests must therefore be idempotent.
 func (h *Hub) CallLeader(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
+	return h.callLeader(ctx, group, req, false)
+}
+
+func (h *Hub) callLeader(ctx context.Context, group uint32, req proto.Message, failIfStopped bool) (proto.Message, error) {
 	var hint string
 	lastErr := ErrNoLeader
 	for failures := 0; ; failures++ {
@@ -118,6 +122,8 @@ func (h *Hub) CallLeader(ctx context.Context, group uint32, req proto.Message) (
 				hint = notLeader.Leader
 			}
 			lastErr = err
+		} else if failIfStopped && h.shards.Stopped(group) {
+			return nil, &StoppedError{Shard: group}
 		}
 		if err := h.waitToRetry(ctx, failures, group, node); err != nil {
 			if errors.Is(err, ErrClosed) {

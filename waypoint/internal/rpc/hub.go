@@ -23,7 +23,7 @@ type Config struct {
 	Authorize func(from string, m proto.Message) *Error
 	// Now returns the current time. The default is time.Now.
 	Now func() time.Time
-	// TimeScale divides pingInterval, sessionTimeout and maxBackoff. It is for tests. Zero means 1.
+	// TimeScale divides pingInterval, sessionTimeout, stopTimeout and maxBackoff. It is for tests. Zero means 1.
 	TimeScale int
 }
 
@@ -54,6 +54,7 @@ type Hub struct {
 	stopped   chan struct{} // closed when run returns
 	lastSweep time.Time     // owned by run
 	maxGroup  atomic.Uint32 // the highest group that this node has dialed, served or handled; written under mu
+	shards    ShardWatch
 
 	mu                sync.Mutex
 	closed            bool
@@ -90,6 +91,7 @@ func Open(cfg Config) (*Hub, error) {
 		cfg: cfg, net: cfg.Network, log: cfg.Logger,
 		wake: make(chan struct{}, 1), done: make(chan struct{}), stopped: make(chan struct{}),
 		changed:  make(chan struct{}),
+		shards:   ShardWatch{shards: map[uint32]shardState{}},
 		services: map[uint32]*Service{}, served: map[servedKey]*Session{},
 		dialers: map[*Dialer]struct{}{}, dialed: map[uint64]*Session{},
 		handlers: map[uint32]Handler{}, calls: map[uint64]*pendingCall{}, probed: map[string]bool{},
@@ -206,6 +208,7 @@ func (h *Hub) sweep(now time.Time) time.Duration {
 	// timeouts restart.
 	wasPaused := !h.lastSweep.IsZero() && now.Sub(h.lastSweep) > interval+h.scaled(sessionTimeout)/2
 	h.lastSweep = now
+	h.watchShards(now, wasPaused)
 
 	// Work on a snapshot, because owners are called without the lock.
 	h.mu.Lock()

@@ -124,14 +124,21 @@ func (c *Client) Close() {
 }
 
 // Drain waits until every publish and transaction is answered and every detach is committed, or until ctx is done.
+// It does not wait for a stopped shard, but returns an *rpc.StoppedError if one has work left.
 func (c *Client) Drain(ctx context.Context) error {
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
-	for c.transactions.active.Load() > 0 || slices.ContainsFunc(c.shardList(), (*shard).busy) {
+	mayFinish := func(s *shard) bool { return s.busy() && !s.stopped.Load() }
+	for c.transactions.active.Load() > 0 || slices.ContainsFunc(c.shardList(), mayFinish) {
 		select {
 		case <-t.C:
 		case <-ctx.Done():
 			return ctx.Err()
+		}
+	}
+	for _, s := range c.shardList() {
+		if s.stopped.Load() && s.busy() {
+			return &rpc.StoppedError{Shard: s.id}
 		}
 	}
 	return nil
@@ -209,6 +216,9 @@ func (t *addressTable) admit(address string) store.Admission {
 
 // admit applies the shard's refusals and the bounds of its publish stream.
 func (s *shard) admit(address string) store.Admission {
+	if s.stopped.Load() {
+		return store.Admission{Kind: store.Reject, Err: s.errStopped}
+	}
 	var selected refusedSelectors
 	if r := s.refusals.Load(); r != nil {
 		if err := r.errorFor(address); err != nil {

@@ -246,6 +246,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 		switch m := m.(type) {
 		case *pb.LeaseUpdate:
 			l.progress.responded.Store(true)
+			l.client.cfg.Hub.Shards().SetPlaced(m.Placed)
 			before := l.table.Load()
 			changed, err := l.handleUpdate(s, m)
 			// A new policy or the first table from meta may affect any address. Other updates name the new queues.

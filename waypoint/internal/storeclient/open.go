@@ -169,6 +169,8 @@ func (s *subscription) join(sh *shard) {
 	s.client.applyEarlyLoss(s) // an update may have arrived before the link was registered
 	if ended {
 		sh.removeLink(s) // it ended before it was registered, so nothing else removes it
+	} else if sh.stopped.Load() {
+		s.attachTimedOut()
 	}
 }
 
@@ -185,6 +187,9 @@ func (s *subscription) attachTimedOut() {
 	// The attach may still reach a leader, so the link detaches in the usual way. Meta counts it as attached, too.
 	s.settleAll(detaching)
 	s.pending.ended = unavailable()
+	if s.shard.stopped.Load() {
+		s.pending.ended = noQuorumError("cannot attach: ", s.shard.id)
+	}
 	s.mu.Unlock()
 	s.shard.markReady(s)
 	s.reportDetach(store.ConnectionClose)
@@ -261,6 +266,10 @@ func queryMeta[Resp proto.Message](ctx context.Context, c *Client, req proto.Mes
 func (c *Client) amqpError(req proto.Message, err error) error {
 	var refused *rpc.Error
 	switch {
+	case errors.As(err, &refused) && refused.IsStopped():
+		e := unavailable()
+		e.Description = refused.Description
+		return e
 	case errors.As(err, &refused):
 		e := &amqp.Error{Condition: amqp.Symbol(refused.Condition), Description: refused.Description}
 		for k, v := range refused.Info {

@@ -42,6 +42,7 @@ func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 		// A session starts without refusals. The leader sends those that still apply.
 		s.setRefusals(nil, nil, rpc.PressureFromProto(w.Pressure))
 		s.leaderless.Store(false)
+		s.stopped.Store(false)
 		s.disconnected.Store(false)
 		s.admissionChanged = true
 	}
@@ -81,7 +82,6 @@ func (s *shard) Closed(session *rpc.Session, err error) {
 	if s.session == session {
 		s.session = nil
 		s.disconnectedAt = time.Now()
-		s.hadSession = true
 		s.disconnected.Store(true)
 	}
 	s.mu.Unlock()

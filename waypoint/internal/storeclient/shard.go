@@ -28,6 +28,7 @@ type shard struct {
 	log         *slog.Logger
 	dialer      *rpc.Dialer
 	errNoLeader *amqp.Error
+	errStopped  *amqp.Error
 	wake        chan struct{} // capacity 1
 	progress    shardProgress
 
@@ -35,6 +36,7 @@ type shard struct {
 	full         atomic.Bool
 	disconnected atomic.Bool               // session is nil
 	leaderless   atomic.Bool               // disconnected for at least Config.LeaderTimeout
+	stopped      atomic.Bool               // disconnected, and rpc.ShardWatch has found the shard stopped
 	refusals     atomic.Pointer[refusals]  // nil if nothing is refused
 	fullLanes    atomic.Pointer[fullLanes] // nil if there are none
 
@@ -43,7 +45,6 @@ type shard struct {
 	session          *rpc.Session // nil while there is none
 	recovery         uint64       // from the latest Welcome
 	disconnectedAt   time.Time    // when the last session ended
-	hadSession       bool         // a session has ended; until then disconnectedAt is the start
 	stream           publishStream
 	links            map[uint64][]*subscription // by subscription ID; one link per generation
 	dirty            []*subscription            // links with messages for the leader
@@ -99,6 +100,7 @@ func newShard(c *Client, id uint32) *shard {
 	s := &shard{
 		id: id, client: c, log: c.log.With("shard", id),
 		errNoLeader:    localRefusal(id, model.ReasonNoQuorum, retryAfter),
+		errStopped:     noQuorumError("not stored: ", id),
 		wake:           make(chan struct{}, 1),
 		stream:         publishStream{shard: id},
 		links:          map[uint64][]*subscription{},
@@ -145,6 +147,9 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	s.mu.Lock()
 	session := s.session
 	recovery := s.recovery
+	if session == nil && cfg.Hub.Shards().Stopped(s.id) {
+		s.stop(now)
+	}
 	// Most steps have no large publishes, and skip the work for them.
 	large := len(s.uploads) > 0 || len(s.endedUploads) > 0 || s.stream.uploadsChanged
 	var due time.Time
@@ -157,7 +162,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		window = s.extendWindow()
 	} else {
 		// Without a leader, only the publishes that were never sent can be rejected. The others may be stored.
-		s.stream.rejectWaiting(now.Add(-cfg.LeaderTimeout))
+		s.stream.rejectWaiting(now.Add(-cfg.LeaderTimeout), s.errNoLeader)
 		s.checkLeaderless(now)
 	}
 	s.stream.expireUnanswered(now.Add(-publishTimeout))
@@ -170,6 +175,9 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	wait = s.stream.untilRestEnds(now, wait)
 	if session == nil && !s.leaderless.Load() {
 		wait = min(wait, s.disconnectedAt.Add(cfg.LeaderTimeout).Sub(now))
+	}
+	if session == nil && !s.stopped.Load() {
+		wait = min(wait, stopCheckInterval)
 	}
 	if !due.IsZero() {
 		wait = min(wait, max(due.Sub(now), time.Millisecond))

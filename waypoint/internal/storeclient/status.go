@@ -26,8 +26,8 @@ type Status struct {
 // ShardStatus is the state of the client's connection to one shard.
 type ShardStatus struct {
 	Shard      uint32
-	Leader     string    // the connected leader's node, or ""
-	LostAt     time.Time // when the last session ended; zero while connected, and before the first session
+	Leader     string // the connected leader's node, or ""
+	Leaderless bool   // Leader has been "" for Config.LeaderTimeout
 	Stream     uint64
 	Unanswered int // publishes without a result
 	Bytes      int64
@@ -69,11 +69,9 @@ func (s *shard) status() ShardStatus {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	st := ShardStatus{Shard: s.id, Stream: s.stream.id, Unanswered: s.stream.unanswered() + len(s.uploads), Bytes: s.stream.bytes,
-		Full: s.full.Load(), Links: len(s.linkList()), Pressure: s.pressure}
+		Full: s.full.Load(), Links: len(s.linkList()), Pressure: s.pressure, Leaderless: s.leaderless.Load()}
 	if s.session != nil {
 		st.Leader = s.session.Node()
-	} else if s.hadSession {
-		st.LostAt = s.disconnectedAt
 	}
 	return st
 }

@@ -307,7 +307,7 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 
 // rejectWaiting rejects the unnumbered entries enqueued up to the given time. They were never sent, so they are
 // certainly not stored.
-func (ps *publishStream) rejectWaiting(before time.Time) {
+func (ps *publishStream) rejectWaiting(before time.Time, err *amqp.Error) {
 	n := ps.numbered
 	for n < ps.len() && !ps.at(n).since.After(before) {
 		n++
@@ -315,7 +315,6 @@ func (ps *publishStream) rejectWaiting(before time.Time) {
 	if n == ps.numbered {
 		return
 	}
-	err := localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)
 	for i := ps.numbered; i < n; i++ {
 		e := ps.at(i)
 		ps.release(e)

@@ -74,7 +74,7 @@ func (f partReceipt) Done(r store.Result) { f(r) }
 func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
 	t := &transaction{client: c, outcomes: tx.Outcomes, parts: map[*shard]*transactionPart{}, done: done}
 	c.transactions.active.Add(1)
-	err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes())
+	err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes(), t.checkShards())
 	// The cases that return have handed the transaction over. The others reject it before anything is sent.
 	switch {
 	case err != nil:
@@ -269,7 +269,7 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 	finish := func(commit bool, timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(c.ctx, timeout)
 		defer cancel()
-		return rpc.FinishTransaction(ctx, c.cfg.Hub, id, participants, commit)
+		return rpc.FinishTransaction(ctx, c.cfg.Hub.UnlessStopped(), id, participants, commit)
 	}
 
 	// Phase one: prepare every part but the decider's. Wait for all results, even after a failure.

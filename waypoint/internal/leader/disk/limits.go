@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Survey is the result of comparing the backlogs of all shards with the disks. It is immutable.
+// Survey is the result of comparing the backlogs of a member's shards with the disks. It is immutable.
 type Survey struct {
 	// Threshold is the size in bytes from which a backlog must stop growing, or 0 if none must.
 	Threshold uint64

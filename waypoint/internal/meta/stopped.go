@@ -1,0 +1,72 @@
+package meta
+
+import (
+	"fmt"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// No request waits for a stopped shard (see rpc.ShardWatch). It would hold one of its user's workers at the router, which
+// requests for the other shards need too (G15). Steps that have begun still finish when the shard returns.
+
+// checkShard returns a refusal if the shard of an address is stopped.
+func (e *env) checkShard(address string) *rpc.Error {
+	if shard := e.machine.Shard(address); e.cfg.Hub.Shards().Stopped(shard) {
+		return (&rpc.StoppedError{Shard: shard}).Refusal()
+	}
+	return nil
+}
+
+// failIfStopped fails a request that waits for a subscription in a stopped shard, and reports whether it did.
+func (lc *lifecycle) failIfStopped(id uint64, q *request) bool {
+	s := lc.machine.sub(id)
+	// A report of partition loss must be recorded, however long that takes.
+	if _, isReport := q.msg.(*pb.ReportLossRequest); isReport || s == nil {
+		return false
+	}
+	refusal := lc.checkShard(s.Address)
+	if refusal == nil {
+		return false
+	}
+	refusal.Description = fmt.Sprintf("a change to %q will finish when its shard returns: %s", s.Name(), refusal.Description)
+	q.fail(refusal)
+	return true
+}
+
+// failStoppedWaiters fails the requests that were parked before their shard stopped, and reports whether there were any.
+func (lc *lifecycle) failStoppedWaiters() (failed bool) {
+	for id, list := range lc.parked {
+		for _, p := range list {
+			failed = lc.failIfStopped(id, p.q) || failed
+		}
+	}
+	return failed
+}
+
+// checkStopped refuses a new, prepared policy that changes what a stopped shard retains. Otherwise it returns the IDs of the
+// histories in stopped shards. Their unfinished steps belong to an earlier policy, so this one need not wait for them.
+func (r *retainer) checkStopped(next *model.Policy) (unaffected map[uint64]bool, refusal *rpc.Error) {
+	unaffected = map[uint64]bool{}
+	for _, s := range r.machine.retentions() {
+		if r.checkShard(s.Address) != nil {
+			unaffected[s.ID] = true
+		}
+	}
+	current, _ := r.machine.Policy()
+	before := current.Retentions()
+	after := next.Retentions()
+	slots := r.machine.Slots()
+	for _, policy := range []*model.Policy{current, next} {
+		for pattern := range policy.Retentions() {
+			shard := slots[rpc.Slot(policy.Namespace(pattern))]
+			if before[pattern] != after[pattern] && r.cfg.Hub.Shards().Stopped(shard) {
+				refusal = (&rpc.StoppedError{Shard: shard}).Refusal()
+				refusal.Description = fmt.Sprintf("cannot change the retention of %q: %s", pattern, refusal.Description)
+				return nil, refusal
+			}
+		}
+	}
+	return unaffected, nil
+}

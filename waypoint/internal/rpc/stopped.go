@@ -1,0 +1,123 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// stopTimeout is how long a shard may have no leader before it counts as stopped. It outlasts an election.
+const stopTimeout = 5 * time.Second
+
+// ShardWatch tells a stopped shard from one that is electing a leader. It is safe for concurrent use.
+//
+// Work normally waits for a leader, and meanwhile holds link credit, memory and workers. That costs nothing if all groups
+// have the same voters, because they stop together. A shard that is placed on some of the members can stop alone, and its
+// waiting work would then starve the other shards (G15). So all work for a stopped shard fails at once.
+//
+// A placed shard is stopped once it has had no leader for stopTimeout while meta had one, and until it has one again.
+type ShardWatch struct {
+	mu     sync.Mutex
+	placed bool
+	shards map[uint32]shardState
+}
+
+type shardState struct {
+	hasLeader bool
+	since     time.Time
+	lasting   bool // hasLeader has not changed for stopTimeout
+}
+
+// Shards returns the hub's watch of the shards that this node has dialed or handles.
+func (h *Hub) Shards() *ShardWatch { return &h.shards }
+
+// watchShards updates the ShardWatch from the network's routes.
+func (h *Hub) watchShards(now time.Time, wasPaused bool) {
+	_, metaHasLeader := h.Resolve(MetaGroup)
+	// Without meta, the whole cluster or this node's network has failed. After a pause, the routes are out of date.
+	inDoubt := !metaHasLeader || wasPaused
+	for shard := uint32(1); shard <= min(h.maxGroup.Load(), Slots); shard++ {
+		_, hasLeader := h.Resolve(shard)
+		h.shards.observe(shard, hasLeader, inDoubt, now, h.scaled(stopTimeout))
+	}
+}
+
+func (w *ShardWatch) observe(shard uint32, hasLeader, inDoubt bool, now time.Time, timeout time.Duration) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	s, known := w.shards[shard]
+	switch {
+	case !known || s.hasLeader != hasLeader:
+		s = shardState{hasLeader: hasLeader, since: now}
+	case inDoubt:
+		s.since = now // a shard that is stopped already stays so during an election in meta
+	case now.Sub(s.since) >= timeout:
+		s.lasting = true
+	}
+	w.shards[shard] = s
+}
+
+// SetPlaced records whether each shard is stored on only some of the members. Meta sends that with every lease.
+func (w *ShardWatch) SetPlaced(placed bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.placed = placed
+}
+
+// Placed returns the latest value of SetPlaced.
+func (w *ShardWatch) Placed() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.placed
+}
+
+// Stopped reports whether a group is a stopped shard.
+func (w *ShardWatch) Stopped(group uint32) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	s := w.shards[group]
+	return w.placed && s.lasting && !s.hasLeader
+}
+
+// Steady reports whether a shard has had a leader for so long that every healthy node has a session with it.
+func (w *ShardWatch) Steady(shard uint32) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	s := w.shards[shard]
+	return s.lasting && s.hasLeader
+}
+
+// StoppedError means that a shard is stopped; see ShardWatch. An earlier attempt of the request may have had an effect.
+type StoppedError struct{ Shard uint32 }
+
+func (e *StoppedError) Error() string {
+	return fmt.Sprintf("shard %d has no quorum; `posthouse cluster status` names the members to start", e.Shard)
+}
+
+// infoReason is the key in Error.Info that marks the result of StoppedError.Refusal.
+const infoReason = "reason"
+
+// Refusal returns the error with which meta answers a request that needs the shard, so that CallLeader does not retry it.
+func (e *StoppedError) Refusal() *Error {
+	refusal := Errorf(amqp.ErrCondInternalError, "%v", e)
+	refusal.Info = map[string]string{infoReason: model.ReasonNoQuorum.String()}
+	return refusal
+}
+
+// IsStopped reports whether e comes from StoppedError.Refusal.
+func (e *Error) IsStopped() bool { return e.Info[infoReason] == model.ReasonNoQuorum.String() }
+
+// UnlessStopped returns a Caller that is like the hub, but fails with a *StoppedError instead of waiting for a stopped shard.
+func (h *Hub) UnlessStopped() Caller { return unlessStopped{h} }
+
+type unlessStopped struct{ hub *Hub }
+
+func (c unlessStopped) CallLeader(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
+	return c.hub.callLeader(ctx, group, req, true)
+}

@@ -1,0 +1,45 @@
+package storeclient
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether it is stopped.
+const stopCheckInterval = 250 * time.Millisecond
+
+// stop completes all publishes to a stopped shard, and makes admit reject new ones until a session opens. They would hold link
+// credit, memory and upload buffers that the other shards need (G15). Attached links stay, and keep their outcomes for the
+// next leader. The caller holds s.mu.
+func (s *shard) stop(now time.Time) {
+	if !s.stopped.Swap(true) {
+		s.admissionChanged = true
+	}
+	for _, u := range slices.Clone(s.uploads) {
+		s.rejectUpload(u)
+	}
+	s.stream.expireUnanswered(now)
+	s.stream.rejectWaiting(now, s.errStopped)
+	s.stream.rejectLanes()
+}
+
+// noQuorumError returns the error for a client of a stopped shard. Its description begins with prefix.
+func noQuorumError(prefix string, shard uint32) *amqp.Error {
+	e := localRefusal(shard, model.ReasonNoQuorum, retryAfter)
+	e.Description = prefix + (&rpc.StoppedError{Shard: shard}).Error()
+	return e
+}
+
+// checkShards refuses a transaction that involves a stopped shard, before its other parts lock any message.
+func (t *transaction) checkShards() *amqp.Error {
+	for s := range t.parts {
+		if s.stopped.Load() {
+			return noQuorumError("not committed: ", s.id)
+		}
+	}
+	return nil
+}
