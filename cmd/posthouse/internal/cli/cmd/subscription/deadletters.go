@@ -88,9 +88,9 @@ func newDeadLettersList(env *command.Env) *cobra.Command {
 			t := output.NewTable(w, "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
-					t.Row(d.Address, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages),
-						config.FormatSize(int64(s.Bytes)), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge, deadLetterLossText(*s),
-						s.Consumers)
+					t.Row(d.Address, ifKnown(s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
+						ifKnown(s, config.FormatSize(int64(s.Bytes))), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge,
+						ifKnown(s, deadLetterLossText(*s)), ifKnown(s, s.Consumers))
 				} else {
 					t.Row(d.Address, 0, "", "0B", "", "", "", 0)
 				}

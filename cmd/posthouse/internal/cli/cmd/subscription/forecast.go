@@ -49,7 +49,8 @@ func printIdle(w io.Writer, all []admin.Subscription) {
 	for i := range all {
 		s := &all[i]
 		t.Row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
-			human.Count(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)),
+			ifKnown(s, human.Count(s.Messages)), ifKnown(s, config.FormatSize(int64(s.Bytes))),
+			ifKnown(s, config.FormatSize(int64(s.PinnedBytes))),
 			human.Count(backlog.LimitDrops(s).Messages))
 	}
 	t.Flush()

@@ -40,18 +40,24 @@ func newQueueList(env *command.Env) *cobra.Command {
 		Long:    "List queues with their messages and consumers. A queue that a policy declares appears once it has been used.",
 		Example: "  posthouse queue ls\n  posthouse queue ls --output json | jq '.[] | select(.messages > 1000)'",
 		Args:    cobra.NoArgs,
-		RunE: command.RunAndPrint(env, func(ctx context.Context, _ []string) ([]admin.Subscription, error) {
-			all, err := env.Admin.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
-			return slices.DeleteFunc(all, func(s admin.Subscription) bool { return !s.Queue }), err
-		}, printQueues),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			all, err := env.Admin.Subscriptions(cmd.Context(), admin.ListSubscriptionsRequest{})
+			if err != nil {
+				return err
+			}
+			queues := slices.DeleteFunc(all, func(s admin.Subscription) bool { return !s.Queue })
+			defer warnOfMissingShards(cmd.ErrOrStderr(), queues)
+			return output.Print(env.Out, queues, printQueues)
+		},
 	}
 }
 
 func printQueues(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "QUEUE", "MESSAGES", "LIMIT", "SIZE", "IN FLIGHT", "CONSUMERS", "OLDEST", "DROPPED", "BLOCKED")
 	for _, s := range all {
-		t.Row(s.Address, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)),
-			human.Count(s.InFlight), s.Consumers, s.OldestAge, lossText(&s), backlog.ReasonsText(s.BlockedReasons))
+		t.Row(s.Address, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
+			ifKnown(&s, config.FormatSize(int64(s.Bytes))), ifKnown(&s, human.Count(s.InFlight)), ifKnown(&s, s.Consumers),
+			s.OldestAge, ifKnown(&s, lossText(&s)), backlog.ReasonsText(s.BlockedReasons))
 	}
 	t.Flush()
 }

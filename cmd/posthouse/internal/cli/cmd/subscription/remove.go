@@ -58,7 +58,11 @@ backlog requires --now. The command asks before it removes anything that cannot 
 		if s.DeletedUntil != nil && !now {
 			undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.DeletedUntil.Local().Format(time.TimeOnly))
 		}
-		return env.Out.Printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, human.Plural(s.Messages, "message"), undo)
+		size := human.Plural(s.Messages, "message")
+		if s.Error != "" {
+			size = backlogText(&s)
+		}
+		return env.Out.Printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, size, undo)
 	}
 	return cmd
 }
@@ -115,8 +119,8 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 func printDeleted(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "RESTORABLE UNTIL", "REASON")
 	for _, s := range all {
-		t.Row(s.Name, s.ID, s.Owner, s.Address, human.Count(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted),
-			timeText(s.DeletedUntil), s.Reason)
+		t.Row(s.Name, s.ID, s.Owner, s.Address, ifKnown(&s, human.Count(s.Messages)), ifKnown(&s, config.FormatSize(int64(s.Bytes))),
+			timeText(s.Deleted), timeText(s.DeletedUntil), s.Reason)
 	}
 	t.Flush()
 }

@@ -89,6 +89,7 @@ subscriptions, and the queues that it may receive from.`,
 				return err
 			}
 			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return sel.owner != "" && s.Owner != sel.owner })
+			defer warnOfMissingShards(cmd.ErrOrStderr(), slices.Clone(all)) // a filter may drop exactly those
 			switch {
 			case deleted:
 				return output.Print(env.Out, all, printDeleted)
@@ -110,9 +111,9 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "STATE",
 		"BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
 	for _, s := range all {
-		t.Row(s.Name, s.Owner, s.Address, s.State, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages),
-			config.FormatSize(int64(s.Bytes)), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(&s),
-			backlog.AttachmentText(&s), backlog.ReasonsText(s.BlockedReasons))
+		t.Row(s.Name, s.Owner, s.Address, s.State, ifKnown(&s, human.Count(s.Messages)), human.Limit(model.Count, s.Limits.MaxMessages),
+			ifKnown(&s, config.FormatSize(int64(s.Bytes))), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge,
+			ifKnown(&s, lossText(&s)), backlog.AttachmentText(&s), backlog.ReasonsText(s.BlockedReasons))
 	}
 	t.Flush()
 }
