@@ -453,6 +453,24 @@ var mutants = []mutant{
 		assertion: `not within a minute: c has the snapshot`,
 	},
 	{
+		name: "placed-shard-hears-only-voters", guarantee: "G8",
+		edits: []edit{{"raft/stall.go", `return senders`, `return senders[:len(voters)]`}},
+		pkg:   "./test/sim", test: "TestG08LeaderHandsOverForAMemberWithoutTheShard",
+		assertion: `publishing did not resume within 10s`,
+	},
+	{
+		name: "placed-shard-holds-publishes", guarantee: "G15",
+		edits: []edit{{"waypoint/internal/storeclient/stopped.go", `s.stream.expireUnanswered(now)`, ``}},
+		pkg:   "./test/sim", test: "TestG15NothingWaitsForAStoppedShard",
+		assertion: `the publish in flight held its memory`,
+	},
+	{
+		name: "placed-shard-follows-metas-disks", guarantee: "G15",
+		edits: []edit{{"waypoint/disk_quorum.go", `s.group.Survey()`, `w.meta.group.Reports()`}},
+		pkg:   "./test/sim", test: "TestG15ShortDisksLimitOnlyTheirOwnShards",
+		assertion: `the largest backlog on the short disks is limited`,
+	},
+	{
 		name: "progress-judged-by-pings", guarantee: "G8",
 		edits: []edit{{"waypoint/monitor.go", `slices.Contains(waiting, id)`, `slices.Contains(waiting[:0], id)`}},
 		pkg:   "./test/sim", test: "TestG08StalledLeaderHandsOver",
