@@ -65,8 +65,8 @@ func (g *Group) stallReports() stall.Reports {
 	return reports
 }
 
-// senders returns the nodes whose stalls count for or against a leader: the voters, and the live members that do not store
-// the group but send it their clients' work.
+// senders returns the nodes whose stalls count for or against a leader: the voters, and the live members that do not
+// store the group but send it their clients' work.
 func (g *Group) senders(voters []string) []string {
 	roster := g.node.roster.current()
 	if !membership.Placed(roster, g.id) {

@@ -58,8 +58,8 @@ const (
 	spaceShort
 )
 
-// quorumSpaceOf classifies the voters' disks. A disk is short from disk.warn on, which leaves the space down to disk.low
-// for the log, for dropped messages that are not deleted yet, and for the other backlogs.
+// quorumSpaceOf classifies the voters' disks. A disk is short from disk.warn on, which leaves the space down to
+// disk.low for the log, for dropped messages that are not deleted yet, and for the other backlogs.
 func quorumSpaceOf(reports []raft.Report) quorumSpace {
 	var voters, live, ample, aboveLow int
 	for _, r := range reports {

@@ -34,12 +34,12 @@ const (
 
 // diskSurveyor decides which backlogs stop growing while a quorum of their shard's voters is short of disk (G15).
 //
-// A member's replicas share its volume, so it compares their backlogs with each other. It leaves out the shards whose quorum
-// has space, because those are never limited. The result is a single size, and the leader of each short shard limits its
-// backlogs that have reached it.
+// A member's replicas share its volume, so it compares their backlogs with each other. It leaves out the shards whose
+// quorum has space, because those are never limited. The result is a single size, and the leader of each short shard
+// limits its backlogs that have reached it.
 //
-// A leader uses the comparison of its own node, with one exception. If the shards are placed and its own disk has space, then
-// the short disks hold other shards than it does, and it asks one of those members.
+// A leader uses the comparison of its own node, with one exception. If the shards are placed and its own disk has
+// space, then the short disks hold other shards than it does, and it asks one of those members.
 //
 // A limit can drop messages, so the surveyor gives no result when it is in doubt. The limits then stay as they are.
 type diskSurveyor struct {
@@ -116,7 +116,8 @@ func (d *diskSurveyor) selectShards() (shards []surveyedShard) {
 	return shards
 }
 
-// uploadSpace compares the bytes of unfinished large messages on this node with the space that is left on a shard's disks.
+// uploadSpace compares the bytes of unfinished large messages on this node with the space that is left on a shard's
+// disks.
 func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.UploadSpace {
 	if used == 0 {
 		return nil
@@ -255,8 +256,8 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	return c
 }
 
-// isCompared reports whether the shard's backlogs are compared. Those of an unclear shard are, or else the restart of one of
-// its voters would make smaller backlogs the largest.
+// isCompared reports whether the shard's backlogs are compared. Those of an unclear shard are, or else the restart of
+// one of its voters would make smaller backlogs the largest.
 func (s surveyedShard) isCompared() bool { return s.space != spaceAmple }
 
 // shareOf divides a thirty-second of the space between disk.warn and disk.low among a user's backlogs. It returns nil for a

@@ -183,7 +183,8 @@ func Open(cfg Config) (*Waypoint, error) {
 	}
 	w := &Waypoint{cfg: cfg, budget: divideMemory(cfg.Memory, cfg.Shards), clientReady: make(chan struct{})}
 	w.memory = leader.NewMemory(w.budget.publishes)
-	// It does not grow with the members, because the node's memory does not (G7). Further parts are refused with a retry delay.
+	// It does not grow with the members, because the node's memory does not (G7). Further parts are refused with a retry
+	// delay.
 	w.memory.Overshoot = 3 * rpc.MaxTransactionPartBytes
 	if err := w.open(); err != nil {
 		w.Close(context.Background())

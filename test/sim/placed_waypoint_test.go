@@ -174,7 +174,8 @@ func TestG08LeaderHandsOverForAMemberWithoutTheShard(t *testing.T) {
 	})
 }
 
-// Two of five disks are short, which is no quorum of meta. They are one shard's followers, so its leader has to ask them.
+// Two of five disks are short, which is no quorum of meta. They are one shard's followers, so its leader has to ask
+// them.
 func TestG15ShortDisksLimitOnlyTheirOwnShards(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startPlaced(t, "abcde", nil)

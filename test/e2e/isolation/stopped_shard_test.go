@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -46,8 +45,8 @@ func namespaceIn(shard uint32) string {
 	}
 }
 
-// Of seven members, two and then all three that store one shard are killed, while its clients keep trying at a member, a
-// router without replicas and an edge. -duration is the length of each of the two phases.
+// Of seven members, two and then all three that store one shard are killed, while its clients keep trying at a member,
+// a router without replicas and an edge. -duration is the length of each of the two phases.
 func TestG15ShardWithoutQuorumStopsOnlyItsOwnAddresses(t *testing.T) {
 	testenv.SoakOnly(t)
 	c := cluster.Start(t, cluster.Options{
@@ -134,13 +133,13 @@ func planOutage(t *testing.T, c *cluster.Cluster) (o *outage, holders []*cluster
 	return nil, nil
 }
 
+// useAll uses the services one after another, so that they compete with the flood and not with each other.
 func useAll(t *testing.T, services []service) {
-	end := time.Now().Add(*duration)
-	var group sync.WaitGroup
+	turn := *duration / time.Duration(len(services))
 	for _, service := range services {
-		group.Go(func() { t.Logf("%s: at most %v", service.name, useUntil(t, service, end).Round(time.Millisecond)) })
+		longest := useUntil(t, service, time.Now().Add(turn))
+		t.Logf("%s: at most %v", service.name, longest.Round(time.Millisecond))
 	}
-	group.Wait()
 }
 
 // wantStopped returns nil if err names the stopped shard.
@@ -162,8 +161,8 @@ func (o *outage) dial(node *cluster.Node) *goamqp.Conn {
 	return conn
 }
 
-// attachOnce attaches and closes a receiver. It has its own session, because go-amqp may reuse the handle of a refused link
-// before it has answered the detach.
+// attachOnce attaches and closes a receiver. It has its own session, because go-amqp may reuse the handle of a refused
+// link before it has answered the detach.
 func attachOnce(ctx context.Context, conn *goamqp.Conn, address string, options *goamqp.ReceiverOptions) error {
 	session, err := conn.NewSession(ctx, nil)
 	if err != nil {
@@ -183,8 +182,8 @@ func (o *outage) session(node *cluster.Node) *goamqp.Session {
 	return session
 }
 
-// flood keeps publishing to and subscribing in the stopped shard at a node, until ctx ends. It returns once the node names
-// the shard in its rejections. The returned services use the flood's own session and anonymous link.
+// flood keeps publishing to and subscribing in the stopped shard at a node, until ctx ends. It returns once the node
+// names the shard in its rejections. The returned services use the flood's own session and anonymous link.
 func (o *outage) flood(ctx context.Context, node *cluster.Node) []service {
 	session := o.session(node)
 	cluster.Eventually(o.t, patience, func() bool {
@@ -227,14 +226,12 @@ func (o *outage) clientServices(node *cluster.Node, session *goamqp.Session, ano
 	}
 	conn := o.dial(node)
 	const large = 1200 << 10
-	uses := 0
 	return []service{
-		{"stored message", func(ctx context.Context) error {
-			if uses++; uses%20 != 1 {
-				return roundTrip(ctx, 100)
-			}
-			return errors.Join(wantStopped(anonymous.Send(ctx, messageTo(o.lost+"/flooded", large), nil)), roundTrip(ctx, large))
+		{"stored message", func(ctx context.Context) error { return roundTrip(ctx, 100) }},
+		{"refused large message", func(ctx context.Context) error {
+			return wantStopped(anonymous.Send(ctx, messageTo(o.lost+"/flooded", large), nil))
 		}},
+		{"large message", func(ctx context.Context) error { return roundTrip(ctx, large) }},
 		{"new subscription", func(ctx context.Context) error { return attachOnce(ctx, conn, topic+"/new", durable()) }},
 		{"new queue", func(ctx context.Context) error { return attachOnce(ctx, conn, topic+"/"+rand.Text(), fromQueue) }},
 		{"refused subscription", func(ctx context.Context) error { return wantStopped(attachOnce(ctx, conn, o.lost+"/new", durable())) }},
@@ -278,8 +275,8 @@ func (o *outage) transactions(node *cluster.Node) func(context.Context) error {
 	}
 }
 
-// deadLetters returns a function that rejects two messages. The first has its dead-letter queue in the stopped shard, and must
-// not hold up the second.
+// deadLetters returns a function that rejects two messages. The first has its dead-letter queue in the stopped shard,
+// and must not hold up the second.
 func (o *outage) deadLetters(node *cluster.Node) func(context.Context) error {
 	ctx := o.t.Context()
 	policy, err := node.API().Policy(ctx)

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// No request waits for a stopped shard (see rpc.ShardWatch). It would hold one of its user's workers at the router, which
-// requests for the other shards need too (G15). Steps that have begun still finish when the shard returns.
+// No request waits for a stopped shard (see rpc.ShardWatch). It would hold one of its user's workers at the router,
+// which requests for the other shards need too (G15). Steps that have begun still finish when the shard returns.
 
 // checkShard returns a refusal if the shard of an address is stopped.
 func (e *env) checkShard(address string) *rpc.Error {
@@ -35,7 +35,8 @@ func (lc *lifecycle) failIfStopped(id uint64, q *request) bool {
 	return true
 }
 
-// failStoppedWaiters fails the requests that were parked before their shard stopped, and reports whether there were any.
+// failStoppedWaiters fails the requests that were parked before their shard stopped, and reports whether there were
+// any.
 func (lc *lifecycle) failStoppedWaiters() (failed bool) {
 	for id, list := range lc.parked {
 		for _, p := range list {
@@ -45,8 +46,9 @@ func (lc *lifecycle) failStoppedWaiters() (failed bool) {
 	return failed
 }
 
-// checkStopped refuses a new, prepared policy that changes what a stopped shard retains. Otherwise it returns the IDs of the
-// histories in stopped shards. Their unfinished steps belong to an earlier policy, so this one need not wait for them.
+// checkStopped refuses a new, prepared policy that changes what a stopped shard retains. Otherwise it returns the IDs
+// of the histories in stopped shards. Their unfinished steps belong to an earlier policy, so this one need not wait for
+// them.
 func (r *retainer) checkStopped(next *model.Policy) (unaffected map[uint64]bool, refusal *rpc.Error) {
 	unaffected = map[uint64]bool{}
 	for _, s := range r.machine.retentions() {

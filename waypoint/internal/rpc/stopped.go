@@ -17,9 +17,9 @@ const stopTimeout = 5 * time.Second
 
 // ShardWatch tells a stopped shard from one that is electing a leader. It is safe for concurrent use.
 //
-// Work normally waits for a leader, and meanwhile holds link credit, memory and workers. That costs nothing if all groups
-// have the same voters, because they stop together. A shard that is placed on some of the members can stop alone, and its
-// waiting work would then starve the other shards (G15). So all work for a stopped shard fails at once.
+// Work normally waits for a leader, and meanwhile holds link credit, memory and workers. That costs nothing if all
+// groups have the same voters, because they stop together. A shard that is placed on some of the members can stop
+// alone, and its waiting work would then starve the other shards (G15). So all work for a stopped shard fails at once.
 //
 // A placed shard is stopped once it has had no leader for stopTimeout while meta had one, and until it has one again.
 type ShardWatch struct {
@@ -103,7 +103,8 @@ func (e *StoppedError) Error() string {
 // infoReason is the key in Error.Info that marks the result of StoppedError.Refusal.
 const infoReason = "reason"
 
-// Refusal returns the error with which meta answers a request that needs the shard, so that CallLeader does not retry it.
+// Refusal returns the error with which meta answers a request that needs the shard, so that CallLeader does not retry
+// it.
 func (e *StoppedError) Refusal() *Error {
 	refusal := Errorf(amqp.ErrCondInternalError, "%v", e)
 	refusal.Info = map[string]string{infoReason: model.ReasonNoQuorum.String()}
@@ -113,7 +114,8 @@ func (e *StoppedError) Refusal() *Error {
 // IsStopped reports whether e comes from StoppedError.Refusal.
 func (e *Error) IsStopped() bool { return e.Info[infoReason] == model.ReasonNoQuorum.String() }
 
-// UnlessStopped returns a Caller that is like the hub, but fails with a *StoppedError instead of waiting for a stopped shard.
+// UnlessStopped returns a Caller that is like the hub, but fails with a *StoppedError instead of waiting for a stopped
+// shard.
 func (h *Hub) UnlessStopped() Caller { return unlessStopped{h} }
 
 type unlessStopped struct{ hub *Hub }

@@ -12,9 +12,9 @@ import (
 // stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether it is stopped.
 const stopCheckInterval = 250 * time.Millisecond
 
-// stop completes all publishes to a stopped shard, and makes admit reject new ones until a session opens. They would hold link
-// credit, memory and upload buffers that the other shards need (G15). Attached links stay, and keep their outcomes for the
-// next leader. The caller holds s.mu.
+// stop completes all publishes to a stopped shard, and makes admit reject new ones until a session opens. They would
+// hold link credit, memory and upload buffers that the other shards need (G15). Attached links stay, and keep their
+// outcomes for the next leader. The caller holds s.mu.
 func (s *shard) stop(now time.Time) {
 	if !s.stopped.Swap(true) {
 		s.admissionChanged = true

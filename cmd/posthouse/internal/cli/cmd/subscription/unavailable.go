@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ifKnown returns a table's cell for one of a subscription's statistics. A backlog whose shard does not respond must not look
-// empty.
+// ifKnown returns a table's cell for one of a subscription's statistics. A backlog whose shard does not respond must
+// not look empty.
 func ifKnown(s *admin.Subscription, cell any) any {
 	if s.Error != "" {
 		return "?"
