@@ -4,6 +4,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // commitHistory samples the commit index over time, to decide whether a replica is caught up. Reports lag, so under
@@ -86,7 +88,12 @@ func (g *Group) CaughtUp() bool {
 func (g *Group) isKnownVoter() bool {
 	self := g.Replica()
 	_, _, committed := g.fsm.current()
+	placed := membership.Placed(g.node.roster.current(), g.id)
 	for _, gs := range g.peerReplicas() {
+		if placed && !gs.CaughtUp {
+			// That voter may be behind for lack of disk space, which only further moves can cure. Its own node is not ready.
+			continue
+		}
 		if committed.hasVoter(gs.Replica) && len(gs.Voters) > 0 && !slices.Contains(gs.Voters, self) {
 			return false
 		}

@@ -56,7 +56,7 @@ func (sg *spaceGuard) healthyPeers() (leader *membership.GroupStatus, healthy []
 // peersHaveQuorum reports whether the group can commit entries without this replica.
 func (sg *spaceGuard) peersHaveQuorum() bool {
 	leader, healthy := sg.healthyPeers()
-	return leader != nil && len(healthy) > len(leader.Members)/2
+	return leader != nil && len(healthy) > len(leader.Voters)/2
 }
 
 // refusesEntries reports whether this replica stays behind to save its remaining disk space.

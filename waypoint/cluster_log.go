@@ -113,9 +113,13 @@ func (l *clusterLog) sampleHealth(c admin.Cluster) {
 		return
 	}
 	l.degradedFor = max(l.degradedFor, logSettleTime)
-	if noQuorum {
+	othersServe := c.Replicas != 0 && !lacksQuorum(c.Groups[MetaGroup])
+	switch {
+	case noQuorum && othersServe:
+		l.log.Warn("some shards have no quorum", attrs...)
+	case noQuorum:
 		l.log.Warn("cluster has no quorum", attrs...)
-	} else {
+	default:
 		l.log.Warn("cluster is degraded", attrs...)
 	}
 }

@@ -56,6 +56,11 @@ func TestG12ReplicasMoveOneAtATimeAndReturn(t *testing.T) {
 				t.Errorf("%s does not store exactly one of the two groups: %v", name, c.latestRoster().Placement)
 			}
 		}
+		for _, name := range letters("def") {
+			if store := c.Node(name).Store(); store.Log(1).Generation()+store.Log(2).Generation() > 0 {
+				t.Errorf("the new member %s has discarded a replica", name)
+			}
+		}
 
 		// The peers must accept a node that restarts without a group that it once had.
 		c.Crash("a", 0, 1)

@@ -120,6 +120,21 @@ func (r Roster) hasMovesFrom(name string) bool {
 	return slices.ContainsFunc(slices.Concat(r.Moving, r.Planned), func(m placement.Move) bool { return m.From == name })
 }
 
+// hasMovesOf reports whether a replica of the group has yet to move.
+func (r Roster) hasMovesOf(group uint32) bool {
+	return slices.ContainsFunc(slices.Concat(r.Moving, r.Planned), func(m placement.Move) bool { return m.Group == group })
+}
+
+// startedMove returns the group's move in Moving, or false if it has none.
+func (r Roster) startedMove(group uint32) (placement.Move, bool) {
+	for _, m := range r.Moving {
+		if m.Group == group {
+			return m, true
+		}
+	}
+	return placement.Move{}, false
+}
+
 // plan plans the moves that a change to the Roster old needs.
 func (k *changeCheck) plan(old Roster, c RosterChange) error {
 	if c.Replicas != nil {

@@ -3,8 +3,6 @@ package membership
 import (
 	"maps"
 	"slices"
-
-	"github.com/posthouse/posthouse/raft/internal/placement"
 )
 
 // Each leader moves its group's configuration towards the Roster, one step at a time: it adds a replica as a non-voter,
@@ -70,10 +68,7 @@ func (v GroupView) NextStep() (Step, bool) {
 		return Step{}, false
 	}
 	for _, m := range v.Members {
-		// A replica that does not vote, or does not run, adds nothing to the quorum and can go at once. But the voter of a
-		// member that stays is expected to run again.
-		isUseless := !m.Voter || (Departing(v.Roster, m.Node) && !v.replica(m).Running)
-		if v.surplus(m) && isUseless {
+		if v.canGoAtOnce(m) {
 			return Step{RemoveServer, m.Replica}, true
 		}
 	}
@@ -91,14 +86,42 @@ func (v GroupView) NextStep() (Step, bool) {
 
 func (v GroupView) surplus(m Member) bool { return Surplus(v.Roster, v.Group, m.Node) }
 
+// canGoAtOnce reports whether a member adds nothing to the quorum, and need not wait for a successor.
+func (v GroupView) canGoAtOnce(m Member) bool {
+	move, isMoving := v.Roster.startedMove(v.Group)
+	switch {
+	case !m.Voter:
+		return v.surplus(m)
+	case v.replica(m).Running || !Departing(v.Roster, m.Node):
+		return false
+	case isMoving:
+		// A copy can take hours, and the node may only be restarting. But a group that shrinks gets no new voter, and can
+		// remove a running one only after those that are down.
+		return move.To == ""
+	}
+	return v.surplus(m) && !v.awaitsMoves(m)
+}
+
+// awaitsMoves reports whether a surplus voter must stay until some moves have finished.
+func (v GroupView) awaitsMoves(m Member) bool {
+	if v.Group == RosterGroup {
+		// The node's other replicas need this one.
+		return v.Roster.hasMovesFrom(m.Node)
+	}
+	// A recovered node has surplus replicas. Each stands in for hosts that never came back, until those are replaced.
+	move, _ := v.Roster.startedMove(v.Group)
+	standsIn := m.Node != move.From && !Departing(v.Roster, m.Node)
+	return standsIn && v.Roster.hasMovesOf(v.Group)
+}
+
 // movingLeader returns the leader if its own replica is moving away, and another voter can take over.
 func (v GroupView) movingLeader() (Member, bool) {
 	canLead := func(m Member) bool {
 		return m.Voter && v.replica(m).Running && v.replica(m).Intact && ShouldLead(v.Roster, v.Group, m.Node)
 	}
+	move, _ := v.Roster.startedMove(v.Group)
 	for _, m := range v.Members {
-		isSource := func(move placement.Move) bool { return move.Group == v.Group && move.From == m.Node }
-		if m.Self && slices.ContainsFunc(v.Roster.Moving, isSource) {
+		if m.Self && m.Node == move.From {
 			return m, slices.ContainsFunc(v.Members, canLead)
 		}
 	}
@@ -184,10 +207,10 @@ func (v GroupView) nextRemoval() (change Step, ok bool) {
 	}
 	for _, m := range v.Members {
 		switch {
-		case !v.surplus(m), !v.hasQuorum(m.Replica, func(c Candidate) bool { return c.Running && c.Intact }):
-			// The member stays, or the running and intact voters would be no quorum without it.
-		case v.Group == RosterGroup && v.Roster.hasMovesFrom(m.Node):
-			// The node's other replicas need this one until they have moved.
+		case !v.surplus(m) || v.awaitsMoves(m):
+			// The member stays, at least for now.
+		case !v.hasQuorum(m.Replica, func(c Candidate) bool { return c.Running && c.Intact }):
+			// The running and intact voters would be no quorum without it.
 		case m.Self:
 			// Keep looking: the leader hands over only if it can remove no other member.
 			change, ok = Step{StepDown, m.Replica}, true

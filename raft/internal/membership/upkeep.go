@@ -149,7 +149,7 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 			return fmt.Sprintf("node %s is down; start it, or remove it", name)
 		case s.Group(m.Group).Problem != "":
 			return fmt.Sprintf("the replica on %s is damaged or has stopped", name)
-		case name == m.To && !hasRoom(s, leader, started):
+		case name == m.To && mustJoin && !hasRoom(s, leader):
 			return fmt.Sprintf("node %s has too little disk space for the shard; free some, or remove the node", name)
 		}
 	}
@@ -157,8 +157,9 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 }
 
 // hasRoom reports whether a node has the disk space to start or continue a copy of the leader's replica.
-func hasRoom(s *NodeStatus, leader *GroupStatus, started bool) bool {
-	if started {
+func hasRoom(s *NodeStatus, leader *GroupStatus) bool {
+	replica := s.Group(leader.ID)
+	if hasPart := replica.Applied > 0 || replica.Transfer.Received > 0; hasPart {
 		// The node's free space already reflects an unknown part of the copy.
 		return s.Level < storage.SpaceFull
 	}
