@@ -21,6 +21,8 @@ type memoryBudget struct {
 
 	// dispatch comes on top of Config.Memory, because only unusual backlogs need much of it.
 	dispatch *leader.DispatchBudget
+	// sources is leader.Config.SourceBytes. It comes on top too, because only a hub with held addresses needs much of it.
+	sources int64
 }
 
 // divideMemory computes the budget. A node may come to lead every shard, so per-shard budgets are fractions of a total.
@@ -37,6 +39,7 @@ func divideMemory(memory int64, shards uint32) memoryBudget {
 		cache:        min(perShard, 16<<20),
 		readAhead:    min(perShard, 16<<20),
 		dispatch:     leader.NewDispatchBudget(4 * eighth),
+		sources:      min(2*perShard, 32<<20), // one command may have to delete all of it
 	}
 	b.uploads = min(max(eighth/2, 1<<20), 2<<20)
 	b.buffered -= b.uploads + b.payloadCache*int64(shards)

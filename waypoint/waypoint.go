@@ -364,6 +364,7 @@ func (w *Waypoint) openShard(id uint32) error {
 		Memory:         w.memory,
 		CacheBytes:     w.budget.cache,
 		DedupBytes:     w.budget.dedup,
+		SourceBytes:    w.budget.sources,
 		DispatchBudget: w.budget.dispatch,
 		ReadBytes:      w.budget.readAhead,
 		Events:         w.publishEvent,

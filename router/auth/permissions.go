@@ -19,7 +19,7 @@ const (
 	Receive                   // consume from a topic, a queue or an existing durable subscription
 	Create                    // create a durable subscription
 	CreateQueue               // auto-create a queue
-	Forward                   // forward the messages of other users from another cluster
+	Forward                   // forward messages from another cluster, with their user-ids and gaps
 	numActions
 )
 
@@ -90,7 +90,7 @@ func (s *State) permissions(name string) *Permissions {
 // Check returns an error, which explains the remedy, unless the action on a canonical address is permitted.
 func (p *Permissions) Check(action Action, address string) error {
 	if !matchAny(p.patterns[action], address) {
-		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue", "forward for others to"}[action]
+		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue", "forward to"}[action]
 		if model.IsPattern(address) {
 			return fmt.Errorf("user %q may not %s %.200q: none of its roles has the %s permission on every address that the "+
 				"pattern can match; use a narrower pattern", p.User, verb, address, action)
@@ -146,7 +146,8 @@ func (p *Permissions) CheckUserID(s *amqp.Sections) error {
 }
 
 // CheckForwarded returns an error unless the principal may bring a scanned message from another cluster to an address.
-// That needs the permission Send, and also Forward if the message's user-id is another user's.
+// That needs the permissions Send and Forward, whatever its user-id: it can report drops, and takes lasting memory in the
+// store.
 func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil
@@ -154,8 +155,8 @@ func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
 	if err := p.Check(Send, address); err != nil {
 		return err
 	}
-	if !matchAny(p.patterns[Forward], address) && p.CheckUserID(s) != nil {
-		return p.Check(Forward, address)
+	if err := p.Check(Forward, address); err != nil {
+		return err
 	}
 	// The grants of its routers still apply.
 	forwarder := Permissions{User: p.User, anyUser: true, via: p.via}

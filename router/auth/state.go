@@ -58,7 +58,7 @@ type Role struct {
 	Receive     []string `json:"receive,omitempty"`
 	Create      []string `json:"create,omitempty"`
 	CreateQueue []string `json:"createQueue,omitempty"`
-	// Forward lets a forwarding rule keep the user-ids of its messages. It also needs Send.
+	// Forward lets a forwarding rule bring messages, with their user-ids and gaps. It also needs Send.
 	Forward []string `json:"forward,omitempty"`
 }
 

@@ -20,6 +20,10 @@ type Stamp struct {
 	Floor uint64
 	// Size is the size of the stored message in bytes.
 	Size uint64
+	// Checksum tells the message from another with the same Number, which a rolled-back or cloned source may store.
+	Checksum uint64
+	// Unsettled is how many messages are sent and have no committed outcome. After a crash they are sent again.
+	Unsettled uint64
 
 	Drops Drops
 }
@@ -47,13 +51,30 @@ type Origin struct {
 	Returns []string
 }
 
+// Bytes returns the approximate memory of o, which is more than its encoding takes. o may be nil.
+func (o *Origin) Bytes() int {
+	if o == nil {
+		return 0
+	}
+	const structBytes, stringBytes = 160, 16
+	n := structBytes
+	for _, list := range [...][]string{o.Patterns, o.Returns} {
+		for _, s := range list {
+			n += stringBytes + len(s)
+		}
+	}
+	return n
+}
+
 // MaxStampValue bounds each field of a Stamp except Subscription, so that no sum overflows.
 const MaxStampValue = 1 << 62
 
 var errInvalidStamp = errors.New("the stamp of a forwarded message is invalid")
 
-func (s *Stamp) counters() [8]*uint64 {
-	return [...]*uint64{&s.Generation, &s.Number, &s.After, &s.Floor, &s.Size, &s.Drops.Own, &s.Drops.Upstream, &s.Drops.Unknown}
+func (s *Stamp) counters() [10]*uint64 {
+	return [...]*uint64{
+		&s.Generation, &s.Number, &s.After, &s.Floor, &s.Size, &s.Drops.Own, &s.Drops.Upstream, &s.Drops.Unknown, &s.Checksum, &s.Unsettled,
+	}
 }
 
 // Append appends the encoding of s. Clusters of different versions exchange it, so new fields go at the end.

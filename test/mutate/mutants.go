@@ -74,8 +74,14 @@ var mutants = []mutant{
 	},
 	{
 		name: "site-message-is-stored-twice", guarantee: "G5",
-		edits: []edit{{"waypoint/internal/shard/sources.go", `found.HasMessage = s.has(o.Number)`, ``}},
+		edits: []edit{{"waypoint/internal/shard/sources.go", `found.HasMessage = s.hasChecksum(&o.Stamp)`, ``}},
 		pkg:   "./test/e2e/broker", test: "TestG05ForwardedMessagesAreStoredOnce",
+		assertion: `not once and in order`,
+	},
+	{
+		name: "site-rollback-loses-messages", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/leader/dispatcher.go", `out.Stamp.Checksum = m.Checksum()`, ``}},
+		pkg:   "./test/e2e/broker", test: "TestG01RolledBackSourceLosesNoMessage",
 		assertion: `not once and in order`,
 	},
 	{
@@ -104,7 +110,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "site-forwards-for-any-user", guarantee: "G13",
-		edits: []edit{{"router/auth/permissions.go", `return p.Check(Forward, address)`, `return nil`}},
+		edits: []edit{{"router/auth/permissions.go", `p.Check(Forward, address)`, `p.Check(Send, address)`}},
 		pkg:   "./test/e2e/broker", test: "TestG13HubAuthorizesEachForwardedMessage",
 		assertion: `the status of tele`,
 	},

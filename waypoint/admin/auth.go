@@ -90,7 +90,7 @@ type Role struct {
 	Receive     []string `json:"receive,omitempty" doc:"Addresses that its users may receive from."`
 	Create      []string `json:"create,omitempty" doc:"Addresses on which its users may create durable subscriptions."`
 	CreateQueue []string `json:"createQueue,omitempty" doc:"Addresses at which its users may auto-create queues."`
-	Forward     []string `json:"forward,omitempty" doc:"Addresses to which its users may forward the messages of other users."`
+	Forward     []string `json:"forward,omitempty" doc:"Addresses to which its users may forward messages from another cluster."`
 	BuiltIn     bool     `json:"builtIn,omitempty" doc:"It is monitor, operator or administrator, and cannot be changed."`
 }
 

@@ -3446,7 +3446,7 @@ components:
             - array
             - "null"
         forward:
-          description: Addresses to which its users may forward the messages of other users.
+          description: Addresses to which its users may forward messages from another cluster.
           items:
             type: string
           type:

@@ -3,6 +3,7 @@ package bridge
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -40,6 +41,8 @@ type bridge struct {
 	spec  model.Bridge
 	stats *stats
 	stop  context.CancelFunc
+
+	alias string // for the next forwarder; owned by run
 }
 
 func newBridge(cfg *Config, spec model.Bridge) *bridge {
@@ -94,7 +97,8 @@ func (b *bridge) run(ctx context.Context) {
 
 // connectAndRelay relays messages over one pair of connections. It returns nil if ctx ends the relaying, or if it has
 // disconnected to revoke its credit at the broker because the last receiver has left. A flow would suffice for that,
-// but the broker would keep the bridge as its active consumer, and the parked messages would stay unsettled.
+// but the broker would keep the bridge as its active consumer, and the parked messages would stay unsettled. It also
+// returns nil if a forwarding rule has diverged.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	if b.spec.Rule.Forward && b.cfg.Router.Formation() == "" {
 		// The hub would take the messages for those of another site, and could store some twice.
@@ -109,7 +113,12 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	}
 	r := newRelay(b, url)
 	var conns connections
-	defer r.close() // after the connections, whose handlers use it
+	defer func() {
+		r.close() // after the connections, whose handlers use it
+		if r.forwarder.hasDiverged() {
+			b.alias = rand.Text()
+		}
+	}()
 	defer conns.close()
 
 	// The broker comes first, because publishers get credit as soon as the bridge consumes at the router.

@@ -23,6 +23,12 @@ type forwarder struct {
 
 	// echoes has the last message of each address, if that was skipped. It is owned by the source's reader goroutine.
 	echoes map[string]model.Stamp
+
+	// alias extends the source's name, so that the target takes it for a new one. It is empty until a relay has diverged.
+	alias string
+	// relay.mu guards the following fields.
+	generation, floor uint64 // the latest that the source has stamped
+	diverged          bool   // the target has had other messages with the source's numbers
 }
 
 // side is one of the two clusters.
@@ -32,10 +38,10 @@ type side struct {
 	pattern string // with the prefix
 }
 
-func newForwarder(spec *model.Bridge, formation string, held *heldSet) *forwarder {
+func newForwarder(spec *model.Bridge, formation, alias string, held *heldSet) *forwarder {
 	site := side{cluster: shortHash(formation), pattern: spec.Rule.Address}
 	hub := side{prefix: spec.Rule.Prefix, pattern: spec.Rule.BrokerAddress}
-	f := &forwarder{spec: spec, held: held, source: site, target: hub, echoes: map[string]model.Stamp{}}
+	f := &forwarder{spec: spec, held: held, alias: alias, source: site, target: hub, echoes: map[string]model.Stamp{}}
 	if spec.Direction == model.BrokerIn {
 		f.source = hub
 		f.target = site
@@ -71,7 +77,7 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	if toTarget {
 		a.Properties = map[amqp.Symbol]any{
 			// A broker's URL may come to name another hub, whose subscriptions have the same IDs.
-			wire.PropForwardSource:  f.spec.Broker.ID + " " + f.source.cluster,
+			wire.PropForwardSource:  f.spec.Broker.ID + " " + f.source.cluster + f.alias,
 			wire.PropForwardPattern: f.target.pattern,
 			wire.PropForwardReturns: strings.Join(f.spec.Returns, "\n"),
 		}
@@ -114,6 +120,7 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 		return nil, nil, notLooped, amqp.Errorf(amqp.ErrCondNotAllowed, "a message of %.200q has no stamp, or is outside the pattern", address)
 	}
 	m.address = f.target.prefix + bare
+	m.stamp = stamp
 
 	via := clustersLeft(&s, address)
 	isEcho := slices.Contains(via, f.target.cluster)
@@ -168,9 +175,36 @@ func (f *forwarder) bypassEchoes(address string, stamp *model.Stamp, isEcho bool
 	f.echoes[address] = *stamp
 }
 
+// observe notes how far the source has come. f may be nil.
+func (f *forwarder) observe(stamp *model.Stamp) {
+	switch {
+	case f == nil:
+	case stamp.Generation > f.generation:
+		f.generation = stamp.Generation
+		f.floor = stamp.Floor
+	case stamp.Generation == f.generation:
+		f.floor = max(f.floor, stamp.Floor)
+	}
+}
+
+// hasDiverged reports whether the relay must end, so that the next can begin with a new alias. f may be nil.
+func (f *forwarder) hasDiverged() bool { return f != nil && f.diverged }
+
+// decideStale is decide for a message whose number the target has seen before.
+func (f *forwarder) decideStale(stamp *model.Stamp) decision {
+	if stamp.Generation < f.generation || stamp.Number <= f.floor {
+		// The source has given the message up, and a later one has told the target so.
+		return decision{outcome: amqp.Released{}}
+	}
+	f.diverged = true
+	return decision{outcome: amqp.Released{}, problem: "the sending side repeats message numbers, so its data directory was probably " +
+		"rolled back or cloned; its backlog is forwarded as a new one, and some messages may arrive twice"}
+}
+
 // decide returns the decision for an outcome other than accepted. The relay never pauses, because the source paces each
 // address by itself.
-func (f *forwarder) decide(address string, state amqp.DeliveryState) decision {
+func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
+	address := m.address
 	reason := "the other side " + describe(state)
 	if rejection, _ := state.(amqp.Rejected); rejection.Error != nil {
 		reason = rejection.Error.Description
@@ -180,6 +214,8 @@ func (f *forwarder) decide(address string, state amqp.DeliveryState) decision {
 		case code == model.ReasonOutOfOrder.String():
 			// The refusal of an earlier message has the cause.
 			return decision{outcome: amqp.Released{}}
+		case code == model.ReasonStale.String():
+			return f.decideStale(&m.stamp)
 		case code == model.ReasonUnwanted.String():
 			reason = "no queue or durable subscription takes it; add one at the receiving side with `posthouse subscription create`"
 		}

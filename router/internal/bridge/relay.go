@@ -69,6 +69,7 @@ type message struct {
 	// Only for a forwarding rule.
 	address  string // at the target
 	fullSize uint64 // at least the size that the target gets, even if the message is streamed
+	stamp    model.Stamp
 }
 
 // deferredOutcome returns a message to the broker, which redelivers it at once if it has credit. So the outcome waits for
@@ -93,8 +94,7 @@ func (m *message) release() {
 func newRelay(b *bridge, url string) *relay {
 	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{b.cfg.Router, &b.spec}, url: url, window: 1, lastProgress: time.Now()}
 	if b.spec.Rule.Forward {
-		r.forwarder = newForwarder(&b.spec, b.cfg.Router.Formation(), &b.stats.held)
-		r.window = int(b.spec.Rule.Prefetch)
+		r.forwarder = newForwarder(&b.spec, b.cfg.Router.Formation(), b.alias, &b.stats.held)
 	}
 	return r
 }
@@ -137,11 +137,15 @@ func (r *relay) attached(l endpoint.Link) {
 }
 
 // poll lets messages flow once they have a receiver, and updates the state. It returns false if the last receiver has
-// left while the relay has credit or messages, so that the relay must stop. Both links must be attached.
+// left while the relay has credit or messages, or if it has diverged, so that it must stop.
+// Both links must be attached.
 func (r *relay) poll() bool {
 	wanted := !r.hasForeignSource() || r.cfg.Router.HasReceiver(r.spec)
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if r.forwarder.hasDiverged() {
+		return false
+	}
 	r.flowing = wanted
 	if !wanted {
 		r.lastProgress = time.Now()
@@ -151,7 +155,7 @@ func (r *relay) poll() bool {
 		return r.credit+r.unsettled == 0
 	}
 	r.sendReturnsLocked()
-	if r.unsettled >= r.window && r.paused == nil {
+	if r.unsettled >= r.window && r.paused == nil && r.forwarder == nil {
 		r.adjustWindowLocked(r.window) // the target may accept only in batches
 	}
 	r.advanceLocked(nil)
@@ -251,6 +255,7 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	r.unsettled++
 	r.lastSeq++
 	m.seq = r.lastSeq
+	r.forwarder.observe(&m.stamp)
 	if invalid != nil {
 		r.refusedLocked(m, amqp.Rejected{Error: invalid}, b)
 		r.advanceLocked(b)
@@ -404,7 +409,8 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.Batch) {
 	var d decision
 	if r.forwarder != nil {
-		d = r.forwarder.decide(m.address, state)
+		d = r.forwarder.decide(m, state)
+		r.flowing = r.flowing && !r.forwarder.diverged
 	} else {
 		d = decide(r.spec, state)
 	}
@@ -450,6 +456,10 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 			r.returns = append(r.returns, deferredOutcome{m.ref, state})
 			return
 		}
+	}
+	if r.forwarder != nil {
+		// The first message has gone alone. If it had shown a rollback, later ones could have passed it.
+		r.window = int(r.spec.Rule.Prefetch)
 	}
 	r.unsettled--
 	r.source.Settle(m.ref, state, b)

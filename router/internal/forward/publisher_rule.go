@@ -3,6 +3,7 @@ package forward
 import (
 	"cmp"
 	"errors"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -27,8 +28,11 @@ type RuleLink struct {
 	source       model.Digest
 }
 
-// maxReturnsBytes bounds wire.PropForwardReturns, which goes to the store with every message.
-const maxReturnsBytes = 2 << 10
+// These bound wire.PropForwardReturns, which goes to the store with every message.
+const (
+	maxReturns      = 32
+	maxReturnsBytes = 2 << 10
+)
 
 var errNotStored = &amqp.Error{
 	Condition: amqp.ErrCondNotFound, Description: "the address has no queue and no durable subscription",
@@ -52,6 +56,9 @@ func (f *Forwarder) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*Rule
 		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: must be a name, on an anonymous link", wire.PropForwardSource)
 	case patternErr != nil:
 		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %v", wire.PropForwardPattern, patternErr)
+	case strings.Count(returns, "\n") >= maxReturns:
+		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has more than %d names; "+
+			"forward the pattern back with fewer rules", wire.PropForwardReturns, maxReturns)
 	case len(returns) > maxReturnsBytes:
 		return nil, amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: has %d bytes, but at most %d are allowed; "+
 			"forward the pattern back with fewer rules", wire.PropForwardReturns, len(returns), maxReturnsBytes)
@@ -62,18 +69,26 @@ func (f *Forwarder) RuleLinkOf(l *endpoint.Receiver, target *amqp.Target) (*Rule
 	}, nil
 }
 
-// setPermissions limits the reports of drops to the addresses that the user may send to (G13).
+// setPermissions limits the reports of drops to the addresses that the user may forward to (G13).
 func (l *RuleLink) setPermissions(permissions *auth.Permissions) {
-	if permissions.Check(auth.Send, l.pattern) == nil {
-		l.permitted = []string{l.pattern}
-		return
-	}
-	l.permitted = nil
-	for _, pattern := range permissions.Patterns(auth.Send) {
-		if model.Overlap(pattern, l.pattern) {
-			l.permitted = append(l.permitted, pattern)
+	l.permitted = narrow(narrow([]string{l.pattern}, permissions, auth.Send), permissions, auth.Forward)
+}
+
+// narrow replaces each pattern on which an action is not wholly permitted with the permitted ones that overlap it.
+func narrow(patterns []string, permissions *auth.Permissions, action auth.Action) (narrowed []string) {
+	for _, pattern := range patterns {
+		if permissions.Check(action, pattern) == nil {
+			narrowed = append(narrowed, pattern)
+			continue
+		}
+		for _, permitted := range permissions.Patterns(action) {
+			if model.Overlap(permitted, pattern) {
+				narrowed = append(narrowed, permitted)
+			}
 		}
 	}
+	slices.Sort(narrowed)
+	return slices.Compact(narrowed)
 }
 
 // read scans a message into s, sets its origin, and returns its address.

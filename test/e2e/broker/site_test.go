@@ -5,6 +5,7 @@ package broker
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -145,12 +146,12 @@ func TestG05ForwardedMessagesAreStoredOnce(t *testing.T) {
 	inBothDirections(t, options, func(t *testing.T, p *pair) {
 		p.target.run("subscription create all tele.#")
 		p.forward("--max-deliveries 1")
-		p.source.fill([]string{"first"}, "tele.probe") // shows that the credit has arrived
+		p.source.fill([]string{"first", "second"}, "tele.probe") // shows that the credit has arrived
 		p.source.awaitBacklog("tele", 0)
 		want := ids("m", 20)
 		p.uplink.Silence(p.direction == "in", p.direction == "out")
 		p.source.fill(want[:5], "tele.pump", "tele.valve")
-		p.target.awaitBacklog("all", 11)
+		p.target.awaitBacklog("all", 12)
 		p.uplink.Disconnect()
 		p.await(inState("down"))
 		p.source.fill(want[5:], "tele.pump", "tele.valve")
@@ -165,6 +166,38 @@ func TestG05ForwardedMessagesAreStoredOnce(t *testing.T) {
 		p.target.onceInOrder(got["tele.pump"], want)
 		p.target.onceInOrder(got["tele.valve"], want)
 		p.target.wantGaps(gaps, "")
+	})
+}
+
+// The source is rolled back, and gives the numbers of stored messages to new ones. A held address keeps the floor from
+// showing that.
+func TestG01RolledBackSourceLosesNoMessage(t *testing.T) {
+	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
+		p.target.run("subscription create pump tele.pump")
+		p.forward("")
+		p.source.fill([]string{"held"}, "tele.valve")
+		node := p.source.via
+		snapshot := filepath.Join(t.TempDir(), "data")
+		copyData := func(to, from string) {
+			node.Kill()
+			p.source.check(os.RemoveAll(to))
+			p.source.check(exec.Command("cp", "-a", from, to).Run())
+			node.Restart()
+			p.source.WaitReady(timeout)
+		}
+		copyData(snapshot, node.Dir)
+		want := ids("m", 10)
+		for round := range 2 {
+			if round == 1 {
+				copyData(node.Dir, snapshot)
+			}
+			p.source.fill(want, "tele.pump") // the same bytes in both rounds
+			p.source.awaitBacklog("tele", 1)
+			got, _ := p.target.takeAll("pump")
+			p.target.onceInOrder(got[""], want)
+			p.target.awaitBacklog("pump", 0)
+		}
+		p.await(holding("tele.valve", "no queue"))
 	})
 }
 
@@ -194,6 +227,8 @@ func TestG03ForwardedMessageDoesNotPassARefusedOne(t *testing.T) {
 	p := startPair(t, "out", oneNode, oneNode)
 	p.hub.run("subscription create pump tele.pump --max-bytes 100KiB")
 	p.forward("")
+	p.site.fill([]string{"first"}, "tele.pump") // goes alone
+	p.site.awaitBacklog("tele", 0)
 	p.site.run("subscription pause tele")
 	s := p.site.sender(p.site.via, "tele.pump")
 	for _, m := range []*goamqp.Message{message("fits", 60<<10), message("waits", 60<<10), message("small", 1)} {
@@ -201,8 +236,8 @@ func TestG03ForwardedMessageDoesNotPassARefusedOne(t *testing.T) {
 	}
 	p.site.run("subscription resume tele")
 	p.await(holding("tele.pump", "is full"))
-	got, _ := p.hub.take(p.hub.subscriber(p.hub.session(p.hub.via), "pump"), 3)
-	p.hub.onceInOrder(got[""], []string{"fits", "waits", "small"})
+	got, _ := p.hub.take(p.hub.subscriber(p.hub.session(p.hub.via), "pump"), 4)
+	p.hub.onceInOrder(got[""], []string{"first", "fits", "waits", "small"})
 }
 
 // One pattern is forwarded both ways. Neither the messages nor the reports of drops return to where they came from.
@@ -259,12 +294,16 @@ func TestG13HubAuthorizesEachForwardedMessage(t *testing.T) {
 	p.forward("--prefix p7/")
 	signed := message("signed", 1)
 	signed.Properties.UserID = []byte("alice")
-	p.site.check(must(asAlice(p.site).NewSender(p.site.ctx, "tele.pump", nil))(t).Send(p.site.ctx, signed, nil))
+	sender := must(asAlice(p.site).NewSender(p.site.ctx, "tele.pump", nil))(t)
+	p.site.publish(sender, "unsigned") // needs the permission too, because it could bring a gap
 	p.await(holding("p7/tele.pump", "send permission"))
 	p.hub.run("role set site --send p7/#")
 	p.await(holding("p7/tele.pump", "forward permission"))
 	p.hub.run("role set site --forward p7/#")
-	m := must(p.hub.subscriber(asAlice(p.hub), "all").Receive(p.hub.ctx, nil))(t)
+	p.site.check(sender.Send(p.site.ctx, signed, nil))
+	all := p.hub.subscriber(asAlice(p.hub), "all")
+	p.hub.take(all, 1)
+	m := must(all.Receive(p.hub.ctx, nil))(t)
 	if address := m.Annotations["x-opt-posthouse-address"]; string(m.Properties.UserID) != "alice" || address != "p7/tele.pump" {
 		t.Errorf("got a message from %q to %v, want one from alice to p7/tele.pump", m.Properties.UserID, address)
 	}

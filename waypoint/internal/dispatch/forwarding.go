@@ -59,6 +59,9 @@ func (c *Cursor) SetForwarding(on bool) { c.regroup(on && c.exclusive) }
 // IsForwarding reports whether SetForwarding is in effect.
 func (c *Cursor) IsForwarding() bool { return c.groups.byAddress }
 
+// Unsettled returns the model.Stamp.Unsettled of the cursor's messages.
+func (c *Cursor) Unsettled() uint64 { return uint64(len(c.table.out)) }
+
 // chain makes e, which is about to be sent, the last message of its pipeline, and returns the number of the previous
 // one.
 func (c *Cursor) chain(e *Entry) (after uint64) {

@@ -92,6 +92,8 @@ type Config struct {
 	ReadBytes    int64 // ReadBytes bounds the messages that are read ahead from disk for dispatch. The default is 16 MiB.
 	// DedupBytes bounds the memory that each replica uses to recognize duplicates. The default is 8 MiB.
 	DedupBytes int64
+	// SourceBytes bounds each of the two parts of a replica's shard.SourceTable. The default is 8 MiB.
+	SourceBytes int64
 	// DispatchBudget is shared by the leaders of one node. The default is one of 128 MiB for this leader alone.
 	DispatchBudget *DispatchBudget
 	// InboxBytes bounds one session's queued publishes and upload parts; a session that exceeds it is reset. The
@@ -111,6 +113,7 @@ func (c Config) withDefaults() Config {
 	c.CacheBytes = cmp.Or(c.CacheBytes, 16<<20)
 	c.ReadBytes = cmp.Or(c.ReadBytes, 16<<20)
 	c.DedupBytes = cmp.Or(c.DedupBytes, 8<<20)
+	c.SourceBytes = cmp.Or(c.SourceBytes, 8<<20)
 	if c.DispatchBudget == nil {
 		c.DispatchBudget = NewDispatchBudget(128 << 20)
 	}
@@ -169,7 +172,8 @@ func (c Config) Validate() error {
 	check(c.Machine == nil, "Machine is required")
 	check(c.Raft == nil, "Raft is required")
 	check(c.Serve == nil, "Serve is required")
-	check(min(int64(c.CommandBytes), c.CacheBytes, c.ReadBytes, c.DedupBytes, c.InboxBytes, c.TrimBytes) < 0, "a size is negative")
+	check(min(int64(c.CommandBytes), c.CacheBytes, c.ReadBytes, c.DedupBytes, c.SourceBytes, c.InboxBytes, c.TrimBytes) < 0,
+		"a size is negative")
 	check(c.StreamIdleTimeout < 0, "a duration is negative")
 	return errors.Join(errs...)
 }

@@ -371,6 +371,8 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry, after uint64
 		out.Stamp.Number = e.Number()
 		out.Stamp.After = after
 		out.Stamp.Size = uint64(len(m.Payload)) + m.TailSize
+		out.Stamp.Checksum = m.Checksum()
+		out.Stamp.Unsettled = c.core.Unsettled()
 	}
 	if c.expiryChecked {
 		// The limiter has checked the oldest message that was not in flight. That may now be another one.

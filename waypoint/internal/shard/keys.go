@@ -28,6 +28,7 @@ import "encoding/binary"
 //	D stream number   decision      a committed transaction with parts in other shards
 //	S source          source        a subscription of another cluster that forwards to this shard
 //	R source number   run           consecutive messages that are stored from it
+//	C source seq      checksums     of the latest of those messages
 //
 // The letters are part of the storage format and must never be reused.
 type keyKind byte
@@ -56,6 +57,7 @@ const (
 	keyDecision    keyKind = 'D'
 	keySource      keyKind = 'S'
 	keySourceRun   keyKind = 'R'
+	keyChecksums   keyKind = 'C'
 )
 
 // numbers returns how many numbers a key of this kind has, or -1 for an unknown kind.
@@ -66,7 +68,7 @@ func (k keyKind) numbers() int {
 	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared, keySource:
 		return 1
 	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry, keyDecision,
-		keySourceRun:
+		keySourceRun, keyChecksums:
 		return 2
 	}
 	return -1

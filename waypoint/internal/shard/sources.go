@@ -21,7 +21,10 @@ type SourceTable struct {
 	m        *Machine
 	byDigest map[model.Digest]*source
 	byID     map[uint64]*source
-	bytes    account.Tally // estimated memory use
+
+	// Estimated memory use. The two are bounded apart, so that the runs of held addresses slow no other source down.
+	bytes         account.Tally // of the sources and their runs
+	checksumBytes account.Tally
 }
 
 // Estimated memory use of a source and of one run.
@@ -43,6 +46,7 @@ type source struct {
 	generation uint64
 	floor      uint64
 	runs       seqMap[numberRun] // by their first number; no two touch, and each ends above floor
+	pages      []*checksumPage   // oldest first
 	drops      model.Drops       // those that have been added to gaps
 	lastActive int64
 	dirty      bool // in applyContext.sources
@@ -61,6 +65,7 @@ func (t *SourceTable) reset() {
 	t.byDigest = map[model.Digest]*source{}
 	t.byID = map[uint64]*source{}
 	t.bytes = account.Tally{}
+	t.checksumBytes = account.Tally{}
 }
 
 func (t *SourceTable) add(s *source) {
@@ -71,14 +76,16 @@ func (t *SourceTable) add(s *source) {
 
 // SourceLookup is what a SourceTable knows about a forwarded message.
 type SourceLookup struct {
-	// IsStale means that the stamp is too old to judge by. Either the message comes late from a lost connection, or the
-	// source's disk was rolled back and it gives old numbers to new messages.
+	// IsStale means that the number is used, but perhaps by another message. Either the message comes late from a lost
+	// connection, or the source's disk was rolled back or cloned.
 	IsStale        bool
 	HasMessage     bool
 	HasPredecessor bool        // it need not wait for Stamp.After
-	Grows          bool        // storing it may enlarge the table
 	Drops          model.Drops // those of its source that have been added to gaps
 	Cursors        int         // how many gaps further drops can be added to, at most
+	Compared       int         // how many checksums the lookup has compared, at most
+
+	addsSource, addsRun, addsChecksum bool
 }
 
 // Find looks a forwarded message up.
@@ -86,7 +93,12 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
 	s := t.byDigest[o.Source]
-	found := SourceLookup{HasPredecessor: o.After <= o.Floor, Grows: s == nil, Cursors: len(t.m.cursors)}
+	// The source's oldest message always passes, so a full table slows a known source down but never stops it. The next
+	// such message frees what it takes.
+	passesOthers := o.Number > o.Floor+1
+	found := SourceLookup{
+		HasPredecessor: o.After <= o.Floor, Cursors: len(t.m.cursors), addsSource: s == nil, addsRun: passesOthers, addsChecksum: passesOthers,
+	}
 	if s == nil {
 		return found
 	}
@@ -95,11 +107,14 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 		found.IsStale = o.Generation < s.generation
 		return found
 	}
-	found.HasMessage = s.has(o.Number)
-	found.IsStale = found.HasMessage && o.Floor < s.floor
+	if s.has(o.Number) {
+		found.HasMessage = s.hasChecksum(&o.Stamp)
+		found.IsStale = !found.HasMessage
+		found.Compared = len(s.pages) * checksumsPerPage
+	}
 	found.HasPredecessor = found.HasPredecessor || s.has(o.After)
-	// The source's oldest message always passes, so a full table slows a known source down but never stops it.
-	found.Grows = o.Number > o.Floor+1 && !s.has(o.Number-1)
+	found.addsRun = passesOthers && !s.has(o.Number-1)
+	found.addsChecksum = passesOthers && !s.hasAllPages(&o.Stamp)
 	return found
 }
 
@@ -109,14 +124,38 @@ func (t *SourceTable) hasStored(o *Origin) bool {
 		return false
 	}
 	s := t.byDigest[o.Source]
-	return s != nil && s.generation == o.Generation && s.has(o.Number)
+	return s != nil && s.generation == o.Generation && s.hasChecksum(&o.Stamp)
 }
 
-// HasRoom reports whether a user may enlarge a table that is bounded by maxBytes.
-func (t *SourceTable) HasRoom(user string, maxBytes int64) bool {
+// SourceGrowth is what the messages of one user and command add to a SourceTable. The zero value is nothing.
+type SourceGrowth struct{ bytes, checksumBytes int64 }
+
+// Reserve adds a message to growth, unless that would take the user beyond its share of maxBytes. That bounds the
+// checksums and the rest of the table, each. continuesRun means that the command stores the previous number.
+func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLookup, continuesRun bool, maxBytes int64) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
-	return t.bytes.Allows(user, sourceBytes, maxBytes)
+	next := *growth
+	switch {
+	case continuesRun:
+		// The previous message has paid for the source and the run.
+	case found.addsSource:
+		next.bytes += sourceBytes + runBytes
+		next.checksumBytes += checksumPageBytes
+	case found.addsRun:
+		next.bytes += runBytes
+	}
+	if found.addsChecksum {
+		next.checksumBytes += checksumPageBytes / checksumsPerPage
+	}
+	if next.bytes > growth.bytes && !t.bytes.Allows(user, next.bytes, maxBytes) {
+		return false
+	}
+	if next.checksumBytes > growth.checksumBytes && !t.checksumBytes.Allows(user, next.checksumBytes, maxBytes) {
+		return false
+	}
+	*growth = next
+	return true
 }
 
 // Idle returns the sorted IDs of the sources that have stored nothing since a time, unless the table is within
@@ -124,7 +163,7 @@ func (t *SourceTable) HasRoom(user string, maxBytes int64) bool {
 func (t *SourceTable) Idle(since, maxBytes int64) (ids []uint64) {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
-	if t.bytes.Total() <= maxBytes {
+	if max(t.bytes.Total(), t.checksumBytes.Total()) <= maxBytes {
 		return nil
 	}
 	for id, s := range t.byID {
@@ -147,6 +186,7 @@ func (ac *applyContext) recordOrigin(o *Origin) {
 		return // an earlier message of this command has begun the next generation
 	case o.Generation > s.generation:
 		ac.deleteRunsThrough(s, model.MaxStampValue)
+		ac.deleteChecksums(s, everyPage)
 		s.generation = o.Generation
 		s.floor = 0
 		// A seek or a recovery may have lowered the totals.
@@ -155,12 +195,13 @@ func (ac *applyContext) recordOrigin(o *Origin) {
 	}
 	if !s.has(o.Number) {
 		ac.addNumber(s, o.Number)
+		ac.addChecksum(s, &o.Stamp)
 	}
+	ac.addUpstreamDrops(s, o)
 	if o.Floor > s.floor {
 		s.floor = o.Floor
 		ac.deleteRunsThrough(s, s.floor)
 	}
-	ac.addUpstreamDrops(s, o)
 	s.lastActive = ac.m.time
 	if !s.dirty {
 		s.dirty = true
@@ -191,10 +232,27 @@ func (ac *applyContext) deleteRun(s *source, run numberRun) {
 	ac.delete(keySourceRun, s.id, run.first)
 }
 
+// maxRunDeletes is how many runs deleteRunsThrough deletes by their keys. A range deletion slows later reads down, but
+// one message can end all runs of the table, which must not stall the shard (G15).
+const maxRunDeletes = 256
+
 // deleteRunsThrough deletes the runs that end at or before a number.
 func (ac *applyContext) deleteRunsThrough(s *source, number uint64) {
+	var deleted int64
+	var latest numberRun
 	for run, ok := s.runs.atOrAfter(0); ok && run.last <= number; run, ok = s.runs.atOrAfter(0) {
-		ac.deleteRun(s, run)
+		s.runs.delete(run.first)
+		latest = run
+		deleted++
+		if deleted <= maxRunDeletes {
+			ac.delete(keySourceRun, s.id, run.first)
+		}
+	}
+	ac.m.Sources.bytes.Add(s.user, -deleted*runBytes)
+	if deleted > maxRunDeletes {
+		ac.key = appendKey(ac.key[:0], keySourceRun, s.id, 0)
+		ac.upper = appendKeyAfter(ac.upper[:0], keySourceRun, s.id, latest.first)
+		ac.batch.DeleteRange(ac.key, ac.upper)
 	}
 }
 
@@ -209,10 +267,12 @@ func (ac *applyContext) deleteSource(id uint64) {
 	t.bytes.Add(s.user, -sourceBytes-int64(s.runs.len())*runBytes)
 	ac.delete(keySource, id)
 	ac.deleteAll(keySourceRun, id)
+	ac.deleteChecksums(s, everyPage)
 }
 
 func (ac *applyContext) writeSource(s *source) {
 	s.dirty = false
+	ac.writeChecksums(s)
 	b := append(append(ac.value[:0], pb.BaseVersion), s.digest[:]...)
 	b = codec.AppendBytes(b, s.user)
 	ac.value = codec.AppendUints(b, s.generation, s.floor, s.drops.Own, s.drops.Upstream, s.drops.Unknown, uint64(s.lastActive))

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"math/rand/v2"
+	"strconv"
 	"testing"
 
 	"github.com/posthouse/posthouse/router/model"
@@ -44,10 +45,11 @@ func TestSourceTableKnowsExactlyWhatIsStored(t *testing.T) {
 	if runs, bytes := r.records(keySourceRun), r.Sources.bytes.Total(); runs != 1 || bytes != sourceBytes+runBytes {
 		t.Errorf("got %d runs in %d bytes, want only the one above the floor", runs, bytes)
 	}
-	if r.Sources.Find(originOf(model.Stamp{Number: 201, Floor: 200})).Grows {
+	found := r.Sources.Find(originOf(model.Stamp{Number: 201, Floor: 200}))
+	if !r.Sources.Reserve("site", new(SourceGrowth), &found, false, 1) {
 		t.Error("a full table would refuse the source's oldest message")
 	}
-	if !r.Sources.Find(originOf(model.Stamp{Number: 50, Floor: 49})).IsStale {
+	if !r.Sources.Find(originOf(model.Stamp{Number: 50, Floor: 49, Checksum: 1})).IsStale {
 		t.Error("a new message of a source that was rolled back counts as a duplicate")
 	}
 
@@ -60,7 +62,8 @@ func TestSourceTableKnowsExactlyWhatIsStored(t *testing.T) {
 		t.Errorf("a table with room would forget the sources %v", idle)
 	}
 	r.mustApply(Command{DeleteSource: r.Sources.Idle(model.MaxStampValue, 0)})
-	if records, bytes := r.records(keySource)+r.records(keySourceRun), r.Sources.bytes.Total(); records != 0 || bytes != 0 {
+	records := r.records(keySource) + r.records(keySourceRun) + r.records(keyChecksums)
+	if bytes := r.Sources.bytes.Total() + r.Sources.checksumBytes.Total(); records != 0 || bytes != 0 {
 		t.Errorf("%d records and %d bytes remain of a deleted source", records, bytes)
 	}
 }
@@ -83,9 +86,103 @@ func TestUpstreamDropsAreAddedOnceAndPassedOnOnce(t *testing.T) {
 		t.Errorf("the subscription passes on %+v, want only the 7 upstream drops", drops)
 	}
 
-	r.forward(stream, model.Stamp{Number: 9, Drops: model.Drops{Own: model.MaxStampValue}})
+	r.forward(stream, model.Stamp{Number: 9, Drops: model.Drops{Own: model.MaxStampValue - 100}})
 	if cur, _ := r.Cursor(1); cur.Gap.Messages != 10 || cur.Gap.UnknownCause != model.CauseUpstream {
 		t.Errorf("got the gap %+v, want an absurd count to become an unknown one", cur.Gap)
 	}
+
+	r.forward(stream, model.Stamp{Number: 21, Floor: 20, Drops: model.Drops{Own: 4}})
+	if cur, _ := r.Cursor(1); cur.Gap.Messages != 14 {
+		t.Errorf("got the gap %+v, want 4 more from the source that was rolled back", cur.Gap)
+	}
 	r.checkRestore()
+}
+
+// offer stores as many of n messages as a table of maxBytes has room for, in one command.
+func (r *replica) offer(stream uint64, user string, maxBytes int64, n uint64, origin func(i uint64) *model.Origin) (stored int) {
+	r.t.Helper()
+	s, _ := r.Stream(stream)
+	var c Command
+	var growth SourceGrowth
+	var last model.Origin
+	for i := range n {
+		o := origin(i)
+		found := r.Sources.Find(o)
+		continuesRun := o.Source == last.Source && o.Number == last.Number+1
+		if r.Sources.Reserve(user, &growth, &found, continuesRun, maxBytes) {
+			last = *o
+			s.Last++
+			p := StreamPublish{Stream: stream, Number: s.Last, Address: "a", Payload: []byte("m"), Origin: &Origin{*o, user}}
+			c.Publish = append(c.Publish, p)
+		}
+	}
+	r.mustApply(c)
+	return len(c.Publish)
+}
+
+// Message 1 is held back, so the floor stays.
+func TestOnlyAKnownChecksumMakesADuplicate(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	message := func(i uint64) *model.Origin {
+		return originOf(model.Stamp{Number: i + 2, Checksum: i, Unsettled: 1024})
+	}
+	r.offer(stream, "site", 1<<20, 10_000, message)
+	if err := r.Restore(); err != nil {
+		t.Fatal(err)
+	}
+	if got, want := r.records(keyChecksums), (spareChecksums+2*1024)/checksumsPerPage; got != want {
+		t.Errorf("got %d pages, want %d", got, want)
+	}
+	if found := r.Sources.Find(message(4000)); !found.HasMessage || found.IsStale {
+		t.Errorf("a repeated message: got %+v, want a duplicate", found)
+	}
+	other := message(9999)
+	other.Checksum++
+	for _, o := range []*model.Origin{other, message(0)} {
+		if found := r.Sources.Find(o); found.HasMessage || !found.IsStale {
+			t.Errorf("message %d with an unknown checksum: got %+v, want it stale", o.Number, found)
+		}
+	}
+}
+
+func TestG15OneUserCannotFillTheSourceTable(t *testing.T) {
+	const maxBytes = 32 << 10
+	for name, attack := range map[string]func(i uint64) *model.Origin{
+		"sources": func(i uint64) *model.Origin {
+			return &model.Origin{Stamp: model.Stamp{Number: 1}, Source: digest(strconv.FormatUint(i, 10))}
+		},
+		"runs":                     func(i uint64) *model.Origin { return originOf(model.Stamp{Number: 2*i + 3}) },
+		"runs of a new generation": func(i uint64) *model.Origin { return originOf(model.Stamp{Generation: 1, Number: 2*i + 3}) },
+		"checksums": func(i uint64) *model.Origin {
+			return originOf(model.Stamp{Number: i + 2, Unsettled: model.MaxStampValue})
+		},
+		"oldest messages": func(i uint64) *model.Origin { return originOf(model.Stamp{Number: 2*i + 3, Floor: 2*i + 2}) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newReplica(t, openStore(t), 1)
+			stream := r.openStream()
+			r.createCursor(1, "a", model.Limits{})
+			r.forward(stream, model.Stamp{Number: 1 << 40})
+			r.offer(stream, "site", maxBytes, 5000, attack)
+			honest := func(i uint64) *model.Origin {
+				return &model.Origin{Stamp: model.Stamp{Number: i + 1}, Source: digest("other")}
+			}
+			if stored := r.offer(stream, "other", maxBytes, 100, honest); stored != 100 {
+				t.Errorf("another user has stored %d messages, want 100", stored)
+			}
+		})
+	}
+}
+
+func TestSourceFloorPassesManyRuns(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.offer(stream, "site", 1<<20, 1000, func(i uint64) *model.Origin { return originOf(model.Stamp{Number: 2*i + 2}) })
+	r.forward(stream, model.Stamp{Number: 2001, Floor: 1980})
+	if runs, bytes := r.records(keySourceRun), r.Sources.bytes.Total(); runs != 10 || bytes != sourceBytes+10*runBytes {
+		t.Errorf("got %d runs in %d bytes, want the 10 above the floor", runs, bytes)
+	}
 }

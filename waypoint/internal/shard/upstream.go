@@ -41,9 +41,14 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	return s
 }
 
-// addUpstreamDrops adds the drops that a message is the first to tell of to the gaps.
+// addUpstreamDrops adds the drops that a message is the first to tell of to the gaps. s must still have its
+// earlier floor.
 func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	known := s.drops
+	if o.Floor > s.floor && o.Drops.Own < known.Own {
+		// A later stamp has a lower total, so the source was rolled back. Any of its drops may be new.
+		known.Own = 0
+	}
 	s.drops = model.Drops{Own: max(known.Own, o.Drops.Own), Upstream: max(known.Upstream, o.Drops.Upstream), Unknown: o.Drops.Unknown}
 	if !o.Drops.Exceeds(known) || len(o.Patterns) == 0 {
 		return
@@ -72,12 +77,15 @@ func (m *Machine) cursorsOn(patterns []string) (list []*cursor) {
 	return list
 }
 
+// maxUpstreamDrops is the largest number that one message can add to a gap.
+const maxUpstreamDrops = 1 << 30
+
 // addToGap adds n messages that have no seqs in this shard. Their range is that of the message that tells of them.
 func (ac *applyContext) addToGap(c *cursor, n uint64, cause model.Cause) {
 	switch {
 	case n == 0:
-	case c.gap.version+n > model.MaxStampValue:
-		// Only a faulty or hostile source gets here. It must not overflow the versions.
+	case n > maxUpstreamDrops || c.gap.version+n > model.MaxStampValue:
+		// Only a faulty or hostile source gets here. It must not use up the versions, which other sources need too.
 		ac.addUnknownToGap(c)
 	default:
 		c.gap.add(ac.result.Index, upstreamTopic, Range{From: ac.m.last.seq, Through: ac.m.last.seq, After: Totals{Messages: n}}, cause)

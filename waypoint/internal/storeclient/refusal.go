@@ -78,11 +78,10 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Description = "it stays at the broker, because there is no subscription or receiver, or no selector matches it, and a history " +
 			"does not count; add one that takes it, or use a rule with --discard-unmatched"
 	case reason == model.ReasonStale:
-		e.Description = "not stored: its subscription has forwarded later messages before, so the cluster's data may have been copied " +
-			"or rolled back; if this lasts, remove the broker and its rules, and add them again"
+		e.Description = "not stored: its subscription has used this number before; forward it under a new source name"
 	case reason == model.ReasonOriginsFull:
 		e.Description = "not stored: the memory for recognizing forwarded messages is full; " +
-			"let the addresses pass that forwarding rules hold back, or purge them"
+			"let the addresses pass that forwarding rules hold back, purge them, or raise `memory`"
 	case reason == model.ReasonUnauthorized:
 		e.Description = "not stored: the address or the message's user-id is not granted to this router; see `posthouse router ls`"
 	case reason == model.ReasonDeliveryLost:

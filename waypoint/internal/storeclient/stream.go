@@ -96,7 +96,7 @@ func (e *entry) withdrawn() bool {
 const entryOverhead = 64
 
 func (e *entry) bytes() int64 {
-	return int64(len(e.payload)+len(e.address)+len(e.user)) + entryOverhead
+	return int64(len(e.payload)+len(e.address)+len(e.user)+e.origin.Bytes()) + entryOverhead
 }
 
 // completion is a receipt and the result to give it.

@@ -62,7 +62,7 @@ var roleFields = []field[role]{
 		func(r *role) *[]string { return &r.Create }),
 	texts("create-queue", "Patterns of addresses at which its users may auto-create queues.",
 		func(r *role) *[]string { return &r.CreateQueue }),
-	texts("forward", "Patterns of addresses to which its users may forward the messages of other users from a site.",
+	texts("forward", "Patterns of addresses to which its users may forward messages from a site.",
 		func(r *role) *[]string { return &r.Forward }),
 }
 

@@ -37,6 +37,7 @@ type Config struct {
 
 	CommandBytes      int
 	DedupBytes        int64
+	SourceBytes       int64
 	StreamIdleTimeout time.Duration
 }
 

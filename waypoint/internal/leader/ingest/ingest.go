@@ -137,7 +137,7 @@ func (p *Stream) Charge(messages []rpc.Message) int64 {
 
 // publishBytes and partBytes return the approximate memory that a queued message takes.
 func publishBytes(p *rpc.PublishItem) int64 {
-	return int64(len(p.Payload) + len(p.Address) + len(p.User) + 64)
+	return int64(len(p.Payload) + len(p.Address) + len(p.User) + p.Origin.Bytes() + 64)
 }
 func partBytes(p *rpc.UploadPart) int64 {
 	return int64(len(p.Payload) + len(p.Address) + len(p.User) + 64)

@@ -16,17 +16,18 @@ import (
 // from the same source (shard.SourceTable), and with the earlier messages of the batch.
 
 const (
-	// maxSourceBytes bounds a shard's SourceTable. Beyond it, messages that would enlarge the table stay at their sources.
-	maxSourceBytes = 32 << 20
 	// A source is forgotten only if the table is more than half full, and nothing has come from it for sourceIdleTime.
 	sourceIdleTime     = 90 * 24 * time.Hour
 	sourceScanInterval = time.Hour
+	// checksumWork is the work of comparing a checksum, in offerOrigin, checkOrigin and Apply together.
+	checksumWork = 2 * time.Nanosecond
 )
 
 // batchSources holds what a batch adds to the SourceTable.
 type batchSources struct {
-	stored map[forwardedID]bool
-	drops  map[model.Digest]model.Drops // the last that offerDrops has counted
+	stored map[forwardedID]uint64         // the checksums
+	growth map[string]*shard.SourceGrowth // by user
+	drops  map[model.Digest]model.Drops   // the last that offerOrigin has counted
 }
 
 type forwardedID struct {
@@ -35,14 +36,25 @@ type forwardedID struct {
 }
 
 func (s *batchSources) has(o *model.Origin, number uint64) bool {
-	return s.stored[forwardedID{o.Source, o.Generation, number}]
+	_, ok := s.stored[forwardedID{o.Source, o.Generation, number}]
+	return ok
 }
 
 func (s *batchSources) add(o *shard.Origin) {
 	if s.stored == nil {
-		s.stored = map[forwardedID]bool{}
+		s.stored = map[forwardedID]uint64{}
 	}
-	s.stored[forwardedID{o.Source, o.Generation, o.Number}] = true
+	s.stored[forwardedID{o.Source, o.Generation, o.Number}] = o.Checksum
+}
+
+func (s *batchSources) growthOf(user string) *shard.SourceGrowth {
+	if s.growth == nil {
+		s.growth = map[string]*shard.SourceGrowth{}
+	}
+	if s.growth[user] == nil {
+		s.growth[user] = new(shard.SourceGrowth)
+	}
+	return s.growth[user]
 }
 
 func (p *publish) isForwarded() bool { return p.stream != nil && p.item.Origin != nil }
@@ -52,15 +64,22 @@ func (p *publish) returnsThrough(cur *shard.Cursor) bool {
 	return p.isForwarded() && slices.Contains(p.item.Origin.Returns, cur.Name)
 }
 
-// offerDrops counts the work of adding a publish's new drops to gaps, which may visit every subscription (G15).
-func (in *Ingest) offerDrops(p *publish) {
+// offerOrigin counts the work of looking a forwarded message up, and of adding its new drops to gaps, which may visit
+// every subscription (G15).
+func (in *Ingest) offerOrigin(p *publish) {
 	o := p.item.Origin
-	if o == nil || len(o.Patterns) == 0 {
+	if o == nil {
 		return
 	}
-	// A router that is limited by a grant must not cause gaps outside it.
-	o.Patterns = slices.DeleteFunc(slices.Clone(o.Patterns), func(pattern string) bool { return !p.stream.MayPublish(pattern, nil) })
 	known := in.cfg.Machine.Sources.Find(o)
+	in.work += work.Times(known.Compared, checksumWork)
+	if len(o.Patterns) == 0 {
+		return
+	}
+	// A router that is limited by a grant must not cause gaps outside it. The router may still read the original.
+	o = new(*o)
+	p.item.Origin = o
+	o.Patterns = slices.DeleteFunc(slices.Clone(o.Patterns), func(pattern string) bool { return !p.stream.MayPublish(pattern, nil) })
 	previous, inBatch := in.sources.drops[o.Source]
 	if !inBatch {
 		previous = known.Drops
@@ -78,18 +97,20 @@ func (in *Ingest) offerDrops(p *publish) {
 // checkOrigin sets the operation's origin, and reports whether a forwarded message is stored already or must be
 // refused.
 func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bool, _ *pb.Refusal) {
-	o := p.item.Origin
-	op.Origin = &shard.Origin{Origin: *o, User: p.payer}
-	known := in.cfg.Machine.Sources.Find(o)
+	op.Origin = &shard.Origin{Origin: *p.item.Origin, User: p.payer}
+	o := &op.Origin.Origin
+	table := &in.cfg.Machine.Sources
+	known := table.Find(o)
+	checksum, inBatch := in.sources.stored[forwardedID{o.Source, o.Generation, o.Number}]
 	var reason model.Reason
 	switch {
-	case known.IsStale:
+	case known.IsStale, inBatch && checksum != o.Checksum:
 		reason = model.ReasonStale
-	case known.HasMessage || in.sources.has(o, o.Number):
+	case known.HasMessage, inBatch:
 		return true, nil
 	case !known.HasPredecessor && !in.sources.has(o, o.After):
 		reason = model.ReasonOutOfOrder
-	case known.Grows && !in.sources.has(o, o.Number-1) && !in.cfg.Machine.Sources.HasRoom(p.payer, maxSourceBytes):
+	case !table.Reserve(p.payer, in.sources.growthOf(p.payer), &known, in.sources.has(o, o.Number-1), in.cfg.SourceBytes):
 		reason = model.ReasonOriginsFull
 	default:
 		return false, nil
@@ -101,6 +122,6 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 func (in *Ingest) collectIdleSources(b *batch.Batch) {
 	if now := in.cfg.Epoch.Now(); now.After(in.nextSourceScan) {
 		in.nextSourceScan = now.Add(sourceScanInterval)
-		b.Cmd.DeleteSource = in.cfg.Machine.Sources.Idle(in.cfg.Raft.Now()-sourceIdleTime.Milliseconds(), maxSourceBytes/2)
+		b.Cmd.DeleteSource = in.cfg.Machine.Sources.Idle(in.cfg.Raft.Now()-sourceIdleTime.Milliseconds(), in.cfg.SourceBytes/2)
 	}
 }

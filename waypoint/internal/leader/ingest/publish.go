@@ -272,7 +272,7 @@ func (in *Ingest) takePublish(s *Stream, item *rpc.PublishItem, topics batchTopi
 	if !item.Canceled && !p.denied {
 		in.match(&p)
 		in.offer(&p)
-		in.offerDrops(&p)
+		in.offerOrigin(&p)
 	}
 	in.proposedPublishes = append(in.proposedPublishes, p)
 }

@@ -45,7 +45,7 @@ func roleFlags(cmd *cobra.Command, r *admin.CreateRoleRequest) {
 	f.StringArrayVar(&r.Receive, "receive", nil, "`PATTERN` of addresses to receive from (repeatable)")
 	f.StringArrayVar(&r.Create, "create", nil, "`PATTERN` of addresses on which to create durable subscriptions (repeatable)")
 	f.StringArrayVar(&r.CreateQueue, "create-queue", nil, "`PATTERN` of addresses at which to auto-create queues (repeatable)")
-	f.StringArrayVar(&r.Forward, "forward", nil, "`PATTERN` of addresses to which a site may forward for other users (repeatable)")
+	f.StringArrayVar(&r.Forward, "forward", nil, "`PATTERN` of addresses to which a site may forward (repeatable)")
 	cmd.PostRun = func(cmd *cobra.Command, _ []string) {
 		warnOfPatterns(cmd.ErrOrStderr(), slices.Concat(r.Send, r.Receive, r.Create, r.CreateQueue, r.Forward))
 	}

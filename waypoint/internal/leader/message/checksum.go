@@ -1,0 +1,19 @@
+package message
+
+import (
+	"encoding/binary"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// Checksum returns the model.Stamp.Checksum of a stored message, which is the same under every leader. Neither the time
+// nor the content would do alone: a rollback repeats the shard's clock, and a sensor repeats its readings.
+func (m *Message) Checksum() uint64 {
+	fields := make([]byte, 0, 64)
+	for _, field := range [...]uint64{m.Seq, uint64(m.Time), m.TailSize, xxhash.Sum64String(m.Address), xxhash.Sum64(m.Payload)} {
+		fields = binary.BigEndian.AppendUint64(fields, field)
+	}
+	return xxhash.Sum64(fields) % model.MaxStampValue
+}

@@ -1,0 +1,107 @@
+package shard
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// A source whose disk is rolled back or cloned gives old numbers to new messages. So a message is a duplicate only if
+// the shard also has its checksum.
+//
+// A source that holds an address back may store millions of messages above its floor, but it repeats only those that
+// were unsettled. The shard therefore keeps only the latest checksums. To forget one too early can cause duplicates, but
+// no loss.
+
+const (
+	checksumsPerPage  = 64
+	checksumPageBytes = 8*checksumsPerPage + 64 // estimated memory use
+
+	// A source gets spareChecksums, and twice its model.Stamp.Unsettled, up to maxChecksums.
+	spareChecksums = 4 << 10
+	maxChecksums   = 128 << 10
+)
+
+// checksumPage has the checksums of messages that were stored from one source in a row.
+type checksumPage struct {
+	id        uint64    // the seq of the first of them
+	numbers   numberRun // includes all their numbers
+	checksums []uint64
+	dirty     bool
+}
+
+// hasChecksum reports whether this very message is among the latest that were stored.
+func (s *source) hasChecksum(stamp *model.Stamp) bool {
+	return slices.ContainsFunc(s.pages, func(p *checksumPage) bool {
+		return p.numbers.first <= stamp.Number && stamp.Number <= p.numbers.last && slices.Contains(p.checksums, stamp.Checksum)
+	})
+}
+
+// hasAllPages reports whether a new page must replace the oldest.
+func (s *source) hasAllPages(stamp *model.Stamp) bool {
+	return uint64(len(s.pages))*checksumsPerPage >= min(spareChecksums+2*stamp.Unsettled, maxChecksums)
+}
+
+func (t *SourceTable) addPage(s *source, id uint64, numbers numberRun) *checksumPage {
+	p := &checksumPage{id: id, numbers: numbers, checksums: make([]uint64, 0, checksumsPerPage)}
+	s.pages = append(s.pages, p)
+	t.checksumBytes.Add(s.user, checksumPageBytes)
+	return p
+}
+
+// addChecksum records the checksum of the message that has just been stored.
+func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp) {
+	if len(s.pages) == 0 || len(s.pages[len(s.pages)-1].checksums) == checksumsPerPage {
+		// Only one page goes. After a crash a source has few unsettled messages, but has yet to repeat the earlier ones.
+		if s.hasAllPages(stamp) {
+			oldest := s.pages[0]
+			ac.deleteChecksums(s, func(p *checksumPage) bool { return p == oldest })
+		}
+		ac.m.Sources.addPage(s, ac.m.last.seq, numberRun{stamp.Number, stamp.Number})
+	}
+	p := s.pages[len(s.pages)-1]
+	p.numbers = numberRun{min(p.numbers.first, stamp.Number), max(p.numbers.last, stamp.Number)}
+	p.checksums = append(p.checksums, stamp.Checksum)
+	p.dirty = true
+}
+
+func everyPage(*checksumPage) bool { return true }
+
+// deleteChecksums deletes the pages that match.
+func (ac *applyContext) deleteChecksums(s *source, matches func(*checksumPage) bool) {
+	s.pages = slices.DeleteFunc(s.pages, func(p *checksumPage) bool {
+		if !matches(p) {
+			return false
+		}
+		ac.m.Sources.checksumBytes.Add(s.user, -checksumPageBytes)
+		ac.delete(keyChecksums, s.id, p.id)
+		return true
+	})
+	if len(s.pages) < cap(s.pages)/4 {
+		s.pages = append([]*checksumPage(nil), s.pages...) // no one is charged for the capacity
+	}
+}
+
+// writeChecksums deletes the pages that the floor has passed, and writes the dirty ones.
+func (ac *applyContext) writeChecksums(s *source) {
+	ac.deleteChecksums(s, func(p *checksumPage) bool { return p.numbers.last <= s.floor })
+	for _, p := range s.pages {
+		if p.dirty {
+			p.dirty = false
+			b := codec.AppendUints(append(ac.value[:0], pb.BaseVersion), p.numbers.first, p.numbers.last, uint64(len(p.checksums)))
+			ac.value = codec.AppendUints(b, p.checksums...)
+			ac.set(ac.value, keyChecksums, s.id, p.id)
+		}
+	}
+}
+
+func (t *SourceTable) restoreChecksums(s *source, id uint64, value []byte) error {
+	f := openRecord(value)
+	p := t.addPage(s, id, numberRun{f.Uint(), f.Uint()})
+	for range f.Count(1) {
+		p.checksums = append(p.checksums, f.Uint())
+	}
+	return recordError(f.Finish())
+}
