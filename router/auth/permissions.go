@@ -146,8 +146,8 @@ func (p *Permissions) CheckUserID(s *amqp.Sections) error {
 }
 
 // CheckForwarded returns an error unless the principal may bring a scanned message from another cluster to an address.
-// That needs the permissions Send and Forward, whatever its user-id: it can report drops, and takes lasting memory in the
-// store.
+// That needs the permissions Send and Forward, whatever its user-id: it can report drops, and takes lasting memory in
+// the store.
 func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil

@@ -18,15 +18,16 @@ func (r *Reader) Stamp() model.Stamp {
 // AppendOrigin appends the origin of a forwarded message.
 func AppendOrigin(b []byte, o *model.Origin) []byte {
 	b = append(AppendStamp(b, &o.Stamp), o.Source[:]...)
-	return appendStrings(appendStrings(b, o.Patterns), o.Returns)
+	return AppendStrings(AppendStrings(b, o.Patterns), o.Returns)
 }
 
 // Origin reads the result of AppendOrigin. The result does not alias the buffer.
 func (r *Reader) Origin() model.Origin {
-	return model.Origin{Stamp: r.Stamp(), Source: r.Digest(), Patterns: r.strings(), Returns: r.strings()}
+	return model.Origin{Stamp: r.Stamp(), Source: r.Digest(), Patterns: r.Strings(), Returns: r.Strings()}
 }
 
-func appendStrings(b []byte, list []string) []byte {
+// AppendStrings appends a list with its length.
+func AppendStrings(b []byte, list []string) []byte {
 	b = AppendUints(b, uint64(len(list)))
 	for _, s := range list {
 		b = AppendBytes(b, s)
@@ -34,7 +35,8 @@ func appendStrings(b []byte, list []string) []byte {
 	return b
 }
 
-func (r *Reader) strings() (list []string) {
+// Strings reads the result of AppendStrings. The result does not alias the buffer.
+func (r *Reader) Strings() (list []string) {
 	for range r.Count(1) {
 		list = append(list, string(r.Bytes()))
 	}

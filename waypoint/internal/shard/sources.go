@@ -48,6 +48,7 @@ type source struct {
 	runs       seqMap[numberRun] // by their first number; no two touch, and each ends above floor
 	pages      []*checksumPage   // oldest first
 	drops      model.Drops       // those that have been added to gaps
+	told       audience          // whose gaps those are
 	lastActive int64
 	dirty      bool // in applyContext.sources
 }
@@ -59,6 +60,13 @@ type numberRun struct{ first, last uint64 }
 func (s *source) has(number uint64) bool {
 	run, _ := s.runs.atOrBefore(number)
 	return number <= max(s.floor, run.last)
+}
+
+// holdsBack reports whether a stored message has passed the source's oldest. floor is that of a new stamp.
+func (s *source) holdsBack(floor uint64) bool {
+	oldest := max(s.floor, floor) + 1
+	_, hasLater := s.runs.atOrAfter(oldest)
+	return hasLater && !s.has(oldest)
 }
 
 func (t *SourceTable) reset() {
@@ -82,6 +90,7 @@ type SourceLookup struct {
 	HasMessage     bool
 	HasPredecessor bool        // it need not wait for Stamp.After
 	Drops          model.Drops // those of its source that have been added to gaps
+	CatchesUp      bool        // storing it may add those to further gaps
 	Cursors        int         // how many gaps further drops can be added to, at most
 	Compared       int         // how many checksums the lookup has compared, at most
 
@@ -103,6 +112,7 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 		return found
 	}
 	found.Drops = s.drops
+	found.CatchesUp = s.catchesUp(o, t.m.last.topic)
 	if o.Generation != s.generation {
 		found.IsStale = o.Generation < s.generation
 		return found
@@ -193,11 +203,11 @@ func (ac *applyContext) recordOrigin(o *Origin) {
 		s.drops.Own = min(s.drops.Own, o.Drops.Own)
 		s.drops.Upstream = min(s.drops.Upstream, o.Drops.Upstream)
 	}
+	ac.addUpstreamDrops(s, o)
 	if !s.has(o.Number) {
 		ac.addNumber(s, o.Number)
 		ac.addChecksum(s, &o.Stamp)
 	}
-	ac.addUpstreamDrops(s, o)
 	if o.Floor > s.floor {
 		s.floor = o.Floor
 		ac.deleteRunsThrough(s, s.floor)
@@ -275,6 +285,7 @@ func (ac *applyContext) writeSource(s *source) {
 	ac.writeChecksums(s)
 	b := append(append(ac.value[:0], pb.BaseVersion), s.digest[:]...)
 	b = codec.AppendBytes(b, s.user)
+	b = codec.AppendUints(codec.AppendStrings(b, s.told.patterns), s.told.lastTopic)
 	ac.value = codec.AppendUints(b, s.generation, s.floor, s.drops.Own, s.drops.Upstream, s.drops.Unknown, uint64(s.lastActive))
 	ac.set(ac.value, keySource, s.id)
 }
@@ -282,7 +293,7 @@ func (ac *applyContext) writeSource(s *source) {
 func (t *SourceTable) restore(id, _ uint64, value []byte) error {
 	f := openRecord(value)
 	t.add(&source{
-		id: id, digest: f.Digest(), user: string(f.Bytes()), generation: f.Uint(), floor: f.Uint(),
+		id: id, digest: f.Digest(), user: string(f.Bytes()), told: audience{f.Strings(), f.Uint()}, generation: f.Uint(), floor: f.Uint(),
 		drops: model.Drops{Own: f.Uint(), Upstream: f.Uint(), Unknown: f.Uint()}, lastActive: int64(f.Uint()),
 	})
 	return recordError(f.Finish())

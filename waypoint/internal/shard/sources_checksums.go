@@ -12,8 +12,8 @@ import (
 // the shard also has its checksum.
 //
 // A source that holds an address back may store millions of messages above its floor, but it repeats only those that
-// were unsettled. The shard therefore keeps only the latest checksums. To forget one too early can cause duplicates, but
-// no loss.
+// were unsettled. The shard therefore keeps only the latest checksums. To forget one too early can cause duplicates,
+// but no loss.
 
 const (
 	checksumsPerPage  = 64

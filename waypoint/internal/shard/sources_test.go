@@ -3,6 +3,7 @@ package shard
 import (
 	"math/rand/v2"
 	"strconv"
+	"strings"
 	"testing"
 
 	"github.com/posthouse/posthouse/router/model"
@@ -185,4 +186,45 @@ func TestSourceFloorPassesManyRuns(t *testing.T) {
 	if runs, bytes := r.records(keySourceRun), r.Sources.bytes.Total(); runs != 10 || bytes != sourceBytes+10*runBytes {
 		t.Errorf("got %d runs in %d bytes, want the 10 above the floor", runs, bytes)
 	}
+}
+
+func TestG06HeldAddressGetsTheUpstreamDropsThatItMissed(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	stream := r.openStream()
+	forward := func(number, floor, drops uint64, patterns ...string) {
+		o := originOf(model.Stamp{Number: number, Floor: floor, Drops: model.Drops{Own: drops}})
+		o.Patterns = patterns
+		r.offer(stream, "site", 1<<20, 1, func(uint64) *model.Origin { return o })
+		if err := r.Restore(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	wantGaps := func(when string, want ...uint64) {
+		t.Helper()
+		for i, n := range want {
+			if cur, _ := r.Cursor(uint64(i + 1)); cur.Gap.Messages != n {
+				t.Errorf("%s: the gap of %s is %d, want %d", when, cur.Address, cur.Gap.Messages, n)
+			}
+		}
+	}
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "a.denied", model.Limits{})
+	forward(20, 16, 16, "a")
+	wantGaps("without the permission", 16, 0)
+	forward(21, 17, 17, "a.#")
+	wantGaps("with the permission", 17, 17)
+
+	r.createCursor(3, "a.held", model.Limits{})
+	forward(18, 17, 17, "a.#")
+	forward(19, 17, 17, "a.#")
+	wantGaps("after subscribing to a held address", 17, 17, 17)
+
+	r.createCursor(4, "a.later", model.Limits{})
+	forward(22, 17, 17, "a.#")
+	wantGaps("after subscribing while nothing is held", 17, 17, 17, 0)
+
+	tooLong := strings.Repeat("x", maxPatternBytes)
+	forward(23, 22, 17, "a.#", tooLong)
+	forward(25, 24, 18, "a.#", tooLong)
+	wantGaps("with patterns that are not remembered", 18, 18, 18, 1)
 }

@@ -3,6 +3,10 @@ package shard
 import (
 	"cmp"
 	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/posthouse/posthouse/router/model"
 )
@@ -12,6 +16,52 @@ import (
 //
 // The source does not know the addresses of what it has dropped. Every subscription that could have selected one of
 // them gets the whole number, as an upper bound.
+//
+// A subscription can miss such a report, and yet get the messages that follow the dropped ones: its address was held,
+// because the source had no permission there or the subscription did not exist. It catches up with the whole total.
+
+// audience describes the subscriptions that have been told of a source's drops.
+type audience struct {
+	patterns  []string // they overlap one of these; see rememberedPatterns
+	lastTopic uint64   // the ID of their topic is at most this
+}
+
+// maxPatternBytes is the part of sourceBytes for audience.patterns.
+const maxPatternBytes = 256
+
+// rememberedPatterns returns the patterns, or a hash if they are too long. That still shows a change, after which the
+// subscriptions of the earlier patterns are told again.
+func rememberedPatterns(patterns []string) []string {
+	const stringBytes = 16
+	joined := strings.Join(patterns, "\x00")
+	if len(joined)+stringBytes*len(patterns) <= maxPatternBytes {
+		return patterns
+	}
+	return []string{strconv.FormatUint(xxhash.Sum64String(joined), 16)}
+}
+
+// catchesUp reports whether o may reach subscriptions that have missed earlier drops. lastTopic is the shard's.
+func (s *source) catchesUp(o *model.Origin, lastTopic uint64) bool {
+	if len(o.Patterns) == 0 {
+		return false
+	}
+	hasNewTopics := lastTopic > s.told.lastTopic && s.holdsBack(o.Floor)
+	return hasNewTopics || !slices.Equal(s.told.patterns, rememberedPatterns(o.Patterns))
+}
+
+// hasMissed reports whether the subscriptions of a topic are owed the source's earlier drops. patterns, as they are
+// remembered, and floor are those of a message that reaches the topic.
+func (s *source) hasMissed(t *topic, patterns []string, floor uint64) bool {
+	if t.id > s.told.lastTopic {
+		// Unless messages have waited for a new subscription, what came before it is not its concern (G2).
+		return s.holdsBack(floor)
+	}
+	return !slices.Equal(patterns, s.told.patterns) && !overlapsAny(s.told.patterns, t.view.Address)
+}
+
+func overlapsAny(patterns []string, address string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool { return model.Overlap(pattern, address) })
+}
 
 // Stamp returns the fields of a stamp that are the same for all messages of a subscription.
 func (m *Machine) Stamp(sub uint64) model.Stamp {
@@ -41,8 +91,8 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	return s
 }
 
-// addUpstreamDrops adds the drops that a message is the first to tell of to the gaps. s must still have its
-// earlier floor.
+// addUpstreamDrops adds the drops that a message is the first to tell of to the gaps. s must not include the
+// message yet.
 func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	known := s.drops
 	if o.Floor > s.floor && o.Drops.Own < known.Own {
@@ -50,26 +100,44 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 		known.Own = 0
 	}
 	s.drops = model.Drops{Own: max(known.Own, o.Drops.Own), Upstream: max(known.Upstream, o.Drops.Upstream), Unknown: o.Drops.Unknown}
-	if !o.Drops.Exceeds(known) || len(o.Patterns) == 0 {
+	if o.Drops == (model.Drops{}) {
+		return // such a message has no patterns
+	}
+	patterns := rememberedPatterns(o.Patterns)
+	if o.Drops.Exceeds(known) || s.catchesUp(&o.Origin, ac.m.last.topic) {
+		for _, c := range ac.m.cursorsOn(o.Patterns) {
+			switch {
+			case c.isHistory() || slices.Contains(o.Returns, c.name):
+			case s.hasMissed(c.topic, patterns, o.Floor):
+				ac.addIncrease(c, model.Drops{}, s.drops)
+			default:
+				ac.addIncrease(c, known, s.drops)
+			}
+		}
+	}
+	s.told = audience{patterns, ac.m.last.topic}
+}
+
+// addIncrease adds the difference between two totals to a cursor's gap.
+func (ac *applyContext) addIncrease(c *cursor, known, total model.Drops) {
+	if !total.Exceeds(known) {
 		return
 	}
-	for _, c := range ac.m.cursorsOn(o.Patterns) {
-		if c.isHistory() || slices.Contains(o.Returns, c.name) {
-			continue
-		}
-		ac.addToGap(c, s.drops.Own-known.Own, model.CauseUpstream)
-		ac.addToGap(c, s.drops.Upstream-known.Upstream, model.CauseFarUpstream)
-		if s.drops.Unknown > known.Unknown {
-			ac.addUnknownToGap(c)
-		}
-		ac.result.UpstreamGaps = append(ac.result.UpstreamGaps, c.sub)
+	ac.addToGap(c, total.Own-known.Own, model.CauseUpstream)
+	ac.addToGap(c, total.Upstream-known.Upstream, model.CauseFarUpstream)
+	if total.Unknown > known.Unknown {
+		ac.addUnknownToGap(c)
 	}
+	ac.result.UpstreamGaps = append(ac.result.UpstreamGaps, c.sub)
 }
 
 // cursorsOn returns the cursors that select an address of one of the patterns, by subscription ID.
 func (m *Machine) cursorsOn(patterns []string) (list []*cursor) {
+	if len(patterns) == 0 {
+		return nil
+	}
 	for view, t := range m.topics {
-		if slices.ContainsFunc(patterns, func(pattern string) bool { return model.Overlap(pattern, view.Address) }) {
+		if overlapsAny(patterns, view.Address) {
 			list = append(list, t.cursors...)
 		}
 	}

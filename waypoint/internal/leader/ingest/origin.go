@@ -27,7 +27,7 @@ const (
 type batchSources struct {
 	stored map[forwardedID]uint64         // the checksums
 	growth map[string]*shard.SourceGrowth // by user
-	drops  map[model.Digest]model.Drops   // the last that offerOrigin has counted
+	drops  map[model.Digest]*model.Origin // the last that offerOrigin has counted
 }
 
 type forwardedID struct {
@@ -73,24 +73,23 @@ func (in *Ingest) offerOrigin(p *publish) {
 	}
 	known := in.cfg.Machine.Sources.Find(o)
 	in.work += work.Times(known.Compared, checksumWork)
-	if len(o.Patterns) == 0 {
-		return
-	}
 	// A router that is limited by a grant must not cause gaps outside it. The router may still read the original.
-	o = new(*o)
-	p.item.Origin = o
-	o.Patterns = slices.DeleteFunc(slices.Clone(o.Patterns), func(pattern string) bool { return !p.stream.MayPublish(pattern, nil) })
-	previous, inBatch := in.sources.drops[o.Source]
-	if !inBatch {
-		previous = known.Drops
+	if len(o.Patterns) > 0 {
+		o = new(*o)
+		p.item.Origin = o
+		o.Patterns = slices.DeleteFunc(slices.Clone(o.Patterns), func(pattern string) bool { return !p.stream.MayPublish(pattern, nil) })
 	}
-	if o.Drops == previous {
+	hasNews := known.CatchesUp || o.Drops != known.Drops
+	if previous := in.sources.drops[o.Source]; previous != nil {
+		hasNews = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
+	}
+	if !hasNews {
 		return
 	}
 	if in.sources.drops == nil {
-		in.sources.drops = map[model.Digest]model.Drops{}
+		in.sources.drops = map[model.Digest]*model.Origin{}
 	}
-	in.sources.drops[o.Source] = o.Drops
+	in.sources.drops[o.Source] = o
 	in.work += work.Times(known.Cursors*len(o.Patterns), work.Record)
 }
 
