@@ -18,6 +18,8 @@ import (
 type Broker struct {
 	// ID is random and never changes. It marks the messages that have crossed a bridge to this broker.
 	ID string `json:"id"`
+	// Site is this cluster's name at a hub. Unlike the ID, it is no secret, and is the same if the broker is added again.
+	Site string `json:"site,omitempty"`
 	// URLs are the amqp:// or amqps:// URLs of the broker's nodes. A bridge uses one at a time.
 	URLs []string `json:"urls"`
 	// Hostname is sent in the open frame (AMQP 2.7.1). The default is the URL's host.

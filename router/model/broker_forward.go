@@ -2,8 +2,6 @@ package model
 
 import (
 	"cmp"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"strings"
@@ -21,11 +19,9 @@ type HeldAddress struct {
 	Since   time.Time `json:"since" doc:"When it was first refused."`
 }
 
-// Tag returns a short name for this cluster's entry for the broker. Unlike the ID, it is no secret.
-func (b *Broker) Tag() string {
-	sum := sha256.Sum256([]byte(b.ID))
-	return hex.EncodeToString(sum[:6])
-}
+// DefaultBacklog returns the default of BrokerSubscription. Sites may share a login and a manifest, but each needs its
+// own backlog.
+func (r *BrokerRule) DefaultBacklog(broker *Broker) string { return r.Name + "-" + broker.Site }
 
 // SetDefaults fills in the fields that the rule leaves open. Its Address must be final.
 func (r *BrokerRule) SetDefaults(broker *Broker) {
@@ -38,8 +34,7 @@ func (r *BrokerRule) SetDefaults(broker *Broker) {
 	}
 	r.Prefetch = cmp.Or(r.Prefetch, DefaultForwardPrefetch)
 	if r.Mode == BrokerIn {
-		// Sites may share a login and a manifest, but each needs its own backlog.
-		r.BrokerSubscription = cmp.Or(r.BrokerSubscription, r.Name+"-"+broker.Tag())
+		r.BrokerSubscription = cmp.Or(r.BrokerSubscription, r.DefaultBacklog(broker))
 	}
 }
 
@@ -85,6 +80,13 @@ func (r *BrokerRule) checkForward() error {
 		return fmt.Errorf("prefix: %.200q is invalid; use plain words that end with . or /, such as plant7/", r.Prefix)
 	case r.BrokerAddress != r.Prefix+r.Address:
 		return fmt.Errorf("brokerAddress: %q cannot be used, because forwarded messages keep their addresses; set a prefix", r.BrokerAddress)
+	case strings.HasPrefix(r.BrokerAddress, "_temp/"):
+		return fmt.Errorf("address and prefix: %q is temporary at the hub, so nothing stores its messages; choose another", r.BrokerAddress)
+	case strings.HasPrefix(r.BrokerAddress, "$"):
+		return fmt.Errorf("address: %q is reserved at the hub; set a prefix, such as plant7/", r.BrokerAddress)
+	case r.Limits.ExpiresAfter() > 0:
+		return fmt.Errorf("expires-after: %s would remove the backlog during an outage; use max-age instead",
+			FormatDuration(r.Limits.ExpiresAfter()))
 	case r.BrokerCapability != "" || r.DiscardUnmatched:
 		return errors.New("brokerCapability and discardUnmatched: a forwarding rule has neither; leave them out")
 	case r.Shared:

@@ -73,6 +73,12 @@ var mutants = []mutant{
 		assertion: `messages sent to the broker`,
 	},
 	{
+		name: "sites-share-an-exported-backlog", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/operations/manifest.go", `*withoutGeneratedName(rule, access)`, `rule`}},
+		pkg:   "./test/e2e/broker", test: "TestEachSiteKeepsItsOwnBacklog",
+		assertion: `two sites share a backlog`,
+	},
+	{
 		name: "site-message-is-stored-twice", guarantee: "G5",
 		edits: []edit{{"waypoint/internal/shard/sources.go", `found.HasMessage = s.hasChecksum(&o.Stamp)`, ``}},
 		pkg:   "./test/e2e/broker", test: "TestG05ForwardedMessagesAreStoredOnce",

@@ -110,6 +110,8 @@ type Bridge struct {
 
 	HeldAddresses int                 `json:"heldAddresses,omitempty" doc:"Addresses whose forwarded messages are refused; up to 1,000."`
 	Held          []model.HeldAddress `json:"held,omitempty" doc:"The first 20 of those."`
+
+	Notes []string `json:"notes,omitempty" doc:"Says if a forwarding rule's backlog is a new one, or lacks the requested limits."`
 }
 
 // Brokers returns the brokers and their rules, with the state of each rule. It needs no quorum.
@@ -122,7 +124,8 @@ func (c *Client) CreateBroker(ctx context.Context, req CreateBrokerRequest) (Bro
 	return call[Broker](ctx, c, http.MethodPost, PathBrokers, req)
 }
 
-// UpdateBroker changes a broker's settings. Its rules reconnect.
+// UpdateBroker changes a broker's settings. Its rules reconnect. It fails with ErrConflict if the login would change
+// while it owns the backlog of a forwarding rule.
 func (c *Client) UpdateBroker(ctx context.Context, req UpdateBrokerRequest) (Broker, error) {
 	return call[Broker](ctx, c, http.MethodPatch, PathBroker, req)
 }

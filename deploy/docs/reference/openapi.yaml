@@ -443,6 +443,13 @@ components:
         node:
           description: The node that runs it.
           type: string
+        notes:
+          description: Says if a forwarding rule's backlog is a new one, or lacks the requested limits.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         rate:
           $ref: "#/components/schemas/Rate"
           description: Accepted messages during the last seconds.

@@ -189,7 +189,7 @@ func (b *bridge) config() endpoint.Config {
 	cfg.ContainerID = b.name()
 	if b.spec.Rule.Forward {
 		// Without logins, the hub tells its sites apart by this.
-		cfg.ContainerID += "-" + b.spec.Broker.Tag()
+		cfg.ContainerID += "-" + b.spec.Broker.Site
 		// The target judges the size. A message that exceeded a limit here would end the link, again and again.
 		cfg.MaxMessageSize = math.MaxInt64
 		// A client's session window would limit the rate over a long round trip, at either end.
@@ -397,6 +397,11 @@ func (h *handler) Attached(l endpoint.Link) {
 		// The peer has started a link of its own, which BaseHandler refuses.
 		h.BaseHandler.Attached(l)
 		return
+	}
+	if r := h.relay; r.forwarder != nil && !h.sends {
+		for _, note := range r.stats.backlog.attached(&r.spec.Rule, l.Remote().Properties, time.Now()) {
+			r.stats.log.Warn("check the backlog of a forwarding rule", "note", note)
+		}
 	}
 	h.relay.attached(l)
 	close(h.attached)

@@ -91,8 +91,9 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 		a.Source.Filter = selectorFilter(rule.Selector)
 	}
 	a.Properties = map[amqp.Symbol]any{wire.PropSubscription: rule.Backlog(), wire.PropForward: true}
+	limits := requestedLimits(rule)
 	for _, limit := range model.LimitFields() {
-		if value := limit.Get(&rule.Limits); value != "" {
+		if value := limit.Get(&limits); value != "" {
 			a.Properties[amqp.Symbol("posthouse:"+limit.Name)] = value
 		}
 	}

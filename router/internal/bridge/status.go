@@ -56,6 +56,8 @@ type Status struct {
 
 	HeldAddresses int                 // of a forwarding rule; at most maxHeld
 	Held          []model.HeldAddress // the first maxListed of them
+
+	Notes []string // about a forwarding rule's backlog; see backlogNotes
 }
 
 const (
@@ -71,6 +73,8 @@ type stats struct {
 	log  *slog.Logger
 	held heldSet
 
+	backlog backlogNotes
+
 	mu      sync.Mutex
 	status  Status
 	sampled struct {
@@ -85,6 +89,7 @@ func (s *stats) snapshot() Status {
 	defer s.mu.Unlock()
 	status := s.status
 	status.Held, status.HeldAddresses = s.held.list()
+	status.Notes = s.backlog.list()
 	return status
 }
 

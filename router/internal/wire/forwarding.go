@@ -11,6 +11,10 @@ const (
 	CapabilityForward amqp.Symbol = "posthouse:forward"
 	// PropForward is true for a receiver whose deliveries must have AnnotationStamp.
 	PropForward amqp.Symbol = "posthouse:forward"
+	// PropForwardBacklog, a ulong in the response to such a receiver, is the ID of its subscription.
+	PropForwardBacklog amqp.Symbol = "posthouse:forward-backlog"
+	// PropForwardCreated is true in that response if the link has created the subscription.
+	PropForwardCreated amqp.Symbol = "posthouse:forward-created"
 
 	// PropForwardSource, a string, marks an anonymous sender whose messages have the delivery annotations AnnotationStamp
 	// and AnnotationAddress. It names the cluster that they come from.

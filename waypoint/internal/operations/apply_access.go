@@ -2,6 +2,7 @@ package operations
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"maps"
@@ -21,6 +22,10 @@ func (p *plan) planAccess(ctx context.Context) error {
 		return err
 	}
 	p.planRouters()
+	if p.access.Key == nil {
+		// This is the cluster's first edit, and siteName needs the key before editAuth would create it.
+		p.access.Key = []byte(rand.Text())
+	}
 	p.planBrokers()
 	encoded := p.access.Encode()
 	p.checkAccess(hadAdministrator, len(encoded))
@@ -33,6 +38,7 @@ func (p *plan) planAccess(ctx context.Context) error {
 			if s.Version != planned.Version+1 {
 				return admin.Errorf(admin.ErrConflict, "another request has changed the users, roles, tokens, grants or brokers meanwhile")
 			}
+			s.Key = planned.Key
 			s.Roles = planned.Roles
 			s.Users = planned.Users
 			s.Routers = planned.Routers
@@ -223,7 +229,7 @@ func (p *plan) planBrokers() {
 		var before []model.Entry
 		old := p.access.Brokers[wanted.Name]
 		if old == nil {
-			old = newBroker()
+			old = newBroker(p.access)
 		} else {
 			before = brokerEntries(old, old)
 		}
@@ -244,7 +250,7 @@ func (p *plan) planBrokers() {
 			CA:          secret("ca", wanted.CA, old.CA),
 			Certificate: secret("cert", wanted.Certificate, old.Certificate),
 			Key:         secret("key", wanted.Key, old.Key),
-		})
+		}, p.current.BrokerRules)
 		if hasSecrets { // otherwise err may only repeat that one is missing
 			p.check(at, err)
 		}

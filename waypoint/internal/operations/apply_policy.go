@@ -175,7 +175,7 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		var before []model.Entry
 		if j, err := findBrokerRule(p.policy, wanted.Name); err == nil {
 			old = current[j]
-			before = brokerRuleEntries(&old)
+			before = brokerRuleEntries(withoutGeneratedName(old, p.access))
 		}
 		if before != nil && describesRule(wanted, old, p.access.Brokers[wanted.Broker]) {
 			rule = old
@@ -187,7 +187,11 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 			}
 		}
 		rules = append(rules, rule)
-		c := p.record("broker-rule", rule.Name, before, brokerRuleEntries(&rule))
+		c := p.record("broker-rule", rule.Name, before, brokerRuleEntries(withoutGeneratedName(rule, p.access)))
+		p.check(at, checkPatternChange(&old, &rule))
+		if old.Forward && !hasSameBacklog(&old, &rule) {
+			c.Loss = fmt.Sprintf("takes the broker rule %s off its backlog; %s", rule.Name, abandonedBacklog(&old))
+		}
 		if old.Disabled && !rule.Disabled {
 			// A restore disables the rules, so that a trial copy does not take the original cluster's messages.
 			c.Loss = fmt.Sprintf("enables the disabled broker rule %s; a restored copy of a cluster must not do that", rule.Name)
@@ -199,6 +203,9 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		case p.prunes(admin.SectionBrokerRules):
 			c := p.record("broker-rule", rule.Name, brokerRuleEntries(&rule), nil)
 			c.Loss = fmt.Sprintf("deletes the broker rule %s", rule.Name)
+			if rule.Forward {
+				c.Loss += "; " + abandonedBacklog(&rule)
+			}
 		default:
 			rules = append(rules, rule)
 		}

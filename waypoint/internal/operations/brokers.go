@@ -40,7 +40,9 @@ func KnownBrokers(guard *auth.Guard, rules BrokerRules) admin.BrokerList {
 	return list
 }
 
-func newBroker() *model.Broker { return &model.Broker{ID: rand.Text()[:16]} }
+func newBroker(s *auth.State) *model.Broker {
+	return &model.Broker{ID: rand.Text()[:16], Site: siteName(s)}
+}
 
 // CreateBroker adds a broker.
 func (a *Admin) CreateBroker(ctx context.Context, req admin.CreateBrokerRequest) (admin.Broker, error) {
@@ -50,21 +52,29 @@ func (a *Admin) CreateBroker(ctx context.Context, req admin.CreateBrokerRequest)
 		} else if s.Brokers == nil {
 			s.Brokers = map[string]*model.Broker{}
 		}
-		s.Brokers[req.Name] = newBroker()
-		return updateBroker(s, req.Name, req.BrokerSettings)
+		s.Brokers[req.Name] = newBroker(s)
+		return updateBroker(s, req.Name, req.BrokerSettings, nil)
 	})
 }
 
 // UpdateBroker changes a broker's settings.
 func (a *Admin) UpdateBroker(ctx context.Context, req admin.UpdateBrokerRequest) (admin.Broker, error) {
-	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) { return updateBroker(s, req.Name, req.BrokerSettings) })
+	policy, err := a.Policy(ctx)
+	if err != nil {
+		return admin.Broker{}, err
+	}
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) {
+		return updateBroker(s, req.Name, req.BrokerSettings, policy.BrokerRules)
+	})
 }
 
-func updateBroker(s *auth.State, name string, to admin.BrokerSettings) (admin.Broker, error) {
+// updateBroker changes a broker in s, unless one of rules would lose its backlog by that.
+func updateBroker(s *auth.State, name string, to admin.BrokerSettings, rules []model.BrokerRule) (admin.Broker, error) {
 	b := s.Brokers[name]
 	if b == nil {
 		return admin.Broker{}, errMissing("broker", name)
 	}
+	oldLogin := loginOf(b)
 	assign(&b.URLs, to.URLs)
 	assign(&b.Hostname, to.Hostname)
 	assign(&b.User, to.User)
@@ -74,6 +84,9 @@ func updateBroker(s *auth.State, name string, to admin.BrokerSettings) (admin.Br
 	assign(&b.Key, to.Key)
 	if err := b.Check(name); err != nil {
 		return admin.Broker{}, invalidf("%v", err)
+	}
+	if err := checkLoginChange(rules, name, oldLogin, loginOf(b)); err != nil {
+		return admin.Broker{}, err
 	}
 	return brokerView(name, b), nil
 }
@@ -92,7 +105,7 @@ func (a *Admin) DeleteBroker(ctx context.Context, ref admin.NameRef) (admin.Brok
 	}
 	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) {
 		defer delete(s.Brokers, ref.Name)
-		return updateBroker(s, ref.Name, admin.BrokerSettings{})
+		return updateBroker(s, ref.Name, admin.BrokerSettings{}, nil)
 	})
 }
 
@@ -131,34 +144,6 @@ func (a *Admin) CreateBrokerRule(ctx context.Context, caller *auth.Permissions,
 		}
 	}
 	return a.addBrokerRule(ctx, req, feed)
-}
-
-// splitFeed returns the subscription that a forwarding rule asks to have created, or nil. It changes the rule to name
-// it.
-func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
-	if !rule.Forward || rule.Mode != model.BrokerOut || rule.Subscription != "" {
-		return nil
-	}
-	rule.Subscription = rule.Name
-	rule.Owner = cmp.Or(rule.Owner, model.BridgeUser)
-	feed := &admin.CreateSubscriptionRequest{Name: rule.Name, Owner: rule.Owner, Address: rule.Address, Limits: rule.Limits}
-	rule.Limits = model.Limits{}
-	return feed
-}
-
-// withFeed returns the subscriptions as they are once feed has been created. An earlier rule may have left it behind.
-func withFeed(subs []*pb.SubscriptionInfo, feed *admin.CreateSubscriptionRequest) ([]*pb.SubscriptionInfo, error) {
-	i := slices.IndexFunc(subs, func(s *pb.SubscriptionInfo) bool {
-		return keyOf(s) == subscriptionKey(feed) && s.State != meta.Removing.String()
-	})
-	if i < 0 {
-		return append(subs, &pb.SubscriptionInfo{Name: feed.Name, Owner: feed.Owner, Address: amqp.CanonicalAddress(feed.Address)}), nil
-	}
-	if existing := rpc.Limits(subs[i].OperatorLimits); feed.Limits.Or(existing) != existing {
-		return nil, admin.Errorf(admin.ErrConflict, "limits: the subscription %q exists with other limits; "+
-			"leave them out, and change them with `posthouse subscription set`", feed.Name)
-	}
-	return subs, nil
 }
 
 // addBrokerRule adds a rule. feed is the result of splitFeed, and need not exist in a dry run.
@@ -309,7 +294,7 @@ func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.Broker
 // backlogsAtRisk selects those of a rule's backlogs that it can make drop messages. A rule waits while all of them are
 // full (leader/ingest/broker.go), so one that has a single backlog drops nothing.
 func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
-	// Only the backlogs of a forwarding rule can have no address in common. A pattern is assumed to have one with another.
+	// Only the backlogs of a forwarding rule can have no address in common.
 	perAddress := map[string]int{}
 	var patterns []string
 	for _, b := range all {
@@ -317,10 +302,15 @@ func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
 			patterns = append(patterns, b.address)
 		}
 	}
+	addresses := slices.Collect(maps.Keys(perAddress))
 	for _, b := range all {
 		hasSizeLimit := b.limits.MaxMessages != 0 || b.limits.MaxBytes != 0
-		matchedByPattern := func(pattern string) bool { return model.Overlap(pattern, b.address) }
-		hasRival := perAddress[b.address] > 1 || (len(all) > 1 && slices.ContainsFunc(patterns, matchedByPattern))
+		candidates := patterns // two plain addresses never overlap
+		if model.IsPattern(b.address) {
+			candidates = addresses
+		}
+		overlaps := func(other string) bool { return other != b.address && model.Overlap(other, b.address) }
+		hasRival := perAddress[b.address] > 1 || slices.ContainsFunc(candidates, overlaps)
 		if hasRival && hasSizeLimit && b.limits.Overflow != model.OverflowReject {
 			atRisk = append(atRisk, admin.BacklogAtRisk{Name: b.name, Owner: b.owner, Overflow: b.limits.Overflow.String()})
 		}
@@ -360,6 +350,8 @@ func (a *Admin) rulesEndangeredBy(ctx context.Context, p *model.Policy, address 
 		}
 		all := backlogsOf(p, subs, &rule)
 		exists := slices.ContainsFunc(all, func(b backlog) bool { return b.name == added.name && b.owner == added.owner })
+		// The new backlog makes no difference to those that have no address in common with it.
+		all = slices.DeleteFunc(all, func(b backlog) bool { return !model.Overlap(b.address, address) })
 		if atRisk := backlogsAtRisk(append(all, added)); !exists && len(atRisk) > 0 {
 			changes = append(changes, admin.BrokerRuleChange{BrokerRule: rule, DryRun: true, MayDrop: atRisk})
 		}

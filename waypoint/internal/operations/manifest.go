@@ -31,7 +31,7 @@ func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
 	m.Policy.Version = "" // it would tie the manifest to this cluster, and to this moment
 	for _, rule := range m.Policy.BrokerRules {
 		rule.Address = spelling(rule.Address)
-		m.BrokerRules = append(m.BrokerRules, rule)
+		m.BrokerRules = append(m.BrokerRules, *withoutGeneratedName(rule, access))
 	}
 
 	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {

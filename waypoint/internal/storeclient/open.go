@@ -125,7 +125,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
 	s.gaps.loss = rpc.PartitionLossFromProto(r.Loss)
 	s.gaps.ackedLoss = rpc.PartitionLossFromProto(r.AckedLoss)
-	s.info.Properties = startProperties(s.options.start, r)
+	s.info.Properties = openProperties(&s.options, r)
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
 	s.mu.Lock() // Detach may be deciding whether the link unsubscribes

@@ -3,6 +3,7 @@ package storeclient
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"strconv"
 	"strings"
 	"time"
@@ -25,6 +26,10 @@ const (
 	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
 	// PropertyStartAdjusted says in the attach response why PropertyStart differs from the request.
 	PropertyStartAdjusted = amqp.Symbol("posthouse:start-adjusted")
+
+	// These answer PropertyForward, with the subscription's ID and whether the link has created it.
+	propertyForwardBacklog = amqp.Symbol("posthouse:forward-backlog")
+	propertyForwardCreated = amqp.Symbol("posthouse:forward-created")
 )
 
 // limitProperty returns the link property that requests a limit and, in the attach response, reports its effective value.
@@ -164,6 +169,17 @@ func startOf(v any) (string, error) {
 	}
 	start, err := model.ParseStart(text)
 	return start.String(), err
+}
+
+// openProperties returns the properties of the attach response that come from meta. The result may be nil.
+func openProperties(options *linkOptions, r *pb.OpenResponse) map[amqp.Symbol]any {
+	start := startProperties(options.start, r)
+	if !options.forwards {
+		return start
+	}
+	p := map[amqp.Symbol]any{propertyForwardBacklog: r.Sub, propertyForwardCreated: r.Created}
+	maps.Copy(p, start)
+	return p
 }
 
 // startProperties returns the properties with which the attach response answers PropertyStart.

@@ -223,12 +223,15 @@ func printBrokerList(w io.Writer, list admin.BrokerList) {
 // printBridges prints a row for each bridge, followed by their last errors.
 func printBridges(w io.Writer, rules []admin.BrokerRuleStatus) {
 	t := output.NewTable(w, "RULE", "MODE", "FROM", "TO", "STATE", "NODE", "MSG/S", "ACCEPTED", "UNSETTLED", "REFUSED", "LOOPED")
-	var problems []string
+	var notes, problems []string
 	for _, r := range rules {
 		for _, b := range r.Bridges {
 			from, to := ruleEnds(r.BrokerRule, b.Direction)
 			t.Row(r.Name, r.Mode, from, to, b.State, b.Node, human.Rate(b.Rate.Messages),
 				human.Count(b.Accepted), human.Count(b.Unsettled), human.Count(b.Refused), human.Count(b.Looped))
+			for _, note := range b.Notes {
+				notes = append(notes, fmt.Sprintf("  %s: %s\n", r.Name, human.Escape(note)))
+			}
 			if b.LastError != "" {
 				problems = append(problems, fmt.Sprintf("  %s (%s), %s ago: %s\n",
 					r.Name, b.Direction, human.Age(time.Since(b.LastErrorTime)), human.Escape(b.LastError)))
@@ -237,6 +240,9 @@ func printBridges(w io.Writer, rules []admin.BrokerRuleStatus) {
 	}
 	t.Flush()
 	printHeld(w, rules)
+	if len(notes) > 0 {
+		fmt.Fprint(w, "\nNotes:\n", strings.Join(notes, ""))
+	}
 	if len(problems) > 0 {
 		fmt.Fprint(w, "\nLast errors:\n", strings.Join(problems, ""))
 	}

@@ -1,0 +1,73 @@
+package bridge
+
+import (
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// requestedLimits returns the limits that a forwarding rule asks for. Its backlog must outlast any outage, whatever the
+// policy's default for expires-after.
+func requestedLimits(rule *model.BrokerRule) model.Limits {
+	return rule.Limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited})
+}
+
+// backlogNotes tells the operator if a forwarding rule's backlog is a new one, or has other limits than the rule asks
+// for. Unlike the last error, a note outlasts later failures. It is safe for concurrent use.
+type backlogNotes struct {
+	mu     sync.Mutex
+	id     uint64   // of the subscription at the last attach, or 0
+	origin string   // the note about its latest creation, or ""
+	notes  []string // replaced, never modified
+}
+
+func (b *backlogNotes) list() []string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.notes
+}
+
+// attached reads the properties of the source's attach response, and returns the notes that are new.
+func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol]any, now time.Time) []string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	id, _ := response[wire.PropForwardBacklog].(uint64)
+	created, _ := response[wire.PropForwardCreated].(bool)
+	when := now.UTC().Format(time.RFC3339)
+	switch {
+	case b.id != 0 && b.id != id:
+		b.origin = fmt.Sprintf("the backlog was removed or has expired, so messages from before %s may be lost", when)
+	case created:
+		// A bridge that has just started cannot know whether the rule has had a backlog before.
+		b.origin = fmt.Sprintf("the backlog was created at %s; unless the rule was new then, earlier messages may be lost", when)
+	}
+	b.id = id
+
+	known := b.notes
+	b.notes = limitNotes(requestedLimits(rule), response)
+	if b.origin != "" {
+		b.notes = append(b.notes, b.origin)
+	}
+	return slices.DeleteFunc(slices.Clone(b.notes), func(note string) bool { return slices.Contains(known, note) })
+}
+
+// limitNotes describes the requested limits that an attach response does not grant.
+func limitNotes(requested model.Limits, response map[amqp.Symbol]any) (notes []string) {
+	const format = "the backlog has %s %.20s instead of %s; see the policy and `posthouse subscription show` at the sending side"
+	for _, limit := range model.LimitFields() {
+		granted, isBounded := response[amqp.Symbol("posthouse:"+limit.Name)].(uint64)
+		if isBounded && granted < *limit.At(&requested) {
+			notes = append(notes, fmt.Sprintf(format, limit.Name, limit.Unit.FormatLimit(granted), limit.Get(&requested)))
+		}
+	}
+	granted, _ := response["posthouse:overflow"].(string)
+	if requested.Overflow != model.OverflowUnset && granted != requested.Overflow.String() {
+		notes = append(notes, fmt.Sprintf(format, "overflow", granted, requested.Overflow))
+	}
+	return notes
+}

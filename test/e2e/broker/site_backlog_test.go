@@ -1,0 +1,89 @@
+//go:build e2e
+
+package broker
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// manifestFile returns the path of a new file with the given text.
+func (l *lab) manifestFile(text string) string {
+	file := filepath.Join(l.t.TempDir(), "site.yaml")
+	l.check(os.WriteFile(file, []byte(text), 0o600))
+	return file
+}
+
+func withNote(text string) func(admin.Bridge) bool {
+	return func(b admin.Bridge) bool { return strings.Contains(strings.Join(b.Notes, "\n"), text) }
+}
+
+func TestEachSiteKeepsItsOwnBacklog(t *testing.T) {
+	p := startPair(t, "in", oneNode, oneNode)
+	const forward = "broker forward down cmd.# --from hub"
+	p.site.run("subscription create all cmd.#", forward)
+	second := newLab(t, cluster.Start(t, oneNode))
+	second.run("apply -f " + second.manifestFile(must(p.site.command("export"))(t)))
+	sites := []*lab{p.site, second}
+	backlogOf := func(l *lab) string { return must(l.via.API().Brokers(l.ctx))(t).Rules[0].Backlog() }
+	for _, site := range sites {
+		site.await("down", "in", inState("active"))
+	}
+	if backlogOf(p.site) == backlogOf(second) {
+		t.Fatal("two sites share a backlog")
+	}
+
+	p.uplink.Disconnect()
+	p.hub.fill(ids("m", 3), "cmd.valve")
+	for _, site := range sites {
+		site.run("broker rule rm down --yes", "broker rm hub --yes", "broker add hub --url amqp://"+p.hub.via.AMQP, forward)
+		site.awaitBacklog("all", 3)
+	}
+}
+
+func TestForwardingBacklogIsNotReplacedSilently(t *testing.T) {
+	expiring := cluster.Options{Nodes: 1, Config: "policies: [{pattern: '#', default-expires-after: 1h}]"}
+	p := startPair(t, "in", expiring, expiring)
+	p.forward("--max-messages 18000000")
+	p.await(withNote("instead of 18000000"))
+	p.uplink.Disconnect()
+	p.site.run("broker forward up up.# --to hub")
+	for _, s := range []admin.Subscription{p.hub.subscription("tele"), p.site.subscription("up")} {
+		if s.Name == "" || model.Bound(s.Limits.ExpiresAfterMS) != 0 {
+			t.Errorf("the backlog %q is missing or expires: %+v", s.Name, s.Limits)
+		}
+	}
+	p.hub.run("subscription rm tele --yes")
+	p.uplink.Heal()
+	p.await(withNote("was removed"))
+}
+
+func TestHarmfulChangesToForwardingAreRefused(t *testing.T) {
+	p := startPair(t, "in", oneNode, oneNode)
+	site := p.site
+	site.run("broker forward down cmd.# --from hub")
+	login := admin.BrokerSettings{User: new("other"), Password: new(password)}
+	_, err := site.via.API().UpdateBroker(site.ctx, admin.UpdateBrokerRequest{NameRef: admin.NameRef{Name: "hub"}, BrokerSettings: login})
+	if err == nil || !strings.Contains(err.Error(), "would stay with the old user") {
+		t.Errorf("changing the login: got %v, want a refusal", err)
+	}
+	const rule = "broker-rules: [{name: down, broker: hub, forward: true, mode: in, "
+	site.refused("apply --yes -f "+site.manifestFile(rule+"address: cmd.*}]"), "without losing the backlog")
+	site.refused("apply -f "+site.manifestFile(rule+"address: cmd.*, broker-subscription: other}]"), "keeps filling")
+	site.refused("apply --prune -f "+site.manifestFile("broker-rules: []"), "keeps filling")
+	site.refused("broker forward x x --to hub --expires-after 1h", "during an outage")
+	site.refused("broker forward x x --from hub --expires-after 1h", "during an outage")
+	site.refused("broker forward x $events.# --to hub", "reserved")
+	site.refused("broker forward x x --to hub --prefix _temp/", "temporary")
+
+	// Only backlogs with an address in common can make each other drop messages.
+	site.run("subscription create a cmd.a.#", "subscription create b cmd.b.#")
+	site.refused("subscription create valve cmd.a.valve", "drop")
+	site.run("subscription create valve cmd.a.valve --yes", "subscription create c cmd.c.#")
+}

@@ -1,0 +1,111 @@
+package operations
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// This file keeps a forwarding rule and its backlog together.
+
+// splitFeed returns the subscription that a forwarding rule asks to have created, or nil. It changes the rule to name
+// it.
+func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
+	if !rule.Forward || rule.Mode != model.BrokerOut || rule.Subscription != "" {
+		return nil
+	}
+	rule.Subscription = rule.Name
+	rule.Owner = cmp.Or(rule.Owner, model.BridgeUser)
+	feed := &admin.CreateSubscriptionRequest{Name: rule.Name, Owner: rule.Owner, Address: rule.Address, Limits: rule.Limits}
+	// The rule's link asks for this too, but only once the hub has been reached.
+	feed.Limits.ExpiresAfterMS = model.Unlimited
+	// A requested expiry stays with the rule, whose check refuses it.
+	rule.Limits = model.Limits{ExpiresAfterMS: model.Bound(rule.Limits.ExpiresAfterMS)}
+	return feed
+}
+
+// withFeed returns the subscriptions as they are once feed has been created. An earlier rule may have left it behind.
+func withFeed(subs []*pb.SubscriptionInfo, feed *admin.CreateSubscriptionRequest) ([]*pb.SubscriptionInfo, error) {
+	i := slices.IndexFunc(subs, func(s *pb.SubscriptionInfo) bool {
+		return keyOf(s) == subscriptionKey(feed) && s.State != meta.Removing.String()
+	})
+	if i < 0 {
+		return append(subs, &pb.SubscriptionInfo{Name: feed.Name, Owner: feed.Owner, Address: amqp.CanonicalAddress(feed.Address)}), nil
+	}
+	existing := rpc.Limits(subs[i].OperatorLimits)
+	existing.ExpiresAfterMS = feed.Limits.ExpiresAfterMS // splitFeed has set it, not the operator
+	if feed.Limits.Or(existing) != existing {
+		return nil, admin.Errorf(admin.ErrConflict, "limits: the subscription %q exists with other limits; "+
+			"leave them out, and change them with `posthouse subscription set`", feed.Name)
+	}
+	return subs, nil
+}
+
+// siteName returns model.Broker.Site. It derives from the cluster's key, which survives a restore and a recovery.
+func siteName(s *auth.State) string {
+	sum := sha256.Sum256(append([]byte("site "), s.Key...))
+	return hex.EncodeToString(sum[:6])
+}
+
+// withoutGeneratedName returns a rule as a manifest has it. With the generated name of its backlog, another site that
+// applied the manifest would take this site's messages.
+func withoutGeneratedName(rule model.BrokerRule, s *auth.State) *model.BrokerRule {
+	if broker := s.Brokers[rule.Broker]; broker != nil && rule.BrokerSubscription == rule.DefaultBacklog(broker) {
+		rule.BrokerSubscription = ""
+	}
+	return &rule
+}
+
+// loginOf returns the user as whom a hub knows this site.
+func loginOf(b *model.Broker) string {
+	if b.User != "" {
+		return b.User
+	}
+	if config, err := b.TLS(); err == nil && len(config.Certificates) > 0 && config.Certificates[0].Leaf != nil {
+		return config.Certificates[0].Leaf.Subject.CommonName
+	}
+	return "anonymous"
+}
+
+// checkLoginChange refuses another login for a broker while the old one owns the backlog of a rule there.
+func checkLoginChange(rules []model.BrokerRule, broker, from, to string) error {
+	i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Broker == broker && r.BrokerSubscription != "" })
+	if i < 0 || from == to {
+		return nil
+	}
+	return admin.Errorf(admin.ErrConflict, "user: cannot change from %q to %q, because the backlog of the rule %q would stay with the "+
+		"old user at the hub; add a second broker and rule for the new user, or remove the rule with `posthouse broker rule rm` first",
+		from, to, rules[i].Name)
+}
+
+// hasSameBacklog reports whether a changed rule still takes its messages from the same subscription.
+func hasSameBacklog(old, rule *model.BrokerRule) bool {
+	if old.Mode == model.BrokerIn {
+		return old.Broker == rule.Broker && old.BrokerSubscription == rule.BrokerSubscription
+	}
+	return rule.IsFedBy(old.Owner, old.Subscription)
+}
+
+// checkPatternChange refuses another pattern for a backlog at the hub, which would refuse the rule's link.
+func checkPatternChange(old, rule *model.BrokerRule) error {
+	if old.BrokerSubscription == "" || !hasSameBacklog(old, rule) || old.BrokerAddress == rule.BrokerAddress {
+		return nil
+	}
+	return fmt.Errorf("address: cannot change from %q to %q at the hub without losing the backlog %q; give the rule a new name, "+
+		"or another broker-subscription", old.BrokerAddress, rule.BrokerAddress, old.BrokerSubscription)
+}
+
+// abandonedBacklog describes what becomes of the backlog that a forwarding rule leaves.
+func abandonedBacklog(rule *model.BrokerRule) string {
+	return fmt.Sprintf("the subscription %s at the sending side keeps filling until it is removed", rule.Backlog())
+}
