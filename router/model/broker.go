@@ -218,6 +218,9 @@ func (r *BrokerRule) conflict(earlier *BrokerRule) error {
 		return errors.New("the name is taken; remove that rule first, or choose another name")
 	case r.Subscription != "" && r.Subscription == earlier.Subscription && r.Owner == earlier.Owner && !r.Shared:
 		return fmt.Errorf("subscription %q already feeds the rule %q; only a shared subscription can feed several", r.Subscription, earlier.Name)
+	case r.Subscription != "" && r.Subscription == earlier.Subscription && (r.Forward || earlier.Forward):
+		// Origin.Returns has no owners, so a message could be kept out of the wrong backlog.
+		return fmt.Errorf("subscription: another one named %q feeds the rule %q; choose a different name", r.Subscription, earlier.Name)
 	case r.Forward && earlier.Forward:
 		return r.forwardConflict(earlier)
 	case r.Subscription != "" || earlier.Subscription != "":

@@ -79,3 +79,15 @@ func TestParseBrokerURL(t *testing.T) {
 		}
 	}
 }
+
+func TestBacklogsOfForwardingRulesHaveDistinctNames(t *testing.T) {
+	east := BrokerRule{Name: "east", Broker: "east", Forward: true, Mode: BrokerOut, Subscription: "up", Owner: BridgeUser}
+	west := BrokerRule{Name: "west", Broker: "west", Forward: true, Mode: BrokerOut, Subscription: "up", Owner: "alice"}
+	if west.conflict(&east) == nil {
+		t.Error("two backlogs may have the same name")
+	}
+	west.Subscription = "west"
+	if err := west.conflict(&east); err != nil {
+		t.Error(err)
+	}
+}

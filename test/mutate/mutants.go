@@ -97,6 +97,12 @@ var mutants = []mutant{
 		assertion: `not once and in order`,
 	},
 	{
+		name: "site-retries-have-no-budget", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/dispatch/retry_budget.go", `l.cost = retryCost(e)`, ``}},
+		pkg:   "./waypoint/internal/dispatch", test: "TestG14HeldAddressesShareARetryBudget",
+		assertion: `retries take`,
+	},
+	{
 		name: "site-held-address-holds-up-the-others", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/leader/backlog.go", `maphash.String(addressSeed, m.Address)`, `0`}},
 		pkg:   "./test/e2e/broker", test: "TestG14RefusedAddressHoldsUpNoOther",
@@ -110,8 +116,11 @@ var mutants = []mutant{
 	},
 	{
 		name: "site-message-returns", guarantee: "G5",
-		edits: []edit{{"router/internal/forward/publisher_rule.go", `d.content.KeepVia()`, ``}},
-		pkg:   "./test/e2e/broker", test: "TestG06DropsReachTheOtherSideOnce",
+		edits: []edit{
+			{"router/internal/forward/publisher_rule.go", `d.content.KeepVia()`, ``},
+			{"waypoint/internal/leader/ingest/selector.go", `in.offerEcho(p, t)`, ``},
+		},
+		pkg: "./test/e2e/broker", test: "TestG06DropsReachTheOtherSideOnce",
 		assertion: `not once and in order|the backlog of back`,
 	},
 	{

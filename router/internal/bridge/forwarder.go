@@ -221,6 +221,6 @@ func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 			reason = "no queue or durable subscription takes it; add one at the receiving side with `posthouse subscription create`"
 		}
 	}
-	f.held.add(address, reason, time.Now())
+	f.held.add(address, reason, m.fullSize, time.Now())
 	return decision{outcome: amqp.Released{}, problem: fmt.Sprintf("the messages to %q stay in the backlog: %s", address, reason)}
 }

@@ -12,8 +12,12 @@ import (
 const (
 	maxHeld   = 1000
 	maxListed = 20
-	// heldTimeout exceeds the longest pause between two attempts. After it, the address has no messages left.
-	heldTimeout = 90 * time.Second
+
+	// An address that is not tried for a while has no messages left. The more bytes are held, the longer the source waits
+	// between two attempts (dispatch/retry_budget.go). It tries some address within maxHeldTimeout.
+	minHeldTimeout     = 90 * time.Second
+	maxHeldTimeout     = 12 * time.Minute
+	heldTimeoutPerByte = time.Millisecond / 2
 )
 
 // heldSet lists the addresses whose last forwarded message was refused. It serves only the status: the subscription is
@@ -26,9 +30,10 @@ type heldSet struct {
 type heldAddress struct {
 	model.HeldAddress
 	lastRefusal time.Time
+	size        uint64 // of the refused message, in bytes
 }
 
-func (h *heldSet) add(address, reason string, now time.Time) {
+func (h *heldSet) add(address, reason string, size uint64, now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	entry, known := h.addresses[address]
@@ -44,6 +49,7 @@ func (h *heldSet) add(address, reason string, now time.Time) {
 	}
 	entry.Reason = shorten(reason)
 	entry.lastRefusal = now
+	entry.size = size
 	h.addresses[address] = entry
 }
 
@@ -57,7 +63,11 @@ func (h *heldSet) remove(address string) {
 func (h *heldSet) expire(now time.Time) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	maps.DeleteFunc(h.addresses, func(_ string, entry heldAddress) bool { return now.Sub(entry.lastRefusal) > heldTimeout })
+	timeout := minHeldTimeout
+	for _, entry := range h.addresses {
+		timeout = min(timeout+time.Duration(entry.size)*heldTimeoutPerByte, maxHeldTimeout)
+	}
+	maps.DeleteFunc(h.addresses, func(_ string, entry heldAddress) bool { return now.Sub(entry.lastRefusal) > timeout })
 	return len(h.addresses)
 }
 

@@ -157,6 +157,9 @@ func (c *Cursor) regroup(byAddress bool) {
 		}
 	}
 	c.groups = groupTable{ordered: ordered, byAddress: byAddress}
+	if byAddress {
+		c.groups.budget = new(retryBudget)
+	}
 	for _, e := range members {
 		g := c.groups.join(e)
 		if g == nil {

@@ -55,6 +55,7 @@
 //	scanMarks     which messages ahead of the scan may have a history
 //	index         the lists of waiting entries
 //	groupTable    the message groups, and whose turn it is in each
+//	retryBudget   when the held addresses of a forwarding rule are tried again
 //	bucketTable   which consumer owns which groups
 //	consumerSet   the consumers, their deliveries, and whose turn it is
 //	searchSet     how far the consumers have looked through the lists
@@ -69,7 +70,7 @@
 //   - Each unsettled message up to next has an entry. A message after next has one only if an earlier leader has sent
 //     it, it is withheld, or the scan has started again.
 //   - A message is with at most one consumer, and so is a group.
-//   - Only the first waiting message of a group is in ready, retry or backoff.
+//   - Only the first waiting message of a group is in ready, retry, backoff or held.
 //   - No message is sent before the high-water mark covers it (G4).
 //   - No message of a group is sent before all routers have reported what they hold (G3).
 //

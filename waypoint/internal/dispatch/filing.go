@@ -120,6 +120,9 @@ func (c *Cursor) offer(e *Entry) {
 	rank := int64(0)
 	if until := max(e.RetryAt, e.group.heldUntil(e)); until > c.now {
 		l, rank = listBackoff, until
+	} else if e.group.awaitsBudget() {
+		l = listHeld
+		rank = until
 	} else if e.RetryAt != 0 {
 		l, rank = listRetry, e.RetryAt
 	}
@@ -161,6 +164,9 @@ func (c *Cursor) refile() (moved bool) {
 		if e := c.index.first(listDelayed); e != nil && e.rank <= c.applied {
 			c.file(e)
 		} else if e := c.index.first(listBackoff); e != nil && e.rank <= c.now {
+			c.offer(e)
+		} else if e, lane, at := c.groups.budget.next(&c.index, c.now); e != nil && at <= c.now {
+			lane.admit(e, c.now)
 			c.offer(e)
 		} else if c.unparking && c.index.counts[listParked] > 0 {
 			// All active consumers had refused these entries, but another one has become active since.

@@ -5,7 +5,8 @@ package dispatch
 //
 // Many messages of an address are in flight at once, and none may overtake one that is refused. Each therefore names
 // the one that was sent before it, and the other cluster refuses it unless it has stored that one. After a refusal the
-// address waits for all its outcomes, pauses, and starts again from its oldest message, as in go-back-N.
+// address waits for all its outcomes, pauses, and starts again from its oldest message, as in go-back-N. It is held
+// until a message is accepted, and its retries count toward a budget (retry_budget.go).
 //
 // The rule's bridge could not keep this chain itself: it does not know whether a message that it has returned will come
 // again, or has been dropped.
@@ -17,25 +18,31 @@ type pipeline struct {
 	window   int    // bounds inFlight after a refusal, and doubles with each round trip; 0 is no bound
 	pause    int64  // the length of the last pause; 0 if a message has been accepted since
 	retryAt  int64  // when that pause ends
+	heldAt   int64  // when the first of these pauses began
+	lane     *lane  // has admitted the next retry; nil if none has
 }
 
 // pipelineBytes is the heap size of a pipeline.
-const pipelineBytes = 48
+const pipelineBytes = 64
 
 // The pause of a refused address doubles from firstPause to usualPause, in milliseconds. If there are many addresses or
-// the message is large, it grows further, so that the retries leave the uplink to the other addresses.
+// the message is large, it grows further, so that a few addresses do not use up the retryBudget.
 const (
 	firstPause      = 100
 	usualPause      = 3200
-	longestPause    = 60_000
 	pausePerAddress = 10
-	bytesPerPause   = 100 // of the message, for each millisecond
+	maxCrowdPause   = 60_000 // bounds the sum of pausePerAddress
 )
 
 // Number returns the model.Stamp.Number of a message.
 func (m *Message) Number() uint64 { return m.After.Messages }
 
 func (p *pipeline) isFull() bool { return p != nil && p.window > 0 && p.inFlight >= p.window }
+
+// awaitsBudget reports whether g is a held address whose next retry is not admitted yet. g may be nil.
+func (g *group) awaitsBudget() bool {
+	return g != nil && g.pipeline != nil && g.pipeline.pause > 0 && g.pipeline.lane == nil
+}
 
 func (p *pipeline) add(e *Entry) {
 	if p != nil {
@@ -80,6 +87,9 @@ func (c *Cursor) pace(e *Entry, o Outcome) {
 	p := e.group.pipeline
 	switch {
 	case o.Result != Returned:
+		if p.lane != nil {
+			p.lane.succeeded(p, c.now)
+		}
 		p.pause = 0
 		if p.window > 0 {
 			p.window++
@@ -89,8 +99,12 @@ func (c *Cursor) pace(e *Entry, o Outcome) {
 		p.window = 1
 	default:
 		p.window = 1
-		cost := int64(len(c.groups.byHash))*pausePerAddress + int64(e.Range().Totals().Bytes/bytesPerPause)
-		p.pause = min(max(2*p.pause, firstPause), max(usualPause, cost), longestPause)
+		if p.pause == 0 {
+			p.heldAt = c.now
+		}
+		crowdPause := min(int64(len(c.groups.byHash))*pausePerAddress, maxCrowdPause)
+		p.pause = min(max(2*p.pause, firstPause), max(usualPause, crowdPause, retryCost(e)))
 		p.retryAt = c.now + p.pause
 	}
+	p.lane = nil
 }

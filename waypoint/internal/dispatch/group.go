@@ -135,7 +135,8 @@ type groupTable struct {
 	byHash  map[uint64]*group
 	failing map[*group]struct{} // the groups that have a failing message
 
-	byAddress bool // each address is a group, and group-ids do not count; never set with ordered
+	byAddress bool         // each address is a group, and group-ids do not count; never set with ordered
+	budget    *retryBudget // nil unless byAddress
 }
 
 // isGrouped reports whether a message has to keep its order.

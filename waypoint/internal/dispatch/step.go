@@ -299,6 +299,9 @@ func (c *Cursor) wait(reason Reason) Action {
 	if e := c.index.first(listBackoff); e != nil {
 		a.WakeAt = earliest(a.WakeAt, e.rank)
 	}
+	if e, _, at := c.groups.budget.next(&c.index, c.now); e != nil {
+		a.WakeAt = earliest(a.WakeAt, at)
+	}
 	switch e := c.index.first(listDelayed); {
 	case e == nil:
 	case e.rank <= c.now:

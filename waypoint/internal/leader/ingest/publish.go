@@ -53,11 +53,13 @@ type batchTopic struct {
 	near        limiter.Near
 	quotas      []quota // for near.Reject
 	slackQuotas []quota // the rest of near.Reject; see splitQuotas
-	hasTargeted bool    // a publish for a single subscription is offered
+	hasTargeted bool    // a publish for only some subscriptions is offered
 	firstOffer  int     // the index in ingest.proposedPublishes of the first publish or part that is offered
 	keys        batchKeys
 	ageLimit    *shard.AgeLimit // nil until it is needed; see ingest.ageLimitFor
 	withRoom    *shard.Cursor   // the subscription that had room for the last message from a broker; see admitFromBroker
+
+	byName map[subscriptionName]uint64 // its subscriptions; nil until offerEcho needs them
 
 	// Only for the topic without a selector.
 	selected         []*batchTopic  // the address's topics with a selector or a matching pattern
@@ -492,11 +494,12 @@ func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *ui
 		// Its time is not known yet, and no max-age may apply to it.
 		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after}
 		t.Messages = append(t.Messages, m)
-		if targetSub != 0 {
-			t.Targeted = append(t.Targeted, limiter.TargetedMessage{Sub: targetSub, At: m.Range()})
+		target := limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t), At: m.Range()}
+		if target.Sub != 0 || len(target.Except) > 0 {
+			t.Targeted = append(t.Targeted, target)
 		}
 		for i := range t.quotas {
-			if q := &t.quotas[i]; targetSub == 0 || targetSub == q.cur.Sub {
+			if q := &t.quotas[i]; target.IsFor(q.cur.Sub) {
 				q.add(size)
 			}
 		}
@@ -529,9 +532,10 @@ func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64
 		if t.refusal != nil {
 			return t.refusal
 		}
+		target := limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t)}
 		for i := range t.quotas {
 			q := &t.quotas[i]
-			if targetSub != 0 && targetSub != q.cur.Sub {
+			if !target.IsFor(q.cur.Sub) {
 				continue
 			}
 			if refusal := checkFit(q.cur, q.backlog, p.sizeIn(t)); refusal != nil {

@@ -33,6 +33,7 @@ func (in *Ingest) offer(p *publish) {
 			t.firstOffer = len(in.proposedPublishes)
 		}
 		t.offered = t.offered.Add(p.sizeIn(t))
+		in.offerEcho(p, t)
 		if p.item.TargetSub != 0 {
 			t.hasTargeted = true
 			in.work += work.Times(t.cursors-1, work.Record) // all other subscriptions drop it

@@ -105,17 +105,27 @@ type TopicAppend struct {
 	Targeted []TargetedMessage
 }
 
-// TargetedMessage is a message for a single subscription, namely a requeued dead letter. The topic stores it like any
-// other, and the same batch drops it from all other subscriptions without reporting a gap to them.
+// TargetedMessage is a message for only some subscriptions: a requeued dead letter, or a forwarded message that must
+// not return. The topic stores it like any other, and the same batch drops it from the other subscriptions without
+// reporting a gap to them.
 type TargetedMessage struct {
-	Sub uint64
-	At  shard.Range
+	Sub    uint64 // the only subscription that gets it; 0 for all but Except
+	Except []uint64
+	At     shard.Range
+}
+
+// IsFor reports whether a subscription gets the message.
+func (m *TargetedMessage) IsFor(sub uint64) bool {
+	if m.Sub != 0 {
+		return m.Sub == sub
+	}
+	return !slices.Contains(m.Except, sub)
 }
 
 // ForOthers returns the totals of the messages up to seq that are targeted at subscriptions other than sub.
 func (a *TopicAppend) ForOthers(sub, seq uint64) (sum shard.Totals) {
 	for _, m := range a.Targeted {
-		if m.Sub != sub && m.At.From <= seq {
+		if !m.IsFor(sub) && m.At.From <= seq {
 			sum = sum.Add(m.At.Totals())
 		}
 	}
@@ -242,7 +252,7 @@ func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
 		var ranges []shard.Range
 		for _, m := range a.Targeted {
 			entersBacklog := !suspending || m.At.Through <= end
-			if m.Sub != sub && entersBacklog {
+			if !m.IsFor(sub) && entersBacklog {
 				ranges = shard.AppendRange(ranges, m.At)
 			}
 		}

@@ -1,0 +1,48 @@
+package ingest
+
+import (
+	"cmp"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+)
+
+// If a pattern is forwarded both ways, a forwarded message also matches the backlog for the cluster that it comes from.
+// There it is an echo, which would take room from other messages, and cross the uplink only for the bridge to skip it.
+// So the command that stores the message also drops it from that backlog (limiter.TargetedMessage).
+
+type subscriptionName struct{ owner, name string }
+
+// offerEcho prepares t for echoesIn.
+func (in *Ingest) offerEcho(p *publish, t *batchTopic) {
+	if !p.isForwarded() || len(p.item.Origin.Returns) == 0 {
+		return
+	}
+	if t.byName == nil {
+		t.byName = make(map[subscriptionName]uint64, t.cursors)
+		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
+			if cur, ok := in.cfg.Machine.Cursor(sub); ok && !cur.Status.Removed {
+				t.byName[subscriptionName{cur.Owner, cur.Name}] = sub
+			}
+		}
+		in.work += work.Times(t.cursors, work.Record)
+	}
+	if len(p.echoesIn(t)) > 0 {
+		t.hasTargeted = true
+	}
+}
+
+// echoesIn returns the subscriptions of t in which p is an echo. The publisher supplies their names, so only its own
+// count. Otherwise it could hide its messages from any subscriber (G13).
+func (p *publish) echoesIn(t *batchTopic) (subs []uint64) {
+	if !p.isForwarded() {
+		return nil
+	}
+	owner := cmp.Or(p.item.User, model.BridgeUser) // at its own cluster, a bridge publishes without a user
+	for _, name := range p.item.Origin.Returns {
+		if sub, ok := t.byName[subscriptionName{owner, name}]; ok {
+			subs = append(subs, sub)
+		}
+	}
+	return subs
+}
