@@ -20,11 +20,11 @@ const transitionTime = 2 * time.Second
 // The zero value is ready for use, and is safe for concurrent use. The monitor's samples keep it current.
 type transitions struct {
 	mu       sync.Mutex
-	leaders  map[uint32]leaderSighting
+	leaders  map[uint32]lastLeader
 	arrivals map[arrival]time.Time // when the roster last had the move
 }
 
-type leaderSighting struct {
+type lastLeader struct {
 	node string
 	at   time.Time
 }
@@ -41,13 +41,13 @@ func (t *transitions) smooth(now time.Time, roster raft.Roster, groups []Group) 
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.leaders == nil {
-		t.leaders = map[uint32]leaderSighting{}
+		t.leaders = map[uint32]lastLeader{}
 		t.arrivals = map[arrival]time.Time{}
 	}
 	roster = t.withRecentMoves(now, roster)
 	for i, g := range groups {
 		if g.Status.LeaderNode != "" {
-			t.leaders[g.ID] = leaderSighting{g.Status.LeaderNode, now}
+			t.leaders[g.ID] = lastLeader{g.Status.LeaderNode, now}
 			continue
 		}
 		last := t.leaders[g.ID]

@@ -208,7 +208,7 @@ func (v GroupView) nextRemoval() (change Step, ok bool) {
 	for _, m := range v.Members {
 		switch {
 		case !v.surplus(m) || v.awaitsMoves(m):
-			// The member stays, at least for now.
+			// The Roster wants this voter, or an unfinished move needs it.
 		case !v.hasQuorum(m.Replica, func(c Candidate) bool { return c.Running && c.Intact }):
 			// The running and intact voters would be no quorum without it.
 		case m.Self:

@@ -138,7 +138,7 @@ func (c *Cursor) SetLimits(limits model.Limits) {
 	c.elect()
 }
 
-// regroup forms the groups anew if the limits or byAddress change which messages belong together.
+// regroup rebuilds the groups if the limits or byAddress change which messages belong together.
 func (c *Cursor) regroup(byAddress bool) {
 	ordered := !byAddress && (c.exclusive || c.limits.MaxActiveConsumers == 1)
 	if ordered == c.groups.ordered && byAddress == c.groups.byAddress {

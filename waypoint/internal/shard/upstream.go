@@ -30,7 +30,7 @@ type audience struct {
 const maxPatternBytes = 256
 
 // rememberedPatterns returns the patterns, or a hash if they are too long. That still shows a change, after which the
-// subscriptions of the earlier patterns are told again.
+// subscriptions of the earlier patterns get the report again.
 func rememberedPatterns(patterns []string) []string {
 	const stringBytes = 16
 	joined := strings.Join(patterns, "\x00")
