@@ -404,6 +404,8 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 	// The role also permits the claim to a redelivered request.
 	proxy := cluster.NewProxy(t, n.AMQPS)
 	s.must("serve(%q, 'two')", transportURL(login+proxy.Address())+trust)
+	// serve can return before the server's credit has passed the proxy. An answered call shows that it has.
+	s.want(s.eval("call(%q, 'who', server='two')", byPassword), "two")
 	proxy.Silence(true, false)
 	s.must("cast(%q, 'claimed', server='two')", byPassword)
 	s.waitTrue("unconfirmed('two') == 1")
