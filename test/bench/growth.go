@@ -33,9 +33,6 @@ func growth(t testing.TB, o options) error {
 	if err := g.connect(); err != nil {
 		return err
 	}
-	if err := g.publish(o.history); err != nil {
-		return err
-	}
 	fmt.Printf("%7s %8s %7s %12s %16s %17s\n", "MEMBERS", "ADDED IN", "PAUSE", "STORED, MiB", "STORED/MESSAGE", "WRITTEN/MESSAGE")
 	var first, last memberCosts
 	for members := 3; members <= 6; members++ {
@@ -45,7 +42,8 @@ func growth(t testing.TB, o options) error {
 			return fmt.Errorf("grow to %d members: %w", members, err)
 		}
 		took := time.Since(start)
-		if last, err = g.measure(o.history / 10); err != nil {
+		// A compaction writes about 20 MB at once, so the measurement must be long enough to average over several.
+		if last, err = g.measure(o.history / 2); err != nil {
 			return err
 		}
 		if members == 3 {

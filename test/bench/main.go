@@ -44,7 +44,7 @@ type options struct {
 // scale sets the size of the benchmarks.
 type scale struct {
 	length      time.Duration // of one measurement
-	history     int           // messages to replay, or to store in each shard
+	history     int           // messages to replay; each step of growth stores half as many in each shard
 	waiting     int           // messages that wait in a queue, and good messages that pass them
 	many        int           // subscriptions or patterns in one namespace
 	connections int           // to one node
