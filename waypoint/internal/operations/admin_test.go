@@ -25,6 +25,14 @@ func TestDiagnosisNamesLeaderlessShard(t *testing.T) {
 	}
 }
 
+// `queue ls` selects its rows by this field.
+func TestQueueInALeaderlessShardIsStillAQueue(t *testing.T) {
+	s := subscriptionView(&pb.SubscriptionInfo{Name: "jobs", Queue: true, State: "active", StatsError: "timeout", ShardUnreachable: true})
+	if !s.Queue || s.Error == "" {
+		t.Errorf("got %+v, want a queue with an error", s)
+	}
+}
+
 func TestDiagnosisWarnsAboutWildcards(t *testing.T) {
 	for address, want := range map[string]bool{"orders#": true, "orders/eu*": true, "orders/#": false, "orders/eu": false} {
 		text := stallText(&pb.SubscriptionInfo{Address: address}, &pb.Stall{Reason: rpc.StallNoMatch})

@@ -299,7 +299,7 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
 		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State,
-		Namespace: i.Namespace, Shard: i.Shard, Shared: i.Shared, NonDurable: i.Volatile,
+		Namespace: i.Namespace, Shard: i.Shard, Queue: i.Queue, Shared: i.Shared, NonDurable: i.Volatile,
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, Creator: i.Creator, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),
@@ -334,7 +334,6 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}
 	if i.Queue || i.Shared {
-		s.Queue = i.Queue
 		s.Consumers = x.Links
 		s.ActiveNodes = x.ActiveRouters
 		s.Standby = x.Standby
