@@ -74,9 +74,9 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 	rec := g.node.record()
 	_, _, config := g.fsm.current()
 	v := membership.GroupView{Group: g.id, Roster: rec.Roster, Members: g.Members(), Config: config.index, MinIndex: minIndex}
-	// Moving replicas to new members is the remedy for full disks, so those must not prevent a move.
+	// Moving replicas to new members is the remedy for full disks, so those must not prevent a move or a replacement.
 	hasSpace := func(level storage.SpaceLevel) bool {
-		return level < storage.SpaceFull || membership.Placed(rec.Roster, g.id)
+		return level < storage.SpaceFull || rec.Roster.Placement != nil
 	}
 	v.Candidates = map[string]membership.Candidate{g.node.Name(): {Server: g.Replica(), Last: g.log.Last(), Running: true,
 		Intact: hasSpace(g.node.space().Level), Current: true}}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
@@ -174,6 +175,93 @@ func TestG12DeadZoneIsRemovedAsAWhole(t *testing.T) {
 		c.awaitMembers("abde")
 		c.finish(loads)
 	})
+}
+
+// awaitRemoval waits until the node is no longer a member, whatever moves remain.
+func (c *Cluster) awaitRemoval(name string) {
+	c.T.Helper()
+	c.Await(name+" is removed", func() bool { return slices.Contains(c.latestRoster().Removed, name) })
+}
+
+func TestG12DeadMemberIsReplacedDespiteABlockedMove(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startWithLoads(t, placedOptions("abc", 3))
+		c.startSlowMove()
+		c.Crash("d", 0, 1)
+		c.heal()
+		c.upEmpty("f") // keeps the quorum of group 0
+		c.change(raft.RosterChange{Add: peersOf("f")})
+		c.Await("f votes in group 0", func() bool { return slices.Contains(c.Node("a").Group(0).CommittedVoters(), "f") })
+
+		c.Crash("b", 0, 1)
+		c.upEmpty("e")
+		c.change(raft.RosterChange{Add: peersOf("e"), Remove: letters("b")})
+		c.awaitRemoval("b")
+
+		c.Up("d")
+		c.awaitMembers("acdef")
+		c.finish(loads)
+	})
+}
+
+func TestG10FullClusterReplacesAMemberThatIsTooSmall(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		o := placedOptions("abc", 3)
+		o.Store = func(_ string, sc *storage.Config) {
+			sc.FullSpace = 64 << 20
+			sc.LowSpace = 128 << 20
+			sc.WarnSpace = 256 << 20
+		}
+		c, loads := startWithLoads(t, o)
+		c.upEmpty("de")
+		for _, name := range letters("abc") {
+			c.Node(name).FS.SetFree(56 << 20)
+		}
+		c.Node("d").FS.SetFree(100 << 20)
+		time.Sleep(5 * time.Second) // the nodes measure their disks and replicas
+		c.change(raft.RosterChange{Add: peersOf("d")})
+		c.Await("d votes in group 0", func() bool { return slices.Contains(c.Node("d").Group(0).CommittedVoters(), "d") })
+		obstacle := c.Node("a").Raft().Moves(c.latestRoster())[0].Obstacle
+		if !strings.Contains(obstacle, "needs 129MiB free") || !strings.Contains(obstacle, "cluster replace d") {
+			t.Errorf("the obstacle %q lacks the space or the remedy", obstacle)
+		}
+
+		c.change(raft.RosterChange{Add: peersOf("e"), Remove: letters("d")})
+		c.awaitMembers("abce")
+		c.awaitExcluded("d")
+		c.finish(loads)
+	})
+}
+
+func TestG12FewerReplicasKeepTheRunningOnesWhileMembersAreDown(t *testing.T) {
+	pairs := []string{"de"}
+	if testenv.Soak() {
+		pairs = strings.Fields("ab ac ad ae bc bd be cd ce de")
+	}
+	for _, down := range pairs {
+		t.Run(down, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				c, loads := startWithLoads(t, placedOptions("abcde", 0))
+				c.PowerLoss(0, 1, letters(down)...)
+				c.change(raft.RosterChange{Replicas: new(3)})
+				time.Sleep(5 * time.Second)
+				awaitMore(loads, 3)
+				for _, id := range c.opts.Groups {
+					voters := c.Node(c.Leader(id)).Group(id).CommittedVoters()
+					running := slices.DeleteFunc(voters, func(name string) bool { return strings.Contains(down, name) })
+					if len(running) != 3 {
+						t.Errorf("group %d has the running voters %v, want all three", id, running)
+					}
+				}
+
+				for _, name := range letters(down) {
+					c.Up(name)
+				}
+				c.awaitMembers("abcde")
+				c.finish(loads)
+			})
+		})
+	}
 }
 
 func TestFoundersMustAgreeOnReplicas(t *testing.T) {

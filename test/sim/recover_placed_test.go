@@ -122,6 +122,23 @@ func TestG01RecoveryTakesTheBestCopyOfEachGroup(t *testing.T) {
 	})
 }
 
+func TestG12LostMembersAreReplacedOneAtATimeAfterARecovery(t *testing.T) {
+	testenv.SoakOnly(t)
+	bubble(t, func(t *testing.T) {
+		c := loseShard(t)
+		c.must(c.recoverWith(c.behind, c.exportShards(c.sources()...)))
+		c.Up(c.behind)
+		c.upEmpty(strings.Join(c.sources(), "") + "gh")
+		for i, successor := range letters("gh") {
+			replace := raft.RosterChange{Add: peersOf(successor), Remove: []string{c.lost[i]}}
+			c.Await("the replacement is accepted", func() bool { return c.tryChange(replace) == nil })
+			c.awaitRemoval(c.lost[i])
+		}
+		c.awaitMembers(strings.Join(slices.Sorted(slices.Values(append(c.sources(), c.behind, "g", "h"))), ""))
+		c.finish(c.loads)
+	})
+}
+
 // Two members are started after their export, and accept more commands. The recovery must not fence those.
 func TestG01RecoveryNoticesMembersThatRanAfterTheirExport(t *testing.T) {
 	bubble(t, func(t *testing.T) {

@@ -17,6 +17,9 @@ import (
 //  3. Once that is committed, it is deleted.
 //
 // So the groups know nothing of plans. Each only follows Placement, and a new plan can replace Planned at any time.
+//
+// A repair is a move off a leaving node. That node may be dead, which leaves its groups one failure from a standstill. So
+// repairs come first in a plan, avoid the nodes that cannot take a copy, and overtake the moves that are blocked.
 
 // ValidReplicas reports whether n is a possible Roster.Replicas. An even number would tolerate no more failures than
 // the odd one below it.
@@ -92,26 +95,41 @@ func withZones(peers []Peer, nodes []*NodeStatus) []Peer {
 	return peers
 }
 
-// replan replaces the planned moves. r must have a Placement.
-func (r *Roster) replan() {
-	// A move to a leaving node might never finish, so it is undone.
-	r.Moving = slices.DeleteFunc(r.Moving, func(m placement.Move) bool {
-		undo := Departing(*r, m.To)
-		if undo {
-			r.Placement = r.Placement.After(m.Reverse())
-		}
-		return undo
-	})
-	// The moves from leaving nodes go first. Such a node may be dead, which leaves its groups one failure from a standstill.
-	var urgent, others []placement.Move
-	for _, m := range placement.Moves(r.Placement, r.chooseLayout(r.Placement), placementNodes(r.Nodes)) {
-		if Departing(*r, m.From) {
-			urgent = append(urgent, m)
-		} else {
-			others = append(others, m)
+// isRepair reports whether m takes a replica off a leaving node.
+func (r Roster) isRepair(m placement.Move) bool { return Departing(r, m.From) }
+
+// needsRepair reports whether the group of a started move has a replica on a leaving node.
+func (r Roster) needsRepair(started placement.Move) bool {
+	isLeaving := func(name string) bool { return Departing(r, name) }
+	return r.isRepair(started) || slices.ContainsFunc(r.Placement[started.Group], isLeaving)
+}
+
+// undo takes back a started move. The group's leader then removes the new replica.
+func (r *Roster) undo(m placement.Move) {
+	r.Placement = r.Placement.After(m.Reverse())
+	r.Moving = slices.DeleteFunc(slices.Clone(r.Moving), func(other placement.Move) bool { return other == m })
+}
+
+// replan replaces the planned moves. r must have a Placement. nodes holds the statuses of the live members, and added
+// those of the new ones, which do not report their replicas yet.
+func (r *Roster) replan(nodes, added []*NodeStatus) {
+	for _, m := range r.Moving {
+		mayNeverFinish := Departing(*r, m.To)
+		delaysRepair := r.needsRepair(m) && cannotCopy(m.Group, m.To, nodes)
+		if mayNeverFinish || delaysRepair {
+			r.undo(m)
 		}
 	}
-	r.Planned = slices.Concat(urgent, others)
+	target := r.chooseLayout(r.Placement)
+	all := placementNodes(r.Nodes)
+	repairs := slices.DeleteFunc(placement.Moves(r.Placement, target, all), func(m placement.Move) bool { return !r.isRepair(m) })
+	for i, m := range repairs {
+		usable := func(name string) bool { return statusOf(name, added) != nil || !cannotCopy(m.Group, name, nodes) }
+		if !usable(m.To) {
+			repairs[i] = placement.Detour(m, r.Placement.After(repairs...), target, placementNodes(r.staying()), usable)
+		}
+	}
+	r.Planned = slices.Concat(repairs, placement.Moves(r.Placement.After(repairs...), target, all))
 	r.chooseLeaders()
 }
 
@@ -155,10 +173,12 @@ func (k *changeCheck) plan(old Roster, c RosterChange) error {
 		k.next.Placement = old.fullLayout(k.groups())
 	}
 	k.next.Nodes = withZones(k.next.Nodes, slices.Concat(k.nodes, k.added))
-	k.next.replan()
+	k.next.replan(k.nodes, k.added)
 	for _, m := range k.next.Planned {
 		isNew := m.To != "" && !old.Final().Hosts(m.Group, m.To)
-		if isNew && k.live(m.To) == nil {
+		// A removal may be urgent, and needs only its repairs.
+		isNeeded := len(k.removed) == 0 || k.next.isRepair(m)
+		if isNew && isNeeded && k.live(m.To) == nil {
 			return refuse("a replica of shard %d would move to %s, which is down; start that node, or remove it too", m.Group, m.To)
 		}
 	}

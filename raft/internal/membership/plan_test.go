@@ -85,3 +85,60 @@ func TestMoveWaitsForDiskSpaceOnlyIfItHasToCopy(t *testing.T) {
 		}
 	}
 }
+
+// statuses returns those of the nodes that are not down.
+func (s moveScene) statuses() (nodes []*NodeStatus) {
+	voters := strings.Split(s.voters, "")
+	for name := range strings.SplitSeq("abcde", "") {
+		if !strings.Contains(s.down, name) {
+			replica := GroupStatus{ID: 1, Replica: name, Leader: name == "a", Voters: voters, Members: voters}
+			nodes = append(nodes, &NodeStatus{Self: name, Groups: []GroupStatus{replica}})
+		}
+	}
+	return nodes
+}
+
+func TestOnlyARepairOvertakesABlockedMove(t *testing.T) {
+	blocked := move("c", "d")
+	both := slices.Concat(blocked, move("b", "e"))
+	for _, tc := range []struct {
+		name   string
+		scene  moveScene
+		moving []placement.Move
+	}{
+		{"a repair passes a planned move",
+			moveScene{hosts: "abc", voters: "abc", leaving: "b", down: "bd", planned: both}, move("b", "e")},
+		{"a repair undoes a started move",
+			moveScene{hosts: "abd", voters: "abc", leaving: "b", down: "bd", moving: blocked, planned: move("b", "e")}, move("b", "e")},
+		{"a repair to that move's source waits",
+			moveScene{hosts: "abd", voters: "abc", leaving: "b", down: "bd", moving: blocked, planned: move("b", "c")}, blocked},
+		{"another move waits",
+			moveScene{hosts: "abc", voters: "abc", down: "d", planned: both}, nil},
+		{"after a recovery, a repair does not wait for another lost host",
+			moveScene{hosts: "abd", voters: "a", leaving: "b", down: "bd", planned: move("b", "e")}, move("b", "e")},
+	} {
+		before := tc.scene.roster()
+		after := Upkeep(before, tc.scene.statuses())
+		if !slices.Equal(after.Moving, tc.moving) {
+			t.Errorf("%s: the started moves are %v, want %v", tc.name, after.Moving, tc.moving)
+		}
+		if got, want := after.Final().Placement[1], before.Final().Placement[1]; !slices.Equal(got, want) {
+			t.Errorf("%s: the moves lead to %v, want %v", tc.name, got, want)
+		}
+		for _, m := range DescribeMoves(after, tc.scene.statuses()) {
+			if !m.Started && !strings.Contains(m.Obstacle, "node d is down") {
+				t.Errorf("%s: a waiting move does not name the cause: %+v", tc.name, m)
+			}
+		}
+	}
+}
+
+func TestRepairAvoidsADestinationThatIsDown(t *testing.T) {
+	scene := moveScene{hosts: "abc", voters: "abc", leaving: "b", down: "bd"}
+	r := scene.roster()
+	r.Placement[2] = []string{"a", "c", "e"} // so d is the emptiest node
+	r.replan(scene.statuses(), nil)
+	if want := slices.Concat(move("b", "e"), move("e", "d")); !slices.Equal(r.Planned, want) {
+		t.Errorf("got the plan %v, want %v", r.Planned, want)
+	}
+}

@@ -345,7 +345,7 @@ func (k *changeCheck) removalProblem(group uint32) string {
 			continue
 		}
 		votes := includesNode(leader.Voters, p.Name)
-		switch problem := replicaProblem(k.live(p.Name), group, leader.Voters); {
+		switch problem := k.replicaProblem(p.Name, group, leader.Voters); {
 		case problem == "":
 			healthy++
 		case votes:
@@ -372,14 +372,18 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	return ""
 }
 
-// replicaProblem describes why a node cannot be relied on as a voter of a group, or returns "". s is nil if it is down.
+// replicaProblem describes why a node cannot be relied on as a voter of a group, or returns "".
 // A replica that is still joining counts, because leaving voters wait for it.
-func replicaProblem(s *NodeStatus, group uint32, voters []string) string {
+func (k *changeCheck) replicaProblem(name string, group uint32, voters []string) string {
+	s := k.live(name)
 	if s == nil {
 		return "is down"
 	}
+	// A full cluster must be able to exchange a member for a larger one. That asks no more of the voters that stay.
+	isExchange := k.next.Placement != nil && len(k.added) >= len(k.removed)
+	mayBeFull := isExchange && includesNode(voters, name)
 	switch gs := s.Group(group); {
-	case s.Level >= storage.SpaceFull:
+	case s.Level >= storage.SpaceFull && !mayBeFull:
 		return "has a full disk"
 	case gs == nil:
 	case gs.Damaged:

@@ -101,26 +101,46 @@ func hasDeparted(name string, r Roster, nodes []*NodeStatus) bool {
 	return !r.hasMovesFrom(name)
 }
 
-// startMove starts the first planned move that can proceed, unless another move is proceeding. A move that waits for
-// the operator holds up only the later moves of its own group.
+// startMove starts the first planned move that can proceed, unless another move is proceeding.
 func (r *Roster) startMove(nodes []*NodeStatus) {
-	waiting := map[uint32]bool{}
-	for _, m := range r.Moving {
-		if obstacle(m, *r, nodes) == "" {
-			return
-		}
-		waiting[m.Group] = true
-	}
-	for i, m := range r.Planned {
-		if waiting[m.Group] || obstacle(m, *r, nodes) != "" {
-			waiting[m.Group] = true
-			continue
-		}
-		r.Placement = r.Placement.After(m)
-		r.Moving = append(r.Moving, m)
-		r.Planned = slices.Delete(r.Planned, i, i+1)
+	moves := DescribeMoves(*r, nodes)
+	i := slices.IndexFunc(moves, func(m MoveStatus) bool { return m.Obstacle == "" })
+	if i < 0 || moves[i].Started {
 		return
 	}
+	m := moves[i].Move
+	position := i - len(r.Moving)
+	r.Planned = slices.Delete(r.Planned, position, position+1)
+	if overtaken, ok := r.startedMove(m.Group); ok {
+		// A group has one started move at most. This one starts again later.
+		r.undo(overtaken)
+		r.Planned = slices.Insert(r.Planned, 0, overtaken)
+	}
+	r.Placement = r.Placement.After(m)
+	r.Moving = append(r.Moving, m)
+}
+
+// canOvertake reports whether a planned move can start before the blocked moves of its group.
+func canOvertake(m placement.Move, r Roster, nodes []*NodeStatus) bool {
+	if !r.isRepair(m) || m.To == "" {
+		// The order of the other moves keeps the group's replicas numerous, and spread over the zones.
+		return false
+	}
+	if started, ok := r.startedMove(m.Group); ok {
+		if !cannotCopy(m.Group, started.To, nodes) {
+			return false
+		}
+		r.undo(started)
+	}
+	// The destination may have a replica that an earlier move has to take away first.
+	return !r.Hosts(m.Group, m.To) && obstacle(m, r, nodes) == ""
+}
+
+// cannotCopy reports whether a node needs a copy of a group to become a voter, and cannot take it now. name may be "".
+func cannotCopy(group uint32, name string, nodes []*NodeStatus) bool {
+	leader := bestInformed(group, nodes)
+	needsCopy := name != "" && leader != nil && !includesNode(leader.Voters, name)
+	return needsCopy && hostProblem(name, leader, nodes) != ""
 }
 
 // obstacle describes why a move cannot proceed, or returns "".
@@ -136,22 +156,35 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 	started := slices.Contains(r.Moving, m)
 	// Giving up a running replica without a new one is safe only while all that remain are running.
 	shrinks := !started && m.To == "" && includesNode(running, m.From)
+	// A voter is removed only once all hosts vote. After a recovery, a lost source is no voter, and waits for nobody.
+	removesVoter := includesNode(leader.Voters, m.From)
 	for _, name := range append([]string{m.To}, r.Placement[m.Group]...) {
 		remains := name != m.From && Staying(r, name)
-		mustJoin := !includesNode(leader.Voters, name)
+		mustJoin := removesVoter && !includesNode(leader.Voters, name)
 		isNeeded := remains && (name == m.To || mustJoin || shrinks)
 		if !isNeeded {
 			continue
 		}
-		s := statusOf(name, nodes)
-		switch {
-		case s == nil || s.Group(m.Group) == nil:
-			return fmt.Sprintf("node %s is down; start it, or remove it", name)
-		case s.Group(m.Group).Problem != "":
-			return fmt.Sprintf("the replica on %s is damaged or has stopped", name)
-		case name == m.To && mustJoin && !hasRoom(s, leader):
-			return fmt.Sprintf("node %s has too little disk space for the shard; free some, or remove the node", name)
+		if problem := hostProblem(name, leader, nodes); problem != "" {
+			return problem
 		}
+	}
+	return ""
+}
+
+// hostProblem describes why a node cannot be a running voter of the leader's group, or returns "".
+func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus) string {
+	s := statusOf(name, nodes)
+	switch {
+	case s == nil || s.Group(leader.ID) == nil:
+		return fmt.Sprintf("node %s is down; start it, or remove it", name)
+	case s.Group(leader.ID).Problem != "":
+		return fmt.Sprintf("the replica on %s is damaged or has stopped", name)
+	case !includesNode(leader.Voters, name) && !hasRoom(s, leader):
+		// A removal is no remedy: the other members may have no room for the replicas that the node already has.
+		const mib = 1 << 20
+		return fmt.Sprintf("node %s has too little disk space for the shard, and needs %dMiB free; enlarge its volume, or run "+
+			"`posthouse cluster replace %[1]s NEW=HOST`", name, (leader.Size+s.LowSpace+mib-1)/mib)
 	}
 	return ""
 }
@@ -175,10 +208,20 @@ type MoveStatus struct {
 	Obstacle string // why the move cannot proceed, with the remedy; or ""
 }
 
-// DescribeMoves returns the moves of r, the started ones first. nodes holds the statuses of the live members.
+// DescribeMoves returns the moves of r, the started ones first. nodes holds the statuses of the live members. A
+// blocked move holds up only the later moves of its own group.
 func DescribeMoves(r Roster, nodes []*NodeStatus) (moves []MoveStatus) {
+	blocked := map[uint32]string{} // the first obstacle of each group
 	for i, m := range slices.Concat(r.Moving, r.Planned) {
 		status := MoveStatus{Move: m, Started: i < len(r.Moving), Obstacle: obstacle(m, r, nodes)}
+		switch earlier := blocked[m.Group]; {
+		case earlier == "":
+			blocked[m.Group] = status.Obstacle
+		case canOvertake(m, r, nodes):
+			status.Obstacle = ""
+		case status.Obstacle == "":
+			status.Obstacle = "an earlier move of the shard is blocked: " + earlier
+		}
 		if leader := bestInformed(m.Group, nodes); leader != nil {
 			status.Size = leader.Size
 		}

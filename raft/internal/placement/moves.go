@@ -57,6 +57,46 @@ func Moves(current, target Layout, nodes []Node) (moves []Move) {
 	return moves
 }
 
+// Detour returns m with another destination, for a replica that cannot wait for m.To. The layout after includes m, and
+// target is the final one. Detour returns m itself unless a usable node spreads the group over the zones as well as m.To.
+func Detour(m Move, after, target Layout, nodes []Node, usable func(node string) bool) Move {
+	domains := map[string]Node{}
+	for _, n := range nodes {
+		domains[n.Name] = n.failureDomain()
+	}
+	neighbors := map[Node]int{} // the group's other replicas, by failure domain
+	for _, name := range without(after[m.Group], m.To) {
+		neighbors[domains[name]]++
+	}
+	var candidates []string
+	for _, n := range nodes {
+		spreadsAsWell := neighbors[domains[n.Name]] <= neighbors[domains[m.To]]
+		if spreadsAsWell && !slices.Contains(after[m.Group], n.Name) && usable(n.Name) {
+			candidates = append(candidates, n.Name)
+		}
+	}
+	if len(candidates) == 0 {
+		return m
+	}
+	cost := func(name string) int {
+		if slices.Contains(target[m.Group], name) {
+			return -1 // the node needs a copy anyway
+		}
+		return after.replicasOn(name)
+	}
+	m.To = slices.MinFunc(candidates, func(a, b string) int { return cost(a) - cost(b) })
+	return m
+}
+
+func (l Layout) replicasOn(node string) (count int) {
+	for _, nodes := range l {
+		if slices.Contains(nodes, node) {
+			count++
+		}
+	}
+	return count
+}
+
 // without returns a copy of names that lacks the unwanted ones.
 func without(names []string, unwanted ...string) []string {
 	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return slices.Contains(unwanted, name) })
