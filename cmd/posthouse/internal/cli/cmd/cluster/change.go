@@ -109,7 +109,8 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	if result.MemberChange, err = r.commit(ctx, view, req); err != nil {
 		return err
 	}
-	result.NextSteps = r.change.nextSteps(result.Nodes, !r.noWait)
+	hadLeft := len(stillMembers(view, r.change.Remove)) == 0 // the command may be a repetition
+	result.NextSteps = r.change.nextSteps(result.Nodes, !r.noWait || hadLeft)
 	if r.noWait {
 		return r.print(result, "started to "+r.change.describe(false)+"; `posthouse cluster status` shows the progress")
 	}
@@ -117,6 +118,9 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 		return err
 	}
 	result.Finished = true
+	if r.change.placesShards() && len(view.Moves) > 0 {
+		result.NextSteps = append(result.NextSteps, "Other moves are still blocked; `posthouse cluster status` gives the reasons.")
+	}
 	if url := r.watcher.client().URL; slices.Contains(r.watcher.leaving, r.watcher.first) {
 		result.NextSteps = append(result.NextSteps, fmt.Sprintf("Use another member for --api, such as %s.", url))
 	}
@@ -178,8 +182,10 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.Ch
 
 // await watches the cluster until the change has finished, and returns the last view.
 func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin.Cluster, error) {
-	moves := moveProgress{planned: change.Moves, unheard: peerNames(r.change.Add)}
+	moves := moveProgress{planned: change.Moves, unheard: peerNames(r.change.Add), removed: r.change.Remove}
+	leaving := r.change.Remove
 	view, err := r.watcher.watch(ctx, r.wait, change.Version, func(view admin.Cluster) ([]string, error) {
+		leaving = stillMembers(view, r.change.Remove)
 		lines, err := r.change.pending(view)
 		if r.change.placesShards() {
 			lines = append(moves.pending(view), lines...)
@@ -187,8 +193,8 @@ func (r *changeRun) await(ctx context.Context, change admin.MemberChange) (admin
 		return lines, err
 	})
 	continues := "the cluster continues the work. To watch it, repeat the command or run `posthouse cluster status`"
-	if len(r.change.Remove) > 0 {
-		continues += "\n" + r.change.keepRunning()
+	if len(leaving) > 0 {
+		continues += "\n" + keepRunning(leaving)
 	}
 	switch {
 	case err != nil && ctx.Err() != nil:
@@ -243,4 +249,9 @@ func memberNames(view admin.Cluster) (names []string) {
 		names = append(names, m.Name)
 	}
 	return names
+}
+
+// stillMembers returns those of the names that a view lists as members.
+func stillMembers(view admin.Cluster, names []string) []string {
+	return slices.DeleteFunc(memberNames(view), func(name string) bool { return !slices.Contains(names, name) })
 }

@@ -112,6 +112,32 @@ func TestRemovalNeedsConfirmationAndAnotherMember(t *testing.T) {
 	}
 }
 
+func TestRemovalOfAMemberThatHasLeftIgnoresBlockedMoves(t *testing.T) {
+	for _, tc := range []struct {
+		flag, blocked string
+		code          int
+		want          string
+	}{
+		{"--wait=1ms", "node d is down", 0, "Other moves are still blocked"},
+		{"--wait=1ms", "", exit.Failed, "shard 1 from c to d"},
+		{"--no-wait", "", 0, "Disable the service of b"},
+	} {
+		view := clusterOf(voter("a"), voter("c"), admin.Replica{Node: "d"})
+		view.Groups[0].Placement = []string{"a", "d"}
+		view.Moves = []admin.ReplicaMove{{Shard: 1, From: "c", To: "d", Started: true, Blocked: tc.blocked}}
+		url, _ := clitest.FakeAPI(t, map[string]any{
+			getDetails:                              view,
+			"GET /v1/node":                          admin.Node{Name: "a"},
+			"POST /v1/cluster/members?dry-run=true": admin.MemberChange{Moves: view.Moves},
+			"POST /v1/cluster/members":              admin.MemberChange{Version: 1, Moves: view.Moves},
+		})
+		code, out, stderr := posthouse.Run("cluster", "remove", "b", "--yes", tc.flag, "--api", url)
+		if got := out + stderr; code != tc.code || !strings.Contains(got, tc.want) || strings.Contains(got, "Do not stop") {
+			t.Errorf("%+v: got exit %d\n%s", tc, code, got)
+		}
+	}
+}
+
 func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 	behind := admin.Replica{Node: "c", Voter: true, Live: true, CatchingUp: true}
 	for name, tc := range map[string]struct {

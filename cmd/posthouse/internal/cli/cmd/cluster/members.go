@@ -263,7 +263,7 @@ func (m memberChange) nextSteps(members []admin.Peer, finished bool) (steps []st
 		return steps
 	}
 	if len(m.Remove) > 0 && !finished {
-		steps = append(steps, m.keepRunning())
+		steps = append(steps, keepRunning(m.Remove))
 	} else if len(m.Remove) > 0 {
 		steps = append(steps, fmt.Sprintf("Disable the service of %s. A removed node exits with 78, and you can delete its data directory.",
 			strings.Join(m.Remove, ", ")))
@@ -276,9 +276,9 @@ func (m memberChange) nextSteps(members []admin.Peer, finished bool) (steps []st
 }
 
 // keepRunning warns against stopping the members that an unfinished change removes.
-func (m memberChange) keepRunning() string {
+func keepRunning(leaving []string) string {
 	return fmt.Sprintf("Do not stop %s or delete any data yet: the cluster may still need that copy. A removed node exits with 78 "+
-		"by itself\n  when the change has finished, and `posthouse cluster status` then no longer lists it.", strings.Join(m.Remove, ", "))
+		"by itself\n  when the change has finished, and `posthouse cluster status` then no longer lists it.", strings.Join(leaving, ", "))
 }
 
 // nodeList formats members as the value of cluster.nodes. Each one starts a new line.

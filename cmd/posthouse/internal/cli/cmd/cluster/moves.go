@@ -73,11 +73,15 @@ type moveProgress struct {
 	planned []admin.ReplicaMove // as of the change
 	total   int                 // the most moves seen; another command may add some
 	unheard []string            // the added members that no view has shown as live yet
+	removed []string            // the members that the command removes
 }
 
 // pending returns the lines that describe the unfinished moves in a view.
 func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
-	if len(view.Moves) == 0 {
+	// Once its members have left, a removal does not wait for moves that need the operator.
+	hasRemoved := len(p.removed) > 0 && len(stillMembers(view, p.removed)) == 0
+	canProceed := slices.ContainsFunc(view.Moves, func(m admin.ReplicaMove) bool { return m.Blocked == "" })
+	if len(view.Moves) == 0 || (hasRemoved && !canProceed) {
 		return p.unreported(view)
 	}
 	p.total = max(p.total, len(p.planned), len(view.Moves))
@@ -88,7 +92,7 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 	finished := p.total - len(view.Moves)
 	shown := map[string]bool{} // a member that is down blocks many moves for the same reason
 	for i, m := range view.Moves {
-		if slices.Contains(p.unheard, m.To) {
+		if slices.ContainsFunc(p.unheard, func(name string) bool { return isMovingTo(view, m.Shard, name) }) {
 			m.Blocked = "" // a new member seems to be down until it is first polled; pendingArrival reports that wait
 		}
 		hasNewObstacle := m.Blocked != "" && !shown[m.Blocked]
@@ -104,6 +108,9 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 // of its voters a moment later, and until then reports too few tolerated failures.
 func (p *moveProgress) unreported(view admin.Cluster) (lines []string) {
 	for _, m := range p.planned {
+		if slices.ContainsFunc(view.Moves, func(left admin.ReplicaMove) bool { return left.Shard == m.Shard }) {
+			continue // the shard's voters are not final
+		}
 		g, _ := view.Group(m.Shard)
 		replica, exists := g.LiveReplica(m.To)
 		isArriving := exists && replicaState(replica) == "catching up"
