@@ -59,6 +59,7 @@ type Report struct {
 	Live      bool // received recently, from this replica at its configured address
 	DiskFree  int64
 	DiskTotal int64 // 0 if it is unknown
+	DiskLow   int64 // the free bytes below which the level is storage.SpaceLow
 	DiskLevel storage.SpaceLevel
 	Applied   uint64
 	LastIndex uint64 // last index in the member's log

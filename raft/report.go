@@ -145,6 +145,7 @@ func (g *Group) reportsOf(members []Member) []Report {
 			r.DiskFree = sp.Free
 			r.DiskLevel = sp.Level
 			r.DiskTotal = sp.Total
+			r.DiskLow, _ = g.cfg.Store.WarnRange()
 			r.Applied, _, _ = g.fsm.current()
 			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
 			r.FeatureLevel = g.cfg.Store.FeatureLevel()
@@ -171,6 +172,7 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.DiskFree = p.Last.Free
 	r.DiskLevel = p.Last.Level
 	r.DiskTotal = p.Last.Total
+	r.DiskLow = p.Last.LowSpace
 	r.Applied = gs.Applied
 	r.LastIndex = gs.Last
 	r.Transfer = gs.Transfer

@@ -107,6 +107,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 	}
 	c.Degraded = len(c.Problems) > 0
 	c.Zones = zoneViews(roster, c.Groups)
+	c.Warnings = append(c.Warnings, diskWarnings(roster, groups)...)
 	c.Warnings = append(c.Warnings, zoneWarnings(roster)...)
 	c.Warnings = append(c.Warnings, surplusWarnings(roster, c.Groups)...)
 	addsCapacity := roster.Placement != nil
@@ -322,9 +323,12 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 		Version: roster.Version, ToleratedBefore: before.FailuresTolerated, Replicas: roster.Replicas,
 		Moves: moveViews(w.cfg.Raft.Moves(roster)), Warnings: zoneWarnings(roster),
 	}
+	// A new member has not been polled yet. It would seem to be down, and to block the shard's later moves too.
+	unpolled := map[uint32]bool{}
 	for i, m := range change.Moves {
-		if slices.ContainsFunc(req.Add, func(p admin.Peer) bool { return p.Name == m.To }) {
-			change.Moves[i].Blocked = "" // a new member has not been polled yet, and would seem to be down
+		if unpolled[m.Shard] || slices.ContainsFunc(req.Add, func(p admin.Peer) bool { return p.Name == m.To }) {
+			unpolled[m.Shard] = true
+			change.Moves[i].Blocked = ""
 		}
 	}
 	for _, p := range roster.Nodes {
