@@ -2,6 +2,7 @@ package sim
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"log/slog"
 	"maps"
@@ -68,6 +69,52 @@ func (c *Cluster) restoreBackup(data []byte) {
 	}
 	for _, name := range c.Names() {
 		c.Await(name+" is ready", func() bool { return len(c.Node(name).Waypoint().Status().NotReady) == 0 })
+	}
+}
+
+// backUpGroups is backUp for a cluster that runs Options.Groups instead of a waypoint.
+func (c *Cluster) backUpGroups(name string) []byte {
+	c.T.Helper()
+	ctx, cancel := context.WithTimeout(c.T.Context(), 20*time.Second)
+	defer cancel()
+	node := c.Node(name).Raft()
+	exports, err := node.Cut(ctx)
+	c.must(err)
+	var data bytes.Buffer
+	w, err := backup.NewWriter(&data, backup.Header{
+		Shards: uint32(len(c.opts.Groups) - 1), Formation: node.Formation(), FeatureLevel: node.CommittedRoster().FeatureLevel,
+	})
+	c.must(err)
+	for _, id := range c.opts.Groups {
+		c.must(w.Group(id, exports[id].Header()))
+		for n, last := uint64(0), false; !last; n++ {
+			var chunk []byte
+			chunk, last, err = exports[id].Chunk(n)
+			c.must(err)
+			c.must(w.Chunk(chunk))
+		}
+		c.must(exports[id].Close())
+	}
+	c.must(w.Finish())
+	return data.Bytes()
+}
+
+// restoreGroups restores the result of backUpGroups on node a of a new cluster, cuts that node's power, and starts all nodes.
+func (c *Cluster) restoreGroups(data []byte) {
+	c.T.Helper()
+	r, err := backup.NewReader(bytes.NewReader(data))
+	c.must(err)
+	cfg := c.recoveryConfig("a", func(sc *storage.Config) { sc.Restore = true })
+	cfg.Restored = true
+	cfg.Source = r.Header.Formation
+	cfg.FeatureLevel = r.Header.FeatureLevel
+	c.must(r.Import(c.T.Context(), cfg.Store, func(int) {}))
+	c.must(raft.Recover(c.T.Context(), cfg))
+	c.must(cfg.Store.FinishRestore())
+	c.Node("a").FS = c.Node("a").FS.Crash(0, 1)
+	c.must(cfg.Store.Close())
+	for _, name := range c.Names() {
+		c.Up(name)
 	}
 }
 

@@ -13,7 +13,8 @@ import (
 )
 
 // Random membership changes and moves of replicas run under load, among crashes, power losses and partitions. Once the
-// faults end, the cluster converges on its member list and has every accepted command.
+// faults end, the cluster converges on its member list and has every accepted command. So has a new cluster that is
+// restored from its backup.
 func TestG12RandomMembershipChangesConvergeWithoutLoss(t *testing.T) {
 	testenv.SoakOnly(t)
 	rounds(t, 5, func(t *testing.T, rng *rand.Rand) {
@@ -33,6 +34,18 @@ func TestG12RandomMembershipChangesConvergeWithoutLoss(t *testing.T) {
 		w.converge()
 		c.finish(loads)
 		t.Logf("%d changes were committed", w.changes)
+
+		restored := New(t, placedOptions(pick(rng, []string{"a", "abc", "abcde"}), c.opts.Replicas))
+		restored.Ledger = c.Ledger
+		data := c.backUpGroups(pick(rng, w.members()))
+		c.PowerLoss(0, 1, c.Names()...)
+		restored.restoreGroups(data)
+		loads = nil
+		for _, id := range restored.opts.Groups {
+			loads = append(loads, restored.StartLoad(id, "restored", 300))
+		}
+		restored.awaitMembers(strings.Join(restored.Names(), ""))
+		restored.finish(loads)
 	})
 }
 
