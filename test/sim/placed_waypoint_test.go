@@ -160,6 +160,37 @@ func TestG15NothingWaitsForAStoppedShard(t *testing.T) {
 	})
 }
 
+// Two of four members fail. That takes the quorum of meta and of one shard, but not that of another.
+func TestG15NoPublishWaitsForAShardThatIsLostWithMeta(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startPlaced(t, "abcd", nil)
+		healthy := c.shardWhere(func(shard uint32) bool { return c.isOnAll(shard, "a") })
+		lost := c.shardWhere(func(shard uint32) bool { return !c.isOnAll(shard, c.holders(healthy)...) })
+		// The healthy shard keeps a, and a member that leaves the lost shard with at most one.
+		victims := slices.DeleteFunc(c.holders(lost), func(name string) bool { return name == "a" })
+		if len(victims) > 2 {
+			spared := slices.IndexFunc(victims, func(name string) bool { return c.isOnAll(healthy, name) })
+			victims = slices.Delete(victims, spared, spared+1)
+		}
+		c.subscribe(topicIn(lost))
+		c.subscribe(topicIn(healthy))
+		client := c.Node("a").Waypoint().Store()
+
+		c.PowerLoss(0, 1, victims...)
+		for range 2 {
+			time.Sleep(resumeWithin)
+			c.fill(topicIn(healthy), messageSize)
+			if a := client.Admit(topicIn(lost)); a.Kind != store.Reject {
+				t.Fatalf("a publish to the lost shard still waits, and holds its link's credit: %+v", a)
+			}
+		}
+
+		c.Up(victims[0])
+		c.Await("the shard accepts publishes", func() bool { return client.Admit(topicIn(lost)).Kind == store.Durable })
+		c.fill(topicIn(lost), messageSize)
+	})
+}
+
 // Only the publishes of a member without a replica show the fault.
 func TestG08LeaderHandsOverForAMemberWithoutTheShard(t *testing.T) {
 	bubble(t, func(t *testing.T) {

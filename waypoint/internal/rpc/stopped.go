@@ -21,7 +21,7 @@ const stopTimeout = 5 * time.Second
 // groups have the same voters, because they stop together. A shard that is placed on some of the members can stop
 // alone, and its waiting work would then starve the other shards (G15). So all work for a stopped shard fails at once.
 //
-// A placed shard is stopped once it has had no leader for stopTimeout while meta had one, and until it has one again.
+// A placed shard is stopped once it has had no leader for stopTimeout while another group had one, and until it has one again.
 type ShardWatch struct {
 	mu     sync.Mutex
 	placed bool
@@ -39,10 +39,15 @@ func (h *Hub) Shards() *ShardWatch { return &h.shards }
 
 // watchShards updates the ShardWatch from the network's routes.
 func (h *Hub) watchShards(now time.Time, wasPaused bool) {
-	_, metaHasLeader := h.Resolve(MetaGroup)
-	// Without meta, the whole cluster or this node's network has failed. After a pause, the routes are out of date.
-	inDoubt := !metaHasLeader || wasPaused
-	for shard := uint32(1); shard <= min(h.maxGroup.Load(), Slots); shard++ {
+	lastShard := min(h.maxGroup.Load(), Slots)
+	// Meta is not the only witness: with half of the members down it has no quorum, but some shards still serve.
+	_, anyHasLeader := h.Resolve(MetaGroup)
+	for shard := uint32(1); shard <= lastShard && !anyHasLeader; shard++ {
+		_, anyHasLeader = h.Resolve(shard)
+	}
+	// Without any leader, the whole cluster or this node's network has failed. After a pause, the routes are out of date.
+	inDoubt := !anyHasLeader || wasPaused
+	for shard := uint32(1); shard <= lastShard; shard++ {
 		_, hasLeader := h.Resolve(shard)
 		h.shards.observe(shard, hasLeader, inDoubt, now, h.scaled(stopTimeout))
 	}
@@ -56,7 +61,7 @@ func (w *ShardWatch) observe(shard uint32, hasLeader, inDoubt bool, now time.Tim
 	case !known || s.hasLeader != hasLeader:
 		s = shardState{hasLeader: hasLeader, since: now}
 	case inDoubt:
-		s.since = now // a shard that is stopped already stays so during an election in meta
+		s.since = now // a shard that is stopped already stays so
 	case now.Sub(s.since) >= timeout:
 		s.lasting = true
 	}
