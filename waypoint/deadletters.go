@@ -61,7 +61,11 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 		}
 		pending[i] = true
 		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.TargetSub, User: l.User,
-			Receipt: receipt{i, results}, Cancel: ctx.Done()}
+			DeadLetterOf: l.DeadLetterOf, Receipt: receipt{i, results}, Cancel: ctx.Done()}
+		if l.DeadLetterOf != 0 {
+			// Without the queue, the letter might match only its own subscription, and be committed for no one.
+			p.Type = store.QueueType
+		}
 		if l.Tail != nil {
 			p.Tail = tailReader{l.Tail, receipt{i, results}}
 		}
@@ -131,6 +135,9 @@ func (m deadLetterPublisher) admit(ctx context.Context, address string) error {
 		case store.Durable:
 			return nil
 		case store.Reject:
+			if _, isFullSubscription := admission.Err.Info["subscription"]; isFullSubscription {
+				return nil // only the leader knows whether that subscription is to get the message
+			}
 			return admission.Err
 		case store.Direct:
 			return errNotStored

@@ -18,7 +18,7 @@ const (
 	CauseSuspended // it was published while OverflowSuspend had suspended the subscription
 	CauseOperator  // an operator discarded it
 	CauseRequeued  // it was a dead letter and went back to its original address
-	CauseElsewhere // it was requeued for another subscription only; no statistic counts it
+	CauseElsewhere // it was only for other subscriptions of its topic; no statistic counts it
 	CauseSeek      // a seek moved the subscription past it
 	CauseRecovered // the cluster was recovered from one node, which may have lacked it; never counted
 	CauseRestored  // the cluster was restored from a backup that may predate it; never counted

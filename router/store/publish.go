@@ -77,6 +77,8 @@ type Publish struct {
 	Admitted bool
 	// TargetSub, if not zero, restricts the message to one of the address's subscriptions.
 	TargetSub uint64
+	// DeadLetterOf, if not zero, makes the message a dead letter of that subscription, which does not get it back.
+	DeadLetterOf uint64
 	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.
 	Cancel <-chan struct{}
 	// DiscardUnmatched is, with BridgeUser, that of the model.BrokerRule. A message that is discarded counts as Committed.

@@ -412,12 +412,18 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 	s.retryAt = d.epoch.Now().Add(s.backoff)
 }
 
+// isStuck reports whether a subscription has dead letters that it has failed to move.
+func (d *deadLetters) isStuck(sub uint64) bool {
+	s := d.moves[sub]
+	return s != nil && s.lastError != "" && s.toMove.Len() > 0
+}
+
 // stall describes a subscription's failing moves, if there are any.
 func (d *deadLetters) stall(sub uint64) (*pb.Stall, bool) {
-	s := d.moves[sub]
-	if s == nil || s.lastError == "" || s.toMove.Len() == 0 {
+	if !d.isStuck(sub) {
 		return nil, false
 	}
+	s := d.moves[sub]
 	return &pb.Stall{Reason: rpc.StallDeadLetters, Count: uint64(s.toMove.Len()), Since: s.failingSince, Detail: s.lastError}, true
 }
 

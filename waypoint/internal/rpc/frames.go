@@ -78,7 +78,8 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 	var user string
 	for i := range m.Items {
 		v := &m.Items[i]
-		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) | flag(v.Origin != nil, 8) // they follow the user
+		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) | flag(v.Origin != nil, 8) |
+			flag(v.DeadLetterOf != 0, 16) // they follow the user
 		// The user and the client are sent only when they change. The first flag byte has no bit left, so an item with
 		// a rare flag repeats the user to carry the second one.
 		namesUser := v.User != user || rareFlags != 0
@@ -91,6 +92,9 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 		}
 		if v.Origin != nil {
 			b = codec.AppendOrigin(b, v.Origin)
+		}
+		if v.DeadLetterOf != 0 {
+			b = appendUint(b, v.DeadLetterOf)
 		}
 		if v.Client != client {
 			client = v.Client
@@ -129,6 +133,9 @@ func (m *PublishBatch) decode(r *reader) {
 			v.HasReceiver = rareFlags&4 != 0
 			if rareFlags&8 != 0 {
 				v.Origin = new(r.Origin())
+			}
+			if rareFlags&16 != 0 {
+				v.DeadLetterOf = r.Uint()
 			}
 		}
 		v.User = user

@@ -66,6 +66,8 @@ type PublishItem struct {
 	// TargetSub restricts the message to one subscription; 0 means all. If that subscription is gone, the message goes to
 	// the address's queue, or is refused.
 	TargetSub uint64
+	// DeadLetterOf is that of store.Publish.
+	DeadLetterOf uint64
 	// Client identifies the publisher. It is sent only if it differs from that of the previous item.
 	Client selector.ClientHash
 	// User is the publisher's user, or empty for the system's own messages; see also MovedFor. It is sent like Client.

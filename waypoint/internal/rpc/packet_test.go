@@ -32,7 +32,7 @@ func framedSamples() []Message {
 			{StreamSeq: 2, Canceled: true},
 			{StreamSeq: 3, Address: "a", Payload: []byte("p"), Upload: 4, TailSize: 5, Client: 1 << 63},
 			{StreamSeq: 4, Address: "a", Payload: []byte("p"), ToQueue: true, Key: key, Client: 1 << 63},
-			{StreamSeq: 5, Address: "a", Payload: []byte("p"), NoLease: true},
+			{StreamSeq: 5, Address: "a", Payload: []byte("p"), NoLease: true, DeadLetterOf: 8},
 			{StreamSeq: 6, Payload: []byte("p"), Transaction: true},
 		}},
 		&PublishAck{Through: 9, Exceptions: []PublishException{{7, refusal}, {8, nil}, {9, new(pb.Refusal)}}},

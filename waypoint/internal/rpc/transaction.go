@@ -28,7 +28,7 @@ func DecodePublishes(b []byte) ([]PublishItem, error) {
 		return nil, r.Err
 	}
 	for i := range m.Items {
-		if v := &m.Items[i]; v.Canceled || v.Transaction || v.TargetSub != 0 || len(v.Payload) > MaxInlineBytes {
+		if v := &m.Items[i]; v.Canceled || v.Transaction || v.TargetSub != 0 || v.DeadLetterOf != 0 || len(v.Payload) > MaxInlineBytes {
 			return nil, fmt.Errorf("publish %d cannot be part of a transaction", i)
 		}
 	}

@@ -61,14 +61,16 @@ type entry struct {
 	targetSub uint64 // see store.Publish.TargetSub
 	cancel    <-chan struct{}
 
-	discardUnmatched, hasReceiver bool // see store.Publish
+	// See store.Publish.
+	discardUnmatched, hasReceiver bool
+	deadLetterOf                  uint64
 }
 
 func newEntry(p *store.Publish, noLease bool) entry {
 	return entry{
 		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), user: p.User,
 		key: p.Key, client: p.Client, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
-		discardUnmatched: p.DiscardUnmatched, hasReceiver: p.HasReceiver, origin: p.Origin,
+		discardUnmatched: p.DiscardUnmatched, hasReceiver: p.HasReceiver, origin: p.Origin, deadLetterOf: p.DeadLetterOf,
 	}
 }
 
@@ -78,7 +80,7 @@ func (e *entry) item() rpc.PublishItem {
 	return rpc.PublishItem{
 		ToQueue: e.toQueue, NoLease: e.noLease, Transaction: isPart, Address: e.address, Payload: e.payload,
 		Upload: e.upload, TailSize: e.tailSize, Key: e.key, Client: e.client, TargetSub: e.targetSub, User: e.user, Resumes: e.resumes,
-		DiscardUnmatched: e.discardUnmatched, HasReceiver: e.hasReceiver, Origin: e.origin,
+		DiscardUnmatched: e.discardUnmatched, HasReceiver: e.hasReceiver, Origin: e.origin, DeadLetterOf: e.deadLetterOf,
 	}
 }
 

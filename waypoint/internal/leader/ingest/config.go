@@ -34,6 +34,7 @@ type Config struct {
 	UploadSpace func() *disk.UploadSpace
 	ShortOfLog  func() bool
 	Volume      func() uint64
+	IsStuck     func(sub uint64) bool // the subscription has dead letters that it has failed to move
 
 	CommandBytes      int
 	DedupBytes        int64

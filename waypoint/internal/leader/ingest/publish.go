@@ -455,7 +455,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	if op.Origin != nil {
 		in.sources.add(op.Origin)
 	}
-	p.project(&op, targetSub, lastSeq)
+	in.project(p, &op, targetSub, lastSeq)
 	return op
 }
 
@@ -474,7 +474,7 @@ func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
 
 // project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
 // that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
-func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
+func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.topic {
 		// The unfiltered topic would come first in p.into. It is absent, so it does not store this message.
 		op.Decision = shard.DecisionStoreSelected
@@ -494,7 +494,8 @@ func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *ui
 		// Its time is not known yet, and no max-age may apply to it.
 		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after}
 		t.Messages = append(t.Messages, m)
-		target := limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t), At: m.Range()}
+		target := in.recipients(p, t, targetSub)
+		target.At = m.Range()
 		if target.Sub != 0 || len(target.Except) > 0 {
 			t.Targeted = append(t.Targeted, target)
 		}
@@ -529,10 +530,11 @@ func (in *Ingest) queueOn(t *batchTopic) uint64 {
 // that subscription's quota applies.
 func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64) *pb.Refusal {
 	for _, t := range topics {
-		if t.refusal != nil {
+		// The topic may refuse on behalf of a subscription that a dead letter passes by, so there the quotas decide alone.
+		if t.refusal != nil && !p.isDeadLetterCopy(t) {
 			return t.refusal
 		}
-		target := limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t)}
+		target := in.recipients(p, t, targetSub)
 		for i := range t.quotas {
 			q := &t.quotas[i]
 			if !target.IsFor(q.cur.Sub) {

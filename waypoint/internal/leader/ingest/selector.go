@@ -38,6 +38,10 @@ func (in *Ingest) offer(p *publish) {
 			t.hasTargeted = true
 			in.work += work.Times(t.cursors-1, work.Record) // all other subscriptions drop it
 		}
+		if p.isDeadLetterCopy(t) {
+			t.hasTargeted = true
+			in.work += work.Times(t.cursors, work.Record) // each subscription may have to drop it
+		}
 	}
 	if p.item.Key != nil {
 		in.keys += len(p.into)

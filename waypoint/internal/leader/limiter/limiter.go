@@ -8,6 +8,7 @@
 package limiter
 
 import (
+	"cmp"
 	"log/slog"
 	"slices"
 	"sort"
@@ -105,17 +106,21 @@ type TopicAppend struct {
 	Targeted []TargetedMessage
 }
 
-// TargetedMessage is a message for only some subscriptions: a requeued dead letter, or a forwarded message that must
-// not return. The topic stores it like any other, and the same batch drops it from the other subscriptions without
-// reporting a gap to them.
+// TargetedMessage is a message for only some subscriptions: a requeued message, or a dead letter or forwarded message
+// that must not return. The topic stores it like any other, and the same batch drops it from the other subscriptions.
+// Only those in NoRoom report a gap.
 type TargetedMessage struct {
 	Sub    uint64 // the only subscription that gets it; 0 for all but Except
 	Except []uint64
+	NoRoom map[uint64]model.Cause // the subscriptions that lose it to a limit
 	At     shard.Range
 }
 
 // IsFor reports whether a subscription gets the message.
 func (m *TargetedMessage) IsFor(sub uint64) bool {
+	if m.NoRoom[sub] != 0 {
+		return false
+	}
 	if m.Sub != 0 {
 		return m.Sub == sub
 	}
@@ -249,20 +254,23 @@ func (r *Limiter) dropTargeted(b *batch.Batch, a *TopicAppend) {
 			continue // its backlog ends before the appended messages
 		}
 		end, suspending := ends[sub]
-		var ranges []shard.Range
+		var byCause [model.NumCauses][]shard.Range
 		for _, m := range a.Targeted {
 			entersBacklog := !suspending || m.At.Through <= end
 			if !m.IsFor(sub) && entersBacklog {
-				ranges = shard.AppendRange(ranges, m.At)
+				cause := cmp.Or(m.NoRoom[sub], model.CauseElsewhere)
+				byCause[cause] = shard.AppendRange(byCause[cause], m.At)
 			}
 		}
-		if len(ranges) == 0 {
-			continue
-		}
-		b.Cmd.Evict = append(b.Cmd.Evict, shard.Drop{Sub: sub, Cause: model.CauseElsewhere, Ranges: ranges})
-		b.Size += batch.RangesBytes(len(ranges))
-		for _, x := range ranges {
-			b.Change(sub).Drop(x)
+		for cause, ranges := range byCause {
+			if len(ranges) == 0 {
+				continue
+			}
+			b.Cmd.Evict = append(b.Cmd.Evict, shard.Drop{Sub: sub, Cause: model.Cause(cause), Ranges: ranges})
+			b.Size += batch.RangesBytes(len(ranges))
+			for _, x := range ranges {
+				b.Change(sub).Drop(x)
+			}
 		}
 	}
 }

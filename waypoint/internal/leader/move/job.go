@@ -98,6 +98,9 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 	out := Message{Address: to, User: user, Key: model.DedupKey{
 		Producer: digest(user, uint64(j.Shard)), ID: digest("message", j.Cursor.Sub, j.Seeks, m.Seq), Window: moveDedupWindow,
 	}}
+	if m.Cause != model.CauseRequeued {
+		out.DeadLetterOf = j.Cursor.Sub
+	}
 	if stored.TailSize > 0 {
 		out.Tail = message.OpenTail(j.Machine, j.Cursor.Topic, m.Seq)
 	}

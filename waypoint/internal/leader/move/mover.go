@@ -29,4 +29,6 @@ type Message struct {
 	Tail      store.Tail     // the remainder of a large message, or nil
 	Key       model.DedupKey // deduplicates repeated moves of the same message
 	TargetSub uint64         // if not 0, only this subscription stores the message
+
+	DeadLetterOf uint64 // the subscription that a dead letter leaves; 0 for a requeued message
 }
