@@ -234,7 +234,7 @@ func TestG10FullClusterReplacesAMemberThatIsTooSmall(t *testing.T) {
 }
 
 func TestG12FewerReplicasKeepTheRunningOnesWhileMembersAreDown(t *testing.T) {
-	pairs := []string{"de"}
+	pairs := []string{"ad"} // without these, both groups could give up a running replica and keep a quorum
 	if testenv.Soak() {
 		pairs = strings.Fields("ab ac ad ae bc bd be cd ce de")
 	}
