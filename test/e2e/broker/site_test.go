@@ -222,6 +222,26 @@ func TestG14RefusedAddressHoldsUpNoOther(t *testing.T) {
 	})
 }
 
+// Most of the held messages are packed, and one large message pushes hundreds of them out.
+func TestG06FullBacklogDropsTheOldestHeldMessages(t *testing.T) {
+	p := startPair(t, "out", oneNode, oneNode)
+	p.hub.run("subscription create pump tele.pump")
+	p.forward("--max-bytes 100KiB")
+	want := ids("m", 350)
+	p.site.fill(want[:1], "tele.valve")
+	p.await(holding("tele.valve", "no queue"))
+	p.site.fill(want[1:], "tele.valve", "tele.pump")
+	p.site.awaitBacklog("tele", len(want))
+	p.site.check(p.site.sender(p.site.via, "tele.pump").Send(p.site.ctx, message("large", 90<<10), nil))
+	p.hub.awaitBacklog("pump", len(want))
+
+	p.hub.run("subscription create valve tele.valve")
+	p.site.awaitBacklog("tele", 0)
+	got, gaps := p.hub.takeAll("valve")
+	// The first message is spared if it is being tried at that moment.
+	p.hub.onceInOrder(got[""][1:], want[gaps["upstream"]+1:])
+}
+
 // The hub has room for the small message, but not for the one before it.
 func TestG03ForwardedMessageDoesNotPassARefusedOne(t *testing.T) {
 	p := startPair(t, "out", oneNode, oneNode)

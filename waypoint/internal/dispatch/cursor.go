@@ -79,6 +79,7 @@ type Cursor struct {
 	marks     scanMarks
 	index     index
 	groups    groupTable
+	packed    packedSet
 	buckets   bucketTable
 	consumers consumerSet
 	searches  searchSet
@@ -106,6 +107,7 @@ func New(cfg Config) *Cursor {
 // Reset forgets all entries and starts the scan again, as after a seek. It calls removed like [Cursor.Remove].
 func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.discardWithin([]shard.Range{{Through: math.MaxUint64}}, removed)
+	c.packed.clear(start.Floor, &c.groups)
 	c.table = table{next: start.Floor}
 	c.index = index{}
 	c.earlyNext = max(start.Floor.Seq, start.MaybeSeen)
@@ -182,6 +184,7 @@ func (c *Cursor) regroup(byAddress bool) {
 // Rescan makes the scan file all waiting messages again, because their delivery times have changed.
 func (c *Cursor) Rescan() {
 	c.marks.beginRescan(c.table.next.Seq)
+	c.table.moveNext(c.packed.clear(c.table.next, &c.groups))
 	if _, first, ok := c.table.waiting.Min(); ok {
 		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
 	}
@@ -298,13 +301,13 @@ const (
 	groupBytes = 160
 )
 
-// Bytes returns the approximate memory that the cursor's entries and groups use.
+// Bytes returns the approximate memory that the cursor's entries, groups and packed messages use.
 func (c *Cursor) Bytes() int64 {
 	perGroup := int64(groupBytes)
 	if c.groups.byAddress {
 		perGroup += pipelineBytes
 	}
-	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*perGroup
+	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*perGroup + c.packed.bytes()
 }
 
 // Shrink frees the memory that only entries which are gone have needed.
@@ -314,6 +317,7 @@ func (c *Cursor) Shrink() {
 	}
 	if len(c.groups.byHash) == 0 {
 		c.groups.byHash = nil
+		c.packed = packedSet{}
 	}
 	if c.table.len() == 0 {
 		c.index = index{}

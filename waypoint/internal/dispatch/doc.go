@@ -56,6 +56,7 @@
 //	index         the lists of waiting entries
 //	groupTable    the message groups, and whose turn it is in each
 //	retryBudget   when the held addresses of a forwarding rule are tried again
+//	packedSet     the later messages of those addresses, which have no entries
 //	bucketTable   which consumer owns which groups
 //	consumerSet   the consumers, their deliveries, and whose turn it is
 //	searchSet     how far the consumers have looked through the lists
@@ -67,8 +68,8 @@
 //
 // # Invariants
 //
-//   - Each unsettled message up to next has an entry. A message after next has one only if an earlier leader has sent
-//     it, it is withheld, or the scan has started again.
+//   - Each unsettled message up to next has an entry or is packed. A message after next has an entry only if an earlier
+//     leader has sent it, it is withheld, or the scan has started again.
 //   - A message is with at most one consumer, and so is a group.
 //   - Only the first waiting message of a group is in ready, retry, backoff or held.
 //   - No message is sent before the high-water mark covers it (G4).

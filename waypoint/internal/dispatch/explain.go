@@ -53,7 +53,7 @@ func (c *Cursor) Explain() Explanation {
 	if e, _, at := c.groups.budget.next(&c.index, c.now); e != nil {
 		x.Backoff = Tally{Count: x.Backoff.Count + c.index.counts[listHeld], Seq: e.Seq, Until: max(at, c.now)}
 	}
-	x.Grouped.Count = c.index.counts[listBehind]
+	x.Grouped.Count = c.index.counts[listBehind] + c.packed.messages
 	for _, consumer := range c.consumers.all {
 		x.Obstacle = max(x.Obstacle, c.consumers.obstacleOf(consumer))
 		x.HasStandbys = x.HasStandbys || consumer.standby

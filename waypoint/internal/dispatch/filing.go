@@ -135,13 +135,20 @@ func (c *Cursor) offer(e *Entry) {
 
 // refresh offers the first waiting message of a group, after anything about the group has changed. g may be nil.
 func (c *Cursor) refresh(g *group) {
-	if g == nil || g.waiting == 0 {
+	if g == nil {
+		return
+	}
+	if g.waiting == 0 {
+		c.packed.update(g, nil)
 		return
 	}
 	// The head is not in listBehind. An older message that has come back is, and replaces it.
 	first := g.head
 	if behind := c.index.firstBehind(g); first == nil || (behind != nil && behind.Seq < first.Seq) {
 		first = behind
+	}
+	if packedGoesFirst := c.packed.update(g, first); packedGoesFirst {
+		first = nil
 	}
 	// A message that is out may be about to return, and no later one may pass it (G3).
 	if g.awaitsOutcomes() {

@@ -71,11 +71,11 @@ func (c *Cursor) Unsettled() uint64 { return uint64(len(c.table.out)) }
 
 // chain makes e, which is about to be sent, the last message of its pipeline, and returns the number of the previous
 // one.
-func (c *Cursor) chain(e *Entry) (after uint64) {
-	if !c.groups.byAddress {
+func (t *groupTable) chain(e *Entry) (after uint64) {
+	if !t.byAddress {
 		return 0
 	}
-	if g := c.groups.find(&e.Message); g != nil {
+	if g := t.find(&e.Message); g != nil {
 		after = g.pipeline.last
 		g.pipeline.last = e.Number()
 	}
@@ -83,12 +83,12 @@ func (c *Cursor) chain(e *Entry) (after uint64) {
 }
 
 // pace adjusts the pipeline of a Sent entry to its outcome.
-func (c *Cursor) pace(e *Entry, o Outcome) {
+func (t *groupTable) pace(e *Entry, o Outcome, now int64) {
 	p := e.group.pipeline
 	switch {
 	case o.Result != Returned:
 		if p.lane != nil {
-			p.lane.succeeded(p, c.now)
+			p.lane.succeeded(p, now)
 		}
 		p.pause = 0
 		if p.window > 0 {
@@ -100,11 +100,11 @@ func (c *Cursor) pace(e *Entry, o Outcome) {
 	default:
 		p.window = 1
 		if p.pause == 0 {
-			p.heldAt = c.now
+			p.heldAt = now
 		}
-		crowdPause := min(int64(len(c.groups.byHash))*pausePerAddress, maxCrowdPause)
+		crowdPause := min(int64(len(t.byHash))*pausePerAddress, maxCrowdPause)
 		p.pause = min(max(2*p.pause, firstPause), max(usualPause, crowdPause, retryCost(e)))
-		p.retryAt = c.now + p.pause
+		p.retryAt = now + p.pause
 	}
 	p.lane = nil
 }

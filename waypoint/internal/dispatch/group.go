@@ -10,7 +10,7 @@ import "slices"
 // always fails would let one prefetch overtake it, which is neither order nor progress.
 type group struct {
 	hash    uint64 // 0 for the group of an ordered cursor
-	members int    // the entries that point to it
+	members int    // the entries that point to it, and its packedQueue
 
 	waiting int    // its entries in listBehind, plus head
 	head    *Entry // the first of them, if it is its turn; nil while it awaitsOutcomes
@@ -192,6 +192,11 @@ func (t *groupTable) leave(e *Entry) {
 		g.failing = nil
 		delete(t.failing, g)
 	}
+	t.release(g)
+}
+
+// release takes one member from g, and deletes a group that has none left.
+func (t *groupTable) release(g *group) {
 	g.members--
 	if g.members == 0 && g != &t.whole {
 		delete(t.byHash, g.hash)

@@ -52,7 +52,7 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		}
 	}
 	if c.groups.byAddress {
-		c.pace(e, o)
+		c.groups.pace(e, o, c.now)
 	}
 	if !o.needsCommit() {
 		c.putBack(e)

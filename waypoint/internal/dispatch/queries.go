@@ -7,8 +7,11 @@ import "github.com/posthouse/posthouse/waypoint/internal/shard"
 // Find returns the entry of a message, or nil if it has none.
 func (c *Cursor) Find(seq uint64) *Entry { return c.table.find(seq) }
 
-// Scanned returns the position up to which every unsettled message has an entry.
+// Scanned returns the position up to which every unsettled message has an entry or is packed.
 func (c *Cursor) Scanned() shard.Position { return c.table.next }
+
+// HasPacked reports whether messages up to [Cursor.Scanned] wait without an entry.
+func (c *Cursor) HasPacked() bool { return c.packed.messages > 0 }
 
 // WaitingAfter calls yield, in order, for the Waiting entries between seq and [Cursor.Scanned], until it returns false.
 func (c *Cursor) WaitingAfter(seq uint64, yield func(*Entry) bool) {
@@ -47,12 +50,12 @@ func (c *Cursor) Bucket(e *Entry) uint16 {
 // Unacked returns how many messages are Sent or Settling.
 func (c *Cursor) Unacked() int { return c.consumers.unacked }
 
-// Waiting returns how many messages are filed in the index.
+// Waiting returns how many messages are filed in the index or packed.
 func (c *Cursor) Waiting() int {
 	if c.index.tree == nil {
-		return 0
+		return c.packed.messages
 	}
-	return c.index.tree.Len()
+	return c.index.tree.Len() + c.packed.messages
 }
 
 // OldestUnacked returns the Sent or Settling entry that went out first, by Entry.SentAt, or nil.

@@ -6,13 +6,22 @@ import (
 	"github.com/posthouse/posthouse/router/model"
 )
 
-// site is a world whose cursor forwards to a hub. Each message has its own address.
+// site is a world whose cursor forwards to a hub.
 type site struct {
 	*world
 	takes        func(seq uint64) bool
 	bytes        uint64 // of all messages
 	refusedBytes uint64
 	accepted     int
+	budget       int64 // of the cursor, in bytes; 0 leaves MayGrow alone
+	checksOrder  bool
+}
+
+func (s *site) step() bool {
+	if s.budget != 0 {
+		s.MayGrow = s.cursor.Bytes() < s.budget
+	}
+	return s.world.step()
 }
 
 func newSite(t *testing.T) *site {
@@ -23,6 +32,7 @@ func newSite(t *testing.T) *site {
 	return s
 }
 
+// fill publishes messages that each have their own address.
 func (s *site) fill(count int, size uint64) {
 	for range count {
 		m := s.publish("", "", 0, 0)
@@ -42,6 +52,9 @@ func (s *site) run(seconds int64) {
 		if s.cursor.Unacked() == 0 {
 			s.Now = earliest(s.wait.WakeAt, end)
 			continue
+		}
+		if s.checksOrder {
+			s.checkOrder()
 		}
 		s.Now += roundTrip
 		s.cursor.Set(s.Conditions)

@@ -23,7 +23,7 @@ func (c *Cursor) Step() Action {
 	if c.consumers.next() == nil {
 		return Action{Kind: Wait, Reason: WaitCredit}
 	}
-	if c.refile() {
+	if c.refile() || c.unpackNext() {
 		return Action{Kind: Continue}
 	}
 	if c.outcomes.awaited > 0 {
@@ -102,6 +102,13 @@ func (c *Cursor) scan(x *Consumer) Action {
 		return c.idle(WaitMemory)
 	}
 	c.advance(m)
+	// A delayed message needs an entry, because it holds up no other.
+	if c.groups.byAddress && m.Due <= c.applied {
+		if g := c.groups.find(m); c.packed.takes(g) {
+			c.packed.push(g, m)
+			return Action{Kind: Continue}
+		}
+	}
 	return c.admit(x, c.newEntry(m, &history))
 }
 
@@ -249,7 +256,7 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	if e.returned != nil {
 		e.returned.oversize = Oversize{}
 	}
-	after := c.chain(e)
+	after := c.groups.chain(e)
 	c.handTo(x, e)
 	return Action{Kind: Send, Consumer: x, Entry: e, After: after}
 }
