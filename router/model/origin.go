@@ -12,9 +12,10 @@ type Stamp struct {
 	Subscription uint64 // its ID
 	// Generation rises with each seek and recovery. Numbers of different generations cannot be compared.
 	Generation uint64
-	// Number counts the subscription's messages, without holes. It is at least 1.
+	// Number counts the subscription's messages, without holes. It is 0 in a notice, and otherwise at least 1.
 	Number uint64
-	// After is the Number of the message of the same address that must be stored first, or 0.
+	// After is the Number of the message of the same address that must be stored first, or 0. In a notice it is that of
+	// the newest message.
 	After uint64
 	// Floor is the Number up to which all messages have left the backlog for good.
 	Floor uint64
@@ -27,6 +28,9 @@ type Stamp struct {
 
 	Drops Drops
 }
+
+// IsNotice reports whether the stamp belongs to no message, and only reports the state of its subscription.
+func (s *Stamp) IsNotice() bool { return s.Number == 0 }
 
 // Drops are the running totals of the messages that a subscription will never forward.
 type Drops struct {
@@ -45,7 +49,9 @@ type Origin struct {
 	Stamp
 	// Source identifies the subscription, its cluster and the user who forwards from it.
 	Source Digest
-	// Patterns cover the addresses that the dropped messages may have had. They are omitted until something is dropped.
+	// Backlog is like Source, but stays the same if the subscription is removed and created again. Only a notice has it.
+	Backlog Digest
+	// Patterns cover the addresses that the dropped messages may have had. A message omits them until something is dropped.
 	Patterns []string
 	// Returns names the subscriptions that forward to where the message comes from, and will therefore skip it.
 	Returns []string
@@ -56,7 +62,7 @@ func (o *Origin) Bytes() int {
 	if o == nil {
 		return 0
 	}
-	const structBytes, stringBytes = 160, 16
+	const structBytes, stringBytes = 176, 16
 	n := structBytes
 	for _, list := range [...][]string{o.Patterns, o.Returns} {
 		for _, s := range list {
@@ -97,9 +103,6 @@ func ParseStamp(b []byte) (s Stamp, err error) {
 		if *counter, n = binary.Uvarint(b); n <= 0 || *counter > MaxStampValue {
 			return s, errInvalidStamp
 		}
-	}
-	if s.Number == 0 {
-		return s, errInvalidStamp
 	}
 	return s, nil
 }

@@ -67,6 +67,7 @@ type Publish struct {
 	Key *model.DedupKey
 	// Origin is set, instead of Key, for a message that another cluster forwards. Its result is never Unmatched: unless a
 	// queue or a lasting subscription has room for it, it is Rejected, and stays at that cluster.
+	// A notice (model.Stamp.IsNotice) has no Address and no Payload, and must have Patterns.
 	Origin *model.Origin
 	// Client identifies the publisher, for subscriptions with the no-local filter.
 	Client selector.ClientHash

@@ -402,6 +402,7 @@ func (h *handler) Attached(l endpoint.Link) {
 		for _, note := range r.stats.backlog.attached(&r.spec.Rule, l.Remote().Properties, time.Now()) {
 			r.stats.log.Warn("check the backlog of a forwarding rule", "note", note)
 		}
+		r.sourceReported(l.Remote().Properties, nil)
 	}
 	h.relay.attached(l)
 	close(h.attached)
@@ -439,6 +440,10 @@ func (h *handler) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 func (h *handler) Credit(s *endpoint.Sender) {
 	h.relay.wake(s.Conn().Batch())
 	h.BaseHandler.Credit(s)
+}
+
+func (h *handler) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
+	h.relay.sourceReported(properties, r.Conn().Batch())
 }
 
 func (h *handler) Drained(*endpoint.Receiver) { h.relay.drained() }

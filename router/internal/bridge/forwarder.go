@@ -117,7 +117,7 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	bare, hasPrefix := strings.CutPrefix(address, f.source.prefix)
 	stamp, err := wire.ReadStamp(&s)
 	// The bridge has all permissions at its own router, so it must not trust a hub with the address.
-	if err != nil || !hasPrefix || !model.Subscribes(f.spec.Rule.Address, bare) {
+	if err != nil || stamp.IsNotice() || !hasPrefix || !model.Subscribes(f.spec.Rule.Address, bare) {
 		return nil, nil, notLooped, amqp.Errorf(amqp.ErrCondNotAllowed, "a message of %.200q has no stamp, or is outside the pattern", address)
 	}
 	m.address = f.target.prefix + bare

@@ -47,6 +47,8 @@ type relay struct {
 	returns   []deferredOutcome // count as unsettled
 	parked    int               // unsettled messages that the target can never take; closing the connection returns them
 
+	notifier notifier
+
 	unsentBytes int // of the queued messages that were never sent
 	throttled   bool
 
@@ -306,6 +308,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	if r.source == nil || r.target == nil || r.done {
 		return
 	}
+	r.notifier.send(r.target, &r.spec.Rule, b)
 	for len(r.queue) > 0 && r.sendFirstLocked(b) {
 	}
 	// Credit counts messages, so only the session can bound their bytes.
@@ -378,7 +381,11 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	m := o.Cookie.(*message)
+	m, isMessage := o.Cookie.(*message)
+	if !isMessage {
+		r.notifier.completed(o.State)
+		return
+	}
 	switch _, accepted := o.State.(amqp.Accepted); {
 	case accepted:
 		r.stats.held.remove(m.address)

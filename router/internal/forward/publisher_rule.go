@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // RuleLink is the additional state of a publisher that is a forwarding rule, and brings messages from another cluster.
@@ -126,6 +127,10 @@ func (p *Publisher) relayForwarded(d *Delivery, b *endpoint.Batch) {
 		d.rejectMalformed(err, b)
 		return
 	}
+	if d.envelope.origin.IsNotice() {
+		p.relayNotice(d, &s, b)
+		return
+	}
 	if invalid := cmp.Or(naming.CheckPublishable(address), naming.CheckAddress(address)); invalid != nil {
 		// The rule's prefix may be at fault, so the condition must not be that of a malformed message.
 		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotAllowed, "%s", invalid.Description), b)
@@ -137,4 +142,34 @@ func (p *Publisher) relayForwarded(d *Delivery, b *endpoint.Batch) {
 	}
 	d.envelope.noCreate = true
 	p.relayTo(address, d, &s, b)
+}
+
+// relayNotice passes a notice to the store. It has no address, and no subscriber gets a copy.
+func (p *Publisher) relayNotice(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
+	l := p.rule
+	value, err := s.DeliveryAnnotation(wire.AnnotationBacklog)
+	name, isText := value.Text()
+	switch {
+	case err != nil || !isText || d.stream != nil:
+		d.rejectMalformed(errors.New("a notice must name its backlog, and needs no body"), b)
+	case len(l.permitted) == 0:
+		d.abort(rejected, amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"the user may forward to no address of %q; give it the permissions send and forward", l.pattern), b)
+	default:
+		origin := d.envelope.origin
+		origin.Patterns = l.permitted
+		origin.Backlog = model.Digest(wire.DigestOf(string(l.cluster[:]), l.pattern, string(name)))
+		p.fwd.store.Publish(store.Publish{Origin: origin, Client: d.envelope.client, User: d.envelope.user, Receipt: noticeReceipt{d}})
+	}
+}
+
+// noticeReceipt settles a notice. Repeating one is harmless, so an unknown result need not end the link.
+type noticeReceipt struct{ delivery *Delivery }
+
+func (r noticeReceipt) Done(result store.Result) {
+	if result.Kind == store.Committed {
+		r.delivery.abort(accepted, nil, nil)
+	} else {
+		r.delivery.abort(released, nil, nil)
+	}
 }

@@ -15,6 +15,8 @@ const (
 	PropForwardBacklog amqp.Symbol = "posthouse:forward-backlog"
 	// PropForwardCreated is true in that response if the link has created the subscription.
 	PropForwardCreated amqp.Symbol = "posthouse:forward-created"
+	// PropForwardNotice, in that response and in flows, is an encoded model.Stamp that is a notice.
+	PropForwardNotice amqp.Symbol = "posthouse:forward-notice"
 
 	// PropForwardSource, a string, marks an anonymous sender whose messages have the delivery annotations AnnotationStamp
 	// and AnnotationAddress. It names the cluster that they come from.
@@ -26,6 +28,8 @@ const (
 
 	// AnnotationStamp is the delivery annotation with an encoded model.Stamp.
 	AnnotationStamp amqp.Symbol = "x-opt-posthouse-stamp"
+	// AnnotationBacklog replaces AnnotationAddress in a notice. It is a string that names the subscription.
+	AnnotationBacklog amqp.Symbol = "x-opt-posthouse-backlog"
 	// AnnotationVia is the message annotation that lists the clusters that a forwarded message has left. It is the only
 	// reserved annotation that such a sender may set.
 	AnnotationVia amqp.Symbol = "x-opt-posthouse-via"

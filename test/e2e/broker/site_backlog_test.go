@@ -50,8 +50,11 @@ func TestEachSiteKeepsItsOwnBacklog(t *testing.T) {
 func TestForwardingBacklogIsNotReplacedSilently(t *testing.T) {
 	expiring := cluster.Options{Nodes: 1, Config: "policies: [{pattern: '#', default-expires-after: 1h}]"}
 	p := startPair(t, "in", expiring, expiring)
+	p.site.run("subscription create all tele.#")
 	p.forward("--max-messages 18000000")
 	p.await(withNote("instead of 18000000"))
+	p.hub.fill([]string{"first"}, "tele.pump")
+	p.site.awaitBacklog("all", 1)
 	p.uplink.Disconnect()
 	p.site.run("broker forward up up.# --to hub")
 	for _, s := range []admin.Subscription{p.hub.subscription("tele"), p.site.subscription("up")} {
@@ -62,6 +65,34 @@ func TestForwardingBacklogIsNotReplacedSilently(t *testing.T) {
 	p.hub.run("subscription rm tele --yes")
 	p.uplink.Heal()
 	p.await(withNote("was removed"))
+	p.site.until("a gap of unknown size", func() bool { return p.site.subscription("all").UnknownGap == "upstream" })
+}
+
+// No message follows the drops, and the pattern spans the shards of the receiving side.
+func TestG06DropsReachQuietAddresses(t *testing.T) {
+	t.Parallel()
+	spread := cluster.Options{Nodes: 1, Shards: 3, Config: "policies: [{pattern: tele.#, namespace-depth: 2}]"}
+	for direction, options := range map[string][2]cluster.Options{"out": {oneNode, spread}, "in": {spread, oneNode}} {
+		t.Run(direction, func(t *testing.T) {
+			p := startPair(t, direction, options[0], options[1])
+			names := []string{"pump", "valve", "fan", "door"}
+			for _, name := range names {
+				p.target.run("subscription create " + name + " tele." + name)
+			}
+			p.forward("")
+			p.source.run("subscription pause tele")
+			p.source.fill(ids("m", 7), "tele.pump")
+			p.source.run("subscription purge tele --yes")
+			for _, name := range names {
+				p.target.until("the gap of "+name, func() bool { return p.target.subscription(name).Unreported == 7 })
+			}
+			p.source.run("subscription resume tele")
+			p.source.fill([]string{"next"}, "tele.pump")
+			p.target.awaitBacklog("pump", 1)
+			_, gaps := p.target.takeAll("pump")
+			p.target.wantGaps(gaps, "upstream:7")
+		})
+	}
 }
 
 func TestHarmfulChangesToForwardingAreRefused(t *testing.T) {

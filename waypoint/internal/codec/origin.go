@@ -18,12 +18,21 @@ func (r *Reader) Stamp() model.Stamp {
 // AppendOrigin appends the origin of a forwarded message.
 func AppendOrigin(b []byte, o *model.Origin) []byte {
 	b = append(AppendStamp(b, &o.Stamp), o.Source[:]...)
+	if o.IsNotice() {
+		b = append(b, o.Backlog[:]...)
+	}
 	return AppendStrings(AppendStrings(b, o.Patterns), o.Returns)
 }
 
 // Origin reads the result of AppendOrigin. The result does not alias the buffer.
 func (r *Reader) Origin() model.Origin {
-	return model.Origin{Stamp: r.Stamp(), Source: r.Digest(), Patterns: r.Strings(), Returns: r.Strings()}
+	o := model.Origin{Stamp: r.Stamp(), Source: r.Digest()}
+	if o.IsNotice() {
+		o.Backlog = r.Digest()
+	}
+	o.Patterns = r.Strings()
+	o.Returns = r.Strings()
+	return o
 }
 
 // AppendStrings appends a list with its length.

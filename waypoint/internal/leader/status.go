@@ -74,6 +74,11 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 	if limitsDiffer || last.PausedUntil != uint64(timing.PauseEnd(n.cfg.Raft, c.status)) {
 		return true
 	}
+	if c.core.IsForwarding() {
+		// A rejected message changes no gap here, but does at the other cluster.
+		cur, _ := n.machine.Cursor(c.sub)
+		return last.GapTotal != cur.Dropped.Messages
+	}
 	if c.end == noEnd {
 		return false
 	}
@@ -158,6 +163,11 @@ func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionS
 		Limits: capacity.Effective(cur.Limits).Encode(), PausedUntil: uint64(timing.PauseEnd(n.cfg.Raft, c.status)),
 		UnknownGap: uint32(cur.Gap.UnknownCause), GapAcknowledged: cur.Gap.Total - cur.Gap.Messages,
 		StartAdjusted: cur.SeekAdjusted,
+	}
+	if c.core.IsForwarding() {
+		notice := n.machine.Stamp(c.sub)
+		notice.After = cur.End.Totals.Messages
+		status.Notice = notice.Append(nil)
 	}
 	if old.OK {
 		status.OldestMs = uint64(timing.Age(n.cfg.Raft, old.Time))

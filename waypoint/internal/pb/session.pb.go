@@ -1555,6 +1555,8 @@ type SubscriptionStatus struct {
 	GapAcknowledged uint64 `protobuf:"varint,11,opt,name=gap_acknowledged,json=gapAcknowledged,proto3" json:"gap_acknowledged,omitempty"`
 	// start_adjusted means that the history lacked messages since the position that the subscription asked for.
 	StartAdjusted bool `protobuf:"varint,12,opt,name=start_adjusted,json=startAdjusted,proto3" json:"start_adjusted,omitempty"`
+	// notice is an encoded model.Stamp without a message. It is empty unless the link forwards.
+	Notice        []byte `protobuf:"bytes,13,opt,name=notice,proto3" json:"notice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1671,6 +1673,13 @@ func (x *SubscriptionStatus) GetStartAdjusted() bool {
 		return x.StartAdjusted
 	}
 	return false
+}
+
+func (x *SubscriptionStatus) GetNotice() []byte {
+	if x != nil {
+		return x.Notice
+	}
+	return nil
 }
 
 // StatusUpdate reports a change in a subscription's status (leader to client).
@@ -2525,7 +2534,7 @@ const file_session_proto_rawDesc = "" +
 	"\bAttached\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\x8c\x03\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"\xa4\x03\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -2541,7 +2550,8 @@ const file_session_proto_rawDesc = "" +
 	" \x01(\rR\n" +
 	"unknownGap\x12)\n" +
 	"\x10gap_acknowledged\x18\v \x01(\x04R\x0fgapAcknowledged\x12%\n" +
-	"\x0estart_adjusted\x18\f \x01(\bR\rstartAdjusted\"i\n" +
+	"\x0estart_adjusted\x18\f \x01(\bR\rstartAdjusted\x12\x16\n" +
+	"\x06notice\x18\r \x01(\fR\x06notice\"i\n" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +

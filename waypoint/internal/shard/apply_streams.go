@@ -80,6 +80,11 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	if p.Decision == DecisionTransaction {
 		return ac.transaction(s, p)
 	}
+	if p.Decision == DecisionNotice {
+		ac.m.last.seq++ // it may have to identify a new source
+		ac.recordOrigin(p.Origin)
+		return PublishResult{Status: StatusNotice}
+	}
 	// The publish ends its upload whatever the decision. A message with an incomplete tail must not be stored.
 	parts := ac.takeUpload(s, p.Upload)
 	complete := parts.size == p.TailSize

@@ -187,6 +187,8 @@ const (
 	DecisionStoreSelected Decision = 5
 	// DecisionTransaction applies StreamPublish.Transaction; see transactions.go.
 	DecisionTransaction Decision = 6
+	// DecisionNotice records StreamPublish.Origin, which has no message; see upstream.go.
+	DecisionNotice Decision = 7
 )
 
 // StreamPublish is the next numbered message of a publish stream.

@@ -185,7 +185,7 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Decision = Decision(decision &^ decisionHasOrigin)
 	flags := d.Byte()
 	index := d.Uint()
-	if p.Decision > DecisionTransaction {
+	if p.Decision > DecisionNotice {
 		d.Fail(fmt.Errorf("%w: publish with decision %d", pb.ErrNewer, p.Decision))
 	}
 	// A command encodes each address once. Later publishes refer to it by index; see addressTable.
@@ -207,6 +207,7 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	if decision&decisionHasOrigin != 0 {
 		p.Origin = &Origin{Origin: d.Origin(), User: string(d.Bytes())}
 	}
+	d.Require(p.Decision != DecisionNotice || p.Origin != nil)
 	if p.Decision == DecisionTransaction {
 		p.Transaction = new(Transaction)
 		if err := proto.Unmarshal(d.Bytes(), p.Transaction); err != nil {

@@ -39,6 +39,7 @@ const (
 	StatusUnknownStream // ignored: the stream does not exist
 	StatusDuplicate     // a message with the same DedupKey is already stored
 	StatusTransaction   // the transaction's part is committed or prepared
+	StatusNotice        // the notice is recorded
 )
 
 // PublishResult is the outcome of a publish, and where the message was stored.

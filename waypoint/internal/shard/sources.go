@@ -21,6 +21,7 @@ type SourceTable struct {
 	m        *Machine
 	byDigest map[model.Digest]*source
 	byID     map[uint64]*source
+	backlogs map[model.Digest]int // how many sources have each source.backlog, apart from the zero one
 
 	// Estimated memory use. The two are bounded apart, so that the runs of held addresses slow no other source down.
 	bytes         account.Tally // of the sources and their runs
@@ -40,11 +41,13 @@ type Origin struct {
 }
 
 type source struct {
-	id         uint64 // the seq of its first message
+	id         uint64 // the seq of its first message or notice
 	digest     model.Digest
+	backlog    model.Digest // model.Origin.Backlog; zero until its first notice
 	user       string
 	generation uint64
 	floor      uint64
+	newest     uint64 // the highest number that a notice has told of
 	runs       seqMap[numberRun] // by their first number; no two touch, and each ends above floor
 	pages      []*checksumPage   // oldest first
 	drops      model.Drops       // those that have been added to gaps
@@ -62,16 +65,17 @@ func (s *source) has(number uint64) bool {
 	return number <= max(s.floor, run.last)
 }
 
-// holdsBack reports whether a stored message has passed the source's oldest. floor is that of a new stamp.
+// holdsBack reports whether a stored message or a notice has passed the source's oldest. floor is that of a new stamp.
 func (s *source) holdsBack(floor uint64) bool {
 	oldest := max(s.floor, floor) + 1
 	_, hasLater := s.runs.atOrAfter(oldest)
-	return hasLater && !s.has(oldest)
+	return (hasLater || s.newest >= oldest) && !s.has(oldest)
 }
 
 func (t *SourceTable) reset() {
 	t.byDigest = map[model.Digest]*source{}
 	t.byID = map[uint64]*source{}
+	t.backlogs = map[model.Digest]int{}
 	t.bytes = account.Tally{}
 	t.checksumBytes = account.Tally{}
 }
@@ -79,7 +83,18 @@ func (t *SourceTable) reset() {
 func (t *SourceTable) add(s *source) {
 	t.byDigest[s.digest] = s
 	t.byID[s.id] = s
+	t.countBacklog(s, 1)
 	t.bytes.Add(s.user, sourceBytes)
+}
+
+func (t *SourceTable) countBacklog(s *source, n int) {
+	if s.backlog == (model.Digest{}) {
+		return
+	}
+	t.backlogs[s.backlog] += n
+	if t.backlogs[s.backlog] == 0 {
+		delete(t.backlogs, s.backlog)
+	}
 }
 
 // SourceLookup is what a SourceTable knows about a forwarded message.
@@ -185,7 +200,7 @@ func (t *SourceTable) Idle(since, maxBytes int64) (ids []uint64) {
 	return ids
 }
 
-// recordOrigin records the forwarded message that has just been stored.
+// recordOrigin records a notice, or the forwarded message that has just been stored.
 func (ac *applyContext) recordOrigin(o *Origin) {
 	s := ac.m.Sources.byDigest[o.Source]
 	switch {
@@ -199,12 +214,15 @@ func (ac *applyContext) recordOrigin(o *Origin) {
 		ac.deleteChecksums(s, everyPage)
 		s.generation = o.Generation
 		s.floor = 0
+		s.newest = 0
 		// A seek or a recovery may have lowered the totals.
 		s.drops.Own = min(s.drops.Own, o.Drops.Own)
 		s.drops.Upstream = min(s.drops.Upstream, o.Drops.Upstream)
 	}
 	ac.addUpstreamDrops(s, o)
-	if !s.has(o.Number) {
+	if o.IsNotice() {
+		ac.recordNotice(s, o)
+	} else if !s.has(o.Number) {
 		ac.addNumber(s, o.Number)
 		ac.addChecksum(s, &o.Stamp)
 	}
@@ -272,6 +290,7 @@ func (ac *applyContext) deleteSource(id uint64) {
 	if s == nil || s.dirty {
 		return
 	}
+	t.countBacklog(s, -1)
 	delete(t.byID, id)
 	delete(t.byDigest, s.digest)
 	t.bytes.Add(s.user, -sourceBytes-int64(s.runs.len())*runBytes)
@@ -284,6 +303,7 @@ func (ac *applyContext) writeSource(s *source) {
 	s.dirty = false
 	ac.writeChecksums(s)
 	b := append(append(ac.value[:0], pb.BaseVersion), s.digest[:]...)
+	b = codec.AppendUints(append(b, s.backlog[:]...), s.newest)
 	b = codec.AppendBytes(b, s.user)
 	b = codec.AppendUints(codec.AppendStrings(b, s.told.patterns), s.told.lastTopic)
 	ac.value = codec.AppendUints(b, s.generation, s.floor, s.drops.Own, s.drops.Upstream, s.drops.Unknown, uint64(s.lastActive))
@@ -293,7 +313,8 @@ func (ac *applyContext) writeSource(s *source) {
 func (t *SourceTable) restore(id, _ uint64, value []byte) error {
 	f := openRecord(value)
 	t.add(&source{
-		id: id, digest: f.Digest(), user: string(f.Bytes()), told: audience{f.Strings(), f.Uint()}, generation: f.Uint(), floor: f.Uint(),
+		id: id, digest: f.Digest(), backlog: f.Digest(), newest: f.Uint(),
+		user: string(f.Bytes()), told: audience{f.Strings(), f.Uint()}, generation: f.Uint(), floor: f.Uint(),
 		drops: model.Drops{Own: f.Uint(), Upstream: f.Uint(), Unknown: f.Uint()}, lastActive: int64(f.Uint()),
 	})
 	return recordError(f.Finish())

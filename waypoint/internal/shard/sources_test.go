@@ -228,3 +228,37 @@ func TestG06HeldAddressGetsTheUpstreamDropsThatItMissed(t *testing.T) {
 	forward(25, 24, 18, "a.#", tooLong)
 	wantGaps("with patterns that are not remembered", 18, 18, 18, 1)
 }
+
+func TestG06NoticesReportDropsAndReplacedBacklogs(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	stream := r.openStream()
+	notify := func(source string, stamp model.Stamp) {
+		s, _ := r.Stream(stream)
+		o := &Origin{Origin: *originOf(stamp), User: "site"}
+		o.Source = digest(source)
+		o.Backlog = digest("up")
+		r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: s.Last + 1, Decision: DecisionNotice, Origin: o}}})
+		if err := r.Restore(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	wantGap := func(when string, sub, messages, unknown uint64) {
+		t.Helper()
+		if cur, _ := r.Cursor(sub); cur.Gap.Messages != messages || cur.Gap.Version != messages+unknown {
+			t.Errorf("%s: got the gap %+v, want %d messages and %d unknown losses", when, cur.Gap, messages, unknown)
+		}
+	}
+	r.createCursor(1, "a.quiet", model.Limits{})
+	for range 2 {
+		notify("site", model.Stamp{Floor: 9, After: 10, Drops: model.Drops{Own: 9}})
+		wantGap("after a notice", 1, 9, 0)
+	}
+	r.createCursor(2, "a", model.Limits{})
+	r.forward(stream, model.Stamp{Number: 10, Floor: 5, Drops: model.Drops{Own: 5}})
+	wantGap("after a message that the notice has overtaken", 1, 9, 0)
+	wantGap("for the subscription that this message has waited for", 2, 9, 0)
+	for range 2 {
+		notify("successor", model.Stamp{})
+		wantGap("after the backlog was replaced", 1, 9, 1)
+	}
+}

@@ -13,6 +13,7 @@ import (
 
 // Every forwarded message carries the running totals of its source's drops, and the entry that stores it adds their
 // increase to gaps. So each drop is added once, whichever messages are refused, repeated or lost on the way.
+// A notice carries the same totals without a message, so a subscription whose address is quiet is told too.
 //
 // The source does not know the addresses of what it has dropped. Every subscription that could have selected one of
 // them gets the whole number, as an upper bound.
@@ -107,7 +108,7 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	if o.Drops.Exceeds(known) || s.catchesUp(&o.Origin, ac.m.last.topic) {
 		for _, c := range ac.m.cursorsOn(o.Patterns) {
 			switch {
-			case c.isHistory() || slices.Contains(o.Returns, c.name):
+			case !o.reportsTo(c):
 			case s.hasMissed(c.topic, patterns, o.Floor):
 				ac.addIncrease(c, model.Drops{}, s.drops)
 			default:
@@ -116,6 +117,31 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 		}
 	}
 	s.told = audience{patterns, ac.m.last.topic}
+}
+
+// reportsTo reports whether a cursor on the origin's patterns gets its gaps.
+func (o *Origin) reportsTo(c *cursor) bool {
+	return !c.isHistory() && !slices.Contains(o.Returns, c.name)
+}
+
+// recordNotice records what only a notice tells.
+func (ac *applyContext) recordNotice(s *source, o *Origin) {
+	s.newest = max(s.newest, o.After)
+	if s.backlog != (model.Digest{}) {
+		return
+	}
+	replacesAnother := ac.m.Sources.backlogs[o.Backlog] > 0
+	s.backlog = o.Backlog
+	ac.m.Sources.countBacklog(s, 1)
+	if !replacesAnother {
+		return
+	}
+	// No one has counted what the earlier subscription held, or what was published while there was none.
+	for _, c := range ac.m.cursorsOn(o.Patterns) {
+		if o.reportsTo(c) {
+			ac.addIncrease(c, model.Drops{}, model.Drops{Unknown: 1})
+		}
+	}
 }
 
 // addIncrease adds the difference between two totals to a cursor's gap.

@@ -252,6 +252,10 @@ func (s *shard) admit(address string) store.Admission {
 
 // Publish implements store.Store.
 func (c *Client) Publish(p store.Publish) {
+	if p.Origin != nil && p.Origin.IsNotice() {
+		c.publishNotice(p)
+		return
+	}
 	s, noLease := c.route(&p)
 	s.publish(&p, noLease)
 }

@@ -188,6 +188,10 @@ func (s *subscription) currentState() subscriptionState {
 	st.GapTotal += s.gaps.loss.AtMost
 	st.PartitionLoss = s.gaps.loss.AtMost
 	st.PartitionUnknown = s.gaps.loss.Unknown
+	if st.Notice != nil {
+		st.Notice = new(*st.Notice)
+		s.addPartitionLoss(st.Notice)
+	}
 	return st
 }
 

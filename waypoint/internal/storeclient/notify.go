@@ -98,9 +98,7 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 		Annotations: m.Annotations, Time: m.Time, StoredAt: d.storedAt, Buffer: d,
 	}
 	if st.Stamp = m.Stamp; st.Stamp != nil {
-		// The shard does not know the partition loss.
-		st.Stamp.Drops.Own += s.gaps.loss.AtMost
-		st.Stamp.Drops.Unknown += s.gaps.loss.Unknown
+		s.addPartitionLoss(st.Stamp)
 		// No application has seen the earlier attempts.
 		st.DeliveryCount = 0
 	}

@@ -30,6 +30,8 @@ const (
 	// These answer PropertyForward, with the subscription's ID and whether the link has created it.
 	propertyForwardBacklog = amqp.Symbol("posthouse:forward-backlog")
 	propertyForwardCreated = amqp.Symbol("posthouse:forward-created")
+	// propertyForwardNotice is part of the state of such a link.
+	propertyForwardNotice = amqp.Symbol("posthouse:forward-notice")
 )
 
 // limitProperty returns the link property that requests a limit and, in the attach response, reports its effective value.
@@ -288,15 +290,20 @@ type subscriptionState struct {
 	Paused           bool
 	Standby          bool
 	StartAdjusted    bool
+	Notice           *model.Stamp // nil unless the link forwards
 }
 
 func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 	s = cmp.Or(s, new(pb.SubscriptionStatus))
 	limits, _ := model.DecodeLimits(s.Limits) // Unreadable limits count as unset; the shard enforces its own.
+	var notice *model.Stamp
+	if stamp, err := model.ParseStamp(s.Notice); err == nil { // it is empty unless the link forwards
+		notice = &stamp
+	}
 	return subscriptionState{
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
 		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
-		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged, StartAdjusted: s.StartAdjusted,
+		UnknownGap: model.Cause(s.UnknownGap), GapAcknowledged: s.GapAcknowledged, StartAdjusted: s.StartAdjusted, Notice: notice,
 	}
 }
 
@@ -320,6 +327,9 @@ func (s subscriptionState) flowProperties() map[amqp.Symbol]any {
 		PropertyGapMessages: s.GapMessages, PropertyGapTotal: s.GapTotal,
 		PropertyGapPartitioned: s.PartitionLoss, PropertyGapPartitionedUnknown: s.PartitionUnknown,
 		PropertyPaused: s.Paused, PropertyActive: !s.Standby,
+	}
+	if s.Notice != nil {
+		p[propertyForwardNotice] = s.Notice.Append(nil)
 	}
 	if s.UnknownGap != 0 {
 		p[PropertyGapUnknownCause] = s.UnknownGap.String()

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -83,7 +84,8 @@ func (in *Ingest) offerOrigin(p *publish) {
 	if previous := in.sources.drops[o.Source]; previous != nil {
 		hasNews = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
 	}
-	if !hasNews {
+	// A notice may also show that its backlog is a new one.
+	if !hasNews && !o.IsNotice() {
 		return
 	}
 	if in.sources.drops == nil {
@@ -115,6 +117,34 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 		return false, nil
 	}
 	return false, &pb.Refusal{Condition: cond.Limit, Reason: uint32(reason)}
+}
+
+func isNotice(item *rpc.PublishItem) bool { return item.Origin != nil && item.Origin.IsNotice() }
+
+// takeNotice adds a notice to the batch. It has no topic.
+func (in *Ingest) takeNotice(s *Stream, item *rpc.PublishItem) {
+	p := publish{stream: s, item: *item, payer: s.Payer(item.User)}
+	in.offerOrigin(&p)
+	p.denied = len(p.item.Origin.Patterns) == 0
+	in.proposedPublishes = append(in.proposedPublishes, p)
+}
+
+// decideNotice is decide for a notice. Unless that is refused, it takes the seq after *lastSeq, as in Apply.
+func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
+	op := shard.StreamPublish{Stream: p.stream.id, Number: p.item.StreamSeq}
+	table := &in.cfg.Machine.Sources
+	known := table.Find(p.item.Origin)
+	switch {
+	case nodeRefusal != nil:
+		p.refuse(&op, nodeRefusal)
+	case !table.Reserve(p.payer, in.sources.growthOf(p.payer), &known, false, in.cfg.SourceBytes):
+		p.refuse(&op, &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonOriginsFull)})
+	default:
+		op.Decision = shard.DecisionNotice
+		op.Origin = &shard.Origin{Origin: *p.item.Origin, User: p.payer}
+		*lastSeq++
+	}
+	return op
 }
 
 // collectIdleSources makes room in the SourceTable.

@@ -245,6 +245,8 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, topics batchTopics) (
 			numbered := rpc.PublishItem{StreamSeq: item.StreamSeq, User: item.User, Client: item.Client}
 			p := publish{stream: stream, item: numbered, deferred: true}
 			in.proposedPublishes = append(in.proposedPublishes, p)
+		case !isPart && isNotice(item):
+			in.takeNotice(stream, item)
 		case !isPart:
 			in.takePublish(stream, item, topics)
 		}
@@ -385,6 +387,9 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		op.Payload = nil
 		op.Refusal = unauthorizedRefusal()
 		return op
+	}
+	if p.isForwarded() && isNotice(item) {
+		return in.decideNotice(p, lastSeq, nodeRefusal)
 	}
 	targetSub, refusal := in.resolveTarget(b, p)
 	if refusal == nil && rpc.IsMoved(item.User) {
@@ -663,7 +668,7 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 				// An exception without a refusal leaves the outcome to the router's non-durable receivers.
 				ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
 			}
-		case shard.StatusDuplicate, shard.StatusTransaction: // acknowledged as stored
+		case shard.StatusDuplicate, shard.StatusTransaction, shard.StatusNotice: // acknowledged as stored
 		case shard.StatusRefused:
 			refusal := &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
 			// The operation has none if the router canceled the publish, or if the state machine refused it.

@@ -210,6 +210,8 @@ func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {
 		m.unmatched.Inc()
 	case s == shard.StatusDuplicate:
 		m.duplicate.Inc()
+	case s == shard.StatusNotice:
+		// It is not a message.
 	case s == shard.StatusRefused && p.Decision == shard.DecisionVoid:
 		m.canceled.Inc()
 	case s == shard.StatusRefused && model.Reason(p.Refusal.GetReason()) == model.ReasonDeferred:
