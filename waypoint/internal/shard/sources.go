@@ -47,7 +47,7 @@ type source struct {
 	user       string
 	generation uint64
 	floor      uint64
-	newest     uint64 // the highest number that a notice has told of
+	newest     uint64            // the highest number that a notice has told of
 	runs       seqMap[numberRun] // by their first number; no two touch, and each ends above floor
 	pages      []*checksumPage   // oldest first
 	drops      model.Drops       // those that have been added to gaps
@@ -85,6 +85,7 @@ func (t *SourceTable) add(s *source) {
 	t.byID[s.id] = s
 	t.countBacklog(s, 1)
 	t.bytes.Add(s.user, sourceBytes)
+	t.checksumBytes.Add(s.user, s.pageBytes())
 }
 
 func (t *SourceTable) countBacklog(s *source, n int) {
@@ -152,35 +153,51 @@ func (t *SourceTable) hasStored(o *Origin) bool {
 	return s != nil && s.generation == o.Generation && s.hasChecksum(&o.Stamp)
 }
 
-// SourceGrowth is what the messages of one user and command add to a SourceTable. The zero value is nothing.
-type SourceGrowth struct{ bytes, checksumBytes int64 }
+// SourceGrowth is what the messages of one command add to a SourceTable. The zero value is nothing.
+type SourceGrowth struct{ bytes, checksumBytes account.Tally }
 
 // Reserve adds a message to growth, unless that would take the user beyond its share of maxBytes. That bounds the
 // checksums and the rest of the table, each. continuesRun means that the command stores the previous number.
 func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLookup, continuesRun bool, maxBytes int64) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
-	next := *growth
+	var bytes, checksumBytes int64
 	switch {
 	case continuesRun:
 		// The previous message has paid for the source and the run.
 	case found.addsSource:
-		next.bytes += sourceBytes + runBytes
-		next.checksumBytes += checksumPageBytes
+		bytes = sourceBytes + runBytes
+		checksumBytes = checksumPageBytes
 	case found.addsRun:
-		next.bytes += runBytes
+		bytes = runBytes
 	}
 	if found.addsChecksum {
-		next.checksumBytes += checksumPageBytes / checksumsPerPage
+		checksumBytes += checksumPageBytes / checksumsPerPage
 	}
-	if next.bytes > growth.bytes && !t.bytes.Allows(user, next.bytes, maxBytes) {
+	if !fitsShare(&t.bytes, &growth.bytes, user, bytes, maxBytes) {
 		return false
 	}
-	if next.checksumBytes > growth.checksumBytes && !t.checksumBytes.Allows(user, next.checksumBytes, maxBytes) {
+	if !fitsShare(&t.checksumBytes, &growth.checksumBytes, user, checksumBytes, maxBytes) {
 		return false
 	}
-	*growth = next
+	growth.bytes.Add(user, bytes)
+	growth.checksumBytes.Add(user, checksumBytes)
 	return true
+}
+
+// fitsShare reports whether a user may add amount to one part of the table.
+//
+// Under the rule of package account, two users could take everything, and here they would keep it for months. So in the
+// last tenth a user may hold only an eighth of what remains free. Each further user then leaves most of it to the others.
+func fitsShare(stored, growth *account.Tally, user string, amount, maxBytes int64) bool {
+	if amount == 0 {
+		return true
+	}
+	free := maxBytes - stored.Total() - growth.Total() - amount
+	if free >= maxBytes/10 || !account.IsUser(user) {
+		return free >= 0
+	}
+	return stored.Held(user)+growth.Held(user)+amount <= free/8
 }
 
 // Idle returns the sorted IDs of the sources that have stored nothing since a time, unless the table is within
@@ -297,6 +314,7 @@ func (ac *applyContext) deleteSource(id uint64) {
 	ac.delete(keySource, id)
 	ac.deleteAll(keySourceRun, id)
 	ac.deleteChecksums(s, everyPage)
+	t.checksumBytes.Add(s.user, -s.pageBytes())
 }
 
 func (ac *applyContext) writeSource(s *source) {

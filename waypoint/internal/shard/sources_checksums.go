@@ -44,10 +44,14 @@ func (s *source) hasAllPages(stamp *model.Stamp) bool {
 	return uint64(len(s.pages))*checksumsPerPage >= min(spareChecksums+2*stamp.Unsettled, maxChecksums)
 }
 
+// pageBytes returns the charge for the pages. The first is paid in advance, because the source's oldest message is never refused.
+func (s *source) pageBytes() int64 { return int64(max(len(s.pages), 1)) * checksumPageBytes }
+
 func (t *SourceTable) addPage(s *source, id uint64, numbers numberRun) *checksumPage {
 	p := &checksumPage{id: id, numbers: numbers, checksums: make([]uint64, 0, checksumsPerPage)}
+	before := s.pageBytes()
 	s.pages = append(s.pages, p)
-	t.checksumBytes.Add(s.user, checksumPageBytes)
+	t.checksumBytes.Add(s.user, s.pageBytes()-before)
 	return p
 }
 
@@ -71,14 +75,15 @@ func everyPage(*checksumPage) bool { return true }
 
 // deleteChecksums deletes the pages that match.
 func (ac *applyContext) deleteChecksums(s *source, matches func(*checksumPage) bool) {
+	before := s.pageBytes()
 	s.pages = slices.DeleteFunc(s.pages, func(p *checksumPage) bool {
 		if !matches(p) {
 			return false
 		}
-		ac.m.Sources.checksumBytes.Add(s.user, -checksumPageBytes)
 		ac.delete(keyChecksums, s.id, p.id)
 		return true
 	})
+	ac.m.Sources.checksumBytes.Add(s.user, s.pageBytes()-before)
 	if len(s.pages) < cap(s.pages)/4 {
 		s.pages = append([]*checksumPage(nil), s.pages...) // no one is charged for the capacity
 	}

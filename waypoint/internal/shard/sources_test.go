@@ -148,8 +148,8 @@ func TestOnlyAKnownChecksumMakesADuplicate(t *testing.T) {
 	}
 }
 
-func TestG15OneUserCannotFillTheSourceTable(t *testing.T) {
-	const maxBytes = 32 << 10
+func TestG15SeveralUsersCannotFillTheSourceTable(t *testing.T) {
+	const maxBytes = 256 << 10
 	for name, attack := range map[string]func(i uint64) *model.Origin{
 		"sources": func(i uint64) *model.Origin {
 			return &model.Origin{Stamp: model.Stamp{Number: 1}, Source: digest(strconv.FormatUint(i, 10))}
@@ -166,7 +166,14 @@ func TestG15OneUserCannotFillTheSourceTable(t *testing.T) {
 			stream := r.openStream()
 			r.createCursor(1, "a", model.Limits{})
 			r.forward(stream, model.Stamp{Number: 1 << 40})
-			r.offer(stream, "site", maxBytes, 5000, attack)
+			r.offer(stream, "site", maxBytes, 30_000, attack)
+			for _, user := range []string{"second", "third", "fourth"} {
+				r.offer(stream, user, maxBytes, 5000, func(i uint64) *model.Origin {
+					o := attack(i)
+					o.Source = digest(user + string(o.Source[:]))
+					return o
+				})
+			}
 			honest := func(i uint64) *model.Origin {
 				return &model.Origin{Stamp: model.Stamp{Number: i + 1}, Source: digest("other")}
 			}

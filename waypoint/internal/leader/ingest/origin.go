@@ -26,8 +26,8 @@ const (
 
 // batchSources holds what a batch adds to the SourceTable.
 type batchSources struct {
-	stored map[forwardedID]uint64         // the checksums
-	growth map[string]*shard.SourceGrowth // by user
+	stored map[forwardedID]uint64 // the checksums
+	growth shard.SourceGrowth
 	drops  map[model.Digest]*model.Origin // the last that offerOrigin has counted
 }
 
@@ -46,16 +46,6 @@ func (s *batchSources) add(o *shard.Origin) {
 		s.stored = map[forwardedID]uint64{}
 	}
 	s.stored[forwardedID{o.Source, o.Generation, o.Number}] = o.Checksum
-}
-
-func (s *batchSources) growthOf(user string) *shard.SourceGrowth {
-	if s.growth == nil {
-		s.growth = map[string]*shard.SourceGrowth{}
-	}
-	if s.growth[user] == nil {
-		s.growth[user] = new(shard.SourceGrowth)
-	}
-	return s.growth[user]
 }
 
 func (p *publish) isForwarded() bool { return p.stream != nil && p.item.Origin != nil }
@@ -111,7 +101,7 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 		return true, nil
 	case !known.HasPredecessor && !in.sources.has(o, o.After):
 		reason = model.ReasonOutOfOrder
-	case !table.Reserve(p.payer, in.sources.growthOf(p.payer), &known, in.sources.has(o, o.Number-1), in.cfg.SourceBytes):
+	case !table.Reserve(p.payer, &in.sources.growth, &known, in.sources.has(o, o.Number-1), in.cfg.SourceBytes):
 		reason = model.ReasonOriginsFull
 	default:
 		return false, nil
@@ -137,7 +127,7 @@ func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refu
 	switch {
 	case nodeRefusal != nil:
 		p.refuse(&op, nodeRefusal)
-	case !table.Reserve(p.payer, in.sources.growthOf(p.payer), &known, false, in.cfg.SourceBytes):
+	case !table.Reserve(p.payer, &in.sources.growth, &known, false, in.cfg.SourceBytes):
 		p.refuse(&op, &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonOriginsFull)})
 	default:
 		op.Decision = shard.DecisionNotice
