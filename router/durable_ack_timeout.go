@@ -94,5 +94,10 @@ func (d *durableLink) flow() {
 	if d.edge != nil && d.link.ReceivedFlowProperties()[wire.PropEdgeLateOutcome] != nil {
 		d.lateOutcome()
 	}
+	if wanted := wire.WantedAddresses(d.link.ReceivedFlowProperties()); len(wanted) > 0 {
+		if sub, ok := d.subscription().(store.HeldRetrier); ok {
+			sub.RetryHeld(wanted)
+		}
+	}
 	d.credit()
 }

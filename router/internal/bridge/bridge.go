@@ -438,6 +438,7 @@ func (h *handler) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 }
 
 func (h *handler) Credit(s *endpoint.Sender) {
+	h.relay.passWanted(wire.WantedAddresses(s.ReceivedFlowProperties()), s.Conn().Batch())
 	h.relay.wake(s.Conn().Batch())
 	h.BaseHandler.Credit(s)
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/content"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/model"
@@ -223,4 +224,20 @@ func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 	}
 	f.held.add(address, reason, m.fullSize, time.Now())
 	return decision{outcome: amqp.Released{}, problem: fmt.Sprintf("the messages to %q stay in the backlog: %s", address, reason)}
+}
+
+// passWanted tells the source which held addresses the target wants now. It overwrites the slice.
+func (r *relay) passWanted(addresses []string, b *endpoint.Batch) {
+	f := r.forwarder
+	if f == nil || len(addresses) == 0 {
+		return
+	}
+	for i, address := range addresses {
+		addresses[i] = f.source.prefix + strings.TrimPrefix(address, f.target.prefix)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.source != nil {
+		r.source.SetFlowProperties(wire.WantedProperties(addresses), b)
+	}
 }

@@ -25,6 +25,8 @@ const (
 	PropForwardPattern amqp.Symbol = "posthouse:forward-pattern"
 	// PropForwardReturns is its model.Origin.Returns, as one string with a name on each line.
 	PropForwardReturns amqp.Symbol = "posthouse:forward-returns"
+	// propForwardWanted, in a flow to either sender, lists refused addresses that are worth another attempt.
+	propForwardWanted amqp.Symbol = "posthouse:forward-wanted"
 
 	// AnnotationStamp is the delivery annotation with an encoded model.Stamp.
 	AnnotationStamp amqp.Symbol = "x-opt-posthouse-stamp"
@@ -40,4 +42,24 @@ func ReadStamp(s *amqp.Sections) (model.Stamp, error) {
 	value, _ := s.DeliveryAnnotation(AnnotationStamp)
 	encoded, _ := value.Binary()
 	return model.ParseStamp(encoded)
+}
+
+// WantedProperties returns the flow properties that ask for another attempt at some addresses.
+func WantedProperties(addresses []string) map[amqp.Symbol]any {
+	list := make([]any, len(addresses))
+	for i, address := range addresses {
+		list[i] = address
+	}
+	return map[amqp.Symbol]any{propForwardWanted: list}
+}
+
+// WantedAddresses is the inverse of WantedProperties. It returns nil for other properties.
+func WantedAddresses(properties map[amqp.Symbol]any) (addresses []string) {
+	list, _ := properties[propForwardWanted].([]any)
+	for _, value := range list {
+		if address, ok := value.(string); ok {
+			addresses = append(addresses, address)
+		}
+	}
+	return addresses
 }

@@ -222,6 +222,23 @@ func TestG14RefusedAddressHoldsUpNoOther(t *testing.T) {
 	})
 }
 
+// The retries alone would take minutes to get to the address.
+func TestG14OneOfManyHeldAddressesContinuesAtOnce(t *testing.T) {
+	inBothDirections(t, oneNode, func(t *testing.T, p *pair) {
+		p.forward("")
+		const held = 200
+		s := p.source.sender(p.source.via, "")
+		for i := range held {
+			m := message("m", 8<<10)
+			m.Properties.To = new(fmt.Sprint("tele.", i))
+			p.source.check(s.Send(p.source.ctx, m, nil))
+		}
+		p.await(func(b admin.Bridge) bool { return b.HeldAddresses == held })
+		p.target.run("subscription create one tele.100")
+		p.target.awaitBacklog("one", 1)
+	})
+}
+
 // Most of the held messages are packed, and one large message pushes hundreds of them out.
 func TestG06FullBacklogDropsTheOldestHeldMessages(t *testing.T) {
 	p := startPair(t, "out", oneNode, oneNode)

@@ -1,7 +1,7 @@
 package dispatch
 
-// The only way to learn whether a held address (forwarding.go) may continue is to send its oldest message again. These
-// retries share a budget, so that they leave the uplink to the other addresses, however many there are.
+// Unless the other cluster says that a held address (forwarding.go) may continue, the only way to find out is to send its
+// oldest message again. These retries share a budget, so that they leave the uplink to the other addresses.
 //
 // An address whose pause has ended waits in listHeld until one of two lanes admits it. One lane takes the addresses in
 // turn, so that none starves. The other takes the one that was held last, so that it does not wait behind thousands
@@ -43,6 +43,15 @@ func (b *retryBudget) next(ix *index, now int64) (_ *Entry, _ *lane, at int64) {
 		return first, &b.inTurn, firstAt
 	}
 	return newest, &b.newest, newestAt
+}
+
+// RetryHeld lets a held address send one message at once, outside the budget. address is a Message.Address.
+func (c *Cursor) RetryHeld(address uint64) {
+	if g := c.groups.byHash[address]; g.awaitsBudget() {
+		g.pipeline.retryAt = c.now
+		g.pipeline.lane = &c.groups.budget.inTurn
+		c.refresh(g)
+	}
 }
 
 // A lane is one half of a retryBudget.

@@ -167,6 +167,9 @@ func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 	l.creditLimit = m.Limit
 	l.drain = m.Drain
 	if l.state == linkAttached {
+		for _, address := range m.RetryHeld {
+			d.coreOf(l.cursor).RetryHeld(l.cursor.hashAddress(address))
+		}
 		d.passCredit(l)
 	}
 }

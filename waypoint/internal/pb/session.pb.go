@@ -1751,7 +1751,9 @@ type Credit struct {
 	// limit counts deliveries since the Attach in this session. It may decrease; deliveries already sent still arrive.
 	Limit uint64 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	// drain asks the leader to use up the credit or to send Drained.
-	Drain         bool `protobuf:"varint,4,opt,name=drain,proto3" json:"drain,omitempty"`
+	Drain bool `protobuf:"varint,4,opt,name=drain,proto3" json:"drain,omitempty"`
+	// retry_held lists held addresses of a link that forwards, which the other cluster will now probably take.
+	RetryHeld     []string `protobuf:"bytes,5,rep,name=retry_held,json=retryHeld,proto3" json:"retry_held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1812,6 +1814,13 @@ func (x *Credit) GetDrain() bool {
 		return x.Drain
 	}
 	return false
+}
+
+func (x *Credit) GetRetryHeld() []string {
+	if x != nil {
+		return x.RetryHeld
+	}
+	return nil
 }
 
 // Drained responds to a draining Credit when no message is left (leader to client). The credit up to limit counts as
@@ -2555,12 +2564,14 @@ const file_session_proto_rawDesc = "" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
-	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"X\n" +
+	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\"w\n" +
 	"\x06Credit\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\x04R\x05limit\x12\x14\n" +
-	"\x05drain\x18\x04 \x01(\bR\x05drain\"C\n" +
+	"\x05drain\x18\x04 \x01(\bR\x05drain\x12\x1d\n" +
+	"\n" +
+	"retry_held\x18\x05 \x03(\tR\tretryHeld\"C\n" +
 	"\aDrained\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +

@@ -58,3 +58,14 @@ func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 	stamp.Drops.Own += s.gaps.loss.AtMost
 	stamp.Drops.Unknown += s.gaps.loss.Unknown
 }
+
+// RetryHeld implements store.HeldRetrier. A request replaces one that is not sent yet, which bounds their memory.
+func (s *subscription) RetryHeld(addresses []string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.options.forwards && s.phase == attached {
+		const maxAddresses = 64 // bounds the leader's work
+		s.wanted = addresses[:min(len(addresses), maxAddresses)]
+		s.shard.markDirty(s)
+	}
+}

@@ -61,10 +61,11 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	credit := s.credit()
 	limit := s.used + credit // the leader counts deliveries since the attach in this session
 	drain := s.drain && credit > 0
-	if limit != s.allowed || drain != s.draining {
+	if limit != s.allowed || drain != s.draining || len(s.wanted) > 0 {
 		s.allowed = limit
 		s.draining = drain
-		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Drain: drain})
+		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Drain: drain, RetryHeld: s.wanted})
+		s.wanted = nil
 	}
 }
 

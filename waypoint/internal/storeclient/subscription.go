@@ -68,6 +68,7 @@ type subscription struct {
 	unsent     []*delivery // deliveries whose outcome has not been sent in this session
 
 	parked parkedSet
+	wanted []string // for the next pb.Credit; see RetryHeld
 
 	// buckets holds, by rpc.Deliver.Bucket, the position of the latest delivery, so that a new leader keeps the link's groups.
 	buckets map[uint16]uint64
