@@ -230,5 +230,6 @@ const (
 // HeldRetrier is implemented by a Subscription that can be the backlog of a forwarding rule.
 type HeldRetrier interface {
 	// RetryHeld asks for the oldest message of each of these addresses now, if it is held. The request may get lost.
+	// The subscription keeps the slice, so the caller must bound its size.
 	RetryHeld(addresses []string)
 }

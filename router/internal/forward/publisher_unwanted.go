@@ -10,9 +10,8 @@ const (
 	maxUnwanted = 16 << 10
 	// unwantedOverhead is the memory of an address in an unwantedSet, apart from its text.
 	unwantedOverhead = 96
-	// These bound one tick: how many addresses of a link it checks, and how many it names in a flow, which must fit a frame.
+	// maxUnwantedChecks is how many addresses of a link one tick checks.
 	maxUnwantedChecks = 1024
-	maxWanted         = 16
 )
 
 // unwantedSet has the addresses at which a forwarding rule was refused because nothing stores them. The rule is told when
@@ -45,7 +44,7 @@ func (s *unwantedSet) add(address string, link *endpoint.Receiver) {
 
 // takeWanted checks the next addresses, and removes and returns those that are stored now.
 func (s *unwantedSet) takeWanted(st store.Store) (wanted []string) {
-	for left := min(len(s.queue), maxUnwantedChecks); left > 0 && len(wanted) < maxWanted; left-- {
+	for left := min(len(s.queue), maxUnwantedChecks); left > 0 && len(wanted) < wire.MaxWanted; left-- {
 		address := s.queue[0]
 		s.queue = s.queue[1:]
 		if st.Admit(address).Kind != store.Durable {

@@ -44,6 +44,13 @@ func ReadStamp(s *amqp.Sections) (model.Stamp, error) {
 	return model.ParseStamp(encoded)
 }
 
+const (
+	// MaxWanted is how many addresses one flow can ask for. They must fit a frame, and the store keeps them for a while.
+	MaxWanted = 16
+	// maxWantedLength is the length of the longest valid address.
+	maxWantedLength = 1024
+)
+
 // WantedProperties returns the flow properties that ask for another attempt at some addresses.
 func WantedProperties(addresses []string) map[amqp.Symbol]any {
 	list := make([]any, len(addresses))
@@ -53,12 +60,15 @@ func WantedProperties(addresses []string) map[amqp.Symbol]any {
 	return map[amqp.Symbol]any{propForwardWanted: list}
 }
 
-// WantedAddresses is the inverse of WantedProperties. It returns nil for other properties.
+// WantedAddresses is the inverse of WantedProperties. It returns nil for other properties, and omits what exceeds the bounds.
 func WantedAddresses(properties map[amqp.Symbol]any) (addresses []string) {
 	list, _ := properties[propForwardWanted].([]any)
 	for _, value := range list {
-		if address, ok := value.(string); ok {
+		if address, ok := value.(string); ok && len(address) <= maxWantedLength {
 			addresses = append(addresses, address)
+		}
+		if len(addresses) == MaxWanted {
+			break
 		}
 	}
 	return addresses

@@ -30,6 +30,7 @@ type Client struct {
 	linkWorkers   *userWorkers
 	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
 	uploadBudget  uploadBudget
+	notices       noticeSlots
 	transactions  transactionCounters
 	pressured     atomic.Int32 // number of shards under pressure
 

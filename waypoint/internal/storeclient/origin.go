@@ -7,12 +7,49 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
+// maxNoticesPerUser bounds the notices that await a result. A rule sends one at a time, and repeats one that is refused.
+const maxNoticesPerUser = 64
+
+// noticeSlots counts those notices. They have no address, so Admit cannot hold them back, and one user could otherwise
+// keep the publish streams of all shards full (G15). The zero value is ready to use.
+type noticeSlots struct {
+	mu     sync.Mutex
+	byUser map[string]int
+}
+
+// take reports whether the user may send another notice. If so, release must follow.
+func (n *noticeSlots) take(user string) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.byUser[user] == maxNoticesPerUser {
+		return false
+	}
+	if n.byUser == nil {
+		n.byUser = map[string]int{}
+	}
+	n.byUser[user]++
+	return true
+}
+
+func (n *noticeSlots) release(user string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.byUser[user]--
+	if n.byUser[user] == 0 {
+		delete(n.byUser, user)
+	}
+}
+
 // publishNotice passes a forwarding rule's notice to every shard that can have a subscription on its patterns.
 func (c *Client) publishNotice(p store.Publish) {
 	t := c.lease.table.Load()
 	if t.origin != fromMeta {
 		// The shard map is only a guess.
 		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: errNoQuorum})
+		return
+	}
+	if !c.notices.take(p.User) {
+		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: localRefusal(0, model.ReasonStreamFull, retryAfter)})
 		return
 	}
 	shards := map[*shard]bool{}
@@ -25,7 +62,12 @@ func (c *Client) publishNotice(p store.Publish) {
 			break
 		}
 	}
-	p.Receipt = &jointReceipt{receipt: p.Receipt, pending: len(shards), result: store.Result{Kind: store.Committed}}
+	receipt := p.Receipt
+	done := func(result store.Result) {
+		c.notices.release(p.User)
+		receipt.Done(result)
+	}
+	p.Receipt = &jointReceipt{done: done, pending: len(shards), result: store.Result{Kind: store.Committed}}
 	for s := range shards {
 		s.publish(&p, false)
 	}
@@ -33,7 +75,7 @@ func (c *Client) publishNotice(p store.Publish) {
 
 // jointReceipt passes on one result for several publishes, which is Committed only if all are.
 type jointReceipt struct {
-	receipt store.Receipt
+	done func(store.Result)
 
 	mu      sync.Mutex
 	pending int
@@ -49,7 +91,7 @@ func (j *jointReceipt) Done(result store.Result) {
 	isLast := j.pending == 0
 	j.mu.Unlock()
 	if isLast {
-		j.receipt.Done(j.result)
+		j.done(j.result)
 	}
 }
 
@@ -64,8 +106,7 @@ func (s *subscription) RetryHeld(addresses []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.options.forwards && s.phase == attached {
-		const maxAddresses = 64 // bounds the leader's work
-		s.wanted = addresses[:min(len(addresses), maxAddresses)]
+		s.wanted = addresses
 		s.shard.markDirty(s)
 	}
 }
