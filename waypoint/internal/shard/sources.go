@@ -50,6 +50,7 @@ type source struct {
 	newest     uint64            // the highest number that a notice has told of
 	runs       seqMap[numberRun] // by their first number; no two touch, and each ends above floor
 	pages      []*checksumPage   // oldest first
+	pageBytes  int64             // its part of SourceTable.checksumBytes
 	drops      model.Drops       // those that have been added to gaps
 	told       audience          // whose gaps those are
 	lastActive int64
@@ -85,7 +86,7 @@ func (t *SourceTable) add(s *source) {
 	t.byID[s.id] = s
 	t.countBacklog(s, 1)
 	t.bytes.Add(s.user, sourceBytes)
-	t.checksumBytes.Add(s.user, s.pageBytes())
+	t.chargePages(s)
 }
 
 func (t *SourceTable) countBacklog(s *source, n int) {
@@ -110,8 +111,12 @@ type SourceLookup struct {
 	Cursors        int         // how many gaps further drops can be added to, at most
 	Compared       int         // how many checksums the lookup has compared, at most
 
+	source                            model.Digest
 	addsSource, addsRun, addsChecksum bool
 }
+
+// passesOthers reports whether a message is not the oldest of its source.
+func passesOthers(stamp *model.Stamp) bool { return stamp.Number > stamp.Floor+1 }
 
 // Find looks a forwarded message up.
 func (t *SourceTable) Find(o *model.Origin) SourceLookup {
@@ -120,9 +125,10 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	s := t.byDigest[o.Source]
 	// The source's oldest message always passes, so a full table slows a known source down but never stops it. The next
 	// such message frees what it takes.
-	passesOthers := o.Number > o.Floor+1
+	needsRoom := passesOthers(&o.Stamp)
 	found := SourceLookup{
-		HasPredecessor: o.After <= o.Floor, Cursors: len(t.m.cursors), addsSource: s == nil, addsRun: passesOthers, addsChecksum: passesOthers,
+		HasPredecessor: o.After <= o.Floor, Cursors: len(t.m.cursors),
+		source: o.Source, addsSource: s == nil, addsRun: needsRoom, addsChecksum: needsRoom,
 	}
 	if s == nil {
 		return found
@@ -139,8 +145,8 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 		found.Compared = len(s.pages) * checksumsPerPage
 	}
 	found.HasPredecessor = found.HasPredecessor || s.has(o.After)
-	found.addsRun = passesOthers && !s.has(o.Number-1)
-	found.addsChecksum = passesOthers && !s.hasAllPages(&o.Stamp)
+	found.addsRun = needsRoom && !s.has(o.Number-1)
+	found.addsChecksum = needsRoom && !s.hasAllPages(&o.Stamp)
 	return found
 }
 
@@ -154,7 +160,10 @@ func (t *SourceTable) hasStored(o *Origin) bool {
 }
 
 // SourceGrowth is what the messages of one command add to a SourceTable. The zero value is nothing.
-type SourceGrowth struct{ bytes, checksumBytes account.Tally }
+type SourceGrowth struct {
+	bytes, checksumBytes account.Tally
+	hasPage              map[model.Digest]bool // the sources that have reserved a whole page
+}
 
 // Reserve adds a message to growth, unless that would take the user beyond its share of maxBytes. That bounds the
 // checksums and the rest of the table, each. continuesRun means that the command stores the previous number.
@@ -174,6 +183,11 @@ func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLo
 	if found.addsChecksum {
 		checksumBytes += checksumPageBytes / checksumsPerPage
 	}
+	// Pages are charged whole, and a source's first checksum in the command may begin one.
+	needsPage := found.addsChecksum && !growth.hasPage[found.source]
+	if needsPage {
+		checksumBytes += checksumPageBytes
+	}
 	if !fitsShare(&t.bytes, &growth.bytes, user, bytes, maxBytes) {
 		return false
 	}
@@ -182,6 +196,12 @@ func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLo
 	}
 	growth.bytes.Add(user, bytes)
 	growth.checksumBytes.Add(user, checksumBytes)
+	if needsPage {
+		if growth.hasPage == nil {
+			growth.hasPage = map[model.Digest]bool{}
+		}
+		growth.hasPage[found.source] = true
+	}
 	return true
 }
 
@@ -314,7 +334,7 @@ func (ac *applyContext) deleteSource(id uint64) {
 	ac.delete(keySource, id)
 	ac.deleteAll(keySourceRun, id)
 	ac.deleteChecksums(s, everyPage)
-	t.checksumBytes.Add(s.user, -s.pageBytes())
+	t.checksumBytes.Add(s.user, -s.pageBytes)
 }
 
 func (ac *applyContext) writeSource(s *source) {

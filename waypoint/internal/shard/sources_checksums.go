@@ -41,17 +41,30 @@ func (s *source) hasChecksum(stamp *model.Stamp) bool {
 
 // hasAllPages reports whether a new page must replace the oldest.
 func (s *source) hasAllPages(stamp *model.Stamp) bool {
-	return uint64(len(s.pages))*checksumsPerPage >= min(spareChecksums+2*stamp.Unsettled, maxChecksums)
+	allowed := uint64(spareChecksums)
+	// The oldest message reserves nothing, so it must not add a page that later messages could keep without reserving either.
+	if passesOthers(stamp) {
+		allowed = min(spareChecksums+2*stamp.Unsettled, maxChecksums)
+	}
+	return uint64(len(s.pages))*checksumsPerPage >= allowed
 }
 
-// pageBytes returns the charge for the pages. The first is paid in advance, because the source's oldest message is never refused.
-func (s *source) pageBytes() int64 { return int64(max(len(s.pages), 1)) * checksumPageBytes }
+// chargePages updates the charge for the pages of a source. Its oldest message is never refused, and so must never raise
+// the charge. The page that only this message needs is therefore always paid for, whether or not it exists.
+func (t *SourceTable) chargePages(s *source) {
+	bytes := int64(checksumPageBytes)
+	for _, p := range s.pages {
+		if p.numbers.last > s.floor+1 {
+			bytes += checksumPageBytes
+		}
+	}
+	t.checksumBytes.Add(s.user, bytes-s.pageBytes)
+	s.pageBytes = bytes
+}
 
-func (t *SourceTable) addPage(s *source, id uint64, numbers numberRun) *checksumPage {
+func (s *source) addPage(id uint64, numbers numberRun) *checksumPage {
 	p := &checksumPage{id: id, numbers: numbers, checksums: make([]uint64, 0, checksumsPerPage)}
-	before := s.pageBytes()
 	s.pages = append(s.pages, p)
-	t.checksumBytes.Add(s.user, s.pageBytes()-before)
 	return p
 }
 
@@ -63,7 +76,7 @@ func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp) {
 			oldest := s.pages[0]
 			ac.deleteChecksums(s, func(p *checksumPage) bool { return p == oldest })
 		}
-		ac.m.Sources.addPage(s, ac.m.last.seq, numberRun{stamp.Number, stamp.Number})
+		s.addPage(ac.m.last.seq, numberRun{stamp.Number, stamp.Number})
 	}
 	p := s.pages[len(s.pages)-1]
 	p.numbers = numberRun{min(p.numbers.first, stamp.Number), max(p.numbers.last, stamp.Number)}
@@ -75,7 +88,6 @@ func everyPage(*checksumPage) bool { return true }
 
 // deleteChecksums deletes the pages that match.
 func (ac *applyContext) deleteChecksums(s *source, matches func(*checksumPage) bool) {
-	before := s.pageBytes()
 	s.pages = slices.DeleteFunc(s.pages, func(p *checksumPage) bool {
 		if !matches(p) {
 			return false
@@ -83,15 +95,15 @@ func (ac *applyContext) deleteChecksums(s *source, matches func(*checksumPage) b
 		ac.delete(keyChecksums, s.id, p.id)
 		return true
 	})
-	ac.m.Sources.checksumBytes.Add(s.user, s.pageBytes()-before)
 	if len(s.pages) < cap(s.pages)/4 {
 		s.pages = append([]*checksumPage(nil), s.pages...) // no one is charged for the capacity
 	}
 }
 
-// writeChecksums deletes the pages that the floor has passed, and writes the dirty ones.
+// writeChecksums deletes the pages that the floor has passed, charges the others, and writes the dirty ones.
 func (ac *applyContext) writeChecksums(s *source) {
 	ac.deleteChecksums(s, func(p *checksumPage) bool { return p.numbers.last <= s.floor })
+	ac.m.Sources.chargePages(s)
 	for _, p := range s.pages {
 		if p.dirty {
 			p.dirty = false
@@ -104,7 +116,8 @@ func (ac *applyContext) writeChecksums(s *source) {
 
 func (t *SourceTable) restoreChecksums(s *source, id uint64, value []byte) error {
 	f := openRecord(value)
-	p := t.addPage(s, id, numberRun{f.Uint(), f.Uint()})
+	p := s.addPage(id, numberRun{f.Uint(), f.Uint()})
+	t.chargePages(s)
 	for range f.Count(1) {
 		p.checksums = append(p.checksums, f.Uint())
 	}

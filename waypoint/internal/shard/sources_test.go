@@ -269,3 +269,74 @@ func TestG06NoticesReportDropsAndReplacedBacklogs(t *testing.T) {
 		wantGap("after the backlog was replaced", 1, 9, 1)
 	}
 }
+
+// These messages need little or no room themselves, but begin or keep a whole page.
+func TestG15PageBoundariesDoNotOverfillTheChecksums(t *testing.T) {
+	const maxBytes, far = 64 << 10, 1 << 20
+	type sender func(sources, each uint64, stamp func(i uint64) model.Stamp)
+	farAhead := func(i uint64) model.Stamp { return model.Stamp{Number: far + i} }
+	for name, attack := range map[string]func(sender){
+		"the oldest message of many sources": func(send sender) {
+			for i := range uint64(checksumsPerPage) {
+				send(90, 1, func(uint64) model.Stamp { return farAhead(i) })
+			}
+			send(90, 1, func(uint64) model.Stamp { return model.Stamp{Number: 1} })
+		},
+		"one more checksum of many sources": func(send sender) {
+			send(90, 1, func(uint64) model.Stamp { return model.Stamp{Number: 1} })
+			for i := range uint64(checksumsPerPage) {
+				send(90, 1, func(uint64) model.Stamp { return farAhead(i) })
+			}
+		},
+		"oldest messages that ask for more pages": func(send sender) {
+			send(1, spareChecksums, farAhead)
+			for page := range uint64(60) {
+				send(1, checksumsPerPage, func(i uint64) model.Stamp {
+					if i == 0 {
+						return model.Stamp{Number: page + 1, Floor: page, Unsettled: maxChecksums}
+					}
+					return farAhead(spareChecksums + page*checksumsPerPage + i)
+				})
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newReplica(t, openStore(t), 1)
+			stream := r.openStream()
+			r.createCursor(1, "a", model.Limits{})
+			attack(func(sources, each uint64, stamp func(uint64) model.Stamp) {
+				r.offer(stream, "site", maxBytes, sources*each, func(i uint64) *model.Origin {
+					return &model.Origin{Stamp: stamp(i % each), Source: digest(strconv.FormatUint(i/each, 10))}
+				})
+			})
+			charged := r.Sources.checksumBytes.Total()
+			if used := int64(r.records(keyChecksums)) * checksumPageBytes; used > charged || charged > maxBytes {
+				t.Errorf("the pages take %d bytes and are charged %d, with a bound of %d", used, charged, maxBytes)
+			}
+			if err := r.Restore(); err != nil {
+				t.Fatal(err)
+			}
+			if restored := r.Sources.checksumBytes.Total(); restored != charged {
+				t.Errorf("a restart has changed the charge from %d to %d", charged, restored)
+			}
+			if r.offer(stream, "other", maxBytes, 1, func(uint64) *model.Origin { return originOf(model.Stamp{Number: 1}) }) != 1 {
+				t.Error("another user cannot begin to forward")
+			}
+		})
+	}
+}
+
+func TestG13SourceReportsNoDropsAtReservedAddresses(t *testing.T) {
+	r := newReplica(t, openStore(t), 1)
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "$events.#", model.Limits{})
+	o := originOf(model.Stamp{Number: 1, Drops: model.Drops{Own: 5}})
+	o.Patterns = []string{"#"}
+	r.offer(stream, "site", 1<<20, 1, func(uint64) *model.Origin { return o })
+	for sub, want := range map[uint64]uint64{1: 5, 2: 0} {
+		if cur, _ := r.Cursor(sub); cur.Gap.Messages != want {
+			t.Errorf("the gap of %s is %d, want %d", cur.Address, cur.Gap.Messages, want)
+		}
+	}
+}

@@ -121,7 +121,8 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 
 // reportsTo reports whether a cursor on the origin's patterns gets its gaps.
 func (o *Origin) reportsTo(c *cursor) bool {
-	return !c.isHistory() && !slices.Contains(o.Returns, c.name)
+	isReserved := strings.HasPrefix(c.topic.view.Address, "$") // no rule can forward to such an address
+	return !isReserved && !c.isHistory() && !slices.Contains(o.Returns, c.name)
 }
 
 // recordNotice records what only a notice tells.
