@@ -173,6 +173,31 @@ func Overlap(a, b string) bool {
 	return ok
 }
 
+// Intersect returns the pattern of the addresses that match both patterns, or false if there are none.
+func Intersect(a, b string) (string, bool) {
+	if !Overlap(a, b) {
+		return "", false
+	}
+	wordsA, shapeA := parseShape(a)
+	wordsB, shapeB := parseShape(b)
+	if len(wordsA) > len(wordsB) {
+		return Intersect(b, a)
+	}
+	both, _, _, _ := overlapShapes(shapeA, shapeB)
+	return both.format(fillStars(wordsB, wordsA)), true
+}
+
+// fillStars returns the segments of longer, with each '*' replaced by the segment that shorter has there.
+func fillStars(longer, shorter []string) []string {
+	words := slices.Clone(longer)
+	for i := range shorter {
+		if words[i] == "*" {
+			words[i] = shorter[i]
+		}
+	}
+	return words
+}
+
 // overlapShapes reports whether the lengths and separators of two shapes allow them to match the same address. a must
 // not have more segments than b. both is the shape of the intersection; narrowerA and narrowerB report whether a
 // shape's ending makes it match less than the other.
@@ -198,12 +223,7 @@ func (f *conflictFinder) check(a, b *shape, x, y []string, both *shape) {
 	if len(x) < len(y) {
 		a, b, x, y = b, a, y, x
 	}
-	words := slices.Clone(x)
-	for i := range y {
-		if words[i] == "*" {
-			words[i] = y[i]
-		}
-	}
+	words := fillStars(x, y)
 	intersection := both.format(words)
 	if f.rules[intersection] {
 		return

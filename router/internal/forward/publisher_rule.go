@@ -77,7 +77,7 @@ func (l *RuleLink) setPermissions(permissions *auth.Permissions) {
 	l.permitted = narrow(narrow([]string{l.pattern}, permissions, auth.Send), permissions, auth.Forward)
 }
 
-// narrow replaces each pattern on which an action is not wholly permitted with the permitted ones that overlap it.
+// narrow replaces each pattern on which an action is not wholly permitted with its permitted parts.
 func narrow(patterns []string, permissions *auth.Permissions, action auth.Action) (narrowed []string) {
 	for _, pattern := range patterns {
 		if permissions.Check(action, pattern) == nil {
@@ -85,8 +85,8 @@ func narrow(patterns []string, permissions *auth.Permissions, action auth.Action
 			continue
 		}
 		for _, permitted := range permissions.Patterns(action) {
-			if model.Overlap(permitted, pattern) {
-				narrowed = append(narrowed, permitted)
+			if part, ok := model.Intersect(permitted, pattern); ok {
+				narrowed = append(narrowed, part)
 			}
 		}
 	}
