@@ -33,3 +33,22 @@ func TestTightBudgetShedsToSevenEighthsOfAShare(t *testing.T) {
 		t.Errorf("%+v is still charged", got)
 	}
 }
+
+// The held backlog of a forwarding rule sheds nothing.
+func TestG15CursorThatNeverShedsLeavesRoomForOthers(t *testing.T) {
+	const limit = 1 << 20
+	for _, user := range []string{"site", "other"} {
+		b := New(limit)
+		fill := func(payer string) int64 {
+			c := Charge{MayGrow: true}
+			for c.MayGrow {
+				b.Update(&c, payer, c.Total+256)
+			}
+			return c.Total
+		}
+		fill("site")
+		if got := fill(user); got < limit/8 {
+			t.Errorf("a queue of the user %s gets %d of %d bytes, want an eighth", user, got, limit)
+		}
+	}
+}
