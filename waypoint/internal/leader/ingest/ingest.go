@@ -5,8 +5,11 @@
 // session starts with a Welcome that reports both. The router then resends the remainder in order, so a leader change
 // neither loses, duplicates nor reorders a publish (G3, G4).
 //
-// This file has the streams, publish.go the admission of publishes, upload.go large messages, part.go the admission of
-// transactions, and transactions.go their two-phase commit. Ingest sees subscribers only through the interfaces in config.go.
+// This file has the streams. publish.go takes their publishes into a batch, decide.go admits or refuses each one, and
+// applied.go answers them. upload.go has large messages, part.go the admission of transactions, and transactions.go
+// their two-phase commit.
+//
+// Ingest sees subscribers only through the interfaces in config.go.
 // All methods belong to the loop, unless their comments say otherwise.
 package ingest
 

@@ -1,0 +1,117 @@
+package ingest
+
+import (
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
+func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
+	// Each session gets one acknowledgement, which covers all of its items and lists those that were not simply stored.
+	var payloads message.Arena
+	acks := map[*Stream]*rpc.PublishAck{}
+	var s *Stream
+	var ack *rpc.PublishAck // of s
+	next := 0               // in the command
+	for i := range in.proposedPublishes {
+		p := &in.proposedPublishes[i]
+		op := &b.Cmd.Publish[next]
+		result := &res.Publish[next]
+		if p.part == nil {
+			in.cfg.Metrics.Published(op, result.Status)
+		} else {
+			in.partApplied(p.part, b.Cmd.Publish[next:], res.Publish[next:], res.Time, &payloads)
+			next += len(p.part.publishes)
+		}
+		next++
+		if p.stream == nil {
+			// This is a part that was prepared earlier. It is not an item of a stream, so it has no number to
+			// acknowledge.
+			continue
+		}
+		if p.stream != s {
+			s = p.stream
+			if ack = acks[s]; ack == nil {
+				ack = new(rpc.PublishAck)
+				acks[s] = ack
+			}
+		}
+		ack.Through = p.item.StreamSeq
+		switch result.Status {
+		case shard.StatusStored, shard.StatusNoSubscribers:
+			stored := result.Status == shard.StatusStored
+			if stored {
+				in.cacheStored(p, op, result, res.Time, &payloads)
+			}
+			// A message from an external broker can be stored and still unmatched, as when only a history has it.
+			if p.isUnmatched(stored) {
+				// An exception without a refusal leaves the outcome to the router's non-durable receivers.
+				ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
+			}
+		case shard.StatusDuplicate, shard.StatusTransaction, shard.StatusNotice: // acknowledged as stored
+		case shard.StatusRefused:
+			refusal := &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
+			// The operation has none if the router canceled the publish, or if the state machine refused it.
+			if op.Refusal != nil {
+				refusal = op.Refusal
+			}
+			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq, Refusal: refusal})
+		default:
+			// The stream was deleted, or another command has used the number.
+			ack.Through = 0
+			s.Reset("the publish stream is out of sync")
+		}
+	}
+	for s, ack := range acks {
+		if ack.Through > 0 {
+			s.SendPublishAck(ack)
+		}
+	}
+	for _, t := range in.proposedTopics {
+		if t.topic != nil {
+			in.dispatch.Grew(t.ID)
+			in.alarms.TopicGrew(t.ID)
+		}
+		in.reportQuotas(t)
+	}
+}
+
+// cacheStored appends a stored message to the cache of each of its topics.
+func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *message.Arena) {
+	// result.FilteredTopics is p.into without the unfiltered topic, in the same order.
+	selected := result.FilteredTopics
+	var payload []byte
+	for _, t := range p.into {
+		location := result.Location
+		if t != p.topic {
+			location = selected[0]
+			selected = selected[1:]
+		}
+		if t.topic == nil || location.Topic == 0 {
+			continue
+		}
+		at := location.At
+		m := message.Message{
+			Seq: at.Seq, Time: storedAt, Expiry: op.Expiry, Delay: op.Delay, Group: op.Group,
+			Before: at.Totals.Sub(p.sizeIn(t)), After: at.Totals, TailSize: op.TailSize,
+		}
+		m.Shared = len(p.into) > 1
+		if t.view.Address != op.Address {
+			// The topic of a pattern has many addresses, so each message names its own.
+			m.Address = op.Address
+		}
+		if t.topic.HasLinks() {
+			// Only a topic with links caches payloads. All topics of the message share one copy.
+			if payload == nil {
+				payload = payloads.Copy(p.item.Payload)
+			}
+			m.Payload = payload
+		}
+		t.topic.Append(m)
+	}
+}

@@ -1,0 +1,278 @@
+package ingest
+
+import (
+	"math"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/model"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/pressure"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// decide returns the operation for one publish. If it is stored, decide also records where.
+//
+// A publish gets the first result that applies, so the order of the checks matters. In particular, a duplicate is
+// acknowledged before any limit can refuse it, and a publish of a committed transaction skips every refusal for space.
+func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
+	item := &p.item
+	op := shard.StreamPublish{Address: item.Address, Payload: item.Payload, Upload: item.Upload, TailSize: item.TailSize}
+	if p.stream != nil {
+		op.Stream = p.stream.id
+		op.Number = item.StreamSeq
+	}
+	if item.Canceled {
+		// The router has withdrawn the publish. The operation only uses up its number.
+		op.Decision = shard.DecisionVoid
+		op.Payload = nil
+		return op
+	}
+	if p.deferred || p.followsDeferredBrokerMessage() {
+		// The router sends the publish again later. It must not overtake a deferred one of its publisher (G3).
+		p.refuse(&op, work.DeferredRefusal(in.rests.Remaining(item)))
+		return op
+	}
+	if p.denied {
+		op.Decision = shard.DecisionRefuse
+		op.Payload = nil
+		op.Refusal = unauthorizedRefusal()
+		return op
+	}
+	if p.isForwarded() && isNotice(item) {
+		return in.decideNotice(p, lastSeq, nodeRefusal)
+	}
+	targetSub, refusal := in.resolveTarget(b, p)
+	if refusal == nil && rpc.IsMoved(item.User) {
+		// A moved message is a dead letter or a requeued message.
+		refusal = in.checkMovedSize(p, targetSub)
+	}
+	op.FilteredTopics = p.filteredTopics()
+	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
+	if p.isForwarded() && refusal == nil {
+		duplicate, refusal = in.checkOrigin(p, &op)
+	}
+	switch {
+	case !p.decided && ((item.ToQueue && in.queueOn(p.topic) == 0) || (item.NoLease && !p.topic.hasSubscription())):
+		// The router relied on a queue that no longer exists. Or it has no lease, so its table may be stale, and only a
+		// subscription here shows that this is the right shard. "No subscribers" could lose the message (G1).
+		refusal = removedRefusal()
+	case refusal != nil && len(p.into) == 0:
+		// The refusal stands. The next case would report a message whose target is gone as merely unmatched.
+	case len(p.into) == 0 && !duplicate:
+		op.Decision = shard.DecisionNoSubscribers
+	case duplicate:
+		op.Decision = shard.DecisionDuplicate // it is stored already, so limits and pressure do not apply
+	case p.decided:
+		// The transaction has committed, so the message is stored whatever the limits are now.
+	case op.Key != nil && in.superseded(p.into, op.Key):
+		// A later message of the producer is stored, so this one would be out of order.
+		refusal = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonOutOfOrder)}
+	case refusal != nil:
+		// The refusal from resolveTarget, checkMovedSize or checkOrigin stands. It comes this late so that a repeated move
+		// is still recognized as a duplicate.
+	case !p.complete:
+		in.cfg.Log.Error("a publish refers to an incomplete upload", "router", p.stream.Router, "address", op.Address, "upload", op.Upload)
+		refusal = &pb.Refusal{Condition: cond.Limit, Reason: uint32(model.ReasonCanceled)}
+	case p.exceedsShare(in.diskShare):
+		refusal = in.diskShare.Refusal()
+	case op.Upload != 0 && p.stream != nil:
+		// Its first part was admitted, but selectors could not be evaluated then. A transaction's messages get the full check
+		// below, because their first parts were admitted without counting each other.
+		// The slice leaves out the unfiltered topic, which comes first if it is present.
+		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredTopics):], targetSub)
+	case nodeRefusal != nil:
+		refusal = nodeRefusal
+	default:
+		refusal = in.checkLimits(p, p.into, targetSub)
+	}
+	if refusal == nil && op.Decision == shard.DecisionStore {
+		refusal = in.setHeadFields(&op, p)
+	}
+	// This also applies to a message without subscribers, which may have to stay at its broker.
+	if refusal == nil && (p.isFromBroker() || p.isForwarded()) && op.Decision != shard.DecisionDuplicate {
+		refusal = in.admitFromBroker(b, p, &op)
+	}
+	if refusal != nil {
+		p.refuse(&op, refusal)
+	}
+	if op.Decision != shard.DecisionStore {
+		op.Payload = nil
+		op.FilteredTopics = nil
+		p.into = nil
+		if !duplicate {
+			// A refused or unmatched message is not remembered, so its producer can send it again. A duplicate keeps
+			// its key, with which Apply verifies that the original was stored.
+			op.Key = nil
+			op.Origin = nil
+		}
+		return op
+	}
+	if op.Origin != nil {
+		in.sources.add(op.Origin)
+	}
+	in.project(p, &op, targetSub, lastSeq)
+	return op
+}
+
+// refuse turns the operation of a publish into a refusal.
+func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
+	op.Decision = shard.DecisionRefuse
+	op.Refusal = refusal
+	op.Payload = nil
+	p.into = nil
+	if model.Reason(refusal.Reason) == model.ReasonDeferred {
+		// The operation names no upload, so the shard keeps that for the next attempt.
+		op.Upload = 0
+		op.TailSize = 0
+	}
+}
+
+// project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
+// that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
+func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
+	if p.into[0] != p.topic {
+		// The unfiltered topic would come first in p.into. It is absent, so it does not store this message.
+		op.Decision = shard.DecisionStoreSelected
+	}
+	*lastSeq++
+	for _, t := range p.into {
+		size := p.sizeIn(t)
+		if op.Key != nil {
+			t.keys.add(op.Key)
+		}
+		t.Added = t.Added.Add(size)
+		t.recordBytes += size.Bytes - uint64(len(op.Payload)) - op.TailSize
+		after := t.Head.Totals.Add(t.Added)
+		if t.Messages == nil {
+			t.Messages = make([]message.Message, 0, t.offered.Messages)
+		}
+		// Its time is not known yet, and no max-age may apply to it.
+		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after}
+		t.Messages = append(t.Messages, m)
+		target := in.recipients(p, t, targetSub)
+		target.At = m.Range()
+		if target.Sub != 0 || len(target.Except) > 0 {
+			t.Targeted = append(t.Targeted, target)
+		}
+		for i := range t.quotas {
+			if q := &t.quotas[i]; target.IsFor(q.cur.Sub) {
+				q.add(size)
+			}
+		}
+	}
+}
+
+// exceedsShare reports whether storing a publish would exceed a disk share. s may be nil.
+func (p *publish) exceedsShare(s *disk.Share) bool {
+	if s == nil || p.payer != s.User {
+		return false
+	}
+	return slices.ContainsFunc(p.into, func(t *batchTopic) bool {
+		return t.hasShare && t.shareUsed+t.Added.Bytes+p.sizeIn(t).Bytes > s.BacklogBytes
+	})
+}
+
+// checkLimits returns the refusal of the first of topics that cannot take p, or nil. If targetSub is not 0, only
+// that subscription's quota applies.
+func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64) *pb.Refusal {
+	for _, t := range topics {
+		// The topic may refuse on behalf of a subscription that a dead letter passes by, so there the quotas decide alone.
+		if t.refusal != nil && !p.isDeadLetterCopy(t) {
+			return t.refusal
+		}
+		target := in.recipients(p, t, targetSub)
+		for i := range t.quotas {
+			q := &t.quotas[i]
+			if !target.IsFor(q.cur.Sub) {
+				continue
+			}
+			if refusal := checkFit(q.cur, q.backlog, p.sizeIn(t)); refusal != nil {
+				q.reached = true
+				return refusal
+			}
+		}
+	}
+	return nil
+}
+
+// checkFit returns a refusal if a message would take backlog above cur's limits, and otherwise nil.
+func checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
+	switch over := capacity.Excess(cur.SizeLimits(), backlog.Add(size)); {
+	case over.Messages > 0:
+		return pressure.LimitRefusal(cur, cur.Limits.MaxMessages, backlog.Messages)
+	case over.Bytes > 0:
+		return pressure.BytesRefusal(cur, backlog.Bytes)
+	}
+	return nil
+}
+
+// checkMovedSize refuses a dead letter or a requeued message that alone exceeds the max-bytes of its destination.
+// Storing it would drop it at once, with the whole backlog. Refused, it stays where it is until an operator raises the
+// limit.
+func (in *Ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
+	if targetSub == 0 {
+		targetSub = in.queueOn(p.topic)
+	}
+	cur, ok := in.cfg.Machine.Cursor(targetSub)
+	if !ok || cur.Limits.MaxBytes == 0 {
+		return nil
+	}
+	if cur.Limits.Overflow == model.OverflowReject && p.item.Upload != 0 {
+		// Such a subscription keeps a large message whose first part fits, so it must also take it back.
+		return nil
+	}
+	size := p.sizeIn(p.topic.find(cur.Topic)).Bytes
+	if size <= cur.Limits.MaxBytes {
+		return nil
+	}
+	return sizeRefusal(&cur, size)
+}
+
+// removedRefusal refuses a message whose queue or last subscription has gone since its router admitted it.
+func removedRefusal() *pb.Refusal {
+	return &pb.Refusal{Condition: cond.Internal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: cond.RetryAfterMs}
+}
+
+// sizeRefusal refuses a message of size bytes, which alone exceeds the max-bytes of a subscription.
+func sizeRefusal(cur *shard.Cursor, size uint64) *pb.Refusal {
+	return &pb.Refusal{
+		Condition: cond.Limit, Reason: uint32(model.ReasonSize), Subscription: cur.Name, Limit: cur.Limits.MaxBytes, Used: size,
+	}
+}
+
+// resolveTarget returns the only subscription that a publish is for, or 0 if it is for all, and restricts the publish to
+// that subscription's topic. If the subscription is gone, the address's queue takes its place.
+func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal *pb.Refusal) {
+	if p.item.TargetSub == 0 {
+		return 0, nil
+	}
+	cur, ok := in.cfg.Machine.Cursor(p.item.TargetSub)
+	if !ok || !model.Subscribes(cur.Address, p.item.Address) {
+		cur, ok = in.cfg.Machine.Cursor(in.queueOn(p.topic))
+	}
+	if !ok || cur.Status.Removed {
+		return 0, &pb.Refusal{Condition: cond.NotFound, Reason: uint32(model.ReasonRemoved)}
+	}
+	t := p.topic.find(cur.Topic)
+	p.into = []*batchTopic{t} // whether or not its selector matches
+	if !capacity.SuspendsAtLimit(cur.Limits) {
+		return cur.Sub, nil
+	}
+	// A full subscription would skip the message, which would then be lost at both ends.
+	backlog := b.Remaining(cur.Sub, cur.Backlog)
+	if b.Suspended(&cur) {
+		return cur.Sub, pressure.LimitRefusal(&cur, cur.Limits.MaxMessages, backlog.Messages)
+	}
+	return cur.Sub, checkFit(&cur, backlog.Add(t.Added).Sub(t.ForOthers(cur.Sub, math.MaxUint64)), p.sizeIn(t))
+}
+
+func unauthorizedRefusal() *pb.Refusal {
+	return &pb.Refusal{Condition: cond.Unauthorized, Reason: uint32(model.ReasonUnauthorized)}
+}
