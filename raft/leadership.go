@@ -282,7 +282,9 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	if err := g.proposer.drain(ctx); err != nil {
 		return fmt.Errorf("transfer leadership of group %d: %w: %w", g.id, ErrTimeout, err)
 	}
-	if err := inst.transfer(ctx, members[i].Replica); err != nil {
+	replica := members[i].Replica
+	transfer := func() error { return inst.transfer(ctx, replica) }
+	if err := inst.trans.HandOver(hraft.ServerID(replica), inst.raft.CurrentTerm(), transfer); err != nil {
 		return fmt.Errorf("transfer leadership of group %d to %q: %w", g.id, node, err)
 	}
 	// Raft has left its leader loop. Fail the queued proposals before the proposer resumes.
@@ -296,8 +298,6 @@ const transferRetryInterval = 10 * time.Millisecond
 // transfer asks Raft to move leadership to a replica. Raft reports that a transfer has failed before it accepts the
 // next one, so transfer retries until it does or ctx ends.
 func (inst *instance) transfer(ctx context.Context, replica string) error {
-	inst.trans.BeginTransfer()
-	defer inst.trans.EndTransfer()
 	for {
 		err := inst.await(ctx, func() hraft.Future {
 			return inst.raft.LeadershipTransferToServer(hraft.ServerID(replica), hraft.ServerAddress(replica))

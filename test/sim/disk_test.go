@@ -681,6 +681,33 @@ func TestLeadershipTransferSucceedsAfterAFailedOne(t *testing.T) {
 	})
 }
 
+// hashicorp/raft would never finish the second transfer; see raft/internal/transport/handover.go.
+func TestG08RepeatedTransfersToAnUnreachableFollowerDoNotStopTheLeader(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{})
+		l := c.StartLoad(1, "l", 200)
+		leader := c.Leader(1)
+		follower := c.another(leader)
+		c.Net.Partition(follower, c.Names()...)
+		l.AwaitMore(5)
+		g := c.Node(leader).Group(1)
+		term := g.Status().Term
+		for range 3 {
+			if err := g.TransferLeadership(t.Context(), follower); err == nil {
+				t.Fatal("leadership moved to an unreachable follower")
+			}
+			l.AwaitMore(5)
+		}
+		if g.Status().Term != term {
+			t.Fatal("the group continued only after an election")
+		}
+
+		c.Net.Heal(follower, c.Names()...)
+		c.Await("the follower takes over", func() bool { return g.TransferLeadership(t.Context(), follower) == nil })
+		l.Stop()
+	})
+}
+
 // VerifyLeader fails without a quorum.
 func TestVerifyLeaderSucceedsOnlyOnALeaderWithAQuorum(t *testing.T) {
 	bubble(t, func(t *testing.T) {

@@ -82,6 +82,8 @@ func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 	case err != nil:
 		args.Entries = nil
 		t.awaitFollower(id, args.Term)
+	case resp.Success:
+		t.handovers.recordSuccess(id, args)
 	}
 	return err
 }

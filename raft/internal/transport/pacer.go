@@ -129,12 +129,6 @@ func (t *Transport) BeginVerify() { t.pacer.add(&t.pacer.verifying, 1) }
 // EndVerify undoes one BeginVerify.
 func (t *Transport) EndVerify() { t.pacer.add(&t.pacer.verifying, -1) }
 
-// BeginTransfer sends all requests without delay until the matching EndTransfer, for a leadership transfer.
-func (t *Transport) BeginTransfer() { t.pacer.add(&t.pacer.urgent, 1) }
-
-// EndTransfer undoes one BeginTransfer.
-func (t *Transport) EndTransfer() { t.pacer.add(&t.pacer.urgent, -1) }
-
 // PaceLog returns the log that Raft must write through, so that no request is delayed during a write.
 func (t *Transport) PaceLog(log hraft.LogStore) hraft.LogStore { return pacedLog{log, t.pacer} }
 

@@ -67,6 +67,8 @@ type Transport struct {
 	pacer   *idlePacer
 	rpcs    chan hraft.RPC
 
+	handovers *handoverGuard
+
 	rival atomic.Pointer[rival] // the last candidate that this replica has granted a pre-vote, or nil
 
 	mu        sync.Mutex
@@ -92,6 +94,7 @@ func New(ctx context.Context, replica Replica, cfg Config) *Transport {
 		ctx:       ctx,
 		acks:      &heartbeatAcks{latest: map[hraft.ServerID]HeartbeatAck{}, changed: make(chan struct{})},
 		pacer:     newIdlePacer(cfg.HeartbeatInterval, cfg.LastIndex),
+		handovers: &handoverGuard{followers: map[hraft.ServerID]*followerProgress{}},
 		rpcs:      make(chan hraft.RPC),
 		idle:      map[hraft.ServerAddress][]*rpcConn{},
 		responded: map[hraft.ServerAddress]time.Time{},
