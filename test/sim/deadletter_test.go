@@ -98,6 +98,23 @@ func TestG14FullSubscriptionMovesItsOwnDeadLetters(t *testing.T) {
 	})
 }
 
+func TestFullSubscriptionDoesNotRefuseARequeueForAnother(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startWithDeadLetters(t, model.SingleNamespace, map[string]string{"jobs": "dead"})
+		worker := c.attach("worker", "#")
+		c.fillBacklogs("jobs")
+		c.attach("audit", "#")
+		worker.settleBacklog(amqp.Rejected{})
+		c.awaitBacklog("audit", fullBacklog) // its copies of the dead letters
+
+		request := admin.RequeueRequest{SubscriptionRef: admin.SubscriptionRef{Name: "dead"}}
+		_, err := c.Node("a").Admin().Requeue(t.Context(), anonymous, request)
+		c.must(err)
+		c.awaitBacklog("worker", fullBacklog)
+		c.awaitBacklog("audit", fullBacklog)
+	})
+}
+
 func TestG14FullSubscriptionsDoNotWaitForEachOther(t *testing.T) {
 	first := topicIn(1)
 	second := topicIn(2)

@@ -183,8 +183,9 @@ func (p *publish) exceedsShare(s *disk.Share) bool {
 // that subscription's quota applies.
 func (in *Ingest) checkLimits(p *publish, topics []*batchTopic, targetSub uint64) *pb.Refusal {
 	for _, t := range topics {
-		// The topic may refuse on behalf of a subscription that a dead letter passes by, so there the quotas decide alone.
-		if t.refusal != nil && !p.isDeadLetterCopy(t) {
+		// The topic may refuse on behalf of a subscription that does not get this message. Then the quotas decide alone.
+		isForAll := targetSub == 0 && !p.isDeadLetterCopy(t)
+		if t.refusal != nil && isForAll {
 			return t.refusal
 		}
 		target := in.recipients(p, t, targetSub)
