@@ -4,8 +4,6 @@ import (
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
 // commitHistory samples the commit index over time, to decide whether a replica is caught up. Reports lag, so under
@@ -88,9 +86,9 @@ func (g *Group) CaughtUp() bool {
 func (g *Group) isKnownVoter() bool {
 	self := g.Replica()
 	_, _, committed := g.fsm.current()
-	placed := membership.Placed(g.node.roster.current(), g.id)
+	usesPlacement := g.node.roster.current().Placement != nil
 	for _, gs := range g.peerReplicas() {
-		if placed && !gs.CaughtUp {
+		if usesPlacement && !gs.CaughtUp {
 			// That voter may be behind for lack of disk space, which only further moves can cure. Its own node is not ready.
 			continue
 		}

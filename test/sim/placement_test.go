@@ -204,14 +204,17 @@ func TestG12DeadMemberIsReplacedDespiteABlockedMove(t *testing.T) {
 	})
 }
 
+// useLargeSpaceLevels lets a disk count as full while writes still succeed.
+func useLargeSpaceLevels(_ string, sc *storage.Config) {
+	sc.FullSpace = 64 << 20
+	sc.LowSpace = 128 << 20
+	sc.WarnSpace = 256 << 20
+}
+
 func TestG10FullClusterReplacesAMemberThatIsTooSmall(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		o := placedOptions("abc", 3)
-		o.Store = func(_ string, sc *storage.Config) {
-			sc.FullSpace = 64 << 20
-			sc.LowSpace = 128 << 20
-			sc.WarnSpace = 256 << 20
-		}
+		o.Store = useLargeSpaceLevels
 		c, loads := startWithLoads(t, o)
 		c.upEmpty("de")
 		for _, name := range letters("abc") {
@@ -229,6 +232,25 @@ func TestG10FullClusterReplacesAMemberThatIsTooSmall(t *testing.T) {
 		c.change(raft.RosterChange{Add: peersOf("e"), Remove: letters("d")})
 		c.awaitMembers("abce")
 		c.awaitExcluded("d")
+		c.finish(loads)
+	})
+}
+
+func TestG10NewMemberBecomesReadyBesideAFullOne(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		o := placedOptions("abc", 3)
+		o.Store = useLargeSpaceLevels
+		c, loads := startWithLoads(t, o)
+		c.upEmpty("d")
+		c.Node("c").FS.SetFree(16 << 20)
+		time.Sleep(5 * time.Second) // c measures its disk
+		c.Await("c falls behind in group 0", func() bool { return !c.Node("c").Group(0).CaughtUp() })
+
+		c.change(raft.RosterChange{Add: peersOf("d")})
+		c.Await("d has caught up in group 0", c.Node("d").Group(0).CaughtUp)
+
+		c.Node("c").FS.SetFree(1 << 30)
+		c.awaitMembers("abcd")
 		c.finish(loads)
 	})
 }

@@ -189,7 +189,9 @@ func (v GroupView) nextAddition() (Step, bool) {
 			behind++
 		}
 	}
-	if len(ready) == 0 || (sole && len(ready) == 1 && behind > 0) {
+	// With placement, the other replica may be behind for lack of disk space. The move that cures that waits for this one.
+	awaitsSecond := sole && len(ready) == 1 && behind > 0 && v.Roster.Placement == nil
+	if len(ready) == 0 || awaitsSecond {
 		return Step{}, false
 	}
 	return Step{AddVoter, ready[0]}, true

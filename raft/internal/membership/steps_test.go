@@ -97,3 +97,18 @@ func TestNextStep(t *testing.T) {
 		}
 	}
 }
+
+// After a recovery, c may never catch up, and the moves that replace it wait for b's promotion.
+func TestSoleVoterOfAPlacedGroupDoesNotWaitForASecondReplica(t *testing.T) {
+	v := GroupView{Group: 1, MinIndex: 500, Candidates: map[string]Candidate{}}
+	v.Roster.Placement = map[uint32][]string{1: {"a", "b", "c"}}
+	for node, last := range map[string]uint64{"a": 500, "b": 500, "c": 0} {
+		replica := node + "/1.0"
+		v.Roster.Nodes = append(v.Roster.Nodes, Peer{Name: node})
+		v.Members = append(v.Members, Member{Replica: replica, Node: node, Voter: node == "a", Self: node == "a"})
+		v.Candidates[node] = Candidate{Server: replica, Last: last, Running: true, Intact: true, Current: true}
+	}
+	if step, _ := v.NextStep(); step != (Step{AddVoter, "b/1.0"}) {
+		t.Errorf("got the step %v, want the promotion of b", step)
+	}
+}

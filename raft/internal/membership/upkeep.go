@@ -140,7 +140,7 @@ func canOvertake(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 func cannotCopy(group uint32, name string, nodes []*NodeStatus) bool {
 	leader := bestInformed(group, nodes)
 	needsCopy := name != "" && leader != nil && !includesNode(leader.Voters, name)
-	return needsCopy && hostProblem(name, leader, nodes) != ""
+	return needsCopy && hostProblem(name, leader, nodes, 0) != ""
 }
 
 // obstacle describes why a move cannot proceed, or returns "".
@@ -165,15 +165,29 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 		if !isNeeded {
 			continue
 		}
-		if problem := hostProblem(name, leader, nodes); problem != "" {
+		if problem := hostProblem(name, leader, nodes, r.otherIncomingBytes(name, m.Group, nodes)); problem != "" {
 			return problem
 		}
 	}
 	return ""
 }
 
-// hostProblem describes why a node cannot be a running voter of the leader's group, or returns "".
-func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus) string {
+// otherIncomingBytes returns the size of the groups that are planned to move to a node, except the given one.
+func (r Roster) otherIncomingBytes(name string, except uint32, nodes []*NodeStatus) (bytes int64) {
+	for _, m := range r.Planned {
+		if m.To != name || m.Group == except {
+			continue
+		}
+		if leader := bestInformed(m.Group, nodes); leader != nil {
+			bytes += leader.Size
+		}
+	}
+	return bytes
+}
+
+// hostProblem describes why a node cannot be a running voter of the leader's group, or returns "". The advice on disk
+// space includes otherBytes, so that the operator enlarges the volume only once.
+func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus, otherBytes int64) string {
 	s := statusOf(name, nodes)
 	switch {
 	case s == nil || s.Group(leader.ID) == nil:
@@ -184,7 +198,7 @@ func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus) string {
 		// A removal is no remedy: the other members may have no room for the replicas that the node already has.
 		const mib = 1 << 20
 		return fmt.Sprintf("node %s has too little disk space for the shard, and needs %dMiB free; enlarge its volume, or run "+
-			"`posthouse cluster replace %[1]s NEW=HOST`", name, (leader.Size+s.LowSpace+mib-1)/mib)
+			"`posthouse cluster replace %[1]s NEW=HOST`", name, (leader.Size+otherBytes+s.LowSpace+mib-1)/mib)
 	}
 	return ""
 }
