@@ -56,7 +56,7 @@ func UnknownGapText(cause string) string {
 		return missing + "the cluster was " + cause
 	}
 	if cause == model.CauseUpstream.String() {
-		return missing + "a cluster that forwards to this one was recovered, restored or partitioned"
+		return missing + "a cluster that forwards to this one lost its backlog, or was recovered, restored or partitioned"
 	}
 	return missing + "the retained history has dropped some since the start position (" + cause + ")"
 }
