@@ -485,6 +485,43 @@ func TestTemporaryQueueSupportsCommitAndRollback(t *testing.T) {
 	f.wantNoCommit()
 }
 
+// Rolled-back messages come before newer ones, five times. After that they no longer block the queue.
+func TestRollbackKeepsTheOrderOfATemporaryQueue(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	dynamic := amqp.Attach{Source: &amqp.Source{Dynamic: true}, Target: &amqp.Target{}}
+	r, err := f.client.StartReceiver(dynamic, endpointtest.ReceiverOptions{}) // without a prefetch
+	f.ok(err)
+	_, err = r.Attached(background(t))
+	f.ok(err)
+	s := sender(t, f.router, r.Link.Remote().Source.Address, nil)
+	for _, body := range []string{"first", "second", "third"} {
+		f.ok(s.Send(background(t), goamqp.NewMessage([]byte(body)), nil))
+	}
+
+	for rollbacks := range 6 {
+		tx := f.declare()
+		for _, want := range []string{"first", "second"} {
+			r.Link.Grant(1, nil)
+			m := f.receive(r)
+			if string(m.Data[0]) != want {
+				t.Fatalf("after %d rollbacks: got %q, want %q", rollbacks, m.Data[0], want)
+			}
+			if rollbacks > 0 && int(m.Header.DeliveryCount) != rollbacks {
+				t.Errorf("after %d rollbacks: %q has the delivery-count %d", rollbacks, want, m.Header.DeliveryCount)
+			}
+			tx.Accept(m)
+		}
+		f.ok(tx.Rollback(background(t)))
+	}
+
+	r.Link.Grant(3, nil)
+	for _, want := range []string{"third", "first", "second"} {
+		if m := f.receive(r); string(m.Data[0]) != want {
+			t.Fatalf("after the last rollback: got %q, want %q", m.Data[0], want)
+		}
+	}
+}
+
 // The publisher to a balanced address gets its consumer's outcome when that commits.
 func TestBalancedMessageIsAcceptedOnlyIfItsConsumerCommits(t *testing.T) {
 	f := newTxnFixture(t, plain)

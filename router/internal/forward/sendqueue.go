@@ -532,9 +532,10 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	stuck := q.tooManyUnsettledLocked()
 	q.addUnsettledLocked(-1)
 	freed := stuck && !q.tooManyUnsettledLocked() && q.len() > 0
+	returnsAtOnce := false
 	if q.acceptsOnEnqueue(d) {
 		if d.queued != nil {
-			d.queued.queue.settled(d, q.outcomeOf(out))
+			returnsAtOnce = d.queued.queue.settled(d, q.outcomeOf(out), out.Lost || q.closed)
 		} else if q.redelivery != nil && !out.Lost {
 			freed = q.redelivery.settled(d, q.outcomeOf(out)) || freed
 		}
@@ -549,6 +550,9 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		}
 	}
 	q.mu.Unlock()
+	if returnsAtOnce {
+		d.queued.queue.flush(b) // before Flush, which would send newer messages
+	}
 	if freed {
 		q.Flush(b)
 	}

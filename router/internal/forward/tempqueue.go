@@ -15,6 +15,11 @@ import (
 // the same.
 const tempQueueFactor = 10
 
+// maxPromptReturns is how often a message that its consumer gives back comes again at once, and ahead of the newer ones.
+// Applications expect a rollback to keep the order. After that the message waits for the next flush, usually that of the
+// router's tick, and the others pass it. So one that always fails causes no busy loop, and does not block the queue.
+const maxPromptReturns = 5
+
 // tempQueue holds the messages of a temporary address at the router that created it. Each message goes to the send
 // queue of one local consumer. It is parked here while no consumer selects it, and again if the consumer leaves or
 // returns it. Consumers at other routers get a copy of each message, like topic subscribers.
@@ -104,6 +109,8 @@ type queuedCopy struct {
 	queue       *tempQueue
 	seq         uint64
 	failures    uint32
+	returns     uint8 // prompt ones so far; see maxPromptReturns
+	keepsPlace  bool  // it is on its way from a prompt return to a consumer's send queue
 	headCharged bool
 	undecided   bool // it was first parked only to wait for the goroutine
 	copied      bool // undecided, and consumers at other routers have their copies
@@ -353,15 +360,21 @@ func (q *tempQueue) retain(d *Delivery) {
 	}
 }
 
-// settled handles a consumer's outcome. A message that the consumer returns is parked until the next flush.
-func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState) {
+// settled handles a consumer's outcome. A message that the consumer returns is parked until the next flush. settled
+// reports whether the caller must flush now, which it may do only after it has released the send queue's lock.
+func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState, consumerLeft bool) (mustFlush bool) {
 	returned, failed := givenBack(state)
 	if !d.queued.retained {
 		// There was no room to keep the bytes, so a message that comes back is lost.
 		if returned {
 			q.fwd.metrics.dropped.WithLabelValues(dropWindow).Inc()
 		}
-		return
+		return false
+	}
+	isPrompt := returned && !consumerLeft && d.queued.returns < maxPromptReturns
+	if isPrompt {
+		d.queued.returns++
+		d.queued.keepsPlace = true
 	}
 	if returned {
 		q.park(d, true, failed)
@@ -370,6 +383,7 @@ func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState) {
 	q.retained -= int64(d.content.Size())
 	q.mu.Unlock()
 	q.release(d)
+	return isPrompt
 }
 
 // close discards the parked messages because the address has ended.
@@ -396,6 +410,8 @@ func (q *SendQueue) load() int {
 // adopt gives a consumer a parked message. The queue has already admitted the message, so the window does not apply.
 func (q *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
 	q.mu.Lock()
+	keepsPlace := d.queued.keepsPlace
+	d.queued.keepsPlace = false
 	switch {
 	case q.closed:
 		// The consumer has left since it was chosen. undeliverable parks the message again.
@@ -403,8 +419,22 @@ func (q *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
 	case q.len() > 0 || !q.sendLocked(d, noPath, b):
 		// The message waits behind earlier ones, or for credit.
 		q.pushLocked(waitingCopy{d: d, size: int64(d.content.Size())})
+		if keepsPlace {
+			moveLastIntoOrder(q.waiting[q.head:])
+		}
 		q.stallLocked()
 		defer q.fwd.backlogged.Add(q)
 	}
 	q.mu.Unlock()
+}
+
+// moveLastIntoOrder moves the last copy in a consumer's buffer, which is of a returned message, ahead of the newer ones.
+func moveLastIntoOrder(waiting []waitingCopy) {
+	last := waiting[len(waiting)-1]
+	place := slices.IndexFunc(waiting, func(w waitingCopy) bool {
+		// A streamed message has no seq. It counts as newer, because it has not been sent yet.
+		return w.d.queued == nil || w.d.queued.seq >= last.d.queued.seq
+	})
+	copy(waiting[place+1:], waiting[place:])
+	waiting[place] = last
 }
