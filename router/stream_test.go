@@ -525,3 +525,34 @@ func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
 		t.Errorf("received %d bytes, want %d", len(text(m)), len(body))
 	}
 }
+
+// A temporary queue does not keep a large message for a second delivery, so it must count one that its consumer does not take.
+func TestTemporaryQueueCountsTheLargeMessagesThatItLoses(t *testing.T) {
+	r := start(t, plain)[0]
+	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := rcv.IssueCredit(3); err != nil {
+		t.Fatal(err)
+	}
+	s := sender(t, r, rcv.Address(), nil)
+	for range 4 {
+		if state := send(t, s, string(large(3<<20))); !is[*goamqp.StateAccepted](state) {
+			t.Fatalf("got %T, want accepted", state)
+		}
+	}
+
+	// The consumer accepts one, releases one, leaves one unsettled, and never gets the last.
+	if err := rcv.AcceptMessage(background(t), receive(t, rcv)); err != nil {
+		t.Fatal(err)
+	}
+	if err := rcv.ReleaseMessage(background(t), receive(t, rcv)); err != nil {
+		t.Fatal(err)
+	}
+	receive(t, rcv)
+	if err := rcv.Close(background(t)); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "three messages are counted", func() bool { return metric(t, r, "dropped_total", "window") == 3 })
+}

@@ -443,6 +443,9 @@ func (q *SendQueue) undeliverable(d *Delivery, b *endpoint.Batch) {
 	if !q.Remote() && d.queued != nil {
 		// The message returns to its temporary queue for another consumer. It was never sent, so it has not failed.
 		d.queued.queue.park(d, true, false)
+	} else if q.tempQueue != nil && q.acceptsOnEnqueue(d) {
+		// A streamed message cannot return to its queue.
+		q.fwd.metrics.dropped.WithLabelValues(dropWindow).Inc()
 	}
 	q.done(d, released, nil, b)
 }
@@ -534,10 +537,16 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	freed := stuck && !q.tooManyUnsettledLocked() && q.len() > 0
 	returnsAtOnce := false
 	if q.acceptsOnEnqueue(d) {
-		if d.queued != nil {
+		switch {
+		case d.queued != nil:
 			returnsAtOnce = d.queued.queue.settled(d, q.outcomeOf(out), out.Lost || q.closed)
-		} else if q.redelivery != nil && !out.Lost {
+		case q.redelivery != nil && !out.Lost:
 			freed = q.redelivery.settled(d, q.outcomeOf(out)) || freed
+		case q.tempQueue != nil:
+			// The queue does not keep a streamed message, so one that comes back is lost. An aborted one was never accepted.
+			if returned, _ := givenBack(q.outcomeOf(out)); returned && !out.Aborted {
+				q.drop(d, dropWindow, b)
+			}
 		}
 		// A real outcome, unlike a lost link, shows that the subscriber is reading (pacing.go).
 		if !out.Lost {
