@@ -23,6 +23,7 @@ type Options struct {
 	Env       map[string]string // added to every process's environment; $NODE expands to its name
 	Proxies   bool              // nodes reach each other through proxies
 	NoWait    bool              // do not wait until the cluster is ready
+	Stopped   bool              // only configure the nodes; the test fills their directories and starts them
 	Growable  bool              // a single node also listens for other members, so that the cluster can grow
 	WebSocket bool              // add a dedicated WebSocket listener
 	AMQPS     bool              // add a TLS listener; it needs CA
@@ -106,6 +107,9 @@ func Start(t testing.TB, o Options) *Cluster {
 	}
 	c.addRouters(c.dir, binary, o)
 	t.Cleanup(c.stop)
+	if o.Stopped {
+		return c
+	}
 	for _, n := range c.Nodes {
 		n.Start()
 	}
