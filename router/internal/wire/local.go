@@ -34,7 +34,8 @@ const (
 	PropStart   amqp.Symbol = "posthouse:start" // Local.Start
 )
 
-// ProtocolVersion must be equal at both ends of a connection between routers.
+// ProtocolVersion must be equal at both ends of a connection between routers. Raising it would prevent a rolling
+// upgrade, so add only parts that an older router can ignore.
 const ProtocolVersion = 9
 
 // InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
