@@ -1,14 +1,11 @@
 # Shortcuts for common commands. CI runs .ci/run.
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
-DIST ?= dist
 
-.PHONY: build help packages test test-e2e lint check soak demo fuzz bench bench-compare bench-scale docs site
+.PHONY: build help test test-e2e lint check soak demo fuzz bench bench-compare bench-scale docs site
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-packages: ## deb and rpm for amd64 and arm64, in ./dist
-	bash deploy/packages/build $(VERSION) $(DIST)
 test: ## the short tests
 	go test ./...
 test-e2e: ## the short tests, and the end-to-end tests that need only Go
@@ -32,10 +29,24 @@ bench-scale: ## rates and memory as backlog, subscriptions and message size grow
 docs: ## regenerate the reference pages in deploy/docs
 	POSTHOUSE_TEST_UPDATE=1 go test -tags e2e -count=1 -run 'Reference$$' ./cmd/... ./test/docs
 site: ## the documentation site, in ./dist/site; needs mkdocs and mkdocs-material
-	mkdocs build --site-dir $(DIST)/site
+	mkdocs build
 
 .PHONY: image up
 image: ## the container image, posthouse:local
 	VERSION=$(VERSION) deploy/image/build $(IMAGE)
 up: ## three nodes with TLS and logins, in Docker Compose
 	deploy/compose/up
+
+# GoReleaser has its own module, and takes some minutes to compile the first time. It replaces ./dist.
+# The umask lets the image's user run the binary.
+GORELEASER = umask 022 && goreleaser=$$(CGO_ENABLED=0 go -C deploy/packages/tools tool -n goreleaser) && "$$goreleaser" release --clean
+
+.PHONY: packages snapshot release
+packages: export PACKAGES_ONLY = true
+packages: ## deb and rpm for amd64 and arm64, in ./dist
+	$(GORELEASER) --snapshot --skip=archive,docker
+snapshot: ## a whole release in ./dist, not published; needs Docker, and Python with pip, setuptools and wheel
+	$(GORELEASER) --snapshot
+	cp deploy/packages/generated/*.whl dist
+release: ## build and publish the tagged commit; the release workflow runs this
+	$(GORELEASER)

@@ -15,8 +15,8 @@ import (
 
 var manDir = flag.String("man", "", "write the man pages to this directory")
 
-// TestManPagesAreGeneratedFromTheHelp generates a man page for every command; deploy/packages/build runs it with -man. The generator is a test
-// so that its dependencies stay out of the binary.
+// TestManPagesAreGeneratedFromTheHelp generates a man page for every command; deploy/packages/generate runs it with -man.
+// The generator is a test so that its dependencies stay out of the binary.
 func TestManPagesAreGeneratedFromTheHelp(t *testing.T) {
 	dir := cmp.Or(*manDir, t.TempDir())
 	root := newRoot(t.Context(), nil)

@@ -82,6 +82,7 @@ func newStack(t *testing.T) *stack {
 	}
 	s := &stack{t: t, root: t.TempDir(), project: fmt.Sprintf("posthouse-test-%d", os.Getpid())}
 	s.must("sh", "-c", `tar -C "$0" -cf - go.mod go.sum cmd raft router storage waypoint deploy/image/build deploy/image/Dockerfile \
+		deploy/image/prepare deploy/packages/licenses LICENSE \
 		deploy/image/posthouse.yaml deploy/compose/up deploy/compose/docker-compose.yml | tar -xf -`, testenv.Root())
 	s.env = append(os.Environ(), "COMPOSE_PROJECT_NAME="+s.project, "IMAGE="+s.project)
 	for _, node := range []string{"A", "B", "C"} {

@@ -1,8 +1,12 @@
-# The static binary, a configuration file and an empty data directory. Run ./build or `make image`, which prepare them.
+# The static binary, a configuration file, licences and an empty data directory. Run ./build or `make image`, which prepare them.
 FROM scratch
+# The directory that ./prepare has written.
+ARG FILES=generated
+LABEL org.opencontainers.image.source=https://github.com/posthouse/posthouse
 # A new named volume inherits this directory's owner.
-COPY --chown=65532:65532 empty /var/lib/posthouse
-COPY --chown=65532:65532 posthouse.yaml /etc/posthouse/
+COPY --chown=65532:65532 $FILES/empty /var/lib/posthouse
+COPY --chown=65532:65532 $FILES/posthouse.yaml /etc/posthouse/
+COPY $FILES/licenses /usr/share/licenses/posthouse
 USER 65532:65532
 ENV POSTHOUSE_CONFIG=/etc/posthouse/posthouse.yaml
 VOLUME /var/lib/posthouse

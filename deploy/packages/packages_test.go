@@ -1,20 +1,16 @@
 //go:build external && linux
 
-// Package packages builds the deb and rpm packages, installs them, and runs the service under systemd. It needs root,
-// the build tag "external", and the Debian packages that step_packages in .ci/run installs.
+// Package packages builds a release and checks its files. It installs the deb and rpm packages, and runs the service under
+// systemd. It needs root, Docker, the build tag "external", and what step_packages and step_release in .ci/run install.
 package packages
 
 import (
 	"debug/elf"
-	"fmt"
 	"path/filepath"
 	"runtime"
 	"strings"
 	"testing"
 )
-
-// The packages are built as if for the fourth commit after the tag v1.2.3.
-const gitVersion, packageVersion = "v1.2.3-4-gabc", "1.2.3+4.gabc-1"
 
 const ready = "posthouse health --ready --metrics 127.0.0.1:9672"
 
@@ -23,24 +19,19 @@ var architectures = map[string]struct {
 	elf elf.Machine
 }{"amd64": {"x86_64", elf.EM_X86_64}, "arm64": {"aarch64", elf.EM_AARCH64}}
 
-func debFile(arch string) string { return fmt.Sprintf("posthouse_%s_%s.deb", packageVersion, arch) }
-
-func rpmFile(arch string) string {
-	return fmt.Sprintf("posthouse-%s.%s.rpm", packageVersion, architectures[arch].rpm)
-}
-
 func TestPackages(t *testing.T) {
-	dist := t.TempDir()
-	run(t, "make", "-C", "../..", "packages", "VERSION="+gitVersion, "DIST="+dist)
-	deb, rpm := debFile(runtime.GOARCH), rpmFile(runtime.GOARCH)
+	s := buildSnapshot(t, "packages")
+	dist := s.dir
+	deb := s.deb(runtime.GOARCH)
+	rpm := s.rpm(runtime.GOARCH)
 
-	t.Run("contents", func(t *testing.T) { testContents(t, dist) })
+	t.Run("contents", func(t *testing.T) { testContents(t, s) })
 	t.Run("unit and documentation", func(t *testing.T) {
 		m := boot(t, dist)
 		m.run("dpkg --install " + deb)
 		m.run("systemd-analyze verify /usr/lib/systemd/system/posthouse.service", "^$")
 		m.run("systemd-analyze security --offline=true --threshold=15 /usr/lib/systemd/system/posthouse.service") // 1.5 of 10
-		m.run("posthouse version", "^posthouse "+gitVersion+" ")
+		m.run("posthouse version", "^posthouse v"+s.version+" ")
 		m.run("man posthouse-serve", "posthouse-serve - Run a node", "--amqp.listen")
 		m.run(`set +e; . /usr/share/bash-completion/bash_completion; _completion_loader posthouse
 			COMP_WORDS=(posthouse hea) COMP_CWORD=1 COMP_LINE='posthouse hea' COMP_POINT=13
@@ -84,9 +75,13 @@ func TestPackages(t *testing.T) {
 	})
 }
 
-func testContents(t *testing.T, dist string) {
+func testContents(t *testing.T, s snapshot) {
 	for arch, want := range architectures {
-		deb, rpm, dir := filepath.Join(dist, debFile(arch)), filepath.Join(dist, rpmFile(arch)), t.TempDir()
+		deb := filepath.Join(s.dir, s.deb(arch))
+		rpm := filepath.Join(s.dir, s.rpm(arch))
+		dir := t.TempDir()
+		// With a ~, a snapshot sorts before the release that it leads to.
+		checkContains(t, run(t, "dpkg-deb", "--field", deb), "Version: "+strings.Replace(s.version, "-", "~", 1), "Depends: passwd, procps")
 		if got := run(t, "dpkg-deb", "--field", deb, "Architecture"); got != arch {
 			t.Errorf("%s: architecture %s", deb, got)
 		}
@@ -94,6 +89,7 @@ func testContents(t *testing.T, dist string) {
 			t.Errorf("%s: architecture %s", rpm, got)
 		}
 		run(t, "dpkg-deb", "--extract", deb, dir)
+		checkBinary(t, filepath.Join(dir, "usr/bin/posthouse"), "linux", arch, filepath.Join(dir, "usr/share/doc/posthouse"))
 		binary, err := elf.Open(filepath.Join(dir, "usr/bin/posthouse"))
 		if err != nil {
 			t.Fatal(err)
@@ -118,6 +114,7 @@ func testContents(t *testing.T, dist string) {
 			"-rw-r--r-- /usr/share/posthouse/prometheus/alerts.yaml",
 			"-rw-r--r-- /usr/share/posthouse/grafana/cluster.json",
 			"-rw-r--r-- /usr/share/licenses/posthouse/LICENSE",
+			"-rw-r--r-- /usr/share/licenses/posthouse/THIRD_PARTY_LICENSES",
 		} {
 			if !strings.Contains(files, file) {
 				t.Errorf("%s lacks %q:\n%s", rpm, file, files)

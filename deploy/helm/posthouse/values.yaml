@@ -23,7 +23,7 @@ maintenance:
   newVolume: false  # also create the pod's volume claim, which must not exist
 
 image:
-  # No image is published yet. Build one with `make image` and push it to your registry.
+  # A released chart names the image of its release. With the chart from the source, run `make image` and push to your registry.
   repository: posthouse
   tag: local
   pullPolicy: IfNotPresent
