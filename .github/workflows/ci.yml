@@ -1,4 +1,4 @@
-# Runs the gate on pull requests and the soak every night. See test/README.md.
+# Runs the gate on pull requests, and the soak and govulncheck every night. See test/README.md.
 name: ci
 
 on:
@@ -17,8 +17,10 @@ permissions:
 
 env:
   # The tests use Debian 12's client libraries, network namespaces and a Docker daemon of their own.
+  # The checkout does not belong to the container's user, so Git must be told to trust it.
   RUN_IN_DEBIAN: >-
     docker run --rm --init --privileged --shm-size 8g --env CI --env POSTHOUSE_TEST_SEED
+    --env GIT_CONFIG_COUNT=1 --env GIT_CONFIG_KEY_0=safe.directory --env GIT_CONFIG_VALUE_0=/src
     --volume /var/lib/docker --volume ${{ github.workspace }}:/src --workdir /src golang:1.26-bookworm
 
 jobs:
@@ -30,10 +32,23 @@ jobs:
       - uses: actions/checkout@v4
       - run: $RUN_IN_DEBIAN bash .ci/run
 
+  # Fails if the binary or the Go client calls code with a known vulnerability.
+  govulncheck:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          check-latest: true # the Go that a release would use
+      - run: CGO_ENABLED=0 go run golang.org/x/vuln/cmd/govulncheck@v1.10.0 ./cmd/posthouse ./waypoint/client
+
   soak:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 300
+    timeout-minutes: 360
     env:
       POSTHOUSE_TEST_SEED: ${{ inputs.seed }}
     steps:

@@ -1,0 +1,33 @@
+name: Bug report
+description: Posthouse does not do what its documentation says.
+labels: [bug]
+body:
+  - type: markdown
+    attributes:
+      value: Report a vulnerability privately, as SECURITY.md describes. Remove passwords, tokens and keys from what you paste.
+  - type: textarea
+    id: problem
+    attributes:
+      label: What happened, and what did you expect?
+    validations: {required: true}
+  - type: textarea
+    id: steps
+    attributes:
+      label: Steps to reproduce it
+      description: Commands or a short program, if you have them.
+  - type: input
+    id: version
+    attributes:
+      label: Version
+      description: The output of `posthouse version`.
+    validations: {required: true}
+  - type: input
+    id: client
+    attributes:
+      label: Client library and its version
+  - type: textarea
+    id: cluster
+    attributes:
+      label: Cluster and logs
+      description: The output of `posthouse cluster status`, the configuration, and each node's log from that time.
+      render: text

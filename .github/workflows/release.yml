@@ -1,0 +1,59 @@
+# Publishes a release and the documentation site when a version is tagged. See "Releasing" in CONTRIBUTING.md.
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]+.[0-9]+.[0-9]+", "v[0-9]+.[0-9]+.[0-9]+-rc.[0-9]+"]
+
+permissions:
+  contents: read
+
+jobs:
+  release:
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    permissions:
+      contents: write
+      packages: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # GoReleaser reads the tags
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          check-latest: true
+          cache: false # a release uses nothing that another workflow has written
+      - run: sudo apt-get update && sudo apt-get install -y python3-pip python3-setuptools python3-wheel
+      - name: Build and publish
+        env:
+          GITHUB_TOKEN: ${{ github.token }}
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$GITHUB_TOKEN"
+          make release
+
+  site:
+    needs: release
+    if: ${{ !contains(github.ref_name, '-rc.') }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    permissions:
+      contents: read
+      pages: write
+      id-token: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deploy.outputs.page_url }}
+    steps:
+      - uses: actions/checkout@v4
+      - name: Build the site with Debian 12's MkDocs, as the gate does
+        run: |
+          docker run --rm --volume "$PWD:/src" --workdir /src debian:12 sh -ec '
+            apt-get update
+            apt-get install -y --no-install-recommends make mkdocs mkdocs-material python3-pygments python3-pymdownx
+            make site'
+      - uses: actions/upload-pages-artifact@v3
+        with:
+          path: dist/site
+      - id: deploy
+        uses: actions/deploy-pages@v4
