@@ -17,6 +17,9 @@ import (
 // The first administrator of a cluster with Options.CA.
 const AdminUser, AdminPassword = "admin", "correct-horse"
 
+// CertificateValidity is how long the certificates of nodes are valid. No test can run for longer.
+const CertificateValidity = 24 * time.Hour
+
 // EveryAddress is the role of Options.Users.
 const EveryAddress = "every-address"
 
@@ -33,7 +36,7 @@ func (c *Cluster) secure(n *Node) {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(pem)
 	issued, err := certs.Issue(c.options.CA, certs.Request{
-		Node: n.Name, Hosts: []string{"127.0.0.1", n.Name + ".example.com"}, Validity: time.Hour, Overwrite: true,
+		Node: n.Name, Hosts: []string{"127.0.0.1", n.Name + ".example.com"}, Validity: CertificateValidity, Overwrite: true,
 	})
 	if err != nil {
 		c.t.Fatal(err)
