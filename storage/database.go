@@ -41,6 +41,10 @@ const (
 	maxL0Tables   = 8
 )
 
+// maxManifestBytes is the size at which Pebble starts a new manifest. Every flush and compaction extends the manifest, and
+// Open reads all of it. With Pebble's default of 128 MiB it would grow for days, however little is stored.
+const maxManifestBytes = 1 << 20
+
 // MemoryBudget returns the maximum memory in bytes that the block cache and the memtables can use. It excludes the
 // EntryCache of each group.
 func (s *Store) MemoryBudget() int64 {
@@ -57,6 +61,7 @@ func (s *Store) stateOptions() *pebble.Options {
 		L0CompactionThreshold:       tables,
 		L0StopWritesThreshold:       3 * tables,
 		LBaseMaxBytes:               min(l0TargetBytes, s.volume/32), // merging the first level needs room for a copy of the next
+		MaxManifestFileSize:         maxManifestBytes,
 		FS:                          s.fs,
 		Cache:                       s.cache,
 		FormatMajorVersion:          format,
@@ -256,7 +261,12 @@ func (s *Store) listener() *pebble.EventListener {
 			m.stalls.Inc()
 			s.cfg.Logger.Debug("write stall", "reason", info.Reason)
 		},
-		ManifestCreated: func(pebble.ManifestCreateInfo) { s.markDirty() },
+		ManifestCreated: func(info pebble.ManifestCreateInfo) {
+			if info.Err == nil {
+				s.fs.manifestInstalled(s.fs.PathDir(info.Path))
+				s.markDirty()
+			}
+		},
 	}
 }
 

@@ -25,9 +25,10 @@ type guard struct {
 
 	compactionFailed atomic.Bool // a compaction ran out of space, so the next one waits before it starts
 
-	mu         sync.Mutex
-	lastOpened string                       // the file last opened for reading, which is blamed if Open fails
-	manifests  map[string]manifestWatermark // the most recently synced manifest in each directory
+	mu           sync.Mutex
+	lastOpened   string                       // the file last opened for reading, which is blamed if Open fails
+	manifests    map[string]manifestWatermark // the manifest in use in each directory
+	nextManifest manifestWatermark            // synced, but not yet in use
 }
 
 // manifestWatermark is the name and synced length of a manifest.
@@ -159,7 +160,29 @@ func (g *guard) suspect() string {
 	return g.lastOpened
 }
 
-// manifestOf returns the watermark of the manifest in dir that was last synced through this guard.
+// manifestSynced records the synced length of a manifest.
+func (g *guard) manifestSynced(path string, size int64) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	dir := g.PathDir(path)
+	m := manifestWatermark{name: g.PathBase(path), size: size}
+	if g.manifests[dir].name != m.name {
+		// Pebble syncs a new manifest before its marker names it. After a crash in between the old one is still in use,
+		// and a watermark for the new one would make that look like damage.
+		g.nextManifest = m
+		return
+	}
+	g.manifests[dir] = m
+}
+
+// manifestInstalled records that the marker in dir durably names the new manifest.
+func (g *guard) manifestInstalled(dir string) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.manifests[dir] = g.nextManifest
+}
+
+// manifestOf returns the watermark of the manifest that is in use in dir, if that was written through this guard.
 func (g *guard) manifestOf(dir string) (manifestWatermark, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -235,10 +258,7 @@ func (f *guardFile) sync(op func() error) error {
 	}
 	if f.manifest {
 		// The next update of the watermarks records this length; see verifyManifest.
-		dir, base := f.g.PathDir(f.name), f.g.PathBase(f.name)
-		f.g.mu.Lock()
-		f.g.manifests[dir] = manifestWatermark{name: base, size: f.written}
-		f.g.mu.Unlock()
+		f.g.manifestSynced(f.name, f.written)
 	}
 	return nil
 }
