@@ -327,8 +327,12 @@ func (c *control) reportIdle() {
 	now := c.epoch.Now()
 	previous := c.idle
 	c.idle = map[uint64]idleQueue{}
-	var expired []uint64
-	c.machine.IdleCursors(func(cur shard.Cursor, head uint64) {
+	var expired, held []uint64
+	c.machine.EmptyQueues(func(cur shard.Cursor, head uint64) {
+		if len(cur.Holders) > 0 {
+			held = append(held, cur.Sub)
+			return
+		}
 		q, ok := previous[cur.Sub]
 		if !ok || q.head != head {
 			q = idleQueue{now, head}
@@ -338,6 +342,10 @@ func (c *control) reportIdle() {
 			expired = append(expired, cur.Sub)
 		}
 	})
+	// A holder from an earlier leader may have no link any more. Only an open cursor finds that out, and removes it.
+	for _, sub := range held {
+		c.links.openCursor(sub)
+	}
 	if len(expired) == 0 {
 		return
 	}

@@ -242,6 +242,30 @@ func TestG04NewLeaderHoldsOldSharedMessagesForTheirRouters(t *testing.T) {
 	})
 }
 
+// No link opens such a queue at the new leader, which must still find out that its holder has gone.
+func TestQueueExpiresIfItsLastConsumerLeftDuringALeaderChange(t *testing.T) {
+	meta := &fakeMeta{}
+	withShard(t, func(c *Config) { c.Meta = meta }, func(t *testing.T, ts *testShard) {
+		limits := model.Limits{ExpiresAfterMS: 60_000}
+		abandoned := ts.subscribeShared("abandoned", limits)
+		held := ts.subscribeShared("held", limits)
+		ts.connect("returns", 1).attach(abandoned, 1, 1)
+		ts.connect("cut-off", 1).attach(held, 1, 1)
+		ts.wait()
+
+		ts.depose()
+		ts.elect()
+		ts.connect("returns", 1).send(&pb.ReattachDone{})
+		time.Sleep(2 * time.Minute)
+
+		meta.mu.Lock()
+		defer meta.mu.Unlock()
+		if want := []uint64{abandoned}; !slices.Equal(meta.idle, want) {
+			t.Errorf("got idle queues %v, want %v", meta.idle, want)
+		}
+	})
+}
+
 // A subscription that is idle for expires-after is reported to meta, and is deleted only if it is still idle then.
 func TestIdleSubscriptionIsReportedAndEndsOnlyIfStillIdle(t *testing.T) {
 	g := &fakeMeta{}

@@ -173,11 +173,11 @@ func (c *cursor) describe() Cursor {
 	return d
 }
 
-// IdleCursors calls fn with each queue that has no backlog and no holders, and the seq of its topic's head. fn
+// EmptyQueues calls fn with each queue that has no backlog, and the seq of its topic's head. fn
 // runs with the lock held and must not call the Machine.
-func (m *Machine) IdleCursors(fn func(c Cursor, head uint64)) {
+func (m *Machine) EmptyQueues(fn func(c Cursor, head uint64)) {
 	m.eachCursor(m.Subs(), func(c *cursor) {
-		if c.isQueue() && len(c.holders) == 0 && c.backlog().Messages == 0 {
+		if c.isQueue() && c.backlog().Messages == 0 {
 			fn(c.describe(), c.topic.head.Seq)
 		}
 	})
