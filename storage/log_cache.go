@@ -1,5 +1,7 @@
 package storage
 
+import "unsafe"
+
 // recentEntries caches a contiguous suffix of a log, up to a size in bytes. Log.mu guards it.
 type recentEntries struct {
 	limit   int64
@@ -7,6 +9,10 @@ type recentEntries struct {
 	entries []Entry // entries[skip:] are valid
 	skip    int
 }
+
+// cachedSize is the memory that a cached entry takes. For a small one that is mostly its slot, which counts twice
+// because up to half of the slots are unused; see dropFirst.
+func cachedSize(e *Entry) int64 { return int64(entrySize(e)) + 2*int64(unsafe.Sizeof(*e)) }
 
 func (c *recentEntries) get(i uint64) (Entry, bool) { return entryAt(c.entries[c.skip:], i) }
 
@@ -21,7 +27,7 @@ func entryAt(entries []Entry, i uint64) (Entry, bool) {
 // add takes ownership of e's bytes, appends it, and evicts the oldest entries as needed.
 func (c *recentEntries) add(e Entry) {
 	c.entries = append(c.entries, e)
-	c.bytes += int64(entrySize(&e))
+	c.bytes += cachedSize(&e)
 	for c.bytes > c.limit {
 		c.dropFirst()
 	}
@@ -29,7 +35,7 @@ func (c *recentEntries) add(e Entry) {
 
 func (c *recentEntries) dropFirst() {
 	e := &c.entries[c.skip]
-	c.bytes -= int64(entrySize(e))
+	c.bytes -= cachedSize(e)
 	*e = Entry{}
 	c.skip++
 	if c.skip == len(c.entries) {
@@ -47,7 +53,7 @@ func (c *recentEntries) dropFirst() {
 // truncateFrom removes the entries from index i on.
 func (c *recentEntries) truncateFrom(i uint64) {
 	for n := len(c.entries); n > c.skip && c.entries[n-1].Index >= i; n = len(c.entries) {
-		c.bytes -= int64(entrySize(&c.entries[n-1]))
+		c.bytes -= cachedSize(&c.entries[n-1])
 		c.entries[n-1] = Entry{}
 		c.entries = c.entries[:n-1]
 	}

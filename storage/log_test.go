@@ -238,7 +238,7 @@ func TestRecentEntriesStayWithinTheirBytes(t *testing.T) {
 		must(t, l.Append([]Entry{{Index: i, Term: 1, Data: make([]byte, int(i*37%5000))}}))
 		var sum int64
 		for _, e := range l.recent.entries[l.recent.skip:] {
-			sum += int64(entrySize(&e))
+			sum += cachedSize(&e)
 		}
 		if sum != l.recent.bytes || sum > cfg.EntryCache {
 			t.Fatalf("after %d: %d bytes, counted %d", i, sum, l.recent.bytes)
