@@ -143,7 +143,7 @@ func (c churn) addAndRemoveUser(ctx context.Context, _ int) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, errorOf(api.DeleteUser(c.t.Context(), admin.NameRef{Name: name}))) }()
-	visitor, err := client.Connect(ctx, "amqps://"+node.AMQPS, &client.Options{User: name, Password: password, CAFile: c.caFile})
+	visitor, err := client.Connect(ctx, "amqps://"+node.AMQPS, c.clientOptions(name))
 	if err != nil {
 		return err
 	}

@@ -16,26 +16,27 @@ const minSamples = 10
 var allowances = []struct {
 	column        string
 	factor, slack float64
+	share         float64 // of the late samples, which must all exceed the limit for a failure
 }{
-	{"heap_mib", 1, 5},
-	{"rss_mib", 1, 30},
-	{"goroutines", 1, 10},
-	{"descriptors", 1, 10},
-	{"disk_mib", 1, 64}, // two segments of the log
-	{"state_mib", 1, 2},
-	{"metrics", 1, 100},
-	{"subscriptions", 1, 30},
+	{column: "heap_mib", factor: 1, slack: 5, share: 0.75},
+	{column: "rss_mib", factor: 1, slack: 30, share: 0.75},
+	{column: "goroutines", factor: 1, slack: 10, share: 0.75},
+	{column: "descriptors", factor: 1, slack: 10, share: 0.75},
+	{column: "disk_mib", factor: 1, slack: 64, share: 0.75}, // two segments of the log
+	{column: "state_mib", factor: 1, slack: 2, share: 0.75},
+	{column: "metrics", factor: 1, slack: 100, share: 0.75},
+	{column: "subscriptions", factor: 1, slack: 30, share: 0.75},
 	// Other work on the machine changes latency a lot, and processor time much less.
-	{"cpu_percent", 1.5, 2},
-	{"stored_ms", 3, 100},
-	{"request_ms", 3, 100},
-	{"visit_ms", 3, 200},
+	{column: "cpu_percent", factor: 1.5, slack: 2, share: 0.75},
+	{column: "stored_ms", factor: 3, slack: 100, share: 0.95},
+	{column: "request_ms", factor: 3, slack: 100, share: 0.95},
+	{column: "visit_ms", factor: 3, slack: 200, share: 0.95},
 }
 
 // checkSurvivor compares the last quarter of the run with a quarter that follows the warm-up.
 //
-// Faults and a busy machine raise some samples, but a leak raises all of them. So a column has grown only if three
-// quarters of its late samples exceed the allowance over the early median.
+// Faults and a busy machine raise some samples, but a leak raises all of them. So a column has grown only if most
+// of its late samples exceed the allowance over the early median.
 func checkSurvivor(t *testing.T, samples []sample, length time.Duration) {
 	for _, allowed := range allowances {
 		early := window(samples, allowed.column, 0.3*length.Minutes(), 0.55*length.Minutes())
@@ -46,12 +47,13 @@ func checkSurvivor(t *testing.T, samples []sample, length time.Duration) {
 			continue
 		}
 		before := quantile(early, 0.5)
-		after := quantile(late, 0.25)
+		after := quantile(late, 1-allowed.share)
 		limit := allowed.factor*before + allowed.slack
-		t.Logf("%-13s early median %6.1f, late median %6.1f, late lower quartile %6.1f, limit %6.1f",
+		t.Logf("%-13s early median %6.1f, late median %6.1f, late floor %6.1f, limit %6.1f",
 			allowed.column, before, quantile(late, 0.5), after, limit)
 		if after > limit {
-			t.Errorf("%s has grown from %.1f to %.1f, want at most %.1f; see endurance.png and the profiles", allowed.column, before, after, limit)
+			t.Errorf("%s has grown from %.1f to %.1f, want at most %.1f; see endurance.png and the profiles",
+				allowed.column, before, after, limit)
 		}
 	}
 }

@@ -55,7 +55,7 @@ func (w *workload) track(name string) *tracker {
 }
 
 // every starts an activity, which takes numbered steps at a fixed rate. Faults make steps fail, so only a long run of
-// failures is an error. The caller must not count on a failed step being repeated.
+// failures is an error. A failed step is not repeated.
 func (w *workload) every(interval time.Duration, name string, step func(ctx context.Context, n int) error) {
 	steps := w.track(name)
 	w.producers.repeat(interval, func(n int) {
@@ -100,11 +100,15 @@ func (w *workload) connect(ctx context.Context, nodes ...*cluster.Node) (*client
 	for _, n := range nodes {
 		urls = append(urls, "amqps://"+n.AMQPS)
 	}
-	return client.Connect(ctx, strings.Join(urls, ","), &client.Options{
-		User: user, Password: password, CAFile: w.caFile,
+	return client.Connect(ctx, strings.Join(urls, ","), w.clientOptions(user))
+}
+
+func (w *workload) clientOptions(login string) *client.Options {
+	return &client.Options{
+		User: login, Password: password, CAFile: w.caFile,
 		IdleTimeout: patience, // so that a connection to the survivor outlasts its pauses
 		Logger:      slog.New(slog.NewTextHandler(w.events.Writer(), nil)),
-	})
+	}
 }
 
 // check reports the messages that are lost, and the clients that make no progress.
