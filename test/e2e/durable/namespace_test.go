@@ -107,10 +107,11 @@ func TestG02DepthZeroStoresAllAddresses(t *testing.T) {
 	edge.passThrough("jobs", &goamqp.ReceiverOptions{SourceCapabilities: []string{"queue"}})
 	edge.take(all, "jobs")
 
-	t.Log("A rejected message goes to the dead-letter queue of its own address, once.")
+	t.Log("A rejected message goes to the dead-letter queue of its own address, once. Only other subscriptions get a copy.")
 	member.publish("failing.order", "poison")
+	audit := edge.subscribe("audit", "#")
 	noError(t, all.RejectMessage(edge.ctx, edge.next(all, "failing.order"), nil))
-	noError(t, all.RejectMessage(edge.ctx, edge.next(all, "dlq"), nil))
+	noError(t, audit.RejectMessage(edge.ctx, edge.next(audit, "dlq"), nil))
 	commandFails(t, node, "no queue", "dlq", "requeue", "dlq", "--to", "_temp/a/reply")
 	command(t, node, "requeued 1", "dlq", "requeue", "dlq")
 	edge.take(all, "failing.order")
