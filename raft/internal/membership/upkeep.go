@@ -156,7 +156,7 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 	started := slices.Contains(r.Moving, m)
 	// Giving up a running replica without a new one is safe only while all that remain are running.
 	shrinks := !started && m.To == "" && includesNode(running, m.From)
-	// A voter is removed only once all hosts vote. After a recovery, a lost source is no voter, and waits for nobody.
+	// A voter is removed only once all hosts vote. After a recovery, a lost source is not a voter, so its removal need not wait.
 	removesVoter := includesNode(leader.Voters, m.From)
 	for _, name := range append([]string{m.To}, r.Placement[m.Group]...) {
 		remains := name != m.From && Staying(r, name)

@@ -14,7 +14,7 @@ const (
 	maxUnwantedChecks = 1024
 )
 
-// unwantedSet has the addresses at which a forwarding rule was refused because nothing stores them. The rule is told when
+// unwantedSet has the addresses at which a forwarding rule was refused because nothing stores them. The rule is notified when
 // that changes. This only saves time, so the set may omit an address: the rule's own retries get to it too.
 type unwantedSet struct {
 	has         map[string]bool

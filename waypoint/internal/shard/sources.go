@@ -47,7 +47,7 @@ type source struct {
 	user       string
 	generation uint64
 	floor      uint64
-	newest     uint64            // the highest number that a notice has told of
+	newest     uint64            // the highest number that a notice has reported
 	runs       seqMap[numberRun] // by their first number; no two touch, and each ends above floor
 	pages      []*checksumPage   // oldest first
 	pageBytes  int64             // its part of SourceTable.checksumBytes

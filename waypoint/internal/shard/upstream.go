@@ -13,7 +13,7 @@ import (
 
 // Every forwarded message carries the running totals of its source's drops, and the entry that stores it adds their
 // increase to gaps. So each drop is added once, whichever messages are refused, repeated or lost on the way.
-// A notice carries the same totals without a message, so a subscription whose address is quiet is told too.
+// A notice carries the same totals without a message, so a subscription whose address is quiet gets the report too.
 //
 // The source does not know the addresses of what it has dropped. Every subscription that could have selected one of
 // them gets the whole number, as an upper bound.
@@ -21,7 +21,7 @@ import (
 // A subscription can miss such a report, and yet get the messages that follow the dropped ones: its address was held,
 // because the source had no permission there or the subscription did not exist. It catches up with the whole total.
 
-// audience describes the subscriptions that have been told of a source's drops.
+// audience describes the subscriptions that have been notified of a source's drops.
 type audience struct {
 	patterns  []string // they overlap one of these; see rememberedPatterns
 	lastTopic uint64   // the ID of their topic is at most this

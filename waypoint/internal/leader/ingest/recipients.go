@@ -10,7 +10,7 @@ import (
 // keep their room in its backlog until they are moved. So with overflow reject, a full one could wait for itself, or several
 // for each other, even across shards (G14). Two rules prevent that:
 //
-//  1. A subscription does not get its own dead letters. It has just given up on those messages.
+//  1. A subscription does not get its own dead letters. Those messages have just failed in it.
 //  2. A subscription that fails to move its own dead letters refuses no others. It drops the copies that do not fit, and
 //     reports a gap. Every subscription in a cycle fails, so this ends the cycle without having to find it.
 //
