@@ -44,6 +44,7 @@ type durableLink struct {
 	backlog      uint64                            // as last reported by the store
 	backlogSince time.Time                         // when the backlog became non-empty
 	delivered    uint64                            // calls of Deliver
+	reported     creditReport                      // the last call of sub.Credit
 	head         []byte                            // scratch buffer of sendLocked
 	waiting      []store.Delivery                  // deliveries for credit that the client has since withdrawn
 	second       map[store.Handle]endpoint.SendRef // in mode second, the outcomes to settle once they are committed
@@ -294,8 +295,17 @@ func (d *durableLink) watchCommitLocked(progress bool) {
 	}
 }
 
-// Drained completes the client's drain request.
-func (d *durableLink) Drained() { d.link.Drained(nil) }
+// Drained completes the client's drain request, unless the client has replaced it.
+//
+// A client that polls sends its next request as soon as a delivery uses up its credit. If the answer to the first request
+// completed the second, the client would conclude that no message is available.
+func (d *durableLink) Drained(limit uint64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if limit == d.reported.limit {
+		d.link.DrainedAt(d.reported.flows, nil)
+	}
+}
 
 // State sends the subscription's backlog and properties to the client.
 func (d *durableLink) State(s store.SubscriptionState) {
@@ -320,16 +330,29 @@ func (d *durableLink) credit() {
 	d.reportCreditLocked()
 }
 
+// A creditReport identifies the credit that a link has given to the store.
+type creditReport struct {
+	limit uint64 // in deliveries since the link began
+	flows uint32 // see endpoint.Sender.Flows
+}
+
 func (d *durableLink) reportCreditLocked() {
-	switch {
-	case d.sub == nil || !d.attached:
-	case d.blocked:
-		d.sub.Credit(d.delivered, 0, false)
-	case d.isDrainedTo(stageFinishing):
-		d.sub.Credit(d.delivered, 0, d.link.Draining()) // a client that polls still needs its answer (2.6.7)
-	default:
-		d.sub.Credit(d.delivered, d.link.Credit(), d.link.Draining())
+	if d.sub == nil || !d.attached {
+		return
 	}
+	flows := d.link.Flows()
+	var credit uint32
+	var drain bool
+	switch {
+	case d.blocked:
+	case d.isDrainedTo(stageFinishing):
+		drain = d.link.Draining() // a client that polls still needs its answer (2.6.7)
+	default:
+		credit = d.link.Credit()
+		drain = d.link.Draining()
+	}
+	d.reported = creditReport{limit: d.delivered + uint64(credit), flows: flows}
+	d.sub.Credit(d.delivered, credit, drain)
 }
 
 // carriesJobs reports whether the link's messages can go to another link instead. Otherwise a drain does not withhold them.

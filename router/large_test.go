@@ -324,7 +324,7 @@ func TestDrainCompletesAfterTheLargeDeliveryInProgress(t *testing.T) {
 	_, first := next[*amqp.Transfer](w)
 	w.write(durableFlow(true))
 	eventually(t, "the store sees the drain", func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
-	sub.consumer.Drained()
+	sub.consumer.Drained(10)
 	x.put(message[len(d.Payload):], io.EOF)
 	got := len(first)
 	for more := true; more; {

@@ -600,9 +600,41 @@ func TestDurableLinkDrainIsPassedToTheStore(t *testing.T) {
 	go func() { done <- rcv.DrainCredit(background(t), nil) }()
 	eventually(t, "the store has the drain request",
 		func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
-	sub.consumer.Drained()
+	sub.mu.Lock()
+	limit := sub.seen + uint64(sub.credit)
+	sub.mu.Unlock()
+	sub.consumer.Drained(limit)
 	if err := <-done; err != nil {
 		t.Error(err)
+	}
+}
+
+// A client that polls asks again as soon as it has a message, before the store has answered its first drain.
+func TestLateAnswerDoesNotCompleteTheNextDrain(t *testing.T) {
+	st, sub := durableStore()
+	r := start(t, withStore(st))[0]
+	w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
+	attachDurable(w, sub, amqp.SenderUnsettled, 0)
+	poll := func(received uint32) {
+		flow := durableFlow(true)
+		flow.DeliveryCount = amqp.Some(received)
+		flow.LinkCredit = amqp.Some(uint32(1))
+		w.write(flow)
+		sub.has(t, "seen, credit and drain", fmt.Sprint(received, 1, true), func() string { return fmt.Sprint(sub.seen, sub.credit, sub.drain) })
+	}
+	poll(0)
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1")})
+	next[*amqp.Transfer](w)
+	poll(1)
+
+	sub.consumer.Drained(1)
+	sub.consumer.State(store.SubscriptionState{Backlog: 1}) // sends a flow, which shows the link's credit
+	if flow, _ := next[*amqp.Flow](w); flow.LinkCredit.Value != 1 {
+		t.Fatalf("the second poll has credit %d after the answer to the first, want 1", flow.LinkCredit.Value)
+	}
+	sub.consumer.Drained(2)
+	if flow, _ := next[*amqp.Flow](w); flow.LinkCredit.Value != 0 {
+		t.Fatalf("the second poll has credit %d after its own answer, want 0", flow.LinkCredit.Value)
 	}
 }
 

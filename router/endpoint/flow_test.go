@@ -172,6 +172,30 @@ func TestDrainedSenderSendsItsQueueAndReturnsTheRemainingCredit(t *testing.T) {
 	})
 }
 
+func TestDrainedAtIgnoresAnAnswerToAnEarlierFlow(t *testing.T) {
+	runScript(t, Config{}, false, &recorder{}, func(peer *testPeer) {
+		s := peer.sender()
+		poll := func(received uint32) {
+			f := credits(0, received, 1)
+			f.Drain = true
+			peer.write(0, f)
+			peer.h.wantCalls("credit 1 drain true")
+		}
+		poll(0)
+		first := s.Flows()
+		peer.send(s, "one", true)
+		peer.wantTransfer(0, "one")
+		poll(1)
+
+		s.DrainedAt(first, nil)
+		peer.wantIdle()
+		s.DrainedAt(s.Flows(), nil)
+		if response := next[*amqp.Flow](peer); response.DeliveryCount != some(2) || !response.Drain {
+			t.Fatalf("got %s", show(response))
+		}
+	})
+}
+
 func TestEchoRequestsAreAnsweredAndCoalesced(t *testing.T) {
 	runScript(t, Config{}, false, &recorder{credit: 4}, func(peer *testPeer) {
 		peer.helloSession()

@@ -13,6 +13,7 @@ type Sender struct {
 
 	count      uint32 // delivery-count (2.6.7); advances when a delivery is completely written
 	credit     uint32 // link credit, relative to count
+	flows      uint32 // number of flows received; wraps
 	draining   bool   // the peer requested a drain
 	drained    bool   // Drained was called; respond when the queue is empty
 	drainReply bool   // the next flow is the drain response
@@ -84,12 +85,36 @@ func (s *Sender) Drained(b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	s.drainedLocked(b)
+}
+
+// Flows returns the number of flows that the peer has sent for this link, for use with DrainedAt. It wraps.
+func (s *Sender) Flows() uint32 {
+	c := s.Conn()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return s.flows
+}
+
+// DrainedAt is Drained for an application that answers a drain asynchronously. flows is what Flows returned before the
+// application read the credit. If the peer has sent a flow since, DrainedAt does nothing, because that flow may begin
+// another drain. Handler.Credit reports it.
+func (s *Sender) DrainedAt(flows uint32, b *Batch) {
+	c := s.Conn()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if flows == s.flows {
+		s.drainedLocked(b)
+	}
+}
+
+func (s *Sender) drainedLocked(b *Batch) {
 	if !s.draining || !s.usableLocked() || (s.capacity.exhausted() && s.peerCreditLocked() > 0) {
 		return
 	}
 	s.drained = true
 	s.markDirtyLocked()
-	c.signalWriterLocked(b)
+	s.Conn().signalWriterLocked(b)
 }
 
 // SetAvailable sets the number of messages waiting for credit, which the next flow reports to the peer (2.6.7). If
@@ -323,10 +348,10 @@ func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 	if f.Properties != nil {
 		s.receivedProperties = f.Properties
 	}
+	s.flows++
 	s.draining = f.Drain
-	if !f.Drain {
-		s.drained = false
-	}
+	// An answer that is not written yet was for the previous credit. The application answers again after Handler.Credit.
+	s.drained = false
 	s.scheduleLocked()
 	if s.creditEventQueued.CompareAndSwap(false, true) {
 		c := s.session.conn

@@ -175,8 +175,9 @@ type Consumer interface {
 	// Overdue reports that these deliveries must return because of the ack-timeout, or were lost in an edge's failover.
 	// The consumer must take them back from the client and call Subscription.Outcome.
 	Overdue([]Handle)
-	// Drained reports that credit given with drain is used up. Credit given concurrently without drain remains valid.
-	Drained()
+	// Drained reports that credit given with drain is used up. limit is seen + n of the Credit call that it answers. Credit
+	// given concurrently remains valid, and is answered separately if it has drain set.
+	Drained(limit uint64)
 	// State reports a change in the backlog, the gap or the limits.
 	State(SubscriptionState)
 	// Ended is the last call. The link was stolen, the subscription was deleted, or the store ended the link.

@@ -233,7 +233,7 @@ func (l *link) Settled(list []store.Handle) {
 
 func (l *link) Refused(*amqp.Error)           { l.end() }
 func (l *link) Ended(*amqp.Error)             { l.end() }
-func (l *link) Drained()                      {}
+func (l *link) Drained(uint64)                {}
 func (l *link) Overdue([]store.Handle)        {}
 func (l *link) Unconfirmed([]store.Handle)    {}
 func (l *link) State(store.SubscriptionState) {}
@@ -390,7 +390,7 @@ func (p *attachProbe) Ended(*amqp.Error)               { p.once.Do(func() { p.re
 func (p *attachProbe) Deliver(store.Delivery)          {}
 func (p *attachProbe) Unconfirmed([]store.Handle)      {}
 func (p *attachProbe) Settled([]store.Handle)          {}
-func (p *attachProbe) Drained()                        {}
+func (p *attachProbe) Drained(uint64)                  {}
 func (p *attachProbe) Overdue([]store.Handle)          {}
 func (p *attachProbe) State(store.SubscriptionState)   {}
 

@@ -38,7 +38,7 @@ type balancer struct {
 	remotes      map[*forward.SendQueue]*remoteState // other routers as consumers of local messages
 	requests     map[string]pendingRequest           // other routers with messages for local consumers
 	reservations map[string]reservation              // local credit that was granted to other routers
-	drains       map[*forward.SendQueue]struct{}     // consumers whose drain waits for the reservations to end
+	drains       map[*forward.SendQueue]uint32       // consumers whose drain waits for the reservations to end, with Link.Flows
 }
 
 // NewBalancer returns the balancer of an address whose distribution is Closest or Balanced.
@@ -49,7 +49,7 @@ func (g *Group) NewBalancer(a *forward.Address, d store.Distribution) forward.Ba
 		turns:      turns{due: map[*forward.SendQueue]float64{}},
 		publishers: map[*forward.Publisher]struct{}{},
 		remotes:    map[*forward.SendQueue]*remoteState{}, requests: map[string]pendingRequest{},
-		reservations: map[string]reservation{}, drains: map[*forward.SendQueue]struct{}{},
+		reservations: map[string]reservation{}, drains: map[*forward.SendQueue]uint32{},
 	}
 }
 

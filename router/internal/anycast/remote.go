@@ -335,10 +335,11 @@ func (bl *balancer) freeLocked() (free int) {
 // Drain reports whether a consumer's drain request (2.6.7) may be completed now. If credit is reserved for another
 // router, it returns false and completes the drain later.
 func (bl *balancer) Drain(q *forward.SendQueue) bool {
+	flows := q.Link.Flows()
 	bl.mu.Lock()
 	wait := len(bl.reservations) > 0
 	if wait {
-		bl.drains[q] = struct{}{}
+		bl.drains[q] = flows
 	}
 	bl.mu.Unlock()
 	if wait {
@@ -350,16 +351,16 @@ func (bl *balancer) Drain(q *forward.SendQueue) bool {
 // completeDrains completes the deferred drains once no reservations remain.
 func (bl *balancer) completeDrains() {
 	bl.mu.Lock()
-	var all []*forward.SendQueue
+	var all map[*forward.SendQueue]uint32
 	if len(bl.drains) > 0 {
 		bl.freeLocked() // drops the expired reservations
 		if len(bl.reservations) == 0 {
-			all = slices.Collect(maps.Keys(bl.drains))
+			all = maps.Clone(bl.drains)
 			clear(bl.drains)
 		}
 	}
 	bl.mu.Unlock()
-	for _, q := range all {
-		q.Link.Drained(nil)
+	for q, flows := range all {
+		q.Link.DrainedAt(flows, nil)
 	}
 }

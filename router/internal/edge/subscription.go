@@ -32,6 +32,7 @@ type subscription struct {
 	allowed      uint64             // the value that delivered may reach with the client's credit
 	drain        bool
 	received     uint64                         // deliveries processed on this link, including any still arriving
+	requested    uint64                         // the limit that the client gave; a drain lowers only allowed
 	drainPending bool                           // the drain completes once the arrived deliveries are processed
 	open         map[store.Handle]*openDelivery // undecided, or with an uncommitted outcome
 	refs         map[endpoint.DeliveryRef]store.Handle
@@ -158,6 +159,7 @@ func (sub *subscription) Credit(seen uint64, n uint32, drain bool) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	sub.allowed = seen + uint64(n)
+	sub.requested = sub.allowed
 	sub.drain = drain
 	sub.creditLocked()
 }
@@ -168,7 +170,7 @@ func (sub *subscription) creditLocked() {
 	if sub.attached && sub.link == nil && sub.drain { // nothing can arrive without a link
 		sub.allowed = sub.delivered
 		sub.drain = false
-		go sub.consumer.Drained()
+		go sub.consumer.Drained(sub.requested)
 	}
 	if sub.link == nil || !sub.attached {
 		return
@@ -191,7 +193,7 @@ func (sub *subscription) creditLocked() {
 		sub.drainPending = true
 	default:
 		// The link has no credit to drain: the credit is used up, the edge is about to move, or the link has ended.
-		go sub.consumer.Drained()
+		go sub.consumer.Drained(sub.requested)
 	}
 }
 
@@ -202,10 +204,16 @@ func (sub *subscription) drained() {
 		sub.mu.Unlock()
 		return // the credit was withdrawn, not used up; the drain continues when it is restored
 	}
+	hasNewCredit := sub.link != nil && sub.link.Credit() > 0
+	if hasNewCredit {
+		sub.mu.Unlock()
+		return // the client sent another request when it got the last delivery; that request gets its own answer
+	}
 	sub.allowed = sub.delivered
 	sub.drain = false
+	limit := sub.requested
 	sub.mu.Unlock()
-	sub.consumer.Drained()
+	sub.consumer.Drained(limit)
 }
 
 // deliver passes a message to the client.

@@ -312,13 +312,14 @@ func (b *browser) wake() {
 func (b *browser) completeDrain(flows uint64) {
 	b.mu.Lock()
 	current := b.flows == flows
+	limit := b.limit
 	if current {
 		b.limit = b.delivered
 		b.drain = false
 	}
 	b.mu.Unlock()
 	if current {
-		b.consumer.Drained()
+		b.consumer.Drained(limit)
 	}
 }
 

@@ -134,7 +134,7 @@ func (c *consumer) Overdue(handles []store.Handle) {
 	}
 }
 
-func (c *consumer) Drained() {
+func (c *consumer) Drained(uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.draining {

@@ -82,8 +82,9 @@ func (s *subscription) notifyNext() bool {
 	case o.drained:
 		// This comes last, because the deliveries must use their credit before the drain consumes the rest.
 		o.drained = false
+		limit := s.requested
 		s.mu.Unlock()
-		s.consumer.Drained()
+		s.consumer.Drained(limit)
 	default:
 		s.mu.Unlock()
 		return false

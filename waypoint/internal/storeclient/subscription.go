@@ -47,6 +47,7 @@ type subscription struct {
 	received  uint64 // deliveries received from the leader
 	delivered uint64 // deliveries given to the consumer
 	drain     bool
+	requested uint64 // the limit that the consumer gave; a drain lowers only limit
 
 	waiting    []*delivery     // received, and not yet given to the consumer
 	tails      []*deliveryTail // tails that are not fully fetched
@@ -253,7 +254,7 @@ func (s *subscription) capacity() uint64 {
 	return 1
 }
 
-// isRestrained reports whether the link gets nothing for now, because of what it or all of its user's links hold.
+// isRestrained reports whether the link's deliveries are paused because of what it or all of its user's links hold.
 func (s *subscription) isRestrained() bool {
 	if s.ackTimeout.probation && len(s.unacked) > 0 {
 		// Waiting for the commit of the outcomes also lets the deliveries that were in transit arrive first.
@@ -287,7 +288,9 @@ func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
 	if s.phase >= deleting {
 		return
 	}
-	s.limit = seen + uint64(n)
+	limit := seen + uint64(n)
+	s.limit = limit
+	s.requested = limit
 	s.drain = drain
 	s.pending.drained = false
 	if drain && s.limit <= s.received {
@@ -299,7 +302,7 @@ func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
 		s.shard.markReady(s)
 		s.shard.markDirty(s)
 	} else if drain && s.req.Lookup && s.phase == attached {
-		s.client.spawn(s.consumer.Drained) // a lookup has no shard and never delivers
+		s.client.spawn(func() { s.consumer.Drained(limit) }) // a lookup has no shard and never delivers
 	}
 }
 
