@@ -433,6 +433,9 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 		if _, e := w.hub.CallLeader(withdrawCtx, rpc.MetaGroup, req); e != nil {
 			w.cfg.Logger.Debug("cannot withdraw from meta; the lease will expire instead", "error", e)
 		}
+		for _, s := range w.shards {
+			s.leader.ReleaseHolders(withdrawCtx)
+		}
 	}
 	if w.edge != nil {
 		w.edge.Close()

@@ -655,6 +655,12 @@ var mutants = []mutant{
 		assertion: `node a has \d connections, want 2`,
 	},
 	{
+		name: "stop-keeps-holders", guarantee: "G12",
+		edits: []edit{{"waypoint/internal/leader/leader.go", `holders.removeUnused(0)`, `holders.removeUnused(holderLinger)`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG12PlannedStopKeepsTheOrderOfAQueue",
+		assertion: `b received`,
+	},
+	{
 		name: "every-route-used", guarantee: "G5",
 		edits: []edit{{"router/internal/mesh/table.go", `			t.branch(root, tree, i).Recipient = true
 `, `			t.branch(root, tree, i).Recipient = true

@@ -158,6 +158,28 @@ func TestSharedLinkHandsOverItsDeliveriesOnDetach(t *testing.T) {
 	})
 }
 
+// The node that stops leads the shard, and had the queue's only consumer. The next leader need not wait for its router.
+func TestG12PlannedStopKeepsTheOrderOfAQueue(t *testing.T) {
+	withShard(t, func(c *Config) { c.Meta = &fakeMeta{} }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a := ts.connect("a", 1)
+		a.attachAll(sub, 1, 1)
+		a.publish("jobs", "one", "two", "three")
+		a.accept(sub, 1, a.deliveries()...)
+		a.send(&pb.Detach{Sub: sub, Gen: 1})
+		a.want("committed 1.1 1", "detached 1.1")
+		a.disconnect()
+
+		ts.leader.ReleaseHolders(t.Context())
+		ts.restart()
+
+		b := ts.connect("b", 1)
+		b.receive()
+		b.attachAll(sub, 1, 10)
+		b.want("attached 1.1 backlog 2", "deliver 1.1 #2 two", "deliver 1.1 #3 three")
+	})
+}
+
 // After a lost session, a router retains its deliveries until it reattaches without them or is found dead.
 func TestRouterKeepsSharedDeliveriesUntilItReattaches(t *testing.T) {
 	g := &fakeMeta{}

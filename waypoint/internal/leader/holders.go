@@ -240,15 +240,15 @@ func (t *holderTracker) applied() {
 // holderLinger is how long a router stays a holder without links, so that short-lived links cost no commands.
 const holderLinger = time.Second
 
-// tick removes unused holders and finds out whether absent ones are dead.
-func (t *holderTracker) tick() {
+// removeUnused removes the holders that have had no links for at least linger.
+func (t *holderTracker) removeUnused(linger time.Duration) {
 	for c := range t.hasUnused {
 		lingering := false
 		for _, h := range c.holders {
 			switch {
 			case h.members > 0 || h.loading > 0 || !h.joined:
 				// The holder is in use, or is still joining.
-			case !h.reconciled || t.epoch.Now().Sub(h.unusedSince) < holderLinger:
+			case !h.reconciled || t.epoch.Now().Sub(h.unusedSince) < linger:
 				// An unreconciled holder stays regardless of the time, because it may have unreported deliveries.
 				lingering = true
 			default:
@@ -259,6 +259,16 @@ func (t *holderTracker) tick() {
 			delete(t.hasUnused, c)
 		}
 	}
+}
+
+// hasUncommittedLeaves reports whether a holder has been removed here, but not yet from the state machine.
+func (t *holderTracker) hasUncommittedLeaves() bool {
+	return len(t.leaving) > 0 || len(t.proposedLeaves) > 0
+}
+
+// tick removes unused holders and finds out whether absent ones are dead.
+func (t *holderTracker) tick() {
+	t.removeUnused(holderLinger)
 	absent := map[peer.RouterID]struct{}{}
 	for c := range t.awaiting {
 		for id, h := range c.holders {

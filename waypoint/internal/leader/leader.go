@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"context"
 	"log/slog"
 	"sync"
 	"time"
@@ -57,6 +58,32 @@ func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 // Busy returns the age of the oldest unfinished work: an iteration of the loop, a command in flight or a read. Waiting
 // for messages, credit or memory does not count. Busy never blocks.
 func (l *Leader) Busy() time.Duration { return max(l.loop.Busy(), l.reader.Busy()) }
+
+// ReleaseHolders commits that the routers whose links have all detached hold no deliveries. It returns when that is
+// committed, when the replica does not lead, or when ctx is done.
+//
+// Call it before a planned stop. The node's own router stops too, so the next leader could not ask it. That leader would
+// withhold all messages that the router might have had, and later deliver them out of order and flagged as redelivered.
+func (l *Leader) ReleaseHolders(ctx context.Context) {
+	const pollInterval = 5 * time.Millisecond
+	for {
+		finished := make(chan bool, 1)
+		l.loop.Do(func(s loop.State) {
+			holders := s.(*leaderState).holders
+			holders.removeUnused(0)
+			finished <- !holders.hasUncommittedLeaves()
+		}, func(error) { finished <- true })
+		select {
+		case ok := <-finished:
+			if ok {
+				return
+			}
+			time.Sleep(pollInterval)
+		case <-ctx.Done():
+			return
+		}
+	}
+}
 
 // Close fails the requests that are waiting and stops all goroutines. Close the Raft group afterwards. Close may be
 // called more than once.
