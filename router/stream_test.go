@@ -556,3 +556,16 @@ func TestTemporaryQueueCountsTheLargeMessagesThatItLoses(t *testing.T) {
 	}
 	eventually(t, "three messages are counted", func() bool { return metric(t, r, "dropped_total", "window") == 3 })
 }
+
+func TestTemporaryQueueCountsAnUndeliverableMessage(t *testing.T) {
+	r := start(t, plain)[0]
+	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	send(t, sender(t, r, rcv.Address(), nil), "reply")
+	if err := rcv.ModifyMessage(background(t), receive(t, rcv), &goamqp.ModifyMessageOptions{UndeliverableHere: true}); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "the message is counted", func() bool { return metric(t, r, "dropped_total", "failures") == 1 })
+}

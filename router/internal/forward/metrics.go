@@ -18,7 +18,7 @@ const (
 	dropWork   = "work"    // the subscribers and selectors of one user need more time than its worker has
 
 	dropSlowPublisher = "slow-publisher" // a streamed message arrived so slowly that it held up other users
-	dropFailures      = "failures"       // a subscriber that uses transactions has failed it too often
+	dropFailures      = "failures"       // a subscriber has failed it too often, or a temporary queue's consumer has refused it
 )
 
 type metrics struct {

@@ -364,6 +364,10 @@ func (q *tempQueue) retain(d *Delivery) {
 // reports whether the caller must flush now, which it may do only after it has released the send queue's lock.
 func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState, consumerLeft bool) (mustFlush bool) {
 	returned, failed := givenBack(state)
+	if m, ok := state.(amqp.Modified); ok && m.UndeliverableHere {
+		// The queue usually has no other consumer, so keeping the message would only fill its buffer.
+		q.fwd.metrics.dropped.WithLabelValues(dropFailures).Inc()
+	}
 	if !d.queued.retained {
 		// There was no room to keep the bytes, so a message that comes back is lost.
 		if returned {
