@@ -43,7 +43,8 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonLimit && r.Subscription != "" && r.Limit+r.Used == 0:
 		e.Description = fmt.Sprintf("subscription %s is full; consume from it, or raise its limits", r.Subscription)
 	case reason == model.ReasonLimit && r.Subscription != "":
-		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
+		e.Description = fmt.Sprintf("subscription %s stopped at its limit (%d of %d); "+
+			"consume until the backlog is down to 90%%, or raise the limit", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonTransactionSize && r.LimitName == "":
 		e.Description = fmt.Sprintf("not committed: the transaction's messages, times the selectors and patterns of their subscriptions, "+
 			"are too much work for one commit (%d messages, of which %d fit); commit more often", r.Used, r.Limit)

@@ -164,7 +164,7 @@ func printBackup(w io.Writer, s backup.Summary) {
 	t.Row("Created:", s.Created.Format(time.RFC3339))
 	t.Row("Version:", fmt.Sprintf("%s, feature level %d", s.Version, s.FeatureLevel))
 	t.Row("Users:", human.Count(s.Users))
-	t.Row("Subscriptions:", human.Count(s.Subscriptions)+", including queues and histories")
+	t.Row("Subscriptions:", human.Count(s.Subscriptions)+", including queues, histories and recently deleted ones")
 	t.Row("Messages:", fmt.Sprintf("%s (%s)", human.Count(s.Messages), output.Size(int64(s.MessageBytes))))
 	t.Row("Size:", fmt.Sprintf("%s (%s uncompressed)", output.Size(s.Bytes), output.Size(s.DataBytes)))
 	t.Row("SHA-256:", s.SHA256)

@@ -258,7 +258,7 @@ func printGap(w io.Writer, g *client.Gap) {
 			human.Plural(partitioned, "message"))
 	}
 	if g.PartitionedUnknown > 0 {
-		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s (crashed or still partitioned)\n",
+		fmt.Fprintf(w, "-- an unknown number of messages may have bypassed the subscription at %s (crashed or still partitioned)\n",
 			human.Plural(g.PartitionedUnknown, "node"))
 	}
 	switch g.UnknownCause {

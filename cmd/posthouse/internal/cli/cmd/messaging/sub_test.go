@@ -73,7 +73,7 @@ func TestGapsArePrinted(t *testing.T) {
 		"-- 1,500 messages dropped before this one: max-age\n": {Messages: 1500, Causes: map[client.Cause]uint64{"max-age": 1500}},
 		"-- 2 messages dropped before this one: max-age\n-- at most 3 messages bypassed the subscription at nodes that were partitioned when it was created\n": {
 			Messages: 5, Causes: map[client.Cause]uint64{"max-age": 2, "partitioned": 3}},
-		"-- an unknown number of messages bypassed the subscription at 1 node (crashed or still partitioned)\n": {PartitionedUnknown: 1},
+		"-- an unknown number of messages may have bypassed the subscription at 1 node (crashed or still partitioned)\n": {PartitionedUnknown: 1},
 	} {
 		var b strings.Builder
 		if printGap(&b, &g); b.String() != want {
