@@ -213,7 +213,12 @@ func testDrainDuringCall(t *testing.T, env driverEnv) {
 	if _, err := stays.Command("cluster", "drain", drained.Name, "--no-wait", "--yes"); err != nil {
 		t.Fatal(err)
 	}
-	s.waitTrue(fmt.Sprintf("transport(%q)._driver._client().connection.node_is_draining", client.url))
+	// A direct call stays unsettled, so the client may move without waiting for another message. That clears its flag.
+	cluster.Eventually(t, timeout, func() bool {
+		isAboutToMove := s.eval("transport(%q)._driver._client().connection.node_is_draining", client.url) == "True"
+		hasMoved := s.hasLogged("the node is draining")
+		return isAboutToMove || hasMoved
+	}, func() string { return "the client has not noticed the drain" })
 	casts := s.begin("repeat('enough', lambda n: cast(%q, n) or time.sleep(0.1))", client.url)
 	s.waitLog("the node is draining")
 	s.waitProgress(10, "ran ")

@@ -668,9 +668,13 @@ func (s *service) waitProgress(n int, prefixes ...string) {
 // waitLog waits for a log record that has all parts.
 func (s *service) waitLog(parts ...string) {
 	s.t.Helper()
-	cluster.Eventually(s.t, timeout, func() bool {
-		return slices.ContainsFunc(s.lines("log "), func(l string) bool { return containsAll(l, parts) })
-	}, func() string { return fmt.Sprintf("%q was not logged", parts) })
+	cluster.Eventually(s.t, timeout, func() bool { return s.hasLogged(parts...) },
+		func() string { return fmt.Sprintf("%q was not logged", parts) })
+}
+
+// hasLogged reports whether a log record has all parts.
+func (s *service) hasLogged(parts ...string) bool {
+	return slices.ContainsFunc(s.lines("log "), func(l string) bool { return containsAll(l, parts) })
 }
 
 // lines returns the rest of each output line that starts with prefix.
