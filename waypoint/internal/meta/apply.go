@@ -47,7 +47,7 @@ type applyContext struct {
 	timeline *clustertime.Timeline
 	created  int // subscriptions that the entry has created so far
 
-	headerChanged, policyChanged, authChanged, slotsChanged bool
+	headerChanged, policyChanged, authChanged, editsChanged, slotsChanged bool
 
 	changedSubs       set[uint64]
 	changedInterests  set[string]
@@ -168,6 +168,9 @@ func (a *applyContext) write(w writer) {
 	if a.authChanged {
 		w.Set([]byte{prefixAuth}, encodeRecord(&pb.MetaAuthRecord{MinVersion: pb.BaseVersion, State: a.encodedAuth}))
 	}
+	if a.editsChanged {
+		w.Set([]byte{prefixEdits}, encodeRecord(&pb.MetaEditsRecord{MinVersion: pb.BaseVersion, Ids: a.edits}))
+	}
 	if a.slotsChanged {
 		w.Set([]byte{prefixSlots}, encodeRecord(&pb.MetaSlotsRecord{MinVersion: pb.BaseVersion, Slots: a.slots[:]}))
 	}
@@ -218,6 +221,9 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 	switch {
 	case err != nil:
 		return outcome{code: codeNotFound}
+	case a.edits.contains(o.EditId):
+		// This retry was proposed before the first attempt was applied.
+		return outcome{}
 	case o.BaseVersion != "" && o.BaseVersion != policyVersion(a.encodedPolicy):
 		// The compare-and-set has failed. An empty base version overwrites any policy.
 		return outcome{code: codeStale}
@@ -226,6 +232,7 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 		// Stored messages do not move between shards, so an address with a subscription must keep its shard.
 		return outcome{code: codeInUse, moved: moved}
 	}
+	a.recordEdit(o.EditId)
 	// An unchanged policy starts no epoch, so routers have nothing to acknowledge.
 	if !bytes.Equal(a.encodedPolicy, o.Policy) {
 		a.installPolicy(policy, o.Policy)

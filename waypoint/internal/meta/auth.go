@@ -1,8 +1,6 @@
 package meta
 
 import (
-	"bytes"
-
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -22,7 +20,7 @@ func (m *Machine) authState() (*auth.State, []byte) {
 func (a *applyContext) setAuth(o *pb.MetaSetAuth) outcome {
 	state, err := auth.Decode(o.State)
 	switch {
-	case bytes.Equal(a.encodedAuth, o.State): // the retry of a request that succeeded
+	case a.edits.contains(o.EditId): // the retry of a request that succeeded
 	case err != nil || state.Version != a.auth.Version+1:
 		// This is the compare-and-set: the new state must be the direct successor of the one in force.
 		return outcome{code: codeStale}
@@ -30,6 +28,7 @@ func (a *applyContext) setAuth(o *pb.MetaSetAuth) outcome {
 		a.auth = state
 		a.encodedAuth = o.State
 		a.authChanged = true
+		a.recordEdit(o.EditId)
 		a.startEpoch()
 	}
 	return outcome{}
@@ -42,7 +41,7 @@ func (as *adminService) getAuth(q *request) {
 
 // setAuth responds when every router with a lease has the new state.
 func (as *adminService) setAuth(q *request, in *pb.SetAuthRequest) {
-	as.proposer.add(&pb.MetaSetAuth{State: in.State}, func(out outcome) {
+	as.proposer.add(&pb.MetaSetAuth{State: in.State, EditId: in.EditId}, func(out outcome) {
 		if out.code != codeOK {
 			q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "the users and roles have changed meanwhile"))
 			return

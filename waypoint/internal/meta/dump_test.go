@@ -17,6 +17,7 @@ func (m *Machine) dump(w io.Writer) error {
 	b := bufio.NewWriter(w)
 	fmt.Fprintf(b, "header %+v\n", m.header)
 	fmt.Fprintf(b, "policy %s\n", m.encodedPolicy)
+	fmt.Fprintf(b, "edits %v\n", m.edits)
 	fmt.Fprintf(b, "slots %v\n", m.slots)
 	for _, id := range slices.Sorted(maps.Keys(m.subs)) {
 		fmt.Fprintf(b, "subscription %+v\n", *m.subs[id])

@@ -46,6 +46,7 @@ type Machine struct {
 	encodedPolicy []byte // as stored and as sent to routers
 	auth          *auth.State
 	encodedAuth   []byte
+	edits         recentEdits
 	slots         Slots
 	subs          map[uint64]*Subscription
 	names         map[nameKey]uint64 // the Creating or Active subscription that has each name
@@ -99,6 +100,7 @@ func (m *Machine) clear() {
 	m.slots = Slots{}
 	m.auth = auth.NewState()
 	m.encodedAuth = nil
+	m.edits = nil
 	m.subs = map[uint64]*Subscription{}
 	m.names = map[nameKey]uint64{}
 	m.replacements = map[nameKey]uint64{}

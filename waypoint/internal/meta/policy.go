@@ -78,14 +78,18 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		q.fail(err)
 		return
 	}
+	encoded := policy.Encode()
+	if as.machine.hasAppliedEdit(in.EditId) {
+		// The first attempt passed the checks below. It may have changed any history, so the retry waits for all.
+		as.respondWhenInForce(q, encoded, nil)
+		return
+	}
 	if err := as.checkStranded(policy); err != nil {
 		q.fail(err)
 		return
 	}
-	encoded := policy.Encode()
 	_, current := as.machine.Policy()
-	// An outdated base is no conflict if the requested policy is in force, as after a retry of a request that
-	// succeeded.
+	// An outdated base is no conflict if the requested policy is in force, as when an operator repeats a command.
 	if version := policyVersion(current); in.Base != "" && in.Base != version && !bytes.Equal(current, encoded) {
 		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
 		return
@@ -98,7 +102,7 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	}
 	policy.Prepare()
 	var unaffected map[uint64]bool
-	if isRetry := bytes.Equal(current, encoded); !isRetry { // the first attempt may have changed any history
+	if isRepeated := bytes.Equal(current, encoded); !isRepeated { // the first command may have changed any history
 		var refusal *rpc.Error
 		if unaffected, refusal = as.retainer.checkStopped(policy); refusal != nil {
 			q.fail(refusal)
@@ -110,24 +114,30 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		return
 	}
 	as.lifecycle.retireUndeclaredQueues(policy)
-	as.proposer.add(&pb.MetaSetPolicy{Policy: encoded, BaseVersion: in.Base}, func(out outcome) {
+	as.proposer.add(&pb.MetaSetPolicy{Policy: encoded, BaseVersion: in.Base, EditId: in.EditId}, func(out outcome) {
 		if out.code == codeInUse {
 			q.fail(errMoved(out.moved))
 			return
 		}
 		_, current := as.machine.Policy()
-		// If the policies are equal, this is a retry of a request that succeeded.
+		// If the policies are equal, another request has made the same change.
 		if out.code == codeStale && !bytes.Equal(current, encoded) {
 			q.fail(PolicyConflict(policyVersion(current), in.Base))
 			return
 		}
-		version := policyVersion(encoded)
-		as.log.Info("policy changed", "version", version, "rules", len(policy.Rules))
+		as.log.Info("policy changed", "version", policyVersion(encoded), "rules", len(policy.Rules))
 		as.sweep.restart()
 		as.lifecycle.retireUndeclaredQueues(policy) // queues created or returned to service meanwhile
-		as.retainer.whenInForce(q, unaffected, func() {
-			as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(&pb.PolicyResponse{Version: version, Policy: encoded}) })
-		})
+		as.respondWhenInForce(q, encoded, unaffected)
+	})
+}
+
+// respondWhenInForce responds with a committed policy once the routers and the histories follow it, or a later one. It does
+// not wait for the histories whose IDs are in unaffected.
+func (as *adminService) respondWhenInForce(q *request, encoded []byte, unaffected map[uint64]bool) {
+	response := &pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded}
+	as.retainer.whenInForce(q, unaffected, func() {
+		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(response) })
 	})
 }
 

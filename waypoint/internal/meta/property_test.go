@@ -88,7 +88,7 @@ func randomPolicy(rnd *rand.Rand, m *Machine) *pb.MetaSetPolicy {
 	if rnd.IntN(2) == 0 {
 		policy.Default.Caps.MaxMessages = uint64(1 + rnd.IntN(2))
 	}
-	o := &pb.MetaSetPolicy{Policy: policy.Encode()}
+	o := &pb.MetaSetPolicy{Policy: policy.Encode(), EditId: rnd.Uint64N(100)} // some are retries
 	if rnd.IntN(2) == 0 {
 		_, raw := m.Policy()
 		o.BaseVersion = policyVersion(raw)

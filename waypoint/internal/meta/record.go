@@ -19,6 +19,7 @@ import (
 //	H                     pb.MetaHeaderRecord
 //	P                     pb.MetaPolicyRecord
 //	A                     pb.MetaAuthRecord
+//	E                     pb.MetaEditsRecord
 //	L                     pb.MetaSlotsRecord
 //	S id                  pb.MetaSubscriptionRecord
 //	C address             pb.MetaInterestRecord
@@ -31,6 +32,7 @@ const (
 	prefixHeader       = 'H'
 	prefixPolicy       = 'P'
 	prefixAuth         = 'A'
+	prefixEdits        = 'E'
 	prefixSlots        = 'L'
 	prefixSubscription = 'S'
 	prefixInterest     = 'C'
@@ -79,6 +81,11 @@ func (m *Machine) loadRecord(key, value []byte) error {
 		if err = unmarshal(value, &record); err == nil {
 			m.encodedAuth = record.State
 			m.auth, err = auth.Decode(record.State)
+		}
+	case prefixEdits:
+		var record pb.MetaEditsRecord
+		if err = unmarshal(value, &record); err == nil {
+			m.edits = record.Ids
 		}
 	case prefixSlots:
 		var record pb.MetaSlotsRecord

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math/rand/v2"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -114,6 +115,9 @@ func (a *Admin) readContext(ctx context.Context) (context.Context, context.Cance
 func callMeta[Resp proto.Message](ctx context.Context, a *Admin, req proto.Message) (Resp, error) {
 	return rpc.Call[Resp](ctx, a.cfg.Leaders, rpc.MetaGroup, req)
 }
+
+// newEditID returns the ID by which meta recognizes the retries of one change to the policy or the users.
+func newEditID() uint64 { return rand.Uint64() }
 
 // listAll returns the subscriptions of all pages. It modifies req.
 func (a *Admin) listAll(ctx context.Context, req *pb.ListSubscriptionsRequest) (all []*pb.SubscriptionInfo, err error) {

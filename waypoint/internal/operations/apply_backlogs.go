@@ -378,8 +378,7 @@ func (p *plan) pruneBacklogs(rules []model.BrokerRule) {
 		c.Loss = fmt.Sprintf("deletes the subscription %s with %s", s.Name, messages)
 		c.Drops = s.Stats.GetMessages()
 		p.schedule(stagePrune, []*admin.Change{c}, func(ctx context.Context) error {
-			_, err := p.a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id)})
-			return naming(s, err)
+			return naming(s, p.a.deleteFound(ctx, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id)}))
 		})
 	}
 }

@@ -52,7 +52,7 @@ func (p *plan) planPolicy(ctx context.Context) error {
 	}
 	p.check(whole, err)
 	p.schedule(stagePolicy, p.changes[first:], func(ctx context.Context) error {
-		_, err := callMeta[*pb.PolicyResponse](ctx, p.a, &pb.SetPolicyRequest{Policy: encoded, Base: base})
+		_, err := callMeta[*pb.PolicyResponse](ctx, p.a, &pb.SetPolicyRequest{Policy: encoded, Base: base, EditId: newEditID()})
 		return err
 	})
 	return nil

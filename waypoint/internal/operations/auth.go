@@ -46,7 +46,7 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 		if err := checkEdited(s, hadAdministrator, len(encoded)); err != nil {
 			return err
 		}
-		_, err = leaders.CallLeader(ctx, rpc.MetaGroup, &pb.SetAuthRequest{State: encoded})
+		_, err = leaders.CallLeader(ctx, rpc.MetaGroup, &pb.SetAuthRequest{State: encoded, EditId: newEditID()})
 		// A conflict from meta means that another edit has taken this version. Any other result ends the loop.
 		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
 			return err
@@ -333,13 +333,11 @@ func (a *Admin) CreateToken(ctx context.Context, req admin.CreateTokenRequest) (
 		if u == nil {
 			return admin.Token{}, errMissing("user", req.User)
 		}
-		if _, repeated := s.FindToken(t.ID); repeated == nil {
-			if len(u.Tokens) >= maxTokensPerUser {
-				return admin.Token{}, admin.Errorf(admin.ErrLimitExceeded,
-					"user %q has %d API tokens, which is the most allowed; remove expired or unused ones", req.User, len(u.Tokens))
-			}
-			u.Tokens = append(u.Tokens, t)
+		if len(u.Tokens) >= maxTokensPerUser {
+			return admin.Token{}, admin.Errorf(admin.ErrLimitExceeded,
+				"user %q has %d API tokens, which is the most allowed; remove expired or unused ones", req.User, len(u.Tokens))
 		}
+		u.Tokens = append(u.Tokens, t)
 		view := tokenView(req.User, &t)
 		view.Secret = secret
 		return view, nil

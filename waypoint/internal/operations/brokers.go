@@ -121,7 +121,7 @@ func editBrokerRules[T any](ctx context.Context, a *Admin, dryRun bool, edit fun
 		if result, err = edit(&current.Policy); err != nil {
 			return result, err
 		}
-		set := &pb.SetPolicyRequest{Policy: current.Policy.Encode(), Base: current.Version, DryRun: dryRun}
+		set := &pb.SetPolicyRequest{Policy: current.Policy.Encode(), Base: current.Version, DryRun: dryRun, EditId: newEditID()}
 		_, err = callMeta[*pb.PolicyResponse](ctx, a, set)
 		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
 			return result, err

@@ -78,6 +78,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 		return change, err
 	}
 	set.DryRun = false
+	set.EditId = newEditID()
 	resp, err := callMeta[*pb.PolicyResponse](ctx, a, set)
 	if err != nil {
 		return change, err

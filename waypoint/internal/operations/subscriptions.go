@@ -222,7 +222,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 		}
 		return s, nil
 	}
-	_, err = a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: byID(s.ID), Now: req.Now})
+	err = a.deleteFound(ctx, &pb.DeleteSubscriptionRequest{Ref: byID(s.ID), Now: req.Now})
 	if err != nil || req.Now {
 		return s, err
 	}
@@ -232,6 +232,16 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 		s.DeletedUntil = deleted.DeletedUntil
 	}
 	return s, nil
+}
+
+// deleteFound deletes a subscription that the caller has just found, and that req names by its ID.
+func (a *Admin) deleteFound(ctx context.Context, req *pb.DeleteSubscriptionRequest) error {
+	_, err := a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, req)
+	if refusal, ok := errors.AsType[*rpc.Error](err); ok && refusal.Condition == admin.ErrNotFound.Condition {
+		// The call is retried after a leader change, and the first attempt may have removed the subscription.
+		return nil
+	}
+	return err
 }
 
 // Undelete restores a deleted subscription.

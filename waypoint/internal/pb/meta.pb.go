@@ -623,7 +623,9 @@ type MetaSetPolicy struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy []byte                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// If base_version is set, the operation fails unless that version is in force.
-	BaseVersion   string `protobuf:"bytes,2,opt,name=base_version,json=baseVersion,proto3" json:"base_version,omitempty"`
+	BaseVersion string `protobuf:"bytes,2,opt,name=base_version,json=baseVersion,proto3" json:"base_version,omitempty"`
+	// edit_id comes from the request. If an operation with this ID has succeeded, this one succeeds and changes nothing.
+	EditId        uint64 `protobuf:"fixed64,3,opt,name=edit_id,json=editId,proto3" json:"edit_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -672,11 +674,20 @@ func (x *MetaSetPolicy) GetBaseVersion() string {
 	return ""
 }
 
+func (x *MetaSetPolicy) GetEditId() uint64 {
+	if x != nil {
+		return x.EditId
+	}
+	return 0
+}
+
 // MetaSetAuth replaces the users, roles and router grants. It fails unless its version follows the one in force.
 type MetaSetAuth struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// state is an encoded auth.State.
-	State         []byte `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	State []byte `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	// edit_id comes from the request. If an operation with this ID has succeeded, this one succeeds and changes nothing.
+	EditId        uint64 `protobuf:"fixed64,2,opt,name=edit_id,json=editId,proto3" json:"edit_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -716,6 +727,13 @@ func (x *MetaSetAuth) GetState() []byte {
 		return x.State
 	}
 	return nil
+}
+
+func (x *MetaSetAuth) GetEditId() uint64 {
+	if x != nil {
+		return x.EditId
+	}
+	return 0
 }
 
 // MetaRegisterRouter adds a router, or readmits one whose lease has expired. From then on it may be granted a lease.
@@ -2362,6 +2380,59 @@ func (x *MetaAuthRecord) GetMinVersion() uint32 {
 	return 0
 }
 
+// MetaEditsRecord holds the edit_id of the latest MetaSetPolicy and MetaSetAuth operations that succeeded, oldest first.
+type MetaEditsRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ids           []uint64               `protobuf:"fixed64,1,rep,packed,name=ids,proto3" json:"ids,omitempty"`
+	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaEditsRecord) Reset() {
+	*x = MetaEditsRecord{}
+	mi := &file_meta_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaEditsRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaEditsRecord) ProtoMessage() {}
+
+func (x *MetaEditsRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaEditsRecord.ProtoReflect.Descriptor instead.
+func (*MetaEditsRecord) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *MetaEditsRecord) GetIds() []uint64 {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
+func (x *MetaEditsRecord) GetMinVersion() uint32 {
+	if x != nil {
+		return x.MinVersion
+	}
+	return 0
+}
+
 // MetaSlotsRecord holds the shard of each address slot.
 type MetaSlotsRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2373,7 +2444,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2385,7 +2456,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2398,7 +2469,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{32}
+	return file_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -2433,7 +2504,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2516,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2529,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{33}
+	return file_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -2510,7 +2581,7 @@ type MetaTombstoneRecord struct {
 
 func (x *MetaTombstoneRecord) Reset() {
 	*x = MetaTombstoneRecord{}
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2522,7 +2593,7 @@ func (x *MetaTombstoneRecord) String() string {
 func (*MetaTombstoneRecord) ProtoMessage() {}
 
 func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[34]
+	mi := &file_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2535,7 +2606,7 @@ func (x *MetaTombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaTombstoneRecord.ProtoReflect.Descriptor instead.
 func (*MetaTombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{34}
+	return file_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MetaTombstoneRecord) GetRemovedAt() int64 {
@@ -2587,7 +2658,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2599,7 +2670,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[35]
+	mi := &file_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2612,7 +2683,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{35}
+	return file_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -2713,7 +2784,7 @@ type MetaSubscriptionRecord struct {
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2725,7 +2796,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[36]
+	mi := &file_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2738,7 +2809,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{36}
+	return file_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -2979,7 +3050,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2991,7 +3062,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[37]
+	mi := &file_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3004,7 +3075,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{37}
+	return file_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -3081,12 +3152,14 @@ const file_meta_proto_rawDesc = "" +
 	"\x02op\"8\n" +
 	"\bMetaSeed\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x14\n" +
-	"\x05slots\x18\x02 \x03(\rR\x05slots\"J\n" +
+	"\x05slots\x18\x02 \x03(\rR\x05slots\"c\n" +
 	"\rMetaSetPolicy\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12!\n" +
-	"\fbase_version\x18\x02 \x01(\tR\vbaseVersion\"#\n" +
+	"\fbase_version\x18\x02 \x01(\tR\vbaseVersion\x12\x17\n" +
+	"\aedit_id\x18\x03 \x01(\x06R\x06editId\"<\n" +
 	"\vMetaSetAuth\x12\x14\n" +
-	"\x05state\x18\x01 \x01(\fR\x05state\"N\n" +
+	"\x05state\x18\x01 \x01(\fR\x05state\x12\x17\n" +
+	"\aedit_id\x18\x02 \x01(\x06R\x06editId\"N\n" +
 	"\x12MetaRegisterRouter\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"K\n" +
@@ -3205,6 +3278,10 @@ const file_meta_proto_rawDesc = "" +
 	"\x0eMetaAuthRecord\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\fR\x05state\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
+	"minVersion\"D\n" +
+	"\x0fMetaEditsRecord\x12\x10\n" +
+	"\x03ids\x18\x01 \x03(\x06R\x03ids\x12\x1f\n" +
+	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"H\n" +
 	"\x0fMetaSlotsRecord\x12\x14\n" +
 	"\x05slots\x18\x01 \x03(\rR\x05slots\x12\x1f\n" +
@@ -3296,7 +3373,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -3330,16 +3407,17 @@ var file_meta_proto_goTypes = []any{
 	(*MetaHeaderRecord)(nil),       // 29: posthouse.MetaHeaderRecord
 	(*MetaPolicyRecord)(nil),       // 30: posthouse.MetaPolicyRecord
 	(*MetaAuthRecord)(nil),         // 31: posthouse.MetaAuthRecord
-	(*MetaSlotsRecord)(nil),        // 32: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 33: posthouse.MetaInterestRecord
-	(*MetaTombstoneRecord)(nil),    // 34: posthouse.MetaTombstoneRecord
-	(*MetaRouterRecord)(nil),       // 35: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 36: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 37: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 38: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 39: posthouse.PartitionLoss
-	(*Identity)(nil),               // 40: posthouse.Identity
-	(*Terminus)(nil),               // 41: posthouse.Terminus
+	(*MetaEditsRecord)(nil),        // 32: posthouse.MetaEditsRecord
+	(*MetaSlotsRecord)(nil),        // 33: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 34: posthouse.MetaInterestRecord
+	(*MetaTombstoneRecord)(nil),    // 35: posthouse.MetaTombstoneRecord
+	(*MetaRouterRecord)(nil),       // 36: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 37: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 38: posthouse.MetaRouterLoss
+	(*AddressCount)(nil),           // 39: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 40: posthouse.PartitionLoss
+	(*Identity)(nil),               // 41: posthouse.Identity
+	(*Terminus)(nil),               // 42: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -3370,17 +3448,17 @@ var file_meta_proto_depIdxs = []int32{
 	26, // 25: posthouse.MetaOp.expire_tombstone:type_name -> posthouse.MetaExpireTombstone
 	27, // 26: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
 	28, // 27: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
-	38, // 28: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	39, // 29: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	40, // 30: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	41, // 31: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	41, // 32: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	40, // 33: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	39, // 28: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	40, // 29: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	41, // 30: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	42, // 31: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	42, // 32: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	41, // 33: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
 	10, // 34: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
-	40, // 35: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	41, // 36: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	37, // 37: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	39, // 38: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	41, // 35: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	42, // 36: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	38, // 37: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	40, // 38: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
 	39, // [39:39] is the sub-list for method output_type
 	39, // [39:39] is the sub-list for method input_type
 	39, // [39:39] is the sub-list for extension type_name
@@ -3429,7 +3507,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   38,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -2231,7 +2231,9 @@ type SetPolicyRequest struct {
 	// If base is set, the request fails unless it is the current version.
 	Base string `protobuf:"bytes,2,opt,name=base,proto3" json:"base,omitempty"`
 	// dry_run only validates the request.
-	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// edit_id is random, and lets meta recognize a retry. 0 means none.
+	EditId        uint64 `protobuf:"fixed64,4,opt,name=edit_id,json=editId,proto3" json:"edit_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2285,6 +2287,13 @@ func (x *SetPolicyRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *SetPolicyRequest) GetEditId() uint64 {
+	if x != nil {
+		return x.EditId
+	}
+	return 0
 }
 
 // PolicyResponse has the current policy.
@@ -2392,7 +2401,9 @@ func (*GetAuthRequest) Descriptor() ([]byte, []int) {
 type SetAuthRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// state is an encoded auth.State.
-	State         []byte `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	State []byte `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	// edit_id is random, and lets meta recognize a retry. 0 means none.
+	EditId        uint64 `protobuf:"fixed64,2,opt,name=edit_id,json=editId,proto3" json:"edit_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2432,6 +2443,13 @@ func (x *SetAuthRequest) GetState() []byte {
 		return x.State
 	}
 	return nil
+}
+
+func (x *SetAuthRequest) GetEditId() uint64 {
+	if x != nil {
+		return x.EditId
+	}
+	return 0
 }
 
 var File_meta_rpc_proto protoreflect.FileDescriptor
@@ -2627,18 +2645,20 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\bcap_name\x18\x04 \x01(\tR\acapName\x12\x10\n" +
 	"\x03cap\x18\x05 \x01(\x04R\x03cap\x12\x14\n" +
 	"\x05bound\x18\x06 \x01(\x04R\x05bound\"\x12\n" +
-	"\x10GetPolicyRequest\"W\n" +
+	"\x10GetPolicyRequest\"p\n" +
 	"\x10SetPolicyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x12\n" +
 	"\x04base\x18\x02 \x01(\tR\x04base\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"X\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x17\n" +
+	"\aedit_id\x18\x04 \x01(\x06R\x06editId\"X\n" +
 	"\x0ePolicyResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\fR\x06policy\x12\x14\n" +
 	"\x05slots\x18\x03 \x03(\rR\x05slots\"\x10\n" +
-	"\x0eGetAuthRequest\"&\n" +
+	"\x0eGetAuthRequest\"?\n" +
 	"\x0eSetAuthRequest\x12\x14\n" +
-	"\x05state\x18\x01 \x01(\fR\x05stateB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
+	"\x05state\x18\x01 \x01(\fR\x05state\x12\x17\n" +
+	"\aedit_id\x18\x02 \x01(\x06R\x06editIdB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 
 var (
 	file_meta_rpc_proto_rawDescOnce sync.Once

@@ -1,0 +1,34 @@
+package meta
+
+import "slices"
+
+// An edit replaces the policy or the users by compare-and-set. If the leader changes before it responds, the caller
+// sends the edit again. The first attempt may have succeeded, and other edits may have followed it, so the version in force
+// cannot tell a retry from a conflict. Each edit therefore has a random ID, and meta stores the IDs of the latest ones.
+
+// maxRecentEdits bounds recentEdits. A retry that arrives after this many later edits is treated as a new edit.
+const maxRecentEdits = 1024
+
+// recentEdits holds the IDs of the latest edits that succeeded, oldest first. It never holds 0, which means no ID.
+type recentEdits []uint64
+
+func (r recentEdits) contains(id uint64) bool { return slices.Contains(r, id) }
+
+// recordEdit remembers that an edit has succeeded.
+func (a *applyContext) recordEdit(id uint64) {
+	if id == 0 {
+		return
+	}
+	a.edits = append(a.edits, id)
+	if len(a.edits) > maxRecentEdits {
+		a.edits = a.edits[1:]
+	}
+	a.editsChanged = true
+}
+
+// hasAppliedEdit reports whether an edit has succeeded recently.
+func (m *Machine) hasAppliedEdit(id uint64) bool {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.edits.contains(id)
+}
