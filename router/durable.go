@@ -345,6 +345,7 @@ func (d *durableLink) reportCreditLocked() {
 	var drain bool
 	switch {
 	case d.blocked:
+		// The link is about to end, so the store must send it nothing more.
 	case d.isDrainedTo(stageFinishing):
 		drain = d.link.Draining() // a client that polls still needs its answer (2.6.7)
 	default:

@@ -412,6 +412,21 @@ func (w *Waypoint) Close(ctx context.Context) (err error) {
 	return err
 }
 
+// releaseHolders lets the next leaders of this node's shards deliver in order; see leader.Leader.ReleaseHolders.
+func (w *Waypoint) releaseHolders(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	// The shards work concurrently, so that one without a quorum does not use up the time of the others.
+	var wg sync.WaitGroup
+	for _, s := range w.shards {
+		wg.Go(func() { s.leader.ReleaseHolders(ctx) })
+	}
+	wg.Wait()
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) && len(w.shards) > 0 {
+		w.cfg.Logger.Info("stopping before all shards have recorded it; some messages may be delivered out of order")
+	}
+}
+
 func (w *Waypoint) close(ctx context.Context) (err error) {
 	if w.stopFirstAdmin != nil {
 		w.stopFirstAdmin()
@@ -433,9 +448,7 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 		if _, e := w.hub.CallLeader(withdrawCtx, rpc.MetaGroup, req); e != nil {
 			w.cfg.Logger.Debug("cannot withdraw from meta; the lease will expire instead", "error", e)
 		}
-		for _, s := range w.shards {
-			s.leader.ReleaseHolders(withdrawCtx)
-		}
+		w.releaseHolders(ctx)
 	}
 	if w.edge != nil {
 		w.edge.Close()
