@@ -88,12 +88,12 @@ func (a *Admin) translate(ctx context.Context, err *error) {
 		*err = admin.Errorf(admin.ErrUnavailable, "%v", stopped)
 		return
 	}
-	refusal, isRefusal := errors.AsType[*rpc.Error](*err)
-	if isRefusal && refusal.IsStopped() {
+	refusal, refused := errors.AsType[*rpc.Error](*err)
+	if refused && refusal.IsStopped() {
 		*err = admin.Errorf(admin.ErrUnavailable, "%s", refusal.Description)
 		return
 	}
-	if isRefusal {
+	if refused {
 		*err = &admin.Error{Condition: refusal.Condition, Message: cmp.Or(refusal.Description, refusal.Condition)}
 		return
 	}
@@ -114,6 +114,12 @@ func (a *Admin) readContext(ctx context.Context) (context.Context, context.Cance
 // callMeta calls meta's leader, and retries until it responds or ctx ends.
 func callMeta[Resp proto.Message](ctx context.Context, a *Admin, req proto.Message) (Resp, error) {
 	return rpc.Call[Resp](ctx, a.cfg.Leaders, rpc.MetaGroup, req)
+}
+
+// isRefusal reports whether err is a leader's refusal with the same condition as kind.
+func isRefusal(err error, kind *admin.Error) bool {
+	refusal, ok := errors.AsType[*rpc.Error](err)
+	return ok && refusal.Condition == kind.Condition
 }
 
 // newEditID returns the ID by which meta recognizes the retries of one change to the policy or the users.

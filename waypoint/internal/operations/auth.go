@@ -48,7 +48,7 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 		}
 		_, err = leaders.CallLeader(ctx, rpc.MetaGroup, &pb.SetAuthRequest{State: encoded, EditId: newEditID()})
 		// A conflict from meta means that another edit has taken this version. Any other result ends the loop.
-		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
+		if !isRefusal(err, admin.ErrConflict) {
 			return err
 		}
 	}

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"errors"
 	"maps"
 	"slices"
 
@@ -123,7 +122,7 @@ func editBrokerRules[T any](ctx context.Context, a *Admin, dryRun bool, edit fun
 		}
 		set := &pb.SetPolicyRequest{Policy: current.Policy.Encode(), Base: current.Version, DryRun: dryRun, EditId: newEditID()}
 		_, err = callMeta[*pb.PolicyResponse](ctx, a, set)
-		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
+		if !isRefusal(err, admin.ErrConflict) {
 			return result, err
 		}
 	}

@@ -50,6 +50,17 @@ func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slo
 // SetPolicy reports the effect of a new policy and, unless the request is a dry run, puts the policy in force.
 func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (change admin.PolicyChange, err error) {
 	defer a.translate(ctx, &err)
+	for {
+		change, err = a.trySetPolicy(ctx, req)
+		// A request without a version replaces any policy, so it starts over if another change wins the race.
+		if req.Policy.Version != "" || !isRefusal(err, admin.ErrConflict) {
+			return change, err
+		}
+	}
+}
+
+// trySetPolicy is one attempt of SetPolicy. Meta refuses it if the policy changes meanwhile.
+func (a *Admin) trySetPolicy(ctx context.Context, req admin.SetPolicyRequest) (change admin.PolicyChange, err error) {
 	current, err := a.Policy(ctx)
 	if err != nil {
 		return change, err

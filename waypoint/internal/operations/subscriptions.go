@@ -237,7 +237,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 // deleteFound deletes a subscription that the caller has just found, and that req names by its ID.
 func (a *Admin) deleteFound(ctx context.Context, req *pb.DeleteSubscriptionRequest) error {
 	_, err := a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, req)
-	if refusal, ok := errors.AsType[*rpc.Error](err); ok && refusal.Condition == admin.ErrNotFound.Condition {
+	if isRefusal(err, admin.ErrNotFound) {
 		// The call is retried after a leader change, and the first attempt may have removed the subscription.
 		return nil
 	}
