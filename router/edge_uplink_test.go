@@ -415,6 +415,27 @@ func TestEdgeRetriesUnknownResult(t *testing.T) {
 	}
 }
 
+// The first attempt may have been stored, so the rejection of the second must not reach the publisher.
+func TestEdgeDoesNotRejectAMessageThatMayBeStored(t *testing.T) {
+	mostlyWaits(t)
+	var asked atomic.Int64
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
+		if asked.Add(1) == 1 {
+			p.Receipt.Done(store.Result{Kind: store.Unknown})
+		} else {
+			p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no quorum")})
+		}
+	}}
+	e := startEdge(t, "e", nil, start(t, withStore(st))[0])
+	err := sender(t, e, "a", nil).Send(background(t), goamqp.NewMessage([]byte("resent")), nil)
+	if err == nil || !strings.Contains(err.Error(), "outcome-unknown") {
+		t.Errorf("a resent message: got %v, want an unknown outcome", err)
+	}
+	if state := send(t, sender(t, e, "a", nil), "new"); !is[*goamqp.StateRejected](state) {
+		t.Errorf("a new message: got %T, want a rejection", state)
+	}
+}
+
 // If the uplink's main session ends, the edge reconnects and publishers see no error.
 func TestEdgeReconnectsWhenSessionEnds(t *testing.T) {
 	a := start(t, plain)[0]

@@ -421,10 +421,17 @@ func (up *uplinkPublisher) outcome(o *endpoint.Outcome) {
 		up.doneLocked(p)
 	}
 	up.lastProgress = up.lastUsed
+	wasResent := p.sent
 	up.mu.Unlock()
-	if !before {
-		p.Done(up.uplink.resultOf(up.address, o.State))
+	if before {
+		return
 	}
+	result := up.uplink.resultOf(up.address, o.State)
+	if wasResent && result.Kind == store.Rejected {
+		// A rejection promises that no one gets the message, but an earlier attempt may have been stored.
+		result = store.Result{Kind: store.Unknown}
+	}
+	p.Done(result)
 }
 
 // resultOf converts the interior router's outcome to a store result.
