@@ -255,7 +255,7 @@ func TestG15PublisherRestsAfterALongCommand(t *testing.T) {
 		if !isDeferred("bob") || isDeferred("alice") {
 			t.Error("want bob to be deferred, and not alice")
 		}
-		ts.sleep(commandTime)
+		ts.sleep(2 * commandTime)
 		if isDeferred("bob") {
 			t.Error("bob is deferred after his rest")
 		}

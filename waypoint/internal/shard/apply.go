@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"slices"
+
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -96,6 +98,8 @@ func (ac *applyContext) run(c *Command) {
 	}
 	if len(c.Publish) > 0 {
 		ac.result.Publish = make([]PublishResult, len(c.Publish))
+		// A wide transaction stores 100,000 records. Growing to that size in steps would allocate five times as much.
+		ac.stored = slices.Grow(ac.stored, maxRecords(c.Publish))
 	}
 	for i := range c.Publish {
 		ac.result.Publish[i] = ac.publish(&c.Publish[i])
@@ -119,6 +123,15 @@ func (ac *applyContext) run(c *Command) {
 		ac.recover(c.Recover)
 	}
 	ac.m.last.metaRequest = max(ac.m.last.metaRequest, c.MetaRequest)
+}
+
+// maxRecords returns an upper bound on the message records that the publishes store.
+func maxRecords(publishes []StreamPublish) int {
+	n := len(publishes)
+	for i := range publishes {
+		n += len(publishes[i].FilteredTopics)
+	}
+	return n
 }
 
 func each[T any](ops []T, apply func(T)) {

@@ -28,10 +28,9 @@ type decoder struct {
 	header   pb.ShardCommand
 	refusals []*pb.Refusal // those of the header that no publish has taken yet
 
-	addresses      []string
-	ranges         []Range
-	keys           []DedupKey
-	filteredTopics []FilteredTopic
+	addresses []string
+	ranges    []Range
+	keys      []DedupKey
 }
 
 // decode implements Command.Decode. If intern is not nil, it converts addresses to strings.
@@ -42,7 +41,6 @@ func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) er
 	d.addresses = d.addresses[:0]
 	d.ranges = d.ranges[:0]
 	d.keys = d.keys[:0]
-	d.filteredTopics = d.filteredTopics[:0]
 	d.readHeader(c)
 	d.readSections(c, intern)
 	err := d.Finish()
@@ -247,12 +245,11 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 		}
 	}
 	if flags&publishFilteredTopics != 0 {
-		start := len(d.filteredTopics)
 		// An entry has three varints, so it takes at least 3 bytes.
-		for range d.Count(3) {
-			d.filteredTopics = append(d.filteredTopics, FilteredTopic{Topic: d.Uint(), Page: d.window()})
+		p.FilteredTopics = make([]FilteredTopic, d.Count(3))
+		for i := range p.FilteredTopics {
+			p.FilteredTopics[i] = FilteredTopic{Topic: d.Uint(), Page: d.window()}
 		}
-		p.FilteredTopics = d.filteredTopics[start:len(d.filteredTopics):len(d.filteredTopics)]
 		d.Require(len(p.FilteredTopics) > 0)
 	}
 	if flags&publishDelay != 0 {

@@ -146,7 +146,6 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	// One wide transaction must not leave megabytes of scratch space with every shard.
 	if cap(m.applyCtx.stored) > maxScratchRecords {
 		m.applyCtx.stored = nil
-		m.decoder.filteredTopics = nil
 	}
 	return result
 }

@@ -11,12 +11,15 @@ import (
 // Some work cannot be split to fit MaxBatch: a wide transaction, or one message for thousands of subscriptions at their
 // limits. Turns alone would let a publisher put such work into every command. Other users need several commands in a row to
 // subscribe or to receive a message, and would wait for each. So after a long command its publisher rests: the leader defers
-// it, in all sessions, for as long as the command took (G15).
+// it, in all sessions, for twice as long as the command took (G15).
 const (
 	LongCommand       = MaxBatch // of one item
 	LongCommandVisits = 2500     // of subscriptions at their limits
 
-	maxRest = time.Second // a slow disk may have prolonged the command
+	// restFactor leaves a publisher a third of a shard's time. Half is too much, because a node also applies the long
+	// commands of the leaders on two other nodes.
+	restFactor = 2
+	maxRest    = 2 * time.Second // a slow disk may have prolonged the command
 )
 
 // Rests holds the publishers that have caused a long command. The zero value is ready for use.
@@ -56,7 +59,7 @@ func (r *Rests) Applied(now time.Time) {
 		r.until = map[rpc.Publisher]time.Time{}
 	}
 	for _, publisher := range r.proposed {
-		r.until[publisher] = now.Add(min(now.Sub(r.started), maxRest))
+		r.until[publisher] = now.Add(min(restFactor*now.Sub(r.started), maxRest))
 	}
 	r.proposed = queue.Emptied(r.proposed)
 }

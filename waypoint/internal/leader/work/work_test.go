@@ -29,9 +29,9 @@ func TestG15DeferralLastsUntilTheRouterResumes(t *testing.T) {
 	}
 }
 
-func TestG15RestLastsAsLongAsTheCommandTook(t *testing.T) {
+func TestG15RestLastsTwiceAsLongAsTheCommandTook(t *testing.T) {
 	bob := &rpc.PublishItem{User: "bob"}
-	for took, want := range map[time.Duration]time.Duration{300 * time.Millisecond: 300 * time.Millisecond, time.Minute: maxRest} {
+	for took, want := range map[time.Duration]time.Duration{300 * time.Millisecond: 600 * time.Millisecond, time.Minute: maxRest} {
 		var rests Rests
 		start := time.Now()
 		rests.StartBatch(start)
