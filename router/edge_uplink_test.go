@@ -436,6 +436,20 @@ func TestEdgeDoesNotRejectAMessageThatMayBeStored(t *testing.T) {
 	}
 }
 
+func TestEdgeDoesNotRejectALargeMessageThatMayBeStored(t *testing.T) {
+	st, stored := readingStore()
+	e := startEdge(t, "e", nil, start(t, withStore(st))[0])
+	s := sender(t, e, "films", nil)
+	outcome := make(chan error, 1)
+	go func() { outcome <- s.Send(t.Context(), goamqp.NewMessage(make([]byte, 3<<20)), nil) }()
+
+	waitFor(t, stored, "the message").Receipt.Done(store.Result{Kind: store.Unknown})
+	err := waitFor(t, outcome, "the outcome")
+	if _, detached := errors.AsType[*goamqp.LinkError](err); !detached || !strings.Contains(err.Error(), "outcome-unknown") {
+		t.Errorf("got %T %v, want a detach for an unknown outcome", err, err)
+	}
+}
+
 // If the uplink's main session ends, the edge reconnects and publishers see no error.
 func TestEdgeReconnectsWhenSessionEnds(t *testing.T) {
 	a := start(t, plain)[0]

@@ -140,18 +140,24 @@ func (lp *largePublish) detached(d endpoint.Detached) {
 	lp.uplink.mu.Unlock()
 	// If sending has not begun and there is no error, the message stays pending, and tick attaches a new link.
 	switch {
+	case lp.sent.Load() && !rulesOutDelivery(d.Err):
+		// The whole message was sent, so it may have been stored.
+		lp.end(&store.Result{Kind: store.Unknown})
 	case !d.Lost && d.Err != nil:
 		// The interior router has refused the link or the message.
 		result := resultOfDetach(d.Err)
 		lp.end(&result)
-	case lp.sent.Load():
-		// The whole message was sent, so it may have been stored.
-		lp.end(&store.Result{Kind: store.Unknown})
 	case begun:
 		// An incomplete message is never stored, and the tail cannot be read again.
 		lp.end(&store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondIllegalState,
 			"the connection to the interior router was lost during the transfer; send the message again")})
 	}
+}
+
+// rulesOutDelivery reports whether the error of a detach, which may be nil, says that no one has the link's message.
+func rulesOutDelivery(err *amqp.Error) bool {
+	isTooLarge := err != nil && err.Condition == amqp.ErrCondMessageSizeExceeded
+	return isTooLarge || isAddressGone(err)
 }
 
 // tick applies the timeouts like uplinkPublisher.tick. Once sending has begun, only the link provides a result.
