@@ -414,7 +414,8 @@ func (w *Waypoint) Close(ctx context.Context) (err error) {
 
 // releaseHolders lets the next leaders of this node's shards deliver in order; see leader.Leader.ReleaseHolders.
 func (w *Waypoint) releaseHolders(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	// A single shard without a leader can have used up ctx.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
 	// The shards work concurrently, so that one without a quorum does not use up the time of the others.
 	var wg sync.WaitGroup
@@ -422,8 +423,8 @@ func (w *Waypoint) releaseHolders(ctx context.Context) {
 		wg.Go(func() { s.leader.ReleaseHolders(ctx) })
 	}
 	wg.Wait()
-	if errors.Is(ctx.Err(), context.DeadlineExceeded) && len(w.shards) > 0 {
-		w.cfg.Logger.Info("stopping before all shards have recorded it; some messages may be delivered out of order")
+	if ctx.Err() != nil {
+		w.cfg.Logger.Info("a shard has not recorded this stop in time; some messages may be delivered out of order")
 	}
 }
 
