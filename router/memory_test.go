@@ -72,14 +72,15 @@ func TestG15StalledSubscriberPaysForWhatItHolds(t *testing.T) {
 			t.Fatalf("message %d: %+v", i, state)
 		}
 	}
-	if held := r.fwd.Budget.For("mallory").Held(); held < memory*4/10 || held > memory*9/10 {
+	mallorysBudget := r.fwd.Budget.For("mallory") // kept, so that a charge that is never released stays visible
+	if held := mallorysBudget.Held(); held < memory*4/10 || held > memory*9/10 {
 		t.Errorf("mallory holds %d of %d bytes", held, memory)
 	}
 	eventually(t, "alice holds no messages", func() bool { return r.fwd.Budget.For("alice").Held() < 100_000 })
 	if err := mallory.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "mallory holds no messages", func() bool { return r.fwd.Budget.For("mallory").Held() < 100_000 })
+	eventually(t, "mallory holds no messages", func() bool { return mallorysBudget.Held() < 100_000 })
 }
 
 // A burst that exceeds the memory waits for a busy store. Another user's message is read meanwhile, and passes the burst.
@@ -145,13 +146,14 @@ func TestG15RemovingAUserFreesItsDelayedCopies(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	mallorysBudget := r.fwd.Budget.For("mallory") // kept, so that a charge that is never released stays visible
 	before, state := r.cfg.Guard.State(), auth.NewState()
 	state.Version = before.Version + 1
 	state.Users["alice"] = before.Users["alice"]
 	if err := r.cfg.Guard.Update(state.Encode(), false); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "mallory holds nothing", func() bool { return r.fwd.Budget.For("mallory").Held() == 0 })
+	eventually(t, "mallory holds nothing", func() bool { return mallorysBudget.Held() == 0 })
 	if held := r.fwd.Budget.For("alice").Held(); held < size {
 		t.Errorf("alice's message is gone too: she holds %d bytes", held)
 	}

@@ -1,7 +1,6 @@
 package endpoint
 
 import (
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -55,7 +54,7 @@ type budgetPool struct {
 	limit    int64
 	used     atomic.Int64
 	root     *Budget
-	users    sync.Map // of *Budget, by name
+	users    account.Registry[string, Budget]
 	waiters  waitList
 	partials partialSet
 }
@@ -67,13 +66,13 @@ func NewBudget(limit int64) *Budget {
 	return p.root
 }
 
-// For returns the Budget that draws on the same memory and charges the given user.
+// For returns the Budget that draws on the same memory and charges the given user. A caller that charges it must
+// keep the result, and release through it.
 func (b *Budget) For(user string) *Budget {
 	if !account.IsUser(user) {
 		return b.root
 	}
-	known, _ := b.users.LoadOrStore(user, &Budget{budgetPool: b.budgetPool, user: user})
-	return known.(*Budget)
+	return b.users.Get(user, func() *Budget { return &Budget{budgetPool: b.budgetPool, user: user} })
 }
 
 // User returns the name that was passed to For, or "" if the Budget belongs to no user.

@@ -32,8 +32,7 @@ func (w *unwritten) init(u *Uplink, memory store.Memory) {
 	if memory != nil {
 		w.budget = w.budget.For(memory.User())
 	}
-	total, _ := u.unwritten.LoadOrStore(w.budget, new(atomic.Int64))
-	w.ofUser = total.(*atomic.Int64)
+	w.ofUser = u.unwritten.Get(w.budget, func() *atomic.Int64 { return new(atomic.Int64) })
 }
 
 // add counts n bytes, which may be negative, and returns the link's total.

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -63,11 +64,11 @@ type Uplink struct {
 	local       *wire.Local
 	fwd         *forward.Forwarder
 	producer    [16]byte
-	conn        atomic.Pointer[uplinkConn] // the active connection, or nil
-	policies    atomic.Pointer[Policies]   // nil until received or loaded
-	number      atomic.Uint64              // sequence number of the last publish
-	connSeq     atomic.Uint64              // counts connections
-	unwritten   sync.Map                   // of *atomic.Int64, by *endpoint.Budget; see unwritten.ofUser
+	conn        atomic.Pointer[uplinkConn]                       // the active connection, or nil
+	policies    atomic.Pointer[Policies]                         // nil until received or loaded
+	number      atomic.Uint64                                    // sequence number of the last publish
+	connSeq     atomic.Uint64                                    // counts connections
+	unwritten   account.Registry[*endpoint.Budget, atomic.Int64] // see unwritten.ofUser
 	partition   partitionState
 	state       State
 	anycast     *localAnycast

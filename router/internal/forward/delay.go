@@ -196,7 +196,7 @@ func (f *Forwarder) UsersChanged() {
 	if state == nil {
 		return
 	}
-	for user := range f.memory.Users {
+	for _, user := range f.memory.Users() {
 		isLogin := user.User() != "" && !strings.HasPrefix(user.User(), EdgeUserPrefix)
 		if isLogin && state.Users[user.User()] == nil && user.Delayed.Held() > 0 {
 			f.delayed.dropUser(user)

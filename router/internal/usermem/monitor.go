@@ -12,9 +12,9 @@
 package usermem
 
 import (
-	"sync"
 	"sync/atomic"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -41,7 +41,7 @@ type Monitor struct {
 	warn, low, full        int64
 	level                  atomic.Uint32
 	slots, posted, delayed portion
-	users                  sync.Map // of *User, by *endpoint.Budget
+	users                  account.Registry[*endpoint.Budget, User]
 	changed                func()
 }
 
@@ -56,29 +56,21 @@ func NewMonitor(b *endpoint.Budget, changed func()) *Monitor {
 	}
 }
 
-// Of returns the view of the user that budget charges.
+// Of returns the view of the user that budget charges. A caller that adds to its counts must keep the result.
 func (m *Monitor) Of(budget *endpoint.Budget) *User {
-	if known, ok := m.users.Load(budget); ok {
-		return known.(*User)
-	}
-	user := budget.User()
-	known, _ := m.users.LoadOrStore(budget, &User{
-		Budget: budget, monitor: m,
-		slots:   Share{of: &m.slots, user: user},
-		Posted:  Share{of: &m.posted, user: user},
-		Delayed: Share{of: &m.delayed, user: user},
+	return m.users.Get(budget, func() *User {
+		user := budget.User()
+		return &User{
+			Budget: budget, monitor: m,
+			slots:   Share{of: &m.slots, user: user},
+			Posted:  Share{of: &m.posted, user: user},
+			Delayed: Share{of: &m.delayed, user: user},
+		}
 	})
-	return known.(*User)
 }
 
-// Users yields each user that Of has returned.
-func (m *Monitor) Users(yield func(*User) bool) {
-	for _, user := range m.users.Range {
-		if !yield(user.(*User)) {
-			return
-		}
-	}
-}
+// Users returns the results of Of that are still in use.
+func (m *Monitor) Users() []*User { return m.users.All() }
 
 // Level returns the pressure level at the last Poll.
 func (m *Monitor) Level() store.PressureLevel { return store.PressureLevel(m.level.Load()) }
@@ -86,7 +78,7 @@ func (m *Monitor) Level() store.PressureLevel { return store.PressureLevel(m.lev
 // Poll recomputes the level, and the users to whom it applies.
 func (m *Monitor) Poll() {
 	level := m.update(m.budget.Used())
-	for user := range m.Users {
+	for _, user := range m.Users() {
 		pressed := level != store.PressureNone && user.holdsMajority()
 		if user.pressed.Swap(pressed) != pressed {
 			m.changed()

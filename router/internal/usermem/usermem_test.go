@@ -1,7 +1,10 @@
 package usermem
 
 import (
+	"runtime"
+	"strconv"
 	"testing"
+	"weak"
 
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
@@ -86,5 +89,28 @@ func TestCommitLargerThanTheWindowRunsAlone(t *testing.T) {
 	u.ReleaseCommit(2 * window)
 	if !u.ReserveCommit(window-1) || !u.ReserveCommit(1) || u.ReserveCommit(1) {
 		t.Error("small commits do not fill exactly the window")
+	}
+}
+
+func TestG07UsersThatHaveLeftUseNoMemory(t *testing.T) {
+	budget := endpoint.NewBudget(limit)
+	m := NewMonitor(budget, func() {})
+	staying := m.Of(budget.For("staying"))
+	var left []weak.Pointer[endpoint.Budget]
+	for i := range 100 {
+		user := m.Of(budget.For("device-" + strconv.Itoa(i)))
+		left = append(left, weak.Make(user.Budget))
+	}
+
+	runtime.GC() // frees the users
+	m.Poll()     // lets go of their budgets
+	runtime.GC()
+	for _, pointer := range left {
+		if kept := pointer.Value(); kept != nil {
+			t.Fatalf("the budget of %s is still in memory", kept.User())
+		}
+	}
+	if m.Of(budget.For("staying")) != staying {
+		t.Error("a user that is in use was replaced")
 	}
 }

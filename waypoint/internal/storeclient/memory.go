@@ -33,7 +33,7 @@ type deliveryMemory struct {
 	bytes    atomic.Int64 // including borrowed ones
 	borrowed atomic.Int64
 	total    int64
-	users    sync.Map      // of *deliveryAccount, by store.Memory
+	users    account.Registry[store.Memory, deliveryAccount]
 	changes  atomic.Uint64 // counts the changes of any user's restraint
 	onChange func()        // called after such a change, and when wanted memory is available; must not block
 	wanted   atomic.Bool   // a shard waits for memory
@@ -67,10 +67,11 @@ type deliveryAccount struct {
 }
 
 func (h *deliveryMemory) account(lender store.Memory) *deliveryAccount {
-	a := &deliveryAccount{node: h, lender: lender, isUser: lender != nil && account.IsUser(lender.User())}
-	a.records = recordAccount{lender: lender, allowance: a.allowance(), onChange: h.restraintChanged}
-	known, _ := h.users.LoadOrStore(lender, a)
-	return known.(*deliveryAccount)
+	return h.users.Get(lender, func() *deliveryAccount {
+		a := &deliveryAccount{node: h, lender: lender, isUser: lender != nil && account.IsUser(lender.User())}
+		a.records = recordAccount{lender: lender, allowance: a.allowance(), onChange: h.restraintChanged}
+		return a
+	})
 }
 
 // restraint says how a link's credit is reduced because of what all of its user's links hold.
@@ -170,8 +171,7 @@ func (c *Client) watchMemory() {
 	ticks := uint64(0)
 	tick.Every(c.ctx, balanceInterval, func() {
 		waiting := false
-		for _, value := range c.memory.users.Range {
-			user := value.(*deliveryAccount)
+		for _, user := range c.memory.users.All() {
 			// Adding nothing retries a loan that has failed.
 			user.add(0)
 			user.records.balance(true)
