@@ -32,6 +32,7 @@ type control struct {
 	updates    []*cursorUpdate
 	operations []*operation
 	idle       map[uint64]idleQueue // by subscription
+	held       []uint64             // empty queues that have holders; see openHeldQueues
 
 	nextIdleScan time.Time
 
@@ -327,10 +328,11 @@ func (c *control) reportIdle() {
 	now := c.epoch.Now()
 	previous := c.idle
 	c.idle = map[uint64]idleQueue{}
-	var expired, held []uint64
+	c.held = nil
+	var expired []uint64
 	c.machine.EmptyQueues(func(cur shard.Cursor, head uint64) {
 		if len(cur.Holders) > 0 {
-			held = append(held, cur.Sub)
+			c.held = append(c.held, cur.Sub)
 			return
 		}
 		q, ok := previous[cur.Sub]
@@ -342,10 +344,6 @@ func (c *control) reportIdle() {
 			expired = append(expired, cur.Sub)
 		}
 	})
-	// A holder from an earlier leader may have no link any more. Only an open cursor finds that out, and removes it.
-	for _, sub := range held {
-		c.links.openCursor(sub)
-	}
 	if len(expired) == 0 {
 		return
 	}
@@ -356,4 +354,15 @@ func (c *control) reportIdle() {
 			c.log.Debug("cannot report idle subscriptions to meta", "error", err) // the next scan tries again
 		}
 	})
+}
+
+// openHeldQueues opens the empty queues that reportIdle has found to have holders. A holder from an earlier leader may have
+// no link any more. Only an open cursor finds that out, and removes it.
+//
+// No command may be in flight, or a cursor could start from a state that already includes it.
+func (c *control) openHeldQueues() {
+	for _, sub := range c.held {
+		c.links.openCursor(sub)
+	}
+	c.held = nil
 }

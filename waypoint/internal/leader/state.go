@@ -218,6 +218,7 @@ func (s *leaderState) Step() time.Duration {
 // is the one that the command will be applied to. The order matters, because later steps decide on the backlogs as
 // earlier steps leave them (Batch.Changes), and get what is left of the size limit.
 func (s *leaderState) buildBatch(b *batch.Batch) {
+	s.control.openHeldQueues()
 	s.ingest.CollectStreamOps(b)
 	s.control.collectCursorUpdates(b)
 
