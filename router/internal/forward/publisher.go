@@ -392,7 +392,8 @@ func (p *Publisher) endUnknown(address string, settled bool) {
 	p.mu.Unlock()
 	if first {
 		err := amqp.Errorf(amqp.ErrCondDetachForced,
-			"the outcome of at least %d messages to %q is unknown: their shard cannot be reached", n, address)
+			"the outcome of at least %d messages to %q is unknown: their shard cannot be reached, or an edge lost its uplink",
+			n, address)
 		err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(n)}
 		p.link.Detach(true, err)
 	}
