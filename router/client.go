@@ -426,7 +426,7 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 	b := s.Conn().Batch()
 	switch l := s.Data().(type) {
 	case *consumer:
-		l.Flush(b)
+		l.CreditChanged(b)
 		drained := true
 		if x := anycast.At(l.entry); x != nil {
 			x.Credit(l.SendQueue, b)

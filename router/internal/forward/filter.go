@@ -11,7 +11,7 @@ import (
 const visitWork = 100 * time.Nanosecond
 
 // messageFilter applies the filters of several clients to one message, which it scans at most once. Only the message's
-// distributor or a fan-out worker may use one, and must release it.
+// distributor, a fan-out worker or its temporary queue may use one, and must release it.
 type messageFilter struct {
 	d       *Delivery
 	message *selector.Message // nil until a client has a selector

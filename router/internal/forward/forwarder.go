@@ -217,6 +217,7 @@ func (f *Forwarder) Tick(now time.Time) {
 	f.Table.renewAllowances()
 	for _, q := range f.Temporaries.queues() {
 		q.flush(nil)
+		q.rebalance(nil)
 	}
 	f.markers.reportProgress()
 	f.incoming.detachStalled(now, f.cfg.SubscriberWindow.Timeout)

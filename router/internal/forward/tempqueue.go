@@ -117,11 +117,13 @@ type queuedCopy struct {
 	retained    bool // the bytes are held until the consumer's outcome; guarded by the send queue's lock
 }
 
-// choose picks the least loaded local consumer that selects d and accepts its size, or nil. Unless it runs in the
-// background, it gives up when a user's allowance is spent.
+// choose picks a local consumer that selects d and accepts its size, or nil. It prefers those that are ready, and then
+// the least loaded. Unless it runs in the background, it gives up when a user's allowance is spent.
 func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decided bool) {
 	var work time.Duration
 	least := 0
+	bestIsReady := false
+	hasChoice := len(q.targets.Queues) > 1 // otherwise spare the connection's lock, which isReady takes
 	filter := messageFilter{d: d}
 	defer filter.release()
 	for _, o := range q.targets.Queues {
@@ -141,8 +143,14 @@ func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decid
 		if limit := o.Link.MaxMessageSize(); !selected || (limit != 0 && uint64(d.content.Size()) > limit) {
 			continue
 		}
-		if n := o.load(); best == nil || n < least {
+		ready := hasChoice && o.isReady()
+		if bestIsReady && !ready {
+			continue
+		}
+		firstReady := ready && !bestIsReady
+		if n := o.load(); best == nil || firstReady || n < least {
 			best = o
+			bestIsReady = ready
 			least = n
 		}
 	}
