@@ -77,8 +77,12 @@ func (l *lab) fill(ids []string, addresses ...string) {
 		}
 	}
 	for _, receipt := range receipts {
-		if _, ok := must(receipt.Wait(l.ctx))(l.t).(*goamqp.StateAccepted); !ok {
-			l.t.Fatal("a publish was not accepted")
+		switch state := must(receipt.Wait(l.ctx))(l.t).(type) {
+		case *goamqp.StateAccepted:
+		case *goamqp.StateRejected:
+			l.t.Fatalf("a publish was rejected: %v", state.Error)
+		default:
+			l.t.Fatalf("a publish ended with %T, want it accepted", state)
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -438,6 +439,10 @@ func TestBackupHangupLeavesNoFile(t *testing.T) {
 	a, dir := s.Cluster.Nodes[0], t.TempDir()
 	a.Pause()
 	defer a.Continue()
+	// Under nohup, the command would inherit an ignored SIGHUP and only time out. A handled signal is not inherited.
+	hangups := make(chan os.Signal, 1)
+	signal.Notify(hangups, syscall.SIGHUP)
+	defer signal.Stop(hangups)
 	create := a.Cmd("backup", "create", filepath.Join(dir, "backup"), "--timeout", "5m")
 	if err := create.Start(); err != nil {
 		t.Fatal(err)
