@@ -106,7 +106,9 @@ func (clientHandler) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	s.Data().(subscriber).Outcome(o, s.Conn().Batch())
 }
 
-func (clientHandler) Credit(s *endpoint.Sender) { s.Data().(subscriber).CreditChanged(s.Conn().Batch()) }
+func (clientHandler) Credit(s *endpoint.Sender) {
+	s.Data().(subscriber).CreditChanged(s.Conn().Batch())
+}
 
 func (h clientHandler) Detached(l endpoint.Link, how endpoint.Detached) {
 	switch x := l.Data().(type) {
