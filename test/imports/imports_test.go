@@ -281,7 +281,9 @@ func TestAndInsideOrHasBrackets(t *testing.T) {
 }
 
 func TestOnlyKnownTopLevelDirectoriesExist(t *testing.T) {
-	allowed := []string{"cmd", "deploy", "raft", "router", "storage", "test", "waypoint", "posthouse-data"}
+	allowed := []string{"cmd", "deploy", "raft", "router", "storage", "test", "waypoint"}
+	// Running a node, building a release or the site, and the endurance test leave these. Git ignores them.
+	allowed = append(allowed, "posthouse-data", "dist", "endurance-results")
 	entries, err := os.ReadDir(testenv.Root())
 	if err != nil {
 		t.Fatal(err)
