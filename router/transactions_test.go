@@ -364,18 +364,18 @@ func TestG09DirectTransactionUsesNoStore(t *testing.T) {
 		c.LinkCredit, c.SubscriberWindow, c.activeTicks = 4, Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute}, 1000
 	})
 	direct := f.subscriber("topic", 1)
+
+	// A subscriber is idle until it has taken a message, and an idle one loses what exceeds its buffer. go-amqp sends
+	// its first credit in the background, so the commit could otherwise arrive before it.
+	send(t, sender(t, f.router, "topic", nil), "0")
+	consume(t, direct, 0, 1)
+
 	tx, s := f.declare(), f.sender("topic")
 	for i := range 20 {
 		f.ok(f.send(tx, s, "", fmt.Sprint(i)))
 	}
 	f.ok(tx.Commit(background(t)))
-	for i := range 20 {
-		m := receive(t, direct)
-		if text(m) != fmt.Sprint(i) {
-			t.Fatalf("position %d: got message %s", i, text(m))
-		}
-		f.ok(direct.AcceptMessage(background(t), m))
-	}
+	consume(t, direct, 0, 20)
 	eventually(t, "the publisher has credit again", func() bool { return s.Link.Credit() > 0 })
 	f.wantNoCommit()
 }
