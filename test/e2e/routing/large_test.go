@@ -6,6 +6,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"maps"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -24,7 +25,12 @@ const maxMemoryGrowth = 64 << 20
 // Four large messages stream at once: to all nodes, to a slow receiver, aborted partway, and to no receiver. Delivery
 // starts before the publish ends, and memory does not grow with the size.
 func TestG07LargeMessagesStream(t *testing.T) {
-	s := begin(t)
+	// With the usual GOGC of 50, the garbage that is allowed beside the read-ahead would alone use up the allowance for
+	// overhead below. The result would then depend on when the collector runs.
+	littleGarbage := options
+	littleGarbage.Env = maps.Clone(options.Env)
+	littleGarbage.Env["GOGC"] = "15"
+	s := actor.Begin(t, cluster.Start(t, littleGarbage))
 	nodes := s.Cluster.Nodes
 	size := *largeMiB << 20
 	rate := int64(8 << 20)
