@@ -67,15 +67,24 @@ func holding(address, reason string) func(admin.Bridge) bool {
 // fill publishes each of ids to all addresses in turn.
 func (l *lab) fill(ids []string, addresses ...string) {
 	l.t.Helper()
+	// When the store stalls, an anonymous sender may have 250 messages waiting for one address (reference/bounds.md).
+	const maxUnsettledPerAddress = 200
 	s := l.sender(l.via, "")
-	var receipts []goamqp.SendReceipt
-	for _, id := range ids {
-		for _, address := range addresses {
-			m := message(id, 10)
-			m.Properties.To = &address
-			receipts = append(receipts, must(s.SendWithReceipt(l.ctx, m, nil))(l.t))
+	for batch := range slices.Chunk(ids, maxUnsettledPerAddress) {
+		var receipts []goamqp.SendReceipt
+		for _, id := range batch {
+			for _, address := range addresses {
+				m := message(id, 10)
+				m.Properties.To = &address
+				receipts = append(receipts, must(s.SendWithReceipt(l.ctx, m, nil))(l.t))
+			}
 		}
+		l.wantAccepted(receipts)
 	}
+}
+
+func (l *lab) wantAccepted(receipts []goamqp.SendReceipt) {
+	l.t.Helper()
 	for _, receipt := range receipts {
 		switch state := must(receipt.Wait(l.ctx))(l.t).(type) {
 		case *goamqp.StateAccepted:
