@@ -101,7 +101,7 @@ func runG02Simulation(t *testing.T, seed uint64, config func(*Config)) *observer
 		subscribers.Go(func() { subscriber(s, w, routers[i%len(routers)], i, stop) })
 	}
 	faults.Go(func() { s.injectFaults(routers, stop) })
-	time.Sleep(40 * time.Second)
+	time.Sleep(time.Minute)
 	close(stop)
 	faults.Wait()
 	subscribers.Wait()
