@@ -83,3 +83,26 @@ func TestG14TemporaryQueueMovesMessagesAwayFromABusyConsumer(t *testing.T) {
 		}
 	})
 }
+
+// A user whose allowance is spent cannot keep a shared goroutine busy with credit. The next tick moves its messages.
+func TestG15TemporaryQueueMovesMessagesOnlyWithinTheAllowance(t *testing.T) {
+	withClients(t, func(t *testing.T, f *Forwarder) {
+		const count = 10
+		busy := newReceiver(t, f, "", goamqp.ReceiverOptions{Credit: -1, DynamicAddress: true})
+		worker := newReceiver(t, f, busy.Address(), goamqp.ReceiverOptions{Credit: -1})
+		publish(t, newSender(t, f, busy.Address(), nil), 0, count) // each buffer gets half
+		awaitIdle()
+
+		f.Testing().SetAllowanceSpent(auth.Anonymous, true)
+		start := time.Now()
+		if err := worker.IssueCredit(count); err != nil {
+			t.Fatal(err)
+		}
+		for range count {
+			receive(t, worker)
+		}
+		if waited := time.Since(start); waited == 0 || waited > TickInterval {
+			t.Errorf("the worker waited %v of simulated time, want it to wait for the next tick", waited)
+		}
+	})
+}
