@@ -107,3 +107,14 @@ func newProtoRecord(kind keyKind) pb.Versioned {
 	}
 	return nil
 }
+
+// String prints a piece's counts by cause, where %v would print the address of the array.
+func (p gapPiece) String() string {
+	return fmt.Sprintf("{Entry:%d Version:%d Topic:%d From:%d Through:%d After:%d Messages:%d Bytes:%d Causes:%v}",
+		p.Entry, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes, p.causes())
+}
+
+// String prints a gap with gapPiece.String, which %v does not call for unexported fields.
+func (g *gap) String() string {
+	return fmt.Sprintf("&{version:%d totals:%v pieces:%v}", g.version, g.totals, g.pieces)
+}

@@ -25,8 +25,11 @@ type gapPiece struct {
 	Through  uint64
 	After    uint64 // the topic's message total at Through
 	Messages uint64
-	Bytes    uint64                  // includes the acknowledged part
-	Causes   [model.NumCauses]uint64 // messages by cause; they add up to Messages
+	Bytes    uint64 // includes the acknowledged part
+
+	// Nearly every piece has a single cause, and counts for all causes would triple its size.
+	dominant model.Cause              // the cause of the most messages
+	mixed    *[model.NumCauses]uint64 // messages by cause; nil if all have the dominant one
 }
 
 // upstreamTopic is the Topic of a piece that includes another cluster's drops, which no seek brings back.
@@ -35,25 +38,50 @@ const upstreamTopic = 0
 // previousVersion returns the version before the piece's first.
 func (p *gapPiece) previousVersion() uint64 { return p.Version - p.Messages }
 
-func (p *gapPiece) dominantCause() model.Cause {
-	return model.Cause(slices.Index(p.Causes[:], slices.Max(p.Causes[:])))
+// causes returns the piece's messages by cause. They add up to Messages.
+func (p *gapPiece) causes() (causes [model.NumCauses]uint64) {
+	if p.mixed != nil {
+		return *p.mixed
+	}
+	causes[p.dominant] = p.Messages
+	return causes
+}
+
+// setCauses stores the piece's messages by cause. Messages must be up to date.
+func (p *gapPiece) setCauses(causes [model.NumCauses]uint64) {
+	p.dominant = model.Cause(slices.Index(causes[:], slices.Max(causes[:])))
+	p.mixed = nil
+	if p.causes() != causes {
+		p.mixed = new(causes)
+	}
+}
+
+// appendPiece adds a piece. It allocates no more than a gap can use, because each subscription at its limit has a full gap.
+func (g *gap) appendPiece(p gapPiece) {
+	const capacity = model.MaxGapRanges + 1 // add appends before it merges
+	if n := len(g.pieces); n == cap(g.pieces) && 2*n >= model.MaxGapRanges {
+		g.pieces = append(make([]gapPiece, 0, capacity), g.pieces...)
+	}
+	g.pieces = append(g.pieces, p)
 }
 
 // add records a range that the Raft entry with the given index has dropped.
 func (g *gap) add(entry, topic uint64, r Range, cause model.Cause) {
 	t := r.Totals()
 	if !g.continuesLastPiece(entry, topic, r) {
-		g.pieces = append(g.pieces, gapPiece{Entry: entry, Topic: topic, From: r.From})
+		g.appendPiece(gapPiece{Entry: entry, Topic: topic, From: r.From})
 	}
 	g.version += t.Messages
 	g.totals[cause] += t.Messages
 	p := &g.pieces[len(g.pieces)-1]
+	causes := p.causes()
+	causes[cause] += t.Messages
 	p.Version = g.version
 	p.Through = r.Through
 	p.After = r.After.Messages
 	p.Messages += t.Messages
 	p.Bytes += t.Bytes
-	p.Causes[cause] += t.Messages
+	p.setCauses(causes)
 	if len(g.pieces) > model.MaxGapRanges {
 		g.mergeSmallest()
 	}
@@ -83,6 +111,10 @@ func (g *gap) mergeSmallest() {
 		}
 	}
 	a, b := &g.pieces[best], &g.pieces[best+1]
+	causes := a.causes()
+	for cause, n := range b.causes() {
+		causes[cause] += n
+	}
 	a.Version = b.Version
 	if b.Topic == upstreamTopic {
 		a.Topic = upstreamTopic
@@ -92,9 +124,7 @@ func (g *gap) mergeSmallest() {
 	a.After = max(a.After, b.After)
 	a.Messages += b.Messages
 	a.Bytes += b.Bytes
-	for cause, n := range b.Causes {
-		a.Causes[cause] += n
-	}
+	a.setCauses(causes)
 	g.pieces = slices.Delete(g.pieces, best+1, best+2)
 }
 
@@ -109,8 +139,10 @@ func (g *gap) ack(version uint64) bool {
 		// by cause is an estimate. The number of messages is exact.
 		p := &g.pieces[0]
 		acked := version - p.previousVersion()
-		model.SubtractCauses(&p.Causes, acked, p.dominantCause())
+		causes := p.causes()
+		model.SubtractCauses(&causes, acked, p.dominant)
 		p.Messages -= acked
+		p.setCauses(causes)
 	}
 	return true
 }
@@ -136,16 +168,17 @@ func (g *gap) describe(unknown unknownGap) model.Gap {
 	if unknown.cause != 0 {
 		t.After = unknown.version - 1
 	}
+	t.Ranges = slices.Grow(t.Ranges, len(g.pieces))
 	for i := range g.pieces {
 		p := &g.pieces[i]
 		t.After = min(t.After, p.previousVersion())
 		t.Messages += p.Messages
 		t.Bytes += p.Bytes
-		for cause, n := range p.Causes {
+		for cause, n := range p.causes() {
 			t.Causes[cause] += n
 		}
 		t.Ranges = append(t.Ranges, model.GapRange{Version: p.Version, Topic: p.Topic, From: p.From, Through: p.Through,
-			Messages: p.Messages, Bytes: p.Bytes, Cause: p.dominantCause()})
+			Messages: p.Messages, Bytes: p.Bytes, Cause: p.dominant})
 	}
 	return t
 }

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"testing"
+	"unsafe"
 
 	"github.com/posthouse/posthouse/router/model"
 )
@@ -11,6 +12,24 @@ func (r *replica) drop(sub uint64, cause model.Cause, ranges ...Range) uint64 {
 	r.t.Helper()
 	r.mustApply(Command{Drop: []Drop{{Sub: sub, Cause: cause, Ranges: ranges}}})
 	return r.cursor(sub).Gap.Version
+}
+
+// Every subscription that stays at its limit has a full gap, on every replica.
+func TestG07FullGapIsSmall(t *testing.T) {
+	var g gap
+	for seq := uint64(1); seq <= 100; seq++ {
+		dropped := Range{From: seq, Through: seq, Before: totals(seq-1, 100*(seq-1)), After: totals(seq, 100*seq)}
+		g.add(seq, 1, dropped, model.CauseMaxMessages)
+	}
+	bytes := cap(g.pieces) * int(unsafe.Sizeof(gapPiece{}))
+	for _, p := range g.pieces {
+		if p.mixed != nil {
+			bytes += int(unsafe.Sizeof(*p.mixed))
+		}
+	}
+	if len(g.pieces) != model.MaxGapRanges || bytes > 1500 {
+		t.Errorf("%d pieces take %d bytes, want %d in at most 1500", len(g.pieces), bytes, model.MaxGapRanges)
+	}
 }
 
 func TestAckGapClearsOnlyThatVersion(t *testing.T) {

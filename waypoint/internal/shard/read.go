@@ -2,6 +2,7 @@ package shard
 
 import (
 	"cmp"
+	"iter"
 	"maps"
 	"slices"
 
@@ -126,11 +127,22 @@ func (m *Machine) Cursor(sub uint64) (Cursor, bool) {
 }
 
 // Cursors returns all cursors, sorted by subscription ID. Like Topics, it is not a consistent snapshot.
-func (m *Machine) Cursors() []Cursor {
-	subs := m.Subs()
-	list := make([]Cursor, 0, len(subs))
-	m.eachCursor(subs, func(c *cursor) { list = append(list, c.describe()) })
-	return list
+func (m *Machine) Cursors() []Cursor { return slices.Collect(m.AllCursors()) }
+
+// AllCursors is like Cursors, but holds only a few cursors in memory at a time. The loop's body may call the Machine.
+func (m *Machine) AllCursors() iter.Seq[Cursor] {
+	return func(yield func(Cursor) bool) {
+		var chunk []Cursor
+		for subs := range slices.Chunk(m.Subs(), readChunkSize) {
+			chunk = chunk[:0]
+			m.eachCursor(subs, func(c *cursor) { chunk = append(chunk, c.describe()) })
+			for i := range chunk {
+				if !yield(chunk[i]) {
+					return
+				}
+			}
+		}
+	}
 }
 
 // TopicOf returns the ID of a subscription's topic. Unlike Cursor, it is cheap enough to call per message.

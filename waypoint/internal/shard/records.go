@@ -195,7 +195,8 @@ func (g *gap) append(b []byte) []byte {
 	for i := range g.pieces {
 		p := &g.pieces[i]
 		b = codec.AppendUints(b, p.Entry, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes)
-		b = appendCauses(b, &p.Causes)
+		causes := p.causes()
+		b = appendCauses(b, &causes)
 	}
 	return b
 }
@@ -223,8 +224,10 @@ func (g *gap) decode(b []byte) error {
 	}
 	*g = gap{version: f.Uint(), totals: readCauses()}
 	for range f.Count(9) {
-		g.pieces = append(g.pieces, gapPiece{Entry: f.Uint(), Version: f.Uint(), Topic: f.Uint(), From: f.Uint(), Through: f.Uint(),
-			After: f.Uint(), Messages: f.Uint(), Bytes: f.Uint(), Causes: readCauses()})
+		p := gapPiece{Entry: f.Uint(), Version: f.Uint(), Topic: f.Uint(), From: f.Uint(), Through: f.Uint(),
+			After: f.Uint(), Messages: f.Uint(), Bytes: f.Uint()}
+		p.setCauses(readCauses())
+		g.appendPiece(p)
 	}
 	return recordError(f.Finish())
 }

@@ -27,7 +27,7 @@ func handRecords() []handRecord {
 	full.dropped[model.CauseMaxMessages] = totals(1, 100)
 	full.dropped[model.CauseOperator] = totals(math.MaxUint64, math.MaxUint64)
 	piece := gapPiece{Entry: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
-	piece.Causes[model.CauseMaxAge], piece.Causes[model.CauseOperator] = 6, 1
+	piece.setCauses([model.NumCauses]uint64{model.CauseMaxAge: 6, model.CauseOperator: 1})
 	return []handRecord{
 		&messageRecord{time: 1, after: totals(1, Overhead)},
 		&messageRecord{time: 1763900000000, after: totals(5, 1000)},
@@ -37,7 +37,7 @@ func handRecords() []handRecord {
 		&messageRecord{time: 1, after: totals(5, 1000), delay: Delay{Millis: 7}, group: 8},
 		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{3, 1}, shared: true, address: "a.b"},
 		&progress{}, &full,
-		new(gap), &gap{version: 9, totals: piece.Causes, pieces: []gapPiece{piece, {}, piece}},
+		new(gap), &gap{version: 9, totals: piece.causes(), pieces: []gapPiece{piece, {}, piece}},
 		&spanRecord{ranges: []Range{{}}},
 		&spanRecord{ranges: []Range{
 			{From: 2, Through: 9, Before: totals(1, 100), After: totals(5, 500)},

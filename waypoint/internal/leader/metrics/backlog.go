@@ -106,10 +106,14 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	stalled := map[string]int{} // subscriptions by reason
 	if b.metrics.leading.Load() {
 		heads := map[uint64]shard.Topic{}
+		cursors := 0
 		for _, t := range b.machine.Topics() {
 			heads[t.ID] = t
+			cursors += t.Cursors
 		}
-		for _, cur := range b.machine.Cursors() {
+		all = make([]backlog, 0, cursors)
+		for cur := range b.machine.AllCursors() {
+			cur.Gap.Ranges = nil // no metric needs them, and they can be as large as the rest of the cursor
 			if cur.IsHistory() {
 				// The cursor holds a history and has no subscriber, so it does not count as a backlog.
 				retained = retained.Add(cur.Backlog)
