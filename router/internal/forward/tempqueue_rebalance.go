@@ -35,6 +35,7 @@ func (q *SendQueue) isReady() bool {
 func (q *tempQueue) rebalance(b *endpoint.Batch) {
 	targets := q.address.Targets()
 	if len(targets.Queues) < 2 || len(targets.groups) == 0 {
+		// A move needs two consumers, and the one that gets the message must be a client of this node.
 		return
 	}
 	meter := &targets.groups[0].user.meter
@@ -47,6 +48,7 @@ func (q *tempQueue) rebalance(b *endpoint.Batch) {
 	defer q.dispatch.Unlock()
 	q.flushLocked(b) // this also brings q.targets up to date
 	if q.background {
+		// The background goroutine owns q.targets. A later tick moves what remains.
 		return
 	}
 	anyReady := func() bool { return slices.ContainsFunc(q.targets.Queues, (*SendQueue).isReady) }

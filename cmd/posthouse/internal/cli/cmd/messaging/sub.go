@@ -50,6 +50,7 @@ address and a tab.
 
 With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
 subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
+A limit that you lower applies to the backlog at once, and drops the excess without asking.
 Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.
 With --shared several commands attach to NAME at once, and each message goes to one of them. --unsubscribe then fails
 while another consumer is attached.
