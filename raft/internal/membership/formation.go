@@ -76,6 +76,7 @@ type PeerView struct {
 
 var (
 	errPeerListMismatch = errors.New("nodes have different peer lists")
+	errTooManyFounders  = errors.New("too many nodes for one cluster")
 	errHalfFormed       = errors.New("a data directory was replaced while the cluster was forming; " +
 		"empty all data directories and start again")
 	errOldDirectory = errors.New("this data directory is an older copy; move it away and start with an empty one")
@@ -112,6 +113,10 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 				strings.Join(names, ","))
 		}
 		initial = append(initial, p.Self)
+	}
+	if len(initial) > maxMembers {
+		// Only founders get here. A node that joins may list more nodes, since it can be replacing one of them.
+		return m, fmt.Errorf("%w: %d are listed in cluster.nodes; list at most %d", errTooManyFounders, len(initial), maxMembers)
 	}
 	slices.Sort(initial)
 	if m.State == StateRestored {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/posthouse/posthouse/test/harness/testenv"
@@ -117,6 +118,20 @@ func TestFormationIsUnique(t *testing.T) {
 		}
 		if len(formations) > 1 {
 			t.Fatalf("seed %d: two clusters: %v", seed, formations)
+		}
+	}
+}
+
+func TestTooManyNodesFormNoCluster(t *testing.T) {
+	for nodes, want := range map[int]error{maxMembers: nil, maxMembers + 1: errTooManyFounders} {
+		names := strings.Split("abcdefgh"[:nodes], "")
+		peers := map[string]PeerView{}
+		for _, name := range names[1:] {
+			peers[name] = PeerView{Self: name + "/1", Names: names}
+		}
+		got, err := Membership{}.Advance("x", "a/1", names, peers)
+		if promised := got.State == StatePromised; promised != (want == nil) || !errors.Is(err, want) {
+			t.Errorf("with %d nodes, Advance returned %q, %v; want the error %v", nodes, got.State, err, want)
 		}
 	}
 }
