@@ -167,7 +167,7 @@ func (r *recovery) repair(apply func(group uint32, command []byte) (any, error))
 	r.apply = apply
 	id, cursors := r.newID(), map[uint32][]meta.Cursor{}
 	for _, s := range r.shards {
-		for _, c := range s.Cursors() {
+		for c := range s.Cursors() {
 			cursors[s.id] = append(cursors[s.id], meta.Cursor{
 				Sub: c.Sub, Owner: c.Owner, Name: c.Name, Address: c.Address, Selector: c.Selector, Definition: c.Definition,
 				Limits: c.Limits, Messages: c.Backlog.Messages, Bytes: c.Backlog.Bytes, Seeks: c.Seeks,

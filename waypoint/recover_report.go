@@ -56,7 +56,7 @@ func (o *offlineState) summarize() Summary {
 	sum := Summary{Shards: len(o.shards)}
 	sum.Users, sum.Subscriptions, sum.Queues = o.meta.Census()
 	for _, s := range o.shards {
-		for _, c := range s.Cursors() {
+		for c := range s.Cursors() {
 			if c.IsHistory() || c.Status.Removed {
 				continue
 			}
@@ -171,7 +171,7 @@ func brokerRulesWarning(before []model.BrokerRule) string {
 func (r *recovery) overMaxAge() (names []string, err error) {
 	const clockJumpDelay = 5 * time.Minute
 	for _, s := range r.shards {
-		for _, c := range s.Cursors() {
+		for c := range s.Cursors() {
 			if c.Limits.MaxAge() <= 0 || c.Status.Removed {
 				continue
 			}

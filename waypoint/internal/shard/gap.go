@@ -59,7 +59,9 @@ func (p *gapPiece) setCauses(causes [model.NumCauses]uint64) {
 // appendPiece adds a piece. It allocates no more than a gap can use, because each subscription at its limit has a full gap.
 func (g *gap) appendPiece(p gapPiece) {
 	const capacity = model.MaxGapRanges + 1 // add appends before it merges
-	if n := len(g.pieces); n == cap(g.pieces) && 2*n >= model.MaxGapRanges {
+	mustGrow := len(g.pieces) == cap(g.pieces)
+	doublingFillsGap := 2*len(g.pieces) >= model.MaxGapRanges
+	if mustGrow && doublingFillsGap {
 		g.pieces = append(make([]gapPiece, 0, capacity), g.pieces...)
 	}
 	g.pieces = append(g.pieces, p)

@@ -142,7 +142,7 @@ func TestReadsStayConsistentDuringApply(t *testing.T) {
 	}
 	read(m.Check)
 	read(func() error {
-		for _, c := range m.Cursors() {
+		for c := range m.Cursors() {
 			if c.Acked.Add(c.Dropped).Add(c.Backlog) == (Totals{}) && c.Floor.Seq > c.Start.Seq {
 				return fmt.Errorf("cursor %+v", c)
 			}

@@ -170,7 +170,7 @@ func (r *replica) memory() string {
 		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, page.producer.id,
 			page.producer.topic.id, page.window, page.first, page.last, page.seqs)
 	}
-	for _, c := range r.Cursors() {
+	for c := range r.Cursors() {
 		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, slices.Collect(r.cursors[c.Sub].ranges.from(0)), r.failed(c.Sub),
 			r.cursors[c.Sub].interruptions)
 		fmt.Fprintf(&b, "seeks %v truncation %v inherited %v\n", r.cursors[c.Sub].seeks, r.cursors[c.Sub].truncation,

@@ -151,8 +151,9 @@ func (h *history) compare() {
 	if r.LastSeq() != m.seq {
 		h.t.Fatalf("last seq %d, want %d", r.LastSeq(), m.seq)
 	}
-	if len(r.Cursors()) != len(m.cursors) || len(r.Topics()) != len(m.topics) || len(r.Streams()) != len(m.streams) {
-		h.t.Fatalf("%d cursors, %d topics, %d streams; want %d, %d, %d", len(r.Cursors()), len(r.Topics()), len(r.Streams()),
+	cursors := slices.Collect(r.Cursors())
+	if len(cursors) != len(m.cursors) || len(r.Topics()) != len(m.topics) || len(r.Streams()) != len(m.streams) {
+		h.t.Fatalf("%d cursors, %d topics, %d streams; want %d, %d, %d", len(cursors), len(r.Topics()), len(r.Streams()),
 			len(m.cursors), len(m.topics), len(m.streams))
 	}
 	for _, t := range m.topics {

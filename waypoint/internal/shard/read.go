@@ -126,11 +126,9 @@ func (m *Machine) Cursor(sub uint64) (Cursor, bool) {
 	return c.describe(), true
 }
 
-// Cursors returns all cursors, sorted by subscription ID. Like Topics, it is not a consistent snapshot.
-func (m *Machine) Cursors() []Cursor { return slices.Collect(m.AllCursors()) }
-
-// AllCursors is like Cursors, but holds only a few cursors in memory at a time. The loop's body may call the Machine.
-func (m *Machine) AllCursors() iter.Seq[Cursor] {
+// Cursors yields all cursors, sorted by subscription ID. Like Topics, it is not a consistent snapshot.
+// It holds only a few cursors in memory at a time. The loop's body may call the Machine.
+func (m *Machine) Cursors() iter.Seq[Cursor] {
 	return func(yield func(Cursor) bool) {
 		var chunk []Cursor
 		for subs := range slices.Chunk(m.Subs(), readChunkSize) {

@@ -33,7 +33,7 @@ func TestListingDoesNotBlockApply(t *testing.T) {
 	if seen != all-2 {
 		t.Errorf("listed %d cursors, want %d: all but those deleted from the second chunk", seen, all-2)
 	}
-	if n := len(r.Cursors()); n != all-3 {
+	if n := len(slices.Collect(r.Cursors())); n != all-3 {
 		t.Errorf("%d cursors", n)
 	}
 	checkTopics(t, r)

@@ -112,7 +112,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			cursors += t.Cursors
 		}
 		all = make([]backlog, 0, cursors)
-		for cur := range b.machine.AllCursors() {
+		for cur := range b.machine.Cursors() {
 			cur.Gap.Ranges = nil // no metric needs them, and they can be as large as the rest of the cursor
 			if cur.IsHistory() {
 				// The cursor holds a history and has no subscriber, so it does not count as a backlog.
