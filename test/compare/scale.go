@@ -184,7 +184,7 @@ func bySubscriptions(r *scaleRun) error {
 	deliveries := r.scaled(2_000_000)
 	r.Caption = fmt.Sprintf("Subscriptions on one topic, with 1 KiB messages. They are detached while the "+
 		"publisher runs. Then all attach at one node and consume up to %s messages in total. Above 50,000, "+
-		"the nodes have a `memory` of 3 GiB instead of 1 GiB. "+rssNote,
+		"the nodes have a `memory` of 8 GiB instead of 1 GiB. "+rssNote,
 		commas(deliveries))
 	r.Columns = []string{
 		"subscriptions", "time to create, s", "published/s", "bytes written per payload byte", "time to attach, s",
@@ -197,7 +197,7 @@ func bySubscriptions(r *scaleRun) error {
 	defer func() { r.serveFlags = nil }()
 	for _, n := range slices.Compact(counts) {
 		if n > 50_000 { // the default limit on links, which fits the default memory
-			r.serveFlags = []string{"--amqp.max-node-links=150000", "--memory=3GiB"}
+			r.serveFlags = []string{"--amqp.max-node-links=150000", "--memory=8GiB"}
 		}
 		err := r.withCluster(1<<10, func(l *load, p *posthouse) error {
 			if n >= 1000 { // smaller runs end before the leaders move

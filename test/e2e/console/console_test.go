@@ -407,7 +407,7 @@ func TestPagesSupportKeyboardThemesAndNarrowScreens(t *testing.T) {
 // The list stays usable with 100,000 subscriptions. The test logs its timings, and does not bound them.
 func TestListStaysUsableWithManySubscriptions(t *testing.T) {
 	const count = 100_000
-	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: "memory: 4GiB"}).Nodes[0]
+	n := cluster.Start(t, cluster.Options{Nodes: 1, Config: "memory: 8GiB"}).Nodes[0]
 	api := n.API()
 	api.HTTPClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 32}}
 	var group errgroup.Group

@@ -272,6 +272,9 @@ func fullSubscriptions(a *attacker) {
 	})
 	m := amqp.Message{MessageAnnotations: amqp.Map{{Key: amqp.AnnotationDeliveryDelay, Value: int64(1)}}, Value: "x"}
 	a.flood(4, sender(a.address), m.Append(nil))
+	// Messages that expire give the gaps a second cause, which takes more memory.
+	m.Header = &amqp.Header{TTL: amqp.Some[uint32](2)}
+	a.flood(1, sender(a.address), m.Append(nil))
 }
 
 // stalledSubscribers gives each subscriber its own topic, so that their buffers share no message.

@@ -46,9 +46,12 @@ func liveUsage(queue bool, maxBytes uint64) usage {
 
 // memory estimates the bytes that s takes on a member that leads both meta and its shard. It depends only on the record,
 // so a restarted node needs no more than what was admitted.
+//
+// An idle subscription takes less than half of the estimate. But any publisher can bring it to its limit, where it
+// keeps a gap and a dispatcher, and nothing can be refused by then.
 func (s *Subscription) memory() uint64 {
 	const (
-		recordBytes    = 3328 // the record, the cursor, a topic of its own, and their entries in indexes
+		recordBytes    = 7168 // the record, the cursor with a full gap, its dispatcher, a topic, and their entries in indexes
 		viewBytes      = 1024 // the entries of a pattern or selector in indexes
 		nameCopies     = 4    // in meta, the cursor, its definition and the shard's leader
 		addressCopies  = 8    // also in the topic, the router's table and its file, and the pattern indexes

@@ -165,7 +165,8 @@ func (t *table) limitSettings(c *Config) {
 
 	t.group = "Subscriptions and policies"
 	t.value("limits.max-subscriptions", "100000", "durable subscriptions in the cluster", positive(&l.MaxSubscriptions)).
-		detail("Further subscriptions are refused with amqp:resource-limit-exceeded. Set it identically on all members.")
+		detail("Further subscriptions are refused with amqp:resource-limit-exceeded, and so are those beyond about 14,000 per GiB " +
+			"of memory. Set it identically on all members.")
 	t.value("limits.undelete", "10m", "how long a deleted subscription can be restored", duration(&l.Undelete)).
 		detail("The address of a removed queue rejects publishes for as long. " +
 			"This includes subscriptions deleted by their clients. 0s turns it off. Set it identically on all members.")
