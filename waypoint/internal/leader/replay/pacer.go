@@ -12,7 +12,7 @@ import (
 const (
 	replayInterval        = 2 * time.Millisecond
 	PacedReadMessages     = 32
-	pacedBackfillMessages = 128
+	pacedBackfillMessages = 48 // a chunk also goes into a command, where live publishes wait for it
 	// LiveFor is how long after its last live message a shard counts as having live traffic.
 	LiveFor = time.Second
 )
