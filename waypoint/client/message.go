@@ -14,6 +14,7 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+	pool "github.com/libp2p/go-buffer-pool"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
@@ -58,33 +59,42 @@ const (
 	maxTTL          = math.MaxUint32 * time.Millisecond
 )
 
+// outgoing is a message in go-amqp's form. One allocation holds it and the sections that it points to.
+type outgoing struct {
+	goamqp.Message
+	header     goamqp.MessageHeader
+	properties goamqp.MessageProperties
+	// body is the copy of Message.Body, or nil if the body belongs to Message.Base. It is pooled, because a new buffer for
+	// each message lowers the rate by about 5% at 16 KiB.
+	body []byte
+}
+
+// recycle returns the body to the pool. Nothing may use the message afterwards.
+func (o *outgoing) recycle() { pool.Put(o.body) }
+
 // toAMQP returns the message in go-amqp's form. It copies the body and the map of properties, so that the caller can reuse them
 // while the message waits for its outcome.
-func (m *Message) toAMQP(ids *messageIDs) (*goamqp.Message, error) {
+func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
 	switch {
 	case m.TTL != 0 && (m.TTL < time.Millisecond || m.TTL > maxTTL):
 		return nil, fmt.Errorf("Message.TTL is %v; use 1ms to 49 days, or 0 for no expiry", m.TTL)
 	case m.Delay != 0 && m.Delay < time.Millisecond:
 		return nil, fmt.Errorf("Message.Delay is %v; use at least 1ms, or 0 for no delay", m.Delay)
 	}
-	// One allocation holds all the parts.
-	parts := &struct {
-		message    goamqp.Message
-		header     goamqp.MessageHeader
-		properties goamqp.MessageProperties
-	}{header: goamqp.MessageHeader{Durable: true, Priority: defaultPriority}}
-	out := &parts.message
+	out := &outgoing{header: goamqp.MessageHeader{Durable: true, Priority: defaultPriority}}
 	if m.Base != nil {
-		*out = *m.Base
+		out.Message = *m.Base
 		out.DeliveryTag = nil // that of a received message could collide with the link's own
-		parts.header = *cmp.Or(m.Base.Header, &parts.header)
-		parts.properties = *cmp.Or(m.Base.Properties, &parts.properties)
+		out.header = *cmp.Or(m.Base.Header, &out.header)
+		out.properties = *cmp.Or(m.Base.Properties, &out.properties)
 	}
-	out.Header = &parts.header
-	out.Properties = &parts.properties
+	out.Header = &out.header
+	out.Properties = &out.properties
 
 	if baseHasBody := out.Data != nil || out.Value != nil || out.Sequence != nil; m.Body != nil || !baseHasBody {
-		out.Data = [][]byte{append([]byte{}, m.Body...)}
+		out.body = pool.Get(len(m.Body))
+		copy(out.body, m.Body)
+		out.Data = [][]byte{out.body}
 		out.Value = nil
 		out.Sequence = nil
 	}

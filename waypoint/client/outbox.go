@@ -20,7 +20,7 @@ type Receipt struct {
 	err    error // set before done is closed
 
 	// The outbox's mutex guards the rest.
-	message   *goamqp.Message
+	message   *outgoing
 	element   *list.Element // in outbox.pending; nil once the message has its result
 	weight    int64         // its share of the window
 	isAsync   bool
@@ -103,9 +103,9 @@ func newOutbox(address string, window int, timeout time.Duration, outage func() 
 	return o
 }
 
-// add appends a message, and blocks while the window is full. Unless isAsync is set, the caller must abandon the message when
-// it stops waiting.
-func (o *outbox) add(ctx context.Context, m *goamqp.Message, isAsync bool) (*Receipt, error) {
+// add appends a message, which then belongs to the outbox, and blocks while the window is full. Unless isAsync is set, the
+// caller must abandon the message when it stops waiting.
+func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, error) {
 	size := 0
 	for _, section := range m.Data {
 		size += len(section)
@@ -188,7 +188,7 @@ func (o *outbox) take(l *link) (*Receipt, *goamqp.Message) {
 			r.inFlight = true
 			o.sending = r
 			o.link = l
-			return r, r.message
+			return r, &r.message.Message
 		}
 	}
 	return nil, nil
@@ -272,6 +272,10 @@ func (o *outbox) finishLocked(r *Receipt, err error) {
 	}
 	o.pending.Remove(r.element)
 	r.element = nil
+	if r != o.sending {
+		// go-amqp may still be reading the message that is being sent, so that one is left to the garbage collector.
+		r.message.recycle()
+	}
 	r.message = nil
 	// Even a rejection answers only the latest attempt.
 	if err != nil && (r.inFlight || r.inDoubt) && !errors.Is(err, ErrOutcomeUnknown) {

@@ -56,7 +56,7 @@ func (c *Client) Publish(ctx context.Context, address string, m Message) error {
 }
 
 // addressed returns m for an anonymous link.
-func (c *Client) addressed(address string, m Message) (*goamqp.Message, error) {
+func (c *Client) addressed(address string, m Message) (*outgoing, error) {
 	if address == "" {
 		return nil, errNoAddress
 	}
@@ -132,7 +132,7 @@ func (p *Publisher) Publish(ctx context.Context, m Message) error {
 	return publishError(p.address, err)
 }
 
-func (p *Publisher) publish(ctx context.Context, m *goamqp.Message) error {
+func (p *Publisher) publish(ctx context.Context, m *outgoing) error {
 	ctx, cancel := p.client.withTimeout(ctx)
 	defer cancel()
 	r, err := p.outbox.add(ctx, m, false)
