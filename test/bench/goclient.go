@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"strings"
 	"testing"
 	"time"
@@ -15,7 +16,7 @@ import (
 )
 
 const (
-	libraryRounds   = 5    // the two libraries take turns, and the median counts
+	libraryRounds   = 10   // the two libraries take turns, and the total time counts
 	libraryWindow   = 1000 // the client's default
 	libraryPrefetch = 100  // likewise
 )
@@ -47,8 +48,8 @@ func clientRate(t testing.TB, o options) error {
 	fmt.Printf("%-26s %12s %12s %8s\n", "WORK", "GO-AMQP/S", "CLIENT/S", "RATIO")
 	var errs []error
 	report := func(work string, plain, ours []float64) {
-		ratio := median(ours) / median(plain)
-		fmt.Printf("%-26s %12.0f %12.0f %8.2f\n", work, median(plain), median(ours), ratio)
+		ratio := overallRate(ours) / overallRate(plain)
+		fmt.Printf("%-26s %12.0f %12.0f %8.2f\n", work, overallRate(plain), overallRate(ours), ratio)
 		if ratio < o.bound {
 			errs = append(errs, fmt.Errorf("%s: the client reaches %.2f of go-amqp's rate; the limit is %.2f", work, ratio, o.bound))
 		}
@@ -56,7 +57,7 @@ func clientRate(t testing.TB, o options) error {
 	for _, row := range []libraryRow{
 		{name: "128B", size: 128, window: libraryWindow, perSecond: 10_000},
 		{name: "1KiB", size: 1 << 10, window: libraryWindow, perSecond: 8000},
-		{name: "16KiB", size: 16 << 10, window: libraryWindow, perSecond: 1500},
+		{name: "16KiB", size: 16 << 10, window: libraryWindow, perSecond: 4000},
 		{name: "1KiB one at a time", size: 1 << 10, window: 1, perSecond: 200},
 	} {
 		if !strings.Contains(row.name, o.run) {
@@ -85,6 +86,15 @@ type libraryRow struct {
 // libraryRates holds messages per second, for each round.
 type libraryRates struct{ publish, consume []float64 }
 
+// overallRate returns the rate over rounds of equal work, which is the harmonic mean of their rates.
+func overallRate(rates []float64) float64 {
+	var secondsPerMessage float64
+	for _, rate := range rates {
+		secondsPerMessage += 1 / rate
+	}
+	return float64(len(rates)) / secondsPerMessage
+}
+
 // measure lets each library fill a backlog and then empty it. Both use one topic, and so the same leader.
 func (row libraryRow) measure(ctx context.Context, a, b library, length time.Duration) (ratesA, ratesB libraryRates, err error) {
 	topic := newTopic()
@@ -104,7 +114,12 @@ func (row libraryRow) measure(ctx context.Context, a, b library, length time.Dur
 	}
 	err = a.consume(ctx, topic, 0)
 	for i := 0; i < libraryRounds && err == nil; i++ {
-		err = errors.Join(round(a, &ratesA), round(b, &ratesB))
+		// The nodes flush and compact at regular intervals. In a fixed order, that work could always fall to the same library.
+		if rand.IntN(2) == 0 {
+			err = errors.Join(round(a, &ratesA), round(b, &ratesB))
+		} else {
+			err = errors.Join(round(b, &ratesB), round(a, &ratesA))
+		}
 	}
 	return ratesA, ratesB, err
 }
