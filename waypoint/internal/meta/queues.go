@@ -176,6 +176,8 @@ func whyNoAutoCreation(rule *model.Rule, address string) string {
 	switch {
 	case strings.HasPrefix(address, "$"):
 		return "addresses that begin with $ are topics of the routers; use it as a topic"
+	case !rule.AllowsQueue() && rule.Type != "":
+		return fmt.Sprintf("its policy sets type: %s; use it as a topic, or change the policy", rule.Type)
 	case !rule.AllowsQueue():
 		return fmt.Sprintf("its policy sets distribution: %s; use it as a topic, or change the policy", rule.Distribution)
 	case !rule.MayAutoCreate():
