@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"time"
@@ -30,6 +31,8 @@ type Admin struct {
 	index subscriptionIndex
 	// applying holds a token while Apply runs. Comparing passwords takes a processor, so manifests take turns.
 	applying chan struct{}
+	// listing holds a token while listAll runs. Each list is another copy of all subscriptions in memory, so lists take turns.
+	listing chan struct{}
 }
 
 // Config is what the operations use of their node. The node owns all of it, and closes it.
@@ -75,7 +78,7 @@ type NodeView interface {
 
 // New returns the admin operations of a node. They need not be closed.
 func New(cfg Config, nodes NodeView) *Admin {
-	return &Admin{cfg: cfg, nodes: nodes, log: cfg.Logger, applying: make(chan struct{}, 1)}
+	return &Admin{cfg: cfg, nodes: nodes, log: cfg.Logger, applying: make(chan struct{}, 1), listing: make(chan struct{}, 1)}
 }
 
 // translate replaces *err with an *admin.Error. Each operation defers it. If no leader responded, the message names the
@@ -125,8 +128,14 @@ func isRefusal(err error, kind *admin.Error) bool {
 // newEditID returns the ID by which meta recognizes the retries of one change to the policy or the users.
 func newEditID() uint64 { return rand.Uint64() }
 
-// listAll returns the subscriptions of all pages. It modifies req.
+// listAll returns the subscriptions of all pages. It waits for earlier calls, and modifies req.
 func (a *Admin) listAll(ctx context.Context, req *pb.ListSubscriptionsRequest) (all []*pb.SubscriptionInfo, err error) {
+	select {
+	case a.listing <- struct{}{}:
+		defer func() { <-a.listing }()
+	case <-ctx.Done():
+		return nil, fmt.Errorf("earlier requests are still listing the subscriptions: %w", ctx.Err())
+	}
 	if err := a.listEach(ctx, req, func(i *pb.SubscriptionInfo) { all = append(all, i) }); err != nil {
 		return nil, err
 	}

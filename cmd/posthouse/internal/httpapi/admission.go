@@ -15,9 +15,8 @@ import (
 const (
 	maxRequests        = 64
 	maxRequestsPerUser = 16
-	// maxRequestsPerOwner applies to a user without the role monitor. Such a user is not trusted, but can still search its
-	// backlogs, and leave large responses unread.
-	maxRequestsPerOwner = 2
+	// maxCostlyPerUser bounds the requests of one user for which isCostly is true.
+	maxCostlyPerUser = 2
 	// writeTimeout is how long a caller that holds a slot may take to read one write of the response.
 	writeTimeout = time.Minute
 )
@@ -26,26 +25,34 @@ const (
 // most half of the slots. The connection of a running request is safe from eviction. That of a waiting request is not,
 // which bounds the waiting list.
 type admission struct {
-	slots      account.Slots
-	ownerSlots account.Slots // a user without the role monitor takes one of these first
-	levelOf    func(user string) auth.Level
-	protect    func(context.Context) (end func())
+	slots       account.Slots
+	costlySlots account.Slots // a costly request takes one of these first
+	levelOf     func(user string) auth.Level
+	protect     func(context.Context) (end func())
 }
 
 func newAdmission(cfg Config) *admission {
 	count := min(cfg.ProtectedRequests, maxRequests)
 	return &admission{
-		slots:      account.Slots{Count: count, PerName: min(count/2, maxRequestsPerUser)},
-		ownerSlots: account.Slots{Count: count / 2, PerName: maxRequestsPerOwner},
-		levelOf:    func(user string) auth.Level { return cfg.Guard.User(user).Level },
-		protect:    cfg.Protect,
+		slots:       account.Slots{Count: count, PerName: min(count/2, maxRequestsPerUser)},
+		costlySlots: account.Slots{Count: count / 2, PerName: maxCostlyPerUser},
+		levelOf:     func(user string) auth.Level { return cfg.Guard.User(user).Level },
+		protect:     cfg.Protect,
 	}
 }
 
+// isCostly reports whether a request may hold a large response that its caller does not read.
+func (a *admission) isCostly(r *http.Request, user string) bool {
+	// A user without the role monitor is not trusted, but can still search its backlogs.
+	isUntrusted := a.levelOf(user) < auth.Monitor
+	listsSubscriptions := r.Method == http.MethodGet && r.URL.Path == admin.PathSubscriptions
+	return isUntrusted || listsSubscriptions
+}
+
 // slotsOf returns the semaphores that a user's request must pass, in order.
-func (a *admission) slotsOf(user string) []*account.Slots {
-	if a.levelOf(user) < auth.Monitor {
-		return []*account.Slots{&a.ownerSlots, &a.slots}
+func (a *admission) slotsOf(r *http.Request, user string) []*account.Slots {
+	if a.isCostly(r, user) {
+		return []*account.Slots{&a.costlySlots, &a.slots}
 	}
 	return []*account.Slots{&a.slots}
 }
@@ -68,7 +75,7 @@ func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, n
 	}
 	waiting, cancel := context.WithTimeout(r.Context(), requestTimeout)
 	defer cancel()
-	for _, slots := range a.slotsOf(user) {
+	for _, slots := range a.slotsOf(r, user) {
 		release, err := slots.Acquire(waiting, name)
 		if err != nil {
 			w.Header().Set("Retry-After", "2")

@@ -14,20 +14,22 @@ import (
 
 	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/test/harness/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestG15OneUserLeavesRequestSlots(t *testing.T) {
-	t.Run("a monitor", func(t *testing.T) { testRequestFlood(t, auth.Monitor, maxRequestsPerUser) })
-	t.Run("an application", func(t *testing.T) { testRequestFlood(t, auth.LoggedIn, maxRequestsPerOwner) })
+	t.Run("a monitor", func(t *testing.T) { testRequestFlood(t, auth.Monitor, admin.PathNode, maxRequestsPerUser) })
+	t.Run("a monitor's lists", func(t *testing.T) { testRequestFlood(t, auth.Monitor, admin.PathSubscriptions, maxCostlyPerUser) })
+	t.Run("an application", func(t *testing.T) { testRequestFlood(t, auth.LoggedIn, admin.PathSearch, maxCostlyPerUser) })
 }
 
-func testRequestFlood(t *testing.T, level auth.Level, wantRunning int64) {
+func testRequestFlood(t *testing.T, level auth.Level, path string, wantRunning int64) {
 	testenv.Synctest(t, func(t *testing.T) {
 		a := newAdmission(Config{ProtectedRequests: maxRequests, Protect: func(context.Context) func() { return func() {} }})
 		a.levelOf = func(string) auth.Level { return level }
 		request := func(user string, work func()) int {
 			w := httptest.NewRecorder()
-			a.serve(w, httptest.NewRequest(http.MethodGet, "/", nil), user, func(http.ResponseWriter, *http.Request) { work() })
+			a.serve(w, httptest.NewRequest(http.MethodGet, path, nil), user, func(http.ResponseWriter, *http.Request) { work() })
 			return w.Code
 		}
 		var flood sync.WaitGroup
