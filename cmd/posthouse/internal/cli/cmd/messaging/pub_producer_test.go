@@ -142,7 +142,9 @@ func TestInterruptedPubDoesNotClaimATimeout(t *testing.T) {
 }
 
 func TestPubTellsUnknownOutcomesFromUnsentMessages(t *testing.T) {
-	url, _ := scriptedNode(t, connScript{credit: 5})
+	// The connection outlasts the command. If it ended just as the sixth send began, go-amqp would not say whether that
+	// message was sent, and the client would rightly count it as unknown.
+	url, _ := scriptedNode(t, connScript{credit: 5, abortDelay: time.Hour})
 	code, out, stderr := posthouse.Run("pub", "orders", "x", "--count", "8", "--timeout", "500ms", "--url", url, "-o", "json")
 	var r pubResult
 	if err := json.Unmarshal([]byte(out), &r); err != nil || code != exit.Unsent || r.Unknown != 5 || r.Unsent != 3 {
