@@ -27,7 +27,7 @@ jobs:
   gate:
     if: github.event_name == 'pull_request' || github.event_name == 'push'
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60 # the container starts without packages or a build cache
     steps:
       - uses: actions/checkout@v4
       - run: $RUN_IN_DEBIAN bash .ci/run
