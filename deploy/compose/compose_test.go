@@ -86,7 +86,7 @@ func newStack(t *testing.T) *stack {
 		deploy/image/posthouse.yaml deploy/compose/up deploy/compose/docker-compose.yml | tar -xf -`, testenv.Root())
 	s.env = append(os.Environ(), "COMPOSE_PROJECT_NAME="+s.project, "IMAGE="+s.project)
 	for _, node := range []string{"A", "B", "C"} {
-		amqp, api := cluster.FreePort(t), cluster.FreePort(t)
+		amqp, api := testenv.FreePort(t), testenv.FreePort(t)
 		s.env = append(s.env, fmt.Sprintf("AMQP_%s=%d", node, amqp), fmt.Sprintf("API_%s=%d", node, api))
 		s.amqp = append(s.amqp, fmt.Sprintf("amqps://127.0.0.1:%d", amqp))
 		s.api = append(s.api, fmt.Sprintf("https://127.0.0.1:%d", api))

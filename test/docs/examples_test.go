@@ -199,7 +199,7 @@ func (e *example) script() string {
 func (e *example) withFreeAddresses(text string) string {
 	return loopback.ReplaceAllStringFunc(text, func(address string) string {
 		if e.free[address] == "" {
-			e.free[address] = cluster.Address(e.t)
+			e.free[address] = testenv.FreeAddress(e.t)
 		}
 		return e.free[address]
 	})

@@ -429,7 +429,7 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 		s.waitLog("Could not send notification", want)
 	}
 
-	down := transportURL(cluster.Address(t), cluster.Address(t))
+	down := transportURL(testenv.FreeAddress(t), testenv.FreeAddress(t))
 	s.want(s.eval("cast(%q, 'down', retry=1)", down), "MessageDeliveryFailure", "cannot")
 	s.must("notify(%q, 2, 2, retry=0)", down)
 	s.waitLog("Could not send notification", "Errno 111")

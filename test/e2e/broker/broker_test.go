@@ -18,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -349,7 +350,7 @@ func TestBrokersShareAnAddress(t *testing.T) {
 func TestBridgeFailsOverToTheNextURL(t *testing.T) {
 	l := begin(t)
 	one, two := newFake(t), newFake(t)
-	l.run(fmt.Sprintf("broker add b%% --url amqp://%s --url %s --url %s", cluster.Address(t), one.url(), two.url()),
+	l.run(fmt.Sprintf("broker add b%% --url amqp://%s --url %s --url %s", testenv.FreeAddress(t), one.url(), two.url()),
 		"broker rule add r% --broker b% --mode out --address queue.urls%")
 	l.await("r%", "out", func(b admin.Bridge) bool { return b.URL == one.url() })
 	one.stop()

@@ -21,7 +21,7 @@ import (
 // Proton's example broker keeps its queues in memory and ignores outcomes, so this test has no faults.
 func TestRulesWorkWithProtonsExampleBroker(t *testing.T) {
 	t.Parallel()
-	l, address := newLab(t, cluster.Start(t, cluster.Options{Nodes: 1, Config: policy})), cluster.Address(t)
+	l, address := newLab(t, cluster.Start(t, cluster.Options{Nodes: 1, Config: policy})), testenv.FreeAddress(t)
 	cluster.StartExternal(t, address, nil, "/usr/bin/python3", "/usr/share/proton/examples/python/broker.py", "-a", address)
 	l.run("broker add b --url amqp://"+address,
 		"broker rule add jobs --broker b --mode waypoint --address jobs",
@@ -71,7 +71,7 @@ const rabbitDefinitions = `{
 
 func startRabbit(t *testing.T) *rabbit {
 	dir, issued := newCA(t)
-	r := &rabbit{tlsAddress: cluster.Address(t), ca: filepath.Join(dir, "ca.crt")}
+	r := &rabbit{tlsAddress: testenv.FreeAddress(t), ca: filepath.Join(dir, "ca.crt")}
 	r.External = cluster.StartRabbitMQ(t, cluster.RabbitMQ{
 		Config:      fmt.Sprintf(rabbitConfig, r.tlsAddress, issued.Cert, issued.Key, r.ca),
 		Definitions: fmt.Sprintf(rabbitDefinitions, password),

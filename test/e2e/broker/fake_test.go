@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // fake is a broker whose outcomes a test can choose, and which records those that it gets. Its queues survive stop.
@@ -39,7 +40,7 @@ type fake struct {
 var malformed = []byte{0x00, 0x53, 0x75, 0xa0, 0x09, 'x'}
 
 func newFake(t *testing.T, options ...func(*fake)) *fake {
-	f := &fake{t: t, address: cluster.Address(t), queues: map[string][][]byte{}, settled: map[string][]string{}}
+	f := &fake{t: t, address: testenv.FreeAddress(t), queues: map[string][][]byte{}, settled: map[string][]string{}}
 	for _, option := range options {
 		option(f)
 	}

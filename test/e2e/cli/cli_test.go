@@ -20,6 +20,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -214,7 +215,7 @@ func TestEachKindOfFailureHasItsExitCode(t *testing.T) {
 	wantFailure(t, a, cluster.ExitUsage, []string{"--max-age", "yesterday"}, "sub", address, "--durable", name, "--max-age", "yesterday")
 	wantFailure(t, a, cluster.ExitUsage, []string{"--durable"}, "sub", address, "--unsubscribe")
 	wantFailure(t, a, cluster.ExitFailed, []string{"posthouse: subscribe to $waypoint/1: ", "(amqp:not-found)"}, "sub", "$waypoint/1")
-	unreachable := cluster.Address(t)
+	unreachable := testenv.FreeAddress(t)
 	wantFailure(t, a, cluster.ExitFailed, []string{"connect to amqp://" + unreachable}, "pub", address,
 		"x", "--url", "amqp://"+unreachable, "--timeout", "5s")
 	wantFailure(t, a, cluster.ExitFailed, []string{unreachable}, "cluster", "status", "--api", "http://"+unreachable)

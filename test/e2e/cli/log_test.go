@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -38,9 +39,9 @@ func TestG08NodeDoesNotDependOnItsLogReader(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			adminAddr := cluster.Address(t)
+			adminAddr := testenv.FreeAddress(t)
 			node := exec.CommandContext(t.Context(), cluster.Binary(t), "serve",
-				"--data", t.TempDir(), "--amqp.listen", cluster.Address(t), "--admin.listen", adminAddr)
+				"--data", t.TempDir(), "--amqp.listen", testenv.FreeAddress(t), "--admin.listen", adminAddr)
 			node.Stdout, node.Stderr = w, w
 			if err := node.Start(); err != nil {
 				t.Fatal(err)

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // The first member of a new cluster has no quorum. It must report its start to systemd all the same, and be alive but
@@ -37,9 +38,9 @@ func TestNotifiesSystemdWithoutQuorum(t *testing.T) {
 
 	args := []string{"--node", "a", "--amqp.drain", "10m", "--shutdown-timeout", "2s"}
 	for _, name := range []string{"a", "b", "c"} {
-		args = append(args, "--cluster.nodes", fmt.Sprintf("name=%s,raft=%s,router=%s", name, cluster.Address(t), cluster.Address(t)))
+		args = append(args, "--cluster.nodes", fmt.Sprintf("name=%s,raft=%s,router=%s", name, testenv.FreeAddress(t), testenv.FreeAddress(t)))
 	}
-	metrics := "POSTHOUSE_METRICS_LISTEN=" + cluster.Address(t)
+	metrics := "POSTHOUSE_METRICS_LISTEN=" + testenv.FreeAddress(t)
 	node := serveCommand(t, "true", filepath.Join(dir, "data"), args...)
 	node.Env = append(os.Environ(), metrics, "NOTIFY_SOCKET="+socket.LocalAddr().String())
 	node.Stderr = t.Output()

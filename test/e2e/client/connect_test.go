@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -30,7 +31,7 @@ const (
 
 func TestConnectTellsPermanentErrorsFromTemporaryOnes(t *testing.T) {
 	f := begin(t)
-	down := "amqps://" + cluster.Address(t)
+	down := "amqps://" + testenv.FreeAddress(t)
 	connectWith := func(urls string, change func(*client.Options)) error {
 		o := f.options()
 		change(o)
@@ -58,7 +59,7 @@ func TestConnectPassesANodeThatIsDownAndOneThatIsSilent(t *testing.T) {
 	f := begin(t)
 	silent := must(net.Listen("tcp", "127.0.0.1:0"))(t)
 	defer silent.Close()
-	c := connect(t, "amqps://"+cluster.Address(t)+", amqps://"+silent.Addr().String()+", "+f.url(), f.options())
+	c := connect(t, "amqps://"+testenv.FreeAddress(t)+", amqps://"+silent.Addr().String()+", "+f.url(), f.options())
 	if c.URL() != f.url() {
 		t.Errorf("connected to %s, want %s", c.URL(), f.url())
 	}

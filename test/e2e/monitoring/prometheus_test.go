@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/harness/cluster"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 const (
@@ -46,7 +47,7 @@ func startPrometheus(t *testing.T, nodes []*cluster.Node) *prometheus {
 	write(t, filepath.Join(dir, "prometheus.yaml"), config)
 	write(t, filepath.Join(dir, "alerts.yaml"), shorten(read(t, rulesFile)))
 
-	p := &prometheus{t: t, address: cluster.Address(t), started: time.Now()}
+	p := &prometheus{t: t, address: testenv.FreeAddress(t), started: time.Now()}
 	var log strings.Builder
 	cmd := exec.Command("prometheus", "--config.file=prometheus.yaml", "--storage.tsdb.path=data", "--log.level=warn",
 		"--web.listen-address="+p.address)

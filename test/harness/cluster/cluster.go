@@ -132,8 +132,11 @@ func Start(t testing.TB, o Options) *Cluster {
 func (c *Cluster) addRouters(base, binary string, o Options) {
 	c.connectors = map[[2]string]*Proxy{}
 	for _, r := range o.Routers {
-		n := &Node{Name: r.Name, Dir: filepath.Join(base, r.Name), AMQP: Address(c.t), Admin: Address(c.t), router: Address(c.t), t: c.t, binary: binary,
-			config: filepath.Join(base, r.Name+".yaml"), log: filepath.Join(base, r.Name+".log")}
+		n := &Node{
+			Name: r.Name, Dir: filepath.Join(base, r.Name),
+			AMQP: testenv.FreeAddress(c.t), Admin: testenv.FreeAddress(c.t), router: testenv.FreeAddress(c.t),
+			t: c.t, binary: binary, config: filepath.Join(base, r.Name+".yaml"), log: filepath.Join(base, r.Name+".log"),
+		}
 		n.env = o.environment(r.Name)
 		c.Routers = append(c.Routers, n)
 		c.secureRouter(n)

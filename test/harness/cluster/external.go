@@ -10,6 +10,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // External is the process of a server other than Posthouse.
@@ -83,8 +85,8 @@ type RabbitMQ struct {
 func StartRabbitMQ(t testing.TB, o RabbitMQ) *External {
 	t.Helper()
 	dir := t.TempDir()
-	address := Address(t)
-	epmdPort := FreePort(t)
+	address := testenv.FreeAddress(t)
+	epmdPort := testenv.FreePort(t)
 	write := func(name, content string) string {
 		path := filepath.Join(dir, name)
 		if err := os.WriteFile(path, []byte(content), 0o400); err != nil {
@@ -97,7 +99,7 @@ func StartRabbitMQ(t testing.TB, o RabbitMQ) *External {
 		address, write("definitions.json", o.Definitions), o.Config)
 	env := []string{
 		"HOME=" + dir, fmt.Sprint("ERL_EPMD_PORT=", epmdPort), "ERL_EPMD_ADDRESS=127.0.0.1",
-		"ERL_FLAGS=-kernel inet_dist_use_interface {127,0,0,1}", fmt.Sprint("RABBITMQ_DIST_PORT=", FreePort(t)),
+		"ERL_FLAGS=-kernel inet_dist_use_interface {127,0,0,1}", fmt.Sprint("RABBITMQ_DIST_PORT=", testenv.FreePort(t)),
 		"RABBITMQ_NODENAME=rabbit@localhost", "RABBITMQ_MNESIA_BASE=" + dir, "RABBITMQ_LOG_BASE=" + dir,
 		"RABBITMQ_CONF_ENV_FILE=" + filepath.Join(dir, "none"),
 		"RABBITMQ_ENABLED_PLUGINS_FILE=" + write("plugins", "["+o.Plugins+"]."),

@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // NewNode appends a node with an empty data directory to c.Nodes, and does not start it. Its cluster.nodes lists all of
@@ -75,16 +77,17 @@ func (c *Cluster) newMember(name string) *Node {
 		base += fmt.Sprint("-", len(c.retired))
 	}
 	n := &Node{
-		Name: name, Dir: base, AMQP: Address(t), Admin: Address(t), raft: Address(t), router: Address(t),
+		Name: name, Dir: base,
+		AMQP: testenv.FreeAddress(t), Admin: testenv.FreeAddress(t), raft: testenv.FreeAddress(t), router: testenv.FreeAddress(t),
 		t: t, binary: c.binary, config: base + ".yaml", log: base + ".log",
 	}
 	n.env = []string{"POSTHOUSE_LIMITS_UNDELETE=0s"} // remove subscriptions at once, unless Env overrides it
 	if o.AMQPS {
-		n.AMQPS = Address(t)
+		n.AMQPS = testenv.FreeAddress(t)
 		n.env = append(n.env, "POSTHOUSE_AMQP_TLS_LISTEN="+n.AMQPS)
 	}
 	if o.WebSocket {
-		n.WS = Address(t)
+		n.WS = testenv.FreeAddress(t)
 		n.env = append(n.env, "POSTHOUSE_AMQP_WEBSOCKET_LISTEN="+n.WS)
 	}
 	if o.Shards > 0 {

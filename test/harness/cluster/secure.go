@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -41,7 +42,7 @@ func (c *Cluster) secure(n *Node) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	n.ca, n.Metrics = ca, Address(c.t)
+	n.ca, n.Metrics = ca, testenv.FreeAddress(c.t)
 	n.https = &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}}
 	n.env = append(n.env, "POSTHOUSE_METRICS_LISTEN="+n.Metrics, "POSTHOUSE_CLUSTER_TLS_CA="+ca, "POSTHOUSE_AMQP_TLS_CLIENT_CA="+ca)
 	for _, section := range []string{"AMQP", "ADMIN", "CLUSTER"} {
@@ -58,7 +59,7 @@ func (c *Cluster) secureRouter(n *Node) {
 	for _, m := range c.Nodes {
 		members = append(members, m.Name)
 	}
-	n.AMQPS = Address(c.t)
+	n.AMQPS = testenv.FreeAddress(c.t)
 	n.env = append(n.env, "POSTHOUSE_AUTH_REQUIRED=true", "POSTHOUSE_CLUSTER_MEMBERS="+strings.Join(members, ","),
 		"POSTHOUSE_AMQP_TLS_LISTEN="+n.AMQPS)
 	c.secure(n)

@@ -8,7 +8,7 @@ import (
 )
 
 // PortOffset is a value for `posthouse cluster init --port-offset` that avoids the ports of a developer's own node, those of
-// FreePort, and the kernel's ephemeral range. Use it with LoopbackHost.
+// testenv.FreePort, and the kernel's ephemeral range. Use it with LoopbackHost.
 const PortOffset = 20_000
 
 // LoopbackHost returns a random loopback address, on which a test can use fixed ports.

@@ -1,6 +1,7 @@
-// Package testenv reads the environment variables that select which tests run and how they are seeded.
+// Package testenv gives tests their seeds, sizes and free ports.
 //
-// With neither variable set, tests are short and use fixed seeds. `.ci/run soak` sets both.
+// Two environment variables select which tests run and how they are seeded. With neither set, tests are short and use
+// fixed seeds. `.ci/run soak` sets both.
 package testenv
 
 import (

@@ -12,29 +12,24 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	dto "github.com/prometheus/client_model/go"
 
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // Before the cluster has formed, every subscription request names the missing nodes.
 func TestRequestsBeforeFormationNameTheMissingNodes(t *testing.T) {
-	var addresses [6]any
-	for i := range addresses {
+	silentAddress := func() net.Addr {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer l.Close()
-		addresses[i] = l.Addr()
-		if i < 2 {
-			l.Close() // this node's ports; the others stay bound and silent
-		}
+		t.Cleanup(func() { l.Close() })
+		return l.Addr()
 	}
-	nodes := fmt.Sprintf("name=a,raft=%s,router=%s name=b,raft=%s,router=%s name=c,raft=%s,router=%s", addresses[:]...)
-	args := []string{"--node", "a"}
-	for _, node := range strings.Fields(nodes) {
-		args = append(args, "--cluster.nodes", node)
-	}
-	n := startUnready(t, args...)
+	n := startUnready(t, "--node", "a",
+		"--cluster.nodes", fmt.Sprintf("name=a,raft=%s,router=%s", testenv.FreeAddress(t), testenv.FreeAddress(t)),
+		"--cluster.nodes", fmt.Sprintf("name=b,raft=%s,router=%s", silentAddress(), silentAddress()),
+		"--cluster.nodes", fmt.Sprintf("name=c,raft=%s,router=%s", silentAddress(), silentAddress()))
 	for _, path := range []string{"", "/billing", "/billing/why"} {
 		t.Run("GET "+path, func(t *testing.T) {
 			t.Parallel() // each waits for an election

@@ -1,4 +1,4 @@
-package cluster
+package testenv
 
 import (
 	"fmt"
@@ -35,7 +35,7 @@ func FreePort(t testing.TB) int {
 	return 0
 }
 
-// Address returns a loopback address with a port from FreePort.
-func Address(t testing.TB) string {
+// FreeAddress returns a loopback address with a port from FreePort.
+func FreeAddress(t testing.TB) string {
 	return fmt.Sprintf("127.0.0.1:%d", FreePort(t))
 }
