@@ -35,6 +35,12 @@ func TestAPIPublishesMessagesAndSearchesBacklogs(t *testing.T) {
 		}
 	}
 
+	// The default order follows the forecasts, and a subscription has none in its first second. Billing is older than
+	// audit, so it comes first while only it has one.
+	waitFor(t, "audit has a forecast", func() bool {
+		audit, err := c.Subscription(ctx, admin.SubscriptionRef{Name: "audit"})
+		return err == nil && audit.Forecast != nil
+	})
 	for req, want := range map[admin.SearchRequest]string{
 		{}:                                      "audit:1 Billing:3 idle:0 of 3",
 		{Sort: "messages", Offset: 1, Limit: 1}: "audit:1 of 3",
