@@ -59,6 +59,19 @@ func (c Cause) IsLimit() bool {
 	return false
 }
 
+// IsUpperBound reports whether a count of this cause can include messages that the subscriber has processed.
+func (c Cause) IsUpperBound() bool {
+	switch c {
+	case CauseInFlight, CauseOperator, CauseSeek:
+		// These drop messages in flight, whose outcomes are then ignored.
+		return true
+	case CausePartitioned, CauseUpstream, CauseFarUpstream:
+		// The node that counted the messages did not know which subscriptions missed them.
+		return true
+	}
+	return false
+}
+
 // MaxGapRanges bounds Gap.Ranges. Beyond it, neighboring ranges are merged.
 const MaxGapRanges = 16
 

@@ -25,9 +25,11 @@ type GapReport struct {
 // Annotation returns the value of the delivery's gap annotation.
 func (g *GapReport) Annotation() amqp.Map {
 	causes := amqp.Map{}
+	isUpperBound := false
 	for cause, n := range g.Causes {
 		if n > 0 {
 			causes = append(causes, amqp.MapEntry{Key: model.Cause(cause).String(), Value: n})
+			isUpperBound = isUpperBound || model.Cause(cause).IsUpperBound()
 		}
 	}
 	slices.SortFunc(causes, func(a, b amqp.MapEntry) int { return cmp.Compare(a.Key.(string), b.Key.(string)) })
@@ -42,6 +44,9 @@ func (g *GapReport) Annotation() amqp.Map {
 		{Key: "messages", Value: g.Messages}, {Key: "total", Value: g.Total},
 		{Key: "address", Value: g.Address}, {Key: "shard", Value: g.Shard},
 		{Key: "causes", Value: causes}, {Key: "ranges", Value: ranges},
+	}
+	if isUpperBound {
+		m = append(m, amqp.MapEntry{Key: "upper-bound", Value: true})
 	}
 	if g.Unknown > 0 {
 		m = append(m, amqp.MapEntry{Key: "partitioned-unknown", Value: g.Unknown})

@@ -778,6 +778,12 @@ var mutants = []mutant{
 		assertion: `gap 5 suspended:2 seek:3`,
 	},
 	{
+		name: "purge-reports-an-exact-gap", guarantee: "G6",
+		edits: []edit{{"router/model/gap.go", `case CauseInFlight, CauseOperator, CauseSeek:`, `case CauseInFlight, CauseSeek:`}},
+		pkg:   "./test/e2e/client", test: "TestG06GapThatCountsADeliveryIsAnUpperBound",
+		assertion: `the gap is "5 messages lost`,
+	},
+	{
 		name: "transaction-commits-after-its-abort", guarantee: "G1",
 		edits: []edit{{"waypoint/internal/shard/transactions.go", ` && id.Number > s.fence`, ``}},
 		pkg:   "./waypoint/internal/leader", test: "TestDeciderKeepsItsAnswer",

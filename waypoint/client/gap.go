@@ -15,8 +15,10 @@ import (
 // Gaps add up: the distinct messages that a consumer receives, plus the sum of Messages, equal what was accepted. A gap can be
 // reported a second time to another [Consumer], or in a queue or shared subscription, if its delivery was not acknowledged.
 type Gap struct {
-	// Messages is the number of lost messages. For CausePartitioned and CauseLimitInFlight it is an upper bound.
+	// Messages is the number of lost messages.
 	Messages uint64 `json:"messages"`
+	// UpperBound means that fewer may have been lost. For example, a purge also counts the messages that were being processed.
+	UpperBound bool `json:"upperBound,omitempty"`
 	// Total is the subscription's running total, including Messages.
 	Total uint64 `json:"total"`
 	// Causes divides Messages by cause. Just after a failover, it can also count messages of an earlier gap.
@@ -61,7 +63,11 @@ func (g Gap) String() string {
 		if g.Messages == 1 {
 			noun = "message"
 		}
-		parts = append(parts, fmt.Sprintf("%d %s lost (%s)", g.Messages, noun, g.Reasons()))
+		loss := fmt.Sprintf("%d %s lost (%s)", g.Messages, noun, g.Reasons())
+		if g.UpperBound {
+			loss = "up to " + loss
+		}
+		parts = append(parts, loss)
 	}
 	if g.PartitionedUnknown > 0 {
 		parts = append(parts, fmt.Sprintf("an unknown number of messages lost (%s)", CausePartitioned))
@@ -91,8 +97,10 @@ func GapOf(m *goamqp.Message) *Gap {
 		return nil
 	}
 	unknownCause, _ := fields["unknown-cause"].(string)
+	upperBound, _ := fields["upper-bound"].(bool)
 	g := &Gap{
 		Messages:           unsigned(fields["messages"]),
+		UpperBound:         upperBound,
 		Total:              unsigned(fields["total"]),
 		Causes:             map[Cause]uint64{},
 		PartitionedUnknown: unsigned(fields["partitioned-unknown"]),
@@ -161,5 +169,6 @@ func (g *Gap) keepLast(n uint64) {
 	}
 	if n == 0 {
 		clear(g.Causes)
+		g.UpperBound = false
 	}
 }

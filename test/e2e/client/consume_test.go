@@ -117,6 +117,29 @@ func TestG06GapsAddUpAcrossAReconnect(t *testing.T) {
 	}
 }
 
+// A purge or a seek also drops the message that the consumer is processing, so the gap counts more than it has lost.
+func TestG06GapThatCountsADeliveryIsAnUpperBound(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	for cause, command := range map[string][]string{
+		"operator": {"subscription", "purge", "--yes"},
+		"seek":     {"subscription", "seek", "--yes", "--to", "latest"},
+	} {
+		name := "dropped-by-" + cause
+		consumer := f.subscribe(c, client.Subscription{Address: name, Durable: name, Limits: client.Limits{MaxInFlight: 1}})
+		f.publish(c, name, 1, 5)
+		inFlight := f.receive(consumer, "1")
+		f.admin(append(command, name)...)
+		check(t, inFlight.Ack())
+
+		f.publish(c, name, 6, 6)
+		want := "up to 5 messages lost (" + cause + ")"
+		if gap := f.receive(consumer, "6").Gap; gap == nil || gap.String() != want {
+			t.Errorf("the gap is %q, want %q", gap, want)
+		}
+	}
+}
+
 func TestSubscriberWithoutANameLearnsThatItWasDisconnected(t *testing.T) {
 	f := begin(t)
 	c := f.connect()
