@@ -2,6 +2,7 @@ package meta
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -307,13 +308,14 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 	}
 	// The calls to the shards block, so they run outside the loop.
 	as.loop.Go(func() {
-		as.addStats(out.Subscriptions)
+		as.addStats(out.Subscriptions, in.UnreachableShards)
 		as.loop.Post(func() { q.respond(out) })
 	})
 }
 
-// addStats fills in the cursor statistics, with one concurrent call per shard.
-func (as *adminService) addStats(list []*pb.SubscriptionInfo) {
+// addStats fills in the cursor statistics, with one concurrent call per shard. unreachable has the errors of the shards
+// that earlier pages could not reach.
+func (as *adminService) addStats(list []*pb.SubscriptionInfo, unreachable map[uint32]string) {
 	byShard := map[uint32][]uint64{}
 	for _, i := range list {
 		byShard[i.Shard] = append(byShard[i.Shard], i.Id)
@@ -321,7 +323,14 @@ func (as *adminService) addStats(list []*pb.SubscriptionInfo) {
 	var wg sync.WaitGroup
 	for shard, ids := range byShard {
 		wg.Go(func() {
-			stats, err := as.cursorStats(shard, ids)
+			var stats map[uint64]*pb.CursorStats
+			var err error
+			if reason, failedBefore := unreachable[shard]; failedBefore {
+				// Another call could add statsTimeout to every page, while other lists wait for their turn.
+				err = errors.New(reason)
+			} else {
+				stats, err = as.cursorStats(shard, ids)
+			}
 			for _, i := range list {
 				switch {
 				case i.Shard != shard:

@@ -41,3 +41,31 @@ func TestListPageSizeIsBounded(t *testing.T) {
 		}
 	})
 }
+
+func TestG15PageSkipsUnreachableShard(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		for i := range 10 {
+			c.open(attachRequest(fmt.Sprint("link-", i), fmt.Sprint("topic-", i), c.routers[0]))
+		}
+		const lostShard = 1
+		req := &pb.ListSubscriptionsRequest{AnyOwner: true, Stats: true, UnreachableShards: map[uint32]string{lostShard: "timeout"}}
+		page, err := callMeta[*pb.ListSubscriptionsResponse](c.sim, c.client, req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		skipped := 0
+		for _, s := range page.Subscriptions {
+			switch {
+			case s.Shard == lostShard && s.ShardUnreachable && s.StatsError == "timeout":
+				skipped++
+			case s.Shard == lostShard:
+				t.Errorf("the leader asked the unreachable shard about %s", s.Name)
+			case s.Stats == nil:
+				t.Errorf("%s in shard %d has no statistics: %s", s.Name, s.Shard, s.StatsError)
+			}
+		}
+		if skipped == 0 || skipped == len(page.Subscriptions) {
+			t.Errorf("skipped %d of %d subscriptions, want only some", skipped, len(page.Subscriptions))
+		}
+	})
+}

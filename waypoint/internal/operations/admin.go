@@ -145,7 +145,7 @@ func (a *Admin) listAll(ctx context.Context, req *pb.ListSubscriptionsRequest) (
 // listEach calls visit with the subscriptions of all pages. It modifies req.
 func (a *Admin) listEach(ctx context.Context, req *pb.ListSubscriptionsRequest, visit func(*pb.SubscriptionInfo)) error {
 	for {
-		page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a, req)
+		page, err := a.listPage(ctx, req)
 		if err != nil {
 			return err
 		}
@@ -156,6 +156,23 @@ func (a *Admin) listEach(ctx context.Context, req *pb.ListSubscriptionsRequest, 
 			return nil
 		}
 	}
+}
+
+// listPage returns one page. It notes the unreachable shards in req, so that later pages do not wait for them again.
+func (a *Admin) listPage(ctx context.Context, req *pb.ListSubscriptionsRequest) (*pb.ListSubscriptionsResponse, error) {
+	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a, req)
+	if err != nil {
+		return nil, err
+	}
+	if req.UnreachableShards == nil {
+		req.UnreachableShards = map[uint32]string{}
+	}
+	for _, info := range page.Subscriptions {
+		if info.ShardUnreachable {
+			req.UnreachableShards[info.Shard] = info.StatsError
+		}
+	}
+	return page, nil
 }
 
 // metaRef converts the reference in a request.

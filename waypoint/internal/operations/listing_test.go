@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/auth"
 	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
@@ -39,4 +40,43 @@ func TestG07ListsTakeTurns(t *testing.T) {
 			t.Errorf("%d lists of one second each took %v", requests, took)
 		}
 	})
+}
+
+// metaWithLostShard lists pages of one subscription each, all in a shard that does not respond.
+type metaWithLostShard struct {
+	pages uint64
+	waits int // how often it has waited for the shard
+}
+
+func (m *metaWithLostShard) CallLeader(_ context.Context, _ uint32, req proto.Message) (proto.Message, error) {
+	list := req.(*pb.ListSubscriptionsRequest)
+	info := &pb.SubscriptionInfo{Id: list.After + 1, Owner: "alice", Shard: 2, ShardUnreachable: true, StatsError: "timeout"}
+	if list.UnreachableShards[info.Shard] != info.StatsError {
+		m.waits++
+	}
+	page := &pb.ListSubscriptionsResponse{Subscriptions: []*pb.SubscriptionInfo{info}}
+	if info.Id < m.pages {
+		page.Next = info.Id
+	}
+	return page, nil
+}
+
+// Lists take turns, so a wait on every page would also stall the requests of other users.
+func TestG15ListWaitsOnceForLostShard(t *testing.T) {
+	const pages = 6
+	leader := &metaWithLostShard{pages: pages}
+	a := New(Config{Leaders: leader}, nil)
+	for name, list := range map[string]func(context.Context, *pb.ListSubscriptionsRequest) ([]*pb.SubscriptionInfo, error){
+		"a monitor": a.listAll,
+		"an owner":  a.OwnedBy(&auth.Permissions{User: "alice"}).firstVisible,
+	} {
+		leader.waits = 0
+		all, err := list(t.Context(), &pb.ListSubscriptionsRequest{Stats: true})
+		if err != nil || len(all) != pages {
+			t.Errorf("%s listed %d subscriptions, want %d: %v", name, len(all), pages, err)
+		}
+		if leader.waits != 1 {
+			t.Errorf("%s waited %d times for the shard, want once", name, leader.waits)
+		}
+	}
 }

@@ -61,8 +61,12 @@ func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscription
 	ctx, cancel := v.admin.readContext(ctx)
 	defer cancel()
 	var infos []*pb.SubscriptionInfo
+	// The owners share one request, because it remembers the unreachable shards.
+	list := &pb.ListSubscriptionsRequest{Stats: true, Deleted: req.Deleted}
 	for _, owner := range v.owners() {
-		first, err := v.firstVisible(ctx, &pb.ListSubscriptionsRequest{Owner: owner, Stats: true, Deleted: req.Deleted, After: req.After})
+		list.Owner = owner
+		list.After = req.After
+		first, err := v.firstVisible(ctx, list)
 		if err != nil {
 			return nil, err
 		}
@@ -82,7 +86,7 @@ func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscription
 // firstVisible lists visible subscriptions until it has enough for a page. It modifies req.
 func (v OwnerView) firstVisible(ctx context.Context, req *pb.ListSubscriptionsRequest) (infos []*pb.SubscriptionInfo, err error) {
 	for {
-		page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, v.admin, req)
+		page, err := v.admin.listPage(ctx, req)
 		if err != nil {
 			return nil, err
 		}

@@ -1341,9 +1341,12 @@ type ListSubscriptionsRequest struct {
 	// retentions lists the hidden subscriptions that hold histories, instead of the others.
 	Retentions bool `protobuf:"varint,8,opt,name=retentions,proto3" json:"retentions,omitempty"`
 	// with_queues adds the queues that are charged to owner.
-	WithQueues    bool `protobuf:"varint,9,opt,name=with_queues,json=withQueues,proto3" json:"with_queues,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	WithQueues bool `protobuf:"varint,9,opt,name=with_queues,json=withQueues,proto3" json:"with_queues,omitempty"`
+	// unreachable_shards has the stats_error of each shard that an earlier page could not reach. The leader repeats that
+	// error, and does not wait for the shard again.
+	UnreachableShards map[uint32]string `protobuf:"bytes,10,rep,name=unreachable_shards,json=unreachableShards,proto3" json:"unreachable_shards,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ListSubscriptionsRequest) Reset() {
@@ -1437,6 +1440,13 @@ func (x *ListSubscriptionsRequest) GetWithQueues() bool {
 		return x.WithQueues
 	}
 	return false
+}
+
+func (x *ListSubscriptionsRequest) GetUnreachableShards() map[uint32]string {
+	if x != nil {
+		return x.UnreachableShards
+	}
+	return nil
 }
 
 // ListSubscriptionsResponse responds to ListSubscriptionsRequest.
@@ -2561,7 +2571,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\bterminus\x18\x05 \x01(\v2\x13.posthouse.TerminusR\bterminus\x12\x16\n" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x16\n" +
 	"\x06shared\x18\a \x01(\bR\x06shared\x12\x14\n" +
-	"\x05start\x18\b \x01(\tR\x05start\"\x98\x02\n" +
+	"\x05start\x18\b \x01(\tR\x05start\"\xc9\x03\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12,\n" +
@@ -2574,7 +2584,12 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"retentions\x18\b \x01(\bR\n" +
 	"retentions\x12\x1f\n" +
 	"\vwith_queues\x18\t \x01(\bR\n" +
-	"withQueues\"r\n" +
+	"withQueues\x12i\n" +
+	"\x12unreachable_shards\x18\n" +
+	" \x03(\v2:.posthouse.ListSubscriptionsRequest.UnreachableShardsEntryR\x11unreachableShards\x1aD\n" +
+	"\x16UnreachableShardsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"r\n" +
 	"\x19ListSubscriptionsResponse\x12A\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1b.posthouse.SubscriptionInfoR\rsubscriptions\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\"\x8b\x01\n" +
@@ -2672,7 +2687,7 @@ func file_meta_rpc_proto_rawDescGZIP() []byte {
 	return file_meta_rpc_proto_rawDescData
 }
 
-var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_meta_rpc_proto_goTypes = []any{
 	(*OpenRequest)(nil),               // 0: posthouse.OpenRequest
 	(*OpenResponse)(nil),              // 1: posthouse.OpenResponse
@@ -2705,44 +2720,46 @@ var file_meta_rpc_proto_goTypes = []any{
 	(*PolicyResponse)(nil),            // 28: posthouse.PolicyResponse
 	(*GetAuthRequest)(nil),            // 29: posthouse.GetAuthRequest
 	(*SetAuthRequest)(nil),            // 30: posthouse.SetAuthRequest
-	(*Identity)(nil),                  // 31: posthouse.Identity
-	(*Terminus)(nil),                  // 32: posthouse.Terminus
-	(*PartitionLoss)(nil),             // 33: posthouse.PartitionLoss
-	(*AddressCount)(nil),              // 34: posthouse.AddressCount
-	(*CursorStats)(nil),               // 35: posthouse.CursorStats
+	nil,                               // 31: posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
+	(*Identity)(nil),                  // 32: posthouse.Identity
+	(*Terminus)(nil),                  // 33: posthouse.Terminus
+	(*PartitionLoss)(nil),             // 34: posthouse.PartitionLoss
+	(*AddressCount)(nil),              // 35: posthouse.AddressCount
+	(*CursorStats)(nil),               // 36: posthouse.CursorStats
 }
 var file_meta_rpc_proto_depIdxs = []int32{
-	31, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
-	32, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
-	32, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
-	33, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
-	33, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	31, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
-	32, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
-	33, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
-	33, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	33, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
-	33, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	34, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
-	33, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
+	32, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
+	33, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
+	33, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
+	34, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
+	34, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	32, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
+	33, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
+	34, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
+	34, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	34, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
+	34, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	35, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
+	34, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
 	14, // 13: posthouse.FindDeadRoutersRequest.routers:type_name -> posthouse.RouterIncarnation
 	14, // 14: posthouse.FindDeadRoutersResponse.dead:type_name -> posthouse.RouterIncarnation
-	32, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
+	33, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
 	15, // 16: posthouse.ListSubscriptionsRequest.ref:type_name -> posthouse.SubscriptionRef
-	22, // 17: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
-	15, // 18: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
-	15, // 19: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
-	15, // 20: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
-	32, // 21: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
-	33, // 22: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
-	33, // 23: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
-	35, // 24: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
-	25, // 25: posthouse.AccountResponse.usage:type_name -> posthouse.ResourceUsage
-	26, // [26:26] is the sub-list for method output_type
-	26, // [26:26] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	31, // 17: posthouse.ListSubscriptionsRequest.unreachable_shards:type_name -> posthouse.ListSubscriptionsRequest.UnreachableShardsEntry
+	22, // 18: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
+	15, // 19: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
+	15, // 20: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
+	15, // 21: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
+	33, // 22: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
+	34, // 23: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
+	34, // 24: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
+	36, // 25: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
+	25, // 26: posthouse.AccountResponse.usage:type_name -> posthouse.ResourceUsage
+	27, // [27:27] is the sub-list for method output_type
+	27, // [27:27] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_meta_rpc_proto_init() }
@@ -2758,7 +2775,7 @@ func file_meta_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_rpc_proto_rawDesc), len(file_meta_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
