@@ -27,3 +27,14 @@ func TestAddressCommands(t *testing.T) {
 	posthouse.Step(t, "address show ordres --api "+url, 0, "1,200 unrouted messages", `shop\x1b`, "a/7", "(any)")
 	posthouse.Step(t, "address show ordres --output json --api "+url, 0, `"unrouted": 1200`)
 }
+
+func TestMissingNodesAreReportedOnce(t *testing.T) {
+	err := missingNodes([]admin.Unreachable{
+		{Node: "b", Error: "node b is unreachable: no route to node"},
+		{Node: "c", Error: "shutting down"},
+	})
+	const want = "the list is incomplete: node b is unreachable: no route to node; node c is unreachable: shutting down"
+	if err == nil || err.Error() != want {
+		t.Errorf("got %q, want %q", err, want)
+	}
+}

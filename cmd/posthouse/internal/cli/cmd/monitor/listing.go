@@ -94,7 +94,9 @@ func missingNodes(missing []admin.Unreachable) error {
 	}
 	var texts []string
 	for _, m := range missing {
-		texts = append(texts, fmt.Sprintf("the list is incomplete: node %s is unreachable: %s", m.Node, m.Error))
+		// Most of the API's errors already begin with these words.
+		prefix := fmt.Sprintf("node %s is unreachable: ", m.Node)
+		texts = append(texts, prefix+strings.TrimPrefix(m.Error, prefix))
 	}
-	return fmt.Errorf("%s", strings.Join(texts, "; "))
+	return fmt.Errorf("the list is incomplete: %s", strings.Join(texts, "; "))
 }
