@@ -1,6 +1,8 @@
 package subscription
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"strconv"
 
@@ -87,6 +89,11 @@ of a gap with the cause "operator". The subscription and later messages remain.`
 // purge drops the backlog that a subscription has now. Messages that arrive while the user decides remain.
 func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, confirm *command.Confirmation) error {
 	s, err := env.Admin.Subscription(cmd.Context(), ref)
+	if errors.Is(err, admin.ErrForbidden) {
+		// This refusal names the role for reading, which is not enough. That of a dry run names the role for purging.
+		_, refusal := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
+		return cmp.Or(refusal, err)
+	}
 	if err != nil {
 		return err
 	}

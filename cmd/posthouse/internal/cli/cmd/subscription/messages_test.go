@@ -2,6 +2,7 @@ package subscription
 
 import (
 	"encoding/json"
+	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -110,5 +111,23 @@ func TestSubscriptionOperations(t *testing.T) {
 	}
 	if purged != 1 {
 		t.Errorf("purged %d times: %q", purged, *requests)
+	}
+}
+
+func TestRefusedPurgeNamesOperator(t *testing.T) {
+	url := clitest.FakeNode(t, http.StatusOK, func(w http.ResponseWriter, r *http.Request) {
+		role := "monitor"
+		if r.Method == http.MethodDelete {
+			role = "operator"
+			if r.URL.Query().Get("dry-run") != "true" {
+				t.Errorf("%s could drop messages without a confirmation", r.URL)
+			}
+		}
+		w.WriteHeader(http.StatusForbidden)
+		json.NewEncoder(w).Encode(admin.Errorf(admin.ErrForbidden, "this requires the role %s", role))
+	})
+	code, _, stderr := posthouse.Run("queue", "purge", "jobs", "--api", url)
+	if code == 0 || !strings.Contains(stderr, "the role operator") {
+		t.Errorf("exit %d: %s", code, stderr)
 	}
 }
