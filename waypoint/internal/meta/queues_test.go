@@ -332,3 +332,15 @@ func TestG02UnusedDeclaredQueueGetsItsGap(t *testing.T) {
 		}
 	})
 }
+
+// An operator may spell a queue with a leading slash. The command must not reach a subscription of that name instead.
+func TestSubscriptionDoesNotHideAQueueSpelledWithASlash(t *testing.T) {
+	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
+		c.openQueue("notify.a")
+		in := attachRequest("", "news", c.routers[0])
+		in.Identity = &pb.Identity{Owner: "anna", Name: "/notify.a"}
+		c.open(in)
+		err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "/notify.a", AnyOwner: true})
+		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "2 subscriptions")
+	})
+}

@@ -312,8 +312,10 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 			}
 		}
 	}
-	id, ok := m.names[nameKeyOf(queueIdentity(amqp.CanonicalAddress(ref.Name)))] // a queue is named by its address
-	if ok && len(list) == 0 && (ref.AnyOwner || ref.Owner == Operator) {
+	// A queue is named by its address, so it also matches with a leading slash.
+	id, hasQueue := m.names[nameKeyOf(queueIdentity(amqp.CanonicalAddress(ref.Name)))]
+	selectsQueues := ref.AnyOwner || ref.Owner == Operator
+	if hasQueue && selectsQueues && !slices.Contains(list, m.subs[id]) {
 		list = append(list, m.subs[id])
 	}
 	slices.SortFunc(list, compareIDs)
