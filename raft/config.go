@@ -37,6 +37,9 @@ type Config struct {
 	// Replicas is the number of members that store each group other than group 0: 3, 5, or 0 for all members. It applies
 	// to a new or restored cluster, and must be the same on all founders. Afterwards RosterChange.Replicas changes it.
 	Replicas int
+	// Shards is the highest ID of the groups that this node opens, or 0 if it is not known in advance. The node does not
+	// form or join a cluster with nodes that have another number.
+	Shards uint32
 	// Zone names the nodes that may fail together with this one, or is "". The replicas of a group go to distinct zones.
 	Zone string
 

@@ -220,7 +220,7 @@ func (n *Node) status() *membership.NodeStatus {
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
 		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(),
 		Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
-		Excluded: n.excluded.Err() != nil, Zone: n.cfg.Zone, Replicas: n.cfg.Replicas,
+		Excluded: n.excluded.Err() != nil, Zone: n.cfg.Zone, Replicas: n.cfg.Replicas, Shards: n.cfg.Shards,
 	}
 	s.LowSpace, _ = n.cfg.Store.WarnRange()
 	for _, g := range n.allGroups() {
@@ -341,7 +341,7 @@ func (g *Group) peerReplicas() iter.Seq2[*membership.NodeStatus, *membership.Gro
 func (n *Node) livePeers() map[string]membership.PeerView {
 	as := map[string]membership.PeerView{}
 	for _, p := range n.peers.Live() {
-		as[p.Name] = membership.PeerView{Self: p.Last.Self, Names: p.Last.Names, Membership: p.Last.Membership}
+		as[p.Name] = membership.PeerView{Self: p.Last.Self, Names: p.Last.Names, Shards: p.Last.Shards, Membership: p.Last.Membership}
 	}
 	return as
 }

@@ -21,7 +21,12 @@ func (n *Node) form() error {
 		if m.Member() || len(n.groupIDs()) == 0 {
 			return nil
 		}
-		next, err := m.Advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
+		peers := n.livePeers()
+		next, err := m.Advance(n.cfg.Store.Identity().Cluster, n.self, n.names, peers)
+		if err == nil {
+			// Every step is checked, because a node can restart with another number between two steps.
+			err = m.CheckShards(n.cfg.Shards, peers)
+		}
 		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
 			// A promise cannot be withdrawn, so check for an existing cluster before making it. This delays or stops
 			// only a node that has a listener and no configured peers.

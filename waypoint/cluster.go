@@ -287,7 +287,7 @@ func joinProblem(name string, roster raft.Roster, s raft.JoinStatus, secure bool
 	case s.Unlisted:
 		return "this node is not a member of the cluster yet; " + add
 	case s.Problem != "":
-		return "the cluster has not formed: " + s.Problem
+		return "this node cannot join the cluster: " + s.Problem
 	case s.Stranger != "" && len(s.WaitingFor) > 0:
 		return fmt.Sprintf("node %s of an existing cluster has contacted this node, but cluster.nodes does not list it, and there is "+
 			"no contact with %s; list the current members in cluster.nodes, and restart", s.Stranger, strings.Join(s.WaitingFor, ", "))

@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
@@ -71,6 +72,7 @@ func (m Membership) Founder(self string) bool {
 type PeerView struct {
 	Self       string   // name/directory id
 	Names      []string // the peer's configured nodes, sorted
+	Shards     uint32   // see raft.Config.Shards
 	Membership Membership
 }
 
@@ -137,6 +139,33 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 		}
 	}
 	return Membership{State: StateFormed, Initial: m.Initial, Formation: FormationID(cluster, m.Initial)}, nil
+}
+
+// CheckShards returns an error if a directory that is not a member yet must not advance, because its live peers have
+// another number of shards. A number of 0 is unknown, and agrees with any other.
+func (m Membership) CheckShards(shards uint32, peers map[string]PeerView) error {
+	if m.State == StateRestored {
+		// The backup has decided the number. The peers compare theirs when they join.
+		return nil
+	}
+	var memberErr, founderErr error
+	for _, name := range slices.Sorted(maps.Keys(peers)) {
+		p := peers[name]
+		agrees := p.Shards == shards || p.Shards == 0 || shards == 0
+		switch {
+		case agrees && p.Membership.Member():
+			// One member is enough, so that another node with a wrong number cannot keep this one out.
+			return nil
+		case p.Membership.Member():
+			memberErr = fmt.Errorf("cluster.shards is %d, but the cluster has %d according to node %s; "+
+				"set cluster.shards to %[2]d and restart this node", shards, p.Shards, name)
+		case !agrees && founderErr == nil:
+			// Without a cluster, nothing shows which of the two numbers is right.
+			founderErr = fmt.Errorf("cluster.shards is %d on this node, but %d on %s; set it identically on all nodes",
+				shards, p.Shards, name)
+		}
+	}
+	return cmp.Or(memberErr, founderErr)
 }
 
 // checkEmpty returns an error if a peer of a restored directory has data of its own.

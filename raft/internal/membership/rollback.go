@@ -44,14 +44,18 @@ var (
 )
 
 // Check compares the status of a new incarnation with the observations of its directory. It returns nil,
-// ErrRolledBack or ErrUnverified. reported is nil if there is no status yet.
-func (k Observations) Check(reported *NodeStatus) error {
+// ErrRolledBack or ErrUnverified. reported is nil if there is no status yet. shards is this node's raft.Config.Shards.
+func (k Observations) Check(reported *NodeStatus, shards uint32) error {
 	if reported == nil && len(k) > 0 {
 		return ErrUnverified
 	}
 	for group, known := range k {
 		g := reported.Group(group)
+		isSurplus := shards != 0 && reported.Shards == shards && group > shards
 		switch {
+		case g == nil && isSurplus:
+			// An earlier run had too many shards. Both nodes agree that this group does not exist, so no report will
+			// come. The observation stays, and applies to any later run that has the group.
 		case g == nil:
 			return ErrUnverified
 		case g.Replica != known.Replica || g.Opened == nil: // a new replica, or a damaged one

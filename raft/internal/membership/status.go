@@ -22,6 +22,7 @@ type NodeStatus struct {
 	Level       storage.SpaceLevel
 	Zone        string `json:",omitempty"` // see Config.Zone
 	Replicas    int    `json:",omitempty"` // see Config.Replicas
+	Shards      uint32 `json:",omitempty"` // see Config.Shards
 	Features    uint32 // the highest feature level that the node supports
 	MaxFeatures uint32 `json:",omitempty"` // see Config.MaxFeatureLevel
 	Groups      []GroupStatus

@@ -212,7 +212,7 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: Peers(cfg), Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal,
 		MaxFeatureLevel: uint32(min(cfg.Cluster.MaxFeatureLevel, math.MaxInt32)), Authenticated: n.nodeCerts != nil,
-		VerifyName: n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Zone: cfg.Zone})
+		VerifyName: n.verifyRaftPeer, Replicas: cfg.Cluster.Replicas, Shards: uint32(cfg.Cluster.Shards), Zone: cfg.Zone})
 	if err != nil {
 		return fmt.Errorf("start Raft: %w", WithRemedy(err))
 	}
