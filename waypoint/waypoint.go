@@ -300,12 +300,33 @@ func (w *Waypoint) openMeta() error {
 	}
 	m.leader = l
 	m.stop = runUntilStopped(func(ctx context.Context) {
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() { flushSeed(ctx, m.machine, state, log) })
 		if err := l.Run(ctx); err != nil && ctx.Err() == nil {
 			log.Error("meta's leader stopped", "error", err)
 		}
 	})
 	w.meta = m
 	return nil
+}
+
+// flushSeed flushes the state once meta knows the number of shards, so that checkShards finds the number after a crash.
+// The log has it too, but is replayed only when the node already takes part in the cluster.
+func flushSeed(ctx context.Context, m *meta.Machine, state *storage.State, log *slog.Logger) {
+	select {
+	case <-m.Seeded():
+		return // the number came from the disk, which may be too full for a needless flush
+	default:
+	}
+	select {
+	case <-m.Seeded():
+	case <-ctx.Done():
+		return
+	}
+	if err := state.Flush(ctx); err != nil && ctx.Err() == nil {
+		log.Warn("cannot flush the number of shards to disk", "error", err)
+	}
 }
 
 // ErrShards means that Config.Shards differs from the cluster's number of shards.

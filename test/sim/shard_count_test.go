@@ -1,12 +1,14 @@
 package sim
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint"
 )
 
 // newShardedCluster returns the nodes a, b and c, all down, and a function that starts one with a number of shards.
@@ -64,5 +66,25 @@ func TestFoundersMustAgreeOnShards(t *testing.T) {
 		c.Down("c")
 		up("c", 3)
 		c.awaitMembers("abc")
+	})
+}
+
+func TestCrashedMemberDoesNotStartWithOtherShards(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		shards := uint32(3)
+		c := Start(t, Options{Waypoint: true, TuneWaypoint: func(_ string, wc *waypoint.Config) { wc.Shards = shards }})
+		isReady := func() bool { return len(c.Node("c").Waypoint().Status().NotReady) == 0 }
+		c.Await("c is ready", isReady)
+		time.Sleep(time.Second)
+		c.Crash("c", 0, 1)
+
+		for _, shards = range []uint32{2, 6} {
+			if err := c.TryUp("c"); !errors.Is(err, waypoint.ErrShards) {
+				t.Fatalf("with %d shards, the start returned %v; want %v", shards, err, waypoint.ErrShards)
+			}
+		}
+		shards = 3
+		c.Up("c")
+		c.Await("c is ready again", isReady)
 	})
 }

@@ -158,12 +158,16 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	}
 	a.write(w)
 	r.epoch = m.header.Epoch
-	m.signalSeeded()
 	return r
 }
 
 // Applied implements raft.StateMachine.
-func (m *Machine) Applied(uint64) {}
+func (m *Machine) Applied(uint64) {
+	// Apply must not signal, because its batch is not committed yet, and a flush would miss it.
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	m.signalSeeded()
+}
 
 // Restore implements raft.StateMachine. It discards the in-memory state and reads the stored one. The error wraps
 // pb.ErrNewer if a record needs a higher feature level.

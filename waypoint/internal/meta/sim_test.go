@@ -195,6 +195,7 @@ func (s *sim) applyLocked(f *simProposal) {
 	s.index++
 	for _, n := range s.nodes {
 		r := n.machine.apply(n.state, s.index, time.Now().UnixMilli(), nil, f.data)
+		n.machine.Applied(s.index)
 		f.result = r
 		if err := n.machine.checkInvariants(); err != nil {
 			s.t.Errorf("%s after entry %d: %v", n.name, s.index, err)
