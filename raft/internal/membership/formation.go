@@ -144,10 +144,6 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 // CheckShards returns an error if a directory that is not a member yet must not advance, because its live peers have
 // another number of shards. A number of 0 is unknown, and agrees with any other.
 func (m Membership) CheckShards(shards uint32, peers map[string]PeerView) error {
-	if m.State == StateRestored {
-		// The backup has decided the number. The peers compare theirs when they join.
-		return nil
-	}
 	var memberErr, founderErr error
 	for _, name := range slices.Sorted(maps.Keys(peers)) {
 		p := peers[name]
@@ -159,6 +155,10 @@ func (m Membership) CheckShards(shards uint32, peers map[string]PeerView) error 
 		case p.Membership.Member():
 			memberErr = fmt.Errorf("cluster.shards is %d, but the cluster has %d according to node %s; "+
 				"set cluster.shards to %[2]d and restart this node", shards, p.Shards, name)
+		case !agrees && m.State == StateRestored:
+			// The peer would not join, so this node could accept messages as the only voter.
+			return fmt.Errorf("cluster.shards is %d on %s, but the backup has %d; set it to %[3]d there, and restart that node",
+				p.Shards, name, shards)
 		case !agrees && founderErr == nil:
 			// Without a cluster, nothing shows which of the two numbers is right.
 			founderErr = fmt.Errorf("cluster.shards is %d on this node, but %d on %s; set it identically on all nodes",

@@ -35,3 +35,16 @@ func TestPeerWithWrongShardsKeepsNoNodeFromJoining(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// Peers with another number would not join, so the restored node would accept messages on a single disk.
+func TestRestoredNodeWaitsForPeersWithItsShards(t *testing.T) {
+	restored := Membership{State: StateRestored}
+	peers := map[string]PeerView{"b": {Shards: 3}, "c": {Shards: 6}}
+	if restored.CheckShards(3, peers) == nil {
+		t.Error("the node may form a cluster that c would not join")
+	}
+	peers["c"] = PeerView{Shards: 3}
+	if err := restored.CheckShards(3, peers); err != nil {
+		t.Error(err)
+	}
+}
