@@ -344,3 +344,19 @@ func TestSubscriptionDoesNotHideAQueueSpelledWithASlash(t *testing.T) {
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "2 subscriptions")
 	})
 }
+
+// The client's address "//work" names the queue "/work". The queue commands cannot choose by ID, so it must not be ambiguous.
+func TestQueueNamedWithASlashIsNotAmbiguous(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		for _, name := range []string{"work", "/work"} {
+			queue, err := c.autoCreate(name)
+			if err != nil {
+				t.Fatal(err)
+			}
+			found := c.machine().findByName(&pb.SubscriptionRef{Name: name, Owner: Operator})
+			if len(found) != 1 || found[0].ID != queue.Sub {
+				t.Errorf("%q selects %d queues, want only the one of that name", name, len(found))
+			}
+		}
+	})
+}

@@ -312,10 +312,11 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 			}
 		}
 	}
-	// A queue is named by its address, so it also matches with a leading slash.
+	// A queue is named by its address, so it also matches with a leading slash, unless another queue has that exact name.
 	id, hasQueue := m.names[nameKeyOf(queueIdentity(amqp.CanonicalAddress(ref.Name)))]
 	selectsQueues := ref.AnyOwner || ref.Owner == Operator
-	if hasQueue && selectsQueues && !slices.Contains(list, m.subs[id]) {
+	foundQueue := slices.ContainsFunc(list, func(s *Subscription) bool { return s.Identity.Queue })
+	if hasQueue && selectsQueues && !foundQueue {
 		list = append(list, m.subs[id])
 	}
 	slices.SortFunc(list, compareIDs)
