@@ -2,6 +2,7 @@ package store
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -23,6 +24,21 @@ func TestGapAnnotationNamesEveryCause(t *testing.T) {
 	for c := model.Cause(1); c < model.NumCauses; c++ {
 		if got := annotation(c); strings.Contains(got, "cause-") || strings.Contains(got, "{cause }") {
 			t.Errorf("cause %d has no name: %s", c, got)
+		}
+	}
+}
+
+func TestGapAnnotationMarksUpperBounds(t *testing.T) {
+	// These are the causes that concepts/limits.md names.
+	marked := []string{"limit-in-flight", "operator", "seek", "partitioned", "upstream", "far-upstream"}
+	for cause := model.Cause(1); cause < model.NumCauses; cause++ {
+		var g GapReport
+		g.Causes[cause] = 1
+		g.Causes[model.CauseDisk] = 1 // an exact count in the same gap must not remove the mark
+
+		got := strings.Contains(fmt.Sprint(g.Annotation()), "{upper-bound true}")
+		if want := slices.Contains(marked, cause.String()); got != want {
+			t.Errorf("%s: upper-bound is %t, want %t", cause, got, want)
 		}
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint"
@@ -29,6 +28,15 @@ func (c *Cluster) awaitJoinProblem(name, text string) {
 	c.Await(name+" reports that "+text, func() bool { return strings.Contains(c.Node(name).Raft().JoinStatus().Problem, text) })
 }
 
+// awaitUnreachable waits until each observer has that number of unreachable peers.
+func (c *Cluster) awaitUnreachable(peers int, observers ...string) {
+	c.T.Helper()
+	for _, name := range observers {
+		node := c.Node(name).Raft()
+		c.Await(fmt.Sprintf("%s has %d unreachable peers", name, peers), func() bool { return len(node.Unreachable()) == peers })
+	}
+}
+
 func TestEmptiedNodeJoinsOnlyWithTheClustersShards(t *testing.T) {
 	for _, wrong := range []uint32{2, 6} {
 		t.Run(fmt.Sprint(wrong), func(t *testing.T) {
@@ -40,9 +48,11 @@ func TestEmptiedNodeJoinsOnlyWithTheClustersShards(t *testing.T) {
 				c.awaitMembers("abc")
 
 				c.Down("c")
+				c.awaitUnreachable(1, "a", "b")
 				c.Wipe("c")
 				up("c", wrong)
-				time.Sleep(5 * time.Second) // the peers observe c's groups
+				// The peers remember the groups that c reports, and expect them after its restart.
+				c.awaitUnreachable(0, "a", "b")
 				c.awaitJoinProblem("c", fmt.Sprintf("cluster.shards is %d, but the cluster has 3", wrong))
 
 				c.Down("c")
@@ -75,7 +85,14 @@ func TestCrashedMemberDoesNotStartWithOtherShards(t *testing.T) {
 		c := Start(t, Options{Waypoint: true, TuneWaypoint: func(_ string, wc *waypoint.Config) { wc.Shards = shards }})
 		isReady := func() bool { return len(c.Node("c").Waypoint().Status().NotReady) == 0 }
 		c.Await("c is ready", isReady)
-		time.Sleep(time.Second)
+		meta, err := c.Node("c").Store().State(0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.Await("c has flushed the number of shards", func() bool {
+			index, err := meta.DurableApplied()
+			return err == nil && index > 0
+		})
 		c.Crash("c", 0, 1)
 
 		for _, shards = range []uint32{2, 6} {

@@ -433,6 +433,47 @@ func TestG01RestoredNodeDoesNotServeBesideTheOldCluster(t *testing.T) {
 	run(c.Command("pub", "orders", "new"))
 }
 
+// Peers with another number of shards do not join, so the restored node would store messages on a single disk.
+func TestG01RestoredNodeWaitsForPeersWithItsShards(t *testing.T) {
+	testenv.SoakOnly(t)
+	s := begin(t, cluster.Options{Shards: 3})
+	a := s.Cluster.Nodes[0]
+	peers := s.Cluster.Nodes[1:]
+	run := mustRun(t)
+	path := filepath.Join(t.TempDir(), "backup")
+	run(a.Command("subscription", "create", "billing", "orders"))
+	run(a.Command("pub", "orders", "old"))
+	run(a.Command("backup", "create", path))
+	for _, n := range s.Cluster.Nodes {
+		n.Kill()
+		n.Wipe()
+	}
+	run(a.Offline("backup", "restore", path))
+
+	s.Step("the restored node accepts nothing while its peers have the wrong number")
+	a.Start()
+	for _, n := range peers {
+		n.Setenv(t, "POSTHOUSE_CLUSTER_SHARDS", "6")
+		n.Start()
+	}
+	s.Eventually(func() bool { return strings.Contains(a.Log(), "but the backup has 3") }, a.Log)
+	if out, err := a.Command("pub", "orders", "unsafe", "--timeout", "5s"); err == nil {
+		t.Errorf("the restored node has accepted a message alone: %s", out)
+	}
+
+	s.Step("it serves once they are corrected")
+	for _, n := range peers {
+		n.Kill()
+		n.Setenv(t, "POSTHOUSE_CLUSTER_SHARDS", "3")
+		n.Start()
+	}
+	s.Cluster.WaitReady(2 * actor.Timeout)
+	run(a.Command("pub", "orders", "new"))
+	if billing := s.MustShow(a, "billing"); billing.Messages != 2 {
+		t.Errorf("billing has %d messages, want the old one and the new one", billing.Messages)
+	}
+}
+
 func TestBackupHangupLeavesNoFile(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t, cluster.Options{Nodes: 1})
