@@ -26,7 +26,10 @@ func (n *Node) verifyIncarnation(directory string, o identity.Incarnation, repor
 	// The incarnation is new. That is a restart, unless the replicas have less than this node has observed.
 	// The observations are the terms and commit indexes that the directory has reported to this node.
 	if err := n.observationsOf(directory).Check(reported, n.cfg.Shards); err != nil {
-		n.peers.PollNow(identity.NodeOf(directory))
+		// A poll helps only if the status is missing. Otherwise it would return the same status, and cause the next poll.
+		if reported == nil {
+			n.peers.PollNow(identity.NodeOf(directory))
+		}
 		return err
 	}
 	valid := true // false if a later incarnation was recorded concurrently

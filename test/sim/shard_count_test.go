@@ -1,20 +1,29 @@
 package sim
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint"
 )
 
 // newShardedCluster returns the nodes a, b and c, all down, and a function that starts one with a number of shards.
-func newShardedCluster(t *testing.T) (c *Cluster, up func(name string, shards uint32)) {
-	c = New(t, Options{})
+func newShardedCluster(t *testing.T, o Options) (c *Cluster, up func(name string, shards uint32)) {
+	c = New(t, o)
 	return c, func(name string, shards uint32) {
-		c.opts.Tune = func(_ string, rc *raft.Config) { rc.Shards = shards }
+		c.opts.Tune = func(node string, rc *raft.Config) {
+			rc.Shards = shards
+			if o.Tune != nil {
+				o.Tune(node, rc)
+			}
+		}
 		c.opts.Groups = nil
 		for id := range shards + 1 {
 			c.opts.Groups = append(c.opts.Groups, id)
@@ -41,7 +50,7 @@ func TestEmptiedNodeJoinsOnlyWithTheClustersShards(t *testing.T) {
 	for _, wrong := range []uint32{2, 6} {
 		t.Run(fmt.Sprint(wrong), func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
-				c, up := newShardedCluster(t)
+				c, up := newShardedCluster(t, Options{})
 				for _, name := range c.Names() {
 					up(name, 3)
 				}
@@ -64,9 +73,62 @@ func TestEmptiedNodeJoinsOnlyWithTheClustersShards(t *testing.T) {
 	}
 }
 
+// countingConn counts the writes to a connection.
+type countingConn struct {
+	net.Conn
+	writes *atomic.Int64
+}
+
+func (c countingConn) Write(p []byte) (int, error) {
+	c.writes.Add(1)
+	return c.Conn.Write(p)
+}
+
+func TestUnverifiedPeerIsPolledWithPauses(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		var writesToC atomic.Int64
+		c, up := newShardedCluster(t, Options{Tune: func(_ string, rc *raft.Config) {
+			dial := rc.Dial
+			rc.Dial = func(ctx context.Context, to raft.Peer) (net.Conn, error) {
+				conn, err := dial(ctx, to)
+				if err != nil || to.Name != "c" {
+					return conn, err
+				}
+				return countingConn{conn, &writesToC}, nil
+			}
+		}})
+		// Without latency, a loop of polls would keep the bubble's clock from advancing.
+		c.Net.DelayAll(time.Millisecond)
+		for _, name := range c.Names() {
+			up(name, 3)
+		}
+		c.awaitMembers("abc")
+		c.Down("c")
+		c.awaitUnreachable(1, "a", "b")
+		c.Wipe("c")
+		up("c", 6)
+		c.awaitUnreachable(0, "a", "b")
+
+		// The peers now expect groups 5 and 6, so they never verify this run.
+		c.Down("c")
+		up("c", 4)
+		c.awaitUnreachable(1, "a", "b")
+		writesToC.Store(0)
+		time.Sleep(10 * time.Second)
+		// Two peers that poll once per round trip would send 10,000 requests.
+		if got := writesToC.Load(); got == 0 || got > 2000 {
+			t.Errorf("the peers wrote to c %d times in 10 s; want 1 to 2000", got)
+		}
+
+		c.Down("c")
+		up("c", 3)
+		c.Await("c has caught up", c.Node("c").Group(3).CaughtUp)
+	})
+}
+
 func TestFoundersMustAgreeOnShards(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c, up := newShardedCluster(t)
+		c, up := newShardedCluster(t, Options{})
 		up("a", 3)
 		up("b", 3)
 		up("c", 6)
