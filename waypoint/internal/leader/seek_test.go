@@ -457,7 +457,7 @@ func TestG11NoLocalCannotReplay(t *testing.T) {
 // A replay is paced while another subscriber gets live messages, also under a new leader, and at no other time.
 func TestReplayYieldsToLiveMessages(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		const n = 10 * replay.PacedReadMessages
+		const n = 5 * replay.PacedReadMessages // 2n must fit in the default max-in-flight, since none is acknowledged
 		ts.retain("old", model.Limits{})
 		old, live := ts.subscribe("old", model.Limits{}), ts.subscribe("live", model.Limits{})
 		ts.connect("r1", 1).publishN("old", 2*n, 1)

@@ -9,10 +9,13 @@ import (
 )
 
 // While the shard has live traffic, all replays together get one small read per replayInterval.
+//
+// Each read has a fixed cost: it wakes the router and the subscriber, or commits a command. At the same rate of messages,
+// smaller and more frequent reads therefore delay live messages more. "go run ./test/bench replay" measures that delay.
 const (
-	replayInterval        = 2 * time.Millisecond
-	PacedReadMessages     = 32
-	pacedBackfillMessages = 48 // a chunk also goes into a command, where live publishes wait for it
+	replayInterval        = 4 * time.Millisecond
+	PacedReadMessages     = 64
+	pacedBackfillMessages = 96 // a chunk also goes into a command, where live publishes wait for it
 	// LiveFor is how long after its last live message a shard counts as having live traffic.
 	LiveFor = time.Second
 )
