@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	libraryRounds   = 10   // the two libraries take turns, and the total time counts
+	libraryRounds   = 20   // the two libraries take turns, and the total time counts
 	libraryWindow   = 1000 // the client's default
 	libraryPrefetch = 100  // likewise
 )
@@ -112,7 +112,12 @@ func (row libraryRow) measure(ctx context.Context, a, b library, length time.Dur
 		}
 		return timed(&rates.consume, func() error { return l.consume(ctx, topic, n) })
 	}
-	err = a.consume(ctx, topic, 0)
+	if err := a.consume(ctx, topic, 0); err != nil {
+		return ratesA, ratesB, err
+	}
+	// The first round on a topic can be a third slower, which would count against the library that happens to begin.
+	var warmUp libraryRates
+	err = errors.Join(round(a, &warmUp), round(b, &warmUp))
 	for i := 0; i < libraryRounds && err == nil; i++ {
 		// The nodes flush and compact at regular intervals. In a fixed order, that work could always fall to the same library.
 		if rand.IntN(2) == 0 {
