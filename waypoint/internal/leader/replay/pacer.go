@@ -13,7 +13,7 @@ import (
 // Each read has a fixed cost: it wakes the router and the subscriber, or commits a command. At the same rate of messages,
 // smaller and more frequent reads therefore delay live messages more. "go run ./test/bench replay" measures that delay.
 const (
-	replayInterval        = 4 * time.Millisecond
+	replayInterval        = 8 * time.Millisecond
 	PacedReadMessages     = 64
 	pacedBackfillMessages = 96 // a chunk also goes into a command, where live publishes wait for it
 	// LiveFor is how long after its last live message a shard counts as having live traffic.
