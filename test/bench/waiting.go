@@ -23,6 +23,9 @@ policies:
 	waitingCredit  = 5000
 	waitingSize    = 128
 	waitingTimeout = 2 * time.Minute
+
+	// A measurement takes less than a second, so the median needs more rounds than in the other benchmarks.
+	waitingRounds = 11
 )
 
 // blocker is a kind of message that stays in a queue while the good messages pass it.
@@ -63,7 +66,7 @@ func waitingCost(t testing.TB, o options) error {
 				continue
 			}
 			var inOrder, blocked, ratios []float64
-			for range alternations {
+			for range waitingRounds {
 				without, err := consumeRate(nodes, backlog{good: n})
 				if err != nil {
 					return fmt.Errorf("in order: %w", err)
@@ -83,7 +86,7 @@ func waitingCost(t testing.TB, o options) error {
 			}
 		}
 	}
-	fmt.Printf("\n%d good messages pass %d that wait. All values are medians of %d.\n", n, n, alternations)
+	fmt.Printf("\n%d good messages pass %d that wait. All values are medians of %d.\n", n, n, waitingRounds)
 	return errors.Join(errs...)
 }
 
