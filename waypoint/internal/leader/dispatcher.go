@@ -247,6 +247,7 @@ func (d *dispatcher) run() bool {
 	for d.ready.Len() > 0 && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
 		c := d.ready.Pop()
 		quantum, more := d.serve(c) // while c.ready is set, so that its own reads do not take its buffers
+		d.reads.cancelAdmission(c)
 		sent = sent.Add(quantum)
 		c.ready = more
 		if more {

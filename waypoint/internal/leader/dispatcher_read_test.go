@@ -53,3 +53,41 @@ func TestClosedWindowReadsNothing(t *testing.T) {
 		}
 	})
 }
+
+// memoryForOneRead turns the cache off, and allows one read at a time.
+func memoryForOneRead(c *Config) {
+	c.CacheBytes = 1
+	c.ReadBytes = message.ChunkBytes
+}
+
+// A cursor whose consumer is faster than the disk must not keep the memory until its backlog is empty.
+func TestG15BacklogsShareReadMemory(t *testing.T) {
+	withShard(t, memoryForOneRead, func(t *testing.T, ts *testShard) {
+		const n = 900
+		var subs []uint64
+		for range 4 {
+			subs = append(subs, ts.subscribe("news", model.Limits{}))
+		}
+		ts.connect("r1", 1).publishN("news", n, 2000)
+		c := ts.connectWithoutWindow("r2")
+		for _, sub := range subs {
+			c.attach(sub, 1, n)
+		}
+		ts.wait()
+		c.send(&pb.DeliveryWindow{Bytes: 1 << 30})
+
+		all := c.deliveries()
+		if len(all) != n*len(subs) {
+			t.Fatalf("got %d deliveries, want %d", len(all), n*len(subs))
+		}
+		firstHalf := map[uint64]int{}
+		for _, d := range all[:len(all)/2] {
+			firstHalf[d.Sub]++
+		}
+		for _, sub := range subs {
+			if firstHalf[sub] < n/4 {
+				t.Errorf("subscription %d got %d of the first half of the deliveries, want about %d", sub, firstHalf[sub], n/2)
+			}
+		}
+	})
+}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/replay"
@@ -22,16 +23,18 @@ const minReadMessages = 64
 // them from disk into per-cursor buffers. It also reads the tails of large messages.
 //
 // The buffers and the running reads together stay within Config.ReadBytes, except that one read is always allowed.
-// Cursors and links that find no memory wait in FIFO order.
+// Cursors and links that find no memory wait in FIFO order, and no read overtakes them (G15). A paced replay asks for
+// memory only when its turn has come, because it may wait for seconds.
 type readAhead struct {
 	*env
 	wake, retryLater func(*cursor)
 	pacer            *replay.Pacer
 
-	used           int64 // buffered bytes, plus message.ChunkBytes for each running read
+	used           int64 // buffered bytes, plus message.ChunkBytes for each running read and each admitted cursor
 	buffered       map[*cursor]struct{}
 	waitingCursors queue.Ring[*cursor]
 	waitingLinks   queue.Ring[*link]
+	linkIsNext     bool // the last waiter to get memory was a cursor
 }
 
 // cursorReads is a cursor's read-ahead state.
@@ -42,6 +45,7 @@ type cursorReads struct {
 	scanned uint64 // ahead has every unsettled message between after and this seq
 	running bool
 	id      uint64 // of the latest read; the results of earlier ones are ignored
+	turn    replay.Turn
 
 	// aside holds waiting messages by seq. Consumers take those in any order, so each would otherwise cost a read.
 	aside     map[uint64]*message.Message
@@ -49,6 +53,7 @@ type cursorReads struct {
 
 	size       int64 // of ahead and aside
 	waiting    bool  // in readAhead.waitingCursors
+	admitted   bool  // it has waited, and the memory for one read is kept for it until it is served
 	oweReadEnd bool  // the core has asked for waiting messages, and there was no memory
 }
 
@@ -247,44 +252,66 @@ func (r *readAhead) yield(c *cursor) {
 
 func (r *readAhead) hasWaiters() bool { return r.waitingCursors.Len()+r.waitingLinks.Len() > 0 }
 
-// reserve reports whether there is memory for another read, after discarding the buffers of blocked cursors if necessary.
-func (r *readAhead) reserve() bool {
-	fits := func() bool { return r.used == 0 || r.used+message.ChunkBytes <= r.cfg.ReadBytes }
-	if fits() {
-		return true
-	}
-	for c := range r.buffered {
-		if !c.ready {
-			r.discard(c)
+// hasRoom reports whether there is memory for another read. One read is always allowed.
+func (r *readAhead) hasRoom() bool {
+	return r.used == 0 || r.used+message.ChunkBytes <= r.cfg.ReadBytes
+}
+
+// makeRoom reports whether a read may start without waiting. If memory is short, it discards the buffers of blocked cursors.
+func (r *readAhead) makeRoom() bool {
+	if !r.hasRoom() {
+		for c := range r.buffered {
+			if !c.ready {
+				r.discard(c)
+			}
 		}
 	}
-	return fits()
+	// Free memory goes to the waiters first, or a long backlog or tail would starve them.
+	return r.hasRoom() && !r.hasWaiters()
+}
+
+// mayRead reports whether there is memory for a read that the cursor starts now.
+func (r *readAhead) mayRead(c *cursor) bool {
+	if c.reads.admitted {
+		r.cancelAdmission(c) // the read takes that memory
+		return true
+	}
+	return r.makeRoom()
+}
+
+// cancelAdmission frees the memory that is kept for a cursor, if any.
+func (r *readAhead) cancelAdmission(c *cursor) {
+	if c.reads.admitted {
+		c.reads.admitted = false
+		r.used -= message.ChunkBytes
+	}
 }
 
 // admitWaiters hands free memory to waiting cursors and links, alternating between the two.
 func (r *readAhead) admitWaiters() {
-	free := r.cfg.ReadBytes - r.used
-	if r.used == 0 {
-		free = max(free, message.ChunkBytes) // one read is always allowed
-	}
-	for r.hasWaiters() && free >= message.ChunkBytes {
-		if r.waitingCursors.Len() > 0 {
-			c := r.waitingCursors.Pop()
-			c.reads.waiting = false
-			// The cursor reserves its memory only when it runs. Counting it here avoids waking more than fit.
-			free -= message.ChunkBytes
-			if c.reads.oweReadEnd {
-				// The core believes that its read is running, and asks for no other until that has ended.
-				c.reads.oweReadEnd = false
-				c.core.ReadDone()
-			}
-			r.wake(c) // it requests the read again if it still needs it
-		}
-		if r.waitingLinks.Len() > 0 && free >= message.ChunkBytes {
-			free -= message.ChunkBytes
+	for r.hasWaiters() && r.hasRoom() {
+		// Memory usually becomes free for one read at a time, so the alternation has to last from call to call.
+		admitLink := r.waitingLinks.Len() > 0 && (r.linkIsNext || r.waitingCursors.Len() == 0)
+		r.linkIsNext = !admitLink
+		if admitLink {
 			r.readChunk(r.waitingLinks.Pop())
+		} else {
+			r.admit(r.waitingCursors.Pop())
 		}
 	}
+}
+
+// admit keeps the memory for one read for a cursor that has waited, and wakes it.
+func (r *readAhead) admit(c *cursor) {
+	c.reads.waiting = false
+	c.reads.admitted = true
+	r.used += message.ChunkBytes
+	if c.reads.oweReadEnd {
+		// The core believes that its read is running, and asks for no other until that has ended.
+		c.reads.oweReadEnd = false
+		c.core.ReadDone()
+	}
+	r.wake(c) // it requests the read again if it still needs it
 }
 
 // awaitMemory queues a cursor until there is memory for a read.
@@ -297,14 +324,36 @@ func (r *readAhead) awaitMemory(c *cursor) {
 
 // requestNew reads the messages that next has not found, and wakes the cursor afterwards.
 func (r *readAhead) requestNew(c *cursor) {
-	if c.reads.running || c.reads.waiting {
+	if c.reads.running || c.reads.waiting || r.awaitsTurn(c) {
 		return
 	}
-	if r.reserve() {
+	if r.mayRead(c) {
 		r.readNew(c)
 	} else {
 		r.awaitMemory(c)
 	}
+}
+
+// isPaced reports whether the next read of a cursor's scan has to yield to live traffic.
+func (r *readAhead) isPaced(c *cursor) bool {
+	isReplay := max(c.reads.after, c.reads.scanned) < c.replayEnd
+	return isReplay && r.pacer.Active() && !r.mayOverflow(c)
+}
+
+// mayOverflow reports whether a replay's backlog gets new messages and is more than half full. They may arrive faster
+// than the pace, and the subscription would then drop or reject messages although its consumer could keep up.
+func (r *readAhead) mayOverflow(c *cursor) bool {
+	if c.topic.head <= c.replayEnd {
+		return false
+	}
+	backlog, limits, _ := r.machine.Usage(c.sub)
+	doubled := backlog.Add(backlog)
+	return capacity.Excess(limits, doubled) != shard.Totals{}
+}
+
+// awaitsTurn reports whether the pacer delays a cursor's next read. If so, the cursor is woken in its turn.
+func (r *readAhead) awaitsTurn(c *cursor) bool {
+	return r.isPaced(c) && !r.pacer.IsDue(&c.reads.turn, func() { r.wake(c) })
 }
 
 // prefetch reads the next part of a replay while the current one is being sent, if memory is free.
@@ -313,12 +362,16 @@ func (r *readAhead) prefetch(c *cursor) {
 	isReplaying := cr.scanned > cr.after && cr.scanned < c.topic.head && !c.topic.recent.Covers(cr.scanned)
 	// Messages are sent or passed over faster than they are read, so reads follow each other until two are buffered.
 	runsLow := cr.size-cr.asideSize <= 2*message.ChunkBytes
-	if !isReplaying || !runsLow || cr.running || cr.waiting {
+	if !isReplaying || !runsLow || cr.running {
+		return
+	}
+	// Unlike a read that is needed now, a prefetch neither discards other buffers nor waits for memory.
+	if !r.hasRoom() || r.hasWaiters() {
 		return
 	}
 	buffered := cr.ahead.len()
-	// Read only if the consumers can take more than is buffered. Unlike reserve, this discards no other buffers.
-	if buffered < c.core.Capacity(buffered+1) && r.used+message.ChunkBytes <= r.cfg.ReadBytes {
+	// Read only if the consumers can take more than is buffered. A paced replay reads in its turns alone.
+	if buffered < c.core.Capacity(buffered+1) && !r.isPaced(c) {
 		r.readNew(c)
 	}
 }
@@ -334,16 +387,16 @@ func (r *readAhead) readNew(c *cursor) {
 	sub := c.sub
 	from := max(cr.after, cr.scanned) + 1
 	head := c.topic.head
-	capacity := c.core.Capacity(message.MaxRead)
-	n := max(minReadMessages, capacity)
+	wanted := c.core.Capacity(message.MaxRead)
+	n := max(minReadMessages, wanted)
 	if r.hasWaiters() {
-		n = min(max(1, capacity), maxQuantumMessages) // the cursor might have to yield any more than that
+		n = min(max(1, wanted), maxQuantumMessages) // the cursor might have to yield any more than that
 	}
-	paced := from <= c.replayEnd && r.pacer.Active()
-	if paced {
+	if r.isPaced(c) {
+		cr.turn.Use()
 		n = min(n, replay.PacedReadMessages)
 	}
-	r.pacer.Read(paced, func(m *shard.Machine) {
+	r.reader.Do(func(m *shard.Machine) {
 		messages, atEnd, err := message.ReadPending(m, sub, from, n)
 		scanned := from - 1
 		switch {
@@ -363,8 +416,7 @@ func (r *readAhead) readNew(c *cursor) {
 				r.push(c, messages)
 			}
 			r.endRead(c, err)
-			// Cursors and links that wait for memory come before a prefetch.
-			if err == nil && !r.hasWaiters() {
+			if err == nil {
 				r.prefetch(c)
 			}
 		})
@@ -385,7 +437,7 @@ func (r *readAhead) endRead(c *cursor, err error) {
 
 // readWaiting reads waiting messages for the core: the one at wanted, and as many of the others as fit.
 func (r *readAhead) readWaiting(c *cursor, seqs []uint64, wanted uint64) {
-	if !r.reserve() {
+	if !r.mayRead(c) {
 		c.reads.oweReadEnd = true
 		r.awaitMemory(c)
 		return
@@ -455,8 +507,7 @@ func (r *readAhead) fetchNext(l *link) {
 		return
 	}
 	l.fetching = true
-	// The link queues behind the waiters even if there is memory, or a long tail would starve them.
-	if !r.reserve() || r.hasWaiters() {
+	if !r.makeRoom() {
 		r.waitingLinks.Push(l)
 		return
 	}

@@ -459,13 +459,12 @@ func TestReplayYieldsToLiveMessages(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const n = 5 * replay.PacedReadMessages // 2n must fit in the default max-in-flight, since none is acknowledged
 		ts.retain("old", model.Limits{})
-		old, live := ts.subscribe("old", model.Limits{}), ts.subscribe("live", model.Limits{})
+		old := ts.subscribe("old", model.Limits{})
 		ts.connect("r1", 1).publishN("old", 2*n, 1)
 		ts.seek(old, "earliest", 2*n, 0, 0)
 		ts.restart()
-		replayer, listener := ts.connect("r2", 1), ts.connect("r3", 1)
-		listener.attach(live, 1, 10)
-		listener.publishN("live", 1, 1)
+		ts.deliverLiveMessage()
+		replayer := ts.connect("r2", 1)
 		replayer.attach(old, 1, n)
 		got := len(replayer.deliveries())
 		if got > replay.PacedReadMessages {
@@ -477,6 +476,84 @@ func TestReplayYieldsToLiveMessages(t *testing.T) {
 			t.Errorf("got %d messages after the live traffic ended, want %d", got, 2*n)
 		}
 	})
+}
+
+// The clock stands still in this test, so the replays keep waiting for their turns.
+func TestG15PacedReplaysLeaveReadMemoryToOthers(t *testing.T) {
+	withShard(t, memoryForOneRead, func(t *testing.T, ts *testShard) {
+		const n = 5 * replay.PacedReadMessages
+		ts.retain("old", model.Limits{})
+		behind := ts.subscribe("old", model.Limits{})
+		ts.connect("r1", 1).publishN("old", n, 1)
+		var replays []uint64
+		for range 10 {
+			sub := ts.subscribe("old", model.Limits{})
+			ts.seek(sub, "earliest", n, n, 0)
+			replays = append(replays, sub)
+		}
+		ts.deliverLiveMessage()
+		replayer := ts.connect("r2", 1)
+		for _, sub := range replays {
+			replayer.attach(sub, 1, n)
+		}
+		ts.wait()
+
+		consumer := ts.connect("r3", 1)
+		consumer.attach(behind, 1, n)
+		if got := len(consumer.deliveries()); got != n {
+			t.Errorf("a consumer beside the replays got %d messages, want %d", got, n)
+		}
+		ts.sleep(replay.LiveFor / 2)
+		if got, want := len(replayer.deliveries()), n*len(replays); got != want {
+			t.Errorf("the replays got %d messages in their turns, want %d", got, want)
+		}
+	})
+}
+
+func TestReplayIsNotPacedIfItsBacklogCouldOverflow(t *testing.T) {
+	const n = 5 * replay.PacedReadMessages
+	const size = 1000
+	for name, test := range map[string]struct {
+		limits   model.Limits
+		arrivals int // after the seek
+		paced    bool
+	}{
+		"near max-messages":   {limits: model.Limits{MaxMessages: n * 3 / 2}, arrivals: 1},
+		"near max-bytes":      {limits: model.Limits{MaxBytes: n * size * 3 / 2}, arrivals: 1},
+		"far from its limits": {limits: model.Limits{MaxMessages: n * 3}, arrivals: 1, paced: true},
+		"nothing arrives":     {limits: model.Limits{MaxMessages: n * 3 / 2}, paced: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				ts.retain("old", model.Limits{})
+				sub := ts.subscribe("old", test.limits)
+				publisher := ts.connect("r1", 1)
+				publisher.publishN("old", n, size)
+				ts.seek(sub, "earliest", n, 0, 0)
+				publisher.publishN("old", test.arrivals, size)
+				ts.deliverLiveMessage()
+
+				replayer := ts.connect("r2", 1)
+				const credit = n / 2 // at most half of max-messages can be in flight
+				replayer.attach(sub, 1, credit)
+				want := credit
+				if test.paced {
+					want = replay.PacedReadMessages
+				}
+				if got := len(replayer.deliveries()); got != want {
+					t.Errorf("%d messages were replayed at once, want %d", got, want)
+				}
+			})
+		})
+	}
+}
+
+// deliverLiveMessage makes the shard pace its replays for replay.LiveFor.
+func (ts *testShard) deliverLiveMessage() {
+	listener := ts.connect("listener", 1)
+	listener.attach(ts.subscribe("live", model.Limits{}), 1, 10)
+	listener.publishN("live", 1, 1)
+	ts.wait()
 }
 
 // A seek waits for a dead letter that is being moved. The message that it brings back can be moved again, once, under any

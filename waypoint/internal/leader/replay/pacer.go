@@ -44,13 +44,39 @@ func (p *Pacer) SawLive() { p.liveUntil = p.epoch.Now().Add(LiveFor) }
 // Active reports whether replays are paced now.
 func (p *Pacer) Active() bool { return p.epoch.Now().Before(p.liveUntil) }
 
-// Read runs f off the loop: at once, or in its turn if paced is set.
-func (p *Pacer) Read(paced bool, f func(*shard.Machine)) {
-	if !paced {
-		p.reader.Do(f)
-		return
+// Turn is one replay's place in the pacer's queue. The zero value is not queued.
+type Turn struct {
+	queued bool
+	due    bool
+}
+
+// IsDue reports whether the replay may read now. If not, the pacer calls wake on the loop when it may.
+func (p *Pacer) IsDue(t *Turn, wake func()) bool {
+	if !t.due && !t.queued {
+		t.queued = true
+		p.schedule(func() {
+			*t = Turn{due: true}
+			wake()
+		})
 	}
+	return t.due
+}
+
+// Use records that the replay has started a read.
+func (t *Turn) Use() { t.due = false }
+
+// read runs f off the loop: at once, or in its turn if paced is set.
+func (p *Pacer) read(paced bool, f func(*shard.Machine)) {
+	if paced {
+		p.schedule(func() { p.reader.Do(f) })
+	} else {
+		p.reader.Do(f)
+	}
+}
+
+// schedule runs f on the loop at the next free turn.
+func (p *Pacer) schedule(f func()) {
 	wait := max(p.nextRead.Sub(p.epoch.Now()), 0)
 	p.nextRead = p.epoch.Now().Add(wait + replayInterval)
-	time.AfterFunc(wait, func() { p.epoch.Post(func() { p.reader.Do(f) }) })
+	time.AfterFunc(wait, func() { p.epoch.Post(f) })
 }
