@@ -304,7 +304,7 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 		c.dead++
 		d.coreOf(c) // its sendLimit has changed
 	case dispatch.ReadWaiting:
-		d.reads.readWaiting(c, a.Seqs, a.Seq)
+		d.reads.readWaiting(c, waitingRead{seqs: a.Seqs, wanted: a.Seq})
 	case dispatch.Drained:
 		if l := memberOf(a.Consumer).link; l != nil {
 			// A drain uses up the remaining credit (AMQP 2.6.7).

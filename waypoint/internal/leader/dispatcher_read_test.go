@@ -2,7 +2,9 @@ package leader
 
 import (
 	"runtime"
+	"slices"
 	"testing"
+	"time"
 	"weak"
 
 	"github.com/posthouse/posthouse/router/model"
@@ -88,6 +90,79 @@ func TestG15BacklogsShareReadMemory(t *testing.T) {
 			if firstHalf[sub] < n/4 {
 				t.Errorf("subscription %d got %d of the first half of the deliveries, want about %d", sub, firstHalf[sub], n/2)
 			}
+		}
+	})
+}
+
+// readTime is how long each read takes with oneSlowRead.
+const readTime = time.Millisecond
+
+func oneSlowRead(c *Config) {
+	memoryForOneRead(c)
+	c.TestHook = func(point string) {
+		if point == "read" {
+			time.Sleep(readTime)
+		}
+	}
+}
+
+// competeForReads starts two backlogs that need about 120 reads together.
+func (ts *testShard) competeForReads() {
+	const n = 60 * maxQuantumMessages
+	limits := model.Limits{MaxInFlight: n}
+	subs := []uint64{ts.subscribe("deep", limits), ts.subscribe("deep", limits)}
+	c := ts.connect("competitor", 1)
+	for range n / maxQuantumMessages {
+		c.publishN("deep", maxQuantumMessages, 1)
+	}
+	for _, sub := range subs {
+		c.attach(sub, 1, n)
+	}
+}
+
+func TestG14LowCreditPassesDelayedMessagesWhileReadMemoryIsShort(t *testing.T) {
+	withShard(t, oneSlowRead, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		worker := ts.connect("r1", 1)
+		worker.publish("jobs", slices.Repeat([]string{delayedBy(t, time.Hour)}, 100)...)
+		worker.publish("jobs", colored("red", 1))
+		ts.competeForReads()
+
+		worker.attachAll(sub, 1, 1)
+		ts.sleep(40 * readTime)
+		if len(worker.deliveries()) != 1 {
+			t.Error("the message behind 100 delayed ones was not delivered within 40 reads")
+		}
+	})
+}
+
+func TestG14ConsumersTakeTurnsWhileReadMemoryIsShort(t *testing.T) {
+	withShard(t, oneSlowRead, func(t *testing.T, ts *testShard) {
+		const n = 200
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		publisher := ts.connect("r1", 1)
+		red := ts.connect("red", 1)
+		blue := ts.connect("blue", 1)
+		for range n {
+			publisher.publish("jobs", colored("red", 16_000))
+		}
+		// The blue consumer passes the red messages now, so it needs only one read later.
+		publisher.publish("jobs", colored("blue", 1))
+		blue.attachSelecting(sub, "blue", 1)
+		ts.sleep(time.Second)
+		blue.accept(sub, 1, blue.deliveries()...)
+		// The green consumer makes the scan pass the next blue message too.
+		publisher.attachSelecting(sub, "green", 1)
+		publisher.publish("jobs", colored("blue", 1), colored("red", 1))
+		red.attachSelecting(sub, "red", 0)
+		ts.sleep(time.Second)
+		ts.competeForReads()
+
+		blue.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
+		red.send(&pb.Credit{Sub: sub, Gen: 1, Limit: n})
+		ts.sleep(10 * readTime)
+		if len(blue.deliveries()) != 1 {
+			t.Errorf("within 10 reads, the blue consumer got no message and the red one got %d", len(red.deliveries()))
 		}
 	})
 }

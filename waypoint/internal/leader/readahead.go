@@ -46,15 +46,22 @@ type cursorReads struct {
 	running bool
 	id      uint64 // of the latest read; the results of earlier ones are ignored
 	turn    replay.Turn
+	skipped int // messages that were read and passed over since the scan last sent one
 
 	// aside holds waiting messages by seq. Consumers take those in any order, so each would otherwise cost a read.
 	aside     map[uint64]*message.Message
 	asideSize int64
 
-	size       int64 // of ahead and aside
-	waiting    bool  // in readAhead.waitingCursors
-	admitted   bool  // it has waited, and the memory for one read is kept for it until it is served
-	oweReadEnd bool  // the core has asked for waiting messages, and there was no memory
+	size      int64        // of ahead and aside
+	waiting   bool         // in readAhead.waitingCursors
+	admitted  bool         // it has waited, and the memory for one read is kept for it until it is served
+	postponed *waitingRead // the core has asked for it, and there was no memory; may be nil
+}
+
+// waitingRead is a read of waiting messages: the one at wanted, and as many of the others as fit.
+type waitingRead struct {
+	seqs   []uint64
+	wanted uint64
 }
 
 // readBuffer holds the results of reads, in order. None of them is empty.
@@ -130,6 +137,7 @@ func (r *readAhead) sent(c *cursor, seq uint64) {
 	if c.backlog.scanned != nil {
 		// The message came straight from the scan. Otherwise it was a waiting one.
 		r.passed(c, seq)
+		c.reads.skipped = 0
 		r.prefetch(c)
 	} else {
 		r.forgetAside(c, seq)
@@ -182,6 +190,7 @@ func (r *readAhead) forgetAside(c *cursor, seq uint64) {
 // pop releases the first message of a cursor's ahead buffer.
 func (r *readAhead) pop(c *cursor) {
 	cr := &c.reads
+	cr.skipped++
 	first := &cr.ahead[0]
 	first.messages = first.messages[1:]
 	if len(first.messages) > 0 {
@@ -306,12 +315,20 @@ func (r *readAhead) admit(c *cursor) {
 	c.reads.waiting = false
 	c.reads.admitted = true
 	r.used += message.ChunkBytes
-	if c.reads.oweReadEnd {
+	r.wake(c) // its scan requests a read again if it still needs one
+
+	read := c.reads.postponed
+	if read == nil {
+		return
+	}
+	c.reads.postponed = nil
+	if c.links > 0 {
+		// If the core had to ask again, it would ask for its next consumer, and this one could starve (G14).
+		r.readWaiting(c, *read)
+	} else {
 		// The core believes that its read is running, and asks for no other until that has ended.
-		c.reads.oweReadEnd = false
 		c.core.ReadDone()
 	}
-	r.wake(c) // it requests the read again if it still needs it
 }
 
 // awaitMemory queues a cursor until there is memory for a read.
@@ -353,7 +370,13 @@ func (r *readAhead) mayOverflow(c *cursor) bool {
 
 // awaitsTurn reports whether the pacer delays a cursor's next read. If so, the cursor is woken in its turn.
 func (r *readAhead) awaitsTurn(c *cursor) bool {
-	return r.isPaced(c) && !r.pacer.IsDue(&c.reads.turn, func() { r.wake(c) })
+	if !r.isPaced(c) {
+		return false
+	}
+	return !r.pacer.IsDue(&c.reads.turn, c.payer, func() bool {
+		r.wake(c)
+		return c.links > 0
+	})
 }
 
 // prefetch reads the next part of a replay while the current one is being sent, if memory is free.
@@ -390,7 +413,8 @@ func (r *readAhead) readNew(c *cursor) {
 	wanted := c.core.Capacity(message.MaxRead)
 	n := max(minReadMessages, wanted)
 	if r.hasWaiters() {
-		n = min(max(1, wanted), maxQuantumMessages) // the cursor might have to yield any more than that
+		// The cursor has to yield what it cannot send. Skipped messages use no credit, so reads double among them.
+		n = min(max(1, wanted, cr.skipped), maxQuantumMessages)
 	}
 	if r.isPaced(c) {
 		cr.turn.Use()
@@ -435,10 +459,10 @@ func (r *readAhead) endRead(c *cursor, err error) {
 	r.admitWaiters()
 }
 
-// readWaiting reads waiting messages for the core: the one at wanted, and as many of the others as fit.
-func (r *readAhead) readWaiting(c *cursor, seqs []uint64, wanted uint64) {
+// readWaiting reads waiting messages for the core, as soon as there is memory.
+func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 	if !r.mayRead(c) {
-		c.reads.oweReadEnd = true
+		c.reads.postponed = &read
 		r.awaitMemory(c)
 		return
 	}
@@ -446,7 +470,7 @@ func (r *readAhead) readWaiting(c *cursor, seqs []uint64, wanted uint64) {
 	sub := c.sub
 	topic := c.topic.id
 	r.reader.Do(func(m *shard.Machine) {
-		messages, deleted, err := message.ReadAt(m, sub, topic, seqs, wanted)
+		messages, deleted, err := message.ReadAt(m, sub, topic, read.seqs, read.wanted)
 		r.epoch.Post(func() {
 			// If the last link has closed during the read, the cursor has released its buffers and needs no new ones.
 			if err == nil && c.links > 0 {

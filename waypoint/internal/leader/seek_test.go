@@ -478,7 +478,7 @@ func TestReplayYieldsToLiveMessages(t *testing.T) {
 	})
 }
 
-// The clock stands still in this test, so the replays keep waiting for their turns.
+// The clock stands still until the test sleeps, so the replays keep waiting for their turns.
 func TestG15PacedReplaysLeaveReadMemoryToOthers(t *testing.T) {
 	withShard(t, memoryForOneRead, func(t *testing.T, ts *testShard) {
 		const n = 5 * replay.PacedReadMessages
@@ -487,9 +487,7 @@ func TestG15PacedReplaysLeaveReadMemoryToOthers(t *testing.T) {
 		ts.connect("r1", 1).publishN("old", n, 1)
 		var replays []uint64
 		for range 10 {
-			sub := ts.subscribe("old", model.Limits{})
-			ts.seek(sub, "earliest", n, n, 0)
-			replays = append(replays, sub)
+			replays = append(replays, ts.subscribeFromEarliest("old", "crowd"))
 		}
 		ts.deliverLiveMessage()
 		replayer := ts.connect("r2", 1)
@@ -508,6 +506,56 @@ func TestG15PacedReplaysLeaveReadMemoryToOthers(t *testing.T) {
 			t.Errorf("the replays got %d messages in their turns, want %d", got, want)
 		}
 	})
+}
+
+func TestG15ReplayDoesNotQueueBehindACrowdOfReplays(t *testing.T) {
+	const n = 5 * replay.PacedReadMessages
+	for name, test := range map[string]struct {
+		user       string
+		crowdEnds  bool
+		finishesIn time.Duration
+	}{
+		"of another user":             {user: "other", finishesIn: replay.LiveFor / 4},
+		"that have ended":             {user: "crowd", crowdEnds: true, finishesIn: replay.LiveFor / 4},
+		"once the live traffic stops": {user: "crowd", finishesIn: replay.LiveFor * 5 / 4},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				ts.retain("old", model.Limits{})
+				ts.connect("r1", 1).publishN("old", n, 1)
+				var crowd []uint64
+				for range 200 {
+					crowd = append(crowd, ts.subscribeFromEarliest("old", "crowd"))
+				}
+				sub := ts.subscribeFromEarliest("old", test.user)
+				ts.deliverLiveMessage()
+				crowded := ts.connect("r2", 1)
+				for _, sub := range crowd {
+					crowded.attach(sub, 1, 1)
+				}
+				if test.crowdEnds {
+					ts.request(&pb.UpdateCursorsRequest{End: crowd}, nil)
+				}
+
+				replayer := ts.connect("r3", 1)
+				replayer.attach(sub, 1, n)
+				ts.sleep(test.finishesIn)
+				if got := len(replayer.deliveries()); got != n {
+					t.Errorf("%d messages were replayed in %v, want %d", got, test.finishesIn, n)
+				}
+			})
+		})
+	}
+}
+
+// subscribeFromEarliest creates a subscription of a user that replays the whole history of an address.
+func (ts *testShard) subscribeFromEarliest(address, user string) uint64 {
+	ts.subs++
+	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{
+		{Sub: ts.subs, Address: address, Owner: user, Name: fmt.Sprint("s", ts.subs)},
+	}}, nil)
+	ts.request(ts.seekRequest(ts.subs, "earliest"), nil)
+	return ts.subs
 }
 
 func TestReplayIsNotPacedIfItsBacklogCouldOverflow(t *testing.T) {

@@ -66,7 +66,7 @@ func (f *Backfill) read() {
 	if paced {
 		n = pacedBackfillMessages
 	}
-	f.pacer.read(paced, func(m *shard.Machine) {
+	f.pacer.readForBackfill(paced, func(m *shard.Machine) {
 		chunk, err := readBackfill(m, &topic, req, n)
 		f.epoch.Post(func() {
 			f.chunk = chunk

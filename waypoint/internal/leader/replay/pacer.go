@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -31,11 +32,23 @@ type Pacer struct {
 
 	liveUntil time.Time
 	nextRead  time.Time
+	parties   queue.Ring[party]  // those with waiters, in the order of their turns; a timer is set unless it is empty
+	waiters   map[party][]waiter // oldest first
 }
+
+// party is a user, or the backfill. The turns rotate among parties, so that one user's many replays do not stall
+// another user (G15).
+type party struct {
+	user     string
+	backfill bool
+}
+
+// waiter is called on the loop in its turn, and reports whether it takes the turn. It must not call the pacer.
+type waiter func() (taken bool)
 
 // NewPacer returns a pacer whose reads run on r.
 func NewPacer(epoch *loop.Epoch, r *message.Reader) *Pacer {
-	return &Pacer{epoch: epoch, reader: r}
+	return &Pacer{epoch: epoch, reader: r, waiters: map[party][]waiter{}}
 }
 
 // SawLive records that a new message has woken a subscriber that had received everything.
@@ -50,13 +63,14 @@ type Turn struct {
 	due    bool
 }
 
-// IsDue reports whether the replay may read now. If not, the pacer calls wake on the loop when it may.
-func (p *Pacer) IsDue(t *Turn, wake func()) bool {
+// IsDue reports whether a replay of the user may read now. If not, the pacer calls wake on the loop when it may.
+// wake returns false if the replay has ended, which passes its turn on.
+func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 	if !t.due && !t.queued {
 		t.queued = true
-		p.schedule(func() {
-			*t = Turn{due: true}
-			wake()
+		p.enqueue(party{user: user}, func() bool {
+			*t = Turn{due: wake()}
+			return t.due
 		})
 	}
 	return t.due
@@ -65,18 +79,56 @@ func (p *Pacer) IsDue(t *Turn, wake func()) bool {
 // Use records that the replay has started a read.
 func (t *Turn) Use() { t.due = false }
 
-// read runs f off the loop: at once, or in its turn if paced is set.
-func (p *Pacer) read(paced bool, f func(*shard.Machine)) {
-	if paced {
-		p.schedule(func() { p.reader.Do(f) })
-	} else {
+// readForBackfill runs f off the loop: at once, or in its turn if paced is set.
+func (p *Pacer) readForBackfill(paced bool, f func(*shard.Machine)) {
+	if !paced {
 		p.reader.Do(f)
+		return
 	}
+	p.enqueue(party{backfill: true}, func() bool {
+		p.reader.Do(f)
+		return true
+	})
 }
 
-// schedule runs f on the loop at the next free turn.
-func (p *Pacer) schedule(f func()) {
+func (p *Pacer) enqueue(who party, w waiter) {
+	if p.parties.Len() == 0 {
+		p.setTimer()
+	}
+	if len(p.waiters[who]) == 0 {
+		p.parties.Push(who)
+	}
+	p.waiters[who] = append(p.waiters[who], w)
+}
+
+// dequeue removes the oldest waiter of the next party.
+func (p *Pacer) dequeue() waiter {
+	who := p.parties.Pop()
+	waiters := p.waiters[who]
+	if len(waiters) == 1 {
+		delete(p.waiters, who)
+	} else {
+		p.waiters[who] = waiters[1:]
+		p.parties.Push(who)
+	}
+	return waiters[0]
+}
+
+func (p *Pacer) setTimer() {
 	wait := max(p.nextRead.Sub(p.epoch.Now()), 0)
 	p.nextRead = p.epoch.Now().Add(wait + replayInterval)
-	time.AfterFunc(wait, func() { p.epoch.Post(f) })
+	time.AfterFunc(wait, func() { p.epoch.Post(p.giveTurn) })
+}
+
+// giveTurn lets one waiter read, or all of them if the live traffic has ended.
+func (p *Pacer) giveTurn() {
+	for p.parties.Len() > 0 {
+		offer := p.dequeue()
+		if taken := offer(); taken && p.Active() {
+			break
+		}
+	}
+	if p.parties.Len() > 0 {
+		p.setTimer()
+	}
 }
