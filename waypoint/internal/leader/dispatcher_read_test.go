@@ -153,10 +153,12 @@ func TestG14ConsumersTakeTurnsWhileReadMemoryIsShort(t *testing.T) {
 		blue.accept(sub, 1, blue.deliveries()...)
 		// The green consumer makes the scan pass the next blue message too.
 		publisher.attachSelecting(sub, "green", 1)
+		ts.sleep(time.Second)
 		publisher.publish("jobs", colored("blue", 1), colored("red", 1))
 		red.attachSelecting(sub, "red", 0)
 		ts.sleep(time.Second)
 		ts.competeForReads()
+		ts.sleep(5 * readTime)
 
 		blue.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		red.send(&pb.Credit{Sub: sub, Gen: 1, Limit: n})
