@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -548,14 +549,45 @@ func TestG15ReplayDoesNotQueueBehindACrowdOfReplays(t *testing.T) {
 	}
 }
 
-// subscribeFromEarliest creates a subscription of a user that replays the whole history of an address.
-func (ts *testShard) subscribeFromEarliest(address, user string) uint64 {
+func TestG15UsersTakeTurnsToIndexTheHistory(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.retain("old.#", model.Limits{})
+		ts.connect("r1", 1).publishN("old.news", 500, 1)
+		ts.deliverLiveMessage()
+		var crowd sync.WaitGroup
+		defer crowd.Wait()
+		for i := range 50 {
+			request := ts.seekRequest(ts.subscribeOwned(fmt.Sprint("old.", i), "crowd"), "earliest")
+			crowd.Go(func() {
+				if err := ts.tryRequest(request, nil); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		ts.wait()
+
+		start := time.Now()
+		ts.subscribeFromEarliest("old.news", "other")
+		if took := time.Since(start); took > replay.LiveFor/4 {
+			t.Errorf("the other user's seek took %v", took)
+		}
+	})
+}
+
+// subscribeOwned creates a subscription that a user owns.
+func (ts *testShard) subscribeOwned(address, user string) uint64 {
 	ts.subs++
 	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{
 		{Sub: ts.subs, Address: address, Owner: user, Name: fmt.Sprint("s", ts.subs)},
 	}}, nil)
-	ts.request(ts.seekRequest(ts.subs, "earliest"), nil)
 	return ts.subs
+}
+
+// subscribeFromEarliest creates a subscription of a user that replays the whole history of an address.
+func (ts *testShard) subscribeFromEarliest(address, user string) uint64 {
+	sub := ts.subscribeOwned(address, user)
+	ts.request(ts.seekRequest(sub, "earliest"), nil)
+	return sub
 }
 
 func TestReplayIsNotPacedIfItsBacklogCouldOverflow(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/cond"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
+	"github.com/posthouse/posthouse/waypoint/internal/leader/queue"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -21,8 +22,9 @@ type Backfill struct {
 	machine  *shard.Machine
 	epoch    *loop.Epoch
 	pacer    *Pacer
-	queue    []backfillRequest // the first one is in progress
-	chunk    *shard.Prepend    // read, and waiting for a batch
+	waiting  queue.Fair[string, *backfillRequest] // by user, so that one user cannot stall the others (G15)
+	current  *backfillRequest                     // in progress, or nil
+	chunk    *shard.Prepend                       // read, and waiting for a batch
 	proposed bool
 }
 
@@ -45,16 +47,17 @@ const MaxBackfillMessages = 512
 // Extend extends the topic of t toward the position after a seq. It calls done when one more chunk has been applied or has
 // turned out to be stale.
 func (f *Backfill) Extend(t *Target, after uint64, done func(error)) {
-	f.queue = append(f.queue, backfillRequest{t.topic.ID, after, t.history.Sources, done})
+	f.waiting.Push(t.cursor.Payer, &backfillRequest{t.topic.ID, after, t.history.Sources, done})
 	// Behind other requests, finish starts the read.
-	if len(f.queue) == 1 {
+	if f.current == nil {
 		f.read()
 	}
 }
 
-// read starts reading the chunk of the first request.
+// read starts reading the chunk of the next request.
 func (f *Backfill) read() {
-	req := f.queue[0]
+	f.current = f.waiting.Pop()
+	req := *f.current
 	topic, ok := f.machine.Topic(req.topic)
 	if !ok || topic.Trimmed.Seq <= req.after {
 		// The topic is gone, or an earlier request has extended it far enough.
@@ -78,9 +81,9 @@ func (f *Backfill) read() {
 }
 
 func (f *Backfill) finish(err error) {
-	done := f.queue[0].done
-	f.queue = slices.Delete(f.queue, 0, 1)
-	if len(f.queue) > 0 {
+	done := f.current.done
+	f.current = nil
+	if !f.waiting.IsEmpty() {
 		f.read()
 	}
 	done(err)
@@ -106,8 +109,11 @@ func (f *Backfill) Applied() {
 
 // FailAll fails all requests at the end of the epoch.
 func (f *Backfill) FailAll(err error) {
-	for _, req := range f.queue {
-		req.done(err)
+	if f.current != nil {
+		f.current.done(err)
+	}
+	for !f.waiting.IsEmpty() {
+		f.waiting.Pop().done(err)
 	}
 }
 

@@ -32,8 +32,7 @@ type Pacer struct {
 
 	liveUntil time.Time
 	nextRead  time.Time
-	parties   queue.Ring[party]  // those with waiters, in the order of their turns; a timer is set unless it is empty
-	waiters   map[party][]waiter // oldest first
+	waiters   queue.Fair[party, waiter] // a timer is set unless it is empty
 }
 
 // party is a user, or the backfill. The turns rotate among parties, so that one user's many replays do not stall
@@ -48,7 +47,7 @@ type waiter func() (taken bool)
 
 // NewPacer returns a pacer whose reads run on r.
 func NewPacer(epoch *loop.Epoch, r *message.Reader) *Pacer {
-	return &Pacer{epoch: epoch, reader: r, waiters: map[party][]waiter{}}
+	return &Pacer{epoch: epoch, reader: r}
 }
 
 // SawLive records that a new message has woken a subscriber that had received everything.
@@ -92,26 +91,10 @@ func (p *Pacer) readForBackfill(paced bool, f func(*shard.Machine)) {
 }
 
 func (p *Pacer) enqueue(who party, w waiter) {
-	if p.parties.Len() == 0 {
+	if p.waiters.IsEmpty() {
 		p.setTimer()
 	}
-	if len(p.waiters[who]) == 0 {
-		p.parties.Push(who)
-	}
-	p.waiters[who] = append(p.waiters[who], w)
-}
-
-// dequeue removes the oldest waiter of the next party.
-func (p *Pacer) dequeue() waiter {
-	who := p.parties.Pop()
-	waiters := p.waiters[who]
-	if len(waiters) == 1 {
-		delete(p.waiters, who)
-	} else {
-		p.waiters[who] = waiters[1:]
-		p.parties.Push(who)
-	}
-	return waiters[0]
+	p.waiters.Push(who, w)
 }
 
 func (p *Pacer) setTimer() {
@@ -122,13 +105,13 @@ func (p *Pacer) setTimer() {
 
 // giveTurn lets one waiter read, or all of them if the live traffic has ended.
 func (p *Pacer) giveTurn() {
-	for p.parties.Len() > 0 {
-		offer := p.dequeue()
+	for !p.waiters.IsEmpty() {
+		offer := p.waiters.Pop()
 		if taken := offer(); taken && p.Active() {
 			break
 		}
 	}
-	if p.parties.Len() > 0 {
+	if !p.waiters.IsEmpty() {
 		p.setTimer()
 	}
 }
