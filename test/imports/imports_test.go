@@ -134,7 +134,7 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/leader/disk":     leaderImports("alarm", "batch", "cond"),
 	"waypoint/internal/leader/trim":     leaderImports("batch"),
 	"waypoint/internal/leader/alarm":    leaderImports("batch", "capacity", "metrics", "timing"),
-	"waypoint/internal/leader/replay":   leaderImports("batch", "capacity", "cond", "message", "timing"),
+	"waypoint/internal/leader/replay":   leaderImports("batch", "capacity", "cond", "message", "queue", "timing"),
 	"waypoint/internal/leader/move":     leaderImports("message"),
 	"waypoint/internal/leader/metrics":  leaderImports("inspect", "message", "timing"),
 	"waypoint/internal/leader/inspect":  leaderImports("capacity", "message", "timing"),
