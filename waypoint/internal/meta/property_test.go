@@ -110,7 +110,12 @@ func TestRandomCommandsKeepInvariantsAndReplicasEqual(t *testing.T) {
 			rnd := rand.New(rand.NewPCG(s, 1))
 			l, twin := newLog(t), newLog(t)
 			follower := follower{set: map[string]string{}}
-			for range 600 {
+			// The comparisons at the end need a subscription in each state, which some seeds reach late.
+			const minCommands, maxCommands = 600, 6000
+			for n := 0; n < minCommands || !hasEachState(l.m); n++ {
+				if n == maxCommands {
+					t.Fatalf("the run exercised too little: %v", l.m.countByState())
+				}
 				ops := make([]op, 1+rnd.IntN(4))
 				for i := range ops {
 					ops[i] = randomOp(rnd, l.m)
@@ -136,12 +141,14 @@ func TestRandomCommandsKeepInvariantsAndReplicasEqual(t *testing.T) {
 			if got, want := dump(t, l.restored()), dump(t, l.m); got != want {
 				t.Errorf("restored:\n%s\nwant:\n%s", got, want)
 			}
-			counts := l.m.countByState()
-			if counts[Creating] == 0 || counts[Active] == 0 || counts[Removing] == 0 {
-				t.Errorf("the run exercised too little: %v", counts)
-			}
 		})
 	}
+}
+
+// hasEachState reports whether m has subscriptions that are being created, active, and being removed.
+func hasEachState(m *Machine) bool {
+	counts := m.countByState()
+	return counts[Creating] > 0 && counts[Active] > 0 && counts[Removing] > 0
 }
 
 // follower is a router's copy of the interests and the policy.
