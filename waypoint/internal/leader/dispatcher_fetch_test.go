@@ -108,3 +108,36 @@ func TestFetchesShareReadBudget(t *testing.T) {
 		}
 	})
 }
+
+func TestG14TailsAndBacklogsTakeTurnsWhileReadMemoryIsShort(t *testing.T) {
+	withShard(t, oneSlowRead, func(t *testing.T, ts *testShard) {
+		const parts = 20
+		// With two of each kind, both a tail and a backlog are waiting whenever memory becomes free.
+		subs := []uint64{ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})}
+		fetchers := []*fakeClient{ts.connect("r1", 1), ts.connect("r2", 1)}
+		tailSize := ts.connect("publisher", 1).uploadLarge(1, parts)
+		for i, fetcher := range fetchers {
+			fetcher.attach(subs[i], 1, 1)
+		}
+		ts.sleep(time.Second)
+		competitor := ts.competeForReads()
+
+		for i, fetcher := range fetchers {
+			wantSeqs(t, fetcher, "2")
+			for offset := uint64(0); offset < tailSize; offset += rpc.MaxFetchBytes {
+				fetcher.send(&pb.FetchTail{Sub: subs[i], Gen: 1, Seq: 2, Offset: offset, Bytes: rpc.MaxFetchBytes})
+			}
+		}
+		ts.sleep(20 * readTime)
+
+		for i, fetcher := range fetchers {
+			fetcher.receive()
+			if got := len(fetcher.tail) / rpc.MaxPartBytes; got < 4 {
+				t.Errorf("tail %d got %d of 20 reads, want about 5", i, got)
+			}
+		}
+		if got := len(competitor.deliveries()) / maxQuantumMessages; got < 8 {
+			t.Errorf("the backlogs got %d of 20 reads, want about 10", got)
+		}
+	})
+}

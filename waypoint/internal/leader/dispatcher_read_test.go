@@ -106,8 +106,8 @@ func oneSlowRead(c *Config) {
 	}
 }
 
-// competeForReads starts two backlogs that need about 120 reads together.
-func (ts *testShard) competeForReads() {
+// competeForReads starts two backlogs that need about 120 reads together, and returns their consumer.
+func (ts *testShard) competeForReads() *fakeClient {
 	const n = 60 * maxQuantumMessages
 	limits := model.Limits{MaxInFlight: n}
 	subs := []uint64{ts.subscribe("deep", limits), ts.subscribe("deep", limits)}
@@ -118,6 +118,7 @@ func (ts *testShard) competeForReads() {
 	for _, sub := range subs {
 		c.attach(sub, 1, n)
 	}
+	return c
 }
 
 func TestG14LowCreditPassesDelayedMessagesWhileReadMemoryIsShort(t *testing.T) {
