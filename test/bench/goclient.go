@@ -16,7 +16,10 @@ import (
 )
 
 const (
-	libraryRounds   = 20   // the two libraries take turns, and the total time counts
+	// libraryRounds is how often the two libraries take turns. The total time counts. With 20 rounds, the standard error
+	// of a ratio was 2%, which is about the distance between the 16 KiB ratio and its bound.
+	libraryRounds = 40
+
 	libraryWindow   = 1000 // the client's default
 	libraryPrefetch = 100  // likewise
 )
