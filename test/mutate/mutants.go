@@ -217,8 +217,8 @@ var mutants = []mutant{
 	{
 		name: "merge-exports-without-the-log", guarantee: "G1",
 		edits: []edit{{"raft/recover_import.go", `return v, groups, r.applyLogs(ctx)`, `return v, groups, nil`}},
-		pkg:   "./test/sim", test: "TestG01RecoveryNoticesMembersThatRanAfterTheirExport",
-		assertion: `lost|missing`,
+		pkg:   "./test/sim", test: "TestG01ExportIncludesCommandsThatAreOnlyInTheLog",
+		assertion: `LOST \d+ accepted`,
 	},
 	{
 		name: "move-ends-a-backup", guarantee: "G12",

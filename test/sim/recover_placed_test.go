@@ -122,6 +122,23 @@ func TestG01RecoveryTakesTheBestCopyOfEachGroup(t *testing.T) {
 	})
 }
 
+// Applying a command does not sync. So after a power loss, the last accepted command is only in the log.
+func TestG01ExportIncludesCommandsThatAreOnlyInTheLog(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		// With a second group, a later write could sync the state too.
+		c, loads := startWithLoads(t, Options{Nodes: letters("abc"), Groups: []uint32{0}, Think: 100 * time.Millisecond})
+		c.Crash("a", 0, 1)
+		loads[0].AwaitMore(5)
+		loads[0].Stop()
+		c.PowerLoss(0, 1, "b", "c")
+
+		c.must(c.recoverWith("a", c.exportShards("b")))
+		c.Up("a")
+		c.Settle(0)
+		c.Check(0)
+	})
+}
+
 func TestG12LostMembersAreReplacedOneAtATimeAfterARecovery(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
