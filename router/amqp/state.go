@@ -30,6 +30,10 @@ type Modified struct {
 	MessageAnnotations map[Symbol]any
 }
 
+// AnnotationDeliveryError is a string among the annotations of a [Modified] outcome, which says why the delivery has
+// failed. The latest one becomes the error of the message's dead letter.
+const AnnotationDeliveryError Symbol = "x-opt-delivery-error"
+
 // Declared is the outcome of a declare message (4.5.5).
 type Declared struct {
 	TxnID []byte

@@ -31,6 +31,12 @@ var mutants = []mutant{
 		assertion: `the credit is 1, want 2`,
 	},
 	{
+		name: "handlers-ignore-groups", guarantee: "G3",
+		edits: []edit{{"waypoint/client/handlers.go", `p.groups[d.Group] = nil`, ``}},
+		pkg:   "./test/e2e/client", test: "TestG03ConcurrentHandlersKeepTheOrderOfAGroupAndFinishAtShutdown",
+		assertion: `a2 has started`,
+	},
+	{
 		name: "application-sees-every-queue", guarantee: "G13",
 		edits: []edit{{"waypoint/internal/operations/owner.go", `return v.user.Check(auth.Receive, address) == nil`, `return true`}},
 		pkg:   "./test/e2e/auth", test: "TestG13ApplicationSeesOnlyItsOwnSubscriptions",

@@ -152,7 +152,7 @@ type DeadLetterQueue struct {
 // DeadLetter records which subscription dead-lettered a message, and why.
 type DeadLetter struct {
 	Reason       string    `json:"reason" doc:"rejected, max-deliveries or expired."`
-	Error        string    `json:"error,omitempty" doc:"The error with which the subscriber rejected it."`
+	Error        string    `json:"error,omitempty" doc:"The error with which the subscriber rejected it or last failed it."`
 	Address      string    `json:"address" doc:"The original address."`
 	Subscription string    `json:"subscription" doc:"The original subscription."`
 	Owner        string    `json:"owner" doc:"Owner of that subscription."`

@@ -173,6 +173,11 @@ func (c *Consumer) canResumeAfter(err error) bool {
 // It returns ctx's error if that ends first, and the consumer stays usable. Any other error is permanent: for example, the
 // consumer is closed, another has taken over, or the subscription was removed.
 func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
+	return c.receive(ctx, c.subscription.prefetch())
+}
+
+// receive is Receive with a prefetch that can differ from call to call.
+func (c *Consumer) receive(ctx context.Context, prefetch int) (*Delivery, error) {
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()
@@ -188,6 +193,7 @@ func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
 		case c.subscription.StopAfter > 0 && c.delivered >= c.subscription.StopAfter:
 			return nil, ErrStopped
 		}
+		c.grantCredit(prefetch)
 		if d := c.admit(c.fetch(ctx)); d != nil {
 			return d, nil
 		}
@@ -198,7 +204,6 @@ func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
 // moved to another link.
 func (c *Consumer) fetch(ctx context.Context) *goamqp.Message {
 	l := c.reading
-	c.grantCredit()
 	m := l.receiver.Prefetched()
 	if m == nil {
 		ctx, cancel := context.WithCancel(ctx)
@@ -218,8 +223,7 @@ func (c *Consumer) fetch(ctx context.Context) *goamqp.Message {
 }
 
 // grantCredit tops up the link's credit once half of it is used. That takes one flow frame for many messages.
-func (c *Consumer) grantCredit() {
-	wanted := c.subscription.prefetch()
+func (c *Consumer) grantCredit(wanted int) {
 	if c.subscription.StopAfter > 0 {
 		wanted = min(wanted, c.subscription.StopAfter-c.delivered)
 	}
@@ -255,76 +259,20 @@ func (c *Consumer) admit(disguised *goamqp.Message) *Delivery {
 	if d == nil {
 		return nil
 	}
-	// A direct message exists nowhere else, so it is delivered in any case.
-	isStored := d.Sequence > 0
-	if isStored {
-		switch {
-		case !c.reading.isOpen():
-			// It was prefetched and cannot be acknowledged. The cluster delivers it again, perhaps to another consumer.
-			return nil
-		case c.reading.conn.draining.Load():
-			// The node would cut off a job that is still running at the end of its drain, and the job would run twice.
-			_ = d.Release() // if that fails, the link has ended, which releases it too
-			return nil
-		}
+	if !d.isWorthStarting() {
+		_ = d.Release() // if that fails, the link has ended, which releases it too
+		return nil
 	}
 	if c.recreated.Swap(false) {
 		d.Gap = c.gaps.restart(d)
 	} else {
 		d.Gap = c.gaps.filter(d)
 	}
-	if isStored && c.replay != nil {
+	if d.isStored() && c.replay != nil {
 		c.replay.track(d)
 	}
 	c.delivered++
 	return d
-}
-
-// Consume subscribes, and calls handler for each delivery, one at a time. If handler returns nil, the delivery is acknowledged.
-// If it returns an error, that is logged and the delivery is retried. A handler can also settle the delivery itself, for
-// example with [Delivery.Reject].
-//
-// When ctx ends or [Subscription.StopAfter] is reached, Consume lets the handler finish, closes the consumer, and returns the
-// result of [Consumer.Close]. Otherwise it returns only if it cannot subscribe, or after a permanent error.
-//
-// A handler that publishes or replies should use [context.WithoutCancel] of ctx, so that it can finish after ctx has ended.
-func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Delivery) error) error {
-	// Consume is meant to run for ever, so it waits out an outage at its start like any later one.
-	consumer, err := c.Subscribe(ctx, s)
-	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
-		c.options.Logger.Warn("posthouse: cannot subscribe yet; still trying", "error", err)
-		consumer, err = c.Subscribe(ctx, s)
-	}
-	if errors.Is(err, context.Canceled) {
-		return nil // a request to stop is no error, however early it comes
-	}
-	if err != nil {
-		return err
-	}
-	defer consumer.Close()
-	for {
-		d, err := consumer.Receive(ctx)
-		if errors.Is(err, ErrStopped) || (err != nil && ctx.Err() != nil) {
-			return consumer.Close()
-		}
-		if err != nil {
-			return err
-		}
-		c.handle(d, handler)
-	}
-}
-
-// handle runs a handler and settles its delivery. Errors of settling need no action: either the handler has settled the delivery
-// itself, or the link has ended and the message comes again.
-func (c *Client) handle(d *Delivery, handler func(*Delivery) error) {
-	defer d.Retry() //nolint:errcheck // also if the handler panics, so that the message counts toward max-deliveries
-	switch err := handler(d); {
-	case err == nil:
-		_ = d.Ack()
-	case !d.settled.Load():
-		c.options.Logger.Warn("posthouse: the handler failed; the message will be retried",
-			"address", d.Address, "id", d.ID, "attempt", d.Attempt, "error", err)
-	}
 }
 
 // closeTimeout is how long Close waits for the node. It leaves time within the 30 seconds that supervisors commonly allow.

@@ -2,11 +2,14 @@ package client
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"sync/atomic"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
 )
 
 // Delivery is a received message. Settle it once, with Ack, Retry, Release or Reject, from any goroutine.
@@ -51,7 +54,7 @@ type Delivery struct {
 type DeadLetter struct {
 	// Reason is "rejected", "max-deliveries", "expired", "max-age" or "operator".
 	Reason string
-	// Error is the error with which a consumer rejected the message, if any.
+	// Error is the reason of [Delivery.Reject], or else the last error of a handler, cut to 2 KiB. It can be empty.
 	Error string
 	// Address and Subscription say where the message came from.
 	Address      string
@@ -88,7 +91,7 @@ func newDelivery(c *Client, l *link, disguised *goamqp.Message, address string) 
 	d.Sequence = unsigned(annotations[annotationSequence])
 	d.Time, _ = annotations[annotationTime].(time.Time)
 	// The header of a direct message is the publisher's, and says nothing about deliveries.
-	if header := d.Raw.Header; header != nil && d.Sequence > 0 {
+	if header := d.Raw.Header; header != nil && d.isStored() {
 		d.Redelivered = !header.FirstAcquirer
 		d.Attempt += int(header.DeliveryCount)
 	}
@@ -109,14 +112,42 @@ func deadLetterOf(annotations goamqp.Annotations) *DeadLetter {
 	return d
 }
 
+func (d *Delivery) isStored() bool { return d.Sequence > 0 }
+
+// isWorthStarting reports whether the application should start on a delivery that was fetched ahead.
+func (d *Delivery) isWorthStarting() bool {
+	switch {
+	case !d.isStored():
+		// A direct message exists nowhere else.
+		return true
+	case !d.link.isOpen():
+		// It cannot be acknowledged. The cluster delivers it again, perhaps to another consumer.
+		return false
+	}
+	// The node would cut off a job that is still running at the end of its drain, and the job would run twice.
+	return !d.link.conn.draining.Load()
+}
+
 // Ack acknowledges the message, which removes it from the backlog. It also acknowledges the delivery's gap.
 func (d *Delivery) Ack() error { return d.settle(finished, d.link.receiver.AcceptMessage) }
 
 // Retry reports that processing has failed. A stored message is delivered again after [Limits.RedeliveryDelay], and the
 // failure counts toward [Limits.MaxDeliveries].
-func (d *Delivery) Retry() error {
+func (d *Delivery) Retry() error { return d.retry(nil) }
+
+// fail is Retry with the error that the message's dead letter is to show.
+func (d *Delivery) fail(err error) error {
+	if !d.isStored() {
+		// There will be no dead letter, and the outcome would show the error to the publisher.
+		return d.Retry()
+	}
+	text := fmt.Sprint(err) // unlike err.Error, this survives a nil pointer
+	return d.retry(goamqp.Annotations{string(amqp.AnnotationDeliveryError): reasonText(text)})
+}
+
+func (d *Delivery) retry(annotations goamqp.Annotations) error {
 	return d.settle(returned, func(ctx context.Context, m *goamqp.Message) error {
-		return d.link.receiver.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true})
+		return d.link.receiver.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, Annotations: annotations})
 	})
 }
 
@@ -126,15 +157,20 @@ func (d *Delivery) Release() error { return d.settle(returned, d.link.receiver.R
 // Reject reports that the message can never be processed. It moves to the dead-letter queue with the reason, if the policy
 // names one for the address. Otherwise it is dropped.
 func (d *Delivery) Reject(reason string) error {
+	rejection := &goamqp.Error{Condition: conditionRejected, Description: reasonText(reason)}
+	return d.settle(finished, func(ctx context.Context, m *goamqp.Message) error {
+		return d.link.receiver.RejectMessage(ctx, m, rejection)
+	})
+}
+
+// reasonText returns as much of a reason as an outcome can carry.
+func reasonText(reason string) string {
 	const maxReason = 2 << 10 // the node stores an outcome of up to 4 KiB, and go-amqp fails on one that exceeds a frame
 	if len(reason) > maxReason {
 		reason = reason[:maxReason]
 	}
 	// go-amqp closes the connection if it cannot encode a string.
-	rejection := &goamqp.Error{Condition: conditionRejected, Description: strings.ToValidUTF8(reason, "?")}
-	return d.settle(finished, func(ctx context.Context, m *goamqp.Message) error {
-		return d.link.receiver.RejectMessage(ctx, m, rejection)
-	})
+	return strings.ToValidUTF8(reason, "?")
 }
 
 // conditionRejected is the error condition of a message that the application has rejected.

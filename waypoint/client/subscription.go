@@ -38,9 +38,14 @@ type Subscription struct {
 	// Start is where a new subscription begins. A position in the past needs a policy that retains the address's messages.
 	Start Position
 
-	// Prefetch is the most messages that are fetched ahead of Receive. The default is 100, or 10 for a queue or a shared
-	// subscription. With 1, a consumer holds only the message that it is working on. Use that for slow jobs, and if a
-	// retried message must not be overtaken.
+	// Concurrency is the most handlers that [Client.Consume] runs at once. The default is 1. With more, messages are handled
+	// in any order, except that those with the same [Message.Group] run one at a time, in the order of their arrival.
+	Concurrency int
+	// Prefetch is the most messages that are fetched ahead. With 1, a consumer fetches only what it can start on. Use that
+	// for slow jobs and, without Concurrency, if a retried message must not be overtaken.
+	//
+	// The default is 100, or 10 for a queue or a shared subscription. There, Consume works up from 1 to 10, and starts over
+	// whenever a handler takes a second or more.
 	Prefetch int
 	// StopAfter, if positive, is the number of deliveries after which the consumer stops. It fetches no more than that.
 	StopAfter int
@@ -79,7 +84,9 @@ func (s *Subscription) validate() error {
 	case s.Limits != Limits{} && s.Durable == "" && !s.isReplay():
 		return errors.New("Subscription.Limits needs a name in Subscription.Durable; without one, nothing is stored")
 	case s.Prefetch < 0 || s.Prefetch > math.MaxInt32:
-		return fmt.Errorf("Subscription.Prefetch is %d; use a positive number, or 0 for the default", s.Prefetch)
+		return fmt.Errorf("Subscription.Prefetch is %d; use 1 to %d, or 0 for the default", s.Prefetch, math.MaxInt32)
+	case s.Concurrency < 0 || s.Concurrency > math.MaxInt32:
+		return fmt.Errorf("Subscription.Concurrency is %d; use 1 to %d, or 0 for the default", s.Concurrency, math.MaxInt32)
 	case s.StopAfter < 0:
 		return fmt.Errorf("Subscription.StopAfter is %d; use a positive number, or 0 to continue", s.StopAfter)
 	}

@@ -1319,7 +1319,7 @@ components:
           minimum: 0
           type: integer
         error:
-          description: The error with which the subscriber rejected it.
+          description: The error with which the subscriber rejected it or last failed it.
           type: string
         owner:
           description: Owner of that subscription.

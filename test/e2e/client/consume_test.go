@@ -221,7 +221,7 @@ func TestHandlerAcknowledgesRetriesAndRejects(t *testing.T) {
 		case "malformed":
 			return d.Reject("not JSON")
 		case "failing":
-			return errors.New("the database is down")
+			return fmt.Errorf("failure %d", d.Attempt)
 		}
 		return nil
 	}))
@@ -233,7 +233,7 @@ func TestHandlerAcknowledgesRetriesAndRejects(t *testing.T) {
 	if letter := f.receive(dead, "malformed").DeadLetter; letter.Reason != "rejected" || !strings.Contains(letter.Error, "not JSON") {
 		t.Errorf("the first dead letter is %+v", letter)
 	}
-	if letter := f.receive(dead, "failing").DeadLetter; letter.Reason != "max-deliveries" || letter.Address != "failing.jobs" || letter.Deliveries != 2 {
+	if letter := f.receive(dead, "failing").DeadLetter; letter.Reason != "max-deliveries" || letter.Address != "failing.jobs" || letter.Deliveries != 2 || letter.Error != "failure 2" {
 		t.Errorf("the second dead letter is %+v", letter)
 	}
 }

@@ -26,6 +26,8 @@ policies:
   - {pattern: small.#, type: queue, default-max-messages: 2}
   - {pattern: failing.#, type: queue, default-max-deliveries: 2, dead-letter-address: dead}
   - {pattern: dead, type: queue}
+  - {pattern: crashing, type: queue, default-max-deliveries: 2, dead-letter-address: crashed}
+  - {pattern: crashed, type: queue}
 `
 
 const (

@@ -16,7 +16,7 @@ const Annotation amqp.Symbol = "x-opt-posthouse-dead-letter"
 // Origin describes where a dead letter comes from and why it was dropped.
 type Origin struct {
 	Reason       string // "rejected", "max-deliveries" or "expired"
-	Error        string // the error of the subscriber's rejected outcome, if any
+	Error        string // the error with which the subscriber rejected it or last failed it, if any
 	Address      string // the address that the message was published to
 	Shard        uint32 // the shard of that address
 	Sequence     uint64 // the message's seq in that shard

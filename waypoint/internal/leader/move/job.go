@@ -143,8 +143,13 @@ func (j *Job) wrap(m *Item, address string, payload []byte) (head, body []byte, 
 		Deliveries: j.Machine.Failures(j.Cursor.Sub, m.Seq), Time: time.UnixMilli(j.Now).UTC(),
 	}
 	values := message.DecodeAnnotations(encoded)
-	origin.Error, _ = values[message.RejectionKey].(string)
-	delete(values, message.RejectionKey)
+	// A rejection is the last outcome, so its error replaces that of an earlier failure.
+	for _, key := range []amqp.Symbol{amqp.AnnotationDeliveryError, message.RejectionKey} {
+		if text, ok := values[key].(string); ok {
+			origin.Error = text
+			delete(values, key)
+		}
+	}
 	var changes []amqp.Change
 	for _, key := range slices.Sorted(maps.Keys(values)) {
 		changes = append(changes, amqp.Set(key, values[key]))

@@ -141,16 +141,14 @@ func deadLetterHeading(m admin.Message) string {
 }
 
 func deadLetterReason(d *admin.DeadLetter) string {
-	switch d.Reason {
-	case "max-deliveries":
-		return "failed " + human.Plural(d.Deliveries, "time")
-	case "expired":
-		return "expired"
+	reason := d.Reason
+	if reason == "max-deliveries" {
+		reason = "failed " + human.Plural(d.Deliveries, "time")
 	}
 	if d.Error != "" {
-		return fmt.Sprintf("%s (%s)", d.Reason, human.Escape(d.Error))
+		return fmt.Sprintf("%s (%s)", reason, human.Escape(d.Error))
 	}
-	return d.Reason
+	return reason
 }
 
 func newDeadLettersRequeue(env *command.Env) *cobra.Command {

@@ -1,0 +1,193 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"slices"
+	"sync"
+	"time"
+)
+
+// Consume subscribes, and calls handler for each delivery: one at a time, or as many as [Subscription.Concurrency].
+//
+// If handler returns nil, the delivery is acknowledged. If it returns an error or panics, that is logged and the
+// delivery is retried. After [Limits.MaxDeliveries] failures, the dead letter has the last error. A handler can also
+// settle the delivery itself, for example with [Delivery.Reject].
+//
+// When ctx ends or [Subscription.StopAfter] is reached, Consume lets the running handlers finish, closes the consumer,
+// and returns the result of [Consumer.Close]. Otherwise it returns only if it cannot subscribe, or after a permanent
+// error. No handler runs after it has returned.
+//
+// A handler that publishes or replies should use [context.WithoutCancel] of ctx, so that it can finish after ctx has ended.
+func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Delivery) error) error {
+	if handler == nil {
+		return errors.New("the handler is nil; pass a function, or use Subscribe and Receive")
+	}
+	// Consume is meant to run for ever, so it waits out an outage at its start like any later one.
+	consumer, err := c.Subscribe(ctx, s)
+	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
+		c.options.Logger.Warn("posthouse: cannot subscribe yet; still trying", "error", err)
+		consumer, err = c.Subscribe(ctx, s)
+	}
+	if errors.Is(err, context.Canceled) {
+		return nil // a request to stop is no error, however early it comes
+	}
+	if err != nil {
+		return err
+	}
+	defer consumer.Close()
+	err = newHandlerPool(consumer, handler).run(ctx)
+	if errors.Is(err, ErrStopped) || ctx.Err() != nil {
+		return consumer.Close()
+	}
+	return err
+}
+
+// slowHandler is the running time beyond which fetching ahead costs idle consumers more than it saves this one.
+const slowHandler = time.Second
+
+// handlerPool runs the handlers of one call of Consume, each in a goroutine of its own.
+//
+// The cluster sends a consumer several messages of a group at once, so the pool has to keep their order. A delivery
+// whose group has a running handler is queued, and later takes that handler's place. Other groups pass it meanwhile.
+type handlerPool struct {
+	consumer *Consumer
+	handler  func(*Delivery) error
+	handlers sync.WaitGroup
+
+	mu       sync.Mutex
+	finished sync.Cond              // signals that a handler has ended
+	running  int                    // handlers
+	groups   map[string][]*Delivery // the queued deliveries of each group that has a running handler
+	queued   int                    // in all groups
+	quick    int                    // the handlers that have ended since the last slow one, up to the prefetch
+}
+
+func newHandlerPool(consumer *Consumer, handler func(*Delivery) error) *handlerPool {
+	p := &handlerPool{consumer: consumer, handler: handler, groups: map[string][]*Delivery{}}
+	p.finished.L = &p.mu
+	return p
+}
+
+// run handles deliveries until receiving fails. It returns that error when all handlers have ended.
+func (p *handlerPool) run(ctx context.Context) error {
+	defer p.handlers.Wait()
+	for {
+		prefetch := p.awaitRoom()
+		d, err := p.consumer.receive(ctx, prefetch)
+		if err != nil {
+			return err
+		}
+		p.add(ctx, d)
+	}
+}
+
+// awaitRoom waits until the pool can take a delivery, and returns how many messages to fetch.
+func (p *handlerPool) awaitRoom() (prefetch int) {
+	s := &p.consumer.subscription
+	maxRunning := max(s.Concurrency, 1)
+	maxQueued := max(s.prefetch(), maxRunning)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for p.running == maxRunning || p.queued == maxQueued {
+		p.finished.Wait()
+	}
+	idle := maxRunning - p.running
+	if s.hasOtherConsumers() && s.Prefetch == 0 {
+		// Otherwise the first worker to start would take ten slow jobs, while the others had none.
+		return max(idle, p.quick)
+	}
+	return max(idle, s.prefetch())
+}
+
+// add starts a handler for d, or queues it behind its group.
+func (p *handlerPool) add(ctx context.Context, d *Delivery) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if queue, isBusy := p.groups[d.Group]; isBusy {
+		p.groups[d.Group] = append(queue, d)
+		p.queued++
+		return
+	}
+	if d.Group != "" {
+		p.groups[d.Group] = nil
+	}
+	p.startLocked(ctx, d)
+}
+
+func (p *handlerPool) startLocked(ctx context.Context, d *Delivery) {
+	p.running++
+	p.handlers.Go(func() {
+		defer p.finish(ctx, d.Group, time.Now())
+		p.handle(d)
+	})
+}
+
+// finish records the end of a handler, and starts the next delivery of its group.
+func (p *handlerPool) finish(ctx context.Context, group string, started time.Time) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	defer p.finished.Signal()
+	p.running--
+	p.quick = min(p.quick+1, defaultSharedPrefetch)
+	if time.Since(started) >= slowHandler {
+		p.quick = 0
+	}
+	for queue := p.groups[group]; len(queue) > 0; queue = queue[1:] {
+		p.queued--
+		if ctx.Err() == nil && shouldStartFirst(queue) {
+			p.groups[group] = queue[1:]
+			p.startLocked(ctx, queue[0])
+			return
+		}
+		_ = queue[0].Release() // if that fails, the link has ended, which releases it too
+	}
+	delete(p.groups, group)
+}
+
+// shouldStartFirst reports whether the first of a group's queued deliveries still needs its handler.
+func shouldStartFirst(queue []*Delivery) bool {
+	// The consumer reports a gap only once, so the group has to get as far as the delivery that carries it.
+	hasGap := func(d *Delivery) bool { return d.Gap != nil }
+	return queue[0].isWorthStarting() || slices.ContainsFunc(queue, hasGap)
+}
+
+// handle runs the handler and settles its delivery. Errors of settling need no action: either the handler has settled the
+// delivery itself, or the link has ended and the message comes again.
+func (p *handlerPool) handle(d *Delivery) {
+	err := errHandlerExited
+	defer func() {
+		if reason := recover(); reason != nil {
+			err = fmt.Errorf("panic: %v", reason)
+			p.consumer.client.options.Logger.Error("posthouse: the handler panicked",
+				"address", d.Address, "id", d.ID, "panic", reason, "stack", string(debug.Stack()))
+		}
+		switch {
+		case err == nil:
+			_ = d.Ack()
+		case !d.settled.Load():
+			p.fail(d, err)
+		}
+	}()
+	err = p.handler(d)
+}
+
+var errHandlerExited = errors.New("the handler called runtime.Goexit")
+
+// fail reports a handler's error to the cluster and to the log. The log never promises a retry, because an operator may
+// have lowered the limit since the link attached.
+func (p *handlerPool) fail(d *Delivery, err error) {
+	log := p.consumer.client.options.Logger.With("address", d.Address, "id", d.ID, "attempt", d.Attempt, "error", err)
+	isReported := d.fail(err) == nil
+	limit := p.consumer.Limits().MaxDeliveries
+	isLast := limit > 0 && int64(d.Attempt) >= limit
+	if isReported && isLast {
+		// A delivery does not say how many of its attempts count toward the limit.
+		log.Error("posthouse: the handler failed on the last attempt; the message is dead-lettered or dropped, "+
+			"unless an earlier attempt was only interrupted", "max-deliveries", limit)
+		return
+	}
+	log.Warn("posthouse: the handler failed")
+}
