@@ -15,6 +15,7 @@ import (
 // Client is a connection to a cluster, through one node at a time. It is safe for concurrent use.
 type Client struct {
 	options Options
+	files   credentialFiles
 	nodes   []*node
 
 	// ctx ends when the client is closed, or when the nodes refuse its login. Its cause is the error of later operations.
@@ -42,9 +43,9 @@ type Client struct {
 // Connect connects to one of the nodes in urls, a comma-separated list such as "amqps://a:5671,amqps://b:5671". The
 // default ports are 5672 for amqp:// and 5671 for amqps://. options can be nil.
 //
-// Connect tries each node once, in the given order, and prefers one that has a quorum. If none takes the connection, the
+// Connect tries each node once, in random order, and prefers one that has a quorum. If none takes the connection, the
 // error has a line for each. Once connected, the client reconnects for as long as it takes, and stops only if its login
-// is refused. ctx applies to the first connection only.
+// is refused. A login from files is first retried for [Options.Timeout]. ctx applies to the first connection only.
 func Connect(ctx context.Context, urls string, options *Options) (*Client, error) {
 	c := &Client{supervised: make(chan struct{}), connected: make(chan struct{}), closers: map[io.Closer]struct{}{}}
 	if options != nil {
@@ -54,12 +55,21 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 	if c.options, err = c.options.withDefaults(); err != nil {
 		return nil, err
 	}
-	if c.nodes, err = parseNodes(urls, &c.options); err != nil {
+	c.files.options = c.options
+	dialOptions, err := c.files.read()
+	if err != nil {
 		return nil, err
+	}
+	if c.nodes, err = parseNodes(urls, dialOptions); err != nil {
+		return nil, err
+	}
+	if !c.options.KeepURLOrder {
+		// Unlike a random first node, this also spreads the clients of a node that fails.
+		rand.Shuffle(len(c.nodes), func(i, j int) { c.nodes[i], c.nodes[j] = c.nodes[j], c.nodes[i] })
 	}
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	first := dialAny(ctx, c.nodes, &c.options)
+	first := dialAny(ctx, c.nodes, dialOptions)
 	if first.conn == nil {
 		return nil, first.err
 	}

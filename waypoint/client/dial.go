@@ -157,11 +157,15 @@ func dial(ctx context.Context, n *node, o *Options) (*connection, error) {
 func (c *connection) open(o *Options) error {
 	n := c.node
 	nc := c.tcp
-	credentials := endpoint.Credentials{User: n.user, Password: n.password, NoPlain: n.isExposed()}
+	credentials := endpoint.Credentials{User: o.User, Password: o.Password, NoPlain: n.isExposed()}
+	if n.login != nil {
+		credentials.User = n.login.Username()
+		credentials.Password, _ = n.login.Password()
+	}
 	if n.useTLS {
 		config := cmp.Or(o.TLS.Clone(), new(tls.Config))
 		config.ServerName = cmp.Or(config.ServerName, n.host)
-		credentials.External = len(config.Certificates) > 0 || config.GetClientCertificate != nil
+		credentials.External = hasCertificate(config)
 		secured := tls.Client(nc, config)
 		if err := secured.Handshake(); err != nil {
 			return explainTLS(err)

@@ -81,7 +81,7 @@ func (c *Client) rideOut(conn *connection) dialResult {
 		}
 		// A draining node is waiting for this client's acknowledgements. Leaving now would make the running jobs run twice.
 		if !isDraining {
-			r := dialAny(c.ctx, c.nodesAfter(conn.node), &c.options)
+			r := dialAny(c.ctx, c.nodesAfter(conn.node), c.files.reread())
 			if r.conn != nil && r.err == nil {
 				return r
 			}
@@ -99,15 +99,19 @@ func (c *Client) reconnect(lost *connection) dialResult {
 	cause := errors.Unwrap(context.Cause(lost.ctx))
 	log.Warn("posthouse: lost the connection; reconnecting", "node", lost.node.url, "error", cause)
 	var pause backoff
-	var logged time.Time
+	var logged, firstRefused time.Time
 	for {
-		r := dialAny(c.ctx, c.nodesAfter(lost.node), &c.options)
+		r := dialAny(c.ctx, c.nodesAfter(lost.node), c.files.reread())
+		isRefused := isLoginError(r.err)
+		if isRefused && firstRefused.IsZero() {
+			firstRefused = time.Now()
+		}
 		switch {
 		case r.conn != nil:
 			return r
 		case c.ctx.Err() != nil:
 			return dialResult{}
-		case isLoginError(r.err):
+		case isRefused && time.Since(firstRefused) >= c.loginGrace():
 			log.Error("posthouse: the login is no longer accepted; the client has stopped", "error", r.err)
 			c.cancel(r.err)
 			return dialResult{}
@@ -120,6 +124,15 @@ func (c *Client) reconnect(lost *connection) dialResult {
 		c.mu.Unlock()
 		pause.sleep(c.ctx, nil)
 	}
+}
+
+// loginGrace returns how long a refused login is tried again. A file may be half written, or be replaced shortly before or
+// after the cluster's user is changed.
+func (c *Client) loginGrace() time.Duration {
+	if c.options.PasswordFile != "" || c.options.CertFile != "" {
+		return c.options.Timeout
+	}
+	return 0
 }
 
 // nodesAfter returns all nodes, beginning with the one after n. n itself comes last: it may have restarted, or be a load

@@ -4,28 +4,38 @@ import (
 	"cmp"
 	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"net/url"
-	"os"
 	"strings"
 	"time"
 )
 
 // Options configures a [Client]. The zero value connects without a login.
+//
+// The client reads the files again whenever it reconnects, so they can be replaced while it runs. If one is missing or
+// invalid then, it uses the earlier contents.
 type Options struct {
 	// User and Password log in, with SCRAM if the node offers it. A user in a URL takes precedence.
 	User     string
 	Password string
+	// PasswordFile is a file whose only line is the password. It is an alternative to Password.
+	PasswordFile string
 
 	// CAFile is a PEM file of the CAs to trust for amqps:// URLs, such as the ca.crt of `posthouse cluster init`. The
 	// default is the system's CAs.
 	CAFile string
-	// TLS configures amqps:// connections further. If it has a certificate and there is no user, the certificate logs in.
+	// CertFile and KeyFile are PEM files of a client certificate and its key. If there is no user, the certificate logs in.
+	CertFile string
+	KeyFile  string
+	// TLS configures amqps:// connections further. A certificate in it acts like CertFile.
 	TLS *tls.Config
+
+	// KeepURLOrder tries the nodes in the order of their URLs, for example to begin with a near one. By default the order is
+	// random, which spreads clients over the nodes.
+	KeepURLOrder bool
 
 	// Name identifies the application in `posthouse connection ls`. It is also the producer name under which message IDs
 	// are deduplicated. The default is random, so set it if IDs must be recognized after a restart of the application.
@@ -51,47 +61,50 @@ const (
 	minIdleTimeout     = time.Second // nodes ration faster heartbeats
 )
 
-// withDefaults validates the options, and returns a copy in which defaults are filled in and TLS includes CAFile.
+// withDefaults validates the options, and returns a copy in which defaults are filled in.
 func (o Options) withDefaults() (Options, error) {
 	switch {
 	case o.Timeout < 0:
 		return o, fmt.Errorf("Options.Timeout is %v; use a positive duration, or 0 for the default", o.Timeout)
 	case o.IdleTimeout != 0 && o.IdleTimeout < minIdleTimeout:
 		return o, fmt.Errorf("Options.IdleTimeout is %v; use at least %v, or 0 for the default", o.IdleTimeout, minIdleTimeout)
-	case o.Password != "" && o.User == "":
-		return o, errors.New("Options.Password is set without Options.User; set both")
 	}
 	o.Name = cmp.Or(o.Name, rand.Text())
 	o.Timeout = cmp.Or(o.Timeout, defaultTimeout)
 	o.IdleTimeout = cmp.Or(o.IdleTimeout, defaultIdleTimeout)
 	o.Logger = cmp.Or(o.Logger, slog.Default())
-	o.TLS = o.TLS.Clone()
-	if o.CAFile == "" {
-		return o, nil
+	return o, o.validateCredentials()
+}
+
+func (o *Options) validateCredentials() error {
+	hasPassword := o.Password != "" || o.PasswordFile != ""
+	switch {
+	case hasPassword && o.User == "":
+		return errors.New("a password is set without Options.User; set both")
+	case o.Password != "" && o.PasswordFile != "":
+		return errors.New("Options.Password and Options.PasswordFile are both set; use one of them")
+	case (o.CertFile == "") != (o.KeyFile == ""):
+		return errors.New("only one of Options.CertFile and Options.KeyFile is set; set both")
+	case o.TLS == nil:
+	case o.CAFile != "" && o.TLS.RootCAs != nil:
+		return errors.New("Options.CAFile and Options.TLS.RootCAs are both set; use one of them")
+	case o.CertFile != "" && hasCertificate(o.TLS):
+		return errors.New("Options.CertFile is set, and Options.TLS has a certificate too; use one of them")
 	}
-	o.TLS = cmp.Or(o.TLS, new(tls.Config))
-	if o.TLS.RootCAs != nil {
-		return o, errors.New("Options.CAFile and Options.TLS.RootCAs are both set; use one of them")
-	}
-	pem, err := os.ReadFile(o.CAFile)
-	if err != nil {
-		return o, fmt.Errorf("read Options.CAFile: %w", err)
-	}
-	o.TLS.RootCAs = x509.NewCertPool()
-	if !o.TLS.RootCAs.AppendCertsFromPEM(pem) {
-		return o, fmt.Errorf("Options.CAFile %s has no PEM certificate; use the cluster's ca.crt", o.CAFile)
-	}
-	return o, nil
+	return nil
+}
+
+func hasCertificate(config *tls.Config) bool {
+	return len(config.Certificates) > 0 || config.GetClientCertificate != nil
 }
 
 // node is one of the URLs that a client may connect to.
 type node struct {
-	url      string // without the user and the password
-	host     string
-	address  string // host and port
-	useTLS   bool
-	user     string
-	password string
+	url     string // without the user and the password
+	host    string
+	address string // host and port
+	useTLS  bool
+	login   *url.Userinfo // nil unless the URL has one
 }
 
 // parseNodes parses a comma-separated list of URLs. Its errors do not repeat a URL that may contain a password.
@@ -125,19 +138,14 @@ func parseNode(text string, o *Options) (*node, error) {
 		return nil, errors.New("has a path or a query, which would have no effect; remove it")
 	}
 	n := &node{
-		host:     u.Hostname(),
-		address:  net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), defaultPorts[u.Scheme])),
-		useTLS:   u.Scheme == "amqps",
-		user:     o.User,
-		password: o.Password,
+		host:    u.Hostname(),
+		address: net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), defaultPorts[u.Scheme])),
+		useTLS:  u.Scheme == "amqps",
+		login:   u.User,
 	}
 	n.url = u.Scheme + "://" + n.address
 	if o.TLS != nil && !n.useTLS {
 		return nil, errors.New("does not use TLS, but the options configure it; begin the URL with amqps://")
-	}
-	if u.User != nil {
-		n.user = u.User.Username()
-		n.password, _ = u.User.Password()
 	}
 	return n, nil
 }

@@ -6,6 +6,8 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -73,13 +75,73 @@ func TestCertificateLogsIn(t *testing.T) {
 	check(t, c.Publish(f.ctx, "certified", numbered(1)))
 }
 
-func TestClientStopsWhenItsUserIsRemoved(t *testing.T) {
+func TestClientsSpreadOverTheirURLs(t *testing.T) {
 	f := begin(t)
-	create := f.node.Cmd("user", "add", "leaver", "--role", cluster.EveryAddress, "--password-stdin")
+	o := f.options()
+	o.KeepURLOrder = false
+	used := map[string]bool{}
+	await(t, "both URLs were used", func() bool {
+		c := connect(t, f.url()+",amqps://"+f.node.AMQPS, o)
+		defer c.Close()
+		used[c.URL()] = true
+		return len(used) == 2
+	})
+}
+
+func TestG16ClientReadsItsFilesAtEachDial(t *testing.T) {
+	f := begin(t)
+	dir := t.TempDir()
+	read := func(path string) string { return string(must(os.ReadFile(path))(t)) }
+	// certified returns a certificate and its key.
+	certified := func(user string) string {
+		issued := must(certs.Issue(caDir, certs.Request{User: user, Validity: time.Hour, Overwrite: true}))(t)
+		return read(issued.Cert) + read(issued.Key)
+	}
+	must(certs.InitCA(dir, "other", time.Hour))(t)
+	f.addUser("rotating")
+	ca := f.options().CAFile
+	file := filepath.Join(dir, "file")
+	write := func(text string) { check(t, os.WriteFile(file, []byte(text), 0o600)) }
+	for _, test := range []struct {
+		options                 client.Options
+		right, wrong, complaint string
+	}{
+		{client.Options{CAFile: file, User: "rotating", Password: password}, read(ca), read(filepath.Join(dir, "ca.crt")), "unknown authority"},
+		{client.Options{CAFile: ca, User: "rotating", PasswordFile: file}, password + "\n", password[:4], "another password"},
+		{client.Options{CAFile: ca, CertFile: file, KeyFile: file}, certified("rotating"), certified("nobody"), "does not accept the certificate"},
+	} {
+		write(test.right)
+		c := connect(t, f.url(), &test.options)
+		check(t, os.Remove(file))
+		f.reconnect(c)
+		write("")
+		f.reconnect(c)
+
+		write(test.wrong)
+		f.disconnect(c)
+		f.proxy.Heal()
+		await(t, "the client reports "+test.complaint, func() bool {
+			err := c.Publish(brief(t), "rotating", numbered(1))
+			return err != nil && strings.Contains(err.Error(), test.complaint)
+		})
+		write(test.right)
+		check(t, c.Publish(f.ctx, "rotating", numbered(1)))
+		check(t, c.Close())
+	}
+}
+
+func (f *fixture) addUser(name string) {
+	f.Helper()
+	create := f.node.Cmd("user", "add", name, "--role", cluster.EveryAddress, "--password-stdin")
 	create.Stdin = strings.NewReader(password)
 	if out, err := create.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+		f.Fatalf("%v: %s", err, out)
 	}
+}
+
+func TestClientStopsWhenItsUserIsRemoved(t *testing.T) {
+	f := begin(t)
+	f.addUser("leaver")
 	o := f.options()
 	o.User = "leaver"
 	c := connect(t, f.url(), o)

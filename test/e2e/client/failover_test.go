@@ -134,7 +134,7 @@ func TestG08ClientLeavesANodeThatIsKilledFrozenOrPartitioned(t *testing.T) {
 		t.Run(fault.name, func(t *testing.T) {
 			t.Parallel()
 			nodes := cluster.Start(t, cluster.Options{Proxies: true})
-			c := connect(t, urlsOf(nodes.Nodes...), &client.Options{})
+			c := connect(t, urlsOf(nodes.Nodes...), &client.Options{KeepURLOrder: true})
 			first := urlsOf(nodes.Nodes[0])
 			if c.URL() != first {
 				t.Fatalf("connected to %s, want the first node", c.URL())
@@ -175,7 +175,7 @@ func TestG09ClientStaysWhenNoNodeHasAQuorumAndKeepsTheOrder(t *testing.T) {
 	testenv.SoakOnly(t)
 	t.Parallel()
 	nodes := cluster.Start(t, cluster.Options{Config: config})
-	c := connect(t, urlsOf(nodes.Nodes...), &client.Options{Timeout: 2 * time.Minute})
+	c := connect(t, urlsOf(nodes.Nodes...), &client.Options{KeepURLOrder: true, Timeout: 2 * time.Minute})
 	tr := startTraffic(t, c, "orders")
 	var responder sync.WaitGroup
 	t.Cleanup(responder.Wait)
@@ -217,7 +217,7 @@ func TestG12ConsumerFinishesItsJobAtADrainingNodeAndStartsNoOther(t *testing.T) 
 	nodes := cluster.Start(t, cluster.Options{Env: map[string]string{"POSTHOUSE_AMQP_DRAIN": "1m"}})
 	ctx := patient(t)
 	draining := &logWatch{text: "draining"}
-	c := connect(t, urlsOf(nodes.Nodes...), &client.Options{Logger: slog.New(slog.NewTextHandler(draining, nil))})
+	c := connect(t, urlsOf(nodes.Nodes...), &client.Options{KeepURLOrder: true, Logger: slog.New(slog.NewTextHandler(draining, nil))})
 	const jobs = 5
 	for n := 1; n <= jobs; n++ {
 		check(t, c.Publish(ctx, "/queues/jobs", numbered(n)))

@@ -83,7 +83,7 @@ func patient(t *testing.T) context.Context {
 func (f *fixture) url() string { return "amqps://" + f.proxy.Address() }
 
 func (f *fixture) options() *client.Options {
-	return &client.Options{User: "alice", Password: password, CAFile: filepath.Join(caDir, "ca.crt")}
+	return &client.Options{User: "alice", Password: password, CAFile: filepath.Join(caDir, "ca.crt"), KeepURLOrder: true}
 }
 
 func (f *fixture) connect() *client.Client { return connect(f.T, f.url(), f.options()) }

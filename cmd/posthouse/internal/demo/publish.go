@@ -117,7 +117,7 @@ func (d *demo) publishShare(ctx context.Context, n *child, messages int, progres
 // connect returns a client of the nodes with the given AMQP addresses, which prefers the first. name can be empty.
 func connect(ctx context.Context, name string, addresses ...string) (*client.Client, error) {
 	urls := "amqp://" + strings.Join(addresses, ",amqp://")
-	return client.Connect(ctx, urls, &client.Options{Name: name, Logger: slog.New(slog.DiscardHandler)})
+	return client.Connect(ctx, urls, &client.Options{Name: name, KeepURLOrder: true, Logger: slog.New(slog.DiscardHandler)})
 }
 
 // shard returns the shard that stores the subscription's messages.

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
+	"os"
 	"strings"
 
 	"github.com/posthouse/posthouse/waypoint/client"
@@ -26,15 +27,36 @@ func (t *Target) URLs() string { return joinURLs(t.nodes) }
 // Connect connects to the target over AMQP. It adds the target's login and TLS settings to options.
 func (t *Target) Connect(ctx context.Context, options client.Options) (*client.Client, error) {
 	options.User = t.User
-	options.Password = t.Password
+	options.KeepURLOrder = true // as for the admin API
+	if canReread(t.passwordFile) {
+		options.PasswordFile = t.passwordFile
+	} else {
+		options.Password = t.Password
+	}
 	if t.TLS {
-		options.TLS = t.tlsConfig
+		options.TLS = t.tlsConfig.Clone()
+		if canReread(t.CA) {
+			options.CAFile = t.CA
+			options.TLS.RootCAs = nil
+		}
+		if canReread(t.Cert) && canReread(t.Key) {
+			options.CertFile = t.Cert
+			options.KeyFile = t.Key
+			options.TLS.Certificates = nil
+		}
 	}
 	c, err := client.Connect(ctx, t.URLs(), &options)
 	if err != nil {
 		return nil, t.explainAMQP(err)
 	}
 	return c, nil
+}
+
+// canReread reports whether the client can read a file at each dial. Select has used up a pipe or standard input.
+func canReread(path string) bool {
+	info, err := os.Stat(path)
+	isDescriptor := path == "/dev/stdin" || strings.HasPrefix(path, "/dev/fd/")
+	return err == nil && info.Mode().IsRegular() && !isDescriptor
 }
 
 // explainAMQP rewrites an error of client.Connect, whose advice is for programmers, so that it names flags and commands.

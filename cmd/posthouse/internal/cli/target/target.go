@@ -34,6 +34,7 @@ type Target struct {
 	CA, Cert, Key  string      // PEM files
 	tlsConfig      *tls.Config // set by Select
 	User, Password string
+	passwordFile   string // set by Select if Password came from a file
 	Token          string
 	AllowPlaintext bool
 
@@ -56,6 +57,9 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	if p == AdminAPI && t.exposed() && (t.User != "" || t.Token != "") && !t.AllowPlaintext {
 		return nil, exit.Usagef("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext",
 			t.URLs())
+	}
+	if t.User != "" {
+		t.passwordFile = f.PasswordFile
 	}
 	if t.User != "" && t.Password == "" {
 		if terminal.File(cmd.InOrStdin()) == nil {

@@ -60,7 +60,7 @@ func TestSnippetsContainTheSettingsButNoPassword(t *testing.T) {
 
 func TestSnippetsUseTLS(t *testing.T) {
 	for language, want := range map[string][]string{
-		"go":     {`"amqps://node"`, `CAFile: "ca.crt"`, `LoadX509KeyPair("me.crt", "me.key")`},
+		"go":     {`"amqps://node"`, `CAFile: "ca.crt"`, `CertFile = "me.crt"`, `KeyFile = "me.key"`},
 		"jms":    {`"amqps://node:5671?`, "trustStoreLocation", "keyStoreLocation"},
 		"python": {`"amqps://node", ssl_domain=tls`, `set_trusted_ca_db("ca.crt")`, "VERIFY_PEER_NAME"},
 		"rhea":   {"port: 5671", "transport: 'tls'", `readFileSync("ca.crt")`},

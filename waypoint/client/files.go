@@ -1,0 +1,96 @@
+package client
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+)
+
+// credentialFiles reads the files that the options name. A file that is missing or invalid keeps its last valid contents,
+// because it may be in the middle of being replaced. Only the goroutine that dials uses it.
+type credentialFiles struct {
+	options Options // with the files' contents in Password and TLS
+	wasRead bool
+	logged  string // the latest error of reread
+}
+
+// read returns the options for a dial, and the errors of the files that could not be used.
+func (f *credentialFiles) read() (*Options, error) {
+	f.options.TLS = f.options.TLS.Clone() // an earlier dial may still use it
+	err := errors.Join(f.readCA(), f.readCertificate(), f.readPassword())
+	f.wasRead = true
+	return new(f.options), err
+}
+
+// reread is read for a client that is running, and can only log an error.
+func (f *credentialFiles) reread() *Options {
+	o, err := f.read()
+	if err != nil && err.Error() != f.logged {
+		o.Logger.Warn("posthouse: cannot read a file again; using its earlier contents", "error", err)
+	}
+	f.logged = fmt.Sprint(err)
+	return o
+}
+
+// skips reports whether there is nothing to read at path. A second read of a pipe could block for ever.
+func (f *credentialFiles) skips(path string) bool {
+	if path == "" {
+		return true
+	}
+	info, err := os.Stat(path)
+	return f.wasRead && err == nil && !info.Mode().IsRegular()
+}
+
+func (f *credentialFiles) readCA() error {
+	o := &f.options
+	if f.skips(o.CAFile) {
+		return nil
+	}
+	pem, err := os.ReadFile(o.CAFile)
+	if err != nil {
+		return fmt.Errorf("read Options.CAFile: %w", err)
+	}
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM(pem) {
+		return fmt.Errorf("Options.CAFile %s has no PEM certificate; use the cluster's ca.crt", o.CAFile)
+	}
+	o.TLS = cmp.Or(o.TLS, new(tls.Config))
+	o.TLS.RootCAs = roots
+	return nil
+}
+
+func (f *credentialFiles) readCertificate() error {
+	o := &f.options
+	if f.skips(o.CertFile) || f.skips(o.KeyFile) {
+		return nil
+	}
+	pair, err := tls.LoadX509KeyPair(o.CertFile, o.KeyFile)
+	if err != nil {
+		return fmt.Errorf("read Options.CertFile %s and its KeyFile: %w", o.CertFile, err)
+	}
+	o.TLS = cmp.Or(o.TLS, new(tls.Config))
+	o.TLS.Certificates = []tls.Certificate{pair}
+	return nil
+}
+
+func (f *credentialFiles) readPassword() error {
+	o := &f.options
+	if f.skips(o.PasswordFile) {
+		return nil
+	}
+	text, err := os.ReadFile(o.PasswordFile)
+	if err != nil {
+		// The path is omitted in case it is the password itself.
+		return fmt.Errorf("read Options.PasswordFile: %w", errors.Unwrap(err))
+	}
+	password := strings.TrimRight(string(text), "\r\n")
+	if password == "" || strings.Contains(password, "\n") {
+		return fmt.Errorf("Options.PasswordFile %s must have one line that is not empty", o.PasswordFile)
+	}
+	o.Password = password
+	return nil
+}
