@@ -47,6 +47,9 @@ type Client struct {
 // error has a line for each. Once connected, the client reconnects for as long as it takes, and stops only if its login
 // is refused. A login from files is first retried for [Options.Timeout]. ctx applies to the first connection only.
 func Connect(ctx context.Context, urls string, options *Options) (*Client, error) {
+	if err := checkContext(ctx); err != nil {
+		return nil, err
+	}
 	c := &Client{supervised: make(chan struct{}), connected: make(chan struct{}), closers: map[io.Closer]struct{}{}}
 	if options != nil {
 		c.options = *options
@@ -101,7 +104,12 @@ func (c *Client) URL() string {
 
 // Close closes the client's publishers and consumers, and then the connection. So it waits for the outcomes of published
 // messages, and until acknowledgements are stored. It returns the errors of those steps. Durable subscriptions stay.
-func (c *Client) Close() error { return c.close() }
+func (c *Client) Close() error {
+	if err := c.check(); err != nil {
+		return err
+	}
+	return c.close()
+}
 
 func (c *Client) closeAll() error {
 	c.mu.Lock()

@@ -9,7 +9,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-	"unicode/utf8"
 
 	goamqp "github.com/Azure/go-amqp"
 
@@ -179,13 +178,10 @@ const maxTextBytes = 8 << 10
 // checkText refuses a text that cannot be sent in an attach. go-amqp would close the connection for it, with all other links.
 // That would look like an outage, so the client would try again and again.
 func checkText(field, text string) error {
-	switch {
-	case len(text) > maxTextBytes:
+	if len(text) > maxTextBytes {
 		return fmt.Errorf("%s has %d bytes, which no node accepts; shorten it", field, len(text))
-	case !utf8.ValidString(text):
-		return fmt.Errorf("%s is %q; use valid UTF-8", field, text)
 	}
-	return nil
+	return checkUTF8(field, text)
 }
 
 func (l *link) openReceiver(address string, o goamqp.ReceiverOptions) (err error) {

@@ -47,6 +47,7 @@ type Delivery struct {
 	link      *link
 	disguised *goamqp.Message // what go-amqp has received, and needs for settling
 	replay    *replayCursor   // nil unless the consumer is a replay
+	replyID   any             // the correlation-id of a reply; it keeps its AMQP type, which the requester may compare too
 	settled   atomic.Bool
 }
 
@@ -83,6 +84,10 @@ func newDelivery(c *Client, l *link, disguised *goamqp.Message, address string) 
 	d.Message = fromAMQP(d.Raw)
 	if p := d.Raw.Properties; p != nil {
 		d.ID = idText(p.MessageID)
+		d.replyID = p.CorrelationID
+		if d.replyID == nil {
+			d.replyID = p.MessageID
+		}
 	}
 	annotations := d.Raw.Annotations
 	if published, ok := annotations[annotationAddress].(string); ok {
@@ -129,7 +134,7 @@ func (d *Delivery) isWorthStarting() bool {
 }
 
 // Ack acknowledges the message, which removes it from the backlog. It also acknowledges the delivery's gap.
-func (d *Delivery) Ack() error { return d.settle(finished, d.link.receiver.AcceptMessage) }
+func (d *Delivery) Ack() error { return d.settle(finished, (*goamqp.Receiver).AcceptMessage) }
 
 // Retry reports that processing has failed. A stored message is delivered again after [Limits.RedeliveryDelay], and the
 // failure counts toward [Limits.MaxDeliveries].
@@ -146,20 +151,20 @@ func (d *Delivery) fail(err error) error {
 }
 
 func (d *Delivery) retry(annotations goamqp.Annotations) error {
-	return d.settle(returned, func(ctx context.Context, m *goamqp.Message) error {
-		return d.link.receiver.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, Annotations: annotations})
+	return d.settle(returned, func(r *goamqp.Receiver, ctx context.Context, m *goamqp.Message) error {
+		return r.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, Annotations: annotations})
 	})
 }
 
 // Release returns the message unprocessed. A stored message is delivered again, and no failure is counted.
-func (d *Delivery) Release() error { return d.settle(returned, d.link.receiver.ReleaseMessage) }
+func (d *Delivery) Release() error { return d.settle(returned, (*goamqp.Receiver).ReleaseMessage) }
 
 // Reject reports that the message can never be processed. It moves to the dead-letter queue with the reason, if the policy
 // names one for the address. Otherwise it is dropped.
 func (d *Delivery) Reject(reason string) error {
 	rejection := &goamqp.Error{Condition: conditionRejected, Description: reasonText(reason)}
-	return d.settle(finished, func(ctx context.Context, m *goamqp.Message) error {
-		return d.link.receiver.RejectMessage(ctx, m, rejection)
+	return d.settle(finished, func(r *goamqp.Receiver, ctx context.Context, m *goamqp.Message) error {
+		return r.RejectMessage(ctx, m, rejection)
 	})
 }
 
@@ -185,11 +190,14 @@ const (
 )
 
 // settle sends an outcome. It fails with ErrSettled or ErrDeliveryLost.
-func (d *Delivery) settle(f fate, send func(context.Context, *goamqp.Message) error) error {
+func (d *Delivery) settle(f fate, send func(*goamqp.Receiver, context.Context, *goamqp.Message) error) error {
+	if err := d.check(); err != nil {
+		return err
+	}
 	if d.settled.Swap(true) {
 		return ErrSettled
 	}
-	if !d.link.isOpen() || send(context.Background(), d.disguised) != nil {
+	if !d.link.isOpen() || send(d.link.receiver, context.Background(), d.disguised) != nil {
 		return ErrDeliveryLost
 	}
 	if d.replay != nil {

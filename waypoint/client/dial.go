@@ -173,7 +173,9 @@ func (c *connection) open(o *Options) error {
 		nc = secured
 	}
 	if o.WrapConn != nil {
-		nc = o.WrapConn(nc)
+		if nc = o.WrapConn(nc); nc == nil {
+			return errors.New("Options.WrapConn returned nil; return the connection or a wrapper of it")
+		}
 	}
 	// go-amqp has no SCRAM, so the login happens before it takes over.
 	nc, err := endpoint.Login(nc, n.host, credentials)

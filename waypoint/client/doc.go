@@ -31,7 +31,8 @@
 // # Errors
 //
 // [IsTemporary] tells whether an operation may succeed later. An error that a node has sent is an [*Error]. A publish that
-// fails was not stored, unless its error matches [ErrOutcomeUnknown].
+// fails was not stored, unless its error matches [ErrOutcomeUnknown]. An invalid argument, such as a property that
+// AMQP cannot express, is a permanent error that names the field.
 //
 // # Protocol
 //

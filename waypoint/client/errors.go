@@ -90,6 +90,9 @@ func (e *Error) Error() string {
 }
 
 func (e *Error) isTemporary() bool {
+	if e == nil {
+		return false
+	}
 	switch amqp.Symbol(e.Condition) {
 	case amqp.ErrCondConnectionForced, amqp.ErrCondDetachForced, amqp.ErrCondInternalError:
 		return true

@@ -92,6 +92,9 @@ func (g Gap) Reasons() string {
 
 // GapOf returns the gap that a node has reported in a message, or nil. It is for programs that use go-amqp directly.
 func GapOf(m *goamqp.Message) *Gap {
+	if m == nil {
+		return nil
+	}
 	fields, ok := m.Annotations[annotationGap].(map[string]any)
 	if !ok {
 		return nil

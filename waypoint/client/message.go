@@ -25,7 +25,7 @@ type Message struct {
 	// AMQP values, such as a Python dict, are converted to JSON.
 	Body []byte
 	// Properties are the application properties, which selectors can test. The values are strings, booleans, numbers, times
-	// or byte slices.
+	// or byte slices. A publish copies the map, but a slice in it must not change until the publish has its outcome.
 	Properties map[string]any
 
 	// ID identifies the message. The default is unique. Within the deduplication window, an address stores only the first
@@ -56,7 +56,8 @@ type Message struct {
 const (
 	annotationDelay = "x-opt-delivery-delay"
 	defaultPriority = 4 // AMQP 3.2.1; go-amqp would send 0
-	maxTTL          = math.MaxUint32 * time.Millisecond
+	// maxMilliseconds is the longest duration that AMQP can express (2.8.6).
+	maxMilliseconds = math.MaxUint32 * time.Millisecond
 )
 
 // outgoing is a message in go-amqp's form. One allocation holds it and the sections that it points to.
@@ -75,11 +76,8 @@ func (o *outgoing) recycle() { pool.Put(o.body) }
 // toAMQP returns the message in go-amqp's form. It copies the body and the map of properties, so that the caller can reuse them
 // while the message waits for its outcome.
 func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
-	switch {
-	case m.TTL != 0 && (m.TTL < time.Millisecond || m.TTL > maxTTL):
-		return nil, fmt.Errorf("Message.TTL is %v; use 1ms to 49 days, or 0 for no expiry", m.TTL)
-	case m.Delay != 0 && m.Delay < time.Millisecond:
-		return nil, fmt.Errorf("Message.Delay is %v; use at least 1ms, or 0 for no delay", m.Delay)
+	if err := m.validate(); err != nil {
+		return nil, err
 	}
 	out := &outgoing{header: goamqp.MessageHeader{Durable: true, Priority: defaultPriority}}
 	if m.Base != nil {
@@ -229,6 +227,12 @@ func unmarshal(encoded []byte) (m *goamqp.Message, err error) {
 		}
 	}()
 	m = new(goamqp.Message)
+	// A large message can be nested deeply enough to overflow go-amqp's stack, from which there is no recovery.
+	if len(encoded) > maxFrameSize {
+		if err := amqp.CheckMessage(encoded, true); err != nil {
+			return m, err
+		}
+	}
 	return m, m.UnmarshalBinary(encoded)
 }
 

@@ -66,14 +66,16 @@ func (o Options) withDefaults() (Options, error) {
 	switch {
 	case o.Timeout < 0:
 		return o, fmt.Errorf("Options.Timeout is %v; use a positive duration, or 0 for the default", o.Timeout)
-	case o.IdleTimeout != 0 && o.IdleTimeout < minIdleTimeout:
-		return o, fmt.Errorf("Options.IdleTimeout is %v; use at least %v, or 0 for the default", o.IdleTimeout, minIdleTimeout)
+	case o.IdleTimeout != 0 && (o.IdleTimeout < minIdleTimeout || o.IdleTimeout > maxMilliseconds):
+		return o, fmt.Errorf("Options.IdleTimeout is %v; use %v to 49 days, or 0 for the default", o.IdleTimeout, minIdleTimeout)
+	case o.Logger != nil && o.Logger.Handler() == nil:
+		return o, errors.New("Options.Logger has no handler; make it with slog.New, or leave it nil")
 	}
 	o.Name = cmp.Or(o.Name, rand.Text())
 	o.Timeout = cmp.Or(o.Timeout, defaultTimeout)
 	o.IdleTimeout = cmp.Or(o.IdleTimeout, defaultIdleTimeout)
 	o.Logger = cmp.Or(o.Logger, slog.Default())
-	return o, o.validateCredentials()
+	return o, cmp.Or(checkText("Options.Name", o.Name), checkText("Options.User", o.User), o.validateCredentials())
 }
 
 func (o *Options) validateCredentials() error {

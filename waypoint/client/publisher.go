@@ -6,6 +6,7 @@ package client
 // only once.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -48,6 +49,9 @@ type Publisher struct {
 // An address is a topic unless it is a queue already, or the policy says otherwise. To create a queue on first use, write
 // "/queues/jobs" or use [PublisherOptions.Queue].
 func (c *Client) Publish(ctx context.Context, address string, m Message) error {
+	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+		return err
+	}
 	out, err := c.addressed(address, m)
 	if err == nil {
 		err = c.relay.publish(ctx, out)
@@ -59,6 +63,9 @@ func (c *Client) Publish(ctx context.Context, address string, m Message) error {
 func (c *Client) addressed(address string, m Message) (*outgoing, error) {
 	if address == "" {
 		return nil, errNoAddress
+	}
+	if err := checkText("the address", address); err != nil {
+		return nil, err
 	}
 	out, err := m.toAMQP(&c.ids)
 	if err != nil {
@@ -79,6 +86,9 @@ func publishError(address string, err error) error {
 
 // NewPublisher returns a publisher for an address. It fails if the user may not publish there. options can be nil.
 func (c *Client) NewPublisher(ctx context.Context, address string, options *PublisherOptions) (*Publisher, error) {
+	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+		return nil, err
+	}
 	var o PublisherOptions
 	if options != nil {
 		o = *options
@@ -125,6 +135,9 @@ func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
 //
 // After an error the message was not stored, unless the error matches [ErrOutcomeUnknown].
 func (p *Publisher) Publish(ctx context.Context, m Message) error {
+	if err := cmp.Or(p.check(), checkContext(ctx)); err != nil {
+		return err
+	}
 	out, err := m.toAMQP(&p.client.ids)
 	if err == nil {
 		err = p.publish(ctx, out)
@@ -155,6 +168,9 @@ func (p *Publisher) publish(ctx context.Context, m *outgoing) error {
 // message of the publisher gets an outcome for [Options.Timeout], all that are waiting fail. So does the next PublishAsync,
 // unless Flush has reported the failure first, so that the caller can resend them in order.
 func (p *Publisher) PublishAsync(ctx context.Context, m Message) (*Receipt, error) {
+	if err := cmp.Or(p.check(), checkContext(ctx)); err != nil {
+		return nil, err
+	}
 	out, err := m.toAMQP(&p.client.ids)
 	if err != nil {
 		return nil, publishError(p.address, err)
@@ -166,11 +182,19 @@ func (p *Publisher) PublishAsync(ctx context.Context, m Message) (*Receipt, erro
 // Flush waits until the messages that were published before it have their outcomes. It returns nil if every message of
 // PublishAsync since the last Flush was accepted. Otherwise it returns the number of failures, and wraps the first.
 func (p *Publisher) Flush(ctx context.Context) error {
+	if err := cmp.Or(p.check(), checkContext(ctx)); err != nil {
+		return err
+	}
 	return publishError(p.address, p.outbox.flush(ctx))
 }
 
 // Close refuses further messages, and then does what [Publisher.Flush] does.
-func (p *Publisher) Close() error { return p.close() }
+func (p *Publisher) Close() error {
+	if err := p.check(); err != nil {
+		return err
+	}
+	return p.close()
+}
 
 // Abort stops the publisher without waiting. Messages that have no outcome yet fail with [ErrClosed], and also with
 // [ErrOutcomeUnknown] if they were sent.

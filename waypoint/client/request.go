@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,6 +19,9 @@ import (
 // The reply address ends with the connection. So a failover fails the requests that are waiting, with a temporary error that
 // matches [ErrOutcomeUnknown]. Repeat them if they are safe to run twice; the client never does.
 func (c *Client) Request(ctx context.Context, address string, m Message) (*Delivery, error) {
+	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+		return nil, err
+	}
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	reply, err := c.request(ctx, address, m)
@@ -80,17 +84,16 @@ func (c *Client) request(ctx context.Context, address string, m Message) (*Deliv
 // If the requester has left, the error is [ErrNoConsumer] or an [*Error]. Acknowledge the request all the same, because a
 // retry would fail in the same way.
 func (d *Delivery) Reply(ctx context.Context, m Message) error {
+	if err := cmp.Or(d.check(), checkContext(ctx)); err != nil {
+		return err
+	}
 	if d.ReplyTo == "" {
 		return errors.New("cannot reply: the message has no reply-to address, so it is not a request")
 	}
 	out, err := d.client.addressed(d.ReplyTo, m)
 	if err == nil {
-		// These are copied as they are, because the requester may compare their AMQP types too.
 		if out.Properties.CorrelationID == nil {
-			out.Properties.CorrelationID = d.Raw.Properties.CorrelationID
-		}
-		if out.Properties.CorrelationID == nil {
-			out.Properties.CorrelationID = d.Raw.Properties.MessageID
+			out.Properties.CorrelationID = d.replyID
 		}
 		err = d.client.answers.publish(ctx, out)
 	}

@@ -87,6 +87,8 @@ func (s *Subscription) validate() error {
 		return fmt.Errorf("Subscription.Prefetch is %d; use 1 to %d, or 0 for the default", s.Prefetch, math.MaxInt32)
 	case s.Concurrency < 0 || s.Concurrency > math.MaxInt32:
 		return fmt.Errorf("Subscription.Concurrency is %d; use 1 to %d, or 0 for the default", s.Concurrency, math.MaxInt32)
+	case s.Start.ago < 0:
+		return fmt.Errorf("Subscription.Start is Ago(%v), which is in the future; use a positive duration", s.Start.ago)
 	case s.StopAfter < 0:
 		return fmt.Errorf("Subscription.StopAfter is %d; use a positive number, or 0 to continue", s.StopAfter)
 	}

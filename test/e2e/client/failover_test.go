@@ -38,7 +38,7 @@ func (r *record) add(d *client.Delivery) error {
 	case isRepeat && !d.Redelivered:
 		r.t.Errorf("%s: message %d came again without the flag", r.name, n)
 	case !isRepeat && r.ordered && n != len(r.sequence)+1:
-		r.t.Errorf("%s: message %d came after %d", r.name, n, len(r.sequence))
+		r.t.Errorf("%s: message %d (sequence %d) came after %d", r.name, n, d.Sequence, len(r.sequence))
 	}
 	r.sequence[n] = d.Sequence
 	r.distinct.Store(int64(len(r.sequence)))
