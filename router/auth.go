@@ -45,7 +45,11 @@ func (r *Router) authentication(login *auth.Login) *endpoint.Authentication {
 		},
 	}
 	if s := r.cfg.Guard.State(); open && (s == nil || len(s.Users) == 0) {
-		a.Check, a.SCRAM = nil, nil // there are no users, so a client with credentials falls back to ANONYMOUS
+		// There are no users, and so no password to check or to protect. Some clients insist on PLAIN if their URL has
+		// credentials, such as guest:guest. SCRAM cannot succeed unless the server knows the password.
+		a.Check = func(_, _, _ string) (string, error) { return "", nil }
+		a.PlainNeedsTLS = false
+		a.SCRAM = nil
 	}
 	if r.cfg.CertificateUser != nil {
 		a.External = func(c *x509.Certificate) (string, error) {

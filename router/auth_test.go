@@ -1,0 +1,25 @@
+package router
+
+import (
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/auth"
+	"github.com/posthouse/posthouse/router/internal/forward"
+)
+
+func TestG13OnlyANodeWithoutLoginsAcceptsAnyPassword(t *testing.T) {
+	open := start(t, plain)[0]
+	loggedInSession(t, open, "guest")
+	if user := forward.Owner(open.connections.from(0)[0].conn); user != auth.Anonymous {
+		t.Errorf("the client is %q, want anonymous", user)
+	}
+
+	withUsers := startWithMemory(t, 8<<20, nil)
+	guest := &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("guest", "guest")}
+	if conn, err := goamqp.Dial(background(t), withUsers.url(), guest); err == nil {
+		conn.Close()
+		t.Error("a node with users has let an unknown one in")
+	}
+}
