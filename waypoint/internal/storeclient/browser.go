@@ -4,10 +4,14 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
+	"math"
+	"runtime"
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
@@ -59,6 +63,21 @@ const (
 	// maxBrowseUnsettled bounds the deliveries that a browser has not settled.
 	maxBrowseUnsettled = 10_000
 )
+
+// searchSlots bounds the work of browsers with selectors (G15). Credit does not, because a selector may match nothing.
+type searchSlots struct {
+	// pages allows one page at a time for each user and shard. A shard without a leader thus holds up no other.
+	pages account.Slots
+	// selectors allows evaluations on half of the cores. Users take turns, one message each.
+	selectors account.Slots
+}
+
+func newSearchSlots() *searchSlots {
+	return &searchSlots{
+		pages:     account.Slots{Count: math.MaxInt, PerName: 1},
+		selectors: account.Slots{Count: max(runtime.GOMAXPROCS(0)/2, 1)},
+	}
+}
 
 func (c *Client) browse(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
 	b := &browser{memory: c.memory.account(req.Memory),
@@ -136,32 +155,14 @@ func (b *browser) step() error {
 		b.completeDrain(flows)
 		return nil
 	}
-	if b.selector != nil {
-		// Messages that do not match use no credit, so the credit does not say how many to ask for.
-		credit = browsePage
-	}
-	page, err := b.request(&pb.BrowseRequest{From: b.next, Count: uint32(min(credit, browsePage))})
-	if err != nil {
-		return err
-	}
-	if len(page.Messages) > 0 {
-		b.pause = 0
-	}
-	for _, m := range page.Messages {
-		// A message that the selector excludes counts as delivered. false means that the credit has run out.
-		if delivered, err := b.deliver(m); err != nil || !delivered {
-			// The next page starts with this message, unless an error ends the link.
-			b.next = m.Seq
-			return err
-		}
-		if m.TailSize > 0 {
-			b.next = m.Seq + 1 // sending the tail took time, so the rest of the page may be out of date
-			return nil
-		}
-	}
-	b.next = page.Next
+	tail, atEnd, err := b.deliverPage(credit)
 	switch {
-	case !page.AtEnd:
+	case err != nil:
+		return err
+	case tail != nil:
+		// No other message is delivered until the whole tail has been fetched or the delivery has ended.
+		return tail.fill()
+	case !atEnd:
 		// The next step asks for the next page at once.
 	case drain:
 		b.completeDrain(flows)
@@ -171,6 +172,65 @@ func (b *browser) step() error {
 		return b.await(b.pause, func() bool { return b.drain })
 	}
 	return nil
+}
+
+// deliverPage fetches the next page and delivers from it, without waiting for the consumer. It stops after a large message,
+// and returns its tail. atEnd reports that the whole backlog has been examined.
+func (b *browser) deliverPage(credit uint64) (tail *browsedTail, atEnd bool, err error) {
+	if b.selector != nil {
+		release, err := b.client.searches.pages.Acquire(b.ctx, fmt.Sprint(b.shard, "/", b.req.Owner))
+		if err != nil {
+			return nil, false, err
+		}
+		defer release()
+		// Messages that do not match use no credit, so the credit does not say how many to ask for.
+		credit = browsePage
+	}
+	page, err := b.request(&pb.BrowseRequest{From: b.next, Count: uint32(min(credit, browsePage))})
+	if err != nil {
+		return nil, false, err
+	}
+	// The page stays in memory while the selector waits for its turns.
+	b.memory.acquire(browseReserve)
+	defer b.memory.release(browseReserve)
+	if len(page.Messages) > 0 {
+		b.pause = 0
+	}
+	for _, m := range page.Messages {
+		selected, err := b.selects(m)
+		if err != nil {
+			return nil, false, err
+		}
+		if !selected {
+			continue
+		}
+		tail, delivered := b.deliver(m)
+		if !delivered {
+			b.next = m.Seq
+			return nil, false, nil
+		}
+		if tail != nil {
+			b.next = m.Seq + 1 // sending the tail takes time, so the rest of the page would be out of date
+			return tail, false, nil
+		}
+	}
+	b.next = page.Next
+	return nil, page.AtEnd, nil
+}
+
+// selects applies the selector, if there is one, in the user's turn. It fails if the link is detached.
+func (b *browser) selects(m *pb.BrowsedMessage) (bool, error) {
+	if b.selector == nil {
+		return true, nil
+	}
+	release, err := b.client.searches.selectors.Acquire(b.ctx, b.req.Owner)
+	if err != nil {
+		return false, err
+	}
+	defer release()
+	var s amqp.Sections
+	_, malformed := s.ScanHead(m.Payload)
+	return malformed == nil && b.selector.Match(&s), nil
 }
 
 // await waits until ready, which it calls with mu held, returns true, or for a timeout that is not 0. Meanwhile it reports
@@ -243,14 +303,8 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	return nil, c.amqpError(req, err)
 }
 
-// deliver gives a message to the consumer unless the selector excludes it. It returns false if there is no credit.
-func (b *browser) deliver(m *pb.BrowsedMessage) (bool, error) {
-	if b.selector != nil {
-		var s amqp.Sections
-		if _, err := s.ScanHead(m.Payload); err != nil || !b.selector.Match(&s) {
-			return true, nil
-		}
-	}
+// deliver gives a message to the consumer, unless there is no credit. The caller must fill the tail of a large message.
+func (b *browser) deliver(m *pb.BrowsedMessage) (tail *browsedTail, delivered bool) {
 	size := int64(len(m.Payload) + len(m.Annotations))
 	d := store.Delivery{
 		Handle: store.Handle{Shard: b.shard, Seq: m.Seq}, Address: b.req.Source.Address, Payload: m.Payload, TailSize: m.TailSize,
@@ -264,23 +318,18 @@ func (b *browser) deliver(m *pb.BrowsedMessage) (bool, error) {
 	if b.delivered >= b.limit {
 		// The page can exceed the credit: a selector asks for whole pages, and the consumer may lower its credit.
 		b.mu.Unlock()
-		return false, nil
+		return nil, false
 	}
 	b.delivered++
 	b.unsettled++
 	b.holdLocked(size)
-	var tail *browsedTail
 	if m.TailSize > 0 {
 		tail = &browsedTail{browser: b, seq: m.Seq, size: m.TailSize}
 		b.tail, d.Tail = tail, tail
 	}
 	b.mu.Unlock()
 	b.consumer.Deliver(d)
-	if tail != nil {
-		// No other message is delivered until the whole tail has been fetched or the delivery has ended.
-		return true, tail.fill()
-	}
-	return true, nil
+	return tail, true
 }
 
 type releaseFunc func()
