@@ -34,6 +34,7 @@ type clientConn struct {
 	refusal      *amqp.Error     // why the connection was refused
 	sole         *soleConnection // nil unless the client has asked for a unique container-id
 	temporaries  ownedTemporaries
+	orphans      orphanedSenders
 	work         connWork
 
 	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
@@ -44,6 +45,7 @@ type clientConn struct {
 func (r *Router) newClientConn() *clientConn {
 	h := &clientConn{router: r, links: map[endpoint.Link]linkCharge{}}
 	h.work.transactions = &h.transactions
+	h.orphans.limit = min(maxOrphanedSenders, int(r.cfg.HandleMax/4))
 	return h
 }
 
@@ -166,6 +168,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		opts.Edge = h.edge
 	} else {
 		opts.RuleLink = rule
+		opts.Orphaned = h.orphan
 	}
 	if h.bridge != nil && !h.bridge.Rule.Forward {
 		opts.Bridge, opts.Address = true, bridgeTarget(h.bridge)
@@ -201,10 +204,15 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 	if err := h.temporaries.attach(l, address); err != nil {
 		return err
 	}
-	if !h.router.fwd.Temporaries.Attach(address, l) {
-		return naming.ErrTemporaryDeleted(address)
+	if h.router.fwd.Temporaries.Attach(address, l) {
+		return nil
 	}
-	return nil
+	if _, sends := l.(*endpoint.Receiver); sends && h.edge == nil {
+		// A slow responder attaches after its caller has left.
+		l.Post(func() { h.orphan(l) })
+		return nil
+	}
+	return naming.ErrTemporaryDeleted(address)
 }
 
 // attachSubscriber attaches a link on which the client receives; l is the router's sending end. queue reports that the
@@ -465,6 +473,7 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 		x.Detached(d)
 	case *forward.Publisher:
 		x.Close(d)
+		h.orphans.remove(l)
 	case *consumer:
 		h.router.fwd.Table.RemoveConsumer(x.address, x.SendQueue)
 		h.router.fwd.Temporaries.Detach(x.address, l)

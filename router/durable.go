@@ -180,6 +180,9 @@ func (d *durableLink) Deliver(m store.Delivery) {
 	}
 }
 
+// maxCachedHead is the largest durableLink.head in bytes. Nothing is charged for it.
+const maxCachedHead = 1024
+
 // sendResult is what became of a stored message in sendLocked.
 type sendResult uint8
 
@@ -197,7 +200,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	}
 	out := endpoint.Outgoing{Settled: d.presettle, Track: true, HoldSettle: d.second != nil, Cookie: m.Handle}
 	var err error
-	if d.head, out.Tail, out.Format, err = content.StoredHead(d.head[:0], m); err != nil {
+	if out.Prefix, out.Tail, out.Format, err = content.StoredHead(d.head[:0], m); err != nil {
 		m.Discard()
 		if d.sub != nil {
 			d.sub.Unseen(m.Handle)
@@ -206,7 +209,9 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		}
 		return returned
 	}
-	out.Prefix = d.head
+	if cap(out.Prefix) <= maxCachedHead {
+		d.head = out.Prefix
+	}
 	size := uint64(len(out.Prefix)+len(out.Tail)) + m.TailSize
 	if limit := d.request.MaxMessageSize; limit != 0 && size > limit {
 		d.returnOversizedLocked(m, size)
@@ -325,6 +330,7 @@ func (d *durableLink) credit() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for len(d.waiting) > 0 && d.sendLocked(&d.waiting[0]) != mustWait {
+		d.waiting[0] = store.Delivery{} // the array would keep the payload after its charge has ended
 		d.waiting = d.waiting[1:]
 	}
 	d.reportCreditLocked()

@@ -70,8 +70,9 @@ func (r *Router) overLimit(what string, refusal error) *amqp.Error {
 
 // linkCharge is one link slot and some memory, which a user pays for a link or a temporary address.
 type linkCharge struct {
-	payer  *account.Account
-	memory uint64
+	payer        *account.Account
+	memory       uint64
+	slotReleased bool
 }
 
 func (c linkCharge) take() error {
@@ -86,8 +87,15 @@ func (c linkCharge) take() error {
 }
 
 func (c linkCharge) release() {
-	c.payer.Release(account.Links, 1)
+	c.releaseSlot()
 	c.payer.Release(account.ConnectionMemory, c.memory)
+}
+
+func (c *linkCharge) releaseSlot() {
+	if !c.slotReleased {
+		c.slotReleased = true
+		c.payer.Release(account.Links, 1)
+	}
 }
 
 // chargeLink charges a link to its user, or returns the error for the client.

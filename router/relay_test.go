@@ -69,7 +69,7 @@ func TestRelayRefusesInvalidAddresses(t *testing.T) {
 		"no address": {&goamqp.Message{Data: [][]byte{nil}, Properties: &goamqp.MessageProperties{MessageID: "1"}},
 			goamqp.ErrCondInvalidField},
 		"reserved address":          {to("$waypoint/1", "x"), goamqp.ErrCondNotFound},
-		"deleted temporary address": {to("_temp/a/gone", "x"), goamqp.ErrCondNotFound},
+		"deleted temporary address": {to("_temp/a/gone", "x"), ""},
 		"temporary prefix alone":    {to("_temp/", "x"), ""},
 		"valid address":             {to("news", "x"), ""},
 	} {

@@ -73,9 +73,9 @@ func TestG15MessagesKeepNothingUncharged(t *testing.T) {
 			receiver(t, r, "topic.*", -1)
 			s := sender(t, r, "topic.a", nil)
 			m := goamqp.NewMessage(nil)
-			m.Annotations = goamqp.Annotations{"x-padding": make([]byte, 500_000)}
+			m.Annotations = goamqp.Annotations{"x-padding": make([]byte, 50_000)}
 			m.DeliveryAnnotations = goamqp.Annotations{"x-removed": true}
-			for range 20 {
+			for range 200 {
 				mustSend(t, s, m)
 			}
 		},

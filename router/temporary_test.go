@@ -65,7 +65,7 @@ func TestTemporaryAddressIsRoutedByItsNameAlone(t *testing.T) {
 	}
 }
 
-// A temporary address is deleted with the link that created it, which ends the links to it on all nodes.
+// A temporary address is deleted with the link that created it. All nodes then release messages to it.
 func TestTemporaryAddressEnds(t *testing.T) {
 	routers := start(t, plain, plain)
 	rcv := temporaryReceiver(t, session(t, routers[0]))
@@ -75,16 +75,12 @@ func TestTemporaryAddressEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, s := range all {
-		eventually(t, "the publisher is detached", func() bool { return isDeleted(s.Send(background(t), to(name, "x"), nil)) })
+		awaitReleased(t, s, name)
 	}
 	var refused *goamqp.Error
-	for what, err := range map[string]error{
-		"publisher":  errOf(session(t, routers[0]).NewSender(background(t), name, nil)),
-		"subscriber": errOf(session(t, routers[0]).NewReceiver(background(t), name, nil)),
-	} {
-		if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotFound {
-			t.Errorf("a new %s: %v", what, err)
-		}
+	_, err := session(t, routers[0]).NewReceiver(background(t), name, nil)
+	if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotFound {
+		t.Errorf("a new subscriber: %v", err)
 	}
 	if n := len(routers[0].fwd.Testing().Temporaries()); n != 0 {
 		t.Errorf("%d temporary addresses are left", n)
@@ -119,8 +115,7 @@ func TestLifetimePoliciesCountLinksOnAllNodes(t *testing.T) {
 				if _, err := rcv.Receive(background(t), nil); !isDeleted(err) {
 					t.Errorf("the subscriber got %v, want amqp:resource-deleted", err)
 				}
-				eventually(t, "the publisher is detached",
-					func() bool { return isDeleted(publisher.Send(background(t), to(name, "x"), nil)) })
+				awaitReleased(t, publisher, name)
 				return
 			}
 			reaches(t, routers[0], name, 1)
@@ -174,8 +169,7 @@ func TestLifetimePoliciesHoldAcrossEdges(t *testing.T) {
 						if _, err := rcv.Receive(background(t), nil); !isDeleted(err) {
 							t.Errorf("the subscriber got %v, want amqp:resource-deleted", err)
 						}
-						eventually(t, "the publisher is detached",
-							func() bool { return isDeleted(publisher.Send(background(t), to(name, "x"), nil)) })
+						awaitReleased(t, publisher, name)
 						return
 					}
 					temporaries := all[at.creator].fwd.Temporaries

@@ -44,7 +44,7 @@ type Config struct {
 	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. The peer's
 	// session window adds to each limit, up to a total of five times the configured value. A full queue
 	// makes Send fail even if there is link credit. A single message may exceed SendQueueBytes. The defaults are 1024
-	// and 1 MiB.
+	// and 1 MiB. While its Budget is exhausted, a client's queue takes only a few deliveries.
 	SendQueue      int
 	SendQueueBytes int64
 	// MaxMessageSize is the largest incoming message, in bytes, on links whose local attach sets no max-message-size.

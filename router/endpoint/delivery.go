@@ -47,6 +47,9 @@ type SendRef struct {
 type Outgoing struct {
 	// Prefix is the start of the payload, typically sections that were rewritten for this receiver. Send copies it.
 	Prefix []byte
+	// SharePrefix makes Send keep Prefix instead, if Message is set. Prefix must then never change, and Message should
+	// pay for it ([Message.ChargeExtra]).
+	SharePrefix bool
 	// Tail is the remainder of the payload. If Message is set, Tail must be a slice of Message.Bytes, and Send retains
 	// Message until Tail is written. Otherwise Send copies Tail.
 	Tail    []byte

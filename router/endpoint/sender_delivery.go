@@ -24,7 +24,7 @@ type outDelivery struct {
 	format        uint32
 	sent          int // bytes of prefix and tail written
 	prefix        []byte
-	prefixMessage *Message // backs prefix; nil if prefix is empty
+	prefixMessage *Message // backs prefix; nil if prefix is empty or shared
 	tail          []byte
 	message       *Message           // backs tail; nil if there is none
 	tap           *Tap               // replaces tail if not nil
@@ -82,6 +82,10 @@ func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 		d.message = CopyMessage(o.Tail, budget)
 		d.tail = d.message.data
 	}
+	if o.SharePrefix && o.Message != nil {
+		d.prefix = o.Prefix
+		return
+	}
 	if n == 0 {
 		return
 	}
@@ -110,11 +114,11 @@ const maxFreePrefixes = 256
 // releasePrefixLocked returns the prefix buffer to the cache or the pool.
 func (d *outDelivery) releasePrefixLocked() {
 	m, c := d.prefixMessage, d.conn
+	d.prefixMessage = nil
+	d.prefix = nil
 	if m == nil {
 		return
 	}
-	d.prefixMessage = nil
-	d.prefix = nil
 	if cap(m.buf) == 1<<minClass && c.freePrefixes.put(m, maxFreePrefixes) {
 		c.cfg.Budget.Release(m.charge)
 		return

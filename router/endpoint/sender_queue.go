@@ -23,11 +23,18 @@ func (r *queueCapacity) exhausted() bool { return r.refused || (r.reported && r.
 // SendQueueBytes. A peer with a huge window may still not read.
 const maxWindowFactor = 4
 
+// exhaustedSendQueue replaces SendQueue while a client's Budget is exhausted. Each queued delivery has a record of its
+// own, so a few shared messages could otherwise take any amount of memory on many links.
+const exhaustedSendQueue = 4
+
 // queueLimitsLocked returns the current limits of the send queue.
 func (s *Sender) queueLimitsLocked() (deliveries, bytes int64) {
 	c := s.session.conn
 	window := int64(s.session.remoteWindow)
 	deliveries, bytes = int64(c.cfg.SendQueue), c.cfg.SendQueueBytes
+	if isClient := !c.cfg.Internal && !c.cfg.Trunk; isClient && c.cfg.Budget.Exhausted() {
+		return min(deliveries, exhaustedSendQueue), bytes
+	}
 	return deliveries + min(window, maxWindowFactor*deliveries), bytes + min(window*int64(c.maxFrameSize), maxWindowFactor*bytes)
 }
 

@@ -246,3 +246,15 @@ func TestCancelFreesQueueCapacity(t *testing.T) {
 		h.wantCalls("credit 1 drain false")
 	})
 }
+
+func TestG07ExhaustedBudgetShortensTheQueue(t *testing.T) {
+	budget := NewBudget(1 << 20)
+	runScript(t, Config{Budget: budget}, false, &recorder{}, func(peer *testPeer) {
+		s := peer.blockedSender(1000)
+		budget.Charge(budget.Limit())
+		defer budget.Release(budget.Limit())
+		if n := fill(t, s, []byte("x")); n != exhaustedSendQueue {
+			t.Errorf("%d deliveries are queued, want %d", n, exhaustedSendQueue)
+		}
+	})
+}

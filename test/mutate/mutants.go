@@ -413,6 +413,18 @@ var mutants = []mutant{
 		assertion: `kept without a charge`,
 	},
 	{
+		name: "annotations-copied-for-each-link", guarantee: "G7",
+		edits: []edit{{"router/internal/forward/sendqueue.go", `out.SharePrefix = true`, ``}},
+		pkg:   "./router", test: "TestG07SubscribersShareRewrittenAnnotations",
+		assertion: `each link has a copy`,
+	},
+	{
+		name: "caller-ends-its-responders-link", guarantee: "G16",
+		edits: []edit{{"router/client.go", `opts.Orphaned = h.orphan`, ``}},
+		pkg:   "./router", test: "TestG16ResponderSurvivesItsCallers",
+		assertion: `the responder's link has ended`,
+	},
+	{
 		name: "unsettled-deliveries-without-a-bound", guarantee: "G15",
 		edits: []edit{{"waypoint/internal/storeclient/records.go", `short := bytes > a.allowance &&`, `short := false &&`}},
 		pkg:   "./waypoint/internal/storeclient", test: "TestG15UnsettledDeliveriesStopAtTheirUsersMemory",

@@ -5,6 +5,22 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
+// MaxHeadSize bounds the bytes of the header and annotations that a client may publish. They are encoded again for each
+// delivery of a stored message, and copied for each neighboring router.
+const MaxHeadSize = 64 << 10
+
+// CheckHeadSize returns an error if the head of a scanned message exceeds MaxHeadSize.
+func CheckHeadSize(s *amqp.Sections) *amqp.Error {
+	size := max(s.Span(amqp.SectionHeader).End, s.Span(amqp.SectionDeliveryAnnotations).End, s.Span(amqp.SectionMessageAnnotations).End)
+	if size <= MaxHeadSize {
+		return nil
+	}
+	err := amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+		"the message's header and annotations have %d bytes, and the limit is %d; move large values to the body", size, MaxHeadSize)
+	err.Info = map[amqp.Symbol]any{"reason": "size"}
+	return err
+}
+
 // ForClient returns the message as a client gets it. head is nil unless the message had to be changed.
 func (m *Message) ForClient() (head, tail []byte) {
 	if m.head == nil {

@@ -8,19 +8,13 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// parseTarget returns the meaning of a relayed message's address, or an error if a client cannot publish to it now.
-func (f *Forwarder) parseTarget(to string) (naming.ClientAddress, *amqp.Error) {
+// parseTarget returns the meaning of a relayed message's address, or an error if a client cannot publish to it.
+func parseTarget(to string) (naming.ClientAddress, *amqp.Error) {
 	a, err := naming.ParseAddress(to)
 	if err != nil {
 		return a, err
 	}
-	if err := cmp.Or(a.CheckTarget(), naming.CheckPublishable(a.Name), naming.CheckAddress(a.Name)); err != nil {
-		return a, err
-	}
-	if !f.Temporaries.Exists(a.Name) {
-		return a, naming.ErrTemporaryDeleted(a.Name)
-	}
-	return a, nil
+	return a, cmp.Or(a.CheckTarget(), naming.CheckPublishable(a.Name), naming.CheckAddress(a.Name))
 }
 
 // annotationJMSDest is the message annotation in which a JMS client gives the type of the message's destination.

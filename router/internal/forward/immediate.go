@@ -86,7 +86,7 @@ func (r *route) admitsImmediately(read uint64) bool {
 // at once.
 func (p *Publisher) isPlain(s *amqp.Sections, payload []byte) bool {
 	return len(payload) > 0 && amqp.CheckMessage(payload, true) == nil && content.ScanHead(s, payload) == nil &&
-		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(s) == nil && hasNoDelay(s) &&
+		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(s) == nil && hasNoDelay(s) && content.CheckHeadSize(s) == nil &&
 		(p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(s) == nil)
 }
 

@@ -44,6 +44,7 @@ type Publisher struct {
 	discardsUnmatched bool // see PublisherOptions.DiscardUnmatched
 	access            publisherAccess
 	calls             *calls.Counter      // of the link's connection; may be nil
+	orphaned          func(endpoint.Link) // see PublisherOptions.Orphaned
 	conn              uint64              // see PublisherOptions.Conn
 	client            selector.ClientHash // an edge sends its own with each message
 	containerID       string              // of the link's connection, which would have to be locked to read it
@@ -94,6 +95,8 @@ type PublisherOptions struct {
 	Conn uint64
 	// Calls counts the requests and replies of the link's connection. It may be nil.
 	Calls *calls.Counter
+	// Orphaned is called on the reader goroutine when the link's temporary address is deleted. If it is nil, the link ends.
+	Orphaned func(endpoint.Link)
 }
 
 // NewPublisher returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
@@ -111,6 +114,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	p.access.actor = opts.Actor
 	p.rule = opts.RuleLink
 	p.calls = opts.Calls
+	p.orphaned = opts.Orphaned
 	p.containerID = link.Conn().Remote().ContainerID
 	p.client = selector.HashClient(Owner(link.Conn()), p.containerID)
 	if opts.Edge != nil {
@@ -261,6 +265,15 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 		return
 	}
 	p.calls.Published(d.envelope.callPart)
+	// The cap applies where a message is first published. An edge has applied it, and what a rule relays was accepted
+	// elsewhere and may have grown since, for example as a dead letter.
+	if err := content.CheckHeadSize(&s); err != nil && p.edge == nil && !p.bridge {
+		d.abort(rejected, err, b)
+		if in.Settled {
+			p.link.Detach(true, err) // no outcome can carry the error
+		}
+		return
+	}
 	if p.edge != nil {
 		if err := p.edge.read(d, &s, in.Tag); err != nil {
 			d.rejectMalformed(err, b)

@@ -29,7 +29,7 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		d.rejectMalformed(err, b)
 		return
 	}
-	target, refusal := p.fwd.parseTarget(string(to))
+	target, refusal := parseTarget(string(to))
 	if refusal != nil {
 		d.abort(rejected, refusal, b)
 		return

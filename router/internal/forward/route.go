@@ -66,7 +66,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 			return
 		}
 	}
-	if err := r.assignKey(d, s); err != nil {
+	if err := cmp.Or(r.p.fwd.Temporaries.checkReply(r.address, d, s), r.assignKey(d, s)); err != nil {
 		d.abort(rejected, err, b)
 		return
 	}

@@ -295,8 +295,11 @@ func (q *SendQueue) setPayloadLocked(out *endpoint.Outgoing, d *Delivery, path s
 		out.Tail = tail
 	case q.wildcard:
 		out.Prefix, out.Tail = d.content.ForWildcard()
+		out.SharePrefix = true
 	default:
 		out.Prefix, out.Tail = d.content.ForClient()
+		// A temporary queue encodes a new head for each redelivery, and the message pays for only one of them.
+		out.SharePrefix = d.queued == nil
 	}
 }
 

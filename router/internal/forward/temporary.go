@@ -200,10 +200,31 @@ func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[en
 	return x.links
 }
 
+// detachDeleted ends the links of a deleted address, except for the senders of clients (PublisherOptions.Orphaned).
 func detachDeleted(name string, links map[endpoint.Link]struct{}) {
 	for l := range links {
-		l.Detach(true, amqp.Errorf(amqp.ErrCondResourceDeleted, "temporary address %q no longer exists", name))
+		l.Post(func() {
+			if p, ok := l.Data().(*Publisher); ok && p.orphaned != nil {
+				p.orphaned(l)
+				return
+			}
+			l.Detach(true, amqp.Errorf(amqp.ErrCondResourceDeleted, "temporary address %q no longer exists", name))
+		})
 	}
+}
+
+// checkReply returns an error for a JMS client's message to a deleted address of this router, because JMS responders
+// expect an InvalidDestinationException. Any other such message has no receiver, and is released.
+func (t *Temporaries) checkReply(to *Address, d *Delivery, s *amqp.Sections) *amqp.Error {
+	// A rejection would end the link of a presettled message, and fail a transaction.
+	mayReject := !d.source.settled && d.source.posting == nil
+	if !to.IsTemporary() || !mayReject {
+		return nil
+	}
+	if jmsType, _ := s.MessageAnnotation(annotationJMSDest); jmsType == nil || t.Exists(to.Name) {
+		return nil
+	}
+	return naming.ErrTemporaryDeleted(to.Name)
 }
 
 // SetRemoteLinked records whether another router has links to an address of this router or of an attached edge.

@@ -59,6 +59,9 @@ var attacks = []attack{
 	{usesAllShards, transactionsOnAllShards, 10_000, sent},
 	{"full-subscriptions", fullSubscriptions, 100, accepted},
 	{"stalled-subscribers", stalledSubscribers, 16 << 20, bytesWritten},
+	{"live-annotations", largeAnnotations(subscriber), 20, accepted},
+	{"durable-annotations", largeAnnotations(durableSubscriber), 20, accepted},
+	{"browser-selectors", browserSelectors, 1000, attached},
 	{"unsettled-deliveries", unsettledDeliveries, 50_000, received},
 	{"unsettled-stored-messages", unsettledStoredMessages, 30_000, received},
 	{"unfinished-uploads", unfinishedUploads, smallVolume / 2, bytesWritten},
@@ -288,6 +291,35 @@ func stalledSubscribers(a *attacker) {
 		})
 		a.flood(1, sender(address), payload)
 	}
+}
+
+// largeAnnotations sends annotations just under their cap, which are rewritten for many subscribers that do not read.
+func largeAnnotations(describe func(address, selector string) amqp.Attach) func(*attacker) {
+	m := amqp.Message{MessageAnnotations: amqp.Map{{Key: amqp.Symbol("x-note"), Value: make([]byte, 65_000)}}, Value: "x"}
+	return func(a *attacker) {
+		a.connect(a.far, func(c *rawConn) {
+			c.grant(1000, c.attachAll(2000, func(int) amqp.Attach { return describe(a.address+"/#", "") })...)
+			c.deaf.Store(true)
+		})
+		a.flood(1, sender(a.address+"/x"), m.Append(nil))
+	}
+}
+
+// browserSelectors searches a queue with many selectors that match nothing.
+func browserSelectors(a *attacker) {
+	payload := message(10, amqp.MapEntry{Key: "text", Value: strings.Repeat("a", 58_000)})
+	a.connect(a.near, func(c *rawConn) {
+		link := c.attach(sender(a.address, "queue"))
+		for range 200 {
+			c.send(link, payload)
+		}
+	})
+	a.subscribe(1500, 1, func(i int) amqp.Attach {
+		attach := subscriber(a.address, costlySelector(i))
+		attach.Source.Capabilities = []amqp.Symbol{"queue"}
+		attach.Source.DistributionMode = amqp.DistributionCopy
+		return attach
+	})
 }
 
 // unsettledDeliveries reads many different messages, and settles none.

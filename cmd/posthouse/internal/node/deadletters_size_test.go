@@ -157,6 +157,7 @@ func TestDeadLettersMayExceedTheInlineLimit(t *testing.T) {
 	lab := newDeadLetterLab(t, "", "")
 	for name, m := range map[string]*goamqp.Message{
 		"body":                    lab.ofSize(largeBody, mebibyte),
+		"annotations":             lab.ofSize(largeAnnotations, 64<<10),
 		"head of a large message": lab.ofSize(withBody(largeProperties, 1000), mebibyte+900),
 	} {
 		lab.must(lab.sender.Send(lab.ctx, m, nil))
@@ -179,9 +180,9 @@ func TestDeadLettersStayIntactAtEverySizeBoundary(t *testing.T) {
 		{"body", largeBody, bodyBoundaries, maxMessageSize},
 		{"another format", otherFormat, bodyBoundaries, maxMessageSize},
 		{"properties", largeProperties, []int{64 << 10, mebibyte}, mebibyte},
-		{"annotations", largeAnnotations, []int{64 << 10, mebibyte}, mebibyte},
+		{"annotations", largeAnnotations, []int{64 << 10}, 64 << 10},
 		{"properties of a streamed message", withBody(largeProperties, 2*mebibyte), []int{3 * mebibyte}, 3*mebibyte - 40},
-		{"annotations of a streamed message", withBody(largeAnnotations, 2*mebibyte), []int{3 * mebibyte}, 3*mebibyte - 40},
+		{"annotations of a streamed message", withBody(largeAnnotations, 2*mebibyte), []int{2*mebibyte + 64<<10}, 2*mebibyte + 64<<10},
 	} {
 		for _, boundary := range x.boundaries {
 			for _, offset := range []int{-4000, -40, -8, -1, 0, 1, 40} {
