@@ -330,6 +330,7 @@ func TestReaderDoesNotWaitForeverForUnsettledRecords(t *testing.T) {
 			if _, err := h.snd[0].Send(&Outgoing{Prefix: []byte("x")}, nil); err != nil {
 				t.Fatal(err)
 			}
+			synctest.Wait() // the queue is short once the budget is exhausted
 		}
 		peer.skip()
 		if !b.Exhausted() {

@@ -25,7 +25,7 @@ const maxWindowFactor = 4
 
 // exhaustedSendQueue replaces SendQueue while a client's Budget is exhausted. Each queued delivery has a record of its
 // own, so a few shared messages could otherwise take any amount of memory on many links.
-const exhaustedSendQueue = 4
+const exhaustedSendQueue = 8
 
 // queueLimitsLocked returns the current limits of the send queue.
 func (s *Sender) queueLimitsLocked() (deliveries, bytes int64) {
