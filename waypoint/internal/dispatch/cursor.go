@@ -152,7 +152,7 @@ func (c *Cursor) regroup(byAddress bool) {
 	var members []*Entry
 	for e := range c.Out {
 		e.group = nil
-		e.isSuspect = false
+		e.isBlocker = false
 		// A Withheld entry is about to be dropped or dead-lettered, and holds no group.
 		if e.State != Withheld {
 			members = append(members, e)

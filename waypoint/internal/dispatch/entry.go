@@ -66,7 +66,7 @@ type Entry struct {
 	isDeadLetter bool  // it is flagged as one, and is never sent again
 	wasSent      bool  // a consumer has had it since the entry was made
 	isAhead      bool  // the scan has not passed it
-	isSuspect    bool  // it is Sent, and counts in group.suspects
+	isBlocker    bool  // it is Sent, and counts in group.blockers
 	isAwaited    bool  // it is Settling, and counts in outcomeQueue.awaited
 	returns      uint8 // how often in a row a consumer has returned it without a counted failure
 	list         list  // where the index has it; listNone unless it is Waiting

@@ -6,7 +6,7 @@ import "slices"
 // are waiting or with a consumer, so memory does not depend on the number of group-ids.
 //
 // Groups choose order over progress. A failed message holds its group until it is sent again. From its second failure on
-// it is a suspect, and while a suspect is out, only other failed messages follow it. Otherwise each retry of a message that
+// it is a blocker, and while a blocker is out, only other failed messages follow it. Otherwise each retry of a message that
 // always fails would let one prefetch overtake it, which is neither order nor progress.
 type group struct {
 	hash    uint64 // 0 for the group of an ordered cursor
@@ -23,7 +23,7 @@ type group struct {
 	// committed, and those that are Locked. No later message may pass them.
 	undecided int
 
-	suspects  int   // how many of its Sent entries are suspects
+	blockers  int   // how many of its Sent entries are blockers
 	holdUntil int64 // when they stop holding the group
 
 	failing      *Entry // the message that holds it, from its first failure until it is settled; may be nil
@@ -40,11 +40,11 @@ type groupHolder struct {
 }
 
 const (
-	// suspectStrikes is the number of strikes that makes a message a suspect.
-	suspectStrikes = 2
-	// suspectHold is for how many milliseconds a suspect that is out holds its group. A consumer that commits batches may
-	// need further messages before it can settle the suspect.
-	suspectHold = 5000
+	// blockerStrikes is the number of strikes that makes a message a blocker.
+	blockerStrikes = 2
+	// blockerHold is for how many milliseconds a blocker that is out holds its group. A consumer that commits batches may
+	// need further messages before it can settle the blocker.
+	blockerHold = 5000
 )
 
 func (g *group) rank() int64 { return int64(g.hash) }
@@ -67,13 +67,13 @@ func (g *group) countHeld(x *Consumer, n int) {
 	}
 }
 
-// heldUntil returns the time before which a suspect or a pipeline holds e back, or 0. g may be nil.
+// heldUntil returns the time before which a blocker or a pipeline holds e back, or 0. g may be nil.
 func (g *group) heldUntil(e *Entry) int64 {
 	if g != nil && g.pipeline != nil {
 		return g.pipeline.retryAt
 	}
-	// A message that has failed itself may follow a suspect; see group.
-	if g == nil || g.suspects == 0 || e.strikes() > 0 {
+	// A message that has failed itself may follow a blocker; see group.
+	if g == nil || g.blockers == 0 || e.strikes() > 0 {
 		return 0
 	}
 	return g.holdUntil
@@ -91,19 +91,19 @@ func (g *group) isTurnOf(e *Entry, now int64) bool {
 func (g *group) sent(e *Entry, now int64) {
 	g.countHeld(e.consumer, 1)
 	g.pipeline.add(e)
-	if e.strikes() >= suspectStrikes {
-		e.isSuspect = true
-		g.suspects++
-		g.holdUntil = now + suspectHold
+	if e.strikes() >= blockerStrikes {
+		e.isBlocker = true
+		g.blockers++
+		g.holdUntil = now + blockerHold
 	}
 }
 
 // answered records that e is no longer Sent.
 func (g *group) answered(e *Entry) {
 	g.pipeline.remove()
-	if e.isSuspect {
-		e.isSuspect = false
-		g.suspects--
+	if e.isBlocker {
+		e.isBlocker = false
+		g.blockers--
 	}
 }
 

@@ -275,10 +275,10 @@ func (h *history) surelyMayTake(c *client, m *stored) bool {
 		return true
 	}
 	for _, other := range h.groupOf(m) {
-		mayBeSuspect := other.holder != nil && other.returns >= suspectStrikes && h.cursor.Find(other.Seq).group.holdUntil > h.Now
+		mayBeBlocker := other.holder != nil && other.returns >= blockerStrikes && h.cursor.Find(other.Seq).group.holdUntil > h.Now
 		isEarlier := other.Seq < m.Seq && other.holder == nil && other.Due <= h.Now
 		switch {
-		case other.holder != nil && other.holder != c, other.locked, mayBeSuspect:
+		case other.holder != nil && other.holder != c, other.locked, mayBeBlocker:
 			return false
 		case isEarlier && (h.isWanted(other, isActive) || h.mayBackOff(other)):
 			return false
@@ -305,7 +305,7 @@ func (h *history) drain() {
 	h.cursor.Reconciled()
 	h.join("last", "", 1<<30)
 	for range len(h.messages) + 3 {
-		h.Now += suspectHold
+		h.Now += blockerHold
 		h.settleDown(h.checkedStep)
 		for _, m := range h.where(func(m *stored) bool { return m.holder != nil }) {
 			h.settle(m, Outcome{Result: Accepted})
