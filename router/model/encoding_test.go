@@ -23,7 +23,9 @@ func fill(v reflect.Value, next *uint64) {
 		case reflect.Uint8:
 			f.SetUint(uint64(OverflowSuspend))
 		case reflect.Bool:
-			f.SetBool(true)
+			if f.CanSet() { // a policy cannot set Limits.promptFirstRetry
+				f.SetBool(true)
+			}
 		case reflect.String:
 			f.SetString("x")
 		}

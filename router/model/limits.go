@@ -33,9 +33,20 @@ type Limits struct {
 	RedeliveryDelayMS    uint64
 	MaxRedeliveryDelayMS uint64
 	MaxActiveConsumers   uint64
+
+	// promptFirstRetry means that RedeliveryDelayMS applies only from the second failure on. It is part of the built-in
+	// default for a subscription with max-deliveries, and cannot be requested.
+	promptFirstRetry bool
 }
 
 const dayMS = 24 * 60 * 60 * 1000
+
+// The built-in redelivery delays. With max-deliveries they are longer, or a short outage would use up all attempts.
+const (
+	promptDelayMS     = 10
+	limitedDelayMS    = 1000
+	maxLimitedDelayMS = 60_000
+)
 
 // limitFields describes every numeric member of Limits.
 //
@@ -73,7 +84,7 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.AckTimeoutMS },
 	},
 	{
-		Name: "redelivery-delay", number: 140, Unit: Millis, Default: 10, Cap: Unlimited,
+		Name: "redelivery-delay", number: 140, Unit: Millis, Default: promptDelayMS, Cap: Unlimited,
 		Usage: "wait after a failed delivery, doubling each time",
 		At:    func(l *Limits) *uint64 { return &l.RedeliveryDelayMS },
 	},
@@ -94,8 +105,11 @@ var limitFields = []LimitField{
 	},
 }
 
-// overflowNumber is the field number of Limits.Overflow in the binary encoding.
-const overflowNumber = 5
+// The field numbers, in the binary encoding, of the members that limitFields does not describe.
+const (
+	overflowNumber         = 5
+	promptFirstRetryNumber = 142
+)
 
 // LimitField describes one numeric member of Limits.
 type LimitField struct {
@@ -165,10 +179,18 @@ func (l Limits) ExpiresAfter() time.Duration { return duration(l.ExpiresAfterMS)
 
 // RedeliveryDelay returns how long a message waits after the given number of failures: RedeliveryDelayMS after the first,
 // and twice as long after each further one, up to MaxRedeliveryDelayMS. It is never less than RedeliveryDelayMS.
+//
+// With max-deliveries and the built-in redelivery-delay, one prompt retry comes before these.
 func (l Limits) RedeliveryDelay(failures uint32) time.Duration {
 	first := duration(l.RedeliveryDelayMS)
 	if first == 0 || failures == 0 {
 		return 0
+	}
+	if l.promptFirstRetry {
+		if failures == 1 {
+			return min(duration(promptDelayMS), first)
+		}
+		failures--
 	}
 	limit := max(cmp.Or(duration(l.MaxRedeliveryDelayMS), maxDuration), first)
 	if first > limit>>(failures-1) {

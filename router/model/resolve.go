@@ -1,6 +1,9 @@
 package model
 
-import "fmt"
+import (
+	"cmp"
+	"fmt"
+)
 
 // maxInFlight caps max-in-flight regardless of policy. A link's router reports all its deliveries to each new leader.
 const maxInFlight = 1_000_000
@@ -83,6 +86,9 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	defaults.MaxInFlight = min(defaults.MaxInFlight, max(1, maxMessages/2))
 
 	effective = requested.Or(defaults)
+	if min(effective.MaxDeliveries, caps.MaxDeliveries) != Unlimited {
+		effective.spreadRetries(requested.Or(rule.Defaults).Or(p.Default.Defaults), caps)
+	}
 	for _, f := range limitFields {
 		limit := *f.At(&caps)
 		*f.At(&effective) = min(*f.At(&effective), limit)
@@ -97,6 +103,15 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
 	}
 	return effective, adjusted
+}
+
+// spreadRetries gives l the built-in redelivery delays for max-deliveries, except where someone has chosen others.
+func (l *Limits) spreadRetries(chosen, caps Limits) {
+	l.MaxRedeliveryDelayMS = cmp.Or(chosen.MaxRedeliveryDelayMS, maxLimitedDelayMS)
+	if chosen.RedeliveryDelayMS == 0 {
+		l.RedeliveryDelayMS = min(limitedDelayMS, l.MaxRedeliveryDelayMS, caps.MaxRedeliveryDelayMS)
+		l.promptFirstRetry = true
+	}
 }
 
 // IsSet reports whether l sets the limit with the given name, which may be "overflow".

@@ -50,7 +50,10 @@ func TestResolve(t *testing.T) {
 		{"reject where it is the default", "audit", Limits{MaxMessages: 7, Overflow: OverflowReject},
 			builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight, l.Overflow = 7, 3, OverflowReject }), ""},
 		{"a default above the cap is lowered silently", "tiny", Limits{}, builtin(func(l *Limits) { l.MaxMessages, l.MaxInFlight = 10, 5 }), ""},
-		{"delivery limits by default", "jobs", Limits{}, builtin(func(l *Limits) { l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = 5, hour, 2*hour }), ""},
+		{"delivery limits by default", "jobs", Limits{}, builtin(func(l *Limits) {
+			l.MaxDeliveries, l.AckTimeoutMS, l.ExpiresAfterMS = 5, hour, 2*hour
+			l.RedeliveryDelayMS, l.MaxRedeliveryDelayMS, l.promptFirstRetry = 1000, 60_000, true
+		}), ""},
 		{"delivery limits as requested", "jobs", Limits{MaxDeliveries: Unlimited, AckTimeoutMS: 4 * hour, ExpiresAfterMS: Unlimited},
 			builtin(func(l *Limits) { l.AckTimeoutMS, l.ExpiresAfterMS = 3*hour, 2*hour }), "ack-timeout expires-after"},
 	} {
@@ -98,6 +101,37 @@ func TestG06QueuesHoldWork(t *testing.T) {
 	} {
 		if got, _ := p.ResolveQueue(address, Limits{}); got.Overflow != want.Overflow || got.MaxAgeMS != want.MaxAgeMS {
 			t.Errorf("%s: got %v and max-age %v, want %v and %v", address, got.Overflow, got.MaxAge(), want.Overflow, want.MaxAge())
+		}
+	}
+}
+
+func TestG16LimitedAttemptsOutlastAShortOutage(t *testing.T) {
+	const spread = "10ms 1s 2s 4s 1m0s"
+	for name, test := range map[string]struct {
+		rule      Rule
+		requested Limits
+		want      string
+	}{
+		"no limit":        {want: "10ms 20ms 40ms 80ms 5s"},
+		"requested limit": {requested: Limits{MaxDeliveries: 5}, want: spread},
+		"default limit":   {rule: Rule{Defaults: Limits{MaxDeliveries: 5}}, want: spread},
+		"cap":             {rule: Rule{Caps: Limits{MaxDeliveries: 5}}, want: spread},
+		"requested delay": {requested: Limits{MaxDeliveries: 5, RedeliveryDelayMS: 1000}, want: "1s 2s 4s 8s 1m0s"},
+		"default delay":   {rule: Rule{Defaults: Limits{MaxDeliveries: 5, RedeliveryDelayMS: 10}}, want: "10ms 20ms 40ms 80ms 1m0s"},
+		"short maximum":   {requested: Limits{MaxDeliveries: 5, MaxRedeliveryDelayMS: 50}, want: "10ms 50ms 50ms 50ms 50ms"},
+		"no delay":        {requested: Limits{MaxDeliveries: 5, RedeliveryDelayMS: Unlimited}, want: "0s 0s 0s 0s 0s"},
+	} {
+		effective, _ := (&Policy{Default: test.rule}).Resolve("jobs", test.requested)
+		stored, err := DecodeLimits(effective.Enforced().Encode())
+		if err != nil {
+			t.Fatal(err)
+		}
+		var delays []string
+		for _, failures := range []uint32{1, 2, 3, 4, 20} {
+			delays = append(delays, stored.RedeliveryDelay(failures).String())
+		}
+		if got := strings.Join(delays, " "); got != test.want {
+			t.Errorf("%s: the delays are %s, want %s", name, got, test.want)
 		}
 	}
 }

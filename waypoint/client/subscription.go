@@ -185,6 +185,7 @@ type Limits struct {
 	// MaxDeliveries is the number of failed deliveries after which a message is dropped or becomes a dead letter: unlimited.
 	MaxDeliveries int64
 	// RedeliveryDelay is the wait after a failed delivery: 10 ms. It doubles with each failure, up to MaxRedeliveryDelay: 5 s.
+	// With MaxDeliveries, the defaults are one prompt retry, and then 1 s, doubling to a minute.
 	RedeliveryDelay    time.Duration
 	MaxRedeliveryDelay time.Duration
 	// AckTimeout is the time to settle a delivery, after which it counts as failed: unlimited.

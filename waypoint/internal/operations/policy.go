@@ -383,6 +383,10 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	if effective.IsQueue() {
 		builtin = p.BuiltinQueueRule(address)
 	}
+	// The built-in redelivery delays depend on max-deliveries.
+	limits, _ := p.Resolve(address, model.Limits{})
+	builtin.Defaults.RedeliveryDelayMS = limits.RedeliveryDelayMS
+	builtin.Defaults.MaxRedeliveryDelayMS = limits.MaxRedeliveryDelayMS
 	// The first field is the pattern, which is not a setting.
 	for _, f := range model.Fields()[1:] {
 		field := admin.ExplainedField{Name: f.Name, Value: f.Get(&written), Source: "rule"}
@@ -405,7 +409,6 @@ func explain(p *model.Policy, address string) admin.Explanation {
 		e.Fields = append(e.Fields, field)
 	}
 	if !effective.Distribution.Anycast() {
-		limits, _ := p.Resolve(address, model.Limits{})
 		e.Limits = new(limits.Bounds())
 	}
 	if effective.IsQueue() {

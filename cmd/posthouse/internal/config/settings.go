@@ -2,6 +2,7 @@ package config
 
 import (
 	"strconv"
+	"strings"
 
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/websocket"
@@ -149,8 +150,11 @@ func (t *table) limitSettings(c *Config) {
 	l := &c.Subscriptions
 	t.group = "Default subscription limits"
 	for _, f := range model.LimitFields() {
-		t.value("limits.default."+f.Name, f.Unit.FormatLimit(f.Default), f.Usage, limit(f, &l.Default)).
-			detail("It applies if neither the subscriber nor a policy rule sets the limit. none turns it off.")
+		detail := "It applies if neither the subscriber nor a policy rule sets the limit. none turns it off."
+		if strings.HasSuffix(f.Name, "redelivery-delay") {
+			detail += " With max-deliveries, the default is one prompt retry, and then 1s, doubling to 1m."
+		}
+		t.value("limits.default."+f.Name, f.Unit.FormatLimit(f.Default), f.Usage, limit(f, &l.Default)).detail(detail)
 	}
 	overflow := parsed("MODE", &l.Default.Overflow, model.ParseOverflow)
 	t.value("limits.default.overflow", "drop-oldest", "one of drop-oldest, drop-newest, suspend, reject", overflow).
