@@ -93,6 +93,7 @@ type Cursor struct {
 
 	unparking  bool  // the parked entries have to be offered to a new consumer
 	nextPardon int64 // when a demotion may end; 0 if none does
+	repeaters  int   // the entries with isRepeater; see loneSkipRepeaters
 	visits     int   // see TakeVisits
 }
 

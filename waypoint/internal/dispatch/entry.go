@@ -68,6 +68,7 @@ type Entry struct {
 	isAhead      bool  // the scan has not passed it
 	isBlocker    bool  // it is Sent, and counts in group.blockers
 	isAwaited    bool  // it is Settling, and counts in outcomeQueue.awaited
+	isRepeater   bool  // it has had a second strike, and counts in Cursor.repeaters
 	returns      uint8 // how often in a row a consumer has returned it without a counted failure
 	list         list  // where the index has it; listNone unless it is Waiting
 	rank         int64 // its order in that list; see key

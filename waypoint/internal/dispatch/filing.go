@@ -60,6 +60,9 @@ func (c *Cursor) discard(e *Entry) {
 	g := c.detach(e)
 	c.groups.leave(e)
 	c.table.delete(e)
+	if e.isRepeater {
+		c.repeaters--
+	}
 	if e.isAhead {
 		// The scan has yet to reach the message. Without the entry, it must ask for the History.
 		c.marks.expectHistory(e.Seq)

@@ -14,6 +14,7 @@ type JoinOptions struct {
 // Join adds a consumer. It gets nothing until it is connected and has credit.
 func (c *Cursor) Join(options JoinOptions) *Consumer {
 	x := &Consumer{Data: options.Data, hasSelector: options.HasSelector, share: shareNew}
+	x.search.tookRetry = c.searches.leftAfterRetry
 	// Once the cursor is reconciled, such a report comes from a router that was taken for dead and has been replaced.
 	if options.WasActive && !c.reconciled {
 		x.share = shareReattached

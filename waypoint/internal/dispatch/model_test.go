@@ -315,7 +315,8 @@ func (h *history) drain() {
 	if left := h.where(func(*stored) bool { return true }); len(left) > 0 {
 		h.t.Fatalf("%d messages are left, the first is %+v", len(left), left[0])
 	}
-	if c.Bytes() != 0 || c.Waiting() != 0 || c.Unacked() != 0 || c.outcomes.awaited != 0 || len(c.groups.failing) != 0 {
+	remembersFailures := c.outcomes.awaited != 0 || len(c.groups.failing) != 0 || c.repeaters != 0
+	if c.Bytes() != 0 || c.Waiting() != 0 || c.Unacked() != 0 || remembersFailures {
 		h.t.Fatalf("the backlog is empty, but the cursor is not: %+v", c)
 	}
 }

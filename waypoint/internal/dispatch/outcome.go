@@ -76,9 +76,13 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 
 // A lone consumer of a queue skips redelivery delays under loneSkipDelay milliseconds for the first loneSkipStrikes strikes
 // of a message, and gets that message next. Applications expect a rollback to keep the order. After that the others pass.
+//
+// That multiplies the work for messages that never succeed. So it stops while more than loneSkipRepeaters messages of the
+// backlog have failed repeatedly. First failures do not count, so that a batch of any size survives one rollback in order.
 const (
-	loneSkipDelay   = 200
-	loneSkipStrikes = 5
+	loneSkipDelay     = 200
+	loneSkipStrikes   = 5
+	loneSkipRepeaters = 10
 )
 
 // backOff sets when a message that x has returned comes again. It reports whether no other message may be sent before it.
@@ -94,9 +98,14 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 		e.countReturn(x)
 		strikes = e.excessReturns()
 	}
+	if strikes > 1 && !e.isRepeater {
+		e.isRepeater = true
+		c.repeaters++
+	}
 	delay := c.limits.RedeliveryDelay(strikes).Milliseconds()
 	isLone := len(c.consumers.all) == 1 && !c.groups.ordered
-	keepsItsPlace := isLone && delay < loneSkipDelay && strikes <= loneSkipStrikes
+	maySucceedSoon := strikes <= loneSkipStrikes && c.repeaters <= loneSkipRepeaters
+	keepsItsPlace := isLone && delay < loneSkipDelay && maySucceedSoon
 	switch {
 	case strikes == 0:
 		// It comes again at once, and stays a retry if it was one.

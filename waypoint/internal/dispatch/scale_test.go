@@ -161,6 +161,37 @@ func TestG14RollbacksWithPrefetchStarveNothing(t *testing.T) {
 	}
 }
 
+// Retries take turns with other jobs, so each failing job may cost two attempts before the first good one.
+func TestG14LoneWorkerGetsPastFailingJobs(t *testing.T) {
+	const bad, mostAttempts = 2000, 2*2000 + 100
+	for _, test := range []struct {
+		prefetch   uint64
+		reattaches bool // after each failure
+	}{{1, false}, {10, false}, {100, false}, {1000, false}, {1, true}} {
+		w := newWorld(t, false, model.Limits{MaxInFlight: test.prefetch, RedeliveryDelayMS: 10, MaxRedeliveryDelayMS: 5000})
+		for range bad + 1 {
+			w.publish("", "", 0, 0)
+		}
+		worker := w.join("worker", "", 1<<40)
+		for attempts := 0; ; attempts++ {
+			w.Now += 5
+			w.settleDown(w.step)
+			job := w.message(worker.consumer.deliveries.first.Seq)
+			if job.Seq > bad {
+				break
+			}
+			if attempts > mostAttempts {
+				t.Fatalf("%+v: no good job after %d attempts", test, attempts)
+			}
+			w.settle(job, scriptOutcomes["fail"])
+			if test.reattaches {
+				w.leave(worker)
+				worker = w.join("worker", "", 1<<40)
+			}
+		}
+	}
+}
+
 // A cursor without memory sheds its delayed messages. What a consumer returns afterwards still comes again.
 func TestG14ShedKeepsWhatWasSent(t *testing.T) {
 	const hour, delayed = 3_600_000, 100

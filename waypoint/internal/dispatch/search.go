@@ -89,6 +89,9 @@ type searchSet struct {
 	// postponed are those that count as caught up although they have not looked at listRetry, because it is the turn of a
 	// new message.
 	postponed []*Consumer
+	// leftAfterRetry is the tookRetry of the last consumer that has left, with which the next one begins. Otherwise a
+	// client that attaches anew for each message would get nothing but retries.
+	leftAfterRetry bool
 }
 
 // list adds x to started. It must be called before its search moves.
@@ -144,6 +147,7 @@ func (s *searchSet) restart(consumers *consumerSet) {
 func (s *searchSet) remove(x *Consumer) {
 	s.started = without(s.started, x)
 	s.postponed = without(s.postponed, x)
+	s.leftAfterRetry = x.search.tookRetry
 	x.search = search{}
 }
 
