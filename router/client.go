@@ -419,6 +419,7 @@ func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	}
 	switch l := s.Data().(type) {
 	case *consumer:
+		o.State = amqp.WithoutReserved(o.State) // an edge's store.Abandoned is not for the publisher
 		l.Outcome(o, s.Conn().Batch())
 	case *durableLink:
 		if _, ok := o.Cookie.(*forward.Delivery); ok {

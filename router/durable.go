@@ -406,8 +406,12 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 }
 
 func (d *durableLink) reportOutcome(h store.Handle, state amqp.DeliveryState) {
+	// An edge has removed the reserved annotations of its client, and may have added that of store.Abandoned.
+	if d.edge == nil {
+		state = amqp.WithoutReserved(state)
+	}
 	if sub := d.subscription(); sub != nil {
-		sub.Outcome(h, amqp.WithoutReserved(state))
+		sub.Outcome(h, state)
 	}
 }
 

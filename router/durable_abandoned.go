@@ -31,7 +31,7 @@ func (a *abandoned) add(h store.Handle, partial bool) {
 	a.list = append(a.list, abandonedDelivery{h, partial})
 }
 
-// settle reports the outcomes. The client was presumably processing the oldest delivery, which counts as one failure,
+// settle reports the outcomes. The client was presumably processing the oldest delivery, which the store may blame,
 // so that a message that crashes its consumer reaches max-deliveries. The others may only have been prefetched: they
 // get the source's default outcome, which counts no failure. Subscription.Detach returns those that get no outcome here.
 //
@@ -48,9 +48,7 @@ func (a *abandoned) settle(sub store.Subscription, defaultOutcome amqp.DeliveryS
 		processing := i == 0 && (a.returned == 0 || a.returned >= d.handle.Seq)
 		switch {
 		case processing && (!removes || d.partial):
-			failed, _ := defaultOutcome.(amqp.Modified)
-			failed.DeliveryFailed = true
-			sub.Outcome(d.handle, failed)
+			sub.Outcome(d.handle, store.Abandoned(defaultOutcome))
 		case defaultOutcome != nil && !d.partial:
 			sub.Outcome(d.handle, nil)
 		}

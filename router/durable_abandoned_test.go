@@ -59,7 +59,7 @@ func (l storedLink) wantOutcomes(t *testing.T, want string) {
 	}
 }
 
-// Only the oldest unsettled delivery fails, and only if the client ends or loses the link. A link that the server ends
+// Only the oldest unsettled delivery can fail, and only if the client ends or loses the link. A link that the server ends
 // does not apply the default outcome, which might remove the messages.
 func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 	drop := func(l storedLink) { l.nc.Close() }
@@ -80,8 +80,8 @@ func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 		end            func(storedLink)
 		want           string
 	}{
-		{"connection lost", nil, drop, "[1 amqp.Modified]"},
-		{"detach, default modified", jms, detach, "[1 amqp.Modified 2 <nil>]"},
+		{"connection lost", nil, drop, "[1 abandoned]"},
+		{"detach, default modified", jms, detach, "[1 abandoned 2 <nil>]"},
 		{"detach after a failure", jms, failFirstAndDetach, "[1 amqp.Modified 2 <nil>]"},
 		{"detach, default accepted", amqp.Accepted{}, detach, "[1 <nil> 2 <nil>]"},
 		{"shutdown, default modified", jms, shutDown, "[]"},
@@ -107,7 +107,7 @@ func TestG04EndedLinkWithdrawsCreditBeforeItsOutcomes(t *testing.T) {
 	l.deliver("1")
 	next[*amqp.Transfer](l.rawConn)
 	l.nc.Close()
-	l.wantOutcomes(t, "[1 amqp.Modified]")
+	l.wantOutcomes(t, "[1 abandoned]")
 	if credit := sub.get(func() string { return fmt.Sprint(sub.creditAtOutcome) }); credit != "0" {
 		t.Errorf("the link had credit %s when it returned the message", credit)
 	}

@@ -356,7 +356,7 @@ func TestStoreGetsAnOutcomeHoweverALargeDeliveryEnds(t *testing.T) {
 			"[1 amqp.Released]"},
 		{"complete, pre-settled", amqp.SenderSettled, 0, func(w *rawConn, x *fakeTail) { x.put(make([]byte, 3<<20), io.EOF) },
 			"[1 amqp.Accepted]"},
-		{"client disconnects", amqp.SenderUnsettled, 0, func(w *rawConn, x *fakeTail) { w.nc.Close() }, "[1 amqp.Modified]"},
+		{"client disconnects", amqp.SenderUnsettled, 0, func(w *rawConn, x *fakeTail) { w.nc.Close() }, "[1 abandoned]"},
 		{"exceeds max-message-size", amqp.SenderUnsettled, 1 << 20, func(w *rawConn, x *fakeTail) {}, "[1 exceeds 1048576]"},
 	} {
 		t.Run(x.name, func(t *testing.T) {

@@ -305,7 +305,11 @@ func (s *fakeSubscription) Credit(seen uint64, n uint32, drain bool) {
 func (s *fakeSubscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.outcomes = append(s.outcomes, fmt.Sprintf("%d %T", h.Seq, state))
+	name := fmt.Sprintf("%T", state)
+	if m, _ := state.(amqp.Modified); store.IsAbandoned(m) {
+		name = "abandoned"
+	}
+	s.outcomes = append(s.outcomes, fmt.Sprint(h.Seq, " ", name))
 	s.creditAtOutcome = s.credit
 }
 
@@ -510,7 +514,7 @@ func TestDurableDetachWaitsForStore(t *testing.T) {
 			done := make(chan error, 1)
 			go func() { done <- test.leave(rcv, s) }()
 			eventually(t, "the store has the detach", func() bool { return sub.get(func() string { return sub.detached }) == test.want })
-			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[15 amqp.Modified]" {
+			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[15 abandoned]" {
 				t.Errorf("outcomes before the detach: %s", got)
 			}
 			select {

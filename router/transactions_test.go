@@ -65,7 +65,9 @@ func (l *failureLog) Outcome(h store.Handle, state amqp.DeliveryState) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	name := fmt.Sprintf("%T", state)
-	if m, _ := state.(amqp.Modified); m.DeliveryFailed {
+	if m, _ := state.(amqp.Modified); store.IsAbandoned(m) {
+		name = "abandoned"
+	} else if m.DeliveryFailed {
 		name = "failed"
 	} else if state == nil {
 		name = "default"
@@ -259,9 +261,9 @@ func TestTransactionRollsBack(t *testing.T) {
 	}{
 		"by the client": {func(f *txnFixture, tx *endpointtest.Transaction) { f.ok(tx.Rollback(background(f))) }, "1 failed, 2 failed"},
 		"with its coordinator link": {func(f *txnFixture, _ *endpointtest.Transaction) { f.client.Coordinator.Link.Detach(true, nil) },
-			"1 failed, 2 default"},
+			"1 abandoned, 2 default"},
 		"with its connection": {func(f *txnFixture, _ *endpointtest.Transaction) { f.client.Abort(); f.client = f.dial() },
-			"1 failed, 2 default, 3 default"},
+			"1 abandoned, 2 default, 3 default"},
 		"by the store": {func(f *txnFixture, tx *endpointtest.Transaction) {
 			full := store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "q is full")}
 			f.wantError(f.commit(tx, "q:b, 1 amqp.Accepted, 2 amqp.Accepted", full), amqp.ErrCondTransactionRollback, "q is full")

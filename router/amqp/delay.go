@@ -2,6 +2,7 @@ package amqp
 
 import (
 	"fmt"
+	"maps"
 	"math"
 )
 
@@ -36,10 +37,10 @@ func (s *Sections) Delay() (Delay, error) {
 		switch key := entries.Key(); {
 		case key.Is(string(AnnotationDeliveryTime)):
 			times++
-			d.Until, err = delayMillis(AnnotationDeliveryTime, entries.Value(), "a timestamp, or Unix milliseconds as an integer")
+			d.Until, err = delayMillis(AnnotationDeliveryTime, entries.Value())
 		case key.Is(string(AnnotationDeliveryDelay)):
 			delays++
-			d.Millis, err = delayMillis(AnnotationDeliveryDelay, entries.Value(), "milliseconds as an integer")
+			d.Millis, err = delayMillis(AnnotationDeliveryDelay, entries.Value())
 		}
 		if err != nil {
 			return Delay{}, err
@@ -54,8 +55,43 @@ func (s *Sections) Delay() (Delay, error) {
 	return d, nil
 }
 
+// maxRetryDelayDays keeps the milliseconds of a retry's delay within 32 bits.
+const maxRetryDelayDays = 49
+
+// RetryDelay returns the milliseconds after now, in Unix milliseconds, at which the consumer wants the message again. It asks
+// with the annotations that delay a message. The result is 0 if it has not asked, and otherwise at least 1.
+func (s Modified) RetryDelay(now int64) (uint32, error) {
+	key := AnnotationDeliveryTime
+	if s.MessageAnnotations[key] == nil {
+		key = AnnotationDeliveryDelay
+	}
+	value := s.MessageAnnotations[key]
+	if value == nil {
+		return 0, nil
+	}
+	millis, err := delayMillis(key, AppendValue(nil, value))
+	if err != nil {
+		return 0, err
+	}
+	if key == AnnotationDeliveryTime {
+		millis -= now
+	}
+	if millis > maxRetryDelayDays*24*60*60*1000 {
+		return 0, fmt.Errorf("message annotation %s is %v; it must delay a retry by at most %d days", key, value, maxRetryDelayDays)
+	}
+	return uint32(max(millis, 1)), nil
+}
+
+// WithoutRetryDelay returns s without the annotations of [Modified.RetryDelay].
+func (s Modified) WithoutRetryDelay() Modified {
+	s.MessageAnnotations = maps.Clone(s.MessageAnnotations)
+	delete(s.MessageAnnotations, AnnotationDeliveryTime)
+	delete(s.MessageAnnotations, AnnotationDeliveryDelay)
+	return s
+}
+
 // delayMillis decodes the value of a delay annotation. Null means 0.
-func delayMillis(key Symbol, v Raw, want string) (int64, error) {
+func delayMillis(key Symbol, v Raw) (int64, error) {
 	n, ok := v.Int64()
 	if u, unsigned := v.Uint64(); unsigned {
 		n, ok = int64(min(u, math.MaxInt64)), true
@@ -70,6 +106,10 @@ func delayMillis(key Symbol, v Raw, want string) (int64, error) {
 	var value any = typeName(v[0])
 	if len(v) <= maxQuoted {
 		value, _ = v.Value()
+	}
+	want := "milliseconds as an integer"
+	if key == AnnotationDeliveryTime {
+		want = "a timestamp, or Unix milliseconds as an integer"
 	}
 	return 0, fmt.Errorf("message annotation %s is %.40q; it must be %s, and not negative", key, fmt.Sprint(value), want)
 }

@@ -25,6 +25,18 @@ var mutants = []mutant{
 		assertion: `but does not get`,
 	},
 	{
+		name: "crash-blames-the-oldest-delivery", guarantee: "G16",
+		edits: []edit{{"waypoint/internal/dispatch/outcome.go", `o.Counted = c.blame(e)`, `c.blame(e)`}},
+		pkg:   "./waypoint/internal/dispatch", test: "TestG16CrashesCountOnlyAgainstTheirCause",
+		assertion: `is blamed for a crash`,
+	},
+	{
+		name: "lone-worker-repeats-every-job", guarantee: "G14",
+		edits: []edit{{"waypoint/internal/dispatch/outcome.go", `c.repeaters++`, ``}},
+		pkg:   "./waypoint/internal/dispatch", test: "TestG14LoneWorkerGetsPastFailingJobs",
+		assertion: `no good job after`,
+	},
+	{
 		name: "split-delivery-costs-two-credits", guarantee: "G14",
 		edits: []edit{{"router/endpoint/sender.go", `if s.withinDeliveryLocked() && peerCount == s.count+1 {`, `if false {`}},
 		pkg:   "./router/endpoint", test: "TestG14FlowDuringADeliveryKeepsTheCredit",

@@ -194,6 +194,7 @@ func (l *localAnycast) outcome(x *subscription, h store.Handle, state amqp.Deliv
 	if state == nil {
 		state = amqp.Modified{DeliveryFailed: true}
 	}
+	state = amqp.WithoutReserved(state)
 	go p.Done(store.Result{Kind: store.Forwarded, State: state, Exclusive: true}) // the caller may hold its link's lock
 }
 

@@ -103,7 +103,7 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	switch {
 	case r.txn == nil:
 		// The transaction is not open, so the outcome is treated as rolled back.
-		r.undo(false)
+		r.undo(failNone)
 		// The end of a coordinator link may cross with the work of its transactions, which needs no second error.
 		if !c.issued(state.TxnID) {
 			d.Link.Detach(true, errUnknownID(state.TxnID))
@@ -208,7 +208,7 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 		if r.finished {
 			continue
 		}
-		if r.undo(f != failNone) {
+		if r.undo(f) {
 			r.settled = true // the link must report the client's next disposition as usual
 		}
 		c.forgetLocked(r)
@@ -218,18 +218,21 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 	}
 }
 
-// undo rolls back the outcome (4.4.4.2). A settled delivery gets the default outcome, as a failed attempt if failed is
-// set. An unsettled one stays with the client, which undo reports, unless it is overdue or has a fallback.
-func (r *retirement) undo(failed bool) (acquired bool) {
+// undo rolls back the outcome (4.4.4.2). A settled delivery gets the default outcome, as a failed attempt unless f is
+// failNone. An unsettled one stays with the client, which undo reports, unless it is overdue or has a fallback.
+func (r *retirement) undo(f failures) (acquired bool) {
 	outcome := r.fallback
+	isAbandoned := f == failOldest && r.Subscription != nil && !r.overdue
 	switch byDefault := r.defaultOutcome(); {
 	case outcome != nil:
 		// The client has sent an outcome outside of the transaction, which takes the place of the default.
 	case !r.settled && !r.overdue:
 		return true
-	case r.overdue || (!removes(byDefault) && (failed || r.Queue != nil)):
+	case isAbandoned && !removes(byDefault):
+		outcome = store.Abandoned(byDefault)
+	case r.overdue || (!removes(byDefault) && (f != failNone || r.Queue != nil)):
 		// An ack-timeout always counts as a failed attempt. Otherwise a default outcome that removes the message wins.
-		// A direct message is marked as failed regardless of failed, because it may have been seen (G4).
+		// A direct message is marked as failed regardless of f, because it may have been seen (G4).
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
 		outcome = modified

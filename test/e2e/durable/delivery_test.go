@@ -29,21 +29,31 @@ func TestG06OnlyTheMessageThatCrashesItsConsumerIsDropped(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
 	nodes, name, orders := s.Cluster.Nodes, s.Name("billing"), s.Name("orders")
+	crash := func(l *rawLink) {
+		l.Link.Conn().Abort()
+		s.Eventually(func() bool { return s.MustShow(nodes[2], name).InFlight == 0 }, func() string { return "deliveries are still in flight" })
+	}
 	for i := range 2 {
 		l := attachLimited(t, nodes[i], name, orders, 0)
 		if i == 0 {
 			s.Publish("shop", nodes[2], orders, actor.Load{Count: 3}).Wait()
 		}
 		l.take("shop/0", "shop/1", "shop/2")
-		l.Link.Conn().Abort()
-		s.Eventually(func() bool { return s.MustShow(nodes[2], name).InFlight == 0 }, func() string { return "deliveries are still in flight" })
+		crash(l)
 	}
-	for _, m := range attachLimited(t, nodes[2], name, orders, 0).take("shop/1", "shop/2") {
-		if m.Header.DeliveryCount != 2 {
-			t.Errorf("%v has delivery-count %d, want 2", m.Properties.MessageID, m.Header.DeliveryCount)
+	// All three are suspects now, and come one at a time. The second is the culprit.
+	for i := range 2 {
+		l := attachLimited(t, nodes[i], name, orders, 0)
+		if i == 0 {
+			l.Link.Settle(l.take("shop/0")[0].Ref, amqp.Accepted{}, nil)
 		}
+		l.take("shop/1")
+		crash(l)
 	}
-	wantCounts(t, s.MustShow(nodes[0], name), 3, 0, 1, 2, map[string]uint64{"max-deliveries": 1})
+	if m := attachLimited(t, nodes[2], name, orders, 0).take("shop/2")[0]; m.Header.DeliveryCount != 2 {
+		t.Errorf("delivery-count %d, want 2", m.Header.DeliveryCount)
+	}
+	wantCounts(t, s.MustShow(nodes[0], name), 3, 1, 1, 1, map[string]uint64{"max-deliveries": 1})
 }
 
 func TestG01OversizedMessageStaysStored(t *testing.T) {

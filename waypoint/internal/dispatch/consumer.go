@@ -38,6 +38,7 @@ type Consumer struct {
 	expectedAt int64 // when the message that it last returned comes again, if that is within drainGrace
 
 	search search
+	trial  trial
 
 	lastServed uint64 // consumerSet.served at its last delivery
 	heapIndex  int    // its index in consumerSet.ready plus 1; 0 if it is not there
@@ -139,7 +140,7 @@ func (s *consumerSet) next() *Consumer {
 
 // update must be called after each change of anything that it or consumerHeap.Less reads.
 func (s *consumerSet) update(x *Consumer) {
-	hasRoom := !x.standby && x.unsettled < s.window
+	hasRoom := !x.standby && x.unsettled < s.window && !x.isHeldByTrial()
 	if x.draining && x.connected && (!hasRoom || x.credit == 0) {
 		// Its client may wait for the end of the drain before it settles anything.
 		s.endDrain(x)

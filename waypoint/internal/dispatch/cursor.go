@@ -91,10 +91,11 @@ type Cursor struct {
 	reconciled bool
 	earlyNext  uint64 // where the provisional scan continues
 
-	unparking  bool  // the parked entries have to be offered to a new consumer
-	nextPardon int64 // when a demotion may end; 0 if none does
-	repeaters  int   // the entries with isRepeater; see loneSkipRepeaters
-	visits     int   // see TakeVisits
+	unparking    bool  // the parked entries have to be offered to a new consumer
+	nextPardon   int64 // when a demotion may end; 0 if none does
+	nextTrialEnd int64 // when a trial may end; 0 if none does
+	repeaters    int   // the entries with isRepeater; see loneSkipRepeaters
+	visits       int   // see TakeVisits
 }
 
 // New returns a cursor without consumers that is not yet reconciled.
@@ -124,6 +125,9 @@ func (c *Cursor) Set(conditions Conditions) {
 	c.mayGrow = conditions.MayGrow
 	if c.nextPardon != 0 && c.nextPardon <= c.now {
 		c.pardonAll()
+	}
+	if c.nextTrialEnd != 0 && c.nextTrialEnd <= c.now {
+		c.endTrials()
 	}
 }
 

@@ -16,6 +16,9 @@
 // An exclusive subscription, or one with a single active consumer, is ordered: all its messages form one group.
 // For a forwarding rule, each address is a group instead (forwarding.go).
 //
+// The window is max-in-flight. For a bounded time it is 1, if the consumer's next message is suspected of crashing
+// consumers (trial.go).
+//
 // # The mechanism
 //
 // The cursor scans the backlog once, in order. It has an [Entry] for each unsettled message that the scan has passed, and
@@ -64,7 +67,7 @@
 //	outcomeQueue  the outcomes that are not committed yet
 //
 // Cursor has the rules that span several parts: the transitions of an entry (filing.go), who may take a message
-// (maytake.go), the roles of consumers (roles.go), and what to do next (step.go).
+// (maytake.go), the roles of consumers (roles.go), suspects (trial.go), and what to do next (step.go).
 //
 // # Invariants
 //
@@ -74,6 +77,7 @@
 //   - Only the first waiting message of a group is in ready, retry, backoff or held.
 //   - No message is sent before the high-water mark covers it (G4).
 //   - No message of a group is sent before all routers have reported what they hold (G3).
+//   - With max-deliveries, a lost link counts a failure only if it had one unsettled delivery.
 //
 // # The design that was rejected
 //

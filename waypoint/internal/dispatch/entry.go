@@ -59,9 +59,9 @@ type Entry struct {
 	Attempts uint32 // unsuccessful deliveries so far; with Seq, it identifies a delivery
 	Failures uint32 // those that count toward max-deliveries
 
-	State       State
 	Outcome     Outcome // valid while it is Settling
-	Redelivered bool    // a client may have seen it
+	State       State
+	Redelivered bool // a client may have seen it
 
 	isDeadLetter bool  // it is flagged as one, and is never sent again
 	wasSent      bool  // a consumer has had it since the entry was made
@@ -76,7 +76,7 @@ type Entry struct {
 	group      *group    // the group in which it takes its turn, or nil
 	consumer   *Consumer // set while it is Sent or Settling
 	prev, next *Entry    // in Consumer.deliveries
-	returned   *returned // nil until a consumer has returned it without a counted failure
+	returned   *returned // nil until a consumer has abandoned it, or returned it without a counted failure
 }
 
 // returned holds the fields that few entries need.
@@ -84,6 +84,7 @@ type returned struct {
 	lastBy    *Consumer   // the consumer that Entry.returns refers to
 	refusedBy []*Consumer // have declared it undeliverable-here (AMQP 3.4.5); sorted by id
 	oversize  Oversize    // of the last refusal
+	suspicion suspicion
 }
 
 // Oversize is the size of a message, and the max-message-size of a link that it exceeds. Both are in bytes.

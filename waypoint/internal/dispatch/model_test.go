@@ -109,7 +109,7 @@ func (h *history) randomOutcome() {
 	if h.oneIn(15) {
 		m.locked = true
 	}
-	name := pick(h.random, "accept", "accept", "accept", "fail", "fail", "release", "refuse", "reject")
+	name := pick(h.random, "accept", "accept", "accept", "fail", "fail", "release", "postpone", "refuse", "reject")
 	if m.locked {
 		name = "release" // its link returns it while the transaction is undecided
 	}
@@ -131,6 +131,9 @@ func (h *history) randomClientEvent() {
 		h.leave(c)
 	case c.consumer == nil:
 		h.attach(c)
+	case h.limits.MaxDeliveries > 0 && h.oneIn(3):
+		h.crash(c)
+		h.join(c.name, c.selects, c.credit)
 	case h.oneIn(12) && !h.exclusive:
 		h.cursor.Demote(c.consumer)
 	case c.noWindow:
@@ -247,7 +250,7 @@ func (h *history) checkProgress() {
 		if c.draining && c.consumer.expectedAt <= h.Now {
 			h.t.Fatalf("the drain of %s has not ended", c.name)
 		}
-		canTake := c.credit > 0 && uint64(c.held) < h.limits.MaxInFlight && isActive(c)
+		canTake := c.credit > 0 && uint64(c.held) < h.window(c) && isActive(c)
 		if !canTake || h.Paused || !h.cursor.reconciled {
 			continue
 		}
@@ -258,6 +261,19 @@ func (h *history) checkProgress() {
 			}
 		}
 	}
+}
+
+// window returns how many deliveries a client may have now. A trial must have a cause, and a timer for its end.
+func (h *history) window(c *client) uint64 {
+	t := c.consumer.trial
+	if !t.isOn() || h.Paused {
+		return h.limits.MaxInFlight
+	}
+	hasCause := slices.ContainsFunc(h.messages, func(m *stored) bool { return m.crashes >= suspectLosses })
+	if wakeAt := h.cursor.Step().WakeAt; !hasCause || wakeAt <= h.Now || wakeAt > t.end() {
+		h.t.Fatalf("at %d, %s is in the trial %+v, and the cursor wakes at %d", h.Now, c.name, t, wakeAt)
+	}
+	return 1
 }
 
 // mayBackOff reports whether a redelivery delay may be running. The model does not know their exact lengths.

@@ -14,15 +14,19 @@ const (
 // Outcome is a consumer's answer to a delivery (AMQP 3.4). The flags apply to Returned.
 type Outcome struct {
 	Result    Result
-	Failed    bool // the attempt was unsuccessful, so the delivery-count rises
-	Counted   bool // and it counts toward max-deliveries
-	Refused   bool // the message is undeliverable to this consumer
-	Annotated bool // the message's annotations change
+	Failed    bool   // the attempt was unsuccessful, so the delivery-count rises
+	Counted   bool   // and it counts toward max-deliveries
+	Refused   bool   // the message is undeliverable to this consumer
+	Annotated bool   // the message's annotations change
+	Abandoned bool   // with Counted: the link has ended, and the router only presumes that this message is at fault
+	Delay     uint32 // the milliseconds that the consumer has chosen instead of the redelivery delay; 0 if it has not
 }
 
 // needsCommit reports whether the outcome changes replicated state. A release does not: a leader that has not heard of it
 // redelivers the message too.
-func (o Outcome) needsCommit() bool { return o.Result != Returned || o.Failed || o.Annotated }
+func (o Outcome) needsCommit() bool {
+	return o.Result != Returned || o.Failed || o.Annotated || o.Delay != 0
+}
 
 // Delivery returns the entry of a delivery that x has, or nil if x does not have that attempt of the message.
 func (c *Cursor) Delivery(x *Consumer, seq uint64, attempts uint32) *Entry {
@@ -36,6 +40,10 @@ func (c *Cursor) Delivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 // outcome with [Cursor.Propose] and [Cursor.Committed]. Otherwise the outcome has taken effect.
 func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	x := e.consumer
+	x.trial.noteOutcome(c.now)
+	if o.Abandoned && o.Counted && c.limits.MaxFailures() > 0 {
+		o.Counted = c.blame(e)
+	}
 	isAwaited := false
 	if o.Result == Returned {
 		e.Redelivered = true
@@ -46,8 +54,17 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 			x.search.tookRetry = true
 		}
 		if o.Refused {
-			e.refuse(x) // another consumer may take it without a new redelivery delay
-		} else if !c.groups.byAddress {
+			e.refuse(x)
+		}
+		switch {
+		case c.groups.byAddress:
+			// Its pipeline decides when it comes again.
+		case o.Delay != 0:
+			e.RetryAt = c.now + int64(o.Delay)
+			e.acquit()
+		case o.Refused:
+			// Another consumer may take it without a new redelivery delay.
+		default:
 			isAwaited = c.backOff(x, e, o)
 		}
 	}
@@ -97,6 +114,9 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 		// A release, or a modified outcome that does not count. The first freeReturns of these are not strikes.
 		e.countReturn(x)
 		strikes = e.excessReturns()
+	}
+	if strikes > 0 && !o.Abandoned {
+		e.acquit()
 	}
 	if strikes > 1 && !e.isRepeater {
 		e.isRepeater = true

@@ -19,8 +19,8 @@ import (
 //	publish [count=N] [group=G] [color=C] [delay=D] [ttl=D]
 //	join consumer=NAME [credit=N] [selects=COLOR]
 //	credit consumer=NAME credit=N [drain]
-//	leave | time-out | reattach consumer=NAME
-//	accept | reject | fail | release | refuse | lock | unlock | drop seq=(N,...)
+//	leave | crash | time-out | reattach consumer=NAME
+//	accept | reject | fail | release | postpone | refuse | lock | unlock | drop seq=(N,...)
 //	roll-back failed=(N,...) released=(N,...)
 //	sleep for=D
 //	memory [spent]
@@ -51,11 +51,12 @@ type scriptCommand struct {
 }
 
 var scriptOutcomes = map[string]Outcome{
-	"accept":  {Result: Accepted},
-	"reject":  {Result: Rejected},
-	"fail":    {Result: Returned, Failed: true, Counted: true},
-	"release": {Result: Returned},
-	"refuse":  {Result: Returned, Refused: true},
+	"accept":   {Result: Accepted},
+	"reject":   {Result: Rejected},
+	"fail":     {Result: Returned, Failed: true, Counted: true},
+	"release":  {Result: Returned},
+	"postpone": {Result: Returned, Delay: 700},
+	"refuse":   {Result: Returned, Refused: true},
 }
 
 func (s scriptCommand) run(w *world) {
@@ -70,6 +71,8 @@ func (s scriptCommand) run(w *world) {
 		w.setCredit(s.client(w), s.number("credit", 0), s.HasArg("drain"))
 	case "leave":
 		w.leave(s.client(w))
+	case "crash":
+		w.crash(s.client(w))
 	case "time-out":
 		w.cursor.Demote(s.client(w).consumer)
 	case "reattach":
@@ -146,7 +149,8 @@ func (s scriptCommand) each(w *world, key string, fn func(*stored)) {
 
 func explain(c *Cursor) string {
 	x := c.Explain()
-	lines := []string{[...]string{NoCredit: "no credit", WindowFull: "window full", Stalled: "stalled", NoObstacle: "ready"}[x.Obstacle]}
+	obstacles := [...]string{NoCredit: "no credit", WindowFull: "window full", OnTrial: "on trial", Stalled: "stalled", NoObstacle: "ready"}
+	lines := []string{obstacles[x.Obstacle]}
 	for _, kind := range []struct {
 		name string
 		Tally

@@ -21,7 +21,7 @@ func (c *Cursor) Step() Action {
 		return a
 	}
 	if c.consumers.next() == nil {
-		return Action{Kind: Wait, Reason: WaitCredit}
+		return Action{Kind: Wait, Reason: WaitCredit, WakeAt: c.nextTrialEnd}
 	}
 	if c.refile() || c.unpackNext() {
 		return Action{Kind: Continue}
@@ -245,7 +245,13 @@ func (c *Cursor) waitForMark(e *Entry) Action {
 	return a
 }
 
+// send gives e to x, unless e is a suspect and x has other deliveries. A suspect is always in a list, and then stays there.
 func (c *Cursor) send(x *Consumer, e *Entry) Action {
+	c.updateTrial(x, e)
+	if x.isHeldByTrial() {
+		c.consumers.update(x)
+		return Action{Kind: Continue}
+	}
 	x.search.tookRetry = e.list == listRetry
 	if x.search.isPostponed {
 		// x has had its turn at another kind of message, so it must look at listRetry again.
@@ -255,6 +261,7 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	x.justFailed = false
 	if e.returned != nil {
 		e.returned.oversize = Oversize{}
+		e.returned.suspicion.isLost = false
 	}
 	after := c.groups.chain(e)
 	c.handTo(x, e)
@@ -302,7 +309,7 @@ func (c *Cursor) expectsMessage(x *Consumer) bool {
 }
 
 func (c *Cursor) wait(reason Reason) Action {
-	a := Action{Kind: Wait, Reason: reason, WakeAt: c.nextPardon}
+	a := Action{Kind: Wait, Reason: reason, WakeAt: earliest(c.nextPardon, c.nextTrialEnd)}
 	if e := c.index.first(listBackoff); e != nil {
 		a.WakeAt = earliest(a.WakeAt, e.rank)
 	}

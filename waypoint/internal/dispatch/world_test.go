@@ -53,6 +53,7 @@ type stored struct {
 	sentAt     int64
 	returns    int
 	returnedAt int64
+	crashes    int // of clients that held it
 	refusedBy  []*client
 	locked     bool
 	withheld   bool
@@ -209,6 +210,29 @@ func (w *world) leave(c *client) {
 	}
 }
 
+// unsettled returns the messages for which a client owes an outcome, in the order of sending.
+func (w *world) unsettled(c *client) (held []*stored) {
+	for e := range c.consumer.Deliveries {
+		if e.State == Sent {
+			held = append(held, w.message(e.Seq))
+		}
+	}
+	return held
+}
+
+// crash ends a client's link with the outcomes that its router would give.
+func (w *world) crash(c *client) {
+	held := w.unsettled(c)
+	for i, m := range held {
+		m.crashes++
+		w.settle(m, Outcome{Result: Returned, Failed: true, Counted: i == 0, Abandoned: i == 0})
+		if w.limits.MaxDeliveries > 0 && len(held) > 1 && w.cursor.Find(m.Seq).Outcome.Counted {
+			w.t.Fatalf("message %d is blamed for a crash with %d deliveries", m.Seq, len(held))
+		}
+	}
+	w.leave(c)
+}
+
 // settle gives the outcome of a message that a client holds.
 func (w *world) settle(m *stored, o Outcome) {
 	c := m.holder
@@ -250,6 +274,8 @@ func (w *world) commit() bool {
 		}
 		if e.Outcome.Failed {
 			m.Attempts++
+		}
+		if e.Outcome.Failed || e.Outcome.Delay != 0 {
 			m.RetryAt = e.RetryAt
 		}
 		if e.Outcome.Counted {

@@ -123,6 +123,8 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 		Counted:   failed && o.Flags&rpc.FlagUncounted == 0,
 		Refused:   isModified && o.Flags&rpc.FlagUndeliverable != 0,
 		Annotated: isModified && q.queueAnnotations(c, o),
+		Abandoned: o.Flags&rpc.FlagAbandoned != 0,
+		Delay:     o.Delay,
 	})
 }
 
@@ -248,12 +250,14 @@ func causeOf(result dispatch.Result) model.Cause {
 
 // collectReturn adds the failure and the annotations of a message that is delivered again.
 func (q *outcomeQueue) collectReturn(b *batch.Batch, c *cursor, e *dispatch.Entry) {
-	if e.Outcome.Failed {
-		failures := e.Failures
-		if e.Outcome.Counted {
-			failures++
-		}
-		addFailure(b, c, e, failures)
+	switch {
+	case e.Outcome.Counted:
+		addFailure(b, c, e, e.Attempts+1, e.Failures+1)
+	case e.Outcome.Failed:
+		addFailure(b, c, e, e.Attempts+1, e.Failures)
+	case e.Outcome.Delay != 0:
+		// No count changes, but a new leader must know when the message is due.
+		addFailure(b, c, e, e.Attempts, e.Failures)
 	}
 	q.collectAnnotations(b, c, e.Seq)
 }
@@ -265,15 +269,15 @@ func (q *outcomeQueue) collectDeadLetter(b *batch.Batch, c *cursor, e *dispatch.
 	if e.Outcome.Result == dispatch.Rejected {
 		flag = shard.FlagRejected
 	}
-	addFailure(b, c, e, (e.Failures+1)|flag)
+	addFailure(b, c, e, e.Attempts+1, (e.Failures+1)|flag)
 	q.collectAnnotations(b, c, e.Seq) // they may contain the error
 	q.proposedDeadLetters = append(q.proposedDeadLetters, proposedDeadLetter{c, e.Message, causeOf(e.Outcome.Result)})
 }
 
-// addFailure adds an unsuccessful delivery to the batch. failures is the message's new failure count.
-func addFailure(b *batch.Batch, c *cursor, e *dispatch.Entry, failures uint32) {
+// addFailure adds an unsuccessful delivery to the batch, with the message's new counts.
+func addFailure(b *batch.Batch, c *cursor, e *dispatch.Entry, attempts, failures uint32) {
 	b.Cmd.FailDelivery = append(b.Cmd.FailDelivery, shard.FailDelivery{
-		Sub: c.sub, Seq: e.Seq, Count: e.Attempts + 1, Failures: failures, RetryAt: e.RetryAt,
+		Sub: c.sub, Seq: e.Seq, Count: attempts, Failures: failures, RetryAt: e.RetryAt,
 	})
 	b.Size += batch.OpBytes
 }

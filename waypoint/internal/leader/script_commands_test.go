@@ -276,6 +276,9 @@ func (s *script) settle(c *command, item rpc.OutcomeItem) {
 	if c.flag("uncounted") {
 		item.Flags |= rpc.FlagUncounted
 	}
+	if item.Delay = uint32(c.number("delay-ms", 0)); item.Delay != 0 {
+		item.Flags |= rpc.FlagDelayed
+	}
 	attempts := c.text("attempts", "")
 	outcome := &rpc.Outcome{Sub: x.sub, Gen: x.gen}
 	for _, seq := range c.seqs("seq") {

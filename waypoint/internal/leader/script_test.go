@@ -41,7 +41,7 @@ import (
 //	reattach consumer=NAME [credit=N] [holds=SEQS] [parked=SEQS] [active]
 //	credit consumer=NAME limit=N [drain]      limit counts from the attach on
 //	detach consumer=NAME
-//	ack | reject | release | modify | fail | time-out consumer=NAME seq=SEQS [attempts=N] [undeliverable] [uncounted]
+//	ack | reject | release | modify | fail | time-out consumer=NAME seq=SEQS [attempts=N] [undeliverable] [uncounted] [delay-ms=N]
 //	connect router=NAME [no-window] | disconnect router=NAME | restart router=NAME | window router=NAME bytes=N
 //
 // Raft and time:

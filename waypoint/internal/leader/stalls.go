@@ -126,6 +126,10 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		s := x.unacked(rpc.StallUnacked)
 		s.Limit = uint64(capacity.MaxInFlight(c.limits))
 		stalls = append(stalls, s)
+	case x.Obstacle == dispatch.OnTrial:
+		s := x.unacked(rpc.StallUnacked)
+		s.Detail = rpc.DetailSuspects
+		stalls = append(stalls, s)
 	case !c.ready && !isBriefly:
 		// A consumer could take a message, and the cursor has stopped nevertheless.
 		stalls = append(stalls, x.nothingToTake()...)

@@ -190,6 +190,8 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		switch {
 		case s.Detail == rpc.DetailHandover:
 			return fmt.Sprintf("the active consumer waits for its predecessor, which has %s unacknowledged%s", count, oldest)
+		case s.Detail == rpc.DetailSuspects:
+			return fmt.Sprintf("messages that may have crashed a consumer are retried one at a time, with %s unacknowledged%s", count, oldest)
 		case s.Detail == rpc.DetailPartial:
 			// The rest of the backlog cannot be sent yet, for example because it is delayed or parked.
 			return fmt.Sprintf("everything that can be sent now is delivered, with %s unacknowledged%s", count, oldest)

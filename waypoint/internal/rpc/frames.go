@@ -274,6 +274,9 @@ func (m *Outcome) appendTo(b []byte) []byte {
 		if v.Flags&FlagOversized != 0 {
 			b = appendUint(appendUint(b, v.Size), v.Limit)
 		}
+		if v.Flags&FlagDelayed != 0 {
+			b = appendUint(b, uint64(v.Delay))
+		}
 		b = codec.AppendBytes(b, v.Encoded)
 	}
 	return b
@@ -292,6 +295,9 @@ func (m *Outcome) decode(r *reader) {
 		if v.Flags&FlagOversized != 0 {
 			v.Size = r.Uint()
 			v.Limit = r.Uint()
+		}
+		if v.Flags&FlagDelayed != 0 {
+			v.Delay = r.Uint32()
 		}
 		v.Encoded = r.Bytes()
 	}

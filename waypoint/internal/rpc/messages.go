@@ -190,6 +190,7 @@ type OutcomeItem struct {
 	Attempts uint32 // as in the Deliver; the outcome of a superseded attempt is acknowledged and ignored
 	State    OutcomeState
 	Flags    uint8
+	Delay    uint32 // with FlagDelayed, in milliseconds
 	Encoded  []byte // the consumer's AMQP outcome, if it has more than State and Flags express
 
 	Size, Limit uint64 // with FlagOversized: the size of the delivery and the link's max-message-size, in bytes
@@ -222,11 +223,13 @@ func (s OutcomeState) String() string {
 
 // Flags of a modified outcome (AMQP 3.4.5).
 const (
-	FlagFailed        uint8 = 1  // delivery-failed: raises delivery-count and, without FlagUncounted, the failure count
-	FlagUndeliverable uint8 = 2  // undeliverable-here: the message must not go to this link again
-	FlagUncounted     uint8 = 4  // the consumer did not report the failure, so it does not count toward max-deliveries
-	FlagOversized     uint8 = 8  // with FlagUndeliverable: the router did not send it, because of the link's max-message-size
-	FlagOverdue       uint8 = 16 // an ack-timeout has started or continued the link's probation; also set on a released outcome
+	FlagFailed        uint8 = 1   // delivery-failed: raises delivery-count and, without FlagUncounted, the failure count
+	FlagUndeliverable uint8 = 2   // undeliverable-here: the message must not go to this link again
+	FlagUncounted     uint8 = 4   // the consumer did not report the failure, so it does not count toward max-deliveries
+	FlagOversized     uint8 = 8   // with FlagUndeliverable: the router did not send it, because of the link's max-message-size
+	FlagOverdue       uint8 = 16  // an ack-timeout has started or continued the link's probation; also set on a released outcome
+	FlagAbandoned     uint8 = 64  // with FlagFailed: see store.Abandoned
+	FlagDelayed       uint8 = 128 // the consumer has chosen when the message comes again
 )
 
 // OutcomeAck reports that the leader is done with outcomes (leader to client). They are committed, unless Ignored is set.

@@ -46,6 +46,7 @@ func framedSamples() []Message {
 		&Outcome{Sub: 1, Gen: 2, Items: []OutcomeItem{
 			{Seq: 3, Attempts: 4, State: Modified, Flags: FlagFailed, Encoded: []byte("e")},
 			{Seq: 6, State: Modified, Flags: FlagUndeliverable | FlagOversized, Encoded: []byte("e"), Size: 7, Limit: 8},
+			{Seq: 7, State: Modified, Flags: FlagDelayed, Encoded: []byte("e"), Delay: 9},
 		}},
 		&OutcomeAck{Sub: 1, Gen: 2, Ignored: true, Items: []DeliveryID{{3, 4}}},
 	}

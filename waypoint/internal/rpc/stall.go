@@ -34,6 +34,7 @@ const (
 	DetailSelector = "selector" // StallReserved: for the consumers that have neither passed over nor refused them
 	DetailStandby  = "standby"  // StallUnselected and StallParked: other consumers stand by
 	DetailPartial  = "partial"  // StallUnacked: other messages are delayed or parked
+	DetailSuspects = "suspects" // StallUnacked: the messages of lost links go out one at a time
 	DetailHandover = "handover" // StallUnacked: the active consumer waits for the deliveries of its predecessor
 )
 

@@ -2,6 +2,7 @@ package storeclient
 
 import (
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
@@ -10,6 +11,14 @@ import (
 
 // Outcome implements store.Subscription. It ignores non-terminal states and unknown deliveries.
 func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
+	if modified, ok := state.(amqp.Modified); ok {
+		if _, err := modified.RetryDelay(time.Now().UnixMilli()); err != nil {
+			// An outcome has no answer, so only the end of the link can tell the consumer (G11).
+			s.terminate(string(amqp.ErrCondInvalidField), "in a modified outcome, "+err.Error())
+			s.reportDetach(store.LinkDetach)
+			return
+		}
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	d := s.unsettled(h)
@@ -114,16 +123,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 			o.Encoded = encodeOutcome(v)
 		}
 	case amqp.Modified:
-		o.State = rpc.Modified
-		if v.DeliveryFailed {
-			o.Flags |= rpc.FlagFailed
-		}
-		if v.UndeliverableHere {
-			o.Flags |= rpc.FlagUndeliverable
-		}
-		if len(v.MessageAnnotations) > 0 {
-			o.Encoded = encodeOutcome(v)
-		}
+		setModified(&o, v)
 	default:
 		return false
 	}
@@ -157,6 +157,29 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 		d.tail.end()
 	}
 	return true
+}
+
+// setModified translates a modified outcome into o.
+func setModified(o *rpc.OutcomeItem, m amqp.Modified) {
+	o.State = rpc.Modified
+	if m.DeliveryFailed {
+		o.Flags |= rpc.FlagFailed
+	}
+	if m.UndeliverableHere {
+		o.Flags |= rpc.FlagUndeliverable
+	}
+	if store.IsAbandoned(m) {
+		o.Flags |= rpc.FlagAbandoned
+	}
+	o.Delay, _ = m.RetryDelay(time.Now().UnixMilli()) // Outcome has refused a consumer's invalid delay
+	if o.Delay != 0 {
+		o.Flags |= rpc.FlagDelayed
+	}
+	// The delay is for this retry only, so it must not stay with the message.
+	m = m.WithoutRetryDelay()
+	if len(m.MessageAnnotations) > 0 {
+		o.Encoded = encodeOutcome(m)
+	}
 }
 
 // smallOutcome is the size up to which the details of an outcome are not worth charging.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -342,6 +343,35 @@ func TestLargeReattachIsSplit(t *testing.T) {
 		all = append(all, a.Parked...)
 		if len(before) != 2 || held != 5 || len(all) != parked || !slices.IsSorted(all) || len(a.Parked) > rpc.MaxUnackedPerMessage {
 			t.Errorf("got %d prefix messages, %d unacknowledged, %d parked", len(before), held, len(all))
+		}
+	})
+}
+
+func TestG11RetryDelayIsPassedOnOrRefused(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		s, c := w.subscribe(request())
+		w.shard.fill(100, 4)
+		c.allow(s, 4, false)
+		c.take()
+		for i, annotations := range []map[amqp.Symbol]any{
+			{amqp.AnnotationDeliveryDelay: uint32(1500)},
+			{amqp.AnnotationDeliveryTime: time.Now().Add(time.Minute)},
+			{amqp.AnnotationDeliveryTime: int64(1), "x-opt-a": "b"},
+			{amqp.AnnotationDeliveryDelay: "soon"},
+		} {
+			s.Outcome(c.got[i].Handle, amqp.Modified{MessageAnnotations: annotations})
+		}
+		synctest.Wait()
+		var got []string
+		for _, m := range w.shard.messages("Outcome") {
+			for _, i := range m.(*rpc.Outcome).Items {
+				got = append(got, fmt.Sprintf("%d ms, annotated %v", i.Delay, len(i.Encoded) > 0))
+			}
+		}
+		want(t, got, "1500 ms, annotated false", "60000 ms, annotated false", "1 ms, annotated true", "0 ms, annotated false")
+		if events := fmt.Sprint(c.take()); !strings.Contains(events, string(amqp.ErrCondInvalidField)) {
+			t.Errorf("the invalid delay has not ended the link: %s", events)
 		}
 	})
 }

@@ -1,0 +1,25 @@
+package store
+
+import (
+	"maps"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// annotationAbandoned marks the outcome of Abandoned. As an annotation it also crosses an edge's uplink.
+const annotationAbandoned amqp.Symbol = amqp.ReservedPrefix + "abandoned"
+
+// Abandoned returns the outcome for the delivery that a client was presumably processing when it ended or lost its link.
+// With max-deliveries, the store counts it as a failure only if the link has no other unsettled delivery. So it must be
+// reported before the outcomes of those.
+func Abandoned(defaultOutcome amqp.DeliveryState) amqp.Modified {
+	byDefault, _ := defaultOutcome.(amqp.Modified)
+	annotations := map[amqp.Symbol]any{annotationAbandoned: true}
+	maps.Copy(annotations, byDefault.MessageAnnotations)
+	return amqp.Modified{DeliveryFailed: true, UndeliverableHere: byDefault.UndeliverableHere, MessageAnnotations: annotations}
+}
+
+// IsAbandoned reports whether an outcome comes from [Abandoned].
+func IsAbandoned(outcome amqp.Modified) bool {
+	return outcome.MessageAnnotations[annotationAbandoned] != nil
+}

@@ -1,0 +1,122 @@
+package dispatch
+
+// A consumer that crashes does not say which of its deliveries is at fault. A wrong guess would take a healthy message to
+// max-deliveries. So with that limit, a lost link counts a failure only if it had one unsettled delivery.
+//
+// A message that has been on two lost links is a suspect. One is not enough, because every restart of a worker loses a link.
+// A consumer whose next message is a suspect begins a trial, in which its window is 1:
+//
+//  1. It gets nothing until it has settled what it has.
+//  2. It gets suspects one at a time. The healthy ones pass, and the culprit fails alone.
+//
+// Both steps are bounded in time, because a consumer may need further messages before it settles any, or be very slow
+// without them. The first ends when no outcome arrives for the length of the trial, and the second after that length in
+// total. A bound for each suspect was rejected: it would be paid a thousand times for one prefetch. If a trial was too short
+// to reach the culprit, the consumer crashes in company again, and the next trial is four times as long.
+//
+// Nothing is replicated. A new leader needs two further crashes to find the suspects again.
+
+const (
+	suspectLosses = 2    // the lost links that make a message a suspect
+	firstTrial    = 5000 // in milliseconds
+	mostLosses    = 7    // bounds a trial to 85 minutes
+)
+
+// suspicion is what lost links say about a message.
+type suspicion struct {
+	lostAt int64
+	losses uint8
+	isLost bool // its latest delivery counts in losses already
+}
+
+func (e *Entry) isSuspect() bool {
+	return e.returned != nil && e.returned.suspicion.losses >= suspectLosses
+}
+
+// acquit records that a consumer has handled e and survived.
+func (e *Entry) acquit() {
+	if e.returned != nil {
+		e.returned.suspicion = suspicion{}
+	}
+}
+
+// trialLength returns the milliseconds that a consumer spends on a trial before it gets this suspect in company.
+func (s *suspicion) trialLength() int64 { return firstTrial << (2 * (s.losses - suspectLosses)) }
+
+// blame records that the consumer of e has abandoned its deliveries. It reports whether that counts a failure for e.
+func (c *Cursor) blame(e *Entry) bool {
+	s := &e.ensureReturned().suspicion
+	switch {
+	case s.isLost:
+		// Each open transaction of the link reports the loss.
+		return false
+	case e.consumer.unsettled == 1:
+		// If there was a trial, it was long enough.
+		s.losses = max(s.losses, min(s.losses+1, suspectLosses))
+		s.lostAt = c.now
+		return true
+	}
+	for other := range e.consumer.Deliveries {
+		c.visits++
+		if other.State == Sent {
+			r := other.ensureReturned()
+			r.suspicion = suspicion{lostAt: c.now, losses: min(r.suspicion.losses+1, mostLosses), isLost: true}
+		}
+	}
+	return false
+}
+
+// trial is the latest trial of a consumer.
+type trial struct {
+	began    int64 // 0 if it has had none; moves with each outcome until hasTried
+	length   int64 // for the suspect that it has or waits for; 0 while it has its usual window
+	hasTried bool  // it has got a suspect alone
+}
+
+func (t *trial) isOn() bool { return t.length != 0 }
+
+func (t *trial) end() int64 { return t.began + t.length }
+
+// noteOutcome gives a consumer that is still working off its earlier deliveries more time.
+func (t *trial) noteOutcome(now int64) {
+	if t.isOn() && !t.hasTried {
+		t.began = now
+	}
+}
+
+// isHeldByTrial reports whether x gets nothing until it has settled its deliveries.
+func (x *Consumer) isHeldByTrial() bool { return x.trial.isOn() && x.unsettled > 0 }
+
+// updateTrial begins, continues or ends the trial of x, whose next message is e. The caller must call consumerSet.update.
+func (c *Cursor) updateTrial(x *Consumer, e *Entry) {
+	t := &x.trial
+	t.length = 0
+	if !e.isSuspect() {
+		return
+	}
+	s := &e.returned.suspicion
+	if dueAt := max(s.lostAt, e.RetryAt); t.began == 0 || dueAt > t.began {
+		// Only the suspects that were waiting when a trial began share its time.
+		*t = trial{began: c.now}
+	}
+	if c.now < t.began+s.trialLength() {
+		t.length = s.trialLength()
+		t.hasTried = t.hasTried || x.unsettled == 0
+		c.nextTrialEnd = earliest(c.nextTrialEnd, t.end())
+	}
+}
+
+// endTrials ends the trials whose time is up.
+func (c *Cursor) endTrials() {
+	c.nextTrialEnd = 0
+	for _, x := range c.consumers.all {
+		switch {
+		case !x.trial.isOn():
+		case x.trial.end() > c.now:
+			c.nextTrialEnd = earliest(c.nextTrialEnd, x.trial.end())
+		default:
+			x.trial.length = 0
+			c.consumers.update(x)
+		}
+	}
+}

@@ -1,0 +1,121 @@
+package dispatch
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/posthouse/posthouse/router/model"
+)
+
+// crashingPool is a set of workers, each of which handles eight messages at a time. A supervisor restarts them.
+type crashingPool struct {
+	exclusive   bool
+	groups      int
+	workers     int
+	prefetch    uint64
+	jobMillis   int64
+	crashesLate bool // at the end of the job, and not at its start
+}
+
+func trialLimits(prefetch uint64) model.Limits {
+	return model.Limits{MaxInFlight: prefetch, MaxDeliveries: 5, RedeliveryDelayMS: 1000, MaxRedeliveryDelayMS: 60_000}
+}
+
+// run works until the poison message is dropped.
+func (p crashingPool) run(w *world, poison *stored) (crashes int) {
+	const concurrency, ticksPerJob = 8, 3
+	progress := map[*client]map[*stored]int{}
+	for ticks := 0; !poison.Settled; ticks++ {
+		if ticks > 5000 {
+			w.t.Fatalf("the message is still there after %d crashes", crashes)
+		}
+		w.Now += p.jobMillis / ticksPerJob
+		w.settleDown(w.step)
+		for len(w.clients) < p.workers {
+			progress[w.join("worker", "", 1<<40)] = map[*stored]int{}
+		}
+		w.settleDown(w.step)
+		for _, worker := range slices.Clone(w.clients) {
+			held := w.unsettled(worker)
+			for _, m := range held[:min(len(held), concurrency)] {
+				progress[worker][m]++
+				isDone := progress[worker][m] == ticksPerJob
+				if m == poison && (isDone || !p.crashesLate) {
+					w.crash(worker)
+					crashes++
+					break
+				}
+				if isDone {
+					w.settle(m, scriptOutcomes["accept"])
+				}
+			}
+		}
+	}
+	return crashes
+}
+
+func TestG16CrashesCountOnlyAgainstTheirCause(t *testing.T) {
+	for _, p := range []crashingPool{
+		{workers: 1, prefetch: 8, jobMillis: 300},
+		{workers: 1, prefetch: 1000, jobMillis: 300},
+		{workers: 1, prefetch: 1000, jobMillis: 300, exclusive: true},
+		{workers: 1, prefetch: 100, jobMillis: 7000},
+		{workers: 1, prefetch: 100, jobMillis: 90_000, crashesLate: true},
+		{workers: 4, prefetch: 20, jobMillis: 300},
+		{workers: 4, prefetch: 1000, jobMillis: 300},
+		{workers: 4, prefetch: 100, jobMillis: 7000},
+		{workers: 4, prefetch: 100, jobMillis: 300, groups: 20},
+		{workers: 4, prefetch: 1000, jobMillis: 300, groups: 3},
+	} {
+		t.Run(fmt.Sprintf("%+v", p), func(t *testing.T) {
+			w := newWorld(t, p.exclusive, trialLimits(p.prefetch))
+			for i := range 3000 {
+				group := ""
+				if p.groups > 0 {
+					group = fmt.Sprint(i % p.groups)
+				}
+				w.publish(group, "", 0, 0)
+			}
+			poison := w.message(32)
+			crashes := p.run(w, poison)
+			t.Logf("%d crashes in %d s", crashes, w.Now/1000)
+			if crashes > 10 {
+				t.Errorf("one message has caused %d crashes", crashes)
+			}
+			for _, m := range w.messages {
+				if m != poison && m.Failures > 0 {
+					t.Errorf("the healthy message %d has %d failures", m.Seq, m.Failures)
+				}
+			}
+		})
+	}
+}
+
+func TestG14SuspectsDelayABatchConsumerOnlyOnce(t *testing.T) {
+	const prefetch, batch = 1000, 100
+	for _, flushesEachSecond := range []bool{false, true} {
+		w := newWorld(t, false, trialLimits(prefetch))
+		for range prefetch {
+			w.publish("", "", 0, 0)
+		}
+		for range suspectLosses {
+			worker := w.join("worker", "", 1<<40)
+			w.settleDown(w.step)
+			w.crash(worker)
+		}
+		worker := w.join("worker", "", 1<<40)
+		for end := w.Now + firstTrial; w.Now <= end; w.Now += 1000 {
+			w.settleDown(w.step)
+			if worker.held >= batch || flushesEachSecond {
+				for _, m := range w.unsettled(worker) {
+					w.settle(m, scriptOutcomes["accept"])
+				}
+			}
+		}
+		w.commit()
+		if left := w.cursor.Len(); left > 0 {
+			t.Errorf("flushesEachSecond=%v: %d messages are left after one trial", flushesEachSecond, left)
+		}
+	}
+}
