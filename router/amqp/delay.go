@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"time"
 )
 
 // Message annotations of the AMQP JMS mapping that delay the delivery of a message.
@@ -55,8 +56,8 @@ func (s *Sections) Delay() (Delay, error) {
 	return d, nil
 }
 
-// maxRetryDelayDays keeps the milliseconds of a retry's delay within 32 bits.
-const maxRetryDelayDays = 49
+// MaxRetryDelay is the longest [Modified.RetryDelay]. Its milliseconds fit into 32 bits.
+const MaxRetryDelay = 49 * 24 * time.Hour
 
 // RetryDelay returns the milliseconds after now, in Unix milliseconds, at which the consumer wants the message again. It asks
 // with the annotations that delay a message. The result is 0 if it has not asked, and otherwise at least 1.
@@ -76,8 +77,8 @@ func (s Modified) RetryDelay(now int64) (uint32, error) {
 	if key == AnnotationDeliveryTime {
 		millis -= now
 	}
-	if millis > maxRetryDelayDays*24*60*60*1000 {
-		return 0, fmt.Errorf("message annotation %s is %v; it must delay a retry by at most %d days", key, value, maxRetryDelayDays)
+	if millis > MaxRetryDelay.Milliseconds() {
+		return 0, fmt.Errorf("message annotation %s is %v; it must delay a retry by at most %.0f days", key, value, MaxRetryDelay.Hours()/24)
 	}
 	return uint32(max(millis, 1)), nil
 }

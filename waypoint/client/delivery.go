@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -140,6 +141,36 @@ func (d *Delivery) Ack() error { return d.settle(finished, (*goamqp.Receiver).Ac
 // failure counts toward [Limits.MaxDeliveries].
 func (d *Delivery) Retry() error { return d.retry(nil) }
 
+// RetryAfter is Retry with a delay for this one retry, instead of [Limits.RedeliveryDelay]. A negative delay is none, and the
+// longest is 49 days. Only a stored message can be delayed.
+func (d *Delivery) RetryAfter(delay time.Duration) error {
+	return d.retry(goamqp.Annotations{annotationDelay: retryMillis(delay)})
+}
+
+func retryMillis(delay time.Duration) int64 {
+	return min(max(delay, 0), amqp.MaxRetryDelay).Milliseconds()
+}
+
+// RetryAfter returns an error that wraps err. If a handler of [Client.Consume] returns it, the message is retried as by
+// [Delivery.RetryAfter]. The result is an error even if err is nil.
+func RetryAfter(delay time.Duration, err error) error { return &retryAfterError{delay, err} }
+
+type retryAfterError struct {
+	delay time.Duration
+	cause error
+}
+
+func (e *retryAfterError) Error() string { return fmt.Sprintf("%v (retry after %v)", e.cause, e.delay) }
+
+func (e *retryAfterError) Unwrap() error { return e.cause }
+
+// requestedRetry returns the result of RetryAfter that err wraps, or nil.
+func requestedRetry(err error) (request *retryAfterError) {
+	defer func() { _ = recover() }() // a handler may have returned a nil pointer, whose Unwrap panics
+	errors.As(err, &request)
+	return request
+}
+
 // fail is Retry with the error that the message's dead letter is to show.
 func (d *Delivery) fail(err error) error {
 	if !d.isStored() {
@@ -147,7 +178,11 @@ func (d *Delivery) fail(err error) error {
 		return d.Retry()
 	}
 	text := fmt.Sprint(err) // unlike err.Error, this survives a nil pointer
-	return d.retry(goamqp.Annotations{string(amqp.AnnotationDeliveryError): reasonText(text)})
+	annotations := goamqp.Annotations{string(amqp.AnnotationDeliveryError): reasonText(text)}
+	if request := requestedRetry(err); request != nil {
+		annotations[annotationDelay] = retryMillis(request.delay)
+	}
+	return d.retry(annotations)
 }
 
 func (d *Delivery) retry(annotations goamqp.Annotations) error {

@@ -238,6 +238,29 @@ func TestHandlerAcknowledgesRetriesAndRejects(t *testing.T) {
 	}
 }
 
+func TestG16HandlerChoosesTheDelayOfARetry(t *testing.T) {
+	const delay = 100 * time.Millisecond
+	f := begin(t)
+	c := f.connect()
+	s := client.Subscription{Address: "later", Durable: "later", StopAfter: 3, Limits: client.Limits{RedeliveryDelay: time.Hour}}
+	check(t, f.subscribe(c, s).Close())
+	f.publish(c, "later", 1, 1)
+	var calls []time.Time
+	check(t, c.Consume(f.ctx, s, func(d *client.Delivery) error {
+		calls = append(calls, time.Now())
+		switch len(calls) {
+		case 1:
+			return d.RetryAfter(delay)
+		case 2:
+			return fmt.Errorf("mail: %w", client.RetryAfter(delay, context.DeadlineExceeded))
+		}
+		return nil
+	}))
+	if len(calls) != 3 || calls[2].Sub(calls[0]) < delay*3/2 {
+		t.Errorf("the handler ran at %v, want three calls %v apart", calls, delay)
+	}
+}
+
 func TestCanceledConsumeFinishesItsMessageAndFailsNoOther(t *testing.T) {
 	f := begin(t)
 	c := f.connect()
