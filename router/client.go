@@ -36,6 +36,7 @@ type clientConn struct {
 	temporaries  ownedTemporaries
 	orphans      orphanedSenders
 	work         connWork
+	waits        bool // see propOutage; never set for an edge or a bridge
 
 	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
 	links       map[endpoint.Link]linkCharge // those that count against Config.MaxLinks
@@ -162,7 +163,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	opts := forward.PublisherOptions{
 		Address: target.Address, Expects: remote.expects, Producer: producer,
-		Actor: h.actor(l.Conn()), Conn: h.entry.number, Calls: &h.work.calls,
+		Actor: h.actor(l.Conn()), Conn: h.entry.number, Calls: &h.work.calls, WaitsInOutage: h.waits,
 	}
 	if h.edge != nil {
 		opts.Edge = h.edge

@@ -102,7 +102,7 @@ type Config struct {
 	TimeScale       int           // divides the default of PeerIdleTimeout, for tests; zero means 1
 	activeTicks     int64         // overrides the package default, for tests
 	nearTimeout     time.Duration // overrides the package default, for tests
-	commitTimeout   time.Duration // see durableLink.watchCommitLocked; default 30 s
+	outageTimeout   time.Duration // see outageWatch and durableLink.watchCommitLocked; default 30 s
 
 	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
@@ -173,7 +173,7 @@ func (c Config) withDefaults() Config {
 	c.activeTicks = cmp.Or(c.activeTicks, forward.ActiveTicks)
 	c.nearTimeout = cmp.Or(c.nearTimeout, anycast.NearTimeout)
 	c.TransactionTimeout = cmp.Or(c.TransactionTimeout, 5*time.Minute)
-	c.commitTimeout = cmp.Or(c.commitTimeout, 30*time.Second)
+	c.outageTimeout = cmp.Or(c.outageTimeout, 30*time.Second)
 	if c.Store == nil {
 		c.Store = store.NoStore{}
 	}

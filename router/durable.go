@@ -60,6 +60,11 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 		MaxMessageSize: l.MaxMessageSize(), Memory: h.router.fwd.Budget, Progress: l.FramesWritten,
 	}}
 	h.edge.RewriteRequest(&d.request)
+	d.request.WaitsInOutage = h.waits
+	if remote.Source != nil {
+		// An edge repeats a first attach itself. The refusal of a later one would end its client's link.
+		d.request.WaitsInOutage = h.waitsInOutage(remote.Source.Address) || d.request.Reattach
+	}
 	if d.request.Owner != auth.Anonymous {
 		d.request.Memory = h.router.fwd.Budget.For(d.request.Owner) // also behind an edge, whose other users must go on
 	}
@@ -72,6 +77,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 		d.second = map[store.Handle]endpoint.SendRef{}
 	}
 	l.SetData(d)
+	h.router.metrics.durableLinks.Inc()
 	for _, data := range []any{l.Session().Data(), l.Conn().Data()} {
 		if before, ok := data.(detachedSubs); ok {
 			before.remove(d.detachedKey())
@@ -83,9 +89,11 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 func (d *durableLink) subscribe() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if d.ended {
+		return // it has ended while it waited to try again
+	}
 	// The store calls back only after Subscribe has returned, and mu makes it wait until sub is set.
 	d.sub = d.router.store.Subscribe(d.request, d)
-	d.router.metrics.durableLinks.Inc()
 }
 
 // Attached accepts the link with the subscription's actual source and limits.
@@ -120,8 +128,11 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	d.credit()
 }
 
-// Refused refuses the link.
+// Refused refuses the link, unless it waits for an outage to end.
 func (d *durableLink) Refused(err *amqp.Error) {
+	if d.retryInOutage(err) {
+		return
+	}
 	if err != nil && err.Condition == amqp.ErrCondUnauthorizedAccess {
 		actor := auth.Actor{Via: auth.ViaAMQP, User: d.request.Owner, Remote: d.link.Conn().NetConn().RemoteAddr().String()}
 		d.router.cfg.Guard.Denied(actor, errors.New(err.Description))
@@ -278,17 +289,17 @@ func (d *durableLink) settleSecond(handles []store.Handle, state amqp.DeliverySt
 }
 
 // watchCommitLocked ends the link of a client in receiver settle mode second if none of its outcomes is committed for
-// Config.commitTimeout. Such a client waits for our settlement, and AMQP has no way to fail one disposition. An edge
-// applies the timeout to its own clients.
+// Config.outageTimeout. Such a client waits for our settlement, and AMQP has no way to fail one disposition. An edge
+// applies the timeout to its own clients. A client that waits during an outage is left to outageWatch.
 func (d *durableLink) watchCommitLocked(progress bool) {
-	timeout := d.router.cfg.commitTimeout
+	timeout := d.router.cfg.outageTimeout
 	switch {
 	case len(d.second) == 0:
 		if d.commit != nil {
 			d.commit.Stop()
 			d.commit = nil
 		}
-	case d.edge != nil:
+	case d.edge != nil, d.request.WaitsInOutage:
 	case d.commit == nil:
 		d.commit = time.AfterFunc(timeout, func() {
 			d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,

@@ -22,7 +22,7 @@ import (
 func (s *fakeStore) Policies() []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	b, _ := json.Marshal(fakePolicies{Distributions: s.distribution, AllEndToEnd: s.endToEnd})
+	b, _ := json.Marshal(fakePolicies{Distributions: s.distribution, AllEndToEnd: s.endToEnd, AllReject: s.rejectsInOutage})
 	return b
 }
 
@@ -31,12 +31,14 @@ type fakePolicies struct {
 	store.NoStore
 	Distributions map[string]store.Distribution
 	AllEndToEnd   bool
+	AllReject     bool
 }
 
 func (p fakePolicies) Distribution(address string) store.Distribution {
 	return p.Distributions[address]
 }
 func (p fakePolicies) EndToEnd(string) bool                { return p.AllEndToEnd }
+func (p fakePolicies) RejectsInOutage(string) bool         { return p.AllReject }
 func (p fakePolicies) Brokered(string) store.BrokerMode    { return "" }
 func (p fakePolicies) RejectsIsolated(address string) bool { return address == "refused" }
 

@@ -445,8 +445,8 @@ func TestEdgeDoesNotRejectALargeMessageThatMayBeStored(t *testing.T) {
 
 	waitFor(t, stored, "the message").Receipt.Done(store.Result{Kind: store.Unknown})
 	err := waitFor(t, outcome, "the outcome")
-	if _, detached := errors.AsType[*goamqp.LinkError](err); !detached || !strings.Contains(err.Error(), "outcome-unknown") {
-		t.Errorf("got %T %v, want a detach for an unknown outcome", err, err)
+	if _, closed := errors.AsType[*goamqp.ConnError](err); !closed || !strings.Contains(err.Error(), "outcome-unknown") {
+		t.Errorf("got %T %v, want a close for an unknown outcome", err, err)
 	}
 }
 

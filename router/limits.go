@@ -49,6 +49,9 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 // admitClient claims what a client needs besides its slot.
 func (h *clientConn) admitClient(c *endpoint.Conn, open *amqp.Open) (refusal *amqp.Error) {
 	r := h.router
+	if h.waits, refusal = parseOutageProperty(open); refusal != nil {
+		return refusal
+	}
 	if err := c.SetAccount(h.account); err != nil {
 		return r.overLimit(refusedConnections, err)
 	}

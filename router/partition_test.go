@@ -76,6 +76,7 @@ func TestG01PartitionedTopicNeedsLiveSubscriber(t *testing.T) {
 
 func TestG01RejectedWithoutQuorumIsNotDelivered(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Durable, Partitioned: true, Err: errTestNoQuorum, Timeout: time.Nanosecond}}
+	st.rejectsInOutage = true
 	a := start(t, withStore(st))[0]
 	s, r := sender(t, a, "orders", nil), receiver(t, a, "orders", 10)
 	wantNoQuorum(t, send(t, s, "rejected"))
@@ -196,7 +197,8 @@ func TestG01EdgeKeepsPoliciesUnderPartitionedInterior(t *testing.T) {
 
 func TestUncommittedOutcomeEndsLinkInModeSecond(t *testing.T) {
 	st, sub := durableStore()
-	r := start(t, func(c *Config) { c.Store, c.commitTimeout = st, time.Millisecond })[0]
+	st.rejectsInOutage = true
+	r := start(t, func(c *Config) { c.Store, c.outageTimeout = st, time.Millisecond })[0]
 	w := dialDurable(t, r, amqp.ReceiverSecond, 10)
 	eventually(t, "the store has credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("x")})

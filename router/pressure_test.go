@@ -195,6 +195,7 @@ func TestG07MemoryPressureRisesAndFallsWithoutRejections(t *testing.T) {
 func TestG07FullMemoryRejectsBlockedPublishes(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Wait, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no quorum")},
 		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	st.rejectsInOutage = true
 	r := start(t, func(c *Config) { c.Store, c.Memory, c.LinkCredit = st, 1<<20, 128 })[0]
 	early, late := sender(t, r, "a", nil), sender(t, r, "a", nil)
 	outcome := make(chan goamqp.DeliveryState, 1)

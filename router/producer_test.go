@@ -306,6 +306,7 @@ func guardWithUsers(t *testing.T, users ...string) *auth.Guard {
 func TestG03ProducerThatLeavesAfterALossOfQuorumWithdrawsItsWaitingMessages(t *testing.T) {
 	for reason, wantWithdrawn := range map[string]bool{"no-quorum": true, "limit": false} {
 		st, publishes := readingStore()
+		st.rejectsInOutage = true
 		r := start(t, withStore(st))[0]
 		ctx := background(t)
 		sender := senderAs(t, r, "", "c", "a", producerOptions("p"))
@@ -344,6 +345,7 @@ func TestG03MessagesThatWaitForAdmissionDoNotOvertakeOneThatTheProducerResends(t
 	for _, reason := range []string{"no-quorum", "isolated"} {
 		t.Run(reason, func(t *testing.T) {
 			st, publishes := readingStore()
+			st.rejectsInOutage = true
 			st.admission = store.Admission{Kind: store.Reject, Err: &amqp.Error{Info: map[amqp.Symbol]any{"reason": reason}}}
 			r := start(t, withStore(st))[0]
 			ctx := background(t)

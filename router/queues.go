@@ -38,6 +38,10 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
 			return forward.ErrNotTopic(req.address)
 		case !queue && !create && req.expects == store.QueueType && req.address != "":
+			if h.router.partitionedFor() > 0 && h.waitsInOutage(req.address) {
+				h.attachLater(l) // the queue may exist without this router's knowledge
+				return nil
+			}
 			return h.deny(l, forward.ErrNoCreate(req.address))
 		case clientReceives:
 			return h.attachSubscriber(sender, req, queue)
@@ -60,6 +64,10 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	}
 	request := store.QueueRequest{Address: req.address, User: h.permissionsOf(l).User, AutoCreate: create}
 	pending := h.router.store.ResolveQueue(request, func(queue bool, err *amqp.Error) {
+		if store.IsOutage(err) && h.waitsInOutage(req.address) {
+			h.attachLater(l)
+			return
+		}
 		l.Post(func() {
 			if err == nil {
 				err = proceed(queue)
@@ -73,6 +81,15 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		return nil
 	}
 	return proceed(false)
+}
+
+// attachLater starts an attach again that has met an outage.
+func (h *clientConn) attachLater(l endpoint.Link) {
+	retryAttach(l, func() {
+		if err := h.attach(l); err != nil {
+			l.Refuse(err)
+		}
+	})
 }
 
 // queueCreated moves the receivers that were attached to address as a topic over to its new queue. They attached

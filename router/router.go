@@ -366,12 +366,14 @@ func (r *Router) serveEdge(ctx context.Context, nc net.Conn) {
 
 // tick drives the timeouts of all components until ctx is done.
 func (r *Router) tick(ctx context.Context) {
+	outage := outageWatch{router: r}
 	tick.Every(ctx, forward.TickInterval, func() {
 		now := time.Now()
 		r.fwd.Tick(now)
 		r.anycast.Tick()
 		r.edges.Tick(now)
 		r.quorum.tick()
+		outage.tick(now)
 		if r.uplink != nil {
 			r.uplink.Tick(now)
 		}

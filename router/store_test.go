@@ -35,6 +35,7 @@ type fakeStore struct {
 	pressure         store.Pressure
 	release          map[string]bool // addresses whose unrouted messages are released
 	endToEnd         bool
+	rejectsInOutage  bool
 	pressureChanged  func()
 
 	distribution  map[string]store.Distribution
@@ -65,6 +66,8 @@ func (s *fakeStore) Unrouted(address string) store.Unrouted {
 }
 
 func (s *fakeStore) EndToEnd(string) bool { return s.endToEnd }
+
+func (s *fakeStore) RejectsInOutage(string) bool { return s.rejectsInOutage }
 
 // endToEnd gives all addresses the policy `settlement: end-to-end`.
 func endToEnd(c *Config) { c.Store = &fakeStore{endToEnd: true} }
@@ -154,8 +157,8 @@ func TestStoreDecidesDurableOutcome(t *testing.T) {
 			return r.RejectMessage(background(t), m, nil)
 		}, func(s goamqp.DeliveryState, err error) bool { _, ok := s.(*goamqp.StateRejected); return ok }},
 		"unknown": {store.Result{Kind: store.Unknown}, nil, func(_ goamqp.DeliveryState, err error) bool {
-			var e *goamqp.LinkError
-			return errors.As(err, &e) && e.RemoteErr != nil && e.RemoteErr.Condition == goamqp.ErrCondDetachForced &&
+			var e *goamqp.ConnError
+			return errors.As(err, &e) && e.RemoteErr != nil && e.RemoteErr.Condition == goamqp.ErrCondConnectionForced &&
 				e.RemoteErr.Info["outcome-unknown"] == uint32(1)
 		}},
 	} {

@@ -321,7 +321,7 @@ func TestG01PartitionedTopicCountsWildcardSubscribers(t *testing.T) {
 }
 
 func TestEdgeRejectsBeforeDeliveryToPatterns(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: errTestNoQuorum}}
+	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: errTestNoQuorum}, rejectsInOutage: true}
 	e := startEdge(t, "e", nil, start(t, withStore(st))[0])
 	rcv := receiver(t, e, "#", 10)
 	wantNoQuorum(t, send(t, sender(t, e, "a", nil), "rejected"))

@@ -14,7 +14,7 @@ import (
 // cluster degraded, because enlarging the volumes may take a rolling restart.
 func diskWarnings(roster raft.Roster, groups []Group) []string {
 	warnings := slices.Concat(
-		pressureWarnings(groups, rpc.LevelFull, "rejected"),
+		pressureWarnings(groups, rpc.LevelFull, "stopped"),
 		pressureWarnings(groups, rpc.LevelLow, "throttled"),
 	)
 	for _, p := range roster.Nodes {

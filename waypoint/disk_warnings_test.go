@@ -27,8 +27,8 @@ func TestG10StatusWarnsOfShortDisks(t *testing.T) {
 		"ok ok empty":        "",
 		"ok ok full":         "the disk of node c is full",
 		"ok low low":         "publishes to shard 1 are throttled for lack of disk space on b, c;",
-		"full full full":     "publishes to shard 1 are rejected for lack of disk space on a, b, c;",
-		"ok down empty,full": "publishes to shard 1 are rejected for lack of disk space on c;",
+		"full full full":     "publishes to shard 1 are stopped for lack of disk space on a, b, c;",
+		"ok down empty,full": "publishes to shard 1 are stopped for lack of disk space on c;",
 		"ok ok empty,small":  "node c has too little disk space to catch up in shard 1, and needs about 110MiB free",
 	} {
 		roster := placedRoster("a b c", "a b c")

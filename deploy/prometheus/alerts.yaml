@@ -65,13 +65,13 @@ groups:
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousemoveblocked
 
       # A state and not a rate, because a rejected publisher gets no more credit.
-      - alert: PosthousePublishesRejected
+      - alert: PosthousePublishesStopped
         expr: max by (job, reason) (posthouse_client_shard_pressure) == 3
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} rejects publishes for lack of {{ $labels.reason }}."
-          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousepublishesrejected
+          summary: "{{ $labels.job }} stores no messages for lack of {{ $labels.reason }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousepublishesstopped
 
       # A restart resets the metric to 0, so the rule looks back.
       - alert: PosthouseBackupTooOld

@@ -121,14 +121,14 @@ tests:
         values: 2x5 3x5
       - {series: 'posthouse_client_shard_pressure{job="posthouse", instance="a", shard="1", reason="memory"}', values: 0x11}
     alert_rule_test:
-      - {alertname: PosthousePublishesRejected, eval_time: 7m, exp_alerts: []}
-      - alertname: PosthousePublishesRejected
+      - {alertname: PosthousePublishesStopped, eval_time: 7m, exp_alerts: []}
+      - alertname: PosthousePublishesStopped
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: critical, job: posthouse, reason: disk}
             exp_annotations:
-              summary: posthouse rejects publishes for lack of disk.
-              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousepublishesrejected
+              summary: posthouse stores no messages for lack of disk.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousepublishesstopped
 
   - name: backups stop and the node restarts; another cluster has never had one
     interval: 1h

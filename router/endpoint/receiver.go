@@ -28,9 +28,10 @@ type Receiver struct {
 	unsettled list[inDelivery, *inDelivery]
 	cur       partial
 
-	partialSize atomic.Int64 // memory used by cur; read by partialSet.evict
-	backlogged  atomic.Int32 // see SetBacklogged
-	heldBack    atomic.Int32 // see HoldBack
+	partialSize  atomic.Int64 // memory used by cur; read by partialSet.evict
+	backlogged   atomic.Int32 // see SetBacklogged
+	heldBack     atomic.Int32 // see HoldBack
+	neverRefuses atomic.Bool  // see CloseWhenOutOfMemory
 }
 
 // partial is the delivery that a Receiver is currently receiving.

@@ -269,6 +269,12 @@ func (r *Receiver) refuseLocked() {
 		return
 	}
 	cur.in = nil
+	if _, inTransaction := cur.state.(amqp.TransactionalState); r.neverRefuses.Load() && !inTransaction {
+		s.conn.closedLocally = true
+		s.conn.closeLocked(amqp.Errorf(amqp.ErrCondConnectionForced,
+			"the node is out of memory; connect again, and resend the unsettled messages"))
+		return
+	}
 	var outcome amqp.DeliveryState = amqp.Rejected{Error: errNoMemory}
 	if s.conn.isClient {
 		// The peer is a router or a broker that has accepted the message, and would discard it after a rejection.

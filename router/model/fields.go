@@ -23,6 +23,7 @@ var fields = slices.Concat(
 		overflowField("default-overflow", 200+overflowNumber),
 		boolField("allow-reject", 3, func(r *Rule) *bool { return &r.AllowReject }),
 		enumField("isolated", 4, func(r *Rule) *Isolated { return &r.Isolated }, IsolatedDirect, IsolatedRefuse),
+		enumField("outage", 16, func(r *Rule) *Outage { return &r.Outage }, OutageWait, OutageReject),
 		enumField("unrouted", 5, func(r *Rule) *Unrouted { return &r.Unrouted }, UnroutedAccept, UnroutedRelease),
 		enumField("settlement", 6, func(r *Rule) *Settlement { return &r.Settlement }, SettlementOnEnqueue, SettlementEndToEnd),
 		enumField("distribution", 7, func(r *Rule) *Distribution { return &r.Distribution }, Multicast, Closest, Balanced),

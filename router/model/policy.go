@@ -37,6 +37,7 @@ type Rule struct {
 	Pattern      string
 	Type         AddressType
 	Isolated     Isolated
+	Outage       Outage
 	Unrouted     Unrouted
 	Settlement   Settlement
 	Distribution Distribution
@@ -111,6 +112,14 @@ type Isolated string
 const (
 	IsolatedDirect Isolated = "direct" // deliver to live subscribers, and report a gap later; the default
 	IsolatedRefuse Isolated = "refuse" // reject the publish
+)
+
+// Outage selects what happens to requests for a stored address while there is no quorum, uplink, memory or disk.
+type Outage string
+
+const (
+	OutageWait   Outage = "wait"   // they wait, unless the client asks otherwise; the default
+	OutageReject Outage = "reject" // they fail with an error
 )
 
 // Unrouted selects the outcome of a publish that has no subscriber.

@@ -14,7 +14,7 @@ func BuiltinRule() Rule {
 		Type: Topic, Isolated: IsolatedDirect, Unrouted: UnroutedAccept, Settlement: SettlementOnEnqueue, Distribution: Multicast,
 		Priority: PriorityOwn, AutoCreateQueues: "true", Defaults: Limits{Overflow: OverflowDropOldest},
 		Deduplicate: DeduplicateProducer, DedupWindowMS: DefaultDedupWindow.Millis, DedupMessages: DefaultDedupWindow.Messages,
-		NamespaceDepth: 1,
+		NamespaceDepth: 1, Outage: OutageWait,
 	}
 	for _, f := range limitFields {
 		*f.At(&r.Defaults), *f.At(&r.Caps) = f.Default, f.Cap

@@ -23,6 +23,7 @@ func (NoStore) Pressure(string) Pressure           { return Pressure{} }
 func (NoStore) OnPressure(func())                  {}
 func (NoStore) Unrouted(string) Unrouted           { return UnroutedAccept }
 func (NoStore) EndToEnd(string) bool               { return false }
+func (NoStore) RejectsInOutage(string) bool        { return false }
 func (NoStore) Distribution(string) Distribution   { return Multicast }
 func (NoStore) Brokered(string) BrokerMode         { return "" }
 func (NoStore) Deduplication(string) Deduplication { return Deduplication{} }

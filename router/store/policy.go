@@ -19,6 +19,11 @@ func (p PolicyView) EndToEnd(address string) bool {
 	return p.For(address).Settlement == model.SettlementEndToEnd
 }
 
+// RejectsInOutage implements Store.RejectsInOutage.
+func (p PolicyView) RejectsInOutage(address string) bool {
+	return p.For(address).Outage == model.OutageReject
+}
+
 // Distribution implements Store.Distribution, except that it does not know auto-created queues.
 func (p PolicyView) Distribution(address string) Distribution {
 	switch rule := p.For(address); {

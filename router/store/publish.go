@@ -76,6 +76,8 @@ type Publish struct {
 	// Admitted is set if Store.Admit has just admitted the message and the caller accounts for its memory. The store then
 	// does not reject it for lack of buffer space.
 	Admitted bool
+	// Wait asks the store not to reject the message early if an outage begins. The store still bounds the wait.
+	Wait OutageWait
 	// TargetSub, if not zero, restricts the message to one of the address's subscriptions.
 	TargetSub uint64
 	// DeadLetterOf, if not zero, makes the message a dead letter of that subscription, which does not get it back.

@@ -62,6 +62,8 @@ type Store interface {
 	Unrouted(address string) Unrouted
 	// EndToEnd reports whether publishers to address wait for the outcomes of its non-durable subscribers.
 	EndToEnd(address string) bool
+	// RejectsInOutage reports whether the policy makes requests for address fail during an outage, instead of waiting.
+	RejectsInOutage(address string) bool
 	// CapsFor returns the caps that the policy gives a user.
 	CapsFor(user string) model.UserCaps
 	// Distribution returns which consumers get the messages to address. A Closest or Balanced address is never Durable,
@@ -78,8 +80,8 @@ type Store interface {
 	Policies() []byte
 	// PolicyOrigin says where the policy and the list of queues come from.
 	PolicyOrigin() PolicyOrigin
-	// OnPolicy sets the callback for when the results of EndToEnd, Distribution, Brokered, Deduplication, Priority, Policies
-	// or PolicyOrigin may have changed. The router caches them until then.
+	// OnPolicy sets the callback for when the results of EndToEnd, RejectsInOutage, Distribution, Brokered, Deduplication,
+	// Priority, Policies or PolicyOrigin may have changed. The router caches them until then.
 	OnPolicy(func())
 
 	// PartitionedFor returns how long the store has been out of contact with its cluster, or 0 if it is in contact.
@@ -156,7 +158,7 @@ const (
 	PressureNone PressureLevel = iota
 	PressureWarn               // publishers are only warned
 	PressureLow                // publishers get less credit
-	PressureFull               // durable publishes are rejected
+	PressureFull               // nothing more is stored
 )
 
 func (l PressureLevel) String() string {

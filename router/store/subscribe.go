@@ -29,6 +29,8 @@ type SubscribeRequest struct {
 	// Reattach is set if an edge attaches again for a client whose link has stayed attached. If the subscription is gone,
 	// the link is refused with amqp:resource-deleted, because a new one would silently repeat or skip messages.
 	Reattach bool
+	// WaitsInOutage is set if the router repeats a request that is refused because of an outage, so it needs no timeout.
+	WaitsInOutage bool
 	// ReportedGaps, with Reattach, is what the client's link has been told already.
 	ReportedGaps ReportedGaps
 	// CheckAddress returns an error unless the link may look up or replace a subscription on an address that its source does

@@ -147,6 +147,32 @@ func TestG10TwoNearlyFullDisksRejectStoredPublishes(t *testing.T) {
 	s.End()
 }
 
+// A publisher with default settings keeps its connection, and gets no rejection, while the disks are full.
+func TestG16PublisherWaitsForDiskSpace(t *testing.T) {
+	s := begin(t)
+	orders := s.Name("orders")
+	nodes := s.Cluster.Nodes
+	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits})
+	shop := s.Publish("shop", nodes[1], orders, actor.Load{Window: 50, Every: time.Millisecond})
+	shop.More(100)
+	for _, n := range nodes {
+		drive(t, n, belowFull)
+	}
+	s.Step("all disks are nearly full")
+	s.Eventually(func() bool {
+		links, _ := nodes[1].Command("link", "ls", "--stalled", "--output", "json")
+		return strings.Contains(links, "waiting for an outage to end (disk)")
+	}, func() string { return "the publisher does not wait" })
+	for _, n := range nodes {
+		drive(t, n, "free off")
+	}
+	s.Step("there is space")
+	shop.More(100)
+	shop.Stop()
+	billing.CatchUp()
+	s.End()
+}
+
 // Writes to the log, or to the state's tables, fail with ENOSPC on all nodes. Direct traffic continues. Service returns
 // with the space, without a restart or a loss.
 func TestG10WritesWaitForSpace(t *testing.T) {

@@ -55,6 +55,18 @@ var mutants = []mutant{
 		assertion: `want the user's subscription and queue`,
 	},
 	{
+		name: "outage-rejects-publishes", guarantee: "G16",
+		edits: []edit{{"router/internal/forward/route.go", `d.routing.wait = r.wait`, ``}},
+		pkg:   "./router", test: "TestG16PublishesWaitThroughAnOutageInOrder",
+		assertion: `was not accepted after the outage`,
+	},
+	{
+		name: "outage-never-closes-connections", guarantee: "G16",
+		edits: []edit{{"router/internal/forward/outage.go", `return !bySubscriber &&`, `return bySubscriber &&`}},
+		pkg:   "./router", test: "TestG16MessageThatTheStoreFailsClosesItsConnection",
+		assertion: `want the connection closed`,
+	},
+	{
 		name: "lost-recheck", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `x.search.in(e.list).reconsider(e.key())`, ``}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",

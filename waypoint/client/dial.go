@@ -188,6 +188,8 @@ func (c *connection) open(o *Options) error {
 		HostName:     n.host,
 		IdleTimeout:  o.IdleTimeout, // makes the node send heartbeats
 		MaxFrameSize: maxFrameSize,
+		// The client resends by itself, and a rejection tells it early to look for another node.
+		Properties: map[string]any{"posthouse:outage": "reject"},
 	})
 	if err != nil {
 		return temporary(err)

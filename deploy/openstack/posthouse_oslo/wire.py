@@ -64,6 +64,8 @@ class Wire:
         self.connection.collect(self._events)
         self.connection.container = f"oslo-{socket.gethostname()}-{uuid.uuid4().hex[:12]}"
         self.connection.hostname = host.hostname
+        # The driver resends by itself, and a rejection tells it early to look for another node.
+        self.connection.properties = {proton.symbol("posthouse:outage"): "reject"}
         self._transport = proton.Transport()
         self._transport.idle_timeout = options.idle_timeout
         self._sasl = self._transport.sasl()

@@ -123,7 +123,7 @@ func (u *Uplink) Admit(address string) store.Admission {
 	// disconnectTimeout without a connection.
 	disconnected := u.partition.disconnected.Load()
 	rejects := u.rejectsIsolated(address)
-	switch needsInterior := u.needsInterior(address); {
+	switch needsInterior := u.NeedsInterior(address); {
 	case u.anycast.serves(address):
 		// The edge is disconnected, and the address is an anycast address with a local consumer.
 		// Publish passes the message to a local consumer.
@@ -155,9 +155,15 @@ func (u *Uplink) Admit(address string) store.Admission {
 
 // AdmitQueue passes the message to the interior router, which creates the queue or refuses. The edge's own clients get
 // no copies, so nothing needs to be asked first. Without an interior router the message waits and is then refused.
-func (u *Uplink) AdmitQueue(store.QueueRequest) store.Admission {
+func (u *Uplink) AdmitQueue(r store.QueueRequest) store.Admission {
 	switch a := u.conn.Load(); {
 	case a != nil && !a.quiescing.Load():
+		if a.partitionedAt.Load() > 0 {
+			return store.Admission{Kind: store.Durable, Queue: true, Partitioned: true, Err: errInteriorPartitioned, Timeout: partitionedTimeout}
+		}
+		if h := u.partition.status(r.Address); h.conn == a.number && store.IsOutage(h.refusal) {
+			return store.Admission{Kind: store.Reject, Err: h.refusal}
+		}
 		return store.Admission{Kind: store.Durable, Queue: true}
 	case u.partition.expired.Load():
 		return store.Admission{Kind: store.Reject, Err: errDisconnected}
@@ -168,9 +174,9 @@ func (u *Uplink) AdmitQueue(store.QueueRequest) store.Admission {
 // partitionedTimeout is how long a publish to a durable address waits for the interior router to regain its lease.
 const partitionedTimeout = 10 * time.Second
 
-// needsInterior reports whether the edge's own clients cannot stand in for the network: the address is or may be
+// NeedsInterior reports whether the edge's own clients cannot stand in for the network: the address is or may be
 // durable, or its consumers compete at the interior router.
-func (u *Uplink) needsInterior(address string) bool {
+func (u *Uplink) NeedsInterior(address string) bool {
 	// Without the cluster's policies, any address but a temporary one may be a queue.
 	return u.durable(address) || u.Distribution(address) != store.Multicast ||
 		(!u.hasPolicies.Load() && naming.TemporaryOwner(address) == "")
@@ -212,7 +218,7 @@ type timeoutResult struct {
 
 // timeoutResults returns the results for messages that an interior router may have received, and for those never sent.
 func (u *Uplink) timeoutResults(address string, disconnected bool) (seen, unseen timeoutResult) {
-	needsInterior := u.needsInterior(address)
+	needsInterior := u.NeedsInterior(address)
 	// A message that was sent may have been delivered, so it must be neither rejected nor released.
 	seen = timeoutResult{
 		Result: store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}},
@@ -293,6 +299,12 @@ func (u *Uplink) Unrouted(address string) store.Unrouted {
 func (u *Uplink) EndToEnd(address string) bool {
 	p := u.policies.Load()
 	return p != nil && ((*p).EndToEnd(address) || (naming.TemporaryOwner(address) == "" && (*p).Distribution(address) != store.Multicast))
+}
+
+// RejectsInOutage implements store.Store from the policies.
+func (u *Uplink) RejectsInOutage(address string) bool {
+	p := u.policies.Load()
+	return p != nil && (*p).RejectsInOutage(address)
 }
 
 // Distribution implements store.Store. It reports anycast addresses as queues too, because their local consumers

@@ -324,7 +324,9 @@ func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
 
 func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) bool {
 	d, ok := p.Receipt.(*forward.Delivery)
-	tag := wire.PublishTag{Number: p.number, Client: p.Client, User: auth.HashUser(p.User), Expects: p.Type, Taken: ok && d.Taken()}
+	tag := wire.PublishTag{
+		Number: p.number, Client: p.Client, User: auth.HashUser(p.User), Expects: p.Type, Wait: p.Wait, Taken: ok && d.Taken(),
+	}
 	out := endpoint.Outgoing{Tag: tag.Append(p.tag[:0]), Cookie: p}
 	out.Prefix, out.Tail = withDedupKey(p.Key, p.Payload)
 	// The connection borrows the payload. The result is not reported until it calls p.Release.
@@ -562,9 +564,12 @@ func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle 
 // expireUnsentLocked fails the messages that have waited too long for credit. Sent messages never time out: their
 // consumers may take any time.
 func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
+	// While the interior router reports an outage, the edge admits no more messages, so those that wait here are bounded.
+	inOutage := store.IsOutage(up.uplink.partition.status(up.address).refusal)
 	var late []*pendingPublish
 	for _, p := range up.all[up.next:] {
-		if !p.completed && now.Sub(p.since) > requestTimeout {
+		waits := inOutage && p.Wait == store.WaitForRecovery
+		if !p.completed && !waits && now.Sub(p.since) > requestTimeout {
 			late = append(late, p)
 		}
 	}

@@ -87,7 +87,7 @@ func (lp *largePublish) credit(conn *uplinkConn, l *endpoint.Sender) {
 	})
 	msg.Release()
 	lp.Tail.OnReadable(feed.Fill)
-	tag := wire.PublishTag{Number: u.number.Add(1), Client: lp.Client, User: auth.HashUser(lp.User), Expects: lp.Type}
+	tag := wire.PublishTag{Number: u.number.Add(1), Client: lp.Client, User: auth.HashUser(lp.User), Expects: lp.Type, Wait: lp.Wait}
 	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: tag.Append(nil), Cookie: lp}, l.Conn().Batch()); err != nil {
 		feed.Close()
 		lp.Tail.Close()
@@ -149,10 +149,12 @@ func (lp *largePublish) detached(d endpoint.Detached) {
 		lp.end(&result)
 	case begun:
 		// An incomplete message is never stored, and the tail cannot be read again.
-		lp.end(&store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondIllegalState,
-			"the connection to the interior router was lost during the transfer; send the message again")})
+		lp.end(&store.Result{Kind: store.Rejected, Err: errTransferInterrupted})
 	}
 }
+
+var errTransferInterrupted = &amqp.Error{Condition: amqp.ErrCondIllegalState, Info: errDisconnected.Info,
+	Description: "the connection to the interior router was lost during the transfer; send the message again"}
 
 // rulesOutDelivery reports whether the error of a detach, which may be nil, says that no one has the link's message.
 func rulesOutDelivery(err *amqp.Error) bool {

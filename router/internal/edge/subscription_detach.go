@@ -282,7 +282,7 @@ func (u *Uplink) Close() {
 func (sub *subscription) tick(now time.Time) {
 	sub.mu.Lock()
 	connected := sub.link != nil
-	attachOverdue := !sub.attached && now.Sub(sub.since) > requestTimeout
+	attachOverdue := !sub.attached && !sub.request.WaitsInOutage && now.Sub(sub.since) > requestTimeout
 	detachOverdue := sub.ending != nil && now.Sub(sub.endedAt) > requestTimeout
 	sub.mu.Unlock()
 	// An attached client that has not detached never times out: it keeps its link through any outage.

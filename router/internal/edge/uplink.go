@@ -44,10 +44,11 @@ type Config struct {
 	FinishTimeout time.Duration
 }
 
-// Policies are the address policies that an edge applies itself. The first five methods are as in store.Store.
+// Policies are the address policies that an edge applies itself. Those without a comment are as in store.Store.
 type Policies interface {
 	Unrouted(address string) store.Unrouted
 	EndToEnd(address string) bool
+	RejectsInOutage(address string) bool
 	CapsFor(user string) model.UserCaps
 	Distribution(address string) store.Distribution
 	Brokered(address string) store.BrokerMode

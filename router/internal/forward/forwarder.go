@@ -84,6 +84,8 @@ type Uplink interface {
 	Abandon(address, user string, d *Delivery, how Abandonment)
 	// IsAnycast reports whether an address is Closest or Balanced, which the uplink's Distribution reports as Queue.
 	IsAnycast(address string) bool
+	// NeedsInterior reports whether an address is or may be durable, or has consumers that compete at the interior router.
+	NeedsInterior(address string) bool
 	// PublishesTo reports whether the uplink has a link for a user's messages to address, or is attaching one.
 	PublishesTo(address, user string) bool
 }
@@ -212,6 +214,7 @@ const TickInterval = 500 * time.Millisecond
 func (f *Forwarder) Tick(now time.Time) {
 	f.AdmissionChanged() // Admission.Timeout may have passed
 	f.ticks.Add(1)
+	f.boundHeldMessages(now)
 	f.expireCopies(now)
 	f.Table.sweepMatches()
 	f.Table.renewAllowances()

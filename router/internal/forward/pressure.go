@@ -109,7 +109,7 @@ func (p *Publisher) updateCreditLocked() {
 		// The publisher knows the reason, and further messages would fail too.
 		share = 0
 	case pressure.Level == store.PressureFull:
-		share = 1 // allow one message, so that its rejection tells the publisher why
+		share = 1 // allow one message, which waits, or whose rejection tells the publisher why
 	}
 	// Messages in flight hold part of the window, so only the difference is applied to the link.
 	before := whole - p.withheld

@@ -41,6 +41,9 @@ type Publisher struct {
 	withdrawn    chan struct{}
 	lackedQuorum atomic.Bool // one of the link's messages was rejected for lack of a quorum
 
+	waitsInOutage bool      // see PublisherOptions.WaitsInOutage
+	closeOnce     sync.Once // see closeConnection
+
 	discardsUnmatched bool // see PublisherOptions.DiscardUnmatched
 	access            publisherAccess
 	calls             *calls.Counter      // of the link's connection; may be nil
@@ -89,6 +92,8 @@ type PublisherOptions struct {
 	Bridge bool
 	// DiscardUnmatched is the model.BrokerRule.DiscardUnmatched of a bridge.
 	DiscardUnmatched bool
+	// WaitsInOutage makes the link's messages wait during an outage, unless the policy says otherwise (outage.go).
+	WaitsInOutage bool
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
 	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
@@ -113,6 +118,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	}
 	p.access.actor = opts.Actor
 	p.rule = opts.RuleLink
+	p.waitsInOutage = opts.WaitsInOutage && p.rule == nil // a rule has its own retries
 	p.calls = opts.Calls
 	p.orphaned = opts.Orphaned
 	p.containerID = link.Conn().Remote().ContainerID
@@ -131,6 +137,10 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 		p.route.wasQueue = p.keepsToQueue() && f.store.Distribution(opts.Address) == store.Queue
 		if p.edge != nil {
 			p.route.admitAddress()
+		}
+		p.route.refreshPolicy()
+		if p.route.wait == store.WaitForRecovery && p.route.isStored() {
+			link.CloseWhenOutOfMemory()
 		}
 	}
 	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
@@ -391,8 +401,8 @@ func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
 	}
 }
 
-// endUnknown detaches the link because a message's outcome is unknown. AMQP has no such outcome, and any other might be
-// wrong. A presettled message is only counted.
+// endUnknown ends the connection or the link because a message's outcome is unknown. AMQP has no such outcome, and any other
+// might be wrong. A presettled message is only counted.
 func (p *Publisher) endUnknown(address string, settled bool) {
 	p.fwd.metrics.unknown.Inc()
 	if settled {
@@ -403,11 +413,16 @@ func (p *Publisher) endUnknown(address string, settled bool) {
 	n, first := p.unknown, !p.ended
 	p.ended = true
 	p.mu.Unlock()
-	if first {
-		err := amqp.Errorf(amqp.ErrCondDetachForced,
-			"the outcome of at least %d messages to %q is unknown: their shard cannot be reached, or an edge lost its uplink",
-			n, address)
-		err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(n)}
+	if !first {
+		return
+	}
+	err := amqp.Errorf(amqp.ErrCondDetachForced,
+		"the outcome of at least %d messages to %q is unknown: their shard cannot be reached, or an edge lost its uplink",
+		n, address)
+	err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(n)}
+	if p.waitsInOutage && !p.fwd.store.RejectsInOutage(address) {
+		p.closeConnection(err)
+	} else {
 		p.link.Detach(true, err)
 	}
 }
@@ -427,6 +442,8 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 		for _, d := range r.blocked {
 			pipelined := orderly && p.edge == nil && d.stream == nil && d.envelope.isRecent(p.fwd.ticks.Load())
 			if d.source.settled || (pipelined && !resends) {
+				// No connection is left whose close could end a longer wait.
+				d.routing.wait = min(d.routing.wait, store.WaitForFailover)
 				remaining = append(remaining, d)
 			} else {
 				discarded = append(discarded, d)

@@ -69,6 +69,7 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 	}
 	number := t.Number
 	d.routing.expects = t.Expects
+	d.routing.wait = t.Wait
 	d.envelope.client = t.Client
 	if e.user == "" || t.User != e.userHash {
 		e.userHash = t.User

@@ -1,8 +1,10 @@
 package forward
 
 import (
+	"fmt"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -22,15 +24,20 @@ func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
 	defer p.mu.Unlock()
 	s.Withheld = p.withheld
 	var first time.Time
+	var outage *amqp.Error
 	for r := range p.routesLocked {
 		if n := len(r.blocked); n > 0 {
 			s.Waiting += n
 			if first.IsZero() || r.since.Before(first) {
 				first = r.since
+				outage = r.outage.err
 			}
 		}
 	}
 	switch {
+	case outage != nil:
+		s.StalledSince = first
+		s.StallReason = fmt.Sprintf("messages are waiting for an outage to end (%v)", outage.Info["reason"])
 	case s.Waiting > 0:
 		s.StalledSince = first
 		s.StallReason = "messages are waiting for admission by the store"
@@ -42,7 +49,7 @@ func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
 		s.StallReason = "memory is full: credit is withheld"
 	case p.pressure.Level == store.PressureFull:
 		s.StalledSince = p.pressureSince
-		s.StallReason = p.pressure.Reason + " is full: durable publishes are rejected"
+		s.StallReason = p.pressure.Reason + " is full: nothing more is stored"
 	case p.pressure.Level == store.PressureLow:
 		s.StalledSince = p.pressureSince
 		s.StallReason = p.pressure.Reason + " is low: credit is reduced"

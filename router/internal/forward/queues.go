@@ -32,7 +32,9 @@ func (t *Table) hasExactSubscribers(address string) bool {
 func (r *route) admitToQueue(d *Delivery) store.Admission {
 	request := store.QueueRequest{Address: r.address.Name, User: d.envelope.user, AutoCreate: d.routing.toQueue() && !d.envelope.noCreate}
 	a := r.p.fwd.admitQueue(request)
-	if a.Kind != store.Reject { // an edge must not apply a refusal to its other publishers
+	// An edge applies a refusal to all its publishers, so it must not get one that concerns the creation of the queue.
+	queueHasOutage := store.IsOutage(a.Err) && r.p.fwd.store.Distribution(request.Address) == store.Queue
+	if a.Kind != store.Reject || queueHasOutage {
 		r.p.edge.reportAdmission(request.Address, a)
 	}
 	return a

@@ -155,6 +155,8 @@ type windowShare struct {
 	refunded     int       // those among them whose credit has been refunded
 	lastProgress time.Time // time of the last outcome, or of the first message
 	stuck        bool
+
+	waitsForFailover bool // see route.policyWait
 }
 
 // stuckTimeout is how long an address may produce no outcome. It exceeds the time for which a subscriber that has just
@@ -199,12 +201,25 @@ func (s *windowShare) refundIfStuck(quarter int, now time.Time) int {
 	return more
 }
 
+// awaitsFailoverLocked reports whether the route's lack of outcomes may be due to a failover, which must cause no rejection (G8).
+func (r *route) awaitsFailoverLocked(now time.Time) bool {
+	s := &r.share
+	if s.outstanding == 0 || !s.waitsForFailover || r.outage.outlastsFailover() {
+		return false
+	}
+	// A queue that is being created counts as an outage, although its address is not stored yet.
+	needsStore := r.outage.err != nil || r.isStored()
+	return needsStore && now.Sub(s.lastProgress) < store.FailoverTime
+}
+
 // refundStuck refunds the credit that stuck addresses occupy on an anonymous link. It is called periodically.
 func (p *Publisher) refundStuck(now time.Time) {
 	more := 0
 	p.mu.Lock()
 	for _, r := range p.relay {
-		more += r.share.refundIfStuck(p.quarter(), now)
+		if !r.awaitsFailoverLocked(now) {
+			more += r.share.refundIfStuck(p.quarter(), now)
+		}
 	}
 	if len(p.relay) > p.paidRoutes+1 {
 		p.forgetRoutesLocked() // left over from a burst

@@ -27,8 +27,9 @@ type route struct {
 	blocked         []*Delivery // waiting for admission; later messages queue behind them
 	since           time.Time   // when blocked became non-empty
 	retrying        bool        // a message from blocked is being sent
-	outage          bool        // at the last admission, the store was not just busy
-	backlogged      bool        // as last reported to the link
+	outage          routeOutage
+	keepsReading    bool // the waiting messages must not hold back their connection, because the store is not just busy
+	backlogged      bool // as last reported to the link
 	addressReleased bool
 	wasQueue        bool        // the link has had a queue at its target; see keepToQueue
 	large           *Delivery   // a large message that is being stored; later messages wait
@@ -42,8 +43,9 @@ type route struct {
 	endToEnd           bool  // publishers wait for subscribers' outcomes
 	priority           uint8 // of all messages, unless perMessagePriority
 	perMessagePriority bool
-	typed              bool   // Forwarder.HasType
-	policyVersion      uint64 // Forwarder.policies plus 1 at the time of caching
+	typed              bool             // Forwarder.HasType
+	wait               store.OutageWait // see policyWait
+	policyVersion      uint64           // Forwarder.policies plus 1 at the time of caching
 }
 
 // delivered admits and sends a scanned message, or queues it.
@@ -83,8 +85,12 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		return
 	}
 	p := r.p
+	if p.edge == nil && !d.source.settled {
+		d.routing.wait = r.wait
+	}
 	var admission store.Admission
 	p.mu.Lock()
+	r.share.waitsForFailover = r.wait == store.WaitForFailover
 	// A message must not overtake those that wait (G3), so the store is asked only if the route is idle.
 	queued := !r.idleLocked()
 	if !queued {
@@ -130,7 +136,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 // noRoomToWaitLocked reports whether a message that would have to wait is rejected instead.
 func (r *route) noRoomToWaitLocked() bool {
 	switch {
-	case r.outage:
+	case r.keepsReading:
 		// Holding the client back would stop the direct traffic of its connection (G9).
 		return r.p.memory.IsFull()
 	case r.p.edge == nil:
@@ -156,13 +162,19 @@ func (r *route) refreshPolicy() {
 	r.perMessagePriority = !all
 	r.typed = r.p.fwd.HasType(r.address.Name)
 	r.endToEnd = r.p.bridge || st.EndToEnd(r.address.Name)
+	r.wait = r.policyWait()
 }
 
 // admit decides what to do with a message. p.mu is held.
 func (r *route) admit(d *Delivery) store.Admission {
 	a := r.expect(d)
+	if r.holdForOutage(d, a) {
+		// During a failover, a publisher that fills the memory is only slowed down (G4).
+		r.keepsReading = r.outage.outlastsFailover()
+		return store.Admission{Kind: store.Wait}
+	}
 	// Partitioned means that the store cannot reach the leader that it needs. Err is also set for a timed wait.
-	r.outage = a.Err != nil || a.Partitioned
+	r.keepsReading = a.Err != nil || a.Partitioned
 	switch {
 	case r.p.rule != nil && a.Kind == store.Direct:
 		// Nothing would store the message, so it must stay at the cluster that forwards it.
@@ -304,7 +316,7 @@ func (r *route) retry() (bytes int) {
 
 // reportBacklogLocked tells the link whether messages queue up for a working store.
 func (r *route) reportBacklogLocked() {
-	if backlogged := len(r.blocked) > 0 && !r.outage; backlogged != r.backlogged {
+	if backlogged := len(r.blocked) > 0 && !r.keepsReading; backlogged != r.backlogged {
 		r.backlogged = backlogged
 		r.p.link.SetBacklogged(backlogged)
 	}
@@ -360,7 +372,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 // storePublish returns the request to store an admitted message, without a receipt.
 func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
 	publish := store.Publish{
-		Address: r.address.Name, Type: r.publishType(d), Payload: payload, Admitted: true,
+		Address: r.address.Name, Type: r.publishType(d), Payload: payload, Admitted: true, Wait: d.routing.wait,
 		Key: d.envelope.key, Origin: d.envelope.origin, Client: d.envelope.client, User: d.envelope.user,
 	}
 	// A client does not send a presettled message again.
@@ -421,6 +433,11 @@ func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.
 	if r.p.edge != nil {
 		// The edge may have receivers of its own, so it decides whether the message is unrouted.
 		r.p.sendOutcome(d, r.p.edge.outcomeFor(d, v, state), v, r.releaseSlot(), b)
+		return
+	}
+	if v == rejected && r.closesInsteadOfRejecting(d, err) {
+		r.p.closeConnection(err)
+		r.forget(d)
 		return
 	}
 	if v == noReceiver {

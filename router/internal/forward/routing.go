@@ -17,6 +17,7 @@ type routing struct {
 	noQuorum *amqp.Error // rejects the message if no subscriber gets it
 
 	expects   store.AddressType // the publisher's expectation, until admitted replaces it
+	wait      store.OutageWait  // guarded by Publisher.mu until the message is admitted
 	plan      copyPlan          // set on admission if the message has a delay
 	onEnqueue bool              // receivers' outcomes do not count (pacing.go)
 	atUplink  bool              // the message counts against uplinkWindow

@@ -148,20 +148,22 @@ type PublishTag struct {
 	Client  selector.ClientHash
 	User    auth.UserHash
 	Expects store.AddressType
+	Wait    store.OutageWait
 	Taken   bool // a subscriber at the edge has taken the message
 }
 
 // PublishTagSize is the size of an encoded PublishTag.
-const PublishTagSize = 26
+const PublishTagSize = 27
 
 // Append appends the encoded tag.
 func (t PublishTag) Append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, t.Number), uint64(t.Client))
 	b = binary.BigEndian.AppendUint64(b, uint64(t.User))
+	b = append(b, byte(t.Expects), byte(t.Wait))
 	if t.Taken {
-		return append(b, byte(t.Expects), 1)
+		return append(b, 1)
 	}
-	return append(b, byte(t.Expects), 0)
+	return append(b, 0)
 }
 
 // ParsePublishTag decodes the result of PublishTag.Append.
@@ -170,7 +172,8 @@ func ParsePublishTag(b []byte) (t PublishTag, ok bool) {
 		return t, false
 	}
 	return PublishTag{Number: binary.BigEndian.Uint64(b), Client: selector.ClientHash(binary.BigEndian.Uint64(b[8:])),
-		User: auth.UserHash(binary.BigEndian.Uint64(b[16:])), Expects: store.AddressType(b[24]), Taken: b[25] != 0}, true
+		User: auth.UserHash(binary.BigEndian.Uint64(b[16:])), Expects: store.AddressType(b[24]),
+		Wait: min(store.OutageWait(b[25]), store.WaitForRecovery), Taken: b[26] != 0}, true
 }
 
 // StateBuffered is the outcome between nodes of a message that is accepted but that no subscriber has taken.

@@ -23,8 +23,8 @@ func TestG01KillingAllNodesLosesNoAcceptedMessage(t *testing.T) {
 	var publishers []*actor.Publisher
 	for i, n := range nodes {
 		publishers = append(publishers,
-			s.Publish(fmt.Sprint("busy", i), n, busy, actor.Load{Window: 300, Size: 500, Every: pace(), MayBreak: true, MayBeRefused: !testenv.Soak()}),
-			s.Publish(fmt.Sprint("quiet", i), n, quiet, actor.Load{Window: 100, Size: 3000, Every: pace(), MayBreak: true, MayBeRefused: !testenv.Soak()}))
+			s.Publish(fmt.Sprint("busy", i), n, busy, actor.Load{Window: 300, Size: 500, Every: pace(), MayBreak: true}),
+			s.Publish(fmt.Sprint("quiet", i), n, quiet, actor.Load{Window: 100, Size: 3000, Every: pace(), MayBreak: true}))
 	}
 	rng := testenv.Rand(0)
 	for round := range testenv.Size(1, 20) {
@@ -46,10 +46,6 @@ func TestG01KillingAllNodesLosesNoAcceptedMessage(t *testing.T) {
 	s.Step("the publishers stop")
 	for _, p := range publishers {
 		p.Stop()
-		// A publish waits 5 s for a leader. Recovering within that time is a timing bound, so only the soak requires it.
-		if e := p.Refusal(); p.Refused() > 0 && (e == nil || e.Info["reason"] != "no-quorum") {
-			t.Errorf("a publish was rejected for a reason other than no-quorum: %v", e)
-		}
 	}
 	away.Attach(nodes[2])
 	reader.CatchUp()

@@ -11,7 +11,7 @@ import (
 )
 
 // With two of three nodes killed, direct traffic still flows on the third, on old and new links. Publishes to a durable
-// address are rejected until the quorum returns.
+// address wait, or are rejected if the client asks for that, until the quorum returns.
 func TestG09DirectStaysDirect(t *testing.T) {
 	t.Parallel()
 	for i, name := range []string{"leader lost", "leader survives"}[:testenv.Size(1, 2)] {
@@ -50,13 +50,14 @@ func TestG09DirectStaysDirect(t *testing.T) {
 			reader.Until(1000)
 
 			s.Step("direct traffic flows; publish to the durable address")
+			waiting := s.Publish("waiting", survivor, orders, actor.Load{Window: 50, Every: pace() / 5, MayBreak: true})
 			shop := s.Publish("shop", survivor, orders, actor.Load{Window: 50, Every: pace() / 5, MayBeRefused: true, MayBreak: true})
 			s.Eventually(func() bool { return shop.Refused() > 0 }, func() string { return "nothing was refused" })
 			if e := shop.Refusal(); e == nil || e.Info["reason"] != "no-quorum" {
 				t.Errorf("refused with %v, want the reason no-quorum", e)
 			}
 			unsettled.More(500)
-			if n := shop.Accepted(); n > 0 {
+			if n := shop.Accepted() + waiting.Accepted(); n > 0 {
 				t.Errorf("%d messages were accepted without a quorum", n)
 			}
 
@@ -67,6 +68,8 @@ func TestG09DirectStaysDirect(t *testing.T) {
 			s.Cluster.WaitReady(actor.Timeout)
 			shop.More(500)
 			shop.Stop()
+			waiting.More(50)
+			waiting.Stop()
 			settled.Stop()
 			unsettled.Stop()
 			billing.Attach(s.Cluster.Others(survivor)[0])

@@ -77,15 +77,15 @@ func TestFaultsRaiseTheirAlertsAndDashboardsHaveData(t *testing.T) {
 	// One disk falls below disk.warn, and then two fall below disk.full.
 	c.disk(a, "max-free 90000000")
 	p.awaitFiring("DiskLow", instance(a))
-	p.wantNeverFired(`alertname=~"Posthouse(DiskAlmostFull|PublishesRejected)"`)
+	p.wantNeverFired(`alertname=~"Posthouse(DiskAlmostFull|PublishesStopped)"`)
 	c.disk(a, "max-free 30000000")
 	c.disk(b, "max-free 30000000")
 	p.awaitFiring("DiskAlmostFull", instance(a))
 	p.awaitFiring("DiskAlmostFull", instance(b))
-	p.awaitFiring("PublishesRejected", `reason="disk"`)
+	p.awaitFiring("PublishesStopped", `reason="disk"`)
 	c.disk(a, plentyOfSpace)
 	c.disk(b, plentyOfSpace)
-	p.awaitResolved("DiskLow", "DiskAlmostFull", "PublishesRejected")
+	p.awaitResolved("DiskLow", "DiskAlmostFull", "PublishesStopped")
 
 	for _, file := range dashboardFiles {
 		checkDashboard(t, p, file)

@@ -25,7 +25,7 @@ type Load struct {
 	MayBreak bool
 	// Settled sends messages pre-settled, so their outcomes are unknown.
 	Settled bool
-	// MayBeRefused allows rejected messages.
+	// MayBeRefused allows rejected messages, and asks for them during an outage.
 	MayBeRefused bool
 	// MayBeReleased allows released messages. Their outcome is unknown, since a receiver may still have got them.
 	MayBeReleased bool
@@ -85,7 +85,11 @@ func (p *Publisher) run(ctx context.Context) {
 
 // runLink publishes on one link until it ends.
 func (p *Publisher) runLink(ctx context.Context) error {
-	conn, err := Dial(p.node, "", User{})
+	options := &goamqp.ConnOptions{}
+	if p.load.MayBeRefused {
+		options.Properties = map[string]any{"posthouse:outage": "reject"}
+	}
+	conn, err := dial(p.node, options)
 	if err != nil {
 		return err
 	}

@@ -120,11 +120,15 @@ type User struct{ Name, Password string }
 
 // Dial opens a client connection to a node.
 func Dial(n *cluster.Node, container string, u User) (*goamqp.Conn, error) {
-	ctx, cancel := requestContext()
-	defer cancel()
 	o := &goamqp.ConnOptions{ContainerID: container}
 	if u.Name != "" {
 		o.SASLType = goamqp.SASLTypePlain(u.Name, u.Password)
 	}
+	return dial(n, o)
+}
+
+func dial(n *cluster.Node, o *goamqp.ConnOptions) (*goamqp.Conn, error) {
+	ctx, cancel := requestContext()
+	defer cancel()
 	return goamqp.Dial(ctx, "amqp://"+n.AMQP, o)
 }

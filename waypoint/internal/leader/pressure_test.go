@@ -30,10 +30,14 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 		a.want("topics pressure low(disk, 1000 ms)", "ack through 2")
 		c.want("topics pressure low(disk, 1000 ms)", "deliver 1.1 #2 two")
 		set(rpc.LevelFull)
+		// A publish that was already on its way is stored.
 		a.publish("news", "three")
-		a.publish("other", "four")
-		a.want("topics pressure full(disk, 1000 ms)", "ack through 3 refused 3(disk)", "ack through 4 unmatched 4")
-		c.want("topics pressure full(disk, 1000 ms)")
+		a.want("topics pressure full(disk, 1000 ms)", "ack through 3")
+		c.want("topics pressure full(disk, 1000 ms)", "deliver 1.1 #3 three")
+		time.Sleep(time.Second) // on the fake clock
+		a.publish("news", "four")
+		a.publish("other", "five")
+		a.want("ack through 4 refused 4(disk)", "ack through 5 unmatched 5")
 		c.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 1, State: rpc.Accepted}}})
 		c.want("committed 1.1 1") // outcomes are still committed
 		// A new session gets the level in its Welcome.
@@ -43,8 +47,8 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 		waitForTick(t, ts)
 		a.want("topics")
 		c.want("topics")
-		a.publish("news", "five")
-		a.want("ack through 5")
+		a.publish("news", "six")
+		a.want("ack through 6")
 	})
 }
 

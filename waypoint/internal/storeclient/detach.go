@@ -54,6 +54,10 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	case s.phase == opening:
 		// When meta responds, the subscription is deleted or the detach is reported. Only a deletion is worth making
 		// the peer wait for.
+		if !deletes && s.cancelOpen != nil && s.client.lease.currentMode() == partitioned {
+			// The client may attach again meanwhile. When the quorum returns, this request would steal its subscription.
+			s.cancelOpen()
+		}
 		s.mu.Unlock()
 		if !deletes {
 			s.finish(nil)

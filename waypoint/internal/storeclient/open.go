@@ -44,6 +44,9 @@ func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) 
 func (s *subscription) open(deadline time.Time) {
 	ctx, cancel := context.WithDeadline(s.client.ctx, deadline)
 	defer cancel()
+	s.mu.Lock()
+	s.cancelOpen = cancel
+	s.mu.Unlock()
 	var err error
 	if s.options, err = parseProperties(s.req.Properties); err != nil {
 		s.refuse(err)

@@ -30,6 +30,9 @@ func (c *Client) Unrouted(address string) store.Unrouted { return c.policyView()
 // EndToEnd implements store.Store.
 func (c *Client) EndToEnd(address string) bool { return c.policyView().EndToEnd(address) }
 
+// RejectsInOutage implements store.Store.
+func (c *Client) RejectsInOutage(address string) bool { return c.policyView().RejectsInOutage(address) }
+
 // CapsFor implements store.Store.
 func (c *Client) CapsFor(user string) model.UserCaps { return c.policyView().CapsFor(user) }
 

@@ -162,7 +162,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		window = s.extendWindow()
 	} else {
 		// Without a leader, only the publishes that were never sent can be rejected. The others may be stored.
-		s.stream.rejectWaiting(now.Add(-cfg.LeaderTimeout), s.errNoLeader)
+		s.stream.rejectUnsent(s.errNoLeader, func(e entry) bool { return now.Sub(e.since) >= e.unsentTimeout(cfg.LeaderTimeout) })
 		s.checkLeaderless(now)
 	}
 	s.stream.expireUnanswered(now.Add(-publishTimeout))

@@ -23,7 +23,7 @@ func (s *shard) stop(now time.Time) {
 		s.rejectUpload(u)
 	}
 	s.stream.expireUnanswered(now)
-	s.stream.rejectWaiting(now, s.errStopped)
+	s.stream.rejectUnsent(s.errStopped, func(entry) bool { return true })
 	s.stream.rejectLanes()
 }
 

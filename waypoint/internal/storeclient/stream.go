@@ -56,6 +56,7 @@ type entry struct {
 	lane      *lane  // that it came from, or nil
 	resumes   bool   // see rpc.PublishItem.Resumes
 	moved     bool   // it only keeps the number of an entry that was moved to a lane
+	waits     bool   // see store.Publish.Wait
 	toQueue   bool   // the address must be a queue
 	noLease   bool   // see rpc.PublishItem.NoLease
 	targetSub uint64 // see store.Publish.TargetSub
@@ -68,7 +69,7 @@ type entry struct {
 
 func newEntry(p *store.Publish, noLease bool) entry {
 	return entry{
-		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), user: p.User,
+		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(), user: p.User, waits: p.Wait != store.NoWait,
 		key: p.Key, client: p.Client, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
 		discardUnmatched: p.DiscardUnmatched, hasReceiver: p.HasReceiver, origin: p.Origin, deadLetterOf: p.DeadLetterOf,
 	}
@@ -82,6 +83,14 @@ func (e *entry) item() rpc.PublishItem {
 		Upload: e.upload, TailSize: e.tailSize, Key: e.key, Client: e.client, TargetSub: e.targetSub, User: e.user, Resumes: e.resumes,
 		DiscardUnmatched: e.discardUnmatched, HasReceiver: e.hasReceiver, Origin: e.origin, DeadLetterOf: e.deadLetterOf,
 	}
+}
+
+// unsentTimeout returns how long the entry waits for a leader if it has never been sent.
+func (e *entry) unsentTimeout(leaderTimeout time.Duration) time.Duration {
+	if e.waits {
+		return max(publishTimeout, leaderTimeout)
+	}
+	return leaderTimeout
 }
 
 // withdrawn reports whether the caller has canceled the publish.
@@ -277,7 +286,8 @@ func (ps *publishStream) reset() {
 	ps.ackRefusals = 0
 	ps.lastUpload = 0
 	ps.uploadsChanged = false
-	ps.rejectUploaded()
+	// The uploaded tails are gone with the stream.
+	ps.rejectUnsent(localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter), func(e entry) bool { return e.upload != 0 })
 	ps.rejectLanes()
 }
 
@@ -307,22 +317,18 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 	return items
 }
 
-// rejectWaiting rejects the unnumbered entries enqueued up to the given time. They were never sent, so they are
-// certainly not stored.
-func (ps *publishStream) rejectWaiting(before time.Time, err *amqp.Error) {
-	n := ps.numbered
-	for n < ps.len() && !ps.at(n).since.After(before) {
-		n++
-	}
-	if n == ps.numbered {
-		return
-	}
-	for i := ps.numbered; i < n; i++ {
-		e := ps.at(i)
-		ps.release(e)
-		ps.reject(e, err, model.ReasonNoQuorum)
-	}
-	ps.queue = slices.Delete(ps.queue, ps.head+ps.numbered, ps.head+n)
+// rejectUnsent rejects the unnumbered entries that match. They were never sent, so they are certainly not stored.
+func (ps *publishStream) rejectUnsent(err *amqp.Error, match func(entry) bool) {
+	firstUnsent := ps.head + ps.numbered
+	left := slices.DeleteFunc(ps.queue[firstUnsent:], func(e entry) bool {
+		if !match(e) {
+			return false
+		}
+		ps.release(&e)
+		ps.reject(&e, err, model.ReasonNoQuorum)
+		return true
+	})
+	ps.queue = ps.queue[:firstUnsent+len(left)]
 }
 
 // reject completes a publish that was never numbered. The caller removes it.
@@ -350,13 +356,14 @@ func (ps *publishStream) expireUnanswered(before time.Time) {
 	}
 }
 
-// nextDeadline returns when expireUnanswered or rejectWaiting next has work.
+// nextDeadline returns when the oldest sent or the oldest unsent entry times out.
 func (ps *publishStream) nextDeadline(leaderTimeout time.Duration) (at time.Time, ok bool) {
 	if ps.canceled < ps.numbered {
 		at, ok = ps.at(ps.canceled).since.Add(publishTimeout), true
 	}
 	if ps.numbered < ps.len() {
-		if t := ps.at(ps.numbered).since.Add(leaderTimeout); !ok || t.Before(at) {
+		e := ps.at(ps.numbered)
+		if t := e.since.Add(e.unsentTimeout(leaderTimeout)); !ok || t.Before(at) {
 			at, ok = t, true
 		}
 	}

@@ -26,6 +26,7 @@ type subscription struct {
 	consumer     store.Consumer
 	memory       *deliveryAccount
 	withdrawOpen func() bool // see userWorkers.add; set by Subscribe
+	cancelOpen   func()      // ends the request to meta; nil until that begins, and guarded by mu
 
 	// Set while opening, before the link joins its shard.
 	shard   *shard

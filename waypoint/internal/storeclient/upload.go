@@ -86,7 +86,7 @@ func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Ti
 		case u.stream == 0:
 			// No part was ever sent, so it waits for a leader only as long as any unsent publish.
 			since = u.since
-			timeout = s.client.cfg.LeaderTimeout
+			timeout = u.unsentTimeout(s.client.cfg.LeaderTimeout)
 		}
 		if session == nil && s.disconnectedAt.After(since) {
 			// The upload may have been waiting for its publisher until the session ended. That time does not count.
@@ -374,18 +374,4 @@ func (u *upload) release(budget *uploadBudget) {
 	}
 	u.parts = nil
 	u.tail.Close()
-}
-
-// rejectUploaded rejects the unnumbered entries whose tails were uploaded in an expired stream.
-func (ps *publishStream) rejectUploaded() {
-	queue := ps.queue[ps.head:]
-	left := slices.DeleteFunc(queue, func(e entry) bool {
-		if e.upload == 0 {
-			return false
-		}
-		ps.release(&e)
-		ps.reject(&e, localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter), model.ReasonNoQuorum)
-		return true
-	})
-	ps.queue = ps.queue[:ps.head+len(left)]
 }

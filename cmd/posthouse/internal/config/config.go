@@ -182,7 +182,7 @@ type Disk struct {
 	Reserve int64 // ballast, released so that acknowledgments and deletions work on a full disk
 	Warn    int64 // free bytes below which publishers and the log get a warning
 	Low     int64 // free bytes below which publishers get less credit
-	Full    int64 // free bytes below which durable publishes are rejected
+	Full    int64 // free bytes below which no more messages are stored
 
 	Scrub     time.Duration // interval between scans for corruption
 	ScrubRate int64         // bytes per second

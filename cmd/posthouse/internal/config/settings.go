@@ -190,7 +190,7 @@ func (t *table) resourceSettings(c *Config) {
 	t.value("disk.low", "1GiB", "free space below which publishers are throttled", size(&d.Low)).
 		detail("Publishers get 1/64 of their credit. Unless set, it is at most 1/4 of the volume.")
 	t.value("disk.full", "256MiB", "free space below which nothing more is stored", size(&d.Full)).
-		detail("Publishes that need storage are rejected; others still flow. Unless set, it is at most 1/8 of the volume.")
+		detail("Publishes that need storage wait; others still flow. Unless set, it is at most 1/8 of the volume.")
 	t.value("disk.reserve", "64MiB", "ballast file, released when the disk is full", size(&d.Reserve)).
 		detail("It keeps acknowledgments and deletions working. Unless set, it is at most 1/16 of the volume.")
 	t.value("disk.scrub", "24h", "interval between scans for corruption", duration(&d.Scrub)).

@@ -69,7 +69,10 @@ func (s *Service) attachSender(ctx context.Context, login *auth.Login, address s
 	if err != nil {
 		return nil, nil, err
 	}
-	conn, err := goamqp.NewConn(ctx, nc, &goamqp.ConnOptions{ContainerID: "admin-api-" + rand.Text()[:8]})
+	conn, err := goamqp.NewConn(ctx, nc, &goamqp.ConnOptions{
+		ContainerID: "admin-api-" + rand.Text()[:8],
+		Properties:  map[string]any{"posthouse:outage": "reject"}, // the caller wants the reason, not a timeout
+	})
 	if err != nil {
 		nc.Close()
 		return nil, nil, err

@@ -100,6 +100,7 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	lastSeq := in.cfg.Machine.LastSeq()
 	in.backpressure.Poll()
 	nodeRefusal := in.backpressure.NodeRefusal()
+	publishRefusal := in.backpressure.PublishRefusal()
 	in.diskShare = in.cfg.DiskShare()
 	for _, t := range in.proposedTopics {
 		in.loadLimits(b, t)
@@ -109,7 +110,7 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 		if p := &in.proposedPublishes[i]; p.part != nil {
 			in.decidePart(b, p, &lastSeq, nodeRefusal)
 		} else {
-			b.Cmd.Publish = append(b.Cmd.Publish, in.decide(b, p, &lastSeq, nodeRefusal))
+			b.Cmd.Publish = append(b.Cmd.Publish, in.decide(b, p, &lastSeq, publishRefusal))
 		}
 	}
 	in.churn.charge(b, in.proposedTopics)

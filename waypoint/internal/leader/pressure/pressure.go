@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -36,9 +37,10 @@ type Backpressure struct {
 	cfg    Config
 	alarms *alarm.Alarms
 
-	pressure rpc.Pressure // as last sent to the routers
-	refusing []*refusingTopic
-	byTopic  map[uint64]*refusingTopic
+	pressure  rpc.Pressure // as last sent to the routers
+	fullSince time.Time    // when that last became rpc.LevelFull
+	refusing  []*refusingTopic
+	byTopic   map[uint64]*refusingTopic
 }
 
 // refusingTopic is a topic that refuses publishes.
@@ -80,6 +82,9 @@ func (p *Backpressure) Poll() {
 		return
 	}
 	p.pressure = current
+	if previous.Level < rpc.LevelFull && current.Level >= rpc.LevelFull {
+		p.fullSince = time.Now()
+	}
 	p.cfg.Level.Set(float64(current.Level))
 	current.Log(p.cfg.Log, previous)
 	p.cfg.Broadcast(p.newTopicStatus())
@@ -93,6 +98,19 @@ func (p *Backpressure) NodeRefusal() *pb.Refusal {
 	r := p.pressure.Refusal()
 	r.Condition = cond.Limit
 	return r
+}
+
+// noticeTime is how long publishes may still arrive that a router has admitted before it learned of a full disk.
+const noticeTime = time.Second
+
+// PublishRefusal is NodeRefusal, except that it is nil for noticeTime after the disk has become full. A router can let a message wait
+// only until it has admitted it, and a later refusal costs the publisher its connection (G16). The space below disk.full takes
+// these messages, as Memory.Overshoot does for memory.
+func (p *Backpressure) PublishRefusal() *pb.Refusal {
+	if p.pressure.Reason == model.ReasonDisk && time.Since(p.fullSince) < noticeTime {
+		return nil
+	}
+	return p.NodeRefusal()
 }
 
 // TopicRefusal returns the refusal for publishes to a topic, or nil.

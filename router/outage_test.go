@@ -1,0 +1,295 @@
+package router
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// The tests in this file sleep in virtual time.
+
+var (
+	admitDurable  = store.Admission{Kind: store.Durable}
+	admitNoQuorum = store.Admission{Kind: store.Reject, Err: errTestNoQuorum}
+	admitDiskFull = store.Admission{Kind: store.Reject, Err: &amqp.Error{
+		Condition: amqp.ErrCondResourceLimitExceeded, Info: map[amqp.Symbol]any{"reason": "disk"},
+	}}
+)
+
+// committingStore returns a store that commits what it admits, and accepts subscribers.
+func committingStore(a store.Admission) (*fakeStore, *fakeSubscription) {
+	st, sub := durableStore()
+	st.admission = a
+	st.onPublish = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
+	return st, sub
+}
+
+// atMemberAndEdge simulates a test twice. connect starts the routers, and returns the one that the clients use.
+func atMemberAndEdge(t *testing.T, test func(t *testing.T, connect func(*fakeStore) *Router)) {
+	for _, where := range []string{"member", "edge"} {
+		t.Run(where, func(t *testing.T) {
+			simulate(t, func(t *testing.T) {
+				test(t, func(st *fakeStore) *Router {
+					r := start(t, withStore(st))[0]
+					if where == "edge" {
+						return startEdge(t, "e", nil, r)
+					}
+					return r
+				})
+			})
+		})
+	}
+}
+
+// postMessages sends n numbered messages to "orders", without waiting for their outcomes.
+func postMessages(t *testing.T, s *goamqp.Sender, n, padding int) (receipts []goamqp.SendReceipt) {
+	t.Helper()
+	for i := range n {
+		receipt, err := s.SendWithReceipt(background(t), messageTo("orders", fmt.Sprint(strings.Repeat(".", padding), "#", i)), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		receipts = append(receipts, receipt)
+	}
+	return receipts
+}
+
+func wantAllAccepted(t *testing.T, receipts []goamqp.SendReceipt) {
+	t.Helper()
+	for i, receipt := range receipts {
+		if state, err := receipt.Wait(background(t)); !is[*goamqp.StateAccepted](state) {
+			t.Fatalf("message %d was not accepted after the outage: %v, %v", i, state, err)
+		}
+	}
+}
+
+func wantForcedClose(t *testing.T, err error) {
+	t.Helper()
+	closed, ok := errors.AsType[*goamqp.ConnError](err)
+	if !ok || closed.RemoteErr == nil || closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced {
+		t.Errorf("got %v, want the connection closed with amqp:connection:forced", err)
+	}
+}
+
+// sessionWithOutage opens a session on a connection that has the property posthouse:outage.
+func sessionWithOutage(t *testing.T, r *Router, value any) (*goamqp.Session, error) {
+	nc, err := dialListener(background(t), r.cfg.Clients.Addr().String())
+	if err != nil {
+		return nil, err
+	}
+	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(propOutage): value}})
+	if err != nil {
+		return nil, err
+	}
+	t.Cleanup(func() { conn.Close() })
+	return conn.NewSession(background(t), nil)
+}
+
+// subscribeInBackground attaches a durable receiver, and reports the result.
+func subscribeInBackground(t *testing.T, r *Router) <-chan error {
+	s, result := session(t, r), make(chan error, 1)
+	go func() {
+		_, err := s.NewReceiver(t.Context(), "orders", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
+		result <- err
+	}()
+	return result
+}
+
+// refuseSubscribers makes the store refuse subscribers for lack of a quorum, until resume is called.
+func refuseSubscribers(st *fakeStore) (resume func()) {
+	var resumed atomic.Bool
+	accept := st.subscribe
+	st.subscribe = func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+		if resumed.Load() {
+			return accept(r, c)
+		}
+		go c.Refused(errTestNoQuorum)
+		return store.NoSubscription{}
+	}
+	return func() { resumed.Store(true) }
+}
+
+func TestG16PublishesWaitThroughAnOutageInOrder(t *testing.T) {
+	for name, outage := range map[string]store.Admission{"stopped shard": admitNoQuorum, "full disk": admitDiskFull} {
+		t.Run(name, func(t *testing.T) {
+			atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
+				st, _ := committingStore(admitDurable)
+				s := sender(t, connect(st), "orders", nil)
+				wantAllAccepted(t, postMessages(t, s, 1, 0))
+
+				st.admit(outage)
+				receipts := postMessages(t, s, 20, 0)
+				time.Sleep(2 * time.Minute)
+				st.admit(admitDurable)
+
+				wantAllAccepted(t, receipts)
+				for i, p := range st.published[1:] {
+					if !strings.HasSuffix(string(p.Payload), fmt.Sprint("#", i)) {
+						t.Errorf("message %d in the store is %q", i, p.Payload)
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestG16PublishesAndAttachesWaitForAnUplink(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, _ := committingStore(admitDurable)
+		st.distribution = map[string]store.Distribution{"orders": store.Queue}
+		a, network := start(t, withStore(st))[0], newCutter()
+		e := startEdge(t, "e", network, a)
+		s := sender(t, e, "orders", nil)
+		wantAllAccepted(t, postMessages(t, s, 1, 0))
+
+		network.set(e, a, true)
+		time.Sleep(time.Second)
+		receipts, attached := postMessages(t, s, 20, 0), subscribeInBackground(t, e)
+		time.Sleep(2 * time.Minute)
+		network.set(e, a, false)
+
+		wantAllAccepted(t, receipts)
+		if err := <-attached; err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+func TestG16AttachWaitsForItsShard(t *testing.T) {
+	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
+		st, _ := committingStore(admitDurable)
+		resume := refuseSubscribers(st)
+		attached := subscribeInBackground(t, connect(st))
+		time.Sleep(40 * time.Second)
+		resume()
+		if err := <-attached; err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+func TestG16LongPartitionClosesOnlyTheConnectionsThatWait(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, sub := committingStore(admitNoQuorum)
+		r := start(t, withStore(st))[0]
+		worker, err := session(t, r).NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{
+			SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SettlementMode: goamqp.ReceiverSettleModeSecond.Ptr(),
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("job")})
+		job := receive(t, worker)
+		refuseSubscribers(st)
+		attached := subscribeInBackground(t, r)
+		idle := sender(t, r, "orders", nil)
+		waiting := postMessages(t, sender(t, r, "orders", nil), 1, 0)[0]
+
+		st.partitioned.Store(true)
+		wantForcedClose(t, worker.AcceptMessage(background(t), job))
+		wantForcedClose(t, <-attached)
+		_, err = waiting.Wait(background(t))
+		wantForcedClose(t, err)
+
+		time.Sleep(time.Minute)
+		st.admit(admitDurable)
+		wantAllAccepted(t, postMessages(t, idle, 1, 0))
+		if n := st.len(); n != 1 {
+			t.Errorf("the store has %d messages, want only that of the connection that stayed", n)
+		}
+	})
+}
+
+func TestG16MessageThatTheStoreFailsClosesItsConnection(t *testing.T) {
+	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
+		st := &fakeStore{admission: admitDurable, onPublish: func(p store.Publish) {
+			time.AfterFunc(time.Second, func() { p.Receipt.Done(store.Result{Kind: store.Rejected, Err: admitDiskFull.Err}) })
+		}}
+		wantForcedClose(t, sender(t, connect(st), "orders", nil).Send(background(t), messageTo("orders", "x"), nil))
+	})
+}
+
+func TestG16AnonymousLinkWaitsOutAFailover(t *testing.T) {
+	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
+		st, _ := committingStore(admitDurable)
+		r := connect(st)
+		s := sender(t, r, "", nil)
+		wantAllAccepted(t, postMessages(t, s, 1, 0))
+
+		// More than the share of a stuck address waits, and further messages follow late in the failover.
+		st.admit(admitNoQuorum)
+		receipts := postMessages(t, s, r.cfg.LinkCredit/3, 0)
+		time.Sleep(8 * time.Second)
+		receipts = append(receipts, postMessages(t, s, 1, 0)...)
+		st.admit(admitDurable)
+		wantAllAccepted(t, receipts)
+
+		st.admit(admitNoQuorum)
+		late := postMessages(t, s, 1, 0)[0]
+		time.Sleep(store.FailoverTime)
+		state, _ := late.Wait(background(t))
+		wantNoQuorum(t, state)
+	})
+}
+
+func TestG07LongOutageClosesTheConnectionThatHoldsMostMemory(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, _ := committingStore(admitDiskFull)
+		r := start(t, func(c *Config) { c.Store, c.Memory = st, 4<<20 })[0]
+		small := postMessages(t, sender(t, r, "orders", nil), 2, 30<<10)
+		large := postMessages(t, sender(t, r, "orders", nil), 46, 30<<10)
+
+		failover, cancel := context.WithTimeout(t.Context(), store.FailoverTime-time.Second)
+		defer cancel()
+		if state, err := large[0].Wait(failover); !errors.Is(err, context.DeadlineExceeded) {
+			t.Fatalf("the message has not waited for a failover: %v, %v", state, err)
+		}
+		_, err := large[0].Wait(background(t))
+		wantForcedClose(t, err)
+
+		time.Sleep(time.Minute)
+		st.admit(admitDurable)
+		wantAllAccepted(t, small)
+	})
+}
+
+func TestClientCanAskForRejectionsInAnOutage(t *testing.T) {
+	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
+		st, _ := committingStore(store.Admission{Kind: store.Wait, Err: errTestNoQuorum, Timeout: time.Second})
+		r := connect(st)
+		s, err := sessionWithOutage(t, r, "reject")
+		if err != nil {
+			t.Fatal(err)
+		}
+		link, err := s.NewSender(background(t), "orders", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		// At an edge, the two clients share one link to the interior router.
+		waiting := postMessages(t, sender(t, r, "orders", nil), 1, 0)
+		time.Sleep(time.Second)
+		prompt := postMessages(t, link, 1, 0)[0]
+		time.Sleep(store.FailoverTime)
+		state, _ := prompt.Wait(background(t))
+		wantNoQuorum(t, state)
+
+		st.admit(admitDurable)
+		wantAllAccepted(t, waiting)
+	})
+}
+
+func TestG11InvalidOutagePropertyRefusesTheConnection(t *testing.T) {
+	_, err := sessionWithOutage(t, start(t, plain)[0], "fail")
+	if err == nil || !strings.Contains(err.Error(), `posthouse:outage: fail is not valid; use "wait" or "reject"`) {
+		t.Errorf("got %v", err)
+	}
+}
