@@ -132,10 +132,8 @@ func TestEdgeDoesNotRejectPossiblyStoredMessage(t *testing.T) {
 	}
 	eventually(t, "the edge knows that the address is stored", func() bool { return st.len() == 1 && e.uplink.Testing().KnowsDurable("a") })
 	c.set(e, routers[0], true)
-	var lost *goamqp.LinkError
-	if state, err := receipt.Wait(background(t)); !errors.As(err, &lost) {
-		t.Errorf("%T, %v", state, err)
-	}
+	_, err = receipt.Wait(background(t))
+	wantForcedClose(t, err)
 	st.published[0].Receipt.Done(store.Result{Kind: store.Committed})
 }
 

@@ -25,8 +25,8 @@ var (
 	}}
 )
 
-// committingStore returns a store that commits what it admits, and accepts subscribers.
-func committingStore(a store.Admission) (*fakeStore, *fakeSubscription) {
+// storeAdmitting returns a store that commits what it admits, and accepts subscribers.
+func storeAdmitting(a store.Admission) (*fakeStore, *fakeSubscription) {
 	st, sub := durableStore()
 	st.admission = a
 	st.onPublish = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
@@ -63,7 +63,7 @@ func postMessages(t *testing.T, s *goamqp.Sender, n, padding int) (receipts []go
 	return receipts
 }
 
-func wantAllAccepted(t *testing.T, receipts []goamqp.SendReceipt) {
+func wantReceiptsAccepted(t *testing.T, receipts []goamqp.SendReceipt) {
 	t.Helper()
 	for i, receipt := range receipts {
 		if state, err := receipt.Wait(background(t)); !is[*goamqp.StateAccepted](state) {
@@ -122,16 +122,16 @@ func TestG16PublishesWaitThroughAnOutageInOrder(t *testing.T) {
 	for name, outage := range map[string]store.Admission{"stopped shard": admitNoQuorum, "full disk": admitDiskFull} {
 		t.Run(name, func(t *testing.T) {
 			atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
-				st, _ := committingStore(admitDurable)
+				st, _ := storeAdmitting(admitDurable)
 				s := sender(t, connect(st), "orders", nil)
-				wantAllAccepted(t, postMessages(t, s, 1, 0))
+				wantReceiptsAccepted(t, postMessages(t, s, 1, 0))
 
 				st.admit(outage)
 				receipts := postMessages(t, s, 20, 0)
 				time.Sleep(2 * time.Minute)
 				st.admit(admitDurable)
 
-				wantAllAccepted(t, receipts)
+				wantReceiptsAccepted(t, receipts)
 				for i, p := range st.published[1:] {
 					if !strings.HasSuffix(string(p.Payload), fmt.Sprint("#", i)) {
 						t.Errorf("message %d in the store is %q", i, p.Payload)
@@ -144,12 +144,12 @@ func TestG16PublishesWaitThroughAnOutageInOrder(t *testing.T) {
 
 func TestG16PublishesAndAttachesWaitForAnUplink(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		st, _ := committingStore(admitDurable)
+		st, _ := storeAdmitting(admitDurable)
 		st.distribution = map[string]store.Distribution{"orders": store.Queue}
 		a, network := start(t, withStore(st))[0], newCutter()
 		e := startEdge(t, "e", network, a)
 		s := sender(t, e, "orders", nil)
-		wantAllAccepted(t, postMessages(t, s, 1, 0))
+		wantReceiptsAccepted(t, postMessages(t, s, 1, 0))
 
 		network.set(e, a, true)
 		time.Sleep(time.Second)
@@ -157,7 +157,7 @@ func TestG16PublishesAndAttachesWaitForAnUplink(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		network.set(e, a, false)
 
-		wantAllAccepted(t, receipts)
+		wantReceiptsAccepted(t, receipts)
 		if err := <-attached; err != nil {
 			t.Error(err)
 		}
@@ -166,7 +166,7 @@ func TestG16PublishesAndAttachesWaitForAnUplink(t *testing.T) {
 
 func TestG16AttachWaitsForItsShard(t *testing.T) {
 	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
-		st, _ := committingStore(admitDurable)
+		st, _ := storeAdmitting(admitDurable)
 		resume := refuseSubscribers(st)
 		attached := subscribeInBackground(t, connect(st))
 		time.Sleep(40 * time.Second)
@@ -179,7 +179,7 @@ func TestG16AttachWaitsForItsShard(t *testing.T) {
 
 func TestG16LongPartitionClosesOnlyTheConnectionsThatWait(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		st, sub := committingStore(admitNoQuorum)
+		st, sub := storeAdmitting(admitNoQuorum)
 		r := start(t, withStore(st))[0]
 		worker, err := session(t, r).NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{
 			SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SettlementMode: goamqp.ReceiverSettleModeSecond.Ptr(),
@@ -202,7 +202,7 @@ func TestG16LongPartitionClosesOnlyTheConnectionsThatWait(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		st.admit(admitDurable)
-		wantAllAccepted(t, postMessages(t, idle, 1, 0))
+		wantReceiptsAccepted(t, postMessages(t, idle, 1, 0))
 		if n := st.len(); n != 1 {
 			t.Errorf("the store has %d messages, want only that of the connection that stayed", n)
 		}
@@ -220,10 +220,10 @@ func TestG16MessageThatTheStoreFailsClosesItsConnection(t *testing.T) {
 
 func TestG16AnonymousLinkWaitsOutAFailover(t *testing.T) {
 	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
-		st, _ := committingStore(admitDurable)
+		st, _ := storeAdmitting(admitDurable)
 		r := connect(st)
 		s := sender(t, r, "", nil)
-		wantAllAccepted(t, postMessages(t, s, 1, 0))
+		wantReceiptsAccepted(t, postMessages(t, s, 1, 0))
 
 		// More than the share of a stuck address waits, and further messages follow late in the failover.
 		st.admit(admitNoQuorum)
@@ -231,7 +231,7 @@ func TestG16AnonymousLinkWaitsOutAFailover(t *testing.T) {
 		time.Sleep(8 * time.Second)
 		receipts = append(receipts, postMessages(t, s, 1, 0)...)
 		st.admit(admitDurable)
-		wantAllAccepted(t, receipts)
+		wantReceiptsAccepted(t, receipts)
 
 		st.admit(admitNoQuorum)
 		late := postMessages(t, s, 1, 0)[0]
@@ -243,7 +243,7 @@ func TestG16AnonymousLinkWaitsOutAFailover(t *testing.T) {
 
 func TestG07LongOutageClosesTheConnectionThatHoldsMostMemory(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		st, _ := committingStore(admitDiskFull)
+		st, _ := storeAdmitting(admitDiskFull)
 		r := start(t, func(c *Config) { c.Store, c.Memory = st, 4<<20 })[0]
 		small := postMessages(t, sender(t, r, "orders", nil), 2, 30<<10)
 		large := postMessages(t, sender(t, r, "orders", nil), 46, 30<<10)
@@ -258,13 +258,13 @@ func TestG07LongOutageClosesTheConnectionThatHoldsMostMemory(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		st.admit(admitDurable)
-		wantAllAccepted(t, small)
+		wantReceiptsAccepted(t, small)
 	})
 }
 
 func TestClientCanAskForRejectionsInAnOutage(t *testing.T) {
 	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
-		st, _ := committingStore(store.Admission{Kind: store.Wait, Err: errTestNoQuorum, Timeout: time.Second})
+		st, _ := storeAdmitting(store.Admission{Kind: store.Wait, Err: errTestNoQuorum, Timeout: time.Second})
 		r := connect(st)
 		s, err := sessionWithOutage(t, r, "reject")
 		if err != nil {
@@ -283,7 +283,7 @@ func TestClientCanAskForRejectionsInAnOutage(t *testing.T) {
 		wantNoQuorum(t, state)
 
 		st.admit(admitDurable)
-		wantAllAccepted(t, waiting)
+		wantReceiptsAccepted(t, waiting)
 	})
 }
 

@@ -194,6 +194,7 @@ func (c *Conn) Run(ctx context.Context) error {
 	go c.write()
 	c.read()
 	c.awaitWriter(ctx)
+	c.resetIfCloseIgnored()
 
 	err = c.finish()
 	c.h.Closed(c, err)

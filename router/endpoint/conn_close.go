@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
 )
 
 // HoldEnd delays the response to the peer's end of this session, and to its close of the connection, until release is
@@ -37,6 +39,19 @@ func (s *Session) respondToEndLocked() {
 	if s.endRcvd && s.endHandled && s.endHolds == 0 && !s.needEnd && !s.endSent && !s.conn.closingLocked() {
 		s.needEnd = true
 		s.markDirtyLocked()
+	}
+}
+
+// resetIfCloseIgnored makes the socket end with a TCP reset if the peer has not answered amqp:connection:forced.
+//
+// Python Proton stops reading at that error, and reconnects only when a write fails. After a reset, its next heartbeat does. After
+// an orderly shutdown, only the second one would.
+func (c *Conn) resetIfCloseIgnored() {
+	c.mu.Lock()
+	isIgnored := c.closeErr != nil && c.closeErr.Condition == amqp.ErrCondConnectionForced && !c.closeRcvd && !c.omitClose
+	c.mu.Unlock()
+	if socket := rawSocket(c.socket); socket != nil && isIgnored {
+		resetSocketOnClose(socket)
 	}
 }
 

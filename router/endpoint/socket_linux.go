@@ -34,3 +34,10 @@ func limitSocketUnsent(socket syscall.RawConn) {
 		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, unsent) // fails only for non-TCP sockets
 	})
 }
+
+// resetSocketOnClose makes closing the socket discard its unsent bytes, and send a reset.
+func resetSocketOnClose(socket syscall.RawConn) {
+	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
+		_ = unix.SetsockoptLinger(int(fd), unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1})
+	})
+}

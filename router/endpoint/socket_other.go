@@ -12,3 +12,5 @@ func socketRetransmits(syscall.RawConn) bool { return false }
 
 // limitSocketUnsent does nothing on this platform.
 func limitSocketUnsent(syscall.RawConn) {}
+
+func resetSocketOnClose(syscall.RawConn) {}
