@@ -228,6 +228,8 @@ func TestFieldsRoundTrip(t *testing.T) {
 		text := texts[f.Name]
 		switch {
 		case text != "":
+		case f.Name == "outage":
+			text = "reject"
 		case strings.HasSuffix(f.Name, "-age"), strings.HasSuffix(f.Name, "-timeout"), strings.HasSuffix(f.Name, "-after"), strings.HasSuffix(f.Name, "-window"),
 			strings.HasSuffix(f.Name, "-delay"):
 			text = "36h"

@@ -38,6 +38,7 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 		a.publish("news", "four")
 		a.publish("other", "five")
 		a.want("ack through 4 refused 4(disk)", "ack through 5 unmatched 5")
+		c.want("status 1.1 backlog 3 gap 0")
 		c.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 1, State: rpc.Accepted}}})
 		c.want("committed 1.1 1") // outcomes are still committed
 		// A new session gets the level in its Welcome.

@@ -592,3 +592,21 @@ func TestG01LostResultLeavesABrokerMessageToItsReceiver(t *testing.T) {
 type ignoredReceipt struct{}
 
 func (ignoredReceipt) Done(store.Result) {}
+
+// A publish can be admitted just before its shard loses the leader.
+func TestG16UnsentPublishOutlastsASlowFailover(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.meta.durable["a"] = true
+		w.waitLeased()
+		r := newReceipts()
+		w.client.Publish(store.Publish{Address: "a", Payload: []byte("x"), Receipt: &receipt{r, "waits"}, Wait: store.WaitForRecovery})
+		w.publish(r, "fails")
+		advance(store.FailoverTime)
+
+		w.shard.lead("b", 1)
+		w.wait("the results", func() bool { return r.count() == 2 })
+		if waits, fails := r.of("waits").Kind, r.of("fails").Kind; waits != store.Committed || fails != store.Rejected {
+			t.Errorf("got %v and %v, want stored and rejected", waits, fails)
+		}
+	})
+}

@@ -903,6 +903,24 @@ func TestDetachWhileOpeningNeverAttachesAndRemovesIfClosed(t *testing.T) {
 	}
 }
 
+// The client of such a link has attached elsewhere by the time the quorum returns, and a late request would steal its subscription.
+func TestG16LinkThatLeavesDuringAPartitionIsNotOpenedLater(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		w.startLeaders()
+		w.meta.depose()
+		w.wait("the partition", func() bool { return w.client.lease.currentMode() == partitioned })
+		s := w.client.Subscribe(request(), &consumer{t: t})
+		advance(time.Second)
+		s.Detach(store.DetachInfo{Abnormal: true, Event: store.SessionEnd}, nil)
+
+		w.meta.lead("b", 2)
+		advance(10 * time.Second)
+		if len(w.meta.opened) > 0 {
+			t.Errorf("meta has got %v", w.meta.opened)
+		}
+	})
+}
+
 // Messages for another generation or an ended link are ignored.
 func TestLateMessagesAreDropped(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
