@@ -45,7 +45,7 @@ func TestG06OnlyTheMessageThatCrashesItsConsumerIsDropped(t *testing.T) {
 	for i := range 2 {
 		l := attachLimited(t, nodes[i], name, orders, 0)
 		if i == 0 {
-			l.Link.Settle(l.take("shop/0")[0].Ref, amqp.Accepted{}, nil)
+			l.take("shop/0")[0].Settle(amqp.Accepted{})
 		}
 		l.take("shop/1")
 		crash(l)
