@@ -22,6 +22,7 @@ var scenarios = map[string]func(*testing.T, driverEnv, cloud){
 	"killed":        scenarioKilledServer,
 	"disconnected":  scenarioDisconnected,
 	"notifications": scenarioNotifications,
+	"values":        scenarioValues,
 	"hosts":         scenarioVirtualHosts,
 }
 
@@ -100,6 +101,21 @@ func scenarioCalls(t *testing.T, env driverEnv, c cloud) {
 
 	s.must("serve(%q, 'fd00::1')", url)
 	s.want(s.eval("call(%q, 'who', server='fd00::1')", url), "fd00::1")
+}
+
+// A context can be an object, and contexts and payloads can hold values that JSON lacks.
+func scenarioValues(t *testing.T, env driverEnv, c cloud) {
+	url, s := c.url(), env.start(t)
+	s.must("serve(%q, 'one')", url)
+	s.want(s.eval("client(%q).call(RequestContext(project_id='demo'), 'context', value='project_id')", url), "demo")
+	s.want(s.eval("client(%q).call({uuid.UUID(int=1): {7}}, 'context', value=str(uuid.UUID(int=1)))", url), "[7]")
+	s.want(s.eval(`ascii(call(%q, 'echo', [b'x', 2**70, float('nan'), '\0\ud800', {1: ()}]))`, url),
+		`['x', 1180591620717411303424, nan, '\x00\ud800', {'1': []}]`)
+
+	const notify = "notify_and_receive(%q, %q, RequestContext(project_id='demo'), [%s])"
+	s.want(s.eval(notify, url, "messagingv2", "datetime.datetime(2020, 1, 2), {3}"), "('demo', '2020-01-02T00:00:00.000000', '[3]')")
+	s.want(s.eval(notify, url, "messaging", "decimal.Decimal('1.50'), Custom(), datetime.time(3, 4)"),
+		"('demo', '1.50', 'custom', '03:04:00')")
 }
 
 // A stopped server later runs its casts and its pending call, in order. It gets neither an expired call nor a fanout.

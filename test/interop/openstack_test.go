@@ -56,6 +56,7 @@ func TestOpenStackDriver(t *testing.T) {
 		run("rolling restart", executor, "direct", testDriverRollingRestart)
 	}
 	run("scenarios", "threading", "stored", testScenarios)
+	run("native threads", "eventlet", "stored", testNativeThreads)
 	run("listeners", "threading", "stored", testListeners)
 	run("abandoned servers", "threading", "stored", testAbandonedServers)
 	run("large message to a hung server", "threading", "direct", testLargeMessageToHungServer)
@@ -121,6 +122,29 @@ func testNotificationFailover(t *testing.T, env driverEnv) {
 		s.waitLine(fmt.Sprint("audit got ", n))
 		s.waitLine(fmt.Sprint("billing got ", n))
 	}
+}
+
+// testNativeThreads uses one transport from several native threads of a process that eventlet has patched, as uWSGI does.
+func testNativeThreads(t *testing.T, env driverEnv) {
+	url := transportURL(startOpenStackCluster(t, cluster.Options{Nodes: 1}).Nodes[0].AMQP)
+	s := env.start(t)
+	s.must("serve(%q, 'one') or listen(%[1]q, 'default')", url)
+	send := fmt.Sprintf("(lambda n: cast(%q, n) or notify(%[1]q, n, n) or call(%[1]q, 'echo', n))", url)
+
+	// The thread that sends first has ended when the others send.
+	s.want(s.eval("in_native_threads(1, %s)", send), "[1]")
+	s.want(s.eval("%s(9)", send), "9")
+	s.want(s.eval("in_native_threads(4, %s)", send), "[1, 2, 3, 4]")
+	s.output.waitFor(t, "ran 4", 1)
+	s.output.waitFor(t, "default got 4", 1)
+	s.want(s.eval("type(in_native_threads(1, lambda _: call(%q, 'who', server='absent', timeout=0.1))[0]).__name__", url), "MessagingTimeout")
+
+	s.want(s.eval("forked(lambda: in_native_threads(2, %s))", send), "0")
+	s.waitLine("child [1, 2]")
+
+	// A caller does not block a server in its own native thread.
+	s.want(s.eval("in_native_threads(1, lambda _: (serve(%q, 'two'), call(%[1]q, 'who', server='two'), stop('two'))[1])", url), "['two']")
+	s.want(s.eval("in_native_threads(1, lambda _: transport(%q).cleanup())", url), "[None]")
 }
 
 // testListeners checks batches, a pool's limits, malformed messages, and listeners that die or stop.

@@ -1,7 +1,7 @@
 """A connection to the cluster that outlives the failure of a node.
 
 One thread per Connection does all I/O, and is the only one that touches Proton's connection, links and deliveries, which
-are not thread-safe. Other threads post functions to it. Under eventlet it is a green thread, and needs no other code.
+are not thread-safe. Other threads post functions to it. Under eventlet it is usually a green thread; see hubs.py.
 
 The state that must survive a reconnect is in Outgoing and Receiver. When the thread loses a node, it connects to the
 next one, attaches the links again, and resends each message that has no outcome and is safe to repeat. It also leaves a
@@ -159,9 +159,12 @@ class _Sender:
 
 
 class Connection:
-    """A connection to any one of the hosts. It belongs to the process that created it. Public methods are thread-safe."""
+    """A connection to any one of the hosts. It belongs to the process that created it. Public methods are thread-safe.
 
-    def __init__(self, hosts, options, tls):
+    threads is the module that provides the I/O thread and its locks.
+    """
+
+    def __init__(self, hosts, options, tls, threads=threading):
         self._hosts = random.sample(hosts, len(hosts))  # spreads the clients over the nodes
         self._options = options
         self._tls = tls
@@ -171,9 +174,9 @@ class Connection:
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
-        self._lock = threading.Lock()  # orders _post with the end of the thread
+        self._lock = threads.Lock()  # orders _post with the end of the thread
         self._ended = False
-        self._drained = threading.Event()
+        self._drained = threads.Event()
         self.leaves_draining_node = False  # see _is_leaving
         self.on_node_draining = lambda: None  # the I/O thread calls it after it has set node_is_draining
 
@@ -196,7 +199,7 @@ class Connection:
         self._draining = False
         self._closing = False
 
-        self._thread = threading.Thread(target=self._run, name="posthouse-io", daemon=True)
+        self._thread = threads.Thread(target=self._run, name="posthouse-io", daemon=True)
         self._thread.start()
 
     def send(self, outgoing):

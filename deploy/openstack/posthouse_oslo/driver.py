@@ -21,10 +21,11 @@ import uuid
 
 import oslo_messaging
 import proton
+from kombu.utils import json as kombu_json
 from oslo_messaging._drivers import base, common
 from oslo_serialization import jsonutils
 
-from posthouse_oslo import once, options, wire
+from posthouse_oslo import hubs, once, options, wire
 from posthouse_oslo.addresses import Addresses
 from posthouse_oslo.connection import ACCEPT, RELEASE, REQUEUE, Connection, OutcomeUnknown, Outgoing, Receiver, ttl
 
@@ -38,7 +39,7 @@ _FOREVER = float("inf")
 
 
 class Driver(base.BaseDriver):
-    """The driver for posthouse:// URLs. Each process has one connection for sending, and each listener has its own."""
+    """The driver for posthouse:// URLs. Each listener has its own connection. Senders share one, or two as hubs.py says."""
 
     def __init__(self, conf, url, default_exchange=None, allowed_remote_exmods=None):
         super().__init__(conf, url, default_exchange, allowed_remote_exmods)
@@ -47,7 +48,8 @@ class Driver(base.BaseDriver):
         self._tls = wire.tls_context(self._options)
         self._hosts = list(url.hosts) or [oslo_messaging.TransportHost("localhost")]
         self._addresses = Addresses(url.virtual_host, default_exchange)
-        self._clients = {}  # by process ID, because a forked worker cannot use its parent's connection
+        # By process ID, because a forked worker cannot use its parent's connection, and by hubs.is_outside_main_hub.
+        self._clients = {}
 
     def require_features(self, requeue=False):
         """Accepts all features."""
@@ -55,7 +57,7 @@ class Driver(base.BaseDriver):
     def send(self, target, ctxt, message, wait_for_reply=None, timeout=None, call_monitor_timeout=None, retry=None,
              transport_options=None):
         stored = self._mode == options.STORED
-        body = {"request": common.serialize_msg(message), "context": ctxt}
+        body = {"request": common.serialize_msg(message), "context": _context_dict(ctxt)}
         if call_monitor_timeout:
             body["call_monitor_timeout"] = call_monitor_timeout
         if timeout is None and wait_for_reply:
@@ -83,10 +85,13 @@ class Driver(base.BaseDriver):
             address = self._addresses.former_notification_queue(target, target.topic)
         else:
             address = self._addresses.notification_queue(target.topic)
-        body = {"request": common.serialize_msg(message) if version >= 2.0 else message, "context": ctxt}
-        notification = _encode(body, durable=True, properties={"exchange": self._addresses.exchange(target)})
-        results = queue.Queue()
-        self._client().connection.send(Outgoing(address, notification, results.put, stored=True, queue=True, retry=retry))
+        has_envelope = version >= 2.0
+        body = {"request": common.serialize_msg(message) if has_envelope else message, "context": _context_dict(ctxt)}
+        convert = jsonutils.to_primitive if has_envelope else _convert_like_kombu
+        notification = _encode(body, convert, durable=True, properties={"exchange": self._addresses.exchange(target)})
+        client = self._client()
+        results = client.new_queue()
+        client.connection.send(Outgoing(address, notification, results.put, stored=True, queue=True, retry=retry))
         if error := results.get():
             raise error
 
@@ -135,30 +140,55 @@ class Driver(base.BaseDriver):
             yield self._addresses.former_notification_queue(target, topic), name and f"{name}#compatible", None
 
     def cleanup(self):
-        if client := self._clients.pop(os.getpid(), None):
-            client.close()
+        keys = [(os.getpid(), True)]
+        if not hubs.is_outside_main_hub():
+            keys.append((os.getpid(), False))  # no other hub can wait for the main one's I/O thread
+        for key in keys:
+            if client := self._clients.pop(key, None):
+                client.close()
 
-    def _connect(self):
-        return Connection(self._hosts, self._options, self._tls)
+    def _connect(self, threads=threading):
+        return Connection(self._hosts, self._options, self._tls, threads)
 
     def _client(self):
         # There is no lock, because a fork could copy it while it is held.
-        client = self._clients.get(os.getpid())
+        outside_main_hub = hubs.is_outside_main_hub()
+        key = os.getpid(), outside_main_hub
+        client = self._clients.get(key)
         if not client:
-            created = _Client(self._connect(), self._addresses.reply(uuid.uuid4().hex))
-            client = self._clients.setdefault(os.getpid(), created)
+            reply_address = self._addresses.reply(uuid.uuid4().hex)
+            if outside_main_hub:
+                created = _Client(self._connect(hubs.native_threading()), reply_address, hubs.Mailbox)
+            else:
+                created = _Client(self._connect(), reply_address, queue.Queue)
+            client = self._clients.setdefault(key, created)
             if client is not created:
                 created.close()
         return client
 
 
-def _encode(body, **fields):
-    return proton.Message(body=jsonutils.dumps(body), id=uuid.uuid4().hex, **fields)
+def _context_dict(ctxt):
+    """Returns a context as the rabbit driver sends it. Without a serializer it can be an object, such as a RequestContext."""
+    if not isinstance(ctxt, dict) and hasattr(ctxt, "to_dict"):
+        ctxt = ctxt.to_dict()
+    return {str(key): value for key, value in (ctxt or {}).items()}
+
+
+def _convert_like_kombu(value):
+    """Converts a value that JSON lacks. The rabbit driver leaves that to Kombu if a notification has no envelope."""
+    try:
+        return kombu_json.JSONEncoder().default(value)
+    except TypeError:
+        return jsonutils.to_primitive(value)
+
+
+def _encode(body, convert=jsonutils.to_primitive, **fields):
+    return proton.Message(body=jsonutils.dumps(body, default=convert), id=uuid.uuid4().hex, **fields)
 
 
 def _decode(message):
     """Returns the body of a request or notification, without the envelope. It raises an exception if the body is invalid."""
-    body = jsonutils.loads(message.body)
+    body = kombu_json.loads(message.body)  # since version 5.3, Kombu restores the types that it has converted
     body["request"] = common.deserialize_msg(body["request"])
     if not isinstance(body["request"], dict):
         raise ValueError("the request is not a JSON object")
@@ -182,8 +212,9 @@ class _Client:
 
     _HEARTBEAT = object()
 
-    def __init__(self, connection, reply_address):
+    def __init__(self, connection, reply_address, new_queue):
         self.connection = connection
+        self.new_queue = new_queue  # returns a queue through which the I/O thread can wake a sender
         connection.leaves_draining_node = True  # the replies follow it to the next node
         self._replies = Receiver(reply_address, self._on_reply, _DIRECT_WINDOW, competing=True)
         self._requests = {}  # the queue of results by message ID
@@ -194,7 +225,7 @@ class _Client:
         The arguments from retry on are those of Outgoing.
         """
         # A result is None for an attach or an accepted message, an exception, _HEARTBEAT, or the body of a reply.
-        results = self._requests[message.id] = queue.Queue()
+        results = self._requests[message.id] = self.new_queue()
         if is_call:
             message.reply_to = self._replies.address
         patience = min(timeout, monitor_timeout)

@@ -16,14 +16,19 @@ if EXECUTOR == "eventlet":
     eventlet.monkey_patch()
 
 import collections
+import datetime
+import decimal
 import logging
 import os
+import queue
 import select
 import threading
 import time
+import uuid
 
 import oslo_messaging
 from oslo_config import cfg
+from oslo_context.context import RequestContext
 from posthouse_oslo import options as driver_options
 from posthouse_oslo.connection import OutcomeUnknown
 
@@ -121,6 +126,25 @@ def notify(url, first, last, retry=-1, size=0, exchange=None):
         notifier.info({"user": "demo"}, "instance.create", {"n": n, "padding": "x" * size})
 
 
+class Custom:
+    def __json__(self):
+        return "custom"
+
+
+def notify_and_receive(url, driver, ctxt, values):
+    """Sends a list of values as a notification. Returns the project of the context that arrives, and the values as text."""
+    arrived = queue.Queue()
+
+    class Receiver:
+        def info(self, ctxt, publisher_id, event_type, payload, metadata):
+            arrived.put((ctxt["project_id"], *map(str, payload)))
+
+    shared = transport(url, oslo_messaging.get_notification_transport)
+    oslo_messaging.get_notification_listener(shared, [oslo_messaging.Target(topic=driver)], [Receiver()], executor=EXECUTOR).start()
+    oslo_messaging.Notifier(shared, "test", driver=driver, topics=[driver]).info(ctxt, "values", values)
+    return arrived.get(timeout=30)
+
+
 # RPC
 
 
@@ -133,6 +157,9 @@ class Endpoint:
 
     def echo(self, ctxt, value):
         return value
+
+    def context(self, ctxt, value):
+        return ctxt[value]
 
     def record(self, ctxt, value):
         recorded.append(value)
@@ -208,6 +235,23 @@ def repeat(gate, function):
     for thread in threads:
         thread.join()
     return errors or numbers[0]
+
+
+def in_native_threads(count, function):
+    """Calls function with 1 to count in as many native threads at once, although eventlet is in use. Returns the results."""
+    results = {}
+
+    def run(n):
+        try:
+            results[n] = function(n)
+        except Exception as e:
+            results[n] = e
+
+    for n in range(1, count + 1):
+        eventlet.patcher.original("threading").Thread(target=run, args=[n], daemon=True).start()
+    while len(results) < count:
+        time.sleep(0.01)
+    return [results[n] for n in sorted(results)]
 
 
 def forked(function):
