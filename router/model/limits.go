@@ -226,6 +226,24 @@ func (l Limits) Enforced() Limits {
 	return l.Bounds()
 }
 
+// LoweredBy describes each limit that is lower in next than in l, as in "max-age from 7d to 1h, max-deliveries from none
+// to 5". Giving up OverflowReject counts too, because only that mode drops nothing. It returns "" if no limit is lower.
+// An unset field means no bound, as in effective limits.
+func (l Limits) LoweredBy(next Limits) string {
+	var lowered []string
+	for _, f := range limitFields {
+		from := cmp.Or(*f.At(&l), Unlimited)
+		to := cmp.Or(*f.At(&next), Unlimited)
+		if to < from {
+			lowered = append(lowered, fmt.Sprintf("%s from %s to %s", f.Name, f.Unit.FormatLimit(from), f.Unit.FormatLimit(to)))
+		}
+	}
+	if l.Overflow == OverflowReject && next.Overflow != OverflowReject {
+		lowered = append(lowered, fmt.Sprintf("overflow from %s to %s", l.Overflow, next.Overflow))
+	}
+	return strings.Join(lowered, ", ")
+}
+
 // Overflow selects what happens when a backlog reaches one of its limits.
 type Overflow uint8
 

@@ -99,7 +99,7 @@ func (p *Policy) resolve(address string, requested Limits, fallback *Rule) (effe
 	}
 	if requested.Overflow == OverflowReject && !rule.AllowReject && defaults.Overflow != OverflowReject {
 		effective.Overflow = defaults.Overflow
-		reason := "the " + rule.name() + " does not allow reject (allow-reject)"
+		reason := "the " + rule.name() + " does not allow reject; set allow-reject: true there, or choose another mode"
 		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
 	}
 	return effective, adjusted

@@ -98,7 +98,7 @@ func testAbandonedServers(t *testing.T, env driverEnv) {
 	waitNamedSubscription(t, n, queue, "limited in time", func(s admin.Subscription) bool {
 		return s.Limits.MaxAge() == 7*24*time.Hour && s.Limits.ExpiresAfter() == 24*time.Hour
 	})
-	if _, err := n.Command("subscription", "set", queue, "--max-messages", "2"); err != nil {
+	if _, err := n.Command("subscription", "set", queue, "--max-messages", "2", "--yes"); err != nil {
 		t.Fatal(err)
 	}
 	s.want(s.eval("[cast(%q, n, server='killed') for n in range(5)]", url), "MessageDeliveryFailure", queue)

@@ -893,6 +893,12 @@ var mutants = []mutant{
 		assertion: `Raft port, a as c`,
 	},
 	{
+		name: "forbidden-overflow-is-replaced", guarantee: "G11",
+		edits: []edit{{"waypoint/internal/meta/links.go", `len(refused) > 0 {`, `len(refused) > 1 {`}},
+		pkg:   "./waypoint/internal/meta", test: "TestG11ForbiddenOverflowModeIsRefused",
+		assertion: `want a refusal with`,
+	},
+	{
 		name: "logins-share-one-line", guarantee: "G15",
 		edits: []edit{{"router/auth/delay.go", `l.acquire(slots, l.knownName())`, `l.acquire(slots, "")`}},
 		pkg:   "./router/auth", test: "TestG15FailuresLockNoOneOut",

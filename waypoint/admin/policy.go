@@ -66,6 +66,7 @@ type LimitsChange struct {
 	Owner   string        `json:"owner" doc:"The subscription's owner."`
 	Address string        `json:"address" doc:"The subscription's address."`
 	Limits  []FieldChange `json:"limits" doc:"The limits that change."`
+	Lowers  string        `json:"lowers,omitempty" doc:"Describes those that become lower, for people."`
 	Expires bool          `json:"expires,omitempty" doc:"It is removed at once: it has been idle for expires-after."`
 	Drops   uint64        `json:"drops" doc:"Messages that are dropped at once."`
 	Error   string        `json:"error,omitempty" doc:"Why drops is unknown."`

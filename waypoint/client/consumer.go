@@ -77,6 +77,10 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, erro
 	consumer.newest.Store(l)
 	consumer.reading = l
 	consumer.gaps.keepsAll = s.hasOtherConsumers() || s.isReplay()
+	if granted := consumer.Limits().Overflow; s.Limits.Overflow != "" && granted != s.Limits.Overflow {
+		c.options.Logger.Warn("posthouse: an operator has set another overflow mode than the requested one",
+			"subscription", s.Durable, "overflow", granted)
+	}
 	go consumer.keepAttached(l)
 	if err := c.adopt(consumer); err != nil {
 		consumer.Close()

@@ -34,7 +34,11 @@ type Subscription struct {
 	Selector string
 	// Limits bounds a durable subscription. The operator's settings take precedence, and the policy can lower the limits;
 	// [Consumer.Limits] has the effective ones. A queue's limits are set only by the operator and the policy.
+	// Subscribing fails if the policy forbids the overflow mode.
 	Limits Limits
+	// RefuseLowerLimits makes subscribing fail if Limits would lower a limit of an existing subscription, which can drop its
+	// backlog. The subscription is then unchanged, and "lowers" in [Error.Info] describes the limits.
+	RefuseLowerLimits bool
 	// Start is where a new subscription begins. A position in the past needs a policy that retains the address's messages.
 	Start Position
 
@@ -64,6 +68,7 @@ const (
 	propShared        = propPrefix + "shared"
 	propOnClose       = propPrefix + "on-close"
 	propOverflow      = propPrefix + "overflow"
+	propLowerLimits   = propPrefix + "lower-limits"
 	propStart         = propPrefix + "start"
 	propStartIgnored  = propPrefix + "start-ignored"
 	propStartAdjusted = propPrefix + "start-adjusted"
@@ -122,6 +127,9 @@ func (s *Subscription) receiverOptions() goamqp.ReceiverOptions {
 		o.SourceExpiryPolicy = goamqp.ExpiryPolicyNever
 		o.Properties[propSubscription] = s.Durable
 		o.Properties[propOnClose] = "keep"
+	}
+	if s.Durable != "" && s.RefuseLowerLimits {
+		o.Properties[propLowerLimits] = "refuse"
 	}
 	if s.Shared {
 		o.Properties[propShared] = true
@@ -208,7 +216,7 @@ const (
 	DropOldest       Overflow = "drop-oldest"
 	DropNewest       Overflow = "drop-newest" // until the backlog is down to 90% of the limit
 	Suspend          Overflow = "suspend"     // drop new messages until an operator resumes the subscription
-	RejectPublishers Overflow = "reject"      // the policy must allow this
+	RejectPublishers Overflow = "reject"      // subscribing fails unless the policy allows this
 )
 
 // limitField ties a numeric field of Limits to its link property.

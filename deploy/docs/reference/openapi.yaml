@@ -1871,6 +1871,9 @@ components:
           type:
             - array
             - "null"
+        lowers:
+          description: Describes those that become lower, for people.
+          type: string
         name:
           description: Subscription name.
           type: string
@@ -3706,6 +3709,9 @@ components:
           format: int64
           minimum: 0
           type: integer
+        durablePattern:
+          description: A durable subscription's pattern that matches this undeclared queue.
+          type: string
         enqueued:
           description: "Messages ever added: acknowledged + dropped + messages."
           format: int64
@@ -3813,7 +3819,7 @@ components:
           minimum: 0
           type: integer
         warning:
-          description: Present if max-bytes exceeds the disk volume.
+          description: Present with durablePattern, or if max-bytes exceeds the disk volume.
           type: string
       required:
         - id

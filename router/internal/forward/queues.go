@@ -62,16 +62,15 @@ func (p *Publisher) keepsToQueue() bool {
 	return p.relay == nil && p.edge == nil && p.fwd.uplink == nil && !p.bridge
 }
 
-// keepToQueue returns a, or a rejection if the link's target was a queue and has become a topic. The store
-// rejects publishes to a removed queue only for a while, and a publisher can be idle for longer. p.mu is held.
+// keepToQueue returns a, or a rejection if the link's target was a queue and has become a topic that stores nothing. The
+// store rejects publishes to a removed queue only for a while, and a publisher can be idle for longer. p.mu is held.
 func (r *route) keepToQueue(a store.Admission) store.Admission {
 	if a.Queue {
 		r.wasQueue = r.p.keepsToQueue()
 		return a
 	}
-	admitted := a.Kind == store.Direct || a.Kind == store.Durable
-	// Only an admitted message could reach the topic by mistake. Any other admission already stops it.
-	if !admitted || !r.wasQueue || r.p.fwd.store.Distribution(r.address.Name) != store.Multicast {
+	// The publishers of a topic with a durable subscription must outlast a queue that was created there by mistake.
+	if a.Kind != store.Direct || !r.wasQueue || r.p.fwd.store.Distribution(r.address.Name) != store.Multicast {
 		return a
 	}
 	err := amqp.Errorf(amqp.ErrCondResourceDeleted, "not stored: %.200q is no longer a queue; "+

@@ -107,6 +107,7 @@ func TestHarmfulChangesToForwardingAreRefused(t *testing.T) {
 	const rule = "broker-rules: [{name: down, broker: hub, forward: true, mode: in, "
 	site.refused("apply --yes -f "+site.manifestFile(rule+"address: cmd.*}]"), "without losing the backlog")
 	site.refused("apply -f "+site.manifestFile(rule+"address: cmd.*, broker-subscription: other}]"), "keeps filling")
+	site.refused("apply -f "+site.manifestFile(rule+"address: cmd.#, max-messages: 1}]"), "lowers the limits")
 	site.refused("apply --prune -f "+site.manifestFile("broker-rules: []"), "keeps filling")
 	site.refused("broker forward x x --to hub --expires-after 1h", "during an outage")
 	site.refused("broker forward x x --from hub --expires-after 1h", "during an outage")

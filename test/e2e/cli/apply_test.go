@@ -297,7 +297,8 @@ func TestApplyDropsMessagesOnlyAfterAsking(t *testing.T) {
 	s.run("apply -f -", manifest("default-max-messages: 10", "max-messages: 200"), 0, "subscription billing changed")
 	s.wantBacklog("billing", 50, 200)
 	// Removing the limit alone would drop 40.
-	s.run("apply -f -", manifest("default-max-messages: 60", "overflow: drop-oldest"), 0)
+	s.refuses("apply -f -", manifest("default-max-messages: 60", "overflow: drop-oldest"), 2, "lowers the limits of billing")
+	s.run("apply -f - --yes", manifest("default-max-messages: 60", "overflow: drop-oldest"), 0)
 	s.wantBacklog("billing", 50, 60)
 	if got := showSubscription(t, s.node, "billing"); got.Dropped != 0 || got.Limits.MaxAge() != 7*24*time.Hour {
 		t.Errorf("after two changes: %+v", got)
@@ -316,7 +317,7 @@ func TestApplyDropsMessagesOnlyAfterAsking(t *testing.T) {
 	for _, name := range []string{"clients", "adopted"} {
 		s.run("sub events --idle 10ms --max-messages 77 --durable "+name, "", 0)
 	}
-	s.run("apply -f -", "{queues: [{address: jobs, max-messages: 9}], subscriptions: [{name: adopted, address: events, max-messages: 5}]}", 0)
+	s.run("apply -f - --yes", "{queues: [{address: jobs, max-messages: 9}], subscriptions: [{name: adopted, address: events, max-messages: 5}]}", 0)
 	s.run("pub jobs job", "", 0)
 	s.wantBacklog("adopted", 0, 5)
 	s.refuses("apply -f - --prune --yes", "roles: []", 0)
@@ -332,6 +333,11 @@ func TestApplyDropsMessagesOnlyAfterAsking(t *testing.T) {
 	s.run("apply -f -", "queues: [{address: jobs}]", 0, "queue jobs changed")
 	s.run("export", "", 0, "address: jobs\n    expires-after: none")
 	s.run("diff -f -", "queues: [{address: jobs}]", 0)
+
+	s.run("subscription create all news.#", "", 0)
+	s.run("apply -f -", "queues: [{address: news.eu}]", 0, `matches the durable pattern "news.#"`)
+	s.run("queue ls", "", 0, `matches the durable pattern "news.#"`)
+	s.run("queue rm news.eu --yes", "", 0, "a topic again")
 }
 
 func TestApplySaysWhatRemainsAfterAFailure(t *testing.T) {

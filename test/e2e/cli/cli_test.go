@@ -112,6 +112,31 @@ func decodeMessages(t *testing.T, out string) (all []printedMessage) {
 	return all
 }
 
+func TestG06CLIAsksBeforeItLowersALimit(t *testing.T) {
+	t.Parallel()
+	n := shared.For(t).Nodes[0]
+	name, address := unique("billing"), unique("orders")
+	sub := func(flags ...string) []string {
+		return append([]string{"sub", address, "--durable", name, "--idle", "1ms"}, flags...)
+	}
+	run(t, n, sub("--max-messages", "50")...)
+	run(t, n, sub("--max-messages", "60")...)
+	run(t, n, "pub", address, "x", "--count", "20")
+
+	wantFailure(t, n, cluster.ExitUsage, []string{"max-messages from 60 to 10", "--count N", "--yes"}, sub("--max-messages", "10")...)
+	wantFailure(t, n, cluster.ExitUsage, []string{"expires-after from none to 1s"}, sub("--expires-after", "1s")...)
+	wantFailure(t, n, cluster.ExitUsage, []string{"max-messages from 60 to 30"}, "subscription", "set", name, "--max-messages", "30")
+	wantFailure(t, n, 1, []string{"overflow reject", "allow-reject: true"}, sub("--overflow", "reject")...)
+	if s := showSubscription(t, n, name); s.Messages != 20 || s.Limits.MaxMessages != 60 {
+		t.Errorf("the refused commands have changed the subscription: %+v", s)
+	}
+
+	run(t, n, sub("--max-messages", "10", "--yes")...)
+	if s := showSubscription(t, n, name); s.Limits.MaxMessages != 10 {
+		t.Errorf("max-messages is %d after --yes, want 10", s.Limits.MaxMessages)
+	}
+}
+
 // TestCLIManagesASubscriptionThroughItsLifeCycle follows a subscription through its life cycle: create it by subscribing, publish, consume
 // part at another node, lower its limit, receive the gap, and unsubscribe.
 func TestCLIManagesASubscriptionThroughItsLifeCycle(t *testing.T) {

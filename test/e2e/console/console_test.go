@@ -250,7 +250,7 @@ func TestOperatorCanRequeueAndCloseAStalledConnection(t *testing.T) {
 	b.click("^Requeue…$")
 	b.click("Requeue 1 message")
 	wantBacklog(t, n, "jobs.a", 1)
-	must(n.Command("subscription", "set", "jobs.a", "--max-messages", "100"))(t)
+	must(n.Command("subscription", "set", "jobs.a", "--max-messages", "100", "--yes"))(t)
 	b.click("Requeue all")
 	b.see("#effects", "jobs.a has no room for 149 messages")
 	b.click("Cancel")

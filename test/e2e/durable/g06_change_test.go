@@ -63,13 +63,13 @@ func TestG06CapsLowerClientLimitsAndRefuseOperatorLimits(t *testing.T) {
 	nodes := s.Cluster.Nodes
 	orders := "capped." + s.Name("orders")
 	sub := s.Subscribe("greedy", nodes[0], actor.Subscription{Address: orders, MayDrop: true, Limits: map[string]any{
-		plainamqp.PropMaxMessages: 1_000_000, plainamqp.PropMaxBytes: "10GiB", plainamqp.PropMaxAge: "1000h", plainamqp.PropMaxInFlight: 500, plainamqp.PropOverflow: "reject",
+		plainamqp.PropMaxMessages: 1_000_000, plainamqp.PropMaxBytes: "10GiB", plainamqp.PropMaxAge: "1000h", plainamqp.PropMaxInFlight: 500,
 	}})
 	wantCaps := func() {
 		t.Helper()
 		for property, want := range map[string]any{
 			plainamqp.PropMaxMessages: uint64(100), plainamqp.PropMaxBytes: uint64(1 << 20), plainamqp.PropMaxAge: uint64(3_600_000), plainamqp.PropMaxInFlight: uint64(20),
-			plainamqp.PropOverflow: "drop-oldest", // the policy does not allow reject
+			plainamqp.PropOverflow: "drop-oldest",
 		} {
 			if got := sub.Properties()[property]; got != want {
 				t.Errorf("the attach response has %s %v, want %v", property, got, want)

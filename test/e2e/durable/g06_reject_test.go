@@ -105,7 +105,7 @@ func TestG06RejectIsLiftedByTheOperator(t *testing.T) {
 		t.Errorf("the backlog is %d messages, %d bytes; %d were accepted", show.Messages, show.Bytes, full.Accepted())
 	}
 
-	if _, err := others[1].Command("subscription", "set", name, "--max-bytes", "1MB"); err != nil {
+	if _, err := others[1].Command("subscription", "set", name, "--max-bytes", "1MB", "--yes"); err != nil {
 		t.Fatal(err)
 	}
 	more := s.Publish("more", others[0], orders, actor.Load{Count: 500, Size: 1000, MayBeRefused: true})

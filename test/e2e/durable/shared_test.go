@@ -124,7 +124,9 @@ func testSharedVolatile(t *testing.T, s *actor.Scenario, n *cluster.Node) {
 	durable := c.attach(jmsShared("feed", news, true, false), 0)
 	durable.wantAttached()
 	attach := jmsShared("feed|volatile1", news, false, false)
-	attach.Properties = map[amqp.Symbol]any{plainamqp.PropOverflow: "reject", plainamqp.PropMaxMessages: uint64(1)}
+	attach.Properties = map[amqp.Symbol]any{plainamqp.PropOverflow: "reject"}
+	dialRaw(t, n, s.Name("strict")).attach(attach, 0).wantRefused(amqp.ErrCondInvalidField)
+	attach.Properties = map[amqp.Symbol]any{plainamqp.PropMaxMessages: uint64(1)}
 	first := c.attach(attach, 0)
 	if source := first.wantAttached().Source; source.Durable != 0 || source.ExpiryPolicy != amqp.ExpireLinkDetach {
 		t.Errorf("attached with source %+v", source)

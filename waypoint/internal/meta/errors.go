@@ -20,6 +20,14 @@ func errOverCap(list []model.Adjustment) *rpc.Error {
 	return e
 }
 
+// errLowers refuses a link that would lower limits of s, and has asked not to. lowered describes them.
+func errLowers(s *Subscription, lowered string) *rpc.Error {
+	e := rpc.Errorf(amqp.ErrCondPreconditionFailed, "the link would lower the limits of subscription %q: %s; "+
+		"leave those limits out, or change them with posthouse subscription set", s.Name(), lowered)
+	e.Info = map[string]string{rpc.InfoLowers: lowered}
+	return e
+}
+
 // errNotOwner refuses access to another user's subscription.
 func errNotOwner(s *Subscription) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondUnauthorizedAccess, "the subscription with ID %d belongs to another user", s.ID)

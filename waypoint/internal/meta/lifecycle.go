@@ -204,6 +204,11 @@ func (lc *lifecycle) observeActive(s *Subscription) {
 		delete(lc.createdAt, s.ID)
 		lc.metrics.activation.Observe(time.Since(started).Seconds())
 		lc.log.Info("durable subscription is active", "subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner)
+		if pattern := lc.machine.durablePatternOver(s); pattern != "" {
+			lc.log.Warn("a new queue matches the pattern of a durable subscription, which gets nothing while the queue rejects "+
+				"publishes; remove it with posthouse queue rm, or declare it with type: queue in the policy",
+				"address", s.Address, "pattern", pattern, "user", s.Creator)
+		}
 	}
 }
 

@@ -90,6 +90,10 @@ const removedAsUnused = "unused"
 // queueRemoval returns the operation that removes a queue and leaves its tombstone.
 func (lc *lifecycle) queueRemoval(s *Subscription, reason string) *pb.MetaRemove {
 	o := &pb.MetaRemove{Id: s.ID, Reason: reason}
+	if lc.machine.durablePatternOver(s) != "" {
+		// The address is a topic whose messages are stored. A tombstone would keep them from its subscription.
+		return o
+	}
 	// An unused queue that the policy declares is removed only to save its record, and the next publish creates it again.
 	if s.autoCreated() || reason != removedAsUnused {
 		o.UndeleteMs = lc.cfg.UndeleteWindow.Milliseconds()

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 func TestOverCapErrorNamesTheCap(t *testing.T) {
@@ -22,6 +23,55 @@ func TestOverCapErrorNamesTheCap(t *testing.T) {
 			t.Errorf("%q does not contain %q", err.Description, want)
 		}
 	}
+}
+
+func TestG11ForbiddenOverflowModeIsRefused(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		allowReject := func(allow bool) {
+			policy := model.Policy{Default: model.Rule{AllowReject: allow}}
+			if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: policy.Encode()}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		request := func(name string) *pb.OpenRequest {
+			in := attachRequest(name, "orders", c.routers[0])
+			in.Limits = model.Limits{Overflow: model.OverflowReject}.Encode()
+			return in
+		}
+		wantRefused := func(in *pb.OpenRequest, remedy string) {
+			t.Helper()
+			if _, err := callMeta[*pb.OpenResponse](c.sim, c.client, in); err == nil || !strings.Contains(err.Error(), remedy) {
+				t.Fatalf("got %v, want a refusal with %q", err, remedy)
+			}
+		}
+		wantMode := func(in *pb.OpenRequest, want model.Overflow) (id uint64) {
+			t.Helper()
+			out, err := callMeta[*pb.OpenResponse](c.sim, c.client, in)
+			if got := rpc.Limits(out.GetLimits()).Overflow; err != nil || got != want {
+				t.Fatalf("got %v (%v), want %v", got, err, want)
+			}
+			return out.Sub
+		}
+		wantRefused(request("billing"), "allow-reject: true")
+
+		allowReject(true)
+		id := wantMode(request("billing"), model.OverflowReject)
+		reader := request("reader")
+		reader.Identity = &pb.Identity{Owner: "anna", Name: model.ReaderPrefix + "x", Volatile: true}
+		wantRefused(reader, "subscribe durably")
+
+		allowReject(false)
+		wantRefused(request("billing"), "allow-reject: true")
+		edgeFailover := request("billing")
+		edgeFailover.Reattach = true
+		wantMode(edgeFailover, model.OverflowDropOldest)
+
+		set := &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Id: id, AnyOwner: true}, Limits: model.Limits{Overflow: model.OverflowSuspend}.Encode()}
+		if _, err := callMeta[*pb.SubscriptionInfo](c.sim, c.client, set); err != nil {
+			t.Fatal(err)
+		}
+		wantMode(request("billing"), model.OverflowSuspend)
+	})
 }
 
 func TestPolicyDifferencesNameTheKeys(t *testing.T) {

@@ -140,6 +140,10 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		return
 	}
 	current, replacement := ls.machine.findForLink(o.in.Identity)
+	if err := ls.checkOverflow(o.in, current); err != nil {
+		q.fail(err)
+		return
+	}
 	switch {
 	case replacement != nil:
 		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed
@@ -190,6 +194,29 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	default:
 		ls.attach(q, o, current)
 	}
+}
+
+// checkOverflow refuses a link that requests an overflow mode which it may not have. With another mode, its subscription
+// would drop the messages that it asked to keep. s is the link's subscription, or nil.
+func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.Error {
+	requested := model.Limits{Overflow: rpc.Limits(in.Limits).Overflow}
+	grantedEarlier := s != nil && s.Address == in.Address && s.ClientLimits.Overflow == requested.Overflow
+	switch {
+	case in.Reattach:
+		// The client's link is still attached at its edge router, and a new policy ends no link.
+		return nil
+	case grantedEarlier && s.OperatorLimits.Overflow != model.OverflowUnset:
+		// The operator has overruled the request, so it has no effect. The subscriber must be able to return unchanged.
+		return nil
+	case withoutReject(in.Identity, requested) != requested:
+		return rpc.Errorf(amqp.ErrCondInvalidField, "overflow reject is not allowed: a non-durable subscriber cannot reject publishers; "+
+			"subscribe durably, or choose another mode")
+	}
+	policy, _ := ls.machine.Policy()
+	if _, refused := policy.Resolve(in.Address, requested); len(refused) > 0 {
+		return errOverCap(refused)
+	}
+	return nil
 }
 
 // findForLink is find for the identity of a link. If its container has no subscription of that link name, the link gets
@@ -333,6 +360,10 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	wanted, _ := policy.Resolve(s.Address, s.OperatorLimits.Or(client))
 	limits, ok := ls.lifecycle.planLimits(q, s, wanted, func() { ls.continueOpen(q, o) })
 	if !ok {
+		return
+	}
+	if lowered := s.Limits.LoweredBy(limits); lowered != "" && o.in.RefuseLowerLimits {
+		q.fail(errLowers(s, lowered))
 		return
 	}
 	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: client.Encode(), Limits: limits.Encode()}

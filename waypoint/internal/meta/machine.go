@@ -65,6 +65,7 @@ type Machine struct {
 	byLinkRouter       map[routerID]map[uint64]struct{} // subscriptions by LinkRouter
 	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions by each router in their Losses
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
+	durablePatterns    model.PatternMap[*patternUse]    // the patterns of Active durable subscriptions
 	accounts           accounts                         // what each user holds
 	interestLogBytes   int                              // the memory of interestLog
 	interestLog        []interestChange                 // recent changes, oldest first; not stored
@@ -115,6 +116,7 @@ func (m *Machine) clear() {
 	m.byLossRouter = map[routerID]map[uint64]struct{}{}
 	m.byAddress = map[string]map[uint64]struct{}{}
 	m.tombstones = map[string]*pb.MetaTombstoneRecord{}
+	m.durablePatterns = model.PatternMap[*patternUse]{}
 	m.accounts = accounts{}
 	m.interestLogBytes = 0
 	m.interestLog = nil
@@ -246,6 +248,7 @@ func (m *Machine) addToIndexes(s *Subscription) {
 		// A Deleted subscription still stores messages, so partition losses must reach it too.
 		addToSet(m.byAddress, s.Address, s.ID)
 	}
+	m.countPattern(s, 1)
 }
 
 func (m *Machine) removeFromIndexes(s *Subscription) {
@@ -267,6 +270,7 @@ func (m *Machine) removeFromIndexes(s *Subscription) {
 		removeFromSet(m.byLossRouter, g.routerID, s.ID)
 	}
 	removeFromSet(m.byAddress, s.Address, s.ID)
+	m.countPattern(s, -1)
 }
 
 func addToSet[K comparable](sets map[K]map[uint64]struct{}, key K, id uint64) {

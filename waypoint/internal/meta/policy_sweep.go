@@ -1,6 +1,10 @@
 package meta
 
-import "time"
+import (
+	"time"
+
+	"github.com/posthouse/posthouse/router/model"
+)
 
 // policySweep brings the limits of all subscriptions in line with the policy. It runs after a policy change and when a
 // leader starts. It only compares the allowed limits with those in force, so its progress need not be stored.
@@ -36,6 +40,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 		if s := ps.machine.sub(ps.pending[n]); s != nil && s.State == Active && ps.quotas.allowedLimits(s) != s.Limits {
 			// advance commits the allowed limits, and then sends them to the shard.
 			ps.changed++
+			ps.warnOfLostReject(s)
 			ps.lifecycle.advance(s.ID)
 		}
 	}
@@ -52,4 +57,13 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	ps.pending = nil
 	ps.changed = 0
 	return time.Time{}
+}
+
+// warnOfLostReject logs that the policy is about to take the overflow mode reject from s, if it is.
+func (ps *policySweep) warnOfLostReject(s *Subscription) {
+	allowed := ps.quotas.allowedLimits(s).Overflow
+	if s.Limits.Overflow == model.OverflowReject && allowed != model.OverflowReject {
+		ps.log.Warn("under the new policy a subscription drops messages when it is full, instead of rejecting publishes",
+			"subscription", s.Name(), "address", s.Address, "overflow", allowed)
+	}
 }

@@ -13,7 +13,7 @@ import (
 //
 // The entry that starts the removal adds the tombstone, so a router never sees the address without both. Routers learn of
 // it like of an interest, and persist it. It ends when its time is over, when a new queue adds its interest, or when the
-// policy no longer allows a queue at the address.
+// policy no longer allows a queue at the address. A queue that a durable pattern matches leaves none; see patterns.go.
 //
 // A tombstone's memory stays charged to the user who paid for the queue. A user who creates and removes many queues is
 // therefore refused new ones, and no tombstone has to end early (G15).

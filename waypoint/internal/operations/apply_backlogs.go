@@ -339,6 +339,7 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 		b.setLimits(at, s, operator)
 		return
 	}
+	b.warnOfDurablePattern(address)
 	limits, _ := b.policy.ResolveQueue(address, operator)
 	added := &pb.SubscriptionInfo{Name: address, Owner: model.QueueOwner, Address: address, Queue: true, Limits: limits.Encode()}
 	b.added = append(b.added, added)
@@ -350,6 +351,19 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 		}
 		return naming(added, err)
 	})
+}
+
+// warnOfDurablePattern warns if a new queue that the policy does not declare matches an existing durable pattern.
+func (b *backlogPlan) warnOfDurablePattern(address string) {
+	if b.policy.For(address).IsQueue() {
+		return
+	}
+	for _, s := range b.subs {
+		if !s.Volatile && model.IsPattern(s.Address) && model.Subscribes(s.Address, address) {
+			b.warnf("%s", patternWarning(address, s.Address))
+			return
+		}
+	}
 }
 
 // pruneBacklogs deletes the unlisted subscriptions that an operator has created. rules are the broker rules that the

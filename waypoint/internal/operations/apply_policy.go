@@ -191,6 +191,9 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		p.check(at, checkPatternChange(&old, &rule))
 		if old.Forward && !hasSameBacklog(&old, &rule) {
 			c.Loss = fmt.Sprintf("takes the broker rule %s off its backlog; %s", rule.Name, abandonedBacklog(&old))
+		} else if lowered := old.Limits.LoweredBy(rule.Limits.Or(old.Limits)); old.Forward && lowered != "" {
+			// The backlog is at the hub, so only the requested limits can be compared.
+			c.Loss = fmt.Sprintf("lowers the limits that the broker rule %s requests for its backlog (%s)", rule.Name, lowered)
 		}
 		if old.Disabled && !rule.Disabled {
 			// A restore disables the rules, so that a trial copy does not take the original cluster's messages.

@@ -233,6 +233,7 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 			continue
 		}
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
+		c.Lowers = current.LoweredBy(limits)
 		// A subscription that expires loses its whole backlog. For the others, only the shard can count the drops.
 		if c.Expires = wouldExpire(s, limits); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages

@@ -305,6 +305,12 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 	return a.find(ctx, byID(s.ID))
 }
 
+// patternWarning describes an undeclared queue whose address matches the pattern of a durable subscription.
+func patternWarning(address, pattern string) string {
+	return fmt.Sprintf("the queue %q matches the durable pattern %q, whose subscribers get nothing from it while it rejects publishes; "+
+		"remove it with `posthouse queue rm`, or declare it with type: queue in the policy", address, pattern)
+}
+
 // subscriptionView combines meta's record of a subscription and its shard's statistics into the API's form.
 func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
@@ -321,6 +327,10 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	}
 	if i.Router == "" && !i.Queue && i.Stats.GetLinks() == 0 && i.State == meta.Active.String() {
 		s.DetachedSince = optionalTime(i.DetachedAt)
+	}
+	if i.DurablePattern != "" {
+		s.DurablePattern = i.DurablePattern
+		s.Warning = patternWarning(i.Address, i.DurablePattern)
 	}
 	x := i.Stats
 	if x == nil {
@@ -339,7 +349,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s.Seeks = x.Seeks
 	s.UnknownGap = x.UnknownGap
 	s.DiskLimit = x.DiskLimit
-	s.Warning = model.VolumeWarning("max-bytes", s.Limits.MaxBytes, x.Volume)
+	s.Warning = cmp.Or(s.Warning, model.VolumeWarning("max-bytes", s.Limits.MaxBytes, x.Volume))
 	if x.Messages > 0 {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}

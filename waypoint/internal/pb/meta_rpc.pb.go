@@ -48,9 +48,11 @@ type OpenRequest struct {
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
 	Start string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
 	// reattach means that the subscriber's link is attached already, and expects its subscription to exist.
-	Reattach      bool `protobuf:"varint,13,opt,name=reattach,proto3" json:"reattach,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Reattach bool `protobuf:"varint,13,opt,name=reattach,proto3" json:"reattach,omitempty"`
+	// refuse_lower_limits refuses the link instead of lowering a limit of an existing subscription.
+	RefuseLowerLimits bool `protobuf:"varint,14,opt,name=refuse_lower_limits,json=refuseLowerLimits,proto3" json:"refuse_lower_limits,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *OpenRequest) Reset() {
@@ -163,6 +165,13 @@ func (x *OpenRequest) GetStart() string {
 func (x *OpenRequest) GetReattach() bool {
 	if x != nil {
 		return x.Reattach
+	}
+	return false
+}
+
+func (x *OpenRequest) GetRefuseLowerLimits() bool {
+	if x != nil {
+		return x.RefuseLowerLimits
 	}
 	return false
 }
@@ -1741,6 +1750,8 @@ type SubscriptionInfo struct {
 	// operator_limits and client_limits are the two parts of requested_limits. The operator's take precedence.
 	OperatorLimits []byte `protobuf:"bytes,34,opt,name=operator_limits,json=operatorLimits,proto3" json:"operator_limits,omitempty"`
 	ClientLimits   []byte `protobuf:"bytes,35,opt,name=client_limits,json=clientLimits,proto3" json:"client_limits,omitempty"`
+	// durable_pattern is set for an auto-created queue whose address matches that pattern of a durable subscription.
+	DurablePattern string `protobuf:"bytes,36,opt,name=durable_pattern,json=durablePattern,proto3" json:"durable_pattern,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2018,6 +2029,13 @@ func (x *SubscriptionInfo) GetClientLimits() []byte {
 		return x.ClientLimits
 	}
 	return nil
+}
+
+func (x *SubscriptionInfo) GetDurablePattern() string {
+	if x != nil {
+		return x.DurablePattern
+	}
+	return ""
 }
 
 // GetAccountRequest requests what a user holds in the whole cluster.
@@ -2466,7 +2484,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\x92\x03\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xc2\x03\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2481,7 +2499,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	" \x01(\tR\n" +
 	"mayReplace\x12\x14\n" +
 	"\x05start\x18\f \x01(\tR\x05start\x12\x1a\n" +
-	"\breattach\x18\r \x01(\bR\breattachJ\x04\b\v\x10\f\"\x98\x03\n" +
+	"\breattach\x18\r \x01(\bR\breattach\x12.\n" +
+	"\x13refuse_lower_limits\x18\x0e \x01(\bR\x11refuseLowerLimitsJ\x04\b\v\x10\f\"\x98\x03\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2603,7 +2622,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\xf9\b\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\xa2\t\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2648,7 +2667,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\bvolatile\x18  \x01(\bR\bvolatile\x12\x18\n" +
 	"\acreator\x18! \x01(\tR\acreator\x12'\n" +
 	"\x0foperator_limits\x18\" \x01(\fR\x0eoperatorLimits\x12#\n" +
-	"\rclient_limits\x18# \x01(\fR\fclientLimits\"'\n" +
+	"\rclient_limits\x18# \x01(\fR\fclientLimits\x12'\n" +
+	"\x0fdurable_pattern\x18$ \x01(\tR\x0edurablePattern\"'\n" +
 	"\x11GetAccountRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\"A\n" +
 	"\x0fAccountResponse\x12.\n" +

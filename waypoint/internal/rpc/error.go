@@ -72,3 +72,6 @@ func (e *UnavailableError) Error() string { return e.Text }
 
 // InfoReplaces is a key of Error.Info. It holds the address of the subscription that a pb.OpenRequest would replace.
 const InfoReplaces = "replaces"
+
+// InfoLowers is a key of Error.Info. It describes the limits that a pb.OpenRequest would lower. Clients see it.
+const InfoLowers = "lowers"

@@ -104,7 +104,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,
 			Capabilities: symbolStrings(src.Capabilities)},
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
-		Start: s.options.start, Reattach: s.req.Reattach,
+		Start: s.options.start, Reattach: s.req.Reattach, RefuseLowerLimits: s.options.refuseLowerLimits,
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {

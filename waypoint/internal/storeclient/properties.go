@@ -22,6 +22,7 @@ const (
 	PropertyOnClose      = amqp.Symbol("posthouse:on-close")     // "keep" or "remove"
 	PropertyStart        = amqp.Symbol("posthouse:start")        // where a new subscription starts; see startOf
 	PropertyForward      = amqp.Symbol("posthouse:forward")      // true for the link of a forwarding rule
+	PropertyLowerLimits  = amqp.Symbol("posthouse:lower-limits") // "allow" or "refuse"
 	// PropertyStartIgnored replaces PropertyStart in the attach response, with the reason.
 	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
 	// PropertyStartAdjusted says in the attach response why PropertyStart differs from the request.
@@ -62,7 +63,8 @@ type linkOptions struct {
 	start  string // a model.Start, or empty
 	limits model.Limits
 
-	forwards bool // see PropertyForward
+	forwards          bool // see PropertyForward
+	refuseLowerLimits bool // see PropertyLowerLimits
 }
 
 // parseProperties parses the link properties with the prefix "posthouse:". An error is an *amqp.Error that names the
@@ -97,6 +99,12 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 			if s, err = textOf(value); err == nil {
 				a.limits.Overflow, err = model.ParseOverflow(s)
 			}
+		case PropertyLowerLimits:
+			var s string
+			if s, err = textOf(value); err == nil && s != "allow" && s != "refuse" {
+				err = fmt.Errorf("%q: must be allow or refuse", s)
+			}
+			a.refuseLowerLimits = s == "refuse"
 		case PropertyStart:
 			a.start, err = startOf(value)
 		case PropertyOnClose:
@@ -136,7 +144,7 @@ func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 		}
 		return err
 	}
-	return fmt.Errorf("is not known; use subscription, shared, %s, overflow, start or on-close", strings.Join(names, ", "))
+	return fmt.Errorf("is not known; use subscription, shared, %s, overflow, lower-limits, start or on-close", strings.Join(names, ", "))
 }
 
 func propertyError(condition amqp.Symbol, key amqp.Symbol, text string) *amqp.Error {

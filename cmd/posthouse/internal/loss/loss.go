@@ -65,6 +65,8 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 			add("removes %s with %s, because it has been idle for longer than expires-after", s.Name, human.Plural(s.Drops, "message"))
 		case s.Drops > 0:
 			add("drops %s of %s", human.Plural(s.Drops, "message"), s.Name)
+		case s.Lowers != "":
+			losses = append(losses, OfLowering(s.Name, s.Lowers))
 		}
 	}
 	for _, d := range p.DeadLetters {
@@ -73,6 +75,12 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 		}
 	}
 	return losses
+}
+
+// OfLowering describes lower limits of a subscription, which may drop messages later even if its backlog fits now.
+// lowered is a result of model.Limits.LoweredBy. OfPolicy includes them.
+func OfLowering(name, lowered string) string {
+	return fmt.Sprintf("lowers the limits of %s (%s)", name, lowered)
 }
 
 // OfDiscarding describes the patterns that begin to discard messages without a receiver. OfPolicy includes them.

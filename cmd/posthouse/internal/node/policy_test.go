@@ -50,9 +50,15 @@ func TestAPIPreviewsAppliesAndExplainsAPolicy(t *testing.T) {
 			!strings.Contains(got, "{orders/audit added [{max-messages  6}]") {
 			t.Errorf("differences: %s", got)
 		}
-		want := "[{audit anonymous orders/audit [{max-messages 5000 6} {max-in-flight 1000 3}] false 0 } {billing anonymous orders/billing [{max-messages 5000 4} {max-in-flight 1000 2}] false 6 }]"
+		want := "[{audit anonymous orders/audit [{max-messages 5000 6} {max-in-flight 1000 3}]  false 0 } {billing anonymous orders/billing [{max-messages 5000 4} {max-in-flight 1000 2}]  false 6 }]"
 		if len(c.Subscriptions) == 2 && c.Subscriptions[0].Name == "billing" {
 			c.Subscriptions[0], c.Subscriptions[1] = c.Subscriptions[1], c.Subscriptions[0]
+		}
+		for i, s := range c.Subscriptions {
+			if !strings.HasPrefix(s.Lowers, "max-messages from 5000 to ") {
+				t.Errorf("%s: lowers %q, want max-messages", s.Name, s.Lowers)
+			}
+			c.Subscriptions[i].Lowers = ""
 		}
 		if got := fmt.Sprint(c.Subscriptions); got != want {
 			t.Errorf("subscriptions:\ngot  %s\nwant %s", got, want)

@@ -335,6 +335,72 @@ func TestG01RemovedQueueRejectsPublishes(t *testing.T) {
 	})
 }
 
+func TestG16RemovingAStrayQueueRestoresItsTopic(t *testing.T) {
+	t.Parallel()
+	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
+		"pattern": func(t *testing.T, interior *testNode, c amqpClient, p string) {
+			api := interior.client()
+			subscriber, err := c.NewReceiver(c.ctx, p+"#", &goamqp.ReceiverOptions{Properties: map[string]any{"posthouse:subscription": p}})
+			if err != nil {
+				t.Fatal(err)
+			}
+			publisher := c.sender(p + "eu")
+			c.sender(p+"eu", "queue")
+			queue := admin.SubscriptionRef{Name: p + "eu"}
+			s, err := api.SetLimits(c.ctx, admin.SetLimitsRequest{SubscriptionRef: queue, Limits: model.Limits{MaxMessages: 1}})
+			if err != nil || !strings.Contains(s.Warning, p+"#") {
+				t.Fatalf("the queue has the warning %q (%v), want one that names the pattern", s.Warning, err)
+			}
+			c.send(publisher, message("before"))
+			wantCondition(t, "the full queue", publisher.Send(c.ctx, message("x"), nil), goamqp.ErrCondResourceLimitExceeded)
+
+			if _, err := api.DeleteSubscription(c.ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: queue, Now: true}); err != nil {
+				t.Fatal(err)
+			}
+			// The news that nothing is full any more may still be on its way to the router.
+			for err := publisher.Send(c.ctx, message("after"), nil); err != nil; err = publisher.Send(c.ctx, message("after"), nil) {
+				if wantCondition(t, "after the removal", err, goamqp.ErrCondResourceLimitExceeded); t.Failed() {
+					return
+				}
+			}
+			c.expect(subscriber, "before")
+			c.expect(subscriber, "after")
+		},
+	})
+}
+
+func TestG06RefusedLimitsLeaveTheSubscriptionUnchanged(t *testing.T) {
+	t.Parallel()
+	refused := func(property string, value any, want goamqp.ErrCond) func(*testing.T, *testNode, amqpClient, string) {
+		return func(t *testing.T, interior *testNode, c amqpClient, p string) {
+			properties := map[string]any{"posthouse:subscription": p, "posthouse:lower-limits": "refuse", "posthouse:max-age": "1h"}
+			subscriber, err := c.NewReceiver(c.ctx, p+"orders", &goamqp.ReceiverOptions{Properties: properties})
+			if err != nil {
+				t.Fatal(err)
+			}
+			properties[property] = value
+			_, err = c.newSession().NewReceiver(c.ctx, p+"orders", &goamqp.ReceiverOptions{Properties: properties})
+			wantCondition(t, "the second link", err, want)
+			if e, ok := errors.AsType[*goamqp.Error](err); !ok || len(e.Info) == 0 {
+				t.Errorf("the refusal has no info: %v", err)
+			}
+			s, err := interior.client().Subscription(c.ctx, admin.SubscriptionRef{Name: p})
+			if err != nil || s.Limits.MaxAge() != time.Hour {
+				t.Errorf("max-age is %v (%v), want 1h", s.Limits.MaxAge(), err)
+			}
+			if strings.HasSuffix(p, "-edge/") {
+				return // an edge ends the earlier link before it asks its interior router
+			}
+			c.send(c.sender(p+"orders"), message("kept"))
+			c.expect(subscriber, "kept")
+		}
+	}
+	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
+		"lower limit":    refused("posthouse:max-age", "1m", goamqp.ErrCondPreconditionFailed),
+		"forbidden mode": refused("posthouse:overflow", "reject", goamqp.ErrCondInvalidField),
+	})
+}
+
 // The address of a removed queue rejects publishes also after a restart, and is a topic when limits.undelete has passed.
 // It never is one for a link that was attached to the queue.
 func TestG01RemovedQueueSurvivesRestartAndExpires(t *testing.T) {

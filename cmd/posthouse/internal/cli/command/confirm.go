@@ -43,9 +43,15 @@ type Preview struct {
 
 // NewConfirmation adds --yes and --dry-run to cmd.
 func NewConfirmation(cmd *cobra.Command) *Confirmation {
+	c := NewConfirmationWithoutDryRun(cmd)
+	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, "show the effect, and change nothing")
+	return c
+}
+
+// NewConfirmationWithoutDryRun adds only --yes, for a command that cannot preview all that it does.
+func NewConfirmationWithoutDryRun(cmd *cobra.Command) *Confirmation {
 	c := &Confirmation{cmd: cmd}
 	cmd.Flags().BoolVarP(&c.Yes, "yes", "y", false, "do not ask for confirmation")
-	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, "show the effect, and change nothing")
 	return c
 }
 

@@ -131,7 +131,8 @@ func newApply(env *command.Env) *cobra.Command {
 		Short: "Change the cluster's configuration to match a file",
 		Long: `Create and change the policy, roles, users, router grants, subscriptions, queues, brokers and broker rules that a manifest
 describes. The whole file is validated first. Applying it again changes nothing, and disconnects no one. The command asks
-before it drops messages or deletes something that holds messages or credentials. It needs the role administrator.
+before it lowers a limit, drops messages, or deletes something that holds messages or credentials.
+It needs the role administrator.
 
 ` + example + `
 A section that the file lacks is left alone. A field that an entry lacks is unset. "policies" replaces all rules.

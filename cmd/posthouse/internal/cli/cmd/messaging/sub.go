@@ -19,6 +19,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/target"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/terminal"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
@@ -36,6 +37,7 @@ type sub struct {
 	snippet     string
 	selector    string
 	since       string
+	confirm     *command.Confirmation
 }
 
 func newSub(env *command.Env) *cobra.Command {
@@ -50,7 +52,8 @@ address and a tab.
 
 With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
 subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
-A limit that you lower applies to the backlog at once, and drops the excess without asking.
+Limits such as --max-messages stay with the subscription, and drop what exceeds them. So the command asks before it lowers
+one. To read only some messages, use --count.
 Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.
 With --shared several commands attach to NAME at once, and each message goes to one of them. --unsubscribe then fails
 while another consumer is attached.
@@ -84,6 +87,7 @@ it fails after --timeout.`,
 	f.StringVar(&s.selector, "selector", "", backlog.SelectorUsage)
 	f.StringVar(&s.since, "since", "", "start with retained messages: earliest, a duration ago (1h), a time, or a sequence number")
 	s.frames.addFlags(f)
+	s.confirm = command.NewConfirmationWithoutDryRun(cmd)
 	f.StringVar(&s.snippet, "print", "", "print an equivalent program instead of subscribing: go, jms, python or rhea")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := readLimits(); err != nil {
@@ -99,7 +103,7 @@ it fails after --timeout.`,
 			return exit.Usagef("--print does not support --since; add the link property posthouse:start to the program")
 		}
 		if s.durable == "" && s.since == "" && s.limits != (model.Limits{}) {
-			return exit.Usagef("limits require --durable NAME")
+			return exit.Usagef("limits require --durable NAME; %s", countHint)
 		}
 		if s.shared && (s.durable == "" || s.snippet != "") {
 			return exit.Usagef("--shared requires --durable NAME, and does not work with --print")
@@ -132,10 +136,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		return err
 	}
 	defer c.Close()
-	consumer, err := c.Subscribe(ctx, client.Subscription{
-		Address: address, Durable: s.durable, Shared: s.shared, Selector: s.selector,
-		Limits: clientLimits(s.limits), Start: startPosition(s.since), Prefetch: int(s.credit), StopAfter: s.count,
-	})
+	consumer, err := s.subscribe(ctx, c, address)
 	if err != nil {
 		return explainAttach(err)
 	}
@@ -153,6 +154,33 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		fmt.Fprintln(s.stderr, human.Plural(received, "message"))
 	}
 	return err
+}
+
+// countHint is for those who know --max-messages from Kafka's console consumer.
+const countHint = "to read only N messages, use --count N"
+
+// subscribe attaches the consumer, and asks first if that lowers a limit. The node compares the limits as part of the
+// attach, because the user may have no access to the admin API.
+func (s *sub) subscribe(ctx context.Context, c *client.Client, address string) (*client.Consumer, error) {
+	subscription := client.Subscription{
+		Address: address, Durable: s.durable, Shared: s.shared, Selector: s.selector,
+		Limits: clientLimits(s.limits), Start: startPosition(s.since), Prefetch: int(s.credit), StopAfter: s.count,
+		RefuseLowerLimits: !s.confirm.Yes,
+	}
+	consumer, err := c.Subscribe(ctx, subscription)
+	refusal, isRefused := errors.AsType[*client.Error](err)
+	if !isRefused || refusal.Info["lowers"] == nil {
+		return consumer, err
+	}
+	text := loss.OfLowering(s.durable, fmt.Sprint(refusal.Info["lowers"])) + ", which lasts and can drop its backlog"
+	if s.limits.MaxMessages != 0 {
+		text += "; " + countHint
+	}
+	if ok, err := s.confirm.Proceed(func() (command.Preview, error) { return s.PreviewLosses(text), nil }); !ok {
+		return nil, err
+	}
+	subscription.RefuseLowerLimits = false
+	return c.Subscribe(ctx, subscription)
 }
 
 // startPosition converts a result of backlog.ParsePosition, or "" for none.

@@ -166,8 +166,8 @@ func newPolicyApply(env *command.Env) *cobra.Command {
 		Short: "Apply a policy and show what it changes",
 		Long: `Replace the whole policy with the one in a file; rules that the file lacks are removed. When the command returns, all
 nodes use the new policy. Existing subscriptions get their new limits within seconds. The command lists them, and asks
-before it drops messages, deletes a history, ends a queue, or makes addresses discard messages that have no receiver.
---dry-run shows the effect and changes nothing.
+before it lowers one, drops messages, deletes a history, ends a queue, or makes addresses discard messages that have no
+receiver. --dry-run shows the effect and changes nothing.
 
 In a pattern, * matches one word between / or . separators, and a final # matches any number of words.
 Separators must match exactly, so jobs/# does not match jobs.x. Example:

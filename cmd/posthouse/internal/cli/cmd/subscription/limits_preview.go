@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/loss"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -23,9 +24,10 @@ func totalDrops(p admin.LimitsPreview) (dropped admin.Amount) {
 	return dropped
 }
 
-// limitsLosses describes how a change of limits drops messages or removes the subscription.
+// limitsLosses describes how a change of limits removes the subscription, drops messages, or lowers a limit.
 func limitsLosses(p admin.LimitsPreview) []string {
 	dropped := totalDrops(p)
+	lowered := p.Before.LoweredBy(p.After)
 	switch {
 	case p.Expires:
 		return []string{fmt.Sprintf("removes %s, which has had no subscriber for %s, with %s",
@@ -33,6 +35,8 @@ func limitsLosses(p admin.LimitsPreview) []string {
 	case dropped.Messages > 0:
 		size := config.FormatSize(int64(dropped.Bytes))
 		return []string{fmt.Sprintf("drops %s (%s) of %s", human.Plural(dropped.Messages, "message"), size, p.Name)}
+	case lowered != "":
+		return []string{loss.OfLowering(p.Name, lowered)}
 	}
 	return nil
 }

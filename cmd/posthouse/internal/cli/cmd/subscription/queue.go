@@ -47,8 +47,18 @@ func newQueueList(env *command.Env) *cobra.Command {
 			}
 			queues := slices.DeleteFunc(all, func(s admin.Subscription) bool { return !s.Queue })
 			defer warnOfMissingShards(cmd.ErrOrStderr(), queues)
+			defer warnOfDurablePatterns(cmd.ErrOrStderr(), queues)
 			return output.Print(env.Out, queues, printQueues)
 		},
+	}
+}
+
+// warnOfDurablePatterns names the queues that may have been created by mistake on a topic.
+func warnOfDurablePatterns(w io.Writer, queues []admin.Subscription) {
+	for _, s := range queues {
+		if s.DurablePattern != "" {
+			fmt.Fprintln(w, "warning:", s.Warning)
+		}
 	}
 }
 
@@ -97,7 +107,8 @@ func newQueueRemove(env *command.Env) *cobra.Command {
 for a queue at that address, its next use creates it again.
 
 Otherwise publishes to the address are rejected for limits.undelete (10 minutes by default), and then it is a topic. To use
-it as a topic at once, set type: topic in the policy.`,
+it as a topic at once, set type: topic in the policy. If the pattern of a durable subscription matches the address, it is a
+topic at once.`,
 		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
 		Args:    cobra.ExactArgs(1),
 	}
@@ -123,6 +134,9 @@ it as a topic at once, set type: topic in the policy.`,
 		s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
 		if err != nil {
 			return err
+		}
+		if s.DurablePattern != "" {
+			return env.Out.Printf(s, "removed %s\nits address is a topic again\n", describe(&s))
 		}
 		if policy, err := env.Admin.Policy(cmd.Context()); err == nil { // the queue is removed all the same
 			if policy.Prepare(); policy.For(s.Address).IsQueue() {

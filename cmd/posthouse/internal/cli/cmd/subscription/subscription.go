@@ -189,7 +189,7 @@ func newSubscriptionSet(env *command.Env, sel *selection) *cobra.Command {
 		Short: "Change the limits of a subscription or queue",
 		Long: `Change the given limits and keep the others. The subscriber does not need to reconnect. A limit below the current
 backlog takes effect at once: with drop-oldest, the leader drops the oldest messages and notifies the subscriber.
-The command asks before it drops messages or removes the subscription. --dry-run shows the effect and changes nothing.
+The command asks before it lowers a limit or drops messages. --dry-run shows the effect and changes nothing.
 Limits set here override those that the subscriber requests, until --reset clears them.`,
 		Example: "  posthouse subscription set billing --max-messages 200000\n  posthouse subscription set billing --max-age 12h --dry-run",
 		Args:    cobra.ExactArgs(1),
