@@ -410,10 +410,8 @@ func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef,
 
 // Outcome handles a subscriber's disposition.
 func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
-	if o.Revoked && !o.Lost {
-		if l, ok := s.Data().(*durableLink); ok {
-			l.lateOutcome()
-		}
+	if l, ok := s.Data().(*durableLink); ok {
+		l.noteProgress(o)
 	}
 	if h.transactions.Concerns(o) && h.retire(s, o) {
 		return

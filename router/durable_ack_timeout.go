@@ -16,9 +16,9 @@ import (
 // A revoked delivery no longer counts against the subscription's limits. The link retains it until the client sends an
 // outcome, and is detached if too many accumulate.
 func (d *durableLink) Overdue(handles []store.Handle) {
-	handles, transactional := d.txns.Overdue(d.link, handles)
-	late := make(map[store.Handle]struct{}, len(handles))
-	for _, h := range handles {
+	undecided, transactional := d.txns.Overdue(d.link, handles)
+	late := make(map[store.Handle]struct{}, len(undecided))
+	for _, h := range undecided {
 		late[h] = struct{}{}
 	}
 	isOverdue := func(cookie any) bool {
@@ -38,6 +38,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
 	revoked, deferred := d.link.Revoke(isOverdue, failed, d.revokeMode(transactional), nil)
+	stale := make(map[store.Handle]bool, len(revoked))
 	for _, x := range revoked {
 		h, sub := x.Cookie.(store.Handle), d.subscription()
 		if !x.Sent {
@@ -50,6 +51,12 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 		}
 		d.router.metrics.overdue.Inc()
 		d.reportOutcome(h, failed)
+		stale[h] = true
+	}
+	for _, h := range handles {
+		if !stale[h] {
+			d.lateOutcome(h, false) // the client never got it or has answered already, so the store must not wait for that
+		}
 	}
 	if d.router.fwd.TooManyUnsettled(d.link.Conn(), deferred) {
 		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
@@ -63,11 +70,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 
 // revokeMode returns when to settle the deliveries that are taken back.
 func (d *durableLink) revokeMode(transactional bool) endpoint.RevokeMode {
-	switch {
-	case d.edge != nil:
-		// That is how the edge learns of it. It reports its client's late outcomes in flows.
-		return endpoint.SettleNow
-	case !transactional && d.isAnycast():
+	if !transactional && d.isAnycast() {
 		// There is no ack-timeout, and the client should learn that the publisher no longer waits.
 		return endpoint.SettleUnlessHeld
 	}
@@ -82,17 +85,33 @@ func (d *durableLink) isAnycast() bool {
 	return uplink != nil && d.queue && uplink.IsAnycast(d.request.Source.Address)
 }
 
-// lateOutcome tells the store that the client has sent an outcome for a delivery that was taken back.
-func (d *durableLink) lateOutcome() {
+// noteProgress tells the store of a disposition that asks for more time, or that comes after its time.
+func (d *durableLink) noteProgress(o *endpoint.Outcome) {
+	h, isStored := o.Cookie.(store.Handle)
+	_, isReceived := o.State.(amqp.Received)
+	switch {
+	case !isStored || o.Lost:
+	case isReceived && !o.Final:
+		// This is the only state that decides nothing (3.4.1). More clients can send it than a flow with properties.
+		if sub := d.subscription(); sub != nil {
+			sub.Extend(h)
+		}
+	case o.Revoked:
+		_, accepted := o.State.(amqp.Accepted)
+		d.lateOutcome(h, accepted)
+	}
+}
+
+func (d *durableLink) lateOutcome(h store.Handle, accepted bool) {
 	if sub := d.subscription(); sub != nil {
-		sub.LateOutcome()
+		sub.LateOutcome(h, accepted)
 	}
 }
 
 // flow handles a flow from the client or its edge.
 func (d *durableLink) flow() {
 	if d.edge != nil && d.link.ReceivedFlowProperties()[wire.PropEdgeLateOutcome] != nil {
-		d.lateOutcome()
+		d.lateOutcome(store.Handle{}, false) // the delivery came through an earlier uplink
 	}
 	if wanted := wire.WantedAddresses(d.link.ReceivedFlowProperties()); len(wanted) > 0 {
 		if sub, ok := d.subscription().(store.HeldRetrier); ok {

@@ -344,7 +344,7 @@ func TestEdgeFailoverStartsNoExpiry(t *testing.T) {
 	}
 }
 
-// An edge withdraws overdue deliveries from its clients. It also withdraws a job when it loses the parent, which
+// An edge passes on the late acceptance of an overdue delivery. It withdraws a job when it loses the parent, which
 // redelivers it.
 func TestEdgeWithdrawsDeliveries(t *testing.T) {
 	routers, e, c, joins := startSubscriptionTest(t)
@@ -355,7 +355,7 @@ func TestEdgeWithdrawsDeliveries(t *testing.T) {
 	first.consumer.Deliver(store.Delivery{Handle: late, Payload: payload("1")})
 	m := receive(t, r)
 	first.consumer.Overdue([]store.Handle{late})
-	eventually(t, "the delivery is withdrawn", func() bool { return counter(t, e.metrics.overdue) == 1 })
+	eventually(t, "the delivery is withdrawn", func() bool { return counter(t, routers[0].metrics.overdue) == 1 })
 	if err := r.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
@@ -365,7 +365,7 @@ func TestEdgeWithdrawsDeliveries(t *testing.T) {
 	publishJobs(t, sender(t, routers[1], "jobs", nil), 0, 1)
 	receive(t, worker)
 	c.set(e, routers[0], true)
-	eventually(t, "the job is withdrawn", func() bool { return counter(t, e.metrics.overdue) == 2 })
+	eventually(t, "the job is withdrawn", func() bool { return counter(t, e.metrics.overdue) == 1 })
 }
 
 // A new link waits for a pending unsubscribe even if other links attached and detached in between.

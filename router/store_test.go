@@ -324,7 +324,13 @@ func (s *fakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 
 func (s *fakeSubscription) Unseen(store.Handle) {}
 
-func (s *fakeSubscription) LateOutcome() { s.lateOutcomes.Add(1) }
+func (s *fakeSubscription) LateOutcome(h store.Handle, accepted bool) {
+	if accepted && h.Seq != 0 {
+		s.lateOutcomes.Add(1)
+	}
+}
+
+func (s *fakeSubscription) Extend(store.Handle) {}
 
 func (s *fakeSubscription) ParentEnded(store.EndEvent) { s.parentEnds.Add(1) }
 

@@ -13,11 +13,9 @@ type Revoked struct {
 type RevokeMode uint8
 
 const (
-	// SettleUnlessHeld is SettleOnOutcome for deliveries sent with HoldSettle, and SettleNow for the others. go-amqp
+	// SettleUnlessHeld is SettleOnOutcome for deliveries sent with HoldSettle, and settles the others at once. go-amqp
 	// accepts one disposition per delivery, and would wait forever for a second.
 	SettleUnlessHeld RevokeMode = iota
-	// SettleNow settles at once. The peer's later dispositions are ignored.
-	SettleNow
 	// SettleOnOutcome waits for the peer's own outcome, which is reported with Outcome.Revoked.
 	SettleOnOutcome
 )
@@ -39,7 +37,7 @@ func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, mode Rev
 		next = d.next
 		if d.finished && !d.revoked && !d.hasOutcome && match(d.cookie) {
 			revoked = append(revoked, Revoked{d.cookie, true})
-			if mode == SettleNow || (mode == SettleUnlessHeld && !d.holdSettle) {
+			if mode == SettleUnlessHeld && !d.holdSettle {
 				s.settleLocked(d, state)
 				continue
 			}

@@ -54,7 +54,8 @@ type NoSubscription struct{}
 func (NoSubscription) Credit(uint64, uint32, bool)                 {}
 func (NoSubscription) Outcome(Handle, amqp.DeliveryState)          {}
 func (NoSubscription) Unseen(Handle)                               {}
-func (NoSubscription) LateOutcome()                                {}
+func (NoSubscription) Extend(Handle)                               {}
+func (NoSubscription) LateOutcome(Handle, bool)                    {}
 func (NoSubscription) Oversized(Handle, uint64, uint64)            {}
 func (NoSubscription) Detach(_ DetachInfo, done func(*amqp.Error)) { done(nil) }
 func (NoSubscription) ParentEnded(EndEvent)                        {}

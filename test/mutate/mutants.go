@@ -327,9 +327,15 @@ var mutants = []mutant{
 	},
 	{
 		name: "overdue-delivery-settled-in-transaction", guarantee: "G4",
-		edits: []edit{{"router/durable_ack_timeout.go", `return endpoint.SettleOnOutcome`, `return endpoint.SettleNow`}},
+		edits: []edit{{"router/durable_ack_timeout.go", `return endpoint.SettleOnOutcome`, `return endpoint.SettleUnlessHeld`}},
 		pkg:   "./router", test: "TestTransactionFailsWithOverduePrefetchedMessage",
 		assertion: `got 1 unsettled deliveries, want 2`,
+	},
+	{
+		name: "late-acceptance-ignored", guarantee: "G16",
+		edits: []edit{{"waypoint/internal/dispatch/late.go", `e.acceptedLate = true`, `e.acceptedLate = false`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG16Scripts",
+		assertion: scriptDiffers("g16_late_acceptance_counts"),
 	},
 	{
 		name: "unknown-commit-as-rollback", guarantee: "G1",

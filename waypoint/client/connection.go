@@ -17,9 +17,10 @@ import (
 
 // connection is one AMQP connection to one node. It never reconnects; the Client replaces it.
 type connection struct {
-	node *node
-	tcp  net.Conn
-	amqp *goamqp.Conn
+	node   *node
+	tcp    net.Conn
+	socket *socket
+	amqp   *goamqp.Conn
 
 	// ctx ends when the connection does. Its cause is a *connectionLostError.
 	ctx    context.Context

@@ -182,7 +182,8 @@ func (c *connection) open(o *Options) error {
 	if err != nil {
 		return explainLogin(err, n, credentials)
 	}
-	nc = newFrameReader(newSocket(nc, o.IdleTimeout, c.abort), c)
+	c.socket = newSocket(nc, o.IdleTimeout, c.abort)
+	nc = newFrameReader(c.socket, c)
 	c.amqp, err = goamqp.NewConn(context.Background(), nc, &goamqp.ConnOptions{
 		ContainerID:  o.Name,
 		HostName:     n.host,

@@ -15,7 +15,7 @@ import (
 // maxFrameSize is the size of the largest frame that the client receives, in bytes.
 const maxFrameSize = 64 << 10
 
-// frameReader sees each frame before go-amqp does, to make up for three things that go-amqp lacks:
+// frameReader sees each frame before go-amqp does, to make up for four things that go-amqp lacks:
 //
 //   - go-amqp closes the link, or panics, on some valid messages, such as one with a list as a map key. Any publisher could
 //     thus crash a consumer, again at each redelivery. So frameReader disguises each message as binary data, which
@@ -24,15 +24,18 @@ const maxFrameSize = 64 << 10
 //     completes the delivery with a marker instead.
 //   - go-amqp reports the end of a link only after the prefetched messages, and drops the error in the response to its own
 //     detach. frameReader reports each end at once, with its error.
+//   - go-amqp hides the numbers that identify a delivery, which [Delivery.Extend] needs. frameReader puts them in the tag.
 type frameReader struct {
 	net.Conn
 	in      *bufio.Reader
 	handler frameHandler
 
-	links  map[uint16]string // the name of the link on each of the node's channels; a session has only one
-	frame  []byte            // the current frame as it was received
-	output []byte            // the current frame as it was rewritten
-	unread []byte            // the end of frame or output
+	links    map[uint16]string // the name of the link on each of the node's channels; a session has only one
+	channels map[uint16]uint16 // the client's channel for each of the node's
+	tag      []byte            // the current delivery's new tag
+	frame    []byte            // the current frame as it was received
+	output   []byte            // the current frame as it was rewritten
+	unread   []byte            // the end of frame or output
 }
 
 // frameHandler learns of the frames that end a link or the connection. err is nil if the frame has no error.
@@ -42,7 +45,10 @@ type frameHandler interface {
 }
 
 func newFrameReader(nc net.Conn, handler frameHandler) *frameReader {
-	return &frameReader{Conn: nc, in: bufio.NewReaderSize(nc, maxFrameSize), handler: handler, links: map[uint16]string{}}
+	return &frameReader{
+		Conn: nc, in: bufio.NewReaderSize(nc, maxFrameSize), handler: handler,
+		links: map[uint16]string{}, channels: map[uint16]uint16{},
+	}
 }
 
 func (r *frameReader) Read(b []byte) (int, error) {
@@ -96,6 +102,8 @@ func (r *frameReader) inspect(frame amqp.Frame) error {
 	}
 	performative, _, err := amqp.DecodePerformative(frame.Body)
 	switch p := performative.(type) {
+	case *amqp.Begin:
+		r.channels[frame.Channel] = p.RemoteChannel.Value
 	case *amqp.Attach:
 		r.links[frame.Channel] = p.Name
 	case *amqp.Detach:
@@ -122,6 +130,10 @@ func (r *frameReader) disguise(frame amqp.Frame) error {
 	if err != nil {
 		return err
 	}
+	if transfer.DeliveryID.Set {
+		r.tag = appendDeliveryTag(r.tag[:0], r.channels[frame.Channel], transfer.DeliveryID.Value)
+		transfer.DeliveryTag = r.tag
+	}
 	if transfer.Aborted {
 		transfer.Aborted = false
 		transfer.More = false
@@ -129,7 +141,7 @@ func (r *frameReader) disguise(frame amqp.Frame) error {
 		r.output = amqp.AppendTransferFrame(r.output[:0], frame.Channel, &transfer, 0)
 		r.output = amqp.AppendValue(r.output, amqp.Described{Descriptor: amqp.CodeValue, Value: abortedMarker})
 	} else {
-		r.output = append(r.output[:0], r.frame[:len(r.frame)-len(payload)]...)
+		r.output = amqp.AppendTransferFrame(r.output[:0], frame.Channel, &transfer, 0)
 		r.output = amqp.AppendValue(r.output, amqp.Described{Descriptor: amqp.CodeData, Value: payload})
 	}
 	binary.BigEndian.PutUint32(r.output, uint32(len(r.output)))

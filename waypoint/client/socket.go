@@ -81,6 +81,19 @@ func (s *socket) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
+// insertIf adds a frame between those of go-amqp, which writes each in one call. It returns the result of isValid, and
+// lets no other frame come between that check and this one.
+func (s *socket) insertIf(isValid func() bool, frame []byte) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !isValid() {
+		return false
+	}
+	s.unwritten = append(s.unwritten, frame...)
+	s.changed.Broadcast()
+	return true
+}
+
 // writeLoop writes the buffer until a write fails, or the socket is closing and the buffer is empty.
 func (s *socket) writeLoop() {
 	defer close(s.flushed)

@@ -301,11 +301,19 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	}
 }
 
-// LateOutcome implements store.Subscription. The delivery is no longer known on the link, so a flow carries the news.
-func (sub *subscription) LateOutcome() {
+// LateOutcome implements store.Subscription. The delivery was lost with an earlier link, so it cannot be accepted.
+func (sub *subscription) LateOutcome(h store.Handle, _ bool) { sub.Extend(h) }
+
+// Extend implements store.Subscription.
+func (sub *subscription) Extend(h store.Handle) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	if sub.link != nil {
+	switch d := sub.open[h]; {
+	case sub.link == nil:
+	case d != nil:
+		sub.link.Settle(d.ref, amqp.Received{}, nil)
+	default:
+		// The link does not know the delivery, so a flow says that the client is still at work.
 		sub.link.SetFlowProperties(map[amqp.Symbol]any{wire.PropEdgeLateOutcome: true}, nil)
 	}
 }

@@ -29,7 +29,7 @@ func wantGapCause(t *testing.T, m *goamqp.Message, cause string, messages uint64
 }
 
 // A message is dropped after three failures, and an unsettled one is redelivered after the ack timeout, across a leader
-// change. A late outcome changes nothing, and redeliveries come before new messages.
+// change. A late release changes nothing, and redeliveries come before new messages.
 func TestMaxDeliveriesDropsAndAckTimeoutRedelivers(t *testing.T) {
 	ctx := context.Background()
 	s := beginIsolated(t)
@@ -70,7 +70,7 @@ func TestMaxDeliveriesDropsAndAckTimeoutRedelivers(t *testing.T) {
 	again := h.Next()
 	wantMessage(t, again, "shop/1", false, 1)
 	wantGapCause(t, again, "max-deliveries", 1)
-	if err := h.AcceptMessage(ctx, unsettled); err != nil {
+	if err := h.ReleaseMessage(ctx, unsettled); err != nil {
 		t.Errorf("late outcome: %v", err)
 	}
 	if err := h.RejectMessage(ctx, again, nil); err != nil {

@@ -59,12 +59,15 @@ type Entry struct {
 	Attempts uint32 // unsuccessful deliveries so far; with Seq, it identifies a delivery
 	Failures uint32 // those that count toward max-deliveries
 
+	firstAttempt uint32 // Attempts when the entry was made
+
 	Outcome     Outcome // valid while it is Settling
 	State       State
 	Redelivered bool // a client may have seen it
 
 	isDeadLetter bool  // it is flagged as one, and is never sent again
 	wasSent      bool  // a consumer has had it since the entry was made
+	acceptedLate bool  // see Cursor.AcceptLate
 	isAhead      bool  // the scan has not passed it
 	isBlocker    bool  // it is Sent, and counts in group.blockers
 	isAwaited    bool  // it is Settling, and counts in outcomeQueue.awaited
@@ -157,6 +160,7 @@ func (p *Pool) get(m *Message, h *History) *Entry {
 	}
 	e.Message = *m
 	e.Attempts = h.Attempts
+	e.firstAttempt = h.Attempts
 	e.Failures = h.Failures
 	e.Redelivered = h.MaybeSeen
 	e.isDeadLetter = h.DeadLetter

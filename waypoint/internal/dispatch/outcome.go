@@ -39,6 +39,9 @@ func (c *Cursor) Delivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 // Settle handles the outcome of a Sent entry. If it returns true, the entry is Settling, and the caller must commit the
 // outcome with [Cursor.Propose] and [Cursor.Committed]. Otherwise the outcome has taken effect.
 func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
+	if c.isDone(e) {
+		o = Outcome{Result: Accepted} // an earlier attempt has succeeded meanwhile
+	}
 	x := e.consumer
 	x.trial.noteOutcome(c.now)
 	if o.Abandoned && o.Counted && c.limits.MaxFailures() > 0 {
@@ -173,7 +176,7 @@ func (c *Cursor) Propose(add func(*Entry) bool) {
 func (c *Cursor) checkMaxDeliveries(e *Entry) {
 	isLast := e.Outcome.Result == Returned && e.Outcome.Counted && c.isExhausted(e, 1)
 	// A transaction may still settle a locked message, so it must not be dropped or moved.
-	if !isLast || c.backlog.IsLocked(e.Seq) {
+	if !isLast || e.acceptedLate || c.backlog.IsLocked(e.Seq) {
 		return
 	}
 	e.Outcome.Result = Exhausted
@@ -186,6 +189,7 @@ func (c *Cursor) checkMaxDeliveries(e *Entry) {
 }
 
 // Committed records that the proposed outcomes are applied. It calls done for each entry, which is still Settling.
+// It may queue further outcomes.
 func (c *Cursor) Committed(done func(*Entry)) {
 	c.outcomes.commit(func(e *Entry) {
 		done(e)
@@ -200,6 +204,10 @@ func (c *Cursor) Committed(done func(*Entry)) {
 		if e.Outcome.Counted {
 			e.Failures++
 		}
+		x := e.consumer
 		c.putBack(e)
+		if e.acceptedLate && !x.left {
+			c.AcceptLate(x, e)
+		}
 	})
 }

@@ -53,6 +53,11 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		id := rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts}
 		e := core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		switch {
+		case o.Flags&rpc.FlagLate != 0:
+			if past := core.PastDelivery(o.Seq, o.Attempts); past != nil {
+				c.gaps.Returned(&past.GapTicket) // the report went with another delivery than the one that is accepted
+				core.AcceptLate(l.member.consumer, past)
+			}
 		case e == nil:
 			// The message was dropped or has gone to another link, or the outcome is for an earlier attempt.
 			ignored.Items = append(ignored.Items, id)
@@ -299,6 +304,9 @@ func (q *outcomeQueue) collectAnnotations(b *batch.Batch, c *cursor, seq uint64)
 func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause)) {
 	for _, c := range q.proposed {
 		q.dispatcher.coreOf(c).Committed(q.queueAck)
+		if c.core.Queued() > 0 {
+			q.schedule(c)
+		}
 		q.dispatcher.changed(c)
 	}
 	for _, m := range q.acking {

@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -112,6 +113,9 @@ func (lm *linkManager) appendIfUnknown(unknown []uint64, c *cursor, seq uint64) 
 func (lm *linkManager) appendEarlyUnknown(unknown []uint64, l *link) []uint64 {
 	for _, m := range l.earlyOutcomes[l.earlyChecked:] {
 		for i := range m.Items {
+			if m.Items[i].Flags&rpc.FlagLate != 0 {
+				continue // the link does not hold this message, and must not adopt it
+			}
 			if seq := m.Items[i].Seq; l.report.unacked[seq] == nil && !l.report.refused[seq] {
 				unknown = lm.appendIfUnknown(unknown, l.cursor, seq)
 			}

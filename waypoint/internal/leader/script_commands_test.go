@@ -51,6 +51,7 @@ const scriptPublisher = "publisher"
 
 var scriptOutcomes = map[string]rpc.OutcomeItem{
 	"ack":      {State: rpc.Accepted},
+	"ack-late": {State: rpc.Accepted, Flags: rpc.FlagLate},
 	"reject":   {State: rpc.Rejected},
 	"release":  {State: rpc.Released},
 	"modify":   {State: rpc.Modified},

@@ -65,10 +65,11 @@ func TestG03Scripts(t *testing.T) { runScripts(t, "g03_") }
 func TestG04Scripts(t *testing.T) { runScripts(t, "g04_") }
 func TestG06Scripts(t *testing.T) { runScripts(t, "g06_") }
 func TestG14Scripts(t *testing.T) { runScripts(t, "g14_") }
+func TestG16Scripts(t *testing.T) { runScripts(t, "g16_") }
 
 var (
 	// guaranteePrefix has only the guarantees with a test above, so that TestScripts runs the scripts of any other.
-	guaranteePrefix = regexp.MustCompile(`^g(03|04|06|14)_`)
+	guaranteePrefix = regexp.MustCompile(`^g(03|04|06|14|16)_`)
 	variantsLine    = regexp.MustCompile(`(?m)^variants (.*)$`)
 )
 

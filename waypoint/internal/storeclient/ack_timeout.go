@@ -22,6 +22,18 @@ import (
 // copies, and would get to a new delivery only long after the timeout. So it is on probation: it has one delivery at a
 // time, whose timeouts count no failure, until it settles one in time. The link enforces that through the credit that
 // it gives the leader.
+//
+// If that one delivery times out too, the link is paused until the consumer has got to it. Sending another at each
+// timeout would fill a slow consumer's prefetch with copies faster than it works them off. The stale copies are not
+// wasted meanwhile, because accepting one still counts (G16).
+
+const (
+	// hungTimeouts is for how many ack-timeouts a paused consumer may be silent before its link ends. Ending the link
+	// loses the job that is still running, so this is generous.
+	hungTimeouts = 10
+	// maxExtension is how long after the start of its period a delivery can still be extended.
+	maxExtension = 12 * time.Hour
+)
 
 // ackTimeout times the deliveries of one link. It is guarded by subscription.mu.
 type ackTimeout struct {
@@ -29,19 +41,20 @@ type ackTimeout struct {
 
 	limit     time.Duration // 0 if there is no timeout
 	probation bool
+	awaited   *delivery // the stale copy whose outcome ends the pause; nil unless the link is paused
 	timer     *time.Timer
 
 	// timed holds the consumer's deliveries in the order in which it got them. The first is neither settled nor overdue.
 	timed []*delivery
-	// period is the time for which the first of timed has been the oldest.
+	// period is the time for which the first of timed has been the oldest, or for which a paused consumer has been silent.
 	period timedPeriod
 }
 
 type timedPeriod struct {
 	start        time.Time
-	tailRead     uint64 // how many bytes of the oldest delivery's tail had been read at start
-	settledOther bool   // the consumer has settled a later delivery
-	lateOutcome  bool   // the consumer has sent an outcome for a delivery that was taken back
+	extension    time.Duration // from start until the consumer last asked for more time
+	tailRead     uint64        // how many bytes of the oldest delivery's tail had been read at start
+	settledOther bool          // the consumer has settled a later delivery
 }
 
 // timeoutVerdict says what follows from the state of the oldest delivery.
@@ -53,9 +66,9 @@ const (
 	messageIsStuck
 	// consumerIsStuck: it has settled nothing. All are taken back, the oldest counts a failure, and a probation starts.
 	consumerIsStuck
-	// consumerIsBehind: it is on probation, and still works through stale copies. The delivery is taken back uncounted.
+	// consumerIsBehind: it is on probation. The delivery is taken back uncounted, and the link is paused.
 	consumerIsBehind
-	// consumerIsHung: it is on probation, and has sent no outcome at all. The link ends.
+	// consumerIsHung: it is paused, and has been silent for hungTimeouts. The link ends.
 	consumerIsHung
 )
 
@@ -89,6 +102,7 @@ func isTimed(d *delivery) bool { return d.outcome == nil && !d.overdue }
 func (a *ackTimeout) stop() {
 	a.timed = nil
 	a.probation = false
+	a.awaited = nil
 	if a.timer != nil {
 		a.timer.Stop()
 	}
@@ -122,13 +136,15 @@ func (a *ackTimeout) noteOutcome(d *delivery) {
 
 // noteLateOutcome records that the consumer has settled a delivery that was taken back or superseded.
 func (a *ackTimeout) noteLateOutcome() {
-	if a.probation {
-		// The consumer is alive, but only a timely outcome ends a probation, so the period keeps running.
-		a.period.lateOutcome = true
-		return
+	switch {
+	case a.isPaused():
+		a.period.start = time.Now()
+	case a.probation:
+		// The period keeps running, so that the message does not wait behind all of the stale copies.
+	default:
+		// That delivery was ahead of the timed ones in the consumer's prefetch, as after a seek or an edge's failover.
+		a.restart()
 	}
-	// That delivery was ahead of the timed ones in the consumer's prefetch, as after a seek or an edge's failover.
-	a.restart()
 }
 
 // advance moves on to the next delivery if the oldest has been settled or taken back.
@@ -153,12 +169,27 @@ func (a *ackTimeout) restart() {
 	}
 }
 
-func (a *ackTimeout) remaining() time.Duration { return a.limit - time.Since(a.period.start) }
+// extend gives d a whole timeout from now, if it is the oldest delivery. The time of the others has not begun.
+func (a *ackTimeout) extend(d *delivery) {
+	if len(a.timed) > 0 && a.timed[0] == d {
+		a.period.extension = min(time.Since(a.period.start), maxExtension)
+	}
+}
+
+func (a *ackTimeout) isPaused() bool { return a.awaited != nil }
+
+func (a *ackTimeout) remaining() time.Duration {
+	elapsed := time.Since(a.period.start) - a.period.extension
+	if a.isPaused() {
+		return hungTimeouts*a.limit - elapsed
+	}
+	return a.limit - elapsed
+}
 
 // arm sets the timer to the end of the period.
 func (a *ackTimeout) arm() {
 	switch {
-	case len(a.timed) == 0:
+	case len(a.timed) == 0 && !a.isPaused():
 	case a.timer == nil:
 		a.timer = time.AfterFunc(a.remaining(), a.onTimer)
 	default:
@@ -168,10 +199,13 @@ func (a *ackTimeout) arm() {
 
 // check judges the oldest delivery. It marks the deliveries that must be taken back as overdue, and returns them.
 func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
+	if a.isPaused() && a.remaining() <= 0 {
+		return consumerIsHung, nil
+	}
+	defer a.arm()
 	if len(a.timed) == 0 {
 		return inTime, nil
 	}
-	defer a.arm()
 	oldest := a.timed[0]
 	switch {
 	case a.remaining() > 0:
@@ -181,10 +215,10 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 		// The consumer cannot settle a large message that it is still receiving.
 		a.restart()
 		return inTime, nil
-	case a.probation && a.period.lateOutcome:
-		verdict = consumerIsBehind
 	case a.probation:
-		verdict = consumerIsHung
+		verdict = consumerIsBehind
+		a.awaited = oldest
+		a.period = timedPeriod{start: time.Now()}
 	case a.period.settledOther:
 		// The consumer works, so the fault lies with this one message.
 		oldest.overdue = true
@@ -246,7 +280,7 @@ func (s *subscription) checkAckTimeout() {
 	case inTime:
 	case consumerIsHung:
 		s.terminate(string(amqp.ErrCondDetachForced), fmt.Sprintf("the consumer has exceeded the ack-timeout of %v twice, and "+
-			"has sent no outcome since; settle messages sooner or raise the ack-timeout, and attach again", limit))
+			"has then sent no outcome for %v; settle messages sooner or raise the ack-timeout, and attach again", limit, hungTimeouts*limit))
 		s.reportDetach(store.LinkDetach)
 	default:
 		s.shard.markReady(s)
@@ -263,8 +297,29 @@ func (s *subscription) returnWaiting() {
 }
 
 // LateOutcome implements store.Subscription.
-func (s *subscription) LateOutcome() {
+func (s *subscription) LateOutcome(h store.Handle, accepted bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.phase != attached || s.shard == nil {
+		return
+	}
 	s.ackTimeout.noteLateOutcome()
+	if s.ackTimeout.isPaused() && s.handle(s.ackTimeout.awaited) == h {
+		s.ackTimeout.awaited = nil
+	}
+	if accepted {
+		s.unsentLate = append(s.unsentLate, rpc.OutcomeItem{Seq: h.Seq, Attempts: h.Count, State: rpc.Accepted, Flags: rpc.FlagLate})
+	}
+	s.shard.markDirty(s)
+}
+
+// Extend implements store.Subscription.
+func (s *subscription) Extend(h store.Handle) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if d := s.unsettled(h); d != nil {
+		s.ackTimeout.extend(d)
+	} else {
+		s.ackTimeout.noteLateOutcome() // the consumer is at work on a stale copy
+	}
 }

@@ -85,12 +85,20 @@ func TestProbationAllowsOneDeliveryUntilOneIsSettledInTime(t *testing.T) {
 		want(t, c.take(), "settled 1", "settled 2", "settled 3", "deliver 1")
 
 		w.shard.lead("c", 2)
-		s.LateOutcome()
+		s.LateOutcome(c.deliveries()[0].Handle, false)
 		advance(10 * time.Second)
 		want(t, c.take(), "overdue 1")
 		takeBack(s, c.deliveries()[3])
 		wantTimeouts(t, w, "failures [1] probation [1 2 3 1]")
-		want(t, c.take(), "settled 1", "deliver 1")
+		want(t, c.take(), "settled 1")
+
+		// The link is paused for as long as the consumer works through its stale copies.
+		for _, d := range c.deliveries()[1:] {
+			advance(90 * time.Second)
+			want(t, c.take())
+			s.LateOutcome(d.Handle, false)
+		}
+		want(t, c.take(), "deliver 1")
 
 		accept(s, c.deliveries()[4])
 		calls := c.take()
@@ -122,6 +130,11 @@ func TestSilenceOnProbationEndsTheLink(t *testing.T) {
 		takeBack(s, c.deliveries()...)
 		c.take()
 		advance(10 * time.Second)
+		want(t, c.take(), "overdue 1")
+		takeBack(s, c.deliveries()[3])
+		advance(99 * time.Second)
+		want(t, c.take(), "settled 1")
+		advance(time.Second)
 		want(t, c.take(), "ended amqp:link:detach-forced")
 		if !strings.Contains(c.err.Description, "ack-timeout") {
 			t.Errorf("got error %v", c.err)
@@ -135,9 +148,24 @@ func TestLateOutcomeRestartsTheAckTimeout(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		s, c := startTimedLink(t, w)
 		advance(9 * time.Second)
-		s.LateOutcome()
+		s.LateOutcome(store.Handle{}, false)
 		advance(9 * time.Second)
 		want(t, c.take())
+	})
+}
+
+func TestExtendRestartsTheTimeOfItsOwnDelivery(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		s, c := startTimedLink(t, w)
+		for range 3 {
+			advance(9 * time.Second)
+			s.Extend(c.deliveries()[0].Handle)
+		}
+		advance(9 * time.Second)
+		want(t, c.take())
+		s.Extend(c.deliveries()[1].Handle)
+		advance(time.Second)
+		want(t, c.take(), "overdue 1", "overdue 2", "overdue 3")
 	})
 }
 

@@ -403,7 +403,10 @@ func (b *browser) Oversized(h store.Handle, _, _ uint64) { b.Outcome(h, nil) }
 func (b *browser) Unseen(store.Handle) {}
 
 // LateOutcome does nothing, because a browser has no ack-timeout.
-func (b *browser) LateOutcome() {}
+func (b *browser) LateOutcome(store.Handle, bool) {}
+
+// Extend does nothing, for the same reason.
+func (b *browser) Extend(store.Handle) {}
 
 // Detach implements store.Subscription.
 func (b *browser) Detach(_ store.DetachInfo, done func(*amqp.Error)) {

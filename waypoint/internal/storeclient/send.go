@@ -145,4 +145,8 @@ func (s *subscription) sendOutcomes(session *rpc.Session) {
 	}
 	clear(s.unsent)
 	s.unsent = s.unsent[:0]
+	for items := range slices.Chunk(s.unsentLate, maxOutcomeItems) {
+		session.Send(&rpc.Outcome{Sub: s.link.sub, Gen: s.link.gen, Items: items})
+	}
+	s.unsentLate = nil
 }

@@ -67,7 +67,8 @@ type subscription struct {
 	allowed    uint64 // the credit limit that was sent
 	draining   bool   // the drain flag that was sent
 	detachSent bool
-	unsent     []*delivery // deliveries whose outcome has not been sent in this session
+	unsent     []*delivery       // deliveries whose outcome has not been sent in this session
+	unsentLate []rpc.OutcomeItem // see rpc.FlagLate
 
 	parked parkedSet
 	wanted []string // for the next pb.Credit; see RetryHeld
@@ -178,7 +179,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.parked.remove(m.Seq)
 	// On probation, which follows an ack-timeout, the link may hold only one delivery.
 	exceedsProbation := s.ackTimeout.probation && len(s.unacked) > 1 // it was in transit when the credit was withdrawn
-	if s.phase >= deleting || exceedsProbation {
+	if s.phase >= deleting || exceedsProbation || s.ackTimeout.isPaused() {
 		// The consumer must not get the message, but the leader needs an outcome to take it back.
 		s.releaseUndelivered(d)
 		s.shard.markDirty(s)
@@ -261,7 +262,7 @@ func (s *subscription) isRestrained() bool {
 		// Waiting for the commit of the outcomes also lets the deliveries that were in transit arrive first.
 		return true
 	}
-	return s.restraint.withheld || (s.restraint.shortOfRecords && s.records > 0)
+	return s.ackTimeout.isPaused() || s.restraint.withheld || (s.restraint.shortOfRecords && s.records > 0)
 }
 
 // initialAvgSize is the assumed payload size before the first delivery, and minAvgSize the lowest that is ever assumed.

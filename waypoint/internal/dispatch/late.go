@@ -1,0 +1,40 @@
+package dispatch
+
+// A consumer may finish a message after the ack-timeout has taken the delivery back. That counts (G16), or a job that
+// always takes a little too long would run for ever. The acceptance becomes the outcome of the message's present
+// delivery, so it is committed like any other.
+
+// PastDelivery returns the entry of a message of which that attempt may still be accepted, or nil.
+//
+// A seek voids earlier outcomes by making new entries with higher attempts. A new leader cannot tell whether there was
+// one, so only the attempts since the entry was made are valid.
+func (c *Cursor) PastDelivery(seq uint64, attempts uint32) *Entry {
+	e := c.table.find(seq)
+	if e == nil || !e.wasSent || attempts < e.firstAttempt || attempts > e.Attempts {
+		return nil
+	}
+	return e
+}
+
+// AcceptLate records that x has accepted a past delivery of e. The caller must commit what is [Cursor.Queued].
+func (c *Cursor) AcceptLate(x *Consumer, e *Entry) {
+	e.acceptedLate = true
+	switch {
+	case !c.isDone(e), e.State == Locked, e.State == Withheld:
+		// A transaction, a drop or a move decides what becomes of the message.
+	case e.State == Settling:
+		// If that outcome returns the message, Committed accepts it.
+	case e.State == Waiting:
+		c.Adopt(x, e)
+		c.Settle(e, Outcome{Result: Accepted})
+	case e.group != nil && e.consumer != x:
+		// The group must stay with the other consumer while that works on its copy. Settle then accepts the
+		// message, whatever the outcome of the copy.
+	default:
+		// The outcome of the copy that is out will be ignored, like that of a dropped message.
+		c.Settle(e, Outcome{Result: Accepted})
+	}
+}
+
+// isDone reports whether a late acceptance of e may take effect.
+func (c *Cursor) isDone(e *Entry) bool { return e.acceptedLate && !c.backlog.IsLocked(e.Seq) }
