@@ -308,6 +308,7 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	}
 	login := r.cfg.Guard.LoginContext(r.cfg.LoginContext(ctx, nc), auth.ViaAMQP, nc.RemoteAddr().String())
 	cfg := r.clientConfig()
+	cfg.BusyTimeout = cfg.IdleTimeout * 5 / 2 // by default 150 s (G16)
 	cfg.Authenticate, cfg.TLS, cfg.Properties = r.authentication(login), r.cfg.ClientTLS, r.openProperties(scheme)
 	cfg.OfferedCapabilities = []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay}
 	if r.uplink == nil {
@@ -328,8 +329,13 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 		return
 	}
 	h.login = login
-	err := endpoint.Accept(nc, cfg, h).Run(connCtx)
-	if err != nil {
+	conn := endpoint.Accept(nc, cfg, h)
+	switch err := conn.Run(connCtx); {
+	case endpoint.IsUnresponsive(err):
+		r.cfg.Logger.Warn("closed the connection of a client that was silent or did not read; its unacknowledged messages return. "+
+			"If a long job blocked it, run jobs outside the connection's thread, or raise amqp.idle-timeout",
+			"user", forward.Owner(conn), "container", conn.Remote().ContainerID, "remote", nc.RemoteAddr().String(), "error", err)
+	case err != nil:
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)
 	}
 }

@@ -69,6 +69,9 @@ type Config struct {
 	// IdleTimeout is how long the peer may send nothing before the connection is closed. Half of it is advertised
 	// (2.4.5). The default is 60 seconds; a negative value disables it.
 	IdleTimeout time.Duration
+	// BusyTimeout extends IdleTimeout, and WriteTimeout unless the Budget is exhausted, to this time while the peer's host
+	// answers TCP. It works only on Linux. Zero means no extension.
+	BusyTimeout time.Duration
 	// HandshakeTimeout limits the time from the start of Run to the peer's open, including TLS and SASL. The default is
 	// 10 seconds.
 	HandshakeTimeout time.Duration

@@ -20,6 +20,7 @@ type reader struct {
 	smallReads         int // consecutive small reads; -1 after a read that filled the buffer
 	handshakeDeadline  time.Time
 	lastFrame          time.Time // start of the idle timeout (2.4.5)
+	busyUntil          time.Time // see checkSilenceLocked
 	readDeadline       time.Time // the socket's current read deadline
 	deadlineSet        bool
 	opened             bool     // the peer's open has arrived
@@ -80,6 +81,7 @@ func (rd *reader) end() {
 
 // read is the reader's main loop. It returns when the peer has closed or the socket has failed.
 func (c *Conn) read() {
+	c.probeHost()
 	rd := &c.rd
 	rd.lastFrame = time.Now()
 	for rd.processFrames() {
@@ -326,7 +328,7 @@ func (rd *reader) armDeadline() {
 		if c.cfg.IdleTimeout < 0 {
 			until = time.Time{}
 		} else {
-			until = rd.lastFrame.Add(c.cfg.IdleTimeout)
+			until = rd.idleDeadline()
 		}
 	}
 	if rd.deadlineSet && (until.Equal(rd.readDeadline) || (rd.opened && until.Sub(rd.readDeadline) < c.cfg.IdleTimeout/8)) {
@@ -361,8 +363,7 @@ func (rd *reader) handleDeadline() bool {
 	case !rd.opened:
 		return now.Before(rd.handshakeDeadline)
 	case c.cfg.IdleTimeout > 0 && now.Sub(rd.lastFrame) >= c.cfg.IdleTimeout:
-		// 2.4.5: try to send a close with the reason.
-		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "local-idle-timeout expired: no frame for %v", c.cfg.IdleTimeout))
+		rd.checkSilenceLocked(now)
 	}
 	return true
 }

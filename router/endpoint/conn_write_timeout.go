@@ -118,7 +118,7 @@ func (p *writeProgress) stopLocked() {
 	}
 }
 
-// checkWriteProgress extends the deadline of the current write if the peer has made enough progress.
+// checkWriteProgress extends the deadline of the current write if the peer has made enough progress, or is busy.
 func (c *Conn) checkWriteProgress() {
 	bytes, ok := c.progress.probe()
 	c.mu.Lock()
@@ -129,7 +129,10 @@ func (c *Conn) checkWriteProgress() {
 	}
 	p.timer.Reset(c.cfg.WriteTimeout / progressChecks)
 	now := time.Now()
-	if p.sufficient(c.stats.Writes, bytes, now) && !c.cfg.Budget.Exhausted() {
+	isReading := p.sufficient(c.stats.Writes, bytes, now)
+	// The extension itself counts toward BusyTimeout. It needs no tolerance, because several checks fall within it.
+	isBusy := c.isBusy(now.Sub(p.lastTime)+c.cfg.WriteTimeout, 0)
+	if (isReading || isBusy) && !c.cfg.Budget.Exhausted() {
 		_ = c.nc.SetWriteDeadline(now.Add(c.cfg.WriteTimeout))
 	}
 }

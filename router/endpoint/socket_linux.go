@@ -2,6 +2,7 @@ package endpoint
 
 import (
 	"syscall"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -25,6 +26,29 @@ func socketRetransmits(socket syscall.RawConn) (retransmits bool) {
 		retransmits = err == nil && info.Retransmits > 0
 	})
 	return retransmits
+}
+
+// socketAnswers reports whether the TCP peer has answered all probes and data, or anything within the tolerance.
+func socketAnswers(socket syscall.RawConn, tolerance time.Duration) (answers bool) {
+	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
+		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
+		if err != nil {
+			return
+		}
+		owesAnswer := info.Retransmits > 0 || info.Probes > 0
+		answers = !owesAnswer || time.Duration(info.Last_ack_recv)*time.Millisecond < tolerance
+	})
+	return answers
+}
+
+// setSocketKeepalive makes TCP probe an idle connection at an interval of at least a second.
+func setSocketKeepalive(socket syscall.RawConn, interval time.Duration) {
+	seconds := max(int(interval.Seconds()), 1)
+	_ = socket.Control(func(fd uintptr) { // the options fail only for non-TCP sockets
+		_ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_KEEPALIVE, 1)
+		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_KEEPIDLE, seconds)
+		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_KEEPINTVL, seconds)
+	})
 }
 
 // limitSocketUnsent limits the kernel's queue of unsent bytes, where urgent frames cannot overtake.

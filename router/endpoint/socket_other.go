@@ -2,13 +2,22 @@
 
 package endpoint
 
-import "syscall"
+import (
+	"syscall"
+	"time"
+)
 
 // socketBytesAcked is not supported on this platform, so Config.WriteTimeout is never extended.
 func socketBytesAcked(syscall.RawConn) (bytes uint64, ok bool) { return 0, false }
 
 // socketRetransmits is not supported on this platform.
 func socketRetransmits(syscall.RawConn) bool { return false }
+
+// socketAnswers is not supported on this platform, so Config.BusyTimeout extends nothing.
+func socketAnswers(syscall.RawConn, time.Duration) bool { return false }
+
+// setSocketKeepalive does nothing on this platform.
+func setSocketKeepalive(syscall.RawConn, time.Duration) {}
 
 // limitSocketUnsent does nothing on this platform.
 func limitSocketUnsent(syscall.RawConn) {}
