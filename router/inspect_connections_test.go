@@ -233,6 +233,18 @@ func TestDurableLinkStatusShowsSubscriptionBacklogAndStall(t *testing.T) {
 		l := linkOn(t, r, "orders")
 		return l.Stalled.Reason == "the client gives no credit" && !l.Stalled.Since.IsZero() && l.Unsettled == 1
 	})
+
+	// Without a backlog, only the age of the delivery shows that the client is hung.
+	consumer.State(store.SubscriptionState{Backlog: 1})
+	l := linkOn(t, r, "orders")
+	if l.Stalled != (Stall{}) || l.OldestSince.IsZero() {
+		t.Fatalf("with a recent delivery: %+v", l)
+	}
+	l.OldestSince = l.OldestSince.Add(-time.Minute)
+	consumer.(*durableLink).describe(&l)
+	if l.Stalled != (Stall{l.OldestSince, "the client has not settled its oldest delivery"}) {
+		t.Errorf("with an old delivery: %+v", l)
+	}
 }
 
 // Listing and tracing are safe while links attach and detach, and never expose a partly initialized link.

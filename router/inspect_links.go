@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/model"
 )
 
 // LinkPosition is the position of a link in the listing of Router.Links.
@@ -153,5 +154,10 @@ func (d *durableLink) describe(i *LinkInfo) {
 	i.Backlog = d.backlog
 	if out := uint64(i.Unsettled + i.Queued); !i.NoCreditSince.IsZero() && (i.Waiting > 0 || d.backlog > out) {
 		i.Stalled = Stall{latest(i.NoCreditSince, d.backlogSince), stallReason(i, false)}
+	}
+	// A hung consumer may have credit left, and the others may have emptied the backlog.
+	isSlow := !i.OldestSince.IsZero() && time.Since(i.OldestSince) >= model.SlowAck
+	if isSlow && !d.request.Browse {
+		i.Stalled = Stall{i.OldestSince, "the client has not settled its oldest delivery"}
 	}
 }

@@ -241,6 +241,15 @@ groups:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} makes no progress."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionstuck
 
+      - alert: PosthouseConsumerHung
+        expr: |
+          max by (job, id, owner, subscription, address) (posthouse_leader_subscription_slow_consumer_seconds) > 600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A consumer of subscription {{ $labels.subscription }} of {{ $labels.owner }} seems hung."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseconsumerhung
+
       - alert: PosthouseMessagesHeldBack
         expr: |
           max by (job, id, owner, subscription, address, reason) (

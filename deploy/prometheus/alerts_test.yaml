@@ -484,6 +484,21 @@ tests:
               summary: Subscription jobs of bob makes no progress.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionstuck
 
+  - name: a consumer of 1 is hung, and those of 2 always have a job of a few minutes
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_leader_subscription_slow_consumer_seconds{job="p",id="1",owner="bob",subscription="jobs"}', values: 10+60x15}
+      - {series: 'posthouse_leader_subscription_slow_consumer_seconds{job="p",id="2"}', values: 200x15}
+    alert_rule_test:
+      - {alertname: PosthouseConsumerHung, eval_time: 9m, exp_alerts: []}
+      - alertname: PosthouseConsumerHung
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: A consumer of subscription jobs of bob seems hung.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseconsumerhung
+
   - name: a failing message holds back one subscription for long, and another briefly
     interval: 1m
     input_series:

@@ -33,7 +33,8 @@ type LinkInfo struct {
 	NoCreditSince time.Time // when credit ran out; zero if there is credit
 	Window        uint32    // remaining session window, in transfer frames
 	Unsettled     int
-	Queued        int // outgoing deliveries not yet completely written
+	OldestSince   time.Time // when the oldest outgoing delivery became the oldest; zero unless it waits for an outcome
+	Queued        int       // outgoing deliveries not yet completely written
 	Deliveries    uint64
 	Available     uint32 // the sending peer's last reported backlog
 }
@@ -85,6 +86,9 @@ func (l *link) infoLocked() LinkInfo {
 	if s := l.snd; s != nil {
 		i.Credit, i.Window, i.Unsettled, i.Queued, noCredit = s.peerCreditLocked(),
 			l.session.remoteWindow, s.unsettled.n, s.queue.len(), s.credit == 0
+		if d := s.unsettled.first; d != nil && d.finished && !d.hasOutcome {
+			i.OldestSince = time.Now().Add(s.oldestSince - time.Since(clockStart))
+		}
 	} else {
 		r := l.rcv
 		i.Credit = serialDistance(r.count, r.limit)
@@ -103,5 +107,15 @@ func (l *link) infoLocked() LinkInfo {
 func (l *link) noteNoCreditLocked(ranOut bool) {
 	if ranOut {
 		l.noCreditSince = time.Now().UnixNano()
+	}
+}
+
+// clockStart lets the path of each delivery read only the monotonic clock, at half the cost of time.Now.
+var clockStart = time.Now()
+
+// noteOldestLocked records the current time if d, which is being added or removed, is the oldest unsettled delivery.
+func (s *Sender) noteOldestLocked(d *outDelivery) {
+	if s.unsettled.first == d {
+		s.oldestSince = time.Since(clockStart)
 	}
 }

@@ -3,6 +3,7 @@ package endpoint
 import (
 	"math"
 	"sync/atomic"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
@@ -28,6 +29,8 @@ type Sender struct {
 	priority      Priority
 	ready         bool // in Conn.ready
 	blocked       bool // in Session.blocked
+
+	oldestSince time.Duration // when the first of unsettled became the first, after clockStart
 
 	receivedProperties map[amqp.Symbol]any // see ReceivedFlowProperties; owned by the reader
 

@@ -56,6 +56,7 @@ func (s *Sender) startLocked(d *outDelivery) {
 	if !d.settled {
 		s.session.outUnsettled.put(d.id, d)
 		s.unsettled.pushBack(d)
+		s.noteOldestLocked(d)
 	}
 }
 
@@ -159,6 +160,7 @@ func (s *Sender) settleLocked(d *outDelivery, state amqp.DeliveryState) {
 func (s *Sender) markSettledLocked(d *outDelivery) {
 	if !d.settled {
 		s.session.outUnsettled.remove(d.id)
+		s.noteOldestLocked(d)
 		s.unsettled.remove(d)
 		d.settled = true
 		d.gen++

@@ -171,6 +171,10 @@ func duration(ms uint64) time.Duration {
 // MaxAge returns MaxAgeMS as a duration, or 0 if there is no bound.
 func (l Limits) MaxAge() time.Duration { return duration(l.MaxAgeMS) }
 
+// SlowAck is how long a delivery must have been its consumer's oldest unsettled one to be pointed out to operators. It has
+// no effect on the delivery.
+const SlowAck = 10 * time.Second
+
 // AckTimeout returns AckTimeoutMS as a duration, or 0 if there is no bound.
 func (l Limits) AckTimeout() time.Duration { return duration(l.AckTimeoutMS) }
 

@@ -28,10 +28,11 @@ type Consumer struct {
 	wanted    uint64 // the seq of a waiting message whose payload it waits for, or 0
 	credit    uint64
 
-	deliveries deliveryList // its entries that are Sent or Settling
-	unsettled  int          // those that are Sent
-	returning  int          // those that are Settling and will be Waiting again
-	justFailed bool         // it has failed a message since its last delivery
+	deliveries  deliveryList // its entries that are Sent or Settling
+	oldestSince int64        // when the first of them became the first
+	unsettled   int          // those that are Sent
+	returning   int          // those that are Settling and will be Waiting again
+	justFailed  bool         // it has failed a message since its last delivery
 
 	draining   bool
 	drainBegan int64

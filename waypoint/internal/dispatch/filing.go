@@ -17,6 +17,9 @@ func (c *Cursor) handTo(x *Consumer, e *Entry) {
 	e.wasSent = true
 	e.RetryAt = min(e.RetryAt, c.now) // it stays a retry if the consumer releases it unseen
 	c.consumers.assign(x, e)
+	if x.deliveries.first == e {
+		x.oldestSince = c.now
+	}
 	c.consumers.update(x)
 	g := c.groups.join(e)
 	if g == nil {
@@ -83,7 +86,10 @@ func (c *Cursor) detach(e *Entry) *group {
 		g.subtract(e)
 	}
 	c.index.unfile(e)
-	if e.consumer != nil {
+	if x := e.consumer; x != nil {
+		if x.deliveries.first == e {
+			x.oldestSince = c.now
+		}
 		c.consumers.unassign(e)
 	}
 	c.outcomes.stopAwaiting(e)

@@ -68,6 +68,19 @@ func (c *Cursor) OldestUnacked() (oldest *Entry) {
 	return oldest
 }
 
+// SlowestDelivery returns the Sent entry that has been its consumer's oldest for the longest time, and since when. It
+// returns nil if there is none. Unlike Entry.SentAt, that leaves out the time in the prefetch of a healthy consumer.
+func (c *Cursor) SlowestDelivery() (slowest *Entry, since int64) {
+	for _, x := range c.consumers.all {
+		e := x.deliveries.first
+		isAtWork := x.connected && e != nil && e.State == Sent
+		if isAtWork && (slowest == nil || x.oldestSince < since) {
+			slowest, since = e, x.oldestSince
+		}
+	}
+	return slowest, since
+}
+
 // Capacity returns how many messages the scan may need for the consumers that can take one now, up to limit.
 func (c *Cursor) Capacity(limit int) (n int) {
 	for _, x := range c.consumers.ready {

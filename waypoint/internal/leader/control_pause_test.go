@@ -74,7 +74,7 @@ func TestTimedPauseEndsByItself(t *testing.T) {
 		wantSeqs(t, c, "")
 		time.Sleep(2 * time.Minute)
 		wantSeqs(t, c, "1")
-		if got := showStalls(ts.stats(sub).Stalls); got != "unacknowledged #1 1/0" {
+		if got := showStalls(ts.stats(sub).Stalls); got != "unacknowledged #1 1/0, slow-consumer #1 1/0" {
 			t.Fatalf("got stalls [%s]", got)
 		}
 	})

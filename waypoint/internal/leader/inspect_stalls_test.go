@@ -72,12 +72,13 @@ func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 		want("unacknowledged #1 2/0")
 		p.publish("news", "3", "4", "5")
 		d = append(d, c.deliveries()...)
-		want("unacknowledged #1 3/3")
+		ts.sleep(model.SlowAck)
+		want("unacknowledged #1 3/3, slow-consumer #1 3/0")
 		p.publish("news", "6", "7", "8", "9", "10", "11")
-		want("unacknowledged #1 3/3, rejecting #0 10/10")
+		want("unacknowledged #1 3/3, slow-consumer #1 3/0, rejecting #0 10/10")
 		c.accept(sub, 1, d[1:]...)
 		d = append(d[:1], c.deliveries()...)
-		want("unacknowledged #1 3/3")
+		want("unacknowledged #1 3/3, slow-consumer #1 3/0")
 
 		// The subscriber keeps failing the first message.
 		for range inspect.PoisonThreshold {
@@ -118,6 +119,28 @@ func TestClosedWindowIsReportedAsASlowReader(t *testing.T) {
 		c.send(&pb.DeliveryWindow{Bytes: 1000})
 		if got := showStalls(ts.stats(sub).Stalls); got != "unacknowledged #1 5/0" {
 			t.Fatalf("got stalls [%s]", got)
+		}
+	})
+}
+
+// Time in the prefetch of a consumer that acknowledges steadily does not count.
+func TestHungConsumerIsReportedBesideAWorkingOne(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		p, working, hung := ts.connect("p", 1), ts.connect("working", 1), ts.connect("hung", 1)
+		p.publishN("jobs", 5, 10)
+		working.attachAll(sub, 1, 3)
+		hung.attachAll(sub, 2, 10)
+		for _, d := range working.deliveries()[:2] {
+			if got := ts.stats(sub).Stalls; len(got) != 1 {
+				t.Fatalf("too early: got stalls [%s]", showStalls(got))
+			}
+			ts.sleep(model.SlowAck * 2 / 3)
+			working.accept(sub, 1, d)
+		}
+		got := ts.stats(sub).Stalls
+		if showStalls(got[1:]) != "slow-consumer #4 2/0" || got[1].Router != "hung" {
+			t.Fatalf("got stalls %v", got)
 		}
 	})
 }

@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/alarm"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/capacity"
@@ -95,8 +96,10 @@ type diagnosis struct {
 	backlog uint64 // messages
 }
 
-// stalls explains why the messages of a backlog are not being sent, the most specific reason first. It returns none for a
-// cursor that is sending or is blocked only briefly. c may be nil. awaitingRouter means that a router may
+// stalls explains why the messages of a backlog are not being sent, the most specific reason first. A cursor that is
+// sending, or is blocked only briefly, has none but a slow consumer.
+//
+// c may be nil. awaitingRouter means that a router may
 // hold deliveries of the shared cursor, and has not reported them since a leader change or the loss of its session.
 func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*pb.Stall {
 	if c == nil || backlog == 0 {
@@ -134,7 +137,7 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		// A consumer could take a message, and the cursor has stopped nevertheless.
 		stalls = append(stalls, x.nothingToTake()...)
 	}
-	return withoutNil(stalls)
+	return withoutNil(append(stalls, x.slowConsumer()))
 }
 
 func withoutNil(stalls []*pb.Stall) []*pb.Stall {
@@ -189,6 +192,20 @@ func (x *diagnosis) unacked(reason string) *pb.Stall {
 		}
 	}
 	return s
+}
+
+// slowConsumer describes the consumer that is most likely to be hung, or returns nil. The other reasons miss it while
+// further consumers keep the subscription moving.
+func (x *diagnosis) slowConsumer() *pb.Stall {
+	core := x.cursor.core
+	e, since := core.SlowestDelivery()
+	if e == nil || core.IsForwarding() || x.clock.Now()-since < model.SlowAck.Milliseconds() {
+		return nil
+	}
+	return &pb.Stall{
+		Reason: rpc.StallSlowConsumer, Seq: e.Seq, Since: x.clock.Timeline().Wall(since),
+		Count: uint64(e.Consumer().Unsettled()), Router: memberOf(e.Consumer()).Router,
+	}
 }
 
 // count returns the stall for a tally, or nil if it is empty.

@@ -129,6 +129,8 @@ func stallCommand(s *pb.Stall) string {
 	switch s.Reason {
 	case rpc.StallPoison, rpc.StallHeld, rpc.StallTooLarge:
 		return "posthouse subscription skip"
+	case rpc.StallSlowConsumer:
+		return "posthouse link ls --stalled"
 	case rpc.StallSuspended:
 		return "posthouse subscription resume"
 	case rpc.StallPaused:
@@ -223,6 +225,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return "waiting for a node that may have messages in flight to reconnect, or for its lease to expire"
 	case rpc.StallSlowReader:
 		return "the delivery buffer of the client's node is full: its clients read too slowly"
+	case rpc.StallSlowConsumer:
+		return fmt.Sprintf("a consumer at node %s holds %s, and has not acknowledged message %d for %s: "+
+			"if it is hung, set an ack-timeout, or find and restart it", s.Router, count, s.Seq, elapsed(s.Since))
 	case rpc.StallDeadLetters:
 		return fmt.Sprintf("the dead-letter queue has not accepted %s for %s: %s", count, elapsed(s.Since), s.Detail)
 	case rpc.StallTransaction:

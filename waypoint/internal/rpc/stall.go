@@ -18,6 +18,7 @@ const (
 	StallReserved       = "reserved"        // Count messages, the oldest is Seq, wait for certain consumers (Detail)
 	StallAwaitingRouter = "awaiting-router" // a router has not yet reported its unacknowledged deliveries to a new leader
 	StallSlowReader     = "slow-reader"     // the delivery buffer of the consumer's node is full
+	StallSlowConsumer   = "slow-consumer"   // a consumer at Router holds Count messages, and Seq has been its oldest since Since
 	StallRefusing       = "rejecting"       // the backlog is at its limit, so publishes are rejected
 	StallDeadLetters    = "dead-letters"    // the dead-letter address has refused Count messages since Since, because of Detail
 	StallBackoff        = "backoff"         // Count messages wait for their redelivery delay: the next, Seq, until Until
@@ -43,5 +44,5 @@ var StallReasons = []string{
 	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallHeld, StallMemory,
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 	StallTransaction,
-	StallUnselected, StallReserved,
+	StallUnselected, StallReserved, StallSlowConsumer,
 }

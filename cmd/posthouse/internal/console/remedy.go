@@ -66,7 +66,7 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 		return append(view, skip)
 	case "rejecting", "disk":
 		return []remedy{limits, action("Purge…", "purge")}
-	case "no-credit", "unacknowledged", "reserved", "slow-reader", "parked":
+	case "no-credit", "unacknowledged", "reserved", "slow-reader", "slow-consumer", "parked":
 		return append(view, clients)
 	case "not-a-queue":
 		return []remedy{open("Open the policy", pageURL("policy")), action("Delete…", "delete")}

@@ -24,6 +24,7 @@ type backlogCollector struct {
 
 	messages, bytes, retained, stalled, omitted *prometheus.Desc   // totals over all subscriptions
 	perSubscription                             []*prometheus.Desc // parallel to subscriptionMetrics
+	slowConsumer                                *prometheus.Desc
 	subscriptionStalled, subscriptionDropped    *prometheus.Desc
 }
 
@@ -84,6 +85,8 @@ func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *back
 		omitted:             desc("omitted_subscriptions", "Subscriptions that have no series of their own, because the shard has too many."),
 		subscriptionStalled: subscriptionDesc("stalled", "1 while this reason applies.", "reason"),
 		subscriptionDropped: subscriptionDesc("dropped_messages_total", "Messages dropped, by cause; absent while 0.", "cause"),
+		slowConsumer: subscriptionDesc("slow_consumer_seconds",
+			"Time that the slowest consumer has spent on its oldest unacknowledged message; absent below 10 seconds."),
 	}
 	for _, m := range subscriptionMetrics {
 		b.perSubscription = append(b.perSubscription, subscriptionDesc(m.name, m.help))
@@ -93,7 +96,9 @@ func newBacklogCollector(cfg Config, m *Metrics, labels prometheus.Labels) *back
 
 // Describe implements prometheus.Collector.
 func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
-	descs := []*prometheus.Desc{b.messages, b.bytes, b.retained, b.stalled, b.omitted, b.subscriptionStalled, b.subscriptionDropped}
+	descs := []*prometheus.Desc{
+		b.messages, b.bytes, b.retained, b.stalled, b.omitted, b.subscriptionStalled, b.subscriptionDropped, b.slowConsumer,
+	}
 	for _, desc := range append(descs, b.perSubscription...) {
 		ch <- desc
 	}
@@ -159,6 +164,10 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 	}
 	for _, stall := range b.stallsOf(&x.Cursor) {
 		ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
+		if stall.Reason == rpc.StallSlowConsumer {
+			seconds := float64(timing.WallNow(b.clock)-stall.Since) / 1000
+			ch <- prometheus.MustNewConstMetric(b.slowConsumer, prometheus.GaugeValue, seconds, labels...)
+		}
 	}
 }
 
