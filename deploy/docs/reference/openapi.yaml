@@ -4293,6 +4293,7 @@ info:
     | `backoff` | Messages wait for their `redelivery-delay`. The next one, `seq`, is due at `until`. |
     | `delayed` | The remaining messages have a delivery delay. The next one, `seq`, is due at `until`. |
     | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
+    | `slow-consumer` | One consumer has spent over 10 seconds on one message, and may be hung. |
     | `slow-reader` | The delivery buffer of the client's node is full. |
     | `dead-letters` | Dead letters wait in the backlog, because their queue is full or has no quorum. |
     | `transaction` | Messages are locked by a transaction that waits for the decision of another shard. |
