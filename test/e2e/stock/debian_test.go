@@ -49,13 +49,20 @@ func sendWithExample(t *testing.T, s *site, o *outage, queue string, command ...
 	s.awaitEmpty(t, queue)
 }
 
-// serveWithPythonExample checks that Proton's server.py outlives its callers and the outage.
 func serveWithPythonExample(t *testing.T, s *site, o *outage) {
-	s.createQueue(t, "requests")
-	address := s.entry() + "/requests"
-	s.start(t, python, examples+"python/server.py", "-a", address)
+	serveWithExample(t, s, o, "to-python", python, examples+"python/server.py", "-a", s.entry()+"/to-python")
+}
+
+func serveWithCPPExample(t *testing.T, s *site, o *outage) {
+	serveWithExample(t, s, o, "to-cpp", proton.CPP.Program(t, examples+"cpp/server.cpp"), s.entry(), "to-cpp")
+}
+
+// serveWithExample checks that one of Proton's servers outlives its callers and the outage.
+func serveWithExample(t *testing.T, s *site, o *outage, queue string, command ...string) {
+	s.createQueue(t, queue)
+	s.start(t, command...)
 	call := func() {
-		caller := s.start(t, python, examples+"python/client.py", "-a", address, "hello")
+		caller := s.start(t, python, examples+"python/client.py", "-a", s.entry()+"/"+queue, "hello")
 		caller.await("hello => HELLO")
 		eventually(t, "the caller does not exit", caller.hasExited)
 	}

@@ -73,10 +73,11 @@ func TestG16FailingJobStopsNoOther(t *testing.T) {
 
 func TestG16ClientsContinueAfterAnOutage(t *testing.T) {
 	clients := map[string]client{
-		"proton-send-py":   sendWithPythonExample,
-		"proton-send-cpp":  sendWithCPPExample,
-		"proton-server-py": serveWithPythonExample,
-		"shovel":           shovelBothWays,
+		"proton-send-py":    sendWithPythonExample,
+		"proton-send-cpp":   sendWithCPPExample,
+		"proton-server-py":  serveWithPythonExample,
+		"proton-server-cpp": serveWithCPPExample,
+		"shovel":            shovelBothWays,
 	}
 	for _, c := range consumers {
 		clients[c.name()] = c.workThroughOutage
