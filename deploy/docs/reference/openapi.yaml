@@ -3089,6 +3089,8 @@ components:
         max-redelivery-delay:
           description: "Cap on this limit: wait at which redelivery-delay stops doubling."
         namespace-depth: {}
+        outage:
+          description: One of wait, reject.
         pattern: {}
         priority:
           description: One of own, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9.
