@@ -12,6 +12,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -243,7 +244,7 @@ func TestG16AnonymousLinkWaitsOutAFailover(t *testing.T) {
 
 func TestG07LongOutageClosesTheConnectionThatHoldsMostMemory(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		st, _ := storeAdmitting(admitDiskFull)
+		st, _ := storeAdmitting(admitNoQuorum)
 		r := start(t, func(c *Config) { c.Store, c.Memory = st, 4<<20 })[0]
 		small := postMessages(t, sender(t, r, "orders", nil), 2, 30<<10)
 		large := postMessages(t, sender(t, r, "orders", nil), 46, 30<<10)
@@ -259,6 +260,23 @@ func TestG07LongOutageClosesTheConnectionThatHoldsMostMemory(t *testing.T) {
 		time.Sleep(time.Minute)
 		st.admit(admitDurable)
 		wantReceiptsAccepted(t, small)
+	})
+}
+
+func TestG16PublishesThatWaitForDiskDoNotStopReads(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, _ := storeAdmitting(admitDiskFull)
+		r := start(t, func(c *Config) { c.Store, c.Memory = st, 4<<20 })[0]
+		crowding := endpoint.NewMessage(make([]byte, 2<<20), r.fwd.Budget)
+		defer crowding.Release()
+		s := sender(t, r, "orders", nil)
+		for sent := 1.0; sent <= 3; sent++ {
+			postMessages(t, s, 1, 0)
+			time.Sleep(time.Second)
+			if read := metric(t, r, "published_total"); read != sent {
+				t.Fatalf("the router has read %v of %v messages", read, sent)
+			}
+		}
 	})
 }
 

@@ -132,6 +132,37 @@ func TestReaderDoesNotWaitForeverForItsOwnQueue(t *testing.T) {
 	}
 }
 
+func TestG16LinkCanCloseItsConnectionInsteadOfRefusing(t *testing.T) {
+	b := NewBudget(10_000)
+	h := &recorder{credit: 4}
+	runScript(t, Config{Budget: b}, false, h, func(peer *testPeer) {
+		peer.helloSession()
+		peer.attachAs(amqp.RoleReceiver, 0, "out")
+		peer.write(0, attach(amqp.RoleSender, 1, "in"))
+		next[*amqp.Attach](peer)
+		next[*amqp.Flow](peer)
+		closedWindow := credits(0, 0, 5)
+		closedWindow.IncomingWindow = 0
+		peer.write(0, closedWindow)
+		h.clearCalls()
+		h.rcv[0].SetCloseWhenOutOfMemory(true)
+
+		// A message that waits for the peer's window takes all of the memory.
+		m := NewMessage(make([]byte, 10_000), b)
+		if _, err := h.snd[0].Send(&Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, nil); err != nil {
+			t.Fatal(err)
+		}
+		m.Release()
+		incoming := transfer(0)
+		incoming.Handle = 1
+		peer.write(0, incoming, 'x')
+		time.Sleep(budgetWaitTimeout + time.Millisecond)
+		if c := next[*amqp.Close](peer); c.Error == nil || c.Error.Condition != amqp.ErrCondConnectionForced {
+			t.Errorf("got %s", show(c))
+		}
+	})
+}
+
 func TestCloseDoesNotWaitForMemory(t *testing.T) {
 	b, free := exhausted()
 	defer free()

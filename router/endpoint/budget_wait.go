@@ -213,9 +213,9 @@ func (r *Receiver) SetBacklogged(on bool) {
 	}
 }
 
-// CloseWhenOutOfMemory closes the connection with amqp:connection:forced where an unsettled delivery of the link would otherwise
+// SetCloseWhenOutOfMemory makes the connection close with amqp:connection:forced where an unsettled delivery of the link would
 // be rejected for lack of memory (see [Budget]). It does not apply to the deliveries of a transaction.
-func (r *Receiver) CloseWhenOutOfMemory() { r.neverRefuses.Store(true) }
+func (r *Receiver) SetCloseWhenOutOfMemory(on bool) { r.neverRefuses.Store(on) }
 
 // HoldBack is like SetBacklogged for messages that wait for a consumer, who may depend on further frames of the
 // connection. It pauses the reader only if that is not so. On a trunk it withdraws the link's credit instead, which

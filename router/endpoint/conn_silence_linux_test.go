@@ -1,6 +1,8 @@
 package endpoint
 
 import (
+	"errors"
+	"io"
 	"testing"
 	"time"
 
@@ -23,6 +25,16 @@ func TestG16BusyPeerOutlastsTheIdleAndWriteTimeouts(t *testing.T) {
 				t.Errorf("the connection ended after %v with %v", lasted, err)
 			}
 		})
+	}
+}
+
+func TestG16PeerThatIgnoresAForcedCloseIsReset(t *testing.T) {
+	cfg := Config{ContainerID: "us", IdleTimeout: 300 * time.Millisecond, BusyTimeout: time.Millisecond, CloseTimeout: time.Millisecond}
+	peer, ran := slowReader(t, cfg, 0, 0)
+	defer peer.Close()
+	<-ran
+	if _, err := io.Copy(io.Discard, peer); !errors.Is(err, unix.ECONNRESET) {
+		t.Errorf("reading ended with %v, want a reset", err)
 	}
 }
 

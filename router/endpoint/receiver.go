@@ -31,7 +31,7 @@ type Receiver struct {
 	partialSize  atomic.Int64 // memory used by cur; read by partialSet.evict
 	backlogged   atomic.Int32 // see SetBacklogged
 	heldBack     atomic.Int32 // see HoldBack
-	neverRefuses atomic.Bool  // see CloseWhenOutOfMemory
+	neverRefuses atomic.Bool  // see SetCloseWhenOutOfMemory
 }
 
 // partial is the delivery that a Receiver is currently receiving.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -48,6 +49,12 @@ func (o *routeOutage) observe(err *amqp.Error, now time.Time) {
 
 // outlastsFailover reports whether the outage is more than the loss of one node.
 func (o *routeOutage) outlastsFailover() bool { return o.lastSeen.Sub(o.began) >= store.FailoverTime }
+
+// mayPauseReads reports whether a publisher that fills the memory is slowed down at its connection, as for a busy store. That hides
+// a failover (G4). A longer pause would stop direct traffic (G9), and one at a full disk the acknowledgements that free it.
+func (o *routeOutage) mayPauseReads() bool {
+	return o.err == nil || (!o.outlastsFailover() && o.err.Info["reason"] != model.ReasonDisk.String())
+}
 
 // policyWait returns how long the route's unsettled messages wait, unless they come from an edge or belong to a transaction.
 func (r *route) policyWait() store.OutageWait {
@@ -168,7 +175,7 @@ func (f *Forwarder) boundHeldMessages(now time.Time) {
 func (r *route) heldBytes() (bytes int64, cause *amqp.Error) {
 	r.p.mu.Lock()
 	defer r.p.mu.Unlock()
-	if !r.outage.outlastsFailover() {
+	if r.outage.mayPauseReads() {
 		return 0, nil
 	}
 	for _, d := range r.blocked {

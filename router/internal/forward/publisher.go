@@ -139,9 +139,6 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 			p.route.admitAddress()
 		}
 		p.route.refreshPolicy()
-		if p.route.wait == store.WaitForRecovery && p.route.isStored() {
-			link.CloseWhenOutOfMemory()
-		}
 	}
 	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
 		p.awaiting = map[endpoint.DeliveryRef]bool{}

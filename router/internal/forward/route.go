@@ -163,14 +163,15 @@ func (r *route) refreshPolicy() {
 	r.typed = r.p.fwd.HasType(r.address.Name)
 	r.endToEnd = r.p.bridge || st.EndToEnd(r.address.Name)
 	r.wait = r.policyWait()
+	// This includes direct topics, which can gain a durable subscription at any time.
+	r.p.link.SetCloseWhenOutOfMemory(r.wait == store.WaitForRecovery)
 }
 
 // admit decides what to do with a message. p.mu is held.
 func (r *route) admit(d *Delivery) store.Admission {
 	a := r.expect(d)
 	if r.holdForOutage(d, a) {
-		// During a failover, a publisher that fills the memory is only slowed down (G4).
-		r.keepsReading = r.outage.outlastsFailover()
+		r.keepsReading = !r.outage.mayPauseReads()
 		return store.Admission{Kind: store.Wait}
 	}
 	// Partitioned means that the store cannot reach the leader that it needs. Err is also set for a timed wait.

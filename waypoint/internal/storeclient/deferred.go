@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp/selector"
-	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -145,12 +144,13 @@ func (ps *publishStream) untilRestEnds(now time.Time, limit time.Duration) time.
 	return limit
 }
 
-// rejectLanes rejects the entries of all lanes, which are certainly not stored. The session must have ended or be about to.
-func (ps *publishStream) rejectLanes() {
+// dissolveLanes returns the entries of all lanes to the stream, where the timeouts for unsent entries apply. The session that has
+// deferred them must have ended or be about to.
+func (ps *publishStream) dissolveLanes() {
 	for _, l := range ps.lanes {
-		err := localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)
-		for i := range l.waiting {
-			ps.reject(&l.waiting[i], err, model.ReasonNoQuorum)
+		l.mustResume = false
+		for len(l.waiting) > 0 {
+			ps.append(l.pop())
 		}
 	}
 	ps.lanes = nil

@@ -161,9 +161,9 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		more = s.sendPublishes(session, now)
 		window = s.extendWindow()
 	} else {
+		s.checkLeaderless(now)
 		// Without a leader, only the publishes that were never sent can be rejected. The others may be stored.
 		s.stream.rejectUnsent(s.errNoLeader, func(e entry) bool { return now.Sub(e.since) >= e.unsentTimeout(cfg.LeaderTimeout) })
-		s.checkLeaderless(now)
 	}
 	s.stream.expireUnanswered(now.Add(-publishTimeout))
 
@@ -305,7 +305,7 @@ func (s *shard) extendWindow() *pb.DeliveryWindow {
 func (s *shard) checkLeaderless(now time.Time) {
 	if !s.leaderless.Load() && now.Sub(s.disconnectedAt) >= s.client.cfg.LeaderTimeout {
 		s.leaderless.Store(true)
-		s.stream.rejectLanes()
+		s.stream.dissolveLanes()
 		s.admissionChanged = true
 		s.dirty = s.linkList() // some may wait for a drain
 	}

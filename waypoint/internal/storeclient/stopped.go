@@ -23,8 +23,8 @@ func (s *shard) stop(now time.Time) {
 		s.rejectUpload(u)
 	}
 	s.stream.expireUnanswered(now)
+	s.stream.dissolveLanes()
 	s.stream.rejectUnsent(s.errStopped, func(entry) bool { return true })
-	s.stream.rejectLanes()
 }
 
 // noQuorumError returns the error for a client of a stopped shard. Its description begins with prefix.

@@ -286,9 +286,9 @@ func (ps *publishStream) reset() {
 	ps.ackRefusals = 0
 	ps.lastUpload = 0
 	ps.uploadsChanged = false
+	ps.dissolveLanes()
 	// The uploaded tails are gone with the stream.
 	ps.rejectUnsent(localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter), func(e entry) bool { return e.upload != 0 })
-	ps.rejectLanes()
 }
 
 // next appends up to maxBytes of unsent entries to items, or one larger entry, numbering those that are sent for the
