@@ -105,9 +105,6 @@ func (c *Client) URL() string {
 // Close closes the client's publishers and consumers, and then the connection. So it waits for the outcomes of published
 // messages, and until acknowledgements are stored. It returns the errors of those steps. Durable subscriptions stay.
 func (c *Client) Close() error {
-	if err := c.check(); err != nil {
-		return err
-	}
 	return c.close()
 }
 

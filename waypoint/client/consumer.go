@@ -52,7 +52,7 @@ type Consumer struct {
 // Subscribe waits through a failover or a loss of the quorum, until ctx ends or, if that has no deadline, for
 // [Options.Timeout]. After that, ctx has no effect on the consumer.
 func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, error) {
-	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.validate(); err != nil {
@@ -180,7 +180,7 @@ func (c *Consumer) canResumeAfter(err error) bool {
 // It returns ctx's error if that ends first, and the consumer stays usable. Any other error is permanent: for example, the
 // consumer is closed, another has taken over, or the subscription was removed.
 func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
-	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return nil, err
 	}
 	return c.receive(ctx, c.subscription.prefetch())
@@ -293,9 +293,6 @@ const closeTimeout = 10 * time.Second
 // Close returns the prefetched messages, and waits up to 10 seconds until the consumer's acknowledgements are stored. After
 // an error, acknowledged messages may be delivered again. Deliveries that are not settled yet are delivered again in any case.
 func (c *Consumer) Close() error {
-	if err := c.check(); err != nil {
-		return err
-	}
 	return c.close()
 }
 
@@ -336,7 +333,7 @@ func (c *Consumer) leave() error {
 // It fails after Close, for a shared subscription that has other consumers, and for a queue, which
 // only an operator can remove.
 func (c *Consumer) Unsubscribe(ctx context.Context) error {
-	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return err
 	}
 	s := c.subscription

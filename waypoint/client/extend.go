@@ -11,6 +11,9 @@ import (
 //
 // Extend does not wait for the cluster. It fails with [ErrSettled] or [ErrDeliveryLost].
 func (d *Delivery) Extend() error {
+	if err := d.check(); err != nil {
+		return err
+	}
 	if d.settled.Load() {
 		return ErrSettled
 	}

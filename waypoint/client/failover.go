@@ -103,7 +103,9 @@ func (c *Client) reconnect(lost *connection) dialResult {
 	for {
 		r := dialAny(c.ctx, c.nodesAfter(lost.node), c.files.reread())
 		isRefused := isLoginError(r.err)
-		if isRefused && firstRefused.IsZero() {
+		if !isRefused {
+			firstRefused = time.Time{}
+		} else if firstRefused.IsZero() {
 			firstRefused = time.Now()
 		}
 		switch {

@@ -175,3 +175,23 @@ func (g *Gap) keepLast(n uint64) {
 		g.UpperBound = false
 	}
 }
+
+// joinGaps returns one gap with the losses of both. Either may be nil.
+func joinGaps(earlier, later *Gap) *Gap {
+	if earlier == nil || later == nil {
+		return cmp.Or(earlier, later)
+	}
+	causes := map[Cause]uint64{}
+	maps.Copy(causes, earlier.Causes)
+	for cause, count := range later.Causes {
+		causes[cause] += count
+	}
+	return &Gap{
+		Messages:           earlier.Messages + later.Messages,
+		UpperBound:         earlier.UpperBound || later.UpperBound,
+		Total:              max(earlier.Total, later.Total),
+		Causes:             causes,
+		PartitionedUnknown: max(earlier.PartitionedUnknown, later.PartitionedUnknown),
+		UnknownCause:       cmp.Or(later.UnknownCause, earlier.UnknownCause),
+	}
+}

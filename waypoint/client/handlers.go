@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"runtime/debug"
-	"slices"
 	"sync"
 	"time"
 )
@@ -63,6 +62,7 @@ type handlerPool struct {
 	groups   map[string][]*Delivery // the queued deliveries of each group that has a running handler
 	queued   int                    // in all groups
 	quick    int                    // the handlers that have ended since the last slow one, up to the prefetch
+	gap      *Gap                   // of released deliveries, for the next handler: the consumer reports a gap only once
 }
 
 func newHandlerPool(consumer *Consumer, handler func(*Delivery) error) *handlerPool {
@@ -118,6 +118,8 @@ func (p *handlerPool) add(ctx context.Context, d *Delivery) {
 }
 
 func (p *handlerPool) startLocked(ctx context.Context, d *Delivery) {
+	d.Gap = joinGaps(p.gap, d.Gap)
+	p.gap = nil
 	p.running++
 	p.handlers.Go(func() {
 		defer p.finish(ctx, d.Group, time.Now())
@@ -137,21 +139,15 @@ func (p *handlerPool) finish(ctx context.Context, group string, started time.Tim
 	}
 	for queue := p.groups[group]; len(queue) > 0; queue = queue[1:] {
 		p.queued--
-		if ctx.Err() == nil && shouldStartFirst(queue) {
+		if ctx.Err() == nil && queue[0].isWorthStarting() {
 			p.groups[group] = queue[1:]
 			p.startLocked(ctx, queue[0])
 			return
 		}
+		p.gap = joinGaps(p.gap, queue[0].Gap)
 		_ = queue[0].Release() // if that fails, the link has ended, which releases it too
 	}
 	delete(p.groups, group)
-}
-
-// shouldStartFirst reports whether the first of a group's queued deliveries still needs its handler.
-func shouldStartFirst(queue []*Delivery) bool {
-	// The consumer reports a gap only once, so the group has to get as far as the delivery that carries it.
-	hasGap := func(d *Delivery) bool { return d.Gap != nil }
-	return queue[0].isWorthStarting() || slices.ContainsFunc(queue, hasGap)
 }
 
 // handle runs the handler and settles its delivery. Errors of settling need no action: either the handler has settled the

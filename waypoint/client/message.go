@@ -56,8 +56,8 @@ type Message struct {
 const (
 	annotationDelay = "x-opt-delivery-delay"
 	defaultPriority = 4 // AMQP 3.2.1; go-amqp would send 0
-	// maxMilliseconds is the longest duration that AMQP can express (2.8.6).
-	maxMilliseconds = math.MaxUint32 * time.Millisecond
+	// maxAMQPDuration is the longest duration that AMQP can express (2.8.6).
+	maxAMQPDuration = math.MaxUint32 * time.Millisecond
 )
 
 // outgoing is a message in go-amqp's form. One allocation holds it and the sections that it points to.

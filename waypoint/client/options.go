@@ -66,7 +66,7 @@ func (o Options) withDefaults() (Options, error) {
 	switch {
 	case o.Timeout < 0:
 		return o, fmt.Errorf("Options.Timeout is %v; use a positive duration, or 0 for the default", o.Timeout)
-	case o.IdleTimeout != 0 && (o.IdleTimeout < minIdleTimeout || o.IdleTimeout > maxMilliseconds):
+	case o.IdleTimeout != 0 && (o.IdleTimeout < minIdleTimeout || o.IdleTimeout > maxAMQPDuration):
 		return o, fmt.Errorf("Options.IdleTimeout is %v; use %v to 49 days, or 0 for the default", o.IdleTimeout, minIdleTimeout)
 	case o.Logger != nil && o.Logger.Handler() == nil:
 		return o, errors.New("Options.Logger has no handler; make it with slog.New, or leave it nil")

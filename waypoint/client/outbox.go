@@ -35,7 +35,7 @@ func (r *Receipt) Done() <-chan struct{} { return r.done }
 // Wait waits for the outcome, and returns what [Publisher.Publish] would. If ctx ends first, it returns ctx's error, and the
 // publish continues.
 func (r *Receipt) Wait(ctx context.Context) error {
-	if err := cmp.Or(r.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return err
 	}
 	select {

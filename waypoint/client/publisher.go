@@ -6,7 +6,6 @@ package client
 // only once.
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -49,7 +48,7 @@ type Publisher struct {
 // An address is a topic unless it is a queue already, or the policy says otherwise. To create a queue on first use, write
 // "/queues/jobs" or use [PublisherOptions.Queue].
 func (c *Client) Publish(ctx context.Context, address string, m Message) error {
-	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return err
 	}
 	out, err := c.addressed(address, m)
@@ -86,7 +85,7 @@ func publishError(address string, err error) error {
 
 // NewPublisher returns a publisher for an address. It fails if the user may not publish there. options can be nil.
 func (c *Client) NewPublisher(ctx context.Context, address string, options *PublisherOptions) (*Publisher, error) {
-	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return nil, err
 	}
 	var o PublisherOptions
@@ -135,7 +134,7 @@ func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
 //
 // After an error the message was not stored, unless the error matches [ErrOutcomeUnknown].
 func (p *Publisher) Publish(ctx context.Context, m Message) error {
-	if err := cmp.Or(p.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return err
 	}
 	out, err := m.toAMQP(&p.client.ids)
@@ -168,7 +167,7 @@ func (p *Publisher) publish(ctx context.Context, m *outgoing) error {
 // message of the publisher gets an outcome for [Options.Timeout], all that are waiting fail. So does the next PublishAsync,
 // unless Flush has reported the failure first, so that the caller can resend them in order.
 func (p *Publisher) PublishAsync(ctx context.Context, m Message) (*Receipt, error) {
-	if err := cmp.Or(p.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return nil, err
 	}
 	out, err := m.toAMQP(&p.client.ids)
@@ -182,7 +181,7 @@ func (p *Publisher) PublishAsync(ctx context.Context, m Message) (*Receipt, erro
 // Flush waits until the messages that were published before it have their outcomes. It returns nil if every message of
 // PublishAsync since the last Flush was accepted. Otherwise it returns the number of failures, and wraps the first.
 func (p *Publisher) Flush(ctx context.Context) error {
-	if err := cmp.Or(p.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return err
 	}
 	return publishError(p.address, p.outbox.flush(ctx))
@@ -190,9 +189,6 @@ func (p *Publisher) Flush(ctx context.Context) error {
 
 // Close refuses further messages, and then does what [Publisher.Flush] does.
 func (p *Publisher) Close() error {
-	if err := p.check(); err != nil {
-		return err
-	}
 	return p.close()
 }
 

@@ -19,7 +19,7 @@ import (
 // The reply address ends with the connection. So a failover fails the requests that are waiting, with a temporary error that
 // matches [ErrOutcomeUnknown]. Repeat them if they are safe to run twice; the client never does.
 func (c *Client) Request(ctx context.Context, address string, m Message) (*Delivery, error) {
-	if err := cmp.Or(c.check(), checkContext(ctx)); err != nil {
+	if err := checkContext(ctx); err != nil {
 		return nil, err
 	}
 	ctx, cancel := c.withTimeout(ctx)

@@ -15,20 +15,10 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// The errors of a method whose receiver was not made by this package.
-var (
-	errZeroClient    = errors.New("the Client is nil or zero; get one from Connect")
-	errZeroPublisher = errors.New("the Publisher is nil or zero; get one from NewPublisher")
-	errZeroReceipt   = errors.New("the Receipt is nil or zero; get one from PublishAsync")
-	errZeroConsumer  = errors.New("the Consumer is nil or zero; get one from Subscribe")
-	errZeroDelivery  = errors.New("the Delivery is nil or was not received; get one from Consume or Receive")
-)
+var errZeroDelivery = errors.New("the Delivery is nil or was not received; get one from Consume or Receive")
 
-func (c *Client) check() error    { return errorIf(c == nil || c.ctx == nil, errZeroClient) }
-func (p *Publisher) check() error { return errorIf(p == nil || p.client == nil, errZeroPublisher) }
-func (r *Receipt) check() error   { return errorIf(r == nil || r.outbox == nil, errZeroReceipt) }
-func (c *Consumer) check() error  { return errorIf(c == nil || c.client == nil, errZeroConsumer) }
-func (d *Delivery) check() error  { return errorIf(d == nil || d.client == nil, errZeroDelivery) }
+// check fails for a Delivery that this package has not made, as in an application's test.
+func (d *Delivery) check() error { return errorIf(d == nil || d.client == nil, errZeroDelivery) }
 
 var errNilContext = errors.New("the context is nil; pass one such as context.Background()")
 
@@ -81,7 +71,7 @@ func checkBase(base *goamqp.Message) error {
 }
 
 func checkTTL(field string, ttl time.Duration) error {
-	if ttl != 0 && (ttl < time.Millisecond || ttl > maxMilliseconds) {
+	if ttl != 0 && (ttl < time.Millisecond || ttl > maxAMQPDuration) {
 		return fmt.Errorf("%s is %v; use 1ms to 49 days, or 0 for no expiry", field, ttl)
 	}
 	return nil

@@ -129,12 +129,9 @@ func callAll(ctx context.Context, receiver any) map[string]error {
 	return errs
 }
 
-// An application's test makes its own Delivery, and a deferred Close can follow a failed Connect.
-func TestNilAndZeroReceiversFail(t *testing.T) {
-	for _, receiver := range []any{
-		new(Client), new(Publisher), new(Receipt), new(Consumer), &Delivery{Message: Message{ReplyTo: "a"}},
-		(*Client)(nil), (*Publisher)(nil), (*Receipt)(nil), (*Consumer)(nil), (*Delivery)(nil),
-	} {
+// An application's test makes its own Delivery.
+func TestDeliveryThatWasNotReceivedFails(t *testing.T) {
+	for _, receiver := range []*Delivery{{Message: Message{ReplyTo: "a"}}, nil} {
 		for method, err := range callAll(t.Context(), receiver) {
 			wantNamed(t, fmt.Sprintf("%T.%s", receiver, method), err, "is nil")
 		}
