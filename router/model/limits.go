@@ -69,7 +69,7 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.MaxAgeMS },
 	},
 	{
-		Name: "max-in-flight", number: 4, Unit: Count, Default: 1000, Cap: 10_000,
+		Name: "max-in-flight", number: 4, Unit: Count, Default: 1000, Cap: 10_000, onlyPaces: true,
 		Usage: "unacknowledged deliveries per consumer",
 		At:    func(l *Limits) *uint64 { return &l.MaxInFlight },
 	},
@@ -84,17 +84,17 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.AckTimeoutMS },
 	},
 	{
-		Name: "redelivery-delay", number: 140, Unit: Millis, Default: promptDelayMS, Cap: Unlimited,
+		Name: "redelivery-delay", number: 140, Unit: Millis, Default: promptDelayMS, Cap: Unlimited, onlyPaces: true,
 		Usage: "wait after a failed delivery, doubling each time",
 		At:    func(l *Limits) *uint64 { return &l.RedeliveryDelayMS },
 	},
 	{
-		Name: "max-redelivery-delay", number: 141, Unit: Millis, Default: 5000, Cap: Unlimited,
+		Name: "max-redelivery-delay", number: 141, Unit: Millis, Default: 5000, Cap: Unlimited, onlyPaces: true,
 		Usage: "wait at which redelivery-delay stops doubling",
 		At:    func(l *Limits) *uint64 { return &l.MaxRedeliveryDelayMS },
 	},
 	{
-		Name: "max-active-consumers", number: 130, Unit: Count, Default: Unlimited, Cap: Unlimited,
+		Name: "max-active-consumers", number: 130, Unit: Count, Default: Unlimited, Cap: Unlimited, onlyPaces: true,
 		Usage: "consumers that get messages while the others stand by",
 		At:    func(l *Limits) *uint64 { return &l.MaxActiveConsumers },
 	},
@@ -120,7 +120,8 @@ type LimitField struct {
 	Cap     uint64 // the highest value a client may request if no policy sets a cap
 	At      func(*Limits) *uint64
 
-	number protowire.Number // in the binary encoding; never reuse one
+	number    protowire.Number // in the binary encoding; never reuse one
+	onlyPaces bool             // it decides when messages are delivered, and neither drops nor fails any
 }
 
 // LimitFields returns the table of numeric limits. The caller must not modify it.
@@ -232,13 +233,13 @@ func (l Limits) Enforced() Limits {
 
 // LoweredBy describes each limit that is lower in next than in l, as in "max-age from 7d to 1h, max-deliveries from none
 // to 5". Giving up OverflowReject counts too, because only that mode drops nothing. It returns "" if no limit is lower.
-// An unset field means no bound, as in effective limits.
+// An unset field means no bound, as in effective limits. Limits that only pace deliveries are left out.
 func (l Limits) LoweredBy(next Limits) string {
 	var lowered []string
 	for _, f := range limitFields {
 		from := cmp.Or(*f.At(&l), Unlimited)
 		to := cmp.Or(*f.At(&next), Unlimited)
-		if to < from {
+		if to < from && !f.onlyPaces {
 			lowered = append(lowered, fmt.Sprintf("%s from %s to %s", f.Name, f.Unit.FormatLimit(from), f.Unit.FormatLimit(to)))
 		}
 	}

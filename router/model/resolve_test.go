@@ -135,3 +135,10 @@ func TestG16LimitedAttemptsOutlastAShortOutage(t *testing.T) {
 		}
 	}
 }
+
+func TestLoweredByLeavesOutLimitsThatOnlyPace(t *testing.T) {
+	next := Limits{MaxDeliveries: 5, MaxInFlight: 1, MaxActiveConsumers: 1, RedeliveryDelayMS: 1, MaxRedeliveryDelayMS: 1}
+	if got, want := (Limits{}).LoweredBy(next), "max-deliveries from none to 5"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
