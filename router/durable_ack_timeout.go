@@ -37,7 +37,11 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	})
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
-	revoked, deferred := d.link.Revoke(isOverdue, failed, d.revokeMode(transactional), nil)
+	// Proton and Qpid JMS process a prefetched message even if it is settled, but then send no outcome. The consumer would
+	// seem hung, and a transaction would commit without the acknowledgement. An anycast link has no ack-timeout, and its
+	// client should learn that the publisher no longer waits.
+	awaitOutcome := transactional || !d.isAnycast()
+	revoked, deferred := d.link.Revoke(isOverdue, failed, awaitOutcome, nil)
 	stale := make(map[store.Handle]bool, len(revoked))
 	for _, x := range revoked {
 		h, sub := x.Cookie.(store.Handle), d.subscription()
@@ -55,7 +59,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	}
 	for _, h := range handles {
 		if !stale[h] {
-			d.lateOutcome(h, false) // the client never got it or has answered already, so the store must not wait for that
+			d.lateOutcome(h, nil) // the client never got it or has answered already, so the store must not wait for that
 		}
 	}
 	if d.router.fwd.TooManyUnsettled(d.link.Conn(), deferred) {
@@ -66,17 +70,6 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	if unsent {
 		d.credit() // unsent deliveries used no credit, and the client may send no further flow
 	}
-}
-
-// revokeMode returns when to settle the deliveries that are taken back.
-func (d *durableLink) revokeMode(transactional bool) endpoint.RevokeMode {
-	if !transactional && d.isAnycast() {
-		// There is no ack-timeout, and the client should learn that the publisher no longer waits.
-		return endpoint.SettleUnlessHeld
-	}
-	// Proton and Qpid JMS process a prefetched message even if it is settled, but then send no outcome. The consumer would
-	// seem hung, and a transaction would commit without the acknowledgement.
-	return endpoint.SettleOnOutcome
 }
 
 // isAnycast reports whether the link is an edge's proxy for a consumer of a balanced or closest address.
@@ -97,21 +90,20 @@ func (d *durableLink) noteProgress(o *endpoint.Outcome) {
 			sub.Extend(h)
 		}
 	case o.Revoked:
-		_, accepted := o.State.(amqp.Accepted)
-		d.lateOutcome(h, accepted)
+		d.lateOutcome(h, o.State)
 	}
 }
 
-func (d *durableLink) lateOutcome(h store.Handle, accepted bool) {
+func (d *durableLink) lateOutcome(h store.Handle, state amqp.DeliveryState) {
 	if sub := d.subscription(); sub != nil {
-		sub.LateOutcome(h, accepted)
+		sub.LateOutcome(h, state)
 	}
 }
 
 // flow handles a flow from the client or its edge.
 func (d *durableLink) flow() {
 	if d.edge != nil && d.link.ReceivedFlowProperties()[wire.PropEdgeLateOutcome] != nil {
-		d.lateOutcome(store.Handle{}, false) // the delivery came through an earlier uplink
+		d.lateOutcome(store.Handle{}, nil) // the delivery came through an earlier uplink
 	}
 	if wanted := wire.WantedAddresses(d.link.ReceivedFlowProperties()); len(wanted) > 0 {
 		if sub, ok := d.subscription().(store.HeldRetrier); ok {

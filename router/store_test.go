@@ -324,8 +324,8 @@ func (s *fakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 
 func (s *fakeSubscription) Unseen(store.Handle) {}
 
-func (s *fakeSubscription) LateOutcome(h store.Handle, accepted bool) {
-	if accepted && h.Seq != 0 {
+func (s *fakeSubscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
+	if _, accepted := state.(amqp.Accepted); accepted && h.Seq != 0 {
 		s.lateOutcomes.Add(1)
 	}
 }

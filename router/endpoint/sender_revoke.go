@@ -9,24 +9,16 @@ type Revoked struct {
 	Sent bool
 }
 
-// RevokeMode says when [Sender.Revoke] settles a delivery that the peer has received.
-type RevokeMode uint8
-
-const (
-	// SettleUnlessHeld is SettleOnOutcome for deliveries sent with HoldSettle, and settles the others at once. go-amqp
-	// accepts one disposition per delivery, and would wait forever for a second.
-	SettleUnlessHeld RevokeMode = iota
-	// SettleOnOutcome waits for the peer's own outcome, which is reported with Outcome.Revoked.
-	SettleOnOutcome
-)
-
 // Revoke ends the deliveries that have no outcome yet and whose cookie satisfies match. Those that are completely
 // written are settled with state, an outcome that the peer did not ask for (2.6.12, 3.4.5). The others are canceled.
 // match runs under the connection's lock, so it must not block or call into the connection.
 //
+// With awaitOutcome, a delivery is settled only after the peer's own outcome, which is reported with Outcome.Revoked. That
+// always applies to one sent with HoldSettle: go-amqp accepts one disposition per delivery, and would wait forever for a second.
+//
 // deferred is the number of revoked deliveries on the link that still await the peer's outcome. Only they produce an
 // Outcome.
-func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, mode RevokeMode, b *Batch) (revoked []Revoked, deferred int) {
+func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, awaitOutcome bool, b *Batch) (revoked []Revoked, deferred int) {
 	c := s.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -37,7 +29,7 @@ func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, mode Rev
 		next = d.next
 		if d.finished && !d.revoked && !d.hasOutcome && match(d.cookie) {
 			revoked = append(revoked, Revoked{d.cookie, true})
-			if mode == SettleUnlessHeld && !d.holdSettle {
+			if !awaitOutcome && !d.holdSettle {
 				s.settleLocked(d, state)
 				continue
 			}

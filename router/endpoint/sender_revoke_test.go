@@ -33,13 +33,13 @@ func TestRevokeSettlesWrittenDeliveriesAndCancelsTheRest(t *testing.T) {
 		next[*amqp.Transfer](peer)
 		peer.send(s, "waits", false)
 		peer.wantIdle()
-		got, deferred := s.Revoke(func(cookie any) bool { return cookie != "c" }, failed, SettleUnlessHeld, nil)
+		got, deferred := s.Revoke(func(cookie any) bool { return cookie != "c" }, failed, false, nil)
 		if len(got) != 4 || !slices.Equal(got[:2], []Revoked{{"a", true}, {"b", true}}) ||
 			got[2].Sent || got[3] != (Revoked{"waits", false}) {
 			t.Fatalf("revoked %v", got)
 		}
 		peer.want(0, &amqp.Disposition{Role: amqp.RoleSender, First: 0, Last: 0, Settled: true, State: failed})
-		again, still := s.Revoke(func(cookie any) bool { return cookie != "c" }, failed, SettleUnlessHeld, nil)
+		again, still := s.Revoke(func(cookie any) bool { return cookie != "c" }, failed, false, nil)
 		if len(again) != 0 || deferred != 1 || still != 1 {
 			t.Errorf("second Revoke returned %v; deferred was %d, then %d", again, deferred, still)
 		}
@@ -76,7 +76,7 @@ func TestRevokeSkipsADeliveryThatHasItsOutcome(t *testing.T) {
 		peer.write(0, &amqp.Disposition{Role: amqp.RoleReceiver, First: 0, Last: 0, State: amqp.Accepted{}})
 		h.wantCalls("outcome a amqp.Accepted final false lost false sent true")
 		if got, deferred := s.Revoke(func(any) bool { return true }, amqp.Modified{DeliveryFailed: true},
-			SettleUnlessHeld, nil); len(got) != 0 || deferred != 0 {
+			false, nil); len(got) != 0 || deferred != 0 {
 			t.Errorf("revoked %v, %d deferred; want none", got, deferred)
 		}
 		if !s.Settle(ref, nil, nil) {

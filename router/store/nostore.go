@@ -55,7 +55,7 @@ func (NoSubscription) Credit(uint64, uint32, bool)                 {}
 func (NoSubscription) Outcome(Handle, amqp.DeliveryState)          {}
 func (NoSubscription) Unseen(Handle)                               {}
 func (NoSubscription) Extend(Handle)                               {}
-func (NoSubscription) LateOutcome(Handle, bool)                    {}
+func (NoSubscription) LateOutcome(Handle, amqp.DeliveryState)      {}
 func (NoSubscription) Oversized(Handle, uint64, uint64)            {}
 func (NoSubscription) Detach(_ DetachInfo, done func(*amqp.Error)) { done(nil) }
 func (NoSubscription) ParentEnded(EndEvent)                        {}

@@ -197,9 +197,9 @@ type Subscription interface {
 	Outcome(h Handle, state amqp.DeliveryState)
 	// Unseen reports, before its outcome, that a delivery may not have reached the client. Its Gap then goes with another.
 	Unseen(h Handle)
-	// LateOutcome reports that the client is done with a delivery that was passed to Consumer.Overdue. If it has accepted
-	// the delivery outside a transaction, the message is acknowledged after all (G16). No confirmation follows.
-	LateOutcome(h Handle, accepted bool)
+	// LateOutcome reports that the client is done with a delivery that was passed to Consumer.Overdue. state is nil if it
+	// gave no outcome. Accepted and rejected can still take effect (G16). No confirmation follows.
+	LateOutcome(h Handle, state amqp.DeliveryState)
 	// Extend reports that the client is still at work on a delivery, whose ack-timeout starts again.
 	Extend(h Handle)
 	// Oversized is the outcome of a delivery that was not sent because its size exceeds the link's limit. The message

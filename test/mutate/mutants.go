@@ -327,7 +327,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "overdue-delivery-settled-in-transaction", guarantee: "G4",
-		edits: []edit{{"router/durable_ack_timeout.go", `return endpoint.SettleOnOutcome`, `return endpoint.SettleUnlessHeld`}},
+		edits: []edit{{"router/durable_ack_timeout.go", `transactional || !d.isAnycast()`, `transactional && d.isAnycast()`}},
 		pkg:   "./router", test: "TestTransactionFailsWithOverduePrefetchedMessage",
 		assertion: `got 1 unsettled deliveries, want 2`,
 	},

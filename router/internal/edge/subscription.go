@@ -302,7 +302,7 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 }
 
 // LateOutcome implements store.Subscription. The delivery was lost with an earlier link, so it cannot be accepted.
-func (sub *subscription) LateOutcome(h store.Handle, _ bool) { sub.Extend(h) }
+func (sub *subscription) LateOutcome(h store.Handle, _ amqp.DeliveryState) { sub.Extend(h) }
 
 // Extend implements store.Subscription.
 func (sub *subscription) Extend(h store.Handle) {

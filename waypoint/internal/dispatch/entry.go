@@ -60,13 +60,13 @@ type Entry struct {
 	Failures uint32 // those that count toward max-deliveries
 
 	firstAttempt uint32 // Attempts when the entry was made
+	sentTo       uint32 // the union of Consumer.bit of those that have had it since then
 
 	Outcome     Outcome // valid while it is Settling
 	State       State
 	Redelivered bool // a client may have seen it
 
 	isDeadLetter bool  // it is flagged as one, and is never sent again
-	wasSent      bool  // a consumer has had it since the entry was made
 	acceptedLate bool  // see Cursor.AcceptLate
 	isAhead      bool  // the scan has not passed it
 	isBlocker    bool  // it is Sent, and counts in group.blockers

@@ -14,7 +14,7 @@ func (c *Cursor) putBack(e *Entry) {
 func (c *Cursor) handTo(x *Consumer, e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Sent)
-	e.wasSent = true
+	e.sentTo |= x.bit()
 	e.RetryAt = min(e.RetryAt, c.now) // it stays a retry if the consumer releases it unseen
 	c.consumers.assign(x, e)
 	if x.deliveries.first == e {

@@ -4,16 +4,34 @@ package dispatch
 // always takes a little too long would run for ever. The acceptance becomes the outcome of the message's present
 // delivery, so it is committed like any other.
 
-// PastDelivery returns the entry of a message of which that attempt may still be accepted, or nil.
+// PastDelivery returns the entry of a message of which x may still accept or reject that attempt, or nil.
 //
-// A seek voids earlier outcomes by making new entries with higher attempts. A new leader cannot tell whether there was
-// one, so only the attempts since the entry was made are valid.
-func (c *Cursor) PastDelivery(seq uint64, attempts uint32) *Entry {
+// A seek voids earlier outcomes by making new entries. A new leader cannot tell whether there was one, so only the
+// attempts since the entry was made are valid. A seek can reuse the attempt numbers of an acknowledged message, so x
+// must also have had this entry, and the attempt must have ended.
+func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 	e := c.table.find(seq)
-	if e == nil || !e.wasSent || attempts < e.firstAttempt || attempts > e.Attempts {
+	if e == nil || e.sentTo&x.bit() == 0 || attempts < e.firstAttempt {
+		return nil
+	}
+	hasEnded := attempts < e.Attempts || attempts == e.Attempts && e.State == Settling
+	if !hasEnded {
 		return nil
 	}
 	return e
+}
+
+// bit stands for x in Entry.sentTo. Consumers can share a bit, which only weakens that check.
+func (x *Consumer) bit() uint32 { return 1 << (x.id % 32) }
+
+// Reclaim makes e a delivery of x again, so that x can reject it late. It fails unless the message waits, because an
+// attempt that is under way may yet succeed.
+func (c *Cursor) Reclaim(x *Consumer, e *Entry) bool {
+	if e.State != Waiting || c.backlog.IsLocked(e.Seq) {
+		return false
+	}
+	c.Adopt(x, e)
+	return true
 }
 
 // AcceptLate records that x has accepted a past delivery of e. The caller must commit what is [Cursor.Queued].

@@ -27,7 +27,7 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	}
 	var shed []*Entry
 	c.table.waiting.Reverse(func(seq uint64, e *Entry) bool {
-		mustKeep := e.wasSent || e.hasRefusals()
+		mustKeep := e.sentTo != 0 || e.hasRefusals()
 		if seq < lastGrouped || (mustKeep && c.groups.isGrouped(&e.Message)) {
 			return false
 		}

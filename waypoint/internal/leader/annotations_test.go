@@ -170,3 +170,16 @@ func (ts *testShard) annotated(sub uint64) (seqs []uint64) {
 	}
 	return seqs
 }
+
+func TestDeliveryErrorIsStoredOnlyWithMaxDeliveries(t *testing.T) {
+	for limit, want := range map[uint64]string{0: "1!", 5: "1! x-opt-delivery-error=oops"} {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("news", model.Limits{MaxDeliveries: limit})
+			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+			c.attach(sub, 1, 100)
+			p.publish("news", "1")
+			c.modify(sub, 1, 0, annotationMap{"x-opt-delivery-error": "oops"}, wantAnnotated(t, c, "1")...)
+			wantAnnotated(t, c, want)
+		})
+	}
+}

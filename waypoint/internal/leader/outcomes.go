@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/model"
 	"github.com/posthouse/posthouse/waypoint/internal/dispatch"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
@@ -54,10 +55,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		e := core.Delivery(l.member.consumer, o.Seq, o.Attempts)
 		switch {
 		case o.Flags&rpc.FlagLate != 0:
-			if past := core.PastDelivery(o.Seq, o.Attempts); past != nil {
-				c.gaps.Returned(&past.GapTicket) // the report went with another delivery than the one that is accepted
-				core.AcceptLate(l.member.consumer, past)
-			}
+			q.settleLate(c, l.member.consumer, o)
 		case e == nil:
 			// The message was dropped or has gone to another link, or the outcome is for an earlier attempt.
 			ignored.Items = append(ignored.Items, id)
@@ -85,6 +83,18 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		q.schedule(c)
 	}
 	q.dispatcher.wake(c)
+}
+
+// settleLate passes the outcome of a delivery that was taken back from x to the core.
+func (q *outcomeQueue) settleLate(c *cursor, x *dispatch.Consumer, o *rpc.OutcomeItem) {
+	switch e := c.core.PastDelivery(x, o.Seq, o.Attempts); {
+	case e == nil:
+	case o.State == rpc.Accepted:
+		c.gaps.Returned(&e.GapTicket) // the report went with another delivery than the one that is accepted
+		c.core.AcceptLate(x, e)
+	case c.core.Reclaim(x, e):
+		q.settle(c, e, o)
+	}
 }
 
 // schedule has the next batch collect a cursor's outcomes and the acknowledgement of its gap.
@@ -142,7 +152,11 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	if len(o.Encoded) == 0 || len(o.Encoded) > rpc.MaxOutcomeBytes {
 		return false
 	}
-	encoded := message.EncodeAnnotations(message.DecodeAnnotations(o.Encoded))
+	values := message.DecodeAnnotations(o.Encoded)
+	if cur, _ := q.machine.Cursor(c.sub); cur.Limits.MaxFailures() == 0 {
+		delete(values, amqp.AnnotationDeliveryError) // it is for the dead letter after the last failure
+	}
+	encoded := message.EncodeAnnotations(values)
 	if encoded == nil {
 		return false
 	}

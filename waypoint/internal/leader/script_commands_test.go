@@ -50,13 +50,14 @@ type scriptConsumer struct {
 const scriptPublisher = "publisher"
 
 var scriptOutcomes = map[string]rpc.OutcomeItem{
-	"ack":      {State: rpc.Accepted},
-	"ack-late": {State: rpc.Accepted, Flags: rpc.FlagLate},
-	"reject":   {State: rpc.Rejected},
-	"release":  {State: rpc.Released},
-	"modify":   {State: rpc.Modified},
-	"fail":     {State: rpc.Modified, Flags: rpc.FlagFailed},
-	"time-out": {State: rpc.Modified, Flags: rpc.FlagFailed | rpc.FlagOverdue},
+	"ack":         {State: rpc.Accepted},
+	"ack-late":    {State: rpc.Accepted, Flags: rpc.FlagLate},
+	"reject":      {State: rpc.Rejected},
+	"reject-late": {State: rpc.Rejected, Flags: rpc.FlagLate},
+	"release":     {State: rpc.Released},
+	"modify":      {State: rpc.Modified},
+	"fail":        {State: rpc.Modified, Flags: rpc.FlagFailed},
+	"time-out":    {State: rpc.Modified, Flags: rpc.FlagFailed | rpc.FlagOverdue},
 }
 
 var scriptCommands = map[string]func(*script, *command){

@@ -232,8 +232,8 @@ const (
 	FlagDelayed       uint8 = 128 // the consumer has chosen when the message comes again
 )
 
-// FlagLate marks an accepted outcome of a delivery that the ack-timeout had taken back. It is sent once, and gets no
-// OutcomeAck: a new leader could not use it. It shares its byte with the flags above.
+// FlagLate marks an accepted or rejected outcome of a delivery that the ack-timeout had taken back. It is sent once, and
+// gets no OutcomeAck: a new leader could not use it. It shares its byte with the flags above.
 const FlagLate uint8 = 32
 
 // OutcomeAck reports that the leader is done with outcomes (leader to client). They are committed, unless Ignored is set.

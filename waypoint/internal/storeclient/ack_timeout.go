@@ -2,7 +2,6 @@ package storeclient
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"time"
 
@@ -26,11 +25,17 @@ import (
 // If that one delivery times out too, the link is paused until the consumer has got to it. Sending another at each
 // timeout would fill a slow consumer's prefetch with copies faster than it works them off. The stale copies are not
 // wasted meanwhile, because accepting one still counts (G16).
+//
+// A silent consumer may instead be idle, because its handler never settles certain messages. Only another message can
+// tell. So while it has ignored just a few, the link probes instead of pausing: it holds back the copies of those, and
+// delivers the others one at a time (G14).
 
 const (
-	// hungTimeouts is for how many ack-timeouts a paused consumer may be silent before its link ends. Ending the link
-	// loses the job that is still running, so this is generous.
-	hungTimeouts = 10
+	// pauseTimeouts is after how many ack-timeouts of silence the link stops waiting for a stale copy, which the consumer
+	// may never settle. A consumer that is only slow then gets more copies, so this is generous.
+	pauseTimeouts = 10
+	// maxIgnored is how many messages a consumer may ignore and still be probed. A hung one delays as many.
+	maxIgnored = 2
 	// maxExtension is how long after the start of its period a delivery can still be extended.
 	maxExtension = 12 * time.Hour
 )
@@ -41,7 +46,9 @@ type ackTimeout struct {
 
 	limit     time.Duration // 0 if there is no timeout
 	probation bool
-	awaited   *delivery // the stale copy whose outcome ends the pause; nil unless the link is paused
+	awaited   *delivery   // the stale copy whose outcome ends the pause; nil unless the link is paused or probes
+	ignored   []uint64    // the seqs taken back in this probation; nil once the consumer has proved to be at work on them
+	held      []*delivery // the copies of those that the leader has sent while the link probes
 	timer     *time.Timer
 
 	// timed holds the consumer's deliveries in the order in which it got them. The first is neither settled nor overdue.
@@ -54,7 +61,7 @@ type timedPeriod struct {
 	start        time.Time
 	extension    time.Duration // from start until the consumer last asked for more time
 	tailRead     uint64        // how many bytes of the oldest delivery's tail had been read at start
-	settledOther bool          // the consumer has settled a later delivery
+	settledOther bool          // the consumer has settled or extended a later delivery
 }
 
 // timeoutVerdict says what follows from the state of the oldest delivery.
@@ -66,10 +73,8 @@ const (
 	messageIsStuck
 	// consumerIsStuck: it has settled nothing. All are taken back, the oldest counts a failure, and a probation starts.
 	consumerIsStuck
-	// consumerIsBehind: it is on probation. The delivery is taken back uncounted, and the link is paused.
+	// consumerIsBehind: it is on probation. The delivery is taken back uncounted, and the link pauses or probes.
 	consumerIsBehind
-	// consumerIsHung: it is paused, and has been silent for hungTimeouts. The link ends.
-	consumerIsHung
 )
 
 // setLimit applies a new ack-timeout. If there was none before, it runs from now for the deliveries in unacked.
@@ -101,8 +106,7 @@ func isTimed(d *delivery) bool { return d.outcome == nil && !d.overdue }
 // stop ends the timing and the probation.
 func (a *ackTimeout) stop() {
 	a.timed = nil
-	a.probation = false
-	a.awaited = nil
+	a.endProbation()
 	if a.timer != nil {
 		a.timer.Stop()
 	}
@@ -131,13 +135,20 @@ func (a *ackTimeout) noteOutcome(d *delivery) {
 		return // this is the router's answer to Consumer.Overdue
 	}
 	a.period.settledOther = true
+	a.endProbation()
+}
+
+func (a *ackTimeout) endProbation() {
 	a.probation = false
+	a.awaited = nil
+	a.ignored = nil
 }
 
 // noteLateOutcome records that the consumer has settled a delivery that was taken back or superseded.
 func (a *ackTimeout) noteLateOutcome() {
+	a.ignored = nil
 	switch {
-	case a.isPaused():
+	case a.isOnlyWaiting():
 		a.period.start = time.Now()
 	case a.probation:
 		// The period keeps running, so that the message does not wait behind all of the stale copies.
@@ -173,34 +184,44 @@ func (a *ackTimeout) restart() {
 func (a *ackTimeout) extend(d *delivery) {
 	if len(a.timed) > 0 && a.timed[0] == d {
 		a.period.extension = min(time.Since(a.period.start), maxExtension)
+	} else {
+		a.period.settledOther = true
 	}
 }
 
-func (a *ackTimeout) isPaused() bool { return a.awaited != nil }
+func (a *ackTimeout) isProbing() bool {
+	return a.awaited != nil && len(a.ignored) > 0 && len(a.ignored) <= maxIgnored
+}
+
+func (a *ackTimeout) isPaused() bool { return a.awaited != nil && !a.isProbing() }
+
+// isOnlyWaiting reports whether the period measures the wait for a stale copy, and no delivery.
+func (a *ackTimeout) isOnlyWaiting() bool { return a.awaited != nil && len(a.timed) == 0 }
 
 func (a *ackTimeout) remaining() time.Duration {
 	elapsed := time.Since(a.period.start) - a.period.extension
-	if a.isPaused() {
-		return hungTimeouts*a.limit - elapsed
+	if a.isOnlyWaiting() {
+		return pauseTimeouts*a.limit - elapsed
 	}
 	return a.limit - elapsed
 }
 
 // arm sets the timer to the end of the period.
 func (a *ackTimeout) arm() {
+	wait := min(a.remaining(), a.limit) // held copies are due after one timeout
 	switch {
-	case len(a.timed) == 0 && !a.isPaused():
+	case len(a.timed) == 0 && a.awaited == nil:
 	case a.timer == nil:
-		a.timer = time.AfterFunc(a.remaining(), a.onTimer)
+		a.timer = time.AfterFunc(wait, a.onTimer)
 	default:
-		a.timer.Reset(a.remaining())
+		a.timer.Reset(wait)
 	}
 }
 
 // check judges the oldest delivery. It marks the deliveries that must be taken back as overdue, and returns them.
 func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
-	if a.isPaused() && a.remaining() <= 0 {
-		return consumerIsHung, nil
+	if a.isOnlyWaiting() && a.remaining() <= 0 {
+		a.endProbation()
 	}
 	defer a.arm()
 	if len(a.timed) == 0 {
@@ -227,6 +248,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 	default:
 		verdict = consumerIsStuck
 	}
+	isSilent := !a.probation || a.ignored != nil
 	// The consumer is at fault, so take back all of its deliveries.
 	for _, d := range a.timed {
 		if isTimed(d) {
@@ -236,6 +258,9 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 			// copies.
 			d.blameless = d != oldest || a.probation
 			overdue = append(overdue, d)
+			if isSilent && len(a.ignored) <= maxIgnored && !slices.Contains(a.ignored, d.seq) {
+				a.ignored = append(a.ignored, d.seq)
+			}
 		}
 	}
 	a.timed = nil
@@ -261,30 +286,34 @@ func timeoutFlags(d *delivery, o *rpc.OutcomeItem) (flags uint8) {
 // checkAckTimeout acts on the verdict about the oldest delivery.
 func (s *subscription) checkAckTimeout() {
 	s.mu.Lock()
+	defer s.mu.Unlock()
 	if s.phase != attached || s.detached {
-		s.mu.Unlock()
 		return
 	}
-	limit := s.ackTimeout.limit
 	verdict, overdue := s.ackTimeout.check()
 	for _, d := range overdue {
 		s.pending.overdue = append(s.pending.overdue, s.handle(d))
 	}
 	if verdict == consumerIsStuck {
 		s.returnWaiting()
-		s.shard.markDirty(s) // withdraws the leader's credit
 	}
-	s.mu.Unlock()
-
-	switch verdict {
-	case inTime:
-	case consumerIsHung:
-		s.terminate(string(amqp.ErrCondDetachForced), fmt.Sprintf("the consumer has exceeded the ack-timeout of %v twice, and "+
-			"has then sent no outcome for %v; settle messages sooner or raise the ack-timeout, and attach again", limit, hungTimeouts*limit))
-		s.reportDetach(store.LinkDetach)
-	default:
+	if s.req.Competes() {
+		s.returnHeld() // another consumer may want them by now
+	}
+	s.shard.markDirty(s) // the leader's credit depends on the probation
+	if verdict != inTime {
 		s.shard.markReady(s)
 	}
+}
+
+// returnHeld returns the copies that the link has held back while it probed.
+func (s *subscription) returnHeld() {
+	for _, d := range s.ackTimeout.held {
+		if d.outcome == nil {
+			s.releaseUndelivered(d)
+		}
+	}
+	s.ackTimeout.held = nil
 }
 
 // returnWaiting returns the deliveries that the consumer has not got yet. They use none of its credit.
@@ -297,18 +326,35 @@ func (s *subscription) returnWaiting() {
 }
 
 // LateOutcome implements store.Subscription.
-func (s *subscription) LateOutcome(h store.Handle, accepted bool) {
+func (s *subscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.phase != attached || s.shard == nil {
 		return
 	}
 	s.ackTimeout.noteLateOutcome()
-	if s.ackTimeout.isPaused() && s.handle(s.ackTimeout.awaited) == h {
-		s.ackTimeout.awaited = nil
+	o := rpc.OutcomeItem{Seq: h.Seq, Attempts: h.Count, Flags: rpc.FlagLate}
+	hasFailed := false
+	switch state.(type) {
+	case amqp.Accepted:
+		o.State = rpc.Accepted
+		s.unsentLate = append(s.unsentLate, o)
+	case amqp.Rejected:
+		hasFailed = true
+		o.State = rpc.Rejected
+		if !s.memory.full() {
+			o.Encoded = encodeOutcome(state)
+		}
+		s.unsentLate = append(s.unsentLate, o)
+	case amqp.Modified, amqp.Released:
+		hasFailed = true
 	}
-	if accepted {
-		s.unsentLate = append(s.unsentLate, rpc.OutcomeItem{Seq: h.Seq, Attempts: h.Count, State: rpc.Accepted, Flags: rpc.FlagLate})
+	if awaited := s.ackTimeout.awaited; awaited != nil && s.handle(awaited) == h {
+		s.ackTimeout.awaited = nil
+		if hasFailed {
+			// The next timeout must count, or a slow job that fails would never reach max-deliveries.
+			s.ackTimeout.endProbation()
+		}
 	}
 	s.shard.markDirty(s)
 }

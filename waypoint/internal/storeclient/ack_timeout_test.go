@@ -3,7 +3,6 @@ package storeclient
 import (
 	"fmt"
 	"slices"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -85,7 +84,7 @@ func TestProbationAllowsOneDeliveryUntilOneIsSettledInTime(t *testing.T) {
 		want(t, c.take(), "settled 1", "settled 2", "settled 3", "deliver 1")
 
 		w.shard.lead("c", 2)
-		s.LateOutcome(c.deliveries()[0].Handle, false)
+		s.LateOutcome(c.deliveries()[0].Handle, nil)
 		advance(10 * time.Second)
 		want(t, c.take(), "overdue 1")
 		takeBack(s, c.deliveries()[3])
@@ -96,7 +95,7 @@ func TestProbationAllowsOneDeliveryUntilOneIsSettledInTime(t *testing.T) {
 		for _, d := range c.deliveries()[1:] {
 			advance(90 * time.Second)
 			want(t, c.take())
-			s.LateOutcome(d.Handle, false)
+			s.LateOutcome(d.Handle, nil)
 		}
 		want(t, c.take(), "deliver 1")
 
@@ -122,7 +121,7 @@ func TestProbationReturnsDeliveriesInTransit(t *testing.T) {
 	})
 }
 
-func TestSilenceOnProbationEndsTheLink(t *testing.T) {
+func TestLongSilenceEndsTheProbation(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		s, c := startTimedLink(t, w)
 		advance(10 * time.Second)
@@ -135,10 +134,7 @@ func TestSilenceOnProbationEndsTheLink(t *testing.T) {
 		advance(99 * time.Second)
 		want(t, c.take(), "settled 1")
 		advance(time.Second)
-		want(t, c.take(), "ended amqp:link:detach-forced")
-		if !strings.Contains(c.err.Description, "ack-timeout") {
-			t.Errorf("got error %v", c.err)
-		}
+		want(t, c.take(), "deliver 1", "deliver 2", "deliver 3")
 		wantTimeouts(t, w, "failures [1] probation [1 2 3 1]")
 	})
 }
@@ -148,7 +144,7 @@ func TestLateOutcomeRestartsTheAckTimeout(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		s, c := startTimedLink(t, w)
 		advance(9 * time.Second)
-		s.LateOutcome(store.Handle{}, false)
+		s.LateOutcome(store.Handle{}, nil)
 		advance(9 * time.Second)
 		want(t, c.take())
 	})
@@ -165,7 +161,46 @@ func TestExtendRestartsTheTimeOfItsOwnDelivery(t *testing.T) {
 		want(t, c.take())
 		s.Extend(c.deliveries()[1].Handle)
 		advance(time.Second)
-		want(t, c.take(), "overdue 1", "overdue 2", "overdue 3")
+		want(t, c.take(), "overdue 1") // the consumer is at work on the others
+	})
+}
+
+// ignoreThirdTwice returns a link whose consumer has accepted two messages, and let the third time out twice.
+func ignoreThirdTwice(t *testing.T, w *harness) (*subscription, *consumer) {
+	s, c := startTimedLink(t, w)
+	accept(s, c.deliveries()[0])
+	accept(s, c.deliveries()[1])
+	for i := range 2 {
+		advance(10 * time.Second)
+		c.take()
+		takeBack(s, c.deliveries()[2+i])
+	}
+	want(t, c.take(), "settled 3")
+	return s, c
+}
+
+func TestG14IgnoredMessageStopsNoOther(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		s, c := ignoreThirdTwice(t, w)
+		advance(35 * time.Second)
+		want(t, c.take()) // a slow consumer gets no further copy
+		w.shard.fill(100, 1)
+		want(t, c.take(), "deliver 4")
+		accept(s, c.deliveries()[4])
+		want(t, slices.Sorted(slices.Values(c.take())), "deliver 3", "settled 4")
+	})
+}
+
+func TestSlowJobThatFailsKeepsCountingFailures(t *testing.T) {
+	run(t, Config{}, func(t *testing.T, w *harness) {
+		s, c := ignoreThirdTwice(t, w)
+		for _, d := range c.deliveries()[2:] {
+			s.LateOutcome(d.Handle, amqp.Modified{DeliveryFailed: true})
+		}
+		want(t, c.take(), "deliver 3")
+		advance(10 * time.Second)
+		takeBack(s, c.deliveries()[4])
+		wantTimeouts(t, w, "failures [3 3] probation [3 3 3]")
 	})
 }
 

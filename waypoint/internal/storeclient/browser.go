@@ -403,7 +403,7 @@ func (b *browser) Oversized(h store.Handle, _, _ uint64) { b.Outcome(h, nil) }
 func (b *browser) Unseen(store.Handle) {}
 
 // LateOutcome does nothing, because a browser has no ack-timeout.
-func (b *browser) LateOutcome(store.Handle, bool) {}
+func (b *browser) LateOutcome(store.Handle, amqp.DeliveryState) {}
 
 // Extend does nothing, for the same reason.
 func (b *browser) Extend(store.Handle) {}

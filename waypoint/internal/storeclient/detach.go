@@ -127,6 +127,7 @@ func (s *subscription) settleAll(next phase) {
 		}
 	}
 	s.waiting = nil
+	s.returnHeld()
 	// The phase changes first, so that settle also frees the payloads that the consumer holds.
 	s.phase = next
 	for _, d := range s.unacked {

@@ -72,6 +72,7 @@ func (s *subscription) unsettled(h store.Handle) *delivery {
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
+		s.returnHeld() // d may be one of them
 		// The consumer never learns of it, so its credit is free for the new copy.
 		if i := slices.Index(s.waiting, d); i >= 0 {
 			s.waiting = slices.Delete(s.waiting, i, i+1)

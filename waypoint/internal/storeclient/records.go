@@ -83,7 +83,7 @@ func (s *subscription) countRecords() {
 func (s *subscription) recordsFreed() {
 	s.countRecords()
 	oneAtATime := s.restraint.shortOfRecords || s.ackTimeout.probation
-	if oneAtATime && len(s.unacked) == 0 {
+	if oneAtATime && len(s.unacked) == len(s.ackTimeout.held) {
 		s.refill()
 	}
 }

@@ -37,6 +37,9 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	if s.session != session {
 		s.attachTo(session)
 	}
+	if !s.ackTimeout.isProbing() {
+		s.returnHeld()
+	}
 	if s.ackTimeout.probation && s.isRestrained() && s.allowed > s.used {
 		// After an ack-timeout the link may hold one delivery at a time, so withdraw the leader's unused credit.
 		// This must precede the outcomes, or the leader would send the same messages straight back.
@@ -145,7 +148,7 @@ func (s *subscription) sendOutcomes(session *rpc.Session) {
 	}
 	clear(s.unsent)
 	s.unsent = s.unsent[:0]
-	for items := range slices.Chunk(s.unsentLate, maxOutcomeItems) {
+	for items := range slices.Chunk(s.unsentLate, 1) { // they are rare, and a rejection can be large
 		session.Send(&rpc.Outcome{Sub: s.link.sub, Gen: s.link.gen, Items: items})
 	}
 	s.unsentLate = nil

@@ -178,10 +178,18 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.countRecords()
 	s.parked.remove(m.Seq)
 	// On probation, which follows an ack-timeout, the link may hold only one delivery.
-	exceedsProbation := s.ackTimeout.probation && len(s.unacked) > 1 // it was in transit when the credit was withdrawn
+	// A further one was in transit when the credit was withdrawn.
+	exceedsProbation := s.ackTimeout.probation && len(s.unacked) > len(s.ackTimeout.held)+1
 	if s.phase >= deleting || exceedsProbation || s.ackTimeout.isPaused() {
 		// The consumer must not get the message, but the leader needs an outcome to take it back.
 		s.releaseUndelivered(d)
+		s.shard.markDirty(s)
+		return
+	}
+	if s.ackTimeout.isProbing() && slices.Contains(s.ackTimeout.ignored, d.seq) {
+		// If the link returned it, the leader would send it again instead of the next message.
+		d.msg = nil
+		s.ackTimeout.held = append(s.ackTimeout.held, d)
 		s.shard.markDirty(s)
 		return
 	}
@@ -258,7 +266,7 @@ func (s *subscription) capacity() uint64 {
 
 // isRestrained reports whether the link's deliveries are paused because of what it or all of its user's links hold.
 func (s *subscription) isRestrained() bool {
-	if s.ackTimeout.probation && len(s.unacked) > 0 {
+	if s.ackTimeout.probation && len(s.unacked) > len(s.ackTimeout.held) {
 		// Waiting for the commit of the outcomes also lets the deliveries that were in transit arrive first.
 		return true
 	}
