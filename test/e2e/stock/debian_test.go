@@ -97,6 +97,7 @@ const shovelDefinitions = `{
 // shovelBothWays publishes to RabbitMQ before, during and after the outage, and expects each message back there.
 func shovelBothWays(t *testing.T, s *site, o *outage) {
 	s.createQueue(t, "shovel")
+	defer func() { t.Log(s.run(t, "queue", "show", "shovel")) }() // tells which of the shovels has stopped
 	backlog := numbered("backlog %d", 200)
 	s.publish(t, "shovel", backlog)
 	rabbit := testenv.FreeAddress(t)
@@ -108,15 +109,17 @@ func shovelBothWays(t *testing.T, s *site, o *outage) {
 	s.awaitEmpty(t, "shovel")
 	out, err := dial(t, rabbit).NewSender(t.Context(), "/amq/queue/out", nil)
 	check(t, err)
-	back, err := dial(t, rabbit).NewReceiver(t.Context(), "/amq/queue/back", &goamqp.ReceiverOptions{Credit: 100})
+	// With enough credit for everything, the test does not depend on how RabbitMQ renews it.
+	back, err := dial(t, rabbit).NewReceiver(t.Context(), "/amq/queue/back", &goamqp.ReceiverOptions{Credit: 20000})
 	check(t, err)
 	send := func(bodies []string) {
 		for _, body := range bodies {
 			check(t, out.Send(t.Context(), goamqp.NewMessage([]byte(body)), nil))
-			time.Sleep(100 * time.Millisecond)
+			time.Sleep(5 * time.Millisecond)
 		}
 	}
-	before, during, after := numbered("before %d", 5), numbered("during %d", 400), numbered("after %d", 5)
+	// More messages arrive during the outage than the shovel has credit for.
+	before, during, after := numbered("before %d", 5), numbered("during %d", 3000), numbered("after %d", 5)
 
 	send(before)
 	receiveAll(t, back, slices.Concat(backlog, before))

@@ -54,7 +54,8 @@ func (s *External) Start() {
 	if err := s.cmd.Start(); err != nil {
 		s.t.Fatal(err)
 	}
-	Eventually(s.t, 2*time.Minute, func() bool {
+	// RabbitMQ takes minutes to start while all cores are busy.
+	Eventually(s.t, 5*time.Minute, func() bool {
 		c, err := net.Dial("tcp", s.Address)
 		return err == nil && c.Close() == nil
 	}, func() string { return s.args[0] + " does not listen" })
