@@ -28,15 +28,17 @@ func sendWithCPPExample(t *testing.T, s *site, o *outage) {
 
 // sendWithExample runs one of Proton's simple_send programs, and simple_recv.py.
 func sendWithExample(t *testing.T, s *site, o *outage, queue string, command ...string) {
-	const count = 4000
+	const count = 8000
 	s.createQueue(t, queue)
 	receiver := s.start(t, python, examples+"python/simple_recv.py", "-a", s.entry()+"/"+queue, "-m", "0")
 	slowPath := cluster.NewProxy(t, s.entry())
-	slowPath.Delay(200*time.Millisecond, 0) // otherwise the sender would finish before the outage
+	slowPath.Delay(500*time.Millisecond, 0) // otherwise the sender would finish before the outage
 
 	o.awaitOthers()
 	sender := s.start(t, append(command, "-a", slowPath.Address()+"/"+queue, "-m", fmt.Sprint(count))...)
-	receiver.await("sequence")
+	// Wait until the session window has grown. Until then Proton queues messages, and after a reconnect it sends those before
+	// the earlier ones that simple_send repeats. simple_recv would discard the earlier ones as duplicates.
+	receiver.await("1001")
 	sender.holdUntil(o)
 	o.awaitEnd()
 
