@@ -63,7 +63,8 @@ func (t *table) clientSettings(a *AMQP) {
 			"must begin with a PROXY header, version 1 or 2. Others must not.")
 	t.value("amqp.max-frame-size", "64KiB", "largest frame accepted", size(&a.MaxFrameSize))
 	t.value("amqp.max-message-size", "256MiB", "largest message accepted", size(&a.MaxMessageSize))
-	t.value("amqp.idle-timeout", "60s", "close silent connections; 2.5 times as late if the host answers TCP", duration(&a.IdleTimeout))
+	t.value("amqp.idle-timeout", "60s", "close connections that are silent for this long", duration(&a.IdleTimeout)).
+		detail("A client whose host still answers TCP gets 2.5 times as long.")
 	t.value("amqp.link-credit", "1000", "unsettled messages per publisher link", positive(&a.LinkCredit))
 	t.value("amqp.max-sessions", "1024", "sessions per connection", positive(&a.MaxSessions))
 	t.value("amqp.max-links", "8192", "links per connection", positive(&a.MaxLinks)).
