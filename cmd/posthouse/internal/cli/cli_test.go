@@ -61,7 +61,7 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 		"zero limit":         {[]string{"sub", "orders", "--durable", "x", "--max-messages", "0"}, "--max-messages"},
 		"bad age":            {[]string{"sub", "orders", "--durable", "x", "--max-age", "12"}, "--max-age"},
 		"bad overflow":       {[]string{"sub", "orders", "--durable", "x", "--overflow", "drop"}, "--overflow"},
-		"limit not durable":  {[]string{"sub", "orders", "--max-messages", "5"}, "require --durable NAME"},
+		"limit not durable":  {[]string{"sub", "orders", "--max-messages", "5"}, "use --count N; limits"},
 		"snippet language":   {[]string{"sub", "orders", "--durable", "x", "--print", "cobol"}, "go, jms, python, rhea"},
 		"url for admin":      {[]string{"subscription", "purge", "x", "--yes", "--url", "amqp://other"}, "pass --api"},
 		"api for pub":        {[]string{"pub", "orders", "x", "--api", "http://other:8672"}, "pass --url"},

@@ -103,7 +103,7 @@ it fails after --timeout.`,
 			return exit.Usagef("--print does not support --since; add the link property posthouse:start to the program")
 		}
 		if s.durable == "" && s.since == "" && s.limits != (model.Limits{}) {
-			return exit.Usagef("limits require --durable NAME; %s", countHint)
+			return exit.Usagef("%s; limits such as --max-messages bound what a subscription stores, and require --durable NAME", countHint)
 		}
 		if s.shared && (s.durable == "" || s.snippet != "") {
 			return exit.Usagef("--shared requires --durable NAME, and does not work with --print")
