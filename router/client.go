@@ -61,7 +61,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	h.work.conn.Store(c)
 	h.temporaries.router = h.router
 	h.temporaries.payer = h.account
-	if open.Properties["product"] == "QpidJMS" {
+	if isQpidJMS(open) {
 		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
 		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
 		c.UnlimitWindows()
@@ -74,6 +74,8 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	h.entry = h.router.connections.add(c, h)
 	h.reauthorize(c) // after add, so that no revocation is missed
 }
+
+func isQpidJMS(open *amqp.Open) bool { return open.Properties["product"] == "QpidJMS" }
 
 // memoryUser returns who is charged for the connection's messages. An edge counts as one user.
 func (h *clientConn) memoryUser(c *endpoint.Conn) string {
@@ -164,6 +166,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	opts := forward.PublisherOptions{
 		Address: target.Address, Expects: remote.expects, Producer: producer,
 		Actor: h.actor(l.Conn()), Conn: h.entry.number, Calls: &h.work.calls, WaitsInOutage: h.waits,
+		CreditIsRevocable: isQpidJMS(l.Conn().Remote()),
 	}
 	if h.edge != nil {
 		opts.Edge = h.edge

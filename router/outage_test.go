@@ -81,13 +81,13 @@ func wantForcedClose(t *testing.T, err error) {
 	}
 }
 
-// sessionWithOutage opens a session on a connection that has the property posthouse:outage.
-func sessionWithOutage(t *testing.T, r *Router, value any) (*goamqp.Session, error) {
+// sessionWithProperty opens a session on a connection that has a property.
+func sessionWithProperty(t *testing.T, r *Router, key, value string) (*goamqp.Session, error) {
 	nc, err := dialListener(background(t), r.cfg.Clients.Addr().String())
 	if err != nil {
 		return nil, err
 	}
-	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(propOutage): value}})
+	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{key: value}})
 	if err != nil {
 		return nil, err
 	}
@@ -280,11 +280,59 @@ func TestG16PublishesThatWaitForDiskDoNotStopReads(t *testing.T) {
 	})
 }
 
+func TestG03EdgeResendsTheMessageThatWasInFlightWhenTheQuorumWasLost(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		st, _ := storeAdmitting(admitDurable)
+		commit := st.onPublish
+		st.onPublish = func(p store.Publish) {
+			if st.len() > 1 {
+				commit(p)
+				return
+			}
+			st.admit(admitNoQuorum)
+			time.AfterFunc(31*time.Second, func() { p.Receipt.Done(store.Result{Kind: store.Unknown}) })
+		}
+		e := startEdge(t, "e", nil, start(t, withStore(st))[0])
+		receipts := postMessages(t, sender(t, e, "orders", nil), 3, 0)
+		time.Sleep(time.Minute)
+		st.admit(admitDurable)
+		wantReceiptsAccepted(t, receipts)
+	})
+}
+
+// Asynchronous JMS producers, among others, do not resend the messages that wait when their connection is closed.
+func TestG16RouterTakesOnlyOneMessageInAnOutageIfItCan(t *testing.T) {
+	for name, product := range map[string]string{"link attached without a quorum": "", "client that tolerates lost credit": "QpidJMS"} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(t *testing.T) {
+				st, _ := storeAdmitting(admitNoQuorum)
+				st.partitioned.Store(product == "")
+				r := start(t, func(c *Config) { c.Store, c.outageTimeout = st, time.Hour })[0]
+				s, err := sessionWithProperty(t, r, "product", product)
+				if err != nil {
+					t.Fatal(err)
+				}
+				link, err := s.NewSender(background(t), "orders", nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				first := postMessages(t, link, 1, 0)
+				time.Sleep(time.Second)
+				if _, err := link.SendWithReceipt(background(t), messageTo("orders", "second"), nil); err == nil {
+					t.Error("the link has credit for a second message")
+				}
+				st.admit(admitDurable)
+				wantReceiptsAccepted(t, append(first, postMessages(t, link, 5, 0)...))
+			})
+		})
+	}
+}
+
 func TestClientCanAskForRejectionsInAnOutage(t *testing.T) {
 	atMemberAndEdge(t, func(t *testing.T, connect func(*fakeStore) *Router) {
 		st, _ := storeAdmitting(store.Admission{Kind: store.Wait, Err: errTestNoQuorum, Timeout: time.Second})
 		r := connect(st)
-		s, err := sessionWithOutage(t, r, "reject")
+		s, err := sessionWithProperty(t, r, "posthouse:outage", "reject")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -306,7 +354,7 @@ func TestClientCanAskForRejectionsInAnOutage(t *testing.T) {
 }
 
 func TestG11InvalidOutagePropertyRefusesTheConnection(t *testing.T) {
-	_, err := sessionWithOutage(t, start(t, plain)[0], "fail")
+	_, err := sessionWithProperty(t, start(t, plain)[0], "posthouse:outage", "fail")
 	if err == nil || !strings.Contains(err.Error(), `posthouse:outage: fail is not valid; use "wait" or "reject"`) {
 		t.Errorf("got %v", err)
 	}

@@ -298,8 +298,11 @@ func (w *writer) linkFlowLocked(l *link) {
 		}
 		f.DeliveryCount = amqp.Some(r.count)
 		f.LinkCredit = amqp.Some(serialDistance(r.count, r.limit))
-		if s.conn.cfg.Trunk && r.heldBack.Load() > 0 {
+		switch {
+		case s.conn.cfg.Trunk && r.heldBack.Load() > 0, r.paused && r.unsettled.n > 0 && !r.cur.open:
 			f.LinkCredit.Value = 0
+		case r.paused: // a delivery that is still arriving has not used its credit yet
+			f.LinkCredit.Value = min(f.LinkCredit.Value, 1)
 		}
 		f.Available = amqp.Some(r.available)
 		f.Drain = r.draining

@@ -17,6 +17,7 @@ type Receiver struct {
 	maxAnnounced    uint32 // highest delivery-limit ever sent
 	withheld        uint32 // credit to deduct from future grants
 	meter           creditMeter
+	paused          bool // see PauseCredit
 	draining        bool
 	available       uint32
 	properties      map[amqp.Symbol]any // sent with the next flow
@@ -123,8 +124,27 @@ func (r *Receiver) Grant(n uint32, b *Batch) {
 		r.limit = r.count
 	}
 	r.grantLocked(n)
+	r.setPausedLocked(false)
 	r.announceCreditLocked(false)
 	c.signalWriterLocked(b)
+}
+
+// PauseCredit lets the peer have only one unsettled delivery, until the next call of Grant. Before Accept, that is safe with
+// any peer. Later it revokes announced credit; see Withhold.
+func (r *Receiver) PauseCredit() {
+	c := r.Conn()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r.setPausedLocked(true)
+	c.signalWriterLocked(nil)
+}
+
+func (r *Receiver) setPausedLocked(paused bool) {
+	if paused != r.paused && !r.pending && r.usableLocked() {
+		r.needFlow = true
+		r.markDirtyLocked()
+	}
+	r.paused = paused
 }
 
 // Withhold deducts n from future grants, so that the peer's credit shrinks as it is used. It never revokes announced

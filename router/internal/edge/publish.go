@@ -480,10 +480,12 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	if mayRetry {
 		up.retryAt = now.Add(200 * time.Millisecond)
 		// The outcome of some message is unknown, most likely that of the oldest. Messages are resent until they
-		// are older than requestTimeout.
+		// are older than requestTimeout. Those that wait for a recovery are always resent, or later ones would pass them (G3).
+		hasExpired := func(p *pendingPublish) bool {
+			return p.sent && p.Wait != store.WaitForRecovery && now.Sub(p.since) > requestTimeout
+		}
 		if d.Err != nil && d.Err.Info[wire.InfoOutcomeUnknown] != nil {
-			up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return p.sent && now.Sub(p.since) > requestTimeout }),
-				store.Result{Kind: store.Unknown})
+			up.completeLocked(up.pendingLocked(hasExpired), store.Result{Kind: store.Unknown})
 		}
 		return
 	}

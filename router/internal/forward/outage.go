@@ -23,6 +23,8 @@ import (
 // A message cannot wait if the store had taken it before the outage showed and then fails it, or if waiting messages use too much
 // memory (boundHeldMessages). Giving it to the store a second time could let later messages overtake it (G3).
 //
+// Some clients do not resend after such a close, so the router takes as few of their messages as it can (PauseCredit).
+//
 // An edge passes each message's store.OutageWait to its interior router. That router does reject a message that cannot wait, and
 // the edge closes the connection of the one client.
 
@@ -84,7 +86,18 @@ func (r *route) holdForOutage(d *Delivery, a store.Admission) bool {
 	if d.routing.wait == store.WaitForFailover && r.outage.outlastsFailover() {
 		d.routing.wait = store.NoWait
 	}
+	if waitsForRecovery(d) && r.p.creditIsRevocable {
+		r.p.link.PauseCredit()
+	}
 	return d.routing.wait != store.NoWait
+}
+
+// pauseIfPartitioned gives a new link a single credit if its messages would wait at a member without a quorum. With none, nothing
+// would wait, and the client would never be sent to another node.
+func (r *route) pauseIfPartitioned() {
+	if r.wait == store.WaitForRecovery && r.p.fwd.store.PartitionedFor() > 0 && r.isStored() {
+		r.p.link.PauseCredit()
+	}
 }
 
 // isStored reports whether the address is, or may be, a queue or has a durable subscription.

@@ -41,8 +41,9 @@ type Publisher struct {
 	withdrawn    chan struct{}
 	lackedQuorum atomic.Bool // one of the link's messages was rejected for lack of a quorum
 
-	waitsInOutage bool      // see PublisherOptions.WaitsInOutage
-	closeOnce     sync.Once // see closeConnection
+	waitsInOutage     bool      // see PublisherOptions.WaitsInOutage
+	creditIsRevocable bool      // see PublisherOptions.CreditIsRevocable
+	closeOnce         sync.Once // see closeConnection
 
 	discardsUnmatched bool // see PublisherOptions.DiscardUnmatched
 	access            publisherAccess
@@ -94,6 +95,8 @@ type PublisherOptions struct {
 	DiscardUnmatched bool
 	// WaitsInOutage makes the link's messages wait during an outage, unless the policy says otherwise (outage.go).
 	WaitsInOutage bool
+	// CreditIsRevocable is set for a client that is known to tolerate the withdrawal of credit.
+	CreditIsRevocable bool
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
 	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
@@ -119,6 +122,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	p.access.actor = opts.Actor
 	p.rule = opts.RuleLink
 	p.waitsInOutage = opts.WaitsInOutage && p.rule == nil // a rule has its own retries
+	p.creditIsRevocable = opts.CreditIsRevocable
 	p.calls = opts.Calls
 	p.orphaned = opts.Orphaned
 	p.containerID = link.Conn().Remote().ContainerID
@@ -139,6 +143,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 			p.route.admitAddress()
 		}
 		p.route.refreshPolicy()
+		p.route.pauseIfPartitioned()
 	}
 	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
 		p.awaiting = map[endpoint.DeliveryRef]bool{}
