@@ -19,6 +19,12 @@ func scriptDiffers(script string) string { return script + `:\d+:\n(.*\n){1,8}.*
 
 var mutants = []mutant{
 	{
+		name: "browsers-take-no-turns", guarantee: "G15",
+		edits: []edit{{"waypoint/internal/storeclient/browser.go", `PerName: 1`, `PerName: 0`}},
+		pkg:   "./waypoint/internal/storeclient", test: "TestG15BrowsersOfOneUserTakeTurns",
+		assertion: `want \["alice"\]`,
+	},
+	{
 		name: "lost-wake-up", guarantee: "G14",
 		edits: []edit{{"waypoint/internal/dispatch/search.go", `c.searches.setCaughtUp(x, false, &c.consumers)`, ``}},
 		pkg:   "./waypoint/internal/dispatch", test: "TestG14RandomHistoriesKeepTheInvariantsAndDrain",

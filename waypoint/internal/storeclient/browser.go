@@ -64,17 +64,17 @@ const (
 	maxBrowseUnsettled = 10_000
 )
 
-// searchSlots bounds the work of browsers with selectors (G15). Credit does not, because a selector may match nothing.
-type searchSlots struct {
-	// pages allows one page at a time for each user and shard. A shard without a leader thus holds up no other.
-	pages account.Slots
+// browserSlots bounds the work of browsers (G15). Credit does not: a user may have many, and a selector may match nothing.
+type browserSlots struct {
+	// requests allows one page or chunk at a time for each user and shard. A shard without a leader thus holds up no other.
+	requests account.Slots
 	// selectors allows evaluations on half of the cores. Users take turns, one message each.
 	selectors account.Slots
 }
 
-func newSearchSlots() *searchSlots {
-	return &searchSlots{
-		pages:     account.Slots{Count: math.MaxInt, PerName: 1},
+func newBrowserSlots() *browserSlots {
+	return &browserSlots{
+		requests:  account.Slots{Count: math.MaxInt, PerName: 1},
 		selectors: account.Slots{Count: max(runtime.GOMAXPROCS(0)/2, 1)},
 	}
 }
@@ -177,12 +177,12 @@ func (b *browser) step() error {
 // deliverPage fetches the next page and delivers from it, without waiting for the consumer. It stops after a large message,
 // and returns its tail. atEnd reports that the whole backlog has been examined.
 func (b *browser) deliverPage(credit uint64) (tail *browsedTail, atEnd bool, err error) {
+	endTurn, err := b.takeTurn()
+	if err != nil {
+		return nil, false, err
+	}
+	defer endTurn()
 	if b.selector != nil {
-		release, err := b.client.searches.pages.Acquire(b.ctx, fmt.Sprint(b.shard, "/", b.req.Owner))
-		if err != nil {
-			return nil, false, err
-		}
-		defer release()
 		// Messages that do not match use no credit, so the credit does not say how many to ask for.
 		credit = browsePage
 	}
@@ -190,9 +190,6 @@ func (b *browser) deliverPage(credit uint64) (tail *browsedTail, atEnd bool, err
 	if err != nil {
 		return nil, false, err
 	}
-	// The page stays in memory while the selector waits for its turns.
-	b.memory.acquire(browseReserve)
-	defer b.memory.release(browseReserve)
 	if len(page.Messages) > 0 {
 		b.pause = 0
 	}
@@ -223,7 +220,7 @@ func (b *browser) selects(m *pb.BrowsedMessage) (bool, error) {
 	if b.selector == nil {
 		return true, nil
 	}
-	release, err := b.client.searches.selectors.Acquire(b.ctx, b.req.Owner)
+	release, err := b.client.browsers.selectors.Acquire(b.ctx, b.req.Owner)
 	if err != nil {
 		return false, err
 	}
@@ -274,17 +271,30 @@ func (b *browser) await(timeout time.Duration, ready func() bool) error {
 	return b.ctx.Err()
 }
 
-// request asks the shard's leader. It first waits while memory is scarce, so that browsers leave half of it to consumers.
-func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
-	c := b.client
+// takeTurn waits until the browser may make a request, and reserves memory for the response, whose size is unknown.
+// The caller charges what it keeps of the response, and then calls end.
+func (b *browser) takeTurn() (end func(), err error) {
+	release, err := b.client.browsers.requests.Acquire(b.ctx, fmt.Sprint(b.shard, "/", b.req.Owner))
+	if err != nil {
+		return nil, err
+	}
+	// Browsers leave half of the memory to consumers. Only the one whose turn it is polls, so they cannot all proceed at once.
 	for b.memory.scarce() {
 		if err := b.await(20*time.Millisecond, func() bool { return false }); err != nil {
+			release()
 			return nil, err
 		}
 	}
-	// The size of the response is unknown until it arrives. deliver and fill then charge what they keep.
 	b.memory.acquire(browseReserve)
-	defer b.memory.release(browseReserve)
+	return func() {
+		b.memory.release(browseReserve)
+		release()
+	}, nil
+}
+
+// request asks the shard's leader. It must be the browser's turn.
+func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
+	c := b.client
 	ctx, cancel := context.WithTimeout(b.ctx, c.cfg.OpenTimeout)
 	defer cancel()
 	req.Sub = b.sub
@@ -432,37 +442,51 @@ func (t *browsedTail) fill() error {
 	b := t.browser
 	for offset := uint64(0); offset < t.size; {
 		var closed bool
-		var response *pb.BrowseResponse
+		var size int
 		err := b.await(0, func() bool {
 			closed = t.closed
 			return closed || len(t.chunk) == 0
 		})
 		if err == nil && !closed {
-			response, err = b.request(&pb.BrowseRequest{Tail: true, From: t.seq, Offset: offset})
+			size, err = t.fetch(offset)
 		}
-		chunk := response.GetChunk()
 		// There is no chunk if the message is gone, the request has failed, or the tail is closed already.
-		if len(chunk) == 0 {
+		if size == 0 {
 			t.Close()
 		}
 		b.mu.Lock()
-		// Check again, because the consumer may have closed the tail during the request.
-		if closed = t.closed; !closed {
-			t.chunk = chunk
-			b.holdLocked(int64(len(chunk)))
-		}
 		readable := t.onReadable
 		b.mu.Unlock()
 		// A closed tail also wakes its reader, whose next Read fails.
 		if readable != nil {
 			readable()
 		}
-		if closed {
+		if size == 0 {
 			return err
 		}
-		offset += uint64(len(chunk))
+		offset += uint64(size)
 	}
 	return nil
+}
+
+// fetch makes the chunk at offset available to Read, and returns its size.
+func (t *browsedTail) fetch(offset uint64) (int, error) {
+	b := t.browser
+	endTurn, err := b.takeTurn()
+	if err != nil {
+		return 0, err
+	}
+	defer endTurn()
+	response, err := b.request(&pb.BrowseRequest{Tail: true, From: t.seq, Offset: offset})
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	// The consumer may have closed the tail during the request.
+	if err != nil || t.closed {
+		return 0, err
+	}
+	t.chunk = response.Chunk
+	b.holdLocked(int64(len(t.chunk)))
+	return len(t.chunk), nil
 }
 
 // Read implements store.Tail.

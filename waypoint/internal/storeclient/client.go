@@ -31,7 +31,7 @@ type Client struct {
 	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
 	uploadBudget  uploadBudget
 	notices       noticeSlots
-	searches      *searchSlots
+	browsers      *browserSlots
 	transactions  transactionCounters
 	pressured     atomic.Int32 // number of shards under pressure
 
@@ -67,7 +67,7 @@ func New(cfg Config) (*Client, error) {
 	c.linkWorkers = newUserWorkers(maxLinkWorkers, c.spawn)
 	c.queues.workers = newUserWorkers(maxQueueWorkers, c.spawn)
 	c.queues.awaiting = newUserWorkers(maxLinkWorkers, c.spawn)
-	c.searches = newSearchSlots()
+	c.browsers = newBrowserSlots()
 	c.memory.total = cfg.DeliveryBytes
 	c.memory.onChange = c.wakeShards
 	c.uploadBudget.total = cfg.UploadBytes / rpc.MaxPartBytes
