@@ -450,7 +450,7 @@ func (d *durableLink) detached(how endpoint.Detached) {
 	}
 	// An edge reports outcomes for its own client, so the end of an edge's link says nothing about the client.
 	if !how.Local && d.edge == nil && d.request.Source != nil {
-		d.abandoned.settle(sub, d.request.Source.DefaultOutcome)
+		d.abandoned.settle(sub, d.request.Source.DefaultOutcome, how.Orderly)
 	}
 	// Whether the client sent a detach, an end or a close, the response waits for the commit. It can then reattach at
 	// any node without getting acknowledged messages again.

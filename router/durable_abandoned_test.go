@@ -128,3 +128,30 @@ func TestG01UnsentPresettledMessagesStayStored(t *testing.T) {
 	w.nc.Close()
 	l.wantOutcomes(t, "[1 amqp.Accepted 2 amqp.Released 3 amqp.Released]")
 }
+
+func TestG16OrderlyEndAfterASuccessExcusesThePrefetch(t *testing.T) {
+	for _, test := range []struct {
+		name  string
+		count uint32
+		end   func(storedLink)
+		want  string
+	}{
+		{"detach", 0, func(l storedLink) { l.write(&amqp.Detach{Handle: 1}) }, "[1 amqp.Accepted]"},
+		{"close", 0, func(l storedLink) { l.write(&amqp.Close{}) }, "[1 amqp.Accepted]"},
+		{"close yet again", doubtEvery - 1, func(l storedLink) { l.write(&amqp.Close{}) }, "[1 amqp.Accepted 2 abandoned]"},
+		{"crash", 0, func(l storedLink) { l.nc.Close() }, "[1 amqp.Accepted 2 abandoned]"},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			onInteriorAndEdge(t, func(*amqp.Attach) {}, func(t *testing.T, l storedLink) {
+				l.deliver("1")
+				h := store.Handle{Seq: 2, Count: test.count}
+				l.sub.consumer.Deliver(store.Delivery{Handle: h, DeliveryCount: test.count, Payload: payload("2")})
+				next[*amqp.Transfer](l.rawConn)
+				next[*amqp.Transfer](l.rawConn)
+				l.write(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true, State: amqp.Accepted{}})
+				test.end(l)
+				l.wantOutcomes(t, test.want)
+			})
+		})
+	}
+}

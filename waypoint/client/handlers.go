@@ -51,6 +51,8 @@ const slowHandler = time.Second
 //
 // The cluster sends a consumer several messages of a group at once, so the pool has to keep their order. A delivery
 // whose group has a running handler is queued, and later takes that handler's place. Other groups pass it meanwhile.
+// The pool bounds only the queued direct messages. Stored ones are bounded by max-in-flight, and a lower bound would let
+// one hung handler stop all groups.
 type handlerPool struct {
 	consumer *Consumer
 	handler  func(*Delivery) error
@@ -60,7 +62,7 @@ type handlerPool struct {
 	finished sync.Cond              // signals that a handler has ended
 	running  int                    // handlers
 	groups   map[string][]*Delivery // the queued deliveries of each group that has a running handler
-	queued   int                    // in all groups
+	queued   int                    // the direct messages in all groups
 	quick    int                    // the handlers that have ended since the last slow one, up to the prefetch
 	gap      *Gap                   // of released deliveries, for the next handler: the consumer reports a gap only once
 }
@@ -108,7 +110,9 @@ func (p *handlerPool) add(ctx context.Context, d *Delivery) {
 	defer p.mu.Unlock()
 	if queue, isBusy := p.groups[d.Group]; isBusy {
 		p.groups[d.Group] = append(queue, d)
-		p.queued++
+		if !d.isStored() {
+			p.queued++
+		}
 		return
 	}
 	if d.Group != "" {
@@ -138,7 +142,9 @@ func (p *handlerPool) finish(ctx context.Context, group string, started time.Tim
 		p.quick = 0
 	}
 	for queue := p.groups[group]; len(queue) > 0; queue = queue[1:] {
-		p.queued--
+		if !queue[0].isStored() {
+			p.queued--
+		}
 		if ctx.Err() == nil && queue[0].isWorthStarting() {
 			p.groups[group] = queue[1:]
 			p.startLocked(ctx, queue[0])

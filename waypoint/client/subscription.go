@@ -44,6 +44,8 @@ type Subscription struct {
 
 	// Concurrency is the most handlers that [Client.Consume] runs at once. The default is 1. With more, messages are handled
 	// in any order, except that those with the same [Message.Group] run one at a time, in the order of their arrival.
+	// Stored messages that wait for their group count toward [Limits.MaxInFlight], and not toward Prefetch. Behind a
+	// handler that never returns, they too exceed the ack-timeout and fail in turn, so give handlers a deadline.
 	Concurrency int
 	// Prefetch is the most messages that are fetched ahead. With 1, a consumer fetches only what it can start on. Use that
 	// for slow jobs and, without Concurrency, if a retried message must not be overtaken.

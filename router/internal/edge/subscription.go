@@ -237,7 +237,7 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	}
 	sub.received++
 	sub.delivered++
-	h := store.Handle{Seq: sub.delivered}
+	h := store.Handle{Seq: sub.delivered, Count: deliveryCount(m.Payload)}
 	sub.gaps.delivered(h, d.Tag)
 	if !d.Settled {
 		sub.open[h] = &openDelivery{ref: d.Ref}
@@ -251,6 +251,16 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	if drained {
 		sub.drained()
 	}
+}
+
+// deliveryCount returns the delivery-count of an encoded message, or 0 if it has no valid header.
+func deliveryCount(payload []byte) uint32 {
+	var sections amqp.Sections
+	if _, err := sections.ScanHead(payload); err != nil {
+		return 0
+	}
+	header, _ := sections.Header()
+	return header.DeliveryCount
 }
 
 // streamTail is the store.DeliveryTail of a large message that is still arriving.

@@ -137,6 +137,13 @@ func TestG03ConcurrentHandlersKeepTheOrderOfAGroupAndFinishAtShutdown(t *testing
 	f.receive(rest, "d1")
 }
 
+func TestG14HungHandlerStopsOnlyItsGroup(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	f.publishGrouped(c, "hung-group", "a1", "a2", "a3", "a4", "a5", "b1")
+	f.startWorker(c, client.Subscription{Address: "hung-group", Queue: true, Concurrency: 2, Prefetch: 2}).starts("a1", "b1")
+}
+
 func TestQueuedJobOfALostLinkDoesNotStart(t *testing.T) {
 	f := begin(t)
 	c := f.connect()

@@ -270,7 +270,7 @@ func (h *history) window(c *client) uint64 {
 		return h.limits.MaxInFlight
 	}
 	hasCause := slices.ContainsFunc(h.messages, func(m *stored) bool { return m.crashes >= suspectLosses })
-	if wakeAt := h.cursor.Step().WakeAt; !hasCause || wakeAt <= h.Now || wakeAt > t.end() {
+	if wakeAt := h.cursor.Step().WakeAt; !hasCause || wakeAt <= h.Now || wakeAt > t.began+t.length {
 		h.t.Fatalf("at %d, %s is in the trial %+v, and the cursor wakes at %d", h.Now, c.name, t, wakeAt)
 	}
 	return 1

@@ -4,6 +4,9 @@ package dispatch
 // max-deliveries. So with that limit, a lost link counts a failure only if it had one unsettled delivery.
 //
 // A message that has been on two lost links is a suspect. One is not enough, because every restart of a worker loses a link.
+// Nor does the second count if the message has fewer deliveries ahead of it than at the first: it is moving up in the
+// prefetch of a consumer that makes progress. The culprit is among the running jobs each time, so it soon stops moving up.
+//
 // A consumer whose next message is a suspect begins a trial, in which its window is 1:
 //
 //  1. It gets nothing until it has settled what it has.
@@ -12,22 +15,39 @@ package dispatch
 // Both steps are bounded in time, because a consumer may need further messages before it settles any, or be very slow
 // without them. The first ends when no outcome arrives for the length of the trial, and the second after that length in
 // total. A bound for each suspect was rejected: it would be paid a thousand times for one prefetch. If a trial was too short
-// to reach the culprit, the consumer crashes in company again, and the next trial is four times as long.
+// to reach the culprit, the consumer crashes in company again, and the next trial is four times as long. If even the
+// longest has not helped, the oldest delivery is blamed after all, so that the crashes end.
 //
 // Nothing is replicated. A new leader needs two further crashes to find the suspects again.
 
 const (
 	suspectLosses = 2    // the lost links that make a message a suspect
 	firstTrial    = 5000 // in milliseconds
-	mostLosses    = 7    // bounds a trial to 85 minutes
+	mostLosses    = 5    // bounds a trial to 320 s
 )
 
 // suspicion is what lost links say about a message.
 type suspicion struct {
 	lostAt int64
+	ahead  int32 // the older unsettled deliveries of the link that was lost last
 	losses uint8
 	isLost bool // its latest delivery counts in losses already
 }
+
+// noteLoss records the loss of a link that had several deliveries.
+func (s *suspicion) noteLoss(now int64, ahead int32) {
+	// A suspect also moves up through a trial that is too short, so that does not speak for it.
+	isUnrelated := ahead < s.ahead && s.losses < suspectLosses
+	if !isUnrelated {
+		s.losses = min(s.losses+1, mostLosses)
+	}
+	s.lostAt = now
+	s.ahead = ahead
+	s.isLost = true
+}
+
+// hasOutlastedTrials reports whether the message was due for the longest trial, as the first of its link.
+func (s *suspicion) hasOutlastedTrials() bool { return s.losses == mostLosses && s.ahead == 0 }
 
 func (e *Entry) isSuspect() bool {
 	return e.returned != nil && e.returned.suspicion.losses >= suspectLosses
@@ -56,14 +76,16 @@ func (c *Cursor) blame(e *Entry) bool {
 		s.lostAt = c.now
 		return true
 	}
+	isBlamed := s.hasOutlastedTrials()
+	var ahead int32
 	for other := range e.consumer.Deliveries {
 		c.visits++
 		if other.State == Sent {
-			r := other.ensureReturned()
-			r.suspicion = suspicion{lostAt: c.now, losses: min(r.suspicion.losses+1, mostLosses), isLost: true}
+			other.ensureReturned().suspicion.noteLoss(c.now, ahead)
+			ahead++
 		}
 	}
-	return false
+	return isBlamed
 }
 
 // trial is the latest trial of a consumer.
@@ -75,7 +97,20 @@ type trial struct {
 
 func (t *trial) isOn() bool { return t.length != 0 }
 
-func (t *trial) end() int64 { return t.began + t.length }
+// trialEnd returns when x gets its usual window again, unless it settles something first.
+func (c *Cursor) trialEnd(x *Consumer) int64 {
+	end := x.trial.began + x.trial.length
+	timeout := c.limits.AckTimeout().Milliseconds()
+	if timeout == 0 {
+		return end
+	}
+	// The consumer may be waiting to fill a batch. Leave it half of the ack-timeout for that.
+	timedSince := c.now
+	if x.unsettled > 0 {
+		timedSince = x.oldestSince
+	}
+	return min(end, timedSince+max(timeout/2, 1))
+}
 
 // noteOutcome gives a consumer that is still working off its earlier deliveries more time.
 func (t *trial) noteOutcome(now int64) {
@@ -99,11 +134,13 @@ func (c *Cursor) updateTrial(x *Consumer, e *Entry) {
 		// Only the suspects that were waiting when a trial began share its time.
 		*t = trial{began: c.now}
 	}
-	if c.now < t.began+s.trialLength() {
-		t.length = s.trialLength()
-		t.hasTried = t.hasTried || x.unsettled == 0
-		c.nextTrialEnd = earliest(c.nextTrialEnd, t.end())
+	t.length = s.trialLength()
+	if c.trialEnd(x) <= c.now {
+		t.length = 0
+		return
 	}
+	t.hasTried = t.hasTried || x.unsettled == 0
+	c.nextTrialEnd = earliest(c.nextTrialEnd, c.trialEnd(x))
 }
 
 // endTrials ends the trials whose time is up.
@@ -112,8 +149,8 @@ func (c *Cursor) endTrials() {
 	for _, x := range c.consumers.all {
 		switch {
 		case !x.trial.isOn():
-		case x.trial.end() > c.now:
-			c.nextTrialEnd = earliest(c.nextTrialEnd, x.trial.end())
+		case c.trialEnd(x) > c.now:
+			c.nextTrialEnd = earliest(c.nextTrialEnd, c.trialEnd(x))
 		default:
 			x.trial.length = 0
 			c.consumers.update(x)

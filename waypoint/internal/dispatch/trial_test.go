@@ -119,3 +119,60 @@ func TestG14SuspectsDelayABatchConsumerOnlyOnce(t *testing.T) {
 		}
 	}
 }
+
+// newBatchWorld returns a queue of 100 messages, whose consumers have crashed that often without settling any.
+func newBatchWorld(t *testing.T, limits model.Limits, crashes int) *world {
+	w := newWorld(t, false, limits)
+	for range 100 {
+		w.publish("", "", 0, 0)
+	}
+	for range crashes {
+		worker := w.join("worker", "", 1<<40)
+		w.settleDown(w.step)
+		for worker.held < 100 {
+			w.Now += 1000
+			w.settleDown(w.step)
+		}
+		w.crash(worker)
+		w.settleDown(w.step)
+	}
+	return w
+}
+
+func TestG14CrashesWithProgressBetweenThemMakeNoSuspects(t *testing.T) {
+	const batch = 10
+	w := newBatchWorld(t, trialLimits(1000), 0)
+	for left := 100; left > 0; left -= batch {
+		worker := w.join("worker", "", 1<<40)
+		w.settleDown(w.step)
+		held := w.unsettled(worker)
+		if len(held) != left {
+			t.Fatalf("the worker gets %d of %d messages", len(held), left)
+		}
+		for _, m := range held[:batch] {
+			w.settle(m, scriptOutcomes["accept"])
+		}
+		w.crash(worker)
+	}
+}
+
+func TestG16TrialLeavesHalfOfTheAckTimeout(t *testing.T) {
+	limits := trialLimits(1000)
+	limits.AckTimeoutMS = 2000
+	w := newBatchWorld(t, limits, suspectLosses)
+	worker := w.join("worker", "", 1<<40)
+	for _, want := range []int{1, 100} {
+		w.settleDown(w.step)
+		if got := len(w.unsettled(worker)); got != want {
+			t.Fatalf("the worker has %d messages, want %d", got, want)
+		}
+		w.Now += 1000
+	}
+}
+
+func TestCrashCountsAfterTheLongestTrial(t *testing.T) {
+	w := newBatchWorld(t, trialLimits(1000), mostLosses+1)
+	if oldest, next := w.message(1).Failures, w.message(2).Failures; oldest != 1 || next != 0 {
+		t.Errorf("the first two messages have %d and %d failures, want 1 and 0", oldest, next)
+	}
+}

@@ -225,8 +225,9 @@ func (w *world) crash(c *client) {
 	held := w.unsettled(c)
 	for i, m := range held {
 		m.crashes++
+		isLastResort := i == 0 && m.crashes > mostLosses
 		w.settle(m, Outcome{Result: Returned, Failed: true, Counted: i == 0, Abandoned: i == 0})
-		if w.limits.MaxDeliveries > 0 && len(held) > 1 && w.cursor.Find(m.Seq).Outcome.Counted {
+		if w.limits.MaxDeliveries > 0 && len(held) > 1 && !isLastResort && w.cursor.Find(m.Seq).Outcome.Counted {
 			w.t.Fatalf("message %d is blamed for a crash with %d deliveries", m.Seq, len(held))
 		}
 	}

@@ -85,6 +85,7 @@ type link struct {
 	sent        uint64 // the total number of deliveries sent or drained
 	drain       bool   // as the router has last sent it
 	stalled     bool   // in sessionLinks.stalled
+	onProbation bool   // as of its latest outcome; only for diagnosis
 
 	// Used until the link is attached.
 	report        attachReport

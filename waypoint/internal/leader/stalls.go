@@ -124,7 +124,11 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 		// The absent router may hold old messages, or the groups that the present consumers wait for.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallAwaitingRouter})
 	case x.Obstacle == dispatch.NoCredit:
-		stalls = append(stalls, x.unacked(rpc.StallNoCredit))
+		s := x.unacked(rpc.StallNoCredit)
+		if c.hasLinkOnProbation() {
+			s.Detail = rpc.DetailOverdue
+		}
+		stalls = append(stalls, s)
 	case x.Obstacle == dispatch.WindowFull:
 		s := x.unacked(rpc.StallUnacked)
 		s.Limit = uint64(capacity.MaxInFlight(c.limits))
@@ -142,6 +146,15 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 
 func withoutNil(stalls []*pb.Stall) []*pb.Stall {
 	return slices.DeleteFunc(stalls, func(s *pb.Stall) bool { return s == nil })
+}
+
+func (c *cursor) hasLinkOnProbation() bool {
+	for _, m := range c.members {
+		if m.link != nil && m.link.onProbation {
+			return true
+		}
+	}
+	return false
 }
 
 // isAttaching reports whether none of the cursor's links is attached yet, or any more.

@@ -184,6 +184,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	case rpc.StallNoLink:
 		return "no subscriber is attached"
 	case rpc.StallNoCredit:
+		if s.Detail == rpc.DetailOverdue {
+			return "a consumer has exceeded the ack-timeout, and gets at most one message at a time until it acknowledges one in time"
+		}
 		if s.Count == 0 {
 			return "the client grants no credit"
 		}

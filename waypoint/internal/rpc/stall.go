@@ -37,6 +37,7 @@ const (
 	DetailPartial  = "partial"  // StallUnacked: other messages are delayed or parked
 	DetailSuspects = "suspects" // StallUnacked: the messages of lost links go out one at a time
 	DetailHandover = "handover" // StallUnacked: the active consumer waits for the deliveries of its predecessor
+	DetailOverdue  = "overdue"  // StallNoCredit: the router withholds credit after an ack-timeout
 )
 
 // StallReasons lists the reasons that a shard leader can report.

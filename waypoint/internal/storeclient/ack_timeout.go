@@ -346,7 +346,7 @@ func (s *subscription) LateOutcome(h store.Handle, state amqp.DeliveryState) {
 			o.Encoded = encodeOutcome(state)
 		}
 		s.unsentLate = append(s.unsentLate, o)
-	case amqp.Modified, amqp.Released:
+	case amqp.Modified, amqp.Released, amqp.TransactionalState: // a transaction with a late outcome rolls back
 		hasFailed = true
 	}
 	if awaited := s.ackTimeout.awaited; awaited != nil && s.handle(awaited) == h {

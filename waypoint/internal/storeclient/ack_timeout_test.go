@@ -192,16 +192,18 @@ func TestG14IgnoredMessageStopsNoOther(t *testing.T) {
 }
 
 func TestSlowJobThatFailsKeepsCountingFailures(t *testing.T) {
-	run(t, Config{}, func(t *testing.T, w *harness) {
-		s, c := ignoreThirdTwice(t, w)
-		for _, d := range c.deliveries()[2:] {
-			s.LateOutcome(d.Handle, amqp.Modified{DeliveryFailed: true})
-		}
-		want(t, c.take(), "deliver 3")
-		advance(10 * time.Second)
-		takeBack(s, c.deliveries()[4])
-		wantTimeouts(t, w, "failures [3 3] probation [3 3 3]")
-	})
+	for _, late := range []amqp.DeliveryState{amqp.Modified{DeliveryFailed: true}, amqp.TransactionalState{Outcome: amqp.Accepted{}}} {
+		run(t, Config{}, func(t *testing.T, w *harness) {
+			s, c := ignoreThirdTwice(t, w)
+			for _, d := range c.deliveries()[2:] {
+				s.LateOutcome(d.Handle, late)
+			}
+			want(t, c.take(), "deliver 3")
+			advance(10 * time.Second)
+			takeBack(s, c.deliveries()[4])
+			wantTimeouts(t, w, "failures [3 3] probation [3 3 3]")
+		})
+	}
 }
 
 func TestChangedAckTimeoutAppliesToAnAttachedLink(t *testing.T) {
