@@ -6,6 +6,7 @@ package dispatch
 // A message that has been on two lost links is a suspect. One is not enough, because every restart of a worker loses a link.
 // Nor does the second count if the message has fewer deliveries ahead of it than at the first: it is moving up in the
 // prefetch of a consumer that makes progress. The culprit is among the running jobs each time, so it soon stops moving up.
+// Only the front of a prefetch is suspected. A culprit further back gets there when those ahead of it have passed.
 //
 // A consumer whose next message is a suspect begins a trial, in which its window is 1:
 //
@@ -24,6 +25,7 @@ const (
 	suspectLosses = 2    // the lost links that make a message a suspect
 	firstTrial    = 5000 // in milliseconds
 	mostLosses    = 5    // bounds a trial to 320 s
+	mostAhead     = 32   // behind more deliveries than this, a message was presumably only prefetched
 )
 
 // suspicion is what lost links say about a message.
@@ -37,8 +39,8 @@ type suspicion struct {
 // noteLoss records the loss of a link that had several deliveries.
 func (s *suspicion) noteLoss(now int64, ahead int32) {
 	// A suspect also moves up through a trial that is too short, so that does not speak for it.
-	isUnrelated := ahead < s.ahead && s.losses < suspectLosses
-	if !isUnrelated {
+	hasMovedUp := ahead < s.ahead && s.losses < suspectLosses
+	if ahead <= mostAhead && !hasMovedUp {
 		s.losses = min(s.losses+1, mostLosses)
 	}
 	s.lostAt = now

@@ -176,3 +176,10 @@ func TestCrashCountsAfterTheLongestTrial(t *testing.T) {
 		t.Errorf("the first two messages have %d and %d failures, want 1 and 0", oldest, next)
 	}
 }
+
+func TestOnlyTheFrontOfAPrefetchIsSuspected(t *testing.T) {
+	w := newBatchWorld(t, trialLimits(1000), suspectLosses)
+	if front, back := w.cursor.Find(1).isSuspect(), w.cursor.Find(100).isSuspect(); !front || back {
+		t.Errorf("suspected: the first message %v, the last %v; want only the first", front, back)
+	}
+}
