@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime/debug"
+	"slices"
 	"sync"
 	"time"
 )
@@ -127,8 +128,35 @@ func (p *handlerPool) startLocked(ctx context.Context, d *Delivery) {
 	p.running++
 	p.handlers.Go(func() {
 		defer p.finish(ctx, d.Group, time.Now())
+		if d.Group != "" && p.consumer.subscription.Concurrency > 1 {
+			ended := make(chan struct{})
+			defer close(ended)
+			go p.extendQueued(d.Group, d.Sequence, ended)
+		}
 		p.handle(d)
 	})
+}
+
+// extendQueued keeps the deliveries that wait behind a running handler from timing out, until ended is closed. Otherwise a hung
+// handler would take its whole group to max-deliveries unseen. Further copies of its own message do time out.
+func (p *handlerPool) extendQueued(group string, runningSequence uint64, ended <-chan struct{}) {
+	ticks := time.Tick(p.consumer.Limits().AckTimeout / 3) // nil without a timeout
+	for {
+		select {
+		case <-ended:
+			return
+		case <-ticks:
+		}
+		p.mu.Lock()
+		queue := slices.Clone(p.groups[group])
+		p.mu.Unlock()
+		for _, d := range queue {
+			// The node times only the oldest delivery of the present link.
+			if d.Sequence != runningSequence && d.Extend() == nil {
+				break
+			}
+		}
+	}
 }
 
 // finish records the end of a handler, and starts the next delivery of its group.

@@ -10,7 +10,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
@@ -142,6 +144,25 @@ func TestG14HungHandlerStopsOnlyItsGroup(t *testing.T) {
 	c := f.connect()
 	f.publishGrouped(c, "hung-group", "a1", "a2", "a3", "a4", "a5", "b1")
 	f.startWorker(c, client.Subscription{Address: "hung-group", Queue: true, Concurrency: 2, Prefetch: 2}).starts("a1", "b1")
+}
+
+func TestG16JobsBehindAHungHandlerDoNotTimeOut(t *testing.T) {
+	testenv.SoakOnly(t)
+	f := begin(t)
+	c := f.connect()
+	s := client.Subscription{Address: "behind", Durable: "behind", Shared: true, Concurrency: 2,
+		Limits: client.Limits{AckTimeout: 2 * time.Second, MaxDeliveries: 1}}
+	check(t, f.subscribe(c, s).Close())
+	for _, body := range []string{"a1", "a2", "b1"} {
+		check(t, c.Publish(t.Context(), "behind", client.Message{Body: []byte(body), Group: body[:1]}))
+	}
+	w := f.startWorker(c, s)
+	w.starts("a1", "b1")
+	w.finish("b1")
+	time.Sleep(3 * s.Limits.AckTimeout) // a1 hangs
+	if state := f.admin("subscription", "show", "behind", "--output", "json"); !strings.Contains(state, `"dropped": 1,`) {
+		t.Errorf("want only the hung job dropped, got %s", state)
+	}
 }
 
 func TestQueuedJobOfALostLinkDoesNotStart(t *testing.T) {
