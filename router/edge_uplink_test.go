@@ -140,11 +140,10 @@ func TestEdgeDoesNotRejectPossiblyStoredMessage(t *testing.T) {
 // The edge learns that an address is admitted again even after the link that carried the rejected large message has
 // closed.
 func TestEdgeLearnsThatRejectionEnded(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
+	st := &fakeStore{}
 	a := start(t, withStore(st))[0]
 	e := startEdge(t, "e", nil, a)
 	small, big := sender(t, e, "a", nil), sender(t, e, "a", nil)
-	st.admit(store.Admission{})
 	if state := send(t, small, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Fatalf("%T", state)
 	}

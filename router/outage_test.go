@@ -146,11 +146,14 @@ func TestG16PublishesWaitThroughAnOutageInOrder(t *testing.T) {
 func TestG16PublishesAndAttachesWaitForAnUplink(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		st, _ := storeAdmitting(admitDurable)
-		st.distribution = map[string]store.Distribution{"orders": store.Queue}
 		a, network := start(t, withStore(st))[0], newCutter()
-		e := startEdge(t, "e", network, a)
+		e := buildEdge(t, "e", network, a)
+		if err := e.SetEdgeState(newFakeEdgeState()); err != nil {
+			t.Fatal(err)
+		}
+		runEdge(t, e)
 		s := sender(t, e, "orders", nil)
-		wantReceiptsAccepted(t, postMessages(t, s, 1, 0))
+		time.Sleep(time.Second) // the link sends nothing before the outage
 
 		network.set(e, a, true)
 		time.Sleep(time.Second)

@@ -594,3 +594,20 @@ func TestG14FlowDuringADeliveryKeepsTheCredit(t *testing.T) {
 		})
 	}
 }
+
+func TestAbortedDeliveryEndsAPauseOfCredit(t *testing.T) {
+	h := &recorder{credit: 100}
+	runScript(t, Config{}, false, h, func(peer *testPeer) {
+		peer.receiver()
+		h.rcv[0].PauseCredit()
+		if f := next[*amqp.Flow](peer); f.LinkCredit != some(1) {
+			t.Fatalf("during the pause: got %s", show(f))
+		}
+		aborted := transfer(0)
+		aborted.Aborted = true
+		peer.write(0, aborted)
+		if f := next[*amqp.Flow](peer); f.LinkCredit != some(100) {
+			t.Errorf("after the abort: got %s", show(f))
+		}
+	})
+}

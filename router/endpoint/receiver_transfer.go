@@ -90,6 +90,7 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 	if t.Aborted {
 		// 2.7.5: an aborted delivery is discarded and implicitly settled.
 		r.abortLocked()
+		r.setPausedLocked(false) // no Grant will follow
 		return
 	}
 	switch {

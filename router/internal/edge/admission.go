@@ -107,7 +107,7 @@ func (u *Uplink) Admit(address string) store.Admission {
 		case h.conn != a.number && u.hasLocalReceivers(address):
 			// This interior router has not said yet whether it accepts the address, and local copies cannot be taken
 			// back.
-			u.requestStatus(address)
+			u.RequestStatus(address)
 			return store.Admission{Kind: store.Wait, Err: errInteriorPartitioned, Timeout: requestTimeout}
 		case h.conn == a.number && h.refusal != nil:
 			return store.Admission{Kind: store.Reject, Err: h.refusal}

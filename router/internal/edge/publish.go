@@ -219,8 +219,8 @@ func lockOpen(find func() *uplinkPublisher) *uplinkPublisher {
 	}
 }
 
-// requestStatus requests the status of an address. The interior router sends it when a publisher's link is attached.
-func (u *Uplink) requestStatus(address string) {
+// RequestStatus requests the status of an address. The interior router sends it when a publisher's link is attached.
+func (u *Uplink) RequestStatus(address string) {
 	up := u.lockPublisher(address)
 	defer up.mu.Unlock()
 	up.needsStatus = true

@@ -46,7 +46,7 @@ func (h TestHooks) KnowsDurable(address string) bool { return h.u.partition.stat
 
 // RequestStatus requests an address's status from the interior router, and keeps its publisher from expiring as idle.
 func (h TestHooks) RequestStatus(address string) {
-	h.u.requestStatus(address)
+	h.u.RequestStatus(address)
 	p := h.u.publisher(address)
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -86,6 +86,8 @@ type Uplink interface {
 	IsAnycast(address string) bool
 	// NeedsInterior reports whether an address is or may be durable, or has consumers that compete at the interior router.
 	NeedsInterior(address string) bool
+	// RequestStatus asks the interior router whether an address is durable, and does not wait for the answer.
+	RequestStatus(address string)
 	// PublishesTo reports whether the uplink has a link for a user's messages to address, or is attaching one.
 	PublishesTo(address, user string) bool
 }

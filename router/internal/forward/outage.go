@@ -92,10 +92,16 @@ func (r *route) holdForOutage(d *Delivery, a store.Admission) bool {
 	return d.routing.wait != store.NoWait
 }
 
-// pauseIfPartitioned gives a new link a single credit if its messages would wait at a member without a quorum. With none, nothing
-// would wait, and the client would never be sent to another node.
-func (r *route) pauseIfPartitioned() {
-	if r.wait == store.WaitForRecovery && r.p.fwd.store.PartitionedFor() > 0 && r.isStored() {
+// prepareForOutage is called for the route of a new link.
+func (r *route) prepareForOutage() {
+	f := r.p.fwd
+	switch {
+	case r.wait != store.WaitForRecovery:
+	case f.uplink != nil:
+		// Without its uplink, an edge lets messages wait only if it knows that they are stored. The first may come only then.
+		f.uplink.RequestStatus(r.address.Name)
+	case f.store.PartitionedFor() > 0 && r.isStored():
+		// The link gets a single credit. With none, nothing would wait, and the client would never be sent to another node.
 		r.p.link.PauseCredit()
 	}
 }

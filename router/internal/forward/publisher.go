@@ -143,7 +143,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 			p.route.admitAddress()
 		}
 		p.route.refreshPolicy()
-		p.route.pauseIfPartitioned()
+		p.route.prepareForOutage()
 	}
 	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
 		p.awaiting = map[endpoint.DeliveryRef]bool{}

@@ -14,7 +14,7 @@ func (c *Cursor) PastDelivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 	if e == nil || e.sentTo&x.bit() == 0 || attempts < e.firstAttempt {
 		return nil
 	}
-	hasEnded := attempts < e.Attempts || attempts == e.Attempts && e.State == Settling
+	hasEnded := attempts < e.Attempts || (attempts == e.Attempts && e.State == Settling)
 	if !hasEnded {
 		return nil
 	}
