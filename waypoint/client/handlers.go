@@ -60,16 +60,31 @@ type handlerPool struct {
 	handlers sync.WaitGroup
 
 	mu       sync.Mutex
-	finished sync.Cond              // signals that a handler has ended
-	running  int                    // handlers
-	groups   map[string][]*Delivery // the queued deliveries of each group that has a running handler
-	queued   int                    // the direct messages in all groups
-	quick    int                    // the handlers that have ended since the last slow one, up to the prefetch
-	gap      *Gap                   // of released deliveries, for the next handler: the consumer reports a gap only once
+	finished sync.Cond                // signals that a handler has ended
+	running  int                      // handlers
+	groups   map[groupKey][]*Delivery // the queued deliveries of each group that has a running handler
+	queued   int                      // the direct messages in all groups
+	quick    int                      // the handlers that have ended since the last slow one, up to the prefetch
+	gap      *Gap                     // of released deliveries, for the next handler: the consumer reports a gap only once
+}
+
+// groupKey identifies the deliveries that must not run at the same time. The zero value means none.
+type groupKey struct {
+	name string
+	// A stored message without a group forms one with its own copies. Otherwise a hung job would take a further handler at each
+	// ack timeout.
+	sequence uint64
+}
+
+func groupKeyOf(d *Delivery) groupKey {
+	if d.Group != "" {
+		return groupKey{name: d.Group}
+	}
+	return groupKey{sequence: d.Sequence}
 }
 
 func newHandlerPool(consumer *Consumer, handler func(*Delivery) error) *handlerPool {
-	p := &handlerPool{consumer: consumer, handler: handler, groups: map[string][]*Delivery{}}
+	p := &handlerPool{consumer: consumer, handler: handler, groups: map[groupKey][]*Delivery{}}
 	p.finished.L = &p.mu
 	return p
 }
@@ -109,15 +124,16 @@ func (p *handlerPool) awaitRoom() (prefetch int) {
 func (p *handlerPool) add(ctx context.Context, d *Delivery) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if queue, isBusy := p.groups[d.Group]; isBusy {
-		p.groups[d.Group] = append(queue, d)
+	group := groupKeyOf(d)
+	if queue, isBusy := p.groups[group]; isBusy {
+		p.groups[group] = append(queue, d)
 		if !d.isStored() {
 			p.queued++
 		}
 		return
 	}
-	if d.Group != "" {
-		p.groups[d.Group] = nil
+	if group != (groupKey{}) {
+		p.groups[group] = nil
 	}
 	p.startLocked(ctx, d)
 }
@@ -127,11 +143,11 @@ func (p *handlerPool) startLocked(ctx context.Context, d *Delivery) {
 	p.gap = nil
 	p.running++
 	p.handlers.Go(func() {
-		defer p.finish(ctx, d.Group, time.Now())
+		defer p.finish(ctx, groupKeyOf(d), time.Now())
 		if d.Group != "" && p.consumer.subscription.Concurrency > 1 {
 			ended := make(chan struct{})
 			defer close(ended)
-			go p.extendQueued(d.Group, d.Sequence, ended)
+			go p.extendQueued(groupKeyOf(d), d.Sequence, ended)
 		}
 		p.handle(d)
 	})
@@ -139,7 +155,7 @@ func (p *handlerPool) startLocked(ctx context.Context, d *Delivery) {
 
 // extendQueued keeps the deliveries that wait behind a running handler from timing out, until ended is closed. Otherwise a hung
 // handler would take its whole group to max-deliveries unseen. Further copies of its own message do time out.
-func (p *handlerPool) extendQueued(group string, runningSequence uint64, ended <-chan struct{}) {
+func (p *handlerPool) extendQueued(group groupKey, runningSequence uint64, ended <-chan struct{}) {
 	ticks := time.Tick(p.consumer.Limits().AckTimeout / 3) // nil without a timeout
 	for {
 		select {
@@ -160,7 +176,7 @@ func (p *handlerPool) extendQueued(group string, runningSequence uint64, ended <
 }
 
 // finish records the end of a handler, and starts the next delivery of its group.
-func (p *handlerPool) finish(ctx context.Context, group string, started time.Time) {
+func (p *handlerPool) finish(ctx context.Context, group groupKey, started time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	defer p.finished.Signal()

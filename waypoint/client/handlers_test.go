@@ -12,7 +12,7 @@ import (
 func TestGapOfADeadLinkGoesToTheNextHandler(t *testing.T) {
 	c := connectToIdleScript(t)
 	var handled []string
-	p := newHandlerPool(nil, func(d *Delivery) error {
+	p := newHandlerPool(&Consumer{}, func(d *Delivery) error {
 		handled = append(handled, fmt.Sprint(d.Sequence, ": ", d.Gap))
 		return nil
 	})
@@ -26,10 +26,10 @@ func TestGapOfADeadLinkGoesToTheNextHandler(t *testing.T) {
 		d.Sequence = seq
 		d.Gap = &Gap{Messages: 3, Causes: map[Cause]uint64{CauseMaxBytes: 3}}
 		d.settled.Store(true) // the peer does not know it
-		p.groups["g"] = append(p.groups["g"], d)
+		p.groups[groupKey{name: "g"}] = append(p.groups[groupKey{name: "g"}], d)
 	}
-	p.groups["g"][0].link.end(ErrClosed)
-	p.finish(t.Context(), "g", time.Now())
+	p.groups[groupKey{name: "g"}][0].link.end(ErrClosed)
+	p.finish(t.Context(), groupKey{name: "g"}, time.Now())
 	p.handlers.Wait()
 	if want := []string{"2: 6 messages lost (max-bytes)"}; !slices.Equal(handled, want) {
 		t.Errorf("handled %q, want %q", handled, want)

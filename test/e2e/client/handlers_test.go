@@ -165,6 +165,17 @@ func TestG16JobsBehindAHungHandlerDoNotTimeOut(t *testing.T) {
 	}
 }
 
+func TestG14CopyOfAHungJobTakesNoFurtherHandler(t *testing.T) {
+	f := begin(t)
+	c := f.connect()
+	f.publish(c, "/queues/hung-job", 1, 1)
+	w := f.startWorker(c, client.Subscription{Address: "hung-job", Queue: true, Concurrency: 2})
+	w.starts("1")
+	f.reconnect(c)
+	f.publish(c, "/queues/hung-job", 2, 2)
+	w.starts("2")
+}
+
 func TestQueuedJobOfALostLinkDoesNotStart(t *testing.T) {
 	f := begin(t)
 	c := f.connect()
