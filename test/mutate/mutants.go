@@ -50,7 +50,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "handlers-ignore-groups", guarantee: "G3",
-		edits: []edit{{"waypoint/client/handlers.go", `p.groups[d.Group] = nil`, ``}},
+		edits: []edit{{"waypoint/client/handlers.go", `p.groups[group] = nil`, ``}},
 		pkg:   "./test/e2e/client", test: "TestG03ConcurrentHandlersKeepTheOrderOfAGroupAndFinishAtShutdown",
 		assertion: `a2 has started`,
 	},
