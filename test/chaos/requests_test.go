@@ -18,13 +18,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Every request gets a response or an error from a node that has lost its quorum or its interior router.
+// If the client asks not to wait, every request gets a response or an error from a node that has lost its quorum
+// or its interior router.
 func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 	forEachVictim(t, func(o *outage) {
 		type request func(context.Context) error
 		t, setup := o.T, o.T.Context()
 		session := func() (*goamqp.Conn, *goamqp.Session) {
-			conn := valueOf(actor.Dial(o.victim, "", actor.User{}))(t)
+			conn := valueOf(actor.DialRejecting(o.victim))(t)
 			t.Cleanup(func() { conn.Close() })
 			return conn, valueOf(conn.NewSession(setup, nil))(t)
 		}

@@ -155,7 +155,7 @@ func messageTo(address string, size int) *goamqp.Message {
 }
 
 func (o *outage) dial(node *cluster.Node) *goamqp.Conn {
-	conn, err := actor.Dial(node, rand.Text(), actor.User{})
+	conn, err := actor.DialRejecting(node)
 	must(o.t, err)
 	o.t.Cleanup(func() { conn.Close() })
 	return conn
@@ -207,11 +207,28 @@ func (o *outage) flood(ctx context.Context, node *cluster.Node) []service {
 			go attachOnce(ctx, conn, o.lost+"/"+rand.Text(), fromQueue)
 		}
 	}()
+	o.addWaitingClient(ctx, node)
 	services := o.clientServices(node, session, anonymous)
 	for i := range services {
 		services[i].name += " at " + node.Name
 	}
 	return services
+}
+
+// addWaitingClient connects a client with default settings, whose publishes and attaches wait for the stopped shard.
+func (o *outage) addWaitingClient(ctx context.Context, node *cluster.Node) {
+	conn, err := actor.Dial(node, "", actor.User{})
+	must(o.t, err)
+	o.t.Cleanup(func() { conn.Close() })
+	session, err := conn.NewSession(ctx, nil)
+	must(o.t, err)
+	sender, err := session.NewSender(ctx, o.lost+"/flooded", nil)
+	must(o.t, err)
+	for range 100 {
+		_, err := sender.SendWithReceipt(ctx, goamqp.NewMessage(make([]byte, 8<<10)), nil)
+		must(o.t, err)
+		go attachOnce(ctx, conn, o.lost+"/"+rand.Text(), fromQueue)
+	}
 }
 
 func (o *outage) clientServices(node *cluster.Node, session *goamqp.Session, anonymous *goamqp.Sender) []service {

@@ -83,13 +83,16 @@ func (p *Publisher) run(ctx context.Context) {
 	}
 }
 
+func (p *Publisher) dial() (*goamqp.Conn, error) {
+	if p.load.MayBeRefused {
+		return DialRejecting(p.node)
+	}
+	return dial(p.node, nil)
+}
+
 // runLink publishes on one link until it ends.
 func (p *Publisher) runLink(ctx context.Context) error {
-	options := &goamqp.ConnOptions{}
-	if p.load.MayBeRefused {
-		options.Properties = map[string]any{"posthouse:outage": "reject"}
-	}
-	conn, err := dial(p.node, options)
+	conn, err := p.dial()
 	if err != nil {
 		return err
 	}

@@ -127,6 +127,11 @@ func Dial(n *cluster.Node, container string, u User) (*goamqp.Conn, error) {
 	return dial(n, o)
 }
 
+// DialRejecting opens an anonymous connection whose requests fail during an outage, instead of waiting.
+func DialRejecting(n *cluster.Node) (*goamqp.Conn, error) {
+	return dial(n, &goamqp.ConnOptions{Properties: map[string]any{"posthouse:outage": "reject"}})
+}
+
 func dial(n *cluster.Node, o *goamqp.ConnOptions) (*goamqp.Conn, error) {
 	ctx, cancel := requestContext()
 	defer cancel()
