@@ -15,6 +15,9 @@ import (
 // Unlimited is the value of a limit that has been turned off explicitly. Its text form is "none".
 const Unlimited uint64 = math.MaxUint64
 
+// Off is the value of keep-dropped or keep-dropped-bytes that keeps nothing. It is the lowest value that is not unset.
+const Off uint64 = 1
+
 // Limits bounds a subscription's backlog and deliveries.
 //
 // A zero field is unset: the next source in the order of precedence (operator, client, policy, built-in default)
@@ -33,6 +36,10 @@ type Limits struct {
 	RedeliveryDelayMS    uint64
 	MaxRedeliveryDelayMS uint64
 	MaxActiveConsumers   uint64
+
+	// These bound the dropped messages that are kept for redelivery; see KeepsDropped.
+	KeepDroppedMS    uint64
+	KeepDroppedBytes uint64
 
 	// promptFirstRetry means that RedeliveryDelayMS applies only from the second failure on. It is part of the built-in
 	// default for a subscription with max-deliveries, and cannot be requested.
@@ -102,6 +109,16 @@ var limitFields = []LimitField{
 		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,
 		Usage: "time without a subscriber before deletion",
 		At:    func(l *Limits) *uint64 { return &l.ExpiresAfterMS },
+	},
+	{
+		Name: "keep-dropped", number: 150, Unit: Millis, Default: dayMS, Cap: 7 * dayMS,
+		Usage: "time for which dropped messages can be recovered",
+		At:    func(l *Limits) *uint64 { return &l.KeepDroppedMS },
+	},
+	{
+		Name: "keep-dropped-bytes", number: 151, Unit: Bytes, Default: 128 << 20, Cap: 10 << 30,
+		Usage: "size of the dropped messages that are kept",
+		At:    func(l *Limits) *uint64 { return &l.KeepDroppedBytes },
 	},
 }
 
@@ -181,6 +198,14 @@ func (l Limits) AckTimeout() time.Duration { return duration(l.AckTimeoutMS) }
 
 // ExpiresAfter returns ExpiresAfterMS as a duration, or 0 if there is no bound.
 func (l Limits) ExpiresAfter() time.Duration { return duration(l.ExpiresAfterMS) }
+
+// KeepsDropped reports whether dropped messages are kept for redelivery. They never are without both bounds.
+func (l Limits) KeepsDropped() bool {
+	return Bound(l.KeepDroppedMS) > Off && Bound(l.KeepDroppedBytes) > Off
+}
+
+// KeepDropped returns KeepDroppedMS as a duration.
+func (l Limits) KeepDropped() time.Duration { return duration(l.KeepDroppedMS) }
 
 // RedeliveryDelay returns how long a message waits after the given number of failures: RedeliveryDelayMS after the first,
 // and twice as long after each further one, up to MaxRedeliveryDelayMS. It is never less than RedeliveryDelayMS.

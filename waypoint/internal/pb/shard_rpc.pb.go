@@ -861,9 +861,15 @@ type CursorStats struct {
 	// disk_limit is the size at which a shortage of disk space holds the backlog, or 0.
 	DiskLimit uint64 `protobuf:"varint,40,opt,name=disk_limit,json=diskLimit,proto3" json:"disk_limit,omitempty"`
 	// volume is the size of the members' volumes in bytes, or 0 if it is unknown.
-	Volume        uint64 `protobuf:"varint,41,opt,name=volume,proto3" json:"volume,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Volume uint64 `protobuf:"varint,41,opt,name=volume,proto3" json:"volume,omitempty"`
+	// kept measures the dropped messages that can be recovered, and redelivered counts those that ever were.
+	Kept        *Amount `protobuf:"bytes,42,opt,name=kept,proto3" json:"kept,omitempty"`
+	Redelivered uint64  `protobuf:"varint,43,opt,name=redelivered,proto3" json:"redelivered,omitempty"`
+	// dropped_from and dropped_through bound the seqs in the drop log. They are 0 if it is empty.
+	DroppedFrom    uint64 `protobuf:"varint,44,opt,name=dropped_from,json=droppedFrom,proto3" json:"dropped_from,omitempty"`
+	DroppedThrough uint64 `protobuf:"varint,45,opt,name=dropped_through,json=droppedThrough,proto3" json:"dropped_through,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *CursorStats) Reset() {
@@ -1095,6 +1101,34 @@ func (x *CursorStats) GetDiskLimit() uint64 {
 func (x *CursorStats) GetVolume() uint64 {
 	if x != nil {
 		return x.Volume
+	}
+	return 0
+}
+
+func (x *CursorStats) GetKept() *Amount {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
+func (x *CursorStats) GetRedelivered() uint64 {
+	if x != nil {
+		return x.Redelivered
+	}
+	return 0
+}
+
+func (x *CursorStats) GetDroppedFrom() uint64 {
+	if x != nil {
+		return x.DroppedFrom
+	}
+	return 0
+}
+
+func (x *CursorStats) GetDroppedThrough() uint64 {
+	if x != nil {
+		return x.DroppedThrough
 	}
 	return 0
 }
@@ -1810,7 +1844,9 @@ type PeekRequest struct {
 	Offset uint64 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	// selector, if not empty, asks only for the messages that match. A page may then be empty without being the last.
 	// It cannot be combined with whole.
-	Selector      string `protobuf:"bytes,6,opt,name=selector,proto3" json:"selector,omitempty"`
+	Selector string `protobuf:"bytes,6,opt,name=selector,proto3" json:"selector,omitempty"`
+	// dropped, if present, asks for kept messages instead of the backlog. A page may then be empty without being the last.
+	Dropped       *DropFilter `protobuf:"bytes,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1885,6 +1921,13 @@ func (x *PeekRequest) GetSelector() string {
 		return x.Selector
 	}
 	return ""
+}
+
+func (x *PeekRequest) GetDropped() *DropFilter {
+	if x != nil {
+		return x.Dropped
+	}
+	return nil
 }
 
 // PeekResponse responds to PeekRequest.
@@ -1968,7 +2011,11 @@ type PeekedMessage struct {
 	// since is when a message in flight was sent.
 	Since int64 `protobuf:"varint,8,opt,name=since,proto3" json:"since,omitempty"`
 	// address is where the message was published, if the subscription has a pattern.
-	Address       string `protobuf:"bytes,9,opt,name=address,proto3" json:"address,omitempty"`
+	Address string `protobuf:"bytes,9,opt,name=address,proto3" json:"address,omitempty"`
+	// cause is the name of the model.Cause of a dropped message. since is then the time of the drop.
+	Cause string `protobuf:"bytes,10,opt,name=cause,proto3" json:"cause,omitempty"`
+	// copy_of is the seq of the original, if the message is a redelivered copy.
+	CopyOf        uint64 `protobuf:"varint,11,opt,name=copy_of,json=copyOf,proto3" json:"copy_of,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2066,13 +2113,29 @@ func (x *PeekedMessage) GetAddress() string {
 	return ""
 }
 
+func (x *PeekedMessage) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *PeekedMessage) GetCopyOf() uint64 {
+	if x != nil {
+		return x.CopyOf
+	}
+	return 0
+}
+
 // DropMessagesRequest drops the message at seq, or all messages up to and including through. The leader responds once
 // that is applied.
 type DropMessagesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
-	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
-	Through       uint64                 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Sub     uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Seq     uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
+	Through uint64                 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
+	// erase means that the messages are neither kept nor dead-lettered. It also applies to those that were dropped earlier.
+	Erase         bool `protobuf:"varint,4,opt,name=erase,proto3" json:"erase,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2128,6 +2191,13 @@ func (x *DropMessagesRequest) GetThrough() uint64 {
 	return 0
 }
 
+func (x *DropMessagesRequest) GetErase() bool {
+	if x != nil {
+		return x.Erase
+	}
+	return false
+}
+
 // DropMessagesResponse responds to DropMessagesRequest.
 type DropMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2137,8 +2207,10 @@ type DropMessagesResponse struct {
 	Gone bool `protobuf:"varint,2,opt,name=gone,proto3" json:"gone,omitempty"`
 	// dead_letter_address is where seq was moved, if anywhere.
 	DeadLetterAddress string `protobuf:"bytes,3,opt,name=dead_letter_address,json=deadLetterAddress,proto3" json:"dead_letter_address,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// erased counts the messages that were dropped earlier, and are no longer kept. A retry reports 0.
+	Erased        uint64 `protobuf:"varint,4,opt,name=erased,proto3" json:"erased,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DropMessagesResponse) Reset() {
@@ -2190,6 +2262,13 @@ func (x *DropMessagesResponse) GetDeadLetterAddress() string {
 		return x.DeadLetterAddress
 	}
 	return ""
+}
+
+func (x *DropMessagesResponse) GetErased() uint64 {
+	if x != nil {
+		return x.Erased
+	}
+	return 0
 }
 
 // DryRunDropRequest requests what a DropMessagesRequest would drop. It is a separate request rather than a flag, which a
@@ -2249,8 +2328,10 @@ type DryRunDropResponse struct {
 	Gone bool `protobuf:"varint,4,opt,name=gone,proto3" json:"gone,omitempty"`
 	// dead_letter_address is where seq would be moved, if anywhere.
 	DeadLetterAddress string `protobuf:"bytes,5,opt,name=dead_letter_address,json=deadLetterAddress,proto3" json:"dead_letter_address,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// erased counts the messages that were dropped earlier, and would no longer be kept.
+	Erased        uint64 `protobuf:"varint,6,opt,name=erased,proto3" json:"erased,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DryRunDropResponse) Reset() {
@@ -2316,6 +2397,13 @@ func (x *DryRunDropResponse) GetDeadLetterAddress() string {
 		return x.DeadLetterAddress
 	}
 	return ""
+}
+
+func (x *DryRunDropResponse) GetErased() uint64 {
+	if x != nil {
+		return x.Erased
+	}
+	return 0
 }
 
 // PauseRequest pauses delivery, or resumes it if neither for nor until is set. The leader responds once that is applied.
@@ -2903,7 +2991,7 @@ var File_shard_rpc_proto protoreflect.FileDescriptor
 
 const file_shard_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0fshard_rpc.proto\x12\tposthouse\x1a\fpacket.proto\"\xef\x01\n" +
+	"\x0fshard_rpc.proto\x12\tposthouse\x1a\vdrops.proto\x1a\fpacket.proto\"\xef\x01\n" +
 	"\x14UpdateCursorsRequest\x12,\n" +
 	"\x05start\x18\x01 \x03(\v2\x16.posthouse.StartCursorR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x03(\x04R\x03end\x12/\n" +
@@ -2955,7 +3043,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\rBacklogSample\x12\x15\n" +
 	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xa4\a\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xb9\b\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -2991,7 +3079,11 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"unknownGap\x12\x1d\n" +
 	"\n" +
 	"disk_limit\x18( \x01(\x04R\tdiskLimit\x12\x16\n" +
-	"\x06volume\x18) \x01(\x04R\x06volume\x1a9\n" +
+	"\x06volume\x18) \x01(\x04R\x06volume\x12%\n" +
+	"\x04kept\x18* \x01(\v2\x11.posthouse.AmountR\x04kept\x12 \n" +
+	"\vredelivered\x18+ \x01(\x04R\vredelivered\x12!\n" +
+	"\fdropped_from\x18, \x01(\x04R\vdroppedFrom\x12'\n" +
+	"\x0fdropped_through\x18- \x01(\x04R\x0edroppedThrough\x1a9\n" +
 	"\vCausesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\":\n" +
@@ -3046,18 +3138,19 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\battempts\x18\x04 \x01(\rR\battempts\x12 \n" +
 	"\vannotations\x18\x05 \x01(\fR\vannotations\x12\x18\n" +
 	"\apayload\x18\x06 \x01(\fR\apayload\x12\x1b\n" +
-	"\ttail_size\x18\a \x01(\x04R\btailSize\"\x93\x01\n" +
+	"\ttail_size\x18\a \x01(\x04R\btailSize\"\xc4\x01\n" +
 	"\vPeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x14\n" +
 	"\x05count\x18\x03 \x01(\rR\x05count\x12\x14\n" +
 	"\x05whole\x18\x04 \x01(\bR\x05whole\x12\x16\n" +
 	"\x06offset\x18\x05 \x01(\x04R\x06offset\x12\x1a\n" +
-	"\bselector\x18\x06 \x01(\tR\bselector\"t\n" +
+	"\bselector\x18\x06 \x01(\tR\bselector\x12/\n" +
+	"\adropped\x18\a \x01(\v2\x15.posthouse.DropFilterR\adropped\"t\n" +
 	"\fPeekResponse\x124\n" +
 	"\bmessages\x18\x01 \x03(\v2\x18.posthouse.PeekedMessageR\bmessages\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\x12\x1a\n" +
-	"\bsearched\x18\x03 \x01(\x04R\bsearched\"\xdb\x01\n" +
+	"\bsearched\x18\x03 \x01(\x04R\bsearched\"\x8a\x02\n" +
 	"\rPeekedMessage\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x18\n" +
@@ -3067,23 +3160,29 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05state\x18\x06 \x01(\tR\x05state\x12\x16\n" +
 	"\x06failed\x18\a \x01(\rR\x06failed\x12\x14\n" +
 	"\x05since\x18\b \x01(\x03R\x05since\x12\x18\n" +
-	"\aaddress\x18\t \x01(\tR\aaddress\"S\n" +
+	"\aaddress\x18\t \x01(\tR\aaddress\x12\x14\n" +
+	"\x05cause\x18\n" +
+	" \x01(\tR\x05cause\x12\x17\n" +
+	"\acopy_of\x18\v \x01(\x04R\x06copyOf\"i\n" +
 	"\x13DropMessagesRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x18\n" +
-	"\athrough\x18\x03 \x01(\x04R\athrough\"p\n" +
+	"\athrough\x18\x03 \x01(\x04R\athrough\x12\x14\n" +
+	"\x05erase\x18\x04 \x01(\bR\x05erase\"\x88\x01\n" +
 	"\x14DropMessagesResponse\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x12\n" +
 	"\x04gone\x18\x02 \x01(\bR\x04gone\x12.\n" +
-	"\x13dead_letter_address\x18\x03 \x01(\tR\x11deadLetterAddress\"G\n" +
+	"\x13dead_letter_address\x18\x03 \x01(\tR\x11deadLetterAddress\x12\x16\n" +
+	"\x06erased\x18\x04 \x01(\x04R\x06erased\"G\n" +
 	"\x11DryRunDropRequest\x122\n" +
-	"\x04drop\x18\x01 \x01(\v2\x1e.posthouse.DropMessagesRequestR\x04drop\"\xa7\x01\n" +
+	"\x04drop\x18\x01 \x01(\v2\x1e.posthouse.DropMessagesRequestR\x04drop\"\xbf\x01\n" +
 	"\x12DryRunDropResponse\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
 	"\tin_flight\x18\x03 \x01(\x04R\binFlight\x12\x12\n" +
 	"\x04gone\x18\x04 \x01(\bR\x04gone\x12.\n" +
-	"\x13dead_letter_address\x18\x05 \x01(\tR\x11deadLetterAddress\"H\n" +
+	"\x13dead_letter_address\x18\x05 \x01(\tR\x11deadLetterAddress\x12\x16\n" +
+	"\x06erased\x18\x06 \x01(\x04R\x06erased\"H\n" +
 	"\fPauseRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03for\x18\x02 \x01(\x03R\x03for\x12\x14\n" +
@@ -3185,6 +3284,7 @@ var file_shard_rpc_proto_goTypes = []any{
 	nil,                            // 39: posthouse.CursorStats.CausesEntry
 	nil,                            // 40: posthouse.DryRunResult.CausesEntry
 	(*RequestError)(nil),           // 41: posthouse.RequestError
+	(*DropFilter)(nil),             // 42: posthouse.DropFilter
 }
 var file_shard_rpc_proto_depIdxs = []int32{
 	1,  // 0: posthouse.UpdateCursorsRequest.start:type_name -> posthouse.StartCursor
@@ -3198,24 +3298,26 @@ var file_shard_rpc_proto_depIdxs = []int32{
 	15, // 8: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
 	14, // 9: posthouse.CursorStats.lost:type_name -> posthouse.Amount
 	16, // 10: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
-	17, // 11: posthouse.Forecast.in:type_name -> posthouse.Rate
-	17, // 12: posthouse.Forecast.out:type_name -> posthouse.Rate
-	2,  // 13: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
-	20, // 14: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
-	40, // 15: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
-	23, // 16: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
-	26, // 17: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
-	27, // 18: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
-	14, // 19: posthouse.SeekResponse.backlog:type_name -> posthouse.Amount
-	14, // 20: posthouse.SeekResponse.replayed:type_name -> posthouse.Amount
-	14, // 21: posthouse.SeekResponse.skipped:type_name -> posthouse.Amount
-	36, // 22: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
-	14, // 23: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
-	24, // [24:24] is the sub-list for method output_type
-	24, // [24:24] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	14, // 11: posthouse.CursorStats.kept:type_name -> posthouse.Amount
+	17, // 12: posthouse.Forecast.in:type_name -> posthouse.Rate
+	17, // 13: posthouse.Forecast.out:type_name -> posthouse.Rate
+	2,  // 14: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
+	20, // 15: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
+	40, // 16: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
+	23, // 17: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
+	42, // 18: posthouse.PeekRequest.dropped:type_name -> posthouse.DropFilter
+	26, // 19: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
+	27, // 20: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
+	14, // 21: posthouse.SeekResponse.backlog:type_name -> posthouse.Amount
+	14, // 22: posthouse.SeekResponse.replayed:type_name -> posthouse.Amount
+	14, // 23: posthouse.SeekResponse.skipped:type_name -> posthouse.Amount
+	36, // 24: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
+	14, // 25: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_shard_rpc_proto_init() }
@@ -3223,6 +3325,7 @@ func file_shard_rpc_proto_init() {
 	if File_shard_rpc_proto != nil {
 		return
 	}
+	file_drops_proto_init()
 	file_packet_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -28,6 +28,8 @@ const (
 	MaxPeekBytes = 16 << 10
 	// WholePeekBytes bounds all payloads in the response to a pb.PeekRequest with Whole.
 	WholePeekBytes = 1 << 20
+	// MaxDropGroups bounds the groups of a pb.ListDropsResponse.
+	MaxDropGroups = 500
 )
 
 // Values of pb.PeekedMessage.State. They are visible to operators.
@@ -38,6 +40,7 @@ const (
 	MessageParked   = "parked"    // undeliverable to the current link, and waiting for another
 	MessageMoving   = "moving"    // about to be dropped, dead-lettered or requeued
 	MessageLocked   = "locked"    // a transaction that is being committed settles it
+	MessageDropped  = "dropped"   // dropped, and kept for redelivery
 	MessageInDoubt  = "in-doubt"  // after a leader change, the consumer's node has not reported whether it has the message
 )
 
