@@ -30,8 +30,8 @@ var fields = slices.Concat(
 		enumField("priority", 8, func(r *Rule) *Priority { return &r.Priority },
 			PriorityOwn, "0", "1", "2", "3", "4", "5", "6", "7", "8", "9"),
 		enumField("deduplicate", 9, func(r *Rule) *Deduplicate { return &r.Deduplicate }, DeduplicateProducer, DeduplicateContainer),
-		numberField("deduplicate-window", 10, Millis, false, func(r *Rule) *uint64 { return &r.DedupWindowMS }),
-		numberField("deduplicate-messages", 11, Count, false, func(r *Rule) *uint64 { return &r.DedupMessages }),
+		numberField("deduplicate-window", 10, Millis, func(r *Rule) *uint64 { return &r.DedupWindowMS }),
+		numberField("deduplicate-messages", 11, Count, func(r *Rule) *uint64 { return &r.DedupMessages }),
 		enumField("auto-create-queues", 12, func(r *Rule) *string { return &r.AutoCreateQueues }, "true", "false"),
 		addressField("dead-letter-address", 13, func(r *Rule) *string { return &r.DeadLetterAddress }, parseDeadLetterAddress),
 		boolField("dead-letter-expired", 14, func(r *Rule) *bool { return &r.DeadLetterExpired }),
@@ -115,16 +115,19 @@ func ruleOnly(f Field) Field {
 // limitRows returns a field for each numeric limit, numbered from base.
 func limitRows(prefix string, base protowire.Number, limits func(*Rule) *Limits) (rows []Field) {
 	for _, l := range limitFields {
-		rows = append(rows, numberField(prefix+l.Name, base+l.number, l.Unit, true, func(r *Rule) *uint64 { return l.At(limits(r)) }))
+		row := numberField(prefix+l.Name, base+l.number, l.Unit, func(r *Rule) *uint64 { return l.At(limits(r)) })
+		row.Get = func(r *Rule) string { return l.Get(limits(r)) }
+		row.Set = func(r *Rule, text string) error { return l.Set(limits(r), text) }
+		rows = append(rows, row)
 	}
 	return rows
 }
 
-func numberField(name string, number protowire.Number, unit Unit, allowNone bool, at func(*Rule) *uint64) Field {
+func numberField(name string, number protowire.Number, unit Unit, at func(*Rule) *uint64) Field {
 	return Field{
 		Name: name, number: number,
 		Get:       func(r *Rule) string { return unit.FormatLimit(*at(r)) },
-		Set:       func(r *Rule, text string) error { return unit.parseLimit(at(r), text, allowNone) },
+		Set:       func(r *Rule, text string) error { return unit.parseLimit(at(r), text, false) },
 		loadUint:  func(r *Rule) uint64 { return *at(r) },
 		storeUint: func(r *Rule, n uint64) { *at(r) = n },
 	}

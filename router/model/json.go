@@ -10,8 +10,8 @@ import (
 )
 
 // MarshalJSON returns the form used by the admin API: an object keyed by LimitField.JSONName and "overflow". Counts and
-// sizes are numbers, with -1 for Unlimited. Durations are strings such as "36h", with "none" for Unlimited. Unset limits
-// are omitted.
+// sizes are numbers, with -1 for Unlimited. Durations are strings such as "36h", with "none" for Unlimited and "off" for
+// Off. Unset limits are omitted.
 func (l Limits) MarshalJSON() ([]byte, error) {
 	var members []string
 	for _, f := range limitFields {
@@ -19,10 +19,10 @@ func (l Limits) MarshalJSON() ([]byte, error) {
 		switch n := *f.At(&l); {
 		case n == 0:
 			continue
-		case f.Unit == Millis && n != Unlimited:
+		case f.Unit == Millis && n != Unlimited && n != Off:
 			value = strconv.Quote(FormatDuration(duration(n)))
 		case f.Unit == Millis:
-			value = `"none"`
+			value = strconv.Quote(f.Format(n))
 		default:
 			value = strconv.FormatInt(int64(n), 10) // Unlimited becomes -1
 		}
@@ -60,14 +60,18 @@ func (f *LimitField) setJSON(l *Limits, raw json.RawMessage) error {
 	if f.Unit == Millis {
 		var text string
 		if json.Unmarshal(raw, &text) != nil {
-			return fmt.Errorf(`%s is not a duration; use a string such as "30s", or "none"`, raw)
+			return fmt.Errorf(`%s is not a duration; use a string such as "30s", or %q`, raw, f.Keyword())
 		} else if text == "" {
 			return nil
 		}
 		return f.Set(l, text)
 	}
 	var n int64
-	if json.Unmarshal(raw, &n) != nil || n < -1 || n == 0 {
+	err := json.Unmarshal(raw, &n)
+	if f.HasOff && (err != nil || n < 1) {
+		return fmt.Errorf("%s is not a valid limit; use a positive integer, or 1 to keep nothing", raw)
+	}
+	if err != nil || n < -1 || n == 0 {
 		return fmt.Errorf("%s is not a valid limit; use a positive integer, or -1 for no limit", raw)
 	}
 	*f.At(l) = uint64(n)

@@ -106,19 +106,19 @@ var limitFields = []LimitField{
 		At:    func(l *Limits) *uint64 { return &l.MaxActiveConsumers },
 	},
 	{
-		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,
-		Usage: "time without a subscriber before deletion",
-		At:    func(l *Limits) *uint64 { return &l.ExpiresAfterMS },
-	},
-	{
-		Name: "keep-dropped", number: 150, Unit: Millis, Default: dayMS, Cap: 7 * dayMS,
+		Name: "keep-dropped", number: 150, Unit: Millis, Default: dayMS, Cap: 7 * dayMS, HasOff: true,
 		Usage: "time for which dropped messages can be recovered",
 		At:    func(l *Limits) *uint64 { return &l.KeepDroppedMS },
 	},
 	{
-		Name: "keep-dropped-bytes", number: 151, Unit: Bytes, Default: 128 << 20, Cap: 10 << 30,
+		Name: "keep-dropped-bytes", number: 151, Unit: Bytes, Default: 128 << 20, Cap: 10 << 30, HasOff: true,
 		Usage: "size of the dropped messages that are kept",
 		At:    func(l *Limits) *uint64 { return &l.KeepDroppedBytes },
+	},
+	{
+		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,
+		Usage: "time without a subscriber before deletion",
+		At:    func(l *Limits) *uint64 { return &l.ExpiresAfterMS },
 	},
 }
 
@@ -135,6 +135,7 @@ type LimitField struct {
 	Unit    Unit
 	Default uint64 // applies if no policy sets a default
 	Cap     uint64 // the highest value a client may request if no policy sets a cap
+	HasOff  bool   // it can be Off, and cannot be Unlimited
 	At      func(*Limits) *uint64
 
 	number    protowire.Number // in the binary encoding; never reuse one
@@ -144,11 +145,38 @@ type LimitField struct {
 // LimitFields returns the table of numeric limits. The caller must not modify it.
 func LimitFields() []LimitField { return limitFields }
 
-// Set parses text, a positive quantity or "none", and stores it in l.
-func (f *LimitField) Set(l *Limits, text string) error { return f.Unit.parseLimit(f.At(l), text, true) }
+// Keyword returns the word that the limit accepts in place of a quantity: "none" or "off".
+func (f *LimitField) Keyword() string {
+	if f.HasOff {
+		return "off"
+	}
+	return "none"
+}
+
+// Set parses text, a positive quantity or the Keyword, and stores it in l.
+func (f *LimitField) Set(l *Limits, text string) error {
+	if f.HasOff {
+		if text == "off" {
+			*f.At(l) = Off
+			return nil
+		}
+		if n, err := f.Unit.Parse(text); text == "none" || (err == nil && n == 0) {
+			return fmt.Errorf("%q could mean nothing or no limit; use off to keep nothing, or a value such as %s", text, f.Format(f.Default))
+		}
+	}
+	return f.Unit.parseLimit(f.At(l), text, true)
+}
 
 // Get returns the limit in the form that Set parses, or "" if it is unset.
-func (f *LimitField) Get(l *Limits) string { return f.Unit.FormatLimit(*f.At(l)) }
+func (f *LimitField) Get(l *Limits) string { return f.Format(*f.At(l)) }
+
+// Format is like Get for a single value.
+func (f *LimitField) Format(n uint64) string {
+	if f.HasOff && n == Off {
+		return "off"
+	}
+	return f.Unit.FormatLimit(n)
+}
 
 // JSONName returns the limit's name in the admin API, which is Name in camel case.
 func (f *LimitField) JSONName() string {
@@ -265,7 +293,7 @@ func (l Limits) LoweredBy(next Limits) string {
 		from := cmp.Or(*f.At(&l), Unlimited)
 		to := cmp.Or(*f.At(&next), Unlimited)
 		if to < from && !f.onlyPaces {
-			lowered = append(lowered, fmt.Sprintf("%s from %s to %s", f.Name, f.Unit.FormatLimit(from), f.Unit.FormatLimit(to)))
+			lowered = append(lowered, fmt.Sprintf("%s from %s to %s", f.Name, f.Format(from), f.Format(to)))
 		}
 	}
 	if l.Overflow == OverflowReject && next.Overflow != OverflowReject {

@@ -14,7 +14,7 @@ import (
 const SingleNamespace uint64 = math.MaxUint64
 
 func namespaceDepthField(name string, number protowire.Number) Field {
-	f := numberField(name, number, Count, false, func(r *Rule) *uint64 { return &r.NamespaceDepth })
+	f := numberField(name, number, Count, func(r *Rule) *uint64 { return &r.NamespaceDepth })
 	f.Get = func(r *Rule) string {
 		if r.NamespaceDepth == SingleNamespace {
 			return "0"

@@ -231,7 +231,7 @@ func TestFieldsRoundTrip(t *testing.T) {
 		case f.Name == "outage":
 			text = "reject"
 		case strings.HasSuffix(f.Name, "-age"), strings.HasSuffix(f.Name, "-timeout"), strings.HasSuffix(f.Name, "-after"), strings.HasSuffix(f.Name, "-window"),
-			strings.HasSuffix(f.Name, "-delay"):
+			strings.HasSuffix(f.Name, "-delay"), strings.HasSuffix(f.Name, "-dropped"):
 			text = "36h"
 		case strings.Contains(f.Name, "bytes"):
 			text = "1536MiB"

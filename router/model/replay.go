@@ -29,7 +29,7 @@ func IsReaderName(name string) bool {
 const DefaultRetainBytes = 1 << 30
 
 func retentionField(name string, number protowire.Number, unit Unit, at func(*Rule) *uint64) Field {
-	f := ruleOnly(numberField(name, number, unit, false, at))
+	f := ruleOnly(numberField(name, number, unit, at))
 	f.Unset = "none"
 	return f
 }
@@ -38,6 +38,7 @@ func retentionField(name string, number protowire.Number, unit Unit, at func(*Ru
 func (r *Rule) Retention() (Limits, bool) {
 	l := Limits{
 		MaxAgeMS: cmp.Or(r.RetainAgeMS, Unlimited), MaxBytes: cmp.Or(r.RetainBytes, DefaultRetainBytes), Overflow: OverflowDropOldest,
+		KeepDroppedMS: Off, KeepDroppedBytes: Off,
 	}
 	for _, f := range limitFields {
 		*f.At(&l) = cmp.Or(*f.At(&l), Unlimited)

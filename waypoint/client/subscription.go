@@ -178,8 +178,12 @@ func AtSequence(sequence uint64) Position { return Position{text: strconv.Format
 // String returns the position in the form of the link property posthouse:start.
 func (p Position) String() string { return cmp.Or(p.text, "latest") }
 
-// Unlimited turns off a limit, if the policy allows that. It fits every numeric field of [Limits].
+// Unlimited turns off a limit, if the policy allows that. It fits every numeric field of [Limits] except
+// KeepDropped and KeepDroppedBytes, with which subscribing fails.
 const Unlimited = -1
+
+// KeepNothing is the value of Limits.KeepDropped with which no dropped message can be recovered.
+const KeepNothing = time.Millisecond
 
 // Limits bounds a durable subscription. A zero field leaves the limit to the policy, whose built-in default is given below.
 // Durations have a resolution of one millisecond.
@@ -208,6 +212,10 @@ type Limits struct {
 	MaxActiveConsumers int64
 	// ExpiresAfter is the time without a consumer after which the subscription is deleted: unlimited.
 	ExpiresAfter time.Duration
+
+	// KeepDropped and KeepDroppedBytes bound the dropped messages that are kept for redelivery: 24 hours and 128 MiB.
+	KeepDropped      time.Duration
+	KeepDroppedBytes int64
 }
 
 // Overflow is what a full backlog does with a new message. Dropped messages are reported as a [Gap].
@@ -242,6 +250,8 @@ func (l *Limits) fields() []limitField {
 		{"MaxInFlight", "max-in-flight", &l.MaxInFlight, 1},
 		{"MaxActiveConsumers", "max-active-consumers", &l.MaxActiveConsumers, 1},
 		{"ExpiresAfter", "expires-after", (*int64)(&l.ExpiresAfter), ms},
+		{"KeepDropped", "keep-dropped", (*int64)(&l.KeepDropped), ms},
+		{"KeepDroppedBytes", "keep-dropped-bytes", &l.KeepDroppedBytes, 1},
 	}
 }
 

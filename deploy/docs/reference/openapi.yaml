@@ -1810,6 +1810,13 @@ components:
         expiresAfter:
           description: "Limit: time without a subscriber before deletion, such as \"36h\". In a request, \"none\" turns it off."
           type: string
+        keepDropped:
+          description: "Limit: time for which dropped messages can be recovered, such as \"36h\". In a request, \"off\" turns it off."
+          type: string
+        keepDroppedBytes:
+          description: "Limit: size of the dropped messages that are kept. 1 keeps nothing."
+          format: int64
+          type: integer
         maxActiveConsumers:
           description: "Limit: consumers that get messages while the others stand by. In a request, -1 turns it off."
           format: int64
@@ -3050,6 +3057,10 @@ components:
           description: "Default of this limit: time to acknowledge before redelivery."
         default-expires-after:
           description: "Default of this limit: time without a subscriber before deletion."
+        default-keep-dropped:
+          description: "Default of this limit: time for which dropped messages can be recovered."
+        default-keep-dropped-bytes:
+          description: "Default of this limit: size of the dropped messages that are kept."
         default-max-active-consumers:
           description: "Default of this limit: consumers that get messages while the others stand by."
         default-max-age:
@@ -3074,6 +3085,10 @@ components:
           description: "Cap on this limit: time without a subscriber before deletion."
         isolated:
           description: One of direct, refuse.
+        keep-dropped:
+          description: "Cap on this limit: time for which dropped messages can be recovered."
+        keep-dropped-bytes:
+          description: "Cap on this limit: size of the dropped messages that are kept."
         max-active-consumers:
           description: "Cap on this limit: consumers that get messages while the others stand by."
         max-age:

@@ -12,9 +12,9 @@ import (
 )
 
 // requestedLimits returns the limits that a forwarding rule asks for. Its backlog must outlast any outage, whatever the
-// policy's default for expires-after.
+// policy's default for expires-after, and keeps no dropped messages.
 func requestedLimits(rule *model.BrokerRule) model.Limits {
-	return rule.Limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited})
+	return rule.Limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited, KeepDroppedMS: model.Off})
 }
 
 // backlogNotes tells the operator if a forwarding rule's backlog is a new one, or has other limits than the rule asks

@@ -42,7 +42,7 @@ func (d *Draft) Limits(s *pb.SubscriptionInfo) model.Limits { return d.limits[s.
 func (d *Draft) Resolve(s *pb.SubscriptionInfo, operator model.Limits) model.Limits {
 	kind := limitsKind{queue: s.Queue, autoCreated: s.AutoCreated}
 	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), kind)
-	return limits
+	return restrictVolatile(s.Volatile, limits)
 }
 
 // SetLimits replaces the operator's limits of an existing subscription.

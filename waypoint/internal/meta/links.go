@@ -208,7 +208,7 @@ func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.E
 	case grantedEarlier && s.OperatorLimits.Overflow != model.OverflowUnset:
 		// The operator has overruled the request, so it has no effect. The subscriber must be able to return unchanged.
 		return nil
-	case withoutReject(in.Identity, requested) != requested:
+	case in.Identity.Volatile && requested.Overflow == model.OverflowReject:
 		return rpc.Errorf(amqp.ErrCondInvalidField, "overflow reject is not allowed: a non-durable subscriber cannot reject publishers; "+
 			"subscribe durably, or choose another mode")
 	}
@@ -329,7 +329,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	}
 	c := &pb.MetaCreate{
 		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: requested.Encode(),
-		Limits: withoutReject(o.in.Identity, limits).Encode(), CreatedBy: createdByLink, Start: o.in.Start,
+		Limits: restrictVolatile(o.in.Identity.Volatile, limits).Encode(), CreatedBy: createdByLink, Start: o.in.Start,
 	}
 	if old != nil {
 		c.Replaces = old.ID

@@ -114,7 +114,7 @@ func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Lim
 	policy, _ := ql.machine.Policy()
 	used := ql.held(s.payer())
 	limits.MaxBytes = used.grant(policy.CapsFor(s.payer()), s.Limits.MaxBytes, limits.MaxBytes)
-	return withoutReject(s.Identity, limits)
+	return restrictVolatile(s.Identity.Volatile, limits)
 }
 
 // overQuota returns the deleted subscriptions that must be purged, in the order given, for the rest to fit into their

@@ -106,9 +106,14 @@ func isReader(i *pb.Identity) bool { return i.Volatile && !i.Shared }
 // a link's name, and the rules of JMS apply to them: closing removes the subscription, and redefining replaces it.
 func hasExplicitName(i *pb.Identity) bool { return i.Name != "" && !i.NamedByLink }
 
-// withoutReject returns the limits for a subscription of identity i. A non-durable one never rejects a publish (G9).
-func withoutReject(i *pb.Identity, limits model.Limits) model.Limits {
-	if i.Volatile && limits.Overflow == model.OverflowReject {
+// restrictVolatile returns the limits for a subscription. A non-durable one keeps no dropped messages, and never rejects a
+// publish (G9).
+func restrictVolatile(volatile bool, limits model.Limits) model.Limits {
+	if !volatile {
+		return limits
+	}
+	limits.KeepDroppedMS = model.Off
+	if limits.Overflow == model.OverflowReject {
 		limits.Overflow = model.OverflowDropOldest
 	}
 	return limits

@@ -172,6 +172,7 @@ func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Lim
 	for i := range all {
 		kind := limitsKind{queue: all[i].Queue, autoCreated: all[i].AutoCreated}
 		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), kind)
+		out[i] = restrictVolatile(all[i].Volatile, out[i])
 		if ended(all[i]) {
 			continue
 		}

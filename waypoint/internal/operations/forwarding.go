@@ -27,10 +27,14 @@ func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	rule.Subscription = rule.Name
 	rule.Owner = cmp.Or(rule.Owner, model.BridgeUser)
 	feed := &admin.CreateSubscriptionRequest{Name: rule.Name, Owner: rule.Owner, Address: rule.Address, Limits: rule.Limits}
-	// The rule's link asks for this too, but only once the hub has been reached.
+	// The rule's link asks for these too, but only once the hub has been reached.
 	feed.Limits.ExpiresAfterMS = model.Unlimited
-	// A requested expiry stays with the rule, whose check refuses it.
-	rule.Limits = model.Limits{ExpiresAfterMS: model.Bound(rule.Limits.ExpiresAfterMS)}
+	feed.Limits.KeepDroppedMS = model.Off
+	// A request for anything else stays with the rule, whose check refuses it.
+	rule.Limits = model.Limits{
+		ExpiresAfterMS: model.Bound(rule.Limits.ExpiresAfterMS),
+		KeepDroppedMS:  rule.Limits.KeepDroppedMS, KeepDroppedBytes: rule.Limits.KeepDroppedBytes,
+	}
 	return feed
 }
 
@@ -43,7 +47,9 @@ func withFeed(subs []*pb.SubscriptionInfo, feed *admin.CreateSubscriptionRequest
 		return append(subs, &pb.SubscriptionInfo{Name: feed.Name, Owner: feed.Owner, Address: amqp.CanonicalAddress(feed.Address)}), nil
 	}
 	existing := rpc.Limits(subs[i].OperatorLimits)
-	existing.ExpiresAfterMS = feed.Limits.ExpiresAfterMS // splitFeed has set it, not the operator
+	// splitFeed has set these, not the operator.
+	existing.ExpiresAfterMS = feed.Limits.ExpiresAfterMS
+	existing.KeepDroppedMS = feed.Limits.KeepDroppedMS
 	if feed.Limits.Or(existing) != existing {
 		return nil, admin.Errorf(admin.ErrConflict, "limits: the subscription %q exists with other limits; "+
 			"leave them out, and change them with `posthouse subscription set`", feed.Name)

@@ -124,7 +124,7 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 }
 
 // parseLimit stores the limit that a link property requests. The value is an integer in the limit's unit, a string with
-// digits or with a unit suffix ("64MiB", "36h"), or "none".
+// digits or with a unit suffix ("64MiB", "36h"), or the limit's keyword.
 func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 	var names []string
 	for _, f := range model.LimitFields() {
@@ -133,8 +133,8 @@ func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 		}
 		to := f.At(limits)
 		switch text, _ := textOf(value); {
-		case text == "none" && to != &limits.MaxInFlight: // max-in-flight is always bounded
-			*to = model.Unlimited
+		case text == "off", text == "none" && to != &limits.MaxInFlight: // max-in-flight is always bounded
+			err = f.Set(limits, text)
 		case f.Unit == model.Bytes:
 			*to, err = bytesOf(value)
 		case f.Unit == model.Millis:

@@ -147,11 +147,19 @@ func (t *table) clusterSettings(c *Config) {
 		detail("With cert, key and ca set, all traffic between nodes uses mutual TLS.")
 }
 
+// keywordDetail explains the keyword of a limit. effectOfNone says what the keyword none does.
+func keywordDetail(f model.LimitField, effectOfNone string) string {
+	if f.HasOff {
+		return "off keeps nothing."
+	}
+	return "none " + effectOfNone + "."
+}
+
 func (t *table) limitSettings(c *Config) {
 	l := &c.Subscriptions
 	t.group = "Default subscription limits"
 	for _, f := range model.LimitFields() {
-		detail := "It applies if neither the subscriber nor a policy rule sets the limit. none turns it off."
+		detail := "It applies if neither the subscriber nor a policy rule sets the limit. " + keywordDetail(f, "turns it off")
 		if strings.HasSuffix(f.Name, "redelivery-delay") {
 			detail += " With max-deliveries, the default is one prompt retry, and then 1s, doubling to 1m."
 		}
@@ -165,7 +173,7 @@ func (t *table) limitSettings(c *Config) {
 	t.group = "Highest limits that a subscriber may request"
 	for _, f := range model.LimitFields() {
 		t.value("limits.max."+f.Name, f.Unit.FormatLimit(f.Cap), f.Usage, limit(f, &l.Max)).
-			detail("Higher requests are lowered to this value. none allows any.")
+			detail("Higher requests are lowered to this value. " + keywordDetail(f, "allows any"))
 	}
 
 	t.group = "Subscriptions and policies"

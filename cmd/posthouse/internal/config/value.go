@@ -36,7 +36,7 @@ func size(to *int64) value { return parsed("SIZE", to, model.ParseSize) }
 
 // limit parses one field of to. Empty text leaves it unchanged.
 func limit(f model.LimitField, to *model.Limits) value {
-	return value{f.Unit.String() + "|none", func(s string) error {
+	return value{f.Unit.String() + "|" + f.Keyword(), func(s string) error {
 		if s == "" {
 			return nil
 		}

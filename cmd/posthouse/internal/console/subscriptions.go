@@ -109,7 +109,7 @@ type limitRow struct{ Name, Usage, Value string }
 
 func limitRows(limits model.Limits) (rows []limitRow) {
 	for _, f := range model.LimitFields() {
-		rows = append(rows, limitRow{f.Name, f.Usage, human.Limit(f.Unit, *f.At(&limits))})
+		rows = append(rows, limitRow{f.Name, f.Usage, human.LimitOf(f, *f.At(&limits))})
 	}
 	return rows
 }
@@ -315,7 +315,7 @@ func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
 	c := &confirmation{Question: "Change the limits of " + s.Name + "?", Button: "Change limits", Destructive: p.Expires}
 	for _, f := range model.LimitFields() {
 		if before, after := *f.At(&p.Before), *f.At(&p.After); before != after {
-			c.Changes = append(c.Changes, change{f.Name, human.Limit(f.Unit, before), human.Limit(f.Unit, after)})
+			c.Changes = append(c.Changes, change{f.Name, human.LimitOf(f, before), human.LimitOf(f, after)})
 		}
 	}
 	if p.Before.Overflow != p.After.Overflow {

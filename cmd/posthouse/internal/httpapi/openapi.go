@@ -70,9 +70,12 @@ func limitsSchema() *huma.Schema {
 	properties := map[string]*huma.Schema{"overflow": overflow}
 	for _, f := range model.LimitFields() {
 		s := &huma.Schema{Type: huma.TypeInteger, Format: "int64", Description: "Limit: " + f.Usage + ". In a request, -1 turns it off."}
+		if f.HasOff {
+			s.Description = "Limit: " + f.Usage + ". 1 keeps nothing."
+		}
 		if f.Unit == model.Millis {
 			s = &huma.Schema{Type: huma.TypeString,
-				Description: "Limit: " + f.Usage + `, such as "36h". In a request, "none" turns it off.`}
+				Description: "Limit: " + f.Usage + `, such as "36h". In a request, "` + f.Keyword() + `" turns it off.`}
 		}
 		properties[f.JSONName()] = s
 	}

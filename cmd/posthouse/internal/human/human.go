@@ -64,6 +64,14 @@ func Limit(unit model.Unit, n uint64) string {
 	return unit.Format(n)
 }
 
+// LimitOf is like Limit for any field of model.Limits, including those that can be off.
+func LimitOf(f model.LimitField, n uint64) string {
+	if f.HasOff && model.Bound(n) <= model.Off {
+		return f.Keyword()
+	}
+	return Limit(f.Unit, n)
+}
+
 // Escape escapes control and formatting characters, so that text which a client chose cannot corrupt a terminal or
 // reorder the text around it.
 func Escape(s string) string {

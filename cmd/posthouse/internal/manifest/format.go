@@ -212,7 +212,7 @@ func ruleFields(isDefault bool) (fields []field[model.Rule]) {
 }
 
 func limitDoc(subject string, f model.LimitField) string {
-	return fmt.Sprintf("%s: %s (%s or none).", subject, f.Usage, f.Unit)
+	return fmt.Sprintf("%s: %s (%s or %s).", subject, f.Usage, f.Unit, f.Keyword())
 }
 
 func limitFields[T any](at func(*T) *model.Limits) (fields []field[T]) {

@@ -237,7 +237,7 @@ func TestSchemaAcceptsExportsAndExamplesButNotMistakes(t *testing.T) {
 
 func TestReferenceNamesEverySectionAndField(t *testing.T) {
 	page := repositoryFile(t, "deploy/docs/reference/manifest.md")
-	inOtherPages := regexp.MustCompile(`^max-|^(ack-timeout|redelivery-delay|overflow)$`)
+	inOtherPages := regexp.MustCompile(`^max-|^keep-dropped|^(ack-timeout|redelivery-delay|overflow)$`)
 	for _, s := range sections {
 		names := []string{s.name}
 		if items, isList := s.schema["items"].(object); isList && s.name != admin.SectionPolicies {

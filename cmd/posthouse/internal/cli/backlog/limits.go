@@ -19,7 +19,7 @@ import (
 func LimitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
 	text := map[string]*string{}
 	for _, f := range model.LimitFields() {
-		text[f.Name] = flags.String(f.Name, "", fmt.Sprintf("%s (`%s` or none)", f.Usage, f.Unit))
+		text[f.Name] = flags.String(f.Name, "", fmt.Sprintf("%s (`%s` or %s)", f.Usage, f.Unit, f.Keyword()))
 	}
 	overflow := flags.String("overflow", "", "`MODE` at a limit: drop-oldest, drop-newest, suspend, or reject if the policy allows it")
 	return func() (err error) {
@@ -47,7 +47,7 @@ func WarnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) 
 	}
 	for _, f := range model.LimitFields() {
 		if want, have := *f.At(&requested), *f.At(&got); want != 0 && model.Bound(want) != model.Bound(have) {
-			warn(f.Name, human.Limit(f.Unit, have))
+			warn(f.Name, human.LimitOf(f, have))
 		}
 	}
 	if requested.Overflow != 0 && requested.Overflow != got.Overflow {
@@ -62,7 +62,7 @@ func LimitsText(l model.Limits) string {
 		if f.Name == "max-active-consumers" && model.Bound(l.MaxActiveConsumers) == 0 {
 			continue // it does not apply to most subscriptions
 		}
-		parts = append(parts, f.Name+" "+human.Limit(f.Unit, *f.At(&l)))
+		parts = append(parts, f.Name+" "+human.LimitOf(f, *f.At(&l)))
 		if f.Name == "max-in-flight" { // the last of the backlog's limits
 			parts = append(parts, "overflow "+output.OrNone(l.Overflow.String()))
 		}

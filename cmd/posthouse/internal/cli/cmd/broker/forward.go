@@ -44,7 +44,9 @@ other. "posthouse broker ls" names it. "posthouse broker rule" disables and remo
 	flags.StringVar(&rule.Owner, "owner", "", "with --to: `USER` who owns the backlog")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultForwardPrefetch, "at most `N` messages wait for an outcome")
 	readLimits := backlog.LimitFlags(flags, &rule.Limits)
-	flags.Lookup("expires-after").Hidden = true // the cluster refuses it, and says why
+	for _, name := range []string{"expires-after", "keep-dropped", "keep-dropped-bytes"} {
+		flags.Lookup(name).Hidden = true // the cluster refuses it, and says why
+	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if (to == "") == (from == "") {
 			return exit.Usagef("pass either --to or --from with the name of a broker; see `posthouse broker ls`")

@@ -23,13 +23,13 @@ type property struct {
 func limitProperties(l model.Limits) (list []property) {
 	for _, f := range model.LimitFields() {
 		p := property{Key: "posthouse:" + f.Name, Flag: "--" + f.Name + " " + f.Get(&l)}
-		switch n := *f.At(&l); n {
-		case 0:
+		switch text := f.Get(&l); text {
+		case "":
 			continue
-		case model.Unlimited:
-			p.Text = "none"
+		case f.Keyword():
+			p.Text = text
 		default:
-			p.Number = int64(n)
+			p.Number = int64(*f.At(&l))
 		}
 		list = append(list, p)
 	}
